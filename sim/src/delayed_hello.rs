@@ -12,8 +12,9 @@ const DELAY_MIN_MS: u64 = 200;
 const DELAY_MAX_MS: u64 = 8_000;
 
 impl World {
-    /// Sometimes creates the first hello of a new stream, and stores it for
-    /// [`World::release_delayed_hello`]. Must be called before the machine's boot id changes.
+    /// With a probability of `DELAYED_PERMILLE`, creates the first hello of a new stream, and
+    /// stores it for [`World::schedule_delayed_hello`]. Must be called before the machine's boot id
+    /// changes.
     pub(crate) fn maybe_delay_hello(&mut self, machine_index: usize) {
         let Some((recipient, hello)) = self.build_hello(machine_index) else { return };
         if self.fault_rng.chance_permille(DELAYED_PERMILLE) {

@@ -8,7 +8,7 @@ use crate::world::World;
 use yard_common::id::{BootId, Sequence};
 use yard_core::agent::PersistentState;
 
-/// On average, the disk is copied after one in this many of an agent's writes.
+/// The average number of an agent's writes between two copies of its disk.
 const WRITES_PER_COPY: u64 = 40;
 
 impl World {
@@ -40,7 +40,7 @@ impl World {
             .clone()
             .filter(|copy| may_roll_back && copy.last_sequence < machine.disk.last_sequence);
         let Some(copy) = copy else { return };
-        self.write_trace(|_| format!("the disk of machine {machine_index} is put back"));
+        self.write_trace(|_| format!("the disk of machine {machine_index} is rolled back"));
         self.crash_agent(machine_index);
         self.destroy_all_shims(machine_index);
         let machine = &mut self.machines[machine_index];

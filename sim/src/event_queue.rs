@@ -25,7 +25,7 @@ impl<E> Default for EventQueue<E> {
 }
 
 impl<E> EventQueue<E> {
-    /// Schedules an event for a true time.
+    /// Schedules an event. `due_at_us` is on the simulator's own clock.
     pub fn schedule_at(&mut self, due_at_us: Micros, event: E) {
         self.insertion_count += 1;
         self.heap.push(Reverse(Entry { due_at_us, insertion_number: self.insertion_count, event }));

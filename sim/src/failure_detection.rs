@@ -38,12 +38,12 @@ impl World {
         &mut self,
         member_index: usize,
         from: Party,
-        leader: LeaderId,
+        querying_leader: LeaderId,
         promise_requests: &[(NodeId, LeaseId)],
     ) {
         let now_us = self.now_us;
         let member = &mut self.members[member_index];
-        if leader < member.disk.vote {
+        if querying_leader < member.disk.vote {
             return;
         }
         let local_now_ms = member.local_now_ms(now_us);
@@ -67,8 +67,12 @@ impl World {
                 PromiseResponse::Persisting | PromiseResponse::OtherLease { .. } => {}
             }
         }
-        let response =
-            Message::LivenessResponse { leader, member: member.id, heartbeat_ages_ms, votes };
+        let response = Message::LivenessResponse {
+            leader: querying_leader,
+            member: member.id,
+            heartbeat_ages_ms,
+            votes,
+        };
         for write in writes {
             self.start_flush(member_index, write);
         }

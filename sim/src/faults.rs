@@ -144,9 +144,9 @@ impl World {
         self.fault_rng.log_uniform(min_ms, max_ms) * MS
     }
 
-    /// If `winner_index` has a pending rival, partitions the new leader and starts the rival's
-    /// election, before the voters receive the leader's first entry. Only then can both win the
-    /// same term, and random timing alone rarely produces that.
+    /// If `winner_index` is the first candidate of a `RivalCampaigns` fault, partitions it and
+    /// starts the second candidate's election, before the voters receive the winner's first entry.
+    /// Only then can both win the same term, and random timing alone rarely produces that.
     pub fn start_rival_election(&mut self, winner_index: usize) {
         let Some((_, rival_index)) =
             self.rival_candidates.take_if(|(candidate_index, _)| *candidate_index == winner_index)
@@ -164,7 +164,8 @@ impl World {
         }
     }
 
-    /// Blocks the directed links for a random time of up to `duration_ms_max`.
+    /// Blocks the directed links for a random time of up to `duration_ms_max`, and records a fault
+    /// for each machine at an end of one.
     fn partition_temporarily(&mut self, links: Vec<(Party, Party)>, duration_ms_max: u64) {
         for (from, to) in &links {
             for party in [from, to] {
@@ -174,8 +175,8 @@ impl World {
             }
         }
         let partition_id = self.net.add_partition(links);
-        let wait_us = self.draw_duration_us(200, duration_ms_max);
-        self.schedule_after(wait_us, Event::Fault(FaultEvent::HealPartition(partition_id)));
+        let duration_us = self.draw_duration_us(200, duration_ms_max);
+        self.schedule_after(duration_us, Event::Fault(FaultEvent::HealPartition(partition_id)));
     }
 
     /// Picks a coordinator, preferring the leader.
@@ -287,6 +288,7 @@ impl World {
             }
             FaultKind::MachinePartition => {
                 let machine_index = self.pick_machine_index();
+                // A partial partition separates the machine from only some coordinators.
                 let partial_permille = if self.scenario.stresses_leases { 800 } else { 300 };
                 let is_partial = self.fault_rng.chance_permille(partial_permille);
                 let members = (0..self.members.len()).map(Party::Member);
@@ -296,7 +298,8 @@ impl World {
                 let links = bidirectional_links(Party::Machine(machine_index), members.into_iter());
                 self.truth.record_local_fault(machine_index, self.now_us);
                 if self.scenario.should_grow {
-                    // Long enough to exceed the fence time of a cluster with several coordinators.
+                    // The partition must outlast the fence time of a cluster with several
+                    // coordinators.
                     let partition_id = self.net.add_partition(links);
                     let wait_us = self.fault_rng.between(outage_max_ms / 2, outage_max_ms) * MS;
                     return self.schedule_after(
@@ -453,6 +456,7 @@ impl World {
             FaultKind::BrokenMachine => {
                 let machine_index = self.pick_machine_index();
                 self.truth.record_local_fault(machine_index, self.now_us);
+                // Toggles the machine between broken and healthy.
                 if !self.truth.broken_machines.remove(&machine_index) {
                     self.truth.broken_machines.insert(machine_index);
                 }
@@ -506,6 +510,7 @@ impl World {
         }
     }
 
+    /// The number of coordinators that are currently part of the cluster.
     fn enrolled_count(&self) -> usize {
         self.members.iter().filter(|member| member.is_enrolled).count()
     }

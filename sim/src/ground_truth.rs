@@ -23,8 +23,8 @@ const PREPARE_DRAW_SALT: u64 = 77;
 pub struct JobBehavior {
     /// The shortest and the longest run time of a task.
     pub run_time_range_ms: (u64, u64),
-    /// The probabilities, in thousandths, that a task (exits with an error, runs out of memory,
-    /// fails to prepare).
+    /// Three probabilities, in thousandths: that a task exits with an error, that it runs out of
+    /// memory, and that its preparation fails.
     pub failure_permille: (u64, u64, u64),
     /// Whether the job's program does not exist, so that every task fails immediately on every
     /// machine.
@@ -74,7 +74,8 @@ pub struct GroundTruth {
     /// The (machine index, assignment) pairs whose processes exist, even if dead and not yet
     /// reaped.
     pub processes: BTreeSet<(usize, AssignmentId)>,
-    /// The GPUs that were ever granted, by allocation, group and machine index.
+    /// The GPUs that were ever granted, by allocation, index of the job's node group, and machine
+    /// index. Every assignment has an entry, even one without GPUs.
     pub gpu_grants: BTreeMap<(AllocationId, u8, usize), GpuGrant>,
     /// Allocations with a shim that was created after its kill deadline had passed, and so was
     /// killed immediately.
@@ -92,8 +93,8 @@ pub struct GroundTruth {
     pub local_faults_at_us: BTreeMap<usize, Vec<Micros>>,
     /// The last time that a machine could not reach a coordinator, by (machine, coordinator) index.
     pub last_unreachable_at_us: BTreeMap<(usize, usize), Micros>,
-    /// When an agent's route to a coordinator failed although another route works, by (machine,
-    /// coordinator) index.
+    /// When an agent's current route to a coordinator failed, by (machine, coordinator) index. An
+    /// entry exists only while another route, direct or through a relay, would work.
     pub route_failed_at_us: BTreeMap<(usize, usize), Micros>,
     /// For each machine: the send time of its most recently acknowledged renewal, and the
     /// coordinators that have acknowledged that renewal.
@@ -101,7 +102,7 @@ pub struct GroundTruth {
     /// When each machine's lease was first renewed by a majority of a cluster that had more than
     /// one voter.
     pub first_replicated_renewal_at_us: BTreeMap<usize, Micros>,
-    /// The faults that may cost a task its attempt, by machine index.
+    /// The periods of the faults that may cost a task its attempt, by machine index.
     pub machine_faults: BTreeMap<usize, Vec<MachineFault>>,
     /// The times of all faults that affected a machine, by its index, including faults of the
     /// network.
@@ -229,7 +230,7 @@ impl GroundTruth {
         let index = self
             .running_execution_indexes
             .remove(&(machine_index, id))
-            .expect("only what runs can end");
+            .expect("only a running execution can end");
         self.executions[index].ended_at_us = Some(self.now_us);
         self.executions[index].exit = exit;
         index
@@ -260,11 +261,11 @@ impl GroundTruth {
     /// Records that a machine has frozen, and marks its running executions.
     pub fn record_freeze(&mut self, machine_index: usize, now_us: Micros) {
         self.record_fault(machine_index, now_us);
-        let on_machine = self
+        let entries_of_machine = self
             .running_execution_indexes
             .iter()
-            .filter(|((machine, _), _)| *machine == machine_index);
-        let execution_indexes: Vec<usize> = on_machine.map(|(_, index)| *index).collect();
+            .filter(|((other_index, _), _)| *other_index == machine_index);
+        let execution_indexes: Vec<usize> = entries_of_machine.map(|(_, index)| *index).collect();
         for index in execution_indexes {
             self.executions[index].was_frozen = true;
         }

@@ -7,15 +7,15 @@ use std::rc::Rc;
 use yard_common::condition::ConditionKind;
 use yard_core::command::Condition;
 
-/// The progress of a machine's health checks. The cluster gives each requested check the next
-/// number.
+/// The status of a machine's health checks. The cluster numbers the checks that it requests in
+/// ascending order.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct HealthChecks {
     /// The number of the latest check that the cluster has requested.
     pub requested_number: u32,
     /// The number of the latest check that the agent has run.
     pub completed_number: u32,
-    /// Whether that check failed.
+    /// Whether the latest completed check failed.
     pub has_failed: bool,
 }
 

@@ -11,16 +11,19 @@ const CACHED_INPUTS_MAX: usize = 3;
 /// The size of each input that jobs share, by its locality key.
 const INPUT_SIZES_GIB: [u64; 6] = [1, 2, 4, 20, 80, 300];
 
-/// The inputs of the job that a request submits. Every third job has none.
+/// The input of the job that the request with this number submits, as a locality key. Every third
+/// job has no input.
 #[must_use]
 pub fn inputs_of(request_number: u64) -> Option<Box<LocalityKeys>> {
     let key = LocalityKey(request_number / 3 % INPUT_SIZES_GIB.len() as u64);
     let keys = LocalityKeys { inputs: vec![key], packages: None, image: None };
-    (!request_number.is_multiple_of(3)).then(|| keys.into())
+    let has_input = !request_number.is_multiple_of(3);
+    has_input.then(|| keys.into())
 }
 
 impl World {
-    /// Copies a job's inputs into a machine's cache, unless they are already there.
+    /// Copies a job's inputs into a machine's cache, or marks them as recently used if they are
+    /// already there. Adds their sizes to the statistics.
     pub fn copy_inputs(&mut self, machine_index: usize, job_id: JobId) {
         let compiled = self.truth.jobs.get(&job_id).map(|job| &job.compiled);
         let keys = compiled.and_then(|compiled| compiled.locality.as_ref());

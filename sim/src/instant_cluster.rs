@@ -80,7 +80,7 @@ impl InstantCluster {
     /// Applies a command, and panics if it is rejected.
     pub(crate) fn apply(&mut self, actor: Actor, command: &Command) -> Reply {
         self.try_apply(actor, command)
-            .unwrap_or_else(|rejection| panic!("{command:?} was refused: {rejection}"))
+            .unwrap_or_else(|rejection| panic!("{command:?} was rejected: {rejection}"))
     }
 
     /// Adds a node to the default pool.
@@ -139,7 +139,8 @@ impl InstantCluster {
         let reply = self.apply(Actor::Leader, &Command::Plan(plan));
         let Reply::Planned { placements } = reply else { return Vec::new() };
         let start_attempt = |placement_result: Result<AllocationId, Rejection>| {
-            let id = placement_result.expect("a plan fits the state that it was made for");
+            let id =
+                placement_result.expect("a plan is valid for the state that it was computed from");
             let chain = self.state.allocations[id].chain.clone();
             let nodes = self.nodes_of(id);
             if nodes.len() > 1 {
@@ -162,8 +163,8 @@ impl InstantCluster {
         self.report_from_nodes(id, &self.nodes_of(id)[..1], &ReportKind::Checkpoint(report));
     }
 
-    /// Reports that an attempt has exited on all nodes: with the cause of its stop if it is being
-    /// stopped, and otherwise successfully.
+    /// Reports that an attempt has exited and is reaped on all nodes. If the attempt is being
+    /// stopped, the exit has the cause of that stop. Otherwise it is a success.
     pub(crate) fn report_exit(&mut self, id: AllocationId) {
         let first_chain_link = self.state.allocations[id].chain.0[0];
         let nodes = self.nodes_of(id);

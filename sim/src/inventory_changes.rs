@@ -88,8 +88,8 @@ impl World {
         );
     }
 
-    /// Replaces a machine's inventory change. A running agent reports the new inventory with its
-    /// next heartbeat.
+    /// Sets how a machine's inventory differs from its original hardware. A running agent reports
+    /// the new inventory with its next heartbeat.
     pub fn set_inventory_change(&mut self, machine_index: usize, change: InventoryChange) {
         let machine = &mut self.machines[machine_index];
         if machine.inventory_change == change {
@@ -100,6 +100,6 @@ impl World {
         if let Some(agent) = &mut machine.agent {
             agent.inventory = inventory;
         }
-        self.write_trace(|_| format!("machine {machine_index} is {change:?}"));
+        self.write_trace(|_| format!("machine {machine_index} has {change:?}"));
     }
 }

@@ -26,8 +26,8 @@ const BATCHES_IN_FLIGHT_MAX: usize = 4;
 const PLAN_DELAY_US: Micros = 100 * MS;
 /// The interval between rounds of failure detection.
 const LIVENESS_QUERY_INTERVAL_US: Micros = 500 * MS;
-/// Desired sets are not pushed to a session whose last hello (the agent's heartbeat) is at least
-/// this old.
+/// A "hello" is the message with which an agent opens its control stream, and also its heartbeat.
+/// Desired sets are not pushed to a session whose last hello is at least this old.
 const PUSH_HELLO_AGE_US_MAX: Micros = 3 * SECOND;
 
 /// The state that a coordinator has only while it is the leader.
@@ -51,7 +51,8 @@ pub struct Leadership {
     is_plan_scheduled: bool,
     /// Whether a plan has been proposed and is not applied yet.
     is_plan_in_flight: bool,
-    /// When the next tick is scheduled, or the maximum value if none is.
+    /// When the next tick, the command that fires the state's timers, is due. `Micros::MAX` if none
+    /// is scheduled.
     next_tick_at_us: Micros,
     /// The agents' sessions, by machine index.
     pub sessions: BTreeMap<usize, Session>,
@@ -61,7 +62,9 @@ pub struct Leadership {
     /// `Lost` node can return only through this record, because its reports are rejected, and each
     /// rejection closes its stream.
     pub held_leases: BTreeMap<NodeId, (LeaseId, u64)>,
-    /// For each arbiter, the leases for which it must promise not to vouch.
+    /// For each arbiter, the leases for which it must promise not to vouch. To vouch is to confirm
+    /// to a node without a lease that the coordinators are unavailable, so that its ranks may keep
+    /// running.
     pub requested_promises: BTreeMap<NodeId, Vec<NodeLease>>,
     /// The cache contents that the nodes last reported.
     pub locality: Locality,
@@ -119,10 +122,10 @@ pub struct Session {
     pub next_batch_number: u64,
     /// When the last hello arrived.
     pub last_hello_at_us: Micros,
-    /// The agent's latest acknowledgment of its arbiter terms.
+    /// The agent's latest acknowledgment of its arbiter settings ("terms", unrelated to Raft's).
     pub terms_ack: Option<TermsAck>,
-    /// The boot in which the agent runs. A desired set that was computed before the state knew this
-    /// boot names attempts that ended with the reboot, so it must never be sent to this agent.
+    /// The boot in which the agent runs. Until the state has recorded this boot, its desired set
+    /// still lists attempts that ended with the reboot, and must not be sent to this agent.
     boot_id: BootId,
 }
 
@@ -265,10 +268,10 @@ impl World {
             return;
         }
         let leader = leadership.id;
-        let count = leadership.queued_proposals.len().min(BATCH_COMMANDS_MAX);
-        let proposals: Vec<Proposal> = leadership.queued_proposals.drain(..count).collect();
-        let mut waiters = Vec::with_capacity(count);
-        let mut commands = Vec::with_capacity(count);
+        let command_count = leadership.queued_proposals.len().min(BATCH_COMMANDS_MAX);
+        let proposals: Vec<Proposal> = leadership.queued_proposals.drain(..command_count).collect();
+        let mut waiters = Vec::with_capacity(command_count);
+        let mut commands = Vec::with_capacity(command_count);
         for proposal in proposals {
             waiters.push(proposal.waiter);
             let envelope =
@@ -351,7 +354,7 @@ impl World {
         if leadership
             .batches_in_flight
             .front()
-            .is_some_and(|(batch_index, _)| *batch_index == log_index)
+            .is_some_and(|(batch_log_index, _)| *batch_log_index == log_index)
         {
             let (_, waiters) = leadership.batches_in_flight.pop_front().unwrap_or_default();
             for (waiter, result) in waiters.into_iter().zip(results) {
@@ -436,8 +439,8 @@ impl World {
         }
     }
 
-    /// Proposes a tick if one of the state's timers is due, or else schedules this call for the
-    /// next timer.
+    /// Proposes a tick if one of the state's timers is due. Otherwise, schedules another call of
+    /// this function for when the next timer is due.
     fn tick_if_due(&mut self, member_index: usize) {
         let now_us = self.now_us;
         let member = &mut self.members[member_index];

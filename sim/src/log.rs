@@ -46,7 +46,7 @@ pub struct Snapshot {
     pub bytes: Vec<u8>,
 }
 
-/// The part of a disk's contents that has been flushed.
+/// How much of a disk's contents has been flushed.
 #[derive(Clone, Copy, Debug)]
 pub struct DurableExtent {
     /// The last flushed vote.
@@ -64,9 +64,10 @@ pub struct Disk {
     pub vote: LeaderId,
     /// The entries after the snapshot.
     entries: VecDeque<Rc<Entry>>,
-    /// The position just before `entries`.
+    /// The position of the last compacted entry, just before `entries`.
     base: LogPosition,
-    /// The membership at `base` and each later one in the log, oldest first. Never empty.
+    /// The membership at `compacted_position` and each later one in the log, oldest first. Never
+    /// empty.
     memberships: Vec<Membership>,
     /// The latest snapshot.
     pub snapshot: Option<Rc<Snapshot>>,
@@ -110,7 +111,8 @@ impl Disk {
         self.entries.get(index.checked_sub(self.base.index + 1)? as usize)
     }
 
-    /// The position of the entry at an index. `None` before the base and beyond the end of the log.
+    /// The position of the entry at an index. `None` before the last compacted entry, and beyond
+    /// the end of the log.
     #[must_use]
     pub fn position(&self, index: u64) -> Option<LogPosition> {
         if index == self.base.index {
@@ -122,7 +124,7 @@ impl Disk {
     /// The latest membership, committed or not.
     #[must_use]
     pub fn membership(&self) -> &Membership {
-        self.memberships.last().expect("a disk is made with a membership")
+        self.memberships.last().expect("a disk always has a membership")
     }
 
     /// Adds an entry at the end.

@@ -54,7 +54,7 @@ pub struct Machine {
     pub has_old_agent: bool,
     /// How the current inventory differs from the original hardware.
     pub inventory_change: InventoryChange,
-    /// The progress of the agent's health checks.
+    /// The status of the agent's health checks.
     pub health_checks: HealthChecks,
     /// The agent's flushed state.
     pub disk: PersistentState,
@@ -62,7 +62,8 @@ pub struct Machine {
     pub arbiter_terms: Option<ArbiterTerms>,
     /// An earlier copy of `disk`, for a rollback.
     pub disk_copy: Option<PersistentState>,
-    /// Changes that are written and not flushed. They survive an agent crash, but not a power loss.
+    /// Changes to the agent's state that are written but not flushed. They survive an agent crash,
+    /// but not a power loss.
     pub unflushed_changes: Vec<StateChange>,
     /// The shims, including dead ones whose records remain.
     pub shims: BTreeMap<AssignmentId, Shim>,
@@ -231,8 +232,8 @@ impl World {
         }
     }
 
-    /// Returns whether a machine can handle an event now. A frozen machine takes the event out of
-    /// `event`, and defers it until it thaws.
+    /// Returns whether a machine can handle an event now. If the machine is frozen, moves the event
+    /// out of `event`, and defers it until the machine resumes.
     pub fn admit_or_defer_event(
         &mut self,
         machine_index: usize,
@@ -253,6 +254,7 @@ impl World {
         let now_us = self.now_us;
         let machine = &mut self.machines[machine_index];
         machine.deadline_check_at_us = Micros::MAX;
+        // `strict_until_ms` is 0 until the machine's first lease.
         let Some(lease_deadlines) =
             machine.lease_deadlines.filter(|lease_deadlines| lease_deadlines.strict_until_ms > 0)
         else {
@@ -307,7 +309,7 @@ impl World {
     }
 
     /// Publishes new lease deadlines to a machine's shims and its agent's automaton. Shims that
-    /// waited for a lease start their next task.
+    /// were waiting for a lease start their next task.
     pub fn publish_lease_deadlines(&mut self, machine_index: usize, new_deadlines: LeaseDeadlines) {
         let machine = &mut self.machines[machine_index];
         let merged_deadlines = machine

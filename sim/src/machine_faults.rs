@@ -1,5 +1,5 @@
-//! Tracks the faults that affect each machine, and their durations. Only these faults may make a
-//! blameless task lose an attempt.
+//! Tracks the faults that affect each machine, and their durations. Only these faults justify that
+//! a task loses an attempt through no fault of its own.
 
 use crate::clock::{Micros, SECOND};
 use crate::ground_truth::GroundTruth;
@@ -80,8 +80,8 @@ impl GroundTruth {
         }
     }
 
-    /// Moves the start of a machine's latest series of `Unreachable` faults back, so that it
-    /// includes a maintenance window.
+    /// Sets the start of a machine's latest series of `Unreachable` faults to an earlier time, so
+    /// that the series includes a maintenance window.
     fn backdate_unreachability(&mut self, machine_index: usize, series_started_at_us: Micros) {
         let faults = self.machine_faults.entry(machine_index).or_default();
         if let Some(last_fault) =
@@ -180,9 +180,9 @@ impl World {
                 .any(|relay_index| self.can_relay(relay_index, machine_index, member_index))
     }
 
-    /// Whether a machine counts as reaching a coordinator: either its agent's current route works,
-    /// or another route has been available for so long that the agent should have found it. Also
-    /// records when the current route failed.
+    /// Whether a machine counts as able to reach a coordinator: either its agent's current route
+    /// works, or another route has been available for so long that the agent should have found it.
+    /// Also records when the current route failed.
     fn probe_reachability(&mut self, machine_index: usize, member_index: usize) -> bool {
         let machine = &self.machines[machine_index];
         // During its maintenance window, a stopped agent counts as running.

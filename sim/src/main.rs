@@ -186,8 +186,8 @@ fn activate_requested_mutant(mutant: Option<&str>) -> bool {
     mutant.map_or(Ok(()), mutants::activate).map_err(|error| eprintln!("error: {error}")).is_ok()
 }
 
-/// Runs `yard-sim cuts`. Returns whether it succeeded, as do the functions of the other
-/// subcommands.
+/// Runs the partition simulation, `yard-sim cuts`. Like the functions of the other subcommands,
+/// returns whether it succeeded.
 fn run_cuts(partition_count: u64) -> bool {
     // Restore the default panic hook: this subcommand does not report panics as violations.
     drop(std::panic::take_hook());
@@ -214,6 +214,7 @@ fn replay_job_trace(options: &traces::Options) -> bool {
     drop(std::panic::take_hook());
     let metrics = traces::replay(options).map_err(|error| eprintln!("error: {error}"));
     for (name, value, unit) in metrics.iter().flatten() {
+        // Rounds to four decimal places.
         println!("{name} {} {unit}", (value * 1e4).round() / 1e4);
     }
     metrics.is_ok()

@@ -32,8 +32,8 @@ impl World {
     }
 
     /// Reports an agent's return from maintenance. This repeats at each heartbeat until the leader
-    /// confirms it. Current agents wait for a valid lease first; those of the previous version do
-    /// not.
+    /// confirms it. Current agents wait for a valid lease first, but those of the previous version
+    /// do not. Every second machine imitates the previous version here.
     pub fn report_return_from_maintenance(&mut self, machine_index: usize) {
         let machine = &self.machines[machine_index];
         let now_ms = machine.clock.now_ms(self.now_us);
@@ -45,6 +45,7 @@ impl World {
                 && (acts_like_old_agent || agent.lease_holder.may_start(now_ms))
         };
         let Some(agent) = machine.agent.as_ref().filter(should_report) else { return };
+        // The window can end now if no running rank relies on the rest of it.
         let ends_window = machine
             .lease_deadlines
             .is_none_or(|lease_deadlines| lease_deadlines.maintenance_until_ms <= now_ms);
@@ -57,7 +58,7 @@ impl World {
     }
 
     /// Proposes an agent's request for a maintenance window. A duration of 0 reports the agent's
-    /// return instead.
+    /// return instead, and `ends_window` then also ends the current window.
     pub fn on_maintenance_request(
         &mut self,
         member_index: usize,
@@ -117,14 +118,16 @@ impl World {
                 LeaseDeadlines { maintenance_until_ms: window_ends_at_ms, ..lease_deadlines },
             );
         }
-        self.write_trace(|_| format!("agent {machine_index} leaves for {duration_ms} ms"));
+        self.write_trace(|_| {
+            format!("agent {machine_index} stops for a window of {duration_ms} ms")
+        });
         self.machines[machine_index].agent = None;
         self.machines[machine_index].maintenance_ends_at_us = self.now_us + duration_ms * MS;
         self.machines[machine_index].maintenance_started_at_us = self.now_us;
         // The node may be marked `Lost` as soon as the window ends, so its faults must be updated
         // then.
         self.schedule_after(duration_ms * MS, Event::Fault(FaultEvent::MaintenanceExpired));
-        let wait_us = self.rng.log_uniform(50, 40_000) * MS;
-        self.schedule_after(wait_us, Event::Fault(FaultEvent::StartAgent(machine_index)));
+        let downtime_us = self.rng.log_uniform(50, 40_000) * MS;
+        self.schedule_after(downtime_us, Event::Fault(FaultEvent::StartAgent(machine_index)));
     }
 }

@@ -30,8 +30,8 @@ pub struct Member {
     pub cluster_clock: ClusterClock,
     /// The Raft log, the snapshot, the vote and the lease promises.
     pub disk: Disk,
-    /// When the latest scheduled flush starts, and when it finishes. Writes that arrive before its
-    /// start share it.
+    /// When the latest scheduled flush starts, and when it finishes. That flush covers all writes
+    /// that arrive before its start.
     pub next_flush_span_us: (Micros, Micros),
     /// The factor by which flushes are slower than usual.
     pub disk_slowdown_factor: u64,
@@ -112,7 +112,7 @@ impl Member {
         }
     }
 
-    /// The leader's state, if the coordinator has that role.
+    /// The data that only a leader has. `None` unless the coordinator has that role.
     pub fn leadership_mut(&mut self) -> Option<&mut Leadership> {
         match &mut self.role {
             Role::Leader(leadership) => Some(leadership),

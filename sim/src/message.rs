@@ -24,8 +24,8 @@ pub enum Party {
 
 /// An entry of the event queue.
 ///
-/// A `start_count`, `boot_count` or generation is the value at the time when the event was
-/// scheduled. If the value has changed since, the event is stale.
+/// An event's `start_count`, `boot_count` or generation records that counter's value when the event
+/// was scheduled. If the counter has changed since, the event is stale.
 #[derive(Debug)]
 pub enum Event {
     /// A message arrives.
@@ -78,9 +78,9 @@ pub enum LeaderWork {
 pub enum AgentWork {
     /// Renews the lease with every coordinator.
     RenewLease,
-    /// Sends a hello on the control stream.
+    /// Sends a hello, the agent's status, on the control stream.
     SendHello,
-    /// Fires a timer of the automaton.
+    /// Fires a timer of the agent's automaton.
     Tick,
 }
 
@@ -201,7 +201,8 @@ pub enum Message {
     },
     /// A node without a lease polls an arbiter.
     ArbiterQuery { query: VouchQuery, sent_at_ms: u64 },
-    /// An arbiter vouches for the node that polled it at `sent_at_ms`.
+    /// An arbiter vouches for the node that polled it at `sent_at_ms`: it has no lease either, so
+    /// the coordinators are probably unavailable, and the node's ranks may keep running.
     Vouch { sent_at_ms: u64 },
     /// A coordinator closes or refuses a control stream.
     StreamClosed { stream_id: u64, leader_hint: Option<usize> },
@@ -209,8 +210,9 @@ pub enum Message {
     Reports { stream_id: u64, batch_number: u64, reports: Vec<Report> },
     /// The reports up to `last_sequence` are committed.
     ReportsCommitted { stream_id: u64, last_sequence: Sequence },
-    /// An agent requests a maintenance window. A duration of 0 reports its return instead, and
-    /// `ends_window` then means that no rank relies on the rest of the window, so it can end now.
+    /// An agent requests a maintenance window. A duration of 0 reports its return instead. In that
+    /// case, `ends_window` means that the window can end now, because no rank relies on the rest of
+    /// it.
     MaintenanceRequest { stream_id: u64, duration_ms: u64, ends_window: bool },
     /// The maintenance request is committed.
     MaintenanceGranted { stream_id: u64, duration_ms: u64 },
@@ -235,6 +237,6 @@ pub struct Hello {
     pub held_lease: Option<LeaseId>,
     /// The job inputs in the machine's cache.
     pub cached_inputs: Vec<CacheEntry>,
-    /// The acknowledgment of the latest arbiter terms.
+    /// The acknowledgment of the latest arbiter settings ("terms", unrelated to Raft's).
     pub terms_ack: Option<TermsAck>,
 }

@@ -25,116 +25,180 @@ const fn mutant(name: &'static str, description: &'static str, caught_by: &'stat
 /// All mutants. Subtle bugs in the lease rules would take thousands of seeds here, so the
 /// exhaustive model check in `core/tests/suite/lease_model` covers them instead.
 pub const MUTANTS: &[Mutant] = &[
-    mutant("ack_one_enough", "a holder counts on the answer of one member", "strict_cut"),
-    mutant("arbiter_forgets", "an arbiter vouches for what it has given up", "fenced_cut"),
-    mutant("arbiters_not_asked", "nodes are given up that may win polls", "fenced_cut"),
-    mutant("attempt_reused", "a retry has the number of the attempt before", "attempts_rise"),
+    mutant("ack_one_enough", "one coordinator's reply renews a node's lease", "strict_cut"),
+    mutant("arbiter_forgets", "an arbiter forgets its promise", "fenced_cut"),
+    mutant(
+        "arbiters_not_asked",
+        "a node is marked Lost without its arbiters' promises",
+        "fenced_cut",
+    ),
+    mutant("attempt_reused", "a retry reuses the previous attempt number", "attempts_rise"),
     mutant("batches_not_returned", "a lost worker keeps its batches", "state_check"),
-    mutant("calendar_ignored", "dates are kept by the cluster's time", "dates_kept"),
-    mutant("cancel_lost", "a cancel of what runs is a requeue", "cancel_sticks"),
+    mutant("calendar_ignored", "start dates ignore jumps of the wall clock", "dates_kept"),
+    mutant("cancel_lost", "cancelling a running task requeues it", "cancel_sticks"),
     mutant("capability_ignored", "jobs start where agents cannot run them", "capable_only"),
-    mutant("change_is_boot", "a machine that has less is taken for a new boot", "less_is_no_loss"),
     mutant(
-        "claim_wanders",
-        "a waiting gang keeps other nodes after each round",
-        "first_not_overtaken",
-    ),
-    mutant("clock_falls", "time is what the last leader says", "time_never_falls"),
-    mutant("cordon_for_ever", "a node that is cordoned is never looked at", "every_job_ends"),
-    mutant("dedup_forgets", "a request is not remembered", "requests_idempotent"),
-    mutant("delayed_hello_trusted", "a first hello commits a reboot", "boots_rise"),
-    mutant("dependency_any", "a failure satisfies whoever waits for success", "waits_respected"),
-    mutant("doubt_forgotten", "a lost node's share is free at once", "reaped_before_granted"),
-    mutant("drain_keeps_dealt", "what a drained node was given starts there", "waits_respected"),
-    mutant("notice_stops_nothing", "jobs stay on a machine that goes", "notice_empties_node"),
-    mutant("drain_ignored", "nodes that are drained take work", "waits_respected"),
-    mutant("drawn_twice", "a repeated proposal replaces a trial", "trials_once"),
-    mutant("rung_judged_again", "a new attempt replaces its scores", "trials_once"),
-    mutant("fence_ignored", "an agent obeys sets that are older", "fences_rise"),
-    mutant("fence_not_persisted", "a restart forgets which set was obeyed", "fences_rise"),
-    mutant(
-        "freed_before_reaped",
-        "a share is free when its ranks have ended",
-        "reaped_before_granted",
-    ),
-    mutant("full_is_never", "what finds no room now never will", "pending_reason_matches"),
-    mutant(
-        "gang_released_partly",
-        "the share of a node that failed is dropped",
-        "gang_all_or_nothing",
-    ),
-    mutant("grows_at_once", "an elastic gang starts anew at every checkpoint", "gangs_repaired"),
-    mutant("hash_by_member", "the hash depends on who led", "replicas_agree"),
-    mutant(
-        "late_checkpoint_published",
-        "an attempt that was replaced publishes",
-        "checkpoints_fenced",
-    ),
-    mutant("hold_ignored", "held jobs start", "waits_respected"),
-    mutant(
-        "infra_pays_user",
-        "faults of machines spend the user's budget",
-        "retries_within_budget",
-    ),
-    mutant("job_lease_ignored", "the lease of a job is not waited out", "strict_cut"),
-    mutant("last_heard_is_lost", "after a cut the quickest nodes outvote the rest", "outage"),
-    mutant("leader_not_fenced", "commands of deposed leaders count", "leader_fenced"),
-    mutant(
-        "leave_is_silence",
-        "members' silence on leave counts when it is over",
-        "leave_is_no_silence",
-    ),
-    mutant("limit_keeps_granted", "what was granted starts whatever the limit is", "limits_kept"),
-    mutant("limit_not_kept", "what is left of a limit goes to those behind", "queue_order"),
-    mutant("limit_not_told", "nodes do not know of time limits", "time_limits_kept"),
-    mutant("locality_ignored", "jobs copy what other machines have", "queue_order"),
-    mutant("lost_is_success", "an attempt on a lost node ended well", "exit_status_true"),
-    mutant(
-        "made_to_be_killed",
-        "what is told to a node whose lease has run out is made and killed",
-        "losses_explained",
-    ),
-    mutant("never_recalled", "what was dealt ahead starts after all", "waits_respected"),
-    mutant("number_used_twice", "what a lost node may run goes on as new", "attempts_rise"),
-    mutant("old_memory_trusted", "an agent goes on with an older disk", "start_once"),
-    mutant("outage_ends_jobs", "a poll that is won moves no deadline", "outage"),
-    mutant("quiet_time_lost", "time stands still between entries", "time_not_lost"),
-    mutant("quota_released_twice", "an ended allocation is taken off twice", "no_panic"),
-    mutant("roll_not_awaited", "rolls are replaced that nodes still count by", "fenced_cut"),
-    mutant(
-        "shrunk_has_all",
-        "a machine that has less than is held gives all again",
+        "change_is_boot",
+        "a change of a node's resources counts as a reboot",
         "less_is_no_loss",
     ),
-    mutant("shrunk_is_broken", "what is held is held against what a machine has now", "no_panic"),
-    mutant("stopped_is_success", "a gang that saves and exits is done", "stopped_is_no_success"),
+    mutant(
+        "claim_wanders",
+        "a waiting gang's hold moves to different nodes in each round",
+        "first_not_overtaken",
+    ),
+    mutant("clock_falls", "a leader can set the cluster time back", "time_never_falls"),
+    mutant("cordon_for_ever", "a cordoned node is never checked again", "every_job_ends"),
+    mutant("dedup_forgets", "a repeated request is applied again", "requests_idempotent"),
+    mutant(
+        "delayed_hello_trusted",
+        "a delayed connection message is recorded as a reboot",
+        "boots_rise",
+    ),
+    mutant(
+        "dependency_any",
+        "a failed job satisfies a dependency on its success",
+        "waits_respected",
+    ),
+    mutant(
+        "doubt_forgotten",
+        "a lost node's resources are freed before its processes are reaped",
+        "reaped_before_granted",
+    ),
+    mutant(
+        "drain_keeps_dealt",
+        "a drain does not withdraw a node's unstarted tasks",
+        "waits_respected",
+    ),
+    mutant(
+        "notice_stops_nothing",
+        "jobs stay on a node despite a cloud's notice",
+        "notice_empties_node",
+    ),
+    mutant("drain_ignored", "drained nodes get new tasks", "waits_respected"),
+    mutant("drawn_twice", "a trial's parameters are sampled twice", "trials_once"),
+    mutant("rung_judged_again", "a later report replaces a trial's scores", "trials_once"),
+    mutant("fence_ignored", "an agent obeys outdated desired sets", "fences_rise"),
+    mutant("fence_not_persisted", "a restarted agent forgets its fence", "fences_rise"),
+    mutant(
+        "freed_before_reaped",
+        "an assignment's resources are freed before its processes are reaped",
+        "reaped_before_granted",
+    ),
+    mutant(
+        "full_is_never",
+        "a job that does not fit now is reported as unsatisfiable",
+        "pending_reason_matches",
+    ),
+    mutant(
+        "gang_released_partly",
+        "a failed assignment is removed from its gang's allocation",
+        "gang_all_or_nothing",
+    ),
+    mutant("grows_at_once", "an elastic gang restarts at every checkpoint", "gangs_repaired"),
+    mutant("hash_by_member", "the state's hash differs between coordinators", "replicas_agree"),
+    mutant(
+        "late_checkpoint_published",
+        "a replaced attempt publishes a checkpoint",
+        "checkpoints_fenced",
+    ),
+    mutant("hold_ignored", "jobs that a user has held start", "waits_respected"),
+    mutant(
+        "infra_pays_user",
+        "node faults use up the retries for user faults",
+        "retries_within_budget",
+    ),
+    mutant(
+        "job_lease_ignored",
+        "a node is marked Lost before a job's longer lease has expired",
+        "strict_cut",
+    ),
+    mutant(
+        "last_heard_is_lost",
+        "after a partition, nodes are marked Lost before they can reconnect",
+        "outage",
+    ),
+    mutant("leader_not_fenced", "commands of deposed leaders take effect", "leader_fenced"),
+    mutant(
+        "leave_is_silence",
+        "heartbeats missed during an agent's maintenance count afterwards",
+        "leave_is_no_silence",
+    ),
+    mutant("limit_keeps_granted", "granted tasks start despite a lowered quota", "limits_kept"),
+    mutant(
+        "limit_not_kept",
+        "later jobs take the quota that an earlier one waits for",
+        "queue_order",
+    ),
+    mutant("limit_not_told", "nodes do not receive time limits", "time_limits_kept"),
+    mutant("locality_ignored", "placement ignores cached inputs", "queue_order"),
+    mutant("lost_is_success", "an attempt on a lost node counts as successful", "exit_status_true"),
+    mutant(
+        "made_to_be_killed",
+        "a node with an expired lease prepares an assignment and then kills it",
+        "losses_explained",
+    ),
+    mutant("never_recalled", "unstarted tasks of a chain are never withdrawn", "waits_respected"),
+    mutant(
+        "number_used_twice",
+        "an attempt number that a lost node may have used is reused",
+        "attempts_rise",
+    ),
+    mutant("old_memory_trusted", "an agent trusts a disk that was rolled back", "start_once"),
+    mutant(
+        "outage_ends_jobs",
+        "arbiters' confirmation of an outage does not extend the fence time",
+        "outage",
+    ),
+    mutant("quiet_time_lost", "the cluster time stops between log entries", "time_not_lost"),
+    mutant("quota_released_twice", "an allocation's quota is released twice", "no_panic"),
+    mutant(
+        "roll_not_awaited",
+        "the arbiter set is rotated before all nodes have persisted it",
+        "fenced_cut",
+    ),
+    mutant("shrunk_has_all", "an overcommitted node counts as entirely free", "less_is_no_loss"),
+    mutant("shrunk_is_broken", "allocating on a node that has shrunk panics", "no_panic"),
+    mutant(
+        "stopped_is_success",
+        "a stopped gang that saves and exits with 0 counts as successful",
+        "stopped_is_no_success",
+    ),
     mutant(
         "survivors_blamed",
-        "ranks that miss a lost peer failed by themselves",
+        "ranks that fail after a peer's loss count as a user fault",
         "gangs_repaired",
     ),
-    mutant("survivors_not_kept", "what a gang has left goes to the queue", "gangs_repaired"),
-    mutant("throttle_keeps_granted", "places that were granted stay for ever", "limits_kept"),
-    mutant("throttle_ignored", "arrays run more tasks than they may", "limits_kept"),
-    mutant("typo_blames_machine", "what users do wrong counts against nodes", "cordons_explained"),
-    mutant("unknown_is_success", "what nobody saw ended well", "exit_status_true"),
-    mutant("usage_forgotten", "what is lost is not billed", "usage_adds_up"),
+    mutant("survivors_not_kept", "surviving nodes are not reserved", "gangs_repaired"),
+    mutant(
+        "throttle_keeps_granted",
+        "granted array tasks start despite a lowered throttle",
+        "limits_kept",
+    ),
+    mutant("throttle_ignored", "arrays exceed their throttle", "limits_kept"),
+    mutant("typo_blames_machine", "user errors count against nodes", "cordons_explained"),
+    mutant("unknown_is_success", "an unknown exit counts as a success", "exit_status_true"),
+    mutant("usage_forgotten", "lost attempts are not billed", "usage_adds_up"),
     // Managed pools.
     mutant("create_retried_elsewhere", "a create call is retried in another zone", "vm_unique"),
     mutant("delete_unconfirmed", "an accepted delete call counts as done", "dead_is_off"),
     mutant("late_create_ignored", "a VM that appears after its deletion stays", "no_vm_leaked"),
-    mutant("not_found_trusted", "a VM that is not visible yet counts as gone", "dead_is_off"),
+    mutant("not_found_trusted", "a VM that is not visible yet counts as deleted", "dead_is_off"),
     mutant("unknown_deleted", "a VM without an intent is deleted", "only_own_deleted"),
     mutant("boot_timeout_ignored", "a VM may boot for ever", "every_job_finishes"),
     mutant("deadline_not_awaited", "the leader sleeps through deadlines", "wakes_on_time"),
     mutant("drained_not_rebooted", "a draining node that is lost is deleted", "results_kept"),
     mutant("idle_kept", "idle machines are never removed", "pool_settles"),
     mutant("partition_ignored", "nodes behind a partition are replaced", "partition_survived"),
-    mutant("deleting_not_counted", "a VM is replaced before it is gone", "max_respected"),
+    mutant("deleting_not_counted", "a VM is replaced before it is deleted", "max_respected"),
     mutant("reclaim_charged", "a reclaim without notice uses a retry", "reclaim_is_free"),
     mutant("resize_ignored", "a pool stays above a lowered maximum", "max_respected"),
     mutant("unsaved_deleted", "a node that could not save results is deleted", "results_kept"),
-    mutant("unlisted_is_gone", "a VM that a list lacks counts as deleted", "dead_is_off"),
+    mutant(
+        "unlisted_is_gone",
+        "a VM that is missing from a listing counts as deleted",
+        "dead_is_off",
+    ),
     mutant("waste_ignored", "VMs that do no work are replaced without an alarm", "waste_bounded"),
     mutant("pool_never_stops", "the circuit breaker half-opens for ever", "waste_bounded"),
     mutant("budget_ignored", "an exhausted budget stops no order", "budget_respected"),
@@ -142,23 +206,35 @@ pub const MUTANTS: &[Mutant] = &[
     mutant("always_promoted", "aging promotes all jobs of a user", "priority_respected"),
     mutant("anything_preemptible", "any job is a victim", "preemption_allowed"),
     mutant("backfill_overruns", "backfilled jobs outlast the start of a hold", "start_not_delayed"),
-    mutant("freed_not_held", "any job gets what preemption has freed", "freed_resources_held"),
+    mutant(
+        "freed_not_held",
+        "any job gets the resources that preemption has freed",
+        "freed_resources_held",
+    ),
     mutant("guarantee_not_reclaimed", "borrowed GPUs are never reclaimed", "guarantee_kept"),
     mutant("guarantee_preempted", "a guarantee protects no job", "guarantee_kept"),
-    mutant("hold_never_extends", "a hold stays behind a job without a limit", "no_starvation"),
+    mutant(
+        "hold_never_extends",
+        "a hold waits for a job without a time limit, and never extends to more nodes",
+        "no_starvation",
+    ),
     mutant("min_run_ignored", "jobs are preempted right after their start", "preemption_allowed"),
     mutant("never_promoted", "aging promotes no job", "no_starvation"),
-    mutant("no_holds", "whatever fits is started", "start_not_delayed"),
-    mutant("preempts_any_priority", "jobs preempt their superiors", "priority_respected"),
+    mutant("no_holds", "any job that fits starts, regardless of holds", "start_not_delayed"),
+    mutant("preempts_any_priority", "jobs preempt jobs of higher priority", "priority_respected"),
     mutant("priority_ignored", "priority only orders one user's jobs", "priority_respected"),
     mutant(
         "reservation_ignored",
         "other workspaces start on reserved nodes",
         "reservation_exclusive",
     ),
-    mutant("reservation_not_cleared", "jobs run on into a reservation", "reservation_exclusive"),
-    mutant("usage_ignored", "fair share orders by submission", "fair_share_respected"),
-    mutant("victims_not_spared", "every chosen victim is stopped", "victims_needed"),
+    mutant(
+        "reservation_not_cleared",
+        "jobs keep running after a reservation begins",
+        "reservation_exclusive",
+    ),
+    mutant("usage_ignored", "fair share sorts jobs by submission time", "fair_share_respected"),
+    mutant("victims_not_spared", "unnecessary victims are preempted", "victims_needed"),
 ];
 
 /// The maximum number of seeds to try for one mutant, as a command-line argument.
@@ -182,8 +258,8 @@ pub enum Verdict {
     Missed,
 }
 
-/// Returns the path of a simulator that includes the mutants: this program if it does, or else one
-/// that it builds.
+/// Returns the path of a simulator that includes the mutants. That is this program if it includes
+/// them; otherwise, such a simulator is built first.
 ///
 /// # Errors
 /// If cargo cannot be started, or if the build fails. The error then holds cargo's stderr.
@@ -238,9 +314,12 @@ pub fn try_mutant(program: &Path, mutant: &Mutant, threads: usize) -> std::io::R
     let scan_arguments =
         vec![subcommand, "--from", &first_seed, "--seeds", seed_count, "--threads", &threads];
     for arguments in replay_arguments.into_iter().chain([scan_arguments]) {
-        let Some(line) = find_violation(&arguments, Some(mutant.name))? else { continue };
-        let control_violation = find_violation(&[subcommand, "--seed", seed_of(&line)], None)?;
-        return Ok(control_violation.map_or(Verdict::Caught(line), Verdict::FailsWithoutMutant));
+        let Some(violation_line) = find_violation(&arguments, Some(mutant.name))? else { continue };
+        let control_violation =
+            find_violation(&[subcommand, "--seed", seed_of(&violation_line)], None)?;
+        return Ok(
+            control_violation.map_or(Verdict::Caught(violation_line), Verdict::FailsWithoutMutant)
+        );
     }
     Ok(Verdict::Missed)
 }

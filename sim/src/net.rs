@@ -88,7 +88,7 @@ impl Network {
         self.block_counts[self.party_index(from) * self.party_count + self.party_index(to)] > 0
     }
 
-    /// Whether so many messages are dropped or delayed that leases may expire.
+    /// Whether so many messages are dropped, or delayed for so long, that leases may expire.
     #[must_use]
     pub fn endangers_leases(&self) -> bool {
         let (_, delay_us_max) = self.delay_range_us;

@@ -23,8 +23,7 @@ use yard_core::event::{Applied, Event};
 use yard_core::state::State;
 use yard_scheduler::{RoundResult, SchedulerInputs};
 
-/// How far a coordinator's cluster time may lag behind the leader's, since it takes a message to
-/// propagate.
+/// How far a coordinator's cluster time may lag behind the leader's, because of message delays.
 const CLOCK_LAG_MS_MAX: u64 = 500;
 
 impl World {
@@ -76,7 +75,7 @@ impl World {
         self.on_entry_applied(member_index, log_index, &results);
     }
 
-    /// Passes the cluster time with which a leader has stamped an entry to the invariants.
+    /// Notifies the invariants that a leader has stamped a log entry with `cluster_ms`.
     pub fn observe_stamp(&mut self, cluster_ms: u64) {
         let now_us = self.now_us;
         let enrolled_count = self.members.iter().filter(|member| member.is_enrolled).count();
@@ -85,6 +84,7 @@ impl World {
         let knows_time = |member: &Member| {
             member.is_up && member.cluster_now_ms(now_us) + CLOCK_LAG_MS_MAX > cluster_ms
         };
+        // A count of 0 marks a coordinator that is down or lacks the time.
         let start_counts: Vec<u32> = self
             .members
             .iter()
@@ -93,8 +93,8 @@ impl World {
         let start_count_pairs =
             start_counts.iter().zip(&self.start_counts_at_last_stamp).zip(&self.members);
         let uninterrupted_count = start_count_pairs
-            .filter(|((current, previous), member)| {
-                member.is_enrolled && **current > 0 && current == previous
+            .filter(|((current_count, previous_count), member)| {
+                member.is_enrolled && **current_count > 0 && current_count == previous_count
             })
             .count();
         let majority_stayed_up = uninterrupted_count > enrolled_count / 2;

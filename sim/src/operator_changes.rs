@@ -1,4 +1,5 @@
-//! Queries about how a new limit, hold or drain affects allocations that were granted before it.
+//! Queries about how a new quota, a held job or a drain affects allocations that were granted
+//! earlier.
 
 use yard_common::state::AttemptState;
 use yard_core::command::{
@@ -44,8 +45,8 @@ fn is_usage_above_limit(state: &State, scope: QuotaScope, limit: &QuotaLimits) -
     })
 }
 
-/// The coverage point that an applied command has reached, if the command affects existing
-/// allocations.
+/// The coverage point (a rare situation that the simulator counts) that an applied command has
+/// reached, if the command affects existing allocations.
 #[must_use]
 pub fn reached_coverage_point(state: &State, command: &Command) -> Option<&'static str> {
     let mut allocations = state.allocations.iter().map(|(_, allocation)| allocation);

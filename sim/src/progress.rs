@@ -57,8 +57,9 @@ impl World {
         }
     }
 
-    /// Proposes parameters for trials that have none, and the abort of searches where that is due.
-    /// The leader does so even if its earlier proposals for the same trials are not applied yet.
+    /// Proposes parameters for trials that have none, and proposes to abort the searches that are
+    /// due for it. The leader does so even if its earlier proposals for the same trials are not
+    /// applied yet.
     pub(crate) fn advance_searches(&mut self, leader_index: usize) {
         if self.scenario.seed < FIRST_SEARCH_SEED {
             return;
@@ -99,13 +100,17 @@ impl World {
         for (id, permit) in running_assignments {
             let progress = match permit.as_deref() {
                 Some(Permit::Rungs(rungs_passed)) => {
-                    let value = if self.rng.chance_permille(30) {
+                    let metric_value = if self.rng.chance_permille(30) {
                         f64::NAN
                     } else {
                         self.rng.below(20) as f64
                     };
-                    let score = Score::new(value);
-                    let step = 4.min(u64::from(*rungs_passed) + self.rng.pick(&[0, 1, 1, 1, 2]));
+                    let score = Score::new(metric_value);
+                    let step_max = 4;
+                    let step = u64::min(
+                        step_max,
+                        u64::from(*rungs_passed) + self.rng.pick(&[0, 1, 1, 1, 2]),
+                    );
                     let rung_scores = vec![score; step as usize];
                     let last_observation = Some(MetricObservation { step, score });
                     Progress::Trial(TrialReport {

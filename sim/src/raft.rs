@@ -54,7 +54,7 @@ impl World {
         match &snapshot {
             Some(snapshot) => {
                 let state = State::from_bytes(&snapshot.bytes);
-                member.state = state.expect("a snapshot reads back");
+                member.state = state.expect("a snapshot is readable");
                 member.last_applied = snapshot.last_position;
             }
             None => {
@@ -164,8 +164,8 @@ impl World {
         let member = &mut self.members[member_index];
         let (last_flush_starts_at_us, last_flush_ends_at_us) = member.next_flush_span_us;
         if self.now_us >= last_flush_starts_at_us {
-            // The last flush has already started, so this write needs a new one. All writes that
-            // arrive before the new flush starts share it.
+            // The last flush has already started, so this write needs a new one. The new flush
+            // covers all writes that arrive before it starts.
             let starts_at_us = last_flush_ends_at_us.max(self.now_us);
             member.next_flush_span_us = (starts_at_us, starts_at_us + flush_duration_us);
         }
@@ -351,7 +351,7 @@ impl World {
     pub fn step_down(&mut self, member_index: usize) {
         let previous_role = std::mem::replace(&mut self.members[member_index].role, Role::Follower);
         let Role::Leader(mut leadership) = previous_role else { return };
-        self.write_trace(|_| format!("member {member_index} leads no more"));
+        self.write_trace(|_| format!("member {member_index} steps down"));
         self.members[member_index].leader_hint = None;
         let proposals: Vec<_> = leadership.queued_proposals.drain(..).collect();
         if !proposals.is_empty() && self.rng.chance_permille(500) {
@@ -443,7 +443,7 @@ impl World {
         }
         progress.has_responded &= !is_heartbeat;
         if progress.next_index <= base.index {
-            let snapshot = member.disk.snapshot.clone().expect("a base comes from a snapshot");
+            let snapshot = member.disk.snapshot.clone().expect("a compacted log has a snapshot");
             progress.next_index = snapshot.last_position.index + 1;
             let install = Message::InstallSnapshot { leader, snapshot, commit_index };
             self.record_coverage("snapshot sent to a member that was far behind");
@@ -456,7 +456,7 @@ impl World {
         let end_index = last_index.min(first_index + APPEND_ENTRIES_MAX - 1);
         progress.next_index = end_index + 1;
         let previous_position =
-            member.disk.position(first_index - 1).expect("next is within the log");
+            member.disk.position(first_index - 1).expect("the next index is within the log");
         let entries = (first_index..=end_index)
             .filter_map(|index| member.disk.entry(index).cloned())
             .collect();
@@ -523,7 +523,7 @@ impl World {
                 continue;
             }
             if index <= member.disk.last_position().index {
-                assert!(index > member.commit_index, "entry {index} is committed and would be cut");
+                assert!(index > member.commit_index, "entry {index} is committed and must stay");
                 member.disk.truncate(index - 1);
                 has_truncated = true;
             }
@@ -544,7 +544,7 @@ impl World {
             self.acknowledge_entries(member_index, matched_index);
         } else {
             let disk = &self.members[member_index].disk;
-            let position = disk.position(matched_index).expect("it was just compared");
+            let position = disk.position(matched_index).expect("the log has the matched entry");
             self.start_flush(member_index, PendingWrite::Log { last_position: position });
         }
         self.apply_committed(member_index);
@@ -564,7 +564,7 @@ impl World {
         let member = &mut self.members[member_index];
         if snapshot.last_position.index > member.last_applied.index {
             member.disk.compact(Rc::clone(snapshot));
-            let state = State::from_bytes(&snapshot.bytes).expect("a snapshot reads back");
+            let state = State::from_bytes(&snapshot.bytes).expect("a snapshot is readable");
             member.state = state;
             member.last_applied = snapshot.last_position;
             member.advance_cluster_clock(member.state.now_ms(), now_us);

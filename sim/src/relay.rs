@@ -65,8 +65,9 @@ impl World {
         }
     }
 
-    /// Updates an agent's routes. An unresponsive coordinator gets a relay through one that
-    /// responds directly, and a relayed route becomes direct once its link works again.
+    /// Updates an agent's routes. If a coordinator does not respond, the agent relays through
+    /// another one that responds directly. A relayed route becomes direct again once the direct
+    /// link works.
     pub fn update_routes(&mut self, machine_index: usize) {
         let now_us = self.now_us;
         for member_index in 0..self.members.len() {
@@ -86,18 +87,19 @@ impl World {
                 let is_responsive = now_us <= relay_route.last_response_at_us + RESPONSE_TIMEOUT_US;
                 (is_direct && is_responsive).then_some(relay_index)
             };
-            let relays: Vec<usize> =
+            let relay_indexes: Vec<usize> =
                 agent.routes.iter().enumerate().filter_map(usable_relay).collect();
-            let relay = if is_direct_link_restored || relays.is_empty() {
+            let chosen_relay = if is_direct_link_restored || relay_indexes.is_empty() {
                 None
             } else {
-                Some(self.rng.pick(&relays))
+                Some(self.rng.pick(&relay_indexes))
             };
-            if relay.is_some() && self.members[member_index].is_active_leader() {
+            if chosen_relay.is_some() && self.members[member_index].is_active_leader() {
                 self.record_coverage("leader reached through another member");
             }
             if let Some(agent) = &mut self.machines[machine_index].agent {
-                agent.routes[member_index] = Route { relay, chosen_at_us: now_us, ..route };
+                agent.routes[member_index] =
+                    Route { relay: chosen_relay, chosen_at_us: now_us, ..route };
             }
         }
     }

@@ -79,7 +79,8 @@ pub struct Totals {
     pub stats: Stats,
     /// The total simulated time.
     pub virtual_duration_us: u64,
-    /// The fewest applied commands, finished tasks and faults in any run without a violation.
+    /// Three minimums over the runs without a violation: of applied commands, finished tasks and
+    /// faults.
     pub run_minimums: Option<(u64, u64, u64)>,
     /// How many runs reached each coverage point.
     pub coverage: Coverage,
@@ -135,7 +136,7 @@ pub fn run_seeds(
                     let Some(seed) = seeds.get(seed_index) else { return };
                     let should_trace = false;
                     let outcome = run_seed(*seed, should_trace);
-                    let mut totals = totals.lock().expect("a run does not panic here");
+                    let mut totals = totals.lock().expect("`run_seed` catches its panics");
                     totals.add(outcome);
                     on_progress(totals.seed_count);
                     if totals.violations.len() >= violations_max {
@@ -145,5 +146,5 @@ pub fn run_seeds(
             });
         }
     });
-    totals.into_inner().expect("a run does not panic here")
+    totals.into_inner().expect("`run_seed` catches its panics")
 }

@@ -36,8 +36,9 @@ pub struct Scenario {
     pub snapshot_interval_entries: u64,
     /// The most tasks in one chain.
     pub chain_len_max: u32,
-    /// The number of commands that the run should apply. Clients send new requests until their
-    /// earlier ones are likely to produce that many, and faults continue until they are applied.
+    /// The number of commands that the run should apply. Clients send new requests until the
+    /// earlier requests are likely to produce that many commands. Faults continue until the
+    /// commands are applied.
     pub commands_target: u64,
 }
 

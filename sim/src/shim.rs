@@ -15,7 +15,7 @@ use yard_core::agent::{
 };
 
 /// How long after a task's time limit the shim waits for the coordinator to stop the task, before
-/// it does so itself.
+/// it stops the task itself.
 const TIME_LIMIT_SLACK_MS: u64 = 2_000;
 const SIGKILL: i32 = 9;
 const SIGTERM: i32 = 15;
@@ -139,7 +139,7 @@ impl Shim {
     /// The task and attempt that started last.
     fn last_started_task(&self) -> (TaskIndex, AttemptNumber) {
         let position = self.started_count - 1;
-        self.chain.tasks().nth(position as usize).expect("positions are of the chain")
+        self.chain.tasks().nth(position as usize).expect("a started task is in the chain")
     }
 }
 
@@ -287,7 +287,7 @@ impl World {
     }
 
     /// Models jobs whose ranks, when the cluster stops them, ask their peers on other machines to
-    /// save and exit. The peers do so before the coordinator can stop them. Only jobs with an even
+    /// save and exit. The peers exit before the coordinator can stop them. Only jobs with an even
     /// id behave this way.
     fn ask_peers_to_exit(&mut self, machine_index: usize, id: AssignmentId) {
         let Some(agent) = &self.machines[machine_index].agent else { return };
@@ -296,7 +296,8 @@ impl World {
             stop.cause.fault() == Fault::Reclaim
                 || matches!(stop.cause, ExitCause::TimedOut | ExitCause::NodeLost)
         });
-        if !is_stopped_by_cluster || record.assignment.job.0 % 2 == 1 {
+        let has_odd_job_id = record.assignment.job.0 % 2 == 1;
+        if !is_stopped_by_cluster || has_odd_job_id {
             return;
         }
         let is_peer = |execution: &&Execution| {

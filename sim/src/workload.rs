@@ -19,7 +19,7 @@ use yard_core::job::{
 use yard_core::notice::{NoticeKind, NoticeReport};
 use yard_core::retry::RetryPolicy;
 
-/// Lower than any priority that other jobs are submitted with or adjusted to.
+/// Lower than any priority that other jobs get at submission or by an adjustment.
 const LOWEST_PRIORITY: i32 = -6;
 
 /// A generator of random commands.
@@ -29,7 +29,8 @@ pub struct Workload {
     /// The probabilities that a job's isolation is `strict` or `tolerant`. Other jobs are `fenced`.
     strict_permille: u64,
     tolerant_permille: u64,
-    /// The shortest and the longest run time of any task. Each job draws its own maximum.
+    /// The shortest and the longest run time of any task. Each job draws its own maximum within
+    /// this range.
     run_time_range_ms: (u64, u64),
     array_len_max: u64,
 }
@@ -71,8 +72,8 @@ impl Workload {
     }
 
     /// A random job, and how its tasks behave. The job may depend on one of `known_jobs`, which
-    /// lists job ids with the lengths of their arrays. `request_number` varies the job without
-    /// random draws.
+    /// lists job ids with the lengths of their arrays. Some settings are derived from
+    /// `request_number` instead of being drawn at random.
     pub fn draw_submission(
         &mut self,
         request_number: u64,
@@ -80,15 +81,15 @@ impl Workload {
         known_jobs: &[(JobId, Option<u32>)],
     ) -> (JobSubmission, JobBehavior) {
         let mut compiled = self.draw_single_task_job();
-        let kind_percentile = self.rng.below(100);
-        if kind_percentile < 35 {
+        let job_kind_draw = self.rng.below(100);
+        if job_kind_draw < 35 {
             let len = self.rng.log_uniform(2, self.array_len_max) as u32;
             let failures_max = self.rng.chance_permille(150).then(|| self.rng.below(3) as u32);
             let running_max = self.rng.chance_permille(300).then(|| self.rng.between(1, 4) as u32);
             let tasks = TaskRange { first: self.rng.below(3) as u32, len };
             compiled.array =
                 Some(Array { tasks, running_max, failures_max, user_indices: Vec::new() });
-        } else if kind_percentile < 60 {
+        } else if job_kind_draw < 60 {
             self.make_gang(&mut compiled);
             add_spares_or_elasticity(&mut compiled, request_number);
         }
@@ -262,8 +263,8 @@ impl Workload {
             1 => compiled.dependencies.on_any_outcome.push(job),
             2 => compiled.dependencies.on_failure.push(job),
             _ => {
-                // A per-index dependency. Arrays start at index 0 to 2, so the indexes may differ,
-                // and then the submission is refused.
+                // A per-index dependency needs two arrays with the same indexes. Arrays start at
+                // index 0, 1 or 2, so the indexes may differ, and the submission is then refused.
                 if let (Some(array), Some(array_len)) = (&mut compiled.array, array_len) {
                     array.tasks.len = array_len;
                     compiled.dependencies.per_index.push(job);
@@ -284,6 +285,7 @@ impl Workload {
             let first = self.rng.below(u64::from(array_len)) as u32;
             TaskRange { first, len: 1 + self.rng.below(u64::from(array_len - first)) as u32 }
         });
+        // The width of each range is the weight of its command.
         match self.rng.below(100) {
             0..25 => JobCommand::Cancel { job, tasks, reason },
             25..35 => JobCommand::Requeue { job, tasks },
@@ -366,7 +368,7 @@ impl Workload {
         self.rng.between(SECOND / 2, 2 * SECOND)
     }
 
-    /// A random number below `end`, for the choices that clients make themselves.
+    /// A random number below `end`, for a client's choices outside this generator.
     pub fn draw_below(&mut self, end: u64) -> u64 {
         self.rng.below(end)
     }

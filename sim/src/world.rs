@@ -26,7 +26,8 @@ use yard_core::lease::Renewal;
 /// unfinished tasks.
 const FINISH_TIMEOUT_US: Micros = 2_400 * SECOND;
 
-/// The true time after which faults stop, even if the run has not reached its command target.
+/// The true time after which faults stop, even if the run has applied fewer commands than its
+/// scenario's target.
 const BUSY_PHASE_MAX_US: Micros = 150 * SECOND;
 
 /// The phase of a run.
@@ -105,8 +106,8 @@ pub struct World {
     pub violation: Option<Violation>,
     /// The highest log index that any coordinator has applied.
     pub highest_applied_index: u64,
-    /// Each coordinator's start count when a leader last stamped an entry with the cluster's time;
-    /// 0 if the coordinator was down, or its cluster time was far behind.
+    /// Each coordinator's start count when a leader last stamped an entry with the cluster time; 0
+    /// if the coordinator was down, or its cluster time was far behind.
     pub start_counts_at_last_stamp: Vec<u32>,
     /// The number of control streams that agents have opened, and so the id of the latest.
     pub streams_opened: u64,
@@ -127,7 +128,7 @@ pub struct World {
     last_audit_at_us: Micros,
     /// The id of the first job that is submitted after the last fault.
     pub first_job_after_faults: JobId,
-    /// In the closing phase: the time since which the cluster has been settled.
+    /// In the `Settling` phase: since when the cluster has been settled.
     settled_at_us: Option<Micros>,
 }
 
@@ -143,8 +144,9 @@ impl World {
         let mut truth = GroundTruth::new(seed);
         let machines = create_machines(&scenario, &mut rng, &mut truth);
         // Client 0 is the operator. The last two clients share one user.
-        let clients: Vec<_> =
-            (0..scenario.client_count as u32).map(|index| Client::new(index.min(2))).collect();
+        let clients: Vec<_> = (0..scenario.client_count as u32)
+            .map(|client_index| Client::new(client_index.min(2)))
+            .collect();
         World {
             now_us: 0,
             event_queue: EventQueue::default(),
@@ -482,7 +484,7 @@ impl World {
                 }
             }
             Phase::Healing => {
-                // Faults that were scheduled during the busy phase may have occurred since.
+                // Faults that were scheduled during the `Faulting` phase may have occurred since.
                 self.heal_all_faults();
                 match self.describe_unfinished_early_job() {
                     Some(unfinished_work) => self.check_finish_timeout(unfinished_work),

@@ -1,4 +1,5 @@
-//! The coordinators of a trial: one shared state, three lease grantors, and a failure detector.
+//! The coordinators of the partition simulation: one shared state, three lease grantors, and a
+//! failure detector.
 
 use crate::clock::{Clock, Micros};
 use crate::machine::Machine;
@@ -20,7 +21,7 @@ use yard_core::lease::{LeaseTimes, LeaseVote, NodeLease, PromiseRecord};
 use yard_core::state::State;
 
 /// How long `fenced` ranks outlive their node's last renewal: the shortest valid fence time, which
-/// keeps trials short.
+/// keeps runs short.
 pub(super) const FENCE_TIME_MS: u64 = yard_common::limits::FENCE_MS_MIN;
 pub(super) const MEMBER_COUNT: usize = 3;
 const LEADER: LeaderId = LeaderId { term: 1, member: MemberId(1) };
@@ -42,7 +43,9 @@ pub(super) struct Leadership {
     pub(super) detector: FailureDetector,
     /// The lease that each node last reported as valid, and when, by the leader's boot clock.
     pub(super) held_leases: BTreeMap<NodeId, (LeaseId, u64)>,
-    /// For each arbiter, the leases for which it must promise not to vouch.
+    /// For each arbiter, the leases for which it must promise not to vouch. To vouch is to confirm
+    /// to a node without a lease that the coordinators are unavailable, so that its ranks may keep
+    /// running.
     pub(super) requested_promises: BTreeMap<NodeId, Vec<NodeLease>>,
 }
 
@@ -100,7 +103,7 @@ impl Cluster {
     }
 
     fn commit_or_panic(&mut self, actor: Actor, command: Command) -> Reply {
-        self.commit(actor, &command).unwrap_or_else(|| panic!("{command:?} is refused"))
+        self.commit(actor, &command).unwrap_or_else(|| panic!("{command:?} was rejected"))
     }
 
     /// Adds a node, and places one job on it for each of `isolations`.
@@ -124,7 +127,7 @@ impl Cluster {
             submission.compiled.shape.groups[0].gpus = Default::default();
             let submit_command = Command::Job(JobCommand::Submit(submission.into()));
             let Reply::Job(job) = self.commit_or_panic(ADMIN, submit_command) else {
-                panic!("there is no job")
+                panic!("the submission created no job")
             };
             let assignment = AssignmentChoice {
                 node: NodeId(node_index as u32),
@@ -137,7 +140,11 @@ impl Cluster {
             self.commit_or_panic(Actor::Leader, Command::Plan(plan));
         }
         let allocation_count = self.state.nodes[NodeId(node_index as u32)].allocations.len();
-        assert_eq!(allocation_count, isolations.len(), "node {node_index} has room for its work");
+        assert_eq!(
+            allocation_count,
+            isolations.len(),
+            "node {node_index} must fit all of its jobs"
+        );
     }
 
     /// Starts a coordinator, which knows only the replicated state and its own promises.

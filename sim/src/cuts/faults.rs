@@ -1,16 +1,16 @@
-//! The random faults of a trial, and their timing.
+//! The random faults of one run of the partition simulation, and their timing.
 
 use super::cluster::MEMBER_COUNT;
 use crate::clock::{MS, Micros, SECOND};
 use crate::message::Party;
 use crate::rng::Rng;
 
-/// The time without faults at the start of a trial, in which the nodes join and get leases.
+/// The time without faults at the start of a run, in which the nodes join and get leases.
 const WARMUP_US: Micros = 3 * SECOND;
 /// The bit mask that selects every coordinator.
 const ALL_MEMBERS_MASK: u64 = 0b111;
 
-/// The kinds of faults that a trial has.
+/// The kinds of faults that a run has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FaultProfile {
     /// Coordinators stop and restart, and nothing else fails.
@@ -92,7 +92,7 @@ pub(super) struct Episode {
     pub(super) ends_at_us: Micros,
 }
 
-/// Draws the faults of a trial that starts with `node_count` nodes.
+/// Draws the faults of a run that starts with `node_count` nodes.
 pub(super) fn draw_episodes(
     rng: &mut Rng,
     profile: FaultProfile,
@@ -104,6 +104,7 @@ pub(super) fn draw_episodes(
     let episode_count =
         if profile == FaultProfile::SingleNodeIsolated { 1 } else { rng.between(1, 6) };
     let draw_episode = |_| {
+        // The width of each range below is the weight of its fault.
         let fault = match (profile, rng.below(20)) {
             (FaultProfile::SingleNodeIsolated, _) => {
                 let node_mask = 1 << rng.below(node_count as u64);
@@ -144,8 +145,8 @@ pub(super) fn draw_episodes(
     (0..episode_count).map(draw_episode).collect()
 }
 
-/// Draws one partition per node from all coordinators. All start together, and heal within three
-/// seconds of each other.
+/// Draws one partition for each node, which separates it from all coordinators. The partitions
+/// start together, and heal within three seconds of each other.
 fn draw_coordinator_isolation(rng: &mut Rng, node_count: usize) -> Vec<Episode> {
     let healing_starts_at_us = WARMUP_US + rng.between(5_000, 30_000) * MS;
     let draw_episode = |node_index: usize| {
@@ -167,6 +168,7 @@ fn draw_coordinator_isolation(rng: &mut Rng, node_count: usize) -> Vec<Episode> 
 fn draw_partition(rng: &mut Rng, node_mask: u64) -> Partition {
     Partition {
         node_mask,
+        // Half of the partitions cover all coordinators, a third cover two, and the rest one.
         member_mask: rng.pick(&[0b111, 0b111, 0b111, 0b011, 0b110, 0b001]),
         separates_other_nodes: rng.chance_permille(500),
         blocked_directions: rng.pick(&[

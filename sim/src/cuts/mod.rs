@@ -1,6 +1,7 @@
-//! A small, fast simulation of only network partitions ("cuts") and coordinator outages. It tests
-//! the real leases, arbiters and failure detector, in fleets of up to thirty nodes whose jobs never
-//! finish. One seed is called a *trial* here, which is unrelated to the trials of a search.
+//! A small, fast simulation of only network partitions and coordinator outages: `yard-sim cuts`. It
+//! tests the real leases, arbiters and failure detector, in fleets of up to thirty nodes whose jobs
+//! never finish. Each seed is one run. The subcommand's output and the rule names call a partition
+//! a "cut", and a run a "trial".
 //!
 //! The full simulator takes a thousand times as long per partition, and rarely produces an outage
 //! right after one. This one has no Raft: there is a single state, which can change while a
@@ -8,10 +9,10 @@
 //!
 //! | rule | what must hold |
 //! |---|---|
-//! | `strict_cut` | `strict` ranks are dead when their node is lost |
-//! | `fenced_cut` | `fenced` ranks are dead one fence time after their node is lost |
-//! | `outage` | no `fenced` rank is killed because all nodes lost the coordinators |
-//! | `lone_cut` | a single partitioned node is soon lost, and kills its ranks in the fence time |
+//! | `strict_cut` | `strict` ranks are dead when their node is marked `Lost` |
+//! | `fenced_cut` | `fenced` ranks are dead one fence time after their node is marked `Lost` |
+//! | `outage` | no `fenced` rank is killed because no node reaches the coordinators |
+//! | `lone_cut` | a single partitioned node is soon `Lost`, and kills its ranks in time |
 
 mod cluster;
 mod faults;
@@ -24,7 +25,7 @@ use trial::Trial;
 /// The names of the rules.
 pub const RULES: [&str; 4] = ["strict_cut", "fenced_cut", "outage", "lone_cut"];
 
-/// Totals over all trials.
+/// Totals over all runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TrialTotals {
     pub trials: u64,
@@ -40,8 +41,8 @@ pub struct TrialTotals {
     pub overlap_ms_max: u64,
 }
 
-/// Runs trials from seed 1 on, until `strict` and `fenced` ranks have each been through
-/// `partition_count` partitions.
+/// Runs seeds from 1 on, until `strict` and `fenced` ranks have each been through `partition_count`
+/// partitions.
 ///
 /// # Errors
 /// The first violation of a rule, with its seed.

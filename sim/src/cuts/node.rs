@@ -1,5 +1,5 @@
-//! A node of a trial: its lease, its arbiter settings ("terms", unrelated to Raft's), and ranks
-//! that run until their kill deadline.
+//! A node of the partition simulation: its lease, its arbiter settings ("terms", unrelated to
+//! Raft's), and ranks that run until their kill deadline.
 
 use crate::clock::{Clock, MS, Micros};
 use yard_common::id::{LeaseId, NodeId};
@@ -15,7 +15,8 @@ const KILL_DURATION_US: Micros = 200 * MS;
 /// The ranks of one job.
 pub(super) struct Ranks {
     pub(super) isolation: Isolation,
-    /// When the last rank is dead. May be in the future, once the stop signal has been sent.
+    /// When the last rank dies. It is set when the stop signal is sent, and so may be in the
+    /// future.
     pub(super) dead_at_us: Option<Micros>,
 }
 
@@ -39,6 +40,7 @@ pub(super) struct Node {
     /// The deadlines that the shims read. `None` until the node has its first lease and terms; no
     /// rank runs before then.
     deadlines: Option<LeaseDeadlines>,
+    /// The ranks of each job on the node.
     pub(super) ranks: Vec<Ranks>,
     /// When the node was first marked `Lost`.
     pub(super) lost_at_us: Option<Micros>,

@@ -1,5 +1,5 @@
-//! One trial: simulates a fleet and its faults in steps of 250 ms, and checks the rules after each
-//! step.
+//! One run of the partition simulation: simulates a fleet and its faults in steps of 250 ms, and
+//! checks the rules after each step.
 
 use super::TrialTotals;
 use super::cluster::{Cluster, FENCE_TIME_MS, Leadership, MEMBER_COUNT};
@@ -19,7 +19,7 @@ use yard_core::lease::{
 };
 
 const STEP_US: Micros = 250 * MS;
-/// How long a trial continues after its last fault has healed.
+/// How long a run continues after its last fault has healed.
 const COOLDOWN_US: Micros = 2 * SECOND;
 /// The time that a slow clock and the kill may add to the fence time.
 const FENCE_SLACK_US: Micros = 250 * MS;
@@ -46,7 +46,8 @@ enum Message {
         query: VouchQuery,
         sent_at_ms: u64,
     },
-    /// An arbiter vouches for the node that polled it at `sent_at_ms`.
+    /// An arbiter vouches for the node that polled it at `sent_at_ms`: it has no lease either, so
+    /// the coordinators are probably unavailable, and the node's ranks may keep running.
     Vouch {
         sent_at_ms: u64,
     },
@@ -71,19 +72,21 @@ pub(super) struct Trial<'a> {
     /// The messages that arrive in later steps, by arrival time.
     delayed_packets: BTreeMap<Micros, Vec<Packet>>,
     totals: &'a mut TrialTotals,
-    /// The heartbeat interval. In a quarter of the trials, it is that of a large fleet.
+    /// The heartbeat interval. In a quarter of the runs, it is that of a large fleet.
     heartbeat_interval_ms: u64,
 }
 
 /// Draws a clock that is exact, or drifts by the tolerated maximum in either direction.
 fn draw_clock(rng: &mut Rng) -> Clock {
-    Clock::new(0, rng.pick(&[-1_000, 0, 1_000]))
+    let drift_ppm = rng.pick(&[-1_000, 0, 1_000]);
+    Clock::new(0, drift_ppm)
 }
 
 impl Trial<'_> {
     pub(super) fn new(seed: u64, totals: &mut TrialTotals) -> Trial<'_> {
         let rng_stream = 9;
         let mut rng = Rng::new(seed, rng_stream);
+        // The width of each range is the weight of its profile.
         let fault_profile = match rng.below(20) {
             0 | 1 => FaultProfile::Outages,
             2 => FaultProfile::CoordinatorsIsolated,
@@ -136,7 +139,7 @@ impl Trial<'_> {
                     (_, Party::Machine(node_index)) => {
                         self.deliver_to_node(node_index, from, message)
                     }
-                    _ => unreachable!("members speak to machines only"),
+                    _ => unreachable!("only nodes send messages to coordinators"),
                 }
             }
             self.run_failure_detector();
@@ -199,8 +202,8 @@ impl Trial<'_> {
         }
     }
 
-    /// Keeps a leader in place while a majority of the coordinators is up, and lets the pending
-    /// nodes join.
+    /// Elects a leader if a majority of the coordinators is up and none of them leads, and lets the
+    /// pending nodes join. Without a majority, removes the leader.
     fn elect_leader_and_join_nodes(&mut self) {
         let members = &self.cluster.members;
         let running_members: Vec<usize> =
@@ -362,7 +365,7 @@ impl Trial<'_> {
                     holder.on_poll_won(poll);
                 }
             }
-            _ => unreachable!("machines hear nothing else"),
+            _ => unreachable!("nodes receive no other messages"),
         }
         node.publish_deadlines();
         if let Some(response) = response {
@@ -410,7 +413,7 @@ impl Trial<'_> {
             })
         };
         let is_fenced = |isolation: Isolation| isolation.class == IsolationClass::Fenced;
-        // How long the node has been partitioned, if it is the single isolated node of this trial.
+        // How long the node has been partitioned, if it is the single isolated node of this run.
         let isolated_for_us = self.episodes.iter().find_map(|episode| match &episode.fault {
             Fault::Partition(partition)
                 if self.fault_profile == FaultProfile::SingleNodeIsolated
@@ -424,7 +427,7 @@ impl Trial<'_> {
             let extra_us = ranks.lease_extra_ms() * MS;
             let limit_us = FENCE_TIME_MS * MS + extra_us + FENCE_SLACK_US;
             if isolated_for_us.is_some_and(|isolated_for_us| isolated_for_us > limit_us) {
-                return violation("lone_cut", "runs ranks beyond its fence");
+                return violation("lone_cut", "runs ranks beyond its fence time");
             }
             let Some(overlap_us) = node.lost_at_us.map(|lost_at_us| now_us - lost_at_us) else {
                 continue;
@@ -432,7 +435,7 @@ impl Trial<'_> {
             if !is_fenced(ranks.isolation) {
                 return violation("strict_cut", "is lost and runs strict ranks");
             } else if overlap_us > limit_us {
-                return violation("fenced_cut", "was lost a fence ago, and runs fenced ranks");
+                return violation("fenced_cut", "runs fenced ranks a fence time after its loss");
             }
             let overlap_ms = overlap_us.saturating_sub(extra_us) / MS;
             self.totals.overlap_ms_max = self.totals.overlap_ms_max.max(overlap_ms);
@@ -443,7 +446,7 @@ impl Trial<'_> {
             .is_some_and(|isolated_for_us| isolated_for_us > lease_us + LOSS_DELAY_US_MAX)
             && node.lost_at_us.is_none()
         {
-            return violation("lone_cut", "is cut off alone and not given up");
+            return violation("lone_cut", "is the only partitioned node, but not marked Lost");
         }
         let mut fenced_ranks = node.ranks.iter().filter(|ranks| is_fenced(ranks.isolation));
         let has_lost_fenced_ranks =

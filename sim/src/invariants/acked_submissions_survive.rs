@@ -27,7 +27,9 @@ impl Invariant for AckedSubmissionsSurvive {
             Observation::ClientAnswered { actor, request, result: Ok(Reply::Job(job)), .. } => {
                 let first_job = *self.acknowledged_jobs.entry((*actor, *request)).or_insert(*job);
                 if first_job != *job {
-                    return Err(format!("request {request} made job {first_job}, then job {job}"));
+                    return Err(format!(
+                        "request {request} created job {first_job}, then job {job}"
+                    ));
                 }
             }
             Observation::CommandApplied(step) => {
@@ -47,7 +49,7 @@ impl Invariant for AckedSubmissionsSurvive {
                 }
                 for (id, job) in state.jobs.iter() {
                     if !requests.contains_key(&(Actor::User(job.owner), job.request_id)) {
-                        return Err(format!("nobody asked for job {id}"));
+                        return Err(format!("no client requested job {id}"));
                     }
                 }
             }

@@ -35,13 +35,13 @@ impl Invariant for AttemptsRise {
             Observation::CommandApplied(step) => &step.applied.events,
             Observation::RanksStarted(execution) => {
                 let allocation = execution.assignment.allocation;
-                let number = execution.attempt;
+                let attempt_number = execution.attempt;
                 let mut executions = truth.executions_of(execution.job, execution.task);
                 let conflicting_execution = executions.find(|other| {
-                    other.attempt == number && other.assignment.allocation != allocation
+                    other.attempt == attempt_number && other.assignment.allocation != allocation
                 });
                 return conflicting_execution.map_or(Ok(()), |other| {
-                    let task = format!("{}[{}]#{number}", execution.job, execution.task);
+                    let task = format!("{}[{}]#{attempt_number}", execution.job, execution.task);
                     let assignment = execution.assignment;
                     Err(format!("{task} runs as {assignment} and ran as {}", other.assignment))
                 });

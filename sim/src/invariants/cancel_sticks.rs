@@ -45,7 +45,9 @@ impl Invariant for CancelSticks {
                         Event::Granted { job, tasks, .. } => {
                             for task in tasks.indices() {
                                 if self.cancelled_tasks.contains(&(*job, task)) {
-                                    return Err(format!("{job}[{task}] runs after its cancel"));
+                                    return Err(format!(
+                                        "{job}[{task}] runs after its cancellation"
+                                    ));
                                 }
                             }
                         }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 use yard_core::event::Event;
 
-/// Tracks the attempt of each task that is granted and has not ended.
+/// Tracks each task's current attempt: the one that has been granted and has not ended.
 #[derive(Debug, Default)]
 pub struct CheckpointsFenced {
     current_attempts: BTreeMap<(JobId, TaskIndex), AttemptNumber>,
@@ -37,7 +37,7 @@ impl Invariant for CheckpointsFenced {
                     if current_attempt != Some(attempt) {
                         return Err(format!(
                             "{job}[{task}]#{attempt} published step {checkpoint_step}; \
-                             present is {current_attempt:?}"
+                             the current attempt is {current_attempt:?}"
                         ));
                     }
                 }

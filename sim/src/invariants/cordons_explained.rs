@@ -2,7 +2,7 @@
 //! coordinators, a partition of many nodes, or an error in a user's job does not justify a cordon.
 //!
 //! There is one exception. A job that fails on one machine by chance, and succeeds on another,
-//! makes the first look broken, and [`NODE_FAILURES_MAX`] such jobs justify a cordon. Part of
+//! makes the first machine appear broken. [`NODE_FAILURES_MAX`] such jobs justify a cordon. Part of
 //! guarantee P9 (see the parent module).
 
 use super::{Invariant, Observation};
@@ -18,7 +18,8 @@ use yard_core::event::Event;
 #[derive(Debug, Default)]
 pub struct CordonsExplained {
     cordoned_nodes: BTreeSet<NodeId>,
-    /// When a job last failed on a machine, possibly by its own fault, by (machine index, job).
+    /// When a job last failed on a machine, by (machine index, job). The job itself may have been
+    /// at fault.
     last_failure_at_us: BTreeMap<(usize, JobId), Micros>,
     /// The indexes of the machines on which ranks of each job have succeeded.
     successful_machines_by_job: BTreeMap<JobId, BTreeSet<usize>>,
@@ -33,7 +34,7 @@ impl CordonsExplained {
                 .get(job)
                 .into_iter()
                 .flatten()
-                .any(|other| *other != machine_index)
+                .any(|other_index| *other_index != machine_index)
         };
         let failures =
             self.last_failure_at_us.range((machine_index, JobId(0))..(machine_index + 1, JobId(0)));
@@ -88,10 +89,11 @@ impl Invariant for CordonsExplained {
             let is_explained = truth.broken_machines.contains(&machine_index)
                 || last_fault_at_us.is_some_and(|at_us| *at_us >= window_starts_at_us)
                 || self.has_suspicious_failures(machine_index, window_starts_at_us);
-            if self.cordoned_nodes.insert(id) && !is_explained {
+            let is_newly_cordoned = self.cordoned_nodes.insert(id);
+            if is_newly_cordoned && !is_explained {
                 let reason = node.cordon_details.as_ref().map_or("", |cordon| &cordon.reason_key);
                 return Err(format!(
-                    "node {id} is cordoned, and nothing was wrong there: {reason}"
+                    "node {id} is cordoned, but its machine had no fault: {reason}"
                 ));
             }
         }

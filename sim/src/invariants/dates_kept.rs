@@ -30,8 +30,8 @@ impl Invariant for DatesKept {
         let now_wall_ms = step.state.clock.wall_ms;
         // A repeated request gets its old reply, but has no events. It must not be tracked again,
         // because the wall clock may have jumped back since.
-        let is_new = !step.applied.events.is_empty();
-        if let Some(Reply::Job(id)) = step.applied.reply.as_ref().ok().filter(|_| is_new) {
+        let is_new_request = !step.applied.events.is_empty();
+        if let Some(Reply::Job(id)) = step.applied.reply.as_ref().ok().filter(|_| is_new_request) {
             let not_before_wall_ms =
                 state.jobs.get(*id).and_then(|job| job.compiled.not_before_wall_ms);
             // A replaced job takes the date of its replacement, which may have none.
@@ -58,7 +58,7 @@ impl Invariant for DatesKept {
                 job.and_then(|job| job.compiled.not_before_wall_ms).unwrap_or(u64::MAX);
             if not_before_wall_ms.saturating_add(CLOCK_TOLERANCE_MS) < now_wall_ms {
                 return Err(format!(
-                    "job {id} waits for {not_before_wall_ms}, and it is {now_wall_ms}"
+                    "job {id} still waits for {not_before_wall_ms} at {now_wall_ms}"
                 ));
             }
         }

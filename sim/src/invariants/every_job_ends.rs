@@ -22,7 +22,7 @@ impl World {
     pub fn describe_unfinished_early_job(&self) -> Option<String> {
         let member_index = self.most_advanced_member_index()?;
         if self.members[member_index].last_applied.index < self.highest_applied_index {
-            return Some("no member knows yet what was committed".into());
+            return Some("no running coordinator has applied all committed entries".into());
         }
         let mut jobs = self.members[member_index].state.jobs.iter();
         let unfinished_job =
@@ -30,8 +30,9 @@ impl World {
         unfinished_job.map(|(id, job)| describe_job(id, job))
     }
 
-    /// Describes the first unmet condition of step 2 above. `None` if all are met, or if no
-    /// coordinator is up.
+    /// Describes why the run cannot end yet: it has applied fewer commands than its scenario
+    /// requires, or a condition of step 2 above is unmet. `None` if the run can end, or if it has
+    /// applied enough commands but no coordinator is up.
     #[must_use]
     pub fn describe_unsettled_state(&self) -> Option<String> {
         let command_count = self.stats.commands_applied;
@@ -50,7 +51,10 @@ impl World {
         }
         for (id, node) in state.nodes.iter() {
             if !node.leftovers.is_empty() {
-                return Some(format!("node {id} still owes {:?}", node.leftovers));
+                return Some(format!(
+                    "node {id} still has unreaped assignments {:?}",
+                    node.leftovers
+                ));
             }
             if node.state != NodeState::Up {
                 return Some(format!("node {id} is {}", node.state));
@@ -70,7 +74,7 @@ impl World {
                 && member.last_applied.index < self.highest_applied_index
         };
         if let Some(member_index) = self.members.iter().position(is_behind) {
-            return Some(format!("member {member_index} is behind"));
+            return Some(format!("coordinator {member_index} is behind"));
         }
         let has_pending_request = |client: &crate::client::Client| client.pending_request.is_some();
         self.clients

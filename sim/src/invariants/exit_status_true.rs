@@ -1,7 +1,7 @@
 //! The reported exit of an attempt matches the ground truth. A success is reported only if the
-//! ranks that the job's success rule requires exited with 0. An exit code, a signal or an OOM kill
-//! is reported only if some rank ended that way. An exit that no shim recorded may be lost, but is
-//! never invented. Part of guarantee P4 (see the parent module).
+//! ranks that decide the job's success, either all or only the first, exited with 0. An exit code,
+//! a signal or an OOM kill is reported only if some rank ended that way. An exit that no shim
+//! recorded may be lost, but is never invented. Part of guarantee P4 (see the parent module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::{Execution, GroundTruth};

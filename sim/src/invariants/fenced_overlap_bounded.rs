@@ -9,7 +9,8 @@ use crate::clock::{MS, SECOND};
 use crate::ground_truth::{Execution, GroundTruth};
 use yard_core::job::IsolationClass;
 
-/// The fence time of 60 s, plus the error of a clock that is slow by a thousandth, plus the kill.
+/// The fence time of 60 s, plus 61 ms for a clock that is slow by a thousandth, plus 200 ms for the
+/// kill.
 const OVERLAP_US_MAX: u64 = 60 * SECOND + 61 * MS + 200 * MS;
 
 /// The same limit for the one-hour fence time of a single coordinator.
@@ -37,6 +38,7 @@ impl Invariant for FencedOverlapBounded {
         let successor = truth.executions_of(execution.job, execution.task).find(is_newer);
         let overlap_us =
             successor.map_or(0, |other| truth.now_us.saturating_sub(other.started_at_us));
+        // A replicated renewal is one that a majority of several coordinators acknowledged.
         let first_replicated_renewal_at_us =
             truth.first_replicated_renewal_at_us.get(&execution.machine_index);
         let since_replicated_renewal_us =
@@ -45,7 +47,7 @@ impl Invariant for FencedOverlapBounded {
             || overlap_us.min(since_replicated_renewal_us) > OVERLAP_US_MAX
         {
             return Err(format!(
-                "{}[{}]#{} ran on for {} ms beside its successor",
+                "{}[{}]#{} overlapped with its successor for {} ms",
                 execution.job,
                 execution.task,
                 execution.attempt,

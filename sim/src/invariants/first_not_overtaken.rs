@@ -1,6 +1,6 @@
-//! The first job in line does not starve. Once it is first, new attempts without a time limit must
-//! leave capacity for it on enough of its eligible nodes. Part of guarantee P3 (see the parent
-//! module).
+//! The first job in line, which is the waiting job with the highest precedence, does not starve.
+//! Once it is first, new attempts without a time limit must leave capacity for it on enough of its
+//! eligible nodes. Part of guarantee P3 (see the parent module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
@@ -23,8 +23,8 @@ struct NodeStatus {
     is_in_service: bool,
     amounts: Amounts,
     healthy_gpu_count: usize,
-    /// The node's assignments whose processes may have survived its loss. They may never exit, so
-    /// holds prefer any other node.
+    /// The number of assignments whose processes may have survived the node's loss. They may never
+    /// exit, so the scheduler prefers any other node for a hold.
     in_doubt_assignment_count: usize,
 }
 
@@ -142,7 +142,7 @@ impl Invariant for FirstNotOvertaken {
             return Ok(());
         }
         Err(format!(
-            "job {id} is first and needs {needed_count} nodes; others left it {node_counts:?}"
+            "first job {id} needs {needed_count} nodes; (eligible, available): {node_counts:?}"
         ))
     }
 }
@@ -173,8 +173,8 @@ fn is_in_service(node: &Node) -> bool {
         && !(node.is_cordoned || node.is_unhealthy || node.is_setup_due)
 }
 
-/// Whether a job is exempt from the check: a throttle or a limit may block it, or it has several
-/// groups, which may share nodes.
+/// Whether a job is exempt from the check: an array throttle or a quota may block it, or it has
+/// several node groups, which may use the same nodes.
 fn is_exempt(state: &State, job: &Job) -> bool {
     let has_limit = |scope| state.quota_table.quota(scope).is_some();
     let is_throttled = job.compiled.array.as_ref().is_some_and(|array| array.running_max.is_some());
@@ -203,7 +203,7 @@ fn count_nodes_by_pool_and_model(
         models =
             if shape.is_exclusive { nodes().map(first_gpu_model).collect() } else { [None].into() };
     }
-    let is_new_and_unlimited = |id: &AllocationId| {
+    let is_new_without_time_limit = |id: &AllocationId| {
         let allocated_job = &state.jobs[state.allocations[*id].job];
         *id >= first_new_allocation
             && allocated_job.compiled.time_limit_ms.is_none()
@@ -221,10 +221,10 @@ fn count_nodes_by_pool_and_model(
         };
         let has_capacity_left = |node: &&Node| {
             let mut free = FreeResources::when_empty(node);
-            let unlimited_allocations =
-                node.allocations.iter().filter(|(id, ())| is_new_and_unlimited(id));
+            let blocking_allocations =
+                node.allocations.iter().filter(|(id, ())| is_new_without_time_limit(id));
             let assignments =
-                unlimited_allocations.flat_map(|(id, ())| &state.allocations[*id].assignments);
+                blocking_allocations.flat_map(|(id, ())| &state.allocations[*id].assignments);
             let is_this_node =
                 |id: NodeId| state.nodes.get(id).is_some_and(|other| other.name == node.name);
             for assignment in assignments.filter(|assignment| is_this_node(assignment.node)) {

@@ -16,7 +16,7 @@ fn check_allocation(state: &State, id: AllocationId) -> Result<(), String> {
     let Some(allocation) = state.allocations.get(id) else {
         let stale_node = state.nodes.iter().find(|(_, node)| node.allocations.contains(&id));
         return match stale_node {
-            Some((node, _)) => Err(format!("node {node} holds {id}, which is gone")),
+            Some((node, _)) => Err(format!("node {node} still lists released allocation {id}")),
             None => Ok(()),
         };
     };
@@ -39,7 +39,7 @@ fn check_allocation(state: &State, id: AllocationId) -> Result<(), String> {
         let is_listed =
             state.nodes.get(assignment.node).is_some_and(|node| node.allocations.contains(&id));
         if !is_listed {
-            return Err(format!("node {} does not know of allocation {id}", assignment.node));
+            return Err(format!("node {} does not list allocation {id}", assignment.node));
         }
     }
     Ok(())

@@ -57,14 +57,14 @@ impl Invariant for GangsRepaired {
                 self.record_exit_reports(step.command);
                 step.applied.events.iter().try_for_each(|event| self.observe_event(step, event))
             }
-            Observation::Planned { state, round_result: planned, now_ms, .. } => {
-                for (task, repair) in &self.pending_repairs {
-                    let is_reservation_active = repair.log_index <= state.applied_index.0
-                        && *now_ms < repair.ended_at_ms + REPAIR_HOLD_MS;
+            Observation::Planned { state, round_result, now_ms, .. } => {
+                for (task, pending_repair) in &self.pending_repairs {
+                    let is_reservation_active = pending_repair.log_index <= state.applied_index.0
+                        && *now_ms < pending_repair.ended_at_ms + REPAIR_HOLD_MS;
                     if is_reservation_active {
                         check_survivors_are_reserved(
                             state,
-                            &planned.plan,
+                            &round_result.plan,
                             *task,
                             &repair.surviving_assignments,
                         )?;
@@ -129,12 +129,12 @@ impl GangsRepaired {
                     ExitCause::Exited(1..) | ExitCause::Signaled(_)
                         if gang.has_lost_running_node =>
                     {
-                        return Err(format!("{task} lost a machine, and ended as {cause}"));
+                        return Err(format!("{task} lost a node, and ended as {cause}"));
                     }
                     ExitCause::Resized
                         if sizing.is_some_and(|sizing| ran_ms < sizing.regrow_after_ms) =>
                     {
-                        return Err(format!("{task} ended to grow after {ran_ms} ms"));
+                        return Err(format!("{task} was restarted to grow after only {ran_ms} ms"));
                     }
                     ExitCause::NodeLost => {
                         let repair = PendingRepair {
@@ -153,8 +153,9 @@ impl GangsRepaired {
     }
 }
 
-/// Checks that a plan either starts a waiting task, or gives the task's resources on its surviving
-/// nodes only to other repairs.
+/// Checks that a plan either starts a task that waits for its repair, or gives the task's resources
+/// on its surviving nodes only to other repairs. A task that its queue, a throttle or a quota may
+/// block is exempt.
 fn check_survivors_are_reserved(
     state: &State,
     plan: &Plan,
@@ -218,7 +219,10 @@ fn check_survivors_are_reserved(
             had_capacity && !has_capacity(&free) && !is_repair(placement)
         };
         if let Some(placement) = plan.placements.iter().find(takes_reserved_capacity) {
-            return Err(format!("job {} gets node {id}, which {task} has left", placement.job));
+            return Err(format!(
+                "job {} gets node {id}, which is reserved for {task}",
+                placement.job
+            ));
         }
     }
     Ok(())

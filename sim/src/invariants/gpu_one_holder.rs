@@ -24,8 +24,8 @@ impl Invariant for GpuOneHolder {
         match observation {
             Observation::RanksStarted(execution) => {
                 let mut used_parts_by_gpu = BTreeMap::new();
-                for other in truth.running_executions_on(execution.machine_index) {
-                    let id = other.assignment;
+                for running_execution in truth.running_executions_on(execution.machine_index) {
+                    let id = running_execution.assignment;
                     let grant =
                         truth.gpu_grants.get(&(id.allocation, id.group, execution.machine_index));
                     let Some(grant) = grant else { continue };
@@ -35,7 +35,7 @@ impl Invariant for GpuOneHolder {
                         if *used_parts > GPU_PARTS {
                             let machine_index = execution.machine_index;
                             return Err(format!(
-                                "GPU {position} of machine {machine_index} runs {used_parts} parts"
+                                "GPU {position} of machine {machine_index} uses {used_parts} parts"
                             ));
                         }
                     }

@@ -1,5 +1,5 @@
-//! Once a leader has started, no command that an earlier leader stamped takes effect, even if both
-//! lead in the same term. Part of guarantee P6 (see the parent module).
+//! Once a leader has started, no command that an earlier leader proposed ("stamped" with its id)
+//! takes effect, even if both lead in the same term. Part of guarantee P6 (see the parent module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
@@ -30,7 +30,7 @@ impl Invariant for LeaderFenced {
             let should_be_refused = !is_newer_leader;
             if is_refused != should_be_refused {
                 return Err(format!(
-                    "leader {stamping_leader} after {:?}: refused is {is_refused}",
+                    "leader {stamping_leader} after {:?}: refused: {is_refused}",
                     self.current_leader
                 ));
             }
@@ -42,7 +42,7 @@ impl Invariant for LeaderFenced {
             let should_be_refused = leader != Some(stamping_leader);
             if is_refused != should_be_refused {
                 return Err(format!(
-                    "a command of {stamping_leader} under {leader:?}: refused is {is_refused}"
+                    "a command of {stamping_leader} under {leader:?}: refused: {is_refused}"
                 ));
             }
         }

@@ -12,8 +12,8 @@ use yard_core::command::{Command, NodeCommand};
 /// The lease duration of 3 s, as measured by a clock that is fast by a thousandth.
 const LEASE_US: Micros = 2_997 * MS;
 
-/// The shortest maintenance window that a leader is certain to notice. It polls its state only
-/// twice a second, and a slow disk delays that state.
+/// The shortest maintenance window that a leader is certain to observe. The leader polls its state
+/// only twice a second, and a slow disk delays changes to that state.
 const VISIBLE_WINDOW_US_MIN: Micros = 2_500 * MS;
 
 /// Tracks the maintenance windows, and their ends.
@@ -23,8 +23,8 @@ pub struct LeaveIsNoSilence {
     maintenance_windows: BTreeMap<NodeId, (u64, Micros)>,
     /// The current leader, and when its first command was applied.
     leader: Option<(LeaderId, Micros)>,
-    /// When each node's agent returned from a window that its leader must have seen, and that
-    /// leader.
+    /// For each node whose maintenance window was long enough for the leader to observe: when its
+    /// agent returned, and the leader at that time.
     returns_from_maintenance: BTreeMap<NodeId, (Micros, LeaderId)>,
 }
 
@@ -51,6 +51,7 @@ impl Invariant for LeaveIsNoSilence {
         }
         let now_ms = step.envelope.stamp.cluster_ms;
         match command {
+            // A window of length 0, like `AgentBack`, reports the agent's return.
             NodeCommand::Maintenance { node, duration_ms: 0 } | NodeCommand::AgentBack(node) => {
                 let open_window = self
                     .maintenance_windows
@@ -82,7 +83,7 @@ impl Invariant for LeaveIsNoSilence {
                 let elapsed_us = truth.now_us - returned_at_us;
                 if elapsed_us < LEASE_US && *leader == step.envelope.leader {
                     return Err(format!(
-                        "node {} was given up {} ms after its agent was back",
+                        "node {} was marked Lost {} ms after its agent returned",
                         loss.node,
                         elapsed_us / MS
                     ));

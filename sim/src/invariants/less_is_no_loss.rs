@@ -1,6 +1,6 @@
-//! Fewer resources cause no loss of attempts. When a machine's resources shrink below the amount
-//! that its jobs hold, its running attempts continue, and it gets no new assignment that needs the
-//! missing resources. Part of guarantee P3 (see the parent module).
+//! A node that shrinks loses no attempt. When a machine's resources fall below the amount that is
+//! allocated to its jobs, its running attempts continue, and it gets no new assignment that needs
+//! the missing resources. Part of guarantee P3 (see the parent module).
 
 use super::{ApplyStep, Invariant, Observation};
 use crate::ground_truth::GroundTruth;
@@ -64,7 +64,7 @@ fn check_capacity(state: &State, id: AllocationId) -> Result<(), String> {
         if let Some((resource_name, capacity, used, _)) = overcommitted {
             let node = assignment.node;
             return Err(format!(
-                "{id} got {resource_name} of node {node}: {used} of {capacity} are held"
+                "{id} got {resource_name} of node {node}: {used} of {capacity} are allocated"
             ));
         }
     }
@@ -76,9 +76,9 @@ fn check_no_assignment_lost(step: &ApplyStep<'_>, id: NodeId) -> Result<(), Stri
     let is_loss_on_node =
         |event: &Event| matches!(event, Event::AssignmentsLost { node, .. } if *node == id);
     // On a `Lost` node, assignments may expire during the same command for unrelated reasons.
-    let is_reachable = step.state.nodes.get(id).is_some_and(|node| node.state != NodeState::Lost);
-    if is_reachable && step.applied.events.iter().any(is_loss_on_node) {
-        return Err(format!("attempts on node {id} ended for what it told of itself"));
+    let is_not_lost = step.state.nodes.get(id).is_some_and(|node| node.state != NodeState::Lost);
+    if is_not_lost && step.applied.events.iter().any(is_loss_on_node) {
+        return Err(format!("attempts on node {id} ended because of an inventory update"));
     }
     Ok(())
 }

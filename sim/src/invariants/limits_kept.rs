@@ -1,7 +1,7 @@
-//! No grant takes a queue, workspace or owner over its limit, or an array over its throttle. Usage
-//! is counted from the allocations themselves. An allocation that was granted before a limit was
-//! set, and has not started, may start only within that limit. Part of guarantee P3 (see the parent
-//! module).
+//! No new allocation takes a queue, workspace or owner over its quota ("limit"), or an array over
+//! its throttle, the maximum number of running tasks. Usage is counted from the allocations
+//! themselves. An allocation that was granted before a limit was set, and has not started, may
+//! start only within that limit. Part of guarantee P3 (see the parent module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
@@ -56,14 +56,15 @@ fn is_started_or_startable(allocation: &Allocation) -> bool {
 fn check_limit(state: &State, scope: QuotaScope) -> Result<(), String> {
     let Some(limit) = state.quota_table.quota(scope) else { return Ok(()) };
     for key in usage_keys_in_scope(state, scope) {
-        let total = sum_usage(state, key, is_started_or_startable);
-        let startable = sum_usage(state, key, may_start);
-        let exceeds_tasks = startable.tasks > 0 && limit.tasks.is_some_and(|max| total.tasks > max);
-        let exceeds_gpus =
-            startable.gpu_parts > 0 && limit.gpu_parts.is_some_and(|max| total.gpu_parts > max);
+        let total_usage = sum_usage(state, key, is_started_or_startable);
+        let startable_usage = sum_usage(state, key, may_start);
+        let exceeds_tasks =
+            startable_usage.tasks > 0 && limit.tasks.is_some_and(|max| total_usage.tasks > max);
+        let exceeds_gpus = startable_usage.gpu_parts > 0
+            && limit.gpu_parts.is_some_and(|max| total_usage.gpu_parts > max);
         if exceeds_tasks || exceeds_gpus {
             return Err(format!(
-                "{key:?} may start more than {limit:?}: {startable:?} of {total:?}"
+                "{key:?} may start more than {limit:?}: {startable_usage:?} of {total_usage:?}"
             ));
         }
     }
@@ -87,8 +88,8 @@ fn check_throttle(state: &State, id: JobId) -> Result<(), String> {
     let started_count = allocations().filter(|allocation| may_have_started(allocation)).count();
     if total_count > started_count.max(running_max as usize) {
         Err(format!(
-            "{total_count} tasks of array {id} run or may start, {running_max} may: \
-             {started_count} run"
+            "{total_count} tasks of array {id} run or may start, but its throttle is \
+             {running_max}; {started_count} run"
         ))
     } else {
         Ok(())
@@ -112,7 +113,7 @@ impl Invariant for LimitsKept {
             let running_max = job.compiled.array.as_ref().and_then(|array| array.running_max);
             if running_max.is_some_and(|running_max| running_count > running_max) {
                 return Err(format!(
-                    "{running_count} tasks of array {id} run, {running_max:?} may"
+                    "{running_count} tasks of array {id} run, but its throttle is {running_max:?}"
                 ));
             }
             for (key, scope, _) in State::quota_subjects(job).keys() {
@@ -128,7 +129,7 @@ impl Invariant for LimitsKept {
                         && assignments.any(|assignment| !assignment.gpus.devices.is_empty())
                 });
                 if exceeds_tasks || exceeds_gpus {
-                    return Err(format!("{key:?} holds {usage:?} under {limit:?}"));
+                    return Err(format!("{key:?} uses {usage:?}, above its limit {limit:?}"));
                 }
             }
         }

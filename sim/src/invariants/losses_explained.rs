@@ -30,8 +30,9 @@ pub struct LossesExplained {
     attributed_faults: BTreeMap<(JobId, TaskIndex), Vec<(usize, Micros)>>,
 }
 
-/// The shortest time between two losses of a task to one lasting fault. A flapping node can be
-/// marked `Lost`, return and be marked again in this time, and it is the longest retry backoff.
+/// The shortest time between two attempts that one task loses to the same lasting fault. In this
+/// time, a flapping node can be marked `Lost`, return, and be marked again. It also equals the
+/// longest retry backoff.
 const REPEATED_LOSS_INTERVAL_US: Micros = 4 * SECOND;
 
 /// The number of attempts that a fault may have cost one task by now.
@@ -45,7 +46,7 @@ fn lost_attempts_max(fault: &MachineFault, now_us: Micros) -> usize {
         | MachineFaultKind::InvalidInventory
         | MachineFaultKind::Maintenance => 1,
         // A broken machine is still used when all others are full. The first retries follow each
-        // other quickly, and holding and releasing a job shortens its backoff.
+        // other quickly, and a user who holds and releases a job shortens its backoff.
         MachineFaultKind::PrepareFailure => 6 + repeat_count,
     }
 }
@@ -83,8 +84,9 @@ impl Invariant for LossesExplained {
                 Event::AttemptEnded {
                     cause: ExitCause::PrepareFailed(PrepareStep::Mount), ..
                 } => {}
-                // Below the feature level `TASK_DEADLINES`, recalling an array task that has not
-                // started applies its time limit to its preparation, which may then fail.
+                // Below the feature level `TASK_DEADLINES`, the time limit of an array task also
+                // applies to its preparation if the task is withdrawn before it starts. That
+                // preparation may then fail.
                 Event::AttemptEnded {
                     job,
                     cause: ExitCause::PrepareFailed(PrepareStep::Barrier),
@@ -100,13 +102,15 @@ impl Invariant for LossesExplained {
                         && truth.created_after_kill_deadline.contains(allocation)
                     {
                         return Err(format!(
-                            "{job}[{}]#{attempt} was made only to be killed: the lease of its \
-                            machine had run out",
+                            "{job}[{}]#{attempt} was prepared only to be killed: the lease of its \
+                            machine had expired",
                             tasks.first
                         ));
                     }
                     for task in tasks.indices() {
-                        if !self.attribute_loss((*job, task), *allocation, *cause, truth) {
+                        let is_explained =
+                            self.attribute_loss((*job, task), *allocation, *cause, truth);
+                        if !is_explained {
                             let machines: Vec<_> = truth.machine_indexes_of(*allocation).collect();
                             return Err(format!(
                                 "{job}[{task}]#{attempt} ended as {cause}, and no fault of \

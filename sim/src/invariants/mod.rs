@@ -88,7 +88,7 @@ pub struct Violation {
     pub description: String,
 }
 
-/// The application of one command, by the first coordinator to apply it.
+/// One command, as the first coordinator to reach it has applied it.
 #[derive(Clone, Copy, Debug)]
 pub struct ApplyStep<'a> {
     /// The index of the command's log entry.
@@ -109,8 +109,9 @@ pub struct ApplyStep<'a> {
 pub enum Observation<'a> {
     /// A command was applied for the first time.
     CommandApplied(ApplyStep<'a>),
-    /// A leader stamped an entry with the cluster time. `majority_stayed_up`: whether a majority of
-    /// the coordinators has kept running, and has known the time, since the previous stamp.
+    /// A leader stamped a log entry with the cluster time. `majority_stayed_up` is true if, since
+    /// the previous entry, a majority of the coordinators has kept running with an up-to-date
+    /// cluster time.
     EntryStamped { cluster_ms: u64, majority_stayed_up: bool },
     /// A coordinator's state has reached a log index.
     ReplicaAdvanced { member_index: usize, log_index: u64, state: &'a State },

@@ -1,6 +1,6 @@
-//! Once the drain time of a cloud's notice is reached, every attempt on the node is being stopped.
-//! This holds until the notice is withdrawn or expires. Part of guarantee P7 (see the parent
-//! module).
+//! A cloud's notice sets a time at which its node is drained. From that time on, every attempt on
+//! the node must be stopping, until the notice is withdrawn or expires. Part of guarantee P7 (see
+//! the parent module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
@@ -36,7 +36,9 @@ impl Invariant for NoticeEmptiesNode {
             let unstopped_allocation = allocations
                 .find(|allocation| state.allocations[*allocation].state != AttemptState::Stopping);
             if let Some(allocation) = unstopped_allocation {
-                return Err(format!("allocation {allocation} goes on on {id}, despite its notice"));
+                return Err(format!(
+                    "allocation {allocation} still runs on {id}, despite a notice"
+                ));
             }
         }
         Ok(())

@@ -70,7 +70,7 @@ impl OneTerminalState {
                 let finished_task =
                     tasks.indices().find(|task| self.terminal_tasks.contains_key(&(*job, *task)));
                 if let Some(task) = finished_task {
-                    return Err(format!("{job}[{task}] has ended and got resources"));
+                    return Err(format!("{job}[{task}] got resources after it had finished"));
                 }
             }
             _ => {}

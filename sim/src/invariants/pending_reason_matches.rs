@@ -3,8 +3,8 @@
 //! run it, and is said to start only if the plan places it.
 //!
 //! The expected reason is computed in a slow, obvious way, without the scheduler. Where that would
-//! need a search, the given reason only has to be plausible. Part of guarantee P3 (see the parent
-//! module).
+//! require trying many placements, the given reason only has to be plausible. Part of guarantee P3
+//! (see the parent module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
@@ -22,7 +22,8 @@ use yard_scheduler::{Cache, Outlook, RoundResult, SchedulerInputs, WorkBudget, e
 mod limits;
 mod machines;
 
-/// Only one in this many audits is checked, because an explanation costs as much as several plans.
+/// Only one in this many audits (periodic inspections of the state) is checked, because an
+/// explanation costs as much as several plans.
 const AUDITS_PER_CHECK: u64 = 40;
 /// Likewise, only one in this many plans is checked.
 const PLANS_PER_CHECK: u64 = 400;
@@ -131,12 +132,13 @@ struct Oracle<'a> {
     state: &'a State,
     now_ms: u64,
     plan: &'a Plan,
-    /// The shape that the explained task waits for.
+    /// The nodes and resources that the explained task waits for. This "shape" is not a machine
+    /// type.
     shape: TaskShape,
 }
 
 fn expect_outlook(actual: Outlook, expected: Outlook) -> Result<(), String> {
-    if actual == expected { Ok(()) } else { Err(format!("the records say {expected:?}")) }
+    if actual == expected { Ok(()) } else { Err(format!("the state implies {expected:?}")) }
 }
 
 impl Oracle<'_> {
@@ -159,7 +161,7 @@ impl Oracle<'_> {
             return expect_outlook(claimed, Outlook::Waits(Reason::ArrayThrottle));
         }
         if phase != TaskPhase::Queued {
-            return Err("nothing keeps it back, and it is not queued".into());
+            return Err("it is neither blocked nor queued".into());
         }
         let places_task =
             |placement: &Placement| placement.tasks.iter().any(|range| range.contains(task));
@@ -189,9 +191,7 @@ impl Oracle<'_> {
                 self.check_limit_reason(job, reason)
             }
             // A repair needs fewer resources than the job's first attempt did.
-            _ if !is_repair && self.is_limited_everywhere(job) => {
-                Err("a limit keeps it back".into())
-            }
+            _ if !is_repair && self.is_limited_everywhere(job) => Err("a quota blocks it".into()),
             Reason::Unsatisfiable
             | Reason::NodesInDoubt
             | Reason::PlannedDrain
@@ -203,12 +203,12 @@ impl Oracle<'_> {
             | Reason::NotBefore
             | Reason::Backoff
             | Reason::QueueClosed
-            | Reason::ArrayThrottle => Err("no record says so".into()),
+            | Reason::ArrayThrottle => Err("the state shows no such cause".into()),
         }
     }
 
-    /// The first reason, in the order shown to users, that keeps a task out of its queue or keeps
-    /// the queue from starting it.
+    /// The first reason that keeps a task out of its queue, or keeps the queue from starting it.
+    /// The reasons are tested in the sequence in which users see them.
     fn direct_pending_reason(
         &self,
         job: &Job,
@@ -253,9 +253,9 @@ impl Oracle<'_> {
     fn check_node_reason(&self, id: JobId, task: TaskIndex, reason: Reason) -> Result<(), String> {
         let job = &self.state.jobs[id];
         match (reason, self.could_ever_fit(job)) {
-            (Reason::Unsatisfiable, Some(true)) => return Err("its machines exist".into()),
+            (Reason::Unsatisfiable, Some(true)) => return Err("suitable nodes exist".into()),
             (Reason::Unsatisfiable, Some(false) | None) => return Ok(()),
-            (_, Some(false)) => return Err("no machines could ever hold it".into()),
+            (_, Some(false)) => return Err("no nodes could ever run it".into()),
             (_, Some(true) | None) => {}
         }
         let nodes = || self.state.nodes.iter().map(|(_, node)| node);
@@ -275,14 +275,15 @@ impl Oracle<'_> {
             _ => true,
         };
         if !is_plausible {
-            return Err("no record says so".into());
+            return Err("the state shows no such cause".into());
         }
         if is_repair {
             // The number of nodes that a repair waits for changes over time. The plan linter checks
             // it.
             return Ok(());
         }
-        // Free resources may be held for a job ahead, and finding out would need a search.
+        // Free resources may be under a hold for a job ahead. The oracle cannot tell without trying
+        // that job's placements.
         if (reason == Reason::Resources || !is_other_job_ahead)
             && self.certainly_fits(job, machines::Assumption::Actual)
         {
@@ -326,9 +327,9 @@ fn precedence(state: &State, id: JobId) -> (Reverse<i32>, Reverse<i32>, JobId) {
     (Reverse(queue_priority), Reverse(job.compiled.priority), id)
 }
 
-/// The shape that a task waits for. Repairs and retries do not wait for their spares. Except for
-/// repairs, the tasks of a job start in order, so a task counts as a retry if the job's first
-/// unplaced task is one.
+/// The nodes and resources that a task waits for. Repairs and retries do not wait for their spares.
+/// Except for repairs, the tasks of a job start by ascending index, so a task counts as a retry if
+/// the job's first unplaced task is one.
 fn required_shape(state: &State, plan: &Plan, task: TaskId) -> TaskShape {
     let job = &state.jobs[task.job];
     let is_repair = |index| state.repairs.contains(&TaskId { job: task.job, index });

@@ -9,7 +9,8 @@ use yard_scheduler::{Cache, WorkBudget, lint, plan};
 /// Only one in this many plans is checked, because the check costs more than the plan.
 const PLANS_PER_CHECK: u64 = 5;
 
-/// Samples the plans, and lints them.
+/// Checks a sample of the plans: repeats each without the cache, and runs the scheduler's linter on
+/// it.
 #[derive(Debug, Default)]
 pub struct QueueOrder {
     plan_count: u64,

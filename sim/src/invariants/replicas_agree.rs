@@ -1,6 +1,7 @@
-//! Coordinators that have applied the same entries have the same state. The hash of replies and
-//! events and the digest of the records are compared at every entry, and all bytes at the end of
-//! the run. Part of guarantee P8 (see the parent module).
+//! Coordinators that have applied the same entries have the same state. At every entry, two hashes
+//! are compared: one of all replies and events so far, and one of the state's contents. At the end
+//! of the run, the serialized states are compared byte for byte. Part of guarantee P8 (see the
+//! parent module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
@@ -34,11 +35,13 @@ impl Invariant for ReplicasAgree {
                     history_hash: state.history_hash,
                     digest: state.digest.hash,
                 };
-                let first = *self.first_replicas.entry(*log_index).or_insert(replica);
-                if first.history_hash != replica.history_hash || first.digest != replica.digest {
-                    let first_index = first.member_index;
+                let first_replica = *self.first_replicas.entry(*log_index).or_insert(replica);
+                if first_replica.history_hash != replica.history_hash
+                    || first_replica.digest != replica.digest
+                {
+                    let first_index = first_replica.member_index;
                     return Err(format!(
-                        "members {first_index} and {member_index} differ at entry {log_index}"
+                        "coordinators {first_index} and {member_index} differ at entry {log_index}"
                     ));
                 }
             }
@@ -49,14 +52,14 @@ impl Invariant for ReplicasAgree {
                         member.is_up && member.state.applied_index == state.applied_index;
                     if is_at_same_index && member.state.to_bytes() != bytes {
                         return Err(format!(
-                            "the bytes of member {member_index} differ at the end"
+                            "the state of coordinator {member_index} differs at the end"
                         ));
                     }
                 }
                 let restored =
                     State::from_bytes(&bytes).map_err(|error| format!("snapshot: {error}"))?;
                 if restored.to_bytes() != bytes {
-                    return Err("a state that was read back has other bytes".into());
+                    return Err("a restored snapshot serializes differently".into());
                 }
             }
             _ => {}

@@ -1,9 +1,9 @@
-//! A task is retried while the retry budget for its last fault lasts, and fails only when that
-//! budget is spent. The faults are counted from the ends of the task's attempts. Part of guarantee
-//! P9 (see the parent module).
+//! A task is retried while it has retries remaining (its "budget") for the kind of its last fault,
+//! user or infrastructure, and fails only when it has none. The faults are counted from the ends of
+//! the task's attempts. Part of guarantee P9 (see the parent module).
 //!
-//! One user fault may be free: that of the attempt right after an elastic gang has grown, if it
-//! occurred first on a node that got a new assignment.
+//! A user fault may cost no retry if it ends the first attempt after an elastic gang has grown, and
+//! the first node to fail had a new assignment.
 
 use super::{ApplyStep, Invariant, Observation};
 use crate::ground_truth::GroundTruth;
@@ -20,7 +20,7 @@ use yard_core::event::Event;
 #[derive(Debug, Default)]
 struct TaskHistory {
     user_faults: u32,
-    /// The user faults that occurred on a node onto which the gang had just grown.
+    /// How many of the user faults occurred on a node onto which the gang had just grown.
     growth_faults: u32,
     infra_faults: u32,
     last_fault: Option<Fault>,
@@ -116,7 +116,7 @@ impl RetriesWithinBudget {
         }
     }
 
-    /// Checks a task's new state against the budget of its last fault.
+    /// Checks a task's new state against the retry budget for the kind of its last fault.
     fn check_task_state(
         &self,
         step: &ApplyStep<'_>,

@@ -1,4 +1,4 @@
-//! The state's own audit finds no inconsistency: every index, count and sum matches the records
+//! `State::check` finds no inconsistency: every index, count and sum in the state matches the data
 //! from which it is derived. Part of guarantee P8 (see the parent module).
 
 use super::{Invariant, Observation};

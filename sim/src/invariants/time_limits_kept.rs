@@ -48,13 +48,16 @@ impl Invariant for TimeLimitsKept {
                     .unwrap_or(execution.started_at_us)
                     .saturating_sub(execution.started_at_us)
                     / 1_000;
+                // Twice the largest drift of a clock, which is a thousandth.
                 let clock_drift_ms = ran_ms / 500;
                 let allowed_ms =
                     limit_ms.saturating_add(grace_ms + ENFORCEMENT_DELAY_MS_MAX + clock_drift_ms);
                 if ran_ms > allowed_ms {
                     let job = execution.job;
                     let task = execution.task;
-                    return Err(format!("{job}[{task}] ran for {ran_ms} ms; it may {limit_ms}"));
+                    return Err(format!(
+                        "{job}[{task}] ran for {ran_ms} ms; its limit is {limit_ms}"
+                    ));
                 }
             }
             _ => {}

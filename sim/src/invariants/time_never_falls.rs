@@ -1,5 +1,5 @@
-//! The cluster time never decreases and never runs ahead of true time, whatever the leaders' clocks
-//! show. Part of guarantee P8 (see the parent module).
+//! The cluster time never decreases and never runs ahead of true time (the simulator's own clock),
+//! whatever the leaders' clocks show. Part of guarantee P8 (see the parent module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
@@ -23,15 +23,16 @@ impl Invariant for TimeNeverFalls {
         let Observation::CommandApplied(step) = observation else { return Ok(()) };
         let now_ms = step.state.now_ms();
         if now_ms < self.latest_cluster_ms {
-            return Err(format!("from {} to {now_ms} ms", self.latest_cluster_ms));
+            return Err(format!("time fell from {} to {now_ms} ms", self.latest_cluster_ms));
         }
         // A leader adds the time that its own boot clock has counted, which can exceed true time
         // only by the clock's drift and by rounding.
         let true_now_ms = truth.now_us / 1_000;
+        // Twice the largest drift of a clock, which is a thousandth.
         let clock_drift_ms = true_now_ms / 500;
         let rounding_ms = 10;
         if now_ms > true_now_ms + clock_drift_ms + rounding_ms {
-            return Err(format!("{now_ms} ms when {true_now_ms} ms had passed"));
+            return Err(format!("the cluster time is {now_ms} ms after only {true_now_ms} ms"));
         }
         self.latest_cluster_ms = now_ms;
         Ok(())

@@ -1,7 +1,7 @@
-//! The cluster time keeps pace with true time while a majority of the coordinators is up, even in
-//! an idle cluster and across leader changes, because each coordinator advances it. Small losses do
-//! not accumulate either: the total lag is at most the time lost without a majority, plus a
-//! constant. Part of guarantee P8 (see the parent module).
+//! The cluster time keeps pace with true time (the simulator's own clock) while a majority of the
+//! coordinators is up, even in an idle cluster and across leader changes, because each coordinator
+//! advances it. Small losses do not accumulate either: the total lag is at most the time lost
+//! without a majority, plus a constant. Part of guarantee P8 (see the parent module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
@@ -40,6 +40,7 @@ impl Invariant for TimeNotLost {
         };
         let true_now_ms = truth.now_us / 1_000;
         let lag_ms = true_now_ms.saturating_sub(*cluster_ms);
+        // The allowance for drift is 1/500 of the elapsed time: twice the largest drift of a clock.
         let drift_since_stamp_ms = true_now_ms.saturating_sub(self.last_stamp_at_ms) / 500;
         if *majority_stayed_up
             && lag_ms > self.lag_ms + drift_since_stamp_ms + LOSS_PER_STAMP_MS_MAX

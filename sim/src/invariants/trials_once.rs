@@ -68,22 +68,24 @@ fn check_and_update_trials(
         || job.has_reached_failure_limit()
         || job.search.as_ref().is_some_and(|search| search.abort_reason.is_some());
     for task in job.tasks.range().indices() {
-        let previous = previous_trials.get(&task);
-        let current = job.trial(task);
-        let is_valid_transition = previous.is_none_or(|previous| {
-            current.is_some_and(|current| {
-                current.parameter_values == previous.parameter_values
-                    && current.rung_scores.starts_with(&previous.rung_scores)
-                    && (previous.rungs_passed..=current.rung_scores.len() as u8)
-                        .contains(&current.rungs_passed)
-                    && (is_unfinished(previous)
-                        || (current.status, current.rungs_passed)
-                            == (previous.status, previous.rungs_passed))
+        let previous_trial = previous_trials.get(&task);
+        let current_trial = job.trial(task);
+        let is_valid_transition = previous_trial.is_none_or(|previous_trial| {
+            current_trial.is_some_and(|current_trial| {
+                current_trial.parameter_values == previous_trial.parameter_values
+                    && current_trial.rung_scores.starts_with(&previous_trial.rung_scores)
+                    && (previous_trial.rungs_passed..=current_trial.rung_scores.len() as u8)
+                        .contains(&current_trial.rungs_passed)
+                    && (is_unfinished(previous_trial)
+                        || (current_trial.status, current_trial.rungs_passed)
+                            == (previous_trial.status, previous_trial.rungs_passed))
             })
         });
         let is_lost = job.finished_at.is_some()
-            && match current {
-                Some(current) if current.status != TrialStatus::Cancelled => is_unfinished(current),
+            && match current_trial {
+                Some(current_trial) if current_trial.status != TrialStatus::Cancelled => {
+                    is_unfinished(current_trial)
+                }
                 _ => {
                     !was_ended_early
                         && job.tasks.get(task).and_then(|status| status.cause)
@@ -91,10 +93,11 @@ fn check_and_update_trials(
                 }
             };
         if !is_valid_transition || is_lost {
-            return Err(format!("{id}[{task}] was {previous:?}, and is {current:?}"));
+            return Err(format!("{id}[{task}] was {previous_trial:?}, and is {current_trial:?}"));
         }
-        if previous != current {
-            previous_trials.extend(current.map(|current| (task, current.clone())));
+        if previous_trial != current_trial {
+            previous_trials
+                .extend(current_trial.map(|current_trial| (task, current_trial.clone())));
         }
     }
     Ok(())

@@ -32,7 +32,7 @@ impl UsageAddsUp {
     }
 
     /// Adds the GPU time of assignments that a gang has lost. A rebooted machine releases its GPUs
-    /// while the rest of the gang still holds theirs.
+    /// while the gang's other nodes still hold theirs.
     fn accrue_lost_assignments(&mut self, state: &State, now_ms: u64) {
         for (id, (granted_at_ms, parts)) in &mut self.open_allocations {
             let Some(allocation) = state.allocations.get(*id) else { continue };

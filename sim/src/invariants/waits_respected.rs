@@ -1,8 +1,8 @@
-//! A job gets no resources while it is held or suspended, has an unmet dependency, or is in a
-//! closed queue. No job gets a node that is drained or not up. An allocation that was granted
-//! before such a change is *recalled*: its tasks that have not started are withdrawn, and none of
-//! them starts once the node obeys the desired set with the recall. Part of guarantee P3 (see the
-//! parent module).
+//! A job gets no resources while a user has held or suspended it, while it has an unmet dependency,
+//! or while its queue is closed. No job gets a node that is drained or not up. An allocation that
+//! was granted before such a change is *recalled*: its tasks that have not started are withdrawn,
+//! and none of them starts once the node obeys the desired set with the recall. Part of guarantee
+//! P3 (see the parent module).
 
 use super::{ApplyStep, Invariant, Observation};
 use crate::clock::Micros;
@@ -17,8 +17,8 @@ use yard_core::event::Event;
 use yard_core::job::RequiredOutcome;
 use yard_core::state::{Allocation, Job, State};
 
-/// Tracks the holds, suspensions, drains and closed queues that accepted commands have put in
-/// force.
+/// Tracks the jobs that accepted commands have held or suspended, the nodes that they have drained,
+/// and the queues that they have closed.
 #[derive(Debug, Default)]
 pub struct WaitsRespected {
     held_jobs: BTreeSet<JobId>,
@@ -91,8 +91,8 @@ impl WaitsRespected {
             }
             _ => (None, None),
         };
-        // For a new limit, the state chooses which allocations to recall, so only those are
-        // recorded here. `limits_kept` checks that it recalls enough.
+        // For a new limit, the state machine chooses which allocations to recall, and only its
+        // choices are recorded here. The invariant `limits_kept` checks that it recalls enough.
         let changes_limit = match step.command {
             Command::Config(ConfigCommand::SetQuota(..)) => true,
             Command::Job(JobCommand::Adjust { adjustment, .. }) => adjustment.running_max.is_some(),
@@ -142,7 +142,7 @@ impl WaitsRespected {
         }
         let task = format!("{}[{}]#{}", execution.job, execution.task, execution.attempt);
         Err(format!(
-            "{task} started on node {node}, though set {recall_generation} had called it back"
+            "{task} started on node {node}, though desired set {recall_generation} recalled it"
         ))
     }
 }
@@ -236,7 +236,7 @@ fn check_dependencies(state: &State, id: JobId, job: &Job, tasks: TaskRange) -> 
             status.is_none_or(|status| status.phase.state() != TaskState::Succeeded)
         };
         if let Some(task) = tasks.indices().find(has_not_succeeded) {
-            return Err(format!("{id}[{task}] started before what it waits for"));
+            return Err(format!("{id}[{task}] started before its dependency succeeded"));
         }
     }
     Ok(())

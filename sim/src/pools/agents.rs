@@ -50,8 +50,8 @@ pub(super) struct Guest {
     mark_lost_at_ms: Option<u64>,
     /// When the ranks of each running assignment exit.
     exits_at_ms: BTreeMap<AssignmentId, u64>,
-    /// The evacuation in progress: its number, which identifies the drain that requested it, and
-    /// its finish time.
+    /// The evacuation in progress: its sequence number, which identifies the drain that requested
+    /// it, and its finish time.
     pending_evacuation: Option<(u32, u64)>,
     finished_evacuation: Option<Evacuation>,
 }
@@ -140,7 +140,7 @@ impl World {
     fn try_join(&mut self, vm_index: usize) {
         let name = self.cloud.vms[vm_index].key.name.to_string();
         let (token, secret_sha256) = join_token_of(&name);
-        // A real agent retries a refused join. This one waits until it can succeed.
+        // A real agent retries a refused join. This one sends its join only once it would succeed.
         if self.state.machine_to_join(&name, token, &secret_sha256).is_none() {
             return;
         }
@@ -154,7 +154,7 @@ impl World {
                 previous_vms.for_each(|vm| vm.guest.node = None);
                 self.cloud.vms[vm_index].guest.node = Some(node);
             }
-            reply => self.record_violation("commands_accepted", format!("a join: {reply:?}")),
+            reply => self.record_violation("commands_accepted", format!("join failed: {reply:?}")),
         }
     }
 
@@ -181,8 +181,8 @@ impl World {
         }
     }
 
-    /// Sends a reachable agent's next command: that it is reachable again, a changed inventory, a
-    /// notice, or reports about its assignments.
+    /// Sends a reachable agent's next command, which reports one of these: that the node is
+    /// reachable again, a changed inventory, a cloud's notice, or the status of its assignments.
     fn step_agent(&mut self, vm_index: usize, node_id: NodeId) {
         let node = &self.state.nodes[node_id];
         let machine = self.state.machine_of(node);

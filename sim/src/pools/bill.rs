@@ -8,7 +8,7 @@ use yard_core::limits::{BREAKER_PAUSES_MAX, BUDGET_REVIEW_INTERVAL_MS, DELETION_
 use yard_core::provision::{BudgetScope, MachinePhase, MachineTime, Order, UNDATED_DAY};
 
 /// How late the cluster may detect that a pool has exceeded its limit on machine time without a
-/// job. The cluster checks only periodically, and only samples the machines.
+/// job. The cluster checks only periodically, so it can miss short idle periods.
 const DETECTION_SLACK_MS: u64 = 30 * MINUTE_MS;
 /// A pool must stop creating VMs once it has finished no task for this long.
 const NO_PROGRESS_TIMEOUT_MS: u64 = 24 * 60 * MINUTE_MS;
@@ -30,8 +30,9 @@ struct PoolWaste {
     last_progress_at_ms: u64,
     /// The machine time of the VMs above the pool's minimum size, while the pool ran no job.
     wasted_ms: u64,
-    /// The largest number of such VMs at one time.
+    /// The largest number of those idle VMs at one time.
     idle_vms_peak: u64,
+    /// Whether the cluster's status has reported a cause of the waste: an "alarm".
     has_alarmed: bool,
 }
 
@@ -70,7 +71,7 @@ impl World {
     }
 
     /// Records that the cloud has created a VM. That is a violation if its pool has finished no
-    /// task for `NO_PROGRESS_TIMEOUT_MS`.
+    /// task for `NO_FINISHED_TASK_TIMEOUT_MS`.
     pub(super) fn on_vm_created(&mut self, vm_name: &str) {
         self.waste.last_vm_created_at_ms = self.now_ms;
         let pool_index = pool_index_of(vm_name);
@@ -96,7 +97,7 @@ impl World {
     /// of one review interval.
     pub(super) fn check_budgets(&mut self, order: &Order) {
         let state = &self.state;
-        // The margin allows for machines that were billed recently, but are no longer live.
+        // The margin of 16 allows for machines that were billed recently, but are already deleted.
         let machines_with_margin = state.machine_index.live.len() as u64 + 16;
         let slack_micros = machines_with_margin * HOURLY_PRICE_MICROS * BUDGET_REVIEW_INTERVAL_MS
             / (60 * MINUTE_MS);
@@ -129,14 +130,14 @@ impl World {
         if rows_total != machines_total {
             self.record_violation(
                 "costs_add_up",
-                format!("{rows_total:?}, but {machines_total:?}"),
+                format!("the report has {rows_total:?}, the machines {machines_total:?}"),
             );
         }
     }
 
     /// Counts a pool's billed VMs above its minimum size, or returns 0 if any of its VMs runs a
-    /// job. VMs that a restore made the cluster forget, or that it fails to delete, do not count,
-    /// since it can only report them. Records a violation if an overdue deletion has raised no
+    /// job. VMs that a restore removed from the state, or whose deletion fails, do not count, since
+    /// the cluster can only report them. Records a violation if an overdue deletion has raised no
     /// alarm.
     fn count_idle_vms_and_check_deletions(&mut self, pool_index: usize) -> u64 {
         let mut idle_count: u64 = 0;

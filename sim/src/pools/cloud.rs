@@ -63,6 +63,7 @@ pub(super) struct Vm {
     is_deleting: bool,
     /// From this time on, every API call sees the VM.
     visible_at_ms: u64,
+    /// When `state` last changed. Meaningful only once the VM is terminated.
     terminated_at_ms: u64,
 }
 
@@ -111,7 +112,9 @@ impl Cloud {
         let foreign_vm = |zone: Option<&str>| {
             let name = format!("pool0-other{}", zone.unwrap_or("")).into();
             let key = VmRef { name, zone: zone.map(Box::from) };
-            Vm::new(ClusterId::from_u128(2), key, Guest::booting(u64::MAX))
+            let other_cluster = ClusterId::from_u128(2);
+            let agent_starts_at_ms = u64::MAX;
+            Vm::new(other_cluster, key, Guest::booting(agent_starts_at_ms))
         };
         Cloud { vms: vec![foreign_vm(None), foreign_vm(Some("a"))], ..Cloud::default() }
     }
@@ -133,13 +136,13 @@ impl World {
         }
         match (&call.action, vm_index) {
             (Action::Describe(_), _) => {
-                let gpus = u16::from(
+                let gpu_count = u16::from(
                     self.scenario.persistent_fault == Some(PersistentFault::MissingGpuDriver),
                 );
-                let gpu_model = if gpus > 0 { GPU_MODEL } else { "" }.into();
+                let gpu_model = if gpu_count > 0 { GPU_MODEL } else { "" }.into();
                 let resources = MachineResources {
                     amounts: VM_AMOUNTS,
-                    gpu_count: gpus,
+                    gpu_count,
                     gpu_model,
                     ..MachineResources::default()
                 };
@@ -203,7 +206,7 @@ impl World {
         self.set_vm_state(vm_index, state);
     }
 
-    /// Reclaims a spot VM. A real cloud deletes or only stops it, depending on the VM's settings.
+    /// Reclaims a spot VM. A real cloud either deletes or stops the VM, depending on its settings.
     pub(super) fn reclaim(&mut self, vm_index: usize) {
         let state = if self.rng.chance_permille(500) {
             VmState::Terminated { was_reclaimed: true, error: None }
@@ -306,6 +309,7 @@ impl World {
         }
         self.check_new_vm(cluster, &request.vm);
         let boot_duration_ms = self.rng.between(20 * SECOND_MS, 3 * MINUTE_MS);
+        // `u64::MAX` means that the agent never starts.
         let mut guest =
             Guest::booting(if should_fail { u64::MAX } else { now_ms + boot_duration_ms });
         if !should_fail && self.draw_fault("bad_machine", self.scenario.defect_permille) {

@@ -41,7 +41,7 @@ impl World {
                 self.disconnect_provider(instance_index, detection_delay_ms);
             }
             20..=22 => self.crash_leader(),
-            // Takes a backup. The next arm restores one.
+            // This arm takes a backup, and the next one restores a backup.
             23..=26 => self.leader.backups.push(self.state.clone()),
             27 | 28 if !self.leader.backups.is_empty() && self.leader.is_up => {
                 let backup_index = self.rng.below(self.leader.backups.len() as u64) as usize;
@@ -177,7 +177,7 @@ impl World {
     }
 
     /// Commits new settings for a pool, unless there is no leader. `should_remeasure` discards the
-    /// measured resources of the pool's shapes.
+    /// resources that the cluster has measured on the pool's machine types.
     pub(super) fn configure_pool(
         &mut self,
         pool_index: usize,

@@ -43,9 +43,9 @@ pub const INVARIANTS: &[&str] = &[
     "budget_respected",
     // The rows of the cost report add up to the time and cost of all machines.
     "costs_add_up",
-    // The autoscaler has nothing to do before the wake-up time that it returned.
+    // The autoscaler has no decision to make before the wake-up time that it returned.
     "wakes_on_time",
-    // Apply accepts each decision that was made on the current state.
+    // `State::apply` accepts each decision that was made on the current state.
     "commands_accepted",
 ];
 
@@ -62,8 +62,8 @@ pub(super) struct RunHistory {
     lost_in_restore: BTreeSet<Box<str>>,
     /// The indexes of the VMs that had a fault other than a reclaim.
     faulted_vms: BTreeSet<usize>,
-    /// The jobs that may have used retries: they ran on such a VM, during a partition, or across a
-    /// restore.
+    /// The jobs that may have used retries: they ran on one of `faulted_vms`, during a partition,
+    /// or across a restore.
     faulted_jobs: BTreeSet<JobId>,
 }
 
@@ -84,7 +84,8 @@ impl World {
         self.cloud.vms.iter_mut().for_each(|vm| vm.guest.has_only_copy = false);
     }
 
-    /// Checks an API call that a provider instance is about to send.
+    /// Checks an API call that a provider instance is about to send, and records the first create
+    /// call of each VM.
     pub(super) fn check_call(&mut self, call: &Call) {
         if let Action::Create(create) = &call.action {
             let entry = self.history.first_create_calls.entry(create.vm.name.clone());
@@ -116,7 +117,8 @@ impl World {
         }
     }
 
-    /// Checks the autoscaler's decisions against the state from which they were computed.
+    /// Checks the autoscaler's decisions against the state from which they were computed. Also
+    /// updates the record of faulted jobs.
     pub(super) fn check_decisions(&mut self, decisions: &Decisions) {
         self.record_faulted_jobs();
         for command in &decisions.commands {
@@ -137,7 +139,10 @@ impl World {
         let wake_times = decisions.wake_at_ms.into_iter().chain(self.state.timers.next_due_at_ms());
         let wake_at_ms = wake_times.min().unwrap_or(now_ms + 600 * MINUTE_MS);
         if wake_at_ms <= now_ms {
-            self.record_violation("wakes_on_time", format!("at {now_ms}, next_ms is {wake_at_ms}"));
+            self.record_violation(
+                "wakes_on_time",
+                format!("at {now_ms}, the wake-up time is {wake_at_ms}"),
+            );
         } else if self.rng.chance_permille(200) {
             let early_decisions = decide(&self.state, wake_at_ms - 1);
             if !early_decisions.commands.is_empty() || !early_decisions.requests.is_empty() {
@@ -149,7 +154,7 @@ impl World {
         }
     }
 
-    /// Checks a command that was just accepted, and records its coverage points.
+    /// Checks a command that was just accepted, and records its deletions and coverage points.
     pub(super) fn check_command(&mut self, previous_state: &State, command: &ProvisionCommand) {
         match command {
             ProvisionCommand::Order(order) => {
@@ -197,7 +202,8 @@ impl World {
         }
     }
 
-    /// The first end-of-run invariant that does not hold yet, with a message.
+    /// The first invariant that must hold at the end of the run and does not hold yet, with a
+    /// message.
     pub(super) fn first_unsettled_invariant(&self) -> Option<(&'static str, String)> {
         if let Some((id, job)) = self.state.jobs.iter().find(|(_, job)| job.finished_at.is_none()) {
             return Some(("every_job_finishes", format!("job {id} is {:?}", job.state)));
@@ -210,14 +216,18 @@ impl World {
             };
             let machines: Vec<_> =
                 self.state.machines_of(*id).map(|(_, machine)| machine).collect();
-            let min = pool.settings.machines_min;
-            if machines.len() != min as usize || !machines.iter().all(|machine| is_healthy(machine))
+            let machines_min = pool.settings.machines_min;
+            if machines.len() != machines_min as usize
+                || !machines.iter().all(|machine| is_healthy(machine))
             {
                 let summary: Vec<_> = machines
                     .iter()
                     .map(|machine| (&machine.name, machine.phase, is_healthy(machine)))
                     .collect();
-                return Some(("pool_settles", format!("the minimum is {min}: {summary:?}")));
+                return Some((
+                    "pool_settles",
+                    format!("the minimum is {machines_min}: {summary:?}"),
+                ));
             }
         }
         let cluster_vms =
@@ -239,7 +249,10 @@ impl World {
         self.check_state();
         self.check_costs();
         if self.cloud.vms.iter().any(|vm| vm.cluster != self.cluster_id && !vm.is_running()) {
-            self.record_violation("only_own_deleted", "a VM of the other cluster is gone".into());
+            self.record_violation(
+                "only_own_deleted",
+                "a VM of the other cluster was deleted".into(),
+            );
         }
         let state = self.state.clone();
         for (id, job) in state.jobs.iter() {
@@ -292,11 +305,12 @@ impl World {
     }
 
     fn check_pool_max(&mut self, pool: PoolId, machine_count: usize) {
-        let max = self.state.managed_pools.get(&pool).map_or(0, |pool| pool.settings.machines_max);
-        if machine_count > max as usize {
+        let machines_max =
+            self.state.managed_pools.get(&pool).map_or(0, |pool| pool.settings.machines_max);
+        if machine_count > machines_max as usize {
             self.record_violation(
                 "max_respected",
-                format!("{machine_count} machines, at most {max}"),
+                format!("{machine_count} machines, at most {machines_max}"),
             );
         }
     }
@@ -326,12 +340,14 @@ impl World {
             && unreachable_count == self.state.nodes.len()
             && self.state.nodes.len() >= 2;
         if loses_outputs {
-            self.record_violation("results_kept", format!("{} holds an only copy", machine.name));
+            self.record_violation("results_kept", format!("{} has unsaved outputs", machine.name));
         } else if is_fleet_partitioned {
             self.record_violation("partition_survived", format!("{} is deleted", machine.name));
         }
     }
 
+    /// Records that a provider has reported a VM's creation. For a reported stop or deletion,
+    /// checks that the VM no longer runs.
     fn check_observation(&mut self, previous_state: &State, observation: &Observation) {
         if let Observation::Created(name) = observation {
             let was_requested = previous_state
@@ -344,16 +360,16 @@ impl World {
         else {
             return;
         };
-        let (Some((_, previous)), Some((_, current))) =
+        let (Some((_, previous_machine)), Some((_, current_machine))) =
             (previous_state.machine_named(name), self.state.machine_named(name))
         else {
             return;
         };
-        let belongs_to_machine = |vm: &&Vm| match previous.node {
+        let belongs_to_machine = |vm: &&Vm| match previous_machine.node {
             Some(node) => vm.guest.node == Some(node),
             None => vm.is_acknowledged,
         };
-        if previous.phase != current.phase
+        if previous_machine.phase != current_machine.phase
             && self.vms_named(name).filter(belongs_to_machine).any(Vm::is_running)
         {
             self.record_violation("dead_is_off", format!("{observation:?}, but the VM runs"));

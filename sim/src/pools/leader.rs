@@ -28,7 +28,8 @@ pub(super) struct Leader {
     scheduler_cache: Cache,
 }
 
-/// A machine's join token and the hash of its secret. Any leader derives the same from the name.
+/// A machine's join token and the hash of its secret. Both are derived from the machine's name, so
+/// every leader computes the same values.
 pub(super) fn join_token_of(name: &str) -> (TokenId, [u8; 32]) {
     let hash = hash_words(&name.bytes().map(u64::from).collect::<Vec<_>>());
     (TokenId::from_u128(hash.into()), std::array::from_fn(|index| hash.to_le_bytes()[index % 8]))
@@ -88,8 +89,8 @@ impl World {
         }
     }
 
-    /// Commits the pending proposal if `term` is still current. Only an outdated proposal may be
-    /// rejected.
+    /// Commits the pending proposal if `term` is still current. A rejection is a violation, unless
+    /// the state has changed or a timer has become due since the proposal was computed.
     pub(super) fn commit_proposal(&mut self, term: u64) {
         let proposal = self.leader.proposal.take_if(|_| term == self.leader.term);
         let Some((commands, computed_at_index)) = proposal else { return };

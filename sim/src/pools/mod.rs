@@ -33,7 +33,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use world::World;
 
 /// The coverage points: faults and events that must each occur within any `COVERAGE_SEEDS_MIN`
-/// runs.
+/// runs. The prefix `trouble_` marks persistent faults, and `removed_` the reasons for removing a
+/// machine.
 pub const COVERAGE_POINTS: &[&str] = &[
     "azure",
     "ec2",
@@ -162,7 +163,7 @@ pub fn run_seeds(
         }
         let should_trace = false;
         let outcome = run_seed(first_seed + offset, should_trace);
-        let mut total = total.lock().expect("a schedule catches its panics");
+        let mut total = total.lock().expect("`run_seed` catches its panics");
         total.add(outcome);
         if total.violations.len() >= violations_max {
             return;
@@ -173,7 +174,7 @@ pub fn run_seeds(
             scope.spawn(worker);
         }
     });
-    let mut total = total.into_inner().expect("a schedule catches its panics");
+    let mut total = total.into_inner().expect("`run_seed` catches its panics");
     total.violations.sort_by_key(|(seed, _)| *seed);
     total
 }

@@ -71,15 +71,16 @@ impl World {
         self.persistent_fault == Some(fault)
     }
 
-    /// Whether the `SmallQuota` fault refuses another VM of a shape that has `vm_count` VMs.
+    /// Whether the `SmallQuota` fault refuses another VM of a shape that already has `vm_count`
+    /// VMs.
     pub(super) fn exceeds_small_quota(&self, vm_count: usize) -> bool {
         self.has_persistent_fault(PersistentFault::SmallQuota) && vm_count >= SMALL_QUOTA_VMS
     }
 
     /// Applies the persistent fault to a new VM that boots in `boot_duration_ms`.
     pub(super) fn apply_persistent_fault(&mut self, vm_index: usize, boot_duration_ms: u64) {
-        // Only the scenario with the missing driver has GPUs, and only VMs that are created after
-        // the fix detect them.
+        // VMs have GPUs only in the scenario with the missing driver, and even there only if they
+        // are created after the operator's fix.
         self.cloud.vms[vm_index].guest.has_gpus = self.scenario.persistent_fault
             == Some(PersistentFault::MissingGpuDriver)
             && self.persistent_fault.is_none();
@@ -108,7 +109,7 @@ impl World {
         }
     }
 
-    /// Stops a VM without a reason or a notice from the cloud.
+    /// Stops a VM, as a cloud does when it gives neither a reason nor a notice.
     pub(super) fn stop_vm(&mut self, vm_index: usize) {
         self.record_vm_fault(vm_index);
         self.set_vm_state(vm_index, VmState::Stopped { was_reclaimed: false });

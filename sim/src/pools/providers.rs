@@ -42,8 +42,8 @@ pub(super) enum ProviderEvent {
     Work(u32, ProviderWork),
     /// The instance's observations arrive at the leader of this term.
     Observe(u64, Vec<Observation>),
-    /// A call arrives at the cloud, with the number of the process that gets the reply. `None` if
-    /// the reply is lost or comes after the caller's timeout.
+    /// A call arrives at the cloud. The number is that of the process that gets the reply, or
+    /// `None` if the reply is lost or comes after the caller's timeout.
     Request(Option<u32>, Call),
     /// A call's result arrives for the process with this number.
     Reply(u32, CallId, Result<Reply, ProviderError>),
@@ -249,8 +249,8 @@ impl World {
         }
     }
 
-    /// Sends a call to the cloud. If the call is delayed, or it or its reply is lost, the instance
-    /// gets a timeout instead of the result.
+    /// Sends a call to the cloud. If the call is delayed or lost, or its reply is lost, the
+    /// instance gets a timeout instead of the result.
     fn send_call(&mut self, instance_index: usize, call: Call) {
         let process_number = self.providers[instance_index].process_number;
         let fault_permille = self.scenario.call_fault_permille;

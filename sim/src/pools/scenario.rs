@@ -31,11 +31,11 @@ pub(super) struct Scenario {
     pub(super) cloud_kind: CloudKind,
     /// Whether the leader sends work to both provider instances.
     pub(super) is_split_brain: bool,
-    /// The base probability of each kind of fault in a call or message.
+    /// The base probability of each kind of fault in a call or message, in thousandths.
     pub(super) call_fault_permille: u64,
     /// The probability that a new VM is defective.
     pub(super) defect_permille: u64,
-    /// The cloud account's quota while the faults last.
+    /// The cloud account's quota of VMs per shape, until `FAULTS_END_AT_MS`.
     pub(super) vms_per_shape_max: usize,
     pub(super) pools: Vec<ProvisioningSettings>,
     pub(super) persistent_fault: Option<PersistentFault>,

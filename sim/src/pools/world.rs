@@ -50,7 +50,7 @@ pub(super) enum Event {
     InjectFault,
     /// An operator restores the original settings of the pool with this index.
     ResetPoolSettings(usize),
-    /// Ends the run if the cluster has settled. The value is the time by which it must have.
+    /// Ends the run if the cluster has settled. The value is the deadline for settling.
     CheckSettled(u64),
 }
 
@@ -73,6 +73,7 @@ pub(super) struct World {
     pub(super) disk_full_ends_at_ms: u64,
     /// The time of the agents' next step.
     pub(super) agents_wake_at_ms: Option<u64>,
+    /// The facts that the invariants need, and that a restore does not undo.
     pub(super) history: RunHistory,
     /// The scenario's persistent fault, until the operator fixes it.
     pub(super) persistent_fault: Option<PersistentFault>,
@@ -86,7 +87,8 @@ pub(super) struct World {
 
 impl World {
     pub(super) fn new(seed: u64, should_trace: bool) -> World {
-        let mut rng = Rng::new(seed, 0);
+        let rng_stream = 0;
+        let mut rng = Rng::new(seed, rng_stream);
         let scenario = Scenario::random(&mut rng);
         World {
             seed,
@@ -234,8 +236,10 @@ impl World {
             // step.
             self.record_faulted_jobs();
         }
-        self.wake_leader(5);
-        self.wake_agents(20);
+        let leader_delay_ms = 5;
+        let agent_delay_ms = 20;
+        self.wake_leader(leader_delay_ms);
+        self.wake_agents(agent_delay_ms);
         self.send_work();
         reply
     }

@@ -11,7 +11,8 @@ const DAY_MS: u64 = 24 * 3_600_000;
 /// How often each decision is timed. The fastest time counts.
 const REPETITIONS: u32 = 10;
 
-/// Times [`decide`] on several states. Returns each state's name and time.
+/// Times [`decide`] on several states. Returns each state's name, and the duration of a decision on
+/// it.
 #[must_use]
 pub fn time_decisions() -> Vec<(&'static str, Duration)> {
     let job_with_gpus = |gpus_per_node| TraceJob {
@@ -21,11 +22,14 @@ pub fn time_decisions() -> Vec<(&'static str, Duration)> {
         gpus_per_node,
     };
     let idle_timeout_ms = DAY_MS;
-    let new_cluster = || ReplayCluster::new(BOOT_DURATION_MS, idle_timeout_ms, 0, POOL_SIZE_MAX);
+    let machines_min = 0;
+    let new_cluster =
+        || ReplayCluster::new(BOOT_DURATION_MS, idle_timeout_ms, machines_min, POOL_SIZE_MAX);
+    let million_tasks = 1_000_000;
     let mut decision_durations = Vec::new();
 
     let mut cluster = new_cluster();
-    cluster.submit(&job_with_gpus(0), 1_000_000, None);
+    cluster.submit(&job_with_gpus(0), million_tasks, None);
     decision_durations.push(("ordering_for_a_million_tasks", time_decision(&cluster)));
     cluster.run_until(cluster.instant_cluster.now_ms);
     decision_durations.push(("booting_for_a_million_tasks", time_decision(&cluster)));
@@ -34,12 +38,14 @@ pub fn time_decisions() -> Vec<(&'static str, Duration)> {
     cluster.submit(&job_with_gpus(GPUS_PER_MACHINE), POOL_SIZE_MAX, None);
     cluster.run_until(cluster.instant_cluster.now_ms + BOOT_DURATION_MS);
     decision_durations.push(("full_with_nothing_waiting", time_decision(&cluster)));
-    cluster.submit(&job_with_gpus(1), 1_000_000, None);
+    cluster.submit(&job_with_gpus(1), million_tasks, None);
     decision_durations.push(("full_with_a_million_tasks", time_decision(&cluster)));
     for job_number in 0..100_000 {
         // Distinct time limits put the jobs into 200 job classes.
         cluster.instant_cluster.now_ms += 10;
-        cluster.submit(&job_with_gpus(1), 1, Some(DAY_MS + job_number % 200));
+        let task_count = 1;
+        let time_limit_ms = DAY_MS + job_number % 200;
+        cluster.submit(&job_with_gpus(1), task_count, Some(time_limit_ms));
     }
     decision_durations.push(("full_with_100000_more_jobs", time_decision(&cluster)));
     decision_durations

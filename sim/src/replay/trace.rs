@@ -15,14 +15,14 @@ pub struct TraceJob {
     pub duration_ms: u64,
     /// The size of its gang.
     pub node_count: u32,
-    /// The trace's GPU total divided by the nodes, rounded up.
+    /// The job's total number of GPUs divided by its number of nodes, rounded up.
     pub gpus_per_node: u16,
 }
 
-/// Reads a trace with a header line, and sorts its jobs by submission.
+/// Reads a trace with a header line, and sorts its jobs by submission time.
 ///
 /// # Errors
-/// If a column is missing or a line is invalid. The message names the first one.
+/// If a column is missing or a line is invalid. The message describes the first such problem.
 pub fn read_trace(csv: &str) -> Result<Vec<TraceJob>, String> {
     let mut lines = csv.lines();
     let header: Vec<&str> = lines.next().unwrap_or_default().split(',').collect();
@@ -48,6 +48,7 @@ fn read_row(line: &str, column_indexes: [usize; COLUMNS.len()]) -> Result<TraceJ
         cell.parse::<u32>()
             .map_err(|_| format!("{} is {cell:?}, not a whole number", COLUMNS[column]))
     };
+    // The arguments are indexes into `COLUMNS`.
     let submit_s = parse_column(0)?;
     let duration_s = parse_column(1)?;
     let node_count = parse_column(2)?;

@@ -3,7 +3,8 @@
 //! failovers. The main simulation covers Raft, agents and the network.
 //!
 //! All nodes are identical and only GPUs are scarce, so the invariants can compute the right answer
-//! by counting GPUs. `oracle` does the counting; `order` and `preemption` check the invariants.
+//! by counting GPUs. The module `oracle` does the counting; `job_order` and `preemption` check the
+//! invariants.
 
 mod oracle;
 mod order;
@@ -28,7 +29,9 @@ pub const INVARIANTS: &[&str] = &[
     "reservation_exclusive",
 ];
 
-/// The coverage points: events that must each occur when many seeds are run.
+/// The coverage points: events that must each occur when many seeds are run. A "promotion" moves a
+/// job ahead because of its age, and an "alternative" is a switch to another of a job's resource
+/// requests.
 pub const COVERAGE_POINTS: &[&str] =
     &["preemption", "promotion", "alternative", "reservation", "repair", "failover"];
 

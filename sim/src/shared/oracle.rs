@@ -31,14 +31,14 @@ impl Round<'_> {
         self.result.plan.placements.iter().any(|placement| placement.job == id)
     }
 
-    /// Whether only the job order and the free GPUs determine the plan: there are no repairs,
-    /// preemptions, reservations, quotas or drains.
+    /// Whether only the jobs' precedence and the free GPUs determine the plan: there are no
+    /// repairs, preemptions, reservations, quotas or drains.
     pub(super) fn is_unconstrained(&self) -> bool {
         let state = self.state;
-        let special_cases = state.repairs.len()
+        let constraint_count = state.repairs.len()
             + state.sharing.preemptions.len()
             + state.sharing.reservations.len();
-        special_cases == 0
+        constraint_count == 0
             && state.quota_table.quotas().next().is_none()
             && state.nodes.iter().all(|(_, node)| node.drain.is_none())
     }

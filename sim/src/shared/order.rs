@@ -1,18 +1,19 @@
-//! Invariants of the job order: the job that the documented order puts first starts as soon as it
-//! fits, and no other job delays it.
+//! Invariants of the order in which jobs start: the job that the documented rules put first starts
+//! as soon as it fits, and no other job delays it.
 
 use super::oracle::{Round, task_gpu_parts};
 use super::require;
 use crate::invariants::Violation;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use yard_common::id::JobId;
+use yard_common::id::{AllocationId, JobId};
 use yard_core::sharing::AccountKey;
 use yard_core::state::{Allocation, Job, State};
 
 /// The documented interval at which a waiting job's hold extends to one more node.
 const HOLD_EXTENSION_INTERVAL_MS: u64 = 30_000;
-/// Accounts whose usage differs by less than this may be ordered either way, because of rounding.
+/// Fair-share accounts whose usage differs by less than this may be ranked either way, because of
+/// rounding.
 const USAGE_TOLERANCE_GPU_PARTS: f64 = 2.0;
 
 /// Checks each round against the job order, and tracks the usage and promotions that this needs.
@@ -20,7 +21,8 @@ const USAGE_TOLERANCE_GPU_PARTS: f64 = 2.0;
 pub(super) struct OrderChecker {
     /// The exponential moving average of each account's usage, in GPU parts.
     average_usage: BTreeMap<AccountKey, f64>,
-    /// When a job of each user's account was last promoted for its age.
+    /// For each user's account, when one of its jobs was last promoted: moved ahead because of its
+    /// age.
     last_promoted_at_ms: BTreeMap<AccountKey, u64>,
     /// The first job of the last round, and the time by which it must start, given the time limits
     /// of the running jobs.
@@ -129,17 +131,18 @@ impl OrderChecker {
         current_usage(state)
             .for_each(|(account, parts)| *usage.entry(account).or_default() += parts);
         // Fair share compares workspaces first, and then the users within one.
-        for level in 0..2 {
+        for account_level in 0..2 {
             let weighted_usage = |job: &Job| {
                 let weight = state.sharing.entitlement(job.workspace).weight;
-                usage.get(&accounts(job)[level]).unwrap_or(&0.0) / f64::from(weight)
+                usage.get(&accounts(job)[account_level]).unwrap_or(&0.0) / f64::from(weight)
             };
             let lowest_usage =
                 jobs.iter().map(|(_, job)| weighted_usage(job)).min_by(f64::total_cmp)?;
             jobs.retain(|(_, job)| weighted_usage(job) < lowest_usage + USAGE_TOLERANCE_GPU_PARTS);
             let (_, oldest_job) = jobs[0];
-            let is_tied =
-                jobs.iter().any(|(_, job)| accounts(job)[level] != accounts(oldest_job)[level]);
+            let is_tied = jobs.iter().any(|(_, job)| {
+                accounts(job)[account_level] != accounts(oldest_job)[account_level]
+            });
             if is_tied {
                 return None;
             }
@@ -159,7 +162,8 @@ fn check_first_job_waiting(
 ) -> Result<Option<u64>, Violation> {
     let state = round.state;
     let job = &round.state.jobs[id];
-    require(!round.fits(job, |_, _| false), rule, || {
+    let releases_none = |_: AllocationId, _: &Allocation| false;
+    require(!round.fits(job, releases_none), rule, || {
         format!("job {id} is first and fits, but waits")
     })?;
     let is_any_attempt_stopping =
@@ -194,7 +198,7 @@ fn check_first_job_waiting(
         let mut assignments =
             round.result.plan.placements.iter().flat_map(|placement| &placement.assignments);
         let placed_on_needed_node =
-            assignments.find(|assignment| !round.fits_on_node(job, assignment.node, |_, _| false));
+            assignments.find(|assignment| !round.fits_on_node(job, assignment.node, releases_none));
         require(placed_on_needed_node.is_none(), "no_starvation", || {
             format!("job {id} waits for {placed_on_needed_node:?}")
         })?;

@@ -19,8 +19,8 @@ impl PreemptionChecker {
     pub(super) fn check(&mut self, round: &Round<'_>) -> Result<(), Violation> {
         let state = round.state;
         let plan = &round.result.plan;
-        // A preempting job is not sure to get the freed resources if a reservation can take the
-        // nodes in the meantime, or a repair can take its quota.
+        // A preempting job may not get the freed resources: a reservation can take the nodes in the
+        // meantime, or a repair can take its quota.
         let is_start_certain =
             state.sharing.reservations.is_empty() && state.quota_table.quotas().next().is_none();
         self.pending_preemptions.retain(|preemption| {
@@ -40,7 +40,7 @@ impl PreemptionChecker {
                 .iter()
                 .find(|preemption| preemption.assignments.iter().any(overlaps));
             require(conflicting_preemption.is_none(), "freed_resources_held", || {
-                format!("{assignment:?} takes from {conflicting_preemption:?}")
+                format!("{assignment:?} takes GPUs freed by {conflicting_preemption:?}")
             })?;
         }
         self.pending_preemptions
@@ -121,7 +121,7 @@ fn check_first_hold(round: &Round<'_>) -> Result<(), Violation> {
         };
         let could_reclaim = fits_within_guarantee(round, job) && round.fits(job, is_reclaimable);
         return require(!could_reclaim, "guarantee_kept", || {
-            format!("job {} reclaims nothing", hold.job)
+            format!("job {} does not preempt for its guarantee", hold.job)
         });
     }
     let is_for_hold = |preemption: &&Preemption| {

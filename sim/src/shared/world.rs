@@ -52,7 +52,8 @@ pub(super) struct World {
 
 impl World {
     pub(super) fn new(seed: u64, should_trace: bool) -> World {
-        let mut rng = Rng::new(seed, 0);
+        let rng_stream = 0;
+        let mut rng = Rng::new(seed, rng_stream);
         let mut cluster = InstantCluster::new();
         let spec = JobSpec::from_yaml("command: train").expect("the job is valid");
         let checkpoint = Some(CheckpointPolicy { wait_ms: 0, total_wait_ms_max: 0 });
@@ -214,6 +215,7 @@ impl World {
                 self.scheduler_cache = Cache::default();
                 self.count_coverage("failover", 1);
             }
+            // Every second running attempt reports a checkpoint.
             7..=10 => self
                 .exits_at_ms
                 .keys()
@@ -246,6 +248,7 @@ impl World {
         workspace
     }
 
+    /// Draws the number of nodes of a task, and its GPUs per node.
     fn random_shape(&mut self) -> TaskShape {
         let (node_count, gpus_per_node) =
             self.rng.pick(&[(1, 1), (1, 1), (1, 2), (1, 4), (2, 2), (2, 4), (3, 4)]);

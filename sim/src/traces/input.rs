@@ -20,18 +20,21 @@ pub(super) struct TraceJob {
     pub(super) duration_ms: Option<u64>,
     pub(super) time_limit_ms: Option<u64>,
     pub(super) user: String,
+    /// The job's nodes, and its resources on each.
     pub(super) group: Group,
-    /// The job's total GPU parts (fractions of a GPU) over all its nodes, before rounding.
+    /// The job's total GPU parts (fractions of a GPU) over all its nodes, before they are divided
+    /// among the nodes and rounded up.
     pub(super) gpu_parts: u64,
-    /// The job's total CPUs over all its nodes, in thousandths, before rounding.
+    /// The job's total CPUs in thousandths, likewise before that division.
     pub(super) cpu_milli: u64,
 }
 
-/// The cluster's nodes: read from the node file, or else identical ones as the options describe.
+/// The cluster's nodes. They are read from the node file if there is one. Otherwise they are
+/// identical, as the options describe them.
 pub(super) fn cluster_nodes(options: &Options) -> Result<Vec<MachineResources>, String> {
-    let new_node = |cpu_milli, memory_bytes, gpus, model: &str| MachineResources {
+    let new_node = |cpu_milli, memory_bytes, gpu_count, model: &str| MachineResources {
         amounts: Amounts { cpu_milli, memory_bytes, disk_bytes: 0 },
-        gpu_count: gpus,
+        gpu_count,
         gpu_model: if model.is_empty() { "gpu".into() } else { model.to_lowercase().into() },
         gpu_memory: Bytes(32 << 30),
         ..MachineResources::default()
@@ -83,7 +86,7 @@ pub(super) fn parse_job(
             "the job needs {node_count} nodes; at most {GANG_NODES_MAX} are allowed"
         ));
     }
-    let count = match gpu_parts.div_ceil(node_count) {
+    let gpu_count = match gpu_parts.div_ceil(node_count) {
         0 => GpuCount::None,
         parts @ ..PARTS_PER_GPU => GpuCount::Part(parts as u16),
         parts => GpuCount::Whole(parts.div_ceil(PARTS_PER_GPU) as u16),
@@ -99,7 +102,7 @@ pub(super) fn parse_job(
             memory_bytes.div_ceil(node_count).max(BYTES_PER_MIB.into()),
         ),
         disk: Bytes(0),
-        gpus: GpuRequest { count, ..GpuRequest::NONE },
+        gpus: GpuRequest { count: gpu_count, ..GpuRequest::NONE },
     };
     let duration_ms = row.scaled_number("duration_s", 1_000)?;
     let time_limit_ms = match estimates {

@@ -18,10 +18,11 @@ use yard_core::sharing::{Backfill, Entitlement, QueuePolicy, SharingCommand};
 use yard_scheduler::{Cache, SchedulerInputs, VictimChoice, WorkBudget, plan};
 
 const CHECKPOINT_INTERVAL_MS: u64 = 30 * 60_000;
-/// A job with at least this many GPU parts counts for the metric `large_wait_p99`.
+/// A job with at least this many GPU parts (32 GPUs) is "large", and counts for the metric
+/// `large_wait_p99`.
 const LARGE_GPU_PARTS: u64 = 32 * PARTS_PER_GPU;
 
-/// A submitted job and its progress.
+/// A submitted job, and how much of its work remains.
 struct JobProgress {
     job: TraceJob,
     /// The run time that the job still needs, counted from its last checkpoint.
@@ -186,10 +187,10 @@ impl Replay {
     /// Reports an attempt's checkpoint, or its exit if its work is done. Returns whether it exited.
     fn checkpoint_or_exit(&mut self, id: AllocationId) -> bool {
         let Some(allocation) = self.cluster.state.allocations.get(id) else { return false };
-        let progress = &mut self.submitted_jobs[allocation.job.0 as usize];
-        progress.remaining_ms -= self.cluster.now_ms - allocation.unsaved_since_ms();
-        if progress.remaining_ms == 0 {
-            progress.finished_at_ms = Some(self.cluster.now_ms - self.started_at_ms);
+        let submitted_job = &mut self.submitted_jobs[allocation.job.0 as usize];
+        submitted_job.remaining_ms -= self.cluster.now_ms - allocation.unsaved_since_ms();
+        if submitted_job.remaining_ms == 0 {
+            submitted_job.finished_at_ms = Some(self.cluster.now_ms - self.started_at_ms);
             self.cluster.report_exit(id);
             return true;
         }
@@ -253,7 +254,8 @@ impl Replay {
         arrive_percent: u64,
         seed: u64,
     ) -> Vec<Metric> {
-        let mut rng = Rng::new(seed, 0);
+        let rng_stream = 0;
+        let mut rng = Rng::new(seed, rng_stream);
         jobs.sort_by_cached_key(|_| rng.next_u64());
         let repeats = std::iter::repeat_with(|| &jobs[rng.below(jobs.len() as u64) as usize]);
         let mut requested_parts = 0;
@@ -283,26 +285,34 @@ impl Replay {
     /// submission to exit. `bsld` is the bounded slowdown: the JCT divided by the run time, which
     /// is rounded up to at least 10 s.
     fn metrics(&self, trace_job_count: usize) -> Option<Vec<Metric>> {
-        let finished_jobs =
-            || self.submitted_jobs.iter().filter(|progress| progress.finished_at_ms.is_some());
-        let first_submit_at_ms = finished_jobs().map(|progress| progress.job.submit_at_ms).min()?;
+        let finished_jobs = || {
+            self.submitted_jobs
+                .iter()
+                .filter(|submitted_job| submitted_job.finished_at_ms.is_some())
+        };
+        let first_submit_at_ms =
+            finished_jobs().map(|submitted_job| submitted_job.job.submit_at_ms).min()?;
         let last_finish_at_ms =
-            finished_jobs().filter_map(|progress| progress.finished_at_ms).max()?;
+            finished_jobs().filter_map(|submitted_job| submitted_job.finished_at_ms).max()?;
         let makespan_s = (last_finish_at_ms - first_submit_at_ms) as f64 / 1e3;
         let run_time_s =
-            |progress: &JobProgress| progress.job.duration_ms.unwrap_or(0) as f64 / 1e3;
-        let jct_s = |progress: &JobProgress| {
-            (progress.finished_at_ms.unwrap_or(0) - progress.job.submit_at_ms) as f64 / 1e3
+            |submitted_job: &JobProgress| submitted_job.job.duration_ms.unwrap_or(0) as f64 / 1e3;
+        let jct_s = |submitted_job: &JobProgress| {
+            (submitted_job.finished_at_ms.unwrap_or(0) - submitted_job.job.submit_at_ms) as f64
+                / 1e3
         };
-        let wait_s = |progress: &JobProgress| jct_s(progress) - run_time_s(progress);
-        let bounded_slowdown =
-            |progress: &JobProgress| (jct_s(progress) / run_time_s(progress).max(10.0)).max(1.0);
+        let wait_s = |submitted_job: &JobProgress| jct_s(submitted_job) - run_time_s(submitted_job);
+        let bounded_slowdown = |submitted_job: &JobProgress| {
+            (jct_s(submitted_job) / run_time_s(submitted_job).max(10.0)).max(1.0)
+        };
         let mean = |value_of: &dyn Fn(&JobProgress) -> f64| {
             finished_jobs().map(value_of).sum::<f64>() / finished_jobs().count() as f64
         };
         let utilization_of = |amount_of: fn(&TraceJob) -> u64, capacity: u64| {
             let work: f64 = finished_jobs()
-                .map(|progress| run_time_s(progress) * amount_of(&progress.job) as f64)
+                .map(|submitted_job| {
+                    run_time_s(submitted_job) * amount_of(&submitted_job.job) as f64
+                })
                 .sum();
             work / (capacity as f64 * makespan_s).max(1.0)
         };
@@ -314,7 +324,7 @@ impl Replay {
         };
         let mut jcts_s: Vec<f64> = finished_jobs().map(jct_s).collect();
         let large_jobs =
-            finished_jobs().filter(|progress| progress.job.gpu_parts >= LARGE_GPU_PARTS);
+            finished_jobs().filter(|submitted_job| submitted_job.job.gpu_parts >= LARGE_GPU_PARTS);
         let mut large_waits_s: Vec<f64> = large_jobs.map(wait_s).collect();
         Some(vec![
             ("jobs_not_run", (trace_job_count - jcts_s.len()) as f64, "jobs"),

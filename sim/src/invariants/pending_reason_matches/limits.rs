@@ -1,4 +1,5 @@
-//! The oracle's check of limits, with the usage computed from the allocations.
+//! The oracle's check of quotas ("limits"), with the usage computed from the allocations. The
+//! oracle computes a task's expected pending reason without the scheduler.
 
 use super::Oracle;
 use std::collections::BTreeSet;
@@ -22,8 +23,8 @@ fn add_usage(usage: &mut QuotaUsage, amounts: &Amounts, gpu_parts: u64) {
 }
 
 impl Oracle<'_> {
-    /// The amounts that one assignment of a group takes on a node of a pool, unless the job is
-    /// exclusive.
+    /// The CPUs, memory and disk that one assignment of a node group takes in a pool. This does not
+    /// apply to an exclusive job, which takes whole nodes.
     pub(super) fn group_amounts(
         &self,
         shape: &TaskShape,
@@ -158,7 +159,7 @@ impl Oracle<'_> {
         if exceeded_reasons.contains(&claimed_reason) || is_size_unknown {
             Ok(())
         } else {
-            Err(format!("the limits that it would pass are {exceeded_reasons:?}"))
+            Err(format!("the limits that it would exceed are {exceeded_reasons:?}"))
         }
     }
 }

@@ -1,6 +1,7 @@
-//! The oracle's check of whether a task fits on the nodes, with the free resources computed from
-//! each node's allocations, spares and leftovers. A leftover is an assignment of an ended attempt
-//! whose processes are not reaped yet.
+//! The oracle's check of whether a task fits on the nodes. The oracle computes a task's expected
+//! pending reason without the scheduler, and so derives the free resources from each node's
+//! allocations, spares and leftovers. A leftover is an assignment of an ended attempt whose
+//! processes are not reaped yet.
 
 use super::Oracle;
 use std::collections::BTreeSet;
@@ -19,7 +20,7 @@ use yard_core::state::{Job, Node};
 pub(super) enum Assumption {
     /// The nodes as they are, once the plan is applied.
     Actual,
-    /// Like `Actual`, but unreachable nodes are back, and all leftovers are reaped.
+    /// Like `Actual`, but unreachable nodes are reachable again, and all leftovers are reaped.
     NoNodesInDoubt,
     /// Like `Actual`, but drains that have not begun are cancelled.
     NoPlannedDrains,
@@ -38,7 +39,7 @@ struct PlacementDomain<'a> {
 /// The free resources of a node.
 struct NodeCapacity {
     amounts: Amounts,
-    /// The free parts of each GPU, by its position.
+    /// The free parts of each GPU, by its position in the inventory. A whole GPU has `GPU_PARTS`.
     gpu_parts: Vec<u16>,
     /// The number of allocations, spares, leftovers and placements on the node.
     occupant_count: usize,
@@ -213,8 +214,8 @@ impl<'a> Oracle<'a> {
         domains
     }
 
-    /// Whether a job has one group, no limits, and no node that it avoids. It is then easy to
-    /// decide exactly whether a task fits.
+    /// Whether a job has one node group and no quota, and avoids no node after a failure there. It
+    /// is then easy to decide exactly whether a task fits.
     pub(super) fn is_simple_job(&self, job: &Job) -> bool {
         let has_one_group = self.state.request_shapes.get(job.request_shape).groups.len() == 1;
         has_one_group && self.is_unlimited(job) && job.node_to_avoid(self.now_ms).is_none()
@@ -236,8 +237,8 @@ impl<'a> Oracle<'a> {
         })
     }
 
-    /// Whether the empty cluster could run the job's gang. `None` if its groups would have to share
-    /// nodes, since deciding that needs a search.
+    /// Whether the empty cluster could run the job's gang. `None` if its groups might have to use
+    /// the same nodes, since deciding that requires trying many placements.
     pub(super) fn could_ever_fit(&self, job: &Job) -> Option<bool> {
         let groups = &self.shape.groups;
         let nodes_min = |group: &Group| group.nodes_min as usize;

@@ -1,4 +1,5 @@
-//! Planted violations about attempts: their numbers, exit causes, retries and overlaps.
+//! Planted violations about attempts: their numbers, exit causes, retries and overlaps. A planted
+//! violation is a fabricated history that an invariant must detect.
 
 use super::*;
 use yard_common::state::TaskState;
@@ -23,7 +24,8 @@ planted! {
     "fenced_overlap_bounded": detects_overlap_beyond_the_fence_time,
 }
 
-/// An execution of job 1's only task, which starts at time 0 and has not ended.
+/// An execution of job 1's only task, which starts at time 0 and has not ended. An execution is the
+/// run of one attempt's ranks on one machine.
 pub(super) fn new_execution(machine_index: usize, allocation_id: u64, attempt: u32) -> Execution {
     Execution {
         job: JobId(1),
@@ -132,17 +134,21 @@ fn observe_failure_with_retries(applied_retries: u16, observed_retries: u16) -> 
     let report = Command::Report(NodeReport { node, reports });
     let (_, exit_events) = cluster.apply(Actor::Node(node), report);
     events.extend(exit_events);
-    let job_record = cluster.state.jobs.get_mut(job).expect("it was submitted");
+    let job_record = cluster.state.jobs.get_mut(job).expect("the job was submitted");
     job_record.compiled.make_mut().retry.user = observed_retries;
     Checkers::with_leader().observe_events(events, &cluster.state)
 }
 
 fn detects_retry_beyond_the_budget() -> DetectedViolation {
-    observe_failure_with_retries(1, 0)
+    let applied_retries = 1;
+    let observed_retries = 0;
+    observe_failure_with_retries(applied_retries, observed_retries)
 }
 
 fn detects_final_failure_with_retries_remaining() -> DetectedViolation {
-    observe_failure_with_retries(0, 1)
+    let applied_retries = 0;
+    let observed_retries = 1;
+    observe_failure_with_retries(applied_retries, observed_retries)
 }
 
 #[test]
@@ -235,7 +241,8 @@ fn accepts_one_lost_attempt_per_fault() {
     assert_eq!(observe_reboots_and_losses(2, 2), None);
 }
 
-/// Starts a job that needs a capability, which the old agent of machine 2 lacks.
+/// Starts a job that needs a capability on the given machine. Only machine 2 has an old agent,
+/// which lacks that capability.
 fn observe_start_needing_capability(machine_index: usize) -> DetectedViolation {
     let mut checkers = Checkers::with_truth(ground_truth_with_job(IsolationClass::Fenced));
     let job = checkers.truth.jobs.get_mut(&JobId(1)).expect("the ground truth has job 1");

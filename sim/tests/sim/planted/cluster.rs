@@ -1,4 +1,5 @@
 //! Planted violations about the cluster itself: leaders, nodes, time, fences and replicated state.
+//! A planted violation is a fabricated history that an invariant must detect.
 
 use super::attempts::{new_execution, observe_start};
 use super::*;
@@ -72,13 +73,14 @@ fn observe_cordon(had_fault: bool, failed_job_count: u64) -> DetectedViolation {
             assert_eq!(checkers.invariants.observe(&observation, &checkers.truth), None);
         }
     }
-    cluster.state.nodes.get_mut(NodeId(1)).expect("it has joined").is_cordoned = true;
+    cluster.state.nodes.get_mut(NodeId(1)).expect("the node has joined").is_cordoned = true;
     checkers.observe_events(vec![], &cluster.state)
 }
 
 fn detects_cordon_after_only_one_failed_job() -> DetectedViolation {
     let had_fault = false;
-    observe_cordon(had_fault, 1)
+    let failed_job_count = 1;
+    observe_cordon(had_fault, failed_job_count)
 }
 
 #[test]
@@ -103,13 +105,13 @@ fn detects_job_still_on_a_node_whose_notice_is_due() -> DetectedViolation {
         drain_at_ms: Some(0),
         expires_at_ms: 0,
     };
-    cluster.state.nodes.get_mut(node_id).expect("it has joined").notice = Some(Box::new(notice));
+    cluster.state.nodes.get_mut(node_id).expect("the node has joined").notice =
+        Some(Box::new(notice));
     checkers.observe_events(vec![Event::Changed(Object::Node(node_id))], &cluster.state)
 }
 
-/// An agent leaves for maintenance and returns, and `lost_after_ms` later its node is marked
-/// `Lost`. With `is_repeated_request`, the maintenance request repeats an old one and has no
-/// effect.
+/// An agent stops for maintenance and returns, and `lost_after_ms` later its node is marked `Lost`.
+/// With `is_repeated_request`, the maintenance request repeats an old one and has no effect.
 fn observe_loss_after_maintenance(
     lost_after_ms: u64,
     is_repeated_request: bool,
@@ -183,7 +185,8 @@ fn observe_lost_cluster_time(majority_stayed_up: bool) -> DetectedViolation {
         checkers.truth.now_us = true_time_ms * 1_000;
         checkers.observe(&Observation::EntryStamped { cluster_ms, majority_stayed_up })
     };
-    assert_eq!(observe_stamp(10_000, 9_000, false), None);
+    let majority_stayed_up_before = false;
+    assert_eq!(observe_stamp(10_000, 9_000, majority_stayed_up_before), None);
     observe_stamp(20_000, 10_000, majority_stayed_up)
 }
 
@@ -257,7 +260,8 @@ fn detects_decreasing_fence_on_one_machine() -> DetectedViolation {
 
 fn detects_return_to_an_earlier_boot() -> DetectedViolation {
     let mut checkers = Checkers::with_leader();
-    let mut machine = Machine::new(1, Clock::new(0, 0), 8, Vec::new());
+    let cpu_count = 8;
+    let mut machine = Machine::new(1, Clock::new(0, 0), cpu_count, Vec::new());
     let mut commit_boot = |boot_count| {
         machine.boot_count = boot_count;
         let update =
@@ -289,7 +293,7 @@ fn detects_wrong_allocation_count() -> DetectedViolation {
     let job = cluster.submit(1, |_| ());
     let mut checkers = Checkers::with_leader();
     assert_eq!(checkers.observe_audit(&cluster.state), None);
-    cluster.state.jobs.get_mut(job).expect("it was submitted").allocation_count = 1;
+    cluster.state.jobs.get_mut(job).expect("the job was submitted").allocation_count = 1;
     // The checker skips audits that follow each other too closely.
     checkers.truth.now_us += 60 * yard_sim::clock::SECOND;
     checkers.observe_audit(&cluster.state)

@@ -1,5 +1,6 @@
-//! Planted violations about jobs: lost or duplicated jobs, ignored cancellations, holds and drains,
-//! and wrong pending reasons.
+//! Planted violations about jobs: lost or duplicated jobs, wrong pending reasons, and grants that
+//! ignore a cancellation, a held job or a drain. A planted violation is a fabricated history that
+//! an invariant must detect.
 
 use super::*;
 use yard_common::state::{JobState, TaskState};
@@ -154,7 +155,7 @@ fn detects_pending_reason_that_wrongly_claims_full_nodes() -> DetectedViolation 
     assert_eq!(Checkers::with_leader().observe_audit(&cluster.state), None);
     // The nodes' usage totals claim that they are full, although they have no allocations.
     for id in 0..2 {
-        let node = cluster.state.nodes.get_mut(NodeId(id)).expect("it has joined");
+        let node = cluster.state.nodes.get_mut(NodeId(id)).expect("the node has joined");
         node.used = node.inventory.amounts;
     }
     Checkers::with_leader().observe_audit(&cluster.state)

@@ -1,5 +1,6 @@
-//! Tests of the simulator's invariant checkers. Each checker gets a planted violation, which it
-//! must detect, and where that is cheap also a similar valid history, which it must accept.
+//! Tests of the simulator's invariant checkers. Each checker gets a planted violation: a fabricated
+//! history that it must detect as invalid. Where that is cheap, it also gets a similar valid
+//! history, which it must accept.
 
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::ExitCause;
@@ -41,7 +42,7 @@ mod resources;
 type DetectedViolation = Option<&'static str>;
 
 const LEADER: LeaderId = LeaderId { term: 1, member: MemberId(1) };
-/// A true time that is later than any cluster time in these tests.
+/// A time on the simulator's own clock that is later than any cluster time in these tests.
 const FAR_FUTURE_AT_US: u64 = 1 << 40;
 const ADMIN: Actor = Actor::User(PrincipalId(0));
 
@@ -75,7 +76,9 @@ fn ground_truth_with_job(class: IsolationClass) -> GroundTruth {
 
 /// An arbitrary valid job submission, the same on each call.
 fn sample_submission() -> JobSubmission {
-    let (submission, _) = Workload::new(1).draw_submission(1, 0, &[]);
+    let request_number = 1;
+    let now_wall_ms = 0;
+    let (submission, _) = Workload::new(1).draw_submission(request_number, now_wall_ms, &[]);
     submission
 }
 
@@ -215,7 +218,8 @@ impl TestCluster {
         let add_token =
             AccessCommand::AddToken { token, secret_sha256, scope, lifetime_ms: 60_000 };
         self.apply(ADMIN, Command::Access(add_token));
-        let machine = Machine::new(index, Clock::new(0, 0), 8, gpu_models);
+        let cpu_count = 8;
+        let machine = Machine::new(index, Clock::new(0, 0), cpu_count, gpu_models);
         let inventory = machine.inventory().restricted_to_level(self.state.feature_level);
         let name = machine.name.clone();
         let join = NodeCommand::Join { token, secret_sha256, name, inventory };
@@ -234,7 +238,7 @@ impl TestCluster {
         let applied = self.state.apply(index, &envelope, &command);
         match applied.reply {
             Ok(reply) => (reply, applied.events),
-            Err(rejection) => panic!("{command:?} was refused: {rejection}"),
+            Err(rejection) => panic!("{command:?} was rejected: {rejection}"),
         }
     }
 
@@ -263,7 +267,7 @@ impl TestCluster {
         let (reply, _) = self.apply(ADMIN, Command::Job(JobCommand::Submit(Box::new(submission))));
         match reply {
             Reply::Job(job) => job,
-            other => panic!("{other:?}"),
+            other_reply => panic!("{other_reply:?}"),
         }
     }
 
@@ -275,7 +279,8 @@ impl TestCluster {
             .plan
     }
 
-    /// Commits the scheduler's plan, which must place a task. Returns the `Granted` events.
+    /// Commits the scheduler's plan, which must place a task. Returns the events about new
+    /// allocations.
     fn commit_plan(&mut self) -> Vec<Event> {
         let (_, events) = self.apply(Actor::Leader, Command::Plan(self.plan()));
         let grants = events.into_iter().filter(|event| matches!(event, Event::Granted { .. }));

@@ -1,4 +1,5 @@
 //! Planted violations about resources: allocations, GPUs, quotas, queue order and usage accounting.
+//! A planted violation is a fabricated history that an invariant must detect.
 
 use super::attempts::{new_execution, observe_start};
 use super::*;
@@ -24,7 +25,7 @@ planted! {
     "usage_adds_up": detects_released_allocation_without_recorded_usage,
 }
 
-/// Two jobs have allocations but have not started, when a quota of one task is set. The state then
+/// A quota of one task is set while two jobs have allocations but have not started. The state then
 /// withdraws ("recalls") the excess allocation. Unless `keeps_recall` is set, the test undoes that.
 fn observe_quota_set_after_grants(keeps_recall: bool) -> DetectedViolation {
     let mut cluster = TestCluster::new();
@@ -39,7 +40,8 @@ fn observe_quota_set_after_grants(keeps_recall: bool) -> DetectedViolation {
     if !keeps_recall {
         let ids: Vec<_> = cluster.state.allocations.iter().map(|(id, _)| id).collect();
         for id in ids {
-            cluster.state.allocations.get_mut(id).expect("it was granted").startable_tasks = 1;
+            cluster.state.allocations.get_mut(id).expect("the allocation exists").startable_tasks =
+                1;
         }
     }
     Checkers::with_leader().observe_command((LEADER, set_quota), Ok(reply), events, &cluster.state)
@@ -85,8 +87,9 @@ fn accepts_overtaking_after_a_node_gains_disk_or_reaps_an_assignment_in_doubt() 
 }
 
 /// A gang waits for both node 0 and node 1, and then a later job is placed on node 1. Node 2 has no
-/// GPUs, so the gang cannot use it. `modify_earlier` modifies `changed_node` in the state of the
-/// earlier round only, so the checkers see that modification being undone.
+/// GPUs, so the gang cannot use it. The checkers observe a round before and a round after that
+/// placement. `modify_earlier` changes `changed_node` for the first round only, so the checkers see
+/// the reverse of that change.
 fn observe_overtaken_gang(
     changed_node: NodeId,
     modify_earlier: impl FnOnce(&mut Node),
@@ -130,8 +133,11 @@ fn detects_gang_with_a_missing_assignment() -> DetectedViolation {
     cluster.commit_plan();
     let mut checkers = Checkers::with_leader();
     assert_eq!(checkers.observe_audit(&cluster.state), None);
-    let allocation =
-        cluster.state.allocations.get_mut(cluster.first_allocation()).expect("it was granted");
+    let allocation = cluster
+        .state
+        .allocations
+        .get_mut(cluster.first_allocation())
+        .expect("the allocation exists");
     allocation.assignments.pop();
     checkers.observe_audit(&cluster.state)
 }
@@ -258,8 +264,9 @@ fn detects_array_exceeding_its_running_limit() -> DetectedViolation {
     let job = cluster.submit(1, |compiled| compiled.array = Some(array));
     let grants = cluster.commit_plan();
     assert_eq!(Checkers::with_leader().observe_events(grants.clone(), &cluster.state), None);
-    let compiled = cluster.state.jobs.get_mut(job).expect("it was submitted").compiled.make_mut();
-    compiled.array.as_mut().expect("it is an array").running_max = Some(1);
+    let compiled =
+        cluster.state.jobs.get_mut(job).expect("the job was submitted").compiled.make_mut();
+    compiled.array.as_mut().expect("the job is an array").running_max = Some(1);
     Checkers::with_leader().observe_events(grants, &cluster.state)
 }
 
@@ -299,7 +306,7 @@ fn observe_grant_next_to_unreaped_processes(held_gpu_index: usize) -> DetectedVi
         .state
         .allocations
         .get(cluster.first_allocation())
-        .expect("it was granted")
+        .expect("the allocation exists")
         .assignments[0];
     assert!(assignment.gpus.devices.contains(0), "the first GPU is granted first");
     let mut checkers = Checkers::with_leader();
