@@ -165,8 +165,8 @@ impl SmallDiskCluster {
 
     /// Submits a job that only the small node may run.
     fn submit_to_small_node(&self, flags: &[&str], gate: &Gate) -> u64 {
-        let placement = format!("place.only_nodes=[{SMALL_NODE}]");
-        gate.submit(&self.cluster, &[&["--set", &placement], flags].concat())
+        let node_selector = format!("place.only_nodes=[{SMALL_NODE}]");
+        gate.submit(&self.cluster, &[&["--set", &node_selector], flags].concat())
     }
 
     /// Submits a job while `n1` is drained, so that the small node is tried first. Afterwards the

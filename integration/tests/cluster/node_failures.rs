@@ -11,6 +11,7 @@ fn failed_job_is_retried_on_another_node() {
     assert_eq!(cluster.wait(job), 0);
     let attempts = cluster.json(&["show", &job.to_string(), "--attempts"]);
     let items = attempts["items"].as_array().expect("attempts").iter();
+    // The JSON calls assignments `shares`.
     let nodes: Vec<_> = items.map(|attempt| attempt["shares"][0]["node"].to_string()).collect();
     assert!(nodes.len() == 2 && nodes[0] != nodes[1], "{attempts}");
 }

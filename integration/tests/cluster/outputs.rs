@@ -195,13 +195,14 @@ fn output_is_copied_even_if_the_job_ends_while_the_coordinator_is_down() {
             .is_ok_and(|bytes| String::from_utf8_lossy(&bytes).contains("cannot reach"))
     });
     cluster.restart_stopped();
+    // The cluster's first job has the id 0.
     assert_eq!((cluster.wait(0), copy_count(&cluster)), (0, 1.into()));
 }
 
 #[test]
 fn a_copy_that_was_refused_is_retried_after_the_agent_restarts() {
     let cluster = Cluster::start(1);
-    // The coordinator cannot store copies while a file is in the place of their directory.
+    // The coordinator cannot store copies while a regular file has the path of their directory.
     let copies_directory = cluster.dev_path(COORDINATOR).join("outputs");
     cluster.kill(COORDINATOR);
     let _ = fs::remove_dir_all(&copies_directory);

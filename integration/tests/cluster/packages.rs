@@ -100,6 +100,7 @@ fn packages_are_installed_once_and_reused_by_the_next_job() {
         "the environment is built once"
     );
     let job_without_packages = cluster.submit(&["--hold", "--", "true"]).to_string();
+    // `@2` selects the job before the last one.
     let differences =
         cluster.yard(&["diff", "@2", &job_without_packages, "-o", "csv"]).run_ok().stdout;
     assert!(differences.contains("\npackages.greet,1.0,\n"), "{differences}");

@@ -94,6 +94,7 @@ fn jobs_are_suspended_requeued_and_moved_off_a_node() {
         &["why", &long_job.to_string()],
         &["PlannedDrain", "n1 is to be drained"],
     );
+    // Asserts that the planned drain has not restarted the job yet.
     gate.await_sole_process(0);
     drain(&["--evict", "--wait"]).run_ok().assert_stderr_has(&["n1: empty"]);
     gate.await_starts(0, 2);
@@ -103,7 +104,10 @@ fn jobs_are_suspended_requeued_and_moved_off_a_node() {
 
     cluster.yard(&["requeue", job_id]).run_ok().assert_stderr_has(&["1 task stopped and requeued"]);
     gate.await_starts(0, 3);
-    cluster.yard(&["resume", job_id]).exits(1).assert_stderr_has(&["not suspended"]);
+    cluster
+        .yard(&["resume", job_id])
+        .exits(exit_code::REJECTED)
+        .assert_stderr_has(&["not suspended"]);
     cluster.yard(&["suspend", job_id, "--reason", "demo"]).run_ok();
     await_true("the job is suspended", || cluster.job(job)["state"] == "Queued");
     assert_prints(&cluster, &["why", job_id], &["suspended: demo"]);
@@ -111,7 +115,10 @@ fn jobs_are_suspended_requeued_and_moved_off_a_node() {
     cluster.yard(&["resume", job_id]).run_ok();
     assert_eq!(cluster.wait(job), 0);
     assert_eq!(attempt_cause_kinds(&cluster, job), ["Drained", "Requeued", "Suspended", "Exited"]);
-    cluster.yard(&["requeue", job_id]).exits(1).assert_stderr_has(&["yard retry"]);
+    cluster
+        .yard(&["requeue", job_id])
+        .exits(exit_code::REJECTED)
+        .assert_stderr_has(&["yard retry"]);
 }
 
 #[test]
@@ -176,6 +183,7 @@ fn a_strict_job_survives_an_announced_freeze_longer_than_its_lease() {
     await_true("the lease has expired", || show_node()["silent_ms"].as_u64() > Some(5_000));
     agent.thaw();
     await_true("the node has recovered", || conditions_of_n1(&cluster).is_empty());
+    // Asserts that the job was not restarted.
     gate.await_sole_process(0);
     gate.open(0);
     assert_eq!(cluster.wait(job), 0);

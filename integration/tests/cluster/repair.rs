@@ -6,9 +6,9 @@ use serde_json::Value;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The script of each rank. It writes its process id and the world size into `$AT`, and ignores
-/// SIGTERM. Rank 0 fails once the file `peer` exists, like a rank that has lost a peer, and reports
-/// checkpoints while the file `save` exists. The other ranks hang.
+/// The script of each rank. It writes its process id and the world size into the control directory
+/// `$AT`, and ignores SIGTERM. Rank 0 fails once the file `peer` exists there, like a rank that has
+/// lost a peer, and reports checkpoints while the file `save` exists. The other ranks hang.
 const RANK_SCRIPT: &str = r#"trap '' TERM
 echo $WORLD_SIZE > $AT/world.$YARD_ATTEMPT.$RANK; echo $$ > $AT/pid.$YARD_ATTEMPT.$RANK
 while sleep 0.05; do
@@ -16,22 +16,23 @@ while sleep 0.05; do
   if [ $RANK = 0 ] && [ -e $AT/save ]; then yard report --checkpoint $AT --step 1; fi
 done"#;
 
-/// Submits the test job. Returns its id, and the directory that its ranks use.
+/// Submits the test job. Returns its id and its control directory.
 fn submit(cluster: &Cluster, flags: &[&str]) -> (String, PathBuf) {
-    let rank_directory = cluster.home.path("at");
-    fs::create_dir(&rank_directory).expect("the disk has space");
-    let directory_variable = format!("AT={}", rank_directory.display());
+    let control_directory = cluster.home.path("at");
+    fs::create_dir(&control_directory).expect("the disk has space");
+    let directory_variable = format!("AT={}", control_directory.display());
     let common_flags = ["--set", "launch=torch", "--env", &directory_variable];
     let job = cluster.submit(&[flags, &common_flags, &["--", "bash", "-c", RANK_SCRIPT]].concat());
-    (job.to_string(), rank_directory)
+    (job.to_string(), control_directory)
 }
 
 /// Waits until `count` ranks of an attempt run, checks their world size, and returns their
 /// processes.
-fn await_ranks(rank_directory: &Path, attempt: u32, count: u32) -> Vec<Process> {
+fn await_ranks(control_directory: &Path, attempt: u32, count: u32) -> Vec<Process> {
     let await_rank = |rank| {
-        let pid = await_pids(&rank_directory.join(format!("pid.{attempt}.{rank}")), 1)[0];
-        let world_size = fs::read_to_string(rank_directory.join(format!("world.{attempt}.{rank}")));
+        let pid = await_pids(&control_directory.join(format!("pid.{attempt}.{rank}")), 1)[0];
+        let world_size =
+            fs::read_to_string(control_directory.join(format!("world.{attempt}.{rank}")));
         assert_eq!(
             world_size.expect("the size is written before the pid").trim(),
             count.to_string()
@@ -72,9 +73,9 @@ fn gang_that_loses_two_of_four_nodes_restarts_on_the_survivors_a_spare_and_a_fre
     let cluster = Cluster::start_with_short_lease(6);
     let gang_flags = ["--nodes", "4", "--set", "spares=1", "--set", "exclusive=true"];
     // The ranks ignore SIGTERM, so a repair that waited for this grace period would take too long.
-    let (job, rank_directory) =
+    let (job, control_directory) =
         submit(&cluster, &[&gang_flags[..], &["--set", "stop.grace=90s"]].concat());
-    let first_ranks = await_ranks(&rank_directory, 1, 4);
+    let first_attempt_ranks = await_ranks(&control_directory, 1, 4);
     let first_attempt = await_attempt(&cluster, &job, 1);
     let spare = first_attempt["spares"][0].as_str().expect("the attempt has a spare");
     assert_prints(&cluster, &["node", "show", spare], &format!("spare of job {job}"));
@@ -83,11 +84,14 @@ fn gang_that_loses_two_of_four_nodes_restarts_on_the_survivors_a_spare_and_a_fre
     let urgent_job = cluster.submit(&urgent_args);
     let old_nodes = node_names(&first_attempt);
     for node_index in [1, 2] {
-        switch_off(&cluster, &old_nodes[node_index], first_ranks[node_index]);
+        switch_off(&cluster, &old_nodes[node_index], first_attempt_ranks[node_index]);
     }
-    fs::write(rank_directory.join("peer"), "").expect("the disk has space");
-    await_ranks(&rank_directory, 2, 4);
-    assert!(!first_ranks[3].is_alive(), "the hung rank is killed before the next attempt begins");
+    fs::write(control_directory.join("peer"), "").expect("the disk has space");
+    await_ranks(&control_directory, 2, 4);
+    assert!(
+        !first_attempt_ranks[3].is_alive(),
+        "the hung rank is killed before the next attempt begins"
+    );
     let new_nodes = node_names(&await_attempt(&cluster, &job, 2));
     assert_eq!(
         [&new_nodes[0], &new_nodes[1], &new_nodes[3]],
@@ -109,24 +113,25 @@ fn elastic_gang_resumes_with_fewer_nodes_and_grows_at_a_checkpoint() {
     let warm_up_args =
         [&checkpoint_flags[..], &["--nodes", "3", "--set", "launch=torch", "--", "true"]].concat();
     assert_eq!(cluster.wait(cluster.submit(&warm_up_args)), 0);
-    let (job, rank_directory) = submit(&cluster, &[&elastic_flags[..], &checkpoint_flags].concat());
-    await_ranks(&rank_directory, 1, 3);
+    let (job, control_directory) =
+        submit(&cluster, &[&elastic_flags[..], &checkpoint_flags].concat());
+    await_ranks(&control_directory, 1, 3);
     let old_nodes = node_names(&await_attempt(&cluster, &job, 1));
     cluster.yard(&["node", "drain", &old_nodes[1], "--deadline", "0s", "--reason", "fan"]).run_ok();
     let waiting_message = "it has 2 of 3 nodes, and needs 1 more";
     // On a busy machine, the job may stop waiting before the first `yard why`.
     await_true("`yard why` explains the wait", || {
         cluster.yard(&["why", &job]).run_ok().stdout.contains(waiting_message)
-            || rank_directory.join("pid.2.0").exists()
+            || control_directory.join("pid.2.0").exists()
     });
-    await_ranks(&rank_directory, 2, 2);
+    await_ranks(&control_directory, 2, 2);
     assert_eq!(
         node_names(&await_attempt(&cluster, &job, 2)),
         [old_nodes[0].clone(), old_nodes[2].clone()]
     );
     cluster.yard(&["node", "undrain", &old_nodes[1]]).run_ok();
-    fs::write(rank_directory.join("save"), "").expect("the disk has space");
-    await_ranks(&rank_directory, 3, 3);
+    fs::write(control_directory.join("save"), "").expect("the disk has space");
+    await_ranks(&control_directory, 3, 3);
     assert!(await_attempt(&cluster, &job, 2)["cause"].to_string().contains("Resized"));
     assert_prints(&cluster, &["show", &job, "--attempts"], "NODES");
 }

@@ -70,7 +70,7 @@ fn cluster_is_restored_from_its_backup() {
     let next_index = index_at_backup.as_u64().map_or(1, |index| index + 1).to_string();
     cluster
         .yard(&["events", "--from", &next_index])
-        .exits(1)
+        .exits(exit_code::REJECTED)
         .assert_stderr_has(&["are no longer retained"]);
     assert_eq!(cluster.job(finished_job)["state"], "Failed");
     assert_eq!(cluster.wait(finished_job), 7);
@@ -107,7 +107,7 @@ fn save_and_check_backup(cluster: &Cluster, backup: &str) {
     assert_eq!(mode, 0o600);
     cluster
         .yard(&["cluster", "snapshot", "save", backup])
-        .exits(1)
+        .exits(exit_code::REJECTED)
         .assert_stderr_has(&["already exists"]);
     // Only an administrator may save a backup, because it contains the CA keys.
     let token = cluster.yard(&["user", "invite", "bob"]).run_ok().stdout;
@@ -165,16 +165,16 @@ fn restore_and_check_errors(cluster: &Cluster, backup: &str) {
         fs::write(&damaged_backup, damaged_bytes).expect("a file can be written");
         let args =
             ["coordinator", "restore", &damaged_backup, "--folder", &data_directory, "--yes"];
-        cluster.yard(&args).exits(1).assert_stderr_has(&["Y3006"]);
+        cluster.yard(&args).exits(exit_code::REJECTED).assert_stderr_has(&["Y3006"]);
         cluster
             .yard(&["cluster", "snapshot", "show", &damaged_backup])
-            .exits(1)
+            .exits(exit_code::REJECTED)
             .assert_stderr_has(&["Y3006"]);
     }
     assert!(!cluster.dev_path(COORDINATOR).exists());
     let restore_result = cluster.yard(&[&args[..], &["--yes"]].concat()).run_ok();
     restore_result.assert_stderr_has(&["restored in", "next: yard coordinator run"]);
-    let second_restore = cluster.yard(&[&args[..], &["--yes"]].concat()).exits(1);
+    let second_restore = cluster.yard(&[&args[..], &["--yes"]].concat()).exits(exit_code::REJECTED);
     second_restore.assert_stderr_has(&["is not empty"]);
 }
 
@@ -243,6 +243,7 @@ fn check_second_coordinator_joins(cluster: &Cluster, incarnation: u64) {
     // After a restart, the new coordinator still knows its incarnation.
     let second_coordinator = cluster.yard(&run_args).spawn();
     await_true("the new coordinator answers", || {
+        // 1000000 is the id of the first job after the restore.
         cluster.yard(&["--address", &address, "show", "1000000"]).run().exit_code
             != exit_code::UNREACHABLE
     });
@@ -250,7 +251,7 @@ fn check_second_coordinator_joins(cluster: &Cluster, incarnation: u64) {
     cluster.yard(&["cluster", "remove", &(incarnation + 1).to_string(), "--yes"]).run_ok();
 }
 
-/// Submits a held job whose code is one file that consists of its name, repeated.
+/// Submits a job with `--hold`. Its code is one file that consists of `name`, repeated.
 fn submit_with_code(cluster: &Cluster, name: &str) -> String {
     let directory = cluster.home.work_dir().join(name);
     fs::create_dir(&directory).expect("a directory can be made");
@@ -359,7 +360,7 @@ fn stored_files_survive_a_restore_or_are_reported_missing() {
     // The only coordinator has a damaged copy.
     corrupt_stored_code(&cluster, "alpha");
     let lost_code_message = format!("code of job {alpha_job}: ");
-    snapshot_command(&["save", &partial_backup]).exits(1).assert_stderr_has(&[
+    snapshot_command(&["save", &partial_backup]).exits(exit_code::REJECTED).assert_stderr_has(&[
         "Y3012",
         &lost_code_message,
         "--allow-incomplete",
@@ -379,7 +380,7 @@ fn stored_files_survive_a_restore_or_are_reported_missing() {
     // The backup file is damaged, and the old directory has a job that is newer than the backup.
     assert!(corrupt_code_in_file(Path::new(&full_backup), "alpha"));
     snapshot_command(&["show", &full_backup])
-        .exits(1)
+        .exits(exit_code::REJECTED)
         .assert_stderr_has(&["Y3006", &lost_code_message]);
     let newer_job = run_with_output(&cluster, "newer");
     cluster.kill(COORDINATOR);
@@ -488,15 +489,17 @@ fn cluster_is_restored_from_one_of_three_data_directories() {
         &address,
     ];
     let restore = || cluster.yard(&[&args[..], &["--yes"]].concat());
-    restore().exits(1).assert_stderr_has(&["the coordinator is running; stop it first"]);
+    restore()
+        .exits(exit_code::REJECTED)
+        .assert_stderr_has(&["the coordinator is running; stop it first"]);
     (1..=3).for_each(|id| cluster.kill(&coordinator_process_name(id)));
-    restore().exits(1).assert_stderr_has(&["is not empty"]);
+    restore().exits(exit_code::REJECTED).assert_stderr_has(&["is not empty"]);
     fs::remove_dir_all(cluster.dev_path("coordinator-3")).expect("the directory exists");
     fs::remove_dir_all(&data_directory).expect("the directory exists");
     let restore_from_root = ["coordinator", "restore", "/", "--folder", &data_directory, "--yes"];
     cluster
         .yard(&restore_from_root)
-        .exits(1)
+        .exits(exit_code::REJECTED)
         .assert_stderr_has(&["/ is not a coordinator's data directory"]);
     cluster.yard(&args).exits(exit_code::USAGE).assert_stderr_has(&[
         "1 live of 2 known",

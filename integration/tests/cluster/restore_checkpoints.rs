@@ -3,8 +3,8 @@
 use crate::world::{COORDINATOR, Cluster, await_some, await_true};
 use std::fs;
 
-/// A job that saves a checkpoint whenever the test changes `$AT/step`, and keeps only the newest. A
-/// checkpoint's file name does not reveal its step.
+/// A job that saves a checkpoint whenever the test changes the file `step` in the control directory
+/// `$AT`, and keeps only the newest. A checkpoint's file name does not reveal its step.
 const TRAINING_JOB: &str = r#"
 resources: { cpus: 0.1, memory: 64MiB }
 stop: { grace: 0s }
@@ -44,10 +44,10 @@ fn tasks_resume_from_checkpoints_that_the_backup_lacks() {
                 .concat(),
         )
     };
-    let gang = submit("published", &["--nodes", "2"]);
-    let array = submit("simple", &["--set", "array=0-1"]);
+    let gang_job = submit("published", &["--nodes", "2"]);
+    let array_job = submit("simple", &["--set", "array=0-1"]);
     // Each entry is (job, task index, rank).
-    let ranks = [(gang, 0, 0), (gang, 0, 1), (array, 0, 0), (array, 1, 0)];
+    let ranks = [(gang_job, 0, 0), (gang_job, 0, 1), (array_job, 0, 0), (array_job, 1, 0)];
     let save_at_step = |step: u32| {
         fs::write(control_directory.join("step"), format!("{step}\n")).unwrap();
         for (job, task, _) in ranks {
@@ -71,7 +71,7 @@ fn tasks_resume_from_checkpoints_that_the_backup_lacks() {
     let backup = cluster.home.path("backup").display().to_string();
     cluster.yard(&["cluster", "snapshot", "save", &backup]).run_ok();
     // The backup does not know the gang's second attempt.
-    cluster.yard(&["requeue", &gang.to_string()]).run_ok();
+    cluster.yard(&["requeue", &gang_job.to_string()]).run_ok();
     let gang_ranks = [ranks[0], ranks[1]];
     let gang_first_attempt = 1;
     assert_eq!(gang_ranks.map(|rank| await_resumed_step(rank, gang_first_attempt)), ["10", "10"]);

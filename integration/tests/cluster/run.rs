@@ -84,6 +84,7 @@ fn failing_rank_sets_the_exit_code_and_is_named() {
     let stderr_tail = "the last lines of its standard error:\n    | last words\n";
     assert!(why.stdout.contains(stderr_tail), "{why}");
     let attempts = cluster.json(&["show", "0", "--attempts"]);
+    // The JSON calls assignments `shares`.
     let assignments = &attempts["items"][0]["shares"];
     for node_index in [0, 1] {
         assert_eq!(assignments[node_index]["state"], "Exited", "{attempts}");
@@ -193,7 +194,7 @@ fn cancel_continues_with_the_other_jobs_after_an_error() {
     let ids = [0, 1, 2].map(|_| cluster.submit(&["--hold", "--", "true"]).to_string());
     cluster.yard(&["cancel", &ids[1]]).run_ok();
     let [first, second, third] = &ids;
-    let result = cluster.yard(&["cancel", second, first, third]).exits(1);
+    let result = cluster.yard(&["cancel", second, first, third]).exits(exit_code::REJECTED);
     result.assert_stderr_has(&[
         &format!("{second}: job {second} is Cancelled"),
         &format!("{third}: 1 task"),

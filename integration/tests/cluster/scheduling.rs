@@ -17,10 +17,10 @@ fn a_workspace_reclaims_its_guarantee_after_the_minimum_run_time() {
     gate.await_starts(0, 1);
 
     let job_args = "--workspace vision --gpus 1 --cpus 0.1 -- true";
-    let planned_start = yard(&format!("plan -o json {job_args}")).json()["start"].take();
-    assert_eq!(planned_start["victims"][0]["job_id"], borrower_job, "{planned_start}");
-    // The start is planned for nearly an hour from now, when the minimum run time ends.
-    assert!(planned_start["in_ms"].as_u64() > Some(3_000_000), "{planned_start}");
+    let estimated_start = yard(&format!("plan -o json {job_args}")).json()["start"].take();
+    assert_eq!(estimated_start["victims"][0]["job_id"], borrower_job, "{estimated_start}");
+    // The estimated start is nearly an hour from now, when the minimum run time ends.
+    assert!(estimated_start["in_ms"].as_u64() > Some(3_000_000), "{estimated_start}");
     let waiting_job = yard(&format!("submit {job_args}")).stdout;
     let why = yard(&format!("why {}", waiting_job.trim())).stdout;
     assert!(why.contains("may not preempt: 1 within the minimum run time"), "{why}");
@@ -34,12 +34,14 @@ fn a_workspace_reclaims_its_guarantee_after_the_minimum_run_time() {
 fn mistakes_in_policies_and_topology_are_reported() {
     let cluster = Cluster::start(1);
     let yard = |line: &str| cluster.yard(&line.split(' ').collect::<Vec<_>>());
-    yard("queue create late --idle-gpu-warn 2h --idle-gpu-stop 1h").exits(1);
+    yard("queue create late --idle-gpu-warn 2h --idle-gpu-stop 1h").exits(exit_code::REJECTED);
     yard("queue show late").exits(exit_code::NOT_FOUND);
     yard("scheduler set --topology rakc")
         .run_ok()
         .assert_stderr_has(&["no node has a label with the key"]);
-    yard("scheduler set --topology rack=7").exits(1).assert_stderr_has(&["is not a label key"]);
+    yard("scheduler set --topology rack=7")
+        .exits(exit_code::REJECTED)
+        .assert_stderr_has(&["is not a label key"]);
     yard("queue set default --each-user --preemption true")
         .exits(exit_code::USAGE)
         .assert_stderr_has(&["--each-user"]);

@@ -49,6 +49,7 @@ fn worse_trials_stop_at_their_rung_and_a_dependent_job_gets_the_best_output() {
     cluster.yard(&["release", &job]).run_ok();
     let warnings = ["1 trial failed", "1 trial never reported loss", "NaN", "empty in task 4:"];
     cluster.yard(&["wait", &job, &consumer_job]).run_ok().assert_stderr_has(&warnings);
+    // Each trial has appended its `x` once per step.
     assert_eq!(read_work_file(&cluster, "steps"), "5555nannan773333");
     let expected =
         "3:Succeeded@4 5:Succeeded@4 7:Stopped@2 nan:Stopped@2 0:Failed@null 1:Succeeded@null";
@@ -100,11 +101,12 @@ fn a_promoted_trial_repeats_no_step() {
         ("2 1\n2 2\n2 3\n".into(), "3 1\n3 2\n".into())
     );
     assert_eq!(cluster.json(&["show", &job])["attempt"], 2);
-    let checkpoint_without_notice = "checkpoint: {dir: saved, notice: 0s}";
+    // With `notice: 0s`, a trial gets no time to save a checkpoint before it is paused.
+    let checkpoint_without_request = "checkpoint: {dir: saved, notice: 0s}";
     let job = submit_search(
         &cluster,
         &format!("x: 1..2, max_running: 1, {PAUSING_EARLY_STOP}"),
-        checkpoint_without_notice,
+        checkpoint_without_request,
         "yard report loss=$X --step 2",
     );
     cluster
@@ -167,7 +169,7 @@ fn csv_columns_have_distinct_names() {
 #[test]
 fn added_trials_continue_the_sequence_and_compete_with_the_earlier_ones() {
     let cluster = Cluster::start(1);
-    let [complete_search, extended_search] = [5, 3].map(|samples| {
+    let [five_trial_search, extended_search] = [5, 3].map(|samples| {
         let job = submit_search(
             &cluster,
             &format!("x: 0.0..1, seed: 7, samples: {samples}"),
@@ -183,7 +185,7 @@ fn added_trials_continue_the_sequence_and_compete_with_the_earlier_ones() {
         .assert_stderr_has(&["search.samples", "2000"]);
     cluster.yard(&["retry", &extended_search, "--trials", "2"]).run_ok();
     cluster.yard(&["wait", "last"]).run_ok();
-    assert_eq!(ranking(&cluster, "last"), ranking(&cluster, &complete_search));
+    assert_eq!(ranking(&cluster, "last"), ranking(&cluster, &five_trial_search));
     assert_eq!(
         cluster.yard(&["logs", "last:best"]).run_ok().stdout.trim(),
         format!("job {extended_search}")

@@ -82,7 +82,7 @@ fn restore_with_passphrase(cluster: &Cluster, keyless_backup: &str, backup_with_
     cluster
         .yard(&restore_args)
         .input("correct house\n")
-        .exits(1)
+        .exits(exit_code::REJECTED)
         .assert_stderr_has(&["not the passphrase"]);
     cluster
         .yard(&restore_args)

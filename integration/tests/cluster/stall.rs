@@ -44,7 +44,8 @@ impl StallControl {
     }
 }
 
-/// Returns the `progress` section of `yard why`.
+/// Returns the activity of a job's ranks, which the JSON of `yard why` calls `progress`. Its keys
+/// use `silent` for inactive.
 fn progress(cluster: &Cluster, job: u64) -> Value {
     cluster.json(&["why", &job.to_string()])["progress"].clone()
 }

@@ -19,6 +19,7 @@ fn top_shows_the_usage_of_running_jobs() {
         usage_of(busy_job)
             .filter(|item| item["cpu_milli"].as_u64().is_some_and(|cpu_milli| cpu_milli > 10))
     });
+    // `silent_ms` is how long the job has been inactive.
     assert_eq!(
         (&busy_usage["name"], &busy_usage["silent_ms"]),
         (&"busy".into(), &0.into()),

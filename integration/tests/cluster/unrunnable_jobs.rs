@@ -201,7 +201,7 @@ fn background_process_that_outlives_the_command_is_reported() {
     }
 }
 
-/// A node mounts as root, so the submitting user must not be free to choose any server.
+/// A node mounts volumes as root, so users must not be able to name arbitrary servers.
 #[test]
 fn jobs_mount_only_from_servers_that_an_operator_allows() {
     let cluster = Cluster::start_with_short_lease(1);
@@ -211,7 +211,7 @@ fn jobs_mount_only_from_servers_that_an_operator_allows() {
     let file = file.display().to_string();
     // Use a dry run, because the test has no NFS server.
     let submit = || cluster.yard(&["submit", "--dry-run", &file]);
-    let rejection = submit().exits(1);
+    let rejection = submit().exits(exit_code::REJECTED);
     rejection.assert_stderr_has(&[
         "mounts[0].nfs: jobs may not mount from 127.0.0.1",
         "inline_mounts = [",

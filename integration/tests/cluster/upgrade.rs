@@ -43,8 +43,8 @@ fn guide_commands(section: &str) -> Vec<String> {
     section_commands
 }
 
-/// Runs the commands in one section of the upgrade guide. In place of the guide's `install`
-/// command, it installs `program`. In place of `systemctl restart`, it calls `restart_daemon`.
+/// Runs the commands in one section of the upgrade guide. Instead of the guide's `install` command,
+/// it installs `program`. Instead of `systemctl restart`, it calls `restart_daemon`.
 fn follow_guide(cluster: &Cluster, section: &str, program: &Path, restart_daemon: &dyn Fn()) {
     for command in guide_commands(section) {
         match command.as_str() {
@@ -215,7 +215,8 @@ fn coordinators_are_upgraded_one_by_one_and_back_until_the_level_is_raised() {
             }
             upgrade_coordinator(cluster, id, &cluster.home.next_version_program());
         }
-        // Until the level is raised, new commands are refused, and a rollback is still possible.
+        // Until the level is raised, commands of the next feature level are refused, and a rollback
+        // is still possible.
         let refusal = cluster.yard(&["config", "set", "next", "1"]).exits(exit_code::REJECTED);
         let level_message = format!(
             "needs feature level {NEXT_LEVEL}, but the cluster is at level {CURRENT_LEVEL}"
@@ -298,8 +299,8 @@ fn mixed_agent_and_coordinator_versions_work_and_ranks_survive_agent_upgrades() 
     let gang_job = gang_gate.submit(&cluster, &["--nodes", "2"]);
     let single_node_jobs = NODES.map(|node| {
         let gate = Gate::new(&cluster, node);
-        let placement = format!("place.only_nodes=[{node}]");
-        (gate.submit(&cluster, &["--set", &placement]), gate)
+        let node_selector = format!("place.only_nodes=[{node}]");
+        (gate.submit(&cluster, &["--set", &node_selector]), gate)
     });
     let find_ranks = || {
         let single_node_ranks = single_node_jobs.iter().map(|(_, gate)| gate.await_sole_process(0));

@@ -245,21 +245,23 @@ fn coordinator_login_works_without_a_token_or_a_leader() {
     root.yard(&["user", "add", "bo", "--role", "admin"]).run_ok();
 
     cluster.kill("coordinator");
-    let leaderless_user = User::new(&cluster, "alone");
-    leaderless_user
+    let user_during_outage = User::new(&cluster, "alone");
+    user_during_outage
         .yard(&login_args)
         .run_ok()
         .assert_stderr_has(&["no leader responds at 127.0.0.1:", "once there is a leader"]);
-    leaderless_user.yard(&[&login_args[..], &["--user", "bo"]].concat()).exits(UNREACHABLE);
+    user_during_outage.yard(&[&login_args[..], &["--user", "bo"]].concat()).exits(UNREACHABLE);
     cluster.restart_stopped();
-    leaderless_user.yard(&["user", "ls"]).run_ok();
+    user_during_outage.yard(&["user", "ls"]).run_ok();
 
     root.yard(&["user", "disable", "admin"]).run_ok();
-    let successor = User::new(&cluster, "heir");
-    successor
+    let user_after_admin_disabled = User::new(&cluster, "heir");
+    user_after_admin_disabled
         .yard(&login_args)
         .run_ok()
         .assert_stderr_has(&["logged in as the administrator bo at"]);
-    successor.yard(&[&login_args[..], &["--user", "admin"]].concat()).exits(REJECTED);
-    successor.yard(&["user", "enable", "admin"]).run_ok();
+    user_after_admin_disabled
+        .yard(&[&login_args[..], &["--user", "admin"]].concat())
+        .exits(REJECTED);
+    user_after_admin_disabled.yard(&["user", "enable", "admin"]).run_ok();
 }

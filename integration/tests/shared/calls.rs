@@ -6,8 +6,8 @@ use yard_common::ErrorCode;
 use yard_integration::history::{Answer, Call, ClientNumber, JobNumber, JobStatus, Phase, Refusal};
 use yard_proto::v1;
 
-/// Whether the job with this [`Call::Submit`] number can ever start. Jobs with odd numbers request
-/// more GPUs than any node has.
+/// Whether a submitted job can ever start. `file_number` is the number in [`Call::Submit`], which
+/// stands for the job file. Jobs with odd numbers request more GPUs than any node has.
 pub(crate) fn can_start(file_number: u64) -> bool {
     file_number.is_multiple_of(2)
 }
@@ -15,8 +15,8 @@ pub(crate) fn can_start(file_number: u64) -> bool {
 /// Generates the calls and request ids of one client.
 pub(crate) struct CallGenerator {
     client_number: ClientNumber,
-    /// The number of clients. Adding it to `client_number` gives a number that no other client
-    /// uses.
+    /// The number of clients. Adding it to `client_number` gives a client number that no other
+    /// client uses.
     client_count: ClientNumber,
     write_count: u64,
     /// The last write with its request id, which the client may repeat.
@@ -73,8 +73,8 @@ enum NextCall {
     Read(Call),
 }
 
-/// Chooses a call at random. The width of each range is its weight, out of 20. If `jobs` is empty,
-/// the call is a submit.
+/// Chooses a call at random. Each kind of call gets as many of the 20 random values as its weight.
+/// If `jobs` is empty, the call is a submit.
 fn choose_call(rng: &mut SeededRng, jobs: &[JobNumber], can_repeat: bool) -> NextCall {
     let job = rng.choose(jobs);
     NextCall::Write(match (rng.in_range(0, 20), job) {

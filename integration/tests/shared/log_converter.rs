@@ -61,7 +61,8 @@ impl LogConverter {
         }
     }
 
-    /// Records the attempts that a command places, ends or cleans up, and so their use of GPUs.
+    /// Records the attempts that a command places, ends or cleans up. The model derives the use of
+    /// GPUs from these records.
     fn record_attempt_events(&mut self, index: u64, command: &Command, applied: &Applied) {
         if let (Command::Plan(plan), Ok(Reply::Planned { placements })) = (command, &applied.reply)
         {
@@ -92,7 +93,7 @@ impl LogConverter {
                         },
                     );
                 }
-                // The allocation was recalled before its attempt started, so there was no
+                // The allocation was taken back before its attempt started, so there was no
                 // `AttemptEnded`.
                 Event::AllocationReleased(allocation)
                     if !self.ended_allocations.remove(allocation) =>

@@ -33,8 +33,8 @@ struct Example {
     steps_per_save: u64,
     /// Maps the number of a save, from 1, to the file or directory that the save creates first.
     checkpoint_name: fn(u64) -> String,
-    /// The files of a save. A trial may interrupt the save while it writes one of them. `{}` stands
-    /// for the checkpoint's name.
+    /// The files of a save. A disturbed run may interrupt the save while it writes one of them.
+    /// `{}` stands for the checkpoint's name.
     files_to_interrupt: &'static [&'static str],
 }
 
@@ -93,6 +93,8 @@ fn wait_until(description: &str, poll_interval_ms: u64, mut condition: impl FnMu
     }
 }
 
+/// Runs the example once undisturbed and several times with a power loss, and compares the final
+/// weights.
 fn run_trials(example: &Example) {
     let unix_seconds = || SystemTime::UNIX_EPOCH.elapsed().expect("the clock is set").as_secs();
     let seed = env_number("YARD_SEED").unwrap_or_else(unix_seconds);
@@ -106,8 +108,8 @@ fn run_trials(example: &Example) {
     );
     let undisturbed_run = TrainingRun::submit(&hosts, example, "undisturbed", &[]);
     let mut downloads = vec![undisturbed_run.await_success_and_download(&hosts)];
-    for trial in 0..env_number("YARD_TRIALS").unwrap_or(10) {
-        downloads.push(run_trial(&mut hosts, example, trial, &mut rng));
+    for run_number in 0..env_number("YARD_TRIALS").unwrap_or(10) {
+        downloads.push(run_trial(&mut hosts, example, run_number, &mut rng));
     }
     let mut compare_command = Command::new(python_bin_dir().join("python3"));
     compare_command
@@ -119,25 +121,32 @@ fn run_trials(example: &Example) {
     );
 }
 
-/// Powers a host off during one run: inside a save in even trials, and shortly after the start of a
-/// save in odd ones. Returns the path of the downloaded final checkpoint.
-fn run_trial(hosts: &mut Hosts, example: &Example, trial: u64, rng: &mut SeededRng) -> PathBuf {
-    let name = format!("trial{trial}");
+/// Powers a host off during one run: inside a save if `run_number` is even, and shortly after the
+/// start of a save if it is odd. Returns the path of the downloaded final checkpoint.
+fn run_trial(
+    hosts: &mut Hosts,
+    example: &Example,
+    run_number: u64,
+    rng: &mut SeededRng,
+) -> PathBuf {
+    let name = format!("trial{run_number}");
     let started_at = Instant::now();
     let checkpoint_dir = hosts.home.path(&name);
     let stall_flag_file = hosts.home.path(&format!("{name}.stalled"));
     let save_number = rng.in_range(2, CHECKPOINT_COUNT - 2);
     let checkpoint = (example.checkpoint_name)(save_number);
     let stalled_file =
-        example.files_to_interrupt[trial as usize / 2 % example.files_to_interrupt.len()];
-    let stalled_file = trial.is_multiple_of(2).then(|| stalled_file.replace("{}", &checkpoint));
+        example.files_to_interrupt[run_number as usize / 2 % example.files_to_interrupt.len()];
+    let stalled_file =
+        run_number.is_multiple_of(2).then(|| stalled_file.replace("{}", &checkpoint));
     let mut settings = Vec::new();
     // Every third run gets its checkpoint through the resume flag. The others find it in the
     // checkpoint directory themselves.
-    if trial.is_multiple_of(3) && trial > 0 {
+    if run_number.is_multiple_of(3) && run_number > 0 {
         settings.push(format!("checkpoint.resume_flag={}", example.resume_flag));
     }
-    // `stall.so` blocks the rank that writes this file, and puts its node's name in the flag file.
+    // `stall.so` blocks the rank that writes `stalled_file`, and writes that rank's node name to
+    // `stall_flag_file`.
     if let Some(stalled_file) = &stalled_file {
         settings.extend([
             format!("env.LD_PRELOAD={}", hosts.home.path("stall.so").display()),
@@ -195,7 +204,7 @@ fn run_trial(hosts: &mut Hosts, example: &Example, trial: u64, rng: &mut SeededR
     let name = example.name;
     let elapsed_s = started_at.elapsed().as_secs();
     eprintln!(
-        "{name} {trial}: n{host} off {power_off_point}; resumed at step {resume_step}; \
+        "{name} {run_number}: n{host} off {power_off_point}; resumed at step {resume_step}; \
          {elapsed_s} s"
     );
     download

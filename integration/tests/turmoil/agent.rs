@@ -87,7 +87,8 @@ pub(crate) struct FakeAgent {
     lease_id: Arc<AtomicU64>,
     fence: Fence,
     assignments: BTreeMap<AssignmentId, AssignmentState>,
-    /// The UUIDs of each assignment's GPUs, by allocation id and group, as the leader sent them.
+    /// The UUIDs of each assignment's GPUs, as the leader sent them. The key is the allocation id
+    /// and the assignment's `group`, which together identify it.
     gpu_uuids: BTreeMap<(u64, u32), Vec<String>>,
     /// The reports that no leader has acknowledged yet.
     unacked_reports: Vec<Report>,
@@ -190,10 +191,10 @@ impl FakeAgent {
     async fn serve_stream(&mut self, mut stream: ControlStream) -> Option<String> {
         let mut ping_interval = interval(PING_INTERVAL);
         let mut last_message_at = Instant::now();
-        let mut is_welcomed = false;
+        let mut has_received_welcome = false;
         loop {
             self.finish_due_assignments();
-            if is_welcomed {
+            if has_received_welcome {
                 self.send_new_reports(&mut stream)?;
             }
             let wake_at = self.next_exit_at().unwrap_or(Instant::now() + PING_INTERVAL);
@@ -202,7 +203,7 @@ impl FakeAgent {
                 message = stream.incoming.message() => {
                     last_message_at = Instant::now();
                     match message.ok()??.what? {
-                        CoordinatorMessageKind::Welcome(_) => is_welcomed = true,
+                        CoordinatorMessageKind::Welcome(_) => has_received_welcome = true,
                         CoordinatorMessageKind::Desired(desired) => self.apply_desired_set(desired),
                         CoordinatorMessageKind::Reported(ack) => {
                             self.unacked_reports.retain(|report| report.sequence.0 > ack.sequence);

@@ -28,7 +28,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 const SHORT_CALL_TIMEOUT: Duration = Duration::from_millis(300);
 /// The number of answers that each client must get after the last fault.
 const ANSWERS_AFTER_FAULTS: usize = 5;
-/// Clients change and read only this many of the most recent jobs.
+/// The number of most recent jobs that a client chooses from when it changes or reads a job.
 const RECENT_JOB_COUNT: usize = 3;
 
 type JobClient = JobServiceClient<tonic::transport::Channel>;
@@ -71,12 +71,12 @@ impl Client {
         while !self.shared.is_formed() {
             sleep(Duration::from_millis(10)).await;
         }
-        let mut answers_after_faults = 0;
-        while answers_after_faults < ANSWERS_AFTER_FAULTS {
+        let mut answer_count_after_faults = 0;
+        while answer_count_after_faults < ANSWERS_AFTER_FAULTS {
             sleep(Duration::from_millis(self.rng.in_range(1, 100))).await;
             let is_healed = self.shared.healed_at_ms().is_some();
             let is_answered = self.make_random_call().await;
-            answers_after_faults += usize::from(is_healed && is_answered);
+            answer_count_after_faults += usize::from(is_healed && is_answered);
         }
         Ok(())
     }
@@ -144,7 +144,7 @@ impl Client {
         self.coordinator_index = (self.coordinator_index + 1) % self.job_clients.len();
     }
 
-    /// The client for the current coordinator.
+    /// The gRPC client for the current coordinator, which is created on first use.
     fn job_client(&mut self) -> JobClient {
         let index = self.coordinator_index;
         let tls = &self.tls;

@@ -19,7 +19,7 @@ pub(crate) enum Fault {
     FailDisk(u64, u64),
     /// Holds back the messages between two coordinators.
     Hold(u64, u64),
-    /// Ends a `Hold`, and delivers the held messages.
+    /// Ends a `HoldMessages`, and delivers the held messages.
     Release(u64, u64),
     /// Drops the messages between two coordinators.
     Partition(u64, u64),
@@ -77,8 +77,8 @@ pub(crate) fn random_schedule(seed: u64) -> Vec<(u64, Fault)> {
             schedule.push((at_ms, start));
             schedule.push((end_at_ms, end));
         };
-        // Each kind of fault has as many of the 14 values as its weight. A fault is skipped if its
-        // target still has an earlier one.
+        // Each kind of fault gets as many of the 14 random values as its weight. A fault is skipped
+        // if an earlier fault of its target has not ended.
         match rng.in_range(0, 14) {
             0..3 if member_free_at_ms[member as usize] <= at_ms => {
                 let crash = random_crash(&mut rng);

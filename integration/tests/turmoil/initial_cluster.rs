@@ -83,7 +83,8 @@ impl InitialCluster {
         InitialCluster { root, admin, agents, disks }
     }
 
-    /// A coordinator's data directory, which has its identity. Its log is on the disk in memory.
+    /// A coordinator's data directory on the real disk, which contains only its identity. The Raft
+    /// log is on its [`MemoryDisk`].
     pub(crate) fn data_dir(&self, member: u64) -> PathBuf {
         self.root.path().join(coordinator_host(member))
     }
@@ -116,7 +117,7 @@ impl Transport for NoPeers {
 pub(crate) const DISK_OPTIONS: proposer::DiskOptions =
     proposer::DiskOptions { reserve_bytes: 256 << 10, ..proposer::DiskOptions::DEFAULT };
 
-/// Writes the first entries of the log: it initializes the cluster, and joins the nodes.
+/// Writes the first log entries, which initialize the cluster and join the nodes.
 async fn write_initial_log(cluster: ClusterId, disk: MemoryDisk, seed: u64) {
     let member = MemberId(1);
     let identity = storage::Identity { cluster, incarnation: Incarnation(1), member };

@@ -127,7 +127,7 @@ fn run_and_print_summary(seed: u64) {
     let convergence_ms = result.convergence_duration_ms;
     println!(
         "seed {seed}: {answered_count} calls answered, {unknown_count} unknown, \
-         GPUs seen {gpu_event_count} times, {message_count} messages, live {recovery_ms} ms and \
-         the same {convergence_ms} ms after the last fault"
+         {gpu_event_count} GPU events, {message_count} messages, recovered {recovery_ms} ms and \
+         converged {convergence_ms} ms after the last fault"
     );
 }

@@ -60,8 +60,8 @@ pub(crate) struct Connections {
 struct ConnectionsState {
     opened_count: u64,
     is_dying: bool,
-    /// The streams that were dropped while the process was dying, by the order in which they were
-    /// opened. They stay open until the [`CloseGuard`] is dropped.
+    /// The streams that were dropped while the process was dying, by connection number. They stay
+    /// open until the [`CloseGuard`] is dropped.
     deferred_streams: BTreeMap<u64, TcpStream>,
 }
 
@@ -113,7 +113,7 @@ impl Connections {
 struct TracedStream {
     /// `None` only during the drop.
     stream: Option<TcpStream>,
-    /// The connection's position among those that its process has opened.
+    /// The connection's number within its process, counted in the order of opening.
     open_order: u64,
     connections: Connections,
     local_address: SocketAddr,

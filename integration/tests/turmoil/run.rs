@@ -31,9 +31,11 @@ use yard_integration::replay::{self, HistoryRequirements};
 const CLIENT_COUNT: u32 = 3;
 /// The time after the last fault within which every client must get its answers.
 const RECOVERY_TIMEOUT_MS: u64 = 20_000;
-/// The time after that within which all coordinators must reach the same state.
+/// The time within which all coordinators must reach the same state, once all clients have
+/// finished.
 const CONVERGENCE_TIMEOUT_MS: u64 = 5_000;
-/// The numbers of answered and unknown calls with which the check of a history is meaningful.
+/// A history needs enough answered calls, and few enough unknown outcomes, for its check to be
+/// meaningful.
 const HISTORY_REQUIREMENTS: HistoryRequirements =
     HistoryRequirements { answered_min: 100, unknown_max: 60 };
 
@@ -130,6 +132,7 @@ pub(crate) fn run_schedule(
         let shared = shared.clone();
         sim.host(coordinator_host(id), move || {
             let start_number = start_count.replace(start_count.get() + 1);
+            // Each start of each coordinator gets its own seed.
             coordinator.clone().run(shared.clone(), seed ^ id << 32 ^ start_number << 48)
         });
         members.push(member);

@@ -116,6 +116,8 @@ impl SharedState {
 
     /// Records that an agent has allocated or released a GPU.
     pub(crate) fn record_gpu_event(&self, gpu: Gpu, step: GpuStep, at_ms: u64) {
+        // The checker treats an observation as an operation with a start and an end, so it gets two
+        // consecutive moments.
         let start = self.recorder.next_moment(at_ms);
         let end = self.recorder.next_moment(at_ms);
         let observation =

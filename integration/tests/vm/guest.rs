@@ -14,7 +14,8 @@ use tempfile::TempDir;
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(1_800);
 /// How many lines of the script's log, and of the console, a failure shows.
 const TAIL_LINES: usize = 60;
-/// The start of the last line that the guest prints. The script's exit code follows.
+/// The start of the last line that the guest prints, which the exit code follows. The guest's paths
+/// and messages call the test script the "story".
 const EXIT_LINE_PREFIX: &str = "story: exit ";
 
 /// A virtual machine that has not been booted yet.

@@ -10,7 +10,7 @@
 //! | `image` | builds the machine's image from Debian packages, once |
 //! | `guest` | boots the machine, and runs a script in it |
 //! | `page` | extracts the commands from the installation guide |
-//! | `scenes/` | the parts of the scripts |
+//! | `scenes/` | shell fragments from which the tests assemble their scripts |
 
 mod guest;
 mod image;
@@ -71,16 +71,16 @@ fn documented_installation_survives_faults_and_uninstalls_cleanly() {
         let index = blocks.iter().position(|block| block.section == name);
         index.unwrap_or_else(|| panic!("there is no section {name:?}"))
     };
-    let nodes_start = section_start(NODES_SECTION);
-    let uninstall_start = section_start(UNINSTALL_SECTION);
+    let nodes_start_index = section_start(NODES_SECTION);
+    let uninstall_start_index = section_start(UNINSTALL_SECTION);
     let script_parts = [
         SHELL_LIBRARY.to_string(),
         include_str!("scenes/machine.sh").to_string(),
-        page::build_script(&blocks[..nodes_start]),
+        page::build_script(&blocks[..nodes_start_index]),
         include_str!("scenes/coordinator.sh").to_string(),
-        page::build_script(&blocks[nodes_start..uninstall_start]),
+        page::build_script(&blocks[nodes_start_index..uninstall_start_index]),
         include_str!("scenes/supervision.sh").to_string(),
-        page::build_script(&blocks[uninstall_start..]),
+        page::build_script(&blocks[uninstall_start_index..]),
         include_str!("scenes/after.sh").to_string(),
     ];
     let mut guest = Guest::new(Image::get_or_build());

@@ -6,7 +6,7 @@ use std::path::Path;
 
 /// The line that opens a block of shell commands.
 const SHELL_FENCE: &str = "```sh";
-/// The page's list of nodes.
+/// The example node names, as the page lists them.
 const NODE_LIST: &str = "n1 n2 n3 n4 n5";
 /// The node that the page's examples use.
 const EXAMPLE_NODE: &str = "n1";
@@ -70,7 +70,8 @@ fn parse_blocks(text: &str) -> Vec<Block> {
     parsed_blocks
 }
 
-/// Builds a script that runs the blocks in order, through the function `told` of `scenes/lib.sh`.
+/// Builds a script that runs the blocks in order. It passes each to the shell function `told` of
+/// `scenes/lib.sh`, which runs the commands as the block's user.
 pub(crate) fn build_script(blocks: &[Block]) -> String {
     let mut text = String::new();
     for block in blocks {

@@ -182,8 +182,9 @@ fn submit_warns_if_no_node_has_the_needed_installer_as_root() {
     let hosts = Hosts::start_with_settings(1, "job_path = \"/usr/bin:/bin\"\n");
     for (file, cause) in [("uv.lock", "uv not found"), ("environment.yml", "no micromamba")] {
         write_work_file(&hosts.home, file, "");
-        let python = format!("python={file}");
-        let args = ["submit", "--cpus", "0.1", "--code", ".", "--set", &python, "--", "true"];
+        let python_setting = format!("python={file}");
+        let args =
+            ["submit", "--cpus", "0.1", "--code", ".", "--set", &python_setting, "--", "true"];
         let result = hosts.yard(&args).run_ok();
         assert!(
             result.assert_stderr_has(&[cause]).stderr.find("request fewer").is_none(),

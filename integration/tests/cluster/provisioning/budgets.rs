@@ -26,7 +26,7 @@ fn an_exhausted_budget_lets_running_jobs_finish_and_starts_nothing_else() {
     let cluster = Cluster::start(1);
     create_local_pool(&cluster, "vms", &["--min", "1", "--idle", "1h"]);
     yard_line(&cluster, "budget set --pool vms 10/day")
-        .exits(1)
+        .exits(exit_code::REJECTED)
         .assert_stderr_has(&["has no price", "--price"]);
     yard_line(&cluster, "pool scale vms 0 --wait").run_ok();
     yard_line(&cluster, "pool set vms --min 1 --max 4 --price 3600").run_ok();
@@ -139,6 +139,7 @@ fn cost_includes_coordinator_outages() {
     let metered_time_min = started_at.elapsed() - Duration::from_secs(1);
     let machine_after = cluster.json(&["machine", "show", &machine]);
     assert_eq!(machine_after["ordered_wall_ms"], machine_before["ordered_wall_ms"]);
+    // A second costs 1, so the cost in micros equals the metered time in microseconds.
     let cost_micros = machine_after["time"]["cost_micros"].as_u64().expect("a number");
     assert!(
         u128::from(cost_micros) >= metered_time_min.as_micros(),

@@ -16,7 +16,7 @@ use std::fs;
 use std::ops::Range;
 use std::path::PathBuf;
 
-/// The process that a fault kills.
+/// The process that a crash kills.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Victim {
     Provider,
@@ -132,8 +132,9 @@ impl TestCluster {
         self.empty_pool_and_check(crash, &pool);
     }
 
-    /// Arms the fault, runs the command that causes the provider call, and restarts the victim.
-    /// Returns false if the call never happens, because the VM was deleted first.
+    /// Writes `crash` to `fault.json` for the fake cloud, runs the `yard` command that causes the
+    /// provider call, and restarts the victim. Returns false if the call never happens, because the
+    /// VM was deleted first.
     fn inject_crash(&mut self, crash: CrashPlan, command: &[&str]) -> bool {
         let victim = match crash.victim {
             Victim::Provider => Process::find(self.provider.pid().cast_signed()),
@@ -145,6 +146,8 @@ impl TestCluster {
             crash.victim == Victim::CloudScript,
             "the provider has exited"
         );
+        // The fake cloud creates `fault.struck` at the kill and `fault.done` after the call. A
+        // delayed call waits for the test to create `fault.release`.
         for name in ["fault.struck", "fault.done", "fault.release"] {
             let _ = fs::remove_file(self.cloud_path(name));
         }
@@ -161,7 +164,8 @@ impl TestCluster {
         await_true("the fault strikes", || {
             self.cloud_path("fault.struck").exists() || is_vm_deleted()
         });
-        // The fake cloud consumes `fault.json` when the fault strikes.
+        // The fake cloud consumes `fault.json` when it kills the victim, so a remaining file means
+        // that the call did not happen.
         if fs::remove_file(self.cloud_path("fault.json")).is_ok() {
             return false;
         }
@@ -206,9 +210,11 @@ impl TestCluster {
             crash.machine_count,
             "a repeated request differs"
         );
-        let created_new_vm = |entry: &&&Value| entry["existed"] == false && entry["late"] == false;
+        // The log's field `late` marks a call whose effect was delayed.
+        let is_first_creation =
+            |entry: &&&Value| entry["existed"] == false && entry["late"] == false;
         assert_eq!(
-            create_calls.iter().filter(created_new_vm).count(),
+            create_calls.iter().filter(is_first_creation).count(),
             crash.machine_count,
             "{create_calls:#?}"
         );

@@ -30,8 +30,8 @@ fn await_empty_pool(cluster: &Cluster) {
     assert!(local_vms(cluster).is_empty());
 }
 
-/// Lists the files of a coordinator's output store with this extension: `pack` for complete copies,
-/// `new` for partial ones.
+/// Lists the files of a coordinator's output store with this extension: `pack` for complete
+/// bundles, `new` for partial ones.
 fn stored_copies(cluster: &Cluster, coordinator: &str, extension: &str) -> Vec<PathBuf> {
     let files = fs::read_dir(cluster.dev_path(coordinator).join("outputs")).into_iter().flatten();
     let files = files.flatten().map(|file| file.path());
@@ -129,7 +129,7 @@ fn machine_is_not_deleted_while_its_results_exceed_the_evacuation_limit() {
     cluster.kill(COORDINATOR);
     cluster.restart_stopped();
     create_local_pool(&cluster, "p", &["--max", "1", "--idle", "1s"]);
-    let await_kept_machine = || {
+    let await_machine_with_unsaved_data = || {
         await_some("the machine is kept", || {
             let machine =
                 machines(&cluster, "p").pop().filter(|machine| machine["unsaved"].is_object())?;
@@ -137,7 +137,7 @@ fn machine_is_not_deleted_while_its_results_exceed_the_evacuation_limit() {
         })
     };
     let job = run_in_pool(&cluster, &[], "seq 300000", 0);
-    await_kept_machine();
+    await_machine_with_unsaved_data();
     let expected_reason = format!("cannot copy the logs of job {job}");
     let pool_details = cluster.yard(&["pool", "show", "p"]).run_ok();
     assert_prints(&pool_details, &["is kept", &expected_reason, "evacuated_mib = 1"]);
@@ -148,7 +148,7 @@ fn machine_is_not_deleted_while_its_results_exceed_the_evacuation_limit() {
     // If an operator forces the deletion, the results are reported as lost.
     let script = "truncate -s 300M $YARD_OUTPUT_MODEL/weights; seq 300000";
     let job = run_in_pool(&cluster, &["--outputs", "model"], script, 0);
-    let machine = await_kept_machine();
+    let machine = await_machine_with_unsaved_data();
     cluster.yard(&["machine", "rm", &machine, "--force", "--yes", "--wait"]).run_ok();
     let download = cluster.yard(&["files", "get", &format!("{job}:model")]).run();
     assert_ne!(download.assert_stderr_has(&[&format!("node {machine} was removed")]).exit_code, 0);
@@ -214,6 +214,7 @@ fn evacuated_copies_outlive_the_coordinator_that_received_them() {
     await_true("the new coordinators have a copy", || {
         let copy_counts = ["coordinator-2", "coordinator-3"]
             .map(|coordinator| stored_copies(&cluster, coordinator, "pack").len());
+        // The two copies are the job's output and its logs.
         copy_counts.contains(&2)
     });
     cluster.kill(COORDINATOR);

@@ -140,6 +140,7 @@ fn idle_vm_without_coordinators_powers_off_unless_it_has_the_only_copy_of_data()
     let script = format!("mkdir -p {checkpoints}; echo weights | tee {checkpoints}/step-1");
     let job = cloud.submit(&["--set", &format!("checkpoint.dir={checkpoints}")], &script);
     assert_eq!(cloud.cluster.wait(job), 0);
+    // The agent writes a receipt file for data that it has copied to the coordinators.
     let receipts = cloud.vm_directory().join("agent/receipts");
     await_true("the logs are copied", || {
         fs::read_dir(&receipts).is_ok_and(|mut files| files.next().is_some())
@@ -168,6 +169,7 @@ fn a_suspended_job_with_a_local_checkpoint_explains_why_its_vm_is_kept() {
     let cloud = FakeCloud::start(&[], &["--idle", "1s", "--lease", "1m"]);
     let cluster = &cloud.cluster;
     let checkpoint_field =
+        // The job field `notice` is the time that a job gets to save a checkpoint.
         format!("checkpoint={{dir: {}, notice: 0s}}", cloud.path("ckpt").display());
     let script = "mkdir -p $YARD_CHECKPOINT_DIR; touch $YARD_CHECKPOINT_DIR/w
         yard report --checkpoint w --step 1; exec sleep 600";
@@ -198,6 +200,7 @@ fn one_user_may_fill_the_evacuation_space_and_a_kept_machine_lists_its_unsaved_j
         .expect("the test owns the path");
     cluster.kill(COORDINATOR);
     cluster.restart_stopped();
+    // A second user exists, but must not reduce the first one's part of the space.
     cluster.yard(&["user", "add", "auditor", "--role", "viewer"]).run_ok();
     create_local_pool(&cluster, "p", &["--min", "1", "--max", "1"]);
     // The first log has 1.3 MB, which is more than half of the evacuation space. The other two, of
@@ -273,7 +276,7 @@ fn a_notebook_gets_an_idle_limit_only_in_a_managed_pool() {
         .expect("the test owns the path");
     let path_variable = format!("PATH={}:/usr/bin:/bin", cluster.home.work_dir().display());
     for (node, expected) in [(&*machine, "limit=3600.\n"), ("n1", "limit=.\n")] {
-        let placement = format!("place.only_nodes=[{node}]");
+        let node_selector = format!("place.only_nodes=[{node}]");
         let flags = [
             "notebook",
             "--no-browser",
@@ -282,7 +285,7 @@ fn a_notebook_gets_an_idle_limit_only_in_a_managed_pool() {
             "--env",
             &path_variable,
             "--set",
-            &placement,
+            &node_selector,
         ];
         let notebook_command = cluster.yard(&[&flags[..], &SMALL_JOB].concat()).spawn();
         let logs = await_some("the fake JupyterLab runs", || {

@@ -64,11 +64,12 @@ fn a_pool_grows_from_zero_for_an_array_and_a_gang_and_shrinks_again() {
         (&2.into(), &2.into()),
         "{busy_pool}"
     );
+    // Two machines cost 7200 per hour. A micro is a millionth of the currency unit.
     assert_eq!(busy_pool["hourly_micros"], 7_200_000_000_u64);
     let machine_name = &machine_names(&cluster, "")[0];
     assert_eq!(cluster.json(&["node", "show", machine_name])["machine"]["shape"], "1cpu-512mb");
     yard_line(&cluster, "pool rm vms")
-        .exits(1)
+        .exits(exit_code::REJECTED)
         .assert_stderr_has(&["2 busy", "yard pool scale vms 0 --wait"]);
     yard_line(&cluster, "pool set vms --price 7200")
         .run_ok()
@@ -122,14 +123,21 @@ fn check_settings_are_validated_and_preserved(cluster: &Cluster) {
     let unknown_provider = yard_line(cluster, "pool create typo --provider locl --shape 1cpu-1gb")
         .exits(exit_code::NOT_FOUND);
     unknown_provider.assert_stderr_has(&["no provider \"locl\"", "the cluster has local"]);
-    let mistyped_shape = yard_line(cluster, "pool set vms --shape 2cpu-4g").exits(1);
+    let mistyped_shape =
+        yard_line(cluster, "pool set vms --shape 2cpu-4g").exits(exit_code::REJECTED);
     mistyped_shape.assert_stderr_has(&["invalid shape \"2cpu-4g\"", "yard pool set vms --shape"]);
-    yard_line(cluster, "pool scale vms 1 --wait").exits(1).assert_stderr_has(&["invalid shape"]);
-    yard_line(cluster, "pool scale default 1").exits(1).assert_stderr_has(&["has no provider"]);
-    yard_line(cluster, "machine rm n1").exits(1).assert_stderr_has(&["installed by hand"]);
+    yard_line(cluster, "pool scale vms 1 --wait")
+        .exits(exit_code::REJECTED)
+        .assert_stderr_has(&["invalid shape"]);
+    yard_line(cluster, "pool scale default 1")
+        .exits(exit_code::REJECTED)
+        .assert_stderr_has(&["has no provider"]);
+    yard_line(cluster, "machine rm n1")
+        .exits(exit_code::REJECTED)
+        .assert_stderr_has(&["installed by hand"]);
     // If the setup script cannot be read, no half-created pool remains.
     yard_line(cluster, "pool create half --provider local --shape 1cpu-1gb --setup missing")
-        .exits(1);
+        .exits(exit_code::REJECTED);
     yard_line(cluster, "pool show half").exits(exit_code::NOT_FOUND);
     yard_line(cluster, "pool rm vms").run_ok();
 }
@@ -148,21 +156,23 @@ fn a_resize_requeues_terminates_or_awaits_running_jobs() {
         gate.script()
     );
     let save_count = || fs::read_to_string(&saves_file).unwrap_or_default().lines().count();
-    let checkpoint = format!("checkpoint={{dir: {}, notice: 1m}}", gate.directory().display());
+    // The job field `notice` is the time that a job gets to save a checkpoint.
+    let checkpoint_field =
+        format!("checkpoint={{dir: {}, notice: 1m}}", gate.directory().display());
     let no_retries = "retry={infra: 0, preempted: 0}";
-    let job = submit(&cluster, &["--set", &checkpoint, "--set", no_retries], &script);
+    let job = submit(&cluster, &["--set", &checkpoint_field, "--set", no_retries], &script);
     // The leader requests a checkpoint only from a job that it knows to be running.
     let await_running = || await_true("the job runs", || cluster.job(job)["state"] == "Running");
     gate.await_starts(0, 1);
     await_running();
 
     let scale_result = yard_line(&cluster, "pool scale vms 0 --wait").run_ok();
-    let expected_notice =
+    let expected_message =
         format!("job {job} will get a checkpoint request, and be stopped and requeued");
     scale_result.assert_stderr_has(&[
         "fixed at 0 machines",
         "--min 0 --max 4",
-        &expected_notice,
+        &expected_message,
         "has 0 machines",
     ]);
     assert_eq!((save_count(), &cluster.job(job)["state"]), (1, &"Queued".into()));
@@ -176,7 +186,7 @@ fn a_resize_requeues_terminates_or_awaits_running_jobs() {
     assert_eq!((save_count(), &cluster.job(job)["state"]), (2, &"Cancelled".into()));
 
     yard_line(&cluster, "pool set vms --max 1").run_ok();
-    let job = submit(&cluster, &["--set", &checkpoint], &script);
+    let job = submit(&cluster, &["--set", &checkpoint_field], &script);
     gate.await_starts(0, 3);
     let timed_out_scale =
         yard_line(&cluster, "pool scale vms 0 --running wait --wait --timeout 1s")
@@ -198,7 +208,8 @@ fn a_resize_requeues_terminates_or_awaits_running_jobs() {
 fn a_killed_spot_machine_is_replaced_and_costs_no_retry() {
     let cluster = Cluster::start(1);
     create_pool(&cluster, "--spot --max 1 --idle 1h");
-    // The loss is detected when the lease expires.
+    // The loss is detected only when the lease expires, so restore the cluster's short default
+    // lease, which `0s` selects.
     yard_line(&cluster, "pool set vms --lease 0s").run_ok();
     let gate = Gate::new(&cluster, "job");
     let job = submit(&cluster, &["--set", "retry={infra: 0, preempted: 0}"], &gate.script());
@@ -228,7 +239,7 @@ fn a_killed_spot_machine_is_replaced_and_costs_no_retry() {
 fn a_failing_setup_causes_a_reboot_a_replacement_and_an_open_circuit_breaker() {
     let cluster = Cluster::start(1);
     create_pool(&cluster, "--boot-timeout 10s --setup-command false");
-    let failed_scale = yard_line(&cluster, "pool scale vms 3 --wait").exits(1);
+    let failed_scale = yard_line(&cluster, "pool scale vms 3 --wait").exits(exit_code::REJECTED);
     failed_scale.assert_stderr_has(&[
         "setup script failed",
         "circuit breaker is open",

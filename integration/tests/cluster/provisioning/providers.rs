@@ -52,6 +52,7 @@ fn local_machines_survive_restarts_and_leave_nothing_behind() {
         (&node_resources["cpu_milli"], &node_resources["memory_bytes"]),
         (&1_000.into(), &(512 << 20).into())
     );
+    // The VM deletes its join token after it has joined.
     assert!(!local_vms(&cluster)[0].join("token").exists());
 
     // The machine outlives its provider, and the restarted provider detects when the machine dies.
@@ -68,6 +69,7 @@ fn local_machines_survive_restarts_and_leave_nothing_behind() {
     cluster.yard(&["dev", "stop"]).run_ok().assert_stderr_has(&["stopped 1 machine of"]);
     assert_eq!(process::processes_with_path(&cluster.home.path("")), [], "processes are left");
     cluster.restart_stopped();
+    // The third pid is that of the rank's latest start.
     let rank = process::Process::find(gate.await_starts(0, 3)[2]).expect("the job runs again");
     assert_eq!(await_machines(&cluster, "p", 1, "Busy"), std::slice::from_ref(&second_machine));
 

@@ -88,14 +88,15 @@ fn start_instance(home: &Home, server: &str, instance_name: &str, account: &str)
 }
 
 /// Returns the create requests that an instance has made.
-fn create_requests(home: &Home, name: &str) -> Vec<Value> {
-    let text = fs::read_to_string(home.path(&format!("{name}.creates"))).unwrap_or_default();
+fn create_requests(home: &Home, instance_name: &str) -> Vec<Value> {
+    let text =
+        fs::read_to_string(home.path(&format!("{instance_name}.creates"))).unwrap_or_default();
     text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
 }
 
-fn await_first_create_request(home: &Home, name: &str) -> Value {
-    await_some(&format!("instance {name} calls create"), || {
-        create_requests(home, name).into_iter().next()
+fn await_first_create_request(home: &Home, instance_name: &str) -> Value {
+    await_some(&format!("instance {instance_name} calls create"), || {
+        create_requests(home, instance_name).into_iter().next()
     })
 }
 
@@ -133,6 +134,7 @@ fn download_program(home: &Home, server: &str, (machine_name, token_id): (&str, 
     let expected_program = program();
     let python =
         ["python3", "-c", DOWNLOAD_SCRIPT, &url, expected_program.to_str().expect("UTF-8")];
+    // Runs Python in the environment that `yard` would get.
     home.yard(&["unused"]).replaced_by(&python).run_ok().stdout.trim().to_string()
 }
 
@@ -160,7 +162,8 @@ fn connect_as(server: &str, identity: &Identity) -> Channel {
         .expect("the address is valid")
 }
 
-/// Attaches as a service instance that claims a later cluster incarnation. Returns the first reply.
+/// Opens the stream of a service instance (the `Attach` call), and claims a later cluster
+/// incarnation. Returns the first reply.
 async fn attach_from_later_incarnation(channel: Channel) -> Result<Option<Reply>, Status> {
     let hello = InstanceHello { incarnation: 2, ..InstanceHello::default() };
     let requests = tokio_stream::once(InstanceMessage { what: Some(MessageBody::Hello(hello)) });
@@ -249,11 +252,13 @@ fn standby_instance_takes_over_an_order_and_the_machine_downloads_the_program() 
     home.install(Path::new("/bin/true"));
     home.yard_with_program(&program(), &CREATE_POOL_ARGS).run_ok();
     let doctor = home.yard_with_program(&program(), &["doctor"]).exits(1);
+    // Y3010: a managed pool's provider is not connected.
     assert!(doctor.stdout.contains("Y3010"), "{doctor}");
     home.install(&program());
 
     let first_instance = start_instance(home, server, "first", "a");
     let create_request = await_first_create_request(home, "first");
+    // Y3011: the provider lists VMs that the cluster does not know.
     await_alarm(&cluster, "Y3011");
     cluster.yard(&["service", "ls"]).run_ok().assert_stderr_has(&["unknown VMs: stray"]);
     let other_account_result = start_instance(home, server, "other", "b").wait();

@@ -53,6 +53,7 @@ fn a_fresh_node_gets_gpus_from_its_setup_and_creates_accounts() {
     let overlay_directory = path("layers");
     fs::create_dir(&overlay_directory).expect("a directory can be created");
     let fake_gpus = node_directory.path().join("gpus");
+    // Configures the fake NVML library with two GPUs.
     Script::new(&fake_gpus, 2).expect("a file can be written");
     // Make the health interval so long that only the probe after the setup can find the GPUs.
     let config = format!(
@@ -94,6 +95,7 @@ fn a_fresh_node_gets_gpus_from_its_setup_and_creates_accounts() {
         is_done
     });
 
+    // The uid and gid 2089378578 are derived from the account's name.
     run_and_await_logs(&cluster, "fresh", "yard-admin 2089378578 2089378578 700\n");
     for (login, pool, expected) in [
         ("pinned", "fresh", "pinned 43210 43210 700\n"),
@@ -108,7 +110,7 @@ fn a_fresh_node_gets_gpus_from_its_setup_and_creates_accounts() {
 #[test]
 fn submit_warns_about_paths_that_a_vm_lacks_or_loses() {
     let cluster = Cluster::start(1);
-    let suggests_code = |flags: &[&str]| {
+    let suggests_code_upload = |flags: &[&str]| {
         let args = [&["submit", "--hold"][..], &SMALL_JOB, flags, &["--", "true"]].concat();
         cluster.yard(&args).run_ok().stderr.contains("--code")
     };
@@ -117,19 +119,22 @@ fn submit_warns_about_paths_that_a_vm_lacks_or_loses() {
         cluster.yard(&[&["pool", "create", pool][..], &flags].concat()).run_ok();
     };
     create_pool("here", "local");
-    assert!(!suggests_code(&[]) && !suggests_code(&["--pool", "here"]));
+    assert!(!suggests_code_upload(&[]) && !suggests_code_upload(&["--pool", "here"]));
     cluster.yard(&["service", "add", "cloud", "--kind", "provider"]).run_ok();
     create_pool("vms", "cloud");
     assert!(
-        suggests_code(&[])
-            && suggests_code(&["--pool", "vms"])
-            && suggests_code(&["--workdir", "/home/ann"])
+        suggests_code_upload(&[])
+            && suggests_code_upload(&["--pool", "vms"])
+            && suggests_code_upload(&["--workdir", "/home/ann"])
     );
-    assert!(!suggests_code(&["--pool", "default"]) && !suggests_code(&["--workdir", "/opt/app"]));
+    assert!(
+        !suggests_code_upload(&["--pool", "default"])
+            && !suggests_code_upload(&["--workdir", "/opt/app"])
+    );
     fs::write(cluster.home.work_dir().join("train.py"), "").expect("a file can be written");
-    assert!(!suggests_code(&["--pool", "vms", "--code", "."]));
+    assert!(!suggests_code_upload(&["--pool", "vms", "--code", "."]));
     cluster.yard(&["pool", "set", "vms", "--needs", "/home"]).run_ok();
-    assert!(!suggests_code(&["--workdir", "/home/ann"]));
+    assert!(!suggests_code_upload(&["--workdir", "/home/ann"]));
 
     for (pool, field, is_deleted_with_vm) in [
         ("vms", "outputs={m: {path: /data/m}}", true),

@@ -69,17 +69,18 @@ fn removing_a_pool_or_its_provider_does_not_hide_unknown_vms() {
     });
     // The provider's periodic report of unknown VMs takes a few seconds. So these commands show
     // those VMs only if they query the provider themselves.
-    let stop_report = yard_line(&cluster, "pool stop --all --yes -o json").exits(1).json();
+    let stop_report =
+        yard_line(&cluster, "pool stop --all --yes -o json").exits(exit_code::REJECTED).json();
     assert_eq!(stop_report["vms"][1]["name"], UNKNOWN_VM, "{stop_report}");
     yard_line(&cluster, "pool rm gpu")
         .run_ok()
         .assert_stderr_has(&[&format!("yard machine rm {UNKNOWN_VM} --force")]);
     yard_line(&cluster, "service rm cloud")
-        .exits(1)
+        .exits(exit_code::REJECTED)
         .assert_stderr_has(&[UNKNOWN_VM, "database", "--force"]);
 
     yard_line(&cluster, "machine rm database --force --yes")
-        .exits(1)
+        .exits(exit_code::REJECTED)
         .assert_stderr_has(&["did not create it"]);
     yard_line(&cluster, &format!("machine rm {UNKNOWN_VM} --force"))
         .exits(exit_code::USAGE)
@@ -103,7 +104,7 @@ fn removing_a_pool_or_its_provider_does_not_hide_unknown_vms() {
     cluster.kill(COORDINATOR);
     cluster.restart_stopped();
     yard_line(&cluster, "service rm cloud")
-        .exits(1)
+        .exits(exit_code::REJECTED)
         .assert_stderr_has(&[UNKNOWN_VM, "no instance is connected"]);
     fs::remove_file(lock_file).expect("the path exists");
     let _provider = start_command_service(&cluster);
@@ -129,27 +130,28 @@ fn stopping_all_pools_keeps_only_the_machine_with_unsaved_results() {
     let running_job = gate.submit(&cluster, &["--pool", "busy"]);
     assert_eq!(cluster.wait(cluster.submit(&["--pool", "full", "--", "seq", "300000"])), 0);
     gate.await_starts(0, 1);
-    let full_machine = await_machines(&cluster, "full", 1, "Idle").remove(0);
+    let machine_with_unsaved_logs = await_machines(&cluster, "full", 1, "Idle").remove(0);
 
     yard_line(&cluster, "pool stop busy typo --yes").exits(exit_code::NOT_FOUND);
     yard_line(&cluster, "pool stop --all")
         .exits(exit_code::USAGE)
         .assert_stderr_has(&["stopped and requeued", "--yes"]);
     assert_eq!(cluster.json(&["pool", "show", "busy"])["managed"]["max"], 3);
-    let stop_result = yard_line(&cluster, "pool stop --all --yes -o json").exits(1);
+    let stop_result =
+        yard_line(&cluster, "pool stop --all --yes -o json").exits(exit_code::REJECTED);
     let report =
         stop_result.assert_stderr_has(&["to undo: yard pool set busy --min 1 --max 3"]).json();
     let kept_vm = &report["vms"][0];
     assert_eq!(
         (&kept_vm["name"], &kept_vm["status"]),
-        (&json!(full_machine), &json!("Kept")),
+        (&json!(machine_with_unsaved_logs), &json!("Kept")),
         "{report}"
     );
     assert_eq!(local_vms(&cluster).len(), 1);
 
     let forced_stop = yard_line(&cluster, "pool stop --all --force --yes").run_ok();
     assert_eq!(
-        forced_stop.assert_stderr_has(&[&full_machine, "will be lost"]).stdout,
+        forced_stop.assert_stderr_has(&[&machine_with_unsaved_logs, "will be lost"]).stdout,
         "no VM is left\n"
     );
     assert!(local_vms(&cluster).is_empty() && machines(&cluster, "").is_empty());

@@ -41,8 +41,8 @@ impl TestCluster {
         self.cluster.yard(&line.split_whitespace().collect::<Vec<_>>()).exits(expected_code)
     }
 
-    /// Returns the VMs that the cloud has created, as `SHAPE ZONE CAPACITY`. Panics if there are
-    /// more than [`VMS_MAX`].
+    /// Returns the VMs that the cloud has created, as `SHAPE ZONE CAPACITY`, where the capacity is
+    /// `spot` or `dedicated` (on-demand). Panics if there are more than [`VMS_MAX`].
     fn created_vms(&self) -> Vec<String> {
         let text = fs::read_to_string(self.cluster.home.path("vms/orders")).unwrap_or_default();
         let without_pool = |line: &str| line.split_once(' ').map(|(_, rest)| rest.to_string());

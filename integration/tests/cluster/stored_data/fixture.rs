@@ -242,12 +242,13 @@ impl Fixture {
             let Some(status) = self.status() else { return false };
             let replication = &status["replication"];
             let members = replication["members"].as_array().cloned().unwrap_or_default();
+            // `listed` means that the coordinator has reported its inventory.
             replication["healthy"] == true && members.iter().all(|member| member["listed"] == true)
         });
     }
 
-    /// Submits a job with `--hold`. Its code has a file of `shared_bytes` that is the same for all
-    /// jobs.
+    /// Submits a job with `--hold`. Its code includes a file that is identical in all jobs, and has
+    /// the size `shared_bytes`.
     pub(super) fn submit_held_job(&mut self, shared_bytes: usize) -> u64 {
         let is_held = true;
         self.submit(is_held, shared_bytes)

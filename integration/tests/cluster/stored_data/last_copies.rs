@@ -6,7 +6,8 @@ use crate::exit_code;
 use crate::world::await_true;
 use crate::world::yard::{YardCommand, program};
 
-/// Task 1 fails after it has written an output that is too large to be copied.
+/// The script of a two-task array. Task 1 fails after it has written an output that is too large to
+/// be copied.
 const LARGE_OUTPUT_SCRIPT: &str =
     "[ $YARD_TASK_INDEX = 0 ] || { truncate -s 300M $YARD_OUTPUT_M/w; exit 1; }";
 

@@ -25,7 +25,7 @@ fn data_moves_to_a_replacement_coordinator_and_last_copies_are_kept() {
     fixture.submit_held_job(SHARED_BYTES);
     fixture.await_replicated();
 
-    // A learner that cannot store the key does not vote, and the operator sees why.
+    // A learner that cannot store the sealing key does not vote, and the operator sees why.
     let second_id = fixture.join_coordinator();
     fixture.coordinators[&second_id].block_key_dir();
     fixture.start_coordinator_and_await_lease_renewal(second_id);
@@ -150,7 +150,7 @@ fn a_coordinator_needs_a_working_store_to_vote_and_pulls_a_shared_file_once_afte
     let is_learner = |fixture: &Fixture| {
         fixture.coordinator_status(third_id).map(|member| member["role"] == "Learner")
     };
-    await_true("the leader holds back the vote", || {
+    await_true("the leader refuses to promote the learner", || {
         let log = fs::read_to_string(fixture.cluster.dev_path("coordinator.log")).unwrap();
         log.lines().any(|line| line.contains("cannot vote") && line.contains("cannot access"))
     });

@@ -1,8 +1,8 @@
 //! Random schedules (sequences) of disruptions: replacements, outages, damage and restores. A seed
 //! determines the disruptions, but not their timing. `YARD_SEEDS=first..end` selects the seeds.
 //!
-//! Each item has only two copies, so a schedule has one fault at a time: while a coordinator may
-//! have undetected damage, no other coordinator is damaged or lost.
+//! Each stored file has only two copies, so a schedule has one fault at a time: while a coordinator
+//! may have undetected damage, no other coordinator is damaged or lost.
 
 use super::fixture::{Fixture, corrupt_byte, corrupt_text, files_in};
 use crate::exit_code;
@@ -16,8 +16,9 @@ const DISRUPTIONS_PER_SCHEDULE: usize = 4;
 /// The size of a file that is identical in the code of all jobs.
 const SHARED_BYTES: usize = 3_000;
 
-/// A job that saves a checkpoint whenever the test changes `$AT/step`, and keeps only the newest
-/// one. Each attempt writes its number and the step from which it resumed to `$AT/began`.
+/// The trainer: a job that saves a checkpoint whenever the test changes the file `step` in the
+/// control directory `$AT`, and keeps only the newest one. Each attempt writes its number and the
+/// step from which it resumed to `$AT/began`.
 const TRAINER_JOB_FILE: &str = r#"
 stop: { grace: 0s }
 command: |

@@ -16,7 +16,8 @@ const PROXY_PASSWORD: &str = "sesame";
 /// server accepts only the access key `OLD`.
 struct BucketFixture {
     hosts: Hosts,
-    /// The mock server's state: its valid keys, objects, request log and fault switches, as files.
+    /// The mock server's state, as files: its valid keys, objects and request log, and the marker
+    /// files that turn faults on.
     state_dir: PathBuf,
     server: Child,
 }

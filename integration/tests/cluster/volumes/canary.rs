@@ -39,9 +39,9 @@ fn revealing_texts(key: &str) -> Vec<String> {
 fn secret_appears_in_no_command_output_process_file_or_backup() {
     let cluster = Cluster::start(1);
     let server = SshServer::start(&cluster);
-    let share = cluster.home.path("share");
-    fs::create_dir(&share).expect("a directory can be created");
-    server.create_volume(&cluster, "share", &share, &[]);
+    let served_dir = cluster.home.path("share");
+    fs::create_dir(&served_dir).expect("a directory can be created");
+    server.create_volume(&cluster, "share", &served_dir, &[]);
     let secret_texts = revealing_texts(&server.take_key());
     let reveals_secret = |text: &str| secret_texts.iter().any(|secret| text.contains(secret));
 
@@ -56,7 +56,7 @@ fn secret_appears_in_no_command_output_process_file_or_backup() {
     fs::write(cluster.home.work_dir().join("held.yaml"), job_yaml).expect("a file can be written");
     let job = cluster.submit(&["held.yaml"]);
     let rank = gate.await_sole_process(0);
-    assert!(share.join("began").exists(), "the job has its secret and its volume");
+    assert!(served_dir.join("began").exists(), "the job has its secret and its volume");
 
     let backup = cluster.home.path("backup").display().to_string();
     cluster.yard(&["cluster", "snapshot", "save", &backup]).run_ok();

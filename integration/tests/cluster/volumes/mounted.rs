@@ -10,13 +10,13 @@ use std::path::Path;
 use std::process::Command;
 
 /// The flags, file system type, source and options of the first mount in `mountinfo` whose mount
-/// point satisfies `is_mount_point`.
-fn describe_mount(mountinfo: &str, is_mount_point: &dyn Fn(&str) -> bool) -> String {
+/// point satisfies `is_wanted_mount_point`.
+fn describe_mount(mountinfo: &str, is_wanted_mount_point: &dyn Fn(&str) -> bool) -> String {
     const MOUNT_POINT_FIELD: usize = 4;
     const FLAGS_FIELD: usize = 5;
     let line = mountinfo
         .lines()
-        .find(|line| line.split(' ').nth(MOUNT_POINT_FIELD).is_some_and(is_mount_point));
+        .find(|line| line.split(' ').nth(MOUNT_POINT_FIELD).is_some_and(is_wanted_mount_point));
     let line = line.unwrap_or_else(|| panic!("nothing is mounted there:\n{mountinfo}"));
     let (mount_fields, filesystem_fields) =
         line.split_once(" - ").expect("each line has the separator");
@@ -45,10 +45,10 @@ fn mountinfo_of_manual_mount(sshd: &Sshd, source: &str, mount_point: &Path) -> S
 fn node_mount_has_the_same_options_as_a_manual_mount() {
     let hosts = Hosts::start(1);
     let sshd = Sshd::start(&hosts);
-    let share = hosts.home.path("share");
-    fs::create_dir(&share).expect("a directory can be created");
+    let served_dir = hosts.home.path("share");
+    fs::create_dir(&served_dir).expect("a directory can be created");
     hosts.yard(&["secret", "set", "key"]).input(&sshd.read_key("user")).run_ok();
-    create_ssh_volume(&hosts, "data", "key", &share, &sshd.host_key());
+    create_ssh_volume(&hosts, "data", "key", &served_dir, &sshd.host_key());
     let gate = Gate::in_home(&hosts.home, "held");
     let script: String = gate.script().lines().map(|line| format!("  {line}\n")).collect();
     let job_yaml = format!(
@@ -66,7 +66,7 @@ fn node_mount_has_the_same_options_as_a_manual_mount() {
     let node_mount = describe_mount(&agent_mountinfo, &|path| {
         path.starts_with(&node_mounts_dir) && path.ends_with("/at")
     });
-    let source = format!("root@{}:{}", Network::address(USER_MACHINE), share.display());
+    let source = format!("root@{}:{}", Network::address(USER_MACHINE), served_dir.display());
     let mount_point = hosts.home.path("hand");
     let manual_mountinfo = mountinfo_of_manual_mount(&sshd, &source, &mount_point);
     assert_eq!(

@@ -84,26 +84,32 @@ pub(super) fn create_ssh_volume(
 fn two_nodes_read_and_write_an_ssh_volume() {
     let hosts = Hosts::start(2);
     let sshd = Sshd::start(&hosts);
-    let share = hosts.home.path("share");
-    fs::create_dir_all(share.join("in")).expect("a directory can be created");
-    fs::write(share.join("in/words"), "to be read").expect("a file can be written");
+    let served_dir = hosts.home.path("share");
+    fs::create_dir_all(served_dir.join("in")).expect("a directory can be created");
+    fs::write(served_dir.join("in/words"), "to be read").expect("a file can be written");
     hosts.yard(&["secret", "set", "key"]).input(&sshd.read_key("user")).run_ok();
     let host_key = sshd.host_key();
-    create_ssh_volume(&hosts, "data", "key", &share, &host_key);
+    create_ssh_volume(&hosts, "data", "key", &served_dir, &host_key);
     run_workload(&hosts);
     for (name, expected) in (0..2).flat_map(files_written_by_rank) {
-        let actual = fs::read_to_string(share.join(&name)).expect("the rank wrote the file");
+        let actual = fs::read_to_string(served_dir.join(&name)).expect("the rank wrote the file");
         assert!(actual == expected, "{name} has {} bytes", actual.len());
     }
     // Each misconfigured volume fails with a message that names its problem.
-    create_ssh_volume(&hosts, "gone", "key", &share.join("none"), &host_key);
+    create_ssh_volume(&hosts, "gone", "key", &served_dir.join("none"), &host_key);
     assert!(
         mount_failure_message(&hosts, "gone", "Setup").contains("the server has no such directory")
     );
-    create_ssh_volume(&hosts, "other", "key", &share, "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIA");
+    create_ssh_volume(
+        &hosts,
+        "other",
+        "key",
+        &served_dir,
+        "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIA",
+    );
     assert!(mount_failure_message(&hosts, "other", "Setup").contains("host_key must be"));
     hosts.yard(&["secret", "set", "wrong"]).input(&sshd.read_key("host")).run_ok();
-    create_ssh_volume(&hosts, "wrong", "wrong", &share, &host_key);
+    create_ssh_volume(&hosts, "wrong", "wrong", &served_dir, &host_key);
     assert!(
         mount_failure_message(&hosts, "wrong", "Setup")
             .contains("must hold a private key authorized")

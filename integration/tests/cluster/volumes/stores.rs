@@ -99,7 +99,7 @@ const S3_IDENTITIES: &str = r#"{"identities": [{"name": "yard", "actions": ["Adm
 /// The server uses four consecutive ports, starting at `port`. Each test needs different ports,
 /// even in its own network namespace, because the server names sockets in `/tmp` after them.
 fn start_s3(port: u16) -> (Hosts, ObjectStoreServer, DirectClient) {
-    let weed = installed_path("stores/conda/bin/weed");
+    let seaweedfs_program = installed_path("stores/conda/bin/weed");
     let hosts = Hosts::start(2);
     let address = Network::address(USER_MACHINE);
     let data_dir = hosts.home.path("seaweed");
@@ -122,7 +122,7 @@ fn start_s3(port: u16) -> (Hosts, ObjectStoreServer, DirectClient) {
         "-s3.port.iceberg=0",
         &format!("-s3.config={}", identities_file.display()),
     ];
-    let server = ObjectStoreServer::start(port, &weed, &args);
+    let server = ObjectStoreServer::start(port, &seaweedfs_program, &args);
     let endpoint = format!("endpoint={}", server.url());
     let direct_client = DirectClient::new(
         &hosts,
@@ -149,7 +149,7 @@ fn start_s3(port: u16) -> (Hosts, ObjectStoreServer, DirectClient) {
 /// The path of s3fs. If it is installed, nodes prefer it to rclone.
 const S3FS_PATH: &str = "/usr/bin/s3fs";
 
-/// One host has Debian's rclone, and the other a current one.
+/// One host has Debian's rclone, and the other has a recent release.
 #[test]
 fn two_nodes_read_and_write_s3_through_rclone() {
     let (hosts, _server, direct_client) = start_s3(5_090);

@@ -29,7 +29,7 @@ const PAUSE_MAX_MS: u64 = 40;
 const DISK_FULL_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long a client retries after `DiskFull` errors. After that, the call's outcome is unknown.
 const DISK_FULL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Clients change and read only this many of the most recent jobs.
+/// The number of most recent jobs that clients choose from when they change or read a job.
 const RECENT_JOB_COUNT: usize = 3;
 
 /// The number in [`Call::Submit`] that stands for the job file of [`ClientLoad::submit_test_job`].
@@ -93,7 +93,7 @@ impl ClientLoad {
     /// Submits and records a job that the random clients never change. Returns its id.
     pub(crate) fn submit_test_job(&self, trio: &Trio, command: &str) -> u64 {
         let call = Call::Submit(TEST_JOB_FILE_NUMBER);
-        // A client number that no random client reaches. It is the upper half of the request id.
+        // No random client has this number. It forms the upper half of the request id.
         let client_number = u32::MAX;
         let request_id = u128::from(client_number) << 64;
         let now_ms = || self.shared.now_ms();
@@ -264,6 +264,8 @@ impl RandomClient {
                 ClientError::TimedOut(_) | ClientError::Unreachable(_) => {}
                 _ => panic!("{call:?}: {error:?}"),
             }
+            // The call's outcome is unknown, so it stays pending in the history. Later calls must
+            // appear to come from another client.
             self.call_generator.switch_client_number();
             return;
         };

@@ -1,4 +1,4 @@
-//! A TCP proxy in front of the coordinators that injects network faults. It can delay, hold, drop
+//! A TCP proxy in front of the coordinators that injects network faults. It can delay, buffer, drop
 //! or stop reading the data, and reset connections. It needs no kernel support such as netem.
 //!
 //! Each coordinator has its own proxy address, and the source address of a connection identifies
@@ -31,7 +31,7 @@ const CONNECTIONS_MAX: usize = 512;
 /// How long a coordinator may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// One direction between two machines: `(from, to)`.
+/// One direction between two machines, as their numbers: `(from, to)`.
 pub(crate) type Link = (u8, u8);
 
 /// How the proxy treats the data on a link.
@@ -180,8 +180,9 @@ async fn accept_connections(
             continue;
         }
         connection_count += 1;
-        let purpose = format!("{} to {target_machine} nth {connection_count}", client_address.ip());
-        let rng = SeededRng::new(seed, &purpose);
+        let rng_label =
+            format!("{} to {target_machine} nth {connection_count}", client_address.ip());
+        let rng = SeededRng::new(seed, &rng_label);
         connections.spawn(proxy_connection(
             client,
             machine_number(client_address),
@@ -328,7 +329,7 @@ async fn read_chunks(
     }
 }
 
-/// Writes each chunk at its delivery time, unless the link holds it back.
+/// Writes each chunk at its delivery time, or later if the link is buffering.
 async fn write_chunks(
     mut writer: OwnedWriteHalf,
     mut chunks_rx: mpsc::Receiver<Chunk>,

@@ -30,7 +30,8 @@ impl Gate {
     }
 
     /// The script for `bash -c`. Each time that a rank starts, it appends its PID to the file named
-    /// after its rank number. It then waits for the gate to open, and exits with the given code.
+    /// after its rank number. It then waits for the gate to open, and exits with the code that was
+    /// passed to [`Gate::open`].
     pub(crate) fn script(&self) -> String {
         let dir = self.directory.display();
         format!(

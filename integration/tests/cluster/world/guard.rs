@@ -50,7 +50,7 @@ impl CleanupGuard {
         CleanupGuard::start(HOME_CLEANUP, &all_vars)
     }
 
-    /// Guards network namespaces. `names` is separated by spaces.
+    /// Guards network namespaces. `names` lists them, separated by spaces.
     pub(crate) fn for_network(names: &str) -> CleanupGuard {
         CleanupGuard::start(NETWORK_CLEANUP, &[("NAMES", OsStr::new(names))])
     }

@@ -191,7 +191,7 @@ impl Home {
             .or_else(|_| fs::copy(program, &temp_path).map(drop))
             .expect("a program can be copied");
         fs::rename(&temp_path, self.path("bin/yard")).expect("a file can be renamed");
-        // If both names were links to the same file, the rename has left both in place.
+        // If both names were links to the same file, the rename did nothing.
         let _ = fs::remove_file(temp_path);
     }
 
@@ -268,7 +268,7 @@ impl Cluster {
     /// Starts a cluster with `node_count` nodes. It differs from a plain `yard dev` cluster in its
     /// reserved port, which no other test can take while the coordinator is down.
     ///
-    /// The nodes have a lease of one minute, so that a busy machine loses none of them.
+    /// The nodes have a lease of one minute, so that none is marked `Lost` on a busy host.
     pub(crate) fn start(node_count: u16) -> Cluster {
         Cluster::start_with_long_lease(Home::new(), node_count, &[])
     }

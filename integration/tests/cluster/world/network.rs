@@ -1,5 +1,6 @@
 //! A private network of simulated machines: one network namespace each, connected by a bridge that
-//! acts as the switch. It is invisible to the host, and is removed when the test ends.
+//! acts as the switch. It is invisible to the host, and is removed when the test ends. These
+//! machines are not a managed pool's VMs.
 //!
 //! A partition drops packets silently, so open connections stay open and receive nothing. A routing
 //! rule on the receiver blocks one direction between two machines. For partitions of whole groups
@@ -27,13 +28,14 @@ impl Network {
         let started_at = std::fs::metadata("/proc/self").and_then(|metadata| metadata.modified());
         let age = started_at.ok().and_then(|started_at| started_at.elapsed().ok());
         let age_ns = age.map_or(0, |age| age.as_nanos());
-        let name = format!("yard-{}-{}", std::process::id(), age_ns % 1_000_000);
-        let machine_namespaces = (1..=machine_count).map(|machine| format!("{name}-{machine}"));
+        let namespace_prefix = format!("yard-{}-{}", std::process::id(), age_ns % 1_000_000);
+        let machine_namespaces =
+            (1..=machine_count).map(|machine| format!("{namespace_prefix}-{machine}"));
         let namespaces: Vec<String> =
-            machine_namespaces.chain([format!("{name}-switch")]).collect();
+            machine_namespaces.chain([format!("{namespace_prefix}-switch")]).collect();
         let network = Network {
             _guard: CleanupGuard::for_network(&namespaces.join(" ")),
-            namespace_prefix: name,
+            namespace_prefix,
             machine_count,
         };
         let switch = network.switch_namespace();
@@ -48,11 +50,11 @@ impl Network {
         let netns = self.namespace(machine);
         let address = Network::address(machine);
         let switch = self.switch_namespace();
-        let mac = format!("address 02:00:00:00:00:{machine:02x}");
+        let mac_args = format!("address 02:00:00:00:00:{machine:02x}");
         ip(&format!("netns add {netns}"));
         ip(&format!("-n {netns} link set lo up"));
-        let peer = format!("peer name v{machine} netns {switch}");
-        ip(&format!("-n {netns} link add eth0 {mac} type veth {peer}"));
+        let peer_args = format!("peer name v{machine} netns {switch}");
+        ip(&format!("-n {netns} link add eth0 {mac_args} type veth {peer_args}"));
         ip(&format!("-n {switch} link set v{machine} master sw0 up"));
         ip(&format!("-n {netns} addr add {address}/24 dev eth0"));
         ip(&format!("-n {netns} link set eth0 up"));

@@ -131,8 +131,8 @@ impl Process {
     }
 }
 
-/// The live process that a PID file of `yard dev` names. The file has its PID, start time and boot
-/// id.
+/// The live process that a PID file of `yard dev` names. The file contains the process's PID and
+/// start time, and the boot id.
 pub(crate) fn from_pid_file(path: &Path) -> Option<Process> {
     let text = fs::read_to_string(path).ok()?;
     let mut fields = text.split_whitespace();

@@ -84,6 +84,8 @@ pub(crate) fn to_model_records(log: &RaftLog, last_index: u64) -> Vec<LogRecord>
                 minicbor::decode(bytes).expect("the payload is a list of commands")
             }
         };
+        // A membership entry has no commands of its own. As in a coordinator, it is applied as
+        // `SetVoters`.
         if let Payload::Members(members) = &entry.payload {
             let stamp = Stamp { cluster_ms: state.now_ms(), wall_ms: state.clock.wall_ms };
             let leader = entry.position.leader;

@@ -16,7 +16,7 @@ pub(crate) const REGISTRY_USER: &str = "team";
 pub(crate) struct Registry {
     /// The address, as `IP:PORT`.
     pub(crate) host: String,
-    /// The password of [`REGISTRY_USER`]. It differs in every run, so that a search for leaks finds
+    /// The password of [`REGISTRY_USER`]. It differs in every run, so that a scan for leaks finds
     /// no password from an earlier run.
     pub(crate) password: String,
     process: Option<Child>,
@@ -119,8 +119,8 @@ impl Registry {
         );
         let read_pem = |path: &Path| fs::read_to_string(path).expect("the file exists");
         let ca_file = other_registry.home.path("ca.pem");
-        let ca_bundle = read_pem(&ca_file) + &read_pem(Path::new(&certificate));
-        fs::write(ca_file, ca_bundle).expect("a file can be written");
+        let ca_certificates = read_pem(&ca_file) + &read_pem(Path::new(&certificate));
+        fs::write(ca_file, ca_certificates).expect("a file can be written");
         registry
     }
 

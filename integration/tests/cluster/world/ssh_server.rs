@@ -58,8 +58,8 @@ impl SshServer {
         cluster.yard(&["secret", "set", "ssh-key", "--workspace", workspace]).input(&key).run_ok();
     }
 
-    /// Returns the user's private key and deletes its file, so that a search for leaks does not
-    /// find it there.
+    /// Returns the user's private key and deletes its file, so that a scan for leaked secrets does
+    /// not find it there.
     pub(crate) fn take_key(&self) -> String {
         let path = self.directory.join("user");
         let key = fs::read_to_string(&path).expect("ssh-keygen wrote the key");

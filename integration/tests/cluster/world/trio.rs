@@ -88,7 +88,7 @@ impl Trio {
         trio
     }
 
-    /// The addresses of all coordinators, starting at `first_index` modulo three.
+    /// The addresses of all coordinators, rotated so that the one at `first_index % 3` comes first.
     fn addresses(&self, first_index: usize) -> Vec<String> {
         let mut addresses =
             MEMBERS.map(|member| advertised_address(self.proxy.is_some(), member)).to_vec();
@@ -96,8 +96,8 @@ impl Trio {
         addresses
     }
 
-    /// Creates a client with its own connections, which tries the coordinator at `first_index`
-    /// modulo three first. Call it inside the Tokio runtime.
+    /// Creates a client with its own connections. It first tries the coordinator at index
+    /// `first_index % 3`. Call this inside the Tokio runtime.
     pub(crate) fn client_preferring(&self, first_index: usize) -> Client {
         connect(self.addresses(first_index), &self.home.path("config/yard/contexts/trio"))
     }
