@@ -22,7 +22,7 @@ const MODULES_WITH_OVERVIEW: [&str; 10] = [
     "sim/src/invariants/mod.rs",
 ];
 
-/// Checks that an error code has a page, with the right title and sections.
+/// Finds the problems of an error code's page: it is missing, or its title or sections are wrong.
 fn page_problems(code: ErrorCode, pages: &[File]) -> Vec<Finding> {
     let path = format!("{ERROR_PAGES_DIR}{code}.md");
     let Some(page) = pages.iter().find(|page| page.path == path) else {
@@ -92,8 +92,9 @@ fn unlisted_submodules(parent: &File, sources: &[File]) -> Vec<Finding> {
     let mut modules = BTreeSet::new();
     for source in sources.iter().filter(|source| source.path != parent.path) {
         // `retry.rs` and `retry/` are one module.
-        let top_entry = source.path.strip_prefix(directory).and_then(|path| path.split('/').next());
-        modules.extend(top_entry.map(|name| name.trim_end_matches(".rs")));
+        let first_component =
+            source.path.strip_prefix(directory).and_then(|path| path.split('/').next());
+        modules.extend(first_component.map(|name| name.trim_end_matches(".rs")));
     }
     let is_named = |name: &str| {
         documentation.contains(&format!("`{name}`")) || documentation.contains(&format!("@{name}`"))

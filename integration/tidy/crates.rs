@@ -75,7 +75,7 @@ fn import_cycles(directory: &str, sources: &[&File]) -> Vec<Finding> {
         imports.entry(module).or_default().extend(other_modules);
     }
     // A module is in no cycle if it imports none of the remaining modules, or if none of them
-    // imports it. Remove such modules until there are none.
+    // imports it. Remove such modules repeatedly, so that only the cycles remain.
     loop {
         let is_outside_cycles = |module: &&str| {
             !imports[module].iter().any(|name| imports.contains_key(name.as_str()))

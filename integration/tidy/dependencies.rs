@@ -6,9 +6,9 @@ use crate::repo::{self, File, Finding};
 use std::collections::BTreeSet;
 use toml::Table;
 
-/// The layers of crates, lowest first, each with the layers that it may use; `*` allows all. A
-/// crate's layer is the longest directory in this list that contains the crate. A crate may also
-/// use the other crates of its own layer.
+/// The layers of the architecture, lowest first, each with the layers that it may use; `*` allows
+/// all. A layer is a directory. A crate belongs to the deepest listed directory that contains it,
+/// and may also use the other crates of that layer.
 const LAYERS: [(&str, &[&str]); 19] = [
     ("common", &[]),
     ("core", &["common"]),
@@ -57,8 +57,8 @@ const PURE_CRATE_PACKAGES: [(&str, &[&str]); 5] = [
 ];
 /// The crate that selects the features of all third-party packages.
 const FEATURE_SELECTOR_CRATE: &str = "integration/dependencies";
-/// Packages that a crate needs although its own sources do not name them: only generated code does,
-/// or the SDK example that `integration` builds.
+/// Packages that a crate needs although its own sources do not name them. Only generated code names
+/// them, or the SDK example that `integration` builds.
 const USED_ELSEWHERE: [&str; 3] = ["tonic-prost", "prost-types", "yard-sdk"];
 
 /// Every dependency of a manifest, of any kind, with its settings.

@@ -82,17 +82,21 @@ fn dead_links(page: &File, exists: impl Fn(&str) -> bool) -> Vec<Finding> {
     findings
 }
 
-/// Finds paths in backticks that start with one of `top_dirs` and do not exist. Patterns, such as
-/// those with `*` or `<...>`, are skipped.
-fn dead_paths(page: &File, top_dirs: &[String], exists: impl Fn(&str) -> bool) -> Vec<Finding> {
+/// Finds paths in backticks that start with one of `top_level_dirs` and do not exist. Patterns,
+/// such as those with `*` or `<...>`, are skipped.
+fn dead_paths(
+    page: &File,
+    top_level_dirs: &[String],
+    exists: impl Fn(&str) -> bool,
+) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (line_number, text) in prose_lines(page) {
         for quoted in text.split('`').skip(1).step_by(2) {
             let path = quoted.trim_end_matches('/');
             let is_pattern = quoted.contains(['*', '<', ' ', '{']);
-            let is_repository_path = path
-                .split_once('/')
-                .is_some_and(|(first_dir, _)| top_dirs.iter().any(|top_dir| top_dir == first_dir));
+            let is_repository_path = path.split_once('/').is_some_and(|(first_dir, _)| {
+                top_level_dirs.iter().any(|top_dir| top_dir == first_dir)
+            });
             if is_repository_path && !is_pattern && !exists(path) {
                 findings.push(Finding::new(
                     &page.path,
@@ -178,11 +182,11 @@ fn all_links_resolve() {
 fn paths_in_prose_exist() {
     let top_dir_of =
         |file: &File| file.path.split_once('/').map(|(first_dir, _)| first_dir.to_string());
-    let top_dirs: Vec<String> = repo::files().iter().filter_map(top_dir_of).collect();
+    let top_level_dirs: Vec<String> = repo::files().iter().filter_map(top_dir_of).collect();
     // ADRs are exempt: they describe the code at the time when they were written.
     let current_pages = pages().filter(|page| !page.path.starts_with(ADR_DIR));
     let findings: Vec<Finding> =
-        current_pages.flat_map(|page| dead_paths(page, &top_dirs, exists)).collect();
+        current_pages.flat_map(|page| dead_paths(page, &top_level_dirs, exists)).collect();
     repo::assert_none("Fix these paths, or say in plain words what is still to come:", &findings);
 }
 

@@ -125,8 +125,8 @@ fn hash_count_after(chars: &[char], position: usize) -> usize {
     chars[position + 1..].iter().take_while(|c| **c == '#').count()
 }
 
-/// If a raw string starts at `position`, its number of `#`. This matches the `r` of `r"`, `r#"` and
-/// `br"`.
+/// If a raw string starts at `position`, returns its number of `#`. `position` must be that of the
+/// `r`, as in `r"`, `r#"` and `br"`.
 fn raw_string_hash_count(chars: &[char], position: usize) -> Option<usize> {
     let continues_identifier = |c: &char| c.is_alphanumeric() && *c != 'b' || *c == '_';
     if chars[position] != 'r' || position > 0 && continues_identifier(&chars[position - 1]) {

@@ -22,8 +22,8 @@ fn misplaced_limits(sources: &[&File]) -> Vec<Finding> {
     let code_by_file: Vec<Vec<String>> =
         sources.iter().map(|file| split_source(&file.text).code).collect();
     // A mention inside a `limits.rs`, such as an assertion that relates two limits, does not
-    // enforce a limit. But it counts as a use by that file's crate, which needs access to the
-    // limit.
+    // enforce a limit. But the mention counts as a use by that file's crate, which therefore needs
+    // access to the limit.
     let mut enforced_constants: BTreeSet<&str> = BTreeSet::new();
     let mut crates_by_constant: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for (file, lines) in sources.iter().zip(&code_by_file) {

@@ -1,9 +1,9 @@
 //! Tidy: the project's rules that can be checked from the files of the repository.
 //!
-//! Each module has one kind of rule. A rule is a pure function from files to [`repo::Finding`]s, so
-//! small bad inputs can show that the rule is able to fail. Another test applies each rule to the
-//! real repository. If that fails, it prints the remedy, and then every finding as `file:line:
-//! message`.
+//! Each module has one kind of rule. A rule is a pure function from files to its violations
+//! ([`repo::Finding`]). One test gives each rule small bad inputs, to show that the rule can fail.
+//! Another applies it to the real repository. If that fails, it prints the remedy, and then every
+//! violation as `file:line: message`.
 //!
 //! Rules that the compiler or clippy can check are not repeated here: see `Cargo.toml`,
 //! `clippy.toml` and `core/clippy.toml`.

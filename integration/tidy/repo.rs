@@ -31,7 +31,8 @@ impl File {
     }
 }
 
-/// A violation of a rule, with its location.
+/// A violation of a tidy rule, with its location. It is unrelated to the findings that nodes
+/// report.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Finding {
     path: String,

@@ -34,7 +34,8 @@ fn forbidden_state_changes(file: &File) -> Vec<Finding> {
     findings
 }
 
-/// Whether a line has the type `&mut State`, not `&mut StateOfSomethingElse`.
+/// Whether a line contains the type `&mut State`. Longer names that start with `State` do not
+/// count.
 fn takes_state_mutably(line: &str) -> bool {
     line.split("&mut State").skip(1).any(|rest| {
         let is_word_char = |c: char| c.is_alphanumeric() || c == '_';

@@ -22,8 +22,8 @@ const BANNED_WORDS: [(&[&str], &str); 15] = [
     (&["told"], "reported or sent"),
     (&["verb", "verbs"], "command"),
 ];
-/// Paths whose wording must not change: the table of terms itself, the ADRs, and the rejection keys
-/// that coordinators hash for the consistency check.
+/// Paths whose wording must not change: the table of terms itself, the ADRs, and the texts of
+/// rejections that coordinators hash for the consistency check.
 const EXEMPT_PATHS: [&str; 4] =
     ["STYLE.md", "docs/adr/0", "core/src/detail/", "common/src/image/defect.rs"];
 /// Crates that no user runs.

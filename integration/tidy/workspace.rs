@@ -41,12 +41,12 @@ fn non_public_sources(lock_file: &File) -> Vec<Finding> {
 /// Finds Cargo settings that point to a private registry.
 fn private_registries(file: &File) -> Vec<Finding> {
     let indexed_lines = file.text.lines().enumerate();
-    let names_registry = |line: &str| {
+    let mentions_registry = |line: &str| {
         ["[source", "[registr", "registry =", "registry=", "replace-with", "index ="]
             .iter()
             .any(|marker| line.trim_start().contains(marker) && !line.trim_start().starts_with('#'))
     };
-    let matching_lines = indexed_lines.filter(|(_, line)| names_registry(line));
+    let matching_lines = indexed_lines.filter(|(_, line)| mentions_registry(line));
     matching_lines
         .map(|(line_index, line)| Finding::new(&file.path, line_index + 1, line.trim()))
         .collect()
