@@ -44,7 +44,8 @@ pub struct AgentHost {
     stream_id: u64,
     /// Whether the leader has accepted the current stream.
     is_connected: bool,
-    /// When the stream's timeout last restarted: normally, when the leader's last message arrived.
+    /// When the stream's timeout was last restarted. Normally that is when the leader's last
+    /// message arrived.
     last_contact_at_us: Micros,
     /// The route to each coordinator, by its index.
     pub routes: Vec<Route>,
@@ -104,12 +105,12 @@ impl World {
         }
         machine.disk.mark_unconfirmed();
         let persistent_state = machine.disk.clone();
-        let boot = BootId::from_u128(u128::from(machine.boot_count));
+        let boot_id = BootId::from_u128(u128::from(machine.boot_count));
         let mut observed_shims: Vec<_> =
             machine.shims.iter().map(|(id, shim)| shim.to_observed(*id)).collect();
         // An assignment whose shim was about to be created has a directory, but no shim record.
         observed_shims.extend(persistent_state.records.values().filter_map(|record| {
-            let should_have_shim = persistent_state.boot == boot
+            let should_have_shim = persistent_state.boot == boot_id
                 && record.instruction > ShimInstruction::Nothing
                 && record.is_live()
                 && record.stop.is_none()
@@ -118,8 +119,13 @@ impl World {
         }));
         let now_ms = machine.clock.now_ms(now_us);
         let lease_id = persistent_state.lease.max(LeaseId(1));
-        let (automaton, actions) =
-            Agent::restore(persistent_state, boot, observed_shims, machine.lease_deadlines, now_ms);
+        let (automaton, actions) = Agent::restore(
+            persistent_state,
+            boot_id,
+            observed_shims,
+            machine.lease_deadlines,
+            now_ms,
+        );
         let target_member_index = self.rng.below(self.members.len() as u64) as usize;
         self.streams_opened += 1;
         let inventory = Rc::new(machine.inventory());
@@ -219,8 +225,8 @@ impl World {
             self.streams_opened += 1;
             host.reset_stream(self.streams_opened);
             host.target_member_index = (host.target_member_index + 1) % member_count;
-            // The new stream times out after only one hello interval, so that the search for the
-            // leader is fast.
+            // The new stream times out after only one hello interval, so that the agent finds the
+            // leader quickly.
             host.last_contact_at_us = now_us - STREAM_TIMEOUT_US + HELLO_INTERVAL_US;
         }
         self.send_hello(machine_index, None);
@@ -288,13 +294,13 @@ impl World {
         }
         let (id, exited_count, is_stalled) = self.rng.pick(&running_assignments);
         let is_stale = self.rng.chance_permille(100);
-        let position = exited_count.saturating_sub(u32::from(is_stale));
+        let chain_position = exited_count.saturating_sub(u32::from(is_stale));
         let report = if is_stalled {
             StallReport::Active
         } else {
             StallReport::Stalled(self.rng.log_uniform(100, 5_000))
         };
-        self.step_agent(machine_index, Input::Stall { id, position, report });
+        self.step_agent(machine_index, Input::Stall { id, position: chain_position, report });
     }
 
     /// Handles the leader's answer to a hello, or a desired set that the leader has pushed.
@@ -318,13 +324,13 @@ impl World {
             self.step_agent(machine_index, Input::Connected(last_committed_report));
         }
         let Some(desired) = desired else { return };
-        desired.validate().expect("the state mints sets within their bounds");
+        desired.validate().expect("the leader's desired sets are within the limits");
         let lease_id = desired.lease;
         let health_checks = &mut self.machines[machine_index].health_checks;
         health_checks.requested_number =
             health_checks.requested_number.max(desired.health_check_number);
-        // That `step_agent` call may have reset the agent's state and restarted the agent, with a
-        // new stream.
+        // Passing `Input::Connected` above may have reset the agent's state and restarted the
+        // agent, with a new stream.
         let is_same_stream = |host: &&mut AgentHost| host.stream_id == stream_id;
         let Some(host) = self.machines[machine_index].agent.as_mut().filter(is_same_stream) else {
             return;

@@ -22,9 +22,9 @@ impl World {
         let arbiter_set_id = self.members[member_index].state.arbiter_set_id();
         let leadership = self.members[member_index].leadership_mut()?;
         let promises = leadership.requested_promises.get(&node_id).cloned().unwrap_or_default();
-        let receipt = leadership.sessions.get(&machine_index)?.terms_ack.as_ref();
-        if receipt.is_some_and(|receipt| {
-            receipt.arbiter_set == arbiter_set_id && receipt.promises == promises
+        let terms_ack = leadership.sessions.get(&machine_index)?.terms_ack.as_ref();
+        if terms_ack.is_some_and(|terms_ack| {
+            terms_ack.arbiter_set == arbiter_set_id && terms_ack.promises == promises
         }) {
             return None;
         }
@@ -54,6 +54,7 @@ impl World {
             .arbiter_poll
             .as_ref()
             .is_none_or(|poll| now_ms >= poll.sent_at_ms + poll_interval_ms);
+        // `may_start` is true while the node holds a valid lease.
         if host.lease_holder.may_start(now_ms) || !is_due {
             return;
         }
@@ -67,29 +68,29 @@ impl World {
         }
     }
 
-    /// Handles a query from the node `sender_index` at the arbiter `machine_index`. The arbiter
-    /// either vouches for the sender, or does not answer.
+    /// Handles a query from the node `asker_index` at the arbiter `machine_index`. The arbiter
+    /// either vouches for that node, or does not answer.
     pub fn on_arbiter_query(
         &mut self,
         machine_index: usize,
-        sender_index: usize,
+        asker_index: usize,
         query: VouchQuery,
         sent_at_ms: u64,
     ) {
         let machine = &self.machines[machine_index];
         let (Some(host), Some(terms)) = (&machine.agent, &machine.arbiter_terms) else { return };
         let holds_lease = host.lease_holder.may_start(machine.clock.now_ms(self.now_us));
-        if terms.vouches_for(NodeId(sender_index as u32), query, holds_lease) {
+        if terms.vouches_for(NodeId(asker_index as u32), query, holds_lease) {
             self.send(
                 Party::Machine(machine_index),
-                Party::Machine(sender_index),
+                Party::Machine(asker_index),
                 Message::Vouch { sent_at_ms },
             );
         }
     }
 
-    /// Records that the arbiter `sender_index` has vouched. If enough arbiters now have, postpones
-    /// the deadlines at which the node kills its ranks.
+    /// Records that the arbiter `sender_index` has vouched. Once enough arbiters have vouched,
+    /// postpones the deadlines at which the node kills its ranks.
     pub fn on_vouch(&mut self, machine_index: usize, sender_index: usize, sent_at_ms: u64) {
         let Some(host) = &mut self.machines[machine_index].agent else { return };
         let Some(poll) = host.arbiter_poll.as_mut().filter(|poll| poll.sent_at_ms == sent_at_ms)

@@ -1,13 +1,14 @@
-//! Simulated jobs report checkpoints at random times. While a stop waits for a checkpoint, they
-//! also report progress in writing it. They do both even on nodes that are marked `Lost`.
+//! Simulated jobs report checkpoints at random times. While a planned stop waits for a checkpoint,
+//! they also report that they are still writing it. They do both even on nodes that are marked
+//! `Lost`.
 
 use crate::world::World;
 use yard_common::state::AssignmentState;
 use yard_core::agent::{CheckpointReport, Input};
 
 impl World {
-    /// Randomly reports a checkpoint, or progress on one, for each of a machine's running
-    /// assignments whose job has a checkpoint policy.
+    /// For each running assignment of a machine whose job has a checkpoint policy, randomly reports
+    /// a checkpoint, or that one is still being written.
     pub(crate) fn report_checkpoints(&mut self, machine_index: usize) {
         let Some(host) = &self.machines[machine_index].agent else { return };
         let has_checkpoint_policy = |job_id| {

@@ -228,8 +228,8 @@ impl World {
     }
 
     /// Builds a submission with the lowest priority. Clients keep submitting such jobs after the
-    /// last fault, to show that they do not starve older jobs. Returns `None` if there is already
-    /// one unfinished job of this kind per machine.
+    /// last fault, to show that new jobs do not starve older ones. Returns `None` if there is
+    /// already one unfinished job of this kind per machine.
     fn low_priority_submission(&mut self) -> Option<(Command, Option<JobBehavior>)> {
         let jobs = self.members[self.most_advanced_member_index()?].state.jobs.iter();
         let unfinished_new_jobs =
@@ -283,9 +283,10 @@ impl World {
         }
     }
 
-    /// The next command that frees the held jobs of a disabled user: first enable the user, then
-    /// release each job. Held jobs count as unfinished work, so otherwise the clients would stop
-    /// submitting and the cluster would be idle during the faults.
+    /// The next command that releases the jobs that were held because their user was disabled. It
+    /// first enables the user, and then releases each job. Held jobs count as unfinished work, so
+    /// without this the clients would stop submitting, and the cluster would be idle during the
+    /// faults.
     fn next_command_for_disabled_users_jobs(&self) -> Option<Command> {
         let state = &self.members[self.most_advanced_member_index()?].state;
         let (id, job) = state.jobs.iter().find(|(_, job)| {
@@ -353,6 +354,7 @@ impl World {
         let behavior = pending.and_then(|pending| pending.behavior);
         let behavior = behavior.unwrap_or(JobBehavior {
             run_time_range_ms: (20, 200),
+            // No task of this job fails.
             failure_permille: (0, 0, 0),
             is_program_missing: false,
         });

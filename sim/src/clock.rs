@@ -33,14 +33,14 @@ impl Clock {
         Clock { booted_at_us, drift_ppm, wall_error_ms: 0 }
     }
 
-    /// Restarts the boot clock. The wall clock keeps its error.
+    /// Restarts the boot clock. The wall clock keeps its offset.
     pub fn reboot(&mut self, now_us: Micros) {
         self.booted_at_us = now_us;
     }
 
-    /// Sets the error of the wall clock.
-    pub fn set_wall_error(&mut self, error_ms: i64) {
-        self.wall_error_ms = error_ms;
+    /// Sets the offset of the wall clock from the correct time.
+    pub fn set_wall_error(&mut self, offset_ms: i64) {
+        self.wall_error_ms = offset_ms;
     }
 
     /// The microseconds that the boot clock counts per second of true time: 1,000,000 without

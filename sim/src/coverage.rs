@@ -5,6 +5,10 @@ use std::collections::BTreeMap;
 
 /// The names of all coverage points. [`Coverage::missing_points`] decides which ones a set of seeds
 /// must reach.
+///
+/// The names are stable labels. In them, "X met what had not started" means that the command X
+/// affected a placed task before its ranks started, "share" is an assignment, "member" is a
+/// coordinator, "silence" is a stall, and "the truth" is the state that the cluster has committed.
 pub const POINTS: &[&str] = &[
     "agent came back from maintenance",
     "agent died between writing and starting",
@@ -75,7 +79,7 @@ pub const COMMON_POINTS: &[&str] = &[
 pub const RARE: &[&str] = &[];
 
 /// CI runs the seeds from 1 to this number. They must reach every point that is not in
-/// [`RARE`].
+/// [`RARE_POINTS`].
 pub const CI_SEED_COUNT: u64 = 400;
 
 /// Any set of this many seeds must reach every point.
@@ -109,19 +113,19 @@ impl Coverage {
         }
     }
 
-    /// The points that these seeds must reach, but reached never or too rarely.
+    /// The points that these seeds must reach, but never reached or reached too rarely.
     #[must_use]
     pub fn missing_points(&self, seeds: &[u64]) -> Vec<&'static str> {
-        let run_count = seeds.len() as u64;
+        let seed_count = seeds.len() as u64;
         // Fewer seeds may miss a point by chance, so they are checked only if they include the CI
         // seeds.
         let has_ci_seeds = (1..=CI_SEED_COUNT).all(|seed| seeds.contains(&seed));
         let is_required = |point: &str| {
-            run_count >= FULL_COVERAGE_SEED_COUNT || has_ci_seeds && !RARE.contains(&point)
+            seed_count >= FULL_COVERAGE_SEED_COUNT || has_ci_seeds && !RARE.contains(&point)
         };
         let is_covered = |point: &str| {
             if COMMON_POINTS.contains(&point) {
-                3 * self.run_count(point) > run_count
+                3 * self.run_count(point) > seed_count
             } else {
                 self.run_count(point) > 0
             }
