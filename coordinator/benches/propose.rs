@@ -28,7 +28,10 @@ struct NoPeersTransport;
 
 impl Transport for NoPeersTransport {
     fn send_rpc(&self, request: OutboundRpc) -> BoxFuture<'static, Result<Bytes, TransportError>> {
-        let error = TransportError::Unreachable(request.to, "there is none".into());
+        let error = TransportError::Unreachable(
+            request.to,
+            "the benchmark has no other coordinator".into(),
+        );
         futures_util::future::ready(Err(error)).boxed()
     }
 }
@@ -39,7 +42,8 @@ fn measure_flush_rate(directory: &Path, record_bytes: usize, should_preallocate:
     let path = directory.join("raw");
     let mut file = std::fs::File::create(&path).expect("the directory is writable");
     if should_preallocate {
-        file.write_all(&vec![0; 32 << 20]).expect("the disk has free space");
+        let preallocated_bytes = 32 << 20;
+        file.write_all(&vec![0; preallocated_bytes]).expect("the disk has free space");
         file.sync_all().expect("the disk works");
         std::io::Seek::rewind(&mut file).expect("a regular file is seekable");
     }
@@ -57,28 +61,30 @@ fn measure_flush_rate(directory: &Path, record_bytes: usize, should_preallocate:
 /// Measures proposals per second, and their median and 99th percentile latency in milliseconds.
 async fn measure_proposals(handle: &Handle, client_count: usize) -> (f64, f64, f64) {
     let started_at = Instant::now();
-    let mut tasks = tokio::task::JoinSet::new();
-    for client in 0..client_count {
+    let mut client_tasks = tokio::task::JoinSet::new();
+    for client_index in 0..client_count {
         let handle = handle.clone();
-        tasks.spawn(async move {
+        client_tasks.spawn(async move {
             let mut latencies_ms = Vec::new();
             for sequence in 0u64.. {
                 if started_at.elapsed() >= MEASUREMENT_DURATION {
                     break;
                 }
-                let key = format!("bench.{client}");
+                let key = format!("bench.{client_index}");
                 let value = format!("{sequence:064}");
                 let setting = ConfigCommand::SetSetting(key, Some(value));
                 let proposed_at = Instant::now();
                 let command = Command::Config(setting);
                 let outcome = handle.propose(Actor::User(PrincipalId(0)), None, &command).await;
+                // The outer result reports a failure to propose, and the inner one a rejection.
                 outcome.expect("this coordinator is the leader").expect("a setting can be set");
                 latencies_ms.push(proposed_at.elapsed().as_secs_f64() * 1e3);
             }
             latencies_ms
         });
     }
-    let mut all_latencies_ms: Vec<f64> = tasks.join_all().await.into_iter().flatten().collect();
+    let mut all_latencies_ms: Vec<f64> =
+        client_tasks.join_all().await.into_iter().flatten().collect();
     let elapsed_seconds = started_at.elapsed().as_secs_f64();
     all_latencies_ms.sort_by(f64::total_cmp);
     let latency_at_quantile =
@@ -114,6 +120,7 @@ async fn run_benchmarks(directory: &Path) {
     let initialize =
         ClusterCommand::Initialize { cluster, admin_name: "admin".into(), unix_login: None };
     let init_result = handle.init_cluster(Peer::default(), &Command::Cluster(initialize)).await;
+    // The outer result reports a failure to propose, and the inner one a rejection.
     init_result.expect("the only coordinator becomes the leader").expect("the cluster is new");
     for client_count in [1, 4, 16, 64, 256] {
         let (proposals_per_second, p50_ms, p99_ms) = measure_proposals(&handle, client_count).await;

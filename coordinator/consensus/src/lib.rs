@@ -1,7 +1,7 @@
 //! Consensus among the coordinators: one replicated log, applied to one state. As in Raft, this
 //! crate calls a coordinator a *member*.
 //!
-//! - [`raft`]: openraft, with our storage and wire formats.
+//! - [`raft`]: the openraft library, with our storage and wire formats.
 //! - [`proposer`]: the crate's entry point; batches commands and confirms reads.
 //! - `consistency`: members compare hashes of their states.
 //! - [`timeouts`]: the timeouts that depend on the round-trip time between members.

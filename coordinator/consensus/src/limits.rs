@@ -11,8 +11,8 @@ pub const BATCH_COMMANDS_MAX: usize = 512;
 /// Total size of the commands in one entry, unless a single command is larger. Further commands go
 /// into the next entry.
 pub const BATCH_BYTES_MAX: usize = 1 << 20;
-/// Entries that a leader has proposed and not yet applied. Meanwhile, new commands accumulate for
-/// the next entry.
+/// Entries that a leader has proposed and not yet applied. At this limit, new commands stay queued
+/// for a later entry.
 pub const BATCHES_IN_FLIGHT_MAX: usize = 2;
 /// Reads waiting for a confirmation of leadership. Further callers get an `Overloaded` error.
 pub const READS_WAITING_MAX: usize = 65_536;
@@ -21,8 +21,9 @@ pub const READS_WAITING_MAX: usize = 65_536;
 pub const LOG_RESERVE_BYTES: u64 = 16 << 20;
 /// Log growth that triggers a snapshot. If the last snapshot is larger, its size is the threshold.
 pub const LOG_SNAPSHOT_BYTES: u64 = 64 << 20;
-/// How much the log may grow while a snapshot waits for the history recorder. Beyond this limit,
-/// the log is compacted anyway, which leaves a gap in the history.
+/// How much the log may grow while its compaction waits for the history recorder, which derives the
+/// job history from log entries. Beyond this limit, the log is compacted anyway, which leaves a gap
+/// in the history.
 pub const LOG_GROWTH_DURING_HOLD_BYTES_MAX: u64 = 256 << 20;
 /// Entries that stay in the log although a snapshot covers them, so that a slightly lagging member
 /// can catch up without the snapshot.
@@ -37,8 +38,9 @@ pub const RECENT_STATE_HASHES_MAX: usize = 16_384;
 pub const SLICES_PER_SCAN_MAX: u16 = 4;
 /// Scan results that a member retains for the consistency check.
 pub const RECENT_SCANS_MAX: usize = 4;
-/// Entries by which a subscriber may lag. A slower subscriber must read the state again.
+/// Entries by which a subscriber to applied entries may lag. A slower subscriber must read the
+/// state again.
 pub const SUBSCRIBER_LAG_ENTRIES_MAX: usize = 4_096;
-/// Entries by which a member may lag and still count as caught up, which it must be to become a
-/// voter or the leader.
+/// Entries by which a member may lag and still count as caught up. Only a member that is caught up
+/// can become a voter or take over the leadership.
 pub const MEMBER_LAG_ENTRIES_MAX: u64 = 1_000;

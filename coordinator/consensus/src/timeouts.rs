@@ -1,7 +1,7 @@
 //! The timeouts that scale with the round-trip time between members.
 //!
-//! Their minimums suit a typical fast network: they are short enough that a failure is barely
-//! noticed, and long enough for a busy machine. Slower links increase them.
+//! Their minimums suit a typical fast network: short enough that users barely notice a failover,
+//! and long enough for a busy coordinator. Slower links increase the timeouts.
 
 use std::time::Duration;
 
@@ -15,14 +15,14 @@ pub struct Timeouts {
 }
 
 impl Timeouts {
-    /// `round_trip_ms` is the longest usual round trip to another member.
+    /// `round_trip_ms` is the highest round-trip time to another member in normal operation.
     pub fn new(round_trip_ms: u64) -> Timeouts {
         Timeouts { round_trip_ms }
     }
 
-    /// The time of `round_trips` round trips, but at least `minimum_ms`.
-    fn scaled(self, minimum_ms: u64, round_trips: u64) -> Duration {
-        Duration::from_millis(minimum_ms.max(round_trips * self.round_trip_ms))
+    /// The duration of `round_trip_count` round trips, but at least `minimum_ms`.
+    fn scaled(self, minimum_ms: u64, round_trip_count: u64) -> Duration {
+        Duration::from_millis(minimum_ms.max(round_trip_count * self.round_trip_ms))
     }
 
     /// The heartbeat interval. A reply that takes longer than this counts as lost.
@@ -42,9 +42,9 @@ impl Timeouts {
         self.scaled(1_000, 8)
     }
 
-    /// How long to try to reach a leader and get its reply. The timeout is longer than a failover
-    /// takes. When it expires the request fails, since the client may reach a leader that this
-    /// member cannot.
+    /// How long to try to reach a leader and get its reply; also used for other slow requests
+    /// between members. It is longer than a failover takes. When it expires, the request fails, so
+    /// that the client can try another member, which may reach the leader.
     pub fn leader_search(self) -> Duration {
         self.scaled(2_000, 25)
     }

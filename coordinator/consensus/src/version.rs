@@ -1,4 +1,4 @@
-//! The program's version, and the log contents that it supports. `main` passes this down as a
+//! The program's version, and the commands that it supports. `main` passes them down as a [`Build`]
 //! value, so that one test can run an older and a newer version together.
 
 use minicbor::decode::Error as DecodeError;

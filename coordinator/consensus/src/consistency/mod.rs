@@ -1,13 +1,15 @@
 //! Consistency checks between members, so that no member diverges from the others unnoticed.
 //!
-//! Once a second, each member requests two kinds of hashes from every other member: the hashes of
-//! replies and events up to an entry that both have applied, and the hashes of slices (fixed parts)
-//! of the state ([`scan`]). A member that is in the minority stops ([`verdict`]).
+//! In each round, once a second, every member requests two kinds of hashes from every other member.
+//! One covers the replies and events up to a log entry that both members have applied. The other
+//! covers slices (fixed parts) of the state ([`scan`]). A member whose hashes are in the minority
+//! stops ([`verdict`]).
 //!
 //! The same messages also carry:
 //!
-//! - The vote and the entries that each side has seen the other make durable. A member that was
-//!   restarted from an older copy of its data directory detects the rollback this way, and stops.
+//! - The sender's record of the recipient's durable vote and log entries. If the recipient no
+//!   longer
+//!   has them, it was restarted from an older copy of its data directory, and it stops.
 //! - The sender's free disk space (docs/adr/0012).
 //! - The sender's cluster time. A member that has just started cannot derive the current time from
 //!   the log alone (docs/adr/0006).
@@ -44,7 +46,7 @@ use yard_core::state::slice_name;
 
 /// The interval between comparison rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
-/// How long to wait for a reply. A member that misses it is queried again in the next round.
+/// How long to wait for a reply. A member that replies too late is queried again in the next round.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
 /// A member stops after this many consecutive rounds with the verdict `Undecided`.
 const UNDECIDED_ROUNDS_MAX: u32 = 3;
@@ -72,7 +74,7 @@ struct Inner {
     received_statuses: Mutex<BTreeMap<MemberId, ReceivedStatus>>,
     /// The number of slices whose hash matched another member's.
     equal_slice_count: AtomicU64,
-    /// The number of differences of any kind.
+    /// The number of comparisons that found a difference, in the state hashes or in a scan.
     difference_count: AtomicU64,
     /// A description of the latest difference, and the time at which it was found, in milliseconds
     /// of the boot clock.
@@ -173,19 +175,20 @@ impl ConsistencyChecker {
         ObservedProgress { highest_vote, last_ack: self.0.dependencies.acks.get(member) }
     }
 
-    /// Stops this member if `observer` has seen it with a vote or with entries that it no longer
-    /// has.
-    fn stop_if_rolled_back(&self, observer: MemberId, observed: &ObservedProgress) {
+    /// Stops this member if it has lost a vote or log entries that, according to `observer`, it had
+    /// made durable.
+    fn stop_if_rolled_back(&self, observer: MemberId, observed_data: &ObservedProgress) {
         let status = self.own_status();
-        let has_lost_vote = vote_sort_key(&observed.highest_vote) > vote_sort_key(&status.vote);
+        let has_lost_vote =
+            vote_sort_key(&observed_data.highest_vote) > vote_sort_key(&status.vote);
         let voted_leader = status.vote.map(|vote| vote.leader);
-        // The acknowledged entries are lost if this member's vote is now for an earlier leader, or
-        // is for the same leader and its log is shorter.
-        let has_lost_entries = observed.last_ack.is_some_and(|acked| {
+        // Acknowledged entries are lost in two cases: this member now votes for an earlier leader
+        // than the one that received the acknowledgement, or it votes for the same leader and its
+        // log ends before the acknowledged entry.
+        let has_lost_entries = observed_data.last_ack.is_some_and(|ack| {
             let last_index = status.last_position.map_or(LogIndex(0), |position| position.index);
-            voted_leader < Some(acked.vote.leader)
-                || (voted_leader == Some(acked.vote.leader)
-                    && last_index < acked.last_position.index)
+            voted_leader < Some(ack.vote.leader)
+                || (voted_leader == Some(ack.vote.leader) && last_index < ack.last_position.index)
         });
         let lost_data = if has_lost_vote {
             "a vote that this coordinator cast"
@@ -203,8 +206,9 @@ impl ConsistencyChecker {
             || InboundRpcError::UnknownFormat("a consistency check request".into());
         let request: CompareRpc = decode_message(body).ok_or_else(unknown_format)?;
         let Dependencies { consensus, shared_state, .. } = &self.0.dependencies;
-        // Read before the new status is recorded: the reply must carry only earlier observations.
-        let observed_progress = self.observed_progress_of(request.from);
+        // Read before the request's status is recorded, so that the reply has only earlier
+        // observations.
+        let observed_durable_data = self.observed_progress_of(request.from);
         self.record_status(request.from, request.status);
         self.stop_if_rolled_back(request.from, &request.observed_progress);
         if let Some(scan_request) = request.scan_request.filter(ScanRequest::is_valid)
@@ -217,7 +221,7 @@ impl ConsistencyChecker {
             state_hashes,
             recent_scans: self.0.recent_scans.to_vec(),
             status: self.own_status(),
-            observed_progress,
+            observed_progress: observed_durable_data,
         };
         Ok(minicbor::to_vec(&reply).expect("writing to memory does not fail").into())
     }
@@ -282,8 +286,8 @@ impl ConsistencyChecker {
         self.judge_all(elected_leader(votes.flatten()), &replies)
     }
 
-    /// Compares the state hashes and each recent scan with the replies. Returns the last verdict
-    /// other than `Agreed`, if there is one.
+    /// Compares this member's state hashes, and each of its recent scans, with those in the
+    /// replies. Returns the last verdict other than `Agreed`, or `Agreed` if nothing differs.
     fn judge_all(
         &self,
         leader: Option<MemberId>,
@@ -341,14 +345,19 @@ impl ConsistencyChecker {
 
     /// Warns once if two members use different hash schemas, since a divergence between them then
     /// goes undetected.
-    fn warn_of_schema_mismatch(&self, member: MemberId, ours: &StateHashes, theirs: &StateHashes) {
-        if ours.schema != theirs.schema
+    fn warn_of_schema_mismatch(
+        &self,
+        member: MemberId,
+        our_hashes: &StateHashes,
+        their_hashes: &StateHashes,
+    ) {
+        if our_hashes.schema != their_hashes.schema
             && !self.0.has_warned_of_schema.swap(true, Ordering::Relaxed)
         {
             tracing::warn!(
                 %member,
-                ours = ours.schema,
-                theirs = theirs.schema,
+                ours = our_hashes.schema,
+                theirs = their_hashes.schema,
                 "these coordinator versions cannot be compared"
             );
         }
@@ -423,8 +432,8 @@ fn elected_leader(votes: impl Iterator<Item = Vote>) -> Option<MemberId> {
     elected_leaders.max().map(|leader| leader.member)
 }
 
-/// Assigns a group number to a value that differs from this member's. Equal values get the same
-/// number.
+/// Returns the group of a value that differs from this member's. The group number is the value's
+/// index in `distinct_values`, to which a new value is appended.
 fn assign_group<T: PartialEq>(distinct_values: &mut Vec<T>, value: T) -> Comparison {
     let existing_group = distinct_values.iter().position(|other| *other == value);
     let group = existing_group.unwrap_or_else(|| {

@@ -47,7 +47,8 @@ pub(super) async fn run(
             () = stop.cancelled() => return,
             scan_input = shared_state.next_ready_scan() => scan_input,
         };
-        // Skip a request for another hash schema, since the result could not be compared.
+        // Skip a request that does not fit this state's hash schema, since the result could not be
+        // compared.
         if !request.is_valid_for(state.schema()) {
             continue;
         }
@@ -75,11 +76,11 @@ pub(super) struct ScanRotation {
 }
 
 impl ScanRotation {
-    /// The next request. The slices advance only once `completed_scans` has the result of the
-    /// previous request.
+    /// Returns the next scan request, and records it as the previous one. The same slices are
+    /// requested again until `completed_scans` has the result of the previous request.
     ///
-    /// While the log grows, the request names an index ahead of `applied_index`, so that every
-    /// member receives the request before it has applied that entry.
+    /// While the log grows, the request names an index ahead of `applied_index`, so that other
+    /// members can receive the request before they apply that entry.
     pub(super) fn next_request(
         &mut self,
         applied_index: LogIndex,

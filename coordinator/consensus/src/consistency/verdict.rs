@@ -1,9 +1,13 @@
-//! Decides which members stop when their hashes differ. A pure function of the comparison results.
+//! Decides which members stop when their hashes differ. The verdict is a pure function of the
+//! comparison results.
 //!
-//! Among the voters that responded, the largest group with equal hashes is presumed correct. If
-//! several groups tie, the leader's group wins: clients have been answered from its state, and if
-//! the leader stopped, a member that may be wrong would take over immediately. The other members
-//! stop, so that nothing more is committed without a majority that agrees.
+//! Among the voters that responded, the largest group with equal hashes is presumed correct. The
+//! members of all other groups stop, so that nothing more is committed without a majority that
+//! agrees.
+//!
+//! If several groups tie, the leader's group wins, for two reasons: clients have received replies
+//! from the leader's state, and if the leader stopped, a member that may be wrong would take over
+//! immediately.
 
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::MemberId;
@@ -31,8 +35,8 @@ pub(super) enum Verdict {
     SelfDiverged,
 }
 
-/// Decides the verdict for `own_id`. `comparisons` has the other members that responded. Only
-/// `voters` count toward the size of a group.
+/// Decides the verdict for the member `own_id`. `comparisons` has an entry for each other member
+/// that responded. Only `voters` count toward the size of a group.
 pub(super) fn judge(
     own_id: MemberId,
     leader: Option<MemberId>,
@@ -91,9 +95,9 @@ mod tests {
         ids.iter().copied().map(MemberId).collect()
     }
 
-    /// The verdict of each reachable member, if members 1, 2, ... have these hashes. A hash of 0
-    /// marks an unreachable member.
-    fn verdicts_for(hashes: &[u64], leader: u64) -> Vec<Verdict> {
+    /// The verdict of each reachable member. `hashes[0]` is the hash of member 1, and so on. A hash
+    /// of 0 marks an unreachable member.
+    fn verdicts_for(hashes: &[u64], leader_id: u64) -> Vec<Verdict> {
         let voters: BTreeSet<MemberId> = (1..=hashes.len() as u64).map(MemberId).collect();
         let reachable_members = || (1..).zip(hashes).filter(|(_, hash)| **hash > 0);
         let verdict_of = |(own_id, hash): (u64, &u64)| {
@@ -101,7 +105,7 @@ mod tests {
             let comparisons = others.map(|(id, other_hash)| {
                 (MemberId(id), if other_hash == hash { Same } else { Different(*other_hash) })
             });
-            judge(MemberId(own_id), Some(MemberId(leader)), &voters, &comparisons.collect())
+            judge(MemberId(own_id), Some(MemberId(leader_id)), &voters, &comparisons.collect())
         };
         reachable_members().map(verdict_of).collect()
     }
@@ -140,7 +144,8 @@ mod tests {
 
     #[test]
     fn surviving_members_have_exactly_one_hash() {
-        // Each of five members has one of three hashes or is unreachable: one base-4 digit each.
+        // Each of five members is unreachable (0) or has one of three hashes (1 to 3).
+        // `combination` encodes this as one base-4 digit per member.
         for combination in 0..4_u64.pow(5) {
             let hashes: Vec<u64> = (0..5).map(|digit| combination / 4_u64.pow(digit) % 4).collect();
             for leader in 1..=5 {

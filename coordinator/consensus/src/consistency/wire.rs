@@ -16,7 +16,7 @@ pub(crate) struct StateHashes {
     /// The cluster's feature level.
     #[n(1)]
     pub(crate) feature_level: FeatureLevel,
-    /// The hash over all replies and events.
+    /// The hash over the replies and events of all commands applied so far.
     #[n(2)]
     pub(crate) history_hash: u64,
     /// The rolling digest of the state's records.
@@ -61,7 +61,7 @@ pub(crate) struct ScanRequest {
 }
 
 impl ScanRequest {
-    /// Whether the range is not empty and within the limit.
+    /// Whether the range has between 1 and `SLICES_PER_SCAN_MAX` slices.
     pub(crate) fn is_valid(&self) -> bool {
         self.first_slice < self.end_slice
             && self.end_slice - self.first_slice <= SLICES_PER_SCAN_MAX
@@ -83,14 +83,14 @@ pub(crate) struct ScanResult {
     pub(crate) hashes: Vec<u64>,
 }
 
-/// The progress that one member has seen another member make durable. If the observed member now
-/// has less, its data directory was rolled back.
+/// The vote and the log entries that one member, the observer, knows another member to have made
+/// durable. If the observed member no longer has them, its data directory was rolled back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct ObservedProgress {
-    /// The highest vote that the member has ever reported.
+    /// The highest vote that the observed member has ever reported.
     #[n(0)]
     pub(crate) highest_vote: Option<Vote>,
-    /// The member's latest acknowledgement to the observer, sent while the observer was its leader.
+    /// The observed member's latest acknowledgement, sent while the observer was its leader.
     #[n(1)]
     pub(crate) last_ack: Option<Ack>,
 }
@@ -110,7 +110,7 @@ pub(crate) struct MemberStatus {
     /// The free space on its disk.
     #[n(3)]
     pub(crate) free_bytes: u64,
-    /// Its current cluster time. Older versions do not send it.
+    /// Its current cluster time. `None` from older versions, which do not send it.
     #[n(4)]
     pub(crate) cluster_ms: Option<u64>,
 }
@@ -130,12 +130,12 @@ pub(crate) struct CompareRpc {
     /// The sender's status.
     #[n(3)]
     pub(crate) status: MemberStatus,
-    /// The recipient's progress, as the sender has observed it.
+    /// The recipient's durable data, as the sender has observed it.
     #[n(4)]
     pub(crate) observed_progress: ObservedProgress,
 }
 
-/// The reply to a [`CompareRpc`].
+/// The reply to a [`CompareRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct CompareReply {
     /// The hashes at the requested entry, or at the last applied entry if that is earlier. `None`
@@ -148,7 +148,7 @@ pub(crate) struct CompareReply {
     /// The replying member's status.
     #[n(2)]
     pub(crate) status: MemberStatus,
-    /// The requester's progress, as the replying member has observed it.
+    /// The requester's durable data, as the replying member has observed it.
     #[n(3)]
     pub(crate) observed_progress: ObservedProgress,
 }
@@ -177,11 +177,12 @@ mod tests {
 
     #[test]
     fn hashes_and_scans_of_another_schema_are_not_compared() {
-        let ours = StateHashes::from_state(LogIndex(5), &State::default());
-        let theirs = StateHashes { schema: ours.schema + 1, history_hash: 7, ..ours };
-        assert!(!ours.is_comparable_with(&theirs), "the schemas differ");
+        let our_hashes = StateHashes::from_state(LogIndex(5), &State::default());
+        let their_hashes =
+            StateHashes { schema: our_hashes.schema + 1, history_hash: 7, ..our_hashes };
+        assert!(!our_hashes.is_comparable_with(&their_hashes), "the schemas differ");
         assert!(
-            ours.is_comparable_with(&StateHashes { history_hash: 7, ..ours }),
+            our_hashes.is_comparable_with(&StateHashes { history_hash: 7, ..our_hashes }),
             "only the hashes differ"
         );
         let schema = State::default().schema();

@@ -19,7 +19,7 @@ pub(super) struct Proposal {
     /// The encoded command.
     pub(super) command: Vec<u8>,
     pub(super) result_tx: oneshot::Sender<ProposalResult>,
-    /// Counts the command's size against the queue's byte limit.
+    /// Counts the command's size against the queue's byte limit, until the permit is dropped.
     pub(super) permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -56,7 +56,8 @@ pub(super) fn collect_batch(
     batch
 }
 
-/// Encodes a batch as the payload of an entry: a list of (envelope, command) pairs.
+/// Encodes a batch as the payload of an entry: a list of (envelope, command) pairs. Also returns
+/// the commands' result channels.
 pub(super) fn encode_batch(
     batch: Vec<Proposal>,
     leader: LeaderId,
@@ -66,7 +67,7 @@ pub(super) fn encode_batch(
     let capacity: usize =
         batch.iter().map(|proposal| proposal.command.len() + envelope_bytes_estimate).sum();
     let mut bytes = Vec::with_capacity(capacity);
-    let mut waiters = Vec::with_capacity(batch.len());
+    let mut result_senders = Vec::with_capacity(batch.len());
     let infallible_reason = "writing to memory does not fail";
     Encoder::new(&mut bytes).array(batch.len() as u64).expect(infallible_reason);
     for Proposal { actor, request_id, command, result_tx, permit } in batch {
@@ -74,10 +75,10 @@ pub(super) fn encode_batch(
         Encoder::new(&mut bytes).array(2).expect(infallible_reason);
         minicbor::encode(&envelope, &mut bytes).expect(infallible_reason);
         bytes.extend_from_slice(&command);
-        waiters.push(result_tx);
+        result_senders.push(result_tx);
         drop(permit);
     }
-    (bytes.into(), waiters)
+    (bytes.into(), result_senders)
 }
 
 #[cfg(test)]
@@ -100,8 +101,9 @@ mod tests {
         ];
         let leader = LeaderId { term: 3, member: MemberId(2) };
         let stamp = Stamp { cluster_ms: 5, wall_ms: 7 };
-        let (bytes, waiters) = encode_batch(commands.iter().map(proposal).collect(), leader, stamp);
-        assert_eq!(waiters.len(), 2);
+        let (bytes, result_senders) =
+            encode_batch(commands.iter().map(proposal).collect(), leader, stamp);
+        assert_eq!(result_senders.len(), 2);
         let envelope = Envelope { actor: Actor::Leader, leader, stamp, request_id: None };
         let pairs: Vec<(Envelope, Command)> =
             commands.into_iter().map(|command| (envelope.clone(), command)).collect();
@@ -116,10 +118,13 @@ mod tests {
         for _ in 0..BATCH_COMMANDS_MAX + 3 {
             queue_tx.try_send(proposal(&Command::Cluster(ClusterCommand::Tick))).ok().unwrap();
         }
-        let first = queue.try_recv().unwrap();
-        assert_eq!(collect_batch(first, &mut queue, &mut carried_over).len(), BATCH_COMMANDS_MAX);
-        let first = queue.try_recv().unwrap();
-        assert_eq!(collect_batch(first, &mut queue, &mut carried_over).len(), 3);
+        let first_proposal = queue.try_recv().unwrap();
+        assert_eq!(
+            collect_batch(first_proposal, &mut queue, &mut carried_over).len(),
+            BATCH_COMMANDS_MAX
+        );
+        let first_proposal = queue.try_recv().unwrap();
+        assert_eq!(collect_batch(first_proposal, &mut queue, &mut carried_over).len(), 3);
         let large_proposal = || {
             let command = vec![0; BATCH_BYTES_MAX / 2 + 1];
             Proposal { command, ..proposal(&Command::Cluster(ClusterCommand::Tick)) }

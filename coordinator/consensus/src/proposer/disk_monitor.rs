@@ -1,10 +1,11 @@
 //! Monitors free disk space, and decides when a leader must reject new work.
 //!
-//! A member whose disk is nearly full rejects new work. It uses the remaining space for commands
-//! that finish or cancel jobs, for membership changes and for leader changes. Part of that space is
-//! permanently reserved in a file, which becomes part of the log when the disk has no other space
-//! (`storage::Reserve`). Once the reserve is used up too, the member stores only votes. It keeps
-//! running throughout, and recovers automatically when space is freed.
+//! A member whose disk is nearly full rejects new work, such as job submissions. It uses the
+//! remaining space for commands that finish or cancel jobs, for membership changes and for leader
+//! changes. Part of that space is permanently reserved in a file (`storage::Reserve`), which
+//! becomes part of the log when the disk has no other space. Once the reserve is used up too, the
+//! member stores only Raft votes. It keeps running throughout, and recovers automatically when
+//! space is freed.
 
 use crate::consistency::ConsistencyChecker;
 use crate::disk_space::DiskSpace;
@@ -24,9 +25,11 @@ const STATUS_AGE_MS_MAX: u64 = 3_000;
 /// The number of checks that a leader skips before it retries a leadership transfer.
 const TRANSFER_RETRY_CHECKS: u32 = 10;
 
-/// Checks the free space periodically, and transfers leadership away from a full disk.
+/// Checks the free space periodically. If this member is the leader and its disk is nearly full,
+/// transfers the leadership to another member.
 pub(super) struct DiskMonitor {
     pub(super) disk_space: DiskSpace,
+    // Supplies the disk status of the other members.
     pub(super) checker: ConsistencyChecker,
     pub(super) consensus: Consensus,
     pub(super) env: Arc<dyn Env>,
@@ -52,10 +55,10 @@ impl DiskMonitor {
                 run_blocking(&*self.env, move || disk_space.refresh(snapshot_bytes));
             let free_bytes = || self.disk_space.free_bytes();
             match pending_refresh.await {
-                // Whether the space is low has not changed.
+                // The disk has not crossed the low-space threshold since the previous check.
                 Ok(None) => {}
-                Ok(Some(is_low)) => {
-                    if is_low {
+                Ok(Some(is_space_low)) => {
+                    if is_space_low {
                         tracing::warn!(
                             free_bytes = free_bytes(),
                             "the disk is full: rejecting new work"
@@ -77,8 +80,8 @@ impl DiskMonitor {
         }
     }
 
-    /// Asks a voter with free space to become the leader. Returns the number of checks to skip
-    /// before the next attempt.
+    /// If this member is the leader, asks a voter with free space to take over. Returns the number
+    /// of checks to skip before the next try.
     async fn try_transfer_leadership(&self) -> u32 {
         if !matches!(self.consensus.watch_role().current(), Role::Leader(_)) {
             return 0;

@@ -90,9 +90,9 @@ pub struct DiskReport {
     pub free_bytes: u64,
 }
 
-/// A consistency difference that is this old is no longer reported.
+/// A difference that the consistency check found is no longer reported once it is this old.
 const DIFFERENCE_AGE_MS_MAX: u64 = 60_000;
-/// Another member's disk report that is this old is ignored.
+/// Another member's disk report is ignored once it is this old.
 const DISK_REPORT_AGE_MS_MAX: u64 = 10_000;
 
 /// A stream of the updates that this member applies after the subscription was created.
@@ -170,7 +170,7 @@ impl Handle {
             mpsc::error::TrySendError::Full(_) => ProposeError::Overloaded,
             mpsc::error::TrySendError::Closed(_) => ProposeError::Stopped,
         })?;
-        // The sender is dropped if this member stops, or loses its quorum, while the entry is in
+        // `result_tx` is dropped if this member stops, or loses its quorum, while the entry is in
         // flight.
         result_rx.await.unwrap_or(Err(ProposeError::Unknown))
     }
@@ -182,7 +182,7 @@ impl Handle {
     /// If the level is too low.
     pub fn check_feature_level(&self, command: &Command) -> Result<(), Rejection> {
         let required_level = (self.0.build.codec.required_level)(command);
-        // Most commands need only the initial level, so the state does not have to be read.
+        // Every cluster has the initial level, which most commands need, so skip reading the state.
         if required_level == feature::INITIAL {
             return Ok(());
         }
@@ -219,7 +219,8 @@ impl Handle {
         (age_ms < DIFFERENCE_AGE_MS_MAX).then_some(description)
     }
 
-    /// The last log entry that was rejected for violating a rule of the state, and that rule.
+    /// The last log entry with a command that was rejected for violating an invariant of the state,
+    /// and a description of that invariant.
     #[must_use]
     pub fn last_rule_violation(&self) -> Option<(LogIndex, String)> {
         self.0.shared_state.last_rule_violation()
@@ -256,8 +257,8 @@ impl Handle {
         (index, state, Subscription(updates))
     }
 
-    /// Speeds up the replay of the log: subscribers receive the entries up to `index` in batches,
-    /// and without the states before and after each entry. Call it at most once.
+    /// Speeds up the replay of the log: the entries up to `index` are published to subscribers in
+    /// batches, without the states before and after each entry. Call this method at most once.
     pub fn batch_updates_through(&self, index: LogIndex) {
         self.0.shared_state.batch_updates_through(index);
     }
@@ -268,7 +269,8 @@ impl Handle {
         self.0.consensus.replay(self.0.build)
     }
 
-    /// The hold that delays log compaction. `Service::start_subscribed` engages it.
+    /// The lock with which the history recorder delays log compaction. It blocks nothing unless the
+    /// member was started with `Service::start_subscribed`.
     #[must_use]
     pub fn compaction_hold(&self) -> &CompactionHold {
         &self.0.shared_state.compaction_hold
@@ -302,7 +304,8 @@ impl Handle {
         self.0.leadership.clone()
     }
 
-    /// The cluster time according to this member. It is never behind the state's time.
+    /// This member's estimate of the current cluster time. It is never behind the time in the
+    /// state.
     #[must_use]
     pub fn local_cluster_ms(&self) -> u64 {
         self.0.shared_state.cluster_ms(self.0.env.boot_ms())
@@ -351,8 +354,8 @@ impl Handle {
         Ok(init_result)
     }
 
-    /// Waits until this member is the leader, and then proposes a command. It is meant for the
-    /// first commands of a new or restored cluster, in which this member is the only one.
+    /// Waits until this member is the leader, and then proposes a command. Use it for the first
+    /// commands of a new or restored cluster, whose only member is this one.
     ///
     /// # Errors
     /// If this member stops or loses its leadership, or the proposal fails.
@@ -360,9 +363,9 @@ impl Handle {
         &self,
         command: &Command,
     ) -> Result<Result<Reply, Rejection>, MembershipError> {
-        let mut leadership = self.watch_leadership();
+        let mut leadership_rx = self.watch_leadership();
         let becomes_leader =
-            leadership.wait_for(|current| matches!(current, Leadership::Leader { .. }));
+            leadership_rx.wait_for(|leadership| matches!(leadership, Leadership::Leader { .. }));
         becomes_leader.await.map_err(|_| MembershipError::Stopped)?;
         self.propose(Actor::Leader, None, command).await.map_err(|error| match error {
             ProposeError::NotLeader { hint } => MembershipError::NotLeader { hint },
@@ -419,7 +422,7 @@ impl Handle {
         self.0.consensus.remove_learner(id).await
     }
 
-    /// The replication progress of all members. `None` unless this member is the leader.
+    /// The replication status of all members. `None` unless this member is the leader.
     pub fn leader_view(&self) -> Option<LeaderView> {
         self.0.consensus.leader_view()
     }
@@ -429,8 +432,8 @@ impl Handle {
         self.0.consensus.flush_p99_us()
     }
 
-    /// Makes these members, which must already replicate the log, the voters. A former voter that
-    /// is not among them leaves the cluster.
+    /// Makes `voters` the cluster's voters. They must already replicate the log. A former voter
+    /// that is not among them leaves the cluster.
     ///
     /// # Errors
     /// If this member is not the leader, or the change is not possible now.
@@ -459,7 +462,7 @@ impl Handle {
         self.0.consensus.peers()
     }
 
-    /// The index of the entry that defines [`Handle::peers`].
+    /// The index of the latest membership entry, from which [`Handle::peers`] is read.
     pub fn membership_index(&self) -> LogIndex {
         self.0.consensus.membership_index()
     }

@@ -26,22 +26,22 @@ const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// After this many consecutive failed quorum checks, the leader considers itself partitioned. The
 /// checks span more time than a slow disk usually delays a follower's response.
 const FAILED_QUORUM_CHECKS_MAX: u32 = 8;
-/// The delay before a leader proposes its barrier again. A proposal fails until a majority has
-/// responded to the new leader. The delay is short because all writes wait for the barrier.
+/// The delay before a leader retries the proposal of its barrier. Proposals fail until a majority
+/// has responded to the new leader. The delay is short because all writes wait for the barrier.
 const BARRIER_RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// Which member is the leader, as far as this member knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Leadership {
-    /// This member is the leader, and its first entry is applied, so it may act as the leader.
+    /// This member is the leader, and its barrier is applied, so it may act as the leader.
     Leader {
         /// Identifies this period of leadership. The leader's work must stop when the id changes.
         id: LeaderId,
-        /// The index of the leader's first entry.
+        /// The index of the leader's barrier, the first command that it committed.
         barrier_index: LogIndex,
     },
     /// Another member is the leader, there is no leader, or this member was elected and has not
-    /// applied its first entry yet.
+    /// applied its barrier yet.
     Follower {
         /// The leader, if it is known and is another member.
         leader: Option<MemberId>,
@@ -49,8 +49,8 @@ pub enum Leadership {
 }
 
 impl Leadership {
-    /// Whether `leader`, which is another member, is known to have been replaced. Requests that
-    /// were sent to it may then never be answered.
+    /// Whether `leader`, which is another member, is known to have lost the leadership. Requests
+    /// that were sent to that member may then never be answered.
     #[must_use]
     pub fn has_replaced(&self, leader: MemberId) -> bool {
         match self {
@@ -72,7 +72,7 @@ struct OwnLeadership {
 struct FinishedEntry {
     leader: LeaderId,
     size_bytes: u64,
-    /// `None` for the barrier, which has no callers.
+    /// The result channels of the entry's commands. `None` for the barrier, which has no callers.
     waiters: Option<Waiters>,
     outcome: Result<(LogIndex, CommandReplies), OperationError>,
 }
@@ -99,7 +99,7 @@ struct ProposerLoop {
     /// A proposal that did not fit into the last entry.
     carried_over: Option<Proposal>,
     in_flight: FuturesUnordered<BoxFuture<'static, FinishedEntry>>,
-    /// The total size of the entries in flight, which the log may not have counted yet.
+    /// The total size of the entries in flight. The log's disk usage may not include them yet.
     in_flight_bytes: u64,
     /// The number of consecutive checks at which no majority had responded.
     failed_quorum_checks: u32,
@@ -109,14 +109,14 @@ impl Proposer {
     /// Runs until `stop` is cancelled.
     pub(super) async fn run(self) {
         let role_watcher = self.consensus.watch_role();
-        let in_flight = FuturesUnordered::new();
+        let in_flight_entries = FuturesUnordered::new();
         let mut proposer_loop = ProposerLoop {
             proposer: self,
             role_watcher,
             own_leadership: None,
             leader_hint: None,
             carried_over: None,
-            in_flight,
+            in_flight: in_flight_entries,
             in_flight_bytes: 0,
             failed_quorum_checks: 0,
         };
@@ -190,13 +190,14 @@ impl ProposerLoop {
         }
     }
 
-    /// Fails waiting callers while no majority responds, so that they retry on another member.
-    /// Otherwise they could wait indefinitely: a partitioned leader still considers itself the
-    /// leader, and a deposed one may never learn the outcome of its entries.
+    /// Runs one quorum check. If no majority has responded recently, fails the waiting callers, so
+    /// that they retry on another member. Otherwise they could wait indefinitely: a partitioned
+    /// leader still considers itself the leader, and a deposed one may never learn the outcome of
+    /// its entries.
     ///
     /// Queued proposals are refused as soon as they are blocked behind uncommitted entries. Callers
-    /// whose commands are in flight are failed only once the partition is evident, and those
-    /// commands may still take effect.
+    /// whose commands are in flight are failed only after `FAILED_QUORUM_CHECKS_MAX` failed checks,
+    /// and those commands may still take effect.
     fn fail_callers_without_quorum(&mut self, can_dequeue: bool) {
         if self.proposer.consensus.holds_leader_lease() {
             self.failed_quorum_checks = 0;
@@ -214,7 +215,7 @@ impl ProposerLoop {
         let awaits_barrier =
             self.own_leadership.as_ref().is_some_and(|leadership| !leadership.is_barrier_applied);
         if is_partitioned && !awaits_barrier {
-            // Dropping the result channels gives their callers `ProposeError::Unknown`.
+            // Dropping the result channels gives their callers `ProposeError::OutcomeUnknown`.
             self.in_flight.clear();
             self.in_flight_bytes = 0;
         }
@@ -253,55 +254,55 @@ impl ProposerLoop {
         self.in_flight.push(completion.boxed());
     }
 
-    /// Proposes `first_proposal` together with the proposals queued behind it, or refuses it on a
-    /// follower.
+    /// Proposes `first_proposal` together with the proposals queued behind it. A follower refuses
+    /// `first_proposal` instead.
     async fn propose_batch(&mut self, first_proposal: Proposal) {
         let Some(OwnLeadership { id, .. }) = &self.own_leadership else {
             return first_proposal.refuse(ProposeError::NotLeader { hint: self.leader_hint });
         };
         let leader = *id;
         let stamp = self.current_stamp();
-        // On a nearly full disk, commands are proposed singly, so that one that does not fit does
-        // not fail the others in its batch.
+        // On a nearly full disk, each command gets an entry of its own, so that a command that does
+        // not fit cannot fail other commands.
         let batch = if self.proposer.disk_space.is_low() {
             vec![first_proposal]
         } else {
             collect_batch(first_proposal, &mut self.proposer.queue, &mut self.carried_over)
         };
-        let (bytes, waiters) = encode_batch(batch, leader, stamp);
+        let (bytes, result_senders) = encode_batch(batch, leader, stamp);
         let size_bytes = bytes.len() as u64;
         if !self.proposer.disk_space.log_has_space_for(self.in_flight_bytes + size_bytes) {
-            return fail_waiters(waiters, ProposeError::DiskFull);
+            return fail_waiters(result_senders, ProposeError::DiskFull);
         }
         match self.proposer.consensus.propose(leader, bytes).await {
             Ok(pending_entry) => {
                 let completion = async move {
                     let outcome = pending_entry.outcome().await;
-                    FinishedEntry { leader, size_bytes, waiters: Some(waiters), outcome }
+                    FinishedEntry { leader, size_bytes, waiters: Some(result_senders), outcome }
                 };
                 self.in_flight_bytes += size_bytes;
                 self.in_flight.push(completion.boxed());
             }
-            Err(error) => fail_waiters(waiters, to_propose_error(error, None)),
+            Err(error) => fail_waiters(result_senders, to_propose_error(error, None)),
         }
     }
 
-    /// Sends the outcome of an entry to its callers, or handles the outcome if the entry is the
-    /// barrier.
+    /// Sends the outcome of an ordinary entry to its callers. Passes the outcome of the barrier to
+    /// `handle_barrier_outcome`.
     async fn handle_finished_entry(&mut self, entry: FinishedEntry) {
-        let FinishedEntry { leader, size_bytes, waiters, outcome } = entry;
+        let FinishedEntry { leader, size_bytes, waiters: result_senders, outcome } = entry;
         let leader_hint = self.leader_hint;
         self.in_flight_bytes = self.in_flight_bytes.saturating_sub(size_bytes);
-        match (waiters, outcome) {
-            (Some(waiters), Ok((_, replies))) => {
-                assert_eq!(waiters.len(), replies.len(), "every command has an outcome");
-                for (waiter, reply) in waiters.into_iter().zip(replies) {
+        match (result_senders, outcome) {
+            (Some(result_senders), Ok((_, replies))) => {
+                assert_eq!(result_senders.len(), replies.len(), "every command has an outcome");
+                for (result_tx, reply) in result_senders.into_iter().zip(replies) {
                     // The caller may have stopped waiting.
-                    let _ = waiter.send(to_proposal_result(reply, leader_hint));
+                    let _ = result_tx.send(to_proposal_result(reply, leader_hint));
                 }
             }
-            (Some(waiters), Err(error)) => {
-                fail_waiters(waiters, to_propose_error(error, leader_hint))
+            (Some(result_senders), Err(error)) => {
+                fail_waiters(result_senders, to_propose_error(error, leader_hint))
             }
             (None, outcome) => self.handle_barrier_outcome(leader, outcome),
         }
@@ -318,8 +319,8 @@ impl ProposerLoop {
         let (_, state) = self.proposer.shared_state.state();
         let is_leader_in_state = state.leader == Some(leader);
         match outcome {
-            // Success is judged by the state, not by the reply: this barrier is rejected if an
-            // earlier attempt was committed after all.
+            // Success is judged by the state, not by the reply: a retried barrier is rejected as a
+            // duplicate if an earlier try was committed after all.
             Ok((barrier_index, _)) if is_leader_in_state => {
                 leadership.is_barrier_applied = true;
                 tracing::info!(
@@ -330,8 +331,8 @@ impl ProposerLoop {
                 self.publish_leadership(Leadership::Leader { id: leader, barrier_index });
             }
             Ok(_) | Err(OperationError::Stopped) => (),
-            // A majority may not have responded yet. If this member was deposed instead, the role
-            // change ends the retries.
+            // Retry, since a majority may not have responded yet. If this member was deposed
+            // instead, the role change ends the retries.
             Err(OperationError::NotLeader(_) | OperationError::Unknown) => {
                 self.propose_barrier(leader, BARRIER_RETRY_DELAY);
             }
@@ -348,7 +349,7 @@ impl ProposerLoop {
             proposal.refuse(ProposeError::Stopped);
         }
         // Entries in flight may still take effect. Their result channels are dropped here, which
-        // gives their callers `ProposeError::Unknown`.
+        // gives their callers `ProposeError::OutcomeUnknown`.
     }
 }
 
@@ -360,10 +361,10 @@ fn to_propose_error(error: OperationError, leader_hint: Option<MemberId>) -> Pro
     }
 }
 
-fn fail_waiters(waiters: Waiters, error: ProposeError) {
-    for waiter in waiters {
+fn fail_waiters(result_senders: Waiters, error: ProposeError) {
+    for result_tx in result_senders {
         // The caller may have stopped waiting.
-        let _ = waiter.send(Err(error));
+        let _ = result_tx.send(Err(error));
     }
 }
 

@@ -32,7 +32,7 @@ pub struct Options {
     pub directory: PathBuf,
     /// The thresholds for a slow or full disk.
     pub disk: DiskOptions,
-    /// The longest usual round trip to another member, in milliseconds.
+    /// The highest round-trip time to another member in normal operation, in milliseconds.
     pub round_trip_ms: u64,
     /// The program's version, and the commands that it supports.
     pub build: Build,
@@ -49,10 +49,11 @@ const STUCK_DISK_SHUTDOWN_GRACE: Duration = Duration::from_millis(500);
 pub struct DiskOptions {
     /// A leader whose flush takes longer than this transfers its leadership.
     pub flush_timeout_ms: u64,
-    /// New work is rejected when the free space is below this plus the size of a snapshot.
+    /// New work, such as a job submission, is rejected when the free space is below this value plus
+    /// the size of the latest snapshot.
     pub floor_bytes: u64,
-    /// Space that is reserved for essential log entries while the disk is full. 0 disables the
-    /// reserve.
+    /// The size of the file that reserves space for the log, so that jobs can still finish while
+    /// the disk is full. 0 disables the reserve.
     pub reserve_bytes: u64,
 }
 
@@ -100,8 +101,9 @@ impl Service {
         Service::start_with_state(options, env, transport, SharedState::new()).await
     }
 
-    /// Like [`Service::start`], but also returns a subscription that includes the replay of the log
-    /// at startup. The log is compacted only as far as [`Handle::compaction_hold`] allows.
+    /// Like [`Service::start`], but also returns a subscription that includes the entries replayed
+    /// at startup. From then on, the log is compacted only up to the entry that the subscriber has
+    /// released through [`Handle::compaction_hold`].
     pub async fn start_subscribed(
         options: Options,
         env: Arc<dyn Env>,
@@ -141,8 +143,8 @@ impl Service {
             build,
         };
         let consensus = Consensus::start(dependencies).await.map_err(|error| {
-            // If a component has already recorded an error, that one is returned: it is more
-            // precise than the text that openraft passes on.
+            // The slot keeps only the first error. If a component has already recorded one, that
+            // error is returned, since it is more precise than openraft's message.
             fatal_error.set(error);
             StartError::Consensus(fatal_error.get().expect("it was just set"))
         })?;
@@ -195,8 +197,8 @@ impl Service {
     /// The first fatal error.
     pub async fn wait(self) -> Result<(), Arc<FatalError>> {
         let fatal_error = self.handle.0.fatal_error.clone();
-        // Tasks that wait for a stuck disk never finish, so return without them and let the process
-        // exit.
+        // Tokio tasks that wait for a stuck disk never finish, so return without joining them, and
+        // let the process exit.
         let stuck_disk_timeout = async {
             fatal_error.wait().await;
             match fatal_error.get().as_deref() {
@@ -215,7 +217,7 @@ impl Service {
 
     async fn join_and_close(mut self) {
         while let Some(join_result) = self.tasks.join_next().await {
-            // When one task exits, all others must stop too.
+            // When one Tokio task exits, all others must stop too.
             self.handle.0.stop.cancel();
             if let Err(error) = join_result {
                 self.handle.0.fatal_error.set(FatalError::Consensus(error.to_string()));
@@ -227,7 +229,7 @@ impl Service {
     }
 }
 
-/// Spawns the tasks that serve proposals and reads.
+/// Spawns the Tokio tasks that serve proposals and reads.
 fn spawn_request_tasks(
     tasks: &mut JoinSet<()>,
     handle: &Handle,
@@ -249,7 +251,7 @@ fn spawn_request_tasks(
     tasks.spawn(read_index::run(consensus.clone(), shared_state.clone(), read_rx, stop.clone()));
 }
 
-/// Spawns the tasks that monitor the member's disk, consistency and fatal errors.
+/// Spawns the Tokio tasks that monitor the member's disk, consistency and fatal errors.
 fn spawn_monitoring_tasks(tasks: &mut JoinSet<()>, handle: &Handle, log: Log, disk: DiskOptions) {
     let HandleInner {
         consensus, shared_state, env, checker, disk_space, fatal_error, stop, ..
@@ -278,8 +280,8 @@ fn spawn_monitoring_tasks(tasks: &mut JoinSet<()>, handle: &Handle, log: Log, di
     tasks.spawn(stop_on_fatal_error(consensus.clone(), fatal_error.clone(), stop.clone()));
 }
 
-/// Returns at the first fatal error, which includes an exit of Raft. The return stops all other
-/// tasks.
+/// Returns at the first fatal error; an exit of Raft counts as one. When this Tokio task returns,
+/// the service stops all others.
 async fn stop_on_fatal_error(
     consensus: Consensus,
     fatal_error: FatalErrorSlot,

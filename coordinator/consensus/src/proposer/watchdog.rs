@@ -33,9 +33,9 @@ enum FlushHealth {
 impl StuckFlushDetector {
     /// Records one check of a flush that has been running for `flush_elapsed_ms`.
     ///
-    /// A process that resumes from a suspension finds a flush that seems old, but is about to
-    /// complete. So `Fatal` also requires that the checks themselves have observed the flush as
-    /// stuck for `timeout_ms`.
+    /// After the process resumes from a suspension, a flush can seem old although it is about to
+    /// complete. So `Fatal` requires both that the flush has run for twice `timeout_ms`, and that
+    /// consecutive checks have observed it as stuck for `timeout_ms`.
     fn observe(&mut self, flush_elapsed_ms: u64, timeout_ms: u64) -> FlushHealth {
         if flush_elapsed_ms < timeout_ms {
             self.stuck_checks = 0;
@@ -77,14 +77,14 @@ impl Watchdog {
         let applied_index_rx = self.shared_state.watch_applied_index();
         let mut has_requested_transfer = false;
         let mut detector = StuckFlushDetector::default();
-        let mut appended_bytes_at_hold = None;
+        let mut appended_bytes_when_blocked = None;
         let role_watcher = self.consensus.watch_role();
         loop {
             tokio::select! {
                 () = self.stop.cancelled() => return,
                 _ = ticks.tick() => (),
             }
-            appended_bytes_at_hold = self.enforce_hold_limit(appended_bytes_at_hold);
+            appended_bytes_when_blocked = self.enforce_hold_limit(appended_bytes_when_blocked);
             let snapshot_bytes = self.consensus.latest_snapshot().map_or(0, |(_, bytes)| bytes);
             let has_replayed_log = *applied_index_rx.borrow() >= startup_last_index;
             // On a nearly full disk, a snapshot that runs out of space can stop the member, whereas
@@ -128,22 +128,26 @@ impl Watchdog {
         }
     }
 
-    /// Overrides the compaction hold if the log threatens to fill the disk.
+    /// Lets a blocked log compaction proceed if the log threatens to fill the disk. Normally, the
+    /// compaction waits until the history recorder has processed the entries.
     ///
-    /// `appended_bytes_at_hold` is the log's count of appended bytes at the first check that found
-    /// the snapshot blocked. Returns its value for the next check: `None` if no snapshot is blocked
-    /// any more.
-    fn enforce_hold_limit(&self, appended_bytes_at_hold: Option<u64>) -> Option<u64> {
-        let index = self.shared_state.compaction_hold.blocked_snapshot_index()?;
+    /// `appended_bytes_when_blocked` is the log's count of appended bytes at the first check that
+    /// found the compaction blocked. Returns that argument for the next check: `None` if the
+    /// compaction is not blocked.
+    fn enforce_hold_limit(&self, appended_bytes_when_blocked: Option<u64>) -> Option<u64> {
+        let snapshot_index = self.shared_state.compaction_hold.blocked_snapshot_index()?;
         let appended_bytes = self.log.appended_bytes();
-        let appended_bytes_at_hold = appended_bytes_at_hold.unwrap_or(appended_bytes);
+        let appended_bytes_when_blocked = appended_bytes_when_blocked.unwrap_or(appended_bytes);
         if !self.disk_space.is_low()
-            && appended_bytes - appended_bytes_at_hold <= LOG_GROWTH_DURING_HOLD_BYTES_MAX
+            && appended_bytes - appended_bytes_when_blocked <= LOG_GROWTH_DURING_HOLD_BYTES_MAX
         {
-            return Some(appended_bytes_at_hold);
+            return Some(appended_bytes_when_blocked);
         }
-        tracing::warn!(%index, "compacting log entries that the history has not recorded");
-        self.shared_state.compaction_hold.release_through(index);
+        tracing::warn!(
+            index = %snapshot_index,
+            "compacting log entries that the history has not recorded"
+        );
+        self.shared_state.compaction_hold.release_through(snapshot_index);
         None
     }
 }
@@ -156,8 +160,9 @@ mod tests {
     fn stuck_flush_is_fatal_after_twice_the_timeout() {
         let timeout_ms = 500;
         let mut detector = StuckFlushDetector::default();
-        let results: Vec<FlushHealth> =
-            (0..=11).map(|check| detector.observe(check * CHECK_INTERVAL_MS, timeout_ms)).collect();
+        let results: Vec<FlushHealth> = (0..=11)
+            .map(|check_index| detector.observe(check_index * CHECK_INTERVAL_MS, timeout_ms))
+            .collect();
         assert!(results[..5].iter().all(|health| *health == FlushHealth::Healthy), "{results:?}");
         assert!(results[5..11].iter().all(|health| *health == FlushHealth::Stuck), "{results:?}");
         assert_eq!(results[11], FlushHealth::Fatal);
@@ -174,7 +179,7 @@ mod tests {
         assert_eq!(observe(0), FlushHealth::Healthy);
         assert_eq!(observe(60_000), FlushHealth::Stuck, "a completed flush resets the count");
         let later_results: Vec<FlushHealth> =
-            (1..=5).map(|check| observe(60_000 + check * 100)).collect();
+            (1..=5).map(|check_index| observe(60_000 + check_index * 100)).collect();
         assert_eq!(
             later_results,
             [

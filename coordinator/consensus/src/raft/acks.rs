@@ -1,9 +1,9 @@
 //! The entries that followers have acknowledged to this member as their leader.
 //!
-//! A member that no longer has an entry that it acknowledged was restarted from an older copy of
-//! its data directory. It may have lost a vote as well, so it must not count toward a majority.
-//! openraft treats a reply that reveals such a loss as a bug of its own, so that reply is not
-//! passed to it.
+//! A member that lacks an entry that it has acknowledged was restarted from an older copy of its
+//! data directory. It may have lost a vote as well, so it must not count toward a majority. A reply
+//! that reveals such a loss is withheld from openraft, which would treat the loss as an internal
+//! bug.
 
 use crate::storage::{Position, Vote};
 use std::collections::BTreeMap;
@@ -49,8 +49,8 @@ impl Acks {
 }
 
 impl Ack {
-    /// Whether this acknowledgement, given under `vote`, includes `missing_entry`. If so, the
-    /// follower has lost that entry.
+    /// Whether this acknowledgement was given under `vote`, and includes `missing_entry`, an entry
+    /// that the follower now lacks. If so, the follower has lost that entry.
     pub(super) fn covers(&self, vote: Vote, missing_entry: Option<Position>) -> bool {
         self.vote == vote
             && missing_entry.is_some_and(|position| position.index <= self.last_position.index)

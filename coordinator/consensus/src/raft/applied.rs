@@ -19,8 +19,8 @@ use yard_core::state::State;
 pub enum Update {
     /// A log entry was applied.
     Entry(Arc<AppliedEntry>),
-    /// A snapshot that ends at this index replaced the state. The skipped entries are not
-    /// delivered.
+    /// The state was replaced by a snapshot whose last entry has this index. Subscribers do not
+    /// receive the entries that the snapshot skipped.
     Replaced(LogIndex),
 }
 
@@ -32,12 +32,13 @@ pub struct AppliedEntry {
     pub index: LogIndex,
     /// The entry's commands in order, each with its envelope and its result.
     pub outcomes: Vec<(Envelope, Command, Applied)>,
-    /// The states before and after the entry. `None` if the entry was replayed in a batch.
+    /// The states before and after the entry. `None` if the entry was published in a batch, during
+    /// a replay of the log.
     pub states: Option<Transition>,
 }
 
-/// The states before and after an entry. They are copy-on-write clones: while they are alive, the
-/// next entry must copy the pages that it changes.
+/// The states before and after an entry. They are copy-on-write clones: while they are alive,
+/// applying the next entry must copy each shared part of the state that it changes.
 #[derive(Debug)]
 pub struct Transition {
     /// The state before the entry.
@@ -47,6 +48,7 @@ pub struct Transition {
 }
 
 impl AppliedEntry {
+    /// The update for subscribers. `None` for an entry without commands.
     fn into_update(self) -> Option<Update> {
         (!self.outcomes.is_empty()).then(|| Update::Entry(Arc::new(self)))
     }
@@ -65,11 +67,11 @@ pub(super) struct LockedState {
     pending_scan: Option<ScanRequest>,
     /// A consistency scan that is ready to run, with a clone of the state at its entry.
     ready_scan: Option<(ScanRequest, State)>,
-    /// Rebuilds the state if an entry violates one of its rules.
+    /// Rebuilds the state if an entry violates one of the state's invariants.
     pub(super) rollback: Rollback,
-    /// The last entry that violated a rule, and that rule.
+    /// The last entry that violated an invariant, and a description of that invariant.
     pub(super) last_rule_violation: Option<(LogIndex, String)>,
-    /// Entries up to this one are published in batches, without their [`Transition`].
+    /// Entries up to this one are published in batches, without their [`StateTransition`].
     batched_through: LogIndex,
     /// The current batch: entries that are applied, but not yet published.
     batch: Vec<AppliedEntry>,
@@ -155,7 +157,7 @@ impl SharedState {
 
     /// Locks the state. The state machine holds the lock for one entry at a time.
     pub(super) fn lock(&self) -> MutexGuard<'_, LockedState> {
-        // A half-applied state is never visible: an entry that violates a rule is rolled back
+        // A half-applied state is never visible: an entry that violates an invariant is rolled back
         // before the lock is released.
         self.locked_state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -212,15 +214,15 @@ impl SharedState {
     /// `index` is too old.
     pub(crate) fn hashes_at(&self, index: LogIndex) -> Option<StateHashes> {
         let locked_state = self.lock();
-        let newest = locked_state.recent_hashes.back()?;
+        let newest_hashes = locked_state.recent_hashes.back()?;
         let oldest_index = locked_state.recent_hashes.front()?.index;
-        let offset = index.min(newest.index).0.checked_sub(oldest_index.0)?;
-        // There is one element per entry, without gaps.
+        let offset = index.min(newest_hashes.index).0.checked_sub(oldest_index.0)?;
+        // `recent_hashes` has one element for each consecutive log entry.
         locked_state.recent_hashes.get(usize::try_from(offset).ok()?).copied()
     }
 
-    /// Requests a clone of the state at the scan's entry, for [`SharedState::next_ready_scan`].
-    /// Replaces any pending request.
+    /// Schedules a consistency scan, replacing any pending one. Once the scan's entry is applied,
+    /// [`SharedState::next_ready_scan`] returns the scan with a clone of the state at that entry.
     pub(crate) fn request_scan(&self, request: ScanRequest) {
         let mut locked_state = self.lock();
         locked_state.pending_scan = Some(request).filter(|request| {
@@ -243,7 +245,8 @@ impl SharedState {
         }
     }
 
-    /// The last entry that violated a rule of the state since this member started, and that rule.
+    /// The last entry that violated an invariant of the state since this member started, and a
+    /// description of that invariant.
     pub(crate) fn last_rule_violation(&self) -> Option<(LogIndex, String)> {
         self.lock().last_rule_violation.clone()
     }
@@ -260,7 +263,8 @@ impl SharedState {
         self.publish(&locked_state, |_| Some(Update::Replaced(index)));
     }
 
-    /// Publishes the entries up to `index` in batches, without their [`Transition`].
+    /// Sets the entry up to which later updates are published in batches, without their
+    /// [`StateTransition`].
     pub(crate) fn batch_updates_through(&self, index: LogIndex) {
         self.lock().batched_through = index;
     }

@@ -1,14 +1,16 @@
-//! Delays log compaction until the history recorder has stored the records that it derives from the
-//! entries.
+//! Delays log compaction until the history recorder has processed the entries. The recorder derives
+//! the records of finished jobs, usage and audit from them.
 //!
-//! A snapshot is written as usual, but replaces the previous one only when the recorder has passed
-//! its last entry. Until then, the entries can be replayed, even after a crash. Appending and
-//! applying never wait. The watchdog ends the delay before the log can fill the disk.
+//! A snapshot is written as usual, but replaces the previous one only when the recorder has
+//! processed its last entry. Until then, the entries can be replayed, even after a crash. The delay
+//! never blocks appending or applying entries. The disk watchdog ends the delay before the log can
+//! fill the disk.
 
 use tokio::sync::watch;
 use yard_common::id::LogIndex;
 
-/// The history recorder's hold on the log. Clones share one hold.
+/// The history recorder's lock against log compaction; unrelated to a scheduler's hold. Clones
+/// share one lock.
 #[derive(Clone)]
 pub struct CompactionHold(watch::Sender<HoldState>);
 
@@ -27,7 +29,7 @@ impl HoldState {
 }
 
 impl CompactionHold {
-    /// Creates a hold that blocks nothing until it is engaged.
+    /// Creates a hold that blocks nothing until `block_all_entries` is called.
     pub(super) fn new() -> CompactionHold {
         let hold = HoldState { released_through: LogIndex(u64::MAX), snapshot_index: LogIndex(0) };
         CompactionHold(watch::Sender::new(hold))
@@ -43,7 +45,7 @@ impl CompactionHold {
         self.0.send_modify(|hold| hold.released_through = hold.released_through.max(index));
     }
 
-    /// The last index of the snapshot that the hold is blocking, if there is one.
+    /// The index of the last entry of the snapshot that is blocked, if there is one.
     #[must_use]
     pub fn blocked_snapshot_index(&self) -> Option<LogIndex> {
         let hold = *self.0.borrow();

@@ -54,7 +54,8 @@ pub enum FatalError {
         #[source]
         source: minicbor::decode::Error,
     },
-    /// An entry violated a rule of the state, and rolling back to reject it failed too.
+    /// An entry violated an invariant of the state, and the rollback that should have rejected it
+    /// failed too.
     #[error("log entry {index} breaks a rule of the state, and could not be rejected")]
     UnrecoverableEntry {
         /// The index of the entry.
@@ -104,13 +105,14 @@ pub enum FatalError {
     StuckDisk(u64),
 }
 
-/// Identifies the version to install when this program is too old. Displays as advice.
+/// The version to install when this program is too old. Its `Display` form is an instruction for
+/// the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UpgradeAdvice {
     /// The running version.
     pub running_version: &'static str,
     /// The version that raised the cluster to its feature level, or empty if that is unknown. If it
-    /// equals the running version, a later version is needed whose number was not recorded.
+    /// equals the running version, the version that is really needed is a later, unknown one.
     pub required_version: String,
 }
 
@@ -127,7 +129,8 @@ impl fmt::Display for UpgradeAdvice {
 }
 
 impl FatalError {
-    /// Whether the error calls for a newer version of the program. The data directory is intact.
+    /// Whether a newer version of the program would fix the error. If so, the data directory is
+    /// intact.
     #[must_use]
     pub fn needs_newer_version(&self) -> bool {
         match self {
@@ -186,7 +189,7 @@ impl From<std::io::Error> for FatalError {
     }
 }
 
-/// Holds the first fatal error. Clones share one slot.
+/// Stores the member's first fatal error. Clones share one slot.
 #[derive(Clone, Debug)]
 pub(crate) struct FatalErrorSlot(watch::Sender<Option<Arc<FatalError>>>);
 
@@ -215,8 +218,8 @@ impl FatalErrorSlot {
 
     /// Waits for an error.
     pub(crate) async fn wait(&self) {
-        let mut changes = self.0.subscribe();
+        let mut error_rx = self.0.subscribe();
         // The sender lives as long as `self`.
-        let _ = changes.wait_for(Option::is_some).await;
+        let _ = error_rx.wait_for(Option::is_some).await;
     }
 }

@@ -4,7 +4,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Each bucket's upper bound is 25% above the previous one, from 16 microseconds to about a minute.
+/// The number of buckets. Each bucket's upper bound is 25% above the previous one, from 16
+/// microseconds to about a minute.
 const BUCKET_COUNT: usize = 70;
 const FIRST_UPPER_BOUND_US: u64 = 16;
 /// The length of one counting window. The histogram covers the current window and the previous one.
@@ -58,12 +59,12 @@ impl FsyncLatency {
             .map(|(current, previous)| current + previous);
         let counts: Vec<u64> = counts.collect();
         let total_count: u64 = counts.iter().sum();
-        let mut remaining_rank = total_count.checked_sub(1)? * 99 / 100 + 1;
+        let mut writes_until_p99 = total_count.checked_sub(1)? * 99 / 100 + 1;
         for (count, bound_us) in counts.iter().zip(upper_bounds_us()) {
-            if *count >= remaining_rank {
+            if *count >= writes_until_p99 {
                 return Some(bound_us);
             }
-            remaining_rank -= count;
+            writes_until_p99 -= count;
         }
         None
     }
@@ -73,7 +74,8 @@ impl FsyncLatency {
         let mut windows = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let window_age = windows.current_started_at.elapsed();
         if window_age >= WINDOW {
-            // Counts from a window that began two window lengths ago are too old to keep.
+            // If the current window began more than two window lengths ago, its counts are too old
+            // to keep.
             windows.previous =
                 if window_age < 2 * WINDOW { windows.current } else { [0; BUCKET_COUNT] };
             windows.current = [0; BUCKET_COUNT];
@@ -97,15 +99,15 @@ mod tests {
         for _ in 0..9 {
             histogram.record(Duration::from_millis(50));
         }
-        let p99 = histogram.p99_us().unwrap();
-        assert!((100..125).contains(&p99), "{p99}");
+        let p99_us = histogram.p99_us().unwrap();
+        assert!((100..125).contains(&p99_us), "{p99_us}");
         for _ in 0..10 {
             histogram.record(Duration::from_millis(50));
         }
-        let p99 = histogram.p99_us().unwrap();
-        assert!((50_000..62_500).contains(&p99), "{p99}");
+        let p99_us = histogram.p99_us().unwrap();
+        assert!((50_000..62_500).contains(&p99_us), "{p99_us}");
         tokio::time::advance(WINDOW).await;
-        assert_eq!(histogram.p99_us(), Some(p99), "the previous window still counts");
+        assert_eq!(histogram.p99_us(), Some(p99_us), "the previous window still counts");
         histogram.record(Duration::from_secs(3_600));
         tokio::time::advance(WINDOW).await;
         assert!(histogram.p99_us().unwrap() > 60_000_000, "outliers go into the last bucket");

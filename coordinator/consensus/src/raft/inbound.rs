@@ -49,7 +49,7 @@ pub enum InboundRpcError {
 pub(super) struct SnapshotReceiver {
     disk_space: DiskSpace,
     snapshots: SnapshotStore,
-    /// Locked while a chunk is being written, because all transfers use the same file.
+    /// Locked while a chunk is being written, because all incoming snapshots use the same file.
     partial_snapshot: Arc<Mutex<Option<PartialSnapshot>>>,
 }
 
@@ -77,7 +77,7 @@ fn decode_request<'b, T: Decode<'b, ()>>(body: &'b [u8]) -> Result<T, InboundRpc
     minicbor::decode(body).map_err(unknown_format_error)
 }
 
-/// Rejects positions with index 0, which cannot be converted for openraft.
+/// Rejects positions with index 0: our entries are numbered from 1, so openraft has no equivalent.
 fn check_positions<'p>(
     positions: impl IntoIterator<Item = &'p Position>,
 ) -> Result<(), InboundRpcError> {
@@ -202,17 +202,17 @@ impl SnapshotReceiver {
         let is_last_chunk = rpc.is_last_chunk;
         let snapshots = self.snapshots.clone();
         let mut partial_slot = self.partial_snapshot.lock().await;
-        let continues_transfer = |partial: &PartialSnapshot| {
+        let is_continued_by_chunk = |partial: &PartialSnapshot| {
             partial.vote == vote
                 && partial.meta == rpc.meta
                 && partial.next_chunk_index == rpc.chunk_index
         };
-        let partial = partial_slot.take().filter(continues_transfer);
+        let partial = partial_slot.take().filter(is_continued_by_chunk);
         if partial.is_none() && rpc.chunk_index != 0 {
             return Ok(encode_message(&SnapshotReply::Restart));
         }
-        // Only new transfers are refused: one in progress may itself be the reason for the low
-        // space.
+        // Only a new snapshot is refused: one that is partly received may itself be the reason for
+        // the low space.
         if partial.is_none() && self.disk_space.is_low() {
             return Err(InboundRpcError::DiskFull);
         }

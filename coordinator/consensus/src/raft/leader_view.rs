@@ -14,7 +14,7 @@ use yard_core::voters::MembershipView;
 /// A member that has not responded for this many heartbeat intervals counts as unresponsive.
 const MISSED_HEARTBEATS_MAX: u64 = 10;
 
-/// The replication progress and the status of all members, as the leader sees them.
+/// The replication status of all members, as the leader sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaderView {
     /// The leader's term.
@@ -53,7 +53,8 @@ impl Consensus {
         let members = members_to_ours(metrics.membership_config.membership());
         let is_changing = members.new_voters.is_some()
             || metrics.membership_config != metrics.committed_membership_config;
-        // During a change the old voters still vote, even those that the change removes.
+        // During a membership change, the old voters still vote, even those that the change
+        // removes.
         let old_voters = members.voters.clone();
         let voters = members.new_voters.unwrap_or(members.voters);
         let is_learner = |id: &MemberId| !voters.contains(id) && !old_voters.contains(id);
@@ -85,11 +86,11 @@ impl Consensus {
         responsive_peers.chain([self.own_id]).collect()
     }
 
-    /// Asks another member to become the leader. `Ok` does not mean that it has.
+    /// Asks another member to become the leader. `Ok` means only that the transfer has started.
     ///
-    /// From then on, openraft accepts no writes and sends no heartbeats until there is a new
-    /// leader. A member that lags far behind cannot win the election, so a transfer to it is
-    /// refused.
+    /// Once it has started, openraft accepts no writes and sends no heartbeats until there is a new
+    /// leader. A member that lags far behind cannot win the election, so a transfer to such a
+    /// member is refused.
     pub(crate) async fn transfer_leadership(
         &self,
         successor: MemberId,

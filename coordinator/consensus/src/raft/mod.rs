@@ -74,7 +74,7 @@ use yard_common::id::{LeaderId, LogIndex, MemberId};
 /// openraft with our types.
 type RaftNode = openraft::Raft<Config, StateMachine>;
 
-/// The Raft node of one member. Clones share one node.
+/// One member's instance of Raft. Clones share one instance.
 #[derive(Clone)]
 pub(crate) struct Consensus {
     raft: RaftNode,
@@ -90,7 +90,7 @@ pub(crate) struct Consensus {
 pub(crate) enum Role {
     /// This member was elected. It may have been deposed since, without knowing it.
     Leader(LeaderId),
-    /// This member is not the leader. Holds the leader's id, if that is known.
+    /// This member is not the leader. The value is the leader's id, if that is known.
     Follower(Option<MemberId>),
 }
 
@@ -103,8 +103,8 @@ pub(crate) struct RoleWatcher {
 /// Why a Raft operation, such as a write or a read confirmation, did not complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OperationError {
-    /// This member is not the leader, and the operation had no effect. Holds the leader's id, if
-    /// that is known.
+    /// This member is not the leader, and the operation had no effect. The value is the leader's
+    /// id, if that is known.
     NotLeader(Option<MemberId>),
     /// The operation may or may not take effect.
     Unknown,
@@ -156,16 +156,16 @@ impl PendingEntry {
 }
 
 fn not_leader_error(forward: &ForwardToLeader<Config>, own_id: MemberId) -> OperationError {
-    // The hint is empty on a leader without its lease, and may be the member's own id during a
-    // leadership transfer.
+    // openraft names no leader if this member is the leader but no majority has responded recently.
+    // During a leadership transfer, it may name this member.
     OperationError::NotLeader(forward.leader_id.map(MemberId).filter(|hint| *hint != own_id))
 }
 
 /// The openraft settings for a network with this round-trip time.
 ///
 /// The heartbeat interval must exceed the round trip: a reply that takes longer than the interval
-/// counts as lost, and a leader without replies has no lease and commits nothing. Likewise, a vote
-/// request must be answered within the shortest election timeout.
+/// counts as lost, and a leader without replies loses openraft's leader lease and commits nothing.
+/// Likewise, a vote request must be answered within the shortest election timeout.
 fn raft_config(round_trip_ms: u64) -> openraft::Config {
     let heartbeat_ms = Timeouts::new(round_trip_ms).heartbeat_interval_ms();
     openraft::Config {
@@ -179,7 +179,8 @@ fn raft_config(round_trip_ms: u64) -> openraft::Config {
         enable_leader_restore: Some(false),
         // The watchdog triggers snapshots by the log's size in bytes, not by its number of entries.
         snapshot_policy: SnapshotPolicy::Never,
-        // Applies to the last chunk, whose reply waits until the whole state is decoded.
+        // In milliseconds. Applies to the last chunk, whose reply waits until the whole state is
+        // decoded.
         install_snapshot_timeout: 120_000,
         max_in_snapshot_log_to_keep: LOG_RETAINED_ENTRIES,
         replication_lag_threshold: LOG_RETAINED_ENTRIES,
@@ -190,7 +191,7 @@ fn raft_config(round_trip_ms: u64) -> openraft::Config {
 /// The components and settings that Raft needs.
 pub(crate) struct Dependencies {
     pub(crate) own_id: MemberId,
-    /// The longest usual round trip between members.
+    /// The highest round-trip time between members in normal operation.
     pub(crate) round_trip_ms: u64,
     pub(crate) env: Arc<dyn Env>,
     pub(crate) log: Log,
@@ -278,8 +279,9 @@ impl Consensus {
         Ok(PendingEntry { result_rx, own_id: self.own_id })
     }
 
-    /// Whether this member is the leader, and a majority has responded within the longest election
-    /// timeout. A leader that is the only voter always holds this lease.
+    /// Whether this member has Raft's leader lease, which is unrelated to a node's lease: it is the
+    /// leader, and a majority has responded within the longest election timeout. A leader that is
+    /// the only voter always has the lease.
     pub(crate) fn holds_leader_lease(&self) -> bool {
         if self.raft.voter_ids().count() <= 1 {
             return self.raft.is_leader();
@@ -323,7 +325,8 @@ impl Consensus {
         self.map_membership_error(self.raft.add_learner(id.0, peer, should_wait).await.map(|_| ()))
     }
 
-    /// Makes these members the voters. A former voter that is not among them leaves the cluster.
+    /// Makes `voters` the cluster's voters. A former voter that is not among them leaves the
+    /// cluster.
     pub(crate) async fn change_voters(
         &self,
         voters: BTreeSet<MemberId>,
@@ -414,10 +417,10 @@ impl Consensus {
         inbound::handle_rpc(&self.raft, &self.snapshot_receiver, kind, body).await
     }
 
-    /// Waits until the Raft task has exited, and returns the reason.
+    /// Waits until openraft's main Tokio task has exited, and returns the reason.
     pub(crate) async fn wait_for_exit(&self) -> String {
-        // The channel closes when the task exits. The channel of the full metrics closes too, but
-        // would wake this loop for every log entry.
+        // The channel of the server metrics closes when that task exits. So does the channel of the
+        // full metrics, but it would wake this loop for every log entry.
         let mut server_metrics = self.raft.server_metrics();
         while server_metrics.changed().await.is_ok() {}
         match &self.raft.metrics().borrow_watched().running_state {

@@ -50,7 +50,7 @@ pub(super) struct Network {
     pub(super) acks: Acks,
 }
 
-/// Sends requests to one member on one lane.
+/// Sends requests to one member on one lane (a class of traffic with its own connection).
 pub(super) struct Link {
     network: Network,
     target: MemberId,
@@ -178,7 +178,8 @@ impl Link {
                 SnapshotReply::Restart => break,
             }
         }
-        // Another transfer has interrupted this one. openraft retries after a delay.
+        // Another snapshot has interrupted this one on the receiver. openraft retries after a
+        // delay.
         Err(StreamingError::Unreachable(Unreachable::from_string(
             "snapshot chunks arrived out of order",
         )))
@@ -204,20 +205,21 @@ impl RaftNetworkV2<Config> for Link {
             Lane::Control | Lane::Snapshot => option.hard_ttl(),
         };
         let acks = &self.network.acks;
-        // Read before sending. Entries may overtake a heartbeat and be acknowledged first, and the
-        // heartbeat's reply would then look as if the follower had lost them.
+        // Read the acknowledgement before sending. Later entries may overtake a heartbeat and be
+        // acknowledged first. Compared with that newer acknowledgement, the heartbeat's reply would
+        // suggest that the follower had lost them.
         let previous_ack = acks.get(self.target);
-        let last_sent = rpc.entries.last().map(|entry| entry.position);
+        let last_sent_position = rpc.entries.last().map(|entry| entry.position);
         let reply = self.call(RpcKind::Append, &rpc, timeout).await?;
         if let AppendReply::Success = reply
-            && let Some(last_sent) = last_sent
+            && let Some(last_sent_position) = last_sent_position
         {
-            acks.record(self.target, rpc.vote, last_sent);
+            acks.record(self.target, rpc.vote, last_sent_position);
         }
         Ok(match reply {
             AppendReply::Success => AppendEntriesResponse::Success,
-            AppendReply::PartialSuccess(last_accepted) => {
-                AppendEntriesResponse::PartialSuccess(last_accepted.map(position_to_raft))
+            AppendReply::PartialSuccess(last_accepted_position) => {
+                AppendEntriesResponse::PartialSuccess(last_accepted_position.map(position_to_raft))
             }
             AppendReply::Conflict
                 if previous_ack.is_some_and(|ack| ack.covers(rpc.vote, rpc.previous_position)) =>
@@ -237,7 +239,7 @@ impl RaftNetworkV2<Config> for Link {
 
     fn stream_append<'s, S>(
         &'s mut self,
-        input: S,
+        appends: S,
         option: RPCOption,
     ) -> BoxFuture<'s, Result<AppendResults<'s>, RPCError<Config>>>
     where
@@ -247,7 +249,7 @@ impl RaftNetworkV2<Config> for Link {
         let target = self.target;
         let lane = self.lane;
         let is_urgent = move || !matches!(lane, Lane::Log) || transport.is_awaiting_commits(target);
-        stream_append_sequential(self, piggyback_commit_index(input, is_urgent).boxed(), option)
+        stream_append_sequential(self, piggyback_commit_index(appends, is_urgent).boxed(), option)
     }
 
     async fn vote(
@@ -273,8 +275,8 @@ impl RaftNetworkV2<Config> for Link {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<Config>, StreamingError<Config>> {
-        let transfer = self.send_snapshot(vote, snapshot.snapshot, option.hard_ttl());
-        match select(pin!(transfer), pin!(cancel)).await {
+        let pending_send = self.send_snapshot(vote, snapshot.snapshot, option.hard_ttl());
+        match select(pin!(pending_send), pin!(cancel)).await {
             Either::Left((result, _)) => result,
             Either::Right((closed, _)) => Err(StreamingError::Closed(closed)),
         }

@@ -22,8 +22,8 @@ pub struct OfflineState {
     pub members: Members,
 }
 
-/// Loads the last snapshot and applies the whole log to it. The files do not record which of the
-/// last entries were committed. All are applied, because they include every acknowledged write.
+/// Loads the last snapshot, and applies all later log entries to it. The files do not record which
+/// of the last entries were committed, so all are applied: that way, no acknowledged write is lost.
 ///
 /// # Errors
 /// If the snapshot or an entry cannot be read or applied.

@@ -65,21 +65,23 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_commit_that_is_superseded_in_time_is_dropped() {
-        let inputs = [
+        let test_appends = [
             Input { commit_index: 1, delay_ms: 0, has_entry: true },
             Input { commit_index: 2, delay_ms: 0, has_entry: false },
             Input { commit_index: 3, delay_ms: 0, has_entry: true },
             Input { commit_index: 4, delay_ms: 0, has_entry: false },
             Input { commit_index: 5, delay_ms: 9, has_entry: false },
         ];
-        for (is_urgent, expected) in [(false, vec![1, 3, 4, 5]), (true, vec![1, 2, 3, 4, 5])] {
-            let sent_appends =
-                piggyback_commit_index(stream::iter(inputs).then(delayed_append).boxed(), || {
-                    is_urgent
-                });
+        for (is_urgent, expected_commit_indexes) in
+            [(false, vec![1, 3, 4, 5]), (true, vec![1, 2, 3, 4, 5])]
+        {
+            let sent_appends = piggyback_commit_index(
+                stream::iter(test_appends).then(delayed_append).boxed(),
+                || is_urgent,
+            );
             let commit_indexes = sent_appends
                 .map(|request| position_to_ours(&request.leader_commit.unwrap()).index.0);
-            assert_eq!(commit_indexes.collect::<Vec<_>>().await, expected);
+            assert_eq!(commit_indexes.collect::<Vec<_>>().await, expected_commit_indexes);
         }
     }
 }

@@ -52,9 +52,10 @@ impl Replay {
         self.entries.clear();
     }
 
-    /// Applies the next entry, or loads the snapshot that has replaced it. Blocks. `applied_index`
-    /// limits the read-ahead: it must be after the cursor, and this member must have applied that
-    /// entry.
+    /// Applies the next entry, or loads the snapshot that has replaced it. Blocks.
+    ///
+    /// `applied_index` limits the read-ahead. It must be after the cursor, and name an entry that
+    /// this member has applied.
     ///
     /// # Errors
     /// If the log or the snapshot cannot be read.
@@ -80,8 +81,8 @@ impl Replay {
         let entry = self.entries.front().expect("an applied entry is in the log or its snapshot");
         let index = entry.position.index;
         assert_eq!(index.0, self.index.0 + 1, "the log must continue after its snapshot");
-        let decoded = decode_commands(&self.build, entry);
-        let commands = commands_to_apply(&self.build, &self.state, entry, decoded)?;
+        let decode_result = decode_commands(&self.build, entry);
+        let commands = commands_to_apply(&self.build, &self.state, entry, decode_result)?;
         let mut state = State::clone(&self.state);
         let should_record_outcomes = true;
         let (_, outcomes) = apply_all(commands, should_record_outcomes, |envelope, command| {

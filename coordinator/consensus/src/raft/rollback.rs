@@ -4,8 +4,8 @@
 use crate::storage::{Entry, Payload};
 use yard_core::state::State;
 
-/// A new copy of the state is taken after this many entries. Taking one is cheap, but the first
-/// change to each page afterwards copies that page.
+/// A new copy of the state is taken after this many entries. Taking one is cheap, but the state is
+/// copy-on-write, so later entries must copy each shared part that they change.
 const ENTRIES_MAX: usize = 256;
 /// A new copy is also taken after this many bytes of commands.
 const BYTES_MAX: usize = 4 << 20;

@@ -17,7 +17,7 @@ tokio::task_local! {
     static ENV: Arc<dyn Env>;
 }
 
-/// Runs `future` so that it, and all tasks that it spawns through openraft, draw their random
+/// Runs `future` so that it, and all Tokio tasks that it spawns through openraft, draw their random
 /// numbers from `env`.
 pub(super) async fn with_env<F: Future>(env: Arc<dyn Env>, future: F) -> F::Output {
     ENV.scope(env, future).await
@@ -27,14 +27,15 @@ pub(super) async fn with_env<F: Future>(env: Arc<dyn Env>, future: F) -> F::Outp
 #[derive(Debug)]
 pub(crate) struct Runtime(TokioRuntime);
 
-/// A random number generator that draws from the current task's environment.
+/// A random number generator that draws from the environment of the current Tokio task.
 pub(crate) struct EnvRng(Option<Arc<dyn Env>>);
 
 impl EnvRng {
     fn next_random(&self) -> u64 {
         match &self.0 {
             Some(env) => env.random(),
-            // Called outside of a member's tasks. No such caller needs random numbers at present.
+            // The generator was created outside of a member's Tokio tasks. openraft currently draws
+            // no random numbers there, so tests stay deterministic.
             None => rand::random(),
         }
     }
@@ -140,7 +141,8 @@ mod tests {
     use crate::env::{MemoryDisk, TestEnv};
     use rand::RngExt;
 
-    /// Draws election timeouts as openraft would: directly, in a spawned task, and in a nested one.
+    /// Draws election timeouts as openraft would: directly, in a spawned Tokio task, and in a
+    /// nested one.
     async fn draw_timeouts(seed: u64) -> Vec<u64> {
         let env: Arc<dyn Env> = Arc::new(TestEnv::new(MemoryDisk::default(), seed, 0));
         let draw = || Runtime::thread_rng().random_range(150..400);

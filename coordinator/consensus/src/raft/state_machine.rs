@@ -58,8 +58,8 @@ fn record_fatal_error(slot: &FatalErrorSlot, error: FatalError) -> io::Error {
     io::Error::other(message)
 }
 
-/// The results of an entry: the replies for its proposers, and for subscribers each command with
-/// its envelope and its outcome.
+/// The results of an entry. The first element has the replies, for the callers that proposed the
+/// commands. The second has each command with its envelope and outcome, for subscribers.
 type EntryResults = (CommandReplies, Vec<(Envelope, Command, Applied)>);
 
 /// Applies the commands of one entry. Without `should_record_outcomes`, only the replies are
@@ -129,15 +129,15 @@ pub(super) fn decode_commands(build: &Build, entry: &Entry) -> Result<Commands, 
     }
 }
 
-/// The commands to apply to `state` for an entry: those in `decoded`, or the command that
+/// The commands to apply to `state` for an entry: those in `decode_result`, or the command that
 /// represents a membership entry.
 pub(super) fn commands_to_apply(
     build: &Build,
     state: &State,
     entry: &Entry,
-    decoded: Result<Commands, DecodeError>,
+    decode_result: Result<Commands, DecodeError>,
 ) -> Result<Commands, FatalError> {
-    let mut commands = decoded.map_err(|source| {
+    let mut commands = decode_result.map_err(|source| {
         let advice = UpgradeAdvice {
             running_version: build.version,
             required_version: state.level_version.to_string(),
@@ -151,8 +151,8 @@ pub(super) fn commands_to_apply(
 }
 
 impl StateMachine {
-    /// Recovers from an entry that violated a rule of the state. Rolls the state back, and applies
-    /// the entry again: the offending commands are rejected, and the others take effect.
+    /// Recovers from an entry that violated an invariant of the state. Rolls the state back, and
+    /// applies the entry again: the offending commands are rejected, and the others take effect.
     fn roll_back_and_reapply(
         &self,
         locked_state: &mut LockedState,
@@ -172,8 +172,8 @@ impl StateMachine {
         };
         locked_state.state = locked_state.rollback.rebuild_state(reapply)?;
         let index = entry.position.index;
-        let decoded = decode_commands(&self.build, entry);
-        let commands = commands_to_apply(&self.build, &locked_state.state, entry, decoded)?;
+        let decode_result = decode_commands(&self.build, entry);
+        let commands = commands_to_apply(&self.build, &locked_state.state, entry, decode_result)?;
         let results = apply_all(commands, should_record_outcomes, |envelope, command| {
             let (applied, violated_rule) =
                 locked_state.state.apply_or_refuse(index, envelope, command);
@@ -195,10 +195,10 @@ impl StateMachine {
         let position = entry.position;
         let index = entry.position.index;
         // Decode before taking the lock, so that no reader waits for the decoding.
-        let decoded = decode_commands(&self.build, &entry);
+        let decode_result = decode_commands(&self.build, &entry);
         let has_subscribers = self.shared_state.has_subscribers();
         let mut locked_state = self.shared_state.lock();
-        let commands = commands_to_apply(&self.build, &locked_state.state, &entry, decoded)?;
+        let commands = commands_to_apply(&self.build, &locked_state.state, &entry, decode_result)?;
         if let Payload::Members(members) = &entry.payload {
             locked_state.members = members.clone();
             locked_state.members_position = Some(position);
@@ -209,6 +209,7 @@ impl StateMachine {
                 state.apply(index, envelope, command)
             })
         });
+        // A violated invariant panics.
         let (replies, outcomes) = match catch_unwind(apply) {
             Ok(results) => results,
             Err(_) => {
@@ -218,8 +219,8 @@ impl StateMachine {
                 catch_unwind(recover).map_err(|_| FatalError::UnrecoverableEntry { index })??
             }
         };
-        // Checked before publishing: if the entry raised the feature level beyond this program's,
-        // it may have been only partly understood.
+        // Check before publishing: if the entry raised the feature level beyond this program's,
+        // this program may have applied the entry incompletely.
         check_feature_level(&self.build, &locked_state.state)?;
         locked_state.last_applied = Some(position);
         locked_state.record_applied(entry);
@@ -257,10 +258,10 @@ async fn make_current(
     let snapshot_clone = snapshot.clone();
     run_blocking(&**snapshots.env(), move || snapshots_clone.commit(&snapshot_clone)).await?;
     let mut current_snapshot = current_snapshot.lock().unwrap_or_else(PoisonError::into_inner);
-    let is_superseded = |existing: &Snapshot| {
+    let is_superseded_by_new = |existing: &Snapshot| {
         existing.meta().last_included.index <= snapshot.meta().last_included.index
     };
-    if current_snapshot.as_ref().is_none_or(is_superseded) {
+    if current_snapshot.as_ref().is_none_or(is_superseded_by_new) {
         *current_snapshot = Some(snapshot);
     }
     Ok(())
@@ -352,7 +353,7 @@ impl RaftSnapshotBuilder<Config> for SnapshotBuilder {
 
     async fn build_snapshot(&mut self) -> Result<SnapshotOf<Config, Snapshot>, io::Error> {
         let meta = self.meta.clone();
-        // The state is freed before the wait for the permit.
+        // Move the state into the closure, so that it is freed before the wait for the permit.
         let state = std::mem::take(&mut self.state);
         let snapshots = self.snapshots.clone();
         let write_snapshot = move || {

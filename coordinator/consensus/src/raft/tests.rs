@@ -166,26 +166,29 @@ async fn batched_replay_delivers_all_entries_and_omits_only_batched_states() {
         let tick = (Actor::Leader, Command::Cluster(ClusterCommand::Tick));
         state_machine.apply_entry(entry(index, vec![tick])).unwrap();
     };
-    let (_, _, early_rx) = state_machine.shared_state.subscribe();
+    let (_, _, early_subscriber_rx) = state_machine.shared_state.subscribe();
     state_machine.shared_state.batch_updates_through(LogIndex(4));
     (1..=2).for_each(apply);
     let (published_index, _) = state_machine.shared_state.state();
     assert_eq!(published_index, LogIndex(0));
-    let (index, state, late_rx) = state_machine.shared_state.subscribe();
+    let (index, state, late_subscriber_rx) = state_machine.shared_state.subscribe();
     assert_eq!((index, state.applied_index), (LogIndex(2), LogIndex(2)));
     (3..=6).for_each(apply);
 
-    // Each entry's index, and the applied indexes of the states before and after it.
+    // Each entry's index, with the applied indexes of the states before and after it, if it has
+    // them.
     let all_updates =
         [(1, None), (2, None), (3, None), (4, None), (5, Some((4, 5))), (6, Some((5, 6)))];
-    for (mut update_rx, expected) in [(early_rx, &all_updates[..]), (late_rx, &all_updates[2..])] {
-        let mut received = Vec::new();
+    for (mut update_rx, expected_updates) in
+        [(early_subscriber_rx, &all_updates[..]), (late_subscriber_rx, &all_updates[2..])]
+    {
+        let mut received_updates = Vec::new();
         while let Ok(Update::Entry(entry)) = update_rx.try_recv() {
             let states = entry.states.as_ref().map(|transition| {
                 (transition.before.applied_index.0, transition.after.applied_index.0)
             });
-            received.push((entry.index.0, states));
+            received_updates.push((entry.index.0, states));
         }
-        assert_eq!(received, expected);
+        assert_eq!(received_updates, expected_updates);
     }
 }

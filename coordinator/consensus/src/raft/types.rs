@@ -50,6 +50,8 @@ pub(super) fn index_to_ours(index: u64) -> LogIndex {
     LogIndex(index + 1)
 }
 
+/// Converts our index, counted from 1, to openraft's, counted from 0.
+///
 /// # Panics
 /// For index 0, which is before the first entry.
 pub(super) fn index_to_raft(index: LogIndex) -> u64 {
@@ -90,12 +92,14 @@ pub(super) fn members_to_ours(membership: &Membership<u64, Peer>) -> Members {
         |ids: &BTreeSet<u64>| ids.iter().copied().map(MemberId).collect::<BTreeSet<_>>();
     let mut voter_sets = membership.get_joint_config().iter().map(to_member_ids);
     let voters = voter_sets.next().unwrap_or_default();
-    let joint = voter_sets.next();
+    let new_voters = voter_sets.next();
     assert!(voter_sets.next().is_none(), "a joint configuration has at most two voter sets");
     let peers = membership.nodes().map(|(id, peer)| (MemberId(*id), peer.clone())).collect();
-    Members { voters, new_voters: joint, peers }
+    Members { voters, new_voters, peers }
 }
 
+/// Converts our membership to openraft's.
+///
 /// # Panics
 /// If a voter has no address. No member writes such an entry.
 pub(super) fn members_to_raft(members: &Members) -> Membership<u64, Peer> {
@@ -111,15 +115,15 @@ pub(super) fn members_to_raft(members: &Members) -> Membership<u64, Peer> {
     Membership::new(voter_sets, peers).expect("every voter has an address")
 }
 
-/// Whether [`members_to_raft`] accepts this membership. Data from the network must be checked
-/// first.
+/// Whether [`members_to_raft`] accepts this membership. A membership from the network must pass
+/// this check before it is converted.
 pub(super) fn is_valid_membership(members: &Members) -> bool {
-    let have_addresses =
+    let all_have_addresses =
         |ids: &BTreeSet<MemberId>| ids.iter().all(|id| members.peers.contains_key(id));
-    let is_joint_valid =
-        members.new_voters.as_ref().is_none_or(|ids| !ids.is_empty() && have_addresses(ids));
-    have_addresses(&members.voters)
-        && is_joint_valid
+    let are_new_voters_valid =
+        members.new_voters.as_ref().is_none_or(|ids| !ids.is_empty() && all_have_addresses(ids));
+    all_have_addresses(&members.voters)
+        && are_new_voters_valid
         && (!members.voters.is_empty() || members.new_voters.is_none())
 }
 

@@ -89,13 +89,14 @@ pub(super) enum SnapshotReply {
     /// Another chunk was expected; restart from the first one.
     #[n(1)]
     Restart,
-    /// The transfer is complete. Holds the receiver's vote: if that is higher than the sender's,
-    /// the snapshot was refused.
+    /// The whole snapshot has arrived. The value is the receiver's vote: if that is higher than the
+    /// sender's, the snapshot was refused.
     #[n(2)]
     Done(#[n(0)] Vote),
 }
 
-/// Announces a leadership transfer. The successor starts an election, and other members allow it.
+/// Announces a leadership transfer. The successor starts an election, and the other members may
+/// vote for it even though they still have a leader.
 #[derive(Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) struct TransferRpc {
     /// The vote of the leader that steps down.
@@ -108,7 +109,7 @@ pub(super) struct TransferRpc {
     pub(super) last_position: Option<Position>,
 }
 
-/// The reply to a [`TransferRpc`].
+/// The reply to a [`LeadershipTransferRpc`].
 #[derive(Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) enum TransferReply {
     #[n(0)]
