@@ -28,10 +28,10 @@ pub const ATTEMPT_JOURNAL_BYTES_MAX: u64 = 64 << 20;
 pub const ATTEMPTS_PAGE_BYTES: usize = 1 << 20;
 /// Free disk space below which the attempt journal is not written.
 pub const ATTEMPT_JOURNAL_FREE_BYTES_MIN: u64 = 256 << 20;
-/// Number of attempts without a log replica that are checked per node. Older ones are skipped.
+/// Number of attempts per node that are reported as lacking a log replica. Older ones are skipped.
 pub const UNCOPIED_LOGS_MAX: usize = 10_000;
-/// How long after an attempt finishes its logs may still be uploading, in milliseconds. Until then,
-/// a missing replica is not reported.
+/// How long after an attempt finishes its logs may still be uploading, in milliseconds. Within this
+/// time, a missing replica is not reported.
 pub const LOG_ARRIVAL_GRACE_MS: u64 = 60_000;
 
 // --- Code ------------------------------------------------------------------------------------
@@ -57,8 +57,8 @@ pub const BUNDLES_PER_OWNER_MAX: usize = BUNDLES_MAX / 4;
 pub const BUNDLED_FILES_MAX: usize = 4_000_000;
 /// One owner's quota: a quarter of [`BUNDLED_FILES_MAX`].
 pub const BUNDLED_FILES_PER_OWNER_MAX: usize = BUNDLED_FILES_MAX / 4;
-/// The free disk space that eviction restores for the Raft log if it cannot reach its normal
-/// target, such as [`BUNDLES_FREE_BYTES_MIN`].
+/// The lower target for free disk space. If eviction cannot reach its normal target, such as
+/// [`BUNDLES_FREE_BYTES_MIN`], it tries to free this much for the Raft log.
 pub const FALLBACK_FREE_BYTES_MIN: u64 = 256 << 20;
 /// Size up to which a file without block checksums is hashed before any part of it is served.
 /// Larger files exist only in evacuated copies from before data format 13, and only the background
@@ -69,7 +69,7 @@ pub const HASHED_ON_READ_BYTES_MAX: u64 = CODE_BYTES_MAX;
 pub const ALWAYS_VERIFIED_BYTES_MAX: u64 = 1 << 20;
 /// How long the verification of a large code bundle stays valid, in milliseconds.
 pub const VERIFICATION_TTL_MS: u64 = 10 * 60 * 1_000;
-/// Read rate of each background scrub, which verifies code, output copies or log replicas.
+/// Read rate of each scrub, a background pass that verifies code, output copies or log replicas.
 pub const SCRUB_BYTES_PER_SECOND: u64 = 16 << 20;
 /// Disk space that bundles leave free for the Raft log and for log replicas.
 pub const BUNDLES_FREE_BYTES_MIN: u64 = 2 * LOG_REPLICAS_FREE_BYTES_MIN;
@@ -78,11 +78,17 @@ pub const BUNDLES_FREE_BYTES_MIN: u64 = 2 * LOG_REPLICAS_FREE_BYTES_MIN;
 pub const BUNDLE_EVICTION_GRACE_MS: u64 = 3_600 * 1_000;
 /// How long an unused bundle is kept, in milliseconds: 14 days.
 pub const BUNDLE_RETENTION_MS: u64 = 14 * 24 * 3_600 * 1_000;
+/// Bytes of one read from a bundle.
+pub const BUNDLE_READ_BYTES_MAX: usize = LOG_READ_BYTES_MAX;
+/// Bytes that are written to a bundle between two flushes.
+pub const BUNDLE_UNFLUSHED_BYTES_MAX: usize = LOG_FLUSH_BYTES_MAX;
+/// Size of any file list in a backup. Evacuated copies have the longest lists.
+pub const BACKUP_FILE_LIST_BYTES_MAX: usize = EVACUATED_LIST_BYTES_MAX;
 
 // --- Evacuated outputs and logs ------------------------------------------------------------
 
-/// Number of evacuated copies. Each attempt has, per node, one for each output and one for its
-/// logs. Further copies are refused.
+/// Number of evacuated copies. On each of its nodes, an attempt has one copy per output and one for
+/// its logs. Further copies are refused.
 pub const EVACUATED_COPIES_MAX: usize = 200_000;
 /// Disk space that evacuated copies leave free, so that code can still be uploaded.
 pub const EVACUATED_FREE_BYTES_MIN: u64 = 2 * BUNDLES_FREE_BYTES_MIN;
@@ -92,7 +98,8 @@ pub const EVACUATED_LIST_BYTES_MAX: usize = 48 << 20;
 pub const EVACUATED_PAGE_BYTES: usize = 1 << 20;
 /// Number of evacuation uploads that write to the disk concurrently. Further uploads wait.
 pub const EVACUATED_WRITERS_MAX: usize = 2;
-/// Size of an attempt's output listing. A longer listing is refused.
+/// Size of an attempt's output listing, which has the name and size of each output. A longer
+/// listing is refused.
 pub const LISTING_BYTES_MAX: usize = 256 << 10;
 /// Number of file trees whose parsed file list or stream layout is cached in memory. The oldest
 /// entry is dropped first.

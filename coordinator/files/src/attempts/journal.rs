@@ -1,10 +1,10 @@
-//! The attempt journal on disk. With it, a restarted coordinator still knows where attempts ran,
-//! and so which nodes have their logs and outputs.
+//! The attempt journal, which stores the attempt history on disk. From it, a restarted coordinator
+//! learns where attempts ran, and thus which nodes have their logs and outputs.
 //!
 //! The journal is one append-only file of records, in which the last record of an allocation
-//! supersedes earlier ones. Only a restore flushes it, so a power loss can drop the latest records.
-//! The records are not in the replicated state, where each finished task would enlarge every
-//! snapshot with data that is rarely read.
+//! supersedes earlier ones. The file is flushed only when a restore creates it, so a power loss can
+//! drop the latest records. The records are not in the replicated state, where each finished task
+//! would enlarge every snapshot with data that is rarely read.
 //!
 //! **Invariants.** The journal never uses disk space that the Raft log needs. A journal error is
 //! never fatal: the file is rewritten with the next change.
@@ -19,13 +19,13 @@ use std::sync::Arc;
 use yard_common::id::AllocationId;
 
 const FILE_NAME: &str = "attempts.book";
-/// A rewritten file has this name until it is complete.
+/// The name of a new journal file while it is being written.
 const TEMPORARY_FILE_NAME: &str = "attempts.new";
 /// The first bytes of the file. The last digit is the format version.
 const MAGIC: [u8; 8] = *b"ydbook01";
 /// The size of a record's header: the length and the checksum of its body.
 const RECORD_HEADER_BYTES: usize = 8;
-/// A smaller file is not rewritten to drop its superseded records.
+/// The file size below which superseded records never trigger a rewrite.
 const REWRITE_BYTES_MIN: u64 = 4 << 20;
 
 /// The journal of one coordinator.
@@ -86,9 +86,11 @@ impl AttemptJournal {
         }
         let bytes = file.read_all()?;
         let (records_by_id, valid_len) = decode_records(&bytes);
-        // Records appended after damage could never be read, so a damaged file must be rewritten.
+        // Records appended after damage could never be read. So a damaged file is not kept open,
+        // which makes the next change rewrite it.
         if valid_len == bytes.len() {
-            // The size of the current records is not known here, so assume half of the file.
+            // The size of the records that are not superseded is unknown here, so assume half of
+            // the file.
             let len = valid_len as u64;
             self.open_file = Some(OpenFile {
                 directory,
@@ -129,15 +131,18 @@ impl AttemptJournal {
         let mut len = MAGIC.len();
         // Newest first, so that the size limit drops the oldest records.
         for entry in all_records.iter().rev() {
-            let encoded = encode_record(entry)?;
-            if (len + encoded.len()) as u64 > ATTEMPT_JOURNAL_BYTES_MAX / 2 {
+            let encoded_record = encode_record(entry)?;
+            if (len + encoded_record.len()) as u64 > ATTEMPT_JOURNAL_BYTES_MAX / 2 {
                 break;
             }
-            len += encoded.len();
-            encoded_records.push(encoded);
+            len += encoded_record.len();
+            encoded_records.push(encoded_record);
         }
         let mut bytes = MAGIC.to_vec();
-        encoded_records.iter().rev().for_each(|encoded| bytes.extend_from_slice(encoded));
+        encoded_records
+            .iter()
+            .rev()
+            .for_each(|encoded_record| bytes.extend_from_slice(encoded_record));
         match directory.remove(TEMPORARY_FILE_NAME) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -170,7 +175,8 @@ impl OpenFile {
     }
 }
 
-/// The records of another coordinator's journal, up to any damage. The directory is only read.
+/// Reads the records of another coordinator's journal, up to any damage. Does not modify the
+/// directory.
 pub fn read_offline(directory: &Path) -> io::Result<Vec<AllocationEntry>> {
     let file = match std::fs::File::open(directory.join(FILE_NAME)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -182,7 +188,7 @@ pub fn read_offline(directory: &Path) -> io::Result<Vec<AllocationEntry>> {
     Ok(records_by_id.into_iter().collect())
 }
 
-/// The length at which to rewrite a file whose current records take `live_len` bytes.
+/// The length at which to rewrite a file in which `live_len` bytes are not superseded.
 fn rewrite_threshold(live_len: u64) -> u64 {
     REWRITE_BYTES_MIN.max(2 * live_len)
 }
@@ -198,10 +204,10 @@ fn check_free_space(directory: &dyn DirectoryHandle) -> io::Result<()> {
 fn encode_record(entry: &AllocationEntry) -> io::Result<Vec<u8>> {
     let body = minicbor::to_vec(entry).map_err(io::Error::other)?;
     let body_len = u32::try_from(body.len()).map_err(io::Error::other)?;
-    let mut encoded = body_len.to_le_bytes().to_vec();
-    encoded.extend_from_slice(&crc32fast::hash(&body).to_le_bytes());
-    encoded.extend_from_slice(&body);
-    Ok(encoded)
+    let mut encoded_record = body_len.to_le_bytes().to_vec();
+    encoded_record.extend_from_slice(&crc32fast::hash(&body).to_le_bytes());
+    encoded_record.extend_from_slice(&body);
+    Ok(encoded_record)
 }
 
 /// The latest record of each allocation, and the offset at which the valid records end.

@@ -29,7 +29,7 @@ use yard_core::state::{Allocation, State};
 #[derive(Default)]
 pub struct AttemptHistory {
     tables: Mutex<HistoryTables>,
-    /// Counts the gaps: the times that this coordinator missed information that others may have.
+    /// Counts the gaps: how often this coordinator missed records that other coordinators may have.
     gap_count_tx: watch::Sender<u64>,
 }
 
@@ -39,15 +39,14 @@ struct HistoryTables {
     records: BTreeMap<AllocationId, AllocationRecord>,
     /// Each job's allocations, in ascending order.
     allocations_by_job: BTreeMap<JobId, Vec<AllocationId>>,
-    /// Allocations whose jobs save no files. Eviction takes them first, as long as they fill more
-    /// than half of the record limit.
+    /// Allocations of jobs that save no files. Evicted first while they exceed half of the limit.
     expendable_ids: BTreeSet<AllocationId>,
     /// Allocations whose records have changed since they were last taken for the journal.
     changed_ids: BTreeSet<AllocationId>,
-    /// Node names from the journal, for allocations that the log has yet to replay. The nodes may
-    /// have left the state by then.
+    /// Node names from the journal, for allocations that the log replay has not reached yet. They
+    /// are saved because the nodes may have left the state by then.
     names_awaiting_replay: BTreeMap<AllocationId, NodeNames>,
-    /// The latest allocation with a node that had left the state before its name was recorded.
+    /// The latest allocation with a node that left the state before its name was recorded.
     latest_with_missing_names: Option<AllocationId>,
 }
 
@@ -105,7 +104,7 @@ impl AttemptHistory {
     }
 
     /// Merges records from another coordinator or a backup. Events that only the local record has
-    /// are taken to be the later ones.
+    /// are assumed to be later than those of the other record.
     pub fn merge_entries(&self, entries: Vec<AllocationEntry>) {
         let mut tables = self.lock();
         for (id, their_record) in entries {
@@ -154,8 +153,7 @@ impl AttemptHistory {
         }
     }
 
-    /// Marks an allocation whose job saves files, so that its record is retained longer than
-    /// others.
+    /// Marks an allocation whose job saves files, so that its record is retained longer.
     pub fn mark_saves_files(&self, id: AllocationId) {
         let mut tables = self.lock();
         if let Some(record) = tables.records.get(&id).filter(|record| !record.saves_files).cloned()
@@ -175,26 +173,25 @@ impl AttemptHistory {
         }
     }
 
-    /// The latest allocation whose node names only other coordinators can have. This happens when a
-    /// coordinator catches up on a log in which the nodes were removed.
+    /// The latest allocation for which node names must be fetched from other coordinators. Names
+    /// are missing if this coordinator saw the allocation only after its nodes were removed.
     pub fn latest_with_missing_names(&self) -> Option<AllocationId> {
         self.lock().latest_with_missing_names
     }
 
-    /// Records that the other coordinators were queried after
-    /// `AttemptHistory::latest_with_missing_names` returned `id`.
+    /// Clears the report of missing names, unless a later allocation than `id` now lacks names.
     pub fn mark_names_fetched(&self, id: AllocationId) {
         self.lock().latest_with_missing_names.take_if(|latest| *latest == id);
     }
 
-    /// Records the network of a multi-node allocation. Its nodes may change or be removed later.
+    /// Records the network of a multi-node allocation, since its nodes may later change or leave.
     pub fn record_network(&self, id: AllocationId, state: &State) {
         let lacks_network =
             |record: &&AllocationRecord| record.assignments.len() > 1 && record.network.is_none();
         let Some(record) = self.lock().records.get(&id).filter(lacks_network).cloned() else {
             return;
         };
-        // This parses the job, so it runs without the lock.
+        // `network_of` parses the job's spec, which is slow, so call it without the lock.
         let network = network_of(state, record.job, &record.assignments);
         let mut tables = self.lock();
         if let Some(record) = tables.records.get(&id).cloned() {
@@ -202,7 +199,7 @@ impl AttemptHistory {
         }
     }
 
-    /// Loads the journal's records at startup. They do not count as changed.
+    /// Loads the journal's records at startup, without marking them as changed.
     pub fn load_entries(&self, entries: Vec<AllocationEntry>) {
         let mut tables = self.lock();
         entries.into_iter().for_each(|(id, record)| tables.insert(id, record));
@@ -235,7 +232,7 @@ impl AttemptHistory {
         self.lock().records.get(&id).cloned()
     }
 
-    /// The names of an allocation's nodes, in the order of the gang.
+    /// The names of an allocation's nodes, in rank order.
     pub fn node_names(&self, id: AllocationId, state: &State) -> Vec<String> {
         let tables = self.lock();
         let Some(record) = tables.records.get(&id) else { return Vec::new() };
@@ -254,8 +251,7 @@ impl AttemptHistory {
         ids.filter_map(|id| Some((*id, tables.records.get(id)?.clone()))).collect()
     }
 
-    /// The latest allocation on which this attempt of a task ran. Attempt number 0 matches any
-    /// attempt.
+    /// The latest allocation on which this attempt of a task ran. Attempt 0 matches any attempt.
     pub fn find_attempt(
         &self,
         job: JobId,
@@ -377,8 +373,8 @@ impl HistoryTables {
                     local_rank: exit.rank,
                     cause: exit.cause,
                 };
-                // The limit covers both cases: a chain has one assignment, and a gang has one
-                // attempt.
+                // The maximum is one failure per assignment for a gang, and one per task for a
+                // chain.
                 let is_full =
                     record.failures.len() >= record.assignments.len().max(CHAIN_TASKS_MAX as usize);
                 if !is_full
@@ -514,8 +510,7 @@ mod tests {
         history.record_applied(&envelope, &command, &Applied { reply: Ok(reply), events, audit });
     }
 
-    /// Grants allocation `id` to tasks 0 to 3 of `JOB`. The same plan has a refused placement of
-    /// job 9.
+    /// Allocates `id` to tasks 0 to 3 of `JOB`, in a plan whose placement of job 9 is refused.
     fn grant(history: &AttemptHistory, id: u64, attempt: u32) {
         let assignment = AssignmentChoice { node: NODE, group_index: 0, gpus: GpuGrant::NONE };
         let tasks = TaskRange { first: 0, len: 4 };

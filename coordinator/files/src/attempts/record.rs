@@ -9,24 +9,26 @@ use yard_core::agent::ChainLink;
 use yard_core::command::Stamp;
 use yard_core::state::State;
 
-/// The record of one allocation, and of the attempts that ran on it: one attempt of a gang, or
-/// those of a chain of tasks.
+/// The record of one allocation, and of the attempts that ran on it: one attempt of a gang, or one
+/// attempt of each task of a chain.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct AllocationRecord {
     /// The job that the allocation belongs to.
     #[n(0)]
     pub job: JobId,
-    /// The attempts that were granted on the allocation, as task ranges with an attempt number.
+    /// The attempts that were granted on the allocation. Each *link* is a range of tasks with an
+    /// attempt number.
     #[n(1)]
     pub links: Vec<ChainLink>,
-    /// The node and the group index of each assignment, in the order of the gang.
+    /// The node of each assignment, with the index of its group (a set of a job's nodes with the
+    /// same requirements), in rank order.
     #[n(2)]
     pub assignments: Vec<(NodeId, u8)>,
     /// When the allocation was granted.
     #[n(3)]
     pub granted_at: Stamp,
-    /// When each attempt was first reported as started, oldest first. A coordinator that joined
-    /// later lacks the starts from before it joined.
+    /// When each attempt was first reported as started, oldest first. Starts from before this
+    /// coordinator joined the cluster may be missing.
     #[n(4)]
     pub starts: Vec<AttemptStart>,
     /// How each attempt finished, oldest first.
@@ -36,7 +38,8 @@ pub struct AllocationRecord {
     /// attempt.
     #[n(6)]
     pub failures: Vec<AssignmentFailure>,
-    /// Whether the job saves files, which can be downloaded only while this record exists.
+    /// Whether the job saves files, such as outputs. They can be downloaded only while this record
+    /// exists.
     #[n(7)]
     #[cbor(default)]
     pub saves_files: bool,
@@ -55,7 +58,7 @@ pub struct AllocationRecord {
 pub struct NodeNames(#[n(0)] BTreeMap<NodeId, String>);
 
 impl NodeNames {
-    /// Records the names of those nodes of the assignments that are still in the state.
+    /// Records the name of each assignment's node, if that node is still in the state.
     pub(super) fn record_from_state(&mut self, state: &State, assignments: &[(NodeId, u8)]) {
         for (id, _) in assignments {
             if let Some(node) = state.nodes.get(*id) {
@@ -145,6 +148,7 @@ impl AssignmentFailure {
 impl AllocationRecord {
     /// The global rank that caused a failure. `None` if the node reported no rank, or one that its
     /// assignment does not have.
+    // The job's `shape` describes its groups of nodes; it is not a machine type.
     pub fn global_rank_of(&self, state: &State, failure: &AssignmentFailure) -> Option<u32> {
         let groups = &state.jobs.get(self.job)?.compiled.shape.groups;
         let ranks_per_node = groups.get(usize::from(failure.group_index))?.ranks_per_node;
@@ -155,14 +159,14 @@ impl AllocationRecord {
     /// The global rank of an assignment's first rank. `None` if the job has left the state.
     pub fn first_rank(&self, state: &State, node: NodeId, group_index: u8) -> Option<u32> {
         let shape = &state.jobs.get(self.job)?.compiled.shape;
-        let mut first_rank = 0u32;
+        let mut first_global_rank = 0u32;
         for &(assignment_node, assignment_group_index) in &self.assignments {
             if (assignment_node, assignment_group_index) == (node, group_index) {
-                return Some(first_rank);
+                return Some(first_global_rank);
             }
             let ranks_per_node =
                 shape.groups.get(usize::from(assignment_group_index))?.ranks_per_node;
-            first_rank = first_rank.saturating_add(ranks_per_node);
+            first_global_rank = first_global_rank.saturating_add(ranks_per_node);
         }
         None
     }
@@ -210,7 +214,7 @@ impl AllocationRecord {
     }
 
     /// Merges this record into another coordinator's record of the same allocation. Events that
-    /// only this record has are the later ones, so they are appended.
+    /// only this record has are assumed to be later, so they are appended.
     pub(super) fn merge_into(self, mut their_record: AllocationRecord) -> AllocationRecord {
         let AllocationRecord {
             links,
@@ -287,9 +291,9 @@ impl AllocationRecord {
         reported_cause.or(end.cause.is_success().then_some(end.cause))
     }
 
-    /// The failure that ended the task's attempt: the first one with the attempt's exit cause.
-    /// Ranks that were only stopped as a consequence, such as after a node loss or a time limit, do
-    /// not count.
+    /// The failure that ended the task's attempt: the first one whose cause is the attempt's exit
+    /// cause. This skips ranks that were only stopped as a consequence, such as after a node loss
+    /// or a time limit.
     pub fn root_failure_of(&self, task: TaskIndex) -> Option<&AssignmentFailure> {
         let attempt_cause = self.end_of(task).map(|end| end.cause);
         let mut failures = self.failures.iter().filter(|failure| failure.link.tasks.contains(task));

@@ -1,4 +1,4 @@
-//! Finds the outputs and logs of finished attempts of which no coordinator has an intact copy.
+//! Finds the outputs and logs of finished attempts that have no intact copy on any coordinator.
 
 use super::{AllocationRecord, AttemptHistory};
 use crate::bundles::CopyLabel;
@@ -9,7 +9,7 @@ use yard_common::spec::JobSpec;
 use yard_core::state::State;
 use yard_proto::EVACUATED_LOGS;
 
-/// The copies on all coordinators.
+/// Which outputs and logs have copies, on all coordinators together.
 #[derive(Debug, Default)]
 pub struct Copies {
     /// The outputs and evacuated logs that have an intact copy.
@@ -20,17 +20,17 @@ pub struct Copies {
     pub attempts_with_log_replica: BTreeSet<(JobId, TaskIndex, AttemptNumber)>,
 }
 
-/// The scope of a search for uncopied data.
+/// Selects the data that [`AttemptHistory::find_uncopied`] checks.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct UncopiedScope {
-    /// The node to search, or `None` for all nodes.
+    /// The node to check, or `None` for all nodes.
     pub node: Option<NodeId>,
     /// Whether to include logs, in addition to outputs.
     pub includes_logs: bool,
 }
 
-/// An output, or the logs of an attempt, on one node and without an intact copy. Only the node
-/// knows whether the files exist.
+/// An output or the logs of one attempt on one node, without an intact copy on any coordinator.
+/// Only the node knows whether the files exist.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UncopiedData {
     /// Identifies the output or the logs. For logs, the label's name is [`EVACUATED_LOGS`].
@@ -41,7 +41,7 @@ pub struct UncopiedData {
     pub predates_restore: bool,
     /// Whether the attempt succeeded.
     is_successful: bool,
-    /// Whether another node of the gang has copied its part of the output.
+    /// Whether the same output or logs have an intact copy from another node of the gang.
     is_partly_copied: bool,
 }
 
@@ -52,7 +52,9 @@ impl UncopiedData {
         self.label.name == EVACUATED_LOGS
     }
 
-    /// Whether there is a reason to expect files on the node.
+    /// Whether there is a reason to expect files on the node: a damaged copy shows that they
+    /// existed, a successful attempt should have written its outputs, and a restore may have lost
+    /// log replicas.
     #[must_use]
     pub fn may_have_files(&self) -> bool {
         self.is_damaged || if self.is_logs() { self.predates_restore } else { self.is_successful }
@@ -66,7 +68,8 @@ impl UncopiedData {
     }
 }
 
-/// The names of a job's outputs that nodes store, and how long nodes retain the job's files.
+/// The outputs of a job that are stored on its nodes, and how long the nodes retain the job's
+/// files.
 struct JobRetention {
     output_names: Vec<String>,
     retention_ms: u64,
@@ -111,7 +114,8 @@ impl AttemptHistory {
     }
 }
 
-/// `candidates` must be ordered newest first, so that the per-node limit on logs drops the oldest.
+/// Implements [`AttemptHistory::find_uncopied`]. `candidates` must be ordered newest first, so that
+/// the per-node limit on logs drops the oldest ones.
 fn find_uncopied_among(
     candidates: impl Iterator<Item = Candidate>,
     retention_of: impl Fn(JobId) -> Option<JobRetention>,
@@ -120,7 +124,7 @@ fn find_uncopied_among(
     now_wall_ms: u64,
 ) -> BTreeMap<NodeId, Vec<UncopiedData>> {
     let mut retention_by_job: BTreeMap<JobId, Option<JobRetention>> = BTreeMap::new();
-    let mut items_by_node: BTreeMap<NodeId, Vec<UncopiedData>> = BTreeMap::new();
+    let mut uncopied_by_node: BTreeMap<NodeId, Vec<UncopiedData>> = BTreeMap::new();
     let mut log_count_by_node: BTreeMap<NodeId, usize> = BTreeMap::new();
     for (record, predates_restore) in candidates {
         let job = record.job;
@@ -162,7 +166,7 @@ fn find_uncopied_among(
                             }
                         }
                         let is_damaged = copies.damaged.contains(&label);
-                        items_by_node.entry(label.node).or_default().push(UncopiedData {
+                        uncopied_by_node.entry(label.node).or_default().push(UncopiedData {
                             label,
                             is_damaged,
                             predates_restore,
@@ -174,7 +178,7 @@ fn find_uncopied_among(
             }
         }
     }
-    items_by_node
+    uncopied_by_node
 }
 
 #[cfg(test)]
@@ -187,6 +191,7 @@ mod tests {
 
     const RETENTION_MS: u64 = 10 * LOG_ARRIVAL_GRACE_MS;
     const ATTEMPT: AttemptNumber = AttemptNumber(1);
+    const OUTPUT_NAME: &str = "m";
 
     /// A task of job 7 that ran on nodes 0 and 1, and finished at time 0.
     fn candidate(task: TaskIndex, exit_code: i32, predates_restore: bool) -> Candidate {
@@ -216,27 +221,31 @@ mod tests {
         CopyLabel { job: JobId(7), task, attempt: ATTEMPT, node: NodeId(node), name: name.into() }
     }
 
-    /// The label of each uncopied item on node 1, with the results of `may_have_files` and
+    /// The label of each uncopied output or log on node 1, with the results of `may_have_files` and
     /// `likely_has_files`.
     fn uncopied_on_node_1(
         candidates: &[Candidate],
         copies: &Copies,
         now_wall_ms: u64,
     ) -> Vec<(CopyLabel, bool, bool)> {
-        let retention_of =
-            |_| Some(JobRetention { output_names: vec!["m".into()], retention_ms: RETENTION_MS });
+        let retention_of = |_| {
+            Some(JobRetention {
+                output_names: vec![OUTPUT_NAME.into()],
+                retention_ms: RETENTION_MS,
+            })
+        };
         let scope = UncopiedScope { node: Some(NodeId(1)), includes_logs: true };
-        let items_by_node = find_uncopied_among(
+        let uncopied_by_node = find_uncopied_among(
             candidates.iter().cloned(),
             retention_of,
             copies,
             scope,
             now_wall_ms,
         );
-        let to_row = |item: UncopiedData| {
-            (item.label.clone(), item.may_have_files(), item.likely_has_files())
+        let to_row = |uncopied: UncopiedData| {
+            (uncopied.label.clone(), uncopied.may_have_files(), uncopied.likely_has_files())
         };
-        items_by_node.into_values().flatten().map(to_row).collect()
+        uncopied_by_node.into_values().flatten().map(to_row).collect()
     }
 
     #[test]
@@ -244,15 +253,16 @@ mod tests {
         let predates_restore = false;
         let candidates = [(0, 0), (1, 0), (2, 0), (3, 1), (4, 1)]
             .map(|(task, exit_code)| candidate(task, exit_code, predates_restore));
-        let intact_copies = [label(0, 0, "m"), label(0, 1, "m"), label(1, 0, "m")].into();
+        let intact_copies =
+            [label(0, 0, OUTPUT_NAME), label(0, 1, OUTPUT_NAME), label(1, 0, OUTPUT_NAME)].into();
         let copies = Copies {
             intact: intact_copies,
-            damaged: [label(4, 1, "m")].into(),
+            damaged: [label(4, 1, OUTPUT_NAME)].into(),
             ..Copies::default()
         };
         let expected = [(1, true, false), (2, true, true), (3, false, false), (4, true, true)];
         let expected = expected.map(|(task, may_have_files, likely_has_files)| {
-            (label(task, 1, "m"), may_have_files, likely_has_files)
+            (label(task, 1, OUTPUT_NAME), may_have_files, likely_has_files)
         });
         assert_eq!(uncopied_on_node_1(&candidates, &copies, 0), expected);
         assert!(
@@ -265,7 +275,7 @@ mod tests {
     fn missing_logs_are_reported_after_the_grace_period_or_a_restore() {
         let candidates = [(0, false), (1, true), (2, true)]
             .map(|(task, predates_restore)| candidate(task, 0, predates_restore));
-        let intact_copies = (0..3).map(|task| label(task, 1, "m")).collect();
+        let intact_copies = (0..3).map(|task| label(task, 1, OUTPUT_NAME)).collect();
         let copies = Copies {
             intact: intact_copies,
             attempts_with_log_replica: [(JobId(7), 2, ATTEMPT)].into(),

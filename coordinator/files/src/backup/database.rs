@@ -1,7 +1,8 @@
-//! The history database in a backup. This crate treats its pages as opaque bytes.
+//! The history database in a backup. The database is read in *pages*: batches of encoded records,
+//! which this crate treats as opaque bytes.
 //!
-//! A page is stored as a byte string in a part of the kind `History`. Clients of version 0.5.0 skip
-//! such a part, so they can still save and verify backups.
+//! In the backup file, a page is a byte string in a part of the kind `History`. Clients of version
+//! 0.5.0 skip such a part, so they can still save and verify backups.
 
 /// An iterator over the pages of the history database.
 pub type DatabasePages = Box<dyn Iterator<Item = DatabasePage> + Send + Sync>;
@@ -10,16 +11,18 @@ pub type DatabasePages = Box<dyn Iterator<Item = DatabasePage> + Send + Sync>;
 pub enum DatabasePage {
     /// Encoded records.
     Records(Vec<u8>),
-    /// Describes damaged records that were skipped. The backup continues, with a warning.
+    /// Some records were damaged and skipped; the text describes them. The backup continues, with a
+    /// warning.
     Skipped(String),
-    /// Why the rest of the database cannot be read.
+    /// The rest of the database cannot be read; the text gives the cause.
     Unreadable(String),
 }
 
 /// A callback that stores one page during a restore, or returns the cause of its failure.
 pub type DatabaseSink = Box<dyn FnMut(&[u8]) -> Result<(), String> + Send + Sync>;
 
-/// The report's description of database records that were lost because of `cause`.
+/// Describes, for the report of a backup or restore, database records that were lost because of
+/// `cause`.
 pub(super) fn describe_loss(cause: &str) -> String {
     format!("part of the job history, metrics, usage and audit records: {cause}")
 }

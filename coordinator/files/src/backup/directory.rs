@@ -6,7 +6,7 @@ use super::item::{BundleHeader, ItemKey};
 use super::receive::{DAMAGED, ItemReceiver};
 use crate::bundles::{BundleTable, CopyLabel, TreeId};
 use crate::env::File;
-use crate::limits::{EVACUATED_LIST_BYTES_MAX, LOG_READ_BYTES_MAX};
+use crate::limits::{BACKUP_FILE_LIST_BYTES_MAX, BUNDLE_READ_BYTES_MAX};
 use crate::log_replicas::{Replica, StreamId, read_replica};
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::FileExt;
@@ -27,7 +27,7 @@ pub struct ScannedDirectory {
     pub(super) copies: Vec<(CopyLabel, PathBuf, BundleTable)>,
     /// Each log replica, with the path of its file.
     pub(super) logs: Vec<(StreamId, PathBuf)>,
-    /// The files and directories that cannot be read or identified, each with the cause.
+    /// A description of each file or directory that cannot be read or identified, with the cause.
     pub unreadable: Vec<String>,
 }
 
@@ -49,8 +49,9 @@ impl ScannedDirectory {
         for (path, table) in scanned.scan_bundles(outputs_dir) {
             scanned.copies.extend(table.label.clone().map(|label| (label, path, table)));
         }
-        // A restore may run out of space. So evacuated copies, whose nodes are gone, come first,
-        // and then the copies of the latest jobs.
+        // A restore may run out of space, so the most important copies come first: evacuated ones,
+        // whose nodes are gone, and then those of the latest jobs. Only evacuated copies have a
+        // `pin`.
         scanned
             .copies
             .sort_by_key(|(label, _, table)| (table.pin.is_none(), std::cmp::Reverse(label.job.0)));
@@ -68,21 +69,21 @@ impl ScannedDirectory {
         self.copies.iter().map(|(label, ..)| label.job).chain(jobs_with_logs).collect()
     }
 
-    /// Sends each of these code trees (the files of one upload), unless the receiver already has
-    /// it.
+    /// Sends each of these code trees to `receiver`, unless it already has the tree. A tree is the
+    /// files of one upload, identified by their owner and the hash of their file list.
     pub async fn send_code(&self, receiver: &mut ItemReceiver, trees: &[TreeId]) {
-        for (owner, tree) in trees.iter().copied() {
-            let key = ItemKey::Code(owner, tree);
+        for (owner, list_hash) in trees.iter().copied() {
+            let key = ItemKey::Code(owner, list_hash);
             if !receiver.outcomes.intact_items.contains(&key)
-                && let Err(error) = self.send_tree(receiver, (owner, tree)).await
+                && let Err(error) = self.send_tree(receiver, (owner, list_hash)).await
             {
                 receiver.outcomes.failed_items.insert(key, error.to_string());
             }
         }
     }
 
-    /// For the jobs that `is_wanted` selects, sends all log replicas, and the output copies that
-    /// the receiver lacks.
+    /// Sends all log replicas, and the output copies that the receiver lacks, of the jobs that
+    /// `is_wanted` selects.
     pub async fn send_copies(
         &self,
         receiver: &mut ItemReceiver,
@@ -91,7 +92,8 @@ impl ScannedDirectory {
         receiver.outcomes.unidentified_losses.extend_from_slice(&self.unreadable);
         for (label, path, table) in self.copies.iter().filter(|(label, ..)| is_wanted(label.job)) {
             let key = ItemKey::Copy(label.clone());
-            // An evacuated copy replaces an ordinary one.
+            // Skip a copy that the receiver has, unless this one is evacuated and the receiver's is
+            // not.
             let is_new = !receiver.outcomes.intact_items.contains(&key);
             if !is_new && (table.pin.is_none() || receiver.has_evacuated_copy(label)) {
                 continue;
@@ -109,7 +111,8 @@ impl ScannedDirectory {
             }
         }
         for (stream, path) in self.logs.iter().filter(|(stream, _)| is_wanted(stream.job)) {
-            // The receiver's store merges these pieces with the ones that it already has.
+            // Always send a log replica: the receiver's store merges it with the data that it
+            // already has.
             match read_replica_file(path) {
                 Ok(log_replica) => receiver.receive_log(*stream, log_replica).await,
                 Err(error) => {
@@ -125,17 +128,17 @@ impl ScannedDirectory {
     async fn send_tree(
         &self,
         receiver: &mut ItemReceiver,
-        (owner, tree): TreeId,
+        (owner, list_hash): TreeId,
     ) -> io::Result<()> {
         let locate = |hash: Hash| {
             let (path_index, offset, len) = *self.code_locations.get(&(owner, hash))?;
             Some((&*self.code_bundle_paths[path_index], offset, len))
         };
-        let Some((path, offset, len)) = locate(tree) else { return Ok(()) };
-        let file_list = read_file_list(path, offset, ContentId { sha256: tree, len })?;
+        let Some((path, offset, len)) = locate(list_hash) else { return Ok(()) };
+        let file_list = read_file_list(path, offset, ContentId { sha256: list_hash, len })?;
         let mut contents = Manifest::from_bytes(&file_list).map_err(io::Error::other)?.contents();
         contents.retain(|content| !receiver.has_code_file(owner, content));
-        contents.insert(0, ContentId { sha256: tree, len });
+        contents.insert(0, ContentId { sha256: list_hash, len });
         let non_empty_contents = contents.iter().filter(|content| content.len > 0);
         let ranges: Option<Vec<_>> =
             non_empty_contents.map(|content| locate(content.sha256)).collect();
@@ -160,8 +163,8 @@ impl ScannedDirectory {
         bundles
     }
 
-    /// Lists the regular files of a directory, without symlinks. Records the directory if it is
-    /// unreadable.
+    /// Lists the regular files of a directory, without symlinks. If the directory is unreadable,
+    /// adds it to `unreadable_descriptions`.
     fn scan_files(&mut self, directory: &Path) -> Vec<PathBuf> {
         let list_files = || -> io::Result<Vec<PathBuf>> {
             let mut paths = Vec::new();
@@ -181,7 +184,8 @@ impl ScannedDirectory {
     }
 }
 
-/// Sends ranges of files, each given by its path, offset and length, as the data of one item.
+/// Sends ranges of files, each given by its path, offset and length, as the data of the bundle that
+/// the receiver has begun.
 async fn send_ranges(
     receiver: &mut ItemReceiver,
     ranges: Vec<(&Path, u64, u64)>,
@@ -193,11 +197,11 @@ async fn send_ranges(
         let end_offset = offset.saturating_add(len);
         while offset < end_offset && receiver.is_receiving() {
             let batch_len = batch.len();
-            let read_len = (end_offset - offset).min(LOG_READ_BYTES_MAX as u64);
+            let read_len = (end_offset - offset).min(BUNDLE_READ_BYTES_MAX as u64);
             batch.resize(batch_len + read_len as usize, 0);
             file.read_exact_at(&mut batch[batch_len..], offset).map_err(to_read_error)?;
             offset += read_len;
-            if batch.len() >= LOG_READ_BYTES_MAX {
+            if batch.len() >= BUNDLE_READ_BYTES_MAX {
                 receiver.receive_bundle_data(std::mem::take(&mut batch).into()).await;
             }
         }
@@ -208,7 +212,7 @@ async fn send_ranges(
 
 /// Reads the file list at `offset` of a bundle file, and verifies its hash.
 pub(super) fn read_file_list(path: &Path, offset: u64, content: ContentId) -> io::Result<Vec<u8>> {
-    let len = usize::try_from(content.len).ok().filter(|len| *len <= EVACUATED_LIST_BYTES_MAX);
+    let len = usize::try_from(content.len).ok().filter(|len| *len <= BACKUP_FILE_LIST_BYTES_MAX);
     let mut file_list = vec![0; len.ok_or_else(|| io::Error::other(DAMAGED))?];
     let read_result =
         fs::File::open(path).and_then(|file| file.read_exact_at(&mut file_list, offset));

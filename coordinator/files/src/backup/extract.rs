@@ -4,7 +4,7 @@ use super::directory::{ScannedDirectory, read_file_list, read_replica_file};
 use super::item::ItemKey;
 use super::losses::{DataKind, Losses};
 use crate::bundles::{BundleTable, CopyLabel};
-use crate::limits::EVACUATED_LIST_BYTES_MAX;
+use crate::limits::BACKUP_FILE_LIST_BYTES_MAX;
 use crate::log_replicas::StreamId;
 use std::collections::BTreeSet;
 use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
@@ -23,11 +23,16 @@ pub struct ExtractionReport {
 }
 
 impl ScannedDirectory {
-    /// Writes the files of the jobs that `is_wanted` selects into an empty directory. Blocks.
+    /// Writes the outputs and logs of the jobs that `is_wanted` selects into `target_dir`, which
+    /// must be empty. Blocks.
     ///
     /// Below `JOB/TASK.ATTEMPT/`, the paths are `node-ID/outputs/NAME/`, `node-ID/logs/` for
     /// evacuated logs, and `RANK.out` and `RANK.err` for log replicas.
-    pub fn extract(&self, target: &Path, is_wanted: impl Fn(JobId) -> bool) -> ExtractionReport {
+    pub fn extract(
+        &self,
+        target_dir: &Path,
+        is_wanted: impl Fn(JobId) -> bool,
+    ) -> ExtractionReport {
         let mut report = ExtractionReport::default();
         let mut record_outcome =
             |job, kind: DataKind, outcome: Result<(), Box<dyn Error>>| match outcome {
@@ -40,7 +45,7 @@ impl ScannedDirectory {
             };
         let mut written_paths = BTreeSet::new();
         for (label, path, table) in self.copies.iter().filter(|(label, ..)| is_wanted(label.job)) {
-            let destination = target.join(relative_path_of(label));
+            let destination = target_dir.join(relative_path_of(label));
             if written_paths.contains(&destination) {
                 continue;
             }
@@ -57,7 +62,7 @@ impl ScannedDirectory {
             record_outcome(
                 stream.job,
                 DataKind::Logs,
-                extract_log(path, *stream, target).map_err(Into::into),
+                extract_log(path, *stream, target_dir).map_err(Into::into),
             );
         }
         report
@@ -75,14 +80,14 @@ fn relative_path_of(CopyLabel { job, task, attempt, node, name }: &CopyLabel) ->
     format!("{}/{task}.{}/node-{}/{name}", job.0, attempt.0, node.0).into()
 }
 
-/// Unpacks a copy from its bundle file. The file list is followed by the files' contents in archive
-/// order, so together they form an archive stream.
+/// Unpacks a copy from its bundle file. In that file, the file list is followed by the files' data
+/// in archive order, so a header is all that is needed to read them as an archive stream.
 fn extract_copy(
     path: &Path,
     table: &BundleTable,
     destination: &Path,
 ) -> Result<(), Box<dyn Error>> {
-    // The first content is the file list.
+    // The first entry of the table is the file list.
     let (list_content, list_offset) =
         *table.content_offsets.first().ok_or("the copy has no file list")?;
     let archive_header = Manifest::stream_prefix(&read_file_list(path, list_offset, list_content)?);
@@ -94,15 +99,15 @@ fn extract_copy(
     unpack(
         archive_header.as_slice().chain(BufReader::new(file).take(contents_len)),
         destination,
-        EVACUATED_LIST_BYTES_MAX,
+        BACKUP_FILE_LIST_BYTES_MAX,
     )?;
     Ok(())
 }
 
-fn extract_log(path: &Path, stream: StreamId, target: &Path) -> io::Result<()> {
+fn extract_log(path: &Path, stream: StreamId, target_dir: &Path) -> io::Result<()> {
     let StreamId { job, task, attempt, rank, is_stderr } = stream;
     let pieces = read_replica_file(path)?.pieces;
-    let directory = target.join(format!("{}/{task}.{}", job.0, attempt.0));
+    let directory = target_dir.join(format!("{}/{task}.{}", job.0, attempt.0));
     fs::create_dir_all(&directory)?;
     let name = format!("{rank}.{}", if is_stderr { "err" } else { "out" });
     let mut file = fs::File::create_new(directory.join(name))?;

@@ -1,5 +1,6 @@
 //! A backup file is a sequence of *parts*, each with a header and a checksum. This module writes
-//! and reads them, and resynchronizes after damage.
+//! and reads the parts. After damage, reading resumes at the next *mark*, a part that precedes each
+//! *item*: a code bundle, an output copy, a log replica or a page of history.
 
 use crate::limits::{EVACUATED_FILES_MAX, LISTING_BYTES_MAX};
 use minicbor::{Decode, Encode};
@@ -16,11 +17,12 @@ pub const FORMAT_PLAIN: u8 = 1;
 pub const FORMAT_WITH_CODE: u8 = 2;
 /// The format with sealing keys, and possibly code.
 pub const FORMAT_WITH_KEYS: u8 = 3;
-/// The current format, which adds marks, a summary, output copies, logs and the history.
+/// The current format, which adds marks, a summary, output copies, logs, the attempt history and
+/// the history database.
 pub const FORMAT_CURRENT: u8 = 4;
 
-/// A part's header: its kind (1 byte), the length of its body (4), and a CRC (4) over the previous
-/// part's CRC, the kind, the length and the body.
+/// The size of a part's header. It has the kind (1 byte), the length of the body (4 bytes) and a
+/// CRC (4 bytes). The CRC covers the previous part's CRC, the kind, the length and the body.
 const HEADER_BYTES: usize = 9;
 /// The size of a mark: a part at which a reader can resume after damage. Its body is its own offset
 /// in the file.
@@ -39,9 +41,9 @@ pub(super) enum PartKind {
     State = 3,
     /// The end marker, which is the last part.
     End = 4,
-    /// Lists the contents of a code bundle or of an output copy.
+    /// Lists the files of a code bundle or of an output copy.
     BundleHeader = 6,
-    /// A chunk of those contents.
+    /// A chunk of the data of those files.
     BundleData = 7,
     /// The encrypted sealing keys.
     SealedKeys = 8,
@@ -78,6 +80,8 @@ impl PartKind {
         match self {
             PartKind::Head | PartKind::CaKeys | PartKind::End | PartKind::SealedKeys => 256 << 10,
             PartKind::State | PartKind::BundleData => SNAPSHOT_CHUNK_BYTES,
+            // An entry for each file takes at most 64 bytes, and 16 more entries allow for the
+            // other fields. An evacuated copy may also have an output listing.
             PartKind::BundleHeader => 64 * (EVACUATED_FILES_MAX + 16) + LISTING_BYTES_MAX,
             PartKind::Mark => MARK_BYTES - HEADER_BYTES,
             PartKind::Log | PartKind::History => 32 << 20,
@@ -104,8 +108,8 @@ fn chained_crc(previous_crc: u32, kind: u8, len: u32, body: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// Frames parts and passes them to a sink. Bytes that are written through its `minicbor` `Write`
-/// implementation become `State` parts.
+/// Encodes parts, and passes the bytes to a sink. The state is written through the `minicbor`
+/// `Write` implementation, which splits it into `State` parts.
 pub(super) struct Writer<'a> {
     sink: &'a mut dyn FnMut(Vec<u8>) -> io::Result<()>,
     format: u8,
@@ -121,7 +125,7 @@ impl<'a> Writer<'a> {
     /// Starts a file by writing its magic and its format.
     ///
     /// # Errors
-    /// Returns the sink's errors, as all other writing methods do.
+    /// Returns the sink's errors, as all writing methods do.
     pub(super) fn new(
         format: u8,
         sink: &'a mut dyn FnMut(Vec<u8>) -> io::Result<()>,
@@ -153,7 +157,8 @@ impl<'a> Writer<'a> {
         self.write_part_without_flush(kind, body)
     }
 
-    /// Writes the first part of an item, after a mark if the format has marks.
+    /// Encodes `value` as one part, preceded by a mark if the format has marks. Each item begins
+    /// with such a part.
     pub(super) fn write_item(&mut self, kind: PartKind, value: &impl Encode<()>) -> io::Result<()> {
         self.flush_state()?;
         if self.format >= FORMAT_CURRENT {
@@ -237,7 +242,7 @@ pub(super) enum OpenError {
 pub(super) enum ReadOutcome {
     /// A part with a valid checksum.
     Part(PartKind, Vec<u8>),
-    /// Damaged bytes were skipped, starting at this offset.
+    /// The bytes from this offset on were damaged, and were skipped.
     Damaged(u64),
     /// The file ends before its end marker.
     Truncated,
@@ -344,7 +349,8 @@ impl<R: Read> Reader<R> {
         if is_valid && kind == PartKind::End {
             return self.verify_end_marker(&body, part_len);
         }
-        // Formats without marks can only trust the length to find the next part, even after damage.
+        // Formats without marks have no other way to find the next part than this part's length, so
+        // trust it even if the checksum is wrong.
         self.consume(part_len);
         self.previous_crc = crc;
         self.is_damaged |= !is_valid;
@@ -371,8 +377,8 @@ impl<R: Read> Reader<R> {
         while self.fill_buffer(MARK_BYTES)? {
             let bytes = &self.buffer[self.buffer_position..self.buffer_position + MARK_BYTES];
             let (kind_byte, body_len, crc) = parse_header(bytes);
-            // Comparing the offset rules out marks that are only data, because a job has saved
-            // another backup as its output.
+            // A real mark contains its own offset. This rules out marks inside data, which occur if
+            // a job has saved another backup as its output.
             let is_mark = kind_byte == PartKind::Mark as u8
                 && body_len as usize == MARK_BYTES - HEADER_BYTES
                 && bytes[HEADER_BYTES..] == self.offset.to_le_bytes();

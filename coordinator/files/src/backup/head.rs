@@ -54,14 +54,14 @@ pub struct BackupHead {
 }
 
 impl BackupHead {
-    /// The head for a backup of `state`. `members` lists the coordinators and their addresses.
+    /// The head for a backup of `state`. `coordinators` has each coordinator's address.
     pub fn from_state(
         cluster: ClusterId,
         state: &State,
         last_applied: Position,
         created_wall_ms: u64,
         version: &str,
-        members: Vec<(MemberId, String)>,
+        coordinators: Vec<(MemberId, String)>,
     ) -> BackupHead {
         let job_count = state.jobs.len() as u64;
         BackupHead {
@@ -71,7 +71,7 @@ impl BackupHead {
             created_wall_ms,
             version: version.into(),
             feature_level: state.feature_level,
-            members,
+            members: coordinators,
             job_count,
             unfinished_job_count: job_count.saturating_sub(state.finished_jobs.len() as u64),
             node_count: state.nodes.len() as u64,
@@ -136,7 +136,7 @@ impl SealedKeys {
     }
 }
 
-/// The associated data that binds the ciphertext to its cluster.
+/// The associated data of the authenticated encryption, which binds the ciphertext to its cluster.
 fn associated_data(cluster: ClusterId) -> Vec<u8> {
     format!("{cluster}/keys of secrets").into_bytes()
 }
@@ -226,7 +226,8 @@ pub enum BackupError {
 }
 
 impl BackupError {
-    /// Whether the state is intact, so that a restore without the end of the file is possible.
+    /// Whether only the data after the state is damaged or truncated, so that a restore of the
+    /// state is still possible.
     #[must_use]
     pub fn is_state_intact(&self) -> bool {
         matches!(self, BackupError::Damaged { part } | BackupError::Truncated { part }

@@ -47,7 +47,8 @@ impl ItemKey {
     }
 }
 
-/// The writer's record of a backup's contents. Readers compare it with the items that they find.
+/// A backup's own list of its contents, written at its end. A reader compares the list with the
+/// items that it finds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Summary {
     /// The items that were written completely.
@@ -68,7 +69,8 @@ pub struct Summary {
     /// The keys of the items in `missing`, as far as they are known.
     #[n(5)]
     pub missing_items: BTreeSet<ItemKey>,
-    /// Whether a coordinator was too old to list all of its copies.
+    /// Whether a coordinator ran a version that cannot list all of its copies, so that some may be
+    /// absent.
     #[n(6)]
     #[cbor(default)]
     pub is_partly_listed: bool,
@@ -109,7 +111,8 @@ pub(super) struct LogPart {
     pub(super) end: Option<StreamEnd>,
 }
 
-/// Verifies the hashes of contents (the data of one file each) whose bytes arrive in order.
+/// Verifies the hashes of files whose data arrives as one concatenated stream. A *content* is the
+/// data of one file.
 pub(super) struct ContentVerifier {
     pending_contents: VecDeque<ContentId>,
     /// How many bytes of the first pending content have arrived.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use yard_common::id::JobId;
 
-/// The kinds of data that coordinators store outside the log.
+/// The kinds of data that coordinators store outside the Raft log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum DataKind {
@@ -24,7 +24,7 @@ pub enum DataKind {
     /// Sealing keys.
     #[n(4)]
     Keys,
-    /// Files that cannot be identified.
+    /// Any other data: files that cannot be identified, and records of the history database.
     #[n(5)]
     Unknown,
 }
@@ -77,8 +77,8 @@ impl Losses {
         self.0.entry((kind, cause.into())).or_default().extend(jobs);
     }
 
-    /// Removes the jobs whose data of this kind was found elsewhere, and any group that thereby
-    /// becomes empty.
+    /// Removes from the losses of this kind the jobs that `is_recovered` selects. A group that
+    /// thereby loses its last job is removed too.
     pub fn remove_recovered(&mut self, kind: DataKind, is_recovered: impl Fn(JobId) -> bool) {
         self.0.retain(|(group_kind, _), jobs| {
             let had_jobs = !jobs.is_empty();
@@ -99,7 +99,7 @@ impl Losses {
         self.0.is_empty()
     }
 
-    /// All groups, code first.
+    /// All groups, ordered by kind and then by cause.
     pub fn iter(&self) -> impl Iterator<Item = Loss<'_>> {
         self.0.iter().map(|((kind, cause), jobs)| Loss { kind: *kind, cause, jobs })
     }

@@ -4,7 +4,7 @@
 //! prefix    the magic (7 bytes) and the format number (1 byte)
 //! head      the cluster, its incarnation, the log position, the time and the version
 //! CA keys   the CA certificates and their private keys
-//! sealed    optional: the sealing keys, encrypted with a passphrase
+//! keys      optional: the sealing keys, encrypted with a passphrase
 //! state     the encoded state, in chunks
 //! items     each after a mark: a page of the attempt history or of the history database, code,
 //!           an output copy, a log replica
@@ -12,11 +12,11 @@
 //! end       the length of the state, and the SHA-256 of all preceding bytes
 //! ```
 //!
-//! This is format 4. A *mark* is a marker at which a reader can resume after damage. Formats 1 to 3
+//! This is format 4. A *mark* is a point at which a reader can resume after damage. Formats 1 to 3
 //! have no marks and no summary, and code is their only kind of item.
 //!
-//! **Invariants.** A truncated file is never mistaken for a complete one. An item counts only after
-//! all of its hashes were verified, by the writer and again by the reader. In format 4, damage
+//! **Invariants.** A truncated file is never mistaken for a complete one. An item counts as present
+//! only after both the writer and the reader have verified all of its hashes. In format 4, damage
 //! affects only the items that it touches. All data that a backup or a restore lacks is listed in
 //! its [`Report`], which is derived from the items that were read.
 

@@ -1,4 +1,5 @@
-//! Reads a backup in one pass: first its head, keys and state, then its items.
+//! Reads a backup in one pass: first its head (the description of the backup), keys and state, then
+//! its items (code, output copies, logs and history).
 
 use super::frame::{FORMAT_CURRENT, OpenError, PartKind, ReadOutcome, Reader};
 use super::head::{BackupError, BackupHead, CaKeys, SealedKeys};
@@ -17,7 +18,7 @@ use yard_runtime::identity::{Authority, Trust};
 use yard_runtime::seal::{SealingKey, sealing_key_id_of};
 use zeroize::Zeroizing;
 
-/// A cluster that is about to be restored. Its head, keys and state are verified.
+/// The contents of a cluster that is about to be restored. The head, keys and state are verified.
 pub struct RestoreContents {
     /// Describes the backup.
     pub head: BackupHead,
@@ -33,7 +34,7 @@ pub struct RestoreContents {
     pub source: RestoreSource,
 }
 
-/// The source of a restore.
+/// Where a restore reads code, output copies and log replicas from.
 pub enum RestoreSource {
     /// The unread rest of a backup.
     File(Box<ItemReader<File>>),
@@ -45,7 +46,8 @@ pub enum RestoreSource {
 pub struct ItemReader<R> {
     path: PathBuf,
     reader: Reader<R>,
-    /// The first result after the state, which had to be read to detect the state's end.
+    /// The result of the first read after the state. That read was needed to detect the end of the
+    /// state.
     lookahead: ReadOutcome,
 }
 
@@ -65,9 +67,10 @@ impl RestoreContents {
     /// # Errors
     /// If the backup was made with another passphrase.
     pub fn decrypt_sealing_keys(&self, passphrase: &[u8]) -> Result<Vec<SealingKey>, BackupError> {
-        let sealed_keys = self.sealed_keys.as_ref();
-        sealed_keys
-            .map_or(Ok(Vec::new()), |sealed_keys| sealed_keys.open(self.head.cluster, passphrase))
+        let encrypted_keys = self.sealed_keys.as_ref();
+        encrypted_keys.map_or(Ok(Vec::new()), |encrypted_keys| {
+            encrypted_keys.open(self.head.cluster, passphrase)
+        })
     }
 
     /// The number of secrets in the state.
@@ -76,7 +79,7 @@ impl RestoreContents {
         self.state.secrets.iter().count() as u64
     }
 
-    /// The jobs that had running tasks, with their names.
+    /// The ids and names of the jobs that had running tasks when the backup was made.
     pub fn running_jobs(&self) -> impl Iterator<Item = (JobId, &str)> {
         let is_running = |job: &Job| match job.state {
             JobState::Preparing | JobState::Running | JobState::Stopping => true,
@@ -89,7 +92,8 @@ impl RestoreContents {
     }
 }
 
-/// The secrets that no available key decrypts, as `WORKSPACE/NAME`.
+/// The secrets that no available key decrypts, as `WORKSPACE/NAME`. `has_key` checks whether the
+/// sealing key with an id is available.
 pub fn undecryptable_secrets(state: &State, has_key: impl Fn(u64) -> bool) -> Vec<String> {
     let secrets = state.secrets.iter();
     let undecryptable =
@@ -131,7 +135,7 @@ pub async fn verify(
     on_progress: &mut dyn FnMut(u64),
 ) -> Result<(BackupHead, Report), BackupError> {
     let (preamble, item_reader) = ItemReader::open(source, path)?;
-    // The state of a newer version cannot be decoded, but its checksums can be verified.
+    // A state that a newer version wrote cannot be decoded, so only its checksums are verified.
     let is_supported = preamble.head.feature_level <= level_max;
     let state = is_supported
         .then(|| preamble.decode(&item_reader.lookahead))
@@ -139,14 +143,15 @@ pub async fn verify(
         .map(|(_, state)| state);
     let mut receiver = ItemReceiver::default();
     let allows_truncated = false;
-    let findings = item_reader.read_into(&mut receiver, allows_truncated, on_progress).await?;
-    Ok((preamble.head, Report::new(state.as_ref(), &findings, &receiver.outcomes)))
+    let source_read_result =
+        item_reader.read_into(&mut receiver, allows_truncated, on_progress).await?;
+    Ok((preamble.head, Report::new(state.as_ref(), &source_read_result, &receiver.outcomes)))
 }
 
 impl Preamble {
     /// Decodes the CAs and the state, and checks that they match the head. `after_state` is the
-    /// first read result after the state's parts. If it reports damage or truncation, part of the
-    /// state may be missing, so a decoding error is reported as that damage.
+    /// result of the first read after the state. If that read found damage or truncation, part of
+    /// the state may be missing, so a decoding error is reported as damage or truncation.
     fn decode(&self, after_state: &ReadOutcome) -> Result<(Authority, State), BackupError> {
         let Preamble { head, ca_keys, .. } = self;
         let state = State::from_bytes(&self.state_bytes).map_err(|error| match after_state {
@@ -187,17 +192,17 @@ impl<R: Read> ItemReader<R> {
             state_bytes: Vec::new(),
             state_part_count: 0,
         };
-        let mut part = next_part()?;
-        if matches!(part, ReadOutcome::Part(PartKind::SealedKeys, _)) {
-            preamble.sealed_keys = Some(decode_part(part, PartKind::SealedKeys, "the keys")?);
-            part = next_part()?;
+        let mut outcome = next_part()?;
+        if matches!(outcome, ReadOutcome::Part(PartKind::SealedKeys, _)) {
+            preamble.sealed_keys = Some(decode_part(outcome, PartKind::SealedKeys, "the keys")?);
+            outcome = next_part()?;
         }
-        while let ReadOutcome::Part(PartKind::State, body) = &part {
+        while let ReadOutcome::Part(PartKind::State, body) = &outcome {
             preamble.state_bytes.extend_from_slice(body);
             preamble.state_part_count += 1;
-            part = next_part()?;
+            outcome = next_part()?;
         }
-        Ok((preamble, ItemReader { path: path.into(), reader, lookahead: part }))
+        Ok((preamble, ItemReader { path: path.into(), reader, lookahead: outcome }))
     }
 
     /// Passes all items to a receiver, and continues after damage.
@@ -212,21 +217,22 @@ impl<R: Read> ItemReader<R> {
         on_progress: &mut dyn FnMut(u64),
     ) -> Result<SourceFindings, BackupError> {
         let ItemReader { path, mut reader, lookahead: mut outcome } = self;
-        let mut findings =
+        let mut source_read_result =
             SourceFindings { format: Some(reader.format()), ..SourceFindings::default() };
         let is_complete = loop {
             match outcome {
                 ReadOutcome::Part(PartKind::History, body) => {
+                    // The part is a page of either the attempt history or the history database.
                     if let Ok(page) = minicbor::decode::<Page>(&body) {
-                        findings.add_history_page(page.entries);
+                        source_read_result.add_history_page(page.entries);
                     } else if let Ok(page) = minicbor::decode::<ByteVec>(&body) {
-                        findings.database_page_count += 1;
+                        source_read_result.database_page_count += 1;
                         receiver.receive_database_page(super::DatabasePage::Records(page.into()));
                     }
                 }
                 ReadOutcome::Part(kind, body) => receiver.receive_part(kind, body).await,
                 ReadOutcome::Damaged(offset) => {
-                    findings.first_damage_offset.get_or_insert(offset);
+                    source_read_result.first_damage_offset.get_or_insert(offset);
                     receiver.abandon_bundle();
                 }
                 ReadOutcome::End => {
@@ -248,16 +254,17 @@ impl<R: Read> ItemReader<R> {
             outcome = read_result.map_err(|error| BackupError::Io(path.clone(), "read", error))?;
         };
         receiver.abandon_bundle();
-        findings.is_truncated = !is_complete;
-        match findings.first_damage_offset {
-            _ if is_complete || allows_truncated => Ok(findings),
+        source_read_result.is_truncated = !is_complete;
+        match source_read_result.first_damage_offset {
+            _ if is_complete || allows_truncated => Ok(source_read_result),
             Some(_) => Err(BackupError::Damaged { part: AFTER_STATE_PART_NAME.into() }),
             None => Err(BackupError::Truncated { part: AFTER_STATE_PART_NAME.into() }),
         }
     }
 }
 
-/// Describes, in errors, the parts after the state. A restore is possible without them.
+/// The name that error messages use for all parts after the state. A restore is possible without
+/// those parts.
 pub(super) const AFTER_STATE_PART_NAME: &str = "the data that follows the state";
 
 impl SourceFindings {

@@ -1,10 +1,11 @@
-//! Verifies the items of a backup or of an old data directory, and stores them for a restore.
+//! Verifies the items (code bundles, output copies and log replicas) of a backup or of an old data
+//! directory, and stores them for a restore.
 
 use super::database::{self, DatabasePage, DatabaseSink};
 use super::frame::PartKind;
 use super::item::{BundleHeader, ContentVerifier, ItemKey, LogPart, Summary};
 use crate::bundles::{BundleError, BundleStore, CopyLabel, Upload};
-use crate::limits::EVACUATED_LIST_BYTES_MAX;
+use crate::limits::BACKUP_FILE_LIST_BYTES_MAX;
 use crate::log_replicas::{LogReplicas, Piece, Replica, StreamId};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -67,7 +68,8 @@ struct IncomingBundle {
     file_list: Vec<u8>,
     /// The length of the complete file list.
     file_list_len: usize,
-    /// Starts once the file list is complete, if the receiver has stores.
+    /// The write to the store. It starts once the file list is complete, if the receiver has
+    /// stores.
     upload: Option<Upload>,
 }
 
@@ -139,7 +141,7 @@ impl ItemReceiver {
             .clone()
             .map_or(ItemKey::Code(header.owner, list_content.sha256), ItemKey::Copy);
         let file_list_len = usize::try_from(list_content.len).unwrap_or(usize::MAX);
-        if file_list_len > EVACUATED_LIST_BYTES_MAX {
+        if file_list_len > BACKUP_FILE_LIST_BYTES_MAX {
             self.outcomes.failed_items.insert(key, "the file list is too long".into());
             return;
         }
@@ -172,8 +174,8 @@ impl ItemReceiver {
     }
 
     fn finish_bundle(&mut self, IncomingBundle { key, header, file_list, .. }: IncomingBundle) {
-        // A code bundle omits files that earlier bundles had, so it is intact only if those
-        // arrived.
+        // A code bundle (which has no label) omits the files that earlier bundles had. So it is
+        // intact only if those files have arrived too.
         if header.label.is_none() {
             self.code_files
                 .extend(header.contents.iter().map(|content| (header.owner, content.sha256)));
@@ -227,9 +229,9 @@ impl IncomingBundle {
                 let BundleHeader { owner, mut contents, label, pin } = self.header.clone();
                 let store = if label.is_some() { &stores.outputs } else { &stores.code };
                 let file_list = Bytes::copy_from_slice(&self.file_list);
-                // The first content is the file list itself.
+                // The first entry is the file list itself.
                 let contents = contents.split_off(1);
-                // Storing a replica evicts nothing, so items that were restored earlier stay.
+                // `begin_replica` evicts nothing, so the items that were restored earlier stay.
                 store
                     .begin_replica(owner, file_list, contents, label, pin, stores.restored_wall_ms)
                     .await?

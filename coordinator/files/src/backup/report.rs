@@ -1,4 +1,5 @@
-//! Compares the items of a backup or a restore with those that the state needs.
+//! Compares the items (code bundles, output copies and log replicas) of a backup or a restore with
+//! those that the state needs.
 
 use super::frame::{FORMAT_CURRENT, FORMAT_PLAIN, FORMAT_WITH_KEYS};
 use super::item::{ItemKey, Summary};
@@ -30,11 +31,12 @@ pub struct Report {
     pub missing: Losses,
     /// Data that was left out on request, or because the backup has an earlier format.
     pub omitted: Losses,
-    /// Whether `omitted` has data that the client or a coordinator was too old to save.
+    /// Whether `omitted` includes data that was left out because the client or a coordinator ran
+    /// too old a version.
     pub is_limited_by_version: bool,
 }
 
-/// The findings from reading a backup or a data directory, apart from its stored files.
+/// The result of reading a backup or a data directory, apart from the outcomes of its items.
 #[derive(Default)]
 pub struct SourceFindings {
     /// `None` if the source is a data directory.
@@ -92,7 +94,7 @@ impl Report {
     /// wrote it; code and history are then not checked.
     pub fn new(
         state: Option<&State>,
-        findings: &SourceFindings,
+        read_result: &SourceFindings,
         outcomes: &ItemOutcomes,
     ) -> Report {
         let empty_summary = Summary::default();
@@ -101,17 +103,17 @@ impl Report {
             outcomes.intact_items.iter().filter(|key| key.data_kind() == kind).count() as u64
         };
         let mut report = Report {
-            format: findings.format,
+            format: read_result.format,
             code_count: count_items(DataKind::Code),
             output_count: count_items(DataKind::Outputs),
             log_count: count_items(DataKind::Logs),
             secret_count: state.map_or(0, |state| state.secrets.iter().count() as u64),
-            first_damage_offset: findings.first_damage_offset,
+            first_damage_offset: read_result.first_damage_offset,
             missing: summary.missing.clone(),
             omitted: summary.omitted.clone(),
             is_limited_by_version: summary.is_partly_listed,
         };
-        if let Some(format) = findings.format.filter(|format| *format < FORMAT_CURRENT)
+        if let Some(format) = read_result.format.filter(|format| *format < FORMAT_CURRENT)
             && state.is_none_or(|state| state.jobs.iter().any(|(_, job)| has_run(job)))
         {
             let cause = format!(
@@ -132,26 +134,26 @@ impl Report {
             .unidentified_losses
             .iter()
             .for_each(|cause| report.missing.add(DataKind::Unknown, cause, []));
-        if findings.database_page_count < summary.database_page_count {
+        if read_result.database_page_count < summary.database_page_count {
             report.missing.add(
                 DataKind::Unknown,
                 &super::database::describe_loss(DAMAGED_IN_FILE),
                 [],
             );
         }
-        if findings.is_truncated {
+        if read_result.is_truncated {
             let cause = "the backup is truncated, so any job may lack outputs or logs";
             report.missing.add(DataKind::Unknown, cause, []);
         }
         if let Some(state) = state {
-            report.add_code_losses(state, findings, outcomes, summary);
-            report.add_history_losses(state, findings, summary);
+            report.add_code_losses(state, read_result, outcomes, summary);
+            report.add_history_losses(state, read_result, summary);
         }
         report
     }
 
-    /// Clears the losses of copies that the backup's writer could not read, if an old data
-    /// directory has supplied them.
+    /// Clears the losses of copies that could not be read when the backup was made, if an old data
+    /// directory has since supplied them.
     fn remove_recovered_copies(&mut self, summary: &Summary, outcomes: &ItemOutcomes) {
         let mut is_fully_recovered: BTreeMap<(DataKind, JobId), bool> = BTreeMap::new();
         for key in &summary.missing_items {
@@ -168,34 +170,35 @@ impl Report {
     fn add_code_losses(
         &mut self,
         state: &State,
-        findings: &SourceFindings,
+        read_result: &SourceFindings,
         outcomes: &ItemOutcomes,
         summary: &Summary,
     ) {
         let has_no_code = self.code_count == 0 && outcomes.failed_items.is_empty();
-        let is_omitted = match findings.format {
+        let is_omitted = match read_result.format {
             Some(FORMAT_PLAIN) => true,
-            // This format does not record whether code was requested.
+            // This format does not record whether code was requested. If an intact backup has none,
+            // assume that it was left out.
             Some(FORMAT_WITH_KEYS) => has_no_code && self.is_intact(),
             _ => summary.omits_code,
         };
-        let absence_cause = match findings.format {
-            Some(_) if findings.first_damage_offset.is_some() => DAMAGED_IN_FILE,
+        let absence_cause = match read_result.format {
+            Some(_) if read_result.first_damage_offset.is_some() => DAMAGED_IN_FILE,
             Some(_) => "not in the backup",
             None => "not in the data directory",
         };
         let mut jobs_with_code = BTreeSet::new();
-        for ((owner, tree), JobsUsingCode { unfinished, finished }) in
+        for ((owner, list_hash), JobsUsingCode { unfinished, finished }) in
             code_bundles_by_priority(state)
         {
-            let key = ItemKey::Code(owner, tree);
-            let failure = outcomes.failed_items.get(&key).map(String::as_str);
+            let key = ItemKey::Code(owner, list_hash);
+            let failure_cause = outcomes.failed_items.get(&key).map(String::as_str);
             let is_unreported = |job: &JobId| !summary.missing.contains(DataKind::Code, *job);
             if outcomes.intact_items.contains(&key) {
                 jobs_with_code.extend(unfinished.into_iter().chain(finished));
-            } else if failure.is_some() || summary.items.contains(&key) {
+            } else if failure_cause.is_some() || summary.items.contains(&key) {
                 let jobs = unfinished.into_iter().chain(finished);
-                self.missing.add(DataKind::Code, failure.unwrap_or(DAMAGED_IN_FILE), jobs);
+                self.missing.add(DataKind::Code, failure_cause.unwrap_or(DAMAGED_IN_FILE), jobs);
             } else if is_omitted && !unfinished.is_empty() {
                 self.omitted.add(DataKind::Code, "left out with --no-code", unfinished);
             } else if summary.omits_code {
@@ -208,15 +211,20 @@ impl Report {
         self.missing.remove_recovered(DataKind::Code, |job| jobs_with_code.contains(&job));
     }
 
-    fn add_history_losses(&mut self, state: &State, findings: &SourceFindings, summary: &Summary) {
+    fn add_history_losses(
+        &mut self,
+        state: &State,
+        read_result: &SourceFindings,
+        summary: &Summary,
+    ) {
         let finished_jobs =
             state.jobs.iter().filter(|(_, job)| job.state.is_terminal() && has_run(job));
         let unrecorded_jobs = finished_jobs
             .map(|(id, _)| id)
-            .filter(|id| findings.history.entries_of_job(*id).is_empty());
+            .filter(|id| read_result.history.entries_of_job(*id).is_empty());
         let unrecorded_jobs: Vec<JobId> = unrecorded_jobs.collect();
         let consequence = "so their logs and outputs cannot be located";
-        if findings.history_page_count < summary.history_page_count {
+        if read_result.history_page_count < summary.history_page_count {
             self.missing.add(
                 DataKind::History,
                 &format!("{DAMAGED_IN_FILE}, {consequence}"),
@@ -224,7 +232,7 @@ impl Report {
             );
             return;
         }
-        let cause = match findings.format {
+        let cause = match read_result.format {
             _ if unrecorded_jobs.is_empty() => return,
             Some(format) if format < FORMAT_CURRENT => {
                 format!("not part of backup format {format}, {consequence}")

@@ -1,10 +1,12 @@
-//! Writes items into a backup, each from the first coordinator whose copy is intact.
+//! Writes items (code bundles, output copies and log replicas) into a backup. Each item is fetched
+//! from a coordinator whose copy is intact.
 
 use super::frame::{FORMAT_CURRENT, PartKind, Writer};
 use super::item::{BundleHeader, ContentVerifier, ItemKey, LogPart, Summary};
 use crate::bundles::EvacuationPin;
 use crate::limits::{
-    EVACUATED_LIST_BYTES_MAX, LOG_READ_BYTES_MAX, LOG_REPLICA_HEAD_BYTES, LOG_REPLICA_TAIL_BYTES,
+    BACKUP_FILE_LIST_BYTES_MAX, BUNDLE_READ_BYTES_MAX, LOG_REPLICA_HEAD_BYTES,
+    LOG_REPLICA_TAIL_BYTES,
 };
 use crate::log_replicas::{Replica, StreamEnd};
 use bytes::{Buf, Bytes};
@@ -51,7 +53,8 @@ pub enum FetchError {
 /// A chunk of an item.
 #[derive(Clone, Debug)]
 pub struct FetchedChunk {
-    /// The offset of the data, which is higher than requested after a gap in a log.
+    /// The offset of the data. It is higher than the requested offset if that one is in a gap of a
+    /// log replica.
     pub offset: u64,
     /// The chunk's bytes. Empty at the end of the item.
     pub data: Bytes,
@@ -72,8 +75,8 @@ pub(super) struct ItemWriter<'a> {
     pub(super) summary: Summary,
 }
 
-/// The result of copying an item from one coordinator. After the inner error, another coordinator
-/// can be tried. The outer error fails the backup.
+/// The result of copying an item from one coordinator. After an inner error, another coordinator
+/// can be tried. An outer error fails the backup.
 type CopyResult = io::Result<Result<(), FetchError>>;
 
 impl<'a> ItemWriter<'a> {
@@ -122,8 +125,9 @@ impl<'a> ItemWriter<'a> {
     ) -> io::Result<Option<Vec<(MemberId, FetchError)>>> {
         let mut failures = Vec::new();
         for source in &item.sources {
-            // Readers of the earlier formats cannot skip a partly written item, so the copy is
-            // verified first, and no other coordinator is tried once writing has begun.
+            // Readers of the earlier formats cannot skip a partly written item. So for those
+            // formats, the copy is verified first, and no other coordinator is tried once writing
+            // has begun.
             let is_legacy_format = writer.format() < FORMAT_CURRENT;
             if is_legacy_format && let Err(error) = self.copy_bundle(None, item, *source)? {
                 failures.push((*source, error));
@@ -140,9 +144,9 @@ impl<'a> ItemWriter<'a> {
         Ok(Some(failures))
     }
 
-    /// Copies a bundle from one coordinator. Without a writer, it only verifies the bundle. The
-    /// last bytes are written after the last hash was checked, so a reader never receives all of a
-    /// damaged bundle.
+    /// Copies a bundle from one coordinator. If `writer` is `None`, only verifies the bundle. The
+    /// last bytes are written only after the last hash was checked, so a damaged bundle is never
+    /// written completely.
     fn copy_bundle(
         &mut self,
         mut writer: Option<&mut Writer<'_>>,
@@ -171,19 +175,19 @@ impl<'a> ItemWriter<'a> {
             [list_content].into_iter().chain(all_contents.iter().copied().filter(is_new)).collect();
         let label = if let ItemKey::Copy(label) = &item.key { Some(label.clone()) } else { None };
         let header = BundleHeader { owner, contents, label, pin: item.pin.clone() };
-        // The first content is the file list, which needs no further check.
+        // The first entry is the file list, which was checked when it was read.
         let mut verifier = ContentVerifier::new(&header.contents[1..]);
         if let Some(writer) = &mut writer {
             writer.write_item(PartKind::BundleHeader, &header)?;
         }
         let mut write_data = |data: &[u8]| match &mut writer {
             Some(writer) => data
-                .chunks(LOG_READ_BYTES_MAX)
+                .chunks(BUNDLE_READ_BYTES_MAX)
                 .try_for_each(|chunk| writer.write_part(PartKind::BundleData, chunk)),
             None => Ok(()),
         };
         write_data(&file_list)?;
-        // Small files share a part.
+        // Collect data, so that many small files go into one part.
         let mut batch = Vec::new();
         for content in &all_contents {
             if !is_new(content) {
@@ -197,7 +201,7 @@ impl<'a> ItemWriter<'a> {
                     Ok(_) => return Ok(Err(FetchError::Damaged)),
                     Err(error) => return Ok(Err(error)),
                 }
-                if batch.len() >= LOG_READ_BYTES_MAX {
+                if batch.len() >= BUNDLE_READ_BYTES_MAX {
                     write_data(&std::mem::take(&mut batch))?;
                 }
             }
@@ -290,7 +294,7 @@ impl ArchiveReader<'_, '_> {
     fn read_file_list(&mut self) -> Result<(Vec<u8>, Vec<ContentId>), FetchError> {
         let mut prefix = Vec::new();
         let list_range = loop {
-            match manifest_byte_range(&prefix, EVACUATED_LIST_BYTES_MAX)
+            match manifest_byte_range(&prefix, BACKUP_FILE_LIST_BYTES_MAX)
                 .map_err(|_| FetchError::Damaged)?
             {
                 Some(list_range) if list_range.end <= prefix.len() => break list_range,
@@ -301,7 +305,8 @@ impl ArchiveReader<'_, '_> {
             }
         };
         let file_list = prefix.split_off(list_range.start);
-        if matches!(self.key, ItemKey::Code(_, tree) if *tree != Manifest::hash_of(&file_list)) {
+        let list_hash = || Manifest::hash_of(&file_list);
+        if matches!(self.key, ItemKey::Code(_, key_hash) if *key_hash != list_hash()) {
             return Err(FetchError::Damaged);
         }
         let contents =

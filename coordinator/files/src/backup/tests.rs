@@ -17,7 +17,8 @@ const COORDINATORS: [MemberId; 2] = [MemberId(1), MemberId(2)];
 const ITEM_COUNT: usize = 4;
 const LOG_END: StreamEnd = StreamEnd { size: 8, is_other_stream_empty: true };
 
-/// The file list and the contents of a tree whose files consist of their names, repeated.
+/// The encoded file list and the concatenated data of some files. Each file contains its own name,
+/// 100 times.
 fn file_list_and_contents(names: &[&str]) -> (Vec<u8>, Vec<u8>) {
     let entry = |name: &&str| {
         let text = name.repeat(100);
@@ -60,8 +61,8 @@ fn evacuation_pin() -> EvacuationPin {
     EvacuationPin { expires_wall_ms: u64::MAX, version: [1; 32], listing: Vec::new() }
 }
 
-/// Two coordinators that have the same four items. Item N belongs to job N: two code bundles that
-/// share a file, an evacuated output and a log replica.
+/// Two coordinators that have the same four items. Items 0 and 1 are code bundles that share a
+/// file, item 2 is an evacuated output, and item 3 is a log replica. Item N belongs to job N.
 struct FakeCluster {
     keys: Vec<ItemKey>,
     streams: BTreeMap<(ItemKey, MemberId), Vec<u8>>,
@@ -82,7 +83,7 @@ impl FakeCluster {
         FakeCluster { keys: items.map(|(key, _)| key).into(), streams }
     }
 
-    /// Flips a bit in the first file of one coordinator's copy of an item.
+    /// Flips a bit in the file data of one coordinator's copy of an item.
     fn damage(&mut self, item_index: usize, coordinator: MemberId) {
         let stream = self.streams.get_mut(&(self.keys[item_index].clone(), coordinator)).unwrap();
         // The stream of a bundle ends with its files, which take at least 700 bytes.
@@ -329,19 +330,21 @@ async fn log_end_survives_a_restore_from_a_file_or_a_directory() {
 #[test]
 fn backup_limited_by_an_older_version_is_intact_but_not_complete() {
     let report_for = |format, summary: Summary| {
-        let findings = SourceFindings { format: Some(format), ..SourceFindings::default() };
+        let read_result = SourceFindings { format: Some(format), ..SourceFindings::default() };
         Report::new(
             None,
-            &findings,
+            &read_result,
             &ItemOutcomes { summary: Some(summary), ..ItemOutcomes::default() },
         )
     };
     assert!(report_for(FORMAT_CURRENT, Summary::default()).is_complete());
-    let partly_listed =
+    let incomplete_inventory_report =
         report_for(FORMAT_CURRENT, Summary { is_partly_listed: true, ..Summary::default() });
-    let older_format = report_for(FORMAT_WITH_CODE, Summary::default());
-    for report in [&partly_listed, &older_format] {
+    let older_format_report = report_for(FORMAT_WITH_CODE, Summary::default());
+    for report in [&incomplete_inventory_report, &older_format_report] {
         assert!(report.is_intact() && !report.is_complete());
     }
-    assert!(loss_lines(&older_format.omitted)[0].contains("no outputs, logs or attempt history"));
+    assert!(
+        loss_lines(&older_format_report.omitted)[0].contains("no outputs, logs or attempt history")
+    );
 }

@@ -1,4 +1,4 @@
-//! Writes a backup as a stream of parts.
+//! Writes a backup as a stream of parts, each with a header and a checksum.
 
 use super::database::{self, DatabasePage, DatabasePages};
 use super::frame::{FORMAT_CURRENT, PartKind, Writer};
@@ -15,7 +15,7 @@ use yard_core::state::State;
 use yard_runtime::identity::Authority;
 use zeroize::Zeroizing;
 
-/// The options of a backup and its items, in the order in which they are written.
+/// A backup's options, and the data to write after the state. Each list is written in order.
 #[derive(Default)]
 pub struct BackupPlan {
     /// The format of the file.
@@ -42,20 +42,20 @@ pub struct Backup<'a> {
     pub head: &'a BackupHead,
     /// The CAs.
     pub authority: &'a Authority,
-    /// The sealing keys, if they were requested.
+    /// The encrypted sealing keys, if they were requested.
     pub sealed_keys: Option<&'a SealedKeys>,
     /// The replicated state.
     pub state: &'a State,
-    /// The data outside the state.
+    /// The options, and the data outside the state.
     pub plan: BackupPlan,
 }
 
 impl Backup<'_> {
-    /// Writes the backup, and calls `on_item` after each code bundle, output copy and log replica.
-    /// Blocks.
+    /// Writes the backup, and calls `on_item_done` after each code bundle, output copy and log
+    /// replica. Blocks.
     ///
-    /// If data is missing and the plan does not allow that, the inner error lists the data, and the
-    /// file has no end marker.
+    /// If data is missing and `allows_incomplete` is not set, the inner error lists the data, and
+    /// the file has no end marker.
     ///
     /// # Errors
     /// The errors of `sink`, and `BrokenPipe` if the backup was cancelled.
@@ -63,16 +63,16 @@ impl Backup<'_> {
         self,
         fetch: &'f mut FetchFn<'f>,
         sink: &mut dyn FnMut(Vec<u8>) -> io::Result<()>,
-        on_item: &dyn Fn(),
+        on_item_done: &dyn Fn(),
     ) -> io::Result<Result<(), Losses>> {
-        let Backup { head, authority, sealed_keys, state, plan } = self;
+        let Backup { head, authority, sealed_keys: encrypted_sealing_keys, state, plan } = self;
         let mut writer = Writer::new(plan.format, sink)?;
         writer.write_part(PartKind::Head, &to_bytes(head))?;
         let trust_pem = authority.trust().to_pem();
         let ca_keys = CaKeys { trust_pem, keys_pem: authority.keys_pem().into() };
         writer.write_part(PartKind::CaKeys, &Zeroizing::new(to_bytes(&ca_keys)))?;
-        if let Some(sealed_keys) = sealed_keys {
-            writer.write_part(PartKind::SealedKeys, &to_bytes(sealed_keys))?;
+        if let Some(encrypted_sealing_keys) = encrypted_sealing_keys {
+            writer.write_part(PartKind::SealedKeys, &to_bytes(encrypted_sealing_keys))?;
         }
         if let Err(error) = minicbor::encode(state, &mut writer) {
             return Err(error.into_write().expect("encoding fails only on write errors"));
@@ -82,6 +82,7 @@ impl Backup<'_> {
             writer.write_item(PartKind::History, page)?;
             item_writer.summary.history_page_count += 1;
         }
+        // Losses of the history database belong to no particular job, so their job lists are empty.
         for page in plan.database.into_iter().flatten() {
             match page {
                 DatabasePage::Records(page) => {
@@ -104,11 +105,12 @@ impl Backup<'_> {
                 }
             }
         }
-        // Missing code fails the backup before the copies are written, which can take hours.
+        // The code is written and checked first, so that missing code fails the backup early.
+        // Writing the copies can take hours.
         for items in [&plan.code, &plan.copies] {
             for item in items {
                 item_writer.write_item(&mut writer, item)?;
-                on_item();
+                on_item_done();
             }
             if !plan.allows_incomplete && !item_writer.summary.missing.is_empty() {
                 return Ok(Err(item_writer.summary.missing));

@@ -24,7 +24,9 @@ impl BundleStore {
 /// The table of contents of a bundle, read directly from its file without the in-memory index.
 pub(crate) struct BundleTable {
     pub(crate) owner: PrincipalId,
+    /// Identifies an output copy. `None` for code.
     pub(crate) label: Option<CopyLabel>,
+    /// Present for an evacuated copy, which must not be evicted.
     pub(crate) pin: Option<EvacuationPin>,
     /// The hash and length of each stored file, with its offset in the bundle.
     pub(crate) content_offsets: Vec<(ContentId, u64)>,

@@ -1,11 +1,11 @@
 //! Verified reads from one bundle file. A *content* is the data of one file in the bundle. All file
-//! access blocks.
+//! access is blocking.
 
 use super::format::{self, BLOCK_BYTES, ByteRange, CHECKSUM_BYTES, DATA_OFFSET, Verifier};
 use super::{BundleError, lock};
 use crate::env::{DirectoryHandle, File};
 use crate::limits::{
-    ALWAYS_VERIFIED_BYTES_MAX, HASHED_ON_READ_BYTES_MAX, LOG_READ_BYTES_MAX, VERIFICATION_TTL_MS,
+    ALWAYS_VERIFIED_BYTES_MAX, BUNDLE_READ_BYTES_MAX, HASHED_ON_READ_BYTES_MAX, VERIFICATION_TTL_MS,
 };
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,6 +38,7 @@ impl From<io::Error> for ReadFault {
 
 /// The file of a completely written bundle.
 pub(super) struct BundleFile {
+    /// The bundle's id within its store.
     pub(super) number: u64,
     pub(super) name: String,
     directory: Arc<dyn DirectoryHandle>,
@@ -121,9 +122,9 @@ impl BundleFile {
         })
     }
 
-    /// Like [`BundleFile::verify`], but for a large bundle skips recently verified contents if the
-    /// file has not changed since. Otherwise each job of a parameter sweep would read all of its
-    /// code.
+    /// Like [`BundleFile::verify`], but for a large bundle, skips the contents that were verified
+    /// recently, unless the file has changed since. Otherwise each submission of a parameter sweep
+    /// would read all of its code again.
     pub(super) fn verify_unless_recent(
         &self,
         contents: &[(Hash, ByteRange)],
@@ -180,14 +181,15 @@ impl BundleFile {
         Ok(data.slice(start..start + range.len as usize))
     }
 
-    /// Hashes the contents that overlap a range, unless an earlier read has done so.
+    /// Checks the hash of each content that overlaps a range, unless an earlier read has done so or
+    /// the content is too large.
     fn hash_overlapping_contents(
         &self,
         file: &dyn File,
         range: ByteRange,
     ) -> Result<(), ReadFault> {
-        let mut guard = lock(&self.unhashed_contents);
-        if guard.is_none() {
+        let mut unhashed_guard = lock(&self.unhashed_contents);
+        if unhashed_guard.is_none() {
             let (table, _) =
                 format::read_table_and_last_use(file)?.ok_or_else(damaged_table_fault)?;
             let should_hash = |content_range: &ByteRange| {
@@ -198,15 +200,15 @@ impl BundleFile {
             let contents_by_end = contents.map(|(hash, content_range)| {
                 (content_range.offset + content_range.len, (hash, content_range))
             });
-            *guard = Some(contents_by_end.collect());
+            *unhashed_guard = Some(contents_by_end.collect());
         }
-        let unhashed_contents = guard.get_or_insert_default();
-        while let Some((&end, &(hash, content_range))) =
+        let unhashed_contents = unhashed_guard.get_or_insert_default();
+        while let Some((&end_offset, &(hash, content_range))) =
             unhashed_contents.range(range.offset + 1..).next()
             && content_range.offset < range.offset + range.len
         {
             check_hash(file, hash, content_range)?;
-            unhashed_contents.remove(&end);
+            unhashed_contents.remove(&end_offset);
         }
         Ok(())
     }
@@ -267,12 +269,14 @@ pub(super) fn check_hash(file: &dyn File, hash: Hash, range: ByteRange) -> Resul
     if hasher.finish() == hash { Ok(()) } else { Err(hash_mismatch_fault(&hash)) }
 }
 
-/// Splits a range into pieces that fit into memory.
+/// Splits a range into pieces of at most `BUNDLE_READ_BYTES_MAX`.
 pub(super) fn split_range(range: ByteRange) -> impl Iterator<Item = ByteRange> {
     let end = range.offset + range.len;
-    let piece_at =
-        move |offset: u64| ByteRange { offset, len: (end - offset).min(LOG_READ_BYTES_MAX as u64) };
-    (range.offset..end).step_by(LOG_READ_BYTES_MAX).map(piece_at)
+    let piece_at = move |offset: u64| ByteRange {
+        offset,
+        len: (end - offset).min(BUNDLE_READ_BYTES_MAX as u64),
+    };
+    (range.offset..end).step_by(BUNDLE_READ_BYTES_MAX).map(piece_at)
 }
 
 /// Reads a range without verifying it.

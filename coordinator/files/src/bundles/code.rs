@@ -1,7 +1,8 @@
 //! Finds and reads job code.
 //!
 //! A *content* is the data of one file, identified by its hash. A *tree* is a file list with the
-//! contents that it names. The contents of one tree may be spread over several bundles.
+//! contents that it names, and is *complete* if all of them are stored. The contents of one tree
+//! may be spread over several bundles.
 
 use super::bundle_file::{BundleFile, ReadFault};
 use super::format::ByteRange;
@@ -32,8 +33,9 @@ enum VerifyMode {
 }
 
 impl BundleStore {
-    /// Returns the indexes in `contents` of the contents that are damaged, or not stored for this
-    /// owner. The others are marked as used, which protects them from eviction for an hour.
+    /// Verifies `contents`, and returns the indexes of those that are damaged or not stored for
+    /// this owner. The stored ones are marked as used, which protects them from eviction for an
+    /// hour.
     pub async fn verify_and_find_missing(
         &self,
         owner: PrincipalId,
@@ -106,8 +108,10 @@ impl BundleStore {
     ) -> Result<bool, BundleError> {
         self.on_blocking_thread(move |store| {
             let (owner, list_hash) = tree;
-            let Some((list, mut contents)) = store.read_tree_list(tree)? else { return Ok(false) };
-            contents.push(ContentId { sha256: list_hash, len: list.len() as u64 });
+            let Some((file_list, mut contents)) = store.read_tree_list(tree)? else {
+                return Ok(false);
+            };
+            contents.push(ContentId { sha256: list_hash, len: file_list.len() as u64 });
             store.verify_contents(owner, &contents, mode)?;
             Ok(store.with_index(|index, _| missing_indexes(index, owner, &contents))?.is_empty())
         })
@@ -119,19 +123,19 @@ impl BundleStore {
     pub async fn open_tree(&self, tree: TreeId) -> Result<Option<ContentReader>, BundleError> {
         self.on_blocking_thread(move |store| {
             let (owner, _) = tree;
-            let mut known_layout = store.with_index(|index, _| index.cached_layout(tree, None))?;
-            if known_layout.is_none()
-                && let Some((list, contents)) = store.read_tree_list(tree)?
+            let mut stream_layout = store.with_index(|index, _| index.cached_layout(tree, None))?;
+            if stream_layout.is_none()
+                && let Some((file_list, contents)) = store.read_tree_list(tree)?
             {
-                let prefix = Manifest::stream_prefix(&list);
-                known_layout = store.with_index(|index, _| {
+                let prefix = Manifest::stream_prefix(&file_list);
+                stream_layout = store.with_index(|index, _| {
                     let bundle_numbers = bundles_of_tree(index, tree, &contents)?;
                     let layout = build_layout(index, owner, prefix, &contents)?;
                     index.cache_layout(tree, bundle_numbers, &layout);
                     Some(layout)
                 })?;
             }
-            Ok(known_layout.map(|layout| ContentReader { store: store.clone(), layout }))
+            Ok(stream_layout.map(|layout| ContentReader { store: store.clone(), layout }))
         })
         .await
     }
@@ -169,11 +173,12 @@ impl BundleStore {
                 (range.len <= CODE_LIST_BYTES_MAX as u64).then(|| (Arc::clone(bundle), range))
             })?;
             let Some((bundle, range)) = location else { break };
-            if let Some(list) =
+            if let Some(file_list) =
                 self.discard_if_damaged(&bundle, bundle.read_list(list_hash, range))?
             {
-                let contents = Manifest::from_bytes(&list).ok().map(|manifest| manifest.contents());
-                return Ok(contents.map(|contents| (list, contents)));
+                let contents =
+                    Manifest::from_bytes(&file_list).ok().map(|manifest| manifest.contents());
+                return Ok(contents.map(|contents| (file_list, contents)));
             }
         }
         Ok(None)
@@ -183,16 +188,16 @@ impl BundleStore {
     /// complete. Blocks.
     pub(super) fn touch_tree(&self, tree: TreeId) -> io::Result<Option<Bytes>> {
         let (owner, list_hash) = tree;
-        let Some((list, mut contents)) = self.read_tree_list(tree)? else { return Ok(None) };
-        contents.push(ContentId { sha256: list_hash, len: list.len() as u64 });
+        let Some((file_list, mut contents)) = self.read_tree_list(tree)? else { return Ok(None) };
+        contents.push(ContentId { sha256: list_hash, len: file_list.len() as u64 });
         self.with_index(|index, _| {
             index.touch(owner, &contents, self.env.wall_ms());
-            missing_indexes(index, owner, &contents).is_empty().then_some(list)
+            missing_indexes(index, owner, &contents).is_empty().then_some(file_list)
         })
     }
 
-    /// Returns the value of a successful read. If the read found damage, or the bundle was removed,
-    /// discards the damaged data and returns `None`. Blocks.
+    /// Returns the value of a successful read. If the read found damage, discards the damaged data
+    /// and returns `None`. Also returns `None` if the bundle was removed in the meantime. Blocks.
     pub(super) fn discard_if_damaged<T>(
         &self,
         bundle: &BundleFile,
@@ -230,7 +235,7 @@ impl BundleStore {
         })
     }
 
-    /// Verifies those of `contents` that are stored, and discards the damaged ones.
+    /// Verifies the stored ones among `contents`, and discards any that are damaged.
     fn verify_contents(
         &self,
         owner: PrincipalId,

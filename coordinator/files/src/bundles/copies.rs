@@ -1,5 +1,5 @@
 //! Finds and reads copies of job outputs. Each copy is one bundle, which shares no data with other
-//! bundles.
+//! bundles. A copy is identified by its *label*: job, task, attempt, node and output name.
 
 use super::bundle_file::BundleFile;
 use super::format::{ByteRange, DATA_OFFSET};
@@ -20,7 +20,7 @@ use yard_proto::internal::{OutputCopy, OutputSizes};
 use yard_runtime::archive::{ContentId, EntryKind, Manifest};
 use yard_runtime::digest::Hash;
 
-/// The number of copies that a scan lists or removes before it releases the index lock.
+/// The number of copies that are listed or removed each time the index is locked.
 const SCAN_BATCH_LEN: usize = 256;
 
 /// Describes an intact output copy, for the coordinator's inventory.
@@ -70,8 +70,8 @@ impl Index {
         bundles.filter_map(|bundle| Some((bundle, bundle.copy.as_ref()?)))
     }
 
-    /// The output copies of the attempt and node in `first_label`, from that label on. Excludes
-    /// evacuated logs.
+    /// The output copies of the same attempt and node as `first_label`, starting at that label.
+    /// Excludes evacuated logs.
     fn outputs_of(&self, first_label: &CopyLabel) -> impl Iterator<Item = (&Bundle, &CopyInfo)> {
         let assignment_of = |label: &CopyLabel| (label.job, label.task, label.attempt, label.node);
         let assignment = assignment_of(first_label);
@@ -95,15 +95,15 @@ impl BundleStore {
                 let cached_layout = index.cached_layout(tree, Some(bundle.file.number));
                 Some((Arc::clone(&bundle.file), tree, copy.list, cached_layout))
             })?;
-            let Some((bundle, tree, list, cached_layout)) = lookup else { return Ok(None) };
+            let Some((bundle, tree, list_content, cached_layout)) = lookup else { return Ok(None) };
             let layout = match cached_layout {
                 Some(layout) => layout,
                 None => {
-                    let Some(list_bytes) = store.read_copy_list(&bundle, list)? else {
+                    let Some(list_bytes) = store.read_copy_list(&bundle, list_content)? else {
                         return Ok(None);
                     };
                     let mut layout = Layout::new(Manifest::stream_prefix(&list_bytes));
-                    let contents_offset = DATA_OFFSET + list.len;
+                    let contents_offset = DATA_OFFSET + list_content.len;
                     layout.push(
                         &bundle,
                         ByteRange {
@@ -118,19 +118,22 @@ impl BundleStore {
                     layout
                 }
             };
-            Ok(Some((list.sha256, Arc::new(ContentReader { store: store.clone(), layout }))))
+            Ok(Some((
+                list_content.sha256,
+                Arc::new(ContentReader { store: store.clone(), layout }),
+            )))
         })
         .await
     }
 
-    /// Returns whether this version of an evacuated copy is already stored. If it is not, removes
-    /// expired copies, and fails unless a copy of `copy_bytes` would fit.
+    /// Returns whether this version of an evacuated copy is already stored. If it is not, also
+    /// removes expired copies, and fails unless a copy of `copy_bytes` would fit.
     pub async fn probe_evacuated(
         &self,
         owner: PrincipalId,
         (label, version): (CopyLabel, Hash),
         copy_bytes: u64,
-        share: EvacuationShare,
+        quota: EvacuationShare,
     ) -> Result<bool, BundleError> {
         self.on_blocking_thread(move |store| {
             store.with_index(|index, directory| {
@@ -141,7 +144,7 @@ impl BundleStore {
                 index.remove_expired(store.env.wall_ms());
                 let required_usage = Usage { bundles: 1, contents: 1, bytes: copy_bytes };
                 index
-                    .check_evacuated_fits(&**directory, owner, required_usage, share)
+                    .check_evacuated_fits(&**directory, owner, required_usage, quota)
                     .map(|()| false)
             })?
         })
@@ -172,8 +175,8 @@ impl BundleStore {
         .await
     }
 
-    /// Returns the owner of an intact copy, its evacuation pin, and the time at which it was first
-    /// stored.
+    /// Returns an intact copy's owner, its retention data if it is evacuated, and the wall-clock
+    /// time at which it was first stored.
     pub async fn describe_copy(
         &self,
         label: CopyLabel,
@@ -187,7 +190,8 @@ impl BundleStore {
         .await
     }
 
-    /// Reads a copy from the disk, marks it if it is damaged, and returns whether it is intact.
+    /// Reads a copy from the disk, and returns whether it is intact. If it is not, marks it as
+    /// damaged.
     pub async fn verify_copy(&self, label: CopyLabel) -> Result<bool, BundleError> {
         self.on_blocking_thread(move |store| {
             let file = store.with_index(|index, _| {
@@ -212,8 +216,8 @@ impl BundleStore {
                 index.copies_from(after_label.map_or(Bound::Unbounded, Bound::Excluded))
             {
                 let Some(pin) = copy.pin.clone().filter(|_| !copy.is_damaged) else { continue };
-                // 256 bytes is an upper bound on the size of the other fields.
-                page_bytes += 256 + pin.listing.len();
+                let other_fields_bytes_max = 256;
+                page_bytes += other_fields_bytes_max + pin.listing.len();
                 page.push(EvacuatedCopy { label: copy.label.clone(), owner: bundle.owner, pin });
                 if page_bytes >= EVACUATED_PAGE_BYTES {
                     break;
@@ -225,9 +229,10 @@ impl BundleStore {
             .await
     }
 
-    /// Returns the listing of an attempt's outputs that `label.node` uploaded with its evacuated
-    /// logs. Attempt number 0 selects all attempts of the job, and returns only the rows that need
-    /// a warning. Returns `None` if this coordinator has no such listing.
+    /// Returns an attempt's output listing (the name and size of each output), which `label.node`
+    /// uploaded with its evacuated logs. If the label's attempt number is 0, covers all attempts of
+    /// the job, but returns only the rows that need a warning. Returns `None` if this coordinator
+    /// has no such listing.
     pub async fn evacuated_listing(
         &self,
         label: CopyLabel,
@@ -268,8 +273,8 @@ impl BundleStore {
                     .collect()
             })?;
             let mut copies = Vec::new();
-            for (file, list, stored_copy) in intact_copies {
-                let Some(list_bytes) = store.read_copy_list(&file, list)? else { continue };
+            for (file, list_content, stored_copy) in intact_copies {
+                let Some(list_bytes) = store.read_copy_list(&file, list_content)? else { continue };
                 let Ok(manifest) = Manifest::from_bytes(&list_bytes) else { continue };
                 let files =
                     manifest.entries().iter().filter(|entry| entry.kind != EntryKind::Directory);
@@ -296,7 +301,8 @@ impl BundleStore {
         .await
     }
 
-    /// Sets the nodes that still serve their own outputs. Only copies from these nodes are evicted.
+    /// Sets the nodes that still serve their own outputs. Only copies from these nodes may be
+    /// evicted, since any other copy may be the last one.
     pub async fn set_serving_nodes(&self, nodes: BTreeSet<NodeId>) -> Result<(), BundleError> {
         self.on_blocking_thread(move |store| {
             Ok(store.with_index(|index, _| index.serving_nodes = nodes)?)
@@ -334,24 +340,31 @@ impl BundleStore {
         .await
     }
 
-    fn read_copy_list(&self, bundle: &BundleFile, list: ContentId) -> io::Result<Option<Bytes>> {
+    fn read_copy_list(
+        &self,
+        bundle: &BundleFile,
+        list_content: ContentId,
+    ) -> io::Result<Option<Bytes>> {
         self.discard_if_damaged(
             bundle,
-            bundle.read_list(list.sha256, ByteRange { offset: DATA_OFFSET, len: list.len }),
+            bundle.read_list(
+                list_content.sha256,
+                ByteRange { offset: DATA_OFFSET, len: list_content.len },
+            ),
         )
     }
 }
 
 fn inventory_entry(bundle: &Bundle, copy: &CopyInfo) -> StoredCopy {
-    let pinned_until_wall_ms = copy.pin.as_ref().map(|pin| pin.expires_wall_ms);
+    let evacuated_expires_wall_ms = copy.pin.as_ref().map(|pin| pin.expires_wall_ms);
     StoredCopy {
         label: copy.label.clone(),
         owner: bundle.owner,
         list_hash: copy.list.sha256,
         bytes: bundle.usage.bytes,
         stored_wall_ms: bundle.used_at_ms,
-        is_evacuated: pinned_until_wall_ms.is_some(),
-        expires_wall_ms: pinned_until_wall_ms
+        is_evacuated: evacuated_expires_wall_ms.is_some(),
+        expires_wall_ms: evacuated_expires_wall_ms
             .unwrap_or(bundle.used_at_ms.saturating_add(BUNDLE_RETENTION_MS)),
     }
 }

@@ -1,6 +1,6 @@
-//! The damage record of an output copy: a small file next to the copy's bundle. The record
-//! identifies the copy after a restart, even if the bundle is missing or its table of contents is
-//! damaged. File access blocks.
+//! The damage record of an output copy: a small file that is written next to the copy's bundle when
+//! damage is found. The record identifies the copy after a restart, even if the bundle is missing
+//! or its table of contents is damaged. All file access is blocking.
 
 use super::format::{DATA_OFFSET, Metadata, Table};
 use super::index::{Bundle, CopyInfo};

@@ -18,8 +18,8 @@ pub struct FileList {
 }
 
 impl FileList {
-    /// Parses a manifest whose file data begins at `offset` in the stream. Returns `None` if the
-    /// manifest is invalid.
+    /// Parses an encoded file list (a `Manifest`). `offset` is the position in the stream at which
+    /// the first file's data begins. Returns `None` if the list is invalid.
     pub fn parse(bytes: &[u8], mut offset: u64) -> Option<FileList> {
         let manifest = Manifest::from_bytes(bytes).ok()?;
         let mut offsets = BTreeMap::new();

@@ -17,7 +17,7 @@
 
 use super::BundleError;
 use crate::env::{DirectoryHandle, File};
-use crate::limits::{EVACUATED_FILES_MAX, LISTING_BYTES_MAX, LOG_FLUSH_BYTES_MAX};
+use crate::limits::{BUNDLE_UNFLUSHED_BYTES_MAX, EVACUATED_FILES_MAX, LISTING_BYTES_MAX};
 use minicbor::{Decode, Encode};
 use std::io;
 use std::sync::Arc;
@@ -42,7 +42,8 @@ pub(super) const CHECKSUM_BYTES: u64 = 4;
 const TRAILER_BYTES: usize = 16;
 /// An upper bound on the size of one content's entry in the table.
 pub(super) const TABLE_ENTRY_BYTES: u64 = 64;
-/// The size of the largest valid table, that of an evacuated copy: an entry per file, and the pin.
+/// The size of the largest valid table, that of an evacuated copy: an entry per file, 16 more
+/// entries to allow for the other fields, and the output listing.
 const TABLE_BYTES_MAX: usize = 64 * (EVACUATED_FILES_MAX + 16) + LISTING_BYTES_MAX;
 
 /// The table of contents of a bundle.
@@ -62,8 +63,8 @@ pub(super) struct Table {
     pub(super) pin: Option<EvacuationPin>,
 }
 
-/// Marks an evacuated copy, which is never evicted because its node is about to be deleted, or
-/// already is.
+/// Protects an evacuated copy from eviction, because its node is deleted or about to be. It is
+/// unrelated to the pin of an image.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct EvacuationPin {
     /// When the copy expires, in milliseconds since 1970.
@@ -72,12 +73,14 @@ pub struct EvacuationPin {
     /// The agent's fingerprint of the files, which identifies this version of them.
     #[cbor(n(1), with = "minicbor::bytes")]
     pub version: Hash,
-    /// For logs: the attempt's encoded `OutputSizes`. Empty for an output.
+    /// For evacuated logs: the names and sizes of the attempt's outputs, as an encoded
+    /// `OutputSizes`. Empty for an output.
     #[cbor(n(2), with = "minicbor::bytes")]
     pub listing: Vec<u8>,
 }
 
-/// Identifies a copy: one output, or the evacuated logs, of one attempt on one node.
+/// Identifies a copy. It covers one attempt on one node, and holds either one output or the
+/// evacuated logs.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct CopyLabel {
     /// The job.
@@ -92,7 +95,7 @@ pub struct CopyLabel {
     /// The node that wrote the files.
     #[n(3)]
     pub node: NodeId,
-    /// The name of the output.
+    /// The name of the output, or `EVACUATED_LOGS` for logs.
     #[n(4)]
     pub name: String,
 }
@@ -133,7 +136,8 @@ impl Table {
         self.contents.iter().fold(0, |total: u64, content| total.saturating_add(content.len))
     }
 
-    /// The size that counts against limits: that of the file, without its block checksums.
+    /// The size that counts against limits: an upper bound on the file's size without its block
+    /// checksums.
     pub(super) fn charged_bytes(&self) -> u64 {
         let listing_bytes = self.pin.as_ref().map_or(0, |pin| pin.listing.len() as u64);
         let table_bytes = TABLE_ENTRY_BYTES * (self.contents.len() as u64 + 1) + listing_bytes;
@@ -177,7 +181,7 @@ pub(super) fn read_metadata(file: &dyn File) -> io::Result<Option<Metadata>> {
     let Ok(table) = minicbor::decode::<Table>(&bytes) else { return Ok(None) };
     let mut header = [0; DAMAGE_MARK_OFFSET as usize + DAMAGE_MARK.len()];
     file.read_at(0, &mut header)?;
-    // The first two words are the magic number.
+    // The first two `u32` values are the magic number.
     let [_, _, time_low, time_high, checksum] = le_u32s(&header);
     let is_last_use_intact = crc32fast::hash(&header[..LAST_USE_RECORD_BYTES - 4]) == checksum;
     Ok(Some(Metadata {
@@ -319,8 +323,9 @@ impl Writer {
             }
             data = rest;
         }
-        if self.unflushed_bytes >= LOG_FLUSH_BYTES_MAX {
-            // Flush in pieces, so that a flush of the Raft log never waits behind a whole bundle.
+        if self.unflushed_bytes >= BUNDLE_UNFLUSHED_BYTES_MAX {
+            // Flush periodically, so that a flush of the Raft log never waits behind a whole
+            // bundle.
             self.file.sync()?;
             self.unflushed_bytes = 0;
         }

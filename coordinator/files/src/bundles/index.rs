@@ -27,7 +27,7 @@ pub(super) const USE_PERSIST_INTERVAL_MS: u64 = 10 * 60 * 1_000;
 pub(super) struct Bundle {
     pub(super) owner: PrincipalId,
     pub(super) usage: Usage,
-    /// The time of the latest use of any of its contents.
+    /// The wall-clock time of the latest use of any of its contents.
     pub(super) used_at_ms: u64,
     /// The time of last use that is recorded in the file.
     persisted_used_at_ms: u64,
@@ -44,6 +44,7 @@ pub(super) struct CopyInfo {
     pub(super) label: CopyLabel,
     /// The hash and length of the file list, which is the first content in the bundle.
     pub(super) list: ContentId,
+    /// Present for an evacuated copy, which must not be evicted.
     pub(super) pin: Option<EvacuationPin>,
     /// A damaged copy is not deleted, since it may be the last one. It no longer counts as stored,
     /// but its intact files can be read until it is replaced.
@@ -64,9 +65,9 @@ pub(super) struct Account {
     pub(super) usage: Usage,
     /// The usage of evacuated copies, which have their own limits.
     pub(super) evacuated_usage: Usage,
-    /// The complete bundles except evacuated copies, in eviction order, as (time of last use
-    /// divided by the use granularity, bundle number). On a tie, the newer bundle is evicted first,
-    /// because its trees may depend on contents of the older one.
+    /// The completely written bundles, except evacuated copies, in eviction order. Each element is
+    /// the time of last use divided by `use_granularity_ms`, and the bundle number. On a tie, the
+    /// newer bundle is evicted first, because its trees may depend on contents of the older one.
     pub(super) eviction_order: BTreeSet<(u64, Reverse<u64>)>,
 }
 
@@ -92,23 +93,26 @@ pub(super) struct Index {
     pub(super) copies_by_label: BTreeMap<CopyLabel, u64>,
     /// The evacuated copies, as (time of expiry, bundle number).
     expiry_queue: BTreeSet<(u64, u64)>,
-    /// A cache of the trees that were found complete, with the bundles that held them.
+    /// A cache of the trees whose contents were all found, with the numbers of the bundles that
+    /// store them.
     pub(super) complete_trees: BTreeMap<TreeId, BTreeSet<u64>>,
-    /// The layouts of recently read trees, each with the bundles that it refers to. They are cached
-    /// because a download requests each piece separately.
+    /// The stream layouts of recently read trees, each with the numbers of the bundles that it
+    /// refers to. They are cached because a download requests each piece of a stream separately.
     layouts: VecDeque<(TreeId, BTreeSet<u64>, Arc<Layout>)>,
     next_bundle_number: u64,
     /// The files of removed bundles, which are deleted once the lock is released.
     pub(super) trash: Vec<String>,
     /// The files of copies that are too damaged to be identified, each with its time of expiry.
     unidentified_copies: BTreeMap<String, u64>,
-    /// When the directory was scanned.
+    /// The wall-clock time at which the directory was scanned.
     pub(super) opened_at_ms: u64,
     /// The code trees of unfinished jobs.
     pub(super) needed_trees: BTreeSet<TreeId>,
-    /// When all of `needed_trees` were last marked as used; 0 if they never were.
+    /// The wall-clock time at which all of `needed_trees` were last marked as used; 0 if they never
+    /// were.
     pub(super) needed_trees_touched_at_ms: u64,
-    /// The nodes that still serve their outputs. A copy from any other node may be the last one.
+    /// The nodes that still serve their outputs. A copy of any other node's output may be the last
+    /// one.
     pub(super) serving_nodes: BTreeSet<NodeId>,
 }
 
@@ -125,11 +129,11 @@ impl Account {
 }
 
 impl Index {
-    pub(super) fn new(path: PathBuf, limits: StoreLimits) -> Index {
+    pub(super) fn new(path: PathBuf, settings: StoreLimits) -> Index {
         Index {
             path,
             directory: None,
-            limits,
+            limits: settings,
             bundles: BTreeMap::new(),
             reservations: BTreeMap::new(),
             accounts: BTreeMap::new(),
@@ -303,11 +307,11 @@ impl Index {
             table.data_bytes(),
             has_checksums,
         );
-        let mut hashes = Vec::new();
+        let mut content_hashes = Vec::new();
         for (hash, range) in table.content_ranges().filter(|_| table.label.is_none()) {
             self.content_entries_by_key
                 .insert((owner, hash, number), ContentEntry { range, used_at_ms });
-            hashes.push(hash);
+            content_hashes.push(hash);
         }
         let label_and_list = table.label.zip(table.contents.first().copied());
         let copy = label_and_list.map(|(label, list)| CopyInfo {
@@ -324,7 +328,7 @@ impl Index {
             used_at_ms,
             persisted_used_at_ms: used_at_ms,
             file,
-            hashes,
+            hashes: content_hashes,
             copy,
         };
         let account = self.accounts.entry(owner).or_default();
@@ -410,7 +414,7 @@ impl Index {
         }
     }
 
-    /// The bundles that have a content, as (bundle number, entry). Reads use the first one.
+    /// Each location of a content, as (bundle number, entry). Reads use the first one.
     pub(super) fn content_entries(
         &self,
         owner: PrincipalId,
@@ -460,8 +464,7 @@ impl Index {
             eviction_order.insert((bundle.used_at_ms / granularity_ms, Reverse(number)));
             if bundle.used_at_ms - bundle.persisted_used_at_ms >= USE_PERSIST_INTERVAL_MS {
                 bundle.persisted_used_at_ms = bundle.used_at_ms;
-                // Ignore errors: the only effect is that the bundle expires earlier after a
-                // restart.
+                // Ignore errors: at worst, the bundle expires earlier after a restart.
                 let _ =
                     bundle.file.open().and_then(|file| format::write_last_use(&*file, now_wall_ms));
             }
@@ -482,7 +485,8 @@ impl Index {
         Some(Arc::clone(layout))
     }
 
-    /// Caches the layout of a tree, at most until one of its bundles is removed.
+    /// Caches the layout of a tree. The entry is dropped when one of its bundles is removed, or
+    /// when the cache is full.
     pub(super) fn cache_layout(
         &mut self,
         tree: TreeId,

@@ -1,20 +1,20 @@
 //! Job code and copies of outputs on a coordinator's disk, outside of the Raft log.
 //!
-//! Each upload is stored as one file, a *bundle*, so that two thousand files cost one flush. A
-//! bundle holds a file list and the *contents* (file data, identified by hash) that the coordinator
-//! lacked. A file list together with the contents that it names is a *tree*.
+//! Each upload is stored as one file, a *bundle*, so that even thousands of files cost only one
+//! flush. A bundle holds a file list, and those *contents* (file data, identified by hash) that the
+//! coordinator did not have yet. A file list together with the contents that it names is a *tree*.
 //!
 //! **Invariants.**
 //! - A bundle gets its final name only after all of it is on the disk and each hash is verified.
 //! - Reads are verified. Damaged data counts as missing. Damaged code is discarded; a damaged
 //!   output copy is kept until it is replaced, because it may be the last one.
 //! - Code is identified by owner and hash: an upload reveals nothing about another user's files.
-//! - The code of unfinished jobs is never evicted. The rest is a cache with limits, which leaves
-//!   free space for the Raft log. Eviction starts with the user who stores the most
-//!   (docs/adr/0066).
+//! - The code of unfinished jobs is never evicted. Other code and ordinary output copies form a
+//!   cache, whose limits leave free space for the Raft log. Eviction starts with the user who
+//!   stores the most (docs/adr/0066).
 //! - An evacuated copy is kept until it expires or its job is removed. One that does not fit is
 //!   refused (docs/adr/0064).
-//! - Bundle data is not read or written, and files are not deleted, under the index lock.
+//! - While the index is locked, no bundle data is read or written, and no file is deleted.
 
 mod backup;
 mod bundle_file;
@@ -82,13 +82,13 @@ pub struct StoreLimits {
 }
 
 impl StoreLimits {
-    /// Returns these limits with the given space for evacuated copies.
+    /// Returns these settings with the given limit on evacuated copies.
     pub fn with_evacuated_bytes_max(self, evacuated_bytes_max: u64) -> StoreLimits {
         StoreLimits { evacuated_bytes_max, ..self }
     }
 }
 
-/// The limits of the store for job code.
+/// The settings of the store for job code.
 pub const CODE_LIMITS: StoreLimits = StoreLimits {
     file_prefix: "code",
     is_code: true,
@@ -107,9 +107,9 @@ pub const CODE_LIMITS: StoreLimits = StoreLimits {
     free_bytes_min: BUNDLES_FREE_BYTES_MIN,
     evacuated_bytes_max: 0,
 };
-/// The limits of the store for output copies. Copies share no contents, so the oldest copy is
-/// evicted to make space for a new one. A copy whose node no longer serves the output is not
-/// evicted.
+/// The settings of the store for output copies. Copies have no contents in common, so the oldest
+/// copy can be evicted to make space for a new one. A copy whose node no longer serves the output
+/// is not evicted.
 pub const OUTPUT_LIMITS: StoreLimits = StoreLimits {
     file_prefix: "output",
     is_code: false,
@@ -127,10 +127,11 @@ pub enum BundleError {
     /// The upload does not fit.
     #[error("not enough space: {0}")]
     Full(Shortage),
-    /// A content does not match this hash from the file list.
+    /// A file's data does not match this hash, which the file list declares for it.
     #[error("a file arrived damaged: its SHA-256 is not {}", hex(.0))]
     Damaged(Hash),
-    /// The upload is longer or shorter than its file list declares.
+    /// The upload is longer or shorter than its file list declares, or was continued after a
+    /// failure.
     #[error("the size of the upload does not match its file list")]
     LengthMismatch,
 }
@@ -160,10 +161,10 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl BundleStore {
     /// Creates a store for the directory at `path`, which is opened or created on first use.
-    pub fn new(path: PathBuf, env: Arc<dyn Env>, limits: StoreLimits) -> BundleStore {
+    pub fn new(path: PathBuf, env: Arc<dyn Env>, settings: StoreLimits) -> BundleStore {
         BundleStore {
             env,
-            index: Arc::new(Mutex::new(Index::new(path, limits))),
+            index: Arc::new(Mutex::new(Index::new(path, settings))),
             read_permits: Arc::new(Semaphore::new(CODE_READERS_MAX)),
             evacuation_write_permits: Arc::new(Semaphore::new(EVACUATED_WRITERS_MAX)),
             rewrite_lock: Arc::default(),

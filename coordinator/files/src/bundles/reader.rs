@@ -4,7 +4,7 @@ use super::BundleStore;
 use super::bundle_file::BundleFile;
 use super::format::ByteRange;
 use crate::env::{Env, run_blocking};
-use crate::limits::LOG_READ_BYTES_MAX;
+use crate::limits::BUNDLE_READ_BYTES_MAX;
 use bytes::Bytes;
 use std::io;
 use std::sync::Arc;
@@ -15,7 +15,8 @@ pub struct ContentReader {
     pub(super) layout: Arc<Layout>,
 }
 
-/// Maps a stream to storage: a prefix in memory, followed by ranges of bundles.
+/// Maps a stream to storage. The stream is a prefix in memory, such as an archive header, followed
+/// by ranges of bundles.
 pub(super) struct Layout {
     prefix: Bytes,
     parts: Vec<Part>,
@@ -88,7 +89,7 @@ impl ContentReader {
             parts.partition_point(|part| part.stream_offset + part.range.len <= offset);
         let part = parts.get(part_index).ok_or(io::ErrorKind::UnexpectedEof)?;
         let offset_in_part = offset - part.stream_offset;
-        let len = (part.range.len - offset_in_part).min(LOG_READ_BYTES_MAX as u64);
+        let len = (part.range.len - offset_in_part).min(BUNDLE_READ_BYTES_MAX as u64);
         let result =
             part.bundle.read(ByteRange { offset: part.range.offset + offset_in_part, len });
         result.map_err(|fault| self.store.handle_read_fault(&part.bundle, fault))
@@ -101,6 +102,6 @@ impl ContentReader {
         }
         let prefix = &self.layout.prefix;
         let start = usize::try_from(offset).ok().filter(|start| *start < prefix.len())?;
-        Some(prefix.slice(start..prefix.len().min(start + LOG_READ_BYTES_MAX)))
+        Some(prefix.slice(start..prefix.len().min(start + BUNDLE_READ_BYTES_MAX)))
     }
 }

@@ -39,7 +39,8 @@ impl BundleStore {
         .await
     }
 
-    /// Marks the needed trees as used: new ones immediately, and all of them every few minutes.
+    /// Marks the needed trees (the code of unfinished jobs) as used: new ones immediately, and all
+    /// of them every few minutes.
     fn refresh_needed_trees(&self, needed_trees: BTreeSet<TreeId>) -> io::Result<()> {
         let now_wall_ms = self.env.wall_ms();
         let (is_full_refresh_due, trees_to_touch) = self.with_index(|index, _| {
@@ -62,8 +63,8 @@ impl BundleStore {
         })
     }
 
-    /// Removes expired bundles, and evicts others if the disk has filled up, because the Raft log
-    /// has priority.
+    /// Removes expired bundles. If the disk is nearly full, also evicts others, so that the Raft
+    /// log has space.
     fn expire_and_evict(&self) -> Result<(), BundleError> {
         let now_wall_ms = self.env.wall_ms();
         self.with_index(|index, _| {
@@ -77,17 +78,17 @@ impl BundleStore {
         })?;
         let (to_compact, cutoff_wall_ms) = self.with_index(|index, directory| {
             let cutoff_wall_ms = index.protected_since_wall_ms(now_wall_ms);
-            // An empty request on behalf of no user: it only restores the disk's free space.
-            let request =
-                index.space_request(&**directory, PrincipalId(u32::MAX), Usage::default())?;
+            // Request no space, for no user: eviction then only restores the disk's free space.
+            let no_user = PrincipalId(u32::MAX);
+            let request = index.space_request(&**directory, no_user, Usage::default())?;
             let fallback_request =
                 SpaceRequest { free_bytes_min: FALLBACK_FREE_BYTES_MIN, ..request };
-            let plan = index
+            let eviction_plan = index
                 .plan_eviction(request, cutoff_wall_ms)
                 .or_else(|_| index.plan_eviction(fallback_request, cutoff_wall_ms));
-            let plan = plan.unwrap_or_default();
-            plan.to_remove.iter().for_each(|number| index.remove_bundle(*number));
-            Ok::<_, io::Error>((plan.to_compact, cutoff_wall_ms))
+            let eviction_plan = eviction_plan.unwrap_or_default();
+            eviction_plan.to_remove.iter().for_each(|number| index.remove_bundle(*number));
+            Ok::<_, io::Error>((eviction_plan.to_compact, cutoff_wall_ms))
         })??;
         self.compact(&to_compact, cutoff_wall_ms)
     }
@@ -103,15 +104,19 @@ impl BundleStore {
                 self.with_index(|index, directory| {
                     let request = index.space_request(&**directory, owner, required_usage)?;
                     let cutoff_wall_ms = index.protected_since_wall_ms(now_wall_ms);
-                    let plan =
+                    let eviction_plan =
                         index.plan_eviction(request, cutoff_wall_ms).map_err(BundleError::Full)?;
-                    plan.to_remove.iter().for_each(|number| index.remove_bundle(*number));
+                    eviction_plan.to_remove.iter().for_each(|number| index.remove_bundle(*number));
                     // Create the bundle under the same lock, so that no other upload takes the
                     // space.
-                    let table = pending_table.take_if(|_| plan.to_compact.is_empty());
+                    let table = pending_table.take_if(|_| eviction_plan.to_compact.is_empty());
                     let creation_result =
                         table.map(|table| index.create(&**directory, table, now_wall_ms));
-                    Ok::<_, BundleError>((creation_result, plan.to_compact, cutoff_wall_ms))
+                    Ok::<_, BundleError>((
+                        creation_result,
+                        eviction_plan.to_compact,
+                        cutoff_wall_ms,
+                    ))
                 })??;
             if let Some(creation_result) = creation_result {
                 return creation_result;
@@ -150,7 +155,8 @@ impl BundleStore {
             .try_for_each(|(owner, (_, batch))| self.rewrite(owner, batch, cutoff_wall_ms))
     }
 
-    /// Copies the intact live contents of `sources` to one new bundle, and removes the sources.
+    /// Copies the live contents of `sources`, except damaged ones, to one new bundle. Then removes
+    /// the sources.
     fn rewrite(
         &self,
         owner: PrincipalId,
@@ -183,8 +189,8 @@ impl BundleStore {
         }
         self.with_index(|index, _| {
             for number in sources.iter().map(|source| source.file.number) {
-                // Keep the source if an upload has begun to use another of its contents in the
-                // meantime.
+                // Keep the source if, in the meantime, an upload has begun to use one of its
+                // contents that was not copied.
                 let is_replaced = index.bundles.get(&number).is_some_and(|bundle| {
                     index
                         .live_contents(bundle, cutoff_wall_ms)
@@ -218,7 +224,7 @@ impl BundleStore {
     }
 
     /// Discards the damaged files of a code bundle, or marks an output copy as damaged. Returns
-    /// false if the bundle had already been removed.
+    /// whether the bundle was still stored.
     fn handle_damage(&self, file: &BundleFile, cause: &str) -> io::Result<bool> {
         let _rewrite_guard = lock(&self.rewrite_lock);
         let number = file.number;
@@ -226,12 +232,14 @@ impl BundleStore {
         if !self.with_index(|index, _| index.limits.is_code)? {
             return self.mark_copy_damaged(file, cause);
         }
-        // With a cutoff time of 0, all contents count as in use.
-        let owner_and_source = self.with_index(|index, _| prepare_rewrite(index, number, 0))?;
+        // With this cutoff, all contents count as in use.
+        let cutoff_wall_ms = 0;
+        let owner_and_source =
+            self.with_index(|index, _| prepare_rewrite(index, number, cutoff_wall_ms))?;
         let Some((owner, source)) = owner_and_source else { return Ok(false) };
         tracing::error!(name, cause, "discarding a damaged code bundle");
         // Keep the intact contents, which may be all that other jobs need.
-        if let Err(error) = self.rewrite(owner, vec![source], 0) {
+        if let Err(error) = self.rewrite(owner, vec![source], cutoff_wall_ms) {
             tracing::warn!(name, %error, "cannot keep the intact files of a code bundle");
         }
         self.with_index(|index, _| index.remove_bundle(number))?;
@@ -239,12 +247,13 @@ impl BundleStore {
         Ok(true)
     }
 
-    /// Marks an output copy as damaged, in the index and on the disk. Returns false if the copy had
-    /// already been removed.
+    /// Marks an output copy as damaged, in the index and on the disk. Returns whether the copy was
+    /// still stored.
     fn mark_copy_damaged(&self, file: &BundleFile, cause: &str) -> io::Result<bool> {
         let number = file.number;
         let name = &file.name;
-        // `None`: the copy was removed. `Some(None)`: it is already marked.
+        // The result is `None` if the copy was removed, and `Some(None)` if it is already marked.
+        // Otherwise it has the damage record to write.
         let lookup = self.with_index(|index, directory| {
             let copy = index.bundles.get_mut(&number)?.copy.as_mut()?;
             if std::mem::replace(&mut copy.is_damaged, true) {
@@ -259,15 +268,16 @@ impl BundleStore {
         })?;
         let Some(pending_record) = lookup else { return Ok(false) };
         let Some((directory, record_name, record)) = pending_record else { return Ok(true) };
-        // Either write suffices: the mark needs no free space, and the record needs no readable
-        // bundle.
+        // The damage is recorded twice, and either write suffices: the mark inside the bundle needs
+        // no free space, and the separate record file needs no readable bundle.
         let mark_result = file.open().and_then(|file| format::mark_damaged(&*file));
         let record_result =
             record.and_then(|bytes| damage_record::write(&*directory, &record_name, &bytes));
         if let Err(error) = mark_result.or(record_result) {
             tracing::warn!(name, %error, "cannot record that an output copy is damaged");
         }
-        // If a repair replaced the copy before its record was written, the record is now stale.
+        // If an intact copy replaced this one before the record was written, the record is now
+        // stale.
         self.with_index(|index, _| {
             if !index.bundles.contains_key(&number) {
                 index.trash.push(record_name);

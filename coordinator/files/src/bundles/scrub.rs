@@ -1,5 +1,5 @@
-//! The scrub: a slow background pass that verifies all stored bundles, so that damage is repaired
-//! before the data is needed.
+//! The scrub: a slow background pass that verifies all stored bundles, so that damaged data is
+//! found, and can be replaced, before it is needed.
 
 use super::bundle_file::{BundleFile, ReadFault, Scan};
 use super::{BundleError, BundleStore};
@@ -12,7 +12,7 @@ use tokio::time::sleep;
 pub(crate) const INITIAL_DELAY: Duration = Duration::from_secs(60);
 /// The pause between two passes.
 pub(crate) const PASS_PAUSE: Duration = Duration::from_secs(6 * 3_600);
-/// The pause after each step. Each bundle takes at least one step.
+/// The pause after each step, which verifies up to `STEP_BYTES` of one bundle.
 pub(crate) const STEP_PAUSE_MS: u64 = 50;
 const STEP_BYTES: u64 = SCRUB_BYTES_PER_SECOND * STEP_PAUSE_MS / 1_000;
 
@@ -33,13 +33,14 @@ impl BundleStore {
         let list_bundle_numbers = |store: &BundleStore| {
             Ok(store.with_index(|index, _| index.bundles.keys().copied().collect::<Vec<u64>>())?)
         };
-        for number in self.on_blocking_thread(list_bundle_numbers).await? {
+        for bundle_number in self.on_blocking_thread(list_bundle_numbers).await? {
             let mut scan = None;
             loop {
-                let step_result =
-                    self.on_blocking_thread(move |store| store.scrub_step(number, scan)).await;
+                let step_result = self
+                    .on_blocking_thread(move |store| store.scrub_step(bundle_number, scan))
+                    .await;
                 scan = step_result.unwrap_or_else(|error| {
-                    tracing::warn!(number, %error, "cannot verify a pack");
+                    tracing::warn!(number = bundle_number, %error, "cannot verify a pack");
                     None
                 });
                 sleep(Duration::from_millis(STEP_PAUSE_MS)).await;
@@ -51,10 +52,15 @@ impl BundleStore {
         Ok(())
     }
 
-    /// Begins or continues the scan of a bundle. Returns `None` once the scan is over.
-    fn scrub_step(&self, number: u64, scan: Option<Scan>) -> Result<Option<Scan>, BundleError> {
+    /// Begins or continues the scan of a bundle. Returns `None` once the scan is complete, has
+    /// found damage, or the bundle is gone.
+    fn scrub_step(
+        &self,
+        bundle_number: u64,
+        scan: Option<Scan>,
+    ) -> Result<Option<Scan>, BundleError> {
         let bundle =
-            self.with_index(|index, _| Some(Arc::clone(&index.bundles.get(&number)?.file)))?;
+            self.with_index(|index, _| Some(Arc::clone(&index.bundles.get(&bundle_number)?.file)))?;
         let Some(bundle) = bundle else { return Ok(None) };
         let scan = scan.map_or_else(|| Scan::begin(Arc::clone(&bundle)), Ok);
         let step_result = scan.and_then(|mut scan| {

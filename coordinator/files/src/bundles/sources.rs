@@ -1,11 +1,11 @@
 //! Chooses the source from which each node downloads when many nodes need the same content, such as
-//! a job's code. The first few read from this coordinator, and each later one reads from a node
-//! that requested the content earlier. The nodes thus form a tree, and no link carries the content
-//! more than a few times, however many nodes there are.
+//! a job's code. The first few nodes read *directly* from this coordinator. Each later one is
+//! *redirected* to a node that requested the content earlier. The nodes thus form a tree, and no
+//! network link carries the content more than a few times, however many nodes there are.
 //!
 //! **Invariants.**
 //! - A node reads only from a node that requested the content earlier, and is redirected at most
-//!   once per download. So no node ever waits for itself.
+//!   once per download. So nodes never wait for each other in a cycle.
 //! - A node reads only from nodes of its own pool, since a firewall may separate pools.
 //! - Serving does not slow down ranks: a node is chosen as a source only during its own download,
 //!   and briefly after it.
@@ -19,11 +19,11 @@ use yard_common::id::{NodeId, PoolId};
 use yard_proto::internal::TreeSource;
 use yard_runtime::digest::Hash;
 
-/// How long after its own download a node is still chosen as a source, in milliseconds. Its ranks
-/// start after that.
+/// How long after its own download a node is still chosen as a source, in milliseconds. The period
+/// is short, because the node's ranks start soon afterwards.
 const SOURCE_GRACE_MS: u64 = 3_000;
-/// How long this coordinator waits after a direct download ends before it takes over a redirected
-/// one, in milliseconds. Downloads of normal speed have finished by then.
+/// The delay between the end of a direct download and this coordinator's takeover of a redirected
+/// one, in milliseconds. Redirected downloads of normal speed finish within this time.
 const TAKEOVER_DELAY_MS: u64 = 2_000;
 
 /// A node that requests a content.
@@ -45,8 +45,8 @@ pub struct RequestingNode {
 struct Reader {
     node: NodeId,
     pool: PoolId,
-    /// Identifies the gRPC call, so that the late end of an old call does not end the node's next
-    /// call.
+    /// Identifies the gRPC call. If a node's old call ends after its next call has begun, the id
+    /// keeps the new call from being marked as ended.
     call_id: u64,
     /// The address at which other nodes can read from this one; `None` if they must not.
     peer_address: Option<TreeSource>,
@@ -127,9 +127,9 @@ impl DownloadTree {
     }
 
     /// Switches a redirected download to this coordinator if possible, and returns whether it did.
-    /// The coordinator must have had a free slot for [`TAKEOVER_DELAY_MS`], and the call must be
-    /// the oldest redirected one that is still open. Thus a slow node does not keep other nodes
-    /// waiting.
+    /// That requires that no direct download has ended for [`TAKEOVER_DELAY_MS`], that a direct
+    /// slot is free, and that the call is the oldest redirected one that is still open. Thus a slow
+    /// source node does not keep other nodes waiting.
     fn try_take_over(&mut self, call_id: u64, now_ms: u64) -> bool {
         if self.direct_reader_count >= CODE_DIRECT_READERS_MAX
             || now_ms < self.direct_ended_at_ms + TAKEOVER_DELAY_MS
@@ -180,7 +180,8 @@ impl DownloadTree {
         self.readers.iter_mut().find(|reader| reader.node == node)
     }
 
-    /// Drops the readers whose grace period is over. Returns whether any readers remain.
+    /// Drops the readers whose download ended at least `SOURCE_GRACE_MS` ago. Returns whether any
+    /// readers remain.
     fn remove_expired(&mut self, now_ms: u64) -> bool {
         self.readers.retain(|reader| {
             reader.ended_at_ms.is_none_or(|ended_at_ms| now_ms < ended_at_ms + SOURCE_GRACE_MS)
@@ -237,8 +238,8 @@ impl DownloadSources {
 }
 
 impl DownloadCall {
-    /// Switches this redirected download to this coordinator if it has had a free slot for long
-    /// enough. Returns whether it did.
+    /// Switches this redirected download to this coordinator, if the coordinator has had capacity
+    /// for another direct download for long enough. Returns whether it did.
     pub fn try_take_over(&self) -> bool {
         let mut downloads = self.sources.lock();
         let now_ms = self.env.boot_ms();

@@ -70,17 +70,18 @@ pub enum Shortage {
     },
     /// The number of evacuated copies, or of their files, would exceed its limit.
     EvacuatedFiles,
-    /// The owner would exceed one user's share of the space for evacuated copies.
+    /// The owner's evacuated copies would exceed one user's quota.
     EvacuatedShare(Limit),
 }
 
-/// The numbers of the bundles to remove or compact, in order to free space.
+/// The bundles to remove or compact in order to free space, by bundle number.
 #[derive(Debug, Default)]
 #[must_use]
 pub(super) struct EvictionPlan {
     /// Bundles in which no content is in use.
     pub(super) to_remove: Vec<u64>,
-    /// Bundles that are removed after their contents in use are copied to a new bundle.
+    /// Bundles that are partly in use. Each is removed after its used contents are copied to a new
+    /// bundle.
     pub(super) to_compact: Vec<u64>,
 }
 
@@ -103,7 +104,7 @@ impl Usage {
         Usage { bundles: 1, contents: table.contents.len(), bytes: table.charged_bytes() }
     }
 
-    /// The first of `limits` that these totals exceed.
+    /// The first limit in `limits` that these totals exceed.
     fn exceeded_limit(self, limits: Usage) -> Option<Limit> {
         if self.bytes > limits.bytes {
             Some(Limit::Bytes(limits.bytes))
@@ -189,7 +190,7 @@ impl Index {
         directory: &dyn DirectoryHandle,
         owner: PrincipalId,
         required_usage: Usage,
-        share: EvacuationShare,
+        quota: EvacuationShare,
     ) -> Result<(), BundleError> {
         let total_usage = self
             .accounts
@@ -206,34 +207,39 @@ impl Index {
             contents: contents_max / 2,
             bytes: total_bytes_max / 2,
         };
-        let exceeded_share = (owner_usage + required_usage)
+        let exceeded_owner_limit = (owner_usage + required_usage)
             .exceeded_limit(half_usage_max)
-            .filter(|_| share == EvacuationShare::Half);
-        let shortage =
-            match ((total_usage + required_usage).exceeded_limit(usage_max), exceeded_share) {
-                (Some(Limit::Bytes(bytes_max)), _) => {
-                    Shortage::EvacuatedBytes { used_bytes: total_usage.bytes, bytes_max }
+            .filter(|_| quota == EvacuationShare::Half);
+        let shortage = match (
+            (total_usage + required_usage).exceeded_limit(usage_max),
+            exceeded_owner_limit,
+        ) {
+            (Some(Limit::Bytes(bytes_max)), _) => {
+                Shortage::EvacuatedBytes { used_bytes: total_usage.bytes, bytes_max }
+            }
+            (Some(Limit::Bundles(_) | Limit::Files(_)), _) => Shortage::EvacuatedFiles,
+            (None, Some(limit)) => Shortage::EvacuatedShare(limit),
+            (None, None) => {
+                if self.free_bytes(directory)?.saturating_sub(required_usage.bytes)
+                    >= EVACUATED_FREE_BYTES_MIN
+                {
+                    return Ok(());
                 }
-                (Some(Limit::Bundles(_) | Limit::Files(_)), _) => Shortage::EvacuatedFiles,
-                (None, Some(limit)) => Shortage::EvacuatedShare(limit),
-                (None, None) => {
-                    if self.free_bytes(directory)?.saturating_sub(required_usage.bytes)
-                        >= EVACUATED_FREE_BYTES_MIN
-                    {
-                        return Ok(());
-                    }
-                    Shortage::Disk(EVACUATED_FREE_BYTES_MIN)
-                }
-            };
+                Shortage::Disk(EVACUATED_FREE_BYTES_MIN)
+            }
+        };
         Err(BundleError::Full(shortage))
     }
 
     /// Returns the cutoff for eviction: contents used at or after this time are protected.
     ///
-    /// The code of unfinished jobs is marked as used periodically, so for code the cutoff is never
-    /// after the last such refresh. Subject to that, the cutoff is not before the directory was
-    /// scanned: a bundle's file records only one time of use, which would protect all of its
-    /// contents after a restart.
+    /// Two rules adjust the grace period:
+    ///
+    /// - The cutoff is not before the directory was scanned. A bundle's file records only one time
+    ///   of
+    ///   use, which would otherwise protect all of its contents after a restart.
+    /// - For code, and with priority, the cutoff is not after the code of unfinished jobs was last
+    ///   marked as used, so that this code is always protected.
     pub(super) fn protected_since_wall_ms(&self, now_wall_ms: u64) -> u64 {
         let cutoff_wall_ms = now_wall_ms
             .saturating_sub(self.limits.eviction_grace_ms)
@@ -246,15 +252,15 @@ impl Index {
         }
     }
 
-    /// Chooses bundles to evict until the request fits. Fails, so that nothing is evicted, if the
-    /// request cannot fit.
+    /// Chooses the bundles to evict so that the request fits. If the request cannot fit even with
+    /// eviction, fails without choosing any.
     pub(super) fn plan_eviction(
         &self,
         mut request: SpaceRequest,
         cutoff_wall_ms: u64,
     ) -> Result<EvictionPlan, Shortage> {
         let mut usage_by_owner = self.usage_after(&request);
-        let mut plan = EvictionPlan::default();
+        let mut eviction_plan = EvictionPlan::default();
         let mut candidates_by_owner = BTreeMap::new();
         let mut compacting_owners = BTreeSet::new();
         while let Some(shortage) = find_shortage(&self.limits, &usage_by_owner, &request) {
@@ -277,16 +283,17 @@ impl Index {
                 self.bundles.get(&number).map(|bundle| bundle.usage).unwrap_or_default();
             freed_usage -= live_usage;
             if live_usage.contents == 0 {
-                plan.to_remove.push(number);
+                eviction_plan.to_remove.push(number);
             } else {
-                plan.to_compact.push(number);
-                // All of an owner's compacted contents are counted as one new bundle.
+                eviction_plan.to_compact.push(number);
+                // An owner's compacted contents all go into one new bundle, so the owner's first
+                // compaction frees no bundle.
                 freed_usage.bundles -= usize::from(compacting_owners.insert(owner));
             }
             *usage_by_owner.entry(owner).or_default() -= freed_usage;
             request.free_bytes = request.free_bytes.saturating_add(freed_usage.bytes);
         }
-        Ok(plan)
+        Ok(eviction_plan)
     }
 
     /// The usage of each owner after the request is granted.
@@ -298,8 +305,8 @@ impl Index {
     }
 
     /// An owner's bundles in eviction order: first the unused ones, oldest first; then the partly
-    /// used ones, least used first. With `should_merge`, also includes bundles that are entirely in
-    /// use, because merging them lowers the number of bundles.
+    /// used ones, starting with the smallest used fraction. With `should_merge`, also includes
+    /// bundles that are entirely in use, because merging them lowers the number of bundles.
     fn eviction_candidates(
         &self,
         owner: PrincipalId,
@@ -346,8 +353,8 @@ impl Index {
         unused_candidates.chain(std::iter::once_with(partly_used_candidates).flatten())
     }
 
-    /// The contents that are read from this bundle and were used since `cutoff_wall_ms`. A content
-    /// that is stored twice is read from only one bundle.
+    /// The contents of this bundle that were used since `cutoff_wall_ms`. A content that is stored
+    /// in several bundles counts only for the one from which it is read.
     pub(super) fn live_contents<'a>(
         &'a self,
         bundle: &'a Bundle,
@@ -366,20 +373,20 @@ impl Index {
 
 /// The first limit that this usage exceeds.
 fn find_shortage(
-    limits: &StoreLimits,
+    settings: &StoreLimits,
     usage_by_owner: &BTreeMap<PrincipalId, Usage>,
     request: &SpaceRequest,
 ) -> Option<Shortage> {
-    let is_code = limits.is_code;
+    let is_code = settings.is_code;
     if let Some(limit) = usage_by_owner
         .get(&request.owner)
-        .and_then(|owner_usage| owner_usage.exceeded_limit(limits.per_owner_max))
+        .and_then(|owner_usage| owner_usage.exceeded_limit(settings.per_owner_max))
     {
         return Some(Shortage::Owner { limit, is_code });
     }
     let total =
         usage_by_owner.values().fold(Usage::default(), |sum, owner_usage| sum + *owner_usage);
-    if let Some(limit) = total.exceeded_limit(limits.total_max) {
+    if let Some(limit) = total.exceeded_limit(settings.total_max) {
         return Some(Shortage::Total { limit, is_code });
     }
     let is_disk_short =
@@ -389,7 +396,7 @@ fn find_shortage(
 
 /// The owners whose bundles may be evicted, starting with the one who stores the most.
 fn eviction_victims(
-    limits: &StoreLimits,
+    settings: &StoreLimits,
     usage_by_owner: &BTreeMap<PrincipalId, Usage>,
     requester: PrincipalId,
     shortage: Shortage,
@@ -404,7 +411,7 @@ fn eviction_victims(
     // Any owner's unused code may be evicted, since it can be uploaded again. Another user's output
     // copies are evicted only if that user stores more than the requester.
     owners.retain(|owner| {
-        limits.is_code || *owner == requester || stored_amount(owner) > stored_amount(&requester)
+        settings.is_code || *owner == requester || stored_amount(owner) > stored_amount(&requester)
     });
     owners.sort_by_key(|owner| (Reverse(stored_amount(owner)), *owner != requester));
     owners

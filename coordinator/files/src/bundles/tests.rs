@@ -50,7 +50,8 @@ fn tree_id(owner: PrincipalId, names: &[&str]) -> TreeId {
     (owner, Manifest::hash_of(&manifest_of(names).to_bytes()))
 }
 
-/// Uploads those of the named files that the store lacks, and returns their number.
+/// Uploads the named files, except those that the store already has. Returns how many were
+/// uploaded.
 async fn upload_files(
     store: &BundleStore,
     owner: PrincipalId,
@@ -91,7 +92,7 @@ async fn read_tree_stream(store: &BundleStore, tree: TreeId) -> Option<Vec<u8>> 
     }
 }
 
-/// Marks the tree of these files as used, and returns whether it is complete.
+/// Marks the tree of these files as used, and returns whether all of it is stored.
 async fn touch_and_is_complete(store: &BundleStore, owner: PrincipalId, names: &[&str]) -> bool {
     store.touch_and_read_list(tree_id(owner, names)).await.unwrap().is_some()
 }
@@ -180,7 +181,7 @@ async fn acknowledged_upload_survives_a_crash_at_any_step() {
         }
         step += 1;
     }
-    assert!(step > 5, "nothing failed");
+    assert!(step > 5, "the injected disk failures had no effect");
 }
 
 #[tokio::test(start_paused = true)]
@@ -199,7 +200,8 @@ async fn unused_code_is_evicted_unless_a_job_needs_it() {
     tokio::time::advance(Duration::from_millis(BUNDLE_EVICTION_GRACE_MS)).await;
     store.collect_garbage([tree_id(ANN, &["a"])].into()).await.unwrap();
     upload_files(&store, ANN, &["d"]).await.unwrap();
-    // Of bundles last used in the same hour, the newer is evicted: it may depend on the older.
+    // Among bundles last used in the same hour, the newer one is evicted, since it may depend on
+    // the older one.
     assert!(
         touch_and_is_complete(&store, ANN, &["a"]).await
             && !touch_and_is_complete(&store, ANN, &["c"]).await
@@ -258,7 +260,8 @@ fn label(job: u64) -> CopyLabel {
     CopyLabel { job: JobId(job), task: 0, attempt, node: NodeId(2), name: "model".into() }
 }
 
-/// Stores a job's output of one file. With `expires_wall_ms`, stores it as an evacuated copy.
+/// Stores a copy of a job's output, which has one file. With `expires_wall_ms`, stores it as an
+/// evacuated copy.
 async fn store_copy(
     store: &BundleStore,
     job: u64,
@@ -297,7 +300,7 @@ async fn evacuated_copy_is_kept_until_it_expires_and_excess_copies_are_refused()
         matches!(error, BundleError::Full(Shortage::EvacuatedBytes { bytes_max: 500, .. })),
         "{error}"
     );
-    // Other copies have their own limits, and evict only each other.
+    // Ordinary copies have their own limits, and evict only each other.
     change_limits(&store, |limits| limits.total_max.bundles = 1);
     for (job, name) in [(3, "c"), (4, "d")] {
         tokio::time::advance(Duration::from_secs(60)).await;
@@ -322,9 +325,9 @@ async fn evacuated_copy_is_kept_until_it_expires_and_excess_copies_are_refused()
     store_copy(&store, 2, "b", Some(u64::MAX)).await.unwrap();
     assert_eq!(jobs_with_copies(&store).await, [2]);
     store.remove_copies_of_jobs(|job| job == JobId(2)).await.unwrap();
-    let probe =
+    let is_already_stored =
         store.probe_evacuated(ANN, (label(5), content_of("e").sha256), 500, EvacuationShare::All);
-    assert!(!probe.await.unwrap(), "the space is free again");
+    assert!(!is_already_stored.await.unwrap(), "the space is free again");
 }
 
 #[tokio::test]
@@ -363,8 +366,8 @@ fn manifest_of_texts(texts: &[&str]) -> Manifest {
     Manifest::new(texts.iter().enumerate().map(entry).collect()).unwrap()
 }
 
-/// Uploads those of the files with these texts that the store lacks. The texts may be large.
-/// Returns the tree's id, and the number of uploaded files.
+/// Uploads a file for each text, unless the store already has it. Unlike in `upload_files`, a file
+/// may be large. Returns the tree's id, and the number of uploaded files.
 async fn upload_texts(store: &BundleStore, texts: &[&str]) -> Result<(TreeId, usize), BundleError> {
     let list = manifest_of_texts(texts).to_bytes();
     let contents = manifest_of_texts(texts).contents();

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use yard_common::id::PrincipalId;
 use yard_runtime::archive::{ContentId, Manifest};
 
-/// An upload that is being written. If it is dropped before it is finished, nothing remains.
+/// An upload that is being written. If it is dropped before it is finished, its file is deleted.
 pub struct Upload {
     store: BundleStore,
     /// The number of the new bundle; `None` once the upload is finished.
@@ -21,13 +21,14 @@ pub struct Upload {
     writer: Option<Writer>,
 }
 
-/// How an upload gets its space.
+/// The rule by which an upload gets its disk space.
 #[derive(Clone, Copy)]
 enum Admission {
     /// New data. Other bundles are evicted for it, unless it is an evacuated copy. Such a copy
-    /// evicts nothing, and must fit into this share.
+    /// evicts nothing, and must fit into this quota.
     New(EvacuationShare),
-    /// A replica of another coordinator's bundle, with its time of last use. Nothing is evicted.
+    /// A replica of another coordinator's bundle, with that bundle's time of last use. Nothing is
+    /// evicted.
     Replica(u64),
 }
 
@@ -37,54 +38,57 @@ impl BundleStore {
     pub async fn begin_upload(
         &self,
         owner: PrincipalId,
-        list: Bytes,
+        file_list: Bytes,
         contents: Vec<ContentId>,
         label: Option<CopyLabel>,
     ) -> Result<Upload, BundleError> {
         let table = Table { owner, contents, label, pin: None };
-        self.begin_with_admission(table, list, Admission::New(EvacuationShare::All)).await
+        self.begin_with_admission(table, file_list, Admission::New(EvacuationShare::All)).await
     }
 
-    /// Begins the upload of an evacuated copy, which must fit into its owner's share.
+    /// Begins the upload of an evacuated copy, which must fit into its owner's quota.
     pub async fn begin_evacuated(
         &self,
         owner: PrincipalId,
-        list: Bytes,
+        file_list: Bytes,
         contents: Vec<ContentId>,
         (label, pin): (CopyLabel, EvacuationPin),
-        share: EvacuationShare,
+        quota: EvacuationShare,
     ) -> Result<Upload, BundleError> {
         let table = Table { owner, contents, label: Some(label), pin: Some(pin) };
-        self.begin_with_admission(table, list, Admission::New(share)).await
+        self.begin_with_admission(table, file_list, Admission::New(quota)).await
     }
 
     /// Begins a replica of another coordinator's bundle. The replica keeps the original's time of
-    /// last use, and evicts nothing: otherwise repair and eviction would undo each other.
+    /// last use, and evicts nothing: otherwise replication and eviction would keep undoing each
+    /// other.
     pub async fn begin_replica(
         &self,
         owner: PrincipalId,
-        list: Bytes,
+        file_list: Bytes,
         contents: Vec<ContentId>,
         label: Option<CopyLabel>,
         pin: Option<EvacuationPin>,
         used_at_ms: u64,
     ) -> Result<Upload, BundleError> {
         let table = Table { owner, contents, label, pin };
-        self.begin_with_admission(table, list, Admission::Replica(used_at_ms)).await
+        self.begin_with_admission(table, file_list, Admission::Replica(used_at_ms)).await
     }
 
     async fn begin_with_admission(
         &self,
         mut table: Table,
-        list: Bytes,
+        file_list: Bytes,
         admission: Admission,
     ) -> Result<Upload, BundleError> {
-        let list_bytes = list.clone();
+        let file_list_clone = file_list.clone();
         // Create the `Upload` on the blocking thread, so that its `Drop` releases the reservation
         // even if the caller is cancelled.
         let create_upload = move |store: &BundleStore| {
-            let list_content =
-                ContentId { sha256: Manifest::hash_of(&list_bytes), len: list_bytes.len() as u64 };
+            let list_content = ContentId {
+                sha256: Manifest::hash_of(&file_list_clone),
+                len: file_list_clone.len() as u64,
+            };
             table.contents.insert(0, list_content);
             let is_evacuated = table.pin.is_some();
             let (number, writer) = store.reserve_space(table, admission)?;
@@ -102,7 +106,7 @@ impl BundleStore {
             })
         };
         let mut upload = self.on_blocking_thread(create_upload).await?;
-        upload.write(list).await?;
+        upload.write(file_list).await?;
         Ok(upload)
     }
 
@@ -114,13 +118,13 @@ impl BundleStore {
         let now_wall_ms = self.env.wall_ms();
         match admission {
             Admission::New(_) if table.pin.is_none() => self.evict_and_create(table),
-            Admission::New(share) => self.with_index(|index, directory| {
+            Admission::New(quota) => self.with_index(|index, directory| {
                 index.remove_expired(now_wall_ms);
                 index.check_evacuated_fits(
                     &**directory,
                     table.owner,
                     Usage::from_table(&table),
-                    share,
+                    quota,
                 )?;
                 index.create(&**directory, table, now_wall_ms)
             })?,

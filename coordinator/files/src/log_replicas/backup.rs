@@ -7,7 +7,7 @@ use crate::limits::LOG_READ_BYTES_MAX;
 use bytes::Bytes;
 use std::io;
 
-/// The complete replica of a log stream.
+/// All stored data of one log replica.
 #[derive(Default)]
 pub(crate) struct Replica {
     /// The stored bytes, as (offset in the stream, data) pairs.
@@ -18,13 +18,16 @@ pub(crate) struct Replica {
 
 /// Reads all of a replica file. Returns `None` if its header is damaged.
 pub(crate) fn read_replica(file: &dyn File) -> io::Result<Option<Replica>> {
-    let Some(extent) = Extent::read(file)? else { return Ok(None) };
+    let Some(stored_extent) = Extent::read(file)? else { return Ok(None) };
     let mut pieces = Vec::new();
     let mut next_offset = 0;
     loop {
-        let (offset, data) = extent.read_piece(file, next_offset, LOG_READ_BYTES_MAX)?;
+        let (offset, data) = stored_extent.read_piece(file, next_offset, LOG_READ_BYTES_MAX)?;
         if data.is_empty() {
-            return Ok(Some(Replica { pieces, end: StreamEnd::read(file, extent.end_offset())? }));
+            return Ok(Some(Replica {
+                pieces,
+                end: StreamEnd::read(file, stored_extent.end_offset())?,
+            }));
         }
         next_offset = offset + data.len() as u64;
         pieces.push((offset, data.into()));

@@ -1,8 +1,8 @@
 //! Checksummed reads and writes of the log text in a replica file. The file's header has a CRC-32
 //! for each block of text.
 //!
-//! Bytes that were never written count as zeros, and a block of zeros has the checksum 0. So a new
-//! file is consistent from the start.
+//! Bytes that were never written read as zeros, and the checksum of a block of zeros is defined as
+//! 0. So a new file is consistent from the start.
 
 use crate::env::File;
 use std::io;
@@ -38,8 +38,8 @@ pub(super) fn read(file: &dyn File, offset: u64, len: usize) -> io::Result<Vec<u
     Ok(bytes[range_start..range_start + len].to_vec())
 }
 
-/// Writes a range of the file. Fails like [`read`] if an affected block is damaged, because a new
-/// checksum would hide the damage.
+/// Writes a range of the file. Fails with `InvalidData` if an affected block is already damaged,
+/// because a new checksum would hide the damage.
 pub(super) fn write(file: &dyn File, offset: u64, data: &[u8]) -> io::Result<()> {
     if data.is_empty() {
         return Ok(());

@@ -1,5 +1,5 @@
-//! Log replicas: the head and tail of each rank's stdout and stderr, in case its node is lost. Two
-//! coordinators keep them for each job, outside of the Raft log.
+//! Log replicas: the beginning and the end of each rank's stdout and stderr, kept in case its node
+//! is lost. Two coordinators store the replicas of each job, outside of the Raft log.
 //!
 //! **Invariants.** Replicas never take the space that the Raft log needs: none are accepted while
 //! the disk is nearly full. Their number, size and age are limited, and the replicas of the user
@@ -148,7 +148,7 @@ struct ReplicaIndex {
     total_bytes: u64,
 }
 
-/// The owner of a stream's job. The files do not record it, so it may not be known yet.
+/// The owner of a stream's job. `None` until it is looked up, since the files do not record it.
 type Owner = Option<PrincipalId>;
 
 /// The disk usage and eviction order of one owner's replicas.
@@ -195,7 +195,8 @@ impl LogReplicas {
         run_blocking(&*self.env, work).await
     }
 
-    /// Stores pieces without assigning owners, and returns whether each piece was stored.
+    /// Stores pieces without looking up the owners of their jobs, and returns whether each piece
+    /// was stored.
     pub(crate) async fn store_without_owners(&self, pieces: Vec<Piece>) -> Vec<bool> {
         self.store_pieces(pieces, self.env.wall_ms(), |_| {}).await
     }
@@ -294,8 +295,8 @@ impl LogReplicas {
         }
     }
 
-    /// Records the final size of each stream whose replica has reached that size. Returns, for each
-    /// stream, whether its end was recorded.
+    /// Records the final size of each stream, provided that its replica has reached that size.
+    /// Returns, for each stream, whether the size was recorded.
     pub async fn record_ends(&self, ends: Vec<(StreamId, StreamEnd)>) -> Vec<bool> {
         let stream_count = ends.len();
         let pending_results = self.with_index(move |index, directory| {
@@ -350,7 +351,8 @@ impl LogReplicas {
             Ok((Arc::clone(directory), streams))
         });
         let delete_result = match pending_removal.await {
-            // Delete the files without the lock, so that the logs of other jobs do not wait.
+            // Delete the files without holding the lock, so that the logs of other jobs do not
+            // wait.
             Ok((directory, streams)) => {
                 let delete_files = move || {
                     streams.into_iter().for_each(|stream| delete_file(&*directory, stream));
@@ -441,7 +443,7 @@ impl ReplicaIndex {
                 if is_damage(&error) {
                     tracing::error!(name, %error, "discarding a damaged log replica");
                 }
-                // The content of the file is unknown now.
+                // After a failed write, the file's content is unknown, so discard the replica.
                 self.remove_replica(directory, piece.stream);
                 Err(error)
             }
@@ -467,9 +469,9 @@ impl ReplicaIndex {
         true
     }
 
-    /// Evicts replicas until the disk has its minimum of free space, or at least the fallback
-    /// minimum. Evicts nothing for a target that is out of reach. Fails with `StorageFull` if the
-    /// normal minimum is not met.
+    /// Evicts replicas until the disk has `free_bytes_min` free. If evicting all replicas would not
+    /// achieve that, aims for `FALLBACK_FREE_BYTES_MIN`; if that is out of reach too, evicts
+    /// nothing. Fails with `StorageFull` unless `free_bytes_min` is reached.
     fn ensure_free_space(
         &mut self,
         directory: &dyn DirectoryHandle,

@@ -12,9 +12,9 @@
 //! Nothing is flushed: a replica is needed only if a node is lost, and a second coordinator has
 //! another one.
 //!
-//! Files from before data format 13 have no checksums of their text. An earlier version that writes
-//! to a newer file updates the extent's checksum but not its inverse, so the file is then treated
-//! as having no text checksums.
+//! Files from before data format 13 have no checksums of their text. If an older version of the
+//! program writes to a newer file, it updates the extent's checksum but not the inverse. The file
+//! is then treated as having no text checksums.
 
 use super::blocks;
 use crate::env::File;
@@ -76,7 +76,8 @@ pub(super) struct Extent {
     pub(super) head_len: u64,
     /// The stream offset at which the stored tail begins.
     pub(super) tail_start: u64,
-    /// The stream offset at which the stored tail ends. Equals `tail_start` if there is no tail.
+    /// The stream offset at which the stored tail ends. Equals `tail_start_offset` if there is no
+    /// tail.
     pub(super) tail_end: u64,
     /// The time of the last write.
     pub(super) written_wall_ms: u64,
@@ -180,9 +181,9 @@ impl Extent {
         Ok(self)
     }
 
-    /// Reads up to `bytes_max` bytes, and returns their stream offset with them. That offset is
-    /// after `offset` if `offset` is in the gap between head and tail. The bytes are empty at the
-    /// end of the replica. Fails with `InvalidData` if they are damaged.
+    /// Reads up to `bytes_max` bytes at `offset`, and returns their stream offset and the bytes. If
+    /// `offset` is in the gap between head and tail, the read starts at the tail. The bytes are
+    /// empty at the end of the replica. Fails with `InvalidData` if they are damaged.
     pub(super) fn read_piece(
         self,
         file: &dyn File,
@@ -331,6 +332,7 @@ mod tests {
         let file = empty_file();
         assert_eq!(Extent::read(&*file).unwrap(), None);
         write_range(Extent::default(), &*file, 0, 10);
+        // Overwrite a byte of the extent record's `head_len`.
         file.write_at(9, &[0xff]).unwrap();
         assert_eq!(Extent::read(&*file).unwrap(), None);
     }

@@ -1,4 +1,4 @@
-//! Detection of damaged bundles, and what remains readable afterwards.
+//! Tests that damaged bundles are detected, and that their intact files stay readable.
 
 use super::*;
 use crate::bundles::format::{self, DATA_OFFSET};
@@ -70,7 +70,7 @@ async fn upload_and_verification_detect_each_kind_of_damage() {
         |disk| disk.write(&disk.names()[0], b"truncated"),
         |disk| disk.remove(&disk.names()[0]),
     ];
-    for (case, apply_damage) in damage_kinds.into_iter().enumerate() {
+    for (case_index, apply_damage) in damage_kinds.into_iter().enumerate() {
         for should_verify in [true, false] {
             let disk = MemoryDisk::default();
             let store = open_code_store(&disk);
@@ -78,14 +78,14 @@ async fn upload_and_verification_detect_each_kind_of_damage() {
             assert!(store.has_tree(tree).await.unwrap() && !was_damage_signalled(&store).await);
             apply_damage(&disk);
             if should_verify {
-                assert!(!store.verify_tree(tree).await.unwrap(), "case {case}");
-                assert!(!store.has_tree(tree).await.unwrap(), "case {case}");
+                assert!(!store.verify_tree(tree).await.unwrap(), "case {case_index}");
+                assert!(!store.has_tree(tree).await.unwrap(), "case {case_index}");
             }
             upload_texts(&store, &["content"]).await.unwrap();
-            assert!(was_damage_signalled(&store).await, "case {case}");
+            assert!(was_damage_signalled(&store).await, "case {case_index}");
             assert!(
                 read_tree_stream(&store, tree).await.unwrap().ends_with(b"content"),
-                "case {case}"
+                "case {case_index}"
             );
         }
     }
@@ -93,7 +93,8 @@ async fn upload_and_verification_detect_each_kind_of_damage() {
 
 #[tokio::test(start_paused = true)]
 async fn scrub_detects_a_damaged_copy() {
-    // `weights` is the name and data of the file; `model`, the output's name, is in the table.
+    // The damage hits `weights`, which is both the name and the data of the file, or `model`, which
+    // is the output's name in the table of contents.
     for (text, has_checksums) in [("weights", true), ("weights", false), ("model", true)] {
         let disk = MemoryDisk::default();
         store_copy(&open_output_store(&disk, 0), 1, "weights", None).await.unwrap();
@@ -101,6 +102,7 @@ async fn scrub_detects_a_damaged_copy() {
             strip_checksums(&disk);
         }
         let store = open_output_store(&disk, 0);
+        // The scrub never returns, so run it until a timeout.
         let scrub = || tokio::time::timeout(Duration::from_secs(120), store.scrub());
         scrub().await.unwrap_err();
         assert!(store.verify_copy(label(1)).await.unwrap());
@@ -119,28 +121,31 @@ async fn damaged_copy_stays_listed_across_restarts_until_replaced_or_removed() {
         |disk| disk.write(&disk.names()[0], b"truncated"),
         |disk| disk.remove(&disk.names()[0]),
     ];
-    for (case, apply_damage) in damage_kinds.into_iter().enumerate() {
-        for is_replaced in [true, false] {
+    for (case_index, apply_damage) in damage_kinds.into_iter().enumerate() {
+        for should_replace in [true, false] {
             let disk = MemoryDisk::default();
             let store = open_output_store(&disk, 0);
             store_copy(&store, 1, "weights", None).await.unwrap();
             apply_damage(&disk);
-            let files_before = disk.names();
-            assert!(!store.verify_copy(label(1)).await.unwrap(), "case {case}");
+            let files_before_verification = disk.names();
+            assert!(!store.verify_copy(label(1)).await.unwrap(), "case {case_index}");
             let store = open_output_store(&disk, 0);
-            assert_eq!(store.damaged_copies().await.unwrap(), [label(1)], "case {case}");
-            assert!(jobs_with_copies(&store).await.is_empty(), "case {case}");
-            assert!(files_before.iter().all(|name| disk.names().contains(name)), "case {case}");
-            if is_replaced {
+            assert_eq!(store.damaged_copies().await.unwrap(), [label(1)], "case {case_index}");
+            assert!(jobs_with_copies(&store).await.is_empty(), "case {case_index}");
+            assert!(
+                files_before_verification.iter().all(|name| disk.names().contains(name)),
+                "case {case_index}"
+            );
+            if should_replace {
                 store_copy(&store, 1, "weights", None).await.unwrap()
             } else {
                 store.remove_copies_of_jobs(|_| true).await.unwrap()
             }
             assert!(
                 open_output_store(&disk, 0).damaged_copies().await.unwrap().is_empty(),
-                "case {case}"
+                "case {case_index}"
             );
-            assert_eq!(disk.names().len(), usize::from(is_replaced), "case {case}");
+            assert_eq!(disk.names().len(), usize::from(should_replace), "case {case_index}");
         }
     }
 }
@@ -162,7 +167,7 @@ async fn damaged_evacuated_copy_counts_as_missing_but_its_intact_files_are_reada
     let disk = MemoryDisk::default();
     let large_file_text = large_text();
     let store = open_output_store(&disk, 1 << 20);
-    // The start of the first file is more than one read away from the damage.
+    // The first file is so long that a read at its start does not reach the damage.
     let first_text = "y".repeat(300_000);
     let manifest = manifest_of_texts(&[&first_text, &large_file_text]);
     let pin = EvacuationPin { expires_wall_ms: u64::MAX, version: [7; 32], listing: Vec::new() };

@@ -1,4 +1,4 @@
-//! Eviction, compaction and quotas.
+//! Tests of eviction, compaction and quotas.
 
 use super::*;
 
@@ -89,16 +89,17 @@ async fn full_disk_causes_eviction_only_if_that_frees_enough_space() {
         assert!(matches!(error, BundleError::Full(Shortage::Disk(_))), "{error}");
         assert_eq!(jobs_with_copies(&store).await, [1, 2, 3]);
     }
-    for (free_bytes, expected) in
+    for (free_bytes, expected_jobs) in
         [(BUNDLES_FREE_BYTES_MIN, &[2, 3][..]), (FALLBACK_FREE_BYTES_MIN, &[3])]
     {
         set_free_bytes(free_bytes - 1);
         store.collect_garbage(BTreeSet::new()).await.unwrap();
-        assert_eq!(jobs_with_copies(&store).await, expected);
+        assert_eq!(jobs_with_copies(&store).await, expected_jobs);
     }
 }
 
-/// Each run changes one large file and adds a small one, so every bundle stays partly in use.
+/// Each run of a job changes one large file and adds a small one, so every bundle stays partly in
+/// use.
 #[tokio::test(start_paused = true)]
 async fn old_versions_of_a_large_file_do_not_exhaust_the_quota() {
     let limit_setters: [fn(&mut StoreLimits); 2] =
@@ -114,7 +115,7 @@ async fn old_versions_of_a_large_file_do_not_exhaust_the_quota() {
             let text_refs: Vec<&str> = texts.iter().map(String::as_str).collect();
             let (tree, uploaded_count) = upload_texts(&store, &text_refs).await.unwrap();
             assert_eq!(uploaded_count, 2, "run {run}: the small files are kept");
-            // The job is unfinished during the next upload.
+            // This run's job is still unfinished during the next upload, so its code is protected.
             advance_clock(BUNDLE_EVICTION_GRACE_MS + 1).await;
             store.collect_garbage([tree].into()).await.unwrap();
             assert!(open_code_store(&disk).verify_tree(tree).await.unwrap(), "run {run}");
@@ -171,26 +172,29 @@ async fn after_a_restart_no_code_is_evicted_until_the_unfinished_jobs_are_known(
 async fn replica_keeps_its_age_and_evicts_nothing() {
     let store = open_evictable_store(&MemoryDisk::default()).await;
     change_limits(&store, |limits| limits.total_max.bundles = 1);
-    // Each replica inherits the time of last use 5.
+    let inherited_used_at_ms = 5;
     let begin_replica = |job| {
         let list = manifest_of(&["empty"]).to_bytes().into();
         let contents = vec![content_of("empty")];
-        store.begin_replica(ANN, list, contents, Some(label(job)), None, 5)
+        store.begin_replica(ANN, list, contents, Some(label(job)), None, inherited_used_at_ms)
     };
     begin_replica(1).await.unwrap().finish().await.unwrap();
     assert!(matches!(begin_replica(2).await, Err(BundleError::Full(_))));
-    assert_eq!(store.describe_copy(label(1)).await.unwrap(), Some((ANN, None, 5)));
+    assert_eq!(
+        store.describe_copy(label(1)).await.unwrap(),
+        Some((ANN, None, inherited_used_at_ms))
+    );
 }
 
 #[tokio::test]
 async fn one_user_takes_at_most_half_of_the_space_for_evacuated_copies() {
     let store = open_output_store(&MemoryDisk::default(), 1_200);
-    let evacuate = async |owner: PrincipalId, job: u64, share: EvacuationShare| {
+    let evacuate = async |owner: PrincipalId, job: u64, quota: EvacuationShare| {
         let list = manifest_of(&["empty"]).to_bytes().into();
         let contents = vec![content_of("empty")];
         let pin =
             EvacuationPin { expires_wall_ms: u64::MAX, version: [0; 32], listing: Vec::new() };
-        store.begin_evacuated(owner, list, contents, (label(job), pin), share).await?.finish().await
+        store.begin_evacuated(owner, list, contents, (label(job), pin), quota).await?.finish().await
     };
     evacuate(ANN, 1, EvacuationShare::Half).await.unwrap();
     let error = evacuate(ANN, 2, EvacuationShare::Half).await.unwrap_err();
@@ -200,7 +204,8 @@ async fn one_user_takes_at_most_half_of_the_space_for_evacuated_copies() {
     evacuate(ANN, 2, EvacuationShare::All).await.unwrap();
 }
 
-/// The lock is released between batches: each batch is deleted before the next is selected.
+/// Checks that the index lock is released between batches: the files of each batch are deleted
+/// before the next batch is selected.
 #[tokio::test(start_paused = true)]
 async fn large_job_is_removed_in_batches_and_frees_its_space() {
     let disk = MemoryDisk::default();
