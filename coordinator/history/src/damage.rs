@@ -1,8 +1,9 @@
-//! Finds and repairs damaged records.
+//! Finds damaged records, and replaces them with intact copies.
 //!
-//! A query skips a damaged record, and remembers its row. A background scrub also verifies the
-//! records that no query reads, and their index entries. A damaged row is kept until an intact copy
-//! replaces it, because its key identifies the record to fetch from another coordinator.
+//! A query skips a damaged record, and remembers its row. A background pass, the *scrub*, also
+//! verifies the records that no query reads, and their index entries. A damaged row is kept until
+//! an intact copy replaces it, because its key identifies the record to fetch from another
+//! coordinator.
 
 use crate::database::{Reader, Result, Writer, lock, saturating_i64};
 use crate::limits::{CHANGE_PAGE_BYTES_MAX, DAMAGED_RECORDS_MAX, SCRUB_STEP_BYTES_MAX};
@@ -15,7 +16,8 @@ use std::sync::Mutex;
 use yard_proto::internal::history_record::What;
 use yard_proto::internal::{FetchHistoryRequest, HistoryRecord};
 
-/// The sequence numbers of damaged records. After a restart, the scrub finds them again.
+/// The sequence numbers of damaged records. They are kept only in memory: after a restart, the
+/// scrub finds them again.
 #[derive(Default)]
 pub(crate) struct DamagedRows(Mutex<BTreeSet<i64>>);
 
@@ -63,8 +65,8 @@ impl Reader<'_> {
         Ok(None)
     }
 
-    /// Builds the request that fetches the damaged records from a peer. Also stops tracking rows
-    /// that were repaired or deleted.
+    /// Stops tracking the damaged rows that have since been replaced or deleted. Returns the
+    /// request that fetches the remaining ones from another coordinator.
     pub fn repair_request(&self) -> Result<FetchHistoryRequest> {
         let mut request = FetchHistoryRequest::default();
         for seq in self.damaged_rows.to_set() {
@@ -84,7 +86,8 @@ impl Reader<'_> {
         Ok(request)
     }
 
-    /// Returns intact copies of the records that a peer requests, up to the size of a page.
+    /// Returns intact copies of the records that another coordinator requests, up to the size of a
+    /// page.
     pub fn fetch(&self, request: &FetchHistoryRequest) -> Result<Vec<HistoryRecord>> {
         let keyed_records = request.keys.iter().map(|key| self.record(key));
         let recordings = request.recordings.iter().map(|identity| self.merged_recording(identity));
@@ -109,8 +112,8 @@ impl Reader<'_> {
             let sql = "SELECT body FROM records WHERE seq = ? AND recording IS NULL";
             let record = self.query_rows(sql, [seq], |row| Ok(decode_record(row)))?.pop().flatten();
             let Some(record) = record.filter(|record| !record.key.is_empty()) else { continue };
-            // If another row has this key, the body was copied over a different record, which is
-            // lost.
+            // If another row has this key, the damage has overwritten this row with that row's
+            // body. The original record is lost, so indexing it again would not help.
             let sql = "SELECT 1 FROM records WHERE key = ? AND seq != ?";
             if !self.exists(sql, params![record.key, seq])? {
                 misindexed_records.push((seq, record));
@@ -124,6 +127,7 @@ impl Reader<'_> {
     fn verify_row(&self, row: &Row<'_>) -> Result<bool> {
         let Some(record) = self.decode_or_mark_damaged(row)? else { return Ok(false) };
         let seq: i64 = row.get(1)?;
+        // `record.what` is the record's payload.
         let is_indexed = match &record.what {
             Some(What::Metrics(_)) => return Ok(true),
             Some(What::Audit(audit_record)) => self.exists(
@@ -166,7 +170,8 @@ impl Reader<'_> {
 }
 
 impl Writer<'_> {
-    /// Replaces damaged records with the result of a peer's [`Reader::fetch`].
+    /// Replaces damaged records with the copies from another coordinator's
+    /// [`Reader::read_requested_records`].
     pub fn repair(&self, copies: &[HistoryRecord]) -> Result<()> {
         copies.iter().try_for_each(|record| match &record.what {
             Some(What::Metrics(batch)) => self.repair_recording(record, batch),
@@ -174,7 +179,8 @@ impl Writer<'_> {
         })
     }
 
-    /// Repairs the [`Reader::misindexed_records`] by storing them again.
+    /// Stores the [`Reader::misindexed_records`] again, which rebuilds their columns and index
+    /// entries.
     pub fn reindex(&self) -> Result<()> {
         self.misindexed_records()?.iter().try_for_each(|(seq, record)| {
             self.delete_damaged(*seq, record.version, record)?;
@@ -182,7 +188,8 @@ impl Writer<'_> {
         })
     }
 
-    /// Deletes a damaged row that held `damaged_version` of a record, before `copy` is stored.
+    /// Deletes a damaged row, which held `damaged_version` of a record. `copy` is the intact copy
+    /// that will replace it.
     pub(crate) fn delete_damaged(
         &self,
         seq: i64,
@@ -191,7 +198,7 @@ impl Writer<'_> {
     ) -> Result<()> {
         self.execute("DELETE FROM records WHERE seq = ?", [seq])?;
         match &copy.what {
-            // The daily sums still include the damaged record, so add it again with the sign -1.
+            // The daily sums still include the damaged record, so subtract it: -1 is the sign.
             Some(What::Usage(record)) if damaged_version == copy.version => {
                 self.update_usage_sums(record, -1)
             }

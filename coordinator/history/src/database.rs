@@ -57,7 +57,8 @@ impl Default for Quotas {
 
 /// An open database.
 pub struct Database {
-    /// The file that readers open. If `None`, the writer's connection also serves reads.
+    /// The file that readers open. `None` if the database is in memory or read-only; the writer's
+    /// connection then also serves reads.
     path: Option<PathBuf>,
     writer: Mutex<Connection>,
     idle_readers: Mutex<Vec<Connection>>,
@@ -97,7 +98,8 @@ impl Database {
         }
         let writer =
             connect(path.as_deref().unwrap_or(Path::new(":memory:")), OpenFlags::default())?;
-        // Sync fully: a sequence number that a peer has seen must survive a power failure.
+        // Sync every commit: a change that another coordinator has already copied must keep its
+        // sequence number after a power failure.
         writer.execute_batch(
             "PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL; PRAGMA foreign_keys = ON;
              PRAGMA cache_size = -16384; PRAGMA journal_size_limit = 16777216",
@@ -182,7 +184,8 @@ impl Reader<'_> {
     }
 
     fn is_schema_current(&self) -> Result<bool> {
-        // `extension.sql` creates the table `gaps`, and does not change the schema version.
+        // `extension.sql` adds tables without raising the schema version, so check for one of them,
+        // `gaps`.
         let find_extension_sql = "SELECT 1 FROM sqlite_schema WHERE name = 'gaps'";
         Ok(self.schema_version()? > 0
             && self.query_value::<bool>(find_extension_sql, [])?.is_some())
@@ -225,8 +228,8 @@ impl Writer<'_> {
             self.connection.execute_batch(include_str!("schema.sql"))?;
         }
         self.connection.execute_batch(include_str!("extension.sql"))?;
-        // The table `cursors` has a row for each coordinator. The row with the id 0 stores the id
-        // of this database instead.
+        // The table `cursors` stores how far the changes of each other coordinator were copied. The
+        // special row with the id 0 stores the id of this database instead.
         self.execute("INSERT OR IGNORE INTO cursors VALUES (0, ?, 0)", [database_id.cast_signed()])
     }
 

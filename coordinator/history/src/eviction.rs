@@ -2,9 +2,9 @@
 //! stores the most.
 //!
 //! **Invariants.** Audit and usage records are never evicted. Each eviction leaves a tombstone,
-//! which explains the loss to readers and keeps peers from sending the same data again. Tombstones
-//! are replicated like other records, but delete nothing: a coordinator with too low a limit does
-//! not destroy the copies of the others.
+//! which explains the loss to readers and keeps other coordinators from sending the same data
+//! again. Tombstones are replicated like other records, but delete nothing. So a coordinator whose
+//! size limit is too low does not destroy the other coordinators' copies.
 
 use crate::database::{Reader, Result, Writer, saturating_i64};
 use crate::jobs::{self, Scopes};
@@ -16,13 +16,13 @@ use yard_common::id::JobId;
 use yard_proto::internal::history_record::What;
 use yard_proto::internal::{EvictedJob, HistoryRecord};
 
-/// Job records and metrics may always use the size limit divided by this number. Otherwise a long
-/// audit log would leave no space for the metrics of running jobs.
+/// Job records and metrics are not evicted while they use at most the size limit divided by this
+/// number. Otherwise a long audit log would leave no space for the metrics of running jobs.
 const GUARANTEED_SHARE_DIVISOR: u64 = 4;
 
-/// A subquery for the bytes of each owner's job records and metrics, in separate rows. The column
-/// `quotas.holder` has both job ids and owner names; `>= ''` selects the names, because SQLite
-/// sorts text after integers.
+/// A subquery with two rows per owner: the bytes of their job records, and the bytes of their
+/// metrics. The column `quotas.holder` contains both job ids and owner names; `>= ''` selects the
+/// names, because SQLite sorts text after integers.
 const EVICTABLE_BYTES_SQL: &str = "(SELECT owner, bytes FROM job_bytes
                           UNION ALL SELECT holder, bytes FROM quotas WHERE holder >= '')";
 
@@ -78,8 +78,8 @@ impl Reader<'_> {
         Ok(self.query_rows("SELECT * FROM evictions", [], parse_row)?.pop().unwrap_or_default())
     }
 
-    /// The latest finish time, in milliseconds since 1970, among the evicted jobs that a search
-    /// with these filters might have found. An empty `owner` matches all owners.
+    /// The latest finish time, in milliseconds since 1970, among the evicted jobs that a query with
+    /// these filters might have matched. An empty `owner` matches all owners.
     pub fn last_evicted_job_end_wall_ms(
         &self,
         scopes: &Scopes,
@@ -107,7 +107,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Whether `record` is a job record that predates the eviction of that job.
+    /// Whether `record` is the record of a job that was evicted at or after the record's time.
     pub(crate) fn is_evicted_job(&self, record: &HistoryRecord) -> Result<bool> {
         let Some(What::Job(job)) = &record.what else { return Ok(false) };
         let Some(job) = jobs::summary(job) else { return Ok(false) };
@@ -115,13 +115,14 @@ impl Reader<'_> {
             >= Some(saturating_i64(record.cluster_ms)))
     }
 
-    /// Whether a job's metrics with the timestamp `cluster_ms` were evicted. Metrics from after the
-    /// eviction are stored as usual.
+    /// Whether a job's metrics from the time `cluster_ms` were evicted. Metrics from after the
+    /// eviction do not count as evicted, and are stored as usual.
     pub(crate) fn were_metrics_evicted(&self, job: JobId, cluster_ms: u64) -> Result<bool> {
         Ok(self.record_version(&metrics_tombstone_key(job))? >= Some(saturating_i64(cluster_ms)))
     }
 
-    /// Whether a job's metrics were evicted, and this database has none from before the eviction.
+    /// Whether a job's metrics were evicted on any coordinator, and this database has none from
+    /// before the eviction.
     pub(crate) fn lacks_evicted_metrics(&self, job: JobId) -> Result<bool> {
         let Some(evicted_at_ms) = self.record_version(&metrics_tombstone_key(job))? else {
             return Ok(false);
@@ -133,8 +134,8 @@ impl Reader<'_> {
 }
 
 impl Writer<'_> {
-    /// Evicts until the database fits in `bytes_max`, or [`EVICTIONS_MAX`] is reached. Returns the
-    /// eviction counts by owner.
+    /// Evicts records until the database fits in `bytes_max`, but at most [`EVICTIONS_MAX`] times.
+    /// Returns the eviction counts by owner.
     pub fn evict(&self, bytes_max: u64, now_ms: u64) -> Result<BTreeMap<String, EvictionCounts>> {
         let largest_owner_sql =
             format!("SELECT owner FROM {EVICTABLE_BYTES_SQL} GROUP BY 1 ORDER BY sum(bytes) DESC");
@@ -145,8 +146,8 @@ impl Writer<'_> {
             }
             let Some(owner) = self.query_value::<String>(&largest_owner_sql, [])? else { break };
             let Some(evicted_counts) = self.evict_oldest(&owner, now_ms)? else {
-                // The owner has nothing left, so its byte sums are wrong: damage changed the length
-                // of a record. Reset the sums.
+                // The owner has no data, yet nonzero byte sums. That happens if damage has changed
+                // the length of a record. Reset the sums.
                 self.execute("DELETE FROM job_bytes WHERE owner = ?", [&owner])?;
                 self.execute("UPDATE quotas SET bytes = 0 WHERE holder = ?", [&owner])?;
                 continue;
@@ -165,7 +166,8 @@ impl Writer<'_> {
     }
 
     /// Evicts the metrics of an owner's oldest finished job or, if that job has none, its record.
-    /// The metrics of unfinished jobs are evicted last. Returns `None` if the owner has no data.
+    /// Only if the owner has no finished job, evicts the metrics of the oldest unfinished one.
+    /// Returns `None` if the owner has no data.
     fn evict_oldest(&self, owner: &str, now_ms: u64) -> Result<Option<EvictionCounts>> {
         let oldest_job_id = match self
             .query_value("SELECT min(id) FROM jobs WHERE owner = ?", [owner])?
@@ -192,22 +194,22 @@ impl Writer<'_> {
         let parse_row = |row: &Row<'_>| Ok((row.get(0)?, row.get(1)?, row.get(2)?, row.get(3)?));
         let job_row: Option<(String, u64, u64, i64)> =
             self.query_rows(sql, [job.0], parse_row)?.pop();
-        let Some((scope, ended_wall_ms, ended_at_ms, seq)) = job_row else { return Ok(None) };
+        let Some((scope, ended_wall_ms, ended_cluster_ms, seq)) = job_row else { return Ok(None) };
         self.execute("DELETE FROM records WHERE seq = ?", [seq])?;
         let evicted_job = EvictedJob { job_id: job.0, scope, owner: owner.into(), ended_wall_ms };
-        // Index here too: `put_one` does nothing if another coordinator's tombstone is already
-        // stored.
+        // Update the index explicitly: `put_one` would skip that if another coordinator's tombstone
+        // is already stored.
         self.index_evicted_job(&evicted_job, now_ms)?;
         self.put_one(&tombstone(
             job_tombstone_key(job),
             What::EvictedJob(evicted_job),
-            now_ms.max(ended_at_ms),
+            now_ms.max(ended_cluster_ms),
         ))?;
         Ok(Some(EvictionCounts { jobs: 1, metrics: 0 }))
     }
 
-    /// Extends the period in which the owner's evicted jobs finished, unless this database still
-    /// has a record for the job.
+    /// Extends the owner's range of finish times of evicted jobs to include this job, unless this
+    /// database still has the job's record.
     pub(crate) fn index_evicted_job(&self, job: &EvictedJob, cluster_ms: u64) -> Result<()> {
         if self.record_version(&jobs::record_key(JobId(job.job_id)))?.is_some() {
             return Ok(());

@@ -1,4 +1,5 @@
-//! Stores and searches the records of finished jobs, and summarizes their experiments.
+//! Stores and queries the records of finished jobs, and summarizes them by experiment (a name that
+//! groups jobs).
 
 use crate::DAY_MS;
 use crate::database::{Reader, Result, Writer, saturating_i64};
@@ -16,8 +17,8 @@ use yard_proto::v1;
 /// other record of its job.
 pub(crate) const REMOVAL_VERSION: i64 = i64::MAX;
 
-/// The workspaces that a query covers, as named by [`workspace_scope`]. `None` covers all
-/// workspaces, even deleted ones.
+/// The workspaces that a query covers, each identified by its [`workspace_scope`]. `None` covers
+/// all workspaces, even deleted ones.
 #[derive(Clone, Debug, Default)]
 pub struct Scopes(pub Option<BTreeSet<String>>);
 
@@ -29,14 +30,14 @@ impl Scopes {
     }
 }
 
-/// A search for jobs.
+/// A query for finished jobs.
 #[derive(Clone, Debug)]
 pub struct JobSearch {
     /// The filters. `workspace`, `mine` and `ended_within_ms` are ignored here.
     pub request: v1::ListJobsRequest,
-    /// The workspaces to search.
+    /// The workspaces to include.
     pub scopes: Scopes,
-    /// The range of job ids to search.
+    /// The range of job ids to include.
     pub ids: Range<u64>,
     /// The maximum number of results.
     pub rows_max: usize,
@@ -54,8 +55,8 @@ pub enum AbsenceReason {
 /// Experiment summaries by (name, workspace scope).
 pub type Experiments = BTreeMap<(String, String), v1::ExperimentSummary>;
 
-/// Returns a *scope*, which identifies a workspace permanently by its id and name. Neither suffices
-/// alone: names are reused, and after a restore so are ids.
+/// Returns a workspace's *scope*: a string of its id and name, which identifies the workspace
+/// permanently. Neither part suffices alone: names are reused, and after a restore so are ids.
 #[must_use]
 pub fn workspace_scope(state: &State, id: WorkspaceId) -> String {
     format!("{id}/{}", state.workspaces.get(id).map_or("", |workspace| &workspace.name))
@@ -73,8 +74,8 @@ pub fn record_key(job: JobId) -> String {
     format!("job/{job}")
 }
 
-/// Builds the history record of a finished job. If a restore makes the job run again, the record
-/// with the later finish time wins.
+/// Builds the history record of a finished job. Its version is the finish time, so if a restore
+/// makes the job run again, the later record replaces the earlier one.
 #[must_use]
 pub fn finished_record(job_record: JobRecord) -> HistoryRecord {
     let (id, ended_at) =
@@ -157,7 +158,7 @@ impl Reader<'_> {
     }
 
     /// Whether a finished job that is still in the cluster's state must be recorded again: its
-    /// record is damaged, or is missing without having been evicted.
+    /// record is damaged, or is missing although it was not evicted.
     pub fn lacks_job(&self, id: JobId) -> Result<bool> {
         match self.query_value("SELECT seq FROM records WHERE key = ?", [record_key(id)])? {
             Some(seq) => Ok(self.damaged_rows.contains(seq)),
@@ -165,25 +166,27 @@ impl Reader<'_> {
         }
     }
 
-    /// Returns one page of the jobs that match a search.
-    pub fn search_jobs(&self, search: &JobSearch) -> Result<Vec<v1::Job>> {
-        let JobSearch { request, ids, rows_max, .. } = search;
+    /// Returns one page of the jobs that match a query.
+    pub fn search_jobs(&self, query: &JobSearch) -> Result<Vec<v1::Job>> {
+        let JobSearch { request, ids: id_range, rows_max, .. } = query;
         let since_wall_ms = request.ended_since_wall_ms;
         let until_wall_ms = request.ended_until_wall_ms.unwrap_or(u64::MAX);
-        // Narrow the ids to those of the jobs that finished on these days.
+        // Narrow the id range to the jobs that finished on the days of the requested period.
         let days = [since_wall_ms / DAY_MS, until_wall_ms / DAY_MS];
         let query_id = |sql| self.query_value::<u64>(sql, days).map(Option::unwrap_or_default);
         let first_id = query_id("SELECT min(first_job) FROM job_days WHERE day BETWEEN ? AND ?")?;
         let end_id = query_id("SELECT max(last_job) + 1 FROM job_days WHERE day BETWEEN ? AND ?")?;
-        let bounds = [first_id.max(ids.start), end_id.min(ids.end), since_wall_ms, until_wall_ms];
+        let bounds =
+            [first_id.max(id_range.start), end_id.min(id_range.end), since_wall_ms, until_wall_ms];
         let mut values = bounds.map(|number| Value::from(saturating_i64(number))).to_vec();
-        let sql = search_sql(search, &mut values);
+        let sql = search_sql(query, &mut values);
         let records = self.query_records(&sql, params_from_iter(values), *rows_max)?;
         Ok(records.into_iter().filter_map(|record| into_job_record(record)?.details?.job).collect())
     }
 
     /// Summarizes the experiments whose names sort after `after_name`. Once there are more than
-    /// `rows_max` summaries, stops at the next new name.
+    /// `rows_max` summaries, stops before the next name, so that one name's workspaces stay on one
+    /// page.
     pub fn experiments(
         &self,
         scopes: &Scopes,
@@ -215,10 +218,11 @@ impl Reader<'_> {
     }
 }
 
-/// Builds the SQL of a search from constant fragments, and appends the filters' values to `values`.
+/// Builds the SQL of a query from constant fragments, and appends the filters' values to `values`.
 ///
-/// The index is that of the first filter with a single value; the usually most selective filters
-/// come first. Each index is ordered by id within a value, so a page needs no sorting.
+/// The query uses the database index of the first filter that has a single value. So `filters`
+/// lists the filters that are usually most selective first. Each index is ordered by job id within
+/// a value, so a page needs no sorting.
 fn search_sql(JobSearch { request, scopes, .. }: &JobSearch, values: &mut Vec<Value>) -> String {
     let text_filter = |text: &String| (!text.is_empty()).then(|| vec![Value::from(text.clone())]);
     let states: BTreeSet<i32> = request.states.iter().copied().collect();

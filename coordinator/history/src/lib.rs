@@ -1,10 +1,11 @@
 //! The history of a coordinator: finished jobs, metrics, usage and audit records (docs/adr/0072).
-//! [`service`] records and replicates it. The other modules are its SQLite database, and all their
-//! calls block.
+//! [`service`] records and replicates it. The other modules implement its SQLite database, and all
+//! their calls are blocking.
 //!
-//! Every item is stored as a *record*. Storing records is idempotent and independent of their
-//! order, and each change gets a sequence number. Replication, backup and restore all read the
-//! changes of one database, and store them in another. All other tables are indexes of the records.
+//! Every item is stored as a *record*, in the table `records`; all other tables are derived from
+//! it. Storing records is idempotent and independent of their order, and each change gets a
+//! sequence number (`seq`). Replication, backup and restore all read the changes of one database,
+//! and store them in another.
 //!
 //! | module | contents |
 //! |---|---|
@@ -12,9 +13,9 @@
 //! | `database`, `schema.sql`, `extension.sql` | connections, transactions and the schema |
 //! | `records` | storing records, reading changes, and retention |
 //! | [`jobs`], [`audit`], [`usage`], [`metrics`] | the kinds of records, and their queries |
-//! | [`progress`] | the Raft log entries that are recorded, and the gaps among them |
+//! | [`progress`] | which Raft log entries have been recorded, and the gaps among them |
 //! | [`eviction`] | the size limit |
-//! | [`damage`] | finding and repairing damaged records |
+//! | [`damage`] | finding and replacing damaged records |
 //! | [`limits`] | the limits that this crate enforces |
 #![forbid(unsafe_code)]
 

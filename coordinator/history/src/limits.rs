@@ -12,11 +12,12 @@ pub const HISTORY_LOW_DISK_BYTES: u64 = 16 << 20;
 /// Free disk space below which the history database refuses to grow. The cluster refuses new work
 /// at a higher threshold, so each accepted change still gets its audit record.
 pub const HISTORY_FLOOR_BYTES: u64 = 32 << 20;
-/// Bytes of records after which the recorder stores them, before it derives more.
+/// Bytes of records in one batch. The recorder, which derives records from the Raft log, stores a
+/// full batch before it derives more.
 pub const HISTORY_BATCH_BYTES_MAX: usize = 4 << 20;
-/// Log entries after which the recorder stores their records, before it derives more.
+/// Log entries whose records form one batch.
 pub const HISTORY_BATCH_ENTRIES_MAX: usize = 2_000;
-/// Bytes of a job's attempts in the history. The oldest attempts are left out.
+/// Bytes of attempt details in the record of one job. The oldest attempts are left out.
 pub const HISTORY_JOB_BYTES_MAX: usize = 256 << 10;
 /// Ranges of consecutive tasks with the same result that the history keeps per job.
 pub const HISTORY_TASK_RUNS_MAX: usize = 100_000;
@@ -24,7 +25,8 @@ pub const HISTORY_TASK_RUNS_MAX: usize = 100_000;
 pub const JOB_METRIC_BYTES_MAX: u64 = 256 << 20;
 /// The default quota for the metrics of all jobs of one user, in bytes.
 pub const USER_METRIC_BYTES_MAX: u64 = 4 << 30;
-/// Bytes of records in one page of changes. The last record may exceed this.
+/// Bytes of records in one page of changes that is sent to another coordinator or a backup. The
+/// last record may exceed this.
 pub const CHANGE_PAGE_BYTES_MAX: usize = 512 << 10;
 /// Expired records that one transaction deletes.
 pub const EXPIRED_RECORDS_MAX: usize = 500;
@@ -38,9 +40,11 @@ pub const USAGE_REPORT_ROWS_MAX: usize = 50_000;
 pub const AUDIT_TEXT_BYTES_MAX: usize = 512;
 /// Idle SQLite connections that stay open for later reads.
 pub const IDLE_READERS_MAX: usize = 4;
-/// Evictions, of a job's record or of its metrics, in one transaction. Later transactions continue.
+/// Evictions in one transaction; each evicts one job's record or metrics. Later transactions evict
+/// the rest.
 pub const EVICTIONS_MAX: usize = 500;
-/// Damaged records that are remembered for repair. Further ones are found again by a later scrub.
+/// Damaged records that are remembered for replacement. A later scrub (background verification)
+/// finds further ones again.
 pub const DAMAGED_RECORDS_MAX: usize = 10_000;
 /// Bytes of records that one step of the background scrub verifies.
 pub const SCRUB_STEP_BYTES_MAX: usize = 4 << 20;

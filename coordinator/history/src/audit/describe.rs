@@ -24,14 +24,16 @@ pub fn describe(
     reply: &Result<Reply, Rejection>,
 ) -> Option<AuditRecord> {
     let is_level_raise = matches!(command, Command::Cluster(ClusterCommand::RaiseFeatureLevel(_)));
-    let user = match (envelope.actor, reply) {
+    let user_name = match (envelope.actor, reply) {
         (Actor::User(_), _) => state.name_of_actor(envelope.actor),
+        // A bearer is a caller that has only a token. If the token signed a user in, name that
+        // user.
         (Actor::Bearer, Ok(Reply::Login(user) | Reply::Session { user, .. })) => {
             state.name_of_actor(Actor::User(*user))
         }
         (Actor::Bearer, _) => "(token)".into(),
-        // The leader proposes the raise on behalf of an administrator, whom the Raft log does not
-        // name.
+        // The leader proposes a raise of the feature level on behalf of an administrator, whom the
+        // Raft log does not name.
         (Actor::Leader, _) if is_level_raise && envelope.request_id.is_some() => "(admin)".into(),
         (Actor::Leader | Actor::Node(_), _) => return None,
     };
@@ -49,7 +51,7 @@ pub fn describe(
     let error = reply.as_ref().err().map(|rejection| truncate_text(&rejection.describe(state)));
     Some(AuditRecord {
         wall_ms: envelope.stamp.wall_ms,
-        user,
+        user: user_name,
         error: error.unwrap_or_default(),
         ..record
     })
@@ -152,8 +154,8 @@ fn describe_portal_command(
                 user.subject,
                 roles_detail(state, &user.grants, user.unix_login.as_deref())
             );
-            // Prefer the name in the state: the identity provider's name may belong to another
-            // user.
+            // Prefer the user's name in the state: the name from the identity provider may be that
+            // of another user of the cluster.
             let name = match reply {
                 Some(Reply::Login(id)) if state.principals.get(*id).is_some() => {
                     &*state.principals[*id].name
@@ -351,16 +353,16 @@ fn describe_provision_command(state: &State, command: &ProvisionCommand) -> Opti
         ProvisionCommand::ConfirmDeleted(machine) => {
             object_record("forget", Object::Machine(*machine))
         }
-        ProvisionCommand::SetBudget(key, settings) => {
-            let period = match key.period {
+        ProvisionCommand::SetBudget(budget_key, settings) => {
+            let period = match budget_key.period {
                 BudgetPeriod::Day => "day",
                 BudgetPeriod::Month => "month",
             };
-            let object = state.name_of(key.scope.object());
+            let object = state.name_of(budget_key.scope.object());
             match settings {
                 Some(settings) => {
-                    let limit = settings.limit_micros as f64 / 1e6;
-                    new_record("set-budget", &object, &format!("{limit} per {period}"))
+                    let limit_amount = settings.limit_micros as f64 / 1e6;
+                    new_record("set-budget", &object, &format!("{limit_amount} per {period}"))
                 }
                 None => new_record("remove-budget", &object, &format!("per {period}")),
             }

@@ -10,17 +10,24 @@ use yard_proto::internal::HistoryRecord;
 use yard_proto::internal::history_record::What;
 use yard_proto::v1;
 
-/// The pagination key of an audit record. It sorts by time, and is the same on all coordinators, so
-/// that any of them can serve the next page.
-pub(crate) fn page_key(wall_ms: u64, key: &str) -> String {
-    format!("{wall_ms:016x}{key}")
+/// The pagination key of an audit record, which the column `audit.position` stores. It sorts by
+/// time, and is the same on all coordinators, so that any of them can serve the next page.
+pub(crate) fn page_key(wall_ms: u64, record_key: &str) -> String {
+    format!("{wall_ms:016x}{record_key}")
 }
 
 impl Writer<'_> {
-    pub(crate) fn index_audit(&self, seq: i64, key: &str, record: &v1::AuditRecord) -> Result<()> {
+    /// Adds an audit record, which is stored with the sequence number `seq`, to the index table
+    /// `audit`.
+    pub(crate) fn index_audit(
+        &self,
+        seq: i64,
+        record_key: &str,
+        record: &v1::AuditRecord,
+    ) -> Result<()> {
         self.execute(
             "INSERT INTO audit VALUES (?, ?, ?, ?)",
-            params![seq, page_key(record.wall_ms, key), record.user, record.object],
+            params![seq, page_key(record.wall_ms, record_key), record.user, record.object],
         )
     }
 }
@@ -42,6 +49,7 @@ impl Reader<'_> {
              CROSS JOIN records USING (seq)
              WHERE {condition} AND position >= ?3 AND position < ?4 ORDER BY position DESC"
         );
+        // Pages go backward in time, so the previous page's last key is this page's upper bound.
         let after_key =
             request.page.as_ref().map(|page| page.after_key.clone()).filter(|key| !key.is_empty());
         let end_key =

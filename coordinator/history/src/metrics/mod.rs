@@ -28,7 +28,8 @@ const COMPACTION_TAIL_BATCHES: u64 = 64;
 const COMPACTION_TAIL_BYTES: u64 = 1 << 20;
 /// The bytes charged to a quota for the rows and index entries of a recording.
 const RECORDING_OVERHEAD_BYTES: usize = 256;
-/// How many recordings one batch may downsample for a quota. Later batches continue the work.
+/// How many recordings are downsampled per quota when one batch arrives. If the quota is still
+/// exceeded, the next batch triggers more downsampling.
 const DOWNSAMPLES_PER_BATCH_MAX: usize = 8;
 
 /// The result of merging batches of a recording.
@@ -44,6 +45,8 @@ struct MergedBatches {
 }
 
 impl Reader<'_> {
+    /// Merges the batches of a recording whose sequence numbers are above `after_seq`. 0 selects
+    /// all.
     fn merge_batches(&self, recording_id: i64, after_seq: i64) -> Result<MergedBatches> {
         let mut merged = MergedBatches::default();
         let sql = "SELECT body, seq, key FROM records WHERE recording = ? AND seq > ? ORDER BY seq";
@@ -62,8 +65,9 @@ impl Reader<'_> {
         Ok(merged)
     }
 
-    /// The latest point of each series of a recording, from a row that starts with the columns
-    /// `latest, id`. If `latest` is damaged, recomputes the points from the batches.
+    /// The latest point of each series of a recording. `row` must start with the columns `latest,
+    /// id` of the table `recordings`. If `latest` is damaged, recomputes the points from the
+    /// batches.
     fn latest_points(&self, row: &Row<'_>) -> Result<Recording> {
         if let Some(latest_points) = verified_blob(row).and_then(Recording::from_bytes) {
             return Ok(latest_points);
@@ -73,7 +77,7 @@ impl Reader<'_> {
         Ok(latest_points)
     }
 
-    /// The latest points and the id of the recording to which a batch belongs.
+    /// Finds the recording to which a batch belongs, and returns its latest points and its id.
     fn find_recording(&self, batch: &MetricBatch) -> Result<Option<(Recording, i64)>> {
         let sql = "SELECT latest, id FROM recordings
                    WHERE (job, task, attempt, rank, is_system) = (?, ?, ?, ?, ?)";
@@ -91,6 +95,7 @@ impl Writer<'_> {
         let recording_key =
             params![batch.job_id, batch.task, batch.attempt, batch.rank, batch.is_system];
         let (mut latest_points, recording_id) = match self.find_recording(batch)? {
+            // The recording already includes this batch.
             Some((latest_points, _)) if latest_points.covers(&incoming_recording) => return Ok(()),
             Some(existing_recording) => existing_recording,
             None if self.were_metrics_evicted(JobId(batch.job_id), record.cluster_ms)? => {
@@ -138,11 +143,13 @@ impl Writer<'_> {
 
     pub(crate) fn delete_metrics(&self, job: JobId) -> Result<()> {
         self.execute("DELETE FROM recordings WHERE job = ?", [job.0])?;
+        // `quotas.holder` is a job's id or an owner's name.
         self.execute("DELETE FROM quotas WHERE holder = ?", [job.0])
     }
 
-    /// Makes space for a new recording of the batch's job, and returns whether it may be stored. If
-    /// the quota does not allow it, records that the job's metrics were dropped.
+    /// Makes space for a new recording of the batch's job, and returns whether it may be stored. It
+    /// may not if the job was removed, or a quota is exceeded. In the latter case, records that
+    /// metrics of the job were dropped.
     fn admit_recording(&self, batch: &MetricBatch) -> Result<bool> {
         if self.record_version(&jobs::record_key(JobId(batch.job_id)))?
             == Some(jobs::REMOVAL_VERSION)
@@ -189,9 +196,9 @@ impl Writer<'_> {
         Ok(true)
     }
 
-    /// Merges a recording's batches into one, downsampled to its level. The result takes the
-    /// sequence number of the last batch, so that a peer that lacks any of the batches receives it.
-    /// Damaged batches are kept until they are repaired.
+    /// Merges a recording's batches into one, downsampled to the recording's level. The result
+    /// takes the sequence number of the last batch, so that it is sent to any coordinator that
+    /// lacks one of the batches. Damaged batches are kept until they are replaced.
     fn compact(&self, recording_id: i64) -> Result<()> {
         let MergedBatches { mut recording, last_batch, intact_seqs, .. } =
             self.merge_batches(recording_id, 0)?;

@@ -31,16 +31,17 @@ struct SeriesSource {
 /// The data about a task's metrics that is available without reading its full series.
 #[derive(Default)]
 struct TaskOverview {
-    /// The series of the lowest rank, for each (metric name, attempt).
+    /// For each (metric name, attempt), the series of the lowest rank that reported the metric.
     sources: BTreeMap<(String, u32), SeriesSource>,
     total_steps: Option<u64>,
     warnings: BTreeSet<String>,
+    /// The job's installed Python packages.
     packages: Vec<String>,
 }
 
 impl Reader<'_> {
     /// Reads a page of series, starting at `first_task`. Also returns the first task of the next
-    /// page.
+    /// page, if there is one.
     pub fn read_series(
         &self,
         request: &v1::ReadMetricsRequest,
@@ -61,8 +62,8 @@ impl Reader<'_> {
         let mut warnings = BTreeSet::new();
         let mut point_count = 0;
         let mut next_task = None;
-        for (task_count, task) in tasks.into_iter().enumerate() {
-            if task_count == tasks_max || point_count >= PAGE_POINTS_MAX {
+        for (page_task_count, task) in tasks.into_iter().enumerate() {
+            if page_task_count == tasks_max || point_count >= PAGE_POINTS_MAX {
                 next_task = Some(task);
                 break;
             }
@@ -70,7 +71,7 @@ impl Reader<'_> {
             for task_series in
                 self.read_task_series(&mut overview, request, after_cursor.sequence)?
             {
-                // Count the name as four points, which take about as much space.
+                // The series' name counts as four more points, since it takes about as much space.
                 point_count += task_series.points.len() + 4;
                 series.push(v1::MetricSeries { task, ..task_series });
             }
@@ -151,8 +152,8 @@ impl Reader<'_> {
         request: &v1::ReadMetricsRequest,
     ) -> Result<TaskOverview> {
         let mut overview = TaskOverview::default();
-        // Attempt 0 selects all attempts. System metrics are read only if the request names
-        // metrics.
+        // Attempt 0 selects all attempts. System metrics are read only if the request selects
+        // metrics by name.
         let sql = "SELECT latest, id, attempt FROM recordings WHERE job = ? AND task = ?
                    AND ? IN (0, attempt) AND is_system <= ? ORDER BY attempt, rank";
         self.query_rows(
@@ -196,7 +197,8 @@ impl Reader<'_> {
         Ok(overview)
     }
 
-    /// Reads the series in `overview`, limited to the points stored after `after_seq`.
+    /// Reads the series that `overview` lists, and adds any warnings to it. Only the points stored
+    /// after the sequence number `after_seq` are read.
     fn read_task_series(
         &self,
         overview: &mut TaskOverview,
@@ -212,12 +214,12 @@ impl Reader<'_> {
         let mut series_by_name: BTreeMap<&str, BTreeMap<(u32, u32), Series>> = BTreeMap::new();
         for sources in sources_by_recording() {
             let (_, first_source) = sources[0];
-            let merged = self.merge_batches(first_source.recording_id, after_seq)?;
-            if !merged.damaged_seqs.is_empty() {
+            let merged_batches = self.merge_batches(first_source.recording_id, after_seq)?;
+            if !merged_batches.damaged_seqs.is_empty() {
                 let warning = "some values are missing, because their records are damaged";
                 overview.warnings.insert(warning.into());
             }
-            let mut recording = merged.recording;
+            let mut recording = merged_batches.recording;
             let keys = sources
                 .iter()
                 .map(|((name, _), source)| SeriesKey { name: name.clone(), rank: source.rank });
@@ -253,6 +255,7 @@ impl Reader<'_> {
                 let is_downsampled = series.is_downsampled;
                 let points = series.points.into_iter().map(to_proto).collect();
                 all_series.push(v1::MetricSeries {
+                    // The caller sets the task.
                     task: 0,
                     attempt,
                     rank,
@@ -271,11 +274,11 @@ impl TaskOverview {
     fn into_task_metrics(mut self, TaskKey { job, task }: TaskKey) -> v1::TaskMetrics {
         let attempt_steps =
             self.sources.iter().map(|((_, attempt), source)| (*attempt, source.last_point.step));
-        let (newest_attempt, step) = attempt_steps.max().unwrap_or_default();
+        let (newest_attempt, newest_step) = attempt_steps.max().unwrap_or_default();
         let mut values: Vec<v1::MetricValue> = Vec::new();
         for ((name, attempt), SeriesSource { last_point, .. }) in self.sources {
             // The sources are sorted by attempt within a name, so the latest attempt's value wins.
-            values.pop_if(|earlier| earlier.name == name);
+            values.pop_if(|earlier_value| earlier_value.name == name);
             values.push(v1::MetricValue {
                 name,
                 value: last_point.value,
@@ -284,7 +287,7 @@ impl TaskOverview {
             });
         }
         let values_ahead_of_newest_attempt =
-            values.iter().filter(|value| value.step > step).take(WARNINGS_MAX);
+            values.iter().filter(|value| value.step > newest_step).take(WARNINGS_MAX);
         for v1::MetricValue { name, step, attempt, .. } in values_ahead_of_newest_attempt {
             self.warnings.insert(format!(
                 "{name} of {job}[{task}] is from step {step} of attempt {attempt}, which attempt \
@@ -297,7 +300,7 @@ impl TaskOverview {
             job_id: job,
             task,
             values,
-            step,
+            step: newest_step,
             total_steps: self.total_steps,
             warnings,
             packages,

@@ -11,8 +11,8 @@ use yard_proto::internal::history_record::What;
 use yard_proto::internal::{HistoryRecord, MetricBatch};
 
 impl Reader<'_> {
-    /// Identifies the recording to which a row of `records` belongs. The result is a `MetricBatch`
-    /// with only its identifying fields set.
+    /// Identifies the recording to which the row `seq` of the table `records` belongs. The result
+    /// is a `MetricBatch` with only its identifying fields set.
     pub(crate) fn recording_identity(&self, seq: i64) -> Result<Option<MetricBatch>> {
         let sql = "SELECT job, task, attempt, rank, is_system
                    FROM records JOIN recordings ON id = recording WHERE seq = ?";
@@ -44,9 +44,9 @@ impl Reader<'_> {
 }
 
 impl Writer<'_> {
-    /// Replaces the damaged batches of a recording with `copy`, which is the batch inside `record`.
-    /// Does nothing unless the copy and the intact batches together cover the recording's latest
-    /// points.
+    /// Replaces the damaged batches of a recording with `copy`, the metric batch that `record`
+    /// contains. Does nothing if data would still be missing, that is, unless the copy and the
+    /// intact batches together reach the recording's latest points.
     pub(crate) fn repair_recording(
         &self,
         record: &HistoryRecord,
