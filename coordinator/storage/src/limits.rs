@@ -1,4 +1,4 @@
-//! Limits of the Raft log and of snapshots on disk.
+//! Limits of the Raft log, snapshots and lease promises on disk.
 
 /// Bytes of log space that a coordinator with a nearly full disk keeps free for Raft votes.
 pub const LOG_VOTE_HEADROOM_BYTES: u64 = 256 << 10;
@@ -9,7 +9,7 @@ pub const LOG_GROW_BYTES: u64 = 1 << 20;
 /// The size limit of a batch of log writes that share one flush. Further writes wait for the next
 /// flush.
 pub const LOG_FLUSH_BYTES_MAX: usize = 8 << 20;
-/// Log writes that may be queued for the disk. When the queue is full, callers wait.
+/// The most log writes that may be queued for the disk. When the queue is full, callers wait.
 pub const LOG_QUEUED_WRITES_MAX: usize = 1_024;
 /// Bytes of the latest entries kept in memory; older ones are read from the disk.
 pub const LOG_CACHE_BYTES_MAX: usize = 32 << 20;

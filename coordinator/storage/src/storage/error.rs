@@ -122,10 +122,13 @@ impl StorageError {
         }
     }
 
-    /// Returns a function that wraps the I/O error of `step` on `file`, for `map_err`.
-    pub(super) fn io(step: &'static str, file: &str) -> impl FnOnce(io::Error) -> StorageError {
+    /// Returns a function for `map_err` that wraps the I/O error of an operation on `file`.
+    pub(super) fn io(
+        operation: &'static str,
+        file: &str,
+    ) -> impl FnOnce(io::Error) -> StorageError {
         let file = file.to_string();
-        move |source| StorageError::Io { step, file, source: Arc::new(source) }
+        move |source| StorageError::Io { step: operation, file, source: Arc::new(source) }
     }
 }
 

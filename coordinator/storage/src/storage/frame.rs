@@ -9,11 +9,11 @@
 //! covers the previous frame's CRC, so frames form a chain.
 //!
 //! Each frame is durable before the next is written, and a file is extended with zeros before a
-//! frame is written to it. A crash can therefore tear only the last frame, and a torn frame can be
-//! distinguished from damage: one of its sectors was never written and reads as zeros. Everything
-//! else is damage: any other failed check, a file that ends inside a frame, and an invalid frame
-//! that is followed by a valid one. Damaged data has been acknowledged, so it must never be
-//! dropped.
+//! frame is written to it. A crash can therefore *tear* (partly write) only the last frame. A torn
+//! frame can be distinguished from damage: one of its sectors was never written and reads as zeros.
+//! Everything else is damage: any other failed check, a file that ends inside a frame, and an
+//! invalid frame that is followed by a valid one. Damaged data has been acknowledged, so it must
+//! never be dropped.
 //!
 //! The first or last byte of a frame may be the only byte of the frame in its sector. Losing that
 //! sector loses no data: the checksums still match, and the frame counts as complete.
@@ -158,9 +158,9 @@ fn contains_valid_frame(bytes: &[u8]) -> bool {
     })
 }
 
-/// The bytes in which a successor of the invalid frame at the start of `bytes` could begin. If the
-/// invalid frame's header is intact, its body is skipped, because a body may contain bytes that
-/// look like a frame.
+/// Given `bytes` that start with an invalid frame, returns the part in which a later frame could
+/// begin. If the invalid frame's header is intact, its body is skipped, because a body may contain
+/// bytes that look like a frame.
 fn after_invalid_frame(bytes: &[u8]) -> &[u8] {
     let skip_len = parse_header(bytes).map_or(1, |header| HEADER_BYTES + header.body_len);
     bytes.get(skip_len..).unwrap_or_default()
@@ -229,14 +229,14 @@ mod tests {
     fn build_file(bodies: &[&[u8]]) -> (Vec<u8>, Vec<usize>) {
         let mut bytes = Vec::new();
         let mut crc = 0;
-        let mut ends = Vec::new();
+        let mut end_offsets = Vec::new();
         for body in bodies {
             let start = begin(&mut bytes);
             bytes.extend_from_slice(body);
             crc = finish(&mut bytes, start, crc);
-            ends.push(bytes.len());
+            end_offsets.push(bytes.len());
         }
-        (bytes, ends)
+        (bytes, end_offsets)
     }
 
     fn scan_undamaged(bytes: &[u8]) -> FrameScan {
@@ -245,13 +245,13 @@ mod tests {
 
     #[test]
     fn frames_are_found_with_and_without_trailing_zeros() {
-        let (mut bytes, ends) = build_file(&[b"one", b"", &[7; 2_000]]);
+        let (mut bytes, end_offsets) = build_file(&[b"one", b"", &[7; 2_000]]);
         for padding_len in [0, 1, 4_096] {
-            bytes.resize(ends[2] + padding_len, 0);
+            bytes.resize(end_offsets[2] + padding_len, 0);
             let frames = scan_undamaged(&bytes);
             assert_eq!(
                 (frames.bodies.len(), frames.end_offset, frames.has_torn_frame),
-                (3, ends[2], false)
+                (3, end_offsets[2], false)
             );
             assert_eq!(&bytes[frames.bodies[0].clone()], b"one");
         }
@@ -259,9 +259,9 @@ mod tests {
 
     #[test]
     fn a_file_that_ends_within_a_frame_is_damaged() {
-        let (bytes, ends) = build_file(&[b"one", &[1; 700], b"three"]);
+        let (bytes, end_offsets) = build_file(&[b"one", &[1; 700], b"three"]);
         for file_len in 0..bytes.len() {
-            let complete_frame_count = ends.iter().filter(|end| **end <= file_len).count();
+            let complete_frame_count = end_offsets.iter().filter(|end| **end <= file_len).count();
             match scan("f", &bytes[..file_len], Some(0)) {
                 Ok(frames) => {
                     assert_eq!(
@@ -269,9 +269,11 @@ mod tests {
                         (complete_frame_count, false),
                         "length {file_len}"
                     );
-                    assert!(file_len == 0 || ends.contains(&file_len), "length {file_len}");
+                    assert!(file_len == 0 || end_offsets.contains(&file_len), "length {file_len}");
                 }
-                Err(error) => assert!(!ends.contains(&file_len), "length {file_len}: {error}"),
+                Err(error) => {
+                    assert!(!end_offsets.contains(&file_len), "length {file_len}: {error}")
+                }
             }
         }
     }
@@ -281,10 +283,10 @@ mod tests {
         // Shift the frames to every offset in a sector, so that their first and last bytes are
         // sometimes alone in a sector.
         for shift in 0..SECTOR_BYTES {
-            let (mut bytes, ends) = build_file(&[&vec![7; shift], &[1; 700], b"last"]);
+            let (mut bytes, end_offsets) = build_file(&[&vec![7; shift], &[1; 700], b"last"]);
             bytes.resize(bytes.len() + SECTOR_BYTES, 0);
-            for offset in
-                (0..HEADER_BYTES).flat_map(|distance| [ends[1] + distance, ends[2] - 1 - distance])
+            for offset in (0..HEADER_BYTES)
+                .flat_map(|distance| [end_offsets[1] + distance, end_offsets[2] - 1 - distance])
             {
                 for bad_byte in [0, 0xff] {
                     let mut bytes = bytes.clone();
@@ -306,28 +308,28 @@ mod tests {
         let (inner_frame, _) = build_file(&[b"inner"]);
         let mut body = vec![9; 1_200];
         body[1_000..1_000 + inner_frame.len()].copy_from_slice(&inner_frame);
-        let (mut bytes, ends) = build_file(&[b"one", &body]);
+        let (mut bytes, end_offsets) = build_file(&[b"one", &body]);
         bytes.resize(bytes.len() + SECTOR_BYTES, 0);
         bytes[SECTOR_BYTES..2 * SECTOR_BYTES].fill(0);
         let frames = scan_undamaged(&bytes);
-        assert_eq!((frames.end_offset, frames.has_torn_frame), (ends[0], true));
+        assert_eq!((frames.end_offset, frames.has_torn_frame), (end_offsets[0], true));
     }
 
     #[test]
     fn lost_sector_is_a_tear_in_the_last_frame_and_damage_in_others() {
-        let (bytes, ends) = build_file(&[&[1; 1_500], &[2; 1_500]]);
+        let (bytes, end_offsets) = build_file(&[&[1; 1_500], &[2; 1_500]]);
         for sector in 0..bytes.len().div_ceil(SECTOR_BYTES) {
             // Lose the part of the sector that belongs to the last frame.
             let mut corrupted_bytes = bytes.clone();
             let end = corrupted_bytes.len().min((sector + 1) * SECTOR_BYTES);
-            let start = (sector * SECTOR_BYTES).max(ends[0]).min(end);
+            let start = (sector * SECTOR_BYTES).max(end_offsets[0]).min(end);
             corrupted_bytes[start..end].fill(0);
             if start < end {
                 assert_eq!(scan_undamaged(&corrupted_bytes).bodies.len(), 1, "sector {sector}");
             }
             // Lose the part that belongs to the first frame.
             let mut corrupted_bytes = bytes.clone();
-            let end = ends[0].min((sector + 1) * SECTOR_BYTES);
+            let end = end_offsets[0].min((sector + 1) * SECTOR_BYTES);
             if sector * SECTOR_BYTES < end {
                 corrupted_bytes[sector * SECTOR_BYTES..end].fill(0);
                 let error = scan("f", &corrupted_bytes, Some(0)).unwrap_err();

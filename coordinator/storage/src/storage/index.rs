@@ -1,7 +1,8 @@
 //! The in-memory index and cache of the log. Entries that are still queued for the disk are already
 //! visible to readers.
 //!
-//! [`Index`] is this lookup table. A [`LogIndex`] is an entry's number in the Raft log.
+//! "Index" has two meanings here: [`Index`] is the lookup table, and a [`LogIndex`] is an entry's
+//! number in the Raft log.
 
 use super::StorageError;
 use super::record::{Entry, Position, Vote};
@@ -23,9 +24,11 @@ pub(super) struct EntryLocation {
 /// The index's information about one log entry.
 struct Slot {
     position: Position,
-    /// Distinguishes this entry from a truncated one that had the same log index.
+    /// A unique number for each appended entry. It distinguishes this entry from a truncated one
+    /// that had the same log index.
     append_id: u64,
-    /// The cached entry. It is evicted only once it is on disk and the cache is full.
+    /// The cached entry; `None` once evicted. It is evicted only if it is on disk and the cache is
+    /// full.
     entry: Option<Entry>,
     /// `None` until the entry is on disk.
     location: Option<EntryLocation>,
@@ -97,8 +100,8 @@ impl Index {
         }
     }
 
-    /// Records that entries up to `index` were in segment files that no longer exist. The rest of
-    /// the replay must show that they were purged.
+    /// Records, at the start of a replay, that entries up to `index` were in segment files that no
+    /// longer exist. Unless later records purge them all, [`Index::has_lost_entries`] is true.
     pub(super) fn set_last_deleted_index(&mut self, index: LogIndex) {
         self.last_deleted_index = index.0;
     }

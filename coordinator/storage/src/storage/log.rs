@@ -22,7 +22,8 @@ pub struct Log {
     pub(super) env: Arc<dyn Env>,
     pub(super) index: Arc<Mutex<Index>>,
     pub(super) write_tx: mpsc::Sender<WriteRequest>,
-    /// When the running flush started, on the boot clock. 0 if no flush is running.
+    /// When the current flush started, in milliseconds since the host booted. 0 if no flush is
+    /// running.
     pub(super) flush_started_at_ms: Arc<AtomicU64>,
     /// See [`LogView::preallocated_bytes`].
     pub(super) preallocated_bytes: Arc<AtomicU64>,
@@ -144,8 +145,8 @@ impl Log {
         self.enqueue(operation, on_flushed).await
     }
 
-    /// Drops the entries after `last_kept`, and waits until the truncation is durable. The wait is
-    /// needed because a snapshot that replaces those entries may become durable next.
+    /// Drops the entries after `last_kept`, and waits until the truncation is durable. Without the
+    /// wait, a snapshot that replaces those entries could become durable before their removal does.
     ///
     /// # Errors
     /// If the truncation cannot be made durable.
@@ -155,6 +156,7 @@ impl Log {
     }
 
     /// Drops the entries up to and including `last_purged`, which a durable snapshot must cover.
+    /// Does not wait until the purge is durable.
     ///
     /// # Errors
     /// If the log is closed.

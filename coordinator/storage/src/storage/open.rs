@@ -30,7 +30,7 @@ const META_FILE: &str = "meta";
 /// The suffix of files that are still being written.
 pub(super) const TEMPORARY_SUFFIX: &str = ".tmp";
 
-/// Handles to the contents of a coordinator's storage directory.
+/// An open storage directory: the handles to a coordinator's log, snapshots and promises.
 pub struct Store {
     /// The log and the vote.
     pub log: Log,
@@ -40,8 +40,8 @@ pub struct Store {
     pub promises: Promises,
     /// Disk space that is reserved for the log in case the disk fills up.
     pub reserve: Reserve,
-    /// Completes when the last clone of the log has been dropped and all writes have finished. The
-    /// owner must await it.
+    /// Completes when the last clone of the log has been dropped and all writes have finished.
+    /// Await it before dropping `lock_guard`.
     pub writer_exit: BoxFuture<'static, ()>,
     /// The directory lock, which keeps other processes out. Drop it last.
     pub lock_guard: Box<dyn FileLockGuard>,
@@ -171,6 +171,7 @@ fn open_log(
     Ok((log, writer.run(write_rx).boxed()))
 }
 
+/// Checks that the `meta` file is intact, has the supported format, and records this identity.
 fn check_meta(directory: &dyn DirectoryHandle, identity: &Identity) -> Result<(), StorageError> {
     let file = directory.open(META_FILE).map_err(StorageError::io("open", META_FILE))?;
     let bytes = file.read_all().map_err(StorageError::io("read", META_FILE))?;
@@ -195,9 +196,9 @@ fn initialize_directory(
     identity: &Identity,
     sizes: SegmentSizes,
 ) -> Result<(), StorageError> {
-    // The leftovers of an interrupted initialization may be deleted. Any other file, or a log
-    // record, means that an initialized directory has lost its `meta`. Such a directory must stay
-    // untouched.
+    // Without `meta`, the directory is either new or damaged. The leftovers of an interrupted
+    // initialization may be deleted. Any other file, or a log record, means that an initialized
+    // directory has lost its `meta`, and must stay untouched.
     let is_leftover = |name: &String| {
         *name == LOCK_FILE
             || *name == promises::PROMISES_FILE
@@ -223,8 +224,8 @@ fn initialize_directory(
     Segment::create(directory, header, previous_crc, sizes.grow_bytes)?;
     promises::create(directory, identity, &[])?;
     let meta_bytes = to_cbor(&DirectoryMeta { format: FORMAT_VERSION, identity: *identity });
-    let padded_len = 0;
-    snapshot::write_file_atomically(directory, META_FILE, &[&meta_bytes], padded_len)
+    let file_len_min = 0;
+    snapshot::write_file_atomically(directory, META_FILE, &[&meta_bytes], file_len_min)
 }
 
 /// Whether the first segment has any frames after its header.

@@ -1,5 +1,5 @@
-//! The file of lease promises. A promise not to renew a node's lease must be durable before it is
-//! sent.
+//! The file of lease promises. Before a node is marked `Lost`, coordinators *promise* the leader
+//! not to renew its lease. A promise must be durable before it is sent.
 
 use super::StorageError;
 use super::frame;
@@ -59,6 +59,7 @@ pub(super) fn create(
 }
 
 impl PromisesFile {
+    /// Reads and verifies the file, and writes it back so that the loaded contents are durable.
     fn load(
         directory: &Arc<dyn DirectoryHandle>,
         identity: Identity,
@@ -148,7 +149,8 @@ impl Promises {
         Ok(Promises { env: Arc::clone(env), file })
     }
 
-    /// The highest promise for each node, as input for `LeaseGrantor::load_promises`.
+    /// For each node, the promise with the highest lease id, as input for
+    /// `LeaseGrantor::load_promises`.
     #[must_use]
     pub fn records(&self) -> Vec<PromiseRecord> {
         self.file.lock().unwrap_or_else(PoisonError::into_inner).records()

@@ -119,7 +119,8 @@ pub(super) enum Record {
     /// Drops the entries up to and including this position, which a snapshot covers.
     #[n(4)]
     Purge(#[n(0)] Position),
-    /// The file's length in bytes, which was durable before this record was written.
+    /// Records that the file is at least this many bytes long, so that a later truncation can be
+    /// detected. The length was durable before this record was written.
     #[n(5)]
     FileLength(#[n(0)] u64),
     /// The last record of a segment. It is written once the next segment exists.
@@ -145,7 +146,7 @@ pub(super) struct SegmentHeader {
     /// The index of the last entry before this segment, or 0 if there was none.
     #[n(5)]
     pub(super) last_index: LogIndex,
-    /// The file's length when it was renamed to its final name.
+    /// The file's initial, preallocated length.
     #[n(6)]
     pub(super) length_bytes: u64,
 }
@@ -193,7 +194,7 @@ pub(super) struct SnapshotTrailer {
     pub(super) state_bytes: u64,
 }
 
-/// The first frame of the lease promises file.
+/// The first frame of the file of promises not to renew node leases.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) struct PromisesHeader {
     #[n(0)]

@@ -23,6 +23,7 @@ pub(super) struct ReplayedLog {
 #[derive(Default)]
 struct ReplayState {
     index: Index,
+    /// Whether the header of the oldest segment has been applied.
     has_seen_header: bool,
     /// The highest entry index in the current segment.
     highest_entry_index: u64,
@@ -48,8 +49,9 @@ pub(super) fn replay(
             let file = super::segment::segment_file_name(previous_segment.number + 1);
             return Err(StorageError::Missing { file });
         }
-        // A crash may have left the previous segment's end frame unwritten or torn. The CRC that
-        // this segment chains from proves that no other frame is missing.
+        // This segment's first frame chains from the CRC of the previous segment's end frame. A
+        // crash may have left that end frame unwritten or torn, and its CRC is then computed. A
+        // match still proves that no other frame is missing.
         let previous_crc = current_segment.as_ref().map(|segment| {
             if state.is_segment_closed { segment.last_crc } else { end_frame_crc(segment.last_crc) }
         });
@@ -95,13 +97,13 @@ pub(super) fn replay(
     let vote = index.vote();
     let last_purged = index.last_purged();
     let last_index = index.last_index();
-    let durable = DurableState { vote, last_purged, last_index };
+    let durable_state = DurableState { vote, last_purged, last_index };
     Ok(ReplayedLog {
         index,
         closed_segments,
         current_segment,
         highest_entry_index: state.highest_entry_index,
-        durable_state: durable,
+        durable_state,
     })
 }
 

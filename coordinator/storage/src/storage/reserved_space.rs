@@ -19,6 +19,7 @@ pub struct Reserve {
     directory: Arc<dyn DirectoryHandle>,
     /// The file's size, or 0 if there is no file.
     size_bytes: Arc<AtomicU64>,
+    /// Held while the file is created or consumed.
     mutex: Arc<Mutex<()>>,
 }
 
@@ -39,7 +40,7 @@ impl Reserve {
         Ok(Reserve { directory: Arc::clone(directory), size_bytes, mutex })
     }
 
-    /// The size of the reserve, or 0 if it has not been created or has been used up.
+    /// The size of the reserve, or 0 if it has not been created or has become a log segment.
     #[must_use]
     pub fn size_bytes(&self) -> u64 {
         self.size_bytes.load(Ordering::Acquire)

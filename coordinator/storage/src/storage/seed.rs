@@ -36,7 +36,8 @@ pub async fn seed(
         snapshots.commit(&snapshot)
     });
     snapshot_write.await?;
-    // Start a new term for the new log, because no Raft member votes in a past term.
+    // Start a new term for the new log, because a Raft member's vote must never be for an earlier
+    // term than its snapshot's.
     let leader = LeaderId { term: last_included.leader.term + 1, member: identity.member };
     log.save_vote(Vote { leader, committed: false }).await?;
     log.purge(last_included).await?;

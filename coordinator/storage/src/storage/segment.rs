@@ -8,13 +8,14 @@ use crate::env::{DirectoryHandle, File};
 use crate::limits::{LOG_GROW_BYTES, LOG_SEGMENT_BYTES};
 use std::sync::Arc;
 
-/// Bytes that stay free between a frame's end and the end of its file. They leave space for the
-/// segment's end frame, or for the header of any other next frame. That header therefore stays
-/// readable even if the file grows and is then truncated to its earlier length.
+/// Bytes that stay free between a frame's end and the end of its file. The segment's end frame fits
+/// into them, and so does the header of any other frame. So the next frame's header stays readable
+/// even if the file grows and is then truncated to its earlier length.
 const TAIL_PADDING_BYTES: u64 = 512;
 /// An upper limit on the size of a segment's first frame.
 const HEADER_FRAME_BYTES_MAX: usize = 512;
-/// The prefix of each record: its length, and a CRC that lets it be verified without its frame.
+/// The size of each record's prefix: its length, and a CRC that lets it be verified without its
+/// frame.
 const RECORD_PREFIX_BYTES: usize = 8;
 
 /// How segment files grow.
@@ -22,7 +23,7 @@ const RECORD_PREFIX_BYTES: usize = 8;
 pub(super) struct SegmentSizes {
     /// The log rolls over to a new segment before the current one would exceed this size.
     pub(super) rollover_bytes: u64,
-    /// Bytes that are preallocated at a time.
+    /// Bytes that are preallocated each time that the file grows.
     pub(super) grow_bytes: u64,
 }
 
@@ -40,7 +41,8 @@ pub(super) struct Segment {
     pub(super) end_offset: u64,
     /// The file's durable length. All bytes after `end_offset` are zero.
     allocated_bytes: u64,
-    /// Whether the header or a `Record::FileLength` in the file records `allocated_bytes`.
+    /// Whether the current value of `allocated_bytes` is stored in the file, in its header or in a
+    /// `Record::FileLength`.
     is_length_recorded: bool,
     grow_bytes: u64,
     /// The CRC that the next frame chains from.
@@ -202,9 +204,9 @@ impl Segment {
         write_result.map_err(StorageError::io("write", &self.name))
     }
 
-    /// Finishes the frame at `frame_start`, which must be the start of the buffer, then writes and
-    /// flushes the frame. Returns its offset in the file. After a disk-full error, the frame has
-    /// not been written.
+    /// Finishes the frame in `buffer`, then writes and flushes it. `frame_start` is the result of
+    /// `frame::begin`, and must be 0. Returns the frame's offset in the file. After a disk-full
+    /// error, the frame has not been written.
     pub(super) fn append_frame(
         &mut self,
         buffer: &mut Vec<u8>,
@@ -213,7 +215,7 @@ impl Segment {
         let needed_length = self.end_offset + buffer.len() as u64 + TAIL_PADDING_BYTES;
         if needed_length > self.allocated_bytes {
             // Extend the file durably first, so that a crash cannot leave a file that ends inside a
-            // frame. Such a file must have been truncated.
+            // frame. Recovery can then treat any such file as damaged.
             self.extend(needed_length + self.grow_bytes)?;
             self.file.sync().map_err(StorageError::io("sync", &self.name))?;
             self.allocated_bytes = needed_length + self.grow_bytes;
@@ -260,8 +262,9 @@ impl Segment {
         Ok(self.name)
     }
 
-    /// Reads an existing segment. `previous_crc` is the CRC that its first frame chains from, if
-    /// known. The last frame may be torn: call [`Segment::rewrite`] before appending.
+    /// Reads an existing segment, and returns it with the file's bytes and their frames.
+    /// `previous_crc` is the CRC that its first frame chains from, if known. The last frame may be
+    /// torn: call [`Segment::rewrite`] before appending.
     pub(super) fn open(
         directory: &dyn DirectoryHandle,
         number: u64,
@@ -293,8 +296,8 @@ impl Segment {
         }
     }
 
-    /// Makes the last segment durable and ready for appends: see [`rewrite_file`]. The next frame
-    /// will record the file's length.
+    /// Makes the log's last segment durable and ready for appends: see [`rewrite_file`]. The next
+    /// frame will record the file's length.
     pub(super) fn rewrite(&mut self, bytes: Vec<u8>, scan: &FrameScan) -> Result<(), StorageError> {
         self.is_length_recorded = false;
         rewrite_file(&*self.file, &self.name, bytes, scan)

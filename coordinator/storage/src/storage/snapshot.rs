@@ -1,9 +1,9 @@
 //! Snapshots: the complete state in one file, in chunks that can be verified individually.
 //!
 //! The first frame is a header with the snapshot's metadata, and the last is a trailer that marks
-//! the file as complete. A file is renamed to its final name only when it is durable and has been
-//! accepted as the latest snapshot, so an incomplete file with a final name is damaged. A file that
-//! is never renamed is removed when its last handle is dropped.
+//! the file as complete. A snapshot is written under a temporary name, and *committed* by renaming
+//! it, once it is durable and no newer one exists. So an incomplete file with a final name is
+//! damaged. A file that is never renamed is removed when its last handle is dropped.
 
 use super::StorageError;
 use super::frame::{self, FRAME_OVERHEAD_BYTES};
@@ -78,13 +78,13 @@ pub struct SnapshotWriter {
     pending_body: Vec<u8>,
 }
 
-/// Atomically creates or replaces a file, with one frame for each body, padded with zeros to
-/// `padded_len` bytes.
+/// Atomically creates or replaces a file, with one frame for each body. A file shorter than
+/// `file_len_min` bytes is padded with zeros.
 pub(super) fn write_file_atomically(
     directory: &dyn DirectoryHandle,
     name: &str,
     bodies: &[&[u8]],
-    padded_len: usize,
+    file_len_min: usize,
 ) -> Result<(), StorageError> {
     let temporary_name = format!("{name}{TEMPORARY_SUFFIX}");
     let file =
@@ -96,7 +96,7 @@ pub(super) fn write_file_atomically(
         buffer.extend_from_slice(body);
         crc = frame::finish(&mut buffer, frame_start, crc);
     }
-    buffer.resize(buffer.len().max(padded_len), 0);
+    buffer.resize(buffer.len().max(file_len_min), 0);
     if let Err(error) =
         file.write_at(0, &buffer).map_err(StorageError::io("write", &temporary_name))
     {
@@ -152,8 +152,8 @@ impl SnapshotStore {
         Ok(snapshots)
     }
 
-    /// The environment in which callers must run this store's blocking methods, with
-    /// `run_blocking`.
+    /// The environment that callers must pass to `run_blocking` to call this store's blocking
+    /// methods.
     #[must_use]
     pub fn env(&self) -> &Arc<dyn Env> {
         &self.env
@@ -277,8 +277,8 @@ impl SnapshotWriter {
         let write_result = self.file.write_at(self.write_offset, &buffer);
         write_result.map_err(StorageError::io("write", &self.temporary_file.name))?;
         self.write_offset += buffer.len() as u64;
-        // Flush regularly, because a flush of the log has to wait for other pending writes to the
-        // same disk.
+        // Flush regularly, because a flush of the log may have to wait for all unflushed data on
+        // the same disk.
         if self.write_offset - self.flushed_offset >= FLUSH_INTERVAL_BYTES {
             self.file.sync().map_err(StorageError::io("sync", &self.temporary_file.name))?;
             self.flushed_offset = self.write_offset;

@@ -186,12 +186,12 @@ async fn log_matches_the_model_after_every_operation_and_reopening() {
 async fn crash_at_any_disk_step_loses_no_acknowledged_operation() {
     let healthy_disk = MemoryDisk::default();
     let store = open_store(&healthy_disk).await.unwrap();
-    let mut expected_states = vec![LogContents::default()];
+    let mut contents_after_each_operation = vec![LogContents::default()];
     for operation in sample_operations() {
         operation.run(&store.log).await.unwrap();
-        let mut next_state = expected_states.last().unwrap().clone();
-        operation.apply_to_model(&mut next_state);
-        expected_states.push(next_state);
+        let mut next_contents = contents_after_each_operation.last().unwrap().clone();
+        operation.apply_to_model(&mut next_contents);
+        contents_after_each_operation.push(next_contents);
     }
     let step_count = healthy_disk.step_count();
     assert!(step_count > 40, "{step_count}");
@@ -220,10 +220,10 @@ async fn crash_at_any_disk_step_loses_no_acknowledged_operation() {
             let store = open_store(&disk).await.unwrap_or_else(|error| panic!("{case}: {error}"));
             let recovered_contents = read_contents(&store.log).await;
             // The operation that failed may or may not have become durable.
-            let possible_states =
-                &expected_states[acked_count..expected_states.len().min(acked_count + 2)];
+            let possible_contents = &contents_after_each_operation
+                [acked_count..contents_after_each_operation.len().min(acked_count + 2)];
             assert!(
-                possible_states.contains(&recovered_contents),
+                possible_contents.contains(&recovered_contents),
                 "{case}: {recovered_contents:?}"
             );
             let last_position = recovered_contents
@@ -245,6 +245,7 @@ async fn crash_at_any_disk_step_loses_no_acknowledged_operation() {
     }
 }
 
+/// Tries an empty append, and returns whether it fails.
 async fn is_write_rejected(log: &Log) -> bool {
     append_durably(log, Vec::new()).await.is_err()
 }
@@ -254,7 +255,7 @@ async fn failed_flush_is_never_retried() {
     let disk = MemoryDisk::default();
     let store = open_store(&disk).await.unwrap();
     append_durably(&store.log, vec![entry(1, 1)]).await.unwrap();
-    // The next step is the write, and the one after it is the flush.
+    // Fail the second disk step from now: the first is the append's write, the second its flush.
     disk.fail_once_at_step(disk.step_count() + 2);
     let result = append_durably(&store.log, vec![entry(1, 2)]).await;
     assert!(matches!(result, Err(StorageError::Io { step: "sync", .. })), "{result:?}");
@@ -334,7 +335,7 @@ async fn promises_survive_a_crash_and_keep_the_highest_lease() {
     let record = |node, lease| PromiseRecord { node: NodeId(node), lease: LeaseId(lease) };
     store.promises.persist(vec![record(1, 5), record(2, 1)]).await.unwrap();
     store.promises.persist(vec![record(1, 3)]).await.unwrap();
-    // The next step is the write, and the one after it is the flush.
+    // Fail from the second disk step on: the first is the promise's write, the second its flush.
     disk.fail_from_step(disk.step_count() + 2);
     assert!(store.promises.persist(vec![record(9, 9)]).await.is_err());
     assert!(store.promises.persist(vec![]).await.is_err(), "a failed flush is not retried");

@@ -53,7 +53,8 @@ pub(super) struct Writer {
     pub(super) identity: Identity,
     pub(super) sizes: SegmentSizes,
     pub(super) index: Arc<Mutex<Index>>,
-    /// When the running flush started, on the boot clock. 0 if no flush is running.
+    /// When the current flush started, in milliseconds since the host booted. 0 if no flush is
+    /// running.
     pub(super) flush_started_at_ms: Arc<AtomicU64>,
     /// Disk space that is reserved for the log in case the disk fills up.
     pub(super) reserve: Reserve,
@@ -70,7 +71,7 @@ pub(super) struct Writer {
     pub(super) write_error: Option<StorageError>,
 }
 
-/// The location of an encoded entry, relative to the start of its frame.
+/// An encoded entry's ids, and its byte range relative to the start of its frame.
 struct EncodedEntry {
     index: LogIndex,
     append_id: u64,
@@ -99,6 +100,7 @@ impl Writer {
         let result = match &self.write_error {
             Some(error) => Err(error.clone()),
             None => {
+                // Store at least 1, because 0 means that no flush is running.
                 self.flush_started_at_ms.store(self.env.boot_ms().max(1), Ordering::Release);
                 let result = self.write_and_flush(&batch);
                 self.flush_started_at_ms.store(0, Ordering::Release);
@@ -129,8 +131,8 @@ impl Writer {
         if self.current_segment.end_offset + frame_bytes > self.sizes.rollover_bytes {
             // If the disk is too full for a new segment, keep using the current one's preallocated
             // space.
-            let reserve_bytes = None;
-            match self.roll_over(reserve_bytes) {
+            let without_reserve = None;
+            match self.roll_over(without_reserve) {
                 Err(error) if error.is_disk_full() => {}
                 result => result?,
             }

@@ -1,4 +1,5 @@
-//! Crashes a store at every disk step of a workload, and checks that no acknowledged write is lost.
+//! Crashes a store at every disk step (each write or flush) of a workload, and checks that no
+//! acknowledged write is lost.
 
 use super::*;
 
@@ -11,7 +12,8 @@ struct AckedWrites {
     snapshot_index: u64,
 }
 
-/// A promise with large ids. They take many bytes to encode, so that fewer promises fill the file.
+/// A lease promise for a node that is distinct for each `number`. Its ids are large, and take many
+/// bytes to encode, so that fewer promises fill the file.
 fn large_promise(number: u32) -> PromiseRecord {
     PromiseRecord { node: NodeId(u32::MAX - number), lease: LeaseId(u64::MAX - 1) }
 }
@@ -42,8 +44,8 @@ async fn disk_with_nearly_full_promises_file() -> (MemoryDisk, AckedWrites) {
     (disk, AckedWrites { promises, ..AckedWrites::default() })
 }
 
-/// A workload with appends, promises, snapshots and purges, which then fills the disk and uses the
-/// reserve.
+/// A workload with appends, promises, snapshots and purges. It then fills the disk, so that the log
+/// continues in the reserve file.
 async fn run_mixed_workload(
     disk: &MemoryDisk,
     acked_writes: &mut AckedWrites,
@@ -227,22 +229,23 @@ async fn log_on_a_full_disk_accepts_entries_until_the_reserve_is_used_up() {
 
 #[tokio::test]
 async fn opening_makes_the_data_of_a_failed_flush_durable() {
-    let initial_disk = MemoryDisk::default();
-    let store = open_store(&initial_disk).await.unwrap();
+    let failed_flush_disk = MemoryDisk::default();
+    let store = open_store(&failed_flush_disk).await.unwrap();
     append_durably(&store.log, vec![entry(1, 1)]).await.unwrap();
     append_durably(&store.log, vec![entry(1, 2)]).await.unwrap();
     store.promises.persist(vec![large_promise(1)]).await.unwrap();
-    // The next step is the write, and the one after it is the flush.
-    initial_disk.fail_once_at_step(initial_disk.step_count() + 2);
+    // Fail the flush of an append, and then that of a promise. Each is two disk steps ahead, after
+    // its write.
+    failed_flush_disk.fail_once_at_step(failed_flush_disk.step_count() + 2);
     append_durably(&store.log, vec![entry(1, 3)]).await.unwrap_err();
-    initial_disk.fail_once_at_step(initial_disk.step_count() + 2);
+    failed_flush_disk.fail_once_at_step(failed_flush_disk.step_count() + 2);
     store.promises.persist(vec![large_promise(2)]).await.unwrap_err();
-    initial_disk.crash(Crash::Process);
-    let healthy_disk = initial_disk.copy();
+    failed_flush_disk.crash(Crash::Process);
+    let healthy_disk = failed_flush_disk.copy();
     drop(open_store(&healthy_disk).await.unwrap());
     // Opening the store again may fail as well, at any of its disk steps.
     for failing_step in 1..=healthy_disk.step_count() + 1 {
-        let disk = initial_disk.copy();
+        let disk = failed_flush_disk.copy();
         disk.fail_from_step(failing_step);
         assert_eq!(
             open_store(&disk).await.is_err(),
@@ -265,8 +268,8 @@ async fn opening_makes_the_data_of_a_failed_flush_durable() {
 
 #[tokio::test]
 async fn header_of_a_failed_rollover_leaves_no_trace_in_the_reserve() {
-    // Fills the disk, and appends until the log rolls over into the reserve. Returns the last
-    // index. The size of the new header depends on the log's last index.
+    // Fills the disk, and appends until the log rolls over into the reserve file. Returns the log's
+    // last index.
     async fn append_until_reserve_is_used(
         disk: &MemoryDisk,
         store: &Store,
@@ -301,7 +304,8 @@ async fn header_of_a_failed_rollover_leaves_no_trace_in_the_reserve() {
         }
         disk.crash(Crash::Process);
         let store = open_store(&disk).await.unwrap();
-        // A smaller last index makes the next header shorter than the one that failed.
+        // A segment header contains the log's last index. So after this truncation, the next header
+        // is shorter than the one that the failed rollover wrote.
         store.log.truncate_after(LogIndex(7)).await.unwrap();
         let last_index = append_until_reserve_is_used(&disk, &store).await.unwrap();
         disk.crash(Crash::LoseUnflushed);

@@ -40,8 +40,9 @@ impl Fixture {
         self.disk.names().into_iter().rfind(|name| name.starts_with("log-")).unwrap()
     }
 
-    /// Opens a copy of the directory in which one file has these bytes, and returns whether the
-    /// store rejects it. If the store opens, asserts that all acknowledged data is intact.
+    /// Opens a copy of the directory in which the file `name` contains `bytes`, and returns whether
+    /// the store rejects it. If the store opens, asserts that all acknowledged data is intact.
+    /// `case` labels the assertion messages.
     async fn is_damage_rejected(&self, name: &str, bytes: &[u8], case: impl fmt::Display) -> bool {
         let disk = self.disk.copy();
         disk.write(name, bytes);
@@ -117,6 +118,8 @@ async fn truncated_file_is_rejected_or_harmless() {
     for name in fixture.disk.names() {
         let bytes = fixture.disk.read(&name).unwrap();
         let used_len = len_without_trailing_zeros(&bytes);
+        // Try lengths up to a little more than a sector past the last frame: longer ones all behave
+        // alike.
         for len in (0..bytes.len()).filter(|len| *len < used_len + 600) {
             let is_rejected = fixture
                 .is_damage_rejected(&name, &bytes[..len], format!("truncated at {len}"))
@@ -148,8 +151,8 @@ async fn zeroed_sector_drops_entries_only_at_the_end_of_the_log() {
             let disk = fixture.disk.copy();
             disk.write(&name, &damaged_bytes);
             let Ok(store) = open_store(&disk).await else { continue };
-            // A crash before the sector was written looks the same, so the store cannot detect this
-            // damage. That is acceptable only at the end of the log.
+            // A crash before the sector was written leaves the same bytes, so the store cannot
+            // detect this damage. Losing entries is acceptable only at the end of the log.
             let recovered_contents = read_contents(&store.log).await;
             let acked_entries = &fixture.log_contents.entries;
             let lost_count = acked_entries.len() - recovered_contents.entries.len();
@@ -175,8 +178,8 @@ async fn missing_file_is_rejected() {
         let damaged_disk = fixture.disk.copy();
         damaged_disk.remove(&name);
         let remaining_names = damaged_disk.names();
-        // The reserve and the snapshot can be re-created. The log has not been purged, so it does
-        // not need the snapshot.
+        // The reserve file and the snapshot are optional: the reserve can be re-created, and a log
+        // that has not been purged needs no snapshot.
         if name == "reserve" || name.starts_with("snapshot") {
             continue;
         }
