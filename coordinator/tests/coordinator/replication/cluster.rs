@@ -28,13 +28,13 @@ pub(crate) fn member_ids(ids: &[u64]) -> BTreeSet<MemberId> {
     ids.iter().copied().map(MemberId).collect()
 }
 
-/// Waits until one of these members is the leader, and returns its position in the slice.
+/// Waits until one of these members is the leader, and returns its offset in the slice.
 pub(crate) async fn wait_for_leader_position(members: &[&Member]) -> usize {
     loop {
-        for (position, member) in members.iter().enumerate() {
+        for (offset, member) in members.iter().enumerate() {
             let role = *member.handle.watch_leadership().borrow();
             if matches!(role, Leadership::Leader { .. }) {
-                return position;
+                return offset;
             }
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -47,8 +47,8 @@ async fn members_agree_across_leader_changes() {
     let members = start_three_members(&net).await;
     let mut proposal_count = 0;
     for round in 0..6 {
-        let leader_position = wait_for_leader_position(&members.iter().collect::<Vec<_>>()).await;
-        let leader = &members[leader_position];
+        let leader_offset = wait_for_leader_position(&members.iter().collect::<Vec<_>>()).await;
+        let leader = &members[leader_offset];
         for _ in 0..10 {
             let name = format!("user-{proposal_count}");
             match leader.handle.propose(ADMIN, request_id(proposal_count), &add_user(&name)).await {
@@ -57,7 +57,7 @@ async fn members_agree_across_leader_changes() {
             }
             proposal_count += 1;
         }
-        let successor = &members[(leader_position + 1) % 3];
+        let successor = &members[(leader_offset + 1) % 3];
         if round % 2 == 0 {
             leader.handle.transfer_leadership(successor.id).await.unwrap();
             successor.wait_until_leader().await;
@@ -78,8 +78,8 @@ async fn members_agree_across_leader_changes() {
             leadership.wait_for(is_following).await.unwrap();
         }
     }
-    let leader_position = wait_for_leader_position(&members.iter().collect::<Vec<_>>()).await;
-    let index = members[leader_position].handle.read_barrier().await.unwrap();
+    let leader_offset = wait_for_leader_position(&members.iter().collect::<Vec<_>>()).await;
+    let index = members[leader_offset].handle.read_barrier().await.unwrap();
     let first_state = members[0].wait_for_applied(index).await;
     for member in &members {
         let state = member.wait_for_applied(index).await;
@@ -90,6 +90,7 @@ async fn members_agree_across_leader_changes() {
             (state.history_hash, state.digest),
             (first_state.history_hash, first_state.digest)
         );
+        // `check` returns the state's invariant violations.
         assert_eq!(state.check(), []);
     }
 }
@@ -124,7 +125,7 @@ async fn deposed_leader_answers_all_pending_requests() {
     let mut answer_variants = BTreeSet::new();
     for (number, proposal) in proposals.into_iter().enumerate() {
         let answer = proposal.await.unwrap();
-        // The name of the variant inside `Ok` or `Err`, taken from the `Debug` output.
+        // The name of the variant inside `Ok` or `Err`: the second word of the `Debug` output.
         let variant_name =
             format!("{answer:?}").split([' ', '(', '{']).nth(1).unwrap_or("").to_string();
         answer_variants.insert(variant_name);
@@ -156,13 +157,13 @@ async fn partitioned_leader_soon_reports_an_unknown_outcome() {
     old_leader.wait_until_leader().await;
     net.partition(old_leader.id);
     // The old leader's Raft leader lease is still valid, so it accepts the proposal.
-    let command = add_user("on-its-way");
-    let proposal = old_leader.handle.propose(ADMIN, request_id(1), &command);
+    let first_command = add_user("on-its-way");
+    let proposal = old_leader.handle.propose(ADMIN, request_id(1), &first_command);
     let answer = tokio::time::timeout(Duration::from_millis(2_500), proposal).await;
     assert_eq!(answer.expect("the proposal is answered in time"), Err(ProposeError::Unknown));
     // By now the old leader accepts no proposals, and rejects the next one immediately.
-    let late_command = add_user("too-late");
-    let proposal = old_leader.handle.propose(ADMIN, request_id(2), &late_command);
+    let second_command = add_user("too-late");
+    let proposal = old_leader.handle.propose(ADMIN, request_id(2), &second_command);
     let answer = tokio::time::timeout(Duration::from_millis(300), proposal).await;
     assert_eq!(
         answer.expect("the proposal is answered in time"),
@@ -171,7 +172,8 @@ async fn partitioned_leader_soon_reports_an_unknown_outcome() {
     net.heal_partition(old_leader.id);
     let followers = [&members[1], &members[2]];
     let new_leader = followers[wait_for_leader_position(&followers).await];
-    let retry_outcome = new_leader.handle.propose(ADMIN, request_id(1), &command).await.unwrap();
+    let retry_outcome =
+        new_leader.handle.propose(ADMIN, request_id(1), &first_command).await.unwrap();
     assert!(retry_outcome.is_ok(), "the same request takes effect once: {retry_outcome:?}");
     let index = new_leader.handle.read_barrier().await.unwrap();
     let state = old_leader.wait_for_applied(index).await;
@@ -185,6 +187,8 @@ async fn deposed_leader_that_receives_no_entries_soon_reports_an_unknown_outcome
     let old_leader = &members[0];
     let followers = [&members[1], &members[2]];
     old_leader.wait_until_leader().await;
+    // Drop the leader's outgoing messages and incoming entries, but not the heartbeats that it
+    // receives.
     net.mute(old_leader.id);
     let handle = old_leader.handle.clone();
     let command = add_user("on-its-way");
@@ -285,6 +289,7 @@ async fn snapshot_installation_survives_a_crash_at_any_disk_step() {
     let net = TestNetwork::default();
     let leader = start_member_with_purged_log(&net).await;
     let mut failed_disk_count = 0;
+    // A disk step is one write or flush of the joiner's disk.
     for failing_step in (12..40).step_by(2) {
         // Each round needs a new member id.
         let id = failing_step;
@@ -293,7 +298,7 @@ async fn snapshot_installation_survives_a_crash_at_any_disk_step() {
         disk.fail_from_step(failing_step);
         let handle = leader.handle.clone();
         let peer = joiner.peer();
-        let add_learner_task =
+        let add_learner_call =
             tokio::spawn(async move { handle.add_learner_and_wait(MemberId(id), peer).await });
         tokio::time::sleep(Duration::from_secs(3)).await;
         failed_disk_count += u32::from(joiner.handle.fatal_error().is_some());
@@ -304,7 +309,7 @@ async fn snapshot_installation_survives_a_crash_at_any_disk_step() {
         assert_eq!(state.history_hash, leader_state.history_hash, "step {failing_step}");
         assert!(state.to_bytes() == leader_state.to_bytes(), "step {failing_step}");
         // Ignore the result: the joiner has become a learner, on the first try or a later one.
-        drop(add_learner_task.await);
+        drop(add_learner_call.await);
         joiner.stop().await.unwrap();
     }
     assert!(failed_disk_count > 5, "{failed_disk_count} of the disks failed");

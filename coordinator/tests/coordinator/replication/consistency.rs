@@ -11,6 +11,7 @@ use yard_common::id::MemberId;
 use yard_coordinator::env::{Crash, MemoryDisk};
 use yard_coordinator::raft::FatalError;
 
+/// Adds a user through this member, and waits until the command is committed.
 async fn commit_user(member: &Member, name: &str) {
     member.handle.propose(ADMIN, None, &add_user(name)).await.unwrap().unwrap();
 }
@@ -23,8 +24,8 @@ async fn wait_for_fatal_error(member: Member, wait_max: Duration) -> (Arc<FatalE
     (exit_result.unwrap_err(), started_at.elapsed())
 }
 
-/// Starts members 1, 2 and 3, led by 1, and adds the user `right`. The members in `diverging_ids`
-/// receive that command with the name replaced by `corrupted_name`.
+/// Starts members 1, 2 and 3, led by 1, and adds a user named "first", then one named "right". The
+/// members in `diverging_ids` receive the second name as `corrupted_name`.
 async fn start_diverged_cluster(
     diverging_ids: &[u64],
     corrupted_name: &'static str,
@@ -33,9 +34,9 @@ async fn start_diverged_cluster(
     let members = start_three_members(&net).await;
     members[0].wait_until_leader().await;
     commit_user(&members[0], "first").await;
-    // Each entry advances the state's rolling digest by one record. Advance the digest with two
-    // rejected commands, so that it misses the corrupted record. Only the background scan of the
-    // state can then find that record.
+    // Each log entry makes the state's rolling digest hash one more record. Two rejected commands
+    // move the digest to a point where it misses the corrupted record, so that only the background
+    // scan of the state can find that record.
     for _ in 0..2 {
         members[0].handle.propose(ADMIN, None, &add_user("first")).await.unwrap().unwrap_err();
     }

@@ -13,7 +13,8 @@ use yard_core::command::{Command, JobCommand};
 /// More than the cluster needs to react to a disk that has filled up or has been freed.
 const REACTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A large command that adds no new work, so that a leader with a full disk still accepts it.
+/// A large command that holds an existing job. It adds no new work, so a leader with a full disk
+/// still accepts it.
 fn large_hold_command() -> Command {
     Command::Job(JobCommand::Hold { job: JobId(9), reason: "x".repeat(8 << 10) })
 }
@@ -23,7 +24,7 @@ fn fill_disk(disk: &MemoryDisk) {
     disk.set_capacity(Some(disk.used_bytes()));
 }
 
-/// Proposes new work until the member rejects it because of a full disk.
+/// Proposes new work (here, new users) until the member rejects it because of a full disk.
 async fn wait_until_new_work_is_rejected(member: &Member) {
     let propose_until_rejected = async {
         let mut number = 0;
@@ -68,7 +69,7 @@ async fn single_member_with_a_full_disk_rejects_only_new_work_and_recovers() {
     wait_until_new_work_is_rejected(&member).await;
     assert!(member.handle.disk_reports()[&member.id].is_full);
     let mut acked_count = 0;
-    // Commands that add no work are accepted until the reserve is used up, too.
+    // Commands that add no work are still accepted, until they have used up the reserve.
     loop {
         match member.handle.propose(ADMIN, None, &large_hold_command()).await {
             Ok(_) => {}

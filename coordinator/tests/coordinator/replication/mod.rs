@@ -1,5 +1,5 @@
-//! Raft replication, with all members in one process: restarts, crashes at any disk step, and
-//! leader changes.
+//! Raft replication, with all members in one process: restarts, leader changes, and crashes at any
+//! disk write or flush.
 
 mod cluster;
 mod consistency;

@@ -44,6 +44,7 @@ async fn the_state_is_the_same_after_a_restart() {
     member.wait_until_leader().await;
     replay_updates(&mut replica, &mut updates, index).await;
     assert_eq!(replica.state.to_bytes(), state_before_restart.to_bytes(), "byte for byte");
+    // `check` returns the state's invariant violations.
     assert_eq!(member.current_state().check(), []);
     member.stop().await.unwrap();
 }
@@ -80,6 +81,7 @@ async fn acknowledged_writes_survive_a_crash_at_any_disk_step() {
     let member = Member::start(&net, 1, &disk).await;
     member.init_cluster().await.unwrap();
     let initial_disk = member.kill(Crash::LoseUnflushed).await;
+    // A disk step is one write or flush.
     for failing_step in 1..60 {
         let disk = initial_disk.copy();
         disk.fail_from_step(failing_step);
@@ -146,8 +148,9 @@ async fn cluster_can_be_initialized_only_once() {
     let (index, state) = member.handle.state();
     assert_eq!(state.cluster, Some(ClusterId::from_u128(7)));
     assert_eq!(member.handle.read_barrier().await, Ok(index));
-    // The membership has been applied at a nonzero index. A blank entry, the membership and
-    // `LeaderStarted` precede the commands, in any order.
+    // The membership's id starts with the index of its log entry. The test requires only that this
+    // is not 0, because the first entries (a blank one, the membership and `LeaderStarted`) may
+    // come in any order.
     let membership_index = state.membership.id.0;
     assert!(state.membership.has_single_voter() && membership_index > LogIndex(0));
 }
@@ -180,7 +183,8 @@ async fn failed_flush_stops_the_member_and_nothing_more_is_acknowledged() {
     let member = Member::start(&net, 1, &disk).await;
     member.init_cluster().await.unwrap();
     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
-    // The next step is the write, and the one after it is the flush. Later steps succeed again.
+    // Fail only the second disk step from now: the first is the entry's write, the second its
+    // flush.
     disk.fail_once_at_step(disk.step_count() + 2);
     let handle = member.handle.clone();
     let unflushed_result = handle.propose(ADMIN, None, &add_user("lost")).await;

@@ -40,7 +40,8 @@ async fn node_disk_that_shrank_under_a_job_does_not_stop_the_coordinator() {
             .await;
     let member = member.unwrap();
     member.wait_until_leader().await;
-    // The first release crashed at entry 20, which places a second job on the node.
+    // The first release crashed at entry 20, which places a second job on a node whose disk has
+    // shrunk.
     let state = member.wait_for_applied(LogIndex(20)).await;
     assert_eq!(state.check(), []);
     let node = &state.nodes[NodeId(0)];

@@ -17,7 +17,7 @@ use yard_coordinator::env::{
 use yard_coordinator::proposer::ProposeError;
 use yard_coordinator::raft::FatalError;
 
-/// Blocks flushes while it is closed.
+/// A switch that blocks all flushes while it is closed.
 #[derive(Clone, Default)]
 struct FlushGate(Arc<GateState>);
 
@@ -214,10 +214,10 @@ async fn leader_with_a_stuck_disk_transfers_leadership() {
     let started_at = Instant::now();
     let proposal = spawn_proposal(old_leader, "behind-a-stuck-disk");
     let followers = [&members[1], &members[2]];
-    let leader_position = timeout(Duration::from_secs(30), wait_for_leader_position(&followers))
+    let leader_offset = timeout(Duration::from_secs(30), wait_for_leader_position(&followers))
         .await
         .expect("a new leader");
-    let new_leader = followers[leader_position];
+    let new_leader = followers[leader_offset];
     eprintln!("a new leader was elected after {:?}", started_at.elapsed());
     new_leader.handle.propose(ADMIN, None, &add_user("after")).await.unwrap().unwrap();
     old_leader_gate.open();

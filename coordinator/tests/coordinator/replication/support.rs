@@ -133,9 +133,10 @@ impl Transport for MemberTransport {
         let from = self.member;
         let exchange = async move {
             let OutboundRpc { to, kind, lane, body, .. } = request;
-            let unreachable_error = || TransportError::Unreachable(to, "cut off".into());
+            let unreachable_error = || TransportError::Unreachable(to, "partitioned".into());
             tokio::time::sleep(Duration::from_millis(1)).await;
             let handle = net
+                // `Lane::Log` is the connection that carries log entries.
                 .reachable_handle(from, to)
                 .filter(|_| lane != Lane::Log || net.can_receive_entries(to));
             let handle = handle.filter(|_| !net.is_muted(from)).ok_or_else(unreachable_error)?;
@@ -188,7 +189,7 @@ impl Member {
         Member::start_with_build(net, id, disk, env, Build::CURRENT).await
     }
 
-    /// Starts a member that runs the given program version.
+    /// Starts a member that simulates the program version `build`.
     pub(crate) async fn start_with_build(
         net: &TestNetwork,
         id: u64,
@@ -300,8 +301,8 @@ pub(crate) fn add_user(name: &str) -> Command {
     Command::Access(AccessCommand::AddUser { name: name.into(), unix_login: None, grants: vec![] })
 }
 
-/// A request id that is distinct for each `number`. It is never `None`: the `Option` is the type
-/// that `propose` takes.
+/// A request id that is distinct for each `number`, wrapped in `Some` because `propose` takes an
+/// `Option`.
 pub(crate) fn request_id(number: u128) -> Option<RequestId> {
     Some(RequestId::from_u128(number + 1))
 }

@@ -23,7 +23,7 @@ const WRONG_STATE: &str = "Y2004";
 const INVALID_TOKEN: &str = "Y2012";
 const IDENTITY_REVOKED: &str = "Y2015";
 
-/// Grants a role in a workspace, or in all workspaces if the name is empty.
+/// A grant of a role in a workspace, or in all workspaces if the name is empty.
 fn grant(workspace: &str, role: v1::Role) -> v1::Grant {
     v1::Grant { workspace: workspace.into(), role: role.into() }
 }
@@ -99,7 +99,8 @@ async fn token_is_single_use_and_survives_an_invalid_request() {
     let reuse_error = agent::join(&cluster, &token, "n2").await.err().unwrap();
     assert_eq!(reuse_error.code(), Code::Unauthenticated, "{reuse_error}");
     assert_eq!(Refused::read(&reuse_error).reason, INVALID_TOKEN);
-    // An expired token is invalid too. The submit below advances the cluster's time.
+    // An expired token is invalid too. This one has a lifetime of 1 ms, and the submit below
+    // advances the cluster's time past it.
     let request = v1::CreateJoinTokenRequest {
         request_id: request_id(),
         pool: "default".into(),
@@ -112,6 +113,7 @@ async fn token_is_single_use_and_survives_an_invalid_request() {
     let expiry_error = agent::join(&cluster, &short_lived_token, "n4").await.err().unwrap();
     assert_eq!(Refused::read(&expiry_error).reason, INVALID_TOKEN, "{expiry_error}");
     // A login token does not let a node join.
+    // `ada` is the administrator.
     let login_token = admin.create_login_token("ada").await;
     let wrong_kind_error = agent::join(&cluster, &login_token, "n3").await.err().unwrap();
     assert_eq!(wrong_kind_error.code(), Code::Unauthenticated, "{wrong_kind_error}");
@@ -181,13 +183,17 @@ async fn revoking_a_user_invalidates_all_earlier_certificates() {
     let identity = cluster.log_in(&admin.create_login_token("bob").await).await.unwrap();
     bob = cluster.clients_for(&identity);
     // Enabling a disabled user again does not restore the old certificate.
-    for disabled in [true, false] {
+    for is_disabled in [true, false] {
         let request_id = request_id();
         let user = "bob".to_string();
-        let request = v1::DisableUserRequest { request_id, user, disabled };
+        let request = v1::DisableUserRequest { request_id, user, disabled: is_disabled };
         admin.users.disable(request).await.unwrap();
         let error = bob.users.who_am_i(v1::WhoAmIRequest {}).await.unwrap_err();
-        assert_eq!(Refused::read(&error).reason, IDENTITY_REVOKED, "disabled: {disabled}, {error}");
+        assert_eq!(
+            Refused::read(&error).reason,
+            IDENTITY_REVOKED,
+            "disabled: {is_disabled}, {error}"
+        );
     }
     let error = admin.users.revoke(revoke_request("ada")).await.unwrap_err();
     assert_eq!(
@@ -203,9 +209,8 @@ async fn coordinator_keys_can_certify_a_user_whose_revocation_time_is_in_the_fut
     let cluster = TestCluster::start().await;
     cluster.add_user("bob", vec![grant("", v1::Role::User)]).await;
     let mut admin = cluster.admin();
-    // Each revocation advances the cutoff time before which bob's certificates are invalid. Repeat
-    // it until the cutoff is in the future, as it would be after a revocation by a clock that runs
-    // ahead.
+    // Each revocation advances the cutoff time before which bob's certificates are invalid. Revoke
+    // until the cutoff is in the future, as it would be if a leader's clock had run ahead.
     for _ in 0..30 {
         let request_id = request_id();
         let user = "bob".into();
@@ -357,6 +362,8 @@ async fn agent_can_request_maintenance_only_for_its_own_node() {
     let _other_agent = FakeAgent::new(&cluster, "n2").await;
     let mut agent_client =
         v1::node_service_client::NodeServiceClient::new(cluster.channel(&agent.identity));
+    // `for_ms` is the duration of the maintenance, `back` ends it, and `goes_down` announces that
+    // the node will shut down.
     let maintenance_request = |node: &str| v1::MaintenanceRequest {
         request_id: request_id(),
         node: node.into(),
@@ -368,7 +375,7 @@ async fn agent_can_request_maintenance_only_for_its_own_node() {
     let get_request = |node: &str| v1::GetNodeRequest { node: node.into() };
     let node = admin.nodes.get(get_request("n1")).await.unwrap().into_inner().node.unwrap();
     assert!(node.maintenance_until_cluster_ms.is_some_and(|until_ms| until_ms > 0), "{node:?}");
-    // `back` reports that the node has returned from maintenance, and requires `for_ms` to be 0.
+    // A request cannot both end the maintenance and give it a duration.
     let contradictory_request = v1::MaintenanceRequest { back: true, ..maintenance_request("n1") };
     let error = agent_client.maintenance(contradictory_request).await.unwrap_err();
     assert_eq!(error.code(), Code::InvalidArgument, "{error}");
@@ -384,7 +391,7 @@ async fn agent_can_request_maintenance_only_for_its_own_node() {
     }
     let error = agent_client.drain(v1::DrainRequest::default()).await.unwrap_err();
     assert_eq!(error.code(), Code::PermissionDenied, "{error}");
-    // Users may request maintenance for any node, but only if they are operators.
+    // Users may request maintenance for any node, but they need at least the operator role.
     admin.nodes.maintenance(maintenance_request("n2")).await.unwrap();
     let (mut bob, _) = cluster.add_user("bob", vec![grant("", v1::Role::User)]).await;
     let error = bob.nodes.maintenance(maintenance_request("n1")).await.unwrap_err();
@@ -428,6 +435,7 @@ async fn explanation_hides_jobs_of_other_workspaces() {
     let constraints_of = |response: v1::ExplainResponse| response.explanation.unwrap().constraints;
     let find_blocking_jobs = |constraints: &[v1::Constraint]| {
         constraints.iter().find_map(|constraint| match &constraint.what {
+            // `HeldBy` lists the jobs that occupy the needed resources.
             Some(v1::constraint::What::HeldBy(blocking_jobs)) => Some(blocking_jobs.clone()),
             _ => None,
         })

@@ -120,7 +120,7 @@ pub(crate) async fn join_with_inventory(
 }
 
 impl FakeAgent {
-    /// Joins with a new token, and starts renewing the node's lease.
+    /// Joins the cluster with a new token, and starts renewing the node's lease.
     pub(crate) async fn new(cluster: &TestCluster, name: &str) -> FakeAgent {
         let token = cluster.admin().create_join_token().await;
         let mut agent = join(cluster, &token, name).await.unwrap();
@@ -167,13 +167,14 @@ impl FakeAgent {
         self.connect_with(cluster, self.hello(SetupId::default())).await
     }
 
-    /// The `Hello` message of an agent that already has the version `known_setup` of its pool's
-    /// setup.
+    /// The agent's `Hello` message. `known_setup` is the version of its pool's setup script that
+    /// the agent already has.
     pub(crate) fn hello(&self, known_setup: SetupId) -> ToCoordinator {
         ToCoordinator::Hello(internal::Hello {
             inventory: self.inventory.to_payload().unwrap(),
             fence: self.fence.to_payload().unwrap(),
             held_lease_id: Some(self.lease.0),
+            // The number of report batches sent on this stream.
             sent: 0,
             agent_version: "0.1.0".into(),
             setup: Some(known_setup.to_proto()),
@@ -199,8 +200,8 @@ impl FakeAgent {
         Report { sequence: Sequence(self.last_report_sequence), assignment: assignment.id, kind }
     }
 
-    /// The reports of a single-node assignment that starts, exits with `cause`, and is reaped. This
-    /// advances `last_report_sequence`.
+    /// Builds the reports of a single-node assignment that starts, exits with `cause`, and is
+    /// reaped. This advances `last_report_sequence`.
     pub(crate) fn next_run_reports(
         &mut self,
         assignment: &DesiredAssignment,
@@ -268,7 +269,8 @@ impl ControlStream {
         }
     }
 
-    /// Waits for the next non-empty desired set, and returns it with its assignments' details.
+    /// Waits for the next non-empty desired set. Returns it with one `Detail` per assignment, which
+    /// has the launch spec and the job's name and owner.
     pub(crate) async fn wait_for_assignments(&mut self) -> (DesiredSet, Vec<Detail>) {
         loop {
             match self.receive().await {

@@ -24,11 +24,8 @@ async fn all_problems_of_a_job_file_are_reported_together() {
     for field in ["name", "commnd", "nodes"] {
         assert!(fields.contains(&field), "{field} is not among {fields:?}");
     }
-    let unknown_field_problem = problems.iter().find(|problem| problem.field == "commnd").unwrap();
-    assert_eq!(
-        (unknown_field_problem.nearest.as_str(), unknown_field_problem.line),
-        ("command", 2)
-    );
+    let misspelling_problem = problems.iter().find(|problem| problem.field == "commnd").unwrap();
+    assert_eq!((misspelling_problem.nearest.as_str(), misspelling_problem.line), ("command", 2));
 
     let error = admin.submit("name: a\nqueue: nihgt\npool: x\ncommand: x\n").await.unwrap_err();
     assert_eq!(error.code(), Code::NotFound);
@@ -71,6 +68,7 @@ async fn unknown_or_malformed_ids_are_reported() {
     assert_eq!(error.code(), Code::InvalidArgument, "{error}");
     let get_request = v1::GetNodeRequest { node: "nowhere".into() };
     assert_eq!(admin.nodes.get(get_request).await.unwrap_err().code(), Code::NotFound);
+    // `after_key` must be a pagination cursor from an earlier response.
     let page = v1::Page { after_key: "nonsense".into(), ..Default::default() };
     let list_request = v1::ListJobsRequest { page: Some(page), ..Default::default() };
     assert_eq!(admin.jobs.list(list_request).await.unwrap_err().code(), Code::InvalidArgument);
@@ -188,8 +186,8 @@ async fn retried_submit_and_replace_take_effect_once_despite_relative_times() {
         (first_response.job_id, first_response.job_id)
     );
     assert_eq!(admin.get_job(first_response.job_id).await.unwrap().revision, 1);
-    // With a new request id, the same replacement counts as a new request, whose revision is
-    // outdated.
+    // With a new request id, the replacement is no longer a retry. It is rejected, because it names
+    // an outdated revision of the job.
     let mut stale_request = replace_request;
     stale_request.new.as_mut().unwrap().request_id = request_id();
     let error = admin.jobs.replace(stale_request).await.unwrap_err();
@@ -249,7 +247,8 @@ async fn anonymous_callers_are_limited_in_message_size_and_concurrent_calls() {
                 .await;
         assert_eq!(error.code(), Code::OutOfRange, "{path}: {error}");
     }
-    // Two calls hang, and the third exceeds this connection's limit on concurrent calls.
+    // Each call sends only its first byte. Two calls hang, and the third exceeds this connection's
+    // limit on concurrent calls.
     let calls: Vec<_> = (0..3)
         .map(|_| {
             Box::pin(send_unfinished_request(anonymous_channel.clone(), agent_join_path, vec![0]))

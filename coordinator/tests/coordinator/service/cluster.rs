@@ -62,7 +62,7 @@ impl TestCluster {
         TestCluster::start_with_build(Build::CURRENT).await
     }
 
-    /// Like [`TestCluster::start`], but as the given program version.
+    /// Like [`TestCluster::start`], but simulates the program version `build`.
     pub(crate) async fn start_with_build(build: Build) -> TestCluster {
         let temp_dir = tempfile::tempdir().unwrap();
         let data_dir = temp_dir.path().join("member");
@@ -109,7 +109,7 @@ impl TestCluster {
         self.restart_with_build(Build::CURRENT).await
     }
 
-    /// Like [`TestCluster::restart`], but as the given program version.
+    /// Like [`TestCluster::restart`], but simulates the program version `build`.
     pub(crate) async fn restart_with_build(mut self, build: Build) -> TestCluster {
         self.handle.shutdown();
         timeout(TEST_TIMEOUT, &mut self.service_task).await.unwrap().unwrap().unwrap();
@@ -140,9 +140,9 @@ impl TestCluster {
         TestCluster { temp_dir, data_dir, listen_address, init_result, handle, service_task }
     }
 
-    /// Restarts the coordinator as a version that may refuse to run, without waiting for it to be
-    /// ready. Returns the directory, which the caller must keep alive, and the coordinator's Tokio
-    /// task.
+    /// Restarts the coordinator as the program version `build`, and does not wait until it is
+    /// ready, because that version may refuse to run. Returns the temporary directory, which the
+    /// caller must keep, and the coordinator's Tokio task.
     pub(crate) async fn restart_without_waiting(
         mut self,
         build: Build,
@@ -182,8 +182,8 @@ impl TestCluster {
         channel(&self.address(), &tls, ExpectedServer::Any(PrincipalKind::Member)).unwrap()
     }
 
-    /// A connection without a client certificate, which knows only the fingerprint of the cluster's
-    /// CA.
+    /// A connection without a client certificate, and its TLS configuration. It verifies the server
+    /// by the fingerprint of the cluster's CA.
     pub(crate) fn anonymous_channel(&self) -> (Channel, Arc<ClientTls>) {
         let tls = ClientTls::pinned(self.init_result.admin.trust().fingerprint());
         (channel(&self.address(), &tls, ExpectedServer::Any(PrincipalKind::Member)).unwrap(), tls)
@@ -274,6 +274,7 @@ impl UserClients {
 
     pub(crate) async fn create_login_token(&mut self, user: &str) -> Token {
         let request =
+            // A `life_ms` of 0 requests the maximum lifetime.
             v1::CreateLoginTokenRequest { request_id: request_id(), user: user.into(), life_ms: 0 };
         let response = self.users.create_login_token(request).await.unwrap().into_inner();
         response.token.unwrap().text.parse().unwrap()

@@ -1,5 +1,6 @@
-//! Reading logs and files. The coordinator sends the agent a *data call* with a ticket. The agent
-//! then opens a data stream, on which it receives the request and sends the data.
+//! Reading logs and files. Over the control stream, the coordinator sends the agent a *data call*,
+//! which carries a single-use ticket. With that ticket the agent opens a data stream, on which it
+//! receives the request and sends the data.
 
 use crate::service::agent::{ControlStream, FakeAgent};
 use crate::service::cluster::{TEST_TIMEOUT, TestCluster};
@@ -68,10 +69,10 @@ async fn logs_are_read_through_a_single_use_ticket() {
     let mut admin = cluster.admin();
     let mut agent = FakeAgent::new(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
-    let job = admin.submit(TWO_RANK_JOB).await.unwrap();
+    let submitted_job = admin.submit(TWO_RANK_JOB).await.unwrap();
     let (desired, _) = stream.wait_for_assignments().await;
     let request = v1::LogsRequest {
-        job_id: job.job_id,
+        job_id: submitted_job.job_id,
         positions: vec![v1::LogPosition { rank: 1, stream: STDOUT, offset: 5 }],
         ..Default::default()
     };
@@ -98,6 +99,7 @@ async fn logs_are_read_through_a_single_use_ticket() {
     frame_tx.send(data_message(DataFrame::Log(log))).await.unwrap();
     frame_tx.send(data_message(DataFrame::End(internal::DataEnd {}))).await.unwrap();
     let mut logs = logs_call.await.unwrap().unwrap().into_inner();
+    // The first item gives the attempt's number and its number of ranks.
     let head = logs.message().await.unwrap().unwrap().what.unwrap();
     let expected_head = v1::LogHead { attempt: 1, ranks: 2 };
     assert_eq!(head, v1::logs_response::What::Head(expected_head));
@@ -111,7 +113,7 @@ async fn logs_are_read_through_a_single_use_ticket() {
     let reports = agent.next_run_reports(&desired.assignments[0], ExitCause::Exited(0));
     stream.send_reports(&reports).await;
     stream.wait_for_ack(agent.last_report_sequence).await;
-    let request = v1::LogsRequest { job_id: job.job_id, ..Default::default() };
+    let request = v1::LogsRequest { job_id: submitted_job.job_id, ..Default::default() };
     let logs_call = tokio::spawn(async move { admin.jobs.logs(request).await });
     let call = wait_for_data_call(&mut stream).await;
     let (_frame_tx, data_request, _requests) =
@@ -131,9 +133,9 @@ async fn file_is_streamed_in_parts_and_agent_errors_keep_their_kind() {
     let mut stream = agent.connect(&cluster).await;
     let job = admin.submit(TWO_RANK_JOB).await.unwrap();
     stream.wait_for_assignments().await;
-    let place =
+    let location =
         v1::FilePlace { job_id: job.job_id, path: "model/weights".into(), ..Default::default() };
-    let request = v1::ReadFileRequest { place: Some(place), offset: 2, len: 0, follow: false };
+    let request = v1::ReadFileRequest { place: Some(location), offset: 2, len: 0, follow: false };
     let mut reader = admin.clone();
     let read_request = request.clone();
     let read_call = tokio::spawn(async move { reader.jobs.read_file(read_request).await });
@@ -247,7 +249,8 @@ async fn coordinator_restarted_from_a_snapshot_knows_the_running_attempts() {
     assert!(matches!(first_item, Some(v1::watch_response::What::Compacted(_))), "{first_item:?}");
     let get_request = v1::GetJobRequest { job_id: job.job_id };
     let applied_index = admin.jobs.get(get_request).await.unwrap().into_inner().applied_index;
-    // Watch from after the snapshot: `wait_for_state` starts at this response's `applied_index`.
+    // Watch from after the snapshot: `wait_for_job_state` starts at this response's
+    // `applied_index`.
     let watch_start = v1::SubmitResponse { applied_index: applied_index + 1, ..job.clone() };
     let reports = agent.next_run_reports(&desired.assignments[0], ExitCause::Exited(3));
     stream.send_reports(&reports).await;
@@ -308,6 +311,8 @@ async fn disconnected_node_does_not_block_the_logs_of_other_nodes() {
     frame_tx.send(data_message(DataFrame::Log(log))).await.unwrap();
     frame_tx.send(data_message(DataFrame::End(internal::DataEnd {}))).await.unwrap();
     let mut responses = logs_call.await.unwrap().unwrap().into_inner();
+    // A gap marks log bytes that could not be read, and an end marks the end of one stream of a
+    // rank.
     let mut chunks = Vec::new();
     let mut gaps = Vec::new();
     let mut ends = Vec::new();
@@ -328,11 +333,8 @@ async fn disconnected_node_does_not_block_the_logs_of_other_nodes() {
         assert_eq!(gap.reason, "node n2 is unreachable: its agent is not connected");
     }
     let unreachable_rank = gaps[0].rank;
-    let is_complete = false;
-    assert_eq!(
-        ends,
-        [(unreachable_rank, STDOUT, is_complete), (unreachable_rank, STDERR, is_complete)]
-    );
+    // Neither stream of the unreachable rank is complete.
+    assert_eq!(ends, [(unreachable_rank, STDOUT, false), (unreachable_rank, STDERR, false)]);
     // If no node is reachable, the whole request fails.
     stream.close().await;
     let status = admin.jobs.logs(request).await.unwrap_err();
@@ -376,13 +378,14 @@ async fn following_logs_resumes_after_a_data_stream_breaks() {
         }
     };
     assert!(matches!(next_item().await, LogsItem::Chunk(chunk) if &chunk.data[..] == b"abc"));
-    // Break the data stream. The reader gets a gap for stdout and one for stderr, and the
-    // coordinator calls the agent again.
+    // Break the data stream. The reader gets a gap marker of length 0 for stdout and one for
+    // stderr, and the coordinator sends a new data call.
     drop(frame_tx);
     for _ in 0..2 {
         assert!(matches!(next_item().await, LogsItem::Gap(gap) if gap.len == 0));
     }
-    // A busy agent neither ends the logs nor causes another gap: the coordinator retries.
+    // If the agent replies that it is busy, the coordinator retries, without closing the reader's
+    // stream or sending another gap marker.
     let call = wait_for_data_call(&mut second_stream).await;
     let (frame_tx, _request, _requests) =
         open_data_stream(&cluster, &second_agent, call.ticket).await.unwrap();
@@ -404,7 +407,7 @@ async fn log_replicas_are_accepted_only_for_the_nodes_own_ranks() {
     let first_agent = FakeAgent::new(&cluster, "n1").await;
     let second_agent = FakeAgent::new(&cluster, "n2").await;
     let (job, _streams) = start_two_node_gang(&cluster, [&first_agent, &second_agent]).await;
-    let replica_piece = |job_id, rank, text: &'static str| internal::LogCopy {
+    let replica_chunk = |job_id, rank, text: &'static str| internal::LogCopy {
         job_id,
         attempt: 1,
         rank,
@@ -416,9 +419,9 @@ async fn log_replicas_are_accepted_only_for_the_nodes_own_ranks() {
     let mut refused_indexes = Vec::new();
     for agent in [&first_agent, &second_agent] {
         let copies = vec![
-            replica_piece(job_id, 0, "zero\n"),
-            replica_piece(job_id, 1, "one\n"),
-            replica_piece(job_id + 1, 0, "nobody's\n"),
+            replica_chunk(job_id, 0, "zero\n"),
+            replica_chunk(job_id, 1, "one\n"),
+            replica_chunk(job_id + 1, 0, "nobody's\n"),
         ];
         let request = internal::CopyLogsRequest { copies };
         let response = agent.client(&cluster).copy_logs(request).await.unwrap();
@@ -428,7 +431,7 @@ async fn log_replicas_are_accepted_only_for_the_nodes_own_ranks() {
     refused_indexes.sort();
     assert_eq!(refused_indexes, [[0, 2], [1, 2]]);
     let too_many_copies =
-        vec![replica_piece(job_id, 0, ""); yard_common::limits::LOG_REPLICA_CHUNKS_MAX + 1];
+        vec![replica_chunk(job_id, 0, ""); yard_common::limits::LOG_REPLICA_CHUNKS_MAX + 1];
     let request = internal::CopyLogsRequest { copies: too_many_copies };
     let status = first_agent.client(&cluster).copy_logs(request).await.unwrap_err();
     assert_eq!(status.code(), Code::InvalidArgument, "{status}");

@@ -1,5 +1,6 @@
-//! Volumes that a node serves to the other nodes. The node first prepares the directory, and then
-//! receives its exports and the allowed clients. A volume cannot be removed while a job uses it.
+//! Volumes that a node serves to the other nodes over NFS. The node first prepares the directory,
+//! and then receives its NFS exports and the addresses of the allowed clients. A volume cannot be
+//! removed while a job uses it.
 
 use crate::service::agent::{ControlStream, FakeAgent};
 use crate::service::cluster::{TestCluster, request_id};

@@ -56,9 +56,9 @@ async fn submit_job_needing_launch_capability(cluster: &TestCluster) -> u64 {
     let submission =
         JobSubmission { workspace, queue, experiment: None, compiled, spec: spec.to_json().into() };
     let command = Command::Job(JobCommand::Submit(Box::new(submission)));
-    let actor = Actor::User(PrincipalId(0));
+    let admin_actor = Actor::User(PrincipalId(0));
     let submit_request_id = RequestId::from_u128(7);
-    let reply = cluster.handle.raft().propose(actor, Some(submit_request_id), &command).await;
+    let reply = cluster.handle.raft().propose(admin_actor, Some(submit_request_id), &command).await;
     let Reply::Job(job_id) = reply.unwrap().unwrap() else { panic!("a submit returns a job id") };
     job_id.0
 }
@@ -97,8 +97,8 @@ async fn first_release_agent_receives_only_jobs_that_it_can_run() {
     let mut stream = agent.connect_with(&cluster, hello).await;
 
     let unsupported_job_id = submit_job_needing_launch_capability(&cluster).await;
-    // The first release accepts neither `_` in a job's name nor `retry.healthy`, so the job file
-    // that its agent receives must have neither.
+    // The first release accepts neither `_` in a job's name nor the field `retry.healthy`. So the
+    // coordinator must remove both from the job file that it sends to this agent.
     let spec = "name: train_v2\nretry: {healthy: 5m}\ncommand: echo hi\n";
     let supported_job = admin.submit(spec).await.unwrap();
     let (desired, details) = stream.wait_for_assignments().await;

@@ -95,12 +95,14 @@ async fn a_failure_is_explained_and_its_attempts_are_listed() {
     let response = admin.jobs.explain(request).await.unwrap().into_inner();
     let failure = response.explanation.unwrap().failure.unwrap();
     assert_eq!((failure.attempt, failure.rank, failure.node.as_str()), (1, Some(0), "n1"));
-    assert_eq!(failure.cause.unwrap().number, 3);
+    let exit_code = failure.cause.unwrap().number;
+    assert_eq!(exit_code, 3);
     assert_eq!(failure.next, v1::NextStep::None as i32);
     let request = v1::AttemptsRequest { job_id: job.job_id, ..Default::default() };
     let attempts = admin.jobs.attempts(request).await.unwrap().into_inner().attempts;
     assert_eq!(attempts.len(), 1);
     assert_eq!((attempts[0].attempt, attempts[0].state()), (1, v1::AttemptState::Ended));
+    // The API calls an assignment a share.
     assert_eq!(attempts[0].shares[0].node, "n1");
     let started_at = attempts[0].started.unwrap();
     let ended_at = attempts[0].ended.unwrap();
@@ -127,7 +129,7 @@ async fn unsatisfiable_job_stays_pending_with_an_explanation() {
     assert_eq!(explanation.reason(), v1::PendingReason::Unsatisfiable);
     assert!(!explanation.constraints[0].text.is_empty());
 
-    // A dry run gives the same warning, and creates no job.
+    // A dry run gives the same warning, and one about the missing `workdir`. It creates no job.
     let request =
         v1::SubmitRequest { spec: THREE_NODE_JOB.into(), dry_run: true, ..Default::default() };
     let dry_run_response = admin.jobs.submit(request).await.unwrap().into_inner();
@@ -141,7 +143,7 @@ async fn unsatisfiable_job_stays_pending_with_an_explanation() {
     let list_response = admin.jobs.list(v1::ListJobsRequest::default()).await.unwrap().into_inner();
     assert_eq!(list_response.jobs.len(), 1);
     assert_eq!(list_response.jobs[0].reason(), v1::PendingReason::Unsatisfiable);
-    // A job that fits is not reported as unsatisfiable. Only the scheduler knows why it waits.
+    // A job that fits the node is not reported as unsatisfiable.
     let small_job = admin.submit("name: small\ncommand: 'true'\n").await.unwrap();
     assert_ne!(
         admin.get_job(small_job.job_id).await.unwrap().reason(),
@@ -177,7 +179,8 @@ async fn cluster_time_advances_while_the_cluster_is_idle() {
     let mut admin = cluster.admin();
     admin.submit(HELLO_JOB).await.unwrap();
     let mut previous_now_ms = 0;
-    // The clock is real, and no command is applied between two polls.
+    // No command is applied between the polls, so only the passing of real time can advance the
+    // cluster's time.
     let wait_until_time_advances = async {
         loop {
             let response = admin.jobs.list(v1::ListJobsRequest::default()).await.unwrap();
@@ -199,7 +202,7 @@ async fn rebooted_node_gets_no_assignment_from_before_its_reboot() {
     let mut agent = FakeAgent::new(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
     let submit_response = admin.submit(HELLO_JOB).await.unwrap();
-    let (set_before_reboot, _) = stream.wait_for_assignments().await;
+    let (desired_before_reboot, _) = stream.wait_for_assignments().await;
     drop(stream);
     // The node loses power before it acts on the desired set.
     agent.inventory.boot_id = BootId::from_u128(2);
@@ -208,12 +211,15 @@ async fn rebooted_node_gets_no_assignment_from_before_its_reboot() {
     // The coordinator trusts a new boot id only after a second message, which proves that the first
     // `Hello` was not delayed.
     stream.send(agent.hello(Default::default())).await;
-    let (set_after_reboot, _) = stream.wait_for_assignments().await;
-    assert!(set_after_reboot.fence > set_before_reboot.fence);
-    let old_assignment_id = set_before_reboot.assignments[0].id;
+    let (desired_after_reboot, _) = stream.wait_for_assignments().await;
+    assert!(desired_after_reboot.fence > desired_before_reboot.fence);
+    let old_assignment_id = desired_before_reboot.assignments[0].id;
     assert!(
-        set_after_reboot.assignments.iter().all(|assignment| assignment.id != old_assignment_id),
-        "{set_after_reboot:?}"
+        desired_after_reboot
+            .assignments
+            .iter()
+            .all(|assignment| assignment.id != old_assignment_id),
+        "{desired_after_reboot:?}"
     );
     let job = admin.get_job(submit_response.job_id).await.unwrap();
     assert_eq!(job.attempt, 2);
@@ -226,7 +232,8 @@ async fn delayed_hello_from_an_earlier_boot_stops_no_attempt() {
     let mut admin = cluster.admin();
     let mut agent = FakeAgent::new(&cluster, "n1").await;
     admin.submit(HELLO_JOB).await.unwrap();
-    let (set_before_hello, _) = agent.connect(&cluster).await.wait_for_assignments().await;
+    let (desired_before_hello, _) = agent.connect(&cluster).await.wait_for_assignments().await;
+    // Simulate a delayed `Hello` from an earlier boot, by connecting once with another boot id.
     let current_boot_id = std::mem::replace(&mut agent.inventory.boot_id, BootId::from_u128(2));
     let mut delayed_stream = agent.connect(&cluster).await;
     delayed_stream.expect_welcome().await;
@@ -234,8 +241,8 @@ async fn delayed_hello_from_an_earlier_boot_stops_no_attempt() {
     // Use a write as a barrier: it is applied after any command that the delayed stream has caused.
     admin.create_join_token().await;
     agent.inventory.boot_id = current_boot_id;
-    let (set_after_hello, _) = agent.connect(&cluster).await.wait_for_assignments().await;
-    assert_eq!(set_after_hello.assignments[0].id, set_before_hello.assignments[0].id);
+    let (desired_after_hello, _) = agent.connect(&cluster).await.wait_for_assignments().await;
+    assert_eq!(desired_after_hello.assignments[0].id, desired_before_hello.assignments[0].id);
     cluster.stop().await;
 }
 
@@ -350,6 +357,7 @@ async fn array_tasks_are_addressed_by_the_indexes_in_the_job_file() {
         let job_id = admin.submit(&spec).await.unwrap().job_id;
         let request = v1::ListTasksRequest { job_id, ..Default::default() };
         let response = admin.jobs.list_tasks(request).await.unwrap().into_inner();
+        // Each of the `runs` is a range of consecutive tasks with the same status.
         let ranges: Vec<_> = response.runs.iter().map(|run| run.tasks.unwrap()).collect();
         let ranges: Vec<_> = ranges.iter().map(|range| (range.first, range.len)).collect();
         assert_eq!(ranges, expected_ranges, "{array}");
@@ -361,7 +369,8 @@ async fn array_tasks_are_addressed_by_the_indexes_in_the_job_file() {
             reason: String::new(),
         };
         let cancel_response = admin.jobs.cancel(cancel_request).await.unwrap().into_inner();
-        assert_eq!(cancel_response.tasks, 1, "{array}");
+        let cancelled_count = cancel_response.tasks;
+        assert_eq!(cancelled_count, 1, "{array}");
         let request = v1::ListTasksRequest { job_id, tasks, ..Default::default() };
         let response = admin.jobs.list_tasks(request).await.unwrap().into_inner();
         assert_eq!(response.runs[0].state(), v1::TaskState::Cancelled, "{array}");
@@ -439,7 +448,8 @@ async fn idle_watch_receives_progress_while_other_jobs_change() {
         ..Default::default()
     };
     let mut watch = admin.jobs.watch(request).await.unwrap().into_inner();
-    // The first progress message arrives immediately, with the index at the start of the watch.
+    // A `Progress` message reports the watch's position in the log. The first one arrives
+    // immediately, with the index at the start of the watch.
     let response = timeout(TEST_TIMEOUT, watch.message()).await.expect("in time").unwrap().unwrap();
     let Some(v1::watch_response::What::Progress(progress)) = response.what else {
         panic!("{response:?}")

@@ -67,7 +67,8 @@ async fn raised_level_rejects_older_coordinators_at_join_and_at_restart() {
     assert_eq!(status.members[0].feature_level_max, Some(NEXT_LEVEL));
     assert_eq!(status.members[0].version, "9.0.0");
 
-    // A coordinator of an earlier version is rejected without using up its token.
+    // A coordinator of an earlier version cannot join, and the failed join does not use up its
+    // token.
     let token = create_member_token(&mut admin).await;
     let key = KeyRequest::new().unwrap();
     let join_error =
@@ -96,8 +97,9 @@ async fn agent_capabilities_are_stored_only_once_the_feature_level_allows_it() {
     let mut inventory = default_inventory("n1");
     inventory.capabilities = capabilities.clone();
     let update = NodeCommand::UpdateInventory { node: NodeId(0), inventory };
-    let level = required_level(&Command::Node(update)).0;
-    let earlier_build = Build { feature_level_max: FeatureLevel(level - 1), ..Build::CURRENT };
+    let required_feature_level = required_level(&Command::Node(update)).0;
+    let earlier_build =
+        Build { feature_level_max: FeatureLevel(required_feature_level - 1), ..Build::CURRENT };
     let cluster = TestCluster::start_with_build(earlier_build).await.restart().await;
     let mut agent = FakeAgent::new(&cluster, "n1").await;
     agent.inventory.capabilities = capabilities.clone();
@@ -109,7 +111,12 @@ async fn agent_capabilities_are_stored_only_once_the_feature_level_allows_it() {
         state.nodes[node].inventory.capabilities.clone()
     };
     assert_eq!(stored_capabilities(), None);
-    cluster.admin().cluster.raise_feature_level(raise_request(level)).await.unwrap();
+    cluster
+        .admin()
+        .cluster
+        .raise_feature_level(raise_request(required_feature_level))
+        .await
+        .unwrap();
     let wait_until_stored = async {
         while stored_capabilities() != capabilities {
             stream.ping(&agent).await;

@@ -202,7 +202,8 @@ async fn any_coordinator_accepts_writes_and_jobs_survive_the_loss_of_the_leader(
     assert_eq!(roles, [Leader, Follower, Follower]);
     for member in &status.members {
         let is_being_removed = member.leaves;
-        assert_eq!((member.unreachable.as_str(), is_being_removed), ("", false));
+        let unreachable_reason = member.unreachable.as_str();
+        assert_eq!((unreachable_reason, is_being_removed), ("", false));
         assert!(member.lag_entries.is_some() && member.flush_p99_us.is_some(), "{member:?}");
         assert!(member.certificate_expires_wall_ms.is_some() && !member.version.is_empty());
     }
@@ -283,8 +284,8 @@ async fn add_users(handle: &Handle, numbers: std::ops::RangeInclusive<u64>) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn joiner_accepts_a_leader_that_the_earliest_entries_do_not_name() {
     let cluster = TestCluster::start().await;
-    // More entries than the leader sends in one batch, so that the first batch names only the
-    // founding coordinator as a member.
+    // Write more entries than the leader sends in one batch. A joiner's first batch then names only
+    // the founding coordinator, which will no longer be the leader.
     add_users(&cluster.handle, 0..=700).await;
     let followers =
         [JoinedCoordinator::join(&cluster).await, JoinedCoordinator::join(&cluster).await];
@@ -309,7 +310,8 @@ async fn late_joiner_receives_a_snapshot_and_the_attempt_journal() {
     stream.send_reports(&reports).await;
     cluster.admin().wait_for_state(&job, JobState::Failed).await;
     let raft = cluster.handle.raft();
-    // More entries than the log retains before a snapshot.
+    // Write more entries than the log retains behind a snapshot, so that the snapshot purges the
+    // earliest ones.
     add_users(&cluster.handle, 0..=LOG_RETAINED_ENTRIES).await;
     let (index, _) = raft.state();
     raft.trigger_snapshot().await.unwrap();
@@ -347,6 +349,7 @@ async fn late_joiner_receives_a_snapshot_and_the_attempt_journal() {
         user.jobs.attempts(request).await.ok().map(|response| response.into_inner().attempts)
     };
     let expected_attempts = list_attempts(cluster.admin()).await.unwrap();
+    // The API calls an assignment a share.
     assert_eq!(expected_attempts[0].shares[0].node, "n1");
     poll_until("the attempt journal", || async {
         list_attempts(joiner.admin(&cluster))
@@ -366,8 +369,8 @@ async fn leadership_is_transferred_and_coordinators_are_removed() {
     assert_eq!(response.leader.unwrap().member_id, 3);
     assert_eq!(current_leader(&cluster.handle), Some(MemberId(3)));
     // A follower rejects the removal, and names the leader.
-    let remove_second = v1::RemoveMemberRequest { member_id: 2 };
-    let error = admin.cluster.remove_member(remove_second).await.unwrap_err();
+    let remove_second_request = v1::RemoveMemberRequest { member_id: 2 };
+    let error = admin.cluster.remove_member(remove_second_request).await.unwrap_err();
     let leader_address = Refused::read(&error).metadata.get("leader").cloned();
     assert_eq!(leader_address, Some(third_coordinator.address.to_string()));
 
@@ -375,7 +378,8 @@ async fn leadership_is_transferred_and_coordinators_are_removed() {
     let mut leader_admin = third_coordinator.admin(&cluster);
     // Stop coordinator 2 first, so that none of its requests is in flight when it is removed.
     second_coordinator.stop().await;
-    let response = leader_admin.cluster.remove_member(remove_second).await.unwrap().into_inner();
+    let response =
+        leader_admin.cluster.remove_member(remove_second_request).await.unwrap().into_inner();
     assert_eq!(response.members.iter().map(|member| member.id).collect::<Vec<_>>(), [1, 3]);
     // The follower applies the removal after the leader has replied.
     poll_until("the removal", || async {
@@ -394,19 +398,19 @@ async fn leadership_is_transferred_and_coordinators_are_removed() {
     }
     // A leader that is asked to remove itself first transfers leadership. The new leader then
     // performs the removal.
-    let remove_third = v1::RemoveMemberRequest { member_id: 3 };
-    let error = leader_admin.cluster.remove_member(remove_third).await.unwrap_err();
+    let remove_third_request = v1::RemoveMemberRequest { member_id: 3 };
+    let error = leader_admin.cluster.remove_member(remove_third_request).await.unwrap_err();
     let new_leader_address = Refused::read(&error).metadata.get("leader").cloned();
     assert_eq!(new_leader_address, Some(cluster.address()), "leadership moved: {error:?}");
     poll_until("the removal by the new leader", || {
         let mut admin = admin.clone();
-        async move { admin.cluster.remove_member(remove_third).await.ok() }
+        async move { admin.cluster.remove_member(remove_third_request).await.ok() }
     })
     .await;
     wait_for_voter_count(&cluster.handle, 1).await;
     // The last coordinator cannot be removed.
-    let remove_last = v1::RemoveMemberRequest { member_id: 1 };
-    let error = admin.cluster.remove_member(remove_last).await.unwrap_err();
+    let remove_last_request = v1::RemoveMemberRequest { member_id: 1 };
+    let error = admin.cluster.remove_member(remove_last_request).await.unwrap_err();
     assert_eq!(error.code(), Code::FailedPrecondition, "{error:?}");
     assert!(cluster.admin().submit(SMALL_JOB).await.is_ok());
 }
@@ -430,13 +434,13 @@ async fn removal_is_rejected_if_it_would_lose_the_quorum() {
     let transfer_request = v1::TransferLeaderRequest { member_id: 2 };
     let error = admin.cluster.transfer_leader(transfer_request).await.unwrap_err();
     assert!(error.message().contains("does not answer"), "{error:?}");
-    let remove_healthy = v1::RemoveMemberRequest { member_id: 3 };
-    let error = admin.cluster.remove_member(remove_healthy).await.unwrap_err();
+    let remove_healthy_request = v1::RemoveMemberRequest { member_id: 3 };
+    let error = admin.cluster.remove_member(remove_healthy_request).await.unwrap_err();
     assert_eq!(error.code(), Code::FailedPrecondition);
     assert!(error.message().contains("only 1 answer"), "{error:?}");
     // The stopped coordinator can be removed.
-    let remove_stopped = v1::RemoveMemberRequest { member_id: 2 };
-    admin.cluster.remove_member(remove_stopped).await.unwrap();
+    let remove_stopped_request = v1::RemoveMemberRequest { member_id: 2 };
+    admin.cluster.remove_member(remove_stopped_request).await.unwrap();
     wait_for_voter_count(&cluster.handle, 2).await;
 }
 
@@ -527,7 +531,8 @@ async fn join_key_is_kept_when_an_outdated_coordinator_rejects_it() {
         join(options_for(&[&outdated_copy.address(), &cluster.address()])).await.unwrap();
     assert_eq!(join_result.member, MemberId(lost_response.member_id));
 
-    // The key is deleted only if no coordinator can have accepted it.
+    // After a rejection, the key is deleted only if no coordinator can have accepted it. So it is
+    // kept while one address is unreachable, and deleted if all addresses reject the join.
     let data_dir = temp_dir.path().join("other");
     let token = create_member_token(&mut cluster.admin()).await;
     let key_file = temp_dir.path().join(".other.join/request.key");
@@ -639,8 +644,8 @@ async fn joiner_decrypts_secrets_even_if_it_cannot_store_the_sealing_key() {
     admin.submit("name: a\ncommand: 'true'\nsecrets: { KEY: hub }\n").await.unwrap();
     let (_, details) = stream.wait_for_assignments().await;
 
-    // A regular file occupies the path of the key directory. This simulates a coordinator that an
-    // earlier version installed, and whose systemd service may not write there.
+    // A regular file occupies the path of the sealing keys' directory. This simulates a coordinator
+    // that an earlier version installed, and whose systemd service is not allowed to write there.
     let temp_dir = tempfile::tempdir().unwrap();
     std::fs::write(temp_dir.path().join("member-keys"), "").unwrap();
     let mut coordinator_without_key_dir =

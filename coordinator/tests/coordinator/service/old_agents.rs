@@ -69,6 +69,7 @@ async fn an_image_runs_on_an_old_agent_only_if_no_other_node_could_run_it() {
     ] {
         let job = admin.submit(&format!("command: a\nhold: true\n{fields}")).await.unwrap();
         let (_, state) = cluster.handle.raft().state();
+        // A job avoids old agents by requiring `IMAGE_USER`, a capability that they lack.
         let mut required_capabilities = state.jobs[JobId(job.job_id)]
             .compiled
             .shape

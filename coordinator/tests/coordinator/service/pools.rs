@@ -1,5 +1,5 @@
-//! A pool's setup command, which each of its nodes runs before it gets work, and the status that
-//! nodes report.
+//! A pool's setup command, which each of its nodes runs before it gets work, and the live status
+//! (`NodeFacts`) that nodes report.
 
 use crate::service::agent::FakeAgent;
 use crate::service::cluster::{TestCluster, request_id};
@@ -36,6 +36,7 @@ async fn wait_for_setup(stream: &mut crate::service::agent::ControlStream) -> Po
 async fn node_receives_the_setup_once_and_gets_work_after_running_it() {
     let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
+    // `HolderService` configures workspaces, pools and queues.
     let mut config_client = HolderServiceClient::new(admin.channel.clone());
     let mut agent = FakeAgent::new(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
@@ -124,6 +125,7 @@ async fn stuck_processes_and_delayed_logs_are_shown_for_the_node_and_the_job() {
         node: "n1".into(),
     };
     let leftover_files_condition = v1::HealthCondition {
+        // `Litter` is the condition for job files that could not be deleted.
         kind: v1::ConditionKind::Litter.into(),
         why: "trash/1: something is mounted in it".into(),
         ..v1::HealthCondition::default()
@@ -146,7 +148,10 @@ async fn stuck_processes_and_delayed_logs_are_shown_for_the_node_and_the_job() {
     assert_eq!(shown_status.late, [delayed_logs(1), delayed_logs(2)]);
     let request = v1::ExplainRequest { job_id: job.job_id, task_index: None };
     let explanation = admin.jobs.explain(request).await.unwrap().into_inner().explanation.unwrap();
-    let progress = explanation.progress.unwrap();
-    assert_eq!((progress.stuck, progress.late), (vec![stuck_processes], vec![delayed_logs(1)]));
+    let attempt_status = explanation.progress.unwrap();
+    assert_eq!(
+        (attempt_status.stuck, attempt_status.late),
+        (vec![stuck_processes], vec![delayed_logs(1)])
+    );
     cluster.stop().await;
 }

@@ -14,6 +14,7 @@ use yard_proto::v1;
 async fn calls_with_unfinished_requests_do_not_block_other_calls() {
     let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
+    // Each of these calls sends only the first byte of its request.
     let unfinished_submit =
         || send_unfinished_request(admin.channel.clone(), "/yard.v1.JobService/Submit", vec![0]);
     let unfinished_calls = select_all((0..=USER_CALLS_MAX).map(|_| Box::pin(unfinished_submit())));
