@@ -65,8 +65,9 @@ const PCIE_GENERATION: c_uint = 5;
 struct LibraryState {
     /// The UUID of each handle; handle 1 is at index 0.
     uuids: Vec<String>,
-    /// XID events (NVIDIA driver errors) that were delivered, or that predate the GPU's
-    /// registration for events: (UUID, sequence number).
+    /// XID events (NVIDIA driver errors) that must not be delivered again or at all, as (GPU UUID,
+    /// sequence number): those already delivered, and those raised before the GPU was registered
+    /// for events.
     consumed_xids: BTreeSet<(String, u32)>,
     /// The GPUs that are registered for events.
     registered_uuids: BTreeSet<String>,
@@ -124,12 +125,12 @@ fn resolve_gpu(device: nvmlDevice_t) -> Result<Gpu, ReturnCode> {
     let uuid = lock_state().uuids.get((device as usize).wrapping_sub(1)).cloned();
     let uuid = uuid.ok_or(INVALID_ARGUMENT)?;
     loop {
-        let match_uuid = |candidate: Gpu| {
+        let find_in_gpu = |candidate: Gpu| {
             let instance =
                 candidate.mig_instances().into_iter().find(|instance| instance.uuid == uuid);
             if candidate.uuid == uuid { Some(candidate) } else { instance }
         };
-        let gpu = script::read_gpus().into_iter().find_map(match_uuid).ok_or(GPU_IS_LOST)?;
+        let gpu = script::read_gpus().into_iter().find_map(find_in_gpu).ok_or(GPU_IS_LOST)?;
         if !gpu.is_hung {
             return if gpu.is_lost { Err(GPU_IS_LOST) } else { Ok(gpu) };
         }
@@ -175,7 +176,7 @@ fn write_string(out: *mut c_char, capacity: c_uint, value: &str) -> ReturnCode {
     OK
 }
 
-/// The position of a GPU in the script.
+/// The position of a GPU in the script, or 0 if it is not listed.
 fn gpu_index(uuid: &str) -> c_uint {
     let index = script::read_gpus().iter().position(|gpu| gpu.uuid == uuid);
     index.and_then(|index| c_uint::try_from(index).ok()).unwrap_or(0)
@@ -205,7 +206,7 @@ fn write_field_values(gpu: &Gpu, count: c_int, out: *mut nvmlFieldValue_t) -> Re
     OK
 }
 
-// Exported functions share the helpers below, and never call each other. Tests load copies of the
+// Exported functions share these helpers, and never call each other. Tests load copies of the
 // library that lack some exports, and such a copy could not be loaded if a remaining export called
 // a missing one.
 
@@ -233,7 +234,7 @@ fn write_processes(pids: &[u32], count: *mut c_uint, out: *mut nvmlProcessInfo_t
     }
     // SAFETY: callers pass a valid pointer to the array's capacity, and it is not null.
     let capacity = unsafe { count.read() } as usize;
-    let count_code = write_out(count, c_uint::try_from(pids.len()).unwrap_or(0));
+    let count_write_result = write_out(count, c_uint::try_from(pids.len()).unwrap_or(0));
     if pids.len() > capacity {
         return INSUFFICIENT_SIZE;
     }
@@ -247,7 +248,7 @@ fn write_processes(pids: &[u32], count: *mut c_uint, out: *mut nvmlProcessInfo_t
         // SAFETY: `index` is below the array's capacity, as checked above.
         write_out(unsafe { out.add(index) }, process);
     }
-    count_code
+    count_write_result
 }
 
 /// Declares exported C functions that return an NVML return code.

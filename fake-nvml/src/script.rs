@@ -28,7 +28,7 @@ pub struct Gpu {
     pub throttle_reasons: u64,
     /// The current width of the PCIe link, in lanes.
     pub pcie_lanes: u32,
-    /// The host's NUMA node that represents the GPU's memory; `None` for a discrete GPU.
+    /// The NUMA node as which the host sees the GPU's memory; `None` for a discrete GPU.
     pub numa_node: Option<u32>,
     /// Whether every call about this GPU fails with `NVML_ERROR_GPU_IS_LOST`.
     pub is_lost: bool,
@@ -70,7 +70,7 @@ impl Gpu {
     #[must_use]
     pub fn mig_instances(&self) -> Vec<Gpu> {
         let to_instance = |(index, profile): (usize, &String)| {
-            // The memory size is the 10 of a profile such as `1g.10gb`.
+            // The memory size in GiB is the number before `gb`: 10 for the profile `1g.10gb`.
             let memory_gib =
                 profile.split(['.', 'g']).nth(2).and_then(|digits| digits.parse::<u64>().ok());
             Gpu {
