@@ -9,8 +9,8 @@ use zeroize::Zeroizing;
 /// The size limit of a finding's message. A longer message is truncated.
 const MESSAGE_BYTES_MAX: usize = 1_024;
 
-/// The results of a pool check, without duplicates. Each *finding* has a subject, such as `quota`,
-/// an outcome and a message.
+/// The results of a pool check, without duplicates. Each result is a `PoolFinding`: a subject, such
+/// as `quota`, an outcome and a message.
 #[derive(Debug, Default)]
 pub struct CheckReport(pub(crate) Vec<PoolFinding>);
 
@@ -56,40 +56,45 @@ impl CheckReport {
     pub(crate) fn check_permissions(
         &mut self,
         scope: &str,
-        required: &[&str],
+        required_permissions: &[&str],
         is_granted: impl Fn(&str) -> bool,
     ) {
-        let missing: Vec<&str> =
-            required.iter().copied().filter(|permission| !is_granted(permission)).collect();
-        if missing.is_empty() {
+        let missing_permissions: Vec<&str> = required_permissions
+            .iter()
+            .copied()
+            .filter(|permission| !is_granted(permission))
+            .collect();
+        if missing_permissions.is_empty() {
             self.pass("permissions", format!("sufficient on {scope}"))
         } else {
-            self.fail("permissions", format!("grant {} on {scope}", missing.join(", ")))
+            self.fail("permissions", format!("grant {} on {scope}", missing_permissions.join(", ")))
         }
     }
 
     /// Reports whether a quota lets the pool reach its maximum with VMs like this one.
     pub(crate) fn check_quota(&mut self, pool: &PoolCheck, vm: &NewVm, quota: Quota<'_>) {
         let Quota { name, limit, used, per_vm } = quota;
-        let vms_that_fit = ((limit - used.unwrap_or(0.0)) / per_vm) as u32;
+        let fitting_vm_count = ((limit - used.unwrap_or(0.0)) / per_vm) as u32;
         let shape = &vm.offering.shape;
-        let pool_max = pool.settings.machines_max;
-        let (message, reachable_size) = match used {
+        let machines_max = pool.settings.machines_max;
+        let (message, reachable_machine_count) = match used {
             Some(used) => (
-                format!("{name}: {used} of {limit} used, enough for {vms_that_fit} more {shape}"),
-                vms_that_fit.saturating_add(pool.joined_machine_count),
+                format!(
+                    "{name}: {used} of {limit} used, enough for {fitting_vm_count} more {shape}"
+                ),
+                fitting_vm_count.saturating_add(pool.joined_machine_count),
             ),
             None => (
                 format!(
-                    "{name}: {limit}, enough for {vms_that_fit} {shape} if nothing else uses it"
+                    "{name}: {limit}, enough for {fitting_vm_count} {shape} if nothing else uses it"
                 ),
-                vms_that_fit,
+                fitting_vm_count,
             ),
         };
-        match reachable_size {
+        match reachable_machine_count {
             0 => self.fail("quota", format!("{message}; request an increase")),
-            _ if reachable_size < pool_max => {
-                self.warn("quota", format!("{message}; the pool's maximum is {pool_max}"))
+            _ if reachable_machine_count < machines_max => {
+                self.warn("quota", format!("{message}; the pool's maximum is {machines_max}"))
             }
             _ => self.pass("quota", message),
         }
@@ -118,13 +123,16 @@ pub(crate) async fn run(driver: &dyn Driver, pool: &PoolCheck, report: &mut Chec
         let shape = &shape_choice.name;
         match driver.describe(shape).await {
             Ok(resources) => {
-                let cpus = resources.amounts.cpu_milli / 1_000;
+                let cpu_count = resources.amounts.cpu_milli / 1_000;
                 let memory_gib = resources.amounts.memory_bytes >> 30;
-                let gpus = match resources.gpu_count {
+                let gpu_text = match resources.gpu_count {
                     0 => "no GPU".into(),
                     count => format!("{count} × {}", resources.gpu_model),
                 };
-                report.pass("shape", format!("{shape}: {cpus} CPUs, {memory_gib} GiB, {gpus}"));
+                report.pass(
+                    "shape",
+                    format!("{shape}: {cpu_count} CPUs, {memory_gib} GiB, {gpu_text}"),
+                );
             }
             // If the operator has specified the shape's resources, the driver need not know them.
             Err(error) if shape_choice.resources.is_some() => report.warn("shape", error.message),

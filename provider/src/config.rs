@@ -36,8 +36,8 @@ const DEFAULT_CALL_TIMEOUT_MS: u64 = 120_000;
 /// The configuration of a provider service.
 #[derive(Debug)]
 pub struct Config {
-    /// The data directory, which holds the service's identity and the machines of `local` and
-    /// `qemu`.
+    /// The data directory, which holds the service's identity and the machine directories of the
+    /// drivers `local` and `qemu`.
     pub directory: PathBuf,
     /// Coordinators to try, as `HOST:PORT`, in addition to those learned from the cluster.
     pub coordinators: Vec<String>,
@@ -81,7 +81,7 @@ impl Config {
     fn build(root: &mut Section<'_>, default_driver: Option<&str>) -> Option<Config> {
         let expected_drivers = format!("one of {}", driver_names().collect::<Vec<_>>().join(", "));
         root.describe("How machines are created");
-        let name = root
+        let requested_driver = root
             .required::<String>("driver", &expected_drivers)
             .or(default_driver.map(String::from));
         root.describe("Data directory, for the service's identity and for local machines");
@@ -102,19 +102,23 @@ impl Config {
         root.describe("Time limit of each driver call");
         let call_timeout_ms =
             root.duration_ms("call_timeout_ms", DEFAULT_CALL_TIMEOUT_MS, 100..=600_000);
-        let registered_driver =
-            DRIVERS.iter().find(|(driver_name, _)| Some(*driver_name) == name.as_deref());
+        let registered_driver = DRIVERS
+            .iter()
+            .find(|(driver_name, _)| Some(*driver_name) == requested_driver.as_deref());
         let Some(&(driver_name, read_settings)) = registered_driver else {
-            // Do not report the drivers' tables as unknown keys: one of them probably belongs to
-            // the driver that the operator meant.
+            // The driver is missing or unknown. Do not also report the drivers' tables as unknown
+            // keys: one of them probably belongs to the driver that the operator meant.
             driver_names().chain(["first_boot"]).for_each(|table| root.ignore_key(table));
-            let name = name?;
-            let fix =
-                format!("write {}", nearest(&name, driver_names()).unwrap_or(&expected_drivers));
-            root.report_conflict("driver", &name, "there is no such driver", &fix);
+            let requested_driver = requested_driver?;
+            let fix = format!(
+                "write {}",
+                nearest(&requested_driver, driver_names()).unwrap_or(&expected_drivers)
+            );
+            root.report_conflict("driver", &requested_driver, "there is no such driver", &fix);
             return None;
         };
-        // The tables of other drivers are refused as unknown: they would have no effect.
+        // Read only this driver's table. Those of other drivers would have no effect, and are
+        // therefore refused as unknown keys.
         let driver_settings = root.section(driver_name, read_settings);
         let first_boot =
             if driver_settings.as_ref().is_none_or(|settings| settings.uses_first_boot()) {

@@ -78,8 +78,9 @@ pub struct ConformanceTest {
     restarted_driver: Arc<dyn Driver>,
     vm: NewVm,
     step_timeout: Duration,
-    /// How long the driver may take to show a new VM.
+    /// How long a new VM may take to appear in the driver's results.
     visibility_delay: Duration,
+    /// Prints a line about a step.
     print_progress: fn(&str),
     should_check_boot: bool,
     /// A fake coordinator that never responds. The agent of a `local` machine connects to it, which
@@ -145,7 +146,7 @@ impl ConformanceTest {
         &self.vm.key.name
     }
 
-    /// Runs the steps that create nothing.
+    /// Runs the steps that need no VM.
     ///
     /// # Errors
     /// The error of the first step that fails.
@@ -162,6 +163,7 @@ impl ConformanceTest {
         self.run_step("an unknown shape is invalid", async || {
             match driver.describe("no-such-shape").await {
                 Err(error) if error.kind == ProviderFailureKind::Invalid => Ok(()),
+                // The call must not succeed. Other errors are passed on.
                 other => require(false, &other?),
             }
         })
@@ -219,23 +221,24 @@ impl ConformanceTest {
             .await
     }
 
-    /// Deletes the VM, and checks that it is gone. Set `may_be_invisible` if
-    /// [`ConformanceTest::run`] did not finish: the cloud may not show the VM yet, so its absence
-    /// counts only after the driver's visibility delay.
+    /// Deletes the VM, and checks that it is gone. Set `may_be_invisible` if the steps that create
+    /// the VM did not finish: the cloud may not list the VM yet, so its absence counts only after
+    /// the driver's visibility delay.
     ///
     /// # Errors
     /// If the VM may still exist.
     pub async fn delete_vm(&self, may_be_invisible: bool) -> Result<(), ProviderError> {
         let driver = &self.restarted_driver;
         let key = &self.vm.key;
-        let visible_at = Instant::now() + self.visibility_delay * u32::from(may_be_invisible);
+        let absence_trusted_at =
+            Instant::now() + self.visibility_delay * u32::from(may_be_invisible);
         self.run_step("delete it", async || driver.delete(key).await).await?;
         self.run_step("it is gone", async || {
             let state = driver.get(key).await?;
             if exists(&state) && state != VmState::Deleting {
                 driver.delete(key).await?;
             }
-            require_eventually(!exists(&state) && Instant::now() >= visible_at, &state)
+            require_eventually(!exists(&state) && Instant::now() >= absence_trusted_at, &state)
         })
         .await?;
         self.run_step("delete can be repeated", async || self.driver.delete(key).await).await?;
@@ -244,8 +247,9 @@ impl ConformanceTest {
 
     /// Checks that the VM is neither found nor listed, and that deleting it succeeds.
     async fn expect_absent(&self, key: &VmKey) -> Result<(), ProviderError> {
-        let state_and_list = (self.driver.get(key).await?, self.driver.list(key.cluster).await?);
-        require(state_and_list == (VmState::NotFound, Vec::new()), &state_and_list)?;
+        let state_and_listed_vms =
+            (self.driver.get(key).await?, self.driver.list(key.cluster).await?);
+        require(state_and_listed_vms == (VmState::NotFound, Vec::new()), &state_and_listed_vms)?;
         self.driver.delete(key).await
     }
 
@@ -310,7 +314,8 @@ impl ConformanceTest {
                     result => return result,
                 }
                 sleep(poll_interval).await;
-                // Print this once, when the interval reaches its maximum.
+                // Report the wait only once per step: when the interval is about to reach its
+                // maximum.
                 if poll_interval < POLL_INTERVAL_MAX && poll_interval * 2 >= POLL_INTERVAL_MAX {
                     (self.print_progress)(&format!("waiting  {name}: {last_error}"));
                 }

@@ -26,7 +26,7 @@ pub struct VmKey {
     pub zone: Option<Box<str>>,
 }
 
-/// The arguments of a create call. They are equal each time that the call is repeated.
+/// The arguments of a create call. A repeated call has the same arguments.
 #[derive(Clone)]
 pub struct NewVm {
     /// The VM's cluster, name and zone.
@@ -48,14 +48,14 @@ pub struct NewVm {
 /// Creates, inspects and deletes the VMs of one cloud account or host.
 #[tonic::async_trait]
 pub trait Driver: Send + Sync {
-    /// Identifies the set of VMs that this driver can see. Service instances with equal accounts
-    /// can replace each other.
+    /// A name for the set of VMs that this driver can see, such as a cloud account and region.
+    /// Instances of the provider service that return the same name can replace each other.
     fn account(&self) -> String;
 
     /// The resources of a shape.
     async fn describe(&self, shape: &str) -> Result<MachineResources, ProviderError>;
 
-    /// Starts to create a VM. Succeeds without a second VM if one with this key exists.
+    /// Starts to create a VM. If a VM with this key exists, succeeds without creating another.
     async fn create(&self, vm: &NewVm) -> Result<(), ProviderError>;
 
     /// The state of a VM.
@@ -80,7 +80,7 @@ pub trait Driver: Send + Sync {
     }
 }
 
-/// A driver's table in the configuration file, from which the driver is created.
+/// A driver's settings, read from its table in the configuration file. They create the driver.
 pub trait DriverSettings: Debug + Send + Sync {
     /// Checks the prerequisites of the driver, and creates it.
     ///
@@ -92,13 +92,14 @@ pub trait DriverSettings: Debug + Send + Sync {
     /// provider service.
     fn runs_machines_on_this_host(&self) -> bool;
 
-    /// Whether the driver's machines read cloud-init data. If not, `[first_boot]` is refused.
+    /// Whether the driver's machines read cloud-init data. If not, the configuration must not have
+    /// a table `[first_boot]`.
     fn uses_first_boot(&self) -> bool {
         true
     }
 
-    /// The value of the agent's setting `cloud`, which selects the cloud whose notices the agent
-    /// watches.
+    /// The value for the agent's setting `cloud`, which selects the metadata service that the agent
+    /// polls for notices, such as spot evictions.
     fn agent_cloud_name(&self) -> Option<&'static str> {
         None
     }

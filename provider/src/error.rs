@@ -6,12 +6,12 @@ pub use yard_core::provision::ProviderError;
 use yard_core::provision::ProviderFailureKind;
 pub use yard_service::format_error_chain;
 
-/// An error that an operator must fix.
+/// An error that a retry cannot fix: an operator must correct the settings or the request.
 pub fn invalid(message: impl Into<Box<str>>) -> ProviderError {
     ProviderError { kind: ProviderFailureKind::Invalid, message: message.into() }
 }
 
-/// An error after which the call is repeated.
+/// A temporary error, after which the call is retried.
 pub fn transient(message: impl Into<Box<str>>) -> ProviderError {
     ProviderError { kind: ProviderFailureKind::Transient, message: message.into() }
 }

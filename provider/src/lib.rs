@@ -1,7 +1,7 @@
 //! `yard provider`: the service that creates and deletes the VMs of managed pools.
 //!
-//! - `runner`: makes the calls that the reconciler plans; `text`: redacts and truncates their
-//!   results
+//! - `runner`: makes the driver calls that the reconciler chooses
+//! - `text`: redacts and truncates their results
 //! - `driver`: the provider contract, and the traits that a driver implements
 //! - `error`: constructors of the errors that drivers return
 //! - `config`: the configuration file, and the list of drivers

@@ -38,7 +38,8 @@ exec \"$0\" agent run --config \"$2\"";
 #[derive(Clone, Debug)]
 struct Settings {
     machines_max: u64,
-    /// The agents' setting `gang_dir`; `None` for `gang` in the data directory.
+    /// The agents' setting `gang_dir`, the directory in which the shims of a gang on this host find
+    /// each other; `None` for `gang` in the data directory.
     gang_dir: Option<PathBuf>,
 }
 
@@ -85,6 +86,7 @@ struct AgentConfig {
     address: &'static str,
     gang_dir: PathBuf,
     cgroup: String,
+    /// The number of CPUs that the node offers to jobs.
     offered_cpus: String,
     offered_memory: String,
     /// Whether the agent discovers GPUs.
@@ -183,7 +185,7 @@ impl LocalDriver {
     /// Begins to create a machine, unless the host already has `machines_max`. Returns false if the
     /// machine was already created or is being deleted.
     async fn admit(&self, vm: &LockedVm) -> Result<bool, ProviderError> {
-        let _admission = self.admission_lock.lock().await;
+        let _guard = self.admission_lock.lock().await;
         let machines_max = self.settings.machines_max;
         if vm.state()? == VmState::NotFound && self.vms.keys()?.len() as u64 >= machines_max {
             return Err(no_capacity(format!(
@@ -234,7 +236,8 @@ async fn clean_up(
 ) -> Result<LockedVm, ProviderError> {
     vm.run_blocking(move |vm| {
         let config_path = vm.directory().join(AGENT_CONFIG_FILE);
-        // Without the file, no agent was started or the cleanup is done.
+        // Without the configuration file, either no agent was ever started or the cleanup has
+        // already run.
         if config_path.exists() { cleanup(&config_path).map_err(transient) } else { Ok(()) }
     })
     .await

@@ -16,12 +16,13 @@ pub struct Shape {
     pub cpus: u64,
     /// The memory size: a whole number of MiB.
     pub memory_bytes: u64,
-    /// The number of fake GPUs. Only `local` has any.
+    /// The number of fake GPUs. Only the `local` driver supports them.
     pub gpus: u16,
 }
 
 impl Shape {
-    /// Parses `CPUScpu-SIZE(mb|gb)[-GPUSgpu]`. The units are MiB and GiB.
+    /// Parses a name such as `2cpu-4gb`, `1cpu-512mb` or `8cpu-1gb-2gpu`. `mb` means MiB, and `gb`
+    /// GiB.
     ///
     /// # Errors
     /// An error of the kind `Invalid`, which shows the expected form.
@@ -31,8 +32,10 @@ impl Shape {
             || invalid_shape("write CPUs and memory, such as 2cpu-4gb or 1cpu-512mb".into());
         let parts: Vec<&str> = name.split('-').collect();
         let (cpus, memory, gpus) = match parts.as_slice() {
-            [cpus, memory] => (cpus, memory, Some(0)),
-            [cpus, memory, gpus] => (cpus, memory, parse_with_unit(gpus, "gpu")),
+            [cpu_text, memory_text] => (cpu_text, memory_text, Some(0)),
+            [cpu_text, memory_text, gpu_text] => {
+                (cpu_text, memory_text, parse_with_unit(gpu_text, "gpu"))
+            }
             _ => return Err(syntax_error()),
         };
         let parse_gib_as_mib = || parse_with_unit(memory, "gb").map(|gib| gib.saturating_mul(1024));

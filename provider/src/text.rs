@@ -3,7 +3,8 @@
 
 /// A token is one of these prefixes, followed by its id, secret and fingerprint in hexadecimal.
 const TOKEN_PREFIXES: [&str; 4] = ["yard-join-", "yard-login-", "yard-member-", "yard-renew-"];
-/// A shorter run of hexadecimal digits after such a prefix is part of an ordinary name.
+/// The fewest hexadecimal digits after a prefix that count as a token. A shorter run is part of an
+/// ordinary name.
 const TOKEN_DIGITS_MIN: usize = 16;
 
 /// Replaces the digits of all tokens with `***`. Tokens are recognized by their format, since a
@@ -25,12 +26,12 @@ pub(crate) fn redact(text: &str) -> String {
     })
 }
 
-/// At most the first `bytes_max` bytes.
+/// The start of `text`: at most `bytes_max` bytes, cut at a character boundary.
 pub(crate) fn head(text: &str, bytes_max: usize) -> &str {
     &text[..text.floor_char_boundary(bytes_max)]
 }
 
-/// At most the last `bytes_max` bytes.
+/// The end of `text`: at most `bytes_max` bytes, cut at a character boundary.
 pub(crate) fn tail(text: &str, bytes_max: usize) -> &str {
     &text[text.ceil_char_boundary(text.len().saturating_sub(bytes_max))..]
 }

@@ -41,8 +41,12 @@ impl AwsDriver {
                     Ok(quota) => {
                         let name = quota["QuotaName"].text();
                         let limit = quota["Value"].number();
-                        let per_vm = instance_type.v_cpu_info.default_v_cpus as f64;
-                        report.check_quota(pool, vm, Quota { name, limit, used: None, per_vm });
+                        let vcpus_per_vm = instance_type.v_cpu_info.default_v_cpus as f64;
+                        report.check_quota(
+                            pool,
+                            vm,
+                            Quota { name, limit, used: None, per_vm: vcpus_per_vm },
+                        );
                     }
                     Err(error) => report.warn("quota", format!("not checked: {}", error.message)),
                 }
@@ -59,8 +63,8 @@ impl AwsDriver {
         }
     }
 
-    /// Checks that a `RunInstances` call would be permitted. Returns the message for the check's
-    /// report.
+    /// Checks, with a dry run, that this `RunInstances` call would be permitted. On success,
+    /// returns the message to show in the report.
     async fn dry_run_launch(&self, mut form: Form) -> Result<String, ProviderError> {
         form.set("DryRun", true);
         form.0.remove("ClientToken");
@@ -73,6 +77,8 @@ impl AwsDriver {
         }
     }
 
+    /// Checks that the subnet has enough free addresses for the pool, and that its zone offers the
+    /// shape.
     async fn check_subnet(
         &self,
         pool: &PoolCheck,
@@ -81,12 +87,13 @@ impl AwsDriver {
         report: &mut CheckReport,
     ) {
         let zone = &subnet.availability_zone;
-        let free_addresses = subnet.available_ip_address_count;
+        let free_address_count = subnet.available_ip_address_count;
         let summary = format!(
-            "{}: {} in {zone}, {free_addresses} free addresses",
+            "{}: {} in {zone}, {free_address_count} free addresses",
             subnet.subnet_id, subnet.cidr_block
         );
-        if free_addresses.saturating_add(pool.joined_machine_count) < pool.settings.machines_max {
+        if free_address_count.saturating_add(pool.joined_machine_count) < pool.settings.machines_max
+        {
             report.warn(
                 "subnet",
                 format!("{summary}; the pool's maximum is {}", pool.settings.machines_max),

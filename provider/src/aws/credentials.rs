@@ -1,4 +1,4 @@
-//! AWS credentials, and Signature Version 4.
+//! Fetches AWS credentials, and signs requests with Signature Version 4.
 
 use crate::cloud::http::HttpClient;
 use crate::cloud::settings::{self, MetadataEndpoint};
@@ -96,14 +96,14 @@ async fn fetch_role_credential(
     let request = http.request(Method::PUT, metadata_endpoint.url("latest/api/token", &[]));
     let metadata_token =
         send(request.header("x-aws-ec2-metadata-token-ttl-seconds", 60)).await?.body;
-    let role_request = |role: &str| {
+    let role_credentials_request = |role: &str| {
         let mut url = metadata_endpoint.url("latest/meta-data/iam/security-credentials", &[]);
         url.set_path(&format!("{}/{role}", url.path()));
         http.request(Method::GET, url).header("x-aws-ec2-metadata-token", &metadata_token)
     };
     // With an empty role name, the request returns the name of the instance's role.
-    let role = send(role_request("")).await?.body;
-    let body = send(role_request(role.trim())).await?.json();
+    let role = send(role_credentials_request("")).await?.body;
+    let body = send(role_credentials_request(role.trim())).await?.json();
     if body["Code"] != "Success" {
         return Err(invalid(format!(
             "{OPERATION}: {}: {}",

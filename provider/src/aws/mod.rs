@@ -4,9 +4,10 @@
 //! - `request`, `response`: building requests, and parsing responses
 //! - `check`: `yard pool check`
 //!
-//! EC2 chooses the ID of an instance, so the driver finds an instance by its tags. A client token
-//! makes the creation of an instance idempotent. An instance counts as deleted when it is
-//! `terminated`, or when EC2 still does not list it after the configured `visibility_ms`.
+//! EC2 chooses the ID of an instance, so the driver finds an instance by its tags. EC2's *client
+//! token*, an idempotency key, makes the creation of an instance safe to repeat. An instance counts
+//! as deleted when it is `terminated`, or when EC2 still does not list it after `visibility_ms`,
+//! the configured time that a new instance may take to appear.
 
 mod check;
 mod credentials;
@@ -99,7 +100,8 @@ impl AwsDriver {
                 ("Filter.1.Name", "owner-id"),
                 ("Filter.1.Value.1", &self.settings.account),
             ]);
-            // Every VPC has a default security group, which shows the account that owns it.
+            // Verify the account by listing its security groups: every VPC has a default group,
+            // which names its owner.
             let response =
                 self.call_with_credential(&credential, "DescribeSecurityGroups", form).await?;
             let groups = &response.security_group_info.item;
@@ -177,6 +179,7 @@ impl AwsDriver {
         }
         for _ in 0..PAGES_MAX {
             let page = self.call("DescribeInstances", form.clone()).await?;
+            // In this response, a "reservation" is the group of instances from one launch.
             let reservations = page.reservation_set.item.into_iter();
             let page_instances =
                 reservations.flat_map(|reservation| reservation.instances_set.item);
@@ -191,9 +194,9 @@ impl AwsDriver {
         Err(transient(format!("DescribeInstances: more than {PAGES_MAX} pages")))
     }
 
-    /// The instances of a machine, terminated ones last. A client token is valid in one zone only,
-    /// so a machine can have two instances if the setting `subnets` changed between two create
-    /// calls.
+    /// The instances of a machine, terminated ones last. EC2 deduplicates create calls only within
+    /// one zone, so a machine can have two instances if the setting `subnets` changed between two
+    /// of them.
     async fn find_instances(&self, key: &VmKey) -> Result<Vec<Instance>, ProviderError> {
         let mut instances = self
             .instances_with_tags(&[
@@ -328,10 +331,10 @@ impl Driver for AwsDriver {
 
     async fn boot_log(&self, key: &VmKey) -> Result<String, ProviderError> {
         let instance_id = self.find_instance_id(key).await?;
-        let get_console_output = |latest_flag| {
+        let get_console_output = |latest_parameter| {
             self.call(
                 "GetConsoleOutput",
-                Form::from_pairs(&[("InstanceId", &instance_id), ("Latest", latest_flag)]),
+                Form::from_pairs(&[("InstanceId", &instance_id), ("Latest", latest_parameter)]),
             )
         };
         let mut base64_output = match get_console_output("true").await {

@@ -62,7 +62,8 @@ pub(super) fn run_instances_form(
     add_interfaces(&mut form, settings, subnet, &card_interface_types);
     if vm.capacity == Capacity::Spot {
         form.set("InstanceMarketOptions.MarketType", "spot");
-        // A persistent request from a launch template would replace each terminated instance.
+        // Force a one-time request: a launch template could make it persistent, and EC2 would then
+        // replace each terminated instance.
         form.set("InstanceMarketOptions.SpotOptions.SpotInstanceType", "one-time");
         form.set("InstanceMarketOptions.SpotOptions.InstanceInterruptionBehavior", "terminate");
     }
@@ -97,6 +98,7 @@ pub(super) fn run_instances_form(
     Ok(form)
 }
 
+/// Fails unless the image is a Linux image for an architecture that the instance type supports.
 fn check_image(
     vm: &NewVm,
     image: &Image,
@@ -116,7 +118,7 @@ fn check_image(
     )))
 }
 
-/// Sets every volume of the image to be deleted with the VM, because an image can specify that its
+/// Marks every volume of the image for deletion with the VM, because an image can specify that its
 /// volumes are kept. Also sets the size and type of the root volume.
 fn add_volumes(form: &mut Form, settings: &VmSettings, image: &Image) -> Result<(), ProviderError> {
     let common = &settings.common;
@@ -141,8 +143,9 @@ fn add_volumes(form: &mut Form, settings: &VmSettings, image: &Image) -> Result<
     Ok(())
 }
 
-/// The type of the interface on each network card. Only the first interface has an IP address. EFA
-/// is the Elastic Fabric Adapter, AWS's RDMA interface.
+/// The type of the interface on each network card: "interface" (IP only), "efa" (IP and EFA) or
+/// "efa-only". EFA is the Elastic Fabric Adapter, AWS's RDMA interface. Only the first card gets an
+/// IP address.
 fn interface_types(
     vm: &NewVm,
     settings: &VmSettings,

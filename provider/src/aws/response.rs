@@ -102,9 +102,9 @@ pub(super) fn parse(action: &str, response: &Response) -> Result<ResponseBody, P
     }
     let root: ErrorElement =
         quick_xml::de::from_str(&response.body).map_err(|_| unexpected_error())?;
-    let mut levels = std::iter::successors(Some(&root), |level| level.errors.first());
+    let mut nested_elements = std::iter::successors(Some(&root), |element| element.errors.first());
     let reported_error =
-        levels.find(|level| !level.code.is_empty()).ok_or_else(unexpected_error)?;
+        nested_elements.find(|element| !element.code.is_empty()).ok_or_else(unexpected_error)?;
     Err(classify_error(&reported_error.code, &reported_error.message, response.error_kind()))
 }
 
@@ -134,7 +134,7 @@ fn classify_error(code: &str, message: &str, default_kind: ProviderFailureKind) 
     ProviderError { kind, message: format!("{code}: {message}").into() }
 }
 
-/// The EC2 error code of an error from [`parse`].
+/// The EC2 error code of an error from [`parse`], whose message is `CODE: TEXT`.
 pub(super) fn error_code(error: &ProviderError) -> &str {
     error.message.split(':').next().unwrap_or_default()
 }
@@ -150,18 +150,19 @@ impl Instance {
 
     pub(super) fn state(&self) -> VmState {
         let StateReason { code, message } = &self.state_reason;
-        let is_reclaimed = code.starts_with("Server.SpotInstance");
-        // Any other reason means that the launch failed.
-        let has_run = is_reclaimed
+        let was_reclaimed = code.starts_with("Server.SpotInstance");
+        // These reasons mean that the instance was launched successfully. Any other means that the
+        // launch failed.
+        let was_launched = was_reclaimed
             || code.is_empty()
             || code.contains("Initiated")
             || code.contains("Scheduled");
         match &*self.instance_state.name {
             "shutting-down" => VmState::Deleting,
-            "stopped" => VmState::Stopped { was_reclaimed: is_reclaimed },
+            "stopped" => VmState::Stopped { was_reclaimed },
             "terminated" => VmState::Terminated {
-                was_reclaimed: is_reclaimed,
-                error: (!has_run)
+                was_reclaimed,
+                error: (!was_launched)
                     .then(|| classify_error(code, message, ProviderFailureKind::Invalid)),
             },
             _ => VmState::Running,
@@ -201,10 +202,8 @@ mod tests {
             let mut instance = Instance::default();
             instance.instance_state.name = "terminated".into();
             instance.state_reason.code = code.into();
-            let VmState::Terminated { was_reclaimed: reclaimed, error } = instance.state() else {
-                panic!()
-            };
-            assert_eq!((reclaimed, error.map(|error| error.kind)), expected, "{code}");
+            let VmState::Terminated { was_reclaimed, error } = instance.state() else { panic!() };
+            assert_eq!((was_reclaimed, error.map(|error| error.kind)), expected, "{code}");
         }
     }
 }

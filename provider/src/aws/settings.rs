@@ -1,4 +1,4 @@
-//! The table `[aws]`.
+//! The table `[aws]` of the provider's configuration file.
 
 use super::credentials::CredentialSource;
 use crate::cloud::settings::{
@@ -23,7 +23,8 @@ const PROTECTED_PARAMETERS: &[&str] = &[
     "InstanceMarketOptions.MarketType",
     "InstanceMarketOptions.SpotOptions.SpotInstanceType",
 ];
-/// How long EC2 may take to list a new instance, unless the configuration sets another time.
+/// How long a new instance may take to appear in EC2's lists, unless the configuration sets another
+/// time.
 const DEFAULT_VISIBILITY_MS: u64 = 120_000;
 
 /// The settings of the `aws` driver.
@@ -50,7 +51,7 @@ pub(super) struct VmSettings {
     /// Whether the capacity reservation is an EC2 Capacity Block.
     pub(super) is_capacity_block: bool,
     pub(super) launch_template: Option<String>,
-    /// Additional parameters of `RunInstances`.
+    /// The operator's additional parameters for `RunInstances`.
     pub(super) parameters: Vec<KeyValue>,
 }
 

@@ -84,8 +84,8 @@ impl AzureDriver {
                 if quota_names.iter().any(|quota_name| quota_name.eq_ignore_ascii_case(name)) {
                     let limit = usage["limit"].number();
                     let used = Some(usage["currentValue"].number());
-                    let per_vm = size_capability(&size, "vCPUs").number();
-                    report.check_quota(pool, vm, Quota { name, limit, used, per_vm });
+                    let vcpus_per_vm = size_capability(&size, "vCPUs").number();
+                    report.check_quota(pool, vm, Quota { name, limit, used, per_vm: vcpus_per_vm });
                 }
             }
         }
@@ -93,13 +93,13 @@ impl AzureDriver {
 
     async fn check_permissions(&self, settings: &VmSettings, vm: &NewVm, report: &mut CheckReport) {
         let common = &settings.common;
-        let group_actions = [
+        let resource_group_actions = [
             REQUIRED_ACTIONS,
             if common.has_public_address { PUBLIC_ADDRESS_ACTIONS } else { &[] },
         ]
         .concat();
         let scopes: [(Option<&str>, &[&str]); 4] = [
-            (Some(&self.resource_group_id), &group_actions),
+            (Some(&self.resource_group_id), &resource_group_actions),
             (
                 settings.subnet.as_ref().map(|subnet| &*subnet.id),
                 &["Microsoft.Network/virtualNetworks/subnets/join/action"],
@@ -205,8 +205,8 @@ impl AzureDriver {
     }
 }
 
-/// Checks that a VM size is available in the VM's zone and with its capacity type, and that its
-/// InfiniBand is usable.
+/// Checks that a VM size (Azure's word for a shape) is available in the VM's zone and with its
+/// capacity type, and that its InfiniBand is usable.
 fn check_size(vm: &NewVm, size: &Value, settings: &VmSettings, report: &mut CheckReport) {
     let shape = &vm.offering.shape;
     let zone = vm.key.zone.as_deref();
@@ -255,8 +255,8 @@ mod tests {
     #[test]
     fn roles_have_wildcards_and_exceptions() {
         let role = serde_json::json!({"actions": ["*/read", "A/*"], "notActions": ["a/*/delete"]});
-        let allowed = ["b/x/read", "a/x/write", "a/x/Delete", "b/x/write"]
+        let is_allowed_by_action = ["b/x/read", "a/x/write", "a/x/Delete", "b/x/write"]
             .map(|action| super::role_allows(&role, action));
-        assert_eq!(allowed, [true, true, false, false]);
+        assert_eq!(is_allowed_by_action, [true, true, false, false]);
     }
 }

@@ -98,8 +98,8 @@ struct AzureDriver {
     compute_path: String,
     size_cache: Cache<Arc<Vec<Value>>>,
     /// The name prefixes of the parts (disks, NICs and addresses) that deleted VMs may have left
-    /// behind. A new instance of the service repeats the delete call, so this set need not survive
-    /// a crash.
+    /// behind. This set need not survive a crash: after a restart the delete call is repeated,
+    /// which adds the prefix again.
     leftover_part_prefixes: Mutex<BTreeSet<String>>,
 }
 
@@ -137,7 +137,7 @@ impl AzureDriver {
         Err(transient(format!("{operation}: more than {PAGES_MAX} pages")))
     }
 
-    /// The catalog entry of a VM size.
+    /// The catalog entry of a VM size, which is Azure's word for a shape.
     async fn vm_size(&self, name: &str) -> Result<Value, ProviderError> {
         let location = &self.settings.location;
         let fetch = async {
@@ -185,8 +185,8 @@ impl AzureDriver {
             .await
     }
 
-    /// Starts to delete one part whose name has this prefix, and that Azure did not delete with its
-    /// VM. Returns whether there was such a part.
+    /// Finds one disk, NIC or address that Azure did not delete with its VM, by the `prefix` of its
+    /// name, and starts to delete it. Returns whether there was one.
     async fn delete_leftover_part(&self, prefix: &str) -> Result<bool, ProviderError> {
         let filter = format!("substringof('{prefix}', name)");
         let url = self.url(
@@ -250,6 +250,8 @@ impl Driver for AzureDriver {
         if let Some(vm) = self.find_cluster_vm(key).await? {
             return Ok(response::vm_state(&vm));
         }
+        // The VM is gone. Each call now deletes one leftover part, and reports `Deleting` until
+        // none remains.
         let prefix = request::part_name_prefix(key);
         let may_have_leftover_parts = self.leftover_part_prefixes.lock().await.contains(&prefix);
         if may_have_leftover_parts && self.delete_leftover_part(&prefix).await? {

@@ -22,13 +22,14 @@ const PROTECTED_POINTERS: &[&str] = &[
     "/properties/storageProfile/osDisk/deleteOption",
 ];
 
-/// The common prefix of the names of a VM's disk, NIC and address.
+/// The common prefix of the names of a VM's *parts*: its disk, NIC and public address.
 pub(super) fn part_name_prefix(key: &VmKey) -> String {
     // A name can have at most 80 characters, including a suffix that Azure adds.
     format!("{}-{}", text::head(&key.name, 40), &cloud::vm_digest(key)[..12])
 }
 
-/// The reference to an image, from a URN or an ID.
+/// The JSON reference to an image that is named by a URN (`PUBLISHER:OFFER:SKU:VERSION`), a
+/// resource ID or a gallery image ID.
 pub(super) fn image_reference(name: &str) -> Result<Value, ProviderError> {
     let lowercase_name = name.to_lowercase();
     Ok(match name.split(':').collect::<Vec<_>>()[..] {
@@ -121,7 +122,8 @@ fn os_profile(vm: &NewVm, settings: &VmSettings) -> Result<Value, ProviderError>
     Ok(json!({
         "computerName": vm.key.name,
         "adminUsername": "azureuser",
-        // Unlike `userData`, this is not served by the metadata service.
+        // `customData` keeps the join token private: unlike `userData`, it is not served by the
+        // metadata service.
         "customData": data_encoding::BASE64.encode(vm.user_data.as_bytes()),
         "linuxConfiguration": {
             "disablePasswordAuthentication": true,

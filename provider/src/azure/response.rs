@@ -7,7 +7,8 @@ use yard_core::provision::{MachineResources, ProviderError, ProviderFailureKind}
 
 /// Classifies an Azure error object by its code. Unknown codes get `default_kind`.
 pub(super) fn classify_error(error: &Value, default_kind: ProviderFailureKind) -> ProviderError {
-    // In an instance view, the code is `ProvisioningState/failed/CODE`.
+    // In a VM's `instanceView`, the code is `ProvisioningState/failed/CODE`, so take the last
+    // segment.
     let code = cloud::base_name(error["code"].text());
     let message = error["message"].text();
     let kind = match code {
@@ -50,7 +51,8 @@ pub(super) fn vm_state(vm: &Value) -> VmState {
         find_status("PowerState/").map_or("", |status| cloud::base_name(status["code"].text()));
     match (properties["provisioningState"].text(), power_state) {
         ("Deleting", _) => VmState::Deleting,
-        // A new VM is briefly shown as stopped. A failed update does not stop a VM.
+        // Both count as running: Azure briefly shows a new VM as stopped, and a VM keeps running
+        // after a failed update.
         ("Creating", _) | (_, "running") => VmState::Running,
         ("Failed" | "Canceled", _) => {
             let status = find_status("ProvisioningState/").unwrap_or(&Value::Null);
@@ -70,18 +72,20 @@ pub(super) fn size_capability<'a>(size: &'a Value, name: &str) -> &'a Value {
         .map_or(&Value::Null, |entry| &entry["value"])
 }
 
+/// The resources of a VM size (Azure's word for a shape), from its catalog entry.
 pub(super) fn resources(size: &Value) -> MachineResources {
     let capability_number = |name| size_capability(size, name).number();
-    // A constrained size has fewer usable vCPUs than its quota counts.
-    let available_cpus = capability_number("vCPUsAvailable");
-    let cpus = if available_cpus > 0.0 { available_cpus } else { capability_number("vCPUs") };
+    // In a constrained-vCPU size, only `vCPUsAvailable` of the `vCPUs` are usable.
+    let available_cpu_count = capability_number("vCPUsAvailable");
+    let cpu_count =
+        if available_cpu_count > 0.0 { available_cpu_count } else { capability_number("vCPUs") };
     let memory_mib = (capability_number("MemoryGB") * 1024.0) as u64;
-    let gpus = capability_number("GPUs") as u64;
-    cloud::resources(cpus as u64, memory_mib, gpus, gpu_model(size["name"].text()))
+    let gpu_count = capability_number("GPUs") as u64;
+    cloud::resources(cpu_count as u64, memory_mib, gpu_count, gpu_model(size["name"].text()))
 }
 
 /// The GPU model of a VM size. Azure's catalog has no GPU models, but the names of all recent sizes
-/// contain one.
+/// contain one, as in `Standard_ND96isr_H100_v5`.
 fn gpu_model(size_name: &str) -> &str {
     match size_name.split('_').collect::<Vec<_>>()[..] {
         [_, _, .., model, _] => model,

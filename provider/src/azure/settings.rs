@@ -1,4 +1,4 @@
-//! The table `[azure]`.
+//! The table `[azure]` of the provider's configuration file.
 
 use crate::cloud::http::HttpClient;
 use crate::cloud::patch::Patch;
@@ -14,7 +14,7 @@ use yard_autoscaler::reconcile;
 use yard_core::provision::ProviderError;
 use yard_runtime::config::Section;
 
-/// How long Azure may take to show a new VM, unless the configuration sets another time.
+/// How long a new VM may take to appear in Azure's API, unless the configuration sets another time.
 const DEFAULT_VISIBILITY_MS: u64 = 60_000;
 
 /// The settings of the `azure` driver.
@@ -54,6 +54,7 @@ pub(super) struct VmSettings {
     pub(super) availability_set: Option<ResourceId>,
     pub(super) scale_set: Option<ResourceId>,
     pub(super) proximity_placement_group: Option<ResourceId>,
+    /// The operator's changes to the request that creates a VM.
     pub(super) patch: Option<Patch>,
 }
 

@@ -1,11 +1,11 @@
-//! A cache of one value that expires. Concurrent callers share one fetch.
+//! A cache for a single value with an expiry time. Concurrent callers share one fetch.
 
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 use yard_core::provision::ProviderError;
 
-/// Holds the value and the instant at which it expires.
+/// The cached value, if any, and the instant at which it expires.
 #[derive(Default)]
 pub(crate) struct Cache<T>(Mutex<Option<(T, Instant)>>);
 

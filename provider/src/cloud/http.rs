@@ -18,20 +18,20 @@ use yard_core::provision::{ProviderError, ProviderFailureKind};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// The size limit of a response body. Azure's catalog of one region has several megabytes.
+/// The size limit of a response body. Azure's catalog of VM sizes has several megabytes per region.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
-/// A request waits out its operation's pause if the pause ends within this time. Otherwise the
-/// request fails as throttled.
+/// The longest time that a request waits for its operation's pause to end. If the pause lasts
+/// longer, the request fails as throttled.
 const PAUSE_WAIT_MAX: Duration = Duration::from_secs(5);
-/// A longer `Retry-After` is shortened to this.
+/// The longest pause. A longer `Retry-After` is shortened to this.
 const PAUSE_MAX: Duration = Duration::from_secs(3_600);
 
 /// Sends requests to a cloud, and pauses the operations that the cloud has throttled.
 pub(crate) struct HttpClient {
     /// The client for HTTPS, which honors `HTTPS_PROXY`.
     proxied_client: Client,
-    /// The client for plain HTTP, which ignores proxies: they must not see the responses of a
-    /// metadata service.
+    /// The client for plain HTTP, which is used for metadata services. It ignores proxies, so that
+    /// they cannot see the credentials in the responses.
     direct_client: Client,
     /// The end of each operation's pause.
     paused_until: Mutex<BTreeMap<&'static str, Instant>>,
@@ -76,17 +76,17 @@ impl HttpClient {
         operation: &'static str,
         request: RequestBuilder,
     ) -> Result<Response, ProviderError> {
-        // An extension by zero only reads the remaining time.
-        while let Some(remaining) = self.extend_pause(operation, Duration::ZERO) {
-            if remaining > PAUSE_WAIT_MAX {
-                let remaining = format_duration(remaining.as_secs() * 1_000);
-                let message = format!("{operation} is throttled for another {remaining}");
+        // Extending the pause by zero changes nothing, and returns its remaining time.
+        while let Some(remaining_time) = self.extend_pause(operation, Duration::ZERO) {
+            if remaining_time > PAUSE_WAIT_MAX {
+                let remaining_time = format_duration(remaining_time.as_secs() * 1_000);
+                let message = format!("{operation} is throttled for another {remaining_time}");
                 return Err(ProviderError {
                     kind: ProviderFailureKind::Throttled,
                     message: message.into(),
                 });
             }
-            sleep(remaining).await;
+            sleep(remaining_time).await;
         }
         let transport_error = |error: reqwest::Error| {
             // Only the host is shown, because the rest of the URL may contain a signature.

@@ -29,7 +29,8 @@ pub(crate) const PAGES_MAX: usize = 1_000;
 /// The size limit of a credentials file.
 const SECRET_BYTES_MAX: usize = 1 << 16;
 
-/// 64 hexadecimal digits that depend only on the cluster and the VM's name.
+/// A SHA-256 of the cluster id and the VM's name, as 64 hexadecimal digits. Idempotency keys and
+/// the names of a VM's disks are derived from it.
 pub(crate) fn vm_digest(key: &VmKey) -> String {
     sha256_hex(&format!("{}/{}", key.cluster, key.name))
 }
@@ -52,19 +53,19 @@ pub(crate) fn read_secret(path: &Path) -> Result<Zeroizing<String>, ProviderErro
 
 /// The resources of a shape from a cloud's catalog. `gpu_model` is a product name such as `A100`.
 pub(crate) fn resources(
-    cpus: u64,
+    cpu_count: u64,
     memory_mib: u64,
-    gpus: u64,
+    gpu_count: u64,
     gpu_model: &str,
 ) -> MachineResources {
     MachineResources {
         amounts: Amounts {
-            cpu_milli: cpus.saturating_mul(1_000),
+            cpu_milli: cpu_count.saturating_mul(1_000),
             memory_bytes: memory_mib << 20,
             ..Amounts::ZERO
         },
-        gpu_count: gpus.try_into().unwrap_or(u16::MAX),
-        gpu_model: if gpus == 0 {
+        gpu_count: gpu_count.try_into().unwrap_or(u16::MAX),
+        gpu_model: if gpu_count == 0 {
             "".into()
         } else {
             yard_common::gpu::model_name(gpu_model).into()
@@ -86,9 +87,9 @@ pub(crate) fn no_such_vm(key: &VmKey) -> ProviderError {
 
 /// Lenient accessors for the fields of responses, nearly all of which are optional.
 pub(crate) trait JsonExt {
-    /// The string; empty if absent.
+    /// The string; empty if the value is absent or has another type.
     fn text(&self) -> &str;
-    /// The entries of the array; empty if absent.
+    /// The entries of the array; none if the value is absent or has another type.
     fn items(&self) -> std::slice::Iter<'_, Value>;
     /// The number, which may be written as a string; 0 if absent.
     fn number(&self) -> f64;

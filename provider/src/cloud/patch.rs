@@ -61,7 +61,8 @@ pub(crate) fn objects_at<'a>(
     array.into_iter().flatten().filter(|entry| entry.is_object())
 }
 
-/// Sets a field of the object at a JSON pointer, unless the operator has set it.
+/// Sets the field `key` of the object at a JSON pointer, unless the field exists, for example
+/// because the operator's patch has set it.
 pub(crate) fn set_default(body: &mut Value, pointer: &str, key: &str, value: impl Into<Value>) {
     if let Some(Value::Object(object)) = body.pointer_mut(pointer) {
         object.entry(key).or_insert(value.into());

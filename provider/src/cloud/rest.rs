@@ -9,7 +9,7 @@ use std::time::Duration;
 use yard_core::provision::{ProviderError, ProviderFailureKind};
 use zeroize::Zeroizing;
 
-/// The longest time for which a token is cached. A token is also replaced after half of its
+/// The longest time for which a token is cached. A short-lived token is cached for only half of its
 /// lifetime.
 const TOKEN_CACHE_SECONDS_MAX: u64 = 3_600;
 
@@ -20,8 +20,8 @@ pub(crate) trait TokenSource: Send + Sync {
     fn token_request(&self, http: &HttpClient) -> Result<RequestBuilder, ProviderError>;
 }
 
-/// Converts the `error` object of a response into an error. The second argument is the kind that
-/// the HTTP status implies.
+/// Converts the JSON `error` object of a response into a [`ProviderError`]. The second argument is
+/// the kind that the HTTP status implies.
 pub(crate) type ClassifyError = fn(&Value, ProviderFailureKind) -> ProviderError;
 
 /// Sends authenticated requests to one cloud's API, and caches the access token.
@@ -85,9 +85,9 @@ impl RestClient {
         url: Url,
         body: Option<&Value>,
     ) -> Result<Value, ProviderError> {
-        let requires_body = method == Method::GET;
+        let requires_response_body = method == Method::GET;
         let response = self.send(operation, method, url, body).await?;
-        self.parse_response(operation, &response, requires_body)
+        self.parse_response(operation, &response, requires_response_body)
     }
 
     pub(crate) async fn get(
@@ -108,8 +108,8 @@ impl RestClient {
         if is_not_found(&response) {
             return Ok(None);
         }
-        let requires_body = true;
-        self.parse_response(operation, &response, requires_body).map(Some)
+        let requires_response_body = true;
+        self.parse_response(operation, &response, requires_response_body).map(Some)
     }
 
     /// Starts to delete a resource. Returns whether it existed.
@@ -122,21 +122,22 @@ impl RestClient {
         if is_not_found(&response) || response.status == StatusCode::NO_CONTENT {
             return Ok(false);
         }
-        let requires_body = false;
-        self.parse_response(operation, &response, requires_body).map(|_| true)
+        let requires_response_body = false;
+        self.parse_response(operation, &response, requires_response_body).map(|_| true)
     }
 
     /// The JSON body of a successful response, or the error that the response reports. An empty
-    /// body is returned as null, unless `requires_body`.
+    /// body is an error if `requires_response_body`, and is otherwise returned as null.
     fn parse_response(
         &self,
         operation: &str,
         response: &Response,
-        requires_body: bool,
+        requires_response_body: bool,
     ) -> Result<Value, ProviderError> {
         let body = response.json();
         let is_success = response.status.is_success();
-        let is_valid_body = !body.is_null() || (!requires_body && response.body.is_empty());
+        let is_valid_body =
+            !body.is_null() || (!requires_response_body && response.body.is_empty());
         if is_success && is_valid_body {
             Ok(body)
         } else if !is_success && body["error"].is_object() {

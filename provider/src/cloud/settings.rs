@@ -17,7 +17,7 @@ use yard_runtime::config::Section;
 
 /// The most tags that the operator can set. Azure and EC2 allow 50, and the provider adds its own.
 const TAGS_MAX: usize = 40;
-/// The most pools that can have their own table.
+/// The most pools that can have their own table in the configuration file.
 const POOLS_MAX: usize = 256;
 
 /// The URL of a service. It must use HTTPS, unless its host is a loopback address or it is a
@@ -205,13 +205,13 @@ impl CommonVmSettings {
 
     /// The operator's tags, and the tags that identify the VM's cluster, machine and pool.
     pub(crate) fn all_tags(&self, vm: &NewVm) -> BTreeMap<&str, String> {
-        let cluster_tags = [
+        let identifying_tags = [
             (CLUSTER_TAG, vm.key.cluster.to_string()),
             (MACHINE_TAG, vm.key.name.to_string()),
             ("yard-pool", vm.pool.to_lowercase().replace('.', "-")),
         ];
         let operator_tags = self.tags.iter().map(|KeyValue(key, value)| (&**key, value.clone()));
-        operator_tags.chain(cluster_tags).collect()
+        operator_tags.chain(identifying_tags).collect()
     }
 
     /// Warns of a reservation that the pool does not use, and of a `--reserved` pool without one.
@@ -259,7 +259,7 @@ impl<T: Clone + Default> PerPool<T> {
         self.pools.keys().map(String::as_str).collect()
     }
 
-    /// Warns of tables that match none of the provider's pools.
+    /// Warns of tables `pools.NAME` whose name is not among `pools`, the pools of this provider.
     pub(crate) fn check_pool_names(&self, pools: &[String], report: &mut CheckReport) {
         for name in self.pools.keys().filter(|name| !pools.contains(name)) {
             let problem =
@@ -272,11 +272,11 @@ impl<T: Clone + Default> PerPool<T> {
 /// Reads the reconciler's polling settings.
 pub(crate) fn read_polling(
     section: &mut Section<'_>,
-    default_visibility_ms: u64,
+    default_visibility_delay_ms: u64,
 ) -> reconcile::ReconcilerSettings {
     section.describe("How long the cloud may take to show a new VM");
     let visibility_delay_ms =
-        section.duration_ms("visibility_ms", default_visibility_ms, 0..=3_600_000);
+        section.duration_ms("visibility_ms", default_visibility_delay_ms, 0..=3_600_000);
     section.describe("Time between two lists of the cluster's VMs");
     let list_interval_ms = section.duration_ms("list_interval_ms", 60_000, 100..=3_600_000);
     reconcile::ReconcilerSettings { visibility_delay_ms, list_interval_ms }
@@ -286,7 +286,7 @@ pub(crate) fn read_polling(
 pub(crate) type ReadCredentials<T> = fn(&mut Section<'_>) -> Option<T>;
 
 /// Reads the required key `credentials`, and then the settings of the kind that it names. `kinds`
-/// has the name and the reader of each kind.
+/// has the name of each kind, and the function that reads its settings.
 pub(crate) fn read_credentials<T>(
     section: &mut Section<'_>,
     kinds: [(&str, ReadCredentials<T>); 2],
@@ -295,7 +295,8 @@ pub(crate) fn read_credentials<T>(
     let expected = format!("\"{first_name}\" or \"{second_name}\"");
     section.describe("How the provider authenticates; the second kind has other settings");
     let Some(name) = section.required::<String>("credentials", &expected) else {
-        // The first kind is read anyway, so that a generated configuration lists its settings.
+        // The key is missing. Read the first kind's settings anyway, so that a generated
+        // configuration template lists them.
         return read_first(section).and(None);
     };
     let nearest_name = nearest(&name, kinds.iter().map(|(kind_name, _)| *kind_name));
@@ -304,8 +305,8 @@ pub(crate) fn read_credentials<T>(
         let fix = format!("write {suggestion}");
         section.report_conflict("credentials", &name, "unknown kind of credentials", &fix);
     }
-    // Read the settings of a misspelled kind too, because they would otherwise be reported as
-    // unknown.
+    // For a misspelled kind, read the settings of the nearest one, because they would otherwise be
+    // reported as unknown keys.
     let (_, read_kind) = kinds.iter().find(|(kind_name, _)| Some(*kind_name) == nearest_name)?;
     read_kind(section)
 }

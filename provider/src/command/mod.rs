@@ -27,7 +27,7 @@ use yard_runtime::config::Section;
 const ARGUMENTS_MAX: usize = 64;
 const ACCOUNT_BYTES_MAX: usize = 256;
 
-/// The settings of the driver, which are also its only state.
+/// The driver. Its only state is its settings, so this type implements [`DriverSettings`] too.
 #[derive(Clone, Debug)]
 struct CommandDriver {
     program: Program,
@@ -52,10 +52,10 @@ pub fn read_settings(section: &mut Section<'_>) -> Option<Box<dyn DriverSettings
     let arguments = section.list("args", ARGUMENTS_MAX, "strings");
     section.describe("A name for the set of VMs that the program sees, equal on all instances");
     let account = section.required::<String>("account", "\"project/region\"");
-    let is_invalid = |text: &&String| {
+    let is_invalid_account = |text: &&String| {
         text.is_empty() || text.len() > ACCOUNT_BYTES_MAX || text.contains(char::is_control)
     };
-    if let Some(account) = account.as_ref().filter(is_invalid) {
+    if let Some(account) = account.as_ref().filter(is_invalid_account) {
         let fix = format!("write one line of 1 to {ACCOUNT_BYTES_MAX} bytes");
         section.report_conflict("account", account, "invalid account name", &fix);
     }

@@ -44,7 +44,8 @@ struct ChildGuard(Child);
 
 impl Drop for ChildGuard {
     fn drop(&mut self) {
-        // A child that has not been reaped still has its pid, so no other group can have that id.
+        // `id` returns a pid only until the child is reaped. Until then the pid cannot be reused,
+        // so this never kills another process group.
         if let Some(group) = self.0.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)) {
             let _ = kill_process_group(group, Signal::KILL);
         }
@@ -52,7 +53,8 @@ impl Drop for ChildGuard {
 }
 
 impl Program {
-    /// Runs the program with `input` on its stdin. The caller limits the time.
+    /// Runs the program with `input` on its stdin. There is no timeout here: the caller must apply
+    /// one.
     pub(super) async fn run(&self, input: &str) -> Result<Output, ProviderError> {
         let program_path = self.path.display();
         let mut command = Command::new(&self.path);
@@ -137,16 +139,16 @@ impl Output {
 /// Explains why the kernel cannot start a script, and names the fix; `None` if no problem is found.
 /// The kernel's own error would only be "no such file" or "exec format error".
 pub(super) fn diagnose_script(path: &Path) -> Option<String> {
-    let mut head = Vec::new();
-    File::open(path).ok()?.take(SHEBANG_BYTES_MAX).read_to_end(&mut head).ok()?;
+    let mut first_bytes = Vec::new();
+    File::open(path).ok()?.take(SHEBANG_BYTES_MAX).read_to_end(&mut first_bytes).ok()?;
     if [b"\xef\xbb\xbf".as_slice(), b"\xff\xfe"]
         .iter()
-        .any(|byte_order_mark| head.starts_with(byte_order_mark))
+        .any(|byte_order_mark| first_bytes.starts_with(byte_order_mark))
     {
         return Some("the file begins with a byte order mark; save it as UTF-8 without one".into());
     }
-    let head = String::from_utf8_lossy(&head);
-    let shebang = head.strip_prefix("#!")?.split('\n').next()?;
+    let first_bytes = String::from_utf8_lossy(&first_bytes);
+    let shebang = first_bytes.strip_prefix("#!")?.split('\n').next()?;
     if shebang.ends_with('\r') {
         let fix = format!("sed -i 's/\\r$//' {}", path.display());
         return Some(format!("the script has Windows (CRLF) line ends; convert them: {fix}"));
@@ -175,7 +177,7 @@ async fn read_stderr_tail(mut pipe: impl AsyncRead + Unpin, bytes: &mut Vec<u8>)
     while pipe.read_buf(bytes).await? > 0 {
         if bytes.len() > STDERR_BYTES_MAX {
             // The truncation may split a secret token, and redaction would not recognize the
-            // remainder. So the partial word is dropped too.
+            // remainder. So also drop the rest of the word in which the cut falls.
             let cut_offset = bytes.len() - STDERR_BYTES_MAX;
             let is_token_byte = |byte: &&u8| byte.is_ascii_alphanumeric() || b"-.".contains(byte);
             let partial_word_len = bytes[cut_offset..].iter().take_while(is_token_byte).count();

@@ -22,6 +22,7 @@ const MIB: u64 = 1 << 20;
 /// A call with its arguments.
 #[derive(Clone, Copy)]
 pub(super) enum Request<'a> {
+    /// Asks for the resources of the shape with this name.
     Describe(&'a str),
     Create(&'a NewVm),
     Get(&'a VmKey),
@@ -44,7 +45,7 @@ impl Request<'_> {
         }
     }
 
-    /// One line of JSON. Equal requests give equal bytes.
+    /// Serializes the request as one line of JSON. Equal requests give equal bytes.
     pub(super) fn to_json(self) -> Zeroizing<String> {
         let vm_fields = |key: &VmKey| {
             let cluster = key.cluster.to_string();
@@ -79,8 +80,8 @@ impl Request<'_> {
     }
 }
 
-/// Parses a response into its result, or the error that the program reports. The outer error
-/// explains why the response is invalid.
+/// Parses the program's response. The inner `Result` is its result or the error that it reports.
+/// The outer error explains why the response is invalid.
 pub(super) fn parse<T: DeserializeOwned>(
     stdout: &[u8],
 ) -> Result<Result<T, ProviderError>, String> {
@@ -152,10 +153,12 @@ pub(super) struct BootLogResult {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "an object with `cpus` and `memory_mib`")]
 pub(super) struct DescribeResult {
+    /// The number of CPUs.
     cpus: u64,
     memory_mib: u64,
     #[serde(default)]
     disk_mib: u64,
+    /// The number of GPUs.
     #[serde(default)]
     gpus: u16,
     #[serde(default)]
@@ -206,6 +209,7 @@ impl DescribeResult {
 #[serde(deny_unknown_fields, expecting = "an object with `state`")]
 pub(super) struct GetResult {
     state: StateName,
+    /// Whether the cloud has evicted this spot VM.
     #[serde(default)]
     reclaimed: bool,
     error: Option<Failure>,
@@ -224,7 +228,7 @@ enum StateName {
 
 impl GetResult {
     pub(super) fn into_state(self) -> VmState {
-        let reclaimed = self.reclaimed;
+        let was_reclaimed = self.reclaimed;
         let error = self.error.map(ProviderError::from);
         match self.state {
             StateName::NotFound => VmState::NotFound,
@@ -232,9 +236,9 @@ impl GetResult {
             StateName::Failed => VmState::Failed(
                 error.unwrap_or_else(|| invalid("the provider reports no reason for the failure")),
             ),
-            StateName::Stopped => VmState::Stopped { was_reclaimed: reclaimed },
+            StateName::Stopped => VmState::Stopped { was_reclaimed },
             StateName::Deleting => VmState::Deleting,
-            StateName::Terminated => VmState::Terminated { was_reclaimed: reclaimed, error },
+            StateName::Terminated => VmState::Terminated { was_reclaimed, error },
         }
     }
 }

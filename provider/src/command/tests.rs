@@ -25,7 +25,7 @@ fn vm_key() -> VmKey {
 #[tokio::test]
 async fn invalid_output_is_transient_and_never_not_found() {
     let print_not_found = r#"echo '{"version": 1, "result": {"state": "not_found"}}'"#;
-    for (driver, expected) in [
+    for (driver, expected_message) in [
         (script_driver("true"), "stdout is empty"),
         (script_driver("echo no such VM >&2; exit 3"), "exit code 3; stderr: no such VM"),
         (script_driver(&format!("{print_not_found}; exit 1")), "exit code 1"),
@@ -42,7 +42,7 @@ async fn invalid_output_is_transient_and_never_not_found() {
     ] {
         let error = driver.get(&vm_key()).await.unwrap_err();
         assert_eq!(error.kind, ProviderFailureKind::Transient, "{}", error.message);
-        assert!(error.message.contains(expected), "{expected}: {}", error.message);
+        assert!(error.message.contains(expected_message), "{expected_message}: {}", error.message);
     }
     assert_eq!(script_driver(print_not_found).get(&vm_key()).await, Ok(VmState::NotFound));
 }

@@ -3,9 +3,9 @@
 //! - `settings`: the operator's additions
 //! - `join.py`: the program that runs in the VM
 //!
-//! All work starts from `bootcmd`, which cloud-init runs at every boot. Cloud-init's other modules
-//! run only once per VM, even if a reboot interrupts them. The `bootcmd` only writes files to
-//! `/run` and starts a service, so it does not delay the boot.
+//! All work starts from `bootcmd`, which cloud-init runs at every boot. Its other modules are
+//! unsuitable: they run only once per VM, even if a reboot interrupts them. The `bootcmd` only
+//! writes files to `/run` and starts a service, so it does not delay the boot.
 
 mod settings;
 #[cfg(test)]
@@ -28,9 +28,10 @@ const JOIN_SCRIPT: &str = include_str!("join.py");
 /// Shell commands that start the join script as a systemd service.
 ///
 /// The service waits for cloud-init, so that the image's own provisioning precedes the pool's
-/// setup. Exit code 78 means that a retry cannot help. The `chmod` protects the join token: before
-/// version 25.2, cloud-init leaves Google's user data unredacted in `instance-data.json`, which
-/// every user can read.
+/// setup. The script's arguments are the root directory, and the seconds to wait before it copies
+/// the agent's log to the console. Exit code 78 means that a retry cannot help. The `chmod`
+/// protects the join token: before version 25.2, cloud-init leaves Google's user data unredacted in
+/// `instance-data.json`, which every user can read.
 const START_SERVICE_COMMANDS: &str = "\
 chmod -f 600 /run/cloud-init/instance-data.json
 python=$(command -v python3 || echo /usr/libexec/platform-python)
@@ -97,19 +98,20 @@ pub fn user_data(
 /// The join script without comment lines, and with one space for each level of indentation. That
 /// leaves more of [`USER_DATA_BYTES_MAX`] for the operator's additions.
 fn compact_script() -> String {
-    let mut compact = String::new();
+    let mut compacted_script = String::new();
     for line in JOIN_SCRIPT.lines() {
         let code = line.trim_start();
         if !code.starts_with('#') {
             let indent_level = (line.len() - code.len()) / 4;
             // Writing to a string cannot fail.
-            let _ = writeln!(compact, "{}{code}", " ".repeat(indent_level));
+            let _ = writeln!(compacted_script, "{}{code}", " ".repeat(indent_level));
         }
     }
-    compact
+    compacted_script
 }
 
-/// The script's settings, as one line of ASCII JSON, which neither YAML nor the shell interprets.
+/// The script's settings as one line of ASCII JSON, so that no character in them has a meaning for
+/// YAML or the shell.
 fn script_settings_json(
     name: &str,
     token: &str,

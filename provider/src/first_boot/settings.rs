@@ -6,7 +6,7 @@ use yard_runtime::config::Section;
 
 /// The architectures that can have their own build of `yard`, as `uname -m` prints them.
 const ARCHITECTURES: [&str; 5] = ["x86_64", "aarch64", "ppc64le", "riscv64", "s390x"];
-/// The size limit of `agent_toml`.
+/// The size limit of the setting `agent_toml`.
 pub(super) const AGENT_TOML_BYTES_MAX: usize = 2_048;
 /// The length limit of a program's URL.
 const URL_BYTES_MAX: usize = 1_024;
@@ -56,6 +56,7 @@ impl Settings {
     }
 }
 
+/// The text of the setting `agent_toml`, validated as TOML.
 struct AgentToml(String);
 
 impl FromStr for AgentToml {
@@ -72,6 +73,7 @@ impl FromStr for AgentToml {
     }
 }
 
+/// A validated HTTP or HTTPS URL.
 struct Url(String);
 
 impl FromStr for Url {
@@ -88,6 +90,7 @@ impl FromStr for Url {
     }
 }
 
+/// A validated SHA-256 digest, in lowercase hexadecimal.
 struct Digest(String);
 
 impl FromStr for Digest {

@@ -97,9 +97,9 @@ impl Guest {
     fn boot(&self) -> (Option<i32>, String) {
         let mut command = Command::new("timeout");
         let timeout_seconds = "60";
-        let relay_delay_seconds = "0";
+        let agent_log_delay_seconds = "0";
         command.args([timeout_seconds, "python3", "-I"]).arg(self.path("join.py"));
-        command.arg(self.0.path()).arg(relay_delay_seconds);
+        command.arg(self.0.path()).arg(agent_log_delay_seconds);
         command.env_clear().env("CALLS", self.path("calls")).stderr(Stdio::inherit());
         command.env("PATH", format!("{}:/usr/bin:/bin", self.path("bin").display()));
         let output = command.output().unwrap();
@@ -162,8 +162,10 @@ fn vm_rejects_a_wrong_digest_and_joins_only_once() {
     let start_call = "systemctl start --no-block yard-agent <\n";
     let join_call =
         format!("yard agent join 127.0.0.2:7100 - --name gpu-a --patience 15s <{TOKEN}\n");
-    let calls = format!("yard --version <\nyard agent install <\n{join_call}{start_call}");
-    assert_eq!(guest.read("calls"), calls);
+    // The calls of one boot that installs the agent and joins, in the format of
+    // `RECORDING_PROGRAM`.
+    let expected_calls = format!("yard --version <\nyard agent install <\n{join_call}{start_call}");
+    assert_eq!(guest.read("calls"), expected_calls);
     let config: toml::Table = guest.read("etc/yard/agent.toml").parse().unwrap();
     assert_eq!(config["address"].as_str(), Some("198.18.0.9"));
     assert_eq!(config["create_accounts"].as_bool(), Some(true));
@@ -173,16 +175,16 @@ fn vm_rejects_a_wrong_digest_and_joins_only_once() {
         assert_eq!(guest.mode(private_file), 0o600, "{private_file}");
     }
 
-    // Imitate a reboot just before the join was recorded. The server has exited, so the script must
-    // reuse the downloaded program.
+    // Imitate a reboot just before the join was recorded. The HTTP server has exited, so the script
+    // must reuse the downloaded program.
     fs::remove_file(guest.path("var/lib/yard/joined")).unwrap();
     let (code, _) = guest.boot();
     assert_eq!(code, Some(0));
-    assert_eq!(guest.read("calls"), calls.repeat(2));
+    assert_eq!(guest.read("calls"), expected_calls.repeat(2));
     // Once the VM has joined, a boot only starts the agent.
     let (code, _) = guest.boot();
     assert_eq!(code, Some(0));
-    assert_eq!(guest.read("calls"), calls.repeat(2) + start_call);
+    assert_eq!(guest.read("calls"), expected_calls.repeat(2) + start_call);
     assert_eq!(guest.read("etc/hosts"), "127.0.0.1 localhost\n198.18.0.9 gpu-a\n");
 }
 

@@ -62,11 +62,13 @@ impl GcpDriver {
             }
             if let Some(reservation) = common.reservation(vm) {
                 // A shared reservation is written as `projects/OWNER/reservations/NAME`.
-                let owner = reservation.split('/').nth(1).unwrap_or(&settings.project);
+                let owner_project = reservation.split('/').nth(1).unwrap_or(&settings.project);
                 let zone_path = settings.zone_path(&vm.key);
                 let name = base_name(reservation);
-                let path =
-                    format!("projects/{owner}/zones/{}/reservations/{name}", base_name(&zone_path));
+                let path = format!(
+                    "projects/{owner_project}/zones/{}/reservations/{name}",
+                    base_name(&zone_path)
+                );
                 report
                     .pass_or_fail("reservation", self.get_cached(&path, cache).await.map(|_| path));
                 // A reservation already counts against the quotas, so its VMs need no more.
@@ -169,24 +171,30 @@ fn check_quotas(
     report: &mut CheckReport,
 ) {
     let find_quota = |metric: &str| quotas.iter().find(|quota| quota["metric"] == metric);
-    // Spot VMs use the standard quota until a project has been granted a preemptible one.
+    // Spot VMs count against the standard quota, unless the project has a nonzero `PREEMPTIBLE_`
+    // quota.
     let find_spot_quota = |metric: &str| {
         find_quota(&format!("PREEMPTIBLE_{metric}"))
             .filter(|quota| vm.capacity == Capacity::Spot && quota["limit"].number() > 0.0)
     };
     let accelerator = &machine_type["accelerators"][0];
-    let cpus = machine_type["guestCpus"].number();
-    let gpus = accelerator["guestAcceleratorCount"].number();
-    // Machine types with built-in GPUs need no CPU quota.
-    let (regional_quota, global_quota, per_vm) = if gpus > 0.0 {
+    let cpu_count = machine_type["guestCpus"].number();
+    let gpu_count = accelerator["guestAcceleratorCount"].number();
+    // A machine type with built-in GPUs counts against the GPU quotas only, and any other against
+    // the CPU quotas.
+    let (regional_quota, global_quota, usage_per_vm) = if gpu_count > 0.0 {
         let model = accelerator["guestAcceleratorType"].text().replace("tesla-", "");
         let metric = format!("{}_GPUS", model.replace('-', "_").to_uppercase());
-        (find_spot_quota(&metric).or(find_quota(&metric)), find_quota("GPUS_ALL_REGIONS"), gpus)
+        (
+            find_spot_quota(&metric).or(find_quota(&metric)),
+            find_quota("GPUS_ALL_REGIONS"),
+            gpu_count,
+        )
     } else {
         let series = vm.offering.shape.split('-').next().unwrap_or_default().to_uppercase();
         let metric =
             if matches!(&*series, "N1" | "E2") { "CPUS".into() } else { format!("{series}_CPUS") };
-        (find_spot_quota("CPUS").or(find_quota(&metric)), find_quota("CPUS_ALL_REGIONS"), cpus)
+        (find_spot_quota("CPUS").or(find_quota(&metric)), find_quota("CPUS_ALL_REGIONS"), cpu_count)
     };
     if regional_quota.is_none() {
         let problem = "Compute Engine does not report its regional quota; see the console";
@@ -203,7 +211,7 @@ fn check_quotas(
         report.check_quota(
             pool,
             vm,
-            Quota { name, limit, used: Some(quota["usage"].number()), per_vm },
+            Quota { name, limit, used: Some(quota["usage"].number()), per_vm: usage_per_vm },
         );
     }
 }

@@ -72,14 +72,14 @@ fn jwt_exchange_request(http: &HttpClient, key_json: &str) -> Option<RequestBuil
     let endpoint: Endpoint = key_file["token_uri"].text().parse().ok()?;
     let key = PrivatePkcs8KeyDer::from_pem_slice(key_file["private_key"].text().as_bytes()).ok()?;
     let key = RsaKeyPair::from_pkcs8(key.secret_pkcs8_der()).ok()?;
-    let now_seconds = UNIX_EPOCH.elapsed().ok()?.as_secs();
+    let now_unix_seconds = UNIX_EPOCH.elapsed().ok()?.as_secs();
     let header = json!({"alg": "RS256", "typ": "JWT", "kid": key_file["private_key_id"]});
     let claims = json!({
         "iss": key_file["client_email"],
         "aud": key_file["token_uri"],
         "scope": OAUTH_SCOPE,
-        "iat": now_seconds,
-        "exp": now_seconds + 3_600,
+        "iat": now_unix_seconds,
+        "exp": now_unix_seconds + 3_600,
     });
     let signing_input =
         [header, claims].map(|part| BASE64URL_NOPAD.encode(part.to_string().as_bytes())).join(".");

@@ -144,8 +144,8 @@ fn belongs_to_cluster(vm: &Value, cluster: ClusterId) -> bool {
 #[tonic::async_trait]
 impl Driver for GcpDriver {
     fn account(&self) -> String {
-        // The default zone is part of the account: with another default zone, a service instance
-        // would not find the same VMs.
+        // Include the default zone, because a provider with another default zone would not find the
+        // same VMs.
         format!("gcp:{}/{}", self.settings.project, self.settings.default_zone)
     }
 
@@ -191,7 +191,8 @@ impl Driver for GcpDriver {
         if state == VmState::Running {
             return Ok(state);
         }
-        // Only the create operation reports why an instance was not created.
+        // The instance is not running. Fetch the operation that created it, because only that
+        // reports whether the creation is still in progress, or why it failed.
         let path = format!("{}/operations", self.settings.zone_path(key));
         let filter = format!("clientOperationId = {:?}", request::request_id(key));
         match self.list_all_pages("listing operations", &path, &filter).await.as_deref() {
@@ -223,7 +224,8 @@ impl Driver for GcpDriver {
     }
 
     async fn delete(&self, key: &VmKey) -> Result<(), ProviderError> {
-        // The request has no request ID, so that a failed deletion can be repeated.
+        // Send no request ID: Google would treat a retry with the same ID as a duplicate, so a
+        // failed deletion could not be repeated.
         if self.find_cluster_vm(key).await?.is_some() {
             self.api.delete("deleting an instance", self.vm_url(key, "", &[])).await?;
         }
@@ -240,8 +242,9 @@ impl Driver for GcpDriver {
 
     async fn boot_log(&self, key: &VmKey) -> Result<String, ProviderError> {
         self.find_cluster_vm(key).await?.ok_or_else(|| cloud::no_such_vm(key))?;
-        // Fetch more than the caller keeps, so that a token at the start of the kept part is
-        // complete, and can be redacted.
+        // A negative `start` counts from the end of the output. Fetch twice as much as the caller
+        // keeps, so that a join token that begins before the kept part is complete, and can be
+        // redacted.
         let url =
             self.vm_url(key, "serialPort", &[("start", &format!("-{}", 2 * BOOT_LOG_BYTES_MAX))]);
         Ok(self.api.get("reading a serial port", url).await?["contents"].text().into())

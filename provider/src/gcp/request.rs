@@ -13,7 +13,8 @@ use yard_core::provision::{Capacity, ProviderError};
 const PROTECTED_POINTERS: &[&str] =
     &["/name", "/labels/yard-cluster", "/machineType", "/metadata/items/0", "/disks/0/autoDelete"];
 
-/// The UUID that makes the create request idempotent, and by which its operation is found.
+/// The request ID of a VM's create request, formatted as a UUID. It makes the request idempotent,
+/// and identifies the resulting operation.
 pub(super) fn request_id(key: &VmKey) -> String {
     let hex = cloud::vm_digest(key);
     format!("{}-{}-4{}-8{}-{}", &hex[..8], &hex[8..12], &hex[12..15], &hex[15..18], &hex[18..30])
@@ -73,16 +74,17 @@ pub(super) fn create_vm_body(
     if let Some(patch) = &vm_settings.patch {
         patch.apply(&mut body, PROTECTED_POINTERS)?;
     }
-    // By default no accounts are created from SSH keys or OS Login: Google's guest agent would add
-    // them to privileged groups such as `docker`.
+    // Unless the operator enables them, turn off project SSH keys and OS Login: Google's guest
+    // agent would create accounts for them in privileged groups such as `docker`.
     set_default_metadata(&mut body, "block-project-ssh-keys", !vm_settings.allows_project_ssh_keys);
     set_default_metadata(&mut body, "enable-oslogin", vm_settings.uses_os_login);
     // New disks, including those that a patch adds, are deleted with the VM.
     for disk in objects_at(&mut body, "/disks").filter(|disk| disk["source"].is_null()) {
         set_default(disk, "", "autoDelete", true);
     }
-    // Spot VMs, and VMs with accelerators or a placement policy, cannot be live-migrated. Other VMs
-    // keep Google's default, since some machine types require migration.
+    // Spot VMs, and VMs with accelerators or a placement policy, cannot be live-migrated, so they
+    // must terminate for host maintenance. Other VMs keep Google's default, since some machine
+    // types require migration.
     let accelerator_count =
         machine_type["accelerators"].items().len() + body["guestAccelerators"].items().len();
     if is_spot || accelerator_count > 0 || vm_settings.placement_policy.is_some() {
@@ -92,10 +94,10 @@ pub(super) fn create_vm_body(
 }
 
 /// Sets a flag in the instance's metadata, unless the operator's patch has set it.
-fn set_default_metadata(body: &mut Value, key: &str, value: bool) {
+fn set_default_metadata(body: &mut Value, key: &str, is_enabled: bool) {
     if let Some(Value::Array(items)) = body.pointer_mut("/metadata/items")
         && items.iter().all(|item| item["key"] != key)
     {
-        items.push(json!({"key": key, "value": if value { "TRUE" } else { "FALSE" }}));
+        items.push(json!({"key": key, "value": if is_enabled { "TRUE" } else { "FALSE" }}));
     }
 }

@@ -5,8 +5,8 @@ use crate::driver::VmState;
 use serde_json::Value;
 use yard_core::provision::{MachineResources, ProviderError, ProviderFailureKind};
 
-/// Classifies the error of a response, which has a `reason`, or of an operation, which has a
-/// `code`. Unknown codes get `default_kind`.
+/// Classifies the error of an HTTP response, whose code is in `reason`, or of a long-running
+/// operation, whose code is in `code`. Unknown codes get `default_kind`.
 pub(super) fn classify_error(error: &Value, default_kind: ProviderFailureKind) -> ProviderError {
     let first_error = &error["errors"][0];
     let code = first_error["reason"]
@@ -22,7 +22,8 @@ pub(super) fn classify_error(error: &Value, default_kind: ProviderFailureKind) -
         "rateLimitExceeded" | "userRateLimitExceeded" | "RESOURCE_OPERATION_RATE_EXCEEDED" => {
             ProviderFailureKind::Throttled
         }
-        // After `alreadyExists`, the retry checks whether the VM belongs to this cluster.
+        // `alreadyExists` is transient so that the call is retried: the retry checks whether the
+        // existing VM belongs to this cluster.
         "alreadyExists" | "resourceNotReady" | "RESOURCE_NOT_READY" | "INTERNAL_ERROR" => {
             ProviderFailureKind::Transient
         }
@@ -39,7 +40,7 @@ pub(super) fn vm_state(instance: &Value) -> VmState {
             was_reclaimed: instance["scheduling"]["provisioningModel"] == "SPOT",
         },
         "STOPPING" | "DEPROVISIONING" => VmState::Deleting,
-        // This includes a suspended instance, whose processes could resume.
+        // A suspended instance counts as running too, because its processes could resume.
         _ => VmState::Running,
     }
 }
@@ -50,6 +51,7 @@ pub(super) fn refine_with_operation(state: VmState, operation: &Value) -> VmStat
         .get("error")
         .map(|error_json| classify_error(error_json, ProviderFailureKind::Invalid));
     match failure {
+        // An instance that is still being created counts as running.
         _ if operation["status"] != "DONE" => VmState::Running,
         Some(_) if state == VmState::NotFound => {
             VmState::Terminated { was_reclaimed: false, error: failure }
@@ -61,11 +63,11 @@ pub(super) fn refine_with_operation(state: VmState, operation: &Value) -> VmStat
 
 pub(super) fn resources(machine_type: &Value) -> MachineResources {
     let accelerator = &machine_type["accelerators"][0];
-    let cpus = machine_type["guestCpus"].number() as u64;
+    let cpu_count = machine_type["guestCpus"].number() as u64;
     let memory_mib = machine_type["memoryMb"].number() as u64;
     let accelerator_count = accelerator["guestAcceleratorCount"].number() as u64;
     let model = accelerator["guestAcceleratorType"].text();
-    // The other accelerators are TPUs.
-    let gpus = if model.starts_with("nvidia") { accelerator_count } else { 0 };
-    cloud::resources(cpus, memory_mib, gpus, &model.replace('-', " "))
+    // Count only NVIDIA accelerators: the others are TPUs.
+    let gpu_count = if model.starts_with("nvidia") { accelerator_count } else { 0 };
+    cloud::resources(cpu_count, memory_mib, gpu_count, &model.replace('-', " "))
 }

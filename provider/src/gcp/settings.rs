@@ -1,4 +1,4 @@
-//! The table `[gcp]`.
+//! The table `[gcp]` of the provider's configuration file.
 
 use super::credentials::CredentialSource;
 use crate::cloud::patch::Patch;
@@ -9,7 +9,8 @@ use crate::driver::VmKey;
 use yard_autoscaler::reconcile;
 use yard_runtime::config::Section;
 
-/// How long Google may take to show a new VM, unless the configuration sets another time.
+/// How long a new VM may take to appear in Google's API, unless the configuration sets another
+/// time.
 const DEFAULT_VISIBILITY_MS: u64 = 60_000;
 
 /// The settings of the `gcp` driver.
@@ -30,10 +31,12 @@ pub(super) struct VmSettings {
     pub(super) common: CommonVmSettings,
     pub(super) subnet: Option<String>,
     pub(super) placement_policy: Option<String>,
-    /// Whether older machine series also use gVNIC, Google's faster alternative to VirtIO.
+    /// Whether to request gVNIC, Google's faster alternative to VirtIO networking. This matters
+    /// only for older machine series: newer ones always use it.
     pub(super) uses_gvnic: bool,
     pub(super) allows_project_ssh_keys: bool,
     pub(super) uses_os_login: bool,
+    /// The operator's changes to the request that creates a VM.
     pub(super) patch: Option<Patch>,
 }
 
@@ -86,7 +89,8 @@ impl Settings {
         format!("projects/{}/regions/{region}", self.project)
     }
 
-    /// The full path of a resource. `name` is its URL, its path, or its bare name in `collection`.
+    /// The full path of a resource. `name` is its URL, its path, or a bare name, which is looked up
+    /// under the path `collection`.
     pub(super) fn resource_path(&self, collection: &str, name: &str) -> String {
         match name.find("projects/") {
             Some(offset) => name[offset..].into(),

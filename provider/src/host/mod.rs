@@ -50,7 +50,7 @@ const DELETING_MARKER: &str = "deleting";
 const TAIL_BYTES_MAX: u64 = 64 * 1024;
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The machines of one data directory.
+/// The machines (called VMs in names, even if they are plain processes) of one data directory.
 #[derive(Clone, Debug)]
 pub struct VmStore {
     root: PathBuf,
@@ -100,7 +100,7 @@ impl VmStore {
         Ok(VmStore { root, account })
     }
 
-    /// The value for [`crate::driver::Driver::account`].
+    /// A random name that identifies this set of machines, for [`crate::driver::Driver::account`].
     #[must_use]
     pub fn account(&self) -> String {
         self.account.clone()
@@ -149,7 +149,7 @@ impl VmStore {
         subdirectories(&cluster_directory)?.into_iter().map(to_listed_vm).collect()
     }
 
-    /// The machines of all clusters.
+    /// The keys of the machines of all clusters.
     ///
     /// # Errors
     /// If a directory cannot be read.
@@ -190,14 +190,14 @@ impl LockedVm {
             return Ok(false);
         }
         create_directory(&self.directory)?;
-        // An interrupted call may have left a process. That process cannot be reused, because it
-        // may be about to exit without running its program.
+        // An interrupted call may have left a process. That process cannot be reused: if its parent
+        // died before releasing it, it exits without running its program.
         self.kill().await?;
         Ok(true)
     }
 
-    /// Records whether this is a spot machine, so that killing its process simulates a spot
-    /// eviction.
+    /// If this is a spot machine, writes the marker that makes the exit of its process count as a
+    /// spot eviction.
     pub fn record_capacity_type(&self, capacity: Capacity) -> Result<(), ProviderError> {
         if capacity == Capacity::Spot { self.write(SPOT_MARKER, b"") } else { Ok(()) }
     }
@@ -207,8 +207,8 @@ impl LockedVm {
         write_private_file(&self.directory.join(name), content)
     }
 
-    /// Runs a program with its arguments in the machine's directory, unless the machine has a
-    /// process, and marks the machine as created. The program must not daemonize.
+    /// Runs `command` in the machine's directory, and marks the machine as created. If the machine
+    /// already has a process, returns that instead. The program must not daemonize.
     pub async fn start(&self, command: &[OsString]) -> Result<Process, ProviderError> {
         if let Some(process) = self.process()? {
             return Ok(process);
@@ -344,7 +344,8 @@ fn is_dns_label(name: &str) -> bool {
     (1..=63).contains(&name.len()) && name.bytes().all(is_valid)
 }
 
-/// The sorted names of the subdirectories that can be machines or clusters.
+/// The sorted names of the subdirectories that are DNS labels, as the names of machines and
+/// clusters are.
 fn subdirectories(parent: &Path) -> Result<Vec<String>, ProviderError> {
     let list_error = |error| file_error("list", parent, &error);
     let entries = match fs::read_dir(parent) {

@@ -16,8 +16,8 @@ use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 use yard_core::provision::ProviderError;
 
-/// A shell script that waits for a line from the parent, and then executes the program. It exits
-/// instead if the parent dies first.
+/// A shell script that holds the new process back until it has been recorded: it waits for a line
+/// from the parent, and then executes the program. It exits instead if the parent dies first.
 const GATE_SCRIPT: &str = "read -r line && exec \"$@\" </dev/null";
 const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 /// How long a process may take to exit after SIGKILL.
@@ -94,7 +94,7 @@ impl Process {
     /// # Errors
     /// If `/proc` cannot be read.
     pub fn is_running(self) -> Result<bool, ProviderError> {
-        // The main thread of a killed process is a zombie while other threads still hold its files.
+        // A zombie counts as alive while it has other threads: they may still hold its files open.
         let is_alive = |stat: Stat| !stat.is_zombie || stat.thread_count > 1;
         Ok(read_stat(self.pid)?
             .is_some_and(|stat| stat.start_ticks == self.start_ticks && is_alive(stat)))

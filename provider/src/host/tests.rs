@@ -6,7 +6,7 @@ fn vm_key(cluster: u128, name: &str) -> VmKey {
     VmKey { cluster: ClusterId::from_u128(cluster), name: name.into(), zone: None }
 }
 
-/// Creates a machine as a driver would, and returns its running process.
+/// Creates a machine as a driver would, and returns its process, if one is running.
 async fn create(vms: &VmStore, key: &VmKey) -> Option<Process> {
     let vm = vms.lock(key).await.unwrap();
     if vm.begin_create().await.unwrap() {
@@ -29,36 +29,36 @@ async fn state_of(vms: &VmStore, key: &VmKey) -> VmState {
 #[tokio::test]
 async fn calls_can_be_repeated_by_another_instance() {
     let directory = tempfile::tempdir().unwrap();
-    let first_instance = VmStore::open(directory.path()).unwrap();
-    let second_instance = VmStore::open(directory.path()).unwrap();
+    let first_store = VmStore::open(directory.path()).unwrap();
+    let second_store = VmStore::open(directory.path()).unwrap();
     let machine_key = vm_key(1, "a");
-    assert_eq!(first_instance.account(), second_instance.account());
+    assert_eq!(first_store.account(), second_store.account());
     let (first_process, second_process) =
-        tokio::join!(create(&first_instance, &machine_key), create(&second_instance, &machine_key));
+        tokio::join!(create(&first_store, &machine_key), create(&second_store, &machine_key));
     assert!(first_process.is_some() && first_process == second_process);
-    assert_eq!(first_instance.keys().unwrap(), std::slice::from_ref(&machine_key));
+    assert_eq!(first_store.keys().unwrap(), std::slice::from_ref(&machine_key));
 
     let foreign_key = vm_key(2, "a");
-    assert_eq!(first_instance.list(foreign_key.cluster).unwrap(), []);
-    delete(&first_instance, &foreign_key).await;
-    assert_eq!(state_of(&first_instance, &machine_key).await, VmState::Running);
+    assert_eq!(first_store.list(foreign_key.cluster).unwrap(), []);
+    delete(&first_store, &foreign_key).await;
+    assert_eq!(state_of(&first_store, &machine_key).await, VmState::Running);
 
-    first_instance.lock(&machine_key).await.unwrap().kill().await.unwrap();
+    first_store.lock(&machine_key).await.unwrap().kill().await.unwrap();
     assert_eq!(
-        create(&second_instance, &machine_key).await,
+        create(&second_store, &machine_key).await,
         None,
         "a stopped machine is not started again"
     );
     assert_eq!(
-        state_of(&first_instance, &machine_key).await,
+        state_of(&first_store, &machine_key).await,
         VmState::Stopped { was_reclaimed: false }
     );
     for _ in 0..2 {
-        delete(&second_instance, &machine_key).await;
-        assert_eq!(state_of(&first_instance, &machine_key).await, VmState::NotFound);
+        delete(&second_store, &machine_key).await;
+        assert_eq!(state_of(&first_store, &machine_key).await, VmState::NotFound);
     }
     assert_eq!(
-        fs::read_dir(first_instance.root.join(machine_key.cluster.to_string())).unwrap().count(),
+        fs::read_dir(first_store.root.join(machine_key.cluster.to_string())).unwrap().count(),
         0
     );
 }
@@ -69,7 +69,7 @@ async fn interrupted_calls_leave_no_second_process() {
     let vms = VmStore::open(directory.path()).unwrap();
     let machine_key = vm_key(1, "a");
     let first_process = create(&vms, &machine_key).await.unwrap();
-    // Imitate a create call that was interrupted before it wrote the marker.
+    // Imitate a create call that was interrupted before it wrote the `created` marker.
     fs::remove_file(vms.lock(&machine_key).await.unwrap().directory().join(CREATED_MARKER))
         .unwrap();
     assert!(matches!(state_of(&vms, &machine_key).await, VmState::Failed(_)));
@@ -92,6 +92,7 @@ async fn a_reused_process_id_is_not_killed() {
     let [pid, start_ticks, boot_id] = record.split_whitespace().collect::<Vec<_>>()[..] else {
         panic!("{record}")
     };
+    // Both records have the other machine's pid, but a wrong start time or a wrong boot id.
     for stale_record in [format!("{pid} 1 {boot_id}"), format!("{pid} {start_ticks} earlier-boot")]
     {
         let locked_vm = vms.lock(&machine_key).await.unwrap();

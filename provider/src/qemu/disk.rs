@@ -18,39 +18,42 @@ struct ImageInfo {
     virtual_size_bytes: u64,
 }
 
-/// Creates or replaces a disk that is backed by `image`. Its size is `size_bytes`, or that of the
-/// image if the image is larger.
+/// Creates or replaces a disk that is backed by the image at `image_path`. Its size is
+/// `size_bytes`, or that of the image if the image is larger.
 pub(super) async fn create(
-    disk: &Path,
-    image: &Path,
+    disk_path: &Path,
+    image_path: &Path,
     size_bytes: u64,
 ) -> Result<(), ProviderError> {
-    let unusable_image = |reason: String| {
+    let unusable_image_error = |reason: String| {
         invalid(format!(
             "cannot use the VM image {} on the provider's host: {reason}",
-            image.display()
+            image_path.display()
         ))
     };
-    if !image.is_absolute() {
-        return Err(unusable_image(
+    if !image_path.is_absolute() {
+        return Err(unusable_image_error(
             "the path is relative; give --vm-image an absolute path".into(),
         ));
     }
-    if !image.metadata().map_err(|error| unusable_image(error.to_string()))?.is_file() {
-        return Err(unusable_image("the path is not a regular file".into()));
+    if !image_path.metadata().map_err(|error| unusable_image_error(error.to_string()))?.is_file() {
+        return Err(unusable_image_error("the path is not a regular file".into()));
     }
     let info_result =
-        run_qemu_img(Command::new(QEMU_IMG).args(["info", "--output=json"]).arg(image)).await;
-    let info_json = info_result.map_err(unusable_image)?;
+        run_qemu_img(Command::new(QEMU_IMG).args(["info", "--output=json"]).arg(image_path)).await;
+    let info_json = info_result.map_err(unusable_image_error)?;
     let info = serde_json::from_slice::<ImageInfo>(&info_json)
-        .map_err(|error| unusable_image(format!("unexpected output of qemu-img: {error}")))?;
+        .map_err(|error| unusable_image_error(format!("unexpected output of qemu-img: {error}")))?;
     let mut command = Command::new(QEMU_IMG);
-    command.args(["create", "-q", "-f", "qcow2", "-F", &info.format, "-b"]).arg(image).arg(disk);
+    command
+        .args(["create", "-q", "-f", "qcow2", "-F", &info.format, "-b"])
+        .arg(image_path)
+        .arg(disk_path);
     let result =
         run_qemu_img(command.arg(size_bytes.max(info.virtual_size_bytes).to_string())).await;
     result
         .map(drop)
-        .map_err(|reason| transient(format!("cannot create {}: {reason}", disk.display())))
+        .map_err(|reason| transient(format!("cannot create {}: {reason}", disk_path.display())))
 }
 
 /// Runs `qemu-img`. Returns its stdout, or an error message.

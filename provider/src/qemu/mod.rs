@@ -43,12 +43,14 @@ const SEED_DIRECTORY: &str = "seed";
 const ADDRESS_FILE: &str = "address";
 const COMMAND_FILE: &str = "command";
 const CONSOLE_FILE: &str = "console.log";
-/// A pseudo machine name, whose lock is held while an address is chosen. No real machine has it.
+/// A reserved machine name, used only for its lock, which is held while an address is chosen. No
+/// real machine has this name.
 const ADDRESS_LOCK_NAME: &str = "-addresses";
 /// The size limit of a console log. A larger one is truncated to its tail when the VM's state is
 /// read.
 const CONSOLE_BYTES_MAX: u64 = 16 << 20;
-/// If QEMU exits within this time after its start, the driver call fails with QEMU's error message.
+/// How long the driver waits after starting QEMU. If QEMU exits within this time, the call fails
+/// with QEMU's error message.
 const STARTUP_WAIT: Duration = Duration::from_millis(300);
 
 /// Reads the table `[qemu]`.
@@ -219,8 +221,9 @@ fn parse_shape(name: &str) -> Result<Shape, ProviderError> {
     }
 }
 
-/// Fails with the reason if KVM cannot be used. Some sandboxes have a `/dev/kvm` without hardware
-/// virtualization, under which a stock kernel does not boot.
+/// Fails with the reason if KVM cannot be used. The CPU's flags are checked too, because some
+/// containers have a `/dev/kvm` without hardware virtualization, under which a stock kernel does
+/// not boot.
 fn check_kvm() -> Result<(), String> {
     let device = OpenOptions::new().read(true).write(true).open("/dev/kvm");
     device.map_err(|error| format!("cannot open /dev/kvm: {error}"))?;
@@ -234,13 +237,15 @@ fn check_kvm() -> Result<(), String> {
 
 /// QEMU's command line. Its paths are relative to the VM's directory, and so need no quoting.
 fn qemu_command_line(name: &str, shape: Shape, uses_kvm: bool, network: &Network) -> Vec<String> {
-    // The emulated CPU is only x86-64-v2: five-level paging and AVX are costly to emulate.
+    // Emulate an old CPU (x86-64-v2), because the five-level paging and AVX of newer ones are
+    // costly to emulate.
     let (accelerator, cpu) = if uses_kvm { ("kvm", "host") } else { ("tcg", "Westmere") };
-    let cpus = shape.cpus;
+    let cpu_count = shape.cpus;
     let memory_mib = shape.memory_bytes >> 20;
-    // A VM does not outlive a crash of this host, so flushes need not reach the host's disk.
+    // `cache=unsafe` ignores the guest's flushes. That is safe because a VM does not outlive a
+    // crash of this host.
     let common_arguments = format!(
-        "{QEMU_PROGRAM} -name {name} -machine q35 -accel {accelerator} -cpu {cpu} -smp {cpus} \
+        "{QEMU_PROGRAM} -name {name} -machine q35 -accel {accelerator} -cpu {cpu} -smp {cpu_count} \
          -m {memory_mib} -nodefaults -no-user-config -display none -device virtio-rng-pci \
          -chardev file,id=console,path={CONSOLE_FILE},append=on -serial chardev:console \
          -drive id=root,if=none,file={DISK_FILE},format=qcow2,cache=unsafe,discard=unmap \
@@ -250,11 +255,11 @@ fn qemu_command_line(name: &str, shape: Shape, uses_kvm: bool, network: &Network
     );
     // With a bridge, QEMU's seccomp sandbox is off: it would keep QEMU from running its setuid
     // bridge helper.
-    let sandbox = match network {
+    let seccomp_arguments = match network {
         Network::Private { .. } => "-sandbox on,obsolete=deny,elevateprivileges=deny,spawn=deny",
         Network::Bridge(_) => "",
     };
-    let arguments = common_arguments.split_whitespace().chain(sandbox.split_whitespace());
+    let arguments = common_arguments.split_whitespace().chain(seccomp_arguments.split_whitespace());
     arguments.map(String::from).chain(network.arguments(name)).collect()
 }
 

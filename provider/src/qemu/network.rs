@@ -9,7 +9,8 @@ use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use yard_runtime::digest::{Hash, Sha256};
 
-/// The addresses that QEMU's NAT gives to this host, to its resolver and to the guest.
+/// The addresses on QEMU's NAT network: of this host, its resolver and the guest, and the guest's
+/// MAC address.
 const NAT_HOST: &str = "10.0.2.2";
 const NAT_DNS: &str = "10.0.2.3";
 const NAT_GUEST: &str = "10.0.2.15/24";
@@ -21,7 +22,8 @@ const SUBNET_PREFIX: [u8; 2] = [198, 18];
 /// How one VM is connected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Network {
-    /// NAT, and an address on the private network, whose frames the multicast `group` carries.
+    /// NAT, and an `address` on the VMs' private network, whose Ethernet frames are sent to the
+    /// multicast `group`.
     Private { group: SocketAddrV4, address: Ipv4Addr },
     /// A port of the bridge with this name.
     Bridge(String),
@@ -86,8 +88,8 @@ impl Network {
     }
 }
 
-/// The multicast group of the VMs that `vm_set_id` identifies. Its port is below the range of
-/// ephemeral ports.
+/// The multicast address and port for the set of VMs that `vm_set_id` identifies. The port is below
+/// the range of ephemeral ports.
 pub(super) fn multicast_group(vm_set_id: &str) -> SocketAddrV4 {
     let [third_octet, fourth_octet, port_high, port_low, ..] = hash(vm_set_id);
     let address = Ipv4Addr::new(239, 192, third_octet, fourth_octet);
@@ -99,11 +101,12 @@ pub(super) fn multicast_group(vm_set_id: &str) -> SocketAddrV4 {
 /// does not get its predecessor's address, which peers still have in their ARP caches.
 pub(super) fn free_address(name: &str, taken_addresses: &BTreeSet<Ipv4Addr>) -> Option<Ipv4Addr> {
     let [high_byte, low_byte, ..] = hash(name);
-    let first_host = u16::from_be_bytes([high_byte, low_byte]);
-    let hosts = (0..=u16::MAX).map(|step| first_host.wrapping_add(step));
+    let first_host_number = u16::from_be_bytes([high_byte, low_byte]);
+    let host_numbers = (0..=u16::MAX).map(|step| first_host_number.wrapping_add(step));
     // Skip the network address and the broadcast address.
-    let hosts = hosts.filter(|host| ![0, u16::MAX].contains(host)).map(u16::to_be_bytes);
-    let mut addresses = hosts.map(|[third_octet, fourth_octet]| {
+    let host_numbers =
+        host_numbers.filter(|host| ![0, u16::MAX].contains(host)).map(u16::to_be_bytes);
+    let mut addresses = host_numbers.map(|[third_octet, fourth_octet]| {
         Ipv4Addr::new(SUBNET_PREFIX[0], SUBNET_PREFIX[1], third_octet, fourth_octet)
     });
     addresses.find(|address| !taken_addresses.contains(address))

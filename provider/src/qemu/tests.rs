@@ -44,7 +44,7 @@ fn invalid_settings_are_refused() {
 #[tokio::test]
 async fn invalid_create_names_the_fix_and_the_vm_can_be_deleted() {
     let directory = tempfile::tempdir().unwrap();
-    for (settings_text, shape, image, expected) in [
+    for (settings_text, shape, image, expected_message) in [
         ("", "1cpu-1gb", None, "yard pool set gpu --vm-image"),
         ("", "1cpu-1gb", Some("debian.img"), "absolute path"),
         ("", "1cpu-1gb", Some("/no/such.img"), "/no/such.img"),
@@ -56,7 +56,7 @@ async fn invalid_create_names_the_fix_and_the_vm_can_be_deleted() {
         let vm = new_vm("gpu-a", shape, image);
         let error = qemu.create(&vm).await.unwrap_err();
         assert!(
-            error.kind == ProviderFailureKind::Invalid && error.message.contains(expected),
+            error.kind == ProviderFailureKind::Invalid && error.message.contains(expected_message),
             "{error:?}"
         );
         qemu.delete(&vm.key).await.unwrap();
@@ -72,14 +72,14 @@ async fn vm_address_is_stable_and_unique() {
     let second_vm = new_vm("gpu-b", "", None);
     // Give the first VM the address that the second would prefer.
     let preferred_address = network::free_address("gpu-b", &BTreeSet::new()).unwrap();
-    let locked_first = qemu.vms.lock(&first_vm.key).await.unwrap();
-    locked_first.begin_create().await.unwrap();
-    locked_first.write(ADDRESS_FILE, preferred_address.to_string().as_bytes()).unwrap();
-    let locked_second = qemu.vms.lock(&second_vm.key).await.unwrap();
-    locked_second.begin_create().await.unwrap();
-    let network = qemu.assign_network(&locked_second, &second_vm).await.unwrap();
+    let locked_first_vm = qemu.vms.lock(&first_vm.key).await.unwrap();
+    locked_first_vm.begin_create().await.unwrap();
+    locked_first_vm.write(ADDRESS_FILE, preferred_address.to_string().as_bytes()).unwrap();
+    let locked_second_vm = qemu.vms.lock(&second_vm.key).await.unwrap();
+    locked_second_vm.begin_create().await.unwrap();
+    let network = qemu.assign_network(&locked_second_vm, &second_vm).await.unwrap();
     assert!(matches!(network, Network::Private { address, .. } if address != preferred_address));
-    assert_eq!(qemu.assign_network(&locked_second, &second_vm).await.unwrap(), network);
+    assert_eq!(qemu.assign_network(&locked_second_vm, &second_vm).await.unwrap(), network);
 }
 
 #[tokio::test]

@@ -1,4 +1,5 @@
-//! Runs the calls that the reconciler plans, and sends its observations to the leader.
+//! Makes the driver calls that the reconciler chooses, and sends the reconciler's observations to
+//! the leader.
 
 mod vm_list;
 
@@ -70,8 +71,8 @@ pub async fn run(
 async fn answer_queries(service: &Service, caller: &Arc<DriverCaller>, list_requested: &Notify) {
     let mut queries = service.subscribe_to_queries();
     loop {
-        // If this receiver lags and misses a query, the query gets no answer, and the leader
-        // reports that to its client.
+        // A lagging receiver misses queries. That needs no handling here: the leader reports an
+        // unanswered query to its client.
         let Ok(query) = queries.recv().await else { continue };
         let caller = caller.clone();
         if let Ok(VmQuery { cluster }) = VmQuery::from_payload(&query.payload) {
@@ -103,9 +104,9 @@ fn payload_error(error: PayloadError) -> ServiceError {
     ServiceError::Failed(error.to_string())
 }
 
-/// Runs the reconciler: passes it the leader's work, makes the calls that it plans, and reports its
-/// observations. `session_rx` has a value only while this process is the provider's active
-/// instance.
+/// Runs the reconciler: passes it the work that the leader sends, makes the calls that it chooses,
+/// and reports its observations. `session_rx` has the current session with the leader and its
+/// latest work, but only while this process is the provider's active instance.
 async fn reconcile(
     mut reconciler: Reconciler,
     caller: Arc<DriverCaller>,
@@ -117,8 +118,8 @@ async fn reconcile(
     let mut running_calls = JoinSet::new();
     let mut session = None::<ActiveWork>;
     loop {
-        // Apply changes before planning, so that no call starts for work that has been replaced or
-        // withdrawn.
+        // Pass changes to the reconciler before its next step, so that no call starts for work that
+        // has been replaced or withdrawn.
         if session_rx.has_changed().unwrap_or(false) {
             let latest_session = session_rx.borrow_and_update().clone();
             let is_same_session = match (&session, &latest_session) {
@@ -148,12 +149,12 @@ async fn reconcile(
         let wake_at =
             step.wake_at_ms.map(|wake_at_ms| started_at + Duration::from_millis(wake_at_ms));
         tokio::select! {
-            changed = session_rx.changed() => match changed {
+            change_result = session_rx.changed() => match change_result {
                 Ok(()) => session_rx.mark_changed(),
                 Err(_) => return Ok(()),
             },
-            Some(finished) = running_calls.join_next() => {
-                let (id, result) = finished.map_err(|error| {
+            Some(join_result) = running_calls.join_next() => {
+                let (id, result) = join_result.map_err(|error| {
                     ServiceError::Failed(format!("a driver call failed: {error}"))
                 })?;
                 reconciler.finish_call(id, result, now_ms());
@@ -228,10 +229,9 @@ impl DriverCaller {
             }
             Action::Get(vm) => Ok(Reply::State(match driver.get(&key_of(vm)).await? {
                 VmState::Failed(error) => VmState::Failed(sanitize_error(error)),
-                VmState::Terminated { was_reclaimed: reclaimed, error } => VmState::Terminated {
-                    was_reclaimed: reclaimed,
-                    error: error.map(sanitize_error),
-                },
+                VmState::Terminated { was_reclaimed, error } => {
+                    VmState::Terminated { was_reclaimed, error: error.map(sanitize_error) }
+                }
                 state => state,
             })),
             Action::List => driver.list(cluster).await.map(Reply::Listed),
@@ -245,8 +245,8 @@ impl DriverCaller {
     }
 }
 
-/// Redacts and truncates an error's message. Clouds quote the request in their errors, including
-/// the user data with its join token.
+/// Redacts and truncates an error's message. Redaction is needed because clouds quote the request
+/// in their errors, including the first-boot data with its join token.
 fn sanitize_error(error: ProviderError) -> ProviderError {
     let message = text::head(&text::redact(&error.message), PROVIDER_MESSAGE_BYTES_MAX).into();
     ProviderError { kind: error.kind, message }
@@ -265,8 +265,8 @@ fn kind_name(kind: ProviderFailureKind) -> &'static str {
 /// Logs the observations that are not evident from the log lines of the driver calls.
 fn log_observation(observation: &Observation) {
     match observation {
-        Observation::Stopped { machine, was_reclaimed: reclaimed } => {
-            tracing::warn!(machine = &**machine, reclaimed, "machine stopped");
+        Observation::Stopped { machine, was_reclaimed } => {
+            tracing::warn!(machine = &**machine, reclaimed = was_reclaimed, "machine stopped");
         }
         Observation::Deleted(name) => tracing::info!(machine = &**name, "deletion confirmed"),
         Observation::CreateFailed(name, error) => {

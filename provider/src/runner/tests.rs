@@ -5,14 +5,14 @@ use crate::command::tests::script_driver;
 use yard_autoscaler::reconcile::CallId;
 use yard_common::id::ClusterId;
 
-/// Makes a `boot_log` call to a `command` driver that runs the shell script `program`.
-async fn call_boot_log(program: &str, timeout_ms: u64) -> Result<Reply, ProviderError> {
+/// Makes a `boot_log` call to a `command` driver whose program is the shell script `script`.
+async fn call_boot_log(script: &str, timeout_ms: u64) -> Result<Reply, ProviderError> {
     let first_boot = first_boot::Settings::default();
     let call_timeout = Duration::from_millis(timeout_ms);
     let action = Action::BootLog(VmRef { name: "a".into(), zone: None });
     let call = Call { id: CallId(1), cluster: ClusterId::from_u128(1), action };
     DriverCaller {
-        driver: script_driver(program),
+        driver: script_driver(script),
         first_boot,
         call_timeout,
         delete_errors: DeleteErrors::default(),
@@ -25,12 +25,12 @@ async fn call_boot_log(program: &str, timeout_ms: u64) -> Result<Reply, Provider
 async fn logs_and_errors_are_truncated_and_redacted() {
     let token = format!("yard-join-{}", "a".repeat(64));
     let padding = "x".repeat(20_000);
-    let program = format!(r#"echo '{{"version":1,"result":{{"text":"{padding}{token}"}}}}'"#);
-    let Ok(Reply::BootLog(log)) = call_boot_log(&program, 60_000).await else { panic!("no log") };
+    let script = format!(r#"echo '{{"version":1,"result":{{"text":"{padding}{token}"}}}}'"#);
+    let Ok(Reply::BootLog(log)) = call_boot_log(&script, 60_000).await else { panic!("no log") };
     assert!(log.len() == BOOT_LOG_BYTES_MAX && log.ends_with("xyard-join-***"));
     let error = format!(r#"{{"kind":"invalid","message":"{token} {padding}"}}"#);
-    let program = format!(r#"echo '{{"version":1,"error":{error}}}'"#);
-    let message = call_boot_log(&program, 60_000).await.unwrap_err().message;
+    let script = format!(r#"echo '{{"version":1,"error":{error}}}'"#);
+    let message = call_boot_log(&script, 60_000).await.unwrap_err().message;
     assert!(message.len() == PROVIDER_MESSAGE_BYTES_MAX && message.starts_with("yard-join-*** x"));
 }
 
@@ -38,11 +38,12 @@ async fn logs_and_errors_are_truncated_and_redacted() {
 async fn a_timeout_is_transient_and_kills_the_children_of_the_program() {
     let directory = tempfile::tempdir().unwrap();
     let pid_file = directory.path().join("pid");
-    let program = format!("sleep 600 & echo $! >{}; wait", pid_file.display());
-    // On a busy host, the timeout can expire before the shell has started its child.
+    let script = format!("sleep 600 & echo $! >{}; wait", pid_file.display());
+    // On a busy host, the timeout can expire before the shell has started its child. So retry with
+    // longer timeouts until the child's pid has been written.
     let mut timeout_ms = 200;
     let pid = loop {
-        let error = call_boot_log(&program, timeout_ms).await.unwrap_err();
+        let error = call_boot_log(&script, timeout_ms).await.unwrap_err();
         assert!(
             error.kind == ProviderFailureKind::Transient && error.message.contains("timed out")
         );

@@ -11,7 +11,7 @@ use yard_core::provision::ProviderError;
 use yard_proto::instance::QUERY_TIMEOUT;
 use yard_proto::v1;
 
-/// The most VMs in one answer. If there are more, the answer is marked as incomplete.
+/// The most VMs in one answer. If there are more, the answer's `error` reports the truncation.
 const VMS_MAX: usize = 2_000;
 /// The most delete errors that are kept. Beyond that, a new error evicts an existing one.
 const DELETE_ERRORS_MAX: usize = 256;
@@ -22,7 +22,7 @@ const DELETE_ERRORS_MAX: usize = 256;
 pub(super) struct DeleteErrors(Mutex<BTreeMap<Box<str>, Box<str>>>);
 
 impl DeleteErrors {
-    /// Records the outcome of a delete call.
+    /// Records the outcome of a delete call. A success (`None`) clears the VM's earlier error.
     pub(super) fn record(&self, name: &str, error: Option<&ProviderError>) {
         let mut errors = self.lock();
         errors.remove(name);
