@@ -1,6 +1,7 @@
-//! Tests with random schedules. The invariants must hold in every generated interleaving. Once the
-//! faults stop, every task must be accounted for, and no record, report or shim may remain. Each
-//! operation selects its target by a number, so that proptest can shrink a failing schedule.
+//! Tests with random schedules: sequences of operations, faults included. The invariants must hold
+//! in every generated schedule. Once the faults stop, every task must be reported as exited or
+//! recalled, and no record, report or shim may remain. Each operation selects its target by a
+//! number, so that proptest can shrink a failing schedule.
 
 use super::fake_node::ShimStep;
 use super::world::World;
@@ -24,6 +25,7 @@ enum Operation {
         target: u8,
         grace_ms: u64,
     },
+    /// Takes back the unstarted tasks of a chain beyond the first `startable_tasks`.
     Recall {
         target: u8,
         startable_tasks: u32,
@@ -200,8 +202,8 @@ fn apply_operation(world: &mut World, operation: Operation) {
     }
 }
 
-/// Stops injecting faults, and checks that desired assignments then finish and all others are
-/// removed.
+/// Stops injecting faults, and checks that each desired assignment then finishes or waits for its
+/// gang. Then empties the desired set, and checks that nothing remains on the node.
 fn heal_and_check(world: &mut World) {
     world.run_until_stable();
     let desired_ids: Vec<AssignmentId> = world.desired_assignments.keys().copied().collect();

@@ -6,7 +6,7 @@ use crate::agent::*;
 
 const CHECKPOINT_TIMEOUT_MS: u64 = 1_000;
 
-/// The stop instructions that a shim has received.
+/// Whether a shim was instructed to send the stop signal, and to kill its ranks.
 #[derive(Debug, PartialEq, Eq)]
 struct StopProgress {
     is_signalled: bool,
@@ -33,16 +33,17 @@ fn stop_progress(world: &World) -> StopProgress {
     StopProgress { is_signalled: shim.has_received_stop, is_killed: shim.has_received_kill }
 }
 
-/// Advances the clock, fires the agent's timer if it is due, and returns the state of the stop.
+/// Advances the clock, fires the agent's timer if it is due, and returns the shim's signals.
 fn stop_progress_after(world: &mut World, duration_ms: u64) -> StopProgress {
     world.advance_time(duration_ms);
     world.tick();
     stop_progress(world)
 }
 
+/// The number of the last checkpoint that the cluster has accepted, as far as the agent knows.
 fn published_checkpoint(world: &World) -> Option<u64> {
-    let persistent = world.agent.as_ref().expect("the agent is running").persistent_state();
-    persistent.published_checkpoint(&persistent.records[&FIRST_ID])
+    let persistent_state = world.agent.as_ref().expect("the agent is running").persistent_state();
+    persistent_state.published_checkpoint(&persistent_state.records[&FIRST_ID])
 }
 
 #[test]
@@ -52,6 +53,7 @@ fn a_set_without_a_checkpoint_timeout_triggers_the_signal_and_starts_the_grace_p
     assert_eq!(stop_progress_after(&mut world, 300), RUNNING);
     request_stop(&mut world, None);
     assert_eq!(stop_progress(&world), SIGNALLED);
+    // The grace period of `PREEMPTION_STOP` is 10 seconds.
     assert_eq!(stop_progress_after(&mut world, 9_999), SIGNALLED);
     assert_eq!(stop_progress_after(&mut world, 1), KILLED);
 }
@@ -61,7 +63,7 @@ fn the_delayed_signal_is_sent_without_a_coordinator_even_after_a_restart() {
     let mut world = world_with_running_task(Isolation::Tolerant, 1);
     request_stop(&mut world, Some(CHECKPOINT_TIMEOUT_MS));
     world.advance_time(500);
-    // A later set does not restart the delay.
+    // A later desired set does not restart the delay.
     request_stop(&mut world, Some(CHECKPOINT_TIMEOUT_MS));
     crash_and_reconnect(&mut world);
     assert_eq!(stop_progress_after(&mut world, 499), RUNNING);
@@ -75,12 +77,14 @@ fn a_checkpoint_is_reported_once_and_published_when_acknowledged() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
     world.step(Input::Checkpoint(FIRST_ID, checkpoint_report(1)));
     assert_eq!(published_checkpoint(&world), None);
+    // The line shows the checkpoint's step, which is ten times its number.
     assert_eq!(take_reports(&mut world), ["0: checkpoint 10"]);
     assert_eq!(published_checkpoint(&world), Some(1));
     crash_and_reconnect(&mut world);
     world.step(Input::Checkpoint(FIRST_ID, checkpoint_report(1)));
     assert!(take_reports(&mut world).is_empty());
-    // The cluster has ended the attempt. The leader rejects the report, but acknowledges it.
+    // The cluster ends the attempt before the second report arrives. The leader acknowledges that
+    // report, but does not store its checkpoint.
     world.step(Input::Checkpoint(FIRST_ID, checkpoint_report(2)));
     world.remove_assignment(FIRST_ID);
     world.deliver_latest_set();
@@ -116,9 +120,9 @@ fn a_checkpoint_written_while_the_agent_is_down_is_reported_before_the_exit() {
         checkpoint: Some(checkpoint_report(4)),
         ..world.node.observed_shims().remove(0)
     };
-    let persistent = world.disk.clone();
-    let boot = world.disk.boot;
-    let (agent, _) = Agent::restore(persistent, boot, vec![shim], None, world.now_ms);
+    let persistent_state = world.disk.clone();
+    let boot_id = world.disk.boot;
+    let (agent, _) = Agent::restore(persistent_state, boot_id, vec![shim], None, world.now_ms);
     let report_kinds: Vec<_> =
         agent.persistent_state().outbox.iter().map(|report| &report.kind).collect();
     assert!(

@@ -9,9 +9,12 @@ use yard_common::ExitCause;
 pub(super) struct Shim {
     pub(super) is_dead: bool,
     pub(super) is_prepared: bool,
+    /// Why the preparation failed, if it did.
     pub(super) failure: Option<ExitCause>,
     pub(super) has_received_start: bool,
+    /// The length of the chain without its recalled tasks.
     pub(super) effective_len: u32,
+    /// The number of tasks of the chain that have started.
     pub(super) started_count: u32,
     pub(super) exits: Vec<ObservedExit>,
     /// Whether ranks of the last started task are running.
@@ -39,7 +42,8 @@ pub(super) struct FakeNode {
     pub(super) shims: BTreeMap<AssignmentId, Shim>,
     /// Events for the agent, in order. They are lost when the agent crashes.
     pub(super) events: VecDeque<(AssignmentId, ShimEvent)>,
-    /// How often each task started, by assignment and position. This survives all crashes.
+    /// How often each task started, by assignment and position in the chain. This survives all
+    /// crashes.
     pub(super) start_counts: BTreeMap<(AssignmentId, u32), u32>,
     /// The exit that the shim recorded for each task.
     pub(super) recorded_exits: BTreeMap<(AssignmentId, u32), ObservedExit>,
@@ -49,7 +53,8 @@ pub(super) struct FakeNode {
     pub(super) destroyed_shims: BTreeSet<AssignmentId>,
     /// Assignments that have no shim, and whose requested kill has not completed yet.
     kills_without_shim: BTreeSet<AssignmentId>,
-    /// Until when a task may start: the strict deadline in shared memory.
+    /// Until when a task may start: the lease's `strict` deadline, which the agent gives to real
+    /// shims through shared memory.
     pub(super) start_until_ms: u64,
 }
 
@@ -107,6 +112,7 @@ impl FakeNode {
         }
     }
 
+    /// Shortens a chain to `len` tasks, but never drops a task that has started.
     fn truncate_chain(&mut self, id: AssignmentId, len: u32) {
         let Some(shim) = self.shims.get_mut(&id).filter(|shim| !shim.is_dead) else { return };
         shim.effective_len = shim.effective_len.min(len.max(shim.started_count));
@@ -142,6 +148,7 @@ impl FakeNode {
                     !self.reported_reaped.contains(&id),
                     "{id} started {position} after `Reaped`"
                 );
+                // The event carries the number of tasks that have started.
                 self.events.push_back((id, ShimEvent::Started(position + 1)));
             }
             ShimStep::ExitTask(status)

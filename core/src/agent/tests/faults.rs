@@ -5,6 +5,7 @@ use super::helpers::*;
 use crate::agent::*;
 use yard_common::ExitCause;
 
+/// `xid` is the error code of NVIDIA's driver.
 fn fatal_gpu_fault(xid: u32) -> Input {
     Input::GpuFault { id: FIRST_ID, xid, is_fatal: true }
 }
@@ -63,7 +64,8 @@ fn a_gpu_fault_does_not_override_a_success() {
 const KILLED_EXIT: ObservedExit =
     ObservedExit { status: ExitCause::Signaled(9), was_stopped: false, rank: None };
 
-/// The cause and the overridden status of the first exit in each `Exited` report of the outbox.
+/// The cause and the overridden status of the first exit in each `Exited` report of the agent's
+/// outbox, its queue of unacknowledged reports.
 fn exits_in_outbox(agent: &Agent) -> Vec<(ExitCause, Option<ExitCause>)> {
     let first_exits =
         agent.persistent_state().outbox.iter().filter_map(|report| match &report.kind {
@@ -111,7 +113,7 @@ fn a_full_disk_overrides_the_exit_status_that_the_shim_reports() {
     let exit_event = ShimEvent::Exited { first_position: 0, exits: vec![KILLED_EXIT] };
     let _ = agent.step(Input::Shim(FIRST_ID, exit_event), world.now_ms);
     assert_eq!(exits_in_outbox(&agent), [(ExitCause::DiskFull, Some(KILLED_EXIT.status))]);
-    // The cause also holds if the shim dies without reporting an exit.
+    // The cause is the same if the shim dies without reporting an exit.
     shim_step(&mut world, FIRST_ID, ShimStep::Die);
     shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
     assert_eq!(take_reports(&mut world), ["0: exited 0#1 DiskFull", "0: reaped"]);

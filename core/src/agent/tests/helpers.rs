@@ -13,7 +13,7 @@ pub(super) const PREEMPTION_STOP: DesiredPhase =
 
 /// The first assignment that a test adds.
 pub(super) const FIRST_ID: AssignmentId = AssignmentId { allocation: AllocationId(0), group: 0 };
-/// The second assignment that a test adds: another group on the same node.
+/// The second assignment that a test adds: another node group (job role) of the same allocation.
 pub(super) const SECOND_ID: AssignmentId = AssignmentId { allocation: AllocationId(0), group: 1 };
 
 /// A world in which the agent is connected, holds its lease, and has received one assignment.
@@ -56,8 +56,8 @@ pub(super) fn update_desired(
 }
 
 /// Delivers and acknowledges the reports in flight. Returns one line per report, or per exit of an
-/// `Exited` report. In a line such as `0: started 2-3#1`, 0 is the assignment, 2 to 3 are the
-/// tasks, and 1 is their attempt.
+/// `Exited` report. In a line such as `0: started 2-3#1`, 0 is the assignment, `2-3` are the task
+/// indexes, and 1 is their attempt number.
 pub(super) fn take_reports(world: &mut World) -> Vec<String> {
     let mut lines = Vec::new();
     while let Some(report) = world.reports_in_flight.front().cloned() {

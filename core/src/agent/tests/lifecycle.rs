@@ -58,13 +58,14 @@ fn a_single_node_task_is_prepared_and_started_in_one_step() {
 
 #[test]
 fn consecutive_tasks_with_the_same_exit_are_reported_as_one_range() {
+    // With more than two tasks, `add_assignment` appends task 9 in attempt 2, so there are five.
     let mut world = world_with_assignment(DesiredPhase::Run, Isolation::Fenced, 4);
     world.node.step_shim(FIRST_ID, ShimStep::Prepare, 0);
     for exit_code in [0, 0, 3, 0, 0] {
         world.node.step_shim(FIRST_ID, ShimStep::StartNext, 0);
         world.node.step_shim(FIRST_ID, ShimStep::ExitTask(ExitCause::Exited(exit_code)), 0);
     }
-    // The agent was busy, and receives all of the progress in one batch.
+    // The agent was busy, and receives all starts and exits in one batch.
     world.node.events.clear();
     world.node.resend_events(FIRST_ID);
     world.deliver_all_events();
@@ -82,6 +83,7 @@ fn consecutive_tasks_with_the_same_exit_are_reported_as_one_range() {
 
 #[test]
 fn a_recall_skips_tasks_that_have_started() {
+    // With more than two tasks, `add_assignment` appends task 9 in attempt 2.
     let mut world = world_with_running_task(Isolation::Fenced, 4);
     update_desired(&mut world, FIRST_ID, |assignment| assignment.startable_tasks = 0);
     world.deliver_all_events();
@@ -225,16 +227,20 @@ fn no_task_starts_without_the_lease_of_its_desired_set() {
     world.connect();
     world.add_assignment(DesiredPhase::Run, Isolation::Fenced, 1);
     world.deliver_latest_set();
-    let has_started = |world: &World| world.node.shims[&FIRST_ID].has_received_start;
-    assert!(world.node.shims.contains_key(&FIRST_ID) && !has_started(&world), "only prepared");
+    let has_received_start = |world: &World| world.node.shims[&FIRST_ID].has_received_start;
+    assert!(
+        world.node.shims.contains_key(&FIRST_ID) && !has_received_start(&world),
+        "only prepared"
+    );
 
-    // The node was marked `Lost` meanwhile: an old desired set starts no task under the new lease.
+    // The node was marked `Lost` meanwhile, and has a new lease. A desired set that names the old
+    // lease starts no task.
     world.lease_id = LeaseId(2);
     world.renew_lease();
-    assert!(!has_started(&world));
+    assert!(!has_received_start(&world));
     world.publish_set();
     world.deliver_latest_set();
-    assert!(has_started(&world));
+    assert!(has_received_start(&world));
 
     world.add_assignment(DesiredPhase::Run, Isolation::Fenced, 1);
     world.advance_time(LEASE_MS);

@@ -48,6 +48,7 @@ fn a_recorded_but_unsent_start_is_sent_after_the_restart() {
     let mut world = world_with_assignment(DesiredPhase::Prepare, Isolation::Fenced, 1);
     shim_step(&mut world, FIRST_ID, ShimStep::Prepare);
     world.edit_assignment(FIRST_ID, |assignment| assignment.phase = DesiredPhase::Start);
+    // The agent crashes after its first action, the disk write.
     world.actions_until_crash = Some(1);
     world.deliver_latest_set();
     assert!(world.agent.is_none() && !world.node.shims[&FIRST_ID].has_received_start);
@@ -61,7 +62,7 @@ fn a_recorded_but_unsent_start_is_sent_after_the_restart() {
 fn rolled_back_world() -> World {
     let mut world = world_with_assignment(DesiredPhase::Run, Isolation::Fenced, 2);
     let old_disk = world.disk.clone();
-    let old_last_received = world.last_received_sequence;
+    let old_received_sequence = world.last_received_sequence;
     for step in [
         ShimStep::Prepare,
         ShimStep::StartNext,
@@ -73,7 +74,7 @@ fn rolled_back_world() -> World {
     }
     shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
     assert_eq!(take_reports(&mut world).last().unwrap(), "0: reaped");
-    assert!(world.last_received_sequence > old_last_received);
+    assert!(world.last_received_sequence > old_received_sequence);
     world.roll_back_disk(old_disk);
     // When the disk had that state, the shim existed, but had not received the start instruction.
     world.node.shims.insert(FIRST_ID, Shim::default());
@@ -91,7 +92,7 @@ fn an_agent_with_a_stale_disk_resets_and_reruns_no_task() {
     assert!(world.agent.is_none() && !world.node.shims[&FIRST_ID].has_received_start);
 }
 
-/// Without the shim's records, the progress of the chain during the outage is unknown.
+/// Without the shim's records, the agent cannot know which tasks ran while it was down.
 #[test]
 fn a_started_chain_without_shim_records_is_lost() {
     let mut world = world_with_running_task(Isolation::Fenced, 2);
@@ -108,6 +109,7 @@ fn a_started_chain_without_shim_records_is_lost() {
 fn a_recorded_but_unsent_stop_is_sent_after_the_restart() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
     world.edit_assignment(FIRST_ID, |assignment| assignment.phase = PREEMPTION_STOP);
+    // The agent crashes after its first action, the disk write.
     world.actions_until_crash = Some(1);
     world.deliver_latest_set();
     assert!(world.agent.is_none() && !world.node.shims[&FIRST_ID].has_received_stop);
@@ -138,6 +140,7 @@ fn the_ranks_of_a_dead_shim_are_reported_lost_only_once_killed() {
 #[test]
 fn after_a_reboot_recorded_exits_are_reported_and_the_running_task_is_lost() {
     let mut world = world_with_running_task(Isolation::Fenced, 3);
+    // With more than two tasks, `add_assignment` has appended task 9 in attempt 2.
     world.crash_agent();
     world.node.step_shim(FIRST_ID, EXIT_SUCCESSFULLY, 0);
     world.node.step_shim(FIRST_ID, ShimStep::StartNext, 0);
@@ -242,7 +245,8 @@ fn reports_are_sent_again_in_order_until_they_are_acknowledged() {
     assert!(world.disk.outbox.is_empty());
 }
 
-/// An unreachable coordinator must not make the outbox grow without limit.
+/// The agent's outbox, its queue of unacknowledged reports, must not grow without limit while the
+/// coordinators are unreachable.
 #[test]
 fn reports_in_flight_and_the_outbox_are_limited() {
     let mut world = world_with_assignment(DesiredPhase::Prepare, Isolation::Fenced, 1);

@@ -1,5 +1,5 @@
-//! Tests of stall reports, which are sent once, only for the running task, and remembered across
-//! agent restarts.
+//! Tests of stall reports. A stall is reported only for the running task, and only once, even if
+//! the agent restarts.
 
 use super::fake_node::ShimStep;
 use super::helpers::*;
@@ -66,6 +66,7 @@ fn stalls_are_reported_only_for_the_running_task() {
     );
 }
 
+/// The agent's outbox is its queue of unacknowledged reports.
 #[test]
 fn stall_reports_are_dropped_when_the_outbox_is_half_full() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);

@@ -50,15 +50,18 @@ pub(super) struct World {
     pub(super) now_ms: u64,
     boot_number: u128,
     pub(super) node: FakeNode,
+    /// The agent's persistent state. Its `outbox` is the queue of unacknowledged reports.
     pub(super) disk: PersistentState,
-    /// The part of `disk` that would survive a power loss.
+    /// The version of `disk` that would survive a power loss.
     flushed_disk: PersistentState,
     /// `None` while the agent is not running.
     pub(super) agent: Option<Agent>,
     /// The agent crashes after this many further actions.
     pub(super) actions_until_crash: Option<usize>,
     timer_at_ms: Option<u64>,
+    /// The last lease renewal that the agent received.
     pub(super) lease: Option<LeaseDeadlines>,
+    /// The id of the node's current lease, according to the coordinator.
     pub(super) lease_id: LeaseId,
     incarnation: Incarnation,
     generation: u64,
@@ -73,10 +76,10 @@ pub(super) struct World {
     pub(super) received_reports: BTreeMap<AssignmentId, ReceivedReports>,
     /// Every assignment ever created, in its initial form.
     pub(super) created_assignments: BTreeMap<AssignmentId, DesiredAssignment>,
-    /// The last state on disk of every assignment that the agent has recorded.
+    /// For every assignment that the agent has recorded, the state that it last wrote to disk.
     pub(super) last_written_states: BTreeMap<AssignmentId, AssignmentState>,
-    /// Set when the agent detects that its disk is stale, to the sequence number of the last report
-    /// that the coordinator has received.
+    /// The argument of the agent's `ResetState` action: the sequence number of the last report that
+    /// the coordinator has received. `None` unless the agent has found its disk stale.
     pub(super) reset_sequence: Option<Sequence>,
 }
 
@@ -113,9 +116,10 @@ impl World {
 
     // --- The coordinator --------------------------------------------------------------------
 
-    /// Adds a desired assignment with `task_count` tasks in attempt 1. If there are more than two,
-    /// one task in attempt 2 follows. Each assignment has its own ten task indexes, and every two
-    /// assignments share an allocation.
+    /// Adds a desired assignment whose chain has `task_count` tasks in attempt 1. If `task_count`
+    /// is above two, the chain ends with one extra task in attempt 2. Assignment `n` uses the task
+    /// indexes from `10 * n` on, and its extra task is `10 * n + 9`. Each pair of consecutive
+    /// assignments belongs to one allocation.
     pub(super) fn add_assignment(
         &mut self,
         phase: DesiredPhase,
@@ -306,7 +310,8 @@ impl World {
         if self.agent.is_some() {
             self.lease = Some(lease);
             self.step(Input::Lease(lease));
-            // The agent has first enforced the old deadline. Shims get the new one only now.
+            // The step above has enforced the old deadline. Shims get the new deadline only after
+            // it.
             self.node.start_until_ms = lease.strict_until_ms;
         }
     }
@@ -365,6 +370,7 @@ impl World {
         self.reports_in_flight.clear();
         let boot_id = BootId::from_u128(self.boot_number);
         let shims = self.node.observed_shims();
+        // As in a real agent, the state on disk may be stale until a leader has confirmed it.
         self.disk.mark_unconfirmed();
         let persistent_state = self.disk.clone();
         let (agent, actions) =
@@ -408,8 +414,8 @@ impl World {
                     self.check_written_state();
                 }
                 Action::SetTimer(at_ms) => self.timer_at_ms = Some(at_ms),
-                Action::ResetState(last_received) => {
-                    self.reset_sequence = Some(last_received);
+                Action::ResetState(last_received_sequence) => {
+                    self.reset_sequence = Some(last_received_sequence);
                     return self.crash_agent();
                 }
                 Action::Send(report) => {
@@ -440,7 +446,8 @@ impl World {
     }
 
     /// Checks the disk after a write: each assignment's state has advanced by at most two valid
-    /// transitions, and none is reported as reaped or lost while its ranks run.
+    /// transitions, and no assignment is reported as reaped or lost while its ranks run. Also
+    /// records the new states, and the assignments that are reported as reaped.
     fn check_written_state(&mut self) {
         for (id, record) in &self.disk.records {
             let last_state = self.last_written_states.entry(*id).or_insert(record.state);
@@ -476,8 +483,8 @@ impl World {
         }
     }
 
-    /// Checks that an instruction is on disk before the shim receives it, and that no task starts
-    /// without the lease of the desired set.
+    /// Checks that an instruction is on disk before the shim receives it, and that a task starts
+    /// only under the lease that the desired set names.
     fn check_instruction(&self, instruction: &Action) {
         match instruction {
             Action::Prepare(id) => {
@@ -546,7 +553,7 @@ impl World {
         self.start_agent();
         self.connect();
         self.publish_set();
-        let mut quiet_rounds = 0;
+        let mut quiet_round_count = 0;
         for _ in 0..ROUNDS_MAX {
             let state_before =
                 (self.disk.clone(), self.node.shims.clone(), self.last_received_sequence);
@@ -572,11 +579,11 @@ impl World {
             if state_before
                 != (self.disk.clone(), self.node.shims.clone(), self.last_received_sequence)
             {
-                quiet_rounds = 0;
-            } else if quiet_rounds == QUIET_ROUNDS_MIN {
+                quiet_round_count = 0;
+            } else if quiet_round_count == QUIET_ROUNDS_MIN {
                 return;
             } else {
-                quiet_rounds += 1;
+                quiet_round_count += 1;
             }
         }
         panic!("the world does not stabilize: {self:#?}");
