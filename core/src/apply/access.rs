@@ -18,13 +18,13 @@ use yard_common::id::{FeatureLevel, JobId, PrincipalId, TokenId, WorkspaceId};
 use yard_common::image::registry_host;
 use yard_common::name::is_user_name;
 
-/// The maximum length of a login that `useradd` allows.
+/// The maximum length of a Unix login below the feature level `NODE_FAULTS`, as in `useradd`.
 const LEGACY_LOGIN_BYTES_MAX: usize = 32;
-/// The reason shown for the held jobs of a disabled user. This text is part of the state's hash, so
-/// it must never change.
-const HOLD_REASON_OWNER_DISABLED: &str = "its owner was disabled";
-/// The reason shown for held jobs whose owner may no longer submit to their workspace. This text is
+/// The reason shown for jobs that are put on hold because their owner was disabled. This text is
 /// part of the state's hash, so it must never change.
+const HOLD_REASON_OWNER_DISABLED: &str = "its owner was disabled";
+/// The reason shown for jobs that are put on hold because their owner may no longer submit to their
+/// workspace. This text is part of the state's hash, so it must never change.
 const HOLD_REASON_OWNER_WITHOUT_ROLE: &str =
     "its owner lost the role to run jobs in this workspace";
 
@@ -88,8 +88,8 @@ impl State {
         }
     }
 
-    /// Adds a user, who may be the first admin. The name must be unused, and valid at the feature
-    /// level `level`.
+    /// Adds a user. The name must be unused, and valid at the feature level `level`. That is the
+    /// cluster's level, except for the first admin of a new cluster.
     pub(super) fn add_user(
         &mut self,
         context: &mut Context,
@@ -226,6 +226,7 @@ impl State {
     /// Otherwise their next attempts would receive the workspace's current secrets.
     fn hold_unauthorized_jobs(&mut self, context: &mut Context, owner: PrincipalId) {
         let user = &self.principals[owner];
+        // Skip the scan if the user may submit to every workspace, or has no unfinished jobs.
         if user.has_role(Role::User, None) || self.quota_table.get(QuotaKey::Owner(owner)).jobs == 0
         {
             return;
@@ -372,6 +373,7 @@ impl State {
         Ok(scope)
     }
 
+    /// Consumes a login token or a session token, and returns its user.
     fn redeem_login(
         &mut self,
         context: &mut Context,
@@ -506,8 +508,8 @@ impl State {
     }
 }
 
-/// The cutoff that revokes a user's current certificates: only certificates issued at or after it
-/// are valid.
+/// The wall-clock time that, as `valid_from_wall_ms`, revokes a user's current certificates: only
+/// certificates issued at or after this cutoff are valid.
 ///
 /// The cutoff is the next whole second. It is always later than the previous cutoff, even if the
 /// leader's clock is behind: a login since then may have received a certificate dated at that
@@ -519,7 +521,8 @@ fn next_certificate_cutoff_wall_ms(user: &Principal, now_wall_ms: u64) -> u64 {
     })
 }
 
-/// Checks that a user name is valid at a feature level.
+/// Checks that a user name is valid at a feature level. The level `NODE_FAULTS` also relaxed the
+/// rules for names and logins.
 fn check_user_name(level: FeatureLevel, name: &str) -> Result<(), Rejection> {
     if level < feature::NODE_FAULTS {
         return check_legacy_name("name", name);
@@ -532,7 +535,7 @@ fn check_user_name(level: FeatureLevel, name: &str) -> Result<(), Rejection> {
 }
 
 /// Checks that ranks may run as this login: a local or domain account name (`ann.smith`,
-/// `ann@corp.example`, `CORP\\ann`). Rejects `root`, and any name that a node could mistake for a
+/// `ann@corp.example`, `CORP\ann`). Rejects `root`, and any name that a node could mistake for a
 /// uid or a command-line option.
 fn check_unix_login(level: FeatureLevel, unix_login: Option<&str>) -> Result<(), Rejection> {
     let Some(login) = unix_login else { return Ok(()) };

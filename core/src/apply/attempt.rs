@@ -1,7 +1,8 @@
 //! Stops and ends attempts, and releases their resources.
 //!
 //! A **leftover** is an assignment of an ended attempt that its node has not yet reported as
-//! reaped. Its resources stay in use until that report.
+//! reaped. Its resources stay in use until that report. To **recall** a task is to take it back
+//! from its node before it starts.
 
 use super::Context;
 use super::recall::RecallScope;
@@ -58,9 +59,9 @@ impl State {
         affected_count
     }
 
-    /// Sets a new back-off timer for the tasks from `first_task` on. Tasks that entered back-off
-    /// together share one timer, which is keyed by the first of them, and that task may just have
-    /// been cancelled.
+    /// Sets a back-off timer for `first_task`, the task after a cancelled range, if it is in
+    /// back-off. Tasks that entered back-off together share one timer, which is keyed by the first
+    /// of them, and that task may just have been cancelled.
     fn rearm_backoff_timer(&mut self, job_id: JobId, first_task: TaskIndex) {
         if let Some(TaskStatus { phase: TaskPhase::Backoff(until_ms), .. }) =
             self.jobs[job_id].tasks.get(first_task)
@@ -172,7 +173,9 @@ impl State {
         if matches!(cause.fault(), Fault::None | Fault::User | Fault::Request) {
             self.record_work_done(context, allocation_id);
         }
-        let relocation = self.handle_missing_path(context, job_id, tasks, allocation_id, cause);
+        // If the tasks failed on a path that may exist on other nodes: when to retry them there.
+        let relocation_timing =
+            self.handle_missing_path(context, job_id, tasks, allocation_id, cause);
         let mut next_task = tasks.first;
         let level = self.feature_level;
         let allocation = self.allocations.get(allocation_id);
@@ -188,10 +191,11 @@ impl State {
                 status.retry_counts,
                 runtime_ms,
             );
-            // A task may be relocated from nodes that lack a path only a few times in a row. Any
+            // `relocations` counts consecutive retries after a missing path, which are limited. Any
             // other outcome resets that count.
             let counts_without_relocations = RetryCounts { relocations: None, ..retry_counts };
-            let verdict = match relocation.and_then(|timing| relocate(timing, retry_counts)) {
+            let verdict = match relocation_timing.and_then(|timing| relocate(timing, retry_counts))
+            {
                 Some(verdict) => verdict,
                 None if self.has_failed_on_added_node(allocation_id, cause, runtime_ms)
                     || self.try_grant_free_retry(
@@ -216,8 +220,8 @@ impl State {
         self.begin_repair(context.now_ms, allocation_id, tasks.first, cause);
     }
 
-    /// Moves tasks whose attempt has ended to the phase that `verdict` gives. Tasks that reach a
-    /// terminal phase keep their previous retry counts.
+    /// Moves tasks whose attempt has ended to the phase that `verdict` calls for. Tasks that reach
+    /// a terminal phase keep their previous retry counts.
     pub(super) fn apply_verdict(
         &mut self,
         context: &mut Context,
@@ -253,8 +257,8 @@ impl State {
         self.set_task_status(context, job_id, tasks, new_status);
     }
 
-    /// Ends an allocation whose ranks have all exited or been lost. Concludes the attempts that
-    /// started, and returns the other tasks to the queue.
+    /// Ends an allocation whose ranks have all exited or been lost. Ends the attempts that started,
+    /// and returns the other tasks to the queue.
     pub(super) fn end_allocation(&mut self, context: &mut Context, id: AllocationId) {
         let allocation = &mut self.allocations[id];
         if allocation.ends_tasks_one_by_one() && !allocation.remaining_chain().is_empty() {
@@ -264,7 +268,7 @@ impl State {
         let allocation = &self.allocations[id];
         let job_id = allocation.job;
         let remaining_chain = allocation.remaining_chain();
-        let reported_starts = allocation.started_tasks.saturating_sub(allocation.ended_tasks);
+        let reported_start_count = allocation.started_tasks.saturating_sub(allocation.ended_tasks);
         // A stopped attempt may have started without reporting it, unless it is a gang that was
         // recalled before its nodes were instructed to start.
         let was_recalled_before_start =
@@ -277,7 +281,7 @@ impl State {
         let counts_as_started =
             may_have_started || has_exit && self.feature_level >= feature::NODE_FAULTS;
         let started_count =
-            if counts_as_started { reported_starts.max(1) } else { reported_starts };
+            if counts_as_started { reported_start_count.max(1) } else { reported_start_count };
         let final_cause = allocation.final_cause(self.feature_level);
         let unstarted_tasks =
             remaining_chain.slice(started_count.min(remaining_chain.len()), remaining_chain.len());
@@ -285,8 +289,8 @@ impl State {
             let cause = self.allocations[id].task_exit_cause(index, final_cause);
             self.conclude_attempts(context, job_id, TaskRange::one(index), attempt, cause, id);
         }
-        // Without a stop or an exit, tasks remain only because their nodes have returned them after
-        // a recall, which proves that they never started.
+        // If the attempt was neither stopped nor has an exit, the remaining tasks are those that
+        // their nodes returned after a recall, which proves that they never started.
         let never_started = !counts_as_started;
         self.return_unstarted_tasks(context, id, &unstarted_tasks, never_started);
         self.remove_allocation(context, id);
@@ -337,6 +341,8 @@ impl State {
         let Some(node) = self.nodes.get_mut(assignment.node) else { return };
         node.allocations.remove(&id);
         let assignment_id = Allocation::assignment_id(id, assignment);
+        // Only a reaped assignment is freed. `mutant!` is false outside the simulator's deliberate
+        // bugs.
         let is_freed = match assignment.state {
             AssignmentState::Exited => mutant!("freed_before_reaped"),
             AssignmentState::Gone => mutant!("doubt_forgotten"),
@@ -346,6 +352,7 @@ impl State {
         if is_freed {
             node.release(&assignment.amounts, &assignment.gpus);
         } else {
+            // `Gone` means that the node was marked `Lost`, so the processes may still run.
             let is_in_doubt = assignment.state == AssignmentState::Gone;
             let amounts = assignment.amounts;
             let gpus = assignment.gpus;
@@ -366,8 +373,8 @@ impl State {
     ) {
         let job = &self.jobs[allocation.job];
         let is_infra_fault = allocation.final_cause(self.feature_level).fault() == Fault::Infra;
-        // Sum the amounts and the GPU parts per GPU model. All GPUs of a gang are of one model, so
-        // only assignments without GPUs get a second entry.
+        // Sum the amounts and the GPU parts (ten-thousandths of a GPU) per GPU model. All GPUs of a
+        // gang are of one model, so a second entry arises only from assignments without GPUs.
         let mut totals_by_model: Vec<(&str, Amounts, u64)> = Vec::new();
         for assignment in assignments {
             let node = self.nodes.get(assignment.node);
@@ -413,8 +420,8 @@ impl State {
         }
     }
 
-    /// Frees all resources of a node that was powered off or rebooted: none of its earlier
-    /// processes can still be running.
+    /// Ends the assignments of a node that was powered off or rebooted, and frees all of its
+    /// resources: none of its earlier processes can still be running.
     pub(super) fn free_node_resources(&mut self, context: &mut Context, id: NodeId) {
         self.release_spares_on(context, id);
         for allocation_id in self.allocations_on(id) {
@@ -466,10 +473,10 @@ impl State {
         }
         let mut freed_resources = Vec::new();
         let assignments = &mut self.allocations[id].assignments;
-        let is_unsaved = |assignment: &Assignment| {
+        let has_unsaved_results = |assignment: &Assignment| {
             assignment.node == node && assignment.state != AssignmentState::Reaped
         };
-        if saves_results && assignments.iter().any(is_unsaved) {
+        if saves_results && assignments.iter().any(has_unsaved_results) {
             // The results on this node are lost, so discard all successful exits of the gang: the
             // attempt must not count as succeeded.
             for assignment in assignments.iter_mut() {
@@ -511,7 +518,7 @@ impl State {
             .unwrap_or_else(|| self.jobs[allocation.job].compiled.saves_results())
     }
 
-    /// Ends an allocation if all of its assignments are over.
+    /// Ends an allocation if the ranks of all its assignments have exited or been lost.
     pub(super) fn end_allocation_if_over(&mut self, context: &mut Context, id: AllocationId) {
         if self.allocations[id].is_over() {
             self.end_allocation(context, id);
@@ -537,6 +544,6 @@ impl Allocation {
 
     /// How long the current task of the chain has run.
     fn current_task_runtime_ms(&self, now_ms: u64) -> u64 {
-        self.task_started_at_ms.map_or(0, |since_ms| now_ms.saturating_sub(since_ms))
+        self.task_started_at_ms.map_or(0, |started_at_ms| now_ms.saturating_sub(started_at_ms))
     }
 }

@@ -1,4 +1,5 @@
-//! Authorization of commands: one table of permissions. Anything that it does not allow is refused.
+//! Authorization: checks the actor of a command against the `RequiredActor` in the command's
+//! preconditions. Any other actor is refused.
 //!
 //! Roles are read from the state when the command is applied, so a revoked role has no effect from
 //! the next command on. To a user without a role in a workspace, its jobs appear not to exist.
@@ -61,8 +62,8 @@ impl State {
         }
     }
 
-    /// The permission needed to revoke a token, which is the same as to create it. An unknown token
-    /// needs the highest permission; otherwise the reply would reveal whether the token exists.
+    /// The actor that may revoke a token: any that could have created it. An unknown token needs a
+    /// cluster admin; otherwise the reply would reveal whether the token exists.
     fn permission_to_revoke_token(&self, token: TokenId) -> RequiredActor {
         let scope = self.tokens.get(&token).map(|token| token.scope);
         scope.map_or(RequiredActor::ClusterRole(Role::Admin), RequiredActor::for_token_creation)

@@ -43,8 +43,8 @@ impl State {
         self.on_new_checkpoint(context, id, report);
     }
 
-    /// Ends a stop's wait for the checkpoint, and lets an elastic gang be restarted on more nodes,
-    /// since a stop loses the least work right after a checkpoint.
+    /// Handles a new checkpoint: a stop that waited for it proceeds, and an elastic gang may now be
+    /// restarted on more nodes, since a restart loses the least work right after a checkpoint.
     fn on_new_checkpoint(
         &mut self,
         context: &mut Context,
@@ -62,7 +62,8 @@ impl State {
         self.open_growth_window(context.now_ms, id);
     }
 
-    /// Extends the checkpoint wait of an attempt that is still writing its checkpoint.
+    /// Handles a job's report that it is still writing a checkpoint: extends the time for which a
+    /// stop waits for it.
     pub(super) fn on_checkpoint_progress(&mut self, context: &Context, id: AllocationId) {
         if self.jobs[self.allocations[id].job].compiled.checkpoint.is_some() {
             self.allocations[id].has_checkpoint_reports = Some(true);
@@ -71,7 +72,8 @@ impl State {
     }
 
     /// Ignores a checkpoint from a node that does not know yet that its attempt has ended: the task
-    /// may have resumed elsewhere from an earlier checkpoint. Only a mutant stores it.
+    /// may have resumed elsewhere from an earlier checkpoint. The body has an effect only under a
+    /// mutant, which stores the checkpoint.
     pub(super) fn on_late_checkpoint_report(
         &mut self,
         context: &mut Context,
@@ -103,8 +105,8 @@ impl State {
         let step = report.step;
         let committed_at = self.clock;
         let checkpoints = self.jobs[job].checkpoints.get_or_insert_default();
-        // The node and the fallback checkpoint are recorded only from the feature level `RESULTS`
-        // on.
+        // The node, and the fallback (an earlier checkpoint, in case this one is unusable), are
+        // recorded only from the feature level `RESULTS` on.
         let node = (self.feature_level >= feature::RESULTS).then_some(node);
         let fallback = node
             .and(checkpoints.get(&task))

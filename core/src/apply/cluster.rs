@@ -63,8 +63,8 @@ impl State {
     }
 
     /// Replaces the current arbiter set, which becomes the previous one. `persisted_set_number`
-    /// must be its number, which keeps a proposal from applying twice: nodes that missed the first
-    /// change would then rely on a set that the cluster has forgotten.
+    /// must be the current set's sequence number, so that a proposal cannot apply twice. After two
+    /// rotations, nodes that missed the first would rely on a set that the cluster has forgotten.
     fn rotate_arbiters(
         &mut self,
         context: &mut Context,
@@ -98,9 +98,9 @@ impl State {
             return Err(Rejection::WrongState(Object::Cluster, detail::already_initialized()));
         }
         let grant = Grant { workspace: None, role: Role::Admin };
-        // The state is empty, so only the validation of the names can fail. They are validated at
-        // the highest feature level, at which the cluster is about to start: a new cluster has no
-        // other coordinator.
+        // The state is empty, so only the validation of the names can fail. Validate them at the
+        // highest feature level: a new cluster has no other coordinator, so it is about to be
+        // raised to that level.
         let reply = self.add_user(context, FEATURE_LEVEL_MAX, admin_name, unix_login, &[grant])?;
         self.cluster = Some(cluster);
         context.emit_changed(Object::Cluster);
@@ -122,6 +122,7 @@ impl State {
             let problem = detail::incarnation_not_newer(incarnation, self.incarnation);
             return Err(Rejection::invalid("incarnation", problem));
         }
+        // Each incarnation has its own range of allocation ids and lease ids, which begins here.
         let first_id = incarnation.first_number();
         let next_allocation_id = self.allocations.next_id();
         if next_allocation_id.0 > first_id {
@@ -160,16 +161,18 @@ impl State {
     fn skip_issued_ids(&mut self, first_allocation_id: u64, backup_age_ms: u64) {
         let backup_age_s = backup_age_ms / 1_000;
         self.allocations.skip_to(AllocationId(first_allocation_id));
-        let skipped_jobs = RESTORE_SKIPPED_JOBS_MIN
+        let skipped_job_count = RESTORE_SKIPPED_JOBS_MIN
             .saturating_add(backup_age_s.saturating_mul(RESTORE_SKIPPED_JOBS_PER_S));
-        let next_job_id = self.jobs.next_id().0.saturating_add(skipped_jobs).min(JOB_ID_SKIP_MAX);
-        // Round up: a round number marks the first job id of a new incarnation, and no two
-        // incarnations share one.
+        let next_job_id =
+            self.jobs.next_id().0.saturating_add(skipped_job_count).min(JOB_ID_SKIP_MAX);
+        // Round up to a multiple of the per-second rate: a round number marks the first job id of a
+        // new incarnation, and no two incarnations share one.
         self.jobs.skip_to(JobId(next_job_id.next_multiple_of(RESTORE_SKIPPED_JOBS_PER_S)));
-        let skip_count = RESTORE_SKIPPED_IDS_MIN
+        let skipped_id_count = RESTORE_SKIPPED_IDS_MIN
             .saturating_add(backup_age_s.saturating_mul(RESTORE_SKIPPED_IDS_PER_S));
         let skip_ahead = |next_id: u32, skip_max: u64| {
-            next_id.saturating_add(u32::try_from(skip_count.min(skip_max)).unwrap_or(u32::MAX))
+            next_id
+                .saturating_add(u32::try_from(skipped_id_count.min(skip_max)).unwrap_or(u32::MAX))
         };
         self.nodes.skip_to(NodeId(skip_ahead(self.nodes.next_id().0, RESTORE_SKIPPED_NODES_MAX)));
         self.principals.skip_to(PrincipalId(skip_ahead(
@@ -196,8 +199,8 @@ impl State {
         }
     }
 
-    /// Raises the feature level. Any higher level is accepted, if all coordinators have confirmed
-    /// it.
+    /// Raises the feature level, if all coordinators have confirmed that they support the new one.
+    /// The command's preconditions have already checked that no level is skipped.
     fn raise_feature_level(
         &mut self,
         context: &mut Context,

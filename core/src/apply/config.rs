@@ -146,7 +146,8 @@ impl State {
         self.pools[id].required_capabilities =
             self.capabilities_required_by(&self.pools[id].settings);
         let pool = self.pools[id].clone();
-        // A node takes no new work until it has checked each required path and found it.
+        // A node counts as unhealthy until it has confirmed that each of the pool's required mounts
+        // exists.
         let pool_nodes = self.nodes.iter().filter(|(_, node)| node.pool == id);
         let health_changes: Vec<_> = pool_nodes
             .filter_map(|(node_id, node)| {
@@ -199,8 +200,8 @@ impl State {
         parse_stored_volume(mount.workspace, &self.volumes.get(*id)?.definition)
     }
 
-    /// Checks that the secret of a pool's volume exists: without it, no job in the pool could
-    /// start.
+    /// Checks that the secret that a pool's volume uses exists: without it, no job in the pool
+    /// could start.
     fn check_volume_secret(
         &self,
         workspace: WorkspaceId,
@@ -268,6 +269,7 @@ impl State {
         if let Some(fence_ms) = settings.fence_ms.filter(|duration_ms| *duration_ms > 0) {
             check_duration_range("fence_ms", fence_ms, FENCE_MS_MIN, FENCE_MS_MAX)?;
         }
+        // 0 stands for the cluster's default.
         if settings.lease_ms == 0 {
             return Ok(());
         }
@@ -356,8 +358,9 @@ impl State {
         }
         let mut unfinished_jobs = self.jobs.iter().filter(|(_, job)| !job.state.is_terminal());
         let job = unfinished_jobs.find(|(_, job)| {
-            let mut shapes = std::iter::once(&job.compiled.shape).chain(&job.compiled.other_shapes);
-            shapes.any(|shape| shape.pool == Some(id))
+            let mut task_shapes =
+                std::iter::once(&job.compiled.shape).chain(&job.compiled.other_shapes);
+            task_shapes.any(|task_shape| task_shape.pool == Some(id))
         });
         job.map(|(id, _)| Object::Job(id))
     }
@@ -453,6 +456,7 @@ impl State {
         Ok(Reply::Done)
     }
 
+    /// Sets a cluster-wide setting, or removes it if `value` is `None`.
     fn set_cluster_setting(
         &mut self,
         context: &mut Context,
@@ -549,6 +553,7 @@ fn emit_created(context: &mut Context, object: Object) -> Reply {
     Reply::Created(object)
 }
 
+/// Rejects the removal of the object named `default`.
 fn check_not_default(object: Object, name: &str) -> Result<(), Rejection> {
     if name == DEFAULT_NAME {
         return Err(Rejection::InUse(object, detail::default_is_permanent()));
@@ -557,7 +562,7 @@ fn check_not_default(object: Object, name: &str) -> Result<(), Rejection> {
 }
 
 /// A pool's settings after a change. Fields that the change omits keep their values, so that a
-/// client that does not know them cannot remove them.
+/// client that does not know them cannot remove them. An empty value, or 0, removes a field.
 fn merge_pool_settings(change: &PoolConfig, old_settings: PoolConfig) -> PoolConfig {
     let required_mounts = change
         .required_mounts

@@ -24,8 +24,8 @@ pub(crate) struct Context {
     /// Jobs whose tasks changed. Their state and queue position are updated at the end of the
     /// command.
     pub(crate) jobs_to_update: Vec<JobId>,
-    /// Tasks that reached a terminal state. At the end of the command, arrays whose tasks depend on
-    /// them index by index are re-evaluated.
+    /// Tasks that reached a terminal state. At the end of the command, the tasks with the same
+    /// indexes in dependent arrays (`after.each`) are re-evaluated.
     pub(crate) finished_tasks: Vec<(JobId, TaskRange)>,
 }
 

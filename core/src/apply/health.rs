@@ -1,4 +1,5 @@
-//! Node health: reported conditions, drained GPUs, and the checks that lift cordons.
+//! Node health: reported conditions, drained GPUs, and the health checks that lift cordons. A
+//! cordon here is automatic: it follows from failures on the node.
 
 use super::Context;
 use crate::command::{Condition, Inventory, Object, Rejection, Reply};
@@ -80,6 +81,7 @@ impl State {
         Ok(Reply::Done)
     }
 
+    /// Makes a node run a health check, by raising the check number in its desired set.
     fn request_health_check(&mut self, context: &mut Context, id: NodeId) {
         let node = &mut self.nodes[id];
         node.requested_health_check = node.requested_health_check.saturating_add(1);
@@ -96,8 +98,8 @@ impl State {
     }
 
     /// Updates a node's health from its new inventory, and lifts its cordon if it passed a due
-    /// check. `previous_check_number` is that of the last check that the node had completed before
-    /// this inventory.
+    /// health check. `previous_check_number` is the number of the last completed check in the
+    /// previous inventory.
     pub(super) fn update_node_health(
         &mut self,
         context: &mut Context,
@@ -116,6 +118,7 @@ impl State {
             return;
         };
         // A check counts only if it is the latest one requested, was due, and has just completed.
+        // Checks are identified by their sequence numbers.
         let is_due = cordon.check_at_ms <= context.now_ms;
         let has_just_completed = node.inventory.completed_health_check
             == node.requested_health_check
@@ -131,7 +134,7 @@ impl State {
         }
     }
 
-    /// Lifts a node's cordon, and clears its record of failures.
+    /// Lifts a node's cordon, and clears its recent faults and losses.
     pub(super) fn lift_cordon(&mut self, id: NodeId) {
         let node = &mut self.nodes[id];
         node.is_cordoned = false;

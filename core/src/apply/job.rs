@@ -153,6 +153,8 @@ impl State {
         Ok(Reply::Tasks(affected_count))
     }
 
+    /// Puts a job on hold: its pending tasks are blocked, and those that are placed but have not
+    /// started are recalled (taken back from their nodes).
     pub(super) fn hold_job(
         &mut self,
         context: &mut Context,
@@ -170,6 +172,7 @@ impl State {
         Ok(Reply::Tasks(self.block_tasks(context, id)))
     }
 
+    /// Releases a job from its hold.
     fn release_job(&mut self, context: &mut Context, id: JobId) -> Result<Reply, Rejection> {
         self.check_unfinished(id)?;
         if self.jobs[id].blockers.hold_reason.is_none() {
@@ -208,9 +211,9 @@ impl State {
         Ok(Reply::Tasks(self.unblock_tasks(context, id, range)))
     }
 
-    /// Checks that a user may exec into a task, forward a port to it or request a checkpoint from
-    /// it. The agent decides which attempt that applies to, and whether that attempt is running
-    /// yet.
+    /// Checks that a job is unfinished and has this task, before a user execs into the task,
+    /// forwards a port to it or requests a checkpoint from it. The agent decides which attempt that
+    /// applies to, and whether that attempt is running yet.
     fn check_interaction(&self, id: JobId, task: TaskIndex) -> Result<Reply, Rejection> {
         self.check_unfinished(id)?;
         let tasks = self.jobs[id].tasks.range();
@@ -220,7 +223,7 @@ impl State {
         Ok(Reply::Job(id))
     }
 
-    /// A copy of the state in which a job is neither held nor suspended, for dry runs.
+    /// A copy of the state in which a job is neither on hold nor suspended, for dry runs.
     #[must_use]
     pub fn copy_with_job_released(&self, id: JobId) -> State {
         let mut copy = self.clone();
@@ -242,17 +245,18 @@ impl State {
         let Some(job) = self.jobs.get(id).filter(|job| !job.state.is_terminal()) else { return };
         let dependencies = job.compiled.dependencies.whole_jobs();
         // Whether each dependency is satisfied; `None` while its job is unfinished.
-        let outcomes: Vec<_> = dependencies
+        let satisfied_flags: Vec<_> = dependencies
             .map(|(other_job, required_outcome)| self.has_outcome(other_job, required_outcome))
             .collect();
         let range = job.tasks.range();
-        if outcomes.contains(&Some(false)) {
+        if satisfied_flags.contains(&Some(false)) {
             let cause = Some(ExitCause::DependencyFailed);
             let is_pending = |phase: TaskPhase| phase.state().is_pending();
             self.move_tasks(context, id, range, is_pending, TaskPhase::Failed, cause);
             return;
         }
-        let unfinished_count = outcomes.iter().filter(|outcome| outcome.is_none()).count();
+        let unfinished_count =
+            satisfied_flags.iter().filter(|is_satisfied| is_satisfied.is_none()).count();
         let unfinished_count = u32::try_from(unfinished_count).unwrap_or(u32::MAX);
         if self.jobs[id].blockers.unfinished_dependencies != unfinished_count {
             self.jobs[id].blockers.unfinished_dependencies = unfinished_count;
@@ -262,7 +266,8 @@ impl State {
         }
     }
 
-    /// Queues the consecutive tasks from `first_task` on whose back-off has expired.
+    /// Queues the tasks whose back-off has expired, from `first_task` up to the first task that is
+    /// not due.
     pub(super) fn end_backoff(&mut self, context: &mut Context, id: JobId, first_task: u32) {
         let Some(job) = self.jobs.get(id) else { return };
         let tasks_end = job.tasks.range().end();

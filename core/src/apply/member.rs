@@ -13,7 +13,8 @@ use std::collections::BTreeSet;
 use yard_common::id::{FeatureLevel, MemberId, TokenId};
 use yard_common::limits::{LABEL_BYTES_MAX, MEMBERS_MAX};
 
-/// A joining coordinator's token id, the hash of the token's secret, and the hash of its own key.
+/// A joining coordinator's token id, the hash of the token's secret, and the hash of the
+/// coordinator's public key.
 type JoinProof<'a> = (TokenId, &'a [u8; 32], &'a [u8; 32]);
 
 impl State {
@@ -153,21 +154,21 @@ impl State {
             let problem = detail::last_voter();
             return Err(Rejection::WrongState(object, problem));
         }
-        let founder_record = || Member {
+        let new_founder_record = || Member {
             address: "".into(),
             join_record: None,
             is_promotion_requested: true,
             is_leaving: true,
         };
         let member =
-            record.map_or_else(founder_record, |record| Member { is_leaving: true, ..record });
+            record.map_or_else(new_founder_record, |record| Member { is_leaving: true, ..record });
         self.members.insert(id, member);
         context.emit_changed(object);
         Ok(Reply::Done)
     }
 
-    /// The highest id among the voters. A state that an earlier release wrote has no other record
-    /// of the ids in use.
+    /// The highest id among the voters. A state written by an earlier release has no
+    /// `last_member_id`, so only the voters show which ids are in use.
     pub(super) fn highest_voter_id(&self) -> u64 {
         let old_voters = &self.membership.voters;
         let new_voters = &self.membership.new_voters;

@@ -1,5 +1,5 @@
 //! Paths that a job did not find on a node. Other nodes are asked to check the path: if they have
-//! it, the node is at fault and the task moves; otherwise the job is at fault.
+//! it, the node is at fault and the task is retried elsewhere; otherwise the job is at fault.
 
 use super::Context;
 use crate::feature;
@@ -32,14 +32,14 @@ impl State {
         let login = self.principals.get(job.owner).and_then(|owner| owner.unix_login.clone());
         let path_index = self.find_or_insert_missing_path(&path, login, context.now_ms);
         let is_new_node = !self.missing_paths[path_index].has_status(node);
-        let is_check_renumbered =
+        let needs_new_check =
             self.missing_paths[path_index].record_job_miss(node, context.now_ms, context.wall_ms);
-        if is_check_renumbered {
+        if needs_new_check {
             self.resend_path_check(context, path_index);
         }
         self.set_missing_path_timer(context.now_ms);
-        // Ask further nodes whenever a new node is blamed: it may turn out that most nodes lack the
-        // path.
+        // Ask further nodes if too few were asked so far. Also ask whenever a new node is blamed:
+        // it may turn out that most nodes lack the path.
         let is_node_fault =
             self.missing_path_blame(path_index, job_id, context.now_ms) == PathBlame::Node;
         if is_new_node && is_node_fault
@@ -112,7 +112,8 @@ impl State {
         self.bump_generation(context, failing_node);
     }
 
-    /// Sends new desired sets to the nodes that check a path, after the check has changed.
+    /// Sends new desired sets to the nodes that check a path, after the check has got a new
+    /// sequence number.
     fn resend_path_check(&mut self, context: &mut Context, path_index: usize) {
         let nodes: Vec<NodeId> =
             self.missing_paths[path_index].node_statuses.iter().map(|(id, _)| *id).collect();
@@ -150,7 +151,7 @@ impl State {
         self.review_missing_paths(context);
     }
 
-    /// Resolves the waiting tasks whose blame is now decided, and drops obsolete records.
+    /// Retries or fails the waiting tasks whose blame is now decided, and drops obsolete records.
     fn review_missing_paths(&mut self, context: &mut Context) {
         for path_index in 0..self.missing_paths.len() {
             let waiting_tasks = std::mem::take(&mut self.missing_paths[path_index].waiting_tasks);

@@ -76,12 +76,14 @@ impl State {
             reply
         });
         self.history_hash = extend_history_hash(self.history_hash, index, &reply, &context);
+        // The consistency check hashes the state incrementally, a few records per command.
         self.digest = self.digest.hash_next_records(self);
         with_audit_record(context, envelope, command, reply)
     }
 
     /// Checks that the command comes from the latest leader, that the cluster is initialized, and
-    /// that the actor exists and is neither disabled nor removed.
+    /// that the actor exists and is neither disabled nor removed. For `LeaderStarted`, records the
+    /// new leader instead.
     fn admit_command(&mut self, context: &mut Context, command: &Command) -> Result<(), Rejection> {
         let leader = context.leader;
         if context.actor == Actor::Leader {
@@ -149,6 +151,7 @@ impl State {
         if let Some(request_record) = self.dedup.get(context.actor, request_id) {
             let (first_reply, object) = match &request_record.outcome {
                 RequestOutcome::Job(job) => (Reply::Job(*job), Object::Job(*job)),
+                // No object stands for a request, so a rejection names the generic `ConfigEntry`.
                 RequestOutcome::Other(_, reply) => (reply.clone(), Object::ConfigEntry),
             };
             return if request_record.command_hash == command_hash {
@@ -204,8 +207,9 @@ impl State {
         }
     }
 
-    /// Processes a command's consequences: updates jobs, fires due timers, and drops expired
-    /// records.
+    /// Processes a command's consequences: updates jobs, fires due timers, updates the spares,
+    /// machines, reservations and preemptions that are affected, queues notifications, and drops
+    /// expired records.
     fn process_consequences(&mut self, context: &mut Context) {
         self.propagate_task_changes(context);
         self.fire_timers(context);
@@ -238,7 +242,7 @@ fn with_audit_record(
 }
 
 /// Extends the running hash of all replies and events, which the coordinators compare. A rejection
-/// contributes its stable key, not its message.
+/// contributes a key that is the same in every version, not its message.
 fn extend_history_hash(
     previous_hash: u64,
     index: LogIndex,

@@ -230,8 +230,8 @@ impl State {
         Ok(Reply::Node { node: id, lease, generation })
     }
 
-    /// Recomputes the node sizes of a pool, and its smallest node. The shapes of a managed pool
-    /// count too, so it has sizes even while it is empty.
+    /// Recomputes the distinct node sizes of a pool, and its smallest node. The machine shapes of a
+    /// managed pool count too, so it has sizes even while it is empty.
     pub(super) fn recompute_pool_sizes(&mut self, pool: PoolId) {
         let should_record_sizes = self.feature_level >= feature::NODE_FAULTS;
         let mut smallest_node = None;
@@ -269,8 +269,8 @@ impl State {
         if node.lease == lease { Ok(node) } else { Err(Rejection::Stale(Object::Node(id))) }
     }
 
-    /// Rejects a change of reachability if the lease is superseded, or if the node is away for
-    /// maintenance.
+    /// Rejects a change of reachability if the lease is superseded, or if the node is in a
+    /// maintenance window.
     fn check_reachability_change(
         &self,
         context: &Context,
@@ -305,8 +305,8 @@ impl State {
     /// those, the node has `TOLERANT_ISOLATION_GRACE_MS` to return.
     fn mark_lost(&mut self, context: &mut Context, loss: &MarkLost) -> Result<Reply, Rejection> {
         let id = loss.node;
-        // Refuse until the maintenance window ends, even if the agent is back: ranks that were
-        // running when the agent stopped rely on the whole window.
+        // Refuse until the maintenance window ends, even if the agent has reconnected: ranks that
+        // were running when the agent stopped rely on the whole window.
         if self.node_with_lease(id, loss.lease)?.maintenance_until_ms > context.now_ms {
             let problem = detail::maintenance_not_over();
             return Err(Rejection::WrongState(Object::Node(id), problem));
@@ -324,6 +324,7 @@ impl State {
         self.record_node_loss(context, id, is_abandoned);
         self.abandon_assignments(context, id, is_abandoned);
         self.free_node_if_reclaimed(context, id);
+        // The remaining allocations are those of `tolerant` jobs.
         if !self.nodes[id].allocations.is_empty() {
             if self.feature_level >= feature::RECOVERY {
                 self.cancel_tolerance_timers(id);
@@ -334,8 +335,9 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Cancels the timers that limit how long `tolerant` jobs outlive a node's earlier losses. They
-    /// would fire too early: the node's ranks rely on the full period from the latest loss.
+    /// Cancels the `Tolerance` timers of a node's earlier losses. Such a timer ends the `tolerant`
+    /// jobs on a `Lost` node, and would fire too early: the node's ranks rely on the full grace
+    /// period from the latest loss.
     fn cancel_tolerance_timers(&mut self, id: NodeId) {
         let earlier_timers = self.timers.iter().filter(|(_, timer)| *timer == Timer::Tolerance(id));
         for (at_ms, timer) in earlier_timers.collect::<Vec<_>>() {
@@ -408,8 +410,8 @@ impl State {
         if downtime_ms == 0 {
             return Err(Rejection::invalid("for_ms", detail::zero_shutdown_time()));
         }
-        // End the window no later than the cloud's reclaim of the machine: from then on, missing
-        // heartbeats mean a loss as usual.
+        // End the maintenance window no later than the cloud reclaims the machine: from then on,
+        // missing heartbeats mean a loss as usual.
         let reclaim_delay_ms =
             self.node(id)?.reclaim_at_ms().map(|at_ms| at_ms.saturating_sub(context.now_ms));
         let window_ms =
@@ -421,7 +423,8 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Records that a node's agent is back. Does nothing outside a maintenance window.
+    /// Records that a node's agent has reconnected during its maintenance window. Does nothing
+    /// outside such a window.
     fn mark_agent_back(&mut self, context: &mut Context, id: NodeId) -> Result<Reply, Rejection> {
         if self.node(id)?.is_in_maintenance(context.now_ms) {
             self.nodes[id].is_agent_back = true;
@@ -451,7 +454,7 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Starts or schedules the drain of a node, in place of any earlier drain.
+    /// Starts or schedules the drain of a node, replacing any earlier drain.
     pub(super) fn begin_drain(
         &mut self,
         context: &mut Context,
@@ -526,7 +529,8 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Marks a node on which nothing runs any more as `Lost`, and frees all of its resources.
+    /// Marks a node as `Lost` and frees all of its resources. The caller must know that nothing
+    /// runs on it any more.
     pub(super) fn declare_dead(&mut self, context: &mut Context, id: NodeId) {
         if self.nodes[id].state != NodeState::Lost {
             self.nodes[id].state = NodeState::Lost;
@@ -576,6 +580,7 @@ impl State {
         self.pools[pool].node_count -= 1;
         self.recompute_pool_sizes(pool);
         self.drop_tokens(context, |token| token.scope == TokenScope::Renew(id));
+        // These promises are the scheduler's holds, not the promises about leases.
         self.drop_promises_of_node(id);
         self.forget_path_results(context, id);
         context.events.push(Event::Node { node: id, state: NodeState::Removed });
@@ -589,9 +594,9 @@ fn check_inventory(inventory: &Inventory) -> Result<(), Rejection> {
         let problem = detail::too_many(devices.len(), limits::NODE_DEVICES_MAX);
         return Err(Rejection::invalid("devices", problem));
     }
-    let mut uuids: Vec<_> = devices.iter().map(|device| &device.uuid).collect();
-    uuids.sort_unstable();
-    if uuids.windows(2).any(|pair| pair[0] == pair[1]) {
+    let mut sorted_uuids: Vec<_> = devices.iter().map(|device| &device.uuid).collect();
+    sorted_uuids.sort_unstable();
+    if sorted_uuids.windows(2).any(|pair| pair[0] == pair[1]) {
         return Err(Rejection::invalid("devices", detail::duplicate_gpu()));
     }
     let texts = devices.iter().flat_map(|device| [&device.uuid, &device.model]);
@@ -614,6 +619,7 @@ fn check_inventory(inventory: &Inventory) -> Result<(), Rejection> {
     if amounts.memory_bytes.max(amounts.disk_bytes) > limits::NODE_BYTES_MAX {
         return Err(Rejection::invalid("memory", detail::invalid_capacity()));
     }
+    // `looked` is the former name of this field. Rejections are hashed, so it must stay.
     if let Some(Err(problem)) = inventory.path_results.as_deref().map(check_path_results) {
         return Err(Rejection::invalid("looked", problem));
     }

@@ -1,5 +1,5 @@
-//! Detects faulty nodes from how attempts end on them. A bad node is cordoned before it harms many
-//! jobs, but never for a fault of users or coordinators (docs/adr/0028).
+//! Detects faulty nodes from how attempts end on them. A faulty node is cordoned before it harms
+//! many jobs, but never because of a fault of users or coordinators (docs/adr/0028).
 
 use super::Context;
 use crate::agent::{Chain, ChainLink};
@@ -16,7 +16,8 @@ use yard_common::cause::{Fault, LostReason, PrepareStep};
 use yard_common::condition::ConditionKind;
 use yard_common::id::{FeatureLevel, JobId, NodeId, TaskRange};
 
-/// The time that a node has to report a full disk, from the first attempt that failed there.
+/// The time that a node has to report a full disk, counted from the first attempt that failed
+/// there.
 const DISK_REPORT_DELAY_MS: u64 = 10_000;
 
 impl State {
@@ -45,7 +46,7 @@ impl State {
         self.update_node_failure_count(context, node, job, cause);
     }
 
-    /// Records in the job on which node one of its attempts failed.
+    /// Adds a failure on `node` to the job's list of failures.
     fn record_job_failure(
         &mut self,
         failed_at_ms: u64,
@@ -98,16 +99,20 @@ impl State {
         }
     }
 
-    /// Counts a failure against its node, after the job has succeeded elsewhere.
+    /// Counts a failure against its node, after the job has succeeded elsewhere. Cordons the node
+    /// after enough such failures.
     ///
-    /// The success is evidence against the node only if the failure's cause could be the fault of
-    /// either the node or the job, no attempt has succeeded on the node since, and the node is an
-    /// outlier: a network share that hangs briefly makes jobs fail on all nodes.
+    /// The success is evidence against the node only if all of these hold:
+    ///
+    /// - The failure's cause could be the fault of either the node or the job.
+    /// - No attempt has succeeded on the node since.
+    /// - Few other nodes fail: a network share that hangs briefly makes jobs fail on all nodes.
     fn count_against_node(&mut self, context: &mut Context, job: JobId, failure: &FailureOnNode) {
         let Some(node) = self.nodes.get(failure.node) else { return };
         let is_still_failing =
             node.failure_streak_at_ms.is_some_and(|(since_ms, _)| since_ms <= failure.failed_at_ms);
-        // A missing path does not count: it keeps only the jobs that need it off the node.
+        // A missing path does not count against the node: only the jobs that need that path avoid
+        // it.
         let required_paths = self.jobs[job].compiled.required_paths.as_ref();
         let lacks_path = required_paths
             .is_some_and(|required_paths| required_paths.missing_path(failure.cause).is_some());
@@ -154,13 +159,14 @@ impl State {
                 allocation.stop_cause.is_none() || self.may_be_caused_by_node(allocation, id);
             if is_ended_by_loss && is_affected(self, allocation) {
                 // Only the current task has failed, not those that wait behind it in the chain.
-                let first_task = |link: &ChainLink| ChainLink {
+                let to_first_task = |link: &ChainLink| ChainLink {
                     tasks: TaskRange::one(link.tasks.first),
                     ..*link
                 };
                 let Chain(remaining_links) = allocation.remaining_chain();
-                lost_attempts
-                    .extend(remaining_links.first().map(|link| (allocation.job, first_task(link))));
+                lost_attempts.extend(
+                    remaining_links.first().map(|link| (allocation.job, to_first_task(link))),
+                );
             }
         }
         if self.feature_level < feature::NODE_FAULTS || lost_attempts.is_empty() {
@@ -185,9 +191,9 @@ impl State {
         }
     }
 
-    /// Records a node's new boot id, and cordons the node if it is cloned. A boot id never recurs
-    /// on one machine, so if the previous one returns, a machine was copied together with its
-    /// agent's directory. Each copy's inventory then looks like a reboot of the node, which ends
+    /// Records a node's previous boot, and cordons the node if it is cloned. A boot id never recurs
+    /// on one machine. So if the previous id returns, a machine was copied together with its
+    /// agent's directory. Each copy's inventory then appears to be a reboot of the node, which ends
     /// the other copy's attempts.
     pub(super) fn record_boot(&mut self, context: &mut Context, id: NodeId, inventory: &Inventory) {
         let node = &mut self.nodes[id];
@@ -208,8 +214,9 @@ impl State {
         let [new_address, old_address] = &addresses;
         let reason = cordon::cloned_identity_key(new_address, old_address);
         self.cordon_node(context, id, reason.clone());
-        // Even if the node was already cordoned for another reason, show this one and postpone its
-        // health check: the cordon must last as long as the two machines keep alternating.
+        // Even if the node was already cordoned for another reason, show the cloning as the reason,
+        // and postpone the health check: the cordon must last as long as the two machines keep
+        // alternating.
         if let Some(cordon) = &mut self.nodes[id].cordon_details {
             cordon.reason_key = reason.into();
             cordon.duplicate_addresses = Some(addresses);
@@ -229,7 +236,7 @@ impl State {
             && (affected_other_count + 1) * WIDESPREAD_PROBLEM_ONE_IN > node_count
     }
 
-    /// Counts a failure whose cause blames the node; a success resets the count. Cordons a node
+    /// Counts a failure whose cause is the node's fault; a success resets the count. Cordons a node
     /// that has caused consecutive failures of several jobs, so that it cannot use up the retries
     /// of all other jobs.
     fn update_node_failure_count(
@@ -255,9 +262,9 @@ impl State {
         } else {
             cause.blames_machine()
         };
-        // Mutant: a misspelled program name counts against the nodes that were to run it.
         let is_self_reported = is_reported_by_node(self.feature_level, cause)
             && self.nodes[id].may_report_disk_pressure(now_ms);
+        // Mutant: a misspelled program name counts against the nodes that were to run it.
         if (!blames_node || is_self_reported) && !mutant!("typo_blames_machine") {
             return;
         }
@@ -274,7 +281,8 @@ impl State {
     }
 
     /// Cordons a node until it passes a health check. Does nothing if it is already cordoned.
-    pub(super) fn cordon_node(&mut self, context: &mut Context, id: NodeId, reason: String) {
+    /// `reason_key` encodes the reason in a form that is the same in every version.
+    pub(super) fn cordon_node(&mut self, context: &mut Context, id: NodeId, reason_key: String) {
         let node = &mut self.nodes[id];
         if node.is_cordoned {
             return;
@@ -283,7 +291,7 @@ impl State {
         node.is_cordoned = true;
         node.cordon_count = node.cordon_count.saturating_add(1);
         node.cordon_details = Some(Cordon {
-            reason_key: reason.into(),
+            reason_key: reason_key.into(),
             since_wall_ms,
             check_at_ms: 0,
             duplicate_addresses: None,
@@ -295,9 +303,9 @@ impl State {
 }
 
 impl Node {
-    /// Whether the node reports disk pressure, or still has time to report it. If neither holds
-    /// although attempts run out of space there, the node cannot detect the cause, such as a disk
-    /// quota, and would keep receiving work.
+    /// Whether the node reports disk pressure, or still has time to report it. If attempts run out
+    /// of space there and neither is true, the node cannot detect the cause, such as a disk quota.
+    /// Without a cordon, it would keep receiving work.
     fn may_report_disk_pressure(&self, now_ms: u64) -> bool {
         let is_disk_pressure =
             |condition: &Condition| condition.kind == ConditionKind::DiskPressure;

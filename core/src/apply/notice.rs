@@ -17,9 +17,8 @@ use yard_common::state::NodeState;
 /// How long before the announced event the ranks are killed, so that their exit can still be
 /// reported.
 const EXIT_REPORT_MARGIN_MS: u64 = 2_000;
-/// The delay until the event that agents assume if the cloud announces no time. A longer delay can
-/// only come from the cloud, so a repeated notice with a longer delay means that the event was
-/// postponed.
+/// If the cloud announces no time, agents assume that the event is this far away. So a repeated
+/// notice with a longer delay comes from the cloud, and means that the event was postponed.
 const ASSUMED_EVENT_DELAY_MS: u64 = 30_000;
 
 impl State {
@@ -44,8 +43,9 @@ impl State {
         }
         let Some(announcement) = announcement else { return Ok(Reply::Done) };
         let event_at_ms = context.now_plus_ms(announcement.starts_in_ms);
-        // A repeated notice keeps the earlier time: some clouds announce none, and a restarted
-        // agent would count the assumed delay from its restart.
+        // A repeated notice that the machine will be reclaimed (`Gone`) keeps the earlier time:
+        // some clouds announce no time, and a restarted agent would count the assumed delay from
+        // its restart.
         let is_repeat = |old_notice: &&Notice| {
             old_notice.kind == NoticeKind::Gone && *old_notice.name == *announcement.name
         };
@@ -53,8 +53,8 @@ impl State {
             .as_deref()
             .filter(is_repeat)
             .filter(|_| announcement.starts_in_ms <= ASSUMED_EVENT_DELAY_MS);
-        // Do not drain a managed machine that is merely at risk: its replacement is likely to be at
-        // risk too.
+        // Do not drain a managed machine that is merely at risk of being reclaimed: its replacement
+        // is likely to be at risk too.
         let keeps_taking_work = announcement.kind == NoticeKind::AtRisk
             && self.nodes[id].machine.is_some()
             && self.feature_level >= feature::BUDGETS;

@@ -26,8 +26,8 @@ impl Allocation {
         match self.stop_cause {
             // The attempt finished before the stop reached it.
             Some(cause) if has_succeeded && cause.fault() != Fault::Request => ExitCause::Exited(0),
-            // The rank that decides the outcome succeeded, but a node was lost before all results
-            // were saved.
+            // The stop began because the rank that decides the outcome succeeded, but a node was
+            // lost before all results were saved.
             Some(cause) if cause.is_success() => ExitCause::NodeLost,
             Some(ExitCause::NodeLost) if mutant!("lost_is_success") => ExitCause::Exited(0),
             Some(cause) => cause,
@@ -41,9 +41,9 @@ impl Allocation {
         }
     }
 
-    /// The cause with which the cluster or a node failure interrupted one of the assignments, if
-    /// any. Its ranks may have asked their peers to save and exit, so even exit code 0 of the rank
-    /// that decides the outcome does not prove that the work is done.
+    /// The cause of an assignment's interruption by the cluster or by a node failure, if there was
+    /// one. The interrupted ranks may have asked their peers to save and exit. So even if the rank
+    /// that decides the outcome exits with 0, the work may not be done.
     fn interruption_cause(&self) -> Option<ExitCause> {
         let is_lost = |assignment: &Assignment| {
             self.lost_nodes.iter().flatten().any(|node| *node == assignment.node)
@@ -58,8 +58,7 @@ impl Allocation {
     /// Whether the attempt is not stopping, and no longer needs a node: all ranks there have
     /// succeeded and, if `saves_results`, their results are saved.
     pub(super) fn is_done_with_node(&self, node: NodeId, saves_results: bool) -> bool {
-        // Check `is_over` too: in a chain, the recorded exit of a running assignment is that of the
-        // previous task.
+        // Check `is_over` too: while a chain runs, its recorded exit is that of the previous task.
         let is_done = |assignment: &Assignment| {
             assignment.is_over()
                 && assignment.has_succeeded()

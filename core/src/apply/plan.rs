@@ -1,5 +1,9 @@
 //! Applies the scheduler's plan. Each placement is validated again, and applied in full or not at
 //! all.
+//!
+//! In this file, a **shape** is a task's resource request (`TaskShape`), not a machine type. It
+//! consists of **groups** of nodes, one per role of the job. A **promise** is a hold of the
+//! scheduler: nodes that it keeps for a waiting task.
 
 use super::Context;
 use super::spares::split_spares;
@@ -111,7 +115,7 @@ impl State {
         context: &mut Context,
         placement: &Placement,
     ) -> Result<AllocationId, Rejection> {
-        let checked_placement = self.checked_placement(context.now_ms, placement)?;
+        let validated_placement = self.checked_placement(context.now_ms, placement)?;
         let id = self.allocations.next_id();
         let job = &self.jobs[placement.job];
         let quota_subjects = State::quota_subjects(job);
@@ -120,35 +124,36 @@ impl State {
             job.compiled.prepare_timeout_ms.saturating_add(READY_TIMEOUT_SLACK_MS);
         // An attempt that saves results must not end before they are saved, which the node confirms
         // by reporting the assignment as reaped.
-        let pool = self.nodes[checked_placement.assignments[0].node].pool;
-        let pool_saves_results = self.pools[pool].has_writable_volumes().then_some(true);
+        let pool = self.nodes[validated_placement.assignments[0].node].pool;
+        // `None` means that the job's own spec decides.
+        let saves_results_override = self.pools[pool].has_writable_volumes().then_some(true);
         let ends_when_reaped = job.compiled.isolation.class == IsolationClass::Strict
-            || pool_saves_results.unwrap_or_else(|| job.compiled.saves_results());
+            || saves_results_override.unwrap_or_else(|| job.compiled.saves_results());
         let first_rank_decides = job.compiled.success_rule == SuccessRule::FirstRank;
-        for assignment in &checked_placement.assignments {
+        for assignment in &validated_placement.assignments {
             let node = &mut self.nodes[assignment.node];
             node.acquire(&assignment.amounts, &assignment.gpus);
             node.allocations.insert(id, ());
         }
-        self.charge_resources(&quota_subjects, &checked_placement.quota_usage);
+        self.charge_resources(&quota_subjects, &validated_placement.quota_usage);
         self.consume_preemption_hold(placement);
         self.request_shapes.add_reference(request_shape);
         self.jobs[placement.job].allocation_count += 1;
-        self.grant_allocation(context, id, placement.job, &checked_placement.chain);
+        self.grant_allocation(context, id, placement.job, &validated_placement.chain);
         // A single-node attempt has no peers to wait for: it starts as soon as it is prepared.
-        let is_single_node = checked_placement.assignments.len() == 1;
+        let is_single_node = validated_placement.assignments.len() == 1;
         let state = if is_single_node { AttemptState::Running } else { AttemptState::Preparing };
         let deadline_at_ms = context.now_ms.saturating_add(prepare_timeout_ms);
         self.timers.set(deadline_at_ms, Timer::Deadline(id));
         self.allocations.push(Allocation {
             job: placement.job,
             request_shape,
-            chain_len: checked_placement.chain.len(),
-            startable_tasks: checked_placement.chain.len(),
-            chain: checked_placement.chain,
+            chain_len: validated_placement.chain.len(),
+            startable_tasks: validated_placement.chain.len(),
+            chain: validated_placement.chain,
             started_tasks: 0,
             ended_tasks: 0,
-            assignments: checked_placement.assignments,
+            assignments: validated_placement.assignments,
             state,
             stop_cause: None,
             granted_at_ms: context.now_ms,
@@ -159,7 +164,7 @@ impl State {
             stall_stop_at_ms: None,
             chain_front_since_ms: None,
             task_started_at_ms: None,
-            saves_results: pool_saves_results,
+            saves_results: saves_results_override,
             stop_times: None,
             has_checkpoint_reports: None,
             spares: None,
@@ -167,9 +172,9 @@ impl State {
             may_grow_until_ms: None,
             checkpoint_at_ms: None,
             gpus_idle_since_ms: None,
-            repair_outcome: checked_placement.repair_outcome,
+            repair_outcome: validated_placement.repair_outcome,
         });
-        self.init_spares(context, id, &checked_placement.spares);
+        self.init_spares(context, id, &validated_placement.spares);
         self.start_chain_task_timer(context.now_ms, id);
         self.bump_generations(context, id);
         Ok(id)
@@ -199,7 +204,7 @@ impl State {
         }
     }
 
-    /// Checks a placement against the current state.
+    /// Validates a placement against the current state, and returns the records to create for it.
     fn checked_placement(
         &self,
         now_ms: u64,
@@ -238,6 +243,7 @@ impl State {
         let task_count = 1;
         let mut quota_usage = self.checked_quota_usage(job, &assignments, task_count)?;
         let spares = split_spares(&job.compiled, repair, &mut assignments);
+        // The gang with its spares had to fit the quotas, but the spares are charged separately.
         if !spares.is_empty() {
             quota_usage = self.checked_quota_usage(job, &assignments, task_count)?;
         }
@@ -258,6 +264,7 @@ impl State {
         let mut amounts = yard_common::Amounts::ZERO;
         for assignment in assignments {
             let sum = amounts.checked_add(&assignment.amounts);
+            // A sum that overflows is rejected as a request that no node could ever satisfy.
             amounts = sum.ok_or_else(|| unfit_rejection("amounts", Unfit::CpusEver))?;
         }
         let quota_usage = QuotaUsage {
@@ -352,12 +359,13 @@ fn unfit_rejection(node_name: &str, reason: Unfit) -> Rejection {
     Rejection::DoesNotFit(detail::node_unfit(node_name, reason))
 }
 
-/// Checks that a gang stays in one pool, since `auto` amounts are a fraction of that pool's nodes.
+/// Checks that a gang stays in one pool, since a job's `auto` amounts of CPU and memory depend on
+/// the pool's node sizes.
 fn check_same_pool(first_pool: PoolId, pool: PoolId) -> Result<(), Rejection> {
     if first_pool == pool { Ok(()) } else { Err(Rejection::DoesNotFit(detail::mixed_pools())) }
 }
 
-/// Checks that all tasks are queued, and assigns their next attempt numbers.
+/// Checks that all tasks are queued, and returns them as a chain with their next attempt numbers.
 fn checked_chain(job: &Job, tasks: &[TaskRange]) -> Result<Chain, Rejection> {
     let mut chain = Chain::default();
     let mut previous_end = None;
@@ -404,8 +412,9 @@ fn checked_chain(job: &Job, tasks: &[TaskRange]) -> Result<Chain, Rejection> {
     }
 }
 
-/// Checks that each group has a valid number of distinct nodes. Only for a first attempt does the
-/// minimum include the spares.
+/// Checks that each group has a valid number of distinct nodes. A first attempt must also have its
+/// spares; a later one may start without them. The rejections call the assignments `shares`, as the
+/// API does.
 fn check_groups(
     compiled: &CompiledJob,
     is_later_attempt: bool,

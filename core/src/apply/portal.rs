@@ -105,7 +105,7 @@ impl State {
         (!self.outbox.started_jobs.contains(job)).then_some(*job)
     }
 
-    /// The job that an event concerns, and the notification that the event triggers.
+    /// The job that an event concerns, and the notification trigger that the event matches.
     /// `newly_started_job` handles the trigger `Started`.
     fn trigger_of(&self, event: &Event) -> Option<(JobId, NotificationTrigger)> {
         if let Event::StallChanged { job, stalled_since_ms: Some(_), .. } = event {

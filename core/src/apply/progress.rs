@@ -33,8 +33,8 @@ impl State {
         context.mark_job_for_update(job_id);
     }
 
-    /// Grants waiting batches to running workers. Once the job's results are merged, cancels the
-    /// workers that are still pending instead.
+    /// Grants waiting batches to running workers. If the job's results are already merged, cancels
+    /// the workers that have not started instead.
     pub(super) fn update_batch_scoring(&mut self, context: &mut Context, id: JobId) {
         let Job { work_queue: Some(work_queue), tasks, .. } = &mut self.jobs[id] else { return };
         if work_queue.is_merged {
@@ -59,7 +59,8 @@ impl State {
 }
 
 impl Job {
-    /// Updates the trials and the work queue after tasks have moved to `state`.
+    /// Updates the trials and the work queue after tasks have moved to `state`. Does nothing while
+    /// the tasks hold resources.
     pub(super) fn update_progress(&mut self, tasks: TaskRange, state: TaskState) {
         if !self.compiled.reports_progress() || state.is_active() {
             return;

@@ -28,7 +28,7 @@ pub(super) enum RecallScope {
 }
 
 /// Whether it is too late to recall an allocation's current task. The ranks of a gang start
-/// together: once its nodes were instructed to start, none of the ranks is recalled.
+/// together, so a gang is not recalled once its nodes were instructed to start.
 fn is_too_late_to_recall(allocation: &Allocation) -> bool {
     match allocation.state {
         AttemptState::Preparing => false,
@@ -100,7 +100,8 @@ impl State {
         self.recall_from_allocations(context, allocations, RecallScope::AllUnstarted);
     }
 
-    /// Recalls a queue's unstarted tasks, if it starts no jobs or may no longer use their pool.
+    /// Recalls a queue's unstarted tasks, if the queue starts no tasks or may no longer use their
+    /// pool.
     pub(super) fn recall_queue_tasks(&mut self, context: &mut Context, id: QueueId) {
         let settings = &self.queues[id].settings;
         let may_use_node = |node: &NodeId| {
@@ -142,8 +143,9 @@ impl State {
         for (id, quota_subjects, quota_usage, has_started) in
             started_allocations.iter().chain(&unstarted_allocations)
         {
-            // Test each allocation against the usage of the others. A started one counts even if it
-            // exceeds the quota, since only the rest of its chain can be recalled.
+            // Test each allocation against the usage of the others. A started allocation stays in
+            // the table even if it exceeds the quota, since only the rest of its chain can be
+            // recalled.
             if *has_started {
                 usage_table.subtract(quota_subjects, quota_usage);
             }
@@ -158,9 +160,9 @@ impl State {
         self.recall_from_allocations(context, ids_over_quota, RecallScope::AllUnstarted);
     }
 
-    /// Applies a change of an array's `max_running`. Tasks that wait behind others are recalled, to
-    /// be placed again. If there are too many allocations, those that have not started are
-    /// recalled.
+    /// Applies a change of an array's `max_running`. Tasks that wait behind others in a chain are
+    /// recalled, to be placed again. If the array has more allocations than the limit, the excess
+    /// ones that have not started are recalled entirely.
     pub(super) fn recall_tasks_over_throttle(&mut self, context: &mut Context, id: JobId) {
         if mutant!("throttle_keeps_granted") {
             return;
@@ -179,9 +181,9 @@ impl State {
         };
         let (started_ids, unstarted_ids): (Vec<_>, Vec<_>) =
             self.allocations_of(id).into_iter().partition(has_started);
-        let free_slots = running_max.saturating_sub(started_ids.len());
+        let free_slot_count = running_max.saturating_sub(started_ids.len());
         let (ids_within_limit, ids_over_limit) =
-            unstarted_ids.split_at(free_slots.min(unstarted_ids.len()));
+            unstarted_ids.split_at(free_slot_count.min(unstarted_ids.len()));
         self.recall_from_allocations(
             context,
             ids_over_limit.iter().copied(),
@@ -191,8 +193,8 @@ impl State {
         self.recall_from_allocations(context, allowed_allocations, RecallScope::BehindCurrent);
     }
 
-    /// Cancels a job's pending tasks, and recalls its unstarted ones. Those are cancelled when
-    /// their nodes return them.
+    /// Cancels a job's pending tasks, and recalls those that are placed but unstarted. The recalled
+    /// ones are cancelled once their nodes have returned them.
     pub(super) fn cancel_unstarted_tasks(&mut self, context: &mut Context, id: JobId) {
         let range = self.jobs[id].tasks.range();
         let is_pending = |phase: TaskPhase| phase.state().is_pending();
@@ -242,8 +244,9 @@ impl State {
         self.start_chain_task_timer(now_ms, id);
     }
 
-    /// Handles a task that has been at the front of its chain for the time that was planned for the
-    /// whole chain. The tasks behind it are recalled, so that they can start elsewhere.
+    /// Handles a task that has been at the front of its chain for `CHAIN_DURATION_MS`, which the
+    /// whole chain was expected to take. The tasks behind it are recalled, so that they can start
+    /// elsewhere.
     pub(super) fn on_chain_task_timer(&mut self, context: &mut Context, id: AllocationId) {
         let Some(allocation) = self.allocations.get(id) else { return };
         let since_ms = allocation.chain_front_since_ms.filter(|_| allocation.has_waiting_tasks());
@@ -300,6 +303,8 @@ impl State {
         }
     }
 
+    /// Queues unstarted tasks again. With `should_reuse_attempt`, their next attempt gets the same
+    /// number.
     fn requeue_unstarted_range(
         &mut self,
         context: &mut Context,

@@ -43,8 +43,8 @@ impl State {
         }
         let explains_stop = self.may_be_caused_by_node(allocation, node);
         let ends_attempt = was_running || explains_stop;
-        // Record the node as lost only in these cases: a node that was instructed to stop may
-        // merely report the cause of that stop.
+        // Otherwise the node is not recorded as lost: it was instructed to stop, and may merely be
+        // reporting the cause of that stop.
         if ends_attempt || cause == ExitCause::NodeLost {
             let lost_nodes = self.allocations[id].lost_nodes.get_or_insert_default();
             if !lost_nodes.contains(&node) {
@@ -60,8 +60,8 @@ impl State {
         ends_attempt
     }
 
-    /// Discards an attempt's failures on all nodes but `failed_node`: the other nodes were not at
-    /// fault.
+    /// Discards an attempt's recorded failures on all nodes but `failed_node`: the other nodes were
+    /// not at fault.
     fn clear_peer_failures(&mut self, id: AllocationId, failed_node: NodeId) {
         let allocation = &self.allocations[id];
         let Some((task, attempt)) = allocation.remaining_chain().tasks().next() else { return };
@@ -107,6 +107,7 @@ impl State {
         {
             return;
         }
+        // A task whose back-off ends more than `RETRY_CLAIM_MS` from now keeps no nodes.
         let earliest_start_at_ms = match job.tasks.get(task_index).map(|status| status.phase) {
             Some(TaskPhase::Queued) => now_ms,
             Some(TaskPhase::Backoff(at_ms)) if at_ms <= now_ms.saturating_add(RETRY_CLAIM_MS) => {
@@ -114,6 +115,7 @@ impl State {
             }
             Some(_) | None => return,
         };
+        // `sizing` holds the job's spares and elasticity. It applies to one group (role) of nodes.
         let sizing = job.compiled.sizing();
         let size_range = job.compiled.running_node_range(sizing.group_index.into());
         let spares: Vec<NodeId> = allocation.spares().iter().map(|spare| spare.node).collect();
@@ -134,7 +136,7 @@ impl State {
                         == (*node, task_index, attempt)
                 })
         };
-        let surviving_slot = |assignment: &Assignment| {
+        let group_and_surviving_node = |assignment: &Assignment| {
             (
                 assignment.group_index,
                 Some(assignment.node).filter(has_survived).filter(was_prepared),
@@ -144,7 +146,7 @@ impl State {
         let repair = Repair {
             allocation: id,
             cause,
-            assignments: allocation.assignments.iter().map(surviving_slot).collect(),
+            assignments: allocation.assignments.iter().map(group_and_surviving_node).collect(),
             spares,
             target_size,
             earliest_start_at_ms,
@@ -205,8 +207,8 @@ impl State {
 }
 
 impl Repair {
-    /// The outcome of this repair, which the new attempt keeps: the nodes of its `assignments` that
-    /// a resize has added.
+    /// The record of this repair that the new attempt keeps: which nodes of its `assignments` a
+    /// resize has added.
     pub(super) fn outcome_for_attempt(&self, assignments: &[Assignment]) -> RepairOutcome {
         let is_added = |assignment: &&Assignment| {
             self.cause == ExitCause::Resized

@@ -1,5 +1,7 @@
-//! Applies the reports of agents. They are ordered per node and may be repeated. Only the attempt
-//! that holds the resources is affected: a late report changes no task.
+//! Applies the reports of agents. Reports are ordered per node, and may be repeated. Only the
+//! attempt that holds the resources is affected: a late report changes no task.
+//!
+//! A task is **recalled** when it is taken back from its node before it starts.
 
 use super::Context;
 use super::repair::is_node_failure;
@@ -35,11 +37,12 @@ impl State {
         }
         for report in &node_report.reports {
             let node = &mut self.nodes[node_report.node];
-            // Accept no gap in the sequence, except after a restore. A report that was refused
-            // while the node was lost is sent again, so no other gap is legitimate.
+            // Accept a gap in the sequence only after a restore. A report that was refused while
+            // the node was `Lost` is sent again, so no other gap is legitimate.
             let is_next = report.sequence.0 == node.last_report_sequence.0.saturating_add(1);
-            let is_resync = node.may_skip_reports && report.sequence > node.last_report_sequence;
-            if is_next || is_resync {
+            let is_gap_after_restore =
+                node.may_skip_reports && report.sequence > node.last_report_sequence;
+            if is_next || is_gap_after_restore {
                 node.last_report_sequence = report.sequence;
                 node.may_skip_reports = false;
                 self.apply_report(context, node_report.node, report);
@@ -225,8 +228,8 @@ impl State {
             for exit in exits {
                 self.on_chain_tasks_exited(context, id, exit);
             }
-            let is_over = self.advance_or_end_chain(context, id);
-            if !is_over {
+            let has_chain_ended = self.advance_or_end_chain(context, id);
+            if !has_chain_ended {
                 self.restart_time_limit(context.now_ms, id);
             }
             return;
@@ -257,9 +260,10 @@ impl State {
         if decides_outcome || !exit.cause.is_success() {
             self.begin_stop(context, id, exit.cause);
         }
-        // During a stop, `exit.cause` is the stop's cause, so check the actual exit status. Ranks
-        // that exited successfully may have saved their part of the checkpoint, but no checkpoint
-        // can follow once a rank has failed or the rank that decides the outcome has exited.
+        // During a stop, `exit.cause` is the stop's cause, so check the actual exit status. Keep
+        // waiting for the checkpoint after a successful exit: those ranks may have saved their part
+        // of it. But no checkpoint can follow once a rank has failed, or the rank that decides the
+        // outcome has exited.
         if decides_outcome || !exit.overridden_status.unwrap_or(exit.cause).is_success() {
             self.end_checkpoint_wait(context, id);
         }
@@ -304,8 +308,8 @@ impl State {
         self.record_exit_on_node(context, node, job, &exit.link, cause);
     }
 
-    /// Concludes the attempts of some tasks of a chain. Tasks whose start was not reported pass
-    /// through `Running` first, unless they failed before starting or were stopped by request.
+    /// Ends the attempts of some tasks of a chain. Tasks whose start was not reported pass through
+    /// `Running` first, unless they failed before starting or were stopped by request.
     fn conclude_chain_tasks(
         &mut self,
         context: &mut Context,
@@ -395,21 +399,21 @@ impl State {
             new_len == allocation.ended_tasks
                 && (is_below_node_faults_level || new_len < allocation.startable_tasks)
         });
-        let concluded_count = u32::from(stop_cause.is_some());
+        let ended_count = u32::from(stop_cause.is_some());
         if let (Some(cause), Some((index, attempt))) = (stop_cause, recalled_tasks.tasks().next()) {
             let cause = self.allocations[id].task_exit_cause(index, cause);
             self.conclude_attempts(context, job, TaskRange::one(index), attempt, cause, id);
         }
         let never_started = true;
-        let returned_tasks = recalled_tasks.slice(concluded_count, recalled_count);
+        let returned_tasks = recalled_tasks.slice(ended_count, recalled_count);
         self.return_unstarted_tasks(context, id, &returned_tasks, never_started);
         let allocation = &mut self.allocations[id];
         allocation.chain_len = new_len;
         allocation.startable_tasks = allocation.startable_tasks.min(new_len);
-        let is_over = self.advance_or_end_chain(context, id);
+        let has_chain_ended = self.advance_or_end_chain(context, id);
         // Below the feature level `TASK_DEADLINES`, the time limit restarts here, even if that
-        // replaces the deadline for preparing.
-        if !is_over && self.feature_level < feature::TASK_DEADLINES {
+        // replaces the deadline by which the task must be prepared.
+        if !has_chain_ended && self.feature_level < feature::TASK_DEADLINES {
             self.restart_time_limit(context.now_ms, id);
         }
     }

@@ -16,9 +16,10 @@ use yard_common::id::LogIndex;
 const TIMER_POSTPONEMENT_MS: u64 = 60_000;
 
 impl State {
-    /// Applies a command like [`State::apply`], but catches a broken invariant and also returns its
-    /// panic message. The command is then retried with due timers postponed, and refused if it
-    /// fails again. This copies the data that the command changes.
+    /// Applies a command like [`State::apply`], but catches the panic of a broken invariant, and
+    /// returns its message next to the result. After such a panic, the command is retried with due
+    /// timers postponed, and refused if it fails again. To allow the rollback, the data that the
+    /// command changes is copied.
     pub fn apply_or_refuse(
         &mut self,
         index: LogIndex,
@@ -51,8 +52,8 @@ impl State {
         Ok(applied)
     }
 
-    /// Postpones the work that runs with every command: the due timers, and the hashing of the
-    /// current table for the consistency check.
+    /// Postpones the work that runs with every command: the due timers, and the consistency check's
+    /// incremental hashing, which skips the rest of the table that it is in.
     fn postpone_due_work(&mut self, now_ms: u64) {
         let now_ms = now_ms.max(self.now_ms());
         let due_timers: Vec<_> = std::iter::from_fn(|| self.timers.pop_due(now_ms)).collect();

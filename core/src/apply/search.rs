@@ -17,8 +17,8 @@ use yard_common::id::{JobId, TaskIndex, TaskRange, WorkspaceId};
 use yard_common::state::TaskState;
 
 impl State {
-    /// Validates a new search. If it extends an earlier search, numbers its tasks after those of
-    /// the earlier one, and adds the earlier one's memory size to its own.
+    /// Validates a new search. If it extends an earlier search, numbers its tasks after the earlier
+    /// one's, and adds the memory that the earlier trials occupy to `memory_bytes`.
     pub(super) fn validate_and_link_search(
         &self,
         workspace: WorkspaceId,
@@ -30,16 +30,17 @@ impl State {
         if let Some(id) = policy.extends {
             let earlier_job = self.jobs.get(id).filter(|job| job.workspace == workspace);
             let earlier_job = earlier_job.ok_or(Rejection::NotFound(Object::Job(id)))?;
-            let compatible_policy = earlier_job.compiled.search.as_ref().filter(|earlier_policy| {
-                earlier_job.state.is_terminal()
-                    && (&earlier_policy.parameter_names, &earlier_policy.objective)
-                        == (&policy.parameter_names, &policy.objective)
-            });
+            let compatible_earlier_policy =
+                earlier_job.compiled.search.as_ref().filter(|earlier_policy| {
+                    earlier_job.state.is_terminal()
+                        && (&earlier_policy.parameter_names, &earlier_policy.objective)
+                            == (&policy.parameter_names, &policy.objective)
+                });
             let mismatch_rejection =
                 || Rejection::invalid("search.extends", detail::search_differs(id));
-            policy.memory_bytes = policy
-                .memory_bytes
-                .saturating_add(compatible_policy.ok_or_else(mismatch_rejection)?.memory_bytes);
+            policy.memory_bytes = policy.memory_bytes.saturating_add(
+                compatible_earlier_policy.ok_or_else(mismatch_rejection)?.memory_bytes,
+            );
             array.tasks.first = earlier_job.tasks.range().end();
         }
         check_range("search.samples", array.tasks.end(), 1, SEARCH_TRIALS_MAX)?;
@@ -64,6 +65,7 @@ impl State {
         trial_parameters: &[SampledParameters],
     ) -> Result<Reply, Rejection> {
         let job = self.jobs.get(id).ok_or(Rejection::NotFound(Object::Job(id)))?;
+        // `draws` is the former name of this field. Rejections are hashed, so it must stay.
         check_range("draws", trial_parameters.len() as u64, 0, SEARCH_SAMPLES_MAX as u64)?;
         if job.revision != revision {
             return Err(Rejection::Changed(Object::Job(id)));
@@ -127,6 +129,7 @@ impl State {
             } else if let Some(allocation) =
                 job.tasks.get(task).and_then(|task_status| task_status.phase.allocation())
             {
+                // The new desired set carries the permit to continue.
                 self.bump_generations(context, allocation);
             } else {
                 self.queue_trials(context, id, range);
@@ -134,7 +137,8 @@ impl State {
         }
     }
 
-    /// Promotes trials in place of failed ones, and cancels those that can no longer run.
+    /// Promotes trials to the next rung where failed ones have freed a slot. Cancels the remaining
+    /// trials if the search is aborted or exhausted.
     pub(super) fn update_search(&mut self, context: &mut Context, id: JobId) {
         let Job { compiled, search, .. } = &mut self.jobs[id];
         let (Some(policy), Some(search)) = (&compiled.search, search) else { return };

@@ -19,7 +19,8 @@ use yard_common::id::{AllocationId, NodeId};
 use yard_common::state::NodeState;
 
 /// Removes the spares from a placement's assignments, and returns them. The spares are the last
-/// assignments of their group. During a repair, the gang uses up its spares before it shrinks.
+/// assignments of their group (the nodes of one role). During a repair, the gang uses up its spares
+/// before it shrinks.
 pub(super) fn split_spares(
     compiled: &CompiledJob,
     repair: Option<&Repair>,
@@ -89,8 +90,8 @@ impl State {
         }
         let new_spares =
             self.checked_assignments(context.now_ms, job, &job.compiled.shape, choices)?;
-        let added_tasks = 0;
-        self.checked_quota_usage(job, &new_spares, added_tasks)?;
+        let added_task_count = 0;
+        self.checked_quota_usage(job, &new_spares, added_task_count)?;
         self.allocate_spares(context, id, &new_spares);
         if self.allocations[id].spares().len() > sizing.spares as usize {
             self.begin_stop(context, id, ExitCause::Resized);
@@ -243,7 +244,7 @@ fn quota_usage_of(spare: &Spare) -> QuotaUsage {
     }
 }
 
-/// Removes the matching entries from a list that is `None` while it is empty.
+/// Removes the matching entries from a list. An empty list is stored as `None`.
 fn remove_matching<T>(list: &mut Option<Vec<T>>, should_remove: impl Fn(&T) -> bool) {
     let mut remaining_entries = list.take().unwrap_or_default();
     remaining_entries.retain(|entry| !should_remove(entry));

@@ -28,7 +28,7 @@ impl State {
         (!issuer.is_empty()).then_some(issuer)
     }
 
-    /// Whether a user is linked to an account of another issuer than the connected portal's.
+    /// Whether a user's linked account belongs to an issuer other than the connected portal's.
     #[must_use]
     pub fn has_other_issuer(&self, user: &Principal) -> bool {
         let Some(subject) = user.sso_subject() else { return false };
@@ -54,8 +54,8 @@ impl State {
     }
 
     /// Rejects a sign-in that matches an existing user by name only. Below the feature level
-    /// `BUDGETS`, which also introduced links by subject, apply accepts some of those sign-ins. So
-    /// a coordinator must run this check before it proposes one.
+    /// `BUDGETS`, which also introduced links by subject, `State::apply` accepts some of those
+    /// sign-ins. So a coordinator must run this check before it proposes a sign-in.
     ///
     /// # Errors
     /// If the name is taken, the subject is not linked, and the sign-in has no link token.
@@ -111,8 +111,9 @@ impl State {
             self.principals[id].sso = Some(sso_identity(subject, RoleSource::Groups));
             return Ok(Reply::Login(id));
         };
-        // A user who matches by name only is accepted if an admin enabled sign-on without a
-        // subject. This is reached only below `BUDGETS`, where the log can contain such sign-ins.
+        // A user who matches by name only is accepted if an admin enabled single sign-on for them
+        // without a subject. That happens only below `BUDGETS`, where the log can contain such
+        // sign-ins.
         let sso = self.principals[id].sso.as_ref();
         let Some(sso) = sso.filter(|sso| linked_user.is_some() || sso.subject.is_none()) else {
             return Err(Rejection::WrongState(Object::User(id), detail::sso_not_linked(name)));
@@ -120,7 +121,8 @@ impl State {
         self.sign_in_as(context, id, sso.role_source, sign_in)
     }
 
-    /// Signs in an existing user, and records the subject.
+    /// Signs in an existing user, and records the subject. If the user's roles come from the
+    /// identity provider's groups, also updates the roles.
     fn sign_in_as(
         &mut self,
         context: &mut Context,
@@ -141,7 +143,8 @@ impl State {
         Ok(Reply::Login(id))
     }
 
-    /// Enables single sign-on for a user, and keeps any linked subject. `None` disables it.
+    /// Enables single sign-on for a user, and keeps any linked subject. A `role_source` of `None`
+    /// disables single sign-on.
     pub(super) fn set_sso(
         &mut self,
         context: &mut Context,

@@ -15,8 +15,8 @@ use yard_common::id::AllocationId;
 use yard_common::limits::CHECKPOINT_WAIT_MS_MAX;
 use yard_common::state::AssignmentState;
 
-/// If a job reports checkpoints, its grace period gets at most the time until a kill deadline
-/// divided by this. The rest is left for the checkpoint.
+/// If a job reports checkpoints, its grace period is at most the time until the kill deadline
+/// divided by this number. The rest of that time is left for the checkpoint.
 const GRACE_DIVISOR: u64 = 4;
 
 /// Whether a stop is planned: the ranks are healthy, and the work resumes later.
@@ -75,8 +75,8 @@ impl State {
     ) {
         let allocation = &self.allocations[id];
         let Some(policy) = self.jobs[allocation.job].compiled.checkpoint else { return };
-        // A checkpoint was already requested before the time limit. So an attempt that timed out
-        // without ever reporting a checkpoint gets no extra time.
+        // The job has already received a checkpoint request before its time limit. So an attempt
+        // that timed out without ever reporting a checkpoint gets no extra time.
         let is_unresponsive =
             cause == ExitCause::TimedOut && allocation.has_checkpoint_reports.is_none();
         if !is_planned_stop(cause)
@@ -122,7 +122,8 @@ impl State {
         }
     }
 
-    /// Restarts the checkpoint wait, up to its maximum, after the job has reported progress.
+    /// Restarts the checkpoint wait, up to its maximum, after the job has reported that it is still
+    /// writing the checkpoint.
     pub(super) fn extend_checkpoint_wait(&mut self, context: &Context, id: AllocationId) {
         let allocation = &self.allocations[id];
         let policy = self.jobs[allocation.job].compiled.checkpoint;

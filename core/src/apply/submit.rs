@@ -1,4 +1,7 @@
 //! Submission of jobs, and replacement of jobs that have not started.
+//!
+//! In this file, a **shape** is a task's resource request (`TaskShape`), not a machine type. It
+//! consists of **groups** of nodes, one per role of the job.
 
 use super::Context;
 use super::validation::{check_duration_range, check_name, check_range, limit_reached};
@@ -98,7 +101,7 @@ impl State {
         }
     }
 
-    /// Replaces a job of which no task has started.
+    /// Replaces a job whose tasks have not started.
     pub(super) fn replace_job(
         &mut self,
         context: &mut Context,
@@ -143,7 +146,7 @@ impl State {
         job.blockers = blockers;
         job.compiled = Shared::from(compiled);
         job.spec = Shared::from(replacement.spec.clone());
-        // An attempt that was recalled before its start may have pinned a digest.
+        // An attempt that was taken back before its start may have pinned an image digest.
         job.image_pins = None;
         job.quota_bytes = job_bytes;
         job.revision += 1;
@@ -158,7 +161,8 @@ impl State {
         Ok(Reply::Job(id))
     }
 
-    /// The conditions that a new or replaced job must wait for before it may start.
+    /// The conditions that a new or replaced job must wait for before it may start. An
+    /// `earliest_start_at_ms` of 0 means that it does not wait for a time.
     fn initial_blockers(
         &self,
         context: &Context,
@@ -257,7 +261,7 @@ impl State {
         Ok(Some(id))
     }
 
-    /// Removes a job from its experiment, and removes the experiment with its last job.
+    /// Removes a job from its experiment. An experiment without jobs is removed too.
     pub(super) fn leave_experiment(&mut self, context: &mut Context, id: Option<ExperimentId>) {
         let Some(id) = id else { return };
         let experiment = &mut self.experiments[id];
@@ -345,8 +349,9 @@ impl State {
         check_range("roles", shape.groups.len() as u64, 1, limits::GROUPS_MAX as u64)?;
         check_range("nodes", shape.nodes_min(), 1, limits::GANG_NODES_MAX)?;
         check_range("place.labels", selector.labels.len() as u64, 0, limits::LABELS_MAX as u64)?;
-        let node_list_len_max = selector.exclude_nodes.len().max(selector.only_nodes.len()) as u64;
-        check_range("place.only_nodes", node_list_len_max, 0, limits::NODE_LIST_MAX as u64)?;
+        let longest_node_list_len =
+            selector.exclude_nodes.len().max(selector.only_nodes.len()) as u64;
+        check_range("place.only_nodes", longest_node_list_len, 0, limits::NODE_LIST_MAX as u64)?;
         if !selector.labels.is_sorted() {
             return Err(Rejection::invalid("place.labels", detail::labels_unsorted()));
         }
@@ -454,10 +459,10 @@ fn check_field_limits(level: FeatureLevel, submission: &JobSubmission) -> Result
     let compiled = &submission.compiled;
     check_range("any_of", compiled.other_shapes.len() as u64, 0, limits::GROUPS_MAX as u64)?;
     check_range("retry.on", compiled.retry.rules.len() as u64, 0, limits::RETRY_RULES_MAX as u64)?;
-    let retry_budgets =
+    let retry_limits =
         [compiled.retry.infra, compiled.retry.user, compiled.retry.preempted.unwrap_or(0)];
-    let largest_budget = retry_budgets.into_iter().max().unwrap_or(0);
-    check_range("retry", largest_budget, 0, limits::RETRIES_MAX)?;
+    let largest_retry_limit = retry_limits.into_iter().max().unwrap_or(0);
+    check_range("retry", largest_retry_limit, 0, limits::RETRIES_MAX)?;
     if let Some(sizing) = compiled.sizing {
         let group = compiled.shape.groups.get(usize::from(sizing.group_index));
         let group = group.ok_or_else(|| Rejection::invalid("spares", detail::no_such_role()))?;

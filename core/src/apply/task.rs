@@ -229,8 +229,8 @@ impl State {
         }
     }
 
-    /// Releases a finished job's quota and dependencies, and sets timers so that the jobs that
-    /// depend on it are checked again.
+    /// Records that a job has finished, releases its quota and dependencies, and sets timers so
+    /// that the jobs that depend on it are checked again.
     fn finish_job(&mut self, context: &mut Context, id: JobId) {
         let now_ms = context.now_ms;
         let finished_at = self.clock;

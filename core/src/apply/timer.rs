@@ -1,5 +1,5 @@
 //! Fires due timers. Timers run on cluster time, so those that stand for a wall-clock time are
-//! moved when the two clocks shift against each other.
+//! moved when the two clocks shift relative to each other.
 
 use super::Context;
 use crate::command::Stamp;
@@ -12,8 +12,8 @@ use yard_common::cause::PrepareStep;
 use yard_common::id::{AllocationId, JobId, NodeId};
 use yard_common::state::NodeState;
 
-/// The smallest shift of the wall clock against cluster time for which timers are moved. Smaller
-/// shifts are noise, since a leader reads its two clocks one after the other.
+/// The smallest shift of the wall clock relative to cluster time for which timers are moved.
+/// Smaller shifts are noise, since a leader reads its two clocks one after the other.
 const CLOCK_SHIFT_MIN_MS: u64 = 500;
 
 impl State {
@@ -49,9 +49,9 @@ impl State {
         }
     }
 
-    /// Recomputes reservation windows and `not_before` timers if the wall clock has shifted against
-    /// cluster time since `previous_stamp`. That happens after a period without a leader, under a
-    /// leader with a different clock, and when a clock is set.
+    /// Recomputes reservation windows and `not_before` timers if the wall clock has shifted
+    /// relative to cluster time since `previous_stamp`. That happens after a period without a
+    /// leader, under a leader with a different clock, and when a clock is set.
     pub(super) fn realign_wall_clock_timers(&mut self, context: &Context, previous_stamp: Stamp) {
         let elapsed_ms = |now_ms: u64, earlier_ms: u64| i128::from(now_ms) - i128::from(earlier_ms);
         let wall_elapsed_ms = elapsed_ms(self.clock.wall_ms, previous_stamp.wall_ms);
@@ -138,6 +138,7 @@ impl State {
             // Below the feature level `CAPABILITIES`, that deadline also stops the next task.
             return;
         }
+        // `Barrier` is the prepare step in which a node waits for the rest of its gang.
         let ready_timeout_cause = ExitCause::PrepareFailed(PrepareStep::Barrier);
         let cause = if has_task_started { ExitCause::TimedOut } else { ready_timeout_cause };
         self.begin_stop(context, id, cause);
@@ -170,8 +171,8 @@ impl State {
         }
     }
 
-    /// Recalls a node's unstarted tasks when its drain begins, and stops its attempts at the
-    /// drain's deadline.
+    /// When a node's drain begins, takes back its unstarted tasks. At the drain's deadline, stops
+    /// its attempts.
     fn on_drain_timer(&mut self, context: &mut Context, id: NodeId) {
         let Some(node) = self.nodes.get(id) else { return };
         let deadline_at_ms = node.drain.as_ref().and_then(|drain| drain.deadline_at_ms);

@@ -1,6 +1,6 @@
-//! Per-user quotas on coordinator memory. A new job is rejected if its owner's unfinished jobs
-//! would exceed a limit. Finished jobs are evicted from the state, first those of the owner whose
-//! jobs use the most memory.
+//! Quotas on unfinished jobs and on the coordinator memory that they use, and the eviction of
+//! finished jobs. A new job is rejected if it would exceed a quota. If finished jobs use too much
+//! memory, those of the owner who uses the most are evicted from the state first.
 
 use super::Context;
 use super::validation::limit_reached;
@@ -26,7 +26,7 @@ impl State {
     }
 
     /// The bytes that a new job counts toward its owner's quota: its job file and trials, and the
-    /// jobs that it depends on, which stay in the state as long as it does. `None` below the
+    /// jobs that it depends on, which cannot be evicted while it is unfinished. `None` below the
     /// feature level `USER_QUOTAS`.
     pub(super) fn quota_bytes_of(&self, submission: &JobSubmission) -> Option<u64> {
         let dependencies = submission
@@ -80,23 +80,25 @@ impl State {
                 |excess: QuotaExcess| Err(limit_reached(detail::unfinished_jobs(), excess.limit));
             return excess.map_or(Ok(()), reject);
         }
-        let charged_keys = replaced_job.map(|job| State::quota_subjects(job).keys());
+        let replaced_job_keys = replaced_job.map(|job| State::quota_subjects(job).keys());
         // A job that was submitted below `USER_QUOTAS` has no recorded size, but still uses memory.
         let replaced_bytes =
             replaced_job.map_or(0, |job| job.quota_bytes.unwrap_or_else(|| job.memory_bytes()));
         let job_bytes = requested_usage.job_bytes.saturating_sub(replaced_bytes);
         let usage_increase = QuotaUsage { job_bytes, ..QuotaUsage::default() };
-        let addition_for =
-            |is_charged: bool| if is_charged { &usage_increase } else { requested_usage };
+        let usage_to_add = |is_already_charged: bool| {
+            if is_already_charged { &usage_increase } else { requested_usage }
+        };
         let mut keys = quota_subjects.keys().into_iter();
         let excess = keys.find_map(|key| {
-            let is_charged =
-                charged_keys.as_ref().is_some_and(|charged_keys| charged_keys.contains(&key));
-            self.quota_table.excess_of(key, addition_for(is_charged))
+            let is_already_charged = replaced_job_keys
+                .as_ref()
+                .is_some_and(|replaced_job_keys| replaced_job_keys.contains(&key));
+            self.quota_table.excess_of(key, usage_to_add(is_already_charged))
         });
         let default_quota_excess = || {
             self.quota_table
-                .default_quota_excess(quota_subjects.owner, addition_for(replaced_job.is_some()))
+                .default_quota_excess(quota_subjects.owner, usage_to_add(replaced_job.is_some()))
         };
         match excess.or_else(default_quota_excess) {
             Some(excess) => Err(self.quota_rejection(&excess)),
@@ -114,10 +116,10 @@ impl State {
         };
         let kind_and_name = self.name_in_key(object);
         let (kind, name) = kind_and_name.split_once(' ').unwrap_or(("", &kind_and_name));
-        let size = Bytes(excess.limit);
+        let limit_bytes = Bytes(excess.limit);
         let problem = match (excess.resource, is_per_user) {
-            ("job_bytes", false) => detail::job_bytes_quota(kind, name, size),
-            ("job_bytes", true) => detail::job_bytes_quota_per_user(kind, name, size),
+            ("job_bytes", false) => detail::job_bytes_quota(kind, name, limit_bytes),
+            ("job_bytes", true) => detail::job_bytes_quota_per_user(kind, name, limit_bytes),
             (_, false) => detail::job_quota(kind, name),
             (_, true) => detail::job_quota_per_user(kind, name),
         };
@@ -129,7 +131,7 @@ impl State {
         self.dependents.range((id, JobId(0))..=(id, JobId(u64::MAX))).next().is_some()
     }
 
-    /// Adds a finished job to the list of evictable jobs, or removes it from the list while another
+    /// Updates whether a finished job is in the list of evictable jobs: it is, unless an unfinished
     /// job depends on it. Does nothing for an unfinished job.
     pub(super) fn update_evictable(&mut self, id: JobId) {
         let Some(job) = self.jobs.get(id).filter(|_| self.feature_level >= feature::USER_QUOTAS)
@@ -137,12 +139,12 @@ impl State {
             return;
         };
         let owner = job.owner;
-        let weight = job.retention_weight();
+        let retention_weight = job.retention_weight();
         let Some(finished_at) = job.finished_at else { return };
         if self.has_dependents(id) {
             self.evictable_jobs.remove(owner, finished_at.cluster_ms, id);
         } else {
-            self.evictable_jobs.insert(owner, finished_at.cluster_ms, id, weight);
+            self.evictable_jobs.insert(owner, finished_at.cluster_ms, id, retention_weight);
         }
     }
 
@@ -183,7 +185,7 @@ impl State {
         }
     }
 
-    /// Checks that a job can be removed now, and returns when it finished, in cluster time.
+    /// When a job finished, in cluster time, if it can be removed now.
     ///
     /// # Errors
     /// If the job is unknown or unfinished, or another job depends on it.

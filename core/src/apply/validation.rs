@@ -1,4 +1,5 @@
-//! Validation of command fields. Each rejection states the valid range or form.
+//! Validation of command fields. Each rejection carries a `Detail`, the description of its problem,
+//! which states the valid range or form.
 
 use crate::command::Rejection;
 use crate::detail::{self, Detail};
@@ -20,11 +21,12 @@ pub(super) fn check_capacity(
 }
 
 /// The rejection for a limit that would be exceeded.
-pub(super) fn limit_reached(problem: Detail, limit: u64) -> Rejection {
-    Rejection::LimitReached { detail: problem, limit }
+pub(super) fn limit_reached(detail: Detail, limit: u64) -> Rejection {
+    Rejection::LimitReached { detail, limit }
 }
 
-/// Checks that `min <= value <= max`.
+/// Checks that `min <= value <= max`. The bound `KeyPart` lets the rejection quote the three
+/// values.
 pub(super) fn check_range<T: Ord + detail::KeyPart>(
     field: &str,
     value: T,
@@ -58,8 +60,9 @@ pub(super) fn check_max_bytes(field: &str, text: &[u8], bytes_max: usize) -> Res
     Err(Rejection::invalid(field, detail::too_long(text.len(), bytes_max)))
 }
 
-/// Checks that a name is valid at a feature level. The rejection does not quote an invalid name,
-/// which may contain anything.
+/// Checks that a name is valid at a feature level. Underscores are allowed from the level
+/// `NODE_FAULTS` on, which also relaxed the rules for names. The rejection does not quote an
+/// invalid name, which may contain anything.
 pub(super) fn check_name(level: FeatureLevel, field: &str, name: &str) -> Result<(), Rejection> {
     if level < feature::NODE_FAULTS {
         return check_legacy_name(field, name);

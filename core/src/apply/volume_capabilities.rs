@@ -47,7 +47,8 @@ impl State {
                 changed_jobs.insert(id);
             }
         }
-        // An allocation must have the same shape as its job, so update the allocations too.
+        // An allocation must have the same resource request (`request_shape`) as its job, so update
+        // the allocations too.
         let affected_allocations = self
             .allocations
             .iter()

@@ -66,21 +66,22 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Updates the level of each budget, and enforces the exhausted ones. The caller must first
-    /// read the meters of all machines, so that the costs are current.
+    /// Updates the level of each budget, such as `Warning` or `Exhausted`, and enforces the
+    /// exhausted ones. The caller must first update the costs, by reading the meters of all
+    /// machines.
     pub(super) fn review_budgets(&mut self, context: &mut Context) {
         if self.spending.budgets.is_empty() {
             return;
         }
-        for (key, spending) in self.spent_by_budget(&self.spending.costs, context.wall_ms) {
+        for (key, spent) in self.spent_by_budget(&self.spending.costs, context.wall_ms) {
             let Some(budget) = self.spending.budgets.get(&key) else { continue };
-            let level = budget.settings.level_at(spending.cost_micros);
+            let level = budget.settings.level_at(spent.cost_micros);
             let stops_jobs = budget.settings.stops_jobs;
             if level != budget.level {
                 let change = BudgetChange {
                     key,
                     level,
-                    spent_micros: spending.cost_micros,
+                    spent_micros: spent.cost_micros,
                     limit_micros: budget.settings.limit_micros,
                 };
                 self.change_budget_level(context, change);
@@ -133,8 +134,8 @@ impl State {
         }
     }
 
-    /// Enforces an exhausted budget. With `stops_jobs`, requeues the attempts that spend it.
-    /// Otherwise only takes back the array tasks that wait behind another task in a chain.
+    /// Enforces an exhausted budget. With `stops_jobs`, requeues the attempts that are charged to
+    /// it. Otherwise only takes back the array tasks that wait behind another task in a chain.
     fn enforce_budget(&mut self, context: &mut Context, scope: BudgetScope, stops_jobs: bool) {
         for id in self.allocations_charged_to(scope) {
             if stops_jobs {

@@ -1,4 +1,7 @@
 //! A pool's record of failures: recent errors, back-offs of offerings, and the circuit breaker.
+//!
+//! A pool may have a **fallback** capacity type, such as on-demand VMs if spot VMs are unavailable.
+//! Its other offerings are the **primary** ones.
 
 use crate::apply::Context;
 use crate::feature;
@@ -31,6 +34,7 @@ impl State {
         id: MachineId,
         reason: &PhaseReason,
     ) {
+        // `KeptTooLong` means that the machine could not evacuate its data in time.
         if reason.is_involuntary()
             || matches!(reason, PhaseReason::OrderIncomplete | PhaseReason::KeptTooLong)
         {
@@ -77,7 +81,8 @@ impl State {
         let is_initial = machine.is_initial;
         let newest_order = OrderId(MachineId(self.last_machine_id));
         let pool = self.machine_pool_mut(id);
-        // An initial machine that could not be created must be ordered again.
+        // A machine of the pool's initial size (`--initial`) that could not be created must be
+        // ordered again.
         pool.initial_machines_remaining = (pool.initial_machines_remaining + u32::from(is_initial))
             .min(pool.settings.machines_max);
         let is_affected = |candidate: &Offering| match error.kind {
@@ -119,8 +124,9 @@ impl State {
 }
 
 impl ManagedPool {
-    /// Appends an error. It replaces a similar error of the same machine, or the oldest similar one
-    /// if there are enough of them, so that repeats do not displace other errors.
+    /// Appends an error, and removes an older one so that repeats do not displace other errors.
+    /// That is a similar error of the same machine; else the oldest similar error, if their limit
+    /// is reached; else the oldest error, if the list is full.
     fn add_error(&mut self, mut new_error: PoolError) {
         let is_similar = |old_error: &PoolError| {
             old_error.offering == new_error.offering
@@ -150,7 +156,8 @@ impl ManagedPool {
         self.errors.push(new_error);
     }
 
-    /// Whether an order was placed after the last back-off of an offering began.
+    /// Whether an order was placed after the last back-off of an offering began. True if the
+    /// offering has no back-off.
     fn was_ordered_after_backoff(&self, offering: &Offering, order: OrderId) -> bool {
         !self
             .backoffs
@@ -229,7 +236,8 @@ impl ManagedPool {
         }
     }
 
-    /// Records the time of a reboot or replacement, for the pool's repair rate limit.
+    /// Records the time at which a faulty machine is rebooted or replaced. A pool limits the rate
+    /// of these machine repairs.
     pub(super) fn record_repair(&mut self, now_ms: u64) {
         self.repair_times_ms.retain(|at_ms| now_ms < at_ms + POOL_REPAIR_RETENTION_MS);
         if self.repair_times_ms.len() >= POOL_REPAIRS_MAX {

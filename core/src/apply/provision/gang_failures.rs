@@ -17,7 +17,7 @@ use yard_common::id::{JobId, MachineId, PoolId};
 
 impl State {
     /// Records the failure of a machine that is about to be drained or deleted, if a gang was
-    /// waiting for it.
+    /// waiting for it and it has never run a job.
     pub(super) fn record_gang_failure(
         &mut self,
         context: &mut Context,
@@ -43,8 +43,8 @@ impl State {
     }
 
     /// Ends the pause of gangs that hit the cloud's quota, if this deleted machine had done work:
-    /// its deletion frees quota, so they may fit now. The extra try does not count toward a gang's
-    /// maximum number of pauses.
+    /// its deletion frees quota, so their machines may fit now. The pause that is cut short does
+    /// not count toward a gang's maximum number of pauses.
     pub(super) fn resume_gangs_paused_by_quota(&mut self, context: &Context, id: MachineId) {
         if self.machines[id].meter.as_ref().is_none_or(|meter| !meter.has_passed_probation) {
             return;
@@ -100,8 +100,8 @@ impl State {
         }
     }
 
-    /// Counts that a gang's healthy machines are released because their order is incomplete, once
-    /// per order. Pauses the gang's orders after too many releases.
+    /// Counts one release of a gang's healthy machines, which happens when the rest of their order
+    /// fails. Each order counts once. Pauses the gang's orders after too many releases.
     fn count_gang_release(&mut self, context: &mut Context, id: MachineId, job: JobId) {
         let machine = self.machines[id].clone();
         let newest_order = OrderId(MachineId(self.last_machine_id));
@@ -111,11 +111,11 @@ impl State {
         let failure_kind = provider_failure_kind(&gang.reason);
         // Do not count a cloud's lack of capacity: it may fail all VMs of an order one by one, but
         // that costs nothing, and users may wait for capacity for days.
-        let was_free_of_cost = failure_kind.is_some_and(|kind| kind != ProviderFailureKind::Quota)
+        let was_never_billed = failure_kind.is_some_and(|kind| kind != ProviderFailureKind::Quota)
             && machine.node.is_none();
         let is_already_counted =
             gang.last_counted_order.is_some_and(|counted_order| machine.order <= counted_order);
-        if was_free_of_cost || is_already_counted || mutant!("waste_ignored") {
+        if was_never_billed || is_already_counted || mutant!("waste_ignored") {
             return;
         }
         gang.last_counted_order = Some(newest_order);
@@ -148,7 +148,7 @@ fn immediate_retries_max(
     settings: &ProvisioningSettings,
     failure_kind: Option<ProviderFailureKind>,
 ) -> u32 {
-    let choice_count = match failure_kind {
+    let alternative_count = match failure_kind {
         None => 0,
         // A quota applies to all zones, so count only the other shapes and capacity types.
         Some(ProviderFailureKind::Quota) => {
@@ -161,5 +161,5 @@ fn immediate_retries_max(
             | ProviderFailureKind::Transient,
         ) => settings.offerings().count(),
     };
-    u32::try_from(choice_count).unwrap_or(u32::MAX).min(EARLY_LOSSES_MAX)
+    u32::try_from(alternative_count).unwrap_or(u32::MAX).min(EARLY_LOSSES_MAX)
 }

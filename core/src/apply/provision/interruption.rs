@@ -18,9 +18,9 @@ use yard_common::id::{AllocationId, JobId, MachineId, TaskRange};
 use yard_common::state::NodeState;
 
 impl State {
-    /// Cancels tasks that were stopped by a machine's drain with `RunningJobs::Terminate`. Returns
-    /// their final cause: `Cancelled` in that case, and otherwise `cause`. They were stopped as
-    /// `Drained`, since a cancel would not have waited for a checkpoint.
+    /// If tasks were stopped by a machine's drain with `RunningJobs::Terminate`, records their
+    /// cancellation and returns `Cancelled`. Otherwise returns `cause`. Such tasks are first
+    /// stopped as `Drained`, since a cancel would not wait for a checkpoint.
     pub(in crate::apply) fn cancel_if_drain_terminates(
         &mut self,
         allocation: AllocationId,
@@ -86,6 +86,7 @@ impl State {
                 lost_spot_machine = lost_spot_machine.or(Some(id));
             }
         }
+        // `infra` is the number of retries after infrastructure faults: used, and allowed.
         let has_exceeded_retries = retry_counts.infra > self.jobs[job].compiled.retry.infra;
         let Some(id) = lost_spot_machine.filter(|_| !is_planned && !has_exceeded_retries) else {
             return false;
@@ -95,7 +96,8 @@ impl State {
     }
 
     /// Resolves the provisionally free retries of a lost machine. With `should_charge`, the machine
-    /// was not reclaimed, and each of those tasks is charged a retry.
+    /// was not reclaimed, and each of those tasks is charged a retry. Otherwise the retries stay
+    /// free.
     pub(super) fn resolve_provisional_retries(
         &mut self,
         context: &mut Context,

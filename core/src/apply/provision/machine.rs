@@ -11,7 +11,8 @@ use crate::state::{State, Timer};
 use yard_common::id::{MachineId, NodeId};
 use yard_common::state::NodeState;
 
-/// The minimum by which a restore advances a machine's evacuation number.
+/// The minimum by which a restore advances a machine's evacuation number, the sequence number of
+/// its requests to evacuate.
 const RESTORE_SKIPPED_EVACUATIONS_MIN: u32 = 1 << 16;
 
 impl State {
@@ -89,6 +90,8 @@ impl State {
         Ok(Reply::Done)
     }
 
+    /// Begins a machine's deletion, which its provider carries out. Unless `is_forced`, the machine
+    /// must be safe to delete.
     pub(super) fn delete_machine(
         &mut self,
         context: &mut Context,
@@ -189,6 +192,7 @@ impl State {
         }
     }
 
+    /// Requests a reboot of a machine, which its provider carries out.
     pub(super) fn reboot_machine(
         &mut self,
         context: &mut Context,
@@ -215,7 +219,7 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Links a machine to the node that its agent has joined as.
+    /// Links a machine to the node that its agent has just registered.
     pub(in crate::apply) fn link_machine(
         &mut self,
         context: &mut Context,
@@ -248,9 +252,9 @@ impl State {
         }
     }
 
-    /// Advances the evacuation number of each machine after a restore. An agent may hold the result
-    /// of an evacuation that began after the backup. That result must match no later evacuation:
-    /// the node may have new outputs by then.
+    /// Advances the evacuation number of each machine after a restore. An agent may still have the
+    /// result of an evacuation that began after the backup. That result must not be mistaken for
+    /// the result of a later evacuation: the node may have new outputs by then.
     pub(in crate::apply) fn skip_evacuation_numbers(&mut self) {
         let live_machines: Vec<_> =
             self.machine_index.live.iter().map(|((_, id), ())| *id).collect();
@@ -276,8 +280,8 @@ impl State {
         machine
     }
 
-    /// Records why a machine stops counting toward its pool's size, before a replacement is
-    /// ordered.
+    /// Updates the pool's early losses and gang failures for a machine that stops counting toward
+    /// its size. This must happen before a replacement is ordered.
     fn record_machine_departure(
         &mut self,
         context: &mut Context,
@@ -288,8 +292,8 @@ impl State {
         self.record_gang_failure(context, id, reason);
     }
 
-    /// Counts a drain, reboot or deletion toward the pool's repair rate limit, if the leader
-    /// initiated it because of a fault.
+    /// Counts a drain, reboot or deletion toward the pool's rate limit for repairs of machines, if
+    /// the leader initiated it because of a fault.
     fn count_machine_repair(&mut self, context: &Context, id: MachineId, reason: &PhaseReason) {
         if context.actor == Actor::Leader && reason.is_machine_fault() {
             self.machine_pool_mut(id).record_repair(context.now_ms);

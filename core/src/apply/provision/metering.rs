@@ -2,7 +2,8 @@
 //!
 //! A machine's **meter** holds its cost so far, its activity, and its **payers**: the workspaces
 //! that are charged for it. Reading a meter adds the time since the last reading to the cost table.
-//! That happens whenever the activity or the payers change, and at each review.
+//! That happens whenever the activity or the payers change, and at each review. A **live** machine
+//! is one whose deletion the provider has not confirmed.
 
 use crate::apply::Context;
 use crate::command::Stamp;
@@ -17,7 +18,8 @@ use yard_common::id::{MachineId, PoolId, WorkspaceId};
 /// The wall clocks of two leaders may differ by this much before the difference counts as an
 /// outage.
 const CLOCK_SKEW_MS_MAX: u64 = 1_000;
-/// The minimum interval between reviews, per live machine. Limits the CPU time of reviews.
+/// The interval between reviews is at least this long per live machine, which limits their CPU
+/// time.
 const REVIEW_MS_PER_MACHINE: u64 = 5;
 
 impl State {
@@ -77,7 +79,8 @@ impl State {
         meter.deleted_wall_ms = deleted_wall_ms;
     }
 
-    /// Reads all meters, and then checks budgets and waste.
+    /// Reads all meters, enforces the budgets, and checks the pools for waste (spending that gets
+    /// no work done). Then schedules the next review.
     pub(in crate::apply) fn review_spending(&mut self, context: &mut Context) {
         let is_review_scheduled = self.spending.next_review_at_ms.is_some();
         let last_review_at_ms =
@@ -138,6 +141,7 @@ impl State {
         self.machine_index.live.iter().map(|((_, id), ())| *id).collect()
     }
 
+    /// Reads a machine's meter: charges the time since its last reading.
     fn read_meter(&mut self, context: &Context, id: MachineId) {
         self.read_meter_until(id, context.now_ms, context.wall_ms);
     }
@@ -152,7 +156,8 @@ impl State {
         self.charge_machine_time(id, elapsed_ms, wall_ms, is_outage);
     }
 
-    /// Adds the `duration_ms` that end at `end_wall_ms` to a machine's meter and to the cost table.
+    /// Adds a period of `duration_ms`, which ends at `end_wall_ms`, to a machine's meter and to the
+    /// cost table.
     fn charge_machine_time(
         &mut self,
         id: MachineId,
@@ -170,9 +175,9 @@ impl State {
         self.machines[id].meter = Some(meter);
     }
 
-    /// The workspaces that pay for a machine: those that use it, or else those that ordered it or
-    /// used it last. The latter pay only until the pool's idle timeout; after that, no workspace
-    /// pays.
+    /// The workspaces that pay for a machine: those that use it now. If none does, the workspaces
+    /// that ordered it or used it last keep paying until the pool's idle timeout; after that, no
+    /// workspace pays.
     fn payers_of(&self, machine: &Machine, meter: &Meter, now_ms: u64) -> Vec<Payer> {
         let node = machine.node.and_then(|id| self.nodes.get(id));
         let current_payers =

@@ -104,7 +104,8 @@ impl State {
         &mut self.machines[id]
     }
 
-    /// The pool of a live machine. It exists, since a pool with live machines cannot be removed.
+    /// The pool of a machine that is not deleted. The pool exists, since it cannot be removed while
+    /// it has such machines.
     fn machine_pool_mut(&mut self, id: MachineId) -> &mut ManagedPool {
         let pool: PoolId = self.machines[id].pool;
         &mut self.managed_pools[pool]

@@ -1,4 +1,5 @@
-//! Keeps a machine's record, and the measurement of its shape, in sync with its node.
+//! Keeps a machine's record in sync with its node. Also **measures** shapes: records the resources
+//! that a real machine of the shape reports, which replace the provider's description.
 
 use crate::apply::Context;
 use crate::command::Object;
@@ -47,7 +48,7 @@ impl State {
         self.prune_machines(context.now_ms);
     }
 
-    /// Updates when a machine became ready, and whether it is healthy, from its node.
+    /// Updates a machine's ready time and health from its node.
     fn sync_machine_health(&mut self, context: &mut Context, id: MachineId, node: NodeId) {
         if self.nodes[node].state == NodeState::Up {
             // The node is reachable, so any earlier loss was not a reclaim, and its retries are
@@ -98,14 +99,15 @@ impl State {
             })
     }
 
-    /// The index of a machine's shape in its pool, if the pool would still order a machine like it.
+    /// The index of a machine's shape in its pool, if the machine is representative: the pool would
+    /// still order one like it.
     fn representative_shape_index(&self, id: MachineId) -> Option<usize> {
         let machine = &self.machines[id];
         let pool = &self.managed_pools[machine.pool];
         pool.shape_index(&machine.offering.shape).filter(|_| pool.is_representative(id, machine))
     }
 
-    /// Updates since when a machine is busy or idle, from its node.
+    /// Updates a machine's busy and idle times from its node.
     fn sync_machine_load(&mut self, context: &mut Context, id: MachineId, node: NodeId) {
         let machine = &self.machines[id];
         let now_ms = context.now_ms;
@@ -144,7 +146,7 @@ impl State {
         let pool = &self.managed_pools[machine.pool];
         let old_info = &pool.shape_infos[shape_index];
         let new_resources = MachineResources::from_inventory(&node.inventory);
-        let expected_gpus = pool
+        let expected_gpu_count = pool
             .estimated_resources(&machine.offering.shape)
             .map_or(0, |estimate| estimate.gpu_count);
         let has_same_gpu_count = old_info
@@ -155,11 +157,12 @@ impl State {
         let unconfirmed_measurement = if has_same_gpu_count {
             old_info.unconfirmed_measurement.filter(|(measured_machine, _)| *measured_machine == id)
         } else {
-            (new_resources.gpu_count < expected_gpus)
+            (new_resources.gpu_count < expected_gpu_count)
                 .then(|| (id, context.now_plus_ms(UNCONFIRMED_SHAPE_RETENTION_MS)))
         };
         let is_unchanged = old_info.measured_resources.as_ref() == Some(&new_resources);
-        // The source is the newest machine that has these resources.
+        // Keep the recorded source of the measurement, unless the resources changed or this machine
+        // is newer.
         let old_source =
             old_info.measurement_source.clone().filter(|source| is_unchanged && source.id >= id);
         let should_record_source = self.feature_level >= feature::BUDGETS;
@@ -180,9 +183,9 @@ impl State {
             self.timers.set(until_ms, Timer::ShapeMeasurement(pool_id));
         }
         self.managed_pools[pool_id].shape_infos[shape_index] = new_info;
-        // Recompute the sizes only if the resources changed. Recomputing visits every node of the
-        // pool, and this code runs for every new machine, since each becomes the measurement's
-        // source.
+        // Recompute the pool's node sizes only if the resources changed. That visits every node of
+        // the pool, and this line is reached for every new machine, since each becomes the
+        // measurement's source.
         if !is_unchanged || self.feature_level < feature::BUDGETS {
             self.recompute_pool_sizes(pool_id);
         }

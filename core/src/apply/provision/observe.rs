@@ -1,5 +1,6 @@
 //! Observations: a provider's reports about VMs and shapes. They arrive late, repeatedly and from
-//! several instances, so each takes effect only in the machine phases in which it adds information.
+//! several instances of the service, so each takes effect only in the machine phases in which it
+//! adds information.
 
 use super::validation::{check_resources, truncate_to_head, truncate_to_tail, truncated_error};
 use crate::apply::Context;
@@ -24,13 +25,13 @@ impl State {
         let service = context.require_user()?;
         check_range("observations", observations.len(), 0, OBSERVATIONS_MAX)?;
         // Unknown names and deleted machines are ignored.
-        let observed_machine = |state: &State, observation: &Observation| {
+        let machine_id_of = |state: &State, observation: &Observation| {
             let named_machine = state.machine_named(observation.machine_name()?);
             named_machine.filter(|(_, machine)| machine.is_live()).map(|(id, _)| id)
         };
-        let mut observed_machines =
-            observations.iter().filter_map(|observation| observed_machine(self, observation));
-        if let Some(id) = observed_machines.find(|id| self.machines[*id].provider != service) {
+        let mut machine_ids =
+            observations.iter().filter_map(|observation| machine_id_of(self, observation));
+        if let Some(id) = machine_ids.find(|id| self.machines[*id].provider != service) {
             let problem = detail::needs_provider_of(&self.machines[id].name);
             return Err(Rejection::NotAllowed(problem));
         }
@@ -39,7 +40,7 @@ impl State {
                 self.observe_shape(context, service, shape, result);
             } else if let Observation::UnknownVms(names) = observation {
                 self.observe_unknown_vms(context, service, names);
-            } else if let Some(id) = observed_machine(self, observation) {
+            } else if let Some(id) = machine_id_of(self, observation) {
                 self.observe_machine(context, id, observation);
             }
         }

@@ -32,8 +32,8 @@ impl State {
             return Err(Rejection::NotFound(Object::Service(settings.provider)));
         }
         let existing_id = self.pools.find(name);
-        // Allow an `initial_count` above `machines_max` if it equals the count that is still
-        // pending: a command that only lowers `machines_max` repeats that count.
+        // Allow an `initial_count` above `machines_max` if it equals the number of initial machines
+        // that are not ordered yet: a command that only lowers `machines_max` repeats that number.
         let pending_initial_count = existing_id
             .and_then(|id| self.managed_pools.get(&id))
             .map(|old_pool| old_pool.initial_machines_remaining);
@@ -85,8 +85,9 @@ impl State {
         Ok(reply)
     }
 
-    /// Discards the measurements of a pool's shapes. Only machines that are ordered later are
-    /// measured: the existing ones may come from a VM image that has since been fixed.
+    /// Discards the measurements of a pool's shapes: the resources that its machines have reported.
+    /// Only machines that are ordered later are measured again, since the existing ones may come
+    /// from a VM image that has since been fixed.
     pub(super) fn reset_measurements(&mut self, context: &mut Context, pool_name: &str) {
         let id = self.pools.find(pool_name).expect("the pool was just configured");
         self.managed_pools[id].measure_after_machine = Some(MachineId(self.last_machine_id));
@@ -165,7 +166,10 @@ impl State {
             self.machine_index.live.insert((order.pool, id), ());
             context.emit_changed(Object::Machine(id));
         }
+        // `waste` counts spending that gets no work done. Below the feature level `BUDGETS` it is
+        // `None`.
         if let Some(waste) = &mut self.managed_pools[order.pool].waste {
+            // At least 1, because 0 means that the pool has had no activity.
             waste.last_active_at_ms = context.now_ms.max(1);
             self.schedule_spending_review(context);
         }
@@ -173,8 +177,9 @@ impl State {
     }
 }
 
-/// The part of a shape's information that remains valid under new settings. A measurement is kept
-/// unless there is a reason to doubt it, so that resizing a pool does not change `auto` amounts.
+/// The part of a shape's information that remains valid under new settings. The resources measured
+/// on a real machine are kept unless there is a reason to doubt them, so that resizing a pool does
+/// not change the CPU and memory of jobs that request `auto`.
 fn retained_shape_info(
     old_pool: &ManagedPool,
     new_settings: &ProvisioningSettings,
@@ -260,6 +265,7 @@ fn new_machine(
         last_drain_policy: None,
         is_initial: pool.initial_machines_remaining > 0,
         tasks_with_free_retry: Vec::new(),
+        // Machines are metered from the feature level `BUDGETS` on, when pools also count `waste`.
         meter: pool.waste.is_some().then(new_meter),
         deletion_postponed_since_ms: None,
     }

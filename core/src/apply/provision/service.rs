@@ -40,7 +40,8 @@ impl State {
         Ok(Reply::Created(Object::Service(id)))
     }
 
-    /// Removes a service, and frees its name. Certificates refer to its id, which is never reused.
+    /// Removes a service, and frees its name. Its certificates become useless: they refer to its
+    /// id, which is never reused.
     pub(super) fn remove_service(
         &mut self,
         context: &mut Context,

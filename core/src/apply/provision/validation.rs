@@ -81,12 +81,11 @@ fn check_identifier(field: &str, text: &str, bytes_max: usize) -> Result<(), Rej
 }
 
 pub(super) fn check_resources(resources: &MachineResources) -> Result<(), Rejection> {
-    let MachineResources { amounts, gpu_count: gpus, gpu_model, labels, capabilities, .. } =
-        resources;
+    let MachineResources { amounts, gpu_count, gpu_model, labels, capabilities, .. } = resources;
     check_range("cpu_milli", amounts.cpu_milli, 1, NODE_CPU_MILLI_MAX)?;
     check_range("memory_bytes", amounts.memory_bytes, 1, NODE_BYTES_MAX)?;
     check_range("disk_bytes", amounts.disk_bytes, 0, NODE_BYTES_MAX)?;
-    check_range("gpus", usize::from(*gpus), 0, NODE_DEVICES_MAX)?;
+    check_range("gpus", usize::from(*gpu_count), 0, NODE_DEVICES_MAX)?;
     check_max_bytes("gpu_model", gpu_model.as_bytes(), LABEL_BYTES_MAX)?;
     if labels.len() > LABELS_MAX || !labels.is_sorted_by(|(key, _), (next_key, _)| key < next_key) {
         return Err(Rejection::invalid("labels", detail::invalid_labels(LABELS_MAX)));

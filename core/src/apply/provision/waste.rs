@@ -1,11 +1,16 @@
 //! Counts a pool's **waste**, its spending that gets no work done, and opens its circuit breaker.
 //!
-//! A new machine is on **probation** until it does work: an attempt on it finishes or saves a
-//! checkpoint, or for [`PROBATION_MS`] it runs jobs or is one of the pool's minimum machines. The
-//! pool's waste is cleared when a probation ends. Healthy machines that only wait, and old machines
-//! that work, do not clear it: they would hide a loop of failing orders. Early losses are cleared
-//! only by a **survivor**: a newer machine that has done work, and then lasts for [`PROBATION_MS`]
-//! or until the pool no longer needs it.
+//! A new machine is on **probation** until it has done work, which means one of:
+//!
+//! - An attempt on it finishes or saves a checkpoint.
+//! - It runs jobs for [`PROBATION_MS`].
+//! - It stays ready for that long as one of the pool's minimum machines.
+//!
+//! The pool's waste is cleared when a probation ends. Healthy machines that only wait, and old
+//! machines that work, do not clear it: they would hide a loop of failing orders.
+//!
+//! Early losses are cleared only by a **survivor**: a newer machine that has done work, and that
+//! lasts for [`PROBATION_MS`] or until the pool no longer needs it.
 
 use super::failures::exponential_backoff_ms;
 use crate::apply::Context;
@@ -24,8 +29,9 @@ use std::collections::BTreeSet;
 use yard_common::id::{AllocationId, MachineId, NodeId, PoolId};
 use yard_common::state::{AssignmentState, NodeState};
 
-/// After this many early losses, a pool with a fallback capacity type tries that next, even if it
-/// has further shapes and zones. Otherwise its circuit breaker would open first.
+/// After this many early losses, a pool with a fallback capacity type (such as on-demand instead of
+/// spot) tries that next, even if it has further shapes and zones. Otherwise its circuit breaker
+/// would open first.
 const LOSSES_BEFORE_FALLBACK: u32 = EARLY_LOSSES_MAX - 2;
 
 /// The activity of a pool's machines at a review of spending.
@@ -134,24 +140,24 @@ impl State {
         }
     }
 
-    /// Ends probations, and counts the time in which pools paid for machines and ran no job. That
-    /// count limits every kind of waste that no more specific rule catches.
+    /// Ends probations, and counts the time in which pools paid for machines and ran no job. The
+    /// limit on that time catches every kind of waste that no more specific rule covers.
     pub(super) fn review_waste(&mut self, context: &mut Context, elapsed_ms: u64) {
-        let file_servers: Vec<NodeId> = exports_by_node(self).into_keys().collect();
+        let file_server_nodes: Vec<NodeId> = exports_by_node(self).into_keys().collect();
         let pools: Vec<PoolId> = self.managed_pools.iter().map(|(id, _)| *id).collect();
         for id in pools {
             self.forget_finished_gangs(id);
-            let activity = self.pool_activity(id, &file_servers, context.now_ms);
+            let activity = self.pool_activity(id, &file_server_nodes, context.now_ms);
             let settings = &self.managed_pools[id].settings;
             let is_within_min = activity.idle_machines.len() <= settings.machines_min as usize;
-            // Time without an active provider is not counted: nothing can be deleted then, and that
-            // has an alarm of its own.
+            // Time without an active provider is not counted: no machine can be deleted then, and a
+            // missing provider raises its own alarm.
             let has_provider = self.services[settings.provider].active_instance.is_some();
             if activity.runs_long_job {
                 self.record_running_job(context, id);
             }
-            // Machines of a failed gang order that stay for the pool's minimum must not clear that
-            // failure.
+            // If a gang's order has failed, its healthy machines may stay as the pool's minimum.
+            // Their probation must not end, since that would clear the gang's failure.
             let has_failed_gang = self.waiting_failed_gangs(id).next().is_some();
             let machines_kept_for_minimum = activity.idle_machines.iter().filter(|machine| {
                 is_within_min && !has_failed_gang && activity.long_ready_machines.contains(machine)
@@ -251,9 +257,9 @@ impl State {
         let Some(waste) = pool.waste.as_ref().filter(|waste| waste.last_active_at_ms > 0) else {
             return;
         };
-        let gang_pause_ends_ms = waste.failed_gangs.iter().map(|gang| gang.paused_until_ms);
-        let inactive_since_ms =
-            gang_pause_ends_ms.fold(waste.last_active_at_ms.max(pool.paused_until_ms), u64::max);
+        let gang_pause_end_times_ms = waste.failed_gangs.iter().map(|gang| gang.paused_until_ms);
+        let inactive_since_ms = gang_pause_end_times_ms
+            .fold(waste.last_active_at_ms.max(pool.paused_until_ms), u64::max);
         if !pool.is_paused_until_reset() && inactive_since_ms + WASTE_RETENTION_MS <= context.now_ms
         {
             self.clear_waste(context, id);
@@ -291,8 +297,8 @@ impl State {
         }
     }
 
-    /// Clears a pool's early losses, if this surviving machine has done work and was ordered after
-    /// the last of them.
+    /// Clears a pool's waste, including its early losses, if this machine has done work and was
+    /// ordered after the last of those losses.
     fn clear_waste_if_survivor(&mut self, context: &mut Context, id: MachineId) {
         let machine = &self.machines[id];
         let has_worked = machine.meter.as_ref().is_some_and(|meter| meter.has_passed_probation);
@@ -317,8 +323,8 @@ impl State {
 }
 
 impl ManagedPool {
-    /// Pauses all orders, for twice as long as the last time. Does nothing if they are already
-    /// paused.
+    /// Opens the circuit breaker: pauses all orders, for twice as long as the previous pause. Does
+    /// nothing if they are already paused.
     fn open_breaker(&mut self, cause: WasteCause, now_ms: u64) {
         let is_open = self.is_paused(now_ms);
         let Some(waste) = self.waste.as_mut().filter(|_| !is_open) else { return };
@@ -328,8 +334,8 @@ impl ManagedPool {
         waste.alarm = Some(cause);
     }
 
-    /// Makes an offering a last resort until `OFFERING_AVOIDANCE_MS` after `avoid_from_ms`. That
-    /// time also applies to the offerings that are already avoided.
+    /// Makes an offering a last resort until `avoid_from_ms + OFFERING_AVOIDANCE_MS`. The offerings
+    /// that are already avoided are then avoided for as long.
     pub(super) fn avoid_offering(&mut self, offering: &Offering, avoid_from_ms: u64) {
         let is_offered = self.settings.offerings().any(|candidate| candidate == *offering);
         let Some(waste) = self.waste.as_mut().filter(|_| is_offered) else { return };
@@ -340,8 +346,8 @@ impl ManagedPool {
     }
 }
 
-/// Whether a machine was reclaimed, was stopped or broke soon after its boot. Machines that never
-/// became ready by their own fault count as failures instead.
+/// Whether a machine was reclaimed, was stopped or broke soon after its boot. A machine that broke
+/// before it became ready counts as a failure instead.
 fn is_early_loss(machine: &Machine, reason: &PhaseReason, now_ms: u64) -> bool {
     let is_lost = match reason {
         PhaseReason::Reclaimed | PhaseReason::Stopped => true,

@@ -1,6 +1,7 @@
-//! Applies the commands by which workspaces share a cluster: scheduler settings, fair-share
-//! accounts, and the stop of attempts with idle GPUs. Also switches a job between its alternative
-//! shapes (`any_of`).
+//! Applies the commands that divide a cluster among workspaces: scheduler settings, entitlements (a
+//! workspace's fair-share weight and guaranteed quota), and the stop of attempts with idle GPUs.
+//! Also keeps the fair-share accounts, and switches a job between its alternative resource requests
+//! (`any_of`), which this file calls **shapes**.
 
 mod preemption;
 mod reservation;
@@ -83,10 +84,10 @@ impl State {
             DURATION_MS_MAX,
         )?;
         check_range("topology levels", settings.topology_labels.len(), 0, TOPOLOGY_LEVELS_MAX)?;
-        for level in &settings.topology_labels {
-            check_range("length of a topology level", level.len(), 1, LABEL_BYTES_MAX)?;
+        for topology_label in &settings.topology_labels {
+            check_range("length of a topology level", topology_label.len(), 1, LABEL_BYTES_MAX)?;
         }
-        // The time until now still decays at the old rate, so update all accounts before the
+        // Usage until now must decay at the old rate, so bring all accounts up to date before the
         // change.
         let old_half_life_ms = self.sharing.settings.half_life_ms;
         for (key, account) in self.sharing.accounts.clone().iter() {
@@ -170,7 +171,8 @@ impl State {
         }
     }
 
-    /// Records that a job has started through aging, which restarts the aging period of its owner.
+    /// Records that a job has started ahead of others because it had waited long (aging). This
+    /// restarts the aging period of its owner.
     pub(super) fn record_aging_promotion(&mut self, id: JobId) {
         let job = &self.jobs[id];
         let now_ms = self.now_ms();
@@ -197,7 +199,7 @@ impl State {
     }
 
     /// A copy of the state in which jobs have switched shapes. Each choice is a job, and the index
-    /// of its new shape in its order of preference.
+    /// of its new shape in its `any_of` list.
     #[must_use]
     pub fn copy_with_switched_shapes(&self, choices: &[(JobId, u8)]) -> State {
         let mut copy = self.clone();
@@ -207,8 +209,7 @@ impl State {
         copy
     }
 
-    /// Switches a job to the shape at `shape_index` in its order of preference, if the job may
-    /// switch.
+    /// Switches a job to the shape at `shape_index` in its `any_of` list, if the job may switch.
     pub(super) fn switch_shape(&mut self, id: JobId, shape_index: u8) {
         let job = self.jobs.get(id).filter(|_| self.may_switch_shape(id));
         let Some(compiled) = job.and_then(|job| job.compiled.with_alternative(shape_index)) else {

@@ -45,15 +45,15 @@ impl State {
         preemption: &Preemption,
     ) -> bool {
         let Some(job) = self.jobs.get(preemption.job) else { return false };
-        let shape = &job.compiled.shape;
+        let task_shape = &job.compiled.shape;
         let job_profile = job.preemption_profile();
         // The resources that the job's workspace would hold once the task has started.
         let mut workspace_total = self.quota_table.get(QuotaKey::Workspace(job.workspace));
         for assignment in &preemption.assignments {
             let Some(node) = self.nodes.get(assignment.node) else { return false };
             let group_index = usize::from(assignment.group_index);
-            let Some(group) = shape.groups.get(group_index) else { return false };
-            let demand = Demand::for_group(shape, group, &self.pools[node.pool]);
+            let Some(group) = task_shape.groups.get(group_index) else { return false };
+            let demand = Demand::for_group(task_shape, group, &self.pools[node.pool]);
             let amounts = demand.amounts_on(node);
             let gpu_parts = assignment.gpus.total_parts();
             workspace_total = workspace_total.plus_resources(&QuotaUsage {
@@ -62,7 +62,7 @@ impl State {
                 ..QuotaUsage::default()
             });
         }
-        let is_guaranteed =
+        let is_within_guarantee =
             self.sharing.entitlement(job.workspace).covers(&workspace_total, job_profile.uses_gpus);
         let may_stop = |id: &AllocationId| {
             let Some(victim) = self.allocations.get(*id) else { return false };
@@ -73,7 +73,7 @@ impl State {
                 .is_some_and(|preemptible_at_ms| preemptible_at_ms <= now_ms)
                 && self.may_preempt(
                     job_profile,
-                    is_guaranteed,
+                    is_within_guarantee,
                     victim_profile,
                     &victim_workspace_total,
                 )
@@ -81,8 +81,8 @@ impl State {
         preemption.victims.iter().all(may_stop)
     }
 
-    /// Whether a job can use its hold number `hold_index`, counted from 0. Each hold needs a queued
-    /// task of its own. The job must also be unchanged, and its queue must start tasks.
+    /// Whether a job has a task for its hold at `hold_index`, counted from 0: each hold needs a
+    /// queued task of its own. The job must also be unchanged, and its queue must start tasks.
     fn has_task_for_hold(&self, preemption: &Preemption, hold_index: usize) -> bool {
         self.jobs.get(preemption.job).is_some_and(|job| {
             job.revision == preemption.revision
@@ -110,7 +110,7 @@ impl State {
     }
 
     /// Removes the hold that a newly placed task has used. Prefers a hold that includes the task's
-    /// first assignment, and then one whose victims have all exited.
+    /// first assignment; among equals, one whose victims have all exited.
     pub(in crate::apply) fn consume_preemption_hold(&mut self, placement: &Placement) {
         let preference_key = |hold: &&Preemption| {
             let is_elsewhere = placement

@@ -98,8 +98,8 @@ impl State {
         })
     }
 
-    /// Replaces a reservation's unusable nodes, and adds missing ones. Prefers the nodes on which
-    /// the fewest jobs would have to stop.
+    /// Replaces a reservation's unusable nodes, and adds missing ones, as far as nodes are
+    /// available. Prefers the nodes on which the fewest jobs would have to stop.
     fn fill_reservation(&self, reservation: &mut Reservation) {
         let Reservation { request, window, nodes } = reservation;
         let is_usable = |node: &Node| {
@@ -151,7 +151,7 @@ impl State {
         }
     }
 
-    /// Reviews the reservations if this command changed a node.
+    /// Runs `review_reservations` if this command changed a node.
     pub(in crate::apply) fn review_reserved_nodes(&mut self, context: &mut Context) {
         let is_node_event =
             |event: &Event| matches!(event, Event::Changed(Object::Node(_)) | Event::Node { .. });
