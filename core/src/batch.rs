@@ -8,7 +8,8 @@ use crate::table::OrderedMap;
 use minicbor::{Decode, Encode};
 use yard_common::id::{AllocationId, TaskIndex};
 
-/// The interval between samples of the progress. The rate is measured over one to two intervals.
+/// The interval between samples of the number of finished items. The rate is measured over one to
+/// two intervals.
 const RATE_SAMPLE_INTERVAL_MS: u64 = 30_000;
 
 /// A unit of work.
@@ -35,8 +36,8 @@ pub struct WorkReport {
     /// The number of items, if the attempt has listed them.
     #[n(1)]
     pub listed_items: u32,
-    /// The number of failed items in the attempt's batches; after a merge, in all batches of the
-    /// job.
+    /// The number of failed items in the attempt's batches. After the attempt has merged the
+    /// results, it is the number in all batches of the job.
     #[n(2)]
     pub failed_items: u32,
 }
@@ -87,7 +88,7 @@ pub struct WorkQueue {
     waiting_units: Vec<WorkUnit>,
     #[n(8)]
     workers: OrderedMap<TaskIndex, Worker>,
-    /// Two earlier samples of `(sampled_at_ms, finished_items)`, the older one first.
+    /// Two earlier samples of `(sampled_at_ms, finished_item_count)`, the older one first.
     #[n(9)]
     rate_samples: [(u64, u32); 2],
 }
@@ -121,8 +122,8 @@ impl WorkQueue {
     /// The recent rate: a number of items, and the milliseconds that they took.
     #[must_use]
     pub fn recent_rate(&self, now_ms: u64) -> (u32, u64) {
-        let [(sampled_at_ms, finished_items_at_sample), _] = self.rate_samples;
-        (self.finished_items - finished_items_at_sample, now_ms.saturating_sub(sampled_at_ms))
+        let [(sampled_at_ms, count_at_sample), _] = self.rate_samples;
+        (self.finished_items - count_at_sample, now_ms.saturating_sub(sampled_at_ms))
     }
 
     /// The work that is granted to a task; `None` until the task has requested work.
@@ -211,16 +212,15 @@ impl WorkQueue {
         // which hides the round trip to the leader. The second pass leaves one unit per worker
         // ungranted; otherwise, near the end of the job, some workers would be idle while others
         // hold two.
-        for (units_held, units_in_reserve) in [(0, 0), (1, self.workers.len())] {
-            let eligible_workers = self
-                .workers
-                .iter()
-                .filter(|(task, worker)| worker.units.len() == units_held && is_running(**task));
-            let ungranted_batches = self.item_count.div_ceil(self.batch_size) - self.next_batch;
-            let remaining_units = self.waiting_units.len() + ungranted_batches as usize;
-            let grantable_units = remaining_units.saturating_sub(units_in_reserve);
+        for (held_unit_count, reserved_unit_count) in [(0, 0), (1, self.workers.len())] {
+            let eligible_workers = self.workers.iter().filter(|(task, worker)| {
+                worker.units.len() == held_unit_count && is_running(**task)
+            });
+            let ungranted_batch_count = self.item_count.div_ceil(self.batch_size) - self.next_batch;
+            let remaining_unit_count = self.waiting_units.len() + ungranted_batch_count as usize;
+            let grantable_unit_count = remaining_unit_count.saturating_sub(reserved_unit_count);
             let tasks: Vec<_> =
-                eligible_workers.map(|(task, _)| *task).take(grantable_units).collect();
+                eligible_workers.map(|(task, _)| *task).take(grantable_unit_count).collect();
             for task in tasks {
                 let Some(worker) = self.workers.get_mut(&task) else { continue };
                 worker.units.push(self.waiting_units.pop().unwrap_or_else(|| {
@@ -247,12 +247,13 @@ impl WorkQueue {
             WorkUnit::List | WorkUnit::Merge => 0,
         });
         let has_no_duplicates = unfinished_units.is_sorted_by(|left, right| left < right);
-        let granted_items = self.next_batch.saturating_mul(self.batch_size).min(self.item_count);
+        let granted_item_count =
+            self.next_batch.saturating_mul(self.batch_size).min(self.item_count);
         has_no_duplicates
             && unfinished_units.contains(&WorkUnit::List) == self.list_writer.is_none()
             && unfinished_units.contains(&WorkUnit::Merge)
                 == (self.is_scoring_complete() && !self.is_merged)
-            && self.finished_items + unfinished_item_counts.sum::<u32>() == granted_items
+            && self.finished_items + unfinished_item_counts.sum::<u32>() == granted_item_count
     }
 
     /// Whether the items are listed, and all of them have a result or have failed.

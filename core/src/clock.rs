@@ -32,7 +32,7 @@ impl ClusterClock {
 
     /// Adopts another coordinator's time if it is ahead by more than `ADOPTION_THRESHOLD_MS`, or if
     /// this clock has no time yet. Clocks are read in whole milliseconds, so without the threshold
-    /// coordinators would adopt each other's rounding errors, and run fast.
+    /// coordinators would adopt each other's rounding errors, and cluster time would run fast.
     pub fn observe_peer(&mut self, cluster_ms: u64, local_ms: u64) {
         if self.anchor.is_none()
             || cluster_ms > self.now_ms(local_ms).saturating_add(ADOPTION_THRESHOLD_MS)

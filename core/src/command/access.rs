@@ -35,8 +35,8 @@ pub enum AccessCommand {
         grants: Vec<Grant>,
     },
     /// Disables or enables a user. From the feature level `USER_QUOTAS` on, a disabled user's
-    /// certificates stay invalid even if the user is enabled again. From `OPERATIONS` on, the
-    /// user's jobs are put on hold; running attempts continue.
+    /// certificates stay invalid even if the user is enabled again. From `OPERATIONS` on, disabling
+    /// puts the user's jobs on hold; running attempts continue.
     #[n(2)]
     DisableUser {
         /// The user.
@@ -90,7 +90,7 @@ pub enum AccessCommand {
         #[n(2)]
         expires_wall_ms: u64,
     },
-    /// Stores a new version of a secret. The key to the ciphertext is not in the state.
+    /// Stores a new version of a secret. The sealing key, which decrypts it, is not in the state.
     #[n(7)]
     PutSecret {
         /// The workspace whose jobs may use the secret.
@@ -99,8 +99,8 @@ pub enum AccessCommand {
         /// Name within the workspace.
         #[n(1)]
         name: String,
-        /// The value, encrypted. The associated data are the workspace's name, and the secret's
-        /// name and version.
+        /// The value, encrypted with the sealing key. The cipher's associated data (AEAD) are the
+        /// workspace's name, and the secret's name and version.
         #[n(2)]
         ciphertext: Vec<u8>,
         /// The version in the associated data: the current version plus one, or 1 for a new secret.
@@ -120,7 +120,7 @@ pub enum AccessCommand {
         name: String,
     },
     /// Redeems the join token of a coordinator, which gets an id that was never used before. A
-    /// retry with the same key returns the same id until the token would have expired.
+    /// retry with the same public key returns the same id until the token would have expired.
     #[n(9)]
     JoinMember {
         /// Public part of the token.

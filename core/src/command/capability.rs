@@ -11,8 +11,9 @@ pub use yard_common::capability::*;
 use yard_common::id::FeatureLevel;
 use yard_common::limits::{CAPABILITIES_MAX, LABEL_BYTES_MAX};
 
-/// The prefix of the capabilities with which nodes report that a volume is unreachable. A hash of
-/// the volume's definition follows. A volume without a report counts as reachable.
+/// The name prefix of the capabilities that stand for reaching a volume. A hash of the volume's
+/// definition follows it. A node reports such a capability, as unavailable, only if the volume is
+/// unreachable.
 const VOLUME_PREFIX: &str = "volume.";
 
 /// The name of the capability that stands for reaching the volume whose definition has this hash.
@@ -28,14 +29,13 @@ pub fn is_volume_reachability(name: &str) -> bool {
     name.starts_with(VOLUME_PREFIX)
 }
 
-/// The capability that a node reports if it has several addresses in one subnet. The node also
-/// reports one capability per subnet, which holds only one address; the `details` of this
-/// capability list the other addresses.
+/// The name of the capability that a node reports if it has several addresses in one subnet. The
+/// subnet's own capability holds only one address, so the `details` of this one list the others.
 pub const EXTRA_ADDRESSES: &str = "network";
 
-/// The capability that a node reports if it has several interfaces in one subnet. The node also
-/// reports one capability per subnet, which holds only one interface; the `details` of this
-/// capability list the other interfaces, such as `eth1=10.0.0.7 eth2=10.0.0.8`.
+/// The name of the capability that a node reports if it has several interfaces in one subnet. The
+/// subnet's own capability holds only one interface, so the `details` of this one list the others,
+/// such as `eth1=10.0.0.7 eth2=10.0.0.8`.
 pub const EXTRA_INTERFACES: &str = "interfaces";
 
 /// The volume kind of a directory that a node of the cluster serves.
@@ -49,8 +49,8 @@ pub fn for_mount_kind(kind: &str) -> Box<str> {
     format!("mount.{kind}").into()
 }
 
-/// The volume kind that a helper program on the node mounts. The name of its capability ends with
-/// the helper's name: `mount.custom.juicefs`.
+/// The kind of the volumes that are mounted by a helper program on the node. The name of such a
+/// volume's capability ends with the helper's name: `mount.custom.juicefs`.
 pub const CUSTOM_VOLUME_KIND: &str = "custom";
 
 /// Whether a capability concerns a job's data. Jobs that require one need the feature level
@@ -68,7 +68,7 @@ pub fn is_for_job_data(name: &str) -> bool {
 /// not identify a level.
 pub(super) fn required_level(name: &str) -> Option<FeatureLevel> {
     let first_version =
-        KNOWN_CAPABILITIES.iter().find(|agent_feature| agent_feature.name == name)?.since;
+        KNOWN_CAPABILITIES.iter().find(|known_capability| known_capability.name == name)?.since;
     let level = feature::LEVELS.iter().find(|level| level.version == first_version)?.number;
     (level >= feature::RESULTS).then_some(level)
 }
@@ -139,10 +139,11 @@ mod tests {
     fn a_capability_needs_the_feature_level_of_its_version() {
         let levels = [IMAGE, MASK_SECRETS, CHECKPOINT_RESTORE, "mount.nfs"].map(required_level);
         assert_eq!(levels, [None, Some(feature::RESULTS), Some(feature::OPERATIONS), None]);
-        let mut newer_features =
-            KNOWN_CAPABILITIES.iter().filter(|agent_feature| agent_feature.since != "0.2.0");
+        let mut newer_capabilities =
+            KNOWN_CAPABILITIES.iter().filter(|known_capability| known_capability.since != "0.2.0");
         assert_eq!(
-            newer_features.find(|agent_feature| required_level(agent_feature.name).is_none()),
+            newer_capabilities
+                .find(|known_capability| required_level(known_capability.name).is_none()),
             None
         );
     }

@@ -65,11 +65,11 @@ pub enum ClusterCommand {
     /// A coordinator that was marked for removal has left the Raft membership.
     #[n(8)]
     MemberLeft(#[n(0)] MemberId),
-    /// Makes the current nodes the new arbiter set.
+    /// Replaces the arbiter set with one that is chosen from the current nodes.
     #[n(9)]
     RotateArbiters {
-        /// The number of the arbiter set that all nodes have persisted. The command is rejected if
-        /// that is not the current set.
+        /// The sequence number of the arbiter set that all nodes have persisted. The command is
+        /// rejected if that is not the current set.
         #[n(0)]
         persisted_set_number: u64,
     },

@@ -66,8 +66,8 @@ pub enum ConfigCommand {
     SetSetup(#[n(0)] PoolId, #[n(1)] Option<Setup>),
 }
 
-/// The settings of a pool, both as stored and as a command replaces them. Older clients do not know
-/// the optional fields, so in a command, `None` keeps the stored value of such a field.
+/// The settings of a pool, both in the state and in a command that replaces them. Older clients do
+/// not know the optional fields, so in a command, `None` keeps the stored value of such a field.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct PoolConfig {
     /// A human-readable description.
@@ -117,8 +117,8 @@ pub struct PoolMount {
     pub path: String,
 }
 
-/// The settings of a queue, both as stored and as a command replaces them. A command replaces all
-/// fields, unless a field says otherwise.
+/// The settings of a queue, both in the state and in a command that replaces them. A command
+/// replaces all fields, except where a field's comment says otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct QueueConfig {
     /// Queues of higher priority are scheduled first.
@@ -146,8 +146,8 @@ pub struct QueueConfig {
     /// Whether jobs are preemptible by default.
     #[n(7)]
     pub preemptible: bool,
-    /// Which pools are used first; `None` for the default order. In a command, `None` keeps the
-    /// stored value.
+    /// The order in which the queue's pools are tried; `None` for the default. In a command, `None`
+    /// keeps the stored value.
     #[n(8)]
     pub capacity_order: Option<CapacityOrder>,
     /// The scheduling settings; `None` for the defaults. In a command, `None` keeps the stored

@@ -101,7 +101,8 @@ pub enum JobCommand {
     /// Removes a finished job before its retention period ends.
     #[n(10)]
     Remove(#[n(0)] JobId),
-    /// Assigns sampled parameters to trials of a search, and checks the search's limits.
+    /// Assigns sampled parameters to trials of a search, and aborts the search if it has reached
+    /// one of its limits.
     #[n(11)]
     AdvanceSearch {
         /// The job.

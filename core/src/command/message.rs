@@ -5,7 +5,7 @@ use crate::state::State;
 use std::fmt;
 
 impl Rejection {
-    /// The message, which refers to objects by name instead of by id.
+    /// The message, with objects identified by name instead of by id.
     #[must_use]
     pub fn describe(&self, state: &State) -> String {
         self.message(|object| state.name_of(object))
@@ -13,6 +13,8 @@ impl Rejection {
 
     fn message(&self, name_of: impl Fn(Object) -> String) -> String {
         let display_name = |object: &Object| match object {
+            // `ConfigEntry` stands for any object without an id. The match below words the cases in
+            // which it is not a secret.
             Object::ConfigEntry => "the secret".into(),
             Object::Member(id) => format!("coordinator {id}"),
             other_object => name_of(*other_object),

@@ -78,9 +78,9 @@ pub enum Actor {
 
 /// The cluster time and the wall-clock time of a command.
 ///
-/// `cluster_ms` is the cluster time at which the leader took over, plus the time that its own clock
-/// has counted since; see [`crate::clock`]. Time limits, backoff, aging and retention use only this
-/// value, so a wrong wall clock harms nothing.
+/// `cluster_ms` is the cluster time at which the leader took over, plus the time that the leader's
+/// own clock has counted since; see [`crate::clock`]. Time limits, back-off, aging and retention
+/// use only `cluster_ms`, so a wrong wall clock harms nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct Stamp {
     /// Cluster time in milliseconds; never decreases.
@@ -121,8 +121,8 @@ pub enum Command {
     /// Single sign-on and notifications.
     #[n(8)]
     Portal(#[n(0)] PortalCommand),
-    /// How workspaces share the cluster: scheduler settings, guaranteed quotas, reservations and
-    /// idle GPUs.
+    /// How the cluster is divided among workspaces: scheduler settings, guaranteed quotas,
+    /// reservations and idle GPUs.
     #[n(9)]
     Sharing(#[n(0)] SharingCommand),
 }

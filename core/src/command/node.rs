@@ -79,13 +79,13 @@ pub enum NodeCommand {
         #[n(0)]
         node: NodeId,
         /// The duration in milliseconds, at most `MAINTENANCE_MS_MAX`. 0 ends the maintenance if
-        /// the actor is the agent, and acts as [`NodeCommand::AgentBack`] otherwise.
+        /// the actor is the agent, and acts as `AgentReconnected` otherwise.
         #[n(1)]
         duration_ms: u64,
     },
-    /// The agent is back before its maintenance window ends, so work is placed on the node again.
-    /// Its ranks may rely on the granted window, so the node is not marked `Lost` before the window
-    /// ends.
+    /// The agent has reconnected before the end of its maintenance window, so work is placed on the
+    /// node again. Its ranks may rely on the granted window, so the node is not marked `Lost`
+    /// before the window ends.
     #[n(11)]
     AgentBack(#[n(0)] NodeId),
     /// The node is about to shut down deliberately. Nothing new is placed on it, and its attempts
@@ -113,8 +113,8 @@ pub enum NodeCommand {
     /// Ends a drain or a cordon.
     #[n(7)]
     Undrain(#[n(0)] NodeId),
-    /// The provider or an operator confirms that the node is powered off, so none of its processes
-    /// is still running.
+    /// An operator confirms that the node is powered off, so none of its processes is still
+    /// running.
     #[n(8)]
     ConfirmDead(#[n(0)] NodeId),
     /// Removes a node permanently. The node must have no assignments.
@@ -174,8 +174,8 @@ pub enum NodeCommand {
 /// When and how a node is drained.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct DrainSchedule {
-    /// The delay from the command to the start of the drain, in milliseconds; 0 for now. No attempt
-    /// is placed that could still be running at that start.
+    /// The delay from the command to the start of the drain, in milliseconds; 0 for now. Until
+    /// then, the node gets only attempts whose time limit ends before that start.
     #[n(0)]
     pub delay_ms: u64,
     /// How long attempts may keep running after the start of the drain, in milliseconds; `None`
@@ -216,7 +216,7 @@ pub struct Inventory {
     #[n(7)]
     #[cbor(default)]
     pub completed_health_check: u32,
-    /// The progress of the pool's setup script since this boot; `None` if the agent has received no
+    /// How far the pool's setup script has run since this boot; `None` if the agent has received no
     /// script.
     #[n(8)]
     #[cbor(default)]

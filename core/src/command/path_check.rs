@@ -36,8 +36,8 @@ pub struct PathResult {
     /// The path that is absent; `None` if the checked path exists.
     #[n(1)]
     pub absent_path: Option<AbsentPath>,
-    /// Since when the result has held, by the node's clock, in milliseconds since 1970. For display
-    /// only.
+    /// When the check first had this result, by the node's clock, in milliseconds since 1970. For
+    /// display only.
     #[n(2)]
     pub since_wall_ms: u64,
 }

@@ -17,14 +17,14 @@ pub struct Plan {
     /// Attempts to stop, so that others can start.
     #[n(1)]
     pub stops: Vec<AttemptStop>,
-    /// The scheduler's holds for pending tasks. Replaces all earlier promises.
+    /// The scheduler's holds for waiting tasks. They replace those of all earlier plans.
     #[n(2)]
     pub promises: Vec<ResourcePromise>,
     /// Additional nodes for running attempts; `None` if there are none.
     #[n(3)]
     pub node_additions: Option<Vec<NodeAddition>>,
-    /// The decisions of queue policies: preemptions, switches to alternative shapes, and promotions
-    /// by aging; `None` if there are none.
+    /// The decisions of queue policies: preemptions, switches to a job's alternative resource
+    /// request (`any_of`), and promotions of jobs that have waited long; `None` if there are none.
     #[n(4)]
     pub policy_decisions: Option<Box<PolicyDecisions>>,
 }
@@ -56,20 +56,20 @@ pub struct Placement {
     /// One task, or several for a chain. All must be queued.
     #[n(1)]
     pub tasks: Vec<TaskRange>,
-    /// The chosen nodes, group by group in the order of the job's shape. The first node of the
+    /// The chosen nodes, sorted by group (one group per role of the job). The first node of the
     /// first group runs rank 0. Spares come last in their group.
     #[n(2)]
     pub assignments: Vec<AssignmentChoice>,
 }
 
 /// The node and the GPUs that the scheduler chose for one assignment. Its CPU, memory and disk
-/// follow from the job's shape and the pool.
+/// follow from the job's resource request and the pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct AssignmentChoice {
     /// The node.
     #[n(0)]
     pub node: NodeId,
-    /// The index of the group in the job's shape.
+    /// The index of the assignment's group in the job's resource request.
     #[n(1)]
     pub group_index: u8,
     /// The chosen GPUs.

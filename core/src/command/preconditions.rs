@@ -45,7 +45,7 @@ pub(crate) enum RequiredActor {
     OwnerOrAdmin(JobId),
     /// An actor that would be allowed to create this token.
     TokenCreator(TokenId),
-    /// This user, or the portal if the user has signed in through it.
+    /// This user, or the portal if the user is linked to an account of the identity provider.
     UserOrPortal(PrincipalId),
 }
 
@@ -54,8 +54,8 @@ pub(crate) enum RequiredActor {
 pub struct Preconditions {
     /// Who may issue the command.
     pub(crate) required_actor: RequiredActor,
-    /// The feature level that the command needs. If a field is set that older coordinators would
-    /// skip, this is the level that introduced the field.
+    /// The feature level that the command needs. If the command sets a field that older
+    /// coordinators would ignore when decoding, this is the level that introduced the field.
     pub required_level: FeatureLevel,
     /// Whether the command adds work or data, and so is refused while a coordinator's disk is
     /// nearly full. Commands that only stop, remove or maintain something add none.
@@ -260,7 +260,7 @@ fn config_preconditions(command: &ConfigCommand) -> Preconditions {
     match command {
         ConfigCommand::AddWorkspace(_) => BY_ADMIN.adding_work(),
         ConfigCommand::RemoveWorkspace(_) | ConfigCommand::SetSetting(..) => BY_ADMIN,
-        // Needs an admin, because a setup runs as root on nodes whose agents run as root.
+        // Needs an admin, because the setup script runs as root on nodes whose agents run as root.
         ConfigCommand::SetSetup(_, Some(_)) => BY_ADMIN.adding_work(),
         ConfigCommand::SetSetup(_, None) => BY_ADMIN,
         ConfigCommand::AddPool(_, config) => {
@@ -297,11 +297,12 @@ fn config_preconditions(command: &ConfigCommand) -> Preconditions {
     }
 }
 
-/// The feature level that a volume needs. An older leader could not read its definition.
+/// The feature level that a volume needs, because a leader below it could not read the definition.
 fn required_level_of_volume(definition: &str) -> FeatureLevel {
     match Volume::read(definition) {
         Ok(volume) if volume.has_tuning_options() => feature::OPERATIONS,
         Ok(volume) if volume.public || volume.kind == VolumeKind::Node => feature::FILE_SERVERS,
+        // `is_old` means that versions before this level can parse and mount the volume.
         Ok(volume) if !volume.is_old() => feature::POOL_VOLUMES,
         Ok(_) | Err(_) => feature::INITIAL,
     }
@@ -426,17 +427,17 @@ fn required_level_of_job(compiled: &CompiledJob) -> FeatureLevel {
     let capabilities =
         || compiled.shape.selector.required_capabilities.iter().flatten().map(|name| &**name);
     let spot_level = compiled.shape.selector.spot.map(|_| feature::PROVISIONING);
-    let progress_level = compiled.reports_progress().then_some(feature::SEARCH);
+    let search_level = compiled.reports_progress().then_some(feature::SEARCH);
     let capability_levels = capabilities().filter_map(capability::required_level);
-    if let Some(level) = capability_levels.chain(spot_level).chain(progress_level).max() {
+    if let Some(level) = capability_levels.chain(spot_level).chain(search_level).max() {
         return level;
     }
     // An older leader would send the job to nodes without its image.
     if compiled.has_image() {
         return feature::IMAGES;
     }
-    // An older leader would not wait for the job's own lease to expire, nor for a checkpoint, and
-    // does not support spares.
+    // An older leader would not wait for the job's own lease duration or for a checkpoint, and does
+    // not support spares or elastic sizes (`sizing`).
     if compiled.isolation.lease_ms.is_some()
         || compiled.checkpoint.is_some()
         || compiled.sizing.is_some()
@@ -455,7 +456,8 @@ fn required_level_of_job(compiled: &CompiledJob) -> FeatureLevel {
     if compiled.code.is_some() || capabilities().any(capability::is_for_job_data) {
         return feature::JOB_DATA;
     }
-    // All alternatives have the same node selector, so checking one shape is enough.
+    // All alternative resource requests (`other_shapes`) have the same node selector, so checking
+    // the first is enough.
     if compiled.shape.selector.required_capabilities.is_some() {
         feature::CAPABILITIES
     } else if compiled.required_paths.is_some() {
