@@ -1,4 +1,6 @@
 //! The job compiler: turns a validated job spec into a [`CompiledJob`].
+//!
+//! A *shape* here is a [`TaskShape`], the resources that one task needs, and not a machine type.
 
 use crate::command::capability;
 use crate::feature::FEATURE_LEVEL_MAX;
@@ -30,7 +32,8 @@ pub struct CompileContext<'a> {
     pub array_rows: u32,
     /// The job's uploaded code, and the volumes of its workspace.
     pub sources: DataSources<'a>,
-    /// The account that owns the job's private cache entries on nodes. Only its jobs share them.
+    /// The Unix account that owns the job's private cache entries on nodes. Only jobs of that
+    /// account reuse them.
     pub cache_account: &'a str,
     /// The hash of the file that lists the job's Python packages; `None` if there is none, or the
     /// caller does not know the hash.
@@ -54,8 +57,8 @@ impl CompileContext<'static> {
 
 /// Compiles a job.
 ///
-/// The tasks of an array with gaps (`0-3,8`) are numbered consecutively. The API translates these
-/// positions to the user's indices with `array.indices`.
+/// An array whose indices have gaps (`0-3,8`) gets consecutive task numbers, called *positions*.
+/// The API translates positions back to the user's indices.
 #[must_use]
 pub fn compile(spec: &JobSpec, context: &CompileContext<'_>) -> CompiledJob {
     let mut gang_groups = compile_groups(spec);
@@ -172,18 +175,19 @@ fn required_paths(spec: &JobSpec) -> Option<RequiredPaths> {
         path.filter(|path| path.starts_with('/') && is_checkable(path)).unwrap_or_default().into()
     });
     let inputs: Vec<Box<str>> = inputs.collect();
-    // An image has its own programs. With `use_workdir`, the ranks start in the image's `WORKDIR`,
-    // so the job's directory is not required either, unless the job mounts the home directory,
-    // which may contain it.
+    // The program is not required on the node if the job has an image, which supplies it. The
+    // working directory is not required either if the ranks start in the image's `WORKDIR`
+    // (`use_workdir`). The exception is a job that mounts the user's home directory, which may
+    // contain the working directory.
     let image = spec.container();
     let needs_workdir = image.is_none_or(|image| image.use_workdir != Some(true) || image.home);
-    let required = RequiredPaths {
+    let required_paths = RequiredPaths {
         workdir: workdir.filter(|_| needs_workdir).map(Into::into),
         program: program.filter(|_| image.is_none()).map(Into::into),
         inputs: inputs.iter().any(|path| !path.is_empty()).then_some(inputs),
     };
-    let has_paths = required.paths().next().is_some();
-    has_paths.then_some(required)
+    let has_paths = required_paths.paths().next().is_some();
+    has_paths.then_some(required_paths)
 }
 
 /// The groups of the gang: one per role, or a single one from the top-level fields of the spec.
@@ -278,14 +282,15 @@ fn success_rule(spec: &JobSpec) -> SuccessRule {
 /// The capabilities that the job's nodes need, beyond what agents of every version support.
 fn required_capabilities(spec: &JobSpec, context: &CompileContext<'_>) -> Option<Vec<Box<str>>> {
     let sources = &context.sources;
-    // The oldest agents parse the job's text instead of a launch spec, and do not know these
-    // fields.
+    // The oldest agents parse the job's text instead of a launch spec. They do not know the fields
+    // below, so a job that uses any of them needs an agent that accepts launch specs.
     let has_only_old_fields = spec.roles.is_empty()
         && !has_spares_or_is_elastic(spec)
         && spec.spot.is_none()
         && spec.any_of.is_empty();
     let for_launch_spec: &[&str] = if has_only_old_fields { &[] } else { &[capability::LAUNCH] };
-    // An agent that has any capability of a launcher also understands launch specs.
+    // Every capability that a launcher requires implies support for launch specs, so
+    // `for_launch_spec` is needed only if the launcher requires none.
     let for_launcher = find_launcher(spec.launch)
         .map(|launcher| launcher.required_capabilities)
         .filter(|names| !names.is_empty())
@@ -297,7 +302,7 @@ fn required_capabilities(spec: &JobSpec, context: &CompileContext<'_>) -> Option
     };
     let for_shared_directory = needs_shared_directory(spec).then_some(capability::SHARED);
     let for_lease = spec.isolation.lease.map(|_| capability::FENCING);
-    let fixed_names = for_launcher
+    let static_capabilities = for_launcher
         .iter()
         .copied()
         .chain(for_preflight)
@@ -305,13 +310,14 @@ fn required_capabilities(spec: &JobSpec, context: &CompileContext<'_>) -> Option
         .chain(for_shared_directory)
         .chain(for_lease)
         .chain(launch::old_agents::required_capabilities(spec, context.level));
-    let for_data = launch::capabilities_for_fields(spec, sources)
+    let for_data_fields = launch::capabilities_for_fields(spec, sources)
         .into_iter()
         .chain(launch::reachability_capabilities(spec, sources));
-    let mut names: Vec<Box<str>> = fixed_names.map(Into::into).chain(for_data).collect();
-    names.sort_unstable();
-    names.dedup();
-    (!names.is_empty()).then_some(names)
+    let mut capabilities: Vec<Box<str>> =
+        static_capabilities.map(Into::into).chain(for_data_fields).collect();
+    capabilities.sort_unstable();
+    capabilities.dedup();
+    (!capabilities.is_empty()).then_some(capabilities)
 }
 
 fn compile_retry_policy(retry: &spec_retry::Retry) -> RetryPolicy {
@@ -329,8 +335,8 @@ fn compile_retry_policy(retry: &spec_retry::Retry) -> RetryPolicy {
         },
         backoff_min_ms: retry.backoff.min.ms(),
         backoff_max_ms: retry.backoff.max.ms(),
-        // The job file calls this `retry.healthy`. The default is stored as `None`, which every
-        // feature level accepts.
+        // The job file calls this runtime `retry.healthy`. Its default value is stored as `None`,
+        // which every feature level accepts.
         reset_runtime_ms: Some(retry.healthy.ms())
             .filter(|healthy_ms| *healthy_ms != RETRY_RESET_RUNTIME_MS),
         rules: retry.on.rules().iter().map(compile_rule).collect(),

@@ -26,8 +26,8 @@ pub(crate) fn encode_to_vec<T: Encode<()>>(value: &T) -> Vec<u8> {
     bytes
 }
 
-/// Appends bytes to a vector. It replaces minicbor's own writer, which is slower: that one is not
-/// inlined, and is called for every number.
+/// Appends bytes to a vector. It is faster than minicbor's own writer, which costs a function call
+/// for every encoded number because it is not inlined.
 struct VecWriter<'a>(&'a mut Vec<u8>);
 
 impl Write for VecWriter<'_> {
@@ -40,9 +40,9 @@ impl Write for VecWriter<'_> {
     }
 }
 
-/// Decodes a list without the spare capacity of the default decoder, which allocates at least four
-/// elements. Most jobs have a list of one group, so with that spare capacity a million jobs would
-/// use more memory after a restart than before.
+/// Decodes a list into a vector without unused capacity. The default decoder allocates at least
+/// four elements, while most jobs have a list of one group. With that decoder, a million jobs would
+/// use more memory after a restart than before it.
 pub(crate) fn decode_list_with_exact_capacity<'b, C, T: Decode<'b, C>>(
     decoder: &mut Decoder<'b>,
     context: &mut C,

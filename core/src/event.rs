@@ -1,5 +1,5 @@
-//! Events: facts that apply produces for watch streams, for the history, and for the leader to act
-//! on.
+//! Events: facts that apply produces. They are read by the API's watch streams, by the history
+//! database and by the leader.
 //!
 //! Only the leader acts on events, for example by sending a desired set. All coordinators hash
 //! them, so that they detect a divergence.
@@ -46,7 +46,7 @@ pub enum Event {
         #[n(3)]
         cause: Option<ExitCause>,
     },
-    /// Attempts were allocated resources.
+    /// Attempts were granted an allocation: a placement was committed.
     #[n(3)]
     Granted {
         /// The allocation.
@@ -105,7 +105,7 @@ pub enum Event {
         #[n(1)]
         generation: Generation,
     },
-    /// A finished job was removed from the state. It remains in the history.
+    /// A finished job was removed from the state. It remains in the history database.
     #[n(8)]
     JobEvicted(#[n(0)] JobId),
     /// All ranks of an attempt have stalled, or one of them is active again.
@@ -156,7 +156,7 @@ pub enum Event {
         /// The allocation.
         #[n(0)]
         allocation: AllocationId,
-        /// The index of the spares' group in the job's shape.
+        /// The index of the spares' group among the groups of the gang.
         #[n(1)]
         group_index: u8,
         /// The nodes.

@@ -1,5 +1,6 @@
 //! Whether a node can take an assignment. The scheduler places gangs by these checks, apply repeats
-//! them, and the scheduler's explanations count their failures.
+//! them, and the scheduler's explanations count their failures. A `shape` here is a [`TaskShape`],
+//! the resources that one task needs, and not a machine type.
 //!
 //! - [`State::check_node_allowed`]: may the job use the node at all?
 //! - [`check_fits_when_empty`]: could the node run the assignment if it were empty?
@@ -20,7 +21,8 @@ use yard_common::state::NodeState;
 /// Why a node cannot take an assignment.
 ///
 /// The variants have the names of the released protobuf enum; the suffix `Ever` means "even when
-/// the node is empty". Their order matters: the permanent reasons come first.
+/// the node is empty". The permanent reasons must come first, since [`Unfit::is_permanent`]
+/// compares variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Unfit {
     /// The node is in a pool that the job or its queue does not use.
@@ -90,7 +92,7 @@ impl Unfit {
     }
 }
 
-/// The resources that an assignment needs on a node.
+/// The resources that an assignment needs on a node; unrelated to the autoscaler's demand.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Demand<'a> {
     /// CPU, memory and disk.
@@ -155,8 +157,7 @@ pub fn check_spot(shape: &TaskShape, purchase_option: Capacity) -> Result<(), Un
 }
 
 /// Checks that the node's pool, name, labels and capabilities suit the job, and that the node can
-/// reach the job's volumes. Unlike the other properties, that reachability can change at any
-/// moment.
+/// reach the job's volumes. Only the reachability of volumes can change at any moment.
 ///
 /// # Errors
 /// The reason why the job may not use the node.
@@ -191,6 +192,7 @@ pub fn check_selector(shape: &TaskShape, queue_pools: &[PoolId], node: &Node) ->
     }
     let lacks_only_volumes =
         missing_capabilities.all(|name| capability::is_volume_reachability(name));
+    // `Lacks` reports an unreachable volume, which is temporary; `Incapable` is permanent.
     Err(if lacks_only_volumes { Unfit::Lacks } else { Unfit::Incapable })
 }
 
@@ -213,18 +215,18 @@ pub fn check_fits_when_empty(
     model: Option<&str>,
     node: &Node,
 ) -> Result<(), Unfit> {
-    let requested = &demand.amounts;
-    let total = &node.inventory.amounts;
-    if requested.cpu_milli > total.cpu_milli {
+    let requested_amounts = &demand.amounts;
+    let node_amounts = &node.inventory.amounts;
+    if requested_amounts.cpu_milli > node_amounts.cpu_milli {
         return Err(Unfit::CpusEver);
     }
-    if requested.memory_bytes > total.memory_bytes {
+    if requested_amounts.memory_bytes > node_amounts.memory_bytes {
         return Err(Unfit::MemoryEver);
     }
-    if requested.disk_bytes > total.disk_bytes {
+    if requested_amounts.disk_bytes > node_amounts.disk_bytes {
         return Err(Unfit::DiskEver);
     }
-    let requested_gpus = match demand.gpus.count {
+    let requested_gpu_count = match demand.gpus.count {
         GpuCount::None => return Ok(()),
         GpuCount::Whole(count) | GpuCount::Mig(_, count) => usize::from(count),
         GpuCount::Part(_) => 1,
@@ -234,7 +236,7 @@ pub fn check_fits_when_empty(
     });
     match matching_gpus.count() {
         0 => Err(Unfit::GpuKind),
-        count if count < requested_gpus => Err(Unfit::GpusEver),
+        count if count < requested_gpu_count => Err(Unfit::GpusEver),
         _ => Ok(()),
     }
 }
@@ -263,6 +265,7 @@ pub fn check_accepts_work(
     if node.is_in_maintenance(now_ms) {
         return Err(Unfit::Maintenance);
     }
+    // `leftovers` are assignments of ended attempts whose processes may not be reaped yet.
     if node.allocations.len() + node.leftovers.len() >= NODE_ASSIGNMENTS_MAX {
         return Err(Unfit::Full);
     }
@@ -286,7 +289,8 @@ pub fn check_accepts_work(
 pub struct FreeResources {
     /// CPU, memory and disk.
     pub amounts: Amounts,
-    /// The free ten-thousandths of each GPU, by its index in the inventory; 0 for an unhealthy GPU.
+    /// The free fraction of each GPU in ten-thousandths (*parts*), by the GPU's index in the
+    /// inventory; 0 for an unhealthy GPU.
     pub gpu_parts: Vec<u16>,
     /// Whether nothing runs on the node.
     pub is_idle: bool,
@@ -380,12 +384,8 @@ fn check_grant(demand: &Demand<'_>, node: &Node, grant: &GpuGrant) -> Result<(),
     if demand.is_exclusive {
         // An exclusive assignment gets all healthy GPUs of the node.
         let healthy_gpus = node.grantable_devices().map(|(device_index, _)| device_index).collect();
-        let fit_when_empty = check_fits_when_empty(demand, None, node);
-        return if *grant == GpuGrant::whole(healthy_gpus) {
-            fit_when_empty
-        } else {
-            Err(Unfit::Gpus)
-        };
+        let fit_result = check_fits_when_empty(demand, None, node);
+        return if *grant == GpuGrant::whole(healthy_gpus) { fit_result } else { Err(Unfit::Gpus) };
     }
     let (count, parts) = match demand.gpus.count {
         GpuCount::None => (0, 0),

@@ -29,7 +29,7 @@
 //! - `notice`: the response to a cloud's maintenance and eviction notices (docs/adr/0049)
 //! - `search`: the trials of a hyperparameter search, and early stopping (docs/adr/0073)
 //! - `batch`: the work queue of a batch scoring job (docs/adr/0074)
-//! - `stall`: whether ranks make progress, and which of them are outliers (docs/adr/0021)
+//! - `stall`: whether ranks are active, and which differ from the others (docs/adr/0021)
 //! - `provision`: services, managed pools and their machines (docs/adr/0061)
 //! - `portal`: single sign-on, and the outbox of notifications (docs/adr/0076)
 //! - `sharing`: queue policies, fair share, preemption rules and reservations (docs/adr/0079)

@@ -4,8 +4,8 @@ pub use yard_common::limits::*;
 
 // --- Arrays ----------------------------------------------------------------------------------
 
-/// The planned duration of a chain of array tasks on a node. If a single task runs this long, the
-/// tasks behind it are taken back and scheduled again.
+/// The intended duration of a chain of array tasks on a node. If a single task runs this long, the
+/// chain's unstarted tasks return to the queue.
 pub const CHAIN_DURATION_MS: u64 = 1_000;
 
 // --- Scheduling policies ---------------------------------------------------------------------
@@ -14,21 +14,23 @@ pub const CHAIN_DURATION_MS: u64 = 1_000;
 pub const BACKFILL_DEPTH_MAX: u32 = 1_024;
 /// The largest fair-share weight of a workspace. A larger one is rejected.
 pub const FAIR_SHARE_WEIGHT_MAX: u32 = 10_000;
-/// Topology levels. More are rejected.
+/// Topology levels of the cluster, such as `rack`. More are rejected.
 pub const TOPOLOGY_LEVELS_MAX: usize = 4;
 /// Reservations that have not expired. More are rejected.
 pub const RESERVATIONS_MAX: usize = 256;
 /// Tasks that wait for their preemption victims to stop. Further tasks can preempt once one of
 /// these has started.
 pub const PREEMPTIONS_MAX: usize = 256;
-/// How long resources that a preemption has freed stay held if their job does not start on them.
+/// How long the scheduler reserves the resources that a preemption has freed for the preempting
+/// job. If the job has not started by then, they are released.
 pub const PREEMPTION_HOLD_MS: u64 = 30_000;
 /// The duration that is assumed for a job without a time limit. Such a job does not start on a node
 /// whose reservation begins within this time.
 pub const ASSUMED_JOB_DURATION_MS: u64 = 24 * 3_600_000;
 /// The time that backfill allows for staging a job's data, and again for saving its outputs.
 pub const TRANSFER_ALLOWANCE_MS: u64 = 60_000;
-/// After an elastic gang has grown, a failure on a new node costs no retry for this long.
+/// For this long after an elastic gang has grown, a failure on one of its new nodes does not count
+/// against the job's retries.
 pub const GROWTH_FREE_RETRY_WINDOW_MS: u64 = 300_000;
 
 // --- Names and text --------------------------------------------------------------------------
@@ -65,7 +67,8 @@ pub const CONSECUTIVE_FAILURES_TO_AVOID_NODE: u32 = 3;
 /// A node is cordoned after it is marked `Lost` with running attempts this many times within
 /// [`NODE_FAILURE_WINDOW_MS`].
 pub const NODE_LOSSES_MAX: usize = 3;
-/// A problem that affects more than one in this many nodes is not blamed on any single node.
+/// A problem that affects more than one node in N, where N is this value, is not blamed on any
+/// single node.
 pub const WIDESPREAD_PROBLEM_ONE_IN: usize = 5;
 /// Unacknowledged reports of one agent. At this limit, the agent prepares no new assignments. Its
 /// existing assignments continue, and add a limited number of reports.
@@ -99,17 +102,18 @@ pub const DIGEST_RECORDS_PER_APPLY: usize = 1;
 
 // --- Memory and time -------------------------------------------------------------------------
 
-/// Deduplication entries for requests that created no job. The oldest entries of the caller with
-/// the most are dropped first.
+/// Entries that detect a repeated request id, for requests that created no job. At the limit, the
+/// caller with the most entries loses its oldest ones.
 pub const DEDUP_ENTRIES_MAX: usize = 100_000;
 /// How long a deduplication entry is kept: 10 minutes.
 pub const DEDUP_RETENTION_MS: u64 = 10 * 60 * 1_000;
-/// Finished jobs in the state. The oldest jobs of the user with the most are removed first.
+/// Finished jobs in the state. At the limit, the user with the most finished jobs loses the oldest
+/// ones.
 pub const FINISHED_JOBS_MAX: usize = 100_000;
 /// Bytes of coordinator memory for all finished jobs. Jobs are removed in the same order as for
 /// [`FINISHED_JOBS_MAX`].
 pub const FINISHED_JOBS_BYTES_MAX: u64 = 1 << 30;
-/// The minimum size at which a finished job is counted, so that [`FINISHED_JOBS_BYTES_MAX`] also
+/// Each finished job counts as at least this many bytes, so that [`FINISHED_JOBS_BYTES_MAX`] also
 /// limits their number to [`FINISHED_JOBS_MAX`].
 pub const FINISHED_JOB_BYTES_MIN: u64 = FINISHED_JOBS_BYTES_MAX.div_ceil(FINISHED_JOBS_MAX as u64);
 /// Rows of the usage table, one per day, owner, queue and GPU model. The oldest days are dropped
@@ -125,15 +129,15 @@ pub const READY_TIMEOUT_SLACK_MS: u64 = 60 * 1_000;
 pub const MISSING_PATHS_MAX: usize = 128;
 /// How long a missing path stays on record if no node was found to have it: 10 minutes.
 pub const MISSING_PATH_RETENTION_MS: u64 = 10 * 60 * 1_000;
-/// How long a path that only some nodes have stays on record, counted from the last job that did
-/// not find it: a day. Discovering the path again costs one attempt.
+/// How long the state remembers that a path exists on only some nodes: a day after the last job
+/// that did not find it. Afterwards, one attempt fails before the path is on record again.
 pub const PARTLY_MISSING_PATH_RETENTION_MS: u64 = 24 * 60 * 60 * 1_000;
 /// Nodes that are asked to check a path that another node lacks.
 pub const MISSING_PATH_CHECK_NODES: usize = 2;
 /// The timeout for the answers of those nodes. The path then counts as missing everywhere.
 pub const MISSING_PATH_CHECK_TIMEOUT_MS: u64 = 1_500;
-/// Tasks that are retried or failed as soon as a path check is answered. Further tasks wait for the
-/// timeout.
+/// Tasks that wait for one path check, and are retried or failed as soon as it is answered. Further
+/// tasks wait for the check's timeout.
 pub const MISSING_PATH_WAITERS_MAX: usize = 1_024;
 /// How many times a task moves to another node because of a missing path, before it fails.
 pub const RELOCATIONS_MAX: u16 = 2;
@@ -222,7 +226,8 @@ pub const CORDON_DOUBLINGS_MAX: u32 = 6;
 
 // --- Images ----------------------------------------------------------------------------------
 
-/// Image digests that a job remembers: one for each time that its tag has moved between attempts.
+/// Image digests that a job remembers. One is added whenever an attempt resolves the image's tag to
+/// a new digest.
 pub const IMAGE_PINS_MAX: usize = 16;
 
 // --- Notices ---------------------------------------------------------------------------------
@@ -232,7 +237,7 @@ pub const NOTICE_NAME_BYTES_MAX: usize = 128;
 
 // --- Repairs ---------------------------------------------------------------------------------
 
-/// How long an attempt must run for its task's budget of infrastructure retries to be reset.
+/// After an attempt has run this long, its task's count of infrastructure retries is reset.
 pub const RETRY_RESET_RUNTIME_MS: u64 = 3_600_000;
 /// Gangs that are repaired concurrently. Further ones wait in their queues like any other task.
 pub const REPAIRS_MAX: usize = 256;
@@ -295,8 +300,8 @@ pub const BREAKER_FAILURES: u32 = 3;
 pub const BREAKER_PAUSE_MS: u64 = 5 * 60_000;
 /// How long the circuit breaker stays open at most: an hour.
 pub const BREAKER_PAUSE_MS_MAX: u64 = 3_600_000;
-/// Consecutive pauses of a pool's orders, or of one gang's, with no machine doing work in between.
-/// The last pause lasts until an operator resets the pool.
+/// How many times in a row the circuit breaker may pause the orders of a pool, or of one gang, with
+/// no machine doing work in between. The last pause lasts until an operator resets the pool.
 pub const BREAKER_PAUSES_MAX: u32 = 6;
 /// How long a new machine must run jobs to count as having done work. The loss of a machine within
 /// this time after it became ready is an early loss.
@@ -310,7 +315,7 @@ pub const OFFERING_AVOIDANCE_MS: u64 = 15 * 60_000;
 pub const GANG_BOOT_TIMEOUTS_MAX: u64 = 4;
 /// Gangs with failed orders on record for one pool; the oldest is dropped first.
 pub const FAILED_GANGS_MAX: usize = 64;
-/// How long a pool that orders nothing keeps its record of failures and waste: an hour.
+/// How long a pool that orders nothing keeps its record of failures and wasted spending: an hour.
 pub const WASTE_RETENTION_MS: u64 = 3_600_000;
 /// How long the deletion of a VM may take before an alarm is raised: 20 minutes.
 pub const DELETION_TIMEOUT_MS: u64 = 20 * 60_000;
@@ -328,8 +333,8 @@ pub const COST_DAYS_MAX: u32 = 400;
 pub const COST_ROWS_MAX: usize = 50_000;
 /// Budget alerts that await delivery; the oldest is dropped first.
 pub const BUDGET_ALERTS_MAX: usize = 256;
-/// How long a shape's measurement stays valid if it has fewer GPUs than expected, and no second
-/// machine confirms it: 24 hours.
+/// How long the measured resources of a shape stay valid if they have fewer GPUs than expected, and
+/// no second machine confirms that: 24 hours.
 pub const UNCONFIRMED_SHAPE_RETENTION_MS: u64 = 24 * 3_600_000;
 /// How long a drained machine waits to leave the arbiter set before it is deleted anyway: 3
 /// minutes.
@@ -341,7 +346,7 @@ pub const ARBITER_EXIT_TIMEOUT_MS: u64 = 3 * 60_000;
 pub const SEARCH_SAMPLES_MAX: usize = 64;
 /// Rungs of successive halving. A trial that has passed all of them runs to completion.
 pub const SEARCH_RUNGS_MAX: usize = 24;
-/// A search fails once this many trials have completed, if none has reported the metric.
+/// A search fails if this many trials have completed and none has reported the metric.
 pub const TRIALS_WITHOUT_METRIC_MAX: u32 = 3;
 
 // --- Single sign-on --------------------------------------------------------------------------

@@ -1,9 +1,9 @@
 //! Locality: which nodes have cached the data that a job would otherwise copy, install or fetch.
 //!
 //! Copies of inputs, package environments, images and code stay on a node for later jobs. Each such
-//! cache entry has a *locality key*, which is derived from the job alone. The key is compiled with
-//! the job and sent to the agents that run the job. They report the key for as long as they keep
-//! the entry. The leader holds these reports in memory, as a [`Locality`], and the scheduler
+//! cache entry has a *locality key*, which is derived from the job alone. The key is computed when
+//! the job is compiled, and is sent to the agents that run the job. They report the key for as long
+//! as they keep the entry. The leader keeps these reports in an index in memory, and the scheduler
 //! prefers the nodes that have a job's keys (docs/adr/0044).
 //!
 //! **Invariant:** locality is a hint. A wrong or missing hint only costs time: cache contents are
@@ -30,7 +30,8 @@ impl LocalityKey {
         LocalityKey(chained_hash(0, parts))
     }
 
-    /// The key of an image. An image file is cached separately for each account.
+    /// The key of an image. An image that comes from a file, and not from a registry, is cached
+    /// separately for each Unix account.
     #[must_use]
     pub fn of_image(reference: &Reference, account: &str) -> LocalityKey {
         let account = if matches!(reference, Reference::File(_)) { account } else { "" };

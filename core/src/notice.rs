@@ -14,8 +14,8 @@ use minicbor::{Decode, Encode};
 #[cfg(test)]
 mod tests;
 
-/// The longest freeze for which ranks keep running. During a longer one, their peers would time
-/// out.
+/// The longest *freeze*, a pause of the VM by its cloud, through which ranks keep running. During a
+/// longer one, their peers would time out.
 pub const FREEZE_MS_MAX: u64 = 60_000;
 /// The assumed duration of a freeze if the cloud gives none.
 const FREEZE_DEFAULT_DURATION_MS: u64 = 30_000;
@@ -25,10 +25,11 @@ const FREEZE_LEAD_MS: u64 = 30_000;
 const UNCONFIRMED_TIMEOUT_MS: u64 = 10 * 60_000;
 /// The interval at which an unchanged notice is reported again.
 const REPORT_INTERVAL_MS: u64 = 10 * 60_000;
-/// How long the cluster keeps a due notice that the agent does not repeat. That happens if the
-/// agent has stopped, or no longer polls the cloud.
+/// How long the cluster keeps a notice whose start time has passed, if the agent does not repeat
+/// it. That happens if the agent has stopped, or no longer polls the cloud.
 pub const NOTICE_RETENTION_MS: u64 = 3 * REPORT_INTERVAL_MS;
-/// How far an event's time may shift without counting as a change, since clock readings lag.
+/// How far an event's start time may shift without counting as a change. Small shifts result from
+/// delays in reading the clocks.
 const JITTER_TOLERANCE_MS: u64 = 5_000;
 
 /// The effect that an event will have on a machine. The variants have the names of the released
@@ -83,7 +84,8 @@ pub struct NoticeReport {
     /// The cloud's name for the event, for display.
     #[n(1)]
     pub name: String,
-    /// The time from the report's command to the earliest start; 0 means at any moment.
+    /// The time from the command that carries this report to the event's earliest start; 0 means at
+    /// any moment.
     #[n(2)]
     pub starts_in_ms: u64,
     /// How long before that start the node is drained.
@@ -190,8 +192,8 @@ pub fn needs_report(
     let expected_starts_in_ms = last_report.starts_in_ms.saturating_sub(report_age_ms);
     let has_moved =
         expected_starts_in_ms.abs_diff(current_notice.starts_in_ms) > JITTER_TOLERANCE_MS;
-    // The cluster may not notice this change itself: cluster time stops while there is no leader,
-    // but the cloud's time does not.
+    // The cluster may fail to detect this change itself: cluster time stops while there is no
+    // leader, but the cloud's time does not.
     let has_urgency_changed = last_report.stops_jobs_now() != current_notice.stops_jobs_now();
     is_other_event || has_moved || has_urgency_changed || report_age_ms >= REPORT_INTERVAL_MS
 }

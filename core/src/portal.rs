@@ -35,8 +35,8 @@ pub struct SignIn {
     /// reassigned to another person.
     #[n(0)]
     pub subject: String,
-    /// The name for the user, if a new one is created. From feature level 18, the name never
-    /// selects an existing user.
+    /// The name for the user, if a new one is created. From the feature level `BUDGETS`, a sign-in
+    /// is never matched to an existing user by this name.
     #[n(1)]
     pub name: String,
     /// The Unix login, which is set only if the user has none.
@@ -78,8 +78,9 @@ pub fn split_subject(text: &str) -> (&str, &str) {
 /// A user's link to the identity provider.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct SsoIdentity {
-    /// The issuer and the subject. `None` if a version before 0.11.0 created the user for a later
-    /// match by name. Such a user cannot sign in until an admin links them.
+    /// The issuer and the subject. `None` for a user that a version before 0.11.0 created in
+    /// advance, to be matched by name at the first sign-in. Such a user cannot sign in until an
+    /// admin links them.
     #[n(0)]
     pub subject: Option<Box<str>>,
     /// Where the user's roles come from.
@@ -231,7 +232,7 @@ pub struct Outbox {
     /// limits their number.
     #[n(1)]
     pub pending: OrderedMap<NotificationId, Notification>,
-    /// For each job, why its last failed notification was not delivered.
+    /// For each job, the reason for its most recent failed delivery.
     #[n(2)]
     pub delivery_failures: OrderedMap<JobId, Box<str>>,
     /// The jobs whose `Started` notification has been queued, so that it is sent only once.

@@ -22,7 +22,7 @@ pub enum Reply {
     /// The command created this object.
     #[n(2)]
     Created(#[n(0)] Object),
-    /// A node has joined or is reachable again, under this lease.
+    /// A node has joined or is reachable again. It holds this lease from now on.
     #[n(3)]
     Node {
         /// The node.
@@ -66,7 +66,7 @@ pub enum Reply {
         /// The user.
         #[n(0)]
         user: PrincipalId,
-        /// The lifetime of the certificate, in milliseconds.
+        /// The lifetime of the certificate that the user gets for the token, in milliseconds.
         #[n(1)]
         lifetime_ms: u64,
     },
@@ -123,7 +123,8 @@ pub enum Object {
     Service(#[n(0)] PrincipalId),
 }
 
-/// A released format: it appears in the metadata of errors, and in the keys of details.
+/// A released format: it appears in the metadata of errors, and in the stable keys of rejections
+/// ([`Detail::key`]).
 impl fmt::Display for Object {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -148,7 +149,9 @@ impl fmt::Display for Object {
 
 /// Why a command was rejected. The state is unchanged.
 ///
-/// The encoding is hashed, so text belongs in a [`Detail`] or in `Display` (docs/adr/0058).
+/// Coordinators hash the encoding, so it must be equal in all versions. Text that may be reworded
+/// belongs in `Display`, or in the message of a [`Detail`], which holds the specific cause
+/// (docs/adr/0058).
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Rejection {
     /// No such object, or none that this actor may see.
@@ -157,7 +160,7 @@ pub enum Rejection {
     /// The name is taken, or the request id was already used for a different command.
     #[n(1)]
     AlreadyExists(#[n(0)] Object),
-    /// The actor lacks the permission that the detail names.
+    /// The actor lacks a permission. The [`Detail`] names that permission.
     #[n(2)]
     NotAllowed(#[n(0)] Detail),
     /// The state of the object does not allow the command.
@@ -176,8 +179,8 @@ pub enum Rejection {
     /// An argument that the state does not accept.
     #[n(5)]
     InvalidArgument {
-        /// The path of the field, such as `retry.backoff`. Coordinators hash it, so never change
-        /// the path that a rejection uses.
+        /// The path of the field, such as `retry.backoff`. Coordinators hash the path, so an
+        /// existing rejection must keep its path in every version.
         #[n(0)]
         field: String,
         /// The problem and its fix.

@@ -1,4 +1,5 @@
-//! Pool setup: the script that each node of a pool runs before it accepts jobs, and its progress.
+//! Pool setup: the script that each node of a pool runs before it accepts jobs, and its status on a
+//! node.
 
 use crate::detail::{self, Detail};
 use crate::encoding::chained_hash;
@@ -36,7 +37,7 @@ pub struct SetupId {
     pub hash: u64,
 }
 
-/// The progress of a setup on a node.
+/// The status of a setup on a node; unrelated to the staging of a job's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(index_only)]
 pub enum SetupStage {
@@ -49,7 +50,7 @@ pub enum SetupStage {
     /// The setup has succeeded since the node booted.
     #[n(2)]
     Done,
-    /// The node's owner does not allow setups.
+    /// The agent's configuration forbids running setup scripts.
     #[n(3)]
     Refused,
 }
@@ -60,10 +61,11 @@ pub struct SetupReport {
     /// The setup that the report is about.
     #[n(0)]
     pub id: SetupId,
-    /// Its progress.
+    /// The status of that setup on the agent's node.
     #[n(1)]
     pub stage: SetupStage,
-    /// When the stage began by the node's clock, in milliseconds since 1970. For display only.
+    /// When the setup entered `stage`, by the node's clock, in milliseconds since 1970. For display
+    /// only.
     #[n(2)]
     pub since_wall_ms: u64,
 }

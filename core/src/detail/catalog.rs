@@ -1,9 +1,12 @@
-//! The details of all rejections. Reword a `message` freely. Never change a `key`, or the values
-//! that callers pass for its placeholders: released coordinators hash the result.
+//! One constructor for each specific cause of a rejection, a [`Detail`]. Each has a stable `key`,
+//! which coordinators hash, and a `message` for users. Reword a `message` freely. Never change a
+//! `key`, or the values that callers pass for its placeholders: coordinators of different versions
+//! must compute the same hash.
 //!
 //! Keys that read like prose are the messages of version 0.2.0, frozen with their wording and their
-//! parameter names. For a new entry, use the function name as the key, followed by the parameters.
-//! `released_keys.txt` records the name and key of every entry.
+//! parameter names. `released_keys.txt` records the function name and key of every entry, so those
+//! names are frozen too. For a new entry, use the function name as the key, followed by the
+//! parameters.
 //!
 //! A message completes the sentence that `Rejection` starts for the variant that carries it. For
 //! example, `WrongState` starts with "job 7 is".
@@ -82,6 +85,7 @@ catalog! {
              or a digit"
         message "not a valid name; use 1 to {max} lowercase letters, digits, '-' and single '_', \
                  starting with a letter or digit";
+    // The rule for names below the feature level `NODE_FAULTS`: no underscores.
     invalid_plain_name(max)
         key "not a legal name: 1 to {max} of a-z, 0-9 and -, the first of them no -"
         message "not a valid name; use 1 to {max} lowercase letters, digits and '-', starting \
@@ -187,6 +191,7 @@ catalog! {
     incarnation_behind_allocations(incarnation, next)
         key "{incarnation}; allocation {next} belongs to a later one"
         message "{incarnation} is older than allocation {next}; check the system clock";
+    // Here and in the next entries, `have` is the cluster's current feature level.
     level_not_higher(have)
         key "at feature level {have} already; levels only rise"
         message "already at feature level {have}; the level can only be raised";
@@ -234,6 +239,7 @@ catalog! {
     default_is_permanent()
         key "what is called default stays"
         message "the cluster always keeps the workspace, pool and queue named 'default'";
+    // `holds` is the number of experiments, volumes and secrets in the workspace.
     workspace_not_empty(jobs, holds)
         key "{jobs} jobs, and {holds} experiments, volumes and secrets are in it"
         message "the workspace is not empty (jobs: {jobs}; experiments, volumes and secrets: \
@@ -241,6 +247,7 @@ catalog! {
     pool_not_empty(nodes)
         key "{nodes} nodes are in it"
         message "the pool is not empty (nodes: {nodes}); remove its nodes first";
+    // `user` is the object that refers to the pool, such as a queue; it is not a user account.
     pool_referenced(user)
         key "{user} names it"
         message "{user} refers to this pool; change or remove that first";
@@ -332,6 +339,7 @@ catalog! {
     node_alive()
         key "Up: it renews its lease; drain it, or switch it off first"
         message "Up and still renews its lease; drain it, or power it off first";
+    // `held` is the number of the node's assignments.
     node_busy(held)
         key "it holds {held} assignments; drain it, or confirm that it is dead"
         message "the node still has work assigned (assignments: {held}); drain it, or run `yard \
@@ -417,6 +425,7 @@ catalog! {
     labels_unsorted()
         key "not sorted by key"
         message "labels must be sorted by key";
+    // "Needs" are the capabilities that a job requires.
     needs_unsorted()
         key "not sorted, each once"
         message "required capabilities must be sorted and unique";
@@ -510,6 +519,7 @@ catalog! {
         key "ranges of a chain rise, are not empty, and hold few tasks"
         message "a chain's task ranges must be ascending, non-empty and within the chain size \
                  limit";
+    // `run` identifies the task.
     task_not_queued(run, state)
         key "task {run} is {state}"
         message "task {run} is {state}, not Queued";
@@ -525,6 +535,7 @@ catalog! {
     gang_too_large()
         key "more nodes than a gang may have"
         message "the placement exceeds the maximum gang size";
+    // A share is an assignment: the part of a placement on one node.
     shares_unsorted()
         key "shares come group by group"
         message "shares must be sorted by role";
@@ -684,6 +695,7 @@ catalog! {
     too_many_reservations()
         key "too_many_reservations"
         message "the cluster has the maximum number of reservations; remove one first";
+    // `wanted` is the requested amount, and `found` the available one.
     too_few_to_reserve(wanted, found)
         key "too_few_to_reserve {wanted} {found}"
         message "{wanted} requested, but the pool has {found} that are healthy, match and are \

@@ -1,7 +1,8 @@
-//! Why a node was cordoned: the keys that the state stores, and the messages that they stand for.
+//! Cordon reasons. The state stores a reason as a *key*: text in a frozen format, which
+//! coordinators hash. Users see a *message*, which may be reworded.
 //!
-//! The state stores only the key, so [`message`] parses the key to build the message. The constants
-//! and [`cause_key`] are a stored format, and never change.
+//! [`message`] parses a key to build its message. The key formats below and the output of
+//! [`cause_key`] must never change.
 
 use yard_common::ExitCause;
 use yard_common::id::JobId;
@@ -39,7 +40,7 @@ pub(crate) fn message(key: &str) -> String {
     }
 }
 
-/// The cause in a stored key, with a signal shown by its name.
+/// Replaces the signal number in the exit cause of a stored key by the signal's name.
 fn with_signal_name(cause: &str) -> String {
     let signal = cause.strip_prefix("Signaled(").and_then(|rest| rest.strip_suffix(')'));
     match signal.and_then(|signal| signal.parse().ok()) {
@@ -80,8 +81,8 @@ fn job_list(jobs: &[JobId]) -> String {
     jobs.iter().map(JobId::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// The text of a cause in a key. It does not use the cause's `Display`, which may be reworded. The
-/// names of the variants are a released format.
+/// The text of an exit cause in a key. It does not use the cause's `Display`, which may be
+/// reworded. It uses `Debug` for most causes, whose variant names are a released format.
 fn cause_key(cause: ExitCause) -> String {
     match cause {
         ExitCause::GpuFault(xid) => format!("GpuFault(xid {xid})"),

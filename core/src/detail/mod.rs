@@ -1,4 +1,6 @@
-//! Text that `apply` produces, split into a stable key and a message (docs/adr/0058).
+//! Text that `apply` produces, mainly the specific cause of a rejection, a [`Detail`]. Each text
+//! has a stable *key*, which identifies it in every version, and a *message* for users
+//! (docs/adr/0058).
 //!
 //! **Invariant.** Only keys are encoded, so only keys are hashed or stored. A key never changes,
 //! and never includes the `Display` text of a type that may be reworded. Messages are for people,
@@ -22,11 +24,11 @@ use yard_common::id::{
 };
 use yard_common::state::{JobState, NodeState, TaskState};
 
-/// How many characters of an untrusted name or path [`quote`] should keep. Part of the keys, so it
-/// never changes.
+/// The length to which [`quote`] truncates an untrusted name or path. Keys contain the truncated
+/// text, so this value never changes.
 pub(crate) const QUOTED_CHARS_MAX: usize = 80;
 
-/// The hold reason that is stored for a job submitted with `hold`. Hashed, so it never changes.
+/// The stored reason why a job is held if its job file sets `hold`. Hashed, so it never changes.
 pub(crate) const HOLD_REASON_SUBMITTED_HELD: &str = "submitted with hold";
 
 /// The reason that is stored for the drain of a machine's node. Hashed, so it never changes.
@@ -96,8 +98,9 @@ impl<'b, C> Decode<'b, C> for Detail {
     }
 }
 
-/// A value that may appear in a key, because its `Display` is a released format and not prose.
-/// Strings must be data, such as names and paths, or come from a function of this module.
+/// A type whose values may be formatted into the key of a [`Detail`], because its `Display` is a
+/// released format and not prose. Strings must be data, such as names and paths, or come from a
+/// function of this module.
 pub(crate) trait KeyPart: fmt::Display {}
 
 macro_rules! key_parts {
@@ -162,7 +165,7 @@ impl State {
     }
 }
 
-/// The detail for a node that cannot take its assignment of a placement.
+/// The rejection cause for a placement whose assignment does not fit `node`.
 pub(crate) fn node_unfit(node: &str, unfit: Unfit) -> Detail {
     let (key, message) = match unfit {
         Unfit::Pool => ("Pool", "is in a pool that the job or its queue does not use"),

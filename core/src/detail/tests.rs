@@ -1,6 +1,7 @@
-//! Keys must stay byte for byte what released coordinators hash. All expected values here come from
-//! the source of commit dfbd0ab. Do not update them: during a rolling upgrade, a difference fails
-//! the consistency check, which stops a coordinator with error Y3005.
+//! Tests that the keys of rejections and cordon reasons are, byte for byte, those that released
+//! coordinators hash. All expected values here come from the source of commit dfbd0ab. Do not
+//! update them: during a rolling upgrade, a difference fails the consistency check, which stops a
+//! coordinator with error Y3005.
 
 use super::catalog::KEYS;
 use super::*;
@@ -40,7 +41,7 @@ enum ReleasedRejection {
     InUse(#[n(0)] Object, #[n(1)] String),
 }
 
-/// One rejection for each variant with a detail, and its released form.
+/// One rejection for each variant that carries a `Detail`, paired with its released form.
 fn sample_rejections() -> [(Rejection, ReleasedRejection); 6] {
     let job = Object::Job(JobId(7));
     let released_quota_text = "bytes of jobs of each user in queue gpu that have not ended, and \
@@ -92,15 +93,15 @@ fn rejections_are_encoded_as_released() {
 
 #[test]
 fn rewording_does_not_change_the_hash() {
-    let hashes = |rejection: &Rejection| {
-        let planned = Reply::Planned { placements: vec![Err(rejection.clone())] };
-        (chained_hash(0, rejection), chained_hash(0, &planned))
+    let hashes_of = |rejection: &Rejection| {
+        let plan_reply = Reply::Planned { placements: vec![Err(rejection.clone())] };
+        (chained_hash(0, rejection), chained_hash(0, &plan_reply))
     };
     for (rejection, _) in sample_rejections() {
         let mut reworded = rejection.clone();
         reworded.detail_mut().unwrap().set_message("new wording");
         assert_ne!(reworded.to_string(), rejection.to_string());
-        assert_eq!(hashes(&reworded), hashes(&rejection));
+        assert_eq!(hashes_of(&reworded), hashes_of(&rejection));
     }
 }
 
@@ -152,13 +153,14 @@ fn durations_have_units_in_messages_and_stay_milliseconds_in_keys() {
 
 #[test]
 fn released_keys_are_unchanged() {
-    let released = include_str!("released_keys.txt").lines();
-    let released: Vec<_> = released.map(|line| line.split_once(": ").unwrap()).collect();
-    for entry in &released {
+    let released_entries = include_str!("released_keys.txt").lines();
+    let released_entries: Vec<_> =
+        released_entries.map(|line| line.split_once(": ").unwrap()).collect();
+    for entry in &released_entries {
         assert!(KEYS.contains(entry), "the key of {entry:?} changed; reword its message instead");
     }
     for entry in KEYS {
-        assert!(released.contains(entry), "add {entry:?} to released_keys.txt");
+        assert!(released_entries.contains(entry), "add {entry:?} to released_keys.txt");
     }
 }
 

@@ -5,8 +5,8 @@ use minicbor::{Decode, Encode};
 use yard_common::Amounts;
 use yard_common::gpu::{GPU_PARTS, GpuCount, GpuDevice};
 
-/// `auto` leaves this fraction of a node (1/16) to small jobs and the system. Otherwise a one-CPU
-/// job would keep a job that needs all GPUs off an eight-GPU node.
+/// `auto` amounts exclude 1/16 of a node, as headroom for small jobs and the system. Without it, a
+/// running one-CPU job would block a job that requests all GPUs, and so all CPUs, of the node.
 const HEADROOM_DIVISOR: u64 = 16;
 
 /// The size of a class of similar nodes in a pool. `auto` amounts are a fraction of such a node.
@@ -15,7 +15,7 @@ pub struct NodeSize {
     /// The number of GPUs per node, healthy or not.
     #[n(0)]
     pub gpu_count: u32,
-    /// The node's first GPU, without its UUID and health. It represents all GPUs of the node.
+    /// The node's first GPU, with its UUID and health reset. It represents all GPUs of the node.
     #[n(1)]
     pub first_gpu: Option<GpuDevice>,
     /// The CPUs per node, and the smallest memory and disk of any node in the class.
@@ -25,11 +25,11 @@ pub struct NodeSize {
 
 impl NodeSize {
     fn of_node(amounts: &Amounts, devices: &[GpuDevice]) -> NodeSize {
-        let anonymized =
+        let without_uuid_and_health =
             |device: &GpuDevice| GpuDevice { uuid: String::new(), healthy: true, ..device.clone() };
         NodeSize {
             gpu_count: devices.len() as u32,
-            first_gpu: devices.first().map(anonymized),
+            first_gpu: devices.first().map(without_uuid_and_health),
             amounts: *amounts,
         }
     }
@@ -112,21 +112,23 @@ impl Group {
         }
     }
 
-    /// The CPU, memory and disk that the group holds per node, in a pool with these node sizes. The
-    /// amounts are the same on all nodes, so a job that works on one works on any.
+    /// The CPU, memory and disk that the group is allocated per node, in a pool with these node
+    /// sizes. The amounts are the same on all nodes, so a job's behavior does not depend on its
+    /// node.
     ///
-    /// With GPUs, `auto` is the fraction of a node's CPUs and memory that the group takes of its
-    /// GPUs. The result is the smallest such amount among the nodes that could run the group. One
-    /// CPU or more is rounded down to whole CPUs, since a fraction of a CPU is a time slice on
-    /// shared CPUs. Without GPUs, `auto` is one CPU per rank, and the same fraction of memory as of
-    /// CPUs.
+    /// With GPUs, a group that requests a fraction of a node's GPUs gets the same fraction of its
+    /// CPUs and memory. The result is the smallest such amount among the nodes that could run the
+    /// group. An amount of at least one CPU is rounded down to whole CPUs, since a fraction of a
+    /// CPU is a time slice on shared CPUs. Without GPUs, `auto` is one CPU per rank, and the same
+    /// fraction of the node's memory as of its CPUs.
     #[must_use]
     pub fn auto_amounts(&self, sizes: &[NodeSize]) -> Amounts {
         let eligible_sizes = sizes.iter().filter(|size| size.could_run(self));
         let smallest_eligible = eligible_sizes
             .map(|size| self.amounts_on(size))
             .reduce(|left, right| Amounts::min(&left, &right));
-        // If no node could run the group, this amount is only used to explain that to the user.
+        // If no node could run the group, these amounts only appear in the explanation for the
+        // user.
         let smallest_overall = || {
             sizes
                 .iter()
@@ -142,15 +144,19 @@ impl Group {
     fn amounts_on(&self, size: &NodeSize) -> Amounts {
         let gpu_parts = self.gpus.parts();
         let node_gpu_parts = u64::from(size.gpu_count) * u64::from(GPU_PARTS);
-        let usable = |amount: u64| amount - amount / HEADROOM_DIVISOR;
+        let without_headroom = |amount: u64| amount - amount / HEADROOM_DIVISOR;
         let cpu_milli = match self.requested_cpus() {
             RequestedAmount::Exactly(milli) => milli,
             RequestedAmount::Auto => {
-                let milli = fraction_of(usable(size.amounts.cpu_milli), gpu_parts, node_gpu_parts);
+                let milli = fraction_of(
+                    without_headroom(size.amounts.cpu_milli),
+                    gpu_parts,
+                    node_gpu_parts,
+                );
                 if milli < 1_000 { milli.max(1) } else { milli - milli % 1_000 }
             }
         };
-        let usable_memory = usable(size.amounts.memory_bytes);
+        let usable_memory = without_headroom(size.amounts.memory_bytes);
         let memory_bytes = match self.memory {
             RequestedAmount::Exactly(bytes) => bytes,
             RequestedAmount::Auto if gpu_parts > 0 => {
@@ -268,8 +274,8 @@ mod tests {
         let many_cpus =
             group(GpuCount::None, RequestedAmount::Exactly(96_000), RequestedAmount::Auto);
         assert_eq!(many_cpus.auto_amounts(&sizes), amounts(96, 960));
-        let impossible = auto_group(GpuCount::Whole(16));
-        assert!(impossible.auto_amounts(&sizes).cpu_milli > 0);
+        let oversized_group = auto_group(GpuCount::Whole(16));
+        assert!(oversized_group.auto_amounts(&sizes).cpu_milli > 0);
     }
 
     #[test]

@@ -2,6 +2,8 @@
 //!
 //! The full spec is kept next to the compiled job as canonical text, which the state stores but
 //! never parses. A job is compiled once, at submission (`docs/adr/0005`).
+//!
+//! A *shape* here is a [`TaskShape`], the resources that one task needs, and not a machine type.
 
 mod auto;
 mod scheduling;
@@ -67,8 +69,8 @@ pub struct CompiledJob {
     /// The tasks of an array, a search or a batch scoring job; `None` for a job with a single task.
     #[n(13)]
     pub array: Option<Array>,
-    /// The job's alternative shapes (`any_of` in a job file) other than `shape`, in order of
-    /// preference.
+    /// The job's remaining alternative shapes (`any_of` in a job file), in order of preference. The
+    /// current one, `shape`, is not among them.
     #[n(14)]
     pub other_shapes: Vec<TaskShape>,
     /// How long all ranks may be stalled before the attempt is stopped, in milliseconds; `None` for
@@ -100,8 +102,8 @@ pub struct CompiledJob {
     /// The events that are sent to webhooks.
     #[n(23)]
     pub subscriptions: Option<Vec<Subscription>>,
-    /// The index of `shape` in the order of preference; `None` until the job has switched shapes,
-    /// which means the first.
+    /// The index of `shape` in the order of preference. `None` means 0: the job has never switched
+    /// to another shape.
     #[n(24)]
     pub shape_index: Option<u8>,
 }
@@ -109,12 +111,12 @@ pub struct CompiledJob {
 /// How long a stop waits for a checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct CheckpointPolicy {
-    /// The wait after the request, and after each progress report, in milliseconds
-    /// (`checkpoint.notice` in a job file).
+    /// The wait after the request, and after each report that the save is still under way, in
+    /// milliseconds (`checkpoint.notice` in a job file).
     #[n(0)]
     pub wait_ms: u64,
-    /// The maximum total wait after the request, unless `wait_ms` is longer, in milliseconds
-    /// (`checkpoint.max_grace` in a job file).
+    /// The limit on the total wait after the request, in milliseconds (`checkpoint.max_grace` in a
+    /// job file). If `wait_ms` is longer, that is the limit.
     #[n(1)]
     pub total_wait_ms_max: u64,
 }
@@ -207,6 +209,7 @@ impl CompiledJob {
     #[must_use]
     pub fn saves_results(&self) -> bool {
         let mut capabilities = self.shape.selector.required_capabilities.iter().flatten();
+        // `SAVE` means that the agent saves a job's files before it reports the job as finished.
         capabilities.any(|name| **name == *capability::SAVE)
     }
 
@@ -216,7 +219,8 @@ impl CompiledJob {
         self.search.is_some() || self.batch_size.is_some()
     }
 
-    /// The coordinator memory that the trials of a search count toward the owner's quota, in bytes.
+    /// The coordinator memory of all trials of a search, in bytes; 0 for other jobs. It counts
+    /// toward the owner's quota.
     #[must_use]
     pub fn trial_bytes(&self) -> u64 {
         self.search.as_ref().map_or(0, |search| search.memory_bytes)
@@ -273,8 +277,8 @@ impl CompiledJob {
 /// An array of tasks.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Array {
-    /// The positions of the tasks. They equal the indices that users see, unless those have gaps;
-    /// see `user_indices`.
+    /// The task numbers that the state uses, called *positions*. They equal the indices that users
+    /// see, unless those have gaps; see `user_indices`.
     #[n(0)]
     pub tasks: TaskRange,
     /// How many tasks may hold resources concurrently.
@@ -337,8 +341,8 @@ pub enum RequiredOutcome {
     Failure,
 }
 
-/// The resources that one task needs; unrelated to a provider's machine shape. Equal shapes are
-/// interned, so that the scheduler checks the fit once for all their tasks.
+/// The resources that one task needs; unrelated to a provider's machine shape. The state stores
+/// equal shapes only once, so that the scheduler checks the fit once for all their tasks.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct TaskShape {
     /// The required pool; `None` for any pool that the queue allows.
@@ -403,9 +407,9 @@ pub struct Group {
 /// An amount that a job specifies, or lets the cluster choose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum RequestedAmount {
-    /// Chosen by the cluster. With GPUs, it is the same fraction of a node as the job takes of its
-    /// GPUs. Without GPUs, it is one CPU per rank, and the same fraction of memory as of CPUs. See
-    /// [`Group::auto_amounts`].
+    /// Chosen by the cluster. With GPUs, the job gets the same fraction of a node's CPUs and memory
+    /// as of its GPUs. Without GPUs, it gets one CPU per rank, and the same fraction of memory as
+    /// of CPUs. See [`Group::auto_amounts`].
     #[n(0)]
     Auto,
     /// A fixed amount, in thousandths of a CPU or in bytes.
@@ -425,19 +429,18 @@ pub struct NodeSelector {
     /// Names of the only nodes that may be used; empty if any node may be used.
     #[n(2)]
     pub only_nodes: Vec<String>,
-    /// A topology level, such as `rack`, in which all nodes must be in the same domain
+    /// A topology level, such as `rack`: all nodes of the gang must then be in one rack
     /// (`place.within`).
     #[n(3)]
     pub required_topology_level: Option<String>,
-    /// A topology level in which the nodes should be in the same domain if possible
-    /// (`place.prefer`).
+    /// Like `required_topology_level`, but only a preference (`place.prefer`).
     #[n(4)]
     pub preferred_topology_level: Option<String>,
     /// The capabilities that every node must have, sorted; `None` if agents of every version can
     /// run the job. See [`crate::command::capability`].
     #[n(5)]
     pub required_capabilities: Option<Vec<Box<str>>>,
-    /// Whether the nodes must be spot machines, or must not be; `None` for either.
+    /// `Some(true)` requires spot machines, `Some(false)` excludes them, and `None` allows both.
     #[n(6)]
     pub spot: Option<bool>,
 }

@@ -1,4 +1,5 @@
-//! A job's alternative shapes, and how long its attempts occupy their nodes.
+//! A job's alternative task shapes (`any_of` in a job file), and how long its attempts occupy their
+//! nodes. A task shape is the resources that one task needs, and not a machine type.
 
 use super::{CompiledJob, TaskShape};
 use crate::encoding::chained_hash;
@@ -21,8 +22,8 @@ impl CompiledJob {
         more_preferred.iter().chain([&self.shape]).chain(less_preferred)
     }
 
-    /// A hash that is equal for jobs with the same other shapes and the same current choice; 0 for
-    /// a job with only one shape.
+    /// A hash of `other_shapes` and `shape_index`, to compare the alternatives of two jobs; 0 for a
+    /// job with only one shape.
     #[must_use]
     pub fn alternatives_hash(&self) -> u64 {
         if self.other_shapes.is_empty() {

@@ -1,8 +1,7 @@
 //! Gangs that have spare nodes, or whose size may change.
 //!
-//! The shape of such a job includes the spares in the node count of their group. So placement,
-//! queueing and quotas treat it like any other gang, and only apply distinguishes spares from nodes
-//! that run ranks.
+//! The node counts of such a job's groups include the spares. So placement, queueing and quotas
+//! treat the gang like any other, and only apply distinguishes spares from nodes that run ranks.
 
 use super::CompiledJob;
 use minicbor::{Decode, Encode};
@@ -17,8 +16,9 @@ pub struct Sizing {
     /// The number of nodes in that group that run nothing until another node is lost.
     #[n(1)]
     pub spares: u32,
-    /// How long the gang waits for a replacement before it continues with fewer nodes, and how long
-    /// an attempt runs before it may be stopped to grow, in milliseconds.
+    /// The job file's `regrow_after`, in milliseconds. It has two uses: the gang waits this long
+    /// for a replacement node before it continues with fewer nodes, and an attempt runs this long
+    /// before it may be stopped to grow.
     #[n(2)]
     pub regrow_after_ms: u64,
 }

@@ -18,9 +18,9 @@ pub(super) const ACCELERATE: Launcher = Launcher {
 };
 
 /// The script that wraps `accelerate`. [`super::Wrapper::new`] defines `$next` as the real program,
-/// and `$each` as the number of processes per rank. The distributed type is set in a file, because
-/// its flag conflicts with `--use_fsdp` and similar flags. The last flag keeps Accelerate from
-/// starting `pdsh` for DeepSpeed.
+/// and `$each` as the number of processes that it must start on this node. The distributed type is
+/// set in a file, because its flag conflicts with `--use_fsdp` and similar flags. The last flag
+/// keeps Accelerate from starting `pdsh` for DeepSpeed.
 const WRAPPER_SCRIPT: &str = r#"[ "$1" = launch ] || exec "$next" "$@"
 shift
 config=$YARD_JOB_TEMP/accelerate.yaml

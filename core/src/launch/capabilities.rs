@@ -14,8 +14,8 @@ use yard_common::spec::storage::Output;
 /// none, since submission rejects the job.
 pub(crate) fn capabilities_for_fields(spec: &JobSpec, sources: &DataSources<'_>) -> Vec<Box<str>> {
     let volumes = compile_mounts(spec, sources).unwrap_or_default();
-    // A writable volume with a server needs `SAVE`: pending writes are flushed to the server after
-    // the last rank exits.
+    // A writable volume with a server needs the capability `SAVE`: the agent must flush pending
+    // writes to the server after the last rank exits.
     let has_server = |kind: &str| !["local", "tmpfs"].contains(&kind);
     let writes_to_server =
         volumes.iter().any(|volume| !volume.read_only && has_server(&volume.kind));
@@ -56,14 +56,17 @@ pub(crate) fn capabilities_for_fields(spec: &JobSpec, sources: &DataSources<'_>)
         (writes_to_server || !outputs.is_empty(), capability::SAVE),
         (outputs.values().any(is_workdir_output), capability::PATH_OUTPUTS),
     ];
-    let required =
+    let field_capabilities =
         rules.into_iter().filter(|(is_needed, _)| *is_needed).map(|(_, name)| name.into());
-    required.chain(volumes.iter().map(|volume| capability::for_mount_kind(&volume.kind))).collect()
+    field_capabilities
+        .chain(volumes.iter().map(|volume| capability::for_mount_kind(&volume.kind)))
+        .collect()
 }
 
-/// Whether each task of an array gets its own directory below `checkpoint.dir`, with
-/// `checkpoint.mode: simple`. That is the default, unless the command builds a per-task path
-/// itself: such a job must keep finding its existing checkpoints.
+/// Whether each task of an array gets its own directory below `checkpoint.dir`. This applies only
+/// with `checkpoint.mode: simple`. Unless `checkpoint.per_task` is set, tasks get their own
+/// directories, except if the command builds a per-task path itself: such a job must keep finding
+/// its existing checkpoints.
 fn has_task_directories(spec: &JobSpec) -> bool {
     let is_array = spec.is_array();
     let contains_task_path = |text: &str| {

@@ -48,11 +48,11 @@ pub fn compile(
     sources: &DataSources<'_>,
 ) -> Result<LaunchSpec, CompileError> {
     let launcher = find_launcher(spec.launch).ok_or(CompileError::UnknownLauncher(spec.launch))?;
-    let no_group =
+    let no_group_error =
         || CompileError::NoSuchGroup { node_index: gang.node_index, node_count: gang.nodes.len() };
-    let node = gang.nodes.get(gang.node_index).ok_or_else(no_group)?;
+    let node = gang.nodes.get(gang.node_index).ok_or_else(no_group_error)?;
     let role_command = spec.roles.get(usize::from(node.group_index)).map(|role| &role.command);
-    let command = role_command.or(spec.command.as_ref()).ok_or_else(no_group)?;
+    let command = role_command.or(spec.command.as_ref()).ok_or_else(no_group_error)?;
     let Wiring {
         start_mode,
         has_rendezvous_port,
@@ -70,7 +70,8 @@ pub fn compile(
     // `args` apply only to the ranks, and not to `prepare`.
     let prepare = spec.prepare.as_ref().map(|command| compile_command(spec, command, &[]));
     let gpu_settings = &gang.resources(spec).gpus;
-    // A command that starts the ranks of other nodes needs the devices of the whole gang.
+    // If the job's own command starts the ranks of other nodes, it needs the network devices of the
+    // whole gang.
     let network_for_command =
         gang.network.filter(|_| start_mode == StartMode::FirstRank && gang.nodes.len() > 1);
     let stall_threshold = spec.stall.warn.or(spec.stall.kill);
@@ -122,8 +123,9 @@ fn job_variables(spec: &JobSpec) -> Vec<Variable> {
     spec.env.iter().map(|(name, value)| Variable::new(name.as_str(), value.as_str())).collect()
 }
 
-/// The command of the ranks, with the parameters of a trial. With `checkpoint.resume_flag` it must
-/// accept further arguments, which the node appends once it has chosen the checkpoint.
+/// The command of the ranks, followed by the parameters of a trial. With `checkpoint.resume_flag`,
+/// the command must also accept further arguments, which the node appends once it has chosen the
+/// checkpoint.
 fn rank_program(spec: &JobSpec, command: &run::Command) -> Program {
     let parameters = search_and_batch::parameter_arguments(spec);
     let has_resume_flag =
@@ -206,7 +208,7 @@ fn compile_checkpoint_settings(checkpoint: &policy::Checkpoint) -> CheckpointSet
 }
 
 fn compile_tracker(tracker: metrics::Tracker) -> Box<Tracker> {
-    // The caller fills in the cluster from the replicated state.
+    // The caller fills in `cluster` from the replicated state.
     Box::new(Tracker { name: tracker.as_str().into(), cluster: "".into() })
 }
 

@@ -1,7 +1,7 @@
 //! `custom`: the job's program runs once, as the first rank, and starts the others itself.
 //!
-//! Environment variables configure the `mpirun` or `mpiexec` of any MPI implementation. As with the
-//! `mpi` launcher, they name the list of hosts and the command that replaces `ssh`.
+//! The program may call the `mpirun` or `mpiexec` of any MPI implementation. As with the `mpi`
+//! launcher, environment variables give these commands the hostfile and the replacement for `ssh`.
 
 use super::mpi::open_mpi_variables;
 use super::{Launcher, StartMode, SuccessRule, Wiring};

@@ -34,8 +34,9 @@ pub struct MountSpec {
     /// Whether the volume is mounted read-only.
     #[n(6)]
     pub read_only: bool,
-    /// The name of the capability that means "can reach the volume's server". Jobs require it, and
-    /// nodes report when they lack it. `None` if the volume has no server.
+    /// The name of the capability that means "can reach the volume's server". A job with this
+    /// volume requires it, and a node reports it as unavailable while the server is unreachable.
+    /// `None` if the volume has no server.
     #[n(7)]
     pub reachability_capability: Option<Box<str>>,
     /// Whether world-readable files are cached once for all Unix accounts of a node.
@@ -59,8 +60,7 @@ pub struct InputSpec {
     /// Whether the job runs even if the input is missing.
     #[n(3)]
     pub is_optional: bool,
-    /// The job that produced the input as its output; `path` then starts with the name of that
-    /// output.
+    /// The job whose output is this input; `path` then starts with the name of that output.
     #[n(4)]
     pub producer_job: Option<JobId>,
 }
@@ -183,7 +183,8 @@ fn inline_volume(mount: &Mount) -> Option<MountSpec> {
         reachability_capability: None,
         is_public: false,
     };
-    // An inline volume has no secret, and so no workspace that owns one.
+    // The workspace only identifies a volume's secret. An inline volume has no secret, so it passes
+    // `None`.
     Some(volume.with_reachability_capability(None))
 }
 

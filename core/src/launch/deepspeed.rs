@@ -17,8 +17,8 @@ pub(super) const DEEPSPEED: Launcher = Launcher {
 };
 
 /// The script that wraps `deepspeed`. [`super::Wrapper::new`] defines `$next` as the real program,
-/// and `$each` as the number of processes per rank. The host names only have to be distinct, since
-/// they are never resolved.
+/// and `$each` as the number of processes that it must start on this node. The host names only have
+/// to be distinct, since they are never resolved.
 const WRAPPER_SCRIPT: &str = r#"hosts=$YARD_JOB_TEMP/deepspeed.hosts
 node=0
 while [ "$node" -lt "$YARD_WORLD_SIZE" ]; do

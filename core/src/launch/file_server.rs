@@ -13,7 +13,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use yard_common::id::{MountId, NodeId};
 use yard_common::spec::volume::Volume;
 
-/// The name of the volume option that holds the name of the volume's export.
+/// The name of the mount option whose value is the volume's export name.
 pub(super) const EXPORT_OPTION: &str = "export";
 /// The NFS port to use if the server reports none, for example because its agent is down.
 const DEFAULT_PORT: &str = "7102";
@@ -75,9 +75,9 @@ pub fn server_of(volume: &MountSpec) -> Option<(&str, &str)> {
     volume.source.split_once(':').filter(|_| *volume.kind == *NODE_VOLUME_KIND)
 }
 
-/// How `node` mounts a volume. A served volume is a local directory on its server and an NFS share
-/// elsewhere, since a machine that writes to itself over NFS can deadlock on memory. Volumes of
-/// other kinds are returned unchanged.
+/// Adapts a volume's mount to `node`. A served volume is a local directory on its server and an NFS
+/// share elsewhere, since a machine that writes to itself over NFS can deadlock under memory
+/// pressure. Volumes of other kinds are returned unchanged.
 #[must_use]
 pub fn resolve_mount_on_node(state: &State, volume: MountSpec, node: NodeId) -> MountSpec {
     let Some((server_name, directory)) = server_of(&volume) else { return volume };
@@ -133,7 +133,8 @@ fn endpoint(node: &Node) -> Endpoint<'_> {
 }
 
 /// The networks that a file server admits as clients: the addresses of all nodes. They are merged
-/// into CIDR blocks that contain only nodes, which keeps the list short for ten thousand nodes.
+/// into CIDR blocks that contain no other addresses, which keeps the list short for ten thousand
+/// nodes.
 #[must_use]
 pub fn client_networks(state: &State) -> Vec<String> {
     let mut addresses: BTreeSet<IpAddr> = BTreeSet::new();

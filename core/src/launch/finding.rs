@@ -14,8 +14,9 @@ pub struct Finding {
 }
 
 impl Finding {
-    /// The local rank that selects the findings file in a request for a node's prepare log. An
-    /// older agent ignores the rank, and answers with the prepare log, which has no findings.
+    /// A request for a node's prepare log returns the findings file instead if it names this local
+    /// rank. An older agent ignores the rank, and answers with the prepare log, which has no
+    /// findings.
     pub const LOG_LOCAL_RANK: u32 = 1;
 
     /// A checkpoint signal is withheld: no process handles it, so it would terminate all of them.

@@ -34,7 +34,8 @@ pub struct ImageSpec {
     /// Whether ranks start in the `WORKDIR` of the image, if it has one.
     #[n(8)]
     pub uses_image_workdir: bool,
-    /// The digest that an earlier attempt was authorized to run, if there was such an attempt.
+    /// The digest that was pinned for an earlier attempt, which was therefore authorized to run it;
+    /// `None` if there was no such attempt.
     #[n(9)]
     pub previous_digest: Option<Digest>,
 }
@@ -58,7 +59,8 @@ pub enum RegistryCredentialSource {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum PullPolicy {
-    /// Query the registry. If it is unreachable, use the digest that it returned last.
+    /// Query the registry. If it is unreachable, use the digest that it returned last. Unlike
+    /// Docker's `missing`, this queries the registry even if the node has the image.
     #[n(0)]
     Missing,
     /// Query the registry, and fail if it is unreachable.

@@ -1,8 +1,9 @@
 //! `jax`: each node starts its ranks, with the arguments for `jax.distributed.initialize` in
 //! environment variables.
 //!
-//! JAX reads the address of its own coordinator, which is rank 0, automatically. The job's script
-//! must pass `JAX_NUM_PROCESSES` and `JAX_PROCESS_ID` to that function.
+//! JAX reads `JAX_COORDINATOR_ADDRESS` automatically; its "coordinator" is rank 0, not a
+//! coordinator of the cluster. The job's script must pass `JAX_NUM_PROCESSES` and `JAX_PROCESS_ID`
+//! to `initialize` itself.
 
 use super::{Gang, Launcher, StartMode, SuccessRule, Wiring};
 use crate::command::capability;

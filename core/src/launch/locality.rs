@@ -6,9 +6,9 @@ use super::remote_and_pool_volumes::normal_components;
 use crate::locality::{LocalityKey, LocalityKeys};
 use yard_common::spec::JobSpec;
 
-/// The keys of a job's cache entries; `None` if it has nothing to copy or install. `account` owns
-/// the private entries. `packages_sha256` is the hash of the file that lists the job's packages, if
-/// known.
+/// The keys of a job's cache entries; `None` if it has nothing to copy or install. `account` is the
+/// Unix account that owns the private entries. `packages_sha256` is the hash of the file that lists
+/// the job's packages, if known.
 pub(crate) fn locality_keys(
     spec: &JobSpec,
     sources: &DataSources<'_>,
@@ -69,7 +69,7 @@ mod tests {
         Private,
     }
 
-    /// The keys of a job file, in a workspace in which a volume of every name exists.
+    /// The keys of a job file. Every volume name resolves to an NFS volume with this visibility.
     fn keys_for(yaml: &str, account: &str, visibility: VolumeVisibility) -> LocalityKeys {
         let spec = JobSpec::from_yaml(yaml).unwrap_or_else(|problems| panic!("{problems}"));
         let is_public = visibility == VolumeVisibility::Public;

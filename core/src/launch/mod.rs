@@ -112,8 +112,8 @@ pub struct Launcher {
     pub success_rule: SuccessRule,
     /// The capabilities that nodes need for this launcher, sorted ([`crate::command::capability`]).
     pub required_capabilities: &'static [&'static str],
-    /// The program that starts the ranks, such as `mpirun`, which a node may not have installed.
-    /// `None` if nodes start the job's command directly.
+    /// The program that starts the ranks, such as `mpirun`; it may be missing on a node. `None` if
+    /// nodes start the job's command directly.
     pub starter_program: Option<&'static str>,
     /// Builds the launcher's part of the launch spec for one node of a gang.
     build_wiring: fn(&JobSpec, &Gang<'_>) -> Wiring,
@@ -139,7 +139,7 @@ pub struct Gang<'a> {
 }
 
 impl<'a> Gang<'a> {
-    /// A gang with no network, allocation, shared directory or preflight check.
+    /// A gang with no network, shared directory or forced preflight check, and the allocation id 0.
     #[must_use]
     pub fn new(nodes: &'a [GangNode<'a>], node_index: usize, amounts: Amounts) -> Gang<'a> {
         Gang {
@@ -255,13 +255,14 @@ impl Wiring {
     }
 
     /// Sets `OMP_NUM_THREADS` for a command that starts one process per GPU, so that these
-    /// processes divide the CPUs. The default for ranks assumes one process on the node.
+    /// processes divide the node's allocated CPUs among them. The variable's default value would
+    /// give all of those CPUs to each process.
     fn with_threads_per_process(self, spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
-        let processes = match gang.resources(spec).gpu_request().count {
+        let process_count = match gang.resources(spec).gpu_request().count {
             GpuCount::Whole(gpus) | GpuCount::Mig(_, gpus) => gpus.max(1),
             GpuCount::None | GpuCount::Part(_) => 1,
         };
-        let threads = gang.amounts.cpu_milli / 1_000 / u64::from(processes);
-        self.with_variable("OMP_NUM_THREADS", &threads.max(1).to_string())
+        let threads_per_process = gang.amounts.cpu_milli / 1_000 / u64::from(process_count);
+        self.with_variable("OMP_NUM_THREADS", &threads_per_process.max(1).to_string())
     }
 }

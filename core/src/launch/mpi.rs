@@ -32,8 +32,8 @@ const MPIRUN: &str = "mpirun";
 
 /// Wraps each rank: sets its rank variables, redirects its logs ([`super::RANK_PIPES_DIR`]), and
 /// runs the command unchanged. If the command fails, the script reports its exit code. It does not
-/// report 143 (SIGTERM), with which the remaining ranks exit when `mpirun` terminates them after a
-/// failure. The script need not forward signals, since `mpirun` sends them to both the script and
+/// report 143 (SIGTERM), since that is how the other ranks exit when `mpirun` terminates them after
+/// a failure. The script need not forward signals, since `mpirun` sends them to both the script and
 /// the command.
 const RANK_SCRIPT: &str = "f=\"${YARD_HOSTFILE%/*}/output/$OMPI_COMM_WORLD_RANK\"; \
     if [ -w \"$f.out\" ]; then exec >\"$f.out\" 2>\"$f.err\"; fi; \
@@ -48,16 +48,12 @@ fn mpi_options(spec: &JobSpec) -> MpiOptions {
         run::MpiKind::Openmpi => MpiKind::Openmpi,
         run::MpiKind::Mpich | run::MpiKind::Intel => MpiKind::Mpich,
     });
-    let cpu_group = match spec.launch_options.bind {
+    let binding_level = match spec.launch_options.bind {
         None | Some(Bind::None | Bind::Core) => None,
         Some(Bind::Socket) => Some(CpuTopologyLevel::Socket),
         Some(Bind::Numa) => Some(CpuTopologyLevel::Numa),
     };
-    MpiOptions {
-        kind,
-        binds_to_cores: spec.launch_options.bind == Some(Bind::Core),
-        binding_level: cpu_group,
-    }
+    MpiOptions { kind, binds_to_cores: spec.launch_options.bind == Some(Bind::Core), binding_level }
 }
 
 /// `mpirun` and its arguments, which precede the command.
@@ -79,8 +75,9 @@ fn mpirun_arguments(spec: &JobSpec) -> Vec<Argument> {
 }
 
 /// The commands with which Open MPI may reach other nodes; it uses the first that exists. Its
-/// daemons on other nodes inherit the first node's path for `YARD_RSH`, and crash unless one entry
-/// exists there, although they never run it. `/bin/sh` is that entry.
+/// daemons on other nodes inherit this list, in which `YARD_RSH` is a path on the first node. They
+/// never run these commands, but crash if none exists on their node. `/bin/sh` is listed to prevent
+/// that crash.
 const REMOTE_SHELLS: &str = "${YARD_RSH}:/bin/sh";
 
 /// The environment variables that configure Open MPI.
@@ -117,8 +114,9 @@ pub(super) fn open_mpi_variables(spec: &JobSpec, gang: &Gang<'_>) -> Vec<Variabl
     // of containers.
     let subnet = gang.network.and_then(|network| network.subnet.as_deref());
     let subnet = subnet.filter(|subnet| !subnet.contains(':'));
-    // Open MPI refuses to start with both an include and an exclude list, so choose no interface
-    // for a job that sets an exclude list. If neither list is set, each node excludes its bridges.
+    // Open MPI refuses to start with both an include and an exclude list, so choose no default
+    // interface for a job that sets an exclude list. If neither list is set, the node itself
+    // excludes its bridge interfaces.
     let variable_names = spec.env.keys().map(|name| name.as_str());
     let command_words =
         spec.command.iter().flat_map(command_texts).chain(spec.args.iter().map(|arg| arg.as_str()));
@@ -137,8 +135,8 @@ pub(super) fn open_mpi_variables(spec: &JobSpec, gang: &Gang<'_>) -> Vec<Variabl
     variables
 }
 
-/// Restricts UCX and libfabric, the transports of MPICH and Intel MPI, to the interface that the
-/// job names. Otherwise they automatically use all of the fastest devices.
+/// The variables that restrict UCX and libfabric, the transports of MPICH and Intel MPI, to the
+/// interface that the job names. Without them, these libraries use all of the fastest devices.
 fn fabric_variables(spec: &JobSpec, gang: &Gang<'_>) -> Vec<Variable> {
     let Some(interface) = &spec.launch_options.interface else { return Vec::new() };
     let interface = interface.as_str();

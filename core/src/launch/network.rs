@@ -23,7 +23,8 @@ pub const BRIDGE_PREFIXES: [&str; 6] = ["docker", "virbr", "cni", "podman", "lxc
 /// interfaces have the same addresses on all nodes.
 #[must_use]
 pub fn is_local_interface(name: &str) -> bool {
-    // Real networks sometimes have these names too, so they are not in `BRIDGE_PREFIXES`.
+    // These prefixes are not in `BRIDGE_PREFIXES`, because interfaces to real networks sometimes
+    // have them too.
     let ambiguous_prefixes = ["br-", "veth", "vnet"];
     BRIDGE_PREFIXES.iter().chain(&ambiguous_prefixes).any(|prefix| name.starts_with(prefix))
 }
@@ -96,8 +97,8 @@ pub struct Endpoint<'a> {
 }
 
 impl Endpoint<'_> {
-    /// The node's preferred interface in the subnet with this capability name: the interface that
-    /// the node reports in that capability.
+    /// The node's preferred interface in a subnet, which is the one that the subnet's capability
+    /// describes. `capability_name` identifies the subnet.
     fn preferred_interface(&self, capability_name: &str) -> Option<Interface> {
         let index = self
             .capabilities
@@ -106,8 +107,8 @@ impl Endpoint<'_> {
         Interface::from_capability(&self.capabilities[index])
     }
 
-    /// The interface called `name` in the subnet with this capability name. It need not be the
-    /// node's preferred interface there.
+    /// The node's interface called `name` in a subnet, even if it is not the preferred one there.
+    /// `capability_name` identifies the subnet.
     fn named_interface(&self, capability_name: &str, name: &str) -> Option<Interface> {
         let preferred = self.preferred_interface(capability_name)?;
         if *preferred.name == *name {
@@ -123,7 +124,7 @@ impl Endpoint<'_> {
             .find(|interface| interface.subnet() == preferred.subnet())
     }
 
-    /// The route through the address of its agent, with the interface that has that address.
+    /// The route that uses the address of the node's agent, and the interface with that address.
     fn agent_route(&self) -> Route {
         let address = self.address.parse().ok();
         let mut interfaces = self.capabilities.iter().filter_map(Interface::from_capability);
@@ -183,12 +184,13 @@ impl Network {
         });
         let mut shared_subnets: Vec<SharedSubnet<'_>> = shared_subnets.collect();
         shared_subnets.sort_by_cached_key(SharedSubnet::sort_key);
-        // If no speeds are known, a VPN is indistinguishable from a physical link. So if another
-        // subnet ties with the best one, use the agents' addresses.
+        // If no speeds are known, a VPN is indistinguishable from a physical link, and the two tie.
+        // So if another subnet ties with the best one, choose neither, and use the agents'
+        // addresses.
         let is_ambiguous = requested_interface.is_none()
             && shared_subnets.iter().skip(1).any(|other| shared_subnets[0].ties_with(other));
-        let best = shared_subnets.into_iter().next().filter(|_| !is_ambiguous);
-        best.map_or_else(agent_network, SharedSubnet::into_network)
+        let best_subnet = shared_subnets.into_iter().next().filter(|_| !is_ambiguous);
+        best_subnet.map_or_else(agent_network, SharedSubnet::into_network)
     }
 
     /// The interfaces and RDMA ports of all routes, as UCX names them.
@@ -255,7 +257,7 @@ impl<'a> SharedSubnet<'a> {
         Some(SharedSubnet { capability_name, interfaces, has_agent_addresses })
     }
 
-    /// Sorts the best subnet first.
+    /// A key by which the best subnet sorts first.
     fn sort_key(&self) -> (Reverse<bool>, Reverse<Option<u32>>, Reverse<bool>, Option<IpAddr>) {
         let has_rdma = self.interfaces.iter().all(|interface| interface.rdma_device.is_some());
         let speed_mbit = self.interfaces.iter().map(|interface| interface.speed_mbit).min();
@@ -433,7 +435,7 @@ mod tests {
     #[test]
     fn without_a_shared_subnet_the_agent_addresses_are_used() {
         for (nodes, requested_interface, expected) in [
-            // Machines that are joined by routers, with addresses of their own on `lo`.
+            // Machines that are connected by routers, each with its own address on `lo`.
             (
                 &[
                     "10.9.9.1: lo 10.9.9.1/32, eth0 10.0.1.1/31 25000",

@@ -20,7 +20,7 @@ const NEWER_VARIABLES: [&str; 6] = [
     "YARD_SHARED_TEMP",
     "AZ_BATCHAI_SHARED_JOB_TEMP",
 ];
-/// The longest shell line that is still passed as one argument, leaving space for `"$@"`.
+/// The longest shell line that old agents can pass as one argument, leaving space for `"$@"`.
 const LINE_BYTES_MAX: usize = 127 * 1024;
 
 /// The capabilities that keep a job off old agents, in a cluster at this feature level.

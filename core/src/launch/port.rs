@@ -7,7 +7,7 @@ use yard_common::id::AllocationId;
 /// The range of rendezvous ports, below the kernel's ephemeral range.
 pub const RENDEZVOUS_PORTS: Range<u16> = 20_000..32_000;
 
-/// The default port of an allocation. Another process may already be using it.
+/// The default rendezvous port of an allocation. Another process may already be using it.
 #[must_use]
 pub fn default_port(allocation: AllocationId) -> u16 {
     let offset = allocation.0 % u64::from(RENDEZVOUS_PORTS.end - RENDEZVOUS_PORTS.start);

@@ -81,8 +81,8 @@ fn compile_shell_text(spec: &JobSpec, source: &str, args: &[&str]) -> Program {
     Program { arguments: arguments.collect(), script: None }
 }
 
-/// The command that runs `text` from a file, the file's extension, and the kind of interpreter.
-/// `None` if the text is passed to its interpreter as an argument.
+/// How to run `text` from a file: the interpreter's command line, the file's extension, and the
+/// kind of interpreter. `None` if the text is passed to its interpreter as an argument instead.
 fn script_runner(
     shell_command: &[&str],
     text: &str,
@@ -140,7 +140,8 @@ mod tests {
         compile_command(&spec, spec.command.as_ref().unwrap(), &spec.args)
     }
 
-    /// The expanded command line of a job. `YARD_RANK` has a value that a shell would execute.
+    /// The expanded command line of a job. `YARD_RANK` is set to `$(id) 3`, so that a test can see
+    /// that the value stays literal text.
     fn argv(yaml: &str) -> Vec<String> {
         let compiled_command = compile_yaml(yaml);
         let extension = compiled_command.script.as_ref().map_or("", |script| &script.extension);
@@ -171,8 +172,9 @@ mod tests {
         assert_eq!(single_line, ["/bin/bash", "-c", "echo one \"$@\"", "yard", "two"]);
         let several_lines = argv("command: |\n  echo \"$1\"\n  date\nargs: [two]");
         assert_eq!(several_lines, ["/bin/bash", "-c", "echo \"$1\"\ndate\n", "yard", "two"]);
-        let python = argv("shell: [/usr/bin/env, python3, -c]\ncommand: print(1)\nargs: [two]");
-        assert_eq!(python, ["/usr/bin/env", "python3", "-c", "print(1)", "two"]);
+        let python_arguments =
+            argv("shell: [/usr/bin/env, python3, -c]\ncommand: print(1)\nargs: [two]");
+        assert_eq!(python_arguments, ["/usr/bin/env", "python3", "-c", "print(1)", "two"]);
     }
 
     #[test]

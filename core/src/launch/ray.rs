@@ -22,8 +22,8 @@ const HEAD_FLAGS: &str = "--head --node-ip-address \"$YARD_MASTER_ADDR\" \
 /// Flags for the worker nodes.
 const WORKER_FLAGS: &str = "--address \"$RAY_ADDRESS\" --block";
 
-/// The default size of Ray's object store, in thousandths of the memory. This and the following
-/// limits are Ray's own, from its `ray_constants.py`.
+/// The default size of Ray's object store, in thousandths of the job's memory. This value and the
+/// following limits are copied from Ray's `ray_constants.py`.
 const STORE_MEMORY_PERMILLE: u64 = 300;
 const STORE_BYTES_MIN: u64 = 75 << 20;
 const STORE_BYTES_MAX: u64 = 200_000_000_000;
@@ -59,7 +59,8 @@ fn memory_settings(spec: &JobSpec, memory_bytes: u64) -> (String, String) {
     if memory_bytes == 0 {
         return (String::new(), String::new());
     }
-    // `--object-store-memory` overrides Ray's own environment variables, so apply them here.
+    // Our flag `--object-store-memory` overrides Ray's own environment variables for the store
+    // size. So read them from the job, and include them in the flag's value.
     let store_setting = |suffix: &str| {
         let name = format!("RAY_DEFAULT_OBJECT_STORE_{suffix}");
         spec.env.iter().find(|(key, _)| key.as_str() == name).map(|(_, value)| value.as_str())

@@ -21,7 +21,8 @@ impl MountSpec {
         !["local", "tmpfs"].contains(&&*self.kind)
     }
 
-    /// Whether the volume has a bucket tuning option, which agents before 0.5.0 ignore.
+    /// Whether the volume has an option that tunes the performance of a bucket mount. Agents before
+    /// 0.5.0 ignore such options.
     pub(crate) fn has_tuning_options(&self) -> bool {
         self.options.iter().any(|(name, _)| is_tuning_option(&self.kind, name))
     }
@@ -89,8 +90,8 @@ pub(super) fn normal_components(path: &str) -> impl Iterator<Item = &str> {
     path.split('/').filter(|component| !matches!(*component, "" | "."))
 }
 
-/// Whether a pool's volume overlaps none of a job's mount points. Only then is it mounted for the
-/// job, since the mounts would otherwise have to be nested.
+/// Whether a pool's volume overlaps none of a job's mount points, `job_targets`. An overlapping
+/// volume is not mounted for the job, since that would require nested mounts.
 pub fn is_disjoint_from<'a>(
     volume: &MountSpec,
     mut job_targets: impl Iterator<Item = &'a str>,

@@ -34,7 +34,7 @@ pub struct WorkerSpec {
     /// How often a failed item is retried.
     #[n(3)]
     pub retries_per_item: u32,
-    /// The time limit for one reply of the job's program.
+    /// How long the job's program may take to answer one request of the worker.
     #[n(4)]
     pub timeout_ms: u64,
 }

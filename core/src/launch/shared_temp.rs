@@ -1,9 +1,9 @@
 //! `YARD_SHARED_TEMP`: a directory that all nodes of a gang share, and that is removed with the
 //! attempt.
 //!
-//! The directory is created for jobs that mention the variable. A shell line can supply a default
-//! if the variable is unset. An argument list cannot, so a job that uses it there runs only on
-//! nodes that have a shared directory.
+//! The directory is created for jobs whose commands mention the variable. A shell line can supply a
+//! default if the variable is unset, as in `${YARD_SHARED_TEMP:-/tmp}`. An argument list cannot, so
+//! a job with the variable in an argument list runs only on nodes that have a shared directory.
 
 use super::{Gang, Variable};
 use yard_common::spec::JobSpec;

@@ -1,8 +1,8 @@
 //! Launch specs: the instructions for one assignment, independent of the job file's format.
 //!
-//! Fields are only ever added, with a default. An agent rejects an assignment with a variant that
-//! it does not know. It should never get one, since each feature that older agents lack requires a
-//! capability ([`crate::command::capability`]).
+//! Fields are only ever added, with a default. An agent rejects an assignment with an enum variant
+//! that it does not know. That should never happen: a job that uses a newer feature requires a
+//! capability ([`crate::command::capability`]), and so is not placed on older agents.
 
 use super::data::{InputSpec, MountSpec, OutputSpec, SecretSpec};
 use super::image::ImageSpec;
@@ -13,8 +13,8 @@ use minicbor::{Decode, Encode};
 use yard_common::spec::placeholder::{Piece, expand, pieces};
 use yard_common::spec::python::PythonOptions;
 
-/// The instructions that an agent executes for one assignment. The gang, the GPUs and the amounts
-/// are sent separately.
+/// The instructions that an agent executes for one assignment. The gang's nodes and the allocated
+/// GPUs, CPUs and memory are sent separately.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct LaunchSpec {
     /// Which process starts the ranks.
@@ -32,8 +32,9 @@ pub struct LaunchSpec {
     /// The job's own environment variables, which are not expanded.
     #[n(4)]
     pub env: Vec<Variable>,
-    /// The ranks' working directory. The default, and the base of a relative path, is the directory
-    /// of the job's code, or else the one from which the job was submitted.
+    /// The ranks' working directory. `None` means the base directory, which a relative path also
+    /// starts from: the directory of the job's code, or else the one from which the job was
+    /// submitted.
     #[n(5)]
     pub workdir: Option<Box<str>>,
     /// The permission bits that are cleared on new files.
@@ -60,7 +61,8 @@ pub struct LaunchSpec {
     /// The process exits for which the job has a retry rule, and which it therefore expects.
     #[n(13)]
     pub expected_exits: Vec<CausePattern>,
-    /// How long the ranks may be inactive before a stall is reported; `None` means no limit.
+    /// How long the ranks may be inactive before a stall is reported; `None` if stalls are not
+    /// reported.
     #[n(14)]
     pub stall_threshold_ms: Option<u64>,
     /// The shell of an exec session, if the user has no login shell.
@@ -239,8 +241,8 @@ impl Variable {
     }
 
     /// Expands the template. `value_of` returns the value of a variable that is already set. The
-    /// result is `None` if the template refers to an unset variable: a process that is not a rank
-    /// has no `YARD_RANK`, and so gets no `RANK`.
+    /// result is `None` if the template refers to an unset variable. For example, a process that is
+    /// not a rank has no `YARD_RANK`, and so gets no `RANK`.
     #[must_use]
     pub fn expand<'v>(&self, value_of: impl Fn(&str) -> Option<&'v str>) -> Option<String> {
         let is_set = |piece: Piece<'_>| match piece {
@@ -311,8 +313,8 @@ pub struct Script {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum InterpreterKind {
-    /// A shell. It stays the main process of its rank, and waits for the script's commands: a shell
-    /// `exec`s the last command of `-c` text, but never that of a file.
+    /// A shell. It stays the main process of its rank, and waits for the script's commands. This
+    /// differs from `-c` text, whose last command replaces the shell by `exec`.
     #[n(0)]
     Shell,
     /// Python, which searches for modules next to the file.

@@ -1,7 +1,8 @@
 //! `tensorflow`: each node starts its ranks, which read the addresses of all ranks and their own
 //! identity from `TF_CONFIG`.
 //!
-//! The roles of a job are TensorFlow's task types. Without roles, all ranks are workers.
+//! In this file, a *task* and a *cluster* are TensorFlow's: a rank, and all ranks of the gang. The
+//! roles of a job are TensorFlow's task types. Without roles, all ranks are workers.
 
 use super::port::default_port;
 use super::{Gang, Launcher, StartMode, SuccessRule, Wiring};
@@ -23,8 +24,9 @@ pub(super) const TENSORFLOW: Launcher = Launcher {
 const CHIEF_TYPES: [&str; 2] = ["chief", "master"];
 /// All task types that train.
 const TRAINING_TYPES: [&str; 3] = ["chief", "master", "worker"];
-/// The distance between the ports of ranks at one address. It is large because consecutive
-/// allocations have consecutive ports, and often run on the same node.
+/// The distance between the ports of ranks at one address. A small distance would collide with the
+/// ports of other jobs: consecutive allocations have consecutive ports, and often run on the same
+/// node.
 const PORT_STRIDE: u64 = 1_009;
 
 /// A rank, which TensorFlow calls a task of its cluster.

@@ -32,7 +32,8 @@ pub(crate) fn parse_stored_volume(workspace: WorkspaceId, definition: &str) -> O
 fn to_mount_spec(workspace: WorkspaceId, volume: &Volume) -> MountSpec {
     let mut options: Vec<(Box<str>, Box<str>)> =
         volume.plain_options().map(|(name, value)| (name.into(), value.into())).collect();
-    // The mount program becomes part of the kind, so that only nodes that have it mount the volume.
+    // For a custom volume, the name of its mount program becomes part of the kind. Each kind
+    // requires a capability, so only nodes with that program mount the volume.
     let program_index = options.iter().position(|(name, _)| **name == *PROGRAM_OPTION);
     let kind = match program_index.filter(|_| volume.kind == VolumeKind::Custom) {
         Some(index) => {

@@ -1,14 +1,16 @@
 //! Wrappers: scripts that shadow a program on the job's `PATH`, and add the arguments that describe
 //! the gang.
 //!
-//! So a command works in a shell line, a list or a script, without any change to the user's text.
-//! The user's arguments come last, and override the added ones.
+//! A wrapper takes effect whether the job calls the program from a shell line, an argument list or
+//! a script, so the user's command needs no change. The user's arguments come last, and override
+//! the added ones.
 
 use super::spec::Wrapper;
 
 /// The start of every wrapper, with `PROGRAM` in place of the program's name. It sets `$next` to
-/// the real program, and `$each` to the number of processes per rank. Outside a rank, as in
-/// `prepare`, it runs the real program with no added arguments.
+/// the real program, and `$each` to the number of processes that the program must start on this
+/// node: one per GPU. Outside a rank, as in `prepare`, it runs the real program with no added
+/// arguments.
 const PREAMBLE: &str = r#"#!/bin/sh
 next=
 set -f

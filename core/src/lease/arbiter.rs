@@ -16,10 +16,11 @@
 //!        |                                 |                                 |  commits Lost
 //! ```
 //!
-//! The majority that wins a poll ([`wins_poll`]) and the half that promises
-//! ([`is_outvoted`](super::ArbiterSets::is_outvoted)) exclude each other: no poll that begins after
-//! a loss is committed can be won. So the ranks of a lost node are killed within a fence time of
-//! that commit, whichever links and nodes have failed. No clocks are compared.
+//! A node needs more than half of the votes to win a poll ([`wins_poll`]), and it is marked `Lost`
+//! only after half have promised ([`is_outvoted`](super::ArbiterSets::is_outvoted)). Both cannot
+//! hold together, so the node wins no poll that begins after its loss is committed. The ranks of a
+//! lost node are therefore killed within a fence time of that commit, whichever links and nodes
+//! have failed. No clocks are compared.
 
 use super::arbiter_set::{ArbiterSetId, choose_arbiters, wins_poll};
 use crate::limits::{ARBITER_PROMISES_MAX, ARBITERS_MAX, LABEL_BYTES_MAX};
@@ -156,8 +157,8 @@ impl ArbiterTerms {
         ArbiterTerms { promises, ..newer_terms.clone() }
     }
 
-    /// The acknowledgment of these terms. Send it only once `stored`, the result of
-    /// [`merged_with`](Self::merged_with), is on disk.
+    /// The acknowledgment of these received terms. `stored` is the result of
+    /// [`merged_with`](Self::merged_with); send the acknowledgment only once that is on disk.
     #[must_use]
     pub fn acknowledgment(&self, stored: &ArbiterTerms) -> TermsAck {
         let is_stored = |lease: &&NodeLease| has_covering_promise(&stored.promises, **lease);
@@ -207,8 +208,9 @@ pub fn has_covering_promise(promises: &[NodeLease], (node, lease): NodeLease) ->
 pub struct ArbiterPoll {
     /// The query that each arbiter receives.
     pub query: VouchQuery,
-    /// When the poll was sent, by the node's boot clock. A won poll counts from this time, since an
-    /// arbiter may have promised right after it answered.
+    /// When the poll was sent, by the node's boot clock. If the poll is won, the fence time
+    /// restarts from this time and not from the answers, since an arbiter may have promised right
+    /// after it answered.
     pub sent_at_ms: u64,
     arbiter_count: usize,
     /// The arbiters that have not vouched yet.

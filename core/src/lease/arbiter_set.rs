@@ -3,9 +3,9 @@
 //!
 //! **Invariant:** a node that may run jobs uses either the current arbiter set or the previous one.
 //! The leader starts the next set only when all such nodes have persisted the current one
-//! (`crate::lease::FailureDetector`), and marks a node `Lost` only if the node is outvoted in both
-//! sets. A node that was lost, or drained and empty, receives the current set before its next
-//! assignment.
+//! (`crate::lease::FailureDetector`). It marks a node `Lost` only if the node is *outvoted* in both
+//! sets: so many of its arbiters refuse to vouch that it cannot win a poll. A node that was lost,
+//! or drained and empty, receives the current set before its next assignment.
 
 use crate::command::capability;
 use crate::feature;
@@ -23,7 +23,7 @@ pub struct ArbiterSetId {
     /// The incarnation of the cluster.
     #[n(0)]
     pub incarnation: Incarnation,
-    /// The number of the set within that incarnation.
+    /// The sequence number of the set within that incarnation.
     #[n(1)]
     pub number: u64,
 }
@@ -31,7 +31,7 @@ pub struct ArbiterSetId {
 /// The current arbiter set and the previous one, each sorted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ArbiterSets {
-    /// The number of the current set; 0 before the first.
+    /// The sequence number of the current set; 0 before the first.
     #[n(0)]
     pub number: u64,
     /// The nodes in the current set.
@@ -92,8 +92,8 @@ impl ArbiterSets {
 }
 
 /// The arbiters of a node, excluding itself. In a small fleet they are all other nodes. In a large
-/// one they are evenly spaced in the sorted set, so that nodes that joined together, such as those
-/// of one rack, are never most of them. Empty if the node is not in the set.
+/// one they are evenly spaced in the sorted set. So nodes that joined together, such as those of
+/// one rack, are never the majority of a node's arbiters. Empty if the node is not in the set.
 #[must_use]
 pub fn choose_arbiters(set: &[NodeId], node: NodeId) -> Vec<NodeId> {
     let Ok(position) = set.binary_search(&node) else { return Vec::new() };
@@ -103,9 +103,9 @@ pub fn choose_arbiters(set: &[NodeId], node: NodeId) -> Vec<NodeId> {
     offsets.map(|offset| set[(position + offset) % set.len()]).collect()
 }
 
-/// Whether a node wins a poll in which `vouch_count` of its arbiters vouch: together with the node
-/// itself, they must be more than half. At least one must vouch, since a node alone cannot
-/// distinguish a coordinator outage from a partition.
+/// Whether a node wins a poll in which `vouch_count` of its arbiters vouch. The node votes for
+/// itself, and needs more than half of all votes. At least one arbiter must vouch, since a node
+/// alone cannot distinguish a coordinator outage from a partition.
 #[must_use]
 pub fn wins_poll(vouch_count: usize, arbiter_count: usize) -> bool {
     vouch_count > 0 && 2 * (vouch_count + 1) > arbiter_count + 1
@@ -141,8 +141,8 @@ impl State {
     }
 
     /// Whether a node is drained and empty, and so may be shut down at any moment. Such a node is
-    /// not an arbiter, and the next arbiter set does not wait for it. Always `false` below the
-    /// feature level `PROVISIONING`.
+    /// left out of new arbiter sets, and the leader starts the next set without its acknowledgment.
+    /// Always `false` below the feature level `PROVISIONING`.
     #[must_use]
     pub fn is_out_of_service(&self, node: &Node) -> bool {
         self.feature_level >= feature::PROVISIONING

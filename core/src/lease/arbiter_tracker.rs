@@ -18,8 +18,9 @@ const SET_INTERVAL_MS_PER_NODE: u64 = 5;
 /// The promises and arbiter sets that arbiters have reported to this leader as persisted.
 #[derive(Debug, Default)]
 pub(crate) struct ArbiterTracker {
-    /// Each arbiter's latest acknowledgment. A promise is requested until its node is lost, so the
-    /// latest acknowledgment has all promises that are still needed.
+    /// Each arbiter's latest acknowledgment. The leader repeats the request for a promise until the
+    /// lease's node is marked `Lost`, so the latest acknowledgment has all promises that are still
+    /// needed.
     acks: BTreeMap<NodeId, TermsAck>,
     /// The earliest time of the next arbiter set, by the leader's boot clock.
     next_set_at_ms: u64,
@@ -59,8 +60,8 @@ impl ArbiterTracker {
         })
     }
 
-    /// The command that starts the next arbiter set, if one is due. A change takes two such
-    /// commands, since the replaced set stays in use as the previous one.
+    /// The command that starts the next arbiter set, if one is due. Replacing a set completely
+    /// takes two such commands, since after the first it is still in use as the previous set.
     pub(crate) fn propose_next_set(
         &mut self,
         state: &State,

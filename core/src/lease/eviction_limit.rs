@@ -6,7 +6,7 @@
 /// The settings of the eviction limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EvictionLimitRule {
-    /// Nodes that became unreachable within this many milliseconds count as one failure.
+    /// Nodes that became unreachable within this many milliseconds count as having failed together.
     pub window_ms: u64,
     /// The limit applies only if more than this percentage of all nodes failed together.
     pub threshold_percent: u64,
@@ -43,9 +43,9 @@ impl EvictionLimitRule {
     /// Decides whether the limit applies to one unreachable node. All times are from one clock.
     ///
     /// `unreachable_since_ms` is when the node became unreachable. `failure_times_ms` has that time
-    /// for every node that is unreachable now, in ascending order. It includes nodes that are
-    /// marked `Lost`; otherwise the first evictions would lift the limit for the rest. It also
-    /// includes times older than the window; otherwise the limit would end after one window.
+    /// for every node that is unreachable now, in ascending order. The list must include nodes that
+    /// are marked `Lost`; otherwise the first evictions would lift the limit for the rest. It must
+    /// also include times older than the window; otherwise the limit would end after one window.
     /// `node_count` is the size of the cluster. `last_eviction_at_ms` is when the limit last
     /// allowed an eviction.
     #[must_use]
@@ -78,7 +78,8 @@ impl EvictionLimitRule {
         failure_times_ms: &[u64],
         node_count: u64,
     ) -> bool {
-        // Try the windows that start at a failure. Their ends only move forward.
+        // Try each window that starts at a failure time. The windows are in ascending order, so the
+        // search for each window's end resumes at the previous `end_index`.
         let first_index = failure_times_ms
             .partition_point(|at_ms| at_ms.saturating_add(self.window_ms) < unreachable_since_ms);
         let mut end_index = first_index;

@@ -1,5 +1,5 @@
 //! The leader's failure detector: collects the coordinators' votes on unreachable nodes, and
-//! derives commands from them.
+//! derives commands from them. [`crate::lease`] describes the protocol, and defines a *promise*.
 
 use crate::command::{ClusterCommand, NodeCommand};
 use crate::lease::arbiter_tracker::ArbiterTracker;
@@ -30,8 +30,8 @@ const IMMINENT_LOSS_LEAD_MS: u64 = 600;
 const IMMINENT_LOSS_LAG_MS: u64 = 2_000;
 
 /// How long the leader waits for a node once most of its arbiters are reachable again, in
-/// milliseconds. Nodes do not all reconnect at the same moment after a partition, and their ranks
-/// have survived it.
+/// milliseconds. After a partition, nodes do not all reconnect at the same moment. Marking the
+/// slower ones `Lost` would discard ranks that have survived the partition.
 const RECONNECT_GRACE_MS: u64 = 10_000;
 
 /// The leader's state for deciding which nodes are suspect or lost.
@@ -61,8 +61,8 @@ pub struct FailureDetector {
 struct ExpiredLease {
     /// When the leader learned that the lease had expired.
     detected_at_ms: u64,
-    /// When most of the node's arbiters were last unreachable too, and may have kept its ranks
-    /// running by vouching for it.
+    /// The last time at which most of the node's arbiters were unreachable too. Until then, they
+    /// may have kept the node's ranks running by vouching for it.
     arbiters_unreachable_at_ms: Option<u64>,
 }
 
@@ -82,8 +82,8 @@ pub struct DetectorVerdict {
     pub arbiter_requests: BTreeMap<NodeId, Vec<NodeLease>>,
     /// The command that starts the next arbiter set, which must be proposed too.
     pub next_arbiter_set: Option<ClusterCommand>,
-    /// Whether a node with jobs is about to be lost. The jobs' recovery waits for the next
-    /// evaluation, which should therefore run soon.
+    /// Whether a node with jobs is about to be lost. The caller should then evaluate again soon,
+    /// since the recovery of those jobs starts only with an evaluation.
     pub is_loss_imminent: bool,
 }
 
@@ -114,9 +114,9 @@ impl FailureDetector {
     /// suspect to a majority. Without that condition, a coordinator with a broken link to a healthy
     /// node would make a promise for the node's lease, and another for each lease that replaced it.
     ///
-    /// A coordinator is also always asked about the nodes whose heartbeats it receives. It makes no
-    /// new promise then, but repeats any promise to an earlier leader, which would otherwise go
-    /// unnoticed.
+    /// The result also has the leases of nodes from which this coordinator has a recent heartbeat.
+    /// It makes no new promise for those. But it repeats any promise that it made to an earlier
+    /// leader, which the current leader would otherwise never learn of.
     #[must_use]
     pub fn promise_requests(&self, member: MemberId) -> Vec<(NodeId, LeaseId)> {
         let requested_votes = self.votes.iter().filter(|(node, (_, membership, _))| {
@@ -189,11 +189,12 @@ impl FailureDetector {
             let is_unreachable = state.membership.is_majority(|member| {
                 let is_overdue =
                     heartbeat_ages_ms.get(&member).is_some_and(|&age_ms| age_ms > SUSPECT_AFTER_MS);
-                // An unresponsive coordinator may still serve the node, which then holds its lease.
+                // An unresponsive coordinator counts against the node only if the node holds no
+                // lease. If the node does hold one, that coordinator may still be renewing it.
                 is_overdue || !holds_lease && unresponsive_voters.contains(&member)
             });
             if is_unreachable {
-                // The heartbeat age that a majority of the voters has reached.
+                // The greatest age such that a majority of the voters reports at least that age.
                 let majority_age_ms = state
                     .membership
                     .majority_reached_at_ms(|member| heartbeat_ages_ms.get(&member).copied());
@@ -236,8 +237,8 @@ impl FailureDetector {
                 VoteOutcome::Lost(_) if !is_unreachable => {
                     commands.push(NodeCommand::LiftLeasePromises(LiftPromises { node: id, lease }));
                 }
-                // Wait while the node's ranks may rely on its maintenance window, and then for one
-                // lease duration, so that its agent can reconnect.
+                // Do not mark the node `Lost` while its ranks may rely on its maintenance window,
+                // or for one lease duration afterwards, so that its agent can reconnect.
                 VoteOutcome::Lost(_)
                     if node.maintenance_until_ms > state.now_ms()
                         || monitored_for_ms <= state.lease_ms(node.pool) => {}
@@ -278,8 +279,8 @@ impl FailureDetector {
         let is_reachable = |arbiter| {
             state.nodes.get(arbiter).is_some() && !self.unreachable_since_ms.contains_key(&arbiter)
         };
-        // Only reachable arbiters can promise. If they are too few, the others may keep the ranks
-        // running.
+        // Only reachable arbiters can promise. If they are too few to outvote the node, the
+        // unreachable ones may keep its ranks running, so the leader must wait.
         if needs_arbiters && !state.arbiter_sets.is_outvoted(id, is_reachable) {
             expired_lease.arbiters_unreachable_at_ms = Some(now_ms);
             verdict.awaiting_arbiters.push(id);
@@ -335,9 +336,8 @@ impl FailureDetector {
         if has_quorum { unresponsive } else { BTreeSet::new() }
     }
 
-    /// Records whether a node is in maintenance. Returns for how long its missed heartbeats have
-    /// counted: 0 during maintenance, the time since its end afterwards, and `u64::MAX` if the node
-    /// had none.
+    /// Records whether a node is in maintenance. Returns how long the node has been monitored since
+    /// its last maintenance: 0 during maintenance, and `u64::MAX` if the node had none.
     fn track_maintenance(&mut self, id: NodeId, is_in_maintenance: bool, now_ms: u64) -> u64 {
         if is_in_maintenance {
             self.maintenance_ended_at_ms.insert(id, None);
@@ -395,9 +395,9 @@ fn is_loss_of_jobs_imminent(state: &State, node: &Node, unreachable_for_ms: u64)
     window_ms.contains(&unreachable_for_ms) && !node.allocations.is_empty()
 }
 
-/// The nodes whose missed heartbeats count. A machine that has joined and is still starting its
-/// agent holds no jobs, and its boot timeout applies. Marking it `Lost` would only delay its first
-/// job.
+/// The nodes whose missed heartbeats count. This excludes a machine that has joined and is still
+/// starting its agent: it holds no jobs, its boot timeout covers a failure, and marking it `Lost`
+/// would only delay its first job.
 fn monitored_nodes(state: &State) -> impl Iterator<Item = (NodeId, &Node)> {
     state.nodes.iter().filter(|(_, node)| node.machine.is_none() || node.has_connected())
 }

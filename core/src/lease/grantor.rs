@@ -9,8 +9,9 @@ use std::collections::BTreeMap;
 use yard_common::heartbeat;
 use yard_common::id::{LeaseId, MemberId, NodeId};
 
-/// A longer gap between calls of [`LeaseGrantor::record_liveness`] counts as a stall: the process
-/// was stopped or starved of CPU, or its machine was suspended. In milliseconds.
+/// A gap between two calls of [`LeaseGrantor::record_liveness`] that exceeds this many milliseconds
+/// counts as a stall of the coordinator: its process was stopped or starved of CPU, or its machine
+/// was suspended.
 pub const STALL_THRESHOLD_MS: u64 = 1_000;
 
 /// One coordinator's view of the leases of all nodes. All times are from its own boot clock.
@@ -22,8 +23,8 @@ pub const STALL_THRESHOLD_MS: u64 = 1_000;
 #[derive(Clone, Debug)]
 pub struct LeaseGrantor {
     member: MemberId,
-    /// The longest lease that any node may have. A restart forgets all acknowledgments, so the wait
-    /// after it must cover every node.
+    /// The times of the longest lease that any node may have. A restart forgets all
+    /// acknowledgments, so a restarted coordinator must assume that lease for every node.
     longest_times: LeaseTimes,
     started_at_ms: u64,
     /// The time of the last call of `record_liveness`. `None` if there was none.
@@ -55,7 +56,8 @@ struct NodeRecord {
     /// No new promise is made until this time: one lease duration after the last renewal, even a
     /// refused one.
     no_promise_until_ms: u64,
-    /// Until when the holder may rely on this coordinator, including clock slack and kill time.
+    /// Until when the node may rely on this coordinator's acknowledgments, plus the slack for clock
+    /// drift and the time to kill its ranks.
     relied_on_until_ms: Option<u64>,
     promise: Option<NodePromise>,
     /// The heartbeat interval that the node announced last.
@@ -115,9 +117,9 @@ impl LeaseGrantor {
     /// acknowledges renewals immediately, but promises nothing until the longest lease that it may
     /// have forgotten has expired.
     ///
-    /// `longest_times` is the longest lease of any pool, and is the same on all coordinators. It
-    /// may be shortened only after a period of its old length in which no node had a lease longer
-    /// than the new value.
+    /// `longest_times` is the longest lease of any pool, and is the same on all coordinators. To
+    /// shorten it safely, first shorten all nodes' leases to the new value, and then wait for the
+    /// duration of the old one.
     #[must_use]
     pub fn new(
         member: MemberId,
@@ -314,8 +316,9 @@ impl LeaseGrantor {
                 PromiseResponse::Promised(promise)
             }
             Some(existing) if existing.lease >= lease => PromiseResponse::Persisting,
-            // A node that was just refused is about to switch to the next lease. A promise before
-            // its first renewal would force yet another lease, and so on forever.
+            // The node's last renewal may have been refused, so that it is about to switch to the
+            // next lease. A promise before its first renewal of that lease would force yet another
+            // lease, and so on forever.
             Some(_) | None if now_ms <= record.no_promise_until_ms => {
                 let remaining_wait_ms = (record.no_promise_until_ms - now_ms).saturating_add(1);
                 PromiseResponse::Waiting { heartbeat_age_ms, remaining_wait_ms }
@@ -378,10 +381,10 @@ impl LeaseGrantor {
         self.appended_membership == self.membership.id
     }
 
-    /// The time after which this coordinator may promise. By then, the node relies on no
-    /// acknowledgment of this coordinator: neither a recorded one, nor one from before the
-    /// coordinator's start, nor one under a replaced membership. The node has also had time to
-    /// renew after the coordinator's last stall.
+    /// The time after which this coordinator may promise. By then, all acknowledgments on which the
+    /// node could rely have expired: recorded ones, those from before this coordinator's start, and
+    /// those under a replaced membership. The node has also had time to renew after this
+    /// coordinator's last stall.
     fn promise_wait_ends_at_ms(&self, node: NodeId) -> u64 {
         let record = self.nodes.get(&node);
         let relied_on_until_ms = record.and_then(|record| record.relied_on_until_ms);

@@ -37,11 +37,12 @@ pub enum LeaseState {
 pub struct LeaseHolder {
     node: NodeId,
     lease: LeaseId,
-    /// The lease times with the default fence times. `fence_times_ms` overrides those.
+    /// The lease times, with default fence times. Read them through `times()`, which substitutes
+    /// `fence_times_ms`.
     times: LeaseTimes,
     /// When the renewals of this lease were sent, within the last lease duration.
     send_times_ms: VecDeque<u64>,
-    /// Ascending by membership id.
+    /// One tally of acknowledgments per membership, in ascending order of membership id.
     tallies: Vec<AckTally>,
     /// The deadlines from acknowledgments that are no longer tallied, such as those of earlier
     /// leases. Indexed by [`DeadlineKind`].
@@ -131,12 +132,12 @@ impl LeaseHolder {
     }
 
     /// The current value of a deadline, or `None` if no majority has ever acknowledged a renewal.
-    /// The ranks that it governs must be dead at that instant; `now >= deadline` is too late.
+    /// The ranks that it governs must already be dead at that instant.
     ///
     /// A `fenced` or `tolerant` deadline comes from the latest membership under which a majority
-    /// acknowledged, even if that makes it earlier: a node that renews under several coordinators
-    /// loses the longer fence time, an hour by default, that a single coordinator granted. Such a
-    /// deadline is never before the expiry of the lease.
+    /// acknowledged, even if that makes it earlier. For example, a single coordinator grants a
+    /// fence time of an hour by default, and the node loses that once it renews under several
+    /// coordinators. Such a deadline is never before the expiry of the lease.
     #[must_use]
     pub fn deadline_ms(&self, kind: DeadlineKind) -> Option<u64> {
         let inherited_deadline_ms = self.inherited_deadlines_ms[kind as usize];

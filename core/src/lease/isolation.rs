@@ -8,8 +8,8 @@ use crate::state::{Node, State};
 use yard_common::id::{PoolId, QueueId};
 
 /// The shortest fence time, as a multiple of the longest lease of any pool. Arbiters vouch only
-/// once their own lease has expired, and a node must have time to poll them more than once before
-/// its ranks get their stop signal.
+/// once their own lease has expired. After that, a node must still have time to poll them more than
+/// once before its ranks get their stop signal.
 const LEASES_PER_FENCE_MIN: u64 = 3;
 
 impl Isolation {
@@ -41,8 +41,9 @@ impl State {
         LEASES_PER_FENCE_MIN * longest_lease_ms
     }
 
-    /// The isolation class of a job that specifies none: the class of its pool, or the one that all
-    /// pools of its queue share. If those differ, it is `Fenced`.
+    /// The isolation class of a job that specifies none. It is the class of the job's pool. For a
+    /// job that names no pool, it is the class that all pools of its queue have in common, or
+    /// `Fenced` if they differ.
     #[must_use]
     pub fn default_isolation(&self, pool: Option<PoolId>, queue: QueueId) -> IsolationClass {
         let class_of =
@@ -94,8 +95,8 @@ impl State {
         !node.allocations.is_empty() && !self.isolations_on(node).any(is_strict)
     }
 
-    /// How long the leader waits after a node's lease has expired, because jobs there have longer
-    /// leases.
+    /// The additional time that the leader waits after a node's lease has expired, because jobs on
+    /// the node have longer leases of their own.
     ///
     /// The excess is measured against the shortest valid lease, since the pool's lease may have
     /// been different when the jobs started. It includes slack for a fast clock on the leader and a

@@ -1,17 +1,18 @@
-//! The coordinators' vote on whether an unreachable node is lost.
+//! The coordinators' vote on whether an unreachable node is lost. A coordinator votes for the loss
+//! with a [`Promise`] never to renew the node's lease again.
 
 use crate::lease::membership::{Membership, MembershipId};
 use crate::lease::message::{LiftPromises, MarkLost, Promise};
 use std::collections::BTreeMap;
 use yard_common::id::{LeaseId, MemberId, NodeId};
 
-/// The time without a heartbeat after which a node is suspect, in milliseconds. Preparations for
-/// its loss may begin then, but must have no side effects, since the node may be healthy.
+/// The time without a heartbeat after which a node is suspect, in milliseconds. The leader may then
+/// prepare for its loss, but only without side effects, since the node may be healthy.
 pub const SUSPECT_AFTER_MS: u64 = 1_000;
 
 /// The vote on one lease under one membership. The leader polls the coordinators repeatedly while
-/// the node is suspect, and drops the vote when the node is lost or its lease or the membership
-/// changes. A new leader starts a new vote, and the coordinators repeat their promises.
+/// the node is suspect. It drops the vote when the node is lost, or when the lease or the
+/// membership changes. A new leader starts a new vote, and the coordinators repeat their promises.
 #[derive(Clone, Debug)]
 pub struct LossVote {
     node: NodeId,

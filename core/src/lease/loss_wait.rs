@@ -8,7 +8,8 @@ use crate::state::{Node, State};
 use yard_common::id::NodeId;
 use yard_common::state::NodeState;
 
-/// The event that the jobs of an unreachable node wait for.
+/// The condition that must be met before the jobs of an unreachable node are rescheduled or
+/// continue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LossWait {
     /// The expiry of a lease: that of the node's pool, or the longest lease of a job on the node.
@@ -34,7 +35,7 @@ pub enum LossWait {
 }
 
 impl State {
-    /// The event that a node's jobs wait for. `None` if the node is up, removed or unknown.
+    /// The condition that a node's jobs wait for. `None` if the node is up, removed or unknown.
     #[must_use]
     pub fn loss_wait(&self, node_id: NodeId) -> Option<LossWait> {
         let node = self.nodes.get(node_id)?;

@@ -63,16 +63,16 @@ impl Membership {
         })
     }
 
-    /// The latest time that a majority of the voters has reached or passed, where `time_of` gives
-    /// each voter's time. During a change, it is the earlier result of the two halves. `None` while
-    /// no majority has a time.
+    /// The latest time `t` such that a majority of the voters has a time of at least `t`. `time_of`
+    /// gives each voter's time. During a change, `t` is computed for each half, and the earlier one
+    /// is returned. `None` while no majority has a time.
     #[must_use]
     pub fn majority_reached_at_ms(&self, time_of: impl Fn(MemberId) -> Option<u64>) -> Option<u64> {
         let mut reached_at_ms = u64::MAX;
         for half in self.halves() {
             // Use an array to avoid a heap allocation, since this runs for every renewal of every
-            // node. Apply rejects a half with more than `VOTERS_MAX` voters, so such a half is
-            // treated as having no majority.
+            // node. A half that overflows the array yields `None`; apply rejects such a membership
+            // anyway.
             let mut times_ms = [0; VOTERS_MAX];
             let mut len = 0;
             for at_ms in half.iter().filter_map(|&member| time_of(member)) {

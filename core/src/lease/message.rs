@@ -84,7 +84,8 @@ pub struct PromiseRecord {
 }
 
 /// A coordinator's promise to the leader never to renew a lease again. It is durable before it is
-/// sent. Only `crate::lease::LeaseGrantor` creates promises; all others are decoded from messages.
+/// sent. Only `crate::lease::LeaseGrantor` may create a promise; other code only decodes promises
+/// from messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Promise {
     /// The coordinator that promised.
@@ -117,7 +118,8 @@ pub struct MarkLost {
 }
 
 /// The command that gives a live node its next lease, after some coordinators have promised not to
-/// renew the current one.
+/// renew the current one. Their promises do not cover the next lease, which is how they are
+/// *lifted*.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct LiftPromises {
     /// The node.

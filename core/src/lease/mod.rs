@@ -59,12 +59,12 @@
 //!    these acknowledge only the next lease.
 //!
 //! *A promise without a loss* occurs if the other coordinators still received the node's renewals.
-//! It never expires, since a leader may still count it toward a majority. As such promises
+//! The promise never expires, since a leader may still count it toward a majority. As such promises
 //! accumulate, the node could lose its lease without the leader ever seeing a majority of them. So
-//! the leader commits a new lease ([`LiftPromises`]); nothing else undoes a promise. A promise is
-//! for one lease and all earlier ones, but the wait before it spans the acknowledgments of all
-//! leases of the node. So the wait also covers the deadlines that the holder keeps from its old
-//! lease.
+//! the leader commits a new lease ([`LiftPromises`]); nothing else undoes a promise. After the
+//! switch, the holder keeps the deadlines of its old lease. That is safe: before a coordinator
+//! promises, it waits out its acknowledgments of all leases of the node, not only of the current
+//! one.
 //!
 //! Both sides must agree on L. Each renewal carries it, so a pool can change it at any time.
 //!
@@ -75,17 +75,17 @@
 //! coordinator it is an hour, since a restart of that coordinator would otherwise kill all ranks. A
 //! pool may set its own F.
 //!
-//! F counts from the last renewal that a majority acknowledged. Its value depends on the latest
-//! membership under which a majority acknowledged one. So once a node has renewed under several
-//! coordinators, its ranks survive any partition by at most a minute: the last renewal that those
-//! coordinators acknowledged was sent at a time s before the partition, its deadline is s + F, and
-//! no acknowledgment under an older membership raises that deadline again. A node that was
-//! partitioned before it could renew under the larger membership was granted an hour, and no
-//! coordinator can reach it to shorten that. Both sides therefore use the membership of the node's
-//! last renewal.
+//! F counts from the last renewal that a majority acknowledged, and the membership of that renewal
+//! determines F. This matters when a cluster grows from one coordinator to several, and F falls
+//! from an hour to a minute. Once a node has renewed under the larger membership, its ranks survive
+//! any partition by at most a minute: its last acknowledged renewal was sent at a time s before the
+//! partition, its deadline is s + F, and no acknowledgment under an older membership raises that
+//! deadline again. A node that was partitioned before it could renew under the larger membership
+//! was granted an hour, and no coordinator can reach it to shorten that. Both sides therefore use
+//! the membership of the node's last renewal.
 //!
 //! A coordinator outage would kill every rank after F. So a node without a lease polls other nodes,
-//! and F restarts from each poll that it wins: see [`arbiter`].
+//! its arbiters. If most of them have no lease either, F restarts: see [`arbiter`].
 //!
 //! # What callers must do
 //!

@@ -1,4 +1,4 @@
-//! Unit tests of the lease holder and the lease grantor.
+//! Unit tests of the lease holder and the lease grantor. The default lease lasts 3,000 ms.
 
 use super::*;
 use crate::lease::holder::TALLIED_MEMBERSHIPS_MAX;
@@ -36,7 +36,7 @@ fn renewal(sent_at_ms: u64) -> Renewal {
     Renewal { node: NODE, lease: LEASE, sent_at_ms, lease_ms: 3_000 }
 }
 
-/// The grantor of coordinator 1 of three. It started at time 0, and knows the node.
+/// The grantor of coordinator 1 of three. It started at time 0, and has applied the node's lease.
 fn grantor() -> LeaseGrantor {
     let mut grantor =
         LeaseGrantor::new(MemberId(1), membership(1, &[1, 2, 3]), LeaseTimes::DEFAULT, 0);

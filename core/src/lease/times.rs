@@ -18,7 +18,7 @@ use yard_common::format_duration;
 pub const DRIFT_PPM: u64 = 1_000;
 /// The shortest lease. With a shorter one, a routine pause of a machine would lose the lease.
 pub const LEASE_MS_MIN: u64 = 1_000;
-/// The longest lease. It covers a freeze of a machine that the cloud has announced.
+/// The longest lease. It is long enough to outlast a pause of the VM that its cloud has announced.
 pub const LEASE_MS_MAX: u64 = 60_000;
 /// The fewest renewals per lease duration, so that the lease survives one or two lost messages.
 pub const RENEWALS_PER_LEASE_MIN: u64 = 3;
@@ -263,11 +263,13 @@ impl LeaseTimes {
     }
 }
 
-/// The time allowed for a kill after a maintenance deadline, with a margin, in milliseconds.
+/// The time that is reserved for killing the ranks at the end of a maintenance window, in
+/// milliseconds. It includes a safety margin.
 const MAINTENANCE_KILL_MS: u64 = 500;
 
-/// The time until which ranks may rely on a maintenance window, by their node's boot clock. The
-/// result leaves a margin, since the coordinators' clocks may run faster and a kill takes time.
+/// The time until which ranks may keep running without a lease during their agent's maintenance, by
+/// their node's boot clock. It is earlier than the end of the granted window, since the
+/// coordinators' clocks may run faster and a kill takes time.
 #[must_use]
 pub fn maintenance_until_ms(requested_at_ms: u64, granted_duration_ms: u64) -> u64 {
     let slack_ms =

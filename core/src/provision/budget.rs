@@ -11,22 +11,24 @@ use yard_common::spec::time::month_of_day;
 /// Costs and budgets of all managed pools.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Spending {
-    /// The cost of all machines, up to the last reading of each machine's meter.
+    /// The cost of all machines, up to the last time that each machine's [`Meter`](super::Meter)
+    /// was read.
     #[n(0)]
     pub costs: Costs,
     /// All budgets of pools and workspaces.
     #[n(1)]
     pub budgets: OrderedMap<BudgetKey, Budget>,
-    /// When the last spending review read the meters, and checked budgets and waste.
+    /// When the last *review* ran: the periodic step that reads all machines' meters, and checks
+    /// budgets and wasted spending.
     #[n(2)]
     pub reviewed_at: Stamp,
     /// When the next review is due, in cluster time; `None` if there is nothing to review.
     #[n(3)]
     pub next_review_at_ms: Option<u64>,
-    /// Alerts that the portal has yet to send to a webhook, by number.
+    /// Alerts that the portal has yet to send to a webhook, by sequence number.
     #[n(4)]
     pub alerts: OrderedMap<u64, BudgetAlert>,
-    /// The number of the last alert.
+    /// The sequence number of the last alert.
     #[n(5)]
     pub last_alert_number: u64,
 }

@@ -20,7 +20,8 @@ pub enum ProvisionCommand {
         #[n(1)]
         kind: ServiceKind,
     },
-    /// An administrator removes a service that no pool and no live machine uses.
+    /// An administrator removes a service. It must not be used by any pool, or by any machine that
+    /// is not deleted.
     #[n(1)]
     RemoveService(#[n(0)] PrincipalId),
     /// The leader records the active instance of a service; `None` if no instance is connected.
@@ -96,7 +97,8 @@ pub enum ProvisionCommand {
     /// An operator sets a budget, or removes it.
     #[n(11)]
     SetBudget(#[n(0)] BudgetKey, #[n(1)] Option<BudgetSettings>),
-    /// The portal removes the budget alert with this number, with the reason if it was not sent.
+    /// The portal removes the budget alert with this sequence number. The text is the error, if the
+    /// alert could not be sent.
     #[n(12)]
     AcknowledgeAlert(#[n(0)] u64, #[n(1)] Option<String>),
     /// An operator requests the deletion of an unknown VM: one that has the cluster's tag but no
@@ -148,8 +150,8 @@ pub struct NewMachine {
     pub secret_sha256: [u8; 32],
 }
 
-/// A fact that a provider service has established. Machines are identified by name, in the first
-/// field, since ids are reused after a restore.
+/// A fact that a provider service has established. Where a variant concerns one machine, its first
+/// field is the machine's name. Ids are not used, since they are reused after a restore.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Observation {
     /// The VM exists.
@@ -168,7 +170,7 @@ pub enum Observation {
         #[n(1)]
         was_reclaimed: bool,
     },
-    /// The reboot with this number was carried out.
+    /// The reboot with this sequence number was carried out.
     #[n(3)]
     Rebooted(#[n(0)] Box<str>, #[n(1)] u32),
     /// The end of the VM's console output.

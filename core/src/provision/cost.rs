@@ -29,8 +29,8 @@ pub struct Meter {
     /// The workspaces that pay for that activity. If it is empty, only the pool is charged.
     #[n(3)]
     pub payers: Vec<Payer>,
-    /// Whether the machine has passed its probation, by doing work or by serving the pool's
-    /// minimum.
+    /// Whether the machine has passed its probation: it has done work, or is kept to maintain the
+    /// pool's minimum size.
     #[n(4)]
     pub has_passed_probation: bool,
     /// When the machine was ordered, in milliseconds since 1970.
@@ -137,7 +137,7 @@ impl Meter {
     }
 
     /// Divides time and cost among the payers by weight. Nothing is lost to rounding. Without
-    /// payers, the only part has no workspace.
+    /// payers, the result is a single part with no workspace.
     pub(crate) fn divide_among_payers(
         &self,
         time: MachineTime,
@@ -195,8 +195,8 @@ impl Costs {
         }
     }
 
-    /// Merges old rows into the undated ones. The last 31 days always stay, since monthly budgets
-    /// need them.
+    /// Merges old rows into the undated ones. The rows of the last 31 days are never merged, since
+    /// monthly budgets need them.
     pub(crate) fn compact(&mut self, today: u32) {
         loop {
             let Some((oldest_key, _)) = self.rows_since(UNDATED_DAY + 1).next() else { return };

@@ -99,18 +99,18 @@ pub struct Machine {
     /// SHA-256 of the secret part of its join token.
     #[n(27)]
     pub secret_sha256: [u8; 32],
-    /// What happened to its jobs in its last drain; `None` if it was never drained.
+    /// The policy for running jobs in its last drain; `None` if it was never drained.
     #[n(28)]
     pub last_drain_policy: Option<RunningJobs>,
     /// Whether it was ordered for the pool's initial size (`--initial`). If it cannot be created,
     /// another one is ordered.
     #[n(29)]
     pub is_initial: bool,
-    /// Tasks that lost this spot machine without using a retry. The retry is charged if the loss
-    /// turns out not to be a reclaim.
+    /// Tasks that were not charged a retry when they lost this spot machine, on the assumption that
+    /// the cloud reclaimed it. They are charged if the loss turns out to have another cause.
     #[n(30)]
     pub tasks_with_free_retry: Vec<(JobId, TaskRange)>,
-    /// Its cost so far, and the workspaces that pay; `None` below feature level 18.
+    /// Its cost so far, and the workspaces that pay; `None` below the feature level `BUDGETS`.
     #[n(31)]
     pub meter: Option<Meter>,
     /// Since when its deletion has been postponed because of its unsaved data. Running a job resets
@@ -126,13 +126,14 @@ impl Machine {
         self.phase != MachinePhase::Deleted
     }
 
-    /// Whether it runs jobs or is expected to: it is neither draining nor being deleted.
+    /// Whether it counts toward the pool's minimum size: it is neither draining nor being deleted.
     #[must_use]
     pub fn counts_toward_min(&self) -> bool {
         self.phase <= MachinePhase::Joined
     }
 
-    /// Whether its VM may be running, and so costs money and quota.
+    /// Whether it counts toward the pool's maximum size: its VM may be running, and so costs money
+    /// and quota.
     #[must_use]
     pub fn counts_toward_max(&self) -> bool {
         let is_vm_down = matches!(
@@ -143,7 +144,8 @@ impl Machine {
         self.is_live() && !(self.phase == MachinePhase::Deleting && is_exempt)
     }
 
-    /// Whether its provider refuses to delete it, or has not done so in time. This raises an alarm.
+    /// Whether its provider refuses to delete it, or has not done so in time. The pool then shows
+    /// an alarm.
     #[must_use]
     pub fn is_deletion_stuck(&self, now_ms: u64) -> bool {
         // An `Invalid` error, such as a missing permission, persists until an operator acts.
@@ -216,8 +218,8 @@ pub enum MachinePhase {
     Deleted,
 }
 
-/// The inputs of a machine's first-boot data that could change while a create call is retried. The
-/// order fixes them.
+/// The inputs of a machine's first-boot data. Their sources can change at any time, so they are
+/// stored with the order: a retried create call must be identical.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Bootstrap {
     /// The coordinators, as `HOST:PORT`.
@@ -263,7 +265,7 @@ pub enum PhaseReason {
     /// An operator removed it.
     #[n(2)]
     Operator,
-    /// Other machines of its gang's order did not arrive.
+    /// Other machines that were ordered for the same gang did not become ready.
     #[n(3)]
     OrderIncomplete,
     /// The provider could not create it.
@@ -321,7 +323,7 @@ impl PhaseReason {
     }
 }
 
-/// An agent's answer to the request to copy its outputs and logs to the coordinators.
+/// An agent's result of an evacuation: the copying of its outputs and logs to the coordinators.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Evacuation {
     /// The [`Machine::evacuation_number`] of the request.

@@ -30,7 +30,7 @@ pub struct ManagedPool {
     #[n(5)]
     pub paused_until_ms: u64,
     /// The recent cluster times at which machines were rebooted or replaced, to limit the rate of
-    /// such repairs.
+    /// these machine repairs. They are unrelated to the repair of a gang.
     #[n(6)]
     pub repair_times_ms: Vec<u64>,
     /// The most recent errors, oldest first.
@@ -39,7 +39,7 @@ pub struct ManagedPool {
     /// The time and cost of its deleted machines.
     #[n(8)]
     pub deleted_machines_time: MachineTime,
-    /// The pool's spending that produced no work; `None` below feature level 18.
+    /// The pool's spending that produced no work; `None` below the feature level `BUDGETS`.
     #[n(9)]
     pub waste: Option<Waste>,
     /// The last machine that was ordered before an operator discarded the shapes' measurements.
@@ -77,7 +77,8 @@ impl ManagedPool {
         self.settings.shapes.iter().filter_map(|choice| self.resources(&choice.name))
     }
 
-    /// Whether the pool's next machine of the same shape would be like this one.
+    /// Whether this machine's resources may be recorded as those of its shape: it runs the pool's
+    /// current VM image, and was ordered after the measurements were last discarded.
     #[must_use]
     pub fn is_representative(&self, id: MachineId, machine: &Machine) -> bool {
         machine.bootstrap.vm_image == self.settings.vm_image
@@ -207,7 +208,8 @@ pub struct ShapeInfo {
     /// discarded.
     #[n(2)]
     pub unconfirmed_measurement: Option<(MachineId, u64)>,
-    /// The machine on which `measured_resources` was measured; `None` below feature level 18.
+    /// The machine on which `measured_resources` was measured; `None` below the feature level
+    /// `BUDGETS`.
     #[n(3)]
     pub measurement_source: Option<MeasurementSource>,
 }
@@ -261,7 +263,8 @@ pub struct MachineResources {
     /// The node's labels, sorted by key.
     #[n(4)]
     pub labels: Vec<(String, String)>,
-    /// The sorted names of the agent's capabilities. `None` means unknown, and fits every job.
+    /// The sorted names of the agent's capabilities. `None` means unknown, and satisfies every
+    /// job's requirements.
     #[n(5)]
     pub capabilities: Option<Vec<Box<str>>>,
 }
@@ -319,7 +322,8 @@ pub enum Capacity {
     Spot,
 }
 
-/// The order in which a queue uses pools of different capacity types.
+/// A queue's preference among pools of different capacity types; unrelated to an order for
+/// machines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum CapacityOrder {

@@ -1,7 +1,8 @@
 //! The messages between the leader and a provider service. They are never stored.
 //!
 //! The service opens a stream with a [`ProviderHello`]. While it is the active instance, it
-//! receives a complete [`ProviderWork`] after each change, and answers with observations.
+//! receives a complete [`ProviderWork`] after each change, and answers with
+//! [`Observation`](super::Observation)s.
 
 use super::{Bootstrap, Capacity, Offering, ProvisioningSettings, ServiceInstance};
 use minicbor::{Decode, Encode};
@@ -24,7 +25,8 @@ pub struct ProviderWork {
     /// The service's machines that are not deleted, sorted by name.
     #[n(1)]
     pub intents: Vec<Intent>,
-    /// Sorted names of recently deleted machines. A VM with such a name is deleted again.
+    /// Sorted names of recently deleted machines. If a VM with such a name appears, from a delayed
+    /// create call, the provider deletes it.
     #[n(2)]
     pub deleted_machines: Vec<Box<str>>,
     /// The names of the shapes that the service must describe.
@@ -38,8 +40,8 @@ pub struct ProviderWork {
     pub unknown_vms_to_delete: Option<Vec<Box<str>>>,
 }
 
-/// A request to list the cluster's VMs. It is encoded as a CBOR map, so that no [`PoolCheck`] can
-/// be mistaken for it.
+/// A request to list the cluster's VMs. It is encoded as a CBOR map, unlike a [`PoolCheck`], so
+/// that the receiver cannot decode one as the other.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct VmQuery {
@@ -108,7 +110,7 @@ pub enum DesiredAction {
         #[n(0)]
         is_reachable: bool,
     },
-    /// Save the VM's boot log and reboot the VM. The number identifies the reboot.
+    /// Save the VM's boot log and reboot the VM. The value is the sequence number of the reboot.
     #[n(2)]
     Reboot(#[n(0)] u32),
     /// Delete the VM.

@@ -14,7 +14,8 @@ pub enum ServiceKind {
     Portal,
 }
 
-/// A service. Its name and certificates belong to a principal that has no roles.
+/// A service. Its name and certificates are stored in a *principal*, the same kind of record as a
+/// user's, but without roles.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Service {
     /// The kind of service.

@@ -2,7 +2,7 @@
 
 use super::ProviderError;
 
-/// The result of a provider's `get` call.
+/// The state of a VM, as a provider's `get` and `list` calls return it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VmState {
     /// The provider knows no such VM: it is deleted, or so new that it is not visible yet.

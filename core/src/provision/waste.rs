@@ -27,8 +27,8 @@ pub struct Waste {
     /// The number of early losses. Machines that existed at the same time count as one loss.
     #[n(2)]
     pub early_losses: u32,
-    /// The newest order at the time of the last early loss. Further losses of machines up to this
-    /// order are not counted.
+    /// The newest order at the time of the last early loss. Machines of this order or an older one
+    /// existed at that time, so their losses do not count again.
     #[n(3)]
     pub last_counted_order: Option<OrderId>,
     /// How long the pool has paid for machines while it ran no job.
@@ -47,10 +47,11 @@ pub struct Waste {
     /// Until when they are avoided.
     #[n(8)]
     pub avoided_until_ms: u64,
-    /// When the pool last ordered machines, or paid for machines while it ran no job.
+    /// When the pool last ordered machines, or paid for machines while it ran no job. This record
+    /// expires some time afterwards.
     #[n(9)]
     pub last_active_at_ms: u64,
-    /// The gangs whose machines did not all arrive, oldest first.
+    /// The gangs whose ordered machines did not all become ready, oldest first.
     #[n(10)]
     pub failed_gangs: Vec<GangFailures>,
 }
@@ -69,7 +70,8 @@ pub enum WasteCause {
     NoJobs,
 }
 
-/// The failed orders of one gang. They pause only the orders for similar jobs, not the whole pool.
+/// The failed orders for one gang. These failures pause only the orders for similar jobs, not those
+/// of the whole pool.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct GangFailures {
     /// The job.
@@ -81,11 +83,11 @@ pub struct GangFailures {
     /// The number of its VMs that were created, but failed before the gang started.
     #[n(2)]
     pub failed_machines: u32,
-    /// How many times its healthy machines were released because the others did not arrive.
+    /// How many times its healthy machines were released because the others did not become ready.
     #[n(3)]
     pub release_count: u32,
-    /// The newest order at the time of the last release. Further releases of machines up to this
-    /// order are not counted.
+    /// The newest order at the time of the last release. Releases of machines of this order or an
+    /// older one do not count again.
     #[n(4)]
     pub last_counted_order: Option<OrderId>,
     /// The cost of its failed and released machines, in millionths of the operator's currency.
@@ -163,7 +165,7 @@ impl ManagedPool {
         }
     }
 
-    /// The gangs whose machines did not all arrive.
+    /// The gangs whose ordered machines did not all become ready.
     #[must_use]
     pub fn failed_gangs(&self) -> &[GangFailures] {
         self.waste.as_ref().map_or(&[], |waste| &waste.failed_gangs)

@@ -44,7 +44,8 @@ pub fn provider_work(
         service_record.map(|service_record| service_record.unknown_vms.clone()).unwrap_or_default();
     let unknown_vms_to_delete =
         service_record.and_then(|service_record| service_record.unknown_vms_to_delete.clone());
-    // A state without a cluster has no machines either.
+    // Before the cluster is initialized it has no id. It has no machines then either, so a
+    // placeholder is harmless.
     let cluster = state.cluster.unwrap_or(ClusterId::from_u128(0));
     ProviderWork {
         cluster,

@@ -271,8 +271,9 @@ fn a_membership_change_discards_the_vote() {
     );
 }
 
-/// One node and three coordinators, run by the real automata over links that can fail. The node
-/// learns its lease from any coordinator that it can reach.
+/// One node and three coordinators, connected by links that can fail. They run the real lease
+/// holder, grantors and failure detector. The node learns its lease from any coordinator that it
+/// can reach.
 struct LeaseSimulation {
     cluster: TestCluster,
     detector: FailureDetector,
@@ -386,7 +387,7 @@ fn a_node_that_reaches_a_majority_keeps_its_lease_and_any_other_is_lost_once() {
             );
             assert!(simulation.holder.may_start(simulation.now_ms));
         } else {
-            // The two commands mark the node `Suspect`, and then lost.
+            // The two commands mark the node `Suspect`, and then `Lost`.
             assert_eq!(
                 (node_state, committed_commands.len()),
                 (NodeState::Lost, 2),
@@ -440,7 +441,7 @@ fn promises_to_an_earlier_leader_are_lifted_once_the_node_is_reachable() {
 
 #[test]
 fn the_last_report_of_a_dead_coordinator_does_not_keep_a_node_up() {
-    // The coordinator dies after or before the election of this leader.
+    // With a new leader, the detector has no earlier reply from the dead coordinator.
     for is_new_leader in [false, true] {
         let mut simulation = LeaseSimulation::new();
         simulation.is_link_up = [true, false, true];
