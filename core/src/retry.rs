@@ -6,8 +6,9 @@
 //! - [`decide`] never raises a counter above its limit;
 //! - a success, a cancel and a failed dependency finish the task, regardless of the policy;
 //! - the backoff grows with the retries spent from one budget, from the policy's minimum to its
-//!   maximum; after a lost node there is none. There is no jitter, since every coordinator must
-//!   decide the same. Tasks that fail together wait in queue order, which spreads them out.
+//!   maximum. There is no backoff after a lost node or a preemption;
+//! - there is no jitter, since every coordinator must decide the same. Tasks that fail together
+//!   wait in queue order, which spreads them out.
 
 use crate::feature;
 use crate::limits::{RELOCATIONS_MAX, RETRY_RESET_RUNTIME_MS, RETRY_RULES_MAX};
@@ -32,13 +33,14 @@ pub(crate) const SECRET_KEY_LOST: ExitCause = ExitCause::PrepareFailed(PrepareSt
 /// How many times a task may be retried, by class of fault: the job field `retry`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct RetryPolicy {
-    /// Retries after faults of machines, disks, networks or Trainyard itself.
+    /// The number of retries after faults of machines, disks, networks or Trainyard itself.
     #[n(0)]
     pub infra: u16,
-    /// Retries after faults of the user's code or limits.
+    /// The number of retries after faults of the user's code or limits.
     #[n(1)]
     pub user: u16,
-    /// Retries after the cluster has taken the resources back; `None` means unlimited.
+    /// The number of retries after the cluster has taken the resources back; `None` means
+    /// unlimited.
     #[n(2)]
     pub preempted: Option<u16>,
     /// The backoff before the first retry of a budget. It doubles with each further retry.
@@ -138,18 +140,18 @@ impl From<RetryCause> for CausePattern {
 /// tasks with the same status.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct RetryCounts {
-    /// The retries spent of [`RetryPolicy::infra`]. The count can exceed that limit by one: the
+    /// The retries spent from [`RetryPolicy::infra`]. The count can exceed that limit by one: the
     /// loss of a spot machine may first count as a preemption, and be moved to this budget later,
     /// even if the budget is already spent.
     #[n(0)]
     pub infra: u16,
-    /// The retries spent of [`RetryPolicy::user`].
+    /// The retries spent from [`RetryPolicy::user`].
     #[n(1)]
     pub user: u16,
-    /// The retries spent of [`RetryPolicy::preempted`]. The count saturates if that is unlimited.
+    /// The retries spent from [`RetryPolicy::preempted`]. The count saturates if that is unlimited.
     #[n(2)]
     pub preempted: u16,
-    /// The retries spent of each rule, in the order of [`RetryPolicy::rules`].
+    /// The retries spent from each rule, in the order of [`RetryPolicy::rules`].
     #[n(3)]
     pub rules: [u16; RETRY_RULES_MAX],
     /// How many times the task has moved because its node lacked a path that other nodes have;
@@ -163,7 +165,7 @@ pub struct RetryCounts {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RetryVerdict {
     /// The task gets a new attempt, after a delay. A suspended or requeued task also gets this
-    /// verdict; the request that stopped it determines when it may start again.
+    /// verdict; a suspended one then stays blocked until its job is resumed.
     Retry {
         /// The backoff before the new attempt.
         delay_ms: u64,
@@ -177,11 +179,11 @@ pub enum RetryVerdict {
 /// The final outcome of a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum TaskOutcome {
-    /// Its last attempt succeeded.
+    /// The task's last attempt succeeded.
     Succeeded,
-    /// Its retry budget is spent, or its exit cause rules out a retry.
+    /// The task's retry budget is spent, or its exit cause rules out a retry.
     Failed,
-    /// Its owner or an operator canceled it.
+    /// The task's owner or an operator canceled it.
     Cancelled,
 }
 
@@ -201,7 +203,7 @@ impl TaskOutcome {
 /// level. For a gang, pass the cause of the first failure.
 ///
 /// # Panics
-/// If the policy holds more rules than a task has counters for.
+/// If the policy has more rules than a task has counters for.
 pub fn decide(
     level: FeatureLevel,
     cause: ExitCause,
@@ -238,8 +240,8 @@ pub fn decide(
         }
         (None, Fault::User) => (&mut new_counts.user, Some(policy.user)),
         (None, Fault::Reclaim) => (&mut new_counts.preempted, policy.preempted),
-        // The task waits for a person to act, which may take longer than the `infra` budget lasts
-        // (docs/adr/0071).
+        // The task waits for a person to act, which may take longer than the `infra` budget lasts.
+        // So it spends the `preempted` budget, which is unlimited by default (docs/adr/0071).
         (None, Fault::Infra) if cause == CREDENTIALS_EXPIRED || cause == SECRET_KEY_LOST => {
             (&mut new_counts.preempted, policy.preempted)
         }
@@ -253,8 +255,9 @@ pub fn decide(
     if limit.is_some_and(|limit| *spent_count >= limit) {
         return RetryVerdict::Finish(TaskOutcome::Failed);
     }
-    // A preempted task did nothing wrong, and already waits in the queue. After a lost node, a
-    // delay does not help: the node does not return, and other nodes are as good now as later.
+    // Two cases need no backoff. A preempted task did nothing wrong, and waits in the queue anyway.
+    // After a lost node, a delay does not help: the node does not return, and other nodes are as
+    // good now as later.
     let is_node_lost = cause == ExitCause::NodeLost && level >= feature::NODE_FAULTS;
     let delay_ms =
         if fault == Fault::Reclaim || is_node_lost { 0 } else { backoff_ms(policy, *spent_count) };
@@ -273,9 +276,9 @@ pub(crate) enum Relocation {
 
 /// The verdict for a task whose node lacked a path that other nodes may have. The move costs no
 /// retry. `None` if the task has already moved [`RELOCATIONS_MAX`] times.
-pub(crate) fn relocate(relocation: Relocation, counts: RetryCounts) -> Option<RetryVerdict> {
+pub(crate) fn relocate(timing: Relocation, counts: RetryCounts) -> Option<RetryVerdict> {
     let relocation_count = counts.relocations.map_or(0, NonZeroU16::get).saturating_add(1);
-    let delay_ms = match relocation {
+    let delay_ms = match timing {
         Relocation::Now => 0,
         Relocation::AfterPathCheck(timeout_ms) => timeout_ms,
     };

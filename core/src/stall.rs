@@ -6,9 +6,9 @@
 //! leaky bucket that drains at the rate of the noise, and counts as activity only when the bucket
 //! overflows.
 //!
-//! Of the time between two samples, at most `STALL_SAMPLE_GAP_MS_MAX` counts as idle. No samples
-//! are taken while the node is suspended or its agent is down, and unobserved time is not idle
-//! time.
+//! Of the time between two samples, at most `STALL_SAMPLE_GAP_MS_MAX` counts as idle. A longer gap
+//! means that the node was suspended or its agent was down, and such unobserved time must not
+//! count.
 
 use crate::limits::{
     STALL_NOISE_BYTES_PER_S, STALL_NOISE_CPU_MILLI, STALL_OUTLIERS_MAX, STALL_REPORT_INTERVAL_MS,
@@ -22,8 +22,8 @@ const NOISE_BURST_BYTES: u64 = 64 * 1_024;
 /// A rank counts as the first to stall if it became idle at least this long before all others.
 const FIRST_STALL_LEAD_MS_MIN: u64 = 2 * STALL_SAMPLE_GAP_MS_MAX;
 
-/// Activity counters of a rank or an assignment. They increase from sample to sample. A counter
-/// that decreased was reset, so its difference is meaningless.
+/// Activity counters of a rank or an assignment. They are cumulative. A counter that decreased
+/// between two samples was reset, so that difference is meaningless.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ActivityCounters {
     /// Bytes of stdout and stderr.
@@ -84,7 +84,7 @@ impl IdleTimer {
         // Adds a counter's increase to its bucket, and returns whether the bucket has overflowed.
         let fill_bucket =
             |bucket: &mut LeakyBucket, increase: u64, noise_per_s: u64, burst: u64| {
-                // With a short stall threshold, limit the burst to the noise of that period.
+                // With a short stall threshold, allow at most the noise of that period as a burst.
                 let burst = burst.min(noise_during(noise_per_s, scale.stall_threshold_ms));
                 bucket.fill(
                     increase,
@@ -92,17 +92,25 @@ impl IdleTimer {
                     burst,
                 )
             };
-        let cpu_us = counters.cpu_us.saturating_sub(previous_counters.cpu_us);
-        let io_bytes = counters.io_bytes.saturating_sub(previous_counters.io_bytes);
-        let net_bytes = counters.net_bytes.saturating_sub(previous_counters.net_bytes);
+        let cpu_increase_us = counters.cpu_us.saturating_sub(previous_counters.cpu_us);
+        let io_increase_bytes = counters.io_bytes.saturating_sub(previous_counters.io_bytes);
+        let net_increase_bytes = counters.net_bytes.saturating_sub(previous_counters.net_bytes);
         let cpu_noise_us_per_s = STALL_NOISE_CPU_MILLI * 1_000;
-        let is_cpu_active =
-            fill_bucket(&mut self.cpu_bucket, cpu_us, cpu_noise_us_per_s, NOISE_BURST_CPU_US);
-        let is_io_active =
-            fill_bucket(&mut self.io_bucket, io_bytes, STALL_NOISE_BYTES_PER_S, NOISE_BURST_BYTES);
+        let is_cpu_active = fill_bucket(
+            &mut self.cpu_bucket,
+            cpu_increase_us,
+            cpu_noise_us_per_s,
+            NOISE_BURST_CPU_US,
+        );
+        let is_io_active = fill_bucket(
+            &mut self.io_bucket,
+            io_increase_bytes,
+            STALL_NOISE_BYTES_PER_S,
+            NOISE_BURST_BYTES,
+        );
         let is_net_active = fill_bucket(
             &mut self.net_bucket,
-            net_bytes,
+            net_increase_bytes,
             STALL_NOISE_BYTES_PER_S,
             NOISE_BURST_BYTES,
         );
@@ -187,11 +195,11 @@ impl StallReporter {
         }
         let idle_ms = timer.idle_ms();
         let is_stalled = stall_threshold_ms.is_some_and(|threshold_ms| idle_ms >= threshold_ms);
-        // Rate-limit the reports of an assignment that flaps.
-        let is_interval_over = self.reported_at_ms.is_none_or(|reported_at_ms| {
+        // Rate-limit the reports of an assignment that alternates between stalled and active.
+        let is_report_interval_over = self.reported_at_ms.is_none_or(|reported_at_ms| {
             now_ms.saturating_sub(reported_at_ms) >= STALL_REPORT_INTERVAL_MS
         });
-        if !is_stalled || !is_interval_over {
+        if !is_stalled || !is_report_interval_over {
             return None;
         }
         self.reported_at_ms = Some(now_ms);
@@ -221,17 +229,17 @@ pub enum Outliers {
 /// Finds the outliers in `idle_times`, which pairs each rank with how long it has been idle.
 #[must_use]
 pub fn find_outliers(idle_times: &[(u32, u64)], stall_threshold_ms: u64) -> Outliers {
-    let mut longest_first = idle_times.to_vec();
-    longest_first.sort_by_key(|(rank, idle_ms)| (std::cmp::Reverse(*idle_ms), *rank));
+    let mut longest_idle_first = idle_times.to_vec();
+    longest_idle_first.sort_by_key(|(rank, idle_ms)| (std::cmp::Reverse(*idle_ms), *rank));
     let is_stalled = |(_, idle_ms): &&(u32, u64)| *idle_ms >= stall_threshold_ms;
-    let stalled_count = longest_first.iter().take_while(is_stalled).count();
+    let stalled_count = longest_idle_first.iter().take_while(is_stalled).count();
     let first_ranks = |entries: &[(u32, u64)]| {
         entries.iter().map(|(rank, _)| *rank).take(STALL_OUTLIERS_MAX).collect()
     };
-    match longest_first.as_slice() {
+    match longest_idle_first.as_slice() {
         [] | [_] => Outliers::None,
         [(rank, longest_ms), (_, second_longest_ms), ..]
-            if stalled_count == longest_first.len() =>
+            if stalled_count == longest_idle_first.len() =>
         {
             let lead_ms = longest_ms.saturating_sub(*second_longest_ms);
             if lead_ms >= FIRST_STALL_LEAD_MS_MIN {

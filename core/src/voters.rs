@@ -1,8 +1,8 @@
 //! Raft membership changes: the leader's next step in adding and removing learners and voters.
 //!
-//! The state holds the desired membership: which members have joined, and which must leave. The
-//! Raft log holds the actual membership. A leader moves toward the desired one a step at a time,
-//! and the next leader continues from there.
+//! The state holds the desired membership: which members (coordinators) have joined, and which must
+//! leave. The Raft log holds the actual membership. A leader moves toward the desired one a step at
+//! a time, and the next leader continues from there.
 //!
 //! **Invariants.** A member becomes a voter only if it responds and has nearly all of the log. The
 //! leader never proposes a voter set without a responsive majority, since that change could not be
@@ -71,8 +71,8 @@ impl MembershipView {
 
     /// The leader's next step toward the membership that the records in `members` describe.
     pub fn next_step(&self, members: &OrderedMap<MemberId, Member>) -> MembershipStep {
-        // A learner without a record founded the cluster or was added directly to Raft. It is not
-        // removed.
+        // Remove only learners that are marked as leaving. A learner without a record stays: it
+        // founded the cluster, or was added directly to Raft.
         if let Some(id) = self.learners.iter().find(|id| is_leaving(members, **id)) {
             return MembershipStep::RemoveLearner(*id);
         }
@@ -118,7 +118,7 @@ impl MembershipView {
         let is_ready = |id: &&MemberId| {
             has_active_record(id) && self.responsive.contains(*id) && self.caught_up.contains(*id)
         };
-        let mut optional_voters = Vec::new();
+        let mut promotion_candidates = Vec::new();
         for id in self.learners.iter().filter(is_ready) {
             if desired_voters.len() == VOTERS_MAX {
                 return desired_voters;
@@ -126,14 +126,15 @@ impl MembershipView {
             if members.get(id).is_some_and(|member| member.is_promotion_requested) {
                 desired_voters.insert(*id);
             } else {
-                optional_voters.push(*id);
+                promotion_candidates.push(*id);
             }
         }
-        optional_voters.truncate(VOTERS_MAX - desired_voters.len());
-        if (desired_voters.len() + optional_voters.len()).is_multiple_of(2) {
-            optional_voters.pop();
+        promotion_candidates.truncate(VOTERS_MAX - desired_voters.len());
+        // Promote one candidate fewer if that avoids an even number of voters.
+        if (desired_voters.len() + promotion_candidates.len()).is_multiple_of(2) {
+            promotion_candidates.pop();
         }
-        desired_voters.extend(optional_voters);
+        desired_voters.extend(promotion_candidates);
         desired_voters
     }
 }
@@ -250,7 +251,7 @@ mod tests {
         let records = member_records(&[2, 3], &[], &[3]);
         let mut view = healthy_view(&[1, 2, 3], &[]);
         assert_eq!(view.next_step(&records), MembershipStep::ChangeVoters(ids(&[1, 2])));
-        // The leaving voter may also be dead.
+        // The leaving voter is removed even if it is dead.
         view.responsive.remove(&MemberId(3));
         assert_eq!(view.next_step(&records), MembershipStep::ChangeVoters(ids(&[1, 2])));
         assert!(view.has_quorum(&view.voters_without(MemberId(3), &records)));

@@ -4,7 +4,7 @@ use super::*;
 use proptest::prelude::*;
 use yard_common::cause::{LostReason, PrepareStep};
 
-/// One cause of every kind, with the budget that it must be charged to.
+/// One cause of every kind, with its expected effect on the task and its budgets.
 const CAUSES: &[(ExitCause, Charge)] = &[
     (ExitCause::Exited(0), Charge::Finish(TaskOutcome::Succeeded)),
     (ExitCause::Exited(1), Charge::User),
@@ -47,6 +47,7 @@ fn decide(cause: ExitCause, policy: &RetryPolicy, counts: RetryCounts) -> RetryV
     super::decide(crate::command::FEATURE_LEVEL_MAX, cause, policy, counts)
 }
 
+/// A policy with these retry limits.
 fn policy(infra: u16, user: u16, preempted: Option<u16>) -> RetryPolicy {
     RetryPolicy { infra, user, preempted, ..RetryPolicy::default() }
 }
@@ -58,12 +59,12 @@ fn rule(pattern: CausePattern, limit: u16) -> RetryRule {
 #[test]
 fn every_cause_is_charged_to_its_own_budget() {
     let first_backoff_ms = RetryPolicy::default().backoff_min_ms;
-    for &(cause, charge) in CAUSES {
+    for &(cause, effect) in CAUSES {
         for (infra, user, preempted) in
             [(0, 0, Some(0)), (1, 0, Some(0)), (0, 1, Some(0)), (0, 0, Some(1)), (1, 1, None)]
         {
             let verdict = decide(cause, &policy(infra, user, preempted), RetryCounts::default());
-            let (may_retry, delay_ms, counts) = match charge {
+            let (may_retry, delay_ms, counts) = match effect {
                 Charge::Finish(outcome) => {
                     assert_eq!(verdict, RetryVerdict::Finish(outcome), "{cause}");
                     continue;
@@ -149,8 +150,9 @@ fn a_rule_replaces_the_class_budget() {
 #[test]
 fn a_lost_node_is_retried_without_backoff() {
     let policy = RetryPolicy::default();
-    let backoff_ms = |level, cause| {
-        let verdict = super::decide(FeatureLevel(level), cause, &policy, RetryCounts::default());
+    let backoff_ms = |level_number, cause| {
+        let verdict =
+            super::decide(FeatureLevel(level_number), cause, &policy, RetryCounts::default());
         let RetryVerdict::Retry { delay_ms, counts } = verdict else { panic!("{verdict:?}") };
         assert_eq!(counts.infra, 1);
         delay_ms
@@ -286,8 +288,8 @@ fn counters_with_limits(counts: RetryCounts, policy: &RetryPolicy) -> Vec<(u16, 
 }
 
 proptest! {
-    /// No sequence of causes exceeds a budget, each retry is charged to one budget, and the backoff
-    /// of each budget rises from the minimum to the maximum.
+    /// No sequence of causes exceeds a budget, each retry is charged to at most one budget, and the
+    /// backoff of each budget rises from the minimum to the maximum.
     #[test]
     fn budgets_are_never_exceeded_and_backoffs_never_shrink(
         policy in any_policy(),

@@ -49,7 +49,7 @@ impl Trial {
 
 impl Search {
     /// Records a trial's report. Returns the trials that the report has promoted, paused or
-    /// stopped; the new status of each is the decision.
+    /// stopped; read each decision from the trial's new status.
     pub fn record_report(
         &mut self,
         objective: &Objective,
@@ -65,8 +65,9 @@ impl Search {
         let needs_decision = trial.status == TrialStatus::Active && !new_rungs.is_empty();
         let Some(halving) = objective.halving.filter(|_| needs_decision) else { return Vec::new() };
         trial.rung_scores.extend(&report.rung_scores[new_rungs.clone()]);
-        // The work up to the highest new rung is already done, so the trial passes all lower rungs.
-        // A finished trial also passes the highest.
+        // Stopping the trial at a lower rung would save nothing, because the work up to the highest
+        // new rung is already done. So it passes all lower rungs; a finished trial passes the
+        // highest too.
         trial.rungs_passed = new_rungs.end as u8 - u8::from(!report.is_finished);
         // The trial is paused at the new rung until `promote_at_rung` makes it active again.
         if !report.is_finished {
@@ -126,13 +127,13 @@ impl Search {
         for (loss, task, trial) in
             ranked_trials.iter().take_while(|(loss, ..)| *loss <= cutoff_loss)
         {
-            let is_waiting =
+            let awaits_promotion =
                 trial.status == TrialStatus::Paused && usize::from(trial.rungs_passed) == rung;
-            // Whether the best trial without a slot is just as good.
+            // Whether the best trial without a slot has the same loss as this trial.
             let is_tied =
                 ranked_trials.get(slot_count).is_some_and(|(next_loss, ..)| next_loss == loss);
             let has_slot = !is_tied || used_slot_count + promoted_trials.len() < slot_count;
-            if is_waiting && has_slot && trial.rung_scores[rung].is_finite() {
+            if awaits_promotion && has_slot && trial.rung_scores[rung].is_finite() {
                 promoted_trials.push(*task);
             }
         }

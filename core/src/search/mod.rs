@@ -33,7 +33,7 @@ pub struct SearchPolicy {
     /// The metric that ranks the trials, and the early-stopping rule.
     #[n(1)]
     pub objective: Objective,
-    /// The limit on GPU time; see [`GPU_HOUR`] for the unit.
+    /// The limit on GPU time; see [`GPU_TIME_PER_GPU_HOUR`] for the unit.
     #[n(2)]
     pub gpu_time_max: Option<u64>,
     /// The finished search that this one extends, and whose trials it inherits.
@@ -48,13 +48,13 @@ pub struct SearchPolicy {
 /// The state of a search.
 #[derive(Clone, Debug, Default, Encode, Decode)]
 pub struct Search {
-    /// The trials that have parameters, including those of the searches that it extends.
+    /// The trials that have parameters, including those inherited from an extended search.
     #[n(0)]
     pub trials: OrderedMap<TaskIndex, Trial>,
-    /// The GPU time of its finished attempts; see [`GPU_HOUR`] for the unit.
+    /// The GPU time of its finished attempts; see [`GPU_TIME_PER_GPU_HOUR`] for the unit.
     #[n(1)]
     pub gpu_time: u64,
-    /// Why its unfinished trials were canceled, if they were.
+    /// Why the search's unfinished trials were canceled, if they were.
     #[n(2)]
     pub abort_reason: Option<AbortReason>,
 }
@@ -74,7 +74,8 @@ pub enum AbortReason {
 /// One set of parameter values, and its results.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Trial {
-    /// The job that runs it.
+    /// The job that runs the trial: this search, or the extended search from which it was
+    /// inherited.
     #[n(0)]
     pub job: JobId,
     /// The value of each parameter, in the order of [`SearchPolicy::parameter_names`].
@@ -110,13 +111,13 @@ pub enum TrialStatus {
     /// The trial was not promoted at a rung, and was stopped early.
     #[n(2)]
     Stopped,
-    /// Its program succeeded.
+    /// The trial's program succeeded.
     #[n(3)]
     Completed,
-    /// Its program failed, and has no retry left.
+    /// The trial's program failed, and has no retry left.
     #[n(4)]
     Failed,
-    /// A user or a limit canceled it.
+    /// A user or a limit canceled the trial.
     #[n(5)]
     Cancelled,
 }
@@ -175,8 +176,9 @@ impl Trial {
             && self.last_observation.is_some_and(|observation| observation.score.is_finite())
     }
 
-    /// A key that sorts the best trial first: trials with a result, then those that reached the
-    /// most rungs, each by score. Trials that failed or have no finite score come last.
+    /// A key that sorts the best trial first. Trials with a result come first, and then the others
+    /// by the number of rungs reached; the score breaks ties. Trials that failed or have no finite
+    /// score come last.
     fn sort_key(&self, objective: &Objective) -> impl Ord + use<> {
         let is_usable = |observation: &MetricObservation| {
             observation.score.is_finite() && self.status != TrialStatus::Failed
@@ -200,7 +202,7 @@ impl Search {
         ranked_trials
     }
 
-    /// The number of trials with a status.
+    /// The number of trials that have `status`.
     #[must_use]
     pub fn count_with_status(&self, status: TrialStatus) -> u32 {
         self.trials.iter().filter(|(_, trial)| trial.status == status).count() as u32

@@ -1,5 +1,5 @@
 //! The metric of a search, and the reports of its values. A node reports only the values that
-//! decisions need.
+//! decide which trials continue and which is best.
 
 use super::Halving;
 use minicbor::{Decode, Encode};
@@ -44,7 +44,7 @@ pub struct TrialReport {
     /// The attempt's latest metric value.
     #[n(1)]
     pub last_observation: Option<MetricObservation>,
-    /// Whether the training is over, so that stopping it would save nothing.
+    /// Whether the training is over, so that stopping the trial early would save no time.
     #[n(2)]
     pub is_finished: bool,
 }
@@ -63,7 +63,7 @@ impl Score {
         f64::from_bits(self.0)
     }
 
-    /// Whether it is neither NaN nor infinite.
+    /// Whether the value is neither NaN nor infinite.
     #[must_use]
     pub fn is_finite(self) -> bool {
         self.to_f64().is_finite()

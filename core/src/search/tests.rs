@@ -33,15 +33,15 @@ fn search_with_trials(trial_count: u32) -> Search {
     search
 }
 
-/// The first report of an attempt.
+/// The report of an attempt whose only metric value is `value` at `step`.
 fn first_report(objective: &Objective, step: u64, value: f64) -> TrialReport {
     let mut report = TrialReport::default();
     assert!(report.observe(objective, MetricObservation { step, score: Score::new(value) }));
     report
 }
 
-/// Applies the documented promotion rule by counting, after the trial at `reporter_index` has
-/// reported `loss`.
+/// The oracle: records that the trial at `reporter_index` has reported `loss`, and applies the
+/// documented promotion rule. It counts the better trials, where the real code sorts them.
 fn record_report_in_model(
     trials: &mut [ModelTrial],
     reporter_index: usize,
@@ -58,6 +58,8 @@ fn record_report_in_model(
     };
     let rung_losses: Vec<f64> = trials.iter().filter_map(loss_at_rung).collect();
     let slot_count = 1.max(rung_losses.len() / halving.factor as usize);
+    // The first pass promotes the clear winners. The second gives the remaining slots to tied
+    // trials.
     for promotes_ties in [false, true] {
         for task in 0..trials.len() {
             let ModelTrial { losses, status: Paused, rungs_passed } = &trials[task] else {

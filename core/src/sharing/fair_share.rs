@@ -8,7 +8,7 @@ use yard_common::id::{PrincipalId, WorkspaceId};
 
 /// The [`fair_share_cost`] of one GPU, or of 16 CPUs.
 pub const GPU_COST: u64 = 80_000;
-/// The CPUs, in thousandths, that cost as much as one GPU.
+/// The number of CPUs, in thousandths, that cost as much as one GPU.
 const CPU_MILLI_PER_GPU: u64 = 16_000;
 /// Fractional bits of an average, so that an update after a millisecond is not lost to rounding.
 const AVERAGE_FRACTION_BITS: u32 = 26;
@@ -31,7 +31,7 @@ pub fn fair_share_cost(usage: &QuotaUsage) -> u64 {
 /// The usage of a workspace or user.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct UsageAccount {
-    /// The fair-share cost of its running attempts.
+    /// The fair-share cost of the account's running attempts.
     #[n(0)]
     pub running_cost: u64,
     /// The moving average of `running_cost` at `updated_at_ms`, in fixed point.
@@ -39,7 +39,7 @@ pub struct UsageAccount {
     average_fixed_point: u64,
     #[n(2)]
     updated_at_ms: u64,
-    /// When a job of this user last started because aging had promoted it, in cluster time.
+    /// When one of this user's jobs last started because aging had moved it ahead, in cluster time.
     #[n(3)]
     pub promoted_at_ms: u64,
 }

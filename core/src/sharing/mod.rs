@@ -2,7 +2,7 @@
 //!
 //! - `policy`: a queue's scheduling settings
 //! - `fair_share`: decayed usage, weights and guaranteed quotas
-//! - `preemption`: which attempts may be stopped for a job, and the resources then held for it
+//! - `preemption`: which attempts may be stopped for a job, and the hold on the freed resources
 //! - `reservation`: nodes that belong to one workspace for a period
 
 mod fair_share;
@@ -28,13 +28,14 @@ pub struct Sharing {
     /// The usage of workspaces, and of the users in each.
     #[n(1)]
     pub accounts: OrderedMap<AccountKey, UsageAccount>,
-    /// The weights and guarantees of the workspaces that do not have the default ones.
+    /// The weight and guaranteed quota of each workspace that does not use the defaults.
     #[n(2)]
     pub entitlements: OrderedMap<WorkspaceId, Entitlement>,
     /// Current and future reservations, by name.
     #[n(3)]
     pub reservations: OrderedMap<Box<str>, Reservation>,
-    /// The preemptions in progress, by the preempting job and its first victim.
+    /// The preemptions in progress, keyed by the preempting job and the first attempt that it
+    /// stops.
     #[n(4)]
     pub preemptions: OrderedMap<(JobId, AllocationId), Preemption>,
 }
@@ -42,7 +43,7 @@ pub struct Sharing {
 /// Scheduling settings for the whole cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct SchedulerSettings {
-    /// The time after which past usage counts half.
+    /// The half-life of past usage in fair share.
     #[n(0)]
     pub half_life_ms: u64,
     /// The node labels that are topology levels, from the smallest domain to the largest.
@@ -76,12 +77,12 @@ pub enum SharingCommand {
     /// warning. `None` clears the mark.
     #[n(4)]
     MarkIdle(#[n(0)] AllocationId, #[n(1)] Option<u64>),
-    /// Stops an attempt that is marked idle, and puts its job on hold.
+    /// Stops an attempt that is marked idle, and holds its job as `yard hold` does.
     #[n(5)]
     StopIdle(#[n(0)] AllocationId),
 }
 
-/// The part of a plan that requires the feature level [`crate::feature::SHARING`].
+/// The part of a scheduler's plan that requires the feature level [`crate::feature::SHARING`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct PolicyDecisions {
     /// Jobs that switch to another of their alternative resource requests, each with the index of
@@ -91,7 +92,7 @@ pub struct PolicyDecisions {
     /// The attempts to stop, and the resources to hold for the preempting jobs.
     #[n(1)]
     pub preemptions: Vec<Preemption>,
-    /// Jobs that start because aging promoted them.
+    /// Jobs that start because aging moved them ahead in their queues after a long wait.
     #[n(2)]
     pub promoted_jobs: Vec<JobId>,
 }

@@ -3,20 +3,21 @@
 use crate::command::QueueConfig;
 use minicbor::{Decode, Encode};
 
-/// How a queue orders, backfills and preempts.
+/// How a queue sorts its jobs, backfills and preempts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct QueuePolicy {
     /// Which jobs may overtake a waiting job.
     #[n(0)]
     pub backfill: Backfill,
-    /// How many waiting tasks get a hold in each pool and GPU model; 1 is classic EASY backfill.
+    /// How many waiting tasks per pool and GPU model get a hold on future resources; 1 is classic
+    /// EASY backfill.
     #[n(1)]
     pub backfill_depth: u32,
     /// Whether jobs of equal priority are ordered by usage instead of by submission time.
     #[n(2)]
     pub uses_fair_share: bool,
-    /// Aging: how long a job waits before it is promoted ahead of others. 0 means never, and `None`
-    /// means the default; see [`QueuePolicy::effective_aging_ms`].
+    /// Aging: how long a job waits before it is promoted ahead of others. `Some(0)` means never,
+    /// and `None` means the default; see [`QueuePolicy::effective_aging_ms`].
     #[n(3)]
     pub aging_ms: Option<u64>,
     /// Whether the queue's jobs may preempt others.
@@ -48,7 +49,8 @@ pub enum Backfill {
 /// When a job with idle GPUs gets a warning, and when it is stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct IdleGpuPolicy {
-    /// An attempt is idle while the mean utilization of its GPUs is below this value on each node.
+    /// An attempt is idle while, on every one of its nodes, the mean utilization of its GPUs is
+    /// below this value.
     #[n(0)]
     pub threshold_percent: u32,
     /// The idle time until the warning; 0 if it is not set.

@@ -1,4 +1,5 @@
-//! Preemption rules. The scheduler chooses victims by them, and `State::apply` checks them again.
+//! Preemption rules. The scheduler uses them to choose its *victims*, the attempts to stop, and
+//! `State::apply` checks them again.
 
 use crate::command::AssignmentChoice;
 use crate::mutant;
@@ -79,8 +80,8 @@ impl Allocation {
         self.task_started_at_ms.unwrap_or(self.granted_at_ms)
     }
 
-    /// The cluster time since which a stop would lose the task's work: that of its last checkpoint,
-    /// or else of its start.
+    /// The cluster time of the task's last checkpoint, or else of its start. A stop would lose all
+    /// work since then.
     #[must_use]
     pub fn unsaved_since_ms(&self) -> u64 {
         self.checkpoint_at_ms.unwrap_or(self.started_at_ms())
@@ -106,8 +107,8 @@ impl State {
     }
 
     /// Whether `job` may take the resources of the preemptible job `victim`. `is_guaranteed` is
-    /// whether `job` fits within its workspace's guarantee. `victim_workspace_usage` is the total
-    /// of all running jobs of the victim's workspace.
+    /// whether `job` fits within its workspace's guaranteed quota. `victim_workspace_usage` is the
+    /// total of all running jobs of the victim's workspace.
     #[must_use]
     pub fn may_preempt(
         &self,
@@ -124,11 +125,11 @@ impl State {
         let is_victim_over_guarantee = !entitlement
             .covers(victim_workspace_usage, victim.uses_gpus)
             || mutant!("guarantee_preempted");
-        let has_claim = if job.workspace == victim.workspace {
+        let is_entitled_to_resources = if job.workspace == victim.workspace {
             outranks
         } else {
             is_victim_over_guarantee && (outranks || is_guaranteed)
         };
-        self.queues[job.queue].settings.policy().may_preempt && has_claim
+        self.queues[job.queue].settings.policy().may_preempt && is_entitled_to_resources
     }
 }

@@ -61,25 +61,30 @@ pub struct ReservationWindow {
 }
 
 impl ReservationWindow {
-    /// Whether the window overlaps a period. Neither includes its end.
+    /// Whether the window overlaps the given period. The ends of both are exclusive.
     #[must_use]
     pub fn overlaps(&self, starts_at_ms: u64, ends_at_ms: u64) -> bool {
         self.starts_at_ms < ends_at_ms && starts_at_ms < self.ends_at_ms
     }
 
     /// Whether the window keeps a job of `workspace` from starting now: it belongs to another
-    /// workspace, and is active now or begins within the job's [`State::clearance_ms`].
+    /// workspace, and is active now or begins within the job's [`State::required_free_time_ms`].
     #[must_use]
-    pub fn excludes(&self, workspace: WorkspaceId, now_ms: u64, clearance_ms: u64) -> bool {
+    pub fn excludes(
+        &self,
+        workspace: WorkspaceId,
+        now_ms: u64,
+        required_free_time_ms: u64,
+    ) -> bool {
         self.workspace != workspace
-            && self.overlaps(now_ms, now_ms.saturating_add(clearance_ms.max(1)))
+            && self.overlaps(now_ms, now_ms.saturating_add(required_free_time_ms.max(1)))
             && !mutant!("reservation_ignored")
     }
 }
 
 impl State {
     /// How long a node must stay free of other workspaces' reservations for the job to start on it.
-    /// This is the job's longest duration, or less if the job can be preempted sooner.
+    /// This is the job's longest possible duration, or less if the job can be preempted sooner.
     #[must_use]
     pub fn clearance_ms(&self, job: &Job) -> u64 {
         let duration_ms_max = job.compiled.occupancy_ms().unwrap_or(ASSUMED_JOB_DURATION_MS);

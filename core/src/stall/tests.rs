@@ -47,13 +47,13 @@ fn idle_time_accumulates_and_any_activity_resets_it() {
 #[test]
 fn heartbeats_count_as_noise_and_slow_work_as_activity() {
     // A polling thread uses 40 ms of CPU and 4 KiB every 5 s.
-    let heartbeats = |sample_index| ActivityCounters {
+    let polling = |sample_index| ActivityCounters {
         cpu_us: sample_index * 40_000,
         io_bytes: sample_index * 4_096,
         net_bytes: sample_index * 4_096,
         ..ActivityCounters::default()
     };
-    assert_eq!(timer_after(&samples_every_5_s(200, heartbeats), ONE_RANK).idle_ms(), 995_000);
+    assert_eq!(timer_after(&samples_every_5_s(200, polling), ONE_RANK).idle_ms(), 995_000);
     // Twice the noise allowance counts as activity.
     let slow_work = |sample_index| ActivityCounters {
         cpu_us: sample_index * 100_000,
@@ -72,8 +72,9 @@ fn a_gap_between_samples_adds_limited_idle_time() {
     // The node was suspended overnight.
     timer.record_sample(36_000_000, ActivityCounters::default(), ONE_RANK);
     assert_eq!(timer.idle_ms(), 5_000 + STALL_SAMPLE_GAP_MS_MAX);
-    // A stopped clock adds no idle time, and a counter reset is not activity.
+    // A stopped clock is accepted.
     timer.record_sample(36_000_000, ActivityCounters::default(), ONE_RANK);
+    // A counter reset is not activity.
     let mut timer =
         IdleTimer::new(0, ActivityCounters { cpu_us: 9_000_000, ..ActivityCounters::default() });
     timer.record_sample(5_000, ActivityCounters::default(), ONE_RANK);
@@ -179,7 +180,7 @@ proptest! {
     fn an_active_task_is_never_reported(
         threshold_ms in 2_000u64..900_000,
         gaps_ms in prop::collection::vec(500u64..5_000, 1..200),
-        activity_kind in 0usize..5,
+        activity_index in 0usize..5,
         rank_count in 1u32..16,
     ) {
         let scale = NoiseScale { rank_count, stall_threshold_ms: threshold_ms };
@@ -193,7 +194,7 @@ proptest! {
             // The noise allowance is less than 2 bytes per millisecond.
             let bytes = noise_multiple * 2 * now_ms;
             let log_bytes = sample_index as u64 + 1;
-            let counters = match activity_kind {
+            let counters = match activity_index {
                 0 => ActivityCounters { log_bytes, ..ActivityCounters::default() },
                 1 => ActivityCounters { cpu_us, ..ActivityCounters::default() },
                 2 => ActivityCounters { io_bytes: bytes, ..ActivityCounters::default() },
@@ -204,7 +205,7 @@ proptest! {
             let is_reported_stalled = false;
             let report =
                 reporter.take_due_report(&timer, now_ms, Some(threshold_ms), is_reported_stalled);
-            prop_assert_eq!(report, None, "at {} of {}", now_ms, threshold_ms);
+            prop_assert_eq!(report, None, "at {} ms, threshold {} ms", now_ms, threshold_ms);
         }
     }
 

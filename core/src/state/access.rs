@@ -15,7 +15,7 @@ pub struct Principal {
     /// The Unix login that the user's ranks run as; resolved on each node.
     #[n(1)]
     pub unix_login: Option<Box<str>>,
-    /// The user's roles.
+    /// The user's roles, each in one workspace or in the whole cluster.
     #[n(2)]
     pub grants: Vec<Grant>,
     /// Whether the user is disabled, which suspends all roles.
@@ -37,7 +37,7 @@ impl Principal {
         self.sso.as_ref()?.subject.as_deref()
     }
 
-    /// Whether a certificate of this user with this issue time is still valid.
+    /// Whether this user's certificates that were issued at `issued_wall_ms` are still valid.
     #[must_use]
     pub fn accepts_certificate_issued_at(&self, issued_wall_ms: u64) -> bool {
         self.valid_from_wall_ms
@@ -54,7 +54,8 @@ impl Principal {
     }
 }
 
-/// A single-use token for a join, a login or a renewal. It is removed when it is used.
+/// A single-use token, such as for a join, a login or a certificate renewal. It is removed when it
+/// is used.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Token {
     /// The SHA-256 of the token's secret.

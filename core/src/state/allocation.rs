@@ -1,4 +1,4 @@
-//! Allocations: the resources that attempts hold, and the progress of those attempts.
+//! Allocations: the resources that attempts hold, and the state of those attempts.
 //!
 //! Every allocation has a chain, which usually consists of a single task. A task is *recalled* if
 //! its node returns it without having started it.
@@ -19,7 +19,7 @@ pub struct Allocation {
     /// The job.
     #[n(0)]
     pub job: JobId,
-    /// The id of the resource request that was placed.
+    /// The id of the task's interned resource request (`TaskShape`).
     #[n(1)]
     pub request_shape: ShapeId,
     /// The attempts in the order in which they run.
@@ -38,7 +38,7 @@ pub struct Allocation {
     /// rest are being recalled.
     #[n(5)]
     pub startable_tasks: u32,
-    /// One assignment for each node of each group (role) of the job, in the order of the gang.
+    /// One assignment per node and group, in gang order. A *group* is a role of the job.
     #[n(6)]
     #[cbor(decode_with = "crate::encoding::decode_list_with_exact_capacity")]
     pub assignments: Vec<Assignment>,
@@ -51,12 +51,13 @@ pub struct Allocation {
     /// The tasks of the chain that end as cancelled, regardless of how they exit.
     #[n(11)]
     pub cancelled_tasks: Vec<TaskRange>,
-    /// Whether the exit of the first assignment alone decides the outcome of the attempt.
+    /// Whether the exit of the first assignment, which runs rank 0, alone decides the outcome of
+    /// the attempt.
     #[n(12)]
     pub first_rank_decides: bool,
     /// Whether the attempt ends only once its processes are reaped, and not when its ranks exit.
-    /// Set if none of its processes may overlap with the next attempt, or if its results must be
-    /// saved first.
+    /// Set if none of its processes may overlap with the next attempt, or if the files that it
+    /// wrote must be saved first.
     #[n(15)]
     pub ends_when_reaped: bool,
     /// When the resources were granted, in cluster time.
@@ -76,16 +77,16 @@ pub struct Allocation {
     /// When the current task started, in cluster time. Its time limit counts from this time.
     #[n(18)]
     pub task_started_at_ms: Option<u64>,
-    /// Whether results are saved before the attempt ends; `None` if the job's own spec decides. A
-    /// job can write to its pool's volumes without requesting them, so its spec is not always
-    /// enough.
+    /// Whether the files that the job wrote are saved before the attempt ends; `None` if the job's
+    /// spec determines that. The spec is not always enough, because a job can write to its pool's
+    /// volumes without requesting them.
     #[n(19)]
     pub saves_results: Option<bool>,
     /// The timing of the stop, if it waits for a checkpoint or has a deadline.
     #[n(20)]
     pub stop_times: Option<Box<StopTimes>>,
-    /// `Some(true)` once the attempt has reported a checkpoint, or progress on one; otherwise
-    /// `None`.
+    /// `Some(true)` once the attempt has reported a checkpoint, or that it is still writing one;
+    /// otherwise `None`.
     #[n(21)]
     pub has_checkpoint_reports: Option<bool>,
     /// The resources held on spare nodes; `None` if there are no spares.
@@ -161,7 +162,8 @@ impl Allocation {
         let spares = self.spares().iter().map(|spare| (&spare.amounts, &spare.gpus));
         let mut total = QuotaUsage { tasks: 1, ..QuotaUsage::default() };
         for (amounts, gpus) in assignments.chain(spares) {
-            total.amounts = total.amounts.checked_add(amounts).expect("shares fit their nodes");
+            total.amounts =
+                total.amounts.checked_add(amounts).expect("assignments fit their nodes");
             total.gpu_parts += gpus.total_parts();
         }
         total
@@ -179,8 +181,8 @@ impl Allocation {
         })
     }
 
-    /// Since when all ranks have been stalled, in cluster time. `None` while any rank is active,
-    /// preparing or stopping.
+    /// Since when all ranks have been stalled, in cluster time. `None` if any unfinished assignment
+    /// has reported no stall.
     #[must_use]
     pub fn stalled_since_ms(&self) -> Option<u64> {
         let unfinished_assignments =
@@ -204,8 +206,8 @@ impl Allocation {
         self.stop_times()?.checkpoint_wait
     }
 
-    /// Whether tasks end one by one, as the node reports their exits. Otherwise the exit of each
-    /// assignment is stored until the whole allocation is over.
+    /// Whether each task of the chain ends as soon as the node reports its exit. Otherwise the exit
+    /// of each assignment is stored until the whole allocation is over.
     #[must_use]
     pub fn ends_tasks_one_by_one(&self) -> bool {
         self.assignments.len() == 1 && !self.ends_when_reaped
@@ -219,7 +221,7 @@ impl Allocation {
             .position(|assignment| assignment.node == node && assignment.group_index == group_index)
     }
 
-    /// The id of an assignment of allocation `id`, as its node's agent knows it.
+    /// The id by which the node's agent identifies `assignment`. `id` is that of its allocation.
     #[must_use]
     pub fn assignment_id(id: AllocationId, assignment: &Assignment) -> AssignmentId {
         AssignmentId { allocation: id, group: assignment.group_index }
@@ -233,7 +235,7 @@ impl Allocation {
 
     /// Whether `links`, which are task ranges with their attempt numbers, match the chain from
     /// `start_position` on, and none of their tasks was recalled. A recalled task may already run
-    /// elsewhere, so the node must not report on it.
+    /// elsewhere, so this node's reports about it must be ignored.
     #[must_use]
     pub fn matches_links(&self, start_position: u32, links: &[ChainLink]) -> bool {
         let end_position =

@@ -1,4 +1,5 @@
 //! An index of retained entries, such as finished jobs, by owner. It makes their eviction fair.
+//! Each entry has a *weight*, such as its size in bytes.
 //!
 //! **Invariant.** The owner with the greatest total weight loses its oldest entry first. So an
 //! owner cannot evict the entries of a lighter owner, however many entries it creates.
@@ -97,7 +98,7 @@ impl<O: Ord + Clone, T: Ord + Clone> ByOwner<O, T> {
         self.owners_by_weight.insert((new_total, owner), ());
     }
 
-    /// Whether the totals match the entries. Used by the audit of the state.
+    /// Whether the totals match the entries. Used by `State::check`.
     pub(super) fn is_consistent(&self) -> bool {
         let mut rebuilt_index = Self::default();
         for ((owner, created_at_ms, entry), weight) in self.iter() {

@@ -1,4 +1,4 @@
-//! Checkpoints that tasks have reported, and the times of a stop that waits for one.
+//! Checkpoints that tasks have reported, and the timing of a stop that waits for a checkpoint.
 
 use super::Job;
 use crate::command::Stamp;
@@ -11,7 +11,7 @@ pub struct Checkpoint {
     /// The location of the checkpoint. Only the job interprets this text.
     #[n(0)]
     pub uri: Box<str>,
-    /// The job's progress at the checkpoint, such as a training step.
+    /// The step, such as a training step, at which the job saved the checkpoint.
     #[n(1)]
     pub step: u64,
     /// The attempt that reported the checkpoint.
@@ -37,7 +37,7 @@ pub struct StopTimes {
     /// such wait, or it is over.
     #[n(0)]
     pub checkpoint_wait: Option<CheckpointWait>,
-    /// The latest time at which the attempt is killed; `None` for the end of its grace period.
+    /// The latest time at which the attempt is killed; `None` if it gets its whole grace period.
     #[n(1)]
     pub kill_at_ms: Option<u64>,
     /// When these times were last sent to the nodes. Nodes receive durations relative to this
@@ -49,18 +49,18 @@ pub struct StopTimes {
 /// How long a stop waits for a checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct CheckpointWait {
-    /// The end of the wait, unless the job reports progress.
+    /// The end of the wait, unless the job reports that it is still writing its checkpoint.
     #[n(0)]
     pub expires_at_ms: u64,
-    /// The latest end of the wait, even if the job reports progress.
+    /// The latest end of the wait, even if the job is still writing its checkpoint.
     #[n(1)]
     pub latest_expiry_at_ms: u64,
 }
 
 impl Checkpoint {
-    /// The location and step of the checkpoint to fall back to once a new one, at `uri` and `step`,
-    /// replaces this one. The fallback must have an earlier step: if the job went back to an
-    /// earlier step, it was unable to use the later checkpoint.
+    /// The location and step of the checkpoint to fall back to after a new one, at `uri` and
+    /// `step`, replaces this one. The fallback must have an earlier step than the new checkpoint: a
+    /// job that went back to an earlier step was unable to use the later checkpoints.
     #[must_use]
     pub fn fallback_for(&self, uri: &str, step: u64) -> Option<(Box<str>, u64)> {
         let candidates = [Some((self.uri.clone(), self.step)), self.fallback.clone()];

@@ -50,15 +50,15 @@ pub struct Pool {
     /// The number of nodes.
     #[n(2)]
     pub node_count: u32,
-    /// The size of the smallest of the pool's nodes and, if it is managed, of its shapes; `None` if
-    /// it has neither.
+    /// The size of the smallest node, counting the machine shapes of a managed pool too; `None` if
+    /// the pool has neither nodes nor shapes.
     #[n(3)]
     pub smallest_node: Option<SmallestNode>,
-    /// The setup that the pool's nodes run before they accept jobs.
+    /// The setup script that the pool's nodes run before they accept jobs.
     #[n(4)]
     #[cbor(default)]
     pub setup: Option<Setup>,
-    /// The id of that setup, or of the change that removed the last one.
+    /// The id of the latest change of `setup`, even if that change removed it.
     #[n(5)]
     #[cbor(default)]
     pub setup_id: SetupId,
@@ -72,8 +72,8 @@ pub struct Pool {
 }
 
 impl Pool {
-    /// The resources that a group (role) of a job holds per node in this pool, unless the job takes
-    /// whole nodes.
+    /// The CPU, memory and disk that a group (role) of a job gets per node in this pool, with its
+    /// automatic amounts resolved. Does not apply to a job that takes whole nodes.
     #[must_use]
     pub fn amounts_of(&self, group: &Group) -> Amounts {
         match &self.node_sizes {
@@ -133,7 +133,8 @@ impl Pool {
             .filter_map(|name| Some((&**name, inventory.missing_capability_reason(name)?)))
     }
 
-    /// Whether jobs write to the pool's volumes, and so end only once their data is saved.
+    /// Whether jobs write to the pool's volumes, so that their attempts end only once the data is
+    /// saved.
     #[must_use]
     pub fn has_writable_volumes(&self) -> bool {
         self.required_capabilities.iter().flatten().any(|name| **name == *capability::SAVE)
@@ -149,7 +150,7 @@ impl Pool {
     }
 }
 
-/// A queue of pending tasks. Their order is in [`super::job::PendingIndex`].
+/// A queue of pending tasks. The order of its jobs is in [`super::job::PendingIndex`].
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Queue {
     /// Unique name.

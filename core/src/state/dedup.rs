@@ -1,9 +1,9 @@
 //! Idempotency: stores the replies to requests, so that a retry gets the original reply.
 //!
 //! A request that created a job is kept as long as the job. Other requests are kept for
-//! `DEDUP_RETENTION_MS`, and at most `DEDUP_ENTRIES_MAX` of them. Beyond that limit, the actor with
-//! the most requests loses its oldest one. So a flood of requests from one actor cannot make
-//! another actor's retry take effect twice.
+//! `DEDUP_RETENTION_MS`, up to `DEDUP_ENTRIES_MAX` in total. Beyond that limit, the actor with the
+//! most requests loses its oldest one. So a flood of requests from one actor cannot make another
+//! actor's retry take effect twice.
 
 use super::by_owner::ByOwner;
 use crate::command::{Actor, Reply};
@@ -46,7 +46,8 @@ pub enum RequestOutcome {
     /// The request created this job.
     #[n(0)]
     Job(#[n(0)] JobId),
-    /// The request created no job. Holds the cluster time at which it was applied, and its reply.
+    /// The request created no job. The fields are the cluster time at which it was applied, and its
+    /// reply.
     #[n(1)]
     Other(#[n(0)] u64, #[n(1)] Reply),
 }
@@ -105,12 +106,12 @@ impl DedupTable {
         self.records.insert((actor, request), record);
     }
 
-    /// Removes the request that created a job.
+    /// Removes the record of a request that created a job.
     pub(crate) fn remove_job_request(&mut self, actor: Actor, request: RequestId) {
         self.records.remove(&(actor, request));
     }
 
-    /// Evicts requests that have expired or exceed the limit, at most `EVICTIONS_PER_CALL` of them.
+    /// Evicts requests that have expired or exceed the limit, at most `EVICTIONS_PER_CALL_MAX`.
     pub(crate) fn evict_due(&mut self, now_ms: u64) {
         for _ in 0..EVICTIONS_PER_CALL {
             let Some((at_ms, actor, request)) = self.next_to_evict(now_ms) else { return };
@@ -153,16 +154,17 @@ mod tests {
             if has_actor_index {
                 dedup.enable_actor_index();
             }
-            let mut record_request = |actor, number: usize| {
-                let outcome = RequestOutcome::Other(number as u64, Reply::Done);
-                let request = RequestId::from_u128(number as u128);
+            let mut record_request = |actor, request_number: usize| {
+                let outcome = RequestOutcome::Other(request_number as u64, Reply::Done);
+                let request = RequestId::from_u128(request_number as u128);
                 dedup.insert(actor, request, RequestRecord { command_hash: 0, outcome });
-                dedup.evict_due(number as u64);
+                dedup.evict_due(request_number as u64);
             };
             record_request(bob, 0);
-            (1..=DEDUP_ENTRIES_MAX).for_each(|number| record_request(ann, number));
-            let is_stored =
-                |actor, number| dedup.get(actor, RequestId::from_u128(number)).is_some();
+            (1..=DEDUP_ENTRIES_MAX).for_each(|request_number| record_request(ann, request_number));
+            let is_stored = |actor, request_number| {
+                dedup.get(actor, RequestId::from_u128(request_number)).is_some()
+            };
             assert_eq!((is_stored(bob, 0), is_stored(ann, 1)), (has_actor_index, !has_actor_index));
             assert_eq!(dedup.len(), DEDUP_ENTRIES_MAX);
         }

@@ -81,8 +81,8 @@ impl State {
             startable_tasks: allocation.startable_tasks,
             phase,
             isolation: compiled.isolation.class,
-            // Below `feature::NODE_FAULTS`, a change of the time limit produces no new desired set.
-            // So the limit is not sent there: a node would enforce an outdated one.
+            // Below `feature::NODE_FAULTS`, the limit is not sent: a change of it produces no new
+            // desired set at those levels, so a node would enforce an outdated limit.
             time_limit_ms: compiled.time_limit_ms.filter(|_| {
                 self.feature_level >= feature::NODE_FAULTS && !mutant!("limit_not_told")
             }),
@@ -103,8 +103,8 @@ impl State {
         trial_permit.or_else(|| job.work_queue.as_ref()?.grant_for(task).map(Permit::Work))
     }
 
-    /// The entry in the desired set for the leftover of an ended attempt. It makes the agent kill
-    /// any remaining processes immediately.
+    /// The entry in the desired set for a leftover: an assignment of an ended attempt that is not
+    /// reaped yet. The entry makes the agent kill any remaining processes immediately.
     fn desired_leftover(&self, id: AssignmentId, leftover: &Leftover) -> DesiredAssignment {
         let isolation = self.jobs.get(leftover.job).map(|job| job.compiled.isolation.class);
         DesiredAssignment {

@@ -1,4 +1,4 @@
-//! A rolling digest of the records.
+//! A rolling digest of the state's records.
 //!
 //! `State::history_hash`, which covers replies and events, detects when two coordinators decide
 //! differently. It misses a record that was corrupted in memory and not read since. So each command
@@ -12,7 +12,7 @@ use crate::table::Table;
 use minicbor::{Decode, Encode};
 use yard_common::id::{DenseId, TaskRange};
 
-/// How many task ranges of one job are hashed per step. An array may have a million ranges.
+/// How many task ranges of one job are hashed at a time. An array may have a million ranges.
 const TASK_RANGES_PER_STEP: usize = 16;
 
 /// The position of the scan, and the hash so far.
@@ -59,8 +59,8 @@ impl RollingDigest {
         let first_id = DenseId::from_index(self.record_index as usize);
         let Some((id, job)) = state.jobs.iter_from(first_id).next() else { return false };
         let all_tasks = job.tasks.range();
-        // Start again at the first task if this is another job, or if the job was replaced by one
-        // with fewer tasks, which is possible until it starts.
+        // Start again at the first task in two cases: this is another job, or the job was replaced
+        // by one with fewer tasks. A job can be replaced until it starts.
         if self.record_index != id.0 || self.task_index >= all_tasks.end() {
             self.record_index = id.0;
             self.task_index = 0;

@@ -1,7 +1,7 @@
 //! The nodes on which a job's attempts have failed.
 //!
-//! Later attempts are placed on other nodes, as long as any are free. A job has one record for each
-//! of a few nodes, and not one for each task, so that a million failed tasks take no more memory
+//! Later attempts are placed on other nodes, as long as any are free. A job keeps one record per
+//! node, for a few nodes, instead of one per task. So a million failed tasks take no more memory
 //! than one.
 //!
 //! A node is blamed once the job succeeds elsewhere. If the job fails on several nodes at the same
@@ -71,9 +71,9 @@ impl FailuresByNode {
         failing_records.next().filter(|_| failing_records.next().is_none())
     }
 
-    /// The node that the job should avoid, because its tasks fail repeatedly on that node only.
-    /// This requires that the job has succeeded elsewhere, or has running tasks: those will either
-    /// succeed, or fail and so show that the job is at fault.
+    /// The node that the job should avoid, because its tasks fail repeatedly on that node only. The
+    /// job must also have succeeded elsewhere, or have running tasks. Running tasks will settle the
+    /// blame: they either succeed, or fail and so show that the job is at fault.
     #[must_use]
     pub fn node_to_avoid(&self, now_ms: u64, has_running_tasks: bool) -> Option<NodeId> {
         self.sole_failing_node(now_ms)
@@ -114,10 +114,11 @@ impl FailuresByNode {
         self.0.extract_if(.., is_secondary).collect()
     }
 
-    /// Records that tasks succeeded on a node. This removes the node's record, unless the record is
-    /// about another task for which `awaits_retry` is true. Returns the failures on other nodes
-    /// that can now be blamed on those nodes: failures of the same task, or repeated failures on a
-    /// single node.
+    /// Records that `tasks` succeeded on a node, and removes the node's record. The record stays if
+    /// it is about another task for which `awaits_retry` is true.
+    ///
+    /// Returns the failures on other nodes that can now be blamed on those nodes: failures of the
+    /// same task, or repeated failures on a single node.
     pub(crate) fn record_success(
         &mut self,
         now_ms: u64,

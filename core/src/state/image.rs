@@ -11,7 +11,8 @@ use yard_common::image::Digest;
 /// digest for the same attempt number.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ImagePins {
-    /// Each digest with the first attempt that used it, in the order of the attempts; never empty.
+    /// Pairs of an attempt number and the digest that applies from that attempt on, oldest first;
+    /// never empty.
     #[n(0)]
     pub digests: Vec<(AttemptNumber, Digest)>,
     /// The last attempt whose digest is pinned.
@@ -44,7 +45,7 @@ impl Job {
 }
 
 impl Allocation {
-    /// The number of the allocation's first attempt. Tasks with an image are never chained, so
+    /// The attempt number of the allocation's first task. Tasks with an image are never chained, so
     /// their allocations have only that attempt.
     #[must_use]
     pub fn attempt(&self) -> Option<AttemptNumber> {
@@ -72,7 +73,8 @@ impl State {
         self.jobs.get(allocation.job)?.image_digest(allocation.attempt()?)
     }
 
-    /// The digest of the latest pinned attempt before an allocation's attempt.
+    /// The image digest of the attempt before this allocation's attempt, or else of the latest
+    /// attempt that has a pinned digest.
     #[must_use]
     pub fn previous_image_digest(&self, id: AllocationId) -> Option<Digest> {
         let allocation = self.allocations.get(id)?;
@@ -85,9 +87,9 @@ impl State {
         job.image_digest(AttemptNumber(previous_attempt).min(job.image_pins.as_ref()?.last_attempt))
     }
 
-    /// The node, with its allocation, that resolves the image reference on behalf of all
-    /// allocations with the same job and attempt number as `id`. It is the first node of the first
-    /// such task that is preparing.
+    /// The allocation and node that resolve the image reference to a digest. They do so for all
+    /// allocations with the same job and attempt number as `id`. The result is the first of those
+    /// allocations that is preparing, with its first node.
     #[must_use]
     pub fn image_resolver(&self, id: AllocationId) -> Option<(AllocationId, NodeId)> {
         let allocation = self.allocations.get(id)?;
@@ -102,8 +104,8 @@ impl State {
         })
     }
 
-    /// The image for a job that specifies no image; `None` unless all pools that the job can use
-    /// have the same default.
+    /// The image for a job that specifies no image, given the pool that it requests and its queue.
+    /// `None` unless all pools that the job can use have the same default.
     #[must_use]
     pub fn default_image(&self, pool: Option<PoolId>, queue: QueueId) -> Option<&str> {
         let queue_pools = &self.queues.get(queue)?.settings.pools;

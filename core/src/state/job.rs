@@ -38,7 +38,7 @@ pub struct Job {
     /// The compiled job. Shared between clones of the state, as it rarely changes.
     #[n(4)]
     pub compiled: Shared<CompiledJob>,
-    /// The id of the job's interned resource request.
+    /// The id of the job's interned resource request (`TaskShape`).
     #[n(5)]
     pub request_shape: ShapeId,
     /// The canonical text of the job spec.
@@ -126,7 +126,7 @@ pub struct CancelRecord {
 /// The conditions that block a whole job from starting.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct JobBlockers {
-    /// The reason, if a user or the cluster has put the job on hold.
+    /// The reason, if a user or the cluster has held the job, as `yard hold` does.
     #[n(0)]
     pub hold_reason: Option<Box<str>>,
     /// The reason, if the job is suspended.
@@ -153,8 +153,8 @@ impl JobBlockers {
 }
 
 impl Job {
-    /// The quota that the job record itself uses until the job finishes, in addition to its tasks'
-    /// resources.
+    /// The quota usage of the job record itself. It counts until the job finishes, in addition to
+    /// the resources of the job's tasks.
     #[must_use]
     pub fn quota_usage(&self) -> QuotaUsage {
         QuotaUsage { jobs: 1, job_bytes: self.quota_bytes.unwrap_or(0), ..QuotaUsage::default() }
@@ -169,17 +169,18 @@ impl Job {
     /// The weight of the finished job, in bytes, which decides whose finished jobs are evicted
     /// first.
     ///
-    /// The minimum weight lets this one measure limit both the number and the size of retained
-    /// jobs. A separate limit on their number would evict from the owner with the most bytes, so
-    /// one large job among many small ones would be evicted as soon as it finished.
+    /// The weight has a minimum, so that a limit on the total weight limits both the number and the
+    /// size of retained jobs. A separate limit on their number would be unfair: it would also evict
+    /// from the owner with the most bytes, so one large job among many small ones would be evicted
+    /// as soon as it finished.
     #[must_use]
     pub fn retention_weight(&self) -> u64 {
         self.memory_bytes().max(FINISHED_JOB_BYTES_MIN)
     }
 
-    /// Whether the job mounts the volume with this name in its workspace. Searches the canonical
-    /// text of the spec, so that every program version gets the same result. The search can also
-    /// match a role of the job that has the same name.
+    /// Whether the job mounts the volume with this name in its workspace. Matches the canonical
+    /// text of the spec instead of parsing it, so that every program version gets the same result.
+    /// A role of the job with the same name gives a false positive.
     #[must_use]
     pub fn mounts_volume(&self, name: &str) -> bool {
         let mut required_capabilities =
@@ -257,7 +258,8 @@ impl Job {
         self.cancellations.iter().find(|cancellation| cancellation.tasks.contains(task))
     }
 
-    /// Whether the number of failed tasks has reached the array's limit, so that no more start.
+    /// Whether the number of failed tasks has reached the array's limit, so that no more tasks
+    /// start.
     #[must_use]
     pub fn has_reached_failure_limit(&self) -> bool {
         let limit = self.compiled.array.as_ref().and_then(|array| array.failures_max);

@@ -58,7 +58,7 @@ impl State {
         pools.filter(move |(_, pool)| pool.settings.provider == service).map(|(id, _)| *id)
     }
 
-    /// How the new machines of a pool are bought: as spot machines, for example.
+    /// How the new machines of a pool are bought, for example as spot machines.
     #[must_use]
     pub fn capacity_type_of_pool(&self, pool: PoolId) -> Capacity {
         self.managed_pools.get(&pool).map_or(Capacity::Reserved, |pool| pool.settings.capacity_type)
@@ -72,23 +72,23 @@ impl State {
 
     /// How many more machines a pool may order now.
     ///
-    /// Machines whose VMs are down do not count toward the pool's `machines_max`. But a pool never
-    /// has more than twice that number, so that such machines do not accumulate while a provider is
-    /// unable to delete them.
+    /// Machines whose VMs are down do not count toward the pool's `machines_max`. But even
+    /// including them, a pool has at most twice `machines_max`, so that they do not accumulate
+    /// while a provider is unable to delete them.
     #[must_use]
     pub fn orderable_machine_count(&self, pool: PoolId) -> u32 {
         let machines_max =
             self.managed_pools.get(&pool).map_or(0, |pool| pool.settings.machines_max);
-        let mut counted_machines = 0;
-        let mut live_count = 0;
+        let mut count_toward_max = 0;
+        let mut not_deleted_count = 0;
         for (_, machine) in self.machines_of(pool) {
-            counted_machines += u32::from(machine.counts_toward_max());
-            live_count += 1;
+            count_toward_max += u32::from(machine.counts_toward_max());
+            not_deleted_count += 1;
         }
         let cluster_headroom = MACHINES_MAX.saturating_sub(self.machine_index.live.len()) as u32;
         machines_max
-            .saturating_sub(counted_machines)
-            .min((2 * machines_max).saturating_sub(live_count))
+            .saturating_sub(count_toward_max)
+            .min((2 * machines_max).saturating_sub(not_deleted_count))
             .min(cluster_headroom)
     }
 
@@ -111,8 +111,8 @@ impl State {
         machine.gang_job.filter(|job| self.has_queued_tasks(*job))
     }
 
-    /// The failure records of the gangs that are still queued, and whose orders in a pool have
-    /// failed.
+    /// The failure records of the gangs whose machine orders in a pool have failed, and that are
+    /// still queued.
     pub fn waiting_failed_gangs(&self, pool: PoolId) -> impl Iterator<Item = &GangFailures> {
         let gangs = self.managed_pools.get(&pool).into_iter().flat_map(ManagedPool::failed_gangs);
         gangs.filter(|gang| {
@@ -129,38 +129,43 @@ impl State {
     #[must_use]
     pub fn missing_gpus(&self, pool: PoolId, shape: &str) -> Option<MissingGpus> {
         let managed_pool = self.managed_pools.get(&pool)?;
-        let expected_gpus = managed_pool.estimated_resources(shape)?.gpu_count;
+        let expected_gpu_count = managed_pool.estimated_resources(shape)?.gpu_count;
         let shape_info = &managed_pool.shape_infos[managed_pool.shape_index(shape)?];
-        let source = shape_info.measurement_source.as_ref();
-        let measured_gpus = source
-            .map_or(shape_info.measured_resources.as_ref()?.gpu_count, |source| {
-                source.device_count
+        let measurement_source = shape_info.measurement_source.as_ref();
+        let measured_gpu_count = measurement_source
+            .map_or(shape_info.measured_resources.as_ref()?.gpu_count, |measurement_source| {
+                measurement_source.device_count
             });
-        if measured_gpus < expected_gpus {
-            let machine = source.map(|source| source.name.clone()).unwrap_or_default();
+        if measured_gpu_count < expected_gpu_count {
+            let machine = measurement_source
+                .map(|measurement_source| measurement_source.name.clone())
+                .unwrap_or_default();
             return Some(MissingGpus {
                 machine,
-                expected_count: expected_gpus,
-                actual_count: measured_gpus,
+                expected_count: expected_gpu_count,
+                actual_count: measured_gpu_count,
             });
         }
         let (_, machine) = self.machines_of(pool).find(|(_, machine)| {
             let node = machine.node.map(|node| &self.nodes[node]);
-            expected_gpus > 0
+            expected_gpu_count > 0
                 && *machine.offering.shape == *shape
                 && machine.ready_at_ms.is_some()
                 && node.is_some_and(|node| !node.is_setup_due && node.inventory.devices.is_empty())
         })?;
         Some(MissingGpus {
             machine: machine.name.clone(),
-            expected_count: expected_gpus,
+            expected_count: expected_gpu_count,
             actual_count: 0,
         })
     }
 
-    /// Whether `ProvisionCommand::Delete` is accepted without `force`: the machine never joined,
-    /// its node is lost, or it has drained, evacuated its outputs and logs, and left the arbiter
-    /// set. The wait to leave that set has a timeout.
+    /// Whether `ProvisionCommand::Delete` is accepted without `force`. It is in three cases:
+    ///
+    /// - the machine never joined;
+    /// - its node is lost;
+    /// - it has drained, has evacuated its outputs and logs, and has left the arbiter set or timed
+    ///   out waiting for that.
     #[must_use]
     pub fn may_delete(&self, machine: &Machine) -> bool {
         if machine.phase >= MachinePhase::Deleting {
@@ -223,8 +228,8 @@ impl Node {
         self.notice.as_ref().is_some_and(|notice| notice.kind == NoticeKind::AtRisk)
     }
 
-    /// Whether the node's agent has connected since the join. A join reports no capabilities, and
-    /// every connected agent does.
+    /// Whether the node's agent has connected since the join. The capabilities show this: a join
+    /// reports none, and every connected agent reports them.
     #[must_use]
     pub fn has_connected(&self) -> bool {
         self.inventory.capabilities.is_some()

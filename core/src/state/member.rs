@@ -1,8 +1,9 @@
 //! Records of coordinators that have joined, or are to be removed.
 //!
-//! The actual voters are in the Raft log and in `State::membership`. These records hold the intent:
-//! the leader adds joined coordinators as learners, promotes them to voters, and removes those that
-//! are marked for removal.
+//! The actual voters are in the Raft log and in `State::membership`. These records describe the
+//! desired membership: the leader adds joined coordinators as learners, promotes them to voters,
+//! and removes those that are marked for removal. As in Raft, the identifiers call a coordinator a
+//! *member*.
 
 use minicbor::{Decode, Encode};
 use yard_common::id::TokenId;
@@ -16,7 +17,7 @@ pub struct Member {
     /// The credentials with which the coordinator joined; `None` for a founder of the cluster.
     #[n(1)]
     pub join_record: Option<JoinRecord>,
-    /// Whether an operator requested that the coordinator becomes a voter, even if that makes the
+    /// Whether an operator requested the coordinator's promotion to a voter, even if that makes the
     /// number of voters even.
     #[n(2)]
     pub is_promotion_requested: bool,

@@ -19,7 +19,8 @@ pub struct MissingPathRecord {
     /// The check that the nodes run.
     #[n(0)]
     pub check: PathCheck,
-    /// The status of the path on each node where a job missed it, or that was asked to check it.
+    /// The status of the path on each node where a job did not find it, or where a check was
+    /// requested.
     #[n(1)]
     pub node_statuses: Vec<(NodeId, PathStatus)>,
     /// When a job last failed to find the path, in cluster time.
@@ -45,13 +46,13 @@ pub enum PathStatus {
     /// The path is missing. The three fields are:
     ///
     /// - the part of the path that is missing;
-    /// - since when it is missing, in milliseconds since 1970;
-    /// - whether the node's own check has confirmed this, which older agents never do.
+    /// - since when the path has been missing, in milliseconds since 1970;
+    /// - whether the node's own check has confirmed this. Older agents run no such checks.
     #[n(2)]
     Missing(#[n(0)] AbsentPath, #[n(1)] u64, #[n(2)] bool),
 }
 
-/// Who is at fault for a missing path.
+/// Whether the node or the job is at fault for a missing path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PathBlame {
     /// The node, because another node has the path.
@@ -63,8 +64,8 @@ pub(crate) enum PathBlame {
 }
 
 impl MissingPathRecord {
-    /// A record without results. The current time serves as the check's sequence number, so that an
-    /// old result is not reused if the record is dropped and the path goes missing again.
+    /// A record without results. The check's sequence number is the current time. So if the record
+    /// is dropped and the path goes missing again, an old result does not match the new check.
     fn new(path: &str, login: Option<Box<str>>, now_ms: u64) -> MissingPathRecord {
         let check =
             PathCheck { path: path.into(), login, must_be_mounted: false, sequence: now_ms };
@@ -109,9 +110,9 @@ impl MissingPathRecord {
         self.set_status(id, PathStatus::Missing(absent_path.clone(), since_wall_ms, is_confirmed));
     }
 
-    /// Records that a job did not find the path on a node. Returns whether the check got a new
-    /// sequence number. That happens if the node had reported the path as present, to invalidate
-    /// that result.
+    /// Records that a job did not find the path on a node. If the node had reported the path as
+    /// present, the check gets a new sequence number, which invalidates that result. Returns
+    /// whether that happened.
     pub(crate) fn record_job_miss(&mut self, id: NodeId, now_ms: u64, wall_ms: u64) -> bool {
         let was_present = self.status(id) == Some(&PathStatus::Present);
         if !matches!(self.status(id), Some(PathStatus::Missing(..))) {
@@ -129,7 +130,8 @@ impl MissingPathRecord {
     }
 
     /// Expires the `Missing` statuses that the node's own check has not confirmed, because such a
-    /// node would never report that the path has appeared. Returns those nodes.
+    /// node would never report that the path has appeared. Returns the nodes whose statuses
+    /// expired.
     fn expire_unconfirmed(&mut self, now_ms: u64) -> Vec<NodeId> {
         if self.missed_at_ms.saturating_add(MISSING_PATH_RETENTION_MS) > now_ms {
             return Vec::new();
@@ -141,9 +143,9 @@ impl MissingPathRecord {
         self.node_statuses.extract_if(.., is_unconfirmed).map(|(id, _)| id).collect()
     }
 
-    /// Whether the record is still relevant: some node lacks the path, and a job missed it
-    /// recently. The record is kept longer if other nodes have the path, because it then keeps jobs
-    /// off the node that lacks the path, so no new miss can refresh it.
+    /// Whether the record is still relevant: some node lacks the path, and a job recently failed to
+    /// find it. The record is kept longer if other nodes have the path. In that case jobs avoid the
+    /// node that lacks the path, so no new failure can refresh the record.
     fn is_relevant(&self, now_ms: u64) -> bool {
         let is_missing =
             self.node_statuses.iter().any(|(_, status)| matches!(status, PathStatus::Missing(..)));
@@ -230,20 +232,22 @@ impl State {
         let has_path = |(id, status): &(NodeId, PathStatus)| {
             *status == PathStatus::Present && self.job_allows_node(job, *id)
         };
-        let nodes_needed = self.request_shapes.get(job.request_shape).nodes_min() as usize;
+        let required_node_count = self.request_shapes.get(job.request_shape).nodes_min() as usize;
         let may_have_path = |id: &NodeId| {
             !matches!(record.status(*id), Some(PathStatus::Missing(..)))
                 && self.job_allows_node(job, *id)
         };
         let has_enough_nodes = || {
             let candidates = self.nodes.iter().map(|(id, _)| id).filter(may_have_path);
-            candidates.take(nodes_needed).count() == nodes_needed
+            candidates.take(required_node_count).count() == required_node_count
         };
-        record.node_statuses.iter().any(has_path) && (nodes_needed <= 1 || has_enough_nodes())
+        record.node_statuses.iter().any(has_path)
+            && (required_node_count <= 1 || has_enough_nodes())
     }
 
     /// The paths that a node lacks, although at least half of the nodes with a result have them.
-    /// Each item has the missing part, the wall-clock time since when it is missing, and the check.
+    /// Each item is the missing part of the path, the wall-clock time when it was first missing,
+    /// and the path check.
     ///
     /// Rarer paths are omitted: a directory that a user created on one node is no fault of the
     /// others.
@@ -270,7 +274,7 @@ impl State {
         })
     }
 
-    /// Whether the pools, node names and labels of a job allow it to use a node.
+    /// Whether a job's pools and node selector allow it to use a node.
     pub(crate) fn job_allows_node(&self, job: &Job, id: NodeId) -> bool {
         let pools = &self.queues[job.queue].settings.pools;
         let request = self.request_shapes.get(job.request_shape);

@@ -73,8 +73,8 @@ use yard_common::id::{
     WorkspaceId,
 };
 
-/// The CBOR field number of `State::level_version`. It never changes, so that any version can read
-/// that field.
+/// The CBOR field number of `State::level_version`. The number never changes, so that any program
+/// version can read that field.
 const LEVEL_VERSION_FIELD: u32 = 36;
 
 /// The state that all coordinators agree on.
@@ -164,13 +164,13 @@ pub struct State {
     /// Finished jobs by the cluster time at which they finished.
     #[n(27)]
     pub finished_jobs: OrderedMap<(u64, JobId), ()>,
-    /// The interned resource requests of jobs and allocations.
+    /// The interned resource requests (`TaskShape`s) of jobs and allocations.
     #[n(28)]
     pub request_shapes: ShapeTable,
     /// The resources that attempts hold.
     #[n(29)]
     pub allocations: Table<AllocationId, Allocation>,
-    /// Resources that the scheduler has promised to pending tasks.
+    /// The scheduler's holds: nodes that it has set aside for a pending task's later start.
     #[n(30)]
     pub resource_promises: OrderedMap<(JobId, TaskIndex), ResourcePromise>,
     /// The outcomes of earlier requests, so that a retry has no second effect.
@@ -191,7 +191,7 @@ pub struct State {
     #[n(35)]
     #[cbor(default)]
     pub last_member_id: u64,
-    /// The program version that requested the current feature level; empty at level 0.
+    /// The version of the program that requested the current feature level; empty at level 0.
     #[n(36)]
     #[cbor(default)]
     pub level_version: Box<str>,
@@ -199,8 +199,8 @@ pub struct State {
     #[n(37)]
     #[cbor(default)]
     pub missing_paths: Vec<MissingPathRecord>,
-    /// The finished jobs that may be evicted from the state, by owner: those that no job depends
-    /// on. Maintained from `feature::USER_QUOTAS` on.
+    /// An index by owner of the finished jobs that no job depends on. These may be evicted from the
+    /// state. Maintained from `feature::USER_QUOTAS` on.
     #[n(38)]
     #[cbor(default)]
     pub evictable_jobs: ByOwner<PrincipalId, JobId>,
@@ -314,9 +314,9 @@ impl State {
         self.clock.cluster_ms
     }
 
-    /// The issue time for a user's new certificate, in milliseconds since 1970 (UTC). It follows
-    /// the leader's clock, as revocations do: a certificate dated by a coordinator whose clock is
-    /// ahead would survive the next revocation.
+    /// The issue time for a user's new certificate, in milliseconds since 1970 (UTC). It is taken
+    /// from the leader's clock, like the times of revocations. If a coordinator used its own clock
+    /// and that was ahead, the certificate would survive the next revocation.
     #[must_use]
     pub fn certificate_issue_wall_ms(&self, user: &Principal) -> u64 {
         self.clock.wall_ms.max(user.valid_from_wall_ms.unwrap_or(0))

@@ -29,8 +29,8 @@ pub struct Node {
     /// Whether the node is reachable.
     #[n(3)]
     pub state: NodeState,
-    /// The id of the current lease. Incremented whenever the coordinators are released from their
-    /// promises not to renew the previous lease.
+    /// The id of the current lease. Incrementing it releases the coordinators from their promises
+    /// not to renew the previous lease.
     #[n(4)]
     pub lease: LeaseId,
     /// The version of the node's desired set.
@@ -39,7 +39,7 @@ pub struct Node {
     /// The sequence number of the last report that was applied.
     #[n(6)]
     pub last_report_sequence: Sequence,
-    /// The CPU, memory and disk held by assignments, spares and leftovers.
+    /// The CPU, memory and disk held by assignments, spares and [`Leftover`]s.
     #[n(7)]
     pub used: Amounts,
     /// For each GPU, the parts that are held by assignments, spares and leftovers. A whole GPU has
@@ -63,16 +63,16 @@ pub struct Node {
     /// heartbeats do not mark the node `Lost`.
     #[n(13)]
     pub maintenance_until_ms: u64,
-    /// Whether the agent has returned before the end of the maintenance window. The window stays in
-    /// force, because ranks may still rely on all of it.
+    /// Whether the agent has reconnected before the end of the maintenance window. The window stays
+    /// in force, because running ranks may rely on its full length.
     #[n(16)]
     pub is_agent_back: bool,
     /// Whether the next report may skip sequence numbers. Set after a restore from a backup,
     /// because the node has already discarded reports that the restored state lacks.
     #[n(15)]
     pub may_skip_reports: bool,
-    /// The job and cluster time of each recent failure that was the node's fault, since the last
-    /// success.
+    /// The failures since the last success that were the node's fault, each as its job and its
+    /// cluster time. Only recent ones are kept.
     #[n(14)]
     pub recent_faults: Vec<(JobId, u64)>,
     /// The GPUs that operators have drained. They are identified by UUID, because positions can
@@ -136,7 +136,7 @@ pub struct DrainedGpu {
     pub since_wall_ms: u64,
 }
 
-/// Why a node was taken out of use.
+/// Since when and why a node is cordoned, which takes it out of use.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Cordon {
     /// The reason, as a key that is the same in all versions. Users are shown [`Cordon::message`].
@@ -148,7 +148,7 @@ pub struct Cordon {
     /// When the next health check is requested from the node, in cluster time.
     #[n(2)]
     pub check_at_ms: u64,
-    /// The addresses of two machines that share this node's identity, if that is the reason.
+    /// The addresses of two hosts that both use this node's identity, if that is the reason.
     #[n(3)]
     pub duplicate_addresses: Option<[Box<str>; 2]>,
 }
@@ -162,8 +162,8 @@ impl Cordon {
 }
 
 /// An assignment of an ended attempt whose processes are not yet known to be reaped. Its resources
-/// are not granted again until they are. It stays in the desired set, so that even an agent that
-/// never received the assignment reports on it.
+/// are not granted again until then. The assignment stays in the desired set, so that even an agent
+/// that never received it reports it as reaped.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Leftover {
     /// The CPU, memory and disk that are still held.
@@ -240,8 +240,8 @@ impl Node {
         reclaim_notice.map(|notice| notice.starts_at_ms)
     }
 
-    /// Whether the announced time of the cloud's reclaim has passed. Missed heartbeats then mean
-    /// that the machine is powered off.
+    /// Whether the time at which the cloud announced to take the machine away has passed. Missed
+    /// heartbeats then mean that the machine is powered off.
     #[must_use]
     pub fn is_reclaimed(&self, now_ms: u64) -> bool {
         self.reclaim_at_ms().is_some_and(|at_ms| at_ms <= now_ms)
@@ -282,7 +282,7 @@ impl Node {
             && !self.drained_gpus.iter().any(|drained_gpu| *drained_gpu.uuid == *device.uuid)
     }
 
-    /// The free parts of a device; 0 if the device may not be granted.
+    /// The free parts of the GPU at `position` in the inventory; 0 if it may not be granted.
     #[must_use]
     pub fn free_parts(&self, position: usize) -> u16 {
         match self.inventory.devices.get(position) {
@@ -321,9 +321,9 @@ impl Node {
     /// # Panics
     /// If they are not free. The caller must check that first.
     pub(crate) fn acquire(&mut self, amounts: &Amounts, gpus: &GpuGrant) {
-        // Compare the request with the free resources, and not the new total with the capacity. A
-        // node may report less than is already held, for example if its disk shrank, and can still
-        // take an assignment that needs none of that resource.
+        // Compare the request with the free resources, instead of the new total with the capacity.
+        // A node may report less capacity than is already held, for example if its disk shrank. It
+        // can then still take an assignment that needs none of that resource.
         let new_used =
             self.used.checked_add(amounts).filter(|_| amounts.fits(&self.free_amounts()));
         let new_used = new_used

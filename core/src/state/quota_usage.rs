@@ -1,4 +1,4 @@
-//! Quotas, and the current totals of queues, workspaces and owners that are checked against them.
+//! Quotas, and the usage totals of queues, workspaces and owners that count against them.
 
 use crate::command::{QuotaLimits, QuotaScope};
 use crate::limits::{OWNER_JOB_BYTES_MAX, OWNER_JOBS_MAX};
@@ -23,8 +23,8 @@ pub struct QuotaUsage {
     #[n(3)]
     pub jobs: u64,
     /// The memory that unfinished jobs occupy on each coordinator, in bytes. Counted from
-    /// `feature::USER_QUOTAS` on. A value of 0 is not encoded, so that the encoding stays that of
-    /// earlier levels.
+    /// `feature::USER_QUOTAS` on. A value of 0 is not encoded, so that the encoding at earlier
+    /// feature levels is unchanged.
     #[n(4)]
     #[cbor(skip_if = "is_zero")]
     pub job_bytes: u64,
@@ -93,8 +93,8 @@ pub struct QuotaSubjects {
 }
 
 impl QuotaSubjects {
-    /// The key of each total that the job counts against, with the scope of its quota and the
-    /// pending reason that users see if that quota blocks the job.
+    /// The totals that the job counts against. Each item is the key of a total, the scope of its
+    /// quota, and the pending reason that users see if that quota blocks the job.
     #[must_use]
     pub fn keys(&self) -> [(QuotaKey, QuotaScope, PendingReason); 4] {
         let QuotaSubjects { queue, workspace, owner } = *self;
@@ -132,7 +132,8 @@ pub struct QuotaExcess {
     /// The pending reason that users see.
     pub reason: PendingReason,
     /// The limited resource: `cpus` (thousandths), `memory` and `disk` (bytes), `gpus`
-    /// (ten-thousandths), `tasks`, `jobs`, `job_bytes`. Rejections hash these names.
+    /// (ten-thousandths), `tasks`, `jobs`, `job_bytes`. These names must not change: they are part
+    /// of the rejections that coordinators hash.
     pub resource: &'static str,
     /// The value of the quota.
     pub limit: u64,
@@ -165,9 +166,9 @@ impl QuotaTable {
         self.quotas.iter()
     }
 
-    /// The first quota that `requested` would exceed, if any. Resources that are not requested are
-    /// not checked, so that a quota that was lowered below the current usage blocks only requests
-    /// for more of that resource.
+    /// The first quota that `requested` would exceed, if any. Only the requested resources are
+    /// checked. So a quota that was lowered below the current usage blocks only requests for more
+    /// of that resource.
     #[must_use]
     pub fn first_excess(
         &self,
@@ -180,7 +181,7 @@ impl QuotaTable {
         subjects.keys().into_iter().find_map(|scoped_key| self.excess_of(scoped_key, requested))
     }
 
-    /// Like [`QuotaTable::first_excess`], for a single item of [`QuotaSubjects::keys`].
+    /// Like [`QuotaTable::first_excess`], for a single item of [`QuotaSubjects::keys_with_scopes`].
     pub(crate) fn excess_of(
         &self,
         (key, scope, reason): (QuotaKey, QuotaScope, PendingReason),
@@ -260,12 +261,12 @@ impl QuotaTable {
         )
     }
 
-    /// The totals in which to reserve quota for a request that exceeds a quota; empty if it exceeds
-    /// none.
+    /// The keys of the totals in which the scheduler sets quota aside for a request that must wait
+    /// for it; empty if the request exceeds no quota.
     ///
-    /// They are ordered from narrow to wide, and end with the narrowest total whose quota is
-    /// exceeded. The narrower totals are included because the request needs them too. Wider ones
-    /// are omitted: reserving them would not help a job that a narrower quota blocks.
+    /// The keys are ordered from the narrowest total to wider ones, and end with the first whose
+    /// quota is exceeded. The narrower totals are included because the request needs them too.
+    /// Wider ones are omitted: reserving them would not help a job that a narrower quota blocks.
     #[must_use]
     pub fn totals_to_reserve(
         &self,
@@ -305,7 +306,7 @@ impl QuotaTable {
     }
 
     /// Whether `added` can be added to all totals of `subjects` without overflow. Nodes may report
-    /// such large amounts that the sum over a thousand nodes overflows.
+    /// amounts so large that their sum over a thousand nodes overflows.
     #[must_use]
     pub fn can_add(&self, subjects: &QuotaSubjects, added: &QuotaUsage) -> bool {
         subjects.keys().iter().all(|(key, _, _)| {
@@ -335,7 +336,7 @@ impl QuotaTable {
             return;
         };
         let amounts = held.amounts.checked_add(&added.amounts);
-        held.amounts = amounts.expect("asked for with `can_add`");
+        held.amounts = amounts.expect("the caller has checked `can_add`");
         held.gpu_parts += added.gpu_parts;
         held.tasks += added.tasks;
         held.jobs += added.jobs;

@@ -23,14 +23,14 @@ pub struct Repair {
     /// Why that attempt ended.
     #[n(1)]
     pub cause: ExitCause,
-    /// The group index and node of each assignment, in the order of the gang. The node is `None` if
-    /// it was lost.
+    /// For each assignment, in gang order: the index of its group (the job's role), and its node.
+    /// The node is `None` if it was lost.
     #[n(2)]
     pub assignments: Vec<(u8, Option<NodeId>)>,
     /// The spare nodes of that attempt.
     #[n(3)]
     pub spares: Vec<NodeId>,
-    /// The target number of nodes for the group whose size may change.
+    /// The target number of nodes for the gang's one resizable group.
     #[n(4)]
     pub target_size: u32,
     /// The earliest start of the next attempt, in cluster time.
@@ -42,8 +42,8 @@ pub struct Repair {
 }
 
 impl Repair {
-    /// Until when the task waits for its surviving nodes to reap the last attempt, even if other
-    /// nodes are free.
+    /// The cluster time until which the task waits for its surviving nodes to reap the last
+    /// attempt, even if other nodes are free.
     #[must_use]
     pub fn reap_wait_until_ms(&self) -> u64 {
         self.earliest_start_at_ms.saturating_add(REPAIR_REAP_TIMEOUT_MS)
@@ -60,11 +60,14 @@ impl Repair {
         [self.reap_wait_until_ms(), self.may_shrink_at_ms, self.expires_at_ms()]
     }
 
-    /// The surviving nodes with their group indexes: first those that ran ranks, then the spares.
-    pub fn surviving_nodes(&self, spare_group: u8) -> impl Iterator<Item = (NodeId, u8)> {
-        let rank_nodes =
-            self.assignments.iter().filter_map(|(group, node)| Some(((*node)?, *group)));
-        rank_nodes.chain(self.spares.iter().map(move |node| (*node, spare_group)))
+    /// The surviving nodes with their group indexes: first those that ran ranks, then the spares,
+    /// which get `spare_group_index`.
+    pub fn surviving_nodes(&self, spare_group_index: u8) -> impl Iterator<Item = (NodeId, u8)> {
+        let rank_nodes = self
+            .assignments
+            .iter()
+            .filter_map(|(group_index, node)| Some(((*node)?, *group_index)));
+        rank_nodes.chain(self.spares.iter().map(move |node| (*node, spare_group_index)))
     }
 }
 
@@ -108,9 +111,10 @@ impl Allocation {
             .chain(self.spares().iter().map(|spare| spare.node))
     }
 
-    /// The grace period of the attempt: the job's, shortened if a node has failed. Ranks that lost
-    /// a peer hang in a collective operation, where they can neither save nor handle a signal, and
-    /// the next attempt must not start while they run.
+    /// The grace period of the attempt: the job's, shortened if a node has failed. A long one would
+    /// be wasted: ranks that lost a peer hang in a collective operation, where they can neither
+    /// save nor handle a signal. It would also delay the next attempt, which must not start while
+    /// they run.
     #[must_use]
     pub fn grace_ms(&self, job_grace_ms: u64) -> u64 {
         let is_infra_fault = self.stop_cause.is_some_and(|cause| cause.fault() == Fault::Infra);
@@ -154,8 +158,8 @@ impl State {
         })
     }
 
-    /// How many more nodes an attempt can use at `now_ms`: its missing spares and, right after a
-    /// checkpoint, the nodes by which it could grow.
+    /// How many more nodes an attempt can use at `now_ms`. These are its missing spares, plus the
+    /// nodes by which an elastic gang could grow if it has a recent checkpoint.
     #[must_use]
     pub fn usable_extra_node_count(&self, allocation: &Allocation, now_ms: u64) -> u32 {
         let job = &self.jobs[allocation.job];

@@ -54,7 +54,9 @@ impl ShapeTable {
 
     /// Interns a shape, increments its reference count, and returns its id.
     pub fn acquire(&mut self, shape: &TaskShape) -> ShapeId {
-        if let Some(id) = self.by_content.get_by(|probe| (**probe).cmp(shape)).copied() {
+        if let Some(id) =
+            self.by_content.get_by(|stored_shape| (**stored_shape).cmp(shape)).copied()
+        {
             self.records[id].reference_count += 1;
             return id;
         }

@@ -5,10 +5,10 @@
 //! is never read. So coordinators also hash the whole state in parts, called *slices*, and compare
 //! them at equal log positions. Every field of the state is in some slice.
 //!
-//! **Invariant.** What is hashed, and in which order, depends only on the feature level, so
-//! coordinators of different versions compute equal hashes at the same level. Each hashing scheme
-//! has a number, the schema, which accompanies every hash. Hashes of different schemas are never
-//! compared (docs/adr/0014). `core/tests/suite/schema.rs` fails if a schema changes.
+//! **Invariant.** The hashed data and its order depend only on the feature level, so coordinators
+//! of different versions compute equal hashes at the same level. Each hashing scheme is called a
+//! *schema*, and its number accompanies every hash. Hashes of different schemas are never compared
+//! (docs/adr/0014). `core/tests/suite/schema.rs` fails if a schema changes.
 
 use super::State;
 use crate::encoding::chained_hash;
@@ -21,7 +21,7 @@ const JOB_SLICES: u16 = 64;
 
 /// Defines one slice for each listed field of the state, as `field => "label"`. The label is the
 /// slice's name in the reports of the consistency check and in the recorded hashes of each schema.
-/// So it must not change, even if the field is renamed.
+/// So it must not change, and some labels are earlier names of their fields.
 macro_rules! fields {
     ($($field:ident => $label:literal),+ $(,)?) => {
         /// The labels of the fields, in the order of their slices.
@@ -29,7 +29,8 @@ macro_rules! fields {
 
         /// The hash of the field with this index in `FIELD_LABELS`.
         fn hash_of_field(state: &State, index: u16) -> u64 {
-            // This pattern has no `..`, so a new field that is in no slice does not compile.
+            // This pattern has no `..`, so a new field causes a compile error until it gets a
+            // slice.
             let State { jobs: _, $($field),+ } = state;
             let mut to_skip = index;
             $(
@@ -144,11 +145,11 @@ impl HashSchema {
     }
 }
 
-/// The name of a slice in reports: the label of its field, or its part of the jobs.
+/// The name of a slice in reports: the label of its field, or its number among the job slices.
 #[must_use]
-pub fn slice_name(slice: u16) -> String {
-    match slice.checked_sub(JOB_SLICES) {
-        None => format!("jobs, part {} of {JOB_SLICES}", slice + 1),
+pub fn slice_name(slice_index: u16) -> String {
+    match slice_index.checked_sub(JOB_SLICES) {
+        None => format!("jobs, part {} of {JOB_SLICES}", slice_index + 1),
         Some(field_index) => {
             FIELD_LABELS.get(usize::from(field_index)).map_or("nothing", |label| label).to_string()
         }
@@ -167,9 +168,9 @@ impl State {
     /// # Panics
     /// If the slice does not exist. [`State::schema`] gives the number of slices.
     #[must_use]
-    pub fn slice_hash(&self, slice: u16) -> u64 {
-        match slice.checked_sub(JOB_SLICES) {
-            None => self.hash_of_job_slice(u64::from(slice)),
+    pub fn slice_hash(&self, slice_index: u16) -> u64 {
+        match slice_index.checked_sub(JOB_SLICES) {
+            None => self.hash_of_job_slice(u64::from(slice_index)),
             Some(field_index) => hash_of_field(self, field_index),
         }
     }

@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 use yard_common::id::{PoolId, WorkspaceId};
 
 impl State {
-    /// The costs up to `now`, including those that each machine has accrued since its meter was
-    /// last read.
+    /// The costs up to `now`. A machine's *meter* records its cost periodically; the result
+    /// includes the cost that each machine has accrued since then.
     #[must_use]
     pub fn costs_at(&self, now: Stamp) -> Costs {
         let mut costs = self.spending.costs.clone();
@@ -75,8 +75,8 @@ impl State {
             .max_by_key(|key| key.period)
     }
 
-    /// Advances a machine's meter by the `duration_ms` that end at `end_wall_ms`. Returns the
-    /// machine time and cost that this adds for each day and workspace.
+    /// Advances a machine's meter by a period of `duration_ms` that ends at `end_wall_ms`. Returns
+    /// the machine time and cost that this adds for each day and workspace.
     pub(crate) fn advance_meter(
         &self,
         machine: &Machine,
@@ -88,14 +88,14 @@ impl State {
         let mut increments = Vec::new();
         for (day, part_ms) in split_by_day(duration_ms, end_wall_ms) {
             let meter_increase = meter.advance(machine.hourly_price_micros, part_ms);
-            for (workspace_id, time) in meter.divide_among_payers(meter_increase) {
+            for (workspace_id, time_and_cost) in meter.divide_among_payers(meter_increase) {
                 let workspace = workspace_id.and_then(|id| self.workspaces.get(id));
                 let workspace_name =
                     workspace.map(|workspace| workspace.name.clone()).unwrap_or_default();
-                if time != MachineTime::default() {
+                if time_and_cost != MachineTime::default() {
                     increments.push((
                         CostKey { day, pool: pool_name.clone(), workspace: workspace_name },
-                        time,
+                        time_and_cost,
                     ));
                 }
             }

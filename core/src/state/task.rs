@@ -18,7 +18,7 @@ pub struct TaskStatus {
     /// The number of the last attempt; 0 before the first.
     #[n(1)]
     pub attempt: AttemptNumber,
-    /// How much of its retry budgets the task has used.
+    /// The retries that the task has used, per retry budget.
     #[n(2)]
     pub retry_counts: RetryCounts,
     /// Why the task's last attempt ended.
@@ -132,7 +132,7 @@ pub struct Tasks {
     statuses: RunLengthMap<TaskStatus>,
     #[n(1)]
     counts: TaskCounts,
-    /// No task before this index is queued, so the search for queued tasks starts here.
+    /// No task before this index is queued, so the scan for queued tasks starts here.
     #[n(2)]
     queued_search_start: TaskIndex,
 }
@@ -206,12 +206,12 @@ impl Tasks {
     /// The ranges of queued tasks, in order.
     pub fn queued(&self) -> impl Iterator<Item = (TaskRange, &TaskStatus)> {
         let range = self.range();
-        let search_range = (self.queued_search_start < range.end()
+        let scan_range = (self.queued_search_start < range.end()
             && self.counts.in_state(TaskState::Queued) > 0)
             .then(|| TaskRange::between(self.queued_search_start, range.end()));
-        search_range
+        scan_range
             .into_iter()
-            .flat_map(|search_range| self.statuses.within(search_range))
+            .flat_map(|scan_range| self.statuses.within(scan_range))
             .filter(|(_, status)| status.phase == TaskPhase::Queued)
     }
 
@@ -223,11 +223,11 @@ impl Tasks {
         let mut old_ranges = self.statuses.within(range);
         let first_range = old_ranges.next().map(|(tasks, status)| (tasks, status.phase.state()));
         let Some((old_range, old_state)) = first_range else {
-            panic!("tasks {range} are not of {}", self.range())
+            panic!("tasks {range} are not within {}", self.range())
         };
         assert!(
             old_range == range,
-            "tasks {range} are not alike: {old_range} differ from the rest"
+            "tasks {range} have different statuses: only {old_range} are equal"
         );
         drop(old_ranges);
         let new_state = new_status.phase.state();

@@ -1,8 +1,8 @@
 //! Timers of the state machine.
 //!
-//! The leader proposes a tick when the first timer is due. Every other command also fires the
-//! timers that are due, so no command is applied ahead of them if the tick is late. A timer that is
-//! no longer needed does nothing when it fires.
+//! The leader proposes a `Tick` command when the first timer is due. Every other command also fires
+//! the due timers first, so a late tick cannot let a command overtake them. A timer that is no
+//! longer needed does nothing when it fires.
 
 use crate::table::OrderedMap;
 use minicbor::{Decode, Encode};
@@ -54,20 +54,22 @@ pub enum Timer {
     /// The drain for a cloud's notice begins, the announced event begins, or the notice expires.
     #[n(13)]
     Notice(#[n(0)] NodeId),
-    /// A repair stops waiting for its nodes to reap the last attempt, allows a smaller gang, or
-    /// expires.
+    /// A repair reaches one of its deadlines: it stops waiting for its nodes to reap the last
+    /// attempt, allows a smaller gang, or expires.
     #[n(14)]
     Repair(#[n(0)] TaskId),
     /// A drained machine's wait to leave the arbiter set times out.
     #[n(15)]
     ArbiterExit(#[n(0)] MachineId),
-    /// An unconfirmed measurement of a pool's shape expires.
+    /// A measurement of the resources of a pool's machine shape expires, because no second machine
+    /// has confirmed it.
     #[n(16)]
     ShapeMeasurement(#[n(0)] PoolId),
     /// A reservation starts or expires, or a hold for a preempting job expires.
     #[n(17)]
     Sharing,
-    /// The meters of machines are read, and budgets and waste are reviewed.
+    /// The costs of machines are recorded, and each pool's budgets and wasted machine time are
+    /// checked.
     #[n(18)]
     Spending,
 }

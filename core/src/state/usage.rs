@@ -93,8 +93,8 @@ impl UsageTable {
         self.rows.iter()
     }
 
-    /// Adds the use of `resources` for the `duration_ms` that end at `end_wall_ms`, split at
-    /// midnight UTC. The value of `key.day` is ignored.
+    /// Adds the use of `resources` for a period of `duration_ms` that ends at `end_wall_ms`. The
+    /// period is split at each midnight (UTC), so `key.day` is ignored.
     pub(crate) fn add(
         &mut self,
         key: &UsageKey,

@@ -1,5 +1,5 @@
-//! Audits attempts: the agreement of tasks and allocations, the size of gangs, quota usage, and the
-//! reference counts of interned resource requests (`ShapeTable`).
+//! Checks the invariants of attempts: the agreement of tasks and allocations, the size of gangs,
+//! quota usage, and the reference counts of interned resource requests (`TaskShapeTable`).
 
 use super::{Auditor, Rule};
 use crate::state::{Allocation, QuotaKey, QuotaUsage, State, TaskPhase};
@@ -11,16 +11,16 @@ use yard_common::state::{AttemptState, TaskState};
 /// position in the chain.
 type ActiveAttempts = BTreeMap<(JobId, TaskIndex), (AllocationId, AttemptNumber, u32)>;
 
-pub(super) fn check(state: &State, auditor: &mut Auditor) {
+pub(super) fn check(state: &State, checker: &mut Auditor) {
     let mut active_attempts = ActiveAttempts::new();
     for (id, allocation) in state.allocations.iter() {
-        check_chain(id, allocation, auditor);
-        check_gang(state, id, allocation, auditor);
+        check_chain(id, allocation, checker);
+        check_gang(state, id, allocation, checker);
         for (offset, (index, attempt)) in (0u32..).zip(allocation.remaining_chain().tasks()) {
             let position = allocation.ended_tasks + offset;
             let other_attempt =
                 active_attempts.insert((allocation.job, index), (id, attempt, position));
-            auditor.require(Rule::Attempt, other_attempt.is_none(), || {
+            checker.require(Rule::Attempt, other_attempt.is_none(), || {
                 format!(
                     "task {}[{index}] has two attempts: {other_attempt:?}, {id}",
                     allocation.job
@@ -28,13 +28,13 @@ pub(super) fn check(state: &State, auditor: &mut Auditor) {
             });
         }
     }
-    check_tasks(state, &active_attempts, auditor);
-    check_quota_usage(state, auditor);
-    check_request_shapes(state, auditor);
+    check_tasks(state, &active_attempts, checker);
+    check_quota_usage(state, checker);
+    check_request_shapes(state, checker);
 }
 
 /// Tasks and allocations refer to each other consistently.
-fn check_tasks(state: &State, active_attempts: &ActiveAttempts, auditor: &mut Auditor) {
+fn check_tasks(state: &State, active_attempts: &ActiveAttempts, checker: &mut Auditor) {
     let rule = Rule::Attempt;
     let mut active_task_count = 0;
     for (id, job) in state.jobs.iter() {
@@ -42,7 +42,7 @@ fn check_tasks(state: &State, active_attempts: &ActiveAttempts, auditor: &mut Au
             let has_attempt = status.attempt.0 > 0;
             let requires_attempt =
                 status.phase.state().is_active() || status.phase == TaskPhase::Succeeded;
-            auditor.require(rule, has_attempt || !requires_attempt, || {
+            checker.require(rule, has_attempt || !requires_attempt, || {
                 format!("tasks {task_range} of job {id} are {:?} without an attempt", status.phase)
             });
             let Some(allocation) = status.phase.allocation() else { continue };
@@ -52,17 +52,17 @@ fn check_tasks(state: &State, active_attempts: &ActiveAttempts, auditor: &mut Au
                     .get(&(id, index))
                     .map(|(allocation_id, attempt, _)| (*allocation_id, *attempt));
                 let describe = || format!("task {id}[{index}], allocation and attempt");
-                auditor.require_eq(
+                checker.require_eq(
                     rule,
                     describe,
                     &Some((allocation, status.attempt)),
                     &allocation_and_attempt,
                 );
-                check_progress(state, id, index, status.phase, active_attempts, auditor);
+                check_progress(state, id, index, status.phase, active_attempts, checker);
             }
         }
     }
-    auditor.require_eq(
+    checker.require_eq(
         rule,
         || "tasks that hold resources".into(),
         &active_task_count,
@@ -70,14 +70,14 @@ fn check_tasks(state: &State, active_attempts: &ActiveAttempts, auditor: &mut Au
     );
 }
 
-/// A task's phase agrees with the progress of its allocation.
+/// A task's phase agrees with its position in the chain, and with the state of its allocation.
 fn check_progress(
     state: &State,
     job: JobId,
     index: TaskIndex,
     phase: TaskPhase,
     active_attempts: &ActiveAttempts,
-    auditor: &mut Auditor,
+    checker: &mut Auditor,
 ) {
     let Some((id, _, position)) = active_attempts.get(&(job, index)) else { return };
     let allocation = &state.allocations[*id];
@@ -93,44 +93,45 @@ fn check_progress(
         | TaskState::Failed
         | TaskState::Cancelled => false,
     };
-    auditor.require(Rule::Attempt, is_consistent, || {
+    checker.require(Rule::Attempt, is_consistent, || {
         let state = allocation.state;
-        let started_tasks = allocation.started_tasks;
+        let started_task_count = allocation.started_tasks;
         format!(
             "task {job}[{index}] is {phase:?} at position {position}; \
-             allocation {id} is {state}, {started_tasks} started"
+             allocation {id} is {state}, {started_task_count} started"
         )
     });
 }
 
-/// The task counts of the chain are in order, no task occurs twice, only a single-node allocation
-/// has several tasks, and an allocation has a stop cause exactly if it is stopping.
-fn check_chain(id: AllocationId, allocation: &Allocation, auditor: &mut Auditor) {
+/// An allocation's task counts satisfy `ended <= started <= chain length`, and no task occurs twice
+/// in its chain. Only a single-node allocation has several tasks. An allocation has a stop cause
+/// exactly if it is stopping.
+fn check_chain(id: AllocationId, allocation: &Allocation, checker: &mut Auditor) {
     let Allocation {
         chain,
         chain_len,
-        started_tasks,
-        ended_tasks,
-        startable_tasks,
+        started_tasks: started_count,
+        ended_tasks: ended_count,
+        startable_tasks: startable_count,
         state,
         stop_cause,
         ..
     } = allocation;
-    let is_in_order = ended_tasks < chain_len
-        && ended_tasks <= started_tasks
-        && started_tasks <= chain_len
+    let are_counts_ascending = ended_count < chain_len
+        && ended_count <= started_count
+        && started_count <= chain_len
         && *chain_len <= chain.len();
-    auditor.require(Rule::Chain, is_in_order && startable_tasks <= chain_len, || {
+    checker.require(Rule::Chain, are_counts_ascending && startable_count <= chain_len, || {
         format!(
-            "allocation {id}: ended {ended_tasks}, started {started_tasks}, \
-             keep {startable_tasks}, len {chain_len}"
+            "allocation {id}: ended {ended_count}, started {started_count}, \
+             startable {startable_count}, length {chain_len}"
         )
     });
     let distinct_tasks: BTreeSet<_> = chain.tasks().map(|(index, _)| index).collect();
-    let describe = || format!("allocation {id}, different tasks");
-    auditor.require_eq(Rule::Chain, describe, &(chain.len() as usize), &distinct_tasks.len());
+    let describe = || format!("allocation {id}, distinct tasks");
+    checker.require_eq(Rule::Chain, describe, &(chain.len() as usize), &distinct_tasks.len());
     let is_one_node_or_one_task = allocation.assignments.len() == 1 || chain.len() == 1;
-    auditor.require(Rule::Chain, is_one_node_or_one_task, || {
+    checker.require(Rule::Chain, is_one_node_or_one_task, || {
         format!("allocation {id}: a gang with a chain")
     });
     let is_consistent = match state {
@@ -138,21 +139,22 @@ fn check_chain(id: AllocationId, allocation: &Allocation, auditor: &mut Auditor)
         AttemptState::Stopping => stop_cause.is_some(),
         AttemptState::Ended => false,
     };
-    auditor.require(Rule::Chain, is_consistent, || {
+    checker.require(Rule::Chain, is_consistent, || {
         format!("allocation {id} is {state} with {stop_cause:?}")
     });
 }
 
-/// An allocation has its job's resource request, and each group runs on a valid number of distinct
-/// nodes.
-fn check_gang(state: &State, id: AllocationId, allocation: &Allocation, auditor: &mut Auditor) {
+/// An allocation has its job's resource request, and each group (role) runs on a valid number of
+/// distinct nodes.
+fn check_gang(state: &State, id: AllocationId, allocation: &Allocation, checker: &mut Auditor) {
     let rule = Rule::Gang;
     let Some(job) = state.jobs.get(allocation.job) else {
-        return auditor.require(rule, false, || format!("the job of allocation {id} is gone"));
+        return checker
+            .require(rule, false, || format!("the job of allocation {id} does not exist"));
     };
-    auditor.require_eq(
+    checker.require_eq(
         rule,
-        || format!("allocation {id}, shape"),
+        || format!("allocation {id}, task shape"),
         &allocation.request_shape,
         &job.request_shape,
     );
@@ -161,7 +163,7 @@ fn check_gang(state: &State, id: AllocationId, allocation: &Allocation, auditor:
         .assignments
         .iter()
         .all(|assignment| usize::from(assignment.group_index) < groups.len());
-    auditor.require(rule, groups_exist, || format!("allocation {id} has a group too many"));
+    checker.require(rule, groups_exist, || format!("allocation {id} refers to a missing group"));
     for (group_index, group) in groups.iter().enumerate() {
         let assignments = allocation
             .assignments
@@ -171,14 +173,14 @@ fn check_gang(state: &State, id: AllocationId, allocation: &Allocation, auditor:
         let distinct_nodes: BTreeSet<_> = nodes.iter().collect();
         let has_valid_size =
             job.compiled.running_node_range(group_index).contains(&(nodes.len() as u32));
-        auditor.require(rule, has_valid_size && distinct_nodes.len() == nodes.len(), || {
+        checker.require(rule, has_valid_size && distinct_nodes.len() == nodes.len(), || {
             format!("allocation {id}, group {}: nodes {nodes:?}", group.name)
         });
     }
 }
 
 /// The quota usage of queues, workspaces and owners matches their jobs and allocations.
-fn check_quota_usage(state: &State, auditor: &mut Auditor) {
+fn check_quota_usage(state: &State, checker: &mut Auditor) {
     let mut recomputed: BTreeMap<QuotaKey, QuotaUsage> = BTreeMap::new();
     let mut add_usage = |job: JobId, usage: QuotaUsage| {
         let Some(job) = state.jobs.get(job) else { return };
@@ -213,12 +215,12 @@ fn check_quota_usage(state: &State, auditor: &mut Auditor) {
     }
     let stored: BTreeMap<_, _> =
         state.quota_table.iter().map(|(key, total)| (*key, *total)).collect();
-    auditor.require_eq(Rule::QuotaUsage, || "totals".into(), &stored, &recomputed);
+    checker.require_eq(Rule::QuotaUsage, || "totals".into(), &stored, &recomputed);
 }
 
 /// Each job's resource request is interned with the right reference count, and both indexes of the
 /// interned requests agree.
-fn check_request_shapes(state: &State, auditor: &mut Auditor) {
+fn check_request_shapes(state: &State, checker: &mut Auditor) {
     let rule = Rule::RequestShapes;
     let mut recomputed: BTreeMap<ShapeId, u64> = BTreeMap::new();
     for (id, job) in state.jobs.iter() {
@@ -227,8 +229,8 @@ fn check_request_shapes(state: &State, auditor: &mut Auditor) {
             .request_shapes
             .try_get(job.request_shape)
             .is_some_and(|shape| **shape == job.compiled.shape);
-        auditor.require(rule, is_interned, || {
-            format!("shape {} of job {id} is another", job.request_shape)
+        checker.require(rule, is_interned, || {
+            format!("task shape {} differs from that of job {id}", job.request_shape)
         });
     }
     for (_, allocation) in state.allocations.iter() {
@@ -236,9 +238,9 @@ fn check_request_shapes(state: &State, auditor: &mut Auditor) {
     }
     let stored: BTreeMap<_, _> =
         state.request_shapes.iter().map(|(id, _, references)| (id, references)).collect();
-    auditor.require_eq(rule, || "users of shapes".into(), &stored, &recomputed);
+    checker.require_eq(rule, || "reference counts".into(), &stored, &recomputed);
     let by_content: Vec<_> = state.request_shapes.by_content().collect();
     let mut by_id: Vec<_> = state.request_shapes.iter().map(|(id, shape, _)| (shape, id)).collect();
     by_id.sort_unstable();
-    auditor.require_eq(rule, || "shapes by content".into(), &by_content, &by_id);
+    checker.require_eq(rule, || "shapes by content".into(), &by_content, &by_id);
 }

@@ -1,5 +1,5 @@
-//! Audits jobs: task counts, states, queue order, dependencies, retention, request ids and promised
-//! resources.
+//! Checks the invariants of jobs: task counts, states, queue order, dependencies, retention,
+//! request ids and the scheduler's holds.
 
 use super::{Auditor, Rule};
 use crate::command::Actor;
@@ -9,30 +9,30 @@ use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::{JobId, TaskIndex};
 use yard_common::state::TaskState;
 
-pub(super) fn check(state: &State, auditor: &mut Auditor) {
+pub(super) fn check(state: &State, checker: &mut Auditor) {
     for (id, job) in state.jobs.iter() {
-        check_task_counts(id, job, auditor);
-        check_job_state(state, id, job, auditor);
-        check_dependency_count(state, id, job, auditor);
-        check_blocked(state, id, job, auditor);
-        check_trials_and_batches(id, job, auditor);
+        check_task_counts(id, job, checker);
+        check_job_state(state, id, job, checker);
+        check_dependency_count(state, id, job, checker);
+        check_blocked(state, id, job, checker);
+        check_trials_and_batches(id, job, checker);
     }
-    check_pending(state, auditor);
-    check_dependents(state, auditor);
-    check_finished_jobs(state, auditor);
-    check_dedup(state, auditor);
-    check_promised_resources(state, auditor);
+    check_pending(state, checker);
+    check_dependents(state, checker);
+    check_finished_jobs(state, checker);
+    check_dedup(state, checker);
+    check_promised_resources(state, checker);
 }
 
 /// A job's task ranges cover all its indices without a gap, and agree with its task counts and with
 /// its list of queued tasks.
-fn check_task_counts(id: JobId, job: &Job, auditor: &mut Auditor) {
+fn check_task_counts(id: JobId, job: &Job, checker: &mut Auditor) {
     let mut recomputed: BTreeMap<TaskState, u32> = BTreeMap::new();
     let mut expected_first_index = job.tasks.range().first;
     for (task_range, status) in job.tasks.iter() {
-        auditor.require_eq(
+        checker.require_eq(
             Rule::TaskCounts,
-            || format!("job {id}, begin of run"),
+            || format!("job {id}, start of a task range"),
             &task_range.first,
             &expected_first_index,
         );
@@ -40,16 +40,16 @@ fn check_task_counts(id: JobId, job: &Job, auditor: &mut Auditor) {
         *recomputed.entry(status.phase.state()).or_default() += task_range.len;
     }
     let end_index = job.tasks.range().end();
-    auditor.require_eq(
+    checker.require_eq(
         Rule::TaskCounts,
-        || format!("job {id}, end of its runs"),
+        || format!("job {id}, end of the last task range"),
         &end_index,
         &expected_first_index,
     );
     for task_state in TaskState::ALL {
         let stored = job.tasks.counts().in_state(*task_state);
         let recomputed = recomputed.get(task_state).copied().unwrap_or(0);
-        auditor.require_eq(
+        checker.require_eq(
             Rule::TaskCounts,
             || format!("job {id}, {task_state} tasks"),
             &stored,
@@ -58,13 +58,13 @@ fn check_task_counts(id: JobId, job: &Job, auditor: &mut Auditor) {
     }
     let listed_count: u32 = job.tasks.queued().map(|(task_range, _)| task_range.len).sum();
     let queued_count = recomputed.get(&TaskState::Queued).copied().unwrap_or(0);
-    auditor.require_eq(
+    checker.require_eq(
         Rule::TaskCounts,
         || format!("job {id}, queued tasks"),
         &listed_count,
         &queued_count,
     );
-    auditor.require_eq(
+    checker.require_eq(
         Rule::TaskCounts,
         || format!("job {id}, range"),
         &job.tasks.range(),
@@ -73,12 +73,12 @@ fn check_task_counts(id: JobId, job: &Job, auditor: &mut Auditor) {
 }
 
 /// A job's state, end time and allocation count follow from its tasks and allocations.
-fn check_job_state(state: &State, id: JobId, job: &Job, auditor: &mut Auditor) {
+fn check_job_state(state: &State, id: JobId, job: &Job, checker: &mut Auditor) {
     let rule = Rule::JobState;
-    auditor.require_eq(rule, || format!("job {id}, state"), &job.state, &job.derived_state());
+    checker.require_eq(rule, || format!("job {id}, state"), &job.state, &job.derived_state());
     let is_finished = job.tasks.iter().all(|(_, status)| status.phase.state().is_terminal());
-    auditor.require_eq(rule, || format!("job {id}, end"), &job.finished_at.is_some(), &is_finished);
-    auditor.require_eq(
+    checker.require_eq(rule, || format!("job {id}, end"), &job.finished_at.is_some(), &is_finished);
+    checker.require_eq(
         rule,
         || format!("job {id}, terminal"),
         &job.state.is_terminal(),
@@ -86,17 +86,22 @@ fn check_job_state(state: &State, id: JobId, job: &Job, auditor: &mut Auditor) {
     );
     let job_allocations = state.allocations.iter().filter(|(_, allocation)| allocation.job == id);
     let allocation_count = job_allocations.count() as u32;
-    auditor.require_eq(
+    checker.require_eq(
         rule,
         || format!("job {id}, allocations"),
         &job.allocation_count,
         &allocation_count,
     );
     if is_finished {
-        auditor.require_eq(rule, || format!("ended job {id}, allocations"), &allocation_count, &0);
-        auditor.require_eq(
+        checker.require_eq(
             rule,
-            || format!("ended job {id}"),
+            || format!("finished job {id}, allocations"),
+            &allocation_count,
+            &0,
+        );
+        checker.require_eq(
+            rule,
+            || format!("finished job {id}"),
             &job.blockers,
             &JobBlockers::default(),
         );
@@ -104,7 +109,7 @@ fn check_job_state(state: &State, id: JobId, job: &Job, auditor: &mut Auditor) {
 }
 
 /// A job's count of unfinished dependencies is correct.
-fn check_dependency_count(state: &State, id: JobId, job: &Job, auditor: &mut Auditor) {
+fn check_dependency_count(state: &State, id: JobId, job: &Job, checker: &mut Auditor) {
     // The count is updated by a timer after a dependency finishes, so it may be out of date while
     // that timer is due and has not fired yet.
     let is_due_dependency_timer =
@@ -118,9 +123,9 @@ fn check_dependency_count(state: &State, id: JobId, job: &Job, auditor: &mut Aud
         .whole_jobs()
         .filter(|(dependency, _)| is_unfinished(state, *dependency));
     let unfinished_count = unfinished_dependencies.count() as u32;
-    auditor.require_eq(
+    checker.require_eq(
         Rule::Dependents,
-        || format!("job {id} waits for"),
+        || format!("job {id}, unfinished dependencies"),
         &job.blockers.unfinished_dependencies,
         &unfinished_count,
     );
@@ -131,32 +136,30 @@ fn is_unfinished(state: &State, id: JobId) -> bool {
 }
 
 /// No task is queued while its whole job is blocked, and every blocked task has a reason.
-fn check_blocked(state: &State, id: JobId, job: &Job, auditor: &mut Auditor) {
+fn check_blocked(state: &State, id: JobId, job: &Job, checker: &mut Auditor) {
     let is_job_blocked = job.blockers.is_blocking();
     for (task_range, status) in job.tasks.iter() {
         if is_job_blocked {
             let is_runnable = matches!(status.phase, TaskPhase::Queued | TaskPhase::Backoff(_));
-            let describe = || {
-                format!("tasks {task_range} of job {id} queued, but it waits: {:?}", job.blockers)
-            };
-            auditor.require(Rule::Blocked, !is_runnable, describe);
+            let describe =
+                || format!("tasks {task_range} of job {id} are queued despite {:?}", job.blockers);
+            checker.require(Rule::Blocked, !is_runnable, describe);
         } else if status.phase == TaskPhase::Blocked {
             let blocked_without_reason = task_range.indices().find(|index| {
                 !job.is_blocked_by_search(*index) && !awaits_task_of_same_index(state, job, *index)
             });
-            let describe =
-                || format!("task {blocked_without_reason:?} of job {id} waits for nothing");
-            auditor.require(Rule::Blocked, blocked_without_reason.is_none(), describe);
+            let describe = || format!("task {blocked_without_reason:?} of job {id} has no blocker");
+            checker.require(Rule::Blocked, blocked_without_reason.is_none(), describe);
         }
     }
 }
 
-/// A batch scoring job's work queue is consistent, and only active tasks hold a batch. A trial that
+/// A batch scoring job's work queue is consistent, and only active tasks have a batch. A trial that
 /// awaits a decision of its search is neither queued nor running.
-fn check_trials_and_batches(id: JobId, job: &Job, auditor: &mut Auditor) {
+fn check_trials_and_batches(id: JobId, job: &Job, checker: &mut Auditor) {
     let is_queue_consistent =
         job.work_queue.as_ref().is_none_or(|work_queue| work_queue.is_consistent());
-    auditor.require(Rule::JobState, is_queue_consistent, || {
+    checker.require(Rule::JobState, is_queue_consistent, || {
         format!("job {id} lost or repeated a batch")
     });
     for (task_range, status) in job.tasks.iter().take_while(|_| job.compiled.reports_progress()) {
@@ -164,13 +167,13 @@ fn check_trials_and_batches(id: JobId, job: &Job, auditor: &mut Auditor) {
         let may_await_search =
             state.is_terminal() || matches!(state, TaskState::Blocked | TaskState::Stopping);
         for task in task_range.indices() {
-            let holds_batch = job
+            let has_batch = job
                 .work_queue
                 .as_ref()
                 .is_some_and(|work_queue| work_queue.grant_for(task).is_some());
             let is_consistent = (may_await_search || !job.is_blocked_by_search(task))
-                && (state.is_active() || !holds_batch);
-            auditor
+                && (state.is_active() || !has_batch);
+            checker
                 .require(Rule::Blocked, is_consistent, || format!("task {id}[{task}] is {state}"));
         }
     }
@@ -186,18 +189,18 @@ fn awaits_task_of_same_index(state: &State, job: &Job, index: TaskIndex) -> bool
 }
 
 /// The pending index holds exactly the jobs that have a queued task.
-fn check_pending(state: &State, auditor: &mut Auditor) {
+fn check_pending(state: &State, checker: &mut Auditor) {
     let has_queued_task =
         |job: &Job| job.tasks.iter().any(|(_, status)| status.phase == TaskPhase::Queued);
     let recomputed = state.jobs.iter().filter(|(_, job)| has_queued_task(job));
     let recomputed: BTreeSet<PendingKey> =
         recomputed.map(|(id, job)| job.pending_key(id)).collect();
     let stored: BTreeSet<PendingKey> = state.pending_jobs.iter().map(|(key, ())| *key).collect();
-    auditor.require_eq(Rule::Pending, || "order of the queues".into(), &stored, &recomputed);
+    checker.require_eq(Rule::Pending, || "order of the queues".into(), &stored, &recomputed);
 }
 
 /// The dependency index matches the unfinished jobs, and every job that they depend on exists.
-fn check_dependents(state: &State, auditor: &mut Auditor) {
+fn check_dependents(state: &State, checker: &mut Auditor) {
     let unfinished_jobs = state.jobs.iter().filter(|(_, job)| !job.state.is_terminal());
     let recomputed: BTreeSet<(JobId, JobId)> = unfinished_jobs
         .flat_map(|(id, job)| {
@@ -205,26 +208,26 @@ fn check_dependents(state: &State, auditor: &mut Auditor) {
         })
         .collect();
     let stored: BTreeSet<_> = state.dependents.iter().map(|(key, ())| *key).collect();
-    auditor.require_eq(Rule::Dependents, || "who waits for whom".into(), &stored, &recomputed);
+    checker.require_eq(Rule::Dependents, || "dependency index".into(), &stored, &recomputed);
     for (dependency, id) in recomputed {
         let exists = state.jobs.contains(dependency);
-        auditor.require(Rule::Dependents, exists, || {
-            format!("job {id} waits for job {dependency}, which is forgotten")
+        checker.require(Rule::Dependents, exists, || {
+            format!("job {id} depends on job {dependency}, which does not exist")
         });
     }
 }
 
 /// The index by end time holds exactly the finished jobs.
-fn check_finished_jobs(state: &State, auditor: &mut Auditor) {
+fn check_finished_jobs(state: &State, checker: &mut Auditor) {
     let index_key = |(id, job): (JobId, &Job)| Some((job.finished_at?.cluster_ms, id));
     let recomputed: BTreeSet<(u64, JobId)> = state.jobs.iter().filter_map(index_key).collect();
     let stored: BTreeSet<_> = state.finished_jobs.iter().map(|(key, ())| *key).collect();
-    auditor.require_eq(Rule::FinishedJobs, || "ended jobs".into(), &stored, &recomputed);
-    check_evictable_jobs(state, auditor);
+    checker.require_eq(Rule::FinishedJobs, || "finished jobs".into(), &stored, &recomputed);
+    check_evictable_jobs(state, checker);
 }
 
 /// `State::evictable_jobs` holds exactly the finished jobs that no job depends on.
-fn check_evictable_jobs(state: &State, auditor: &mut Auditor) {
+fn check_evictable_jobs(state: &State, checker: &mut Auditor) {
     let is_indexed = state.feature_level >= feature::USER_QUOTAS;
     let dependencies: BTreeSet<JobId> = state.dependents.iter().map(|((id, _), ())| *id).collect();
     let evictable_jobs =
@@ -235,27 +238,34 @@ fn check_evictable_jobs(state: &State, auditor: &mut Auditor) {
     let recomputed: BTreeMap<_, u64> = evictable_jobs.filter_map(index_entry).collect();
     let stored: BTreeMap<_, u64> =
         state.evictable_jobs.iter().map(|(key, weight)| (*key, *weight)).collect();
-    auditor.require_eq(Rule::FinishedJobs, || "ended jobs by owner".into(), &stored, &recomputed);
+    checker.require_eq(
+        Rule::FinishedJobs,
+        || "finished jobs by owner".into(),
+        &stored,
+        &recomputed,
+    );
     let is_consistent = state.evictable_jobs.is_consistent();
-    auditor
-        .require(Rule::FinishedJobs, is_consistent, || "what owners have does not add up".into());
+    checker.require(Rule::FinishedJobs, is_consistent, || {
+        "the owners' total weights are wrong".into()
+    });
 }
 
-/// Each job's request id maps to that job, and the indexes of the other requests agree.
-fn check_dedup(state: &State, auditor: &mut Auditor) {
+/// Each job's request id maps to that job. The indexes by age and by actor list exactly the
+/// requests that created no job.
+fn check_dedup(state: &State, checker: &mut Auditor) {
     for (id, job) in state.jobs.iter() {
         let record = state.dedup.get(Actor::User(job.owner), job.request_id);
         let maps_to_job = record.is_some_and(|record| record.outcome == RequestOutcome::Job(id));
-        auditor
-            .require(Rule::Dedup, maps_to_job, || format!("the request of job {id} is forgotten"));
+        checker
+            .require(Rule::Dedup, maps_to_job, || format!("the request of job {id} has no record"));
     }
     let mut recomputed = BTreeSet::new();
     for ((actor, request), record) in state.dedup.iter() {
         match &record.outcome {
             RequestOutcome::Job(job) => {
                 let exists = state.jobs.contains(*job);
-                auditor.require(Rule::Dedup, exists, || {
-                    format!("request {request} of {actor:?} leads to job {job}, which is gone")
+                checker.require(Rule::Dedup, exists, || {
+                    format!("request {request} of {actor:?} maps to the missing job {job}")
                 });
             }
             RequestOutcome::Other(at_ms, _) => {
@@ -264,28 +274,30 @@ fn check_dedup(state: &State, auditor: &mut Auditor) {
         }
     }
     let stored: BTreeSet<_> = state.dedup.by_age().copied().collect();
-    auditor.require_eq(Rule::Dedup, || "answers by age".into(), &stored, &recomputed);
+    checker.require_eq(Rule::Dedup, || "requests by age".into(), &stored, &recomputed);
     if let Some(by_actor) = state.dedup.by_actor() {
         let stored = by_actor.iter().map(|((actor, at_ms, request), _)| (*at_ms, *actor, *request));
-        let describe = || "answers by who asked".into();
-        auditor.require_eq(Rule::Dedup, describe, &stored.collect(), &recomputed);
+        let describe = || "requests by actor".into();
+        checker.require_eq(Rule::Dedup, describe, &stored.collect(), &recomputed);
         let is_consistent = by_actor.is_consistent();
-        auditor.require(Rule::Dedup, is_consistent, || "answers by who asked do not add up".into());
+        checker
+            .require(Rule::Dedup, is_consistent, || "the actors' request totals are wrong".into());
     }
 }
 
-/// Resources are promised only to pending tasks, and only on nodes that exist.
-fn check_promised_resources(state: &State, auditor: &mut Auditor) {
+/// The scheduler's holds (`ResourcePromise`) belong only to pending tasks, and name only nodes that
+/// exist.
+fn check_promised_resources(state: &State, checker: &mut Auditor) {
     let rule = Rule::SchedulingRecords;
     for (key, promise) in state.resource_promises.iter() {
         let (job_id, task) = *key;
-        auditor.require_eq(rule, || "its key".into(), key, &(promise.job, promise.task));
+        checker.require_eq(rule, || "key of a hold".into(), key, &(promise.job, promise.task));
         let status = state.jobs.get(job_id).and_then(|job| job.tasks.get(task));
         let is_pending = status.is_some_and(|status| status.phase.state().is_pending());
-        auditor.require(rule, is_pending, || format!("task {job_id}[{task}] waits no longer"));
+        checker.require(rule, is_pending, || format!("task {job_id}[{task}] is not pending"));
         let removed_node = promise.nodes.iter().find(|node| state.nodes.get(**node).is_none());
-        auditor.require(rule, removed_node.is_none(), || {
-            format!("task {job_id}[{task}] was promised node {removed_node:?}, which is gone")
+        checker.require(rule, removed_node.is_none(), || {
+            format!("task {job_id}[{task}] has a hold on the missing node {removed_node:?}")
         });
     }
 }

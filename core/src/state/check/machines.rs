@@ -1,4 +1,4 @@
-//! Audits services, managed pools, machines and budgets.
+//! Checks the invariants of services, managed pools, machines and budgets.
 
 use super::{Auditor, Rule};
 use crate::command::TokenScope;
@@ -8,77 +8,85 @@ use crate::provision::{BudgetScope, Machine, MachinePhase};
 use crate::state::{MachineIndex, State, Timer};
 use yard_common::id::MachineId;
 
-pub(super) fn check(state: &State, auditor: &mut Auditor) {
+pub(super) fn check(state: &State, checker: &mut Auditor) {
     let mut recomputed_index = MachineIndex::default();
     for (&id, machine) in state.machines.iter() {
         let has_unique_name = recomputed_index.by_name.insert(machine.name.clone(), id).is_none();
         let is_valid = has_unique_name && id.0 <= state.last_machine_id;
-        auditor.require(Rule::Machines, is_valid, || format!("machine {id}: name or id is reused"));
+        checker.require(Rule::Machines, is_valid, || format!("machine {id}: name or id is reused"));
         if machine.is_live() {
             recomputed_index.live.insert((machine.pool, id), ());
             let provider =
                 state.managed_pools.get(&machine.pool).map(|pool| pool.settings.provider);
             let describe = || format!("machine {id}, provider");
-            auditor.require_eq(Rule::Machines, describe, &Some(machine.provider), &provider);
+            checker.require_eq(Rule::Machines, describe, &Some(machine.provider), &provider);
         } else if machine.node.is_none() {
             recomputed_index.deleted.insert((machine.phase_since_ms, id), ());
         }
-        check_node(state, id, machine, auditor);
+        check_node(state, id, machine, checker);
     }
-    auditor.require_eq(Rule::Machines, || "index".into(), &state.machine_index, &recomputed_index);
+    checker.require_eq(Rule::Machines, || "index".into(), &state.machine_index, &recomputed_index);
     for (id, node) in state.nodes.iter() {
         let linked_node = state.machine_of(node).map(|machine| machine.node);
         let expected_node = state.managed_pools.contains(&node.pool).then_some(Some(id));
-        auditor.require_eq(
+        checker.require_eq(
             Rule::Machines,
             || format!("node {id}, machine"),
             &linked_node,
             &expected_node,
         );
     }
-    check_services_and_pools(state, auditor);
-    check_spending(state, auditor);
+    check_services_and_pools(state, checker);
+    check_spending(state, checker);
 }
 
-/// From `feature::BUDGETS` on, every live machine has a meter and a review of spending is
-/// scheduled. The scope of each budget exists.
-fn check_spending(state: &State, auditor: &mut Auditor) {
-    let is_metered = state.feature_level >= feature::BUDGETS;
+/// From `feature::BUDGETS` on, every machine that is not deleted has a cost meter, and the next
+/// review of spending is scheduled. The pool or workspace of each budget exists.
+fn check_spending(state: &State, checker: &mut Auditor) {
+    let is_metering_enabled = state.feature_level >= feature::BUDGETS;
     let is_review_scheduled = state.spending.next_review_at_ms.is_some();
     for (id, machine) in state.machines.iter().filter(|(_, machine)| machine.is_live()) {
-        let is_consistent =
-            machine.meter.is_some() == is_metered && is_review_scheduled == is_metered;
-        auditor.require(Rule::Machines, is_consistent, || format!("machine {id} is not metered"));
+        let is_consistent = machine.meter.is_some() == is_metering_enabled
+            && is_review_scheduled == is_metering_enabled;
+        checker.require(Rule::Machines, is_consistent, || {
+            format!("machine {id}: meter or review disagrees with the feature level")
+        });
     }
     for (key, _) in state.spending.budgets.iter() {
         let has_scope = match key.scope {
             BudgetScope::Pool(id) => state.managed_pools.contains(&id),
             BudgetScope::Workspace(id) => state.workspaces.get(id).is_some(),
         };
-        auditor.require(Rule::Machines, has_scope && is_review_scheduled, || {
-            format!("{key:?} is stray")
+        checker.require(Rule::Machines, has_scope && is_review_scheduled, || {
+            format!("{key:?} lacks its scope, or no review is scheduled")
         });
     }
 }
 
 /// A machine's phase and times agree with its node.
-fn check_node(state: &State, id: MachineId, machine: &Machine, auditor: &mut Auditor) {
+fn check_node(state: &State, id: MachineId, machine: &Machine, checker: &mut Auditor) {
     let mut require = |condition: bool, problem: &str| {
-        auditor
+        checker
             .require(Rule::Machines, condition, || format!("machine {id}: {problem}: {machine:?}"));
     };
     let Some(node) = machine.node else {
         let needs_node = matches!(machine.phase, MachinePhase::Joined | MachinePhase::Draining);
         return require(!needs_node, "no node");
     };
-    let Some(node) = state.nodes.get(node) else { return require(false, "its node is gone") };
+    let Some(node) = state.nodes.get(node) else {
+        return require(false, "its node does not exist");
+    };
     let is_linked =
         (node.machine, &node.name, node.pool) == (Some(id), &machine.name, machine.pool);
-    require(is_linked && machine.phase >= MachinePhase::Joined, "the node is not its own");
-    let is_drained = node.drain.as_ref().is_some_and(|drain| drain.starts_at_ms <= state.now_ms());
-    require(machine.phase < MachinePhase::Draining || is_drained, "its node is not drained");
+    require(is_linked && machine.phase >= MachinePhase::Joined, "its node or phase does not match");
+    let has_drain_started =
+        node.drain.as_ref().is_some_and(|drain| drain.starts_at_ms <= state.now_ms());
+    require(
+        machine.phase < MachinePhase::Draining || has_drain_started,
+        "its drain has not started",
+    );
     if !machine.is_live() {
-        return require(!node.is_idle(), "its empty node was not removed");
+        return require(!node.is_idle(), "its idle node was not removed");
     }
     require(machine.busy_since_ms.is_some() != node.is_idle(), "wrong busy time");
     let is_idle = node.is_idle() && machine.ready_at_ms.is_some();
@@ -89,33 +97,37 @@ fn check_node(state: &State, id: MachineId, machine: &Machine, auditor: &mut Aud
 
 /// Services have principals without roles or a Unix login. Each managed pool has a provider, valid
 /// settings and no join token, and each unconfirmed measurement of its shapes has an expiry timer.
-fn check_services_and_pools(state: &State, auditor: &mut Auditor) {
-    let rule = Rule::Services;
+fn check_services_and_pools(state: &State, checker: &mut Auditor) {
     for (&id, _) in state.services.iter() {
         let principal = state.principals.get(id);
         let is_valid = principal
             .is_some_and(|principal| principal.grants.is_empty() && principal.unix_login.is_none());
-        auditor.require(rule, is_valid, || format!("service {id} has the principal {principal:?}"));
+        checker.require(Rule::Services, is_valid, || {
+            format!("service {id} has the principal {principal:?}")
+        });
     }
     for (&id, pool) in state.managed_pools.iter() {
         let settings = &pool.settings;
         let is_valid = state.pools.get(id).is_some() && state.services.contains(&settings.provider);
-        auditor.require(rule, is_valid, || format!("managed pool {id} or its provider is gone"));
+        checker.require(Rule::Services, is_valid, || {
+            format!("managed pool {id} or its provider is missing")
+        });
         let is_consistent = pool.shape_infos.len() == settings.shapes.len()
             && settings.machines_min.max(pool.initial_machines_remaining) <= settings.machines_max
             && pool.backoffs.is_sorted_by(|earlier, later| earlier.offering < later.offering)
             && pool.errors.len() <= POOL_ERRORS_MAX
             && pool.repair_times_ms.len() <= POOL_REPAIRS_MAX;
-        auditor.require(Rule::Machines, is_consistent, || format!("managed pool {id} is {pool:?}"));
+        checker.require(Rule::Machines, is_consistent, || format!("managed pool {id} is {pool:?}"));
         let has_join_token =
             state.tokens.iter().any(|(_, token)| token.scope == TokenScope::Join(id));
-        auditor.require(Rule::Machines, !has_join_token, || format!("pool {id} has a join token"));
+        checker.require(Rule::Machines, !has_join_token, || format!("pool {id} has a join token"));
         for (_, expires_at_ms) in
             pool.shape_infos.iter().filter_map(|shape_info| shape_info.unconfirmed_measurement)
         {
             let has_timer = state.timers.contains(expires_at_ms, Timer::ShapeMeasurement(id));
-            auditor
-                .require(Rule::Timers, has_timer, || format!("pool {id}: a shape never expires"));
+            checker.require(Rule::Timers, has_timer, || {
+                format!("pool {id}: a measurement has no expiry timer")
+            });
         }
     }
 }

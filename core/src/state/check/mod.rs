@@ -1,8 +1,8 @@
-//! The audit of the whole state: slow, obvious, and independent of the bookkeeping in
+//! The check of the whole state's invariants: slow, obvious, and independent of the bookkeeping in
 //! `State::apply`.
 //!
 //! Every count, index and total is recomputed from the records and compared with the stored value.
-//! Tests and the simulator run the audit after each command. Each file has one group of rules.
+//! Tests and the simulator run the check after each command. Each file has one group of rules.
 
 mod attempts;
 mod jobs;
@@ -46,8 +46,8 @@ pub enum Rule {
     /// Each task that holds resources is in the unfinished part of exactly one allocation's chain,
     /// with its current attempt number; and vice versa.
     Attempt,
-    /// The task counts of a chain are in order, and an allocation has a stop cause exactly if it is
-    /// stopping.
+    /// An allocation's task counts satisfy `ended <= started <= chain length`, and it has a stop
+    /// cause exactly if it is stopping.
     Chain,
     /// Each group of a gang has as many distinct nodes as it requests.
     Gang,
@@ -60,8 +60,8 @@ pub enum Rule {
     Pools,
     /// Quota usage matches the allocations and the unfinished jobs.
     QuotaUsage,
-    /// The reference count of each interned resource request matches the jobs and allocations that
-    /// use it.
+    /// The reference count of each interned resource request (`TaskShape`) matches the jobs and
+    /// allocations that use it.
     RequestShapes,
     /// Each job's request id maps to that job, and no stored reply refers to a missing job.
     Dedup,
@@ -73,12 +73,13 @@ pub enum Rule {
     FinishedJobs,
     /// Each name maps to the one record that has it.
     Names,
-    /// Workspaces, queues and experiments count their contents correctly.
+    /// The numbers of jobs and other objects that workspaces, queues and experiments store are
+    /// correct.
     ContentCounts,
     /// Every referenced object exists.
     References,
-    /// Promised resources and repairs belong to pending tasks, and promised nodes exist. Fair-share
-    /// accounts, holds and node reservations agree with the jobs and nodes.
+    /// The scheduler's holds and repairs belong to pending tasks, and the nodes of those holds
+    /// exist. Fair-share accounts, preemptions and node reservations agree with the jobs and nodes.
     SchedulingRecords,
     /// At least one enabled user is an admin of the whole cluster.
     Admin,
@@ -124,20 +125,20 @@ impl State {
     /// Returns all violations; an empty list if the state is consistent.
     #[must_use]
     pub fn check(&self) -> Vec<Violation> {
-        let mut auditor = Auditor::default();
-        jobs::check(self, &mut auditor);
-        attempts::check(self, &mut auditor);
-        nodes::check(self, &mut auditor);
-        repairs::check(self, &mut auditor);
-        sharing::check(self, &mut auditor);
-        timers::check(self, &mut auditor);
-        names::check(self, &mut auditor);
-        machines::check(self, &mut auditor);
-        auditor.violations
+        let mut checker = Auditor::default();
+        jobs::check(self, &mut checker);
+        attempts::check(self, &mut checker);
+        nodes::check(self, &mut checker);
+        repairs::check(self, &mut checker);
+        sharing::check(self, &mut checker);
+        timers::check(self, &mut checker);
+        names::check(self, &mut checker);
+        machines::check(self, &mut checker);
+        checker.violations
     }
 }
 
-/// Collects the violations of an audit.
+/// Collects the violations that a check finds.
 #[derive(Default)]
 struct Auditor {
     violations: Vec<Violation>,
@@ -160,7 +161,7 @@ impl Auditor {
         recomputed: &T,
     ) {
         self.require(rule, stored == recomputed, || {
-            format!("{}: kept {stored:?}, found {recomputed:?}", describe())
+            format!("{}: stored {stored:?}, recomputed {recomputed:?}", describe())
         });
     }
 }

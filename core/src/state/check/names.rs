@@ -1,5 +1,5 @@
-//! Audits name indexes, the counts of workspaces, queues and experiments, users' roles, coordinator
-//! ids, and references between objects.
+//! Checks name indexes, the job and object counts of workspaces, queues and experiments, users'
+//! roles, coordinator ids, and references between objects.
 
 use super::{Auditor, Rule};
 use crate::command::{QuotaScope, Role, TokenScope};
@@ -9,12 +9,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use yard_common::id::{DenseId, WorkspaceId};
 
-pub(super) fn check(state: &State, auditor: &mut Auditor) {
-    check_name_index("workspace", &state.workspaces, |workspace| &workspace.name, auditor);
-    check_name_index("user", &state.principals, |user| &user.name, auditor);
-    check_name_index("pool", &state.pools, |pool| &pool.name, auditor);
-    check_name_index("queue", &state.queues, |queue| &queue.name, auditor);
-    check_name_index("node", &state.nodes, |node| &node.name, auditor);
+pub(super) fn check(state: &State, checker: &mut Auditor) {
+    check_name_index("workspace", &state.workspaces, |workspace| &workspace.name, checker);
+    check_name_index("user", &state.principals, |user| &user.name, checker);
+    check_name_index("pool", &state.pools, |pool| &pool.name, checker);
+    check_name_index("queue", &state.queues, |queue| &queue.name, checker);
+    check_name_index("node", &state.nodes, |node| &node.name, checker);
     let stored: BTreeMap<_, _> =
         state.experiment_names.iter().map(|(key, id)| (key, *id)).collect();
     let experiments: Vec<_> = state.experiments.iter().collect();
@@ -23,21 +23,21 @@ pub(super) fn check(state: &State, auditor: &mut Auditor) {
         .map(|(id, experiment)| ((experiment.workspace, experiment.name.clone()), *id));
     let experiment_names: Vec<_> = experiment_names.collect();
     let recomputed = experiment_names.iter().map(|(key, id)| (key, *id)).collect();
-    auditor.require_eq(Rule::Names, || "experiments".into(), &stored, &recomputed);
+    checker.require_eq(Rule::Names, || "experiments".into(), &stored, &recomputed);
     let stored: BTreeMap<_, _> = state.volume_names.iter().map(|(key, id)| (key, *id)).collect();
     let volume_names =
         state.volumes.iter().map(|(id, volume)| ((volume.workspace, volume.name.clone()), id));
     let volume_names: Vec<_> = volume_names.collect();
     let recomputed = volume_names.iter().map(|(key, id)| (key, *id)).collect();
-    auditor.require_eq(Rule::Names, || "volumes".into(), &stored, &recomputed);
-    check_content_counts(state, auditor);
-    check_users(state, auditor);
-    check_references(state, auditor);
+    checker.require_eq(Rule::Names, || "volumes".into(), &stored, &recomputed);
+    check_content_counts(state, checker);
+    check_users(state, checker);
+    check_references(state, checker);
     for (id, _) in state.members.iter() {
         let was_assigned = id.0 <= state.last_member_id;
         let last_id = state.last_member_id;
-        auditor.require(Rule::Members, was_assigned, || {
-            format!("member {id}, and the last was {last_id}")
+        checker.require(Rule::Members, was_assigned, || {
+            format!("coordinator {id} is above the last assigned id {last_id}")
         });
     }
 }
@@ -47,22 +47,22 @@ fn check_name_index<K: DenseId + Debug, T: Clone>(
     kind: &str,
     table: &NamedTable<K, T>,
     name_of: impl Fn(&T) -> &str,
-    auditor: &mut Auditor,
+    checker: &mut Auditor,
 ) {
     let stored: BTreeMap<&str, K> = table.names().collect();
     let recomputed: BTreeMap<&str, K> =
         table.iter().map(|(id, record)| (name_of(record), id)).collect();
-    auditor.require_eq(Rule::Names, || format!("{kind}s by name"), &stored, &recomputed);
+    checker.require_eq(Rule::Names, || format!("{kind}s by name"), &stored, &recomputed);
     let describe = || format!("names of {kind}s");
-    auditor.require_eq(Rule::Names, describe, &recomputed.len(), &table.len());
+    checker.require_eq(Rule::Names, describe, &recomputed.len(), &table.len());
 }
 
-/// Workspaces, queues and experiments count their contents correctly.
-fn check_content_counts(state: &State, auditor: &mut Auditor) {
+/// The numbers of jobs and other objects that workspaces, queues and experiments store are correct.
+fn check_content_counts(state: &State, checker: &mut Auditor) {
     let rule = Rule::ContentCounts;
     for (id, workspace) in state.workspaces.iter() {
         let job_count = state.jobs.iter().filter(|(_, job)| job.workspace == id).count() as u64;
-        auditor.require_eq(
+        checker.require_eq(
             rule,
             || format!("workspace {id}, jobs"),
             &workspace.job_count,
@@ -74,43 +74,44 @@ fn check_content_counts(state: &State, auditor: &mut Auditor) {
             state.volumes.iter().filter(|(_, volume)| volume.workspace == id).count();
         let secret_count = state.secrets.iter().filter(|(key, _)| key.workspace == id).count();
         let object_count = (experiment_count + volume_count + secret_count) as u64;
-        auditor.require_eq(
+        checker.require_eq(
             rule,
-            || format!("workspace {id}, holds"),
+            || format!("workspace {id}, objects"),
             &workspace.object_count,
             &object_count,
         );
     }
     for (id, queue) in state.queues.iter() {
         let job_count = state.jobs.iter().filter(|(_, job)| job.queue == id).count() as u64;
-        auditor.require_eq(rule, || format!("queue {id}, jobs"), &queue.job_count, &job_count);
+        checker.require_eq(rule, || format!("queue {id}, jobs"), &queue.job_count, &job_count);
     }
     for (id, experiment) in state.experiments.iter() {
         let job_count =
             state.jobs.iter().filter(|(_, job)| job.experiment == Some(id)).count() as u64;
-        auditor.require_eq(
+        checker.require_eq(
             rule,
             || format!("experiment {id}, jobs"),
             &experiment.job_count,
             &job_count,
         );
-        auditor.require(rule, job_count > 0, || format!("experiment {id} is empty, but here"));
+        checker.require(rule, job_count > 0, || format!("experiment {id} has no jobs"));
     }
 }
 
-/// The cluster has an admin, and each user has at most one role in each existing workspace.
-fn check_users(state: &State, auditor: &mut Auditor) {
+/// The cluster has an admin. Each user has at most one role per workspace, and those workspaces
+/// exist.
+fn check_users(state: &State, checker: &mut Auditor) {
     let mut admins = state.principals.iter().filter(|(_, user)| user.has_role(Role::Admin, None));
     let has_admin = admins.next().is_some();
-    auditor.require(Rule::Admin, state.cluster.is_none() || has_admin, || "none is left".into());
+    checker.require(Rule::Admin, state.cluster.is_none() || has_admin, || "no admin exists".into());
     for (id, user) in state.principals.iter() {
         let role_workspaces: BTreeSet<_> =
             user.grants.iter().map(|grant| grant.workspace).collect();
-        auditor.require(Rule::References, role_workspaces.len() == user.grants.len(), || {
-            format!("user {id} has two roles in one place")
+        checker.require(Rule::References, role_workspaces.len() == user.grants.len(), || {
+            format!("user {id} has two roles in one workspace")
         });
         for workspace in role_workspaces.into_iter().flatten() {
-            require_workspace(state, workspace, || format!("a role of user {id}"), auditor);
+            require_workspace(state, workspace, || format!("a role of user {id}"), checker);
         }
     }
 }
@@ -119,38 +120,40 @@ fn require_workspace(
     state: &State,
     id: WorkspaceId,
     describe: impl FnOnce() -> String,
-    auditor: &mut Auditor,
+    checker: &mut Auditor,
 ) {
     let exists = state.workspaces.get(id).is_some();
-    auditor.require(Rule::References, exists, || format!("{}: workspace {id} is gone", describe()));
+    checker
+        .require(Rule::References, exists, || format!("{}: workspace {id} is missing", describe()));
 }
 
 /// Every object that a job, queue, quota, token, secret or volume refers to exists.
-fn check_references(state: &State, auditor: &mut Auditor) {
+fn check_references(state: &State, checker: &mut Auditor) {
     let rule = Rule::References;
     for (id, job) in state.jobs.iter() {
-        require_workspace(state, job.workspace, || format!("job {id}"), auditor);
+        require_workspace(state, job.workspace, || format!("job {id}"), checker);
         let has_queue = state.queues.get(job.queue).is_some();
-        auditor.require(rule, has_queue, || format!("job {id}: queue {} is gone", job.queue));
+        checker.require(rule, has_queue, || format!("job {id}: queue {} is missing", job.queue));
         let has_owner = state.principals.get(job.owner).is_some();
-        auditor.require(rule, has_owner, || format!("job {id}: owner {} is gone", job.owner));
+        checker.require(rule, has_owner, || format!("job {id}: owner {} is missing", job.owner));
         let workspace_of = |id| state.experiments.get(id).map(|experiment| experiment.workspace);
-        let in_same_workspace =
+        let is_in_same_workspace =
             job.experiment.is_none_or(|experiment| workspace_of(experiment) == Some(job.workspace));
-        auditor.require(rule, in_same_workspace, || {
+        checker.require(rule, is_in_same_workspace, || {
             format!("job {id}: experiment of another workspace")
         });
-        let mut requests = std::iter::once(&job.compiled.shape).chain(&job.compiled.other_shapes);
+        let mut task_shapes =
+            std::iter::once(&job.compiled.shape).chain(&job.compiled.other_shapes);
         let is_missing = |pool| state.pools.get(pool).is_none();
-        let is_dangling = requests.any(|request| request.pool.is_some_and(is_missing))
+        let is_dangling = task_shapes.any(|task_shape| task_shape.pool.is_some_and(is_missing))
             && !job.state.is_terminal();
-        auditor.require(rule, !is_dangling, || format!("job {id} names a pool that is gone"));
+        checker.require(rule, !is_dangling, || format!("job {id} names a missing pool"));
     }
     for (id, queue) in state.queues.iter() {
         let missing_pool =
             queue.settings.pools.iter().find(|pool| state.pools.get(**pool).is_none());
-        auditor.require(rule, missing_pool.is_none(), || {
-            format!("queue {id} names {missing_pool:?}: gone")
+        checker.require(rule, missing_pool.is_none(), || {
+            format!("queue {id} names the missing pool {missing_pool:?}")
         });
     }
     for (scope, _) in state.quota_table.quotas() {
@@ -159,7 +162,7 @@ fn check_references(state: &State, auditor: &mut Auditor) {
             QuotaScope::Workspace(id) => state.workspaces.get(id).is_some(),
             QuotaScope::Owner(id) => state.principals.get(id).is_some(),
         };
-        auditor.require(rule, exists, || format!("a limit on {scope:?}, which is gone"));
+        checker.require(rule, exists, || format!("a quota names the missing {scope:?}"));
     }
     for (id, token) in state.tokens.iter() {
         let exists = match token.scope {
@@ -170,13 +173,13 @@ fn check_references(state: &State, auditor: &mut Auditor) {
             TokenScope::Renew(node) => state.nodes.get(node).is_some(),
             TokenScope::Member => true,
         };
-        auditor.require(rule, exists, || format!("token {id} is for {:?}: gone", token.scope));
+        checker.require(rule, exists, || format!("token {id} names the missing {:?}", token.scope));
     }
     // Registry credentials belong to no workspace, and sort after all other secrets.
     for (key, _) in state.secrets.range(..SecretName::of_registry("")) {
-        require_workspace(state, key.workspace, || format!("secret {}", key.name), auditor);
+        require_workspace(state, key.workspace, || format!("secret {}", key.name), checker);
     }
     for (id, volume) in state.volumes.iter() {
-        require_workspace(state, volume.workspace, || format!("volume {id}"), auditor);
+        require_workspace(state, volume.workspace, || format!("volume {id}"), checker);
     }
 }

@@ -1,4 +1,4 @@
-//! Audits nodes and pools: allocation lists, resource totals and node sizes.
+//! Checks the invariants of nodes and pools: allocation lists, resource totals and node sizes.
 
 use super::{Auditor, Rule};
 use crate::feature;
@@ -10,70 +10,72 @@ use yard_common::gpu::{GPU_PARTS, GpuGrant};
 use yard_common::id::{AllocationId, NodeId};
 use yard_common::state::NodeState;
 
-pub(super) fn check(state: &State, auditor: &mut Auditor) {
+pub(super) fn check(state: &State, checker: &mut Auditor) {
     for (id, node) in state.nodes.iter() {
-        check_allocations_and_flags(state, id, node, auditor);
-        check_used_resources(state, id, node, auditor);
+        check_allocations_and_flags(state, id, node, checker);
+        check_used_resources(state, id, node, checker);
     }
     for (id, allocation) in state.allocations.iter() {
-        let stray_assignment = allocation
+        let dangling_assignment = allocation
             .assignments
             .iter()
             .find(|assignment| state.nodes.get(assignment.node).is_none());
-        auditor.require(Rule::NodeAccounting, stray_assignment.is_none(), || {
-            format!("allocation {id} has a share on a node that is gone: {stray_assignment:?}")
+        checker.require(Rule::NodeAccounting, dangling_assignment.is_none(), || {
+            format!("allocation {id} names a missing node: {dangling_assignment:?}")
         });
     }
     for (id, _) in state.missing_paths.iter().flat_map(|missing_path| &missing_path.node_statuses) {
-        auditor.require(Rule::NodeAccounting, state.nodes.get(*id).is_some(), || {
-            format!("node {id} is to look for something, and is gone")
+        checker.require(Rule::NodeAccounting, state.nodes.get(*id).is_some(), || {
+            format!("a path check names the missing node {id}")
         });
     }
-    check_pools(state, auditor);
+    check_pools(state, checker);
 }
 
-/// A node lists exactly the allocations that have an assignment on it, no leftover belongs to a
-/// live allocation, and its flags for health and setup follow from its inventory.
-fn check_allocations_and_flags(state: &State, id: NodeId, node: &Node, auditor: &mut Auditor) {
+/// A node lists exactly the allocations that have an assignment on it. Its leftovers, the unreaped
+/// assignments of ended attempts, belong to no existing allocation. Its flags for health and setup
+/// follow from its inventory.
+fn check_allocations_and_flags(state: &State, id: NodeId, node: &Node, checker: &mut Auditor) {
     let allocations_on_node = state.allocations.iter().filter(|(_, allocation)| {
         allocation.assignments.iter().any(|assignment| assignment.node == id)
     });
     let recomputed: BTreeSet<AllocationId> =
         allocations_on_node.map(|(allocation_id, _)| allocation_id).collect();
     let stored: BTreeSet<_> = node.allocations.iter().map(|(id, ())| *id).collect();
-    auditor.require_eq(
+    checker.require_eq(
         Rule::NodeAccounting,
         || format!("node {id}, allocations"),
         &stored,
         &recomputed,
     );
     for (assignment_id, _) in node.leftovers.iter() {
-        let is_live = state.allocations.contains(assignment_id.allocation);
-        auditor.require(Rule::NodeAccounting, !is_live, || {
-            format!("node {id}: allocation {} was left behind, but lives", assignment_id.allocation)
+        let allocation_exists = state.allocations.contains(assignment_id.allocation);
+        checker.require(Rule::NodeAccounting, !allocation_exists, || {
+            format!("node {id}: allocation {} has a leftover, but exists", assignment_id.allocation)
         });
     }
     let is_unhealthy = state.pools[node.pool].is_unhealthy(&node.inventory);
-    auditor.require_eq(
+    checker.require_eq(
         Rule::NodeAccounting,
         || format!("node {id}, unhealthy"),
         &node.is_unhealthy,
         &is_unhealthy,
     );
-    let is_setup_due = state.pools[node.pool].is_setup_due(&node.inventory, node.machine.is_some());
-    auditor.require_eq(
+    let is_setup_incomplete =
+        state.pools[node.pool].is_setup_due(&node.inventory, node.machine.is_some());
+    checker.require_eq(
         Rule::NodeAccounting,
         || format!("node {id}, setup"),
         &node.is_setup_due,
-        &is_setup_due,
+        &is_setup_incomplete,
     );
-    auditor.require(Rule::NodeAccounting, node.state != NodeState::Removed, || {
-        format!("node {id} was removed, but is here")
+    checker.require(Rule::NodeAccounting, node.state != NodeState::Removed, || {
+        format!("node {id} is `Removed`, but has a record")
     });
 }
 
 /// The resources in use on a node are the sum of its assignments, leftovers and spares.
-fn check_used_resources(state: &State, id: NodeId, node: &Node, auditor: &mut Auditor) {
+fn check_used_resources(state: &State, id: NodeId, node: &Node, checker: &mut Auditor) {
     let assignments = state.allocations.iter().flat_map(|(_, allocation)| &allocation.assignments);
     let assignments = assignments
         .filter(|assignment| assignment.node == id)
@@ -85,7 +87,7 @@ fn check_used_resources(state: &State, id: NodeId, node: &Node, auditor: &mut Au
         assignments.chain(leftovers).chain(spares).collect();
     let recomputed_used =
         held_resources.iter().try_fold(Amounts::ZERO, |sum, (amounts, _)| sum.checked_add(amounts));
-    auditor.require_eq(
+    checker.require_eq(
         Rule::NodeAccounting,
         || format!("node {id}, used"),
         &Some(node.used),
@@ -93,38 +95,38 @@ fn check_used_resources(state: &State, id: NodeId, node: &Node, auditor: &mut Au
     );
     let device_count = node.inventory.devices.len();
     let describe = || format!("node {id}, devices");
-    auditor.require_eq(Rule::Devices, describe, &node.used_device_parts.len(), &device_count);
+    checker.require_eq(Rule::Devices, describe, &node.used_device_parts.len(), &device_count);
     let mut parts_by_device = vec![0u32; device_count];
     for (_, gpus) in &held_resources {
         for position in gpus.devices.positions() {
             match parts_by_device.get_mut(position) {
                 Some(sum) => *sum += u32::from(gpus.parts),
-                None => auditor.require(Rule::Devices, false, || {
-                    format!("node {id}: device {position} is held, but there are {device_count}")
+                None => checker.require(Rule::Devices, false, || {
+                    format!("node {id}: device {position} is held, of only {device_count} devices")
                 }),
             }
         }
     }
     let stored: Vec<u32> = node.used_device_parts.iter().map(|parts| u32::from(*parts)).collect();
-    auditor.require_eq(
+    checker.require_eq(
         Rule::Devices,
         || format!("node {id}, parts of devices"),
         &stored,
         &parts_by_device,
     );
     let parts_max = parts_by_device.iter().max().copied().unwrap_or(0);
-    auditor.require(Rule::Devices, parts_max <= u32::from(GPU_PARTS), || {
+    checker.require(Rule::Devices, parts_max <= u32::from(GPU_PARTS), || {
         format!("node {id}: {parts_max} parts of a device are held")
     });
 }
 
 /// Each pool's node count, smallest node and node sizes match its nodes and, if it is managed, its
 /// shapes. Each node's pool exists.
-fn check_pools(state: &State, auditor: &mut Auditor) {
+fn check_pools(state: &State, checker: &mut Auditor) {
     for (id, pool) in state.pools.iter() {
         let nodes: Vec<_> = state.nodes.iter().filter(|(_, node)| node.pool == id).collect();
         let describe = || format!("pool {id}, nodes");
-        auditor.require_eq(Rule::Pools, describe, &(pool.node_count as usize), &nodes.len());
+        checker.require_eq(Rule::Pools, describe, &(pool.node_count as usize), &nodes.len());
         let shapes = state
             .managed_pools
             .get(&id)
@@ -137,7 +139,7 @@ fn check_pools(state: &State, auditor: &mut Auditor) {
         let smallest_node = resources.iter().fold(None, |smallest_node, (amounts, devices)| {
             Some(SmallestNode::including_node(smallest_node, amounts, devices.len() as u32))
         });
-        auditor.require_eq(
+        checker.require_eq(
             Rule::Pools,
             || format!("pool {id}, smallest node"),
             &pool.smallest_node,
@@ -148,7 +150,7 @@ fn check_pools(state: &State, auditor: &mut Auditor) {
             NodeSize::add_node(&mut node_sizes, amounts, devices);
         }
         let node_sizes = (state.feature_level >= feature::NODE_FAULTS).then_some(node_sizes);
-        auditor.require_eq(
+        checker.require_eq(
             Rule::Pools,
             || format!("pool {id}, sizes"),
             &pool.node_sizes,
@@ -157,6 +159,6 @@ fn check_pools(state: &State, auditor: &mut Auditor) {
     }
     for (id, node) in state.nodes.iter() {
         let exists = state.pools.get(node.pool).is_some();
-        auditor.require(Rule::Pools, exists, || format!("the pool of node {id} is gone"));
+        checker.require(Rule::Pools, exists, || format!("the pool of node {id} is missing"));
     }
 }

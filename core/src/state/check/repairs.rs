@@ -1,4 +1,5 @@
-//! Audits repairs and spares: each belongs to a task or an allocation, and each repair expires.
+//! Checks the invariants of repairs and spares: each repair belongs to a task and expires, and each
+//! spare belongs to an allocation.
 
 use super::{Auditor, Rule};
 use crate::limits::REPAIRS_MAX;
@@ -7,36 +8,36 @@ use std::collections::BTreeSet;
 use yard_common::id::AllocationId;
 use yard_common::state::NodeState;
 
-pub(super) fn check(state: &State, auditor: &mut Auditor) {
-    check_repairs(state, auditor);
-    check_spares(state, auditor);
+pub(super) fn check(state: &State, checker: &mut Auditor) {
+    check_repairs(state, checker);
+    check_spares(state, checker);
 }
 
 /// Each repair belongs to a waiting task, has a valid target size, and has an expiry timer.
-fn check_repairs(state: &State, auditor: &mut Auditor) {
+fn check_repairs(state: &State, checker: &mut Auditor) {
     let rule = Rule::SchedulingRecords;
-    auditor.require(rule, state.repairs.len() <= REPAIRS_MAX, || "too many repairs".into());
+    checker.require(rule, state.repairs.len() <= REPAIRS_MAX, || "too many repairs".into());
     for (task, repair) in state.repairs.iter() {
         let job = state.jobs.get(task.job);
         let phase = job.and_then(|job| job.tasks.get(task.index)).map(|status| status.phase);
         let is_waiting = matches!(phase, Some(TaskPhase::Queued | TaskPhase::Backoff(_)));
-        auditor.require(rule, is_waiting, || format!("task {task} is repaired, and is {phase:?}"));
+        checker.require(rule, is_waiting, || format!("task {task} has a repair, but is {phase:?}"));
         let valid_sizes = job
             .map(|job| job.compiled.running_node_range(job.compiled.sizing().group_index.into()));
-        auditor.require(
+        checker.require(
             rule,
             valid_sizes.is_none_or(|valid_sizes| valid_sizes.contains(&repair.target_size)),
-            || format!("task {task} is to run on {} nodes", repair.target_size),
+            || format!("task {task} has the invalid target size {}", repair.target_size),
         );
         let has_timer = state.timers.contains(repair.expires_at_ms(), Timer::Repair(*task));
-        auditor
-            .require(Rule::Timers, has_timer, || format!("task {task} keeps its nodes for ever"));
+        checker
+            .require(Rule::Timers, has_timer, || format!("the repair of task {task} has no timer"));
     }
 }
 
-/// Each allocation has at most its number of spares, on available nodes outside its gang. The index
-/// of expandable allocations and the nodes' lists of spares match the allocations.
-fn check_spares(state: &State, auditor: &mut Auditor) {
+/// Each allocation has at most as many spares as its job requests, on available nodes outside its
+/// gang. The index of expandable allocations and the nodes' lists of spares match the allocations.
+fn check_spares(state: &State, checker: &mut Auditor) {
     let mut recomputed_expandable = BTreeSet::new();
     let mut recomputed_spares = Vec::new();
     for (id, allocation) in state.allocations.iter() {
@@ -51,21 +52,21 @@ fn check_spares(state: &State, auditor: &mut Auditor) {
         let is_disjoint = spares
             .iter()
             .all(|spare| allocation.assignment_index(spare.node, sizing.group_index).is_none());
-        auditor.require(Rule::Gang, is_within_limit && is_disjoint, || {
+        checker.require(Rule::Gang, is_within_limit && is_disjoint, || {
             format!("allocation {id} has the spares {spares:?}")
         });
         for spare in spares {
             let is_available =
                 state.nodes.get(spare.node).is_some_and(|node| node.state != NodeState::Lost);
-            auditor.require(Rule::NodeAccounting, is_available, || {
-                format!("spare {} of allocation {id} is gone", spare.node)
+            checker.require(Rule::NodeAccounting, is_available, || {
+                format!("spare {} of allocation {id} is missing or lost", spare.node)
             });
             recomputed_spares.push((spare.node, id));
         }
     }
     let stored_expandable: BTreeSet<AllocationId> =
         state.expandable_allocations.iter().map(|(id, ())| *id).collect();
-    auditor.require_eq(
+    checker.require_eq(
         Rule::Gang,
         || "allocations that may get more nodes".into(),
         &stored_expandable,
@@ -78,7 +79,7 @@ fn check_spares(state: &State, auditor: &mut Auditor) {
     let mut stored_spares: Vec<_> = stored_spares.collect();
     stored_spares.sort_unstable();
     recomputed_spares.sort_unstable();
-    auditor.require_eq(
+    checker.require_eq(
         Rule::NodeAccounting,
         || "spares".into(),
         &stored_spares,

@@ -1,5 +1,5 @@
-//! Audits sharing: fair-share accounts match the running attempts, and holds and reservations refer
-//! to existing objects.
+//! Checks the invariants of the scheduling policies: fair-share accounts match the running
+//! attempts, and preemptions and reservations refer to existing objects.
 
 use super::{Auditor, Rule};
 use crate::feature;
@@ -7,7 +7,7 @@ use crate::sharing::fair_share_cost;
 use crate::state::State;
 use std::collections::BTreeMap;
 
-pub(super) fn check(state: &State, auditor: &mut Auditor) {
+pub(super) fn check(state: &State, checker: &mut Auditor) {
     let rule = Rule::SchedulingRecords;
     let sharing = &state.sharing;
     let mut recomputed = BTreeMap::new();
@@ -22,17 +22,18 @@ pub(super) fn check(state: &State, auditor: &mut Auditor) {
         .retain(|_, running_cost| *running_cost > 0 && state.feature_level >= feature::SHARING);
     let stored = sharing.accounts.iter().map(|(key, account)| (*key, account.running_cost));
     let stored: BTreeMap<_, _> = stored.filter(|(_, running_cost)| *running_cost > 0).collect();
-    auditor.require_eq(rule, || "fair-share accounts".into(), &stored, &recomputed);
+    checker.require_eq(rule, || "fair-share accounts".into(), &stored, &recomputed);
     for ((job, _), _) in sharing.preemptions.iter() {
         let has_queued_task =
             state.jobs.get(*job).is_some_and(|job| job.tasks.queued().next().is_some());
-        auditor
-            .require(rule, has_queued_task, || format!("job {job} has a hold, but no queued task"));
+        checker.require(rule, has_queued_task, || {
+            format!("job {job} is preempting, but has no queued task")
+        });
     }
     for (name, reservation) in sharing.reservations.iter() {
         let is_valid = state.workspaces.get(reservation.window.workspace).is_some()
             && reservation.nodes.is_sorted_by(|earlier, later| earlier < later)
             && reservation.nodes.iter().all(|node| state.nodes.get(*node).is_some());
-        auditor.require(rule, is_valid, || format!("reservation {name} is {reservation:?}"));
+        checker.require(rule, is_valid, || format!("reservation {name} is {reservation:?}"));
     }
 }

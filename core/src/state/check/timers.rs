@@ -1,4 +1,4 @@
-//! Audits timers: every deadline has one. A superfluous timer is harmless.
+//! Checks that every deadline has a timer. A superfluous timer is harmless.
 
 use super::{Auditor, Rule};
 use crate::limits::CHAIN_DURATION_MS;
@@ -6,15 +6,15 @@ use crate::state::{Allocation, Assignment, Job, State, TaskPhase, Timer};
 use yard_common::id::{AllocationId, JobId, NodeId, TaskIndex, TaskRange};
 use yard_common::state::{AssignmentState, AttemptState, NodeState};
 
-pub(super) fn check(state: &State, auditor: &mut Auditor) {
+pub(super) fn check(state: &State, checker: &mut Auditor) {
     for (id, job) in state.jobs.iter() {
         if job.blockers.earliest_start_at_ms > 0 {
-            require_timer(state, job.blockers.earliest_start_at_ms, Timer::NotBefore(id), auditor);
+            require_timer(state, job.blockers.earliest_start_at_ms, Timer::NotBefore(id), checker);
         }
         for (task_range, status) in job.tasks.iter() {
             if let TaskPhase::Backoff(until_ms) = status.phase {
                 let has_timer = has_backoff_timer(state, id, job, task_range, until_ms);
-                auditor.require(Rule::Timers, has_timer, || {
+                checker.require(Rule::Timers, has_timer, || {
                     format!("tasks {task_range} of job {id} wait until {until_ms} without a timer")
                 });
             }
@@ -22,64 +22,65 @@ pub(super) fn check(state: &State, auditor: &mut Auditor) {
     }
     for (id, allocation) in state.allocations.iter() {
         if let Some(at_ms) = allocation.deadline_at_ms {
-            require_timer(state, at_ms, Timer::Deadline(id), auditor);
+            require_timer(state, at_ms, Timer::Deadline(id), checker);
         }
         if let Some(since_ms) =
             allocation.chain_front_since_ms.filter(|_| allocation.has_waiting_tasks())
         {
-            require_timer(state, since_ms + CHAIN_DURATION_MS, Timer::SlowChainTask(id), auditor);
+            require_timer(state, since_ms + CHAIN_DURATION_MS, Timer::SlowChainTask(id), checker);
         }
-        check_stall(state, id, allocation, auditor);
-        check_stop(state, id, allocation, auditor);
+        check_stall(state, id, allocation, checker);
+        check_stop(state, id, allocation, checker);
         let is_preparing = allocation.state == AttemptState::Preparing;
-        auditor.require(Rule::Timers, !is_preparing || allocation.deadline_at_ms.is_some(), || {
-            format!("allocation {id} may prepare for ever")
+        checker.require(Rule::Timers, !is_preparing || allocation.deadline_at_ms.is_some(), || {
+            format!("allocation {id} is preparing without a deadline")
         });
     }
     for (id, token) in state.tokens.iter() {
-        require_timer(state, token.expires_at_ms, Timer::Token(*id), auditor);
+        require_timer(state, token.expires_at_ms, Timer::Token(*id), checker);
     }
     if let Some(at_ms) = state.spending.next_review_at_ms {
-        require_timer(state, at_ms, Timer::Spending, auditor);
+        require_timer(state, at_ms, Timer::Spending, checker);
     }
     for (id, _) in state.nodes.iter() {
-        check_node(state, id, auditor);
+        check_node(state, id, checker);
     }
 }
 
 /// An allocation has a stall deadline exactly if it is stalled and its job has a stall timeout.
-fn check_stall(state: &State, id: AllocationId, allocation: &Allocation, auditor: &mut Auditor) {
+fn check_stall(state: &State, id: AllocationId, allocation: &Allocation, checker: &mut Auditor) {
     let stall_timeout_ms =
         state.jobs.get(allocation.job).and_then(|job| job.compiled.stall_timeout_ms);
     let needs_deadline = allocation.stalled_since_ms().is_some() && stall_timeout_ms.is_some();
-    auditor.require(Rule::Timers, needs_deadline == allocation.stall_stop_at_ms.is_some(), || {
+    checker.require(Rule::Timers, needs_deadline == allocation.stall_stop_at_ms.is_some(), || {
         let since_ms = allocation.stalled_since_ms();
         let at_ms = allocation.stall_stop_at_ms;
-        format!("allocation {id} is silent since {since_ms:?}, and ends at {at_ms:?}")
+        format!("allocation {id} is stalled since {since_ms:?}, and stops at {at_ms:?}")
     });
     if let Some(at_ms) = allocation.stall_stop_at_ms {
-        require_timer(state, at_ms, Timer::Stall(id), auditor);
+        require_timer(state, at_ms, Timer::Stall(id), checker);
     }
     let is_consistent = |assignment: &Assignment| {
         assignment.stalled_since_ms.is_none()
             || assignment.state == AssignmentState::Running
                 && allocation.state != AttemptState::Stopping
     };
-    auditor.require(Rule::Timers, allocation.assignments.iter().all(is_consistent), || {
-        format!("allocation {id} is silent, and does not run")
+    checker.require(Rule::Timers, allocation.assignments.iter().all(is_consistent), || {
+        format!("allocation {id} is stalled, but not running")
     });
 }
 
-/// A stop that waits for a checkpoint has a timer, and its deadlines are in order.
-fn check_stop(state: &State, id: AllocationId, allocation: &Allocation, auditor: &mut Auditor) {
+/// A stop that waits for a checkpoint has a timer. The wait expires no later than its latest
+/// expiry, and that is no later than the kill.
+fn check_stop(state: &State, id: AllocationId, allocation: &Allocation, checker: &mut Auditor) {
     let Some(stop_times) = allocation.stop_times() else { return };
-    let is_in_order = stop_times.checkpoint_wait.is_none_or(|wait| {
+    let are_deadlines_ascending = stop_times.checkpoint_wait.is_none_or(|wait| {
         wait.expires_at_ms <= wait.latest_expiry_at_ms
             && stop_times.kill_at_ms.is_none_or(|kill_at_ms| wait.latest_expiry_at_ms <= kill_at_ms)
     });
-    auditor.require(
+    checker.require(
         Rule::Timers,
-        is_in_order && allocation.state == AttemptState::Stopping,
+        are_deadlines_ascending && allocation.state == AttemptState::Stopping,
         || format!("allocation {id} is {} with {stop_times:?}", allocation.state),
     );
     if let Some(wait) = stop_times.checkpoint_wait {
@@ -87,7 +88,7 @@ fn check_stop(state: &State, id: AllocationId, allocation: &Allocation, auditor:
             .assignments
             .iter()
             .all(|assignment| assignment.state != AssignmentState::Gone);
-        auditor.require(
+        checker.require(
             Rule::Timers,
             has_all_nodes && allocation.cancelled_tasks.is_empty(),
             || {
@@ -96,18 +97,18 @@ fn check_stop(state: &State, id: AllocationId, allocation: &Allocation, auditor:
                 )
             },
         );
-        require_timer(state, wait.expires_at_ms, Timer::Checkpoint(id), auditor);
+        require_timer(state, wait.expires_at_ms, Timer::Checkpoint(id), checker);
     }
 }
 
-fn require_timer(state: &State, at_ms: u64, timer: Timer, auditor: &mut Auditor) {
+fn require_timer(state: &State, at_ms: u64, timer: Timer, checker: &mut Auditor) {
     let is_set = state.timers.contains(at_ms, timer);
-    auditor.require(Rule::Timers, is_set, || format!("{timer:?} is not set for {at_ms}"));
+    checker.require(Rule::Timers, is_set, || format!("{timer:?} is not set for {at_ms}"));
 }
 
-/// Whether a timer ends the backoff of `task_range`. That timer must be set for `until_ms`, and
-/// name a first task at or before the range. The backoff of all tasks from that one to the end of
-/// the range must expire by `until_ms`.
+/// Whether some timer ends the backoff of `task_range`. A backoff timer names a first task, and
+/// queues the consecutive tasks from there whose backoff has expired. So it must be set for
+/// `until_ms`, start at or before the range, and reach the end of the range.
 fn has_backoff_timer(
     state: &State,
     id: JobId,
@@ -148,15 +149,15 @@ fn has_backoff_timer(
     })
 }
 
-/// A node's maintenance window, drain, notice and cordon have their timers. So does the wait of
-/// `tolerant` jobs for a lost node.
-fn check_node(state: &State, id: NodeId, auditor: &mut Auditor) {
+/// A node's maintenance window, drain, notice and cordon have their timers. If the node is lost, so
+/// does the deadline until which `tolerant` jobs wait for it.
+fn check_node(state: &State, id: NodeId, checker: &mut Auditor) {
     let node = &state.nodes[id];
     if node.maintenance_until_ms > 0 {
-        require_timer(state, node.maintenance_until_ms, Timer::Maintenance(id), auditor);
+        require_timer(state, node.maintenance_until_ms, Timer::Maintenance(id), checker);
     }
-    auditor.require(Rule::Timers, !node.is_agent_back || node.maintenance_until_ms > 0, || {
-        format!("node {id} is back, and was never away")
+    checker.require(Rule::Timers, !node.is_agent_back || node.maintenance_until_ms > 0, || {
+        format!("node {id} has returned without a maintenance window")
     });
     if let Some(drain) = &node.drain {
         let is_in_future = |at_ms: &u64| *at_ms > state.now_ms();
@@ -165,23 +166,23 @@ fn check_node(state: &State, id: NodeId, auditor: &mut Auditor) {
             .flatten()
             .filter(is_in_future)
         {
-            require_timer(state, at_ms, Timer::Drain(id), auditor);
+            require_timer(state, at_ms, Timer::Drain(id), checker);
         }
     }
     let notice_times_ms = node.notice.iter().flat_map(|notice| notice.timer_times_ms());
     for at_ms in notice_times_ms.filter(|at_ms| *at_ms > state.now_ms()) {
-        require_timer(state, at_ms, Timer::Notice(id), auditor);
+        require_timer(state, at_ms, Timer::Notice(id), checker);
     }
     if let Some(cordon) =
         node.cordon_details.as_ref().filter(|cordon| cordon.check_at_ms > state.now_ms())
     {
-        require_timer(state, cordon.check_at_ms, Timer::HealthCheck(id), auditor);
+        require_timer(state, cordon.check_at_ms, Timer::HealthCheck(id), checker);
     }
     let assignments = state.allocations.iter().flat_map(|(_, allocation)| &allocation.assignments);
     let mut unfinished_assignments =
         assignments.filter(|assignment| assignment.node == id && !assignment.is_over());
     if node.state == NodeState::Lost && unfinished_assignments.next().is_some() {
         let is_set = state.timers.iter().any(|(_, timer)| timer == Timer::Tolerance(id));
-        auditor.require(Rule::Timers, is_set, || format!("lost node {id} is waited for for ever"));
+        checker.require(Rule::Timers, is_set, || format!("lost node {id} has no tolerance timer"));
     }
 }
