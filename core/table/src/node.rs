@@ -9,7 +9,7 @@ use std::sync::Arc;
 /// each level. The number is small in tests, which need deep trees.
 pub(crate) const FANOUT: usize = if cfg!(test) { 4 } else { 64 };
 
-/// A leaf up to this capacity is not shrunk when entries are removed.
+/// A leaf with at most this capacity keeps its allocation when entries are removed.
 const SMALL_LEAF_CAPACITY: usize = 8;
 
 /// A subtree with a copy of its first key.
@@ -23,9 +23,9 @@ pub(crate) enum Node<K, V> {
 
 /// The result of an insertion into a node.
 pub(crate) enum InsertOutcome<K, V> {
-    /// The key existed. Holds its old value.
+    /// The key existed. The field is its old value.
     Replaced(V),
-    /// The key is new. Holds the node's new right sibling, if the node was split.
+    /// The key is new. The field is the node's new right sibling, if the node was split.
     Added(Option<Node<K, V>>),
 }
 
@@ -164,7 +164,7 @@ impl<K: Ord + Clone, V: Clone> Node<K, V> {
 
 /// The index of a key in a leaf, or else the index at which it would be inserted.
 pub(crate) fn search_leaf<K: Ord, V>(entries: &[(K, V)], key: &K) -> Result<usize, usize> {
-    entries.binary_search_by(|(probe, _)| probe.cmp(key))
+    entries.binary_search_by(|(entry_key, _)| entry_key.cmp(key))
 }
 
 /// The index of the last child whose first key satisfies `is_before`, or else 0.
@@ -188,7 +188,8 @@ fn insert_or_split<T>(items: &mut Vec<T>, index: usize, item: T) -> Option<Vec<T
         items.insert(index, item);
         return None;
     }
-    // With ascending keys, a split in the middle would leave every node half empty.
+    // An appended item starts a new node. With ascending keys, a split in the middle would leave
+    // every node half empty.
     let split_index = if index == FANOUT { FANOUT } else { FANOUT / 2 };
     let mut upper_items = items.split_off(split_index);
     let (target_items, index) =

@@ -1,6 +1,6 @@
 //! A sorted map: a B+ tree whose nodes are shared with its clones.
 //!
-//! A change copies at most one node on each level, and only those that a clone shares.
+//! A change copies at most one node on each level, and only if a clone shares that node.
 
 use crate::node::{InsertOutcome, Node, search_leaf};
 use minicbor::decode::{Decoder, Error as DecodeError};
@@ -72,7 +72,8 @@ impl<K: Ord + Clone, V: Clone> OrderedMap<K, V> {
         self.get(key).is_some()
     }
 
-    /// The value of a key, mutably. Copies the nodes on its path that a clone shares.
+    /// The value of a key, mutably. First copies the nodes on the key's path that are shared with a
+    /// clone.
     #[must_use]
     pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         // Return early for a missing key, so that no node is copied.
@@ -116,6 +117,7 @@ impl<K: Ord + Clone, V: Clone> OrderedMap<K, V> {
     /// The first entry.
     #[must_use]
     pub fn first(&self) -> Option<(&K, &V)> {
+        // No key is "before", which selects the first leaf.
         let (first_leaf, _) = self.find_leaf(&|_| false);
         first_leaf.first().map(entry_refs)
     }
@@ -123,6 +125,7 @@ impl<K: Ord + Clone, V: Clone> OrderedMap<K, V> {
     /// The last entry.
     #[must_use]
     pub fn last(&self) -> Option<(&K, &V)> {
+        // Every key is "before", which selects the last leaf.
         let (last_leaf, _) = self.find_leaf(&|_| true);
         last_leaf.last().map(entry_refs)
     }
@@ -213,8 +216,8 @@ impl<'a, K: Ord + Clone, V: Clone> Iterator for RangeIter<'a, K, V> {
     }
 }
 
-/// Lookup by id. Panics if there is no such entry: the caller took the id from another table, which
-/// must agree with this one.
+/// Lookup by id. Panics if there is no such entry, because the caller took the id from another
+/// table that must agree with this one.
 impl<K: DenseId, V: Clone> Index<K> for OrderedMap<K, V> {
     type Output = V;
 
@@ -316,12 +319,15 @@ mod tests {
             } else {
                 assert_eq!(map.remove(&key), oracle.remove(&key));
             }
-            let key = (random_state >> 20) % 300;
-            assert_eq!(map.get_mut(&key), oracle.get_mut(&key));
-            assert_eq!(map.floor(&key), oracle.range(..=key).next_back());
-            assert_eq!(map.lower_bound_by(|probe| *probe < key), oracle.range(key..).next());
+            let lookup_key = (random_state >> 20) % 300;
+            assert_eq!(map.get_mut(&lookup_key), oracle.get_mut(&lookup_key));
+            assert_eq!(map.floor(&lookup_key), oracle.range(..=lookup_key).next_back());
+            assert_eq!(
+                map.lower_bound_by(|stored_key| *stored_key < lookup_key),
+                oracle.range(lookup_key..).next()
+            );
             assert_eq!((map.len(), map.last()), (oracle.len(), oracle.last_key_value()));
-            let range = (Bound::Excluded(key), Bound::Included(key + 20));
+            let range = (Bound::Excluded(lookup_key), Bound::Included(lookup_key + 20));
             assert!(map.range(range).eq(oracle.range(range)));
             let (height, _) = map.root.as_deref().map(assert_invariant).unwrap_or_default();
             heights.push(height);

@@ -1,8 +1,8 @@
 //! Records indexed by dense id, in reference-counted pages.
 //!
-//! There are three levels: a root of branches, branches of leaves, and leaves of records. A change
-//! copies at most one leaf, one branch and the root's list of branches, and only those of them that
-//! a clone shares.
+//! There are three levels: a root of branches, branches of leaves, and leaves of records. A *page*
+//! is a branch or a leaf. A change copies at most one leaf, one branch and the root's list of
+//! branches, and each only if it is shared with a clone.
 //!
 //! A restore from a backup skips millions of ids. Such a gap is stored as a *hole*: a range of
 //! branch numbers that takes no space in the root.
@@ -119,7 +119,7 @@ impl<K: DenseId, T: Clone> Table<K, T> {
         self.next_index = self.next_index.max(id.index());
     }
 
-    /// The record with this id, mutably. Copies the pages that a clone shares.
+    /// The record with this id, mutably. First copies its pages if they are shared with a clone.
     #[must_use]
     pub fn get_mut(&mut self, id: K) -> Option<&mut T> {
         let (branch_number, leaf_index, slot_index) = locate(id.index());
@@ -149,7 +149,7 @@ impl<K: DenseId, T: Clone> Table<K, T> {
     fn append_at(&mut self, index: usize, record: T) {
         assert!(
             index >= self.next_index,
-            "record {index} placed before the next, {}",
+            "record index {index} is below next_index {}",
             self.next_index
         );
         let (branch_number, leaf_index, slot_index) = locate(index);
@@ -159,7 +159,8 @@ impl<K: DenseId, T: Clone> Table<K, T> {
             let hole = Hole { first_branch: gap_start, len: branch_number - gap_start };
             self.holes = self.holes.iter().copied().chain([hole]).collect();
         }
-        let position = self.root_position(branch_number).expect("holes end before what is placed");
+        let position =
+            self.root_position(branch_number).expect("the new record's branch is after all holes");
         let root = Arc::make_mut(&mut self.root);
         if root.len() <= position {
             root.resize(position + 1, None);
@@ -316,7 +317,7 @@ impl<K: DenseId, T: Clone> std::ops::Index<K> for Table<K, T> {
     /// The record with this id.
     ///
     /// # Panics
-    /// If there is none: the caller took the id from another table that must agree with this one.
+    /// If there is none. The caller took the id from another table, which must agree with this one.
     fn index(&self, id: K) -> &T {
         self.get(id).unwrap_or_else(|| panic!("no record {id}: tables disagree"))
     }
@@ -346,19 +347,17 @@ impl<C, K: DenseId, T: Clone + Encode<C>> Encode<C> for Table<K, T> {
 
 impl<'b, C, K: DenseId, T: Clone + Decode<'b, C>> Decode<'b, C> for Table<K, T> {
     fn decode(decoder: &mut Decoder<'b>, ctx: &mut C) -> Result<Self, DecodeError> {
-        let decode_error = DecodeError::message;
+        let new_error = DecodeError::message;
         let mut table = Table::default();
         if decoder.array()? != Some(2) {
-            return Err(decode_error("a table is an array of two"));
+            return Err(new_error("a table is an array of two"));
         }
         let next_index = decoder.u64()? as usize;
-        let item_count = decoder.array()?.ok_or_else(|| decode_error("a table has a length"))?;
+        let item_count = decoder.array()?.ok_or_else(|| new_error("a table has a length"))?;
         for _ in 0..item_count / 2 {
             let index = decoder.u64()? as usize;
             if index < table.next_index || index >= next_index {
-                return Err(decode_error(
-                    "record ids of a table must rise and stay below the next",
-                ));
+                return Err(new_error("record ids of a table must rise and stay below the next"));
             }
             table.append_at(index, T::decode(decoder, ctx)?);
         }

@@ -65,7 +65,8 @@ impl<S: Clone + Eq> RunLengthMap<S> {
     pub fn within(&self, range: TaskRange) -> impl Iterator<Item = (TaskRange, &S)> {
         let start = range.first.max(self.range.first);
         let end = range.end().min(self.range.end());
-        // Exactly one of the two is `Some`. Chaining their runs gives one iterator type for both.
+        // Exactly one of `uniform_status` and `map` is `Some`. Chaining their runs gives one
+        // iterator type for both representations.
         let (uniform_status, map) = match &self.representation {
             Representation::Uniform(status) => (Some(status), None),
             Representation::Split(map) => (None, Some(map)),
@@ -114,7 +115,9 @@ impl<S: Clone + Eq> RunLengthMap<S> {
                 self.representation = Representation::Split(map);
                 match &mut self.representation {
                     Representation::Split(map) => map,
-                    Representation::Uniform(_) => unreachable!("just made a map"),
+                    Representation::Uniform(_) => {
+                        unreachable!("the representation was just set to `Split`")
+                    }
                 }
             }
             Representation::Split(map) => map,

@@ -1,4 +1,4 @@
-//! A value behind a reference count, copied when it is changed while shared.
+//! A reference-counted value that is copied on write.
 
 use minicbor::decode::{Decoder, Error as DecodeError};
 use minicbor::encode::{Encoder, Error as EncodeError, Write};
@@ -6,7 +6,8 @@ use minicbor::{Decode, Encode};
 use std::ops::Deref;
 use std::sync::Arc;
 
-/// A copy-on-write value. Clones of a record share it, and so can different records.
+/// A copy-on-write value. A record shares the value with its clones, and may share it with other
+/// records.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Shared<T>(Arc<T>);
 
