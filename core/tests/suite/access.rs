@@ -13,6 +13,7 @@ use yard_core::state::{SecretName, State};
 
 const SECRET_SHA256: [u8; 32] = [3; 32];
 
+/// The grants of a user who has `role` in the whole cluster.
 fn cluster_wide(role: Role) -> Vec<Grant> {
     vec![Grant { workspace: None, role }]
 }
@@ -29,6 +30,7 @@ fn apply_as_admin(cluster: &mut TestCluster, command: AccessCommand) -> Reply {
     cluster.apply_ok(cluster.admin_actor(), Command::Access(command))
 }
 
+/// Applies a command as the admin, and returns the code of its expected rejection.
 #[track_caller]
 fn rejection_code(cluster: &mut TestCluster, command: AccessCommand) -> ErrorCode {
     cluster.apply_refused(cluster.admin_actor(), Command::Access(command)).code()
@@ -72,8 +74,8 @@ fn a_cluster_is_initialized_once_and_with_valid_names() {
             unix_login,
         })
     };
-    let already_initialized = cluster.apply_refused(Actor::Leader, initialize("eve", "eve"));
-    assert_eq!(already_initialized.code(), ErrorCode::WrongState);
+    let second_init_rejection = cluster.apply_refused(Actor::Leader, initialize("eve", "eve"));
+    assert_eq!(second_init_rejection.code(), ErrorCode::WrongState);
     cluster.state = State::default();
     cluster.apply_ok(Actor::Leader, Command::Cluster(ClusterCommand::LeaderStarted));
     for (admin_name, unix_login) in [("Eve", "eve"), ("", "eve"), ("eve", "root"), ("eve", "0")] {
@@ -81,10 +83,10 @@ fn a_cluster_is_initialized_once_and_with_valid_names() {
         assert_eq!(rejection.code(), ErrorCode::InvalidArgument, "{admin_name} {unix_login}");
         assert!(cluster.state.cluster.is_none() && cluster.state.principals.is_empty());
     }
-    let not_initialized =
+    let uninitialized_rejection =
         cluster.apply_refused(Actor::Leader, Command::Cluster(ClusterCommand::Tick));
     assert_eq!(
-        not_initialized.to_string(),
+        uninitialized_rejection.to_string(),
         "the cluster is not initialized yet; try again in a moment"
     );
     cluster.apply_ok(Actor::Leader, initialize("eve", "eve"));
@@ -133,9 +135,9 @@ fn feature_levels_rise_one_by_one() {
     let mut cluster = TestCluster::at_level(feature::INITIAL);
     let raise_level =
         |level| Command::Cluster(ClusterCommand::RaiseFeatureLevel(feature_level_raise(level)));
-    let level_skipped = cluster.apply_refused(Actor::Leader, raise_level(2));
+    let skip_rejection = cluster.apply_refused(Actor::Leader, raise_level(2));
     assert!(
-        level_skipped.to_string().contains("needs feature level 1, but the cluster is at level 0")
+        skip_rejection.to_string().contains("needs feature level 1, but the cluster is at level 0")
     );
     cluster.apply_ok(Actor::Leader, raise_level(1));
     let without_version = FeatureLevelRaise { version: String::new(), ..feature_level_raise(2) };
@@ -146,8 +148,8 @@ fn feature_levels_rise_one_by_one() {
     );
     cluster.apply_ok(Actor::Leader, raise_level(2));
     for level in [2, 1, 0] {
-        let not_higher = cluster.apply_refused(Actor::Leader, raise_level(level));
-        assert_eq!(not_higher.code(), ErrorCode::WrongState, "{level}");
+        let rejection = cluster.apply_refused(Actor::Leader, raise_level(level));
+        assert_eq!(rejection.code(), ErrorCode::WrongState, "{level}");
     }
 }
 
@@ -278,41 +280,44 @@ fn domain_accounts_are_accepted_and_the_initial_level_keeps_its_rejection_keys()
         unix_login: Some(unix_login.into()),
         grants: Vec::new(),
     };
-    let mut latest_cluster = TestCluster::new();
-    let mut initial_cluster = TestCluster::at_level(feature::INITIAL);
+    let mut latest_level_cluster = TestCluster::new();
+    let mut initial_level_cluster = TestCluster::at_level(feature::INITIAL);
     for (index, unix_login) in valid_user_names.iter().chain(&valid_only_as_logins).enumerate() {
         let name = format!("user-{index}");
-        apply_as_admin(&mut latest_cluster, add_user(&name, unix_login));
-        let rejection = initial_cluster.apply_refused(
-            initial_cluster.admin_actor(),
+        apply_as_admin(&mut latest_level_cluster, add_user(&name, unix_login));
+        let rejection = initial_level_cluster.apply_refused(
+            initial_level_cluster.admin_actor(),
             Command::Access(add_user(&name, unix_login)),
         );
-        let key = "not a legal login: 1 to 32 of a-z, 0-9, _ and -, the first of them a-z or _";
+        let rejection_key =
+            "not a legal login: 1 to 32 of a-z, 0-9, _ and -, the first of them a-z or _";
         assert_eq!(
             rejection,
-            Rejection::invalid("unix", Detail::from_key(key)),
+            Rejection::invalid("unix", Detail::from_key(rejection_key)),
             "coordinators hash the key, so it must not change"
         );
     }
     for name in valid_user_names {
-        apply_as_admin(&mut latest_cluster, add_user(name, "ann"));
-        let rejection = initial_cluster
-            .apply_refused(initial_cluster.admin_actor(), Command::Access(add_user(name, "ann")));
-        let key = "not a legal name: 1 to 63 of a-z, 0-9 and -, the first of them no -";
-        assert_eq!(rejection, Rejection::invalid("name", Detail::from_key(key)));
+        apply_as_admin(&mut latest_level_cluster, add_user(name, "ann"));
+        let rejection = initial_level_cluster.apply_refused(
+            initial_level_cluster.admin_actor(),
+            Command::Access(add_user(name, "ann")),
+        );
+        let rejection_key = "not a legal name: 1 to 63 of a-z, 0-9 and -, the first of them no -";
+        assert_eq!(rejection, Rejection::invalid("name", Detail::from_key(rejection_key)));
     }
 }
 
 #[test]
 fn job_names_may_contain_underscores_from_feature_level_1() {
-    let mut latest_cluster = TestCluster::new();
-    let mut initial_cluster = TestCluster::at_level(feature::INITIAL);
+    let mut latest_level_cluster = TestCluster::new();
+    let mut initial_level_cluster = TestCluster::at_level(feature::INITIAL);
     let submit_named = |cluster: &TestCluster, name: &str| {
         let mut submission = cluster.submission(single_task_job());
         submission.compiled.name = name.into();
         Command::Job(JobCommand::Submit(Box::new(submission)))
     };
-    for cluster in [&mut latest_cluster, &mut initial_cluster] {
+    for cluster in [&mut latest_level_cluster, &mut initial_level_cluster] {
         let request = cluster.next_request_id();
         let command = submit_named(cluster, "train_v2");
         let reply = cluster.apply(cluster.admin_actor(), Some(request), command).reply;
@@ -379,8 +384,8 @@ fn a_token_works_once() {
     let mut cluster = TestCluster::new();
     let bob = principal_id(cluster.add_user("bob", Vec::new()));
     apply_as_admin(&mut cluster, add_token(1, TokenScope::Login(bob)));
-    let wrong_secret = cluster.apply_refused(Actor::Bearer, redeem_login(1, [4; 32]));
-    assert_eq!(wrong_secret, Rejection::BadToken);
+    let wrong_secret_rejection = cluster.apply_refused(Actor::Bearer, redeem_login(1, [4; 32]));
+    assert_eq!(wrong_secret_rejection, Rejection::BadToken);
     assert_eq!(cluster.apply_ok(Actor::Bearer, redeem_login(1, SECRET_SHA256)), Reply::Login(bob));
     assert_eq!(
         cluster.apply_refused(Actor::Bearer, redeem_login(1, SECRET_SHA256)),
@@ -455,14 +460,14 @@ fn a_token_needs_an_existing_scope_and_a_limited_lifetime() {
     }
     for lifetime_ms in [0, limits::TOKEN_LIFETIME_MS_MAX + 1, u64::MAX] {
         let token = TokenId::from_u128(1);
-        let add_token_command = AccessCommand::AddToken {
+        let command = AccessCommand::AddToken {
             token,
             secret_sha256: SECRET_SHA256,
             scope: TokenScope::Member,
             lifetime_ms,
         };
         assert_eq!(
-            rejection_code(&mut cluster, add_token_command),
+            rejection_code(&mut cluster, command),
             ErrorCode::InvalidArgument,
             "{lifetime_ms}"
         );
@@ -534,7 +539,11 @@ fn no_attempt_of_a_disabled_user_starts() {
     );
     let replacement = Box::new(cluster.submission(array_of(1)));
     cluster.apply_job_command(JobCommand::Replace { job: queued_job, revision: 0, replacement });
-    assert_eq!(cluster.task_states(queued_job), "0:Blocked", "an operator's edit is not a release");
+    assert_eq!(
+        cluster.task_states(queued_job),
+        "0:Blocked",
+        "an operator's edit does not release the job"
+    );
 
     apply_as_admin(
         &mut cluster,
@@ -591,7 +600,8 @@ fn certificates_issued_before_a_revocation_are_invalid() {
             && user.accepts_certificate_issued_at(START_WALL_MS + 1_000)
     );
     assert!(cluster.state.tokens.is_empty(), "the token may have been stolen with the key");
-    // The next revocation also covers a login that followed within the same second.
+    // A second revocation also invalidates a certificate that was issued within the same second as
+    // the first.
     let issued_wall_ms = cluster.state.certificate_issue_wall_ms(&cluster.state.principals[bob]);
     assert!(cluster.state.principals[bob].accepts_certificate_issued_at(issued_wall_ms));
     apply_as_admin(&mut cluster, AccessCommand::RevokeUser(bob));
@@ -604,7 +614,7 @@ fn certificates_issued_before_a_revocation_are_invalid() {
         let expected = START_WALL_MS + valid_from_offset_s * 1_000;
         assert_eq!(valid_from_wall_ms(&cluster, bob), Some(expected), "disabled: {is_disabled}");
     }
-    // The next leader may have a clock that is behind.
+    // Even if the next leader's clock is behind, a revocation moves the time forward.
     cluster.now_ms -= 2_000;
     apply_as_admin(&mut cluster, AccessCommand::RevokeUser(bob));
     assert_eq!(valid_from_wall_ms(&cluster, bob), Some(START_WALL_MS + 5_000));

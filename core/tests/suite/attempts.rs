@@ -85,7 +85,7 @@ fn a_strict_attempt_finishes_only_when_it_is_reaped() {
     assert_eq!(cluster.state.jobs[job].state, JobState::Succeeded);
 }
 
-/// Adds a node whose agent can save the files that jobs write.
+/// Adds a node whose agent can save the files that jobs write to volumes.
 fn join_with_save_capability(cluster: &mut TestCluster, name: &str) -> NodeId {
     let node = cluster.join_node(name, 4, &[]);
     let save_capability =
@@ -125,7 +125,7 @@ fn the_next_attempt_waits_until_all_nodes_have_saved_their_results() {
     assert_eq!(
         cluster.task_states(job),
         "0:Stopping",
-        "a node still saves, despite the time limit"
+        "a node is still saving, and the time limit does not stop it"
     );
     cluster.report_reaped(nodes[0], failed_allocation);
     assert_eq!(cluster.task_states(job), "0:Queued");
@@ -173,23 +173,25 @@ fn cluster_with_pool_volume() -> (TestCluster, NodeId) {
     (cluster, node)
 }
 
-/// The jobs do not request the capability to save results. The pool's volume implies it.
+/// Unlike in the previous test, the jobs do not request the capability to save their files. The
+/// pool's volume implies it.
 #[test]
 fn writes_to_pool_volumes_are_saved_too() {
     let (mut cluster, node) = cluster_with_pool_volume();
     let array_job = cluster.submit(array_of(4));
     let assignment = AssignmentChoice { node, group_index: 0, gpus: whole_gpus([]) };
-    let chain = TaskRange { first: 0, len: 2 };
-    let placement = Placement { job: array_job, tasks: vec![chain], assignments: vec![assignment] };
+    let chained_tasks = TaskRange { first: 0, len: 2 };
+    let placement =
+        Placement { job: array_job, tasks: vec![chained_tasks], assignments: vec![assignment] };
     assert!(
         cluster.try_place(placement).is_err(),
         "the second task would start before the first is saved"
     );
-    for class in [single_task_job().isolation.class, IsolationClass::Strict] {
+    for isolation_class in [single_task_job().isolation.class, IsolationClass::Strict] {
         let (mut cluster, node) = cluster_with_pool_volume();
         let mut compiled = single_task_job();
         compiled.time_limit_ms = Some(60_000);
-        compiled.isolation.class = class;
+        compiled.isolation.class = isolation_class;
         let job = cluster.submit(compiled);
         let allocation = cluster.place(job, FIRST_TASK, &[node]);
         cluster.report_started(node, allocation, 1);
@@ -317,7 +319,8 @@ fn an_array_starts_no_more_tasks_after_too_many_failures() {
         cluster.report_started(node, chain_allocation, 1);
         cluster.report_exited(node, chain_allocation, ExitCause::Exited(1));
     }
-    // Running tasks continue, as does the next task if its node has already started it.
+    // Running tasks continue. The chain's next task also continues if its node has already started
+    // it.
     assert_eq!(cluster.state.desired_set(node).unwrap().assignments[1].startable_tasks, 2);
     let expected_states = "0-1:Failed 2-5:Preparing 6-9:Cancelled 10:Running 11-99:Cancelled";
     assert_eq!(cluster.task_states(job), expected_states);
@@ -549,8 +552,8 @@ fn a_report_is_ignored_until_an_earlier_refused_report_is_resent() {
     cluster.mark_lost(node);
     cluster.apply_refused(Actor::Node(node), exit_report.clone());
     cluster.mark_reachable(node);
-    let only_start_acknowledged = Reply::Reported(yard_common::id::Sequence(1));
-    assert_eq!(cluster.apply_ok(Actor::Node(node), reap_report.clone()), only_start_acknowledged);
+    let ack_of_start_report_only = Reply::Reported(yard_common::id::Sequence(1));
+    assert_eq!(cluster.apply_ok(Actor::Node(node), reap_report.clone()), ack_of_start_report_only);
     cluster.apply_ok(Actor::Node(node), exit_report);
     cluster.apply_ok(Actor::Node(node), reap_report);
     assert_eq!(cluster.state.jobs[job].state, JobState::Succeeded);
@@ -583,7 +586,7 @@ fn a_start_report_before_the_gang_is_ready_is_ignored() {
     cluster.report_started(node_a, allocation, 1);
     assert_eq!(cluster.task_states(job), "0:Preparing");
     cluster.advance_time(3_600_000);
-    assert_eq!(cluster.state.jobs[job].state, JobState::Stopping, "b never became ready");
+    assert_eq!(cluster.state.jobs[job].state, JobState::Stopping, "no node became ready in time");
 }
 
 #[test]

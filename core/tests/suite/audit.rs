@@ -13,20 +13,20 @@ use yard_core::provision::MachinePhase;
 use yard_core::state::{Member, QuotaTable, Rule, State, TaskPhase, Tasks};
 use yard_core::table::OrderedMap;
 
-/// A state with jobs that are running, blocked, in backoff, finished and queued, and with resources
-/// promised to a task, a volume, a drain and a machine of a managed pool.
+/// A state with jobs that are running, blocked, in backoff, finished and queued. It also has a hold
+/// for a task, a volume, a drain, and a machine of a managed pool.
 fn populated_state() -> State {
     let mut cluster = TestCluster::new();
     let node_a = cluster.join_node("a", 4, &["h100"]);
     let node_b = cluster.join_node("b", 4, &["h100"]);
     let running_job = cluster.submit(gang_of(2, 2));
     cluster.place(running_job, TaskRange::one(0), &[node_a, node_b]);
-    let mut blocked_compiled = single_task_job();
-    blocked_compiled.dependencies.on_success = vec![running_job];
-    cluster.submit(blocked_compiled);
-    let mut backoff_compiled = job_with_gpus(1);
-    backoff_compiled.retry.user = 1;
-    let backoff_job = cluster.submit(backoff_compiled);
+    let mut blocked_job_definition = single_task_job();
+    blocked_job_definition.dependencies.on_success = vec![running_job];
+    cluster.submit(blocked_job_definition);
+    let mut backoff_job_definition = job_with_gpus(1);
+    backoff_job_definition.retry.user = 1;
+    let backoff_job = cluster.submit(backoff_job_definition);
     let assignments =
         vec![AssignmentChoice { node: node_a, group_index: 0, gpus: whole_gpus([0]) }];
     let placement = Placement { job: backoff_job, tasks: vec![TaskRange::one(0)], assignments };
@@ -54,7 +54,7 @@ fn populated_state() -> State {
     cluster.state
 }
 
-/// The rules that the audit reports as violated after `corrupt`.
+/// The rules that `State::check` reports as violated after `corrupt` has changed a valid state.
 fn violated_rules(corrupt: impl Fn(&mut State)) -> BTreeSet<Rule> {
     let mut state = populated_state();
     assert!(state.check().is_empty(), "the state is consistent before the corruption");

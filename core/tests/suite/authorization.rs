@@ -29,7 +29,7 @@ const WORKSPACE_OPERATOR: ActorKey = 'o';
 const JOB_OWNER: ActorKey = 'u';
 const WORKSPACE_USER: ActorKey = 'w';
 const WORKSPACE_VIEWER: ActorKey = 'v';
-/// A user whose role in that workspace was removed.
+/// A user whose role in the job's workspace was removed.
 const USER_WITHOUT_ROLES: ActorKey = 'f';
 const OTHER_WORKSPACE_ADMIN: ActorKey = 'e';
 
@@ -104,7 +104,7 @@ fn fixture() -> Fixture {
 }
 
 /// The actors that may send `command`. Deliberately independent of the rules in `State::apply`. A
-/// new command does not compile without a row here.
+/// new command causes a compile error until it is added here.
 fn allowed_actors(command: &Command) -> &'static [ActorKey] {
     match command {
         Command::Plan(_) => &[LEADER],
@@ -247,7 +247,7 @@ fn provision_commands() -> Vec<Command> {
         ProvisionCommand::AcknowledgeAlert(1, None),
         ProvisionCommand::DeleteUnknownVm(service, "gpu-3f9k2m0c7tq1x".into()),
     ];
-    let configure = |should_create| {
+    let configure_command = |should_create| {
         machines::configure_pool_command(
             "gpu",
             should_create,
@@ -255,7 +255,8 @@ fn provision_commands() -> Vec<Command> {
             0,
         )
     };
-    let configure_commands = [true, false].map(configure);
+    // One command creates the pool, and the other changes it.
+    let configure_commands = [true, false].map(configure_command);
     commands.into_iter().map(Command::Provision).chain(configure_commands).collect()
 }
 
@@ -459,11 +460,11 @@ fn a_job_of_another_workspace_is_reported_as_not_found() {
             .zip(job_commands(&fixture, unknown_job));
         let is_leader_only =
             |command: &Command| matches!(command, Command::Job(JobCommand::AdvanceSearch { .. }));
-        for (on_hidden_job, on_unknown_job) in
+        for (hidden_job_command, unknown_job_command) in
             command_pairs.filter(|(command, _)| !is_leader_only(command))
         {
-            let hidden_rejection = fixture.cluster.apply_refused(actor, on_hidden_job);
-            let unknown_rejection = fixture.cluster.apply_refused(actor, on_unknown_job);
+            let hidden_rejection = fixture.cluster.apply_refused(actor, hidden_job_command);
+            let unknown_rejection = fixture.cluster.apply_refused(actor, unknown_job_command);
             assert_eq!(hidden_rejection, Rejection::NotFound(Object::Job(fixture.job)));
             assert_eq!(unknown_rejection, Rejection::NotFound(Object::Job(unknown_job)));
         }

@@ -13,9 +13,9 @@ use yard_core::limits::*;
 use yard_core::state::pending_jobs_of;
 
 const FIRST_TASK: TaskRange = TaskRange { first: 0, len: 1 };
-/// How long a stop waits for a checkpoint, or for progress on one.
+/// How long a stop waits for a checkpoint, or for a report that the job is still writing one.
 const POLICY_WAIT_MS: u64 = 120_000;
-/// The limit on the whole wait for a checkpoint, even if the job reports progress.
+/// The limit on the whole wait for a checkpoint, even if the job is still writing it.
 const POLICY_TOTAL_WAIT_MS_MAX: u64 = 600_000;
 /// The grace period of the test jobs, between the stop signal and the kill.
 const GRACE_MS: u64 = 30_000;
@@ -53,6 +53,7 @@ fn requested_checkpoint(step: u64) -> ReportKind {
     checkpoint_report(step, answers_stop)
 }
 
+/// Gives a job the checkpoint policy of these tests.
 fn with_checkpoints(compiled: CompiledJob) -> CompiledJob {
     let policy =
         CheckpointPolicy { wait_ms: POLICY_WAIT_MS, total_wait_ms_max: POLICY_TOTAL_WAIT_MS_MAX };
@@ -183,10 +184,10 @@ fn every_planned_stop_waits_for_a_checkpoint_and_keeps_queue_position_and_retrie
             gang.cluster.apply_job_command(JobCommand::Resume(gang.job));
         }),
     ];
-    for (cause, start_stop) in stops {
+    for (cause, begin_stop) in stops {
         let mut gang = RunningGang::new();
         let later_job = gang.cluster.submit(single_task_job());
-        start_stop(&mut gang);
+        begin_stop(&mut gang);
         assert!(gang.stop_timing().checkpoint_wait_ms.is_some(), "{cause}");
         gang.report(0, periodic_checkpoint(7));
         assert!(
@@ -217,33 +218,36 @@ fn every_planned_stop_waits_for_a_checkpoint_and_keeps_queue_position_and_retrie
 
 #[test]
 fn progress_extends_the_checkpoint_wait_up_to_the_maximum() {
-    let mut without_progress = RunningGang::new();
-    without_progress.drain();
-    without_progress.cluster.advance_time(POLICY_WAIT_MS - 1);
-    assert_eq!(without_progress.stop_timing(), WAITS_FOR_CHECKPOINT);
-    without_progress.cluster.advance_time(1);
+    let mut gang_without_reports = RunningGang::new();
+    gang_without_reports.drain();
+    gang_without_reports.cluster.advance_time(POLICY_WAIT_MS - 1);
+    assert_eq!(gang_without_reports.stop_timing(), WAITS_FOR_CHECKPOINT);
+    gang_without_reports.cluster.advance_time(1);
     assert!(
-        without_progress.stop_timing() == SIGNALS_IMMEDIATELY
-            && without_progress.have_desired_sets_changed()
+        gang_without_reports.stop_timing() == SIGNALS_IMMEDIATELY
+            && gang_without_reports.have_desired_sets_changed()
     );
-    let mut with_progress = RunningGang::new();
-    with_progress.drain();
+    let mut reporting_gang = RunningGang::new();
+    reporting_gang.drain();
     for _ in 0..5 {
-        with_progress.cluster.advance_time(100_000);
-        with_progress.report(1, ReportKind::CheckpointProgress);
+        reporting_gang.cluster.advance_time(100_000);
+        reporting_gang.report(1, ReportKind::CheckpointProgress);
     }
-    with_progress.cluster.advance_time(99_999);
-    assert_eq!(with_progress.stop_timing(), WAITS_FOR_CHECKPOINT);
-    with_progress.cluster.advance_time(1);
-    assert_eq!(with_progress.stop_timing(), SIGNALS_IMMEDIATELY);
+    reporting_gang.cluster.advance_time(99_999);
+    assert_eq!(reporting_gang.stop_timing(), WAITS_FOR_CHECKPOINT);
+    reporting_gang.cluster.advance_time(1);
+    assert_eq!(reporting_gang.stop_timing(), SIGNALS_IMMEDIATELY);
     // The cluster's limit overrides the job's policy.
     let policy = CheckpointPolicy { wait_ms: CHECKPOINT_WAIT_MS_MAX + 1, total_wait_ms_max: 0 };
-    let mut over_limit = RunningGang::in_cluster(
+    let mut over_limit_gang = RunningGang::in_cluster(
         TestCluster::new(),
         CompiledJob { checkpoint: Some(policy), ..gang_of(2, 1) },
     );
-    over_limit.drain();
-    assert_eq!(over_limit.stop_timing(), StopTiming::with_wait(CHECKPOINT_WAIT_MS_MAX, GRACE_MS));
+    over_limit_gang.drain();
+    assert_eq!(
+        over_limit_gang.stop_timing(),
+        StopTiming::with_wait(CHECKPOINT_WAIT_MS_MAX, GRACE_MS)
+    );
 }
 
 #[test]
@@ -277,21 +281,21 @@ fn a_cancel_a_lost_node_and_a_failed_rank_do_not_wait_for_a_checkpoint() {
 
 #[test]
 fn a_stop_is_immediate_if_the_job_or_an_agent_lacks_checkpoint_support() {
-    let mut without_policy = RunningGang::in_cluster(TestCluster::new(), gang_of(2, 1));
-    without_policy.drain();
-    assert_eq!(without_policy.stop_timing(), SIGNALS_IMMEDIATELY);
-    without_policy.report(0, requested_checkpoint(1));
-    assert_eq!(without_policy.last_checkpoint(), None);
-    let mut with_old_agent = RunningGang::new();
-    let node = with_old_agent.nodes[1];
+    let mut gang_without_policy = RunningGang::in_cluster(TestCluster::new(), gang_of(2, 1));
+    gang_without_policy.drain();
+    assert_eq!(gang_without_policy.stop_timing(), SIGNALS_IMMEDIATELY);
+    gang_without_policy.report(0, requested_checkpoint(1));
+    assert_eq!(gang_without_policy.last_checkpoint(), None);
+    let mut gang_with_old_agent = RunningGang::new();
+    let node = gang_with_old_agent.nodes[1];
     let inventory = node_inventory("b", 64, &[], 1);
-    with_old_agent.cluster.apply_ok(
+    gang_with_old_agent.cluster.apply_ok(
         Actor::Node(node),
         Command::Node(NodeCommand::UpdateInventory { node, inventory }),
     );
-    with_old_agent.drain();
+    gang_with_old_agent.drain();
     assert_eq!(
-        with_old_agent.stop_timing(),
+        gang_with_old_agent.stop_timing(),
         SIGNALS_IMMEDIATELY,
         "the old agent would not delay the stop signal"
     );
@@ -314,10 +318,10 @@ fn at_the_time_limit_only_an_attempt_with_checkpoint_reports_gets_more_time() {
 
 #[test]
 fn a_deadline_shortens_the_checkpoint_wait_and_the_grace_period() {
-    let mut without_reports = RunningGang::new();
-    without_reports.announce_shutdown(GRACE_MS + 5_000);
+    let mut gang_without_reports = RunningGang::new();
+    gang_without_reports.announce_shutdown(GRACE_MS + 5_000);
     assert_eq!(
-        without_reports.stop_timing(),
+        gang_without_reports.stop_timing(),
         StopTiming::with_wait(5_000, GRACE_MS),
         "the job may save on its stop signal"
     );
@@ -354,12 +358,13 @@ fn a_deadline_shortens_the_checkpoint_wait_and_the_grace_period() {
         drained_gang.cluster.state.allocations[drained_gang.allocation].stop_cause,
         Some(ExitCause::Drained)
     );
-    // Only from `RECOVERY` on does a shutdown shorten the grace period of a job without a policy.
+    // For a job without a checkpoint policy, a shutdown shortens the grace period only from
+    // `feature::RECOVERY` on.
     for (level, grace_ms) in [(feature::FILE_SERVERS, GRACE_MS), (feature::RECOVERY, 8_000)] {
-        let mut without_policy =
+        let mut gang_without_policy =
             RunningGang::in_cluster(TestCluster::at_level(level), gang_of(2, 1));
-        without_policy.announce_shutdown(8_000);
-        assert_eq!(without_policy.stop_timing(), StopTiming::without_wait(grace_ms));
+        gang_without_policy.announce_shutdown(8_000);
+        assert_eq!(gang_without_policy.stop_timing(), StopTiming::without_wait(grace_ms));
     }
 }
 
@@ -460,8 +465,8 @@ fn the_fallback_checkpoint_and_the_node_are_recorded_from_the_results_level() {
 
 #[test]
 fn attempt_numbers_skip_ahead_at_a_restore() {
-    // From `OPERATIONS` on, a restore skips 1,000 attempt numbers, and one per second of backup
-    // age.
+    // From `feature::OPERATIONS` on, a restore skips 1,000 attempt numbers, plus one per second of
+    // backup age.
     for (level, expected_attempts) in
         [(feature::PROVISIONING, [2, 1]), (feature::OPERATIONS, [1_062, 1_061])]
     {

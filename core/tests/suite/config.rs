@@ -18,6 +18,7 @@ fn apply_as_admin(cluster: &mut TestCluster, command: ConfigCommand) -> Reply {
     cluster.apply_ok(cluster.admin_actor(), Command::Config(command))
 }
 
+/// Applies a command as the admin, and returns its expected rejection.
 #[track_caller]
 fn reject_as_admin(cluster: &mut TestCluster, command: ConfigCommand) -> Rejection {
     cluster.apply_refused(cluster.admin_actor(), Command::Config(command))
@@ -62,23 +63,26 @@ fn names_must_be_valid_and_unique() {
     ];
     for add_command in add_commands {
         apply_as_admin(&mut cluster, add_command("mine".into()));
-        let name_taken = reject_as_admin(&mut cluster, add_command("mine".into()));
-        assert_eq!(name_taken.code(), ErrorCode::AlreadyExists);
-        let name_invalid = reject_as_admin(&mut cluster, add_command("Not Legal".into()));
-        assert_eq!(name_invalid.code(), ErrorCode::InvalidArgument);
-        assert!(!name_invalid.to_string().contains("Not Legal"), "an invalid name is not echoed");
+        let duplicate_rejection = reject_as_admin(&mut cluster, add_command("mine".into()));
+        assert_eq!(duplicate_rejection.code(), ErrorCode::AlreadyExists);
+        let invalid_name_rejection = reject_as_admin(&mut cluster, add_command("Not Legal".into()));
+        assert_eq!(invalid_name_rejection.code(), ErrorCode::InvalidArgument);
+        assert!(
+            !invalid_name_rejection.to_string().contains("Not Legal"),
+            "an invalid name is not echoed"
+        );
     }
 }
 
 #[test]
 fn default_objects_cannot_be_removed() {
     let mut cluster = TestCluster::new();
-    for remove in [
+    for remove_command in [
         ConfigCommand::RemoveWorkspace(cluster.workspace),
         ConfigCommand::RemovePool(cluster.pool),
         ConfigCommand::RemoveQueue(cluster.queue),
     ] {
-        assert_eq!(reject_as_admin(&mut cluster, remove).code(), ErrorCode::InUse);
+        assert_eq!(reject_as_admin(&mut cluster, remove_command).code(), ErrorCode::InUse);
     }
 }
 
@@ -121,26 +125,26 @@ fn a_workspace_with_volumes_or_jobs_cannot_be_removed() {
         &mut cluster,
         ConfigCommand::SetQuota(QuotaScope::Workspace(workspace), Some(QuotaLimits::default())),
     );
-    let remove = ConfigCommand::RemoveWorkspace(workspace);
+    let remove_command = ConfigCommand::RemoveWorkspace(workspace);
     let name = "data".to_string();
     let definition = "nfs".to_string();
     let volume =
         create_object(&mut cluster, ConfigCommand::AddVolume { workspace, name, definition });
-    assert_eq!(reject_as_admin(&mut cluster, remove.clone()).code(), ErrorCode::InUse);
+    assert_eq!(reject_as_admin(&mut cluster, remove_command.clone()).code(), ErrorCode::InUse);
     let Object::Volume(volume) = volume else { panic!("{volume:?}") };
     apply_as_admin(&mut cluster, ConfigCommand::RemoveVolume(volume));
     let default_workspace = std::mem::replace(&mut cluster.workspace, workspace);
     let job = cluster.submit_as(bob, single_task_job());
     cluster.workspace = default_workspace;
-    assert_eq!(reject_as_admin(&mut cluster, remove.clone()).code(), ErrorCode::InUse);
+    assert_eq!(reject_as_admin(&mut cluster, remove_command.clone()).code(), ErrorCode::InUse);
     cluster.cancel(job, None);
     assert_eq!(
-        reject_as_admin(&mut cluster, remove.clone()).code(),
+        reject_as_admin(&mut cluster, remove_command.clone()).code(),
         ErrorCode::InUse,
         "the finished job is still retained"
     );
     cluster.advance_time(limits::FINISHED_JOB_RETENTION_MS + 1);
-    apply_as_admin(&mut cluster, remove);
+    apply_as_admin(&mut cluster, remove_command);
     assert_eq!(cluster.state.quota_table.quotas().count(), 0, "its quota is removed too");
     let Actor::User(bob) = bob else { panic!("bob is a user") };
     assert!(cluster.state.principals[bob].grants.is_empty(), "its roles are removed too");
@@ -150,11 +154,11 @@ fn a_workspace_with_volumes_or_jobs_cannot_be_removed() {
 fn a_referenced_pool_cannot_be_removed() {
     let mut cluster = TestCluster::new();
     let pool = add_pool(&mut cluster, "gpus");
-    let remove = ConfigCommand::RemovePool(pool);
+    let remove_command = ConfigCommand::RemovePool(pool);
     let default_pool = std::mem::replace(&mut cluster.pool, pool);
     let node = cluster.join_node("a", 4, &[]);
     cluster.pool = default_pool;
-    assert!(reject_as_admin(&mut cluster, remove.clone()).to_string().contains("nodes: 1"));
+    assert!(reject_as_admin(&mut cluster, remove_command.clone()).to_string().contains("nodes: 1"));
     let schedule = DrainSchedule { delay_ms: 0, grace_ms: None, reason: String::new() };
     cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::Drain { node, schedule }));
     cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::Remove(node)));
@@ -162,14 +166,18 @@ fn a_referenced_pool_cannot_be_removed() {
     let restricted_to_pool = QueueConfig { pools: vec![pool], ..QueueConfig::default() };
     apply_as_admin(&mut cluster, ConfigCommand::SetQueue(queue, restricted_to_pool));
     assert!(
-        reject_as_admin(&mut cluster, remove.clone()).to_string().contains("queue default refers")
+        reject_as_admin(&mut cluster, remove_command.clone())
+            .to_string()
+            .contains("queue default refers")
     );
     apply_as_admin(&mut cluster, ConfigCommand::SetQueue(queue, QueueConfig::default()));
     let mut compiled = single_task_job();
     compiled.other_shapes = vec![compiled.shape.clone()];
     compiled.other_shapes[0].pool = Some(pool);
     let job = cluster.submit(compiled);
-    assert!(reject_as_admin(&mut cluster, remove.clone()).to_string().contains("job 0 refers"));
+    assert!(
+        reject_as_admin(&mut cluster, remove_command.clone()).to_string().contains("job 0 refers")
+    );
     cluster.cancel(job, None);
     let scope = TokenScope::Join(pool);
     let lifetime_ms = 60_000;
@@ -177,7 +185,7 @@ fn a_referenced_pool_cannot_be_removed() {
     let secret_sha256 = [0; 32];
     let add_token = AccessCommand::AddToken { token, secret_sha256, scope, lifetime_ms };
     cluster.apply_ok(cluster.admin_actor(), Command::Access(add_token));
-    apply_as_admin(&mut cluster, remove);
+    apply_as_admin(&mut cluster, remove_command);
     assert!(cluster.state.tokens.is_empty(), "the pool's join tokens are removed");
 }
 
@@ -270,13 +278,14 @@ fn the_lease_and_description_of_a_pool_are_validated() {
 fn a_quota_applies_to_later_submissions() {
     let mut cluster = TestCluster::new();
     cluster.submit(single_task_job());
-    let one_job = QuotaLimits { jobs: Some(1), ..QuotaLimits::default() };
+    let one_job_quota = QuotaLimits { jobs: Some(1), ..QuotaLimits::default() };
     let scope = QuotaScope::Owner(cluster.admin);
-    apply_as_admin(&mut cluster, ConfigCommand::SetQuota(scope, Some(one_job)));
+    apply_as_admin(&mut cluster, ConfigCommand::SetQuota(scope, Some(one_job_quota)));
     let request = cluster.next_request_id();
     let submit = Command::Job(JobCommand::Submit(Box::new(cluster.submission(single_task_job()))));
-    let over_quota = cluster.apply(cluster.admin_actor(), Some(request), submit.clone()).reply;
-    assert_eq!(over_quota.unwrap_err().code(), ErrorCode::LimitReached);
+    let over_quota_reply =
+        cluster.apply(cluster.admin_actor(), Some(request), submit.clone()).reply;
+    assert_eq!(over_quota_reply.unwrap_err().code(), ErrorCode::LimitReached);
     apply_as_admin(&mut cluster, ConfigCommand::SetQuota(scope, None));
     assert!(cluster.apply(cluster.admin_actor(), Some(request), submit).reply.is_ok());
 }
@@ -285,10 +294,10 @@ fn a_quota_applies_to_later_submissions() {
 fn settings_and_volume_definitions_have_a_size_limit() {
     let mut cluster = TestCluster::new();
     let workspace = cluster.workspace;
-    let too_long = "x".repeat(limits::DEFINITION_BYTES_MAX + 1);
+    let too_long_text = "x".repeat(limits::DEFINITION_BYTES_MAX + 1);
     let set_motd = |value: &str| ConfigCommand::SetSetting("motd".into(), Some(value.into()));
     assert_eq!(
-        reject_as_admin(&mut cluster, set_motd(&too_long)).code(),
+        reject_as_admin(&mut cluster, set_motd(&too_long_text)).code(),
         ErrorCode::InvalidArgument
     );
     apply_as_admin(&mut cluster, set_motd("hello"));
@@ -305,7 +314,7 @@ fn settings_and_volume_definitions_have_a_size_limit() {
         ConfigCommand::AddVolume { workspace, name, definition }
     };
     assert_eq!(
-        reject_as_admin(&mut cluster, add_volume(&too_long)).code(),
+        reject_as_admin(&mut cluster, add_volume(&too_long_text)).code(),
         ErrorCode::InvalidArgument
     );
     let Object::Volume(id) = create_object(&mut cluster, add_volume("nfs")) else {
@@ -376,7 +385,7 @@ fn nodes_take_work_only_if_they_can_mount_the_pool_volumes() {
     let capabilities = [("mount.nfs", None), ("save", None)];
     report_capabilities(&mut cluster, node, &capabilities);
     assert!(!cluster.state.nodes[node].is_unhealthy);
-    // The volume's server does not respond to this node.
+    // The node reports that the volume's server does not respond.
     let required_capabilities = cluster.state.pools[pool].required_capabilities.clone().unwrap();
     let volume_capability =
         required_capabilities.iter().find(|name| name.starts_with("volume.")).unwrap();
@@ -386,12 +395,12 @@ fn nodes_take_work_only_if_they_can_mount_the_pool_volumes() {
         &[capabilities[0], capabilities[1], (volume_capability, Some("nas:/sets does not answer"))],
     );
     assert!(cluster.state.nodes[node].is_unhealthy);
-    // The volume moves to another server.
+    // The volume moves to another server, so that report no longer applies.
     let new_definition = r#"{"kind":"nfs","source":"other:/sets"}"#;
     apply_as_admin(&mut cluster, ConfigCommand::SetVolume(volume, new_definition.into()));
     assert!(!cluster.state.nodes[node].is_unhealthy);
     assert_eq!(cluster.state.check(), []);
-    // A change from a client that predates pool volumes keeps them.
+    // A client that predates pool volumes omits them from its change, which keeps them.
     apply_as_admin(&mut cluster, ConfigCommand::SetPool(pool, PoolConfig::default()));
     let rejection = reject_as_admin(&mut cluster, ConfigCommand::RemoveVolume(volume));
     assert!(matches!(rejection, Rejection::InUse(..)), "{rejection}");
@@ -453,11 +462,14 @@ fn the_secret_of_a_pool_volume_cannot_be_removed() {
     let drop_secret =
         || Command::Access(AccessCommand::DropSecret { workspace, name: name.clone() });
     assert!(matches!(cluster.apply_refused(admin, drop_secret()), Rejection::InUse(..)));
-    let with_missing_secret = SSH_VOLUME.replace("\"key\"", "\"none\"");
-    reject_as_admin(&mut cluster, ConfigCommand::SetVolume(volume, with_missing_secret.clone()));
+    let definition_with_missing_secret = SSH_VOLUME.replace("\"key\"", "\"none\"");
+    reject_as_admin(
+        &mut cluster,
+        ConfigCommand::SetVolume(volume, definition_with_missing_secret.clone()),
+    );
     apply_as_admin(&mut cluster, set_volumes(Vec::new()));
     cluster.apply_ok(admin, drop_secret());
-    apply_as_admin(&mut cluster, ConfigCommand::SetVolume(volume, with_missing_secret));
+    apply_as_admin(&mut cluster, ConfigCommand::SetVolume(volume, definition_with_missing_secret));
 }
 
 /// A node derives the name of a volume's capability from the definition that a job receives, and
@@ -510,11 +522,12 @@ fn a_pool_volume_has_the_same_capability_name_in_all_workspaces() {
     // A job's own mount at, below or above the path replaces the pool's volume.
     let volumes = || pool_volumes(&cluster.state, pool, default_workspace);
     let (_, pool_volume) = &volumes()[0];
-    let is_mounted_with = |path: &str| is_disjoint_from(pool_volume, [path].into_iter());
+    let is_mounted_despite_job_mount =
+        |path: &str| is_disjoint_from(pool_volume, [path].into_iter());
     for (path, is_mounted) in
         [("/a", false), ("/a/b/", false), ("/a/b/c", false), ("/a/bc", true), ("a/b", true)]
     {
-        assert_eq!(is_mounted_with(path), is_mounted, "{path}");
+        assert_eq!(is_mounted_despite_job_mount(path), is_mounted, "{path}");
     }
     let launch_spec = |yaml: &str| {
         let spec = JobSpec::from_yaml(yaml).unwrap();
@@ -564,10 +577,11 @@ fn bucket_options_require_their_feature_level_and_an_agent_capability() {
         name: "sets".into(),
         definition: definition.into(),
     };
-    let with_bucket_options = r#"{"kind":"s3","source":"sets","options":{"part_size":"64MiB"}}"#;
+    let definition_with_bucket_options =
+        r#"{"kind":"s3","source":"sets","options":{"part_size":"64MiB"}}"#;
     let mut old_cluster = TestCluster::at_level(feature::PROVISIONING);
     assert_eq!(
-        reject_as_admin(&mut old_cluster, add_volume(with_bucket_options)).code(),
+        reject_as_admin(&mut old_cluster, add_volume(definition_with_bucket_options)).code(),
         ErrorCode::FeatureLevelTooLow
     );
     let custom_volume =
@@ -578,7 +592,7 @@ fn bucket_options_require_their_feature_level_and_an_agent_capability() {
     let workspace = cluster.workspace;
     let pool = cluster.pool;
     let node = cluster.join_node("n1", 4, &[]);
-    create_object(&mut cluster, add_volume(with_bucket_options));
+    create_object(&mut cluster, add_volume(definition_with_bucket_options));
     let volumes = Some(vec![PoolMount { workspace, name: "sets".into(), path: "/data".into() }]);
     apply_as_admin(
         &mut cluster,

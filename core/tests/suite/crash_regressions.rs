@@ -1,4 +1,5 @@
-//! Regression tests for log entries that once would have crashed every coordinator.
+//! Regression tests for commands that, in earlier versions, crashed every coordinator that applied
+//! them.
 
 use crate::support::*;
 use yard_common::id::*;
@@ -22,10 +23,10 @@ fn a_disk_that_shrinks_below_its_allocations_blocks_only_jobs_that_need_disk() {
     for level in 0..=FEATURE_LEVEL_MAX.0 {
         let mut cluster = TestCluster::at_level(FeatureLevel(level));
         let node = cluster.join_node("n1", 4, &[]);
-        let mut disk_heavy_compiled = single_task_job();
-        disk_heavy_compiled.shape.groups[0].disk = Bytes(60 * GIB);
-        let first_job = cluster.submit(disk_heavy_compiled.clone());
-        let second_job = cluster.submit(disk_heavy_compiled);
+        let mut disk_heavy_definition = single_task_job();
+        disk_heavy_definition.shape.groups[0].disk = Bytes(60 * GIB);
+        let first_job = cluster.submit(disk_heavy_definition.clone());
+        let second_job = cluster.submit(disk_heavy_definition);
         let disk_allocation = cluster.place(first_job, TaskRange::one(0), &[node]);
         update_inventory(&mut cluster, node, |inventory| inventory.amounts.disk_bytes = 30 * GIB);
         let ordinary_job = cluster.submit(single_task_job());
@@ -97,6 +98,7 @@ fn a_node_cannot_start_or_finish_tasks_that_were_recalled_from_it() {
 #[test]
 fn a_placement_that_would_overflow_the_disk_total_is_refused() {
     let mut cluster = TestCluster::new();
+    // Checking the whole state after each command is too slow with this many nodes.
     cluster.should_audit = false;
     let names = (0..1_200).map(|index| format!("n{index}"));
     let nodes: Vec<_> = names.map(|name| cluster.join_node(&name, 1, &[])).collect();

@@ -90,10 +90,10 @@ fn a_drained_gpu_is_not_granted_but_the_other_gpu_is() {
 fn a_node_may_report_fewer_resources_than_its_jobs_hold() {
     let mut cluster = TestCluster::new();
     let node = cluster.join_node("a", 8, &[]);
-    let mut large_compiled = single_task_job();
-    large_compiled.shape.groups[0].memory = RequestedAmount::Exactly(32 * GIB);
-    large_compiled.shape.groups[0].disk = Bytes(100 * GIB);
-    let large_job = cluster.submit(large_compiled);
+    let mut large_job_definition = single_task_job();
+    large_job_definition.shape.groups[0].memory = RequestedAmount::Exactly(32 * GIB);
+    large_job_definition.shape.groups[0].disk = Bytes(100 * GIB);
+    let large_job = cluster.submit(large_job_definition);
     let large_allocation = cluster.place(large_job, TaskRange::one(0), &[node]);
     // Other users of the file system fill the disk, and the operating system reserves memory.
     update_inventory(&mut cluster, node, |inventory| {
@@ -101,9 +101,9 @@ fn a_node_may_report_fewer_resources_than_its_jobs_hold() {
         inventory.amounts.memory_bytes -= 2 * GIB;
     })
     .unwrap();
-    let mut small_compiled = single_task_job();
-    small_compiled.shape.groups[0].memory = RequestedAmount::Exactly(0);
-    let small_job = cluster.submit(small_compiled);
+    let mut small_job_definition = single_task_job();
+    small_job_definition.shape.groups[0].memory = RequestedAmount::Exactly(0);
+    let small_job = cluster.submit(small_job_definition);
     let small_allocation = cluster.place(small_job, TaskRange::one(0), &[node]);
     let third_job = cluster.submit(single_task_job());
     let assignment = AssignmentChoice { node, group_index: 0, gpus: GpuGrant::NONE };
@@ -134,9 +134,10 @@ fn only_existing_gpus_can_be_drained_and_their_number_is_limited() {
     cluster.apply_ok(admin, drain_gpu("GPU-a-0", "two".into()));
     let drained_gpus = &cluster.state.nodes[node].drained_gpus;
     assert_eq!((drained_gpus.len(), &*drained_gpus[0].reason), (1, "two"));
-    // Drained GPUs stay on the list after they are replaced, so they can fill it.
-    for boot_id in 2..2 + DRAINED_GPUS_MAX as u128 - 1 {
-        let new_inventory = node_inventory(&format!("b{boot_id}"), 8, &["H100"], boot_id);
+    // Each reboot replaces the node's GPU. A drained GPU stays in `drained_gpus` after it is
+    // replaced, so the list fills up.
+    for boot_number in 2..2 + DRAINED_GPUS_MAX as u128 - 1 {
+        let new_inventory = node_inventory(&format!("b{boot_number}"), 8, &["H100"], boot_number);
         let uuid = new_inventory.devices[0].uuid.clone();
         update_inventory(&mut cluster, node, |inventory| *inventory = new_inventory).unwrap();
         cluster.apply_ok(admin, drain_gpu(&uuid, String::new()));
@@ -212,7 +213,7 @@ fn a_passed_check_lifts_a_cordon_and_each_cordon_lasts_longer() {
         reason_key,
         format!("attempts of jobs {job_ids} failed here, at last: {GPU_CHECK_FAILED}")
     );
-    // A check that an operator requests does not lift the cordon early.
+    // A health check that an operator requests does not end the cordon early.
     cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::RequestHealthCheck(node)));
     update_inventory(&mut cluster, node, |inventory| inventory.completed_health_check = 1).unwrap();
     assert!(cluster.state.nodes[node].is_cordoned);
@@ -253,7 +254,8 @@ fn a_passed_check_lifts_a_cordon_and_each_cordon_lasts_longer() {
     assert_eq!(cluster.state.check(), []);
 }
 
-/// Whether up to six consecutive jobs that exit with `cause` cordon a node at `level`.
+/// Whether a node is cordoned, at feature level `level`, after at most six consecutive jobs have
+/// exited on it with `cause`.
 fn is_cordoned_by(level: FeatureLevel, cause: ExitCause) -> bool {
     let mut cluster = TestCluster::at_level(level);
     let node = cluster.join_node("a", 4, &[]);

@@ -75,7 +75,7 @@ fn each_attempt_has_its_own_pin_and_the_last_digests_are_kept() {
         let previous_digest =
             attempt_index.checked_sub(1).map(|previous_index| Digest([previous_index / 2; 32]));
         assert_eq!(cluster.state.previous_image_digest(allocation), previous_digest);
-        // The tag moves on every second attempt.
+        // The tag resolves to a new digest at every second attempt.
         cluster.apply_ok(Actor::Node(node), pin_command(node, allocation, attempt_index / 2));
         assert_eq!(cluster.state.image_digest(allocation), Some(Digest([attempt_index / 2; 32])));
         cluster.report_started(node, allocation, 1);
@@ -94,30 +94,30 @@ fn a_job_gets_a_default_image_only_if_all_its_pools_agree() {
     let admin = cluster.admin_actor();
     let pool = cluster.pool;
     let queue = cluster.queue;
-    let image_change =
+    let config_with_image =
         |image: &str| PoolConfig { image: Some(image.into()), ..PoolConfig::default() };
     let set_pool = |change| Command::Config(ConfigCommand::SetPool(pool, change));
     cluster.join_node("a", 1, &[]);
-    cluster.apply_ok(admin, set_pool(image_change("a:1")));
-    // A change from a client that predates images keeps the pool's image.
+    cluster.apply_ok(admin, set_pool(config_with_image("a:1")));
+    // A client that predates images omits the image from its change, which keeps it.
     cluster.apply_ok(admin, set_pool(PoolConfig::default()));
     assert_eq!(cluster.state.default_image(None, queue), Some("a:1"));
     cluster.apply_ok(
         admin,
-        Command::Config(ConfigCommand::AddPool("other".into(), image_change("b:1"))),
+        Command::Config(ConfigCommand::AddPool("other".into(), config_with_image("b:1"))),
     );
     assert_eq!(cluster.state.default_image(None, queue), None);
     assert_eq!(cluster.state.default_image(Some(pool), queue), Some("a:1"));
-    cluster.apply_ok(admin, set_pool(image_change("")));
+    cluster.apply_ok(admin, set_pool(config_with_image("")));
     assert_eq!(cluster.state.default_image(Some(pool), queue), None);
 
-    let preload =
+    let config_with_preloads =
         |images: Vec<String>| PoolConfig { preload_images: Some(images), ..PoolConfig::default() };
-    let too_many_images = preload(vec!["a".into(); IMAGES_PRELOADED_MAX + 1]);
+    let too_many_images = config_with_preloads(vec!["a".into(); IMAGES_PRELOADED_MAX + 1]);
     for change in [
-        image_change("A B"),
-        image_change("a.sqsh"),
-        preload(vec!["/a.sqsh".into()]),
+        config_with_image("A B"),
+        config_with_image("a.sqsh"),
+        config_with_preloads(vec!["/a.sqsh".into()]),
         too_many_images,
     ] {
         assert!(matches!(

@@ -1,5 +1,5 @@
 //! When the leader marks unreachable nodes `Lost`, depending on their jobs' isolation and on their
-//! arbiters. Also tests the reason for the delay that users see until then.
+//! arbiters. Also tests `LossWait`, the reason that users see while that decision is pending.
 
 use crate::support::*;
 use std::collections::BTreeSet;
@@ -107,8 +107,9 @@ impl Fleet {
         }
     }
 
-    /// Advances time in steps of 500 ms. Each step runs the failure detector, commits its commands,
-    /// and lets the reachable arbiters confirm the promises that it requests from them.
+    /// Advances time in steps of 500 ms. Each step runs the failure detector and commits its
+    /// commands. Then each reachable node acknowledges its arbiter *terms*: the arbiter sets, and
+    /// the promises that the detector requests from it.
     fn run_for(&mut self, duration_ms: u64) {
         for _ in 0..duration_ms / 500 {
             self.cluster.advance_time(500);
@@ -136,9 +137,10 @@ impl Fleet {
         let now_ms = self.cluster.now_ms;
         self.detector.sync_with_state(state);
         // The heartbeats of unreachable nodes are older than the lease of 3 s.
-        let heartbeat_age = |id| (id, if self.unreachable_nodes.contains(&id) { 3_300 } else { 0 });
+        let node_with_heartbeat_age =
+            |id| (id, if self.unreachable_nodes.contains(&id) { 3_300 } else { 0 });
         let heartbeat_ages_ms: Vec<_> =
-            state.nodes.iter().map(|(id, _)| heartbeat_age(id)).collect();
+            state.nodes.iter().map(|(id, _)| node_with_heartbeat_age(id)).collect();
         for member in [1, 2, 3].map(MemberId) {
             let promise = |&node: &NodeId| {
                 let lease = state.nodes[node].lease;
@@ -152,11 +154,13 @@ impl Fleet {
         self.detector.evaluate(state, no_reported_lease, now_ms)
     }
 
+    /// The ids of the nodes that are marked `Lost`.
     fn lost_nodes(&self) -> Vec<u32> {
         let nodes = self.cluster.state.nodes.iter();
         nodes.filter(|(_, node)| node.state == NodeState::Lost).map(|(id, _)| id.0).collect()
     }
 
+    /// The reason why a node's loss is not final yet, as users see it.
     fn loss_wait(&self, node: u32) -> Option<LossWait> {
         self.cluster.state.loss_wait(NodeId(node))
     }
@@ -316,7 +320,7 @@ fn a_pool_sets_the_fence_time_and_the_default_isolation() {
         isolation: strict_class,
         ..Default::default()
     });
-    // A change from a client that predates both settings keeps them.
+    // A client that predates both settings omits them from its change, which keeps them.
     fleet.set_pool_settings(PoolConfig::default());
     assert_eq!(partition_survival_ms(&fleet, FENCED), 10_000);
     let state = &fleet.cluster.state;
@@ -327,7 +331,11 @@ fn a_pool_sets_the_fence_time_and_the_default_isolation() {
         fence_ms: Some(0),
         ..PoolConfig::default()
     });
-    assert_eq!(partition_survival_ms(&fleet, FENCED), 90_000, "arbiters need time after the lease");
+    assert_eq!(
+        partition_survival_ms(&fleet, FENCED),
+        90_000,
+        "the fence time must exceed the lease"
+    );
 
     let mut cluster = fleet.cluster;
     let default_pool = Some(PoolId(0));
@@ -367,13 +375,14 @@ fn a_repeated_arbiter_set_proposal_is_stale() {
 
 #[test]
 fn a_drained_node_that_is_shut_down_does_not_delay_failover() {
-    for (level, expected_lost) in [(feature::RESULTS, &[][..]), (feature::PROVISIONING, &[2])] {
+    for (level, expected_lost_nodes) in [(feature::RESULTS, &[][..]), (feature::PROVISIONING, &[2])]
+    {
         let mut fleet = Fleet::in_cluster(TestCluster::at_level(level), 3);
         fleet.drain_and_shut_down(0);
         fleet.run_for(2_000);
         fleet.partition_with_jobs(&[2], FENCED);
         fleet.run_for(1_000);
-        assert_eq!(fleet.lost_nodes(), expected_lost, "at level {level}");
+        assert_eq!(fleet.lost_nodes(), expected_lost_nodes, "at level {level}");
     }
 }
 

@@ -35,8 +35,8 @@ fn a_new_time_limit_is_sent_to_the_nodes_that_enforce_it() {
     }
 }
 
-/// Whether the next leader queues a job that became due during an hour without a leader. The
-/// cluster time does not advance in that hour.
+/// Whether a new leader queues a job whose start time was reached during an hour without a leader.
+/// Only the wall clock advances in that hour; the cluster time does not.
 fn is_queued_after_outage(level: FeatureLevel) -> bool {
     let mut cluster = TestCluster::at_level(level);
     let due_wall_ms = cluster.state.clock.wall_ms + 3_600_000;

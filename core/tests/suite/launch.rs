@@ -40,8 +40,8 @@ fn gang_nodes(job_spec: &JobSpec) -> Vec<GangNode<'static>> {
     nodes.zip(ADDRESSES).map(|(node, address)| GangNode { address, ..node }).collect()
 }
 
-/// Renders the launch specs of a job, omitting the lines in `default_settings`.
-fn render_job(yaml: &str, default_settings: &[String]) -> String {
+/// Renders the launch specs of a job, omitting the lines in `default_setting_lines`.
+fn render_job(yaml: &str, default_setting_lines: &[String]) -> String {
     let job_spec = JobSpec::from_yaml(yaml).unwrap_or_else(|problems| panic!("{problems}\n{yaml}"));
     let nodes = gang_nodes(&job_spec);
     let amounts = Amounts { cpu_milli: 8_000, ..Amounts::ZERO };
@@ -63,7 +63,7 @@ fn render_job(yaml: &str, default_settings: &[String]) -> String {
         let (first_node, launch_spec) = &equal_specs[0];
         let (last_node, _) = &equal_specs[equal_specs.len() - 1];
         let (processes, settings) = render_spec(launch_spec);
-        let settings = settings.iter().filter(|line| !default_settings.contains(line));
+        let settings = settings.iter().filter(|line| !default_setting_lines.contains(line));
         let settings: String = settings.map(|line| format!("  {line}\n")).collect();
         text += &format!("nodes {first_node} to {last_node}\n{processes}{settings}");
         // The spec must also survive an encoding round trip.
@@ -84,15 +84,15 @@ fn render_spec(launch_spec: &LaunchSpec) -> (String, Vec<String>) {
         wrappers: _,
         launcher_variables: _,
         env: _,
-        // The settings.
+        // The fields that are rendered as settings.
         workdir,
         umask,
         limits,
         stop,
         checkpoint,
         logs,
-        gpu_visibility: gpu_view,
-        rendezvous_port: port,
+        gpu_visibility,
+        rendezvous_port,
         expected_exits,
         stall_threshold_ms,
         exec_shell,
@@ -105,10 +105,10 @@ fn render_spec(launch_spec: &LaunchSpec) -> (String, Vec<String>) {
         outputs,
         secrets,
         prepare_timeout_ms,
-        // These come from the job, and are the same for all launchers.
+        // Not rendered: these come from the job, and are the same for all launchers.
         locality: _,
         image: _,
-        // The launcher's variables already show the chosen network.
+        // Not rendered either. The launcher's variables already show the chosen network.
         interface: _,
         gang_devices: _,
         metrics: _,
@@ -126,8 +126,8 @@ fn render_spec(launch_spec: &LaunchSpec) -> (String, Vec<String>) {
         format!("{stop:?}"),
         format!("checkpoint {checkpoint:?}"),
         format!("{logs:?}"),
-        format!("{gpu_view:?}"),
-        format!("port {port:?}"),
+        format!("{gpu_visibility:?}"),
+        format!("port {rendezvous_port:?}"),
         format!("expected {expected_exits:?}"),
         format!("silence_ms {stall_threshold_ms:?}"),
         format!("shell {exec_shell}"),

@@ -28,7 +28,11 @@ fn a_lost_node_keeps_its_resources_reserved_and_its_task_moves() {
     assert_eq!(cluster.state.allocations[second_allocation].chain.to_string(), "0#2");
     let reaped_report = cluster.report_command(node_a, first_allocation, ReportKind::Reaped);
     let rejection = cluster.apply_refused(Actor::Node(node_a), reaped_report.clone());
-    assert_eq!(rejection, Rejection::Stale(Object::Node(node_a)), "a lost node must return first");
+    assert_eq!(
+        rejection,
+        Rejection::Stale(Object::Node(node_a)),
+        "a lost node must reconnect before it reports"
+    );
     cluster.mark_reachable(node_a);
     let desired_set = cluster.state.desired_set(node_a).unwrap();
     assert!(
@@ -63,11 +67,12 @@ fn a_reboot_frees_the_node_and_requeues_its_tasks() {
     assert_eq!(cluster.task_states(job), "0:Queued", "a backoff would not help");
 }
 
-/// A job that survives this many reboots counts as never failing.
+/// A job that survives this many reboots is assumed to survive any number.
 const REBOOTS_MAX: usize = 50;
 
-/// Reboots a job's node whenever the job has run for `run_ms`. `reset_runtime_ms` is that of the
-/// job's retry policy. Returns the number of reboots until the job fails, at most `REBOOTS_MAX`.
+/// Reboots a job's node whenever the job has run for `run_ms`. `reset_runtime_ms` is how long an
+/// attempt must run to reset the retry count. Returns the number of reboots until the job fails, at
+/// most `REBOOTS_MAX`.
 fn reboots_until_failure(run_ms: u64, reset_runtime_ms: Option<u64>) -> usize {
     let mut cluster = TestCluster::new();
     let node = cluster.join_node("a", 4, &[]);
@@ -183,28 +188,29 @@ fn an_agent_that_returns_early_gets_work_and_keeps_its_maintenance_window() {
         cluster.apply_ok(Actor::Node(node), Command::Node(command))
     };
     send_as_agent(&mut cluster, NodeCommand::Maintenance { node, duration_ms: 120_000 });
-    let until_ms = cluster.state.nodes[node].maintenance_until_ms;
+    let maintenance_until_ms = cluster.state.nodes[node].maintenance_until_ms;
     assert!(!cluster.state.nodes[node].accepts_work(cluster.state.now_ms()));
     cluster.advance_time(5_000);
     send_as_agent(&mut cluster, NodeCommand::AgentBack(node));
     assert!(cluster.state.nodes[node].accepts_work(cluster.state.now_ms()));
     let job = cluster.submit(single_task_job());
     cluster.place(job, FIRST_TASK, &[node]);
-    // The node can become suspect, but not lost: its earlier jobs rely on the whole window.
+    // The node can become `Suspect`, but not `Lost`: jobs that started before the maintenance rely
+    // on the full length of the window.
     let lease = cluster.state.nodes[node].lease;
     cluster.apply_ok(Actor::Leader, Command::Node(NodeCommand::Suspect { node, lease }));
     let membership = cluster.state.membership.id;
-    let mark_lost =
+    let mark_lost_command =
         Command::Node(NodeCommand::Lost(yard_core::lease::MarkLost { node, lease, membership }));
-    let rejection = cluster.apply_refused(Actor::Leader, mark_lost.clone());
+    let rejection = cluster.apply_refused(Actor::Leader, mark_lost_command.clone());
     assert_eq!(rejection.code(), yard_common::ErrorCode::WrongState);
     // A second, shorter maintenance does not shorten the window.
     send_as_agent(&mut cluster, NodeCommand::Maintenance { node, duration_ms: 1_000 });
-    assert_eq!(cluster.state.nodes[node].maintenance_until_ms, until_ms);
+    assert_eq!(cluster.state.nodes[node].maintenance_until_ms, maintenance_until_ms);
     cluster
         .apply_refused(Actor::Leader, Command::Node(NodeCommand::ReachableAgain { node, lease }));
     cluster.advance_time(116_000);
-    cluster.apply_ok(Actor::Leader, mark_lost);
+    cluster.apply_ok(Actor::Leader, mark_lost_command);
     // An agent's return has no effect outside a maintenance window.
     cluster.apply_ok(Actor::Node(node), Command::Node(NodeCommand::AgentBack(node)));
     assert!(!cluster.state.nodes[node].is_agent_back);
@@ -227,7 +233,8 @@ fn a_node_shutdown_requeues_its_jobs_without_using_a_retry() {
     cluster.apply_ok(Actor::Node(node_a), Command::Node(shutdown));
     assert!(!cluster.state.nodes[node_a].accepts_work(cluster.state.now_ms()));
     assert_eq!(cluster.state.allocations[allocation].stop_cause, Some(ExitCause::PlannedEvent));
-    // The other node fails without its peer, and reports first. That failure uses no retry.
+    // The ranks on the other node fail without their peers, and report first. That failure uses no
+    // retry.
     cluster.report_exited(node_b, allocation, ExitCause::Exited(1));
     cluster.report_exited(node_a, allocation, ExitCause::PlannedEvent);
     assert_eq!(cluster.task_states(job), "0:Queued");

@@ -1,4 +1,5 @@
-//! A cache of the decisions of the real lease automata.
+//! A cache of the decisions of the real lease automata: the grantors of the members (coordinators),
+//! and the node's lease holder.
 
 use super::state::ModelState;
 use super::world::{Entry, MEMBER_COUNT, MEMBERSHIPS_MAX, MemberState, World};
@@ -9,8 +10,8 @@ use yard_common::id::LeaseId;
 type RenewalKey = (MemberState, Vec<Entry>, u8, u8);
 /// A member's state, the log entries that it has appended, and the lease of a promise request.
 type PromiseKey = (MemberState, Vec<Entry>, u64);
-/// The ages of the holder's acks per member and membership, its lease, and the age of its previous
-/// lease.
+/// The holder's inputs: the ages of its acks per member and membership, its lease, and the age of
+/// its previous lease.
 type HolderKey = ([[u8; MEMBERSHIPS_MAX]; MEMBER_COUNT], u8, u8);
 
 /// Caches decisions by their inputs, which many states share.

@@ -12,8 +12,8 @@ pub(crate) struct Exploration {
     pub(crate) transition_count: usize,
     /// The transitions to the first violation.
     pub(crate) violation_path: Option<Vec<Transition>>,
-    /// The names of the states of interest that were reached. Tests check them to show that the
-    /// search covered the relevant cases.
+    /// The names of the noteworthy situations that occurred in some state. Tests check them to show
+    /// that the exploration covered the relevant cases.
     pub(crate) reached_states: BTreeSet<&'static str>,
 }
 

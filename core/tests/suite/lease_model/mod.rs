@@ -2,17 +2,19 @@
 //! made by the real automata. `yard_core::lease` explains the protocol and its terms.
 //!
 //! The safety property: when the loss of a node is committed, every process that ran under its
-//! lease is dead in real time, and that lease is never held again. Each test explores a few
-//! *worlds*: sets of parameters that allow different events. In all of them, members (coordinators)
-//! acknowledge, refuse and promise at any time, and renewals are lost, delayed, duplicated and
-//! reordered. Time is unlimited, since all ages beyond the longest wait are treated as equal. The
-//! model is limited to three members, one membership change (through its joint phase), one loss,
-//! and one *lift*: the commit of a new lease, which voids the promises about the old one.
+//! lease is dead in real time, and that lease is never held again.
+//!
+//! Each test explores a few *worlds*: sets of parameters that allow different events. In all of
+//! them, members (coordinators) acknowledge, refuse and promise at any time, and renewals are lost,
+//! delayed, duplicated and reordered. Time is unlimited, since all ages beyond the longest wait are
+//! treated as equal. The model is limited to three members, one membership change (through its
+//! joint phase), one loss, and one *lift*: the commit of a new lease, which voids the promises
+//! about the old one.
 //!
 //! The check takes about ten seconds without optimization. The automata run only once per distinct
-//! member state, so most of that time is the search.
+//! member state, so most of that time is spent on exploring states.
 //!
-//! The same search must find a violation for each weakened rule.
+//! Other tests weaken one rule at a time, and require the exploration to find a violation.
 
 mod decision_cache;
 mod explore;
@@ -61,25 +63,25 @@ fn membership_change(name: &'static str, old_voters: &[u64], new_voters: &[u64])
     }
 }
 
-/// Asserts that the safety property holds in `world`, and that the search reaches all the states of
-/// interest in `expected_states`.
-fn assert_safe(world: &World, expected_states: &[&str]) {
+/// Asserts that the safety property holds in `world`, and that the exploration reaches all of
+/// `expected_coverage`, which names noteworthy situations.
+fn assert_safe(world: &World, expected_coverage: &[&str]) {
     let exploration = explore(world);
     println!(
         "{}: {} states, {} transitions",
         world.name, exploration.state_count, exploration.transition_count
     );
     assert_eq!(exploration.violation_path, None, "{}", world.name);
-    for expected_state in expected_states {
+    for coverage_point in expected_coverage {
         assert!(
-            exploration.reached_states.contains(expected_state),
-            "{}: never {expected_state}: {exploration:?}",
+            exploration.reached_states.contains(coverage_point),
+            "{}: never {coverage_point}: {exploration:?}",
             world.name
         );
     }
 }
 
-/// Asserts that the search finds a violation under the weakened rule.
+/// Asserts that the exploration finds a violation under the weakened rule.
 fn assert_violated(world: World, weakening: Weakening) {
     let world = World { weakening: Some(weakening), ..world };
     let exploration = explore(&world);
@@ -90,19 +92,19 @@ fn assert_violated(world: World, weakening: Weakening) {
 
 #[test]
 fn leases_are_safe_with_three_crashing_members() {
-    let expected_states = [
+    let expected_coverage = [
         "held while a member has promised",
         "renewed while a member restarts",
         "lost while a member still answers",
     ];
-    assert_safe(&fixed_membership(), &expected_states);
+    assert_safe(&fixed_membership(), &expected_coverage);
     let fast_node_clock = World {
         name: "steady, fast node",
         holder_drift_ms: DRIFT_PER_STEP_MS,
         member_drift_ms: -DRIFT_PER_STEP_MS,
         ..fixed_membership()
     };
-    assert_safe(&fast_node_clock, &expected_states);
+    assert_safe(&fast_node_clock, &expected_coverage);
     // A lease of two steps allows more distinct ages, so the acks within a majority can differ in
     // age.
     let two_step_lease = World {
@@ -111,7 +113,7 @@ fn leases_are_safe_with_three_crashing_members() {
         ack_delivery: AckDelivery::Immediate,
         ..fixed_membership()
     };
-    assert_safe(&two_step_lease, &expected_states);
+    assert_safe(&two_step_lease, &expected_coverage);
 }
 
 #[test]
@@ -135,14 +137,15 @@ fn leases_are_safe_when_promises_are_lifted() {
 
 #[test]
 fn leases_are_safe_when_the_only_member_is_replaced() {
-    let expected_states = ["under old", "under joint", "under new", "a loss overtaken by a change"];
-    assert_safe(&membership_change("1 to 2", &[1], &[2]), &expected_states);
+    let expected_coverage =
+        ["under old", "under joint", "under new", "a loss overtaken by a change"];
+    assert_safe(&membership_change("1 to 2", &[1], &[2]), &expected_coverage);
     let with_crashes = World {
         allows_crashes: true,
         has_instant_disks: true,
         ..membership_change("1 to 2, crashes", &[1], &[2])
     };
-    assert_safe(&with_crashes, &expected_states);
+    assert_safe(&with_crashes, &expected_coverage);
     let with_lift = World {
         lifts_max: 1,
         has_instant_disks: true,
@@ -153,10 +156,10 @@ fn leases_are_safe_when_the_only_member_is_replaced() {
 
 #[test]
 fn leases_are_safe_when_a_member_is_added_or_removed() {
-    let expected_states =
+    let expected_coverage =
         ["under old", "under joint", "under new", "held while a member has promised"];
-    assert_safe(&membership_change("1 to 1, 2", &[1], &[1, 2]), &expected_states);
-    assert_safe(&membership_change("1, 2 to 2", &[1, 2], &[2]), &expected_states);
+    assert_safe(&membership_change("1 to 1, 2", &[1], &[1, 2]), &expected_coverage);
+    assert_safe(&membership_change("1, 2 to 2", &[1, 2], &[2]), &expected_coverage);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use yard_common::id::MemberId;
 use yard_core::lease::VoteOutcome;
 
-/// The state of the members, the log and the lease holder.
+/// The state of the members (coordinators), the log, and the node that holds the lease.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ModelState {
     pub(crate) members: [MemberState; MEMBER_COUNT],
@@ -26,7 +26,7 @@ pub(crate) struct ModelState {
 pub(crate) enum Transition {
     /// Time advances by one step.
     Tick,
-    /// A member acknowledges a renewal of this lease that was sent `age` steps ago. The ack is lost
+    /// A member acknowledges a renewal of `lease` that was sent `age` steps ago. The ack is lost
     /// unless `ack_arrives` is set.
     Renewal { member: u8, lease: u8, age: u8, ack_arrives: bool },
     /// An ack in flight reaches the holder.
@@ -75,7 +75,8 @@ impl ModelState {
         }
     }
 
-    /// Lets every member apply all committed entries that it has, and sync its pending promise.
+    /// Lets every member apply all committed entries that it has appended, and sync its pending
+    /// promise.
     pub(crate) fn complete_disk_steps(&mut self, world: &World) {
         for member in 0..MEMBER_COUNT as u8 {
             while let Some(next_state) = self
@@ -104,6 +105,7 @@ impl ModelState {
             for (acked_age, membership) in
                 member_state.acked_ages.iter_mut().zip(&world.memberships)
             {
+                // Member ids start at 1, and indexes at 0.
                 if !membership.is_voter(MemberId(index as u64 + 1))
                     && !world.has_weakening(Weakening::OneAck)
                 {
@@ -120,7 +122,8 @@ impl ModelState {
         self.members[..world.symmetric_member_count].sort_unstable();
     }
 
-    /// Packs the state into one integer, which identifies it in the search. Ages are at most 3.
+    /// Packs the state into one integer that identifies it. Each age is at most 3, so it fits in
+    /// two bits.
     pub(crate) fn pack(&self) -> u128 {
         let mut bits = 0u128;
         let mut push_bits = |value: u8, width: u32| {
@@ -168,13 +171,13 @@ impl ModelState {
         bits
     }
 
-    /// Whether the state violates the safety property. Also adds the names of the states of
-    /// interest that it matches to `reached_states`.
+    /// Whether the state violates the safety property. Also adds to `coverage_points` the names of
+    /// the noteworthy situations that hold in this state.
     pub(crate) fn check_for_violation(
         &self,
         world: &World,
         decision_cache: &mut DecisionCache,
-        reached_states: &mut BTreeSet<&'static str>,
+        coverage_points: &mut BTreeSet<&'static str>,
     ) -> bool {
         let holder_status = decision_cache.holder_status(world, self);
         let committed_state = self.committed_state(world);
@@ -182,12 +185,12 @@ impl ModelState {
         if let Some(lost_lease) = committed_state.lost_lease {
             let is_holder_lease_lost = u64::from(self.holder_lease) <= lost_lease.0;
             if self.members.iter().any(has_just_acked) {
-                reached_states.insert("lost while a member still answers");
+                coverage_points.insert("lost while a member still answers");
             }
             if self.holder_lease == 1 && lost_lease.0 == 2 {
-                reached_states.insert("lost under a lease that the holder never heard of");
+                coverage_points.insert("lost under a lease that the holder never heard of");
             }
-            reached_states.insert("lost");
+            coverage_points.insert("lost");
             return is_holder_lease_lost
                 && (holder_status.is_held || !holder_status.are_processes_dead);
         }
@@ -195,14 +198,14 @@ impl ModelState {
             let has_promised =
                 |member_state: &MemberState| member_state.promised_lease >= self.holder_lease;
             if self.holder_lease == 2 {
-                reached_states.insert("held under a lifted lease");
+                coverage_points.insert("held under a lifted lease");
             }
             if self.members.iter().any(has_promised) {
-                reached_states.insert("held while a member has promised");
+                coverage_points.insert("held while a member has promised");
             }
             let has_just_started = |member_state: &MemberState| member_state.process_age == 0;
             if self.members.iter().any(has_just_started) && holder_status.renewal_age == 0 {
-                reached_states.insert("renewed while a member restarts");
+                coverage_points.insert("renewed while a member restarts");
             }
             for membership_index in 0..world.memberships.len() {
                 let has_just_acked_under_membership = |member: MemberId| {
@@ -210,7 +213,7 @@ impl ModelState {
                 };
                 if world.memberships[membership_index].is_majority(has_just_acked_under_membership)
                 {
-                    reached_states
+                    coverage_points
                         .insert(["under old", "under joint", "under new"][membership_index]);
                 }
             }
@@ -218,7 +221,7 @@ impl ModelState {
         if self.log.iter().any(|entry| matches!(entry, Entry::MarkLost(_)))
             && usize::from(self.committed_len) == self.log.len()
         {
-            reached_states.insert("a loss overtaken by a change");
+            coverage_points.insert("a loss overtaken by a change");
         }
         false
     }
@@ -336,7 +339,7 @@ impl ModelState {
     ) {
         let member_state = &self.members[usize::from(member)];
         let committed_state = self.committed_state(world);
-        let vote_bit = |membership_index: u8| self.vote_bit(world, membership_index);
+        let promise_bit = |membership_index: u8| self.vote_bit(world, membership_index);
         let ignores_membership = world.has_weakening(Weakening::MembershipIgnored);
         let applied_membership_index =
             world.apply_log(&self.log[..usize::from(member_state.applied_len)]).membership_index;
@@ -349,13 +352,13 @@ impl ModelState {
             ) {
                 PromiseReply::Promised(membership_index) => {
                     let state = self.with_member_changed(member, |member_state| {
-                        member_state.delivered_promise_bits |= vote_bit(membership_index)
+                        member_state.delivered_promise_bits |= promise_bit(membership_index)
                     });
                     successors.push((Transition::RequestPromise { member }, state));
                 }
                 PromiseReply::MustPersist if world.has_weakening(Weakening::PromiseNotKept) => {
                     let state = self.with_member_changed(member, |member_state| {
-                        member_state.delivered_promise_bits |= vote_bit(applied_membership_index)
+                        member_state.delivered_promise_bits |= promise_bit(applied_membership_index)
                     });
                     successors.push((Transition::RequestPromise { member }, state));
                 }
@@ -387,14 +390,14 @@ impl ModelState {
         let promise = grantor.confirm_durable(pending_promise.unwrap());
         let is_for_current_lease =
             promise.lease == committed_state.lease && committed_state.lost_lease.is_none();
-        let vote_bits = if is_for_current_lease {
+        let promise_bits = if is_for_current_lease {
             self.vote_bit(world, world.membership_index_of(&promise))
         } else {
             0
         };
         Some(self.with_member_changed(member, |member_state| {
             member_state.promised_lease_on_disk = member_state.promised_lease;
-            member_state.delivered_promise_bits |= vote_bits;
+            member_state.delivered_promise_bits |= promise_bits;
         }))
     }
 
@@ -420,7 +423,8 @@ impl ModelState {
         world.apply_log(&self.log[..usize::from(self.committed_len)])
     }
 
-    /// The bit with which the leader records a promise under this membership.
+    /// The bit in `delivered_promise_bits` with which the leader records a promise under this
+    /// membership.
     fn vote_bit(&self, world: &World, membership_index: u8) -> u8 {
         let ignores_membership = world.has_weakening(Weakening::MembershipIgnored);
         1 << if ignores_membership {
@@ -517,8 +521,9 @@ impl ModelState {
         {
             let mut state = self.clone();
             state.committed_len += 1;
-            let newly_committed = world.apply_log(&self.log[..usize::from(state.committed_len)]);
-            if newly_committed.lease != committed_state.lease {
+            let new_committed_state =
+                world.apply_log(&self.log[..usize::from(state.committed_len)]);
+            if new_committed_state.lease != committed_state.lease {
                 state
                     .members
                     .iter_mut()
