@@ -27,8 +27,8 @@ const DERIVED_UIDS: Range<u32> = 0x7000_0000..0x7ffe_0000;
 const UID_MIN: u32 = 1_000;
 /// The longest name that `useradd` accepts.
 const LOGIN_BYTES_MAX: usize = 32;
-/// The prefix of default logins. It prevents a user from being mapped to an account of the machine
-/// image, which may have `sudo`.
+/// The prefix of default logins. It prevents a user from being mapped to an account that the OS
+/// image came with, which may have `sudo`.
 const LOGIN_PREFIX: &str = "yard-";
 /// The number of hex digits in a default login that is made from a hash of the user name.
 const LOGIN_HASH_DIGITS: usize = 24;
@@ -153,8 +153,8 @@ impl FromStr for PinnedUid {
     }
 }
 
-/// Whether the uid is reserved for the system, for the public cache or for `nobody`, or does not
-/// fit an `i32`.
+/// Whether the uid is reserved for the system, for the owner of the node's public cache or for
+/// `nobody`, or does not fit an `i32`.
 fn is_reserved_uid(uid: u32) -> bool {
     uid < UID_MIN || (PUBLIC_CACHE_ID..=65_535).contains(&uid) || i32::try_from(uid).is_err()
 }
@@ -182,8 +182,8 @@ fn sha256(text: &str) -> Hash {
     hasher.finish()
 }
 
-/// Checks that an existing account is usable: a login may coincide with a system account of the
-/// machine image.
+/// Checks that an existing account is usable: a login may coincide with a system account of the OS
+/// image.
 fn check_existing_account(uid: u32, pinned_uid: Option<u32>) -> Result<(), String> {
     if is_reserved_uid(uid) {
         return Err(format!(
@@ -223,7 +223,7 @@ fn add_user(login: &str, uid: u32, home: &Path) -> Result<(), String> {
     command.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").stdin(Stdio::null());
     // Without --no-log-init, a large uid makes /var/log/lastlog a huge sparse file.
     command.args(["--no-log-init", "--no-create-home", "--user-group", "--shell", "/bin/bash"]);
-    // These settings make the gid equal to the uid.
+    // These settings make the gid equal to the uid, by narrowing both ranges to that one value.
     for key in ["UID_MIN", "UID_MAX", "GID_MIN", "GID_MAX"] {
         command.arg("--key").arg(format!("{key}={uid}"));
     }

@@ -102,7 +102,8 @@ pub enum JoinError {
     /// The token is not a join token.
     #[error("this token is not a node join token; create one with `yard node invite`")]
     WrongTokenKind,
-    /// There are too many coordinator addresses or none, or one is too long. Holds their number.
+    /// There are too many coordinator addresses or none, or one is too long. The value is the
+    /// number of addresses.
     #[error("{0} coordinator addresses given; give at least one, and at most {MEMBERS_MAX}")]
     InvalidAddresses(usize),
     /// The directory already belongs to a node.
@@ -234,7 +235,8 @@ async fn load_or_create_request(
         labels: options.labels.clone(),
         fake_gpu_count: options.fake_gpu_count,
         node_name: options.node_name.clone(),
-        // Once it runs, the agent reports its own version and its configured memory reserve.
+        // These two values are provisional: once the agent runs, it reports its own version and its
+        // configured memory reserve.
         version: env!("CARGO_PKG_VERSION").into(),
         memory_reserve: None,
         resource_overrides: options.resource_overrides,

@@ -38,8 +38,8 @@ pub enum KillAllError {
     /// The lease file cannot be removed.
     #[error("cannot remove {}", .0.display())]
     RemoveLeaseFile(PathBuf, #[source] io::Error),
-    /// Killed processes have not exited; they may be blocked on a file system. Holds the number of
-    /// assignments or untracked processes, and the data directory.
+    /// Killed processes have not exited; they may be blocked on a file system. The values are the
+    /// number of remaining assignments (or of untracked processes), and the data directory.
     #[error(
         "{0} assignments in {path} are still running after being killed; a process may be \
          blocked on a file system",
@@ -76,8 +76,8 @@ pub fn kill_all(data_dir: &Path, cgroups: &CgroupSupport) -> Result<usize, KillA
     file_server::kill_server(&paths);
     kill_untracked(data_dir, cgroups, deadline)?;
     mounts::unmount_all(&paths);
-    let keep_none = |_| false;
-    secret_files::sweep(paths.root(), keep_none);
+    let keep_no_secrets = |_| false;
+    secret_files::sweep(paths.root(), keep_no_secrets);
     remove_lease_file(data_dir)?;
     Ok(killed_count)
 }
@@ -146,8 +146,8 @@ fn list_assignments(data_dir: &Path) -> Result<Vec<(AssignmentId, PathBuf)>, Kil
     Ok(shim_dirs.collect())
 }
 
-/// Removes the lease file, which also records the maintenance window. No rank depends on that
-/// window any more, so the next agent can end it.
+/// Removes the lease file, which also records the maintenance window (in which the node is not
+/// marked `Lost`). No rank depends on that window any more, so the next agent can end it.
 fn remove_lease_file(data_dir: &Path) -> Result<(), KillAllError> {
     let lease_path = Paths::new(data_dir).lease_file();
     match std::fs::remove_file(&lease_path) {
@@ -171,8 +171,9 @@ struct RemainingAssignment {
     orphans: Option<Orphans>,
 }
 
-/// Kills the processes of these assignments once, and removes from the list each assignment that
-/// has none left. Returns how many of the removed ones ever had a process to kill.
+/// Sends one round of kills to the processes of these assignments, and removes from the list each
+/// assignment that has no process left. Returns how many of the removed assignments ever had a
+/// process to kill.
 fn kill_round(remaining_assignments: &mut Vec<RemainingAssignment>) -> usize {
     let had_processes = |assignment: &RemainingAssignment| {
         assignment.had_live_shim

@@ -4,8 +4,8 @@ pub use yard_common::limits::*;
 
 // --- Nodes -----------------------------------------------------------------------------------
 
-/// The number of standby shims on a node. With one CPU, starting more than one would only delay the
-/// node's first job.
+/// The number of standby shims on a node. On a node with one CPU, starting more than one shim would
+/// only delay the first job.
 #[must_use]
 pub fn standby_shim_count() -> usize {
     if std::thread::available_parallelism().is_ok_and(|cpus| cpus.get() == 1) { 1 } else { 4 }
@@ -43,11 +43,11 @@ pub const REPLICA_COUNT: usize = 2;
 pub const LOG_REPLICA_ROUND_BYTES_MAX: u64 = 8 * 1024 * 1024;
 /// Finished attempts whose logs still await replication; further ones are not replicated.
 pub const LOG_REPLICA_FINISHED_MAX: usize = 1_024;
-/// Attempts that are queued for replication again because the coordinators have lost their logs;
-/// further ones are not queued.
+/// Attempts whose logs are queued to be replicated again, because the coordinators have lost their
+/// replicas; further attempts are not queued.
 pub const LOST_LOGS_MAX: usize = 50_000;
-/// A replication round takes attempts from the queue of lost logs until it has this many
-/// finished attempts to replicate.
+/// A replication round takes attempts from that queue (see [`LOST_LOGS_MAX`]) until the round has
+/// this many finished attempts to replicate.
 pub const LOST_LOGS_ROUND_MAX: usize = 32;
 
 // --- Log export ------------------------------------------------------------------------------
@@ -59,7 +59,7 @@ pub const LOG_EXPORT_STALL_TIMEOUT_MS: u64 = 30 * 1_000;
 
 // --- Pool setup and power --------------------------------------------------------------------
 
-/// Log bytes that a node keeps of one setup run; the oldest are dropped first.
+/// Log bytes that a node keeps of one run of the pool's setup script; the oldest are dropped first.
 pub const SETUP_LOG_BYTES_MAX: u64 = 1024 * 1024;
 /// The number of setup runs whose logs a node keeps.
 pub const SETUP_LOGS_MAX: u32 = 4;
@@ -93,7 +93,8 @@ pub const EARLY_DETAILS_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// Concurrent data calls of one user, out of [`DATA_CALLS_MAX`]. A data call is a request for logs,
 /// files or an exec session.
 pub const DATA_CALLS_USER_MAX: usize = 64;
-/// Data calls, out of [`DATA_CALLS_MAX`], that are reserved for light users.
+/// Data calls, out of [`DATA_CALLS_MAX`], that are reserved for *light users*: those with fewer
+/// than [`DATA_CALLS_LIGHT_USER_THRESHOLD`] open data calls.
 pub const DATA_CALLS_RESERVED: usize = 32;
 /// A user with fewer open data calls than this is a light user; see [`DATA_CALLS_RESERVED`].
 pub const DATA_CALLS_LIGHT_USER_THRESHOLD: usize = 4;
@@ -111,7 +112,8 @@ pub const PEER_READERS_MAX: usize = 8;
 
 // --- Health ----------------------------------------------------------------------------------
 
-/// The timeout of a preflight check, in milliseconds; a check that exceeds it has failed.
+/// The timeout of a health check before a job starts, in milliseconds; a check that exceeds it has
+/// failed.
 pub const HEALTH_CHECK_TIMEOUT_MS: u64 = 10_000;
 /// How long a success of the custom health check is cached, in milliseconds. Also the minimum
 /// interval between checks that task failures trigger.
@@ -150,8 +152,8 @@ pub const OUTPUT_NOTE_BYTES_MAX: usize = 500;
 
 /// Entries of the setting `volume_programs`, which mount volumes of the kind `custom`.
 pub const VOLUME_PROGRAMS_MAX: usize = 16;
-/// Unreachable volumes that a node reports. The node still gets jobs that need an unreported one,
-/// and those jobs wait.
+/// Unreachable volumes that a node reports. If there are more, the node still gets jobs that need
+/// an unreported volume, and those jobs wait for it.
 pub const VOLUMES_UNREACHABLE_MAX: usize = 16;
 /// Mounted volumes that a node reports.
 pub const MOUNTS_REPORTED_MAX: usize = 64;
@@ -167,7 +169,8 @@ const _: () = assert!(2 * VOLUMES_UNREACHABLE_MAX < CAPABILITIES_MAX);
 
 // --- Metrics ---------------------------------------------------------------------------------
 
-/// An upload of metrics ends once it has this many spooled bytes. The next upload sends the rest.
+/// One upload of metrics takes no further files from the spool once it has this many bytes. The
+/// next upload sends the rest.
 pub const METRIC_UPLOAD_BYTES_MAX: usize = 2 << 20;
 /// Spooled files in one upload of metrics.
 pub const METRIC_UPLOAD_FILES_MAX: usize = 1_024;

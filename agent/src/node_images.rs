@@ -21,21 +21,21 @@ pub(crate) async fn pull_shared_image(
     reference: &str,
     report_progress: impl Fn(u64, u64),
 ) -> Result<Digest, ImageFailure> {
-    let Ok(Reference::Registry(remote)) = reference.parse() else {
+    let Ok(Reference::Registry(registry_image)) = reference.parse() else {
         return Err(ImageFailure::job_error("not a registry image reference"));
     };
-    let credentials = shared_credentials(image_store, cluster, &remote).await?;
-    images::pull_for_all_jobs(image_store, remote, credentials, report_progress).await
+    let credentials = shared_credentials(image_store, cluster, &registry_image).await?;
+    images::pull_for_all_jobs(image_store, registry_image, credentials, report_progress).await
 }
 
 /// The registry credentials for an image that all workspaces may use: those of the node's
 /// credential helper, or else the cluster's. `None` if there are none.
 pub(crate) async fn shared_credentials(
-    images: &Images,
+    image_store: &Images,
     cluster: &Cluster,
     image: &RegistryImage,
 ) -> Result<Option<RegistryCredentials>, ImageFailure> {
-    match images.settings.helper_for(image, None) {
+    match image_store.settings.helper_for(image, None) {
         Some(helper) => helper.fetch_credentials().await.map(Some),
         None => fetch_cluster_credentials(cluster, &image.host).await,
     }
@@ -60,8 +60,8 @@ pub(crate) async fn fetch_cluster_credentials(
     })
 }
 
-/// Returns a source that reads blobs from the node `source`, which pulls the same image for
-/// `assignment`.
+/// Returns a function that reads image blobs from the other node `source`, which pulls the same
+/// image for `assignment`.
 pub(crate) fn peer_blob_source(
     tls: Arc<ClientTls>,
     source: TreeSource,

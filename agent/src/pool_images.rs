@@ -39,7 +39,7 @@ pub(crate) fn health_conditions(results: &[v1::PoolImageCheck]) -> Vec<v1::Healt
     let kind = ConditionKind::Missing;
     let to_condition = |result: &v1::PoolImageCheck| v1::HealthCondition {
         kind: v1::ConditionKind::from(kind).into(),
-        // `bars` is the kind of work that the condition blocks.
+        // `bars` (as in "to bar") is the kind of work that the condition blocks.
         bars: v1::Bars::from(kind.block_scope()).into(),
         since_wall_ms: result.since_wall_ms,
         why: format!("the pool's image {}: {}", result.reference, result.problem),
@@ -106,18 +106,18 @@ impl PoolImagePreloader {
     }
 
     async fn check_image(&self, reference: &Reference) -> Result<(), ImageFailure> {
-        let remote = match reference {
+        let registry_image = match reference {
             Reference::File(file) => {
                 return images::check_image_file_exists(&self.images, file).await;
             }
-            Reference::Registry(remote) => remote,
+            Reference::Registry(registry_image) => registry_image,
         };
-        let credentials = shared_credentials(&self.images, &self.cluster, remote).await?;
-        match images::check_registry_has_image(&self.images, remote, credentials).await {
-            // The workspaces that use the pool may have access through their own credential
-            // helpers.
+        let credentials = shared_credentials(&self.images, &self.cluster, registry_image).await?;
+        match images::check_registry_has_image(&self.images, registry_image, credentials).await {
+            // The node's shared credentials were refused, but the workspaces that use the pool may
+            // have access through their own credential helpers.
             Err(ImageFailure { blame: Blame::Credentials, .. })
-                if self.images.settings.has_helper(remote) =>
+                if self.images.settings.has_helper(registry_image) =>
             {
                 Ok(())
             }

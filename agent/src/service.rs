@@ -58,8 +58,8 @@ pub enum ServiceError {
     /// Another agent uses the data directory.
     #[error("the agent's directory is in use")]
     DirectoryInUse(#[source] FileError),
-    /// The data directory was restored to an earlier state, and the jobs on this node cannot be
-    /// killed.
+    /// The data directory was restored to an earlier state, and the reset that follows cannot kill
+    /// the jobs on this node.
     #[error("cannot kill the untracked jobs on this node")]
     KillJobs(#[from] KillAllError),
     /// The boot id cannot be read.
@@ -68,7 +68,7 @@ pub enum ServiceError {
     /// One of the agent's files cannot be read or written.
     #[error("cannot read or save the node's state")]
     NodeFiles(#[from] NodeFilesError),
-    /// The certificate belongs to another principal.
+    /// The certificate names another principal (an identity in the cluster) than this node.
     #[error("the certificate is for {found}, but this node is {expected}")]
     PrincipalMismatch {
         /// The principal in the certificate.
@@ -138,8 +138,8 @@ pub struct RunningAgent {
     driver: Arc<driver::DriverHandle>,
     /// All Tokio tasks except `maintenance_task`.
     tasks: TokioTasks,
-    /// The Tokio task that manages maintenance windows. A planned stop must stop it before the
-    /// others, or it could end the window that the stop requests.
+    /// The Tokio task that manages maintenance windows, as a set of one. A planned stop must stop
+    /// this task before the others, or the task could end the window that the stop requests.
     maintenance_task: TokioTasks,
     fatal_rx: mpsc::Receiver<FatalError>,
     /// Incremented with each new certificate.
@@ -154,10 +154,13 @@ fn load_identity(
     node_file: &NodeIdentityFile,
 ) -> Result<Identity, ServiceError> {
     let identity = Identity::load(node_files.directory()).map_err(NodeFilesError::from)?;
-    let found = identity.peer().principal;
-    let expected = Principal::Node(node_file.node);
-    if found != expected {
-        return Err(ServiceError::PrincipalMismatch { found, expected });
+    let in_certificate = identity.peer().principal;
+    let in_node_file = Principal::Node(node_file.node);
+    if in_certificate != in_node_file {
+        return Err(ServiceError::PrincipalMismatch {
+            found: in_certificate,
+            expected: in_node_file,
+        });
     }
     Ok(identity)
 }
@@ -181,7 +184,7 @@ impl RunningAgent {
         lease_id_if_unexpired(&self.shared.lease.borrow()).is_some()
     }
 
-    /// Whether the driver, on which all Tokio tasks depend, responds.
+    /// Whether the driver responds. All Tokio tasks depend on it.
     pub async fn is_alive(&self) -> bool {
         let response = tokio::time::timeout(LIVENESS_TIMEOUT, self.driver.statuses()).await;
         matches!(response, Ok(Ok(_)))
@@ -204,7 +207,7 @@ impl RunningAgent {
                     }
                 }
             };
-            // A task sends its fatal error before it exits.
+            // A Tokio task sends its fatal error before it exits, so prefer that error.
             if let Ok(error) = self.fatal_rx.try_recv() {
                 return AgentFailure(FailureCause::Fatal(error));
             }

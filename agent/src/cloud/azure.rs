@@ -45,7 +45,8 @@ impl Azure {
         Ok(events.iter().filter_map(|event| self.parse_event(event, &response)).collect())
     }
 
-    /// Returns `None` if the event is malformed, concerns only other VMs, or has no effect.
+    /// Returns `None` if the event is malformed, concerns only other VMs, is of an unknown type, or
+    /// is a freeze of zero length.
     fn parse_event(&self, event: &Value, response: &MetadataResponse) -> Option<PlannedEvent> {
         let is_this_vm = |name: &Value| {
             name.as_str().is_some_and(|name| name.eq_ignore_ascii_case(&self.vm_name))
@@ -64,7 +65,8 @@ impl Azure {
             "Freeze" if duration_ms == Some(0) => return None,
             "Freeze" => NoticeKind::Freeze,
             "Preempt" | "Terminate" if has_start_time => NoticeKind::Gone,
-            // Without a start time, an unreachable VM must not be presumed dead.
+            // `Gone` would let the cluster presume the VM dead once it is unreachable. That is safe
+            // only for a removal with a known start time.
             "Preempt" | "Terminate" | "Reboot" | "Redeploy" => NoticeKind::Down,
             _ => return None,
         };

@@ -97,8 +97,8 @@ fn parse_interruption(response: &MetadataResponse) -> Result<Option<PlannedEvent
         .as_str()
         .ok_or(MetadataError::InvalidResponse("the action field is missing"))?;
     let start_wall_ms = document["time"].as_str().and_then(rfc3339_to_wall_ms);
-    // A hibernated VM is not gone: its processes resume when it wakes. And without a time, an
-    // unreachable VM must not be presumed dead.
+    // `Gone` lets the cluster presume the VM dead once it is unreachable. That is unsafe without a
+    // start time, and for a hibernated VM, whose processes resume when it wakes.
     let is_gone = matches!(action, "terminate" | "stop") && start_wall_ms.is_some();
     let kind = if is_gone { NoticeKind::Gone } else { NoticeKind::Down };
     let is_current = start_wall_ms
@@ -108,8 +108,8 @@ fn parse_interruption(response: &MetadataResponse) -> Result<Option<PlannedEvent
     }))
 }
 
-/// Parses an active scheduled event. All kinds become `Down`, since each may stop or restart the VM
-/// within a window of several hours.
+/// Parses a scheduled event; `None` unless it is active. All kinds become `Down`, since each may
+/// stop or restart the VM within a window of several hours.
 fn parse_scheduled_event(document: &Value, response: &MetadataResponse) -> Option<PlannedEvent> {
     if document["State"] != "active" {
         return None;

@@ -8,8 +8,8 @@ use yard_core::notice::{NoticeKind, PlannedEvent};
 const PREEMPTED_PATH: &str = "/computeMetadata/v1/instance/preempted";
 const MAINTENANCE_EVENT_PATH: &str = "/computeMetadata/v1/instance/maintenance-event";
 const METADATA_HEADER: (&str, &str) = ("Metadata-Flavor", "Google");
-/// How long a preempted VM keeps running (30 s), minus up to one polling interval before the agent
-/// sees the notice.
+/// How long a preempted VM keeps running after the agent sees the notice: 30 s, minus one polling
+/// interval.
 const PREEMPTION_NOTICE_PERIOD_MS: u64 = 29_000;
 
 #[derive(Debug, Default)]

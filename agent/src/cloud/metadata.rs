@@ -46,7 +46,8 @@ pub(super) struct MetadataService(pub(super) SocketAddr);
 pub(super) struct MetadataRequest<'a> {
     pub(super) method: Method,
     pub(super) path: &'a str,
-    /// The name and value of the header that each provider requires, to reject unintended requests.
+    /// The name and value of a header that the cloud requires, so that it can reject requests that
+    /// a program was tricked into sending.
     pub(super) header: (&'static str, &'a str),
     pub(super) body: String,
     pub(super) timeout: Duration,
@@ -68,7 +69,8 @@ impl<'a> MetadataRequest<'a> {
 #[derive(Debug)]
 pub(super) struct MetadataResponse {
     pub(super) text: String,
-    /// When the response arrived, on the wall clock.
+    /// When the response arrived, on the wall clock; on the service's clock if the local one is
+    /// skewed.
     received_wall_ms: u64,
     /// When the response arrived, on the boot clock.
     received_at_ms: u64,

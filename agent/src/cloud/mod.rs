@@ -5,7 +5,7 @@
 //!   metadata service <--polls-- azure | ec2 | gcp --events--> relay --notice, lease--> cluster
 //! ```
 //!
-//! - `azure`, `ec2` and `gcp` each implement one provider; `metadata` is their HTTP client.
+//! - `azure`, `ec2` and `gcp` each read one cloud's events; `metadata` is their HTTP client.
 //! - `relay` acts on the events, as `yard_core::notice` decides.
 //!
 //! **Invariants:** no request is sent unless `cloud` is configured. Only a valid response changes
@@ -38,8 +38,8 @@ use yard_runtime::shutdown::CancellationToken;
 
 /// The polling interval. The shortest notice period is 30 seconds.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The timeout of each of the two calls during a shutdown: to the metadata service, and to the
-/// cluster.
+/// The timeout of each of the two calls during a system shutdown: to the metadata service, and to
+/// the cluster.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The parts of the agent that notices act on.
@@ -104,7 +104,7 @@ pub(crate) async fn watch_notices(
     }
 }
 
-/// Polls the provider forever, and publishes each successful result.
+/// Polls the cloud's metadata service forever, and publishes each successful result.
 async fn poll_events(settings: &CloudSettings, snapshot_tx: watch::Sender<Option<EventSnapshot>>) {
     let mut source = EventSource::new(settings.provider);
     let service = MetadataService(settings.endpoint);
@@ -131,7 +131,7 @@ async fn poll_events(settings: &CloudSettings, snapshot_tx: watch::Sender<Option
     }
 }
 
-/// Polls once more during a system shutdown, and reports the notice to the cluster if the provider
+/// Polls once more during a system shutdown, and reports the notice to the cluster if the cloud
 /// caused the shutdown. Regular polling can miss that notice: Google starts to shut a VM down at
 /// the moment that it publishes the notice.
 pub(crate) async fn report_shutdown_notice(cluster: &Cluster, settings: &CloudSettings) {

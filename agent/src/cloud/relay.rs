@@ -1,5 +1,5 @@
 //! Acts on the VM's planned events: reports notices to the cluster, extends the lease to outlast a
-//! freeze, and approves events early once the node is empty.
+//! *freeze* (a short pause of the VM), and lets events start early once the node is empty.
 
 use super::metadata::MetadataService;
 use super::{CloudSettings, EventSnapshot, NoticeContext, azure};
@@ -12,15 +12,15 @@ use yard_core::agent::LeaseDeadlines;
 use yard_core::lease::times::maintenance_until_ms;
 use yard_core::notice::{NoticeReport, NoticeResponse, derive_response, needs_report};
 
-/// How often events are re-evaluated even without a new poll result, because the response depends
-/// on the time until they start.
+/// How often events are re-evaluated even without a new poll result, because the required action
+/// depends on the time until they start.
 const REEVALUATE_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout of a call to the cluster. A failed call is repeated in the next iteration, with
 /// updated times.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the maintenance window lasts beyond a freeze. The margin is short, because a node that
-/// dies within the window is marked `Lost` only afterwards. The window is renewed when half of the
-/// margin has passed.
+/// How long the maintenance window (a period in which the node is not marked `Lost`) lasts beyond a
+/// freeze. The margin is short, because a node that dies within the window is marked `Lost` only
+/// afterwards. The window is renewed when half of the margin has passed.
 const MAINTENANCE_MARGIN_MS: u64 = 30_000;
 
 /// The notice that was last sent to the cluster.
@@ -29,11 +29,11 @@ struct SentNotice {
     notice: Option<NoticeReport>,
     /// When it was sent, on the boot clock.
     sent_at_ms: u64,
-    /// Whether the cluster accepted it. Notices need feature level 8.
+    /// Whether the cluster accepted it. A cluster below feature level 8 does not support notices.
     is_accepted: bool,
 }
 
-/// Relays the polled events to the cluster and to the node's driver.
+/// Relays the polled events to the cluster and to the agent's driver.
 #[derive(Debug)]
 pub(super) struct NoticeRelay<'a> {
     context: NoticeContext<'a>,
@@ -124,7 +124,7 @@ impl<'a> NoticeRelay<'a> {
     }
 
     /// Extends the lease so that the ranks and the cluster tolerate a freeze of
-    /// `freeze_duration_ms`, whenever it starts.
+    /// `freeze_duration_ms`, whenever it starts. Does nothing while the last extension suffices.
     async fn extend_lease(&mut self, freeze_duration_ms: u64) {
         let requested_at_ms = boot_ms();
         let window_ms = freeze_duration_ms + MAINTENANCE_MARGIN_MS;
@@ -154,8 +154,8 @@ impl<'a> NoticeRelay<'a> {
         {
             self.lease_extended_until_ms = window_end_at_ms;
         }
-        // Resume accepting jobs during the window. If this call is lost, the node gets no jobs
-        // until the window expires.
+        // Opening the window has stopped the placement of jobs on this node, so resume it. If this
+        // call is lost, the node gets no jobs until the window expires.
         let _ = maintenance::request_maintenance(
             self.context.cluster,
             MaintenanceAction::ResumeWork,
@@ -165,7 +165,7 @@ impl<'a> NoticeRelay<'a> {
     }
 
     /// Announces a shutdown as a maintenance window, for a cluster that does not support notices.
-    /// The announcement expires automatically.
+    /// The announcement expires automatically, so it is repeated when half of its time has passed.
     async fn announce_shutdown(&mut self) {
         let requested_at_ms = boot_ms();
         if requested_at_ms + MAINTENANCE_MARGIN_MS / 2 < self.shutdown_expires_at_ms {

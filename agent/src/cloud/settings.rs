@@ -6,8 +6,8 @@ use yard_runtime::config::Section;
 
 /// All three providers use this address for their metadata service.
 const DEFAULT_ENDPOINT: ([u8; 4], u16) = ([169, 254, 169, 254], 80);
-/// The default for `cloud_lead_ms`. It equals Azure's notice period for a reboot, so jobs stop
-/// immediately on a notice with that period or a shorter one.
+/// The default for `cloud_lead_ms`, the time between the drain of a node and its event. It equals
+/// Azure's notice period for a reboot, so such a notice, or a shorter one, stops jobs immediately.
 const DEFAULT_LEAD_MS: u64 = 15 * 60_000;
 /// The valid values of `cloud_lead_ms`. Jobs cannot stop in less than the minimum. If they need
 /// more than the maximum, drain the node instead.

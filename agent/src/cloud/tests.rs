@@ -1,4 +1,4 @@
-//! Tests each provider against a fake metadata service on loopback.
+//! Tests each cloud's event source against a fake metadata service on loopback.
 
 #[path = "../../tests/support/metadata_server.rs"]
 mod server;
@@ -7,7 +7,8 @@ use super::*;
 use crate::limits::METADATA_BYTES_MAX;
 use server::*;
 
-/// Polls once. Returns a line per event: kind, name, seconds until its start, and other details.
+/// Polls once. Returns a line per event: `KIND NAME in SECONDS [for DURATION_MS] [by APPROVAL_ID]
+/// [shared]`, where `shared` means that the event also affects other VMs.
 async fn poll_and_summarize(
     source: &mut EventSource,
     server: &MetadataServer,
@@ -84,6 +85,7 @@ async fn ec2_renews_its_token_and_reports_current_events() {
     let reboot = "Down EC2 system-reboot e-1 in 86400";
     let both_events = ["AtRisk EC2 rebalance recommendation in 0", reboot];
     assert_eq!(poll_and_summarize(&mut ec2, &server).await.unwrap(), both_events);
+    // The fake service's clock stands at 22:00 on 11 April 2022.
     // Notices expire 30 minutes after their timestamps.
     server.set_item(rebalance_path, r#"{"noticeTime": "2022-04-11T21:29:00Z"}"#);
     server.set_item(EC2_SPOT_PATH, r#"{"action": "terminate", "time": "2022-04-11T21:29:00Z"}"#);

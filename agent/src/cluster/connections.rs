@@ -63,7 +63,8 @@ impl Connections {
         *self.heartbeat_interval_ms.borrow() > INTERVAL_MS_MIN
     }
 
-    /// A random delay that spreads the reconnections of a large fleet. Zero in a small one.
+    /// A random delay that spreads the reconnections of a large fleet over time. Zero in a small
+    /// fleet.
     pub(crate) fn random_stagger_delay(&self) -> Duration {
         let delay_ms_max = *self.heartbeat_interval_ms.borrow() - INTERVAL_MS_MIN;
         Duration::from_millis(rand::random_range(delay_ms_max / 4..=delay_ms_max))

@@ -133,9 +133,9 @@ pub(crate) fn client_for_member(
     }
 }
 
-/// Calls the coordinators in turn until one responds. There is no retry limit, because the callers
-/// prepare attempts: the cluster stops an attempt that is not prepared in time, without blaming the
-/// job or the node.
+/// Calls the coordinators in turn until one responds. There is no retry limit, because this is
+/// called only while an attempt is being prepared, and the cluster stops an attempt that is not
+/// prepared in time, without blaming the job or the node.
 ///
 /// Returns an error only for a rejection that every coordinator would give.
 pub(crate) async fn call_any<T, F>(
@@ -148,7 +148,7 @@ where
     call_any_with_status(cluster, call).await.map_err(|status| status.message().into())
 }
 
-/// Like [`call_any`], but returns the gRPC status of a rejection.
+/// Like [`call_any_coordinator`], but returns the gRPC status of a rejection.
 pub(crate) async fn call_any_with_status<T, F>(
     cluster: &Cluster,
     call: impl Fn(Client) -> F,
@@ -187,8 +187,8 @@ where
     }
 }
 
-/// Like [`call_any`], for small requests that delay the start of a job. It tries the connection of
-/// the control stream first, which saves a handshake.
+/// Like [`call_any_coordinator`], for small requests on which the start of a job waits. It tries
+/// the connection of the control stream first, which saves a handshake.
 pub(crate) async fn call_on_control_connection<T, F>(
     cluster: &Cluster,
     call: impl Fn(Client) -> F,

@@ -3,7 +3,7 @@
 //!
 //! If ranks are running, their shims receive the granted window and rely on its deadline. So the
 //! window can be cancelled early only if no rank was running. Otherwise the agent requests
-//! `ResumeWork`: the node receives work again, and the window stays in effect.
+//! `ResumeWork`: the node gets new jobs again, and the window stays in effect.
 
 use crate::cluster::Cluster;
 use std::time::Duration;
@@ -58,7 +58,7 @@ impl MaintenanceError {
 /// A maintenance request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MaintenanceAction<'a> {
-    /// Opens a window in which the node is not marked `Lost`.
+    /// Opens a window in which the node is not marked `Lost`, and gets no new jobs.
     OpenWindow {
         /// The length of the window, in milliseconds.
         window_ms: u64,
@@ -68,7 +68,7 @@ pub(crate) enum MaintenanceAction<'a> {
         /// The length of the window, in milliseconds.
         window_ms: u64,
     },
-    /// Accepts work again, and keeps the granted window.
+    /// Lets the node get new jobs again, and keeps the granted window.
     ResumeWork,
     /// Cancels the window.
     CancelWindow,
@@ -90,7 +90,7 @@ pub(crate) async fn request_maintenance(
             for address in cluster.roster_store.addresses().iter().take(MEMBERS_MAX) {
                 match send_to_coordinator(cluster, address, request_id, action).await {
                     Ok(()) => return,
-                    // An "unsupported" error is more informative than an unreachable coordinator.
+                    // Keep an "unsupported" error: it is more informative than any later one.
                     Err(_) if last_error.is_unsupported() => {}
                     Err(error) => last_error = error,
                 }
@@ -121,7 +121,7 @@ async fn send_to_coordinator(
             MaintenanceAction::AnnounceShutdown { window_ms } => {
                 MaintenanceRequest { for_ms: window_ms, goes_down: true, ..defaults }
             }
-            // `back` means that the agent has returned, and the node accepts work again.
+            // `back` means that the agent has restarted, and the node accepts jobs again.
             MaintenanceAction::ResumeWork => MaintenanceRequest { back: true, ..defaults },
             // A window of length 0 cancels the current one.
             MaintenanceAction::CancelWindow => MaintenanceRequest { for_ms: 0, ..defaults },

@@ -1,5 +1,5 @@
 //! How this node reaches the coordinators: their addresses, connections to them, and the calls that
-//! any of them can answer.
+//! any of them can answer. The *roster* is the list of coordinators and their addresses.
 
 pub(crate) mod connections;
 pub(crate) mod link;

@@ -1,5 +1,5 @@
-//! Spreads a large fleet's reconnections to a coordinator. Thousands of simultaneous TLS handshakes
-//! would delay its Raft heartbeats, and time out only to be repeated.
+//! Spreads a large fleet's reconnections to a coordinator over time. Thousands of simultaneous TLS
+//! handshakes would delay its Raft heartbeats, and would time out and be repeated.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -26,12 +26,12 @@ impl ReconnectPacing {
                 .filter(|other| *other != address && !unreachable.contains(*other));
             2 * reachable_others.count() <= member_addresses.len()
         };
-        let mut unreachable = self.unreachable.subscribe();
-        let mut paused = self.paused.subscribe();
+        let mut unreachable_rx = self.unreachable.subscribe();
+        let mut paused_rx = self.paused.subscribe();
         self.paused.send_if_modified(|addresses| addresses.insert(address.into()));
         tokio::select! {
-            _ = timeout(delay, unreachable.wait_for(is_needed_for_majority)) => {}
-            _ = paused.wait_for(|addresses| !addresses.contains(address)) => {}
+            _ = timeout(delay, unreachable_rx.wait_for(is_needed_for_majority)) => {}
+            _ = paused_rx.wait_for(|addresses| !addresses.contains(address)) => {}
         }
         self.end_pause(address);
     }
@@ -39,13 +39,13 @@ impl ReconnectPacing {
     /// Ends a pause, and waits up to `wait_timeout` for the outcome of the connection attempt that
     /// follows: the coordinator becomes reachable, or is paused again.
     pub(crate) async fn resume_and_wait(&self, address: &str, wait_timeout: Duration) {
-        let mut unreachable = self.unreachable.subscribe();
-        let mut paused = self.paused.subscribe();
+        let mut unreachable_rx = self.unreachable.subscribe();
+        let mut paused_rx = self.paused.subscribe();
         if self.end_pause(address) {
             let is_reachable = |addresses: &BTreeSet<String>| !addresses.contains(address);
             tokio::select! {
-                _ = timeout(wait_timeout, unreachable.wait_for(is_reachable)) => {}
-                _ = paused.wait_for(|addresses| addresses.contains(address)) => {}
+                _ = timeout(wait_timeout, unreachable_rx.wait_for(is_reachable)) => {}
+                _ = paused_rx.wait_for(|addresses| addresses.contains(address)) => {}
             }
         }
     }

@@ -66,9 +66,9 @@ impl Roster {
 /// The address at which this node reaches a coordinator that advertises `advertised`. `seeds` are
 /// the coordinator addresses in the agent's configuration.
 ///
-/// A coordinator that advertises a loopback address may run on this VM's hypervisor. So if all
-/// seeds with the same port are non-loopback addresses, such as `10.0.2.2`, the first of them is
-/// used instead.
+/// A coordinator that advertises a loopback address may run on this VM's hypervisor, where the VM
+/// reaches it at another address, such as `10.0.2.2`. So the first seed with the same port is used
+/// instead, provided that no seed with that port is a loopback address.
 fn effective_address(advertised: &str, seeds: &[String]) -> String {
     let is_loopback = |address: &str| match address.parse::<SocketAddr>() {
         Ok(address) => address.ip().is_loopback(),
@@ -90,7 +90,8 @@ fn effective_address(advertised: &str, seeds: &[String]) -> String {
 pub(crate) struct RosterStore {
     newest: watch::Sender<Roster>,
     node_files: NodeFiles,
-    /// The configured addresses, which are tried when no listed coordinator responds.
+    /// The coordinator addresses in the agent's configuration. They are tried when no coordinator
+    /// of the roster responds.
     seeds: Vec<String>,
 }
 
@@ -153,7 +154,7 @@ impl RosterStore {
         save_task.await.expect("writing a file does not panic")
     }
 
-    /// All known coordinator addresses: the listed ones, then the seeds.
+    /// All known coordinator addresses: those in the roster, then the seeds.
     pub(crate) fn addresses(&self) -> Vec<String> {
         let mut addresses: Vec<String> =
             self.newest.borrow().members.iter().map(|(_, address)| address.clone()).collect();

@@ -1,6 +1,7 @@
 //! The node's cache of code bundles. Each is downloaded once, however many assignments wait for it,
 //! and kept for later jobs within a size limit. Other nodes can download from this cache, but only
-//! by a bundle's *secret name*: a random value that the coordinators pass on.
+//! by a bundle's *secret name*: a random value that this node chooses, and that the coordinators
+//! give to the nodes that need the bundle.
 //!
 //! Bundles are not flushed, so that no job waits for the disk. After a reboot they may therefore be
 //! damaged, and are removed.
@@ -26,8 +27,8 @@ use yard_runtime::files::{FileError, ensure_private_directory};
 /// How long other nodes can still open a bundle after its download completes. It covers the few
 /// seconds for which coordinators still redirect nodes here, plus the time to connect.
 const SHARING_GRACE_PERIOD: Duration = Duration::from_secs(30);
-/// How long this node downloads from no other node after one was unreachable. With a firewall
-/// between nodes, every job would otherwise wait for the connection timeout.
+/// How long this node avoids downloading from other nodes after one of them was unreachable. With a
+/// firewall between nodes, every job would otherwise wait for the connection timeout.
 const PEER_AVOIDANCE_PERIOD: Duration = Duration::from_secs(600);
 
 /// The cache of code bundles.
@@ -175,7 +176,7 @@ impl CodeCache {
         // An earlier agent may have created the link already.
         let _ = std::fs::remove_file(destination);
         std::fs::hard_link(&path, destination)?;
-        // Mark it as recently used. If that fails, it is merely evicted sooner.
+        // Mark the bundle as recently used. If that fails, the bundle is merely evicted sooner.
         let _ = File::open(&path).and_then(|file| file.set_modified(SystemTime::now()));
         self.evict(CODE_CACHE_BYTES_MAX);
         Ok(())

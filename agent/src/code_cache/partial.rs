@@ -25,6 +25,7 @@ pub(crate) struct PartialBundle<'a> {
     path: PathBuf,
     file: Arc<File>,
     progress: watch::Sender<DownloadProgress>,
+    /// Verifies the received bytes against the bundle's hash.
     checker: StreamChecker,
 }
 
@@ -85,8 +86,8 @@ impl<'a> PartialBundle<'a> {
         self.checker.is_complete()
     }
 
-    /// Appends the next piece. If verification fails, all data is discarded and the download
-    /// restarts from the beginning.
+    /// Appends the next chunk of the bundle. If verification fails, all data is discarded and the
+    /// download restarts from the beginning.
     pub(crate) async fn append(&mut self, piece: TreePiece) -> Result<(), String> {
         let file = Arc::clone(&self.file);
         let offset = self.received_bytes();

@@ -1,4 +1,5 @@
-//! Executes the automaton's actions, and handles messages from shims.
+//! Executes the actions of the automaton (the state machine in `yard_core::agent`), and handles
+//! messages from shims.
 
 use super::admission::Refusal;
 use super::event_loop::EventLoop;
@@ -62,7 +63,7 @@ impl EventLoop {
     }
 
     /// Shortens the assignment's chain to `len` tasks. If there is no shim process yet, the
-    /// truncation is confirmed here, since none of the revoked tasks will start.
+    /// truncation is confirmed here, since none of the removed tasks will start.
     fn truncate_chain(&mut self, id: AssignmentId, len: u32) {
         self.with_live_shim(id, |shim| shim.send_truncate(len));
         if self.is_waiting_for_shim(id) {
@@ -190,7 +191,8 @@ impl EventLoop {
         }
     }
 
-    /// Records a released assignment, whose final logs may not have been processed yet.
+    /// Records a released assignment, whose final logs may not have been replicated or exported
+    /// yet.
     fn record_released(&mut self, shim_input: &ShimInput) {
         if self.released_assignments.len() >= RELEASED_ASSIGNMENTS_MAX {
             self.released_assignments.pop_front();
@@ -227,14 +229,17 @@ impl EventLoop {
             FromShim::SlowPrepareStep(step, started_wall_ms) => {
                 self.set_preparing_step(id, Some((step, started_wall_ms)));
             }
-            FromShim::Started(started_count) => {
-                self.on_shim_event(id, ShimEvent::Started(started_count));
+            FromShim::Started(started_task_count) => {
+                self.on_shim_event(id, ShimEvent::Started(started_task_count));
             }
-            FromShim::Exited(first_position, task_exits) => {
+            FromShim::Exited(first_chain_position, task_exits) => {
                 let exits: Vec<ObservedExit> =
                     task_exits.into_iter().map(ObservedExit::from).collect();
                 self.request_check_after_failure(id, &exits);
-                self.on_shim_event(id, ShimEvent::Exited { first_position, exits });
+                self.on_shim_event(
+                    id,
+                    ShimEvent::Exited { first_position: first_chain_position, exits },
+                );
             }
             FromShim::Checkpoint(report) => self.inputs.push_back(Input::Checkpoint(id, report)),
             FromShim::CheckpointProgress => self.inputs.push_back(Input::CheckpointProgress(id)),
@@ -256,7 +261,8 @@ impl EventLoop {
         }
     }
 
-    /// Records the slow prepare step in progress and its start time, or clears it.
+    /// Records the name and the wall-clock start time of the slow prepare step in progress, or
+    /// clears them.
     pub(super) fn set_preparing_step(&mut self, id: AssignmentId, step: Option<(String, u64)>) {
         if let Some(shim) = self.shims.get_mut(&id) {
             shim.preparing_step = step;
@@ -290,8 +296,8 @@ impl EventLoop {
         }
     }
 
-    /// Handles timers, and polls for changes that have no file descriptor to wait on: in standby
-    /// and exiting shims, orphans, and disconnected shims.
+    /// Handles timers, and polls the things that have no file descriptor to wait on: standby shims,
+    /// exiting shims, orphans and disconnected shims.
     pub(super) fn poll_background_work(&mut self) -> Result<(), DriverError> {
         let now_ms = sys::boot_ms();
         if self.timers.first().is_some_and(|at_ms| *at_ms <= now_ms) {
@@ -379,9 +385,10 @@ impl EventLoop {
         self.persistent_state().records.get(&id).map_or(0, |record| record.assignment.chain.len())
     }
 
-    /// Writes the shim input of each new assignment, made from its launch details in `details`,
-    /// into its shim directory. Returns the ids of those assignments, even if the write failed. A
-    /// write error fails only the affected assignment, when it is prepared.
+    /// Writes the shim input of each new assignment into its shim directory. `details` holds what
+    /// the leader has sent for each: its launch spec and related data. Returns the ids of those
+    /// assignments, even if the write failed. A write error fails only the affected assignment,
+    /// when it is prepared.
     pub(super) fn write_shim_inputs(
         &mut self,
         desired: &DesiredSet,

@@ -25,6 +25,7 @@ pub(super) struct Refusal {
 
 impl From<io::Error> for Refusal {
     fn from(error: io::Error) -> Refusal {
+        // `Limits` stands for any other failure of the node to set up the assignment.
         let step = if is_disk_full(&error) { PrepareStep::Disk } else { PrepareStep::Limits };
         Refusal { step, reason: error.to_string() }
     }
@@ -42,8 +43,9 @@ impl EventLoop {
         }
         let shim_input = match read_shim_input(directory) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                // The agent writes no shim input if the launch details are in a format that is too
-                // new for it. That is not a fault of the node, so the `Code` step is reported.
+                // The agent writes no shim input if the leader's assignment details are in a format
+                // that is too new for it. That is not a fault of the node, so the failure is
+                // attributed to the `Code` step.
                 let reason = "this agent cannot read the assignment details from the coordinator: \
                      upgrade the agent";
                 return Err(Refusal { step: PrepareStep::Code, reason: reason.into() });
@@ -79,7 +81,8 @@ impl EventLoop {
         Err(Refusal { step: PrepareStep::Disk, reason })
     }
 
-    /// Restores the CPU allocations, disk quotas and stage tracking of adopted assignments.
+    /// Restores the CPU allocations, disk quotas and stage tracking of the assignments that were
+    /// adopted from the previous agent. Also removes stale scratch directories.
     pub(super) fn restore_adopted(&mut self) {
         let adopted_shims: Vec<_> =
             self.shims.iter().map(|(id, shim)| (*id, shim.directory().to_path_buf())).collect();

@@ -1,8 +1,9 @@
 //! Adopts the shims that exist when the agent starts, and recovers what they did while no agent
 //! ran.
 //!
-//! Two kinds of record are compared: the *shim record*, a file in which a shim logs its progress,
-//! and the *agent record*, the assignment's entry in the agent's persistent state.
+//! Two kinds of record are compared: the *shim record*, a file in which a shim logs the starts and
+//! exits of its ranks, and the *agent record*, the assignment's entry in the agent's persistent
+//! state.
 
 use super::shims::ShimHandle;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -100,7 +101,8 @@ pub(super) fn scan_shim_directories(
     Ok(adopted)
 }
 
-/// The state of a live shim that has done nothing yet.
+/// A placeholder state, that of a live shim that has done nothing yet. It makes the automaton
+/// prepare the assignment again.
 fn unprepared_shim(id: AssignmentId, boot_id: BootId) -> ObservedShim {
     let is_alive = true;
     let chain_len = 0;

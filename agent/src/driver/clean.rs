@@ -29,7 +29,7 @@ enum CleanupRequest {
     RemoveDirectory(PathBuf),
     RemoveCgroup(Cgroup),
     /// Retries all failed removals, including the trash entries that the [`Sweeper`] has
-    /// quarantined.
+    /// quarantined because their removal crashed or hung.
     RetryAll,
 }
 
@@ -44,8 +44,8 @@ pub(super) struct Cleaner {
 }
 
 impl Cleaner {
-    /// Starts the thread, and resumes the previous agent's cleanup. Files that cannot be removed
-    /// are reported on `status_tx`.
+    /// Starts the thread, and resumes the previous agent's cleanup. `program` is the `yard`
+    /// executable. Files that cannot be removed are reported on `status_tx`.
     pub(super) fn start(
         program: PathBuf,
         trash_directory: PathBuf,
@@ -172,10 +172,10 @@ impl CleanupWorker {
 
     fn remove_directory(&mut self, path: PathBuf) {
         loop {
-            let mut remaining_entries = IN_PROCESS_REMOVAL_ENTRIES_MAX;
+            let mut remaining_entry_count = IN_PROCESS_REMOVAL_ENTRIES_MAX;
             let mut should_continue = || {
-                remaining_entries = remaining_entries.saturating_sub(1);
-                remaining_entries > 0 && !self.is_stopping.load(Ordering::Relaxed)
+                remaining_entry_count = remaining_entry_count.saturating_sub(1);
+                remaining_entry_count > 0 && !self.is_stopping.load(Ordering::Relaxed)
             };
             let outcome = remove(&path, &mut should_continue);
             // Shutdown must be quick; the next agent finds the leftovers.
@@ -188,7 +188,8 @@ impl CleanupWorker {
             {
                 return self.sweeper.notify_new_entry();
             }
-            // A directory that cannot be moved is removed here in batches, until an error.
+            // A directory that cannot be moved to the trash is removed by this loop, one batch per
+            // iteration, until it is gone or an error occurs.
             if let RemoveOutcome::Failed(reason) = outcome {
                 self.failed_removals.insert(path, reason);
                 return;

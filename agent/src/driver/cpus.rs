@@ -1,7 +1,7 @@
 //! Allocation of exclusive CPUs to assignments.
 //!
-//! The allocation is written to the shim's directory before the shim starts, so a later agent can
-//! always recover it.
+//! An assignment's CPU list is written to the shim's directory before the shim starts, so a later
+//! agent can always recover it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,7 +25,7 @@ impl CpuAllocator {
         CpuAllocator { topology, allocations: BTreeMap::new() }
     }
 
-    /// Restores the allocation of an adopted assignment from its shim directory.
+    /// Restores the CPUs of an assignment that an earlier agent started, from its shim directory.
     pub(super) fn restore(&mut self, id: AssignmentId, shim_dir: &Path) {
         let text = std::fs::read_to_string(shim_dir.join(CPUS_FILE)).ok();
         if let Some(cpus) = text.and_then(|text| text.parse().ok()) {

@@ -230,15 +230,15 @@ mod tests {
     fn only_the_assignment_over_its_quota_is_reported() {
         let directory = tempfile::tempdir().unwrap();
         let id = |number| AssignmentId { allocation: AllocationId(number), group: 0 };
-        let create_files_with_quota = |name: &str, bytes_max| {
+        let quota_for_new_directory = |name: &str, bytes_max| {
             let path = directory.path().join(name);
             std::fs::create_dir(&path).unwrap();
             std::fs::write(path.join("file"), vec![1; 50_000]).unwrap();
             DiskQuota { directories: vec![directory.path().join("missing"), path], bytes_max }
         };
         let mut quota_monitor = QuotaMonitor::start().unwrap();
-        quota_monitor.watch(id(1), create_files_with_quota("a", 1 << 20));
-        quota_monitor.watch(id(2), create_files_with_quota("b", 40_000));
+        quota_monitor.watch(id(1), quota_for_new_directory("a", 1 << 20));
+        quota_monitor.watch(id(2), quota_for_new_directory("b", 40_000));
         let mut fds = [PollFd::new(quota_monitor.wake_fd(), PollFlags::POLLIN)];
         assert_eq!(poll(&mut fds, PollTimeout::from(20_000u16)), Ok(1));
         assert_eq!(quota_monitor.take_exceeded(), [id(2)]);

@@ -1,5 +1,5 @@
-//! The driver's event loop. Each pass waits for events, steps the automaton, persists its state
-//! changes, and executes its actions.
+//! The driver's event loop. Each pass waits for events, steps the automaton (the state machine in
+//! `yard_core::agent`), persists its state changes, and executes its actions.
 
 use super::admission::Refusal;
 use super::adopt;
@@ -58,11 +58,11 @@ pub(super) struct EventLoop {
     /// Assignments whose shim input could not be written. They fail when the automaton asks to
     /// prepare them.
     pub(super) pending_refusals: BTreeMap<AssignmentId, Refusal>,
-    /// The progress of assignments that have stages.
+    /// Which assignments are fetching their data, or still have to save it.
     pub(super) staging: StagingState,
     /// Assignments that are waiting for their preflight check.
     pub(super) awaiting_preflight: BTreeSet<AssignmentId>,
-    /// When the last check after a task failure was requested, by the boot clock.
+    /// When a health check was last requested because a task had failed, by the boot clock.
     pub(super) last_failure_check_at_ms: Option<u64>,
     pub(super) standby_shims: StandbyShims,
     pub(super) orphans: BTreeMap<AssignmentId, Orphans>,
@@ -80,7 +80,7 @@ pub(super) struct EventLoop {
     pub(super) quota_monitor: QuotaMonitor,
     /// Pending inputs of the automaton.
     pub(super) inputs: VecDeque<Input>,
-    /// The queue of the control stream, while that is open.
+    /// The queue of reports for the control stream, while that is open.
     pub(super) report_tx: Option<mpsc::Sender<Report>>,
     /// When the automaton's timers are due, by the boot clock.
     pub(super) timers: BTreeSet<u64>,
@@ -182,9 +182,10 @@ impl EventLoop {
         };
         event_loop.restore_adopted();
         adopted.to_release.into_iter().for_each(|id| event_loop.release_assignment(id));
-        // `remove_empty` above has already removed the cgroups of the assignments just released, so
-        // cancel their background removal. The coordinator may send the same assignment again, and
-        // that removal would then hit the cgroup of its new shim.
+        // The releases above have queued their cgroups for background removal, although
+        // `remove_empty` has already removed them. Cancel that: the coordinator may send the same
+        // assignment again, and the background removal would then delete the cgroup of its new
+        // shim.
         event_loop.exiting_shims.clear();
         event_loop.persist_and_execute(vec![actions])?;
         event_loop.process_inputs()?;
@@ -271,8 +272,8 @@ impl EventLoop {
         Ok(())
     }
 
-    /// Sends each shim its time limit and its permit, the leader's answer to the progress of a
-    /// trial or a batch worker. The shim enforces both without the agent.
+    /// Sends each shim its time limit and its permit. A permit is the leader's answer to a progress
+    /// report of a trial or a batch worker. The shim enforces both without the agent.
     fn send_time_limits_and_permits(&mut self) {
         for (id, record) in &self.automaton.persistent_state().records {
             if let Some(shim) = self.shims.get_mut(id) {
@@ -282,7 +283,8 @@ impl EventLoop {
         }
     }
 
-    /// Notifies shims of stops that wait for a checkpoint, and of published checkpoints.
+    /// Notifies shims of stops that wait for a checkpoint, and of checkpoints that are *published*:
+    /// the cluster has acknowledged their reports.
     fn send_checkpoint_commands(&mut self) {
         let persistent_state = self.automaton.persistent_state();
         for (id, record) in &persistent_state.records {
@@ -340,16 +342,17 @@ impl EventLoop {
         }
     }
 
-    /// Handles a new control stream. `last_received` is the last report that the leader has
-    /// received.
+    /// Handles a new control stream. `last_received` is the sequence number of the last report that
+    /// the leader has received.
     fn on_connected(
         &mut self,
         last_received: Sequence,
         report_tx: mpsc::Sender<Report>,
     ) -> Result<(), DriverError> {
-        // Detect a data directory that was restored from a backup. The sequence numbers of reports
-        // reveal that only if a later report reached the leader. Without this check, the agent
-        // could start a second copy of an attempt that is still running.
+        // Detect a data directory that was restored from a backup: it lacks the records of jobs
+        // that are running. The sequence numbers of reports reveal a restore only if the leader
+        // received a report after the backup. Without this check, the agent could start a second
+        // copy of an attempt that is still running.
         if std::mem::take(&mut self.unrecorded_cgroups).iter().any(adopt::has_job_process) {
             return Err(DriverError::StaleState { last_received });
         }
@@ -377,8 +380,8 @@ impl EventLoop {
                     self.on_connected(last_received, report_tx)?;
                 }
                 Ok(Request::Disconnected) => self.report_tx = None,
-                Ok(Request::Acknowledged(up_to)) => {
-                    self.inputs.push_back(Input::Acknowledged(up_to));
+                Ok(Request::Acknowledged(last_acknowledged)) => {
+                    self.inputs.push_back(Input::Acknowledged(last_acknowledged));
                 }
                 Ok(Request::GetStatuses(reply)) => {
                     self.process_inputs()?;
@@ -414,18 +417,19 @@ impl EventLoop {
     /// enforce them.
     fn apply_lease(&mut self, lease: LeaseDeadlines) -> Result<(), DriverError> {
         let old_lease = self.lease_file.read();
-        let moves_earlier = |new_lease: LeaseDeadlines, old_lease: LeaseDeadlines| {
+        let shortens_deadline = |new_lease: LeaseDeadlines, old_lease: LeaseDeadlines| {
             new_lease.fenced_until_ms < old_lease.fenced_until_ms
                 || new_lease.tolerant_until_ms < old_lease.tolerant_until_ms
         };
         let lease = match self.lease_file.merge_and_write(lease) {
             Ok(lease) => lease,
-            // Some file systems need free space even to overwrite. The ranks keep their earlier
-            // deadlines, which is safe, and the next renewal tries again.
+            // Some file systems need free space even to overwrite a file. No deadline was
+            // shortened, so the ranks can safely keep their old ones, and the next renewal tries
+            // again.
             Err(error)
                 if is_disk_full(&error)
                     && old_lease.is_none_or(|old_lease| {
-                        !moves_earlier(lease.merged_with(old_lease), old_lease)
+                        !shortens_deadline(lease.merged_with(old_lease), old_lease)
                     }) =>
             {
                 tracing::warn!(%error, "cannot record the renewed lease: the disk is full");
@@ -436,7 +440,7 @@ impl EventLoop {
         // Shims reread the file only when the last deadline that they read expires. Notify them if
         // a deadline moved earlier, or if the old lease had already expired.
         let must_notify = old_lease.is_none_or(|old_lease| {
-            moves_earlier(lease, old_lease) || old_lease.strict_until_ms <= sys::boot_ms()
+            shortens_deadline(lease, old_lease) || old_lease.strict_until_ms <= sys::boot_ms()
         });
         if must_notify {
             self.shims.values_mut().for_each(ShimHandle::send_lease_changed);

@@ -1,4 +1,5 @@
-//! Starts the driver, and defines the handle through which the rest of the agent calls it.
+//! Starts the driver, the thread that runs this node's assignments, and defines the handle through
+//! which the rest of the agent calls it.
 
 use super::event_loop::EventLoop;
 use super::health_checks::{HealthCheckOptions, StartFailure};
@@ -103,7 +104,7 @@ pub enum DriverError {
     /// that still runs; see `yard_core::agent::Action::ResetState`.
     #[error("the agent's state is out of date: its directory lacks recent jobs of this node")]
     StaleState {
-        /// The last report that the coordinator has received.
+        /// The sequence number of the last report that the coordinator has received.
         last_received: Sequence,
     },
     /// The driver has stopped.
@@ -137,7 +138,8 @@ pub struct AssignmentStatus {
     pub preparing_step: Option<(String, u64)>,
 }
 
-/// An assignment that has been released.
+/// An assignment that has been released: its files and cgroup were removed from the node, except
+/// its logs and outputs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReleasedAssignment {
     /// The assignment.
@@ -201,7 +203,8 @@ pub struct DriverHandle {
 pub(super) struct RecoveredState {
     /// The fence of the last desired set that was applied.
     pub(super) fence: Fence,
-    /// The end of the maintenance window, by the boot clock; 0 if there is none.
+    /// The end of the maintenance window (in which the node is not marked `Lost`), by the boot
+    /// clock; 0 if there is none.
     pub(super) maintenance_until_ms: u64,
 }
 
@@ -269,8 +272,8 @@ impl DriverHandle {
         Ok(())
     }
 
-    /// Applies a desired set. `details` has the launch details of its new assignments. Returns once
-    /// the set is applied and persisted.
+    /// Applies a desired set. `details` has the launch spec and related data of each new
+    /// assignment. Returns once the set is applied and persisted.
     ///
     /// # Errors
     /// If the set exceeds a limit, or the driver has stopped.
@@ -317,12 +320,15 @@ impl DriverHandle {
         self.send(Request::Disconnected).await
     }
 
-    /// Reports that the coordinator has committed every report up to `up_to`.
+    /// Reports that the coordinator has committed every report up to `last_acknowledged`.
     ///
     /// # Errors
     /// If the driver has stopped.
-    pub async fn report_acknowledged(&self, up_to: Sequence) -> Result<(), DriverError> {
-        self.send(Request::Acknowledged(up_to)).await
+    pub async fn report_acknowledged(
+        &self,
+        last_acknowledged: Sequence,
+    ) -> Result<(), DriverError> {
+        self.send(Request::Acknowledged(last_acknowledged)).await
     }
 
     /// The fence of the current desired set, and the status of each assignment.
@@ -372,17 +378,17 @@ impl DriverHandle {
         self.send(Request::FetchResult(id, result)).await
     }
 
-    /// Reports that an assignment's data is saved, except as described in `losses`. The assignment
-    /// can now be reported as reaped.
+    /// Reports that an assignment's data is saved. `loss_messages` describe the data that could not
+    /// be saved. The assignment can now be reported as reaped.
     ///
     /// # Errors
     /// If the driver has stopped.
     pub async fn report_save_result(
         &self,
         id: AssignmentId,
-        losses: Vec<String>,
+        loss_messages: Vec<String>,
     ) -> Result<(), DriverError> {
-        self.send(Request::SaveResult(id, losses)).await
+        self.send(Request::SaveResult(id, loss_messages)).await
     }
 
     /// Reports that an assignment's staged data has been released.
@@ -405,8 +411,9 @@ impl DriverHandle {
         self.send(Request::PreflightResult(id, result)).await
     }
 
-    /// Reports a fault of these GPUs. If it is fatal, their assignments are stopped; otherwise a
-    /// later failure of those assignments is attributed to the GPU.
+    /// Reports a fault of these GPUs; `xid` is the error number of NVIDIA's driver. If the fault is
+    /// fatal, their assignments are stopped; otherwise a later failure of those assignments is
+    /// attributed to the GPU.
     ///
     /// # Errors
     /// If the driver has stopped.
@@ -504,8 +511,8 @@ impl DriverOptions {
             dropped_groups: self.dropped_groups.clone(),
             is_managed: self.is_managed,
             gpu_device_files: self.gpu_device_files.clone(),
-            // If the probe fails, assume that hole punching works. If it does not, the first log
-            // file that needs it reveals that.
+            // If the probe fails, assume that the file system can punch holes in files. If it
+            // cannot, that is detected when a log file first needs a hole.
             lacks_hole_punching: !supports_holes(&self.data_directory).unwrap_or(true),
             volume_programs: self.volume_programs.clone(),
             packages: self.packages.clone(),

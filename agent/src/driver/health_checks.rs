@@ -1,9 +1,9 @@
-//! Requests health checks before an assignment starts and after it has failed, and handles faults
-//! of its GPUs.
+//! Requests health checks before an assignment starts (a *preflight check*) and after it has
+//! failed, and handles faults of its GPUs.
 //!
-//! Checks are slow, so another Tokio task runs them. Until the result of a preflight check arrives,
-//! the assignment has no shim process, only a placeholder handle that buffers the shim's commands.
-//! So a kill has no process to signal.
+//! Checks are slow, so a Tokio task runs them, outside the driver's thread. Until the result of a
+//! preflight check arrives, the assignment has no shim process, only a placeholder handle that
+//! buffers the shim's commands. So a kill has no process to signal.
 
 use super::event_loop::EventLoop;
 use super::shims::ShimHandle;
@@ -84,6 +84,7 @@ impl EventLoop {
         }
         let gpu_uuids = assignment.gpus.iter().map(|gpu| gpu.uuid.clone()).collect();
         let request =
+            // The assignment has its GPUs to itself if it has all `GPU_PARTS` fractions of each.
             PreflightRequest { id, gpu_uuids, is_exclusive: assignment.gpu_parts >= GPU_PARTS };
         if check_options.queue.try_send(HealthCheckRequest::Preflight(request)).is_err() {
             tracing::warn!(
@@ -99,7 +100,7 @@ impl EventLoop {
     }
 
     /// Requests a health check if one of the tasks failed, since the node may be at fault. The exit
-    /// is reported without waiting. Failures in quick succession share one check.
+    /// is reported without waiting for the check. Failures in quick succession share one check.
     pub(super) fn request_check_after_failure(&mut self, id: AssignmentId, exits: &[ObservedExit]) {
         let Some(check_options) = &self.options.health_checks else { return };
         let stop = self.persistent_state().records.get(&id).and_then(|record| record.stop);
@@ -170,15 +171,16 @@ impl EventLoop {
         was_waiting
     }
 
-    /// After a prepare timeout, logs which stage was still in progress. `stage` is its name and
-    /// start time.
+    /// After a prepare timeout, writes to the job's log which stage was still in progress. `stage`
+    /// is its name and start time.
     fn log_stage_timeout(&self, id: AssignmentId, stage: Option<(String, u64)>) {
         if let Some(reason) = self.prepare_timeout_message(id, stage) {
             self.log_start_failure(id, &reason);
         }
     }
 
-    /// After a prepare timeout, appends the shim's unfinished step to `prepare.err`, once.
+    /// After a prepare timeout, appends the shim's unfinished step to the job's log `prepare.err`,
+    /// once. Does nothing after any other stop.
     pub(super) fn log_prepare_timeout(&mut self, id: AssignmentId) {
         let step = self.shims.get(&id).and_then(|shim| shim.preparing_step.clone());
         let Some(reason) = self.prepare_timeout_message(id, step) else { return };
@@ -200,6 +202,7 @@ impl EventLoop {
     ) -> Option<String> {
         let scheduled_stop =
             self.persistent_state().records.get(&id).and_then(|record| record.stop);
+        // `Barrier` is the step at which a gang waits for all of its nodes to be prepared.
         let timeout_cause = ExitCause::PrepareFailed(PrepareStep::Barrier);
         let has_timed_out = scheduled_stop.is_some_and(|stop| stop.cause == timeout_cause);
         let (step_name, started_wall_ms) = step.filter(|_| has_timed_out)?;

@@ -30,12 +30,13 @@ pub(crate) struct Orphans {
     /// When the next scan is due, by the boot clock.
     next_scan_at_ms: u64,
     scan_interval_ms: u64,
-    /// The processes that were killed or are awaited, as of the last scan that found any.
+    /// The processes that were killed, or are only waited for, as of the last scan that found any.
     remaining_pids: Vec<i32>,
 }
 
 /// A search for processes that carry a marker. Reading the environment of every process is slow, so
-/// it runs on its own thread. A pid may be reused meanwhile, so results include the start time.
+/// the search runs on its own thread. A pid may be reused meanwhile, so results include the start
+/// time.
 #[derive(Debug)]
 struct MarkerSearch {
     marker: String,
@@ -90,9 +91,10 @@ impl Orphans {
         Orphans { job_uid: owner.filter(|uid| *uid != 0), ..self }
     }
 
-    /// Selects, from the processes whose environment is unreadable, those that the job's user
-    /// started after the assignment's main processes. They may belong to the assignment, so they
-    /// are waited for, but not killed. Each process is given as its pid and start time.
+    /// Selects, from the processes whose environment is unreadable, those of the job's user that
+    /// started no earlier than the assignment's first main process. They may belong to the
+    /// assignment, so they are waited for, but not killed. Each process is given as its pid and
+    /// start time.
     fn possible_orphans(&self, unreadable_processes: &[(i32, u64)]) -> Vec<i32> {
         let Some(first_start_ticks) = self.main_processes.iter().map(|main| main.start_ticks).min()
         else {
@@ -138,8 +140,8 @@ impl Orphans {
                 .filter(|(pid, start_ticks)| process::is_running(*pid, *start_ticks))
                 .map(|(pid, _)| pid),
         );
-        let possible_orphans = self.possible_orphans(&search_result.unreadable);
-        if remaining_pids.is_empty() && possible_orphans.is_empty() {
+        let possible_orphan_pids = self.possible_orphans(&search_result.unreadable);
+        if remaining_pids.is_empty() && possible_orphan_pids.is_empty() {
             // A process with the marker may have forked before it exited, so only a search that
             // found none proves that all have exited.
             if has_search_found_nothing {
@@ -149,7 +151,7 @@ impl Orphans {
         }
         self.cgroup.kill();
         process::kill_all(&remaining_pids);
-        remaining_pids.extend(possible_orphans);
+        remaining_pids.extend(possible_orphan_pids);
         self.remaining_pids = remaining_pids;
         false
     }

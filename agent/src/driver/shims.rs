@@ -42,10 +42,10 @@ pub(super) struct ShimHandle {
     /// The cause of a stop that waits for a checkpoint, and the deadline at which its signal is
     /// sent anyway.
     checkpoint_before_stop: Option<(ExitCause, u64)>,
-    /// The number of the last checkpoint that was published.
+    /// The number of the last checkpoint whose report the cluster has acknowledged.
     published_checkpoint: Option<u64>,
     permit: Option<Permit>,
-    /// The progress of a kill; `None` if none was requested, or it is complete.
+    /// The kill that the shim is carrying out; `None` if none was requested, or it is complete.
     kill_progress: Option<KillProgress>,
     /// Whether all processes of the assignment have exited, so that the shim only waits to be
     /// released.
@@ -134,12 +134,12 @@ impl ShimHandle {
         let Some(placeholder) = placeholder else { return };
         // Tasks that were removed from the chain meanwhile have been returned to the scheduler, and
         // must not start.
-        let start_len = placeholder.start_len.map(|start_len| {
+        let start_task_count = placeholder.start_len.map(|start_task_count| {
             placeholder
                 .truncated_len
-                .map_or(start_len, |truncated_len| start_len.min(truncated_len))
+                .map_or(start_task_count, |truncated_len| start_task_count.min(truncated_len))
         });
-        self.start_len = start_len;
+        self.start_len = start_task_count;
         self.truncated_len = placeholder.truncated_len;
         self.permit = placeholder.permit;
         self.is_stop_requested = placeholder.is_stop_requested;
@@ -213,9 +213,9 @@ impl ShimHandle {
             self.is_reaped = true;
             self.kill_progress = None;
         }
-        if let Some(kill_progress) = self.kill_progress.as_mut().filter(|_| !messages.is_empty()) {
+        if let Some(pending_kill) = self.kill_progress.as_mut().filter(|_| !messages.is_empty()) {
             let reports_stuck = |message: &FromShim| matches!(message, FromShim::Stuck(_));
-            kill_progress.on_message(messages.iter().any(reports_stuck), boot_ms());
+            pending_kill.on_message(messages.iter().any(reports_stuck), boot_ms());
         }
         messages
     }
@@ -233,14 +233,16 @@ impl ShimHandle {
         }
     }
 
-    pub(super) fn send_start(&mut self, len: u32) {
-        self.start_len = Some(len);
-        self.send(&ToShim::Start(len));
+    pub(super) fn send_start(&mut self, task_count: u32) {
+        self.start_len = Some(task_count);
+        self.send(&ToShim::Start(task_count));
     }
 
-    pub(super) fn send_truncate(&mut self, len: u32) {
-        self.truncated_len = Some(self.truncated_len.map_or(len, |old_len| old_len.min(len)));
-        self.send(&ToShim::TruncateChain(len));
+    pub(super) fn send_truncate(&mut self, chain_len: u32) {
+        self.truncated_len = Some(
+            self.truncated_len.map_or(chain_len, |old_chain_len| old_chain_len.min(chain_len)),
+        );
+        self.send(&ToShim::TruncateChain(chain_len));
     }
 
     pub(super) fn send_signal_stop(&mut self) {

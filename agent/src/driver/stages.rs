@@ -51,7 +51,7 @@ pub enum StageRequest {
     Release(AssignmentId),
 }
 
-/// The progress of assignments that have stages.
+/// Which assignments are fetching their data, or still have to save it.
 #[derive(Debug, Default)]
 pub(super) struct StagingState {
     /// Assignments whose data is being fetched.
@@ -189,8 +189,8 @@ impl EventLoop {
         is_queued
     }
 
-    /// Shortens the timeout of pending saves whose jobs are cancelled, or whose nodes are
-    /// reclaimed.
+    /// Shortens the timeout of pending saves if the stop was requested by a user, or if the cluster
+    /// takes the resources back, as in a preemption or a drain.
     pub(super) fn shorten_save_timeouts(&mut self) {
         let is_urgent = |id: &AssignmentId| {
             let record = self.persistent_state().records.get(id);
@@ -224,7 +224,8 @@ impl EventLoop {
             | ShimEvent::Truncated(_)
             | ShimEvent::Reaped => false,
         };
-        // Without a record, this is a leftover of an assignment that has already finished.
+        // Without a record in the agent's state, the assignment finished earlier, and only its
+        // leftover files are being cleaned up.
         let Some(record) = self.persistent_state().records.get(&id) else { return false };
         record.started_count > 0
             || self.inputs.iter().any(|input| match input {
@@ -233,15 +234,15 @@ impl EventLoop {
             })
     }
 
-    /// Handles a finished save. `losses` describes the data that could not be saved.
-    pub(super) fn on_save_result(&mut self, id: AssignmentId, losses: &[String]) {
-        if let Some(shim_input) = self.read_shim_input(id).filter(|_| !losses.is_empty())
+    /// Handles a finished save. `loss_messages` describe the data that could not be saved.
+    pub(super) fn on_save_result(&mut self, id: AssignmentId, loss_messages: &[String]) {
+        if let Some(shim_input) = self.read_shim_input(id).filter(|_| !loss_messages.is_empty())
             && let Some((task, attempt)) = shim_input.chain.tasks().last()
         {
             let log_directory = self.paths.attempt_logs(shim_input.assignment.job, task, attempt);
             // Show the losses in the logs of the last task.
             let file = open_stream(&log_directory.join("prepare.err"));
-            let _ = file.and_then(|mut file| writeln!(file, "{}", losses.join("\n")));
+            let _ = file.and_then(|mut file| writeln!(file, "{}", loss_messages.join("\n")));
         }
         if self.staging.saving.remove(&id).is_some() {
             self.inputs.push_back(Input::Shim(id, ShimEvent::Reaped));

@@ -18,8 +18,8 @@ use yard_agent_shim::shim::message::FromShim;
 use yard_agent_sys as sys;
 use yard_core::agent::AssignmentId;
 
-/// The delay before a standby shim is started, after one was taken or started. The delay leaves the
-/// CPU to the job that is starting.
+/// The delay before a standby shim is started, after one was taken or started. The delay keeps the
+/// new shim from competing for the CPU with a job that is starting.
 const START_DELAY_MS: u64 = 5;
 /// The delay after a failed start.
 const RETRY_DELAY_MS: u64 = 1_000;
@@ -61,6 +61,7 @@ impl StandbyShim {
 /// The standby shims of a node.
 #[derive(Debug)]
 pub(super) struct StandbyShims {
+    /// The `yard` executable.
     program: PathBuf,
     cgroups: CgroupSupport,
     idle_shims: Vec<StandbyShim>,
@@ -94,12 +95,12 @@ impl StandbyShims {
         !self.exiting_shims.is_empty()
     }
 
-    /// When the next standby shim is due to start, if one is missing.
+    /// When the next standby shim is due to start; `None` if there are enough.
     pub(super) fn start_due_at_ms(&self) -> Option<u64> {
         (self.idle_shims.len() < self.target_count).then_some(self.next_start_at_ms)
     }
 
-    /// Reaps discarded shims, and starts a new one if it is due.
+    /// Reaps discarded shims, and starts a new standby shim if one is due.
     pub(super) fn refill(&mut self) {
         let exited_shims = self
             .exiting_shims

@@ -1,5 +1,5 @@
 //! Empties the trash directory in a separate *sweep process*, and reports the files that cannot be
-//! removed.
+//! removed. Each *entry* of the trash is a directory that a finished job left behind.
 //!
 //! **Invariant:** a job's leftover files cannot stop the agent repeatedly. The sweep process marks
 //! the entry that it is removing with a suffix. That entry is quarantined if the process crashes or
@@ -54,12 +54,13 @@ pub(super) struct Sweeper {
     external_failures: ExternalFailures,
 }
 
-/// Paths outside the trash that could be neither moved to it nor removed, with the reasons. They
-/// are called *external failures*.
+/// The *external failures*: paths outside the trash that could be neither moved to the trash nor
+/// removed, each with the reason.
 type ExternalFailures = Arc<Mutex<BTreeMap<String, String>>>;
 
 impl Sweeper {
-    /// Starts the thread, which first sweeps the entries that earlier agents left.
+    /// Starts the thread, which first sweeps the entries that earlier agents left. `program` is the
+    /// `yard` executable.
     pub(super) fn start(
         program: PathBuf,
         trash_directory: PathBuf,
@@ -316,7 +317,7 @@ impl Supervisor {
     fn on_process_failure(&mut self, reason: &str) {
         let quarantined_count = self.quarantine_in_progress(reason);
         if quarantined_count == 0 {
-            // The process failed before its first entry, and an immediate retry would fail too.
+            // The process failed before it reached any entry, so an immediate retry would fail too.
             tracing::warn!(why = reason, "cannot remove leftover job files");
             self.schedule_retry();
         } else {
@@ -324,8 +325,8 @@ impl Supervisor {
         }
     }
 
-    /// Marks the entries whose removal was interrupted for the first time, so that they get one
-    /// more try.
+    /// Replaces the in-progress mark with the retry mark on entries whose removal was interrupted
+    /// for the first time, so that they get one more try.
     fn mark_interrupted(&self) {
         for name in self.names_with_suffix(IN_PROGRESS_SUFFIX) {
             let unmarked_name = name.strip_suffix(IN_PROGRESS_SUFFIX).unwrap_or(&name);
@@ -338,7 +339,7 @@ impl Supervisor {
         }
     }
 
-    /// Quarantines the entries that are marked as in progress. Returns their number.
+    /// Quarantines the entries that are marked as in progress. Returns how many it quarantined.
     fn quarantine_in_progress(&mut self, reason: &str) -> usize {
         let mut count = 0;
         for name in &self.names_with_suffix(IN_PROGRESS_SUFFIX) {
@@ -475,7 +476,7 @@ fn name_without_suffixes(name: &str) -> &str {
     name.strip_suffix(RETRY_SUFFIX).unwrap_or(name)
 }
 
-/// Whether a signal that requests a stop has terminated the process. Such an exit is not the fault
+/// Whether the process was terminated by SIGHUP, SIGINT or SIGTERM. Such an exit is not the fault
 /// of the entry that the process was removing.
 fn was_terminated(status: ExitStatus) -> bool {
     use nix::libc::{SIGHUP, SIGINT, SIGTERM};
@@ -510,12 +511,12 @@ for entry in *; do
 done
 ";
 
-    /// A file in an entry that crashes the sweep, until `REPAIRED_FLAG` exists.
+    /// A file in an entry that crashes the sweep, until `CRASH_DISABLED_FILE` exists.
     const CRASH_TRIGGER: &str = "crash";
     /// A file in an entry that hangs the sweep.
     const HANG_TRIGGER: &str = "hang";
-    /// A file in an entry that makes the sweep create `TERMINATED_FLAG`, and terminate itself with
-    /// SIGTERM.
+    /// A file in an entry that makes the sweep create `SIGTERM_SENT_FILE`, and terminate itself
+    /// with SIGTERM.
     const SIGTERM_TRIGGER: &str = "sigterm";
     /// A file in an entry that makes the entry's removal fail.
     const FAILURE_TRIGGER: &str = "fail";

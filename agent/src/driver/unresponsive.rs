@@ -1,9 +1,10 @@
 //! Handles shims that do not complete a kill that the agent has requested.
 //!
-//! A shim cannot respond if its user has stopped it, or if it or a child that it is spawning is
-//! blocked on a hung network share. So the agent itself kills all other processes of the
-//! assignment, whatever the reason for the kill: a stop request, an expired lease or a full disk.
-//! That often unblocks the shim. If not, the shim is killed too, and cleaned up like any dead shim.
+//! A shim cannot respond if the job's user has suspended it with SIGSTOP, or if the shim, or a
+//! child that it is spawning, is blocked on a hung network share. So the agent itself kills all
+//! other processes of the assignment, whatever the reason for the kill: a stop request, an expired
+//! lease or a full disk. That often unblocks the shim. If not, the shim is killed too, and cleaned
+//! up like any dead shim.
 
 use super::event_loop::EventLoop;
 use yard_agent_base::cgroup::Cgroup;
@@ -16,8 +17,8 @@ const KILL_GRACE_MS: u64 = 1_000;
 /// A shim that sends no message for this long during a kill is unresponsive. A responsive shim
 /// would have reported stuck processes after `STUCK_AFTER_KILL_MS`.
 const UNRESPONSIVE_TIMEOUT_MS: u64 = STUCK_AFTER_KILL_MS + 2_000;
-/// The same timeout for a shim that has reported stuck processes. It repeats that report only once
-/// a minute.
+/// The longer timeout for a shim that has reported stuck processes, since the shim repeats that
+/// report only once a minute.
 const UNRESPONSIVE_AFTER_STUCK_TIMEOUT_MS: u64 = 60_000 + UNRESPONSIVE_TIMEOUT_MS;
 
 /// The agent's view of a kill that a shim has not completed yet. Times are by the boot clock.
@@ -56,7 +57,7 @@ impl KillProgress {
         self.has_reported_stuck |= reports_stuck;
     }
 
-    /// When [`KillProgress::poll`] is next due.
+    /// When [`PendingKill::poll`] is next due.
     pub(super) fn due_at_ms(&self) -> u64 {
         self.next_check_at_ms
     }
@@ -128,14 +129,14 @@ mod tests {
 
     /// The time at which `target` is first killed, if the kill is requested at time 0.
     fn first_kill_at_ms(target: KillTarget, messages: &[ShimMessage]) -> u64 {
-        let mut progress = KillProgress::new(0);
+        let mut pending_kill = KillProgress::new(0);
         let mut messages = messages.iter().copied().peekable();
         loop {
-            let now_ms = progress.due_at_ms();
+            let now_ms = pending_kill.due_at_ms();
             while let Some(message) = messages.next_if(|message| message.received_at_ms <= now_ms) {
-                progress.on_message(message.reports_stuck, message.received_at_ms);
+                pending_kill.on_message(message.reports_stuck, message.received_at_ms);
             }
-            if progress.poll(now_ms) == Some(target) {
+            if pending_kill.poll(now_ms) == Some(target) {
                 return now_ms;
             }
         }
@@ -156,9 +157,9 @@ mod tests {
             1_000 + UNRESPONSIVE_TIMEOUT_MS
         );
         let requested_at_ms = 7;
-        let mut progress = KillProgress::new(requested_at_ms);
+        let mut pending_kill = KillProgress::new(requested_at_ms);
         assert_eq!(
-            progress.poll(requested_at_ms + KILL_GRACE_MS - 1),
+            pending_kill.poll(requested_at_ms + KILL_GRACE_MS - 1),
             None,
             "the grace period has not expired"
         );

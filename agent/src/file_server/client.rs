@@ -154,21 +154,22 @@ impl XdrWriter {
 }
 
 fn encode_request(xid: u32, export_name: &str) -> Vec<u8> {
-    // `AUTH_SYS` credentials of root: a stamp, no host name, uid 0, gid 0 and no other groups.
+    // `AUTH_SYS` credentials of root: timestamp 0, no host name, uid 0, gid 0 and no other groups.
     let credentials = XdrWriter::default().append_words(&[0, EMPTY, 0, 0, EMPTY]).bytes;
     let mut writer = XdrWriter::default()
         .append_words(&[xid, RPC_CALL, RPC_VERSION, NFS_PROGRAM, NFS_VERSION, NFS_COMPOUND])
         .append_words(&[AUTH_SYS, u32::try_from(credentials.len()).unwrap_or(0)]);
     writer.bytes.extend(credentials);
     let verifier = [AUTH_NONE, EMPTY];
-    let tag = EMPTY;
+    let tag_len = EMPTY;
     let operation_count = 3;
-    let bitmap_len = 2;
+    let first_bitmap_word = 0;
+    let bitmap_word_count = 2;
     let message = writer
         .append_words(&verifier)
-        .append_words(&[tag, NFS_MINOR_VERSION, operation_count, OP_PUTROOTFH, OP_LOOKUP])
+        .append_words(&[tag_len, NFS_MINOR_VERSION, operation_count, OP_PUTROOTFH, OP_LOOKUP])
         .append_string(export_name)
-        .append_words(&[OP_GETATTR, bitmap_len, 0, SPACE_ATTRIBUTES])
+        .append_words(&[OP_GETATTR, bitmap_word_count, first_bitmap_word, SPACE_ATTRIBUTES])
         .bytes;
     let record_marker = LAST_FRAGMENT_BIT | u32::try_from(message.len()).unwrap_or(0);
     [&record_marker.to_be_bytes()[..], &message].concat()
@@ -192,9 +193,9 @@ fn parse_reply(reply: &[u8]) -> Option<DiskSpace> {
             return None;
         }
     }
-    let bitmap_len = next_word()?;
+    let bitmap_word_count = next_word()?;
     let _first_bitmap_word = next_word()?;
-    let has_space_attributes = bitmap_len == 2 && next_word()? == SPACE_ATTRIBUTES;
+    let has_space_attributes = bitmap_word_count == 2 && next_word()? == SPACE_ATTRIBUTES;
     if !has_space_attributes || next_word()? != SPACE_VALUES_BYTES {
         // The export exists, but does not report its disk space.
         return Some(DiskSpace::default());
@@ -231,8 +232,8 @@ mod tests {
         assert_eq!(parse_reply(&reply[..reply.len() - 4]), None, "truncated");
         let failed_lookup = [NFS_NO_ENTRY, EMPTY, 2, OP_PUTROOTFH, NFS_OK, OP_LOOKUP, NFS_NO_ENTRY];
         assert_eq!(parse_reply(&encode(&[&rpc_header[..], &failed_lookup].concat())), None);
-        let bad_credentials = [1, 1];
-        let denial = [&[XID, RPC_REPLY, RPC_DENIED][..], &bad_credentials].concat();
+        let bad_credentials_error = [1, 1];
+        let denial = [&[XID, RPC_REPLY, RPC_DENIED][..], &bad_credentials_error].concat();
         assert_eq!(parse_reply(&encode(&denial)), None, "denied");
         assert_eq!(parse_reply(b""), None);
     }

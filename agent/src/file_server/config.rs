@@ -7,8 +7,9 @@ use std::fmt::Write;
 use std::path::Path;
 use yard_core::launch::Export;
 
-/// The NFS lease: seconds until an unresponsive client loses its locks. It is also the grace
-/// period, in which a restarted server waits for its previous clients to reconnect.
+/// The NFS lease (unrelated to the node's lease): seconds until an unresponsive client loses its
+/// locks. It is also the grace period, in which a restarted server waits for its previous clients
+/// to reconnect.
 const NFS_LEASE_S: u32 = 20;
 /// The server's connection limit. Each client node uses one connection.
 const CONNECTIONS_MAX: u32 = 10_000;
@@ -50,13 +51,13 @@ pub(super) fn generate(
     // The agent probes the server over loopback.
     let clients = clients.iter().map(String::as_str).chain(["127.0.0.1"]);
     let clients = clients.collect::<Vec<&str>>().join(", ");
-    for Export { number, name: export_name, directory, read_only } in exports {
+    for Export { number: export_id, name: export_name, directory, read_only } in exports {
         let name_setting = export_name_line(export_name);
         let access = if *read_only { "RO" } else { "RW" };
         // Writing to a `String` cannot fail.
         let _ = write!(
             text,
-            "EXPORT {{\n  Export_Id = {number};\n  Path = \"{directory}\";\n  {name_setting}\n  \
+            "EXPORT {{\n  Export_Id = {export_id};\n  Path = \"{directory}\";\n  {name_setting}\n  \
              Protocols = 4;\n  Transports = TCP;\n  SecType = sys;\n  Squash = root_squash;\n  \
              PrivilegedPort = true;\n  Attr_Expiration_Time = 0;\n  Access_Type = None;\n  \
              FSAL {{ Name = VFS; }}\n  CLIENT {{\n    Clients = {clients};\n    \

@@ -18,7 +18,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-/// The file that identifies a directory as the one that was prepared.
+/// The marker file, which identifies a directory as the one that was prepared.
 const MARKER_FILE: &str = ".yard-volume";
 /// How long a disk may take to respond.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -170,7 +170,8 @@ fn check_ancestors(directory: &Path) -> Result<(), String> {
         }
         let is_served_directory = component == directory;
         let is_writable_by_others = metadata.mode() & 0o022 != 0;
-        // A user may own the served directory itself, unless they could also rename it.
+        // A user may own the served directory itself, unless its parent is writable by others: the
+        // user could then rename the directory.
         let has_untrusted_owner =
             metadata.uid() != 0 && (is_parent_writable_by_others || !is_served_directory);
         let is_sticky = metadata.mode() & 0o1000 != 0;

@@ -91,8 +91,8 @@ impl FileServer {
         self.desired_tx.borrow().as_ref().is_none_or(|desired| !desired.exports.is_empty())
     }
 
-    /// Whether the node has desired exports, and so stores users' data. Until the leader sends
-    /// them, this is true if a previous agent left a server configuration.
+    /// Whether the node has desired exports, and so stores users' data. Until the leader sends the
+    /// exports, this is true if a previous agent left a server configuration.
     pub(crate) fn may_store_volume_data(&self, paths: &Paths) -> bool {
         match &*self.desired_tx.borrow() {
             Some(desired) => !desired.exports.is_empty(),
@@ -125,8 +125,9 @@ struct DiskSpace {
     free_bytes: u64,
 }
 
-/// Returns the NFS port: the agent's peer port, on which it listens for other agents, plus one. 0
-/// means that no server is needed, because all nodes are on this machine.
+/// Returns the NFS port, which is `peer_port + 1`. The peer port is the one on which the agent
+/// listens for other agents. Port 0 means that no server is needed, because all nodes are on this
+/// machine.
 fn nfs_port(peer_port: &Result<u16, String>) -> Result<u16, String> {
     match peer_port {
         Ok(0) => Ok(0),
@@ -162,7 +163,7 @@ pub(crate) fn health_conditions(
         statuses.iter().filter(|status| !status.problem.is_empty() && !status.starts);
     failed_exports.map(move |status| v1::HealthCondition {
         kind: v1::ConditionKind::from(kind).into(),
-        // `bars` is the kind of work that the condition blocks.
+        // `bars` (as in "to bar") is the kind of work that the condition blocks.
         bars: v1::Bars::from(kind.block_scope()).into(),
         since_wall_ms: status.since_wall_ms,
         why: format!("{} is not served to other nodes: {}", status.directory, status.problem),
@@ -278,8 +279,8 @@ impl Supervisor {
                     IDLE_INTERVAL
                 }
                 Some(desired) => {
-                    let is_none_starting = self.reconcile(&desired).await;
-                    if is_none_starting {
+                    let are_all_settled = self.reconcile(&desired).await;
+                    if are_all_settled {
                         CHECK_INTERVAL
                     } else if delay < CHECK_INTERVAL {
                         2 * delay
@@ -346,8 +347,8 @@ impl Supervisor {
         self.server_process = ServerProcess::Stopped;
     }
 
-    /// Applies the desired exports and publishes their status. Returns false if an export is still
-    /// starting.
+    /// Applies the desired exports and publishes their status. Returns whether all are *settled*:
+    /// served or failed, as opposed to still starting.
     async fn reconcile(&mut self, desired: &DesiredExports) -> bool {
         if self.exports != desired.exports {
             self.exports.clone_from(&desired.exports);
@@ -374,13 +375,13 @@ impl Supervisor {
             .zip(&states)
             .map(|(export, state)| self.export_status(export, state))
             .collect();
-        let is_none_starting = statuses.iter().all(|status| !status.starts);
+        let are_all_settled = statuses.iter().all(|status| !status.starts);
         self.publish_statuses(statuses);
-        is_none_starting
+        are_all_settled
     }
 
-    /// Probes an export. Its directory is checked only if the server does not serve it yet, so an
-    /// active export is kept even if its directory is replaced.
+    /// Probes an export. Its directory is checked only if the server does not serve the export yet,
+    /// so an active export is kept even if its directory is replaced.
     async fn check_export(&mut self, export: &Export, is_server_running: bool) -> ExportState {
         if let Some(reason) = &self.port_error {
             return ExportState::Unservable(reason.clone());

@@ -1,5 +1,5 @@
-//! The NFS server process, `ganesha.nfsd`. Like ranks, it outlives the agent. Any later agent finds
-//! it by its lock on the pid file.
+//! The NFS server process, `ganesha.nfsd`. Like ranks, the server outlives the agent. A later agent
+//! finds the server through the lock that the server holds on its pid file.
 
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
@@ -36,13 +36,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The size at which the log is rotated.
 const LOG_BYTES_MAX: u64 = 1 << 20;
 
-/// Returns the path of the server program, or the packages to install.
+/// Returns the path of the server program. The error names the packages to install.
 pub(super) fn find_program() -> Result<String, &'static str> {
     let program =
         candidate_paths(PROGRAM, SEARCH_PATH).into_iter().find(|path| Path::new(path).is_file());
-    let has_module =
+    let has_plugin =
         LIBRARY_DIRS.iter().any(|library_dir| Path::new(library_dir).join(VFS_MODULE).is_file());
-    match program.filter(|_| has_module) {
+    match program.filter(|_| has_plugin) {
         Some(program) => Ok(program),
         None => Err("install nfs-ganesha and nfs-ganesha-vfs"),
     }
@@ -111,6 +111,7 @@ impl NfsServer {
         // Start a new log, so that old errors are not attributed to this process.
         let _ = fs::rename(self.state_file("log"), self.state_file("log.old"));
         let mut command = Command::new("/bin/sh");
+        // `-F` keeps the server in the foreground, and `-N` sets its log level.
         command.args(["-c", GATE_SCRIPT, "sh", &program, "-F", "-N", "EVENT"]);
         for (flag, file_name) in [("-f", "settings"), ("-L", "log"), ("-p", "pid")] {
             command.arg(flag).arg(self.state_file(file_name));
@@ -155,7 +156,7 @@ impl NfsServer {
                 return;
             }
             sleep(POLL_INTERVAL).await;
-            // Signal 0 has no effect, so SIGTERM is sent only once.
+            // Signal 0 has no effect. It is sent between the single SIGTERM and SIGKILL.
             signal = if Instant::now() > sigkill_at { libc::SIGKILL } else { 0 };
         }
     }
@@ -175,7 +176,7 @@ impl NfsServer {
     }
 }
 
-/// Extracts from the server's log why it exited.
+/// Extracts from the server's log why the server exited.
 pub(super) fn exit_reason(log: &str, port: u16) -> String {
     if log.contains("Address already in use") {
         return format!("port {port} is in use by another program");
@@ -189,7 +190,7 @@ pub(super) fn exit_reason(log: &str, port: u16) -> String {
     }
 }
 
-/// Extracts from the server's log why it does not export a directory.
+/// Extracts from the server's log why the server does not export a directory.
 pub(super) fn export_failure_reason(log: &str, directory: &str) -> String {
     if log.contains(&format!("resolve_posix_filesystem({directory})")) {
         "NFS cannot serve its file system".into()

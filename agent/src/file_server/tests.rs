@@ -9,6 +9,8 @@ use tokio::time::timeout;
 
 /// The timeout of each wait. It is generous, so that only a hang exceeds it.
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// The problem text of an export that is served.
+const SERVED: &str = "";
 
 /// A node whose agent can be stopped and restarted.
 struct TestNode {
@@ -72,9 +74,9 @@ impl TestNode {
         agent.supervisor_task.await.unwrap();
     }
 
-    fn export(&self, number: u16, name: &str) -> Export {
+    fn export(&self, export_id: u16, name: &str) -> Export {
         let directory = self.temp_dir.path().join(name).to_string_lossy().into_owned().into();
-        Export { number, name: name.into(), directory, read_only: false }
+        Export { number: export_id, name: name.into(), directory, read_only: false }
     }
 
     /// Sends the desired exports, as the leader would.
@@ -87,13 +89,13 @@ impl TestNode {
             .send_replace(Some(DesiredExports { exports, clients }));
     }
 
-    /// Waits until each export reports the given problem. An empty string means that the export is
-    /// served.
+    /// Waits until each export reports the corresponding entry of `problems`. `SERVED` means that
+    /// the export has no problem, and is served.
     async fn wait_for_problems(&mut self, problems: &[&str]) {
         let status_rx = &mut self.agent.as_mut().unwrap().status_rx;
         let matches_problems = |statuses: &Vec<v1::ServedDirectory>| {
             let has_problem = |(status, problem): (&v1::ServedDirectory, &&str)| match *problem {
-                "" => status.problem.is_empty() && status.bytes > 0,
+                SERVED => status.problem.is_empty() && status.bytes > 0,
                 problem => status.problem.contains(problem),
             };
             statuses.len() == problems.len() && statuses.iter().zip(problems).all(has_problem)
@@ -121,22 +123,22 @@ async fn exports_survive_agent_restarts_and_server_crashes_as_root() {
     prepare_for_export(Path::new(&*data_export.directory), node.paths().root()).unwrap();
     node.start_agent();
     node.set_exports(vec![data_export.clone()], &["10.0.0.0/24"]);
-    node.wait_for_problems(&[""]).await;
+    node.wait_for_problems(&[SERVED]).await;
     let first_pid = node.server_pid().unwrap();
     // The second directory is missing, as on a replaced node. The agent must not create it.
     node.set_exports(vec![data_export.clone(), extra_export.clone()], &["10.0.0.0/24"]);
-    node.wait_for_problems(&["", "is its disk mounted"]).await;
+    node.wait_for_problems(&[SERVED, "is its disk mounted"]).await;
     prepare_for_export(Path::new(&*extra_export.directory), node.paths().root()).unwrap();
     node.set_exports(vec![data_export.clone(), extra_export.clone()], &["10.0.0.0/24", "10.0.1.7"]);
-    node.wait_for_problems(&["", ""]).await;
+    node.wait_for_problems(&[SERVED, SERVED]).await;
     assert_eq!(node.server_pid(), Some(first_pid), "the server keeps running");
     node.stop_agent().await;
     assert_eq!(node.server_pid(), Some(first_pid), "the server outlives the agent");
     node.start_agent();
-    // Nothing changes until the desired exports arrive.
+    // Let the new agent run without desired exports: it must leave the server alone.
     tokio::task::yield_now().await;
     node.set_exports(vec![data_export.clone(), extra_export], &["10.0.0.0/24"]);
-    node.wait_for_problems(&["", ""]).await;
+    node.wait_for_problems(&[SERVED, SERVED]).await;
     assert_eq!(node.server_pid(), Some(first_pid));
     // Kill the server that the previous agent started.
     process::kill_all(&[first_pid]);
@@ -145,7 +147,7 @@ async fn exports_survive_agent_restarts_and_server_crashes_as_root() {
         .await
         .unwrap()
         .unwrap();
-    node.wait_for_problems(&["", ""]).await;
+    node.wait_for_problems(&[SERVED, SERVED]).await;
     assert!(node.server_pid().is_some_and(|pid| pid != first_pid));
     node.set_exports(Vec::new(), &[]);
     node.wait_for_problems(&[]).await;
@@ -167,6 +169,6 @@ async fn a_port_conflict_is_reported_as_root() {
         health_conditions(&node.agent.as_ref().unwrap().status_rx.borrow()).collect();
     assert!(conditions[0].why.contains("is not served to other nodes: port"), "{conditions:?}");
     drop(conflicting_listener);
-    node.wait_for_problems(&[""]).await;
+    node.wait_for_problems(&[SERVED]).await;
     node.stop_agent().await;
 }

@@ -20,7 +20,7 @@ const SUCCESS_TTL: Duration = Duration::from_millis(HEALTH_CHECK_TTL_MS);
 /// The length to which the reason for a failure is truncated.
 const REASON_CHARS_MAX: usize = 200;
 
-/// The custom health check. Only one instance runs at a time.
+/// The custom health check. Only one run is in progress at a time.
 #[derive(Debug)]
 pub(crate) struct CustomCheck {
     argv: Vec<String>,
@@ -52,7 +52,7 @@ impl CustomCheck {
     /// Runs the check, ignoring a cached success.
     ///
     /// # Errors
-    /// As for [`CustomCheck::run`].
+    /// As for [`CustomCheck::run_unless_cached`].
     pub(crate) async fn run_uncached(&self) -> Result<(), String> {
         self.run_locked(self.last_success_at.lock().await).await
     }

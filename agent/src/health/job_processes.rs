@@ -45,6 +45,7 @@ impl JobProcessMatcher {
             }
             match self.parent_pid(pid) {
                 None => return true,
+                // The walk has reached the kernel or `init`.
                 Some(0 | 1) => return false,
                 Some(parent) => pid = parent,
             }

@@ -1,5 +1,5 @@
-//! Reads XID errors, the numbered errors of NVIDIA's driver, from the kernel log. That log also has
-//! the errors that NVML does not deliver.
+//! Reads XID errors, the numbered errors of NVIDIA's driver, from the kernel log. Unlike NVML's
+//! events, that log has all of them.
 
 use minicbor::{Decode, Encode};
 use std::fs::{File, OpenOptions};
@@ -11,7 +11,8 @@ use yard_common::id::BootId;
 
 /// The size limit of one message; the kernel truncates longer ones.
 const MESSAGE_BYTES_MAX: usize = 8 * 1024;
-/// The limit on the messages that one call reads: more than the kernel keeps by default.
+/// The limit on the messages that one call of `read_new_xids` reads: more than the kernel keeps by
+/// default.
 const MESSAGES_MAX: usize = 16 * 1024;
 /// The length limit of a PCI address in a message.
 const PCI_ADDRESS_BYTES_MAX: usize = 32;
@@ -120,10 +121,10 @@ fn parse_xid(line: &str) -> Option<(String, u32)> {
     // Match only at the start of the message, so that another program's line cannot be mistaken for
     // the driver's.
     let message = line.split_once(';').map_or(line, |(_, message)| message);
-    let rest = message.strip_prefix("NVRM: Xid (PCI:")?;
-    let (location, rest) = rest.split_once("): ")?;
+    let after_prefix = message.strip_prefix("NVRM: Xid (PCI:")?;
+    let (location, after_location) = after_prefix.split_once("): ")?;
     let address = location.split(' ').next()?;
-    let xid_digits: String = rest.chars().take_while(char::is_ascii_digit).collect();
+    let xid_digits: String = after_location.chars().take_while(char::is_ascii_digit).collect();
     let is_address_char =
         |character: char| character.is_ascii_hexdigit() || character == ':' || character == '.';
     if address.len() > PCI_ADDRESS_BYTES_MAX || !address.chars().all(is_address_char) {

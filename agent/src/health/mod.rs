@@ -10,8 +10,8 @@
 //! ```
 //!
 //! **Invariants:** NVML is called only on detached threads, so a hung GPU driver blocks only those
-//! threads, and its GPUs are reported as unresponsive. A check that hangs has failed, and is
-//! killed. While a GPU awaits a reset, NVML is loaded only for the duration of each round.
+//! threads, and its GPUs are reported as unresponsive. A custom check that hangs counts as failed,
+//! and is killed. While a GPU awaits a reset, NVML is loaded only for the duration of each round.
 
 pub(crate) mod custom_check;
 mod job_processes;
@@ -66,7 +66,7 @@ pub struct Options {
     pub kmsg_path: PathBuf,
     /// The directory with the GPU driver's device files.
     pub dev_dir: PathBuf,
-    /// The program that creates `nvidia-uvm` in that directory.
+    /// The program that creates the device file `nvidia-uvm` in `dev_dir`.
     pub nvidia_modprobe: PathBuf,
 }
 

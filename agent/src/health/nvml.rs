@@ -32,7 +32,7 @@ const DRIVER_VERSION_MIN: &str = "450";
 /// The result of one scan of all GPUs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct GpuScan {
-    /// In NVML's order. A GPU in MIG mode is replaced by its instances.
+    /// The GPUs, in NVML's order. A GPU in MIG mode is replaced by its instances.
     pub(crate) devices: Vec<GpuDevice>,
     /// Information that is only displayed; one entry per device, in the same order.
     pub(crate) details: Vec<GpuDetail>,
@@ -128,13 +128,13 @@ pub(super) fn scan_gpus(
     nvml: &Nvml,
     job_processes: &JobProcessMatcher,
     cache: &mut ScanCache,
-    progress: &RoundProgress,
+    step_tracker: &RoundProgress,
 ) -> Result<GpuScan, NvmlError> {
     let uuids_by_index = &mut cache.uuids_by_index;
     let mut scan = GpuScan { versions: read_versions(nvml), ..GpuScan::default() };
     let mut responsive_gpus = Vec::new();
     for index in 0..nvml.device_count()?.min(NODE_DEVICES_MAX as u32) {
-        progress.begin_step(uuids_by_index.get(&index));
+        step_tracker.begin_step(uuids_by_index.get(&index));
         let result = nvml.device_by_index(index).and_then(|device| {
             scan_gpu(&device, job_processes, &mut scan)?;
             Ok(device)
@@ -160,7 +160,7 @@ pub(super) fn scan_gpus(
             },
         }
     }
-    progress.begin_step(None);
+    step_tracker.begin_step(None);
     scan.nvlink_domain =
         responsive_gpus.first().and_then(|(_, gpu)| yard_agent_sys::nvlink_domain(gpu));
     if !responsive_gpus.iter().all(|(uuid, _)| cache.connections_by_uuid.contains_key(uuid)) {
@@ -226,7 +226,7 @@ fn scan_gpu(
         scan.details.push(detail);
         return Ok(());
     }
-    let device_count_before = scan.devices.len();
+    let initial_device_count = scan.devices.len();
     for slot in 0..device.mig_device_count()? {
         // Instance slots may be empty.
         let Ok(instance) = device.mig_device_by_index(slot) else { continue };
@@ -262,7 +262,7 @@ fn scan_gpu(
             healthy: is_healthy,
         });
     }
-    if scan.devices.len() == device_count_before {
+    if scan.devices.len() == initial_device_count {
         scan.unlisted_gpu_messages.push(format!("GPU {uuid} has MIG enabled but no instances"));
     }
     Ok(())
@@ -311,13 +311,15 @@ fn take_reading(
     reading.used_bytes = used_bytes;
     // This query succeeds only where GPU memory is a NUMA node.
     reading.is_system_memory = device.numa_node_id().is_ok();
-    let uncorrected_errors =
+    let uncorrected_count_result =
         device.total_ecc_errors(MemoryError::Uncorrected, EccCounter::Volatile);
-    reading.uncorrected_error_count = ignore_error_unless_lost(uncorrected_errors)?.unwrap_or(0);
-    // GPUs before Ampere retire pages; later ones remap rows.
+    reading.uncorrected_error_count =
+        ignore_error_unless_lost(uncorrected_count_result)?.unwrap_or(0);
+    // A GPU repairs faulty memory by retiring pages (before Ampere) or by remapping rows. This
+    // repair is unrelated to that of a gang.
     let has_pending_retirement =
         ignore_error_unless_lost(device.are_pages_pending_retired())?.unwrap_or(false);
-    let [pending_remaps, failed_remaps, recovery_action] = read_field_values(
+    let [pending_remap_count, failed_remap_count, recovery_action] = read_field_values(
         device,
         [
             NVML_FI_DEV_REMAPPED_PENDING,
@@ -325,8 +327,8 @@ fn take_reading(
             NVML_FI_DEV_GET_GPU_RECOVERY_ACTION,
         ],
     )?;
-    reading.is_repair_pending = has_pending_retirement || pending_remaps > 0;
-    reading.has_repair_failed = failed_remaps > 0;
+    reading.is_repair_pending = has_pending_retirement || pending_remap_count > 0;
+    reading.has_repair_failed = failed_remap_count > 0;
     reading.recovery_action = RecoveryAction::from_nvml(recovery_action);
     let width = ignore_error_unless_lost(device.current_pcie_link_width())?;
     let width_max = ignore_error_unless_lost(device.max_pcie_link_width())?;
@@ -395,7 +397,8 @@ fn format_throttle_reasons(reasons: ThrottleReasons) -> String {
 }
 
 fn read_detail(device: &Device<'_>, uuid: String, name: &str) -> GpuDetail {
-    let corrected_errors = device.total_ecc_errors(MemoryError::Corrected, EccCounter::Volatile);
+    let corrected_count_result =
+        device.total_ecc_errors(MemoryError::Corrected, EccCounter::Volatile);
     GpuDetail {
         uuid,
         parent_uuid: String::new(),
@@ -404,7 +407,7 @@ fn read_detail(device: &Device<'_>, uuid: String, name: &str) -> GpuDetail {
         minor: device.minor_number().ok(),
         numa_node: device.numa_node_id().ok(),
         is_ecc_enabled: device.is_ecc_enabled().ok().map(|ecc| ecc.currently_enabled),
-        corrected_ecc_errors: corrected_errors.unwrap_or(0),
+        corrected_ecc_errors: corrected_count_result.unwrap_or(0),
         temperature_c: device.temperature(TemperatureSensor::Gpu).unwrap_or(0),
         power_mw: device.power_usage().unwrap_or(0),
         power_limit_mw: device.enforced_power_limit().unwrap_or(0),

@@ -140,9 +140,8 @@ mod tests {
             ("GPU b: the GPU is lost", false)
         );
         assert!(first_problem(&readings, &exclusive_request(&["c"])).is_some());
-        let recovery = RecoveryAction::DrainAndReset;
-        let reset_readings =
-            [GpuReading { recovery_action: recovery, ..GpuReading::healthy("a", 80 << 30) }];
+        let recovery_action = RecoveryAction::DrainAndReset;
+        let reset_readings = [GpuReading { recovery_action, ..GpuReading::healthy("a", 80 << 30) }];
         assert!(
             first_problem(&reset_readings, &shared_request(&["a"]))
                 .unwrap()

@@ -17,8 +17,8 @@ use yard_health::{DriverResponse, GpuReading};
 /// The library is reloaded after this many rounds, since it lists only the GPUs that were present
 /// at load time.
 const ROUNDS_PER_LIBRARY_LOAD: u32 = 30;
-/// Multiplies the probe interval while a GPU awaits a reset and all GPUs are idle, so that the
-/// reset is unlikely to collide with a round.
+/// The factor by which the probe interval grows while a GPU awaits a reset and all GPUs are idle,
+/// so that the reset is unlikely to collide with a round.
 const RESET_INTERVAL_FACTOR: u32 = 6;
 /// How often a Tokio task that waits for a round checks whether the round hangs.
 const HANG_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -32,7 +32,8 @@ pub(crate) struct ProbeResult {
     pub(crate) scan: GpuScan,
 }
 
-/// The current step of the running round; `None` between rounds.
+/// Tracks the current step of the running round, so that a hang can be detected. Holds `None`
+/// between rounds.
 #[derive(Debug, Default)]
 pub(crate) struct RoundProgress(Mutex<Option<Step>>);
 
@@ -54,7 +55,8 @@ impl RoundProgress {
         self.set(Some(Step { started_at: Instant::now(), gpu_uuid: gpu_uuid.cloned() }));
     }
 
-    /// Returns `Some` if the current step hangs, with the UUID of its GPU if it has one.
+    /// Returns `Some` if the current step hangs. The inner value is the UUID of the GPU that the
+    /// step queries, if any.
     fn hung_step(&self, hang_timeout: Duration) -> Option<Option<String>> {
         let step = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
         (step.started_at.elapsed() >= hang_timeout).then_some(step.gpu_uuid)
@@ -83,13 +85,13 @@ impl GpuProbe {
         let scan = GpuScan { devices, readings, ..GpuScan::default() };
         let round = ProbeResult { round_number: 1, detection: GpuDetection::Fake, scan };
         let (_, result_rx) = watch::channel(Arc::new(round));
-        let progress = Arc::default();
+        let step_tracker = Arc::default();
         let stop_flag = Arc::default();
         let nvml_unload_flag = NvmlUnloadFlag::default();
         GpuProbe {
             result_rx,
             request_tx: None,
-            progress,
+            progress: step_tracker,
             hang_timeout: Duration::MAX,
             nvml_unload_flag,
             stop_flag,
@@ -111,10 +113,10 @@ impl GpuProbe {
         };
         let (result_tx, result_rx) = watch::channel(Arc::new(initial_result));
         let (request_tx, request_rx) = mpsc::sync_channel(1);
-        let progress = Arc::new(RoundProgress::default());
+        let step_tracker = Arc::new(RoundProgress::default());
         let stop_flag = Arc::new(AtomicBool::new(false));
         let nvml_unload_flag = NvmlUnloadFlag::default();
-        let thread_progress = progress.clone();
+        let thread_step_tracker = step_tracker.clone();
         let thread_stop_flag = stop_flag.clone();
         let thread_options = options.clone();
         let thread_unload_flag = nvml_unload_flag.clone();
@@ -123,7 +125,7 @@ impl GpuProbe {
             run_probe_loop(
                 &thread_options,
                 &job_processes,
-                &thread_progress,
+                &thread_step_tracker,
                 &request_rx,
                 &result_tx,
                 &thread_unload_flag,
@@ -134,7 +136,7 @@ impl GpuProbe {
         Ok(GpuProbe {
             result_rx,
             request_tx: Some(request_tx),
-            progress,
+            progress: step_tracker,
             hang_timeout,
             nvml_unload_flag,
             stop_flag,
@@ -216,7 +218,8 @@ impl ProbeClient {
     /// hangs, returns the last round with that hang marked.
     pub(crate) async fn fresh_round(&mut self) -> Arc<ProbeResult> {
         let Some(request_tx) = &self.request_tx else { return self.result_rx.borrow().clone() };
-        // A round that is already running started too early to count.
+        // A round that is already running started before this call, so the one after it is
+        // required.
         let required_round_number =
             self.result_rx.borrow().round_number + 1 + u64::from(self.is_round_running());
         loop {
@@ -240,8 +243,8 @@ impl ProbeClient {
     }
 }
 
-/// Returns the last round with `hung_gpu` marked as hung. `None` means that NVML hangs outside the
-/// query of any GPU, and marks the whole round as timed out.
+/// Returns the last round with `hung_gpu` marked as hung. If `hung_gpu` is `None`, NVML hangs
+/// outside the query of any GPU, and the whole round is marked as timed out.
 fn with_hang(last_round: &ProbeResult, hung_gpu: Option<&str>) -> ProbeResult {
     let mut round = last_round.clone();
     match hung_gpu {
@@ -269,7 +272,7 @@ struct LoadedLibrary {
 fn run_probe_loop(
     options: &Options,
     job_processes: &JobProcessMatcher,
-    progress: &RoundProgress,
+    step_tracker: &RoundProgress,
     request_rx: &mpsc::Receiver<()>,
     result_tx: &watch::Sender<Arc<ProbeResult>>,
     nvml_unload_flag: &NvmlUnloadFlag,
@@ -280,11 +283,11 @@ fn run_probe_loop(
     let mut uvm = UvmDevice::default();
     let mut round_number = 0;
     while !stop_flag.load(Ordering::Relaxed) {
-        progress.begin_step(None);
+        step_tracker.begin_step(None);
         let (detection, mut scan) =
-            run_round(options, job_processes, &mut library, &mut scan_cache, progress);
+            run_round(options, job_processes, &mut library, &mut scan_cache, step_tracker);
         if !scan.devices.is_empty() {
-            progress.begin_step(None);
+            step_tracker.begin_step(None);
             scan.unusable_reason = uvm.ensure_present(options);
         }
         if scan.unusable_reason.is_some() {
@@ -301,7 +304,7 @@ fn run_probe_loop(
         } else {
             options.probe_interval
         };
-        progress.set(None);
+        step_tracker.set(None);
         round_number += 1;
         result_tx.send_replace(Arc::new(ProbeResult { round_number, detection, scan }));
         match request_rx.recv_timeout(interval) {
@@ -317,7 +320,7 @@ fn run_round(
     job_processes: &JobProcessMatcher,
     library: &mut Option<LoadedLibrary>,
     scan_cache: &mut ScanCache,
-    progress: &RoundProgress,
+    step_tracker: &RoundProgress,
 ) -> (GpuDetection, GpuScan) {
     if library.as_ref().is_some_and(|loaded| loaded.rounds_since_load >= ROUNDS_PER_LIBRARY_LOAD) {
         *library = None;
@@ -334,7 +337,7 @@ fn run_round(
         return (GpuDetection::NoLibrary, GpuScan::default());
     };
     *rounds_since_load += 1;
-    match nvml::scan_gpus(nvml, job_processes, scan_cache, progress) {
+    match nvml::scan_gpus(nvml, job_processes, scan_cache, step_tracker) {
         Ok(scan) => (GpuDetection::Nvml, scan),
         Err(error) => {
             *library = None;
@@ -355,11 +358,11 @@ mod tests {
 
     #[test]
     fn a_hang_is_attributed_to_the_gpu_being_queried() {
-        let progress = RoundProgress::default();
-        assert_eq!(progress.hung_step(Duration::ZERO), None);
-        progress.begin_step(Some(&"b".to_string()));
-        assert_eq!(progress.hung_step(Duration::ZERO), Some(Some("b".into())));
-        assert_eq!(progress.hung_step(Duration::from_secs(3_600)), None);
+        let step_tracker = RoundProgress::default();
+        assert_eq!(step_tracker.hung_step(Duration::ZERO), None);
+        step_tracker.begin_step(Some(&"b".to_string()));
+        assert_eq!(step_tracker.hung_step(Duration::ZERO), Some(Some("b".into())));
+        assert_eq!(step_tracker.hung_step(Duration::from_secs(3_600)), None);
         let round = with_hang(&round_with_healthy_gpus(&["a", "b"]), Some("b"));
         let responses: Vec<_> = round
             .scan

@@ -1,4 +1,5 @@
-//! The device `/dev/nvidia-uvm`, without which CUDA fails with "unknown error".
+//! The device file `/dev/nvidia-uvm` (unified virtual memory), without which CUDA fails with
+//! "unknown error".
 //!
 //! NVML does not need the device, so it may not have been created since the boot. CUDA would create
 //! it with the setuid program `nvidia-modprobe`, but ranks have `no_new_privs`. So the agent runs
@@ -78,7 +79,7 @@ mod tests {
     use super::*;
     use std::fs;
 
-    /// Regular files take the place of the devices.
+    /// Regular files stand for the device files.
     #[test]
     fn only_a_node_with_the_linux_driver_needs_the_device() {
         let temp_dir = tempfile::tempdir().unwrap();

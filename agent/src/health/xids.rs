@@ -28,8 +28,8 @@ const KMSG_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const RELOAD_INTERVAL: Duration = Duration::from_secs(300);
 /// The delay before another attempt to load the library.
 const LOAD_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// For how long a repeated error may be a duplicate, because both NVML and the kernel log report
-/// it.
+/// How long after an error an identical one may be a duplicate, because both NVML and the kernel
+/// log report each error.
 const DUPLICATE_WINDOW: Duration = Duration::from_secs(5);
 
 /// An error that the driver reported for a GPU.
@@ -202,8 +202,8 @@ impl XidListener {
             Some(XidError::Unknown) | None => None,
         };
         // A GPU that fell off the bus reports no UUID. If the node has one GPU, the error is
-        // attributed to it. With several GPUs, the error is left to the kernel log, which has the
-        // PCI address.
+        // attributed to that GPU. With several GPUs, the event is dropped: the kernel log reports
+        // the same error with the PCI address.
         let only_gpu_uuid = || {
             state
                 .uuids_by_address
@@ -223,7 +223,7 @@ impl XidListener {
 
     /// Reports the errors that the kernel has logged since the last poll.
     fn poll_kernel_log(&self, state: &mut ListenerState) {
-        // Reading consumes the messages, so wait until they can be attributed to GPUs.
+        // Reading consumes the messages, so read none until the GPUs' PCI addresses are known.
         let Some(kmsg) = state.kmsg.as_mut().filter(|_| !state.uuids_by_address.is_empty()) else {
             return;
         };

@@ -22,7 +22,8 @@ use yard_common::spec::run::Launch;
 use yard_core::command::{Capability, capability};
 use yard_core::launch::LAUNCHERS;
 
-/// The timeout of a program search. A `PATH` directory may be on an unresponsive share.
+/// The timeout for finding programs in `PATH`, whose directories may be on an unresponsive network
+/// share.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Each program's name, and its path if it was found.
@@ -41,10 +42,11 @@ pub(super) fn detect(
     job_search_path: &str,
     extra_capabilities: Vec<Capability>,
 ) -> Box<[Capability]> {
-    let built_in_capabilities =
-        KNOWN_CAPABILITIES.iter().filter(|feature| feature.support == Support::Always);
-    let built_in_capabilities = built_in_capabilities.map(|feature| Capability {
-        name: feature.name.into(),
+    let built_in_capabilities = KNOWN_CAPABILITIES
+        .iter()
+        .filter(|known_capability| known_capability.support == Support::Always);
+    let built_in_capabilities = built_in_capabilities.map(|known_capability| Capability {
+        name: known_capability.name.into(),
         details: "".into(),
         unavailable_reason: None,
     });
@@ -86,7 +88,8 @@ pub(super) fn gang_capability(port: &Result<u16, String>) -> Capability {
     }
 }
 
-/// The capability to restrict which networks jobs can reach.
+/// The capability to restrict which networks jobs can reach. `has_cgroup_bpf` is whether BPF
+/// programs can be attached to cgroups.
 pub(super) fn egress_capability(has_cgroup_bpf: bool) -> Capability {
     static CAN_LOAD_FILTER: LazyLock<bool> =
         LazyLock::new(|| yard_agent_sys::EgressFilter::new(&[]).is_ok());
@@ -113,7 +116,7 @@ pub(super) fn shared_dir_capability(directory: &Path) -> Capability {
 pub(super) fn mount_capabilities(
     custom_programs: &[(String, String)],
 ) -> impl Iterator<Item = Capability> {
-    let node_problem = if !geteuid().is_root() {
+    let node_wide_problem = if !geteuid().is_root() {
         Some("the agent must run as root to mount volumes")
     } else if !*CAN_MOUNT {
         Some("the agent is not permitted to mount: run it outside a container")
@@ -121,7 +124,8 @@ pub(super) fn mount_capabilities(
         None
     };
     let detect_kind = move |kind: &str, find_program: &dyn Fn() -> Result<String, String>| {
-        let program_result = node_problem.map_or_else(find_program, |reason| Err(reason.into()));
+        let program_result =
+            node_wide_problem.map_or_else(find_program, |reason| Err(reason.into()));
         Capability {
             name: capability::for_mount_kind(kind),
             unavailable_reason: program_result.as_ref().err().map(|reason| reason.as_str().into()),
@@ -151,12 +155,14 @@ fn secrets_capability() -> Capability {
     Capability { name: capability::SECRETS.into(), details: "".into(), unavailable_reason }
 }
 
-/// The programs that launchers start, each with the first launcher that uses it.
+/// The programs with which launchers start ranks, such as `mpirun`, each with the first launcher
+/// that uses it.
 fn launcher_programs() -> impl Iterator<Item = (Launch, &'static str)> {
-    let by_program = LAUNCHERS.chunk_by(|launcher, next_launcher| {
+    let launchers_by_program = LAUNCHERS.chunk_by(|launcher, next_launcher| {
         launcher.starter_program == next_launcher.starter_program
     });
-    by_program.filter_map(|launchers| Some((launchers[0].launch, launchers[0].starter_program?)))
+    launchers_by_program
+        .filter_map(|launchers| Some((launchers[0].launch, launchers[0].starter_program?)))
 }
 
 /// Searches a `PATH` value for the programs of launchers and package installers.
@@ -218,9 +224,9 @@ mod tests {
         let with_mpirun = detect(&job_search_path, vec![gang_capability(&Ok(7_101))]);
         assert_eq!(check_capabilities(&with_mpirun), Ok(()));
         let is_built_in = |name: &str| {
-            KNOWN_CAPABILITIES
-                .iter()
-                .any(|feature| feature.name == name && feature.support == Support::Always)
+            KNOWN_CAPABILITIES.iter().any(|known_capability| {
+                known_capability.name == name && known_capability.support == Support::Always
+            })
         };
         assert!(with_mpirun.iter().any(|capability| *capability.name == *capability::LAUNCH));
         let detected_capabilities =

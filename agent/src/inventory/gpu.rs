@@ -19,7 +19,7 @@ const LIBRARY_NAMES: [&str; 2] = ["libnvidia-ml.so.1", "libnvidia-ml.so"];
 pub enum GpuDetection {
     /// NVML listed the GPUs.
     Nvml,
-    /// There is no NVML: no driver, so no GPUs.
+    /// NVML is not installed, so the node has no usable GPUs.
     NoLibrary,
     /// NVML is installed without a driver, as in a container that was given no GPU.
     NoDriver,

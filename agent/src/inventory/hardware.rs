@@ -62,7 +62,8 @@ pub(super) fn read_attribute(path: &Path) -> Option<String> {
     fs::read_to_string(path).ok().map(|text| truncate_label(text.trim()))
 }
 
-/// Truncates text so that it fits the size limit of a label, even with four bytes per character.
+/// Truncates text to `LABEL_BYTES_MAX`, the size limit of a short string in the inventory, assuming
+/// four bytes per character.
 fn truncate_label(text: &str) -> String {
     text.chars().take(LABEL_BYTES_MAX / 4).collect()
 }
@@ -86,7 +87,7 @@ fn read_numa_cpu_lists(sysfs_root: &Path) -> Vec<String> {
     let read_cpu_list = |numa_node: &u32| {
         read_attribute(&directory.join(format!("node{numa_node}/cpulist"))).unwrap_or_default()
     };
-    // NUMA nodes share the list limit of network interfaces.
+    // NUMA nodes have no limit of their own, so that of network interfaces is used.
     numa_nodes.iter().take(NETWORK_INTERFACES_MAX).map(read_cpu_list).collect()
 }
 
@@ -104,7 +105,7 @@ fn read_interfaces(sysfs_root: &Path) -> Vec<NetworkInterface> {
         let is_up =
             read_attribute(&interface_dir.join("operstate")).is_some_and(|state| state == "up");
         let rdma_devices = sorted_file_names(&device_dir.join("infiniband"));
-        let rdma = rdma_devices
+        let rdma_description = rdma_devices
             .first()
             .map(|device| describe_rdma_device(sysfs_root, device))
             .unwrap_or_default();
@@ -112,18 +113,18 @@ fn read_interfaces(sysfs_root: &Path) -> Vec<NetworkInterface> {
             name: truncate_label(name),
             speed_mbit: speed_mbit.unwrap_or(0),
             is_up,
-            rdma,
+            rdma: rdma_description,
         })
     };
     let mut interfaces: Vec<NetworkInterface> =
         sorted_file_names(&directory).iter().filter_map(describe_interface).collect();
     // Add the RDMA devices that have no network interface.
     for device in sorted_file_names(&sysfs_root.join("class/infiniband")) {
-        let rdma = describe_rdma_device(sysfs_root, &device);
-        if !interfaces.iter().any(|interface| interface.rdma == rdma) {
+        let rdma_description = describe_rdma_device(sysfs_root, &device);
+        if !interfaces.iter().any(|interface| interface.rdma == rdma_description) {
             interfaces.push(NetworkInterface {
                 name: truncate_label(&device),
-                rdma,
+                rdma: rdma_description,
                 ..NetworkInterface::default()
             });
         }

@@ -1,5 +1,6 @@
-//! Computes the memory that is available to jobs: that of the machine without its GPU memory, or
-//! the limit of the agent's cgroup if that is lower, minus a reserve for the system.
+//! Computes the memory that is available to jobs. The total is the machine's memory without its GPU
+//! memory, or the limit of the agent's cgroup if that is lower. A reserve for the system is
+//! subtracted from it.
 
 use std::fs;
 use std::path::Path;
@@ -19,8 +20,8 @@ pub(super) struct NodeMemory {
 }
 
 impl NodeMemory {
-    /// The memory for jobs: the total minus the reserve. If running jobs already hold more
-    /// (`allocated_bytes`), it is that amount instead, up to the total.
+    /// The memory for jobs: the total minus the reserve. If running jobs have already been
+    /// allocated more than that (`allocated_bytes`), returns that amount instead, up to the total.
     pub(super) fn bytes_for_jobs(self, allocated_bytes: u64) -> u64 {
         self.total_bytes
             .saturating_sub(self.reserved_bytes)

@@ -24,7 +24,8 @@ use yard_common::limits::{LABEL_BYTES_MAX, NODE_BYTES_MAX, NODE_CPU_MILLI_MAX};
 use yard_common::{Amounts, Bytes, Cpus};
 use yard_core::command::Inventory;
 
-/// Resources that a node reports instead of those that it detects: for nodes that share a machine.
+/// Resources that a node reports instead of those that it detects. They are for nodes that share a
+/// machine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ResourceOverrides {
     /// The CPUs; `None` reports the detected ones.
@@ -84,7 +85,7 @@ pub struct NodeScan {
 }
 
 /// Why the inventory cannot be collected. An unreadable value is an error, since reporting it as
-/// zero would take the resource from jobs that need it.
+/// zero would make the resource unavailable to jobs.
 #[derive(Debug, Error)]
 pub enum InventoryError {
     /// The boot id cannot be read.
@@ -125,7 +126,8 @@ pub fn collect(
         std::thread::available_parallelism().map_err(InventoryError::Cpus)?.get() as u64;
     let memory =
         memory::detect(options.memory_reserve, gpu_numa_nodes).ok_or(InventoryError::Memory)?;
-    // Memory that was allocated before the reserve grew stays available until it is released.
+    // If the reserve has grown since running jobs got their memory, that memory is still reported
+    // as available until the jobs release it.
     let job_memory_bytes = memory.bytes_for_jobs(cgroups.granted_memory_bytes());
     let overrides = options.resource_overrides;
     let amounts = Amounts {
@@ -141,6 +143,7 @@ pub fn collect(
     };
     let mut extra_capabilities = network::detect(options.address.as_deref());
     extra_capabilities.push(capability::gang_capability(&options.peer_port));
+    // Egress filters need the same support for cgroup BPF as device filters.
     extra_capabilities.push(capability::egress_capability(cgroups.has_device_bpf));
     extra_capabilities.push(file_server::detect_capability(&options.peer_port));
     extra_capabilities.extend(capability::mount_capabilities(&options.volume_programs));
@@ -192,7 +195,8 @@ fn disk_bytes(directory: &Path) -> Result<u64, InventoryError> {
     Ok(stats.blocks().saturating_mul(stats.fragment_size()))
 }
 
-/// Truncates text so that it fits the size limit of a label, even with four bytes per character.
+/// Truncates text to `LABEL_BYTES_MAX`, the size limit of a short string in the inventory, assuming
+/// four bytes per character.
 fn truncate_label(text: &str) -> String {
     text.chars().take(LABEL_BYTES_MAX / 4).collect()
 }

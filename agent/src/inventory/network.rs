@@ -20,9 +20,9 @@ struct LocalAddress {
     prefix_len: u8,
 }
 
-/// Returns a capability per subnet, and up to two that list the remaining addresses and interfaces.
-/// Among equally fast interfaces, the one with `agent_address` is preferred, since that address is
-/// known to work.
+/// Returns a capability per subnet, which names one interface and address, and up to two more
+/// capabilities that list the remaining addresses and interfaces. Among equally fast interfaces,
+/// the one with `agent_address` is preferred, since that address is known to work.
 pub(super) fn detect(agent_address: Option<&str>) -> Vec<Capability> {
     let agent_address = agent_address.and_then(|text| text.parse().ok());
     let entries = getifaddrs().into_iter().flatten();
@@ -31,16 +31,16 @@ pub(super) fn detect(agent_address: Option<&str>) -> Vec<Capability> {
     let ips: BTreeSet<IpAddr> = addresses.iter().map(|address| address.ip).collect();
     let mut capabilities =
         subnet_capabilities(addresses.iter().cloned(), agent_address, Path::new("/sys"));
-    let list_capabilities = [
+    let remainder_capabilities = [
         remaining_addresses_capability(ips, &capabilities),
         remaining_interfaces_capability(&addresses, &capabilities),
     ];
-    capabilities.extend(list_capabilities.into_iter().flatten());
+    capabilities.extend(remainder_capabilities.into_iter().flatten());
     capabilities
 }
 
-/// A capability that lists the interfaces that no subnet's capability names. A job may select one
-/// of them.
+/// A capability that lists the interfaces that are not in any of the `subnets` capabilities. A job
+/// may select one of them.
 fn remaining_interfaces_capability(
     addresses: &[LocalAddress],
     subnets: &[Capability],
@@ -56,8 +56,8 @@ fn remaining_interfaces_capability(
     )
 }
 
-/// A capability that lists the addresses that no subnet's capability names. A file server must
-/// accept this node from each of them.
+/// A capability that lists the addresses that are not in any of the `subnets` capabilities. A file
+/// server must accept this node from each of them.
 fn remaining_addresses_capability(
     ips: BTreeSet<IpAddr>,
     subnets: &[Capability],
@@ -69,7 +69,7 @@ fn remaining_addresses_capability(
     list_capability(capability::EXTRA_ADDRESSES, unreported)
 }
 
-/// A capability that lists as many entries as fit into a label; `None` if there are none.
+/// A capability that lists as many entries as fit into `LABEL_BYTES_MAX`; `None` if there are none.
 fn list_capability(name: &str, entries: impl Iterator<Item = String>) -> Option<Capability> {
     let mut list = String::new();
     for entry in entries {
@@ -106,6 +106,8 @@ fn reachable_address(
         IpAddr::V4(ip) => ip.is_link_local(),
         IpAddr::V6(ip) => ip.is_unicast_link_local(),
     };
+    // `is_local_interface` recognizes, by name, interfaces that exist only inside a host, such as
+    // container bridges.
     let is_host_internal = is_local_interface(&entry.interface_name) && Some(ip) != agent_address;
     let is_reachable = is_up && !ip.is_loopback() && !is_link_local && !is_host_internal;
     is_reachable.then(|| LocalAddress {
@@ -143,6 +145,7 @@ fn subnet_capabilities(
         interfaces.iter().map(Interface::to_capability).collect();
     capabilities.sort_by(|left, right| left.name.cmp(&right.name));
     capabilities.dedup_by(|later, earlier| later.name == earlier.name);
+    // Leave the other half of the capability list for the node's other capabilities.
     capabilities.truncate(CAPABILITIES_MAX / 2);
     capabilities
 }

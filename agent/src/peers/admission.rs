@@ -1,6 +1,7 @@
 //! Authorizes calls from other agents. The nodes of a gang form a tree, in which each node has a
-//! *gang link* to its parent. A link is accepted only from a child of this node in that tree. A
-//! code bundle is served to any node that knows its secret name.
+//! *gang link*, a connection to its parent. A link is accepted only from a child of this node in
+//! that tree. A code bundle is served to any node that knows its *secret name*, a random value. A
+//! *node rank* is a node's index in its gang.
 
 use thiserror::Error;
 use yard_agent_shim::gang_tree::parent_node_rank;
@@ -17,7 +18,7 @@ pub(super) enum AdmissionError {
     /// The caller is not an agent; it may be a coordinator or a user.
     #[error("{0} is not a node")]
     NotANode(Principal),
-    /// The caller is not the gang's node with the node rank that it claims.
+    /// The caller claims a node rank that belongs to another node, or to none.
     #[error("{caller} is not at position {node_rank} of this gang")]
     WrongNode { caller: Principal, node_rank: u32 },
     /// The caller has a different parent in the gang's tree.

@@ -1,7 +1,8 @@
 //! Arbiters: an agent without a lease asks other agents whether they have none either, and answers
-//! the same question for them. An arbiter *vouches* if it has no lease and has not promised the
-//! leader to refuse the asking node. The *terms* are the list of arbiters and those promises, as
-//! the leader sends them. [`yard_core::lease::arbiter`] defines the protocol.
+//! the same question for them. An arbiter *vouches* for the asking node if the arbiter has no lease
+//! itself, and has not promised the leader to refuse that node. The *terms*, which the leader
+//! sends, are the list of arbiters and those promises. [`yard_core::lease::arbiter`] defines the
+//! protocol.
 //!
 //! **Invariant:** new terms take effect before they are written to disk, and are on disk before the
 //! leader gets their acknowledgment. The leader relies on that acknowledgment when it marks a node
@@ -83,8 +84,8 @@ impl Arbiter {
     }
 }
 
-/// Asks all arbiters concurrently, and returns the poll as soon as enough of them have vouched.
-/// Returns `None` if too few arbiters vouch in time.
+/// Asks all arbiters concurrently, and returns the completed poll as soon as enough of them have
+/// vouched. Returns `None` if too few arbiters vouch in time.
 pub(crate) fn poll_arbiters(
     tls: &Arc<ClientTls>,
     terms: &ArbiterTerms,

@@ -23,6 +23,7 @@ const DOWNLOAD_START_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to check whether the download has started.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// The queue of a response stream. A `TreePiece` is one chunk of a blob.
 type PieceSender = mpsc::Sender<Result<TreePiece, Status>>;
 
 /// Another node's request for a blob.
@@ -79,8 +80,8 @@ impl BlobRequest {
                     return Err(Status::permission_denied("the caller is not part of this gang"));
                 }
             }
-            // The cache's response file in the shim directory lists the blobs of the assignment's
-            // image.
+            // The agent lists the blobs of the assignment's image in a file in the shim directory,
+            // which `read_response` reads. Only those blobs may be served to this gang.
             let is_gang_blob = is_caller_in_gang
                 && cache::read_response(&self.shim_dir, CacheKind::Images).contains(&self.blob_key);
             if is_gang_blob {

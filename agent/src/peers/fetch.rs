@@ -1,5 +1,5 @@
 //! Transfers *content*, a code bundle or an image blob, between nodes. An agent fetches content
-//! from another agent, and serves its own, even while it is still downloading it.
+//! from other agents, and serves content to them, even content that it is still downloading.
 //!
 //! In the protocol, a `TreePiece` is a chunk of content, and a `TreeSource` is a node that has it.
 
@@ -30,7 +30,8 @@ use yard_runtime::tls::{ClientTls, ExpectedServer, channel_over, dial};
 /// How long the other node may take to accept the connection. It is short, because the content can
 /// be fetched elsewhere.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// How much longer a connected node may take to respond. Its ranks may saturate its CPUs.
+/// How long a connected node may take to respond, in addition to `CONNECT_TIMEOUT`. Its ranks may
+/// saturate its CPUs.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How many pieces are read ahead of the receiver.
 pub(super) const READ_AHEAD_PIECES: usize = 2;
@@ -48,12 +49,14 @@ pub(crate) enum FetchError {
     Refused(String),
 }
 
-/// Fetches a code bundle, from `offset`, from the node that a coordinator has named as its source.
+/// Fetches a code bundle, starting at `offset`, from the node that a coordinator has named as its
+/// source.
 pub(crate) async fn fetch_code(
     tls: &Arc<ClientTls>,
     source: &TreeSource,
     offset: u64,
 ) -> Result<Streaming<TreePiece>, FetchError> {
+    // Both `content` and `name` are the bundle's secret name, which authorizes the download.
     let request = FetchRequest { content: source.name.clone(), offset };
     open_stream(tls, source, |mut client| async move { client.fetch(request).await }).await
 }
@@ -162,6 +165,7 @@ impl ContentSender {
     async fn read_piece(&self, downloaded_bytes: u64) -> io::Result<Bytes> {
         let file = Arc::clone(&self.content.file);
         let offset = self.offset;
+        // Pieces have the same size limit as reads of logs.
         let len = usize::try_from(downloaded_bytes - offset)
             .unwrap_or(usize::MAX)
             .min(LOG_READ_BYTES_MAX);

@@ -197,6 +197,7 @@ async fn call_through_coordinator(
             coordinator_client.map_err(|error| LinkError::Unreachable(error.to_string()))?;
         let (request, outbound_tx) = link_request(parent);
         match into_streams(
+            // `reach` asks the coordinator to relay the link to the parent's agent.
             timeout(RESPONSE_TIMEOUT, coordinator_client.reach(request)).await,
             outbound_tx,
         ) {

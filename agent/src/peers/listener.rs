@@ -48,7 +48,7 @@ use yard_runtime::tls::{
 /// The interval and the timeout of HTTP/2 keepalive pings.
 const HTTP2_KEEPALIVE: Duration = Duration::from_secs(10);
 
-/// The port for other agents. It is bound, but not served until [`PeerListener::run`].
+/// The listener for other agents. Its port is bound, but not served until [`PeerListener::run`].
 #[derive(Debug)]
 pub(crate) struct PeerListener {
     incoming: Incoming<TcpConnections, TcpStream>,
@@ -209,9 +209,9 @@ impl PeerService for PeerServer {
         &self,
         request: Request<FetchRequest>,
     ) -> Result<Response<Self::FetchStream>, Status> {
-        let node = authenticate_request(&request)?;
-        let FetchRequest { content: name_bytes, offset } = request.into_inner();
-        let secret_name = Hash::try_from(name_bytes.as_ref())
+        let caller_id = authenticate_request(&request)?;
+        let FetchRequest { content: secret_name_bytes, offset } = request.into_inner();
+        let secret_name = Hash::try_from(secret_name_bytes.as_ref())
             .map_err(|_| Status::invalid_argument("a content hash must be 32 bytes long"))?;
         let content = self
             .code_cache
@@ -220,7 +220,7 @@ impl PeerService for PeerServer {
         let sender =
             ContentSender { content, offset, _permit: acquire_permit(&self.code_reader_permits)? };
         // Do not log the secret name: any node that knows it can read the code bundle.
-        tracing::debug!(%node, offset, "serving content to another node");
+        tracing::debug!(node = %caller_id, offset, "serving content to another node");
         Ok(Response::new(sender.into_stream(self.stop.clone())))
     }
 
@@ -249,10 +249,10 @@ impl PeerService for PeerServer {
         &self,
         request: Request<VouchRequest>,
     ) -> Result<Response<VouchResponse>, Status> {
-        let node = authenticate_request(&request)?;
+        let asking_node = authenticate_request(&request)?;
         let query = VouchQuery::from_payload(&request.get_ref().question);
         let query = query.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        Ok(Response::new(VouchResponse { vouches: self.arbiter.vouches_for(node, query) }))
+        Ok(Response::new(VouchResponse { vouches: self.arbiter.vouches_for(asking_node, query) }))
     }
 
     async fn link(
@@ -266,6 +266,7 @@ impl PeerService for PeerServer {
         })?;
         let mut shim_socket = self.connect_to_shim(&call, &caller).await?;
         let unavailable_error = |error: io::Error| Status::unavailable(error.to_string());
+        // Report to the shim which child node is at the other end of the link.
         send_to_shim(&mut shim_socket, &ChannelMessage::Neighbour(call.node_rank))
             .await
             .map_err(unavailable_error)?;

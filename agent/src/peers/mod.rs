@@ -9,9 +9,9 @@
 //! connection to a socket of its own shim. A broken link is reopened, and the shims lose no
 //! messages.
 //!
-//! **Invariant:** a link leads only to the shim of one assignment, and is open only to that shim's
-//! children in the same gang ([`admission`]). The agent knows their node ids from the coordinator,
-//! so no other secret is needed.
+//! **Invariant:** a link leads only to the shim of one assignment, and is open only to the nodes
+//! that are this node's children in the gang's tree ([`admission`]). The agent has their node ids
+//! from the coordinator, and their certificates prove those ids, so no secret is needed.
 
 mod admission;
 mod arbiters;
@@ -103,8 +103,9 @@ impl GangLinks {
     }
 }
 
-/// Connects to an assignment's shim for a link that a coordinator relays from `node_rank`. Returns
-/// `None` if there is no such shim, or `node_rank` is not its child.
+/// Connects to an assignment's shim for a link that a coordinator relays from the node at
+/// `node_rank` (its index in the gang). Returns `None` if there is no such shim, or that node is
+/// not a child of this one.
 pub(crate) async fn connect_relayed_link(
     paths: &Paths,
     id: AssignmentId,

@@ -147,6 +147,8 @@ fn only_children_in_the_same_gang_are_admitted() {
     let wrong_node = |caller: &Peer, node_rank| {
         Err(AdmissionError::WrongNode { caller: caller.principal, node_rank })
     };
+    // A node outside the gang, two nodes that claim another's node rank, and a node rank out of
+    // range.
     for (caller, node_rank) in [(node(99), 1), (node(12), 1), (node(10), 1), (node(11), 40)] {
         assert_eq!(
             authorize_link(&caller, now_wall_ms, node_rank, &assignment),
@@ -191,7 +193,7 @@ fn a_node_is_linked_to_its_parent_if_the_gang_needs_it() {
     );
 }
 
-/// One node: its agent, and the shim's side of the gang.
+/// One node: its agent, and the part of its shim that exchanges messages with the gang.
 struct TestNode {
     _directory: tempfile::TempDir,
     paths: Paths,
@@ -200,7 +202,7 @@ struct TestNode {
     _certificate_generation_tx: watch::Sender<u64>,
 }
 
-/// Starts `node_count` listening agents, each with the shim's side of the gang.
+/// Starts `node_count` nodes, whose agents listen for each other.
 async fn start_nodes(
     authority: &Authority,
     node_count: u32,
@@ -258,10 +260,10 @@ async fn shims_exchange_bytes_through_their_agents() {
     let authority = create_authority();
     let stop = CancellationToken::new();
     let mut nodes = start_nodes(&authority, 3, &stop).await;
-    let contributions: Vec<Vec<u8>> = (0..3u8).map(|node_rank| vec![node_rank; 100_000]).collect();
+    let messages: Vec<Vec<u8>> = (0..3u8).map(|node_rank| vec![node_rank; 100_000]).collect();
     let round = 0;
-    for (node, contribution) in nodes.iter_mut().zip(&contributions) {
-        node.gang.contribute(round, contribution.clone());
+    for (node, message) in nodes.iter_mut().zip(&messages) {
+        node.gang.contribute(round, message.clone());
         // The startup scan finds the assignment too, but only one link is opened.
         node.new_assignments_tx.send(ASSIGNMENT_ID).await.unwrap();
     }
@@ -275,7 +277,7 @@ async fn shims_exchange_bytes_through_their_agents() {
         }
         tokio::task::yield_now().await;
     }
-    let expected = GangEvent::RoundComplete { round, parts: contributions };
+    let expected = GangEvent::RoundComplete { round, parts: messages };
     assert!(events.into_iter().all(|event| event.as_ref() == Some(&expected)));
     // Removing the shim's directory finishes the assignment, and closes its link.
     for node in &nodes {

@@ -35,9 +35,9 @@ impl std::str::FromStr for XidRule {
 /// Reads the section.
 pub(super) fn read(section: &mut Section<'_>) -> health::Options {
     let mut options = health::Options::default();
-    let expected_form = "the path of libnvidia-ml.so.1";
+    let expected_nvml_value = "the path of libnvidia-ml.so.1";
     section.describe("Path of the NVML library; default: the system's library search path");
-    options.nvml_path = section.optional::<PathBuf>("nvml", expected_form);
+    options.nvml_path = section.optional::<PathBuf>("nvml", expected_nvml_value);
     section.describe("Interval between GPU health checks");
     let default_interval_ms = u64::try_from(options.probe_interval.as_millis()).unwrap_or(u64::MAX);
     options.probe_interval = Duration::from_millis(section.duration_ms(
@@ -62,10 +62,10 @@ pub(super) fn read(section: &mut Section<'_>) -> health::Options {
     options.dev_dir = section.path("dev_dir", &options.dev_dir);
     section.describe("Program that creates /dev/nvidia-uvm if it is missing");
     options.nvidia_modprobe = section.path("nvidia_modprobe", &options.nvidia_modprobe);
-    let mut actions = std::collections::BTreeMap::new();
+    let mut actions_by_xid = std::collections::BTreeMap::new();
     // If two rules name the same XID, the last one wins.
-    actions.extend(rules.into_iter().map(|rule| (rule.xid, rule.action)));
-    options.xid_overrides = XidOverrides::new(actions).unwrap_or_default();
+    actions_by_xid.extend(rules.into_iter().map(|rule| (rule.xid, rule.action)));
+    options.xid_overrides = XidOverrides::new(actions_by_xid).unwrap_or_default();
     options
 }
 

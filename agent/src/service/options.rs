@@ -40,8 +40,9 @@ const VOLUME_PROGRAM_PATH_BYTES_MAX: usize = 128;
 /// The default maintenance window for a planned stop, in milliseconds.
 const DEFAULT_MAINTENANCE_WINDOW_MS: u64 = 120_000;
 
-/// The addresses of cloud metadata services, which hand out credentials. In order: Azure, AWS,
-/// Google Cloud and others; Azure's host agent; AWS containers; AWS over IPv6.
+/// The addresses of cloud metadata services, which hand out credentials. They are, respectively:
+/// the common one of Azure, AWS and Google Cloud; Azure's host agent; AWS containers; AWS over
+/// IPv6.
 const METADATA_ADDRESSES: [&str; 4] =
     ["169.254.169.254", "168.63.129.16", "169.254.170.2", "fd00:ec2::254"];
 
@@ -71,7 +72,7 @@ pub struct Options {
     pub fake_gpu_count: Option<u16>,
     /// `PATH` of jobs.
     pub job_search_path: String,
-    /// The rendezvous directory of a gang's shims, if all nodes share this machine.
+    /// The directory in which the shims of a gang find each other, if all nodes share this machine.
     pub gang_dir: Option<PathBuf>,
     /// A directory shared by all nodes, for files that the ranks of a job share.
     pub shared_dir: Option<PathBuf>,
@@ -89,8 +90,8 @@ pub struct Options {
     pub has_cpu_quota: bool,
     /// Accounts with root privileges that jobs may run as.
     pub root_logins: Vec<String>,
-    /// Unix groups that jobs do not get. `None` means the groups equivalent to root in a managed
-    /// pool, and no groups elsewhere.
+    /// Unix groups that are removed from the processes of jobs. `None` means, in a managed pool,
+    /// the groups that are equivalent to root, and elsewhere no groups.
     pub dropped_groups: Option<Vec<String>>,
     /// When and how the node powers off if the coordinators are unreachable.
     pub power_off: power_off::Options,
@@ -98,13 +99,14 @@ pub struct Options {
     pub accounts: accounts::AccountOptions,
     /// Addresses that jobs may not reach, except for DNS queries.
     pub refused_addresses: Vec<IpAddr>,
-    /// The maintenance window to request at a planned stop, in milliseconds.
+    /// The length of the maintenance window (in which the node is not marked `Lost`) to request at
+    /// a planned stop, in milliseconds.
     pub maintenance_window_ms: u64,
     /// The cloud whose maintenance notices the agent handles, if any.
     pub cloud: Option<cloud::CloudSettings>,
     /// The settings of health checks.
     pub health: health::Options,
-    /// The settings for running the pool's setup.
+    /// The settings for running the pool's setup script.
     pub setup: setup::SetupOptions,
     /// Disk space for cached images, packages and inputs; `None`: a fraction of the disk.
     pub cache_size: Option<Bytes>,
@@ -178,7 +180,7 @@ impl Options {
         })
     }
 
-    /// Every setting of a configuration file.
+    /// Describes every setting that a configuration file can have.
     #[must_use]
     pub fn settings() -> Vec<Setting> {
         config::settings(|root| Options::from_root_section(root, PathBuf::new()))
@@ -303,8 +305,8 @@ impl Options {
         health_checks: Option<driver::HealthCheckOptions>,
         stage_queue: mpsc::Sender<driver::StageRequest>,
     ) -> driver::DriverOptions {
-        // Staging also creates the job's account. So if this node creates accounts, every
-        // assignment is staged.
+        // The job's account is created by a stage. So if this node creates accounts, every
+        // assignment has stages.
         let needs_staging: fn(&Assignment) -> bool =
             if self.accounts.creates_accounts { |_| true } else { staging::needs_staging };
         driver::DriverOptions {
@@ -342,7 +344,7 @@ impl Options {
         Images::new(&paths, self.yard_executable.clone(), self.images.clone(), cgroups.clone())
     }
 
-    /// The groups that jobs do not get on this node.
+    /// The groups that are removed from the processes of jobs on this node.
     fn effective_dropped_groups(&self, node_file: &NodeIdentityFile) -> Vec<String> {
         match &self.dropped_groups {
             Some(groups) => groups.clone(),
@@ -433,7 +435,8 @@ fn read_volume_programs(root: &mut Section<'_>) -> Vec<(String, String)> {
     programs
 }
 
-/// Reads `gpus_fake` and `gpus`. Returns `None` if the node should detect its GPUs.
+/// Reads `gpus_fake` and `gpus`, and returns the number of fake GPUs. Returns `None` if the node
+/// should detect its GPUs, and `Some(0)` if it should report none.
 fn read_fake_gpus(root: &mut Section<'_>) -> Option<u16> {
     root.describe("Number of fake GPUs, for testing");
     let fake_count = root.number("gpus_fake", 0, 0..=NODE_DEVICES_MAX as u64);

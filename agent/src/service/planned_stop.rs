@@ -27,7 +27,8 @@ const LOG_TARGET: &str = "yard_agent::service::leaving";
 const WINDOW_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the coordinators may take to end a maintenance window.
 const WINDOW_END_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long the cluster may take to start stopping the node's jobs when the machine shuts down.
+/// How long to wait, when the machine shuts down, for the cluster to request the stop of this
+/// node's jobs.
 const JOB_STOP_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the assignments are polled while the machine shuts down.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -40,16 +41,17 @@ impl RunningAgent {
     /// If storage fails. It is not an error if no window is granted: the node's lease and the
     /// deadlines of its ranks then apply as usual.
     pub async fn stop_for_maintenance(mut self) -> Result<(), ServiceError> {
-        // Stop this Tokio task first, or it could end the window that is requested next.
+        // Stop the Tokio task that manages maintenance first, or it could end the window that is
+        // requested next.
         self.stop_maintenance_task().await;
         let request_result = self.request_maintenance_window().await;
         let stop_result = self.stop_tasks_and_driver().await;
         request_result.and(stop_result)
     }
 
-    /// Stops because the node is shutting down. The cluster stops this node's jobs, so that each
-    /// whole gang has time to checkpoint, and reschedules them. Returns when they have stopped, or
-    /// at the latest when the maintenance window ends.
+    /// Stops the agent because the node is shutting down. The cluster stops this node's jobs, so
+    /// that all nodes of each gang have time to checkpoint, and reschedules them. Returns when they
+    /// have stopped, or at the latest when the maintenance window ends.
     ///
     /// # Errors
     /// If storage fails.
@@ -101,7 +103,7 @@ impl RunningAgent {
         }
     }
 
-    /// Requests a maintenance window, and passes its end to the shims if they have ranks.
+    /// Requests a maintenance window, and passes its deadline to the shims if they have ranks.
     async fn request_maintenance_window(&self) -> Result<(), ServiceError> {
         let (_, statuses) = self.driver.statuses().await?;
         let is_active = |state| match state {
@@ -110,8 +112,8 @@ impl RunningAgent {
         };
         let has_ranks = statuses.iter().any(|status| is_active(status.state));
         let requested_at_ms = boot_ms();
-        // First record that the next agent must end the window: it may be granted even if the
-        // response is lost.
+        // First record that the next agent must end the window, because the window may be granted
+        // even if the response is lost.
         self.shared.node_files.save_pending_return()?;
         let action = MaintenanceAction::OpenWindow { window_ms: self.maintenance_window_ms };
         if let Err(error) =
@@ -136,9 +138,8 @@ impl RunningAgent {
     }
 }
 
-/// Ends the maintenance window of the last stop, then handles cloud notices. The order matters: in
-/// the other order, a window that was granted for a notice, such as a pause of the VM, could be
-/// ended by mistake.
+/// Ends the maintenance window of the last stop, and only then handles cloud notices. Otherwise a
+/// window that was granted for a notice, such as a pause of the VM, could be ended by mistake.
 pub(super) async fn manage_maintenance(
     shared: Arc<Shared>,
     stop: CancellationToken,
@@ -161,8 +162,8 @@ pub(super) async fn manage_maintenance(
 /// Reports that the agent has restarted, and ends the maintenance window unless ranks depend on it.
 ///
 /// Waits for a lease first: while the agent was down, the coordinators may have promised not to
-/// renew it. After the report the node gets jobs immediately, and without a lease it would be
-/// marked `Lost`.
+/// renew its lease. After the report the node gets jobs immediately, and without a lease the node
+/// would be marked `Lost`.
 async fn announce_return(shared: &Shared, stop: &CancellationToken) -> Result<(), FatalError> {
     let mut lease_rx = shared.lease.clone();
     tokio::select! {

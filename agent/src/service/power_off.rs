@@ -1,5 +1,5 @@
 //! Powers off an idle VM that has long been unable to reach the coordinators. Without the
-//! coordinators, no provider would ever delete the VM (docs/adr/0085).
+//! coordinators, the provider would never delete the VM (docs/adr/0085).
 //!
 //! **Invariants.** Nothing here runs without `power_off_command`, which by default only a VM's
 //! first-boot script sets. If a condition cannot be checked, the node stays on.
@@ -120,8 +120,9 @@ async fn monitor(shared: &Shared, options: &Options) {
     let mut observed_since = Instant::now();
     let mut latest_expiry_at_ms = 0;
     let mut last_decision = Decision::Wait;
-    let mut measure_outage = || {
+    let mut update_and_measure_outage = || {
         let lease = *shared.lease.borrow();
+        // `strict_until_ms` is the expiry of the lease. If it has advanced, the lease was renewed.
         if lease_id_if_unexpired(&lease).is_some() || lease.strict_until_ms > latest_expiry_at_ms {
             observed_since = Instant::now();
         }
@@ -132,15 +133,16 @@ async fn monitor(shared: &Shared, options: &Options) {
         }
     };
     loop {
+        // Check at least four times within the timeout.
         sleep(Duration::from_millis(CHECK_INTERVAL_MS_MAX.min(options.outage_timeout_ms / 4)))
             .await;
-        if !measure_outage().has_timed_out(options.outage_timeout_ms) {
+        if !update_and_measure_outage().has_timed_out(options.outage_timeout_ms) {
             last_decision = Decision::Wait;
             continue;
         }
         let unsaved_work = find_unsaved_work(shared).await;
         // A coordinator may have become reachable while the disk was scanned.
-        let outage = measure_outage();
+        let outage = update_and_measure_outage();
         let decision = decide(options.outage_timeout_ms, outage, unsaved_work);
         let unreachable_s = outage.total_ms / 1_000;
         match &decision {
@@ -164,7 +166,7 @@ async fn monitor(shared: &Shared, options: &Options) {
     }
 }
 
-/// When the last lease of an earlier agent in this boot expired, by the boot clock; 0: unknown.
+/// When the last lease of an earlier agent in this boot expired, by the boot clock; 0 if unknown.
 fn stored_lease_expiry_at_ms(shared: &Shared) -> u64 {
     let lease_file = process::boot_id()
         .and_then(|boot_id| LeaseFile::open_or_create(&shared.paths.lease_file(), boot_id));

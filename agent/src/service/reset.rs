@@ -1,9 +1,10 @@
 //! Resets an agent whose data directory was restored to an earlier state.
 //!
 //! Such a directory may list assignments that finished long ago, and lack some that are running. So
-//! all jobs are killed, and the agent reports a new boot id. The cluster then ends every attempt
-//! that it has on this node, and assigns new work. Every step is idempotent: until the last one
-//! completes, the next agent detects the same problem and repeats the reset.
+//! all jobs are killed, and the agent reports a new boot id, as if the node had rebooted. The
+//! cluster then finishes every attempt that it has on this node, and assigns new work. Every step
+//! is idempotent: until the last one completes, the next agent detects the same problem and repeats
+//! the reset.
 
 use super::{Options, ServiceError};
 use crate::kill_all::kill_all;
@@ -14,8 +15,8 @@ use yard_agent_base::store::Store;
 use yard_common::id::Sequence;
 use yard_core::agent::PersistentState;
 
-/// Kills all jobs and replaces the stored state. The next agent numbers its reports after
-/// `last_received`, the last one that the cluster has received.
+/// Kills all jobs and replaces the stored state. `last_received` is the sequence number of the last
+/// report that the cluster has received; the next agent continues from there.
 pub(super) async fn run(options: &Options, last_received: Sequence) -> Result<(), ServiceError> {
     let options = options.clone();
     let data_dir = options.data_dir.clone();
@@ -36,8 +37,8 @@ pub(super) async fn run(options: &Options, last_received: Sequence) -> Result<()
             kernel_boot: boot_id,
             reported_boot: boot_id.with_alias(rand::random()),
         })?;
-        // The agent may have requested a maintenance window after the backup. This marker makes the
-        // next agent end that window.
+        // The agent may have requested a maintenance window after the backup. The *pending return*
+        // marker makes the next agent end that window.
         node_files.save_pending_return()?;
         let store_path = Paths::new(&data_dir).state_log();
         Store::replace(

@@ -19,7 +19,8 @@ use yard_runtime::shutdown::CancellationToken;
 /// The delay before the first sample, and after a failed one.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Samples in rounds until `stop` is cancelled, and sends each round to `samples_tx` for upload.
+/// Samples all running assignments repeatedly until `stop` is cancelled, and sends each round of
+/// samples to `samples_tx` for upload.
 pub(super) async fn run(
     shared: Arc<Shared>,
     samples_tx: mpsc::Sender<SampleRound>,
@@ -54,7 +55,7 @@ pub(super) async fn run(
                 sampler.latest_reports(&gpu_usage),
             )
         });
-        let (round, reports) = match sampling_task.await {
+        let (round, usage_reports) = match sampling_task.await {
             Ok(results) => results,
             Err(error) => {
                 tracing::error!(%error, "cannot sample resource usage");
@@ -63,8 +64,10 @@ pub(super) async fn run(
             }
         };
         // If the upload queue is full, this round is dropped.
-        let _ = samples_tx
-            .try_send(SampleRound { reports, sampled_wall_ms: yard_agent_sys::wall_ms() });
+        let _ = samples_tx.try_send(SampleRound {
+            reports: usage_reports,
+            sampled_wall_ms: yard_agent_sys::wall_ms(),
+        });
         for (id, chain_position, report) in round.stall_reports {
             match report {
                 StallReport::Stalled(inactive_ms) => {
@@ -91,12 +94,12 @@ pub(super) async fn run(
 
 /// Publishes the stuck processes and slow prepare steps of assignments, if they have changed.
 fn publish_assignment_delays(shared: &Shared, statuses: &[AssignmentStatus]) {
-    let identifiers_of = |status: &AssignmentStatus| {
+    let job_allocation_group_and_node = |status: &AssignmentStatus| {
         let AssignmentId { allocation, group } = status.id;
         (status.job.0, allocation.0, group.into(), shared.node_name.clone())
     };
     let stuck_processes_of = |status: &AssignmentStatus| {
-        let (job_id, allocation_id, group, node_name) = identifiers_of(status);
+        let (job_id, allocation_id, group, node_name) = job_allocation_group_and_node(status);
         let description = status.stuck_processes.clone()?;
         Some(v1::StuckProcesses {
             job_id,
@@ -107,7 +110,7 @@ fn publish_assignment_delays(shared: &Shared, statuses: &[AssignmentStatus]) {
         })
     };
     let slow_step_of = |status: &AssignmentStatus| {
-        let (job_id, allocation_id, group, node_name) = identifiers_of(status);
+        let (job_id, allocation_id, group, node_name) = job_allocation_group_and_node(status);
         let (step, since_wall_ms) = status.preparing_step.clone()?;
         let (done_bytes, total_bytes) = shared.images.pull_progress(status.id).unwrap_or_default();
         Some(v1::PreparingStep {
@@ -146,6 +149,7 @@ fn gpu_usage_by_uuid(node_details: &v1::NodeFacts) -> GpuSamples {
         let usage = GpuSample {
             busy_percent: gpu.busy_percent,
             used_bytes: gpu.memory_used_bytes,
+            // A GPU with a parent is a MIG instance.
             is_partition: !gpu.parent_uuid.is_empty(),
         };
         (gpu.uuid.clone(), usage)

@@ -57,7 +57,8 @@ const FATAL_QUEUE_LEN_MAX: usize = 8;
 /// Queued requests for staging: each assignment may have one to fetch its data and one to release
 /// it.
 const STAGE_QUEUE_LEN_MAX: usize = 2 * NODE_ASSIGNMENTS_MAX;
-/// New assignments that wait for their gang link.
+/// The capacity of the queue of new assignments that wait for their gang link, the connection
+/// between the shims of a gang.
 const LINK_QUEUE_LEN_MAX: usize = 64;
 
 impl Service {
@@ -106,7 +107,9 @@ impl Service {
         );
         let lease_handles = startup.spawn_lease_renewal(&cluster, leader_relay.subscribe())?;
 
-        let requested_check_tx = watch::Sender::new(startup.node_files.read_requested_check()?);
+        // An operator can request a health check; the requests are numbered.
+        let requested_check_number_tx =
+            watch::Sender::new(startup.node_files.read_requested_check()?);
         let setup_file = SetupFile::load(&startup.node_files)?;
         let status_channels = StatusChannels::default();
         let HealthMonitorParts { monitor, setup_status_tx } = startup
@@ -115,7 +118,7 @@ impl Service {
                 &setup_file,
                 &status_channels,
                 check_requests,
-                requested_check_tx.subscribe(),
+                requested_check_number_tx.subscribe(),
             )
             .await?;
         let paths = Paths::new(&options.data_dir);
@@ -153,7 +156,7 @@ impl Service {
             export_problems: status_channels.export_problems,
             evacuation: output::EvacuationState::new(options.power_off.is_enabled()),
             lost_logs: output::LostLogs::default(),
-            requested_check_number: requested_check_tx,
+            requested_check_number: requested_check_number_tx,
             path_checks: watch::Sender::new(None),
             volumes: Arc::new(Volumes::new(status_channels.volumes, options.volume_proxy.clone())),
             file_server: Arc::new(FileServer {
@@ -220,7 +223,7 @@ struct StatusChannels {
     pool_images: watch::Sender<Vec<v1::PoolImageCheck>>,
 }
 
-/// The health monitor, and the channel on which it expects the status of the pool's setup.
+/// The health monitor, and the channel on which it expects the status of the pool's setup script.
 struct HealthMonitorParts {
     monitor: HealthMonitor,
     setup_status_tx: watch::Sender<SetupStatus>,
@@ -261,7 +264,7 @@ impl Startup {
         self.tasks.spawn(name, report_fatal(self.fatal_tx.clone(), task));
     }
 
-    /// Renews the lease, and forwards its deadlines to the driver.
+    /// Spawns the Tokio tasks that renew the lease, and forward its deadlines to the driver.
     fn spawn_lease_renewal(
         &mut self,
         cluster: &Arc<Cluster>,
@@ -292,7 +295,7 @@ impl Startup {
         Ok(LeaseHandles { lease_rx, new_lease_tx, arbiter })
     }
 
-    /// The port for other agents, or why there is none; 0: no port is needed.
+    /// The port for other agents, or why there is none. Port 0 means that no port is needed.
     fn peer_port(&self) -> Result<u16, String> {
         match &self.listener {
             None => Ok(0),
@@ -310,7 +313,7 @@ impl Startup {
         setup_file: &SetupFile,
         status_channels: &StatusChannels,
         check_requests: mpsc::Receiver<HealthCheckRequest>,
-        requested_check_rx: watch::Receiver<u32>,
+        requested_check_number_rx: watch::Receiver<u32>,
     ) -> Result<HealthMonitorParts, ServiceError> {
         let boot_id_override = self
             .node_files
@@ -333,13 +336,13 @@ impl Startup {
         )
         .await?;
         let node = &self.node_file.name;
-        let gpus = round.detection.to_string();
+        let gpu_detection = round.detection.to_string();
         tracing::info!(
             target: LOG_TARGET,
             node,
             kernel = scan.kernel_release,
             cgroups = scan.cgroup_description,
-            gpus,
+            gpus = gpu_detection,
             "hardware detected"
         );
         let host_info = HostInfo {
@@ -416,7 +419,7 @@ impl Startup {
             volumes: status_channels.volumes.subscribe(),
             served_directories: status_channels.served_directories.subscribe(),
             pool_images: status_channels.pool_images.subscribe(),
-            requested_check_number: requested_check_rx,
+            requested_check_number: requested_check_number_rx,
             base_inventory,
             inventory: watch::Sender::new(inventory),
             node_details: watch::Sender::new(node_details::build_node_details(&host_info, &round)),
@@ -426,7 +429,7 @@ impl Startup {
         Ok(HealthMonitorParts { monitor, setup_status_tx })
     }
 
-    /// Serves directories of this node to other nodes.
+    /// Spawns the Tokio task that serves directories of this node to other nodes.
     fn spawn_file_server(
         &mut self,
         shared: &Shared,
@@ -440,7 +443,7 @@ impl Startup {
         self.tasks.spawn("file server", supervisor.run(self.tasks.stop_token()));
     }
 
-    /// Checks the paths that the pool and its jobs require.
+    /// Spawns the Tokio task that checks the paths that the pool and its jobs require.
     fn spawn_path_checks(
         &mut self,
         shared: &Shared,
@@ -454,10 +457,11 @@ impl Startup {
             requested_checks: shared.path_checks.subscribe(),
             results: results_tx,
         };
+        // "looks" is the name of this Tokio task in logs.
         self.tasks.spawn("looks", checker.run(self.tasks.stop_token()));
     }
 
-    /// Runs the pool's setup.
+    /// Spawns the Tokio task that runs the pool's setup script.
     fn spawn_setup(
         &mut self,
         shared: &Shared,
@@ -483,7 +487,8 @@ impl Startup {
         self.spawn_fallible("setup", runner.run(self.tasks.stop_token()));
     }
 
-    /// Accepts connections from other agents, and maintains the gang links of this node's shims.
+    /// Spawns the Tokio tasks that accept connections from other agents, and maintain the gang
+    /// links of this node's shims.
     fn spawn_peers(
         &mut self,
         shared: &Shared,
@@ -548,7 +553,7 @@ impl Startup {
         self.tasks.spawn("volumes", watcher.run(self.tasks.stop_token()));
     }
 
-    /// Evicts old cache entries, and preloads the pool's images.
+    /// Spawns the Tokio tasks that evict old cache entries, and preload the pool's images.
     fn spawn_cache_tasks(
         &mut self,
         shared: &Shared,
@@ -589,7 +594,7 @@ async fn forward_lease_deadlines(
     }
 }
 
-/// Runs a Tokio task, and sends its error to the [`RunningAgent`](super::RunningAgent).
+/// Runs a future, and sends its error to the [`RunningAgent`](super::RunningAgent).
 async fn report_fatal(
     fatal_tx: mpsc::Sender<FatalError>,
     task: impl Future<Output = Result<(), FatalError>>,
