@@ -25,16 +25,17 @@ pub struct Hold {
 /// Why resources are held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HoldKind {
-    /// These are the nodes on which a waiting task will fit first.
+    /// The hold covers the nodes on which a waiting task will fit first.
     Waiting,
-    /// The hold adds further nodes to a `Waiting` hold. It is made for a task that waits for
-    /// attempts without a time limit, or whose queue does not backfill.
+    /// The hold adds further nodes to a `Waiting` hold, since the task waits for attempts without a
+    /// time limit, or its queue does not backfill.
     Extension,
-    /// These are the surviving nodes of the given task, which is being repaired.
+    /// The hold covers the surviving nodes of the given task, which is being repaired.
     Survivors(TaskIndex),
-    /// These nodes will replace the lost nodes of the given task, which is being repaired.
+    /// The hold covers the nodes that will replace the lost nodes of the given task, which is being
+    /// repaired.
     Replacements(TaskIndex),
-    /// Attempts on these nodes are being preempted for the job.
+    /// The hold covers the resources of attempts that are being preempted for the job.
     Preemption,
 }
 

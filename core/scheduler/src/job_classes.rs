@@ -3,9 +3,9 @@
 //! Whatever blocks the first job of a class, its **head**, blocks all its jobs, so the round skips
 //! the whole class. A hundred thousand pending jobs are usually a few hundred classes.
 //!
-//! Classes that differ only in their duration form a **family**. Once one of them does not fit, a
-//! round skips the longer ones without giving each a turn. Families belong to a **lane**; see
-//! [`LaneKey`].
+//! Classes that differ only in their duration form a **family**. Once one class of a family does
+//! not fit, a round skips the longer ones without examining them. Families belong to a **lane**;
+//! see [`LaneKey`].
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,8 +15,8 @@ use yard_common::state::TaskState;
 use yard_core::sharing::PreemptionProfile;
 use yard_core::state::{Job, QuotaSubjects, State, Timer};
 
-/// Identifies a lane: a set of jobs that fair share and guarantees treat alike, so that their
-/// relative order is fixed.
+/// Identifies a lane: a set of jobs that fair share and workspace guarantees treat alike, so that
+/// their relative order is fixed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct LaneKey {
     pub(crate) queue: QueueId,
@@ -31,7 +31,8 @@ pub(crate) struct ClassKey {
     pub(crate) shape: ShapeId,
     pub(crate) lane: LaneKey,
     /// A hash of the job's alternative task shapes; 0 without any. A job that has run and has
-    /// spares or alternatives gets a value of its own, since its next shape depends on its history.
+    /// spares or alternatives gets a unique value, and so a class of its own, since its next task
+    /// shape depends on its history.
     pub(crate) alternatives_key: u64,
     pub(crate) priority: i32,
     pub(crate) preemptible: Option<bool>,
@@ -47,6 +48,7 @@ pub(crate) struct JobDuration {
 }
 
 impl JobDuration {
+    /// Whether both the occupancy and the time limit are at least those of `other`.
     pub(crate) fn is_at_least(self, other: JobDuration) -> bool {
         self.occupancy_ms >= other.occupancy_ms && self.time_limit_ms >= other.time_limit_ms
     }
@@ -57,12 +59,12 @@ impl ClassKey {
         let PreemptionProfile { queue, workspace, priority, uses_gpus } = job.preemption_profile();
         let compiled = &job.compiled;
         let has_run = || job.tasks.iter().any(|(_, status)| status.attempt.0 > 0);
-        let needs_own_class =
+        let needs_separate_class =
             (compiled.sizing().spares > 0 || !compiled.other_shapes.is_empty()) && has_run();
         ClassKey {
             shape: job.request_shape,
             lane: LaneKey { queue, workspace, owner: job.owner, uses_gpus },
-            alternatives_key: if needs_own_class {
+            alternatives_key: if needs_separate_class {
                 // Inverting the job id keeps the value away from 0, which means "no alternatives".
                 !job_id.0
             } else {
@@ -118,8 +120,7 @@ pub(crate) struct Family {
 }
 
 impl Family {
-    /// The first job of each class whose duration is within the lower bound `min_duration`,
-    /// shortest first.
+    /// The first job of each class, shortest class first, starting at the bound `min_duration`.
     pub(crate) fn heads_by_duration(
         &self,
         min_duration: Bound<JobDuration>,
@@ -129,7 +130,7 @@ impl Family {
     }
 }
 
-/// The class that contains a family's first job.
+/// The class that contains a family's first job: the family's entry in its lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FamilyHead {
     pub(crate) class: ClassKey,
@@ -140,6 +141,7 @@ pub(crate) struct FamilyHead {
 /// The classes of all pending jobs, by family and by lane.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct JobClasses {
+    /// Each key has a zero duration; see [`ClassKey::family_key`].
     families: BTreeMap<ClassKey, Family>,
     /// The first job of each family, lane by lane.
     pub(crate) lanes: BTreeMap<LaneKey, BTreeMap<LanePosition, FamilyHead>>,

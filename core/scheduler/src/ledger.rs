@@ -2,6 +2,9 @@
 //!
 //! **Invariant.** A new attempt gets only resources that no hold needs for as long as the attempt
 //! may run.
+//!
+//! A node *kind* is a set of nodes with the same pool, zone and GPUs. An *open* node accepts tasks
+//! now.
 
 use crate::cache::Cache;
 use crate::candidates::MinimumFree;
@@ -18,7 +21,7 @@ use yard_core::fit::{Demand, FreeResources};
 use yard_core::mutant;
 use yard_core::state::State;
 
-/// The index of a hold in the ledger, with which the hold can be rolled back.
+/// The index of a hold in the ledger, with which the hold can be removed.
 pub(crate) type HoldId = usize;
 
 /// The resources of a node that has a placement or a hold.
@@ -33,10 +36,10 @@ pub(crate) struct NodeEntry {
     /// For each time at which a hold starts, earliest first: the resources that are available to an
     /// attempt which runs past that time.
     available_past_holds: Vec<(u64, FreeResources)>,
-    /// The node's key in [`NodeKind::open_nodes`]: the resources that are available to an attempt
-    /// without a time limit, which must avoid all holds.
+    /// The node's sort key in [`NodeKind::open_nodes`]. It counts only the resources that no hold
+    /// needs, which an attempt without a time limit could get.
     unheld_key: FreeKey,
-    /// The key that corresponds to `free_resources`.
+    /// The sort key that counts all of `free_resources`, held or not.
     free_key: FreeKey,
 }
 
@@ -57,14 +60,15 @@ pub(crate) struct Ledger<'a> {
     /// A copy of the cache's node kinds. Their open nodes, those that accept tasks now, are updated
     /// with this round's placements and holds.
     pub(crate) kinds: Vec<NodeKind>,
-    /// All holds, indexed by [`HoldId`]. A hold that was rolled back has no assignments.
+    /// All holds, indexed by [`HoldId`]. A removed hold keeps its slot, without assignments.
     pub(crate) holds: Vec<Hold>,
-    /// The GPU parts and thousandths of a CPU that placements took, by topology domain index.
+    /// For each topology domain, by index: the GPU parts and the thousandths of a CPU that this
+    /// round's placements took.
     pub(crate) placed_by_domain: Vec<(u64, u64)>,
     entries: Vec<NodeEntry>,
     entry_indexes: NodeMap<usize>,
-    /// The nodes that have a **gap**: free resources that are held only from a later time, so that
-    /// a short job can be backfilled there. Keyed by kind index and that time.
+    /// The nodes that have a **backfill gap**: free resources that are held only from a later time,
+    /// so that a short job can be backfilled there. Keyed by kind index and that time.
     backfill_gaps: BTreeSet<(usize, u64, FreeKey)>,
     placement_count: usize,
 }
@@ -85,6 +89,7 @@ impl<'a> Ledger<'a> {
         }
     }
 
+    /// The entry of a node; `None` if the round has not changed the node.
     pub(crate) fn get(&self, node_id: NodeId) -> Option<&NodeEntry> {
         self.entry_indexes.get(node_id).map(|index| &self.entries[*index])
     }
@@ -102,7 +107,7 @@ impl<'a> Ledger<'a> {
         self.get(node_id).is_some_and(|entry| !entry.holds.is_empty())
     }
 
-    /// Whether no node is open and none has a gap, so that nothing more can be placed.
+    /// Whether nothing more can be placed: no node is open, and none has a backfill gap.
     pub(crate) fn is_exhausted(&self) -> bool {
         self.backfill_gaps.is_empty() && self.kinds.iter().all(|kind| kind.open_nodes.is_empty())
     }
@@ -140,7 +145,7 @@ impl<'a> Ledger<'a> {
         Some(last_overlapping_hold.map_or(&entry.free_resources, |(_, available)| available))
     }
 
-    /// The nodes of a kind whose gap lasts until `ends_at_ms` or longer.
+    /// The nodes of a kind whose backfill gap lasts until `ends_at_ms` or longer.
     pub(crate) fn nodes_with_gap(
         &self,
         kind_index: usize,
@@ -152,14 +157,15 @@ impl<'a> Ledger<'a> {
             .map(|(.., free_key)| *free_key)
     }
 
-    /// Whether a node has a gap that lasts until `ends_at_ms` or longer.
+    /// Whether a node has a backfill gap that lasts until `ends_at_ms` or longer.
     pub(crate) fn has_gap(&self, node_id: NodeId, ends_at_ms: u64) -> bool {
         self.get(node_id)
             .and_then(|entry| self.gap_ends_at_ms(entry))
             .is_some_and(|gap_ends_at_ms| gap_ends_at_ms >= ends_at_ms)
     }
 
-    /// When a node's gap ends, which is the start of its last hold; `None` if it has no gap.
+    /// When a node's backfill gap ends, which is the start of its last hold; `None` if it has no
+    /// gap.
     fn gap_ends_at_ms(&self, entry: &NodeEntry) -> Option<u64> {
         let (hold_starts_at_ms, _) = entry.available_past_holds.last()?;
         let is_gap = *hold_starts_at_ms > self.now_ms
@@ -171,8 +177,9 @@ impl<'a> Ledger<'a> {
     /// The expected releases on a node: those of running attempts, then those of this round's
     /// placements.
     pub(crate) fn releases(&self, node_id: NodeId) -> impl Iterator<Item = &Release> {
-        let placed = self.get(node_id).into_iter().flat_map(|entry| &entry.placement_releases);
-        self.cache.timelines.releases(node_id).iter().chain(placed)
+        let placement_releases =
+            self.get(node_id).into_iter().flat_map(|entry| &entry.placement_releases);
+        self.cache.timelines.releases(node_id).iter().chain(placement_releases)
     }
 
     /// When a node's free resources reach `minimum_free`, ignoring its holds.
@@ -201,8 +208,7 @@ impl<'a> Ledger<'a> {
         moment
     }
 
-    /// The moments at which the resources that [`Ledger::available_from`] returns can increase, in
-    /// order.
+    /// The moments at which [`Ledger::available_from`] may increase for a node, earliest first.
     pub(crate) fn release_moments(&self, node_id: NodeId) -> Vec<Moment> {
         let holds = self.get(node_id).into_iter().flat_map(|entry| &entry.holds);
         let hold_ends =
@@ -259,8 +265,8 @@ impl<'a> Ledger<'a> {
         available
     }
 
-    /// Records a gang that starts now and counts as `allocation_count` allocations on each of its
-    /// nodes.
+    /// Records a gang that starts now. It counts as `allocation_count` allocations on each of its
+    /// nodes, which exceeds 1 only if a forecast places several tasks in one step.
     pub(crate) fn add_placement(
         &mut self,
         demands: &[Demand<'_>],
@@ -309,6 +315,7 @@ impl<'a> Ledger<'a> {
         let hold_id = self.holds.len();
         let ends_at_ms = hold.ends_at_ms;
         let starts_at_ms = match hold.starts_at_ms {
+            // The mutant is a deliberate bug that delays the hold by ten minutes.
             Some(known_start_at_ms) if mutant!("backfill_overruns") => known_start_at_ms + 600_000,
             known_start_at_ms => known_start_at_ms.unwrap_or(self.now_ms),
         };
@@ -387,8 +394,8 @@ impl<'a> Ledger<'a> {
         index
     }
 
-    /// Computes [`NodeEntry::available_past_holds`]. Each item is capped by the previous one, since
-    /// an attempt needs its resources from now on.
+    /// Computes [`NodeEntry::available_past_holds`]. No entry exceeds the previous one, since an
+    /// attempt that starts now needs its resources at all earlier times too.
     fn compute_available_past_holds(
         &self,
         node_id: NodeId,

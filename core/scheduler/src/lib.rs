@@ -5,8 +5,9 @@
 //! shape** lists the groups of its gang, with their node counts and per-node resources. In this
 //! crate, an **assignment** is the part that one group has, or would get, on one node.
 //!
-//! - **A round** (`round`) gives jobs their turns (`turn`) in order of precedence (`order`). Node
-//!   selection (`select`) finds where a task fits: now, at the earliest time, or after preemptions.
+//! - **A round** (`round`) is one call of [`plan`]. It gives each job a **turn** (`turn`), a chance
+//!   to be placed, in order of precedence (`order`). Node selection (`select`) finds where a task
+//!   fits: now, at the earliest time, or after preemptions.
 //! - **The ledger** (`ledger`, `timeline`) records availability over time. A waiting task gets a
 //!   hold there (`hold`, `backfill`), and claims its quota (`quota`).
 //! - **Preemption** (`preemption`) stores its holds in the state, since they outlive the round.
@@ -22,8 +23,8 @@
 //!   are sorted by free resources (`node_index`), so that a round's cost grows with its placements,
 //!   not with the backlog. Both indexes are in the [`Cache`], which is derived from the view alone:
 //!   a plan with the cache equals a plan without it.
-//! - **Managed pools.** Pools are tried in the queue's capacity order, and a gang stays in one zone
-//!   (`zones`). A gang that waits for a pool to grow holds the nodes that the pool already has.
+//! - **Managed pools.** The queue sets whether spot or dedicated pools are tried first. A gang
+//!   stays in one zone (`zones`), and holds a pool's nodes while it waits for the pool to grow.
 //!   [`forecast()`] computes which machines the waiting jobs need (`growth`).
 //! - **Limits** that only this crate enforces are in `limits`.
 //!
@@ -91,7 +92,7 @@ pub struct SchedulerInputs {
     pub chain_len_max: u32,
     /// How the attempts to preempt are chosen.
     pub victim_choice: VictimChoice,
-    /// Where the previous round stopped, if its budget ran out.
+    /// Where the previous round stopped, if it exhausted its [`WorkBudget`].
     pub cursor: Cursor,
     /// Which nodes have cached data that would otherwise be copied to them for a job.
     pub locality: Locality,
@@ -142,14 +143,16 @@ impl WorkBudget {
 pub struct RoundResult {
     /// The decisions to commit.
     pub plan: Plan,
-    /// Whether every pending task was considered. If not, the budget or the limit on placements cut
-    /// the round short: the plan is valid, and the next round continues from there.
+    /// Whether every pending task was considered. If not, the work budget or the limit on
+    /// placements stopped the round early: the plan is valid, and the next round continues from
+    /// there.
     pub is_complete: bool,
     /// The resources and quota that are set aside for waiting jobs.
     pub withheld: WithheldResources,
     /// The cursor for the next round.
     pub cursor: Cursor,
-    /// When aging or a minimum run time may next change the plan, in cluster time.
+    /// When the plan may next change by time alone, in cluster time: a waiting job is promoted by
+    /// aging, or an attempt reaches its minimum run time and becomes preemptible.
     pub wake_at_ms: Option<u64>,
 }
 
@@ -158,7 +161,8 @@ pub struct RoundResult {
 pub struct WithheldResources {
     /// The holds, in the order in which they were made.
     pub holds: Vec<Hold>,
-    /// The job that claims each quota. Freed quota goes to that job, up to its request.
+    /// For each quota, the waiting job that has claimed it. That job gets quota as it is freed, up
+    /// to the amount that it requests.
     pub quota_claims: BTreeMap<QuotaKey, JobId>,
 }
 

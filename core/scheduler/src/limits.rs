@@ -9,13 +9,13 @@ pub(crate) use yard_common::limits::*;
 pub(crate) const HOLD_EXTENSION_INTERVAL_MS: u64 = 30_000;
 /// The maximum number of nodes that such an extension adds.
 pub(crate) const HOLD_EXTENSION_NODES_MAX: u64 = 256;
-/// How many of the best-fitting nodes are compared for a task, to choose the one where it strands
-/// the fewest GPUs, that is, leaves them without CPUs or memory.
+/// How many of the best-fitting nodes are compared for a task. The task gets the one where it
+/// leaves the fewest free GPUs without CPUs or memory.
 pub(crate) const PACKING_CANDIDATES_MAX: usize = 16;
-/// How many nodes the search for preemption victims samples in addition to the number that the task
-/// needs.
+/// When victims are chosen for a preemption: how many more nodes are sampled than the task needs.
 pub(crate) const VICTIM_SAMPLE_EXTRA_NODES: usize = 64;
-/// How many nodes all searches for victims may examine in one round. Later tasks only get holds.
+/// How many nodes one round may examine for preemption victims. After that, tasks get holds instead
+/// of preempting.
 pub(crate) const VICTIM_NODES_MAX: usize = 50_000;
 /// The time that a preempted attempt is assumed to lose to its restart, in addition to its unsaved
 /// work.
@@ -23,7 +23,7 @@ pub(crate) const RESTART_COST_MS: u64 = 60_000;
 
 // --- Locality --------------------------------------------------------------------------------
 
-/// The data size from which a copy takes minutes. To avoid such a copy, a job may occupy an idle
+/// Copying at least this much data takes minutes. To avoid such a copy, a job may occupy an idle
 /// node.
 pub(crate) const LOCALITY_LARGE_BYTES: u64 = 16 << 30;
 /// How many nodes with a cached item are examined for a job that needs it. If more nodes have the

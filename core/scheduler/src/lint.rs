@@ -2,6 +2,9 @@
 //!
 //! The linter shares the checks of [`yard_core::fit`] with the scheduler, but none of its indexes,
 //! job classes or cache. Tests and the simulator check each plan with it.
+//!
+//! A *shape* here is a task shape: the groups of a gang, with their node counts and per-node
+//! resources.
 
 use crate::chains::chain_len_max;
 use crate::timeline::{Moment, Release};
@@ -64,8 +67,8 @@ pub enum ViolationKind {
     Unfit(NodeId, Unfit),
     /// On the given node, the job takes resources that the given earlier job holds.
     OvertakesHold(NodeId, JobId),
-    /// The job's hold has the wrong number of assignments, which is the value: none although the
-    /// job should get a hold, or more than it needs.
+    /// The job's hold has this many assignments, which is wrong: none although the job should get a
+    /// hold, or more than the job needs.
     WrongHoldSize(usize),
     /// The job uses the given quota, for which the given earlier job is waiting.
     TakesClaimedQuota(QuotaKey, JobId),
@@ -76,8 +79,8 @@ pub enum ViolationKind {
     /// The job copies data that is cached on this node, although the node is in use anyway and the
     /// job fits there.
     AvoidableCopy(NodeId),
-    /// The job skips this node, where it fits and which comes earlier in its queue's capacity
-    /// order.
+    /// The job skips this node, although it fits there and its queue prefers the node's capacity
+    /// type (reserved, dedicated or spot).
     IgnoresCapacityOrder(NodeId),
     /// The job is being repaired, and neither uses nor holds this surviving node.
     AbandonsSurvivor(NodeId),
@@ -127,7 +130,7 @@ pub fn lint(
     for placement in placements.iter().filter(|placement| position_of(placement.job).is_none()) {
         linter.report(placement.job, ViolationKind::NotPending);
     }
-    // If the round was cut short, the last job that it placed and all later jobs may wait for that
+    // If the round stopped early, the last job that it placed and all later jobs may wait for that
     // reason alone, so they are not checked.
     let last_placed_position = placements.last().and_then(|placement| position_of(placement.job));
     let considered_count =
@@ -137,15 +140,15 @@ pub fn lint(
         // The job's repairs were checked above.
         let is_queued =
             |task: &_| job.tasks.get(*task).is_some_and(|status| status.phase == TaskPhase::Queued);
-        let mut taken_tasks: BTreeSet<_> =
+        let mut placed_tasks: BTreeSet<_> =
             view.repairs_of(*job_id).map(|(task, _)| task).filter(is_queued).collect();
         let mut gang_count = view.repairs_of(*job_id).count();
         for placement in placements.iter().filter(|placement| placement.job == *job_id) {
-            linter.check_placement(job, placement, gang_count, &mut taken_tasks);
+            linter.check_placement(job, placement, gang_count, &mut placed_tasks);
             gang_count += 1;
         }
         let unplaced_count =
-            job.tasks.counts().in_state(TaskState::Queued) as usize - taken_tasks.len();
+            job.tasks.counts().in_state(TaskState::Queued) as usize - placed_tasks.len();
         if position < considered_count
             && unplaced_count > 0
             && !linter.is_throttled(job, gang_count)
@@ -199,7 +202,8 @@ struct NodeUsage {
 /// A waiting job that holds nodes.
 struct JobWithHold {
     job: JobId,
-    /// The quota that a task would use, for each placement domain in which quotas let it start.
+    /// The quota usage of one task, for each [`PlacementDomain`](waiting::PlacementDomain) in which
+    /// quotas let the task start.
     quota_needed: Vec<QuotaUsage>,
 }
 
@@ -255,6 +259,7 @@ impl<'a> Linter<'a> {
         })
     }
 
+    /// Whether `first` has a higher precedence than `second`.
     fn is_before(&self, first: JobId, second: JobId) -> bool {
         self.positions.get(&first) < self.positions.get(&second)
     }
@@ -291,20 +296,20 @@ impl<'a> Linter<'a> {
     }
 
     /// Checks a placement, and subtracts its resources. The job has `earlier_gang_count` earlier
-    /// placements in the plan, which run `taken_tasks`.
+    /// placements in the plan, which run `placed_tasks`.
     fn check_placement(
         &mut self,
         job: &Job,
         placement: &Placement,
         earlier_gang_count: usize,
-        taken_tasks: &mut BTreeSet<TaskIndex>,
+        placed_tasks: &mut BTreeSet<TaskIndex>,
     ) {
         let job_id = placement.job;
         let shape = self.shape(job);
         if self.is_throttled(job, earlier_gang_count) {
             self.report(job_id, ViolationKind::ThrottleExceeded(job.allocation_count));
         }
-        self.check_tasks(job, placement, taken_tasks);
+        self.check_tasks(job, placement, placed_tasks);
         let repaired_task = self.repair_of(placement).map(|(task, _)| task);
         if repaired_task.is_none() && self.view.preemptions_for(job_id).next().is_none() {
             self.check_locality(job, placement);
@@ -348,7 +353,7 @@ impl<'a> Linter<'a> {
             self.report(job_id, ViolationKind::UsesReservedNode(assignment.node));
         }
         let mut node_usage = self.node_usage(assignment.node, node);
-        let accepts_result = if is_first_on_node {
+        let admission_result = if is_first_on_node {
             self.check_accepts_allocation(assignment.node, node, job)
         } else {
             Ok(())
@@ -362,7 +367,7 @@ impl<'a> Linter<'a> {
             .view
             .check_node_allowed(shape, pools, node)
             .and(if lacks_path { Err(Unfit::Lacks) } else { Ok(()) })
-            .and(accepts_result)
+            .and(admission_result)
             .and_then(|()| node_usage.free.try_subtract(&demand, node, &assignment.gpus));
         if let Err(unfit) = fit_result {
             return self.report(job_id, ViolationKind::Unfit(assignment.node, unfit));
@@ -384,6 +389,7 @@ impl<'a> Linter<'a> {
         usage.gpu_parts += assignment.gpus.total_parts();
     }
 
+    /// Adds `usage` to the job's quotas, and reports a violation if that exceeds one.
     fn charge_quota(&mut self, job_id: JobId, job: &Job, usage: &QuotaUsage) {
         if let Some(excess) = self.quotas.first_excess(&State::quota_subjects(job), usage) {
             self.report(job_id, ViolationKind::QuotaExceeded(excess));
@@ -391,11 +397,12 @@ impl<'a> Linter<'a> {
         self.quotas.add(&State::quota_subjects(job), usage);
     }
 
+    /// Checks that a placement has a valid chain of queued tasks, and adds them to `placed_tasks`.
     fn check_tasks(
         &mut self,
         job: &Job,
         placement: &Placement,
-        taken_tasks: &mut BTreeSet<TaskIndex>,
+        placed_tasks: &mut BTreeSet<TaskIndex>,
     ) {
         let tasks: Vec<_> = placement.tasks.iter().flat_map(|range| range.indices()).collect();
         let status_of = |task: &TaskIndex| job.tasks.get(*task);
@@ -412,7 +419,7 @@ impl<'a> Linter<'a> {
         for task in tasks {
             let is_queued =
                 status_of(&task).is_some_and(|status| status.phase == TaskPhase::Queued);
-            if !taken_tasks.insert(task) || !is_queued {
+            if !placed_tasks.insert(task) || !is_queued {
                 self.report(placement.job, ViolationKind::InvalidTask(task));
             }
         }
@@ -428,13 +435,14 @@ impl<'a> Linter<'a> {
             let nodes: Vec<NodeId> = group_assignments.map(|assignment| assignment.node).collect();
             let distinct_nodes: BTreeSet<_> = nodes.iter().collect();
             let node_count = nodes.len() as u32;
-            let spares = self.view.jobs[placement.job].compiled.spares_of(group_index);
+            let spare_count = self.view.jobs[placement.job].compiled.spares_of(group_index);
             let status = placement
                 .tasks
                 .first()
                 .and_then(|range| self.view.jobs[placement.job].tasks.get(range.first));
             let has_run = status.is_some_and(|status| status.attempt.0 > 0);
-            let nodes_min = group.nodes_min - if has_run { spares } else { 0 };
+            // Only a first attempt must get its spares.
+            let nodes_min = group.nodes_min - if has_run { spare_count } else { 0 };
             if distinct_nodes.len() != nodes.len()
                 || !(nodes_min..=group.nodes_max).contains(&node_count)
             {

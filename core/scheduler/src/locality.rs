@@ -1,11 +1,14 @@
 //! Data locality: how much copying a node saves a job ([`yard_core::locality`]), and when that
 //! outweighs best fit.
 //!
-//! The best-fitting node is found first, as for any other job. A node that saves more copying
-//! replaces it, with two exceptions: the job must not occupy an idle node, and a job without GPUs
-//! must not move to a GPU node. The reason is that gangs wait hours for such nodes. A copy that
-//! takes minutes overrides both exceptions, but an idle node is used only if another equally free
-//! node remains. So locality never makes a job wait, and costs only a few lookups.
+//! The best-fitting node is found first, as for any other job. A node that saves more copying is
+//! used instead, with two exceptions: the job must not move to an idle node, and a job without GPUs
+//! must not move to a GPU node, since gangs wait hours for such nodes. Both exceptions are waived
+//! for a copy that would take minutes, but even then an idle node is used only if another equally
+//! free node remains. So locality never makes a job wait, and costs only a few lookups.
+//!
+//! An *option* is a pool, zone and GPU model that a gang could use. A node *kind* is a set of nodes
+//! with the same pool, zone and GPUs.
 
 use crate::limits::{LOCALITY_CANDIDATES_MAX, LOCALITY_LARGE_BYTES};
 use crate::node_index::FreeKey;
@@ -22,7 +25,8 @@ use yard_core::state::Job;
 /// The nodes that have cached some of a job's data, and on which the job fits.
 #[derive(Debug, Default)]
 pub(crate) struct LocalitySavings {
-    /// The job's items that nodes may have cached, each with its size in bytes.
+    /// The job's data items (inputs, packages, image) that nodes may have cached, each with its
+    /// size in bytes.
     cached_items: Vec<(LocalityKey, u64)>,
     /// The nodes with their savings: largest saving first, and then the fullest node.
     nodes: Vec<NodeSaving>,
@@ -114,9 +118,9 @@ impl Round<'_> {
         request.locality_savings.nodes = nodes;
     }
 
-    /// A node with better locality than `best_fit`, if one is worth using. `grant_on` returns the
-    /// GPUs that a node would grant, or `None` if the assignment does not fit. `gang_size` is the
-    /// number of nodes that the gang has so far.
+    /// A node that saves enough copying to be used instead of `best_fit`, with the GPUs that it
+    /// would grant. `grant_on` returns those GPUs for a node, or `None` if the assignment does not
+    /// fit there. `gang_size` is the number of nodes that the gang has so far.
     pub(crate) fn find_better_locality(
         &self,
         request: &PlacementRequest<'_>,
@@ -125,13 +129,13 @@ impl Round<'_> {
         grant_on: impl Fn(NodeId) -> Option<GpuGrant>,
     ) -> Option<(NodeId, GpuGrant)> {
         let savings = &request.locality_savings;
-        let best_fit_bytes = savings.saved_bytes_on(best_fit, &self.inputs.locality);
+        let bytes_saved_by_best_fit = savings.saved_bytes_on(best_fit, &self.inputs.locality);
         let better_nodes =
-            savings.nodes.iter().take_while(|saving| saving.saved_bytes > best_fit_bytes);
+            savings.nodes.iter().take_while(|saving| saving.saved_bytes > bytes_saved_by_best_fit);
         let mut worthwhile_nodes =
             better_nodes.filter(|NodeSaving { node: node_id, saved_bytes }| {
                 self.outweighs_best_fit(
-                    saved_bytes - best_fit_bytes,
+                    saved_bytes - bytes_saved_by_best_fit,
                     *node_id,
                     best_fit,
                     gang_size,
@@ -173,7 +177,7 @@ impl Round<'_> {
             && (!wastes_idle_node || equally_free_nodes().nth(gang_size + 1).is_some())
     }
 
-    /// Whether some assignment of a job fits on a node now, given the holds of jobs ahead.
+    /// Whether an assignment of some group fits on a node now, given the holds of jobs ahead.
     fn fits_any_group(
         &self,
         node_id: NodeId,

@@ -1,6 +1,6 @@
 //! Additional nodes for running attempts: replacements for used spares, and the growth of elastic
-//! gangs. These attempts get the resources that remain after the turns of all waiting jobs, and get
-//! no holds.
+//! gangs. These attempts get only the resources that remain after all waiting jobs were considered,
+//! and get no holds.
 
 use crate::order::Precedence;
 use crate::placement_request::{PlacementRequest, PoolOption};
@@ -17,23 +17,23 @@ impl Round<'_> {
     pub(crate) fn add_nodes_to_running_attempts(&mut self) {
         let view = self.view;
         // Expandable allocations are those that have spares or can grow.
-        let requests = view.expandable_allocations.iter().filter_map(|(allocation_id, ())| {
+        let expansions = view.expandable_allocations.iter().filter_map(|(allocation_id, ())| {
             let allocation = &view.allocations[*allocation_id];
             let node_count = view.usable_extra_node_count(allocation, self.now_ms) as usize;
             let precedence = || Precedence::without_policies(view, allocation.job);
             (node_count > 0).then(|| (precedence(), *allocation_id, node_count))
         });
-        let mut requests: Vec<_> = requests.collect();
-        requests.sort_unstable();
-        requests.truncate(PLAN_PLACEMENTS_MAX);
-        for (_, allocation_id, node_count) in requests {
+        let mut expansions: Vec<_> = expansions.collect();
+        expansions.sort_unstable();
+        expansions.truncate(PLAN_PLACEMENTS_MAX);
+        for (_, allocation_id, node_count) in expansions {
             self.add_nodes_to_attempt(allocation_id, node_count);
         }
     }
 
-    /// Whether a pool option has the pool, zone and GPUs of a running attempt. A node that could
-    /// not start together with the attempt's nodes would only make the gang restart repeatedly. For
-    /// example, exclusive nodes without GPUs cannot be combined with nodes that have some.
+    /// Whether a pool option has the pool, zone and GPUs of a running attempt. Only such nodes are
+    /// added, since the next attempt must start on old and new nodes together, and would otherwise
+    /// restart repeatedly. For example, an exclusive gang cannot mix nodes with and without GPUs.
     pub(crate) fn option_matches_attempt(
         &self,
         allocation: &Allocation,
@@ -67,15 +67,16 @@ impl Round<'_> {
         let allocation = &self.view.allocations[allocation_id];
         let job = &view.jobs[allocation.job];
         let group_index = job.compiled.sizing().group_index;
-        let mut shape = job.compiled.shape.clone();
-        for (index, group) in (0u8..).zip(&mut shape.groups) {
+        // A task shape that requests only the additional nodes.
+        let mut additional_shape = job.compiled.shape.clone();
+        for (index, group) in (0u8..).zip(&mut additional_shape.groups) {
             group.nodes_min = 0;
             group.nodes_max = if index == group_index { node_count as u32 } else { 0 };
         }
         // The new nodes must be in the topology domain that the attempt already uses.
-        if let Some(level) = shape.selector.required_topology_level.take() {
+        if let Some(level) = additional_shape.selector.required_topology_level.take() {
             let domain = fit::label_of(&view.nodes[allocation.assignments[0].node], &level);
-            shape.selector.labels.push((level, domain.unwrap_or_default().into()));
+            additional_shape.selector.labels.push((level, domain.unwrap_or_default().into()));
         }
         let base_request = PlacementRequest::new(view, job, self.now_ms).with_paths_and_failures(
             view,
@@ -91,12 +92,13 @@ impl Round<'_> {
             .collect();
         let group_order = vec![group_index.into()];
         let request = PlacementRequest {
-            shape: &shape,
+            shape: &additional_shape,
             excluded_nodes,
             group_order,
             quota_task_count: 0,
             ..base_request
         };
+        // Quotas are ignored here, and checked once the nodes are chosen.
         let mut options = request.pool_options(view, &self.ledger.kinds, &QuotaTable::default());
         options.allowed.retain(|option| self.option_matches_attempt(allocation, option));
         let Some(mut gang) = self.choose_gang(&request, &mut options) else { return };

@@ -46,7 +46,8 @@ impl FreeKey {
     }
 }
 
-/// Nodes that differ only in their CPU, memory and disk amounts and in their labels.
+/// A kind: a set of nodes that differ only in their CPU, memory and disk amounts and in their
+/// labels.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeKind {
     pub(crate) pool: PoolId,
@@ -61,7 +62,8 @@ pub(crate) struct NodeKind {
     pub(crate) gpu_counts: Vec<(GpuDevice, usize)>,
     /// The **schedulable** nodes: those that accept tasks now, or are expected to within minutes.
     pub(crate) schedulable_nodes: OrderedMap<NodeId, ()>,
-    /// The **open** nodes: those that accept tasks now. Sorted by their free resources, less holds.
+    /// The **open** nodes: those that accept tasks now. Sorted by their free resources; the
+    /// ledger's copy also subtracts held resources.
     pub(crate) open_nodes: OrderedMap<FreeKey, ()>,
 }
 
@@ -89,8 +91,8 @@ impl NodeKind {
         self.gpu_counts.iter().map(|(device, count)| (device, *count))
     }
 
-    /// Whether an attempt that runs until `ends_at_ms` (`None`: no time limit) finishes before the
-    /// drain.
+    /// Whether no drain begins before `ends_at_ms`. `None` stands for an attempt without a time
+    /// limit.
     pub(crate) fn is_undrained_until(&self, ends_at_ms: Option<u64>) -> bool {
         match (self.drain_at_ms, ends_at_ms) {
             (None, _) => true,
@@ -133,7 +135,7 @@ pub(crate) struct IndexedNode {
     pub(crate) free_amounts: Amounts,
 }
 
-/// The kinds of nodes, and each node's entry in them.
+/// All node kinds, and the kind and free resources of each node.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NodeIndex {
     /// The kinds of all nodes that accept tasks now or within minutes.
@@ -220,9 +222,10 @@ pub(crate) fn accepts_tasks(node: &Node, now_ms: u64) -> bool {
         && node.allocations.len() + node.leftovers.len() < NODE_ASSIGNMENTS_MAX
 }
 
-/// Whether a node accepts tasks now, or is expected to within minutes without an operator: a
-/// `Suspect` node soon recovers or is marked `Lost`, and maintenance expires. Waiting gangs would
-/// starve if they lost their holds over such interruptions.
+/// Whether a node accepts tasks now, or is expected to within minutes without an operator's help: a
+/// `Suspect` node soon recovers or is marked `Lost`, and a maintenance window expires. Such nodes
+/// stay in the index, since waiting gangs would starve if each brief interruption cost them their
+/// holds.
 pub(crate) fn is_schedulable_soon(node: &Node, now_ms: u64) -> bool {
     let may_be_reachable = match node.state {
         NodeState::Up | NodeState::Suspect => true,

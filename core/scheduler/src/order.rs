@@ -1,4 +1,5 @@
-//! The order of turns in a round, as defined by [`Precedence`].
+//! The sequence in which jobs get their turns in a round, as defined by [`Precedence`]. See
+//! `job_classes` for the terms class, family, head and lane.
 //!
 //! Each placement adds to the fair-share usage of its workspace and user, which can change the
 //! order. So the next turn is chosen only after the previous one has finished.
@@ -31,13 +32,13 @@ pub(crate) struct Precedence {
 /// The precedence levels among the jobs of queues with equal priority, highest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Tier {
-    /// Jobs that have waited so long that aging has promoted them, for one task each.
+    /// Jobs that aging has promoted because they have waited too long. A promotion covers one task.
     Promoted,
-    /// Jobs of workspaces that use less than their guarantee.
+    /// Jobs of workspaces that use less than their guaranteed resources.
     Guaranteed,
     Normal,
-    /// Candidates for shortest-first backfill, with the milliseconds that they may occupy
-    /// resources.
+    /// Jobs that were moved behind all others for shortest-first backfill. The value is how long
+    /// the job may occupy resources, in milliseconds.
     Deferred(u64),
 }
 
@@ -58,13 +59,13 @@ impl Precedence {
     }
 }
 
-/// One job's turn.
+/// One job's chance to place tasks or to get holds.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Turn {
     pub(crate) job: JobId,
     pub(crate) class: ClassKey,
     pub(crate) tier: Tier,
-    /// Whether a placement can change the order, so that the turn is for one gang only.
+    /// Whether the turn ends after one gang, because each placement can change the order of jobs.
     pub(crate) is_for_one_gang: bool,
 }
 
@@ -76,11 +77,13 @@ struct Lane<'a> {
     next_family: Option<(&'a LanePosition, &'a FamilyHead)>,
     /// The families after `next_family`.
     later_families: btree_map::Iter<'a, LanePosition, FamilyHead>,
-    /// Further classes of families that have had a turn, and jobs that get another turn.
+    /// Turns that were added during the round: for the next class of a family, for the next job of
+    /// a class, or for the same job again.
     requeued: BTreeMap<LanePosition, FamilyHead>,
 }
 
 impl Lane<'_> {
+    /// The lane's next turn: the earlier of `next_family` and the first added turn.
     fn first(&self) -> Option<(&LanePosition, &FamilyHead)> {
         self.next_family
             .into_iter()
@@ -98,7 +101,7 @@ impl Lane<'_> {
     }
 }
 
-/// The job classes of a family that have had no turn. See `job_classes` for these terms.
+/// The job classes of a family that have had no turn yet.
 #[derive(Clone, Copy)]
 struct FamilyRemainder {
     /// The class that precedes the remaining ones.
@@ -121,13 +124,15 @@ pub(crate) struct TurnOrder<'a> {
     view: &'a State,
     classes: &'a JobClasses,
     lanes: Vec<Lane<'a>>,
-    /// Lane indexes by precedence. An entry may be outdated, but only in one direction: placements
-    /// can move a lane back, never forward.
+    /// Lane indexes by precedence. An entry may be outdated, but only too favorable, since
+    /// placements can only lower a lane's precedence. So an entry is checked again when it reaches
+    /// the top.
     ranking: BinaryHeap<Reverse<(Precedence, usize)>>,
     /// The index of the last turn's lane, which is not in the ranking; `None` after a promoted or
     /// deferred turn.
     current_lane: Option<usize>,
-    /// The turns of promoted and deferred jobs, which are outside the lanes.
+    /// The turns of promoted and deferred jobs, which are outside the lanes. Each has its job's
+    /// class, and the classes of the family that follow it.
     extra_turns: BTreeMap<Precedence, (ClassKey, Option<FamilyRemainder>)>,
     /// The remaining classes of the last turn's family.
     remainder: Option<FamilyRemainder>,
@@ -142,7 +147,8 @@ pub(crate) struct TurnOrder<'a> {
 }
 
 impl<'a> TurnOrder<'a> {
-    /// `explained_job` gets a turn even if the rest of its class is skipped.
+    /// Creates the sequence of a round. In a dry run, `explained_job` gets a turn even if the rest
+    /// of its class is skipped.
     pub(crate) fn new(
         classes: &'a JobClasses,
         view: &'a State,
@@ -155,7 +161,7 @@ impl<'a> TurnOrder<'a> {
             fair_share_queues.map(|(_, queue)| queue.settings.priority).collect();
         let guaranteed_keys =
             view.sharing.entitlements.iter().map(|(id, _)| QuotaKey::Workspace(*id));
-        let mut order = TurnOrder {
+        let mut turn_order = TurnOrder {
             view,
             classes,
             lanes: Vec::new(),
@@ -177,29 +183,29 @@ impl<'a> TurnOrder<'a> {
             let uses_fair_share =
                 fair_share_priorities.contains(&queue.priority) && !mutant!("usage_ignored");
             for account in accounts(key).into_iter().filter(|_| uses_fair_share) {
-                order
+                turn_order
                     .fair_share_usage
                     .entry(account)
                     .or_insert_with(|| view.sharing.usage(account, now_ms));
             }
             let explained_in_lane = explained_job.iter().filter(|(_, class)| class.lane == *key);
-            let requeued = explained_in_lane.map(|&(id, class)| {
+            let added_turns = explained_in_lane.map(|&(id, class)| {
                 (class.lane_position(id), FamilyHead { class, has_more_classes: false })
             });
-            let requeued = requeued.collect();
+            let added_turns = added_turns.collect();
             let mut later_families = heads.iter();
             let next_family = later_families.next();
-            order.lanes.push(Lane {
+            turn_order.lanes.push(Lane {
                 key: *key,
                 uses_fair_share,
                 next_family,
                 later_families,
-                requeued,
+                requeued: added_turns,
             });
-            order.add_to_ranking(order.lanes.len() - 1);
-            order.queue_promotions(key, heads, now_ms);
+            turn_order.add_to_ranking(turn_order.lanes.len() - 1);
+            turn_order.queue_promotions(key, heads, now_ms);
         }
-        order
+        turn_order
     }
 
     /// Implements aging: queues a promoted turn for the first job of each class in a lane, if that
@@ -219,7 +225,7 @@ impl<'a> TurnOrder<'a> {
         let due_at_ms = |job_id: JobId| {
             view.jobs[job_id].submitted_at.cluster_ms.max(last_promoted_at_ms) + period_ms
         };
-        // Job ids rise with the time of submission.
+        // Job ids rise with the time of submission, so the lowest id is due first.
         let Some(first_due_at_ms) = heads.keys().map(|(_, job_id)| *job_id).min().map(due_at_ms)
         else {
             return;
@@ -279,8 +285,8 @@ impl<'a> TurnOrder<'a> {
         Some(())
     }
 
-    /// Queues a deferred turn for the shortest remaining class of a family whose duration is within
-    /// the lower bound `min_duration`. Returns `None` if there is no such class.
+    /// Queues a deferred turn for the shortest remaining class of a family, starting at the bound
+    /// `min_duration`. Returns `None` if there is no such class.
     fn defer_family(
         &mut self,
         remainder: FamilyRemainder,
@@ -314,7 +320,8 @@ impl<'a> TurnOrder<'a> {
         let (&(priority, job_id), _) = self.lanes[lane_index].first()?;
         let Lane { key, uses_fair_share, .. } = self.lanes[lane_index];
         let entitlement = self.view.sharing.entitlement(key.workspace);
-        // The tier is `Guaranteed` if the guarantee covers even the smallest further usage.
+        // The tier is `Guaranteed` if any of the guarantee is unused, that is, if it covers the
+        // current usage plus the smallest possible amount.
         let amounts = Amounts { cpu_milli: 1, ..Amounts::ZERO };
         let smallest_usage = QuotaUsage { amounts, gpu_parts: 1, ..QuotaUsage::default() };
         let usage = self.guarantee_usage.get(&QuotaKey::Workspace(key.workspace));
@@ -403,8 +410,8 @@ impl<'a> TurnOrder<'a> {
         }
     }
 
-    /// Moves a turn and the rest of its family behind all other jobs of queues with the same
-    /// priority, shortest first.
+    /// Defers a turn and the rest of its family: they follow all other jobs of queues with the same
+    /// priority, shortest job first.
     pub(crate) fn defer(&mut self, turn: Turn) {
         self.push_extra_turn(
             turn.job,
@@ -417,7 +424,7 @@ impl<'a> TurnOrder<'a> {
         }
     }
 
-    /// Uses up the promotion of a turn's owner for this round.
+    /// Records that the owner of a turn's job has had this round's one promotion.
     pub(crate) fn end_promotion(&mut self, turn: Turn) {
         self.used_promotions.insert(user_account(&turn.class.lane));
     }

@@ -1,8 +1,12 @@
 //! The placement request of a task, and its **options**: the combinations of pool, zone and GPU
 //! model that could serve it.
 //!
-//! All assignments of a gang are in one pool and have GPUs of one model. `auto` amounts depend on
-//! the pool, so each option has its own demands.
+//! All assignments of a gang are in one pool and have GPUs of one model. A **demand** is the
+//! resources that one assignment needs. Each option has its own demands, since the pool decides the
+//! amounts that a job leaves as `auto`.
+//!
+//! A *shape* here is a task shape: the groups of a gang, with their node counts and per-node
+//! resources. A node *kind* is a set of nodes with the same pool, zone and GPUs.
 
 use crate::locality::LocalitySavings;
 use crate::node_index::NodeKind;
@@ -30,6 +34,7 @@ pub(crate) struct PlacementRequest<'a> {
     pub(crate) shape: &'a TaskShape,
     /// The task shape of the whole gang.
     pub(crate) full_shape: &'a TaskShape,
+    /// The queue's preference among reserved, dedicated and spot pools.
     pub(crate) capacity_order: CapacityOrder,
     /// The pools that the job's queue allows; empty if it allows all.
     pub(crate) queue_pools: &'a [PoolId],
@@ -38,7 +43,7 @@ pub(crate) struct PlacementRequest<'a> {
     /// When that attempt would have released its resources; `u64::MAX`: unknown.
     pub(crate) release_at_ms: u64,
     pub(crate) now_ms: u64,
-    /// How long a node must stay free of other workspaces' reservations; see
+    /// How far ahead a node must be free of other workspaces' reservations; see
     /// [`State::clearance_ms`].
     pub(crate) clearance_ms: u64,
     /// How many tasks the request counts as in quotas: 1, or 0 for additional nodes of a running
@@ -46,6 +51,7 @@ pub(crate) struct PlacementRequest<'a> {
     pub(crate) quota_task_count: u64,
     /// Nodes that a group cannot get because it already has them, each with the group's index.
     pub(crate) excluded_nodes: BTreeSet<(NodeId, u8)>,
+    /// The queue, workspace and owner whose quotas apply.
     pub(crate) quota_subjects: QuotaSubjects,
     /// Whether labels, names or capabilities of nodes matter.
     pub(crate) has_node_selector: bool,
@@ -53,8 +59,8 @@ pub(crate) struct PlacementRequest<'a> {
     pub(crate) group_order: Vec<usize>,
     /// Nodes that are avoided as long as others are free, since attempts of the job failed there.
     pub(crate) avoided_nodes: Vec<NodeId>,
-    /// The name of the only node on which the job's tasks fail. That node is not used while others
-    /// could run the job.
+    /// The name of the one node on which the job's tasks keep failing, if there is such a node. It
+    /// is not used while other nodes could run the job.
     pub(crate) failing_node_name: Option<&'a str>,
     /// The names of nodes that lack a required path which other nodes have.
     pub(crate) nodes_lacking_paths: Vec<&'a str>,
@@ -64,7 +70,8 @@ pub(crate) struct PlacementRequest<'a> {
     pub(crate) locality_savings: LocalitySavings,
     /// Nodes that are tried first, such as a repair's surviving nodes, each with a group index.
     pub(crate) preferred_nodes: Vec<(NodeId, u8)>,
-    /// The surviving nodes of all repairs. The task avoids them, except for its own.
+    /// The surviving nodes of all repairs. The task avoids those that are not among its
+    /// `preferred_nodes`.
     pub(crate) repair_survivors: Option<&'a BTreeSet<NodeId>>,
     /// Whether the task is a gang that lost nodes.
     pub(crate) is_repair: bool,
@@ -239,7 +246,7 @@ impl<'a> PlacementRequest<'a> {
         self.group_order[0]
     }
 
-    /// Whether the job has no order of preference among GPU models.
+    /// Whether the job names no GPU models, and so prefers none to another.
     pub(crate) fn accepts_any_model(&self) -> bool {
         self.shape.groups.iter().all(|group| group.gpus.models.is_empty())
     }
@@ -263,8 +270,8 @@ impl<'a> PlacementRequest<'a> {
         pools
     }
 
-    /// The GPU models in order of preference, which the first group that names models decides.
-    /// `None` stands for nodes without GPUs.
+    /// The acceptable GPU models, in order of preference. The first group that names models sets
+    /// that order. `None` stands for nodes without GPUs.
     fn allowed_gpu_models(&self, kinds: &[NodeKind]) -> Vec<Option<String>> {
         let gpu_groups =
             self.shape.groups.iter().filter(|group| group.gpus.count != GpuCount::None);
@@ -288,17 +295,21 @@ impl<'a> PlacementRequest<'a> {
             .filter(|resources| resources.gpu_count > 0)
             .map(|resources| &*resources.gpu_model);
         let models: BTreeSet<&str> = present_models.chain(orderable_models).collect();
-        // `None` comes first for an exclusive job that requests no GPUs, so that it prefers nodes
-        // without GPUs. It is also the only option if no GPU model is available, in two cases: a
-        // repair must keep the nodes of its groups without GPUs, and a managed pool needs an option
-        // so that the forecast can explain what the pool lacks.
+        // The list begins with `None` in two cases:
+        // - An exclusive job requests no GPUs, and so prefers nodes without them.
+        // - No GPU model is available, but some option is needed. A repair needs one to hold the
+        //   nodes of its groups without GPUs, and a forecast needs one to explain what a managed
+        //   pool lacks.
         let needs_option = self.is_repair || !self.view.managed_pools.is_empty();
-        let no_model =
+        let entry_without_model =
             (model_lists.is_empty() || needs_option && models.is_empty()).then_some(None);
-        no_model.into_iter().chain(models.into_iter().map(|model| Some(model.into()))).collect()
+        entry_without_model
+            .into_iter()
+            .chain(models.into_iter().map(|model| Some(model.into())))
+            .collect()
     }
 
-    /// The options that quotas and budgets allow for the smallest size of the gang.
+    /// The options that quotas and spending budgets allow for the smallest size of the gang.
     pub(crate) fn pool_options(
         &self,
         view: &State,
@@ -391,7 +402,8 @@ pub(crate) fn capacity_rank(view: &State, order: CapacityOrder, pool: PoolId) ->
     }
 }
 
-/// Whether the next task of a job, or a recent attempt of it, did not find a path.
+/// Whether the job's next task, or a recent attempt of the job, last failed because a required path
+/// was missing.
 fn recently_missed_a_path(job: &Job) -> bool {
     let Some(required_paths) = &job.compiled.required_paths else { return false };
     let next_task_cause = job.tasks.queued().next().and_then(|(_, status)| status.cause);

@@ -1,4 +1,8 @@
-//! Preemption: when a task may search for victims, and the holds that outlive the round.
+//! Preemption: when a task may stop running attempts, its **victims**, and how it holds the freed
+//! resources across rounds. A workspace's **guarantee** is the amount of resources that it may
+//! reclaim from other workspaces.
+//!
+//! An *option* is a pool, zone and GPU model that a gang could use.
 
 use crate::gpus::NodeAvailability;
 use crate::hold::{HeldAssignment, Hold, HoldKind};
@@ -15,15 +19,16 @@ use yard_core::mutant;
 use yard_core::sharing::{Preemption, PreemptionProfile};
 use yard_core::state::{QuotaKey, QuotaUsage, State};
 
-/// The denominator for the fraction of a machine that one task needs. It is divisible by every
-/// number up to 16, so that common fractions are exact.
+/// The unit for fractions of a machine: a whole machine has this many parts. The number is
+/// divisible by every number up to 16, so that common fractions are exact.
 const MACHINE_PARTS: usize = 720_720;
 
 /// The running attempts of preemptible jobs. Part of the cache.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct VictimIndex {
     /// The attempts with each preemption profile, as `(unsaved_since_ms, allocation,
-    /// started_at_ms)`.
+    /// started_at_ms)`. The first value is the time since which the attempt has saved no
+    /// checkpoint.
     running: BTreeMap<PreemptionProfile, BTreeSet<(u64, AllocationId, u64)>>,
     /// The attempts that are being stopped, whether preemptible or not.
     stopping: BTreeSet<AllocationId>,
@@ -80,7 +85,7 @@ pub(crate) struct PreemptionRights {
 pub(crate) struct RoundPreemptions {
     pub(crate) new_preemptions: Vec<Preemption>,
     pub(crate) victims: BTreeSet<AllocationId>,
-    /// How many nodes the searches for victims have examined.
+    /// How many nodes were examined for victims.
     pub(crate) examined_node_count: Cell<usize>,
     /// When the next attempt that a task could preempt reaches its minimum run time.
     pub(crate) next_preemptible_at_ms: Cell<Option<u64>>,
@@ -88,7 +93,8 @@ pub(crate) struct RoundPreemptions {
     stopping_usage: BTreeMap<WorkspaceId, QuotaUsage>,
     /// For each set of rights, whether it allows preempting any running attempt.
     has_victims_by_rights: BTreeMap<PreemptionRights, bool>,
-    /// The new machines that tasks wait for instead of preempting, in [`MACHINE_PARTS`].
+    /// For each pool, the future machines that tasks wait for instead of preempting, in fractions
+    /// of a machine.
     awaited_machine_parts: BTreeMap<PoolId, usize>,
 }
 
@@ -112,7 +118,8 @@ impl Round<'_> {
             .for_each(|allocation_id| self.preemptions.add_stopping_usage(view, *allocation_id));
         let stored_preemptions =
             || view.sharing.preemptions.iter().map(|(_, preemption)| preemption);
-        // Add all holds first, so that no task takes resources that were freed for a later one.
+        // Add the holds of all preemptions first, so that no task takes resources that were freed
+        // for a later one. Each hold is then removed just before its own task is placed.
         let hold_ids: Vec<_> = stored_preemptions()
             .map(|preemption| self.ledger.add_hold(self.build_stored_hold(preemption)))
             .collect();
@@ -200,6 +207,8 @@ impl Round<'_> {
                 .job_progress
                 .get(&job_id)
                 .is_some_and(|progress| progress.new_shape_index.is_some());
+            // A switch to another task shape increments the job's revision before the preemption is
+            // stored.
             let revision = self.view.jobs[job_id].revision + u32::from(switches_shape);
             let choices = assignments.iter().map(to_choice).collect();
             self.preemptions.new_preemptions.push(Preemption {
@@ -234,15 +243,15 @@ impl Round<'_> {
                 && self.could_start_when_empty(request, option);
             let rights = is_possible.then(|| self.preemption_rights(profile, &option.min_usage))?;
             let mut victim_set = self.cheapest_victim_set(request, option, rights)?;
-            // Exclusive nodes may be larger than the job's request.
-            let actual_rights =
+            // Exclusive nodes may be larger than the job's request, and then exceed the guarantee.
+            let rights_for_chosen_nodes =
                 self.preemption_rights(profile, &quota_usage_of(&victim_set.assignments));
-            if actual_rights != rights {
-                victim_set = self.cheapest_victim_set(request, option, actual_rights)?;
+            if rights_for_chosen_nodes != rights {
+                victim_set = self.cheapest_victim_set(request, option, rights_for_chosen_nodes)?;
             }
             if self.could_cycle(job_id, profile, &victim_set) {
                 let restricted_rights =
-                    PreemptionRights { exempts_own_workspace: true, ..actual_rights };
+                    PreemptionRights { exempts_own_workspace: true, ..rights_for_chosen_nodes };
                 victim_set = self.cheapest_victim_set(request, option, restricted_rights)?;
             }
             let excess = self
@@ -361,16 +370,16 @@ impl Round<'_> {
     }
 
     /// Whether a task with the quota usage `min_usage` could preempt any attempt in the cluster.
-    /// Caches the answer for the round.
+    /// Takes `&mut self` only to cache the answer for the round.
     pub(crate) fn has_victims(
         &mut self,
         profile: PreemptionProfile,
         min_usage: &QuotaUsage,
     ) -> bool {
-        let underway_count =
+        let active_preemption_count =
             self.view.sharing.preemptions.len() + self.preemptions.new_preemptions.len();
         if !self.view.queues[profile.queue].settings.policy().may_preempt
-            || underway_count >= PREEMPTIONS_MAX
+            || active_preemption_count >= PREEMPTIONS_MAX
         {
             return false;
         }
@@ -378,10 +387,10 @@ impl Round<'_> {
         if let Some(cached_answer) = self.preemptions.has_victims_by_rights.get(&rights) {
             return *cached_answer;
         }
-        let has_any = self
+        let has_victims = self
             .preemptible_attempts_by_profile(rights)
             .any(|(_, mut attempts)| attempts.next().is_some());
-        *self.preemptions.has_victims_by_rights.entry(rights).or_insert(has_any)
+        *self.preemptions.has_victims_by_rights.entry(rights).or_insert(has_victims)
     }
 
     /// Whether `rights` allow preempting an attempt with the profile `victim_profile`.
@@ -411,8 +420,8 @@ impl Round<'_> {
             )
     }
 
-    /// The attempts that a task may preempt now, the most recent checkpoint first. For a task with
-    /// GPUs, attempts without GPUs come last.
+    /// The attempts that a task may preempt now, starting with the one that saved a checkpoint
+    /// last. For a task with GPUs, attempts without GPUs come last, since they free none.
     pub(crate) fn preemptible_attempts(
         &self,
         rights: PreemptionRights,
@@ -437,7 +446,8 @@ impl Round<'_> {
     }
 
     /// The attempts that a task may preempt now, by profile, each with the time since which its
-    /// work is unsaved. Iterating also records when the next attempt reaches its minimum run time.
+    /// work is unsaved. As a side effect, iterating updates `next_preemptible_at_ms` from the
+    /// attempts that have not reached their minimum run time.
     fn preemptible_attempts_by_profile(
         &self,
         rights: PreemptionRights,

@@ -1,6 +1,6 @@
-//! Quota claims: the first job that waits under a quota claims the amount that it requests, so that
-//! later jobs cannot use it. Otherwise they could exhaust the quota before the job's held nodes are
-//! free.
+//! Quota claims: the first job that waits, among those to which a quota applies, claims the amount
+//! that it requests. Later jobs cannot use that amount. Otherwise they could exhaust the quota
+//! before the first job's held nodes are free.
 
 use crate::job_classes::ClassKey;
 use crate::placement_request::{OverQuota, PlacementRequest};
@@ -22,8 +22,8 @@ impl Round<'_> {
         })
     }
 
-    /// Adds a waiting task's usage to the projected usage, and claims it from all quotas that apply
-    /// to the task.
+    /// Adds a waiting task's usage to `quota_projected`, and claims that amount from all quotas
+    /// that apply to the task.
     pub(crate) fn claim_task_quota(
         &mut self,
         job_id: JobId,
@@ -52,9 +52,9 @@ impl Round<'_> {
         }
     }
 
-    /// Handles a job that quotas block, and returns why: a quota is exceeded, or an earlier job has
-    /// claimed it. The first blocked job claims the quota, and so gets it as it is freed, unless
-    /// that job could never start anyway.
+    /// Returns why quotas block a job: a quota is exceeded, or an earlier job has claimed it. In
+    /// the first case the job claims the quota, and so gets it as it is freed, unless the job could
+    /// never start anyway.
     pub(crate) fn wait_for_quota(
         &mut self,
         job_id: JobId,
@@ -77,8 +77,8 @@ impl Round<'_> {
         reason
     }
 
-    /// Handles a job whose turn is skipped because it can get no hold: if a quota also blocks the
-    /// job, claims that quota as a regular turn would.
+    /// Claims the quota that blocks a job, if any, although the round skips the job because it can
+    /// get no hold. The result is the same as if the job had not been skipped.
     pub(crate) fn claim_quota_for_skipped_job(&mut self, job_id: JobId, class: &ClassKey) {
         if !self.has_unclaimed_quota(&class.quota_subjects()) {
             return;

@@ -1,9 +1,13 @@
 //! Repairs: a gang that lost nodes is served before the queues. It gets its surviving nodes, and
 //! holds its resources there until it has found replacements (docs/adr/0048).
 //!
-//! Repairs have their turns in the order of their jobs. A repair that can start only with the
+//! Repairs are served in their jobs' order of precedence. A repair that can start only with the
 //! surviving nodes of a later one takes them, so two repairs never deadlock. A repair gets no more
 //! nodes than the gang had.
+//!
+//! A *turn* is a job's chance to be placed in a round. An *option* is a pool, zone and GPU model
+//! that a gang could use. A *shape* here is a task shape: the groups of a gang, with their node
+//! counts and per-node resources.
 
 use crate::hold::{Hold, HoldKind};
 use crate::order::Precedence;
@@ -20,8 +24,8 @@ use yard_core::fit::Demand;
 use yard_core::job::TaskShape;
 use yard_core::state::{Job, QuotaTable, Repair, State, TaskPhase};
 
-/// A placeholder for the group index of spares in `Repair::surviving_nodes`, for callers that
-/// ignore group indexes.
+/// `Repair::surviving_nodes` takes the group index to report for spares. Callers that ignore group
+/// indexes pass this placeholder.
 const IGNORED_GROUP: u8 = 0;
 
 /// Why a repair has to wait, and which nodes it has and needs.
@@ -99,7 +103,8 @@ impl Round<'_> {
         }
     }
 
-    /// Places each repair, or holds its surviving nodes. Returns the repairs in their order.
+    /// Places each repair, or holds its surviving nodes. Returns the tasks of all repairs, in order
+    /// of precedence.
     pub(crate) fn take_repair_turns(&mut self) -> Vec<TaskId> {
         let view = self.view;
         if view.repairs.is_empty() {
@@ -154,7 +159,7 @@ impl Round<'_> {
         let base_request = base_request.with_paths_and_failures(view, self.now_ms, job);
         let base_request =
             PlacementRequest { failing_node_name: None, is_repair: true, ..base_request };
-        let (mut shortage, shape) = self.assess_repair(job, repair, &base_request);
+        let (mut shortage, needed_shape) = self.assess_repair(job, repair, &base_request);
         let running_count =
             job.allocation_count.saturating_add(self.job_repairs(task.job, job).placed_count);
         let running_max = job.compiled.array.as_ref().and_then(|array| array.running_max);
@@ -163,11 +168,12 @@ impl Round<'_> {
         }
         let preferred_nodes = shortage.usable_survivors.clone();
         let mut request = PlacementRequest {
-            shape: &shape,
+            shape: &needed_shape,
             preferred_nodes,
             repair_survivors: Some(repair_survivors),
             ..base_request
         };
+        // Also avoid nodes that the cloud may reclaim soon, but never a surviving node.
         request.avoided_nodes.extend(&self.cache.at_risk_nodes);
         request.avoided_nodes.retain(|node_id| {
             shortage.usable_survivors.iter().all(|(survivor, _)| survivor != node_id)
@@ -261,12 +267,12 @@ impl Round<'_> {
     ) -> (RepairShortage, TaskShape) {
         let view = self.view;
         let kinds = &self.ledger.kinds;
-        let resizable_group = job.compiled.sizing().group_index;
+        let resizable_group_index = job.compiled.sizing().group_index;
         let options = request.pool_options(view, kinds, &QuotaTable::default()).allowed;
         let mut usable_survivors = Vec::new();
         let mut full_survivors = Vec::new();
         let mut reaping_count = 0;
-        for (node_id, group_index) in repair.surviving_nodes(resizable_group) {
+        for (node_id, group_index) in repair.surviving_nodes(resizable_group_index) {
             let is_usable =
                 |option: &&PoolOption<'_>| self.is_eligible(node_id, group_index, request, option);
             let Some(option) = options.iter().find(is_usable) else { continue };
@@ -284,17 +290,17 @@ impl Round<'_> {
         }
         let survivor_count = usable_survivors
             .iter()
-            .filter(|(_, group_index)| *group_index == resizable_group)
+            .filter(|(_, group_index)| *group_index == resizable_group_index)
             .count();
         let survivor_count = u32::try_from(survivor_count).unwrap_or(u32::MAX);
-        let resizable_index = usize::from(resizable_group);
+        let resizable_index = usize::from(resizable_group_index);
         let mut shape = request.shape.clone();
         let nodes_min = *job.compiled.running_node_range(resizable_index).start();
         let group = &mut shape.groups[resizable_index];
         group.nodes_max = repair.target_size.max(survivor_count).min(group.nodes_max);
-        // The gang keeps its size until `may_shrink_at_ms`, unless no option could restore it.
-        // Nodes that are still reaping the last attempt count as survivors, and so do not shrink
-        // the gang.
+        // The gang waits for its full size until `may_shrink_at_ms`, unless no pool option could
+        // restore that size. Nodes that are still reaping the last attempt count as survivors, and
+        // so do not shrink the gang.
         let could_restore_size = |option: &PoolOption<'_>| {
             self.could_reach_size(request, option, resizable_index, repair.target_size as usize)
         };
@@ -309,7 +315,7 @@ impl Round<'_> {
         let resized_request = PlacementRequest { shape: &shape, ..base_request };
         if resized_request.pool_options(view, kinds, &self.quota_used_or_claimed).allowed.is_empty()
         {
-            // A quota would block the gang even with replacements.
+            // A quota would block the gang at this size, so allow its minimum size.
             shape.groups[resizable_index].nodes_min = nodes_min;
         }
         let needed_counts = shape.groups.iter().map(|group| group.nodes_min).collect();
@@ -357,19 +363,21 @@ impl Round<'_> {
         let gang_size = |choice: &Option<(Gang, _)>| {
             choice.as_ref().map_or(0, |(gang, _)| gang.assignments.len())
         };
-        let mut best = choose_with_demands(self, request);
+        let mut best_choice = choose_with_demands(self, request);
         // If the gang is not full, try again without avoiding any node.
-        if gang_size(&best) < nodes_max && !std::mem::take(&mut request.avoided_nodes).is_empty() {
+        if gang_size(&best_choice) < nodes_max
+            && !std::mem::take(&mut request.avoided_nodes).is_empty()
+        {
             let with_avoided_nodes = choose_with_demands(self, request);
-            if gang_size(&with_avoided_nodes) > gang_size(&best) {
-                best = with_avoided_nodes;
+            if gang_size(&with_avoided_nodes) > gang_size(&best_choice) {
+                best_choice = with_avoided_nodes;
             }
         }
-        if best.is_some() || self.view.repairs.len() == 1 {
-            return best;
+        if best_choice.is_some() || self.view.repairs.len() == 1 {
+            return best_choice;
         }
-        // The gang needs nodes of other repairs. Prefer all other free nodes, so as to take as few
-        // of those as possible.
+        // The gang needs nodes of other repairs. Try all other free nodes first, so that it takes
+        // as few of their nodes as possible.
         let all_options = request
             .pool_options(self.view, &self.ledger.kinds, &self.quota_used_or_claimed)
             .allowed;
@@ -459,7 +467,7 @@ fn is_queued(job: &Job, index: TaskIndex) -> bool {
     job.tasks.get(index).is_some_and(|status| status.phase == TaskPhase::Queued)
 }
 
-/// Orders a gang's assignments so that each surviving node keeps its position, and thus its ranks
+/// Sorts a gang's assignments so that each surviving node keeps its position, and thus its ranks
 /// and their part of the data. Spares take the positions of lost nodes before other nodes do.
 fn assignments_in_rank_order(repair: &Repair, gang: &Gang) -> Vec<AssignmentChoice> {
     let previous_assignments: BTreeSet<(u8, Option<NodeId>)> =

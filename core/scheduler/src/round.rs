@@ -1,4 +1,8 @@
-//! A scheduling round: preempting jobs, repairs, and then every pending job get their turns.
+//! A scheduling round: one run of the scheduler. Preempting jobs, repairs, and then all pending
+//! jobs get a **turn**, a chance to place tasks or to get holds.
+//!
+//! A *shape* here is a task shape: the groups of a gang, with their node counts and per-node
+//! resources.
 
 use crate::cache::Cache;
 use crate::job_classes::{ClassKey, JobDuration};
@@ -43,7 +47,7 @@ pub(crate) struct JobProgress {
     pub(crate) placed_gangs: Vec<PlacedGang>,
     /// The number of tasks that have a hold.
     pub(crate) held_count: u32,
-    /// How many more tasks would have fit if the round had not been cut short.
+    /// How many more tasks would have fit if the round had not stopped early.
     pub(crate) unreached_count: u32,
     /// The index of the alternative task shape that the job switches to.
     pub(crate) new_shape_index: Option<u8>,
@@ -57,7 +61,7 @@ pub(crate) struct PlacedGang {
     pub(crate) may_chain: bool,
 }
 
-/// Jobs with the same key and time limit may use the same nodes.
+/// Jobs with the same key and time limit are eligible for the same nodes.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct EligibilityKey {
     shape: ShapeId,
@@ -104,10 +108,11 @@ pub(crate) struct Round<'a> {
     /// The jobs that start because aging promoted them.
     promoted_jobs: Vec<JobId>,
     remaining_budget: Cell<u64>,
-    /// The classes whose turn changed nothing.
+    /// The job classes whose turn decided nothing. If the work budget is exhausted, the next round
+    /// skips them.
     classes_without_decision: Vec<ClassKey>,
-    /// For each eligibility key, the duration of a job that neither fit nor got a hold. A job with
-    /// the same key and at least that duration cannot fit or get a hold either.
+    /// For each eligibility key, the duration of a job that was **blocked**: it neither fit nor got
+    /// a hold. A job with the same key and at least that duration is blocked too.
     blocked_durations: BTreeMap<EligibilityKey, JobDuration>,
 }
 
@@ -148,8 +153,9 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Gives every pending job its turn. Returns how the explained job's turn ended, or else `Done`
-    /// if all jobs were considered and `Yielded` if the round was cut short.
+    /// Gives every pending job its turn. In a dry run, returns how the explained job's turn ended.
+    /// Otherwise returns `Done` if all jobs were considered, and `Yielded` if the round stopped
+    /// early.
     pub(crate) fn run_queues(&mut self) -> TurnEnd {
         let may_preempt = !self.cache.victim_index.is_empty();
         while let Some(turn) = self.turn_order.next_turn() {
@@ -198,16 +204,17 @@ impl<'a> Round<'a> {
         )
     }
 
+    /// Runs the turn of a job that aging has promoted.
     fn take_promoted_turn(&mut self, turn: Turn) {
-        let placements_before = self.placements.len();
+        let placement_count_before = self.placements.len();
         let turn_end = self.take_turn(turn);
-        if self.placements.len() > placements_before {
+        if self.placements.len() > placement_count_before {
             self.promoted_jobs.push(turn.job);
         } else if let TurnEnd::Waiting(
             WaitReason::Throttle | WaitReason::NeverFits | WaitReason::QuotaExceeded(_),
         ) = turn_end
         {
-            // A promotion would not help this job, so its owner's next job gets it.
+            // The promotion cannot help this job, so leave it unused for its owner's next job.
             return;
         }
         self.turn_order.end_promotion(turn);
@@ -249,7 +256,8 @@ impl<'a> Round<'a> {
                 self.turn_order.skip_classes_from(duration)
             }
             Some(_) => {}
-            // Other jobs of the class may use the nodes that lack this job's paths.
+            // The job is blocked only because some nodes lack its paths. Other jobs of the class
+            // may use those nodes.
             None => self.turn_order.continue_class(turn),
         }
         true
@@ -287,8 +295,8 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// If a class is blocked, returns the duration from which jobs with its eligibility key are
-    /// blocked.
+    /// If a class is blocked, returns the duration of the job that was found to be blocked before
+    /// it; see `blocked_durations`.
     fn blocked_duration(
         &self,
         class: &ClassKey,
@@ -308,18 +316,18 @@ impl<'a> Round<'a> {
         self.blocked_durations.insert(key, class.duration);
     }
 
-    /// Counts work against the budget.
+    /// Subtracts from the round's work budget.
     pub(crate) fn spend_budget(&self, units: u64) {
         self.remaining_budget.set(self.remaining_budget.get().saturating_sub(units));
     }
 
-    /// Whether the plan is full, or the budget is used up. A used-up budget counts only once the
-    /// round has made progress; otherwise the next round would stop at the same point.
+    /// Whether the plan is full, or the work budget is exhausted. The budget stops a round only
+    /// once it has placed a task or ruled out a class; otherwise the next round would stop at the
+    /// same point.
     pub(crate) fn must_stop(&self) -> bool {
-        let has_made_progress =
-            !self.placements.is_empty() || !self.classes_without_decision.is_empty();
+        let has_advanced = !self.placements.is_empty() || !self.classes_without_decision.is_empty();
         self.placements.len() >= PLAN_PLACEMENTS_MAX
-            || self.remaining_budget.get() == 0 && has_made_progress
+            || self.remaining_budget.get() == 0 && has_advanced
     }
 
     /// The options that the remaining quotas allow a task.
@@ -350,9 +358,9 @@ impl<'a> Round<'a> {
     pub(crate) fn finish(mut self, is_complete: bool) -> RoundResult {
         self.select_tasks();
         let preemptions = self.preemptions.new_preemptions;
-        let shape_switches = self.job_progress.iter().filter_map(|(job_id, progress)| {
-            let shape_index = progress.new_shape_index?;
-            let is_used = !progress.placed_gangs.is_empty()
+        let shape_switches = self.job_progress.iter().filter_map(|(job_id, job_decisions)| {
+            let shape_index = job_decisions.new_shape_index?;
+            let is_used = !job_decisions.placed_gangs.is_empty()
                 || preemptions.iter().any(|preemption| preemption.job == *job_id);
             is_used.then_some((*job_id, shape_index))
         });

@@ -1,4 +1,6 @@
 //! Selects the queued tasks that each placed gang runs: a single task, or a chain.
+//!
+//! An *option* is a pool, zone and GPU model that a gang could use.
 
 use crate::chains;
 use crate::gpus::count_slots_in;
@@ -13,9 +15,9 @@ impl Round<'_> {
     /// Fills in the tasks of all placements. This comes last, since the length of a chain depends
     /// on the number of the job's placements.
     pub(crate) fn select_tasks(&mut self) {
-        for (job_id, progress) in &self.job_progress {
+        for (job_id, decisions) in &self.job_progress {
             for (gang, tasks) in
-                progress.placed_gangs.iter().zip(self.build_job_chains(*job_id, progress))
+                decisions.placed_gangs.iter().zip(self.build_job_chains(*job_id, decisions))
             {
                 self.placements[gang.placement_index].tasks = tasks;
             }
@@ -23,10 +25,10 @@ impl Round<'_> {
     }
 
     /// The tasks for each of the job's placed gangs, in the order of the placements.
-    fn build_job_chains(&self, job_id: JobId, progress: &JobProgress) -> Vec<Vec<TaskRange>> {
+    fn build_job_chains(&self, job_id: JobId, decisions: &JobProgress) -> Vec<Vec<TaskRange>> {
         let job = &self.view.jobs[job_id];
         let tasks_in_repair = self.job_repairs(job_id, job).queued_tasks;
-        let gang_count = progress.placed_gangs.len();
+        let gang_count = decisions.placed_gangs.len();
         if !tasks_in_repair.is_empty() {
             return chains::single_tasks_except(job, &tasks_in_repair, gang_count);
         }
@@ -34,15 +36,15 @@ impl Round<'_> {
         let gang_count = gang_count as u32;
         let chain_len = if queued_count <= gang_count
             || !job.compiled.can_chain()
-            || progress.new_shape_index.is_some()
+            || decisions.new_shape_index.is_some()
         {
             1
         } else {
-            // A slot is a place where one task of the job runs, or could run, at a time.
+            // The number of the job's tasks that run, or could run, concurrently.
             let slot_count = job
                 .allocation_count
                 .saturating_add(gang_count)
-                .saturating_add(progress.unreached_count);
+                .saturating_add(decisions.unreached_count);
             chains::chain_len(
                 queued_count,
                 slot_count,
@@ -50,14 +52,14 @@ impl Round<'_> {
             )
         };
         let chain_lens =
-            progress.placed_gangs.iter().map(|gang| if gang.may_chain { chain_len } else { 1 });
+            decisions.placed_gangs.iter().map(|gang| if gang.may_chain { chain_len } else { 1 });
         chains::build_chains(job, chain_lens)
     }
 
-    /// Whether a job may run a chain on a node. A chain outlasts one task's time limit, so it must
-    /// not run into a hold, a drain or a reservation. Chains are also not used where they would
-    /// only delay tasks: on a node where the job has just failed, or in a pool with writable
-    /// volumes, where tasks must save their outputs.
+    /// Whether a job may run a chain on a node. A chain runs longer than one task's time limit, so
+    /// the node must have no hold, no planned drain and no reservation of another workspace. A
+    /// chain would also only delay its tasks on a node where the job has just failed, and in a pool
+    /// with writable volumes, where each task must save its outputs.
     pub(crate) fn may_chain_on(&self, job: &Job, node_id: NodeId) -> bool {
         let Some((kind_index, _)) = self.ledger.kind_and_free_key(node_id) else { return false };
         let kind = &self.ledger.kinds[kind_index];
@@ -69,7 +71,8 @@ impl Round<'_> {
             && !self.view.pools[kind.pool].has_writable_volumes()
     }
 
-    /// How many more tasks would fit if the round continued, up to `slots_max`.
+    /// The number of free **slots**, up to `slots_max`: how many more tasks would fit if the round
+    /// continued.
     pub(crate) fn count_free_slots(
         &self,
         request: &PlacementRequest<'_>,

@@ -20,7 +20,7 @@ use yard_core::retry::{RetryCounts, RetryPolicy};
 use yard_core::state::{Job, JobBlockers, Node, State, TaskPhase, TaskStatus, Tasks};
 use yard_core::table::{OrderedMap, Shared};
 
-fn node_kind(gpu_count: usize, open_nodes: impl IntoIterator<Item = FreeKey>) -> NodeKind {
+fn node_kind(gpus_per_node: usize, open_nodes: impl IntoIterator<Item = FreeKey>) -> NodeKind {
     let mut open_node_map = OrderedMap::default();
     for free_key in open_nodes {
         open_node_map.insert(free_key, ());
@@ -31,7 +31,7 @@ fn node_kind(gpu_count: usize, open_nodes: impl IntoIterator<Item = FreeKey>) ->
         zone: None,
         drain_at_ms: None,
         reservation_windows: Vec::new(),
-        gpus: vec![device("h100"); gpu_count],
+        gpus: vec![device("h100"); gpus_per_node],
         schedulable_nodes: OrderedMap::default(),
         open_nodes: open_node_map,
     }
@@ -42,7 +42,7 @@ fn device(model: &str) -> GpuDevice {
     GpuDevice { uuid: String::new(), model, memory: Bytes(80 << 30), mig: None, healthy: true }
 }
 
-/// A node with one GPU for each of `models`, of which `used_parts` are in use.
+/// A node with one GPU for each of `models`. `used_parts` has the used ten-thousandths of each GPU.
 fn node_with_gpus(models: &[&str], used_parts: &[u16]) -> Node {
     let amounts = Amounts { cpu_milli: 8_000, memory_bytes: 64 << 30, disk_bytes: 0 };
     let inventory = Inventory {
@@ -216,15 +216,15 @@ fn retried_tasks_are_not_chained() {
 }
 
 fn any_free_key() -> impl Strategy<Value = FreeKey> {
-    (0..5u64, 0..6u64, 0..40u32).prop_map(|(gpus, cpus, node)| FreeKey {
-        gpu_parts: gpus * 5_000,
-        cpu_milli: cpus * 1_000,
+    (0..5u64, 0..6u64, 0..40u32).prop_map(|(half_gpu_count, cpu_count, node)| FreeKey {
+        gpu_parts: half_gpu_count * 5_000,
+        cpu_milli: cpu_count * 1_000,
         node: NodeId(node),
     })
 }
 
 proptest! {
-    /// For assignments without GPUs, the node index gives the same slot count as the node's record.
+    /// For assignments without GPUs, the node index and the node's record agree on how many fit.
     #[test]
     fn slot_count_from_node_index_matches_node_record(
         (used_cpu_milli, used_gib) in (0..=8_000u64, 0..=64u64),

@@ -7,6 +7,8 @@
 //! - `1..THRESHOLDS_PER_RESOURCE`: free CPUs, doubling from `SMALLEST_CPU_MILLI`
 //! - `THRESHOLDS_PER_RESOURCE`: an empty node
 //! - above that: free GPUs, doubling from `SMALLEST_GPU_PARTS`
+//!
+//! A node *kind* is a set of nodes with the same pool, zone and GPUs.
 
 use crate::node_index::IndexedNode;
 use crate::node_map::NodeMap;
@@ -29,8 +31,8 @@ const SMALLEST_GPU_PARTS: u64 = 625;
 const SMALLEST_CPU_MILLI: u64 = 125;
 
 /// An expected time, which may be unknown. Unknown times sort after known ones, and among
-/// themselves by the age of their attempts, oldest first. So starting a job never makes its node
-/// seem to be free sooner, and holds do not move.
+/// themselves by the age of their attempts, oldest first. So a newly started attempt is always
+/// expected to end last, and does not attract the holds of waiting jobs to its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Moment {
     /// In cluster time, or [`UNKNOWN_TIME_MS`].
@@ -51,7 +53,8 @@ impl Moment {
         Moment { at_ms, tie_breaker: 0 }
     }
 
-    /// The end of an allocation, which may be unknown.
+    /// The moment at which an allocation ends; `at_ms` is at least [`UNKNOWN_TIME_MS`] if that is
+    /// unknown.
     pub(crate) fn allocation_end(at_ms: u64, allocation_id: AllocationId) -> Moment {
         let tie_breaker =
             if mutant!("claim_wanders") { u64::MAX - allocation_id.0 } else { allocation_id.0 };
@@ -122,6 +125,8 @@ pub(crate) fn releases_of(view: &State, node_id: NodeId) -> Vec<Release> {
         view.spares_on(node_id)
             .map(|(allocation_id, spare)| to_release(allocation_id, spare.amounts, spare.gpus)),
     );
+    // Leftovers are the assignments of finished attempts that are not reaped yet. One is in doubt
+    // if its node was marked `Lost`, so that its processes may still run.
     releases.extend(node.leftovers.iter().map(|(assignment_id, leftover)| Release {
         moment: if leftover.is_in_doubt { Moment::LAST } else { Moment::SOON },
         allocation: assignment_id.allocation,
@@ -220,11 +225,11 @@ impl Timelines {
         let has_stopping = releases.iter().any(|release| release.is_stopping);
         let has_unknown_end =
             releases.last().is_some_and(|last| last.moment.at_ms == UNKNOWN_TIME_MS);
-        for (nodes, is_member) in [
+        for (nodes, should_contain_node) in [
             (&mut self.nodes_with_stopping_attempts, has_stopping),
             (&mut self.nodes_with_unknown_end, has_unknown_end),
         ] {
-            if is_member {
+            if should_contain_node {
                 nodes.insert(node_id);
             } else {
                 nodes.remove(&node_id);
@@ -237,7 +242,7 @@ impl Timelines {
         self.nodes.get(node_id).map_or(&[], |timeline| &timeline.releases)
     }
 
-    /// The nodes of a kind, sorted by a lower bound of when a demand fits them.
+    /// The nodes of a kind, each with a lower bound of when a demand fits there, earliest first.
     pub(crate) fn soonest_nodes<'t>(
         &'t self,
         kind_index: usize,

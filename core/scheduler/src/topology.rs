@@ -15,7 +15,7 @@ type DomainIndexes = [Option<usize>; TOPOLOGY_LEVELS_MAX];
 /// A topology domain, such as a rack.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Domain {
-    /// The index of the domain's level; 0 has the smallest domains.
+    /// The index of the domain's level; level 0 has the smallest domains.
     pub(crate) level_index: usize,
     /// The label's value.
     pub(crate) name: Box<str>,
@@ -28,8 +28,8 @@ pub(crate) struct Domain {
     pub(crate) free_cpu_milli: u64,
 }
 
-/// The bit of a node kind (see `node_index`) in a mask of kinds. Kinds share bits, so the mask may
-/// have false positives.
+/// The bit of a node kind (see `node_index`) in a mask of kinds. Several kinds may map to one bit,
+/// so the mask may have false positives.
 pub(crate) fn kind_bit(kind_index: usize) -> u64 {
     1 << (kind_index % 64)
 }
@@ -38,6 +38,7 @@ pub(crate) fn kind_bit(kind_index: usize) -> u64 {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Topology {
     pub(crate) domains: Vec<Domain>,
+    /// For each level, the indexes into `domains` by domain name.
     indexes_by_name: [BTreeMap<Box<str>, usize>; TOPOLOGY_LEVELS_MAX],
     indexes_by_node: NodeMap<DomainIndexes>,
 }
@@ -47,7 +48,8 @@ impl Topology {
         self.indexes_by_node.get(node_id).copied().unwrap_or_default()
     }
 
-    /// The names of a node's domains, largest level first. Ranks are sorted by them.
+    /// The names of a node's domains, largest level first. A gang's nodes are sorted by these names
+    /// before their ranks are numbered.
     pub(crate) fn domain_path(&self, node_id: NodeId) -> [Option<&str>; TOPOLOGY_LEVELS_MAX] {
         let mut path =
             self.domain_indexes_of(node_id).map(|index| Some(&*self.domains[index?].name));

@@ -1,5 +1,8 @@
-//! One job's turn: the round places the tasks that fit, and then preempts or holds resources for
-//! the others.
+//! One job's **turn** in a round: the round places the tasks that fit, and then preempts or holds
+//! resources for the others.
+//!
+//! A *shape* here is a task shape: the groups of a gang, with their node counts and per-node
+//! resources. An *option* is a pool, zone and GPU model that a gang could use.
 
 use crate::backfill::HoldOutcome;
 use crate::job_classes::ClassKey;
@@ -19,7 +22,7 @@ use yard_core::{feature, mutant};
 /// How a turn ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TurnEnd {
-    /// No queued task is left.
+    /// The job has no more queued tasks.
     Done,
     /// The job may have more tasks to start, after other turns or in the next round.
     Yielded,
@@ -32,7 +35,7 @@ pub(crate) struct Backlog {
     queued_count: u32,
     /// Multi-node tasks whose backoff ends soon.
     retrying_count: u32,
-    /// How many more tasks the array's throttle allows.
+    /// How many more tasks the array's limit of concurrent tasks allows.
     allowed_by_throttle: u32,
 }
 
@@ -83,12 +86,12 @@ impl<'a> Round<'a> {
             options.retain_within_quota(&self.quota_used_or_claimed, &request.quota_subjects);
             startable_count -= 1;
             if startable_count > 0 && self.must_stop() {
-                let unreached_count = self.count_free_slots(&request, &options, startable_count);
-                self.job_progress.entry(job_id).or_default().unreached_count = unreached_count;
+                let free_slot_count = self.count_free_slots(&request, &options, startable_count);
+                self.job_progress.entry(job_id).or_default().unreached_count = free_slot_count;
                 return TurnEnd::Yielded;
             }
-            // A job with spares gets a new turn for each task, because only first attempts wait for
-            // their spares (see `next_task_shape`).
+            // A job with spares gets a new turn for each task, since the task shape may differ
+            // between its tasks (see `next_task_shape`).
             if startable_count > 0 && (turn.is_for_one_gang || job.compiled.sizing().spares > 0) {
                 return TurnEnd::Yielded;
             }
@@ -158,9 +161,9 @@ impl<'a> Round<'a> {
             (HoldOutcome::NeverFits, Some(over_quota)) => {
                 return self.wait_for_quota(job_id, request, &over_quota);
             }
-            // Skip similar jobs, unless they might fit: they could use the node on which this job
-            // keeps failing, or they have alternative shapes, which quotas may allow in other
-            // pools.
+            // Let the round skip similar jobs, unless they might fit. That is possible if this job
+            // excludes a node on which it keeps failing, or if they have alternative task shapes
+            // that quotas allow in other pools.
             (HoldOutcome::PartlyHeld | HoldOutcome::NeverFits, None)
                 if request.failing_node_name.is_none()
                     && (class.alternatives_key == 0
@@ -183,23 +186,23 @@ impl<'a> Round<'a> {
     pub(crate) fn backlog(&self, job_id: JobId) -> Backlog {
         let job = &self.view.jobs[job_id];
         let repairs = self.job_repairs(job_id, job);
-        let handled_count = self
+        let placed_or_held_count = self
             .job_progress
             .get(&job_id)
-            .map_or(0, |progress| progress.placed_gangs.len() as u32 + progress.held_count);
-        let handled_count = handled_count + repairs.queued_tasks.len() as u32;
+            .map_or(0, |decisions| decisions.placed_gangs.len() as u32 + decisions.held_count);
+        let placed_or_held_count = placed_or_held_count + repairs.queued_tasks.len() as u32;
         let queued_count = job.tasks.counts().in_state(TaskState::Queued);
         let retrying_count =
             self.count_tasks_retrying_soon(job).saturating_sub(repairs.backoff_count);
         // A repair counts toward the array's throttle, even while it waits.
         let active_count =
-            job.allocation_count.saturating_add(handled_count + repairs.backoff_count);
+            job.allocation_count.saturating_add(placed_or_held_count + repairs.backoff_count);
         let running_max = job.compiled.array.as_ref().and_then(|array| array.running_max);
         let running_max = running_max.filter(|_| !mutant!("throttle_ignored"));
         Backlog {
-            queued_count: queued_count.saturating_sub(handled_count),
+            queued_count: queued_count.saturating_sub(placed_or_held_count),
             retrying_count: retrying_count
-                .saturating_sub(handled_count.saturating_sub(queued_count)),
+                .saturating_sub(placed_or_held_count.saturating_sub(queued_count)),
             allowed_by_throttle: running_max.unwrap_or(u32::MAX).saturating_sub(active_count),
         }
     }
@@ -209,19 +212,22 @@ impl<'a> Round<'a> {
         if !job.compiled.is_multi_node() || job.tasks.counts().in_state(TaskState::Backoff) == 0 {
             return 0;
         }
-        let due_by_ms = self.now_ms.saturating_add(RETRY_CLAIM_MS);
-        let is_due_soon = |phase| matches!(phase, TaskPhase::Backoff(at_ms) if at_ms <= due_by_ms);
+        let horizon_at_ms = self.now_ms.saturating_add(RETRY_CLAIM_MS);
+        let is_due_soon =
+            |phase| matches!(phase, TaskPhase::Backoff(at_ms) if at_ms <= horizon_at_ms);
         let ranges = job.tasks.iter().filter(|(_, status)| is_due_soon(status.phase));
         ranges.map(|(range, _)| range.len).sum()
     }
 
-    /// The task shape of a job's next task. Only a first attempt waits for its spares.
+    /// The task shape of a job's next task. A first attempt requires its spares too; for a retry
+    /// they are optional.
     pub(crate) fn next_task_shape(&self, job_id: JobId) -> Cow<'a, TaskShape> {
         let view = self.view;
         let job = &self.view.jobs[job_id];
-        let progress = self.job_progress.get(&job_id);
-        let new_shape = progress
-            .and_then(|progress| job.compiled.alternatives().nth(progress.new_shape_index?.into()));
+        let decisions = self.job_progress.get(&job_id);
+        let new_shape = decisions.and_then(|decisions| {
+            job.compiled.alternatives().nth(decisions.new_shape_index?.into())
+        });
         let mut shape =
             Cow::Borrowed(new_shape.unwrap_or(view.request_shapes.get(job.request_shape)));
         let sizing = job.compiled.sizing();
@@ -230,7 +236,7 @@ impl<'a> Round<'a> {
             let mut queued_tasks = queued_tasks
                 .filter(|&index| !view.repairs.contains(&TaskId { job: job_id, index }));
             let next_task =
-                queued_tasks.nth(progress.map_or(0, |progress| progress.placed_gangs.len()));
+                queued_tasks.nth(decisions.map_or(0, |decisions| decisions.placed_gangs.len()));
             let next_status = next_task.and_then(|index| job.tasks.get(index));
             let is_retry = next_status.is_none_or(|status| status.attempt.0 > 0);
             if is_retry {

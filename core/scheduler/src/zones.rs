@@ -7,7 +7,8 @@ use yard_common::id::PoolId;
 use yard_core::job::TaskShape;
 use yard_core::state::{Node, State};
 
-/// The name of a zone; `None`: the provider's default, or a node that was installed by hand.
+/// The name of a zone. `None` for the provider's default zone, and for a node outside managed
+/// pools.
 pub(crate) type Zone = Option<Box<str>>;
 
 /// The zone of a node.
@@ -16,34 +17,34 @@ pub(crate) fn zone_of(view: &State, node: &Node) -> Zone {
 }
 
 /// Whether zones matter: the job needs several nodes, and the pool has several zones.
-fn zones_matter(view: &State, pool: PoolId, shape: &TaskShape) -> bool {
-    !shape.is_single_node()
+fn zones_matter(view: &State, pool: PoolId, task_shape: &TaskShape) -> bool {
+    !task_shape.is_single_node()
         && view.managed_pools.get(&pool).is_some_and(|pool| pool.settings.zones.len() > 1)
 }
 
-/// Whether a gang must be placed in one zone. It may span zones if no zone could fit it without
-/// deleting machines in other zones, since a pool of fixed size would otherwise never run it.
-pub(crate) fn needs_one_zone(view: &State, pool: PoolId, shape: &TaskShape) -> bool {
-    let managed = view.managed_pools.get(&pool).filter(|_| zones_matter(view, pool, shape));
+/// Whether a gang must be placed in one zone. It may span zones if fitting it in one would require
+/// deleting machines in other zones; a pool of fixed size would otherwise never run it.
+pub(crate) fn needs_one_zone(view: &State, pool: PoolId, task_shape: &TaskShape) -> bool {
+    let managed = view.managed_pools.get(&pool).filter(|_| zones_matter(view, pool, task_shape));
     let Some(managed) = managed else { return false };
     let mut machine_counts: BTreeMap<&Zone, u32> = BTreeMap::new();
     for (_, machine) in view.machines_of(pool).filter(|(_, machine)| machine.counts_toward_min()) {
         *machine_counts.entry(&machine.offering.zone).or_default() += 1;
     }
-    let fullest_zone_count = machine_counts.values().max().unwrap_or(&0);
-    let other_zones_count = machine_counts.values().sum::<u32>() - fullest_zone_count;
-    managed.settings.machines_max.saturating_sub(other_zones_count) >= shape.nodes_min()
+    let machines_in_fullest_zone = machine_counts.values().max().unwrap_or(&0);
+    let machines_in_other_zones = machine_counts.values().sum::<u32>() - machines_in_fullest_zone;
+    managed.settings.machines_max.saturating_sub(machines_in_other_zones) >= task_shape.nodes_min()
 }
 
-/// The zones that a gang may use in a pool, in order of preference. An outer `None` stands for all
-/// zones together.
+/// The zones that a gang may use in a pool, in order of preference. An entry that is `None` lets
+/// the gang span all zones; `Some(None)` is the unnamed [`Zone`].
 pub(crate) fn zone_choices(
     view: &State,
     kinds: &[NodeKind],
     pool: PoolId,
-    shape: &TaskShape,
+    task_shape: &TaskShape,
 ) -> Vec<Option<Zone>> {
-    let managed = view.managed_pools.get(&pool).filter(|_| zones_matter(view, pool, shape));
+    let managed = view.managed_pools.get(&pool).filter(|_| zones_matter(view, pool, task_shape));
     let Some(managed) = managed else { return vec![None] };
     let mut zones: Vec<Zone> = managed.settings.zones.iter().cloned().map(Some).collect();
     let present_kinds =
@@ -51,6 +52,6 @@ pub(crate) fn zone_choices(
     let unlisted_zones = present_kinds.map(|kind| &kind.zone).filter(|zone| !zones.contains(zone));
     let unlisted_zones: BTreeSet<Zone> = unlisted_zones.cloned().collect();
     zones.extend(unlisted_zones);
-    let all_zones_together = (!needs_one_zone(view, pool, shape)).then_some(None);
+    let all_zones_together = (!needs_one_zone(view, pool, task_shape)).then_some(None);
     zones.into_iter().map(Some).chain(all_zones_together).collect()
 }

@@ -2,7 +2,8 @@
 //! now.
 //!
 //! A machine shape is checked as if it were an empty node with its resources, by the checks of
-//! [`fit`].
+//! [`fit`]. A shape is **measured** once one of its machines has reported its real resources; until
+//! then they are the provider's estimate.
 
 use super::{PoolWait, ShapeMismatch, WaitCause};
 use crate::placement_request::{PlacementRequest, PoolOption};
@@ -53,13 +54,13 @@ pub(crate) struct SuitableShape<'a> {
     /// Whether the shape's resources are only estimated and the job barely fits them, so that one
     /// machine must be measured first.
     pub(crate) needs_measurement: bool,
-    /// The pool's fallback capacity type if the shape is to be bought as that; `None` for the
-    /// pool's primary capacity type.
+    /// `Some` if this entry stands for machines of the pool's fallback capacity type, which is the
+    /// value; `None` for the primary capacity type.
     pub(crate) fallback_capacity_type: Option<Capacity>,
 }
 
 impl SuitableShape<'_> {
-    /// Whether `offering` is of this shape, and has the GPU model and zone of `option`.
+    /// Whether `offering` has this shape and capacity type, and the GPU model and zone of `option`.
     pub(crate) fn matches_offering(&self, offering: &Offering, option: &PoolOption<'_>) -> bool {
         *offering.shape == *self.name
             && offering.fallback_capacity_type == self.fallback_capacity_type
@@ -72,7 +73,8 @@ impl SuitableShape<'_> {
 /// whose resources are not known yet.
 ///
 /// # Errors
-/// The reason for each managed pool that the job may use; empty if there is no such pool.
+/// Why the machine shapes do not suit the job, for each managed pool that the job may use; empty if
+/// there is no such pool.
 pub fn check_pools_can_provide(
     view: &State,
     task_shape: &TaskShape,
@@ -148,15 +150,15 @@ pub(crate) fn assess_shapes<'a>(
         }
     });
     let mut assessments: Vec<_> = primary_assessments.collect();
-    let fallback = managed
+    let fallback_capacity_type = managed
         .settings
         .fallback_capacity_type
         .filter(|capacity| fit::check_spot(task_shape, *capacity).is_ok());
-    if fallback.is_some() {
+    if fallback_capacity_type.is_some() {
         let with_fallback: Vec<_> = assessments
             .iter()
             .flatten()
-            .map(|suitable| Ok(SuitableShape { fallback_capacity_type: fallback, ..*suitable }))
+            .map(|suitable| Ok(SuitableShape { fallback_capacity_type, ..*suitable }))
             .collect();
         assessments.extend(with_fallback);
     }
@@ -184,8 +186,8 @@ pub(crate) fn order_blocker(
     }
 }
 
-/// The failures of a gang with this task shape whose orders are paused. Orders for another gang
-/// with the same task shape would fail in the same way.
+/// The failure record of an unfinished gang with this task shape, if the pool has paused its orders
+/// for that gang. Orders for another gang with the same task shape would fail in the same way.
 fn paused_gang_failures<'a>(
     view: &State,
     now_ms: u64,
@@ -199,7 +201,7 @@ fn paused_gang_failures<'a>(
     paused.find(|failures| view.jobs.get(failures.job).is_some_and(has_same_shape))
 }
 
-/// The exhausted budgets that keep a task out of pools that could otherwise run it.
+/// One wait for each pool that could run a task if a spending budget were not exhausted.
 pub(crate) fn budget_waits(view: &State, request: &PlacementRequest<'_>) -> Vec<PoolWait> {
     if view.spending.budgets.is_empty() {
         return Vec::new();
@@ -224,7 +226,7 @@ pub(crate) fn missing_provider(view: &State, managed: &ManagedPool) -> Option<Wa
 }
 
 /// Whether the pool of `option` can order suitable machines for a task now, regardless of its
-/// maximum.
+/// maximum number of machines.
 pub(crate) fn can_order_for(
     view: &State,
     now_ms: u64,
@@ -352,7 +354,7 @@ fn expected_inventory(
     }
 }
 
-/// The node of the newest machine that has this shape and the pool's current image, has become
+/// The node of the newest machine that has this shape and the pool's current VM image, has become
 /// ready, and is not being removed.
 fn newest_node<'a>(
     view: &'a State,
@@ -418,11 +420,13 @@ fn find_mismatch(
 }
 
 /// Whether a job that fits an estimate might not fit the real machine. The kernel and the agent
-/// take part of the memory, and the image part of the disk.
+/// take part of the memory, and the VM image takes part of the disk. Labels and optional
+/// capabilities are also unknown until a machine reports them.
 fn might_not_fit(task_shape: &TaskShape, estimate: &MachineResources) -> bool {
     let is_tight = |group: &Group| {
-        let memory_max = estimate.amounts.memory_bytes / 4 * 3;
-        matches!(group.memory, RequestedAmount::Exactly(bytes) if bytes > memory_max)
+        // A request is tight above 3/4 of the memory or GPU memory, or above half of the disk.
+        let safe_memory_bytes = estimate.amounts.memory_bytes / 4 * 3;
+        matches!(group.memory, RequestedAmount::Exactly(bytes) if bytes > safe_memory_bytes)
             || group.disk.0 > estimate.amounts.disk_bytes / 2
             || group.gpus.memory_min.0 > estimate.gpu_memory.0 / 4 * 3
     };

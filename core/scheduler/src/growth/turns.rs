@@ -1,4 +1,8 @@
-//! The turns of a forecast: repairs, then the queues, then spares, as in a scheduling round.
+//! The turns of a forecast: repairs, then the queues, then spares, as in a scheduling round. In its
+//! **turn**, a job gets nodes or holds for its waiting tasks.
+//!
+//! A *shape* here is a task shape: the groups of a gang, with their node counts and per-node
+//! resources. An *option* is a pool, zone and GPU model that a gang could use.
 
 use super::world::{ForecastWorld, LatentNode, StockExhausted};
 use super::{Forecast, PoolWait, WaitCause, supply};
@@ -25,7 +29,8 @@ pub(super) struct Forecaster<'a> {
     pub(super) world: &'a ForecastWorld,
     /// The latent nodes of existing machines that are not in use yet.
     pub(super) unused_latent_nodes: BTreeMap<PoolId, Vec<LatentNode>>,
-    /// How many nodes of each offering's stock the forecast has ordered.
+    /// For each offering, how many machines the forecast has ordered: that many latent nodes of its
+    /// stock (see `world`) are in use.
     pub(super) ordered_counts: BTreeMap<(PoolId, Offering), usize>,
     /// How many more machines each pool may order.
     pub(super) orderable_counts: BTreeMap<PoolId, u32>,
@@ -36,7 +41,7 @@ pub(super) struct Forecaster<'a> {
     pub(super) awaited_nodes: BTreeSet<NodeId>,
     /// Why the pools order no more machines for the current job.
     pub(super) blockers: Vec<PoolWait>,
-    /// The options of the current task in which whole machines would exceed a quota, by index.
+    /// The pool options of the current task in which whole machines would exceed a quota, by index.
     pub(super) over_quota_options: BTreeMap<usize, OverQuota>,
     pub(super) forecast: Forecast,
 }
@@ -111,11 +116,12 @@ impl<'a> Forecaster<'a> {
     fn place_job(&mut self, turn: Turn) -> Result<bool, StockExhausted> {
         let job_id = turn.job;
         self.round.choose_alternative(job_id);
-        let shape = self.round.next_task_shape(job_id);
+        let task_shape = self.round.next_task_shape(job_id);
         let view = self.round.view;
         let job = &self.round.view.jobs[job_id];
-        // Avoided nodes count as usable here, so that a failing job causes no orders.
-        let request = PlacementRequest::for_shape(view, job, &shape, self.round.now_ms)
+        // Nodes on which the job has failed count as usable here, so that a failing job causes no
+        // orders.
+        let request = PlacementRequest::for_shape(view, job, &task_shape, self.round.now_ms)
             .with_required_paths(view, job);
         let tasks_max = if turn.tier == Tier::Promoted { 1 } else { u32::MAX };
         let waiting_count = self.round.backlog(job_id).waiting_count().min(tasks_max);
@@ -133,21 +139,22 @@ impl<'a> Forecaster<'a> {
             return Ok(true);
         }
         self.admit_starting_machines(&request, &options);
-        let holds_before = self.round.ledger.holds.len();
+        let hold_count_before = self.round.ledger.holds.len();
         let wait_reason =
             self.round.hold_after_no_fit(job_id, unplaced_count, &turn.class, &request, &options);
-        let has_new_hold =
-            self.round.ledger.holds[holds_before..].iter().any(|hold| !hold.assignments.is_empty());
+        let has_new_hold = self.round.ledger.holds[hold_count_before..]
+            .iter()
+            .any(|hold| !hold.assignments.is_empty());
         if has_new_hold && job.compiled.is_multi_node() {
             self.block_orders_behind(job_id);
         }
-        // Missing paths are specific to a job. Any other cause blocks the next job of its class
-        // too.
+        // Missing paths are specific to a job, so the next job of its class may fit. Otherwise that
+        // job gets a turn only if this one got all its holds.
         let is_job_specific = request.has_missed_path || !request.nodes_lacking_paths.is_empty();
         Ok(is_job_specific || has_new_hold && wait_reason == WaitReason::NoFreeResources)
     }
 
-    /// Places one task, on latent nodes if it does not fit on the others.
+    /// Places one task, on latent nodes if it does not fit on the nodes that the round already has.
     fn place_task(
         &mut self,
         job_id: JobId,
@@ -190,13 +197,14 @@ impl<'a> Forecaster<'a> {
         let ([demand], [assignment]) = (&option.demands[..], &gang.assignments[..]) else {
             return 0;
         };
-        let is_shared_cpu_task = !demand.is_exclusive && demand.gpus.count == GpuCount::None;
+        let is_nonexclusive_cpu_task = !demand.is_exclusive && demand.gpus.count == GpuCount::None;
         let entry = self
             .round
             .ledger
             .get(assignment.node)
             .filter(|_| !self.round.ledger.is_held(assignment.node));
-        let Some(entry) = entry.filter(|_| is_shared_cpu_task && request.shape.is_single_node())
+        let Some(entry) =
+            entry.filter(|_| is_nonexclusive_cpu_task && request.shape.is_single_node())
         else {
             return 0;
         };
@@ -228,8 +236,9 @@ impl<'a> Forecaster<'a> {
         task_count
     }
 
-    /// Stops further orders in the pools whose maximum blocks a gang. Otherwise the gang would get
-    /// a hold on a machine that was ordered for a later job, and that machine would stay idle.
+    /// Stops further orders in each pool where a gang holds nodes but is blocked by the pool's
+    /// maximum size. Otherwise the gang would get a hold on a machine that was ordered for a later
+    /// job, and that machine would stay idle.
     fn block_orders_behind(&mut self, job_id: JobId) {
         let holds = self.round.ledger.holds.iter().filter(|hold| hold.job == job_id);
         let pools: BTreeSet<PoolId> = holds
@@ -249,9 +258,10 @@ impl<'a> Forecaster<'a> {
         let view = self.round.view;
         let now_ms = self.round.now_ms;
         let job = &view.jobs[task.job];
-        let due_soon_until_ms = now_ms + RETRY_CLAIM_MS;
+        // A task in backoff needs machines only if its retry is due soon.
+        let horizon_at_ms = now_ms + RETRY_CLAIM_MS;
         let is_due_soon = job.tasks.get(task.index).is_some_and(|status| {
-!matches!(status.phase, TaskPhase::Backoff(retry_at_ms) if retry_at_ms > due_soon_until_ms)
+!matches!(status.phase, TaskPhase::Backoff(retry_at_ms) if retry_at_ms > horizon_at_ms)
 });
         let shortage = self.round.repair_shortages.get(&task).filter(|_| is_due_soon).cloned();
         let Some(shortage) = shortage else { return Ok(false) };
@@ -285,8 +295,8 @@ impl<'a> Forecaster<'a> {
         Ok(is_placed)
     }
 
-    /// Exchanges the round's claimed and projected quotas with `quotas`, and returns the previous
-    /// ones.
+    /// Replaces the round's `quota_used_or_claimed` and `quota_projected` with `quotas`, and
+    /// returns the previous tables.
     fn swap_quotas(&mut self, quotas: [QuotaTable; 2]) -> [QuotaTable; 2] {
         let [used_or_claimed, projected] = quotas;
         [
@@ -314,9 +324,9 @@ impl<'a> Forecaster<'a> {
             &job.compiled.shape,
             group_indexes.map(|group_index| u32::from(group_index == sizing.group_index)),
         );
-        let rank_nodes = allocation.assignments.iter().map(|assignment| assignment.node);
+        let nodes_with_ranks = allocation.assignments.iter().map(|assignment| assignment.node);
         let avoided_nodes =
-            rank_nodes.chain(allocation.spares().iter().map(|spare| spare.node)).collect();
+            nodes_with_ranks.chain(allocation.spares().iter().map(|spare| spare.node)).collect();
         let base_request = PlacementRequest::new(view, job, now_ms).with_required_paths(view, job);
         let mut request = PlacementRequest { shape: &shape, avoided_nodes, ..base_request };
         let mut options = self.round.pool_options(&request);

@@ -1,4 +1,4 @@
-//! The view of a forecast: a copy of the state as it will be within minutes.
+//! The **world** of a forecast: a copy of the state as it will be within minutes.
 //!
 //! The copy has a **latent** node for each machine that may become available. A forecast uses such
 //! a node only for a task that does not fit without it. The latent nodes for machines that could be
@@ -21,7 +21,7 @@ const STOCK_GROWTH: usize = 8;
 /// A copy of the state, and its latent nodes.
 pub(super) struct ForecastWorld {
     pub(super) state: State,
-    /// The latent nodes of existing machines, in the order of their pool's offerings.
+    /// The latent nodes of existing machines, by pool, sorted like the pool's offerings.
     pub(super) latent_nodes: BTreeMap<PoolId, Vec<LatentNode>>,
     /// The latent nodes of machines that could be ordered.
     pub(super) stock: BTreeMap<(PoolId, Offering), Vec<NodeId>>,
@@ -98,9 +98,9 @@ impl ForecastWorld {
     /// Adds latent nodes to the stock of an offering.
     pub(super) fn add_stock(&mut self, exhausted: &StockExhausted) {
         let StockExhausted { pool, offering, nodes_needed } = exhausted;
-        let managed = self.state.managed_pools.get(pool).expect("only managed pools run short");
+        let managed = self.state.managed_pools.get(pool).expect("only managed pools have a stock");
         let node = self.expected_node_of_shape(*pool, managed, &offering.shape);
-        let node = node.expect("only described shapes run short");
+        let node = node.expect("a shape with a stock has known resources");
         // All these nodes share one machine record, which gives them their zone and capacity type.
         // The record is in none of the state's indexes.
         let machine_id = MachineId(self.state.last_machine_id + 1);
@@ -135,10 +135,10 @@ impl ForecastWorld {
             is_draining: false,
         };
         let Some((node_id, node)) = machine.node.map(|node| (node, &view.nodes[node])) else {
-            let expected =
+            let expected_node =
                 self.expected_node_of_shape(machine.pool, managed, &machine.offering.shape);
-            let expected = expected.filter(|_| machine.counts_toward_min())?;
-            let node_id = self.add_latent_node(Node { machine: Some(machine_id), ..expected });
+            let expected_node = expected_node.filter(|_| machine.counts_toward_min())?;
+            let node_id = self.add_latent_node(Node { machine: Some(machine_id), ..expected_node });
             return Some(starting_latent_node(node_id));
         };
         if !machine.counts_toward_min() {
@@ -157,20 +157,21 @@ impl ForecastWorld {
         }
         // The machine's GPUs and capabilities may appear only after its setup, so assume the
         // expected ones.
-        let expected =
+        let expected_node =
             self.expected_node_of_shape(machine.pool, managed, &machine.offering.shape)?;
         let forecast_node = &mut self.state.nodes[node_id];
         if node.allocations.is_empty() && node.spare_of.is_none() {
             let name = node.name.clone();
             let drain = node.drain.clone();
             let notice = node.notice.clone();
-            *forecast_node = Node { name, drain, notice, machine: Some(machine_id), ..expected };
+            *forecast_node =
+                Node { name, drain, notice, machine: Some(machine_id), ..expected_node };
         } else {
             forecast_node
                 .inventory
                 .make_mut()
                 .capabilities
-                .clone_from(&expected.inventory.capabilities);
+                .clone_from(&expected_node.inventory.capabilities);
             forecast_node.state = NodeState::Up;
             forecast_node.is_setup_due = false;
         }
@@ -197,8 +198,9 @@ impl ForecastWorld {
     }
 }
 
-/// Treats a briefly unreachable node as up, and the processes of finished attempts as reaped, since
-/// both happen faster than a new machine boots. Leftovers that are in doubt keep their resources.
+/// Treats a briefly unreachable node as up, and its leftovers (the assignments of finished
+/// attempts) as reaped, since both happen faster than a new machine boots. A leftover that is in
+/// doubt, because its node was marked `Lost`, keeps its resources.
 fn assume_recovered(node: &mut Node) {
     node.state = NodeState::Up;
     node.maintenance_until_ms = 0;

@@ -1,4 +1,4 @@
-//! Checks that a task follows its queue's capacity order: the order in which it uses pools of
+//! Checks that a task follows its queue's capacity order: the queue's preference among pools of
 //! reserved, dedicated and spot machines. Only single-node tasks without a quota are checked, since
 //! a quota may allow one pool and not another.
 
@@ -11,10 +11,10 @@ impl Linter<'_> {
     /// Checks one placement. Must run before the placement's resources are subtracted.
     pub(super) fn check_capacity_order(&mut self, job: &Job, placement: &Placement) {
         let view = self.view;
-        let shape = self.shape(job);
+        let task_shape = self.shape(job);
         let quota_keys = State::quota_subjects(job).keys();
         let has_quota = quota_keys.iter().any(|(_, scope, _)| self.quotas.quota(*scope).is_some());
-        let should_check = shape.is_single_node() && job.failures.is_none() && !has_quota;
+        let should_check = task_shape.is_single_node() && job.failures.is_none() && !has_quota;
         let chosen_node =
             placement.assignments.first().and_then(|assignment| view.nodes.get(assignment.node));
         let Some(chosen_node) =
@@ -22,17 +22,19 @@ impl Linter<'_> {
         else {
             return;
         };
-        let order = view.queues[job.queue].settings.capacity_order.unwrap_or_default();
-        let rank_of = |pool| capacity_rank(view, order, pool);
-        let lacking_nodes = view.nodes_lacking_paths(job);
-        let mut preferred_domains = self.placement_domains(shape);
-        preferred_domains.retain(|domain| rank_of(domain.pool) < rank_of(chosen_node.pool));
+        let capacity_order = view.queues[job.queue].settings.capacity_order.unwrap_or_default();
+        let preference_index_of = |pool| capacity_rank(view, capacity_order, pool);
+        let nodes_lacking_paths = view.nodes_lacking_paths(job);
+        let mut preferred_domains = self.placement_domains(task_shape);
+        preferred_domains.retain(|domain| {
+            preference_index_of(domain.pool) < preference_index_of(chosen_node.pool)
+        });
         let skipped_node = preferred_domains.iter().find_map(|domain| {
-            let demand = self.demand(shape, FIRST_GROUP, domain.pool);
+            let demand = self.demand(task_shape, FIRST_GROUP, domain.pool);
             view.nodes.iter().find(|(node_id, node)| {
                 self.could_fit(job, &demand, domain, node)
                     && self.fits_now(job, &demand, domain, *node_id)
-                    && lacking_nodes.iter().all(|(lacking_id, _)| lacking_id != node_id)
+                    && nodes_lacking_paths.iter().all(|(lacking_id, _)| lacking_id != node_id)
             })
         });
         if let Some((node_id, _)) = skipped_node {

@@ -26,14 +26,14 @@ impl Linter<'_> {
             let has_run = job.tasks.iter().any(|(_, status)| status.attempt.0 > 0);
             job.compiled.other_shapes.is_empty() && !(has_run && job.compiled.sizing().spares > 0)
         };
-        let is_repair_only = |job_id: JobId| {
+        let has_only_a_repair = |job_id: JobId| {
             view.jobs[job_id].compiled.array.is_none() && view.repairs_of(job_id).next().is_some()
         };
         sharing.entitlements.len() + sharing.reservations.len() + sharing.preemptions.len() == 0
             && view.queues.iter().all(|(_, queue)| is_default_policy(queue.settings.policy()))
             && jobs
                 .iter()
-                .all(|job_id| has_one_shape(&view.jobs[*job_id]) || is_repair_only(*job_id))
+                .all(|job_id| has_one_shape(&view.jobs[*job_id]) || has_only_a_repair(*job_id))
     }
 
     /// Checks a plan whose order of jobs depends on policies, taking the placements in the plan's
@@ -41,6 +41,7 @@ impl Linter<'_> {
     pub(super) fn check_in_plan_order(&mut self, result: &RoundResult, pending_jobs: &[JobId]) {
         let view = self.view;
         let placements = &result.plan.placements;
+        // For each job: the number of its placements so far, and their tasks.
         let mut placed_by_job: BTreeMap<JobId, (usize, BTreeSet<TaskIndex>)> = BTreeMap::new();
         for (position, placement) in placements.iter().enumerate() {
             self.activate_holds(|hold| hold.placements_before == position);
@@ -48,8 +49,8 @@ impl Linter<'_> {
                 self.report(placement.job, ViolationKind::NotPending);
                 continue;
             }
-            let (gang_count, taken_tasks) = placed_by_job.entry(placement.job).or_default();
-            self.check_placement(&view.jobs[placement.job], placement, *gang_count, taken_tasks);
+            let (gang_count, placed_tasks) = placed_by_job.entry(placement.job).or_default();
+            self.check_placement(&view.jobs[placement.job], placement, *gang_count, placed_tasks);
             *gang_count += 1;
         }
         self.activate_holds(|hold| hold.placements_before >= placements.len());
@@ -68,23 +69,23 @@ impl Linter<'_> {
     /// other than a lack of nodes could block.
     fn check_does_not_fit(&mut self, job_id: JobId, job: &Job) {
         let view = self.view;
-        let shape = self.shape(job);
+        let task_shape = self.shape(job);
         let quota_keys = State::quota_subjects(job).keys();
         let placed_gang_count = 0;
-        let should_check = shape.groups.len() == 1
+        let should_check = task_shape.groups.len() == 1
             && job.tasks.counts().in_state(TaskState::Queued) > 0
             && job.failures.is_none()
             && view.nodes_lacking_paths(job).is_empty()
             && view.repairs_of(job_id).next().is_none()
             && !self.is_throttled(job, placed_gang_count)
             && quota_keys.iter().all(|(_, scope, _)| self.quotas.quota(*scope).is_none());
-        for domain in self.placement_domains(shape).iter().filter(|_| should_check) {
-            let demand = self.demand(shape, FIRST_GROUP, domain.pool);
+        for domain in self.placement_domains(task_shape).iter().filter(|_| should_check) {
+            let demand = self.demand(task_shape, FIRST_GROUP, domain.pool);
             let free_nodes = view.nodes.iter().filter(|(node_id, node)| {
                 self.could_fit(job, &demand, domain, node)
                     && self.fits_now(job, &demand, domain, *node_id)
             });
-            if free_nodes.count() >= shape.nodes_min() as usize {
+            if free_nodes.count() >= task_shape.nodes_min() as usize {
                 self.report(job_id, ViolationKind::PassedOver);
             }
         }

@@ -16,16 +16,17 @@ use yard_core::state::{FailuresByNode, Job};
 impl Linter<'_> {
     /// Checks one placement. Must run before the placement's resources are subtracted.
     pub(super) fn check_locality(&mut self, job: &Job, placement: &Placement) {
-        let shape = self.shape(job);
-        let ([group], [assignment]) = (&shape.groups[..], &placement.assignments[..]) else {
+        let task_shape = self.shape(job);
+        let ([group], [assignment]) = (&task_shape.groups[..], &placement.assignments[..]) else {
             return;
         };
         let view = self.view;
         let locality = &self.inputs.locality;
         let Some(chosen_node) = view.nodes.get(assignment.node) else { return };
-        if locality.is_empty() || group.nodes_max > 1 || shape.is_exclusive {
+        if locality.is_empty() || group.nodes_max > 1 || task_shape.is_exclusive {
             return;
         }
+        // Each data item that the job reads, with its size in bytes.
         let mut cached_items: Vec<(LocalityKey, u64)> = Vec::new();
         for key in job.compiled.locality_keys() {
             let nodes_with_item: Vec<_> = locality.nodes_with(key, NodeId(0)).collect();
@@ -41,9 +42,9 @@ impl Linter<'_> {
                 cached_items.iter().filter(|(key, _)| locality.is_cached_on(*key, node_id));
             items_on_node.map(|(_, bytes)| bytes).sum()
         };
-        let demand = self.demand(shape, FIRST_GROUP, chosen_node.pool);
+        let demand = self.demand(task_shape, FIRST_GROUP, chosen_node.pool);
         let gpu_model = fit::model_of(chosen_node, &assignment.gpus);
-        let topology_domain = shape
+        let topology_domain = task_shape
             .selector
             .required_topology_level
             .as_ref()
@@ -56,7 +57,7 @@ impl Linter<'_> {
             .flat_map(FailuresByNode::records)
             .map(|failure| failure.node)
             .collect();
-        let lacking_nodes = view.nodes_lacking_paths(job);
+        let nodes_lacking_paths = view.nodes_lacking_paths(job);
         let wastes_gpus = |node_id: NodeId| {
             let is_cpu_only =
                 group.gpus.count == GpuCount::None && chosen_node.grantable_devices().count() == 0;
@@ -67,7 +68,7 @@ impl Linter<'_> {
                 && !self.node_usage(*node_id, &view.nodes[*node_id]).free.is_idle
                 && !wastes_gpus(*node_id)
                 && !avoided_nodes.contains(node_id)
-                && !lacking_nodes.iter().any(|(lacking_id, _)| lacking_id == node_id)
+                && !nodes_lacking_paths.iter().any(|(lacking_id, _)| lacking_id == node_id)
                 && self.could_fit(job, &demand, &domain, &view.nodes[*node_id])
                 && self.fits_now(job, &demand, &domain, *node_id)
         };

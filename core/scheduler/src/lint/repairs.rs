@@ -1,5 +1,5 @@
-//! Checks that repairs come first, use or hold their surviving nodes, and do not grow. Also checks
-//! that running attempts get only nodes that no job waits for.
+//! Checks that repairs come first, use or hold their surviving nodes, and do not enlarge their
+//! gangs. Also checks that running attempts get only nodes that no job waits for.
 
 use super::{Linter, ViolationKind};
 use crate::repair::repair_precedence;
@@ -11,8 +11,8 @@ use yard_core::command::{NodeAddition, Placement};
 use yard_core::fit::{self, Unfit};
 use yard_core::state::{Job, QuotaUsage, Repair, State, TaskPhase};
 
-/// The group index in a gang with one group. The nodes of repairs with several groups are not
-/// checked.
+/// The group index in a gang with one group. The linter checks the nodes of a repair only for such
+/// gangs.
 const ONLY_GROUP: u8 = 0;
 
 impl<'a> Linter<'a> {
@@ -23,7 +23,7 @@ impl<'a> Linter<'a> {
     }
 
     /// Checks the placements of repairs, and the repairs that still wait.
-    pub(super) fn check_repairs(&mut self, placements: &[Placement], is_complete: bool) {
+    pub(super) fn check_repairs(&mut self, placements: &[Placement], is_round_complete: bool) {
         let view = self.view;
         let mut repairs: Vec<_> = view.repairs.iter().collect();
         repairs.retain(|(task, _)| view.queues[view.jobs[task.job].queue].settings.starts_tasks);
@@ -44,7 +44,7 @@ impl<'a> Linter<'a> {
                     self.check_placement(job, placement, earlier_gang_count, &mut BTreeSet::new());
                     unchecked_placements = later_placements;
                 }
-                None if is_complete && !self.is_throttled(job, earlier_gang_count) => {
+                None if is_round_complete && !self.is_throttled(job, earlier_gang_count) => {
                     self.check_waiting_repair(*task, job, repair);
                 }
                 None => {}
@@ -76,9 +76,11 @@ impl<'a> Linter<'a> {
     /// Checks that a repaired gang with one group does not grow, and takes no new node in place of
     /// an equivalent surviving one.
     fn check_keeps_survivors(&mut self, job: &Job, repair: &Repair, placement: &Placement) {
-        let shape = self.shape(job);
+        let task_shape = self.shape(job);
         let view = self.view;
-        let (Some((task, _)), [_]) = (self.repair_of(placement), &shape.groups[..]) else { return };
+        let (Some((task, _)), [_]) = (self.repair_of(placement), &task_shape.groups[..]) else {
+            return;
+        };
         let survivors: Vec<_> = repair.surviving_nodes(ONLY_GROUP).collect();
         if placement.assignments.len() > survivors.len().max(repair.target_size as usize) {
             self.report(task.job, ViolationKind::InvalidGroup(ONLY_GROUP));
@@ -100,7 +102,7 @@ impl<'a> Linter<'a> {
                 placement.assignments.iter().all(|assignment| assignment.node != node_id);
             if is_left_out && self.fits_if_eligible(task, (node_id, group_index)) == Some(true) {
                 let node = &view.nodes[node_id];
-                let level = shape.selector.required_topology_level.as_deref();
+                let level = task_shape.selector.required_topology_level.as_deref();
                 let is_same_domain =
                     |level| fit::label_of(node, level) == fit::label_of(new_node, level);
                 let has_same_gpus = new_models.len() <= 1 && models_of(node_id) == new_models;
@@ -113,16 +115,16 @@ impl<'a> Linter<'a> {
         }
     }
 
-    /// Checks that a waiting repair without a quota holds its surviving nodes, and really lacks
-    /// nodes.
+    /// Checks that a waiting repair holds its surviving nodes, and really lacks nodes. Skips jobs
+    /// to which a quota applies.
     fn check_waiting_repair(&mut self, task: TaskId, job: &Job, repair: &Repair) {
         let quota_keys = State::quota_subjects(job).keys();
         if quota_keys.iter().any(|(_, scope, _)| self.quotas.quota(*scope).is_some()) {
             return;
         }
-        let shape = self.shape(job);
+        let task_shape = self.shape(job);
         let view = self.view;
-        let [_] = &shape.groups[..] else { return };
+        let [_] = &task_shape.groups[..] else { return };
         for (node_id, group_index) in repair.surviving_nodes(ONLY_GROUP) {
             let mut held_nodes = self
                 .withheld
@@ -141,8 +143,8 @@ impl<'a> Linter<'a> {
         if !is_queued || self.now_ms < repair.reap_wait_until_ms() {
             return;
         }
-        for domain in self.placement_domains(shape) {
-            let demand = self.demand(shape, ONLY_GROUP.into(), domain.pool);
+        for domain in self.placement_domains(task_shape) {
+            let demand = self.demand(task_shape, ONLY_GROUP.into(), domain.pool);
             let free_nodes = view.nodes.iter().filter(|(id, node)| {
                 self.could_fit(job, &demand, &domain, node)
                     && self.fits_now(job, &demand, &domain, *id)

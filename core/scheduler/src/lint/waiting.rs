@@ -2,7 +2,10 @@
 //! withholds from later jobs.
 //!
 //! A gang of several groups is checked only where enough nodes suit every one of its groups, since
-//! the general case needs a search.
+//! the general case is a combinatorial problem.
+//!
+//! A *shape* here is a task shape: the groups of a gang, with their node counts and per-node
+//! resources.
 
 use super::{JobWithHold, Linter, ViolationKind};
 use crate::HoldKind;
@@ -32,21 +35,23 @@ impl<'a> Linter<'a> {
     /// Checks that a job does not fit the remaining resources, and holds the nodes that it needs.
     pub(super) fn check_waiting(&mut self, job_id: JobId, job: &Job) {
         let shape = self.shape(job);
-        let nodes_needed: usize = shape.groups.iter().map(|group| group.nodes_min as usize).sum();
+        let needed_node_count: usize =
+            shape.groups.iter().map(|group| group.nodes_min as usize).sum();
         let quota_keys = State::quota_subjects(job).keys();
-        let claimant_of =
+        let claiming_job_of =
             |(key, _, _): &(QuotaKey, _, _)| self.withheld.quota_claims.get(key).copied();
         let is_ahead = |claimant| {
             self.is_before(claimant, job_id) || self.view.repairs_of(claimant).next().is_some()
         };
-        if quota_keys.iter().filter_map(claimant_of).any(is_ahead) {
-            // The plan does not say how much of the quota remains for later jobs.
+        if quota_keys.iter().filter_map(claiming_job_of).any(is_ahead) {
+            // A job ahead has claimed one of the quotas, and the plan does not show how much of it
+            // remains. So this job cannot be checked.
             return;
         }
         self.check_quota_claim(job_id, job);
         let holds = self.withheld.holds.iter();
         let job_holds = holds.filter(|hold| hold.job == job_id && hold.kind == HoldKind::Waiting);
-        let held_count: usize = job_holds.map(|hold| hold.assignments.len()).sum();
+        let held_assignment_count: usize = job_holds.map(|hold| hold.assignments.len()).sum();
         let backfill_depth = self.view.queues[job.queue].settings.policy().backfill_depth as usize;
         let mut quota_needed = Vec::new();
         for domain in self.placement_domains(shape) {
@@ -62,7 +67,7 @@ impl<'a> Linter<'a> {
             quota_needed.push(min_usage);
             let usable_nodes = self.usable_nodes(job, &demands, &domain);
             // With exclusive nodes, the choice of nodes decides whether a quota is exceeded.
-            if usable_nodes.len() < nodes_needed
+            if usable_nodes.len() < needed_node_count
                 || shape.is_exclusive
                     && exceeds_quota(&self.max_usage(shape, &demands, &usable_nodes))
             {
@@ -72,7 +77,7 @@ impl<'a> Linter<'a> {
                 demands.iter().all(|demand| self.fits_now(job, demand, &domain, **id))
             };
             let free_nodes: Vec<NodeId> = usable_nodes.iter().filter(fits_now).copied().collect();
-            if free_nodes.len() >= nodes_needed
+            if free_nodes.len() >= needed_node_count
                 && !exceeds_quota(&self.max_usage(shape, &demands, &free_nodes))
             {
                 self.report(job_id, ViolationKind::PassedOver);
@@ -83,21 +88,21 @@ impl<'a> Linter<'a> {
             };
             let unheld_nodes: Vec<_> =
                 usable_nodes.into_iter().filter(|id| self.holding_job(*id).is_none()).collect();
-            if held_count == 0
+            if held_assignment_count == 0
                 && self.active_holds.len() < backfill_depth
-                && unheld_nodes.len() >= nodes_needed
+                && unheld_nodes.len() >= needed_node_count
                 && unheld_nodes.iter().any(is_open)
             {
-                self.report(job_id, ViolationKind::WrongHoldSize(held_count));
+                self.report(job_id, ViolationKind::WrongHoldSize(held_assignment_count));
             }
         }
-        if held_count > 0 {
+        if held_assignment_count > 0 {
             self.jobs_with_holds.push(JobWithHold { job: job_id, quota_needed });
         }
         let task_count =
             job.tasks.counts().in_state(TaskState::Queued) + super::gang_tasks_in_backoff(job);
-        if held_count > nodes_needed * task_count as usize {
-            self.report(job_id, ViolationKind::WrongHoldSize(held_count));
+        if held_assignment_count > needed_node_count * task_count as usize {
+            self.report(job_id, ViolationKind::WrongHoldSize(held_assignment_count));
         }
     }
 
@@ -108,12 +113,12 @@ impl<'a> Linter<'a> {
         demands: &[Demand<'_>],
         domain: &PlacementDomain<'_>,
     ) -> Vec<NodeId> {
-        // The job does not use the node on which its tasks keep failing.
+        // The scheduler excludes the node on which the job's tasks keep failing.
         let failing_node = job.node_to_avoid(self.now_ms);
-        let lacking_nodes = self.view.nodes_lacking_paths(job);
+        let nodes_lacking_paths = self.view.nodes_lacking_paths(job);
         let usable_nodes = self.view.nodes.iter().filter(|(node_id, node)| {
             Some(*node_id) != failing_node
-                && !lacking_nodes.iter().any(|(lacking_id, _)| lacking_id == node_id)
+                && !nodes_lacking_paths.iter().any(|(lacking_id, _)| lacking_id == node_id)
                 && demands.iter().all(|demand| self.could_fit(job, demand, domain, node))
         });
         usable_nodes.map(|(node_id, _)| node_id).collect()
@@ -138,8 +143,8 @@ impl<'a> Linter<'a> {
         let shape = self.shape(job);
         let subjects = State::quota_subjects(job);
         let [group] = &shape.groups[..] else { return };
-        // For each usable domain: the key and the excess of the quota that blocks the job there, or
-        // `None` if no quota does.
+        // For each usable domain: the quota that blocks the job there, as its key and by how much
+        // it is exceeded; `None` if no quota does.
         let mut blocking_quotas = Vec::new();
         for domain in self.placement_domains(shape) {
             let demands = [self.demand(shape, FIRST_GROUP, domain.pool)];
@@ -180,10 +185,10 @@ impl<'a> Linter<'a> {
                 && self.is_before(job_id, placement.job)
                 && quota_keys.iter().any(|(other_key, ..)| *other_key == key)
         };
-        let quota_takers: Vec<_> =
-            self.placements.iter().filter(takes_quota).map(|taker| taker.job).collect();
-        for taker in quota_takers {
-            self.report(taker, ViolationKind::TakesClaimedQuota(key, job_id));
+        let overtaking_jobs: Vec<_> =
+            self.placements.iter().filter(takes_quota).map(|overtaker| overtaker.job).collect();
+        for overtaker in overtaking_jobs {
+            self.report(overtaker, ViolationKind::TakesClaimedQuota(key, job_id));
         }
     }
 
@@ -299,7 +304,8 @@ impl<'a> Linter<'a> {
             && has_gpus
     }
 
-    /// The minimum quota usage of the smallest gang.
+    /// The minimum quota usage of the job's smallest gang, in which each group has `nodes_min`
+    /// nodes.
     fn min_usage(&self, shape: &TaskShape, demands: &[Demand<'_>]) -> QuotaUsage {
         let mut usage = QuotaUsage { tasks: 1, ..QuotaUsage::default() };
         for (group, demand) in shape.groups.iter().zip(demands) {
@@ -312,8 +318,8 @@ impl<'a> Linter<'a> {
         usage
     }
 
-    /// An upper limit for the quota usage of the smallest gang. An exclusive gang might get any of
-    /// `nodes`, so all of them count.
+    /// An upper limit for the quota usage of the job's smallest gang. An exclusive gang might get
+    /// any of `nodes`, so all of them count.
     fn max_usage(&self, shape: &TaskShape, demands: &[Demand<'_>], nodes: &[NodeId]) -> QuotaUsage {
         if !shape.is_exclusive {
             return self.min_usage(shape, demands);

@@ -1,4 +1,9 @@
-//! Whether a task could start if other jobs finished, or if a managed pool grew.
+//! Whether a task could start if other jobs finished, or if a managed pool grew. A node is
+//! **capable** if an assignment would fit on it when it is empty; this is unrelated to agent
+//! capabilities.
+//!
+//! An *option* is a pool, zone and GPU model that a gang could use. A node *kind* is a set of nodes
+//! with the same pool, zone and GPUs.
 
 use crate::gpus::NodeAvailability;
 use crate::growth::supply;
@@ -35,7 +40,8 @@ impl Round<'_> {
         node_domains.filter(move |domain| {
             let count = node_counts.entry(*domain).or_default();
             *count += 1;
-            // Yield each domain once, when it reaches enough nodes.
+            // Yield each domain once: when its count reaches the number of nodes that the group
+            // needs.
             *count == groups[FIRST_GROUP].nodes_min.max(1)
                 && (groups.len() == 1 || self.fits_empty_domain(request, option, *domain))
         })
@@ -111,6 +117,7 @@ impl Round<'_> {
             && kind.has_gpus(&option.demands[group_index], option.gpu_model.as_deref())
     }
 
+    /// Whether a node's total CPU, memory and disk suffice for an assignment of a group.
     pub(crate) fn is_big_enough(
         &self,
         option: &PoolOption<'_>,
@@ -137,8 +144,8 @@ impl Round<'_> {
         self.smallest_gang_on(request, option, &nodes).is_some()
     }
 
-    /// The nodes that the smallest gang would use, taken in order from `nodes`, if these were all
-    /// empty; `None` if it would not fit.
+    /// The nodes that the job's smallest gang would use if all of `nodes` were empty; `None` if it
+    /// would not fit. Earlier entries of `nodes` are preferred.
     fn smallest_gang_on(
         &self,
         request: &PlacementRequest<'_>,
@@ -177,7 +184,7 @@ impl Round<'_> {
                     let mut remaining = availability.to_resources();
                     remaining
                         .try_subtract(&option.demands[*group_index], node, &grant)
-                        .expect("the offer was checked");
+                        .expect("the assignment was checked to fit");
                     remaining_by_node.insert(*node_id, remaining);
                     group_nodes.insert(*node_id);
                 }

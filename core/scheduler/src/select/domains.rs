@@ -1,5 +1,6 @@
-//! The order in which a gang tries topology domains: the smallest level first, and within a level
-//! the fullest domain, so that empty domains remain for large gangs.
+//! The order in which a gang tries topology domains, such as racks: the level with the smallest
+//! domains first, and within a level the fullest domain, so that empty domains remain for large
+//! gangs.
 
 use crate::candidates::MinimumFree;
 use crate::node_index::FreeKey;
@@ -23,6 +24,8 @@ struct RankedDomain<'a> {
 /// The domains that are still to be tried.
 pub(super) struct DomainQueue<'a> {
     ranked_domains: BinaryHeap<Reverse<RankedDomain<'a>>>,
+    /// The free resources that a node needs for the gang's **hardest group**: the group with the
+    /// most GPUs, then the most CPUs.
     minimum_free: MinimumFree,
     /// How many nodes the gang's hardest group needs.
     node_count: usize,
@@ -30,8 +33,9 @@ pub(super) struct DomainQueue<'a> {
     has_several_groups: bool,
 }
 
-/// The nodes of a domain, keyed by the rank of their subdomain and their free resources. They are
-/// sorted only as they are read, since a gang may need a few of thousands.
+/// The nodes of a domain, keyed by the position of their subdomain in the order of preference, and
+/// then by their free resources. They are sorted lazily, since a gang may need only a few of
+/// thousands of nodes.
 pub(super) struct DomainNodes(BinaryHeap<Reverse<(usize, FreeKey)>>);
 
 impl DomainNodes {
@@ -42,7 +46,7 @@ impl DomainNodes {
 }
 
 impl<'a> Round<'a> {
-    /// Ranks the domains that may fit a gang whose hardest group needs `node_count` nodes.
+    /// Sorts the domains that may fit a gang whose hardest group needs `node_count` nodes.
     pub(super) fn rank_domains(
         &self,
         request: &PlacementRequest<'_>,
@@ -54,7 +58,7 @@ impl<'a> Round<'a> {
         let kind_mask = self
             .suitable_kinds(request, option, hardest_group)
             .fold(0, |mask, kind_index| mask | kind_bit(kind_index));
-        let ranked_domains =
+        let candidates =
             self.cache.topology.domains.iter().enumerate().filter_map(|(domain_index, domain)| {
                 let (placed_gpu_parts, placed_cpu_milli) =
                     self.ledger.placed_by_domain[domain_index];
@@ -75,7 +79,7 @@ impl<'a> Round<'a> {
                 }))
             });
         DomainQueue {
-            ranked_domains: ranked_domains.collect(),
+            ranked_domains: candidates.collect(),
             minimum_free,
             node_count,
             has_several_groups: option.demands.len() > 1,
@@ -84,9 +88,9 @@ impl<'a> Round<'a> {
 }
 
 impl<'a> DomainQueue<'a> {
-    /// The next domain, with its nodes ordered so that a gang spans few **subdomains**: domains of
-    /// the next smaller level. `None` if no domain improves on `current_nodes`, which were chosen
-    /// without regard to topology.
+    /// Removes and returns the next domain, with its nodes sorted so that a gang spans few
+    /// **subdomains**: domains of the next smaller level. `current_nodes` are the gang's nodes so
+    /// far, which were chosen without regard to topology. `None` if no domain improves on them.
     pub(super) fn next_domain(
         &mut self,
         round: &Round<'a>,
@@ -94,8 +98,8 @@ impl<'a> DomainQueue<'a> {
     ) -> Option<(&'a Domain, DomainNodes)> {
         let topology = &round.cache.topology;
         loop {
-            let Reverse(ranked_domain) = self.ranked_domains.pop()?;
-            let domain = &topology.domains[ranked_domain.domain_index];
+            let Reverse(candidate) = self.ranked_domains.pop()?;
+            let domain = &topology.domains[candidate.domain_index];
             let is_smallest_level = || {
                 topology
                     .domains
@@ -131,20 +135,21 @@ impl<'a> DomainQueue<'a> {
             if fitting_counts.values().sum::<usize>() < self.node_count {
                 continue;
             }
-            // The subdomain with the most fitting nodes gets rank 0, and its nodes are tried first.
+            // The nodes of the subdomain with the most fitting nodes are tried first.
             let mut subdomains: Vec<_> = fitting_counts.into_iter().collect();
             subdomains.sort_by_key(|(subdomain, fitting_count)| {
                 (Reverse(*fitting_count), subdomain.map(|index| &topology.domains[index].name))
             });
-            let ranks: BTreeMap<_, usize> =
+            let subdomain_positions: BTreeMap<_, usize> =
                 subdomains.iter().map(|(subdomain, _)| *subdomain).zip(0..).collect();
-            let mut ranked_nodes = Vec::with_capacity(nodes.len());
+            let mut keyed_nodes = Vec::with_capacity(nodes.len());
             for chunk in chunks() {
                 let (subdomain, _) = chunk[0];
-                let rank = ranks[&subdomain];
-                ranked_nodes.extend(chunk.iter().map(|(_, free_key)| Reverse((rank, *free_key))));
+                let position = subdomain_positions[&subdomain];
+                keyed_nodes
+                    .extend(chunk.iter().map(|(_, free_key)| Reverse((position, *free_key))));
             }
-            return Some((domain, DomainNodes(ranked_nodes.into())));
+            return Some((domain, DomainNodes(keyed_nodes.into())));
         }
     }
 }

@@ -1,4 +1,7 @@
 //! Where and when a task will fit first, given time limits and the holds ahead of it.
+//!
+//! An *option* is a pool, zone and GPU model that a gang could use. A node *kind* is a set of nodes
+//! with the same pool, zone and GPUs.
 
 use crate::candidates::MinimumFree;
 use crate::gpus::NodeAvailability;
@@ -30,7 +33,7 @@ impl<'a> Round<'a> {
     ) -> Option<EarliestFit> {
         let mut fit = self.earliest_fit_from(job_id, request, option, Moment::NOW)?;
         // A node that becomes free early may be reserved by the time the gang's last node is free.
-        // In that case, search again from that time.
+        // In that case, try again from that time.
         for _ in 0..RESERVATION_ENDS_MAX {
             let is_unreserved =
                 |node_id| self.first_unreserved_moment(request, node_id, fit.moment) == fit.moment;
@@ -80,7 +83,7 @@ impl<'a> Round<'a> {
             let mut temporary_holds = Vec::new();
             let mut assignments = Vec::new();
             let mut group_indexes = request.group_order.iter().copied();
-            let is_complete = group_indexes.all(|group_index| {
+            let do_all_groups_fit = group_indexes.all(|group_index| {
                 if request.shape.groups[group_index].nodes_min == 0 {
                     return true;
                 }
@@ -109,7 +112,7 @@ impl<'a> Round<'a> {
             for hold_id in temporary_holds {
                 self.ledger.roll_back(hold_id);
             }
-            if is_complete {
+            if do_all_groups_fit {
                 return Some(EarliestFit { moment, assignments });
             }
             rejected_domains.push(chosen_domain?);
@@ -144,7 +147,8 @@ impl<'a> Round<'a> {
         let mut nodes = nodes_by_domain.remove(&domain_of(last_node))?;
         let has_known_start = self.is_known_future(moment);
         if has_known_start {
-            // Prefer nodes that are free just in time, so that other jobs can use the earlier ones.
+            // Prefer nodes that become free exactly at the start, so that other jobs can use the
+            // nodes that are free earlier.
             let early_count = nodes.partition_point(|(free_at, _)| *free_at < moment);
             let just_in_time_nodes = candidates.take_while(|(free_at, _)| *free_at == moment);
             nodes.extend(
@@ -180,8 +184,8 @@ impl<'a> Round<'a> {
         not_before: Moment,
     ) -> impl Iterator<Item = (Moment, NodeId)> {
         let demand = &option.demands[group_index];
-        // For each kind: its nodes, sorted by a lower bound of the moment from which the assignment
-        // fits.
+        // For each node kind: its nodes, sorted by a lower bound of the moment from which the
+        // assignment fits.
         let bounds_of = |kind_index| {
             (kind_index, self.cache.timelines.soonest_nodes(kind_index, demand).peekable())
         };
@@ -189,7 +193,7 @@ impl<'a> Round<'a> {
             self.suitable_kinds(request, option, group_index).map(bounds_of).collect();
         let minimum_free = MinimumFree::for_demand(demand);
         // A node enters the heap with a lower bound, which is cheap. Its exact moment is computed
-        // only when it reaches the top.
+        // only when it reaches the top. The `bool` of an entry is whether its moment is exact.
         let mut heap: BinaryHeap<Reverse<((Moment, NodeId), bool)>> = BinaryHeap::new();
         std::iter::from_fn(move || {
             loop {
@@ -203,8 +207,8 @@ impl<'a> Round<'a> {
                     let (kind_index, bounds) = &mut bounds_by_kind[index];
                     bounds.next();
                     self.spend_budget(1);
-                    // Skip nodes that a forecast has withdrawn because it has not ordered their
-                    // machines.
+                    // A forecast removes the latent nodes that it does not use yet from the
+                    // ledger's node kinds. Skip those nodes.
                     if self.ledger.kinds[*kind_index].schedulable_nodes.contains(&node_id) {
                         let bound =
                             bound.max(self.ledger.moment_of_reaching(node_id, minimum_free));
@@ -269,9 +273,9 @@ impl<'a> Round<'a> {
         })
     }
 
-    /// Chooses a held assignment out of `available`. A hold with a known start prefers the GPUs
-    /// that are busy now, and leaves the free ones to other jobs. Any other hold may start at any
-    /// time, and so prefers the free ones.
+    /// Chooses the resources to hold for an assignment, out of `available`. A hold with a known
+    /// start prefers the GPUs that are busy now, and leaves the free ones to other jobs. Any other
+    /// hold may start at any time, and so prefers the free ones.
     pub(crate) fn choose_held_assignment(
         &self,
         option: &PoolOption<'_>,

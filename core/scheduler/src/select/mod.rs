@@ -1,8 +1,9 @@
-//! Node selection. All queries share one filter: the node's kind must suit the request
-//! (`Round::kind_suits_group`), the request must allow the node, and the assignment must fit the
-//! resources that the ledger has available.
+//! Node selection. All queries share one filter: the node's kind (its pool, zone and GPUs; see
+//! `node_index`) must suit the placement request, the request must allow the node, and the
+//! assignment must fit the resources that the ledger has available.
 //!
-//! - `now`: where a gang can start now. `packing` and `domains` rank the choices.
+//! - `now`: where a gang can start now. `packing` chooses among nodes, and `domains` among
+//!   topology domains.
 //! - `earliest`: where and when the gang will fit first, for a hold
 //! - `victims`: where the gang would fit after preemptions
 //! - `capable`: whether the gang would fit an empty cluster

@@ -1,4 +1,7 @@
 //! Gang placement: the best fit in the best pool, whole or not at all.
+//!
+//! An *option* is a pool, zone and GPU model that a gang could use. A node *kind* is a set of nodes
+//! with the same pool, zone and GPUs.
 
 use super::domains::DomainNodes;
 use super::packing::{self, NodeFit};
@@ -34,7 +37,7 @@ struct DraftGang {
     /// The remaining resources of nodes that groups of the gang share.
     remaining_by_node: BTreeMap<NodeId, FreeResources>,
     quota_usage: QuotaUsage,
-    /// The GPU parts that the gang leaves without CPUs or memory.
+    /// The GPU parts that the gang would **strand**: leave free, but without CPUs or memory.
     stranded_gpu_parts: u64,
 }
 
@@ -45,7 +48,7 @@ struct RequiredDomain<'l> {
     value: &'l str,
 }
 
-/// The parameters of a search for nodes.
+/// The parameters for choosing the nodes of a gang.
 #[derive(Clone, Copy)]
 struct NodeSearch<'s> {
     request: &'s PlacementRequest<'s>,
@@ -102,11 +105,11 @@ impl<'a> Round<'a> {
         options: &mut PoolOptions<'_>,
     ) -> Option<Gang> {
         let mut option_index = 0;
-        let mut best = None::<(usize, DraftGang)>;
+        let mut best_choice = None::<(usize, DraftGang)>;
         while let Some(option) = options.allowed.get(option_index) {
-            // Once a gang fits, further options are tried only if they are other GPU models of the
-            // same pool, and might strand fewer GPUs.
-            if best.as_ref().is_some_and(|(best_index, best_draft)| {
+            // Once a gang fits, further options are tried only if it strands GPUs, and only if they
+            // are other GPU models of the same pool.
+            if best_choice.as_ref().is_some_and(|(best_index, best_draft)| {
                 !packing::strands_less(0, best_draft.stranded_gpu_parts)
                     || !request.accepts_any_model()
                     || options.allowed[*best_index].pool != option.pool
@@ -125,25 +128,25 @@ impl<'a> Round<'a> {
                     options.allowed.remove(option_index);
                     continue;
                 }
-                if best.as_ref().is_none_or(|(_, best_draft)| {
+                if best_choice.as_ref().is_none_or(|(_, best_draft)| {
                     packing::strands_less(draft.stranded_gpu_parts, best_draft.stranded_gpu_parts)
                 }) {
-                    best = Some((option_index, draft));
+                    best_choice = Some((option_index, draft));
                 }
             }
             option_index += 1;
         }
-        best.map(|(option_index, draft)| draft.finish(option_index, &self.cache.topology))
+        best_choice.map(|(option_index, draft)| draft.finish(option_index, &self.cache.topology))
     }
 
-    /// Chooses a gang within one option. Locality must not delay or shrink the gang; if it would,
-    /// the gang gets the best fit instead.
+    /// Chooses a gang within one option. Nodes with cached data are preferred, unless the gang
+    /// would then be smaller or exceed a quota; in that case it gets the best-fitting nodes.
     fn choose_in_option(
         &mut self,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
     ) -> Option<DraftGang> {
-        let best_fit_search = NodeSearch {
+        let best_fit_query = NodeSearch {
             request,
             option,
             required_domain: None,
@@ -151,10 +154,10 @@ impl<'a> Round<'a> {
             prefers_locality: false,
         };
         if request.locality_savings.is_empty() {
-            return self.choose_compact_gang(best_fit_search);
+            return self.choose_compact_gang(best_fit_query);
         }
         let locality_gang =
-            self.choose_compact_gang(NodeSearch { prefers_locality: true, ..best_fit_search });
+            self.choose_compact_gang(NodeSearch { prefers_locality: true, ..best_fit_query });
         let is_within_quota = |draft: &DraftGang| {
             self.quota_used_or_claimed
                 .first_excess(&request.quota_subjects, &draft.quota_usage)
@@ -167,7 +170,7 @@ impl<'a> Round<'a> {
         if node_count_of(&locality_gang) >= nodes_max as usize {
             return locality_gang;
         }
-        let best_fit_gang = self.choose_compact_gang(best_fit_search);
+        let best_fit_gang = self.choose_compact_gang(best_fit_query);
         if locality_gang.is_some() && node_count_of(&locality_gang) >= node_count_of(&best_fit_gang)
         {
             locality_gang
@@ -178,37 +181,38 @@ impl<'a> Round<'a> {
 
     /// Finds any gang, and then tries to replace it with one that is as large and in a smaller
     /// topology domain.
-    fn choose_compact_gang(&mut self, search: NodeSearch<'_>) -> Option<DraftGang> {
-        let request = search.request;
+    fn choose_compact_gang(&mut self, query: NodeSearch<'_>) -> Option<DraftGang> {
+        let request = query.request;
         let view = self.view;
         let selector = &request.shape.selector;
         let mut gang = match &selector.required_topology_level {
-            Some(label) => self.choose_in_one_domain(search, label),
-            None => self.draft_gang(search),
+            Some(label) => self.choose_in_one_domain(query, label),
+            None => self.draft_gang(query),
         }?;
         if gang.node_count() < 2 {
             return Some(gang);
         }
         let levels = &view.sharing.settings.topology_labels;
+        // The cluster's own topology levels are tried below, so only another label is handled here.
         let preferred_label = selector
             .preferred_topology_level
             .as_deref()
             .filter(|label| levels.iter().all(|level| **level != **label));
         let compact_gang =
-            preferred_label.and_then(|label| self.choose_in_one_domain(search, label));
+            preferred_label.and_then(|label| self.choose_in_one_domain(query, label));
         if let Some(compact_gang) =
             compact_gang.filter(|compact_gang| self.may_replace(request, &gang, compact_gang))
         {
             return Some(compact_gang);
         }
         let hardest_group_size = gang.nodes_by_group[request.hardest_group()].len();
-        let mut domains = self.rank_domains(request, search.option, hardest_group_size);
+        let mut domains = self.rank_domains(request, query.option, hardest_group_size);
         let node_ids: Vec<NodeId> = gang.node_ids().collect();
         while let Some((domain, nodes)) = domains.next_domain(self, &node_ids) {
             let required_domain =
                 Some(RequiredDomain { label: &levels[domain.level_index], value: &domain.name });
             let compact_gang =
-                self.draft_gang(NodeSearch { required_domain, only_nodes: Some(&nodes), ..search });
+                self.draft_gang(NodeSearch { required_domain, only_nodes: Some(&nodes), ..query });
             if let Some(compact_gang) =
                 compact_gang.filter(|compact_gang| self.may_replace(request, &gang, compact_gang))
             {
@@ -249,11 +253,11 @@ impl<'a> Round<'a> {
                 .is_none()
     }
 
-    /// Chooses nodes that have the same value of `label`. Prefers the value where an elastic gang
-    /// is largest, then where a repair has the most surviving nodes, then where the fewest nodes
-    /// remain free.
-    fn choose_in_one_domain(&mut self, search: NodeSearch<'_>, label: &str) -> Option<DraftGang> {
-        let NodeSearch { request, option, .. } = search;
+    /// Chooses nodes that have the same value of `label`. Prefers the value that gives an elastic
+    /// gang the most nodes. Ties go to the value with the most preferred nodes, such as a repair's
+    /// survivors, and then to the one with the fewest fitting nodes.
+    fn choose_in_one_domain(&mut self, query: NodeSearch<'_>, label: &str) -> Option<DraftGang> {
+        let NodeSearch { request, option, .. } = query;
         let hardest_group = *request.group_order.first()?;
         let group = &request.shape.groups[hardest_group];
         let mut fitting_counts: BTreeMap<&str, u32> = BTreeMap::new();
@@ -288,7 +292,7 @@ impl<'a> Round<'a> {
         });
         for (value, _) in label_values {
             let required_domain = Some(RequiredDomain { label, value });
-            if let Some(draft) = self.draft_gang(NodeSearch { required_domain, ..search }) {
+            if let Some(draft) = self.draft_gang(NodeSearch { required_domain, ..query }) {
                 return Some(draft);
             }
         }
@@ -297,19 +301,19 @@ impl<'a> Round<'a> {
 
     /// Chooses the nodes of a gang: first the minimum of every group, and then as many more as an
     /// elastic gang can get.
-    fn draft_gang(&mut self, search: NodeSearch<'_>) -> Option<DraftGang> {
-        let NodeSearch { request, .. } = search;
+    fn draft_gang(&mut self, query: NodeSearch<'_>) -> Option<DraftGang> {
+        let NodeSearch { request, .. } = query;
         let groups = &request.shape.groups;
         let mut draft = DraftGang::new(groups.len(), request.quota_task_count);
         for group_index in &request.group_order {
-            self.extend_group(&mut draft, search, *group_index, groups[*group_index].nodes_min);
+            self.extend_group(&mut draft, query, *group_index, groups[*group_index].nodes_min);
             if draft.nodes_by_group[*group_index].len() < groups[*group_index].nodes_min as usize {
                 return None;
             }
         }
         for group_index in &request.group_order {
             if groups[*group_index].nodes_max > groups[*group_index].nodes_min {
-                self.extend_group(&mut draft, search, *group_index, groups[*group_index].nodes_max);
+                self.extend_group(&mut draft, query, *group_index, groups[*group_index].nodes_max);
             }
         }
         (draft.node_count() > 0).then_some(draft)
@@ -319,11 +323,11 @@ impl<'a> Round<'a> {
     fn extend_group(
         &mut self,
         draft: &mut DraftGang,
-        search: NodeSearch<'_>,
+        query: NodeSearch<'_>,
         group_index: usize,
         target_size: u32,
     ) {
-        let NodeSearch { request, option, prefers_locality, .. } = search;
+        let NodeSearch { request, option, prefers_locality, .. } = query;
         let demand = &option.demands[group_index];
         let nodes_min = request.shape.groups[group_index].nodes_min;
         let has_several_groups = request.shape.groups.len() > 1;
@@ -331,7 +335,7 @@ impl<'a> Round<'a> {
         // The group must not get a node twice.
         let mut chosen_nodes: BTreeSet<NodeId> =
             draft.nodes_by_group[group_index].iter().map(|(id, _)| *id).collect();
-        let mut candidates = self.search_order(search, group_index);
+        let mut candidates = self.search_order(query, group_index);
         // The best-fitting node of the previous iteration, if a node with better locality was taken
         // in its place.
         let mut skipped_best_fit = None;
@@ -342,7 +346,7 @@ impl<'a> Round<'a> {
                 if chosen_nodes.contains(&id) {
                     None
                 } else {
-                    self.grant_for_group(id, draft, search, group_index)
+                    self.grant_for_group(id, draft, query, group_index)
                 }
             };
             let examined_nodes = candidates.by_ref().inspect(|_| examined_count += 1);
@@ -370,10 +374,10 @@ impl<'a> Round<'a> {
             let node = &self.view.nodes[node_id];
             let mut usage = draft.quota_usage;
             let sum = usage.amounts.checked_add(&demand.amounts_on(node));
-            usage.amounts = sum.expect("what fits the nodes can be added up");
+            usage.amounts = sum.expect("amounts that fit real nodes do not overflow");
             usage.gpu_parts += grant.total_parts();
-            let is_optional = draft.nodes_by_group[group_index].len() >= nodes_min as usize;
-            if is_optional
+            let is_beyond_minimum = draft.nodes_by_group[group_index].len() >= nodes_min as usize;
+            if is_beyond_minimum
                 && self
                     .quota_used_or_claimed
                     .first_excess(&request.quota_subjects, &usage)
@@ -385,7 +389,7 @@ impl<'a> Round<'a> {
                 let mut remaining = self
                     .availability(request, node_id, node, draft.remaining_by_node.get(&node_id))
                     .to_resources();
-                remaining.try_subtract(demand, node, &grant).expect("the offer was checked");
+                remaining.try_subtract(demand, node, &grant).expect("the assignment fits");
                 draft.remaining_by_node.insert(node_id, remaining);
             }
             draft.quota_usage = usage;
@@ -398,14 +402,14 @@ impl<'a> Round<'a> {
         self.spend_budget(examined_count);
     }
 
-    /// The nodes that a search tries for a group: the request's preferred nodes, and then either
-    /// the search's own list or all candidates by best fit.
+    /// The nodes that are tried for a group: the request's preferred nodes, and then either the
+    /// query's `only_nodes` or all candidates by best fit.
     fn search_order<'r>(
         &'r self,
-        search: NodeSearch<'r>,
+        query: NodeSearch<'r>,
         group_index: usize,
     ) -> impl Iterator<Item = NodeId> {
-        let NodeSearch { request, option, .. } = search;
+        let NodeSearch { request, option, .. } = query;
         let is_candidate = move |id: &NodeId| self.is_candidate(*id, request, option, group_index);
         let preferred_nodes = request
             .preferred_nodes
@@ -413,9 +417,9 @@ impl<'a> Round<'a> {
             .filter(move |(_, index)| usize::from(*index) == group_index);
         let preferred_nodes = preferred_nodes.map(|(id, _)| *id).filter(is_candidate);
         let listed_nodes =
-            search.only_nodes.into_iter().flat_map(DomainNodes::iter).filter(is_candidate);
+            query.only_nodes.into_iter().flat_map(DomainNodes::iter).filter(is_candidate);
         let by_best_fit =
-            search.only_nodes.is_none().then(|| self.candidate_nodes(request, option, group_index));
+            query.only_nodes.is_none().then(|| self.candidate_nodes(request, option, group_index));
         preferred_nodes.chain(listed_nodes).chain(by_best_fit.into_iter().flatten())
     }
 
@@ -425,10 +429,10 @@ impl<'a> Round<'a> {
         &self,
         node_id: NodeId,
         draft: &DraftGang,
-        search: NodeSearch<'_>,
+        query: NodeSearch<'_>,
         group_index: usize,
     ) -> Option<GpuGrant> {
-        let NodeSearch { request, option, required_domain, .. } = search;
+        let NodeSearch { request, option, required_domain, .. } = query;
         let node = &self.view.nodes[node_id];
         let is_outside_domain = required_domain.is_some_and(|required_domain| {
             fit::label_of(node, required_domain.label) != Some(required_domain.value)
@@ -460,21 +464,21 @@ impl<'a> Round<'a> {
         let (reserved_kinds, other_kinds): (Vec<usize>, Vec<usize>) = self
             .suitable_kinds(request, option, group_index)
             .partition(|kind_index| request.is_reserved_for_job(&ledger.kinds[*kind_index]));
-        let nodes_with_gap = reserved_kinds
+        let backfill_nodes = reserved_kinds
             .iter()
             .chain(&other_kinds)
             .flat_map(|kind_index| ledger.nodes_with_gap(*kind_index, release_at_ms));
-        let mut nodes_with_gap: BinaryHeap<_> = nodes_with_gap
+        let mut backfill_nodes: BinaryHeap<_> = backfill_nodes
             .filter(|free_key| minimum_free.is_met_by(free_key))
             .map(Reverse)
             .collect();
-        let nodes_with_gap =
-            std::iter::from_fn(move || nodes_with_gap.pop().map(|Reverse(free_key)| free_key.node));
+        let backfill_nodes =
+            std::iter::from_fn(move || backfill_nodes.pop().map(|Reverse(free_key)| free_key.node));
         let open_nodes_of = |kind_indexes| {
             Candidates::new(&ledger.kinds, kind_indexes, minimum_free)
                 .filter(move |node_id| !ledger.has_gap(*node_id, release_at_ms))
         };
-        open_nodes_of(reserved_kinds).chain(nodes_with_gap).chain(open_nodes_of(other_kinds))
+        open_nodes_of(reserved_kinds).chain(backfill_nodes).chain(open_nodes_of(other_kinds))
     }
 
     /// Whether a node is open, and of a kind that suits a group.

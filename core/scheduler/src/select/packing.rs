@@ -1,9 +1,9 @@
 //! Packing against GPU fragmentation.
 //!
-//! A free GPU is **stranded** if its node lacks that GPU's proportion of CPUs or memory. Of the
-//! nodes that fit best, a task takes the one where it strands the fewest GPUs. This simplifies the
-//! idea of fragmentation gradient descent (Weng et al., USENIX ATC 2023), and needs no workload
-//! statistics.
+//! A free GPU is **stranded** if its node lacks a proportional amount of free CPUs or memory for
+//! it. Of the nodes that fit best, a task takes the one where it strands the fewest GPUs. This
+//! simplifies the idea of fragmentation gradient descent (Weng et al., USENIX ATC 2023), and needs
+//! no workload statistics. A GPU **part** is a ten-thousandth of a GPU.
 
 use crate::limits::PACKING_CANDIDATES_MAX;
 use crate::placement_request::PlacementRequest;
@@ -22,7 +22,7 @@ pub(super) struct NodeFit {
     pub(super) stranded_gpu_parts: u64,
 }
 
-/// A smaller difference in stranded GPU parts counts as a rounding error: 1% of a GPU.
+/// The difference in stranded GPU parts that is ignored as a rounding error: 1% of a GPU.
 const TOLERANCE_GPU_PARTS: u64 = GPU_PARTS as u64 / 100;
 
 /// Whether `stranded_parts` is less than `other_parts` by more than a rounding error.
@@ -54,16 +54,16 @@ impl Round<'_> {
             ..fit
         };
         let mut node_fits = node_fits.take(PACKING_CANDIDATES_MAX).map(with_stranded_parts);
-        let mut best = node_fits.next()?;
+        let mut best_fit = node_fits.next()?;
         // Stop early once the best candidate so far strands nothing.
-        while strands_less(0, best.stranded_gpu_parts)
+        while strands_less(0, best_fit.stranded_gpu_parts)
             && let Some(next_fit) = node_fits.next()
         {
-            if strands_less(next_fit.stranded_gpu_parts, best.stranded_gpu_parts) {
-                best = next_fit;
+            if strands_less(next_fit.stranded_gpu_parts, best_fit.stranded_gpu_parts) {
+                best_fit = next_fit;
             }
         }
-        Some(best)
+        Some(best_fit)
     }
 
     /// How many more GPU parts would be stranded on a node after placing `demand` there; `None` if

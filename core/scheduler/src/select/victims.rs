@@ -1,9 +1,11 @@
 //! Victim selection: the attempts to preempt so that a task fits. The victims should lose little
 //! work, and every one of them must be necessary.
 //!
-//! The exact problem is weighted set cover. This search computes the lost work for a sample of
-//! nodes, and takes the cheapest nodes. It then drops each victim that the task can do without,
-//! most expensive first.
+//! The exact problem is weighted set cover. This heuristic computes the **loss**, the work that a
+//! preemption would discard, for a sample of nodes, and takes the cheapest nodes. It then drops
+//! each victim that the task can do without, most expensive first.
+//!
+//! An *option* is a pool, zone and GPU model that a gang could use.
 
 use crate::VictimChoice;
 use crate::gpus::NodeAvailability;
@@ -25,7 +27,7 @@ pub(crate) struct VictimSet {
     /// Empty if the attempts that are already stopping free enough resources.
     pub(crate) victims: Vec<AllocationId>,
     pub(crate) assignments: Vec<HeldAssignment>,
-    /// The total cost of preempting the victims; see `VictimSearch::loss`.
+    /// The total loss of the victims; see `VictimSelector::loss`.
     pub(crate) loss: u128,
 }
 
@@ -46,10 +48,12 @@ struct WorkspaceVictims {
 }
 
 impl WorkspaceVictims {
-    /// The total usage of the victims and `next_victim`, less the usage of the smallest of them. If
-    /// `next_victim` has GPUs, victims without GPUs do not count as the smallest. The workspace
-    /// must still exceed its guarantee after losing this much; otherwise its smallest victim could
-    /// reclaim the guarantee by preempting in turn.
+    /// The usage that the workspace would lose with its current victims and `next_victim`, not
+    /// counting the smallest of them. If `next_victim` has GPUs, only victims with GPUs can be that
+    /// smallest one.
+    ///
+    /// The workspace must still exceed its guaranteed resources after losing this much. Otherwise
+    /// the smallest victim would fit the guarantee again, and could preempt in turn.
     fn usage_without_smallest(&self, next_victim: &QuotaUsage) -> QuotaUsage {
         let key = |gpu_parts, cpu_milli| (gpu_parts, cpu_milli, AllocationId(0));
         let mut smaller_victims = self.usage_by_size.range(
@@ -62,7 +66,7 @@ impl WorkspaceVictims {
     }
 }
 
-/// A search for victims in one topology domain.
+/// Selects victims in one topology domain.
 struct VictimSearch<'t> {
     round: &'t Round<'t>,
     request: &'t PlacementRequest<'t>,
@@ -79,14 +83,14 @@ struct VictimSearch<'t> {
 }
 
 impl Round<'_> {
-    /// The cheapest set of victims that the search finds within an option.
+    /// The cheapest set of victims that the heuristic finds within an option.
     pub(crate) fn cheapest_victim_set(
         &self,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
         rights: PreemptionRights,
     ) -> Option<VictimSet> {
-        let search_in = |domain| VictimSearch {
+        let selector_for = |domain| VictimSearch {
             round: self,
             request,
             option,
@@ -96,9 +100,9 @@ impl Round<'_> {
             domain,
             fitting_nodes: vec![BTreeSet::new(); option.demands.len()],
         };
-        let costs_by_domain = search_in(None).sample_node_costs().into_iter();
+        let costs_by_domain = selector_for(None).sample_node_costs().into_iter();
         let victim_sets = costs_by_domain
-            .filter_map(|(domain, node_costs)| search_in(domain).choose_victims(node_costs));
+            .filter_map(|(domain, node_costs)| selector_for(domain).choose_victims(node_costs));
         victim_sets.min_by_key(|victim_set| victim_set.loss)
     }
 }
@@ -116,7 +120,7 @@ impl<'t> VictimSearch<'t> {
         let view = round.view;
         let mut costs_by_domain = BTreeMap::<_, Vec<NodeCost>>::new();
         for group_index in 0..option.demands.len() {
-            let nodes_needed = self.nodes_needed(group_index);
+            let needed_node_count = self.nodes_needed(group_index);
             let possible_victims =
                 round.preemptions.victims.iter().copied().chain(round.preemptible_attempts(rights));
             let nodes = round.candidate_nodes(request, option, group_index);
@@ -130,7 +134,8 @@ impl<'t> VictimSearch<'t> {
                 possible_victims.flat_map(|allocation_id| view.allocations[allocation_id].nodes()),
             ) {
                 let examined_count = &round.preemptions.examined_node_count;
-                if has_enough_in_domain && sample_size >= nodes_needed + VICTIM_SAMPLE_EXTRA_NODES
+                if has_enough_in_domain
+                    && sample_size >= needed_node_count + VICTIM_SAMPLE_EXTRA_NODES
                     || examined_count.get() >= VICTIM_NODES_MAX
                 {
                     break;
@@ -152,7 +157,7 @@ impl<'t> VictimSearch<'t> {
                 sample_size += 1;
                 let domain_count = counts_by_domain.entry(domain).or_insert(0);
                 *domain_count += 1;
-                has_enough_in_domain |= *domain_count >= nodes_needed;
+                has_enough_in_domain |= *domain_count >= needed_node_count;
             }
         }
         costs_by_domain
@@ -206,17 +211,18 @@ impl<'t> VictimSearch<'t> {
     }
 
     /// The additional victims that would let an assignment fit on a node, and the part of their
-    /// loss that is attributed to this node. Leaves the current victims unchanged.
+    /// loss that is attributed to this node. The current victims are changed temporarily, and
+    /// restored.
     fn cheapest_victims_on(
         &mut self,
         node_id: NodeId,
         group_index: usize,
     ) -> Option<(u128, Vec<AllocationId>)> {
         let view = self.round.view;
-        let nodes_needed = self.nodes_needed(group_index);
+        let needed_node_count = self.nodes_needed(group_index);
         let loss_on_node = |allocation_id: AllocationId| {
             self.loss(allocation_id)
-                / view.allocations[allocation_id].assignments.len().min(nodes_needed) as u128
+                / view.allocations[allocation_id].assignments.len().min(needed_node_count) as u128
         };
         let preemptible = self
             .attempts_on(node_id)
@@ -231,17 +237,17 @@ impl<'t> VictimSearch<'t> {
         by_checkpoint.sort_by_key(|(_, allocation_id)| {
             Reverse(view.allocations[*allocation_id].unsaved_since_ms())
         });
-        let second_order = (by_checkpoint != by_loss).then_some(by_checkpoint);
+        let alternative_sequence = (by_checkpoint != by_loss).then_some(by_checkpoint);
         [by_loss]
             .into_iter()
-            .chain(second_order)
-            .filter_map(|order| self.try_victims_on(node_id, group_index, order))
+            .chain(alternative_sequence)
+            .filter_map(|candidates| self.try_victims_on(node_id, group_index, candidates))
             .min()
     }
 
     /// Makes victims of `candidates`, in order, until the assignment fits, and then drops the
-    /// unnecessary ones. Returns the loss and the ids of those that remain, and leaves the current
-    /// victims unchanged.
+    /// unnecessary ones. Each candidate comes with its loss. Returns the total loss and the ids of
+    /// the necessary victims, and restores the current victims.
     fn try_victims_on(
         &mut self,
         node_id: NodeId,
@@ -281,7 +287,8 @@ impl<'t> VictimSearch<'t> {
         node.allocations.iter().map(|(id, ())| id).chain(node.spare_of()).copied().collect()
     }
 
-    /// The cost of preempting an attempt: by default, its unsaved time weighted by its resources.
+    /// The cost of preempting an attempt: by default, the time since its last checkpoint, weighted
+    /// by its resources.
     fn loss(&self, allocation_id: AllocationId) -> u128 {
         let allocation = &self.round.view.allocations[allocation_id];
         let now_ms = self.round.now_ms;

@@ -1,4 +1,4 @@
-//! Rounds that exhaust their work budget.
+//! Rounds that exhaust their work budget: the number of jobs and nodes that they may examine.
 
 use crate::scenario::Script;
 use yard_common::id::JobId;

@@ -11,7 +11,7 @@ use yard_scheduler::{
     Cache, Constraint, IncapableNodes, SchedulerInputs, WorkBudget, explain, lint, plan,
 };
 
-/// A job that needs launch specs.
+/// A job that requires the `LAUNCH` capability.
 fn job_needing_launch() -> CompiledJob {
     let mut compiled = single_task_job();
     compiled.shape.selector.required_capabilities = Some(vec![LAUNCH.into()]);
@@ -33,8 +33,8 @@ fn report_launch(cluster: &mut TestCluster, node: NodeId, unavailable_reason: Op
     );
 }
 
-/// The incapable nodes in a job's explanation, grouped by reason, as `(reason, nodes,
-/// is_everywhere)`.
+/// The nodes that a job's explanation lists as lacking a capability, grouped by reason. The `bool`
+/// is whether the group has all nodes of the cluster.
 fn incapable_nodes(
     cluster: &TestCluster,
     job: JobId,
@@ -52,7 +52,7 @@ fn incapable_nodes(
         .collect()
 }
 
-/// Commits the next plan, and returns the jobs that start with their nodes.
+/// Commits the next plan, and returns each job that starts, with its first node.
 fn schedule(cluster: &mut TestCluster) -> Vec<(JobId, NodeId)> {
     let mut cache = Cache::default();
     let inputs = SchedulerInputs::default();
@@ -69,33 +69,37 @@ fn schedule(cluster: &mut TestCluster) -> Vec<(JobId, NodeId)> {
 #[test]
 fn job_runs_on_a_capable_node_and_incapable_nodes_are_explained() {
     let mut cluster = TestCluster::new();
-    let [old_agent, no_kernel, upgraded] =
+    let [old_agent_node, node_without_kernel, upgraded_node] =
         ["old", "bare", "new"].map(|name| cluster.join_node(name, 1, &[]));
-    report_launch(&mut cluster, no_kernel, Some("install a kernel"));
+    report_launch(&mut cluster, node_without_kernel, Some("install a kernel"));
     let job = cluster.submit(job_needing_launch());
     assert_eq!(schedule(&mut cluster), []);
     let explanation =
         explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, 0).unwrap();
     assert_eq!(explanation.reason(), Some(PendingReason::Unsatisfiable));
-    let unknown_to_agent =
-        (MissingCapabilityReason::UnknownToAgent("0.1.0".into()), vec![old_agent, upgraded], false);
+    let unknown_to_agent = (
+        MissingCapabilityReason::UnknownToAgent("0.1.0".into()),
+        vec![old_agent_node, upgraded_node],
+        false,
+    );
     let missing_prerequisite = (
         MissingCapabilityReason::MissingPrerequisite("install a kernel".into()),
-        vec![no_kernel],
+        vec![node_without_kernel],
         false,
     );
     assert_eq!(incapable_nodes(&cluster, job), [unknown_to_agent, missing_prerequisite]);
 
-    report_launch(&mut cluster, upgraded, None);
+    report_launch(&mut cluster, upgraded_node, None);
     let plain_jobs = [cluster.submit(single_task_job()), cluster.submit(single_task_job())];
-    let mut started = schedule(&mut cluster);
-    started.sort_unstable();
-    assert_eq!(started[0], (job, upgraded));
-    assert_eq!(started[1..].iter().map(|(job, _)| *job).collect::<Vec<_>>(), plain_jobs);
+    let mut started_jobs = schedule(&mut cluster);
+    started_jobs.sort_unstable();
+    assert_eq!(started_jobs[0], (job, upgraded_node));
+    assert_eq!(started_jobs[1..].iter().map(|(job, _)| *job).collect::<Vec<_>>(), plain_jobs);
 
     // Apply rejects a placement on an incapable node, even if a leader proposes it.
     let second_job = cluster.submit(job_needing_launch());
-    let assignment = AssignmentChoice { node: old_agent, group_index: 0, gpus: whole_gpus([]) };
+    let assignment =
+        AssignmentChoice { node: old_agent_node, group_index: 0, gpus: whole_gpus([]) };
     let placement = Placement {
         job: second_job,
         tasks: vec![TaskRange::one(0)],
@@ -109,7 +113,7 @@ fn job_runs_on_a_capable_node_and_incapable_nodes_are_explained() {
 fn nodes_that_lack_a_capability_for_the_same_reason_are_grouped() {
     let mut cluster = TestCluster::new();
     let nodes = ["n1", "n2", "n3"].map(|name| cluster.join_node(name, 1, &[]));
-    // The job is held, so it waits even once a node could run it.
+    // The job is on hold, so it stays pending even once a node could run it.
     let job = cluster.submit(CompiledJob { starts_held: true, ..job_needing_launch() });
     assert_eq!(
         incapable_nodes(&cluster, job),
@@ -194,15 +198,15 @@ fn capabilities_are_rejected_below_their_feature_level() {
     let node = cluster.join_node("n1", 1, &[]);
     let request_id = cluster.next_request_id();
     let submission = Box::new(cluster.submission(job_needing_launch()));
-    let applied = cluster.apply(
+    let apply_result = cluster.apply(
         cluster.admin_actor(),
         Some(request_id),
         Command::Job(JobCommand::Submit(submission)),
     );
     assert!(
-        matches!(applied.reply, Err(Rejection::FeatureLevelTooLow { .. })),
+        matches!(apply_result.reply, Err(Rejection::FeatureLevelTooLow { .. })),
         "{:?}",
-        applied.reply
+        apply_result.reply
     );
     let mut inventory = (*cluster.state.nodes[node].inventory).clone();
     inventory.capabilities = Some([].into());
@@ -222,13 +226,13 @@ fn data_capabilities_are_rejected_below_their_feature_level() {
         compiled.shape.selector.required_capabilities = Some(vec![name.into()]);
         let request_id = cluster.next_request_id();
         let submission = Box::new(cluster.submission(compiled));
-        let applied = cluster.apply(
+        let apply_result = cluster.apply(
             cluster.admin_actor(),
             Some(request_id),
             Command::Job(JobCommand::Submit(submission)),
         );
-        let is_refused = matches!(applied.reply, Err(Rejection::FeatureLevelTooLow { .. }));
-        assert!(is_refused, "{name}: {:?}", applied.reply);
+        let is_refused = matches!(apply_result.reply, Err(Rejection::FeatureLevelTooLow { .. }));
+        assert!(is_refused, "{name}: {:?}", apply_result.reply);
     }
 }
 
@@ -241,18 +245,18 @@ fn python_options_and_conda_are_rejected_below_their_feature_level() {
         let yaml = format!("command: a\ncode: .\npython: {python}");
         let spec = yard_common::spec::JobSpec::from_yaml(&yaml).unwrap();
         let mut compiled = job_needing_launch();
-        let from_spec =
+        let compiled_from_spec =
             yard_core::compile::compile(&spec, &yard_core::compile::CompileContext::EMPTY);
         compiled.shape.selector.required_capabilities =
-            from_spec.shape.selector.required_capabilities;
+            compiled_from_spec.shape.selector.required_capabilities;
         let request_id = cluster.next_request_id();
         let submission = Box::new(cluster.submission(compiled));
-        let applied = cluster.apply(
+        let apply_result = cluster.apply(
             cluster.admin_actor(),
             Some(request_id),
             Command::Job(JobCommand::Submit(submission)),
         );
-        let is_refused = matches!(applied.reply, Err(Rejection::FeatureLevelTooLow { .. }));
-        assert_eq!(is_refused, needs_newer_level, "{python}: {:?}", applied.reply);
+        let is_refused = matches!(apply_result.reply, Err(Rejection::FeatureLevelTooLow { .. }));
+        assert_eq!(is_refused, needs_newer_level, "{python}: {:?}", apply_result.reply);
     }
 }

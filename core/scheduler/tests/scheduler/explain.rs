@@ -9,19 +9,19 @@ use yard_core::command::{Command, JobCommand, NodeCommand};
 use yard_core::job::{CompiledJob, Dependencies};
 use yard_scheduler::{Constraint, Explanation, SchedulerInputs, SuggestedChange, explain};
 
-/// Explains the first task of an array that has a per-index dependency on another array. `change`
-/// modifies the job before it is submitted, and `setup` acts on it afterwards.
+/// Explains the first task of an array in which each task depends on the task with the same index
+/// in another array. `before_submit` modifies the job, and `after_submit` acts on the cluster.
 fn explain_dependent_task(
-    change: impl FnOnce(&mut CompiledJob),
-    setup: impl FnOnce(&mut TestCluster, JobId),
+    before_submit: impl FnOnce(&mut CompiledJob),
+    after_submit: impl FnOnce(&mut TestCluster, JobId),
 ) -> Explanation {
     let mut cluster = TestCluster::new();
     let dependency = cluster.submit(array_of(2));
     let dependencies = Dependencies { per_index: vec![dependency], ..Dependencies::default() };
     let mut compiled = CompiledJob { dependencies, ..array_of(2) };
-    change(&mut compiled);
+    before_submit(&mut compiled);
     let job = cluster.submit(compiled);
-    setup(&mut cluster, job);
+    after_submit(&mut cluster, job);
     let explanation = explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, 0);
     let explanation = explanation.expect("the task exists");
     assert!(
@@ -38,6 +38,7 @@ fn a_per_index_dependency_is_the_pending_reason() {
 
 #[test]
 fn a_dependency_is_listed_before_a_start_time() {
+    // The test cluster's wall clock starts at 1_800_000_000_000 ms.
     let in_an_hour_wall_ms = 1_800_000_000_000 + 3_600_000;
     let explanation = explain_dependent_task(
         |compiled| compiled.not_before_wall_ms = Some(in_an_hour_wall_ms),
@@ -49,10 +50,10 @@ fn a_dependency_is_listed_before_a_start_time() {
 
 #[test]
 fn a_release_is_not_suggested_while_a_dependency_is_pending() {
-    let hold = |cluster: &mut TestCluster, job| {
+    let put_on_hold = |cluster: &mut TestCluster, job| {
         cluster.apply_job_command(JobCommand::Hold { job, reason: "lunch".into() });
     };
-    let explanation = explain_dependent_task(|_| (), hold);
+    let explanation = explain_dependent_task(|_| (), put_on_hold);
     assert_eq!(explanation.reason(), Some(PendingReason::Held));
     assert!(!explanation.suggestions.contains(&SuggestedChange::Release), "{explanation:?}");
 }
@@ -91,8 +92,8 @@ fn the_explanation_names_a_cordoned_node() {
     let job = cluster.submit(gang_of(2, 1));
     let explanation =
         explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, 0).unwrap();
-    let cordoned = Constraint::Cordoned(vec![faulty_node]);
-    assert!(explanation.constraints.contains(&cordoned), "{explanation:?}");
+    let cordon_constraint = Constraint::Cordoned(vec![faulty_node]);
+    assert!(explanation.constraints.contains(&cordon_constraint), "{explanation:?}");
     cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::Undrain(faulty_node)));
     let explanation =
         explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, 0).unwrap();

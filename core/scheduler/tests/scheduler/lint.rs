@@ -14,8 +14,8 @@ use yard_scheduler::{
     lint, plan,
 };
 
-/// Three nodes on which all four pending jobs fit: a gang, a job with GPUs, another gang, and a
-/// small job.
+/// Three nodes on which all four pending jobs fit. Job ids and placement indexes are 0 for a gang
+/// of two nodes, 1 for a job with two GPUs, 2 for a gang of three nodes, and 3 for a small job.
 fn cluster_with_four_jobs() -> TestCluster {
     let mut cluster = TestCluster::new();
     for name in ["a", "b", "c"] {
@@ -124,9 +124,9 @@ fn overtaking_a_hold_is_detected() {
         ends_at_ms: u64::MAX,
         placements_before: 3,
     }];
-    let overtakes = ViolationKind::OvertakesHold(node, JobId(2));
-    assert!(violations(&result).iter().any(|violation| violation.kind == overtakes));
-    // The last job's hold constrains no placement.
+    let expected_violation = ViolationKind::OvertakesHold(node, JobId(2));
+    assert!(violations(&result).iter().any(|violation| violation.kind == expected_violation));
+    // A hold applies only to later jobs, so a hold of the last job causes no violation.
     result.withheld.holds[0].job = JobId(3);
     assert!(violations(&result).is_empty());
 }
@@ -159,12 +159,13 @@ fn exceeded_throttle_and_invalid_chains_are_detected() {
     );
     let clear_tasks = |plan: &mut Plan| plan.placements[0].tasks.clear();
     assert!(violations_after(&cluster, clear_tasks).contains(&ViolationKind::InvalidChain));
-    let inputs = SchedulerInputs { chain_len_max: 1, ..SchedulerInputs::default() };
+    let inputs_without_chains = SchedulerInputs { chain_len_max: 1, ..SchedulerInputs::default() };
     // One task has finished instantly, so the scheduler builds long chains.
     let first_allocation = cluster.place(JobId(0), TaskRange::one(0), &[NodeId(0)]);
     cluster.run_to_end(NodeId(0), first_allocation, ExitCause::Exited(0));
-    let with_long_chains = run_round(&cluster);
-    let violations = lint(&cluster.state, cluster.now_ms, &inputs, &with_long_chains);
+    let result_with_long_chains = run_round(&cluster);
+    let violations =
+        lint(&cluster.state, cluster.now_ms, &inputs_without_chains, &result_with_long_chains);
     assert_eq!(
         violations.first().map(|violation| &violation.kind),
         Some(&ViolationKind::InvalidChain)
@@ -184,6 +185,7 @@ fn chain_of_long_tasks_is_detected() {
     );
     let first_allocation = cluster.place(JobId(0), TaskRange::one(0), &[NodeId(0)]);
     cluster.report_started(NodeId(0), first_allocation, 1);
+    // The task takes two seconds, which is too long for chaining.
     cluster.advance_time(2_000);
     cluster.report_exited(NodeId(0), first_allocation, ExitCause::Exited(0));
     let chain_two_tasks =
@@ -244,7 +246,7 @@ fn taking_the_quota_of_a_waiting_job_is_detected() {
     let quota = QuotaLimits { gpu_parts: Some(20_000), ..QuotaLimits::default() };
     let set_quota = ConfigCommand::SetQuota(QuotaScope::Queue(cluster.queue), Some(quota));
     cluster.apply_ok(cluster.admin_actor(), Command::Config(set_quota));
-    // This job needs the busy node, and the whole quota.
+    // This job needs the busy node, and the whole quota of two GPUs.
     cluster.submit(job_with_gpus(2));
     let small_job = cluster.submit(job_with_gpus(1));
     assert_eq!(violations_after(&cluster, |_| {}), []);

@@ -18,6 +18,7 @@ struct Rng {
 }
 
 impl Rng {
+    /// A random number in `0..end`.
     fn below(&mut self, end: u64) -> u64 {
         self.state = self
             .state
@@ -83,12 +84,13 @@ struct Simulation {
     caches: BTreeMap<NodeId, Vec<(String, u64)>>,
     /// The running allocations, each with the minute in which it finishes.
     finish_minutes: BTreeSet<(u64, AllocationId)>,
+    /// The lowest allocation id that `start_jobs` has not handled yet.
     first_unseen_allocation: AllocationId,
     totals: DayTotals,
 }
 
 impl Simulation {
-    fn new(reports_caches: bool) -> Simulation {
+    fn new(should_report_caches: bool) -> Simulation {
         let mut script = Script::new();
         script.cluster.should_audit = false;
         for index in 0..NODE_COUNT {
@@ -96,7 +98,7 @@ impl Simulation {
         }
         Simulation {
             script,
-            reports_caches,
+            reports_caches: should_report_caches,
             caches: BTreeMap::new(),
             finish_minutes: BTreeSet::new(),
             first_unseen_allocation: AllocationId(0),
@@ -149,6 +151,7 @@ impl Simulation {
             let datasets: String =
                 cache.iter().map(|(name, gib)| format!(" {name}={gib}GiB")).collect();
             let name = self.script.cluster.state.nodes[node].name.to_string();
+            // The script command `keep` reports the contents of a node's cache.
             self.script.run(&format!("keep {name}{datasets}"));
         }
         let copied_gib = if cached_index.is_some() { 0 } else { gib };
@@ -158,8 +161,8 @@ impl Simulation {
 }
 
 /// Simulates a day with datasets of 20 to 240 GiB, some popular, and occasional whole-node jobs.
-fn simulate_day(reports_caches: bool, seed: u64) -> DayTotals {
-    let mut simulation = Simulation::new(reports_caches);
+fn simulate_day(should_report_caches: bool, seed: u64) -> DayTotals {
+    let mut simulation = Simulation::new(should_report_caches);
     let mut rng = Rng { state: seed };
     let mut next_submit_minute = 0;
     for minute in 0..DAY_MINUTES {
@@ -173,14 +176,15 @@ fn simulate_day(reports_caches: bool, seed: u64) -> DayTotals {
             next_submit_minute += rng.below(11);
             let duration_minutes = 20 + rng.below(100);
             let is_whole_node = rng.below(8) == 0;
-            let dataset = rng.below(12).min(rng.below(12));
-            let gib = 20 * (1 + dataset);
-            let gpus = 1 + rng.below(3);
+            // The minimum of two draws makes datasets with low numbers more popular.
+            let dataset_index = rng.below(12).min(rng.below(12));
+            let gib = 20 * (1 + dataset_index);
+            let gpu_count = 1 + rng.below(3);
             let command = if is_whole_node {
                 format!("submit none-0-{minute}-{} gpus=8 cpus=32", 2 * duration_minutes)
             } else {
-                let name = format!("set{dataset}-{gib}-{minute}-{duration_minutes}");
-                format!("submit {name} gpus={gpus} cpus=4 reads=set{dataset}")
+                let name = format!("set{dataset_index}-{gib}-{minute}-{duration_minutes}");
+                format!("submit {name} gpus={gpu_count} cpus=4 reads=set{dataset_index}")
             };
             simulation.script.run(&command);
         }
@@ -193,8 +197,8 @@ fn simulate_day(reports_caches: bool, seed: u64) -> DayTotals {
 /// Asserts that locality saves a fifth of the copying over `day_count` days, and adds at most a
 /// minute to the mean wait of whole-node jobs.
 fn assert_locality_pays_off(day_count: u64) {
-    let simulate = |reports_caches| {
-        (0..day_count).map(|seed| simulate_day(reports_caches, seed)).collect::<Vec<_>>()
+    let simulate = |should_report_caches| {
+        (0..day_count).map(|seed| simulate_day(should_report_caches, seed)).collect::<Vec<_>>()
     };
     let with_locality = simulate(true);
     let without_locality = simulate(false);
@@ -214,15 +218,15 @@ fn assert_locality_pays_off(day_count: u64) {
     );
 }
 
-/// One different placement changes the rest of a day, so a single day saves between nothing and
-/// 42%. If this test fails after a change of the scheduler, the test over 20 days shows whether the
-/// saving really fell.
+/// One different placement changes the rest of a day, so the saving of a single day varies from 0%
+/// to 42%. If this test fails after a change of the scheduler, the test over 20 days shows whether
+/// the saving really fell.
 #[test]
 fn locality_saves_copying_without_delaying_whole_node_jobs() {
     assert_locality_pays_off(3);
 }
 
-/// Over these days, locality saves 24% of the copying.
+/// Over these 20 days, locality saves 24% of the copying. Each day is simulated twice.
 #[test]
 #[ignore = "slow: simulates 40 days"]
 fn locality_saves_copying_over_20_days() {

@@ -17,7 +17,7 @@ use yard_core::limits::{
 use yard_scheduler::{Cache, SchedulerInputs, WorkBudget, explain, lint, plan};
 
 const NO_DIRECTORY: ExitCause = ExitCause::PrepareFailed(PrepareStep::Workdir);
-/// The error number is `ENOENT`.
+/// The error number 2 is `ENOENT`.
 const NO_PROGRAM: ExitCause = ExitCause::StartFailed(2);
 
 fn job_in_directory(path: &str) -> CompiledJob {
@@ -87,45 +87,49 @@ fn explained_missing_paths(cluster: &TestCluster, job: JobId) -> String {
 #[test]
 fn a_path_missing_on_one_node_moves_the_job_without_using_a_retry() {
     let mut cluster = TestCluster::new();
-    let [unmounted, busy, other] = ["n1", "n2", "n3"].map(|name| cluster.join_node(name, 1, &[]));
-    for node in [busy, other] {
+    let [node_without_share, busy_node, other_busy_node] =
+        ["n1", "n2", "n3"].map(|name| cluster.join_node(name, 1, &[]));
+    for node in [busy_node, other_busy_node] {
         let job = cluster.submit(single_task_job());
         cluster.place(job, TaskRange::one(0), &[node]);
     }
     let job = cluster.submit(job_in_directory("/share/ann/run"));
     let [(allocation, node)] = schedule(&mut cluster)[..] else { panic!("one attempt starts") };
-    assert_eq!(node, unmounted);
-    cluster.run_to_end(unmounted, allocation, NO_DIRECTORY);
+    assert_eq!(node, node_without_share);
+    cluster.run_to_end(node_without_share, allocation, NO_DIRECTORY);
     assert_eq!(
         task_state(&cluster, job),
         "Backoff",
         "other nodes check the path, even if they are full"
     );
-    report_path_checks(&mut cluster, unmounted, &["/share"]);
+    report_path_checks(&mut cluster, node_without_share, &["/share"]);
     assert_eq!(task_state(&cluster, job), "Backoff");
-    report_path_checks(&mut cluster, busy, &[]);
+    report_path_checks(&mut cluster, busy_node, &[]);
     assert_eq!(task_state(&cluster, job), "Queued", "another node has the path");
     let status = cluster.state.jobs[job].tasks.get(0).copied().unwrap();
     assert_eq!((status.retry_counts.user, status.retry_counts.infra), (0, 0));
 
-    // No job of any user runs on that node if it needs the file share; other jobs do.
+    // A job of any user avoids the node without the file share if it needs that share. Other jobs
+    // still run there.
     let second_job = cluster.submit(job_in_directory("/share/bob"));
     assert_eq!(schedule(&mut cluster), []);
     let explanation = explained_missing_paths(&cluster, second_job);
     assert!(explanation.contains("n1: /share is not there"), "{explanation}");
     let local_job = cluster.submit(job_in_directory("/tmp"));
     let [(allocation, node)] = schedule(&mut cluster)[..] else { panic!("one attempt starts") };
-    assert_eq!(node, unmounted);
-    cluster.run_to_end(unmounted, allocation, ExitCause::Exited(0));
+    assert_eq!(node, node_without_share);
+    cluster.run_to_end(node_without_share, allocation, ExitCause::Exited(0));
     assert_eq!(task_state(&cluster, local_job), "Succeeded");
-    assert_eq!(cluster.state.common_paths_missing_on(unmounted).count(), 1);
-    assert!(!cluster.state.nodes[unmounted].is_cordoned);
+    assert_eq!(cluster.state.common_paths_missing_on(node_without_share).count(), 1);
+    assert!(!cluster.state.nodes[node_without_share].is_cordoned);
 
     // The file share is mounted again.
-    report_path_checks(&mut cluster, unmounted, &[]);
+    report_path_checks(&mut cluster, node_without_share, &[]);
     let [(allocation, node)] = schedule(&mut cluster)[..] else { panic!("one attempt starts") };
-    assert_eq!((node, cluster.state.allocations[allocation].job), (unmounted, job));
-    assert!(cluster.state.missing_paths.is_empty() && cluster.state.path_checks(busy).is_empty());
+    assert_eq!((node, cluster.state.allocations[allocation].job), (node_without_share, job));
+    assert!(
+        cluster.state.missing_paths.is_empty() && cluster.state.path_checks(busy_node).is_empty()
+    );
 }
 
 #[test]
@@ -150,29 +154,31 @@ fn a_path_missing_everywhere_fails_the_job_after_few_checks() {
     cluster.run_to_end(node, allocation, NO_DIRECTORY);
     assert_eq!(task_state(&cluster, second_job), "Failed");
     assert!(nodes.iter().all(|id| cluster.state.common_paths_missing_on(*id).next().is_none()));
-    // The record expires.
+    // The record of the missing path expires.
     cluster.advance_time(MISSING_PATH_RETENTION_MS);
     assert!(cluster.state.missing_paths.is_empty());
 }
 
-/// Of several inputs, other nodes check only the missing one.
+/// If one of several inputs is missing, other nodes check only that one.
 #[test]
 fn a_job_moves_to_a_node_that_has_its_inputs() {
     let mut cluster = TestCluster::new();
-    let [without_input, with_input] = ["n1", "n2"].map(|name| cluster.join_node(name, 1, &[]));
+    let [node_without_input, node_with_input] =
+        ["n1", "n2"].map(|name| cluster.join_node(name, 1, &[]));
     let inputs = Some(["/tmp/a", "", "/sets/b"].map(Into::into).into());
     let required_paths = Some(RequiredPaths { workdir: None, program: None, inputs });
     let job = cluster.submit(CompiledJob { required_paths, ..single_task_job() });
     let [(allocation, node)] = schedule(&mut cluster)[..] else { panic!("one attempt starts") };
-    assert_eq!(node, without_input);
-    cluster.run_to_end(without_input, allocation, ExitCause::InputMissing(2));
+    assert_eq!(node, node_without_input);
+    // The input at index 2, `/sets/b`, is missing.
+    cluster.run_to_end(node_without_input, allocation, ExitCause::InputMissing(2));
     let checked_paths: Vec<_> =
-        cluster.state.path_checks(with_input).into_iter().map(|check| check.path).collect();
+        cluster.state.path_checks(node_with_input).into_iter().map(|check| check.path).collect();
     assert_eq!(checked_paths, ["/sets/b".into()]);
-    report_path_checks(&mut cluster, with_input, &[]);
+    report_path_checks(&mut cluster, node_with_input, &[]);
     assert_eq!(task_state(&cluster, job), "Queued");
     let [(_, node)] = schedule(&mut cluster)[..] else { panic!("a second attempt starts") };
-    assert_eq!(node, with_input);
+    assert_eq!(node, node_with_input);
 }
 
 /// Runs a job that fails on `node` because its directory is missing.
@@ -202,9 +208,9 @@ fn a_missing_path_record_expires_after_a_day() {
 #[test]
 fn node_that_never_reports_its_path_check_is_used_again_after_the_retention_period() {
     let mut cluster = TestCluster::new();
-    let [unreporting, node_a, node_b] =
+    let [unreporting_node, node_a, node_b] =
         ["earlier", "a", "b"].map(|name| cluster.join_node(name, 4, &[]));
-    fail_with_missing_directory(&mut cluster, unreporting, "/share");
+    fail_with_missing_directory(&mut cluster, unreporting_node, "/share");
     let job = fail_with_missing_directory(&mut cluster, node_a, "/share");
     report_path_checks(&mut cluster, node_a, &["/share"]);
     report_path_checks(&mut cluster, node_b, &[]);
@@ -216,7 +222,7 @@ fn node_that_never_reports_its_path_check_is_used_again_after_the_retention_peri
             .map(|(id, _)| id)
             .collect()
     };
-    assert_eq!(lacking_nodes(&cluster), [unreporting, node_a]);
+    assert_eq!(lacking_nodes(&cluster), [unreporting_node, node_a]);
     cluster.advance_time(MISSING_PATH_RETENTION_MS);
     assert_eq!(lacking_nodes(&cluster), [node_a]);
 }
@@ -359,7 +365,8 @@ fn a_node_accepts_jobs_once_it_has_the_required_paths_of_its_pool() {
     assert_eq!(used_nodes, [node_b]);
     report_path_checks(&mut cluster, node_a, &[]);
     assert_eq!(schedule(&mut cluster).len(), 1);
-    // An older client, which does not know about required paths, changes the pool's description.
+    // An older client, which omits `required_mounts`, changes the pool's description. The pool must
+    // keep its required paths.
     let description_change = PoolConfig { description: "x".into(), ..PoolConfig::default() };
     cluster.apply_ok(
         cluster.admin_actor(),

@@ -13,7 +13,7 @@ use yard_scheduler::{AvoidedNode, Cache, Constraint, SchedulerInputs, WorkBudget
 
 const EXIT_FAILURE: ExitCause = ExitCause::Exited(1);
 
-/// Makes a job retry its tasks immediately.
+/// Gives a job 100 retries, without backoff.
 fn with_retries(mut compiled: CompiledJob) -> CompiledJob {
     compiled.retry.user = 100;
     compiled.retry.backoff_min_ms = 0;
@@ -38,8 +38,10 @@ fn schedule(cluster: &mut TestCluster) -> Vec<(AllocationId, NodeId)> {
 
 /// Starts exactly one attempt, fails it, and returns its node.
 fn start_and_fail_attempt(cluster: &mut TestCluster) -> NodeId {
-    let started = schedule(cluster);
-    let [(allocation, node)] = started[..] else { panic!("not one start: {started:?}") };
+    let new_allocations = schedule(cluster);
+    let [(allocation, node)] = new_allocations[..] else {
+        panic!("expected one attempt: {new_allocations:?}")
+    };
     cluster.run_to_end(node, allocation, EXIT_FAILURE);
     node
 }
@@ -150,6 +152,7 @@ fn a_requeue_or_an_expired_lease_blames_no_node() {
 
 #[test]
 fn a_full_disk_cordons_no_node_once_nodes_report_disk_pressure() {
+    // Nodes can report disk pressure from feature level 2 on.
     for level in [1, 2] {
         let mut cluster = TestCluster::at_level(FeatureLevel(level));
         let node = cluster.join_node("n0", 4, &[]);
@@ -168,7 +171,8 @@ fn a_full_disk_cordons_no_node_once_nodes_report_disk_pressure() {
     }
 }
 
-/// With a disk quota or a separate job disk, the node seems healthy while every job fails there.
+/// With a disk quota or a separate job disk, a node reports no disk pressure although every job
+/// fails there.
 #[test]
 fn an_unreported_full_disk_cordons_the_node() {
     for is_pressure_reported in [true, false] {
@@ -202,12 +206,13 @@ fn an_unreported_full_disk_cordons_the_node() {
 /// Runs an array to completion, one task per node at a time. Tasks on `bad_node` fail, and exit
 /// before all others. Returns the number of failed tasks.
 fn run_array(cluster: &mut TestCluster, job: JobId, bad_node: NodeId) -> u32 {
-    let mut running = Vec::new();
+    let mut running_attempts = Vec::new();
     while cluster.state.jobs[job].finished_at.is_none() {
         cluster.now_ms += 10;
-        running.extend(schedule(cluster));
-        let next_to_exit = running.iter().position(|(_, node)| *node == bad_node).unwrap_or(0);
-        let (allocation, node) = running.remove(next_to_exit);
+        running_attempts.extend(schedule(cluster));
+        let next_exit_index =
+            running_attempts.iter().position(|(_, node)| *node == bad_node).unwrap_or(0);
+        let (allocation, node) = running_attempts.remove(next_exit_index);
         let cause = if node == bad_node { EXIT_FAILURE } else { ExitCause::Exited(0) };
         let task_count = cluster.state.allocations[allocation].remaining_chain().len();
         (0..task_count).for_each(|_| {
@@ -226,7 +231,7 @@ fn an_array_loses_few_tasks_to_a_node_that_fails_them_all() {
         (0..4).map(|index| cluster.join_node(&format!("n{index}"), 1, &[])).collect();
     let job = cluster.submit(array_of(100));
     assert!(run_array(&mut cluster, job, nodes[2]) <= 4);
-    assert!(!cluster.state.nodes[nodes[2]].is_cordoned, "one job is no evidence");
+    assert!(!cluster.state.nodes[nodes[2]].is_cordoned, "failures of one job do not cordon a node");
 }
 
 /// Submits a job that fails on `bad_node`, and then succeeds on `good_node`.
@@ -307,8 +312,8 @@ fn a_brief_file_share_outage_cordons_no_node() {
     let jobs =
         (0..8).map(|index| cluster.submit_as(actors[index / 4], with_retries(single_task_job())));
     let jobs: Vec<_> = jobs.collect();
-    let run_on = |cluster: &mut TestCluster, index: usize, job: JobId, cause| {
-        let node = nodes[index % 4];
+    let run_on = |cluster: &mut TestCluster, node_index: usize, job: JobId, cause| {
+        let node = nodes[node_index % 4];
         assert_eq!(cluster.state.nodes[node].cordon_details, None);
         let allocation = cluster.place(job, TaskRange::one(0), &[node]);
         cluster.run_to_end(node, allocation, cause);
@@ -316,8 +321,8 @@ fn a_brief_file_share_outage_cordons_no_node() {
     jobs.iter()
         .enumerate()
         .for_each(|(index, job)| run_on(&mut cluster, index, *job, EXIT_FAILURE));
-    // The jobs of the last node run first, so they succeed elsewhere before any job has succeeded
-    // on that node.
+    // Each job is retried on the next node. Jobs 3 and 7, which failed on the last node, are
+    // retried first, so they succeed elsewhere before any job has succeeded on that node.
     for index in [3, 7, 0, 4, 1, 5, 2, 6] {
         run_on(&mut cluster, index + 1, jobs[index], ExitCause::Exited(0));
     }
@@ -414,8 +419,8 @@ fn alternating_boot_ids_reveal_a_cloned_machine() {
     let node = cluster.join_node("n0", 4, &[]);
     let [original_boot, clone_boot] = [1, 2].map(BootId::from_u128);
     report_boot(&mut cluster, node, clone_boot, "copy");
-    // An agent adds an alias to its boot id if the cluster's record is ahead of its own. That is
-    // still the same boot.
+    // An alias is a variant of a boot id, with which an agent reports a state reset without a
+    // reboot. It still identifies the same boot.
     report_boot(&mut cluster, node, clone_boot.with_alias(7), "copy");
     assert!(!cluster.state.nodes[node].is_cordoned, "so far this could be a reboot");
     report_boot(&mut cluster, node, original_boot.with_alias(8), "n0");

@@ -31,7 +31,8 @@ const SETUP_COMMANDS: [&str; 6] = [
 /// Adds enough nodes for gangs, in the histories that test repairs and retries.
 const JOIN_GANG_NODES: &str = "join f0 f1 f2 f3 f4 cpus=4 rack=r0 gpus=h100:4";
 
-// The first kind of some of the ranges of step kinds that `command_for` interprets.
+// Values of `Step::kind`. `command_for` maps a range of kinds to each command; these constants are
+// the first values of some of the ranges.
 const SUBMIT: u8 = 0;
 const COMMIT: u8 = 16;
 const FINISH_TASK: u8 = 24;
@@ -52,7 +53,8 @@ impl Step {
     /// Turns this step into a submission of the given kind that asks for several nodes.
     fn into_multi_node_submission(mut self, kind: u8) -> Step {
         // `submit_command` reads the node count from this choice modulo 7, where 3 to 6 select
-        // gangs. The first term is a multiple of 7, so it only varies the other options.
+        // gangs. The first term below is a multiple of 7, so it only varies the other options;
+        // dividing by 8 prevents an overflow.
         let size_choice = &mut self.choices[0];
         *size_choice = *size_choice / 8 / 7 * 7 + 3 + *size_choice % 4;
         Step { kind, ..self }
@@ -120,7 +122,8 @@ fn join_command(step: Step, node_count: usize) -> String {
     format!("join n{node_count} cpus={cpus} rack=r{rack} {gpus} {disk} {pool}")
 }
 
-/// The script command for a step, if the step applies in the current state.
+/// The script command for a step, if the step applies in the current state. The width of a range of
+/// kinds is the relative frequency of its command. See `scenario/script.rs` for the commands.
 fn command_for(step: Step, script: &Script) -> Option<String> {
     let Step { kind, choices: [choice, other_choice, _] } = step;
     let state = &script.cluster.state;
@@ -186,17 +189,17 @@ fn repair_command(step: Step, state: &State) -> Option<String> {
         .allocations
         .iter()
         .filter(|(_, allocation)| !state.jobs[allocation.job].compiled.can_chain());
-    let (stopping, running): (Vec<_>, Vec<_>) =
+    let (stopping_gangs, running_gangs): (Vec<_>, Vec<_>) =
         gangs.partition(|(_, allocation)| allocation.stop_cause.is_some());
     let is_up = |node: &&Node| node.state == NodeState::Up;
     match kind {
-        43..=48 if !stopping.is_empty() => {
-            let stuck = if other_choice % 4 == 0 { "stuck" } else { "" };
-            let (allocation_id, _) = pick(&stopping, choice)?;
-            Some(format!("exit {allocation_id} {stuck}"))
+        43..=48 if !stopping_gangs.is_empty() => {
+            let stuck_option = if other_choice % 4 == 0 { "stuck" } else { "" };
+            let (allocation_id, _) = pick(&stopping_gangs, choice)?;
+            Some(format!("exit {allocation_id} {stuck_option}"))
         }
         43..=48 => {
-            let (_, allocation) = pick(&running, choice)?;
+            let (_, allocation) = pick(&running_gangs, choice)?;
             let assignment = pick(&allocation.assignments, other_choice)?;
             let name = &state.nodes.get(assignment.node).filter(is_up)?.name;
             Some(match kind {
@@ -205,7 +208,7 @@ fn repair_command(step: Step, state: &State) -> Option<String> {
             })
         }
         49 | 50 => {
-            pick(&running, choice).map(|(allocation_id, _)| format!("start {allocation_id}"))
+            pick(&running_gangs, choice).map(|(allocation_id, _)| format!("start {allocation_id}"))
         }
         51 | 52 => {
             pick(&running, choice).map(|(allocation_id, _)| format!("checkpoint {allocation_id}"))
@@ -317,8 +320,8 @@ fn run_history(setup_commands: &[&str], steps: &[Step]) -> Result<(), TestCaseEr
     Ok(())
 }
 
-/// Plans with an unlimited and with a small budget, which lints both plans. After every fifth step,
-/// also checks the explanations of some pending tasks of each job.
+/// Plans with an unlimited and with a small work budget, which lints both plans. After every fifth
+/// step, also checks the explanations of some pending tasks of each job.
 fn check_step(script: &mut Script, step_index: usize) -> Result<(), String> {
     let result = script.plan();
     let _ = script.plan_within(WorkBudget(step_index as u64 * 7 % 60));
@@ -375,8 +378,8 @@ struct ReasonOracle<'a> {
 }
 
 impl ReasonOracle<'_> {
-    /// Whether everything that a reason implies is true. For most reasons, that also rules out the
-    /// other reasons.
+    /// Whether all implications of a pending reason hold for the task. For most reasons, that also
+    /// rules out the other reasons.
     fn is_consistent_with(&self, reason: PendingReason) -> bool {
         let TaskId { job: job_id, index: task } = self.explained_task;
         let job = &self.state.jobs[job_id];
@@ -408,7 +411,8 @@ impl ReasonOracle<'_> {
         if let Some(non_resource_reason) = non_resource_reason {
             return reason == non_resource_reason;
         }
-        // The round itself may use up a quota, so unused quota before the round proves nothing.
+        // The plan itself may exhaust a quota, so a quota reason is checked against the usage after
+        // the plan.
         match reason {
             PendingReason::QueueLimit
             | PendingReason::OwnerLimit
@@ -444,7 +448,8 @@ impl ReasonOracle<'_> {
             }),
             PendingReason::Priority if !self.state.repairs.is_empty() => true,
             PendingReason::Priority => {
-                // Jobs ahead also claim the remaining quota, wherever they may run.
+                // With quotas, any waiting job ahead may block this one by claiming quota, even if
+                // the two use different nodes.
                 let has_quotas = self.state.quota_table.quotas().next().is_some();
                 self.waiting_jobs_ahead(job_id)
                     .iter()
@@ -553,8 +558,9 @@ impl ReasonOracle<'_> {
         nodes.map(|(id, _)| id).collect()
     }
 
-    /// The groups that a job waits for. Repairs and retries do not wait for their spares. Tasks
-    /// other than repairs start in order, so the first one that the plan does not place decides.
+    /// A job's groups, with the node counts that its next task requires. Repairs and retries do not
+    /// require their spares. Tasks other than repairs start in order, so the next task is the first
+    /// one that the plan does not place.
     fn required_groups(&self, job_id: JobId) -> Vec<Group> {
         let job = &self.state.jobs[job_id];
         let is_repair = |index| self.state.repairs.contains(&TaskId { job: job_id, index });
@@ -566,7 +572,7 @@ impl ReasonOracle<'_> {
         let mut queued_ranges = job.tasks.queued();
         let first_unplaced = queued_ranges
             .find(|(range, _)| range.indices().any(|index| !is_repair(index) && !is_placed(index)));
-        // Without a queued task, a job waits for a task in backoff.
+        // If no queued task remains, the next task is in backoff, and so is a retry.
         let is_retry = first_unplaced.is_none_or(|(_, status)| status.attempt.0 > 0);
         let mut groups = self.state.request_shapes.get(job.request_shape).groups.clone();
         if is_retry || (job_id == self.explained_task.job && is_repair(self.explained_task.index)) {
@@ -620,7 +626,7 @@ impl ReasonOracle<'_> {
     }
 }
 
-/// A placement domain: a pool, a GPU model and a rack.
+/// A set of nodes that one gang could use together: a pool, a GPU model and a rack.
 struct PlacementDomain {
     pool: PoolId,
     model: Option<String>,

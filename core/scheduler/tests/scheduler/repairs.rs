@@ -1,5 +1,5 @@
-//! Gangs that lose nodes: blame, retry costs, and the accounting of spares. The scenario files test
-//! where the next attempt is placed.
+//! Gangs that lose nodes: which node is blamed, which retries are used, and how spares are
+//! accounted. The scenario files test where the next attempt is placed.
 
 use crate::support::*;
 use yard_common::ExitCause;
@@ -15,7 +15,7 @@ use yard_scheduler::{Cache, RoundResult, SchedulerInputs, ViolationKind, WorkBud
 
 const FIRST_TASK: TaskRange = TaskRange { first: 0, len: 1 };
 
-/// Adds five nodes, and starts a job that has the first three, for ranks or as spares.
+/// Adds five nodes, and starts a job on the first three, which run its ranks or are its spares.
 fn start_on_three_nodes(
     mut cluster: TestCluster,
     compiled: CompiledJob,
@@ -43,9 +43,9 @@ fn job_with_spare() -> CompiledJob {
     }
 }
 
-/// The grace period with which a node is asked to stop its assignment.
+/// The grace period in the stop of a node's first desired assignment.
 fn stop_grace_ms(cluster: &TestCluster, node: NodeId) -> u64 {
-    match cluster.state.desired_set(node).expect("it has joined").assignments[0].phase {
+    match cluster.state.desired_set(node).expect("the node has joined").assignments[0].phase {
         DesiredPhase::Stop { grace_ms, .. } => grace_ms,
         other => panic!("{other:?}"),
     }
@@ -72,12 +72,15 @@ fn ranks_that_fail_because_a_peer_was_lost_cost_no_user_retry_or_backoff() {
     assert!(cluster.state.nodes[b].generation > generation_before);
     assert_eq!(stop_grace_ms(&cluster, b), REPAIR_GRACE_MS);
     cluster.report_exited(b, allocation_id, ExitCause::Signaled(9));
-    let record = &cluster.state.jobs[job];
-    let status = record.tasks.get(0).expect("it has a task");
+    let job_record = &cluster.state.jobs[job];
+    let status = job_record.tasks.get(0).expect("the job has a task");
     assert_eq!((status.phase, status.cause), (TaskPhase::Queued, Some(ExitCause::NodeLost)));
     assert_eq!((status.retry_counts.user, status.retry_counts.infra), (0, 1));
-    let blamed_nodes =
-        record.failures.iter().flat_map(|failures| failures.records()).map(|failure| failure.node);
+    let blamed_nodes = job_record
+        .failures
+        .iter()
+        .flat_map(|failures| failures.records())
+        .map(|failure| failure.node);
     assert_eq!(blamed_nodes.collect::<Vec<_>>(), [c], "only the lost node is blamed");
     assert_eq!(cluster.state.nodes[a].failure_streak_at_ms, None);
 }
@@ -90,7 +93,8 @@ fn repair_keeps_the_nodes_that_were_stopped_because_of_a_lost_node() {
     // Agents report the cause of the stop as the exit cause.
     cluster.report_exited(a, allocation_id, ExitCause::NodeLost);
     cluster.report_exited(b, allocation_id, ExitCause::NodeLost);
-    let (_, repair) = cluster.state.repairs_of(job).next().expect("it is repaired");
+    let (_, repair) = cluster.state.repairs_of(job).next().expect("the job has a repair");
+    // Each entry is a group index and the surviving node, if any.
     assert_eq!(repair.assignments, [(0, Some(a)), (0, Some(b)), (0, None)]);
 }
 
@@ -189,7 +193,7 @@ fn a_spare_has_no_assignment_and_is_billed_until_it_is_lost() {
     let used_cpu_milli = |cluster: &TestCluster| {
         cluster.state.quota_table.get(QuotaKey::Owner(cluster.admin)).amounts.cpu_milli
     };
-    assert!(cluster.state.desired_set(c).expect("it has joined").assignments.is_empty());
+    assert!(cluster.state.desired_set(c).expect("the node has joined").assignments.is_empty());
     assert_eq!(used_cpu_milli(&cluster), 12_000);
     cluster.advance_time(1_000);
     cluster.mark_lost(c);
@@ -197,6 +201,7 @@ fn a_spare_has_no_assignment_and_is_billed_until_it_is_lost() {
     assert!(cluster.state.allocations[allocation_id].spares().is_empty());
     let billed_cpu_milli_ms: u128 =
         cluster.state.usage.iter().map(|(_, row)| row.cpu_milli_ms.get()).sum();
+    // The spare had four CPUs for one second.
     assert_eq!(billed_cpu_milli_ms, 4_000 * 1_000);
 }
 
@@ -242,7 +247,7 @@ fn an_exclusive_gang_gets_no_spare_with_different_gpus() {
     cluster.submit(exclusive_job);
     cluster.apply_ok(Actor::Leader, Command::Plan(run_round(&cluster).plan));
     let (allocation_id, allocation) =
-        cluster.state.allocations.iter().next().expect("it is placed");
+        cluster.state.allocations.iter().next().expect("the job is placed");
     let spare = allocation.spares()[0].node;
     let rank_nodes: Vec<_> =
         allocation.assignments.iter().map(|assignment| assignment.node).collect();
@@ -254,7 +259,7 @@ fn an_exclusive_gang_gets_no_spare_with_different_gpus() {
     cluster.join_node("without-gpus", 4, &[]);
     assert_eq!(run_round(&cluster).plan.node_additions, None);
     let matching_node = cluster.join_node("d", 4, &["h100"]);
-    let additions = run_round(&cluster).plan.node_additions.expect("it wants a spare");
+    let additions = run_round(&cluster).plan.node_additions.expect("the job gets a new spare");
     assert_eq!(additions[0].assignments[0].node, matching_node);
 }
 
@@ -290,9 +295,9 @@ fn a_gang_that_loses_the_only_gpu_node_keeps_its_cpu_node() {
     let cpu_node = cluster.join_node("cpu", 4, &[]);
     let gpu_node = cluster.join_node("gpu", 4, &["h100"]);
     let mut mixed_gang = gang_of(1, 4);
-    let mut trainer = job_with_gpus(1).shape.groups.remove(0);
-    trainer.name = "trainer".into();
-    mixed_gang.shape.groups.push(trainer);
+    let mut gpu_group = job_with_gpus(1).shape.groups.remove(0);
+    gpu_group.name = "trainer".into();
+    mixed_gang.shape.groups.push(gpu_group);
     let job = cluster.submit(mixed_gang);
     let allocation_id =
         cluster.try_place(run_round(&cluster).plan.placements.remove(0)).expect("the gang fits");

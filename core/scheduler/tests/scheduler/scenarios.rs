@@ -3,7 +3,8 @@
 //! Each block ends with an empty line; `#` starts a comment. The commands are listed in
 //! `scenario/script.rs`. `UPDATE_SCENARIOS=1` rewrites the expected output, for review as a diff.
 
-// These tests read scripts and one variable of the environment; the scheduler itself may not.
+// These tests read files and an environment variable, which clippy forbids for the scheduler
+// itself.
 #![allow(clippy::disallowed_methods)]
 
 use crate::scenario::Script;

@@ -14,12 +14,12 @@ pub(crate) struct Args<'t> {
 impl<'t> Args<'t> {
     pub(crate) fn new(text: &'t str) -> Args<'t> {
         let mut args = Args { positional: Vec::new(), pairs: BTreeMap::new() };
-        for word in text.split_whitespace() {
-            match word.split_once('=') {
+        for argument in text.split_whitespace() {
+            match argument.split_once('=') {
                 Some((key, value)) => {
                     args.pairs.insert(key, value);
                 }
-                None => args.positional.push(word),
+                None => args.positional.push(argument),
             }
         }
         args
@@ -29,8 +29,8 @@ impl<'t> Args<'t> {
         self.pairs.get(key).copied()
     }
 
-    pub(crate) fn has_word(&self, word: &str) -> bool {
-        self.positional.contains(&word)
+    pub(crate) fn has_word(&self, flag: &str) -> bool {
+        self.positional.contains(&flag)
     }
 
     pub(crate) fn number_or(&self, key: &str, default: u64) -> u64 {
@@ -101,7 +101,7 @@ pub(crate) fn parse_node_range(text: &str) -> (u32, u32) {
     }
 }
 
-/// Parses an array such as `0-99` or `0-99%8` into its tasks and its throttle.
+/// Parses an array such as `0-99` or `0-99%8` into its tasks and its limit of concurrent tasks.
 pub(crate) fn parse_array(text: &str) -> (TaskRange, Option<u32>) {
     let (range, running_max) = match text.split_once('%') {
         Some((range, running_max)) => (range, Some(running_max.parse().expect(text))),

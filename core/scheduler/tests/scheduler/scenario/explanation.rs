@@ -52,7 +52,9 @@ fn format_constraint(constraint: &Constraint) -> String {
             groups.iter().map(format_group_counts).collect::<Vec<_>>().join("\n  ")
         }
         Constraint::JobsAhead(jobs) => {
-            let jobs = jobs.iter().map(|(job, nodes)| format!("{job}{}", format_usage(*nodes, 0)));
+            let jobs = jobs
+                .iter()
+                .map(|(job, node_count)| format!("{job}{}", format_usage(*node_count, 0)));
             format!("kept for those ahead: job {}", join_with_commas(jobs))
         }
         Constraint::UsedBy(occupying_jobs) => {
@@ -100,17 +102,19 @@ fn format_repair(repair: &RepairStatus) -> String {
     let needed_text = format_node_count(*nodes_needed);
     let mut lines = vec![match nodes_needed.saturating_sub(surviving_count) {
         0 => format!("repair after {cause}: it has the {needed_text} that it needs"),
-        missing => {
-            let progress = format!("it has {surviving_count} of {needed_text}");
-            format!("repair after {cause}: {progress}, and needs {missing} more")
+        missing_count => {
+            let node_tally = format!("it has {surviving_count} of {needed_text}");
+            format!("repair after {cause}: {node_tally}, and needs {missing_count} more")
         }
     }];
     if surviving_count > 0 {
         lines.push(format!("reserved for it: {}", format_node_ids(surviving_nodes)));
     }
     if *reaping_count > 0 {
-        let nodes = format_node_count(*reaping_count);
-        lines.push(format!("processes of the last attempt are not gone yet on {nodes}"));
+        let reaping_nodes_text = format_node_count(*reaping_count);
+        lines.push(format!(
+            "processes of the last attempt are not gone yet on {reaping_nodes_text}"
+        ));
     }
     if let Some((at_ms, nodes_min)) = shrink_option {
         lines.push(format!(
@@ -160,7 +164,7 @@ fn format_change(change: &SuggestedChange) -> String {
     }
 }
 
-/// An amount of a quota's resource, in the unit that people use for it.
+/// An amount of a quota's resource, in its usual unit: GPUs, CPUs or bytes.
 fn format_quantity(resource: &str, value: u64) -> String {
     match resource {
         "gpus" => format_gpu_parts(value),
@@ -174,8 +178,8 @@ fn join_with_commas(items: impl Iterator<Item = String>) -> String {
     items.collect::<Vec<_>>().join(", ")
 }
 
-fn format_node_count(nodes: u32) -> String {
-    format!("{nodes} node{}", if nodes == 1 { "" } else { "s" })
+fn format_node_count(node_count: u32) -> String {
+    format!("{node_count} node{}", if node_count == 1 { "" } else { "s" })
 }
 
 /// Ten-thousandths of a GPU as a number of GPUs.
@@ -211,7 +215,7 @@ fn format_group_counts(group: &GroupNodeCounts) -> String {
         .iter()
         .map(|(failed_check, node_count)| format!("{node_count} {failed_check:?}"))
         .collect();
-    let unfit = if unfit_texts.is_empty() {
+    let unfit_note = if unfit_texts.is_empty() {
         String::new()
     } else {
         format!(" ({})", unfit_texts.join(", "))
@@ -223,11 +227,11 @@ fn format_group_counts(group: &GroupNodeCounts) -> String {
             format!(", {} GPUs", group.most_free_gpus)
         }
     };
-    let in_one_domain =
+    let domain_note =
         group.nodes_free_in_one_domain.map(|node_count| format!(", {node_count} of them together"));
-    let in_one_domain = in_one_domain.unwrap_or_default();
-    let most_free = group.most_free.as_ref();
-    let most_free = most_free
+    let domain_note = domain_note.unwrap_or_default();
+    let most_free_note = group.most_free.as_ref();
+    let most_free_note = most_free_note
         .map(|amounts| format!("; at most {}{free_gpus} free on one", format_amounts(amounts)));
     let name = &group.name;
     let request = format!(
@@ -239,6 +243,8 @@ fn format_group_counts(group: &GroupNodeCounts) -> String {
         "{} of {} could ever, {} can now",
         group.nodes_capable, group.nodes_total, group.nodes_free
     );
-    let most_free = most_free.unwrap_or_default();
-    format!("{name}: wants {request}; {counts}{in_one_domain}{unfit}{no_gpus_note}{most_free}")
+    let most_free_note = most_free_note.unwrap_or_default();
+    format!(
+        "{name}: wants {request}; {counts}{domain_note}{unfit_note}{no_gpus_note}{most_free_note}"
+    )
 }

@@ -3,17 +3,17 @@
 //! ```text
 //! user NAME                          pool NAME
 //! queue NAME priority=5 pools=a,b [stopped]
-//! limit queue=Q|owner=U|workspace=W|each=Q gpus=8 tasks=4 cpus=16     (none: removes it)
+//! limit queue=Q|owner=U|workspace=W|each=Q gpus=8 tasks=4 cpus=16   a quota; `none` removes it
 //! join NAMES.. cpus=8 memory=64GiB gpus=h100:8,a100:2 pool=P rack=r1 labels=k:v
 //! submit NAME nodes=2..4 cpus=4 memory=1GiB gpus=h100:8 array=0-99%4 priority=5 limit=1h
 //!        queue=Q owner=U pool=P within=rack prefer=rack only=a,b exclude=c labels=k:v
 //!        after=JOB retry=2 reads=ITEM,.. spares=1 regrow=10m [exclusive] [hold]
-//!        (of a gang: NAME / ps cpus=2 / worker gpus=8)
-//! keep NODE [ITEM=200GiB ..]           reports the node's whole cache
+//!        (with several groups: NAME / ps cpus=2 / worker gpus=8)
+//! keep NODE [ITEM=200GiB ..]           sets the contents of the node's cache
 //! plan       shows the next plan                     commit     also applies it
 //! end ALLOCATION.. [code=1] [tasks=2]   runs its next tasks to completion
 //! start ALLOCATION    checkpoint ALLOCATION    starts its ranks; reports a checkpoint
-//! exit ALLOCATION [NODES..] [code=1] [stuck]   its ranks exit there, or on all up nodes
+//! exit ALLOCATION [NODES..] [code=1] [stuck]   ranks exit on NODES (default: all that are up)
 //! reap NODE                             reaps the node's stuck processes
 //! wait 10s    drain NODE in=1h deadline=0s    undrain NODE    lose NODE    return NODE
 //! cancel JOB    hold JOB    release JOB    close QUEUE    open QUEUE
@@ -21,7 +21,7 @@
 //! policy QUEUE depth=1 aging=1h min_run=1m [fair] [preempts] [shortest] [strict]
 //! workspace NAME weight=2 gpus=8        reserve WORKSPACE nodes=2 in=1h for=4h
 //! submit .. workspace=W [preemptible] | main nodes=2 gpus=a100:8     (with an alternative)
-//! estimate JOB    shows its start       unprepared ALLOCATION NODE    fails its preparation
+//! estimate JOB    shows its start time    unprepared ALLOCATION NODE    fails its preparation
 //! ```
 
 use super::args::{Args, parse_array, parse_duration_ms, parse_gpu_request, parse_node_range};
@@ -246,7 +246,7 @@ impl Script {
             let spares = args.number_or("spares", 0) as u32;
             let regrow_after_ms = args.duration_ms("regrow").unwrap_or(0);
             let (group_index, group) =
-                (0..).zip(&mut compiled.shape.groups).last().expect("it has a group");
+                (0..).zip(&mut compiled.shape.groups).last().expect("the job has a group");
             group.nodes_min += spares;
             group.nodes_max += spares;
             compiled.sizing = Some(Sizing { group_index, spares, regrow_after_ms });
@@ -285,7 +285,8 @@ impl Script {
         assert_eq!(result, without_cache, "a plan with the cache equals a plan without it");
         let violations = yard_scheduler::lint(state, now_ms, &self.inputs, &result);
         assert!(violations.is_empty(), "{}\n{result:#?}\n{violations:#?}", self.history.join("\n"));
-        // Only the first placement of a round sees the same free nodes with and without locality.
+        // Compare only the first placement: it is the only one that sees the same free nodes with
+        // and without locality.
         if budget == WorkBudget::UNLIMITED && !self.inputs.locality.is_empty() {
             let inputs = SchedulerInputs { locality: Locality::default(), ..self.inputs.clone() };
             let without_locality =
@@ -345,13 +346,13 @@ impl Script {
             rank: None,
         };
         let exits: Vec<_> = chain.0.iter().map(exit_of).collect();
-        let is_last = allocation.remaining_chain().len() == task_count;
+        let is_chain_finished = allocation.remaining_chain().len() == task_count;
         let is_gang = allocation.assignments.len() > 1;
         let report_kinds = [
             is_gang.then_some(ReportKind::Ready),
             Some(ReportKind::Started(chain)),
             Some(ReportKind::Exited(exits)),
-            is_last.then_some(ReportKind::Reaped),
+            is_chain_finished.then_some(ReportKind::Reaped),
         ];
         for kind in report_kinds.into_iter().flatten() {
             for assignment in &allocation.assignments {
@@ -380,9 +381,9 @@ impl Script {
         let allocation = self.cluster.state.allocations[allocation_id].clone();
         let chain = allocation.chain.slice(0, 1);
         // The exit cause of a stopped attempt is the cause of the stop.
-        let own_cause = ExitCause::Exited(args.number_or("code", 1) as i32);
+        let rank_exit_cause = ExitCause::Exited(args.number_or("code", 1) as i32);
         let cause =
-            allocation.stop_cause.filter(|_| args.get("code").is_none()).unwrap_or(own_cause);
+            allocation.stop_cause.filter(|_| args.get("code").is_none()).unwrap_or(rank_exit_cause);
         let exit = Exit { link: chain.0[0], cause, overridden_status: None, rank: None };
         let report_kinds = match action {
             "start" => vec![ReportKind::Ready, ReportKind::Started(chain)],

@@ -1,4 +1,5 @@
-//! The script commands for scheduling policies.
+//! The script commands for the policies by which workspaces share a cluster, and `estimate` and
+//! `unprepared`. `script.rs` lists their syntax.
 
 use super::args::Args;
 use super::script::Script;
@@ -31,7 +32,8 @@ impl Script {
         );
     }
 
-    /// Runs `workspace`, which creates one with a weight and a guarantee, or `reserve`.
+    /// Runs the command `workspace`, which creates a workspace with a fair-share weight and
+    /// guaranteed GPUs, or `reserve`, which reserves nodes for a workspace.
     pub(super) fn run_sharing_command(&mut self, action: &str, name: &str, args: &Args<'_>) {
         let cluster = &mut self.cluster;
         if action == "workspace" {
@@ -42,7 +44,7 @@ impl Script {
         }
         let workspace = cluster.state.workspaces.find(name).expect(name);
         let weight = args.number_or("weight", 1) as u32;
-        let gpu_parts = args.number_or("gpus", 0) * 10_000;
+        let gpu_parts = args.number_or("gpus", 0) * u64::from(yard_common::gpu::GPU_PARTS);
         let command = match action {
             "workspace" => SharingCommand::SetEntitlement(
                 workspace,
@@ -55,7 +57,7 @@ impl Script {
                 labels: Vec::new(),
                 node_count: args.number_or("nodes", 1) as u32,
                 start_wall_ms: cluster.state.clock.wall_ms + args.duration_ms("in").unwrap_or(0),
-                duration_ms: args.duration_ms("for").expect("a length"),
+                duration_ms: args.duration_ms("for").expect("the reservation has a duration"),
             })),
         };
         cluster.apply_ok(cluster.admin_actor(), Command::Sharing(command));
@@ -80,6 +82,7 @@ impl Script {
     pub(super) fn fail_preparation(&mut self, allocation_id: AllocationId, name: &str) {
         let failing_node = self.cluster.state.nodes.find(name).expect(name);
         let mut nodes: Vec<_> = self.cluster.state.allocations[allocation_id].nodes().collect();
+        // The failing node reports first.
         nodes.sort_by_key(|node| *node != failing_node);
         for node in nodes {
             let cause = if node == failing_node {

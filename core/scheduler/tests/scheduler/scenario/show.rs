@@ -21,11 +21,11 @@ fn format_grant(gpus: &GpuGrant) -> String {
 fn format_placement(state: &State, placement: &Placement) -> String {
     let job = &state.jobs[placement.job];
     let tasks: Vec<_> = placement.tasks.iter().map(|range| range.to_string()).collect();
-    let shape = state.request_shapes.get(job.request_shape);
+    let task_shape = state.request_shapes.get(job.request_shape);
     let assignments = placement.assignments.iter().map(|assignment| {
-        let group_prefix = match shape.groups.len() {
+        let group_prefix = match task_shape.groups.len() {
             1 => String::new(),
-            _ => format!("{}@", shape.groups[usize::from(assignment.group_index)].name),
+            _ => format!("{}@", task_shape.groups[usize::from(assignment.group_index)].name),
         };
         format!(
             "{group_prefix}{}{}",
@@ -79,7 +79,7 @@ fn format_other_decisions(state: &State, result: &RoundResult) -> impl Iterator<
     }))
 }
 
-/// The spares of a new allocation; empty if it has none.
+/// A line suffix that lists the spares of an allocation; empty if it has none.
 fn format_spares(state: &State, id: AllocationId) -> String {
     match state.allocations[id].spares() {
         [] => String::new(),
