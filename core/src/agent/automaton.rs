@@ -1,7 +1,8 @@
 //! The state machine of an agent: one input in, a list of actions out.
 //!
 //! An input only updates the agent's state. [`Agent::advance`] then makes whichever transition is
-//! due for each assignment in its current state, so the order of the inputs does not matter.
+//! due for each assignment in its current state, so the order of the inputs does not matter. Times
+//! are on the **boot clock**, which counts from the node's boot and includes suspensions.
 
 use super::desired::{AssignmentId, DesiredPhase};
 use super::interface::{Action, Input, LeaseDeadlines, ShimEvent};
@@ -40,10 +41,11 @@ pub(super) struct Effects {
     /// The assignments whose records must be written to disk, or deleted there.
     pub(super) dirty_records: BTreeSet<AssignmentId>,
     /// Assignments that became ready and need no `Ready` report. That change needs no flush, since
-    /// their shims repeat the event.
+    /// their shims repeat the event after a crash.
     ready_without_report: BTreeSet<AssignmentId>,
     pub(super) actions: Vec<Action>,
-    /// Whether the changes must be flushed, even if they are recoverable.
+    /// Whether the changes must be flushed, even if [`Effects::is_recoverable`] would allow losing
+    /// them.
     must_flush: bool,
 }
 
@@ -54,12 +56,12 @@ impl Agent {
         lease: Option<LeaseDeadlines>,
         now_ms: u64,
     ) -> Agent {
-        let last_sent = persistent.last_sequence;
+        let last_sent_sequence = persistent.last_sequence;
         Agent {
             persistent,
             lease,
             is_confirmed: false,
-            last_sent_sequence: last_sent,
+            last_sent_sequence,
             timer_at_ms: None,
             now_ms,
         }
@@ -74,7 +76,8 @@ impl Agent {
     /// Handles an input at `now_ms` on the boot clock, and returns the actions to perform.
     ///
     /// # Panics
-    /// If a shim breaks its contract: a count decreases, or a task starts after its recall.
+    /// If a shim breaks its contract: a count decreases, or a task starts after it was recalled
+    /// (returned to the queue).
     pub fn step(&mut self, input: Input, now_ms: u64) -> Vec<Action> {
         if let Input::Connected(last_received) = input
             && self.persistent.is_stale(last_received)
@@ -83,7 +86,8 @@ impl Agent {
         }
         self.now_ms = self.now_ms.max(now_ms);
         let mut effects = Effects::default();
-        // After a freeze of the node, expired deadlines must take effect before any new input.
+        // If the node was suspended, deadlines that passed meanwhile must take effect before any
+        // new input.
         self.stop_expired_assignments(&mut effects);
         match input {
             Input::Desired(desired) => self.reconcile(desired, &mut effects),
@@ -123,7 +127,8 @@ impl Agent {
             });
         }
         if !self.is_confirmed {
-            // `on_connected` issues these actions again once the state is confirmed.
+            // Prepare nothing yet. `on_connected` issues these actions again once the state is
+            // confirmed.
             effects.actions.retain(|action| !matches!(action, Action::Prepare(_)));
         }
         let mut actions = Vec::new();
@@ -143,8 +148,8 @@ impl Agent {
     fn advance(&mut self, id: AssignmentId, effects: &mut Effects) {
         let may_start = self.may_start();
         let awaits_older_incarnation = self.waits_for_older_incarnation(id);
-        let outbox_has_space = self.persistent.outbox.len() < AGENT_REPORT_BACKLOG_MAX;
-        let is_confirmed = self.is_confirmed;
+        let has_report_capacity = self.persistent.outbox.len() < AGENT_REPORT_BACKLOG_MAX;
+        let is_state_confirmed = self.is_confirmed;
         let now_ms = self.now_ms;
         let lease = self.lease;
         let Some(record) = self.persistent.records.get_mut(&id) else { return };
@@ -187,11 +192,11 @@ impl Agent {
                 let is_before_deadline = lease
                     .is_none_or(|lease| now_ms < record.assignment.deadline_ms(&lease))
                     || mutant!("made_to_be_killed");
-                let may_prepare = outbox_has_space && is_before_deadline;
+                let may_prepare = has_report_capacity && is_before_deadline;
                 if record.instruction == ShimInstruction::Nothing
                     && may_prepare
                     && !awaits_older_incarnation
-                    && is_confirmed
+                    && is_state_confirmed
                 {
                     record.instruction = ShimInstruction::Prepare;
                     effects.instruct_shim(id, Action::Prepare(id));
@@ -216,8 +221,9 @@ impl Agent {
         });
     }
 
-    /// Whether `id` must wait until the assignments of older incarnations are reaped. A restored
-    /// cluster may not know them, and may allocate the resources that they hold.
+    /// Whether `id` must wait until the assignments of older incarnations are reaped. A cluster
+    /// that was restored from a backup may not know them, and may allocate the resources that they
+    /// hold.
     fn waits_for_older_incarnation(&self, id: AssignmentId) -> bool {
         let first_allocation_number = self.persistent.fence.incarnation.first_number();
         let is_older = |id: &AssignmentId| id.allocation < AllocationId(first_allocation_number);
@@ -250,8 +256,8 @@ impl Agent {
     fn on_shim_event(&mut self, id: AssignmentId, event: &ShimEvent, effects: &mut Effects) {
         let now_ms = self.now_ms;
         let Some(record) = self.persistent.records.get_mut(&id) else {
-            // The agent has no record of this shim: `Agent::restore` found it, and requested its
-            // kill.
+            // The agent has no record of this shim: `Agent::restore` found it at startup, and
+            // requested its kill.
             if *event == ShimEvent::Reaped {
                 effects.actions.push(Action::Release(id));
             }
@@ -327,8 +333,8 @@ impl Agent {
         }
     }
 
-    /// Reports that ranks have stalled or resumed. When the outbox backs up, these reports are the
-    /// first to be dropped, since the condition is detected again.
+    /// Reports that ranks have stalled or resumed. The report is dropped if many reports are
+    /// unacknowledged, since the condition is detected again.
     fn on_stall_report(
         &mut self,
         id: AssignmentId,
@@ -355,8 +361,8 @@ impl Agent {
         self.queue_reports(id, reports, effects);
     }
 
-    /// Adds reports to the outbox, and marks the assignment's record as changed. The reports are
-    /// sent once they are on disk.
+    /// Queues reports, and marks the assignment's record as changed. The reports are sent once they
+    /// are on disk.
     pub(super) fn queue_reports(
         &mut self,
         assignment: AssignmentId,
@@ -416,13 +422,14 @@ impl Agent {
         if !self.is_confirmed {
             return;
         }
-        let window_end = Sequence(
+        let last_sendable_sequence = Sequence(
             self.last_acknowledged_sequence().0.saturating_add(UNACKNOWLEDGED_REPORTS_MAX),
         );
         let last_sent = self.last_sent_sequence;
         let unsent_reports =
             self.persistent.outbox.iter().skip_while(|report| report.sequence <= last_sent);
-        for report in unsent_reports.take_while(|report| report.sequence <= window_end) {
+        for report in unsent_reports.take_while(|report| report.sequence <= last_sendable_sequence)
+        {
             self.last_sent_sequence = report.sequence;
             actions.push(Action::Send(report.clone()));
         }
@@ -433,14 +440,14 @@ impl Agent {
         let active_records =
             self.persistent.records.values().filter(|record| record.has_unkilled_shim());
         let deadlines_ms = active_records.filter_map(|record| {
-            let kill_at_ms = record.stop.map(|stop| stop.kill_at_ms);
-            let lease_deadline_ms = self.lease.map(|lease| record.assignment.deadline_ms(&lease));
-            kill_at_ms.into_iter().chain(lease_deadline_ms).chain(record.signal_at_ms).min()
+            let stop_kill_at_ms = record.stop.map(|stop| stop.kill_at_ms);
+            let lease_kill_at_ms = self.lease.map(|lease| record.assignment.deadline_ms(&lease));
+            stop_kill_at_ms.into_iter().chain(lease_kill_at_ms).chain(record.signal_at_ms).min()
         });
-        let Some(next_deadline_ms) = deadlines_ms.min() else { return };
-        if self.timer_at_ms.is_none_or(|at_ms| next_deadline_ms < at_ms) {
-            self.timer_at_ms = Some(next_deadline_ms);
-            actions.push(Action::SetTimer(next_deadline_ms));
+        let Some(next_deadline_at_ms) = deadlines_ms.min() else { return };
+        if self.timer_at_ms.is_none_or(|at_ms| next_deadline_at_ms < at_ms) {
+            self.timer_at_ms = Some(next_deadline_at_ms);
+            actions.push(Action::SetTimer(next_deadline_at_ms));
         }
     }
 }

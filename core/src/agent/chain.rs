@@ -7,7 +7,7 @@ use minicbor::{Decode, Encode};
 use std::fmt;
 use yard_common::id::{AttemptNumber, TaskIndex, TaskRange};
 
-/// Consecutive tasks of a chain with the same attempt number.
+/// A **link** of a chain: consecutive tasks with the same attempt number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct ChainLink {
     /// The tasks, in the order in which they run.
@@ -111,7 +111,7 @@ mod tests {
     }
 
     proptest! {
-        /// The oracle is the plain list of tasks.
+        /// Compares with the slice of a `Vec` that has one entry per task.
         #[test]
         fn a_slice_matches_the_slice_of_a_plain_list(
             chain in any_chain(),

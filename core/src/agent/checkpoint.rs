@@ -28,7 +28,8 @@ pub struct CheckpointReport {
     /// The job's training step.
     #[n(2)]
     pub step: u64,
-    /// Whether the job wrote it in response to the checkpoint request of a stop.
+    /// Whether the job wrote the checkpoint in response to the checkpoint request that precedes a
+    /// planned stop.
     #[n(3)]
     pub answers_stop: bool,
 }
@@ -48,10 +49,10 @@ impl Agent {
         }
     }
 
-    /// The latest checkpoint of each assignment, if its report is in the outbox at or before
-    /// `last_received`. A new control stream acknowledges these reports before it delivers its
-    /// first desired set, so the agent cannot know whether they were accepted, and reports them
-    /// again.
+    /// The latest checkpoint of each assignment, if its report is unacknowledged and has a sequence
+    /// number up to `last_received`. The agent must report these checkpoints again: a new control
+    /// stream acknowledges their reports before it delivers a desired set, so the agent cannot know
+    /// whether the cluster accepted them.
     pub(super) fn checkpoints_up_to(
         &self,
         last_received: Sequence,
@@ -82,11 +83,11 @@ impl Agent {
         }
     }
 
-    /// Reports that a checkpoint is being written. When the outbox backs up, these reports are the
-    /// first to be dropped.
+    /// Reports that a checkpoint is being written. The report is dropped if many reports are
+    /// unacknowledged.
     pub(super) fn on_checkpoint_progress(&mut self, id: AssignmentId, effects: &mut Effects) {
-        let outbox_has_space = self.persistent.outbox.len() < AGENT_REPORT_BACKLOG_MAX / 2;
-        if outbox_has_space
+        let has_report_capacity = self.persistent.outbox.len() < AGENT_REPORT_BACKLOG_MAX / 2;
+        if has_report_capacity
             && self.persistent.records.get(&id).is_some_and(AssignmentRecord::is_live)
         {
             self.queue_reports(id, [ReportKind::CheckpointProgress], effects);

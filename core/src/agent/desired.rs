@@ -38,9 +38,9 @@ impl fmt::Display for Fence {
 /// All assignments that one node must hold. An assignment that is not in the set is released:
 /// nothing of it may remain on the node.
 ///
-/// The leader keeps an assignment in the set, as `Stop` if necessary, until it has received
-/// `Reaped`. An agent reports that even for an assignment that it first receives as `Stop`, but it
-/// cannot report on one that was in none of the sets it received.
+/// The leader keeps an assignment in the set, as `Stop` if necessary, until it has received the
+/// `Reaped` report. An agent sends that report even for an assignment that it first receives as
+/// `Stop`, but not for one that was in none of the sets that it received.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct DesiredSet {
     /// The version of the set. The agent ignores a set whose fence is not above that of the last
@@ -123,8 +123,8 @@ pub struct DesiredAssignment {
     pub permit: Option<Box<Permit>>,
 }
 
-/// How long an attempt keeps running while its node is partitioned. The node's lease holder
-/// computes the deadlines; see [`LeaseDeadlines`](super::LeaseDeadlines).
+/// How long an attempt keeps running while its node is partitioned. The agent's lease holder, which
+/// renews the node's lease, computes the deadlines; see [`LeaseDeadlines`](super::LeaseDeadlines).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Isolation {
@@ -172,7 +172,7 @@ pub enum DesiredSetError {
         "assignments: {count} in set {fence}, at most {NODE_ASSIGNMENTS_MAX}; place fewer there"
     )]
     TooManyAssignments {
-        /// The set.
+        /// The fence of the set.
         fence: Fence,
         /// The number of assignments.
         count: usize,
@@ -188,7 +188,7 @@ pub enum DesiredSetError {
         /// The number of tasks.
         task_count: u32,
     },
-    /// `startable_tasks` exceeds the length of the chain. The message calls that field `keep`.
+    /// More tasks are startable than the chain has. The message calls their number `keep`.
     #[error(
         "keep: {startable_tasks} for assignment {id}; give at most the length of its chain, \
          {chain_len}"
@@ -196,7 +196,7 @@ pub enum DesiredSetError {
     TooManyStartableTasks {
         /// The assignment.
         id: AssignmentId,
-        /// The value of `startable_tasks`.
+        /// The number of startable tasks.
         startable_tasks: u32,
         /// The length of the chain.
         chain_len: u32,
@@ -240,7 +240,8 @@ impl DesiredSet {
 }
 
 impl DesiredAssignment {
-    /// The time on the boot clock by which the assignment's processes must be dead.
+    /// The time on the boot clock by which the assignment's processes must be dead if the lease is
+    /// not renewed.
     #[must_use]
     pub fn deadline_ms(&self, lease: &LeaseDeadlines) -> u64 {
         lease.deadline_ms(self.isolation, self.lease_extra_ms.unwrap_or(0))

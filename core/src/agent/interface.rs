@@ -1,13 +1,14 @@
-//! The interface between the automaton and its driver: inputs, actions and observed shims.
+//! The interface between the agent's automaton and its **driver**, the code that performs the I/O:
+//! inputs, actions and observed shims.
 //!
 //! The contract of the driver:
 //! 1. It performs the actions of a list in order. A `Persist` is on disk before any later action is
 //!    performed. The driver may crash between any two actions, and then calls `Agent::restore`.
 //! 2. Actions on shims are idempotent.
 //! 3. A shim durably records each task before it starts it, and each wait status before it reaps
-//!    the process. It starts the next task of its chain only before the strict deadline of the
-//!    lease. At the deadline of its isolation it kills the ranks itself, unless they were already
-//!    killed.
+//!    the process. It starts the next task of its chain only before the lease expires
+//!    (`strict_until_ms`). At the deadline for the assignment's [`Isolation`], the shim itself
+//!    kills any ranks that still run.
 //! 4. The events of one shim arrive in the order in which they happened. Duplicates are allowed.
 //! 5. The driver collects each [`ObservedShim`] only once the actions of an earlier agent process
 //!    can no longer reach the shim.
@@ -61,15 +62,15 @@ pub enum Input {
         id: AssignmentId,
         /// The position of the task in the chain.
         position: u32,
-        /// The new activity status.
+        /// Whether the ranks are stalled or active now.
         report: StallReport,
     },
     /// A trial or a batch worker has made progress.
     Progress(AssignmentId, Progress),
 }
 
-/// The deadlines of the node's lease, by the boot clock. A deadline has passed once the clock has
-/// reached it.
+/// The deadlines of the node's lease, by the boot clock, which counts from the node's boot. A
+/// deadline has passed once the clock has reached it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseDeadlines {
     /// The lease that is being renewed.
@@ -83,15 +84,15 @@ pub struct LeaseDeadlines {
     /// The end of the node's committed maintenance window; 0 without one. Nothing is killed before
     /// then, since the coordinators have promised not to mark the node `Lost`.
     pub maintenance_until_ms: u64,
-    /// The longest time by which the stop signal precedes a kill at these deadlines.
+    /// The longest grace period between the stop signal and a kill at one of these deadlines.
     pub grace_ms_max: u64,
 }
 
 impl LeaseDeadlines {
     /// Merges these newly received deadlines with the previous ones. The expiry of the lease never
-    /// becomes earlier within one boot. The `fenced` and `tolerant` deadlines may become earlier
-    /// with a newer renewal, since they are shorter with several coordinators than with one.
-    /// Deadlines that arrive out of order never shorten them.
+    /// becomes earlier within one boot. A newer renewal may move the `fenced` and `tolerant`
+    /// deadlines earlier, since they are shorter with several coordinators than with one. An older
+    /// renewal that arrives out of order never does.
     #[must_use]
     pub fn merged_with(self, previous: LeaseDeadlines) -> LeaseDeadlines {
         let is_newer = self.strict_until_ms >= previous.strict_until_ms;
@@ -124,8 +125,8 @@ impl LeaseDeadlines {
     }
 
     /// When the processes with this isolation get their stop signal, given the job's `grace_ms`.
-    /// This is never before the node's lease expires, so `strict` ranks get no grace period unless
-    /// their job has a longer lease. They then get at most a quarter of that `extra_ms`.
+    /// The signal never comes before the node's lease expires. So `strict` ranks get a grace period
+    /// only if their job's lease is longer by some `extra_ms`, and then at most a quarter of it.
     #[must_use]
     pub fn signal_at_ms(&self, isolation: Isolation, extra_ms: u64, grace_ms: u64) -> u64 {
         let grace_limit_ms = match isolation {
@@ -137,7 +138,8 @@ impl LeaseDeadlines {
     }
 }
 
-/// An event that a shim sends to its agent. Counts are from the start of the chain.
+/// An event that a shim sends to its agent. Task counts and positions are from the start of the
+/// chain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ShimEvent {
     /// Preparation has finished: the code, the mounts and the image are in place, and the checks

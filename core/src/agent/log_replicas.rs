@@ -1,10 +1,10 @@
-//! Placement of log replicas: which coordinators keep a copy of a job's logs.
+//! Which coordinators store the log replicas of a job.
 
 use yard_common::id::{JobId, MemberId};
 
-/// Orders the coordinators by preference for a job's log replicas; the first `REPLICA_COUNT` keep
-/// one. A reader asks all of them in this order, since the membership may have changed after the
-/// replicas were written.
+/// Sorts the coordinators by preference for a job's log replicas. The first `REPLICA_COUNT` of them
+/// each store one. A reader asks all coordinators in this order, since the membership may have
+/// changed after the replicas were written.
 ///
 /// Each coordinator has a score for each job, so jobs spread evenly, and a membership change
 /// affects few replicas (rendezvous hashing: Thaler, Ravishankar 1998).

@@ -23,16 +23,16 @@ pub struct PersistentState {
     /// The records of that set's assignments, and of others that are not reaped yet.
     #[n(3)]
     pub records: BTreeMap<AssignmentId, AssignmentRecord>,
-    /// Reports that are not acknowledged, in order.
+    /// The queue of reports that the leader has not acknowledged, oldest first.
     #[n(4)]
     pub outbox: VecDeque<Report>,
     /// The sequence number of the last report created.
     #[n(5)]
     pub last_sequence: Sequence,
-    /// The sequence number of the last report that was created before the agent started. `None`
-    /// once a leader has confirmed that it has received no later one. Until then this state may be
-    /// stale, and reports created since the start may reuse the sequence numbers of reports that
-    /// the leader already has.
+    /// The sequence number of the last report that was created before the agent process started. It
+    /// becomes `None` once a leader **confirms** the state: the leader has received no later
+    /// report. Until then this state may be stale, and reports created since the start may reuse
+    /// the sequence numbers of reports that the leader already has.
     #[n(6)]
     #[cbor(default)]
     pub last_sequence_before_start: Option<Sequence>,
@@ -60,7 +60,7 @@ pub enum StateChange {
     /// An assignment's record is deleted: the assignment is reaped, and has left the desired set.
     #[n(3)]
     RecordDeleted(#[n(0)] AssignmentId),
-    /// A report was added to the outbox.
+    /// A report was created, and awaits its acknowledgment.
     #[n(4)]
     ReportQueued(#[n(0)] Report),
     /// The leader has received the reports up to this sequence number. This also confirms the
@@ -99,15 +99,16 @@ impl PersistentState {
         Sequence(self.last_sequence.0 + 1)
     }
 
-    /// Whether this state is stale, given the last report that the leader has received. The disk
-    /// was then rolled back, or has lost flushed writes.
+    /// Whether this state is stale: the leader has received reports, up to `last_received`, that
+    /// the state lacks. That happens if the disk was rolled back, or has lost flushed writes.
     pub(super) fn is_stale(&self, last_received: Sequence) -> bool {
         // The mutant is a deliberate bug that trusts a stale state.
         last_received > self.last_sequence_before_start.unwrap_or(self.last_sequence)
             && !mutant!("old_memory_trusted")
     }
 
-    /// Applies one change. The driver replays the changes that are on disk in order.
+    /// Applies one change. When the agent starts, it replays the changes on its disk through this
+    /// method, in order.
     pub fn apply(&mut self, change: StateChange) {
         match change {
             StateChange::Booted(boot) => self.boot = boot,

@@ -35,8 +35,8 @@ pub enum Permit {
 }
 
 impl Agent {
-    /// Reports the progress of a live assignment. The outbox cannot overflow: a trial has few
-    /// rungs, and a worker needs a grant to proceed.
+    /// Reports the progress of an unfinished assignment. These reports cannot overflow the queue of
+    /// unacknowledged reports: a trial has few rungs, and a worker needs a permit to continue.
     pub(super) fn on_progress(
         &mut self,
         id: AssignmentId,

@@ -64,8 +64,8 @@ impl Agent {
         }
     }
 
-    /// The assignments with a task that another assignment runs in a higher attempt. A set that was
-    /// created after both attempts lists at most one of them, so this is only a safeguard.
+    /// The assignments with a task that another assignment runs in a higher attempt. This is only a
+    /// safeguard: once the higher attempt exists, desired sets no longer run the lower one.
     fn superseded_assignments(&self) -> BTreeSet<AssignmentId> {
         let active_records = self
             .persistent
@@ -136,7 +136,7 @@ fn update_record(
 }
 
 /// Stops an assignment that is no longer desired, without a grace period. Its attempt has already
-/// finished in the cluster's state, so the cause has no effect.
+/// finished in the cluster's state, so the exit cause that is passed here is arbitrary.
 fn stop_undesired(record: &mut AssignmentRecord, now_ms: u64, effects: &mut Effects) {
     let grace_ms = 0;
     stop_with_grace(record, ExitCause::StoppedWithGang, grace_ms, now_ms, effects);

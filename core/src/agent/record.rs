@@ -1,9 +1,9 @@
 //! The agent's record of one assignment, and the reports that follow from its changes.
 //!
-//! Invariants for the positions of the chain: `exited_count <= started_count <= effective_len <=
-//! chain.len()`. The two counts only increase, and `effective_len` only decreases. Positions below
-//! `exited_count` were reported as exited, and those from `effective_len` on as recalled, so each
-//! is reported once.
+//! A task is **recalled** if it returns to the queue without starting. Invariants for the positions
+//! of the chain: `exited_count <= started_count <= effective_len <= chain.len()`. The two counts
+//! only increase, and `effective_len` only decreases. Positions below `exited_count` were reported
+//! as exited, and those from `effective_len` on as recalled, so each is reported once.
 
 use super::chain::{Chain, ChainLink};
 use super::desired::{AssignmentId, DesiredAssignment, DesiredPhase};
@@ -19,7 +19,7 @@ use yard_common::state::AssignmentState;
 /// The wait status of a process that `SIGKILL` has killed.
 const KILLED_BY_SIGKILL: ExitCause = ExitCause::Signaled(9);
 
-/// How far an assignment's shim was instructed to go. An instruction is on disk before the shim
+/// The latest instruction to an assignment's shim. An instruction is on disk before the shim
 /// receives it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
@@ -66,8 +66,8 @@ pub struct AssignmentRecord {
     /// The furthest instruction that was given to the shim.
     #[n(3)]
     pub instruction: ShimInstruction,
-    /// The length of the chain without its recalled tasks: those that have started or may still
-    /// start.
+    /// The number of tasks that have started or may still start: the length of the chain without
+    /// its recalled tasks.
     #[n(4)]
     pub effective_len: u32,
     /// The number of tasks that have started, or may have.
@@ -150,8 +150,8 @@ impl AssignmentRecord {
         }
     }
 
-    /// Whether the chain is unfinished, the assignment's shim has been requested, and its kill has
-    /// not.
+    /// Whether the assignment has a shim that may need to be killed: the chain is unfinished, a
+    /// shim was requested, and no kill was requested yet.
     pub(super) fn has_unkilled_shim(&self) -> bool {
         self.is_live() && self.instruction > ShimInstruction::Nothing && !self.is_kill_requested
     }
@@ -209,11 +209,11 @@ impl AssignmentRecord {
         let effective_len = self.effective_len;
         assert!(
             started_count <= effective_len,
-            "assignment {id} started {started_count} tasks, {effective_len} are not recalled"
+            "assignment {id} started {started_count} tasks, but only {effective_len} may start"
         );
         assert!(
             self.instruction == ShimInstruction::Start,
-            "assignment {id} started without an order"
+            "assignment {id} started without the start instruction"
         );
         if self.state != AssignmentState::Running {
             self.transition_to(AssignmentState::Running);
@@ -259,20 +259,21 @@ impl AssignmentRecord {
         let known_count = self.exited_count;
         assert!(
             first_position <= known_count,
-            "assignment {id} ended at {first_position}, only {known_count} are known to have"
+            "assignment {id} has exits from {first_position} on; only {known_count} are known"
         );
         let new_exits = exits.get((known_count - first_position) as usize..).unwrap_or_default();
         if new_exits.is_empty() {
             return None;
         }
         let stop_cause = self.stop.map(|stop| stop.cause);
-        // A shim may observe that its ranks were killed before it receives the kill request.
+        // A shim may report ranks that were killed before it received the kill request. Those count
+        // as stopped too.
         let is_kill_requested = self.is_kill_requested;
         let was_stopped = |exit: &ObservedExit| {
             exit.was_stopped || is_kill_requested && exit.status == KILLED_BY_SIGKILL
         };
         self.is_stalled = false;
-        // The fault belongs to the task that was running: the first of this batch.
+        // The fault belongs to the task that was running: the first of `new_exits`.
         let mut gpu_fault_xid = self.gpu_fault_xid.take();
         let to_details = |exit: &ObservedExit| {
             let overriding_cause = match (stop_cause, gpu_fault_xid.take()) {
@@ -312,29 +313,29 @@ impl AssignmentRecord {
         let len = self.effective_len;
         assert!(
             exited_count <= len,
-            "assignment {id} ended {exited_count} tasks, {len} are not recalled"
+            "assignment {id} has {exited_count} exits, but only {len} tasks may start"
         );
         self.exited_count = exited_count;
         self.started_count = self.started_count.max(exited_count);
         exits
     }
 
-    /// Recalls the tasks from position `len` on: they will never start on this node.
+    /// Recalls the tasks from position `new_len` on: they will never start on this node.
     ///
     /// # Panics
     /// If one of those has started.
-    pub(super) fn recall_from(&mut self, len: u32) -> Option<ReportKind> {
-        if len >= self.effective_len {
+    pub(super) fn recall_from(&mut self, new_len: u32) -> Option<ReportKind> {
+        if new_len >= self.effective_len {
             return None;
         }
         let id = self.id();
         let started_count = self.started_count;
         assert!(
-            started_count <= len,
-            "assignment {id} cut at {len}, but {started_count} have started"
+            started_count <= new_len,
+            "assignment {id} is truncated to {new_len} tasks, but {started_count} have started"
         );
-        let recalled_tasks = self.assignment.chain.slice(len, self.effective_len);
-        self.effective_len = len;
+        let recalled_tasks = self.assignment.chain.slice(new_len, self.effective_len);
+        self.effective_len = new_len;
         Some(ReportKind::Recalled(recalled_tasks))
     }
 

@@ -1,4 +1,6 @@
 //! Recovery when an agent starts: reconciles its persistent state with the shims on the node.
+//!
+//! A task of a chain is *recalled* if it returns to the queue without starting.
 
 use super::automaton::{Agent, Effects};
 use super::desired::AssignmentId;
@@ -13,8 +15,9 @@ use yard_common::id::BootId;
 use yard_common::state::AssignmentState;
 
 impl Agent {
-    /// Creates an agent from its persistent state. `boot` is the current boot, and `shims` lists
-    /// all shims on the node. Adopts the shims that have a record, and kills the others.
+    /// Creates an agent from its persistent state when the agent process starts; no backup is
+    /// involved. `boot` is the current boot, and `shims` lists all shims on the node. Adopts the
+    /// shims that have a record, and kills the others.
     ///
     /// `lease` is the lease that the shims hold in shared memory; `None` after a reboot.
     pub fn restore(
@@ -80,7 +83,8 @@ impl Agent {
             }
             None => {}
         }
-        // The agent may have crashed between recording the kill and sending it.
+        // The agent may have crashed between recording a kill and sending it, so allow the kill to
+        // be requested again.
         record.is_kill_requested = false;
         match observed_shim {
             Some(shim) if is_shim_alive => repeat_instructions(record, &shim, now_ms, effects),
@@ -102,7 +106,7 @@ impl Agent {
     }
 }
 
-/// Records the shim's progress since the record was written, and returns the reports.
+/// Adds the events that the shim has seen since the record was written, and returns their reports.
 fn update_record_from_shim(
     record: &mut AssignmentRecord,
     shim: &ObservedShim,

@@ -39,8 +39,9 @@ pub enum ReportKind {
     /// These tasks have exited on this node, in this order.
     #[n(2)]
     Exited(#[n(0)] Vec<Exit>),
-    /// These tasks never started on this node and never will: the leader truncated the chain, or
-    /// stopped or released the assignment, or the failure of an earlier task also ended the chain.
+    /// These tasks never started on this node and never will, so they return to the queue. Either
+    /// the leader truncated the chain, or stopped or released the assignment, or an earlier task's
+    /// failure ended the chain.
     #[n(3)]
     Recalled(#[n(0)] Chain),
     /// No process of the assignment remains on the node; its resources are free.
@@ -108,7 +109,7 @@ impl Report {
     }
 
     /// The number of task ranges in this report; 1 for a report without any. `REPORT_RANGES_MAX`
-    /// limits their sum per command.
+    /// limits the sum over all reports of one command.
     #[must_use]
     pub fn range_count(&self) -> usize {
         match &self.kind {
