@@ -1,11 +1,13 @@
 //! Distinguishes a shutdown of the node from a stop of the agent alone. Both send the same signal.
 //!
 //! For any shutdown (power-off, reboot, halt, kexec or soft reboot), systemd stops all services and
-//! then starts `shutdown.target`. That systemd job is queued before the first service is signaled,
-//! and remains queued until the last one has exited, so this module checks for it. The alternatives
-//! are unreliable: `systemctl is-system-running` hides a shutdown if the boot never completed, and
-//! the file that `shutdown +5` writes is a schedule that can be cancelled. Without systemd, every
-//! stop counts as a stop of the agent alone.
+//! then starts `shutdown.target`. This module checks for the systemd job that starts this target.
+//! The job is queued before the first service is signaled, and remains queued until the last one
+//! has exited.
+//!
+//! The alternatives are unreliable: `systemctl is-system-running` does not report a shutdown if the
+//! boot never completed, and the file that `shutdown +5` writes is a schedule that can be
+//! cancelled. Without systemd, every stop counts as a stop of the agent alone.
 
 use std::process::Stdio;
 use std::time::Duration;

@@ -1,5 +1,6 @@
-//! The hidden sub-programs of the `yard` executable, which the agent, its shims and MPI launchers
-//! run. Running shims and stored shim inputs refer to them by name, so the names must not change.
+//! The hidden sub-programs of the `yard` executable, which are run by the agent, its shims and MPI
+//! launchers. Running shims and stored shim inputs refer to the sub-programs by name, so the names
+//! must not change.
 
 use crate::session;
 use std::ffi::{OsStr, OsString};
@@ -26,22 +27,27 @@ pub fn run_subprogram(name: &OsStr, args: impl Iterator<Item = OsString>) -> Opt
         "collect-outputs" => outputs::collect_main(args),
         "copy-inputs" => inputs::copy_main(),
         "copy-public-inputs" => inputs::copy_public_main(),
+        // Writes exported logs to a user's directory.
         "deliver" => log_export::main(args),
         "file-access" => session::file_access_main(),
         "find-inputs" => inputs::find_main(),
         "image-reader" => images::reader_main(args),
         "image-root" => images::root_main(args),
+        // Runs path checks.
         "look" => path_checks::main(args),
         "mount-volume" => mounts::volume_main(args),
         "mpi-watch" => shim::mpi_watch_main(args),
         "network-check" => network_check::main(args),
+        // Prints the archive of a directory.
         "pack" => code::pack_main(args),
         "pmix-server" => pmix::main(args),
         "python-packages" => packages::main(),
         "read-metrics" => metric_reader::main(args),
         "run-batches" => helper::batch::main(args),
         "secret-files" => secret_files::main(args),
+        // Replaces `ssh`: runs a program on another node of the gang.
         "shim-dial" => helper::call::dial(args),
+        // Deletes directory trees.
         "sweep" => tree::main(args),
         "unpack" => code::unpack_main(args),
         _ => return None,

@@ -167,8 +167,9 @@ impl CertificateRenewer {
         let request = RenewAgentCertificateRequest { csr_der: key.der().to_vec().into() };
         let response = timeout(RESPONSE_TIMEOUT, client.renew_certificate(request)).await;
         let response = response.map_err(|_| CertificateError::TimedOut)?;
-        let message = response.map_err(|status| CertificateError::Status(Box::new(status)))?;
-        let identity = build_identity(key, message.get_ref(), self.identity.trust())?;
+        let certificate_response =
+            response.map_err(|status| CertificateError::Status(Box::new(status)))?;
+        let identity = build_identity(key, certificate_response.get_ref(), self.identity.trust())?;
         let actual = identity.peer().principal;
         let expected = self.identity.peer().principal;
         if actual != expected {

@@ -27,15 +27,15 @@ const LEADER_HINTS_MAX: u32 = 3;
 /// Chooses the coordinator to try next.
 #[derive(Debug, Default)]
 struct LeaderCandidates {
-    /// The index in the address list at which the next search starts.
+    /// The index in the address list from which the next candidate is chosen.
     next_index: usize,
     /// The route to the presumed leader, which is tried before the address list.
     leader_hint: Option<Route>,
     /// The coordinator that can relay a stream to the current candidate, if one is known.
     relay_address: Option<String>,
     hints_followed: u32,
-    /// Consecutive tries of addresses that are considered reachable, without an answer from any
-    /// coordinator.
+    /// The number of consecutive tries of supposedly reachable addresses that no coordinator has
+    /// answered.
     unanswered_tries: usize,
     /// Counts the tries of unreachable addresses, so that each address gets its turn.
     unreachable_tries: usize,
@@ -128,7 +128,8 @@ impl LeaderCandidates {
         }
     }
 
-    /// Switches from a relayed route to the direct one, and keeps the relay as a fallback.
+    /// Handles the recovery of the direct route to the leader: tries that route next, and keeps the
+    /// relay as a fallback.
     fn on_directly_reachable(&mut self, route: Route) {
         self.leader_hint = Some(Route::direct(route.address));
         self.relay_address = route.relay_address;
@@ -217,9 +218,9 @@ pub(crate) async fn maintain_stream(
                     reason = goodbye.reason,
                     "the coordinator closed the control stream"
                 );
-                let rosters = &cluster.roster_store;
+                let roster_store = &cluster.roster_store;
                 if let Some(leader) = goodbye.leader {
-                    let leader_address = rosters.effective_address(&leader.address);
+                    let leader_address = roster_store.effective_address(&leader.address);
                     let wait_timeout = 2 * cluster.connections.heartbeat_interval();
                     pacing.resume_and_wait(&leader_address, wait_timeout).await;
                     let unreachable = pacing.unreachable.borrow().clone();
@@ -305,14 +306,14 @@ mod tests {
         assert_eq!(next_address(&mut candidates), "b");
         assert!(!candidates.follow_hint(String::new(), route_to_b(), &none_unreachable));
         // Two coordinators that name each other are followed only up to the limit.
-        let mut follows_hint =
+        let mut follow_hint_to =
             |address: &str| candidates.follow_hint(address.into(), route_to_b(), &none_unreachable);
         assert!(
-            follows_hint("a")
-                && follows_hint("b")
-                && follows_hint("a")
-                && !follows_hint("b")
-                && follows_hint("a")
+            follow_hint_to("a")
+                && follow_hint_to("b")
+                && follow_hint_to("a")
+                && !follow_hint_to("b")
+                && follow_hint_to("a")
         );
         assert_eq!(next_address(&mut candidates), "a");
         candidates.on_welcome(&route_to_b(), &addresses, TRY_FIRST);
@@ -376,7 +377,8 @@ mod tests {
         assert!(candidates.fall_back_to_relay(direct_route));
         let route = next_route(&mut candidates);
         assert_eq!(route, relayed_route("a", "b"));
-        // A relayed stream that breaks is reopened until the leader is directly reachable.
+        // A relayed stream that breaks is reopened through the relay, until the leader is directly
+        // reachable.
         candidates.on_welcome(&route, &addresses, TRY_FIRST);
         assert_eq!(next_route(&mut candidates), route);
         candidates.on_welcome(&route, &addresses, TRY_FIRST);
@@ -386,7 +388,7 @@ mod tests {
         assert!(candidates.fall_back_to_relay(direct_route), "the relay remains as a fallback");
         assert_eq!(next_route(&mut candidates), route);
         assert!(!candidates.fall_back_to_relay(route), "there is no third route");
-        // A leader that answers no lease renewals is relayed from the start.
+        // If the leader answers no lease renewals, the first try already uses the relay.
         assert!(candidates.follow_hint(
             "a".into(),
             Route::direct("c".into()),

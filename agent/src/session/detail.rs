@@ -1,5 +1,6 @@
-//! Converts the assignment details from a coordinator into an [`Assignment`] for the shim. This is
-//! the only place that validates them: any input yields an assignment or an error.
+//! Converts assignment details into an [`Assignment`] for the shim. The details (`Detail`) are the
+//! message in which a coordinator sends an assignment's launch spec, gang and tasks. Only this
+//! module validates them: any input yields an assignment or an error, never a panic.
 
 use thiserror::Error;
 use yard_agent_base::cgroup::GrantedGpu;
@@ -29,13 +30,14 @@ pub(crate) enum DetailError {
     /// A required value is missing.
     #[error("{0} is missing")]
     Missing(&'static str),
-    /// `node_rank` is not the index of a gang node that belongs to the assignment's group.
+    /// `node_rank` is out of range, or the gang node at that index is not in the assignment's
+    /// group.
     #[error("node_rank: {node_rank} of {node_count} nodes is not a position in group {group}")]
     InvalidNodeRank { node_rank: u32, node_count: usize, group: u8 },
     /// The ranks of the gang are not consecutive.
     #[error("gang[{node_index}].first_rank: expected {expected}, found {actual}")]
     InvalidFirstRank { node_index: usize, actual: u32, expected: u32 },
-    /// The node does not have a granted GPU.
+    /// The assignment was granted a GPU that this node does not have.
     #[error("gpu_uuids: this node has no GPU {0:?}")]
     UnknownGpu(String),
     /// A field cannot be converted.
@@ -147,8 +149,8 @@ fn parse_gang_nodes(detail: &Detail) -> Result<Vec<GangNode>> {
     let mut nodes = Vec::with_capacity(wire_nodes.len());
     let mut next_rank = 0u32;
     for (node_index, node) in wire_nodes.iter().enumerate() {
-        let wire::GangNode { ranks, first_rank, .. } = *node;
-        check_limit("gang.ranks", ranks as usize, RANKS_PER_NODE_MAX as usize)?;
+        let wire::GangNode { ranks: rank_count, first_rank, .. } = *node;
+        check_limit("gang.ranks", rank_count as usize, RANKS_PER_NODE_MAX as usize)?;
         if first_rank != next_rank {
             return Err(DetailError::InvalidFirstRank {
                 node_index,
@@ -157,12 +159,12 @@ fn parse_gang_nodes(detail: &Detail) -> Result<Vec<GangNode>> {
             });
         }
         // Cannot overflow: at most 10,000 nodes of 1,024 ranks.
-        next_rank += ranks;
+        next_rank += rank_count;
         nodes.push(GangNode {
             group_index: parse_group(node.group)?,
             name: validate_label("gang.name", node.name.clone())?,
             address: validate_label("gang.address", node.address.clone())?,
-            rank_count: ranks,
+            rank_count,
             node_id: Some(NodeId(node.node_id)),
             agent_port: u16::try_from(node.peer_port).unwrap_or(0),
             agent_address: validate_label("gang.agent_address", node.agent_address.clone())?,
@@ -198,12 +200,13 @@ fn common_last_cause(tasks: &[DetailTask]) -> Result<Option<ExitCause>> {
     Ok(if causes.len() == 1 { causes[0] } else { None })
 }
 
-/// The task ranges whose user-visible index differs from their position in the array. The
+/// The ranges of tasks whose user-visible index differs from their position in the array. The
 /// difference is constant within a range.
 fn display_index_runs(tasks: &[DetailTask]) -> Result<Vec<TaskIndexRun>> {
     let mut runs = Vec::new();
     for task in tasks {
         let range = parse_task_range(task)?;
+        // `shown_first` is the user-visible index of the range's first task.
         if task.shown_first != range.first {
             runs.push(TaskIndexRun { positions: range, first_display_index: task.shown_first });
         }
@@ -262,8 +265,14 @@ mod tests {
         }
     }
 
-    fn gang_node(group: u32, ranks: u32, first_rank: u32) -> wire::GangNode {
-        wire::GangNode { group, ranks, first_rank, name: "n".into(), ..Default::default() }
+    fn gang_node(group: u32, rank_count: u32, first_rank: u32) -> wire::GangNode {
+        wire::GangNode {
+            group,
+            ranks: rank_count,
+            first_rank,
+            name: "n".into(),
+            ..Default::default()
+        }
     }
 
     fn sample_detail() -> Detail {

@@ -1,6 +1,6 @@
 //! Monitors free disk space. Before the node reports a shortage, it removes the logs of finished
-//! jobs, oldest first. It does not remove outputs: if they fill the disk, it stops accepting work
-//! instead.
+//! jobs, oldest first. Outputs are never removed for this: if they fill the disk, the node stops
+//! accepting work.
 
 use super::{Shared, health};
 use std::sync::Arc;
@@ -36,8 +36,8 @@ pub(crate) async fn run(shared: Arc<Shared>, stop: CancellationToken) {
         let mut cleanup = last_cleanup.take();
         let check_disk = move || {
             let shortage_message = reclaim_space(&paths, &mut cleanup);
-            // Refill the agent's reserved space even on a nearly full disk, where it is needed
-            // most. A failure is retried at the next check.
+            // Refill the files that reserve space for the agent, even on a nearly full disk, where
+            // they are needed most. A failure is retried at the next check.
             let _ = reserved_space::refill_spares(&agent_dir);
             (shortage_message, cleanup)
         };
@@ -66,15 +66,20 @@ struct Cleanup {
 /// enough space.
 fn reclaim_space(paths: &Paths, last_cleanup: &mut Option<Cleanup>) -> Option<String> {
     let root = paths.root();
+    // Return `None` if there is no shortage.
     shortage(root)?;
     if last_cleanup.as_ref().is_none_or(|cleanup| cleanup.finished_at.elapsed() >= CLEANUP_INTERVAL)
     {
         let retention = Retention::new(paths);
         match retention.remove_for_space() {
             Ok(freed) if freed.attempts > 0 => {
-                let attempts = freed.attempts;
+                let attempt_count = freed.attempts;
                 let bytes = freed.bytes;
-                tracing::warn!(attempts, bytes, "the disk is nearly full; old logs were removed");
+                tracing::warn!(
+                    attempts = attempt_count,
+                    bytes,
+                    "the disk is nearly full; old logs were removed"
+                );
             }
             Ok(_) => {}
             Err(error) => tracing::warn!(%error, "the disk is nearly full; cannot remove old logs"),
@@ -92,15 +97,17 @@ fn reclaim_space(paths: &Paths, last_cleanup: &mut Option<Cleanup>) -> Option<St
     ))
 }
 
-/// Advises users how to free the space that outputs take. `jobs` has the output bytes of each job,
-/// largest first.
-fn cleanup_advice(jobs: &[(JobId, u64)]) -> String {
-    if jobs.is_empty() {
+/// Advises users how to free the space that outputs take. `output_bytes_by_job` is sorted largest
+/// first.
+fn cleanup_advice(output_bytes_by_job: &[(JobId, u64)]) -> String {
+    if output_bytes_by_job.is_empty() {
         return String::new();
     }
-    let total_bytes = jobs.iter().map(|(_, bytes)| *bytes).fold(0, u64::saturating_add);
+    let total_bytes =
+        output_bytes_by_job.iter().map(|(_, bytes)| *bytes).fold(0, u64::saturating_add);
     let total_mib = total_bytes.div_ceil(1 << 20);
-    let largest_jobs: Vec<String> = jobs.iter().take(3).map(|(job, _)| job.to_string()).collect();
+    let largest_jobs: Vec<String> =
+        output_bytes_by_job.iter().take(3).map(|(job, _)| job.to_string()).collect();
     let largest_jobs = largest_jobs.join(" ");
     format!(
         "; outputs of finished jobs take {total_mib} MiB: download the largest, then yard rm \
@@ -196,8 +203,11 @@ mod tests {
         assert_eq!(reclaim_space(&paths, &mut None), None, "the cleanup frees enough inodes");
         let oldest_log_dir = oldest_log_dir.unwrap();
         assert!(!oldest_log_dir.parent().unwrap().exists(), "an empty job directory is removed");
-        let remaining_jobs = std::fs::read_dir(paths.logs_root()).unwrap().count();
-        assert!(remaining_jobs > 200, "too many logs were removed: {remaining_jobs} remain");
+        let remaining_job_count = std::fs::read_dir(paths.logs_root()).unwrap().count();
+        assert!(
+            remaining_job_count > 200,
+            "too many logs were removed: {remaining_job_count} remain"
+        );
     }
 
     #[test]

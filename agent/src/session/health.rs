@@ -38,7 +38,8 @@ use yard_health::{ConditionTracker, GpuReading, HealthObservation, needs_reset};
 use yard_proto::v1;
 use yard_runtime::shutdown::CancellationToken;
 
-/// How often the inventory other than GPUs is rescanned, and a failed custom check is retried.
+/// The interval for rescanning the node's inventory, except its GPUs, and for retrying a failed
+/// custom health check.
 const RESCAN_INTERVAL: Duration = Duration::from_secs(60);
 /// The timeout of a requested run of the custom health check, including the wait for another run.
 const REQUESTED_CHECK_TIMEOUT: Duration = Duration::from_millis(2 * HEALTH_CHECK_TIMEOUT_MS);
@@ -60,7 +61,7 @@ pub(crate) struct HealthMonitor {
     /// Requests from the agent's driver (`crate::driver`) for checks before a job and after a
     /// failure.
     pub(crate) check_requests: mpsc::Receiver<HealthCheckRequest>,
-    /// Whether GPUs are probed before each job.
+    /// Whether GPUs are probed before each job, and after a task has failed.
     pub(crate) should_probe_before_jobs: bool,
     /// The custom health check that the operator has configured.
     pub(crate) custom_check: Arc<CustomCheck>,
@@ -74,7 +75,7 @@ pub(crate) struct HealthMonitor {
     pub(crate) setup_status: watch::Receiver<SetupStatus>,
     /// The published status of the setup. A success is published only after a new scan of the node:
     /// the script may have installed drivers and tools, and the cluster uses a ready node's
-    /// inventory to describe all machines of its shape.
+    /// inventory to describe all machines of the same machine type.
     pub(crate) published_setup_status: SetupStatus,
     /// The results of the path checks.
     pub(crate) path_results: watch::Receiver<Vec<PathResult>>,
@@ -84,12 +85,13 @@ pub(crate) struct HealthMonitor {
     pub(crate) served_directories: watch::Receiver<Vec<v1::ServedDirectory>>,
     /// The check results for the images of the node's pool.
     pub(crate) pool_images: watch::Receiver<Vec<v1::PoolImageCheck>>,
-    /// The number of the last self-check that the leader requested.
+    /// The sequence number of the last self-check that the leader requested. A self-check is a GPU
+    /// probe and a run of the custom health check.
     pub(crate) requested_check_number: watch::Receiver<u32>,
     /// The inventory without GPUs, as of the last scan.
     pub(crate) base_inventory: Inventory,
     pub(crate) inventory: watch::Sender<Inventory>,
-    /// Information about the node that is only displayed.
+    /// Information about the node that is shown to users, and affects no decision.
     pub(crate) host_info: HostInfo,
     /// Publishes the details of the node that are shown to users.
     pub(crate) node_details: watch::Sender<v1::NodeFacts>,
@@ -105,8 +107,8 @@ pub(crate) enum CheckResult {
     AfterFailure(AssignmentId, Result<(), String>),
     /// A retry of the custom health check.
     Retry(Result<(), String>),
-    /// A self-check that the leader requested: its number, the result of the GPU probe, and the
-    /// outcome of the custom health check.
+    /// A self-check that the leader requested: its sequence number, the result of the GPU probe,
+    /// and the outcome of the custom health check.
     Requested(u32, Arc<ProbeResult>, Result<(), String>),
     /// The GPUs were probed after the setup succeeded with this status.
     ProbedAfterSetup(SetupStatus),
@@ -194,16 +196,16 @@ impl HealthMonitor {
     async fn rescan(&mut self) {
         let gpu_numa_nodes = self.probe.latest_result().scan.numa_nodes();
         match scan_node(&self.inventory_options, &self.cgroups, Vec::new(), gpu_numa_nodes).await {
-            Ok(scanned) => {
+            Ok(node_scan) => {
                 let last_check_number = self.base_inventory.completed_health_check;
                 let previous_disk_bytes = self.base_inventory.amounts.disk_bytes;
                 self.base_inventory =
-                    Inventory { completed_health_check: last_check_number, ..scanned.inventory };
+                    Inventory { completed_health_check: last_check_number, ..node_scan.inventory };
                 let scanned_disk_bytes = &mut self.base_inventory.amounts.disk_bytes;
                 *scanned_disk_bytes =
                     inventory::disk_size_to_report(previous_disk_bytes, *scanned_disk_bytes);
-                self.host_info.hardware = scanned.hardware;
-                self.host_info.memory_reserved_bytes = scanned.memory_reserved_bytes;
+                self.host_info.hardware = node_scan.hardware;
+                self.host_info.memory_reserved_bytes = node_scan.memory_reserved_bytes;
             }
             Err(error) => tracing::warn!(%error, "cannot refresh the node's inventory"),
         }
@@ -213,8 +215,8 @@ impl HealthMonitor {
         }
     }
 
-    /// Takes over a new status of the setup for publication. A new success is taken over only after
-    /// the GPUs have been probed.
+    /// Stores a new status of the setup, for the next publication. A new success is stored only
+    /// after the GPUs have been probed again.
     fn on_setup_changed(&mut self) {
         let status = self.setup_status.borrow_and_update().clone();
         let is_done = status.report.is_some_and(|report| report.stage == SetupStage::Done);
@@ -360,7 +362,7 @@ impl HealthMonitor {
         Ok(())
     }
 
-    /// Raises or clears the problem of the custom health check, if one is configured.
+    /// Raises or clears the `CheckFailed` problem, if a custom health check is configured.
     fn record_custom_check(&self, outcome: Result<&(), &String>) {
         if !self.custom_check.is_configured() {
             return;
@@ -478,27 +480,27 @@ impl HealthMonitor {
         if new_inventory == previous_inventory {
             return;
         }
-        for cleared in previous_inventory
+        for cleared_condition in previous_inventory
             .conditions
             .iter()
             .filter(|condition| !new_inventory.conditions.contains(condition))
         {
             tracing::info!(
-                kind = %cleared.kind,
-                device = cleared.device_index,
-                why = cleared.reason,
+                kind = %cleared_condition.kind,
+                device = cleared_condition.device_index,
+                why = cleared_condition.reason,
                 "health condition cleared"
             );
         }
-        for raised in new_inventory
+        for raised_condition in new_inventory
             .conditions
             .iter()
             .filter(|condition| !previous_inventory.conditions.contains(condition))
         {
             tracing::warn!(
-                kind = %raised.kind,
-                device = raised.device_index,
-                why = raised.reason,
+                kind = %raised_condition.kind,
+                device = raised_condition.device_index,
+                why = raised_condition.reason,
                 "health condition raised"
             );
         }
@@ -516,9 +518,9 @@ fn has_idle_gpu_awaiting_reset(inventory: &Inventory, readings: &[GpuReading]) -
         readings.iter().all(|reading| reading.uuid != *uuid || reading.processes.is_empty())
     };
     let now_wall_ms = wall_ms();
-    let mut awaiting_reset =
+    let mut conditions_needing_reset =
         inventory.conditions.iter().filter(|condition| needs_reset(condition, now_wall_ms));
-    awaiting_reset.any(|condition| {
+    conditions_needing_reset.any(|condition| {
         let device = condition
             .device_index
             .and_then(|position| inventory.devices.get(usize::from(position)));
@@ -553,7 +555,7 @@ pub(crate) fn set_health_problem(
 /// Builds the inventory to publish after a GPU probe, with its conditions and device health.
 pub(crate) fn evaluate_health(
     tracker: &mut ConditionTracker,
-    previous: &Inventory,
+    previous_inventory: &Inventory,
     base_inventory: Inventory,
     probe_result: &ProbeResult,
     health_problems: &HealthProblems,
@@ -568,7 +570,8 @@ pub(crate) fn evaluate_health(
     {
         probed_inventory.labels.insert(index, ("nvlink".into(), domain.clone()));
     }
-    let mut inventory = merge_devices(Some(previous), probed_inventory, &probe_result.detection);
+    let mut inventory =
+        merge_devices(Some(previous_inventory), probed_inventory, &probe_result.detection);
     let driver_error = match &probe_result.detection {
         GpuDetection::Nvml | GpuDetection::Fake => None,
         // A node without a GPU driver is healthy if it never had GPUs.
@@ -577,8 +580,8 @@ pub(crate) fn evaluate_health(
     };
     let mut node_problems: Vec<_> =
         health_problems.iter().map(|(kind, reason)| (*kind, reason.clone())).collect();
-    // A GPU that the GPU driver never listed cannot be reported as missing, so report a problem of
-    // the GPU driver instead.
+    // A GPU that the GPU driver never listed has no device entry, so it cannot be reported as
+    // missing. Report a problem of the GPU driver instead.
     if let Some(reason) = probe_result
         .scan
         .unusable_reason
@@ -592,7 +595,7 @@ pub(crate) fn evaluate_health(
         readings: if driver_error.is_some() { &[] } else { probe_result.scan.readings.as_slice() },
         driver_error: driver_error.as_deref(),
         node_problems: &node_problems,
-        previous_conditions: conditions_from_boot(previous, inventory.boot_id),
+        previous_conditions: conditions_from_boot(previous_inventory, inventory.boot_id),
         wall_ms: wall_ms(),
         now_ms: boot_ms(),
     };
@@ -610,6 +613,6 @@ pub(crate) fn evaluate_health(
 }
 
 /// The conditions of an earlier inventory, if it is from the same boot.
-pub(crate) fn conditions_from_boot(previous: &Inventory, boot: BootId) -> &[Condition] {
-    if previous.boot_id == boot { &previous.conditions } else { &[] }
+pub(crate) fn conditions_from_boot(previous_inventory: &Inventory, boot: BootId) -> &[Condition] {
+    if previous_inventory.boot_id == boot { &previous_inventory.conditions } else { &[] }
 }

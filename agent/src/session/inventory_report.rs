@@ -26,28 +26,31 @@ pub(crate) fn start_gpu_probe(
     }
 }
 
-/// Merges scanned devices into the earlier list of this boot, keeping their positions. Health
-/// conditions are evaluated separately.
+/// Merges the scanned devices into the device list of the previous inventory, so that they keep
+/// their positions. An inventory from another boot is ignored. Health conditions are evaluated
+/// separately.
 pub(crate) fn merge_devices(
-    previous: Option<&Inventory>,
-    mut scanned: Inventory,
+    previous_inventory: Option<&Inventory>,
+    mut scanned_inventory: Inventory,
     detection: &GpuDetection,
 ) -> Inventory {
-    let Some(previous) = previous.filter(|previous| previous.boot_id == scanned.boot_id) else {
-        return scanned;
+    let Some(previous_inventory) = previous_inventory
+        .filter(|previous_inventory| previous_inventory.boot_id == scanned_inventory.boot_id)
+    else {
+        return scanned_inventory;
     };
     let has_nvml_responded = matches!(detection, GpuDetection::Nvml | GpuDetection::Fake);
-    let mut devices = previous.devices.clone();
+    let mut devices = previous_inventory.devices.clone();
     for device in &mut devices {
-        match scanned.devices.iter().position(|candidate| candidate.uuid == device.uuid) {
-            Some(index) => *device = scanned.devices.remove(index),
+        match scanned_inventory.devices.iter().position(|candidate| candidate.uuid == device.uuid) {
+            Some(index) => *device = scanned_inventory.devices.remove(index),
             // If NVML did not respond, a device's absence proves nothing.
             None => device.healthy &= !has_nvml_responded,
         }
     }
-    devices.append(&mut scanned.devices);
+    devices.append(&mut scanned_inventory.devices);
     devices.truncate(NODE_DEVICES_MAX);
-    Inventory { devices, ..scanned }
+    Inventory { devices, ..scanned_inventory }
 }
 
 /// Scans everything but the GPUs, on a blocking thread. `devices` become the GPUs of the resulting
@@ -66,7 +69,7 @@ pub(crate) async fn scan_node(
     let collect_inventory =
         move || inventory::collect(&options, &cgroups, devices, &gpu_numa_nodes);
     let scan_handle = tokio::task::spawn_blocking(collect_inventory);
-    scan_handle.await.expect("looking at the machine does not panic")
+    scan_handle.await.expect("scanning the node does not panic")
 }
 
 #[cfg(test)]

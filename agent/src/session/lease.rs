@@ -1,10 +1,10 @@
 //! Renews the node's lease with every coordinator.
 //!
-//! One Tokio task owns the lease holder and creates the renewals. Each coordinator has its own
-//! Tokio task and connection, which sends the newest renewal whenever it is free. So an
-//! unresponsive coordinator delays no other, and misses renewals instead of queuing them. While no
-//! majority responds, the node polls its arbiters. A poll is **won** if enough arbiters confirm
-//! that the cluster has no leader.
+//! One Tokio task owns the lease holder and creates the renewals. For each coordinator, a further
+//! Tokio task with its own connection sends the newest renewal once the previous call has finished.
+//! So an unresponsive coordinator delays no other, and misses renewals instead of queuing them.
+//! While no majority responds, the node polls its arbiters. A poll is **won** if enough arbiters
+//! confirm that the cluster has no leader.
 //!
 //! **Invariants:** a response counts only for the coordinator that the connection belongs to, and
 //! is ignored if it names another one. Deadlines are published to the driver as soon as they
@@ -32,7 +32,8 @@ use yard_runtime::shutdown::{CancellationToken, TokioTasks};
 
 /// How long it may take to kill all processes of a job, as in `LeaseTimes::DEFAULT`.
 const KILL_DURATION_MS: u64 = 200;
-/// The delay before a lease duration that a coordinator refused as too long is tried again.
+/// How long a coordinator's limit on the lease duration is obeyed, before the longer duration is
+/// tried again.
 const TOO_LONG_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// How long the per-coordinator Tokio tasks may take to stop.
 const STOP_GRACE: Duration = Duration::from_secs(1);
@@ -56,7 +57,7 @@ pub(super) struct RenewalResponse {
     pub(super) heartbeat_interval_ms: u64,
 }
 
-/// Renews the lease.
+/// The Tokio task that owns the lease holder and creates the renewals.
 #[derive(Debug)]
 pub(crate) struct LeaseRenewer {
     pub(crate) holder: LeaseHolder,
@@ -93,9 +94,9 @@ struct LeaseLimit {
 impl RenewalTask {
     fn on_response(&mut self, response: &RenewalResponse) {
         self.heartbeat_interval_ms = Some(response.heartbeat_interval_ms);
-        if let Err(RenewalRefusal::TooLong { lease_ms_max: longest_ms }) = response.result {
+        if let Err(RenewalRefusal::TooLong { lease_ms_max }) = response.result {
             let expires_at = Instant::now() + TOO_LONG_RETRY_DELAY;
-            self.lease_limit = Some(LeaseLimit { lease_ms_max: longest_ms, expires_at });
+            self.lease_limit = Some(LeaseLimit { lease_ms_max, expires_at });
         }
     }
 }
@@ -182,7 +183,8 @@ impl LeaseRenewer {
         stop_renewal_tasks(tokio_tasks).await;
     }
 
-    /// The times of the pool's lease, shortened to the longest that all coordinators grant.
+    /// The lease times for the pool's lease duration, reduced to the lowest limit that a
+    /// coordinator has reported.
     fn effective_lease_times(&self, renewal_tasks: &BTreeMap<MemberId, RenewalTask>) -> LeaseTimes {
         let pool_lease_ms =
             Some(*self.cluster.lease_duration_ms.borrow()).filter(|lease_ms| *lease_ms > 0);
@@ -216,8 +218,8 @@ impl LeaseRenewer {
         })
     }
 
-    /// Starts and stops renewal tasks so that exactly the coordinators in the roster (the node's
-    /// list of coordinators) have one.
+    /// Starts and stops Tokio tasks, so that each coordinator in the roster (the node's list of
+    /// coordinators) has a renewal task, and no other coordinator has one.
     fn sync_renewal_tasks(
         &mut self,
         renewal_tasks: &mut BTreeMap<MemberId, RenewalTask>,
@@ -237,6 +239,7 @@ impl LeaseRenewer {
             }
             is_listed
         });
+        // Seeds are the coordinator addresses in the agent's configuration.
         let is_unlisted = |seed: &&String| {
             !roster.members.iter().any(|(_, listed_address)| listed_address == *seed)
         };
@@ -283,10 +286,11 @@ impl LeaseRenewer {
         }
     }
 
-    /// Begins a poll of the arbiters, if the lease is not held and one is due.
+    /// Begins a poll of the arbiters, if the node has no valid lease and a poll is due.
     fn poll_arbiters_if_due(&self, polls: &mut ArbiterPolls) {
         let now_ms = boot_ms();
-        if self.holder.may_start(now_ms) {
+        let has_valid_lease = self.holder.may_start(now_ms);
+        if has_valid_lease {
             *polls = ArbiterPolls::default();
             return;
         }

@@ -1,5 +1,5 @@
-//! Lease renewals with one coordinator: on its persistent connection, or through another
-//! coordinator if it is not directly reachable.
+//! Lease renewals with one coordinator. They use the persistent connection, or a relay through
+//! another coordinator if there is no direct route.
 
 use super::lease::{LeaseRenewer, RenewalResponse};
 use super::renewal_client::RenewalClient;
@@ -37,9 +37,9 @@ const RELAY_RETRY_DELAY_MS_MAX: u64 = 30_000;
 /// How long a coordinator must be unreachable before its renewals are relayed, while a majority
 /// responds without it. This leaves it time to restart.
 const RELAY_DELAY_MS: u64 = 20_000;
-/// One renewal goes to a seed address (see `MemberAddress::seeds`) each time that this many
-/// consecutive calls have failed. Trying seeds more often would disturb the other coordinators,
-/// since a seed may be another name for one of them.
+/// After every this many consecutive failed calls, one renewal goes to a seed address (see
+/// `MemberAddresses::seeds`). Trying seeds more often would disturb the other coordinators, since a
+/// seed may be another name for one of them.
 const FAILURES_PER_SEED_TRY: usize = 4;
 
 /// The addresses at which a coordinator is tried.
@@ -61,8 +61,8 @@ impl MemberAddress {
     /// The address for the next connection.
     fn current(&self) -> &String {
         let is_seed_turn = self.failure_count.is_multiple_of(FAILURES_PER_SEED_TRY);
-        let seed_tries = self.failure_count / FAILURES_PER_SEED_TRY;
-        match seed_tries.checked_sub(1).filter(|_| is_seed_turn) {
+        let seed_try_count = self.failure_count / FAILURES_PER_SEED_TRY;
+        match seed_try_count.checked_sub(1).filter(|_| is_seed_turn) {
             Some(index) if !self.seeds.is_empty() => &self.seeds[index % self.seeds.len()],
             Some(_) | None => &self.address,
         }
@@ -106,8 +106,8 @@ struct RelayFallback {
     /// The address of the coordinator that currently relays renewals.
     relay_address: Option<String>,
     backoff: Backoff,
-    /// The earliest times to try a relay: the first applies if the lease needs this coordinator for
-    /// a majority, and the second otherwise.
+    /// Two earliest times for trying a relay. The first applies if no majority responds without
+    /// this coordinator, and the second otherwise.
     earliest_relay_times: Option<(Instant, Instant)>,
 }
 
@@ -117,12 +117,12 @@ impl RelayFallback {
         RelayFallback { relay_address: None, backoff, earliest_relay_times: None }
     }
 
-    /// Handles an unanswered renewal. `reachable` has the addresses of the other coordinators that
-    /// respond directly, and `member_count` is the number of all coordinators. `random` provides
-    /// the jitter and selects the relay.
+    /// Handles an unanswered renewal. `reachable_addresses` are those of the other coordinators
+    /// that respond directly, and `member_count` is the number of all coordinators. `random`
+    /// provides the jitter and selects the relay.
     fn on_failure(
         &mut self,
-        reachable: &[&String],
+        reachable_addresses: &[&String],
         member_count: usize,
         now: Instant,
         random: u64,
@@ -136,13 +136,13 @@ impl RelayFallback {
             || now + Backoff::new(RELAY_DELAY_MS, RELAY_DELAY_MS).next_delay(random);
         let (relay_at_if_needed, relay_at_if_optional) =
             *self.earliest_relay_times.get_or_insert_with(|| (now, after_relay_delay()));
-        let is_needed_for_majority = 2 * reachable.len() <= member_count;
+        let is_needed_for_majority = 2 * reachable_addresses.len() <= member_count;
         let relay_at =
             if is_needed_for_majority { relay_at_if_needed } else { relay_at_if_optional };
-        if now >= relay_at && !reachable.is_empty() {
+        if now >= relay_at && !reachable_addresses.is_empty() {
             // Scale `random` to the range of indexes.
-            let index = (u128::from(random) * reachable.len() as u128) >> 64;
-            self.relay_address = Some(reachable[index as usize].clone());
+            let index = (u128::from(random) * reachable_addresses.len() as u128) >> 64;
+            self.relay_address = Some(reachable_addresses[index as usize].clone());
         }
     }
 
@@ -177,11 +177,11 @@ impl LeaseConnection {
 
     pub(super) async fn run(mut self, stop: CancellationToken) {
         let mut direct_route_restored: Option<Pin<Box<dyn Future<Output = ()> + Send>>> = None;
-        let mut was_too_long = false;
+        let mut was_lease_too_long = false;
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = async { direct_route_restored.as_mut().expect("asked for above").await },
+                () = async { direct_route_restored.as_mut().expect("checked by the guard").await },
                     if direct_route_restored.is_some() =>
                 {
                     direct_route_restored = None;
@@ -214,10 +214,10 @@ impl LeaseConnection {
                 }
                 continue;
             };
-            let is_too_long = matches!(response.result, Err(RenewalRefusal::TooLong { .. }));
-            let has_become_too_long = is_too_long && !was_too_long;
-            was_too_long = is_too_long;
-            if has_become_too_long {
+            let is_lease_too_long = matches!(response.result, Err(RenewalRefusal::TooLong { .. }));
+            let is_first_too_long_refusal = is_lease_too_long && !was_lease_too_long;
+            was_lease_too_long = is_lease_too_long;
+            if is_first_too_long_refusal {
                 tracing::error!(
                     member = %self.member,
                     "the coordinator refuses the pool's lease as too long, so it is shortened; \
@@ -419,9 +419,9 @@ mod tests {
             (relay_after(0), relay_after(19_500), relay_after(20_000)),
             (None, None, Some(address_b.clone()))
         );
-        let mut without_relays = RelayFallback::new();
-        without_relays.on_failure(&[], 3, now, 0);
-        assert_eq!(without_relays.relay_address, None);
+        let mut fallback_without_relays = RelayFallback::new();
+        fallback_without_relays.on_failure(&[], 3, now, 0);
+        assert_eq!(fallback_without_relays.relay_address, None);
     }
 
     #[test]
@@ -433,7 +433,7 @@ mod tests {
             called_addresses.push(member_address.current().clone());
             member_address.failure_count += 1;
         }
-        let address_after = |failures: usize| called_addresses[failures].as_str();
+        let address_after = |failure_count: usize| called_addresses[failure_count].as_str();
         assert_eq!(
             (address_after(0), address_after(3), address_after(4), address_after(5)),
             ("old:1", "old:1", "new:1", "old:1")
@@ -442,8 +442,8 @@ mod tests {
         // The address stays the same while the failure count does.
         member_address.failure_count = 4;
         assert_eq!(member_address.current(), "new:1");
-        let without_seeds =
+        let addresses_without_seeds =
             MemberAddress { failure_count: 4, ..MemberAddress::new("old:1".into(), Vec::new()) };
-        assert_eq!(without_seeds.current(), "old:1");
+        assert_eq!(addresses_without_seeds.current(), "old:1");
     }
 }

@@ -10,8 +10,9 @@
 //!   health   conditions, which are reported with the inventory
 //! ```
 //!
-//! `yard_core::agent`, behind [`crate::driver`], decides what to do next, and `yard_core::lease`
-//! decides how long ranks may run. This module only transports their messages.
+//! `yard_core::agent` decides what to do next, and [`crate::driver`] (the **driver**) carries that
+//! out. `yard_core::lease` decides how long ranks may run. This module only transports their
+//! messages.
 //!
 //! **Invariants:** no Tokio task waits for another one's connection. External input is validated on
 //! arrival, and never causes a panic. A broken stream loses nothing: unacknowledged reports are
@@ -74,7 +75,7 @@ pub(crate) struct Shared {
     pub(crate) paths: Paths,
     /// The path of the agent's own executable.
     pub(crate) agent_executable: PathBuf,
-    /// The resource usage of assignments.
+    /// Samples the resource usage of assignments.
     pub(crate) samples: UsageSampler,
     /// The node's store of container images.
     pub(crate) images: Arc<Images>,
@@ -113,7 +114,7 @@ pub(crate) struct Shared {
     pub(crate) lost_logs: output::LostLogs,
     /// The setup that the pool requires before the node takes work.
     pub(crate) setup_request: watch::Sender<SetupRequest>,
-    /// The number of the last health self-check that the leader requested.
+    /// The sequence number of the last health check that the leader requested.
     pub(crate) requested_check_number: watch::Sender<u32>,
     /// The paths to check; `None` until the leader has sent the list.
     pub(crate) path_checks: watch::Sender<Option<Vec<PathCheck>>>,
@@ -123,6 +124,6 @@ pub(crate) struct Shared {
     pub(crate) file_server: Arc<FileServer>,
     /// The cloud whose notices the agent polls, if any.
     pub(crate) cloud: Option<cloud::CloudSettings>,
-    /// New assignments whose shims communicate with those of other nodes.
+    /// Announces each new assignment whose shim must communicate with those of other nodes.
     pub(crate) new_gang_assignments: mpsc::Sender<AssignmentId>,
 }

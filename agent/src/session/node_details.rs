@@ -40,6 +40,7 @@ pub(crate) fn build_node_details(host: &HostInfo, probe_result: &ProbeResult) ->
     });
     let versions = &probe_result.scan.versions;
     v1::NodeFacts {
+        // The time at which these details were collected.
         told_wall_ms: wall_ms(),
         hostname: host.hostname.clone(),
         kernel: host.kernel.clone(),
@@ -52,6 +53,8 @@ pub(crate) fn build_node_details(host: &HostInfo, probe_result: &ProbeResult) ->
         driver_version: versions.driver.clone(),
         nvml_version: versions.nvml.clone(),
         cuda_version: versions.cuda.clone(),
+        // `stuck` is for stuck processes, `late` for delayed log exports, `preparing` for slow
+        // prepare steps, and `served` for the directories of the file server.
         stuck: Vec::new(),
         late: Vec::new(),
         conditions: Vec::new(),
@@ -71,9 +74,11 @@ pub(crate) fn build_node_details(host: &HostInfo, probe_result: &ProbeResult) ->
 
 /// The health condition for job files that could not be deleted.
 pub(crate) fn cleanup_failure_condition(failure: &CleanupFailure) -> v1::HealthCondition {
+    // `Litter` is the released name of the condition for leftover job files.
     let kind = ConditionKind::Litter;
     v1::HealthCondition {
         kind: v1::ConditionKind::from(kind).into(),
+        // The work that the condition blocks.
         bars: v1::Bars::from(kind.block_scope()).into(),
         since_wall_ms: failure.since_wall_ms,
         why: failure.reason.clone(),

@@ -11,7 +11,8 @@ use yard_proto::internal::{RenewRequest, RenewResponse};
 pub(super) struct RenewalClient {
     client: Client,
     stream: Option<(mpsc::Sender<RenewRequest>, Streaming<RenewResponse>)>,
-    /// Whether the coordinator has rejected the stream as unimplemented.
+    /// Whether renewals are sent as unary calls, because the coordinator does not implement the
+    /// stream.
     is_unary: bool,
 }
 

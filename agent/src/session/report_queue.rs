@@ -44,8 +44,8 @@ impl ReportQueue {
     }
 }
 
-/// Whether a report may wait for later ones. That is so if it covers several tasks of a chain that
-/// have started or succeeded: the tasks are then short, and another report follows soon.
+/// Whether a report may wait for later ones: it covers several tasks of a chain, which have all
+/// started or all succeeded. The tasks are then short, so another report follows soon.
 fn may_be_delayed(report: &Report) -> bool {
     match &report.kind {
         ReportKind::Started(chain) => chain.len() > 1,

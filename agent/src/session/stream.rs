@@ -54,7 +54,8 @@ use yard_proto::v1;
 use yard_runtime::identity::PrincipalKind;
 use yard_runtime::tls::ExpectedServer;
 
-/// The minimum interval between two messages with the node details (`NodeFacts`).
+/// The minimum interval between two messages with the node details (`NodeFacts`), which are only
+/// shown to users.
 pub(crate) const NODE_DETAILS_INTERVAL: Duration = Duration::from_secs(5);
 /// After this many heartbeat intervals without a message, the leader counts as unreachable.
 pub(crate) const LEADER_TIMEOUT_HEARTBEATS: u32 = 3;
@@ -149,7 +150,7 @@ struct ControlStream<'a> {
     data_requests: &'a mut DataRequests,
     route: &'a Route,
     outbound_tx: mpsc::Sender<AgentMessage>,
-    /// Opened by the first welcome.
+    /// `None` until the first `Welcome` arrives.
     report_queue: Option<ReportQueue>,
     /// A batch that waits for space in `outbound_tx`.
     pending_batch: Option<Vec<Report>>,
@@ -160,9 +161,9 @@ struct ControlStream<'a> {
     feature_level: FeatureLevel,
     /// When the node details were last sent.
     node_details_sent_at: Option<Instant>,
-    /// The details of assignments, such as their launch specs, that arrived ahead of their desired
-    /// set.
+    /// The assignments whose details, such as the launch spec, arrived ahead of their desired set.
     pending_details: BTreeMap<AssignmentId, Assignment>,
+    /// The encoded size of the details in `pending_assignments`.
     pending_details_bytes: usize,
 }
 
@@ -189,7 +190,8 @@ pub(super) async fn serve(
         pending_details: BTreeMap::new(),
         pending_details_bytes: 0,
     };
-    // Subscribe before the hello, so that every later change is reported or closes the stream.
+    // Subscribe before sending the `Hello`, so that no later change is missed. Each change is
+    // either reported or closes the stream.
     let mut subscriptions = Subscriptions::new(shared);
     let error = match stream.open(outbound_rx).await {
         Ok(mut inbound) => match stream.run(&mut inbound, &mut subscriptions, welcomed_at).await {
@@ -217,7 +219,8 @@ impl Subscriptions {
         let mut certificate_generation = shared.certificate_generation.clone();
         inventory.mark_unchanged();
         certificate_generation.mark_unchanged();
-        // The node details and the cache contents are sent after the welcome.
+        // Mark the node details and the cache contents as changed, so that they are sent after the
+        // `Welcome`.
         let mut node_details = shared.node_details.clone();
         node_details.mark_changed();
         let mut cache_contents = shared.cache.subscribe_contents();
@@ -234,7 +237,7 @@ impl Subscriptions {
 }
 
 impl ControlStream<'_> {
-    /// Queues the hello, and opens the stream. Stops the file server if the node's certificate is
+    /// Queues the `Hello`, and opens the stream. Stops the file server if the node's certificate is
     /// revoked.
     async fn open(
         &mut self,
@@ -288,7 +291,8 @@ impl ControlStream<'_> {
                     let content = message.ok_or(StreamError::Closed)?.what;
                     let content = content.ok_or(StreamError::Protocol("empty message"))?;
                     pending_apply = self.on_message(content, welcomed_at).await?;
-                    // Set after handling: a slow local disk must not look like a dead leader.
+                    // Take the time after the message is handled, so that a slow local disk is not
+                    // mistaken for an unreachable leader.
                     last_received_at = Instant::now();
                 }
                 () = sleep_until(last_received_at + LEADER_TIMEOUT_HEARTBEATS * longest_interval),
@@ -323,6 +327,7 @@ impl ControlStream<'_> {
                 changed = subscriptions.cache_contents.changed(), if welcomed_at.is_some() => {
                     changed.map_err(|_| StreamError::Closed)?;
                     let payload = subscriptions.cache_contents.borrow_and_update().to_payload()?;
+                    // `Kept` carries the contents of the node's cache.
                     let message = agent_message(Outbound::Kept(internal::KeptThings { payload }));
                     outbound_tx.send(message).await.map_err(|_| StreamError::Closed)?;
                 }
@@ -380,8 +385,8 @@ impl ControlStream<'_> {
                 return Err(StreamError::Protocol("message received before the welcome"));
             }
             Inbound::Desired(desired) => return self.on_desired_set(desired),
-            Inbound::Reported(reported) => {
-                self.shared.driver.report_acknowledged(Sequence(reported.sequence)).await?;
+            Inbound::Reported(acknowledgment) => {
+                self.shared.driver.report_acknowledged(Sequence(acknowledgment.sequence)).await?;
             }
             Inbound::DataCall(call) => self.data_requests.spawn_handler(call),
             Inbound::Evacuate(request) => self.shared.evacuation.set_request(request),
@@ -418,7 +423,7 @@ impl ControlStream<'_> {
     }
 
     async fn on_welcome(&mut self, welcome: Welcome) -> Result<(), StreamError> {
-        // A coordinator that sends no incarnation belongs to the first.
+        // A coordinator that sends no incarnation belongs to incarnation 1.
         let coordinator_incarnation = Incarnation(welcome.incarnation.max(1));
         let node_incarnation = self.shared.fence.borrow().incarnation;
         if coordinator_incarnation < node_incarnation {
@@ -477,7 +482,7 @@ impl ControlStream<'_> {
     /// Publishes the pool's setup, path checks and default image. The message includes the setup
     /// script only if the agent does not have it.
     fn on_setup(&self, message: internal::PoolSetup) -> Result<(), StreamError> {
-        // `looks` holds the path checks. A coordinator of an earlier version sends none.
+        // The field `looks` has the path checks. A coordinator of an earlier version sends none.
         let path_checks = if message.looks.is_empty() {
             Vec::new()
         } else {
@@ -552,10 +557,10 @@ impl ControlStream<'_> {
         }
         let inventory = self.shared.inventory.borrow();
         let allocation = message.allocation_id;
-        let decoded = detail::assignment_id(&message)
+        let decode_result = detail::assignment_id(&message)
             .and_then(|id| Ok((id, detail::to_assignment(message, &inventory)?)));
         drop(inventory);
-        match decoded {
+        match decode_result {
             Ok((id, mut assignment)) => {
                 if self.shared.accounts.is_some() && assignment.login.is_none() {
                     assignment.login = Some(default_login(&assignment.owner));
@@ -608,8 +613,8 @@ impl ControlStream<'_> {
     }
 }
 
-/// Opens a control stream. `outbound_rx` must already hold the hello. The inner error is the status
-/// with which the call failed.
+/// Opens a control stream. `outbound_rx` must already contain the `Hello`. The inner error is the
+/// status with which the call failed.
 pub(crate) async fn open(
     cluster: &Cluster,
     route: &Route,
@@ -655,7 +660,7 @@ async fn either_changed<A, B>(
     }
 }
 
-/// The next batch of reports. Stays pending until the welcome. Cancel-safe.
+/// The next batch of reports. Stays pending until the `Welcome` has arrived. Cancel-safe.
 async fn next_report_batch(
     report_queue: &mut Option<ReportQueue>,
 ) -> Result<Vec<Report>, StreamError> {
@@ -683,9 +688,9 @@ async fn apply_desired(
         let save_result = tokio::task::spawn_blocking(move || node_files.save_lease(&file)).await;
         save_result.expect("writing a file does not panic").map_err(FatalError::from)?;
     }
-    let needing_first_rank_file =
+    let details_needing_first_rank_file =
         details.iter().filter(|(_, assignment)| data::needs_first_rank_file(assignment));
-    let first_ranks: Vec<_> = needing_first_rank_file
+    let first_ranks: Vec<_> = details_needing_first_rank_file
         .map(|(id, assignment)| (*id, assignment.job, assignment.first_rank()))
         .collect();
     if is_newer && check_number > *shared.requested_check_number.borrow() {
@@ -697,14 +702,15 @@ async fn apply_desired(
                 .await;
         save_result.expect("writing a file does not panic").map_err(FatalError::from)?;
     }
+    // A gang link is a connection between the shims of different nodes.
     let is_single_host = false;
-    let gang_link_ids: Vec<AssignmentId> = details
+    let ids_needing_gang_link: Vec<AssignmentId> = details
         .iter()
         .filter(|(_, assignment)| assignment.needs_gang_link(is_single_host))
         .map(|(id, _)| *id)
         .collect();
     shared.driver.apply_desired_set(desired_set, details).await?;
-    for id in gang_link_ids {
+    for id in ids_needing_gang_link {
         shared.new_gang_assignments.send(id).await.map_err(|_| StreamError::Closed)?;
     }
     for (id, job, first_rank) in first_ranks {

@@ -6,9 +6,9 @@
 //! ```
 //!
 //! The script runs once the coordinator has confirmed the desired revision, unless that revision
-//! has already succeeded in this boot. A run whose exit no agent observed does not count: its
-//! processes are killed, and the script runs again. So a script can reboot the node and continue, a
-//! limited number of times.
+//! has already succeeded in this boot. If the agent stops or crashes during a run, the next agent
+//! kills the run's processes and runs the script again. So a script can reboot the node and
+//! continue, a limited number of times.
 //!
 //! **Invariants:** only one run is active at a time. A run is recorded on disk before it starts,
 //! and its success is recorded before it is reported.
@@ -132,7 +132,7 @@ pub(crate) struct SetupFile {
     /// Whether the last run started, and its exit has not been observed.
     #[n(3)]
     pub(crate) is_running: bool,
-    /// The boot in which a run started that has neither succeeded nor failed.
+    /// The boot in which the last run started, if that run has neither succeeded nor failed.
     #[n(4)]
     pub(crate) unfinished_run_boot: Option<BootId>,
     /// The number of reboots that interrupted the desired revision since its last success.
@@ -171,7 +171,7 @@ impl SetupFile {
     }
 }
 
-/// The node on which setups run.
+/// The node's settings and identity, as a setup run needs them.
 #[derive(Clone, Debug)]
 pub(crate) struct SetupContext {
     pub(crate) options: SetupOptions,
@@ -189,7 +189,8 @@ pub(crate) struct SetupRunner {
     pub(crate) state: SetupFile,
     /// Receives the desired setup.
     pub(crate) request_rx: watch::Receiver<SetupRequest>,
-    /// The number of the last health check that was requested. A new one retries a failed setup.
+    /// The sequence number of the last requested health check. A new request retries a failed
+    /// setup.
     pub(crate) health_check_rx: watch::Receiver<u32>,
     /// Publishes the status.
     pub(crate) status_tx: watch::Sender<SetupStatus>,
@@ -293,8 +294,8 @@ impl SetupRunner {
         self.save().await
     }
 
-    /// Stores the latest request, and publishes any status that needs no run. Returns whether the
-    /// desired setup has changed.
+    /// Stores the latest request. If the request needs no run, or setups are not allowed, also
+    /// publishes the status. Returns whether the desired setup has changed.
     async fn apply_request(&mut self) -> Result<bool, FatalError> {
         let request = self.request_rx.borrow_and_update().clone();
         let has_setup_changed = request.desired.id != self.state.desired.id;
@@ -427,8 +428,9 @@ impl SetupRunner {
         report.is_some_and(|report| report.id == id && report.stage == SetupStage::Failed)
     }
 
-    /// Reports a failure, unless the last one had the same cause. The script's last line may
-    /// contain a timestamp, and thousands of nodes would otherwise report every retry.
+    /// Reports a failure, unless the previous failure had the same cause. The script's last line is
+    /// not compared: it may contain a timestamp, and thousands of nodes would then report every
+    /// retry.
     fn report_failure(&self, id: SetupId, failure: &RunFailure) {
         let prefix = format!("{id} failed with {}", failure.cause);
         let has_same_cause = self

@@ -1,4 +1,4 @@
-//! The logs of setup runs. The last part of each of the last few runs is kept.
+//! The logs of setup runs. Only the last few runs are kept, and only the end of each log.
 //!
 //! ```text
 //! setup/7.log    the current log of run 7
@@ -65,9 +65,9 @@ impl SetupLog {
     /// Copies `reader` to the log, until all writers have closed it.
     pub(super) async fn copy_from(&mut self, reader: &mut (impl AsyncRead + Unpin)) {
         let mut buffer = vec![0; READ_BUFFER_BYTES];
-        while let Ok(count @ 1..) = reader.read(&mut buffer).await {
-            let bytes = &buffer[..count];
-            self.tail.extend_from_slice(&bytes[count.saturating_sub(TAIL_BYTES)..]);
+        while let Ok(read_bytes @ 1..) = reader.read(&mut buffer).await {
+            let bytes = &buffer[..read_bytes];
+            self.tail.extend_from_slice(&bytes[read_bytes.saturating_sub(TAIL_BYTES)..]);
             self.tail.drain(..self.tail.len().saturating_sub(TAIL_BYTES));
             if let Err(error) = self.write(bytes).await {
                 tracing::warn!(%error, "cannot write the setup log; discarding the rest");
@@ -84,9 +84,9 @@ impl SetupLog {
         if self.file_bytes < PART_BYTES_MAX {
             return Ok(());
         }
-        let current = current_path(&self.directory, self.run_number);
-        let rotated = rotated_path(&self.directory, self.run_number);
-        tokio::fs::rename(current, rotated).await?;
+        let current_log = current_path(&self.directory, self.run_number);
+        let rotated_log = rotated_path(&self.directory, self.run_number);
+        tokio::fs::rename(current_log, rotated_log).await?;
         self.file = Some(create_log_file(&self.directory, self.run_number).await?);
         self.file_bytes = 0;
         Ok(())
@@ -182,13 +182,13 @@ mod tests {
             (0..300_000u32).flat_map(|line| format!("{line}\n").into_bytes()).collect();
         long_text.extend(b"the \x1bend");
         assert_eq!(record_run(&paths, 3, &long_text).await, "the end");
-        let retained = read(&paths, 0).unwrap();
-        assert!(long_text.ends_with(&retained), "the end of the log is complete");
+        let retained_log = read(&paths, 0).unwrap();
+        assert!(long_text.ends_with(&retained_log), "the end of the log is complete");
         let expected_bytes =
             PART_BYTES_MAX as usize..=SETUP_LOG_BYTES_MAX as usize + 2 * READ_BUFFER_BYTES;
         assert!(
             long_text.len() > SETUP_LOG_BYTES_MAX as usize
-                && expected_bytes.contains(&retained.len())
+                && expected_bytes.contains(&retained_log.len())
         );
         for run_number in 4..9 {
             record_run(&paths, run_number, b"x").await;

@@ -14,22 +14,23 @@ const SCHEDULED_SHUTDOWN_FILE: &str = "/run/systemd/shutdown/scheduled";
 /// Time limit of the reboot command and of a query to systemd.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Whether the node is about to shut down, by a command that ran after `since`. `reboot` exits
-/// before the shutdown starts, so a script whose last command is `reboot` appears to succeed.
+/// Whether the node is about to shut down, because of a command that ran after `since`. The
+/// script's exit code cannot show this: `reboot` exits successfully before the shutdown starts.
 pub(super) async fn is_pending(since: SystemTime) -> bool {
     if !Path::new("/run/systemd/system").is_dir() {
         return false;
     }
     let schedule_mtime =
         Path::new(SCHEDULED_SHUTDOWN_FILE).metadata().and_then(|file| file.modified());
-    // A shutdown is first scheduled, then delayed, then in progress. Checking in the same order
-    // cannot miss it.
+    // A shutdown is first scheduled, then delayed, then in progress. Checking the phases in that
+    // sequence cannot miss a shutdown that advances meanwhile.
     schedule_mtime.is_ok_and(|scheduled_at| scheduled_at >= since)
         || is_shutdown_delayed().await
         || shutdown::is_in_progress().await
 }
 
-/// Runs the node's `reboot_command`. The error is a phrase that follows "failed with".
+/// Runs the node's `reboot_command`. The error text completes the sentence "the setup failed with
+/// ...".
 pub(super) async fn start(command: &[String], search_path: &str) -> Result<(), String> {
     let Some((program, arguments)) = command.split_first() else {
         return Err("a reboot request, but agent.toml has no reboot_command".into());

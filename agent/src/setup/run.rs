@@ -1,8 +1,8 @@
 //! One run of the pool's setup script.
 //!
 //! The script runs in its own process group and, where cgroups are available, in its own cgroup.
-//! The process group is killed when the script exits. After a failure, all its other processes are
-//! killed too; after a success, a daemon that left the process group keeps running.
+//! The process group is killed when the script exits. After a failure, processes that have left the
+//! group are killed too; after a success, they keep running, so that the script can start daemons.
 
 use super::SetupContext;
 use super::output::SetupLog;
@@ -28,8 +28,9 @@ use yard_core::command::Setup;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often to check whether killed processes have exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// A wrapper that waits for a line on stdin before it runs the setup script. The agent moves it
-/// into the cgroup first, so that all its children start there.
+/// A wrapper that waits for a line on stdin before it runs the setup script. The agent moves the
+/// wrapper into the cgroup before sending that line, so that all of the script's children start
+/// there.
 const GATE_SCRIPT: &str = "read -r _ && exec /bin/bash -c \"$1\" setup </dev/null";
 
 /// The parameters of one run.
@@ -53,7 +54,7 @@ pub(super) enum RunOutcome {
 /// The details of a failed run.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct RunFailure {
-    /// A phrase that follows "failed with", such as `exit code 3`.
+    /// The text that completes "the setup failed with ...", such as `exit code 3`.
     pub(super) cause: String,
     /// The script's last line of output, if any.
     pub(super) last_line: String,
@@ -98,7 +99,7 @@ pub(super) async fn kill_leftovers(context: &SetupContext, run_number: u32) {
             (orphans, have_all_exited)
         });
         let (returned_orphans, have_all_exited) =
-            kill_task.await.expect("looking at processes does not panic");
+            kill_task.await.expect("killing processes does not panic");
         if have_all_exited {
             return;
         }
@@ -228,8 +229,8 @@ impl SetupRun<'_> {
         let move_result = fs::create_dir_all(cgroup_dir)
             .and_then(|()| fs::write(cgroup_dir.join("cgroup.procs"), pid.to_string()));
         if let Err(error) = move_result {
-            let group = cgroup_dir.display();
-            tracing::warn!(%error, %group, "cannot move the setup into its cgroup");
+            let cgroup_path = cgroup_dir.display();
+            tracing::warn!(%error, group = %cgroup_path, "cannot move the setup into its cgroup");
         }
     }
 }

@@ -8,7 +8,7 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use yard_common::limits::SETUP_TIMEOUT_MS_DEFAULT;
 
-/// Generous, so that only a hang exceeds it.
+/// The timeout of every wait in these tests. It is long, so that only a hang exceeds it.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A node whose agent can be stopped and restarted.
@@ -76,8 +76,8 @@ impl TestNode {
             status_tx,
         };
         let stop = CancellationToken::new();
-        let task = tokio::spawn(runner.run(stop.clone()));
-        self.agent = Some(TestAgent { task, stop, status_rx });
+        let tokio_task = tokio::spawn(runner.run(stop.clone()));
+        self.agent = Some(TestAgent { task: tokio_task, stop, status_rx });
     }
 
     async fn stop_agent(&mut self) {
@@ -149,11 +149,11 @@ fn is_alive(pid: &str) -> bool {
 #[tokio::test]
 async fn a_setup_runs_once_per_boot_and_revision() {
     let mut node = TestNode::new();
-    let count_run = format!("echo x >> {}", node.path("count").display());
+    let log_run = format!("echo x >> {}", node.path("count").display());
     node.start_agent();
     node.set_setup(
         1,
-        &format!("{count_run}; echo $CUSTOM $YARD_NODE_NAME $YARD_POOL ${{CARGO_PKG_NAME-}}; cat"),
+        &format!("{log_run}; echo $CUSTOM $YARD_NODE_NAME $YARD_POOL ${{CARGO_PKG_NAME-}}; cat"),
     );
     assert_eq!(node.wait_for_stage(1, SetupStage::Done).await, "");
     assert_eq!((node.log().as_str(), node.line_count("count")), ("value n1 gpu\n", 1));
@@ -164,7 +164,7 @@ async fn a_setup_runs_once_per_boot_and_revision() {
     let stored_setup = SetupFile::load(&node.node_files()).unwrap().desired;
     node.request_tx
         .send_replace(SetupRequest { desired: stored_setup.clone(), is_confirmed: true });
-    node.set_setup(2, &format!("{count_run}; echo two"));
+    node.set_setup(2, &format!("{log_run}; echo two"));
     node.wait_for_stage(2, SetupStage::Done).await;
     assert_eq!((node.log().as_str(), node.line_count("count")), ("two\n", 2));
     node.stop_agent().await;
@@ -172,7 +172,7 @@ async fn a_setup_runs_once_per_boot_and_revision() {
     node.boot_number = 2;
     node.start_agent();
     assert_eq!(*node.agent.as_ref().unwrap().status_rx.borrow(), SetupStatus::default());
-    node.set_setup(2, &format!("{count_run}; echo two"));
+    node.set_setup(2, &format!("{log_run}; echo two"));
     node.wait_for_stage(2, SetupStage::Done).await;
     assert_eq!(node.line_count("count"), 3);
     node.set_setup(3, "");
@@ -372,11 +372,11 @@ fn stale_updates_are_ignored_and_a_new_incarnation_resets_revisions() {
         current.with_update(Incarnation(incarnation), id, setup, "b".into())
     };
     assert_eq!(update(2, id(4), Some(setup())).unwrap(), None, "from a former leader");
-    let unchanged = update(2, id(5), None).unwrap().unwrap();
-    assert_eq!((unchanged.setup, unchanged.pool.as_str()), (Some(setup()), "b"));
+    let same_revision = update(2, id(5), None).unwrap().unwrap();
+    assert_eq!((same_revision.setup, same_revision.pool.as_str()), (Some(setup()), "b"));
     assert!(update(2, id(6), None).is_err(), "the script is missing");
-    let restored = update(3, id(4), Some(setup())).unwrap().unwrap();
-    assert_eq!((restored.incarnation, restored.id), (3, id(4)));
-    let removed = update(2, SetupId { revision: 6, hash: 0 }, None).unwrap().unwrap();
-    assert_eq!(removed.setup, None);
+    let after_restore = update(3, id(4), Some(setup())).unwrap().unwrap();
+    assert_eq!((after_restore.incarnation, after_restore.id), (3, id(4)));
+    let after_removal = update(2, SetupId { revision: 6, hash: 0 }, None).unwrap().unwrap();
+    assert_eq!(after_removal.setup, None);
 }

@@ -1,4 +1,4 @@
-//! Fake hardware, and a driver for the real agent automaton that starts timers instead of
+//! Fake hardware, and a driver for the real agent automaton. This driver starts timers instead of
 //! processes.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -63,8 +63,8 @@ struct SimulatedShim {
 }
 
 impl SimulatedShim {
-    /// Finishes the running task, and starts the next one unless `is_stopped`. Returns the events
-    /// that a real shim would report.
+    /// Finishes the running task. Starts the next one, if there is one and `is_stopped` is false.
+    /// Returns the events that a real shim would report.
     fn advance(&mut self, is_stopped: bool) -> Vec<ShimEvent> {
         let exits = vec![ObservedExit {
             status: ExitCause::Exited(0),
@@ -92,7 +92,7 @@ pub(super) struct SimulatedMachine {
     pub(super) inventory: Inventory,
     pub(super) agent: Agent,
     pub(super) unsent_reports: Vec<Report>,
-    /// The samples of the running tasks.
+    /// Publishes the resource usage samples of the running tasks.
     pub(super) usage_tx: watch::Sender<Vec<UsageReport>>,
     shims: BTreeMap<AssignmentId, SimulatedShim>,
     /// When the automaton's timer fires, by the boot clock.
@@ -114,8 +114,8 @@ impl SimulatedMachine {
         }
     }
 
-    /// The node details. Real GPU readings differ in every report; here only the
-    /// timestamp does.
+    /// The node details. A real node's GPU readings differ in every report; here only the timestamp
+    /// does.
     pub(super) fn node_details(&self) -> v1::NodeFacts {
         let gpus = self.inventory.devices.iter().map(|device| v1::GpuFacts {
             uuid: device.uuid.clone(),
@@ -127,7 +127,7 @@ impl SimulatedMachine {
 
     /// Creates the shim of an assignment, unless it exists.
     pub(super) fn add_shim(&mut self, assignment: &DesiredAssignment, detail: &internal::Detail) {
-        let Some(first_link) = assignment.chain.0.first() else { return };
+        let Some(first_chain_link) = assignment.chain.0.first() else { return };
         // A numeric suffix of the job's name is the duration of its tasks.
         let task_duration_ms = detail
             .job_name
@@ -139,8 +139,8 @@ impl SimulatedMachine {
             job: assignment.job,
             first_rank: detail.node_rank,
             idle_gpus: Vec::new(),
-            task: first_link.tasks.first,
-            attempt: first_link.attempt,
+            task: first_chain_link.tasks.first,
+            attempt: first_chain_link.attempt,
             age_ms: 0,
             usage: Default::default(),
             rates: Some(UsageRates::default()),
@@ -194,15 +194,15 @@ impl SimulatedMachine {
     fn perform(&mut self, action: Action) -> Option<(AssignmentId, Vec<ShimEvent>)> {
         match action {
             Action::Prepare(id) => return Some((id, vec![ShimEvent::Prepared])),
-            Action::Start { id, len } => {
+            Action::Start { id, len: task_count } => {
                 let shim = self.shims.get_mut(&id).filter(|shim| shim.started_count == 0)?;
-                shim.task_count = len;
+                shim.task_count = task_count;
                 let is_stopped = false;
                 return Some((id, shim.advance(is_stopped)));
             }
-            Action::Truncate { id, len } => {
+            Action::Truncate { id, len: task_count } => {
                 let shim = self.shims.get_mut(&id)?;
-                shim.task_count = shim.task_count.min(len).max(shim.started_count);
+                shim.task_count = shim.task_count.min(task_count).max(shim.started_count);
                 return Some((id, vec![ShimEvent::Truncated(shim.task_count)]));
             }
             Action::SignalStop(id) | Action::Kill(id) => {

@@ -32,7 +32,8 @@ use yard_runtime::identity::{KeyRequest, Token};
 use yard_runtime::shutdown::CancellationToken;
 use yard_runtime::tls::{ClientTls, connect_pinned};
 
-/// Joins are retried, because a busy coordinator refuses clients that have no certificate yet.
+/// How many times a join is retried. A busy coordinator refuses clients that have no certificate
+/// yet.
 const JOIN_RETRIES: u32 = 50;
 const JOIN_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// How often running jobs are sampled.
@@ -91,13 +92,13 @@ impl SimulatedAgent {
             pinned_authority.pinned_trust().ok_or("the coordinator presented no authority")?;
         let identity =
             certificate::build_identity(key, &response.certificate.unwrap_or_default(), &trust)?;
-        let rosters = RosterStore::load(NodeFiles::create(directory)?, Vec::new())?;
-        rosters.update_if_newer(&response.members.unwrap_or_default()).await?;
+        let roster_store = RosterStore::load(NodeFiles::create(directory)?, Vec::new())?;
+        roster_store.update_if_newer(&response.members.unwrap_or_default()).await?;
         let (_, certificate_generation_rx) = watch::channel(0);
         let cluster = Cluster::new(
             name.into(),
             ClientTls::new(&identity)?,
-            rosters,
+            roster_store,
             certificate_generation_rx,
         );
         let lease_holder = LeaseHolder::new(

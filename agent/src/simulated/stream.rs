@@ -57,12 +57,12 @@ impl SimulatedStreamHandler<'_> {
         welcomed_at: &mut Option<Instant>,
     ) -> Result<Infallible, StreamError> {
         let (outbound_tx, outbound_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
-        let mut stream = OutboundStream { outbound_tx, sent_batch_count: 0 };
-        let Ping { held_lease_id, fence, .. } = self.ping_message(stream.sent_batch_count)?;
+        let mut outbound = OutboundStream { outbound_tx, sent_batch_count: 0 };
+        let Ping { held_lease_id, fence, .. } = self.ping_message(outbound.sent_batch_count)?;
         let inventory = self.machine.inventory.to_payload()?;
         let hello =
             Hello { inventory, fence, held_lease_id, reads_packed_gang: true, ..Hello::default() };
-        stream.send(Outbound::Hello(hello)).await?;
+        outbound.send(Outbound::Hello(hello)).await?;
         let to_stream_error = |status| StreamError::Status(Box::new(status));
         let mut inbound = Box::pin(stream::open(self.cluster, route, outbound_rx))
             .await?
@@ -84,7 +84,7 @@ impl SimulatedStreamHandler<'_> {
                 message = inbound.message() => {
                     let message = message.map_err(to_stream_error)?;
                     let content = message.and_then(|message| message.what);
-                    self.on_message(content.ok_or(StreamError::Closed)?, &stream).await?;
+                    self.on_message(content.ok_or(StreamError::Closed)?, &outbound).await?;
                     last_received_at = Instant::now();
                     welcomed_at.get_or_insert(last_received_at);
                 }
@@ -93,12 +93,13 @@ impl SimulatedStreamHandler<'_> {
                     if now > last_received_at + LEADER_TIMEOUT_HEARTBEATS * interval {
                         return Err(StreamError::TimedOut);
                     }
-                    stream.send(Outbound::Ping(self.ping_message(stream.sent_batch_count)?)).await?;
+                    let ping = self.ping_message(outbound.sent_batch_count)?;
+                    outbound.send(Outbound::Ping(ping)).await?;
                     if now >= details_due_at {
                         details_due_at = now + NODE_DETAILS_INTERVAL;
                         let node_details = Some(self.machine.node_details());
                         let message = internal::Facts { facts: node_details };
-                        stream.send(Outbound::Facts(message)).await?;
+                        outbound.send(Outbound::Facts(message)).await?;
                     }
                 }
                 () = sleep(Duration::from_millis(timer_delay_ms.unwrap_or(0))),
@@ -107,15 +108,17 @@ impl SimulatedStreamHandler<'_> {
                     self.machine.on_timer();
                 }
             }
-            // Reports from before the welcome are dropped: the automaton repeats them afterwards.
+            // Reports from before the `Welcome` are dropped: the automaton repeats them afterwards.
             let unsent_reports = std::mem::take(&mut self.machine.unsent_reports);
             for batch in
                 unsent_reports.chunks(REPORTS_PER_BATCH_MAX).filter(|_| welcomed_at.is_some())
             {
-                stream.sent_batch_count += 1;
-                let reports =
-                    Reports { nth: stream.sent_batch_count, payload: batch.to_vec().to_payload()? };
-                stream.send(Outbound::Reports(reports)).await?;
+                outbound.sent_batch_count += 1;
+                let reports = Reports {
+                    nth: outbound.sent_batch_count,
+                    payload: batch.to_vec().to_payload()?,
+                };
+                outbound.send(Outbound::Reports(reports)).await?;
             }
         }
     }
@@ -132,7 +135,7 @@ impl SimulatedStreamHandler<'_> {
     async fn on_message(
         &mut self,
         content: Inbound,
-        stream: &OutboundStream,
+        outbound: &OutboundStream,
     ) -> Result<(), StreamError> {
         match content {
             Inbound::Welcome(welcome) => {
@@ -145,9 +148,9 @@ impl SimulatedStreamHandler<'_> {
                 self.machine.step(Input::Acknowledged(Sequence(ack.sequence)))
             }
             Inbound::Desired(message) => {
-                let desired = DesiredSet::from_payload(&message.payload)?;
+                let desired_set = DesiredSet::from_payload(&message.payload)?;
                 for detail in &message.details {
-                    let assignment = desired
+                    let assignment = desired_set
                         .assignments
                         .iter()
                         .find(|assignment| assignment.id.allocation.0 == detail.allocation_id);
@@ -155,17 +158,20 @@ impl SimulatedStreamHandler<'_> {
                         self.machine.add_shim(assignment, detail);
                     }
                 }
-                if desired.lease > self.lease_rx.borrow().id {
-                    self.new_lease_tx.send(desired.lease).await.map_err(|_| StreamError::Closed)?;
+                if desired_set.lease > self.lease_rx.borrow().id {
+                    self.new_lease_tx
+                        .send(desired_set.lease)
+                        .await
+                        .map_err(|_| StreamError::Closed)?;
                 }
-                self.machine.step(Input::Desired(desired));
+                self.machine.step(Input::Desired(desired_set));
             }
             Inbound::Terms(message) => {
                 let terms = ArbiterTerms::from_payload(&message.payload)?;
                 let merged_terms = terms.merged_with(self.arbiter_terms.as_ref());
                 let payload =
                     terms.acknowledgment(self.arbiter_terms.insert(merged_terms)).to_payload()?;
-                stream.send(Outbound::Receipt(internal::ArbiterReceipt { payload })).await?;
+                outbound.send(Outbound::Receipt(internal::ArbiterReceipt { payload })).await?;
             }
             Inbound::Pong(pong) => self.cluster.record_lease_duration(pong.lease_ms),
             Inbound::Members(_)

@@ -19,7 +19,7 @@ use yard_core::launch::LaunchSpec;
 use yard_proto::internal::{FetchTreeRequest, TreePiece, TreeSource};
 use yard_runtime::digest::Hash;
 
-/// How long a download may make no progress, across all sources.
+/// How long a download may receive no new data, from any source.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a coordinator may take to send a piece.
 const COORDINATOR_PIECE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -95,7 +95,7 @@ async fn download_and_link(
     Ok(link_result.map_err(|error| error.to_string())?)
 }
 
-/// Downloads a bundle into the cache. Fails if it makes no progress for `PROGRESS_TIMEOUT`.
+/// Downloads a bundle into the cache. Fails if no new data arrives for `STALL_TIMEOUT`.
 async fn download_to_cache(
     context: &StageContext,
     job: JobId,
@@ -108,8 +108,8 @@ async fn download_to_cache(
     let partial_bundle = PartialBundle::begin(&context.code_cache, bundle_hash)
         .map_err(|error| error.to_string())?;
     let may_use_peers = context.code_cache.may_use_peers();
-    // If this node cannot reach its peers, they presumably cannot reach it, so it does not offer
-    // its download to them.
+    // If this node cannot reach other nodes, they presumably cannot reach it either. It then does
+    // not offer them its download.
     let secret_name = if may_use_peers {
         Bytes::copy_from_slice(&partial_bundle.secret_name())
     } else {
@@ -151,7 +151,8 @@ struct Download<'a> {
     context: &'a StageContext,
     job: JobId,
     partial_bundle: PartialBundle<'a>,
-    /// The secret name under which other nodes can read this download; empty if they should not.
+    /// The unguessable name with which other nodes can read this download; empty if it is not
+    /// offered to them.
     secret_name: Bytes,
     /// Whether another node may be the source. True only until a coordinator accepts the first
     /// request: after that, other nodes may be reading from this one, and two nodes could end up
@@ -210,6 +211,7 @@ impl Download<'_> {
         );
         let mut client = client.map_err(|error| error.to_string())?;
         let request = FetchTreeRequest {
+            // The protocol calls a code bundle a "tree".
             job_id: self.job.0,
             offset: self.partial_bundle.received_bytes(),
             from_nodes: self.may_use_peers,

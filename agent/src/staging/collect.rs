@@ -1,5 +1,6 @@
-//! The stage that collects outputs and undeclared files from the working directory, records how
-//! long the node keeps them, and queues the outputs for copying.
+//! The stage that collects outputs and undeclared files (new files that belong to no output) from
+//! the working directory. It records how long the node keeps them, and queues the outputs for
+//! copying.
 
 use super::{Stage, StageFuture, StagedAssignment, copy_queue};
 use crate::limits::{
@@ -39,8 +40,8 @@ impl Stage for CollectStage {
         })
     }
 
-    /// Collects the outputs if the collection plan still exists, which means that `save` timed out
-    /// or was skipped after a reboot.
+    /// Collects the outputs if the collection plan, the file that lists what to collect, still
+    /// exists. That is so if `save` timed out, or was skipped after a reboot.
     fn release<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, ()> {
         Box::pin(async move {
             if staged.shim_dir.join(COLLECTION_PLAN_FILE).exists() {
@@ -125,9 +126,9 @@ pub(super) fn new_record(staged: &StagedAssignment) -> OutputRecord {
     }
 }
 
-/// Adds the collection errors and undeclared files of the stored record, which an earlier agent
-/// process or another assignment of the gang wrote. The stored list of copies is dropped, since
-/// files may have been added.
+/// Adds the collection errors and undeclared files of the stored record to `record`. An earlier
+/// agent process, or another assignment of the gang, wrote the stored record. Its list of copies is
+/// dropped, since files may have been added after they were made.
 fn merge_with_stored(mut record: OutputRecord, stored: Option<OutputRecord>) -> OutputRecord {
     let Some(stored) = stored else { return record };
     for output in record.outputs.iter_mut().filter(|output| output.collection_error.is_empty()) {

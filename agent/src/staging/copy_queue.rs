@@ -86,19 +86,19 @@ pub(crate) fn requeue_output(
     key.enqueue(paths)
 }
 
-/// Works through the queue, one attempt at a time, until its Tokio task is aborted.
+/// Processes the queue, one attempt at a time, until its Tokio task is aborted.
 pub(super) async fn run(context: Arc<StageContext>) {
-    let mut retries = std::collections::BTreeMap::<AttemptKey, (Instant, Backoff)>::new();
+    let mut retry_schedules = std::collections::BTreeMap::<AttemptKey, (Instant, Backoff)>::new();
     loop {
         sleep(POLL_INTERVAL).await;
         let paths = context.paths.clone();
         let queued_keys =
             tokio::task::spawn_blocking(move || read_queue(&paths)).await.unwrap_or_default();
-        retries.retain(|key, _| queued_keys.binary_search(key).is_ok());
+        retry_schedules.retain(|key, _| queued_keys.binary_search(key).is_ok());
         for key in queued_keys {
-            let first_retry =
+            let initial_schedule =
                 || (Instant::now(), Backoff::new(FIRST_RETRY_DELAY_MS, RETRY_DELAY_MS_MAX));
-            let (retry_at, backoff) = retries.entry(key).or_insert_with(first_retry);
+            let (retry_at, backoff) = retry_schedules.entry(key).or_insert_with(initial_schedule);
             if *retry_at <= Instant::now() && retry_unless_active(&context, key).await {
                 *retry_at = Instant::now() + backoff.next_delay(rand::random());
             }
@@ -106,8 +106,8 @@ pub(super) async fn run(context: Arc<StageContext>) {
     }
 }
 
-/// Retries an attempt's missing copies. Returns `false`, without trying, if the attempt's
-/// assignment still exists: its `OutputCopyStage` makes the copies.
+/// Retries the missing copies of an attempt, and returns `true`. If the attempt's assignment still
+/// exists, returns `false` instead: its `OutputCopyStage` makes the copies.
 async fn retry_unless_active(context: &StageContext, key: AttemptKey) -> bool {
     let Some(mut record) = OutputRecord::read(&key.directory(&context.paths)) else {
         key.dequeue(&context.paths);

@@ -21,8 +21,8 @@ use yard_core::feature;
 use yard_core::launch::{ImageSpec, LaunchSpec, PullPolicy, RegistryCredentialSource};
 use yard_proto::internal::{PinImageRequest, TreeSource};
 
-/// How many requests a node makes to a coordinator while another node resolves the tag, before it
-/// queries the registry itself.
+/// While another node resolves the tag, this node asks a coordinator for the digest up to this many
+/// times. After that, it queries the registry itself.
 const PIN_REQUESTS_MAX: u32 = 6;
 
 pub(super) struct ImageStage;
@@ -57,9 +57,9 @@ impl Stage for ImageStage {
     }
 }
 
-/// Converts a pull failure into a start failure. If a job's credentials are rejected although it
-/// had access to its image, the failure makes the job wait for renewed credentials: it may have run
-/// for days, while the passwords of cloud registries expire within hours.
+/// Converts a pull failure into a start failure. If a job had access to its image earlier, but its
+/// credentials are now rejected, the failure makes the job wait for renewed credentials. Jobs may
+/// run for days, while the passwords of cloud registries expire within hours.
 fn to_start_failure(
     image_name: &str,
     failure: &ImageFailure,
@@ -119,6 +119,7 @@ async fn pull_image(
     // A job's own credentials take precedence over the node's credential helper.
     let uses_shared_credentials =
         matches!(image.credential_source, None | Some(RegistryCredentialSource::Cluster));
+    // A grantee name identifies credentials in the node's record of who may use a cached image.
     let (host, credential_helper, grantee_name) = match &reference {
         Reference::File(_) => (None, None, format!("account {}", account.uid)),
         Reference::Registry(remote) => {
@@ -187,8 +188,8 @@ fn reusable_digest(image: &ImageSpec) -> Option<Digest> {
     image.previous_digest.filter(|_| image.pull_policy != PullPolicy::Always)
 }
 
-/// Determines the digest that all nodes of the attempt run. One node resolves a registry tag for
-/// all of them, while each node reads an image file itself.
+/// Determines the digest that all nodes of the attempt run. For a registry image, one node resolves
+/// the tag for all of them. For an image file, each node reads the file itself.
 async fn agree_on_digest(
     staged: &StagedAssignment,
     image: &ImageSpec,
@@ -227,8 +228,8 @@ async fn agree_on_digest(
     Ok(pinned_digest)
 }
 
-/// Proposes `resolved_digest` as the attempt's digest, or only queries if it is `None`. Returns the
-/// pinned digest, if there is one yet.
+/// Proposes `resolved_digest` as the attempt's digest. If it is `None`, only asks for the pinned
+/// digest. Returns the pinned digest, if there is one yet.
 async fn pin_at_coordinator(
     staged: &StagedAssignment,
     resolved_digest: Option<Digest>,
@@ -254,12 +255,12 @@ async fn pin_at_coordinator(
 /// The grantee name of these credentials: the name under which the node records who may use a
 /// cached image. It is stable across password changes.
 fn grantee_name_of(
-    login: Option<&RegistryCredentialSource>,
+    credential_source: Option<&RegistryCredentialSource>,
     assignment: &Assignment,
     account: &Account,
 ) -> String {
     let [anonymous_name, cluster_name] = ImagePull::SHARED_GRANTEE_NAMES;
-    match login {
+    match credential_source {
         None => anonymous_name.into(),
         Some(RegistryCredentialSource::Cluster) => cluster_name.into(),
         Some(RegistryCredentialSource::Secret(name)) => {

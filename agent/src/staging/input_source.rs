@@ -15,7 +15,7 @@ use yard_proto::internal::{InputPlace, InputSources, ListInputRequest, ReadInput
 use yard_proto::v1;
 use yard_runtime::download::{ListingPage, RemoteDirectory, RemoteEntryKind, RemoteError};
 
-/// How long a call is retried while it makes no progress.
+/// How long a call is retried while it returns no data.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long one response, or one piece of a file, may take.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -32,7 +32,7 @@ pub(super) struct FailoverClient<'a> {
 /// The output of one task of the producing job.
 pub(super) struct TaskOutput<'a> {
     pub(super) client: &'a FailoverClient<'a>,
-    /// Identifies the input and the task in requests.
+    /// Identifies the input and the task in requests. The protocol calls this location a "place".
     pub(super) location: InputPlace,
     /// The names of the nodes that ran the task.
     pub(super) nodes: Vec<String>,
@@ -52,8 +52,8 @@ impl<'a> FailoverClient<'a> {
         FailoverClient { context, coordinator_index, client: RefCell::new(None) }
     }
 
-    /// Asks which tasks of the producing job have an input, or which nodes have it if `location`
-    /// names a task or the job is not an array.
+    /// Asks where an input is stored. For an array job, the response lists the producing tasks. If
+    /// `location` names a task, or the job is not an array, it lists the nodes.
     pub(super) async fn describe_input(
         &self,
         location: &InputPlace,

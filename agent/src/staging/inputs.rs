@@ -1,5 +1,5 @@
-//! The stage that downloads inputs that are outputs of other jobs. They are stored in the shim's
-//! directory before the shim starts, and removed with it.
+//! The stage that downloads those inputs of a job that are outputs of other jobs. The files are
+//! stored in the shim's directory before the shim starts, and are removed with that directory.
 //!
 //! **Invariants.** Only the agent can enter the directory during the download;
 //! `yard_agent_shim::prepare` later gives it to the job's user. The ranks start with a complete
@@ -28,8 +28,8 @@ use yard_runtime::download::{
 };
 use yard_runtime::shutdown::CancellationToken;
 
-/// The maximum number of missing files that a failure names, and of notes that are logged for one
-/// input.
+/// The limit on the missing files that a failure message lists, and on the notes that are logged
+/// for one input.
 const LISTED_ITEMS_MAX: usize = 10;
 
 pub(super) struct InputsStage;
@@ -105,6 +105,7 @@ async fn download_inputs(
             }
             Err(InputProblem::Absent(reason) | InputProblem::Incomplete(reason)) => {
                 let reason = format!("{label} cannot be used: {reason}");
+                // Reported as `Setup`, because a failure of that step counts as the job's fault.
                 return Err(StartFailure { step: PrepareStep::Setup, reason });
             }
             Err(InputProblem::Transient(reason)) => {
@@ -117,6 +118,7 @@ async fn download_inputs(
 
 /// A failure that a retry, perhaps on another node, may avoid.
 fn transient_failure(reason: String) -> StartFailure {
+    // Reported as `Mount`, because a failure of that step is retried and is not the job's fault.
     StartFailure { step: PrepareStep::Mount, reason }
 }
 
@@ -124,7 +126,7 @@ fn transient_failure(reason: String) -> StartFailure {
 enum InputProblem {
     /// The input does not exist, or is empty.
     Absent(String),
-    /// All or part of the input is lost, or access is denied.
+    /// All or part of the input is lost, access is denied, or it has too many files.
     Incomplete(String),
     /// The cluster or this node failed.
     Transient(String),
@@ -171,13 +173,13 @@ impl OutputPath<'_> {
         let sources = self.client.describe_input(&location).await?;
         let mut total_report = DownloadReport::default();
         if sources.tasks.is_empty() {
-            let should_create_directory = false;
+            let puts_single_file_in_directory = false;
             total_report = self
                 .download_task(
                     location.clone(),
                     sources.nodes,
                     destination,
-                    should_create_directory,
+                    puts_single_file_in_directory,
                 )
                 .await?;
         } else {
@@ -189,9 +191,14 @@ impl OutputPath<'_> {
             let task_download = async {
                 let nodes = self.client.describe_input(&location).await?.nodes;
                 let task_dir = destination.join(task.to_string());
-                let should_create_directory = true;
-                self.download_task(location.clone(), nodes, &task_dir, should_create_directory)
-                    .await
+                let puts_single_file_in_directory = true;
+                self.download_task(
+                    location.clone(),
+                    nodes,
+                    &task_dir,
+                    puts_single_file_in_directory,
+                )
+                .await
             };
             let prefix_with_task = |reason: String| format!("task {task}: {reason}");
             let report = task_download.await.map_err(|problem| match problem {
@@ -212,13 +219,13 @@ impl OutputPath<'_> {
     }
 
     /// Downloads one task's output. If that is a single file, it is stored as `destination`, or
-    /// inside it if `should_create_directory` is set.
+    /// inside it if `puts_single_file_in_directory` is set.
     async fn download_task(
         &self,
         location: InputPlace,
         nodes: Vec<String>,
         destination: &Path,
-        should_create_directory: bool,
+        puts_single_file_in_directory: bool,
     ) -> Result<DownloadReport, InputProblem> {
         if nodes.is_empty() {
             return Err(InputProblem::Absent("it never ran on a node".into()));
@@ -239,7 +246,7 @@ impl OutputPath<'_> {
         let options = DownloadOptions { is_job_input: true, free_bytes };
         if entry.kind != RemoteEntryKind::Directory {
             let mut destination = destination.to_path_buf();
-            if should_create_directory {
+            if puts_single_file_in_directory {
                 create_readable_directory(&destination)
                     .map_err(|error| InputProblem::Transient(error.to_string()))?;
                 destination.push(Path::new(self.path).file_name().unwrap_or_default());
@@ -252,10 +259,11 @@ impl OutputPath<'_> {
             0 if report.files == 0 => Err(InputProblem::Absent("it is empty".into())),
             0 => Ok(report),
             missing_count => {
-                let missing = report.missing[..missing_count.min(LISTED_ITEMS_MAX)].join("; ");
+                let missing_files =
+                    report.missing[..missing_count.min(LISTED_ITEMS_MAX)].join("; ");
                 let suffix = if missing_count > LISTED_ITEMS_MAX { "; and more" } else { "" };
                 Err(InputProblem::Incomplete(format!(
-                    "it is incomplete; missing: {missing}{suffix}"
+                    "it is incomplete; missing: {missing_files}{suffix}"
                 )))
             }
         }

@@ -35,10 +35,12 @@ use yard_agent_images::Images;
 use yard_agent_shim::launch::{Assignment, ShimInput};
 use yard_core::launch::LaunchSpec;
 
-/// The stages in fetch order; they save and release in reverse order. Secrets are fetched before
-/// volumes, which need them. The later stages may read from volumes. Among them, the image is
-/// fetched first, since other nodes wait for its layers. On saving, outputs are collected first and
-/// copied last, since copying may wait for a coordinator until the deadline.
+/// The stages in the sequence in which they fetch; they save and release in reverse.
+///
+/// Secrets are fetched before volumes, which need them. Volumes come before the image, code and
+/// inputs, which may be read from them. Of those three, the image is first, since other nodes wait
+/// for its layers. When saving, outputs are collected first and copied last, since copying may wait
+/// for a coordinator until the deadline.
 pub(crate) static STAGES: &[&dyn Stage] = &[
     &outputs::OutputCopyStage,
     &secrets::SecretsStage,
@@ -84,6 +86,7 @@ pub(crate) struct StageContext {
 
 /// The assignment that a stage works on.
 pub(crate) struct StagedAssignment {
+    /// The data with which the shim is started. It is unrelated to a job's `inputs`.
     pub(crate) shim_input: ShimInput,
     pub(crate) launch: LaunchSpec,
     /// The directory of its shim, where prepare steps find the fetched data.

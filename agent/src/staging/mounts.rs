@@ -55,6 +55,7 @@ impl Stage for MountsStage {
                      mount it elsewhere",
                     spec.target
                 );
+                // Reported as `Setup`, because a failure of that step counts as the job's fault.
                 return Err(StartFailure { step: PrepareStep::Setup, reason });
             }
             let secrets = if staged.launch.mounts.iter().any(|spec| spec.secret.is_some()) {
@@ -114,7 +115,8 @@ impl Stage for MountsStage {
 
     fn release<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, ()> {
         Box::pin(async move {
-            // Without a bind list, nothing was mounted.
+            // The bind list is the record of the assignment's mounts. Without one, nothing was
+            // mounted.
             let Some(binds) = read_binds(&staged.shim_dir) else { return };
             let consumer = assignment_tag(staged.shim_input.id);
             for bind in binds.mounts.iter().rev() {
@@ -171,9 +173,9 @@ fn volume_binds(staged: &StagedAssignment) -> impl Iterator<Item = (Bind, String
 
 /// The path of a mount as it appears in the job file.
 fn display_path(bind: &Bind) -> &str {
-    let relative =
+    let relative_path =
         bind.target.strip_prefix(JOB_MOUNT_ROOT_DIR).and_then(|rest| rest.strip_prefix('/'));
-    relative.unwrap_or(&bind.target)
+    relative_path.unwrap_or(&bind.target)
 }
 
 /// The log of an assignment's last task.
@@ -267,17 +269,18 @@ fn source_and_request(
     let mut programs = staged.shim_input.settings.volume_programs.iter();
     let custom_program = programs.find(|(name, _)| spec.kind.strip_prefix("custom.") == Some(name));
     let custom_program = custom_program.map(|(_, path)| path.clone());
-    let cgroups =
+    let client_cgroups =
         staged.shim_input.settings.cgroups().create_cgroup(CLIENT_CGROUP, &CgroupLimits::default());
-    let cgroups = cgroups.map_err(|error| error.to_string())?;
-    let cgroups = cgroups.v2_directory().into_iter().chain(cgroups.v1_directories());
-    let cgroups = cgroups.map(|path| path.to_string_lossy().into_owned()).collect();
+    let client_cgroups = client_cgroups.map_err(|error| error.to_string())?;
+    let client_cgroups =
+        client_cgroups.v2_directory().into_iter().chain(client_cgroups.v1_directories());
+    let client_cgroups = client_cgroups.map(|path| path.to_string_lossy().into_owned()).collect();
     let spec = spec.clone();
     let mount_request = MountRequest {
         spec,
         owner,
         credentials,
-        cgroups,
+        cgroups: client_cgroups,
         cache_prefix,
         custom_program,
         proxy: None,
@@ -312,14 +315,15 @@ fn build_bind(spec: &MountSpec, source: BindSource, is_required: bool) -> Bind {
     Bind { source, subdirectory, target, is_read_only: spec.read_only, is_required }
 }
 
-/// The volume that holds `path`, which is a path in the job's mount namespace; `None` if no mount
-/// covers it, or a tmpfs does.
+/// The volume that contains `path`, which is a path in the job's mount namespace; `None` if the
+/// path is on no mount, or on a tmpfs.
 pub(super) fn volume_of(staged: &StagedAssignment, path: &str) -> Option<ImageVolume> {
     let mut binds = read_binds(&staged.shim_dir)?.mounts.into_iter();
     let Bind { source, subdirectory, target, .. } =
         binds.rfind(|bind| Path::new(path).starts_with(&bind.target))?;
     let subdirectory = subdirectory.as_deref().unwrap_or(".");
     let (mount_point, path) = match source {
+        // A volume is mounted on the subdirectory `at` of its directory.
         BindSource::Volume(directory) => (Some(format!("{directory}/at")), subdirectory.into()),
         BindSource::Local(directory) => (None, format!("{directory}/{subdirectory}")),
         BindSource::Tmpfs(_) => return None,

@@ -1,8 +1,8 @@
 //! The stage that copies outputs to two coordinators, in case their node is lost. An output that is
 //! too large stays on the node only.
 //!
-//! While no coordinator is reachable, the attempt's completion is delayed, at most until the save
-//! deadline. The [`super::copy_queue`] retries the copies that are still missing then.
+//! While no coordinator is reachable, the attempt's completion is delayed, at most until the
+//! deadline for saving. The [`super::copy_queue`] later retries the copies that are still missing.
 
 use super::collect::{new_record, truncate_for_record};
 use super::copy_queue::AttemptKey;
@@ -47,13 +47,13 @@ const RETRY_DELAY_MS_MAX: u64 = 2_000;
 
 pub(super) struct OutputCopyStage;
 
-/// The result of one round of copies, from best to worst.
+/// The result of one round of copies. The variants are listed from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum CopyOutcome {
     /// Every copy that can be made exists.
     Done,
-    /// Some copies are missing, but not worth waiting for: the failure will persist, or one copy
-    /// already exists.
+    /// Some copies are missing, but waiting for them is not worthwhile: an immediate retry would
+    /// fail too, or one copy already exists.
     RetryLater,
     /// An output has no copy, and a coordinator does not know the attempt.
     AttemptUnknown,
@@ -70,7 +70,8 @@ impl Stage for OutputCopyStage {
         cluster_stored_outputs(launch).next().is_some()
     }
 
-    /// The caller drops this future at the save deadline.
+    /// Retries while no coordinator is reachable, until the caller drops this future at the
+    /// deadline for saving.
     fn save<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, Vec<String>> {
         Box::pin(async move {
             let Some(key) = AttemptKey::for_assignment(staged) else { return Vec::new() };
@@ -110,9 +111,11 @@ pub(super) async fn copy_missing(
     let store_results = move || {
         let update_result = OutputRecord::update(&key.directory(&paths), |stored_record| {
             let Some(mut stored_record) = stored_record else { return updated_record };
-            for (stored, updated) in stored_record.outputs.iter_mut().zip(updated_record.outputs) {
-                stored.coordinators_with_copy = updated.coordinators_with_copy;
-                stored.copy_error = updated.copy_error;
+            for (stored_output, updated_output) in
+                stored_record.outputs.iter_mut().zip(updated_record.outputs)
+            {
+                stored_output.coordinators_with_copy = updated_output.coordinators_with_copy;
+                stored_output.copy_error = updated_output.copy_error;
             }
             stored_record
         });
@@ -139,12 +142,13 @@ async fn copy_output(
     output: &mut DeclaredOutput,
 ) -> CopyOutcome {
     let coordinators = context.cluster.roster_store.subscribe().borrow().members.clone();
-    let required_copies = coordinators.len().clamp(1, REPLICA_COUNT);
+    let required_copy_count = coordinators.len().clamp(1, REPLICA_COUNT);
     output
         .coordinators_with_copy
         .retain(|id_with_copy| coordinators.iter().any(|(id, _)| id == id_with_copy));
     let directory = context.paths.outputs(key.job, key.task, key.attempt).join(&output.name);
-    if output.coordinators_with_copy.len() >= required_copies || !should_copy(&directory).await {
+    if output.coordinators_with_copy.len() >= required_copy_count || !should_copy(&directory).await
+    {
         return CopyOutcome::Done;
     }
     let archive_result =
@@ -194,7 +198,7 @@ async fn copy_output(
                 }
             }
         }
-        if output.coordinators_with_copy.len() >= required_copies {
+        if output.coordinators_with_copy.len() >= required_copy_count {
             output.copy_error.clear();
             return CopyOutcome::Done;
         }
@@ -246,6 +250,7 @@ async fn write_archive(
     let _ = std::fs::remove_file(&path);
     let mut command = Command::new(&context.agent_executable);
     let account = encode_account_argument(login.unwrap_or_default(), &context.dropped_groups);
+    // `pack` is the sub-program that prints the archive of a directory.
     command.arg("pack").arg(account).arg(directory).current_dir("/").env_clear();
     command
         .stdin(Stdio::null())

@@ -1,5 +1,5 @@
-//! Runs the stages that the driver requests: assignments concurrently, and the stages of each in
-//! sequence.
+//! Runs the stages that the driver requests. Different assignments are staged concurrently, and the
+//! stages of one assignment run in sequence.
 
 use super::{StageContext, StagedAssignment, stages_of};
 use crate::driver::{StageRequest, StartFailure};
@@ -143,7 +143,7 @@ async fn fetch(context: &Arc<StageContext>, id: AssignmentId) -> Result<(), Star
     Ok(())
 }
 
-/// Runs the stages' saves. Returns messages that describe any lost data.
+/// Calls `save` on each stage of an assignment. Returns messages that describe any lost data.
 async fn save(
     context: &Arc<StageContext>,
     id: AssignmentId,

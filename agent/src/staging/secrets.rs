@@ -1,7 +1,7 @@
-//! The stage that fetches a job's secrets, and keeps them in memory while its assignment exists.
+//! The stage that fetches a job's secrets, and keeps them on a tmpfs while its assignment exists.
 //!
-//! The job's spec determines its secrets, and a coordinator sends them only to a node that has one
-//! of its assignments.
+//! The job's spec determines which secrets it gets. A coordinator sends them only to a node that
+//! has an assignment of the job.
 
 use super::{Stage, StageFuture, StagedAssignment};
 use crate::cluster::link;
@@ -61,8 +61,8 @@ async fn store_secrets(staged: &StagedAssignment) -> Result<(), StartFailure> {
         .map_err(|error| secret_failure(format!("cannot store the job's secrets: {error}")))
 }
 
-/// Fetches the secrets of the job, its volumes and its image. A failure is attributed to `step`,
-/// unless the coordinators cannot decrypt a secret.
+/// Fetches the secrets of the job, its volumes and its image. A failure is attributed to `step`, or
+/// to `PrepareStep::SecretKey` if the coordinators cannot decrypt a secret.
 pub(super) async fn fetch_all(
     staged: &StagedAssignment,
     step: PrepareStep,

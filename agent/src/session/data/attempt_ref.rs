@@ -20,7 +20,8 @@ use yard_core::agent::AssignmentId;
 use yard_proto::internal::AssignmentRef;
 use yard_runtime::files;
 
-/// The size limit of a first-rank file, which holds the number of an assignment's first rank.
+/// The size limit of a first-rank file, which holds the gang-wide number of an assignment's first
+/// rank.
 const FIRST_RANK_BYTES_MAX: usize = 32;
 
 /// One attempt of a task, in one assignment of this node.
@@ -89,8 +90,8 @@ impl AttemptRef {
         ShimInput::from_bytes(&bytes).ok()
     }
 
-    /// The uid of the ranks, who own the scratch directory; `None` if it is unknown. A file system
-    /// that the ranks mounted over that directory is not accessed, since it may hang.
+    /// The uid of the job's user, who owns the scratch directory; `None` if it is unknown. If the
+    /// ranks have mounted a file system over that directory, it is not accessed, since it may hang.
     pub(super) fn owner_uid(&self) -> Option<u32> {
         let scratch_fd = WalkRoot::open(&self.scratch_dir())
             .and_then(|root| root.entry().open_directory())
@@ -154,11 +155,11 @@ impl AttemptRef {
 
     fn find_chain_position(&self) -> Option<u32> {
         let shim_input = self.read_shim_input()?;
-        let position = shim_input
+        let chain_position = shim_input
             .chain
             .tasks()
             .position(|chained_attempt| chained_attempt == (self.task, self.attempt))?;
-        u32::try_from(position).ok()
+        u32::try_from(chain_position).ok()
     }
 
     /// A local rank's number in the gang.

@@ -18,11 +18,11 @@ pub(super) async fn handle_request(
     request: CheckpointWant,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
-    let tasks = convert::range(request.tasks.as_ref());
-    let tasks = tasks.map_err(|_| DataError::not_found("invalid task range"))?;
+    let task_range = convert::range(request.tasks.as_ref());
+    let task_range = task_range.map_err(|_| DataError::not_found("invalid task range"))?;
     let mut summary = CheckpointAsked::default();
     for reference in request.assignments.into_iter().take(SAMPLES_MAX) {
-        match request_checkpoint(shared, reference, ExecRequest::Checkpoint(tasks)).await {
+        match request_checkpoint(shared, reference, ExecRequest::Checkpoint(task_range)).await {
             Ok(rank_count) => summary.ranks += rank_count,
             Err(problem) if summary.problem.is_empty() => summary.problem = problem,
             Err(_) => {}
@@ -32,7 +32,8 @@ pub(super) async fn handle_request(
     Ok(())
 }
 
-/// Returns the number of ranks that received the request.
+/// Sends the request to the shim of one assignment. Returns the number of ranks that received it; 0
+/// if the shim has exited.
 async fn request_checkpoint(
     shared: &Arc<Shared>,
     reference: AssignmentRef,

@@ -27,8 +27,8 @@ use yard_proto::v1::exec_output::What as Output;
 use yard_proto::v1::{ExecEnded, ExecInput, ExecOutput, ExecStarted, TerminalSize, VisitGrant};
 use yard_runtime::shutdown::CancellationToken;
 
-/// The limit on bytes read after the program has exited, since its background processes may keep
-/// writing forever. The limit is larger than the buffer of a pipe or a terminal.
+/// The limit on bytes read from an output stream after the program has exited, since its background
+/// processes may keep writing forever. The limit is larger than the buffer of a pipe or a terminal.
 const DRAIN_BYTES_MAX: usize = 1 << 20;
 
 /// The agent's ends of a program's standard streams.
@@ -78,11 +78,12 @@ pub(super) async fn handle_request(
         .map_err(|error| {
             DataError::io(format!("cannot create the command's terminal or pipes: {error}"))
         })?;
-        let stream = exec_client::send_request(&shim_dir, &ExecRequest::Run(program), &child_fds)?;
-        Ok((agent_fds, stream))
+        let shim_socket =
+            exec_client::send_request(&shim_dir, &ExecRequest::Run(program), &child_fds)?;
+        Ok((agent_fds, shim_socket))
     });
-    let (agent_fds, stream) = send_to_shim.await?;
-    let mut shim = ExecClient::new(stream).map_err(DataError::from)?;
+    let (agent_fds, shim_socket) = send_to_shim.await?;
+    let mut shim = ExecClient::new(shim_socket).map_err(DataError::from)?;
     match shim.receive().await.map_err(DataError::from)? {
         ExecReply::Started => {}
         ExecReply::Refused(problem) => return Err(DataError::not_found(problem).into()),
@@ -144,8 +145,8 @@ async fn relay_stdio(
     }
 }
 
-/// Sends one stream of the program until the program has exited and the stream is drained. It does
-/// not wait for background processes, which may keep the stream open forever.
+/// Sends the program's stdout or stderr, until the program has exited and its remaining data has
+/// been read. Does not wait for background processes, which may keep the stream open forever.
 async fn send_output(
     stream: &AsyncFd<File>,
     exit_token: &CancellationToken,
@@ -153,7 +154,7 @@ async fn send_output(
     replies: &ReplySender,
 ) -> Result<(), Disconnected> {
     let mut buffer = vec![0; EXEC_CHUNK_BYTES_MAX];
-    let mut drain_bytes_remaining = DRAIN_BYTES_MAX;
+    let mut bytes_allowed_after_exit = DRAIN_BYTES_MAX;
     loop {
         let read_result = if exit_token.is_cancelled() {
             stream.get_ref().read(&mut buffer)
@@ -176,20 +177,22 @@ async fn send_output(
                 send_reply(replies, wrap_chunk(Bytes::copy_from_slice(&buffer[..read_bytes])))
                     .await?;
                 if exit_token.is_cancelled() {
-                    drain_bytes_remaining = drain_bytes_remaining.saturating_sub(read_bytes);
-                    if drain_bytes_remaining == 0 {
+                    bytes_allowed_after_exit = bytes_allowed_after_exit.saturating_sub(read_bytes);
+                    if bytes_allowed_after_exit == 0 {
                         return Ok(());
                     }
                 }
             }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            // The stream is drained after the exit, or all processes have closed the terminal.
+            // The program has exited and no data remains, or all processes have closed the
+            // terminal.
             Err(_) => return Ok(()),
         }
     }
 }
 
-/// Classifies a message from the client, and applies a terminal resize.
+/// Classifies a message from the client. A resize is applied to the terminal here, and needs no
+/// further handling.
 fn classify_input(message: MemberData, terminal: Option<&File>) -> ClientInput {
     // An input type that only a newer version knows decodes as `None`.
     let Some(Request::ExecInput(ExecInput { what: Some(input) })) = message.what else {

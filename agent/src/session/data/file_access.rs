@@ -27,7 +27,7 @@ use yard_common::limits::{INTERNAL_FRAME_BYTES_MAX, LOG_READ_BYTES_MAX};
 use yard_proto::internal::agent_data::What as Reply;
 use yard_proto::internal::{AgentData, FileData};
 use yard_proto::v1::write_files_request::What as Input;
-use yard_proto::v1::write_files_response::What as Written;
+use yard_proto::v1::write_files_response::What as WriteReply;
 use yard_proto::v1::{FileBegin, FileStored, WriteFilesRequest, WriteFilesResponse};
 use yard_runtime::digest::{Hash, Sha256, hex};
 
@@ -46,7 +46,7 @@ pub(super) struct FileRequest {
     #[n(0)]
     pub(super) base: BaseDir,
     /// The uid, gid and supplementary groups to switch to. If `None`, the process switches to the
-    /// owner of an attempt's directory, and keeps its user for other base directories.
+    /// directory's owner for `BaseDir::Attempt`, and otherwise keeps its user.
     #[n(1)]
     pub(super) identity: Option<(u32, u32, Vec<u32>)>,
     #[n(2)]
@@ -62,7 +62,8 @@ pub(super) enum BaseDir {
     /// The mount point of a volume, in a directory that only root can access.
     #[n(1)]
     Volume(#[n(0)] String),
-    /// A local directory, which the user must be able to access.
+    /// A volume that is a directory of this node and needs no mount. The user must be able to
+    /// access it.
     #[n(2)]
     Local(#[n(0)] String),
 }
@@ -92,7 +93,7 @@ pub(super) enum Operation {
         #[n(3)]
         should_follow: bool,
     },
-    /// Writes the files that follow on stdin into this directory.
+    /// Writes files into this directory. Their contents arrive on stdin, after the request.
     #[n(2)]
     Write(#[n(0)] String),
 }
@@ -194,8 +195,9 @@ impl FileRequest {
     }
 }
 
-/// Opens the base directory and switches to the user. A directory that only root can access is
-/// opened before the switch, and a local one after it.
+/// Opens the base directory and switches to the user. The directory of an attempt and a mount point
+/// are opened before the switch, since only root may be able to reach them. A local volume is
+/// opened after it.
 fn open_base_and_switch_user(
     base: BaseDir,
     identity: Option<(u32, u32, Vec<u32>)>,
@@ -309,13 +311,15 @@ impl UploadWriter {
             match message.what {
                 Some(Input::Begin(begin)) if begin.is_directory => {
                     self.make_directory(&begin)?;
-                    respond(Written::Stored(FileStored {}))?;
+                    respond(WriteReply::Stored(FileStored {}))?;
                 }
-                Some(Input::Begin(begin)) => respond(Written::Offset(self.begin_upload(&begin)?))?,
+                Some(Input::Begin(begin)) => {
+                    respond(WriteReply::Offset(self.begin_upload(&begin)?))?
+                }
                 Some(Input::Data(data)) => self.append_to_upload(&data)?,
                 Some(Input::End(end)) => {
                     self.finish_upload(&end.sha256)?;
-                    respond(Written::Stored(FileStored {}))?;
+                    respond(WriteReply::Stored(FileStored {}))?;
                 }
                 // A message from a newer version, or the header that the agent has already handled.
                 Some(Input::Directory(_)) | None => {}
@@ -324,7 +328,8 @@ impl UploadWriter {
         Ok(())
     }
 
-    /// Returns the open parent directory of a path, the file name, and the path from the root.
+    /// Opens the parent of `path`, which is relative to the destination directory. Returns the
+    /// parent, the file name, and the file's path relative to the root.
     fn open_parent(&self, path: &str) -> Result<(File, String, String), DataError> {
         let parts = [self.destination_dir.trim_matches('/'), path.trim_matches('/')];
         let parts: Vec<&str> = parts.into_iter().filter(|part| !part.is_empty()).collect();
@@ -375,9 +380,9 @@ impl UploadWriter {
         loop {
             match file.read(&mut buffer).map_err(|error| io_write_error(&display_path, &error))? {
                 0 => break,
-                count => {
-                    hash.update(&buffer[..count]);
-                    stored_bytes += count as u64;
+                read_bytes => {
+                    hash.update(&buffer[..read_bytes]);
+                    stored_bytes += read_bytes as u64;
                 }
             }
         }
@@ -410,9 +415,16 @@ impl UploadWriter {
             .current_upload
             .take()
             .ok_or_else(|| DataError::not_allowed("no upload is in progress"))?;
-        let PartialFile { parent, temporary_name, final_name, display_path, file, hash, mode } =
-            upload;
-        let actual_sha256: Hash = hash.finish();
+        let PartialFile {
+            parent,
+            temporary_name,
+            final_name,
+            display_path,
+            file,
+            hash: hasher,
+            mode,
+        } = upload;
+        let actual_sha256: Hash = hasher.finish();
         if actual_sha256[..] != *expected_sha256 {
             let _ = unlinkat(&parent, &*temporary_name, UnlinkatFlags::NoRemoveDir);
             let actual_sha256 = hex(&actual_sha256);
@@ -474,7 +486,7 @@ mod tests {
     fn run_upload(
         base_path: &std::path::Path,
         messages: &[Input],
-    ) -> Result<Vec<Written>, DataErrorKind> {
+    ) -> Result<Vec<WriteReply>, DataErrorKind> {
         let encode_message = |message: &Input| {
             encode_frame(&WriteFilesRequest { what: Some(message.clone()) }.encode_to_vec())
         };
@@ -528,14 +540,14 @@ mod tests {
         std::fs::create_dir(&base_path).unwrap();
         assert_eq!(
             run_upload(&base_path, &[begin_message("a"), data_message("abc")]),
-            Ok(vec![Written::Offset(0)])
+            Ok(vec![WriteReply::Offset(0)])
         );
         assert!(!base_path.join("a").exists());
-        let stored_reply = Written::Stored(FileStored {});
+        let stored_reply = WriteReply::Stored(FileStored {});
         let resumed_upload = [begin_message("a"), data_message("de"), end_message("abcde")];
         assert_eq!(
             run_upload(&base_path, &resumed_upload),
-            Ok(vec![Written::Offset(3), stored_reply])
+            Ok(vec![WriteReply::Offset(3), stored_reply])
         );
         assert_eq!(std::fs::read_to_string(base_path.join("a")).unwrap(), "abcde");
         assert_eq!(base_path.join("a").metadata().unwrap().permissions().mode() & 0o777, 0o644);

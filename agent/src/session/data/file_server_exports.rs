@@ -17,15 +17,15 @@ pub(super) async fn handle_request(
 ) -> Result<(), ServeError> {
     if !request.directory.is_empty() {
         let agent_dir = shared.paths.root().to_path_buf();
-        // A directory that is already exported is only checked: its disk may be unmounted, and must
-        // not be replaced by an empty directory.
+        // A directory that is already exported is only checked. Its disk may be unmounted, and
+        // preparing it again would create an empty directory instead.
         let is_exported = shared.file_server.serves(&request.directory);
-        let prepare_directory = move || {
+        let check_or_prepare_directory = move || {
             let check_or_prepare = if is_exported { check_prepared } else { prepare_for_export };
             check_or_prepare(Path::new(&request.directory), &agent_dir)
                 .map_err(DataError::not_allowed)
         };
-        run_blocking(prepare_directory).await?;
+        run_blocking(check_or_prepare_directory).await?;
     }
     let export_statuses = shared.file_server.status_rx.borrow().clone();
     Ok(replies.send(Reply::Served(ServedList { served: export_statuses })).await?)

@@ -28,7 +28,8 @@ use yard_runtime::download::make_target_relative;
 
 /// How often a followed file is checked for new data.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// A page of a listing ends after this many bytes of link targets, so that it fits in one message.
+/// A page of a listing ends once its symlink targets exceed this many bytes, so that it fits in one
+/// message.
 const PAGE_LINK_BYTES_MAX: usize = 256 * 1024;
 
 /// Resolves a requested root and path. Returns the base directory, the creator of its entries, and
@@ -49,7 +50,8 @@ fn resolve_root(
         }
         FileRoot::Logs => Ok((attempt_ref.logs_dir(), Creator::Agent, path.into())),
         FileRoot::Temp => Ok((attempt_ref.scratch_dir(), Creator::Job, path.into())),
-        // Each output is a directory that the job's user owns, inside one that root owns.
+        // Each output is a directory of the job's user. Its parent, the outputs directory, belongs
+        // to root.
         FileRoot::Output => {
             let path = path.trim_matches('/');
             if path.is_empty() {
@@ -148,7 +150,7 @@ pub(super) fn list_entries(
         link_bytes += entry.link_target.len();
         list.entries.push(entry);
     }
-    // If entries were removed, the loop may not fill the page although more names follow.
+    // If entries were deleted meanwhile, the page may not be full even though more names follow.
     list.more |= is_truncated;
     Ok(list)
 }
@@ -200,13 +202,13 @@ impl FileReader {
             |error: std::io::Error| DataError::io(format!("cannot read the file: {error}"));
         let size = self.file.metadata().map_err(read_error)?.len();
         let mut bytes = vec![0; len];
-        let count = self.file.read_at(&mut bytes, self.offset).map_err(read_error)?;
-        bytes.truncate(count);
-        self.offset += count as u64;
+        let read_bytes = self.file.read_at(&mut bytes, self.offset).map_err(read_error)?;
+        bytes.truncate(read_bytes);
+        self.offset += read_bytes as u64;
         Ok((bytes, size))
     }
 
-    /// Restarts at offset 0 if the file was truncated, or replaced by another one.
+    /// Reopens the file and restarts at offset 0, if it was truncated or replaced by another one.
     pub(super) fn reopen_if_replaced(&mut self) -> Result<(), DataError> {
         // A missing file may be about to be replaced.
         let Ok(current_file) = self.root.open_file(&self.path) else { return Ok(()) };
@@ -366,9 +368,9 @@ mod tests {
         }
         std::fs::create_dir(directory.path().join("c")).unwrap();
         std::os::unix::fs::symlink("a", directory.path().join("e")).unwrap();
-        let open_directory = File::open(directory.path()).unwrap();
+        let directory_file = File::open(directory.path()).unwrap();
         let page_after = |after_name: &str| {
-            let list = list_entries(&open_directory, after_name, 2).unwrap();
+            let list = list_entries(&directory_file, after_name, 2).unwrap();
             let names: Vec<_> =
                 list.entries.iter().map(|entry| (entry.name.clone(), entry.kind())).collect();
             (names, list.more)
@@ -382,6 +384,6 @@ mod tests {
         assert_eq!(page_after("b"), (vec![subdirectory, file("d")], has_more));
         assert_eq!(page_after("d"), (vec![link], has_no_more));
         assert_eq!(page_after("e"), (vec![], has_no_more));
-        assert_eq!(list_entries(&open_directory, "", 9).unwrap().entries[0].size_bytes, 2);
+        assert_eq!(list_entries(&directory_file, "", 9).unwrap().entries[0].size_bytes, 2);
     }
 }

@@ -1,8 +1,9 @@
-//! Flow control for the client's input to `exec` and `forward`. The program or the port may stop
-//! reading, so the client may send only as many bytes as the agent has granted.
+//! Flow control for the client's input to `exec` and `forward`. The program, or the process behind
+//! the port, may stop reading, so the client may send only as many bytes as the agent has granted.
 //!
 //! **Invariants.** No more bytes are buffered than were granted: a client that sends more is
-//! disconnected. The stream is always read, so that unread input never hides a client's disconnect.
+//! disconnected. The agent keeps reading the gRPC stream even while the sink is blocked, so that it
+//! always detects a client's disconnect.
 
 use super::{DataError, Disconnected, ReplySender, ServeError};
 use std::collections::VecDeque;
@@ -72,9 +73,9 @@ impl Window {
     }
 
     /// Removes bytes that were written to the sink.
-    fn consume(&mut self, count: usize) {
-        self.buffered.drain(..count);
-        self.consumed_bytes += count;
+    fn consume(&mut self, written_bytes: usize) {
+        self.buffered.drain(..written_bytes);
+        self.consumed_bytes += written_bytes;
     }
 
     /// Discards the buffer after the sink has closed.
@@ -83,7 +84,7 @@ impl Window {
         self.buffered = VecDeque::new();
     }
 
-    /// Turns the consumed bytes into credit, and returns their number.
+    /// Turns the consumed bytes into credit. Returns the number of bytes granted.
     fn grant_consumed(&mut self) -> u64 {
         let granted_bytes = std::mem::take(&mut self.consumed_bytes);
         self.credit_bytes += granted_bytes;
@@ -125,8 +126,8 @@ pub(super) async fn forward_input(
                 if !window.buffered.is_empty() =>
             {
                 match write_result {
-                    Ok(count) => window.consume(count),
-                    // The program or port has closed its input, but may still produce output.
+                    Ok(written_bytes) => window.consume(written_bytes),
+                    // The receiving process has closed its input, but may still produce output.
                     Err(_) => {
                         sink = None;
                         window.discard_buffered();

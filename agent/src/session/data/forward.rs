@@ -34,7 +34,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The maximum number of ports that an error message lists.
 const LISTED_PORTS_MAX: usize = 16;
 
-/// Connects to the port, and relays data until the process closes it or the client disconnects.
+/// Connects to the port, and relays data until the process closes the connection or the client
+/// disconnects.
 pub(super) async fn handle_request(
     shared: &Arc<Shared>,
     request: ForwardWant,
@@ -74,7 +75,8 @@ pub(super) async fn handle_request(
     }
 }
 
-/// Waits until a process of the assignment listens on a port, and returns its address.
+/// Waits until a process of the assignment listens on a port. Returns the address of the listening
+/// socket.
 async fn wait_for_listener(
     shared: &Arc<Shared>,
     attempt_ref: &AttemptRef,
@@ -132,8 +134,9 @@ async fn send_output(
     let mut buffer = vec![0; EXEC_CHUNK_BYTES_MAX];
     loop {
         match port_reader.read(&mut buffer).await {
-            Ok(count) if count > 0 => {
-                send_reply(replies, Output::Data(Bytes::copy_from_slice(&buffer[..count]))).await?;
+            Ok(read_bytes) if read_bytes > 0 => {
+                send_reply(replies, Output::Data(Bytes::copy_from_slice(&buffer[..read_bytes])))
+                    .await?;
             }
             Ok(_) | Err(_) => return send_reply(replies, Output::End(ForwardEnd {})).await,
         }

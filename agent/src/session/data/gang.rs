@@ -1,5 +1,5 @@
-//! Serves a connection between two shims of a gang. A coordinator relays it, because the other
-//! node's agent cannot reach this one directly.
+//! Serves a connection between two shims of a gang. A coordinator relays the connection, because
+//! the other node's agent cannot reach this node directly.
 
 use super::{DataError, Disconnected, ReplySender, ServeError};
 use crate::peers;
@@ -36,8 +36,8 @@ pub(super) async fn handle_request(
     send_reply(Bytes::new()).await?;
     let relay_from_shim = async {
         let mut buffer = vec![0; EXEC_CHUNK_BYTES_MAX];
-        while let Ok(count @ 1..) = shim_reader.read(&mut buffer).await {
-            send_reply(Bytes::copy_from_slice(&buffer[..count])).await?;
+        while let Ok(read_bytes @ 1..) = shim_reader.read(&mut buffer).await {
+            send_reply(Bytes::copy_from_slice(&buffer[..read_bytes])).await?;
         }
         Ok::<(), Disconnected>(())
     };

@@ -1,4 +1,4 @@
-//! An operator's requests to list, pull and remove the images of this node.
+//! Serves an operator's requests to list, pull and remove the container images of this node.
 
 use super::{DataError, ReplySender, ServeError};
 use crate::node_images;

@@ -1,9 +1,12 @@
 //! Merges the log streams of one node, in the order in which they were written.
 //!
-//! A **mark** records the size of a stream at a point in time. Each periodic scan of the logs marks
-//! all streams, so marked bytes are older than all unmarked ones. The merge yields **pieces**:
-//! consecutive bytes of one stream, or a gap. A piece ends where another stream has older data, but
-//! is extended to the end of its line if that is already written.
+//! A **mark** records the size of a stream at a point in time. Each periodic scan of the logs adds
+//! a mark to every stream that has grown, so the bytes that a mark covers are older than all
+//! others.
+//!
+//! The merge yields **pieces**: consecutive bytes of one stream, or a gap, where bytes were
+//! deleted. A piece ends before the first byte that is newer than another stream's next byte, but
+//! is extended to the end of its line if the line is complete.
 
 use super::DataError;
 use super::logs::log_error_to_data_error;
@@ -11,7 +14,7 @@ use std::sync::Arc;
 use yard_agent_base::logs::{LogPiece, LogStreamReader, StreamKind, StreamTimestamps};
 use yard_common::limits::LOG_READ_BYTES_MAX;
 
-/// How many bytes are searched for the end of a line.
+/// How far a piece may be extended to reach the end of its line.
 const LINE_BYTES_MAX: usize = 64 * 1024;
 
 /// The read position in one requested stream.
@@ -22,7 +25,7 @@ pub(super) struct LogCursor {
     pub(super) offset: u64,
     /// `None` until the file exists.
     pub(super) reader: Option<Arc<LogStreamReader>>,
-    /// The stream's marks, as of the last poll.
+    /// The stream's marks, as last read from disk.
     marks: StreamTimestamps,
 }
 
@@ -81,24 +84,24 @@ fn read_oldest_marked_piece(
     cursors: &mut [LogCursor],
     should_split_by_time: bool,
 ) -> Result<Option<NextPiece>, DataError> {
-    let mut oldest = None;
-    let mut second_oldest = None;
+    let mut oldest_time_and_index = None;
+    let mut runner_up_time_and_index = None;
     for (index, cursor) in cursors.iter().enumerate().filter(|(_, cursor)| cursor.reader.is_some())
     {
         let Some(mark) = cursor.marks.mark_at(cursor.offset) else { continue };
         let candidate = Some((mark.wall_ms, index));
-        if oldest.is_none() || candidate < oldest {
-            second_oldest = oldest;
-            oldest = candidate;
-        } else if second_oldest.is_none() || candidate < second_oldest {
-            second_oldest = candidate;
+        if oldest_time_and_index.is_none() || candidate < oldest_time_and_index {
+            runner_up_time_and_index = oldest_time_and_index;
+            oldest_time_and_index = candidate;
+        } else if runner_up_time_and_index.is_none() || candidate < runner_up_time_and_index {
+            runner_up_time_and_index = candidate;
         }
     }
-    let Some((wall_ms, index)) = oldest else { return Ok(None) };
+    let Some((wall_ms, index)) = oldest_time_and_index else { return Ok(None) };
     let cursor = &mut cursors[index];
     let mark_end_offset =
         cursor.marks.mark_at(cursor.offset).map_or(cursor.offset, |mark| mark.stream_len);
-    let end_offset = match second_oldest {
+    let end_offset = match runner_up_time_and_index {
         _ if should_split_by_time => mark_end_offset,
         // Equal timestamps are ordered by index in `cursors`.
         Some((other_wall_ms, other_index)) => {

@@ -19,7 +19,7 @@ use yard_core::launch::Finding;
 use yard_proto::internal::{LogData, LogEnd, LogGap, LogSource, LogWant};
 use yard_proto::v1::LogStream;
 
-/// The interval between polls of files that do not grow doubles from this value to the maximum.
+/// While no file grows, the poll interval doubles from this value up to the maximum.
 const POLL_INTERVAL_MS_MIN: u64 = 20;
 const POLL_INTERVAL_MS_MAX: u64 = 500;
 /// How long to wait for an assignment that this node does not know: the desired set that contains
@@ -52,9 +52,9 @@ pub(super) async fn handle_request(
     follower.run(replies).await
 }
 
-fn cursors_for_sources(requested: &[LogSource]) -> Result<Vec<LogCursor>, DataError> {
+fn cursors_for_sources(sources: &[LogSource]) -> Result<Vec<LogCursor>, DataError> {
     let mut cursors = Vec::new();
-    for source in requested {
+    for source in sources {
         let kinds: &[StreamKind] = match source.stream() {
             LogStream::Stdout => &[StreamKind::Stdout],
             LogStream::Stderr => &[StreamKind::Stderr],
@@ -84,10 +84,11 @@ struct LogFollower {
     should_follow: bool,
     /// Whether pieces are split where the timestamp changes.
     should_split_by_time: bool,
-    /// Whether the request is for the preparation log, instead of the ranks' logs.
+    /// Whether the request is for the log of the prepare steps, instead of the ranks' logs.
     is_prepare_log: bool,
     first_rank: Option<u32>,
-    /// Whether the existing files have been opened. Files that appear later are sent in full.
+    /// Whether the files that existed at the start of the request have been opened. Files that
+    /// appear later are sent in full.
     has_opened_existing_files: bool,
 }
 
@@ -255,8 +256,9 @@ fn open_if_exists(
     }
 }
 
-/// Opens the launcher's log or the preparation log, if the node's first rank finished without
-/// writing anything. Such a log explains why the job failed to start.
+/// Opens the launcher's log or the preparation log as a substitute for the log of the node's first
+/// rank, if that rank finished without writing anything. Such a log explains why the job failed to
+/// start.
 fn open_fallback_log(
     logs: &AttemptLogs,
     rank_log: Option<&LogStreamReader>,
@@ -284,7 +286,7 @@ impl StartFilter {
     fn start_offset(self, reader: &LogStreamReader) -> Result<u64, DataError> {
         let tail_start = match self.tail_lines {
             0 => 0,
-            lines => tail_offset(reader, lines)?,
+            line_count => tail_offset(reader, line_count)?,
         };
         let since_start = match self.since_wall_ms {
             0 => 0,
@@ -294,8 +296,9 @@ impl StartFilter {
     }
 }
 
-/// The offset of the first byte written at or after `wall_ms`. A stream without timestamps was
-/// written within about a second, so its file's modification time applies to all of its bytes.
+/// The offset of the first byte written at or after `wall_ms`. A stream has no timestamps if it was
+/// written between two scans, about a second apart. Its file's modification time then applies to
+/// all of its bytes.
 fn since_offset(reader: &LogStreamReader, wall_ms: u64) -> Result<u64, DataError> {
     if reader.modified_wall_ms().is_some_and(|modified_wall_ms| modified_wall_ms < wall_ms) {
         return reader.size().map_err(log_error_to_data_error);
@@ -311,9 +314,9 @@ fn stream_to_proto(kind: StreamKind) -> i32 {
     .into()
 }
 
-/// The offset at which the last `lines` lines start. It is at most `TAIL_BYTES_MAX` before the end,
-/// and after any gap.
-fn tail_offset(reader: &LogStreamReader, lines: u32) -> Result<u64, DataError> {
+/// The offset at which the last `line_count` lines start. The result is at most `TAIL_BYTES_MAX`
+/// before the end, and no gap follows it.
+fn tail_offset(reader: &LogStreamReader, line_count: u32) -> Result<u64, DataError> {
     let size = reader.size().map_err(log_error_to_data_error)?;
     let mut min_offset = size.saturating_sub(TAIL_BYTES_MAX);
     let mut chunk_end = size;
@@ -329,7 +332,7 @@ fn tail_offset(reader: &LogStreamReader, lines: u32) -> Result<u64, DataError> {
             // The final newline does not start another line.
             if *byte == b'\n' && offset + 1 < size {
                 newline_count += 1;
-                if newline_count == lines {
+                if newline_count == line_count {
                     return Ok(offset + 1);
                 }
             }
@@ -391,7 +394,7 @@ mod tests {
 
     #[test]
     fn the_tail_starts_after_a_newline() {
-        for (text, lines, expected_offset) in [
+        for (text, line_count, expected_offset) in [
             ("a\nb\nc\n", 1, 4),
             ("a\nb\nc\n", 2, 2),
             ("a\nb\nc\n", 9, 0),
@@ -401,7 +404,11 @@ mod tests {
         ] {
             let (_directory, logs) = create_logs(&[("0.out", text)]);
             let reader = logs.open(WriterId::Rank(0), StreamKind::Stdout).unwrap();
-            assert_eq!(tail_offset(&reader, lines).unwrap(), expected_offset, "{text:?}, {lines}");
+            assert_eq!(
+                tail_offset(&reader, line_count).unwrap(),
+                expected_offset,
+                "{text:?}, {line_count}"
+            );
         }
     }
 
@@ -472,11 +479,11 @@ mod tests {
                 gap @ LogPiece::Gap { .. } => panic!("{gap:?}"),
             }
         };
-        let finished = true;
-        let running = false;
-        assert_eq!(shown_text(0, StreamKind::Stderr, finished), "no mpirun");
-        assert_eq!(shown_text(0, StreamKind::Stderr, running), "");
-        assert_eq!(shown_text(1, StreamKind::Stderr, finished), "");
-        assert_eq!(shown_text(0, StreamKind::Stdout, finished), "x");
+        let has_finished = true;
+        let has_not_finished = false;
+        assert_eq!(shown_text(0, StreamKind::Stderr, has_finished), "no mpirun");
+        assert_eq!(shown_text(0, StreamKind::Stderr, has_not_finished), "");
+        assert_eq!(shown_text(1, StreamKind::Stderr, has_finished), "");
+        assert_eq!(shown_text(0, StreamKind::Stdout, has_finished), "x");
     }
 }

@@ -1,8 +1,8 @@
-//! Serves data requests: logs, files, `exec` and `forward`. The control stream announces a request
-//! with a ticket. The agent connects to the coordinator that holds the request, presents the
-//! ticket, receives the request, and replies. Only small requests share the persistent connection
-//! to that coordinator. Every other request gets its own connection, so that bulk data delays
-//! nothing else.
+//! Serves data requests, such as those for logs, files, `exec` and `forward`. The control stream
+//! announces a request with a ticket, a token that identifies it. The agent connects to the
+//! coordinator that received the request from the client, presents the ticket, receives the
+//! request, and replies. Only small requests share the persistent connection to that coordinator.
+//! Every other request gets its own connection, so that bulk data delays nothing else.
 
 mod attempt_ref;
 mod checkpoint;
@@ -50,7 +50,8 @@ use yard_proto::internal::{self, AgentData, DataCall, DataEnd, DataErrorKind, Me
 /// How long a coordinator may take to accept the stream, and then to send its request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The delay before a "limit reached" error, since a client that follows a job retries immediately.
+/// The delay before a "limit reached" error is sent. It slows down a client that follows a job,
+/// which retries immediately.
 const LIMIT_ERROR_DELAY: Duration = Duration::from_secs(1);
 
 /// The error that the coordinator receives for a failed request.
@@ -187,11 +188,11 @@ impl DataRequests {
             },
         };
         let shared = self.shared.clone();
-        let session_limits = self.session_limits.clone();
+        let interactive_limits = self.session_limits.clone();
         self.handlers.spawn(async move {
             let member = call.member_id;
             if let Err(error) =
-                connect_and_serve(&shared, call, (permit, reached_limit), &session_limits).await
+                connect_and_serve(&shared, call, (permit, reached_limit), &interactive_limits).await
             {
                 tracing::warn!(member, error, "cannot serve a data request");
             }
@@ -221,7 +222,7 @@ async fn connect_and_serve(
     shared: &Arc<Shared>,
     call: DataCall,
     (permit, reached_limit): (RequestPermit, Option<LimitReached>),
-    session_limits: &RequestLimits,
+    interactive_limits: &RequestLimits,
 ) -> Result<(), String> {
     let mut client = client_for(shared, &call)?;
     let (reply_tx, reply_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
@@ -249,18 +250,18 @@ async fn connect_and_serve(
             sleep(LIMIT_ERROR_DELAY).await;
             return Err(limit_error(node_name, "questions", reached_limit));
         }
-        let acquire_session_permit = |requester: Requester| {
-            session_limits
+        let acquire_interactive_permit = |requester: Requester| {
+            interactive_limits
                 .try_acquire(requester)
                 .map_err(|limit| limit_error(node_name, "sessions", limit))
         };
         match request {
             Request::Exec(request) => {
-                let _permit = acquire_session_permit(call.user_id)?;
+                let _permit = acquire_interactive_permit(call.user_id)?;
                 exec::handle_request(shared, request, &replies, &mut inputs).await
             }
             Request::Forward(request) => {
-                let _permit = acquire_session_permit(call.user_id)?;
+                let _permit = acquire_interactive_permit(call.user_id)?;
                 forward::handle_request(shared, request, &replies, &mut inputs).await
             }
             Request::Gang(request) => {
@@ -298,7 +299,7 @@ async fn connect_and_serve(
     Ok(())
 }
 
-/// A client for the coordinator that holds a request.
+/// A client for the coordinator that is waiting for the replies to a request.
 fn client_for(shared: &Shared, call: &DataCall) -> Result<link::Client, String> {
     let address = shared.cluster.roster_store.effective_address(&call.address);
     let member = MemberId(call.member_id);
@@ -362,7 +363,7 @@ async fn dispatch_without_input(
     }
 }
 
-/// Runs work that may block on the blocking thread pool.
+/// Runs blocking work on Tokio's blocking thread pool.
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, DataError> + Send + 'static,
 ) -> Result<T, DataError> {

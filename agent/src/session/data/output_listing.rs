@@ -1,4 +1,5 @@
-//! Lists the outputs and undeclared files that a node keeps, for `yard show` and `yard run`.
+//! Lists the outputs that a node keeps, for `yard show` and `yard run`. Also lists **undeclared
+//! files**: new files in a job's working directory that belong to no declared output.
 
 use std::cmp::Reverse;
 use std::fs;
@@ -21,11 +22,12 @@ pub(crate) fn list_for_attempt(
     (task, attempt): (TaskIndex, AttemptNumber),
 ) -> OutputSizes {
     let retention = Retention::new(paths);
-    // Check this before reading the record: once the job has no assignment here, the record is
-    // final.
+    // Check for an assignment before reading the record: once the job has none on this node, the
+    // record is final.
     let has_assignment = retention.has_assignment(job);
     let record = OutputRecord::read(&paths.attempt_logs(job, task, attempt));
     let mut listing = build_rows(paths, job, (task, attempt), record.as_ref(), RowFilter::All);
+    // The protocol's `is_held` means that the job still has an assignment on this node.
     listing.is_held = has_assignment;
     listing.until_wall_ms = retention.guaranteed_until_wall_ms(job, task, attempt);
     listing

@@ -1,7 +1,7 @@
 //! Limits on a node's open data requests, in total and per user.
 //!
 //! **Invariant:** no user or small group of users can lock out the others. Each user has a limit,
-//! and the last permits are reserved for users who hold few permits.
+//! and some permits are reserved for **light users**, who have few open requests.
 
 use crate::limits::{
     DATA_CALLS_LIGHT_USER_THRESHOLD, DATA_CALLS_MAX, DATA_CALLS_RESERVED, DATA_CALLS_USER_MAX,
@@ -62,7 +62,8 @@ pub(super) enum LimitReached {
     Total(usize, usize),
 }
 
-/// The id of the requesting user; `None` if the coordinator names none or makes its own request.
+/// The id of the requesting user; `None` if the coordinator sent no user id, or makes the request
+/// on its own behalf.
 pub(super) type Requester = Option<u32>;
 
 /// Enforces a quota by counting the open requests of each user.
@@ -88,11 +89,11 @@ impl RequestLimits {
     /// Acquires a permit, unless a limit is reached.
     pub(super) fn try_acquire(&self, requester: Requester) -> Result<RequestPermit, LimitReached> {
         let mut counts = self.lock_counts();
-        let total_open = counts.values().sum();
-        let requester_open = counts.get(&requester).copied().unwrap_or(0);
+        let total_open_count = counts.values().sum();
+        let requester_open_count = counts.get(&requester).copied().unwrap_or(0);
         let is_user = requester.is_some();
-        self.quota.check(total_open, requester_open, is_user)?;
-        counts.insert(requester, requester_open + 1);
+        self.quota.check(total_open_count, requester_open_count, is_user)?;
+        counts.insert(requester, requester_open_count + 1);
         Ok(RequestPermit { limits: self.clone(), requester })
     }
 
@@ -103,21 +104,24 @@ impl RequestLimits {
 }
 
 impl Quota {
-    /// Checks whether a requester who holds `requester_open` of the `total_open` permits may
-    /// acquire another.
+    /// Checks whether a requester who has `requester_open_count` of the `total_open_count` permits
+    /// may acquire another.
     fn check(
         self,
-        total_open: usize,
-        requester_open: usize,
+        total_open_count: usize,
+        requester_open_count: usize,
         is_user: bool,
     ) -> Result<(), LimitReached> {
-        if is_user && requester_open >= self.per_user_max {
+        if is_user && requester_open_count >= self.per_user_max {
             return Err(LimitReached::User(self.per_user_max));
         }
-        let unavailable_permits =
-            if requester_open < self.light_user_threshold { 0 } else { self.reserved_permits };
-        if total_open + unavailable_permits >= self.total_max {
-            return Err(LimitReached::Total(total_open, self.light_user_threshold));
+        let unavailable_permit_count = if requester_open_count < self.light_user_threshold {
+            0
+        } else {
+            self.reserved_permits
+        };
+        if total_open_count + unavailable_permit_count >= self.total_max {
+            return Err(LimitReached::Total(total_open_count, self.light_user_threshold));
         }
         Ok(())
     }
@@ -144,12 +148,12 @@ mod tests {
 
     /// Acquires permits until a limit is reached.
     fn acquire_until_limit(
-        limits: &RequestLimits,
+        limiter: &RequestLimits,
         requester: Requester,
     ) -> (Vec<RequestPermit>, LimitReached) {
         let mut permits = Vec::new();
         loop {
-            match limits.try_acquire(requester) {
+            match limiter.try_acquire(requester) {
                 Ok(permit) => permits.push(permit),
                 Err(limit) => return (permits, limit),
             }
@@ -158,29 +162,29 @@ mod tests {
 
     #[test]
     fn a_greedy_user_leaves_permits_for_others() {
-        let limits = RequestLimits::new(SMALL_QUOTA);
-        let (first_user_permits, limit) = acquire_until_limit(&limits, Some(1));
+        let limiter = RequestLimits::new(SMALL_QUOTA);
+        let (first_user_permits, limit) = acquire_until_limit(&limiter, Some(1));
         assert_eq!((first_user_permits.len(), limit), (5, LimitReached::User(5)));
-        let (second_user_permits, limit) = acquire_until_limit(&limits, Some(2));
+        let (second_user_permits, limit) = acquire_until_limit(&limiter, Some(2));
         assert_eq!(
             (second_user_permits.len(), limit),
             (2, LimitReached::Total(7, 2)),
             "the rest are reserved"
         );
-        let (third_user_permits, _) = acquire_until_limit(&limits, Some(3));
+        let (third_user_permits, _) = acquire_until_limit(&limiter, Some(3));
         assert_eq!(third_user_permits.len(), 2);
-        assert!(limits.try_acquire(Some(1)).is_err());
+        assert!(limiter.try_acquire(Some(1)).is_err());
         drop(first_user_permits);
-        let (extra_permits, _) = acquire_until_limit(&limits, Some(3));
-        assert_eq!(extra_permits.len(), 2, "{:?}", limits.lock_counts());
+        let (extra_permits, _) = acquire_until_limit(&limiter, Some(3));
+        assert_eq!(extra_permits.len(), 2, "{:?}", limiter.lock_counts());
     }
 
     #[test]
     fn anonymous_requests_have_no_user_limit_but_leave_the_reserve() {
-        let limits = RequestLimits::new(SMALL_QUOTA);
-        let (anonymous_permits, limit) = acquire_until_limit(&limits, None);
+        let limiter = RequestLimits::new(SMALL_QUOTA);
+        let (anonymous_permits, limit) = acquire_until_limit(&limiter, None);
         assert_eq!((anonymous_permits.len(), limit), (6, LimitReached::Total(6, 2)));
-        drop((limits.try_acquire(Some(1)).unwrap(), anonymous_permits));
-        assert!(limits.lock_counts().is_empty());
+        drop((limiter.try_acquire(Some(1)).unwrap(), anonymous_permits));
+        assert!(limiter.lock_counts().is_empty());
     }
 }

@@ -17,7 +17,7 @@ use yard_proto::internal::{OutputRemoveWant, OutputRemoved, OutputSizesWant};
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to check whether the assignments have been released.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The time limit for deleting the files. The agent deletes the rest at its next start.
+/// The time limit for deleting the files. Any that remain are deleted at the agent's next start.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Removes a job's logs and outputs. They are moved to the trash before the reply, and deleted in
@@ -50,9 +50,9 @@ pub(super) async fn handle_remove(
     };
     if let Some(trash_path) = trash_path {
         let removal_deadline = std::time::Instant::now() + REMOVAL_TIMEOUT;
-        let empty_trash =
+        let delete_trashed_files =
             move || remove(&trash_path, &mut || std::time::Instant::now() < removal_deadline);
-        drop(tokio::task::spawn_blocking(empty_trash));
+        drop(tokio::task::spawn_blocking(delete_trashed_files));
     }
     Ok(replies.send(Reply::OutputRemoved(OutputRemoved {})).await?)
 }

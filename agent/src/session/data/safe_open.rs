@@ -2,8 +2,9 @@
 //!
 //! **Invariant:** the agent may be root while the job controls the directory. So the kernel
 //! resolves every path beneath an open directory, without following symlinks, magic links or
-//! mounts. Only regular files are read. Where the job can create hard links, a file is opened as
-//! the directory's owner, and must belong to that user.
+//! mounts. Only regular files are read. In a directory where the job can create hard links, the
+//! agent opens a file with the identity of the directory's owner, and the file must belong to that
+//! user.
 
 use super::DataError;
 use nix::errno::Errno;
@@ -16,7 +17,7 @@ use yard_agent_base::tree;
 use yard_agent_sys::FsIdentityGuard;
 use yard_common::limits::FILE_PATH_BYTES_MAX;
 
-/// Who creates the entries of a directory.
+/// Who creates the entries of a directory: the agent or the job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Creator {
     /// Only the agent. The job's user may own the entries, but cannot replace them.
@@ -35,7 +36,7 @@ pub(super) struct SafeRoot {
     resolve_flags: ResolveFlag,
 }
 
-/// Paths must stay beneath the directory.
+/// Resolution flags that keep a path beneath the root directory.
 const STAY_BENEATH: ResolveFlag =
     ResolveFlag::RESOLVE_BENEATH.union(ResolveFlag::RESOLVE_NO_MAGICLINKS);
 /// Like `STAY_BENEATH`, and also forbids symlinks and mount points.
@@ -190,8 +191,8 @@ mod tests {
     fn another_users_file_is_readable_only_in_an_agent_directory() {
         for (creator, is_readable) in [(Creator::Agent, true), (Creator::Job, false)] {
             let (_directory, mut root) = create_root(creator);
-            // Pretend that another user owns the directory: only root could change the file's
-            // owner.
+            // Pretend that another user owns the directory, since changing the file's owner would
+            // need root.
             root.owner = root.owner.map(|(uid, gid)| (uid + 1, gid));
             assert_eq!(root.open_file("sub/a").is_ok(), is_readable, "{creator:?}");
         }
@@ -230,7 +231,8 @@ mod tests {
             std::os::unix::fs::chown(path.join(name), Some(nobody_id), Some(nobody_id)).unwrap();
         }
         let root = SafeRoot { owner: Some((nobody_id, nobody_id)), ..root };
-        // The file is rejected whether only root or all users can read it: the job does not own it.
+        // Whether the file is private or world-readable, it is rejected, since the job's user does
+        // not own it.
         for (mode, expected_message) in [
             (0o600, "the job's user may not read sub/hard"),
             (0o644, "sub/hard belongs to another user"),
@@ -269,7 +271,7 @@ mod tests {
             assert_eq!(root.open_file(path).unwrap_err().kind, expected_kind, "{path}");
         }
         assert_eq!(root.open_directory("dir").unwrap_err().kind, DataErrorKind::NotAllowed);
-        // A symlink in place of the root directory is rejected.
+        // A root directory that is a symlink is rejected.
         symlink(directory.path(), directory.path().join("planted")).unwrap();
         assert!(SafeRoot::open(&directory.path().join("planted"), Creator::Job).is_err());
     }

@@ -15,8 +15,8 @@ pub(super) async fn handle_request(
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
     let mut samples = Vec::new();
-    for reference in request.assignments.into_iter().take(SAMPLES_MAX) {
-        let attempt_ref = AttemptRef::new(shared, Some(reference))?;
+    for assignment_ref in request.assignments.into_iter().take(SAMPLES_MAX) {
+        let attempt_ref = AttemptRef::new(shared, Some(assignment_ref))?;
         let Some(usage_report) = shared.samples.query_usage(attempt_ref.assignment_id) else {
             continue;
         };
@@ -27,7 +27,7 @@ pub(super) async fn handle_request(
             assignment: Some(AssignmentRef {
                 task_index: usage_report.task,
                 attempt: usage_report.attempt.0,
-                ..reference
+                ..assignment_ref
             }),
             age_ms: usage_report.age_ms,
             cpu_milli: rates.map(|rates| rates.cpu_milli),
@@ -36,6 +36,7 @@ pub(super) async fn handle_request(
             read_bytes_per_s: usage.read_bytes.and(rates).map(|rates| rates.read_bytes_per_s),
             write_bytes_per_s: usage.written_bytes.and(rates).map(|rates| rates.write_bytes_per_s),
             log_bytes_per_s: rates.map(|rates| rates.log_bytes_per_s),
+            // `processes` and `gpus` are counts.
             processes: usage.process_count,
             // The protocol calls the time without any activity `silent_ms`.
             silent_ms: usage_report.idle_ms,

@@ -1,9 +1,9 @@
 //! File access to volumes outside of any job, and uploads to running attempts. Both use a helper
-//! process that runs as the user, and is killed if it hangs on a file server.
+//! process that runs as the user, and that is killed if it hangs on an unresponsive server.
 //!
-//! A volume stays mounted for a while, for the next request. Such a temporary mount is registered
-//! under a consumer name that belongs to no assignment, so that the agent releases it at its next
-//! start after a crash.
+//! After a request, a volume stays mounted for a while, so that the next request can reuse it. Such
+//! a temporary mount is registered under a consumer name that belongs to no assignment. After a
+//! crash, the next agent therefore finds it unused, and releases it.
 
 use super::file_access::{BaseDir, FileRequest, Operation, encode_frame};
 use super::{DataError, Reply, ReplySender, ServeError, run_blocking};
@@ -31,13 +31,13 @@ use yard_proto::internal::member_data::What as Request;
 use yard_proto::internal::{AgentData, MemberData, VolumeVisit};
 use yard_proto::v1::WriteFilesResponse;
 use yard_proto::v1::write_files_request::What as Input;
-use yard_proto::v1::write_files_response::What as Written;
+use yard_proto::v1::write_files_response::What as WriteReply;
 
 /// How long a volume stays mounted after the last request.
 const IDLE_UNMOUNT_DELAY: Duration = Duration::from_secs(60);
 /// How long the helper process may take to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a file server may take to store a complete file.
+/// How long a volume's server may take to store a complete file.
 const STORE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How often to check for timeouts and upload errors.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,7 +47,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct TemporaryMounts {
     pub(crate) account_policy: AccountPolicy,
     pub(crate) cgroups: CgroupSupport,
-    /// The mount programs for custom volumes, by name.
+    /// The name and path of each mount program for custom volumes.
     pub(crate) mount_programs: Vec<(String, String)>,
     /// The current mounts, by directory.
     mounts: Mutex<BTreeMap<String, TemporaryMount>>,
@@ -125,7 +125,8 @@ impl Drop for MountGuard {
     }
 }
 
-/// Mounts a volume for a user, and runs a file operation on it.
+/// Mounts a volume for a user, and runs a file operation on it. `volume` has the mount spec, the
+/// user's login and the credentials.
 pub(super) async fn run_on_volume(
     shared: &Arc<Shared>,
     volume: VolumeVisit,
@@ -176,6 +177,7 @@ pub(super) async fn run_on_volume(
                     DataError::io(failure.reason)
                 }
             })?;
+            // A volume is mounted on the subdirectory `at` of its directory.
             let mount_point =
                 Path::new(&mount_request.directory).join("at").to_string_lossy().into_owned();
             (BaseDir::Volume(mount_point), Some(guard))
@@ -194,7 +196,7 @@ pub(super) async fn run_on_volume(
 }
 
 /// Waits until a volume's server has stored all writes. Unflushed data is lost on unmount.
-async fn flush_to_server(program: &Path, directory: &str) -> Result<(), DataError> {
+async fn flush_to_server(agent_executable: &Path, directory: &str) -> Result<(), DataError> {
     let earlier_failure_count = failed_uploads(directory).len();
     let next_upload_failure = async {
         loop {
@@ -208,7 +210,7 @@ async fn flush_to_server(program: &Path, directory: &str) -> Result<(), DataErro
         Err(format!("the flush timed out after {}", format_duration(STORE_TIMEOUT.as_millis())))
     };
     let result = tokio::select! {
-        flush_result = timeout(STORE_TIMEOUT, flush(program, directory)) => {
+        flush_result = timeout(STORE_TIMEOUT, flush(agent_executable, directory)) => {
             flush_result.unwrap_or_else(timeout_error)
         }
         reason = next_upload_failure => Err(reason),
@@ -232,17 +234,17 @@ impl HelperTimer {
     }
 }
 
-/// Runs the helper process, and forwards its replies and the client's input. `flush_dir` is the
-/// directory of a write-back volume, which uploads files only after they are closed, and so must be
-/// flushed.
+/// Runs the helper process, and forwards its replies and the client's input. `flush_dir` is set for
+/// a write-back volume, and is its directory. Such a volume uploads files in the background after
+/// they are closed, so it must be flushed.
 pub(super) async fn run_helper(
-    program: &Path,
+    agent_executable: &Path,
     request: &FileRequest,
     flush_dir: Option<&str>,
     replies: &ReplySender,
     inputs: Option<&mut Streaming<MemberData>>,
 ) -> Result<(), ServeError> {
-    let mut command = Command::new(program);
+    let mut command = Command::new(agent_executable);
     command.arg("file-access").env_clear().current_dir("/").process_group(0).kill_on_drop(true);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
     let start_error =
@@ -254,7 +256,7 @@ pub(super) async fn run_helper(
     let bytes = minicbor::to_vec(request).expect("writing to memory does not fail");
     stdin.write_all(&encode_frame(&bytes)).await.map_err(start_error)?;
     let timer = HelperTimer(Mutex::new(Some((Instant::now(), RESPONSE_TIMEOUT))));
-    let flush_target = flush_dir.map(|directory| (program, directory));
+    let flush_target = flush_dir.map(|directory| (agent_executable, directory));
     let forwarding = forward_replies(stdout, replies, &timer, flush_target);
     let Some(inputs) = inputs else { return forwarding.await };
     tokio::select! {
@@ -308,10 +310,10 @@ async fn forward_replies(
                 return Err(DataError { kind, message }.into());
             }
             Some(reply) => {
-                if let Some((program, directory)) =
+                if let Some((agent_executable, directory)) =
                     flush_target.filter(|_| is_file_stored_reply(&reply))
                 {
-                    flush_to_server(program, directory).await?;
+                    flush_to_server(agent_executable, directory).await?;
                 }
                 replies.send(reply).await?;
             }
@@ -321,7 +323,7 @@ async fn forward_replies(
 }
 
 fn is_file_stored_reply(reply: &Reply) -> bool {
-    matches!(reply, Reply::FileWritten(WriteFilesResponse { what: Some(Written::Stored(_)) }))
+    matches!(reply, Reply::FileWritten(WriteFilesResponse { what: Some(WriteReply::Stored(_)) }))
 }
 
 async fn read_frame(stdout: &mut ChildStdout) -> io::Result<Option<Vec<u8>>> {

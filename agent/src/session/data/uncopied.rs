@@ -1,5 +1,5 @@
-//! Outputs and logs of which the coordinators have no copy: reports which of them exist on this
-//! node, and sends them again on request.
+//! Serves requests about outputs and logs of which the coordinators have no copy. Reports which of
+//! them exist on this node, and sends them again on request.
 
 use super::{Reply, ReplySender, ServeError, run_blocking};
 use crate::session::Shared;
@@ -24,8 +24,8 @@ pub(super) async fn handle_request(
             items.filter(|(_, item)| find_and_requeue(&shared, item, request.copy_again));
         Ok(present_items.map(|(position, _)| position).collect::<Vec<u32>>())
     };
-    let positions = run_blocking(find_present_items).await?;
-    Ok(replies.send(Reply::Uncopied(UncopiedPresent { positions })).await?)
+    let present_positions = run_blocking(find_present_items).await?;
+    Ok(replies.send(Reply::Uncopied(UncopiedPresent { positions: present_positions })).await?)
 }
 
 /// Returns whether an item has files on this node. If it has, and `should_copy` is set, also queues
@@ -35,6 +35,7 @@ fn find_and_requeue(shared: &Shared, item: &UncopiedItem, should_copy: bool) -> 
     let task = item.task_index;
     let attempt = AttemptNumber(item.attempt);
     let paths = &shared.paths;
+    // This reserved name stands for the attempt's logs instead of an output.
     if item.name == EVACUATED_LOGS {
         let streams = AttemptLogs::new(paths, job, task, attempt).streams().unwrap_or_default();
         let has_files = streams

@@ -2,7 +2,7 @@
 //! samples (docs/adr/0072).
 //!
 //! **Invariant:** a file is deleted only after a coordinator has stored it, or if the coordinators
-//! still refuse it after `REFUSED_AGE_MAX`, which means that its job was removed.
+//! still refuse it after `REFUSED_FILE_AGE_MAX`, which means that its job was removed.
 
 pub(crate) mod system;
 pub(crate) mod upload;
@@ -36,7 +36,8 @@ const BATCH_DELAY: Duration = Duration::from_millis(200);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The interval between checks of the spool while there is nothing to upload.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
-/// How long a refused file is retried: a coordinator may lag behind the Raft log.
+/// How long a refused file is retried. A coordinator that lags behind the Raft log may not know the
+/// file's attempt yet.
 const REFUSED_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// One round of resource usage samples.
@@ -45,8 +46,8 @@ pub(crate) struct SampleRound {
     pub(crate) sampled_wall_ms: u64,
 }
 
-/// Creates the spool, and installs the `yard` link and the `yardwork` package with which jobs
-/// report metrics.
+/// Creates the spool directory. Also installs the `yard` symlink and the `yardwork` package, with
+/// which jobs report metrics.
 pub(crate) fn set_up_job_metrics(paths: &Paths, agent_executable: &Path) -> io::Result<()> {
     for (directory, mode) in [(paths.metric_spool(), 0o700), (paths.bin_dir(), 0o755)] {
         fs::create_dir_all(&directory)?;
@@ -114,19 +115,19 @@ async fn wait_for_spool_file(spool_watch: Option<&AsyncFd<fs::File>>) -> Duratio
     {
         let mut buffer = [MaybeUninit::uninit(); 4_096];
         let mut events = inotify::Reader::new(spool_watch.get_ref(), &mut buffer);
-        let mut has_last_file = false;
+        let mut has_last_file_of_attempt = false;
         while let Ok(event) = events.next() {
             let file = event.file_name().and_then(|name| SpoolFile::parse(name.to_str().ok()?));
-            has_last_file |= file.is_some_and(|file| file.is_last);
+            has_last_file_of_attempt |= file.is_some_and(|file| file.is_last);
         }
         ready.clear_ready();
-        return if has_last_file { Duration::ZERO } else { BATCH_DELAY };
+        return if has_last_file_of_attempt { Duration::ZERO } else { BATCH_DELAY };
     }
     sleep(BATCH_DELAY).await;
     Duration::ZERO
 }
 
-/// Uploads one request. Returns the time until the next is due.
+/// Sends one upload request. Returns the time until the next upload is due.
 async fn upload_once(
     shared: &Shared,
     uploader: &mut Uploader,
@@ -156,7 +157,7 @@ async fn upload_once(
                 let age = fs::metadata(&path)
                     .and_then(|metadata| metadata.modified())
                     .ok()
-                    .and_then(|modified| modified.elapsed().ok());
+                    .and_then(|modified_at| modified_at.elapsed().ok());
                 if age.is_some_and(|age| age < REFUSED_AGE_MAX) {
                     continue;
                 }

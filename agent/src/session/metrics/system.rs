@@ -14,7 +14,7 @@ const DAY_MS: u64 = 86_400_000;
 /// the node was paused, or that its clock was changed.
 const SAMPLE_GAP_MS_MAX: u64 = 60_000;
 
-/// Identifies the recording of one attempt on this node. `rank` is its first rank here.
+/// Identifies the recording of one attempt on this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct RecordingKey {
     job_id: u64,
@@ -68,14 +68,14 @@ impl SystemSeries {
         &mut self,
         key: RecordingKey,
         sample: &UsageReport,
-        previous: LastSample,
+        previous_sample: LastSample,
         wall_ms: u64,
     ) -> Option<GpuIdleTime> {
         let RecordingKey { job_id, task, attempt, rank } = key;
         let recording = self.unsent_recordings.entry(key).or_default();
         // A batch of the recording is identified by its time range, since sequence numbers would
         // restart with the agent.
-        recording.add_batches(Some(previous.sampled_wall_ms..wall_ms));
+        recording.add_batches(Some(previous_sample.sampled_wall_ms..wall_ms));
         for (name, value) in [
             ("cpus", sample.rates.map(|rates| rates.cpu_milli as f64 / 1e3)),
             ("memory_bytes", sample.usage.memory_bytes.map(|bytes| bytes as f64)),
@@ -94,7 +94,7 @@ impl SystemSeries {
         }
         recording.downsample(SYSTEM_POINTS_UNSENT_MAX);
 
-        let idle_time_today = previous
+        let idle_time_today = previous_sample
             .idle_time_today
             .filter(|idle_time| idle_time.since_wall_ms / DAY_MS == wall_ms / DAY_MS);
         let Some(gpu_uuid) = sample.idle_gpus.first().cloned() else { return idle_time_today };
@@ -107,7 +107,7 @@ impl SystemSeries {
             idle_ms: 0,
             gpu_uuid,
         });
-        idle_time.idle_ms += (wall_ms - previous.sampled_wall_ms).min(SAMPLE_GAP_MS_MAX)
+        idle_time.idle_ms += (wall_ms - previous_sample.sampled_wall_ms).min(SAMPLE_GAP_MS_MAX)
             * sample.idle_gpus.len() as u64;
         self.unsent_idle_times.insert((key, idle_time.since_wall_ms), idle_time.clone());
         Some(idle_time)

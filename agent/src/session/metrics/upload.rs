@@ -55,13 +55,13 @@ impl Uploader {
         while let Ok(Some((response, member, client))) = timeout_at(deadline, calls.next()).await {
             match response {
                 Ok(response) => {
-                    let refused: BTreeSet<u32> =
+                    let refused_positions: BTreeSet<u32> =
                         response.into_inner().refused.into_iter().collect();
                     outcome = Ok(match outcome {
                         Ok(refused_by_others) => {
-                            refused_by_others.intersection(&refused).copied().collect()
+                            refused_by_others.intersection(&refused_positions).copied().collect()
                         }
-                        Err(_) => refused,
+                        Err(_) => refused_positions,
                     });
                     deadline = deadline.min(Instant::now() + STRAGGLER_TIMEOUT);
                     if !is_small {

@@ -1,5 +1,5 @@
-//! Exports logs to users' directories. Each directory and user has its own worker, so that a hung
-//! file system blocks no other export.
+//! Exports logs to users' directories. Each pair of directory and user has its own worker, so that
+//! a hung file system blocks no other export. A worker runs in rounds of a few seconds.
 //!
 //! A pending export is recorded next to the logs until it completes, so that a restarted agent
 //! resumes it.
@@ -29,9 +29,9 @@ pub(super) struct LogExporter {
     agent_executable: PathBuf,
     progress: ExportProgress,
     workers: BTreeMap<ExportTarget, WorkerSlot>,
-    /// The incomplete exports of finished attempts.
+    /// The pending exports of attempts that have finished.
     finished_exports: BTreeMap<Attempt, LogExport>,
-    /// Whether attempts were left out of `finished_exports` because it was full.
+    /// Whether attempts were left out of `exports_of_finished_attempts` because it was full.
     has_overflowed: bool,
     /// Attempts whose logs already have a warning about their export.
     warned_attempts: BTreeSet<Attempt>,
@@ -52,12 +52,12 @@ impl LogExporter {
     pub(super) fn new(
         paths: &Paths,
         agent_executable: PathBuf,
-        progress: ExportProgress,
+        exported_offsets: ExportProgress,
     ) -> LogExporter {
         LogExporter {
             paths: paths.clone(),
             agent_executable,
-            progress,
+            progress: exported_offsets,
             workers: BTreeMap::new(),
             finished_exports: BTreeMap::new(),
             has_overflowed: false,
@@ -72,9 +72,9 @@ impl LogExporter {
     }
 
     /// Resumes exports that were interrupted by a restart of the agent, or that did not fit into
-    /// `finished_exports`.
-    pub(super) fn resume(&mut self, pending: Vec<(Attempt, LogExport)>) {
-        for (attempt, export) in pending {
+    /// `exports_of_finished_attempts`.
+    pub(super) fn resume(&mut self, pending_exports: Vec<(Attempt, LogExport)>) {
+        for (attempt, export) in pending_exports {
             self.add_finished_export(attempt, export);
         }
     }
@@ -87,8 +87,8 @@ impl LogExporter {
         }
     }
 
-    /// Returns whether to scan for the exports that were left out, now that there is capacity. If
-    /// so, clears the overflow flag.
+    /// Returns `true` once after an overflow, when there is capacity again. The caller must then
+    /// scan the disk for the exports that were left out.
     pub(super) fn take_rescan_request(&mut self) -> bool {
         let should_rescan =
             self.has_overflowed && self.finished_exports.len() < LOG_EXPORT_FINISHED_MAX / 2;
@@ -149,7 +149,8 @@ impl LogExporter {
         self.take_new_warnings(problems)
     }
 
-    /// All attempts whose worker is stalled, including those added after its round began.
+    /// A problem for each attempt whose worker is stalled, including attempts that were added after
+    /// the worker's round began.
     fn stalled_attempts(
         &self,
         items: &BTreeMap<ExportTarget, Vec<ExportItem>>,
@@ -169,32 +170,37 @@ impl LogExporter {
 
     /// Takes back a worker after its round. Returns the new problems to warn about.
     pub(super) fn on_round_finished(&mut self, round: ExportRoundResult) -> Vec<(Attempt, String)> {
-        let ExportRoundResult { worker, error_free, completed, failed } = round;
-        for attempt in error_free {
+        let ExportRoundResult {
+            worker,
+            error_free: error_free_attempts,
+            completed: completed_attempts,
+            failed: failures,
+        } = round;
+        for attempt in error_free_attempts {
             self.problems.remove(&attempt);
         }
-        for attempt in completed {
+        for attempt in completed_attempts {
             self.finished_exports.remove(&attempt);
             self.warned_attempts.remove(&attempt);
         }
-        self.problems.extend(failed.iter().cloned());
+        self.problems.extend(failures.iter().cloned());
         if let Some(slot) = self.workers.get_mut(worker.target()) {
-            if !failed.is_empty() {
+            if !failures.is_empty() {
                 slot.next_round_at = Instant::now() + RETRY_DELAY;
             }
             slot.worker = Some(worker);
         }
-        self.take_new_warnings(failed)
+        self.take_new_warnings(failures)
     }
 
-    /// Forgets the workers that are in a round, since their Tokio task may be the one that was
-    /// interrupted. The next scan re-creates them.
+    /// Forgets all workers that are running a round. Call this after a Tokio task was interrupted,
+    /// since it may have owned any of them. The next scan re-creates them.
     pub(super) fn drop_interrupted_workers(&mut self) {
         self.workers.retain(|_, slot| slot.worker.is_some());
     }
 
-    /// Marks the attempts of these problems as warned. Returns the problems of those that had no
-    /// warning yet.
+    /// Returns the problems whose attempts have had no warning yet, and marks those attempts as
+    /// warned.
     fn take_new_warnings(&mut self, problems: Vec<(Attempt, String)>) -> Vec<(Attempt, String)> {
         if self.warned_attempts.len() > 2 * LOG_EXPORT_FINISHED_MAX {
             self.warned_attempts.clear();

@@ -24,7 +24,7 @@ impl ExportProgress {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(stream, offset);
     }
 
-    /// Removes an attempt whose export is complete or abandoned.
+    /// Removes the offsets of an attempt whose export is complete or abandoned.
     pub(super) fn remove_attempt(&self, attempt: Attempt) {
         let mut offsets = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         offsets.retain(|(stream_attempt, ..), _| *stream_attempt != attempt);

@@ -2,8 +2,9 @@
 //! process, which runs as that user.
 //!
 //! **Invariants:** the size of the destination file determines where a piece is written, so an
-//! interrupted writer and its successor write the same bytes. A marker line replaces missing data.
-//! A round may hang for as long as the file system does; no other Tokio task waits for it.
+//! interrupted writer and its successor write the same bytes at the same offsets. A marker line
+//! stands for any data that the node no longer has. A round may hang for as long as the file system
+//! does; no other Tokio task waits for it.
 
 use super::export_progress::{ExportProgress, StreamId};
 use super::monitor::Attempt;
@@ -98,13 +99,13 @@ impl ExportWorker {
         target: &ExportTarget,
         agent_executable: PathBuf,
         paths: &Paths,
-        progress: &ExportProgress,
+        exported_offsets: &ExportProgress,
     ) -> ExportWorker {
         ExportWorker {
             target: target.clone(),
             agent_executable,
             paths: paths.clone(),
-            progress: progress.clone(),
+            progress: exported_offsets.clone(),
             writer: None,
             positions: BTreeMap::new(),
         }
@@ -115,10 +116,10 @@ impl ExportWorker {
         &self.target
     }
 
-    /// Exports new data until none remains or `ROUND_DURATION` has passed.
+    /// Exports new data until none remains or `ROUND_DURATION_MAX` has passed.
     pub(super) async fn run_round(mut self, items: Vec<ExportItem>) -> ExportRoundResult {
         let deadline = Instant::now() + ROUND_DURATION;
-        let mut failed: BTreeMap<Attempt, String> = BTreeMap::new();
+        let mut failures: BTreeMap<Attempt, String> = BTreeMap::new();
         let mut attempts_with_more_data: BTreeSet<Attempt> =
             items.iter().map(|item| item.attempt).collect();
         while !attempts_with_more_data.is_empty() && Instant::now() < deadline {
@@ -134,31 +135,33 @@ impl ExportWorker {
                     }
                     Err(error) => {
                         attempts_with_more_data.remove(&item.attempt);
-                        failed.insert(item.attempt, self.describe_error(&error));
+                        failures.insert(item.attempt, self.describe_error(&error));
                     }
                 }
             }
         }
-        let mut completed = Vec::new();
-        let is_drained = |item: &&ExportItem| {
+        let mut completed_attempts = Vec::new();
+        let is_fully_exported = |item: &&ExportItem| {
             item.is_finished
                 && !attempts_with_more_data.contains(&item.attempt)
-                && !failed.contains_key(&item.attempt)
+                && !failures.contains_key(&item.attempt)
         };
-        let drained_items: Vec<&ExportItem> = items.iter().filter(is_drained).collect();
-        for item in drained_items {
+        let fully_exported_items: Vec<&ExportItem> =
+            items.iter().filter(is_fully_exported).collect();
+        for item in fully_exported_items {
             match self.finish_export(item).await {
-                Ok(()) => completed.push(item.attempt),
-                Err(error) => drop(failed.insert(item.attempt, self.describe_error(&error))),
+                Ok(()) => completed_attempts.push(item.attempt),
+                Err(error) => drop(failures.insert(item.attempt, self.describe_error(&error))),
             }
         }
-        let error_free = items.iter().map(|item| item.attempt);
-        let error_free = error_free.filter(|attempt| !failed.contains_key(attempt)).collect();
+        let error_free_attempts = items.iter().map(|item| item.attempt);
+        let error_free_attempts =
+            error_free_attempts.filter(|attempt| !failures.contains_key(attempt)).collect();
         ExportRoundResult {
             worker: self,
-            error_free,
-            completed,
-            failed: failed.into_iter().collect(),
+            error_free: error_free_attempts,
+            completed: completed_attempts,
+            failed: failures.into_iter().collect(),
         }
     }
 
@@ -313,7 +316,8 @@ impl ExportWorker {
         Ok(StreamPosition { path, export_offset, file_len, needs_reopen })
     }
 
-    /// Closes the files of a completely exported attempt, and removes its pending record.
+    /// Closes the files of a completely exported attempt, and removes the record of its pending
+    /// export.
     async fn finish_export(&mut self, item: &ExportItem) -> Result<(), ExportError> {
         let belongs_to_attempt = |(attempt, ..): &StreamId| *attempt == item.attempt;
         let paths: Vec<String> = self
@@ -332,7 +336,8 @@ impl ExportWorker {
         let directory = attempt.directory(&self.paths);
         let logs = AttemptLogs::new(&self.paths, attempt.job, attempt.task, attempt.attempt);
         let mark_finished = move || {
-            // While the export was pending, the size limit spared unexported data. Enforce it now.
+            // While the export was pending, data that was not yet exported was exempt from the size
+            // limit. Enforce the limit now.
             enforce_attempt_size_limits(&logs, bytes_max);
             LogExport::mark_finished(&directory)
         };
@@ -387,6 +392,7 @@ struct WriterProcess {
 impl WriterProcess {
     async fn start(agent_executable: &PathBuf, target: &ExportTarget) -> io::Result<WriterProcess> {
         let mut command = Command::new(agent_executable);
+        // `deliver` is the sub-program that writes exported logs.
         command.arg("deliver").env_clear().current_dir("/").process_group(0).kill_on_drop(true);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut child = command.spawn()?;

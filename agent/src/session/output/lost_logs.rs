@@ -19,8 +19,8 @@ impl LostLogs {
         }
     }
 
-    /// Removes and returns the newest attempts, as many as fit into a round of replication that
-    /// already has `backlog_len` finished attempts.
+    /// Removes and returns the newest attempts for a round of replication that already has
+    /// `backlog_len` finished attempts. The round's total stays within `LOST_LOGS_ROUND_MAX`.
     pub(super) fn take_for_round(&self, backlog_len: usize) -> Vec<Attempt> {
         let mut queue = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         (backlog_len..LOST_LOGS_ROUND_MAX).map_while(|_| queue.pop_last()).collect()

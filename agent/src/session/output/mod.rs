@@ -50,12 +50,12 @@ const RETENTION_INTERVAL: Duration = Duration::from_secs(600);
 /// If the driver has exited.
 pub(crate) async fn run(shared: Arc<Shared>, stop: CancellationToken) -> Result<(), FatalError> {
     let mut tokio_tasks = JoinSet::new();
-    let flush_timeout = async {
+    let stop_deadline = async {
         stop.cancelled().await;
         sleep(FLUSH_TIMEOUT).await;
     };
     let result = tokio::select! {
-        () = flush_timeout => Ok(()),
+        () = stop_deadline => Ok(()),
         result = maintain_logs(&shared, &mut tokio_tasks, &stop) => result,
         never = evacuate::run(&shared) => match never {},
     };
@@ -78,21 +78,22 @@ async fn maintain_logs(
     tokio_tasks: &mut JoinSet<WorkResult>,
     stop: &CancellationToken,
 ) -> Result<(), FatalError> {
-    let progress = ExportProgress::default();
-    let mut monitor = LogMonitor::new(&shared.paths, progress.clone());
-    let mut exporter = LogExporter::new(&shared.paths, shared.agent_executable.clone(), progress);
+    let exported_offsets = ExportProgress::default();
+    let mut monitor = LogMonitor::new(&shared.paths, exported_offsets.clone());
+    let mut exporter =
+        LogExporter::new(&shared.paths, shared.agent_executable.clone(), exported_offsets);
     let mut replicator = Some(LogReplicator::new(shared));
     // Attempts that finished since the last round of replication.
     let mut finished_attempts: BTreeSet<Attempt> = BTreeSet::new();
     let mut running_attempts: Vec<Attempt> = Vec::new();
-    let mut scans = delaying_interval(SCAN_INTERVAL);
-    let mut replications = delaying_interval(REPLICATION_INTERVAL);
-    let mut removals = delaying_interval(RETENTION_INTERVAL);
-    let mut is_removing = false;
+    let mut scan_ticks = delaying_interval(SCAN_INTERVAL);
+    let mut replication_ticks = delaying_interval(REPLICATION_INTERVAL);
+    let mut removal_ticks = delaying_interval(RETENTION_INTERVAL);
+    let mut is_removal_running = false;
     loop {
         tokio::select! {
             () = stop.cancelled() => break,
-            _ = scans.tick() => {
+            _ = scan_ticks.tick() => {
                 let log_scan;
                 (monitor, log_scan) = scan_logs(shared, monitor).await?;
                 running_attempts = log_scan.running;
@@ -101,11 +102,12 @@ async fn maintain_logs(
                 let problems = exporter.start_rounds(log_scan.pending_exports, tokio_tasks);
                 warn_users(shared, problems, tokio_tasks);
                 publish_export_problems(shared, &exporter);
-                if !is_removing && exporter.take_rescan_request() {
-                    removals.reset_immediately();
+                if !is_removal_running && exporter.take_rescan_request() {
+                    // The removal also finds the pending exports on disk.
+                    removal_ticks.reset_immediately();
                 }
             }
-            _ = replications.tick(), if replicator.is_some() => {
+            _ = replication_ticks.tick(), if replicator.is_some() => {
                 if let Some(replicator) = replicator.take() {
                     let backlog_len = replicator.backlog_len() + finished_attempts.len();
                     finished_attempts.extend(shared.lost_logs.take_for_round(backlog_len));
@@ -115,8 +117,8 @@ async fn maintain_logs(
                     tokio_tasks.spawn(async move { WorkResult::Replicated(round.await) });
                 }
             }
-            _ = removals.tick(), if !is_removing => {
-                is_removing = true;
+            _ = removal_ticks.tick(), if !is_removal_running => {
+                is_removal_running = true;
                 spawn_old_log_removal(shared, tokio_tasks);
             }
             Some(result) = tokio_tasks.join_next(), if !tokio_tasks.is_empty() => match result {
@@ -126,16 +128,16 @@ async fn maintain_logs(
                     warn_users(shared, problems, tokio_tasks);
                     publish_export_problems(shared, &exporter);
                 }
-                Ok(WorkResult::OldLogsRemoved(pending)) => {
-                    is_removing = false;
-                    exporter.resume(pending);
+                Ok(WorkResult::OldLogsRemoved(pending_exports)) => {
+                    is_removal_running = false;
+                    exporter.resume(pending_exports);
                 }
                 Ok(WorkResult::WarningsWritten) => {}
                 Err(error) => {
                     tracing::error!(%error, "a log maintenance task was interrupted");
                     replicator.get_or_insert_with(|| LogReplicator::new(shared));
                     exporter.drop_interrupted_workers();
-                    is_removing = false;
+                    is_removal_running = false;
                 }
             },
         }
@@ -158,9 +160,10 @@ async fn scan_logs(
 ) -> Result<(LogMonitor, LogScan), FatalError> {
     let (_fence, statuses) =
         shared.driver.statuses().await.map_err(|_| FatalError::DriverStopped)?;
-    let released = shared.driver.take_released().await.map_err(|_| FatalError::DriverStopped)?;
+    let released_assignments =
+        shared.driver.take_released().await.map_err(|_| FatalError::DriverStopped)?;
     let run_scan = move || {
-        let log_scan = monitor.scan(&statuses, released, wall_ms());
+        let log_scan = monitor.scan(&statuses, released_assignments, wall_ms());
         (monitor, log_scan)
     };
     spawn_blocking(run_scan).await.map_err(|_| FatalError::DriverStopped)
@@ -229,9 +232,13 @@ fn remove_old_logs(retention: &Retention) {
     for freed in [retention.remove_expired(SystemTime::now()), retention.remove_for_space()] {
         match freed {
             Ok(freed) if freed.attempts > 0 => {
-                let attempts = freed.attempts;
+                let attempt_count = freed.attempts;
                 let bytes = freed.bytes;
-                tracing::info!(attempts, bytes, "removed old logs of finished jobs");
+                tracing::info!(
+                    attempts = attempt_count,
+                    bytes,
+                    "removed old logs of finished jobs"
+                );
             }
             Ok(_) => {}
             Err(error) => tracing::warn!(%error, "cannot remove old logs"),

@@ -62,13 +62,13 @@ pub(super) struct LogMonitor {
     assignments: BTreeMap<AssignmentId, AssignmentLogState>,
     /// The streams of running attempts.
     streams: BTreeMap<(Attempt, WriterId, StreamKind), StreamState>,
-    /// Set, with one warning, if the file system does not support hole punching.
+    /// Set if the file system does not support hole punching. A warning is logged once.
     cannot_punch_holes: bool,
     /// How far each stream has been exported.
     export_progress: ExportProgress,
 }
 
-/// The log settings and progress of an assignment on this node.
+/// The log settings of an assignment on this node, and how many of its tasks have finished.
 #[derive(Debug)]
 struct AssignmentLogState {
     job: JobId,
@@ -89,14 +89,14 @@ struct StreamState {
 }
 
 impl LogMonitor {
-    pub(super) fn new(paths: &Paths, export_progress: ExportProgress) -> LogMonitor {
+    pub(super) fn new(paths: &Paths, exported_offsets: ExportProgress) -> LogMonitor {
         LogMonitor {
             paths: paths.clone(),
             retention: Retention::new(paths),
             assignments: BTreeMap::new(),
             streams: BTreeMap::new(),
             cannot_punch_holes: false,
-            export_progress,
+            export_progress: exported_offsets,
         }
     }
 
@@ -104,7 +104,7 @@ impl LogMonitor {
     pub(super) fn scan(
         &mut self,
         statuses: &[AssignmentStatus],
-        released: Vec<ReleasedAssignment>,
+        released_assignments: Vec<ReleasedAssignment>,
         wall_ms: u64,
     ) -> LogScan {
         let mut scan = LogScan::default();
@@ -113,11 +113,14 @@ impl LogMonitor {
             let job = state.job;
             let bytes_max = state.bytes_max;
             let is_exported = state.is_exported;
-            let first_unfinished =
+            let first_unfinished_position =
                 std::mem::replace(&mut state.finished_task_count, status.exited_count);
-            let tasks: Vec<_> =
-                state.chain.slice(first_unfinished, status.started_count).tasks().collect();
-            for (position, (task, attempt)) in (first_unfinished..).zip(tasks) {
+            let tasks: Vec<_> = state
+                .chain
+                .slice(first_unfinished_position, status.started_count)
+                .tasks()
+                .collect();
+            for (position, (task, attempt)) in (first_unfinished_position..).zip(tasks) {
                 let attempt = Attempt { job, task, attempt };
                 let is_finished = position < status.exited_count;
                 let has_pending_export =
@@ -130,14 +133,16 @@ impl LogMonitor {
                 }
             }
         }
-        for ReleasedAssignment { id, job, chain } in released {
+        for ReleasedAssignment { id, job, chain } in released_assignments {
             let state = self.assignments.remove(&id);
             // The settings of an assignment that was never scanned are unknown, so check for an
             // export.
             let is_exported = state.as_ref().is_none_or(|state| state.is_exported);
-            let first_unfinished = state.as_ref().map_or(0, |state| state.finished_task_count);
+            let first_unfinished_position =
+                state.as_ref().map_or(0, |state| state.finished_task_count);
             let bytes_max = state.map_or(Logs::DEFAULT.max_per_rank.0, |state| state.bytes_max);
-            let tasks: Vec<_> = chain.slice(first_unfinished, chain.len()).tasks().collect();
+            let tasks: Vec<_> =
+                chain.slice(first_unfinished_position, chain.len()).tasks().collect();
             for (task, attempt) in tasks {
                 let attempt = Attempt { job, task, attempt };
                 let is_finished = true;
@@ -326,7 +331,7 @@ mod tests {
         }
     }
 
-    /// A node that holds a chain of three tasks.
+    /// A node with one assignment, a chain of three tasks.
     fn node_with_chain() -> TestNode {
         let directory = tempfile::tempdir().unwrap();
         let paths = Paths::new(directory.path());
@@ -386,12 +391,12 @@ mod tests {
         assert_eq!(node.scan(2, 1, 4), only_running(1));
         // The assignment is released before the next scan.
         let chain = node.monitor.assignments[&assignment_id()].chain.clone();
-        let released = ReleasedAssignment { id: assignment_id(), job: JOB, chain };
-        let scan = node.monitor.scan(&[], vec![released.clone()], 5);
+        let released_assignment = ReleasedAssignment { id: assignment_id(), job: JOB, chain };
+        let scan = node.monitor.scan(&[], vec![released_assignment.clone()], 5);
         let finished = vec![attempt_of_task(1), attempt_of_task(2)];
         assert_eq!(scan, LogScan { finished, ..LogScan::default() });
         // An assignment that was never scanned.
-        let scan = node.monitor.scan(&[], vec![released], 6);
+        let scan = node.monitor.scan(&[], vec![released_assignment], 6);
         assert_eq!(scan.finished, [attempt_of_task(0), attempt_of_task(1), attempt_of_task(2)]);
         assert!(node.monitor.streams.is_empty());
     }

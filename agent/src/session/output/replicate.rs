@@ -30,7 +30,7 @@ use yard_runtime::tls::{ClientTls, ExpectedServer};
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long replication of a finished attempt is retried.
 const FINAL_RETRY_PERIOD: Duration = Duration::from_secs(60);
-/// If the round's remaining budget is smaller than this, a stream is sent only if all its new data
+/// If the round's remaining byte budget is below this, a stream is sent only if all its new data
 /// fits.
 const PIECE_BYTES_MIN: u64 = 64 * 1024;
 
@@ -88,12 +88,12 @@ impl LogReplicator {
     pub(super) async fn run_round(
         mut self,
         running_attempts: Vec<Attempt>,
-        newly_finished: BTreeSet<Attempt>,
+        newly_finished_attempts: BTreeSet<Attempt>,
     ) -> LogReplicator {
         let now = Instant::now();
         let capacity = LOG_REPLICA_FINISHED_MAX.saturating_sub(self.retry_deadlines.len());
         self.retry_deadlines.extend(
-            newly_finished
+            newly_finished_attempts
                 .into_iter()
                 .take(capacity)
                 .map(|attempt| (attempt, now + FINAL_RETRY_PERIOD)),
@@ -171,14 +171,14 @@ impl LogReplicator {
             if let Some(attempts) = attempts_by_member.remove(&member) {
                 let replica = self.replicas.remove(&member).unwrap_or_default();
                 let finished_attempts = finished_attempts.clone();
-                let up_to_date = BTreeSet::new();
+                let up_to_date_attempts = BTreeSet::new();
                 transfers.push(Transfer {
                     member,
                     address,
                     replica,
                     attempts,
                     finished_attempts,
-                    up_to_date,
+                    up_to_date: up_to_date_attempts,
                 });
             }
         }
@@ -187,20 +187,20 @@ impl LogReplicator {
 }
 
 impl Transfer {
-    /// Sends the new data. Holds no reference to `Shared`, since the agent does not wait for this
-    /// Tokio task at shutdown.
+    /// Sends the new data. Holds no reference to `SessionState`, since the agent does not wait for
+    /// this Tokio task at shutdown.
     async fn send(mut self, paths: Paths, tls: Arc<ClientTls>) -> Transfer {
         let sent_offsets = std::mem::take(&mut self.replica.sent_offsets);
         let attempts = self.attempts.clone();
         let finished_attempts = std::mem::take(&mut self.finished_attempts);
         let read_logs = move || {
-            let unsent = read_unsent(&paths, &sent_offsets, &attempts, &finished_attempts);
-            (sent_offsets, unsent)
+            let unsent_logs = read_unsent(&paths, &sent_offsets, &attempts, &finished_attempts);
+            (sent_offsets, unsent_logs)
         };
-        let Ok((sent_offsets, unsent)) = spawn_blocking(read_logs).await else { return self };
+        let Ok((sent_offsets, unsent_logs)) = spawn_blocking(read_logs).await else { return self };
         self.replica.sent_offsets = sent_offsets;
         let mut incomplete_attempts = BTreeSet::new();
-        let mut messages = unsent.messages.into_iter();
+        let mut messages = unsent_logs.messages.into_iter();
         for message in messages.by_ref() {
             let pieces: Vec<(RankStreamId, u64)> = message.iter().map(stream_and_end).collect();
             match self.send_message(&tls, message.clone()).await {
@@ -230,7 +230,8 @@ impl Transfer {
         }
         let unsent_pieces = messages.flatten().map(|piece| stream_and_end(&piece));
         incomplete_attempts.extend(unsent_pieces.map(|((attempt, ..), _)| attempt));
-        self.up_to_date = unsent.up_to_date.difference(&incomplete_attempts).copied().collect();
+        self.up_to_date =
+            unsent_logs.up_to_date.difference(&incomplete_attempts).copied().collect();
         self
     }
 
@@ -240,8 +241,9 @@ impl Transfer {
         tls: &Arc<ClientTls>,
         pieces: Vec<LogCopy>,
     ) -> Result<Vec<u32>, String> {
-        let cached = self.replica.client.take().filter(|(address, _)| *address == self.address);
-        let mut client = match cached {
+        let cached_client =
+            self.replica.client.take().filter(|(address, _)| *address == self.address);
+        let mut client = match cached_client {
             Some((_, client)) => client,
             None => {
                 let expected_peer = ExpectedServer::Only(Principal::Member(self.member));
@@ -289,7 +291,7 @@ fn read_unsent(
     attempts: &[Attempt],
     finished_attempts: &BTreeSet<Attempt>,
 ) -> UnsentLogs {
-    let mut unsent = UnsentLogs::default();
+    let mut unsent_logs = UnsentLogs::default();
     let mut budget_bytes = LOG_REPLICA_ROUND_BYTES_MAX;
     for attempt in attempts {
         let logs = AttemptLogs::new(paths, attempt.job, attempt.task, attempt.attempt);
@@ -313,17 +315,17 @@ fn read_unsent(
             let Ok(reader) = logs.open(stream.writer, stream.kind) else { continue };
             for (start, end) in ranges_to_send(sent_offset, stream.size, budget_bytes) {
                 budget_bytes = budget_bytes.saturating_sub(end - start);
-                read_range(&reader, stream_id, (start, end), &mut unsent);
+                read_range(&reader, stream_id, (start, end), &mut unsent_logs);
             }
         }
         if is_up_to_date {
-            unsent.up_to_date.insert(*attempt);
+            unsent_logs.up_to_date.insert(*attempt);
         }
         if is_up_to_date && finished_attempts.contains(attempt) {
-            end_markers(&stream_sizes).for_each(|marker| unsent.push(marker));
+            end_markers(&stream_sizes).for_each(|marker| unsent_logs.push(marker));
         }
     }
-    unsent
+    unsent_logs
 }
 
 /// Pieces without data that give the final size of each non-empty stream. A coordinator needs them
@@ -331,8 +333,12 @@ fn read_unsent(
 fn end_markers(sizes: &BTreeMap<RankStreamId, u64>) -> impl Iterator<Item = LogCopy> {
     sizes.iter().map(|(&(attempt, rank, kind), size)| {
         let has_data = |kind| sizes.contains_key(&(attempt, rank, kind));
-        let other_is_empty = !(has_data(StreamKind::Stdout) && has_data(StreamKind::Stderr));
-        LogCopy { is_end: true, other_is_empty, ..empty_piece((attempt, rank, kind), *size) }
+        let is_other_stream_empty = !(has_data(StreamKind::Stdout) && has_data(StreamKind::Stderr));
+        LogCopy {
+            is_end: true,
+            other_is_empty: is_other_stream_empty,
+            ..empty_piece((attempt, rank, kind), *size)
+        }
     })
 }
 
@@ -366,12 +372,12 @@ fn ranges_to_send(sent_offset: u64, size: u64, budget_bytes: u64) -> Vec<(u64, u
         .collect()
 }
 
-/// Adds the bytes of a range to `unsent`, and skips its gaps.
+/// Adds the bytes of a range to `unsent_logs`, and skips any deleted parts.
 fn read_range(
     reader: &LogStreamReader,
     stream_id: RankStreamId,
     (mut start, end): (u64, u64),
-    unsent: &mut UnsentLogs,
+    unsent_logs: &mut UnsentLogs,
 ) {
     while start < end {
         let len = usize::try_from(end - start).unwrap_or(usize::MAX).min(LOG_READ_BYTES_MAX);
@@ -379,7 +385,7 @@ fn read_range(
             Ok(LogPiece::Bytes(bytes)) if !bytes.is_empty() => {
                 let offset = start;
                 start += bytes.len() as u64;
-                unsent.push(LogCopy { data: bytes.into(), ..empty_piece(stream_id, offset) });
+                unsent_logs.push(LogCopy { data: bytes.into(), ..empty_piece(stream_id, offset) });
             }
             Ok(LogPiece::Gap { resume_offset, .. }) if resume_offset > start => {
                 start = resume_offset
@@ -454,22 +460,23 @@ mod tests {
         write_log(1, "launcher.err", 5);
         let attempts = [attempt(1), attempt(0), attempt(2)];
         let mut sent_offsets = BTreeMap::new();
-        let unsent = read_unsent(&paths, &sent_offsets, &attempts, &BTreeSet::new());
-        let bytes: usize = unsent.messages.iter().flatten().map(|piece| piece.data.len()).sum();
+        let unsent_logs = read_unsent(&paths, &sent_offsets, &attempts, &BTreeSet::new());
+        let bytes: usize =
+            unsent_logs.messages.iter().flatten().map(|piece| piece.data.len()).sum();
         assert!(
             bytes as u64 <= BUDGET_BYTES && bytes as u64 > BUDGET_BYTES - TAIL_BYTES,
             "{bytes}"
         );
-        assert_eq!(unsent.up_to_date, [attempt(1), attempt(2)].into());
-        for message in &unsent.messages {
+        assert_eq!(unsent_logs.up_to_date, [attempt(1), attempt(2)].into());
+        for message in &unsent_logs.messages {
             let bytes: usize = message.iter().map(|piece| piece.data.len()).sum();
             assert!(bytes <= LOG_REPLICA_BYTES_MAX && message.len() <= LOG_REPLICA_CHUNKS_MAX);
         }
-        sent_offsets.extend(unsent.messages.iter().flatten().map(stream_and_end));
+        sent_offsets.extend(unsent_logs.messages.iter().flatten().map(stream_and_end));
         // The next round sends the rest.
-        let unsent = read_unsent(&paths, &sent_offsets, &attempts, &BTreeSet::new());
-        assert_eq!(unsent.up_to_date.len(), 3);
-        sent_offsets.extend(unsent.messages.iter().flatten().map(stream_and_end));
+        let unsent_logs = read_unsent(&paths, &sent_offsets, &attempts, &BTreeSet::new());
+        assert_eq!(unsent_logs.up_to_date.len(), 3);
+        sent_offsets.extend(unsent_logs.messages.iter().flatten().map(stream_and_end));
         assert!(
             read_unsent(&paths, &sent_offsets, &attempts, &BTreeSet::new()).messages.is_empty()
         );

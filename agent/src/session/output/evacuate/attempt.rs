@@ -1,5 +1,5 @@
-//! The attempts that have files on this node, and the copies that each of them needs: one per
-//! output, one for its undeclared files, and one for its logs.
+//! Finds the attempts that have files on this node, and makes the copies that each needs: one per
+//! output, one for its undeclared files (new files that belong to no output), and one for its logs.
 
 use super::unsaved::EvacuationProblem;
 use super::upload::{CopyItem, CopySource, Uploader};
@@ -86,8 +86,9 @@ pub(super) fn list_names(directory: &Path) -> io::Result<Vec<String>> {
     entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
 }
 
-/// Whether an attempt has an output that is too large for the automatic copy after the attempt,
-/// which has the same limits as a code bundle. Returns `None` if the attempt may still be running.
+/// Whether an attempt has an output that exceeds the size or file limit of a code bundle.
+/// `crate::staging` does not copy such an output when the attempt finishes. Returns `None` if the
+/// attempt may still be running.
 pub(super) fn has_large_output(paths: &Paths, attempt: Attempt) -> Option<bool> {
     let Some(record) = OutputRecord::read(&attempt.directory(paths)) else {
         let has_assignment =
@@ -119,7 +120,7 @@ pub(super) async fn copy_attempt(
             return vec![EvacuationProblem::temporary(Some(job), 0, reason)];
         }
     };
-    let contents = copies.summarize();
+    let content_summary = copies.summarize();
     let AttemptCopies { outputs, mut logs, mut listing } = copies;
     let describe_failure =
         |subject: &str, item: &CopyItem, cause: EvacuationProblem| EvacuationProblem {
@@ -146,12 +147,13 @@ pub(super) async fn copy_attempt(
     logs.version = digest(&[&logs.version, &missing_flags]);
     let store_result = uploader.store(attempt, &logs, Some(listing)).await;
     problems.extend(store_result.err().map(|cause| describe_failure("the logs", &logs, cause)));
-    if let Some(contents) =
-        contents.filter(|_| problems.is_empty() && shared.evacuation.may_power_off)
+    if let Some(content_summary) =
+        content_summary.filter(|_| problems.is_empty() && shared.evacuation.may_power_off)
     {
         let paths = shared.paths.clone();
-        let save_receipt =
-            run_blocking(move || uncopied_data::save_receipt(&paths, attempt, &contents.version));
+        let save_receipt = run_blocking(move || {
+            uncopied_data::save_receipt(&paths, attempt, &content_summary.version)
+        });
         if let Err(error) = save_receipt.await {
             tracing::warn!(%job, %error, "cannot record that a job's results were copied");
         }
@@ -171,8 +173,8 @@ fn required_copies(
     if !fs::exists(&directory)? || expires_at_wall_ms < now_wall_ms {
         return Ok(None);
     }
-    // The stored listing must not describe the current state of the node: its assignment, or its
-    // earlier copy errors.
+    // The stored listing must not depend on the node's current state. So clear `is_held` (the job
+    // still has an assignment here) and the earlier copy errors.
     listing.is_held = false;
     listing.outputs.iter_mut().for_each(|row| row.copy_problem.clear());
     let record = OutputRecord::read(&directory);
@@ -180,8 +182,8 @@ fn required_copies(
     let allocation_id = record.as_ref().map_or(0, |record| record.assignment.allocation.0);
     let mut outputs = Vec::new();
     for name in list_names(&outputs_dir)? {
-        let undeclared = listing.undeclared.iter().find(|row| row.name == name);
-        let expires_at_wall_ms = undeclared.map_or(expires_at_wall_ms, |row| row.until_wall_ms);
+        let undeclared_row = listing.undeclared.iter().find(|row| row.name == name);
+        let expires_at_wall_ms = undeclared_row.map_or(expires_at_wall_ms, |row| row.until_wall_ms);
         if expires_at_wall_ms < now_wall_ms {
             continue;
         }

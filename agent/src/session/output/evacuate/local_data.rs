@@ -1,6 +1,6 @@
 //! Data that exists only in this node's file system, and that the cluster does not copy:
-//! checkpoints and the directories that the node serves as volumes. Jobs find them by their paths,
-//! so a copy on a coordinator would not replace them.
+//! checkpoints, and the directories that the node serves as volumes. Jobs access this data by its
+//! path, so a copy on a coordinator would be no substitute.
 
 use super::unsaved::EvacuationProblem;
 use crate::session::Shared;
@@ -12,21 +12,23 @@ use yard_agent_volumes::mounts::mount_table;
 use yard_common::id::JobId;
 use yard_proto::internal::NeededCheckpoint;
 
-/// The types of file systems that are deleted with their machine.
+/// The types of file systems whose data is lost when the machine is deleted.
 const LOCAL_FILE_SYSTEMS: [&str; 9] =
     ["btrfs", "ext2", "ext3", "ext4", "f2fs", "overlay", "tmpfs", "xfs", "zfs"];
 
-/// The local data that prevents the machine's deletion: served volumes, and checkpoints on its
-/// disks.
+/// Finds the local data that prevents the machine's deletion: served volumes, and checkpoints on
+/// its disks.
 pub(super) async fn find_problems(
     shared: &Shared,
     checkpoints: &[NeededCheckpoint],
 ) -> Vec<EvacuationProblem> {
+    // The size of this data is not measured, and 0 means unknown.
+    let unsaved_bytes = 0;
     let export_count =
         shared.file_server.desired_tx.borrow().as_ref().map(|desired| desired.exports.len());
     let export_problem = export_count.filter(|count| *count > 0).map(|_| {
         let reason = "the node serves a volume to other nodes; see yard fileserver ls";
-        EvacuationProblem::persistent(None, 0, reason.into())
+        EvacuationProblem::persistent(None, unsaved_bytes, reason.into())
     });
     let mut checkpoints = checkpoints.to_vec();
     let find_local_checkpoints = spawn_blocking(move || {
@@ -39,18 +41,18 @@ pub(super) async fn find_problems(
              it finish (`yard resume {job_id}`, if it is suspended) or run `yard cancel \
              {job_id}`. The checkpoint is {path}"
         );
-        EvacuationProblem::persistent(Some(JobId(job_id)), 0, reason)
+        EvacuationProblem::persistent(Some(JobId(job_id)), unsaved_bytes, reason)
     };
     let local_checkpoints = find_local_checkpoints.await.unwrap_or_default();
     export_problem.into_iter().chain(local_checkpoints.into_iter().map(to_problem)).collect()
 }
 
-/// Whether a path on a local file system is a file, or a directory that is not empty.
+/// Whether a path is on a local file system, and is a file or a non-empty directory.
 pub(super) fn has_local_files(path: &Path) -> bool {
     let Some(fd) = open_local(path) else { return false };
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let entries = rustix::fs::openat(fd, ".", flags, Mode::empty()).and_then(Dir::new);
-    // An empty directory has only the entries `.` and `..`, so look for a third one.
+    // An empty directory has only the entries `.` and `..`, so check for a third one.
     entries.ok().is_none_or(|mut entries| entries.nth(2).is_some())
 }
 

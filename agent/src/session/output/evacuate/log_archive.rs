@@ -1,7 +1,8 @@
 //! The logs of an attempt as an archive: one file per stream, and an index.
 //!
-//! A file holds the bytes that the node still has. The index lists the gaps and the timestamps, so
-//! that a coordinator can answer `yard logs` as this node would.
+//! Each file holds the bytes of its stream that the node still has. The index lists the deleted
+//! ranges (gaps) and the timestamps, so that a coordinator can answer `yard logs` as this node
+//! would.
 
 use prost::Message;
 use std::collections::HashMap;
@@ -29,9 +30,9 @@ pub(super) fn write_archive(logs: &AttemptLogs, output: &mut dyn Write) -> io::R
     for (name, reader) in &readers {
         let mut hasher = ContentHasher::default();
         let (size_bytes, gaps) = copy_stream(reader, &mut hasher)?;
-        let content = hasher.finish();
-        entries.push(file_entry(name, content));
-        reader_by_content.insert(content, reader);
+        let content_id = hasher.finish();
+        entries.push(file_entry(name, content_id));
+        reader_by_content.insert(content_id, reader);
         let modified_wall_ms = reader.modified_wall_ms().unwrap_or(0);
         let name = name.clone();
         let marks = read_marks(reader);
@@ -43,8 +44,8 @@ pub(super) fn write_archive(logs: &AttemptLogs, output: &mut dyn Write) -> io::R
     entries.push(file_entry(EVACUATED_LOG_INDEX, hasher.finish()));
     let manifest = Manifest::new(entries).map_err(io::Error::other)?;
     output.write_all(&Manifest::stream_prefix(&manifest.to_bytes()))?;
-    for content in manifest.contents() {
-        match reader_by_content.get(&content) {
+    for content_id in manifest.contents() {
+        match reader_by_content.get(&content_id) {
             Some(reader) => drop(copy_stream(reader, output)?),
             None => output.write_all(&index_bytes)?,
         }
@@ -84,8 +85,8 @@ fn read_marks(reader: &LogStreamReader) -> Vec<LogMark> {
     marks.map(|mark| LogMark { size_bytes: mark.stream_len, wall_ms: mark.wall_ms }).collect()
 }
 
-fn file_entry(name: &str, content: ContentId) -> Entry {
-    Entry { path: name.into(), kind: EntryKind::File { content, executable: false } }
+fn file_entry(name: &str, content_id: ContentId) -> Entry {
+    Entry { path: name.into(), kind: EntryKind::File { content: content_id, executable: false } }
 }
 
 /// Computes the [`ContentId`] of the bytes that are written to it.

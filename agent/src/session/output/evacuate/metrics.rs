@@ -46,11 +46,12 @@ pub(super) fn unsent_problem(attempt: Attempt) -> EvacuationProblem {
         attempt.job,
         format_duration(UNSENT_METRICS_TIMEOUT_MS)
     );
-    EvacuationProblem::temporary(Some(attempt.job), 0, reason)
+    let unsaved_bytes = 0;
+    EvacuationProblem::temporary(Some(attempt.job), unsaved_bytes, reason)
 }
 
-/// Reports the loss of an attempt's metrics, unless the attempt is already in `reported_attempts`.
-/// Returns whether its logs have changed.
+/// Writes a message about an attempt's lost metrics to its preparation log, unless the attempt is
+/// already in `reported_attempts`. Returns whether the message was written.
 pub(super) fn report_loss_once(
     paths: &Paths,
     attempt: Attempt,

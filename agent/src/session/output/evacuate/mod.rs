@@ -33,7 +33,7 @@ use std::time::{Duration, SystemTime};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
-use unsaved::{EvacuationProblem, summarize};
+use unsaved::{EvacuationProblem, UNKNOWN_SIZE, summarize};
 use upload::Uploader;
 use yard_agent_base::paths::{Paths, parse_assignment_tag};
 use yard_core::provision::Evacuation;
@@ -51,11 +51,12 @@ const RETRY_DELAY_MS_MAX: u64 = 10_000;
 const ROUNDS_BEFORE_ANSWER: u32 = 3;
 /// How long finished assignments may take to unmount their volumes and collect their files.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long log exports may take while they report no error.
+/// How long a round waits for log exports that have reported no error.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// How often to check for released assignments and finished log exports.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How often to check for finished attempts to copy early, that is, before a drain.
+/// How often to check for finished attempts that need an early copy, which is a copy before the
+/// node is drained.
 const SCAN_INTERVAL: Duration = Duration::from_secs(2);
 /// The delay before a failed early copy is retried.
 const EARLY_COPY_RETRY_DELAY: Duration = Duration::from_secs(5 * 60);
@@ -66,7 +67,7 @@ pub(crate) struct EvacuationState {
     request: watch::Sender<Evacuate>,
     pub(in crate::session) answer: watch::Sender<Option<Evacuation>>,
     /// Whether the node may power itself off when it cannot reach the coordinators. Such a node
-    /// copies small results early.
+    /// copies small outputs and logs while it is idle.
     may_power_off: bool,
 }
 
@@ -84,10 +85,10 @@ impl EvacuationState {
 /// Serves evacuation requests until the future is dropped.
 pub(super) async fn run(shared: &Shared) -> Infallible {
     let mut requests = shared.evacuation.request.subscribe();
-    // For each attempt that was checked for large outputs, when to retry its early copy; `None`
-    // means never.
+    // When to retry the early copy of each attempt that was checked for large outputs; `None` means
+    // that no retry is needed.
     let mut large_output_retry_times: BTreeMap<Attempt, Option<Instant>> = BTreeMap::new();
-    // Likewise for the copies that an idle node makes.
+    // The same schedule for the copies that an idle node makes.
     let mut idle_copy_retry_times = BTreeMap::new();
     let mut attempts_with_lost_metrics = BTreeSet::new();
     loop {
@@ -115,8 +116,8 @@ pub(super) async fn run(shared: &Shared) -> Infallible {
     }
 }
 
-/// Copies all data and answers the request. While data is unsaved, it retries and updates the
-/// answer.
+/// Copies all data and answers the request. While any data is unsaved, retries the copies and
+/// updates the answer. `drain_number` identifies the drain that the answer belongs to.
 async fn evacuate(
     shared: &Shared,
     drain_number: u32,
@@ -130,8 +131,9 @@ async fn evacuate(
     loop {
         round_count = round_count.saturating_add(1);
         let round_result = copy_remaining(shared, &mut remaining_attempts).await;
-        let mut problems = round_result
-            .unwrap_or_else(|reason| vec![EvacuationProblem::temporary(None, 0, reason)]);
+        let mut problems = round_result.unwrap_or_else(|reason| {
+            vec![EvacuationProblem::temporary(None, UNKNOWN_SIZE, reason)]
+        });
         problems.extend(local_data::find_problems(shared, checkpoints).await);
         let paths = shared.paths.clone();
         let unsent_metrics =
@@ -161,10 +163,10 @@ async fn evacuate(
             if replace_if_changed(&shared.evacuation.answer, Some(answer.clone())) {
                 let elapsed_ms = started_at.elapsed().as_millis();
                 match answer.unsaved_data {
-                    Some(unsaved) => {
+                    Some(unsaved_data) => {
                         tracing::warn!(
                             drain = drain_number,
-                            why = &*unsaved.reason,
+                            why = &*unsaved_data.reason,
                             "cannot evacuate the node"
                         );
                     }
@@ -199,17 +201,16 @@ async fn copy_remaining(
     };
     let uploader = &Uploader::new(shared);
     let deadline = Instant::now() + EXPORT_TIMEOUT;
-    let copies = stream::iter(attempts).map(|attempt| async move {
-        // Wait for the export first: the logs can change until it finishes.
-        let export_result = wait_for_export(shared, attempt, deadline).await;
-        let mut problems = attempt::copy_attempt(shared, uploader, attempt).await;
-        problems.extend(
-            export_result
-                .err()
-                .map(|reason| EvacuationProblem::temporary(Some(attempt.job), 0, reason)),
-        );
-        (attempt, problems)
-    });
+    let copies =
+        stream::iter(attempts).map(|attempt| async move {
+            // Wait for the export first: the logs can change until it finishes.
+            let export_result = wait_for_export(shared, attempt, deadline).await;
+            let mut problems = attempt::copy_attempt(shared, uploader, attempt).await;
+            problems.extend(export_result.err().map(|reason| {
+                EvacuationProblem::temporary(Some(attempt.job), UNKNOWN_SIZE, reason)
+            }));
+            (attempt, problems)
+        });
     let mut results: Vec<_> = copies.buffer_unordered(CONCURRENT_ATTEMPTS).collect().await;
     results.retain(|(_, problems)| !problems.is_empty());
     results.sort_by_key(|(attempt, _)| *attempt);
@@ -275,7 +276,8 @@ async fn wait_for_release(paths: &Paths) -> Result<(), String> {
     }
 }
 
-/// Waits until an attempt's logs are in its `logs.dir`, unless the export fails.
+/// Waits until an attempt's logs are in its `logs.dir`. Fails if the export reports a problem, or
+/// at the deadline.
 async fn wait_for_export(
     shared: &Shared,
     attempt: Attempt,

@@ -1,8 +1,8 @@
 //! The data that a node would lose if it powered off while no coordinator is reachable
 //! (docs/adr/0085).
 //!
-//! Such a node can neither evacuate nor ask which copies exist. So it copies small results while it
-//! is idle, and keeps a **receipt** for each attempt that was copied in full.
+//! Such a node can neither evacuate nor ask which copies exist. So it copies small outputs and logs
+//! while it is idle, and writes a **receipt** file for each attempt that was copied in full.
 //!
 //! **Invariant:** a receipt holds a hash of the copied files' versions, so it covers no later
 //! change. A lost or damaged receipt only keeps the node powered on.
@@ -49,8 +49,9 @@ fn find_uncopied(paths: &Paths) -> io::Result<Option<String>> {
     Ok(None)
 }
 
-/// Copies the attempts whose results are small, while the node is idle. `retry_times` has the time
-/// of each checked attempt's next try; `None` means never.
+/// Copies the attempts whose outputs and logs are small, while the node is idle. `retry_times` has
+/// the time of the next try for each attempt that was already checked; `None` means that no retry
+/// is needed.
 pub(super) async fn copy_while_idle(
     shared: &Shared,
     retry_times: &mut BTreeMap<Attempt, Option<Instant>>,

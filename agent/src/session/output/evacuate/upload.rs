@@ -1,7 +1,7 @@
-//! Stores one archive on two coordinators. The archive is streamed to both while it is made, so it
-//! takes no space on the node.
+//! Stores one archive on two coordinators. The archive is streamed to both while it is being
+//! created, so it takes no space on the node.
 
-use super::unsaved::EvacuationProblem;
+use super::unsaved::{EvacuationProblem, UNKNOWN_SIZE};
 use super::{Attempt, log_archive, run_blocking};
 use crate::cluster::link;
 use crate::limits::{LOG_READ_BYTES_MAX, REPLICA_COUNT};
@@ -33,7 +33,8 @@ use yard_runtime::digest::Hash;
 use yard_runtime::shutdown::CancellationToken;
 
 /// How long a coordinator may take to accept a piece or to respond. This must be less than 30
-/// seconds: the other coordinator receives nothing meanwhile, and times out after that long.
+/// seconds: while one coordinator stalls, the other receives nothing, and it aborts an upload after
+/// 30 seconds without data.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Hashing an output may take `HASH_TIMEOUT_SECONDS_MIN`, plus one second per this many bytes.
 const HASH_BYTES_PER_SECOND: u64 = 5 << 20;
@@ -66,11 +67,11 @@ pub(super) enum CopySource {
     Logs(AttemptLogs),
 }
 
-/// The connections of one round of copies.
+/// Uploads the copies of one round, and caches the connections for it.
 pub(super) struct Uploader<'a> {
     shared: &'a Shared,
-    /// The client or the connection error of each coordinator. One that was unreachable is not
-    /// tried again in this round.
+    /// The client or the connection error of each coordinator. A coordinator that was unreachable
+    /// is not tried again in this round.
     clients: Mutex<BTreeMap<MemberId, Result<link::Client, Status>>>,
 }
 
@@ -90,9 +91,9 @@ struct ResponseTally {
 impl ResponseTally {
     /// The number of copies that are still needed.
     fn missing_copies(&self) -> usize {
-        let required_copies =
+        let required_copy_count =
             REPLICA_COUNT.min(self.coordinator_count.saturating_sub(self.not_found_count).max(1));
-        if self.is_job_removed { 0 } else { required_copies.saturating_sub(self.stored_count) }
+        if self.is_job_removed { 0 } else { required_copy_count.saturating_sub(self.stored_count) }
     }
 
     /// Whether no coordinator has a record of the attempt, as after a restore.
@@ -119,15 +120,15 @@ impl ResponseTally {
             }
             Err(status) if status.code() == Code::ResourceExhausted => {
                 let reason = format!("coordinator {id} has no space: {}", status.message());
-                EvacuationProblem::persistent(None, 0, reason)
+                EvacuationProblem::persistent(None, UNKNOWN_SIZE, reason)
             }
             Err(status) if is_unreachable(&status) => {
                 let reason = format!("cannot reach coordinator {id}: {}", status.message());
-                EvacuationProblem::temporary(None, 0, reason)
+                EvacuationProblem::temporary(None, UNKNOWN_SIZE, reason)
             }
             Err(status) => EvacuationProblem::temporary(
                 None,
-                0,
+                UNKNOWN_SIZE,
                 format!("coordinator {id}: {}", status.message()),
             ),
         };
@@ -142,7 +143,7 @@ impl<'a> Uploader<'a> {
     }
 
     /// Stores a copy. Succeeds when enough coordinators have it on their disks, or its job was
-    /// removed. `listing` is stored with the copy.
+    /// removed. `listing`, the attempt's list of outputs, is stored with the copy.
     pub(super) async fn store(
         &self,
         attempt: Attempt,
@@ -182,12 +183,17 @@ impl<'a> Uploader<'a> {
                      files of all such jobs from {} on the machine, then remove it with --force",
                     self.shared.paths.logs_root().display()
                 );
-                return Err(EvacuationProblem::persistent(None, 0, reason));
+                return Err(EvacuationProblem::persistent(None, UNKNOWN_SIZE, reason));
             }
             if targets.is_empty() {
-                let no_coordinator =
-                    || EvacuationProblem::temporary(None, 0, "no coordinator is known".into());
-                return Err(tally.first_problem.unwrap_or_else(no_coordinator));
+                let no_coordinator_problem = || {
+                    EvacuationProblem::temporary(
+                        None,
+                        UNKNOWN_SIZE,
+                        "no coordinator is known".into(),
+                    )
+                };
+                return Err(tally.first_problem.unwrap_or_else(no_coordinator_problem));
             }
             let (piece_tx, piece_rx) = mpsc::channel(QUEUED_PIECES_MAX);
             let (archive_result, responses) = tokio::join!(
@@ -198,8 +204,9 @@ impl<'a> Uploader<'a> {
                     piece_rx
                 )
             );
-            archive_result
-                .map_err(|error| EvacuationProblem::temporary(None, 0, error.to_string()))?;
+            archive_result.map_err(|error| {
+                EvacuationProblem::temporary(None, UNKNOWN_SIZE, error.to_string())
+            })?;
             for (id, response) in responses {
                 tally.record_response(id, response);
             }
@@ -263,7 +270,8 @@ fn timeout_status() -> Status {
     Status::deadline_exceeded("it does not respond")
 }
 
-/// Asks whether a coordinator has the copy, or else has space for it, before any file is read.
+/// Asks a coordinator whether it already has the copy and, if not, whether it has space for it. No
+/// file is read for this.
 async fn probe(
     client: Result<link::Client, Status>,
     head: PutOutputRequest,
@@ -273,7 +281,7 @@ async fn probe(
     Ok(response.map_err(|_| timeout_status())??.into_inner())
 }
 
-/// Sends the pieces to all targets. One that fails or stalls does not stop the others.
+/// Sends the pieces to all targets. A target that fails or stalls does not stop the others.
 async fn send_to_all(
     targets: Vec<(MemberId, link::Client)>,
     head: PutOutputRequest,
@@ -286,7 +294,7 @@ async fn send_to_all(
     let mut queues = Vec::new();
     let mut calls = Vec::new();
     for (id, mut client) in targets {
-        let (queue, requests) = mpsc::channel(QUEUED_PIECES_MAX);
+        let (queue, request_rx) = mpsc::channel(QUEUED_PIECES_MAX);
         let _ = queue.try_send(head.clone());
         queues.push(queue);
         calls.push(async move {
@@ -295,7 +303,7 @@ async fn send_to_all(
                 sleep(3 * STALL_TIMEOUT).await;
             };
             tokio::select! {
-                response = client.put_output(ReceiverStream::new(requests)) => {
+                response = client.put_output(ReceiverStream::new(request_rx)) => {
                     (id, response.map(tonic::Response::into_inner))
                 }
                 () = timeout_after_send => (id, Err(timeout_status())),
