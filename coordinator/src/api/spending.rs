@@ -33,9 +33,9 @@ impl Api {
     ) -> Result<v1::GetCostsResponse, Refusal> {
         let view = self.view(caller, None).await?;
         check_budgets_enabled(&view.state)?;
-        let is_partial = !view.has_cluster_role(Role::Viewer);
+        let sees_only_own_workspaces = !view.has_cluster_role(Role::Viewer);
         let is_visible = |key: &CostKey| {
-            !is_partial
+            !sees_only_own_workspaces
                 || view
                     .state
                     .workspaces
@@ -45,6 +45,7 @@ impl Api {
         // The `pool_id` and `workspace` lookups only reject unknown names. They are skipped for a
         // name with recorded costs, so that the costs of a removed pool or workspace can still be
         // queried.
+        // `UNDATED_DAY` precedes every real day, so these are the rows of all days.
         let visible_cost_rows =
             || view.state.spending.costs.rows_since(UNDATED_DAY).filter(|(key, _)| is_visible(key));
         if !request.pool.is_empty()
@@ -59,7 +60,7 @@ impl Api {
             view.workspace(workspace)?;
         }
         let report = yard_convert::cost_report(&view.state, view.stamp(), &request, is_visible);
-        Ok(v1::GetCostsResponse { partial: is_partial, ..report })
+        Ok(v1::GetCostsResponse { partial: sees_only_own_workspaces, ..report })
     }
 
     async fn visible_budgets(
@@ -91,8 +92,8 @@ impl Api {
     }
 }
 
-/// Refuses the call if the cluster is below the feature level of budgets. Costs are not metered at
-/// those levels, and an empty report would mislead.
+/// Refuses the call if the cluster's feature level is below `BUDGETS`. Costs are not metered at the
+/// lower levels, so a report would be empty and misleading.
 fn check_budgets_enabled(state: &State) -> Result<(), Refusal> {
     let current_level = state.feature_level;
     if current_level < BUDGETS {
@@ -140,10 +141,10 @@ fn budget_settings(
         let name: String = requested.webhook.chars().take(SHOWN_NAME_CHARS_MAX).collect();
         return Err(Refusal::invalid("webhook", &format!("there is no webhook {name:?}; {fix}")));
     }
-    let has_threshold = requested.warn_percent > 0;
+    let has_warn_percent = requested.warn_percent > 0;
     Ok(BudgetSettings {
         limit_micros: requested.limit_micros,
-        warn_percent: if has_threshold { requested.warn_percent } else { WARN_PERCENT_DEFAULT },
+        warn_percent: if has_warn_percent { requested.warn_percent } else { WARN_PERCENT_DEFAULT },
         stops_jobs: requested.stops_jobs,
         webhook: (!requested.webhook.is_empty()).then(|| requested.webhook.as_str().into()),
     })

@@ -35,8 +35,8 @@ impl Api {
         Ok(self.view_of(state, user))
     }
 
-    /// A view that reflects every acknowledged write, and that is at least as new as the previous
-    /// page.
+    /// A view that reflects every acknowledged write. If the request continues a paginated list,
+    /// the view is also at least as new as the one that served the previous page.
     pub(crate) async fn view(
         &self,
         caller: &ApiCaller,
@@ -108,10 +108,10 @@ impl View {
     }
 
     /// Looks up a job. A job that the user may not see is reported as not found.
-    pub(crate) fn job(&self, number: u64) -> Result<(JobId, &Job), Refusal> {
-        let id = yard_convert::job_id(&self.state, number)?;
+    pub(crate) fn job(&self, requested_id: u64) -> Result<(JobId, &Job), Refusal> {
+        let id = yard_convert::job_id(&self.state, requested_id)?;
         let job = self.state.jobs.get(id).filter(|job| self.can_see_workspace(job.workspace));
-        job.map(|job| (id, job)).ok_or_else(|| Refusal::no_such("job", number))
+        job.map(|job| (id, job)).ok_or_else(|| Refusal::no_such("job", requested_id))
     }
 
     /// Looks up a workspace. A workspace that the user may not see is reported as not found.
@@ -120,7 +120,7 @@ impl View {
         if self.can_see_workspace(id) { Ok(id) } else { Err(Refusal::no_such("workspace", name)) }
     }
 
-    /// The user's roles.
+    /// The user's roles, each with the workspace or cluster for which it is granted.
     pub(crate) fn grants(&self) -> Vec<v1::Grant> {
         let user = self.state.principals.get(self.user);
         user.map(|user| yard_convert::user_to_proto(&self.state, self.user, user).grants)

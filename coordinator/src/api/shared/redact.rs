@@ -24,6 +24,7 @@ impl View {
         node.shares.retain(|assignment| is_visible(&assignment.job_id));
         node.spares.retain(|spare| is_visible(&spare.job_id));
         node.reserved_for_job_ids.retain(is_visible);
+        // Resources that finished attempts have not released yet.
         node.leftovers.retain(|leftover| is_visible(&leftover.job_id));
         if !self.has_cluster_role(Role::Viewer) {
             node.health.iter_mut().for_each(redact_condition);
@@ -32,12 +33,12 @@ impl View {
         node
     }
 
-    /// Removes the jobs, mounts and exports of other workspaces from a node's inventory.
+    /// Removes the jobs, mounts and NFS exports of other workspaces from a node's inventory.
     pub(crate) fn redact_inventory(&self, inventory: &mut v1::NodeFacts) {
         let is_visible = |job| self.can_see_job(JobId(job));
         inventory.stuck.retain(|stuck_processes| is_visible(stuck_processes.job_id));
         inventory.preparing.retain(|prepare_step| is_visible(prepare_step.job_id));
-        inventory.late.retain(|delayed_export| is_visible(delayed_export.job_id));
+        inventory.late.retain(|late_log_export| is_visible(late_log_export.job_id));
         let is_operator = self.has_cluster_role(Role::Operator);
         for mount in &mut inventory.mounts {
             mount.uses.retain(|mount_use| is_visible(mount_use.job_id));
@@ -45,12 +46,12 @@ impl View {
         inventory.mounts.retain(|mount| is_operator || !mount.uses.is_empty());
         if !self.has_cluster_role(Role::Viewer) {
             inventory.conditions.iter_mut().for_each(redact_condition);
-            let exports = self.visible_exports();
-            inventory.served.retain(|directory| exports.contains(directory.name.as_str()));
+            let export_names = self.visible_exports();
+            inventory.served.retain(|directory| export_names.contains(directory.name.as_str()));
         }
     }
 
-    /// Removes the paths and job ids from the reason why a machine's data is not saved.
+    /// Removes the paths and job ids from the reason why a machine's evacuation is incomplete.
     pub(crate) fn redact_machine(&self, mut machine: v1::Machine) -> v1::Machine {
         if let Some(unsaved) = &mut machine.unsaved
             && !self.has_cluster_role(Role::Viewer)
@@ -60,8 +61,9 @@ impl View {
         machine
     }
 
-    /// A pool without its setup and provisioning, and without the names of other workspaces'
-    /// volumes. Their mount points remain, because every job in the pool has them.
+    /// A pool without its setup and provisioning settings, and without the names of other
+    /// workspaces' volumes. The mount points of those volumes remain, because every job in the pool
+    /// can see them.
     pub(crate) fn redacted_pool(&self, id: PoolId, pool: &Pool) -> v1::Pool {
         let mut message = yard_convert::pool_to_proto(&self.state, id, pool);
         let mounts = message.settings.as_mut().and_then(|settings| settings.mounts.as_mut());
@@ -75,7 +77,7 @@ impl View {
         message
     }
 
-    /// The export names of the file servers in the user's workspaces.
+    /// The NFS export names of the file servers in the user's workspaces.
     fn visible_exports(&self) -> BTreeSet<Box<str>> {
         let mounts = self.state.volumes.iter().map(|(_, mount)| mount);
         mounts
@@ -85,8 +87,8 @@ impl View {
             .filter_map(|mount| workspace_volume(&self.state, mount.workspace, &mount.name))
             .filter_map(|volume| {
                 // The first option of a served volume is its export name.
-                let (_, export) = volume.options.into_iter().next()?;
-                Some(export)
+                let (_, export_name) = volume.options.into_iter().next()?;
+                Some(export_name)
             })
             .collect()
     }
@@ -106,9 +108,10 @@ fn redact_condition(condition: &mut v1::HealthCondition) {
 
 /// Removes the list of job ids from a reason such as `attempts of jobs 1, 2 failed on this node`.
 fn redact_cordon(cordon: &mut v1::Cordon) {
-    if let Some(rest) = cordon.reason.strip_prefix("attempts of jobs ") {
-        let rest = rest.trim_start_matches(|c: char| c.is_ascii_digit() || c == ',' || c == ' ');
-        cordon.reason = format!("attempts of several jobs {rest}");
+    if let Some(after_prefix) = cordon.reason.strip_prefix("attempts of jobs ") {
+        let after_prefix =
+            after_prefix.trim_start_matches(|c: char| c.is_ascii_digit() || c == ',' || c == ' ');
+        cordon.reason = format!("attempts of several jobs {after_prefix}");
     }
 }
 

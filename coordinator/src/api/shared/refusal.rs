@@ -18,7 +18,9 @@ use yard_runtime::identity::IdentityError;
 /// The default retry delay that is suggested to clients.
 const RETRY_AFTER_MS: u64 = 100;
 
-/// The error of an API call: a boxed [`Refused`], which keeps the size of each `Result` small.
+/// The error of an API call. It boxes a [`Refused`], the decoded form of a gRPC error status, to
+/// keep the size of each `Result` small. A [`Rejection`], in contrast, is the state machine's error
+/// for a command.
 pub(crate) struct Refusal(Box<Refused>);
 
 impl Refusal {
@@ -37,7 +39,7 @@ impl Refusal {
         Refused::new(code, error_code, message).into()
     }
 
-    /// A refusal that has only a gRPC code.
+    /// A refusal that has a gRPC code, but no Trainyard error code.
     pub(crate) fn plain(code: Code, message: impl Into<String>) -> Refusal {
         Refused::plain(code, message).into()
     }

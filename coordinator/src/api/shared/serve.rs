@@ -5,13 +5,14 @@ use futures_util::future::BoxFuture;
 /// The future that a method of a service returns.
 pub(crate) type Reply<'a, T> = BoxFuture<'a, Result<tonic::Response<T>, tonic::Status>>;
 
-/// Implements a service from a list of its RPCs, each with the `Api` method that handles it. The
-/// brackets list the service's associated stream types, each with the type of its items.
+/// Implements a gRPC service for `Api`. Each line in the braces has the form `rpc: Request =>
+/// Response = handler;`, where `handler` is a method of `Api`. The square brackets list the
+/// service's associated stream types, each with the type of its items.
 ///
 /// The methods have the signature that `async_trait` generates, but box their future in an inner
-/// function, to save compile time. Under the lifetime bounds of that signature, rustc caches no
-/// trait proofs, and would prove again for every `await` that the coordinator's whole state is
-/// `Send`.
+/// function, to save compile time. The lifetime bounds of that signature keep rustc from caching
+/// trait proofs. Without the inner function, rustc would prove again for every `await` that the
+/// coordinator's whole state is `Send`.
 macro_rules! serve {
     ($service:ident [$($stream:ident = $item:ty),*] {
         $($name:ident: $request:ty => $response:ty = $function:ident;)+

@@ -36,12 +36,14 @@ use yard_runtime::digest::Hash;
 
 /// A path in a directory tree that coordinators store: an output, evacuated logs or a code bundle.
 pub(crate) struct StoredPath {
+    /// Identifies the tree. Despite the name of its type, it can also request logs or code.
     request: ReadOutputRequest,
     /// Relative to the root of the tree.
     path: String,
     /// The error message if no coordinator has the tree.
     missing_message: String,
-    /// Whether the node was removed. If so, and there are no copies, even listing the root fails.
+    /// Whether the node that wrote the tree was removed from the cluster. In that case, listing the
+    /// root without any copy is an error, and does not return an empty list.
     is_node_removed: bool,
 }
 
@@ -52,12 +54,12 @@ impl StoredPath {
         view: &View,
         (node, node_name): (NodeId, &str),
         assignment: &AssignmentRef,
-        place: &v1::FilePlace,
+        location: &v1::FilePlace,
     ) -> Option<StoredPath> {
-        let (name, relative_path) = match place.root() {
-            v1::FileRoot::Output => split_output_path(&place.path),
+        let (name, relative_path) = match location.root() {
+            v1::FileRoot::Output => split_output_path(&location.path),
             v1::FileRoot::Logs if may_be_evacuated(&view.state, node) => {
-                (EVACUATED_LOGS, place.path.trim_matches('/'))
+                (EVACUATED_LOGS, location.path.trim_matches('/'))
             }
             _ => return None,
         };
@@ -86,23 +88,26 @@ impl StoredPath {
     /// A path in the uploaded code of a job.
     pub(crate) fn in_code_bundle(
         view: &View,
-        place: &v1::FilePlace,
+        location: &v1::FilePlace,
     ) -> Result<StoredPath, Refusal> {
-        let (id, job) = view.job(place.job_id)?;
+        let (id, job) = view.job(location.job_id)?;
         if job.owner != view.user {
             let message = format!("only the owner of job {id} may read its code");
             return Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message));
         }
         let no_code_error =
             || Refusal::plain(Code::NotFound, format!("job {id} has no uploaded code"));
-        let code_tree =
+        let manifest_hash =
             job.compiled.code.as_ref().ok_or_else(no_code_error)?.manifest_sha256.to_vec().into();
-        let request =
-            ReadOutputRequest { code_tree, code_owner_id: job.owner.0, ..Default::default() };
+        let request = ReadOutputRequest {
+            code_tree: manifest_hash,
+            code_owner_id: job.owner.0,
+            ..Default::default()
+        };
         let missing_message = format!("the code of job {id} has expired: no coordinator has it");
         Ok(StoredPath {
             request,
-            path: place.path.trim_matches('/').into(),
+            path: location.path.trim_matches('/').into(),
             missing_message,
             is_node_removed: false,
         })
@@ -132,11 +137,13 @@ impl Api {
         }
         let owner = self.owner_of_copy(&label)?;
         let (_, state) = self.raft.state();
-        let (list_bytes, initial_data) = read_file_list(&mut messages, CODE_LIST_BYTES_MAX).await?;
-        let contents = self.parse_manifest(list_bytes.clone()).await?.contents();
+        let (manifest_bytes, initial_data) =
+            read_file_list(&mut messages, CODE_LIST_BYTES_MAX).await?;
+        let contents = self.parse_manifest(manifest_bytes.clone()).await?.contents();
+        // The upload may evict copies, but only of outputs that their nodes still serve.
         self.output_copies.set_serving_nodes(crate::replication::serving_nodes(&state)).await?;
         let mut upload =
-            self.output_copies.begin_upload(owner, list_bytes, contents, Some(label)).await?;
+            self.output_copies.begin_upload(owner, manifest_bytes, contents, Some(label)).await?;
         upload.write(initial_data).await?;
         while let Some(data) = next_data(&mut messages).await? {
             upload.write(data).await?;
@@ -176,8 +183,8 @@ impl Api {
             ..AssignmentRef::default()
         };
         let label = copy_label(NodeId(request.node_id), &assignment, &request.name);
-        let code_tree = Hash::try_from(&request.code_tree[..]).ok();
-        if label.name.is_empty() && code_tree.is_none() {
+        let code_tree_hash = Hash::try_from(&request.code_tree[..]).ok();
+        if label.name.is_empty() && code_tree_hash.is_none() {
             let listing =
                 self.output_copies.evacuated_listing(label.clone()).await.unwrap_or_default();
             let copies =
@@ -185,27 +192,41 @@ impl Api {
             let names = self.output_copies.output_names(label).await.unwrap_or_default();
             return ReadOutputResponse { names, copies, listing, ..ReadOutputResponse::default() };
         }
-        let tree_and_reader = match code_tree {
-            Some(tree) => {
-                let reader =
-                    self.code_bundles.open_tree((PrincipalId(request.code_owner_id), tree)).await;
-                reader.unwrap_or_default().map(|reader| (tree, Arc::new(reader)))
+        let hash_and_reader = match code_tree_hash {
+            Some(tree_hash) => {
+                let reader = self
+                    .code_bundles
+                    .open_tree((PrincipalId(request.code_owner_id), tree_hash))
+                    .await;
+                reader.unwrap_or_default().map(|reader| (tree_hash, Arc::new(reader)))
             }
             None => self.output_copies.open_copy(label).await.unwrap_or_default(),
         };
-        let Some((tree, reader)) = tree_and_reader else { return ReadOutputResponse::default() };
+        let Some((tree_hash, reader)) = hash_and_reader else {
+            return ReadOutputResponse::default();
+        };
         let data = reader.read_piece(&*self.env, request.offset).await.unwrap_or_default();
-        ReadOutputResponse { data, tree: tree.to_vec().into(), ..ReadOutputResponse::default() }
+        ReadOutputResponse {
+            data,
+            tree: tree_hash.to_vec().into(),
+            ..ReadOutputResponse::default()
+        }
     }
 
     /// Sends a request to one coordinator. The response is empty if that coordinator is
     /// unreachable.
-    async fn read_copy_from(&self, id: MemberId, request: ReadOutputRequest) -> ReadOutputResponse {
-        if id == self.id {
+    async fn read_copy_from(
+        &self,
+        coordinator: MemberId,
+        request: ReadOutputRequest,
+    ) -> ReadOutputResponse {
+        if coordinator == self.id {
             return self.read_local_copy(&request).await;
         }
-        let Some(peer) = self.raft.peers().get(&id).cloned() else { return Default::default() };
-        self.peers.read_output(id, &peer.address, request).await.unwrap_or_default()
+        let Some(peer) = self.raft.peers().get(&coordinator).cloned() else {
+            return Default::default();
+        };
+        self.peers.read_output(coordinator, &peer.address, request).await.unwrap_or_default()
     }
 
     /// Sends a request to all coordinators concurrently, and returns the non-empty responses.
@@ -230,9 +251,11 @@ impl Api {
         let responses = self.query_all_copies(&request).await;
         let listings: Vec<_> =
             responses.into_iter().filter_map(|response| response.listing).collect();
-        let mut rows =
+        let mut listed_outputs =
             listings.iter().flat_map(|listing| listing.outputs.iter().chain(&listing.undeclared));
-        if listings.is_empty() || rows.any(|row| row.name == name && row.files > 0) {
+        if listings.is_empty()
+            || listed_outputs.any(|output| output.name == name && output.files > 0)
+        {
             return stored_path.missing_error();
         }
         // As in an agent's response, there is no Trainyard error code. That is how clients
@@ -424,8 +447,8 @@ fn split_output_path(path: &str) -> (&str, &str) {
     path.split_once('/').unwrap_or((path, ""))
 }
 
-/// The entries of a directory in a manifest, sorted by name. Returns `None` if there is no such
-/// directory.
+/// The entries of a directory in a manifest (a tree's file list), sorted by name. Returns `None` if
+/// there is no such directory.
 fn directory_entries(manifest: &Manifest, directory: &str) -> Option<Vec<FileEntry>> {
     fn as_path(bytes: &[u8]) -> &Path {
         Path::new(OsStr::from_bytes(bytes))
@@ -509,10 +532,10 @@ mod tests {
 
     #[test]
     fn file_list_resolves_directories_and_file_ranges() {
-        let file = |path: &str, byte: u8, len| Entry {
+        let file = |path: &str, hash_byte: u8, len| Entry {
             path: path.into(),
             kind: EntryKind::File {
-                content: ContentId { sha256: [byte; 32], len },
+                content: ContentId { sha256: [hash_byte; 32], len },
                 executable: false,
             },
         };

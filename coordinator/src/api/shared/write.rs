@@ -36,7 +36,7 @@ pub(crate) struct WriteOutcome {
 
 /// The result of one try to commit a command.
 enum TryOutcome {
-    /// The command was applied at or before this index, with this result.
+    /// Apply has accepted or rejected the command, at or before this log index.
     Answered(LogIndex, Result<Reply, Rejection>),
     /// The try had no effect: the target is not the leader, or no leader is known.
     NotLeader,
@@ -64,7 +64,8 @@ impl Api {
         convert::request_id_bytes(RequestId::from_u128(bits))
     }
 
-    /// Commits a command on behalf of the calling user, and returns the `Changed` response.
+    /// Commits a command on behalf of the calling user, and returns `v1::Changed`, the response
+    /// that carries only the command's log index.
     pub(crate) async fn write_and_acknowledge(
         &self,
         caller: &ApiCaller,
@@ -118,8 +119,11 @@ impl Api {
         command: Command,
     ) -> Result<(LogIndex, Result<Reply, Rejection>), Refusal> {
         let forwarded = ForwardedCommand { actor, request_id: Some(request_id), command };
-        let mut backoff = Backoff::new(20, 500);
+        let delay_ms_min = 20;
+        let delay_ms_max = 500;
+        let mut backoff = Backoff::new(delay_ms_min, delay_ms_max);
         let mut leadership = self.raft.watch_leadership();
+        // Retry for longer than a failover takes.
         let deadline = Instant::now() + self.timeouts.leader_search();
         for _ in 0..FORWARD_TRIES_MAX {
             let current_leadership = *leadership.borrow_and_update();
@@ -185,16 +189,18 @@ impl Api {
         }
         // Check the feature level here too, because an older leader could not decode the command.
         if self.raft.check_feature_level(&forwarded_command.command).is_err() {
-            // This coordinator may not have applied an acknowledged raise of the feature level yet.
-            if let Err(refusal) = self.fresh_state(LogIndex(0)).await {
+            // The local state may lag behind a committed raise of the feature level, so catch up
+            // and check again.
+            let min_index = LogIndex(0);
+            if let Err(refusal) = self.fresh_state(min_index).await {
                 return TryOutcome::Refused(refusal);
             }
             if let Err(rejection) = self.raft.check_feature_level(&forwarded_command.command) {
                 return TryOutcome::Refused(rejection.into());
             }
         }
-        let Some(leader_entry) = self.address_of(leader) else { return TryOutcome::NotLeader };
-        match self.peers.forward(leader, &leader_entry.address, forwarded_command).await {
+        let Some(leader_peer) = self.address_of(leader) else { return TryOutcome::NotLeader };
+        match self.peers.forward(leader, &leader_peer.address, forwarded_command).await {
             Ok(LeaderReply::Answer(answer)) => {
                 TryOutcome::Answered(answer.index, answer.into_outcome())
             }
@@ -214,7 +220,7 @@ impl Api {
     }
 }
 
-/// Refuses a command that exceeds the size limit of every leader.
+/// Refuses a command that is larger than any leader accepts.
 fn check_size(command: &Command) -> Result<(), Refusal> {
     let size_bytes = minicbor::to_vec(command).map_or(usize::MAX, |encoded| encoded.len());
     if size_bytes > COMMAND_BYTES_MAX {

@@ -1,4 +1,4 @@
-//! The gRPC service for users, logins and user certificates.
+//! The gRPC service for users, their login tokens and their certificates.
 
 mod sessions;
 mod sso;
@@ -70,9 +70,10 @@ impl Api {
         let after_id = page::after_number::<u32>(request.page.as_ref())?;
         let users =
             view.state.principals.iter().filter(|(id, _)| !view.state.services.contains(id));
-        let remaining = users.filter(|(id, _)| after_id.is_none_or(|after_id| id.0 > after_id));
-        let rows =
-            remaining.map(|(id, user)| (id, yard_convert::user_to_proto(&view.state, id, user)));
+        let remaining_users =
+            users.filter(|(id, _)| after_id.is_none_or(|after_id| id.0 > after_id));
+        let rows = remaining_users
+            .map(|(id, user)| (id, yard_convert::user_to_proto(&view.state, id, user)));
         let (users, next_key) = collect_page(rows, request.page.as_ref());
         Ok(v1::ListUsersResponse { users, page: Some(view.page_info(next_key)) })
     }
@@ -163,14 +164,14 @@ impl Api {
             return Err(Refusal::invalid("life_ms", &problem));
         }
         let id = self.resolve_non_service_user(caller, &request.user).await?;
-        // Commit a login token that is never revealed, so that apply authorizes the caller, rejects
-        // a disabled user, and writes an audit record of who issued the credential.
+        // Commit a login token that is never revealed. Applying that command authorizes the caller,
+        // rejects a disabled user, and writes an audit record of who issued the credential.
         let purpose = (TokenKind::Login, TokenScope::Login(id));
         let token_lifetime_ms = 1;
         self.mint_token(caller, &request.request_id, purpose, token_lifetime_ms).await?;
         let (_, state) = self.raft.state();
-        // Check the caller again: if it was revoked meanwhile, the new credential would outlive
-        // that revocation.
+        // Check the caller again: if the caller's certificate was revoked meanwhile, the new
+        // credential would outlive that revocation.
         caller.reauthorize(self)?;
         let user = &state.principals[id];
         let authority = self.authority()?;
@@ -211,15 +212,17 @@ impl Api {
         _: &ApiCaller,
         request: v1::LoginRequest,
     ) -> Result<v1::CertificateResponse, Refusal> {
-        let presented = parse_token(&request.token_id, request.token_secret.as_ref())?;
+        let presented_token = parse_token(&request.token_id, request.token_secret.as_ref())?;
         let (_, state) = self.raft.state();
         let request_id = key_bound_request_id(&state, &request.request_id, &request.csr_der)?;
-        self.check_token(&presented, &request_id).await?;
-        let PresentedToken { id: token, secret_sha256 } = presented;
-        // Sign the CSR once as a trial, so that an invalid one does not consume the token.
+        self.check_token(&presented_token, &request_id).await?;
+        let PresentedToken { id: token, secret_sha256 } = presented_token;
+        // Sign the CSR and discard the certificate, so that an invalid CSR fails before it consumes
+        // the token.
         let placeholder_user = Principal::User(PrincipalId(u32::MAX));
         self.issue_certificate(&request.csr_der, placeholder_user, &[])?;
         let redeem_command = Command::Access(AccessCommand::RedeemLogin { token, secret_sha256 });
+        // `Actor::Bearer` is a caller whose only proof of identity is the token.
         let outcome = self.write(Actor::Bearer, &request_id, redeem_command).await?;
         match outcome.reply {
             Reply::Login(user) => {
@@ -251,7 +254,8 @@ impl Api {
         }
         // Catch up first: a lagging coordinator may not know that the old certificate is revoked.
         // The new one would be dated after the revocation, and so be valid.
-        self.fresh_state(LogIndex(0)).await?;
+        let min_index = LogIndex(0);
+        self.fresh_state(min_index).await?;
         caller.reauthorize(self)?;
         let session_lifetime_ms = None;
         self.issue_user_certificate(caller.user()?, &request.csr_der, session_lifetime_ms)

@@ -23,13 +23,16 @@ impl Api {
         caller: &ApiCaller,
         request: v1::CreateSessionTokenRequest,
     ) -> Result<v1::SessionToken, Refusal> {
-        // A session would outlive the expiry or revocation of a non-renewable certificate.
+        // Refuse a non-renewable certificate, since the session would outlive its expiry or
+        // revocation.
         if !caller.peer()?.is_renewable() {
             let message = "a credential or a single sign-on login cannot create a session; sign in \
                            on the portal's own page";
             return Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message));
         }
-        self.mint_session_token(caller, &request.request_id, caller.user()?, request.life_ms).await
+        let session_lifetime_ms = request.life_ms;
+        self.mint_session_token(caller, &request.request_id, caller.user()?, session_lifetime_ms)
+            .await
     }
 
     /// Creates a token that can be redeemed for a certificate of `user` that is valid for
@@ -59,8 +62,8 @@ impl Api {
     }
 }
 
-/// The URL of the portal that was last connected, or an empty string. For a portal, the service's
-/// `account` field holds the URL.
+/// The URL of the portal that was last connected, or an empty string if there was none. A portal
+/// reports its URL in the `account` field that every service has.
 pub(super) fn portal_url(state: &State) -> String {
     state.portal().and_then(|(_, portal)| portal.account.as_deref()).unwrap_or_default().into()
 }

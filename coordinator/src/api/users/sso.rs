@@ -8,7 +8,7 @@ use crate::api::shared::refusal::Refusal;
 use bytes::Bytes;
 use tonic::Code;
 use yard_common::ErrorCode;
-use yard_common::id::RequestId;
+use yard_common::id::{FeatureLevel, RequestId};
 use yard_core::command::{Command, Reply, TokenScope};
 use yard_core::feature;
 use yard_core::portal::{LinkToken, PortalCommand, RoleSource, SignIn};
@@ -21,6 +21,10 @@ use yard_runtime::identity::{Token, TokenKind};
 const RESERVED_ACCOUNTS: &str = "root yard yard-portal yard-provider adm backup bin daemon \
     nobody operator sshd sync sys syslog www-data admin azureuser centos cloud-user debian \
     ec2-user rocky ubuntu";
+
+/// The feature level from which users are linked to accounts by OIDC subject, and not by name.
+/// Budgets were introduced at the same level.
+const SUBJECT_LINKS_LEVEL: FeatureLevel = feature::BUDGETS;
 
 impl Api {
     pub(super) async fn sign_in_user(
@@ -37,7 +41,8 @@ impl Api {
             return Err(Refusal::plain(Code::Internal, "the reply to the sign-in has no user id"));
         };
         let request_id = second_request_id(&request.request_id)?;
-        let token = self.mint_session_token(caller, &request_id, user, request.life_ms).await?;
+        let session_lifetime_ms = request.life_ms;
+        let token = self.mint_session_token(caller, &request_id, user, session_lifetime_ms).await?;
         Ok(v1::SessionToken { warnings, ..token })
     }
 
@@ -48,12 +53,12 @@ impl Api {
         request: v1::SetSsoRequest,
     ) -> Result<v1::Changed, Refusal> {
         let user = self.resolve_non_service_user(caller, &request.user).await?;
-        let requested_source = role_source_from_proto(request.sso());
+        let role_source = role_source_from_proto(request.sso());
         let is_linked = || {
             let (_, state) = self.raft.state();
             state.principals[user].sso_subject().is_some()
         };
-        if requested_source.is_some() && !is_linked() {
+        if role_source.is_some() && !is_linked() {
             let name = &request.user;
             let message = format!(
                 "cannot link {name} by name, which users of the identity provider may be able to \
@@ -61,7 +66,7 @@ impl Api {
             );
             return Err(Refusal::new(Code::FailedPrecondition, ErrorCode::WrongState, message));
         }
-        let command = Command::Portal(PortalCommand::SetSso(user, requested_source));
+        let command = Command::Portal(PortalCommand::SetSso(user, role_source));
         self.write_and_acknowledge(caller, &request.request_id, command).await
     }
 
@@ -73,7 +78,7 @@ impl Api {
         request: v1::LinkSsoRequest,
     ) -> Result<v1::LinkSsoResponse, Refusal> {
         let id = self.resolve_non_service_user(caller, &request.user).await?;
-        let requested_source = role_source_from_proto(request.sso())
+        let role_source = role_source_from_proto(request.sso())
             .ok_or_else(|| Refusal::invalid("sso", "choose SSO_GROUPS or SSO_LOCAL"))?;
         let (_, state) = self.raft.state();
         let response = v1::LinkSsoResponse {
@@ -83,36 +88,40 @@ impl Api {
         };
         if !request.subject.is_empty() || !request.issuer.is_empty() {
             let sso_subject = full_subject(&state, &request)?;
-            let link = PortalCommand::LinkSubject(id, sso_subject.clone(), requested_source);
+            let link = PortalCommand::LinkSubject(id, sso_subject.clone(), role_source);
             self.write_as_user(caller, &request.request_id, Command::Portal(link)).await?;
             return Ok(v1::LinkSsoResponse { sso_subject, ..response });
         }
         let user = &state.principals[id];
-        // Links by subject came with the feature level `BUDGETS`. Below it, an older coordinator
-        // would let any account with the same name sign in as a user that has no subject yet.
+        // An older coordinator would let any account with the same name sign in as a user that has
+        // no subject yet.
         let may_set_role_source =
-            state.feature_level >= feature::BUDGETS || user.sso_subject().is_some();
-        if user.sso.is_some() && may_set_role_source {
-            let command = Command::Portal(PortalCommand::SetSso(id, Some(requested_source)));
+            state.feature_level >= SUBJECT_LINKS_LEVEL || user.sso_subject().is_some();
+        let has_role_source = user.sso.is_some();
+        if has_role_source && may_set_role_source {
+            let command = Command::Portal(PortalCommand::SetSso(id, Some(role_source)));
             self.write_as_user(caller, &second_request_id(&request.request_id)?, command).await?;
         }
         if let Some(subject) = user.sso_subject().filter(|_| !state.has_other_issuer(user)) {
             return Ok(v1::LinkSsoResponse { sso_subject: subject.into(), ..response });
         }
-        let purpose = (TokenKind::Sso, TokenScope::Sso { user: id, role_source: requested_source });
-        let token = self.mint_token(caller, &request.request_id, purpose, request.life_ms).await?;
+        let purpose = (TokenKind::Sso, TokenScope::Sso { user: id, role_source });
+        let token_lifetime_ms = request.life_ms;
+        let token =
+            self.mint_token(caller, &request.request_id, purpose, token_lifetime_ms).await?;
         let expires_wall_ms = token.expires_wall_ms;
         Ok(v1::LinkSsoResponse { token: Some(token.text), expires_wall_ms, ..response })
     }
 }
 
-/// The request id for the second command of a call. It is derived from the first id, so that a
-/// retry uses the same one.
+/// The request id for the other command of a call that commits two. It is derived from the call's
+/// own id, so that a retry uses the same one.
 fn second_request_id(request_id: &[u8]) -> Result<Bytes, Refusal> {
-    let first_id = convert::request_id(request_id)?;
-    Ok(convert::request_id_bytes(RequestId::from_u128(!first_id.to_u128())))
+    let call_id = convert::request_id(request_id)?;
+    Ok(convert::request_id_bytes(RequestId::from_u128(!call_id.to_u128())))
 }
 
+/// Converts `v1::Sso`, the API's name for the source of a user's roles.
 fn role_source_from_proto(sso: v1::Sso) -> Option<RoleSource> {
     match sso {
         v1::Sso::Unspecified => None,
@@ -165,8 +174,8 @@ fn sanitize_sign_in(
         grants: yard_convert::grants_from_proto(state, &valid_grants)?,
         link_token: request.link_token.as_ref().map(parse_link_token).transpose()?,
     };
-    // Links by subject came with this feature level. Below it, the name is checked here.
-    if state.feature_level < feature::BUDGETS {
+    // From `SUBJECT_LINKS_LEVEL` on, apply checks the name itself.
+    if state.feature_level < SUBJECT_LINKS_LEVEL {
         let name_check = state.check_sign_in_name(&sign_in);
         name_check.map_err(|rejection| Refusal::from_rejection(&rejection, state))?;
     }
@@ -207,8 +216,8 @@ fn unix_account_problem(state: &State, login: &str) -> Option<String> {
     is_taken.then(|| format!("the Unix account {login} belongs to another user"))
 }
 
-fn parse_link_token(text: &v1::Secret) -> Result<LinkToken, Refusal> {
-    let token = Token::parse_for(TokenKind::Sso, &text.text)
+fn parse_link_token(token_text: &v1::Secret) -> Result<LinkToken, Refusal> {
+    let token = Token::parse_for(TokenKind::Sso, &token_text.text)
         .map_err(|error| Refusal::invalid("link_token", &error.to_string()))?;
     Ok(LinkToken { id: token.id, secret_sha256: token.secret.sha256() })
 }

@@ -37,14 +37,15 @@ impl Api {
         view: &View,
         volume: &Volume,
     ) -> Result<(), Refusal> {
-        let Some((name, directory)) = volume.server() else { return Ok(()) };
-        let node = yard_convert::node_id(&view.state, name)?;
+        let Some((node_name, directory)) = volume.server() else { return Ok(()) };
+        let node = yard_convert::node_id(&view.state, node_name)?;
         check_can_serve(&view.state, node)?;
         self.query_served_directories(node, directory).await.map(drop)
     }
 
-    /// Refuses to remove a file server that nodes still report as mounted for jobs, for example
-    /// jobs of a pool that mounted it until recently. Only the leader has these reports.
+    /// Refuses to remove a file server that nodes still report as mounted for jobs. That can happen
+    /// if a pool mounted it for all of its jobs until recently. Only the leader receives the nodes'
+    /// reports.
     pub(crate) fn check_unmounted(
         &self,
         view: &View,
@@ -55,11 +56,11 @@ impl Api {
             workspace_volume(&view.state, workspace, name).filter(|spec| server_of(spec).is_some());
         // The first option of a file server is its export name.
         let first_option = file_server.and_then(|spec| spec.options.into_iter().next());
-        let Some((_, export)) = first_option else { return Ok(()) };
+        let Some((_, export_name)) = first_option else { return Ok(()) };
         if !self.is_leader() {
             return Err(self.not_leader_error());
         }
-        let source_suffix = format!(":/{export}");
+        let source_suffix = format!(":/{export_name}");
         let mut client_nodes = Vec::new();
         self.sessions.for_each_node_details(|node, details| {
             let is_in_use = |mount: &v1::MountFacts| {
@@ -77,14 +78,14 @@ impl Api {
         Err(Refusal::new(Code::FailedPrecondition, ErrorCode::InUse, message))
     }
 
-    /// Queries a node for the directories that it serves. Unless `directory` is empty, the node
-    /// creates that directory first.
+    /// Returns the directories that a node serves. The node first creates `directory_to_create`,
+    /// unless that is empty.
     async fn query_served_directories(
         &self,
         node: NodeId,
-        directory: &str,
+        directory_to_create: &str,
     ) -> Result<Vec<v1::ServedDirectory>, Refusal> {
-        let request = member_data::What::Serve(ServeWant { directory: directory.into() });
+        let request = member_data::What::Serve(ServeWant { directory: directory_to_create.into() });
         match self.query_node(node, request, QUERY_TIMEOUT).await? {
             What::Served(list) => Ok(list.served),
             // The problem is with the directory, so do not report it as the caller's lack of
@@ -132,7 +133,10 @@ impl Api {
         let nodes: BTreeSet<NodeId> = nodes.filter(|_| should_query_nodes).collect();
         let status_queries = stream::iter(nodes).map(|node| async move {
             let status = match check_can_serve(state, node) {
-                Ok(()) => self.query_served_directories(node, "").await,
+                Ok(()) => {
+                    let directory_to_create = "";
+                    self.query_served_directories(node, directory_to_create).await
+                }
                 Err(refusal) => Err(refusal),
             };
             (node, status.map_err(|refusal| refusal.message().to_string()))
@@ -152,7 +156,7 @@ impl Api {
 /// For each queried node, the directories that it serves, or the reason why the query failed.
 type ServerStatuses = BTreeMap<NodeId, Result<Vec<v1::ServedDirectory>, String>>;
 
-/// A volume that a node serves.
+/// A volume that a node of the cluster serves.
 struct ServedVolume {
     workspace: WorkspaceId,
     name: Box<str>,
@@ -177,20 +181,21 @@ fn file_servers_after<'a>(
 impl ServedVolume {
     fn to_message(&self, view: &View, jobs: &[JobId], statuses: &ServerStatuses) -> v1::FileServer {
         let state = &view.state;
-        let (node, directory) = server_of(&self.volume).unwrap_or_default();
-        let export = self.volume.options.first().map_or("", |(_, export)| export);
-        let node_id = state.nodes.find(node);
+        let (node_name, directory) = server_of(&self.volume).unwrap_or_default();
+        let export_name = self.volume.options.first().map_or("", |(_, export_name)| export_name);
+        let node_id = state.nodes.find(node_name);
         let status = match node_id {
             Some(node_id) => statuses.get(&node_id).map(|response| match response {
                 Ok(directories) => {
-                    let reported = directories.iter().find(|served| served.name == export);
+                    let reported_directory =
+                        directories.iter().find(|served| served.name == export_name);
                     // A node that does not list the export yet is about to receive it.
-                    let starting = || v1::ServedDirectory {
+                    let starting_status = || v1::ServedDirectory {
                         problem: "the file server is starting".into(),
                         starts: true,
                         ..v1::ServedDirectory::default()
                     };
-                    reported.cloned().unwrap_or_else(starting)
+                    reported_directory.cloned().unwrap_or_else(starting_status)
                 }
                 Err(reason) => v1::ServedDirectory {
                     problem: reason.clone(),
@@ -198,12 +203,13 @@ impl ServedVolume {
                 },
             }),
             None => {
-                let problem = format!("node {node} no longer exists");
+                let problem = format!("node {node_name} no longer exists");
                 Some(v1::ServedDirectory { problem, ..v1::ServedDirectory::default() })
             }
         };
-        let v1::ServedDirectory { problem, starts: is_starting, bytes, free_bytes, .. } =
-            status.unwrap_or_default();
+        let v1::ServedDirectory {
+            problem, starts: is_starting, bytes: size_bytes, free_bytes, ..
+        } = status.unwrap_or_default();
         let pools = state.pools.iter().filter(|(_, pool)| {
             let mut mounts = pool.settings.volumes.iter().flatten();
             mounts.any(|mount| mount.workspace == self.workspace && *mount.name == *self.name)
@@ -213,12 +219,12 @@ impl ServedVolume {
         v1::FileServer {
             workspace: workspace.map_or(String::new(), |workspace| workspace.name.to_string()),
             name: self.name.to_string(),
-            node: node.into(),
+            node: node_name.into(),
             directory: directory.into(),
             read_only: self.volume.read_only,
             problem,
             starts: is_starting,
-            bytes,
+            bytes: size_bytes,
             free_bytes,
             job_ids: visible_jobs.take(VOLUME_JOBS_LISTED_MAX).map(|job| job.0).collect(),
             jobs: u32::try_from(jobs.len()).unwrap_or(u32::MAX),

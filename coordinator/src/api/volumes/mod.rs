@@ -1,5 +1,5 @@
-//! The gRPC service for the volumes of workspaces. Definitions are validated here; apply checks the
-//! caller's permission.
+//! The gRPC service for the volumes of workspaces. Definitions are validated here; `State::apply`
+//! checks the caller's permission.
 
 pub(super) mod file_servers;
 mod usage;
@@ -47,7 +47,8 @@ impl Api {
             view.state.volume_names.contains(&(workspace, request.name.as_str().into()));
         let command =
             Command::Config(ConfigCommand::AddVolume { workspace, name: request.name, definition });
-        // Apply accepts a volume at any feature level, but below `JOB_DATA` no job could use it.
+        // The state machine accepts a volume at any feature level, but below `JOB_DATA` no job
+        // could use it.
         let required_level = required_level(&command).max(JOB_DATA);
         let current_level = view.state.feature_level;
         if current_level < required_level {
@@ -74,21 +75,22 @@ impl Api {
         let old_volume =
             view.state.volumes.get(id).and_then(|mount| Volume::read(&mount.definition).ok());
         let old_server = old_volume.as_ref().and_then(Volume::server);
-        let is_moved = old_server != volume.server();
-        if is_moved {
+        let is_server_changed = old_server != volume.server();
+        if is_server_changed {
             check_unused(&view, view.workspace(&request.workspace)?, &request.name)?;
         }
         if let (Some((old_node, _)), Some((new_node, _))) = (old_server, volume.server())
-            && is_moved
+            && is_server_changed
             && old_node == new_node
         {
-            // NFS clients identify files by the volume's id, which would stay the same.
+            // NFS clients identify files by the volume's id. That id would stay the same, so their
+            // open file handles would refer to the old directory.
             let problem = "cannot change the directory of a volume: remove the volume, and create \
                  another one";
             return Err(Refusal::invalid("source", problem));
         }
         let command = Command::Config(ConfigCommand::SetVolume(id, volume.to_json()));
-        if is_moved {
+        if is_server_changed {
             self.prepare_volume(&view, &volume, &command).await?;
         }
         self.write_and_acknowledge(caller, &request.request_id, command).await
@@ -156,8 +158,9 @@ fn parse_definition(text: &str) -> Result<Volume, Refusal> {
     Volume::read(text).map_err(|problems| Refusal::from(&problems))
 }
 
-/// Refuses a job that mounts a volume which does not exist or whose file server was removed, or
-/// that writes outputs or checkpoints to a read-only or in-memory volume.
+/// Refuses a job in these cases: a volume that it mounts does not exist; the node that served such
+/// a volume was removed; or the job writes outputs or checkpoints to a read-only or in-memory
+/// volume.
 pub(crate) fn check_job_volumes(
     state: &State,
     workspace: WorkspaceId,
@@ -216,7 +219,8 @@ struct PersistentPath<'a> {
     read_only: bool,
 }
 
-/// The job's outputs, checkpoint directory and batch results that are on volumes.
+/// The paths of the job's outputs, checkpoint directory and batch results, as far as they are on
+/// volumes.
 fn persistent_paths<'a>(
     state: &State,
     workspace: WorkspaceId,
@@ -237,8 +241,8 @@ fn persistent_paths<'a>(
         spec.batch.iter().map(|batch| ("batch.output".into(), batch.output.as_str()));
     let paths = outputs.chain(checkpoint).chain(batch_results).filter_map(|(field, path)| {
         // Of nested mounts, the innermost one contains the path.
-        let covering = spec.mounts.iter().filter(|mount| mount.covers(path));
-        let mount = covering.max_by_key(|mount| mount.path.as_str().len())?;
+        let containing_mounts = spec.mounts.iter().filter(|mount| mount.covers(path));
+        let mount = containing_mounts.max_by_key(|mount| mount.path.as_str().len())?;
         let named_volume =
             mount.name.as_ref().and_then(|name| workspace_volume(state, workspace, name.as_str()));
         let kind = match &named_volume {
@@ -263,7 +267,8 @@ pub(crate) fn checkpoint_warnings(
     let paths = persistent_paths(state, workspace, spec).into_iter();
     let affected_paths = paths.filter(|path| {
         let abilities = path.kind.and_then(|kind| kind.rules().abilities);
-        path.field == "checkpoint.dir" && abilities.is_some_and(|abilities| !abilities.renames)
+        let lacks_atomic_renames = abilities.is_some_and(|abilities| !abilities.renames);
+        path.field == "checkpoint.dir" && lacks_atomic_renames
     });
     let to_warning = |PersistentPath { field, path, .. }| v1::Warning {
         field,

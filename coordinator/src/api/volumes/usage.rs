@@ -7,7 +7,7 @@ use yard_common::id::{JobId, WorkspaceId};
 use yard_core::command::PoolMount;
 use yard_proto::v1;
 
-/// The jobs of a workspace that have an allocation.
+/// The jobs of a workspace that have an attempt with allocated resources.
 pub(super) fn running_jobs(view: &View, workspace: WorkspaceId) -> Vec<JobId> {
     let state = &view.state;
     let jobs: BTreeSet<JobId> =
@@ -26,9 +26,10 @@ pub(super) fn volume_message(
     running_job_ids: &[JobId],
 ) -> v1::Volume {
     let state = &view.state;
-    let mounts_volume =
+    let job_mounts_volume =
         |id: &&JobId| state.jobs.get(**id).is_some_and(|job| job.mounts_volume(name));
-    let job_ids: Vec<u64> = running_job_ids.iter().filter(mounts_volume).map(|id| id.0).collect();
+    let job_ids: Vec<u64> =
+        running_job_ids.iter().filter(job_mounts_volume).map(|id| id.0).collect();
     let is_this_volume = |mount: &PoolMount| mount.workspace == workspace && mount.name == name;
     let pools = state
         .pools
