@@ -26,8 +26,10 @@ use yard_runtime::backoff::Backoff;
 const PAUSE_FACTOR: u32 = 4;
 /// The shortest pause between two rounds.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
-/// Delays before a decision that had no effect is proposed again.
+/// Delays before a decision that had no effect is proposed again: from 200 ms to 30 s.
 const RETRY_BACKOFF: Backoff = Backoff::new(200, 30_000);
+/// Delays before the next round after a panic of the autoscaler: from a second to a minute.
+const PANIC_BACKOFF: Backoff = Backoff::new(1_000, 60_000);
 
 /// One decision of the autoscaler.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,7 +60,7 @@ pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
 async fn autoscale(member: &Member) {
     let mut applied_index_rx = member.raft.watch_applied_index();
     let mut delays = Delays::default();
-    let mut panic_backoff = Backoff::new(1_000, 60_000);
+    let mut panic_backoff = PANIC_BACKOFF;
     loop {
         let has_managed_pools = {
             let (_, state) = member.raft.state();
@@ -69,15 +71,15 @@ async fn autoscale(member: &Member) {
             continue;
         }
         // Hash the `yard` binary that machines download, before the first order needs the hash. An
-        // error is ignored here: only orders depend on the hash, and they log it.
+        // error is ignored here: only orders need the hash, and building an order logs the error.
         let _ = member.executable.open(&*member.env).await;
         applied_index_rx.borrow_and_update();
         let (_, state) = member.raft.state();
         let now_ms = member.raft.local_cluster_ms().max(state.now_ms());
         let started_at = Instant::now();
         let state_snapshot = state.clone();
-        let work = move || io::Result::Ok(decide(&state_snapshot, now_ms));
-        let decisions = match run_blocking(&*member.env, work).await {
+        let run_autoscaler = move || io::Result::Ok(decide(&state_snapshot, now_ms));
+        let decisions = match run_blocking(&*member.env, run_autoscaler).await {
             Ok(decisions) => decisions,
             Err(error) => {
                 tracing::error!(%error, "the autoscaler failed");
@@ -113,7 +115,8 @@ async fn propose_all(member: &Member, state: &State, decisions: Decisions, delay
         commands.chain(decisions.requests.into_iter().map(Decision::Request)).collect();
     let mut proposals = Vec::new();
     let mut requests = Vec::new();
-    // Decisions beyond the limit are made again in the next round.
+    // Decisions beyond `BATCH_COMMANDS_MAX` are dropped; the autoscaler makes them again in the
+    // next round.
     for decision in
         delays.select_ready(all_decisions, Instant::now()).into_iter().take(BATCH_COMMANDS_MAX)
     {
@@ -121,16 +124,16 @@ async fn propose_all(member: &Member, state: &State, decisions: Decisions, delay
             Decision::Request(request) => requests.push(request.clone()),
             Decision::Command(command) => {
                 proposals.push(propose(member, command.clone()));
-                // Delay it even if it is accepted: if the autoscaler makes the same decision again,
-                // the command had no effect.
+                // Delay a repetition even if the command is accepted: if the autoscaler makes the
+                // same decision again, the command had no effect.
                 delays.postpone(decision, Instant::now(), member.env.random());
             }
         }
     }
     join_all(proposals).await;
-    let mut last_machine = MachineId(state.last_machine_id);
+    let mut last_machine_id = MachineId(state.last_machine_id);
     for request in requests {
-        let is_accepted = match build_order(member, state, &request, last_machine).await {
+        let is_accepted = match build_order(member, state, &request, last_machine_id).await {
             Ok(order) => propose(member, ProvisionCommand::Order(Box::new(order))).await,
             Err(error) => {
                 tracing::error!(%error, "cannot order machines");
@@ -144,7 +147,7 @@ async fn propose_all(member: &Member, state: &State, decisions: Decisions, delay
             let shape = &*request.offering.shape;
             tracing::info!(pool, count, shape, "machines ordered");
             member.counters.provisioning.count_order(count);
-            last_machine = MachineId(last_machine.0 + u64::from(count));
+            last_machine_id = MachineId(last_machine_id.0 + u64::from(count));
             delays.entries.retain(|delay| delay.decision != decision);
         } else {
             delays.postpone(decision, Instant::now(), member.env.random());
@@ -188,7 +191,7 @@ impl Delays {
         self.entries.push(Delay { decision, backoff, expires_at });
     }
 
-    /// When the first delay expires.
+    /// The time at which the earliest delay expires.
     fn earliest_expiry(&self) -> Option<Instant> {
         self.entries.iter().map(|delay| delay.expires_at).min()
     }
@@ -203,9 +206,10 @@ mod tests {
         let cancel_drain = |id| Decision::Command(ProvisionCommand::CancelDrain(MachineId(id)));
         let mut delays = Delays::default();
         let mut now = Instant::now();
+        let longest_jitter = u64::MAX;
         for delay_ms in [200, 400, 800] {
             assert_eq!(delays.select_ready(vec![cancel_drain(1)], now), [cancel_drain(1)]);
-            delays.postpone(cancel_drain(1), now, u64::MAX);
+            delays.postpone(cancel_drain(1), now, longest_jitter);
             assert_eq!(
                 delays.select_ready(vec![cancel_drain(1), cancel_drain(2)], now),
                 [cancel_drain(2)]

@@ -1,6 +1,6 @@
-//! The cluster's clock. The leader proposes a tick when a timer is due, and periodically while
-//! nothing else is written: if all coordinators restart, the log is the only record of the cluster
-//! time.
+//! Advances the cluster time. The leader proposes a `Tick` command when a timer is due, and also
+//! periodically while nothing else is written. The periodic ticks matter if all coordinators
+//! restart: the log is then the only record of the cluster time.
 
 use crate::member::Member;
 use crate::proposer::ProposeError;
@@ -15,8 +15,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The longest time between two log entries. At most this much cluster time is lost if all
 /// coordinators crash together.
 const IDLE_TICK_INTERVAL_MS: u64 = 10_000;
-/// The longest sleep. While the machine is suspended, the cluster time advances but a sleep does
-/// not, so a long sleep would delay timers.
+/// The longest sleep. While the host is suspended, the cluster time advances but Tokio's clock does
+/// not, so a long sleep would make the cluster's timers late.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 
 /// Runs until `stop` is cancelled.
@@ -45,8 +45,8 @@ pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
         tokio::select! {
             () = stop.cancelled() => return,
             () = sleep(delay) => (),
-            changed = applied_index_rx.changed() => {
-                if changed.is_err() {
+            change_result = applied_index_rx.changed() => {
+                if change_result.is_err() {
                     return;
                 }
             }

@@ -20,9 +20,9 @@ use yard_core::state::State;
 
 /// The normal time between two sweeps.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
-/// The base time between two sweeps while a node is about to be marked `Lost`.
+/// The base pause between two sweeps while a node is about to be marked `Lost`.
 const FAST_SWEEP_PAUSE: Duration = Duration::from_millis(30);
-/// Added to that time for each node of the cluster, since a sweep covers all of them.
+/// Added to `FAST_SWEEP_PAUSE` for each node of the cluster, since a sweep covers all nodes.
 const FAST_SWEEP_PAUSE_PER_NODE: Duration = Duration::from_micros(25);
 
 /// The state of failure detection during one leader's term.
@@ -32,8 +32,8 @@ struct Sweeper {
     detector: FailureDetector,
     /// Whether a node with jobs is about to be marked `Lost`.
     is_loss_imminent: bool,
-    /// The previous number of nodes that cannot be marked `Lost` because too few of their arbiters
-    /// are reachable. A warning is logged when the number grows.
+    /// As of the previous sweep, the number of nodes that cannot be marked `Lost` because too few
+    /// of their arbiters are reachable. A warning is logged when the number grows.
     awaiting_arbiters_count: usize,
 }
 
@@ -70,6 +70,8 @@ impl Sweeper {
         }
         let member = &self.member;
         let sessions = &self.member.sessions;
+        // Arbiters acknowledge the "terms" that the leader has sent them: the arbiter set, and the
+        // requested promises.
         for (arbiter_id, ack) in sessions.arbiters.take_acks() {
             self.detector.on_terms_ack(arbiter_id, ack);
         }
@@ -94,10 +96,11 @@ impl Sweeper {
                 "the eviction limit delays marking nodes Lost"
             );
         }
-        // Do not warn while a loss is imminent, since arbiters may still be answering.
+        // Warn if the count has grown, but not while a loss is imminent, since arbiters may still
+        // be answering.
+        let current_count = awaiting_arbiters.len();
         if !is_loss_imminent
-            && std::mem::replace(&mut self.awaiting_arbiters_count, awaiting_arbiters.len())
-                < awaiting_arbiters.len()
+            && std::mem::replace(&mut self.awaiting_arbiters_count, current_count) < current_count
         {
             let advice = "their jobs are not rescheduled until they reconnect or you run \
                           `yard node confirm-dead` for those that are powered off";
@@ -122,7 +125,7 @@ impl Sweeper {
         proposals.collect::<FuturesUnordered<_>>().collect::<Vec<()>>().await;
     }
 
-    /// Collects the responses of all coordinators; one that times out is queried again in the next
+    /// Collects the responses of all coordinators. A coordinator that times out is left out of this
     /// sweep. While a loss is imminent, a majority is enough, since a coordinator may have failed
     /// together with the node.
     async fn collect_responses(&self, state: &State) -> Vec<LeaseSweepReply> {
@@ -155,7 +158,8 @@ impl Sweeper {
             let has_responded =
                 |id: MemberId| responses.iter().any(|response| response.member == id);
             if self.is_loss_imminent && state.membership.is_majority(has_responded) {
-                // Wait briefly for the others: any of them may still get the node's heartbeats.
+                // Wait briefly for the other coordinators, since one of them may still be receiving
+                // the node's heartbeats.
                 let late_responses: Vec<_> =
                     calls.take_until(sleep(FAST_SWEEP_PAUSE)).collect().await;
                 responses.extend(late_responses.into_iter().flatten());

@@ -13,8 +13,8 @@ use yard_core::command::{Actor, Command};
 use yard_core::sharing::{IdleGpuPolicy, SharingCommand};
 use yard_core::state::{Allocation, State};
 
-/// The shortest pause between two polls. The pause is a tenth of the shortest idle time after which
-/// a policy warns.
+/// The shortest pause between two polls. Within these limits, the pause is a tenth of the shortest
+/// warning timeout of any queue's policy.
 const PAUSE_MS_MIN: u64 = 1_000;
 /// The longest pause between two polls.
 const PAUSE_MS_MAX: u64 = 30_000;
@@ -32,7 +32,7 @@ pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
             policy
                 .idle_gpus
                 .effective_warn_timeout_ms()
-                .map_or(PAUSE_MS_MAX, |warn_after_ms| warn_after_ms / 10)
+                .map_or(PAUSE_MS_MAX, |warn_timeout_ms| warn_timeout_ms / 10)
         });
         if pauses_ms
             .min()
@@ -51,8 +51,8 @@ pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
     }
 }
 
-/// Samples the attempts that a policy applies to, and commits warnings and stops.
-/// `idle_since_by_attempt` has the cluster time at which each idle attempt became idle.
+/// `idle_since_by_attempt` maps each idle attempt to the cluster time at which it became idle, and
+/// is updated here.
 async fn poll_utilization(
     member: &Arc<Member>,
     state: &State,
@@ -62,21 +62,21 @@ async fn poll_utilization(
     let policy_of = |attempt: &Allocation| {
         state.queues[state.jobs[attempt.job].queue].settings.policy().idle_gpus
     };
-    let monitored = state.allocations.iter().filter(|(_, attempt)| {
+    let monitored_attempts = state.allocations.iter().filter(|(_, attempt)| {
         let has_policy_or_warning = policy_of(attempt).effective_warn_timeout_ms().is_some()
             || attempt.gpus_idle_since_ms.is_some();
         let is_running =
             attempt.stop_cause.is_none() && attempt.started_tasks > attempt.ended_tasks;
         has_policy_or_warning && is_running
     });
-    let monitored_ids: Vec<AllocationId> = monitored.map(|(id, _)| id).collect();
-    let utilization = gpu_utilization(member, state, &monitored_ids).await;
+    let monitored_ids: Vec<AllocationId> = monitored_attempts.map(|(id, _)| id).collect();
+    let utilization_percent = gpu_utilization(member, state, &monitored_ids).await;
     let previous_idle_since = std::mem::take(idle_since_by_attempt);
     for id in monitored_ids {
         let attempt = &state.allocations[id];
         let policy = policy_of(attempt);
         let is_idle =
-            utilization.get(&id).is_some_and(|percent| *percent < policy.threshold_percent);
+            utilization_percent.get(&id).is_some_and(|percent| *percent < policy.threshold_percent);
         let idle_since_ms =
             previous_idle_since.get(&id).copied().or(attempt.gpus_idle_since_ms).unwrap_or(now_ms);
         let idle_since_ms = is_idle.then_some(idle_since_ms);
@@ -95,8 +95,8 @@ async fn poll_utilization(
     }
 }
 
-/// The command that sets or clears an attempt's idle warning, or that stops the attempt. A stop
-/// always follows a committed warning.
+/// The command that sets or clears an attempt's idle warning, or that stops the attempt. An attempt
+/// is stopped only after its warning has been committed.
 fn next_command(
     id: AllocationId,
     policy: IdleGpuPolicy,
@@ -104,6 +104,7 @@ fn next_command(
     idle_since_ms: Option<u64>,
     now_ms: u64,
 ) -> Option<SharingCommand> {
+    // A duration of 0 disables the action.
     let is_idle_for = |duration_ms: u64| {
         duration_ms > 0
             && idle_since_ms.is_some_and(|idle_since_ms| idle_since_ms + duration_ms <= now_ms)
@@ -122,12 +123,17 @@ mod tests {
     #[test]
     fn warning_precedes_the_stop_and_is_cleared_by_gpu_activity() {
         let id = AllocationId(1);
+        // Without a warning timeout of its own, the policy warns after half of the stop timeout.
         let policy =
             IdleGpuPolicy { threshold_percent: 5, warn_timeout_ms: 0, stop_timeout_ms: 100 };
-        let before_warning =
-            |idle_since_ms, now_ms| next_command(id, policy, false, idle_since_ms, now_ms);
-        let after_warning =
-            |idle_since_ms, now_ms| next_command(id, policy, true, idle_since_ms, now_ms);
+        let before_warning = |idle_since_ms, now_ms| {
+            let is_warned = false;
+            next_command(id, policy, is_warned, idle_since_ms, now_ms)
+        };
+        let after_warning = |idle_since_ms, now_ms| {
+            let is_warned = true;
+            next_command(id, policy, is_warned, idle_since_ms, now_ms)
+        };
         assert_eq!(before_warning(Some(0), 49), None);
         assert_eq!(before_warning(Some(0), 500), Some(SharingCommand::MarkIdle(id, Some(0))));
         assert_eq!(after_warning(Some(0), 99), None);

@@ -1,6 +1,6 @@
-//! Reconciles the Raft membership with the state. The leader adds joined coordinators as learners,
-//! promotes those that have caught up, and removes those that are leaving. It takes one step at a
-//! time, so the next leader can continue after any of them.
+//! Reconciles the Raft membership with the coordinators that the state lists. The leader adds
+//! joined coordinators as learners, promotes those that have caught up, and removes those that are
+//! leaving. It takes one step at a time, so the next leader can continue after any step.
 
 use super::Ticker;
 use crate::member::Member;
@@ -17,15 +17,15 @@ use yard_core::voters::MembershipStep;
 
 /// How often the membership is compared with the state.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a step may take before the next step is computed again.
+/// How long a step may take. After that, it is abandoned and the next step is computed again.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs until `stop` is cancelled.
 pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
     let mut ticker = Ticker::every(RECONCILE_INTERVAL, stop);
-    let mut promotions = PromotionChecks::default();
+    let mut promotion_checks = PromotionChecks::default();
     while ticker.tick().await
-        && ticker.run_unless_stopped(execute_next_step(&member, &mut promotions)).await
+        && ticker.run_unless_stopped(execute_next_step(&member, &mut promotion_checks)).await
     {}
 }
 
@@ -40,20 +40,20 @@ async fn commit_member_left(member: &Member, id: MemberId) -> Result<(), Members
 }
 
 /// Executes the next step, if there is one.
-async fn execute_next_step(member: &Arc<Member>, promotions: &mut PromotionChecks) {
+async fn execute_next_step(member: &Arc<Member>, promotion_checks: &mut PromotionChecks) {
     let (_, state) = member.raft.state();
-    let Some(view) = member.raft.leader_view() else { return };
-    let mut membership = view.membership;
+    let Some(leader_view) = member.raft.leader_view() else { return };
+    let mut membership = leader_view.membership;
     let mut next_step = membership.next_step(&state.members);
     while let MembershipStep::ChangeVoters(voters) = &next_step {
         let new_voters = voters.difference(&membership.voters).copied();
         let unready_learners: Vec<MemberId> =
-            new_voters.filter(|id| !promotions.poll_may_vote(member, *id)).collect();
+            new_voters.filter(|id| !promotion_checks.poll_may_vote(member, *id)).collect();
         if unready_learners.is_empty() {
             break;
         }
-        // These learners do not have the required stored items (sealing keys and job code) yet.
-        // Promote the other learners without them.
+        // These learners do not yet have the stored items that jobs need to start (sealing keys and
+        // job code). Promote only the other learners.
         membership.caught_up.retain(|id| !unready_learners.contains(id));
         next_step = membership.next_step(&state.members);
     }

@@ -1,8 +1,9 @@
 //! The leader's duties: it runs the scheduler and the autoscaler, advances the cluster time,
 //! detects failures, changes the Raft membership, and accepts the streams of agents and services.
 //!
-//! **Invariant.** All of this work belongs to one leader id. It starts once that leader's first
-//! entry is applied, and is stopped before any work starts under another leader id.
+//! **Invariant.** All of this work belongs to one leader id (a Raft term and a coordinator). The
+//! work starts once that leader's first entry is applied, and is stopped before any work starts
+//! under another leader id.
 
 mod autoscaling;
 mod clock;
@@ -30,16 +31,16 @@ const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// Performs the leader's duties whenever this coordinator leads, until `stop` is cancelled.
 pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
-    let mut leadership = member.raft.watch_leadership();
+    let mut leadership_rx = member.raft.watch_leadership();
     loop {
-        let current_leadership = *leadership.borrow_and_update();
+        let current_leadership = *leadership_rx.borrow_and_update();
         if let Leadership::Leader { id, .. } = current_leadership {
             lead(&member, id, &stop).await;
         }
         tokio::select! {
             () = stop.cancelled() => return,
-            changed = leadership.changed() => {
-                if changed.is_err() {
+            change_result = leadership_rx.changed() => {
+                if change_result.is_err() {
                     return;
                 }
             }
@@ -47,26 +48,29 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
     }
 }
 
-/// Runs the leader's Tokio tasks for as long as this coordinator leads under `id`.
-async fn lead(member: &Arc<Member>, id: LeaderId, stop: &CancellationToken) {
-    let mut leadership = member.raft.watch_leadership();
-    member.sessions.open(id);
+/// Runs the leader's Tokio tasks for as long as this coordinator leads under `leader_id`.
+async fn lead(member: &Arc<Member>, leader_id: LeaderId, stop: &CancellationToken) {
+    let mut leadership_rx = member.raft.watch_leadership();
+    member.sessions.open(leader_id);
     member.instances.set_accepting(true);
     loop {
-        let tasks_stop = stop.child_token();
-        let mut tasks = TokioTasks::new(tasks_stop.clone());
-        tasks.spawn("planner", planner::run(Arc::clone(member), tasks_stop.clone()));
-        tasks.spawn("clock", clock::run(Arc::clone(member), tasks_stop.clone()));
-        tasks.spawn("members", membership::run(Arc::clone(member), tasks_stop.clone()));
-        tasks.spawn("silence", failure_detection::run(Arc::clone(member), id, tasks_stop.clone()));
-        tasks.spawn("services", services::run(Arc::clone(member), tasks_stop.clone()));
-        tasks.spawn("autoscaler", autoscaling::run(Arc::clone(member), tasks_stop.clone()));
-        tasks.spawn("idle GPUs", idle_gpus::run(Arc::clone(member), tasks_stop.clone()));
-        tasks.spawn("searches", search::run(Arc::clone(member), tasks_stop.clone()));
+        let stop_token = stop.child_token();
+        let mut tasks = TokioTasks::new(stop_token.clone());
+        tasks.spawn("planner", planner::run(Arc::clone(member), stop_token.clone()));
+        tasks.spawn("clock", clock::run(Arc::clone(member), stop_token.clone()));
+        tasks.spawn("members", membership::run(Arc::clone(member), stop_token.clone()));
+        tasks.spawn(
+            "silence",
+            failure_detection::run(Arc::clone(member), leader_id, stop_token.clone()),
+        );
+        tasks.spawn("services", services::run(Arc::clone(member), stop_token.clone()));
+        tasks.spawn("autoscaler", autoscaling::run(Arc::clone(member), stop_token.clone()));
+        tasks.spawn("idle GPUs", idle_gpus::run(Arc::clone(member), stop_token.clone()));
+        tasks.spawn("searches", search::run(Arc::clone(member), stop_token.clone()));
         let has_task_failed = tokio::select! {
             // Check this first: `stop` also ends the Tokio tasks, and that is not a failure.
             biased;
-            () = wait_for_leadership_end(&mut leadership, id, stop) => false,
+            () = wait_for_leadership_end(&mut leadership_rx, leader_id, stop) => false,
             task_exit = tasks.next_finished() => {
                 tracing::error!(ended = ?task_exit, "a leader task exited unexpectedly");
                 true
@@ -85,7 +89,7 @@ async fn lead(member: &Arc<Member>, id: LeaderId, stop: &CancellationToken) {
             };
             tokio::select! {
                 // Leadership may be lost while the Tokio tasks are stopping.
-                () = wait_for_leadership_end(&mut leadership, id, stop) => {}
+                () = wait_for_leadership_end(&mut leadership_rx, leader_id, stop) => {}
                 () = restart => continue,
             }
         }
@@ -132,19 +136,19 @@ impl Ticker {
     }
 }
 
-/// Waits until the coordinator stops, or no longer leads under `id`.
+/// Waits until the coordinator stops, or no longer leads under `leader_id`.
 async fn wait_for_leadership_end(
-    leadership: &mut watch::Receiver<Leadership>,
-    id: LeaderId,
+    leadership_rx: &mut watch::Receiver<Leadership>,
+    leader_id: LeaderId,
     stop: &CancellationToken,
 ) {
     let is_same_leader = |current: &Leadership| match current {
-        Leadership::Leader { id: current_id, .. } => *current_id == id,
+        Leadership::Leader { id: current_id, .. } => *current_id == leader_id,
         Leadership::Follower { .. } => false,
     };
     tokio::select! {
         () = stop.cancelled() => {}
         // An error means that Raft has stopped, which also ends the leadership.
-        _ = leadership.wait_for(|current| !is_same_leader(current)) => {}
+        _ = leadership_rx.wait_for(|current| !is_same_leader(current)) => {}
     }
 }

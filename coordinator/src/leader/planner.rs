@@ -21,12 +21,15 @@ use yard_scheduler::{Cache, Cursor, RoundResult, SchedulerInputs, WorkBudget, pl
 /// The minimum pause after a round, as a multiple of the round's duration. Changes during the pause
 /// are planned together, and the leader of a busy cluster has time for other work.
 const PAUSE_FACTOR: u32 = 2;
-/// The pause after a plan that was not committed, or of which apply accepted nothing.
+/// The pause after a plan that was not committed, or whose placements were all rejected.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The longest pause while jobs wait, since fair share changes their order over time.
+/// The longest pause while jobs wait, since fair share changes their precedence over time.
 const REORDER_INTERVAL: Duration = Duration::from_secs(30);
-/// The longest pause after a round that resumed at a cursor, and so skipped the jobs before it.
+/// The longest pause after a round that resumed at a cursor (the position where the previous round
+/// ran out of its work budget), and so skipped the jobs before that position.
 const REVISIT_INTERVAL: Duration = Duration::from_secs(5);
+/// Delays before the next round after a panic of the scheduler: from a second to a minute.
+const PANIC_BACKOFF: Backoff = Backoff::new(1_000, 60_000);
 
 /// The outcome of a scheduling round.
 enum RoundOutcome {
@@ -34,7 +37,7 @@ enum RoundOutcome {
     Idle(Option<Duration>),
     /// A plan was committed, and another round may place more.
     Progress,
-    /// The round made no confirmed progress; retry after a delay.
+    /// The round could not run, or had no confirmed effect. It is repeated after a delay.
     NoProgress,
     /// The scheduler panicked.
     Panicked,
@@ -47,7 +50,7 @@ pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
     let mut cache = Cache::default();
     let mut cursor = Cursor::default();
     let mut applied_index_rx = member.raft.watch_applied_index();
-    let mut panic_backoff = Backoff::new(1_000, 60_000);
+    let mut panic_backoff = PANIC_BACKOFF;
     loop {
         applied_index_rx.borrow_and_update();
         let started_at = Instant::now();
@@ -80,14 +83,14 @@ pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
         tokio::select! {
             () = stop.cancelled() => return,
             () = sleep(idle_timeout.unwrap_or_default()), if idle_timeout.is_some() => {}
-            changed = applied_index_rx.changed() => {
-                if changed.is_err() {
+            change_result = applied_index_rx.changed() => {
+                if change_result.is_err() {
                     return;
                 }
             }
         }
-        // On a quiet cluster, the pause has usually passed already. Skip the timer then, because
-        // even an expired one rounds up to a millisecond.
+        // On a quiet cluster, the pause has usually passed already. Skip the sleep then, because
+        // Tokio rounds even a past deadline up to the next millisecond.
         if Instant::now() < paused_until {
             stop.run_until_cancelled(sleep_until(paused_until)).await;
         }
@@ -131,7 +134,8 @@ async fn run_round(member: &Member, cache: &mut Cache, cursor: &mut Cursor) -> R
             RoundOutcome::NoProgress
         };
     }
-    // A plan with only holds (`promises`) needs no further round, since every round renews them.
+    // A plan that contains only holds needs no immediate next round, since every round renews the
+    // holds.
     let changes_attempts = !plan.placements.is_empty() || !plan.stops.is_empty();
     let has_unconfirmed_parts = plan.node_additions.is_some() || plan.policy_decisions.is_some();
     match member.raft.propose(Actor::Leader, None, &Command::Plan(plan)).await {
@@ -172,13 +176,13 @@ async fn run_scheduler(
 ) -> Option<RoundResult> {
     let mut owned_cache = std::mem::take(cache);
     let locality = member.sessions.locality();
-    let work = move || -> io::Result<(Cache, RoundResult)> {
+    let run_plan = move || -> io::Result<(Cache, RoundResult)> {
         let inputs = SchedulerInputs { locality, cursor, ..SchedulerInputs::default() };
         let budget = WorkBudget(PLAN_WORK_MAX);
         let round_result = plan(&mut owned_cache, &state, now_ms, &inputs, budget);
         Ok((owned_cache, round_result))
     };
-    match run_blocking(&*member.env, work).await {
+    match run_blocking(&*member.env, run_plan).await {
         Ok((owned_cache, round_result)) => {
             *cache = owned_cache;
             Some(round_result)

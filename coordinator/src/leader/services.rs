@@ -1,5 +1,5 @@
 //! Failover of services: the leader chooses the active instance of each service, and commits every
-//! change.
+//! change of that choice.
 //!
 //! A new leader's first entry clears all active instances, so an instance that does not reconnect
 //! is no longer active.
@@ -53,7 +53,7 @@ async fn reconcile_active_instance(
 ) -> Result<(), ProposeError> {
     let name = &*state.principals[id].name;
     let Some(Candidate { serial, instance, activated }) = member.instances.oldest(id) else {
-        // The commit is rejected only if the service was removed meanwhile.
+        // The command is rejected only if the service was removed meanwhile.
         if service.active_instance.is_some()
             && commit_active_instance(member, id, None).await?.is_ok()
         {
@@ -66,14 +66,15 @@ async fn reconcile_active_instance(
     if is_already_active {
         return Ok(());
     }
-    // Check the cloud account again: the service may have created machines while this instance was
-    // on standby.
-    let mut acceptance = check_cloud_account(state, id, &instance);
-    if acceptance.is_ok() && service.active_instance.as_ref() != Some(&instance) {
+    // Check the instance's cloud account again: while the instance was on standby, the service may
+    // have created machines in another account.
+    let mut activation_result = check_cloud_account(state, id, &instance);
+    if activation_result.is_ok() && service.active_instance.as_ref() != Some(&instance) {
         let outcome = commit_active_instance(member, id, Some(instance.clone())).await?;
-        acceptance = outcome.map_err(|rejection| CloseReason::Refuse(rejection.describe(state)));
+        activation_result =
+            outcome.map_err(|rejection| CloseReason::Refuse(rejection.describe(state)));
     }
-    match acceptance {
+    match activation_result {
         Ok(()) => {
             tracing::info!(service = name, host = &*instance.host, "a service instance is active");
             activated.cancel();
@@ -90,7 +91,8 @@ async fn commit_active_instance(
 ) -> Result<Result<(), Rejection>, ProposeError> {
     let command = Command::Provision(ProvisionCommand::SetInstance(service, instance));
     match member.raft.propose(Actor::Leader, None, &command).await? {
-        // The instance is not at fault, so do not refuse it. The next leader will accept it.
+        // The instance is not at fault, so report a retryable error instead of a rejection, which
+        // would refuse the instance. The next leader will accept it.
         Err(rejection) if rejection.code() == ErrorCode::StaleLeader => Err(ProposeError::Unknown),
         outcome => Ok(outcome.map(drop)),
     }

@@ -1,5 +1,6 @@
-//! Samples the parameters of trials, and proposes them. Sampling uses floating-point functions
-//! whose results differ between machines, so it never runs in `apply` (docs/adr/0073).
+//! Advances hyperparameter searches: samples the parameters of their trials, and proposes them.
+//! Sampling uses floating-point functions whose results differ between machines, so it never runs
+//! in `apply` (docs/adr/0073).
 
 mod sampler;
 
@@ -37,9 +38,9 @@ async fn advance_searches(member: &Member) {
         let started_at = Instant::now();
         let (_, state) = member.raft.state();
         let now_ms = member.raft.local_cluster_ms().max(state.now_ms());
-        let known_ids = cached_search_ids.take();
-        let work = move || io::Result::Ok(compute_round(&state, known_ids, now_ms));
-        let Ok((unfinished_ids, commands)) = run_blocking(&*member.env, work).await else {
+        let known_search_ids = cached_search_ids.take();
+        let sample_round = move || io::Result::Ok(compute_round(&state, known_search_ids, now_ms));
+        let Ok((unfinished_ids, commands)) = run_blocking(&*member.env, sample_round).await else {
             tracing::error!("cannot sample the trials of a search");
             sleep(CHECK_INTERVAL).await;
             continue;
@@ -62,15 +63,15 @@ async fn advance_searches(member: &Member) {
 }
 
 /// Returns the unfinished searches, and the commands that advance them. Scans all jobs unless
-/// `known_ids` is given.
+/// `known_search_ids` is given.
 fn compute_round(
     state: &State,
-    known_ids: Option<Vec<JobId>>,
+    known_search_ids: Option<Vec<JobId>>,
     now_ms: u64,
 ) -> (Vec<JobId>, Vec<Command>) {
     let all_search_ids =
         state.jobs.iter().filter(|(_, job)| job.search.is_some()).map(|(id, _)| id);
-    let mut unfinished_ids = known_ids.unwrap_or_else(|| all_search_ids.collect());
+    let mut unfinished_ids = known_search_ids.unwrap_or_else(|| all_search_ids.collect());
     unfinished_ids.retain(|id| state.jobs.get(*id).is_some_and(|job| job.finished_at.is_none()));
     let commands = unfinished_ids
         .iter()
@@ -80,8 +81,8 @@ fn compute_round(
     (unfinished_ids, commands)
 }
 
-/// The command that starts a search's next trials. If the search must be aborted, the command has
-/// no trial parameters. Returns `None` if neither is due.
+/// The command that starts a search's next trials, or that aborts the search; in that case it has
+/// no trial parameters. Returns `None` if neither is needed now.
 fn advance_command(state: &State, id: JobId, now_ms: u64) -> Option<Command> {
     let job = &state.jobs[id];
     let mut trial_parameters = Vec::new();

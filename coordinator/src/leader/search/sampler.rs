@@ -8,9 +8,9 @@ use yard_common::id::{JobId, TaskIndex};
 use yard_common::spec::search::{Distribution, Method, Parameter, Search};
 use yard_core::search::{SampledParameters, Trial, TrialStatus};
 
-/// The number of results that TPE needs. With fewer, it samples at random.
+/// The number of trial results that TPE needs. With fewer, values are sampled at random.
 const STARTUP_TRIALS: usize = 10;
-/// How many times TPE samples again to avoid repeating a trial.
+/// How many times values are sampled again, at random, if TPE has repeated an earlier trial.
 const RESAMPLES_MAX: u32 = 16;
 
 /// Samples the parameters of the trials with the indexes `tasks`. `ranking` has the earlier trials,
@@ -23,12 +23,16 @@ pub(super) fn sample_trials(
     let sample_trial = |&task: &TaskIndex| {
         let values = match search.sampling() {
             Method::Grid => grid_point(search, task),
-            Method::Random => sample_parameters(search, &[], task, 0),
+            Method::Random => {
+                let resample_count = 0;
+                sample_parameters(search, &[], task, resample_count)
+            }
             Method::Tpe => suggest_by_tpe(search, &ranking, task),
         };
         // Rank the new trial last until it has a result, which steers concurrent trials away from
         // its values.
-        ranking.push(Trial::new(JobId(0), values.clone()));
+        let placeholder_job = JobId(0);
+        ranking.push(Trial::new(placeholder_job, values.clone()));
         SampledParameters { task, parameter_values: values }
     };
     tasks.iter().map(sample_trial).collect()
@@ -38,10 +42,10 @@ pub(super) fn sample_trials(
 fn grid_point(search: &Search, mut task: TaskIndex) -> Vec<Box<str>> {
     let mut values = Vec::new();
     for Parameter { distribution, .. } in search.params.iter().rev() {
-        let size = distribution.grid_size().unwrap_or(1);
-        let cell_center = (f64::from(task % size) + 0.5) / f64::from(size);
+        let value_count = distribution.grid_size().unwrap_or(1);
+        let cell_center = (f64::from(task % value_count) + 0.5) / f64::from(value_count);
         values.insert(0, value_at(distribution, cell_center));
-        task /= size;
+        task /= value_count;
     }
     values
 }
@@ -53,28 +57,29 @@ fn suggest_by_tpe(search: &Search, ranking: &[Trial], task: TaskIndex) -> Vec<Bo
             && (trial.status != TrialStatus::Active || trial.rungs_passed > 0)
     };
     let has_enough_results = ranking.iter().filter(has_result).count() >= STARTUP_TRIALS;
-    let mut values =
-        sample_parameters(search, if has_enough_results { ranking } else { &[] }, task, 0);
-    for round in 1..=RESAMPLES_MAX {
+    let tpe_ranking = if has_enough_results { ranking } else { &[] };
+    let resample_count = 0;
+    let mut values = sample_parameters(search, tpe_ranking, task, resample_count);
+    for resample_count in 1..=RESAMPLES_MAX {
         if ranking.iter().any(|trial| trial.parameter_values == values) {
-            values = sample_parameters(search, &[], task, round);
+            values = sample_parameters(search, &[], task, resample_count);
         }
     }
     values
 }
 
-/// Samples all parameters by TPE, or uniformly if the ranking is empty. Each `round` gives
+/// Samples all parameters by TPE, or uniformly if the ranking is empty. Each `resample_count` gives
 /// different random values.
 fn sample_parameters(
     search: &Search,
     ranking: &[Trial],
     task: TaskIndex,
-    round: u32,
+    resample_count: u32,
 ) -> Vec<Box<str>> {
     let sample_parameter = |(index, Parameter { name, distribution, .. }): (usize, &Parameter)| {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(0);
         for seed_part in
-            [search.seed.get(), task, round].into_iter().chain(name.bytes().map(u32::from))
+            [search.seed.get(), task, resample_count].into_iter().chain(name.bytes().map(u32::from))
         {
             rng = Xoshiro256PlusPlus::seed_from_u64(rng.next_u64() ^ u64::from(seed_part));
         }
@@ -110,13 +115,15 @@ fn best_position(
     };
     let mut optimizer = TpeOptimizer::new(estimator, tpe::range(0.0, width).ok()?);
     for (ranking_position, position) in (0..).zip(earlier_positions) {
-        // An error is ignored: the trials of a search that this one extends may be out of range.
+        // An error is ignored. If this search extends an earlier one, that one's trials may lie
+        // outside the current range.
         let _ = optimizer.tell(position * width, f64::from(ranking_position));
     }
     Some((optimizer.ask(rng).ok()? + offset) / width)
 }
 
-/// The ends of the interval that is sampled uniformly. Each integer or choice gets a width of 1.
+/// The ends of the interval that is sampled uniformly. Each integer or choice gets a cell of width
+/// 1.
 fn sampling_interval(distribution: &Distribution) -> [f64; 2] {
     match *distribution {
         Distribution::Choice(ref values) => [0.0, values.len() as f64],
@@ -161,6 +168,7 @@ fn position_of(distribution: &Distribution, value: &str) -> Option<f64> {
         Distribution::Range { is_log: false, .. } => value.parse().ok()?,
     };
     let [start, end] = sampling_interval(distribution);
+    // The last factor keeps the position below 1, since the optimizer's range excludes its end.
     Some((point - start) / (end - start) * (1.0 - f64::EPSILON))
 }
 
@@ -195,16 +203,18 @@ mod tests {
     fn a_seed_gives_the_same_values_in_every_version() {
         let fields = "lr: log 1e-5..1e-1, samples: 3, seed: 7";
         assert_eq!(trial_values(fields), ["0.004855", "8.89e-5", "0.0001922"]);
+        // Adding a parameter does not change the values of the others.
         assert_eq!(
             trial_values(&format!("a: [x], {fields}"))[2],
             format!("x {}", trial_values(fields)[2])
         );
+        // Appending a digit changes the seed from 7 to 70.
         assert_ne!(trial_values(&format!("{fields}0")), trial_values(fields));
     }
 
     #[test]
     fn samples_follow_their_distributions() {
-        for (range, low, quartile, high) in [
+        for (range, low, first_quartile, high) in [
             ("log 1e-5..1e-1", 1e-5, 1e-4, 0.1),
             ("-1.0..1", -1.0, -0.5, 1.0),
             ("0.99990..0.99994", 0.9999, 0.99991, 0.99994),
@@ -217,7 +227,9 @@ mod tests {
                 .map(|text| text.parse().unwrap())
                 .collect();
             assert!(values.iter().all(|value| (low..=high).contains(value)), "{range}");
-            let count_below_quartile = values.iter().filter(|value| **value <= quartile).count();
+            let count_below_quartile =
+                values.iter().filter(|value| **value <= first_quartile).count();
+            // About a quarter of the 2,000 samples.
             assert!((440..560).contains(&count_below_quartile), "{range}: {count_below_quartile}");
         }
     }
