@@ -37,7 +37,7 @@ pub(super) struct InventoryEntry {
     pub(super) item: Item,
     /// A copy with a higher version has more data, and replaces the others. Pulling a copy raises
     /// the local version to at least that of the source. Keys and code never change, and have
-    /// version 0.
+    /// version 0. Attempt records, outputs and logs each encode their completeness as a version.
     #[n(1)]
     pub(super) version: u64,
     #[n(2)]
@@ -54,14 +54,15 @@ pub(super) struct InventoryEntry {
 /// Prefixes the keys of [`Inventory::problems`] that concern the history database.
 pub(super) const HISTORY_PROBLEM_PREFIX: &str = "history";
 
-/// All copies of one coordinator.
+/// All copies that one coordinator stores.
 #[derive(Default)]
 pub(super) struct Inventory {
     pub(super) entries: Vec<InventoryEntry>,
-    /// Why the coordinator's last repair failed, by the name of the item kind; also the problems of
-    /// its history database.
+    /// The error of the coordinator's last replication pass (repair) for each item kind that
+    /// failed, keyed by the kind's name. Also has the problems of its history database.
     pub(super) problems: BTreeMap<String, String>,
-    /// Whether the inventory was assembled by [`legacy`], and so is incomplete.
+    /// Whether the coordinator's software is old, so that [`legacy`] had to assemble the inventory,
+    /// which is then incomplete.
     pub(super) is_legacy: bool,
 }
 
@@ -89,9 +90,9 @@ impl InventoryEntry {
         }
     }
 
-    /// The entry for an attempt record. Records only grow by merging, so the version is the total
-    /// length of the record's lists. The store evicts records in id order, so the id serves as the
-    /// time of last use.
+    /// The entry for an attempt record. A record's lists only grow, so their total length serves as
+    /// the version. The store evicts the records with the lowest ids first, so the id stands in for
+    /// the time of last use.
     pub(super) fn for_attempt(id: AllocationId, record: &AllocationRecord) -> InventoryEntry {
         let list_entry_count = record.links.len() + record.starts.len() + record.ends.len();
         let version = (list_entry_count + record.failures.len()) as u64;
@@ -104,7 +105,7 @@ impl InventoryEntry {
 }
 
 /// How much of a log stream a replica has. A replica keeps the stream's head and its tail. The
-/// extent is encoded as a version, which orders by `end_offset` and then by `head_len`.
+/// extent is encoded as a version number, which sorts by `end_offset` and then by `head_len`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LogExtent {
     pub(super) head_len: u64,
@@ -239,7 +240,7 @@ async fn list_local(
                 let is_stored = secrets::ensure_stored(member, id).await;
                 entries.extend(is_stored.then(|| InventoryEntry::new(Item::Key(id))));
             }
-            Item::Code(owner, tree) => drop(code_trees.insert((owner, tree))),
+            Item::Code(owner, manifest_hash) => drop(code_trees.insert((owner, manifest_hash))),
             Item::Attempt(..) | Item::Output(_) | Item::Log(_) => {}
         }
     }
@@ -252,13 +253,13 @@ async fn list_local(
     };
     let damaged_copies =
         if scope == Scope::All { member.output_copies.damaged_copies().await? } else { Vec::new() };
-    let shared_member = Arc::clone(member);
+    let member_for_thread = Arc::clone(member);
     let build_entries = move || {
         if scope == Scope::All {
-            entries.extend(shared_member.attempts.map_records(InventoryEntry::for_attempt));
+            entries.extend(member_for_thread.attempts.map_records(InventoryEntry::for_attempt));
         }
         entries.extend(complete_code_trees.into_iter().map(
-            |((owner, tree), last_used_wall_ms)| InventoryEntry {
+            |((owner, manifest_hash), last_used_wall_ms)| InventoryEntry {
                 last_used_wall_ms,
                 expires_wall_ms: last_used_wall_ms.saturating_add(BUNDLE_RETENTION_MS),
                 ..InventoryEntry::new(Item::Code(owner, tree))
@@ -326,6 +327,7 @@ mod tests {
         let entries = [InventoryEntry::new(Item::Key(1)), InventoryEntry::new(Item::Key(2))];
         let mut encoded_entries: Vec<ByteVec> =
             minicbor::decode(&encode(&entries).unwrap()).unwrap();
+        // The item's variant number, 99, does not exist.
         let unknown_entry = minicbor::to_vec(((99, [7]), 0, 0, 0, 0, false)).unwrap();
         encoded_entries.insert(1, unknown_entry.into());
         assert_eq!(decode(&minicbor::to_vec(encoded_entries).unwrap()).unwrap(), entries);
@@ -346,7 +348,7 @@ mod tests {
         assert_eq!(extents.map(|extent| LogExtent::from_version(extent.version())), extents);
         assert!(
             LogExtent { head_len: full_head, end_offset: u64::MAX }.version()
-                > extents[4].version()
+                > extents[extents.len() - 1].version()
         );
     }
 }

@@ -1,4 +1,4 @@
-//! The kinds of stored items, and the replication requirements that the state gives each item.
+//! The kinds of stored items, how the state uses each item, and how many copies each needs.
 
 use super::survey::Scope;
 use crate::bundles::{CopyLabel, TreeId};
@@ -16,7 +16,8 @@ use yard_core::state::{SecretName, State};
 use yard_runtime::digest::Hash;
 use yard_runtime::seal::sealing_key_id_of;
 
-/// The version of an evacuated output copy. It replaces an ordinary copy, whose version is 0.
+/// The version (see `InventoryEntry::version`) of an evacuated output copy. Such a copy replaces an
+/// ordinary one, whose version is 0.
 pub(crate) const EVACUATED_VERSION: u64 = 1;
 
 /// The kind of an [`Item`].
@@ -88,7 +89,7 @@ impl Item {
     }
 }
 
-/// The users of an item, and its importance, according to the state.
+/// How the state uses an item: for whom, and whether jobs depend on it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Requirement {
     /// The user whose quota the item counts toward. Keys and attempt records have none.
@@ -97,8 +98,8 @@ pub(crate) struct Requirement {
     pub(crate) jobs: Vec<JobId>,
     /// For a key, the secrets that it decrypts, as `workspace/name`.
     pub(crate) secrets: Vec<String>,
-    /// Whether jobs cannot start without the item. Such an item counts as lost if no coordinator
-    /// has it, and a learner must have it before it votes.
+    /// Whether the item is *required*, which means that jobs cannot start without it. A required
+    /// item counts as lost if no coordinator has it, and a learner must have it before it votes.
     pub(crate) is_required: bool,
     /// Whether the item's attempt is still running, so that its copies may differ briefly.
     pub(crate) is_changing: bool,
@@ -106,11 +107,11 @@ pub(crate) struct Requirement {
     pub(crate) bytes: u64,
 }
 
-/// How many coordinators must have an item; `None` means all of them.
-pub(super) fn required_copies(kind: ItemKind, requirement: &Requirement) -> Option<usize> {
+/// How many coordinators should have an item; `None` means all of them.
+pub(super) fn required_copies(kind: ItemKind, usage: &Requirement) -> Option<usize> {
     match kind {
         ItemKind::Key | ItemKind::Attempt => None,
-        ItemKind::Code if requirement.is_required => None,
+        ItemKind::Code if usage.is_required => None,
         ItemKind::Code | ItemKind::Output | ItemKind::Log => Some(REPLICATION_COPIES),
     }
 }
@@ -124,7 +125,7 @@ pub(super) async fn scan_referenced_items(
 ) -> io::Result<BTreeMap<Item, Requirement>> {
     let scan_state = move || {
         let mut items = referenced_items(&state);
-        items.retain(|_, requirement| scope == Scope::All || requirement.is_required);
+        items.retain(|_, usage| scope == Scope::All || usage.is_required);
         Ok::<_, io::Error>(items)
     };
     run_blocking(&*member.env, scan_state).await
@@ -134,27 +135,29 @@ fn referenced_items(state: &State) -> BTreeMap<Item, Requirement> {
     let mut items: BTreeMap<Item, Requirement> = BTreeMap::new();
     for (name, secret) in state.secrets.iter() {
         let Ok(id) = sealing_key_id_of(&secret.ciphertext) else { continue };
-        let requirement = items.entry(Item::Key(id)).or_default();
-        requirement.secrets.push(qualified_secret_name(state, name));
-        requirement.is_required = true;
+        let usage = items.entry(Item::Key(id)).or_default();
+        usage.secrets.push(qualified_secret_name(state, name));
+        usage.is_required = true;
     }
     for (id, job) in state.jobs.iter() {
         let Some(code) = &job.compiled.code else { continue };
-        let requirement = items.entry(Item::Code(job.owner, code.manifest_sha256)).or_default();
-        requirement.owner = Some(job.owner);
-        requirement.jobs.push(id);
-        requirement.is_required |= !job.state.is_terminal();
-        requirement.bytes = code.total_bytes;
+        let usage = items.entry(Item::Code(job.owner, code.manifest_sha256)).or_default();
+        usage.owner = Some(job.owner);
+        usage.jobs.push(id);
+        usage.is_required |= !job.state.is_terminal();
+        usage.bytes = code.total_bytes;
     }
     items
 }
 
-/// The requirement for an item that [`scan_referenced_items`] does not list, derived from the
-/// item's job. `None` if the state has no use for the item.
+/// The usage of an item that [`scan_referenced_items`] does not list, derived from the item's job.
+/// Returns `None` if the state has no use for the item.
 pub(super) fn derive_requirement(state: &State, item: &Item) -> Option<Requirement> {
     let (job, is_changing) = match item {
         Item::Key(_) | Item::Code(..) => return None,
         Item::Attempt(job, id) => {
+            // An id that this state has not issued yet belongs to an attempt that has only just
+            // started.
             (*job, *id >= state.allocations.next_id() || state.allocations.get(*id).is_some())
         }
         Item::Output(label) => (label.job, is_running(state, label.job, label.task, label.attempt)),

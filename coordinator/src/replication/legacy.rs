@@ -1,5 +1,6 @@
-//! Assembles the inventory of a coordinator of version 0.4.0, which has no inventory RPC. Its other
-//! RPCs reveal keys, attempt records, evacuated copies and the code of unfinished jobs.
+//! Assembles the inventory of a coordinator that runs release 0.4.0, which has no inventory RPC.
+//! Its other RPCs reveal which keys, attempt records, evacuated copies and code of unfinished jobs
+//! it stores.
 
 use super::inventory::{Inventory, InventoryEntry, Query};
 use super::item::{EVACUATED_VERSION, Item};
@@ -18,25 +19,26 @@ pub(super) async fn inventory(
     query: &Query<'_>,
 ) -> Result<Inventory, ReplicationError> {
     let mut entries = Vec::new();
-    for (item, requirement) in query.referenced_items {
-        if requirement.is_required && has_item(member, id, item).await? {
+    for (item, usage) in query.referenced_items {
+        if usage.is_required && has_item(member, id, item).await? {
             entries.push(InventoryEntry::new(item.clone()));
         }
     }
     if query.scope == Scope::All {
-        let mut next_page = Some(AllocationId(0));
-        while let Some(page_start) = next_page {
-            let (records, following_page) =
+        let mut next_page_start = Some(AllocationId(0));
+        while let Some(page_start) = next_page_start {
+            let (records, following_start) =
                 pull::fetch_attempt_page(member, id, page_start).await?;
             entries.extend(
                 records.iter().map(|(id, record)| InventoryEntry::for_attempt(*id, record)),
             );
-            next_page = following_page;
+            next_page_start = following_start;
         }
         let mut after_label = None;
         loop {
             let page = fetch_evacuated_page(member, id, after_label.clone()).await?;
             let last_label = page.last().map(|copy| copy.label.clone());
+            // The page is empty, or has not advanced.
             if last_label <= after_label {
                 break;
             }
@@ -64,7 +66,9 @@ async fn has_item(member: &Member, id: MemberId, item: &Item) -> Result<bool, Re
             // Only the key's presence matters. `Zeroizing` wipes its text from memory.
             Ok(key.map(|key| Zeroizing::new(key.text)).is_some())
         }
-        Item::Code(owner, tree) => quorum::holds_code(member, id, (*owner, *tree)).await,
+        Item::Code(owner, manifest_hash) => {
+            quorum::holds_code(member, id, (*owner, *manifest_hash)).await
+        }
         Item::Attempt(..) | Item::Output(_) | Item::Log(_) => Ok(false),
     }
 }

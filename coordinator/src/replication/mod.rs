@@ -1,14 +1,16 @@
 //! Replicates everything that coordinators store outside the Raft log (docs/adr/0065).
 //!
 //! An *item* is a sealing key, an attempt record, a code bundle, an output copy or a log replica. A
-//! *survey* compares the items that the state needs with the *inventories* of all coordinators. The
-//! *replication plan* assigns each missing copy to a coordinator, which *pulls* it in a *repair*.
+//! coordinator's *inventory* lists its items. A *survey* compares the items that the state needs
+//! with the inventories of all coordinators. The *replication plan* assigns each missing copy to a
+//! coordinator, which *pulls* it in a *repair*, one pass over its assigned items. These terms are
+//! unrelated to the scheduler's plans and to the repair of a gang.
 //!
 //! | module | purpose |
 //! |---|---|
 //! | `item` | the kinds of items, and how many copies each needs |
-//! | `inventory`, `legacy` | the items of one coordinator; the same for version 0.4.0 |
-//! | `survey`, `plan` | all inventories in one table; the copies to add, as pure functions |
+//! | `inventory`, `legacy` | listing the items of one coordinator; of one that runs 0.4.0 |
+//! | `survey`, `plan` | combining all inventories in one table; choosing the copies to add |
 //! | `pull`, `source` | copying one item from another coordinator |
 //! | `repair` | executing the plan: after a start, a change or damage, and periodically |
 //! | `uncopied`, `recopy` | finding data that only nodes have; requesting lost copies from nodes |
@@ -16,11 +18,11 @@
 //! | `promotion`, `removal` | the checks before a coordinator gains or loses its vote |
 //! | `report` | the summary for `yard cluster status` |
 //!
-//! To add a kind, add it to [`ItemKind`] and [`Item`]. The compiler then requires its policy in
-//! `item`, its listing in `inventory`, and its transfer in `pull`.
+//! To add a kind, add it to [`ItemKind`] and [`Item`]. The compiler then requires its number of
+//! copies in `item`, its listing in `inventory`, and its transfer in `pull`.
 //!
-//! **Invariants.** Replication only adds copies: retention and eviction belong to the stores. A
-//! copy keeps the age of its original. A coordinator pulls one item of each kind at a time.
+//! **Invariants.** Replication only adds copies; deleting and evicting them is up to the stores. A
+//! copy keeps the age of its original. A coordinator pulls at most one item of each kind at a time.
 
 mod inventory;
 mod item;
@@ -94,18 +96,18 @@ pub(crate) enum ReplicationError {
 /// The replication state of one coordinator. All of it is derived, and lost at a restart.
 #[derive(Default)]
 pub(crate) struct Replication {
-    /// Starts a background repair.
+    /// Notified to start a background repair.
     repair_requested: Notify,
     /// Signals to [`recopy`] that an output copy was found damaged.
     damage_found: Notify,
     /// One lock per item kind, held while an item of that kind is pulled.
     pull_locks: [tokio::sync::Mutex<()>; ItemKind::ALL.len()],
-    /// Why this coordinator's last repair of each kind failed.
+    /// For each item kind whose last repair failed on this coordinator, the error message.
     problems: Mutex<BTreeMap<ItemKind, String>>,
     survey_cache: Mutex<survey::SurveyCache>,
     push_locks: quorum::PushLocks,
     status_cache: report::StatusCache,
-    /// The removal of a coordinator that this leader is preparing.
+    /// The removal of a coordinator that this leader is preparing, if any.
     pub(crate) removal: tokio::sync::Mutex<removal::Removal>,
 }
 

@@ -1,5 +1,6 @@
 //! Decides which copies to add, and which items are at risk. Every coordinator computes the same
-//! replication plan from the same survey, so they need no further agreement.
+//! replication plan from the same survey, so they need no further agreement. A `Site` is a
+//! coordinator as a store of copies.
 
 use super::item::{ItemKind, required_copies};
 use super::survey::{InventoryStatus, Row, Site, Sites};
@@ -19,12 +20,16 @@ pub(super) enum Health {
     Lost,
 }
 
-/// The coordinators that must add a copy of an item. `leaving` is about to be removed.
+/// The coordinators that must add a copy of an item. `leaving` is a coordinator that is about to be
+/// removed, if any.
 ///
-/// Candidates are taken in the order in which agents choose coordinators for log replicas. A
-/// candidate that is restarting, or whose version cannot list the item, counts as having a copy,
-/// because it probably does; during a removal it does not count. A candidate whose last repair
-/// failed is a target but does not count, so the next candidate becomes a target too.
+/// Candidates are considered in the order in which agents choose coordinators for log replicas. Two
+/// kinds are special:
+///
+/// - A candidate that is restarting, or whose software is too old to list the item, probably has a
+///   copy, so it counts as having one. That does not apply while a coordinator is being removed.
+/// - A candidate whose last repair failed becomes a target, but its copy is not counted on. So the
+///   next candidate becomes a target too.
 pub(super) fn pull_targets(row: &Row, sites: &Sites, leaving: Option<MemberId>) -> Vec<MemberId> {
     // An outdated log replica of a running attempt needs no repair: the node is still sending data
     // to that replica.
@@ -36,9 +41,9 @@ pub(super) fn pull_targets(row: &Row, sites: &Sites, leaving: Option<MemberId>) 
     let is_staying =
         |id: &MemberId| Some(*id) != leaving && sites.get(id).is_some_and(|site| !site.is_leaving);
     let kind = row.item.kind();
-    let required_count = required_copies(kind, &row.requirement).unwrap_or(usize::MAX);
+    let target_count = required_copies(kind, &row.requirement).unwrap_or(usize::MAX);
     let mut missing_count =
-        required_count.saturating_sub(row.holders.iter().filter(|id| is_staying(id)).count());
+        target_count.saturating_sub(row.holders.iter().filter(|id| is_staying(id)).count());
     if missing_count == 0 {
         return Vec::new();
     }
@@ -71,10 +76,9 @@ pub(super) fn health(row: &Row, sites: &Sites) -> Health {
         return if are_all_reachable { Health::Lost } else { Health::Unavailable };
     }
     let is_staying = |id: &&MemberId| sites.get(*id).is_some_and(|site| !site.is_leaving);
-    let required_count = required_copies(row.item.kind(), &row.requirement).unwrap_or(usize::MAX);
-    let required_count = required_count.min(sites.keys().filter(is_staying).count());
-    if row.requirement.is_changing
-        || row.holders.iter().filter(is_staying).count() >= required_count
+    let target_count = required_copies(row.item.kind(), &row.requirement).unwrap_or(usize::MAX);
+    let target_count = target_count.min(sites.keys().filter(is_staying).count());
+    if row.requirement.is_changing || row.holders.iter().filter(is_staying).count() >= target_count
     {
         Health::Replicated
     } else {
@@ -85,7 +89,8 @@ pub(super) fn health(row: &Row, sites: &Sites) -> Health {
 /// A coordinator that is about to be removed.
 pub(super) struct Departure {
     pub(super) id: MemberId,
-    /// Whether it is an unreachable voter, which may have any required item.
+    /// Whether it is an unreachable voter. Such a coordinator must be assumed to have every
+    /// required item.
     pub(super) may_have_required: bool,
     /// The remaining coordinators whose copies count as safe, for example because they have
     /// verified them.
@@ -119,14 +124,14 @@ mod tests {
 
     /// The code of a finished job, which needs two copies.
     fn code_row(job: u64, holders: &[u64]) -> Row {
-        let requirement = Requirement { jobs: vec![JobId(job)], ..Requirement::default() };
-        Row { holders: ids(holders), ..Row::new(Item::Code(PrincipalId(0), [0; 32]), requirement) }
+        let usage = Requirement { jobs: vec![JobId(job)], ..Requirement::default() };
+        Row { holders: ids(holders), ..Row::new(Item::Code(PrincipalId(0), [0; 32]), usage) }
     }
 
     /// A sealing key, which every coordinator needs.
     fn key_row(holders: &[u64]) -> Row {
-        let requirement = Requirement { is_required: true, ..Requirement::default() };
-        Row { holders: ids(holders), ..Row::new(Item::Key(7), requirement) }
+        let usage = Requirement { is_required: true, ..Requirement::default() };
+        Row { holders: ids(holders), ..Row::new(Item::Key(7), usage) }
     }
 
     const OVERDUE: bool = true;
@@ -155,11 +160,12 @@ mod tests {
                 .collect();
             for leaving in [None, Some(MemberId(3))] {
                 let mut row = code_row(job, &holders);
-                let staying_holders = row.holders.iter().filter(|id| Some(**id) != leaving).count();
+                let staying_holder_count =
+                    row.holders.iter().filter(|id| Some(**id) != leaving).count();
                 let targets = pull_targets(&row, &sites, leaving);
                 assert_eq!(
                     targets.len(),
-                    2usize.saturating_sub(staying_holders),
+                    2usize.saturating_sub(staying_holder_count),
                     "{holders:?} {leaving:?}"
                 );
                 assert!(targets.iter().all(|id| Some(*id) != leaving && !row.holders.contains(id)));

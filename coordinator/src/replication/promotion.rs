@@ -1,5 +1,6 @@
-//! The check before a learner becomes a voter: it must have every required item that still exists.
-//! Otherwise a later majority that includes it might have no copy of such an item.
+//! The check before a learner becomes a voter. The learner must have every required item (sealing
+//! keys, and the code of unfinished jobs) that is still stored anywhere. Otherwise a later majority
+//! that includes it might have no copy of such an item.
 
 use super::repair::request_repair;
 use super::{ReplicationError, code_of_unfinished_jobs};
@@ -29,7 +30,8 @@ pub(crate) struct PromotionChecks {
 }
 
 enum Check {
-    /// The receiver gets the result, and the time at which the check finished.
+    /// The check is in progress. `result_rx` receives its result, and the time at which it
+    /// finished. Dropping the guard cancels the check.
     Running {
         result_rx: oneshot::Receiver<(Result<(), String>, Instant)>,
         _cancel: DropGuard,
@@ -41,8 +43,9 @@ enum Check {
 }
 
 impl PromotionChecks {
-    /// Returns whether a learner may vote now. If no result is valid, starts a check that makes the
-    /// learner pull the items that it lacks; call this again for the result.
+    /// Returns whether a learner may vote now. If the learner has no unexpired check result, starts
+    /// a check, in which the learner pulls the items that it lacks, and returns false. Call this
+    /// again for the result.
     pub(crate) fn poll_may_vote(&mut self, member: &Arc<Member>, id: MemberId) -> bool {
         if let Some(Check::Running { result_rx, .. }) = self.checks.get_mut(&id) {
             let Ok((result, finished_at)) = result_rx.try_recv() else { return false };

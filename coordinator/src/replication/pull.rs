@@ -1,7 +1,8 @@
 //! Copies one item from another coordinator to this one.
 //!
-//! Repairs may overlap. So a pull takes the lock of its item kind, and then checks what is still
-//! missing: files that several code bundles share are transferred only once.
+//! Several repairs (replication passes) may run concurrently. So a pull first takes the lock of its
+//! item kind, and only then checks what is still missing. That way, files that several code bundles
+//! share are transferred only once.
 
 use super::ReplicationError;
 use super::inventory::{InventoryEntry, LogExtent};
@@ -19,14 +20,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use yard_common::id::{AllocationId, MemberId};
 
-/// The state that one repair keeps about the coordinators that it pulls from.
+/// The coordinators that one repair pulls from: their failures, and data fetched from them.
 #[derive(Default)]
 pub(super) struct SourceState {
+    /// The records that protect the sources' evacuated copies from eviction.
     pins: PinCache,
     /// The coordinators whose attempt records were merged.
     merged_sources: BTreeSet<MemberId>,
-    /// Consecutive failed calls to each source. A hung source must not cost a timeout for every
-    /// item.
+    /// Consecutive failed calls to each source. After too many, the source is skipped, so that a
+    /// hung source does not cost a timeout for every item.
     consecutive_failures: BTreeMap<MemberId, usize>,
 }
 
@@ -60,10 +62,10 @@ pub(super) async fn pull_item(
                 secrets::fetch_and_store_key(member, *id).await.map(drop).map_err(Into::into)
             }
             Item::Attempt(_, id) => pull_attempt(member, holder, (*id, row.version), sources).await,
-            Item::Code(owner, tree) => {
+            Item::Code(owner, manifest_hash) => {
                 let last_used_wall_ms =
                     (!row.requirement.is_required).then_some(row.last_used_wall_ms);
-                pull_code(member, holder, (*owner, *tree), last_used_wall_ms).await
+                pull_code(member, holder, (*owner, *manifest_hash), last_used_wall_ms).await
             }
             Item::Output(label) => {
                 pull_output(member, holder, survey, (row, label), &mut sources.pins).await
@@ -83,13 +85,14 @@ pub(super) async fn pull_item(
 /// Pulls the code of a job that is being submitted.
 pub(super) async fn pull_required_code(
     member: &Member,
-    tree: TreeId,
+    tree_id: TreeId,
     holders: &[MemberId],
 ) -> Result<(), ReplicationError> {
     let _pull_lock = member.replication.pull_locks[ItemKind::Code as usize].lock().await;
     let mut outcome = Ok(());
     for holder in holders {
-        outcome = pull_code(member, *holder, tree, None).await;
+        let last_used_wall_ms = None;
+        outcome = pull_code(member, *holder, tree_id, last_used_wall_ms).await;
         if outcome.is_ok() {
             break;
         }
@@ -97,19 +100,19 @@ pub(super) async fn pull_required_code(
     outcome
 }
 
-/// Pulls a code bundle. `last_used_wall_ms` is given for the code of finished jobs: the copy then
-/// keeps that time of last use, and evicts no other bundle.
+/// Pulls a code bundle. `last_used_wall_ms` is `Some` if only finished jobs use the code. The copy
+/// then keeps that time of last use, and evicts no other bundle.
 async fn pull_code(
     member: &Member,
     from: MemberId,
-    (owner, tree): TreeId,
+    (owner, manifest_hash): TreeId,
     last_used_wall_ms: Option<u64>,
 ) -> Result<(), ReplicationError> {
     let bundles = &member.code_bundles;
-    if !bundles.complete_trees([(owner, tree)].into()).await?.is_empty() {
+    if !bundles.complete_trees([(owner, manifest_hash)].into()).await?.is_empty() {
         return Ok(());
     }
-    let item = Item::Code(owner, tree);
+    let item = Item::Code(owner, manifest_hash);
     let mut archive = ArchiveReader::new(member, from, &item);
     let ArchiveHeader { file_list, contents, ranges } = archive.read_header().await?;
     let missing_positions = match last_used_wall_ms {
@@ -124,8 +127,17 @@ async fn pull_code(
     }
     let upload = match last_used_wall_ms {
         Some(last_used_wall_ms) => {
+            let output_label = None;
+            let evacuation_pin = None;
             bundles
-                .begin_replica(owner, file_list, missing_contents, None, None, last_used_wall_ms)
+                .begin_replica(
+                    owner,
+                    file_list,
+                    missing_contents,
+                    output_label,
+                    evacuation_pin,
+                    last_used_wall_ms,
+                )
                 .await?
         }
         None => bundles.begin_upload(owner, file_list, missing_contents, None).await?,
@@ -142,7 +154,8 @@ async fn pull_output(
 ) -> Result<(), ReplicationError> {
     let is_evacuated = row.version == EVACUATED_VERSION;
     let local_copy = member.output_copies.describe_copy(label.clone()).await?;
-    // A local copy is enough if it is an evacuated one (it has a pin), or if the source's is not.
+    // An existing local copy is replaced only if it is an ordinary one (it has no pin) and the
+    // source's copy is an evacuated one.
     if local_copy.is_some_and(|(_, pin, _)| pin.is_some() || !is_evacuated) {
         return Ok(());
     }
@@ -201,8 +214,8 @@ async fn pull_log(
 }
 
 /// Pulls an attempt record by merging all records of the source, including those that are too old
-/// for the survey. Each source is merged only once per repair, because the record stays absent if
-/// its job was removed.
+/// for the survey. Each source is merged only once per repair. Otherwise, every record of a removed
+/// job, which merging skips, would cause another merge.
 async fn pull_attempt(
     member: &Member,
     from: MemberId,
@@ -222,16 +235,17 @@ async fn pull_attempt(
     Ok(())
 }
 
-/// Fetches the names of removed nodes that the local attempt records lack. The version of a record
-/// cannot reveal missing names, because coordinators of all releases must compute the same version.
+/// Fetches the names of removed nodes that the local attempt records lack. A survey cannot detect
+/// missing names: a record's version does not count them, since coordinators of all releases must
+/// compute the same version.
 pub(super) async fn pull_node_names(member: &Member, survey: &Survey) {
     let Some(last_unnamed_allocation) = member.attempts.latest_with_missing_names() else { return };
-    let mut is_complete = true;
+    let mut are_all_merged = true;
     for (id, site) in survey.sites.iter().filter(|(id, _)| **id != member.id) {
         let is_reachable = !matches!(site.inventory_status, InventoryStatus::Unreachable { .. });
-        is_complete &= is_reachable && merge_attempts(member, *id).await.is_ok();
+        are_all_merged &= is_reachable && merge_attempts(member, *id).await.is_ok();
     }
-    if is_complete {
+    if are_all_merged {
         member.attempts.mark_names_fetched(last_unnamed_allocation);
     }
 }
@@ -241,10 +255,10 @@ pub(crate) async fn merge_attempts(
     member: &Member,
     from: MemberId,
 ) -> Result<(), ReplicationError> {
-    let mut next_page = Some(AllocationId(0));
-    while let Some(page_start) = next_page {
+    let mut next_page_start = Some(AllocationId(0));
+    while let Some(page_start) = next_page_start {
         let mut records;
-        (records, next_page) = fetch_attempt_page(member, from, page_start).await?;
+        (records, next_page_start) = fetch_attempt_page(member, from, page_start).await?;
         // Do not resurrect the records of a removed job.
         let (_, state) = member.raft.state();
         records.retain(|(_, record)| state.jobs.contains(record.job));

@@ -31,8 +31,8 @@ pub(crate) enum QuorumOutcome {
 
 type PushLock = tokio::sync::Mutex<()>;
 
-/// One lock per destination and code owner. Only the bundles of one user share files, so those are
-/// pushed one at a time: each push then skips the files that the previous one has sent.
+/// One lock per destination and code owner. Only bundles of the same user share files, so a user's
+/// bundles are pushed one at a time. Each push then skips the files that the previous one has sent.
 #[derive(Default)]
 pub(super) struct PushLocks(Mutex<BTreeMap<(MemberId, PrincipalId), Weak<PushLock>>>);
 
@@ -55,11 +55,11 @@ struct Minority {
 /// Sends code to all coordinators that lack it, and waits for a majority of the voters.
 pub(crate) async fn replicate_code(
     member: &Arc<Member>,
-    tree: TreeId,
+    tree_id: TreeId,
 ) -> Result<QuorumOutcome, BundleError> {
-    let (owner, tree_hash) = tree;
-    let item = Item::Code(owner, tree_hash);
-    let is_stored_locally = member.code_bundles.touch_and_read_list(tree).await?.is_some();
+    let (owner, manifest_hash) = tree_id;
+    let item = Item::Code(owner, manifest_hash);
+    let is_stored_locally = member.code_bundles.touch_and_read_list(tree_id).await?.is_some();
     let Err(Minority { holders, last_error }) = push_to_all(member, &item, is_stored_locally).await
     else {
         return Ok(QuorumOutcome::OnMajority);
@@ -73,13 +73,13 @@ pub(crate) async fn replicate_code(
     // This happens when a finished job is retried: its code may be on a minority only. Pull it from
     // there, and push again.
     let holders: Vec<MemberId> = holders.into_iter().collect();
-    if let Err(error) = pull::pull_required_code(member, tree, &holders).await {
+    if let Err(error) = pull::pull_required_code(member, tree_id, &holders).await {
         return Ok(QuorumOutcome::OnMinority(error.to_string()));
     }
     let is_stored_locally = true;
     let push_result = push_to_all(member, &item, is_stored_locally).await;
     Ok(push_result.map_or_else(
-        |minority| QuorumOutcome::OnMinority(minority.last_error),
+        |failure| QuorumOutcome::OnMinority(failure.last_error),
         |()| QuorumOutcome::OnMajority,
     ))
 }
@@ -88,7 +88,7 @@ pub(crate) async fn replicate_code(
 pub(crate) async fn replicate_key(member: &Arc<Member>, id: u64) -> Result<(), SecretError> {
     let is_stored_locally = secrets::ensure_stored(member, id).await;
     let push_result = push_to_all(member, &Item::Key(id), is_stored_locally).await;
-    push_result.map_err(|minority| SecretError::NoQuorum(minority.last_error))
+    push_result.map_err(|failure| SecretError::NoQuorum(failure.last_error))
 }
 
 /// Pushes an item to all other coordinators, and returns as soon as a majority of the voters has
@@ -117,7 +117,8 @@ async fn push_to_all(
             None => return Err(Minority { holders, last_error }),
         }
     }
-    // The caller does not wait for the minority. A repair covers the pushes that fail.
+    // Do not wait for the remaining pushes. If one fails, a later repair (replication pass) adds
+    // that copy.
     let remaining_pushes = async move { while pushes.next().await.is_some() {} };
     tokio::spawn(member.stop.clone().run_until_cancelled_owned(remaining_pushes));
     Ok(())
@@ -141,7 +142,7 @@ pub(super) async fn push(
                 .await;
             response.map(|_| true).map_err(|error| ReplicationError::Peer(to, error))
         }
-        Item::Code(owner, tree) => push_code(member, to, (*owner, *tree)).await,
+        Item::Code(owner, manifest_hash) => push_code(member, to, (*owner, *manifest_hash)).await,
         Item::Attempt(..) | Item::Output(_) | Item::Log(_) => Ok(false),
     }
 }
@@ -151,33 +152,42 @@ pub(super) async fn push(
 pub(super) async fn holds_code(
     member: &Member,
     id: MemberId,
-    tree: TreeId,
+    tree_id: TreeId,
 ) -> Result<bool, ReplicationError> {
-    let request = hold_request(tree, Bytes::new());
+    let no_file_list = Bytes::new();
+    let request = hold_request(tree_id, no_file_list);
     let response =
         member.peers.query_missing_code(id, &coordinator_address(member, id)?, request).await;
     Ok(response.map_err(|error| ReplicationError::Peer(id, error))?.is_whole)
 }
 
-fn hold_request((owner, tree): TreeId, file_list: Bytes) -> HoldTreeRequest {
-    HoldTreeRequest { owner_id: owner.0, tree: tree.to_vec().into(), list: file_list }
+/// A request for the positions of the files in `file_list` that a coordinator lacks. With an empty
+/// list, the response only says whether the coordinator has the whole bundle.
+fn hold_request((owner, manifest_hash): TreeId, file_list: Bytes) -> HoldTreeRequest {
+    HoldTreeRequest { owner_id: owner.0, tree: manifest_hash.to_vec().into(), list: file_list }
 }
 
-async fn push_code(member: &Member, to: MemberId, tree: TreeId) -> Result<bool, ReplicationError> {
+async fn push_code(
+    member: &Member,
+    to: MemberId,
+    tree_id: TreeId,
+) -> Result<bool, ReplicationError> {
     // Check before taking the lock, so that pushes to an unreachable coordinator do not queue up.
-    if holds_code(member, to, tree).await? {
+    if holds_code(member, to, tree_id).await? {
         return Ok(true);
     }
-    let (owner, _) = tree;
+    let (owner, _) = tree_id;
     let push_lock = member.replication.push_locks.get_or_create(to, owner);
     let _guard = push_lock.lock().await;
-    let Some(file_list) = member.code_bundles.touch_and_read_list(tree).await? else {
+    let Some(file_list) = member.code_bundles.touch_and_read_list(tree_id).await? else {
         return Ok(false);
     };
     let address = coordinator_address(member, to)?;
     let peer_error = |error| ReplicationError::Peer(to, error);
-    let response =
-        member.peers.query_missing_code(to, &address, hold_request(tree, file_list.clone())).await;
+    let response = member
+        .peers
+        .query_missing_code(to, &address, hold_request(tree_id, file_list.clone()))
+        .await;
     let response = response.map_err(peer_error)?;
     if response.is_whole {
         return Ok(true);

@@ -2,7 +2,8 @@
 //! damage or in a restore.
 //!
 //! **Invariant.** A copy that was evicted is not requested again, except once after a restore.
-//! Otherwise copies would evict each other forever.
+//! Otherwise each requested copy would evict another one, which would be requested in turn,
+//! forever.
 
 use super::ReplicationError;
 use super::item::serving_nodes;
@@ -22,11 +23,12 @@ use yard_core::state::State;
 
 /// Requests copies after a start, after damage, and periodically. Never returns.
 pub(super) async fn run(member: &Arc<Member>) {
-    let mut pending_nodes = nodes_to_query_after_restore(member);
+    let mut nodes_unqueried_since_restore = nodes_to_query_after_restore(member);
     let mut backoff = RETRY_BACKOFF;
     loop {
-        let is_complete =
-            request_copies(member, &mut pending_nodes).await.unwrap_or_else(|error| {
+        let is_complete = request_copies(member, &mut nodes_unqueried_since_restore)
+            .await
+            .unwrap_or_else(|error| {
                 tracing::debug!(%error, "cannot determine the copies that nodes must send again");
                 false
             });
@@ -35,7 +37,9 @@ pub(super) async fn run(member: &Arc<Member>) {
         } else {
             backoff.next_delay(member.env.random())
         };
-        if timeout(delay, member.replication.damage_found.notified()).await.is_ok() || is_complete {
+        let was_damage_found =
+            timeout(delay, member.replication.damage_found.notified()).await.is_ok();
+        if was_damage_found || is_complete {
             backoff = RETRY_BACKOFF;
         }
     }
@@ -47,31 +51,32 @@ fn nodes_to_query_after_restore(member: &Member) -> BTreeSet<NodeId> {
     let (_, state) = member.raft.state();
     // Every incarnation after the first is the Unix time of its restore, in seconds.
     let restored_wall_ms = u64::from(state.incarnation.0) * 1_000;
-    let is_recent = state.incarnation.0 > 1
+    let was_recently_restored = state.incarnation.0 > 1
         && member.env.wall_ms() < restored_wall_ms + FINISHED_JOB_RETENTION_MS;
-    state.nodes.iter().filter(|_| is_recent).map(|(id, _)| id).collect()
+    state.nodes.iter().filter(|_| was_recently_restored).map(|(id, _)| id).collect()
 }
 
 fn node_exists(state: &State, node: NodeId) -> bool {
     state.nodes.get(node).is_some_and(|node| node.state != NodeState::Removed)
 }
 
-/// Requests lost copies from the nodes that are up. `pending_nodes` are those that have not been
-/// queried since the restore. Returns false if some nodes still have to be queried.
+/// Requests lost copies from the nodes that are up, and removes those nodes from
+/// `nodes_unqueried_since_restore`. Returns false if some nodes still have to be queried.
 async fn request_copies(
     member: &Arc<Member>,
-    pending_nodes: &mut BTreeSet<NodeId>,
+    nodes_unqueried_since_restore: &mut BTreeSet<NodeId>,
 ) -> Result<bool, ReplicationError> {
     let (_, state) = member.raft.state();
-    pending_nodes.retain(|node| node_exists(&state, *node));
+    nodes_unqueried_since_restore.retain(|node| node_exists(&state, *node));
     let nodes_of_damaged_copies =
         member.output_copies.damaged_copies().await?.into_iter().map(|label| label.node);
-    let mut nodes: BTreeSet<NodeId> =
+    let mut nodes_to_query: BTreeSet<NodeId> =
         nodes_of_damaged_copies.filter(|node| node_exists(&state, *node)).collect();
-    nodes.extend(pending_nodes.iter().copied());
-    let up_nodes: Vec<NodeId> = nodes.intersection(&serving_nodes(&state)).copied().collect();
+    nodes_to_query.extend(nodes_unqueried_since_restore.iter().copied());
+    let up_nodes: Vec<NodeId> =
+        nodes_to_query.intersection(&serving_nodes(&state)).copied().collect();
     drop(state);
-    let mut is_complete = up_nodes.len() == nodes.len();
+    let mut is_complete = up_nodes.len() == nodes_to_query.len();
     if up_nodes.is_empty() {
         return Ok(is_complete);
     }
@@ -79,11 +84,13 @@ async fn request_copies(
     // If the survey is incomplete, a coordinator may have the copies that seem to be missing.
     let is_survey_complete =
         survey.unreachable().next().is_none() && survey.legacy_coordinators().next().is_none();
-    let scope = UncopiedScope { node: None, includes_logs: !pending_nodes.is_empty() };
+    let scope =
+        UncopiedScope { node: None, includes_logs: !nodes_unqueried_since_restore.is_empty() };
     let mut uncopied_by_node = find_candidates(member, &survey, scope).await?;
     drop(survey);
     for node in up_nodes {
-        let needs_restore_query = is_survey_complete && pending_nodes.contains(&node);
+        let needs_restore_query =
+            is_survey_complete && nodes_unqueried_since_restore.contains(&node);
         let mut items = uncopied_by_node.remove(&node).unwrap_or_default();
         items.retain(|item| item.is_damaged || (needs_restore_query && item.predates_restore));
         let should_copy_again = true;
@@ -97,8 +104,8 @@ async fn request_copies(
             tracing::info!(%node, items = item_count,  "requested lost copies from a node");
         }
         if needs_restore_query {
-            pending_nodes.remove(&node);
+            nodes_unqueried_since_restore.remove(&node);
         }
     }
-    Ok(is_complete && pending_nodes.is_empty())
+    Ok(is_complete && nodes_unqueried_since_restore.is_empty())
 }

@@ -1,5 +1,6 @@
-//! Drains a coordinator before it is removed: the others verify and pull its items, and the leader
-//! then determines what would be lost with it.
+//! Drains a coordinator of its stored items before it is removed. The other coordinators verify
+//! their own copies and pull the missing ones. The leader then determines which items the removal
+//! would still lose.
 
 use super::item::ItemKind;
 use super::plan::{Departure, is_last_copy, pull_targets};
@@ -20,21 +21,23 @@ use yard_present::text::count;
 use yard_present::view::replication::affected_text;
 use yard_proto::internal::RepairRequest;
 
-/// The most repair rounds of one drain. In later rounds, other coordinators take over from those
-/// that failed.
+/// The maximum number of rounds in one drain. In each round, all remaining coordinators pull their
+/// missing items. In later rounds, other coordinators take over from those that failed.
 const ROUNDS_MAX: usize = 3;
-/// How long a call waits for the drain before it reports the progress.
+/// How long a poll waits for the drain to finish before it reports the remaining copies.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a drain's outcome stays valid, and how long a drain that no client polls still blocks
 /// other removals.
 const STALE_AFTER: Duration = Duration::from_secs(5);
-/// How long to retry the inventory of a leaving coordinator that still answers heartbeats.
+/// For how long the inventory of a leaving coordinator is requested again while that coordinator
+/// still answers heartbeats.
 const INVENTORY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay between those retries.
 const INVENTORY_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// The drain that is in progress. There is only one: two leaving coordinators must not rely on each
-/// other's copies. The caller keeps this struct locked until the removal is committed.
+/// Holds the drain that is in progress, if any. There is at most one, since two leaving
+/// coordinators must not rely on each other's copies. The caller keeps this struct locked until the
+/// removal is committed.
 #[derive(Default)]
 pub(crate) struct Removal {
     drain: Option<Drain>,
@@ -58,7 +61,8 @@ struct Progress {
 
 /// The status of a drain.
 pub(crate) enum DrainStatus {
-    /// The drain is in progress; the fields count the copies that remain to be made.
+    /// The drain is in progress. The fields are the number and total size of the copies that remain
+    /// to be made.
     Moving { items: u64, bytes: u64 },
     /// Another coordinator is being drained.
     Busy(MemberId),
@@ -100,7 +104,8 @@ impl Removal {
                 Ok((outcome, finished_at)) if finished_at.elapsed() < STALE_AFTER => {
                     return outcome.map(DrainStatus::Done);
                 }
-                // The outcome is stale, left by an interrupted command. Start a new drain.
+                // The outcome is stale: the user interrupted the `yard` command that started this
+                // drain. Start a new drain.
                 Ok(_) => {}
                 Err(_) => {
                     return Err(ReplicationError::Message("the coordinator is stopping".into()));
@@ -113,18 +118,18 @@ impl Removal {
 impl Drain {
     fn start(member: &Arc<Member>, leaving: MemberId) -> Drain {
         let cancel = member.stop.child_token();
-        let progress = Arc::<Mutex<Progress>>::default();
+        let remaining = Arc::<Mutex<Progress>>::default();
         let (outcome_tx, outcome_rx) = oneshot::channel();
         let member = Arc::clone(member);
-        let shared_progress = Arc::clone(&progress);
+        let shared_remaining = Arc::clone(&remaining);
         tokio::spawn(cancel.clone().run_until_cancelled_owned(async move {
-            let outcome = run_drain(&member, leaving, &shared_progress).await;
+            let outcome = run_drain(&member, leaving, &shared_remaining).await;
             let _ = outcome_tx.send((outcome, Instant::now()));
         }));
         Drain {
             leaving,
             last_polled_at: Instant::now(),
-            progress,
+            progress: remaining,
             outcome_rx,
             _cancel: cancel.drop_guard(),
         }
@@ -134,12 +139,12 @@ impl Drain {
 async fn run_drain(
     member: &Arc<Member>,
     leaving: MemberId,
-    progress: &Mutex<Progress>,
+    remaining: &Mutex<Progress>,
 ) -> Result<DrainOutcome, ReplicationError> {
     let mut current_survey = survey_including_leaving(member, leaving).await?;
     if !is_reachable(&current_survey, leaving) {
-        // Nothing can be moved from an unreachable coordinator, and replacing it must not wait for
-        // a repair.
+        // Nothing can be moved from an unreachable coordinator, so skip the rounds: they would only
+        // delay its replacement.
         let departure =
             departure(&current_survey, leaving, remaining_coordinators(&current_survey, leaving));
         let lost_rows: Vec<&Row> =
@@ -149,28 +154,28 @@ async fn run_drain(
     let mut verified_coordinators = BTreeSet::new();
     let mut round = 1;
     loop {
-        *lock(progress) = remaining_copies(&current_survey, leaving);
+        *lock(remaining) = remaining_copies(&current_survey, leaving);
         let repairs = repair_all(member, &current_survey, leaving, &mut verified_coordinators);
         let problems = tokio::select! {
             problems = repairs => problems,
-            () = track_progress(member, leaving, progress) => BTreeMap::new(),
+            () = track_progress(member, leaving, remaining) => BTreeMap::new(),
         };
         let previous_survey = std::mem::replace(
             &mut current_survey,
             survey_including_leaving(member, leaving).await?,
         );
-        let trusted = remaining_coordinators(&current_survey, leaving)
+        let trusted_holders = remaining_coordinators(&current_survey, leaving)
             .intersection(&verified_coordinators)
             .copied()
             .collect();
-        let departure = departure(&current_survey, leaving, trusted);
+        let departure = departure(&current_survey, leaving, trusted_holders);
         let mut lost_rows: Vec<&Row> =
             current_survey.rows.iter().filter(|row| is_last_copy(row, &departure)).collect();
         if round == ROUNDS_MAX
             || (lost_rows.is_empty() && remaining_copies(&current_survey, leaving).items == 0)
         {
-            // An item that changed during this round is not lost: its node is still sending it to a
-            // second coordinator.
+            // An item that appeared or grew during this round does not count as lost: its node is
+            // still sending it to a second coordinator.
             lost_rows.retain(|row| {
                 let previous_row = previous_survey.row(&row.item);
                 previous_row.is_some_and(|previous_row| {
@@ -202,8 +207,8 @@ async fn survey_including_leaving(
     }
 }
 
-/// Runs a repair on all remaining coordinators, and returns their errors. Adds those that have
-/// verified their copies to `verified_coordinators`.
+/// Runs a repair (a pull of all missing items) on all remaining coordinators, and returns their
+/// errors. Adds those that have verified their copies to `verified_coordinators`.
 async fn repair_all(
     member: &Arc<Member>,
     survey: &Survey,
@@ -232,27 +237,27 @@ async fn repair_all(
     problems
 }
 
-/// Updates `progress` periodically. Never returns; drop the future to stop it.
-async fn track_progress(member: &Arc<Member>, leaving: MemberId, progress: &Mutex<Progress>) {
+/// Updates `remaining` periodically. Never returns; drop the future to stop it.
+async fn track_progress(member: &Arc<Member>, leaving: MemberId, remaining: &Mutex<Progress>) {
     let mut delay = PROGRESS_INTERVAL;
     loop {
         sleep(delay).await;
         let started_at = Instant::now();
         if let Ok(survey) = survey(member).await {
-            *lock(progress) = remaining_copies(&survey, leaving);
+            *lock(remaining) = remaining_copies(&survey, leaving);
         }
         delay = PROGRESS_INTERVAL.max(started_at.elapsed() * SURVEY_PAUSE_FACTOR);
     }
 }
 
 fn remaining_copies(survey: &Survey, leaving: MemberId) -> Progress {
-    let mut progress = Progress::default();
+    let mut remaining = Progress::default();
     for row in survey.rows.iter().filter(|row| !row.requirement.is_changing) {
         let copy_count = pull_targets(row, &survey.sites, Some(leaving)).len() as u64;
-        progress.items += copy_count;
-        progress.bytes = progress.bytes.saturating_add(row.bytes.saturating_mul(copy_count));
+        remaining.items += copy_count;
+        remaining.bytes = remaining.bytes.saturating_add(row.bytes.saturating_mul(copy_count));
     }
-    progress
+    remaining
 }
 
 /// Whether a coordinator answers the leader's heartbeats.
@@ -288,11 +293,12 @@ fn build_outcome(
         let rows: Vec<&Row> =
             lost_rows.iter().copied().filter(|row| row.item.kind() == kind).collect();
         if !rows.is_empty() {
-            let item_count = count(rows.len() as u64, kind.noun());
+            let item_count_text = count(rows.len() as u64, kind.noun());
             let affected_data = affected_by_rows(&rows);
-            outcome
-                .losses
-                .push(format!("the last copy of {item_count} ({})", affected_text(&affected_data)));
+            outcome.losses.push(format!(
+                "the last copy of {item_count_text} ({})",
+                affected_text(&affected_data)
+            ));
         }
     }
     let mut warnings: Vec<String> = Vec::new();

@@ -1,4 +1,5 @@
-//! Executes this coordinator's part of the replication plan: in the background, and on request.
+//! Runs *repairs*, in the background and on request. In a repair, this coordinator pulls the stored
+//! items that the replication plan assigns to it. This is unrelated to the repair of a gang.
 
 use super::inventory::wait_for_applied_index;
 use super::item::{Item, ItemKind, code_of_unfinished_jobs, scan_referenced_items, serving_nodes};
@@ -27,17 +28,17 @@ pub(super) const REPAIR_INTERVAL_MS: u64 = 5 * 60 * 1_000;
 pub(super) const RETRY_BACKOFF: Backoff = Backoff::new(1_000, REPAIR_INTERVAL_MS);
 /// How often the set of coordinators is compared with that of the last repair.
 const MEMBERSHIP_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A repeated survey first waits this many times as long as the previous one took.
+/// The pause between two surveys, as a multiple of the duration of the first.
 pub(super) const SURVEY_PAUSE_FACTOR: u32 = 4;
 
 /// Repairs in the background, and applies the stores' retention, until the coordinator stops.
 pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
-    let work = async {
+    let background_loops = async {
         // Before the coordinator has caught up, its state may lack items that are needed.
         if member.catch_up.subscribe().wait_for(|is_done| *is_done).await.is_err() {
             return;
         }
-        let retention = async {
+        let retention_loop = async {
             loop {
                 if let Err(error) = apply_retention(&member).await {
                     tracing::warn!(%error, "cannot delete expired code and output copies");
@@ -45,15 +46,17 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
                 sleep(Duration::from_millis(REPAIR_INTERVAL_MS)).await;
             }
         };
-        let ((), (), ()) = join3(retention, repair_on_changes(&member), recopy::run(&member)).await;
+        let ((), (), ()) =
+            join3(retention_loop, repair_on_changes(&member), recopy::run(&member)).await;
     };
     tokio::select! {
         () = stop.cancelled() => {}
-        () = work => {}
+        () = background_loops => {}
     }
 }
 
-/// Passes the items that must be retained to the stores, which then delete their expired ones.
+/// Tells the stores which code and nodes are still in use, and lets them delete their expired
+/// items.
 async fn apply_retention(member: &Member) -> Result<(), ReplicationError> {
     let (_, state) = member.raft.state();
     let find_in_use =
@@ -61,14 +64,16 @@ async fn apply_retention(member: &Member) -> Result<(), ReplicationError> {
     let (needed_code, up_nodes) = run_blocking(&*member.env, find_in_use).await?;
     member.code_bundles.collect_garbage(needed_code).await?;
     member.output_copies.set_serving_nodes(up_nodes).await?;
-    Ok(member.output_copies.collect_garbage(BTreeSet::new()).await?)
+    let protected_trees = BTreeSet::new();
+    Ok(member.output_copies.collect_garbage(protected_trees).await?)
 }
 
 async fn repair_on_changes(member: &Arc<Member>) {
     let code_damaged = member.code_bundles.damage_signal();
     let output_damaged = member.output_copies.damage_signal();
     let log_damaged = member.log_replicas.damage_signal();
-    let mut attempt_gaps = member.attempts.watch_gaps();
+    // Signals that this coordinator has missed log entries, and so may lack attempt records.
+    let mut attempt_gaps_rx = member.attempts.watch_gaps();
     let mut backoff = RETRY_BACKOFF;
     let mut should_wake_others = true;
     loop {
@@ -93,11 +98,12 @@ async fn repair_on_changes(member: &Arc<Member>) {
                 true
             }
             () = log_damaged.notified() => true,
-            Ok(()) = attempt_gaps.changed() => true,
+            Ok(()) = attempt_gaps_rx.changed() => true,
             () = membership_changed => true,
             () = sleep(delay) => true,
-            // A repair that another coordinator requested wakes no others. Otherwise two
-            // coordinators that cannot store an item would wake each other forever.
+            // If another coordinator requested the repair, do not request repairs from others in
+            // turn. Otherwise two coordinators that cannot store an item would wake each other
+            // forever.
             () = member.replication.repair_requested.notified() => false,
         };
     }
@@ -124,8 +130,9 @@ async fn repair_in_background(member: &Arc<Member>, should_wake_others: bool) ->
             wake_others(member, &survey).await;
         }
     };
+    let leaving = None;
     let (pull_result, ()) =
-        join(pull_assigned_items(member, &survey, None), wake_if_requested).await;
+        join(pull_assigned_items(member, &survey, leaving), wake_if_requested).await;
     let is_complete = pull_result.is_ok() && survey.unreachable().next().is_none();
     drop(survey);
     sleep(pause.min(Duration::from_millis(REPAIR_INTERVAL_MS))).await;
@@ -147,7 +154,8 @@ async fn wake_others(member: &Arc<Member>, survey: &Survey) {
     }
 }
 
-/// Pulls the items that the plan assigns to this coordinator. Returns the first failure.
+/// Pulls the items that the replication plan assigns to this coordinator. Returns the first
+/// failure.
 async fn pull_assigned_items(
     member: &Member,
     survey: &Survey,
@@ -171,7 +179,8 @@ async fn pull_kind(
             assigned_rows.push(row);
         }
     }
-    // Pull the most important items first, in case space runs out: required ones, then last copies.
+    // Pull the most important items first, in case space runs out: required items, then items that
+    // only the leaving coordinator has.
     assigned_rows.sort_by_key(|row| {
         let has_other_copy = row.holders.iter().any(|id| Some(*id) != leaving);
         (!row.requirement.is_required, has_other_copy)
@@ -182,18 +191,18 @@ async fn pull_kind(
     // Count failures per owner, so that one user's full quota does not block the items of others.
     let mut failures_by_owner: BTreeMap<_, usize> = BTreeMap::new();
     for row in assigned_rows {
-        let failures = failures_by_owner.entry(row.requirement.owner).or_default();
-        if *failures >= REPAIR_FAILURES_MAX {
+        let consecutive_failures = failures_by_owner.entry(row.requirement.owner).or_default();
+        if *consecutive_failures >= REPAIR_FAILURES_MAX {
             continue;
         }
         match pull::pull_item(member, survey, row, &mut sources).await {
             Ok(()) => {
                 pulled_count += 1;
-                *failures = 0;
+                *consecutive_failures = 0;
             }
             Err(error) => {
                 first_error.get_or_insert(error);
-                *failures += 1;
+                *consecutive_failures += 1;
             }
         }
     }
@@ -279,7 +288,8 @@ async fn repair(
         return Err(ReplicationError::Message(reason.into()));
     }
     pull_assigned_items(member, &survey, leaving).await?;
-    // A required item was stored on a majority, so it takes a majority to prove that it is lost.
+    // A required item was originally stored on a majority, so it is provably lost only if a
+    // majority has responded without it.
     let has_responded = |id| survey.sites.get(&id).is_some_and(|site| site.is_reachable());
     let is_required_item_missing =
         survey.rows.iter().any(|row| row.requirement.is_required && row.holders.is_empty());
@@ -306,7 +316,9 @@ async fn verify_shared_copies(
             continue;
         }
         is_intact &= match &row.item {
-            Item::Code(owner, tree) => member.code_bundles.verify_tree((*owner, *tree)).await?,
+            Item::Code(owner, manifest_hash) => {
+                member.code_bundles.verify_tree((*owner, *manifest_hash)).await?
+            }
             Item::Output(label) => member.output_copies.verify_copy(label.clone()).await?,
             Item::Log(stream) => member.log_replicas.verify(*stream).await,
             // Listing the inventory has already read the keys, and attempt records are in memory.

@@ -1,4 +1,5 @@
-//! Summarizes a survey for `yard cluster status`.
+//! Summarizes a survey (the table of which coordinator has which stored item) for `yard cluster
+//! status`.
 
 use super::inventory::HISTORY_PROBLEM_PREFIX;
 use super::item::ItemKind;
@@ -16,14 +17,14 @@ use tokio::time::Instant;
 use yard_common::id::{JobId, MemberId};
 use yard_proto::v1;
 
-/// The fewest rows for which a summary is cached. A smaller survey is cheap enough to be repeated
-/// for every call.
+/// A summary is cached only if its survey has at least this many rows. A smaller survey is cheap
+/// enough to be repeated for every call.
 const CACHED_ROWS_MIN: usize = 5_000;
 /// The longest time for which a summary is reused.
 const CACHE_LIFETIME_MAX: Duration = Duration::from_secs(30);
 
-/// The expiry time of the last summary, and the summary. Caching limits the fraction of time that a
-/// polling client can make a large cluster spend on surveys.
+/// The last summary, with the time at which it expires. Caching keeps a polling client from making
+/// a large cluster spend all its time on surveys.
 #[derive(Default)]
 pub(super) struct StatusCache(tokio::sync::Mutex<Option<(Instant, v1::ReplicationStatusResponse)>>);
 
@@ -51,25 +52,25 @@ pub(crate) async fn status(
 fn summary(survey: &Survey, uncopied_jobs: &BTreeSet<JobId>) -> v1::ReplicationStatusResponse {
     let summarize_kind = |kind: ItemKind| {
         let mut item_count = 0;
-        let mut under_replicated = vec![];
-        let mut unavailable = vec![];
-        let mut lost = vec![];
+        let mut under_replicated_rows = vec![];
+        let mut unavailable_rows = vec![];
+        let mut lost_rows = vec![];
         for row in survey.rows.iter().filter(|row| row.item.kind() == kind) {
             item_count += 1;
             match health(row, &survey.sites) {
                 Health::Replicated => {}
-                Health::UnderReplicated => under_replicated.push(row),
-                Health::Unavailable => unavailable.push(row),
-                Health::Lost => lost.push(row),
+                Health::UnderReplicated => under_replicated_rows.push(row),
+                Health::Unavailable => unavailable_rows.push(row),
+                Health::Lost => lost_rows.push(row),
             }
         }
         v1::StoredKind {
             name: kind.name().into(),
             noun: kind.noun().into(),
             items: item_count,
-            under_replicated: Some(affected_by_rows(&under_replicated)),
-            unavailable: Some(affected_by_rows(&unavailable)),
-            lost: Some(affected_by_rows(&lost)),
+            under_replicated: Some(affected_by_rows(&under_replicated_rows)),
+            unavailable: Some(affected_by_rows(&unavailable_rows)),
+            lost: Some(affected_by_rows(&lost_rows)),
         }
     };
     let members = survey.sites.iter().map(|(id, site)| coordinator_summary(survey, *id, site));
@@ -111,7 +112,8 @@ pub(crate) fn affected_jobs(jobs: &BTreeSet<JobId>) -> v1::AffectedData {
     }
 }
 
-/// Counts items with their jobs and secrets, and lists the first [`AFFECTED_NAMES_MAX`] of both.
+/// Counts the items in `rows`, and the jobs and secrets that depend on them. Lists the first
+/// [`AFFECTED_NAMES_MAX`] jobs and secrets.
 pub(super) fn affected_by_rows(rows: &[&Row]) -> v1::AffectedData {
     let jobs: BTreeSet<u64> =
         rows.iter().flat_map(|row| &row.requirement.jobs).map(|id| id.0).collect();

@@ -1,5 +1,5 @@
-//! Reads items from one coordinator, which may be this one. Coordinators of every version serve
-//! these calls.
+//! Reads items from one coordinator, which may be this one. Coordinators of every release serve the
+//! calls that are used here.
 
 use super::{Item, ReplicationError};
 use crate::bundles::{CopyLabel, EvacuatedCopy, EvacuationPin, Upload};
@@ -30,7 +30,7 @@ pub(crate) struct Chunk {
     pub(crate) data: Bytes,
     /// For code and outputs: the hash of the file list.
     pub(crate) tree_hash: Bytes,
-    /// After the last byte of a log: the end of the stream, if it is known.
+    /// For a log, once all its bytes have been read: the stream's final size, if it is known.
     pub(crate) end: Option<StreamEnd>,
 }
 
@@ -42,8 +42,8 @@ pub(super) fn coordinator_address(
     member.address_of(id).map(|entry| entry.address).ok_or(ReplicationError::Removed(id))
 }
 
-/// Reads one chunk of a log, or of the archive stream of code or an output. Other kinds return an
-/// empty chunk.
+/// Reads one chunk of a log, or of the archive stream (see [`ArchiveReader`]) of code or of an
+/// output. For other kinds of items, returns an empty chunk.
 pub(crate) async fn read_chunk(
     member: &Member,
     from: MemberId,
@@ -58,9 +58,9 @@ pub(crate) async fn read_chunk(
     let mut request = ReadOutputRequest { offset, ..ReadOutputRequest::default() };
     match item {
         Item::Key(_) | Item::Attempt(..) => return Ok(Chunk::default()),
-        Item::Code(owner, tree) => {
+        Item::Code(owner, manifest_hash) => {
             request.code_owner_id = owner.0;
-            request.code_tree = tree.to_vec().into();
+            request.code_tree = manifest_hash.to_vec().into();
         }
         Item::Output(label) => {
             request.job_id = label.job.0;
@@ -85,6 +85,7 @@ pub(crate) async fn read_chunk(
                 size: response.final_size,
                 is_other_stream_empty: response.other_is_empty,
             };
+            // A size of 0 means that the end is not known.
             let end = Some(end).filter(|end| end.size > 0);
             let is_found = response.found;
             let offset = response.offset;
@@ -104,11 +105,11 @@ async fn read_local_chunk(
 ) -> Result<Chunk, ReplicationError> {
     let archive = match item {
         Item::Key(_) | Item::Attempt(..) => None,
-        Item::Code(owner, tree) => member
+        Item::Code(owner, manifest_hash) => member
             .code_bundles
-            .open_tree((*owner, *tree))
+            .open_tree((*owner, *manifest_hash))
             .await?
-            .map(|reader| (*tree, Arc::new(reader))),
+            .map(|reader| (*manifest_hash, Arc::new(reader))),
         Item::Output(label) => member.output_copies.open_copy(label.clone()).await?,
         Item::Log(stream) => {
             let piece = member.log_replicas.read(*stream, offset).await;
@@ -119,9 +120,9 @@ async fn read_local_chunk(
             return Ok(Chunk { is_found, offset, data, tree_hash: Bytes::new(), end });
         }
     };
-    let Some((tree, reader)) = archive else { return Ok(Chunk::default()) };
+    let Some((manifest_hash, reader)) = archive else { return Ok(Chunk::default()) };
     let data = reader.read_piece(&*member.env, offset).await?;
-    Ok(Chunk { is_found: true, offset, data, tree_hash: tree.to_vec().into(), end: None })
+    Ok(Chunk { is_found: true, offset, data, tree_hash: manifest_hash.to_vec().into(), end: None })
 }
 
 /// Reads the *archive stream* of code or an output from a coordinator: the file list, followed by
@@ -225,9 +226,9 @@ fn join_adjacent(ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
     joined
 }
 
-/// Fetches and caches the *pins* of evacuated copies: the records that protect them from eviction.
-/// Inventories omit pins, because a pin can be large. Lookups in label order need one call per
-/// page.
+/// Fetches and caches the *pins* of evacuated copies: the records that protect those copies from
+/// eviction. Inventories omit pins, because a pin can be large. If lookups are made in ascending
+/// order of labels, each page is fetched only once.
 #[derive(Default)]
 pub(crate) struct PinCache {
     /// The last page that was fetched from each coordinator.

@@ -18,13 +18,15 @@ use yard_core::state::State;
 
 /// The stored items of the cluster, and the coordinators that have each.
 pub(crate) struct Survey {
-    /// The state from which the requirements were derived.
+    /// The state from which the usage of each item was derived.
     pub(crate) state: Arc<State>,
-    /// All required items, and all others that some coordinator has. Sorted by item.
+    /// One row for each required item (one without which jobs cannot start), and for each other
+    /// item that some coordinator has. Sorted by item.
     pub(crate) rows: Vec<Row>,
     /// The log streams that are omitted from `rows`, because they exceed the limits of one
     /// coordinator's store.
     pub(crate) excess_logs: Vec<Row>,
+    /// The status of each coordinator.
     pub(super) sites: Sites,
     /// The inventory of this coordinator, sorted by item.
     local_entries: Arc<Vec<InventoryEntry>>,
@@ -52,12 +54,12 @@ pub(crate) struct Row {
 
 pub(super) type Sites = BTreeMap<MemberId, Site>;
 
-/// The status of one coordinator as a *site*: a place that stores copies.
+/// The status of one coordinator in its role as a store of copies, a *site*.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Site {
     pub(super) inventory_status: InventoryStatus,
     /// Whether the coordinator is being removed. Its copies can then be pulled, but do not count
-    /// toward the required number.
+    /// toward an item's target number of copies.
     pub(super) is_leaving: bool,
     /// See [`Inventory::problems`].
     pub(super) problems: BTreeMap<String, String>,
@@ -69,7 +71,7 @@ pub(super) enum InventoryStatus {
     /// The coordinator has listed all its items.
     #[default]
     Listed,
-    /// The coordinator's version can list only some items; see [`super::legacy`].
+    /// The coordinator's software is old, and can list only some items; see [`super::legacy`].
     Legacy,
     /// The coordinator has not responded.
     Unreachable {
@@ -90,7 +92,7 @@ impl Site {
 pub(super) enum Scope {
     /// Every item.
     All,
-    /// Only the items without which jobs cannot start; see [`Requirement::is_required`].
+    /// Only the items without which jobs cannot start; see [`ItemUsage::is_required`].
     Required,
 }
 
@@ -110,8 +112,8 @@ impl Survey {
         })
     }
 
-    /// The coordinators whose version lists only keys, evacuated copies, attempt records and the
-    /// code of unfinished jobs.
+    /// The coordinators whose software is so old that it lists only keys, evacuated copies, attempt
+    /// records and the code of unfinished jobs.
     pub(crate) fn legacy_coordinators(&self) -> impl Iterator<Item = MemberId> {
         self.sites
             .iter()
@@ -131,11 +133,11 @@ impl Survey {
 }
 
 impl Row {
-    pub(super) fn new(item: Item, requirement: Requirement) -> Row {
-        let bytes = requirement.bytes;
+    pub(super) fn new(item: Item, usage: Requirement) -> Row {
+        let bytes = usage.bytes;
         Row {
             item,
-            requirement,
+            requirement: usage,
             version: 0,
             bytes,
             last_used_wall_ms: 0,
@@ -169,7 +171,9 @@ impl Row {
 
 /// Surveys all items on all coordinators.
 pub(crate) async fn survey(member: &Arc<Member>) -> Result<Survey, ReplicationError> {
-    survey_within(member, Scope::All, member.timeouts.leader_search()).await
+    // No leader is needed here; this is also the timeout for slow calls between coordinators.
+    let response_timeout = member.timeouts.leader_search();
+    survey_within(member, Scope::All, response_timeout).await
 }
 
 /// Surveys the items in `scope`. A coordinator that does not begin to respond within
@@ -190,8 +194,9 @@ pub(super) async fn survey_within(
     };
     let inventories = join_all(ids.iter().map(|id| inventory::fetch(member, *id, &query))).await;
     let inventories = ids.into_iter().zip(inventories).collect();
+    let monotonic_now_ms = member.env.boot_ms();
     let (mut sites, entries) =
-        lock(&member.replication.survey_cache).update(inventories, scope, member.env.boot_ms());
+        lock(&member.replication.survey_cache).update(inventories, scope, monotonic_now_ms);
     for (id, site) in &mut sites {
         site.is_leaving = state.members.get(id).is_some_and(|record| record.is_leaving);
     }
@@ -205,7 +210,8 @@ pub(super) async fn survey_within(
             &entries,
             wall_ms,
         );
-        // Stores evict old attempt records and logs, so replicating those would never finish.
+        // Stores evict old attempt records and logs. Replicating more than a store can hold would
+        // never finish, so leave those out.
         remove_excess_rows(&mut rows, ItemKind::Attempt, ATTEMPT_RECORDS_MAX / 2, u64::MAX);
         let excess_logs = remove_excess_rows(
             &mut rows,
@@ -266,21 +272,19 @@ impl SurveyCache {
 /// Builds the survey's rows. Omits expired items, and those that the state has no use for.
 fn build_rows(
     referenced_items: BTreeMap<Item, Requirement>,
-    derive_requirement: impl Fn(&Item) -> Option<Requirement>,
+    derive_usage: impl Fn(&Item) -> Option<Requirement>,
     sites: &Sites,
     entries: &EntriesByCoordinator,
     wall_ms: u64,
 ) -> Vec<Row> {
-    let keyed_row =
-        |(item, requirement): (Item, Requirement)| (item.clone(), Row::new(item, requirement));
+    let keyed_row = |(item, usage): (Item, Requirement)| (item.clone(), Row::new(item, usage));
     let mut rows: BTreeMap<Item, Row> = referenced_items.into_iter().map(keyed_row).collect();
     for (id, entries) in entries {
         let is_reachable = sites.get(id).is_some_and(Site::is_reachable);
         for entry in entries.iter() {
             if !rows.contains_key(&entry.item) {
                 rows.extend(
-                    derive_requirement(&entry.item)
-                        .map(|requirement| keyed_row((entry.item.clone(), requirement))),
+                    derive_usage(&entry.item).map(|usage| keyed_row((entry.item.clone(), usage))),
                 );
             }
             if let Some(row) = rows.get_mut(&entry.item)
@@ -306,10 +310,10 @@ fn remove_excess_rows(
     let mut newest_first: Vec<usize> =
         (0..rows.len()).filter(|index| rows[*index].item.kind() == kind).collect();
     newest_first.sort_unstable_by_key(|index| Reverse((rows[*index].last_used_wall_ms, *index)));
-    let mut usage_by_owner = BTreeMap::<_, (u128, u128)>::new();
+    let mut totals_by_owner = BTreeMap::<_, (u128, u128)>::new();
     let mut indices_by_load = Vec::new();
     for index in newest_first {
-        let (count, bytes) = usage_by_owner.entry(rows[index].requirement.owner).or_default();
+        let (count, bytes) = totals_by_owner.entry(rows[index].requirement.owner).or_default();
         *count += 1;
         *bytes += u128::from(rows[index].bytes);
         // The owner's load with this row and its newer ones: the larger of `count / count_max` and
@@ -357,9 +361,9 @@ mod tests {
 
     #[test]
     fn rows_cover_required_items_and_unexpired_needed_copies() {
-        let required = Requirement { is_required: true, ..Requirement::default() };
+        let required_usage = Requirement { is_required: true, ..Requirement::default() };
         let referenced_items =
-            [(Item::Key(1), required), (Item::Key(2), Requirement::default())].into();
+            [(Item::Key(1), required_usage), (Item::Key(2), Requirement::default())].into();
         let expired = InventoryEntry { expires_wall_ms: 99, ..InventoryEntry::new(attempt(2)) };
         let (sites, entries) = SurveyCache::default().update(
             inventories(vec![
@@ -370,8 +374,8 @@ mod tests {
             Scope::All,
             0,
         );
-        let derive_requirement = |item: &Item| (*item != attempt(9)).then(Requirement::default);
-        let rows = build_rows(referenced_items, derive_requirement, &sites, &entries, 100);
+        let derive_usage = |item: &Item| (*item != attempt(9)).then(Requirement::default);
+        let rows = build_rows(referenced_items, derive_usage, &sites, &entries, 100);
         let items: Vec<Item> = rows.iter().map(|row| row.item.clone()).collect();
         assert_eq!(items, [Item::Key(1), attempt(1)]);
         assert!(rows[0].holders.is_empty());
@@ -415,11 +419,11 @@ mod tests {
     #[test]
     fn one_users_array_does_not_displace_the_older_items_of_another() {
         let row = |id: u64| {
-            let requirement = Requirement {
+            let usage = Requirement {
                 owner: Some(PrincipalId(u32::from(id > 1))),
                 ..Requirement::default()
             };
-            Row { last_used_wall_ms: id, bytes: 10, ..Row::new(attempt(id), requirement) }
+            Row { last_used_wall_ms: id, bytes: 10, ..Row::new(attempt(id), usage) }
         };
         for (count_max, bytes_max) in [(3, u64::MAX), (9, 30)] {
             let mut rows: Vec<Row> = (1..=5).map(row).collect();

@@ -1,5 +1,5 @@
 //! Finds the outputs and logs that exist only on nodes. The attempt history yields the candidates,
-//! and each node confirms for which of them it has files.
+//! and each node confirms which of them it has.
 
 use super::ReplicationError;
 use super::item::Item;
@@ -21,7 +21,7 @@ use yard_proto::internal::{UncopiedItem, UncopiedWant, agent_data, member_data};
 /// How long a node may take to answer one request.
 const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The jobs that have files on one node of which no coordinator has a copy.
+/// For one node, the jobs that have files there of which no coordinator has a copy.
 #[derive(Default)]
 pub(crate) struct UncopiedJobs {
     pub(crate) outputs: BTreeSet<JobId>,
@@ -50,7 +50,9 @@ pub(crate) async fn uncopied_outputs(
     let mut confirmations = Vec::new();
     for (node, mut items) in find_candidates(member, survey, UncopiedScope::default()).await? {
         items.retain(|item| !item.is_damaged);
-        // A node that is merely unreachable may have its own part of an output, such as a shard.
+        // If the node does not respond, guess. A node that still exists may hold its own part of an
+        // output, such as a shard, so include every possible candidate. For a removed node, include
+        // only the likely ones.
         let node_exists =
             survey.state.nodes.get(node).is_some_and(|record| record.state != NodeState::Removed);
         let fallback_filter =
@@ -92,15 +94,15 @@ pub(super) async fn find_candidates(
             Item::Key(_) | Item::Attempt(..) | Item::Code(..) => continue,
         };
     }
-    let shared_member = Arc::clone(member);
+    let member_for_thread = Arc::clone(member);
     let state = survey.state.clone();
     let wall_ms = member.env.wall_ms();
-    let search_history = move || {
+    let scan_history = move || {
         Ok::<_, ReplicationError>(
-            shared_member.attempts.find_uncopied(&state, &copies, scope, wall_ms),
+            member_for_thread.attempts.find_uncopied(&state, &copies, scope, wall_ms),
         )
     };
-    run_blocking(&*member.env, search_history).await
+    run_blocking(&*member.env, scan_history).await
 }
 
 /// Returns the jobs of those `items` that the node has. If it does not respond, `fallback_filter`
@@ -128,9 +130,9 @@ async fn confirm_with_node(
     uncopied
 }
 
-/// Asks a node which of `items` it has files for, and returns their positions. With
-/// `should_copy_again`, the node also sends the files to the coordinators. `None` if the node is
-/// down, does not respond, or has an agent that is too old.
+/// Asks a node which of `items` it has files for, and returns their positions in `items`. With
+/// `should_copy_again`, the node also sends the files to the coordinators. Returns `None` if the
+/// node is down, does not respond, or has an agent that is too old.
 pub(super) async fn query_node(
     member: &Member,
     node: NodeId,
