@@ -1,6 +1,8 @@
-//! Connects the failure detector with the control streams. The detector asks arbiters to promise
-//! never to vouch for certain leases again. The streams send these requests as part of each node's
-//! [`ArbiterTerms`], and collect a [`TermsAck`] once the node has persisted them.
+//! Connects the failure detector with the control streams. An arbiter *vouches* for another node's
+//! lease when it confirms to that node that the cluster has no leader, so that its ranks may keep
+//! running. The detector asks arbiters to promise never to vouch for certain leases again. The
+//! streams send these requests as part of each node's *terms* ([`ArbiterTerms`]), and collect a
+//! [`TermsAck`] once the node has persisted them.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -69,11 +71,12 @@ impl ArbiterExchange {
 #[derive(Default)]
 pub(super) struct SentTerms(Option<(TermsSummary, Instant)>);
 
-/// The inputs of a node's terms that are cheap enough to compare before each desired set.
+/// The inputs of a node's terms that are cheap enough to compare each time a desired set is sent.
 #[derive(PartialEq, Eq)]
 struct TermsSummary {
     arbiter_set: ArbiterSetId,
-    /// The fence time with several coordinators, and with a single one.
+    /// The pool's fence time in a cluster with several coordinators, and in one with a single
+    /// coordinator.
     fence_times_ms: [u64; 2],
     requested_promises: Vec<NodeLease>,
 }
@@ -97,7 +100,11 @@ impl SentTerms {
             requested_promises,
         };
         let now = Instant::now();
-        if self.0.as_ref().is_some_and(|(sent, resend_at)| *sent == summary && now < *resend_at) {
+        if self
+            .0
+            .as_ref()
+            .is_some_and(|(sent_summary, resend_at)| *sent_summary == summary && now < *resend_at)
+        {
             return None;
         }
         let terms = state.arbiter_terms(id, summary.requested_promises.clone());

@@ -1,9 +1,9 @@
 //! The leader's side of one control stream: it sends desired sets, and receives reports.
 //!
 //! **Invariants.** No desired set is sent before the agent's boot id is in the applied state: an
-//! earlier set would name attempts that the reboot has killed. Reports are proposed in stream
-//! order, and a gap closes the stream. All buffers are limited, and the agent sets the pace: no
-//! input is processed while a message is waiting to be sent.
+//! earlier set would name attempts that the reboot has killed. Reports are proposed in the order of
+//! their arrival, and a missing batch closes the stream. All buffers are limited, with
+//! backpressure: no input is processed while an outgoing message is waiting to be sent.
 
 use super::arbiters::SentTerms;
 use super::evacuation::SentEvacuation;
@@ -122,9 +122,9 @@ struct FileServerSync {
     sent: Option<FileServer>,
     /// The revision of the exports from which the configuration was last computed.
     revision: u64,
-    /// The earliest time for the next computation.
+    /// The earliest time at which the rate limit allows the next update.
     not_before: Option<Instant>,
-    /// When to compute a change that `not_before` has postponed.
+    /// When to make an update that the rate limit has postponed, if any.
     due_at: Option<Instant>,
 }
 
@@ -144,10 +144,10 @@ struct ControlStream {
     handle: StreamHandle,
     inbound: Streaming<AgentMessage>,
     outbox: VecDeque<CoordinatorMessage>,
-    /// The boot id that the agent has reported; `None` before its hello.
+    /// The boot id that the agent has reported; `None` before its hello (its first message).
     agent_boot_id: Option<BootId>,
-    /// Whether the agent has sent more than its first hello. That proves that the agent is still
-    /// connected, and that the hello was not a delayed message.
+    /// Whether the agent has sent any message after its first hello. That proves that the agent is
+    /// still connected, and that the hello was not a delayed message of an earlier agent.
     is_confirmed: bool,
     /// The inventory in the agent's latest hello.
     reported_inventory: Option<Inventory>,
@@ -197,11 +197,11 @@ impl ControlStream {
                 tracing::debug!(node = %self.node, reason, "control stream closed");
                 let leader = other_leader_address(&self.member);
                 let (_, state) = self.member.raft.state();
-                let removed = state.nodes.get(self.node).is_none();
+                let is_node_removed = state.nodes.get(self.node).is_none();
                 self.outbox.push_back(wrap_message(What::Goodbye(Goodbye {
                     leader,
                     reason,
-                    removed,
+                    removed: is_node_removed,
                 })));
                 self.is_closed = true;
             }
@@ -230,8 +230,8 @@ impl ControlStream {
             }
             result = self.report_batcher.next_committed(), if has_batch_in_flight => {
                 if let Some(committed_sequence) = result.map_err(|error| error.to_string())? {
-                    // Send the desired set first: it shows the agent which checkpoints were
-                    // refused.
+                    // Send the desired set before the acknowledgment, because the set shows the
+                    // agent which of its reported checkpoints were refused.
                     self.send_desired_set()?;
                     self.enqueue(What::Reported(Reported { sequence: committed_sequence.0 }));
                 }
@@ -275,8 +275,8 @@ impl ControlStream {
         self.outbox.push_back(wrap_message(body));
     }
 
-    /// Marks the stream as confirmed. If the first hello announced a reboot, commits that before
-    /// any later report.
+    /// Marks the stream as confirmed. If the first hello had a new boot id, commits that reboot
+    /// before any later report is processed.
     async fn confirm(&mut self) -> Result<(), CloseReason> {
         self.is_confirmed = true;
         let (_, state) = self.member.raft.state();
@@ -302,10 +302,10 @@ impl ControlStream {
                 }
                 // A working stream loses no message, so a missing batch means that it is broken.
                 let batch_number = reports.nth;
-                let expected = self.batches_received + 1;
-                if batch_number != expected {
+                let expected_number = self.batches_received + 1;
+                if batch_number != expected_number {
                     return Err(format!(
-                        "received batch {batch_number}, expected batch {expected}"
+                        "received batch {batch_number}, expected batch {expected_number}"
                     ));
                 }
                 self.batches_received = batch_number;
@@ -337,7 +337,7 @@ impl ControlStream {
             }
             Some(AgentBody::Kept(encoded)) => {
                 // The contents of the node's cache. They are only a hint for the scheduler, so an
-                // invalid message is ignored too.
+                // invalid message is ignored.
                 if let Ok(cache_entries) = Vec::<CacheEntry>::from_payload(&encoded.payload) {
                     self.member.sessions.set_cached_data(self.node, cache_entries);
                 }
@@ -350,9 +350,9 @@ impl ControlStream {
 
     async fn on_hello(&mut self, hello: &Hello) -> Result<(), CloseReason> {
         if self.agent_boot_id.is_none() {
-            // The welcome carries the sequence number of the node's last committed report, by which
-            // the agent detects that its disk is out of date. A deposed leader might send a stale
-            // number, so confirm leadership.
+            // The `Welcome` message carries the sequence number of the node's last committed
+            // report. From that number, the agent detects whether its own disk has lost data. A
+            // deposed leader might send a stale number, so confirm leadership first.
             let barrier = self.member.raft.read_barrier().await;
             barrier.map_err(|error| {
                 format!("this coordinator may no longer be the leader: {error}")
@@ -362,8 +362,8 @@ impl ControlStream {
         let inventory = Inventory::from_payload(&hello.inventory);
         let inventory = inventory.map_err(|error| error.to_string())?;
         self.on_heartbeat(hello.held_lease_id, hello.sent, fence)?;
-        let relay = hello.through_member_id.map(MemberId);
-        self.member.sessions.set_relay(self.node, relay);
+        let relaying_coordinator = hello.through_member_id.map(MemberId);
+        self.member.sessions.set_relay(self.node, relaying_coordinator);
         let (_, state) = self.member.raft.state();
         let node = state.nodes.get(self.node).ok_or("this node was removed")?;
         if self.agent_boot_id.is_none() {
@@ -497,9 +497,9 @@ impl ControlStream {
         self.send_desired_set()
     }
 
-    /// Sends the pool's setup, path checks and images, if they have changed. The agent runs no
-    /// setup until it has received the setup on a stream, so `is_first_setup` also sends unchanged
-    /// ones. The setup's text is included only if the agent has a different setup.
+    /// Sends the pool's setup, path checks and images, if they have changed. With `is_first_setup`,
+    /// also sends unchanged ones, because the agent runs no setup until it has received one on the
+    /// current stream. The setup's text is included only if the agent has a different setup.
     fn send_setup(
         &mut self,
         state: &State,
@@ -507,21 +507,21 @@ impl ControlStream {
         is_first_setup: bool,
     ) -> Result<(), CloseReason> {
         let pool = &state.pools[node.pool];
-        let agent_setup = self.setup_id;
-        let pool_setup = pool.setup_id;
+        let agent_setup_id = self.setup_id;
+        let pool_setup_id = pool.setup_id;
         let path_checks = state.path_checks(self.node);
         let default_image = image_to_check(pool);
-        let has_changed = agent_setup != pool_setup
+        let has_changed = agent_setup_id != pool_setup_id
             || path_checks != self.path_checks
             || default_image != self.default_image;
         // An agent with image support may still be checking an image from its previous stream.
-        let needs_confirmation =
-            pool_setup.has_setup() || !path_checks.is_empty() || self.preload_images.is_some();
-        // The agent can report that registry credentials have expired only once it has received a
-        // high enough feature level.
+        let needs_initial_message =
+            pool_setup_id.has_setup() || !path_checks.is_empty() || self.preload_images.is_some();
+        // This message also carries the feature level. The agent needs a raised level, because only
+        // from a certain level on may it report expired registry credentials.
         let has_level_risen =
             self.preload_images.is_some() && self.inventory_level < state.feature_level;
-        if has_changed || has_level_risen || is_first_setup && needs_confirmation {
+        if has_changed || has_level_risen || is_first_setup && needs_initial_message {
             self.default_image = default_image.into();
             let encoded_path_checks =
                 path_checks.to_payload().map_err(|error| error.to_string())?;
@@ -529,17 +529,17 @@ impl ControlStream {
             let setup = PoolSetup {
                 looks: encoded_path_checks,
                 feature_level,
-                ..setup_message_for_agent(pool, agent_setup)
+                ..setup_message_for_agent(pool, agent_setup_id)
             };
             self.enqueue(What::Setup(setup));
         }
-        self.setup_id = pool_setup;
+        self.setup_id = pool_setup_id;
         self.path_checks = path_checks;
         let image_references = pool.settings.preload_images.as_deref().unwrap_or_default();
         if self
             .preload_images
             .as_ref()
-            .is_some_and(|sent| is_first_setup || sent != image_references)
+            .is_some_and(|sent_images| is_first_setup || sent_images != image_references)
         {
             self.preload_images = Some(image_references.to_vec());
             self.enqueue(What::Preload(PoolImages { references: image_references.to_vec() }));
@@ -557,8 +557,8 @@ impl ControlStream {
         let (_, state) = self.member.raft.state();
         let (revision, exports) = file_servers.exports_of(self.node, &state);
         let FileServerSync { revision: sent_revision, not_before, sent, .. } = &self.file_server;
-        let is_first = sent.is_none();
-        if !is_first && *sent_revision == revision {
+        let is_first_update = sent.is_none();
+        if !is_first_update && *sent_revision == revision {
             return;
         }
         if let Some(not_before) =
@@ -567,23 +567,24 @@ impl ControlStream {
             self.file_server.due_at = Some(not_before);
             return;
         }
-        // Read the state after the revision: a node that joins later then raises the revision, and
-        // causes another update.
+        // Read the state again, after the revision was read. A node that joins after this read then
+        // raises the revision, and so causes another update.
         let (_, state) = self.member.raft.state();
         let clients = if exports.is_empty() { Vec::new() } else { launch::client_networks(&state) };
-        let server =
+        let config =
             FileServer { exports: exports.iter().map(ToProto::to_proto).collect(), clients };
         self.file_server.revision = revision;
         self.file_server.due_at = None;
         self.file_server.not_before = Some(Instant::now() + CLIENT_LIST_INTERVAL);
-        if self.file_server.sent.as_ref() != Some(&server) {
-            self.file_server.sent = Some(server.clone());
-            self.enqueue(What::FileServer(server));
+        if self.file_server.sent.as_ref() != Some(&config) {
+            self.file_server.sent = Some(config.clone());
+            self.enqueue(What::FileServer(config));
         }
     }
 
-    /// Sends the node's terms if they are due: the arbiters that it polls when it has no lease, and
-    /// the leases that it must no longer vouch for.
+    /// Sends the node's arbiter terms if they are due. They list the arbiters that the node polls
+    /// when it has no lease, and the leases of other nodes that it must no longer vouch for (see
+    /// [`super::arbiters`]).
     fn send_terms(&mut self, state: &State) -> Result<(), CloseReason> {
         let arbiters = &self.member.sessions.arbiters;
         if let Some(terms) =
@@ -607,9 +608,11 @@ impl ControlStream {
     /// Sends the desired set, if it is newer than the agent's.
     fn send_desired_set(&mut self) -> Result<(), CloseReason> {
         let (_, state) = self.member.raft.state();
-        // Terms come first: a node that was lost must not run jobs under an obsolete arbiter set.
+        // Send the arbiter terms first: a node that was lost must not run jobs under an obsolete
+        // arbiter set.
         self.send_terms(&state)?;
-        // Send this before any new job, which makes the result of an earlier evacuation obsolete.
+        // Update the evacuation request before sending any new job, since a new job makes the
+        // result of an earlier evacuation obsolete.
         self.send_evacuation(&state);
         let node = state.nodes.get(self.node).ok_or("this node was removed")?;
         let fence = Fence { incarnation: state.incarnation, generation: node.generation };

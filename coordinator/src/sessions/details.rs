@@ -1,5 +1,6 @@
-//! Builds the [`Detail`] of an assignment, which an agent needs in addition to the desired set.
-//! Caches the parts that many control streams need at the same time.
+//! Builds the [`Detail`] of an assignment: the data, such as the launch spec and the gang's nodes,
+//! that an agent needs in addition to the desired set. Caches the parts that many control streams
+//! need at the same time.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -9,9 +10,10 @@ use yard_core::agent::AssignmentId;
 use yard_core::state::State;
 use yard_proto::internal::Detail;
 
-/// The number of entries in each cache.
+/// The maximum number of entries in each cache.
 const CACHE_ENTRIES_MAX: usize = 64;
-/// The layout of a gang with fewer nodes is not cached, but computed for each node.
+/// The layout of a gang (its nodes, addresses and ranks) is cached only if the gang has at least
+/// this many nodes. A smaller one is computed again for each node.
 const CACHED_GANG_NODES_MIN: usize = 32;
 /// A cached layout expires within this time, because the addresses of nodes can change.
 const LAYOUT_LIFETIME_MS: u64 = 1_000;
@@ -20,20 +22,20 @@ const LAYOUT_LIFETIME_MS: u64 = 1_000;
 pub(super) struct DetailCache {
     /// Keyed by job and revision.
     parsed_specs: FifoCache<(JobId, u32), ParsedSpec>,
-    /// Keyed by allocation and by the current time divided by [`LAYOUT_LIFETIME_MS`].
+    /// Keyed by allocation and by time slot: the current time divided by [`LAYOUT_LIFETIME_MS`].
     layouts: FifoCache<(AllocationId, u64), GangLayout>,
 }
 
 impl DetailCache {
-    /// Builds the detail of one assignment. `reads_packed_gang` is whether the agent understands
-    /// the compact encoding of the gang's layout.
+    /// Builds the detail of one assignment. `supports_packed_layout` is whether the agent
+    /// understands the compact encoding of the gang's layout.
     pub(super) fn build_detail(
         &self,
         state: &State,
         node: NodeId,
         id: AssignmentId,
         now_ms: u64,
-        reads_packed_gang: bool,
+        supports_packed_layout: bool,
     ) -> Option<Detail> {
         let allocation = state.allocations.get(id.allocation)?;
         let job = state.jobs.get(allocation.job)?;
@@ -46,7 +48,7 @@ impl DetailCache {
         };
         let layout = layout.get_or_init(|| GangLayout::new(state, allocation, parsed_spec));
         let packed_detail = build_detail(state, node, id, parsed_spec, layout)?;
-        Some(if reads_packed_gang {
+        Some(if supports_packed_layout {
             packed_detail
         } else {
             layout.with_unpacked_gang(packed_detail)

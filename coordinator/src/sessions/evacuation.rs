@@ -8,7 +8,7 @@ use yard_core::provision::{Capacity, Machine, MachinePhase};
 use yard_core::state::{State, TaskPhase};
 use yard_proto::internal::{Evacuate, NeededCheckpoint};
 
-/// How often the jobs are scanned again while a request names checkpoints.
+/// How often the list of needed checkpoints is recomputed, while the last request names any.
 const RESCAN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The last request that one control stream has sent, and when it was computed.
@@ -24,26 +24,31 @@ impl SentEvacuation {
         let has_unsaved_data = machine.unsaved_data.is_some();
         let evacuation_number = must_evacuate(machine.phase, has_unsaved_data, node.is_idle())
             .then_some(machine.evacuation_number);
-        if let Some((sent, computed_at)) = &self.0
-            && sent.drain == evacuation_number
-            && (sent.checkpoints.is_empty() || computed_at.elapsed() < RESCAN_INTERVAL)
+        // The request's field `drain` holds the evacuation's number; `None` means not to evacuate.
+        if let Some((sent_request, computed_at)) = &self.0
+            && sent_request.drain == evacuation_number
+            && (sent_request.checkpoints.is_empty() || computed_at.elapsed() < RESCAN_INTERVAL)
         {
             return None;
         }
         let checkpoints =
             evacuation_number.map(|_| needed_checkpoints(state, id, machine)).unwrap_or_default();
-        let after_each_attempt = machine.capacity_type == Capacity::Spot;
-        let request = Evacuate { drain: evacuation_number, after_each_attempt, checkpoints };
+        let evacuates_after_each_attempt = machine.capacity_type == Capacity::Spot;
+        let request = Evacuate {
+            drain: evacuation_number,
+            after_each_attempt: evacuates_after_each_attempt,
+            checkpoints,
+        };
         let previous = self.0.replace((request.clone(), Instant::now()));
-        previous.is_none_or(|(sent, _)| sent != request).then_some(request)
+        previous.is_none_or(|(sent_request, _)| sent_request != request).then_some(request)
     }
 }
 
 /// Whether a machine must evacuate now. Only idle machines do.
 ///
-/// A joined machine whose drain was cancelled for unsaved data keeps evacuating, so that the
-/// autoscaler learns when it can be drained again. A machine that is being deleted by force
-/// evacuates in the time that remains.
+/// A machine in the phase `Joined` has unsaved data if its drain was cancelled because the
+/// evacuation was incomplete. It keeps evacuating, so that the autoscaler learns when it can be
+/// drained again. A machine that is being deleted by force evacuates in the time that remains.
 fn must_evacuate(phase: MachinePhase, has_unsaved_data: bool, is_idle: bool) -> bool {
     match phase {
         MachinePhase::Draining | MachinePhase::Deleting => is_idle,
@@ -52,7 +57,7 @@ fn must_evacuate(phase: MachinePhase, has_unsaved_data: bool, is_idle: bool) -> 
     }
 }
 
-/// The checkpoints that a node reported and that waiting tasks would resume from.
+/// The checkpoints in local paths that a node reported, and that waiting tasks would resume from.
 fn needed_checkpoints(state: &State, node: NodeId, machine: &Machine) -> Vec<NeededCheckpoint> {
     // The `local` driver's machines are processes on one host, whose disk outlives them.
     let instance =
@@ -61,7 +66,7 @@ fn needed_checkpoints(state: &State, node: NodeId, machine: &Machine) -> Vec<Nee
         return Vec::new();
     }
     let unfinished_jobs = state.jobs.iter().filter(|(_, job)| !job.state.is_terminal());
-    let all_needed = unfinished_jobs.flat_map(|(id, job)| {
+    let needed_checkpoints = unfinished_jobs.flat_map(|(id, job)| {
         let checkpoints = job.checkpoints.iter().flat_map(|checkpoints| checkpoints.iter());
         let needed_on_node = checkpoints.filter(move |(task, checkpoint)| {
             let phase = job.tasks.get(**task).map(|task| task.phase);
@@ -76,7 +81,7 @@ fn needed_checkpoints(state: &State, node: NodeId, machine: &Machine) -> Vec<Nee
             path: checkpoint.uri.to_string(),
         })
     });
-    all_needed.take(NEEDED_CHECKPOINTS_MAX).collect()
+    needed_checkpoints.take(NEEDED_CHECKPOINTS_MAX).collect()
 }
 
 #[cfg(test)]
@@ -88,10 +93,14 @@ mod tests {
 
     #[test]
     fn machine_evacuates_only_if_idle_and_draining_or_unsaved() {
-        let evacuates_when_idle =
-            |phase, has_unsaved_data| must_evacuate(phase, has_unsaved_data, true);
-        let evacuates_when_busy =
-            |phase, has_unsaved_data| must_evacuate(phase, has_unsaved_data, false);
+        let evacuates_when_idle = |phase, has_unsaved_data| {
+            let is_idle = true;
+            must_evacuate(phase, has_unsaved_data, is_idle)
+        };
+        let evacuates_when_busy = |phase, has_unsaved_data| {
+            let is_idle = false;
+            must_evacuate(phase, has_unsaved_data, is_idle)
+        };
         assert!(evacuates_when_idle(MachinePhase::Draining, ALL_SAVED));
         assert!(!evacuates_when_busy(MachinePhase::Draining, ALL_SAVED), "a job may still write");
         assert!(!evacuates_when_idle(MachinePhase::Joined, ALL_SAVED), "the drain was cancelled");

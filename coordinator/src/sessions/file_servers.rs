@@ -7,13 +7,14 @@ use yard_common::id::NodeId;
 use yard_core::launch::{Export, exports_by_node};
 use yard_core::state::State;
 
-/// The exports of each node.
+/// The directories that each node exports over NFS.
 #[derive(Default)]
 pub(crate) struct FileServers(Mutex<ExportTable>);
 
 #[derive(Default)]
 struct ExportTable {
-    /// Increases with each change; 0 until the exports are first computed.
+    /// Increases whenever the exports or the addresses of client nodes may have changed. It is 0
+    /// until the exports are first computed.
     revision: u64,
     exports: BTreeMap<NodeId, Vec<Export>>,
 }
@@ -24,18 +25,18 @@ impl FileServers {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Recomputes the exports after volumes or the set of nodes have changed. Returns the previous
-    /// and the current file servers, whose control streams must be woken.
+    /// Recomputes the exports after volumes or the set of nodes have changed. Returns the nodes
+    /// that had exports before or have them now; the caller must wake their control streams.
     pub(crate) fn recompute(&self, state: &State) -> BTreeSet<NodeId> {
         let exports = exports_by_node(state);
         let mut table = self.lock();
         table.revision += 1;
-        let previous = std::mem::replace(&mut table.exports, exports);
-        previous.into_keys().chain(table.exports.keys().copied()).collect()
+        let previous_exports = std::mem::replace(&mut table.exports, exports);
+        previous_exports.into_keys().chain(table.exports.keys().copied()).collect()
     }
 
-    /// Records that a node's address may have changed. Returns the file servers, whose client lists
-    /// must be updated.
+    /// Records that a node's address may have changed. Returns the nodes that have exports, since
+    /// their lists of allowed clients must be updated.
     pub(crate) fn on_address_change(&self) -> BTreeSet<NodeId> {
         let mut table = self.lock();
         if !table.exports.is_empty() {

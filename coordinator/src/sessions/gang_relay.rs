@@ -1,7 +1,8 @@
-//! Relays the link between two shims of a gang whose agents cannot reach each other directly.
+//! Relays the connection (*link*) between two shims of a gang whose agents cannot reach each other
+//! directly.
 //!
 //! **Invariant.** A link is relayed only if, according to the state, both nodes have assignments in
-//! the allocation that the call names. So the called agent can trust the coordinator's request.
+//! the allocation that the request names. So the called agent can trust the coordinator's request.
 
 use super::relay::RelayError;
 use super::{AgentRequestError, ResponseStream, call_agent_streaming};
@@ -27,7 +28,7 @@ pub(crate) enum GangRelayError {
     /// This coordinator cannot reach the other agent either.
     #[error(transparent)]
     Agent(#[from] AgentRequestError),
-    /// The other node does not run the shim, or not yet.
+    /// The other node does not run the assignment's shim, or has not started it yet.
     #[error("the other node: {0}")]
     NoShim(String),
     /// The other agent refused the link, or its stream failed.
@@ -35,14 +36,14 @@ pub(crate) enum GangRelayError {
     Refused(String),
 }
 
-/// Whether `node` has the assignment that the call comes from, and the called node has one in the
+/// Whether `node` runs the assignment that requests the link, and the called node runs one of the
 /// same allocation.
 fn is_within_gang(state: &State, node: NodeId, call: &LinkCall) -> bool {
     state.allocations.get(call.assignment.allocation).is_some_and(|allocation| {
         let caller_assignment = allocation.assignments.get(call.node_rank as usize);
-        let called_assignment = allocation.assignment_index(call.node, call.assignment.group);
+        let called_assignment_index = allocation.assignment_index(call.node, call.assignment.group);
         caller_assignment.is_some_and(|assignment| assignment.node == node)
-            && called_assignment.is_some()
+            && called_assignment_index.is_some()
     })
 }
 
@@ -67,12 +68,13 @@ pub(crate) async fn relay_gang_link(
         node_rank: call.node_rank,
     };
     let to_request_body = |piece: RelayPiece| member_data::What::GangPiece(piece.data);
-    let follow_up = inbound
+    let relayed_messages = inbound
         .map(move |piece| piece.map(|piece| MemberData { what: Some(to_request_body(piece)) }));
     let request = member_data::What::Gang(gang_request);
+    let user = None;
     let mut response =
-        call_agent_streaming(member, call.node, None, request, Box::pin(follow_up)).await?;
-    // The first piece is empty, and confirms that the called node runs the shim.
+        call_agent_streaming(member, call.node, user, request, Box::pin(relayed_messages)).await?;
+    // The first message has no data, and confirms that the called node runs the shim.
     match response.next().await {
         Ok(Some(What::GangPiece(_))) => {}
         Ok(Some(What::Error(error))) => {

@@ -42,7 +42,8 @@ use yard_proto::v1::{HealthCondition, NodeFacts};
 /// The response stream of a streaming RPC.
 pub(crate) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// The control streams (*sessions*) of this coordinator.
+/// The control streams (*sessions*) of this coordinator, and the data that agents report over them
+/// outside the Raft log.
 #[derive(Default)]
 pub(crate) struct Sessions {
     registry: Arc<Mutex<StreamRegistry>>,
@@ -59,10 +60,12 @@ struct StreamRegistry {
     /// This coordinator's leader id. While it is `None`, streams are refused.
     leader: Option<LeaderId>,
     streams: BTreeMap<NodeId, StreamEntry>,
-    /// Numbers the streams, so that one that is dropped late does not unregister its successor.
+    /// The serial number of the newest stream. Serial numbers keep a replaced stream from
+    /// unregistering its successor when it is dropped.
     last_serial: u64,
-    /// The lease that each agent reported holding, and the boot-clock time of that report. This
-    /// outlives the stream, because each report of a `Lost` node closes its stream.
+    /// The lease that each agent reported holding, and the monotonic time of that report. An entry
+    /// outlives its stream, because the stream of a `Lost` node is closed whenever that node sends
+    /// a report.
     held_leases: BTreeMap<NodeId, (LeaseId, u64)>,
     /// The latest details that each connected node has reported, such as GPU readings.
     node_details: BTreeMap<NodeId, NodeFacts>,
@@ -88,7 +91,7 @@ pub(crate) struct StreamHandle {
     pub(crate) leader: LeaderId,
     /// Notified when the stream may have a message to send.
     pub(crate) wake: Arc<Notify>,
-    /// *Data calls*: requests from coordinators for which the agent must open a data stream.
+    /// *Data calls*: requests from a coordinator that the agent open a data stream to it.
     pub(crate) calls: mpsc::Receiver<DataCall>,
     /// Cancelled when the stream must close.
     pub(crate) closed: CancellationToken,
@@ -171,7 +174,7 @@ impl Sessions {
         registry.streams.get(&node).is_some_and(|entry| entry.calls.try_send(call).is_ok())
     }
 
-    /// Records the lease that an agent reports holding.
+    /// Records the lease that an agent reports holding. `None` deletes the record.
     pub(crate) fn set_held_lease(&self, node: NodeId, lease: Option<LeaseId>, now_ms: u64) {
         let held_leases = &mut lock(&self.registry).held_leases;
         match lease {
@@ -180,7 +183,7 @@ impl Sessions {
         };
     }
 
-    /// The lease that an agent reported holding, and the boot-clock time of that report.
+    /// The lease that an agent reported holding, and the monotonic time of that report.
     pub(crate) fn held_lease(&self, node: NodeId) -> Option<(LeaseId, u64)> {
         lock(&self.registry).held_leases.get(&node).copied()
     }
@@ -232,10 +235,10 @@ impl Sessions {
             .unwrap_or_default()
     }
 
-    /// Calls `visit` with the details of each node, while the registry is locked.
-    pub(crate) fn for_each_node_details(&self, mut visit: impl FnMut(NodeId, &NodeFacts)) {
+    /// Calls `callback` with the details of each node, while the registry is locked.
+    pub(crate) fn for_each_node_details(&self, mut callback: impl FnMut(NodeId, &NodeFacts)) {
         for (node, details) in &lock(&self.registry).node_details {
-            visit(*node, details);
+            callback(*node, details);
         }
     }
 
@@ -270,15 +273,15 @@ mod tests {
         let sessions = Sessions::default();
         assert!(sessions.register(NODE).is_none(), "this coordinator is not the leader");
         sessions.open(LEADER);
-        let first = sessions.register(NODE).unwrap();
-        let second = sessions.register(NODE).unwrap();
-        assert!(first.closed.is_cancelled() && !second.closed.is_cancelled());
-        drop(first);
+        let older_stream = sessions.register(NODE).unwrap();
+        let newer_stream = sessions.register(NODE).unwrap();
+        assert!(older_stream.closed.is_cancelled() && !newer_stream.closed.is_cancelled());
+        drop(older_stream);
         assert!(
             sessions.try_send_data_call(NODE, DataCall::default()),
             "the second stream is still open"
         );
-        drop(second);
+        drop(newer_stream);
         assert!(!sessions.try_send_data_call(NODE, DataCall::default()));
     }
 
@@ -302,12 +305,12 @@ mod tests {
         let cache_entries = || vec![CacheEntry { key: LocalityKey(7), bytes: 1 }];
         sessions.set_cached_data(NODE, cache_entries());
         assert!(sessions.locality().is_empty(), "there is no stream");
-        let first = sessions.register(NODE).unwrap();
+        let older_stream = sessions.register(NODE).unwrap();
         sessions.set_cached_data(NODE, cache_entries());
-        let second = sessions.register(NODE).unwrap();
-        drop(first);
+        let newer_stream = sessions.register(NODE).unwrap();
+        drop(older_stream);
         assert!(!sessions.locality().is_empty());
-        drop(second);
+        drop(newer_stream);
         assert!(sessions.locality().is_empty());
     }
 

@@ -1,9 +1,9 @@
 //! Relays the connection of an agent to a coordinator that the agent cannot reach directly.
 //!
-//! **Invariants.** A connection goes only to another coordinator, at its address in the membership:
-//! to the leader, or to the one whose id the caller gives. A caller cannot give an address. The
-//! relayed bytes are TLS between the agent and that coordinator, so the relay can neither read nor
-//! change them, and need not be trusted. The number of connections is limited, per node and in
+//! **Invariants.** A relayed connection goes only to another coordinator, at its address in the
+//! Raft membership. The caller selects the leader or a coordinator id, and cannot give an address.
+//! The relayed bytes are TLS between the agent and that coordinator, so the relay can neither read
+//! nor change them, and need not be trusted. The number of connections is limited, per node and in
 //! total. A connection is closed when either direction is idle for too long.
 
 use super::ResponseStream;
@@ -30,10 +30,10 @@ use yard_runtime::tls::Tunnel;
 /// A relayed connection is closed after this time without data. Agents and leaders send pings
 /// several times within it.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(CONTROL_STREAM_IDLE_TIMEOUT_MS);
-/// Bytes that are read at a time.
+/// The maximum number of bytes that are read at a time.
 const PIECE_BYTES: usize = 16 * 1024;
 
-/// The number of relayed connections of each node.
+/// Counts the relayed connections of each node, to enforce the limits.
 #[derive(Clone, Default)]
 pub(crate) struct Relays(Arc<Mutex<BTreeMap<NodeId, usize>>>);
 
@@ -70,12 +70,12 @@ impl Relays {
 
     pub(super) fn try_acquire(&self, node: NodeId) -> Option<RelayPermit> {
         let mut counts = self.lock();
-        let total = counts.values().sum::<usize>();
-        let node_connections = counts.get(&node).copied().unwrap_or(0);
-        if total >= RELAYS_MAX || node_connections >= RELAYS_PER_NODE_MAX {
+        let total_count = counts.values().sum::<usize>();
+        let node_connection_count = counts.get(&node).copied().unwrap_or(0);
+        if total_count >= RELAYS_MAX || node_connection_count >= RELAYS_PER_NODE_MAX {
             return None;
         }
-        counts.insert(node, node_connections + 1);
+        counts.insert(node, node_connection_count + 1);
         Some(RelayPermit { relays: self.clone(), node })
     }
 }
@@ -115,8 +115,8 @@ pub(crate) async fn relay(
     let agent_side = Tunnel::new(inbound.map(|piece| piece.map(|piece| piece.data)), outbound_tx);
     let stop = member.stop.clone();
     let mut relay_task = JoinSet::new();
-    // Copy in a separate Tokio task, so that one direction does not wait until the other is read.
-    // Dropping the response stream aborts the task.
+    // Copy in a separate Tokio task, so that data from the agent keeps flowing even while the
+    // response stream is not polled. Dropping the response stream aborts that task.
     relay_task.spawn(async move {
         tokio::select! {
             () = stop.cancelled() => {}
@@ -138,7 +138,7 @@ fn host_and_port(address: &str) -> Option<(String, u16)> {
     Some((host.to_string(), port.parse().ok()?))
 }
 
-/// Copies both directions until one fails or both have reached their end.
+/// Copies data in both directions, until one direction fails or both have reached their end.
 async fn copy_both_ways(
     agent_side: impl AsyncRead + AsyncWrite,
     coordinator_side: impl AsyncRead + AsyncWrite,

@@ -1,7 +1,7 @@
 //! Proposes an agent's reports in batches, in the order of their arrival.
 //!
 //! Only a few batches are in flight at a time. Reports that arrive meanwhile join the next batch,
-//! so that a node with many short tasks does not wait for one disk flush per task.
+//! so that a node that runs many short tasks does not wait for one disk flush per task.
 
 use crate::limits::{REPORT_BATCHES_MAX, REPORT_RANGES_MAX, UNACKNOWLEDGED_REPORTS_MAX};
 use crate::proposer::{Handle, ProposeError};
@@ -68,8 +68,9 @@ impl ReportBatcher {
         !self.in_flight.is_empty()
     }
 
-    /// Waits for the oldest batch, and returns the sequence number up to which reports are
-    /// committed. Never completes while no batch is in flight. Cancellation-safe.
+    /// Waits for the oldest batch in flight, and returns the sequence number up to which reports
+    /// are committed, if the reply has one. Then proposes queued reports. Never completes while no
+    /// batch is in flight. Cancellation-safe.
     pub(crate) async fn next_committed(&mut self) -> Result<Option<Sequence>, BatchError> {
         let Some(outcome) = self.in_flight.next().await else {
             return std::future::pending().await;
@@ -89,28 +90,29 @@ impl ReportBatcher {
 
     async fn propose_queued(&mut self) {
         while !self.queued.is_empty() && self.in_flight.len() < REPORT_BATCHES_MAX {
-            let count = next_batch_len(&self.queued);
+            let batch_len = next_batch_len(&self.queued);
             let node = self.node;
-            let reports = self.queued.drain(..count).collect::<Vec<_>>();
+            let reports = self.queued.drain(..batch_len).collect::<Vec<_>>();
             self.in_flight_sizes.push(reports.len());
             let raft = self.raft.clone();
-            let propose = async move {
+            let proposal = async move {
                 let command = Command::Report(NodeReport { node, reports });
                 raft.propose(Actor::Node(node), None, &command).await
             };
-            let mut propose = propose.boxed();
+            let mut proposal = proposal.boxed();
             // Poll once now, which puts the command into the proposer's queue. So batches keep
             // their order, however the executor polls them later.
-            let first_poll = std::future::poll_fn(|cx| Poll::Ready(propose.poll_unpin(cx))).await;
+            let first_poll = std::future::poll_fn(|cx| Poll::Ready(proposal.poll_unpin(cx))).await;
             self.in_flight.push_back(match first_poll {
                 Poll::Ready(outcome) => std::future::ready(outcome).boxed(),
-                Poll::Pending => propose,
+                Poll::Pending => proposal,
             });
         }
     }
 }
 
-/// How many of the first reports fit into one command; at least one.
+/// How many of the first reports fit into one command; at least one. A command may contain at most
+/// [`REPORT_RANGES_MAX`] ranges of tasks.
 fn next_batch_len(reports: &[Report]) -> usize {
     let mut range_count = 0usize;
     let reports_within_limit = reports.iter().take_while(|report| {

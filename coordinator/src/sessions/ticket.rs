@@ -21,8 +21,8 @@ use yard_common::state::NodeState;
 use yard_proto::internal::agent_data::What;
 use yard_proto::internal::{AgentData, DataCall, MemberData, member_data};
 
-/// A *call* is the message with the ticket. This is how long to wait for the agent's data stream
-/// before the call is sent again. A call is lost if the agent dies, or if its control stream has
+/// How long to wait for the agent's data stream before the *data call*, the message with the
+/// ticket, is sent again. A data call is lost if the agent dies, or if its control stream has
 /// broken unnoticed.
 const RESEND_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -57,7 +57,7 @@ pub(crate) enum AgentRequestError {
     /// The node's agent has no control stream at present.
     #[error("node {name} {condition}: its agent is not connected")]
     NotConnected { name: String, condition: &'static str },
-    /// The agent of the named node was called, but did not open a data stream.
+    /// The ticket was sent to the agent of the named node, but the agent opened no data stream.
     #[error("the agent of node {0} did not open a data stream; can it reach this coordinator?")]
     NoDataStream(String),
     /// No leader is reachable.
@@ -158,8 +158,8 @@ pub(crate) async fn call_agent_streaming(
     body: member_data::What,
     follow_up: ResponseStream<MemberData>,
 ) -> Result<AgentResponse, AgentRequestError> {
-    let is_small = false;
-    open_data_stream(member, node, user, body, follow_up, is_small).await
+    let is_response_small = false;
+    open_data_stream(member, node, user, body, follow_up, is_response_small).await
 }
 
 /// Like [`call_agent`], for a short response that the caller reads immediately. The agent may then
@@ -170,8 +170,8 @@ pub(crate) async fn call_agent_small(
     user: Option<PrincipalId>,
     body: member_data::What,
 ) -> Result<AgentResponse, AgentRequestError> {
-    let is_small = true;
-    open_data_stream(member, node, user, body, Box::pin(stream::pending()), is_small).await
+    let is_response_small = true;
+    open_data_stream(member, node, user, body, Box::pin(stream::pending()), is_response_small).await
 }
 
 async fn open_data_stream(
@@ -180,7 +180,7 @@ async fn open_data_stream(
     user: Option<PrincipalId>,
     body: member_data::What,
     follow_up: ResponseStream<MemberData>,
-    is_small: bool,
+    is_response_small: bool,
 ) -> Result<AgentResponse, AgentRequestError> {
     let (ticket, mut response_rx) = member.tickets.issue(member, node, user, body, follow_up)?;
     let call = DataCall {
@@ -188,7 +188,7 @@ async fn open_data_stream(
         address: member.own_address(),
         member_id: member.id.0,
         user_id: user.map(|user| user.0),
-        is_small,
+        is_small: is_response_small,
     };
     let no_data_stream_error = || {
         let (name, _) = name_and_state(member, node);
@@ -213,7 +213,7 @@ async fn open_data_stream(
     Err(no_data_stream_error())
 }
 
-/// Passes the call to the agent's control stream, which is on the leader. Returns whether the
+/// Passes the data call to the agent's control stream, which is on the leader. Returns whether the
 /// stream accepted it.
 async fn send_data_call(
     member: &Member,
@@ -254,25 +254,25 @@ pub(crate) async fn serve_data_stream(
         return Err(Status::invalid_argument("the ticket must be the first message"));
     };
     let now_ms = member.env.boot_ms();
-    let pending =
+    let pending_request =
         member.tickets.redeem(&presented_ticket, node, now_ms).ok_or_else(invalid_ticket_error)?;
     let cancelled = CancellationToken::new();
     let response = AgentResponse { inbound, _cancel_on_drop: cancelled.clone().drop_guard() };
     // This fails if the requester has stopped waiting.
-    pending
+    pending_request
         .response_tx
         .send(response)
         .map_err(|_| Status::cancelled("the request was cancelled"))?;
-    let request_message = MemberData { what: Some(pending.request) };
+    let request_message = MemberData { what: Some(pending_request.request) };
     let stop = member.stop.clone();
-    let finished = async move {
+    let cancelled_or_stopped = async move {
         tokio::select! {
             () = cancelled.cancelled() => (),
             () = stop.cancelled() => (),
         }
     };
     // The end of this stream signals to the agent that the request is cancelled.
-    let follow_up = pending.follow_up.take_until(Box::pin(finished));
+    let follow_up = pending_request.follow_up.take_until(Box::pin(cancelled_or_stopped));
     Ok(Box::pin(stream::iter([Ok(request_message)]).chain(follow_up)))
 }
 
