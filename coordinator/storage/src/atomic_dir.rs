@@ -108,9 +108,9 @@ impl AtomicDir {
         }
     }
 
-    /// Creates the staging directory with access for its owner only, and locks it. An existing one
-    /// keeps its contents. Then checks the target, which the previous holder of the lock may have
-    /// created.
+    /// Creates the staging directory with access for its owner only, and locks it. An existing
+    /// staging directory keeps its contents. Then checks the target again, since the previous
+    /// holder of the lock may have created it.
     pub fn begin(&self) -> Result<DirectoryLock, AtomicDirError> {
         files::ensure_private_directory(&self.staging_dir)?;
         let lock = DirectoryLock::try_acquire(&self.staging_dir).map_err(|error| match error {
@@ -121,8 +121,8 @@ impl AtomicDir {
         Ok(lock)
     }
 
-    /// Like [`AtomicDir::begin`], but deletes the files that an earlier try left in the staging
-    /// directory.
+    /// Like [`AtomicDir::lock_staging_dir`], but deletes the files that an earlier try left in the
+    /// staging directory.
     pub fn begin_empty(&self) -> Result<DirectoryLock, AtomicDirError> {
         let lock = self.begin()?;
         let entries =
@@ -192,24 +192,27 @@ mod tests {
     #[test]
     fn only_one_process_at_a_time_creates_the_directory() {
         let root = tempfile::tempdir().unwrap();
-        let atomic_dir = || AtomicDir::new(&root.path().join("member"), "new").unwrap();
-        let lock = atomic_dir().begin_empty().unwrap();
-        std::fs::write(atomic_dir().staging_dir().join("half"), "").unwrap();
-        let second_result = atomic_dir().begin_empty();
+        let new_atomic_dir = || AtomicDir::new(&root.path().join("member"), "new").unwrap();
+        let lock = new_atomic_dir().begin_empty().unwrap();
+        std::fs::write(new_atomic_dir().staging_dir().join("half"), "").unwrap();
+        let second_result = new_atomic_dir().begin_empty();
         assert!(matches!(second_result, Err(AtomicDirError::Busy(..))), "{second_result:?}");
-        assert!(atomic_dir().staging_dir().join("half").exists(), "the lock holder's file stays");
+        assert!(
+            new_atomic_dir().staging_dir().join("half").exists(),
+            "the lock holder's file stays"
+        );
         drop(lock);
         // Files that a crashed process left behind are deleted.
-        std::fs::create_dir(atomic_dir().staging_dir().join("folder")).unwrap();
-        let lock = atomic_dir().begin_empty().unwrap();
+        std::fs::create_dir(new_atomic_dir().staging_dir().join("folder")).unwrap();
+        let lock = new_atomic_dir().begin_empty().unwrap();
         assert_eq!(
-            std::fs::read_dir(atomic_dir().staging_dir()).unwrap().count(),
+            std::fs::read_dir(new_atomic_dir().staging_dir()).unwrap().count(),
             1,
             "only the lock file remains"
         );
-        std::fs::write(atomic_dir().staging_dir().join("whole"), "").unwrap();
-        atomic_dir().commit().unwrap();
+        std::fs::write(new_atomic_dir().staging_dir().join("whole"), "").unwrap();
+        new_atomic_dir().commit().unwrap();
         drop(lock);
-        assert!(matches!(atomic_dir().begin_empty(), Err(AtomicDirError::NotEmpty(_))));
+        assert!(matches!(new_atomic_dir().begin_empty(), Err(AtomicDirError::NotEmpty(_))));
     }
 }

@@ -1,4 +1,5 @@
-//! Tracks the free space of a coordinator's disk, for the Raft code and the proposer.
+//! Tracks the free space of a coordinator's disk, so that the coordinator can refuse new work
+//! before the disk is full.
 
 use crate::limits::LOG_VOTE_HEADROOM_BYTES;
 use crate::storage::{LogView, Reserve, StorageError};
@@ -12,7 +13,7 @@ pub struct DiskSpace(Arc<Inner>);
 struct Inner {
     log: LogView,
     reserve: Reserve,
-    /// Space is low if fewer bytes than this remain after writing a snapshot.
+    /// Space is low if fewer bytes than this would remain after writing a snapshot.
     floor_bytes: u64,
     /// The intended size of the *reserve file*, which holds space for essential writes when the
     /// disk is full.
@@ -22,8 +23,8 @@ struct Inner {
 }
 
 impl DiskSpace {
-    /// Space is low below `floor_bytes` plus the size of a snapshot. `reserve_bytes` is the
-    /// intended size of the reserve file.
+    /// Space counts as low when less than `floor_bytes` plus the size of a snapshot is free.
+    /// `reserve_bytes` is the intended size of the reserve file.
     pub fn new(log: LogView, reserve: Reserve, floor_bytes: u64, reserve_bytes: u64) -> DiskSpace {
         let free_bytes = AtomicU64::new(u64::MAX);
         let is_low = AtomicBool::new(false);
@@ -40,7 +41,8 @@ impl DiskSpace {
         self.0.free_bytes.load(Ordering::Acquire)
     }
 
-    /// Whether the log has space for `bytes` more, and for votes afterwards.
+    /// Whether the Raft log can take `bytes` more, and still record votes afterwards. While space
+    /// is low, only its preallocated space or the reserve file counts.
     pub fn log_has_space_for(&self, bytes: u64) -> bool {
         let Inner { log, reserve, .. } = &*self.0;
         let needed_bytes =
@@ -49,7 +51,7 @@ impl DiskSpace {
     }
 
     /// Measures the free space, and creates the reserve file if it is missing and fits.
-    /// `snapshot_bytes` is the expected size of a snapshot. Blocks.
+    /// `snapshot_bytes` is the expected size of a snapshot. Performs blocking I/O.
     ///
     /// Returns the new value of [`DiskSpace::is_low`] if it changed.
     ///

@@ -1,7 +1,7 @@
 //! Files on a real disk, opened relative to the file descriptor of their directory.
 //!
-//! The directory is opened only once. Renaming it or mounting over it while the process runs
-//! therefore cannot split its files between two locations.
+//! The directory is opened only once. So even if it is renamed or mounted over while the process
+//! runs, all its files stay in one location.
 
 use super::{DirectoryHandle, File, FileLockGuard};
 use rustix::fs::{self, AtFlags, FlockOperation, Mode, OFlags};

@@ -1,13 +1,14 @@
 //! An in-memory disk for tests. It loses unflushed writes in a crash, and can fail at any step. A
 //! *step* is one operation that modifies or syncs a file or the directory.
 //!
-//! It gives only the guarantees that POSIX requires: contents are durable after the file is synced,
-//! and names after the directory is synced. A crash may keep or lose each sector written since
-//! then.
+//! The disk gives only the guarantees that POSIX requires: a file's contents are durable after the
+//! file is synced, and its name after the directory is synced. A crash may keep or lose each sector
+//! that was written since the last sync.
 //!
-//! A failed sync marks the dirty data as clean, as Linux does: the data stays readable until the
-//! machine crashes, but no later sync writes it. This does not apply to names, because file systems
-//! journal them and reject all further writes once the journal has failed.
+//! A failed sync of a file marks the dirty data as clean, as Linux does: the data stays readable
+//! until the machine crashes, but no later sync writes it. This does not apply to directory
+//! entries, because file systems journal them and reject all further writes once the journal has
+//! failed.
 
 use super::{DirectoryHandle, File, FileLockGuard};
 use std::collections::BTreeMap;
@@ -45,7 +46,7 @@ struct DiskState {
     durable_names: BTreeMap<String, u64>,
     /// Changes to `names` since the directory was last synced, in order.
     unsynced_name_changes: Vec<NameChange>,
-    /// For each locked file name, the boot id of the process that holds the lock.
+    /// For each locked file name, the `boot_id` under which the lock was taken.
     lock_owners: BTreeMap<String, u64>,
     /// Increases with every crash, which invalidates all handles that were opened before it.
     boot_id: u64,
@@ -120,7 +121,7 @@ impl MemoryDisk {
         self.lock().step_count
     }
 
-    /// Makes the step with this number fail, and every operation after it until the next crash.
+    /// Makes the step with this number fail, and also every later operation until the next crash.
     pub fn fail_from_step(&self, step: u64) {
         let mut disk = self.lock();
         disk.failing_step = Some(step);
@@ -282,8 +283,8 @@ impl DiskState {
 }
 
 impl FileContents {
-    /// Applies a power loss. `should_survive` decides for the length and for each unflushed sector
-    /// whether it reached the disk.
+    /// Applies a power loss. `should_survive` is called for a changed length and for each unflushed
+    /// sector, and decides whether that change reached the disk.
     fn apply_power_loss(&mut self, should_survive: &mut impl FnMut() -> bool) {
         let durable_bytes = &self.durable;
         let current_bytes = &self.current;

@@ -28,11 +28,13 @@ pub type BlockingWork = Box<dyn FnOnce() + Send>;
 
 /// The operating system services that a coordinator uses.
 pub trait Env: Send + Sync + 'static {
-    /// Monotonic milliseconds since an arbitrary origin. The clock keeps counting while the machine
-    /// is suspended, and is independent of the wall clock.
+    /// The current monotonic time, in milliseconds since an arbitrary origin (`CLOCK_BOOTTIME` on
+    /// Linux). The clock keeps counting while the machine is suspended, and is independent of the
+    /// wall clock.
     fn boot_ms(&self) -> u64;
 
-    /// The wall clock, in milliseconds since the Unix epoch. Only for display, never for decisions.
+    /// The wall clock, in milliseconds since the Unix epoch. It can jump, so leases and timeouts
+    /// must not depend on it.
     fn wall_ms(&self) -> u64;
 
     /// Random bits. In production they are cryptographically secure.
@@ -44,8 +46,9 @@ pub trait Env: Send + Sync + 'static {
     /// File system errors.
     fn open_directory(&self, path: &Path) -> io::Result<Arc<dyn DirectoryHandle>>;
 
-    /// Whether a library such as SQLite can open the paths given to [`Env::open_directory`]
-    /// directly. If not, the history database is kept in memory, and a restart loses it.
+    /// Whether the paths given to [`Env::open_directory`] exist on a real disk, so that a library
+    /// such as SQLite can open them directly. If not, the history database is kept in memory, and a
+    /// restart loses it.
     fn has_real_files(&self) -> bool {
         false
     }
@@ -53,8 +56,8 @@ pub trait Env: Send + Sync + 'static {
     /// Runs `work` on a thread that may block. The future completes when the work has finished.
     fn spawn_blocking(&self, work: BlockingWork) -> BoxFuture<'static, ()>;
 
-    /// Runs a long-lived future that often blocks, on a dedicated thread. The returned future
-    /// completes when `work` has finished, and the worker's owner must await it.
+    /// Runs `work`, a long-lived future that often blocks, on a dedicated thread. The returned
+    /// future completes when `work` has finished; the caller must await it at shutdown.
     ///
     /// # Errors
     /// If no thread can be spawned.

@@ -37,7 +37,7 @@ impl Stream for TcpAcceptor {
         let box_socket = |(socket, address)| (Box::new(socket) as Socket, address);
         self.0
             .poll_next_unpin(cx)
-            .map(|item| item.map(|accept_result| accept_result.map(box_socket)))
+            .map(|next_item| next_item.map(|accept_result| accept_result.map(box_socket)))
     }
 }
 

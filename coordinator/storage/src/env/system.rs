@@ -46,8 +46,8 @@ impl Env for SystemEnv {
     }
 
     fn spawn_blocking(&self, work: BlockingWork) -> BoxFuture<'static, ()> {
-        // The join error can be ignored: work that panics or never starts drops its result channel,
-        // which the caller notices.
+        // The join error can be ignored: if the work panics or never starts, it drops its result
+        // channel, and `run_blocking` reports that as an error.
         tokio::task::spawn_blocking(work).map(|_| ()).boxed()
     }
 
