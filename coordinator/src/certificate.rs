@@ -35,19 +35,13 @@ pub(crate) struct Certificate {
 
 impl Certificate {
     pub(crate) fn new(
-        dir: DataDir,
+        data_dir: DataDir,
         identity: Identity,
-        server: Arc<ServerTls>,
-        client: Arc<ClientTls>,
+        server_tls: Arc<ServerTls>,
+        client_tls: Arc<ClientTls>,
         peers: Arc<Peers>,
     ) -> Certificate {
-        Certificate {
-            dir,
-            identity: Mutex::new(identity),
-            server_tls: server,
-            client_tls: client,
-            peers,
-        }
+        Certificate { dir: data_dir, identity: Mutex::new(identity), server_tls, client_tls, peers }
     }
 
     /// Whether the certificate should be renewed. `jitter` is a random number that spreads out
@@ -63,8 +57,8 @@ impl Certificate {
         identity.peer().not_after_wall_ms
     }
 
-    /// Loads the identity from the data directory, and uses it for new connections. A valid
-    /// certificate is never replaced by an invalid one.
+    /// Loads the identity from the data directory, and uses it for new connections. Fails if that
+    /// would replace a certificate that is valid now with one that is expired or not yet valid.
     pub(crate) fn reload(&self, now_wall_ms: u64) -> Result<(), ReplaceError> {
         let new_identity = Identity::load(&self.dir.identity)?;
         let current_certificate =

@@ -14,7 +14,8 @@ use yard_runtime::config::{self, ConfigError, Section, Setting};
 /// The largest supported round-trip time between coordinators. The limit exists because some
 /// timeouts between coordinators do not scale with the round-trip time.
 const ROUND_TRIP_MS_MAX: u64 = 300;
-/// The maximum number of entries in the list of servers that jobs may mount from.
+/// The maximum length of `inline_mounts`: the servers from which a job may mount a volume that its
+/// own job file describes.
 const INLINE_MOUNTS_MAX: usize = 256;
 /// The largest value of a disk space setting, in MiB: 1 TiB.
 const DISK_MIB_MAX: u64 = 1 << 20;
@@ -59,7 +60,7 @@ impl Options {
             root.value_or("listen", Options::DEFAULT_LISTEN, "an address such as \"0.0.0.0:7100\"");
         let default_lease_ms = LeaseTimes::DEFAULT.lease_ms();
         root.describe("The longest lease that a pool may have; the same on all coordinators");
-        let lease_ms =
+        let longest_lease_ms =
             root.duration_ms("longest_lease_ms", default_lease_ms, LEASE_MS_MIN..=LEASE_MS_MAX);
         root.describe("Servers from which jobs may mount what they describe themselves");
         let inline_mounts =
@@ -77,7 +78,7 @@ impl Options {
             DEFAULT_ROUND_TRIP_MS,
             DEFAULT_ROUND_TRIP_MS..=ROUND_TRIP_MS_MAX,
         );
-        let longest_lease = lease_times(lease_ms);
+        let longest_lease = lease_times(longest_lease_ms);
         let base_options =
             Options { evacuated_bytes: evacuated_mib << 20, ..Options::new(data_dir, listen) };
         Some(Options {
@@ -97,7 +98,8 @@ fn disk_options(root: &mut Section<'_>) -> DiskOptions {
     let DiskOptions { flush_timeout_ms, floor_bytes, reserve_bytes } = DiskOptions::DEFAULT;
     root.describe("Free disk space, in MiB, below which the coordinator rejects new work");
     let floor_mib = root.number("disk_floor_mib", floor_bytes >> 20, 0..=DISK_MIB_MAX);
-    // The reserve must hold at least one frame of the Raft log, hence the minimum of 1 MiB.
+    // The reserve must hold at least one frame (a batch of entries) of the Raft log, hence the
+    // minimum of 1 MiB.
     root.describe("Disk space, in MiB, reserved for essential writes when the disk is full");
     let reserve_mib = root.number("disk_reserve_mib", reserve_bytes >> 20, 1..=DISK_MIB_MAX);
     root.describe("Flush time above which a leader transfers leadership");
@@ -105,8 +107,8 @@ fn disk_options(root: &mut Section<'_>) -> DiskOptions {
     DiskOptions { flush_timeout_ms, floor_bytes: floor_mib << 20, reserve_bytes: reserve_mib << 20 }
 }
 
-/// The timing of a lease of this length. Like the default lease, it is renewed six times per lease
-/// period. `lease_ms` must be in the setting's range.
+/// The renewal period and kill timeout for a lease of `lease_ms`, which must be in the range of
+/// `longest_lease_ms`. Like the default lease, it is renewed six times within its length.
 fn lease_times(lease_ms: u64) -> LeaseTimes {
     let renew_period_ms = lease_ms / 6;
     let kill_timeout_ms = 200;
@@ -123,9 +125,13 @@ fn history_options(root: &mut Section<'_>) -> HistoryOptions {
     root.describe(
         "Disk space, in MiB, for each user's metrics; above it, old series are downsampled",
     );
-    let user_mib =
+    let user_metrics_mib =
         root.number("user_metrics_mib", defaults.user_metric_bytes >> 20, 1..=DISK_MIB_MAX);
-    HistoryOptions { days, bytes_max: size_max_mib << 20, user_metric_bytes: user_mib << 20 }
+    HistoryOptions {
+        days,
+        bytes_max: size_max_mib << 20,
+        user_metric_bytes: user_metrics_mib << 20,
+    }
 }
 
 #[cfg(test)]

@@ -14,8 +14,8 @@
 //! | `moved` | new addresses of coordinators that are not in the Raft log yet |
 //!
 //! **Invariant.** The directory is either complete or absent. [`init`] and [`crate::join`] build it
-//! in a staging directory next to its final path. They rename it once the new cluster is
-//! bootstrapped, or once the coordinator has joined.
+//! in a staging directory next to its final path. They rename the staging directory once the new
+//! cluster is bootstrapped, or once the coordinator has joined.
 
 use crate::atomic_dir::{AtomicDir, AtomicDirError};
 use crate::env::Env;
@@ -50,13 +50,18 @@ const FIRST_USER: PrincipalId = PrincipalId(0);
 pub(crate) struct DataDir {
     pub(crate) authority: PathBuf,
     pub(crate) identity: PathBuf,
+    /// The Raft log, snapshots, and promises not to renew leases.
     pub(crate) data: PathBuf,
+    /// The directory `copies/`.
     pub(crate) log_replicas: PathBuf,
+    /// The directory `packs/`.
     pub(crate) bundles: PathBuf,
     pub(crate) outputs: PathBuf,
     pub(crate) attempts: PathBuf,
     pub(crate) history: PathBuf,
+    /// The file `life`.
     pub(crate) incarnation: PathBuf,
+    /// The file `moved`.
     pub(crate) address_changes: PathBuf,
 }
 
@@ -141,23 +146,30 @@ pub enum InitError {
 /// # Errors
 /// Names the step that failed.
 pub async fn init(options: InitOptions, env: Arc<dyn Env>) -> Result<NewCluster, InitError> {
-    let InitOptions { data_dir, address, admin: admin_name, admin_unix, build } = options;
+    let InitOptions { data_dir, address, admin: admin_name, admin_unix: admin_unix_login, build } =
+        options;
     tls::endpoint(&address).map_err(InitError::Address)?;
-    let target = AtomicDir::new(&data_dir, "new")?;
-    target.check_target()?;
-    let _lock = target.begin_empty()?;
-    let outcome =
-        bootstrap_cluster(target.staging_dir(), &address, &admin_name, admin_unix, build, &env)
-            .await;
+    let atomic_dir = AtomicDir::new(&data_dir, "new")?;
+    atomic_dir.check_target()?;
+    let _lock = atomic_dir.begin_empty()?;
+    let outcome = bootstrap_cluster(
+        atomic_dir.staging_dir(),
+        &address,
+        &admin_name,
+        admin_unix_login,
+        build,
+        &env,
+    )
+    .await;
     let (cluster, admin_identity) = match outcome {
         Ok(cluster_and_admin) => cluster_and_admin,
         Err(error) => {
             // The original error is more useful than an error of the cleanup.
-            let _ = target.remove_staging_dir();
+            let _ = atomic_dir.remove_staging_dir();
             return Err(error);
         }
     };
-    target.commit()?;
+    atomic_dir.commit()?;
     Ok(NewCluster { cluster, admin: admin_identity, admin_name, address })
 }
 
@@ -166,13 +178,13 @@ async fn bootstrap_cluster(
     directory: &Path,
     address: &str,
     admin_name: &str,
-    admin_unix: Option<String>,
+    admin_unix_login: Option<String>,
     build: Build,
     env: &Arc<dyn Env>,
 ) -> Result<(ClusterId, Identity), InitError> {
     let dir = DataDir::new(directory);
-    let bits = u128::from(env.random()) << 64 | u128::from(env.random());
-    let cluster = ClusterId::from_u128(bits);
+    let random_bits = u128::from(env.random()) << 64 | u128::from(env.random());
+    let cluster = ClusterId::from_u128(random_bits);
     let authority = Authority::create(cluster, env.wall_ms())?;
     authority.save(&dir.authority)?;
     let identity =
@@ -198,15 +210,16 @@ async fn bootstrap_cluster(
     let initialize = ClusterCommand::Initialize {
         cluster,
         admin_name: admin_name.to_string(),
-        unix_login: admin_unix,
+        unix_login: admin_unix_login,
     };
     let peer = Peer { address: address.to_string() };
     let init_outcome = handle.init_cluster(peer, &Command::Cluster(initialize)).await;
     handle.shutdown();
     service.wait().await.map_err(InitError::Fatal)?;
     init_outcome?.map_err(InitError::Refused)?;
+    let no_server_address = "";
     let admin_identity =
-        issue_identity(&authority, Principal::User(FIRST_USER), "", env.wall_ms())?;
+        issue_identity(&authority, Principal::User(FIRST_USER), no_server_address, env.wall_ms())?;
     Ok((cluster, admin_identity))
 }
 
@@ -228,7 +241,7 @@ pub(crate) fn issue_identity(
 }
 
 /// Issues a user's key and certificate offline, with the CA keys in a data directory. This needs
-/// neither a leader nor a login: read access to those keys allows acting as any user.
+/// neither a leader nor a login: anyone who can read those keys can act as any user.
 ///
 /// The certificate is dated now, but not before `valid_from_wall_ms`, since a revocation may have
 /// invalidated the user's certificates from before that time.
@@ -242,7 +255,9 @@ pub fn user_identity(
     env: &dyn Env,
 ) -> Result<Identity, IdentityError> {
     let authority = Authority::load(&DataDir::new(directory).authority)?;
-    issue_identity(&authority, Principal::User(user), "", env.wall_ms().max(valid_from_wall_ms))
+    let no_server_address = "";
+    let issued_wall_ms = env.wall_ms().max(valid_from_wall_ms);
+    issue_identity(&authority, Principal::User(user), no_server_address, issued_wall_ms)
 }
 
 /// The host of `host:port`.
@@ -277,8 +292,8 @@ pub(crate) fn write_incarnation(dir: &DataDir, incarnation: Incarnation) -> Resu
 }
 
 /// Reads the cluster's incarnation from a data directory. A missing file means the first
-/// incarnation. If the file was lost instead, opening `data/` fails, since it records the
-/// incarnation too.
+/// incarnation. If a later incarnation's file was lost, this result is wrong, but opening `data/`
+/// then fails, since `data/` records the incarnation too.
 pub(crate) fn read_incarnation(dir: &DataDir) -> Result<Incarnation, IncarnationError> {
     match files::read_text(&dir.incarnation, CONFIG_FILE_BYTES_MAX) {
         Ok(text) => match text.trim().parse() {

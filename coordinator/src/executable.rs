@@ -15,14 +15,14 @@ use yard_runtime::digest::{Hash, Sha256};
 /// The running executable, even after an upgrade has replaced its file.
 const EXECUTABLE_PATH: &str = "/proc/self/exe";
 
-/// Bytes that are read at a time.
+/// The number of bytes that are read at a time.
 const CHUNK_BYTES: u64 = 256 * 1024;
 
 /// This coordinator's executable, and the downloads of it that are in progress.
 #[derive(Default)]
 pub(crate) struct ServedExecutable {
     executable: OnceCell<Executable>,
-    /// One entry for each download in progress.
+    /// The downloading machine of each download in progress. A machine can appear several times.
     downloads: Mutex<Vec<MachineId>>,
 }
 
@@ -48,9 +48,9 @@ impl ServedExecutable {
     /// Registers a download. Returns false if a limit is reached.
     pub(crate) fn try_begin_download(&self, machine: MachineId) -> bool {
         let mut downloads = self.lock_downloads();
-        let machine_downloads = downloads.iter().filter(|other| **other == machine).count();
+        let machine_download_count = downloads.iter().filter(|other| **other == machine).count();
         let is_allowed = downloads.len() < PROGRAM_DOWNLOADS_MAX
-            && machine_downloads < PROGRAM_DOWNLOADS_PER_MACHINE_MAX;
+            && machine_download_count < PROGRAM_DOWNLOADS_PER_MACHINE_MAX;
         if is_allowed {
             downloads.push(machine);
         }
@@ -92,19 +92,20 @@ mod tests {
 
     #[test]
     fn downloads_are_limited_per_machine_and_in_total() {
-        let program = ServedExecutable::default();
+        let executable = ServedExecutable::default();
         let admitted_for_one_machine = (0..=PROGRAM_DOWNLOADS_PER_MACHINE_MAX)
-            .filter(|_| program.try_begin_download(MachineId(0)));
+            .filter(|_| executable.try_begin_download(MachineId(0)));
         assert_eq!(admitted_for_one_machine.count(), PROGRAM_DOWNLOADS_PER_MACHINE_MAX);
-        let admitted_for_others = (1..100).filter(|id| program.try_begin_download(MachineId(*id)));
+        let admitted_for_others =
+            (1..100).filter(|id| executable.try_begin_download(MachineId(*id)));
         assert_eq!(
             admitted_for_others.count(),
             PROGRAM_DOWNLOADS_MAX - PROGRAM_DOWNLOADS_PER_MACHINE_MAX
         );
-        program.finish_download(MachineId(0));
+        executable.finish_download(MachineId(0));
         assert!(
-            program.try_begin_download(MachineId(100))
-                && !program.try_begin_download(MachineId(101))
+            executable.try_begin_download(MachineId(100))
+                && !executable.try_begin_download(MachineId(101))
         );
     }
 }

@@ -1,8 +1,8 @@
 //! The instances of services that are connected to the leader (docs/adr/0062).
 //!
 //! **Invariants.** A service has at most one active instance: the one that has been connected
-//! longest. An instance becomes active only after that is committed to the state. All instances are
-//! disconnected when this coordinator stops leading.
+//! longest. An instance becomes active only after its activation is committed to the state. All
+//! instances are disconnected when this coordinator stops leading.
 
 use crate::limits::SERVICE_INSTANCES_MAX;
 use bytes::Bytes;
@@ -40,7 +40,7 @@ pub(crate) type Query = (Bytes, oneshot::Sender<Bytes>);
 pub(crate) struct Attachment {
     /// Identifies the instance in the registry.
     pub(crate) serial: u64,
-    /// Cancelled when the instance becomes active.
+    /// A signal: the token is cancelled when the instance becomes active.
     pub(crate) activated: CancellationToken,
     /// Resolves when the instance is removed from the registry.
     pub(crate) closed: oneshot::Receiver<CloseReason>,
@@ -48,10 +48,11 @@ pub(crate) struct Attachment {
     pub(crate) queries: mpsc::Receiver<Query>,
 }
 
-/// The instance of a service that is active, or is about to be activated.
+/// The longest-connected instance of a service. It is active, or is about to be activated.
 pub(crate) struct Candidate {
     pub(crate) serial: u64,
     pub(crate) instance: ServiceInstance,
+    /// The leader cancels this token to signal to the instance's stream that it is now active.
     pub(crate) activated: CancellationToken,
 }
 
@@ -92,7 +93,7 @@ impl Instances {
         registry.services.clear();
     }
 
-    /// Registers an instance as the last of its service.
+    /// Registers an instance, after all others of its service in the order of succession.
     pub(crate) fn attach(
         &self,
         service: PrincipalId,
@@ -150,16 +151,16 @@ impl Instances {
 
     /// Removes the instances that have timed out, and returns the earliest remaining deadline.
     ///
-    /// The streams cannot do this themselves: the stream of a frozen instance may be blocked in a
-    /// write.
+    /// The Tokio task of a stream cannot detect its own timeout: if the instance is frozen, that
+    /// task may be blocked in a write.
     pub(crate) fn remove_timed_out(&self) -> Option<Instant> {
         let mut registry = self.lock();
         let now = Instant::now();
         for entries in registry.services.values_mut() {
             for entry in entries.extract_if(.., |entry| entry.heartbeat_deadline <= now) {
                 tracing::warn!(host = &*entry.instance.host, "a service instance timed out");
-                let limit = format_duration(HEARTBEAT_TIMEOUT.as_millis());
-                let reason = format!("no heartbeat was received for {limit}");
+                let timeout_text = format_duration(HEARTBEAT_TIMEOUT.as_millis());
+                let reason = format!("no heartbeat was received for {timeout_text}");
                 let _ = entry.close_tx.send(CloseReason::Redirect(reason));
             }
         }

@@ -1,9 +1,9 @@
 //! `yard coordinator join`: adds this machine to a cluster as a coordinator.
 //!
-//! The token contains the fingerprint of the cluster's CAs. Nothing, least of all the token's
-//! secret, is sent to a server that does not present those CAs. The key is written to disk before
-//! the first request, so a retry, even after a crash, uses the same key and gets the same
-//! coordinator id.
+//! The token contains the fingerprint of the cluster's CAs. No request, and in particular not the
+//! token's secret, is sent to a server that does not present those CAs. The new coordinator's
+//! private key is written to disk before the first request. So a retry, even after a crash, uses
+//! the same key and gets the same coordinator id.
 
 use crate::atomic_dir::{AtomicDir, AtomicDirError};
 use crate::data_dir::{DataDir, write_incarnation};
@@ -124,31 +124,31 @@ fn error_code_suffix(code: &str) -> String {
 /// Joins the cluster. If this machine has already joined with the same token, returns that result.
 ///
 /// # Errors
-/// If the join did not complete. Unless all coordinators refused, it can be retried with the same
-/// token. That holds even if an address belonged to another cluster or to an earlier incarnation,
-/// since a coordinator at an earlier address in the list may have accepted the request.
+/// If the join did not complete. It can be retried with the same token, unless all coordinators
+/// refused. Retry even after an error from another cluster or from an earlier incarnation: a
+/// coordinator that comes earlier in the address list may have accepted the request.
 pub async fn join(options: JoinOptions) -> Result<JoinOutcome, JoinError> {
     validate_options(&options)?;
-    let target = AtomicDir::new(&options.data_dir, "join")?;
+    let atomic_dir = AtomicDir::new(&options.data_dir, "join")?;
     if let Some(outcome) = previous_join(&options) {
         return Ok(outcome);
     }
-    target.check_target()?;
-    let _lock = target.begin()?;
-    let request = load_or_create_request(target.staging_dir(), options.token.id)?;
+    atomic_dir.check_target()?;
+    let _lock = atomic_dir.begin()?;
+    let request = load_or_create_request(atomic_dir.staging_dir(), options.token.id)?;
     let answer = match try_all_coordinators(&options, &request).await {
         Ok(answer) => answer,
         Err(JoinFailure { error, is_refused_by_all }) => {
-            // Keep the key unless no coordinator can have accepted it: an earlier run, or a try
-            // without a response, may have succeeded.
+            // Delete the key only if it is certain that no coordinator has accepted it. An earlier
+            // run, or a try without a response, may have succeeded.
             if is_refused_by_all && request.is_new {
-                target.remove_staging_dir()?;
+                atomic_dir.remove_staging_dir()?;
             }
             return Err(error);
         }
     };
-    let outcome = save_credentials(target.staging_dir(), request.key, answer)?;
-    target.commit()?;
+    let outcome = save_credentials(atomic_dir.staging_dir(), request.key, answer)?;
+    atomic_dir.commit()?;
     // Remove the key file only now, since a retry after an earlier crash needs it. The saved
     // identity contains the key.
     let key_file = options.data_dir.join(KEY_FILE);
@@ -177,11 +177,11 @@ fn validate_options(options: &JoinOptions) -> Result<(), JoinError> {
 /// The outcome of an earlier join, if the data directory is complete and was created with this
 /// token.
 fn previous_join(options: &JoinOptions) -> Option<JoinOutcome> {
-    let (token, _) = read_token_file(&options.data_dir)?;
+    let (token_id, _) = read_token_file(&options.data_dir)?;
     let identity = Identity::load(&DataDir::new(&options.data_dir).identity).ok()?;
     let peer = identity.peer();
     match peer.principal {
-        Principal::Member(member) if token == options.token.id => {
+        Principal::Member(member) if token_id == options.token.id => {
             Some(JoinOutcome { cluster: peer.cluster, member })
         }
         Principal::Member(_) | Principal::Node(_) | Principal::User(_) => None,
@@ -249,8 +249,8 @@ impl From<JoinError> for JoinFailure {
     }
 }
 
-/// Tries the coordinators in rounds, until one accepts, a round has a refusal, or the timeout
-/// expires.
+/// Tries all coordinators in rounds. Stops when one accepts, after a round in which any refused, or
+/// when the timeout expires.
 async fn try_all_coordinators(
     options: &JoinOptions,
     request: &Request,
@@ -267,12 +267,12 @@ async fn try_all_coordinators(
                 Err(ContactError::Refused(incarnation, refusal)) => {
                     refusals.push((incarnation, refusal))
                 }
-                Err(ContactError::Transient(text)) => last_error = text,
+                Err(ContactError::Transient(message)) => last_error = message,
             }
         }
         let is_refused_by_all = refusals.len() == options.members.len();
-        // Report the refusal from the latest incarnation, since earlier ones do not know its
-        // tokens.
+        // Report the refusal from the latest incarnation: a coordinator of an earlier incarnation
+        // does not know the tokens that were created since.
         if let Some((_, refusal)) = refusals.into_iter().max_by_key(|(incarnation, _)| *incarnation)
         {
             return Err(JoinFailure { error: JoinError::Refused(refusal), is_refused_by_all });
@@ -327,8 +327,9 @@ fn classify_status(address: &str, status: &Status) -> ContactError {
         _ => {
             let header = status.metadata().get(INCARNATION);
             let incarnation = header.and_then(|header| header.to_str().ok()?.parse().ok());
+            let unknown_incarnation = 0;
             ContactError::Refused(
-                Incarnation(incarnation.unwrap_or(0)),
+                Incarnation(incarnation.unwrap_or(unknown_incarnation)),
                 Box::new(Refused::read(status)),
             )
         }

@@ -1,11 +1,11 @@
-//! The coordinator as a library: `Options` start a `Service`, which is controlled through a
-//! `Handle`.
+//! The coordinator as a library. A `Service` is a running coordinator: it is started with
+//! `Options`, and controlled through a `Handle`.
 //!
 //! A call is authenticated by its certificate alone. A read then gets a state that reflects every
 //! acknowledged write, and a write is proposed by the leader, whichever coordinator received it.
-//! One Tokio task follows the applied entries, and notifies leases, watches and control streams.
-//! Only the leader schedules, advances the cluster time, detects node failures and holds control
-//! streams; all of that stops when its leader id changes.
+//! One Tokio task follows the applied entries, and notifies the lease grantor, watches and control
+//! streams. Only the leader schedules, advances the cluster time, detects node failures and holds
+//! control streams; all of that stops when its term as leader ends.
 //!
 //! | module | contents |
 //! |---|---|
@@ -17,8 +17,8 @@
 //! | `log_replicas`, `bundles` | log replicas, job code and output copies, outside the Raft log |
 //! | `replication` | keeps enough copies of everything that is stored outside the Raft log |
 //! | `sessions` | the control streams of agents, and requests to agents |
-//! | `instances` | the connected instances of services |
-//! | `provisioning` | machine orders, the work of providers, and downloads of the `yard` binary |
+//! | `instances` | the connected instances of services, such as providers |
+//! | `provisioning` | machine orders, messages of providers, and downloads of the `yard` binary |
 //! | `api` | the gRPC services, and their authentication |
 //! | `data_dir`, `service` | creating, starting and stopping a coordinator |
 //! | [`backup`], `restore` | saving a cluster to one file, and restoring it |

@@ -12,10 +12,10 @@ pub const MISSING_NODES_MAX: usize = 100;
 
 // --- An agent and its coordinator ------------------------------------------------------------
 
-/// Nodes that one request for samples covers, and nodes that are queried concurrently for outputs
-/// without a copy.
+/// Nodes that one request for resource usage samples covers. Also limits the nodes that are queried
+/// concurrently for outputs that have no copy.
 pub const SAMPLE_NODES_MAX: usize = 256;
-/// Jobs that one request for samples may name.
+/// Jobs that one request for resource usage samples may name.
 pub const SAMPLE_JOBS_MAX: usize = 1_000;
 /// Total bytes of the arguments of a `yard exec` command. [`EXEC_ARGUMENTS_MAX`] limits their
 /// number.
@@ -32,13 +32,14 @@ pub const UNAUTHENTICATED_BYTES_MAX: usize = SMALL_PAYLOAD_BYTES_MAX + CSR_BYTES
 /// Concurrent calls on a connection without a client certificate; further ones are refused.
 pub const UNAUTHENTICATED_CALLS_MAX: usize = 2;
 
-// --- Wire ------------------------------------------------------------------------------------
+// --- Job lists -------------------------------------------------------------------------------
 
-/// Distinct resource shapes of pending jobs that are checked against the nodes for one page of a
-/// list. Further shapes are not reported as unsatisfiable.
+/// Distinct resource requests (`TaskShape`s) of pending jobs that are checked against the nodes for
+/// one page of a list. Further ones are not reported as unsatisfiable.
 pub const CHECKED_SHAPES_MAX: usize = 64;
-/// Pending jobs up to which job lists show why each job waits for a managed pool. With more pending
-/// jobs, only `yard why` shows that, since it can run the forecast on a blocking thread.
+/// The largest number of pending jobs at which job lists still show why each job waits for a
+/// managed pool. With more, only `yard why` shows that, since it can run the forecast on a blocking
+/// thread.
 pub const LIST_FORECAST_JOBS_MAX: usize = 2_000;
 
 // --- Coordinators ----------------------------------------------------------------------------
@@ -64,7 +65,7 @@ pub const REPORT_BATCHES_MAX: usize = 4;
 /// Tickets that no agent has redeemed yet; further requests to agents are refused. A ticket lets an
 /// agent open the connection for its answer to one request.
 pub const TICKETS_MAX: usize = 16_384;
-/// Unredeemed tickets of one user. Reading a job's logs takes one for each of its nodes.
+/// Unredeemed tickets of one user. Reading a job's logs takes one ticket for each node of the job.
 pub const TICKETS_USER_MAX: usize = 4_096;
 /// How long a ticket is valid, in milliseconds.
 pub const TICKET_LIFETIME_MS: u64 = 30 * 1_000;
@@ -77,7 +78,8 @@ pub const CONTROL_STREAM_IDLE_TIMEOUT_MS: u64 = 15 * 1_000;
 pub const USER_CALLS_MAX: usize = 64;
 /// Total bytes of one user's waiting calls; further calls are refused, and may be retried.
 pub const USER_WAITING_BYTES_MAX: usize = 64 << 20;
-/// Bytes that each waiting call counts toward that limit, in addition to its request.
+/// Bytes that each waiting call counts toward [`USER_WAITING_BYTES_MAX`], in addition to its
+/// request.
 pub const WAITING_CALL_OVERHEAD_BYTES: usize = 4 * 1024;
 /// Watches of one user on one coordinator; further ones are refused.
 pub const USER_WATCHES_MAX: usize = 512;
@@ -86,10 +88,10 @@ pub const JOB_FILE_PARSES_MAX: usize = 2;
 /// The sustained rate at which a coordinator accepts large job files from one user, in bytes per
 /// second. Each file costs CPU time, and its replication delays all later commands.
 pub const LARGE_FILE_BYTES_PER_SECOND: u32 = 512 * 1024;
-/// The burst allowance of that rate limit, in bytes.
+/// The burst allowance of [`LARGE_FILE_BYTES_PER_SECOND`], in bytes.
 pub const LARGE_FILE_BURST_BYTES: usize = 16 << 20;
-/// Bytes up to which a job file is parsed inline, since a handoff to another thread would take
-/// longer.
+/// The largest job file, in bytes, that is parsed on the calling thread, since a handoff to another
+/// thread would take longer. Larger ones count as large job files.
 pub const JOB_FILE_SMALL_BYTES: usize = 8 * 1024;
 /// Recent events that a coordinator keeps for watches; older ones can no longer be watched.
 pub const RECENT_EVENTS_MAX: usize = 65_536;
@@ -102,12 +104,12 @@ pub const LIST_SCAN_MAX: usize = 100_000;
 /// Concurrent dry runs of the scheduler, for `yard why` and `submit --dry-run`; further ones are
 /// refused.
 pub const DRY_RUNS_MAX: usize = 2;
-/// Machines that a pool's status lists as stuck, because they are retained or failing; `yard
-/// machine ls` shows all.
+/// Machines that a pool's status lists as stuck, because their deletion is blocked or calls for
+/// them fail; `yard machine ls` shows all.
 pub const STUCK_MACHINES_MAX: usize = 20;
 /// Lines at the end of a failed rank's stderr that an explanation shows.
 pub const FAILURE_TAIL_LINES: u32 = 20;
-/// Bytes of those lines; the last bytes are kept.
+/// Bytes of that stderr excerpt; the last bytes are kept.
 pub const FAILURE_TAIL_BYTES_MAX: usize = 16 * 1024;
 /// Ranks whose logs are read in one call.
 pub const LOG_RANKS_MAX: usize = 4_096;
@@ -138,8 +140,8 @@ pub const NEEDED_CHECKPOINTS_MAX: usize = 256;
 
 // --- Replication of stored data --------------------------------------------------------------
 
-/// Coordinators that keep each output, log and code bundle of a finished job, if the cluster has
-/// that many.
+/// The number of coordinators that store each output, each log, and each code bundle of a finished
+/// job, if the cluster has that many.
 pub const REPLICATION_COPIES: usize = 2;
 /// How long a coordinator may be unreachable before others take over its copies, in milliseconds.
 pub const REPLICATION_GRACE_MS: u64 = 10 * 60 * 1_000;
@@ -157,14 +159,14 @@ pub const UNCOPIED_REQUEST_ITEMS_MAX: usize = 2_000;
 /// Jobs, and secrets, that a report on stored data names; further ones are only counted.
 pub const AFFECTED_NAMES_MAX: usize = 50;
 
-// --- Notices ---------------------------------------------------------------------------------
+// --- Drains and cloud notices ----------------------------------------------------------------
 
 /// Nodes whose drains and notices are described for one job; further ones are only counted.
 pub const DESCRIBED_DRAINS_MAX: usize = 8;
 
 // --- Volumes ---------------------------------------------------------------------------------
 
-/// Jobs that are listed as the users of a volume; further ones are only counted.
+/// Jobs that are listed as mounting a volume; further ones are only counted.
 pub const VOLUME_JOBS_LISTED_MAX: usize = 16;
 
 // --- Services and managed pools --------------------------------------------------------------
@@ -173,7 +175,8 @@ pub const VOLUME_JOBS_LISTED_MAX: usize = 16;
 pub const SERVICE_INSTANCES_MAX: usize = 8;
 /// Concurrent downloads of the `yard` binary from one coordinator; further machines retry.
 pub const PROGRAM_DOWNLOADS_MAX: usize = 16;
-/// Concurrent downloads by one machine. A retry may begin before the failed download has timed out.
+/// Concurrent downloads by one machine. This is more than one, because a retry may begin before the
+/// failed download has timed out.
 pub const PROGRAM_DOWNLOADS_PER_MACHINE_MAX: usize = 2;
 /// How long a download may take, in milliseconds: 10 minutes. Then its connection is closed.
 pub const PROGRAM_DOWNLOAD_TIMEOUT_MS: u64 = 10 * 60 * 1_000;

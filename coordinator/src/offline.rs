@@ -1,8 +1,8 @@
 //! Offline access to the data directory of a stopped coordinator, for the administrator of its
 //! host.
 //!
-//! **Invariant.** The directory is opened in the same way as by the coordinator itself. So this
-//! fails if the coordinator is running, or if its files are damaged.
+//! **Invariant.** The directory is opened in the same way as by the coordinator itself. So every
+//! operation here fails if the coordinator is running, or if its files are damaged.
 
 use crate::address_changes::{self, AddressChange};
 use crate::backup::{BackupHead, RestoreContents, RestoreSource};
@@ -101,8 +101,8 @@ async fn load_offline_member(
     }
 }
 
-/// The contents of a stopped coordinator's data directory, as a substitute for a backup. They
-/// include the last log entry that the coordinator received.
+/// The contents of a stopped coordinator's data directory, as a substitute for a backup. The state
+/// reflects the log up to the last entry that the coordinator received.
 ///
 /// # Errors
 /// If the coordinator is running, or its data is missing or damaged.
@@ -156,31 +156,34 @@ pub async fn readdress(
 ) -> Result<Addresses, OfflineError> {
     let OfflineMember { identity, offline_state, .. } =
         load_offline_member(data_dir, &env, build).await?;
-    let logged_addresses =
+    let raft_log_addresses =
         offline_state.members.peers.into_iter().map(|(id, peer)| (id, peer.address));
-    let logged_addresses: BTreeMap<MemberId, String> = logged_addresses.collect();
+    let raft_log_addresses: BTreeMap<MemberId, String> = raft_log_addresses.collect();
     let overrides_file = DataDir::new(data_dir).address_changes;
     let mut overrides: BTreeMap<MemberId, String> = address_changes::read(&overrides_file)
         .into_iter()
-        .filter(|(id, change)| logged_addresses.get(id) == Some(&change.from))
+        .filter(|(id, change)| raft_log_addresses.get(id) == Some(&change.from))
         .map(|(id, change)| (id, change.to))
         .collect();
     for (id, address) in new_addresses {
         let id = id.unwrap_or(identity.member);
         endpoint(address).map_err(|error| OfflineError::Address(id, error))?;
-        let logged_address = logged_addresses.get(&id).ok_or_else(|| {
-            let known: Vec<_> =
-                logged_addresses.iter().map(|(id, address)| format!("{id} at {address}")).collect();
-            OfflineError::UnknownMember { id, known: known.join(", ") }
+        let raft_log_address = raft_log_addresses.get(&id).ok_or_else(|| {
+            let descriptions: Vec<_> = raft_log_addresses
+                .iter()
+                .map(|(id, address)| format!("{id} at {address}"))
+                .collect();
+            OfflineError::UnknownMember { id, known: descriptions.join(", ") }
         })?;
-        // Setting the address that the log has removes the override.
-        if logged_address == address {
+        // An address that equals the one in the Raft log needs no override.
+        if raft_log_address == address {
             overrides.remove(&id)
         } else {
             overrides.insert(id, address.clone())
         };
     }
-    let addresses = Addresses { own_id: identity.member, logged_addresses, overrides };
+    let addresses =
+        Addresses { own_id: identity.member, logged_addresses: raft_log_addresses, overrides };
     let mut id_by_address = BTreeMap::new();
     for (id, address) in addresses.effective() {
         if let Some(other_id) = id_by_address.insert(address.to_string(), id) {
@@ -205,10 +208,10 @@ pub async fn readdress(
 }
 
 impl Addresses {
-    /// The effective address of each coordinator.
+    /// The address of each coordinator: its override if it has one, else the one in the Raft log.
     pub fn effective(&self) -> impl Iterator<Item = (MemberId, &str)> {
-        self.logged_addresses
-            .iter()
-            .map(|(id, logged)| (*id, self.overrides.get(id).unwrap_or(logged).as_str()))
+        self.logged_addresses.iter().map(|(id, raft_log_address)| {
+            (*id, self.overrides.get(id).unwrap_or(raft_log_address).as_str())
+        })
     }
 }

@@ -52,14 +52,15 @@ use yard_runtime::tls::{ClientTls, ConnectError, ExpectedServer, channel_over};
 /// How long a coordinator may take to write a code bundle to its disk.
 const PUT_BUNDLE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
-/// How long the leader may take for a forwarded read. To explain a job, it has to query agents.
+/// How long the leader may take for a forwarded read. That can be slow: to explain a job, the
+/// leader has to query agents.
 const FORWARDED_READ_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How long a background transfer, such as a chunk of a stored file, may take. The coordinator may
 /// have to read a large file first, to verify it.
 const PULL_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a coordinator may take to pull all its missing items. It can be this long because
-/// HTTP/2 pings detect a dead coordinator.
+/// How long a coordinator may take to pull all its missing items. The timeout can be this long
+/// because HTTP/2 pings detect a dead coordinator sooner.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 
 /// The reply to a call that only the leader can serve.
@@ -101,7 +102,7 @@ pub(crate) enum PeerError {
 }
 
 impl PeerError {
-    /// Whether the coordinator's version does not have the call.
+    /// Whether the call failed because the coordinator's version is too old to implement it.
     pub(crate) fn is_unimplemented(&self) -> bool {
         matches!(self, PeerError::Call(status) if status.code() == Code::Unimplemented)
     }
@@ -116,7 +117,7 @@ pub(crate) struct Peers {
     timeouts: Timeouts,
     removal_signal: RemovalSignal,
     address_changes: AddressChanges,
-    /// When each follower last forwarded a write or a read, on the boot clock.
+    /// When each follower last forwarded a write or a read, on the monotonic clock.
     last_forwarded_at_ms: Mutex<BTreeMap<MemberId, u64>>,
 }
 
@@ -203,8 +204,8 @@ impl Peers {
         with_incarnation(self.incarnation, message)
     }
 
-    /// Awaits a call on the connection for short calls. Timeouts count toward replacing that
-    /// connection.
+    /// Awaits a call on the `ShortCalls` connection, and records whether it timed out. A connection
+    /// whose calls keep timing out is replaced.
     async fn await_tracked_call<T>(
         &self,
         to: MemberId,
@@ -257,7 +258,7 @@ impl Peers {
         }
     }
 
-    /// Sends a command to the leader. It may arrive twice, so it needs a request id.
+    /// Sends a command to the leader. The command may arrive twice, so it needs a request id.
     pub(crate) async fn forward(
         &self,
         to: MemberId,
@@ -338,8 +339,8 @@ impl Peers {
         self.await_call(to, self.timeouts.leader_search(), call).await
     }
 
-    /// Queries which files of a job's code a coordinator lacks. The coordinator keeps the files
-    /// that it has for an hour.
+    /// Queries which files of a job's code a coordinator lacks. The query also makes the
+    /// coordinator keep the files that it already has for another hour.
     pub(crate) async fn query_missing_code(
         &self,
         to: MemberId,
@@ -358,10 +359,10 @@ impl Peers {
         &self,
         to: MemberId,
         address: &str,
-        pieces: impl Stream<Item = PutPackRequest> + Send + 'static,
+        chunks: impl Stream<Item = PutPackRequest> + Send + 'static,
     ) -> Result<(), PeerError> {
         let mut client = self.client(to, address, Purpose::BulkTransfers)?;
-        let call = client.put_pack(self.request(pieces));
+        let call = client.put_pack(self.request(chunks));
         self.await_call(to, PUT_BUNDLE_TIMEOUT, call).await.map(drop)
     }
 
@@ -389,19 +390,19 @@ impl Peers {
         self.await_call(to, PULL_TIMEOUT, call).await
     }
 
-    /// Reads the changes of a coordinator's history database.
+    /// Reads the changes of a coordinator's history database that follow `cursor`.
     pub(crate) async fn read_history_changes(
         &self,
         to: MemberId,
         address: &str,
-        after: HistoryCursor,
+        cursor: HistoryCursor,
     ) -> Result<HistoryPage, PeerError> {
         let mut client = self.client(to, address, Purpose::BulkTransfers)?;
-        let call = client.read_history(self.request(after));
+        let call = client.read_history(self.request(cursor));
         self.await_call(to, PULL_TIMEOUT, call).await
     }
 
-    /// Reads single records of a coordinator's history database.
+    /// Reads individual records of a coordinator's history database.
     pub(crate) async fn fetch_history_records(
         &self,
         to: MemberId,
@@ -424,8 +425,8 @@ impl Peers {
             .await
     }
 
-    /// Opens the stream of a coordinator's stored items. The response starts before they are
-    /// listed.
+    /// Opens the stream on which a coordinator lists its stored items. The call returns before the
+    /// coordinator has listed them.
     pub(crate) async fn open_inventory(
         &self,
         to: MemberId,
@@ -477,8 +478,8 @@ impl Peers {
         self.await_call(to, self.timeouts.leader_search(), call).await
     }
 
-    /// Asks the leader to send a data call to an agent, which then opens a data stream to this
-    /// coordinator. The answer is whether the node's control stream accepted the call.
+    /// Asks the leader to send an agent a `DataCall`, a request to open a data stream to this
+    /// coordinator. The answer is whether the node's control stream accepted the request.
     pub(crate) async fn call_agent(
         &self,
         to: MemberId,
@@ -539,7 +540,8 @@ fn other_incarnation(own_incarnation: Incarnation, metadata: &MetadataMap) -> Op
     (peer_incarnation != own_incarnation).then_some(peer_incarnation)
 }
 
-/// A follower counts as having waiting clients for this long after it forwarded a request.
+/// For this long after a follower has forwarded a request, it is assumed to have clients that wait
+/// for commits.
 const FORWARDING_WINDOW_MS: u64 = 100;
 
 impl Transport for Peers {
@@ -589,7 +591,8 @@ impl Transport for Peers {
             };
             let pending_call = connections.begin_call(connection_key);
             let result = timeout(call_timeout, call).await;
-            if result.is_ok() {
+            let has_timed_out = result.is_err();
+            if !has_timed_out {
                 pending_call.mark_answered();
             }
             let result = result.map_err(|_| TransportError::Timeout(to))?;

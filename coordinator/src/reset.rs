@@ -1,10 +1,14 @@
 //! `yard coordinator reset`: deletes the data directory of a coordinator.
 //!
-//! **Invariants.** The directory of a running coordinator is never deleted. A coordinator that
-//! joins afterwards gets a new id, because the others may remember a vote under the old one. No
-//! symlink is followed. A crash during the reset never leaves a directory that can start: the
-//! certificate is deleted before the Raft log, since a coordinator without its log would have
-//! forgotten its votes.
+//! **Invariants.**
+//!
+//! - The directory of a running coordinator is never deleted.
+//! - If the host joins again, it gets a new coordinator id, because the other coordinators may
+//!   remember a vote under the old id.
+//! - No symlink is followed.
+//! - After a crash during the reset, no coordinator can start from the directory, because the
+//!   certificate is deleted before the Raft log. A coordinator that started without its log would
+//!   have forgotten its votes.
 
 use crate::atomic_dir::without_trailing_slash;
 use crate::data_dir::DataDir;
@@ -16,7 +20,7 @@ use yard_common::id::{ClusterId, MemberId};
 use yard_runtime::files::{self, DirectoryLock, FileError};
 use yard_runtime::identity::{Identity, Principal};
 
-/// The owner and the contents of a data directory.
+/// Which coordinator a data directory belongs to, and whether it holds data of jobs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DataDirSummary {
     /// The cluster; `None` if the certificate cannot be read.
@@ -37,8 +41,8 @@ pub enum ResetError {
     #[error("{} is not a coordinator's data directory; if you mean to delete it, do so manually",
         .0.display())]
     NotADataDir(PathBuf),
-    /// The path is a symlink: a reset would either leave its target behind or delete files
-    /// elsewhere.
+    /// The path is a symlink. Removing only the link would leave the data behind, and following it
+    /// would delete files elsewhere.
     #[error("{} is a symlink; remove its target manually, and then the symlink", .0.display())]
     Symlink(PathBuf),
     /// The coordinator is running.
@@ -104,8 +108,9 @@ pub fn reset(data_dir: &Path, keys_dir: &Path) -> Result<DataDirSummary, ResetEr
     } else {
         None
     };
-    // Delete the sealing keys first, so that the files left by a crash cannot be decrypted. Then
-    // delete the certificates, so that those files cannot start a coordinator.
+    // Delete the sealing keys first, so that the secrets in any files that a crash leaves behind
+    // cannot be decrypted. Then delete the certificates, so that no coordinator can start from
+    // those files.
     remove_keys(keys_dir).map_err(|error| ResetError::Remove(keys_dir.clone(), error))?;
     for subdirectory in [authority, identity] {
         remove_dir_if_exists(&subdirectory)?;

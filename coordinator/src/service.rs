@@ -1,4 +1,4 @@
-//! Starts, runs and stops a coordinator: `Options -> Service -> Handle`.
+//! Starts, runs and stops a coordinator. [`Options`] configure it, and a [`Handle`] controls it.
 
 use crate::api::{self, AuthLayer};
 use crate::bundles::{self, BundleStore};
@@ -48,7 +48,7 @@ use yard_runtime::identity::{Authority, Identity, IdentityError, Principal};
 use yard_runtime::shutdown::{FinishedTask, TokioTaskOutcome, TokioTasks};
 use yard_runtime::tls::{ClientPolicy, ClientTls, Incoming, ListenerLimits, ServerTls, TlsError};
 
-/// How long a stopping leader waits for its successor to answer the writes forwarded to it.
+/// How long a stopping leader waits after the transfer, so that its forwarded writes complete.
 const FORWARDED_WRITES_GRACE: Duration = Duration::from_millis(50);
 /// How long calls in progress may take to finish when this coordinator stops.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
@@ -59,8 +59,7 @@ const BIND_RETRY_DELAY: Duration = Duration::from_millis(10);
 const KEEPALIVE_PERIOD: Duration = Duration::from_secs(10);
 /// The exit code after a fatal error.
 pub const EXIT_FATAL: u8 = 70;
-/// The exit code if the data directory is damaged or another coordinator's. A restart does not
-/// help.
+/// The exit code if the data directory is damaged or another coordinator's. No restart helps.
 pub const EXIT_BAD_DATA_DIR: u8 = 65;
 /// The exit code if this version is too old for the cluster. Only an upgrade helps.
 pub const EXIT_VERSION_TOO_OLD: u8 = 78;
@@ -70,14 +69,13 @@ pub const EXIT_VERSION_TOO_OLD: u8 = 78;
 pub struct Options {
     /// The data directory, as created by [`crate::init`].
     pub data_dir: PathBuf,
-    /// The directory of the sealing keys. It is separate, so that a copy of the data directory does
-    /// not reveal secrets.
+    /// The directory of the sealing keys; separate, so that a copy of `data_dir` reveals no secret.
     pub keys_dir: PathBuf,
     /// The account that the coordinator must run as; `None` allows any.
     pub user: Option<String>,
     /// The address to listen on.
     pub listen: SocketAddr,
-    /// The features that jobs may use.
+    /// The job-file features that this coordinator accepts.
     pub features: Features,
     /// Servers from which jobs may mount volumes that are defined inline in the job file.
     pub inline_mounts: Vec<AllowedServers>,
@@ -89,7 +87,7 @@ pub struct Options {
     pub history: HistoryOptions,
     /// The longest lease that a pool may give its nodes; the same on all coordinators.
     pub longest_lease: LeaseTimes,
-    /// The longest usual round trip between coordinators, in milliseconds; the same on all of them.
+    /// The round-trip time between coordinators that timeouts assume; the same on all of them.
     pub round_trip_ms: u64,
     /// The version and feature level of this program.
     pub build: Build,
@@ -116,8 +114,9 @@ impl Options {
         }
     }
 
-    /// Replaces the data directory. A default key directory moves along, except for a cluster from
-    /// before feature level 6, whose keys remain next to the default data directory.
+    /// Replaces the data directory. If the key directory was the default one, it becomes the new
+    /// default, unless only the old one exists: clusters from before feature level 6 have their
+    /// keys there.
     #[must_use]
     pub fn with_data_dir(self, data_dir: PathBuf) -> Options {
         let is_default = self.keys_dir == secrets::default_keys_dir(&self.data_dir);
@@ -128,7 +127,7 @@ impl Options {
     }
 }
 
-/// The features that jobs may use in this version.
+/// The job-file features that this version supports.
 #[must_use]
 pub fn supported_features() -> Features {
     Features::all()
@@ -267,8 +266,7 @@ impl Handle {
         self.member.certificate.reload(self.member.env.wall_ms())
     }
 
-    /// Waits until the coordinator knows a leader and has caught up. Returns false if it stops
-    /// first.
+    /// Waits until the coordinator knows a leader and has caught up; false if it stops first.
     pub async fn wait_until_ready(&self) -> bool {
         let has_leader = |leadership: &Leadership| match leadership {
             Leadership::Leader { .. } => true,
@@ -284,7 +282,7 @@ impl Handle {
         }
     }
 
-    /// The coordinator's replicated state, for tools and tests.
+    /// The handle to Raft and the replicated state, for tools and tests.
     #[must_use]
     pub fn raft(&self) -> proposer::Handle {
         self.member.raft.clone()
@@ -385,7 +383,7 @@ impl Service {
     /// Starts a coordinator from its data directory, and begins to serve calls.
     ///
     /// # Errors
-    /// The component that cannot start.
+    /// Names the component that cannot start.
     #[expect(clippy::too_many_lines, reason = "it only constructs and connects the parts")]
     pub async fn start(options: Options, env: Arc<dyn Env>) -> Result<Service, ServeError> {
         let dir = DataDir::new(&options.data_dir);
@@ -400,7 +398,7 @@ impl Service {
         let timeouts = Timeouts::new(options.round_trip_ms);
         let peers =
             Arc::new(Peers::new(Arc::clone(&client_tls), Arc::clone(&env), incarnation, timeouts));
-        let (log_replicas, code_bundles, outputs) =
+        let (log_replicas, code_bundles, output_copies) =
             open_stores(&dir, &env, options.evacuated_bytes);
         let (journal, attempts) = load_attempts_and_addresses(&dir, &env, &peers);
         let build = options.build;
@@ -411,7 +409,7 @@ impl Service {
             round_trip_ms: options.round_trip_ms,
             build,
         };
-        let (raft, replay) =
+        let (raft, history_feed) =
             proposer::Service::start_subscribed(raft_options, Arc::clone(&env), peers.clone())
                 .await?;
         let raft_handle = raft.handle();
@@ -469,7 +467,7 @@ impl Service {
             log_replicas,
             sealing_keys: SealingKeys::new(options.keys_dir),
             code_bundles,
-            output_copies: outputs,
+            output_copies,
             replication: Default::default(),
             job_removed: Default::default(),
             peers,
@@ -478,14 +476,14 @@ impl Service {
             counters: Default::default(),
             stop: stop.clone(),
         });
-        let (reporter, router) = build_router(&member)?;
+        let (health_reporter, router) = build_router(&member)?;
         let mut tasks = TokioTasks::new(stop.clone());
         tasks.spawn("follow", dispatch::run(Arc::clone(&member), updates, stop.clone()));
         tasks.spawn("promises", promise_writer.run(stop.clone()));
         tasks.spawn("reads", read_index_fetcher.run(stop.clone()));
-        tasks.spawn("health", report_health(Arc::clone(&member), reporter, stop.clone()));
+        tasks.spawn("health", report_health(Arc::clone(&member), health_reporter, stop.clone()));
         tasks.spawn("server", serve(router, incoming, stop));
-        tasks.spawn("history", history::run(member.clone(), replay, member.stop.clone()));
+        tasks.spawn("history", history::run(member.clone(), history_feed, member.stop.clone()));
         spawn_background(&member, options.data_dir, journal, &mut tasks);
         let handle = Handle { member: Arc::clone(&member), local_addr, shutdown_requested };
         tracing::info!(
@@ -576,8 +574,8 @@ where
     }
 }
 
-/// Transfers leadership before a leader stops. Without a successor, the leader commits the current
-/// cluster time instead, because no other coordinator will advance it.
+/// Transfers leadership before a leader stops. If there is no successor, commits a tick instead, so
+/// that the log records the current cluster time for the next start.
 async fn transfer_leadership_before_stop(member: &Member) {
     let Some(successor) = member.choose_successor().await.filter(|_| member.is_leader()) else {
         if member.is_leader() {
@@ -597,8 +595,8 @@ async fn transfer_leadership_before_stop(member: &Member) {
     };
     let mut applied_index_rx = member.raft.watch_applied_index();
     let takeover = async {
-        // Never read the state inside `wait_for` of this watch: the Tokio task that applies entries
-        // holds the locks of both, so that could deadlock.
+        // Do not use `wait_for` with a closure that reads the state. The Tokio task that applies
+        // entries holds the locks of both the watch and the state, so that could deadlock.
         while !has_other_leader() {
             if applied_index_rx.changed().await.is_err() {
                 return;
@@ -647,8 +645,8 @@ async fn serve(
     }
 }
 
-/// Stops this coordinator when another one reports that it was removed. Its state is out of date,
-/// and it would otherwise start elections forever.
+/// Stops this coordinator when another one reports that this one was removed from the cluster. This
+/// one's state does not show the removal, so it would otherwise start elections forever.
 async fn stop_when_removed(member: Arc<Member>, stop: CancellationToken) {
     tokio::select! {
         () = stop.cancelled() => return,
@@ -671,8 +669,8 @@ async fn report_health(member: Arc<Member>, reporter: HealthReporter, stop: Canc
         reporter.set_service_status("", status).await;
         tokio::select! {
             () = stop.cancelled() => return,
-            changed = leadership.changed() => {
-                if changed.is_err() {
+            change_result = leadership.changed() => {
+                if change_result.is_err() {
                     return;
                 }
             }
@@ -772,8 +770,7 @@ mod tests {
         }
     }
 
-    /// Binds with a fake that first fails `failures` times. Returns the result and the number of
-    /// tries.
+    /// Binds with a fake that first fails `failures` times. Returns the result and the try count.
     async fn bind_after_failures(failures: u32, kind: ErrorKind) -> (io::Result<()>, u32) {
         let tries = Cell::new(0);
         let bind = || {

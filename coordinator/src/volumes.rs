@@ -1,5 +1,5 @@
-//! Checks inline mounts: a job file may name an NFS export only on a server that an operator
-//! allows.
+//! Checks inline mounts, which a job file defines itself instead of naming a volume. An inline
+//! mount may use an NFS export only on a server that an operator allows.
 //!
 //! A node mounts as root, and a server may trust the node because of its address. Users who submit
 //! jobs must therefore not be free to choose the server.
@@ -9,7 +9,8 @@ use std::net::IpAddr;
 use std::str::FromStr;
 use yard_common::spec::JobSpec;
 
-/// Servers from which any job may mount: `nfs:10.0.0.0/8`, `nfs:*.corp.example`.
+/// A pattern for the servers from which any job may mount, such as `nfs:10.0.0.0/8` or
+/// `nfs:*.corp.example`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AllowedServers(ServerPattern);
 
@@ -102,9 +103,12 @@ fn is_in_network(network: IpAddr, prefix_len: u8, address: IpAddr) -> bool {
 /// The path of a field in a job file, and a description of its problem.
 type FieldProblem = (String, String);
 
-/// Checks that every inline NFS mount of a job uses an allowed server, and that no mount covers
-/// `logs.dir`.
-pub(crate) fn check_mounts(spec: &JobSpec, allowed: &[AllowedServers]) -> Result<(), FieldProblem> {
+/// Checks that every inline NFS mount of a job uses an allowed server, and that `logs.dir` is not
+/// inside any of the job's mounts.
+pub(crate) fn check_mounts(
+    spec: &JobSpec,
+    allowed_servers: &[AllowedServers],
+) -> Result<(), FieldProblem> {
     let logs_dir = spec.logs.dir.as_ref().map(|dir| dir.as_str());
     for (mount_index, mount) in spec.mounts.iter().enumerate() {
         if logs_dir.is_some_and(|dir| mount.covers(dir)) {
@@ -118,7 +122,7 @@ pub(crate) fn check_mounts(spec: &JobSpec, allowed: &[AllowedServers]) -> Result
         // A mount without `nfs` refers by name to a volume that an operator has defined.
         let Some(export) = &mount.nfs else { continue };
         let server = &export.server;
-        if !allowed.iter().any(|servers| servers.contains(server)) {
+        if !allowed_servers.iter().any(|servers| servers.contains(server)) {
             let problem = format!(
                 "jobs may not mount from {server}; an operator allows it with inline_mounts = \
                  [\"nfs:{server}\"] in coordinator.toml, on all coordinators"
@@ -139,7 +143,7 @@ mod tests {
 
     #[test]
     fn servers_match_by_network_host_name_or_domain() {
-        for (allowed, server, is_allowed) in [
+        for (pattern, server, is_allowed) in [
             ("nfs:10.0.0.0/8", "10.1.2.3", true),
             ("nfs:10.0.0.0/8", "11.1.2.3", false),
             ("nfs:10.0.0.0/8", "nas.example", false),
@@ -154,8 +158,8 @@ mod tests {
             ("nfs:*.corp.example", "corp.example", false),
             ("nfs:*.corp.example", "nascorp.example", false),
         ] {
-            assert_eq!(parse_servers(allowed).contains(server), is_allowed, "{allowed} {server}");
-            assert_eq!(parse_servers(&parse_servers(allowed).to_string()), parse_servers(allowed));
+            assert_eq!(parse_servers(pattern).contains(server), is_allowed, "{pattern} {server}");
+            assert_eq!(parse_servers(&parse_servers(pattern).to_string()), parse_servers(pattern));
         }
         for invalid_text in
             ["10.0.0.0/8", "nfs:", "nfs:10.0.0.0/33", "nfs:nas/8", "nfs:*", "nfs:*.*.x"]
@@ -173,9 +177,9 @@ mod tests {
         let nfs_mount = "{nfs: '10.0.0.4:/data', path: /data}";
         assert!(check_mount(nfs_mount, &[parse_servers("nfs:10.0.0.0/8")]).is_ok());
         let yaml = format!("command: a\nmounts: [{nfs_mount}]\nlogs: {{dir: /data/logs}}");
-        let logs_in_mount = JobSpec::from_yaml(&yaml).unwrap();
+        let spec_with_logs_in_mount = JobSpec::from_yaml(&yaml).unwrap();
         let (field, _) =
-            check_mounts(&logs_in_mount, &[parse_servers("nfs:10.0.0.4")]).unwrap_err();
+            check_mounts(&spec_with_logs_in_mount, &[parse_servers("nfs:10.0.0.4")]).unwrap_err();
         assert_eq!(field, "logs.dir");
         let error = check_mount(nfs_mount, &[]).unwrap_err();
         assert!(error.starts_with("mounts[0].nfs: jobs may not mount from 10.0.0.4"), "{error}");

@@ -1,5 +1,5 @@
-//! Backups. [`yard_coordinator_files::backup`] writes and reads them; this module collects their
-//! items from all coordinators.
+//! Backups. [`yard_coordinator_files::backup`] writes and reads the file; this module collects the
+//! stored data for it (code, outputs, logs and history) from all coordinators.
 
 mod plan;
 #[cfg(test)]
@@ -19,8 +19,8 @@ pub fn unreadable_secrets(
     key_directory: &Path,
 ) -> Vec<String> {
     let stored_keys = SealingKeys::new(key_directory.to_path_buf());
-    // When this runs as root, `SealingKeys` does not load the private files of the coordinator's
-    // account. So also check for a file that is named after the key's id.
+    // A restore may run as root. `SealingKeys` then skips the key files, since they belong to the
+    // coordinator's account. So also check for a file that is named after the key's id.
     let has_key = |id: u64| {
         keys.iter().any(|key| key.id() == id)
             || stored_keys.get(id).is_some()

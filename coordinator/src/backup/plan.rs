@@ -1,4 +1,5 @@
-//! Decides which stored items go into a backup, and reads them from any coordinator.
+//! Decides which stored items go into a backup, and reads them from any coordinator. "Plan" here
+//! means that list of items, not the scheduler's plan.
 
 use super::{BackupPlan, code_bundles_by_priority, undecryptable_secrets};
 use crate::member::Member;
@@ -44,12 +45,13 @@ pub(crate) async fn plan(
     scope: &BackupScope,
 ) -> Result<BackupPlan, ReplicationError> {
     let survey = replication::survey(member).await?;
-    let unreachable: BTreeSet<MemberId> = survey.unreachable().map(|(id, _)| id).collect();
+    let unreachable_coordinators = survey.unreachable().map(|(id, _)| id).collect();
     let mut coordinators: Vec<MemberId> = member.raft.peers().into_keys().collect();
+    // Put this coordinator first.
     coordinators.sort_by_key(|id| *id != member.id);
     let mut plan = BackupPlan {
         allows_incomplete: scope.allows_incomplete,
-        unreachable_coordinators: unreachable,
+        unreachable_coordinators,
         ..BackupPlan::default()
     };
     if scope.includes_code {
@@ -79,8 +81,8 @@ pub(crate) async fn plan(
         .iter()
         .filter(|id| **id != member.id && !plan.unreachable_coordinators.contains(id))
     {
-        // Failures are harmless: a coordinator has the whole history, unless it has only just
-        // started.
+        // A failure is harmless: this coordinator normally has the whole history already, and lacks
+        // parts only just after its start.
         if let Err(error) = replication::merge_attempts(member, *id).await {
             tracing::debug!(%id, %error, "cannot fetch the attempt history for a backup");
         }
@@ -92,6 +94,7 @@ pub(crate) async fn plan(
     let backlog_warning = member.history.flush().await;
     plan.database = Some(crate::history::backup::pages(&member.history));
     let health = member.history.health();
+    // Report the history's gaps from all time.
     let since_wall_ms = 0;
     for reason in health.failures().chain(health.gap_warning(since_wall_ms)).chain(backlog_warning)
     {
@@ -102,16 +105,16 @@ pub(crate) async fn plan(
     } else {
         record_omitted_copies(&mut plan.summary, state, &survey.rows)
     }
-    for mut uncopied in replication::uncopied_outputs(member, &survey).await? {
-        let reason = if uncopied.is_confirmed {
+    for mut uncopied_group in replication::uncopied_outputs(member, &survey).await? {
+        let reason = if uncopied_group.is_confirmed {
             "no coordinator has one, so only the nodes have these outputs"
         } else {
             "no coordinator has one. Unless they are empty, the outputs are lost, or only on \
                  nodes that cannot be queried"
         };
-        uncopied.outputs.retain(|job| state.jobs.contains(*job));
-        if !uncopied.outputs.is_empty() {
-            plan.summary.omitted.add(DataKind::Outputs, reason, uncopied.outputs);
+        uncopied_group.outputs.retain(|job| state.jobs.contains(*job));
+        if !uncopied_group.outputs.is_empty() {
+            plan.summary.omitted.add(DataKind::Outputs, reason, uncopied_group.outputs);
         }
     }
     Ok(plan)
@@ -127,11 +130,11 @@ fn code_items(
     let rows: BTreeMap<&Item, &Row> = rows.iter().map(|row| (&row.item, row)).collect();
     let own_id = coordinators.first().copied().unwrap_or(MemberId(0));
     let mut items = Vec::new();
-    for ((owner, tree), code_users) in code_bundles_by_priority(state) {
-        let row = rows.get(&Item::Code(owner, tree));
-        let is_required = !code_users.unfinished.is_empty();
-        // Omit the code of finished jobs from a legacy backup, and if it has expired: those jobs
-        // can then no longer be retried anyway.
+    for ((owner, manifest_hash), jobs_using_code) in code_bundles_by_priority(state) {
+        let row = rows.get(&Item::Code(owner, manifest_hash));
+        let is_required = !jobs_using_code.unfinished.is_empty();
+        // Skip code that only finished jobs use if the backup is in a legacy format, or if the code
+        // has expired. After its expiry, those jobs cannot be retried anyway.
         if !is_required && (is_legacy || row.is_none()) {
             continue;
         }
@@ -143,8 +146,8 @@ fn code_items(
                 coordinators.iter().filter(|id| !sources.contains(id)).collect();
             sources.extend(other_coordinators);
         }
-        let key = ItemKey::Code(owner, tree);
-        let jobs = [code_users.unfinished, code_users.finished].concat();
+        let key = ItemKey::Code(owner, manifest_hash);
+        let jobs = [jobs_using_code.unfinished, jobs_using_code.finished].concat();
         items.push(PlannedItem { key, owner, pin: None, jobs, sources, is_required });
     }
     items
@@ -158,7 +161,8 @@ fn sources_of(row: &Row, own_id: MemberId) -> Vec<MemberId> {
     sources
 }
 
-/// The attempt journal, without the records that are newer than `state` or whose job it lacks.
+/// The pages of the attempt journal, without the records that are newer than `state` or whose job
+/// is not in `state`.
 fn attempt_pages(member: &Member, state: &State) -> Vec<Page> {
     let mut pages = Vec::new();
     let mut next_id = AllocationId(0);
@@ -187,8 +191,8 @@ fn backup_key(item: &Item) -> Option<ItemKey> {
     }
 }
 
-/// Whether the coordinators have the only copy of an output: it was evacuated, or its node is not
-/// up.
+/// Whether the row is an output that its node can no longer serve: it was evacuated, or the node is
+/// not up.
 fn is_only_copy(row: &Row, state: &State) -> bool {
     let Item::Output(label) = &row.item else { return false };
     let node = state.nodes.get(label.node);
@@ -203,6 +207,8 @@ async fn add_copies(
     state: &State,
     survey: &Survey,
 ) -> Result<(), ReplicationError> {
+    // A pin is the record that protects an evacuated copy from eviction; it is unrelated to an
+    // image's pin.
     let mut pins = PinCache::default();
     for row in &survey.rows {
         let Some(key) = backup_key(&row.item) else { continue };
@@ -244,7 +250,7 @@ async fn add_copies(
         plan.unreachable_coordinators.iter().map(MemberId::to_string).collect();
     match &unreachable_ids[..] {
         [] => {}
-        // One unreachable coordinator is tolerated, since every copy is normally on two.
+        // One unreachable coordinator is tolerated, since every item is normally stored on two.
         [only_id] if !plan.unreachable_coordinators.contains(&member.id) => {
             let reason =
                 format!("those that only the unreachable coordinator {only_id} has, if any");
@@ -271,8 +277,8 @@ fn record_omitted_copies(summary: &mut Summary, state: &State, rows: &[Row]) {
         "--no-copies leaves out outputs and logs. After a restore, only the nodes have them";
     summary.omitted.add(DataKind::Unknown, reason, []);
     let reason = "left out with --no-copies. Their nodes are gone, so a restore LOSES these files";
-    let only_copies = rows.iter().filter(|row| is_only_copy(row, state));
-    for key in only_copies.filter_map(|row| backup_key(&row.item)) {
+    let irreplaceable_rows = rows.iter().filter(|row| is_only_copy(row, state));
+    for key in irreplaceable_rows.filter_map(|row| backup_key(&row.item)) {
         summary.omitted.add(key.data_kind(), reason, key.job());
     }
 }

@@ -30,7 +30,7 @@ fn head() -> BackupHead {
     }
 }
 
-/// A state with the given number of settings, each of 1,000 bytes.
+/// A state with the given number of cluster settings, each of 1,000 bytes.
 fn state_with_settings(setting_count: usize) -> State {
     let mut state = State { cluster: Some(cluster()), ..State::default() };
     state.feature_level = head().feature_level;
@@ -71,8 +71,9 @@ fn encode_backup_in_format(
 /// Verifies only the checksums, like a version that is too old to decode the state.
 fn verify_checksums(bytes: &[u8]) -> Result<BackupHead, BackupError> {
     let mut on_progress = |_| {};
+    let feature_level_max = FeatureLevel(0);
     let mut verification =
-        Box::pin(verify((bytes, Path::new("backup")), FeatureLevel(0), &mut on_progress));
+        Box::pin(verify((bytes, Path::new("backup")), feature_level_max, &mut on_progress));
     // The future never waits for I/O, so it can be polled in a loop.
     let (head, report) = std::iter::repeat_with(|| verification.as_mut().now_or_never())
         .find_map(|outcome| outcome)
@@ -204,9 +205,10 @@ fn foreign_newer_and_inconsistent_backups_are_refused() {
     let newer_state = State { feature_level: level, ..state_with_settings(0) };
     let bytes = encode_backup(&BackupHead { feature_level: level, ..head() }, &newer_state);
     let result = open_from_file(&bytes);
-    assert!(
-        matches!(result, Err(BackupError::UnsupportedLevel { level: found, .. }) if found == level)
-    );
+    assert!(matches!(
+        result,
+        Err(BackupError::UnsupportedLevel { level: reported_level, .. }) if reported_level == level
+    ));
     let other_cluster_state =
         State { cluster: Some(ClusterId::from_u128(12)), ..state_with_settings(0) };
     let result = open_from_file(&encode_backup(&head(), &other_cluster_state));

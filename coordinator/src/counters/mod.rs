@@ -1,4 +1,4 @@
-//! The Prometheus counters, which are updated as events occur. `metrics` renders them.
+//! The Prometheus counters, which are updated as events occur. The `metrics` module renders them.
 
 mod provisioning;
 
@@ -20,7 +20,8 @@ pub(crate) struct Counters {
     pub(crate) scheduler_panics: Counter,
     /// The total time of scheduler rounds, in microseconds.
     pub(crate) scheduler_time_us: Counter,
-    /// Requests of nodes for job code, by the source that they were directed to.
+    /// Requests from nodes for job code, by the kind of source to which the node was directed: a
+    /// coordinator or another node.
     code_reads: Family<Label, Counter>,
     /// The counters of managed pools.
     pub(crate) provisioning: provisioning::ProvisioningCounters,

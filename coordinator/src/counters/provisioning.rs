@@ -13,7 +13,7 @@ pub(crate) struct ProvisioningCounters {
     autoscaler_time_us: Counter,
     /// Rounds in which the autoscaler panicked.
     pub(crate) panics: Counter,
-    /// Decisions that were rejected or not committed.
+    /// Decisions of the autoscaler that were rejected or not committed.
     pub(crate) rejections: Counter,
     orders: Counter,
     machines_ordered: Counter,
@@ -29,13 +29,14 @@ impl ProvisioningCounters {
         self.autoscaler_time_us.inc_by(u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX));
     }
 
-    /// Counts a committed order.
+    /// Counts a committed order for machines.
     pub(crate) fn count_order(&self, machine_count: u32) {
         self.orders.inc();
         self.machines_ordered.inc_by(machine_count.into());
     }
 
-    /// Counts the error in a provider's observation, if it has one.
+    /// Counts the error in an observation (a provider's report about a machine or shape), if it has
+    /// one.
     pub(crate) fn count_provider_error(&self, observation: &Observation) {
         let (Observation::CreateFailed(_, error)
         | Observation::Retrying(_, Some(error))

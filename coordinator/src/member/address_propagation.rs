@@ -1,5 +1,5 @@
-//! Probes coordinators that have moved, reports their new addresses to the others, and commits
-//! them. See [`crate::address_changes`] for the invariants.
+//! Probes coordinators whose address has changed, reports their new addresses to the others, and
+//! commits those addresses. See [`crate::address_changes`] for the invariants.
 
 use super::certificate_renewal;
 use crate::address_changes::{Peers, TrackedChange};
@@ -23,7 +23,7 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
     let mut changes_rx = member.peers.address_changes().subscribe();
     let mut previous_address = member.own_address();
-    let work = async {
+    let probe_loop = async {
         while changes_rx.wait_for(|changes| !changes.is_empty()).await.is_ok() {
             probe_and_commit(&member).await;
             let current_address = member.own_address();
@@ -44,11 +44,12 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
     };
     tokio::select! {
         () = stop.cancelled() => (),
-        () = work => (),
+        () = probe_loop => (),
     }
 }
 
-/// Runs one round: probes the coordinators, and commits the verified changes if this one leads.
+/// Runs one round: probes the coordinators, and commits the verified changes if this coordinator is
+/// the leader.
 async fn probe_and_commit(member: &Member) {
     let changes = member.peers.address_changes();
     let peers = member.raft.peers();
@@ -64,7 +65,9 @@ async fn probe_and_commit(member: &Member) {
             to: change.to.clone(),
         })
         .collect();
-    // Probe this coordinator's own new address too: no other coordinator may be running to do so.
+    // Each probe also carries the changes, so all other coordinators are probed. This coordinator
+    // probes itself only to verify its own new address, since no other coordinator may be running
+    // to do so.
     let should_skip =
         |id| id == member.id && pending_changes.get(&id).is_none_or(|tracked| tracked.is_verified);
     let targets = peers.iter().filter(|(id, _)| !should_skip(**id));
@@ -81,15 +84,15 @@ async fn probe_and_commit(member: &Member) {
     if !member.is_leader() {
         return;
     }
-    let verified =
+    let verified_peers =
         changes.refresh_pending(&peers).into_iter().filter(|(_, tracked)| tracked.is_verified);
-    let verified: Peers =
-        verified.map(|(id, tracked)| (id, Peer { address: tracked.change.to })).collect();
-    if verified.is_empty() {
+    let verified_peers: Peers =
+        verified_peers.map(|(id, tracked)| (id, Peer { address: tracked.change.to })).collect();
+    if verified_peers.is_empty() {
         return;
     }
-    tracing::info!(there = ?verified, "recording new coordinator addresses");
-    match timeout(COMMIT_TIMEOUT, member.raft.update_addresses(verified)).await {
+    tracing::info!(there = ?verified_peers, "recording new coordinator addresses");
+    match timeout(COMMIT_TIMEOUT, member.raft.update_addresses(verified_peers)).await {
         Ok(Ok(())) => {}
         // This coordinator or the next leader retries in a later round.
         Ok(Err(error)) => tracing::debug!(%error, "cannot commit the new addresses yet; retrying"),

@@ -9,7 +9,8 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-/// How often changes are written. A record that changes several times in between is written once.
+/// How often changes are written. A record that changes several times within one interval is
+/// written once.
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Writes changed records until `stop` is cancelled, and then one last time.
@@ -21,10 +22,10 @@ pub(crate) async fn run(member: Arc<Member>, mut journal: AttemptJournal, stop: 
         };
         let changed_records = member.attempts.take_changed();
         if !changed_records.is_empty() {
-            let shared_member = Arc::clone(&member);
+            let member_for_thread = Arc::clone(&member);
             let write_records = move || {
                 let result = journal
-                    .write_changes(&changed_records, || shared_member.attempts.all_entries());
+                    .write_changes(&changed_records, || member_for_thread.attempts.all_entries());
                 Ok::<_, io::Error>((journal, result))
             };
             let Ok((returned_journal, result)) = run_blocking(&*member.env, write_records).await

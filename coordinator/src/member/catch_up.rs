@@ -2,8 +2,9 @@
 //!
 //! **Invariant.** A coordinator starts with the state of its last snapshot, or with none, and
 //! already accepts calls while it applies its log. Until it has applied every write that was
-//! acknowledged before its start, it never rejects a caller as unknown. Once it has caught up, that
-//! status is never revoked: a coordinator that lags later keeps the records of those callers.
+//! acknowledged before its start, it never rejects a caller as unknown, since its state may just
+//! lack that caller's record. Once it has caught up, it counts as caught up forever: even if it
+//! lags later, its state keeps the records of all callers that existed at its start.
 
 use super::Member;
 use std::sync::Arc;
@@ -38,13 +39,17 @@ impl CatchUp {
 /// cancelled.
 pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
     let catch_up = async {
-        let mut backoff = Backoff::new(10, 500);
+        let delay_ms_min = 10;
+        let delay_ms_max = 500;
+        let mut backoff = Backoff::new(delay_ms_min, delay_ms_max);
         loop {
             match member.read_index.fetch().await {
                 Ok(index) => {
-                    // Consumers of the state, such as the lease grantor, must reach the index too.
-                    let mut dispatched_index = member.recent_events.subscribe();
-                    let result = dispatched_index.wait_for(|dispatched| *dispatched >= index).await;
+                    // Wait until the index is not only applied, but also dispatched to the
+                    // consumers of the state, such as the lease grantor.
+                    let mut dispatched_index_rx = member.recent_events.subscribe();
+                    let result =
+                        dispatched_index_rx.wait_for(|dispatched| *dispatched >= index).await;
                     return result.is_ok();
                 }
                 Err(error) => {

@@ -25,7 +25,8 @@ pub(crate) enum RenewalOutcome {
 /// Renews the certificate whenever that is due, until `stop` is cancelled.
 pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
     let certificate = &member.certificate;
-    // Drawn once. With a new value for each check, the earliest of many random times would win.
+    // Draw the jitter only once. With a new value for each check, the renewal would occur at the
+    // earliest of many random times, and renewals would not be spread out.
     let jitter = member.env.random();
     loop {
         if certificate.is_renewal_due(member.env.wall_ms(), jitter) {

@@ -1,8 +1,8 @@
-//! Dispatches applied log entries to the lease grantor, to watches, to the attempt history, and to
-//! the control streams of agents.
+//! Dispatches applied log entries to their consumers: the lease grantor, watches, the attempt
+//! history, and the control streams of agents.
 //!
-//! A single Tokio task does this, so that all consumers get the entries in the same order. If the
-//! task falls too far behind, it rebuilds the consumers from the current state.
+//! A single Tokio task does this, so that all consumers get the entries in the same order. If that
+//! Tokio task falls too far behind, it rebuilds the consumers from the current state.
 
 use super::Member;
 use super::recent_events::EntryEvents;
@@ -25,6 +25,7 @@ pub(crate) async fn run(member: Arc<Member>, mut updates: Subscription, stop: Ca
         };
         match update {
             Ok(Update::Entry(entry)) => dispatch_entry(&member, &entry),
+            // A snapshot has replaced the state.
             Ok(Update::Replaced(_)) => reload_from_state(&member),
             Err(SubscriptionError::Lagged(missed)) => {
                 tracing::warn!(missed, "missed applied log entries; reloading the state");
@@ -47,13 +48,16 @@ fn reload_from_state(member: &Member) {
     member.sampler_wakeup.notify_one();
 }
 
-/// Records the nodes and the network of each new allocation in the attempt history, and marks the
-/// allocations whose results are saved before their exit is reported.
+/// Records the nodes and the network of each new allocation in the attempt history. Also marks each
+/// allocation whose job saves result files, so that its record is retained longer.
 fn record_new_allocations(member: &Member, entry: &AppliedEntry) {
-    let mut state = None;
+    let mut cached_state = None;
     for event in entry.outcomes.iter().flat_map(|(_, _, applied)| &applied.events) {
         let Event::Granted { allocation, job, .. } = event else { continue };
-        let state: &State = state.get_or_insert_with(|| member.raft.state().1);
+        let state: &State = cached_state.get_or_insert_with(|| {
+            let (_, state) = member.raft.state();
+            state
+        });
         if state.jobs.get(*job).is_some_and(|job| job.compiled.saves_results()) {
             member.attempts.mark_saves_files(*allocation);
         }
@@ -94,8 +98,8 @@ fn dispatch_entry(member: &Member, entry: &AppliedEntry) {
         } else {
             member.leases.update_from_state(&state, effects.changed_leases.iter().copied())
         }
-        // Drop the held lease of each removed node. Managed pools remove nodes all the time, so
-        // these records would accumulate.
+        // Delete the record of which lease each removed node holds. Managed pools remove nodes all
+        // the time, so these records would accumulate.
         let removed_nodes =
             effects.changed_leases.iter().filter(|node| state.nodes.get(**node).is_none());
         let unused_now_ms = 0;
@@ -107,12 +111,12 @@ fn dispatch_entry(member: &Member, entry: &AppliedEntry) {
     }
     if effects.affects_exports || effects.affects_node_addresses {
         let (_, state) = member.raft.state();
-        let file_servers = if effects.affects_exports {
+        let file_server_nodes = if effects.affects_exports {
             member.sessions.file_servers.recompute(&state)
         } else {
             member.sessions.file_servers.on_address_change()
         };
-        effects.nodes_to_wake.extend(file_servers);
+        effects.nodes_to_wake.extend(file_server_nodes);
     }
     if !effects.changed_machines.is_empty() {
         let (_, state) = member.raft.state();
@@ -127,9 +131,9 @@ fn dispatch_entry(member: &Member, entry: &AppliedEntry) {
     }
 }
 
-/// Whether watches receive the event. They do not receive changes of spares, nor a desired set,
-/// which concerns only its node, nor a lost assignment, which is reported when its attempt
-/// finishes.
+/// Whether watches receive the event. They do not receive three kinds: a change of spares; a change
+/// of a desired set, which concerns only its node; and a lost assignment, which is reported when
+/// its attempt finishes.
 fn is_for_watches(event: &Event) -> bool {
     !matches!(
         event,
@@ -153,8 +157,8 @@ struct EntryEffects {
     wakes_all_nodes: bool,
     /// Whether a job was removed from the state.
     removes_jobs: bool,
-    /// Whether the exports of file servers may have changed, because volumes or the set of nodes
-    /// did.
+    /// Whether the NFS exports of file servers may have changed, because the volumes or the set of
+    /// nodes changed.
     affects_exports: bool,
     /// Whether the address of a node may have changed.
     affects_node_addresses: bool,
@@ -183,7 +187,7 @@ impl EntryEffects {
                     self.affects_node_addresses |=
                         matches!(command, NodeCommand::UpdateInventory { .. });
                 }
-                // The node of a machine that was stopped or deleted is lost or removed.
+                // When a machine is stopped or deleted, its node is marked `Lost` or is removed.
                 Command::Provision(_) => {
                     for event in &applied.events {
                         if let Event::Node { node, .. } = event {

@@ -1,8 +1,9 @@
-//! Limits the number of concurrent dry runs of the scheduler, for `yard why` and `submit
-//! --dry-run`.
+//! Limits the number of concurrent dry runs of the scheduler. Both `yard why` and `yard submit
+//! --dry-run` cause one.
 //!
 //! A dry run may take as long as a whole scheduling round, on a blocking thread. A request waits
-//! briefly for a permit, so that simultaneous requests are served but a flood is refused.
+//! briefly for a semaphore permit, so that a few simultaneous requests are served but a flood is
+//! refused.
 
 use crate::limits::DRY_RUNS_MAX;
 use std::sync::Arc;

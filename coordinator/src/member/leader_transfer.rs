@@ -10,23 +10,24 @@ use yard_common::id::MemberId;
 const STATUS_TIMEOUT: Duration = Duration::from_millis(200);
 
 impl Member {
-    /// The other voter that is best placed to take over; `None` unless this coordinator is the
-    /// leader.
+    /// The other voter that is best suited to become the leader. Returns `None` if there is no
+    /// other voter, or if this coordinator is not the leader.
     ///
     /// A coordinator that has just started receives the whole log quickly, but needs a while to
-    /// apply it, and could not work as a leader until then. So the voter with the highest applied
+    /// apply it, and cannot work as a leader until then. So the voter with the highest applied
     /// index is chosen.
     pub(crate) async fn choose_successor(&self) -> Option<MemberId> {
+        // The candidates are sorted by the length of their logs, longest first.
         let candidates = self.raft.successors();
         if candidates.len() < 2 {
             return candidates.first().copied();
         }
         let status_calls =
-            candidates.into_iter().enumerate().map(|(preference_rank, id)| async move {
+            candidates.into_iter().enumerate().map(|(list_position, id)| async move {
                 let address = self.address_of(id)?.address;
                 let status_call = self.peers.fetch_status(id, &address);
                 let status = timeout(STATUS_TIMEOUT, status_call).await.ok()?.ok()?;
-                Some((status.applied_index, std::cmp::Reverse(preference_rank), id))
+                Some((status.applied_index, std::cmp::Reverse(list_position), id))
             });
         let best_candidate = join_all(status_calls).await.into_iter().flatten().max();
         // If no candidate responds, fall back to the one with the longest log.

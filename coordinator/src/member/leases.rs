@@ -1,10 +1,13 @@
 //! Runs this coordinator's lease grantor: it answers the lease renewals of nodes, and promises the
 //! leader not to renew the leases of unreachable nodes.
 //!
-//! **Invariants.** A promise is on disk before it is reported. The grantor receives leases before
-//! any membership that was applied after them. Both come from the applied state, so neither ever
-//! moves backward. Before every answer the grantor records that this process is running, so that it
-//! detects a stall first.
+//! **Invariants.**
+//!
+//! - A promise is on disk before it is reported.
+//! - The grantor receives each lease before any membership that was applied after that lease.
+//!   Leases and memberships both come from the applied state, so neither ever moves backward.
+//! - Before every answer, the grantor records that this process is running. So if the process was
+//!   paused (a *stall*), the grantor detects that before it answers.
 
 use crate::env::Env;
 use crate::limits::PROMISE_BATCHES_MAX;
@@ -74,7 +77,7 @@ impl Leases {
         (leases, promise_writer)
     }
 
-    /// The times of the longest lease that a node may have.
+    /// The timing parameters of the longest lease that a node may have.
     pub(crate) fn longest_lease(&self) -> LeaseTimes {
         self.longest_lease
     }
@@ -97,8 +100,9 @@ impl Leases {
     /// Passes the applied leases of `nodes`, and then the applied membership, to the grantor.
     pub(crate) fn update_from_state(&self, state: &State, nodes: impl Iterator<Item = NodeId>) {
         let mut grantor = self.lock();
-        // `state` may be newer than the entry that caused this call. With a new membership, the
-        // grantor must get all leases that were applied before it, not only those of `nodes`.
+        // `state` may be newer than the entry that caused this call. Before the grantor gets a new
+        // membership, it must get all leases that were applied before that membership, not only
+        // those of `nodes`.
         let is_new_membership = grantor.membership().id != state.membership.id;
         let additional_nodes = state.nodes.iter().map(|(id, _)| id).filter(|_| is_new_membership);
         for id in nodes.chain(additional_nodes) {
@@ -110,15 +114,15 @@ impl Leases {
         grantor.on_membership_applied(state.membership.clone(), self.env.boot_ms());
     }
 
-    /// Answers a node's lease renewal. `interval_ms` is the heartbeat interval that the node has
-    /// announced. Also returns the interval that this coordinator proposes, in milliseconds.
+    /// Answers a node's lease renewal, which has announced the node's heartbeat interval. Also
+    /// returns the interval that this coordinator proposes, in milliseconds.
     pub(crate) fn renew(
         &self,
         renewal: &Renewal,
-        interval_ms: u64,
+        announced_interval_ms: u64,
     ) -> (Result<RenewalAck, RenewalRefusal>, u64) {
         let (mut grantor, now_ms) = self.lock_and_mark_alive();
-        grantor.on_heartbeat_interval(renewal.node, interval_ms);
+        grantor.on_heartbeat_interval(renewal.node, announced_interval_ms);
         (grantor.on_renewal(renewal, now_ms), grantor.proposed_interval_ms())
     }
 
@@ -138,7 +142,7 @@ impl Leases {
             heartbeat_ages_ms: Vec::new(),
             votes: Vec::new(),
         };
-        // The request comes from a deposed leader.
+        // Answer a deposed leader with an empty response.
         if state.leader.is_some_and(|leader| leader > sweep.leader) {
             return response;
         }
@@ -155,7 +159,8 @@ impl Leases {
             let heartbeat_age = |id| (id, grantor.adjusted_heartbeat_age_ms(id, now_ms));
             response.heartbeat_ages_ms =
                 state.nodes.iter().map(|(id, _)| heartbeat_age(id)).collect();
-            // If promises were requested and there is no slot, the coordinator is stopping.
+            // If promises were requested and there is no slot, the coordinator is stopping, so it
+            // makes none.
             let requested_promises = sweep.promise_requests.iter().filter(|_| queue_slot.is_some());
             for (node, lease) in requested_promises {
                 match grantor.on_promise_request(*node, *lease, now_ms) {
@@ -247,7 +252,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn cancelled_sweep_loses_no_promise() {
-        let env = Arc::new(TestEnv::new(MemoryDisk::default(), 1, 1_000));
+        let seed = 1;
+        let start_wall_ms = 1_000;
+        let env = Arc::new(TestEnv::new(MemoryDisk::default(), seed, start_wall_ms));
         let state = State::default();
         let membership = state.membership.clone();
         let mut grantor = LeaseGrantor::new(MEMBER, membership, LeaseTimes::DEFAULT, env.boot_ms());
@@ -256,6 +263,7 @@ mod tests {
         let grantor = Arc::new(Mutex::new(grantor));
         let leases =
             Leases { member: MEMBER, longest_lease: LeaseTimes::DEFAULT, env, grantor, write_tx };
+        // Let the node's lease expire, so that the grantor is willing to promise.
         tokio::time::advance(Duration::from_secs(3_600)).await;
         let leader = LeaderId { term: 1, member: MEMBER };
         let sweep = LeaseSweep { leader, promise_requests: vec![(NODE, LEASE)] };

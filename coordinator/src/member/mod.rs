@@ -1,4 +1,5 @@
 //! The components that every coordinator runs, leader or not, and the [`Member`] that holds them.
+//! In identifiers, "member" means a coordinator.
 
 pub(crate) mod address_propagation;
 pub(crate) mod attempt_journal;
@@ -56,7 +57,7 @@ pub(crate) struct Member {
     pub(crate) incarnation: Incarnation,
     /// The timeouts of calls to other coordinators.
     pub(crate) timeouts: Timeouts,
-    /// The features that jobs may use.
+    /// The job-file features that this coordinator accepts.
     pub(crate) features: Features,
     /// Servers from which jobs may mount volumes that are defined inline in the job file.
     pub(crate) inline_mounts: Vec<AllowedServers>,
@@ -70,7 +71,8 @@ pub(crate) struct Member {
     pub(crate) leases: Leases,
     /// The latest events, for watches.
     pub(crate) recent_events: RecentEvents,
-    /// The attempt history: where attempts ran, and how they finished.
+    /// The attempt history: where attempts ran, and how they finished. The attempt journal stores
+    /// it on disk.
     pub(crate) attempts: AttemptHistory,
     /// Finished jobs, metrics, usage and audit records.
     pub(crate) history: History,
@@ -94,9 +96,10 @@ pub(crate) struct Member {
     pub(crate) sampler_wakeup: Notify,
     /// This coordinator's executable, which new machines download.
     pub(crate) executable: ServedExecutable,
-    /// Requests that wait for an agent to open a data stream, by their one-time ticket.
+    /// Requests that wait for an agent to open a data stream, keyed by the one-time ticket that the
+    /// agent will present.
     pub(crate) tickets: Tickets,
-    /// Counts the connections that this coordinator relays for agents.
+    /// Counts the control streams that this coordinator relays between agents and the leader.
     pub(crate) relays: Relays,
     /// Replicas of the logs of ranks.
     pub(crate) log_replicas: LogReplicas,
@@ -114,7 +117,7 @@ pub(crate) struct Member {
     pub(crate) peers: Arc<Peers>,
     /// The keys that sign certificates, if this coordinator has them.
     pub(crate) authority: Option<Authority>,
-    /// This coordinator's TLS certificate.
+    /// This coordinator's TLS certificate, which can be replaced while it runs.
     pub(crate) certificate: Arc<Certificate>,
     /// The counters for `/metrics`.
     pub(crate) counters: Counters,

@@ -56,8 +56,8 @@ impl ReadIndexHandle {
         (ReadIndexHandle(queue_tx), ReadIndexFetcher { queue, raft, peers, env, leader_timeout })
     }
 
-    /// Requests a read index: a state that has applied it contains every write that was
-    /// acknowledged before this call.
+    /// Requests a read index. A state that has applied the log up to that index contains every
+    /// write that was acknowledged before this call.
     pub(crate) async fn fetch(&self) -> Result<LogIndex, ReadIndexError> {
         let (reply_tx, reply_rx) = oneshot::channel();
         self.0.try_send(reply_tx).map_err(|error| match error {
@@ -81,8 +81,8 @@ impl ReadIndexFetcher {
             while let Ok(reply_tx) = self.queue.try_recv() {
                 batch.push(reply_tx);
             }
-            // Reads that arrive from now on wait for the next batch: this index may be too old for
-            // them.
+            // Reads that arrive from now on wait for the next batch, since the index that is
+            // fetched below may be too old for them.
             let result = tokio::select! {
                 () = stop.cancelled() => return,
                 result = timeout(self.leader_timeout, self.fetch_with_retries()) => {
@@ -96,9 +96,11 @@ impl ReadIndexFetcher {
         }
     }
 
-    /// Obtains a read index from the leader, and retries until there is one.
+    /// Obtains a read index from the leader. Retries until it succeeds, or until Raft has stopped.
     async fn fetch_with_retries(&self) -> Result<LogIndex, ReadIndexError> {
-        let mut backoff = Backoff::new(20, 500);
+        let delay_ms_min = 20;
+        let delay_ms_max = 500;
+        let mut backoff = Backoff::new(delay_ms_min, delay_ms_max);
         let mut leadership_rx = self.raft.watch_leadership();
         loop {
             let leadership = *leadership_rx.borrow_and_update();

@@ -28,7 +28,7 @@ pub(crate) struct RecentEvents {
 }
 
 struct Ring {
-    /// The first log index from which no event is missing.
+    /// The oldest log index that can be read: the ring has all events from this index on.
     first_index: u64,
     entries: VecDeque<EntryEvents>,
     /// The total number of events in `entries`.
@@ -38,8 +38,8 @@ struct Ring {
 /// The result of reading from a log index.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Page {
-    /// The entries, oldest first, and the log index from which to continue. All events before that
-    /// index have been delivered.
+    /// The entries, oldest first, and the log index from which to continue. This page and the
+    /// earlier ones contain all requested events before that index.
     Entries(Vec<EntryEvents>, u64),
     /// The requested events were evicted. The value is the first index that is still available.
     Compacted(u64),
@@ -75,7 +75,8 @@ impl RecentEvents {
         self.last_index_tx.send_replace(index);
     }
 
-    /// Empties the buffer after log entries were missed. Watching clients must then list again.
+    /// Empties the buffer after log entries were missed. Watching clients then get
+    /// [`Page::Compacted`], and must list the jobs again.
     pub(crate) fn reset(&self, applied_index: LogIndex) {
         *self.lock() =
             Ring { first_index: applied_index.0 + 1, entries: VecDeque::new(), event_count: 0 };
@@ -87,14 +88,14 @@ impl RecentEvents {
         self.last_index_tx.subscribe()
     }
 
-    /// The events from a log index on. A page ends with the entry that reaches `events_max`, so it
-    /// may exceed that number, and has at least one entry if any exists.
-    pub(crate) fn read_from(&self, index: u64, events_max: usize) -> Page {
+    /// The events from the log index `from_index` on. A page contains only whole entries, so its
+    /// last entry may take it beyond `events_max`. It has at least one entry if any exists.
+    pub(crate) fn read_from(&self, from_index: u64, events_max: usize) -> Page {
         let ring = self.lock();
-        if index < ring.first_index {
+        if from_index < ring.first_index {
             return Page::Compacted(ring.first_index);
         }
-        let start = ring.entries.partition_point(|entry| entry.index.0 < index);
+        let start = ring.entries.partition_point(|entry| entry.index.0 < from_index);
         let mut entries = Vec::new();
         let mut event_count = 0;
         for entry in ring.entries.iter().skip(start) {
@@ -105,10 +106,12 @@ impl RecentEvents {
             event_count += entry.events.len();
             entries.push(entry.clone());
         }
-        let index_after_page = entries.last().map_or(index, |last: &EntryEvents| last.index.0 + 1);
-        // Read under the lock of the ring, so that any entry pushed later has a higher index.
+        let index_after_page =
+            entries.last().map_or(from_index, |last: &EntryEvents| last.index.0 + 1);
+        // Read the last index under the lock of the ring, so that any entry that is pushed later
+        // has a higher index.
         let index_after_dispatched = self.last_index_tx.borrow().0.min(u64::MAX - 1) + 1;
-        Page::Entries(entries, index_after_page.max(index_after_dispatched).max(index))
+        Page::Entries(entries, index_after_page.max(index_after_dispatched).max(from_index))
     }
 }
 
@@ -135,8 +138,10 @@ mod tests {
     #[test]
     fn watch_gets_each_event_once_and_in_order() {
         let recent = RecentEvents::new(LogIndex(4));
+        // Entry 6 has no events; the others have one each.
         for index in 5..9 {
-            recent.push(entry_events(index, usize::from(index != 6)));
+            let event_count = usize::from(index != 6);
+            recent.push(entry_events(index, event_count));
         }
         assert_eq!(indices(recent.read_from(5, 100)), (vec![5, 7, 8], 9));
         assert_eq!(indices(recent.read_from(5, 1)), (vec![5], 7));

@@ -1,7 +1,8 @@
 //! Deletes the output copies and log replicas of jobs that were removed.
 //!
-//! **Invariant.** A job that is absent because a restore has lost it was not removed. Its copies
-//! may be the only ones, so they stay until they expire.
+//! **Invariant.** A job that a restore has lost is absent from the state too, but does not count as
+//! removed. The coordinators may have the only copies of its outputs and logs, so those stay until
+//! they expire.
 
 use super::Member;
 use std::collections::BTreeSet;
@@ -16,15 +17,16 @@ use yard_common::limits::CONFIG_FILE_BYTES_MAX;
 use yard_coordinator_files::backup::format_job_list;
 use yard_runtime::files::{self, FileError};
 
-/// How often all copies are scanned, even if no job was removed.
+/// The longest time between two scans of all copies, even if no job was removed.
 const SCAN_INTERVAL_MAX: Duration = Duration::from_secs(10 * 60);
 /// The shortest time between two scans: a busy cluster removes jobs continuously.
 const SCAN_INTERVAL_MIN: Duration = Duration::from_secs(5);
-/// The file in the data directory that holds [`LostJobs`]: one line `FIRST END` per range.
+/// The file in the data directory that holds [`LostJobs`]. It has one line per range, with the
+/// first id and the exclusive end.
 const LOST_JOBS_FILE: &str = "lost-jobs";
 
-/// The job ids that restores have skipped. Jobs that were submitted after the backup had such ids,
-/// and were lost in the restore.
+/// The ranges of job ids that restores have skipped. They contain the ids of all jobs that were
+/// submitted after the backup, and so were lost in the restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LostJobs(Vec<Range<JobId>>);
 
@@ -49,7 +51,7 @@ impl LostJobs {
     ) -> Self {
         let mut ranges: Vec<_> =
             source_dirs.flat_map(|data_dir| LostJobs::read(data_dir).0).collect();
-        // Drop the ranges that reach beyond this one: new jobs will get those ids.
+        // Drop the earlier ranges that end after `skipped_ids`: new jobs will get those ids.
         ranges.retain(|range| range.end <= skipped_ids.end);
         ranges.push(skipped_ids);
         ranges.sort_by_key(|range| (range.start, range.end));
@@ -77,21 +79,21 @@ pub(crate) async fn run(member: Arc<Member>, data_dir: PathBuf, stop: Cancellati
         if member.catch_up.subscribe().wait_for(|is_caught_up| *is_caught_up).await.is_err() {
             return;
         }
-        let mut reported_jobs = BTreeSet::new();
+        let mut already_logged_jobs = BTreeSet::new();
         loop {
             let retained_jobs = delete_copies_of_removed_jobs(&member, &lost_jobs).await;
-            if !retained_jobs.is_subset(&reported_jobs) {
+            if !retained_jobs.is_subset(&already_logged_jobs) {
                 tracing::warn!(
                     "keeping the copies of {} until they expire: the jobs are newer than the \
                      restored backup; read the copies with `yard coordinator extract {}`",
                     format_job_list(&retained_jobs),
                     data_dir.display()
                 );
-                reported_jobs = retained_jobs;
+                already_logged_jobs = retained_jobs;
             }
             sleep(SCAN_INTERVAL_MIN).await;
-            // If a job was removed during the scan, its stored notification ends this wait
-            // immediately.
+            // If a job was removed during the scan, `Notify` has stored the notification, and this
+            // wait ends immediately.
             let _ = timeout(SCAN_INTERVAL_MAX, member.job_removed.notified()).await;
         }
     };
@@ -110,7 +112,8 @@ async fn delete_copies_of_removed_jobs(
     let retained_jobs = Arc::new(Mutex::new(BTreeSet::new()));
     let lost_jobs = Arc::clone(lost_jobs);
     let shared_retained_jobs = Arc::clone(&retained_jobs);
-    let is_removed = move |job: JobId| {
+    // Besides deciding, this closure records each lost job in `retained_jobs`.
+    let should_delete = move |job: JobId| {
         let is_absent = job < state.jobs.next_id() && !state.jobs.contains(job);
         if is_absent && lost_jobs.contains(job) {
             shared_retained_jobs.lock().unwrap_or_else(PoisonError::into_inner).insert(job);
@@ -118,8 +121,8 @@ async fn delete_copies_of_removed_jobs(
         }
         is_absent
     };
-    member.log_replicas.remove_replicas_of_jobs(is_removed.clone()).await;
-    if let Err(error) = member.output_copies.remove_copies_of_jobs(is_removed).await {
+    member.log_replicas.remove_replicas_of_jobs(should_delete.clone()).await;
+    if let Err(error) = member.output_copies.remove_copies_of_jobs(should_delete).await {
         tracing::debug!(%error, "cannot scan output replicas");
     }
     std::mem::take(&mut *retained_jobs.lock().unwrap_or_else(PoisonError::into_inner))

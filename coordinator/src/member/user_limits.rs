@@ -1,9 +1,10 @@
 //! Per-user concurrency and rate limits on one coordinator, so that no user waits for another
 //! user's work.
 //!
-//! A user over the limit waits for their own earlier calls to finish. A request is read completely
-//! before it waits, so that waiting requests cannot block the transfer of one that holds a permit.
-//! The buffered bytes are limited too.
+//! A user over the limit waits for their own earlier calls to finish. A request's body is read
+//! completely before the request waits. Otherwise, unread bodies could fill the connection's
+//! flow-control window, and block a call that already holds a permit. The buffered bytes are
+//! limited too.
 
 use crate::limits::{
     JOB_FILE_PARSES_MAX, LARGE_FILE_BURST_BYTES, LARGE_FILE_BYTES_PER_SECOND, USER_CALLS_MAX,
@@ -29,11 +30,12 @@ fn job_file_cost(bytes: usize) -> Duration {
 pub(crate) struct UserLimits {
     /// Calls in progress.
     pub(crate) calls: PerUserLimit,
-    /// Bytes of buffered requests that wait for a permit of `calls`.
+    /// Bytes of buffered requests that wait for a permit of `calls`. One permit stands for one
+    /// byte.
     buffered_bytes: PerUserLimit,
     /// Open watches.
     pub(crate) watches: PerUserLimit,
-    /// The time that a user's watches spend on scanning and sending events.
+    /// Limits the share of time that a user's watches spend on scanning and sending events.
     pub(crate) watch_rate: RateLimit,
     /// Large job files that are being submitted: one at a time for each user.
     large_job_files: PerUserLimit,
@@ -58,14 +60,15 @@ impl Default for UserLimits {
 }
 
 impl UserLimits {
-    /// Reserves buffer space for a request that is about to be read; `None` if the user has none
-    /// left. The caller grows the permit as the body arrives.
+    /// Reserves buffer space for a request that is about to be read. Returns `None` if the user has
+    /// no space left. The caller adds bytes with [`UserPermit::try_grow`] as the body arrives.
     pub(crate) fn try_reserve_buffer(&self, user: PrincipalId) -> Option<UserPermit> {
         let mut permit = self.buffered_bytes.try_acquire(user)?;
         permit.try_grow(WAITING_CALL_OVERHEAD_BYTES).then_some(permit)
     }
 
-    /// Waits until a user may submit a large job file. It queues only behind that user's own files.
+    /// Waits until a user may submit a large job file. The file queues only behind that user's
+    /// other files.
     pub(crate) async fn admit_large_job_file(&self, user: PrincipalId, bytes: usize) -> UserPermit {
         let permit = self.large_job_files.acquire(user).await;
         self.job_file_rate.throttle(user, job_file_cost(bytes)).await;
@@ -80,11 +83,11 @@ impl UserLimits {
     }
 }
 
-/// A per-user rate limit. Each operation has a cost in time, and a user may spend one second of
-/// cost per second, after an initial `burst`.
+/// A per-user rate limit. The cost of each operation is a duration. A user may incur one second of
+/// cost per second of real time, and may run ahead of that rate by `burst`.
 pub(crate) struct RateLimit {
     burst: Duration,
-    /// For each user, the instant at which the cost of all admitted operations has elapsed.
+    /// For each user, the instant at which the costs of all admitted operations will be paid off.
     busy_until: Mutex<BTreeMap<PrincipalId, Instant>>,
 }
 
@@ -107,10 +110,10 @@ impl RateLimit {
     fn reserve(&self, user: PrincipalId, cost: Duration, now: Instant) -> Instant {
         let mut busy_until = self.busy_until.lock().unwrap_or_else(PoisonError::into_inner);
         // Drop the entries of idle users.
-        busy_until.retain(|_, until| *until > now);
-        let until = busy_until.entry(user).or_insert(now);
-        let start_at = until.checked_sub(self.burst).unwrap_or(now).max(now);
-        *until += cost;
+        busy_until.retain(|_, paid_off_at| *paid_off_at > now);
+        let paid_off_at = busy_until.entry(user).or_insert(now);
+        let start_at = paid_off_at.checked_sub(self.burst).unwrap_or(now).max(now);
+        *paid_off_at += cost;
         start_at
     }
 }
@@ -161,7 +164,8 @@ impl PerUserLimit {
 }
 
 impl UserPermit {
-    /// How many permits the user holds in addition to this one.
+    /// How many permits the user holds in addition to this one, which is assumed to be a single
+    /// permit.
     pub(crate) fn other_permit_count(&self) -> usize {
         let available = self.limit.semaphore_for(self.user).available_permits();
         (self.limit.permits_per_user - available).saturating_sub(1)
@@ -206,16 +210,16 @@ mod tests {
     #[tokio::test]
     async fn user_waits_only_for_their_own_permits() {
         let limit = PerUserLimit::new(2);
-        let first = limit.acquire(ANN).await;
-        let second = limit.acquire(ANN).await;
-        let mut third = Box::pin(limit.acquire(ANN));
-        assert!((&mut third).now_or_never().is_none());
+        let first_permit = limit.acquire(ANN).await;
+        let second_permit = limit.acquire(ANN).await;
+        let mut third_acquire = Box::pin(limit.acquire(ANN));
+        assert!((&mut third_acquire).now_or_never().is_none());
         assert!(limit.try_acquire(ANN).is_none() && limit.try_acquire(BOB).is_some());
-        drop(first);
-        let third = third.now_or_never().expect("a permit was released");
+        drop(first_permit);
+        let third_permit = third_acquire.now_or_never().expect("a permit was released");
         let cancelled_acquire = limit.acquire(ANN).now_or_never();
         assert!(cancelled_acquire.is_none());
-        drop((second, third));
+        drop((second_permit, third_permit));
         assert!(limit.semaphores.lock().unwrap().is_empty(), "idle users have no entry");
     }
 
@@ -223,9 +227,9 @@ mod tests {
     async fn queued_job_files_do_not_delay_other_users() {
         let limits = UserLimits::default();
         let _permit = limits.admit_large_job_file(ANN, 1).await;
-        let mut waiting: Vec<_> =
+        let mut queued_files: Vec<_> =
             (0..100).map(|_| Box::pin(limits.admit_large_job_file(ANN, 1))).collect();
-        assert!(waiting.iter_mut().all(|file| file.now_or_never().is_none()));
+        assert!(queued_files.iter_mut().all(|file| file.now_or_never().is_none()));
         assert!(limits.admit_large_job_file(BOB, 1).now_or_never().is_some());
     }
 

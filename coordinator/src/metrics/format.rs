@@ -2,8 +2,9 @@
 
 use std::fmt::Write;
 
-/// Released metrics whose names break the Prometheus conventions, as (old name, conforming name,
-/// divisor that converts a value to the base unit). These metrics have no labels.
+/// Released metrics whose names break the Prometheus conventions. Each tuple has the old name, the
+/// conforming name, and the divisor that converts a value to the base unit. These metrics have no
+/// labels.
 const RENAMED_METRICS: [(&str, &str, f64); 6] = [
     ("yard_plan_microseconds", "yard_plan_seconds", 1e6),
     ("yard_autoscaler_microseconds", "yard_autoscaler_seconds", 1e6),
@@ -47,20 +48,20 @@ impl Format {
     pub(super) fn render(self, open_metrics: &str) -> String {
         let mut text = String::new();
         let families = format!("\n{}", open_metrics.trim_end_matches("# EOF\n").trim_end());
-        // Each family is its name and help, its type, and its samples.
+        // Each metric family consists of a `# HELP` line, a `# TYPE` line and its samples.
         for family in families.split("\n# HELP ").skip(1) {
             let name = family.split(' ').next().unwrap_or_default();
-            let renamed = RENAMED_METRICS.iter().find(|(old_name, ..)| *old_name == name);
-            if let Some((_, new_name, divisor)) = renamed {
-                let Some((before_value, value)) = family.rsplit_once(' ') else { continue };
+            let renaming = RENAMED_METRICS.iter().find(|(old_name, ..)| *old_name == name);
+            if let Some((_, new_name, divisor)) = renaming {
+                let Some((text_before_value, value)) = family.rsplit_once(' ') else { continue };
                 let value = value.parse::<f64>().unwrap_or(f64::NAN) / divisor;
                 self.append_family(
                     &mut text,
                     new_name,
-                    &format!("{} {value}", before_value.replace(name, new_name)),
+                    &format!("{} {value}", text_before_value.replace(name, new_name)),
                 );
             }
-            if renamed.is_none() || self.includes_deprecated {
+            if renaming.is_none() || self.includes_deprecated {
                 self.append_family(&mut text, name, family);
             }
         }
@@ -104,18 +105,22 @@ mod tests {
 
     #[test]
     fn open_metrics_keeps_the_released_names() {
-        let seconds = COUNTER.replace("microseconds", "seconds").replace("1500", "0.0015");
+        let family_in_seconds =
+            COUNTER.replace("microseconds", "seconds").replace("1500", "0.0015");
         assert_eq!(
             render("/metrics", "application/openmetrics-text;version=1.0.0,*/*;q=0.1"),
-            format!("{seconds}{COUNTER}{GAUGE}# EOF\n")
+            format!("{family_in_seconds}{COUNTER}{GAUGE}# EOF\n")
         );
     }
 
     #[test]
     fn text_format_appends_total_to_counter_names() {
-        let seconds = "# HELP yard_plan_seconds_total Time.\n\
+        let family_in_seconds = "# HELP yard_plan_seconds_total Time.\n\
                        # TYPE yard_plan_seconds_total counter\n\
                        yard_plan_seconds_total 0.0015\n";
-        assert_eq!(render("/metrics?deprecated=false", "*/*"), format!("{seconds}{GAUGE}# EOF\n"));
+        assert_eq!(
+            render("/metrics?deprecated=false", "*/*"),
+            format!("{family_in_seconds}{GAUGE}# EOF\n")
+        );
     }
 }

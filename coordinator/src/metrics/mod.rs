@@ -45,9 +45,10 @@ pub(crate) fn render(member: &Member, format: Format) -> String {
         u64::from(is_full),
     );
     add_gauge("disk_free_bytes", "Free disk space in bytes", free_bytes);
-    let (matching_slices, mismatches) = member.raft.consistency_counts();
-    add_gauge("slices_equal", "State slices that matched another coordinator's", matching_slices);
-    add_gauge("members_differ", "Differences from other coordinators", mismatches);
+    // The consistency check compares the state in parts, which it calls slices.
+    let (match_count, mismatch_count) = member.raft.consistency_counts();
+    add_gauge("slices_equal", "State slices that matched another coordinator's", match_count);
+    add_gauge("members_differ", "Differences from other coordinators", mismatch_count);
     for (name, help, value) in member.history.health().gauges() {
         add_gauge(name, help, value);
     }
@@ -103,13 +104,14 @@ fn register_health_gauges(member: &Member, state: &State, registry: &mut Registr
     let gpus = zeroed_gauges("state", ["free", "used", "bad", "held_back"]);
     let mut cordoned_count = 0;
     let mut unhealthy_count = 0;
-    let mut setup_due_count = 0;
+    let mut setup_incomplete_count = 0;
     for (_, node) in state.nodes.iter() {
         for condition in &node.inventory.conditions {
             conditions.get_or_create(&[("kind", condition.kind.name())]).inc();
         }
         for (device, used_parts) in node.inventory.devices.iter().zip(node.used_device_parts.iter())
         {
+            // `held_back` is a healthy GPU that an operator has drained.
             let label = match (device.healthy, node.may_grant(device), *used_parts) {
                 (false, _, _) => "bad",
                 (true, false, _) => "held_back",
@@ -120,7 +122,7 @@ fn register_health_gauges(member: &Member, state: &State, registry: &mut Registr
         }
         cordoned_count += i64::from(node.is_cordoned);
         unhealthy_count += i64::from(node.is_unhealthy);
-        setup_due_count += i64::from(node.is_setup_due);
+        setup_incomplete_count += i64::from(node.is_setup_due);
     }
     registry.register("conditions", "Health conditions of nodes and GPUs", conditions);
     registry.register("gpus", "GPUs and MIG instances by their state", gpus);
@@ -138,24 +140,24 @@ fn register_health_gauges(member: &Member, state: &State, registry: &mut Registr
     add_gauge(
         "nodes_setup_due",
         "Nodes that have not completed their pool's setup",
-        setup_due_count,
+        setup_incomplete_count,
     );
     // Nodes send GPU readings over their control streams, so only the leader has any.
-    let mut busy_percent = 0_u64;
-    let mut power_mw = 0_u64;
-    let mut used_bytes = 0_u64;
+    let mut busy_percent_sum = 0_u64;
+    let mut power_mw_sum = 0_u64;
+    let mut used_bytes_sum = 0_u64;
     let mut reported_gpu_count = 0;
     member.sessions.for_each_node_details(|_, details| {
         for gpu in &details.gpus {
             reported_gpu_count += 1;
-            busy_percent += u64::from(gpu.busy_percent);
-            power_mw += u64::from(gpu.power_mw);
-            used_bytes = used_bytes.saturating_add(gpu.memory_used_bytes);
+            busy_percent_sum += u64::from(gpu.busy_percent);
+            power_mw_sum += u64::from(gpu.power_mw);
+            used_bytes_sum = used_bytes_sum.saturating_add(gpu.memory_used_bytes);
         }
     });
     let to_i64 = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     add_gauge("gpus_told", "GPUs that the leader has readings of", reported_gpu_count);
-    add_gauge("gpu_busy_percent_sum", "Total utilization of these GPUs", to_i64(busy_percent));
-    add_gauge("gpu_power_milliwatts_sum", "Power that these GPUs draw", to_i64(power_mw));
-    add_gauge("gpu_memory_used_bytes_sum", "Memory of these GPUs in use", to_i64(used_bytes));
+    add_gauge("gpu_busy_percent_sum", "Total utilization of these GPUs", to_i64(busy_percent_sum));
+    add_gauge("gpu_power_milliwatts_sum", "Power that these GPUs draw", to_i64(power_mw_sum));
+    add_gauge("gpu_memory_used_bytes_sum", "Memory of these GPUs in use", to_i64(used_bytes_sum));
 }

@@ -1,8 +1,9 @@
 //! Caches the connections to other coordinators, and replaces those that stop responding.
 //!
 //! If the network silently drops packets, for example after a router lost its connection table,
-//! pings detect that only after ten seconds. Unanswered calls reveal it sooner. That matters
-//! because the cluster tolerates one failure fewer while a coordinator does not receive the log.
+//! HTTP/2 pings detect that only after ten seconds. Unanswered calls reveal it sooner. Speed
+//! matters because, while one coordinator receives no log entries, the cluster tolerates one fewer
+//! failure.
 
 use super::stream_pool::StreamPool;
 use std::collections::BTreeMap;
@@ -49,7 +50,8 @@ struct CachedConnection {
     address: String,
     channel: Channel,
     streams: Arc<Streams>,
-    /// When the first call since the last response was made; `None` if there was no such call.
+    /// The start of the first call since the last response; `None` if no call has started since
+    /// then.
     unanswered_since: Option<Instant>,
 }
 
@@ -87,7 +89,8 @@ impl Connections {
             return Ok((cached.channel.clone(), Arc::clone(&cached.streams)));
         }
         if cache.len() >= CONNECTIONS_MAX {
-            // Some entries belong to removed coordinators. Clear all; the others will reconnect.
+            // Some entries must belong to removed coordinators. Clear all entries; those that are
+            // still needed are opened again.
             cache.clear();
         }
         let channel = open()?;
@@ -115,8 +118,8 @@ pub(super) struct PendingCall {
 }
 
 impl PendingCall {
-    /// Records that the peer responded, or that the connection failed visibly, in which case it
-    /// reconnects automatically.
+    /// Records that the call did not time out: the peer responded, or the connection reported an
+    /// error. After such an error, tonic reconnects automatically.
     pub(super) fn mark_answered(self) {
         if let Some(cached) = self.connections.lock_cache().get_mut(&self.key) {
             cached.unanswered_since = None;

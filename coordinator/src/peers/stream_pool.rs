@@ -1,7 +1,8 @@
 //! Reuses bidirectional gRPC streams for frequent calls, which saves their headers and routing.
 //!
-//! **Invariant.** A stream carries one call at a time, and returns to the pool only with its
-//! response read. So a cancelled call resets its stream, and no caller gets another's response.
+//! **Invariant.** A stream carries one call at a time, and returns to the pool only after its
+//! response was read. So a cancelled call resets its stream, and no caller gets another caller's
+//! response.
 
 use crate::limits::{IDLE_STREAMS_MAX, REUSED_STREAM_BYTES_MAX};
 use futures_util::stream::{self, BoxStream, StreamExt};
@@ -12,40 +13,41 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tonic::{Code, Response, Status};
 
-/// How long to wait before checking whether a peer without the streaming method was upgraded.
+/// If a peer lacks the streaming method, how long to wait before trying it again, in case the peer
+/// was upgraded.
 const UPGRADE_RECHECK_DELAY: Duration = Duration::from_secs(60);
 
-/// The idle streams of one method on one connection. `Q` is the request type, `A` the response
-/// type.
+/// The idle streams of one gRPC method on one connection.
 #[derive(Default)]
-pub(super) struct StreamPool<Q, A>(Mutex<Pool<Q, A>>);
+pub(super) struct StreamPool<Req, Resp>(Mutex<Pool<Req, Resp>>);
 
 #[derive(Default)]
-struct Pool<Q, A> {
-    idle: Vec<OpenStream<Q, A>>,
+struct Pool<Req, Resp> {
+    idle: Vec<OpenStream<Req, Resp>>,
     /// Until then, the peer is assumed to lack the streaming method.
     unsupported_until: Option<Instant>,
 }
 
-struct OpenStream<Q, A> {
-    requests: mpsc::Sender<Q>,
-    responses: BoxStream<'static, Result<A, Status>>,
+struct OpenStream<Req, Resp> {
+    requests: mpsc::Sender<Req>,
+    responses: BoxStream<'static, Result<Resp, Status>>,
 }
 
 /// The request side of a stream.
-pub(super) type Requests<Q> = tokio_stream::wrappers::ReceiverStream<Q>;
+pub(super) type Requests<Req> = tokio_stream::wrappers::ReceiverStream<Req>;
 
-impl<Q: Message + Clone, A> StreamPool<Q, A> {
+impl<Req: Message + Clone, Resp> StreamPool<Req, Resp> {
     /// Makes a call, which must be idempotent: if an idle stream fails, the request is sent again
-    /// on a new stream from `open`. On `None`, the caller must use the unary method instead.
+    /// on a new stream from `open`. Returns `None` if the request is too large or the peer lacks
+    /// the streaming method; the caller must then use the unary method.
     pub(super) async fn call<F, S>(
         &self,
-        request: &Q,
-        open: impl FnOnce(Requests<Q>) -> F,
-    ) -> Option<Result<Response<A>, Status>>
+        request: &Req,
+        open: impl FnOnce(Requests<Req>) -> F,
+    ) -> Option<Result<Response<Resp>, Status>>
     where
         F: Future<Output = Result<Response<S>, Status>>,
-        S: stream::Stream<Item = Result<A, Status>> + Send + 'static,
+        S: stream::Stream<Item = Result<Resp, Status>> + Send + 'static,
     {
         if request.encoded_len() > REUSED_STREAM_BYTES_MAX
             || self.lock().unsupported_until.is_some_and(|until| Instant::now() < until)
@@ -75,7 +77,7 @@ impl<Q: Message + Clone, A> StreamPool<Q, A> {
         }
     }
 
-    async fn receive(&self, mut stream: OpenStream<Q, A>) -> Result<A, Status> {
+    async fn receive(&self, mut stream: OpenStream<Req, Resp>) -> Result<Resp, Status> {
         let closed_error = || Status::unavailable("the coordinator is stopping");
         let response = stream.responses.next().await.ok_or_else(closed_error)??;
         let mut pool = self.lock();
@@ -85,7 +87,7 @@ impl<Q: Message + Clone, A> StreamPool<Q, A> {
         Ok(response)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Pool<Q, A>> {
+    fn lock(&self) -> MutexGuard<'_, Pool<Req, Resp>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

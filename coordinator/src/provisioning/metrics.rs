@@ -11,7 +11,7 @@ use yard_core::provision::{BudgetPeriod, MachinePhase};
 use yard_core::state::State;
 use yard_proto::v1;
 
-/// The phases of machines that are not deleted, with their labels.
+/// All phases of a machine before its deletion is confirmed, each with its label value.
 const PHASES: [(MachinePhase, &str); 5] = [
     (MachinePhase::Requested, "requested"),
     (MachinePhase::Booting, "booting"),
@@ -26,10 +26,10 @@ type Gauges = Family<Vec<(&'static str, String)>, Gauge>;
 /// Registers the gauges of managed pools, budgets and services.
 pub(crate) fn register_gauges(state: &State, registry: &mut Registry) {
     let machines_by_phase = Gauges::default();
-    let failures = Gauges::default();
-    let is_paused_gauges = Gauges::default();
+    let failure_gauges = Gauges::default();
+    let breaker_open_gauges = Gauges::default();
     let has_instance_gauges = Gauges::default();
-    let unknown_vms = Gauges::default();
+    let unknown_vm_gauges = Gauges::default();
     for (id, pool) in state.managed_pools.iter() {
         let pool_label = ("pool", state.pools[*id].name.to_string());
         for (phase, label) in PHASES {
@@ -40,33 +40,33 @@ pub(crate) fn register_gauges(state: &State, registry: &mut Registry) {
                 .set(count as i64);
         }
         let labels = vec![pool_label];
-        failures.get_or_create(&labels).set(pool.consecutive_failures.into());
-        is_paused_gauges.get_or_create(&labels).set(pool.is_paused(state.now_ms()).into());
+        failure_gauges.get_or_create(&labels).set(pool.consecutive_failures.into());
+        breaker_open_gauges.get_or_create(&labels).set(pool.is_paused(state.now_ms()).into());
     }
     register_budgets(state, registry);
     for (id, service) in state.services.iter() {
         let labels = vec![("service", state.principals[*id].name.to_string())];
         has_instance_gauges.get_or_create(&labels).set(service.active_instance.is_some().into());
-        unknown_vms.get_or_create(&labels).set(service.unknown_vms.len() as i64);
+        unknown_vm_gauges.get_or_create(&labels).set(service.unknown_vms.len() as i64);
     }
     registry.register("machines", "Machines of managed pools by phase", machines_by_phase);
-    registry.register("pool_machine_failures", "Machines that failed in a row", failures);
+    registry.register("pool_machine_failures", "Machines that failed in a row", failure_gauges);
     registry.register(
         "pool_paused",
         "Whether the pool's circuit breaker is open",
-        is_paused_gauges,
+        breaker_open_gauges,
     );
     registry.register(
         "service_active",
         "Whether the service has an active instance",
         has_instance_gauges,
     );
-    registry.register("unknown_machines", "Tagged VMs that have no record", unknown_vms);
+    registry.register("unknown_machines", "Tagged VMs that have no record", unknown_vm_gauges);
 }
 
 /// Registers the limit and the spending of each budget, in millionths of the currency unit.
 fn register_budgets(state: &State, registry: &mut Registry) {
-    let [limits, spending]: [Gauges; 2] = Default::default();
+    let [limit_gauges, spending_gauges]: [Gauges; 2] = Default::default();
     let to_i64 = |micros: u64| i64::try_from(micros).unwrap_or(i64::MAX);
     for (key, spent) in state.spent_by_budget(&state.spending.costs, state.clock.wall_ms) {
         let Some(budget) = state.spending.budgets.get(&key) else { continue };
@@ -75,11 +75,15 @@ fn register_budgets(state: &State, registry: &mut Registry) {
             BudgetPeriod::Month => "month",
         };
         let labels = vec![("scope", state.name_of(key.scope.object())), ("period", period.into())];
-        limits.get_or_create(&labels).set(to_i64(budget.settings.limit_micros));
-        spending.get_or_create(&labels).set(to_i64(spent.cost_micros));
+        limit_gauges.get_or_create(&labels).set(to_i64(budget.settings.limit_micros));
+        spending_gauges.get_or_create(&labels).set(to_i64(spent.cost_micros));
     }
-    registry.register("budget_limit_micros", "The limit of a budget", limits);
-    registry.register("budget_spent_micros", "What was spent in a budget's period", spending);
+    registry.register("budget_limit_micros", "The limit of a budget", limit_gauges);
+    registry.register(
+        "budget_spent_micros",
+        "What was spent in a budget's period",
+        spending_gauges,
+    );
 }
 
 /// The names of the pools that a service provides machines for.
@@ -95,7 +99,8 @@ pub(crate) fn alarms(state: &State) -> Vec<v1::Alarm> {
     for (id, service) in state.services.iter() {
         let name = state.name_of(Object::Service(*id));
         let mut add_alarm = |code: ErrorCode, message| {
-            alarms.push(v1::Alarm { member_id: 0, code: code.to_string(), message });
+            let no_coordinator = 0;
+            alarms.push(v1::Alarm { member_id: no_coordinator, code: code.to_string(), message });
         };
         let is_needed = || {
             !pool_names_of_provider(state, *id).is_empty()
@@ -106,10 +111,10 @@ pub(crate) fn alarms(state: &State) -> Vec<v1::Alarm> {
             add_alarm(ErrorCode::ProviderDown, format!("{name} has no running instance, {effect}"));
         }
         if !service.unknown_vms.is_empty() {
-            let vms = yard_present::text::count(service.unknown_vms.len() as u64, "VM");
+            let vm_count = yard_present::text::count(service.unknown_vms.len() as u64, "VM");
             let message = format!(
-                "{name} found {vms} with this cluster's tag that the cluster has no record of and \
-                 does not delete automatically; `yard service ls` has the names"
+                "{name} found {vm_count} with this cluster's tag that the cluster has no record of \
+                 and does not delete automatically; `yard service ls` has the names"
             );
             add_alarm(ErrorCode::UnknownMachines, message);
         }

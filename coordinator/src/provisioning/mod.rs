@@ -1,7 +1,7 @@
 //! The coordinator's part in managed pools. The decisions are made by `yard-autoscaler`, in the
 //! loop of `leader/autoscaling.rs`.
 //!
-//! - `order`: turns the autoscaler's requests into orders, and derives join tokens
+//! - `order`: turns the autoscaler's requests into orders for machines, and derives join tokens
 //! - `provider`: handles the messages of a provider service
 //! - `program`: serves this coordinator's executable to booting machines
 //! - `metrics`: metrics, and the alarms about providers

@@ -1,4 +1,5 @@
-//! Turns an autoscaler request into an order, by adding names, join tokens and first-boot inputs.
+//! Turns the autoscaler's request for machines into an order, by adding their names, join tokens
+//! and first-boot data.
 
 use crate::member::Member;
 use std::io;
@@ -20,15 +21,16 @@ pub(crate) enum OrderError {
     UnmanagedPool,
 }
 
-/// The join token of a machine. It is an HMAC of the name with a key that all coordinators and
-/// backups have, so every leader sends the same token and the log holds no secret.
+/// The join token of a machine. It is an HMAC of the machine's name, with a key that all
+/// coordinators and backups have. So every leader derives the same token, and the log holds no
+/// secret.
 pub(crate) fn join_token(authority: &Authority, machine_name: &str) -> Token {
-    // The seeds of tokens that users request begin with a digit, so this one cannot collide.
+    // The HMAC inputs of tokens that users request begin with a digit, so none can equal this one.
     authority.derive_token(TokenKind::Join, format!("machine.{machine_name}").as_bytes())
 }
 
-/// Builds the order for a request. `last_machine_id` is the last machine that was ordered before
-/// it.
+/// Builds the order for a request. `last_machine_id` is the id of the last machine of all earlier
+/// orders.
 pub(crate) async fn build_order(
     member: &Member,
     state: &State,
@@ -44,7 +46,8 @@ pub(crate) async fn build_order(
         let token = join_token(authority, &name);
         NewMachine { name, token_id: token.id, secret_sha256: token.secret.sha256() }
     };
-    // List the leader first: during an upgrade, it may be the only one with this executable.
+    // List this coordinator, the leader, first: during an upgrade, it may be the only one that
+    // serves this executable.
     let mut coordinators = member.member_addresses().members;
     coordinators.sort_by_key(|coordinator| coordinator.member_id != member.id.0);
     let bootstrap = Bootstrap {

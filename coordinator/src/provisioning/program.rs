@@ -1,11 +1,13 @@
-//! Serves this coordinator's executable at `/boot/MACHINE/TOKEN_ID/yard`, for first boot.
+//! Serves this coordinator's executable (the `yard` program) at `/boot/MACHINE/TOKEN_ID/yard`, for
+//! the first boot of machines.
 //!
 //! A new VM has no certificate and cannot verify the coordinator, so it sends no secret. It
 //! presents the public part of its join token, and checks the executable against the digest in its
 //! first-boot data.
 //!
-//! **Invariant.** Only a machine that has been ordered and has not joined gets the executable. No
-//! other request makes the coordinator read the file, or extends the deadline of its connection.
+//! **Invariant.** Only a machine that has been ordered and has not yet joined gets the executable.
+//! No other request causes the coordinator to read the file, or to extend the deadline of the
+//! request's connection.
 
 use crate::env::run_blocking;
 use crate::executable::Executable;
@@ -26,12 +28,12 @@ use yard_core::provision::MachinePhase;
 use yard_runtime::digest::Hash;
 use yard_runtime::tls::Caller;
 
-/// The paths of downloads begin with this.
+/// The prefix of all download URL paths.
 pub(crate) const PATH_PREFIX: &str = "/boot/";
 /// The retry delay that is suggested after a refusal, in seconds.
 const RETRY_AFTER_S: u32 = 1;
 
-/// A download in progress. It counts toward the limits until it is dropped.
+/// A download in progress. It counts toward the limits on concurrent downloads until it is dropped.
 struct Download {
     member: Arc<Member>,
     machine: MachineId,
@@ -92,14 +94,16 @@ async fn admit_download(
     Ok(Download { member, machine, caller, executable, offset: 0, deadline })
 }
 
-/// The machine that a path identifies, and the executable's digest that the machine expects. `None`
-/// unless the machine has yet to join.
+/// The machine that a URL path identifies, and the SHA-256 digest that the machine expects the
+/// executable to have. Returns `None` if there is no such machine, the token id is wrong, or the
+/// machine has already joined.
 fn booting_machine(member: &Member, path: &str) -> Option<(MachineId, Hash)> {
-    let (name, token) = path.strip_prefix(PATH_PREFIX)?.strip_suffix("/yard")?.split_once('/')?;
-    let token = token.parse::<TokenId>().ok()?;
+    let (name, token_id) =
+        path.strip_prefix(PATH_PREFIX)?.strip_suffix("/yard")?.split_once('/')?;
+    let token_id = token_id.parse::<TokenId>().ok()?;
     let (_, state) = member.raft.state();
     let (id, machine) = state.machine_named(name)?;
-    let is_expected = machine.token_id == token && machine.phase <= MachinePhase::Booting;
+    let is_expected = machine.token_id == token_id && machine.phase <= MachinePhase::Booting;
     is_expected.then_some((id, machine.bootstrap.program_sha256))
 }
 
@@ -111,7 +115,8 @@ impl Download {
         if self.member.stop.is_cancelled() {
             return Err(io::ErrorKind::ConnectionAborted.into());
         }
-        // Only progress keeps the connection open, so a stalled download soon frees its slot.
+        // Each chunk extends the connection's deadline only briefly, so a stalled download soon
+        // frees its slot.
         let stall_deadline =
             Instant::now() + Duration::from_millis(UNAUTHENTICATED_CONNECTION_TIMEOUT_MS);
         self.caller.extend_deadline(stall_deadline.min(self.deadline));

@@ -1,5 +1,6 @@
-//! Handles the messages of a provider service: its hello, the work that it is sent (the VMs to
-//! create and delete), and the observations that it reports.
+//! Handles the messages of a provider service: its hello (the first message of its stream), the
+//! work that it is sent (the VMs to create and delete), and its observations (reports about VMs and
+//! shapes).
 
 use super::order::join_token;
 use crate::instances::CloseReason;
@@ -26,20 +27,20 @@ pub(crate) fn live_machines(state: &State, service: PrincipalId) -> impl Iterato
     machines_of_all_services.filter(move |machine| machine.provider == service)
 }
 
-/// Refuses an instance that uses another cloud account than the one with the service's VMs. It
-/// would report those VMs as deleted while they keep running.
+/// Refuses an instance whose cloud account differs from the account that contains the service's
+/// VMs. Such an instance would report those VMs as deleted while they keep running.
 pub(crate) fn check_cloud_account(
     state: &State,
     service: PrincipalId,
     instance: &ServiceInstance,
 ) -> Result<(), CloseReason> {
     let Some(record) = state.services.get(&service) else { return Ok(()) };
-    let Some(account) =
+    let Some(recorded_account) =
         record.account.as_deref().filter(|recorded| **recorded != *instance.account)
     else {
         return Ok(());
     };
-    let resources = if live_machines(state, service).next().is_some() {
+    let resource_kind = if live_machines(state, service).next().is_some() {
         "machines"
     } else if !record.unknown_vms.is_empty() {
         "unknown VMs"
@@ -47,8 +48,8 @@ pub(crate) fn check_cloud_account(
         return Ok(());
     };
     Err(CloseReason::Refuse(format!(
-        "this instance uses the account {:?}, but the service has {resources} in the account \
-         {account:?}; configure that account, or add another service for this one",
+        "this instance uses the account {:?}, but the service has {resource_kind} in the account \
+         {recorded_account:?}; configure that account, or add another service for this one",
         instance.account
     )))
 }
@@ -70,7 +71,7 @@ pub(crate) fn encode_work(
     })
 }
 
-/// Commits the observations of a report, in order.
+/// Commits the observations in a provider's report, in the order in which they were made.
 pub(crate) async fn commit_observations(
     member: &Member,
     service: PrincipalId,
@@ -80,7 +81,7 @@ pub(crate) async fn commit_observations(
         Vec::<Observation>::from_payload(report).map_err(refuse_unreadable_message)?;
     for chunk in observations.chunks(OBSERVATIONS_MAX) {
         let command = Command::Provision(ProvisionCommand::Observe(chunk.to_vec()));
-        let reason = match member.raft.propose(Actor::User(service), None, &command).await {
+        let failure_reason = match member.raft.propose(Actor::User(service), None, &command).await {
             Ok(Ok(_)) => {
                 chunk.iter().for_each(|observation| {
                     member.counters.provisioning.count_provider_error(observation)
@@ -94,7 +95,9 @@ pub(crate) async fn commit_observations(
             Err(error) => error.to_string(),
         };
         // Nothing is lost: on its next stream, the instance reports all observations again.
-        return Err(CloseReason::Redirect(format!("observations were not committed: {reason}")));
+        return Err(CloseReason::Redirect(format!(
+            "observations were not committed: {failure_reason}"
+        )));
     }
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! Alarms about spending: pools whose machines do no work, VM images on which GPUs are missing, and
-//! budgets.
+//! Alarms about spending: pools whose machines do no work, VM images whose machines boot without
+//! their GPUs, and budgets that are nearly or fully spent.
 
 use yard_common::ErrorCode;
 use yard_common::id::PrincipalId;
@@ -10,14 +10,17 @@ use yard_present::view::doctor::Finding;
 use yard_present::view::{budget, pool_waste};
 use yard_proto::v1;
 
-/// The alarms at `now`, without the budgets of workspaces that `user` may not see.
+/// The alarms at `now`. Those about workspace budgets are included only if `user` may see the
+/// workspace.
 pub(crate) fn alarms(state: &State, now: Stamp, user: Option<PrincipalId>) -> Vec<v1::Alarm> {
     let mut alarms = Vec::new();
-    let mut add_alarms = |code: ErrorCode, subject: &str, findings: Vec<Finding>| {
+    let no_coordinator = 0;
+    // A `Finding` is a problem and its fix, as `yard doctor` shows them.
+    let mut add_alarms = |code: ErrorCode, message_prefix: &str, findings: Vec<Finding>| {
         alarms.extend(findings.into_iter().map(|Finding { problem, fix }| v1::Alarm {
-            member_id: 0,
+            member_id: no_coordinator,
             code: code.to_string(),
-            message: format!("{subject}{problem}; {fix}"),
+            message: format!("{message_prefix}{problem}; {fix}"),
         }));
     };
     for (id, _) in state.managed_pools.iter() {
@@ -25,9 +28,9 @@ pub(crate) fn alarms(state: &State, now: Stamp, user: Option<PrincipalId>) -> Ve
             continue;
         };
         let name = &state.pools[*id].name;
-        let subject = format!("pool {name}: ");
-        add_alarms(ErrorCode::PoolFailing, &subject, pool_waste::findings(name, &pool));
-        add_alarms(ErrorCode::MissingGpus, &subject, pool_waste::image_faults(name, &pool));
+        let message_prefix = format!("pool {name}: ");
+        add_alarms(ErrorCode::PoolFailing, &message_prefix, pool_waste::findings(name, &pool));
+        add_alarms(ErrorCode::MissingGpus, &message_prefix, pool_waste::image_faults(name, &pool));
     }
     let user = user.and_then(|id| state.principals.get(id));
     let is_visible = |scope| match scope {
@@ -37,7 +40,8 @@ pub(crate) fn alarms(state: &State, now: Stamp, user: Option<PrincipalId>) -> Ve
         }
     };
     for budget_status in yard_convert::budgets_with_spending(state, now, is_visible) {
-        add_alarms(ErrorCode::Budget, "", budget::findings(&budget_status, now.wall_ms));
+        let no_prefix = "";
+        add_alarms(ErrorCode::Budget, no_prefix, budget::findings(&budget_status, now.wall_ms));
     }
     alarms
 }

@@ -1,10 +1,14 @@
 //! `yard coordinator restore`: re-creates a cluster from a backup, as a new incarnation.
 //!
-//! **Invariants.** The data directory is complete or absent. The incarnation is the Unix time of
-//! the restore in seconds, and is higher than that of the backup, so no other restore has it. Log
-//! indexes and the ids of leases, allocations and coordinators start from a value derived from it,
-//! so no number that was issued after the backup, or by an earlier restore of it, is issued again.
-//! The restore changes the state with a single command.
+//! **Invariants.**
+//!
+//! - The data directory is complete or absent.
+//! - The new incarnation is the Unix time of the restore in seconds, and is higher than the
+//!   backup's incarnation. So no other restore has the same one.
+//! - Log indexes and the ids of leases, allocations and coordinators start from a value that is
+//!   derived from the incarnation. So no number is issued again that was issued after the backup,
+//!   or by an earlier restore of the same backup.
+//! - The restore changes the state with a single command.
 
 mod stored;
 
@@ -75,7 +79,7 @@ pub enum RestoreError {
     /// The data directory, or the staging directory next to it, cannot be used.
     #[error(transparent)]
     AtomicDir(#[from] AtomicDirError),
-    /// A directory in `copies_from` does not belong to this cluster.
+    /// A directory in `copy_source_dirs` does not belong to this cluster.
     #[error("{} is not the data directory of a coordinator of cluster {}", .0.display(), .1)]
     OtherCluster(PathBuf, ClusterId),
     /// The address is not `host:port`.
@@ -142,9 +146,10 @@ fn choose_params(
     }
     let now_s = u32::try_from(now_wall_ms / 1_000).map_err(|_| RestoreError::ClockTooFarAhead)?;
     let backup_incarnation = head.incarnation.0;
-    // An incarnation from an earlier restore is a Unix time, and the clock must be past it. Using
-    // that incarnation plus one instead could reuse the id of a coordinator that joined that
-    // incarnation.
+    // If the backup's incarnation comes from an earlier restore, it is a Unix time, and the clock
+    // must be past that time. Simply adding one to that incarnation would be unsafe: the new
+    // coordinator's id is derived from the incarnation, and could equal the id of a coordinator
+    // that joined after the earlier restore.
     if head.incarnation > FIRST_INCARNATION && now_s <= backup_incarnation {
         return Err(RestoreError::ClockBehind {
             behind_s: u64::from(backup_incarnation - now_s) + 1,
@@ -171,8 +176,8 @@ fn choose_params(
 /// receives the number of bytes of the backup that were read.
 ///
 /// # Errors
-/// The step that failed. A stored file that is missing or damaged is no error: see
-/// [`Restored::report`].
+/// Names the step that failed. A missing or damaged stored file is not an error; it is listed in
+/// the `report` of the result.
 pub async fn restore(
     options: RestoreOptions,
     backup: RestoreContents,
@@ -191,14 +196,15 @@ pub async fn restore(
             return Err(RestoreError::OtherCluster(source_dir.clone(), cluster));
         }
     }
-    let target = AtomicDir::new(&options.data_dir, "restore")?;
-    target.check_target()?;
-    let _lock = target.begin_empty()?;
+    let atomic_dir = AtomicDir::new(&options.data_dir, "restore")?;
+    atomic_dir.check_target()?;
+    let _lock = atomic_dir.begin_empty()?;
     let result =
-        populate_data_dir(target.staging_dir(), &options, params, backup, &env, on_progress).await;
+        populate_data_dir(atomic_dir.staging_dir(), &options, params, backup, &env, on_progress)
+            .await;
     // Ignore a cleanup error: the original error is more useful.
-    let restored = result.inspect_err(|_| drop(target.remove_staging_dir()))?;
-    target.commit()?;
+    let restored = result.inspect_err(|_| drop(atomic_dir.remove_staging_dir()))?;
+    atomic_dir.commit()?;
     Ok(restored)
 }
 
@@ -265,7 +271,7 @@ async fn bootstrap(
     let tls = ClientTls::new(&identity)?;
     let timeouts = Timeouts::new(proposer::DEFAULT_ROUND_TRIP_MS);
     let peers = Arc::new(Peers::new(tls, Arc::clone(env), incarnation, timeouts));
-    // Require no free disk space here: that is a setting of the coordinator that runs later.
+    // The disk space limits are settings of the daemon, and do not apply to this short run.
     let disk = DiskOptions { floor_bytes: 0, reserve_bytes: 0, ..DiskOptions::DEFAULT };
     let raft_dir = dir.data.clone();
     let round_trip_ms = proposer::DEFAULT_ROUND_TRIP_MS;
@@ -280,7 +286,10 @@ async fn bootstrap(
     let handle = service.handle();
     let restored_command = ClusterCommand::Restored { incarnation, backup_age_ms };
     let propose_result = handle.propose_when_leader(&Command::Cluster(restored_command)).await;
-    let next_job_id = handle.state().1.jobs.next_id();
+    let next_job_id = {
+        let (_, state) = handle.state();
+        state.jobs.next_id()
+    };
     handle.shutdown();
     service.wait().await.map_err(RestoreError::Fatal)?;
     propose_result?.map_err(RestoreError::Rejected)?;
@@ -316,25 +325,31 @@ mod tests {
     fn restoring_one_backup_twice_gives_incarnations_that_share_no_ids() {
         let head = head(NOW_MS - 3_600_000);
         let state = State::default();
-        let first = choose_params(&head, &state, NOW_MS).unwrap();
+        let first_restore = choose_params(&head, &state, NOW_MS).unwrap();
         assert_eq!(
-            (first.incarnation, first.backup_age_ms),
+            (first_restore.incarnation, first_restore.backup_age_ms),
             (Incarnation(1_795_000_000), 3_600_000)
         );
-        assert_eq!(first.member, MemberId(1_795_000_000));
-        assert_eq!(first.snapshot_position.leader, head.last_applied.leader);
-        let second = choose_params(&head, &state, NOW_MS + 1_000).unwrap();
-        assert!(second.incarnation > first.incarnation && second.member > first.member);
-        assert_eq!(second.snapshot_position.index.0 - first.snapshot_position.index.0, 1 << 20);
+        assert_eq!(first_restore.member, MemberId(1_795_000_000));
+        assert_eq!(first_restore.snapshot_position.leader, head.last_applied.leader);
+        let second_restore = choose_params(&head, &state, NOW_MS + 1_000).unwrap();
+        assert!(
+            second_restore.incarnation > first_restore.incarnation
+                && second_restore.member > first_restore.member
+        );
+        assert_eq!(
+            second_restore.snapshot_position.index.0 - first_restore.snapshot_position.index.0,
+            1 << 20
+        );
         let later_head = BackupHead {
-            incarnation: second.incarnation,
-            last_applied: second.snapshot_position,
+            incarnation: second_restore.incarnation,
+            last_applied: second_restore.snapshot_position,
             ..head
         };
-        let third = choose_params(&later_head, &state, NOW_MS + 2_000).unwrap();
+        let third_restore = choose_params(&later_head, &state, NOW_MS + 2_000).unwrap();
         assert!(
-            third.incarnation > second.incarnation
-                && third.snapshot_position > second.snapshot_position
+            third_restore.incarnation > second_restore.incarnation
+                && third_restore.snapshot_position > second_restore.snapshot_position
         );
         // The clock is behind the backup's incarnation. Adding one to that incarnation could reuse
         // the id of a coordinator, so the restore is refused.

@@ -34,12 +34,12 @@ pub(super) struct Target<'a> {
     pub(super) env: &'a Arc<dyn Env>,
     /// The state in the backup.
     pub(super) state: &'a State,
-    /// The ids that jobs newer than that state can have.
+    /// The id ranges of the jobs that were submitted after the backup.
     pub(super) lost_jobs: &'a LostJobs,
 }
 
-/// Fills the stores from `source`, and then from the directories in `options.copies_from`. Returns
-/// the report, and the jobs that are newer than the backup and have copies.
+/// Fills the stores from `source`, and then from the directories in `options.copy_source_dirs`.
+/// Returns the report, and the jobs that are newer than the backup and whose copies were recovered.
 pub(super) async fn restore(
     target: &Target<'_>,
     source: RestoreSource,
@@ -51,7 +51,8 @@ pub(super) async fn restore(
         |path: &PathBuf, limits| BundleStore::new(path.clone(), Arc::clone(env), limits);
     let mut receiver = ItemReceiver::with_stores(Stores {
         code: open_store(&dir.bundles, bundles::CODE_LIMITS),
-        // These are the only copies, so only the disk limits them.
+        // Evacuated outputs exist nowhere else, so restore them without a quota, as far as the disk
+        // allows.
         outputs: open_store(
             &dir.outputs,
             bundles::OUTPUT_LIMITS.with_evacuated_bytes_max(u64::MAX),
@@ -61,7 +62,7 @@ pub(super) async fn restore(
     });
     receiver.database_sink = Some(sink(dir.history.clone(), &**env));
     let mut source_dirs = options.copies_from.clone();
-    let findings = match source {
+    let source_contents = match source {
         RestoreSource::File(items) => {
             items.read_into(&mut receiver, options.allows_truncated, on_progress).await?
         }
@@ -82,15 +83,15 @@ pub(super) async fn restore(
             .for_each(|page| receiver.receive_database_page(page));
         let path = DataDir::new(source_dir).attempts;
         match journal::read_offline(&path) {
-            Ok(records) => findings.history.merge_entries(records),
+            Ok(records) => source_contents.history.merge_entries(records),
             Err(error) => read_errors.push(format!("cannot read {}: {error}", path.display())),
         }
     }
-    let mut attempt_records = findings.history.all_entries();
+    let mut attempt_records = source_contents.history.all_entries();
     attempt_records.retain(|(id, record)| {
         *id < state.allocations.next_id() && state.jobs.contains(record.job)
     });
-    let mut report = Report::new(Some(state), &findings, &receiver.outcomes);
+    let mut report = Report::new(Some(state), &source_contents, &receiver.outcomes);
     read_errors.iter().for_each(|message| report.missing.add(DataKind::History, message, []));
     if let Err(error) =
         AttemptJournal::create(dir.attempts.clone(), Arc::clone(env), &attempt_records)

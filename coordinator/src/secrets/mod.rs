@@ -49,7 +49,8 @@ pub(crate) enum SecretError {
          owner (docs/secrets.md), or set the secret again"
     )]
     NoKey,
-    /// This coordinator lacks the key, and this many others, which may have it, are unreachable.
+    /// This coordinator lacks the key, and other coordinators that may have it are unreachable. The
+    /// value is their number.
     #[error(
         "this coordinator lacks the key of a secret, and {0} coordinators that may have it \
          do not answer: `yard cluster status` shows which are unreachable"
@@ -97,14 +98,18 @@ pub(crate) struct SealingKeys {
 impl SealingKeys {
     /// Loads the keys from `directory`.
     pub(crate) fn new(directory: PathBuf) -> SealingKeys {
-        let loaded = Mutex::new(read_all_keys(&directory));
-        SealingKeys { directory, loaded }
+        let loaded_keys = Mutex::new(read_all_keys(&directory));
+        SealingKeys { directory, loaded: loaded_keys }
     }
 
     /// The loaded key with this id. For [`ANY_KEY_ID`], the one with the lowest id.
     pub(crate) fn get(&self, id: u64) -> Option<Arc<SealingKey>> {
-        let loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
-        if id == ANY_KEY_ID { loaded.values().next().cloned() } else { loaded.get(&id).cloned() }
+        let loaded_keys = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+        if id == ANY_KEY_ID {
+            loaded_keys.values().next().cloned()
+        } else {
+            loaded_keys.get(&id).cloned()
+        }
     }
 }
 
@@ -137,8 +142,8 @@ pub(crate) async fn find_local_key(member: &Member, id: u64) -> Option<Arc<Seali
         return Some(key);
     }
     let directory = keys.directory.clone();
-    let read = move || Ok::<_, io::Error>(read_all_keys(&directory));
-    let keys_on_disk = run_blocking(&*member.env, read).await.ok()?;
+    let read_directory = move || Ok::<_, io::Error>(read_all_keys(&directory));
+    let keys_on_disk = run_blocking(&*member.env, read_directory).await.ok()?;
     keys.loaded.lock().unwrap_or_else(PoisonError::into_inner).extend(keys_on_disk);
     keys.get(id)
 }
@@ -154,7 +159,7 @@ pub(crate) async fn store_key(member: &Member, text: &str) -> Result<Arc<Sealing
     let key = Arc::new(SealingKey::from_text(text)?);
     let directory = member.sealing_keys.directory.clone();
     let key_to_write = SealingKey::from_text(text)?;
-    let write = move || {
+    let write_unless_intact = move || {
         let stored_text =
             files::read_private(&key_file_path(&directory, &key_to_write), CONFIG_FILE_BYTES_MAX);
         let stored_text = stored_text.map(Zeroizing::new);
@@ -166,15 +171,15 @@ pub(crate) async fn store_key(member: &Member, text: &str) -> Result<Arc<Sealing
             write_keys(&directory, &[key_to_write])
         }
     };
-    let write_result = run_blocking(&*member.env, write).await;
+    let write_result = run_blocking(&*member.env, write_unless_intact).await;
     write_result.map_err(|error| SecretError::Store(member.id, error))?;
-    let mut loaded = member.sealing_keys.loaded.lock().unwrap_or_else(PoisonError::into_inner);
-    loaded.insert(key.id(), Arc::clone(&key));
+    let mut loaded_keys = member.sealing_keys.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+    loaded_keys.insert(key.id(), Arc::clone(&key));
     Ok(key)
 }
 
-/// Returns whether this coordinator has a key on disk, after rewriting a missing or damaged file
-/// from memory.
+/// Ensures that this coordinator has a key on disk: rewrites a missing or damaged file from memory.
+/// Returns false if it does not have the key, or cannot write the file.
 pub(crate) async fn ensure_stored(member: &Member, id: u64) -> bool {
     let Some(key) = find_local_key(member, id).await else { return false };
     let store_result = store_key(member, &key.to_text()).await;
@@ -194,8 +199,8 @@ pub(crate) async fn seal(
         Some(key) => key,
         None => match fetch_and_store_key(member, ANY_KEY_ID).await {
             Ok(key) => key,
-            // Generate a key: a second key in the cluster is harmless, and an unreachable
-            // coordinator may never return.
+            // Generate a key, even if an unreachable coordinator may have one. A second key in the
+            // cluster is harmless, and that coordinator may never return.
             Err(SecretError::NoKey | SecretError::PeersUnreachable(_)) => {
                 store_key(member, &SealingKey::generate().to_text()).await?
             }
@@ -217,8 +222,8 @@ pub(crate) async fn unseal(
         Some(key) => key,
         None => match request_key_from_peers(member, id).await {
             Ok(text) => store_key(member, &text).await.or_else(|error| {
-                // Jobs need not fail because the key cannot be stored. The next call fetches it
-                // again.
+                // Use the key anyway, so that jobs do not fail because it cannot be stored. The
+                // next call fetches it again.
                 tracing::warn!(%error, "cannot store a sealing key; using it from memory");
                 SealingKey::from_text(&text).map(Arc::new)
             })?,
@@ -251,9 +256,9 @@ pub(crate) async fn export_keys(
             }
         }
     }
-    let loaded = member.sealing_keys.loaded.lock().unwrap_or_else(PoisonError::into_inner);
-    let mut lines = Zeroizing::new(String::with_capacity(loaded.len() * KEY_LINE_BYTES));
-    for key in loaded.values() {
+    let loaded_keys = member.sealing_keys.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut lines = Zeroizing::new(String::with_capacity(loaded_keys.len() * KEY_LINE_BYTES));
+    for key in loaded_keys.values() {
         lines.push_str(&key.to_text());
         lines.push('\n');
     }
