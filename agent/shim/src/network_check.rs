@@ -3,8 +3,10 @@
 //! The check runs on all nodes concurrently, as the job's user, and uses the network as the ranks
 //! will: it listens on a port, and connects to every other node. A node that cannot reach another
 //! prints the reason and fails. Each node keeps listening until all others have connected to it.
-//! Then every node sends data to the next one concurrently, and the first node prints the slowest
-//! link.
+//! Then all nodes send test data at the same time, each to the next node, and the first node prints
+//! the slowest link.
+//!
+//! A *node rank* is a node's index in the gang.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind, Read, Write};
@@ -26,10 +28,10 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 const BANDWIDTH_TEST_DURATION: Duration = Duration::from_millis(300);
 /// The size of each write of test data.
 const CHUNK_BYTES: usize = 256 * 1024;
-/// A connection starts with a `u32`: the sender's node rank, or a tag. After this tag, test data
-/// follows.
+/// Every connection starts with a `u32`, which is either the sender's node rank or a tag. This tag
+/// is followed by test data.
 const TAG_TEST_DATA: u32 = u32::MAX;
-/// After this tag, a measured bandwidth and the sender's node rank follow.
+/// This tag is followed by a measured bandwidth and the sender's node rank.
 const TAG_BANDWIDTH: u32 = u32::MAX - 1;
 /// The most unreachable nodes that are listed by name. Further ones are only counted.
 const LISTED_NODES_MAX: usize = 20;
@@ -75,7 +77,7 @@ pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
         std::fs::read_to_string(table_path).ok().and_then(|table| parse_node_table(&table));
     let own_node_rank = node_rank_text.parse::<usize>().ok();
     let Some((endpoints, own_node_rank)) =
-        endpoints.zip(own_node_rank).filter(|(endpoints, rank)| *rank < endpoints.len())
+        endpoints.zip(own_node_rank).filter(|(endpoints, node_rank)| *node_rank < endpoints.len())
     else {
         eprintln!(
             "network check: {table_path} is not a valid node table with node rank {node_rank_text}"
@@ -304,8 +306,8 @@ fn send_hello_to_all(
     })
 }
 
-/// Connects to a node and sends this node's rank. Retries a refused connection until the deadline,
-/// since the other node may not listen yet.
+/// Connects to a node and sends `own_node_rank`. Retries a refused connection until the deadline,
+/// since the other node may not be listening yet.
 fn send_hello(endpoint: &NodeEndpoint, own_node_rank: usize, deadline: Instant) -> io::Result<()> {
     loop {
         match connect(endpoint) {

@@ -158,8 +158,8 @@ pub struct UsageReport {
     pub job: JobId,
     /// The first rank on this node.
     pub first_rank: u32,
-    /// The UUIDs of the attempt's exclusive GPUs whose utilization is zero. Only
-    /// [`UsageSampler::latest_reports`] fills this in.
+    /// The UUIDs of the attempt's exclusive GPUs whose utilization is zero. Always empty, except in
+    /// the results of [`UsageSampler::latest_reports`].
     pub idle_gpus: Vec<String>,
     /// The running task.
     pub task: TaskIndex,
@@ -210,7 +210,7 @@ impl UsageSampler {
             stall_reports: Vec::new(),
             next_delay: Duration::from_millis(SAMPLE_INTERVAL_MS),
         };
-        // The lock is not held while sampling: a concurrent query gets no sample instead of
+        // The lock is not held while sampling, so a concurrent query finds no sample rather than
         // blocking.
         for assignment in running_assignments.iter().take(SAMPLED_ASSIGNMENTS_MAX) {
             let old_history = old_histories.remove(&assignment.id);

@@ -14,8 +14,8 @@ pub enum WriterRequest {
         /// The file's path below the export directory.
         #[n(0)]
         path: String,
-        /// The file length that the writer has acknowledged so far, if known. A longer file is
-        /// truncated to it.
+        /// The file length that the writer has acknowledged so far, if known. If the file is
+        /// longer, it is truncated to this length.
         #[n(1)]
         len_max: Option<u64>,
     },

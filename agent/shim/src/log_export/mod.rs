@@ -1,13 +1,14 @@
 //! Log export: copies a job's logs to `logs.dir`, a directory of the user that is usually on a
 //! shared file system.
 //!
-//! Ranks write to local files, and are unaffected by the export. A small process that runs as the
-//! job's user receives the data from the agent, and writes it. So a slow, full or unavailable share
-//! blocks only that process, and root follows no path that a job controls.
+//! Ranks write to local files, and are unaffected by the export. A small process, the *writer*,
+//! runs as the job's user, receives the data from the agent, and writes it. So a slow, full or
+//! unavailable network file system blocks only that process, and root follows no path that a job
+//! controls.
 //!
-//! The shim runs `yard deliver DIR SUBDIR NODE` as the job's user, to create the attempt's
-//! subdirectory before the first task. `yard deliver` without arguments is the writer process. The
-//! first message that it receives names the user.
+//! The subcommand `yard deliver` has two modes. With the arguments `DIR SUBDIR NODE`, it creates
+//! the attempt's subdirectory; the shim runs that as the job's user before the first task. Without
+//! arguments, it is the writer, whose first input message names the user.
 
 mod directory;
 mod message;
@@ -33,7 +34,7 @@ pub struct ExportTarget {
     /// The absolute path of the directory.
     #[n(0)]
     pub dir: String,
-    /// The user, group and supplementary groups; `None` if the agent already runs as that user.
+    /// The uid, gid and supplementary gids; `None` if the agent already runs as that user.
     #[n(1)]
     pub(crate) identity: Option<(u32, u32, Vec<u32>)>,
     /// Mode bits that new files do not get.
@@ -42,7 +43,7 @@ pub struct ExportTarget {
 }
 
 impl ExportTarget {
-    /// The target directory, with the identity and umask that files are written with.
+    /// Creates a target whose files are written with this identity and umask.
     pub fn new(dir: String, identity: Option<&Identity>, umask: u32) -> ExportTarget {
         let ids = identity.map(|identity| (identity.uid, identity.gid, identity.groups.clone()));
         ExportTarget { dir, identity: ids, umask }

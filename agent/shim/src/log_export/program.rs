@@ -1,9 +1,10 @@
 //! `yard deliver`: the process that writes exported logs, and the one that creates their directory.
 //!
-//! **Invariant:** acknowledged bytes are on the share, not only in this node's page cache. A share
-//! may accept writes and fail them later, and may lose one write but store the next. So every write
-//! is flushed. A file's size then never includes missing data. Also, a hung share pins at most one
-//! chunk per export directory in the node's memory, which leaves that memory to the ranks.
+//! **Invariant:** acknowledged bytes are on the network file system, not only in this node's page
+//! cache. Such a file system may accept writes and fail them later, and may lose one write but
+//! store the next. So every write is flushed, and a file's size never covers lost data. Flushing
+//! also means that a hung file system ties up at most one chunk of the node's memory per export
+//! directory.
 
 use super::ExportTarget;
 use super::directory::ExportDirectory;
@@ -84,7 +85,7 @@ fn serve() -> io::Result<()> {
     };
     while let Some(request) = read_frame::<WriterRequest>(&mut input)? {
         let reply = files.handle_request(&request).unwrap_or_else(|error| {
-            // Reopen the directory for the next request: its share may have been unmounted.
+            // Reopen the directory for the next request: its file system may have been unmounted.
             files.directory = None;
             WriterReply::Failed(error.raw_os_error().unwrap_or(nix::libc::EIO))
         });
@@ -110,7 +111,7 @@ fn truncate_file(file: &File, len: u64, agent_pid: Pid) -> io::Result<()> {
 /// A file that is kept open.
 struct OpenFile {
     file: File,
-    /// The value of `ExportFiles::use_count` at the file's last use.
+    /// The value of `ExportFiles::access_clock` at the file's last access.
     last_use_count: u64,
 }
 
@@ -123,7 +124,7 @@ struct ExportFiles {
     directory: Option<ExportDirectory>,
     /// Open files by path.
     open_files: BTreeMap<String, OpenFile>,
-    /// Counts the accesses to files, as a clock for finding the least recently used one.
+    /// A logical clock that ticks at each file access, to find the least recently used file.
     use_count: u64,
 }
 
@@ -147,8 +148,8 @@ impl ExportFiles {
                 ensure_parent_is(agent_pid)?;
                 let write_result = file.write_all_at(data, *offset).and_then(|()| file.sync_data());
                 if let Err(error) = write_result {
-                    // Remove the partial write, since the share may have stored its end without its
-                    // beginning. If this truncation fails, the next `Open` repeats it.
+                    // Remove the partial write, since the file system may have stored its end
+                    // without its beginning. If this truncation fails, the next `Open` repeats it.
                     let _ = truncate_file(file, *offset, agent_pid);
                     return Err(error);
                 }
@@ -221,7 +222,7 @@ mod tests {
         let mut files = export_files(directory.path(), getppid());
         assert_eq!(files.handle_request(&open_request(None)).unwrap(), WriterReply::Size(0));
         assert_eq!(files.handle_request(&write_request(0, b"abc")).unwrap(), WriterReply::Done);
-        // Simulate a write of which the share stored the end, but not the beginning.
+        // Simulate a write of which the file system stored the end, but not the beginning.
         let path = directory.path().join("8/0.out");
         std::fs::write(&path, b"abc\0\0\0gh").unwrap();
         assert_eq!(files.handle_request(&open_request(Some(3))).unwrap(), WriterReply::Size(3));

@@ -4,6 +4,7 @@
 
 use std::{env, fs};
 
+/// The environment variable that identifies the assignment to which a process belongs.
 const ASSIGNMENT_VARIABLE: &str = "YARD_ASSIGNMENT";
 
 /// The writer of an event file, according to the file's name.

@@ -37,7 +37,7 @@ pub(super) struct MetricFileFollower<'a> {
     config: &'a MetricReaderConfig,
     /// The read state of each file, by path.
     followed_files: BTreeMap<String, FollowedFile>,
-    /// The subfields of the job's `metrics` (`file`, `tensorboard`) whose files have yielded a
+    /// The keys of the job's `metrics` section (`file`, `tensorboard`) whose files have yielded a
     /// value.
     fields_with_values: BTreeSet<&'static str>,
     /// For each metric name, the path of the event file and the step of its last value.
@@ -49,8 +49,8 @@ struct FollowedFile {
     position: ReadPosition,
     line_splitter: LineSplitter,
     event_reader: EventReader,
-    /// A description of this event file's writer, if that is not this attempt. Such a file is
-    /// ignored.
+    /// A description of this event file's writer, if the writer is not this attempt. The file is
+    /// then ignored.
     other_writer: Option<&'static str>,
 }
 
@@ -163,9 +163,9 @@ impl FollowedFile {
     ) -> io::Result<()> {
         let metadata = file.metadata()?;
         let previous_position = self.position;
-        if let Some(writer) = self.other_writer {
+        if let Some(other_writer) = self.other_writer {
             let problem = (metadata.len() != previous_position.offset)
-                .then(|| format!("ignored, because {writer} writes it"));
+                .then(|| format!("ignored, because {other_writer} writes it"));
             self.position.offset = metadata.len();
             return problem.map(Report::from_problem).map_or(Ok(()), sink);
         }

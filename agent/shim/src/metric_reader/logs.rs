@@ -62,9 +62,9 @@ impl LogFollower {
                 self.parse_and_send(stream_index, b"\n", sink)?;
             }
         }
-        // The Hugging Face parser takes a line's step from the progress bar. If no step is known
-        // yet, the parser holds the line until the next round is over, where a round is one call of
-        // this method. The last call therefore ends two rounds, to flush all lines.
+        // The Hugging Face parser takes a line's step from the progress bar. While no step is
+        // known, the parser buffers the line until the end of the next round. Each call of this
+        // method ends one round, except the last call, which ends two to flush all buffered lines.
         let round_count = if is_last_read { 2 } else { 1 };
         for _ in 0..round_count {
             let is_round_over = true;

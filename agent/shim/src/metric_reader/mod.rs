@@ -1,9 +1,9 @@
 //! The helper `read-metrics`: follows the logs and files that a job's `metrics` field names, and
 //! writes their values to the job's metrics socket. It runs as the job's user, next to the ranks.
 //!
-//! The mode `baseline` runs before the ranks, and records the length of each file. The mode
-//! `follow` then reads only newer data: older data is from another job, or from an earlier attempt
-//! that has already reported it.
+//! In the mode `baseline`, it runs before the ranks, and records the length of each file. In the
+//! mode `follow`, it then reads only newer data: older data is from another job, or from an earlier
+//! attempt that has already reported it.
 
 mod event_writer;
 mod files;
@@ -88,8 +88,8 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// Adds the files' current end positions to the configuration, and writes it back to the file that
-/// is stdin. The mode `follow` later reads the same file.
+/// Adds the files' current end positions to the configuration, and writes the configuration back to
+/// stdin, which is a regular file. The helper later reads the same file in the mode `follow`.
 fn save_baseline(mut config: MetricReaderConfig) -> io::Result<()> {
     config.baseline = files::end_positions(&config);
     let bytes = minicbor::to_vec(config).map_err(io::Error::other)?;

@@ -26,7 +26,7 @@ pub(super) enum Request<'a> {
     /// The first line of a request to start more processes. Further lines follow, up to
     /// [`SPAWN_END`].
     Spawn,
-    /// An unsupported request, with the command name of its reply.
+    /// An unsupported request. `reply_command` is the `cmd` value that its reply must have.
     Unsupported { reply_command: &'static str },
 }
 

@@ -19,8 +19,8 @@ const VALUE_BYTES_MAX: usize = 640;
 /// The memory overhead of a key-value entry, in addition to its text.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
 
-/// The maximum number of requests that are deferred for a rank that was released early from a
-/// barrier. A well-behaved rank sends one, and waits for the reply.
+/// The maximum number of deferred requests per rank; see [`PmiServer::release_barrier_early`]. A
+/// well-behaved rank sends one request, and waits for the reply.
 const DEFERRED_REQUESTS_MAX: usize = 8;
 
 /// An action for the shim to perform. In each variant, the `u32` is a local rank.
@@ -67,8 +67,8 @@ struct RankState {
     is_at_barrier: bool,
     /// The rank is waiting for the barrier's reply.
     is_awaiting_barrier_reply: bool,
-    /// `Some` after the rank was released early from the barrier. Holds the rank's requests since
-    /// then, which are handled once the barrier completes.
+    /// `Some` after [`PmiServer::release_barrier_early`] has released the rank. Contains the rank's
+    /// requests since then, which are handled once the barrier completes.
     deferred_requests: Option<Vec<String>>,
     has_exited: bool,
     /// The rank is sending a multi-line spawn request.
@@ -89,8 +89,8 @@ struct Part {
 }
 
 impl PmiServer {
-    /// Creates the server of the node with `node_rank`. `rank_counts` has the number of ranks on
-    /// each node of the gang.
+    /// Creates the server of the node with `node_rank`. `rank_counts` contains the number of ranks
+    /// on each node of the gang.
     pub(crate) fn new(rank_counts: &[u32], node_rank: usize) -> PmiServer {
         let local_rank_count = rank_counts.get(node_rank).map_or(0, |count| *count as usize);
         let process_mapping = format_process_mapping(rank_counts);
@@ -197,7 +197,7 @@ impl PmiServer {
 
     /// Whether every rank of this node has sent `init`.
     pub(crate) fn have_all_ranks_initialized(&self) -> bool {
-        self.ranks.iter().all(|rank| rank.has_initialized)
+        self.ranks.iter().all(|rank_state| rank_state.has_initialized)
     }
 
     /// Completes the current round with the parts of all nodes.
@@ -250,14 +250,14 @@ impl PmiServer {
 
     /// Whether any rank is waiting in a barrier.
     pub(crate) fn has_barrier_waiters(&self) -> bool {
-        self.ranks.iter().any(|rank| rank.is_awaiting_barrier_reply)
+        self.ranks.iter().any(|rank_state| rank_state.is_awaiting_barrier_reply)
     }
 
     /// Releases the waiting ranks from the barrier early. Their next requests are deferred until
     /// the barrier completes.
     ///
-    /// This resolves a deadlock before MPICH 4.2: a finalizing rank waits in a barrier without
-    /// serving its TCP peers, which need its response to reach that barrier. See
+    /// This resolves a deadlock in MPICH versions before 4.2: a finalizing rank waits in a barrier
+    /// without serving its TCP peers, which need its response to reach that barrier. See
     /// github.com/pmodels/mpich/pull/6596.
     pub(crate) fn release_barrier_early(&mut self) -> Vec<PmiAction> {
         let waiting_ranks = (0..)
@@ -275,22 +275,22 @@ impl PmiServer {
     /// it.
     pub(crate) fn on_exit(&mut self, rank: u32) -> Vec<PmiAction> {
         let Some(rank_state) = self.ranks.get_mut(rank as usize) else { return Vec::new() };
-        let unfinalized_exit = std::mem::take(&mut rank_state.is_in_session)
+        let unfinalized_exit_action = std::mem::take(&mut rank_state.is_in_session)
             .then_some(PmiAction::ExitedWithoutFinalize(rank));
         rank_state.has_exited = true;
         // A rank that exits while it waits for the barrier's reply no longer counts as having
         // reached the barrier. A rank that was released early still does.
         rank_state.is_at_barrier &= !std::mem::take(&mut rank_state.is_awaiting_barrier_reply);
-        unfinalized_exit.into_iter().chain(self.contribute_if_ready()).collect()
+        unfinalized_exit_action.into_iter().chain(self.contribute_if_ready()).collect()
     }
 
     /// Returns the action that sends this node's part, once per round, when all of the node's ranks
     /// are in the barrier or have exited.
     fn contribute_if_ready(&mut self) -> Option<PmiAction> {
-        let have_all_exited = self.ranks.iter().all(|rank| rank.has_exited);
-        let is_any_at_barrier = self.ranks.iter().any(|rank| rank.is_at_barrier);
+        let have_all_exited = self.ranks.iter().all(|rank_state| rank_state.has_exited);
+        let is_any_at_barrier = self.ranks.iter().any(|rank_state| rank_state.is_at_barrier);
         let is_any_before_barrier =
-            self.ranks.iter().any(|rank| !rank.is_at_barrier && !rank.has_exited);
+            self.ranks.iter().any(|rank_state| !rank_state.is_at_barrier && !rank_state.has_exited);
         let needs_round = is_any_at_barrier || have_all_exited;
         if self.has_contributed || is_any_before_barrier || !needs_round {
             return None;
@@ -300,7 +300,8 @@ impl PmiServer {
         // `on_round_complete` counts these values again, with those of all other nodes.
         self.stored_bytes -=
             new_values.iter().map(|(key, value)| entry_bytes(key, value)).sum::<usize>();
-        let has_missing_rank = self.ranks.iter().any(|rank| rank.has_exited && !rank.is_at_barrier);
+        let has_missing_rank =
+            self.ranks.iter().any(|rank_state| rank_state.has_exited && !rank_state.is_at_barrier);
         let part = Part { new_values, has_missing_rank, have_all_ranks_exited: have_all_exited };
         Some(PmiAction::Contribute(
             minicbor::to_vec(part).expect("writing to memory does not fail"),

@@ -5,7 +5,7 @@
 //! ```
 //!
 //! Open MPI and its `mpirun` use the library `libpmix`, whose wire protocol varies between
-//! versions. So the server is implemented by that same library. The server runs in its own process,
+//! versions. So that same library also implements the server. The server runs in its own process,
 //! as the job's user and among the job's processes, because the shim must neither run foreign code
 //! nor crash with it (docs/adr/0040). [`main`] is the entry point of that process. The server
 //! serves only the ranks of its node; data for other nodes passes through the shims, as with
@@ -33,7 +33,7 @@ pub(crate) type RankVariables = Vec<(String, String)>;
 /// request.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) enum ToServer {
-    /// The first message, which describes the job's nodes and ranks.
+    /// The first message. A PMIx namespace describes the gang's nodes and ranks.
     #[n(0)]
     DescribeJob(#[n(0)] Namespace),
     /// Completes the oldest pending fence with the data of all nodes.
@@ -65,7 +65,7 @@ pub(crate) enum FromServer {
     /// A rank (the first field) aborts the gang with an exit code (the second).
     #[n(4)]
     Aborted(#[n(0)] u32, #[n(1)] i32),
-    /// All ranks of this node have entered a fence with this data.
+    /// All ranks of this node have entered a fence. Contains the data that they contribute.
     #[n(5)]
     Fence(#[n(0)] ByteVec),
     /// Requests the published data of a rank on another node: a request id, and the global rank.

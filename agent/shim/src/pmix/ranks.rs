@@ -78,7 +78,7 @@ impl RankTracker {
 
     /// Whether every rank has initialized MPI.
     pub(crate) fn have_all_ranks_initialized(&self) -> bool {
-        self.ranks.iter().all(|rank| rank.session_count > 0)
+        self.ranks.iter().all(|rank_state| rank_state.session_count > 0)
     }
 
     /// Handles a fence that all ranks of this node have entered with this data.
@@ -96,11 +96,11 @@ impl RankTracker {
     pub(crate) fn on_exit(&mut self, rank: u32) -> Vec<PmixAction> {
         let Some(rank_state) = self.ranks.get_mut(rank as usize) else { return Vec::new() };
         rank_state.has_exited = true;
-        let unfinalized_exit = std::mem::take(&mut rank_state.is_in_session).then(|| {
+        let unfinalized_exit_action = std::mem::take(&mut rank_state.is_in_session).then(|| {
             rank_state.is_reported_missing = true;
             PmixAction::RankMissing(rank)
         });
-        let missing_rank_action = unfinalized_exit.or_else(|| self.report_missing_rank());
+        let missing_rank_action = unfinalized_exit_action.or_else(|| self.report_missing_rank());
         missing_rank_action.into_iter().chain(self.contribute_if_ready()).collect()
     }
 
@@ -123,14 +123,17 @@ impl RankTracker {
         actions
     }
 
-    /// Returns the action that reports a missing rank: one that has exited after fewer sessions
-    /// than a rank that is still in a session, and that would wait for it forever. Each rank is
-    /// reported once.
+    /// Returns the action that reports a missing rank. A rank is missing if it has exited after
+    /// fewer sessions than another rank that is still in a session, since that other rank would
+    /// wait forever. Each rank is reported once.
     fn report_missing_rank(&mut self) -> Option<PmixAction> {
-        let ranks_in_session = self.ranks.iter().filter(|rank| rank.is_in_session);
-        let session_count_max = ranks_in_session.map(|rank| rank.session_count).max()?;
-        let is_missing = |rank: &RankState| {
-            rank.has_exited && !rank.is_reported_missing && rank.session_count < session_count_max
+        let ranks_in_session = self.ranks.iter().filter(|rank_state| rank_state.is_in_session);
+        let session_count_max =
+            ranks_in_session.map(|rank_state| rank_state.session_count).max()?;
+        let is_missing = |rank_state: &RankState| {
+            rank_state.has_exited
+                && !rank_state.is_reported_missing
+                && rank_state.session_count < session_count_max
         };
         let local_rank = self.ranks.iter().position(is_missing)?;
         self.ranks[local_rank].is_reported_missing = true;
@@ -159,8 +162,8 @@ impl RankTracker {
 mod tests {
     use super::*;
 
-    /// Completes a round with the part in each node's last action. Returns each node's resulting
-    /// actions.
+    /// Completes a round, taking each node's part from its last action. Returns each node's
+    /// resulting actions.
     fn complete_round(
         nodes: &mut [RankTracker],
         actions_by_node: Vec<Vec<PmixAction>>,

@@ -1,5 +1,5 @@
-//! Prepares a job with checkpoints: provides the `yard` command that reports them, creates their
-//! directory, and chooses the checkpoint to resume from.
+//! Prepare steps for a job with checkpoints: they provide the `yard` command with which the job
+//! reports checkpoints, create the checkpoint directory, and choose the checkpoint to resume from.
 
 use super::{Step, StepProgram, mkdir_program, scripts};
 use crate::launch::Sandbox;

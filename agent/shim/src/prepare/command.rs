@@ -16,13 +16,13 @@ impl Step for RunPrepareCommand {
     fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         let Some(process) = sandbox.prepare_command_process()? else { return Ok(None) };
         let timeout_ms = sandbox.launch.prepare.as_ref().map_or(0, |prepare| prepare.timeout_ms);
-        let timeout = format_duration(timeout_ms);
+        let timeout_text = format_duration(timeout_ms);
         Ok(Some(StepProgram {
             process,
             name: "the prepare command",
             timeout_ms,
             timeout_message: format!(
-                "the prepare command took longer than its prepare_timeout of {timeout}"
+                "the prepare command took longer than its prepare_timeout of {timeout_text}"
             ),
             failure_kind: PrepareStep::Setup,
             prints_own_error: false,

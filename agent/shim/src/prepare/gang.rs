@@ -3,7 +3,8 @@
 //!
 //! That replacement is a script that calls this node's shim, which forwards the command to the
 //! target node's shim. So every process runs in its node's assignment, and no key or `sshd` is
-//! needed. The script is called as `SCRIPT HOST ARGUMENT...`, and a shell interprets the arguments.
+//! needed. The script is called as `SCRIPT HOST ARGUMENT...`, and a shell interprets the arguments,
+//! as with `ssh`.
 
 use super::{Step, scripts};
 use crate::launch::{GangNode, Sandbox};

@@ -20,10 +20,10 @@ use yard_common::cause::PrepareStep;
 use yard_common::format_duration;
 use yard_core::launch::{ImageSpec, SHARED_TEMP_VARIABLE};
 
-/// The timeout of the mount helper. It is long, since a bind-mounted path may be on a slow share,
-/// and GPU hooks take time.
+/// The timeout of the mount helper. It is long, since a bind-mounted path may be on a slow network
+/// file system, and GPU hooks take time.
 const MOUNT_TIMEOUT_MS: u64 = 120_000;
-/// The file with the helper's input, in the shim's directory.
+/// The file in the shim's directory that contains the mount helper's input, a `RootRequest`.
 const ROOT_REQUEST_FILE: &str = "image-order";
 /// The prefixes of the variables that hold the paths of the job's inputs and outputs.
 const PATH_VARIABLE_PREFIXES: [&str; 2] = ["YARD_INPUT_", "YARD_OUTPUT_"];
@@ -167,8 +167,8 @@ fn paths_to_bind_mount(sandbox: &Sandbox, image: &ImageSpec) -> Result<Vec<PathB
         sandbox.shim_dir.clone(),
         sandbox.ensure_first_log_directory()?,
     ];
-    // Relative targets are removed below. They are in the scratch directory, which is listed
-    // already.
+    // Relative mount targets are dropped at the end of this function. They are in the scratch
+    // directory, which is already in the list.
     paths.extend(launch_spec.mounts.iter().map(|mount| PathBuf::from(&*mount.target)));
     let is_path_variable =
         |name: &str| PATH_VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix));

@@ -1,6 +1,9 @@
 //! The prepare steps for the job's inputs. One helper checks them with the job's view of the file
 //! system. Two more copy them to the node's caches, if the job requests that. Each helper responds
 //! with one line per input, which the next step reads.
+//!
+//! The *shared cache* holds inputs from public volumes, which every user may read. Each account
+//! also has a private cache.
 
 use super::namespaces::SHARED_MEMORY_DIRECTORY;
 use super::{Step, StepProgram, code};
@@ -24,7 +27,7 @@ use yard_common::limits::CACHE_DISK_PERCENT;
 use yard_core::launch::{InputSpec, MountSpec};
 use yard_core::locality::LocalityKey;
 
-/// The timeout of the input check, since an input may be on a share that does not respond.
+/// The timeout of the input check, since an input may be on an unresponsive network file system.
 const CHECK_TIMEOUT_MS: u64 = 60_000;
 
 /// Checks that the inputs exist.
@@ -35,7 +38,8 @@ impl Step for CheckInputs {
         "inputs"
     }
 
-    /// Gives the job's user ownership of other jobs' outputs, which staging has downloaded.
+    /// Makes the job's user the owner of the inputs that are other jobs' outputs. Staging has
+    /// already downloaded those.
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         if sandbox.launch.inputs.iter().all(|input| input.producer_job.is_none()) {
             return Ok(());
@@ -105,7 +109,7 @@ impl Step for CopyToSharedCache {
     }
 }
 
-/// Copies the remaining cached inputs to the account's own cache.
+/// Copies the remaining inputs that request caching to the account's own cache.
 pub(super) struct CopyToAccountCache;
 
 impl Step for CopyToAccountCache {
@@ -314,7 +318,8 @@ fn is_on_public_volume(sandbox: &Sandbox, input: &Input) -> bool {
     mount_location.is_some_and(|(mount_index, _)| sandbox.launch.mounts[mount_index].is_public)
 }
 
-/// An input's location on a public volume; `None` if its copy is private to the account.
+/// An input's location on a public volume; `None` if it is not on one, so that only the account's
+/// own cache may hold a copy.
 fn public_volume_path(sandbox: &Sandbox, path: &Path) -> Option<PublicVolumePath> {
     let (mount_index, path_in_volume) = locate_on_volume(sandbox, path)
         .filter(|(mount_index, _)| sandbox.launch.mounts[*mount_index].is_public)?;

@@ -61,8 +61,8 @@ fn create_assignment_cgroup(sandbox: &Sandbox) -> Result<Cgroup, PrepareError> {
     Ok(cgroup)
 }
 
-/// The per-process limits, and a note for each requested value that this node cannot grant. A
-/// request for `max` never causes a note.
+/// The per-process limits, and a note to the user for each requested value that this node cannot
+/// grant. A request for `max` never causes a note.
 fn process_limits(requested_limits: &launch::ResourceLimits) -> (Vec<ProcessLimit>, Vec<String>) {
     // The kernel's maximum, which even root cannot exceed.
     let kernel_open_files_max = read_number("/proc/sys/fs/nr_open").unwrap_or(OPEN_FILES_MAX);
@@ -74,7 +74,7 @@ fn process_limits(requested_limits: &launch::ResourceLimits) -> (Vec<ProcessLimi
     ];
     let mut limits = Vec::new();
     let mut notes = Vec::new();
-    for (name, nix_resource, resource, requested_limit) in requests {
+    for (name, nix_resource, libc_resource, requested_limit) in requests {
         let Some(requested_limit) = requested_limit else { continue };
         let ceiling = if name == "nofile" { kernel_open_files_max } else { libc::RLIM_INFINITY };
         let value = match requested_limit {
@@ -96,13 +96,13 @@ fn process_limits(requested_limits: &launch::ResourceLimits) -> (Vec<ProcessLimi
                 notes.push(format!("{prefix} {granted_value}: {reason}"));
             }
         }
-        limits.push(ProcessLimit { resource, value });
+        limits.push(ProcessLimit { resource: libc_resource, value });
     }
     (limits, notes)
 }
 
-/// Raises the shim's own hard limit to `value`, since only trying shows whether that is permitted.
-/// Returns the current, lower hard limit if the raise is refused, and otherwise `None`.
+/// Tries to raise the shim's own hard limit to `value`, since only trying shows whether that is
+/// permitted. If the kernel refuses, returns the current, lower hard limit; otherwise `None`.
 fn raise_hard_limit_or_get_current(resource: Resource, value: u64) -> Option<u64> {
     let (soft_limit, hard_limit) = getrlimit(resource).ok()?;
     let has_failed = value > hard_limit && setrlimit(resource, soft_limit, value).is_err();

@@ -5,7 +5,7 @@
 //! step in order: first the step's `prepare` method, then its program. The first failure fails the
 //! attempt. The agent undoes all steps in reverse order once all of the assignment's processes have
 //! exited. The shim's directory is deleted last: as long as it exists, a restarted agent finds the
-//! assignment, releases it and repeats the undo.
+//! assignment and repeats the cleanup.
 //!
 //! Everything except `undo` runs in the shim: looking up a user or creating a cgroup can be slow,
 //! and must not block the agent.
@@ -50,8 +50,8 @@ use yard_core::locality::LocalityKey;
 /// The steps, in execution order.
 ///
 /// The cgroup is first, so that the programs of all other steps run in it. Root owns the scratch
-/// directory until `CreateNamespaces` has mounted it, so the job cannot replace any path that root
-/// creates or mounts there. After that, root opens nothing that the job can write.
+/// directory until `CreateNamespaces` has finished its mounts, so the job cannot replace any path
+/// that root creates or mounts there. After that, root opens nothing that the job can write.
 pub(crate) const PREPARE_STEPS: &[&dyn Step] = &[
     &limits::ApplyLimits,
     &scratch::CreateScratch,
@@ -110,9 +110,9 @@ pub(crate) trait Step: Sync {
         Ok(None)
     }
 
-    /// For a step whose program is only a probe: the sandbox's field that receives whether the
-    /// probe succeeded. A probe may fail, time out or not exist; the result is then `false`, and
-    /// the preparation continues.
+    /// If the step's program is only a probe, returns the sandbox field in which to store whether
+    /// the probe succeeded. If a probe fails, times out or is not installed, the result is `false`,
+    /// and the preparation continues.
     fn probe_result_slot<'a>(&self, _: &'a mut Sandbox) -> Option<&'a mut bool> {
         None
     }
@@ -164,8 +164,8 @@ pub fn undo_all_steps(finished_assignment: &FinishedAssignment<'_>) {
     PREPARE_STEPS.iter().rev().for_each(|step| step.undo(finished_assignment));
 }
 
-/// Builds a program that creates the directory that the job's `field` names, as the job's user and
-/// with the job's volumes mounted.
+/// Builds a program that creates the directory `path`, as the job's user and with the job's volumes
+/// mounted. `field` names the job field that sets the path, for error messages.
 fn mkdir_program(sandbox: &Sandbox, field: &str, path: &str) -> Result<StepProgram, PrepareError> {
     // A path that `mkdir` refuses is the job's error. A timeout is not, so the task is retried.
     let hint = format!("yard: {field} must be writable by the user who runs the job");

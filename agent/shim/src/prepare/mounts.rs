@@ -8,8 +8,8 @@ use yard_agent_volumes::mounts::{BIND_LIST_FILE, JOB_MOUNT_ROOT_DIR};
 use yard_common::cause::PrepareStep;
 use yard_common::format_duration;
 
-/// The timeout of the mount helper, since a source directory may be on a share that does not
-/// respond.
+/// The timeout of the mount helper, since a source directory may be on an unresponsive network file
+/// system.
 const MOUNT_TIMEOUT_MS: u64 = 30_000;
 
 pub(super) struct MountVolumes;

@@ -128,10 +128,10 @@ fn is_in_node_temp_directory(path: &Path) -> bool {
 fn create_mount_namespace(private_tmp: Option<&Path>) -> nix::Result<Option<OwnedFd>> {
     let original_namespace = open_mount_namespace()?;
     let working_directory = open_directory(".")?;
-    let can_reenter = try_reenter_namespace(&original_namespace)?;
+    let can_return_to_original = try_reenter_namespace(&original_namespace)?;
     fchdir(&working_directory)?;
     unshare(CloneFlags::CLONE_NEWNS)?;
-    if !can_reenter {
+    if !can_return_to_original {
         return mount_private_directories(private_tmp).map(|()| None);
     }
     let job_namespace =
@@ -195,8 +195,8 @@ fn mount_private_directories(private_tmp: Option<&Path>) -> nix::Result<()> {
     if Path::new(MESSAGE_QUEUE_DIRECTORY).is_dir() {
         let _ = mount(Some("mqueue"), MESSAGE_QUEUE_DIRECTORY, Some("mqueue"), flags, NONE);
     }
-    // Iterate in reverse, so that /tmp is mounted last. Both mounts show the same directory, whose
-    // usual name is /tmp.
+    // Iterate in reverse, so that /tmp is mounted last: the source directory is the same for both
+    // mounts, and /tmp is its usual name.
     for temp_directory in
         TEMP_DIRECTORIES.iter().rev().filter(|temp_directory| Path::new(temp_directory).is_dir())
     {

@@ -77,8 +77,8 @@ impl Step for CheckNetwork {
     }
 
     fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
-        // A node's offer is the data that it has sent to all other nodes at the barrier. It
-        // includes the port that the node has reserved for the check.
+        // `gang_offers` holds the data that each node has sent to all other nodes at the barrier,
+        // including the port that the node has reserved for the check.
         let ports = sandbox.gang_offers.iter().map(|offer| offer.preflight_ports.first().copied());
         // A node without a port runs an older version of yard that lacks the check, so skip it.
         let Some(ports) = ports.collect::<Option<Vec<u16>>>() else { return Ok(None) };

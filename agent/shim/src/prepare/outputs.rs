@@ -17,9 +17,9 @@ const MKDIR_TIMEOUT_MS: u64 = 60_000;
 /// exit code for the job's own errors, then the name, path and location (`volume`, `image` or
 /// `node`) of each output.
 ///
-/// A path that `mkdir` refuses is the job's error, unless the path is below an empty directory:
-/// that is probably the mount point of a share which this node lacks. `/home`, `/opt` and `/srv`
-/// are not treated as mount points, since they are often empty.
+/// If `mkdir` refuses a path, that is the job's error, unless the path is below an empty directory.
+/// An empty directory is probably the mount point of a network file system that this node lacks.
+/// `/home`, `/opt` and `/srv` are not treated as mount points, since they are often empty.
 const MKDIR_SCRIPT: &str = r#"
 job_error=$1
 shift

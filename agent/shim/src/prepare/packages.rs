@@ -1,5 +1,5 @@
-//! The job's Python packages. A program that runs as the job's user creates a virtual environment,
-//! or finds one in the cache.
+//! Prepare steps for the job's Python packages. A program that runs as the job's user creates a
+//! virtual environment, or finds one in the cache.
 
 use super::{Step, StepProgram, code};
 use crate::launch::{Sandbox, c_string};
@@ -36,7 +36,7 @@ impl Step for InstallPackages {
             options: sandbox.launch.python_options.as_deref().cloned().unwrap_or_default(),
         };
         let request_file = cache::write_request(&sandbox.shim_dir, CacheKind::Packages, &request)?;
-        let timeout = format_duration(sandbox.launch.prepare_timeout_ms.unwrap_or(0));
+        let timeout_text = format_duration(sandbox.launch.prepare_timeout_ms.unwrap_or(0));
         Ok(Some(StepProgram {
             process: sandbox.job_helper_process(
                 "python-packages",
@@ -47,7 +47,7 @@ impl Step for InstallPackages {
             timeout_ms: sandbox.remaining_prepare_ms(),
             timeout_message: format!(
                 "python: the packages were not installed within the job's prepare_timeout of \
-                 {timeout}; raise it"
+                 {timeout_text}; raise it"
             ),
             failure_kind: PrepareStep::Code,
             prints_own_error: true,

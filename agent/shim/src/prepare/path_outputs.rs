@@ -1,5 +1,5 @@
-//! Outputs below the working directory, and the *collection plan*: a file that lists the files for
-//! the agent to collect after the ranks have exited.
+//! Prepare steps for outputs below the working directory, and for the *collection plan*. That is a
+//! file which lists the paths that the agent collects after the ranks have exited.
 //!
 //! Nothing is created for these outputs: scripts may expect to create, replace or rename the path.
 //! Both steps come after the image is mounted, since the image may set the working directory.
@@ -34,7 +34,7 @@ impl Step for SetOutputVariables {
 }
 
 /// Writes the collection plan. This step comes last, because only files that are newer than the
-/// plan count as the job's results.
+/// plan's file count as the job's results.
 pub(super) struct WriteCollectionPlan;
 
 impl Step for WriteCollectionPlan {
@@ -75,11 +75,11 @@ fn build_collection_plan(sandbox: &Sandbox) -> Result<CollectionPlan, PrepareErr
         })
     });
     let outputs = outputs.collect();
-    // Undeclared files are searched for in the code directory, or else in the working directory,
-    // but only if that directory is deleted with the attempt.
-    let search_source = code::code_directory(sandbox)
+    // The agent scans the code directory, or else the working directory, for undeclared files, but
+    // only if that directory is deleted with the attempt.
+    let scanned_directory = code::code_directory(sandbox)
         .map_or(workdir_source, |directory| locate_directory(sandbox, &directory));
-    let search_root = match search_source {
+    let search_root = match scanned_directory {
         OutputSource::Temporary(path) => Some(path),
         OutputSource::Permanent | OutputSource::Volume => None,
     };

@@ -73,8 +73,8 @@ fn create_scratch_directory(path: &Path) -> Result<(), PrepareError> {
     result.map_err(|source| PrepareError::CreatePath { path: tmp_path, source })
 }
 
-/// Creates a directory that must not exist yet. The agent removes the parent whenever it is empty,
-/// which races with this function if another task of the job has just finished.
+/// Creates a directory that must not exist yet. Retries if the parent disappears: the agent removes
+/// an empty parent when another task of the job finishes.
 fn create_new_directory(path: &Path) -> Result<(), PrepareError> {
     let path_error = |source| PrepareError::CreatePath { path: path.into(), source };
     let mut last_result = Ok(());
@@ -113,7 +113,8 @@ mod tests {
         assert_eq!((mode_of(&path), mode_of(&tmp_directory(&path))), (0o700, 0o1777));
     }
 
-    /// A symlink that the job has placed there must not redirect the mode or ownership change.
+    /// A symlink that the job has put in the directory must not redirect the change of mode or
+    /// owner.
     #[test]
     fn an_existing_directory_is_rejected_and_left_unchanged() {
         let directory = tempfile::tempdir().unwrap();

@@ -18,7 +18,7 @@ const LOG_TARGET: &str = "yard_agent::prepare::shared";
 /// The file in the shim's directory that records the uid, gid and path for `undo`.
 const UNDO_FILE: &str = "shared";
 
-/// A shell script that creates the directory `$1`, and a marker file for the node with rank `$2`.
+/// A shell script that creates the directory `$1`, and in it a marker file for the node rank `$2`.
 /// It checks the directory's type and owner, since the parent may be world-writable. It retries,
 /// since a node that finishes may remove the directory concurrently.
 const CREATE_SCRIPT: &str = "for try in 1 2 3; do mkdir -m 700 \"$1\" 2>/dev/null; \

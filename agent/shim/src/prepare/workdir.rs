@@ -13,8 +13,8 @@ impl Step for ChooseWorkdir {
         "workdir"
     }
 
-    /// A permission error is ignored, since root may have no access to a home directory on a share
-    /// with `root_squash`. Whether the job's user may enter the directory is only known when a rank
+    /// A permission error is ignored, since root may have no access to a home directory on NFS with
+    /// `root_squash`. Whether the job's user may enter the directory is only known when a rank
     /// starts.
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         let code_directory = code::code_directory(sandbox);
@@ -26,8 +26,8 @@ impl Step for ChooseWorkdir {
             .map_or_else(|| base_directory.to_path_buf(), |workdir| base_directory.join(workdir));
         let is_in_code = code_directory.is_some_and(|directory| path.starts_with(directory));
         if is_in_code || sandbox.launch.image.is_some() {
-            // The code is not unpacked and the image is not mounted yet. The directory is checked
-            // when a process starts in it.
+            // At this step, the code is not yet unpacked and the image not yet mounted. So the
+            // directory is only checked when a process starts in it.
             sandbox.workdir = c_string(&path.to_string_lossy())?;
             return Ok(());
         }

@@ -14,8 +14,8 @@ impl Step for WriteWrappers {
     }
 
     /// The wrappers are first on `PATH`, but the job's command may activate an environment that
-    /// comes before them. So each is also exported as a bash function, which takes precedence over
-    /// `PATH`.
+    /// comes before them. So each wrapper is also exported as a bash function, which takes
+    /// precedence over `PATH`.
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         let Some(directory) = sandbox.wrapper_directory() else { return Ok(()) };
         for wrapper in sandbox.launch.wrappers.clone() {

@@ -165,19 +165,19 @@ pub(super) struct TrafficCounter {
 }
 
 impl TrafficCounter {
-    /// Samples the connections of these processes. `bytes_by_inode` has the counters of all of the
-    /// node's connections.
+    /// Samples the connections of these processes. `bytes_by_inode` contains the byte counters of
+    /// all connections on the node.
     pub(super) fn sample(
         &mut self,
         pids_with_ranks: &[(i32, Option<u32>)],
         bytes_by_inode: &BTreeMap<u64, u64>,
     ) {
         let mut connections = BTreeMap::new();
-        let mut remaining_sockets = STALL_SOCKETS_MAX;
+        let mut remaining_socket_count = STALL_SOCKETS_MAX;
         for (pid, rank) in pids_with_ranks {
-            let inodes = socket_inodes(*pid, remaining_sockets);
-            remaining_sockets = remaining_sockets.saturating_sub(inodes.len());
-            // A connection that processes share counts once, for the first of them.
+            let inodes = socket_inodes(*pid, remaining_socket_count);
+            remaining_socket_count = remaining_socket_count.saturating_sub(inodes.len());
+            // A connection that several processes share counts once, for the first of them.
             for inode in inodes {
                 let Some(bytes) = bytes_by_inode.get(&inode) else { continue };
                 connections.entry(inode).or_insert((*bytes, *rank));

@@ -2,13 +2,13 @@
 
 use super::*;
 
-fn fake_sample(taken_at_ms: u64, position: u32, cpu_us: u64, log_bytes: u64) -> Sample {
+fn fake_sample(taken_at_ms: u64, chain_position: u32, cpu_us: u64, log_bytes: u64) -> Sample {
     let usage = CgroupUsage { cpu_us, read_bytes: Some(10 * cpu_us), ..CgroupUsage::default() };
     let activity = ActivityCounters { cpu_us, log_bytes, ..ActivityCounters::default() };
-    Sample { taken_at_ms, position, usage, activity, ..Sample::default() }
+    Sample { taken_at_ms, position: chain_position, usage, activity, ..Sample::default() }
 }
 
-/// An assignment with a chain of the tasks 3 to 5, eight ranks and two exclusive GPUs.
+/// An assignment with eight ranks and two exclusive GPUs, whose chain consists of the tasks 3 to 5.
 fn assignment_info() -> AssignmentInfo {
     AssignmentInfo {
         first_rank: 0,

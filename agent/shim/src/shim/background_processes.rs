@@ -1,9 +1,10 @@
-//! Background processes that a task leaves behind when its main processes have exited.
+//! Background processes that a task leaves behind when its main processes (its ranks or its
+//! launcher) have exited.
 //!
 //! Most of them exit within a moment, and must be allowed to: `exec > >(tee run.log)` in a script
-//! leaves a `tee` that still buffers the last lines, including the error message. The remaining
-//! ones get SIGTERM and then SIGKILL. The user is warned about those, because the author of a
-//! script that ends in `nohup train.py &` expects the program to keep running.
+//! leaves a `tee` that still buffers the last lines, such as an error message. The remaining ones
+//! get SIGTERM and then SIGKILL. The user is warned about those, because the author of a script
+//! that ends in `nohup train.py &` expects the program to keep running.
 
 use nix::libc;
 use yard_agent_base::process;

@@ -1,4 +1,5 @@
-//! Checkpoint requests: from a user, periodic, shortly before the time limit, or before a stop.
+//! Checkpoint requests. A user can send one, and the shim issues them periodically, shortly before
+//! the time limit, and before a stop.
 
 use super::run::Shim;
 use super::task::RunningTask;
@@ -15,7 +16,8 @@ const EARLY_SUCCESS_WARNING: &str = "warning: the job exited with 0 after the ch
     that precedes its time limit, and counts as Succeeded. If it only saved its state, it is not \
     done: keep running after that request, or exit with another code";
 
-/// The timed checkpoint requests that a task has received.
+/// The state of a task's timed checkpoint requests: the periodic ones, and the one before the time
+/// limit.
 #[derive(Debug, Default)]
 pub(super) struct TimedRequests {
     /// The task's run time at the last periodic request (`checkpoint.every`).
@@ -27,21 +29,21 @@ pub(super) struct TimedRequests {
 /// The reason for a timed request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Trigger {
-    /// This time limit, in milliseconds, is near.
+    /// The time limit is near. Contains the limit in milliseconds.
     TimeLimit(u64),
     /// The interval of `checkpoint.every` has passed.
     Periodic,
 }
 
 impl TimedRequests {
-    /// The task's run time at which the next request is due, and its trigger. A request is due
-    /// `notice_ms` before the time limit. The nodes of a gang start together and count from their
-    /// start, so they request checkpoints simultaneously without communicating.
+    /// The task's run time at which the next request is due, and its trigger. The request for the
+    /// time limit is due `lead_ms` before that limit. The nodes of a gang start together and count
+    /// from their start, so they request checkpoints simultaneously without communicating.
     fn next_request(
         &self,
         interval_ms: Option<u64>,
         time_limit_ms: Option<u64>,
-        notice_ms: u64,
+        lead_ms: u64,
     ) -> Option<(u64, Trigger)> {
         let periodic_request = interval_ms.map(|interval_ms| {
             let interval_ms = interval_ms.max(CHECKPOINT_INTERVAL_MS_MIN);
@@ -51,7 +53,7 @@ impl TimedRequests {
         let unhandled_limit_ms =
             time_limit_ms.filter(|limit_ms| self.handled_time_limit_ms != Some(*limit_ms));
         let time_limit_request = unhandled_limit_ms
-            .map(|limit_ms| (limit_ms.saturating_sub(notice_ms), Trigger::TimeLimit(limit_ms)));
+            .map(|limit_ms| (limit_ms.saturating_sub(lead_ms), Trigger::TimeLimit(limit_ms)));
         periodic_request.into_iter().chain(time_limit_request).min()
     }
 }
@@ -114,8 +116,8 @@ impl Shim {
         }
     }
 
-    /// Requests a checkpoint, once, for a stop whose signal follows at `stop_signal_at_ms` at
-    /// the latest.
+    /// Requests a checkpoint before a stop, whose signal follows at `stop_signal_at_ms` at the
+    /// latest. Repeated calls only update that time.
     pub(super) fn request_checkpoint_before_stop(
         &mut self,
         cause: ExitCause,
@@ -133,9 +135,10 @@ impl Shim {
         }
     }
 
-    /// Requests a checkpoint from the running task, unless `tasks` excludes it. Returns the number
-    /// of its main processes (ranks or launcher), which can all see the request file. The
-    /// checkpoint signal, if the job has one, stays pending until a process has a handler for it.
+    /// Requests a checkpoint from the running task, unless the range `tasks` excludes that task.
+    /// Returns the number of its main processes (ranks or launcher), which can all see the request
+    /// file. The checkpoint signal, if the job has one, stays pending until a process has a handler
+    /// for it.
     pub(super) fn request_checkpoint(
         &mut self,
         tasks: Option<TaskRange>,

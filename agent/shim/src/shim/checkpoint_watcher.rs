@@ -25,7 +25,8 @@ pub(super) const WATCHER_FINISH_TIMEOUT_MS: u64 = 3_000;
 const FINISH_SIGNAL_INTERVAL_MS: u64 = 20;
 
 /// The state of a process that scans files next to the ranks: the checkpoint watcher or the metric
-/// reader. A task with such a process is never part of a longer chain, so the state is never reset.
+/// reader. A task with such a process is always the only task of its chain, so the state is never
+/// reset.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum WatcherState {
     #[default]
@@ -39,7 +40,7 @@ pub(super) enum WatcherState {
 }
 
 impl WatcherState {
-    /// Whether the watcher runs with this process id.
+    /// Whether the process is running and has this id.
     pub(super) fn has_pid(self, expected_pid: i32) -> bool {
         matches!(self, Self::Running(pid) | Self::Finishing { pid, .. } if pid == expected_pid)
     }
@@ -120,13 +121,8 @@ fn start_watcher_process(
     let stdio = [config_file.as_fd(), watcher_log.as_fd(), warnings_file.as_fd()];
     // The start needs no lease deadline: the ranks have just started under the lease, and fencing
     // kills the watcher together with them.
-    let no_deadline_at_ms = u64::MAX;
-    let start_result = start_with_stdio(
-        sandbox,
-        &watcher,
-        (stdio, None),
-        SessionKind::ProcessGroup,
-        no_deadline_at_ms,
-    );
+    let no_deadline = u64::MAX;
+    let start_result =
+        start_with_stdio(sandbox, &watcher, (stdio, None), SessionKind::ProcessGroup, no_deadline);
     start_result.map(Some).map_err(|error| io::Error::from_raw_os_error(error.errno))
 }

@@ -2,7 +2,7 @@
 //! alone and the job still succeeds, so the user needs a warning.
 //!
 //! The first two nodes sample the kernel's TCP table until they see a connection. A connection that
-//! is too short to be sampled stays in the table for a minute (`TIME_WAIT`), but only on the node
+//! closes between two samples stays in the table for a minute (`TIME_WAIT`), but only on the node
 //! that closed it first. So each node reports [`Finding::UNCONNECTED`] for itself, and a
 //! coordinator warns if both do.
 
@@ -37,7 +37,7 @@ pub(super) struct ConnectionWatch {
     started_at_ms: u64,
     /// When the next sample is taken.
     pub(super) next_sample_at_ms: u64,
-    /// Whether the finding has been raised.
+    /// Whether [`Finding::UNCONNECTED`] has been reported.
     is_finding_raised: bool,
 }
 
@@ -76,9 +76,9 @@ impl ConnectionWatch {
         let other_hosts: Vec<&str> = other_nodes.map(|(_, node)| node.address.as_str()).collect();
         let addresses: Vec<IpAddr> =
             other_hosts.iter().filter_map(|host| host.parse().ok()).collect();
-        let shares_host = other_hosts.contains(&own_node.address.as_str())
+        let has_peer_on_same_host = other_hosts.contains(&own_node.address.as_str())
             || addresses.iter().any(IpAddr::is_loopback);
-        let peers = Peers { rendezvous_port, addresses, shares_host };
+        let peers = Peers { rendezvous_port, addresses, shares_host: has_peer_on_same_host };
         let connections = read_tcp_table()?.into_iter().map(|(connection, _)| connection);
         let stale_connections =
             connections.filter(|connection| peers.is_rendezvous(connection)).collect();

@@ -1,8 +1,8 @@
 //! Batches the starts and exits of tasks for the agent.
 //!
-//! Events are delayed briefly while more may follow: each batch costs the agent one flush and the
-//! cluster one log entry, however many tasks it covers. An exit after which no task starts is sent
-//! immediately, with all delayed events before it.
+//! Events are delayed briefly while more may follow: however many tasks a batch covers, it costs
+//! one disk flush in the agent and one Raft log entry. An exit after which no task starts is sent
+//! immediately, preceded by all delayed events.
 
 use super::message::{FromShim, TaskExit};
 use crate::limits::SHIM_BATCH_DELAY_MS;
@@ -13,7 +13,7 @@ use yard_agent_sys as sys;
 pub(super) struct EventBatch {
     /// The total number of tasks that have started, if it has changed since the last batch.
     started_count: Option<u32>,
-    /// The position of the first exited task, and the exits from that position on.
+    /// The chain position of the batch's first exited task, and the exits from that position on.
     exits: Option<(u32, Vec<TaskExit>)>,
     /// When the batch must be sent.
     pub(super) due_at_ms: Option<u64>,

@@ -2,8 +2,8 @@
 //!
 //! The agent connects to the shim's exec socket, and sends the program's file descriptors and then
 //! its request. The shim starts the program like a rank: as the job's user, in the assignment's
-//! cgroups and directory. So the program is killed with the assignment, and shares the ranks'
-//! accounting and limits. When the connection closes, the program gets SIGHUP.
+//! cgroups and directory. So the program is killed with the assignment, and counts towards the
+//! ranks' usage and limits. When the connection closes, the program gets SIGHUP.
 
 use super::message::{ExecProgram, ExecReply, ExecRequest};
 use super::run::Shim;
@@ -80,11 +80,11 @@ impl ExecSessions {
 
     /// When the next program that got SIGHUP must be killed.
     pub(super) fn due_at_ms(&self) -> Option<u64> {
-        let kill_times = self.sessions.iter().filter_map(|session| match session {
+        let kill_times_ms = self.sessions.iter().filter_map(|session| match session {
             ExecSession::HungUp(_, kill_at_ms) => *kill_at_ms,
             _ => None,
         });
-        kill_times.min()
+        kill_times_ms.min()
     }
 
     /// Whether this Unix session belongs to an exec session.

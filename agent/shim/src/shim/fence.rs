@@ -9,8 +9,9 @@ use yard_agent_sys as sys;
 use yard_common::ExitCause;
 use yard_common::cause::LostReason;
 
-/// How far the deadline must advance before it is written to the shim's record again. The entry is
-/// only for diagnosis, and the record must stay small even if a job runs for weeks.
+/// How far the fencing deadline must advance before it is written again to the shim's record, its
+/// file of state changes. The entry is only for diagnosis, and the record must stay small even if a
+/// job runs for weeks.
 const DEADLINE_RECORD_STEP_MS: u64 = 600_000;
 
 /// The fencing deadlines, as last read from the lease file. All times are by the boot clock.
@@ -20,7 +21,8 @@ pub(super) struct FencingDeadlines {
     signal_at_ms: u64,
     /// When the ranks must be dead; 0 until the lease has been read.
     deadline_at_ms: u64,
-    /// When the lease is read again: at the stop signal's time, or after that at the deadline.
+    /// When the lease is next read: at `signal_at_ms` or, once that has passed, at
+    /// `deadline_at_ms`.
     pub(super) check_at_ms: u64,
     /// Whether the agent has reported a lease change, which may have made a deadline earlier.
     pub(super) has_lease_changed: bool,

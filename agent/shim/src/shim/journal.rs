@@ -31,7 +31,7 @@ pub(super) struct Journal {
     pub(super) flush_at_ms: Option<u64>,
     /// The last checkpoint that the job has reported.
     pub(super) last_checkpoint: Option<CheckpointReport>,
-    /// The last progress of a trial or a batch worker.
+    /// The latest progress report of a trial or a batch worker.
     pub(super) last_progress: Option<Progress>,
 }
 
@@ -83,15 +83,15 @@ impl Journal {
     }
 
     /// Sends the batched events if they are due, or if no more are expected.
-    pub(super) fn send_events_if_due(&mut self, expects_more: bool) {
+    pub(super) fn send_events_if_due(&mut self, expects_more_events: bool) {
         let Some(due_at_ms) = self.unsent_events.due_at_ms else { return };
-        if !expects_more || sys::boot_ms() >= due_at_ms {
+        if !expects_more_events || sys::boot_ms() >= due_at_ms {
             let events = self.unsent_events.take_messages();
             self.send_to_agent(events);
         }
     }
 
-    /// Sends the messages in one write. An agent that does not read them is disconnected: it
+    /// Sends the messages in one write. If the agent does not read them, it is disconnected, and
     /// receives the whole state when it reconnects.
     fn send_to_agent(&mut self, mut messages: impl Iterator<Item = FromShim>) {
         let Some(agent) = &mut self.agent_wire else { return };
@@ -151,9 +151,9 @@ impl Journal {
         Ok(())
     }
 
-    /// Records that the agent has made `saved_count` exits durable.
-    pub(super) fn on_exits_saved(&mut self, saved_count: u32) {
-        let durable_exit_count = saved_count.min(self.exit_count());
+    /// Records that the agent has made `saved_exit_count` exits durable.
+    pub(super) fn on_exits_saved(&mut self, saved_exit_count: u32) {
+        let durable_exit_count = saved_exit_count.min(self.exit_count());
         if durable_exit_count > self.durable_exit_count {
             // Later exits get a new flush deadline.
             self.durable_exit_count = durable_exit_count;

@@ -44,7 +44,8 @@ impl KillTimer {
         self.reported_at_ms = None;
     }
 
-    /// How long to wait until the next poll: a sixteenth of the kill's age, within limits.
+    /// How long to wait until the next poll: a sixteenth of the time since the timer started,
+    /// clamped to the minimum and maximum interval.
     pub(super) fn poll_interval_ms(&self, now_ms: u64) -> u64 {
         let age_ms =
             self.started_at_ms.map_or(0, |started_at_ms| now_ms.saturating_sub(started_at_ms));

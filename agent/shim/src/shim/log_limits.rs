@@ -1,4 +1,4 @@
-//! Enforces the size limits of logs while no agent is connected to do so.
+//! Enforces the size limits of logs while no agent is connected. Otherwise the agent enforces them.
 
 use super::run::Shim;
 use yard_agent_base::logs::{AttemptLogs, enforce_attempt_size_limits};

@@ -14,7 +14,7 @@ pub enum ToShim {
     /// Run this many tasks of the chain.
     #[n(0)]
     Start(#[n(0)] u32),
-    /// Start no task from this position on.
+    /// Start no task from this chain position on.
     #[n(1)]
     TruncateChain(#[n(0)] u32),
     /// Send the stop signal, and start no further task.
@@ -26,7 +26,8 @@ pub enum ToShim {
     /// The agent has made this many task exits durable.
     #[n(4)]
     ExitsSaved(#[n(0)] u32),
-    /// The lease was regained, or one of its deadlines became earlier. Also sent on every connect.
+    /// The lease was regained, or one of its deadlines became earlier. Also sent whenever an agent
+    /// connects.
     #[n(5)]
     LeaseChanged,
     /// Exit. Ignored until all processes have been reaped.
@@ -39,8 +40,8 @@ pub enum ToShim {
     /// means that the agent sets no limit.
     #[n(8)]
     TimeLimit(#[n(0)] Option<u64>),
-    /// Request a checkpoint for a stop with this cause. The second value is the latest time of the
-    /// stop signal, by the boot clock.
+    /// Request a checkpoint for a stop with this cause. The second value is the time, by the boot
+    /// clock, at which the stop signal is sent at the latest.
     #[n(9)]
     CheckpointBeforeStop(#[n(0)] ExitCause, #[n(1)] u64),
     /// The checkpoint with this number has been published: the coordinators have committed it.
@@ -66,7 +67,7 @@ pub enum FromShim {
     /// This many tasks have started.
     #[n(3)]
     Started(#[n(0)] u32),
-    /// The exits of consecutive tasks, starting at this position.
+    /// The exits of consecutive tasks, starting at this chain position.
     #[n(4)]
     Exited(#[n(0)] u32, #[n(1)] Vec<TaskExit>),
     /// The chain was truncated to this many tasks, including those that have started.
@@ -87,10 +88,10 @@ pub enum FromShim {
     /// The job has reported a checkpoint.
     #[n(10)]
     Checkpoint(#[n(0)] CheckpointReport),
-    /// The job is still writing a checkpoint, and is making progress.
+    /// The job is still writing a checkpoint, and the write has advanced.
     #[n(11)]
     CheckpointProgress,
-    /// A trial or a batch worker has made progress.
+    /// A trial has reported its score at a rung, or a batch worker has stored a batch.
     #[n(12)]
     Progress(#[n(0)] Progress),
 }
@@ -119,13 +120,13 @@ pub struct ShimState {
     /// Whether no process of the assignment is left.
     #[n(6)]
     pub is_reaped: bool,
-    /// The shim's release, for display.
+    /// The shim's version of yard, for display.
     #[n(7)]
     pub version: String,
     /// The last checkpoint that the job has reported.
     #[n(8)]
     pub checkpoint: Option<CheckpointReport>,
-    /// The last progress of a trial or a batch worker.
+    /// The latest progress report of a trial or a batch worker.
     #[n(9)]
     pub progress: Option<Progress>,
 }
@@ -165,7 +166,8 @@ pub enum ExecRequest {
     /// Lists the processes of the assignment.
     #[n(1)]
     ListProcesses,
-    /// Requests a checkpoint from the running task, unless the range excludes it.
+    /// Requests a checkpoint from the running task. If a range of tasks is given, the request
+    /// applies only to a task in that range.
     #[n(2)]
     Checkpoint(#[n(0)] Option<TaskRange>),
 }

@@ -1,18 +1,19 @@
 //! The shim: one small, single-threaded process per assignment that outlives the agent.
 //!
-//! The shim is the `yard` binary with a hidden subcommand, `yard shim READERS_CGROUP...`. Some shims are
-//! started ahead of their assignment, see `standby`. A shim has its own session and cgroup, and is
-//! the subreaper of its ranks' descendants. It communicates with the agent over a socket in its
-//! directory, so agents can restart and reconnect. It holds a lock on its directory until it exits,
-//! so the lock shows whether it is alive. It appends its state changes to a file, its *record*.
+//! The shim is the `yard` binary with a hidden subcommand, `yard shim CGROUP...`. Some shims are
+//! started ahead of their assignment, see `standby`. A shim has its own Unix session and cgroup,
+//! and is the subreaper of its ranks' descendants. It communicates with the agent over a socket in
+//! its directory, so agents can restart and reconnect. It holds a lock on its directory until it
+//! exits, so the lock shows whether it is alive. It appends its state changes to a file, its
+//! *record*.
 //!
 //! Each exit is handled in this order: detect it with `waitid(WNOWAIT)`, append it to the record,
-//! make it durable, and reap the process. While an agent is connected, starts and exits are
-//! reported in batches, at most `SHIM_BATCH_DELAY_MS` late, or immediately when no further task
-//! starts. The agent makes them durable, together with those of other shims, before it reports
-//! them. The shim flushes its own record if that takes longer than `SHIM_FLUSH_DELAY_MS`, and
-//! always when no agent is connected. At most `SHIM_STARTS_AHEAD_MAX` tasks start beyond the last
-//! durable exit.
+//! make it durable, and reap the process. While an agent is connected, the shim sends it starts and
+//! exits in batches, at most `SHIM_BATCH_DELAY_MS` late, or immediately when no further task
+//! starts. The agent makes them durable, together with those of other shims, before it reports them
+//! to the leader. The shim flushes its own record if that takes longer than `SHIM_FLUSH_DELAY_MS`,
+//! and always when no agent is connected. At most `SHIM_STARTS_AHEAD_MAX` tasks start beyond the
+//! last durable exit.
 //!
 //! **Invariants:** a task starts only under a valid lease, which is checked again between fork and
 //! exec. A rank's status is in the record before the rank is reaped. When the shim reports
@@ -66,7 +67,7 @@ use std::process::ExitCode;
 use yard_agent_base::shim_dir::log;
 use yard_runtime::reserved_space::is_disk_full;
 
-/// The file, in the directory of the shim, with the last checkpoint that the job has reported.
+/// The file in the shim's directory that stores the last checkpoint that the job has reported.
 const CHECKPOINT_REPORT_FILE: &str = "checkpoint";
 /// The name of the cgroup of all shims, which is separate from the cgroups of their ranks.
 pub const SHIMS_CGROUP: &str = "shims";

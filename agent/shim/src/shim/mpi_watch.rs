@@ -3,7 +3,8 @@
 //! Such a library finds no launcher and runs as a singleton: each rank trains alone, and all of
 //! them succeed. If the program's MPI cannot be detected beforehand, as with Python, a *watcher*
 //! process, `yard mpi-watch KIND`, checks which libraries the ranks have loaded. The shim cannot do
-//! that itself: reading a memory map blocks while its process is blocked, such as on a hung share.
+//! that itself: reading a process's memory map blocks while that process is blocked, such as on a
+//! hung file system.
 //!
 //! A rank that exits before the first check is missed.
 
@@ -31,7 +32,8 @@ const START_DELAY_MS: u64 = 500;
 /// The initial and the maximum interval between two checks.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(25);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(10);
-/// How long the watcher runs. A rank that loads MPI later, after reading its data, is not checked.
+/// How long the watcher runs. A rank that loads MPI later, for example after reading its data, is
+/// not checked.
 const WATCH_DURATION_MAX: Duration = Duration::from_secs(600);
 /// How long a rank may take to connect to the MPI server after loading its library.
 const CONNECT_GRACE: Duration = Duration::from_secs(2);
@@ -79,9 +81,9 @@ impl Shim {
             return;
         }
         running_task.mpi_watch.start_at_ms = None;
-        let all_ranks_connected =
+        let have_all_ranks_connected =
             self.rank_server.as_ref().is_some_and(RankServer::have_all_ranks_connected);
-        if all_ranks_connected || running_task.failure.is_some() {
+        if have_all_ranks_connected || running_task.failure.is_some() {
             return;
         }
         let lease_expires_at_ms = self
@@ -104,10 +106,10 @@ impl Shim {
         let Some(running_task) = running_task else { return false };
         running_task.mpi_watch.pid = None;
         // A rank that has loaded a different Open MPI installation may have connected to the server
-        // anyway, which is no failure.
-        let all_ranks_connected =
+        // anyway. The task does not fail in that case.
+        let have_all_ranks_connected =
             self.rank_server.as_ref().is_some_and(RankServer::have_all_ranks_connected);
-        if status == WaitStatus::Exited(EXIT_MISMATCH.into()) && !all_ranks_connected {
+        if status == WaitStatus::Exited(EXIT_MISMATCH.into()) && !have_all_ranks_connected {
             self.on_rank_failed(ExitCause::PrepareFailed(PrepareStep::Setup), None);
         }
         true

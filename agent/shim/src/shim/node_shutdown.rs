@@ -18,7 +18,8 @@ use yard_common::cause::LostReason;
 /// For this long after the shim's SIGTERM, exits are attributed to a shutdown. Init systems send
 /// SIGKILL sooner.
 const SHUTDOWN_DURATION_MS_MAX: u64 = 120_000;
-/// How much later than a rank the shim may be signaled, if init signals processes one by one.
+/// The longest expected delay between a rank's SIGTERM and the shim's, if init signals processes
+/// one by one.
 const SIGNAL_DELAY_MAX: Duration = Duration::from_millis(100);
 
 /// Detects a shutdown of the node from the shim's own SIGTERM.

@@ -49,8 +49,8 @@ pub(super) struct LogPipes {
     watches: Vec<i32>,
     /// Records the order in which the streams were written.
     order_recorder: Option<WriteOrderRecorder>,
-    /// The directory of the logs, until the first byte arrives. Then `order_recorder` is created,
-    /// and takes the directory.
+    /// The directory of the logs. When the first byte arrives, it is moved into the newly created
+    /// `order_recorder`.
     log_directory: Option<PathBuf>,
     /// The write ends of the most recently started process's pipes; see [`LogPipes::keep_open`].
     write_ends: Option<[OwnedFd; 2]>,
@@ -102,8 +102,8 @@ struct SingleFile {
 }
 
 impl SingleFile {
-    /// Creates the file immediately if its existence matters: a rank's stdout shows which ranks
-    /// exist, and users expect every file in `logs.dir`.
+    /// Creates the file immediately if its existence matters: a rank's stdout file shows readers
+    /// that the rank exists, and users expect every file in `logs.dir`.
     fn new(path: &Path, sandbox: &Sandbox) -> io::Result<SingleFile> {
         let is_rank_stdout =
             matches!(parse_stream_path(path), Some((_, (WriterId::Rank(_), StreamKind::Stdout))));
@@ -124,9 +124,9 @@ impl SingleFile {
     fn write(&mut self, bytes: &[u8]) {
         if self.lost_bytes > 0 {
             let lost_bytes = self.lost_bytes;
-            let notice =
+            let gap_marker =
                 format!("\n[yard: {lost_bytes} bytes are missing here: the disk was full]\n");
-            if self.ensure_file().and_then(|file| file.write_all(notice.as_bytes())).is_err() {
+            if self.ensure_file().and_then(|file| file.write_all(gap_marker.as_bytes())).is_err() {
                 self.lost_bytes += bytes.len() as u64;
                 return;
             }
@@ -150,7 +150,7 @@ impl SingleFile {
 
 impl LogSink {
     fn new(log_path: &Path, sandbox: &Sandbox) -> io::Result<LogSink> {
-        // The two streams of a rank share its size limit.
+        // A rank's size limit is split evenly between its two streams.
         let bytes_max = sandbox.launch.logs.rank_bytes_max / 2;
         if sandbox.input.settings.lacks_hole_punching {
             SegmentWriter::new(log_path, bytes_max, sandbox.owner_ids()).map(LogSink::Segmented)
@@ -196,7 +196,8 @@ impl LogPipes {
     }
 
     /// Keeps the write ends of the most recently started process open until its task has finished.
-    /// Otherwise its exit would wake the shim three times: once for each pipe, and with `SIGCHLD`.
+    /// Otherwise its exit would wake the shim three times: once for each pipe, and once for
+    /// `SIGCHLD`.
     pub(super) fn keep_open(&mut self, write_ends: [OwnedFd; 2]) {
         // Do not keep masked pipes open: a masked stream writes its last bytes only when its pipe
         // closes.
@@ -263,9 +264,9 @@ impl LogPipes {
                 let has_watch = |pipe: &&mut Pipe| pipe.watch == Some(*watch);
                 let Some(pipe) = self.pipes.iter_mut().find(has_watch) else { continue };
                 // Assume one line per write. A pipe's last write gets all its remaining data.
-                let writes_again = write_order[index + 1..].contains(watch);
+                let has_later_write = write_order[index + 1..].contains(watch);
                 let len =
-                    if writes_again { pipe.first_line_len() } else { pipe.buffered_bytes.len() };
+                    if has_later_write { pipe.first_line_len() } else { pipe.buffered_bytes.len() };
                 pipe.write_to_log(len, &mut self.order_recorder);
             }
         }
@@ -389,8 +390,8 @@ pub(super) fn create_named_pipe(path: &Path, sandbox: &Sandbox) -> io::Result<Fi
     Ok(pipe)
 }
 
-/// Creates an `inotify` instance that counts against the limit of the job's user. Each user may
-/// have only a few (128 by default), and the node's daemons need those of root.
+/// Creates an `inotify` instance that counts against the limit of the job's user, not of root. Each
+/// user may have only a few instances (128 by default), and the node's daemons need root's.
 fn create_inotify(sandbox: &Sandbox) -> Option<OwnedFd> {
     let own_uid = geteuid();
     if own_uid.is_root() {

@@ -1,7 +1,7 @@
 //! The sockets over which the ranks of a node send their PMI requests, see [`crate::pmi`].
 //!
-//! Requests are answered inside the poll loop, like log copying: starting many ranks takes
-//! thousands of short lines, and none of them warrants a full pass of the main loop.
+//! Requests are answered while the shim waits in `poll`, without running its main loop: starting
+//! many ranks takes thousands of short lines, and none of them warrants a full pass of that loop.
 
 use super::rank_server::ShimAction;
 use crate::launch::Sandbox;
@@ -64,7 +64,7 @@ impl PmiService {
         PmiService::new(&rank_counts, assignment.node_rank as usize)
     }
 
-    /// `rank_counts` has the number of ranks on each node of the gang.
+    /// `rank_counts` contains the number of ranks on each node of the gang.
     fn new(rank_counts: &[u32], node_rank: usize) -> PmiService {
         let server = PmiServer::new(rank_counts, node_rank);
         PmiService {
@@ -219,7 +219,7 @@ impl RankConnection {
         let mut bytes = [0; READ_CHUNK_BYTES];
         match self.stream.read(&mut bytes) {
             Ok(0) => return Err(ConnectionError::Closed),
-            Ok(count) => self.partial_line.extend_from_slice(&bytes[..count]),
+            Ok(len) => self.partial_line.extend_from_slice(&bytes[..len]),
             Err(error) if is_retryable(&error) => {}
             Err(_) => return Err(ConnectionError::Closed),
         }
@@ -240,7 +240,7 @@ impl RankConnection {
         while !self.unsent_replies.is_empty() {
             match self.stream.write(&self.unsent_replies) {
                 Ok(0) => return Err(ErrorKind::WriteZero.into()),
-                Ok(count) => drop(self.unsent_replies.drain(..count)),
+                Ok(len) => drop(self.unsent_replies.drain(..len)),
                 Err(error) if is_retryable(&error) => break,
                 Err(error) => return Err(error),
             }
@@ -258,11 +258,11 @@ mod tests {
     use super::*;
     use std::io::{BufRead, BufReader};
 
-    /// Creates a service for `count` ranks, and the ranks' ends of their sockets.
-    fn service_with_ranks(count: u32) -> (PmiService, Vec<BufReader<UnixStream>>) {
-        let mut pmi = PmiService::new(&[count], 0);
+    /// Creates a service for `rank_count` ranks, and the ranks' ends of their sockets.
+    fn service_with_ranks(rank_count: u32) -> (PmiService, Vec<BufReader<UnixStream>>) {
+        let mut pmi = PmiService::new(&[rank_count], 0);
         let connect_rank = |_| BufReader::new(UnixStream::from(pmi.create_rank_socket().unwrap()));
-        let rank_sockets = (0..count).map(connect_rank).collect();
+        let rank_sockets = (0..rank_count).map(connect_rank).collect();
         (pmi, rank_sockets)
     }
 

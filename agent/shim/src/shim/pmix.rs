@@ -22,7 +22,7 @@ use yard_agent_sys as sys;
 use yard_agent_sys::{Namespace, StartError, StartStep, WaitStatus};
 use yard_common::format_duration;
 
-/// How long the server may take to become ready. Its library may be on a slow share.
+/// How long the server may take to become ready. Its library may be on a slow network file system.
 const READY_TIMEOUT_MS: u64 = 60_000;
 /// How long the server may take to clean up and exit.
 const EXIT_TIMEOUT_MS: u64 = 1_000;
@@ -31,7 +31,8 @@ const EXIT_TIMEOUT_MS: u64 = 1_000;
 const QUEUED_FENCES_MAX: usize = 16;
 /// The most pending requests from local ranks to other nodes.
 const OUTGOING_REQUESTS_MAX: usize = 1_024;
-/// Set in the id of a request between nodes that is for PMIx, rather than for a remote command.
+/// This bit of a request id marks a request between nodes as one for PMIx, rather than for a remote
+/// command.
 pub(super) const PMIX_REQUEST_BIT: u64 = 1 << 63;
 
 /// The shim's state for supervising the server process.
@@ -53,8 +54,9 @@ pub(super) struct PmixServer {
     next_round: u32,
     /// Whether the ranks of all nodes have exited.
     have_all_ranks_exited: bool,
-    /// Unanswered requests of other nodes, by the id under which the server has received them. Each
-    /// has the requester's node rank, and the id that the requester has chosen.
+    /// Unanswered requests of other nodes. The key is the id with which the shim has forwarded the
+    /// request to the server. The value is the requester's node rank, and the id that the requester
+    /// has chosen.
     incoming_requests: BTreeMap<u64, (u32, u64)>,
     /// The number of unanswered requests to other nodes.
     outgoing_request_count: usize,
@@ -94,8 +96,8 @@ impl PmixServer {
         }
     }
 
-    /// Takes the environment variables with which the ranks find the server, and counts the ranks
-    /// as started.
+    /// Takes the environment variables with which the ranks find the server, and changes the state
+    /// to `Serving`.
     pub(super) fn take_variables(&mut self) -> Vec<RankVariables> {
         match std::mem::replace(&mut self.state, ServerState::Serving) {
             ServerState::Ready(variables) => variables,
@@ -280,7 +282,7 @@ impl PmixServer {
         self.pid.filter(|_| self.kill_at_ms.is_some())
     }
 
-    /// Kills the server if its timeout has expired. Returns whether the timeout has expired.
+    /// Kills the server if its timeout has expired, and returns whether it has.
     fn kill_if_overdue(&mut self) -> bool {
         let is_overdue = self.kill_at_ms.is_some_and(|kill_at_ms| sys::boot_ms() >= kill_at_ms);
         if let Some(pid) = self.pid.filter(|_| is_overdue) {
@@ -345,8 +347,8 @@ impl Shim {
                     self.rank_server = None;
                     return server_error(reason);
                 }
-                // This is the server of the previous task, or of one whose ranks did not start. It
-                // must exit before a new one starts.
+                // This server was started for the previous task, or for a task whose ranks did not
+                // start. It must exit before a new server starts.
                 ServerState::Serving => {
                     if server.request_exit() {
                         return Ok(false);

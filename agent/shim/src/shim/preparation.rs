@@ -1,7 +1,8 @@
 //! Runs the steps of [`crate::prepare`]. The assignment is prepared when all have succeeded.
 //!
-//! The processes of the steps' programs are not listed in the shim's record. If the shim dies, the
-//! agent finds them by their cgroup or marker variable, like the leftover processes of ranks.
+//! The processes of the steps' programs are not listed in the shim's record, its file of state
+//! changes. If the shim dies, the agent finds them by their cgroup or by an environment variable
+//! that marks them, like the leftover processes of ranks.
 
 use super::ShimError;
 use super::message::FromShim;
@@ -102,8 +103,8 @@ impl StepExecution {
 }
 
 impl Shim {
-    /// Runs the steps from `first_step_index` on, until the end, the gang's barrier, or a step with
-    /// a program. The main loop starts that program.
+    /// Runs the steps from `first_step_index` on. Returns when all are done, at the gang's barrier,
+    /// or at a step that has a program, which the main loop then starts.
     pub(super) fn prepare_from(&mut self, first_step_index: usize) -> Result<(), ShimError> {
         for (step_index, step) in PREPARE_STEPS.iter().enumerate().skip(first_step_index) {
             if step.needs_gang_barrier() && self.enter_barrier_if_needed(step_index) {
@@ -275,13 +276,13 @@ impl Shim {
         }
         if is_probe || has_succeeded {
             log_if_slow(execution.step_index, execution.started_at_ms);
-            // A probe that was killed for its timeout has exited. End that kill, so that it does
-            // not hit the next step's program.
+            // If a probe was killed for its timeout, it has now exited. Clear `is_killing`, so that
+            // the next step's program is not killed too.
             self.is_killing &= !execution.has_timed_out;
             return self.continue_preparing(execution.step_index + 1);
         }
         let oom_counters = self.sandbox.as_ref().map(|sandbox| sandbox.cgroup.oom_counters());
-        // SIGKILL, directly or as a shell's exit code.
+        // Recognize SIGKILL, either directly or as a shell's exit code (128 + 9).
         let was_killed = matches!(cause, ExitCause::Signaled(9) | ExitCause::Exited(137));
         let oom_cause = oom_counters
             .unwrap_or_default()
@@ -308,7 +309,7 @@ impl Shim {
             .as_ref()
             .zip(oom_cause)
             .map(|(sandbox, oom_cause)| sandbox.oom_exit_cause(oom_cause));
-        let node_oom_cause = oom_exit_cause
+        let node_oom_exit_cause = oom_exit_cause
             .filter(|cause| *cause == ExitCause::NodeOutOfMemory && !execution.has_timed_out);
         let failure_kind = classify_failure(
             execution.program.failure_kind,
@@ -317,7 +318,7 @@ impl Shim {
             oom_cause,
         );
         self.fail_preparation_with_cause(
-            node_oom_cause.unwrap_or(ExitCause::PrepareFailed(failure_kind)),
+            node_oom_exit_cause.unwrap_or(ExitCause::PrepareFailed(failure_kind)),
         )
     }
 
@@ -378,14 +379,14 @@ mod tests {
         let node_oom = Some(OomCause::Node);
         let code_failure = PrepareStep::Code;
         let mount_failure = PrepareStep::Mount;
-        let job_failure = PrepareStep::Setup;
+        let job_fault_failure = PrepareStep::Setup;
         for (default_kind, has_timed_out, cause, oom_cause, expected_kind) in [
-            (code_failure, false, sigkill, job_oom, job_failure),
-            (code_failure, true, sigkill, None, job_failure),
-            (code_failure, false, job_error, None, job_failure),
+            (code_failure, false, sigkill, job_oom, job_fault_failure),
+            (code_failure, true, sigkill, None, job_fault_failure),
+            (code_failure, false, job_error, None, job_fault_failure),
             (code_failure, false, sigkill, node_oom, code_failure),
             (code_failure, false, sigkill, None, code_failure),
-            (mount_failure, false, job_error, None, job_failure),
+            (mount_failure, false, job_error, None, job_fault_failure),
             (mount_failure, true, sigkill, None, mount_failure),
         ] {
             assert_eq!(

@@ -21,7 +21,8 @@ pub(super) struct RankExitPipes {
 }
 
 impl RankExitPipes {
-    /// Creates the exit code pipes that `plan` lists.
+    /// Creates the exit code pipes that are listed in `plan`, the description of the task's
+    /// processes.
     pub(super) fn new(plan: &TaskPlan, sandbox: &Sandbox) -> RankExitPipes {
         let pipes = plan.exit_pipes.iter().filter_map(|(rank, path)| {
             let pipe = create_named_pipe(path, sandbox);

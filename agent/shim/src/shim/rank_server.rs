@@ -1,8 +1,8 @@
 //! The server through which the MPI ranks of a node find each other, by PMI or PMIx.
 //!
-//! Requests are answered inside the poll loop, like log copying: starting many ranks takes
-//! thousands of short messages, and none of them warrants a full pass of the main loop. Work that
-//! needs the main loop is queued as a [`ShimAction`].
+//! Requests are answered while the shim waits in `poll`, without running its main loop: starting
+//! many ranks takes thousands of short messages, and none of them warrants a full pass of that
+//! loop. Work that needs the main loop is queued as a [`ShimAction`].
 
 use super::ShimError;
 use super::gang::FRAME_BYTES_MAX;
@@ -50,8 +50,9 @@ pub(super) enum ShimAction {
 }
 
 impl RankServer {
-    /// Replaces the previous task's server in `server_slot` with the one that `plan` needs. Returns
-    /// the plan with the environment variables by which the ranks find the server.
+    /// Replaces the previous task's server in `server_slot` with the one that this task needs.
+    /// `plan` describes the task's processes, and is returned with the environment variables by
+    /// which the ranks find the server.
     pub(super) fn install(
         mut plan: TaskPlan,
         server_slot: &mut Option<RankServer>,
@@ -236,9 +237,10 @@ impl Shim {
         }
     }
 
-    /// Handles the expiry of the task's `kill_at_ms`. Returns whether to kill the remaining ranks:
-    /// a rank has failed, or has exited without `MPI_Finalize` while others still run. In the
-    /// second case, records the failure. If there is no reason to kill, cancels the deadline.
+    /// Handles the expiry of the task's `kill_at_ms`, and returns whether to kill the remaining
+    /// ranks. They are killed if a rank has failed, or has exited without `MPI_Finalize` while
+    /// others still run; this method records the latter as the task's failure. If there is no
+    /// reason to kill, it cancels the deadline.
     pub(super) fn handle_kill_deadline(&mut self) -> bool {
         let has_running_remote_ranks =
             self.rank_server.as_ref().is_some_and(RankServer::has_running_remote_ranks);

@@ -1,6 +1,8 @@
 //! Reaps and kills child processes, and detects when none is left.
 //!
-//! A task's *main processes* are the ranks or the launcher that the shim has started for it.
+//! A task's *main processes* are the ranks or the launcher that the shim has started for it. A
+//! *remote command* is a command that the gang's launcher runs on this node through the shim, in
+//! place of `ssh`.
 
 use super::ShimError;
 use super::background_processes::BackgroundProcesses;
@@ -23,8 +25,8 @@ const REAP: bool = true;
 const KEEP_ZOMBIE: bool = false;
 
 impl Shim {
-    /// Handles exited children. Main processes are recorded here, but reaped only once their exit
-    /// is durable.
+    /// Handles exited children. The exits of main processes are recorded here, but those processes
+    /// are reaped only once their exit is durable.
     pub(super) fn poll_children(&mut self) -> Result<(), ShimError> {
         self.reap_step_program()?;
         let main_process_count =
@@ -136,8 +138,8 @@ impl Shim {
         !self.remote_command_pids().is_empty()
     }
 
-    /// On a node that runs remote commands for the gang's launcher: the children that come from
-    /// those commands. Exec sessions and other auxiliary processes do not count.
+    /// The live children that belong to remote commands, on a node that runs such commands. Exec
+    /// sessions and other auxiliary processes do not count.
     pub(super) fn remote_command_pids(&self) -> Vec<i32> {
         self.live_children().into_iter().filter(|pid| !self.is_auxiliary(*pid)).collect()
     }
@@ -206,11 +208,13 @@ impl Shim {
         }
         // Leftover processes that got the stop signal have the grace period. They are killed
         // afterwards, at the agent's command or when the task's `kill_at_ms` expires.
-        let all_have_grace = running_task.has_signalled_all
+        let have_all_received_stop_signal = running_task.has_signalled_all
             && (self.journal.recorded_state.has_sent_stop_signal || running_task.is_fenced);
-        let has_grace = (all_have_grace || running_task.graceful_stop.is_waiting())
+        let is_in_grace_period = (have_all_received_stop_signal
+            || running_task.graceful_stop.is_waiting())
             && self.journal.recorded_state.kill_reason.is_none();
-        self.is_killing |= !has_grace && (is_stopping || self.advance_background_termination());
+        self.is_killing |=
+            !is_in_grace_period && (is_stopping || self.advance_background_termination());
         Ok(())
     }
 
@@ -281,9 +285,9 @@ impl Shim {
         Ok(())
     }
 
-    /// Requests the exit of the PMIx server, and returns its process id while it has time to clean
-    /// up the ranks' files, so that the kill spares it. A kill for fencing does not spare the
-    /// server.
+    /// Requests the exit of the PMIx server. While the server still has time to clean up the ranks'
+    /// files, returns its process id, so that the kill skips it. A kill for fencing grants no such
+    /// time.
     fn request_graceful_pmix_exit(&mut self) -> Option<i32> {
         let has_grace = self.journal.recorded_state.kill_reason != Some(KillReason::FenceDeadline);
         self.rank_server.as_mut().filter(|_| has_grace)?.as_pmix_mut()?.request_exit_and_get_pid()

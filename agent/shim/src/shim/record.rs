@@ -1,4 +1,5 @@
-//! The record of a shim: an append-only file that the agent reads if the shim has died.
+//! The *record* of a shim: an append-only file of its state changes, which the agent reads if the
+//! shim has died.
 //!
 //! The file uses version 1 of the format in `yard_agent_base::frames`. The magic is `yardshim`, and
 //! a frame's kind is the number of its [`Entry`]. Numbers are never reused, and older readers skip
@@ -22,7 +23,7 @@ use yard_runtime::reserved_space::is_disk_full;
 
 const MAGIC: [u8; 8] = *b"yardshim";
 const FORMAT_VERSION: u32 = 1;
-/// The highest frame kind that this release knows.
+/// The highest frame kind that this version of yard knows.
 const KIND_MAX: u16 = 14;
 
 /// One entry of the record.
@@ -128,8 +129,8 @@ pub struct MainProcess {
     /// Its process id.
     #[n(1)]
     pub pid: i32,
-    /// Its start time in ticks since boot, which distinguishes it from a later process with that
-    /// id.
+    /// Its start time in clock ticks since boot, which distinguishes it from a later process with
+    /// the same id.
     #[n(2)]
     pub start_ticks: u64,
 }
@@ -212,8 +213,8 @@ impl RecordWriter {
         })
     }
 
-    /// Appends an entry. Unless it [waits for disk space](Self::has_unwritten_entries), the entry
-    /// then survives a crash of the shim. It survives a crash of the node only after
+    /// Appends an entry, which then survives a crash of the shim, unless it [waits for disk
+    /// space](Self::has_unwritten_entries). The entry survives a crash of the node only after
     /// [`Self::sync`].
     pub(super) fn append(&mut self, entry: &Entry) -> io::Result<()> {
         let body = minicbor::to_vec(entry).map_err(io::Error::other)?;
@@ -261,7 +262,7 @@ pub struct RecordedState {
     pub prepare_failure: Option<ExitCause>,
     /// Whether the agent's start command has arrived.
     pub has_received_start: bool,
-    /// The number of tasks that have started or may still start.
+    /// The effective length of the chain: the number of tasks that have started or may still start.
     pub effective_len: u32,
     /// The number of tasks that have started or are about to start.
     pub starting_count: u32,
@@ -345,8 +346,8 @@ impl RecordedState {
         Ok(state)
     }
 
-    /// Returns the state in which an agent finds this shim, whose chain has `chain_len` tasks.
-    /// Every task that may have started counts as started.
+    /// Returns the state in which an agent finds this shim, whose chain has `chain_len` tasks. If
+    /// the shim has died, every task that may have started counts as started.
     ///
     /// `requested_start_count` and `durable_exit_count` come from the agent's own files: the number
     /// of tasks that the agent has commanded the shim to start, and the number of exits that the
@@ -381,8 +382,9 @@ impl RecordedState {
         };
         let has_rebooted = self.boot_id != Some(current_boot_id);
         if has_rebooted && let Some(requested_len) = requested_start_count {
-            // The last entries may not have reached the disk. The exits that the agent made durable
-            // limit how far the shim can have run ahead.
+            // The last entries may not have reached the disk. But the shim starts at most
+            // `SHIM_STARTS_AHEAD_MAX` tasks beyond the last durable exit, which limits how many can
+            // have started.
             observed_shim.has_received_start = true;
             observed_shim.effective_len = requested_len;
             let known_exit_count = durable_exit_count.max(self.exits.len() as u32);
@@ -454,12 +456,12 @@ mod tests {
             (2, 1, CHAIN_LEN)
         );
         assert_eq!(state.processes[0].pid, 77);
-        let recover = |is_alive| {
+        let observe = |is_alive| {
             state.to_observed_shim(ASSIGNMENT, is_alive, boot_id(1), CHAIN_LEN, Some(CHAIN_LEN), 0)
         };
-        let live_shim = recover(true);
+        let live_shim = observe(true);
         assert_eq!((live_shim.started_count, live_shim.exits.len()), (1, 1));
-        let dead_shim = recover(false);
+        let dead_shim = observe(false);
         assert_eq!(dead_shim.started_count, 2, "the second task may have started");
     }
 
@@ -470,7 +472,7 @@ mod tests {
         let entries_until_prepared = &sample_entries()[..2];
         write_record(&path, entries_until_prepared);
         let state = RecordedState::read(&path).unwrap();
-        let recover_after_reboot = |requested_start_count, durable_exit_count| {
+        let observe_after_reboot = |requested_start_count, durable_exit_count| {
             let is_alive = false;
             state.to_observed_shim(
                 ASSIGNMENT,
@@ -481,13 +483,13 @@ mod tests {
                 durable_exit_count,
             )
         };
-        let with_start_request = recover_after_reboot(Some(CHAIN_LEN), 3);
+        let with_start_request = observe_after_reboot(Some(CHAIN_LEN), 3);
         assert_eq!(
             (with_start_request.has_received_start, with_start_request.effective_len),
             (true, CHAIN_LEN)
         );
         assert_eq!(with_start_request.started_count, 3 + SHIM_STARTS_AHEAD_MAX);
-        let without_start_request = recover_after_reboot(None, 0);
+        let without_start_request = observe_after_reboot(None, 0);
         assert_eq!(
             (without_start_request.has_received_start, without_start_request.started_count),
             (false, 0)

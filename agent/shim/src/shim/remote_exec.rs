@@ -1,4 +1,5 @@
-//! Remote execution: programs that a job's launcher starts on the nodes of its gang.
+//! Remote commands: programs that a job's launcher starts on the nodes of its gang, in place of
+//! `ssh`.
 //!
 //! A process of the job sends a request to its own shim through `job.sock`. The shim runs the
 //! program locally, or forwards the request to the other node's shim ([`super::gang`]). The
@@ -57,7 +58,8 @@ struct Client {
 enum Requester {
     /// A process on this node, with its connection.
     Process(FramedConnection),
-    /// Another node, with its node rank, the id of its request, and the reply while that is unsent.
+    /// Another node, with its node rank and the id of its request. `reply` is `Some` from when the
+    /// reply is ready until it is sent.
     Node { node_rank: u32, request_id: u64, reply: Option<JobSocketReply> },
 }
 
@@ -159,7 +161,8 @@ impl RemoteExec {
         }
     }
 
-    /// Takes the connections that carry a `yard report`, rather than a command.
+    /// Removes and returns the connections that carry a `yard report` rather than a command. The
+    /// job socket serves both.
     fn take_reports(&mut self) -> Vec<(FramedConnection, JobReport)> {
         let is_report = |client: &mut Client| match (&client.requester, &client.state) {
             (Requester::Process(_), ClientState::Queued(request)) => request.report.is_some(),
@@ -338,10 +341,9 @@ impl Shim {
 
     /// Forwards a request to another node of the gang.
     fn forward_request(&mut self, client_index: usize, node_rank: u32, request: JobSocketRequest) {
-        let RemoteExec { clients, forwarded_bytes_by_client: forwarded_bytes, .. } =
-            &mut self.remote_exec;
+        let RemoteExec { clients, forwarded_bytes_by_client, .. } = &mut self.remote_exec;
         let client = &mut clients[client_index];
-        if forwarded_bytes.values().sum::<usize>() >= FORWARDED_BYTES_MAX {
+        if forwarded_bytes_by_client.values().sum::<usize>() >= FORWARDED_BYTES_MAX {
             // The request stays queued until others have been answered.
             return;
         }
@@ -351,7 +353,7 @@ impl Shim {
         };
         let request = JobSocketRequest { host: None, ..request };
         let request = minicbor::to_vec(&request).expect("writing to memory does not fail");
-        forwarded_bytes.insert(client.id, request.len());
+        forwarded_bytes_by_client.insert(client.id, request.len());
         gang.send_request(node_rank, client.id, request);
         client.state = ClientState::Forwarded;
         self.remote_exec.has_used_other_nodes = true;

@@ -5,7 +5,9 @@
 //! immediately. A task's last checkpoint is reported before its exit. That checkpoint is also saved
 //! in a file, for an agent that finds this shim dead.
 //!
-//! A checkpoint is *published* once the coordinators have committed it to the log.
+//! A checkpoint is *published* once the coordinators have committed it to the log. A *stop* is a
+//! planned stop of the attempt, which first requests a checkpoint. In this file, *progress* means a
+//! job's report that it is still writing a checkpoint, which extends the stop's wait.
 
 use super::CHECKPOINT_REPORT_FILE;
 use super::checkpoint_watcher::WatcherState;
@@ -26,8 +28,8 @@ use yard_agent_volumes::mounts::PendingUploads;
 use yard_common::format_duration;
 use yard_core::agent::CheckpointReport;
 
-/// While a stop waits for a checkpoint, progress is sent at most this many times per notice period
-/// (`checkpoint.notice`). That is often enough to keep the period from expiring.
+/// While a stop waits for a checkpoint, progress is sent at most this many times per notice period,
+/// the job's `checkpoint.notice`. That is often enough to keep the stop's wait from expiring.
 const PROGRESS_REPORTS_PER_NOTICE: u64 = 4;
 /// How often pending uploads are checked.
 const UPLOAD_POLL_MS: u64 = 100;
@@ -35,7 +37,8 @@ const UPLOAD_POLL_MS: u64 = 100;
 /// The state of a job's checkpoint reports, on their way to the agent.
 #[derive(Debug, Default)]
 pub(super) struct CheckpointReports {
-    /// The number of the last checkpoint that was sent to the agent, and when it was sent.
+    /// The number of the last checkpoint that was sent to the agent, and when it was sent, in
+    /// milliseconds of the boot clock.
     last_sent: Option<(u64, u64)>,
     /// Whether that checkpoint answered a stop's checkpoint request.
     is_stop_answered: bool,
@@ -52,8 +55,8 @@ pub(super) struct CheckpointReports {
     pub(super) checkpoint_watcher: WatcherState,
 }
 
-/// A report that is accepted once the files written before it are uploaded. The reporting process
-/// waits meanwhile, so that the job neither deletes an older checkpoint nor exits.
+/// A report that is accepted only once the files written before it are uploaded. The reporting
+/// process waits meanwhile, so that the job neither deletes an older checkpoint nor exits.
 #[derive(Debug)]
 struct ReportAwaitingUpload {
     /// The connection to the reporting process. `None` if the process got its reply early, because
@@ -156,7 +159,8 @@ fn refuse_report(wire: Option<FramedConnection>, reason: String) {
 impl Shim {
     /// Handles a report from a process of the job.
     pub(super) fn on_report(&mut self, wire: FramedConnection, report: &JobReport) {
-        // Drop waiters that have disconnected, or that keep sending and would fill the memory.
+        // Drop waiters that have disconnected, or that keep sending data and would fill the shim's
+        // memory.
         let is_still_waiting = |wire: &mut FramedConnection| {
             wire.receive::<()>().is_ok() && !wire.has_partial_message()
         };
@@ -220,8 +224,9 @@ impl Shim {
             if self.running_task.is_none() || pending_report.uploads.poll_done() {
                 self.accept_report(pending_report.wire, &pending_report.report);
             } else if now_ms >= pending_report.timeout_at_ms {
-                let limit = format_duration(CHECKPOINT_WAIT_MS_MAX);
-                let reason = format!("uploading the files to the volume timed out after {limit}");
+                let timeout_text = format_duration(CHECKPOINT_WAIT_MS_MAX);
+                let reason =
+                    format!("uploading the files to the volume timed out after {timeout_text}");
                 refuse_report(pending_report.wire, reason);
             } else {
                 // An upload counts as progress, so that a stop waits for the upload as it does for
@@ -263,7 +268,7 @@ impl Shim {
         let task = sandbox.input.chain.tasks().nth(running_task.position as usize);
         let attempt_directory =
             task.and_then(|(task, attempt)| sandbox.attempt_checkpoint_directory(task, attempt));
-        // A job that has made no progress may report the checkpoint that it resumed from.
+        // A job that has saved no new checkpoint may report the one that it resumed from.
         let mut inherited_checkpoints =
             checkpoint_spec.last_checkpoint.iter().chain(&checkpoint_spec.previous_checkpoint);
         let is_inherited = inherited_checkpoints.any(|(inherited_uri, _)| *inherited_uri == uri);
@@ -307,8 +312,8 @@ impl Shim {
     fn progress_report_due_at_ms(&self) -> Option<u64> {
         let notice_ms = self.sandbox.as_ref()?.launch.checkpoint.as_ref()?.time_limit_lead_ms;
         let is_stop_waiting = self.stop_signal_at_ms.is_some() && !self.journal.is_stopping();
-        // Progress is not part of the state that is sent to a new agent. So it is kept until an
-        // agent is connected.
+        // Progress is not part of the state that is sent to a new agent, so it stays unsent until
+        // an agent is connected.
         self.journal.agent_wire.as_ref()?;
         self.reports.progress_due_at_ms(notice_ms, is_stop_waiting)
     }
@@ -317,12 +322,16 @@ impl Shim {
     pub(super) fn reports_due_at_ms(&self) -> Option<u64> {
         let upload_poll_at_ms =
             self.reports.reports_awaiting_upload.first().map(|_| sys::boot_ms() + UPLOAD_POLL_MS);
-        let due_times = [
+        let due_times_ms = [
             self.checkpoint_report_due_at_ms(),
             self.progress_report_due_at_ms(),
             upload_poll_at_ms,
         ];
-        due_times.into_iter().chain([self.reports.checkpoint_watcher.due_at_ms()]).flatten().min()
+        due_times_ms
+            .into_iter()
+            .chain([self.reports.checkpoint_watcher.due_at_ms()])
+            .flatten()
+            .min()
     }
 
     /// Sends the due reports to the agent, and replies to the processes that need not wait any

@@ -47,7 +47,7 @@ pub(super) struct Shim {
     _lock: OwnedFd,
     signal_fd: SignalFd,
     agent_listener: UnixListener,
-    /// The record, and the connection to the agent.
+    /// The shim's file of state changes (its *record*), and the connection to the agent.
     pub(super) journal: Journal,
     pub(super) lease_file: Option<LeaseFile>,
     /// The environment of the job's processes; `None` if it could not be created from the shim's
@@ -63,14 +63,14 @@ pub(super) struct Shim {
     /// The pipes that carry the ranks' stdout and stderr.
     pub(super) log_pipes: LogPipes,
     pub(super) exec_sessions: ExecSessions,
-    /// The running task.
     pub(super) running_task: Option<RunningTask>,
     /// The PMI or PMIx server of the last task, if it needs one. The server outlives the local
     /// ranks, because ranks on other nodes may still request their data.
     pub(super) rank_server: Option<RankServer>,
     /// The cgroup's out-of-memory counters when the last task finished.
     pub(super) oom_counters: Option<OomCounters>,
-    /// Main processes that have exited but are not reaped: task position and process id.
+    /// Main processes (ranks or launchers) that have exited but are not yet reaped. Each pair is
+    /// the task's chain position and the process id.
     pub(super) zombies: Vec<(u32, i32)>,
     /// When log sizes are checked next, while no agent is connected.
     pub(super) log_check_at_ms: Option<u64>,
@@ -80,7 +80,6 @@ pub(super) struct Shim {
     pub(super) time_limit_ms: Option<u64>,
     /// When the stop signal is sent at the latest. Set once a stop has requested a checkpoint.
     pub(super) stop_signal_at_ms: Option<u64>,
-    /// The job's checkpoint reports.
     pub(super) reports: CheckpointReports,
     pub(super) metrics: MetricsCollector,
     pub(super) trial: Trial,
@@ -210,9 +209,9 @@ impl Shim {
         Ok(())
     }
 
-    /// Leaves the agent's cgroup, so that stopping the agent's unit does not kill the shim. Moving
-    /// a process can take milliseconds. So a shim that did not move while on standby moves only
-    /// after its first process has started, or while it waits for the lease.
+    /// Leaves the agent's cgroup, so that stopping the agent's systemd unit does not kill the shim.
+    /// Changing cgroups can take milliseconds. So a shim that did not do it while on standby does
+    /// it only after its first process has started, or while it waits for the lease.
     fn leave_agent_cgroup_if_due(&mut self) {
         let is_preparing = self.step_execution.as_ref().is_some_and(StepExecution::has_started);
         let has_started =
@@ -328,7 +327,7 @@ impl Shim {
         let is_stopping = self.is_killing || self.journal.recorded_state.has_sent_stop_signal;
         let background_processes =
             task.and_then(|task| task.background_processes.as_ref()).filter(|_| !is_stopping);
-        let due_times = [
+        let due_times_ms = [
             fence_check_at_ms,
             lease_poll_at_ms,
             kill_poll_at_ms,
@@ -352,7 +351,7 @@ impl Shim {
             self.reports_due_at_ms(),
             self.metrics.due_at_ms(),
         ];
-        due_times.into_iter().flatten().min()
+        due_times_ms.into_iter().flatten().min()
     }
 
     /// Flushes the record when that is due, and reaps the processes whose exits are durable.
@@ -370,8 +369,8 @@ impl Shim {
             }
             self.receive_agent_commands()?;
             let Ok(wire) = FramedConnection::new(stream) else { continue };
-            // Forget the time limit, because an agent of an earlier version would not report
-            // changes to it.
+            // Forget the time limit. A current agent sends it again, but an agent of an earlier
+            // version would not report changes to it.
             self.time_limit_ms = None;
             self.journal.attach_agent(wire);
             self.shutdown_detector.on_agent_connected();

@@ -1,5 +1,6 @@
-//! Saves the job's latest checkpoint and progress in files, for an agent that finds the shim dead.
-//! Each file holds a CRC-32 checksum, followed by the report in CBOR.
+//! Saves the job's latest checkpoint report, and the latest progress report of a trial or batch
+//! worker, in files. An agent reads them if it finds the shim dead. Each file holds a CRC-32
+//! checksum, followed by the report in CBOR.
 
 use super::CHECKPOINT_REPORT_FILE;
 use super::message::FromShim;

@@ -40,8 +40,12 @@ pub(super) struct Handover {
 impl StandbyShim {
     /// Enters the cgroups. A failure is reported once the shim has an assignment.
     pub(super) fn new(agent_stream: OwnedFd, cgroups: Vec<PathBuf>) -> StandbyShim {
-        let enter_result = cgroups.iter().try_for_each(|path| cgroup::enter(path));
-        StandbyShim { agent_stream: UnixStream::from(agent_stream), cgroups, enter_result }
+        let cgroup_entry_result = cgroups.iter().try_for_each(|path| cgroup::enter(path));
+        StandbyShim {
+            agent_stream: UnixStream::from(agent_stream),
+            cgroups,
+            enter_result: cgroup_entry_result,
+        }
     }
 
     /// Waits for an assignment. Returns `None` if the agent has exited.

@@ -1,5 +1,6 @@
-//! The startup of a shim. It first sets up its session and its signals. Once it has an assignment,
-//! it creates its record, its sockets and an empty sandbox.
+//! The startup of a shim. It first sets up its Unix session and its signals. Once it has an
+//! assignment, it creates its record (the file of its state changes), its sockets and an empty
+//! sandbox.
 
 use super::ShimError;
 use super::gang::GangNetwork;
@@ -32,7 +33,8 @@ use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_common::limits::ASSIGNMENT_DETAIL_BYTES_MAX;
 
-/// A shim that has received an assignment, with the descriptor that signals its children's exits.
+/// The state of a shim that has just received its assignment: the agent's handover, and the
+/// descriptor for SIGCHLD.
 pub(super) struct Startup {
     handover: Handover,
     signal_fd: SignalFd,
@@ -160,13 +162,14 @@ fn create_resources_or_log_error(
     input: ShimInput,
     directory: &Path,
     directory_fd: &File,
-    enter_result: Result<(), CgroupError>,
+    cgroup_entry_result: Result<(), CgroupError>,
 ) -> Result<AssignmentResources, PrepareError> {
     let log_directory = input.chain.tasks().next().map(|(task, attempt)| {
         Paths::new(&input.settings.data_directory).attempt_logs(input.assignment.job, task, attempt)
     });
-    let enter_result = enter_result.map_err(PrepareError::from);
-    let resources = enter_result.and_then(|()| create_resources(input, directory, directory_fd));
+    let cgroup_entry_result = cgroup_entry_result.map_err(PrepareError::from);
+    let resources =
+        cgroup_entry_result.and_then(|()| create_resources(input, directory, directory_fd));
     // The agent receives only the failed step, which does not show the user which value was wrong.
     if let (Err(error), Some(log_directory)) = (&resources, log_directory) {
         write_prepare_error(&log_directory, &error.to_string());
@@ -229,8 +232,8 @@ fn join_gang(
     let path_error =
         |source| PrepareError::CreatePath { path: directory.join(GANG_SOCKET), source };
     // A gang has at most 10,000 nodes, so the cast is safe.
-    let rank_and_gang_size = (assignment.node_rank, assignment.nodes.len() as u32);
-    Ok(GangNetwork::new(rank_and_gang_size, Some(listener.map_err(path_error)?), local_gang))
+    let node_rank_and_count = (assignment.node_rank, assignment.nodes.len() as u32);
+    Ok(GangNetwork::new(node_rank_and_count, Some(listener.map_err(path_error)?), local_gang))
 }
 
 fn listen(directory_fd: &File, directory: &Path, name: &str) -> io::Result<UnixListener> {

@@ -36,7 +36,7 @@ use yard_common::id::AttemptNumber;
 /// assumed to have completed their rendezvous.
 const RENDEZVOUS_WINDOW_MS: u64 = 600_000;
 
-/// The minimum size of the stderr tail that users are shown.
+/// Users are shown at least this many bytes from the end of a failed rank's stderr.
 const STDERR_TAIL_BYTES: u64 = 1_000;
 
 /// The index of stdout among the log files of a [`Process`].
@@ -49,6 +49,7 @@ const STDERR: usize = 1;
 pub(super) struct RunningTask {
     /// The task's position in the chain.
     pub(super) position: u32,
+    /// The task's processes on this node, and how to start them. Unrelated to the scheduler's plan.
     pub(super) plan: TaskPlan,
     pub(super) main_processes: Vec<TaskProcess>,
     /// When the task started, by the boot clock.
@@ -61,7 +62,7 @@ pub(super) struct RunningTask {
     pub(super) has_run_remote_command: bool,
     /// Whether every process got the stop signal (`stop.to: all`).
     pub(super) has_signalled_all: bool,
-    /// Tracks the processes that got the stop signal, below the main processes.
+    /// Tracks the descendants of the main processes that got the stop signal.
     pub(super) graceful_stop: GracefulStop,
     /// Whether the task was stopped because the node lost its lease. It is killed at the fencing
     /// deadline.
@@ -198,7 +199,8 @@ impl Shim {
     }
 
     /// Starts the next task, if the lease allows it. Returns `false` if the task failed without
-    /// starting, and `true` if it runs or has to wait.
+    /// starting, so that the caller may try the one after it. Returns `true` if the task runs or
+    /// has to wait.
     fn try_start_next_task(&mut self) -> Result<bool, ShimError> {
         let lease = self.lease_file.as_ref().and_then(LeaseFile::read);
         let lease_expires_at_ms = lease.map_or(0, |lease| lease.strict_until_ms);
@@ -358,7 +360,8 @@ impl Shim {
             .filter(|_| is_unexpected_failure || was_killed);
         if let (Some(oom_cause), Some(sandbox)) = (oom_cause, &self.sandbox) {
             exit_cause = sandbox.oom_exit_cause(oom_cause);
-            // If the whole cgroup is killed together, the first rank to exit is arbitrary.
+            // If the OOM killer kills the whole cgroup together, the first rank to exit is
+            // arbitrary, so blame none.
             failed_rank = failed_rank.filter(|_| {
                 running_task.main_processes.len() == 1 || !sandbox.cgroup.has_oom_group()
             });
@@ -432,9 +435,10 @@ impl Shim {
     }
 }
 
-/// Repeats the first process's stderr preamble, such as a warning about a missing environment, at
-/// the end of the failed rank's stderr. Users see only the tail of that file, so this is skipped if
-/// the tail already has the preamble.
+/// Repeats the first process's stderr *preamble* at the end of the failed rank's stderr. The
+/// preamble is text that the shim has written before the process started, such as a warning about a
+/// missing environment. Users see only the tail of the file, so nothing is written if that tail
+/// already contains the preamble.
 fn repeat_stderr_preamble(
     running_task: &RunningTask,
     failed_rank: Option<u32>,
@@ -458,8 +462,8 @@ fn repeat_stderr_preamble(
     }
 }
 
-/// Starts every process of a task, and adds it to `running`. Stops at the first error, and returns
-/// it with the rank that is at fault, if any.
+/// Starts every process of a task, and adds each to `running_task`. Stops at the first error, and
+/// returns it with the rank that is at fault, if any.
 fn start_all_processes(
     sandbox: &Sandbox,
     running_task: &mut RunningTask,

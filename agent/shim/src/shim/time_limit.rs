@@ -8,8 +8,8 @@ use super::task::RunningTask;
 use yard_agent_sys as sys;
 use yard_common::ExitCause;
 
-/// The shim adds this to the limit, so that the coordinators can stop the task first, although they
-/// learn of its start later than the shim.
+/// The shim adds this margin to the time limit, so that the coordinators stop the task first,
+/// although they learn of its start later than the shim does.
 const COORDINATOR_LEAD_MS: u64 = 2_000;
 
 impl Shim {

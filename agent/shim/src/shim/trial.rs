@@ -5,7 +5,8 @@ use yard_agent_sys as sys;
 use yard_core::agent::{Permit, Progress};
 use yard_core::search::{MetricObservation, Score, TrialReport};
 
-/// How long `yard report` waits at a rung. The trial continues if no coordinator decides by then.
+/// How long `yard report` waits at a rung for the coordinators to decide whether the trial
+/// continues. Without a decision by then, the trial continues.
 const DECISION_WAIT_MS: u64 = 10_000;
 
 /// The results of a trial so far.
@@ -53,10 +54,10 @@ impl Shim {
     /// When processes in `yard report` stop waiting for the decision at a rung; `None` if they do
     /// not wait.
     pub(super) fn decision_due_at_ms(&self) -> Option<u64> {
-        let Some(Permit::Rungs(passed_rungs)) = self.permit else { return None };
+        let Some(Permit::Rungs(passed_rung_count)) = self.permit else { return None };
         let is_stopping = self.journal.is_stopping() || self.stop_signal_at_ms.is_some();
         let is_awaiting_decision =
-            self.trial.report.rung_scores.len() > passed_rungs.into() && !is_stopping;
+            self.trial.report.rung_scores.len() > passed_rung_count.into() && !is_stopping;
         Some(self.trial.decision_timeout_at_ms)
             .filter(|timeout_at_ms| is_awaiting_decision && sys::boot_ms() < *timeout_at_ms)
     }

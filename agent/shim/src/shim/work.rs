@@ -18,7 +18,7 @@ pub(super) struct WorkSocket {
     line_splitter: LineSplitter,
     /// The number of work units that have been sent to the worker.
     sent_unit_count: u32,
-    /// Whether the worker has reported on its last unit, and waits for the next one.
+    /// Whether the worker has reported on its most recent unit, and waits for the next one.
     is_worker_waiting: bool,
 }
 
@@ -66,8 +66,8 @@ impl WorkSocket {
             Some(WorkUnit::List) => "list".into(),
             Some(WorkUnit::Score(batch)) => batch.to_string(),
             Some(WorkUnit::Merge) => "merge".into(),
-            // The worker exits only once all its work is committed, so that its exit cannot be
-            // reported before its last result.
+            // The worker is commanded to exit only once all its work is committed, so that its exit
+            // cannot be reported before its final result.
             None if grant.is_last && grant.units.is_empty() => "exit".into(),
             None => return,
         };

@@ -19,8 +19,8 @@ pub(super) struct WriteOrderRecorder {
     current_turn: Option<WriteTurn>,
     /// The timestamp of the last finished turn.
     last_turn_wall_ms: u64,
-    /// The boot-clock millisecond that was assigned to the last finished turn. It only serves to
-    /// limit the rate of turns.
+    /// The millisecond of the boot clock that was assigned to the last finished turn. Each turn is
+    /// assigned a later one than the turn before, which serves only to limit the rate of turns.
     last_assigned_at_ms: u64,
 }
 

@@ -16,7 +16,8 @@ use yard_core::launch::StartMode;
 /// How long the agent of this node's parent in the gang's tree may be unreachable before the
 /// preparation fails.
 const UNREACHABLE_TIMEOUT_MS: u64 = 10_000;
-/// The barrier is the gang's first all-gather round. The MPI servers use the later ones.
+/// The number of the all-gather round that implements the barrier: the gang's first. The PMI and
+/// PMIx servers use the later rounds.
 const BARRIER_ROUND: u32 = 0;
 
 /// The state of a node that is prepared and waits for the others.
@@ -56,9 +57,9 @@ impl Shim {
         if has_passed_barrier || !is_needed {
             return false;
         }
-        let own_part =
+        let encoded_offer =
             minicbor::to_vec(sandbox.build_offer()).expect("writing to memory does not fail");
-        gang.contribute(BARRIER_ROUND, own_part);
+        gang.contribute(BARRIER_ROUND, encoded_offer);
         self.barrier = Some(Barrier {
             next_step_index,
             entered_at_ms: sys::boot_ms(),
@@ -127,8 +128,8 @@ impl Shim {
         Ok(())
     }
 
-    /// Continues the preparation once all nodes have reached the barrier. `parts` has the encoded
-    /// [`GangOffer`] of each node.
+    /// Continues the preparation once all nodes have reached the barrier. `parts` contains the
+    /// encoded [`GangOffer`] of each node.
     fn leave_barrier(&mut self, parts: &[Vec<u8>]) -> Result<(), ShimError> {
         let (Some(barrier), Some(sandbox)) = (self.barrier.take(), &mut self.sandbox) else {
             return Ok(());

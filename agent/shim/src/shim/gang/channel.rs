@@ -16,10 +16,11 @@ const ACKNOWLEDGE_STEP_BYTES: u64 = 64 * 1024;
 /// The size of a frame's header, which holds the length of its body.
 const FRAME_HEADER_BYTES: usize = 4;
 
-/// A message on a connection between two shims of a gang.
+/// A message on a connection between two shims of a gang. The agents relay that connection.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum ChannelMessage {
-    /// The first message, from this node's agent: the authenticated node rank of the peer.
+    /// The first message that a shim receives. Its own agent sends it, with the authenticated node
+    /// rank of the peer.
     #[n(0)]
     Neighbour(#[n(0)] u32),
     /// Sent by this node's agent as the only message of a connection: why the parent's agent is
@@ -48,8 +49,8 @@ pub enum ChannelMessage {
 /// Why a connection is closed. The next connection resumes from the received offsets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub(super) enum ChannelError {
-    /// The peer acknowledged bytes that were never sent, or an offset before the frames that are
-    /// still kept.
+    /// The peer sent an offset beyond the bytes that were queued, or before the oldest
+    /// unacknowledged frame.
     #[error("the peer's stream offset {offset} is outside the range {start} to {end}")]
     OffsetOutOfRange { offset: u64, start: u64, end: u64 },
     /// Bytes are missing.
@@ -67,7 +68,8 @@ pub(super) enum ChannelError {
 /// One end of a channel.
 #[derive(Debug, Default)]
 pub(super) struct Channel {
-    /// The frames that the peer has not acknowledged, oldest first. Channels may share a frame.
+    /// The frames that the peer has not acknowledged, oldest first. Several channels may refer to
+    /// the same frame.
     unacknowledged_frames: VecDeque<Arc<[u8]>>,
     /// The stream offset at which `unacknowledged_frames` starts.
     start_offset: u64,

@@ -8,7 +8,7 @@
 //! The nodes form a tree. A node's agent connects its shim to the parent, and accepts the
 //! connections of its children. The agent relays the bytes without interpreting them
 //! (`yard_agent::peers`), so agents may restart while a gang starts. If all nodes run on one host,
-//! the shims connect directly (`crate::gang`).
+//! the shims connect directly (`crate::local_gang`).
 //!
 //! **Invariant:** the identity of a peer comes from this node's agent, which has verified the
 //! certificate, and never from the peer.
@@ -54,7 +54,7 @@ pub enum GangEvent {
     },
     /// A request from a node, which waits for a [`GangNetwork::send_reply`] with the same id.
     Request {
-        /// The rank of the requesting node.
+        /// The node rank of the requesting node.
         node_rank: u32,
         /// The id that the requesting node has chosen.
         request_id: u64,
@@ -191,8 +191,8 @@ impl GangNetwork {
         self.unidentified_wires.clear();
     }
 
-    /// The parent's node rank and the means to dial it, if it runs on this host and is not
-    /// connected.
+    /// If the parent runs on this host and is not connected, returns the `LocalGang` through which
+    /// to dial it, and its node rank.
     fn parent_to_dial(&self) -> Option<(&LocalGang, u32)> {
         let parent = parent_node_rank(self.own_node_rank)
             .filter(|parent| !self.neighbour_wires.contains_key(parent));
@@ -371,7 +371,7 @@ mod tests {
 
     #[test]
     fn barrier_parts_of_this_and_the_previous_version_are_decoded() {
-        // An offer is a node's part of the first round, the barrier before the start.
+        // A `GangOffer` is a node's part of the first round, which is the barrier before the start.
         let mpi_kind = Some(MpiKind::Openmpi);
         let ports = vec![20_000, 20_001];
         let offer = GangOffer {

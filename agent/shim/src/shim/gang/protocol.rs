@@ -7,7 +7,7 @@ use super::tree::{Frame, Tree};
 use std::collections::BTreeMap;
 
 /// The maximum size of a frame, and thus of the data that all nodes together may contribute to one
-/// all-gather round. Every shim briefly holds that much.
+/// all-gather round. Every shim briefly keeps a round's data in memory.
 pub(in crate::shim) const FRAME_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// The state of one node.
@@ -137,7 +137,8 @@ mod tests {
             }
         }
 
-        /// Acts as a node's launcher: contributes the next part, replies, and records the events.
+        /// Handles a node's events as its shim would: contributes the next part, replies to
+        /// requests, and records the results.
         fn run_node(&mut self, node_rank: usize) {
             let mut events = VecDeque::from(self.nodes[node_rank].take_events());
             while let Some(event) = events.pop_front() {
@@ -169,26 +170,26 @@ mod tests {
 
         /// Simulates one random event on the link between a node and its parent: a reconnect, a
         /// disconnect, a send or a delivery.
-        fn simulate_link_event(&mut self, child_rank: usize, rng: &mut Rng) {
-            let parent_rank = parent_node_rank(child_rank as u32).unwrap() as usize;
-            let Some(link) = &mut self.parent_links[child_rank] else {
+        fn simulate_link_event(&mut self, child_node_rank: usize, rng: &mut Rng) {
+            let parent = parent_node_rank(child_node_rank as u32).unwrap() as usize;
+            let Some(link) = &mut self.parent_links[child_node_rank] else {
                 let begin_connection = |node: &mut GangProtocol, neighbour: usize| {
                     node.begin_connection(neighbour as u32).into_iter()
                 };
                 let to_parent =
-                    begin_connection(&mut self.nodes[child_rank], parent_rank).collect();
-                let to_child = begin_connection(&mut self.nodes[parent_rank], child_rank).collect();
-                self.parent_links[child_rank] = Some([to_parent, to_child]);
+                    begin_connection(&mut self.nodes[child_node_rank], parent).collect();
+                let to_child = begin_connection(&mut self.nodes[parent], child_node_rank).collect();
+                self.parent_links[child_node_rank] = Some([to_parent, to_child]);
                 return;
             };
             // `direction` is the index of the sender's queue in the link.
             let (sender, receiver, direction) = match rng.next_below(2) {
-                0 => (child_rank, parent_rank, 0),
-                _ => (parent_rank, child_rank, 1),
+                0 => (child_node_rank, parent, 0),
+                _ => (parent, child_node_rank, 1),
             };
             // Of 20 events, 1 is a disconnect, 9 are sends, and 10 are deliveries.
             match rng.next_below(20) {
-                0 => self.parent_links[child_rank] = None,
+                0 => self.parent_links[child_node_rank] = None,
                 1..10 => link[direction].extend(self.nodes[sender].take_outgoing(receiver as u32)),
                 _ => {
                     if let Some(message) = link[direction].pop_front() {

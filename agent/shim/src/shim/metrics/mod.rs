@@ -1,8 +1,9 @@
 //! Collects the job's metrics, and writes them to the node's *spool*: a directory whose files the
 //! agent uploads and then deletes (docs/adr/0072).
 //!
-//! **Invariants.** Reports are read whether or not an agent runs. A task's exit is reported after
-//! its last metrics were uploaded, unless that takes longer than [`UPLOAD_TIMEOUT_MS`].
+//! **Invariants:** the shim reads the job's metric reports whether or not an agent runs. It reports
+//! a task's exit only after the task's last metrics were uploaded, unless that takes longer than
+//! [`UPLOAD_TIMEOUT_MS`].
 
 mod socket;
 
@@ -158,7 +159,7 @@ impl TaskMetrics {
         self.spooled_path.is_some()
     }
 
-    /// Replaces the spool file with one that also has the new reports.
+    /// Replaces the spool file with one that also contains the new reports.
     fn flush(&mut self, sandbox: &Sandbox) {
         self.due_at_ms = None;
         if !self.poll_pending_upload()
@@ -233,11 +234,11 @@ impl Shim {
             problems
         });
         self.metrics.decision_due_at_ms = self.decision_due_at_ms();
-        // A finished client waits until its connection is closed. Keep those connections open while
-        // the decision on a trial is pending, and close them otherwise.
-        let open_connections_max =
+        // A client that has finished sending waits until the shim closes its connection. Keep those
+        // connections open while the decision on a trial is pending, and close them otherwise.
+        let waiting_clients_max =
             if self.metrics.decision_due_at_ms.is_some() { METRIC_CLIENTS_MAX } else { 0 };
-        socket.finished_clients.truncate(open_connections_max);
+        socket.finished_clients.truncate(waiting_clients_max);
         self.metrics.socket = Some(socket);
         let task_metrics = self
             .metrics
@@ -266,9 +267,9 @@ impl Shim {
         let should_start =
             self.running_task.is_some() && self.metrics.reader == WatcherState::NotStarted;
         let Some(sandbox) = self.sandbox.as_ref().filter(|_| should_start) else { return };
-        let no_deadline_at_ms = u64::MAX;
+        let no_deadline = u64::MAX;
         let start_reader = |reader| {
-            start_with_log_files(sandbox, &reader, no_deadline_at_ms)
+            start_with_log_files(sandbox, &reader, no_deadline)
                 .map_err(|error| io::Error::from_raw_os_error(error.errno))
         };
         let reader = sandbox.metric_reader_process("follow").map_err(io::Error::other);

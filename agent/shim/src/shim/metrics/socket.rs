@@ -19,7 +19,8 @@ const MIXED_RANKS_WARNING: &str = "several processes report one metric without a
 pub(super) struct MetricsSocket {
     listener: UnixListener,
     clients: VecDeque<Client>,
-    /// The latest [`Client::first_unranked_metric`] of any client of the current task.
+    /// The [`Client::first_unranked_metric`] that was set most recently, among the clients of the
+    /// current task.
     pub(super) last_unranked_metric: Option<String>,
     /// Clients that have sent everything, and wait for the shim to close their connection.
     pub(super) finished_clients: Vec<UnixStream>,
@@ -48,8 +49,8 @@ impl MetricsSocket {
         fds.extend(sockets.map(|fd| PollFd::new(fd, PollFlags::POLLIN)));
     }
 
-    /// Passes new reports to `record_report`, which returns their errors. Returns whether more
-    /// reports may be pending.
+    /// Passes new reports to `record_report`, which returns their errors. `has_several_ranks` is
+    /// whether this node runs more than one rank. Returns whether more reports may be pending.
     pub(super) fn serve(
         &mut self,
         has_several_ranks: bool,

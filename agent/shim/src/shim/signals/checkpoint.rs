@@ -23,7 +23,8 @@ const PROCESS_AGE_MS_MIN: u64 = 100;
 const TICK_MS: u64 = 10;
 /// How long a request is pending before the user is warned that no process handles the signal.
 const WARN_AFTER_MS: u64 = 10_000;
-/// After the first process got the signal, delivery to the remaining ones is retried for this long.
+/// After the first process has received the signal, delivery to the remaining ones is retried for
+/// this long.
 const STRAGGLER_TIMEOUT_MS: u64 = 600_000;
 /// An exit within this time after the signal may have been caused by the signal.
 const EXIT_BLAME_WINDOW_MS: u64 = 10_000;
@@ -41,11 +42,12 @@ pub(in crate::shim) struct CheckpointSignal {
 /// A request whose signal has not reached all its targets.
 #[derive(Debug)]
 struct PendingRequest {
-    /// When the oldest request that has not reached any process was made.
+    /// When the signal was requested. If this request has replaced one that had reached no process,
+    /// this is the time of that earlier request.
     requested_at_ms: u64,
     retry_at_ms: u64,
-    /// The processes that got the signal, by the pid of their rank's main process. A rank is
-    /// removed once all its targets got the signal.
+    /// The processes that have received the signal, by the pid of their rank's main process. A rank
+    /// is removed once all its targets have received it.
     signalled_by_rank: BTreeMap<i32, BTreeSet<Target>>,
     /// When the first process got the signal.
     first_sent_at_ms: Option<u64>,
@@ -59,11 +61,12 @@ impl CheckpointSignal {
         let undelivered_request =
             self.pending_request.take().filter(|request| request.first_sent_at_ms.is_none());
         let requested_at_ms = undelivered_request.map_or(now_ms, |request| request.requested_at_ms);
-        let signalled_by_rank = main_pids.iter().map(|pid| (*pid, BTreeSet::new())).collect();
+        let signalled_targets_by_main_pid =
+            main_pids.iter().map(|pid| (*pid, BTreeSet::new())).collect();
         self.pending_request = Some(PendingRequest {
             requested_at_ms,
             retry_at_ms: now_ms,
-            signalled_by_rank,
+            signalled_by_rank: signalled_targets_by_main_pid,
             first_sent_at_ms: None,
         });
     }
@@ -142,13 +145,13 @@ impl CheckpointSignal {
 }
 
 impl PendingRequest {
-    /// Signals the targets that have not got the signal yet. Returns whether there were any.
+    /// Signals the targets that have not received the signal yet. Returns whether there were any.
     fn send(&mut self, signal: i32, program: &Program, now_ms: u64) -> bool {
-        let is_user_signal = matches!(signal, libc::SIGUSR1 | libc::SIGUSR2);
+        let is_usr1_or_usr2 = matches!(signal, libc::SIGUSR1 | libc::SIGUSR2);
         let main_pids: Vec<i32> = self.signalled_by_rank.keys().copied().collect();
         let mut has_sent = false;
         for tree in tree::read_trees(&main_pids, signal, program) {
-            let selection = targets::select_for_checkpoint(&tree, is_user_signal);
+            let selection = targets::select_for_checkpoint(&tree, is_usr1_or_usr2);
             let Some(signalled_targets) = self.signalled_by_rank.get_mut(&tree.pid) else {
                 continue;
             };

@@ -21,7 +21,7 @@ const LOG_FLUSH_GRACE_MS: u64 = 1_000;
 /// key-value store.
 const PAUSE_AFTER_MS: u64 = 25_000;
 
-/// The progress of one task's graceful stop.
+/// The state of one task's graceful stop.
 #[derive(Debug, Default)]
 pub(in crate::shim) struct GracefulStop {
     /// The running processes that the stop waits for: those that got the signal, and deferred
@@ -55,8 +55,9 @@ enum LauncherAction {
     Wait,
     Pause,
     Resume,
-    /// Stop supervising the launcher, and send it the stop signal if that was deferred. It has
-    /// outlived its workers, so it is waiting for other nodes or restarting the workers.
+    /// Stop supervising the launcher, and send it the stop signal if that was deferred. The
+    /// launcher has outlived its workers, so it is waiting for other nodes or restarting the
+    /// workers.
     Release,
 }
 
@@ -168,7 +169,7 @@ impl GracefulStop {
         self.poll_at_ms
     }
 
-    /// Whether processes below the main processes may still be saving their state.
+    /// Whether descendants of the main processes may still be saving their state.
     pub(in crate::shim) fn is_waiting(&self) -> bool {
         self.poll_at_ms.is_some()
     }

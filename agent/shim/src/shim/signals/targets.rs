@@ -26,15 +26,16 @@ pub(super) struct StopTargets {
     /// next command.
     pub(super) immediate: Vec<Target>,
     pub(super) launchers: Vec<Launcher>,
-    /// Childless programs whose parent exits on the signal, and that would exit on it too. They get
-    /// no signal if another process handles it, since that process may write to them while it saves
-    /// its state, as in `train | tee log`.
+    /// Childless programs that would exit on the signal, and whose parent exits on it too, such as
+    /// `tee` in `train | tee log`. They get no signal if another process handles it, since that
+    /// process may write to them while it saves its state.
     bystanders: Vec<Target>,
     /// Whether any process handles the signal.
     is_handled: bool,
 }
 
-/// A launcher, which must not cut the grace period of its workers short.
+/// A launcher and its workers. The shim must keep the launcher from killing the workers before
+/// their grace period is over.
 #[derive(Debug)]
 pub(super) struct Launcher {
     pub(super) process: Target,
@@ -51,7 +52,8 @@ enum TreePosition {
     Rank,
     /// The process's parent exits on the signal.
     BelowExitingParent,
-    /// A shell with a trap waits for the process, and may need it to run to completion.
+    /// A shell with a trap is waiting for the process, and may need the process to run to
+    /// completion.
     BelowTrap,
 }
 
@@ -76,21 +78,24 @@ impl ProcessTree {
 /// program's children get no signal: forked `DataLoader` workers inherit the handler, and would
 /// each write a checkpoint.
 ///
-/// `is_user_signal` is true for USR1 and USR2. For other signals, the children of a plain program
-/// are not searched unless a launcher is among its descendants: libraries catch those signals only
-/// to exit.
-pub(super) fn select_for_checkpoint(tree: &ProcessTree, is_user_signal: bool) -> CheckpointTargets {
+/// `is_usr1_or_usr2` is whether the signal is one of those two. For other signals, the children of
+/// a plain program are not examined unless a launcher is among its descendants: libraries catch
+/// those signals only to exit.
+pub(super) fn select_for_checkpoint(
+    tree: &ProcessTree,
+    is_usr1_or_usr2: bool,
+) -> CheckpointTargets {
     let has_handler = tree.disposition == Disposition::Handles;
     let children: Vec<&ProcessTree> = match tree.kind {
         ProcessKind::Shell if has_handler => tree.foreground_children().collect(),
         ProcessKind::Program if has_handler => Vec::new(),
-        ProcessKind::Program if !is_user_signal && !tree.has_launcher_descendant() => Vec::new(),
+        ProcessKind::Program if !is_usr1_or_usr2 && !tree.has_launcher_descendant() => Vec::new(),
         ProcessKind::Shell | ProcessKind::Launcher | ProcessKind::Mpi | ProcessKind::Program => {
             tree.children.iter().collect()
         }
     };
     let child_selections: Vec<_> =
-        children.iter().map(|child| select_for_checkpoint(child, is_user_signal)).collect();
+        children.iter().map(|child| select_for_checkpoint(child, is_usr1_or_usr2)).collect();
     let is_target = has_handler && matches!(tree.kind, ProcessKind::Shell | ProcessKind::Program);
     let is_complete = match tree.kind {
         // The shell may be between its `trap` and its next command, and that command may be the
@@ -160,7 +165,7 @@ impl StopTargets {
     }
 
     /// Adds a process that survives the signal, because it handles or ignores it. Such a process is
-    /// responsible for its children, except for the foreground children of a shell.
+    /// left to stop its own children, except that a shell's foreground children are examined too.
     fn add_survivor(&mut self, tree: &ProcessTree, position: TreePosition) {
         let has_handler = tree.disposition == Disposition::Handles;
         self.is_handled |= has_handler;
@@ -241,8 +246,8 @@ mod tests {
             (tree(1, Shell, Handles, [program(2, Handles)]), vec![1, 2], true),
             (tree(1, Shell, Handles, [background(program(2, Handles))]), vec![1], true),
         ] {
-            let is_user_signal = true;
-            let selection = select_for_checkpoint(&rank_tree, is_user_signal);
+            let is_usr1_or_usr2 = true;
+            let selection = select_for_checkpoint(&rank_tree, is_usr1_or_usr2);
             assert_eq!(
                 (pids(&selection.targets), selection.is_complete),
                 (expected_pids, is_complete),

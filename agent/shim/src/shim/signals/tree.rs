@@ -14,7 +14,8 @@ const PROCESSES_MAX: usize = 1_024;
 /// The maximum number of levels that are examined below a main process.
 const DEPTH_MAX: usize = 32;
 
-/// Scripts and Python modules that start workers, and kill them 30 s after any signal.
+/// Scripts and Python modules that start worker processes, and kill them 30 s after receiving any
+/// signal.
 const LAUNCHERS: [&str; 11] = [
     "torchrun",
     "torch.distributed.run",
@@ -80,13 +81,14 @@ struct SignalMasks {
     blocked: u64,
 }
 
-/// Reads the trees below these children of the shim. Children that have exited are skipped.
+/// Reads the process tree of each of `root_pids`, which are children of the shim. Children that
+/// have exited are skipped.
 pub(super) fn read_trees(root_pids: &[i32], signal: i32, program: &Program) -> Vec<ProcessTree> {
     let mut stats = process::all_processes();
     stats.retain(|_, stat| !stat.is_zombie);
     let mut children: BTreeMap<i32, Vec<i32>> = BTreeMap::new();
     stats.iter().for_each(|(pid, stat)| children.entry(stat.parent_pid).or_default().push(*pid));
-    // The id of a child that was reaped may belong to a foreign process by now.
+    // The id of a child that was reaped may belong to an unrelated process by now.
     let shim_children = children.get(&(std::process::id() as i32)).map_or(&[][..], Vec::as_slice);
     let root_pids: Vec<i32> =
         root_pids.iter().copied().filter(|pid| shim_children.contains(pid)).collect();
@@ -129,7 +131,8 @@ impl TreeReader {
         } else {
             classify_command(command_line)
         };
-        // A fork has the command line of its parent, but only a subshell does the same work.
+        // A fork has the command line of its parent. Only a subshell is the same kind of process as
+        // its parent; any other fork counts as a plain program.
         let kind = if stat.is_fork_without_exec && kind != ProcessKind::Shell {
             ProcessKind::Program
         } else {
@@ -187,17 +190,18 @@ impl SignalMasks {
             || mask_contains(self.blocked, signal) && !mask_contains(self.blocked, libc::SIGSYS)
     }
 
-    /// Whether a shell has a trap for the signal. Shells catch INT without a trap, and bash catches
-    /// every fatal signal, including SIGSYS, once it has an EXIT trap. The shell still exits on
-    /// these signals, so in these cases only the script's text shows whether there is a real trap.
+    /// Whether a shell has a trap for the signal. Shells catch SIGINT even without a trap, and bash
+    /// catches every fatal signal, including SIGSYS, once it has an EXIT trap. The shell still
+    /// exits on those signals, so then only the script's text shows whether there is a real trap.
     fn is_trapped_by_shell(self, signal: i32, script_has_trap: bool) -> bool {
         let is_ambiguous = signal == libc::SIGINT || mask_contains(self.caught, libc::SIGSYS);
         mask_contains(self.caught, signal) && (script_has_trap || !is_ambiguous)
     }
 
     /// Whether a shell started the process with `&`. POSIX shells start background commands with
-    /// INT and QUIT ignored. Only one of them is checked, because bash always ignores QUIT, and
-    /// other programs often install a handler for INT.
+    /// SIGINT and SIGQUIT ignored. For a shell, only SIGINT is checked, because bash always ignores
+    /// SIGQUIT. For other programs, only SIGQUIT is checked, because they often install a handler
+    /// for SIGINT.
     fn is_background(self, kind: ProcessKind) -> bool {
         mask_contains(
             self.ignored,
