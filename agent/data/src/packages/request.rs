@@ -26,25 +26,28 @@ pub(super) struct RequestedPackages {
     pub(super) file: String,
     /// The directory in which the installer runs. Relative paths start there.
     pub(super) working_directory: PathBuf,
-    /// The requirements for pip, unless they are in a file of their own.
+    /// The requirements for pip; empty if the installer reads them from a requirements file or a
+    /// lock file.
     pub(super) requirement_lines: Vec<String>,
-    /// The allowed versions, as lines of a constraints file.
+    /// The version pins: the allowed versions, as lines of a constraints file.
     pub(super) pins: Vec<String>,
     /// All inputs that determine what is installed, for the cache key.
     pub(super) cache_key_parts: Vec<String>,
-    /// The directories of the job's code that the file installs explicitly.
+    /// The directories of the job's code that the package file installs explicitly.
     pub(super) projects: Vec<LocalProject>,
     /// The lines that configure package sources.
     pub(super) index_lines: Vec<String>,
-    /// Whether the file or uv's settings replace the default index.
+    /// Whether the package file or uv's settings replace the default index.
     pub(super) replaces_index: bool,
-    /// Whether the file or uv's settings name any index.
+    /// Whether the package file or uv's settings name any index.
     pub(super) names_index: bool,
     /// The files on the node, outside the job's code, that are installed.
     pub(super) node_files: Vec<PathBuf>,
     /// The file or section that requires uv; `None` if pip works too.
     pub(super) requires_uv: Option<&'static str>,
+    /// The project's `requires-python` version range.
     pub(super) requires_python: Option<String>,
+    /// The parsed package file, if it is a conda environment file.
     pub(super) conda: Option<CondaFile>,
     /// The packages to install first.
     pub(super) preinstall: Option<Box<RequestedPackages>>,
@@ -69,6 +72,8 @@ pub(super) enum DependencyFormat {
 }
 
 impl RequestedPackages {
+    /// Reads the package file `file`, which is relative to `code_directory`. May rewrite the job's
+    /// copies of the files that it reads, so that installers accept them.
     pub(super) fn read(
         code_directory: &Path,
         file: &str,
@@ -76,7 +81,7 @@ impl RequestedPackages {
         variables: &Variables,
     ) -> Result<RequestedPackages, PackageFailure> {
         let file_kind = PackageFile::of(file);
-        // Users run pip in the root of their code, and the other tools next to the file.
+        // Users run pip in the root of their code, but run uv and conda next to the package file.
         let relative_directory =
             Path::new(file).parent().filter(|_| file_kind != PackageFile::Requirements);
         let relative_directory = relative_directory.unwrap_or(Path::new(""));
@@ -192,26 +197,29 @@ impl RequestedPackages {
         self.cache_key_parts.extend(self.node_files.iter().map(|path| local::fingerprint(path)));
     }
 
-    /// Makes this request install `lines` before `main`. It inherits the indexes and pins of
-    /// `main`; otherwise packages would be built against a version that is replaced afterwards.
+    /// Makes this request install `lines` before `main_request`. It inherits that request's indexes
+    /// and pins; otherwise packages would be built against a version that is replaced afterwards.
     fn configure_as_preinstall(
         &mut self,
-        main: &RequestedPackages,
+        main_request: &RequestedPackages,
         lines: &[String],
     ) -> Result<(), PackageFailure> {
         if let Some(project) = self.projects.iter().find(|project| project.is_editable) {
             let line = project.requirement_line(&self.code_directory);
             let reason = format!("{PREINSTALL_NAME} cannot contain the editable install {line}");
-            return Err(PackageFailure::job_error(format!("{reason}; move it to {}", main.file)));
+            return Err(PackageFailure::job_error(format!(
+                "{reason}; move it to {}",
+                main_request.file
+            )));
         }
         let replaces_index = |line: &String| requirements::replaces_index(line);
         let has_own_index = self.index_lines.iter().any(replaces_index);
         let inherited_lines =
-            main.index_lines.iter().filter(|line| !(has_own_index && replaces_index(line)));
+            main_request.index_lines.iter().filter(|line| !(has_own_index && replaces_index(line)));
         let inherited_lines: Vec<String> = inherited_lines.cloned().collect();
         self.requirement_lines = [&inherited_lines[..], lines].concat();
         self.index_lines.extend(inherited_lines);
-        self.pins.clone_from(&main.pins);
+        self.pins.clone_from(&main_request.pins);
         self.add_external_inputs();
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! Parses pip requirements files, and the files that they include.
 //!
-//! The installer reads these files itself. They are parsed here to compute the cache key, and
-//! to explain a path that was not uploaded.
+//! The installer reads these files itself. They are parsed here to compute the cache key, and to
+//! give a clear error if a line names a path that was not uploaded.
 
 use super::index::{Variables, expand_variables};
 use super::overlay::LocalProject;
@@ -25,7 +25,7 @@ pub(super) struct Requirements {
     /// Inputs of the cache key: each line without its comment, and the hashes of the job's files
     /// that are installed.
     pub(super) cache_key_parts: Vec<String>,
-    /// The requirements that can serve as constraints.
+    /// The version pins: the requirements that can serve as constraints.
     pub(super) pins: Vec<String>,
     /// The directories of the job's code that are installed.
     pub(super) projects: Vec<LocalProject>,
@@ -46,6 +46,7 @@ pub(super) struct RequirementsReader<'a> {
 /// A requirements file or list to read.
 #[derive(Clone, PartialEq, Eq)]
 struct RequirementsSource {
+    /// The file's path relative to the code directory, or the list's name in messages.
     name: String,
     /// The file's directory, relative to the code directory.
     directory: PathBuf,
@@ -75,8 +76,9 @@ impl RequirementsReader<'_> {
         )
     }
 
-    /// Returns the text of a file. uv rejects `-e git+...`, which `pip freeze` writes, so such an
-    /// `-e` is removed, also from the job's copy of the file.
+    /// Returns the text of a file. uv rejects `-e git+...`, which `pip freeze` writes, so the `-e`
+    /// of a remote package is removed, both from the returned text and from the job's copy of the
+    /// file.
     fn load_and_rewrite(&self, file: &str) -> Result<String, PackageFailure> {
         let text = read_as_utf8(self.code_directory, file)?;
         let is_editable = true;
@@ -102,7 +104,8 @@ impl RequirementsReader<'_> {
         let mut source_number = 0;
         let mut root_text = Some(text);
         while let Some(source) = sources.get(source_number).cloned() {
-            // From here on, this is the 1-based number of `source`, and the index of the next one.
+            // After the increment, `source_number` is the 1-based number of `source`, and also the
+            // index of the next source.
             source_number += 1;
             let text = root_text.take().map_or_else(|| self.load_and_rewrite(&source.name), Ok)?;
             for (line_number, line) in logical_lines(&text) {
@@ -264,7 +267,7 @@ pub(super) fn to_constraint(line: &str) -> Option<String> {
 }
 
 /// The lines as pip sees them: continued lines are joined, and comments and blank lines are
-/// dropped. Each has the number of its first line.
+/// dropped. Each is paired with the number of the physical line on which it starts.
 fn logical_lines(text: &str) -> Vec<(usize, String)> {
     let mut lines = Vec::<(usize, String)>::new();
     let mut is_continued = false;
@@ -313,8 +316,8 @@ fn option_value<'a>(line: &'a str, names: &[&str]) -> Option<&'a str> {
 /// server.
 fn local_path(requirement: &str, is_editable: bool) -> Option<String> {
     let target = match requirement.split_once('@') {
-        // `name @ file:///path`. If no package name precedes the `@`, it starts a revision or ends
-        // credentials instead.
+        // The form `name @ file:///path`. If no package name precedes the `@`, the `@` belongs to a
+        // URL, where it starts a revision or ends credentials.
         Some((name, target)) if !name.contains(['/', ':']) => target.trim(),
         _ => requirement,
     };
@@ -495,6 +498,7 @@ mod tests {
             format!("-e {library}\nmylib @ file://{library}\n").as_bytes(),
         )]);
         let requirements = read_requirements(&code, "r.txt").unwrap();
+        // The empty name stands for the whole directory, which the non-editable install records.
         let tracked_names = ["pyproject.toml", "setup.py", "setup.cfg", ""];
         assert_eq!(requirements.node_files, tracked_names.map(|name| home.path().join(name)));
         assert_eq!(requirements.projects, []);

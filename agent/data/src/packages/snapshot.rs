@@ -16,10 +16,10 @@ use yard_agent_base::elf;
 const SAVED_FILES_DIRECTORY: &str = "files";
 /// The file in a cache entry that records the original scratch directory.
 const ORIGIN_FILE: &str = "origin";
-/// Larger files are not searched for paths.
+/// The size limit of files in which the scratch directory's path is replaced.
 const TEXT_BYTES_MAX: u64 = 8 << 20;
 
-/// The files of a code directory before any build.
+/// The sizes and modification times of a code directory's files before any build.
 pub(super) struct CodeSnapshot {
     code_directory: PathBuf,
     original_stamps: BTreeMap<PathBuf, FileStamp>,
@@ -52,9 +52,9 @@ impl CodeSnapshot {
             self.original_stamps.get(path) != Some(&file_stamp(metadata))
         });
         built_files.extend(list_files(overlay));
-        // A binary whose `RUNPATH` names the scratch directory cannot be relocated. Entries that
-        // start with `$ORIGIN` can, so they are expanded against the placeholder `/program`, which
-        // is outside the scratch directory.
+        // A binary whose `RUNPATH` names the scratch directory cannot be relocated. `RUNPATH`
+        // entries that start with `$ORIGIN` are harmless. So that they never match, they are
+        // expanded as if the binary were `/program`, outside the scratch directory.
         let has_scratch_run_path = |(path, metadata): &(PathBuf, Metadata)| {
             let is_in_scratch =
                 |library_directory: &PathBuf| library_directory.starts_with(scratch);

@@ -1,8 +1,8 @@
 //! Path checks: whether this node has the paths that its pool requires, and those that jobs found
 //! missing on this or another node.
 //!
-//! Each check runs in its own process, so a share that hangs blocks only that process. The next
-//! check of the same path starts only after that process has exited.
+//! Each check runs in its own process, so a network share that hangs blocks only that process. The
+//! next check of the same path starts only after that process has exited.
 
 mod program;
 
@@ -35,8 +35,7 @@ pub struct PathChecker {
     pub program: PathBuf,
     /// The search path in which ranks find programs.
     pub search_path: String,
-    /// The groups that are removed from the credentials of ranks, and so also from those of a
-    /// check.
+    /// The Unix groups that ranks run without. A check process runs without them too.
     pub dropped_groups: Vec<String>,
     /// The checks to run; `None` until the first request since the agent started.
     pub requested_checks: watch::Receiver<Option<Vec<PathCheck>>>,
@@ -57,8 +56,8 @@ struct CheckState {
     is_running: bool,
 }
 
-/// A check and its result. The result is `None` if the check process failed, and `Some(None)` if
-/// the path exists.
+/// A check and its result. The result is `None` if the check process failed, `Some(None)` if the
+/// path exists, and otherwise the missing path.
 type CheckOutcome = (PathCheck, Option<Option<AbsentPath>>);
 
 impl PathChecker {
@@ -121,6 +120,7 @@ impl PathChecker {
                 ));
                 processes.spawn(run_check(command, check.clone()));
             } else {
+                // Too many check processes are running, so postpone this check.
                 state.due_at = now + Duration::from_millis(PATH_MISSING_INTERVAL_MS);
             }
         }

@@ -1,8 +1,8 @@
 //! The process that checks one path: `yard look LOGIN MOUNTED DIRECTORIES PATH`.
 //!
-//! `LOGIN` names the requesting user. If `MOUNTED` is not empty, `PATH` must be a mount point.
-//! Otherwise a `PATH` that is not absolute is a program name, which is looked up in the search path
-//! `DIRECTORIES`.
+//! `LOGIN` names the requesting user. `MOUNTED` is a flag: if it is not empty, `PATH` must be a
+//! mount point. Without the flag, a relative `PATH` is a program name, which is looked up in the
+//! search path `DIRECTORIES`.
 //!
 //! The process first switches to the requesting user, since root may be unable to read a home
 //! directory on a network share. If the file system hangs, only this process blocks. It prints the
@@ -75,8 +75,8 @@ fn run_check(
     })
 }
 
-/// Finds the first missing component of a path. An empty parent directory is usually the mount
-/// point of an unmounted share, so everything below it is then reported as missing.
+/// Finds the first missing component of a path. If that component's parent is empty, the parent is
+/// reported instead: it is usually the mount point of an unmounted network share.
 fn check_path(path: &Path) -> Option<AbsentPath> {
     let mut ancestors: Vec<&Path> = path.ancestors().collect();
     ancestors.reverse();

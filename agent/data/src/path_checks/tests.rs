@@ -52,10 +52,10 @@ async fn a_path_that_appears_later_is_reported_as_present() {
     let mut results = checker.results.subscribe();
     let stop = CancellationToken::new();
     let checker_task = tokio::spawn(checker.run(stop.clone()));
-    let share = directory.path().join("share");
-    requests_tx.send_replace(Some(vec![path_check(&share.display().to_string())]));
+    let late_directory = directory.path().join("share");
+    requests_tx.send_replace(Some(vec![path_check(&late_directory.display().to_string())]));
     wait_for_result(&mut results, Some("is not there")).await;
-    fs::create_dir(&share).unwrap();
+    fs::create_dir(&late_directory).unwrap();
     wait_for_result(&mut results, None).await;
     stop.cancel();
     checker_task.await.unwrap();

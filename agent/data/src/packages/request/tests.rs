@@ -112,9 +112,12 @@ fn preinstall_inherits_the_pins_and_indexes_of_the_package_file() {
         let files = [("r.txt", "-i https://a\ntorch[opt]==2.6\nflash-attn")];
         read_with_options(&files, &options).map(|packages| packages.preinstall.unwrap())
     };
-    let torch = read_preinstall("torch").unwrap();
-    assert_eq!(torch.requirement_lines, ["-i https://a", "torch"]);
-    assert_eq!((torch.pins, torch.replaces_index), (vec!["torch==2.6".into()], true));
+    let torch_preinstall = read_preinstall("torch").unwrap();
+    assert_eq!(torch_preinstall.requirement_lines, ["-i https://a", "torch"]);
+    assert_eq!(
+        (torch_preinstall.pins, torch_preinstall.replaces_index),
+        (vec!["torch==2.6".into()], true)
+    );
     assert_eq!(read_preinstall("-i https://b").unwrap().requirement_lines, ["-i https://b"]);
     assert!(
         read_preinstall("-e .")
@@ -164,7 +167,8 @@ fn changing_a_library_on_the_node_changes_the_cache_key() {
     for (content_len, package_file) in (1..).zip(files) {
         let original_key_parts =
             read_packages(&[package_file, pyproject_file]).unwrap().cache_key_parts;
-        // Another length in each round changes the fingerprint even within one mtime tick.
+        // Write a different length each time, so that the fingerprint changes even within one mtime
+        // tick.
         fs::write(home.path().join("a.py"), "1".repeat(content_len)).unwrap();
         assert_ne!(
             read_packages(&[package_file, pyproject_file]).unwrap().cache_key_parts,
