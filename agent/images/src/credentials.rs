@@ -1,5 +1,4 @@
-//! Parses registry credentials in the formats that users have: `USER:PASSWORD`, or Docker's
-//! `config.json`.
+//! Parses registry credentials, given as `USER:PASSWORD` or as Docker's `config.json`.
 
 use data_encoding::BASE64_NOPAD;
 use minicbor::{Decode, Encode};
@@ -19,7 +18,7 @@ pub struct RegistryCredentials {
 /// Checks that `bytes` contain credentials for the registry `host`.
 ///
 /// # Errors
-/// A description of the problem without a subject, such as "is not valid JSON". It quotes no
+/// The problem as a phrase to follow the input's name, such as "is not valid JSON". It quotes no
 /// credentials from `bytes`.
 pub fn check_credentials(bytes: &[u8], host: &str) -> Result<(), String> {
     RegistryCredentials::parse(bytes, host).map(drop)

@@ -22,7 +22,8 @@ const DEVICES_MAX: usize = 256;
 pub(crate) struct DevicePattern(String);
 
 /// The character devices and directories that the patterns match now. `dev_directory` is the node's
-/// `/dev`. The device files of individual GPUs never match: a job gets those of its own GPUs only.
+/// `/dev`. The device files of individual GPUs never match, because a job must get only the files
+/// of its own GPUs.
 pub(crate) fn matching_devices(
     patterns: &[DevicePattern],
     dev_directory: &Path,

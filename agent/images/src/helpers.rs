@@ -29,7 +29,7 @@ use yard_runtime::config::Section;
 const LIST_LEN_MAX: usize = 64;
 /// The entry of `workspaces` that matches every workspace.
 const ALL_WORKSPACES: &str = "*";
-/// The variables of the agent that a helper inherits.
+/// The environment variables that a helper inherits from the agent.
 const INHERITED_VARIABLES: [&str; 10] = [
     "PATH",
     "HOME",
@@ -77,8 +77,8 @@ struct Variable {
 }
 
 /// Selects the helper for an image and a workspace. Without a workspace, only helpers that serve
-/// all workspaces qualify. The longest matching path wins; on a tie, a helper that names the
-/// workspace.
+/// all workspaces qualify. The helper with the longest matching repository path wins. On a tie, a
+/// helper that names the workspace wins over one that serves all.
 pub(crate) fn select_helper<'a>(
     helpers: &'a [CredentialHelper],
     image: &RegistryImage,
@@ -116,6 +116,7 @@ impl CredentialHelper {
 
     /// Sets an environment variable for the helper, unless its own `env` sets it.
     pub(crate) fn set_default_variable(&mut self, name: &str, value: &str) {
+        // Later entries of `env` override earlier ones, so a default goes first.
         self.env.insert(0, Variable { name: name.into(), value: value.into() });
     }
 
@@ -128,8 +129,8 @@ impl CredentialHelper {
         self.workspaces.iter().any(|workspace| workspace == ALL_WORKSPACES)
     }
 
-    /// This helper's name in the node's image records, which note to whom a registry granted
-    /// access.
+    /// The name that identifies this helper in the node's image records, as the party to which a
+    /// registry granted access.
     #[must_use]
     pub fn grantee_name(&self) -> String {
         format!("helper {}", self.name)
@@ -194,7 +195,7 @@ impl Drop for RunningHelper {
 async fn run_helper(mut command: Command, server: &str) -> io::Result<(ExitStatus, Vec<u8>)> {
     let mut helper = RunningHelper { child: command.spawn()? };
     if let Some(mut stdin) = helper.child.stdin.take() {
-        // A helper for a single registry need not read its input.
+        // Ignore errors: a helper for a single registry need not read its input.
         let _ = stdin.write_all(server.as_bytes()).await;
     }
     let mut output = Vec::new();

@@ -5,7 +5,7 @@
 //!                 `--> other nodes of the gang
 //! ```
 //!
-//! All stages run concurrently. A partial download is kept if the source fails or the job is
+//! All these steps run concurrently. A partial download is kept if the source fails or the job is
 //! stopped, and the next pull of the layer resumes it.
 
 use crate::compression::decompressing_reader;
@@ -32,10 +32,10 @@ use yard_runtime::digest::Sha256;
 
 /// The size of a chunk that the decompressor passes to the unpacker.
 const CHUNK_BYTES: usize = 256 * 1024;
-/// How many chunks may be queued between the two threads.
+/// How many chunks may be queued between the decompressor's and the unpacker's threads.
 const QUEUED_CHUNKS_MAX: usize = 16;
 
-/// The shared state of the blobs that pulls are currently fetching or waiting for.
+/// The state of all blobs that pulls are currently fetching or waiting for.
 #[derive(Debug, Default)]
 pub(crate) struct FetchStates {
     by_key: Mutex<BTreeMap<String, Weak<FetchState>>>,
@@ -48,9 +48,9 @@ pub(crate) struct FetchStates {
 pub(crate) struct FetchState {
     /// The holder of this lock fetches the blob. The other pulls then find it in the store.
     pub(crate) fetch_lock: tokio::sync::Mutex<()>,
-    /// For a single-file image: its digest, once a pull has hashed the file.
+    /// For a squashfs image file: its digest, once a pull has hashed the file.
     pub(crate) digest: tokio::sync::OnceCell<Digest>,
-    /// How many bytes of the blob have been unpacked.
+    /// How many bytes of the blob the unpacker has read.
     unpacked_bytes: AtomicU64,
     /// The blob while it is being downloaded.
     download: Mutex<Option<SharedDownload>>,
@@ -78,7 +78,7 @@ fn get_or_create_shared<T>(
     })
 }
 
-/// The progress of a pull.
+/// How many bytes of an image a pull has completed.
 #[derive(Debug, Default)]
 pub(crate) struct PullProgress {
     layers: Mutex<TrackedLayers>,
@@ -200,11 +200,11 @@ async fn download_and_unpack(
     entry: &Arc<LockedEntry>,
     should_resume: bool,
 ) -> Result<LayerOutcome, ImageFailure> {
-    let worker_entry = Arc::clone(entry);
+    let blocking_entry = Arc::clone(entry);
     let prepare = move || {
-        worker_entry.clear(should_resume)?;
-        let file = worker_entry.open_blob()?;
-        Ok((file.metadata()?.len(), Arc::new(file), worker_entry.create_unpack_directory()?))
+        blocking_entry.clear(should_resume)?;
+        let file = blocking_entry.open_blob()?;
+        Ok((file.metadata()?.len(), Arc::new(file), blocking_entry.create_unpack_directory()?))
     };
     let (existing_bytes, file, unpack_directory) = run_blocking(prepare).await?;
     let total_bytes = blob.size.unwrap_or(0);
@@ -215,20 +215,20 @@ async fn download_and_unpack(
     let shared_download =
         SharedDownload { file: Arc::clone(&file), progress: progress.subscribe() };
     *lock(&fetch_state.download) = Some(shared_download.clone());
-    let tail_reader = TailReader {
+    let blob_reader = TailReader {
         download: shared_download,
         offset: 0,
         hash: Sha256::default(),
         fetch_state: Arc::clone(fetch_state),
     };
-    let worker_entry = Arc::clone(entry);
+    let blocking_entry = Arc::clone(entry);
     let destination = unpack_directory.clone();
     let digest = blob.digest;
     let should_keep_blob = source.is_remote();
     let mut unpacking = std::pin::pin!(run_blocking(move || {
-        let outcome = unpack_and_verify(tail_reader, &destination, digest)?;
+        let outcome = unpack_and_verify(blob_reader, &destination, digest)?;
         if matches!(outcome, LayerOutcome::Complete) {
-            worker_entry.mark_complete(Some(&destination), should_keep_blob)?;
+            blocking_entry.mark_complete(Some(&destination), should_keep_blob)?;
         }
         Ok(outcome)
     }));
@@ -358,14 +358,14 @@ impl<F: FnMut(&mut [u8]) -> io::Result<usize>> Read for FnReader<F> {
 
 /// Unpacks a blob and verifies its digest. One thread decompresses while another writes files.
 fn unpack_and_verify(
-    mut tail_reader: TailReader,
+    mut blob_reader: TailReader,
     destination: &Path,
     digest: Digest,
 ) -> Result<LayerOutcome, ImageFailure> {
     let runtime = Handle::current();
     let (sender, receiver) = sync_channel(QUEUED_CHUNKS_MAX);
     let unpack_result = std::thread::scope(|threads| {
-        let reader = FnReader(|buffer: &mut [u8]| tail_reader.read(&runtime, buffer));
+        let reader = FnReader(|buffer: &mut [u8]| blob_reader.read(&runtime, buffer));
         let decompress = move || {
             let reader = decompressing_reader(BufReader::with_capacity(CHUNK_BYTES, reader));
             let decompress_result = reader.and_then(|mut reader| {
@@ -387,12 +387,12 @@ fn unpack_and_verify(
         return Err(failure);
     }
     // Hash the rest of the blob, even past the end of the archive or an unpacking error. Only the
-    // digest shows whether the image itself is corrupt, or its transfer was.
+    // digest distinguishes a corrupt image from a corrupt transfer.
     io::copy(
-        &mut FnReader(|buffer: &mut [u8]| tail_reader.read(&runtime, buffer)),
+        &mut FnReader(|buffer: &mut [u8]| blob_reader.read(&runtime, buffer)),
         &mut io::sink(),
     )?;
-    if Digest(tail_reader.hash.finish()) == digest {
+    if Digest(blob_reader.hash.finish()) == digest {
         unpack_result.map(|()| LayerOutcome::Complete)
     } else {
         Ok(LayerOutcome::DigestMismatch)

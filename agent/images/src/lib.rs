@@ -1,8 +1,8 @@
 //! Container images: a root file system for ranks, without a container daemon (docs/adr/0050).
 //!
 //! ```text
-//!  registry, file --reader--> blob --unpack--> cache/images/0/<key>/root --root--> ranks
-//!  another node   --peers---/
+//!  registry, file --`reader`--> blob --`unpack`--> cache/images/0/<key>/root --`root`--> ranks
+//!  another node   --`source`--/
 //! ```
 //!
 //! - `pull` fetches a whole image: `manifest` parses its metadata, `layer` fetches and unpacks one
@@ -17,10 +17,10 @@
 //!   additional devices that containers get.
 //! - `limits` has the limits that this crate enforces.
 //!
-//! **Invariants:** no data is used before its digest is verified. A cached layer serves only images
-//! from the same registry, or files of the same account: knowing a digest grants no access. A job
-//! gets an image from a registry only after that registry has granted the job's credentials access
-//! to all of the image.
+//! **Invariants:** no data is used before its digest is verified. A cached layer is reused only for
+//! images from the same registry, or for image files that the same account reads: knowing a digest
+//! grants no access. A job gets an image from a registry only after that registry has granted the
+//! job's credentials access to all of the image.
 #![forbid(unsafe_code)]
 
 mod compression;
@@ -83,7 +83,7 @@ pub struct Images {
     records: Records,
     readers: ReaderPool,
     fetch_states: FetchStates,
-    /// The progress of each assignment's pull.
+    /// The byte counts of each assignment's running pull.
     progress_by_assignment: Mutex<BTreeMap<AssignmentId, Weak<PullProgress>>>,
     /// For each running pull without an assignment, the keys of the cache entries that it uses.
     claimed_keys_by_pull: Mutex<Vec<Weak<Mutex<Vec<String>>>>>,
@@ -179,7 +179,8 @@ pub enum Blame {
 }
 
 impl Blame {
-    /// Whether the source responded, but does not provide the image to this job.
+    /// Whether the source responded, but does not provide the image to this job: the image is
+    /// missing or invalid, or access is denied.
     #[must_use]
     pub fn is_refusal(self) -> bool {
         matches!(self, Blame::Job | Blame::Credentials)
@@ -197,6 +198,7 @@ impl ImageFailure {
         ImageFailure { blame: Blame::Credentials, message: message.into() }
     }
 
+    /// A failure of the registry, peer or storage that the image comes from.
     fn source_error(message: impl Into<String>) -> ImageFailure {
         ImageFailure { blame: Blame::Source, message: message.into() }
     }

@@ -15,9 +15,9 @@ const NAME_ANNOTATIONS: [&str; 2] =
 /// The limit on the total size of an image's `ENV`, `ENTRYPOINT` and `WORKDIR`. It equals Linux's
 /// limit for one environment variable.
 const CONFIG_BYTES_MAX: usize = 128 * 1024;
-/// How many characters of a text from an image a message quotes.
+/// The length limit of text from an image that is quoted in an error message.
 const QUOTED_CHARS_MAX: usize = 80;
-/// How many platforms or image names a message lists.
+/// How many platforms or image names an error message lists.
 const LISTED_NAMES_MAX: usize = 8;
 
 /// A reference to a layer, or to a document: an index, a manifest or a configuration.
@@ -274,8 +274,8 @@ pub(crate) fn parse_config(bytes: &[u8], architecture: &str) -> Result<ImageConf
     })
 }
 
-/// Selects the images with `name`. Without a name, selects all images, provided that they have the
-/// same name. `names_of` returns the names of an image.
+/// Selects the images called `name`. If `name` is `None`, selects all images, provided that they
+/// share one name. `names_of` returns the names of an image.
 fn select_by_name<T>(
     images: Vec<T>,
     name: Option<&str>,
@@ -344,7 +344,7 @@ impl ArchiveImage {
     }
 
     /// The image's layers. A layer that is not named after its digest is uncompressed, so its
-    /// digest is the diff id in the configuration.
+    /// digest is its entry in `rootfs.diff_ids` of `config`, the image's configuration.
     pub(crate) fn layer_blobs(&self, config: &[u8]) -> Result<Vec<Blob>, ImageFailure> {
         let file: ConfigFile = parse_json("configuration", config)?;
         let diff_ids = file.rootfs.map_or(Vec::new(), |rootfs| rootfs.diff_ids);

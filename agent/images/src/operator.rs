@@ -43,12 +43,12 @@ pub struct ImageInfo {
 /// receives the completed and the total bytes.
 pub async fn pull_for_all_jobs(
     images: &Arc<Images>,
-    remote: RegistryImage,
+    registry_image: RegistryImage,
     credentials: Option<RegistryCredentials>,
     report_progress: impl Fn(u64, u64),
 ) -> Result<Digest, ImageFailure> {
     let requester = Requester::of_node(credentials, PullPolicy::Always);
-    let reference = Reference::Registry(remote);
+    let reference = Reference::Registry(registry_image);
     let mut pull = ImagePull::new(images, reference.clone(), requester).for_node();
     let progress = Arc::clone(&pull.progress);
     let mut ticks = interval(REPORT_INTERVAL);
@@ -66,7 +66,7 @@ pub async fn pull_for_all_jobs(
         }
     };
     let largest_layer_path = images.store.entry_path(&image.largest_layer_key);
-    // Only the keys of image files depend on an account.
+    // A locality key includes an account only for an image file, and this image is from a registry.
     let no_account = "";
     let locality_key = LocalityKey::of_image(&reference, no_account);
     cache::record_locality_key(&images.paths, locality_key, &largest_layer_path)?;
@@ -79,15 +79,16 @@ pub async fn pull_for_all_jobs(
 /// If the registry lacks the image, rejects the credentials or does not respond.
 pub async fn check_registry_has_image(
     images: &Arc<Images>,
-    remote: &RegistryImage,
+    registry_image: &RegistryImage,
     credentials: Option<RegistryCredentials>,
 ) -> Result<(), ImageFailure> {
-    let tag_or_digest = remote.digest.map_or(remote.tag.clone(), |digest| digest.to_string());
+    let tag_or_digest =
+        registry_image.digest.map_or(registry_image.tag.clone(), |digest| digest.to_string());
     let requester = Requester::of_node(credentials, PullPolicy::Always);
-    let source = Source::new(images, Reference::Registry(remote.clone()), requester);
+    let source = Source::new(images, Reference::Registry(registry_image.clone()), requester);
     let replies = source
         .request_from_reader(&ReaderRequest::ResolveDigest(
-            remote.repository.clone(),
+            registry_image.repository.clone(),
             tag_or_digest,
         ))
         .await?;
@@ -153,7 +154,7 @@ pub async fn list_images(
         let entry_bytes = |key: &String| cache.entry_bytes(&images.store.entry_path(key));
         let describe = |record: Record| {
             let keys = record.image.cache_keys();
-            // The first entry belongs to this image alone, whereas layers may be shared.
+            // The image's first cache entry belongs to it alone, whereas layers may be shared.
             let unshared_key = &keys[0];
             let last_used = images
                 .store
@@ -168,8 +169,8 @@ pub async fn list_images(
                 is_preloaded: images.is_preloaded(&record),
                 reference: record.reference,
             };
-            // As a map key, the pair sorts the images, and merges the records that one image has
-            // for different credentials.
+            // Use the reference and the digest as the map key. This sorts the images, and merges
+            // the records that one image has for different credentials.
             ((image.reference.clone(), image.digest.clone()), image)
         };
         let infos: BTreeMap<_, _> = images.complete_records().into_iter().map(describe).collect();
@@ -178,12 +179,12 @@ pub async fn list_images(
     .await
 }
 
-/// Removes an image from the node. `name` is a reference or a digest prefix. Returns the number of
-/// bytes freed.
+/// Removes an image from the node. `name` is a reference or a digest prefix, and `node_name` is for
+/// error messages. Returns the number of bytes freed.
 pub async fn remove_image(
     images: Arc<Images>,
     cache: Arc<cache::CacheManager>,
-    node: String,
+    node_name: String,
     name: String,
 ) -> Result<u64, ImageFailure> {
     run_blocking(move || {
@@ -200,18 +201,19 @@ pub async fn remove_image(
             images.complete_records().into_iter().partition(matches_name);
         let keys_in_use = cache::keys_in_use(&images.paths)?;
         if selected_records.is_empty() {
-            let message = format!("not cached on {node}; see `yard image ls --node {node}`");
+            let message =
+                format!("not cached on {node_name}; see `yard image ls --node {node_name}`");
             return Err(ImageFailure::job_error(message));
         }
         // An image's first cache entry belongs to it alone, whereas layers may be shared.
         if selected_records.iter().any(|record| keys_in_use.contains(&record.image.cache_keys()[0]))
         {
-            let message = format!("in use by a job on {node}; wait for the job to finish");
+            let message = format!("in use by a job on {node_name}; wait for the job to finish");
             return Err(ImageFailure::node_error(message));
         }
         if selected_records.iter().any(|record| images.is_preloaded(record)) {
             let message =
-                format!("preloaded by the pool of {node}; change the pool's --preload first");
+                format!("preloaded by the pool of {node_name}; change the pool's --preload first");
             return Err(ImageFailure::node_error(message));
         }
         let keys_of = |records: &[Record]| -> BTreeSet<String> {

@@ -52,6 +52,7 @@ impl PreloadList {
         self.received_references.subscribe()
     }
 
+    /// The received list or, until one arrives, the saved list.
     fn current_references(&self) -> Vec<String> {
         self.received_references.borrow().as_ref().unwrap_or(&self.saved_references).clone()
     }

@@ -1,4 +1,5 @@
-//! Pulls an image: resolves its reference to a digest, and then fetches its documents and layers.
+//! Pulls an image: resolves its reference to a digest, and then fetches its layers and its
+//! documents (indexes, manifest and configuration).
 
 use crate::layer::{self, FetchState, PullProgress};
 use crate::limits::IMAGE_DOCUMENT_BYTES_MAX;
@@ -45,8 +46,8 @@ pub struct ImagePull<'a> {
     should_bypass_peers: bool,
     /// The cache keys of the documents that were read so far.
     document_keys: Vec<String>,
-    /// Whether the node's copy is used without the registry's confirmation. If so, no grant of
-    /// access is recorded.
+    /// Whether the node's copy is used although the registry has not confirmed the requester's
+    /// access. If so, no grant of access is recorded.
     is_unconfirmed: bool,
     /// Whether this node resolved the reference, rather than another node or an earlier attempt.
     is_resolved_locally: bool,
@@ -56,7 +57,7 @@ pub struct ImagePull<'a> {
 
 /// An image's manifest for this node's platform.
 struct PlatformManifest {
-    /// The digests of the documents that the image's index led to, ending with this manifest.
+    /// The digests of the documents below the image's top-level index, ending with this manifest.
     /// Empty if the image has no index.
     nested_digests: Vec<Digest>,
     config: Blob,
@@ -79,9 +80,9 @@ impl Images {
 }
 
 impl<'a> ImagePull<'a> {
-    /// The grantees whose access to an image applies to all jobs: anonymous pulls, and the
-    /// cluster's credentials. A grantee is the party to whom a registry granted access, as image
-    /// records name it.
+    /// The grantees whose access to an image applies to all jobs: anonymous pulls (the empty name),
+    /// and the cluster's credentials. A grantee is the party to which a registry granted access, as
+    /// image records name it.
     pub const SHARED_GRANTEE_NAMES: [&'static str; 2] = ["", "cluster"];
 
     /// Prepares a pull; nothing is fetched yet.
@@ -117,8 +118,8 @@ impl<'a> ImagePull<'a> {
         ImagePull { claims_file: Some(claims_file), ..self }
     }
 
-    /// Makes this a pull for an operator or a pool. Its finished layers are protected from eviction
-    /// while the others download.
+    /// Makes this a pull for an operator or for the pool's preload list. Its finished layers are
+    /// protected from eviction while the others download.
     pub(crate) fn for_node(self) -> ImagePull<'a> {
         let mut keys_by_pull = lock(&self.source.images().claimed_keys_by_pull);
         keys_by_pull.retain(|keys| keys.strong_count() > 0);
@@ -131,8 +132,8 @@ impl<'a> ImagePull<'a> {
     /// the tag has another digest. The pull then does not overwrite that newer record.
     pub fn pin_digest_if_tag_moved(&mut self, digest: Digest) {
         let has_tag_moved = self.read_record().is_some_and(|record| record.image.digest != digest);
-        if has_tag_moved && let Reference::Registry(remote) = &mut self.source.reference {
-            remote.digest = Some(digest);
+        if has_tag_moved && let Reference::Registry(registry_image) = &mut self.source.reference {
+            registry_image.digest = Some(digest);
         }
     }
 
@@ -144,9 +145,9 @@ impl<'a> ImagePull<'a> {
         requester.grantee_names().find_map(|name| records.get(&reference, name))
     }
 
-    /// The name under which the grant of access is recorded. A digest that another node resolved
-    /// does not prove that this requester has access, and a grant to an anonymous requester would
-    /// apply to all jobs. In that case, the grant is recorded only for the job's workspace.
+    /// The name under which the grant of access is recorded. If another node resolved the digest,
+    /// this requester's own access is unproven. The grant is then recorded only for the job's
+    /// workspace, because a grant to an anonymous requester would apply to all jobs.
     fn grantee(&self, previous_record: Option<&Record>) -> String {
         let requester = &self.source.requester;
         let has_proven_access = self.is_resolved_locally
@@ -178,25 +179,26 @@ impl<'a> ImagePull<'a> {
     pub async fn resolve(&mut self) -> Result<Digest, ImageFailure> {
         self.is_resolved_locally = true;
         match self.source.reference.clone() {
-            Reference::Registry(remote) => self.resolve_remote(&remote).await,
+            Reference::Registry(registry_image) => self.resolve_remote(&registry_image).await,
             Reference::File(file) => self.resolve_file(&file).await,
         }
     }
 
-    /// The digest for a later attempt of a job, whose previous attempt was granted
-    /// `previous_digest`. That grant remains valid: the registry is contacted only if the node
-    /// lacks the image.
+    /// The digest for a later attempt of a job whose previous attempt ran `previous_digest`. The
+    /// access that the registry granted then remains valid, so the registry is contacted only if
+    /// the node lacks the image.
     pub async fn resolve_for_later_attempt(
         &mut self,
         previous_digest: Digest,
     ) -> Result<Digest, ImageFailure> {
-        let Reference::Registry(remote) = self.source.reference.clone() else {
+        let Reference::Registry(registry_image) = self.source.reference.clone() else {
             return self.resolve().await;
         };
-        if remote.digest.is_some() {
+        if registry_image.digest.is_some() {
             return Ok(previous_digest);
         }
-        let request = ReaderRequest::ResolveDigest(remote.repository, previous_digest.to_string());
+        let request =
+            ReaderRequest::ResolveDigest(registry_image.repository, previous_digest.to_string());
         // Registries delete images that have lost their tag. Any other failure is ignored here, and
         // reported by `fetch`.
         let is_deleted = !self.is_cached(previous_digest).await
@@ -297,8 +299,8 @@ impl<'a> ImagePull<'a> {
     }
 
     /// Verifies, once per set of credentials, that the repository grants access to every blob of an
-    /// image. A registry may accept a manifest unchecked, which could then name private layers that
-    /// nodes have cached.
+    /// image. A registry may accept a pushed manifest without checking it, so a manifest could name
+    /// another user's private layers that nodes have cached.
     async fn verify_access(
         &mut self,
         remote: &RegistryImage,
@@ -428,7 +430,7 @@ impl<'a> ImagePull<'a> {
             file_stamp: self.file_stamp.clone(),
             image: image.clone(),
         };
-        // Without contacting the registry, the node has learned no new grant to record.
+        // If the registry was not contacted, there is no new grant to record.
         let has_contacted_source =
             !self.source.is_remote() || requester.pull_policy != PullPolicy::Never;
         if previous_record.as_ref() != Some(&record) && has_contacted_source && !self.is_unconfirmed
@@ -595,8 +597,8 @@ impl<'a> ImagePull<'a> {
         let fetch_state_of =
             |blob: &Blob| source.images().fetch_states.get_or_create(&key_of(blob));
         let fetch_states: Vec<_> = blobs.iter().map(fetch_state_of).collect();
-        // An archive does not list the sizes of its layers, but its own size, the first field of
-        // its stamp, is a close estimate.
+        // An archive does not list the sizes of its layers. The archive's own size, the first field
+        // of `file_stamp`, is a close estimate of their sum.
         let file_size = self.file_stamp.split(' ').next().and_then(|size| size.parse().ok());
         let cached_bytes = total_bytes.saturating_sub(sum_sizes(&blobs));
         self.progress.begin(
@@ -625,8 +627,8 @@ impl<'a> ImagePull<'a> {
         })
     }
 
-    /// Unpacks a squashfs as the job's user, so that neither the kernel nor a process of root
-    /// parses a user's file.
+    /// Unpacks a squashfs as the job's user, so that neither the kernel nor a process running as
+    /// root parses a user's file.
     async fn unsquash(
         &self,
         file: &FileImage,
@@ -699,7 +701,7 @@ impl<'a> ImagePull<'a> {
                 return Err(io::Error::from_raw_os_error(nix::libc::ENOSPC).into());
             }
         }
-        // A file that has changed would be cached under the wrong digest.
+        // Check that the file is unchanged, or its contents would be cached under the wrong digest.
         if self.request_text(&ReaderRequest::ReadFileStamp(file.path.clone())).await?
             == self.file_stamp
         {

@@ -1,6 +1,7 @@
-//! Records of which image each reference resolved to on this node: one file per reference and
-//! grantee (the party that was granted access to the image). With a record, a cached image starts
-//! without reading its manifest and configuration, and even while its registry is unreachable.
+//! Image records, which store the image that each reference resolved to on this node. There is one
+//! file per reference and grantee (the party that was granted access to the image). With a record,
+//! a job can use a cached image without reading its manifest and configuration, and even while its
+//! registry is unreachable.
 
 use crate::limits::IMAGE_RECORDS_MAX;
 use crate::pulled::PulledImage;
@@ -12,7 +13,7 @@ use std::path::{Path, PathBuf};
 use yard_agent_base::paths::Paths;
 use yard_runtime::digest::{Sha256, hex};
 
-/// The directory of records.
+/// The directory of image records.
 #[derive(Clone, Debug)]
 pub(crate) struct Records {
     directory: PathBuf,

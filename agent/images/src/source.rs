@@ -25,7 +25,8 @@ const LOG_TARGET: &str = "yard_agent::images::source";
 const NOBODY_ID: u32 = 65_534;
 /// How long to wait for a peer's next message. A peer sends at least one per second.
 const PEER_TIMEOUT: Duration = Duration::from_secs(10);
-/// How many consecutive tries may fail without progress. After that, the job's `retry` applies.
+/// How many consecutive tries may fail without receiving data. After that, the pull fails, and the
+/// job's `retry` policy applies.
 const TRIES_MAX: u32 = 5;
 /// The shortest pause between tries.
 const BACKOFF_MIN_MS: u64 = 200;
@@ -38,8 +39,8 @@ pub struct Requester<'a> {
     /// registry credentials or, for an image file, of its account.
     pub grantee_name: String,
     /// The name of the job's workspace in those records, if the job has no credentials of its own.
-    /// Access that a peer obtained is recorded under this name, since the peer may have used a
-    /// credential helper that serves only this workspace.
+    /// If a peer rather than this node proved access to the image, the access is recorded under
+    /// this name, since the peer may have used a credential helper that serves only this workspace.
     pub workspace_grantee_name: Option<String>,
     /// Fetches the credentials. It is called only if the registry is contacted.
     pub fetch_credentials: Box<
@@ -59,7 +60,7 @@ pub struct Requester<'a> {
 }
 
 impl Requester<'_> {
-    /// The node itself as a requester. `credentials`, if given, are ones that all jobs may use.
+    /// The node itself as a requester. `credentials`, if given, must be usable by all jobs.
     pub(crate) fn of_node(
         credentials: Option<RegistryCredentials>,
         pull_policy: PullPolicy,
@@ -176,8 +177,8 @@ impl<'a> Source<'a> {
         is_remote(&self.reference)
     }
 
-    /// The scope of the image's cache keys: the registry's host, or the account that reads the
-    /// file.
+    /// The scope of the image's cache keys, within which blobs are shared: the registry's host, or
+    /// the account that reads the file.
     pub(crate) fn cache_scope(&self) -> &str {
         match &self.reference {
             Reference::Registry(remote) => &remote.host,

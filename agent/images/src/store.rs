@@ -6,12 +6,12 @@
 //!   blob                  the downloaded bytes, served to other nodes; resumed if partial
 //!   part-<random>/        a layer that is being unpacked
 //!   root/                 the unpacked layer, in the format of overlayfs
-//!   gaps                  the layer's dependencies on lower layers, see `unpack`
+//!   gaps                  the layer's dependencies on lower layers; see `unpack::gaps`
 //!   whole                 the completion marker, written last; its mtime is the last use
 //! ```
 //!
-//! No job waits for an entry to be flushed to disk. Until it is, the entry's marker contains the
-//! boot id, and is valid only during that boot.
+//! No job waits for an entry to be flushed to disk. Until the flush, the entry's marker contains
+//! the boot id, and is valid only during that boot.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read};
@@ -81,8 +81,9 @@ impl Store {
         open_valid_marker(&self.entry_path(key), &self.boot_id).is_some()
     }
 
-    /// Returns whether an entry is complete, and if so updates its last-use time. An entry that an
-    /// assignment claimed before this call is then safe from eviction.
+    /// Returns whether an entry is complete, and if so updates its last-use time. If an assignment
+    /// has claimed the entry (listed it as in use) before this call, the entry is then safe from
+    /// eviction.
     pub(crate) fn touch_if_complete(&self, key: &str) -> bool {
         let path = self.entry_path(key);
         // Eviction locks the entry exclusively and then checks the claims. So with a shared lock,
@@ -109,7 +110,7 @@ impl Store {
     pub(crate) fn lock_entry(&self, key: &str) -> io::Result<LockedEntry> {
         let path = self.entry_path(key);
         let mut builder = DirBuilder::new();
-        // Other users must be able to traverse the cache to reach their own entries.
+        // Jobs' users must be able to traverse the cache to reach their own entries of other kinds.
         let parent = self.directory.parent().unwrap_or(&self.directory);
         builder.recursive(true).mode(0o711).create(parent)?;
         loop {

@@ -1,8 +1,8 @@
 //! Advice for a registry whose TLS certificate is rejected.
 
-/// Explains why a certificate was rejected, and the fix. `cause` is the message of rustls. It must
-/// be matched as text, because `oci-client` keeps nothing else of the error, and accepts no custom
-/// certificate verifier.
+/// Explains why a certificate was rejected, and the fix. `cause` is the error message of rustls.
+/// The cause must be matched as text, because `oci-client` keeps nothing else of the error, and
+/// accepts no custom certificate verifier.
 pub(super) fn rejection_advice(host: &str, cause: &str) -> String {
     let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
     let alt_name_type = if name.parse::<std::net::Ipv4Addr>().is_ok() { "IP" } else { "DNS" };

@@ -142,8 +142,8 @@ fn image_or_index_file(path: &Path) -> PathBuf {
     if path.is_dir() { path.join("index.json") } else { path.into() }
 }
 
-/// Returns a function that converts a read error into a failure. Only storage errors are worth a
-/// retry.
+/// Returns a function that converts a read error into a failure. Only an error of the storage
+/// counts as a failure of the source, which is retried.
 fn read_failure(path: &Path) -> impl Fn(io::Error) -> ImageFailure {
     move |error| {
         let path = path.display();
@@ -281,8 +281,8 @@ fn unsquash(path: &str, replies: &mut ReplyWriter) -> Result<(), ImageFailure> {
         }
     };
     match child.wait()?.code() {
-        // Exit code 2 is a non-fatal error, such as for device files. Only root can create those,
-        // and no job needs them.
+        // Exit code 2 means a non-fatal error, such as a device file that could not be created.
+        // Only root can create device files, and no job needs them.
         Some(0 | 2) => Ok(()),
         _ if last_line.contains("No space left") => {
             Err(io::Error::from_raw_os_error(libc::ENOSPC).into())

@@ -4,7 +4,7 @@
 //! The user who submits a job chooses the registry, and so controls its responses. A reader
 //! therefore has no privileges and little memory, and cannot reach the addresses that are blocked
 //! for jobs. If it hangs or dies, the agent keeps running. An idle reader is kept briefly, so that
-//! its connection and token can be reused.
+//! its connection and the registry's access token can be reused.
 //!
 //! The agent sends a [`ReaderSetup`], and then one [`ReaderRequest`] at a time. The response to
 //! each is a stream of bytes, sent as a sequence of replies.
@@ -43,11 +43,12 @@ const READ_TIMEOUT: Duration = Duration::from_secs(60);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How many idle readers are kept.
 const IDLE_READERS_MAX: usize = 8;
-/// The maximum number of stream bytes in one message.
+/// The maximum size of a piece, the part of a response's bytes that one message carries.
 const PIECE_BYTES: usize = 256 * 1024;
 /// The size limit of a message, which holds one piece or the node's CA certificates.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
-/// The agent's variables that a registry reader inherits: proxies and CA certificates.
+/// The environment variables that a registry reader inherits from the agent: proxies and CA
+/// certificates.
 const INHERITED_VARIABLES: [&str; 8] = [
     "HTTPS_PROXY",
     "https_proxy",
@@ -126,7 +127,8 @@ pub(crate) enum ReaderRequest {
     /// the path.
     #[n(3)]
     ReadFile(#[n(0)] String, #[n(1)] Option<String>),
-    /// Returns a file's size, a space, and its inode and timestamps, as text.
+    /// Returns the text by which changes to a file are detected: its size, a space, and its inode
+    /// and timestamps.
     #[n(4)]
     ReadFileStamp(#[n(0)] String),
     /// Returns a file's digest, as text.
@@ -139,7 +141,8 @@ pub(crate) enum ReaderRequest {
     /// the blobs' digests. The response is empty.
     #[n(7)]
     CheckBlobs(#[n(0)] String, #[n(1)] String, #[n(2)] Vec<String>),
-    /// Fails if an image file or layout is known to be missing. The response is empty.
+    /// Checks that an image file or OCI layout exists. A permission error counts as success. The
+    /// response is empty.
     #[n(8)]
     CheckFileExists(#[n(0)] String),
 }

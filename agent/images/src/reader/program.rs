@@ -1,4 +1,4 @@
-//! The reader process, `yard image-reader READERS_CGROUP`. Its standard input is a socket to the agent.
+//! The reader process, `yard image-reader CGROUP`. Its standard input is a socket to the agent.
 
 use super::registry::Registry;
 use super::{MESSAGE_BYTES_MAX, PIECE_BYTES, ReaderRequest, ReaderSetup, Reply, files};
@@ -22,7 +22,7 @@ pub(super) struct ReplyWriter {
 
 impl ReplyWriter {
     fn send(&mut self, reply: &Reply) -> Result<(), ImageFailure> {
-        // This failure never reaches the agent; it only stops the request.
+        // The returned failure cannot be sent to the agent; it only aborts the current request.
         self.socket
             .write_all(&wire::encode_frame(reply))
             .map_err(|_| ImageFailure::node_error("lost the connection to the agent"))
@@ -53,8 +53,8 @@ impl ReplyWriter {
 
 /// Serves requests until the agent closes the socket. The arguments are the cgroups to join.
 #[must_use]
-pub fn main(cgroups: impl Iterator<Item = String>) -> ExitCode {
-    match serve(cgroups) {
+pub fn main(cgroup_paths: impl Iterator<Item = String>) -> ExitCode {
+    match serve(cgroup_paths) {
         Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => {
             eprintln!("image-reader: {error}");
             ExitCode::FAILURE
@@ -63,11 +63,11 @@ pub fn main(cgroups: impl Iterator<Item = String>) -> ExitCode {
     }
 }
 
-fn serve(mut cgroups: impl Iterator<Item = String>) -> io::Result<()> {
+fn serve(mut cgroup_paths: impl Iterator<Item = String>) -> io::Result<()> {
     let mut replies = ReplyWriter { socket: sys::take_stdin()?.into() };
     let ReaderSetup { identity, registry, volume } =
         wire::read_message(&mut replies.socket, MESSAGE_BYTES_MAX)?;
-    cgroups
+    cgroup_paths
         .try_for_each(|cgroup_path| cgroup::enter(Path::new(&cgroup_path)))
         .map_err(io::Error::other)?;
     // Do not inherit the agent's protection from the OOM killer.

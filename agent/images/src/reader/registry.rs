@@ -34,7 +34,7 @@ const MANIFEST_MEDIA_TYPES: [&str; 4] = [
 const CONCURRENT_BLOB_CHECKS: usize = 8;
 /// How long a blob's bytes are buffered before they are sent to the agent, in milliseconds.
 const BATCH_INTERVAL_MS: u128 = 100;
-/// How many characters of an error's cause a message quotes.
+/// The length limit of an error's cause when it is quoted to the user.
 const CAUSE_CHARS_MAX: usize = 160;
 /// The rustls error for a server that answers in plain HTTP.
 const NO_TLS_ERROR: &str = "InvalidContentType";
@@ -112,8 +112,8 @@ impl Registry {
         Arc::clone(&self.runtime).block_on(async {
             let is_token_reused = self.authenticated_repository.as_ref() == Some(repository);
             match self.try_request(&image, request, replies).await {
-                // `oci-client` falls back to anonymous access if it cannot renew a token, so
-                // authenticate again.
+                // The failure may mean that the token has expired: `oci-client` falls back to
+                // anonymous access if it cannot renew a token. So authenticate again.
                 Err(failure) if is_token_reused && failure.blame.is_refusal() => {
                     self.authenticated_repository = None;
                     self.try_request(&image, request, replies).await
@@ -250,7 +250,7 @@ impl Registry {
     }
 }
 
-/// Whether a registry is on the loopback interface, and was not yet tried without TLS.
+/// Whether a registry is on the loopback interface, and has not yet been tried without TLS.
 fn may_use_plain_http(access: &RegistryAccess) -> bool {
     let name = access.host.split(':').next().unwrap_or_default();
     let is_loopback = name.parse::<std::net::Ipv4Addr>().is_ok_and(|address| address.is_loopback());

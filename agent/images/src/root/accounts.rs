@@ -8,8 +8,8 @@ use std::path::Path;
 
 /// Files that are copied from the node, since ranks use its network.
 const NETWORK_FILES: [&str; 3] = ["/etc/resolv.conf", "/etc/hosts", "/etc/hostname"];
-/// How many of the user's groups are written to `/etc/group`. Looking up each name may need a query
-/// to a directory service.
+/// How many of the user's groups are written to `/etc/group`. Looking up each group's name may need
+/// a query to a service such as LDAP.
 const GROUPS_MAX: usize = 32;
 /// The size limit of `/etc/environment` in a squashfs image.
 const ENVIRONMENT_BYTES_MAX: usize = 32 * 1024;
@@ -76,7 +76,7 @@ fn merge_entries(file_text: &str, new_lines: &[String]) -> String {
     merged_lines.flat_map(|line| [line, "\n"]).collect()
 }
 
-/// Parses the `ENV` of an image, as enroot writes it to `/etc/environment`.
+/// Parses the `ENV` of a squashfs image, which NVIDIA's enroot writes to `/etc/environment`.
 fn parse_environment(text: &str) -> Vec<(String, String)> {
     let is_valid_name = |name: &str| {
         !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')

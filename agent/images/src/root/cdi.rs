@@ -164,9 +164,8 @@ fn parse_spec(text: &str) -> Result<Spec, String> {
 
 impl Spec {
     /// The edits for exactly these GPUs, or `None` if the spec lacks one of them. Each GPU is given
-    /// as its UUID and the minor number of its device file, and is matched by either. A GPU is
-    /// never matched by its index, which specs also use as a name, since indexes change with the
-    /// bus order.
+    /// as its UUID and the minor number of its device file, and is matched by either. Specs also
+    /// name GPUs by index, but indexes change with the PCI bus order, so they are never matched.
     pub(super) fn edits_for(&self, gpus: &[(&str, Option<u32>)]) -> Option<Edits> {
         let find_device = |(uuid, minor): &(&str, Option<u32>)| {
             let by_uuid = self.devices.iter().find(|device| device.name == *uuid);
@@ -184,7 +183,8 @@ impl Spec {
 }
 
 impl Device {
-    /// Whether this entry is exactly the whole GPU with the device file `gpu_file`.
+    /// Whether this entry describes exactly one whole GPU, the one with the device file `gpu_file`,
+    /// rather than a MIG instance or several GPUs.
     fn is_whole_gpu(&self, gpu_file: &Path) -> bool {
         let paths = self.container_edits.device_nodes.iter().map(|node| &*node.path);
         let gpu_paths = paths.filter(|path| path.to_string_lossy().starts_with("/dev/nvidia"));
@@ -300,7 +300,8 @@ devices:
   containerEdits: {deviceNodes: [{path: /dev/nvidia2}, {path: /dev/nvidia-caps/nvidia-cap21}]}
 ";
 
-    /// The file names that `SPEC` mounts for these GPUs, without those that every container gets.
+    /// The names of the files that `SPEC` mounts for these GPUs, without those that every container
+    /// gets.
     fn gpu_file_names(gpus: &[(&str, Option<u32>)]) -> Option<String> {
         let common_file_count = 2;
         let edits = parse_spec(SPEC).unwrap().edits_for(gpus)?;

@@ -23,7 +23,8 @@ pub(super) struct CompatLibrary {
     directory: &'static str,
     /// The driver branch (major version) that the library belongs to, such as 575.
     branch: u32,
-    /// The driver branches that the library supports; `None` if it predates the note.
+    /// The driver branches that the library supports; `None` if the library is too old to have the
+    /// ELF note.
     supported_branches: Option<Vec<u32>>,
 }
 
@@ -110,12 +111,13 @@ fn parse_supported_branches(note: &[u8]) -> Option<Vec<u32>> {
 mod tests {
     use super::*;
 
-    /// The content of the note of `libcuda.so.575.57.08`, as in the toolkit's test data.
+    /// The content of the ELF note of `libcuda.so.575.57.08`, as in the test data of NVIDIA's
+    /// container toolkit.
     const NOTE_JSON: &str = r#"{"format":1,"CUDA version":"12.9","driver":[535,550,560,565,570,575],
         "device":[1,2,7,8,9,10,11,12,13,14]}"#;
 
-    /// Creates an image with the layout of NVIDIA's, whose library is an ELF file with this note,
-    /// and finds the library in it.
+    /// Creates an image that is laid out like NVIDIA's CUDA images, whose compatibility library has
+    /// this ELF note. Returns the library as `CompatLibrary::find` detects it.
     fn library_with_note(note: &[u8]) -> CompatLibrary {
         let image = tempfile::tempdir().unwrap();
         let usr_local = image.path().join("usr/local");

@@ -54,7 +54,7 @@ pub struct Gpus {
     /// The UUIDs of the granted GPUs.
     #[n(0)]
     pub uuids: Vec<String>,
-    /// The GPU device files of the node.
+    /// Where to find the node's mapping from GPUs to device files.
     #[n(1)]
     pub device_files: GpuDeviceFiles,
     /// Directories with specs of the Container Device Interface (CDI).
@@ -63,8 +63,8 @@ pub struct Gpus {
 }
 
 impl Gpus {
-    /// Returns the edits that give a container these GPUs. Also stores in `info` which `libcuda`
-    /// ranks use, and any notes for the user.
+    /// Returns the edits (CDI's term for mounts, variables and hooks) that give a container these
+    /// GPUs. Also stores in `info` which `libcuda` ranks use, and any notes for the user.
     pub(super) fn container_edits(
         &self,
         tree: &ImageTree,
@@ -80,7 +80,8 @@ impl Gpus {
         let Some(library) = compat::CompatLibrary::find(tree) else { return };
         let version_text =
             std::fs::read_to_string(Path::new(&self.device_files.directory).join("../version"));
-        // MIG instances are not listed here, but no consumer model supports MIG.
+        // `list_gpus` omits MIG instances. That is harmless, since only consumer models matter
+        // here, and none of them supports MIG.
         let node_gpus = self.device_files.list_gpus();
         let granted_gpus = node_gpus.iter().filter(|gpu| self.uuids.contains(&gpu.uuid));
         let models: Vec<&str> = granted_gpus.map(|gpu| gpu.model.as_str()).collect();
@@ -152,8 +153,9 @@ fn add_node_file(edits: &mut Edits, path: &str) {
     }
 }
 
-/// Adapts edits to the devices that exist now. The driver creates them on demand, so a CDI spec
-/// lists those that happened to exist when it was generated.
+/// Adapts edits to the devices that exist now: adds the control devices, and drops missing graphics
+/// devices. The driver creates devices on demand, so a CDI spec lists those that happened to exist
+/// when it was generated.
 fn adapt_to_existing_devices(
     edits: &mut Edits,
     exists: &dyn Fn(&Path) -> bool,

@@ -2,7 +2,7 @@
 //! directory in which the job's ranks start.
 //!
 //! A path that cannot be opened is the job's fault only if it would fail on every node. Otherwise
-//! one node with a broken share would fail each job that is placed on it, without a retry.
+//! one node with a broken network share would fail each job that is placed on it, without a retry.
 
 use super::tree::{Bind, ImageTree};
 use super::{ImageFailure, ImageWorkdir, RootRequest, SetupError, accounts};
@@ -12,7 +12,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use yard_agent_sys::FsIdentityGuard;
 
-/// Directories that belong to the image with everything below them, although the node has them too.
+/// Directories that belong to the image, including everything below them, although the node has
+/// them too.
 const SYSTEM_DIRECTORIES: [&str; 9] =
     ["/bin", "/etc", "/lib", "/lib32", "/lib64", "/proc", "/sbin", "/sys", "/usr"];
 /// Directories that belong to the image, but below which paths of the node may be mounted.
@@ -92,6 +93,8 @@ impl WorkdirMount {
         }
     }
 
+    /// Chooses the directory in which ranks start, and creates it if it is the image's `WORKDIR`.
+    ///
     /// Call this before the job's home directory is created in the image: otherwise that empty
     /// directory could be mistaken for a working directory that the node lacks.
     pub(super) fn prepare_start_directory(
@@ -187,9 +190,9 @@ fn cannot_mount_message(path: &Path, error: &io::Error) -> String {
     format!("the host path {} cannot be mounted in the container: {error}", path.display())
 }
 
-/// Whether a private directory of another account keeps the user from reaching `path`. This
-/// distinguishes that case from other causes of `EACCES`: a file server that rejects the node, and
-/// an unmounted mount point with mode 0.
+/// Whether a private directory of another account keeps the user from reaching `path`. `EACCES` has
+/// two other causes, which are the node's fault: a file server that rejects the node, and an
+/// unmounted mount point with mode 0.
 fn is_in_private_directory(path: &Path, user_ids: (u32, u32)) -> bool {
     let (user_uid, _) = user_ids;
     let fs_identity = FsIdentityGuard::switch_to(user_ids);

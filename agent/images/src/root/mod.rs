@@ -56,7 +56,7 @@ pub const EXIT_NO_WORKDIR: u8 = 66;
 /// The exit code of `image-root` for any failure that the job has not caused.
 const EXIT_NODE_FAILURE: u8 = 1;
 
-/// The result of staging an image, which the agent passes to the shim.
+/// An image that has been pulled for an assignment, as the agent passes it to the shim.
 #[derive(Clone, Debug, Encode, Decode)]
 pub struct StagedImage {
     /// The pulled image.
@@ -241,8 +241,8 @@ impl ContainerRoot {
     }
 }
 
-/// Runs `yard image-root`. The argument is the file with the [`RootRequest`]. Without it, the
-/// process only holds a user namespace open for its parent.
+/// Runs `yard image-root`. The argument is the file with the [`RootRequest`]. Without an argument,
+/// the process only creates a user namespace, and keeps it alive until its parent has opened it.
 #[must_use]
 pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let Some(path) = arguments.next() else { return namespaces::hold_user_namespace() };

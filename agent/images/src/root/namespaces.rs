@@ -15,7 +15,7 @@ use std::os::fd::OwnedFd;
 use std::process::{Command, ExitCode, Stdio};
 
 /// Enters a new mount namespace. Returns that namespace, and the ranks' user namespace if they need
-/// one: because the agent is not root, or because they run as root in the container.
+/// one. They do if the agent is not root, or if they run as root in the container.
 pub(super) fn enter_new_namespaces(
     request: &RootRequest,
 ) -> Result<(OwnedFd, Option<OwnedFd>), ImageFailure> {
@@ -75,9 +75,10 @@ fn swapping_id_map(id_a: u32, id_b: u32) -> String {
 /// Makes this process's Linux capabilities ambient, so that the programs that it starts inherit
 /// them.
 ///
-/// A non-root agent has them only within its own user namespace, and would lose them at `exec`
-/// unless its uid there is 0. NVIDIA's `update-ldcache` hook needs them to create namespaces and to
-/// mount. Ranks are not children of this process.
+/// If the agent is not root, this process has the capabilities only within its own user namespace,
+/// and would lose them at `exec` unless its uid there is 0. NVIDIA's `update-ldcache` hook needs
+/// them to create namespaces and to mount. Ranks do not inherit them, since they are not children
+/// of this process.
 pub(super) fn make_capabilities_ambient() -> Result<(), Errno> {
     let current_sets = capabilities(None)?;
     set_capabilities(None, CapabilitySets { inheritable: current_sets.permitted, ..current_sets })?;

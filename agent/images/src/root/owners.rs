@@ -1,5 +1,5 @@
-//! Which files of an image the job owns: those of the image's `USER`, or with `image.root` those of
-//! root (docs/adr/0070).
+//! Decides which files of an image the job owns: those of the image's `USER` or, if the job sets
+//! `image.root`, those of root (docs/adr/0070).
 //!
 //! Ranks always run as the job's account. Within the image's layers, an ID-mapped mount swaps two
 //! owners: that account and the image's account.
@@ -84,6 +84,8 @@ pub(super) fn mount_image(
             let tree = if job_uid == 0 { mount_unmapped()? } else { mount_swapped((0, 0))? };
             if let Some(image_user) = image_user {
                 let (image_uid, _) = image_user.ids;
+                // The swap above exchanges root with the job's uid, which may also be the uid of
+                // `USER`.
                 let mapped_image_uid = if image_uid == job_uid { 0 } else { image_uid };
                 chown_home_and_work_directories(&tree, request, image_user, mapped_image_uid)?;
             }

@@ -1,4 +1,5 @@
-//! Probes whether this node can run ranks in images, by building the root of an empty image.
+//! Probes whether this node can run ranks in images, by building the root file system of an empty
+//! image.
 
 use super::{RootRequest, User};
 use crate::lock;
@@ -24,7 +25,8 @@ use yard_core::command::{Capability, capability};
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// The user and group that the probe uses if the agent is root.
 const NOBODY_IDS: (u32, u32) = (65_534, 65_534);
-/// Why images are unavailable if this binary does not embed the standalone helper program.
+/// Why images are unavailable if this binary does not embed the standalone helper, the static
+/// program that replaces `yard` inside containers.
 const NO_HELPER_REASON: &str =
     "this yard binary was built without a static C library; install one and rebuild";
 

@@ -32,7 +32,7 @@ const DEV_SYMLINKS: [(&str, &str); 4] = [
     ("stdout", "/proc/self/fd/1"),
     ("stderr", "/proc/self/fd/2"),
 ];
-/// The parts of `/proc` that root could change without any capability.
+/// The parts of `/proc` that uid 0 could change even without Linux capabilities.
 const KERNEL_SETTINGS_PATHS: [&str; 5] =
     ["/proc/sys", "/proc/sysrq-trigger", "/proc/irq", "/proc/bus", "/proc/fs"];
 const PTS_DIRECTORY: &str = "/dev/pts";
@@ -53,8 +53,8 @@ const GROUP_AND_OTHER_EXECUTE: u32 = 0o011;
 pub(super) struct ImageTree {
     mount_point: PathBuf,
     root_fd: OwnedFd,
-    /// The uid and gid that own the files that are created in the image. If `None`, this process
-    /// owns them.
+    /// The uid and gid to give to files that are created in the image. If `None`, this process owns
+    /// them.
     owner: Option<(u32, u32)>,
 }
 
@@ -78,8 +78,8 @@ impl Bind {
         Ok(Bind { mount, target: target.into() })
     }
 
-    /// Creates a bind of a path that a job names, which is opened as the job's user. If symlinks
-    /// lead elsewhere, the resolved path gets a second bind.
+    /// Creates a bind of a path that a job names. The path is opened as the job's user. If it
+    /// contains symlinks, a second bind is created for the resolved path.
     pub(super) fn open_as_user(path: &Path, user_ids: (u32, u32)) -> io::Result<Vec<Bind>> {
         let fs_identity = FsIdentityGuard::switch_to(user_ids);
         // Refuse the magic links in `/proc`, through which root could reach other users'
@@ -128,8 +128,8 @@ fn creation_failure(path: &Path) -> impl Fn(Errno) -> ImageFailure {
     }
 }
 
-/// Opens the layers, the highest first. With `idmap_namespace`, a user namespace, they are opened
-/// through an ID-mapped mount.
+/// Opens the layers, the highest first. If the user namespace `idmap_namespace` is given, they are
+/// opened through a mount with its ID mapping.
 fn open_layers(
     request: &RootRequest,
     idmap_namespace: Option<&OwnedFd>,
@@ -154,7 +154,7 @@ fn open_layers(
 }
 
 impl ImageTree {
-    /// A plain directory in place of a mounted image.
+    /// For tests: treats a plain directory as a mounted image.
     #[cfg(test)]
     pub(super) fn of_directory(path: &Path) -> ImageTree {
         ImageTree {
@@ -309,8 +309,8 @@ impl ImageTree {
         self.chown_to_user(&directory, OsStr::new(".")).map_err(creation_failure(path))
     }
 
-    /// Lets the user traverse the ancestors of a path, which the image may not allow: for example,
-    /// the home directory in Ubuntu's image is accessible to only one uid.
+    /// Lets the user traverse the ancestors of a path. The image's permissions may forbid that: for
+    /// example, the home directory in Ubuntu's image is accessible to only one uid.
     fn allow_traversal(&self, path: &Path) -> Result<(), ImageFailure> {
         let Some((uid, _)) = self.owner else { return Ok(()) };
         path.ancestors().skip(1).try_for_each(|ancestor| {
@@ -429,8 +429,8 @@ impl ImageTree {
         paths.into_iter().map(bind_in_place).collect::<io::Result<_>>().map_err(to_failure)
     }
 
-    /// Sets up `/dev/ptmx`. Returns the node's `/dev/pts` if the caller must bind-mount it, which
-    /// gives the terminal of `yard exec` a name in the container.
+    /// Sets up `/dev/ptmx`. Returns the path of the node's `/dev/pts` if the caller must bind-mount
+    /// it. That mount makes the terminal of `yard exec` visible in the container.
     fn set_up_terminals(&self, dev: &OwnedFd) -> Result<Option<&'static str>, ImageFailure> {
         let mode = Mode::from_raw_mode(0o666);
         let to_failure = node_failure("set up /dev/ptmx");

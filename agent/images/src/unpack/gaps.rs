@@ -1,4 +1,4 @@
-//! Gaps: the parts of a layer that depend on the layers below it.
+//! Layer gaps: the parts of a layer that depend on the layers below it.
 //!
 //! Layers are unpacked in parallel and shared between images, so these parts are only recorded, in
 //! a file next to the layer's directory. `patch` resolves them for each image.
@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 /// The name of the file that stores a layer's gaps. Each gap has three NUL-terminated fields: its
-/// kind, a path, and a link target.
+/// kind, a path, and a link target. The kinds are `i` (implicit directory), `w` (directory with
+/// whiteouts) and `l` (hard link).
 const GAPS_FILE: &str = "gaps";
 
 /// The gaps of one layer. All paths are relative to the layer's root.

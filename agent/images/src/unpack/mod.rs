@@ -46,12 +46,12 @@ const OPAQUE_WHITEOUT_NAME: &[u8] = b".wh..wh..opq";
 const BUFFER_BYTES: usize = 256 * 1024;
 /// How many bytes are written between two checks of the free disk space.
 const DISK_CHECK_INTERVAL_BYTES: u64 = 4 << 20;
-/// The disk space that each entry counts as, in addition to its contents.
+/// The disk space that each archive entry is assumed to take, in addition to its contents.
 const ENTRY_OVERHEAD_BYTES: u64 = 4_096;
 /// The memory limit for the paths that are kept until a layer is fully unpacked: enough for about a
 /// million directories.
 const PATH_MEMORY_BYTES_MAX: usize = 256 << 20;
-/// The memory that such a path takes in addition to its text.
+/// The memory that each of those paths is assumed to take, in addition to its text.
 const PATH_OVERHEAD_BYTES: usize = 128;
 /// How many times `open_in_root` tries to open a path.
 const OPEN_TRIES_MAX: usize = 1_000;
@@ -69,12 +69,12 @@ struct Attributes {
     xattrs: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
-/// A layer that is being unpacked.
+/// The state of unpacking one layer.
 struct Layer<'a> {
     path: &'a Path,
     root_fd: OwnedFd,
     /// Whether the agent is root, and so can give files the owners that the archive names.
-    /// Otherwise the agent owns all files, and keeps them readable.
+    /// Otherwise the agent owns all files, and sets the mode bits that it needs to read them.
     is_agent_root: bool,
     /// The parent directory of the previous entry: its path as the archive names it, and the open
     /// directory. The next entry usually has the same parent.
@@ -133,7 +133,7 @@ impl<R: Read> Read for LimitedReader<'_, R> {
     }
 }
 
-/// Unpacks an archive into an empty directory, and stores its `Gaps` next to that directory.
+/// Unpacks an archive into an empty directory, and stores its `LayerGaps` next to that directory.
 pub(crate) fn unpack(archive: impl Read, destination: &Path) -> Result<(), ImageFailure> {
     let corrupt_layer =
         |error| ImageFailure::job_error(format!("a layer is corrupt ({error}); rebuild the image"));
@@ -278,7 +278,7 @@ impl Layer<'_> {
                 self.apply_whiteout(&parent, name)?
             }
             _ if is_directory => self.extract_directory(&parent, name, &attributes)?,
-            // The device is not created, but still replaces the file of a lower layer.
+            // The device is not created, but must still hide a lower layer's file of that name.
             _ if is_device => self.make_whiteout(&parent, name)?,
             EntryType::Link => {
                 self.make_hard_link(
@@ -366,7 +366,7 @@ impl Layer<'_> {
         Ok(())
     }
 
-    /// Creates a hard link, or records it if only a lower layer can have its target.
+    /// Creates a hard link. If its target is not in this layer, records the link in `gaps` instead.
     fn make_hard_link(
         &mut self,
         parent: &OpenDirectory,
@@ -473,8 +473,8 @@ impl Layer<'_> {
         self.make_whiteout(parent, name)
     }
 
-    /// Hides `name` in the lower layers. If this layer already has an entry of that name, the entry
-    /// stays; if it is a directory, it becomes opaque.
+    /// Hides `name` in the lower layers. If this layer already has an entry of that name, that
+    /// entry is kept instead, and is made opaque if it is a directory.
     fn make_whiteout(&mut self, parent: &OpenDirectory, name: &OsStr) -> Result<(), Errno> {
         match mknodat(&parent.dir_fd, name, FileType::CharacterDevice, Mode::empty(), 0) {
             Err(Errno::EXIST) => {

@@ -1,8 +1,9 @@
 //! Patch layers make overlayfs show the files that would result from extracting the layers'
 //! archives in order (docs/adr/0070).
 //!
-//! A patch is mounted directly above the layer whose `Gaps` it fills. It contains only directories
-//! and hard links, and is cached under a key that is derived from all layers up to that one.
+//! A patch is mounted directly above the layer whose `LayerGaps` it fills. It contains only
+//! directories and hard links, and is cached under a key that is derived from all layers up to that
+//! one.
 //!
 //! **Invariant:** a path in the patch is used only after `Patch::ensure_directory` has made each of
 //! its parents a real directory, so no symlink of an image can redirect a write outside.
@@ -21,7 +22,7 @@ use std::path::{Path, PathBuf};
 use yard_common::image::Digest;
 use yard_runtime::digest::Sha256;
 
-/// The number of lower directories that overlayfs accepts.
+/// The maximum number of lower directories that overlayfs accepts.
 const STACK_LAYERS_MAX: usize = 500;
 /// Linux's size limit for the value of an extended attribute, and for the list of their names.
 const ATTRIBUTE_BYTES_MAX: usize = 64 * 1024;
@@ -147,9 +148,9 @@ struct Patch<'a> {
 }
 
 impl Patch<'_> {
-    /// Restores the lower layers' entry at `path`, which an implicit directory (see [`Gaps`])
-    /// wrongly hides: the attributes of a directory, or a symlink to a directory. Returns whether a
-    /// symlink was restored.
+    /// Restores the lower layers' entry at `path`, which is wrongly hidden by an implicit directory
+    /// (one that the archive does not list). That entry is a directory, whose attributes are
+    /// restored, or a symlink to a directory. Returns whether a symlink was restored.
     fn restore_hidden_entry(&mut self, path: &Path) -> io::Result<bool> {
         let Some(lower_file) = self.lower_layers.find(path)? else { return Ok(false) };
         let upper_file = LayerStack(vec![self.layer_directory.into()]).find(path)?;
@@ -212,8 +213,9 @@ impl Patch<'_> {
         self.hard_link(&file.path, &path)
     }
 
-    /// Adds a directory with whiteouts to the patch if only one layer has it. overlayfs would
-    /// otherwise list the whiteouts as files.
+    /// Adds a directory with whiteouts to the patch if only one layer has that directory. overlayfs
+    /// hides whiteouts only in directories that it merges from several layers, and would otherwise
+    /// list them as files.
     fn hide_whiteouts(&mut self, path: &Path) -> io::Result<()> {
         if self.merged_layers.find(path)?.is_some_and(|file| file.layer_count == 1) {
             self.ensure_directory(path)?;
@@ -258,7 +260,8 @@ fn has_same_attributes(first: &VisibleFile, second: &VisibleFile) -> bool {
         && extended_attributes(&first.path) == extended_attributes(&second.path)
 }
 
-/// The extended attributes that are preserved; empty on a file system that has none.
+/// The extended attributes of `path` for which `is_preserved_xattr` holds; empty on a file system
+/// that has none.
 fn extended_attributes(path: &Path) -> BTreeMap<Vec<u8>, Vec<u8>> {
     let mut names = vec![0u8; ATTRIBUTE_BYTES_MAX];
     let len = llistxattr(path, &mut names[..]).unwrap_or(0);
@@ -271,7 +274,8 @@ fn extended_attributes(path: &Path) -> BTreeMap<Vec<u8>, Vec<u8>> {
     names.filter(|name| is_preserved_xattr(name)).filter_map(with_value).collect()
 }
 
-/// Gives a directory the owner, mode, time and extended attributes of another, or the default mode.
+/// Gives a directory the owner, mode, mtime and extended attributes of `source`, or the default
+/// mode if `source` is `None`.
 fn copy_attributes(source: Option<&Path>, directory: &Path) -> io::Result<()> {
     let directory = File::open(directory)?;
     let Some(source) = source else {

@@ -1,7 +1,8 @@
 //! Path lookup in unpacked layers that are not mounted, by the rules of overlayfs.
 //!
-//! **Invariant:** the kernel never follows a symlink of a layer. A name is looked up only in layers
-//! in which its parent is a directory, and only the agent can change a layer.
+//! **Invariant:** no path that is passed to the kernel leads through a symlink of a layer. A name
+//! is looked up only in layers in which its parent is a directory, and only the agent can change a
+//! layer.
 
 use rustix::fs::{XattrFlags, fsetxattr, lgetxattr};
 use rustix::io::Errno;
@@ -75,7 +76,7 @@ impl LayerStack {
         })
     }
 
-    /// Like [`LayerStack::resolve`], except that the last component is not followed.
+    /// Resolves the symlinks in the parent of `path`. The last component is not followed.
     pub(super) fn resolve_parent(&self, path: &Path) -> io::Result<PathBuf> {
         let (parent, name) = path.parent().zip(path.file_name()).ok_or(Errno::INVAL)?;
         Ok(self.resolve(parent)?.join(name))

@@ -1,4 +1,4 @@
-//! Tests of unpacking, with archives as image builders write them and with malicious ones.
+//! Tests of unpacking, with both ordinary and malicious archives.
 
 use super::*;
 use crate::Blame;
@@ -204,17 +204,18 @@ fn an_implicit_directory_keeps_the_attributes_of_the_lower_layer() {
     let files = ["a/b/x", "emptied/.wh..wh..opq", "emptied/b/x", ".wh.removed", "removed/x"];
     let upper = files.map(|name| (EntryType::Regular, name, "upper"));
     let highest = [(EntryType::Regular, "a/b/y", "highest")];
-    let patched = build_image(&store, &[&lower, &upper, &highest]).unwrap();
+    let patched_image = build_image(&store, &[&lower, &upper, &highest]).unwrap();
     // `append_entry` gives directories the mode 0o1550, and the default is 0o755. The mask omits
     // the owner's bits, which a non-root agent always sets.
-    let modes = directories.map(|name| image_metadata(&patched, name).mode() & 0o7077);
+    let modes = directories.map(|name| image_metadata(&patched_image, name).mode() & 0o7077);
     assert_eq!(modes, [0o1050, 0o1050, 0o1050, 0o055, 0o055]);
-    let LayerStack(layer_directories) = &patched;
+    let LayerStack(layer_directories) = &patched_image;
     let original = layer_directories[0].join("a/b").metadata().unwrap();
-    assert_eq!(image_metadata(&patched, "a/b").uid(), original.uid());
-    assert_eq!(read_image_text(&patched, "a/b/x").unwrap(), "upper");
+    assert_eq!(image_metadata(&patched_image, "a/b").uid(), original.uid());
+    assert_eq!(read_image_text(&patched_image, "a/b/x").unwrap(), "upper");
 
-    // The same layer in another image inherits nothing from this one, and needs no patch.
+    // In another image, the same layer inherits no attributes from the first image, and needs no
+    // patch.
     let other_image = build_image(&store, &[&[(EntryType::Regular, "other", "")], &upper]).unwrap();
     let LayerStack(other_layers) = &other_image;
     assert_eq!((image_metadata(&other_image, "a").mode() & 0o7777, other_layers.len()), (0o755, 2));
@@ -240,7 +241,7 @@ fn files_follow_a_symlink_of_a_lower_layer_unless_a_directory_replaces_it() {
         (EntryType::Symlink, "own", "usr/lib"),
         (EntryType::Regular, "own/libz", "upper"),
     ];
-    let patched = build_image(&store, &[&lower, &upper]).unwrap();
+    let patched_image = build_image(&store, &[&lower, &upper]).unwrap();
     for (path, text) in [
         ("bin/sh", Some("lower")),
         ("usr/bin/tools/new", Some("upper")),
@@ -250,7 +251,7 @@ fn files_follow_a_symlink_of_a_lower_layer_unless_a_directory_replaces_it() {
         ("own/libc", Some("lower")),
         ("sbin/sh", None),
     ] {
-        assert_eq!(read_image_text(&patched, path).as_deref(), text, "{path}");
+        assert_eq!(read_image_text(&patched_image, path).as_deref(), text, "{path}");
     }
 }
 
@@ -265,10 +266,14 @@ fn a_hard_link_resolves_its_target_in_the_lower_layers() {
         (EntryType::Regular, "d", "own"),
     ];
     let highest = [(EntryType::Regular, "usr/a", "new")];
-    let patched = build_image(&store, &[&lower, &links, &highest]).unwrap();
-    let texts = ["usr/a", "b", "opt/c", "d"].map(|path| read_image_text(&patched, path).unwrap());
+    let patched_image = build_image(&store, &[&lower, &links, &highest]).unwrap();
+    let texts =
+        ["usr/a", "b", "opt/c", "d"].map(|path| read_image_text(&patched_image, path).unwrap());
     assert_eq!(texts, ["new", "old", "old", "own"]);
-    assert_eq!(image_metadata(&patched, "b").ino(), image_metadata(&patched, "opt/c").ino());
+    assert_eq!(
+        image_metadata(&patched_image, "b").ino(),
+        image_metadata(&patched_image, "opt/c").ino()
+    );
 }
 
 #[test]
@@ -283,10 +288,11 @@ fn an_entry_replaces_a_file_of_any_type() {
         (EntryType::Regular, "file", "upper"),
         (EntryType::Fifo, "fifo", ""),
     ];
-    let patched = build_image(&store, &[&lower, &upper]).unwrap();
-    let texts = ["device", "tree/old", "kept", "file"].map(|path| read_image_text(&patched, path));
+    let patched_image = build_image(&store, &[&lower, &upper]).unwrap();
+    let texts =
+        ["device", "tree/old", "kept", "file"].map(|path| read_image_text(&patched_image, path));
     assert_eq!(texts, [None, None, Some("lower".into()), Some("upper".into())]);
-    assert_eq!(image_metadata(&patched, "fifo").mode() & 0o7777, 0o4750);
+    assert_eq!(image_metadata(&patched_image, "fifo").mode() & 0o7777, 0o4750);
     let opaque_root = [(EntryType::Regular, ".wh..wh..opq", "")];
     let LayerStack(visible_layers) = build_image(&store, &[&lower, &opaque_root]).unwrap();
     assert_eq!(visible_layers.len(), 1);
