@@ -1,4 +1,4 @@
-//! The shape of the tree in which the shims of a gang are connected.
+//! The topology of the tree in which the shims of a gang are connected.
 
 /// The maximum number of children per node.
 pub(crate) const FAN_OUT: u32 = 32;

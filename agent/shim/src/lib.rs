@@ -1,7 +1,7 @@
 //! The shim, which runs one assignment and outlives the agent, and the code that launches its
 //! ranks.
 //!
-//! - `shim` prepares, starts, watches and kills ranks, and records each step in advance.
+//! - `shim` prepares, starts, watches and kills ranks, and records each step before taking it.
 //! - `prepare` sets up an assignment step by step, and tears it down; `launch` turns its launch
 //!   spec into processes.
 //! - `gang_tree` defines the tree in which the shims of a gang are connected, and `local_gang`

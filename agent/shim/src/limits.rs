@@ -9,8 +9,8 @@ pub(crate) const SHIM_PATH_BYTES_MAX: usize = 4_096;
 /// How many tasks of a chain may start after the last task whose exit is durable on disk. After a
 /// power loss, that many further tasks are assumed to have started.
 pub(crate) const SHIM_STARTS_AHEAD_MAX: u32 = 32;
-/// How long the reports of task starts and exits may be delayed to send them in one batch, in
-/// milliseconds. An exit is reported immediately if no further task starts after it.
+/// How long the shim may delay reports of task starts and exits in order to send them in one batch,
+/// in milliseconds. An exit is reported immediately if no further task starts after it.
 pub(crate) const SHIM_BATCH_DELAY_MS: u64 = 20;
 /// How long the shim waits for the agent to make a task's exit durable, in milliseconds. After
 /// that, the shim flushes its own record of the exit.
@@ -19,7 +19,8 @@ const _: () = assert!(SHIM_BATCH_DELAY_MS < SHIM_FLUSH_DELAY_MS);
 /// How long the ranks of a node may keep running after one of them has failed, in milliseconds. A
 /// shorter grace period of the job takes precedence.
 pub(crate) const SIBLING_RANK_GRACE_MS: u64 = 5_000;
-/// How many concurrent remote commands a job's launcher may request from one shim.
+/// How many concurrent remote commands a job's launcher may request from one shim. A launcher such
+/// as `mpirun` uses them, in place of `ssh`, to start processes on other nodes.
 pub(crate) const REMOTE_COMMANDS_MAX: usize = 1_024;
 /// The maximum number of arguments of one remote command.
 pub(crate) const REMOTE_COMMAND_ARGUMENTS_MAX: usize = 1_024;
@@ -27,14 +28,14 @@ pub(crate) const REMOTE_COMMAND_ARGUMENTS_MAX: usize = 1_024;
 /// shell.
 pub(crate) const REMOTE_COMMAND_BYTES_MAX: usize = 128 * 1024;
 /// How many remote command requests a shim holds in memory, partly read or waiting to run. Further
-/// ones stay in their sockets, where they count as the job's memory.
+/// ones stay in their sockets, whose buffers are charged to the job's memory.
 pub(crate) const REMOTE_COMMANDS_BUFFERED_MAX: usize = 8;
 /// The maximum length of one PMI line from an MPI rank to its shim. Libraries send at most 1 KiB.
 pub(crate) const PMI_LINE_BYTES_MAX: usize = 4 * 1024;
 /// The maximum total size of the data that the ranks of a gang exchange through PMI or PMIx. Each
 /// rank contributes a few KiB.
 pub(crate) const PMI_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// The size limit for reading a shim's record file.
+/// The size limit for reading the file in which a shim records its steps.
 pub(crate) const SHIM_RECORD_FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// The lower bound of an assignment's default limit on processes and threads (`pids.max`).
 pub(crate) const ASSIGNMENT_PIDS_MIN: u32 = 1_024;
@@ -49,7 +50,7 @@ pub(crate) const LOG_EXPORT_DIR_TIMEOUT_MS: u64 = 30 * 1_000;
 
 // --- Usage samples and exec sessions ---------------------------------------------------------
 
-/// For how many assignments per node the resource usage is sampled.
+/// The maximum number of assignments per node whose resource usage is sampled.
 pub(crate) const SAMPLED_ASSIGNMENTS_MAX: usize = 4_096;
 /// How many concurrent `yard exec` sessions one assignment may have. Further ones are rejected.
 pub(crate) const EXEC_SESSIONS_MAX: usize = 16;
@@ -74,7 +75,7 @@ pub(crate) const CHECKPOINT_DIR_TIMEOUT_MS: u64 = 60_000;
 /// How many levels of subdirectories are searched for checkpoints, or for the files of one
 /// checkpoint.
 pub(crate) const CHECKPOINT_DEPTH_MAX: usize = 4;
-/// The number of directory entries after which that search enters no more subdirectories.
+/// The number of directory entries after which a scan for checkpoints lists no more subdirectories.
 pub(crate) const CHECKPOINT_ENTRIES_MAX: usize = 100_000;
 /// How many notes about checkpoints are shown at the start of an attempt. Further ones are dropped.
 pub(crate) const CHECKPOINT_NOTES_MAX: usize = 8;

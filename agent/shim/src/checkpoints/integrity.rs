@@ -14,7 +14,7 @@ const ZIP_END_SIGNATURE: &[u8] = b"PK\x05\x06";
 /// The length of that record, without the comment that may follow it. Its last two bytes are the
 /// comment's length.
 const ZIP_END_RECORD_BYTES: usize = 22;
-/// The size of the header length at the start of a safetensors file.
+/// The size of the field at the start of a safetensors file that gives the header's length.
 const SAFETENSORS_PREFIX_BYTES: u64 = 8;
 /// The longest header that the safetensors library accepts. JSON files that are longer than this
 /// are not checked.
@@ -53,6 +53,7 @@ fn is_complete_zip(file: &File, len: u64) -> io::Result<bool> {
     }
     let tail_len = len.min(ZIP_END_RECORD_BYTES as u64 + u64::from(u16::MAX));
     let tail = read_at(file, len - tail_len, tail_len)?;
+    // Search backwards for an end record whose comment length equals the number of bytes after it.
     Ok(tail.windows(ZIP_END_RECORD_BYTES).rev().enumerate().any(|(comment_len, record)| {
         record.starts_with(ZIP_END_SIGNATURE)
             && record.ends_with(&(comment_len as u16).to_le_bytes())
@@ -118,8 +119,8 @@ impl Pickle {
         Ok(Pickle { bytes, is_whole: second_entry_offset.is_some() })
     }
 
-    /// Whether it is certain that no dictionary has this key. Returns false if only a part of the
-    /// pickle was read.
+    /// Whether it is certain that no dictionary in the pickle has this key. Returns false if only a
+    /// part of the pickle was read.
     pub(super) fn lacks_key(&self, key: &str) -> bool {
         self.is_whole && occurrence_offsets(&self.bytes, key.as_bytes()).next().is_none()
     }

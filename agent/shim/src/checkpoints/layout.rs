@@ -11,18 +11,18 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 use yard_common::spec::policy::CheckpointFormat;
 
-/// The file that Lightning overwrites at each save.
+/// The file that PyTorch Lightning overwrites at each save.
 pub(super) const LAST_CKPT: &str = "last.ckpt";
 /// How many bytes of a sharded model's index file are read.
 const INDEX_BYTES_MAX: u64 = 64 << 20;
 
-/// A file or directory that is named like a checkpoint. The derived order is from oldest to newest.
+/// A file or directory that is named like a checkpoint. Candidates sort from oldest to newest.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Candidate {
     /// The step in its name; `None` if the step is stored inside the checkpoint.
     pub(super) step: Option<u64>,
-    /// The modification time, if `step` is `None`. It makes an overwritten file differ from its
-    /// earlier version.
+    /// The modification time, if `step` is `None`. With it, an overwritten file does not compare
+    /// equal to its earlier version.
     modified_at: Option<SystemTime>,
     pub(super) path: PathBuf,
 }
@@ -45,10 +45,10 @@ pub(super) struct Scan {
 }
 
 impl CompleteCheckpoint {
-    /// The key by which checkpoints are ranked: the best checkpoint has the greatest key. Within
-    /// one step, `last.ckpt` and then other `last*.ckpt` files are preferred, because a run that
-    /// resumes from one of them keeps writing to it, while a run that resumes from another file may
-    /// start a new one.
+    /// The key by which checkpoints are ranked: the best checkpoint has the greatest key. The
+    /// highest step wins. Within one step, `last.ckpt` wins, and then other `last*.ckpt` files: a
+    /// run that resumes from one of these keeps writing to it, while a run that resumes from
+    /// another file may start a new one.
     pub(super) fn preference_key(&self) -> (u64, bool, bool) {
         (self.step, file_name(&self.path) == LAST_CKPT, file_name(&self.path).starts_with("last"))
     }
@@ -113,8 +113,9 @@ pub(super) fn list_candidates(
     Ok(candidates)
 }
 
-/// Visits the entries of a directory breadth first, and enters the subdirectories for which
-/// `visit` returns true. The limit on entries does not apply to the top level.
+/// Visits the entries of a directory breadth first, and enters the subdirectories for which `visit`
+/// returns true. The top level is always listed in full, even beyond `CHECKPOINT_ENTRIES_MAX`
+/// entries.
 fn walk(directory: &Path, mut visit: impl FnMut(&Path) -> bool) -> io::Result<()> {
     let mut queue = VecDeque::from([(directory.to_path_buf(), 0)]);
     let mut entry_count = 0;
@@ -253,7 +254,7 @@ fn check_trainer_files(checkpoint: &Path) -> Result<(), String> {
             .iter()
             .try_for_each(|shard| require_file(checkpoint, shard))?;
     }
-    // With the Trainer's `save_only_model`, none of the following files is written.
+    // With the Trainer's `save_only_model`, there is no training state, so the weights suffice.
     if !(has_name_containing("rng_state")
         || has_name_containing("optimizer")
         || has_name_containing("scheduler")

@@ -72,8 +72,8 @@ pub(crate) struct CheckpointFilesInput {
     /// The node that reported the last checkpoint.
     #[n(11)]
     pub(crate) reported_by: Option<Box<str>>,
-    /// Whether the cluster was restored from a backup after `last_checkpoint`, and may not know the
-    /// newest checkpoint.
+    /// Whether the cluster was restored from a backup after `last_checkpoint` was reported, so that
+    /// a newer checkpoint may exist.
     #[n(12)]
     #[cbor(default)]
     pub(crate) is_cluster_restored: bool,
@@ -94,6 +94,7 @@ pub(crate) struct ResumeChoice {
     #[serde(rename = "from")]
     pub(crate) resume_from: Option<CheckpointLocation>,
     /// The checkpoint before that, `$YARD_RESUME_PREVIOUS`.
+    #[serde(rename = "previous")]
     pub(crate) previous: Option<CheckpointLocation>,
     /// Notes for the user.
     pub(crate) notes: Vec<String>,

@@ -1,14 +1,14 @@
 //! Finds the checkpoints that a task reported after the backup from which the cluster was restored
-//! (docs/adr/0068). For this purpose, each report also writes a record, a small file next to the
-//! checkpoints.
+//! (docs/adr/0068). To make this possible, each checkpoint report also writes a checkpoint record,
+//! a small file next to the checkpoints.
 
 use super::{CheckpointFilesInput, CheckpointLocation, ResumeChoice, may_exist};
 use std::fs;
 use std::path::{Path, PathBuf};
 use yard_agent_base::helper::record::{self, CheckpointRecord};
 
-/// The checkpoint to resume from, if the storage has one that is at least as new as the cluster's
-/// last.
+/// The checkpoint to resume from, if the storage has one that is at least as new as the last
+/// checkpoint in the cluster's state.
 pub(super) fn newer_checkpoint(input: &CheckpointFilesInput) -> Option<ResumeChoice> {
     let records_directory =
         record::records_directory(input.directory(), &input.attempt.to_string());
@@ -48,7 +48,8 @@ fn numbered_entries(directory: &Path, prefix: &str, suffix: &str) -> Vec<(u64, P
     matches
 }
 
-/// The attempt numbers and directories of a task in published mode, in ascending order.
+/// The attempt numbers and directories of a task with `checkpoint.mode: published`, in ascending
+/// order.
 pub(super) fn attempt_directories(task_directory: &Path) -> Vec<(u64, PathBuf)> {
     numbered_entries(task_directory, "attempt-", "")
 }
@@ -72,9 +73,10 @@ fn newest_recorded_checkpoints(
 
 /// Infers the newest checkpoints from file names, since agents before 0.5.0 write no records.
 ///
-/// If the cluster's last checkpoint no longer exists, the job has replaced it, and the later ones
-/// have the same name with a higher step. The highest is skipped because it may be incomplete,
-/// unless it is the only one: a job deletes a checkpoint only after it has completed the next.
+/// If the last checkpoint in the cluster's state no longer exists, the job has replaced it, and the
+/// later ones have the same name with a higher step. The highest is skipped because it may be
+/// incomplete, unless it is the only one: a job deletes a checkpoint only after it has completed
+/// the next.
 fn infer_successors(input: &CheckpointFilesInput, directory: &Path) -> Option<CheckpointRecord> {
     let (uri, step) = input.last_checkpoint.as_ref()?;
     let path = Path::new(&**uri);
@@ -98,8 +100,8 @@ fn infer_successors(input: &CheckpointFilesInput, directory: &Path) -> Option<Ch
     Some(CheckpointRecord { last: newest_first.next()?, previous: newest_first.next() })
 }
 
-/// Returns the choice of whichever node of the gang recorded one first. Ranks from before the
-/// restore may still be reporting, so each node could find a different checkpoint.
+/// Returns the choice of the first node of the gang to write its choice to a file. Ranks from
+/// before the restore may still be reporting, so each node could find a different checkpoint.
 fn agree_with_gang(
     input: &CheckpointFilesInput,
     directory: &Path,
@@ -169,7 +171,8 @@ mod tests {
                 "YARD_ASSIGNMENT" => Some(format!("/var/lib/a-b/{}-0", attempt * 5)),
                 "YARD_ATTEMPT" => Some(attempt.to_string()),
                 "YARD_JOB_ID" => Some("7".into()),
-                // `YARD_TASK_INDEX`, and `YARD_NODE_RANK`, whose value does not matter.
+                // The remaining variables are `YARD_TASK_INDEX`, which is 3, and `YARD_NODE_RANK`,
+                // whose value does not matter.
                 _ => Some("3".into()),
             };
             let location = self.save(attempt, step);

@@ -1,6 +1,6 @@
 //! Chooses the checkpoint that an attempt resumes from, before its ranks start.
 //!
-//! Every node chooses by the same rules. The first node also repairs the directory, so that a
+//! Every node chooses by the same rules. The first node also cleans up the directory, so that a
 //! program that searches the directory itself finds the same checkpoint. No other node moves files.
 
 use super::layout::{self, CompleteCheckpoint, LAST_CKPT, Scan, file_name};
@@ -93,8 +93,8 @@ fn cannot_resume_failure(input: &CheckpointFilesInput, problem: &str) -> MountFa
     MountFailure { reason: format!("cannot resume: {problem}. {fix}"), is_job_fault: true }
 }
 
-/// A warning for a retry without a reported checkpoint, if earlier attempts seem to have saved
-/// checkpoints that the job did not report.
+/// A warning for a retry that has no reported checkpoint, if earlier attempts seem to have saved
+/// checkpoints without reporting them.
 fn unreported_checkpoints_note(input: &CheckpointFilesInput) -> Option<String> {
     if input.last_checkpoint.is_some() || input.attempt < 2 || input.node_rank > 0 {
         return None;
@@ -232,8 +232,8 @@ fn repair_directory(
     let mut notes = Vec::new();
     if let Some((last_ckpt, best)) = stale_last_ckpt_path.zip(scan.complete.first()) {
         // Copy rather than link: Lightning overwrites `last.ckpt` in place when `$TMPDIR` is on
-        // another file system. Copy before moving the old file, so that a crash during the copy
-        // leaves a `last.ckpt` to repair.
+        // another file system. Copy before moving the old file, so that after a crash during the
+        // copy the next attempt still finds the stale `last.ckpt`, and replaces it.
         let temporary_copy = last_ckpt.with_file_name(".last.ckpt.part");
         let to_message = |error| format!("cannot restore {}: {error}", last_ckpt.display());
         fs::copy(&best.path, &temporary_copy)

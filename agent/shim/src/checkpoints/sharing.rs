@@ -1,4 +1,5 @@
-//! Checks that all nodes of an attempt see the same `checkpoint.dir`, and resume from one step.
+//! Checks that all nodes of an attempt see the same `checkpoint.dir`, and resume from the same
+//! step.
 //!
 //! Each node writes a marker file while it prepares. Ranks start only when all nodes are prepared,
 //! so from then on the first node must find every marker.
@@ -28,8 +29,8 @@ pub(super) enum SharingProblem {
     DifferentStep(String),
 }
 
-/// Whether a path is on a FUSE file system. FUSE clients serve remote storage, and cache listings
-/// for longer than a check could wait.
+/// Whether a path is on a FUSE file system. FUSE clients cache the listings of remote storage for
+/// longer than a check could wait.
 pub(super) fn is_on_fuse(path: &Path) -> bool {
     statfs(path).is_ok_and(|stats| stats.filesystem_type() == FUSE_SUPER_MAGIC)
 }
@@ -42,9 +43,9 @@ fn marker_content(resume_from: &Option<CheckpointLocation>) -> String {
     format!("{}\n", resume_from.as_ref().map_or(0, |(_, step)| *step))
 }
 
-/// Writes this node's marker. In `simple` mode the job creates the directory later, so the marker
-/// is written to its nearest existing ancestor. A node that cannot write its marker is reported as
-/// not sharing the directory.
+/// Writes this node's marker. With `checkpoint.mode: simple`, the job may create the directory
+/// later, so the marker is written to the directory's nearest existing ancestor. A node that cannot
+/// write its marker is reported as not sharing the directory.
 pub(super) fn write_marker(input: &CheckpointFilesInput, resume_from: &Option<CheckpointLocation>) {
     if !input.checks_sharing {
         return;

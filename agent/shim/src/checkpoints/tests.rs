@@ -1,4 +1,5 @@
-//! Tests of choosing a checkpoint, of detecting damaged ones, and of the sharing check.
+//! Tests of choosing a checkpoint, of detecting damaged ones, and of the check that nodes share the
+//! checkpoint directory.
 
 use super::sharing::{self, SharingProblem};
 use super::{CheckpointFilesInput, ResumeChoice, integrity, resume};

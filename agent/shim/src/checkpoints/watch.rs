@@ -1,5 +1,5 @@
-//! Runs next to the ranks of the first node: checks once that the directory is shared, and then
-//! reports each new complete checkpoint as `yard report` would.
+//! The checkpoint watcher, which runs next to the ranks of the first node. It checks once that all
+//! nodes share the directory, and then reports each new complete checkpoint as `yard report` would.
 
 use super::layout::{self, Candidate, CompleteCheckpoint};
 use super::sharing::{self, SharingProblem};
@@ -20,7 +20,7 @@ use yard_agent_base::prepare_error::EXIT_JOB_ERROR;
 use yard_common::spec::policy::CheckpointFormat;
 
 /// The signal that the shim sends when the ranks have exited. The watcher then scans once more, and
-/// exits. The signal is ignored by default, so it is harmless while the process starts.
+/// exits. By default this signal is ignored, so it cannot kill a watcher that is still starting.
 pub(crate) const FINISH_SIGNAL: Signal = Signal::SIGURG;
 /// The exit code if the nodes chose different checkpoints. Another attempt may succeed.
 pub(crate) const EXIT_NODES_DISAGREE: u8 = 75;
@@ -31,7 +31,7 @@ const PAUSE_TO_SCAN_RATIO: u32 = 20;
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
 pub(super) fn run(input: &CheckpointFilesInput) -> ExitCode {
-    // Stop and checkpoint signals are meant for the ranks.
+    // Block all signals: stop and checkpoint signals are meant for the ranks.
     let _ = SigSet::all().thread_block();
     let shim_pid = getppid();
     let format = input.parse_format();
@@ -44,8 +44,8 @@ pub(super) fn run(input: &CheckpointFilesInput) -> ExitCode {
                  {other_nodes}. The job cannot resume after a node fails. Put checkpoint.dir on \
                  storage that all nodes share"
             ));
-            // A job without `checkpoint.format` does not fail: such jobs ran on unshared
-            // directories before this check existed.
+            // A job without `checkpoint.format` only gets the warning, for compatibility: earlier
+            // releases let such jobs run on unshared directories.
             if format.is_some() {
                 return EXIT_JOB_ERROR.into();
             }
@@ -59,7 +59,9 @@ pub(super) fn run(input: &CheckpointFilesInput) -> ExitCode {
         None => {}
     }
     let Some(format) = format else { return ExitCode::SUCCESS };
-    let Ok(finish_signal) = SignalFd::new(&FINISH_SIGNAL.into()) else { return ExitCode::FAILURE };
+    let Ok(finish_signal_fd) = SignalFd::new(&FINISH_SIGNAL.into()) else {
+        return ExitCode::FAILURE;
+    };
     let mut watcher =
         Watcher { input, format, last_reported_step: None, intact_candidates: BTreeSet::new() };
     if let Some((path, step)) = &input.last_checkpoint {
@@ -80,7 +82,7 @@ pub(super) fn run(input: &CheckpointFilesInput) -> ExitCode {
         let pause = pause.max(Duration::from_millis(CHECKPOINT_INTERVAL_MS_MIN));
         let timeout = PollTimeout::try_from(pause).unwrap_or(PollTimeout::MAX);
         let ready_count =
-            poll(&mut [PollFd::new(finish_signal.as_fd(), PollFlags::POLLIN)], timeout);
+            poll(&mut [PollFd::new(finish_signal_fd.as_fd(), PollFlags::POLLIN)], timeout);
         is_final_scan = ready_count == Ok(1);
     }
     if is_final_scan && watcher.last_reported_step.is_none() {

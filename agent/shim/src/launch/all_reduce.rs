@@ -24,8 +24,8 @@ impl Sandbox {
         self.has_preflight().then(|| self.python_process(&["-c", TORCH_PROBE_SCRIPT])).transpose()
     }
 
-    /// A note for the first node's log that names the nodes without PyTorch; `None` on other nodes,
-    /// without a preflight, or if the all-reduce runs.
+    /// A note for the first node's log that names the nodes without PyTorch. Returns `None` on
+    /// other nodes, without a preflight, or if all nodes have PyTorch.
     pub(crate) fn all_reduce_skipped_note(&self) -> Option<String> {
         let assignment = &self.input.assignment;
         let nodes_without_torch = assignment

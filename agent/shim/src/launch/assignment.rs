@@ -45,7 +45,7 @@ pub struct Assignment {
     /// Position of this node in `nodes`.
     #[n(10)]
     pub node_rank: u32,
-    /// Every node of the gang, in the order of their ranks.
+    /// Every node of the gang, by node rank.
     #[n(11)]
     pub nodes: Vec<GangNode>,
     /// The GPUs that are granted on this node, in the order of the node's inventory.
@@ -81,8 +81,8 @@ pub struct Assignment {
     #[n(21)]
     #[cbor(default)]
     pub gpu_parts: u16,
-    /// The cluster's feature level. Until it is raised, the agent may be downgraded, so the shim
-    /// records only exit causes that an agent of this level can read.
+    /// The cluster's feature level. Until that level is raised, the agent may be downgraded, so the
+    /// shim records only exit causes that an agent of that level can read.
     #[n(22)]
     #[cbor(default)]
     pub feature_level: FeatureLevel,
@@ -153,10 +153,12 @@ impl Assignment {
     /// positions 0 and 1.
     #[must_use]
     pub fn display_index(&self, position: TaskIndex) -> TaskIndex {
-        let index_run =
-            self.display_indexes.iter().find(|index_run| index_run.positions.contains(position));
-        index_run.map_or(position, |index_run| {
-            index_run.first_display_index.saturating_add(position - index_run.positions.first)
+        let index_range = self
+            .display_indexes
+            .iter()
+            .find(|index_range| index_range.positions.contains(position));
+        index_range.map_or(position, |index_range| {
+            index_range.first_display_index.saturating_add(position - index_range.positions.first)
         })
     }
 
@@ -167,13 +169,14 @@ impl Assignment {
         self.nodes.get(self.node_rank as usize).filter(|node| node.group_index == self.group_index)
     }
 
-    /// Whether this shim needs a link, a connection to the shims of the other nodes.
+    /// Whether this shim needs a gang link, a connection to the shims of the other nodes.
     /// `is_single_host` means that all nodes run on this host, as in `yard dev`.
     pub fn needs_gang_link(&self, is_single_host: bool) -> bool {
         let needs_link = |launch: LaunchSpec| match launch.start_mode {
             StartMode::Program(_) => true,
-            // The first rank may have its own way to reach the other nodes. So the link is optional
-            // here, and is skipped if some agent does not listen for other agents.
+            // Here the first rank starts the others, and may have its own way to reach their nodes.
+            // So the link is optional, and is skipped if some agent does not listen for other
+            // agents.
             StartMode::FirstRank => {
                 launch.has_preflight_check
                     || is_single_host
@@ -184,7 +187,7 @@ impl Assignment {
         self.nodes.len() > 1 && self.launch_spec().is_ok_and(needs_link)
     }
 
-    /// A node that other nodes must connect to, but whose agent does not listen.
+    /// A node that other nodes must connect to, but whose agent does not listen for other agents.
     pub(super) fn non_listening_node(&self) -> Option<&GangNode> {
         let last_node_rank = (self.nodes.len() as u32).checked_sub(1)?;
         let is_single_host = false;

@@ -56,9 +56,9 @@ impl NetworkDevices {
     }
 
     /// Sets variables that exclude the bridges, unless the job or its launcher selects interfaces.
-    /// `command` is the job's command, which may select them with flags of `mpirun`. `gang_devices`
-    /// lists the network devices of all nodes if that command starts the ranks on other nodes, and
-    /// is empty otherwise.
+    /// `command` is the job's command, which may select interfaces with flags of `mpirun`. If that
+    /// command starts the ranks on other nodes, `gang_devices` lists the network devices of all
+    /// nodes; otherwise it is empty.
     pub(super) fn exclude_bridges(
         &self,
         command: &str,

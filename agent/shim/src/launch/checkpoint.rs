@@ -1,5 +1,6 @@
-//! Checkpoints in a sandbox: their directory, the programs that examine it, and checkpoint
-//! requests. A request is a file that the job polls, and also a signal if the job names one.
+//! Checkpoints in a sandbox: their directory, the programs that examine that directory, and
+//! checkpoint requests. A request is a file that the job polls, plus a signal if the job configures
+//! one.
 
 use super::Sandbox;
 use super::task::{Process, c_string};
@@ -43,8 +44,8 @@ impl Sandbox {
             if !checkpoint.has_task_directories {
                 root.into()
             } else if self.launch.trial.is_some() {
-                // Include the job's id, since the same trial index in another search has different
-                // parameters.
+                // A hyperparameter search: include the job's id, since the same trial index has
+                // different parameters in another search job.
                 root.join(format!("search-{}/task-{task}", self.input.assignment.job))
             } else {
                 root.join(format!("task-{}", self.input.assignment.display_index(task)))
@@ -55,18 +56,15 @@ impl Sandbox {
     /// The program that chooses the checkpoint to resume from; `None` if there is nothing to check.
     pub(crate) fn resume_chooser_process(&self) -> Result<Option<Process>, PrepareError> {
         let (_, AttemptNumber(attempt)) = self.first_task()?;
-        let is_needed = |checkpoint_spec: &&CheckpointSettings| {
-            checkpoint_spec.format.is_some()
-                || checkpoint_spec.has_task_directories
-                || checkpoint_spec.should_check_sharing
-                || checkpoint_spec.are_reports_accepted
-                    && (attempt > 1 || checkpoint_spec.is_after_restore)
+        let is_needed = |settings: &&CheckpointSettings| {
+            settings.format.is_some()
+                || settings.has_task_directories
+                || settings.should_check_sharing
+                || settings.are_reports_accepted && (attempt > 1 || settings.is_after_restore)
         };
         let checkpoint = self.launch.checkpoint.as_ref().filter(is_needed);
         checkpoint
-            .map(|checkpoint_spec| {
-                self.checkpoint_files_process(checkpoint_spec, RESUME_SUBCOMMAND)
-            })
+            .map(|settings| self.checkpoint_files_process(settings, RESUME_SUBCOMMAND))
             .transpose()
     }
 
@@ -90,41 +88,38 @@ impl Sandbox {
     /// The program that watches for new checkpoints; `None` if this node needs none.
     pub(crate) fn checkpoint_watcher_process(&self) -> Result<Option<Process>, PrepareError> {
         let is_first_node = self.input.assignment.node_rank == 0;
-        let is_needed = |checkpoint_spec: &&CheckpointSettings| {
-            is_first_node
-                && (checkpoint_spec.format.is_some() || checkpoint_spec.should_check_sharing)
+        let is_needed = |settings: &&CheckpointSettings| {
+            is_first_node && (settings.format.is_some() || settings.should_check_sharing)
         };
         let checkpoint = self.launch.checkpoint.as_ref().filter(is_needed);
-        checkpoint
-            .map(|checkpoint_spec| self.checkpoint_files_process(checkpoint_spec, "watch"))
-            .transpose()
+        checkpoint.map(|settings| self.checkpoint_files_process(settings, "watch")).transpose()
     }
 
     /// Writes the input file for a subcommand of `yard checkpoint-files`, and returns its process.
     fn checkpoint_files_process(
         &self,
-        checkpoint_spec: &CheckpointSettings,
+        checkpoint_settings: &CheckpointSettings,
         subcommand: &str,
     ) -> Result<Process, PrepareError> {
         let (task, attempt) = self.first_task()?;
         let assignment = &self.input.assignment;
         let program_input = CheckpointFilesInput {
-            root_directory: checkpoint_spec.dir.to_string(),
+            root_directory: checkpoint_settings.dir.to_string(),
             directory: self
-                .checkpoint_directory(checkpoint_spec, task, attempt)
+                .checkpoint_directory(checkpoint_settings, task, attempt)
                 .to_string_lossy()
                 .into(),
-            format: checkpoint_spec.format.clone(),
-            is_published_mode: checkpoint_spec.is_published_mode,
+            format: checkpoint_settings.format.clone(),
+            is_published_mode: checkpoint_settings.is_published_mode,
             task_id: format!("{}.{task}", assignment.job),
             attempt: attempt.0,
             node_names: assignment.nodes.iter().map(|node| node.name.clone()).collect(),
             node_rank: assignment.node_rank as usize,
-            checks_sharing: checkpoint_spec.should_check_sharing,
-            last_checkpoint: checkpoint_spec.last_checkpoint.clone(),
-            previous_checkpoint: checkpoint_spec.previous_checkpoint.clone(),
-            reported_by: checkpoint_spec.reporting_node.clone(),
-            is_cluster_restored: checkpoint_spec.is_after_restore,
+            checks_sharing: checkpoint_settings.should_check_sharing,
+            last_checkpoint: checkpoint_settings.last_checkpoint.clone(),
+            previous_checkpoint: checkpoint_settings.previous_checkpoint.clone(),
+            reported_by: checkpoint_settings.reporting_node.clone(),
+            is_cluster_restored: checkpoint_settings.is_after_restore,
             display_task_id: format!("{}.{}", assignment.job, assignment.display_index(task)),
             allocation: self.input.id.allocation.0,
         };
@@ -151,8 +146,8 @@ impl Sandbox {
         Ok(Process { stdin, variables, workdir: Some(c"/".into()), ..base_process })
     }
 
-    /// The job's `checkpoint.resume_flag` with the checkpoint to resume from as its value; `None`
-    /// if the job has no such flag, or no checkpoint.
+    /// The arguments that pass the checkpoint's path with the job's `checkpoint.resume_flag`;
+    /// `None` if the job has no such flag, or no checkpoint to resume from.
     pub(super) fn resume_arguments(&self) -> Option<Vec<String>> {
         let checkpoint = self.launch.checkpoint.as_ref()?;
         let (flag, (path, _)) =

@@ -51,8 +51,8 @@ impl Sandbox {
         set_variable("HOME", if image.mounts_home { &self.account.home } else { user_home });
     }
 
-    /// Adds the image's compatibility libraries for an older GPU driver to `LD_LIBRARY_PATH`. They
-    /// come first, unless the job sets that variable itself.
+    /// Adds the image's CUDA forward-compatibility libraries to `LD_LIBRARY_PATH`, if the node's
+    /// older GPU driver needs them. They come first, unless the job sets that variable itself.
     pub(super) fn add_compat_library_path(&self, variables: &mut Variables) {
         let compat_directory = self
             .container
@@ -85,8 +85,8 @@ impl Sandbox {
         }
     }
 
-    /// The command line of a rank with these variables, including the entrypoint, wrappers and the
-    /// resume flag.
+    /// The command line of a rank with these variables. It includes the image's entrypoint, the
+    /// wrappers for MLflow and batch scoring, and the flag for resuming from a checkpoint.
     pub(super) fn rank_command_line(&self, variables: &Variables) -> Vec<String> {
         let uses_entrypoint = self.launch.image.as_ref().is_some_and(|image| image.uses_entrypoint);
         let entrypoint = self

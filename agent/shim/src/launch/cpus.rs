@@ -8,7 +8,8 @@ use yard_core::launch::{CpuTopologyLevel, MpiOptions};
 /// The sysfs directory that describes the CPU topology.
 const SYSFS_TOPOLOGY_DIRECTORY: &str = "/sys/devices/system";
 
-/// The CPUs to bind one of a node's `rank_count` ranks to; `None` if the rank may use all CPUs.
+/// The CPUs to which the rank `local_rank` is bound, on a node with `rank_count` ranks; `None` if
+/// the rank may use all CPUs.
 pub(super) fn rank_cpu_share(
     mpi: &MpiOptions,
     local_rank: u32,
@@ -17,14 +18,15 @@ pub(super) fn rank_cpu_share(
     let binding_level = mpi.binding_level;
     let is_binding_requested = mpi.binds_to_cores;
     let groups = match (binding_level, is_binding_requested) {
-        (Some(kind), _) => {
-            let detected_groups = read_cpu_groups(kind, Path::new(SYSFS_TOPOLOGY_DIRECTORY));
+        (Some(level), _) => {
+            let detected_groups = read_cpu_groups(level, Path::new(SYSFS_TOPOLOGY_DIRECTORY));
             // If the kernel reports no topology, the rank is not bound.
             if detected_groups.is_empty() {
                 return None;
             }
             detected_groups
         }
+        // Without groups, each rank is bound to an equal part of the allowed CPUs.
         (None, true) => Vec::new(),
         (None, false) => return None,
     };
@@ -33,17 +35,17 @@ pub(super) fn rank_cpu_share(
 }
 
 /// The CPUs of each socket, or of each NUMA node.
-fn read_cpu_groups(kind: CpuTopologyLevel, sysfs_directory: &Path) -> Vec<CpuList> {
+fn read_cpu_groups(level: CpuTopologyLevel, sysfs_directory: &Path) -> Vec<CpuList> {
     let read_list = |name: &str| -> Option<CpuList> {
         std::fs::read_to_string(sysfs_directory.join(name)).ok()?.parse().ok()
     };
-    let online_file = match kind {
+    let online_file = match level {
         CpuTopologyLevel::Numa => "node/online",
         CpuTopologyLevel::Socket => "cpu/online",
     };
     let mut groups: Vec<CpuList> = Vec::new();
     for node_or_cpu_number in read_list(online_file).unwrap_or_default().numbers() {
-        let group = match kind {
+        let group = match level {
             CpuTopologyLevel::Numa => read_list(&format!("node/node{node_or_cpu_number}/cpulist")),
             // Each CPU lists all CPUs of its socket.
             CpuTopologyLevel::Socket => {
@@ -74,8 +76,8 @@ mod tests {
         for cpu in 0..8 {
             write(&format!("cpu/cpu{cpu}/topology/core_siblings_list"), "0-7\n");
         }
-        let cpu_lists = |kind| {
-            let groups = read_cpu_groups(kind, sysfs.path());
+        let cpu_lists = |level| {
+            let groups = read_cpu_groups(level, sysfs.path());
             groups.iter().map(ToString::to_string).collect::<Vec<_>>()
         };
         assert_eq!(cpu_lists(CpuTopologyLevel::Numa), ["0-3", "4-7"]);

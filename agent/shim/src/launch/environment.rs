@@ -16,8 +16,8 @@ use yard_core::launch::Variable;
 /// The variables of one process.
 pub(crate) type Variables = BTreeMap<String, String>;
 
-/// The `NAME=value` variable that marks every process of the assignment with this `tag`. Without a
-/// cgroup, the processes are found by searching `/proc` for the marker.
+/// The `NAME=value` variable that marks every process of the assignment whose `assignment_tag` is
+/// `tag`. Without a cgroup, the processes are found by searching `/proc` for the marker.
 pub fn assignment_marker(settings: &NodeSettings, tag: &str) -> String {
     format!("YARD_ASSIGNMENT={}/{tag}", settings.data_directory)
 }
@@ -28,7 +28,7 @@ pub fn assignment_marker_prefix(data_directory: &Path) -> String {
 }
 
 impl Sandbox {
-    /// The variables of one rank, or, without `local_rank`, of a process that is not a rank.
+    /// The variables of one rank or, if `local_rank` is `None`, of a process that is not a rank.
     pub(super) fn environment(&self, context: &TaskContext, local_rank: Option<u32>) -> Variables {
         let mut env = Variables::new();
         self.set_account_variables(&mut env);

@@ -10,8 +10,8 @@ use std::path::Path;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_core::launch::{StartMode, is_local_interface};
 
-/// Name prefixes of interfaces that cannot reach other nodes. The interfaces of overlay networks
-/// can, and are not listed.
+/// Name prefixes of interfaces that cannot reach other nodes. Interfaces of overlay networks can
+/// reach other nodes, and so are not listed.
 const HOST_ONLY_PREFIXES: [&str; 4] = ["docker", "virbr", "podman", "lxcbr"];
 /// The maximum number of interfaces that a message suggests.
 const SUGGESTIONS_MAX: usize = 8;
@@ -38,9 +38,11 @@ impl Sandbox {
     /// Checks `launch_options.interface` against the interfaces of this node.
     pub(crate) fn check_interface(&mut self) -> Result<(), PrepareError> {
         let Some(name) = self.launch.interface.as_deref() else { return Ok(()) };
-        let is_mpi = self.launch.start_mode != StartMode::Ranks;
-        // UCX also accepts an RDMA port.
-        if is_mpi && rdma_ports(Path::new(RDMA_SYSFS_DIRECTORY)).iter().any(|port| port == name) {
+        let may_use_mpi = self.launch.start_mode != StartMode::Ranks;
+        // UCX, a transport of MPI, also accepts the name of an RDMA port.
+        if may_use_mpi
+            && rdma_ports(Path::new(RDMA_SYSFS_DIRECTORY)).iter().any(|port| port == name)
+        {
             return Ok(());
         }
         let Some(addresses) = list_interface_addresses() else { return Ok(()) };
@@ -49,14 +51,14 @@ impl Sandbox {
         let is_distributed = assignment.nodes.iter().any(|node| node.address != gang_address);
         let requirement = InterfaceRequirement {
             name,
-            is_mpi,
+            is_mpi: may_use_mpi,
             is_distributed,
             gang_address: gang_address.parse().ok(),
         };
         let Some(reason) = unusable_reason(requirement, &addresses) else { return Ok(()) };
         let node = self.input.settings.node_name.clone();
         let error = PrepareError::UnusableInterface { name: name.into(), node, reason };
-        if is_mpi || assignment.nodes.len() > 1 {
+        if may_use_mpi || assignment.nodes.len() > 1 {
             return Err(error);
         }
         // Only warn: the ranks of a single node may never use the network.

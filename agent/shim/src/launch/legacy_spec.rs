@@ -1,5 +1,5 @@
-//! Compatibility with assignments that carry a job file instead of a launch spec. They come from an
-//! older coordinator, or from files that an older agent wrote for this shim.
+//! Compatibility with assignments that carry a job file instead of a launch spec. Such assignments
+//! come from an older coordinator, or from a shim input file that an older agent wrote.
 //!
 //! No other part of the agent parses job files. This module is to be removed in the next release.
 

@@ -18,8 +18,9 @@ use yard_core::launch::MetricSources;
 const READER_CONFIG_FILE: &str = "metric-sources";
 
 impl Sandbox {
-    /// The job's metric sources, if the rank that they are read from runs on this node. If the gang
-    /// has no such rank, the last node gets the sources and reports the problem.
+    /// The job's metric sources, if the rank that they are read from runs on this node. If the job
+    /// names a rank that the gang lacks, the sources go to the last node, whose reader reports the
+    /// problem.
     fn metric_sources(&self) -> Option<&MetricSources> {
         let assignment = &self.input.assignment;
         let sources = self.launch.metrics.as_deref()?;
@@ -78,7 +79,7 @@ impl Sandbox {
         write_result.map_err(|source| PrepareError::CreatePath { path, source })
     }
 
-    /// The metric reader's process for a subcommand; `None` if this node runs no reader.
+    /// The process for a subcommand of `yard read-metrics`; `None` if this node runs no reader.
     pub(crate) fn metric_reader_process(
         &self,
         subcommand: &str,

@@ -1,7 +1,7 @@
 //! Turns a launch spec and a node's position in a gang into processes.
 //!
 //! The prepare steps ([`crate::prepare`]) build the `Sandbox` of an assignment. The assignment's
-//! tasks run there in turn, and a `TaskPlan` lists the processes of each.
+//! tasks run there in turn, and a `TaskLaunch` lists the processes of each.
 //!
 //! **Invariant:** the only user string that reaches a shell or another interpreter is the text of a
 //! command, unmodified. Values are never interpolated into it.

@@ -60,17 +60,17 @@ impl Sandbox {
         let arguments = self.program_arguments(self.rank_program(), &variables);
         let value_of = |name: &str| variables.get(name).map_or("", String::as_str);
         let workdir = Path::new(OsStr::from_bytes(self.workdir.to_bytes()));
-        // All nodes use the MPI family (Open MPI or MPICH) of the first node.
+        // All nodes use the kind of MPI (Open MPI or MPICH) that the first node has detected.
         let required_kind = self.gang_offers.first().and_then(|offer| offer.mpi_kind).or(mpi.kind);
-        // Search as the job's user, who may have more access to a share than root.
+        // Search as the job's user, who may have more access to a network share than root.
         let fs_identity = FsIdentityGuard::switch_to(self.owner_ids());
         let to_shim_path = &|path: &Path| self.to_shim_path(path);
-        let path = value_of("PATH");
+        let search_path = value_of("PATH");
         let library_path = value_of("LD_LIBRARY_PATH");
         let detected = mpi_kind::detect(
             required_kind,
             &arguments,
-            SearchContext { search_path: path, library_path, workdir, to_shim_path },
+            SearchContext { search_path, library_path, workdir, to_shim_path },
         )?;
         drop(fs_identity);
         // A single rank works with any MPI, so a wrong guess is harmless and counts as certain.
@@ -84,8 +84,8 @@ impl Sandbox {
         }))
     }
 
-    /// The MPI to name in this node's `GangOffer`. Errors are ignored here, and reported when the
-    /// ranks start.
+    /// The MPI to announce to the other nodes in this node's `GangOffer`. Errors are ignored here,
+    /// and reported when the ranks start.
     pub(super) fn detect_mpi_for_offer(&self) -> Option<DetectedMpi> {
         self.mpi_settings()?;
         let (task, attempt) = self.first_task().ok()?;
@@ -104,7 +104,8 @@ impl Sandbox {
             self.gang_offers.clone()
         };
         let nonces = offers.iter().map(|offer| offer.pmix_nonce).collect::<Option<Vec<u64>>>();
-        // `build_offer` has stored this node's libraries in `servable_open_mpi`.
+        // If this node can serve PMIx, `build_offer` has stored its libraries in
+        // `servable_open_mpi`.
         let nonces_and_libraries = nonces.zip(self.servable_open_mpi.take());
         self.pmix_setup = nonces_and_libraries.map(|(nonces, libraries)| {
             let first_node_nonce = nonces[0];
@@ -168,7 +169,8 @@ impl Sandbox {
         Ok((Process { stdin: Some(socket), workdir, ..server }, namespace))
     }
 
-    /// Prevents the processes of a multi-node job that may use MPI from using this node's bridges.
+    /// If a multi-node job may use MPI, sets variables that keep it off this node's container and
+    /// VM bridges.
     pub(super) fn avoid_bridges(&self, env: &mut Variables) {
         let assignment = &self.input.assignment;
         let may_use_mpi = self.launch.start_mode != StartMode::Ranks && assignment.nodes.len() > 1;

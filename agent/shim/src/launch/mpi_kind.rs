@@ -1,5 +1,5 @@
-//! Detects the MPI family of a job (its `MpiKind`: Open MPI or MPICH), without running anything.
-//! The launcher must match the family, or each rank would run as a separate job of size 1.
+//! Detects a job's kind of MPI, Open MPI or MPICH with its derivatives, without running anything.
+//! The launcher must match the kind, or each rank would run as a separate job of size 1.
 //!
 //! The job's setting takes precedence, then the library that its program is linked against. The
 //! fallback is the `mpirun` on its `PATH`, which usually belongs to the MPI that a Python binding
@@ -15,7 +15,7 @@ use yard_core::launch::MpiKind;
 /// The maximum number of words of a command that are tried as program names.
 const PROGRAM_CANDIDATES_MAX: usize = 64;
 
-/// The error for a program that is linked against one MPI family, but is launched as the other.
+/// The error for a program that is linked against one kind of MPI, but is launched as the other.
 pub(crate) fn family_mismatch_error(
     program: PathBuf,
     library: String,
@@ -58,7 +58,7 @@ pub(super) struct SearchContext<'a> {
 /// Detects the MPI of a command.
 ///
 /// # Errors
-/// If the program is linked against another family than `required_kind`.
+/// If the program is linked against another kind of MPI than `required_kind`.
 pub(super) fn detect(
     required_kind: Option<MpiKind>,
     arguments: &[String],
@@ -90,19 +90,18 @@ pub(super) fn detect(
     Ok(DetectedMpi { kind, is_certain: program.is_some(), servable_open_mpi })
 }
 
-/// The family of an MPI library, by its soname version. All MPICH derivatives share one version.
+/// The kind of an MPI library, by its soname version. All MPICH derivatives share one version.
 pub(crate) fn family_of_library(name: &str) -> Option<MpiKind> {
     // Also matches the Fortran and C++ libraries, such as `libmpi_mpifh`.
     let (_, version) = name.strip_prefix("libmpi")?.split_once(".so.")?;
     match version.split('.').next()? {
         "12" => Some(MpiKind::Mpich),
         "20" | "40" => Some(MpiKind::Openmpi),
-        // For example `libmpi_abi.so.1`, which both families have.
+        // For example `libmpi_abi.so.1`, which both kinds have.
         _ => None,
     }
 }
 
-/// The family's display name.
 fn display_name(kind: MpiKind) -> &'static str {
     match kind {
         MpiKind::Openmpi => "Open MPI",
@@ -110,12 +109,12 @@ fn display_name(kind: MpiKind) -> &'static str {
     }
 }
 
-/// Parses a family's name as job files spell it.
+/// Parses the name of a kind of MPI, as job files spell it.
 pub(crate) fn parse_family(text: &str) -> Option<MpiKind> {
     [MpiKind::Openmpi, MpiKind::Mpich].into_iter().find(|kind| name_in_job_files(*kind) == text)
 }
 
-/// The family's name as job files spell it.
+/// The name of a kind of MPI, as job files spell it.
 pub(super) fn name_in_job_files(kind: MpiKind) -> &'static str {
     match kind {
         MpiKind::Openmpi => "openmpi",
@@ -143,7 +142,7 @@ fn named_files<'a>(
     })
 }
 
-/// The family of the `mpirun` or `mpiexec` on the job's `PATH`.
+/// The kind of the `mpirun` or `mpiexec` on the job's `PATH`.
 fn mpirun_kind(context: SearchContext<'_>) -> Option<MpiKind> {
     let mut files = ["mpirun", "mpiexec"]
         .into_iter()
@@ -185,7 +184,7 @@ mod tests {
             ("libmpi.so.12", mpich),
             ("libmpich.so.12", mpich),
             ("libmpichfort.so.12", mpich),
-            // Both families have it.
+            // Both kinds have this library.
             ("libmpi_abi.so.1", None),
             ("libmpi.so", None),
             ("libmpfr.so.6", None),

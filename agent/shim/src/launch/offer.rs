@@ -11,12 +11,12 @@ pub(crate) struct GangOffer {
     /// Ports that the node has reserved for the preflight.
     #[n(0)]
     pub(crate) preflight_ports: Vec<u16>,
-    /// The MPI family of its ranks. All nodes use the first node's.
+    /// The kind of MPI that this node has detected for the job. All nodes use the first node's.
     #[n(1)]
     #[cbor(default)]
     pub(crate) mpi_kind: Option<MpiKind>,
-    /// A random number, if the node can serve PMIx. If all nodes can, Open MPI ranks start without
-    /// `mpirun`, and the first node's number names their namespace.
+    /// A random number, if the node can run a PMIx server. If all nodes can, Open MPI ranks start
+    /// without `mpirun`, and the first node's number becomes part of the PMIx namespace's name.
     #[n(2)]
     #[cbor(default)]
     pub(crate) pmix_nonce: Option<u64>,

@@ -2,7 +2,7 @@
 //! shims start the ranks themselves ([`crate::pmix`]), and need no `mpirun`.
 //!
 //! Open MPI 5 works with any PMIx library. Version 4.1 does so only if it was built against the
-//! system's PMIx, as distributions build it. Such a build is recognized by two of its plugins (MCA
+//! system's PMIx, as in Linux distributions. Such a build is recognized by two of its plugins (MCA
 //! components). Other builds must use `mpirun`, or each rank would assume a world size of 1 and
 //! train alone.
 
@@ -32,7 +32,7 @@ pub(crate) struct ServableOpenMpi {
 
 /// Finds the job's Open MPI and PMIx libraries. `program`, if given, is linked against Open MPI.
 ///
-/// Returns `None` if the installation needs `mpirun`. Also returns `None` if the search reaches a
+/// Returns `None` if the installation needs `mpirun`. Also returns `None` if the lookup reaches a
 /// directory on a volume, which only the job can see.
 pub(super) fn find_servable(
     program: Option<&Path>,
@@ -77,8 +77,8 @@ fn installation_prefix(context: SearchContext<'_>) -> Option<PathBuf> {
     for path in candidate_paths("mpirun", context.search_path) {
         let file = (context.to_shim_path)(Path::new(&path))?;
         if file.is_file() {
-            // A symlink in `/usr/bin` leads to the selected installation, so use the resolved path
-            // there. Other paths are used unresolved.
+            // In `/usr/bin`, `mpirun` is a symlink to the selected installation, so use `file`,
+            // which is resolved. Elsewhere, keep the path as the job sees it.
             let mpirun = if path.starts_with("/usr/bin/") { file } else { path.into() };
             return Some(mpirun.parent()?.parent()?.to_path_buf());
         }
@@ -207,14 +207,10 @@ mod tests {
             elf::run_path_directories(&program, &program),
             [Path::new("/nowhere"), &run_path_directory]
         );
-        let path = "/usr/bin";
+        let search_path = "/usr/bin";
         let to_shim_path = &|path: &Path| Some(path.to_path_buf());
-        let context = SearchContext {
-            search_path: path,
-            library_path: "",
-            workdir: Path::new("/"),
-            to_shim_path,
-        };
+        let context =
+            SearchContext { search_path, library_path: "", workdir: Path::new("/"), to_shim_path };
         assert_eq!(find_servable(Some(&program), context), None, "its MPI lacks the components");
         assert!(
             find_servable(None, context).is_some(),

@@ -1,12 +1,12 @@
 //! The ports of an assignment.
 //!
 //! The rendezvous port is derived from the allocation, so all nodes agree on it without
-//! communicating. The first node checks whether another program holds it. If so, a single-node gang
-//! uses any other free port (a *spare port*), and a multi-node gang is retried with another
+//! communicating. The first node checks whether another program uses it. If so, a single-node gang
+//! reserves any other free port (a `ReservedPort`), and a multi-node gang is retried with another
 //! allocation.
 //!
-//! **Invariant:** a spare port is never in [`RENDEZVOUS_PORTS`], where it would be the rendezvous
-//! port of another allocation.
+//! **Invariant:** a `ReservedPort` is never in [`RENDEZVOUS_PORTS`], where it would be the
+//! rendezvous port of another allocation.
 
 use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -17,8 +17,8 @@ use yard_core::launch::RENDEZVOUS_PORTS;
 /// ephemeral range overlaps those ports only if an operator has widened it.
 const RESERVE_TRIES_MAX: usize = 64;
 
-/// A port that the kernel gives to no other program while this value exists. A program that sets
-/// `SO_REUSEADDR`, as servers do, can listen on it.
+/// A port that the kernel does not assign to other programs while this value exists. A program that
+/// sets `SO_REUSEADDR`, as servers do, can still listen on it.
 #[derive(Debug)]
 pub(super) struct SparePort {
     pub(super) number: u16,

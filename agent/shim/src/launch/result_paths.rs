@@ -1,5 +1,5 @@
-//! The directories in which a task saves its results. If the cluster does not store such a
-//! directory, the node records its path: see [`yard_agent_base::result_paths`].
+//! The directories in which a task saves its results. If the cluster does not store the files of
+//! such a directory, the node records its path: see [`yard_agent_base::result_paths`].
 
 use super::sandbox::Sandbox;
 use std::path::{Path, PathBuf};
@@ -38,17 +38,19 @@ impl Sandbox {
     /// Records the result paths that the launch spec names: checkpoints, outputs that the cluster
     /// does not store, and the scores of a batch scoring job.
     pub(super) fn record_result_paths(&self, task: TaskIndex, attempt: AttemptNumber) {
-        let checkpoints = self.launch.checkpoint.iter();
-        let checkpoints =
-            checkpoints.map(|checkpoint| self.checkpoint_directory(checkpoint, task, attempt));
-        let outputs = self
+        let checkpoint_directories = self.launch.checkpoint.iter();
+        let checkpoint_directories = checkpoint_directories
+            .map(|checkpoint| self.checkpoint_directory(checkpoint, task, attempt));
+        let output_directories = self
             .launch
             .outputs
             .iter()
             .filter(|output| output.destination != OutputDestination::Cluster);
-        let outputs = outputs.filter_map(|output| self.output_directory(output).ok());
-        let scores = self.launch.worker.iter().map(|worker| PathBuf::from(&worker.output_dir));
-        for path in checkpoints.chain(outputs).chain(scores) {
+        let output_directories =
+            output_directories.filter_map(|output| self.output_directory(output).ok());
+        let score_directories =
+            self.launch.worker.iter().map(|worker| PathBuf::from(&worker.output_dir));
+        for path in checkpoint_directories.chain(output_directories).chain(score_directories) {
             self.record_result_path(task, attempt, &path);
         }
     }

@@ -80,7 +80,8 @@ pub(crate) struct Sandbox {
     pub(crate) virtual_env: Option<yard_agent_data::packages::Activation>,
     /// Masks secret values in the job's logs; `None` if logs are stored as written.
     pub(crate) masker: Option<Arc<Masker>>,
-    /// The offers of all nodes of the gang, by node rank; empty until they are exchanged.
+    /// The ports and features that each node of the gang offers, by node rank; empty until the
+    /// nodes have exchanged them.
     pub(crate) gang_offers: Vec<GangOffer>,
     /// The PMIx setup for Open MPI ranks; `None` if `mpirun` starts them.
     pub(crate) pmix_setup: Option<PmixSetup>,
@@ -98,7 +99,8 @@ impl Sandbox {
     /// Creates an empty sandbox.
     ///
     /// # Errors
-    /// If the assignment is invalid, a required agent does not listen, or the account is unusable.
+    /// If the assignment is invalid, a node that others must connect to does not listen for other
+    /// agents, or the account is unusable.
     pub(crate) fn new(input: ShimInput, shim_dir: &Path) -> Result<Sandbox, PrepareError> {
         let ShimInput { id, assignment, settings, .. } = &input;
         assignment.this_node().ok_or_else(|| assignment.inconsistency_error())?;
@@ -193,10 +195,9 @@ impl Sandbox {
 
     /// Kills every process that is in the cgroup now.
     ///
-    /// Afterwards, new processes must join the cgroup themselves instead of being cloned into it,
-    /// so the descriptor for cloning is dropped: Linux 6.14 and later, and kernels with that
-    /// backport, immediately kill a process that is cloned into a cgroup on which `cgroup.kill` was
-    /// ever used.
+    /// Afterwards, new processes must join the cgroup themselves, so the descriptor for cloning
+    /// into it is dropped. The reason: once `cgroup.kill` has been used, Linux 6.14 and later, and
+    /// kernels with that backport, immediately kill any process that is cloned into the cgroup.
     pub(crate) fn kill_processes(&mut self) {
         self.cgroup.kill();
         if let Some(cgroup_handle) = &mut self.cgroup_handle {
@@ -298,8 +299,8 @@ impl Sandbox {
         }
     }
 
-    /// The directory to add to `PYTHONPATH` if the job has a Python script: the working directory.
-    /// The script is copied elsewhere, but must still find the modules that were next to it.
+    /// The working directory if the job has a Python script, to be added to `PYTHONPATH`. The
+    /// script is copied elsewhere, but must still find the modules that were next to it.
     pub(super) fn script_module_directory(&self) -> Option<&str> {
         let is_python =
             self.scripts().any(|(script, _)| script.interpreter_kind == InterpreterKind::Python);
@@ -327,7 +328,8 @@ impl Sandbox {
         Some(Path::new(&*checkpoint.dir).join(self.attempt_subdirectory(task, attempt)))
     }
 
-    /// The attempt's subdirectory within a directory that jobs share.
+    /// The attempt's relative path within a checkpoint or log directory that several jobs may
+    /// share.
     pub(super) fn attempt_subdirectory(&self, task: TaskIndex, attempt: AttemptNumber) -> String {
         let assignment = &self.input.assignment;
         let job = assignment.job;
@@ -356,9 +358,9 @@ impl Sandbox {
 
     /// The node rank of a host, given by name or by an address that is unique in the gang.
     pub(crate) fn node_rank_of(&self, host: &str) -> Option<u32> {
-        let nodes = || (0..).zip(&self.input.assignment.nodes);
-        let node_with_name = nodes().find(|(_, node)| node.name == host);
-        let mut nodes_with_address = nodes().filter(|(_, node)| node.address == host);
+        let ranked_nodes = || (0..).zip(&self.input.assignment.nodes);
+        let node_with_name = ranked_nodes().find(|(_, node)| node.name == host);
+        let mut nodes_with_address = ranked_nodes().filter(|(_, node)| node.address == host);
         let only_node_with_address =
             || nodes_with_address.next().filter(|_| nodes_with_address.next().is_none());
         let (node_rank, _) = node_with_name.or_else(only_node_with_address)?;

@@ -27,7 +27,7 @@ pub struct ShimInput {
     /// The node's settings.
     #[n(4)]
     pub settings: NodeSettings,
-    /// The time by which this assignment's lease deadline exceeds that of other assignments, in
+    /// The extra time that is added to the node's lease deadline for this assignment, in
     /// milliseconds.
     #[n(5)]
     #[cbor(default)]
@@ -80,7 +80,7 @@ pub struct NodeSettings {
     #[n(12)]
     #[cbor(default)]
     pub root_logins: Vec<String>,
-    /// The location of the information about the GPUs' device files.
+    /// Where to find the mapping from GPUs to their device files.
     #[n(13)]
     #[cbor(default)]
     pub gpu_device_files: GpuDeviceFiles,
@@ -99,11 +99,11 @@ pub struct NodeSettings {
     /// The size limit of the package and input cache; `None` for a default fraction of the disk.
     #[n(17)]
     pub cache_bytes: Option<u64>,
-    /// Names or GIDs of the groups that are removed from the credentials of jobs.
+    /// Names or GIDs of the Unix groups that jobs run without, even if their user is a member.
     #[n(18)]
     #[cbor(default)]
     pub dropped_groups: Vec<String>,
-    /// Whether the node is a machine of a managed pool.
+    /// Whether the node belongs to a managed pool.
     #[n(19)]
     #[cbor(default)]
     pub is_managed: bool,

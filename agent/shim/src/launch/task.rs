@@ -82,7 +82,7 @@ pub(super) struct TaskContext {
     pub(super) deadline_wall_s: Option<u64>,
 }
 
-/// The processes of one task on this node.
+/// The processes, pipes and MPI setup of one task on this node.
 #[derive(Debug)]
 pub(crate) struct TaskPlan {
     /// This node's role.
@@ -161,10 +161,12 @@ impl Sandbox {
         }
         // If no other node needs to know the port, any free port will do.
         let is_single_node = self.input.assignment.nodes.len() == 1;
-        let may_use_spare = is_single_node && self.fixed_port().is_none();
-        let spare_port =
-            may_use_spare.then(port::SparePort::reserve).flatten().map(|spare| spare.number);
-        spare_port.ok_or_else(|| PrepareError::PortInUse {
+        let may_use_other_port = is_single_node && self.fixed_port().is_none();
+        let other_port = may_use_other_port
+            .then(port::SparePort::reserve)
+            .flatten()
+            .map(|reserved_port| reserved_port.number);
+        other_port.ok_or_else(|| PrepareError::PortInUse {
             port: agreed_port,
             node: self.input.settings.node_name.clone(),
         })
@@ -180,7 +182,7 @@ impl Sandbox {
         expand_arguments(&program.program.arguments, &script_path.to_string_lossy(), variables)
     }
 
-    /// Plans this node's processes for a task of the chain.
+    /// Builds this node's processes for a task of the chain, and creates the task's log directory.
     pub(crate) fn plan_task(
         &self,
         task: TaskIndex,
@@ -345,7 +347,8 @@ impl Sandbox {
         self.pre_start_context(task, attempt)
     }
 
-    /// The context of a task, for programs that run before it starts.
+    /// The context of a task, for programs that run before it starts. Creates the task's log
+    /// directory.
     pub(super) fn pre_start_context(
         &self,
         task: TaskIndex,
@@ -371,7 +374,8 @@ impl Sandbox {
         new_process(None, &argv, &variables, context.log_files.stream_paths("prepare")).map(Some)
     }
 
-    /// The process that creates the log export directory; `None` without a log export.
+    /// The process that creates the log export directory (`yard deliver`); `None` without a log
+    /// export.
     pub(crate) fn log_export_mkdir_process(&self) -> Result<Option<Process>, PrepareError> {
         let (task, attempt) = self.first_task()?;
         let Some(export) = self.log_export(task, attempt) else { return Ok(None) };
@@ -496,7 +500,7 @@ impl TaskPlan {
         self.context.rendezvous_port
     }
 
-    /// Appends a line to the findings of this task, see [`yard_core::launch::Finding`].
+    /// Appends a line to the file of this task's findings; see [`yard_core::launch::Finding`].
     pub(crate) fn log_finding(&self, line: &str) {
         // Ignore errors: a full disk must not fail the task.
         let file = task_files::open_stream(
@@ -505,8 +509,7 @@ impl TaskPlan {
         let _ = file.and_then(|mut file| file.write_all(format!("{line}\n").as_bytes()));
     }
 
-    /// An error if another program holds the rendezvous port. Call this after all ranks have
-    /// exited.
+    /// An error if another program uses the rendezvous port. Call this after all ranks have exited.
     pub(crate) fn port_conflict(&self, sandbox: &Sandbox) -> Option<PrepareError> {
         let port = self.context.rendezvous_port;
         let node = &sandbox.input.settings.node_name;
@@ -527,8 +530,8 @@ impl TaskPlan {
         Ok(())
     }
 
-    /// Whether the ranks may load a different MPI than they were started for. With PMIx they always
-    /// may, since a node can have several Open MPI installations.
+    /// Whether the ranks may load a different MPI than they were started for. With PMIx and several
+    /// ranks this is always possible, since a node can have several Open MPI installations.
     pub(crate) fn may_load_other_mpi(&self) -> bool {
         let is_multi_rank_pmix =
             self.protocol == Some(MpiBootstrapProtocol::Pmix) && !self.is_single_rank;

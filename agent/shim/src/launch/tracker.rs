@@ -1,4 +1,5 @@
-//! Makes all attempts of a task continue one run of an external experiment tracker.
+//! Makes all attempts of a task log to the same run of an external experiment tracker, such as
+//! MLflow or Weights & Biases.
 
 use super::Sandbox;
 use super::environment::Variables;

@@ -46,7 +46,8 @@ pub(super) fn activate_prepared(activation: &Activation, variables: &mut Variabl
     variables.insert(name.into(), directory.to_string());
 }
 
-/// A warning about the first submitted virtual environment that this node lacks.
+/// A warning about the first virtual environment that was active at submission, but that this node
+/// lacks.
 pub(super) fn missing_environment_warning(
     job_env: &[Variable],
     to_shim_path: impl Fn(&Path) -> Option<PathBuf>,
@@ -78,8 +79,9 @@ fn submitted_environments(
     environments.filter(|(_, directory)| directory.starts_with('/'))
 }
 
-/// Why a virtual environment is unusable on this node, as a fragment of the warning. An environment
-/// that the shim cannot inspect, on a root-squashed share or on a volume, is assumed to be usable.
+/// Why a virtual environment is unusable on this node, as a phrase that precedes "node NAME" in the
+/// warning. An environment that the shim cannot inspect, on an NFS share with `root_squash` or on a
+/// volume, is assumed to be usable.
 fn unusable_reason(
     directory: &Path,
     to_shim_path: impl Fn(&Path) -> Option<PathBuf>,

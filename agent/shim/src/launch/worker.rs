@@ -1,4 +1,5 @@
-//! Runs the command of a batch scoring job under `yard run-batches`.
+//! Wraps the command of a batch scoring job in `yard run-batches`, which runs that command for the
+//! batches of items that the worker is granted.
 
 use super::Sandbox;
 use yard_agent_base::shim_dir::WORK_SOCKET;
