@@ -56,7 +56,7 @@ macro_rules! states {
 
 states! {
     /// The state of a job. An array's state is derived from the states of its tasks. A job that is
-    /// held, suspended or in backoff stays in `Queued`, with a pending reason.
+    /// on hold, suspended or in backoff stays in `Queued`, with a pending reason.
     JobState {
         /// Waiting to start, with a pending reason.
         0 Queued => [Preparing, Running, Stopping, Succeeded, Failed, Cancelled],
@@ -78,8 +78,8 @@ states! {
 states! {
     /// The state of a task.
     TaskState {
-        /// Not yet eligible for scheduling, because of a dependency, a start time, a user's hold or
-        /// a suspension.
+        /// Not yet eligible for scheduling: the task waits for a dependency or its start time, or
+        /// its job is suspended or was put on hold.
         0 Blocked => [Queued, Backoff, Failed, Cancelled],
         /// Eligible for scheduling, and waiting in its queue.
         1 Queued => [Blocked, Preparing, Failed, Cancelled],
@@ -126,7 +126,7 @@ states! {
         2 Running => [Exited, Gone, Reaped],
         /// All ranks on the node have exited.
         3 Exited => [Gone, Reaped],
-        /// The node is lost, so it is unknown whether the ranks are still running.
+        /// The node is marked `Lost`, so it is unknown whether the ranks are still running.
         4 Gone => [Reaped],
         /// No process remains, and the assignment's resources are free.
         5 Reaped => [],
@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     /// Asserts that every state is reachable from the first, and that none transitions to itself.
-    macro_rules! check_table {
+    macro_rules! check_transitions {
         ($name:ident) => {
             let mut reachable_states = vec![$name::ALL[0]];
             let mut next_index = 0;
@@ -195,11 +195,11 @@ mod tests {
 
     #[test]
     fn every_state_is_reachable_and_none_follows_itself() {
-        check_table!(JobState);
-        check_table!(TaskState);
-        check_table!(AttemptState);
-        check_table!(AssignmentState);
-        check_table!(NodeState);
+        check_transitions!(JobState);
+        check_transitions!(TaskState);
+        check_transitions!(AttemptState);
+        check_transitions!(AssignmentState);
+        check_transitions!(NodeState);
     }
 
     #[test]

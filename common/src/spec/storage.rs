@@ -1,4 +1,7 @@
 //! The storage fields of a job: mounts, inputs, outputs and logs.
+//!
+//! The mappings are declared with `record!`; `declare.rs` explains its options `check`, `short` and
+//! `reads`.
 
 use super::declare::{record, words};
 use super::json::Json;
@@ -110,11 +113,11 @@ impl Scalar for NfsExport {
 
     fn parse(text: &str) -> Result<NfsExport, Issue> {
         const DNS_NAME_BYTES_MAX: usize = 253;
-        let bad_export = |message: &str| {
+        let bad_export_issue = |message: &str| {
             Issue::new(ErrorCode::BadPath, message, "write server:/path, such as 10.0.0.4:/data")
         };
         let (server, path) =
-            text.split_once(":/").ok_or_else(|| bad_export("this is not an NFS export"))?;
+            text.split_once(":/").ok_or_else(|| bad_export_issue("this is not an NFS export"))?;
         let ipv6_address = server.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
         let is_valid_server = match ipv6_address {
             Some(ipv6_address) => ipv6_address.parse::<std::net::Ipv6Addr>().is_ok(),
@@ -127,7 +130,7 @@ impl Scalar for NfsExport {
             }
         };
         if !is_valid_server {
-            return Err(bad_export("this is not a valid server name or address"));
+            return Err(bad_export_issue("this is not a valid server name or address"));
         }
         Ok(NfsExport { server: server.into(), path: AbsPath::parse(&format!("/{path}"))? })
     }
@@ -184,9 +187,9 @@ record! {
 /// A named output; its directory is in `YARD_OUTPUT_<ID>`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
-    /// A directory in the workspace's default storage.
+    /// The default: a directory in the workspace's default storage.
     Default,
-    /// `<under>/<the job's own directory>/<suffix>`, which is created for the job.
+    /// The directory `<under>/<the job's own directory>/<suffix>`, which is created for the job.
     Under {
         /// The parent directory. A relative path is below the workspace's default storage.
         under: AnyPath,
@@ -195,8 +198,8 @@ pub enum Output {
     },
     /// Exactly this directory, which is created if needed.
     Path(AnyPath),
-    /// A file or directory at this path relative to the working directory. The cluster stores it
-    /// when the attempt ends.
+    /// A file or directory at this path, relative to the working directory. The cluster stores the
+    /// output when the attempt ends.
     Workdir(AnyPath),
 }
 
@@ -265,7 +268,8 @@ impl SpecValue for Output {
     }
 }
 
-/// The outputs of a job by id. In a job file, a list of ids gives each id [`Output::Default`].
+/// The outputs of a job, by id. A job file may also just list the ids, and each output is then
+/// [`Output::Default`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Outputs(pub BTreeMap<Ident, Output>);
 

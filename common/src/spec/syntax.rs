@@ -37,7 +37,7 @@ pub(super) fn strip_code_fence(text: &str) -> Cow<'_, str> {
 /// Finds the likely cause of an error that the YAML parser reported at `error_line` and
 /// `error_column`.
 pub(super) fn diagnose(text: &str, error_line: usize, error_column: usize) -> Diagnosis {
-    /// How many fields, at or before the error's line, are checked for a mistake.
+    /// How many `key: value` lines, at or before the error's line, are checked for a mistake.
     const SUSPECT_FIELDS_MAX: usize = 3;
 
     let lines: Vec<&str> = text.lines().collect();
@@ -78,7 +78,7 @@ pub(super) fn diagnose(text: &str, error_line: usize, error_column: usize) -> Di
 }
 
 /// Explains why a file that parses as one unquoted scalar, and not as a mapping, is not a job.
-/// Returns `None` for any other `root`.
+/// Returns `None` if `root` is null or is not an unquoted scalar.
 pub(super) fn scalar_root_problem(root: &Node, text: &str) -> Option<Problem> {
     let Value::Scalar(root_text, Style::Plain) = &root.value else { return None };
     if root.is_null() {
@@ -102,9 +102,9 @@ pub(super) fn scalar_root_problem(root: &Node, text: &str) -> Option<Problem> {
             (root.at.line as usize, "a field is a key, a colon, a space and a value".into(), fix)
         }
     };
-    let at = Location { line: line_number as u32, column: 1, origin: Origin::File };
+    let location = Location { line: line_number as u32, column: 1, origin: Origin::File };
     let issue = Issue::new(ErrorCode::WrongType, message, fix);
-    Some(issue_to_problem(issue, at, String::new(), String::new()))
+    Some(issue_to_problem(issue, location, String::new(), String::new()))
 }
 
 fn is_key_char(c: char) -> bool {
@@ -125,29 +125,29 @@ fn toml_line_number(lines: &[&str]) -> Option<usize> {
     let section = first_line.trim_start_matches('[').trim_end_matches(']');
     let is_name = |text: &str| !text.is_empty() && text.chars().all(is_key_char);
     let is_section = first_line.starts_with('[') && first_line.ends_with(']') && is_name(section);
-    let is_value = |value: &str| {
+    let looks_like_toml_value = |value: &str| {
         value.starts_with(|c: char| c.is_ascii_digit() || matches!(c, '"' | '\'' | '[' | '{'))
             || matches!(value, "true" | "false")
     };
-    let is_field = first_line
+    let is_assignment = first_line
         .split_once('=')
-        .is_some_and(|(key, value)| is_name(key.trim()) && is_value(value.trim()));
-    (is_section || is_field).then_some(index + 1)
+        .is_some_and(|(key, value)| is_name(key.trim()) && looks_like_toml_value(value.trim()));
+    (is_section || is_assignment).then_some(index + 1)
 }
 
 /// Finds whitespace that YAML does not accept as a separator: a tab or a non-ASCII space in the
 /// indentation, or a non-ASCII space after `:` or `-`. Returns the column and the character.
 fn find_invalid_whitespace(line: &str) -> Option<(usize, char)> {
-    let mut prefix = String::new();
+    let mut text_before = String::new();
     for (index, c) in line.chars().enumerate() {
-        let is_indentation = prefix.trim().is_empty();
+        let is_indentation = text_before.trim().is_empty();
         let is_indenting_tab = c == '\t' && is_indentation;
         let is_non_ascii_space = !c.is_ascii() && c.is_whitespace();
-        let is_separator = is_indentation || prefix.ends_with([':', '-']);
+        let is_separator = is_indentation || text_before.ends_with([':', '-']);
         if is_indenting_tab || (is_non_ascii_space && is_separator) {
             return Some((index + 1, c)).filter(|_| !line.trim().is_empty());
         }
-        prefix.push(c);
+        text_before.push(c);
     }
     None
 }
@@ -156,7 +156,7 @@ fn find_invalid_whitespace(line: &str) -> Option<(usize, char)> {
 struct FieldLine<'a> {
     /// The line number, counted from 1.
     line: usize,
-    /// The column at which the value begins.
+    /// The column at which the value begins, counted from 1.
     column: usize,
     key: &'a str,
     value: &'a str,
@@ -275,6 +275,7 @@ fn scan_quoted_string(value: &str) -> QuoteEnd {
         }
         if Some(c) == quote {
             let rest = chars.as_str();
+            // Inside single quotes, `''` is an escaped quote.
             if quote == Some('\'') && rest.starts_with('\'') {
                 chars.next();
                 continue;

@@ -28,6 +28,7 @@ pub(super) fn read(text: &str, rows: &mut Rows, problems: &mut Problems) {
 /// A problem that stops the reading of the table.
 type FatalProblem = Box<Problem>;
 
+/// Builds a fatal problem. `line` and `column` count from 1; column 0 refers to the whole line.
 fn fatal_problem(line: u32, column: u32, message: &str, fix: &str) -> FatalProblem {
     Box::new(syntax_problem(line, column, message, fix))
 }
@@ -73,9 +74,9 @@ fn try_read(text: &str, rows: &mut Rows, problems: &mut Problems) -> Result<(), 
         let column_entry = |column_index: &usize| {
             let name = &header[*column_index];
             let field = &fields[*column_index];
-            let at = rows.location(*line, field.column);
+            let location = rows.location(*line, field.column);
             let value = Value::Scalar(field.text.clone(), Style::Quoted);
-            (Key { text: name.text.clone(), at: at.clone() }, Node { value, at })
+            (Key { text: name.text.clone(), at: location.clone() }, Node { value, at: location })
         };
         let value = Value::Map(column_indexes.iter().map(column_entry).collect());
         rows.push_row(Node { value, at: rows.location(*line, 1) });
@@ -137,12 +138,12 @@ fn validate_columns(
         (0..header.len()).filter(|index| !header[*index].is_blank()).collect();
     for (row_line, fields) in data_records.iter_mut() {
         // The number of fields up to the last one that is not blank.
-        let filled_len =
+        let used_len =
             fields.iter().rposition(|field| !field.is_blank()).map_or(0, |last| last + 1);
         // Spreadsheets pad rows with empty fields, so a row may be longer than the header if the
         // extra fields are blank.
         let required_len = named_indexes.last().map_or(0, |last| last + 1);
-        if filled_len > header.len() || fields.len() < required_len {
+        if used_len > header.len() || fields.len() < required_len {
             let message =
                 format!("the row has {} values, but the header has {required_len}", fields.len());
             let fix = "write a value for each column; quote values that contain a separator, and \
@@ -150,7 +151,7 @@ fn validate_columns(
             return Err(fatal_problem(*row_line, 0, &message, fix));
         }
         if let Some(index) =
-            (0..filled_len).find(|index| header[*index].is_blank() && !fields[*index].is_blank())
+            (0..used_len).find(|index| header[*index].is_blank() && !fields[*index].is_blank())
         {
             let value = escaped_excerpt(&fields[index].text);
             let message = format!(
@@ -167,10 +168,11 @@ fn validate_columns(
         let has_same_name =
             |earlier_index: &&usize| header[**earlier_index].text.eq_ignore_ascii_case(text);
         // If the first row has a file name such as `b.png`, then `a.jpg` in the header is probably
-        // the first of a list of files. So dots in the name are rejected.
-        let first_row_parts =
+        // the first of a list of files, and not a column name. To reject it, parse the name as an
+        // `Ident`, which allows no dots, instead of a `ParamName`, which does.
+        let stem_and_extension =
             data_records.first().and_then(|(_, fields)| fields[*index].text.rsplit_once('.'));
-        let looks_like_file_name = first_row_parts
+        let looks_like_file_name = stem_and_extension
             .is_some_and(|(_, extension)| extension.starts_with(char::is_alphabetic));
         let name_issue = if looks_like_file_name {
             Ident::parse(text).err()
@@ -202,19 +204,20 @@ fn check_first_line(
     header: &[Field],
     data_records: &[Record],
 ) -> Result<(), FatalProblem> {
-    let count_filled = |fields: &[Field]| fields.iter().filter(|field| !field.is_blank()).count();
+    let count_non_blank =
+        |fields: &[Field]| fields.iter().filter(|field| !field.is_blank()).count();
     let first_field = header.iter().find(|field| !field.is_blank());
     let Some(Field { text, column, .. }) = first_field else { return Ok(()) };
     let reject = |message: &str, fix: &str| Err(fatal_problem(line, *column, message, fix));
-    let is_name = Ident::parse(text).is_ok();
+    let is_valid_name = Ident::parse(text).is_ok();
     let word_count = text.split_whitespace().count();
     let second_line = data_records.first().map(|(_, fields)| fields.as_slice()).unwrap_or_default();
-    let is_in_second_line = |c: char| second_line.iter().any(|field| field.text.contains(c));
-    let is_title = count_filled(header) == 1
+    let second_line_contains = |c: char| second_line.iter().any(|field| field.text.contains(c));
+    let may_be_title = count_non_blank(header) == 1
         && !header[0].is_blank()
-        && (count_filled(second_line) > 1
-            || !is_name && SEPARATORS.into_iter().any(is_in_second_line));
-    if is_title && (header.len() > 1 || !is_name) {
+        && (count_non_blank(second_line) > 1
+            || !is_valid_name && SEPARATORS.into_iter().any(second_line_contains));
+    if may_be_title && (header.len() > 1 || !is_valid_name) {
         let message = "the first line must name the parameters, and this looks like a title";
         return reject(message, "remove the lines above the header, or name every column here");
     }

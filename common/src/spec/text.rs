@@ -17,13 +17,15 @@ const VARIABLE_BYTES_MAX: usize = 255;
 /// The longest node name, which is a DNS name.
 const NODE_NAME_BYTES_MAX: usize = 253;
 
-/// Declares validated string types. An entry has the form `MODE TYPE: DESCRIPTION, CHECK;`: a
-/// variant of [`ReadMode`], the type's name, its description for messages, and the function that
-/// validates it. `at most` sets [`Scalar::LIST_MAX`], and `split by` sets [`Scalar::split`].
+/// Declares validated string types. An entry has the form `MODE TYPE: DESCRIPTION, CHECK;`, where
+/// `MODE` is a variant of [`ReadMode`], `DESCRIPTION` names the type in messages, and `CHECK` is
+/// the validation function. So `Name EnvName` declares the type `EnvName`, which is read in
+/// `ReadMode::Name`. The optional `at most` sets [`Scalar::LIST_MAX`], and `split by` sets
+/// [`Scalar::split`].
 macro_rules! checked_text {
     ($(
         $(#[$doc:meta])*
-        $reading:ident $name:ident: $description:literal, $check:path
+        $read_mode:ident $name:ident: $description:literal, $check:path
             $(, at most $max:expr)? $(, split by $split:path)?;
     )*) => {$(
         $(#[$doc])*
@@ -55,7 +57,7 @@ macro_rules! checked_text {
 
         impl Scalar for $name {
             const EXPECTED: &'static str = $description;
-            const READ_MODE: ReadMode = ReadMode::$reading;
+            const READ_MODE: ReadMode = ReadMode::$read_mode;
             $(const LIST_MAX: usize = $max;)?
 
             fn parse(text: &str) -> Result<$name, Issue> {
@@ -78,7 +80,8 @@ checked_text! {
     Name Name: "a name", check_name;
     /// Any text without a NUL.
     Text Text: "a string", check_text, split by split_arguments;
-    /// Text that is not blank and has no NUL. It may contain spaces.
+    /// Text that is not blank and has no NUL, such as one word of a command line. Like a quoted
+    /// shell word, it may contain spaces.
     Text Word: "a string", check_non_blank, split by split_shell_invocation;
     /// The name of an environment variable that the user sets.
     Name EnvName: "a variable name", check_variable;
@@ -189,12 +192,12 @@ fn check_name(text: &str) -> Result<(), Issue> {
     }
     let message =
         "a name has 1 to 63 of a-z, 0-9, - and single _, and starts with a letter or digit";
-    let nearest = Name::sanitized(text).map(|name| name.0);
-    let fix = match &nearest {
+    let suggestion = Name::sanitized(text).map(|name| name.0);
+    let fix = match &suggestion {
         Some(name) => format!("write {name}"),
         None => "write a name of lower-case letters and digits".into(),
     };
-    Err(bad_name(message, fix).with_nearest(nearest))
+    Err(bad_name(message, fix).with_nearest(suggestion))
 }
 
 fn check_text(text: &str) -> Result<(), Issue> {
@@ -243,17 +246,18 @@ fn check_ident(text: &str) -> Result<(), Issue> {
         return Ok(());
     }
     let message = "an id has 1 to 63 letters, digits and _, and does not start with a digit";
-    let nearest = text.replace(['-', '.', ' '], "_");
-    let nearest = (is_identifier(&nearest) && nearest.len() <= NAME_BYTES_MAX).then_some(nearest);
-    Err(bad_name(message, "rename it").with_nearest(nearest))
+    let suggestion = text.replace(['-', '.', ' '], "_");
+    let suggestion =
+        (is_identifier(&suggestion) && suggestion.len() <= NAME_BYTES_MAX).then_some(suggestion);
+    Err(bad_name(message, "rename it").with_nearest(suggestion))
 }
 
 fn check_label_key(text: &str) -> Result<(), Issue> {
-    let is_valid_first = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
+    let is_valid_first_byte = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     let is_valid_byte =
-        |byte: u8| is_valid_first(byte) || matches!(byte, b'-' | b'_' | b'.' | b'/');
+        |byte: u8| is_valid_first_byte(byte) || matches!(byte, b'-' | b'_' | b'.' | b'/');
     if text.len() <= NAME_BYTES_MAX
-        && text.bytes().next().is_some_and(is_valid_first)
+        && text.bytes().next().is_some_and(is_valid_first_byte)
         && text.bytes().all(is_valid_byte)
     {
         return Ok(());
@@ -271,28 +275,29 @@ fn check_label_value(text: &str) -> Result<(), Issue> {
 }
 
 fn check_node_name(text: &str) -> Result<(), Issue> {
-    let is_valid_first = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
-    let is_valid_byte = |byte: u8| is_valid_first(byte) || matches!(byte, b'-' | b'.');
+    let is_valid_first_byte = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
+    let is_valid_byte = |byte: u8| is_valid_first_byte(byte) || matches!(byte, b'-' | b'.');
     if text.len() <= NODE_NAME_BYTES_MAX
-        && text.bytes().next().is_some_and(is_valid_first)
+        && text.bytes().next().is_some_and(is_valid_first_byte)
         && text.bytes().all(is_valid_byte)
     {
         return Ok(());
     }
-    let lower = text.to_ascii_lowercase();
-    let nearest = (lower != text && check_node_name(&lower).is_ok()).then_some(lower);
+    let lowercase = text.to_ascii_lowercase();
+    let suggestion =
+        (lowercase != text && check_node_name(&lowercase).is_ok()).then_some(lowercase);
     let message = "a node name has only a-z, 0-9, - and .";
-    Err(bad_name(message, "write it as `yard node ls` shows it").with_nearest(nearest))
+    Err(bad_name(message, "write it as `yard node ls` shows it").with_nearest(suggestion))
 }
 
-/// Splits a line into arguments, as in `args: --epochs 10`. The error is the fix to suggest.
+/// Splits a line into arguments, as in `args: --epochs 10`. On failure, returns a suggested fix.
 fn split_arguments(line: &str) -> Result<Vec<String>, String> {
     split_shell_words(line).ok_or_else(|| "write a list of arguments: [--epochs, \"10\"]".into())
 }
 
 /// Splits a line such as `/bin/bash -c` into the shell and its options. A shell without options is
-/// rejected, because without `-c` it would treat the command as a file name. The error is the fix
-/// to suggest.
+/// rejected, because without `-c` it would treat the command as a file name. On failure, returns a
+/// suggested fix.
 fn split_shell_invocation(line: &str) -> Result<Vec<String>, String> {
     match split_shell_words(line) {
         Some(words) if words.len() > 1 => Ok(words),
@@ -301,8 +306,8 @@ fn split_shell_invocation(line: &str) -> Result<Vec<String>, String> {
     }
 }
 
-/// Expands a list of node names, which may use Slurm's hostlist syntax: `n1,n2` or `n[1-4,7]`. The
-/// error is the fix to suggest.
+/// Expands a list of node names, which may use Slurm's hostlist syntax: `n1,n2` or `n[1-4,7]`. On
+/// failure, returns a suggested fix.
 fn expand_node_list(text: &str) -> Result<Vec<String>, String> {
     let mut names = Vec::new();
     let mut rest = text.trim();
@@ -376,8 +381,8 @@ fn check_absolute_path(text: &str) -> Result<(), Issue> {
     if text.starts_with('/') {
         return Ok(());
     }
-    let nearest = format!("/{}", text.trim_start_matches("./"));
-    Err(bad_path("the path must be absolute", "start it with /").with_nearest(Some(nearest)))
+    let suggestion = format!("/{}", text.trim_start_matches("./"));
+    Err(bad_path("the path must be absolute", "start it with /").with_nearest(Some(suggestion)))
 }
 
 fn check_relative_path(text: &str) -> Result<(), Issue> {
@@ -386,8 +391,8 @@ fn check_relative_path(text: &str) -> Result<(), Issue> {
     if relative.len() == text.len() {
         return Ok(());
     }
-    let nearest = (!relative.is_empty()).then(|| relative.to_string());
-    Err(bad_path("the path must be relative", "remove the / at its start").with_nearest(nearest))
+    let suggestion = (!relative.is_empty()).then(|| relative.to_string());
+    Err(bad_path("the path must be relative", "remove the / at its start").with_nearest(suggestion))
 }
 
 fn check_image(text: &str) -> Result<(), Issue> {

@@ -1,7 +1,7 @@
 //! Parses and formats all durations and points in time that users write or read.
 //!
-//! Both are whole milliseconds. Dates use the proleptic Gregorian calendar, with the algorithms of
-//! Howard Hinnant, "chrono-compatible low-level date algorithms" (2013).
+//! Both are stored as whole milliseconds. Dates use the proleptic Gregorian calendar, with the
+//! algorithms of Howard Hinnant, "chrono-compatible low-level date algorithms" (2013).
 
 mod point;
 
@@ -48,10 +48,13 @@ const UNIT_ALIASES: [(&str, u64); 12] = [
 /// The length of a unit in milliseconds. Case is ignored, except that `M` is rejected because it
 /// could mean months.
 fn unit_length_ms(unit: &str) -> Option<u64> {
-    let lower = unit.to_ascii_lowercase();
-    let displayed_unit = UNITS.iter().find(|(name, _)| *name == lower && unit != "M");
+    let lowercase_unit = unit.to_ascii_lowercase();
+    let displayed_unit = UNITS.iter().find(|(name, _)| *name == lowercase_unit && unit != "M");
     let find_alias = || {
-        let singular = lower.strip_suffix('s').filter(|rest| rest.len() > 1).unwrap_or(&lower);
+        let singular = lowercase_unit
+            .strip_suffix('s')
+            .filter(|rest| rest.len() > 1)
+            .unwrap_or(&lowercase_unit);
         UNIT_ALIASES.iter().find(|(name, _)| *name == singular)
     };
     displayed_unit.or_else(find_alias).map(|(_, unit_ms)| *unit_ms)
@@ -95,7 +98,7 @@ impl DurationMs {
     }
 }
 
-/// Formats milliseconds exactly: `2d`, `1h30m`, `1s500ms`. The parser reads the result back.
+/// Formats a duration in milliseconds without rounding: `2d`, `1h30m`, `1s500ms`.
 #[must_use]
 pub fn format_duration(ms: impl Into<u128>) -> String {
     let mut remaining_ms = ms.into();
@@ -199,7 +202,7 @@ fn count_to_ms(count: &str, unit_ms: u64) -> Result<u64, Issue> {
     let whole = if whole.is_empty() { "0" } else { whole };
     let whole: u64 = whole.parse().map_err(|_| too_long_issue())?;
     let scale = 10u64.pow(fraction.len() as u32);
-    // No overflow: 9 digits times a week in milliseconds is below 2^60.
+    // The product cannot overflow: a nine-digit number times a week in milliseconds is below 2^60.
     let scaled_fraction_ms = fraction.parse::<u64>().unwrap_or(0) * unit_ms;
     if !scaled_fraction_ms.is_multiple_of(scale) {
         return Err(sub_millisecond_issue());
@@ -225,8 +228,8 @@ fn missing_unit_issue(text: &str, number: &str, previous_unit_ms: u64) -> Issue 
 }
 
 fn unknown_unit_issue(number: &str, unit: &str) -> Issue {
-    let lower = unit.to_ascii_lowercase();
-    let (message, fix) = match lower.strip_suffix('s').unwrap_or(&lower) {
+    let lowercase_unit = unit.to_ascii_lowercase();
+    let (message, fix) = match lowercase_unit.strip_suffix('s').unwrap_or(&lowercase_unit) {
         "m" => (
             "M is ambiguous: it may mean months or minutes",
             format!("write {number}m for minutes"),
@@ -384,7 +387,7 @@ impl Scalar for NotBefore {
         match Time::parse_normalized(text, Direction::Future)? {
             Time::At(wall_ms) => Ok(NotBefore::At(wall_ms)),
             Time::After(delay) => Ok(NotBefore::After(delay)),
-            // These forms need a time zone, which a job file lacks. Parsing the text as RFC 3339
+            // A job file has no time zone to resolve these forms with. Parsing the text as RFC 3339
             // yields an error that names the missing part.
             Time::Civil(_) | Time::OfDay { .. } | Time::Ago(_) => {
                 parse_rfc3339(text).map(NotBefore::At)
@@ -458,17 +461,19 @@ fn parse_rfc3339(text: &str) -> Result<u64, Issue> {
         bytes.get(offset).is_some_and(|byte| allowed.contains(byte))
     };
     // The numbers below are byte offsets and lengths in `YYYY-MM-DDTHH:MM:SS`.
-    let is_date = has_separator_at(4, b"-") && has_separator_at(7, b"-");
+    let has_date_separators = has_separator_at(4, b"-") && has_separator_at(7, b"-");
     let date = [(0, 4), (5, 2), (8, 2)].map(|(offset, len)| number_at(offset, len));
-    let ([Some(year), Some(month), Some(day)], true) = (date, is_date) else {
+    let ([Some(year), Some(month), Some(day)], true) = (date, has_date_separators) else {
         return Err(malformed_issue("this is not an RFC 3339 time"));
     };
     if text.len() == "YYYY-MM-DD".len() {
         let fix = format!("write {text}T08:00:00Z, or {text}T08:00:00+01:00 with your own offset");
         return Err(Issue::new(ErrorCode::WrongType, "the time of day is missing", fix));
     }
-    let is_clock = has_separator_at(10, b"Tt ") && has_separator_at(13, b":");
-    let (Some(hour), Some(minute), true) = (number_at(11, 2), number_at(14, 2), is_clock) else {
+    let has_time_separators = has_separator_at(10, b"Tt ") && has_separator_at(13, b":");
+    let (Some(hour), Some(minute), true) =
+        (number_at(11, 2), number_at(14, 2), has_time_separators)
+    else {
         return Err(malformed_issue("this is not an RFC 3339 time"));
     };
     let (second, time_end) =
@@ -556,7 +561,7 @@ pub fn format_rfc3339(wall_ms: u64) -> String {
     }
 }
 
-// Former names, which released programs use.
+// A former name, kept for compatibility with programs that use it.
 #[doc(hidden)]
 pub use self::rfc3339_to_wall_ms as read_rfc3339;
 

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 #[test]
 fn durations_are_parsed_in_every_form() {
-    for (text, ms, displayed) in [
+    for (text, expected_ms, expected_display) in [
         ("10s", 10_000, "10s"),
         ("90m", 5_400_000, "1h30m"),
         ("1h30m", 5_400_000, "1h30m"),
@@ -25,7 +25,11 @@ fn durations_are_parsed_in_every_form() {
         ("400d", DURATION_MS_MAX, "400d"),
     ] {
         let duration = DurationMs::parse(text).unwrap_or_else(|issue| panic!("{text}: {issue:?}"));
-        assert_eq!((duration.ms(), duration.to_string().as_str()), (ms, displayed), "{text}");
+        assert_eq!(
+            (duration.ms(), duration.to_string().as_str()),
+            (expected_ms, expected_display),
+            "{text}"
+        );
     }
 }
 
@@ -93,15 +97,15 @@ fn timestamps_are_parsed_exactly_or_rejected() {
 #[test]
 fn the_direction_decides_the_meaning_of_ambiguous_times() {
     let noon = Time::OfDay { day: Day::Next, clock_ms: 12 * HOUR_MS };
-    for (text, as_past, as_future) in [
+    for (text, expected_for_past, expected_for_future) in [
         ("2h", Time::Ago(2 * HOUR_MS), Time::After(DurationMs(2 * HOUR_MS))),
         ("12:00:00", Time::Ago(12 * HOUR_MS), noon),
         ("now", Time::After(DurationMs(0)), Time::After(DurationMs(0))),
         ("1970-01-02", Time::Civil(DAY_MS), Time::Civil(DAY_MS)),
         ("1970-01-02 01:00+01:00", Time::At(DAY_MS), Time::At(DAY_MS)),
     ] {
-        assert_eq!(Time::parse(text, Direction::Past), Ok(as_past), "{text}");
-        assert_eq!(Time::parse(text, Direction::Future), Ok(as_future), "{text}");
+        assert_eq!(Time::parse(text, Direction::Past), Ok(expected_for_past), "{text}");
+        assert_eq!(Time::parse(text, Direction::Future), Ok(expected_for_future), "{text}");
     }
     for direction in [Direction::Past, Direction::Future] {
         assert_eq!(Time::parse("soon", direction), Err(direction.accepted_forms().into()));

@@ -23,9 +23,9 @@ pub enum Origin {
     File,
     /// A `#YARD` line of a script.
     Directive,
-    /// A command-line flag, by name.
+    /// The command-line flag with this name.
     Flag(Arc<str>),
-    /// A parameter file for `array.each`, by name.
+    /// The parameter file with this name, which has the rows of `array.each`.
     Rows(Arc<str>),
 }
 
@@ -70,7 +70,8 @@ pub enum Style {
     Plain,
     /// In quotes or as a block scalar, so it is always a string.
     Quoted,
-    /// Not from YAML source, such as the value of a flag, so YAML's ambiguities do not apply.
+    /// Not written in YAML, as is the case for the value of a flag. YAML's type inference does not
+    /// apply.
     Bare,
 }
 
@@ -178,13 +179,14 @@ pub(crate) fn parse_yaml(text: &str, origin: &Origin, problems: &mut Problems) -
             Err(error) => {
                 let marker = error.marker();
                 let diagnosis = syntax::diagnose(text, marker.line(), marker.col() + 1);
-                let mut at = builder.location(&Span::empty(*marker));
-                // The value of a flag and a parameter row have no line to correct.
-                if at.line > 0 {
-                    at.line = diagnosis.line as u32;
-                    at.column = diagnosis.column as u32;
+                let mut location = builder.location(&Span::empty(*marker));
+                // Text from a flag or a parameter row has no line number, so the diagnosed position
+                // does not apply to it.
+                if location.line > 0 {
+                    location.line = diagnosis.line as u32;
+                    location.column = diagnosis.column as u32;
                 }
-                builder.report(ErrorCode::Syntax, at, &diagnosis.message, &diagnosis.fix);
+                builder.report(ErrorCode::Syntax, location, &diagnosis.message, &diagnosis.fix);
                 return None;
             }
         };
@@ -201,10 +203,10 @@ pub(crate) fn parse_yaml(text: &str, origin: &Origin, problems: &mut Problems) -
 /// text, or contains control characters.
 pub(crate) fn decode_text<'a>(bytes: &'a [u8], problems: &mut Problems) -> Option<Cow<'a, str>> {
     let mut report = |code, (line, column), message: String, fix: &str| {
-        let at = Location { line, column, origin: Origin::File };
+        let location = Location { line, column, origin: Origin::File };
         problems.push(issue_to_problem(
             Issue::new(code, message, fix),
-            at,
+            location,
             String::new(),
             String::new(),
         ));
@@ -234,15 +236,16 @@ pub(crate) fn decode_text<'a>(bytes: &'a [u8], problems: &mut Problems) -> Optio
     Some(text)
 }
 
-/// Turns an issue into a problem, by adding its location, field and value.
+/// Turns an [`Issue`], which describes a mistake without its context, into a [`Problem`] by adding
+/// the location, field and value.
 pub(crate) fn issue_to_problem(
     issue: Issue,
-    at: Location,
+    location: Location,
     field: String,
     value: String,
 ) -> Problem {
     let Issue { code, message, nearest, fix } = issue;
-    Problem { code, at, field, value, message, nearest, fix }
+    Problem { code, at: location, field, value, message, nearest, fix }
 }
 
 /// A list or mapping that is still being parsed.
@@ -305,11 +308,11 @@ impl TreeBuilder<'_> {
         path
     }
 
-    fn report(&mut self, code: ErrorCode, at: Location, message: &str, fix: &str) {
+    fn report(&mut self, code: ErrorCode, location: Location, message: &str, fix: &str) {
         let field = self.field_path();
         self.problems.push(issue_to_problem(
             Issue::new(code, message, fix),
-            at,
+            location,
             field,
             String::new(),
         ));
@@ -321,25 +324,30 @@ impl TreeBuilder<'_> {
         span: &Span,
         document_count: &mut u32,
     ) -> ParseFlow {
-        let at = self.location(span);
+        let location = self.location(span);
         match event {
             Event::Nothing | Event::StreamStart | Event::StreamEnd | Event::DocumentEnd => {}
             Event::DocumentStart(_) => {
                 *document_count += 1;
                 if *document_count > 1 {
                     let fix = "one job per file: split it at the line ---";
-                    self.report(ErrorCode::Syntax, at, "a second document starts here", fix);
+                    self.report(ErrorCode::Syntax, location, "a second document starts here", fix);
                     return ParseFlow::Finish;
                 }
             }
             Event::Alias(_) => {
                 let fix = "write the value out again";
-                self.report(ErrorCode::Syntax, at.clone(), "YAML aliases are not supported", fix);
+                self.report(
+                    ErrorCode::Syntax,
+                    location.clone(),
+                    "YAML aliases are not supported",
+                    fix,
+                );
                 let value = Value::Scalar(String::new(), Style::Plain);
-                return self.add_node(Node { value, at });
+                return self.add_node(Node { value, at: location });
             }
             Event::Scalar(text, style, anchor_id, tag) => {
-                self.reject_anchor_and_tag(anchor_id, tag.is_some(), &at);
+                self.reject_anchor_and_tag(anchor_id, tag.is_some(), &location);
                 let style = match style {
                     ScalarStyle::Plain => Style::Plain,
                     ScalarStyle::SingleQuoted
@@ -347,20 +355,23 @@ impl TreeBuilder<'_> {
                     | ScalarStyle::Literal
                     | ScalarStyle::Folded => Style::Quoted,
                 };
-                return self.add_node(Node { value: Value::Scalar(text.into_owned(), style), at });
+                return self.add_node(Node {
+                    value: Value::Scalar(text.into_owned(), style),
+                    at: location,
+                });
             }
             Event::SequenceStart(anchor_id, tag) => {
-                self.reject_anchor_and_tag(anchor_id, tag.is_some(), &at);
-                return self.open_collection(OpenCollection::List(Vec::new()), at);
+                self.reject_anchor_and_tag(anchor_id, tag.is_some(), &location);
+                return self.open_collection(OpenCollection::List(Vec::new()), location);
             }
             Event::MappingStart(anchor_id, tag) => {
-                self.reject_anchor_and_tag(anchor_id, tag.is_some(), &at);
+                self.reject_anchor_and_tag(anchor_id, tag.is_some(), &location);
                 let map = OpenCollection::Map {
                     entries: Vec::new(),
                     seen_keys: BTreeSet::new(),
                     pending_key: None,
                 };
-                return self.open_collection(map, at);
+                return self.open_collection(map, location);
             }
             Event::SequenceEnd | Event::MappingEnd => return self.close_collection(),
         }
@@ -369,42 +380,44 @@ impl TreeBuilder<'_> {
 
     /// Reports a problem for an anchor and for a tag. The YAML parser sets `anchor_id` to 0 for a
     /// value without an anchor.
-    fn reject_anchor_and_tag(&mut self, anchor_id: usize, has_tag: bool, at: &Location) {
+    fn reject_anchor_and_tag(&mut self, anchor_id: usize, has_tag: bool, location: &Location) {
         if anchor_id != 0 {
             let fix = "write the value out where it is needed";
-            self.report(ErrorCode::Syntax, at.clone(), "YAML anchors are not supported", fix);
+            self.report(ErrorCode::Syntax, location.clone(), "YAML anchors are not supported", fix);
         }
         if has_tag {
             let fix = "remove the tag; use quotes for a string";
-            self.report(ErrorCode::Syntax, at.clone(), "YAML tags are not supported", fix);
+            self.report(ErrorCode::Syntax, location.clone(), "YAML tags are not supported", fix);
         }
     }
 
-    fn open_collection(&mut self, collection: OpenCollection, at: Location) -> ParseFlow {
+    fn open_collection(&mut self, collection: OpenCollection, location: Location) -> ParseFlow {
         if let Some((OpenCollection::Map { pending_key: None, .. }, _)) =
             self.open_collections.last()
         {
             let message = "a key cannot be a list or a mapping";
-            self.report(ErrorCode::Syntax, at, message, "write a plain word as the key");
+            self.report(ErrorCode::Syntax, location, message, "write a plain word as the key");
             return ParseFlow::Abort;
         }
         if self.open_collections.len() == JOB_FILE_DEPTH_MAX {
             let message = format!("deeper than {JOB_FILE_DEPTH_MAX} levels");
             let fix = "no field is that deep; check the brackets and the indentation";
-            self.report(ErrorCode::FileTooLarge, at, &message, fix);
+            self.report(ErrorCode::FileTooLarge, location, &message, fix);
             return ParseFlow::Abort;
         }
-        self.open_collections.push((collection, at));
+        self.open_collections.push((collection, location));
         ParseFlow::Continue
     }
 
     fn close_collection(&mut self) -> ParseFlow {
-        let Some((collection, at)) = self.open_collections.pop() else { return ParseFlow::Abort };
+        let Some((collection, location)) = self.open_collections.pop() else {
+            return ParseFlow::Abort;
+        };
         let value = match collection {
             OpenCollection::List(items) => Value::List(items),
             OpenCollection::Map { entries, .. } => Value::Map(entries),
         };
-        self.add_node(Node { value, at })
+        self.add_node(Node { value, at: location })
     }
 
     /// Adds a complete node to the tree: as a key, a mapping's value, a list item or the root.
@@ -457,12 +470,16 @@ impl TreeBuilder<'_> {
 }
 
 /// The problem for a key that occurs twice in a mapping.
-pub(crate) fn duplicate_key_problem(at: Location, field: String, second_value: &Node) -> Problem {
+pub(crate) fn duplicate_key_problem(
+    location: Location,
+    field: String,
+    second_value: &Node,
+) -> Problem {
     let issue = Issue::new(ErrorCode::DuplicateKey, "duplicate key", "keep one of the two");
-    issue_to_problem(issue, at, field, second_value.shown())
+    issue_to_problem(issue, location, field, second_value.shown())
 }
 
-// Former names, which released programs use.
+// A former name, kept for compatibility with programs that use it.
 #[doc(hidden)]
 pub use self::Location as At;
 

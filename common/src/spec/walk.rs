@@ -33,8 +33,8 @@ pub(crate) trait SpecValue: Sized + Clone + PartialEq {
     /// Converts the value to JSON, from which `read` returns the same value.
     fn write(&self, detail: Detail) -> Json;
 
-    /// Splits a scalar into items, where a list of this type is expected. The error is the fix to
-    /// suggest.
+    /// Splits a scalar into items, where a list of this type is expected. On failure, returns a
+    /// suggested fix.
     fn split(_: &str) -> Result<Vec<String>, String> {
         Err("start each item with a dash".into())
     }
@@ -45,7 +45,7 @@ pub(crate) trait SpecValue: Sized + Clone + PartialEq {
         false
     }
 
-    /// The type, as the job file reference shows it, in Markdown.
+    /// The name of the type for the job file reference, in Markdown.
     fn type_name() -> String {
         "mapping".into()
     }
@@ -143,8 +143,8 @@ impl<T: Scalar> SpecValue for T {
     const LIST_MAX: usize = <T as Scalar>::LIST_MAX;
 
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<T> {
-        let joined = if T::IS_LIST { node.joined() } else { None };
-        let text = match joined {
+        let comma_joined_items = if T::IS_LIST { node.joined() } else { None };
+        let text = match comma_joined_items {
             Some(text) => text.into(),
             None => walk.read_text(node, T::EXPECTED, T::READ_MODE)?,
         };
@@ -176,7 +176,7 @@ impl<T: Scalar> SpecValue for T {
     }
 }
 
-/// Which fields of a mapping are written.
+/// The level of detail of the JSON output: which fields of a mapping are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Detail {
     /// Only the fields that differ from their defaults.
@@ -233,40 +233,44 @@ impl Walk<'_> {
         keys.collect::<Vec<_>>().join(".")
     }
 
-    /// Runs `visit` with `key` appended to the current path.
-    pub(crate) fn within<T>(&mut self, key: &str, visit: impl FnOnce(&mut Self) -> T) -> T {
+    /// Runs `action` with `key` appended to the current path.
+    pub(crate) fn within<T>(&mut self, key: &str, action: impl FnOnce(&mut Self) -> T) -> T {
         self.path.push(PathSegment::Key(key.to_string()));
-        let result = visit(self);
+        let result = action(self);
         self.path.pop();
         result
     }
 
-    /// Runs `visit` with the list index appended to the current path.
-    pub(crate) fn within_item<T>(&mut self, index: usize, visit: impl FnOnce(&mut Self) -> T) -> T {
+    /// Runs `action` with the list index appended to the current path.
+    pub(crate) fn within_item<T>(
+        &mut self,
+        index: usize,
+        action: impl FnOnce(&mut Self) -> T,
+    ) -> T {
         self.path.push(PathSegment::Index(index));
-        let result = visit(self);
+        let result = action(self);
         self.path.pop();
         result
     }
 
-    /// Reports a problem in the current field. `value` is the invalid value, formatted for the
-    /// message.
-    pub(crate) fn report(&mut self, at: &Location, value: String, issue: Issue) {
+    /// Reports a problem in the current field. `value_excerpt` is the invalid value, formatted for
+    /// the message.
+    pub(crate) fn report(&mut self, location: &Location, value_excerpt: String, issue: Issue) {
         let field = self.field_path();
-        self.problems.push(issue_to_problem(issue, at.clone(), field, value));
+        self.problems.push(issue_to_problem(issue, location.clone(), field, value_excerpt));
     }
 
     /// Adds a warning for the current field.
     pub(crate) fn warn(
         &mut self,
-        at: &Location,
+        location: &Location,
         message: impl Into<String>,
         fix: impl Into<String>,
     ) {
         let field = self.field_path();
         let message = message.into();
         let fix = fix.into();
-        self.warnings.push(Warning { at: at.clone(), field, message, fix });
+        self.warnings.push(Warning { at: location.clone(), field, message, fix });
     }
 
     /// Reports `node` as the invalid value of the current field.
@@ -279,17 +283,19 @@ impl Walk<'_> {
         result.map_err(|issue| self.reject(node, issue)).ok()
     }
 
-    /// Reports a problem in the current field if this version lacks `feature`.
-    pub(crate) fn require_feature(&mut self, feature: Feature, at: &Location) {
+    /// Reports a problem in the current field if this version of Trainyard lacks the job-file
+    /// `feature`.
+    pub(crate) fn require_feature(&mut self, feature: Feature, location: &Location) {
         if let Some(issue) = self.missing_feature_issue(feature) {
-            self.report(at, String::new(), issue);
+            self.report(location, String::new(), issue);
         }
     }
 
     /// The issue to report if this version lacks `feature`.
     pub(crate) fn missing_feature_issue(&self, feature: Feature) -> Option<Issue> {
+        let workaround = feature.meanwhile();
         let message = format!("{} are not in this version", feature.name());
-        let issue = Issue::new(ErrorCode::NotInThisVersion, message, feature.meanwhile());
+        let issue = Issue::new(ErrorCode::NotInThisVersion, message, workaround);
         (!self.features.has(feature)).then_some(issue)
     }
 
@@ -383,6 +389,7 @@ pub(crate) fn wrong_type_issue(node: &Node, expected: &str, fix: &str) -> Issue 
 /// A mapping that is read field by field. It records the keys that were looked up as fields, so
 /// that the remaining keys can be reported as unknown.
 pub(crate) struct MapView<'n> {
+    /// The location of the mapping.
     pub(crate) at: &'n Location,
     entries: &'n [(Key, Node)],
     known_keys: Vec<&'static str>,
@@ -461,8 +468,8 @@ impl<'n> MapView<'n> {
             if self.known_keys.contains(&key_text) || is_extension {
                 continue;
             }
-            // Skip the search for a suggestion: it is slow, and a file can have a million unknown
-            // keys.
+            // Once the problem list is full, only count the key. Finding a suggestion is slow, and
+            // a file can have a million unknown keys.
             if walk.problems.is_full() {
                 walk.problems.increment_left_out();
                 continue;
@@ -483,8 +490,8 @@ impl<'n> MapView<'n> {
         let has_space =
             |item: &Node| matches!(&item.value, Value::Scalar(text, _) if text.contains(' '));
         let fix = match (suggestion, &node.value) {
-            // These items look like command lines, but a list in `command` would be the arguments
-            // of one command.
+            // These items look like separate command lines. Suggest a block scalar, because a list
+            // in `command` would be the arguments of one command.
             (Some("command"), Value::List(lines)) if lines.iter().any(has_space) => {
                 "write command: | with these lines below it, indented and without dashes".into()
             }

@@ -4,8 +4,8 @@
 use crate::parse_valid;
 use yard_common::spec::JobSpec;
 
-/// Each case has a field, an invalid value, and the values to which its suggestions must be
-/// equivalent, in order.
+/// Each case has a field, an invalid value, and the expected suggestions in order. The actual
+/// suggestions may be spelled differently, but must give the same job.
 const FIX_CASES: &[(&str, &str, &[&str])] = &[
     ("time_limit", "120", &["2m", "2h"]),
     ("time_limit", "7200", &["2h", "5d"]),

@@ -99,28 +99,31 @@ fn array_flag_selects_rows_and_keeps_its_concurrency_limit() {
     let csv = b"lr\n1\n2\n3\n";
     let validate_with_array_flag =
         |array_flag| draft_with_rows(Some(array_flag), "p.csv", csv).validate(&Features::all());
-    let two_rows = validate_with_array_flag("1-2%1").unwrap();
-    assert_eq!(two_rows.task_count(), Some(2));
-    assert_eq!(two_rows.array.as_ref().unwrap().max_running.unwrap().get(), 1);
-    let all_rows = validate_with_array_flag("%2").unwrap();
-    assert_eq!(all_rows.task_count(), Some(3));
-    assert_eq!(all_rows.parameters(2), [("lr", "3".to_string())]);
-    let out_of_range = validate_with_array_flag("2-3").unwrap_err();
-    assert_eq!(out_of_range.list()[0].field, "array.indices");
-    assert_eq!(out_of_range.list()[0].code, ErrorCode::OutOfRange);
+    let two_row_spec = validate_with_array_flag("1-2%1").unwrap();
+    assert_eq!(two_row_spec.task_count(), Some(2));
+    assert_eq!(two_row_spec.array.as_ref().unwrap().max_running.unwrap().get(), 1);
+    let all_rows_spec = validate_with_array_flag("%2").unwrap();
+    assert_eq!(all_rows_spec.task_count(), Some(3));
+    assert_eq!(all_rows_spec.parameters(2), [("lr", "3".to_string())]);
+    let out_of_range_problems = validate_with_array_flag("2-3").unwrap_err();
+    assert_eq!(out_of_range_problems.list()[0].field, "array.indices");
+    assert_eq!(out_of_range_problems.list()[0].code, ErrorCode::OutOfRange);
 }
 
 #[test]
 fn rows_beyond_the_spec_limits_are_rejected_with_a_fix() {
-    let too_many_rows: String = std::iter::once("a\n".to_string())
+    let csv_above_row_limit: String = std::iter::once("a\n".to_string())
         .chain((0..=EACH_ROWS_MAX).map(|row| format!("{row}\n")))
         .collect();
     // The row alone is below the size limit, but the whole spec is not.
-    let one_huge_row = format!("a\n{}\n", "x".repeat(SPEC_BYTES_MAX - 40));
-    // The header and the allowed number of rows, which together exceed the size limit.
-    let too_many_bytes: String =
-        too_many_rows.lines().take(EACH_ROWS_MAX + 1).map(|line| format!("{line}\n")).collect();
-    for text in [too_many_rows, one_huge_row, too_many_bytes] {
+    let csv_with_huge_row = format!("a\n{}\n", "x".repeat(SPEC_BYTES_MAX - 40));
+    // The header and the maximum number of rows: within the row limit, but above the size limit.
+    let csv_above_size_limit: String = csv_above_row_limit
+        .lines()
+        .take(EACH_ROWS_MAX + 1)
+        .map(|line| format!("{line}\n"))
+        .collect();
+    for text in [csv_above_row_limit, csv_with_huge_row, csv_above_size_limit] {
         let reported_problems = parameter_file_problems("p.csv", text.as_bytes());
         assert_eq!(reported_problems.len(), 1, "{reported_problems:?}");
         assert_eq!(reported_problems[0].field, "array.each");
@@ -131,7 +134,7 @@ fn rows_beyond_the_spec_limits_are_rejected_with_a_fix() {
         );
     }
     // With the shortest possible rows, a file at the row limit fits into a spec and round-trips.
-    let empty_rows = format!("a{}", "\n\"\"".repeat(EACH_ROWS_MAX));
-    let spec = spec_with_rows("p.csv", &empty_rows);
+    let csv_of_empty_values = format!("a{}", "\n\"\"".repeat(EACH_ROWS_MAX));
+    let spec = spec_with_rows("p.csv", &csv_of_empty_values);
     assert_eq!(JobSpec::from_json(&spec.to_json()).unwrap().task_count(), Some(20_000));
 }

@@ -1,4 +1,5 @@
-//! Tests that a field is rejected, and never ignored, if this version lacks its feature.
+//! Tests that a job-file field is rejected, and never ignored, if the feature that implements it is
+//! missing from the supported `Features`.
 
 use crate::parse_valid;
 use yard_common::ErrorCode;
@@ -77,10 +78,10 @@ fn field_without_its_feature_is_rejected() {
         let text = job_file_for(feature);
         let draft = Draft::read(text.as_bytes(), None);
         let problems = draft.validate(&Features::all().without(feature)).unwrap_err();
-        let reported: Vec<_> =
+        let codes_and_fields: Vec<_> =
             problems.list().iter().map(|problem| (problem.code, problem.field.as_str())).collect();
         let (_, rejected_field) = example_for(feature);
-        assert_eq!(reported, [(ErrorCode::NotInThisVersion, rejected_field)], "{problems}");
+        assert_eq!(codes_and_fields, [(ErrorCode::NotInThisVersion, rejected_field)], "{problems}");
         assert!(draft.validate(&prerequisites(feature).with(feature)).is_ok(), "{text}");
     }
 }
@@ -135,9 +136,9 @@ fn placeholder_without_its_feature_is_rejected() {
         let text = format!("command: [a, '${{{name}}}/x']");
         let draft = Draft::read(text.as_bytes(), None);
         let problems = draft.validate(&Features::all().without(Feature::Mounts)).unwrap_err();
-        let reported: Vec<_> =
+        let codes_and_fields: Vec<_> =
             problems.list().iter().map(|problem| (problem.code, problem.field.as_str())).collect();
-        assert_eq!(reported, [(ErrorCode::NotInThisVersion, "command[1]")], "{problems}");
+        assert_eq!(codes_and_fields, [(ErrorCode::NotInThisVersion, "command[1]")], "{problems}");
         assert!(draft.validate(&Features::all()).is_ok(), "{name}");
     }
     // A shell command line is not checked: the shell expands the variable, and may supply a
@@ -149,19 +150,19 @@ fn placeholder_without_its_feature_is_rejected() {
 
 #[test]
 fn settings_need_their_feature_unless_they_match_the_default_behavior() {
-    let mpi_only = Features::NONE.with(Feature::LaunchMpi);
+    let mpi_only_features = Features::NONE.with(Feature::LaunchMpi);
     for (text, is_rejected) in [
         ("stall: {warn: 1h}", true),
         ("logs: {max_per_rank: 1MiB}", true),
         ("launch: mpi\nlaunch_options: {mpi: intel}", true),
-        // These match the behavior without the feature.
+        // These values equal the behavior without the feature, so they are accepted.
         ("stall: {warn: none}", false),
         ("stall: {warn: 10m}", false),
         ("logs: {max_per_rank: 1GiB, keep: 14d}", false),
         ("launch: mpi\nlaunch_options: {mpi: openmpi}", false),
     ] {
         let text = format!("command: a\n{text}");
-        let problems = Draft::read(text.as_bytes(), None).validate(&mpi_only).err();
+        let problems = Draft::read(text.as_bytes(), None).validate(&mpi_only_features).err();
         let codes =
             problems.iter().flat_map(|problems| problems.list()).map(|problem| problem.code);
         let expected = is_rejected.then_some(ErrorCode::NotInThisVersion);

@@ -48,7 +48,7 @@ fn assert_golden(name: &str, actual: &str) {
     assert_eq!(actual, expected, "{name} differs; YARD_BLESS=1 rewrites it");
 }
 
-/// The recipes, as (name, text), in the order of their names.
+/// The name and text of each job file in `recipes/`, sorted by name.
 fn recipes() -> Vec<(String, String)> {
     let entries = std::fs::read_dir(fixture_directory().join("recipes")).unwrap();
     let mut paths: Vec<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();
@@ -82,17 +82,17 @@ fn recipes_match_their_stored_form_and_round_trip() {
 #[test]
 fn spelling_out_every_default_gives_the_minimal_job() {
     let text = std::fs::read_to_string(fixture_directory().join("defaults.yaml")).unwrap();
-    let with_defaults = parse_valid(&text);
-    let minimal = parse_valid("command: python3 train.py");
-    assert_eq!(with_defaults, minimal);
-    assert_eq!(minimal.to_json(), r#"{"name":"train","command":"python3 train.py"}"#);
+    let explicit_spec = parse_valid(&text);
+    let minimal_spec = parse_valid("command: python3 train.py");
+    assert_eq!(explicit_spec, minimal_spec);
+    assert_eq!(minimal_spec.to_json(), r#"{"name":"train","command":"python3 train.py"}"#);
     // Check that `defaults.yaml` has every field, so that this test covers every default.
     let top_level_keys = |text: &str| -> Vec<String> {
         let top_level_lines = text.lines().filter(|line| !line.starts_with([' ', '#']));
         top_level_lines.map(|line| line.split(':').next().unwrap().to_string()).collect()
     };
     let draft = Draft::read(b"command: python3 train.py", None);
-    assert_eq!(top_level_keys(&text), top_level_keys(&draft.print_resolved(&minimal)));
+    assert_eq!(top_level_keys(&text), top_level_keys(&draft.print_resolved(&minimal_spec)));
 }
 
 #[test]
@@ -145,9 +145,9 @@ fn resolved_job_shows_the_origin_of_each_value() {
     draft.set("env.LR", "1e-3", "--set env.LR");
     draft.set_words("args", &["--note", "yes"], "--");
     let spec = draft.validate(&Features::all()).unwrap();
-    let printed = draft.print_resolved(&spec);
-    assert_golden("resolved.txt", &printed);
-    assert_eq!(parse_valid(&printed), spec);
+    let resolved_text = draft.print_resolved(&spec);
+    assert_golden("resolved.txt", &resolved_text);
+    assert_eq!(parse_valid(&resolved_text), spec);
 }
 
 #[test]
@@ -156,22 +156,23 @@ fn recipes_parse_to_the_expected_values() {
         let (_, text) = recipes().into_iter().find(|(name, _)| name == recipe_name).unwrap();
         parse_valid(&text)
     };
-    let torch = recipe("torch");
-    assert_eq!((torch.name(), torch.nodes.max()), ("llama-ft", 4));
-    assert_eq!(torch.resources.gpu_request().count, GpuCount::Whole(8));
+    let torch_spec = recipe("torch");
+    assert_eq!((torch_spec.name(), torch_spec.nodes.max()), ("llama-ft", 4));
+    assert_eq!(torch_spec.resources.gpu_request().count, GpuCount::Whole(8));
     let two_days_ms = 172_800_000;
-    assert_eq!(torch.time_limit.unwrap().ms(), two_days_ms);
-    let sweep = recipe("sweep");
-    assert_eq!(sweep.task_count(), Some(30));
-    let parameters = sweep.sweep.as_ref().unwrap().task(13);
+    assert_eq!(torch_spec.time_limit.unwrap().ms(), two_days_ms);
+    let sweep_spec = recipe("sweep");
+    assert_eq!(sweep_spec.task_count(), Some(30));
+    let task_index = 13;
+    let parameters = sweep_spec.sweep.as_ref().unwrap().task(task_index);
     let parameters: Vec<String> =
         parameters.iter().map(|(name, value)| format!("{name}={value}")).collect();
     assert_eq!(parameters, ["lr=3e-4", "seed=3"]);
-    let array = recipe("array");
+    let array_spec = recipe("array");
     let quarter_gpu = GpuCount::Part(2_500);
-    assert_eq!(array.resources.gpu_request().count, quarter_gpu);
-    assert_eq!(array.task_count(), Some(200));
-    assert_eq!(array.array.as_ref().unwrap().max_running.unwrap().get(), 16);
+    assert_eq!(array_spec.resources.gpu_request().count, quarter_gpu);
+    assert_eq!(array_spec.task_count(), Some(200));
+    assert_eq!(array_spec.array.as_ref().unwrap().max_running.unwrap().get(), 16);
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! Tests the examples on the pages in `docs/errors`: the first must cause the page's error, and the
-//! second must be valid.
+//! Tests the two examples on each job-file error page in `docs/errors`: the first must cause the
+//! page's error, and the second must be valid.
 
 use std::path::Path;
 use yard_common::ErrorCode;
@@ -35,7 +35,7 @@ fn each_page_has_an_invalid_and_a_fixed_example() {
             ErrorCode::NotInThisVersion => Features::all().without(Feature::Alternatives),
             _ => Features::all(),
         };
-        // The page's example is too short to cause this error.
+        // An example that causes this error would be too long for a page.
         if code != ErrorCode::FileTooLarge {
             assert!(
                 error_codes(&invalid_example, &features).contains(&code),

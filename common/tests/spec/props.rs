@@ -6,8 +6,8 @@ use yard_common::ErrorCode;
 use yard_common::limits::{JOB_FILE_PROBLEMS_MAX, SPEC_BYTES_MAX};
 use yard_common::spec::{Draft, Features, JobSpec};
 
-/// Field paths with valid values. A combination of them is either a valid job, or is rejected
-/// because two fields conflict.
+/// Field paths, each with values that are valid for it. A combination of fields is either a valid
+/// job, or is rejected because two of them conflict.
 const VALID_VALUES: &[(&str, &[&str])] = &[
     ("name", &["a", "llama-ft"]),
     ("workspace", &["team"]),
@@ -155,13 +155,13 @@ proptest! {
 
     #[test]
     fn randomly_edited_recipe_round_trips_or_has_a_fix_for_each_problem(
-        recipe in any::<prop::sample::Index>(),
+        recipe_index in any::<prop::sample::Index>(),
         edits in proptest::collection::vec(
             (any::<prop::sample::Index>(), 0..3u8, "[ -~\n]"), 1..6,
         ),
     ) {
         let recipes = recipes();
-        let (_, original) = recipe.get(&recipes);
+        let (_, original) = recipe_index.get(&recipes);
         let mut chars: Vec<char> = original.chars().collect();
         for (position, edit_kind, new_text) in edits {
             let position = position.index(chars.len());

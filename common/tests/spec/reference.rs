@@ -40,7 +40,8 @@ fn collect_product_sources(directory: &Path, source_paths: &mut Vec<PathBuf>) {
     }
 }
 
-/// The `YARD_` names that start a string literal or are exported by a script, outside unit tests.
+/// Finds the `YARD_` variable names in a Rust source file: those at the start of a string literal,
+/// and those after `export` in an embedded shell script. Skips the file's unit tests.
 fn find_variable_names(source: &str) -> Vec<&str> {
     let code = source.split("#[cfg(test)]\nmod tests {").next().unwrap();
     let offsets = code.match_indices("YARD_").map(|(offset, _)| offset);
@@ -56,8 +57,8 @@ fn is_documented(name: &str) -> bool {
     let groups = environment::JOB_VARIABLES.iter().chain(environment::TOOL_VARIABLES);
     // A name that ends in `_` is a prefix, to which the code appends an id.
     let mut documented_names = groups.flat_map(environment::VariableGroup::names);
-    documented_names.any(|documented| {
-        documented == name || (name.ends_with('_') && documented.starts_with(name))
+    documented_names.any(|documented_name| {
+        documented_name == name || (name.ends_with('_') && documented_name.starts_with(name))
     })
 }
 
@@ -81,24 +82,27 @@ fn every_variable_in_the_code_is_documented() {
     for directory in PRODUCT_DIRECTORIES {
         collect_product_sources(&repository_root().join(directory), &mut paths);
     }
-    // Skip the table of variables, which would match itself. Also skip the launcher lint: it
-    // searches scripts for partial variable names, which are not documented.
+    // Skip the table of variables, which would match itself. Also skip the launcher lint: it scans
+    // scripts for partial variable names, which are not documented.
     paths.retain(|path| {
         !path.ends_with("common/src/environment.rs") && !path.ends_with("lints/launchers.rs")
     });
     let mut use_count = 0;
-    let mut undocumented = Vec::new();
+    let mut undocumented_uses = Vec::new();
     for path in paths {
         let source = fs::read_to_string(&path).unwrap();
         for name in find_variable_names(&source) {
             use_count += 1;
             if !is_documented(name) && !UNUSED_VARIABLES.contains(&name) {
-                undocumented.push(format!("{name} in {}", path.display()));
+                undocumented_uses.push(format!("{name} in {}", path.display()));
             }
         }
     }
     assert!(use_count >= 100, "only {use_count} uses of variables were found");
-    assert!(undocumented.is_empty(), "add to common/src/environment.rs: {undocumented:#?}");
+    assert!(
+        undocumented_uses.is_empty(),
+        "add to common/src/environment.rs: {undocumented_uses:#?}"
+    );
 }
 
 #[test]

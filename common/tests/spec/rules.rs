@@ -142,12 +142,12 @@ const MISTAKES: &[(&str, ErrorCode, &str)] = &[
 fn each_mistake_causes_one_problem_in_its_field() {
     for (text, code, field) in MISTAKES {
         let problems = parse_invalid(text);
-        let reported: Vec<_> =
+        let codes_and_fields: Vec<_> =
             problems.iter().map(|problem| (problem.code, problem.field.as_str())).collect();
         if *code == FileTooLarge {
             assert_eq!(problems[0].code, FileTooLarge, "{text}");
         } else {
-            assert_eq!(reported, [(*code, *field)], "{text}\n{problems:#?}");
+            assert_eq!(codes_and_fields, [(*code, *field)], "{text}\n{problems:#?}");
         }
         assert!(
             problems.iter().all(|problem| !problem.fix.is_empty() && !problem.message.is_empty()),
@@ -158,11 +158,11 @@ fn each_mistake_causes_one_problem_in_its_field() {
 
 #[test]
 fn every_job_file_error_code_is_tested() {
-    let tested: BTreeSet<ErrorCode> = MISTAKES.iter().map(|(_, code, _)| *code).collect();
+    let tested_codes: BTreeSet<ErrorCode> = MISTAKES.iter().map(|(_, code, _)| *code).collect();
     // Codes below 2000 are errors in job files.
     for code in ErrorCode::ALL.iter().filter(|code| code.number() < 2000) {
         // `NotInThisVersion` is tested in `features.rs`.
-        assert!(tested.contains(code) || *code == NotInThisVersion, "{code}");
+        assert!(tested_codes.contains(code) || *code == NotInThisVersion, "{code}");
     }
 }
 

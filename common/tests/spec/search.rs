@@ -1,4 +1,4 @@
-//! Tests the `search` and `batch` fields.
+//! Tests the job-file fields `search` (hyperparameter search) and `batch` (batch scoring).
 
 use yard_common::spec::JobSpec;
 

@@ -3,27 +3,30 @@
 use yard_common::spec::{Draft, Features, JobSpec, Problem};
 
 /// Returns the job for a parameter file, and the notes on how the file was interpreted.
-fn read_parameter_file(file: &str, bytes: &[u8]) -> Result<(JobSpec, Vec<String>), Vec<Problem>> {
+fn read_parameter_file(
+    file_name: &str,
+    bytes: &[u8],
+) -> Result<(JobSpec, Vec<String>), Vec<Problem>> {
     let mut draft = Draft::empty();
     draft.set("command", "a", "--command");
-    draft.set_rows(bytes, file);
+    draft.set_rows(bytes, file_name);
     let spec = draft.validate(&Features::all()).map_err(|problems| problems.list().to_vec())?;
     Ok((spec, draft.notes().to_vec()))
 }
 
 /// The parameters of each task, formatted as `lr=1e-4 layers=12`.
-fn formatted_rows(file: &str, bytes: &[u8]) -> Vec<String> {
-    let (spec, _) = read_parameter_file(file, bytes)
+fn formatted_rows(file_name: &str, bytes: &[u8]) -> Vec<String> {
+    let (spec, _) = read_parameter_file(file_name, bytes)
         .unwrap_or_else(|problems| panic!("{}\n{problems:?}", String::from_utf8_lossy(bytes)));
-    let format_row = |task| {
-        let values = spec.parameters(task).into_iter();
+    let format_row = |task_index| {
+        let values = spec.parameters(task_index).into_iter();
         values.map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
     };
     (0..spec.task_count().unwrap()).map(format_row).collect()
 }
 
-/// Returns the only problem of an invalid parameter file, as a pair: its location, and one string
-/// with its message, suggestion and fix.
+/// Parses a parameter file that must have exactly one problem. Returns the problem's location, and
+/// a string that joins its message, suggestion and fix.
 fn only_problem(text: &str) -> (String, String) {
     let problems =
         read_parameter_file("p.csv", text.as_bytes()).map(|(spec, _)| spec.to_json()).unwrap_err();
@@ -51,8 +54,8 @@ fn all_csv_dialects_give_the_same_rows() {
         "lr,layers\n1e-4,12,\n3e-4,24,\n",
         "```csv\nlr,layers\n1e-4,12\n3e-4,24\n```\n",
     ] {
-        for file in ["p.csv", "p.txt", "-"] {
-            assert_eq!(formatted_rows(file, text.as_bytes()), expected_rows, "{text:?}");
+        for file_name in ["p.csv", "p.txt", "-"] {
+            assert_eq!(formatted_rows(file_name, text.as_bytes()), expected_rows, "{text:?}");
         }
         // Excel's "Unicode Text" format is UTF-16.
         let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
@@ -72,8 +75,8 @@ fn json_lists_and_json_lines_give_the_same_rows() {
         "// sweep 3\n[{\"lr\":1e-4,\"layers\":12,},\n{\"lr\":3e-4,\"layers\":24}, # best\n]\n",
         "// sweep 3\n{\"lr\":1e-4,\"layers\":12,}\n\n// best\n{\"lr\":3e-4,\"layers\":24}\n",
     ] {
-        for file in ["p.json", "p.jsonl", "p", "-"] {
-            assert_eq!(formatted_rows(file, text.as_bytes()), expected_rows, "{text}");
+        for file_name in ["p.json", "p.jsonl", "p", "-"] {
+            assert_eq!(formatted_rows(file_name, text.as_bytes()), expected_rows, "{text}");
         }
     }
     assert_eq!(formatted_rows("p.json", b"{\n  \"lr\": 1\n}\n"), ["lr=1"]);
@@ -200,8 +203,8 @@ fn numbers_with_an_exponent_are_accepted_in_flags_and_job_files() {
     };
     assert_eq!(json_from_flags("5E-01", "2.5e-1", "1e0"), json_from_flags("0.5", "0.25", "1"));
     assert_eq!(json_from_flags("1.6E+1", "8E0", "1e1"), json_from_flags("16", "8", "10"));
-    let file = br#"{"command": "a", "nodes": 1e0, "resources": {"cpus": 5E-01, "gpus": 8E0}}"#;
-    let spec_from_file = Draft::read(file, Some("a.json")).validate(&Features::all());
+    let job_file = br#"{"command": "a", "nodes": 1e0, "resources": {"cpus": 5E-01, "gpus": 8E0}}"#;
+    let spec_from_file = Draft::read(job_file, Some("a.json")).validate(&Features::all());
     let spec_from_file = spec_from_file.map_err(|problems| problems.list().to_vec()).unwrap();
     assert_eq!(spec_from_file.to_json(), json_from_flags("0.5", "8", "1"));
 }

@@ -1,4 +1,6 @@
 //! The `search` field: a hyperparameter search.
+//!
+//! The types are declared with `record!` and `words!`; `declare.rs` explains their syntax.
 
 mod space;
 
@@ -18,7 +20,7 @@ use crate::id::JobId;
 use crate::limits::{SEARCH_BYTES_MAX, SEARCH_TRIALS_MAX};
 
 /// The default limit on concurrent trials for TPE, the tree-structured Parzen estimator. TPE learns
-/// only from trials that have reported, so it must not start all of them together.
+/// only from trials that have reported, so it must not start all trials together.
 const TPE_DEFAULT_RUNNING_MAX: u32 = 4;
 /// The estimated size of a trial in the replicated state, without its parameters.
 const TRIAL_OVERHEAD_BYTES: u64 = 160;
@@ -138,9 +140,11 @@ fn check_search(search: &Search, map: &MapView<'_>, walk: &mut Walk<'_>) {
     if walk.problems.list().iter().any(|problem| problem.field.starts_with("search.")) {
         return;
     }
-    let is_grid = search.sampling() == Method::Grid;
+    let sampling_method = search.sampling();
+    let is_grid = sampling_method == Method::Grid;
     let trial_count = search.count();
-    // The first mistake, as the key to report it in, the message and the fix.
+    let state_bytes = search.bytes();
+    // The first mistake, as a tuple: the key of the field that has it, the message, and the fix.
     let (key, message, fix) = if search.params.is_empty() {
         ("params", "the search has no parameters".into(), "add one, such as lr: log 1e-5..1e-1")
     } else if is_grid && search.samples.is_some() {
@@ -152,7 +156,7 @@ fn check_search(search: &Search, map: &MapView<'_>, walk: &mut Walk<'_>) {
     } else if trial_count > SEARCH_TRIALS_MAX {
         let message = format!("the grid has more than {SEARCH_TRIALS_MAX} combinations");
         ("params", message, "add samples: 100 for a random search")
-    } else if search.bytes() > SEARCH_BYTES_MAX {
+    } else if state_bytes > SEARCH_BYTES_MAX {
         let message = format!("the values of {trial_count} trials exceed {SEARCH_BYTES_MAX} bytes");
         ("params", message, "use shorter values, or fewer trials")
     } else if let Some(value) = find_ambiguous_hydra_value(search) {
@@ -171,10 +175,10 @@ fn check_search(search: &Search, map: &MapView<'_>, walk: &mut Walk<'_>) {
         return;
     };
     let node = map.get(key);
-    let at = node.map_or(map.at, |node| &node.at);
-    let value = node.map_or(String::new(), Node::shown);
+    let location = node.map_or(map.at, |node| &node.at);
+    let value_excerpt = node.map_or(String::new(), Node::shown);
     let issue = Issue::new(ErrorCode::OutOfRange, message, fix);
-    walk.within(key, |walk| walk.report(at, value, issue));
+    walk.within(key, |walk| walk.report(location, value_excerpt, issue));
 }
 
 /// With `pass: hydra`, finds a parameter value that Hydra would split, because it has a comma that

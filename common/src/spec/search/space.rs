@@ -1,4 +1,4 @@
-//! The parameters of a search, and their distributions.
+//! The search space of a hyperparameter search: its parameters and their distributions.
 
 use crate::ErrorCode;
 use crate::limits::SEARCH_PARAMS_MAX;
@@ -10,10 +10,10 @@ use crate::spec::text::{Ident, Text};
 use crate::spec::tree::{Node, Value};
 use crate::spec::walk::{Detail, ReadMode, Scalar, SpecValue, Walk};
 
-/// The fix that lists the valid forms of a parameter.
+/// The suggested fix for an invalid parameter, which lists the valid forms.
 pub(super) const PARAMETER_FORMS_FIX: &str =
     "write a list such as [4, 8], or a range such as 2..8, 0.0..0.5 or log 1e-5..1e-1";
-/// The largest allowed magnitude. Integers up to this size are exact as floating-point numbers.
+/// The largest allowed absolute value of a number. Integers up to it are exact as `f64`.
 const MAGNITUDE_MAX: f64 = 1e15;
 /// The maximum length of a sampled number as text.
 const NUMBER_TEXT_BYTES_MAX: u64 = 24;
@@ -51,7 +51,7 @@ pub struct Parameter {
     pub distribution: Distribution,
 }
 
-/// The parameters, sorted by name.
+/// The search space: all parameters, sorted by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Space(Vec<Parameter>);
 
@@ -69,10 +69,10 @@ impl Scalar for Real {
     fn parse(text: &str) -> Result<Real, Issue> {
         let number = text.trim().parse().ok().filter(|number: &f64| number.abs() <= MAGNITUDE_MAX);
         let message = "this is not a number from -1e15 to 1e15";
-        let not_a_number =
+        let not_a_number_issue =
             || Issue::new(ErrorCode::WrongType, message, "write for example 12, 0.5 or 1e-4");
         // Adding 0.0 turns -0.0 into 0.0, so that equal numbers have equal bits.
-        number.map(|number| Real((number + 0.0).to_bits())).ok_or_else(not_a_number)
+        number.map(|number| Real((number + 0.0).to_bits())).ok_or_else(not_a_number_issue)
     }
 
     fn to_json(&self) -> Json {
@@ -101,8 +101,8 @@ impl Distribution {
 
     /// Parses `LOW..HIGH`, optionally after a keyword such as `log` or `int`.
     fn parse_range(text: &str) -> Result<Distribution, Issue> {
-        let out_of_range = |message, fix| Issue::new(ErrorCode::OutOfRange, message, fix);
-        let not_a_range =
+        let out_of_range_issue = |message, fix| Issue::new(ErrorCode::OutOfRange, message, fix);
+        let not_a_range_issue =
             || Issue::new(ErrorCode::WrongType, "this is not a list or range", PARAMETER_FORMS_FIX);
         let text = text.trim().to_ascii_lowercase();
         let (keyword, bounds_text) =
@@ -111,29 +111,29 @@ impl Distribution {
         let (low_text, high_text) = bounds_text
             .split_once("..")
             .filter(|_| !text.contains("..."))
-            .ok_or_else(not_a_range)?;
+            .ok_or_else(not_a_range_issue)?;
         let are_integers =
             [low_text, high_text].iter().all(|end| end.trim().parse::<i64>().is_ok());
         let (is_log, is_integer) = match keyword {
             "" | "log" => (keyword == "log", are_integers),
             "uniform" | "loguniform" => (keyword != "uniform", false),
             "int" | "integer" if are_integers => (false, true),
-            _ => return Err(not_a_range()),
+            _ => return Err(not_a_range_issue()),
         };
         let low = Real::parse(low_text)?;
         let high = Real::parse(high_text)?;
         if low.get() >= high.get() {
             let fix = "write the lower end first, or a single value as a list";
-            return Err(out_of_range("the range does not end above its start", fix));
+            return Err(out_of_range_issue("the range does not end above its start", fix));
         }
         if is_log && low.get() <= 0.0 {
-            return Err(out_of_range(
+            return Err(out_of_range_issue(
                 "a log range must be positive",
                 "start it at 1e-8, for example",
             ));
         }
         if keyword.is_empty() && is_integer && (low.get(), high.get()) == (0.0, 1.0) {
-            return Err(out_of_range("this range is ambiguous", "write 0.0..1.0, or [0, 1]"));
+            return Err(out_of_range_issue("this range is ambiguous", "write 0.0..1.0, or [0, 1]"));
         }
         Ok(Distribution::Range { low, high, is_log, is_integer })
     }
@@ -205,7 +205,8 @@ impl SpecValue for Space {
                 Some(Parameter { name: key.text.clone(), variable, distribution })
             }));
         }
-        check_param_names(node, params.iter().map(|param| &param.variable), "lr: [0.1, 0.2]", walk);
+        let example_param = "lr: [0.1, 0.2]";
+        check_param_names(node, params.iter().map(|param| &param.variable), example_param, walk);
         params.sort_by(|left, right| left.name.cmp(&right.name));
         Some(Space(params))
     }

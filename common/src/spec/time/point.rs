@@ -1,5 +1,5 @@
-//! Parses points in time as users write them. The caller resolves them with its clock and time
-//! zone.
+//! Parses points in time as users write them. A result may be relative, or lack a time zone; the
+//! caller resolves it with its own clock and time zone.
 
 use super::{DurationMs, HOUR_MS, MINUTE_MS, SECOND_MS};
 use super::{parse_rfc3339, parse_units, rfc3339_to_wall_ms, too_long_issue};
@@ -21,7 +21,7 @@ pub enum Time {
     Civil(u64),
     /// A time of day without a date: `mon 09:00`, `tomorrow 14:30` or `9:30`.
     OfDay {
-        /// The day.
+        /// The day, relative to today.
         day: Day,
         /// The time of day, in milliseconds after 00:00.
         clock_ms: u64,
@@ -41,7 +41,7 @@ pub enum Day {
     Today,
     /// Tomorrow.
     Tomorrow,
-    /// The next such day of the week; Monday is 0.
+    /// The next occurrence of this day of the week; Monday is 0.
     Weekday(usize),
 }
 
@@ -56,7 +56,7 @@ pub enum Direction {
 }
 
 impl Direction {
-    /// The advice that lists the accepted forms.
+    /// A hint for error messages that lists the accepted forms of a time.
     #[must_use]
     pub const fn accepted_forms(self) -> &'static str {
         match self {
@@ -148,11 +148,11 @@ fn parse_future_time(text: &str) -> Result<Time, Issue> {
     }
 }
 
-/// Parses a time of day after an optional day: `mon 9:30`, `tomorrow 9:30` or `2027-01-31t9:30`.
-/// `text` must be in lower case.
+/// Parses a time of day that may be preceded by a day: `mon 9:30`, `tomorrow 9:30` or
+/// `2027-01-31t9:30`. `text` must be in lower case.
 fn parse_day_and_clock(text: &str) -> Option<Time> {
-    let (day, clock) = text.rsplit_once([' ', 't']).unwrap_or(("", text));
-    let clock_ms = parse_clock_ms(clock)?;
+    let (day, time_text) = text.rsplit_once([' ', 't']).unwrap_or(("", text));
+    let clock_ms = parse_clock_ms(time_text)?;
     let day = match day.trim() {
         "" => Day::Next,
         "today" => Day::Today,

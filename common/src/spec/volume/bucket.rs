@@ -1,19 +1,21 @@
-//! Options that tune the clients of object stores: `s3`, `gcs` and `azure-blob`.
+//! Options that tune the client programs, such as rclone, that mount object stores: volumes of the
+//! kinds `s3`, `gcs` and `azure-blob`.
 
 use super::VolumeKind;
 use crate::Bytes;
 use crate::spec::time::DurationMs;
 use crate::spec::walk::Scalar;
 
-/// The option that sets how long a client caches directory listings and file attributes.
+/// The name of the option that sets how long a client caches directory listings and file
+/// attributes.
 pub const CACHE_TIME: &str = "cache_time";
-/// The option that selects the client of an `s3` volume.
+/// The name of the option that selects the client program of an `s3` volume.
 pub const CLIENT: &str = "client";
-/// The option that sets the part size of multipart uploads to S3.
+/// The name of the option that sets the part size of multipart uploads to S3.
 pub const PART_SIZE: &str = "part_size";
 
 /// How long rclone caches the directory listings of a read-only mount that does not set
-/// [`CACHE_TIME`]. rclone lists a whole directory to find one file, which takes many seconds in a
+/// `cache_time`. rclone lists a whole directory to find one file, which takes many seconds in a
 /// large dataset.
 pub const READ_ONLY_CACHE_TIME_S: u32 = 300;
 
@@ -28,15 +30,15 @@ pub fn is_bucket(kind: &str) -> bool {
         .any(|bucket_kind| bucket_kind.as_str() == kind)
 }
 
-/// Whether `name` is [`CACHE_TIME`], [`CLIENT`] or [`PART_SIZE`] on a bucket volume. These options
-/// need feature level 12 and an agent that supports them. A custom volume may use the same names
-/// for its own options.
+/// Whether `name` is `cache_time`, `client` or `part_size` on a bucket volume. These options need
+/// feature level 12 and an agent that supports them. A custom volume may use the same names for its
+/// own options.
 #[must_use]
 pub fn is_tuning_option(kind: &str, name: &str) -> bool {
     is_bucket(kind) && [CACHE_TIME, CLIENT, PART_SIZE].contains(&name)
 }
 
-/// Parses a value of [`CACHE_TIME`]: whole seconds, from 1 second to 30 days.
+/// Parses a value of the option `cache_time`: whole seconds, from 1 second to 30 days.
 #[must_use]
 pub fn cache_time_s(text: &str) -> Option<u32> {
     let duration_ms = <DurationMs as Scalar>::parse(text).ok()?.ms();
@@ -45,7 +47,8 @@ pub fn cache_time_s(text: &str) -> Option<u32> {
     u32::try_from(duration_ms / 1_000).ok().filter(|_| is_valid)
 }
 
-/// Parses a value of [`PART_SIZE`]: whole MiB within S3's limits for a part, 5 MiB to 5 GiB.
+/// Parses a value of the option `part_size`: whole MiB within S3's limits for a part, 5 MiB to 5
+/// GiB.
 #[must_use]
 pub fn part_size_mib(text: &str) -> Option<u64> {
     let Bytes(bytes) = <Bytes as Scalar>::parse(text).ok()?;
@@ -58,10 +61,11 @@ mod tests {
 
     #[test]
     fn values_are_whole_units_within_their_limits() {
-        let times = ["0s", "1s", "1500ms", "1h", "30d", "30d1s", "soon"].map(cache_time_s);
-        assert_eq!(times, [None, Some(1), None, Some(3_600), Some(2_592_000), None, None]);
-        let sizes = ["4MiB", "5MiB", "5121KiB", "5GiB", "5121MiB", "large"].map(part_size_mib);
-        assert_eq!(sizes, [None, Some(5), None, Some(5_120), None, None]);
+        let cache_times_s = ["0s", "1s", "1500ms", "1h", "30d", "30d1s", "soon"].map(cache_time_s);
+        assert_eq!(cache_times_s, [None, Some(1), None, Some(3_600), Some(2_592_000), None, None]);
+        let part_sizes_mib =
+            ["4MiB", "5MiB", "5121KiB", "5GiB", "5121MiB", "large"].map(part_size_mib);
+        assert_eq!(part_sizes_mib, [None, Some(5), None, Some(5_120), None, None]);
         assert!(is_tuning_option("s3", PART_SIZE) && !is_tuning_option("custom", PART_SIZE));
     }
 }

@@ -14,18 +14,22 @@ use crate::{Bytes, ErrorCode, name};
 pub(super) struct Format {
     /// The format as error messages describe it.
     pub(super) description: &'static str,
-    /// Whether a text has this format.
+    /// Returns whether a text has this format.
     pub(super) matches: fn(&str) -> bool,
 }
 
 impl Format {
-    /// Checks the value of an option.
-    pub(super) fn check(&self, name: &str, value: &str) -> Result<(), Issue> {
+    /// Checks that `value` has this format. `option_name` is for the error message.
+    pub(super) fn check(&self, option_name: &str, value: &str) -> Result<(), Issue> {
         if (self.matches)(value) {
             Ok(())
         } else {
             let fix = format!("write {}", self.description);
-            Err(Issue::new(ErrorCode::UnknownValue, format!("this is not a valid {name}"), fix))
+            Err(Issue::new(
+                ErrorCode::UnknownValue,
+                format!("this is not a valid {option_name}"),
+                fix,
+            ))
         }
     }
 }
@@ -146,8 +150,8 @@ fn has_only_alphanumerics_or(text: &str, extra_chars: &str) -> bool {
     text.chars().all(|c| c.is_ascii_alphanumeric() || extra_chars.contains(c))
 }
 
-/// Whether `text` has the syntax of a host name. Buckets, containers and shares use the same
-/// syntax.
+/// Whether `text` has the syntax of a host name. Buckets, Azure containers and file shares use the
+/// same syntax.
 fn is_host_like_name(text: &str) -> bool {
     text.starts_with(|c: char| c.is_ascii_alphanumeric()) && has_only_alphanumerics_or(text, ".-")
 }
@@ -160,8 +164,8 @@ fn is_simple_name(text: &str) -> bool {
 
 /// Whether `text` is a host, with or without a port.
 fn is_host_with_optional_port(text: &str) -> bool {
-    let any_valid_port = "1";
-    let (host, port) = text.split_once(':').unwrap_or((text, any_valid_port));
+    let placeholder_port = "1";
+    let (host, port) = text.split_once(':').unwrap_or((text, placeholder_port));
     is_host_like_name(host) && (PORT.matches)(port)
 }
 
@@ -181,7 +185,7 @@ fn is_empty_or_relative_path(text: &str) -> bool {
     text.is_empty() || is_relative_path(text)
 }
 
-/// Whether `text` is `ACCOUNT/NAME`: an Azure storage account, and a container or share in it.
+/// Whether `text` is `ACCOUNT/NAME`: an Azure storage account, and a container or file share in it.
 fn is_account_and_name(text: &str) -> bool {
     let parts = text.split_once('/');
     parts.is_some_and(|(account, name)| {

@@ -10,10 +10,11 @@ use super::format::{
 };
 use super::{VolumeKind, bucket};
 
-/// The properties of one volume kind.
+/// The properties of one volume kind: the rules for a valid definition, and the supported file
+/// operations.
 #[derive(Debug)]
 pub struct KindRules {
-    /// The format of `source`.
+    /// The format of the volume's `source`.
     pub(super) source: &'static Format,
     /// The valid options with their formats, sorted by name.
     pub(super) options: &'static [(&'static str, &'static Format)],
@@ -36,8 +37,8 @@ pub(super) enum SecretRequirement {
 /// The file operations that a volume kind supports, whichever client program mounts it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Abilities {
-    /// Whether a rename is atomic. If not, a file is copied, and a directory is copied file by
-    /// file.
+    /// Whether a rename is atomic. If not, it is implemented as a copy, file by file for a
+    /// directory.
     pub renames: bool,
     /// Whether a file can be appended to.
     pub appends: bool,
@@ -85,7 +86,7 @@ impl VolumeKind {
         }
     }
 
-    /// Whether versions before feature level 6 support this kind.
+    /// Whether this kind was already supported before feature level 6, which added the other kinds.
     pub(super) const fn predates_level_6(self) -> bool {
         use VolumeKind::{Local, Nfs, S3, Smb, Ssh, Tmpfs};
         matches!(self, Local | Nfs | S3 | Smb | Ssh | Tmpfs)
@@ -165,6 +166,7 @@ static NFS: KindRules = KindRules {
     abilities: Some(Abilities { seen_after_s: Some(60), ..SHARED_FILE_SYSTEM }),
 };
 
+/// A file server: one node serves a directory to the others over NFS.
 static NODE: KindRules = KindRules {
     source: &NODE_PATH,
     options: &[],
@@ -206,6 +208,6 @@ static TMPFS: KindRules = KindRules {
     abilities: Some(Abilities { locks: false, seen_after_s: None, ..SHARED_FILE_SYSTEM }),
 };
 
-// Former names, which released programs use.
+// A former name, kept for compatibility with programs that use it.
 #[doc(hidden)]
 pub use self::KindRules as Rules;

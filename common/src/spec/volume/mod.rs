@@ -10,7 +10,7 @@
 pub mod bucket;
 mod format;
 pub mod kinds;
-// Former names, which released programs use.
+// A former name, kept for compatibility with programs that use it.
 #[doc(hidden)]
 pub use self::PROGRAM_OPTION as PROGRAM;
 
@@ -165,14 +165,15 @@ impl Volume {
         source.as_str().split_once(':')
     }
 
-    /// Whether the volume is compatible with old versions: those before feature level 6 parse and
-    /// mount it correctly.
+    /// Whether versions before feature level 6 can parse and mount this volume correctly. The
+    /// result is unrelated to the volume's age.
     #[must_use]
     pub fn is_old(&self) -> bool {
         let source = self.source.as_ref().map_or("", VolumeText::as_str);
         let has_port = self.options.keys().any(|name| name.as_str() == "port");
         match self.kind {
             VolumeKind::Nfs => !has_port,
+            // These versions reject an underscore in the SSH user name.
             VolumeKind::Ssh => !source.split('@').next().unwrap_or_default().contains('_'),
             kind => kind.predates_level_6(),
         }
@@ -189,10 +190,14 @@ impl Volume {
         self.options.iter().map(|(name, value)| {
             let name = name.as_str();
             let value = value.as_str();
-            // The kernel does not accept units such as GiB. The state's hash depends on the result,
-            // so this must not start to accept the additional notations of job files.
-            let bytes = value.parse::<Bytes>().ok().filter(|_| name == "size");
-            (name, bytes.map_or_else(|| value.to_string(), |Bytes(count)| count.to_string()))
+            // The kernel does not accept units such as GiB. The replicated state's hash depends on
+            // the result, so keep the strict parser of `Bytes`: the job-file parser accepts more
+            // notations, and would change that hash.
+            let size_in_bytes = value.parse::<Bytes>().ok().filter(|_| name == "size");
+            (
+                name,
+                size_in_bytes.map_or_else(|| value.to_string(), |Bytes(count)| count.to_string()),
+            )
         })
     }
 }
@@ -231,9 +236,9 @@ fn check_volume(volume: &Volume, map: &MapView<'_>, walk: &mut Walk<'_>) {
         let issue = Issue::new(ErrorCode::Conflict, message, "set read_only too, or leave it out");
         walk.within("public", |walk| walk.report(map.at, "true".into(), issue));
     }
-    let has_user = volume.options.keys().any(|name| name.as_str() == "user");
+    let has_user_option = volume.options.keys().any(|name| name.as_str() == "user");
     let issue = match (&volume.secret, &rules.secret) {
-        (Some(_), _) if kind == VolumeKind::Cephfs && !has_user => {
+        (Some(_), _) if kind == VolumeKind::Cephfs && !has_user_option => {
             let fix = "name the user: user=NAME";
             Issue::new(ErrorCode::FieldMissing, "the user for the secret's key is missing", fix)
         }
@@ -257,8 +262,8 @@ impl VolumeKind {
     fn check_option(self, name: &str, value: &str) -> Result<(), Issue> {
         let valid_options = self.rules().options;
         if self == VolumeKind::Custom {
-            // The mount program defines the other options, and receives each as an environment
-            // variable.
+            // A custom volume may have any other options: its mount program defines them, and
+            // receives each as an environment variable.
             return match name {
                 PROGRAM_OPTION => Name::parse(value).map(drop),
                 _ => format::CUSTOM_TEXT.check(name, value),

@@ -30,9 +30,9 @@ fn valid_volumes_round_trip() {
         assert_eq!(Volume::read(&volume.to_json()).unwrap(), volume, "{}", volume.to_json());
     }
     // A definition that was stored under earlier rules must still be readable.
-    let stored = "{kind: cephfs, source: 'mon:/sets', options: {odd: x}, secret: key}";
-    assert!(Volume::read(stored).is_err());
-    assert!(Volume::read_stored(stored).is_some_and(|volume| volume.options.len() == 1));
+    let stored_definition = "{kind: cephfs, source: 'mon:/sets', options: {odd: x}, secret: key}";
+    assert!(Volume::read(stored_definition).is_err());
+    assert!(Volume::read_stored(stored_definition).is_some_and(|volume| volume.options.len() == 1));
     let tmpfs = Volume::read("{kind: tmpfs, options: {size: 1GiB}}").unwrap();
     let options: Vec<_> = tmpfs.plain_options().collect();
     assert_eq!(options, [("size", (1u64 << 30).to_string())]);
@@ -44,8 +44,9 @@ fn exponents_in_options_are_not_expanded() {
         let text = format!("{{kind: nfs, source: 'a:/b', options: {{{options}}}}}");
         assert!(Volume::read(&text).is_err(), "{text}");
     }
-    let custom = Volume::read("{kind: custom, source: x, options: {program: a, size: '1e9'}}");
-    assert!(custom.unwrap().plain_options().any(|option| option == ("size", "1e9".into())));
+    let custom_volume =
+        Volume::read("{kind: custom, source: x, options: {program: a, size: '1e9'}}");
+    assert!(custom_volume.unwrap().plain_options().any(|option| option == ("size", "1e9".into())));
 }
 
 #[test]
