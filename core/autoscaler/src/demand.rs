@@ -14,7 +14,7 @@ use yard_scheduler::{NewMachines, forecast};
 #[must_use]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Demand {
-    /// Machines to order, most urgent first. Together they stay within each pool's maximum.
+    /// The machines to order, most urgent first. Together they stay within each pool's maximum.
     pub requests: Vec<OrderRequest>,
     /// Machines that waiting jobs rely on, including those in `drains_to_cancel`. None of them may
     /// be removed as idle.
@@ -46,11 +46,13 @@ pub fn demand(state: &State, now_ms: u64) -> Demand {
             state.machines_of(*id).filter_map(|(_, machine)| machine.reboot_requested_at_ms);
         reboot_times_ms.map(|at_ms| at_ms.saturating_add(pool.settings.boot_timeout_ms))
     });
-    // The forecast includes a gang that is in back-off, starting `RETRY_CLAIM_MS` before its retry.
+    // A gang that is in back-off joins the forecast `RETRY_CLAIM_MS` before its retry.
     let backoff_timers =
         state.timers.iter().filter(|(_, timer)| matches!(timer, Timer::Backoff(..)));
-    let claim_times_ms = backoff_timers.map(|(at_ms, _)| at_ms.saturating_sub(RETRY_CLAIM_MS));
-    let change_times_ms = pause_end_times_ms.chain(reboot_deadlines_ms).chain(claim_times_ms);
+    let forecast_entry_times_ms =
+        backoff_timers.map(|(at_ms, _)| at_ms.saturating_sub(RETRY_CLAIM_MS));
+    let change_times_ms =
+        pause_end_times_ms.chain(reboot_deadlines_ms).chain(forecast_entry_times_ms);
     Demand {
         requests: forecast.orders.into_iter().map(to_request).collect(),
         needed_machines: forecast.needed_machines,

@@ -1,4 +1,4 @@
-//! The autoscaler: which machines managed pools order, reboot and remove.
+//! The autoscaler: decides which machines of managed pools to order, reboot and remove.
 //!
 //! - [`decide()`]: the leader's decisions
 //! - [`demand()`]: the machines that waiting jobs need
@@ -19,7 +19,8 @@ pub use demand::{Demand, demand};
 use yard_common::id::{JobId, PoolId, WorkspaceId};
 use yard_core::provision::{Offering, ProvisionCommand};
 
-/// Machines to order. The leader adds their names and tokens.
+/// A request to order machines. The leader turns it into an order, by adding a name and a join
+/// token for each machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OrderRequest {
     /// The machines' pool.
@@ -41,7 +42,7 @@ pub struct OrderRequest {
 pub struct Decisions {
     /// Drains, cancelled drains, reboots and deletions. They are proposed before the orders.
     pub commands: Vec<ProvisionCommand>,
-    /// Orders, most urgent first.
+    /// The machines to order, most urgent first.
     pub requests: Vec<OrderRequest>,
     /// When to decide again if the state does not change, in cluster time.
     pub wake_at_ms: Option<u64>,

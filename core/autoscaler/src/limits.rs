@@ -2,7 +2,8 @@
 
 /// The most driver calls of one kind that run concurrently. Further calls wait.
 pub(crate) const CONCURRENT_CALLS_MAX: u32 = 16;
-/// The minimum average interval between `get` calls for one VM, which is Azure's rate limit.
+/// The minimum average interval between polls (`get` calls) of one VM. It matches Azure's rate
+/// limit.
 pub(crate) const POLL_INTERVAL_MS: u64 = 5_000;
 /// The most `get` calls for one VM in a burst that ignores [`POLL_INTERVAL_MS`]. Azure allows 36.
 pub(crate) const POLL_BURST: u64 = 24;
@@ -10,8 +11,8 @@ pub(crate) const POLL_BURST: u64 = 24;
 pub(crate) const CALL_RETRY_DELAY_MS_MAX: u64 = 30_000;
 /// The longest delay before an observation is sent again.
 pub(crate) const OBSERVATION_RESEND_DELAY_MS_MAX: u64 = 60_000;
-/// The most unknown VMs (those with the cluster's tag, but without a machine) that are tracked and
-/// reported. Further ones are reported once these are deleted.
+/// The most unknown VMs that are tracked and reported. An unknown VM has the cluster's tag, but
+/// belongs to none of its machines. Further ones are reported once these are deleted.
 pub(crate) const UNKNOWN_VMS_MAX: usize = 64;
 
 /// The window in which machine repairs (reboots and replacements) are counted.
@@ -21,5 +22,5 @@ pub(crate) const MACHINE_REPAIRS_PERCENT_MAX: usize = 20;
 /// The number of machine repairs per window that is allowed even in a small pool.
 pub(crate) const MACHINE_REPAIR_ALLOWANCE_MIN: usize = 4;
 
-// The state must remember repairs for the whole window.
+// The replicated state must keep the time of each machine repair for the whole window.
 const _: () = assert!(MACHINE_REPAIR_WINDOW_MS <= yard_core::limits::POOL_REPAIR_RETENTION_MS);

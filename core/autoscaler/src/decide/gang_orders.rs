@@ -1,4 +1,4 @@
-//! Orders for gangs, which are useful only if all their machines arrive.
+//! Machine orders for gangs. Such an order is useful only if all of its machines become ready.
 //!
 //! If one VM of a gang is bad, the others wait while it is replaced. They are released (drained or
 //! deleted) if the cloud cannot create the replacement, or if they have waited too long.
@@ -10,12 +10,12 @@ use yard_common::id::JobId;
 use yard_core::provision::{Machine, OrderId, PhaseReason, RunningJobs};
 
 impl<'a> PoolRound<'a> {
-    /// Releases the unused machines of gangs that will not be complete. Their job then gets a new
-    /// order, possibly in another zone. Records the gangs that still wait for a replacement in
+    /// Releases the unused machines of gangs that will not be complete. Each such job then gets a
+    /// new order, possibly in another zone. Records the gangs that still wait for a replacement in
     /// `incomplete_gangs`. Returns whether any machine was released.
     pub(super) fn release_failed_gangs(&mut self) -> bool {
         let mut count_above_min = self.active_count.saturating_sub(self.min_machines) as usize;
-        let mut to_release = Vec::new();
+        let mut machines_to_release = Vec::new();
         for (job, mut gang_machines) in self.unused_machines_by_waiting_job() {
             // Consider only as many machines as the pool has above its minimum, starting with those
             // that have made the least boot progress. The other machines may remain from an earlier
@@ -29,30 +29,31 @@ impl<'a> PoolRound<'a> {
                 continue;
             };
             let oldest_machine = oldest_entry.machine;
-            let failures: Vec<&PhaseReason> =
+            let failure_reasons: Vec<&PhaseReason> =
                 self.failures_since(job, oldest_machine.order).collect();
-            if failures.is_empty() {
+            if failure_reasons.is_empty() {
                 continue;
             }
             let has_create_failure =
-                failures.iter().any(|reason| matches!(reason, PhaseReason::CreateFailed(_)));
+                failure_reasons.iter().any(|reason| matches!(reason, PhaseReason::CreateFailed(_)));
             let wait_timeout_ms = self.pool.settings.gang_wait_ms_max();
+            let is_breaker_open = self.pool.is_paused(self.now_ms);
             let should_release = has_create_failure
-                || self.pool.is_paused(self.now_ms)
+                || is_breaker_open
                 || self.is_job_over_budget(job)
                 || self.has_timed_out_else_wake(oldest_machine.ordered_at_ms, wait_timeout_ms);
             if should_release {
                 count_above_min -= gang_machines.len();
-                to_release.extend(gang_machines);
+                machines_to_release.extend(gang_machines);
             } else {
                 self.incomplete_gangs.insert(job);
             }
         }
-        to_release.sort_by_key(|entry| entry.id);
-        for entry in &to_release {
+        machines_to_release.sort_by_key(|entry| entry.id);
+        for entry in &machines_to_release {
             self.drain_or_delete(*entry, PhaseReason::OrderIncomplete, RunningJobs::Wait);
         }
-        !to_release.is_empty()
+        !machines_to_release.is_empty()
     }
 
     /// The gang orders that have a machine that is still starting.
@@ -62,7 +63,8 @@ impl<'a> PoolRound<'a> {
         gang_machines.map(|entry| entry.machine.order).collect()
     }
 
-    /// The unused machines that were ordered for each job that still waits.
+    /// The machines that have never run a job, grouped by the waiting job that they were ordered
+    /// for.
     fn unused_machines_by_waiting_job(&self) -> BTreeMap<JobId, Vec<PoolMachine<'a>>> {
         let unused_machines = self.machines_without_command(|entry| {
             entry.machine.counts_toward_min()

@@ -9,8 +9,9 @@
 //! 5. `scale_in`: idle machines are drained.
 //! 6. `orders`: machines are ordered for waiting jobs, and up to the minimum.
 //!
-//! **Invariant:** every deadline is checked with `PoolRound::is_due_else_wake`. So
-//! [`Decisions::wake_at_ms`] is no later than the first deadline that could change a decision.
+//! **Invariant:** every deadline is checked with `PoolRound::is_due_else_wake`, which schedules
+//! another round if the deadline is in the future. So [`Decisions::wake_at_ms`] is no later than
+//! the first deadline that could change a decision.
 
 mod gang_orders;
 mod orders;
@@ -41,7 +42,7 @@ pub fn decide(state: &State, now_ms: u64) -> Decisions {
     let file_servers: BTreeSet<NodeId> = exports_by_node(state).into_keys().collect();
     let wake_at_ms = demand.recheck_at_ms.filter(|at_ms| *at_ms > now_ms);
     let mut decisions = Decisions { wake_at_ms, ..Decisions::default() };
-    let mut requests = demand.requests.clone();
+    let mut order_requests = demand.requests.clone();
     for (&pool_id, pool) in state.managed_pools.iter() {
         let machines: Vec<_> = state
             .machines_of(pool_id)
@@ -78,13 +79,13 @@ pub fn decide(state: &State, now_ms: u64) -> Decisions {
         if has_released_gang || round.has_removed_failed_machine {
             // The demand relied on the removed machines, and their failures may open the circuit
             // breaker, so order nothing now. Applying the commands triggers the next round, which
-            // places the orders.
-            requests.retain(|request| request.pool != pool_id);
+            // orders the machines.
+            order_requests.retain(|request| request.pool != pool_id);
         } else {
-            round.adjust_requests(&mut requests);
+            round.adjust_requests(&mut order_requests);
         }
     }
-    Decisions { requests, ..decisions }
+    Decisions { requests: order_requests, ..decisions }
 }
 
 /// A machine that is not deleted, with its node.
@@ -100,7 +101,7 @@ impl<'a> PoolMachine<'a> {
         PoolMachine { id, machine, node: machine.node.and_then(|node| state.nodes.get(node)) }
     }
 
-    /// Whether the machine is expected to become ready for the first time.
+    /// Whether the machine has not been ready yet, and is not being drained or deleted.
     fn is_starting(self) -> bool {
         self.machine.counts_toward_min() && self.machine.ready_at_ms.is_none()
     }
@@ -110,7 +111,7 @@ impl<'a> PoolMachine<'a> {
         self.node.is_some_and(|node| node.state != NodeState::Up)
     }
 
-    /// Whether the machine never ran a job, and so holds no results.
+    /// Whether the machine has never run a job, and so stores no outputs or logs.
     fn is_unused(self) -> bool {
         self.machine.past_busy_ms == 0 && self.node.is_none_or(Node::is_idle)
     }
@@ -127,7 +128,8 @@ struct PoolRound<'a> {
     min_machines: u32,
     /// Whether the pool's own budget is exhausted.
     is_over_budget: bool,
-    /// The jobs whose gangs have healthy machines that wait for a failed one to be replaced.
+    /// The jobs whose gangs have healthy machines that wait for the replacement of a failed
+    /// machine.
     incomplete_gangs: BTreeSet<JobId>,
     demand: &'a Demand,
     /// The nodes of the cluster that serve a directory to other nodes.
@@ -171,7 +173,8 @@ impl<'a> PoolRound<'a> {
         self.is_due_else_wake(since_ms.max(connected_since_ms).saturating_add(timeout_ms))
     }
 
-    /// The machines that match `predicate` and have no command yet, oldest first.
+    /// The machines that match `predicate` and for which this round has not proposed a command yet,
+    /// oldest first.
     fn machines_without_command(
         &self,
         predicate: impl Fn(PoolMachine<'a>) -> bool,
@@ -197,15 +200,15 @@ impl<'a> PoolRound<'a> {
         self.propose(entry, ProvisionCommand::CancelDrain(entry.id));
     }
 
-    /// Deletes a machine without draining it. With `force`, apply accepts the command even if the
-    /// node may still run jobs or hold results.
+    /// Proposes to delete a machine without draining it. With `force`, `State::apply` accepts the
+    /// command even if the node may still run jobs or store outputs and logs.
     fn delete_machine(&mut self, entry: PoolMachine<'_>, reason: PhaseReason, force: bool) {
         self.has_removed_failed_machine |= reason.is_involuntary();
         self.active_count -= u32::from(entry.machine.counts_toward_min());
         self.propose(entry, ProvisionCommand::Delete { machine: entry.id, reason, force });
     }
 
-    /// Deletes a machine that has not joined, and drains any other.
+    /// Proposes to delete a machine if it has not joined, and to drain it otherwise.
     fn drain_or_delete(
         &mut self,
         entry: PoolMachine<'_>,

@@ -1,4 +1,4 @@
-//! Orders of machines: for waiting jobs, for the pool's minimum and for its initial size.
+//! Machine orders: for waiting jobs, for the pool's minimum size and for its initial size.
 
 use super::PoolRound;
 use crate::OrderRequest;
@@ -11,10 +11,12 @@ impl PoolRound<'_> {
     pub(super) fn adjust_requests(&mut self, requests: &mut Vec<OrderRequest>) {
         let pool_id = self.pool_id;
         let pool = self.pool;
+        let breaker_open_until_ms = pool.paused_until_ms;
+        let needs_breaker_reset = pool.is_paused_until_reset();
         let is_ordering_blocked = self.provider_connected_since_ms.is_none()
-            || pool.is_paused_until_reset()
+            || needs_breaker_reset
             || self.is_over_budget;
-        if is_ordering_blocked || !self.is_due_else_wake(pool.paused_until_ms) {
+        if is_ordering_blocked || !self.is_due_else_wake(breaker_open_until_ms) {
             return requests.retain(|request| request.pool != pool_id);
         }
         let pool_requests = requests.iter().filter(|request| request.pool == pool_id);
@@ -56,8 +58,9 @@ impl PoolRound<'_> {
     }
 
     /// The first offering, in order of preference, that is not in back-off. Offerings that the pool
-    /// avoids after early losses come last. A shape that the provider has rejected is skipped.
-    /// Returns `None` on reaching a shape that the provider has not described yet.
+    /// avoids after early losses come last, and shapes that the provider has rejected are skipped.
+    /// Returns `None` if no offering is available, or if the provider has not yet described the
+    /// shape of the next offering to try.
     fn first_available_offering(&mut self) -> Option<Offering> {
         let pool = self.pool;
         let mut offerings: Vec<Offering> = pool.settings.offerings().collect();
@@ -65,8 +68,9 @@ impl PoolRound<'_> {
         for offering in offerings {
             if pool.resources(&offering.shape).is_none() {
                 let shape_info = pool.shape_infos.get(pool.shape_index(&offering.shape)?)?;
-                // The shape's resources are unknown. If the provider has not answered yet, return
-                // `None` to wait for it. Otherwise it has rejected the shape.
+                // The shape's resources are unknown. If the provider has not answered yet, `?`
+                // returns `None` to wait for the answer. Otherwise the provider has rejected the
+                // shape.
                 shape_info.described_resources.as_ref()?;
                 continue;
             }

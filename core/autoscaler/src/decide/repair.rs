@@ -1,8 +1,9 @@
-//! Machine repair: a broken machine is rebooted once, and then replaced.
+//! Machine repair: a broken machine is rebooted once, and then replaced. This is unrelated to the
+//! repair of a gang that has lost nodes.
 //!
-//! A machine that never became ready holds no results, so only its boot timeout and the circuit
-//! breaker limit its repair. Repairs of the other machines are also rate-limited, so that a common
-//! cause such as a network partition does not destroy the pool.
+//! A machine that never became ready stores no results (outputs and logs), so only its boot timeout
+//! and the circuit breaker limit its repair. Repairs of the other machines are also rate-limited,
+//! so that a common cause such as a network partition does not destroy the pool.
 
 use super::{PoolMachine, PoolRound};
 use crate::limits::{
@@ -34,7 +35,8 @@ struct RepairAllowance {
     remaining_repairs: usize,
     /// When the rate limit next allows another repair.
     refill_at_ms: u64,
-    /// The number of replacements that remain until the circuit breaker opens; at least 1.
+    /// The number of replacements that remain until the circuit breaker opens. It is at least 1 at
+    /// the start of each round.
     remaining_replacements: u32,
 }
 
@@ -58,9 +60,10 @@ impl PoolRound<'_> {
             && self.is_partition_likely();
         let mut allowance = self.repair_allowance();
         for entry in repair_candidates {
-            // Defer the repair during maintenance, and while jobs run on a node that accepts no new
-            // ones, even if it is unreachable. A busy node that still accepts jobs, such as one
-            // with a bad GPU, is not deferred: it would never become empty without a drain.
+            // Defer the repair during maintenance. Also defer it while jobs run on a node that
+            // accepts no new ones, even if the node is unreachable. Do not defer it for a busy node
+            // that still accepts jobs, such as one with a bad GPU: that node would never become
+            // empty without a drain.
             let should_defer_repair = entry.node.is_some_and(|node| {
                 let is_finishing_jobs =
                     !node.allocations.is_empty() && !node.accepts_work(self.now_ms);
@@ -96,7 +99,8 @@ impl PoolRound<'_> {
             && !mutant!("boot_timeout_ignored");
         let may_reboot = machine.reboots_requested == 0 && machine.phase != MachinePhase::Requested;
         if has_boot_timed_out && (is_gang_waiting || !may_reboot) {
-            // Without `force`, apply would refuse a node that is still marked as reachable.
+            // Without `force`, `State::apply` would refuse to delete a node that is still marked as
+            // reachable.
             let force = entry.node.is_some() && entry.is_unused();
             return self.delete_machine(entry, reason, force);
         }
@@ -110,7 +114,7 @@ impl PoolRound<'_> {
         }
     }
 
-    /// Repairs a machine that has been ready, and may hold results.
+    /// Repairs a machine that has been ready, and may store results.
     fn repair_previously_ready_machine(
         &mut self,
         entry: PoolMachine<'_>,
@@ -138,10 +142,11 @@ impl PoolRound<'_> {
         let recent_reboot_at_ms = machine
             .reboot_requested_at_ms
             .filter(|at_ms| at_ms + relapse_window_ms >= unhealthy_since_ms);
+        let breaker_open_until_ms = self.pool.paused_until_ms;
         let is_repair_due = self.has_timed_out_else_wake(unhealthy_since_ms, fault_timeout_ms)
             && recent_reboot_at_ms
                 .is_none_or(|at_ms| self.has_timed_out_else_wake(at_ms, reboot_timeout_ms))
-            && self.is_due_else_wake(self.pool.paused_until_ms);
+            && self.is_due_else_wake(breaker_open_until_ms);
         if !is_repair_due {
             return;
         }
@@ -172,13 +177,14 @@ impl PoolRound<'_> {
     }
 
     fn repair_allowance(&self) -> RepairAllowance {
+        // Each past repair counts against the rate limit until it expires from the window.
         let expiry_times_ms =
             self.pool.repair_times_ms.iter().map(|at_ms| at_ms + MACHINE_REPAIR_WINDOW_MS);
         let future_expiry_times_ms =
             expiry_times_ms.filter(|expires_at_ms| *expires_at_ms > self.now_ms);
-        let percentage_allowance = self.machines.len() * MACHINE_REPAIRS_PERCENT_MAX / 100;
+        let allowance_by_pool_size = self.machines.len() * MACHINE_REPAIRS_PERCENT_MAX / 100;
         RepairAllowance {
-            remaining_repairs: percentage_allowance
+            remaining_repairs: allowance_by_pool_size
                 .max(MACHINE_REPAIR_ALLOWANCE_MIN)
                 .saturating_sub(future_expiry_times_ms.clone().count()),
             refill_at_ms: future_expiry_times_ms.min().unwrap_or(0),

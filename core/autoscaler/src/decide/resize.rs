@@ -1,4 +1,4 @@
-//! Resizing: which machines leave a pool that has more than its maximum.
+//! Resizing: chooses the machines to remove from a pool that has more than its maximum.
 
 use super::{PoolMachine, PoolRound};
 use std::cmp::Reverse;
@@ -8,21 +8,22 @@ use yard_core::mutant;
 use yard_core::provision::{MachinePhase, PhaseReason};
 use yard_core::state::{Allocation, State};
 
-/// Busy machines are chosen in batches of a sixteenth of the remaining excess, but at least one.
-/// The work that each removal would lose is recomputed after each batch.
+/// Busy machines are chosen in batches, and the work that each removal would lose is recomputed
+/// after each batch. A batch is the remaining excess divided by this number, but at least one
+/// machine.
 const BATCH_DIVISOR: usize = 16;
 
 /// The cost of stopping one allocation.
 struct StopCost {
     /// The work that is lost, as [`lost_work`] measures it.
     lost_work: u128,
-    /// The number of candidates for removal that the allocation runs on.
+    /// The number of removal candidates that the allocation runs on.
     machine_count: usize,
 }
 
 impl<'a> PoolRound<'a> {
-    /// Removes the machines above the maximum: those without jobs first, and then those whose jobs
-    /// lose the least work. File servers stay.
+    /// Removes the machines above the maximum: first those without jobs, and then those whose jobs
+    /// lose the least work. File servers are never removed.
     pub(super) fn remove_excess_machines(&mut self) {
         let settings = &self.pool.settings;
         let mut excess_count = self.active_count.saturating_sub(settings.machines_max) as usize;
@@ -33,8 +34,8 @@ impl<'a> PoolRound<'a> {
             entry.machine.counts_toward_min() && !self.is_file_server(entry)
         });
         // A machine whose evacuation has failed is chosen ahead of busy machines, even if it runs
-        // jobs again. Otherwise, while it waits for the retry, other machines would be drained in
-        // its place.
+        // jobs again. Otherwise other machines would be drained instead while it waits for the
+        // retry.
         let (mut first_to_remove, busy_machines): (Vec<_>, Vec<_>) =
             candidates.into_iter().partition(|entry| {
                 entry.machine.unsaved_data.is_some()
@@ -113,11 +114,11 @@ fn lost_work(state: &State, allocation: &Allocation, now_ms: u64) -> u128 {
     let task_index = allocation.remaining_chain().tasks().next().map(|(index, _)| index);
     let checkpoint = task_index.and_then(|index| state.jobs[allocation.job].checkpoint_of(index));
     let started_at_ms = allocation.task_started_at_ms.unwrap_or(allocation.granted_at_ms);
-    let saved_at_ms =
+    let unsaved_since_ms =
         checkpoint.map_or(0, |checkpoint| checkpoint.committed_at.cluster_ms).max(started_at_ms);
     let machine_permilles = allocation
         .assignments
         .iter()
         .map(|assignment| state.nodes[assignment.node].permille_of(assignment));
-    u128::from(now_ms.saturating_sub(saved_at_ms)) * u128::from(machine_permilles.sum::<u64>())
+    u128::from(now_ms.saturating_sub(unsaved_since_ms)) * u128::from(machine_permilles.sum::<u64>())
 }

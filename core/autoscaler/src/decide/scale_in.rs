@@ -1,7 +1,8 @@
 //! Scale-in: idle machines, announced reclaims, and the steps from a drain to a deletion.
 //!
-//! **Invariant:** a reachable machine is deleted only after it has saved its results, or after its
-//! deletion has been postponed for the pool's `unsaved_data_timeout_ms`.
+//! **Invariant:** a reachable machine is deleted only after it has saved its *results* (evacuated
+//! its outputs and logs), or after its deletion has been postponed for the pool's
+//! `unsaved_data_timeout_ms`.
 
 use super::{PoolMachine, PoolRound};
 use std::collections::BTreeSet;
@@ -10,14 +11,14 @@ use yard_core::notice::NoticeKind;
 use yard_core::provision::{Evacuation, Machine, MachinePhase, Payer, PhaseReason, RunningJobs};
 use yard_core::state::Node;
 
-/// How long after a failed evacuation a machine is drained again. The wait ends early if its agent
-/// reports that the results are saved.
+/// How long after a failed evacuation a machine is drained again. The wait ends early if the
+/// machine's agent reports that the results are saved.
 const EVACUATION_RETRY_DELAY_MS: u64 = 10 * 60_000;
 
 impl PoolRound<'_> {
     /// Deletes the machines whose drain is complete, and cancels the drains of those that are
-    /// needed again or could not save their results. Unreachable machines that may hold results are
-    /// left to the `repair` step.
+    /// needed again or could not save their results. An unreachable machine that may store results
+    /// is handled by `repair_broken_machines` instead.
     pub(super) fn finish_drains(&mut self) {
         let settings = &self.pool.settings;
         for entry in
@@ -63,9 +64,9 @@ impl PoolRound<'_> {
         }
     }
 
-    /// Drains the machines that the cloud is about to reclaim, one boot timeout ahead, so that they
-    /// are replaced and save their results in time. Their jobs are stopped by the cloud's notice,
-    /// not by this drain.
+    /// Drains the machines that the cloud is about to reclaim. The drain starts one boot timeout
+    /// before the notice would drain them, so that they are replaced and save their results in
+    /// time. Their jobs are stopped by the cloud's notice, not by this drain.
     pub(super) fn drain_before_reclaim(&mut self) {
         for entry in
             self.machines_without_command(|entry| entry.machine.phase == MachinePhase::Joined)
@@ -91,15 +92,16 @@ impl PoolRound<'_> {
         if self.provider_connected_since_ms.is_none() || mutant!("idle_kept") {
             return;
         }
-        let starting_orders = self.starting_gang_orders();
-        // The surviving nodes of a gang that lost nodes are reserved for its next attempt.
-        let ignored_group_index = 0;
-        let repair_nodes = self
+        let starting_gang_orders = self.starting_gang_orders();
+        // The surviving nodes of a gang that lost nodes are reserved for its next attempt. Only the
+        // node ids are used below, so the group index does not matter.
+        let placeholder_group_index = 0;
+        let surviving_nodes = self
             .state
             .repairs
             .iter()
-            .flat_map(|(_, repair)| repair.surviving_nodes(ignored_group_index));
-        let reserved_nodes: BTreeSet<_> = repair_nodes.map(|(node, _)| node).collect();
+            .flat_map(|(_, repair)| repair.surviving_nodes(placeholder_group_index));
+        let reserved_nodes: BTreeSet<_> = surviving_nodes.map(|(node, _)| node).collect();
         let mut idle_machines = self.machines_without_command(|entry| {
             let machine = entry.machine;
             // An operator who drained a node or put it into maintenance is working on it.
@@ -111,7 +113,7 @@ impl PoolRound<'_> {
                 && entry.node.is_some_and(is_in_service)
                 && machine.node.is_none_or(|node| !reserved_nodes.contains(&node))
                 && !self.demand.needed_machines.contains(&entry.id)
-                && !starting_orders.contains(&machine.order)
+                && !starting_gang_orders.contains(&machine.order)
                 && machine.gang_job.is_none_or(|job| !self.incomplete_gangs.contains(&job))
                 && !self.is_file_server(entry)
         });
@@ -127,9 +129,9 @@ impl PoolRound<'_> {
             let idle_since_ms = machine.idle_since_ms.unwrap_or(0);
             // If the machine's drain was cancelled because of unsaved results, and it has run no
             // job since, its idle timeout has already expired.
-            let was_kept_for_results =
+            let was_undrained_for_unsaved_results =
                 machine.unsaved_data.is_some() && idle_since_ms <= machine.phase_since_ms;
-            let drain_at_ms = if was_kept_for_results {
+            let drain_at_ms = if was_undrained_for_unsaved_results {
                 0
             } else {
                 idle_since_ms.saturating_add(idle_timeout_ms)
@@ -172,7 +174,7 @@ impl PoolRound<'_> {
         self.is_due_else_wake(postponed_since_ms.saturating_add(timeout_ms))
     }
 
-    /// Whether the reason for a drain no longer holds.
+    /// Whether the reason for a drain no longer applies.
     fn should_cancel_drain(&self, entry: PoolMachine<'_>, reason: &PhaseReason) -> bool {
         let settings = &self.pool.settings;
         let is_needed = self.active_count < self.min_machines

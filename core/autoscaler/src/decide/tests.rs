@@ -1,4 +1,5 @@
-//! Tests of the autoscaler's choices and their timing. `yard-sim pools` checks them under faults.
+//! Tests which commands and orders the autoscaler proposes, and when. `yard-sim pools` checks the
+//! same decisions under faults.
 
 use super::*;
 use crate::support::machines::{configure_pool_command, default_provisioning};
@@ -24,12 +25,12 @@ struct TestPool {
 }
 
 impl TestPool {
-    fn new(min: u32, max: u32) -> TestPool {
+    fn new(machines_min: u32, machines_max: u32) -> TestPool {
         let mut cluster = TestCluster::new();
         let zones = vec!["a".into(), "b".into()];
         let settings = ProvisioningSettings {
-            machines_min: min,
-            machines_max: max,
+            machines_min,
+            machines_max,
             zones,
             ..default_provisioning(cluster.add_provider("cloud"))
         };
@@ -91,10 +92,10 @@ impl TestPool {
         decide(&self.cluster.state, self.cluster.now_ms)
     }
 
-    /// Advances the clock as the leader would until the autoscaler has commands, and applies them.
-    /// Returns the elapsed minutes and the commands, such as `10: Drain 1 Idle` for machine 1.
-    /// `Keep` stands for a cancelled drain. Returns `never` if there is no command within ten
-    /// hours.
+    /// Advances the clock, as the leader would, until the autoscaler has commands, and applies
+    /// them. Returns the elapsed minutes and the commands: `10: Drain 1 Idle` means that after 10
+    /// minutes, machine 1 was drained because it was idle. `Keep` stands for a cancelled drain.
+    /// Returns `never` if there is no command within ten hours.
     fn apply_next_commands(&mut self) -> String {
         let started_at_ms = self.cluster.now_ms;
         let commands = loop {
@@ -151,8 +152,8 @@ fn a_machine_is_kept_until_its_results_are_saved() {
     let mut pool = TestPool::new(1, 8);
     let (id, _) = pool.add_ready_machines(2)[0];
     assert_eq!(pool.apply_next_commands(), "10: Drain 1 Idle");
-    let unsaved = UnsavedData { bytes: 1, jobs: Vec::new(), reason: "no space".into() };
-    pool.cluster.report_evacuation(id, Some(unsaved));
+    let unsaved_data = UnsavedData { bytes: 1, jobs: Vec::new(), reason: "no space".into() };
+    pool.cluster.report_evacuation(id, Some(unsaved_data));
     assert_eq!(pool.apply_next_commands(), "0: Keep 1, Drain 2 Idle");
     pool.set_fixed_size(0);
     assert_eq!(pool.apply_next_commands(), "10: Drain 1 Resized");
@@ -169,12 +170,12 @@ fn a_machine_is_deleted_after_a_last_evacuation_at_the_unsaved_data_timeout() {
     };
     pool.update_settings(settings);
     let (id, _) = pool.add_ready_machines(1)[0];
-    let unsaved = UnsavedData { bytes: 1, jobs: Vec::new(), reason: "no space".into() };
+    let unsaved_data = UnsavedData { bytes: 1, jobs: Vec::new(), reason: "no space".into() };
     for (minutes_until_drain, outcome) in
         [(10, "Keep 1"), (10, "Keep 1"), (5, "Delete 1 KeptTooLong")]
     {
         assert_eq!(pool.apply_next_commands(), format!("{minutes_until_drain}: Drain 1 Idle"));
-        pool.cluster.report_evacuation(id, Some(unsaved.clone()));
+        pool.cluster.report_evacuation(id, Some(unsaved_data.clone()));
         assert_eq!(pool.apply_next_commands(), format!("0: {outcome}"));
     }
     assert_eq!(
@@ -209,25 +210,32 @@ fn file_servers_and_manually_drained_nodes_are_not_removed() {
 
 #[test]
 fn a_resize_removes_the_machines_that_lose_the_least_work_and_counts_whole_gangs() {
-    let busy_pool = || {
+    let new_busy_pool = || {
         let mut pool = TestPool::new(0, 8);
         let nodes: Vec<_> = pool.add_ready_machines(6).into_iter().map(|(_, node)| node).collect();
         let checkpointed_allocation = pool.place_checkpointing_job(&nodes[..1]);
-        pool.cluster.report_started(nodes[0], checkpointed_allocation, 1);
+        let task_count = 1;
+        pool.cluster.report_started(nodes[0], checkpointed_allocation, task_count);
         pool.place_checkpointing_job(&nodes[1..2]);
         pool.cluster.advance_time(4 * MINUTE_MS);
         pool.place_checkpointing_job(&nodes[2..5]);
         pool.cluster.advance_time(5 * MINUTE_MS);
-        let answers_stop = false;
-        pool.cluster.report(nodes[0], checkpointed_allocation, checkpoint_report(1, answers_stop));
+        let is_response_to_stop = false;
+        pool.cluster.report(
+            nodes[0],
+            checkpointed_allocation,
+            checkpoint_report(1, is_response_to_stop),
+        );
         pool.cluster.advance_time(MINUTE_MS);
         pool.cluster.order_machines(pool.pool_id, 1);
         pool
     };
     // Unsaved work: 1 minute on machine 1, 10 on machine 2, and 6 on each of the gang's machines 3
     // to 5. Machine 6 is idle, and machine 7 is still starting.
-    for (size, expected_ids) in [(6, "123456"), (5, "12345"), (4, "2345"), (3, "345"), (1, "2")] {
-        let mut pool = busy_pool();
+    for (size, expected_remaining_ids) in
+        [(6, "123456"), (5, "12345"), (4, "2345"), (3, "345"), (1, "2")]
+    {
+        let mut pool = new_busy_pool();
         pool.set_fixed_size(size);
         pool.apply_next_commands();
         let active_machines = pool
@@ -235,7 +243,10 @@ fn a_resize_removes_the_machines_that_lose_the_least_work_and_counts_whole_gangs
             .state
             .machines_of(pool.pool_id)
             .filter(|(_, machine)| machine.counts_toward_min());
-        assert_eq!(active_machines.map(|(id, _)| id.to_string()).collect::<String>(), expected_ids);
+        assert_eq!(
+            active_machines.map(|(id, _)| id.to_string()).collect::<String>(),
+            expected_remaining_ids
+        );
     }
 }
 
@@ -276,16 +287,17 @@ fn boot_timeout_needs_a_provider_and_a_half_open_breaker_orders_one_machine() {
     );
     pool.cluster.advance_time(5 * MINUTE_MS);
     assert_eq!(pool.requested_orders(), [("a".into(), 1)]);
-    let probe = pool.cluster.order_machines(pool.pool_id, 1)[0];
+    let probe_machine = pool.cluster.order_machines(pool.pool_id, 1)[0];
     assert_eq!(pool.requested_orders(), []);
-    pool.cluster.boot_machine(probe, GPUS_PER_MACHINE);
+    pool.cluster.boot_machine(probe_machine, GPUS_PER_MACHINE);
     assert_eq!(pool.requested_orders(), [("a".into(), 2)]);
 }
 
 #[test]
 fn repairs_are_slower_while_many_nodes_are_unreachable() {
     let mut pool = TestPool::new(8, 8);
-    // With a shorter idle timeout, the hours without a job would open the circuit breaker too.
+    // With a shorter idle timeout, the hours without a job would count as waste, and open the
+    // circuit breaker.
     pool.settings.idle_timeout_ms = 600 * MINUTE_MS;
     pool.set_fixed_size(8);
     let machines = pool.add_ready_machines(8);
@@ -310,7 +322,8 @@ fn a_machine_with_a_bad_gpu_is_rebooted_if_it_is_empty_and_drained_otherwise() {
     let machines = pool.add_ready_machines(2);
     let (busy_machine_id, busy_node) = machines[1];
     let allocation = pool.place_checkpointing_job(&[busy_node]);
-    pool.cluster.report_started(busy_node, allocation, 1);
+    let task_count = 1;
+    pool.cluster.report_started(busy_node, allocation, task_count);
     for (_, node) in &machines {
         pool.cluster.update_inventory(*node, |inventory| inventory.devices[1].healthy = false);
     }

@@ -1,5 +1,5 @@
-//! Tests of cloud failures that could make a pool spend without limit. Each test simulates the
-//! leader and the cloud.
+//! Tests that cloud failures cannot make a pool spend without limit. Each test simulates the leader
+//! and the cloud. A pool's *alarm* records why its circuit breaker opened.
 
 use crate::support::machines::{configure_pool_command, default_provisioning};
 use crate::support::{TestCluster, gang_of};
@@ -106,7 +106,7 @@ impl World {
     ) {
         let end_at_ms = self.cluster.now_ms + duration_ms;
         while self.cluster.now_ms < end_at_ms {
-            let applied_before = self.cluster.state.applied_index;
+            let applied_index_before = self.cluster.state.applied_index;
             let decisions = decide(&self.cluster.state, self.cluster.now_ms);
             decisions
                 .commands
@@ -126,7 +126,7 @@ impl World {
             if !outcome.plan.is_empty() {
                 self.cluster.apply_ok(Actor::Leader, Command::Plan(outcome.plan));
             }
-            if self.cluster.state.applied_index == applied_before {
+            if self.cluster.state.applied_index == applied_index_before {
                 let shutdown_times_ms = self.shutdowns.iter().map(|shutdown| shutdown.at_ms);
                 let next_timer_at_ms = self.cluster.state.timers.next_due_at_ms();
                 let next_event_at_ms = shutdown_times_ms
@@ -140,10 +140,10 @@ impl World {
     }
 
     fn commit_order(&mut self, request: OrderRequest) {
-        let OrderRequest { pool, offering, count, gang_job: gang, workspace } = request;
+        let OrderRequest { pool, offering, count, gang_job, workspace } = request;
         let offering_index = 0;
         let base_order = self.cluster.build_order(pool, offering_index, count.into());
-        let order = Order { offering, gang_job: gang, workspace, ..base_order };
+        let order = Order { offering, gang_job, workspace, ..base_order };
         self.cluster.apply_provision_command(ProvisionCommand::Order(Box::new(order)));
     }
 
@@ -153,10 +153,10 @@ impl World {
         let due_shutdowns: Vec<_> =
             self.shutdowns.extract_if(.., |shutdown| shutdown.at_ms <= now_ms).collect();
         for shutdown in due_shutdowns {
-            let reclaimed = shutdown.is_reclaimed;
+            let was_reclaimed = shutdown.is_reclaimed;
             self.cluster.observe(shutdown.machine, |machine| Observation::Stopped {
                 machine,
-                was_reclaimed: reclaimed,
+                was_reclaimed,
             });
         }
         let machines =
@@ -223,7 +223,7 @@ impl World {
         machines.filter(|(_, machine)| machine.phase == MachinePhase::Joined).count()
     }
 
-    /// The shape, zone and purchase option of each machine that was ordered, in order.
+    /// The shape, zone and capacity type of each machine that was ordered, oldest first.
     fn ordered_offerings(&self) -> Vec<String> {
         let format_offering = |machine: &Machine| {
             let zone = machine.offering.zone.as_deref().unwrap_or_default();
@@ -235,204 +235,204 @@ impl World {
 
 #[test]
 fn only_the_bad_vm_of_a_gang_is_replaced() {
-    let mut world = World::new(|settings| {
+    let mut simulation = World::new(|settings| {
         settings.machines_max = 4;
         settings.idle_timeout_ms = 0;
     });
-    let job = world.submit_gang(4);
-    world.run(2 * MINUTE_MS, |_, MachineId(number), _| {
+    let job = simulation.submit_gang(4);
+    simulation.run(2 * MINUTE_MS, |_, MachineId(number), _| {
         if number % 4 == 0 { VmBehavior::NeverJoins } else { VmBehavior::Healthy }
     });
-    assert!(world.is_placed(job));
-    assert_eq!(world.ordered_count(), 5);
+    assert!(simulation.is_placed(job));
+    assert_eq!(simulation.ordered_count(), 5);
 }
 
 #[test]
 fn orders_for_an_incomplete_gang_pause_then_stop_and_other_jobs_still_run() {
-    let mut world = World::new(|_| ());
-    let job = world.submit_gang(4);
-    let behavior = |world: &World, _, _: &Machine| {
-        if world.joined_count() < 3 { VmBehavior::Healthy } else { VmBehavior::NeverJoins }
+    let mut simulation = World::new(|_| ());
+    let job = simulation.submit_gang(4);
+    let behavior = |simulation: &World, _, _: &Machine| {
+        if simulation.joined_count() < 3 { VmBehavior::Healthy } else { VmBehavior::NeverJoins }
     };
-    world.run(2 * MINUTE_MS, behavior);
-    let failed_gang = &world.managed_pool().failed_gangs()[0];
+    simulation.run(2 * MINUTE_MS, behavior);
+    let failed_gang = &simulation.managed_pool().failed_gangs()[0];
     assert_eq!((failed_gang.job, failed_gang.release_count, failed_gang.pause_count), (job, 1, 1));
-    assert!(failed_gang.cost_micros > 0 && world.ordered_count() <= 10, "{failed_gang:?}");
-    world.run(DAY_MS / 2, behavior);
-    let ordered_before = world.ordered_count();
-    assert!(world.managed_pool().failed_gangs()[0].is_paused_until_reset());
+    assert!(failed_gang.cost_micros > 0 && simulation.ordered_count() <= 10, "{failed_gang:?}");
+    simulation.run(DAY_MS / 2, behavior);
+    let ordered_before = simulation.ordered_count();
+    assert!(simulation.managed_pool().failed_gangs()[0].is_paused_until_reset());
     assert!(ordered_before <= 10 * u64::from(BREAKER_PAUSES_MAX), "{ordered_before}");
-    let small_job = world.submit_gang(1);
-    world.run(DAY_MS / 2, behavior);
-    assert!(world.is_placed(small_job));
-    assert_eq!(world.ordered_count(), ordered_before + 1);
+    let small_job = simulation.submit_gang(1);
+    simulation.run(DAY_MS / 2, behavior);
+    assert!(simulation.is_placed(small_job));
+    assert_eq!(simulation.ordered_count(), ordered_before + 1);
 }
 
 #[test]
 fn a_gang_above_the_clouds_quota_is_not_ordered_after_every_backoff() {
-    let mut world = World::new(|_| ());
-    world.submit_gang(4);
-    let behavior = |world: &World, _, _: &Machine| {
-        if world.joined_count() < 3 { VmBehavior::Healthy } else { VmBehavior::OverQuota }
+    let mut simulation = World::new(|_| ());
+    simulation.submit_gang(4);
+    let behavior = |simulation: &World, _, _: &Machine| {
+        if simulation.joined_count() < 3 { VmBehavior::Healthy } else { VmBehavior::OverQuota }
     };
-    world.run(4 * MINUTE_MS, behavior);
-    assert_eq!(world.ordered_count(), 4);
-    world.run(DAY_MS / 2, behavior);
-    assert!(world.managed_pool().failed_gangs()[0].is_paused_until_reset());
+    simulation.run(4 * MINUTE_MS, behavior);
+    assert_eq!(simulation.ordered_count(), 4);
+    simulation.run(DAY_MS / 2, behavior);
+    assert!(simulation.managed_pool().failed_gangs()[0].is_paused_until_reset());
 }
 
 #[test]
 fn machines_left_from_a_failed_gang_order_do_not_fail_the_next_order() {
-    let mut world = World::new(|settings| settings.machines_min = 2);
-    let job = world.submit_gang(4);
-    world.run(
-        MINUTE_MS,
-        |_, MachineId(number), _| {
-            if number == 4 { VmBehavior::OverQuota } else { VmBehavior::Healthy }
-        },
-    );
-    assert_eq!(world.joined_count(), 2);
-    world.run(DAY_MS / 24, |_, _, _| VmBehavior::Healthy);
-    assert!(world.is_placed(job));
-    assert_eq!(world.ordered_count(), 6);
+    let mut simulation = World::new(|settings| settings.machines_min = 2);
+    let job = simulation.submit_gang(4);
+    simulation.run(MINUTE_MS, |_, MachineId(number), _| {
+        if number == 4 { VmBehavior::OverQuota } else { VmBehavior::Healthy }
+    });
+    assert_eq!(simulation.joined_count(), 2);
+    simulation.run(DAY_MS / 24, |_, _, _| VmBehavior::Healthy);
+    assert!(simulation.is_placed(job));
+    assert_eq!(simulation.ordered_count(), 6);
 }
 
 #[test]
 fn machines_left_from_a_failed_gang_order_do_not_reset_its_failure_count() {
-    let mut world = World::new(|settings| {
+    let mut simulation = World::new(|settings| {
         settings.machines_min = 2;
         settings.boot_timeout_ms = 10 * MINUTE_MS;
     });
-    world.submit_gang(4);
-    let behavior = |world: &World, _, _: &Machine| {
-        if world.joined_count() < 2 { VmBehavior::Healthy } else { VmBehavior::NeverJoins }
+    simulation.submit_gang(4);
+    let behavior = |simulation: &World, _, _: &Machine| {
+        if simulation.joined_count() < 2 { VmBehavior::Healthy } else { VmBehavior::NeverJoins }
     };
-    world.run(DAY_MS, behavior);
-    let ordered_before = world.ordered_count();
-    world.run(DAY_MS / 4, behavior);
-    assert_eq!(world.ordered_count(), ordered_before);
+    simulation.run(DAY_MS, behavior);
+    let ordered_before = simulation.ordered_count();
+    simulation.run(DAY_MS / 4, behavior);
+    assert_eq!(simulation.ordered_count(), ordered_before);
 }
 
 #[test]
 fn early_reclaims_try_every_spot_offering_and_then_the_fallback() {
-    let mut world = World::with_spot_offerings_and_fallback();
-    let job = world.submit_gang(1);
-    world.run(2 * MINUTE_MS, |_, _, machine| match machine.capacity_type {
+    let mut simulation = World::with_spot_offerings_and_fallback();
+    let job = simulation.submit_gang(1);
+    simulation.run(2 * MINUTE_MS, |_, _, machine| match machine.capacity_type {
         Capacity::Spot => VmBehavior::PoweredOff { is_reclaimed: true },
         Capacity::Dedicated | Capacity::Reserved => VmBehavior::Healthy,
     });
     let spot_offerings = ["small a Spot", "small b Spot", "large a Spot", "large b Spot"];
-    assert_eq!(world.ordered_offerings(), [&spot_offerings[..], &["small a Dedicated"]].concat());
-    assert!(world.is_placed(job) && !world.managed_pool().is_failing());
+    assert_eq!(
+        simulation.ordered_offerings(),
+        [&spot_offerings[..], &["small a Dedicated"]].concat()
+    );
+    assert!(simulation.is_placed(job) && !simulation.managed_pool().is_failing());
 }
 
 #[test]
 fn a_pool_that_loses_every_vm_raises_its_alarm_and_stops_until_it_is_reset() {
-    for (mut world, is_reclaimed) in [
+    for (mut simulation, is_reclaimed) in [
         (World::with_spot_offerings_and_fallback(), true),
         (World::new(|settings| settings.machines_min = 1), false),
     ] {
         if is_reclaimed {
-            world.submit_gang(1);
+            simulation.submit_gang(1);
         }
-        world.run(2 * MINUTE_MS, |_, _, _| VmBehavior::PoweredOff { is_reclaimed });
+        simulation.run(2 * MINUTE_MS, |_, _, _| VmBehavior::PoweredOff { is_reclaimed });
         let reason = if is_reclaimed { PhaseReason::Reclaimed } else { PhaseReason::Stopped };
-        let alarm = world.managed_pool().waste.as_ref().unwrap().alarm.clone();
+        let alarm = simulation.managed_pool().waste.as_ref().unwrap().alarm.clone();
         assert_eq!(alarm, Some(WasteCause::EarlyLosses(reason)));
-        let ordered_before = world.ordered_count();
+        let ordered_before = simulation.ordered_count();
         assert!(ordered_before <= 10, "{ordered_before}");
-        world.run(DAY_MS / 2, |_, _, _| VmBehavior::PoweredOff { is_reclaimed });
-        assert!(world.managed_pool().is_paused_until_reset());
-        assert_eq!(world.ordered_count(), ordered_before + u64::from(BREAKER_PAUSES_MAX) - 1);
-        let settings = world.managed_pool().settings.clone();
+        simulation.run(DAY_MS / 2, |_, _, _| VmBehavior::PoweredOff { is_reclaimed });
+        assert!(simulation.managed_pool().is_paused_until_reset());
+        assert_eq!(simulation.ordered_count(), ordered_before + u64::from(BREAKER_PAUSES_MAX) - 1);
+        let settings = simulation.managed_pool().settings.clone();
         // Applying the settings again resets the circuit breaker.
         let should_create = false;
         let initial_size = 0;
-        world.cluster.apply_ok(
-            world.cluster.admin_actor(),
+        simulation.cluster.apply_ok(
+            simulation.cluster.admin_actor(),
             configure_pool_command("gpu", should_create, settings, initial_size),
         );
-        world.run(MINUTE_MS, |_, _, _| VmBehavior::Healthy);
-        assert_eq!((world.joined_count(), world.managed_pool().is_failing()), (1, false));
+        simulation.run(MINUTE_MS, |_, _, _| VmBehavior::Healthy);
+        assert_eq!((simulation.joined_count(), simulation.managed_pool().is_failing()), (1, false));
     }
 }
 
 #[test]
 fn a_machine_that_does_work_closes_the_circuit_breaker() {
-    let mut world = World::new(|_| ());
-    world.submit_gang(1);
-    world.run(2 * MINUTE_MS, |_, _, _| VmBehavior::PoweredOff { is_reclaimed: true });
-    world.run(10 * MINUTE_MS, |_, _, _| VmBehavior::Healthy);
+    let mut simulation = World::new(|_| ());
+    simulation.submit_gang(1);
+    simulation.run(2 * MINUTE_MS, |_, _, _| VmBehavior::PoweredOff { is_reclaimed: true });
+    simulation.run(10 * MINUTE_MS, |_, _, _| VmBehavior::Healthy);
     assert!(
-        world.joined_count() == 1 && world.managed_pool().is_failing(),
+        simulation.joined_count() == 1 && simulation.managed_pool().is_failing(),
         "the machine is on probation"
     );
-    world.run(10 * MINUTE_MS, |_, _, _| VmBehavior::Healthy);
-    assert!(!world.managed_pool().is_failing());
+    simulation.run(10 * MINUTE_MS, |_, _, _| VmBehavior::Healthy);
+    assert!(!simulation.managed_pool().is_failing());
 }
 
 #[test]
 fn short_tasks_that_finish_do_not_hide_early_losses() {
-    let mut world = World::new(|_| ());
+    let mut simulation = World::new(|_| ());
     for _ in 0..3 {
-        assert!(!world.managed_pool().is_failing());
-        world.submit_gang(1);
-        world.run(SECOND_MS, |_, _, _| VmBehavior::PoweredOff { is_reclaimed: false });
-        world.finish_jobs();
-        world.run(10 * SECOND_MS, |_, _, _| VmBehavior::Healthy);
+        assert!(!simulation.managed_pool().is_failing());
+        simulation.submit_gang(1);
+        simulation.run(SECOND_MS, |_, _, _| VmBehavior::PoweredOff { is_reclaimed: false });
+        simulation.finish_jobs();
+        simulation.run(10 * SECOND_MS, |_, _, _| VmBehavior::Healthy);
     }
-    let alarm = world.managed_pool().waste.as_ref().unwrap().alarm.clone();
+    let alarm = simulation.managed_pool().waste.as_ref().unwrap().alarm.clone();
     assert_eq!(alarm, Some(WasteCause::EarlyLosses(PhaseReason::Stopped)));
 }
 
 #[test]
 fn an_idle_vm_is_removed_once_its_paying_workspace_has_no_budget() {
-    let mut world = World::new(|settings| settings.idle_timeout_ms = DAY_MS);
-    let job = world.submit_gang(1);
-    world.run(MINUTE_MS, |_, _, _| VmBehavior::Healthy);
-    world.finish_jobs();
-    world.run(MINUTE_MS, |_, _, _| VmBehavior::Healthy);
-    assert_eq!(world.joined_count(), 1);
-    let scope = BudgetScope::Workspace(world.cluster.state.jobs[job].workspace);
+    let mut simulation = World::new(|settings| settings.idle_timeout_ms = DAY_MS);
+    let job = simulation.submit_gang(1);
+    simulation.run(MINUTE_MS, |_, _, _| VmBehavior::Healthy);
+    simulation.finish_jobs();
+    simulation.run(MINUTE_MS, |_, _, _| VmBehavior::Healthy);
+    assert_eq!(simulation.joined_count(), 1);
+    let scope = BudgetScope::Workspace(simulation.cluster.state.jobs[job].workspace);
     let key = BudgetKey { scope, period: BudgetPeriod::Day };
     let settings =
         BudgetSettings { limit_micros: 0, warn_percent: 80, stops_jobs: false, webhook: None };
     let set_budget = ProvisionCommand::SetBudget(key, Some(settings));
-    world.cluster.apply_ok(world.cluster.admin_actor(), Command::Provision(set_budget));
-    world.run(SECOND_MS, |_, _, _| VmBehavior::Healthy);
-    assert_eq!(world.joined_count(), 0);
+    simulation.cluster.apply_ok(simulation.cluster.admin_actor(), Command::Provision(set_budget));
+    simulation.run(SECOND_MS, |_, _, _| VmBehavior::Healthy);
+    assert_eq!(simulation.joined_count(), 0);
 }
 
 #[test]
 fn a_node_at_risk_runs_jobs_only_if_no_other_has_capacity() {
-    let mut world = World::with_spot_offerings_and_fallback();
-    let job = world.submit_gang(1);
-    world.run(2 * MINUTE_MS, |_, _, _| VmBehavior::AtRisk);
-    assert!(world.is_placed(job));
-    assert_eq!(world.ordered_count(), 1);
+    let mut simulation = World::with_spot_offerings_and_fallback();
+    let job = simulation.submit_gang(1);
+    simulation.run(2 * MINUTE_MS, |_, _, _| VmBehavior::AtRisk);
+    assert!(simulation.is_placed(job));
+    assert_eq!(simulation.ordered_count(), 1);
 
-    let mut world = World::new(|settings| settings.machines_min = 2);
-    world.run(
+    let mut simulation = World::new(|settings| settings.machines_min = 2);
+    simulation.run(
         MINUTE_MS,
         |_, MachineId(number), _| {
             if number == 1 { VmBehavior::AtRisk } else { VmBehavior::Healthy }
         },
     );
-    world.submit_gang(1);
-    world.run(MINUTE_MS, |_, _, _| VmBehavior::Healthy);
-    let is_busy = |id| world.cluster.state.machines[MachineId(id)].busy_since_ms.is_some();
+    simulation.submit_gang(1);
+    simulation.run(MINUTE_MS, |_, _, _| VmBehavior::Healthy);
+    let is_busy = |id| simulation.cluster.state.machines[MachineId(id)].busy_since_ms.is_some();
     assert_eq!([is_busy(1), is_busy(2)], [false, true]);
 }
 
 #[test]
 fn a_pool_whose_machines_never_get_a_job_raises_its_alarm() {
-    let mut world = World::new(|_| ());
+    let mut simulation = World::new(|_| ());
     for _ in 0..3 {
-        assert!(!world.managed_pool().is_failing());
-        world.cluster.order_machines(world.pool, 1);
-        world.run(10 * MINUTE_MS, |_, _, _| VmBehavior::Healthy);
+        assert!(!simulation.managed_pool().is_failing());
+        simulation.cluster.order_machines(simulation.pool, 1);
+        simulation.run(10 * MINUTE_MS, |_, _, _| VmBehavior::Healthy);
     }
-    assert_eq!(world.managed_pool().waste.as_ref().unwrap().alarm, Some(WasteCause::NoJobs));
-    world.run(DAY_MS / 4, |_, _, _| VmBehavior::Healthy);
-    assert!(!world.managed_pool().is_failing(), "the waste of an unused pool expires");
+    assert_eq!(simulation.managed_pool().waste.as_ref().unwrap().alarm, Some(WasteCause::NoJobs));
+    simulation.run(DAY_MS / 4, |_, _, _| VmBehavior::Healthy);
+    assert!(!simulation.managed_pool().is_failing(), "the waste of an unused pool expires");
 }

@@ -1,4 +1,4 @@
-//! Tests of the demand with the real state machine and scheduler. Machines have 4 CPUs and 2 GPUs.
+//! Tests of the demand, with the real state machine and scheduler. Machines have 4 CPUs and 2 GPUs.
 
 use super::*;
 use crate::support::machines::{configure_pool_command, default_provisioning};
@@ -60,11 +60,12 @@ impl Fixture {
 
     /// The requests as `COUNT POOL/SHAPE[/ZONE][ for JOB]`, such as `2 gpu/small/a for 1`.
     fn requests(&self) -> Vec<String> {
-        let format_request = |OrderRequest { pool, offering, count, gang_job: gang, .. }| {
+        let format_request = |OrderRequest { pool, offering, count, gang_job, .. }| {
             let zone = offering.zone.map(|zone| format!("/{zone}")).unwrap_or_default();
-            let gang = gang.map(|job: JobId| format!(" for {}", job.0)).unwrap_or_default();
+            let gang_suffix =
+                gang_job.map(|job: JobId| format!(" for {}", job.0)).unwrap_or_default();
             format!(
-                "{count} {}/{}{zone}{gang}",
+                "{count} {}/{}{zone}{gang_suffix}",
                 self.cluster.state.pools[pool].name, offering.shape
             )
         };
@@ -79,10 +80,10 @@ impl Fixture {
     #[track_caller]
     fn order_requested_machines(&mut self) -> Vec<MachineId> {
         let last_machine_before = self.cluster.state.last_machine_id;
-        for OrderRequest { pool, offering, count, gang_job: gang, .. } in self.demand().requests {
+        for OrderRequest { pool, offering, count, gang_job, .. } in self.demand().requests {
             let order = Order {
                 offering,
-                gang_job: gang,
+                gang_job,
                 ..self.cluster.build_order(pool, FIRST_OFFERING, count.into())
             };
             self.cluster.apply_provision_command(ProvisionCommand::Order(Box::new(order)));
@@ -98,7 +99,8 @@ impl Fixture {
             .collect()
     }
 
-    /// Adds idle machines of the offering with this index in the pool's order of preference.
+    /// Adds idle machines of an offering. `offering_index` is the offering's position in the pool's
+    /// order of preference.
     fn add_idle_machines(&mut self, offering_index: usize, count: u64) -> Vec<MachineId> {
         let order = self.cluster.build_order(self.pool, offering_index, count);
         let MachineId(last_id) = order.last_machine_id;
@@ -123,7 +125,7 @@ impl Fixture {
         self.cluster.state.jobs[job].allocation_count > 0
     }
 
-    /// The pending reason of a job, and the causes in managed pools that `yard why` reports for it.
+    /// A job's pending reason, and the managed-pool causes that `yard why` reports for it.
     fn explain_wait(&self, job: JobId) -> (Option<PendingReason>, Vec<WaitCause>) {
         let task_index = 0;
         let explanation = explain(
@@ -141,7 +143,7 @@ impl Fixture {
         (explanation.reason(), waits.map(|wait| wait.cause).collect())
     }
 
-    /// The causes in managed pools that `yard why` reports for a job.
+    /// The managed-pool causes that `yard why` reports for a job.
     fn wait_causes(&self, job: JobId) -> Vec<WaitCause> {
         let (_, causes) = self.explain_wait(job);
         causes
@@ -155,10 +157,10 @@ impl Fixture {
     }
 
     fn set_queue_cpu_quota(&mut self, cpus: u64) {
-        let mut limit = QuotaLimits::default();
-        limit.amounts.cpu_milli = cpus * 1_000;
-        let set_limit = ConfigCommand::SetQuota(QuotaScope::Queue(self.cluster.queue), Some(limit));
-        self.cluster.apply_ok(self.cluster.admin_actor(), Command::Config(set_limit));
+        let mut quota = QuotaLimits::default();
+        quota.amounts.cpu_milli = cpus * 1_000;
+        let set_quota = ConfigCommand::SetQuota(QuotaScope::Queue(self.cluster.queue), Some(quota));
+        self.cluster.apply_ok(self.cluster.admin_actor(), Command::Config(set_quota));
     }
 
     fn edit_queue(&mut self, edit_settings: impl FnOnce(&mut QueueConfig)) {
@@ -240,8 +242,8 @@ fn a_gang_holds_free_nodes_while_its_new_machines_boot() {
 
 #[test]
 fn a_gang_spans_zones_only_if_no_zone_can_hold_it() {
-    for (max, expected_count) in [(8, 1), (4, 0)] {
-        let mut fixture = Fixture::with_two_zones(max);
+    for (machines_max, expected_count) in [(8, 1), (4, 0)] {
+        let mut fixture = Fixture::with_two_zones(machines_max);
         fixture.add_idle_machines(FIRST_OFFERING, 2);
         fixture.add_idle_machines(SECOND_OFFERING, 2);
         let job = fixture.cluster.submit(gang_of(3, 4));
@@ -249,7 +251,7 @@ fn a_gang_spans_zones_only_if_no_zone_can_hold_it() {
         assert_eq!(
             (fixture.is_placed(job), fixture.requested_count()),
             (expected_count == 0, expected_count),
-            "max {max}"
+            "max {machines_max}"
         );
     }
 }
@@ -358,9 +360,9 @@ fn a_job_that_does_not_fit_its_first_machine_orders_no_second() {
     assert_eq!(fixture.demand(), Demand::default());
     let (reason, causes) = fixture.explain_wait(job);
     assert_eq!(reason, Some(PendingReason::Unsatisfiable));
-    let [WaitCause::Unfit(misfit)] = &causes[..] else { panic!("{causes:?}") };
+    let [WaitCause::Unfit(mismatch)] = &causes[..] else { panic!("{causes:?}") };
     assert_eq!(
-        (misfit.failed_check, misfit.machine_amounts.memory_bytes),
+        (mismatch.failed_check, mismatch.machine_amounts.memory_bytes),
         (Unfit::MemoryEver, 16 * GIB)
     );
     // A job that fits the measured resources gets its whole gang.
@@ -485,7 +487,8 @@ fn a_gang_repair_orders_one_replacement_in_the_zone_of_the_lost_node() {
     for node in &nodes {
         fixture.cluster.report(*node, allocation, yard_core::agent::ReportKind::Ready);
     }
-    nodes.iter().for_each(|node| fixture.cluster.report_started(*node, allocation, 1));
+    let task_count = 1;
+    nodes.iter().for_each(|node| fixture.cluster.report_started(*node, allocation, task_count));
     fixture
         .cluster
         .observe(machines[0], |machine| Observation::Stopped { machine, was_reclaimed: true });
@@ -525,7 +528,8 @@ fn no_machine_is_ordered_if_a_node_is_about_to_be_free() {
     let node = fixture.cluster.state.machines[machine].node.unwrap();
     let running_job = fixture.cluster.submit(gang_of(1, 4));
     let allocation = fixture.cluster.place(running_job, TaskRange::one(0), &[node]);
-    fixture.cluster.report_started(node, allocation, 1);
+    let task_count = 1;
+    fixture.cluster.report_started(node, allocation, task_count);
     fixture.cluster.submit(gang_of(1, 4));
     assert_eq!(fixture.requested_count(), 1);
     fixture.cluster.report_exited(node, allocation, ExitCause::Exited(0));
@@ -535,13 +539,13 @@ fn no_machine_is_ordered_if_a_node_is_about_to_be_free() {
 
 fn any_job() -> impl Strategy<Value = CompiledJob> {
     let parameters = (1..=3u32, 1..=4u64, 0..=2u16, 1..=3u32, 0..=1i32, prop::bool::weighted(0.15));
-    parameters.prop_map(|(nodes, cpus, gpus, tasks, priority, is_exclusive)| {
+    parameters.prop_map(|(node_count, cpus, gpus, task_count, priority, is_exclusive)| {
         // An exclusive job counts as a whole machine against the quota, whatever it requests.
         let cpus = if is_exclusive { 4 } else { cpus };
         let mut job = CompiledJob {
             priority: -priority,
-            array: array_of(tasks).array,
-            ..gang_of(nodes, cpus)
+            array: array_of(task_count).array,
+            ..gang_of(node_count, cpus)
         };
         if gpus > 0 {
             job.shape.groups[0].gpus = job_with_gpus(gpus).shape.groups[0].gpus.clone();
@@ -559,10 +563,10 @@ proptest! {
         idle_count in 0..=3u64,
         running_jobs in prop::collection::vec(any_job(), 0..3),
         waiting_jobs in prop::collection::vec(any_job(), 1..6),
-        max in prop::option::of(3..=8u32),
+        machines_max in prop::option::of(3..=8u32),
         cpu_quota in prop::option::of(4..=40u64),
     ) {
-        let mut fixture = Fixture::with_max_machines(max.unwrap_or(100));
+        let mut fixture = Fixture::with_max_machines(machines_max.unwrap_or(100));
         fixture.cluster.should_audit = false;
         if idle_count > 0 {
             fixture.add_idle_machines(FIRST_OFFERING, idle_count);
@@ -579,7 +583,7 @@ proptest! {
         for node in nodes {
             prop_assert!(!fixture.cluster.state.nodes[node].is_idle(), "node {node} is unused");
         }
-        if max.is_none() && cpu_quota.is_none() {
+        if machines_max.is_none() && cpu_quota.is_none() {
             prop_assert!(fixture.cluster.state.pending_jobs.is_empty(), "jobs still wait");
         }
     }

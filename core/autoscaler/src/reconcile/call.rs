@@ -23,23 +23,23 @@ pub struct Call {
 /// The operations that every provider driver implements.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Describe the shape with this name. Returns [`Reply::Described`].
+    /// Describe the machine shape with this name. Returns [`Reply::ShapeResources`].
     Describe(Box<str>),
-    /// Create a VM. Returns [`Reply::Done`].
+    /// Create a VM. Returns [`Reply::Accepted`].
     Create(Box<CreateVm>),
     /// Get the state of a VM. Returns [`Reply::State`].
     Get(VmRef),
-    /// List the cluster's VMs. Returns [`Reply::Listed`].
+    /// List the cluster's VMs. Returns [`Reply::VmList`].
     List,
-    /// Delete a VM. Returns [`Reply::Done`].
+    /// Delete a VM. Returns [`Reply::Accepted`].
     Delete(VmRef),
-    /// Reboot a VM with a hard reset. Returns [`Reply::Done`].
+    /// Reboot a VM with a hard reset. Returns [`Reply::Accepted`].
     Reboot(VmRef),
     /// Read a VM's console output. Returns [`Reply::BootLog`].
     BootLog(VmRef),
 }
 
-/// A VM of the cluster.
+/// Identifies a VM of the cluster in a driver call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VmRef {
     /// Its name.
@@ -48,7 +48,7 @@ pub struct VmRef {
     pub zone: Option<Box<str>>,
 }
 
-/// The arguments of a create call. They are equal each time that the call is repeated.
+/// The arguments of a create call. A repeated call has the same arguments.
 #[derive(Clone, PartialEq, Eq)]
 pub struct CreateVm {
     /// The VM.
@@ -59,9 +59,9 @@ pub struct CreateVm {
     pub offering: Offering,
     /// Whether the VM is spot, dedicated or reserved.
     pub capacity_type: Capacity,
-    /// The inputs of its first-boot data.
+    /// The inputs from which the VM's first-boot data is generated.
     pub bootstrap: Bootstrap,
-    /// Its join token. A secret.
+    /// The VM's join token, which is a secret.
     pub token: Box<str>,
 }
 

@@ -1,17 +1,18 @@
 //! The automaton of a provider service: which driver call comes next, and what its result means
 //! (docs/adr/0061).
 //!
-//! The *work* is the leader's complete list of intents for this provider ([`ProviderWork`]). The
-//! service passes new work, lost connections and call results to the [`Reconciler`]. After each of
-//! these, and at [`Step::wake_at_ms`], it calls [`Reconciler::step`]. Times are milliseconds of any
-//! monotonic clock.
+//! The leader sends the service its *intent list* ([`ProviderWork`]): the desired action for each
+//! of the provider's machines, and the names of deleted machines, unknown VMs and shapes to
+//! describe. The service passes new intent lists, lost connections and call results to the
+//! [`Reconciler`]. After each of these, and at [`Step::wake_at_ms`], it calls [`Reconciler::step`].
+//! Times are milliseconds of any monotonic clock.
 //!
 //! An *unknown* VM has the cluster's tag, but belongs to none of its machines.
 //!
 //! **Invariants.**
-//! - Nothing here has to survive a crash: the work alone determines the remaining calls.
-//! - Only a VM that the work names is deleted, and no call starts without current work.
-//! - The result of a `list` is never trusted: it only triggers `get` calls.
+//! - Nothing here has to survive a crash: the intent list alone determines the remaining calls.
+//! - Only VMs in the intent list are deleted, and no call starts without a current intent list.
+//! - The result of a `list` call is never trusted: it only triggers `get` calls.
 //! - At most one call runs for each VM.
 
 mod call;
@@ -34,7 +35,7 @@ use yard_core::provision::{
 };
 
 /// An unknown VM that the cluster has on record may never appear in a `list` result. After this
-/// many successful `list` calls it is checked with a `get`, although its zone is unknown.
+/// many successful `list` calls, such a VM is checked with a `get` that specifies no zone.
 const LISTS_BEFORE_GET_WITHOUT_ZONE: u32 = 3;
 
 /// The timing properties of a provider's driver.
@@ -64,19 +65,19 @@ pub struct Step {
 #[derive(Clone, Debug)]
 pub struct Reconciler {
     settings: ReconcilerSettings,
-    /// The cluster of the current work. `None` while disconnected.
+    /// The id of the cluster that sent the current intent list. `None` while disconnected.
     cluster: Option<ClusterId>,
     /// The tracked VMs, by name.
     vms: BTreeMap<Box<str>, Vm>,
-    /// The sorted names of recently deleted machines, from the work.
+    /// The sorted names of recently deleted machines, from the intent list.
     deleted_names: Vec<Box<str>>,
-    /// The names of the unknown VMs that the cluster has on record, from the work.
+    /// The names of the unknown VMs that the cluster has on record, from the intent list.
     unknown_on_record: Vec<Box<str>>,
-    /// The names of the unknown VMs that an operator wants deleted, from the work.
+    /// The names of the unknown VMs that an operator has asked to delete, from the intent list.
     unknown_to_delete: Vec<Box<str>>,
     /// The latest report of unknown VMs, while it differs from the cluster's record.
     unknown_report: UnknownVmReport,
-    /// The `describe` call of each shape that the work lists, by shape name.
+    /// The `describe` call of each shape in the intent list, by shape name.
     describe_queries: BTreeMap<Box<str>, Query>,
     list_query: Query,
     /// The number of successful `list` calls since the service connected.
@@ -113,7 +114,7 @@ struct RunningCall {
 }
 
 impl Reconciler {
-    /// A reconciler that has no work yet.
+    /// A reconciler that has no intent list yet.
     #[must_use]
     pub fn new(settings: ReconcilerSettings) -> Reconciler {
         Reconciler {
@@ -134,8 +135,8 @@ impl Reconciler {
         }
     }
 
-    /// Replaces the work with the leader's latest.
-    pub fn set_work(&mut self, work: ProviderWork, now_ms: u64) {
+    /// Replaces the intent list with the leader's latest.
+    pub fn set_work(&mut self, intent_list: ProviderWork, now_ms: u64) {
         let ProviderWork {
             cluster,
             intents,
@@ -143,7 +144,7 @@ impl Reconciler {
             shapes_to_describe,
             unknown_vms,
             unknown_vms_to_delete,
-        } = work;
+        } = intent_list;
         self.unknown_to_delete = unknown_vms_to_delete.unwrap_or_default();
         let visibility_delay_ms = self.settings.visibility_delay_ms;
         let mut previous_vms = std::mem::take(&mut self.vms);
@@ -175,10 +176,11 @@ impl Reconciler {
         }
     }
 
-    /// Drops the work, because the connection to the leader is lost or this instance is no longer
-    /// the active one. The results of running calls must still be passed in.
+    /// Drops the intent list, because the connection to the leader is lost or this instance is no
+    /// longer the active one. The results of running calls must still be passed in.
     ///
-    /// Pending observations are discarded, since the next work may come from a restored cluster.
+    /// Pending observations are discarded, since the next intent list may come from a restored
+    /// cluster.
     pub fn disconnect(&mut self) {
         self.cluster = None;
         self.vms.retain(|_, vm| vm.is_rebooting());
@@ -237,11 +239,11 @@ impl Reconciler {
             observations: std::mem::take(&mut self.one_shot_observations),
             ..Step::default()
         };
-        let unknown_on_record = &self.unknown_on_record;
+        let recorded_unknown_vms = &self.unknown_on_record;
         self.vms.retain(|name, vm| match vm.goal {
             Goal::Intent(_) => true,
-            Goal::Purge => !vm.has_no_pending_call(),
-            Goal::Unknown => vm.exists != Some(false) || unknown_on_record.contains(name),
+            Goal::Purge => vm.has_no_pending_call(),
+            Goal::Unknown => vm.exists != Some(false) || recorded_unknown_vms.contains(name),
         });
         for (name, vm) in &mut self.vms {
             if vm.goal == Goal::Unknown {
@@ -268,7 +270,7 @@ impl Reconciler {
         step
     }
 
-    /// The goal for a VM that has no intent in the work.
+    /// The goal for a VM that has no intent.
     fn goal_without_intent(&self, name: &str) -> Goal {
         let is_deleted = self.deleted_names.binary_search_by(|other| (**other).cmp(name)).is_ok();
         if is_deleted { Goal::Purge } else { Goal::Unknown }
@@ -357,7 +359,7 @@ impl Reconciler {
                 return;
             }
         }
-        // The shape is described again for as long as the work lists it.
+        // The shape is described again for as long as it is in the intent list.
         query.resend.advance_if_due(now_ms);
         query.due_at_ms = query.resend.due_at_ms();
         self.one_shot_observations.push(Observation::ShapeDescribed(shape, result));
@@ -433,7 +435,8 @@ impl Reconciler {
             Goal::Intent(_) | Goal::Purge => !mutant!("late_create_ignored"),
         };
         if should_track && !self.vms.contains_key(&vm_ref.name) {
-            // The VM is not new: it was listed, or the cluster has it on record.
+            // No visibility delay applies, since the VM is not new: a `list` call returned it, or
+            // the cluster has it on record.
             let visibility_delay_ms = 0;
             self.vms
                 .insert(vm_ref.name.clone(), Vm::new(vm_ref, goal, now_ms, visibility_delay_ms));
@@ -451,13 +454,13 @@ impl Reconciler {
             Some(vm) => vm.goal == Goal::Unknown && vm.exists != Some(false),
             None => self.goal_without_intent(name) == Goal::Unknown,
         };
-        let existing_names =
+        let confirmed_unknown_names =
             self.vms.iter().filter(|(_, vm)| vm.exists == Some(true)).map(|(name, _)| name);
         let names: BTreeSet<_> = self
             .unknown_on_record
             .iter()
             .filter(|name| may_exist(name))
-            .chain(existing_names)
+            .chain(confirmed_unknown_names)
             .collect();
         let names: Vec<Box<str>> = names.into_iter().take(UNKNOWN_VMS_MAX).cloned().collect();
         if names == self.unknown_on_record {

@@ -7,14 +7,14 @@ use crate::limits::{
 
 /// The delay after the first failure of a call.
 const FIRST_RETRY_DELAY_MS: u64 = 250;
-/// The pause of all calls of a kind after the first of them is throttled.
+/// How long all calls of a kind pause when the provider first throttles one of them.
 const FIRST_THROTTLE_PAUSE_MS: u64 = 1_000;
 /// The delay before an observation is first sent again.
 const FIRST_RESEND_DELAY_MS: u64 = 2_000;
 
 /// `initial_ms` after a number of doublings, capped at `max_ms`.
 fn exponential_backoff_ms(initial_ms: u64, doublings: u32, max_ms: u64) -> u64 {
-    // The cap keeps the shift from overflowing.
+    // Limiting the doublings keeps the shift from overflowing.
     (initial_ms << doublings.min(16)).min(max_ms)
 }
 
@@ -61,8 +61,8 @@ impl CallLimiter {
 
     pub(super) fn record_finish(&mut self, is_throttled: bool, now_ms: u64) {
         self.running_count -= 1;
-        // A call that finishes during a pause started before it, so its result does not change the
-        // limit.
+        // A call that finishes during a pause was started before the pause, so its result does not
+        // change the limit.
         if now_ms < self.paused_until_ms {
             return;
         }

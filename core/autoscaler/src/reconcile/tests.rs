@@ -18,15 +18,15 @@ struct Harness {
 }
 
 impl Harness {
-    fn new(visibility_delay_ms: u64, work: ProviderWork) -> Harness {
+    fn new(visibility_delay_ms: u64, intent_list: ProviderWork) -> Harness {
         let mut reconciler =
             Reconciler::new(ReconcilerSettings { visibility_delay_ms, list_interval_ms: 60_000 });
-        reconciler.set_work(work, 0);
+        reconciler.set_work(intent_list, 0);
         Harness { reconciler, now_ms: 0, calls: Vec::new(), observations: Vec::new() }
     }
 
-    fn set_work(&mut self, work: ProviderWork) {
-        self.reconciler.set_work(work, self.now_ms);
+    fn set_work(&mut self, intent_list: ProviderWork) {
+        self.reconciler.set_work(intent_list, self.now_ms);
     }
 
     /// Runs until `until_ms`, and steps the reconciler only at the times that it requests.
@@ -92,7 +92,7 @@ fn no_work() -> ProviderWork {
     }
 }
 
-/// Work with one intent, for the VM `a`.
+/// An intent list with one intent, for the VM `a`.
 fn work_for_vm_a(desired_action: DesiredAction) -> ProviderWork {
     ProviderWork { intents: vec![intent("a", desired_action)], ..no_work() }
 }
@@ -105,16 +105,20 @@ fn provider_error(kind: ProviderFailureKind) -> ProviderError {
     ProviderError { kind, message: "failed".into() }
 }
 
-/// A fake cloud whose `get` always returns `state`, and whose `list` shows `listed` as running.
-fn fake_cloud(state: VmState, listed: &[&str]) -> impl Fn(&Action) -> Result<Reply, ProviderError> {
+/// A fake cloud whose `get` always returns `state`, and whose `list` shows the VMs in
+/// `listed_names` as running.
+fn fake_cloud(
+    state: VmState,
+    listed_names: &[&str],
+) -> impl Fn(&Action) -> Result<Reply, ProviderError> {
     let to_listed_vm =
         |name: &&str| ListedVm { name: (*name).into(), zone: None, state: VmState::Running };
-    let listed: Vec<_> = listed.iter().map(to_listed_vm).collect();
+    let listed_vms: Vec<_> = listed_names.iter().map(to_listed_vm).collect();
     move |action| {
         Ok(match action {
             Action::Describe(_) => Reply::Described(MachineResources::default()),
             Action::Get(_) => Reply::State(state.clone()),
-            Action::List => Reply::Listed(listed.clone()),
+            Action::List => Reply::Listed(listed_vms.clone()),
             Action::BootLog(_) => Reply::BootLog("panic".into()),
             Action::Create(_) | Action::Delete(_) | Action::Reboot(_) => Reply::Done,
         })
@@ -165,18 +169,20 @@ fn throttling_pauses_all_creates_and_is_reported() {
     let intents = (0..40).map(|index| intent(&format!("m{index:02}"), create_action())).collect();
     let mut harness = Harness::new(NO_VISIBILITY_DELAY_MS, ProviderWork { intents, ..no_work() });
     harness.run_until(10_000, |_| Err(provider_error(ProviderFailureKind::Throttled)));
-    let creates =
+    let retried_creates =
         harness.calls.iter().filter(|(at_ms, call)| *at_ms > 0 && call.starts_with("create"));
-    assert_eq!(creates.map(|(at_ms, _)| *at_ms).collect::<Vec<_>>(), [1_000, 3_000, 7_000]);
+    assert_eq!(retried_creates.map(|(at_ms, _)| *at_ms).collect::<Vec<_>>(), [1_000, 3_000, 7_000]);
     let mut harness = Harness::new(NO_VISIBILITY_DELAY_MS, work_for_vm_a(create_action()));
     harness.run_until(5_000, |_| Err(provider_error(ProviderFailureKind::Throttled)));
     harness.run_until(10_000, fake_cloud(VmState::Running, &[]));
-    let retrying = |error| Observation::Retrying("a".into(), error);
+    let retrying_observation = |error| Observation::Retrying("a".into(), error);
     assert_eq!(
-        harness.send_times_ms(&retrying(Some(provider_error(ProviderFailureKind::Throttled)))),
+        harness.send_times_ms(&retrying_observation(Some(provider_error(
+            ProviderFailureKind::Throttled
+        )))),
         [3_000]
     );
-    assert_eq!(harness.send_times_ms(&retrying(None)), [7_000]);
+    assert_eq!(harness.send_times_ms(&retrying_observation(None)), [7_000]);
 }
 
 #[test]
@@ -200,11 +206,11 @@ fn polls_start_quickly_and_stay_within_azures_limit_even_if_the_node_flaps() {
 
 #[test]
 fn not_found_is_trusted_only_after_the_visibility_delay() {
-    let stopped = Observation::Stopped { machine: "a".into(), was_reclaimed: true };
-    let deleted = Observation::Deleted("a".into());
+    let stopped_observation = Observation::Stopped { machine: "a".into(), was_reclaimed: true };
+    let deleted_observation = Observation::Deleted("a".into());
     let cases = [
-        (DesiredAction::Watch { is_reachable: false }, stopped),
-        (DesiredAction::Delete { should_save_boot_log: false }, deleted),
+        (DesiredAction::Watch { is_reachable: false }, stopped_observation),
+        (DesiredAction::Delete { should_save_boot_log: false }, deleted_observation),
     ];
     for (desired_action, observation) in cases {
         for (visibility_delay_ms, expected_range_ms) in [(0, 0..=0), (60_000, 60_000..=65_000)] {
@@ -240,13 +246,13 @@ fn a_delete_is_repeated_until_a_get_confirms_it() {
 #[test]
 fn nothing_starts_while_disconnected_and_a_reboot_is_not_repeated() {
     let intents = vec![intent("a", DesiredAction::Reboot(1)), intent("b", create_action())];
-    let work = ProviderWork { intents, ..no_work() };
-    let mut harness = Harness::new(NO_VISIBILITY_DELAY_MS, work.clone());
+    let intent_list = ProviderWork { intents, ..no_work() };
+    let mut harness = Harness::new(NO_VISIBILITY_DELAY_MS, intent_list.clone());
     harness.run_until(10, fake_cloud(VmState::Running, &[]));
     harness.reconciler.disconnect();
     assert_eq!(harness.reconciler.step(100_000), Step::default());
     harness.now_ms = 100_000;
-    harness.set_work(work);
+    harness.set_work(intent_list);
     harness.run_until(100_010, fake_cloud(VmState::Running, &[]));
     assert_eq!(
         (harness.call_times_ms("reboot a"), harness.call_times_ms("create b")),
@@ -266,10 +272,11 @@ fn a_vm_without_an_intent_is_reported_as_unknown_but_not_deleted() {
     );
     harness.run_until(1_000, fake_cloud(VmState::Running, &listed_names));
     assert_eq!(harness.call_times_ms("delete late"), [0]);
-    let watch_work = work_for_vm_a(DesiredAction::Watch { is_reachable: true });
-    harness.set_work(ProviderWork { deleted_machines: vec!["late".into()], ..watch_work.clone() });
+    let watch_intents = work_for_vm_a(DesiredAction::Watch { is_reachable: true });
+    harness
+        .set_work(ProviderWork { deleted_machines: vec!["late".into()], ..watch_intents.clone() });
     harness.run_until(6_000, fake_cloud(VmState::Running, &listed_names));
-    harness.set_work(ProviderWork { unknown_vms: vec!["old".into()], ..watch_work });
+    harness.set_work(ProviderWork { unknown_vms: vec!["old".into()], ..watch_intents });
     harness.run_until(100_000, fake_cloud(VmState::Running, &[]));
     assert_eq!(harness.observations, [(5_000, Observation::UnknownVms(vec!["old".into()]))]);
     harness.run_until(120_000, fake_cloud(VmState::NotFound, &[]));
@@ -280,15 +287,15 @@ fn a_vm_without_an_intent_is_reported_as_unknown_but_not_deleted() {
 #[test]
 fn an_unknown_vm_is_deleted_on_request_and_stays_on_record_until_it_is_gone() {
     let listed_names = ["old", "other"];
-    let work_with_record =
+    let intents_with_unknown_vms =
         ProviderWork { unknown_vms: listed_names.map(Into::into).into(), ..no_work() };
-    let work_with_deletion = ProviderWork {
+    let intents_with_deletion = ProviderWork {
         unknown_vms_to_delete: Some(vec!["old".into()]),
-        ..work_with_record.clone()
+        ..intents_with_unknown_vms.clone()
     };
-    let mut harness = Harness::new(NO_VISIBILITY_DELAY_MS, work_with_record.clone());
+    let mut harness = Harness::new(NO_VISIBILITY_DELAY_MS, intents_with_unknown_vms.clone());
     harness.run_until(10_000, fake_cloud(VmState::Running, &listed_names));
-    harness.set_work(work_with_deletion.clone());
+    harness.set_work(intents_with_deletion.clone());
     let running_cloud = fake_cloud(VmState::Running, &listed_names);
     harness.run_until(20_000, |action| match action {
         Action::Delete(_) => Err(provider_error(ProviderFailureKind::Invalid)),
@@ -298,12 +305,12 @@ fn an_unknown_vm_is_deleted_on_request_and_stays_on_record_until_it_is_gone() {
     assert!(delete_times_ms[0] == 10_000 && delete_times_ms.len() > 1, "{delete_times_ms:?}");
 
     // The scheduled retry is dropped when the operator's request to delete the VM is withdrawn.
-    harness.set_work(work_with_record);
+    harness.set_work(intents_with_unknown_vms);
     harness.run_until(100_000, &running_cloud);
     assert_eq!(harness.call_times_ms("delete old"), delete_times_ms);
     assert_eq!(harness.observations, []);
 
-    harness.set_work(work_with_deletion);
+    harness.set_work(intents_with_deletion);
     harness.run_until(101_000, &running_cloud);
     harness.run_until(110_000, fake_cloud(VmState::NotFound, &listed_names));
     let (_, first_observation) = &harness.observations[0];

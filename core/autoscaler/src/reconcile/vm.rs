@@ -19,7 +19,7 @@ const BOOTING_POLL_INTERVAL_MS: u64 = 1_000;
 const DELETE_RETRY_DELAY_MS: u64 = 15_000;
 /// The delay before repeating a delete call while the VM is in the state `Deleting`.
 const STUCK_DELETE_RETRY_DELAY_MS: u64 = 300_000;
-/// How long to wait for the work to include a listed VM, before the VM counts as unknown.
+/// How long a VM from a `list` result may lack an intent before it counts as unknown.
 const UNKNOWN_VM_GRACE_MS: u64 = 5_000;
 /// The number of consecutive failures after which an error is reported, or a boot log is skipped.
 pub(super) const FAILURES_BEFORE_REPORT: u32 = 3;
@@ -27,13 +27,13 @@ pub(super) const FAILURES_BEFORE_REPORT: u32 = 3;
 /// Why a VM is tracked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Goal {
-    /// The work has this intent for the VM.
+    /// The leader has sent this intent for the VM.
     Intent(Intent),
-    /// The VM must be deleted again: it is listed although its machine was deleted, because a
-    /// create call took effect late.
+    /// The VM must be deleted again: a `list` call returned it although its machine was deleted,
+    /// because a create call took effect late.
     Purge,
-    /// The VM has no intent. It is checked for existence, and deleted only if an operator asks for
-    /// it.
+    /// The VM has no intent. Its existence is checked, and it is deleted only at an operator's
+    /// request.
     Unknown,
 }
 
@@ -44,9 +44,10 @@ pub(super) struct Vm {
     pub(super) goal: Goal,
     /// The running call whose result is used. A call from before a change of the goal is ignored.
     pub(super) awaited_call: Option<CallId>,
-    /// Whether the last `get` of an unknown VM found it. `None` before the first.
+    /// Whether the last `get` of an unknown VM found it. `None` before the first `get`, and for a
+    /// VM that is not unknown.
     pub(super) exists: Option<bool>,
-    /// Whether the VM is unknown, and an operator wants it deleted.
+    /// Whether the VM is unknown, and an operator has asked to delete it.
     is_deletion_requested: bool,
     /// The next call, and when it is due.
     planned_call: Option<(CallKind, u64)>,
@@ -116,10 +117,10 @@ impl Vm {
         }
     }
 
-    /// Updates the intent after new work has arrived.
+    /// Updates the intent after a new intent list has arrived.
     pub(super) fn set_intent(&mut self, intent: Intent, now_ms: u64, visibility_delay_ms: u64) {
-        // `was_creating` is also true for a VM that had no intent, since it may be new.
-        let (is_same_action, was_creating) = match (self.desired_action(), &intent.action) {
+        // A VM may be new if its intent was to create it, or if it had no intent.
+        let (is_same_action, may_be_new) = match (self.desired_action(), &intent.action) {
             (Some(DesiredAction::Delete { .. }), DesiredAction::Delete { .. }) => (true, false),
             (Some(old_action), new_action) => {
                 (old_action == new_action, matches!(old_action, DesiredAction::Create { .. }))
@@ -130,24 +131,24 @@ impl Vm {
             return;
         }
         let vm_ref = VmRef { name: intent.name.clone(), zone: intent.offering.zone.clone() };
-        let previous = std::mem::replace(
+        let previous_vm = std::mem::replace(
             self,
             Vm::new(vm_ref, Goal::Intent(intent), now_ms, visibility_delay_ms),
         );
-        self.poll_tokens = previous.poll_tokens;
-        self.may_have_recorded_error = previous.may_have_recorded_error;
+        self.poll_tokens = previous_vm.poll_tokens;
+        self.may_have_recorded_error = previous_vm.may_have_recorded_error;
         // After a create, the visibility delay restarts, since another instance of the provider
         // service may have created the VM later than this one did.
-        if !was_creating {
-            self.visible_at_ms = previous.visible_at_ms;
+        if !may_be_new {
+            self.visible_at_ms = previous_vm.visible_at_ms;
         } else if self.desired_action() == Some(&DesiredAction::Watch { is_reachable: false }) {
             self.poll_interval_ms = BOOTING_POLL_INTERVAL_MS;
             self.schedule_poll(now_ms);
         }
     }
 
-    /// Records whether an operator wants this unknown VM deleted. After a change, the next call is
-    /// a `get`.
+    /// Records whether an operator has asked to delete this unknown VM. After a change, the next
+    /// call is a `get`.
     pub(super) fn set_deletion_requested(&mut self, is_requested: bool, now_ms: u64) {
         if self.is_deletion_requested != is_requested {
             self.is_deletion_requested = is_requested;
@@ -156,20 +157,20 @@ impl Vm {
         }
     }
 
-    /// Whether a reboot call is planned, running or done. Tracking the VM from scratch could then
-    /// reboot it a second time.
+    /// Whether a reboot call is planned, running or done, which is the case once the boot log has
+    /// been read. Tracking the VM from scratch could then reboot it a second time.
     pub(super) fn is_rebooting(&self) -> bool {
         matches!(self.desired_action(), Some(DesiredAction::Reboot(_))) && self.boot_log.is_some()
     }
 
-    /// Whether the VM has neither a running nor a planned call.
+    /// Whether the VM has a running or a planned call.
     pub(super) fn has_no_pending_call(&self) -> bool {
-        self.planned_call.is_none() && self.awaited_call.is_none()
+        self.planned_call.is_some() || self.awaited_call.is_some()
     }
 
     /// Schedules a `get` now, if the VM is only watched or has no intent, and has no pending call.
     pub(super) fn schedule_get_if_idle(&mut self, now_ms: u64) {
-        if self.has_no_pending_call()
+        if !self.has_no_pending_call()
             && matches!(self.desired_action(), None | Some(DesiredAction::Watch { .. }))
         {
             self.planned_call = Some((CallKind::Get, now_ms));
@@ -254,6 +255,7 @@ impl Vm {
         }
         let has_recovered = self.may_have_recorded_error && self.failure_streak.is_none();
         self.may_have_recorded_error &= !has_recovered;
+        // `Retrying` without an error clears the error that the cluster has on record.
         has_recovered.then_some(Observation::Retrying(name, None))
     }
 
@@ -280,7 +282,7 @@ impl Vm {
 
     fn create_arguments(&self) -> Option<CreateVm> {
         let Goal::Intent(intent) = &self.goal else { return None };
-        let DesiredAction::Create { bootstrap, join_token: token } = &intent.action else {
+        let DesiredAction::Create { bootstrap, join_token } = &intent.action else {
             return None;
         };
         let mut vm = self.vm_ref.clone();
@@ -293,7 +295,7 @@ impl Vm {
             offering: intent.offering.clone(),
             capacity_type: intent.capacity_type,
             bootstrap: bootstrap.clone(),
-            token: token.clone(),
+            token: join_token.clone(),
         })
     }
 
@@ -322,7 +324,7 @@ impl Vm {
         // A reboot also fails if the VM is stopped or gone, so get its state before the retry.
         let retry_kind = if kind == CallKind::Reboot { CallKind::Get } else { kind };
         self.planned_call = Some((retry_kind, now_ms + retry_delay_ms(failure_count)));
-        // The work does not show whether the cluster has recorded the error, so report it
+        // The intent does not show whether the cluster has recorded the error, so report the error
         // periodically.
         let is_report_due = failure_count.is_multiple_of(FAILURES_BEFORE_REPORT)
             || is_permanent && failure_count == 1;
@@ -395,28 +397,28 @@ impl Vm {
     /// The failures that `state` implies for a VM that should be running.
     fn failure_observations(&self, state: VmState) -> Vec<Observation> {
         let name = || self.vm_ref.name.clone();
-        let stopped =
-            |reclaimed| Observation::Stopped { machine: name(), was_reclaimed: reclaimed };
+        let stopped_observation =
+            |was_reclaimed| Observation::Stopped { machine: name(), was_reclaimed };
         let is_spot =
             matches!(&self.goal, Goal::Intent(intent) if intent.capacity_type == Capacity::Spot);
         match state {
             // A VM that is being deleted may still run.
             VmState::Running | VmState::Deleting => Vec::new(),
-            VmState::NotFound => vec![stopped(is_spot)],
-            VmState::Stopped { was_reclaimed: reclaimed }
-            | VmState::Terminated { was_reclaimed: reclaimed, error: None } => {
-                vec![stopped(reclaimed)]
+            VmState::NotFound => vec![stopped_observation(is_spot)],
+            VmState::Stopped { was_reclaimed }
+            | VmState::Terminated { was_reclaimed, error: None } => {
+                vec![stopped_observation(was_reclaimed)]
             }
             VmState::Failed(error) => vec![Observation::CreateFailed(name(), error)],
-            VmState::Terminated { was_reclaimed: reclaimed, error: Some(error) } => {
-                vec![Observation::CreateFailed(name(), error), stopped(reclaimed)]
+            VmState::Terminated { was_reclaimed, error: Some(error) } => {
+                vec![Observation::CreateFailed(name(), error), stopped_observation(was_reclaimed)]
             }
         }
     }
 
-    /// For a VM that should be deleted but still exists: polls it if a delete call was accepted
-    /// recently, and otherwise deletes it. The call is repeated because it has no effect on a VM
-    /// that is not visible yet.
+    /// For a VM that should be deleted but still exists: polls the VM if a delete call was accepted
+    /// recently, and otherwise deletes it. Delete calls are repeated because they have no effect on
+    /// a VM that is not visible yet.
     fn poll_or_delete(&mut self, state: &VmState, now_ms: u64) {
         let retry_delay_ms = if *state == VmState::Deleting {
             STUCK_DELETE_RETRY_DELAY_MS
