@@ -1,8 +1,8 @@
 //! Tracks the health conditions of a node and its GPUs from one poll to the next.
 //!
 //! A condition that polls detect is active for as long as they detect it, with debouncing against
-//! flapping. A condition that an XID raised is *sticky*: it stays active until a health check finds
-//! the GPU healthy, or until the next boot.
+//! flapping. A condition that an XID (an error from NVIDIA's driver) raised is *sticky*: it stays
+//! active until a health check finds the GPU healthy, or until the next boot.
 
 use super::reading::{DriverResponse, GpuReading};
 use super::recovery::recovery_conditions;
@@ -36,7 +36,7 @@ pub struct HealthObservation<'a> {
     pub previous_conditions: &'a [Condition],
     /// The node's wall clock, in milliseconds since 1970.
     pub wall_ms: u64,
-    /// The node's boot clock, in milliseconds.
+    /// The node's boot clock: milliseconds since it booted.
     pub now_ms: u64,
 }
 
@@ -46,7 +46,7 @@ pub struct HealthObservation<'a> {
 pub struct HealthAssessment {
     /// The active conditions, sorted and without duplicates.
     pub conditions: Vec<Condition>,
-    /// The indexes of the devices that are barred: they must get no new work.
+    /// The indexes of the devices that are *barred*, which means that they must get no new work.
     pub barred_devices: BTreeSet<u16>,
 }
 
@@ -226,7 +226,8 @@ impl ConditionTracker {
                 let new_change = PendingChange { is_detected, since_ms: now_ms };
                 let change = self.pending_changes.entry(key).or_insert(new_change);
                 // A change in the opposite direction restarts the delay. That happens if a
-                // condition disappears in the poll right after it was raised, or the reverse.
+                // condition disappears in the poll right after it was raised, or reappears right
+                // after it was cleared.
                 if change.is_detected != is_detected {
                     *change = new_change;
                 }
@@ -257,25 +258,26 @@ impl ConditionTracker {
 
 /// The conditions that one poll detected, each with its reason, before debouncing.
 fn detected_conditions(observation: &HealthObservation<'_>) -> BTreeMap<ConditionKey, String> {
-    let mut detected = BTreeMap::new();
+    let mut reasons_by_condition = BTreeMap::new();
     for (device_index, device) in (0..).zip(observation.devices) {
         let reading = observation.readings.iter().find(|reading| reading.uuid == device.uuid);
         for (kind, reason) in device_conditions(reading, observation.driver_error) {
-            detected.insert((kind, Some(device_index)), reason);
+            reasons_by_condition.insert((kind, Some(device_index)), reason);
         }
     }
     if let Some(reason) = observation.driver_error {
-        detected.insert((ConditionKind::Driver, None), reason.to_string());
+        reasons_by_condition.insert((ConditionKind::Driver, None), reason.to_string());
     }
     for (kind, reason) in observation.node_problems {
-        detected.insert((*kind, None), reason.clone());
+        reasons_by_condition.insert((*kind, None), reason.clone());
     }
-    detected
+    reasons_by_condition
 }
 
-/// Builds the report of an active condition. A condition that was reported before keeps its time
-/// and its reason, since a text that changes with each poll would cause a new report each time. The
-/// exception is the `Setup` condition, whose text shows the progress of the pool's setup.
+/// Builds the report of an active condition. A condition that was reported before keeps its start
+/// time and its reason, since a reason that changes with each poll would cause a new report each
+/// time. The exception is the `Setup` condition, whose reason shows how far the pool's setup has
+/// advanced.
 fn condition_to_report(
     (kind, device_index): ConditionKey,
     details: &ConditionDetails,
@@ -410,24 +412,24 @@ mod tests {
     /// Records one poll at time 0. See `poll_at`.
     fn poll(
         tracker: &mut ConditionTracker,
-        reported: &mut Vec<Condition>,
+        reported_conditions: &mut Vec<Condition>,
         readings: &[GpuReading],
         driver_error: Option<&str>,
     ) -> String {
-        poll_at(tracker, reported, readings, driver_error, 0)
+        poll_at(tracker, reported_conditions, readings, driver_error, 0)
     }
 
-    /// Records one poll at `now_ms` on the boot clock, and updates `reported`. Returns the active
-    /// conditions and the barred devices, such as `GpuGone@1 Driver|1`.
+    /// Records one poll at `now_ms` on the boot clock, and updates `reported_conditions`. Returns
+    /// `CONDITIONS|BARRED_DEVICES`, such as `GpuGone@1 Driver|1`, where `@1` is a device index.
     fn poll_at(
         tracker: &mut ConditionTracker,
-        reported: &mut Vec<Condition>,
+        reported_conditions: &mut Vec<Condition>,
         readings: &[GpuReading],
         driver_error: Option<&str>,
         now_ms: u64,
     ) -> String {
         let devices = devices();
-        let previous_conditions = reported.clone();
+        let previous_conditions = reported_conditions.clone();
         let observation = HealthObservation {
             devices: &devices,
             readings,
@@ -438,42 +440,60 @@ mod tests {
             now_ms,
         };
         let assessment = tracker.record_poll(&observation);
-        *reported = assessment.conditions;
+        *reported_conditions = assessment.conditions;
         let format_condition = |condition: &Condition| match condition.device_index {
             Some(device) => format!("{}@{device}", condition.kind),
             None => condition.kind.to_string(),
         };
         let barred_devices: Vec<String> =
             assessment.barred_devices.iter().map(u16::to_string).collect();
-        let conditions: Vec<String> = reported.iter().map(format_condition).collect();
+        let conditions: Vec<String> = reported_conditions.iter().map(format_condition).collect();
         format!("{}|{}", conditions.join(" "), barred_devices.join(" "))
     }
 
     #[test]
     fn a_gpu_that_vanishes_is_barred_and_the_other_one_is_not() {
         let mut tracker = ConditionTracker::default();
-        let mut reported = Vec::new();
-        assert_eq!(poll(&mut tracker, &mut reported, &healthy_readings(), None), "|");
+        let mut reported_conditions = Vec::new();
+        assert_eq!(poll(&mut tracker, &mut reported_conditions, &healthy_readings(), None), "|");
         assert_eq!(
-            poll(&mut tracker, &mut reported, &healthy_readings()[..1], None),
+            poll(&mut tracker, &mut reported_conditions, &healthy_readings()[..1], None),
             "GpuGone@1|1"
         );
         // One good poll does not clear the condition: the driver may be restarting.
-        assert_eq!(poll(&mut tracker, &mut reported, &healthy_readings(), None), "GpuGone@1|1");
-        assert_eq!(poll_at(&mut tracker, &mut reported, &healthy_readings(), None, 1_000), "|");
+        assert_eq!(
+            poll(&mut tracker, &mut reported_conditions, &healthy_readings(), None),
+            "GpuGone@1|1"
+        );
+        assert_eq!(
+            poll_at(&mut tracker, &mut reported_conditions, &healthy_readings(), None, 1_000),
+            "|"
+        );
     }
 
     #[test]
     fn a_hung_driver_marks_gpus_unresponsive_rather_than_gone() {
         let mut tracker = ConditionTracker::default();
-        let mut reported = Vec::new();
+        let mut reported_conditions = Vec::new();
         let all_unresponsive = "GpuUnresponsive@0 GpuUnresponsive@1 Driver|0 1";
-        assert_eq!(poll(&mut tracker, &mut reported, &[], Some("no answer")), all_unresponsive);
-        assert_eq!(poll(&mut tracker, &mut reported, &healthy_readings(), None), all_unresponsive);
-        assert_eq!(poll_at(&mut tracker, &mut reported, &healthy_readings(), None, 1_000), "|");
+        assert_eq!(
+            poll(&mut tracker, &mut reported_conditions, &[], Some("no answer")),
+            all_unresponsive
+        );
+        assert_eq!(
+            poll(&mut tracker, &mut reported_conditions, &healthy_readings(), None),
+            all_unresponsive
+        );
+        assert_eq!(
+            poll_at(&mut tracker, &mut reported_conditions, &healthy_readings(), None, 1_000),
+            "|"
+        );
         let mut one_gpu_hung = healthy_readings();
         one_gpu_hung[1].response = DriverResponse::Hung;
-        assert_eq!(poll(&mut tracker, &mut reported, &one_gpu_hung, None), "GpuUnresponsive@1|1");
+        assert_eq!(
+            poll(&mut tracker, &mut reported_conditions, &one_gpu_hung, None),
+            "GpuUnresponsive@1|1"
+        );
     }
 
     #[test]
@@ -498,16 +518,16 @@ mod tests {
             (reading_with_recovery_action(9), "GpuFault@0|0"),
         ] {
             let mut tracker = ConditionTracker::default();
-            let mut reported = Vec::new();
+            let mut reported_conditions = Vec::new();
             let readings = [faulty_reading, GpuReading::healthy("b", GIB)];
             assert_eq!(
-                poll(&mut tracker, &mut reported, &readings, None),
+                poll(&mut tracker, &mut reported_conditions, &readings, None),
                 expected,
                 "{readings:?}"
             );
             assert!(!tracker.clear_recovered_faults(&devices(), &readings));
             assert_eq!(
-                poll(&mut tracker, &mut reported, &healthy_readings(), None),
+                poll(&mut tracker, &mut reported_conditions, &healthy_readings(), None),
                 "|",
                 "{readings:?}"
             );
@@ -524,27 +544,31 @@ mod tests {
     #[test]
     fn transient_conditions_are_debounced() {
         let mut tracker = ConditionTracker::default();
-        let mut reported = Vec::new();
-        let mut foreign_use = healthy_readings();
-        foreign_use[0].processes = vec![7];
-        foreign_use[0].foreign_processes = vec![7];
+        let mut reported_conditions = Vec::new();
+        let mut foreign_use_readings = healthy_readings();
+        foreign_use_readings[0].processes = vec![7];
+        foreign_use_readings[0].foreign_processes = vec![7];
         let mut poll_result_at = |readings: &[GpuReading], now_ms| {
-            poll_at(&mut tracker, &mut reported, readings, None, now_ms)
+            poll_at(&mut tracker, &mut reported_conditions, readings, None, now_ms)
         };
-        assert_eq!(poll_result_at(&foreign_use, 0), "|");
+        assert_eq!(poll_result_at(&foreign_use_readings, 0), "|");
         assert_eq!(poll_result_at(&healthy_readings(), 1_000), "|");
-        assert_eq!(poll_result_at(&foreign_use, 2_000), "|", "the delay has restarted");
-        assert_eq!(poll_result_at(&foreign_use, 4_000), "GpuForeign@0|0");
+        assert_eq!(poll_result_at(&foreign_use_readings, 2_000), "|", "the delay has restarted");
+        assert_eq!(poll_result_at(&foreign_use_readings, 4_000), "GpuForeign@0|0");
         assert_eq!(poll_result_at(&healthy_readings(), 4_001), "|");
         let mut leaked_memory = healthy_readings();
         leaked_memory[1].used_bytes = 40 * GIB;
         assert_eq!(poll_result_at(&leaked_memory, 5_000), "|");
         assert_eq!(poll_result_at(&leaked_memory, 13_000), "GpuDirty@1|1");
-        let mut throttled = healthy_readings();
-        throttled[0].throttle_reason = "heat".into();
-        assert_eq!(poll_result_at(&throttled, 20_000), "|");
-        assert_eq!(poll_result_at(&throttled, 79_999), "|");
-        assert_eq!(poll_result_at(&throttled, 80_000), "GpuSlow@0|", "a slow GPU is not barred");
+        let mut throttled_readings = healthy_readings();
+        throttled_readings[0].throttle_reason = "heat".into();
+        assert_eq!(poll_result_at(&throttled_readings, 20_000), "|");
+        assert_eq!(poll_result_at(&throttled_readings, 79_999), "|");
+        assert_eq!(
+            poll_result_at(&throttled_readings, 80_000),
+            "GpuSlow@0|",
+            "a slow GPU is not barred"
+        );
         assert_eq!(poll_result_at(&healthy_readings(), 81_000), "GpuSlow@0|");
         assert_eq!(poll_result_at(&healthy_readings(), 141_000), "|");
     }
@@ -552,12 +576,12 @@ mod tests {
     #[test]
     fn a_narrow_pci_link_is_reported_only_while_the_gpu_is_busy() {
         let mut tracker = ConditionTracker::default();
-        let mut reported = Vec::new();
+        let mut reported_conditions = Vec::new();
         let link = PciLink { width: 8, width_max: 16, generation: 1, generation_max: 5 };
         let mut half_width = healthy_readings();
         half_width[0].link = Some(link);
         let mut poll_result_at = |readings: &[GpuReading], now_ms| {
-            poll_at(&mut tracker, &mut reported, readings, None, now_ms)
+            poll_at(&mut tracker, &mut reported_conditions, readings, None, now_ms)
         };
         assert_eq!(poll_result_at(&half_width, 0), "|");
         assert_eq!(
@@ -568,62 +592,82 @@ mod tests {
         half_width[0].busy_percent = 95;
         assert_eq!(poll_result_at(&half_width, 70_000), "|");
         assert_eq!(poll_result_at(&half_width, 130_000), "GpuSlow@0|");
-        assert!(reported[0].reason.contains("8 of 16 lanes"), "{reported:?}");
+        assert!(reported_conditions[0].reason.contains("8 of 16 lanes"), "{reported_conditions:?}");
     }
 
     #[test]
     fn used_memory_is_dirty_only_on_a_discrete_gpu_that_is_known_to_have_no_processes() {
-        let half_used = GpuReading { used_bytes: 40 * GIB, ..GpuReading::healthy("a", 80 * GIB) };
-        assert!(half_used.is_dirty());
-        assert!(!GpuReading { is_system_memory: true, ..half_used.clone() }.is_dirty());
-        assert!(!GpuReading { can_list_processes: false, ..half_used.clone() }.is_dirty());
-        assert!(!GpuReading { processes: vec![7], ..half_used }.is_dirty());
+        let half_used_gpu =
+            GpuReading { used_bytes: 40 * GIB, ..GpuReading::healthy("a", 80 * GIB) };
+        assert!(half_used_gpu.is_dirty());
+        assert!(!GpuReading { is_system_memory: true, ..half_used_gpu.clone() }.is_dirty());
+        assert!(!GpuReading { can_list_processes: false, ..half_used_gpu.clone() }.is_dirty());
+        assert!(!GpuReading { processes: vec![7], ..half_used_gpu }.is_dirty());
     }
 
     #[test]
     fn an_active_condition_keeps_its_start_time_and_its_reason() {
         let mut tracker = ConditionTracker::default();
-        let mut reported = Vec::new();
+        let mut reported_conditions = Vec::new();
         let mut readings = healthy_readings();
         readings[0].uncorrected_error_count = 1;
-        poll(&mut tracker, &mut reported, &readings, None);
-        let first_report = reported.clone();
+        poll(&mut tracker, &mut reported_conditions, &readings, None);
+        let first_report = reported_conditions.clone();
         readings[0].uncorrected_error_count = 2;
-        poll(&mut tracker, &mut reported, &readings, None);
-        assert_eq!(reported, first_report, "a new error count must not cause a new report");
+        poll(&mut tracker, &mut reported_conditions, &readings, None);
+        assert_eq!(
+            reported_conditions, first_report,
+            "a new error count must not cause a new report"
+        );
     }
 
     #[test]
     fn an_xid_fault_lasts_until_a_health_check_or_a_reboot() {
         let mut tracker = ConditionTracker::default();
-        let mut reported = Vec::new();
+        let mut reported_conditions = Vec::new();
         // XID 119 needs a reset, and XID 79 a reboot.
-        assert!(tracker.record_xid(0, 119, 5).is_fatal && tracker.record_xid(1, 79, 5).is_fatal);
+        let now_ms = 5;
+        assert!(tracker.record_xid(0, 119, now_ms).is_fatal);
+        assert!(tracker.record_xid(1, 79, now_ms).is_fatal);
         let both_faulty = "GpuFault@0 GpuFault@1|0 1";
-        assert_eq!(poll(&mut tracker, &mut reported, &healthy_readings(), None), both_faulty);
+        assert_eq!(
+            poll(&mut tracker, &mut reported_conditions, &healthy_readings(), None),
+            both_faulty
+        );
         assert!(
-            reported[1].persists_until_reboot && reported[1].reason.starts_with("XID 79"),
-            "{reported:?}"
+            reported_conditions[1].persists_until_reboot
+                && reported_conditions[1].reason.starts_with("XID 79"),
+            "{reported_conditions:?}"
         );
         // The agent restarts without a reboot.
-        let mut tracker = ConditionTracker::new(XidOverrides::default(), &reported);
-        assert_eq!(poll(&mut tracker, &mut reported, &healthy_readings(), None), both_faulty);
-        let mut in_use = healthy_readings();
-        in_use[0].processes = vec![7];
-        assert!(!tracker.clear_recovered_faults(&devices(), &in_use), "the GPU is in use");
+        let mut tracker = ConditionTracker::new(XidOverrides::default(), &reported_conditions);
+        assert_eq!(
+            poll(&mut tracker, &mut reported_conditions, &healthy_readings(), None),
+            both_faulty
+        );
+        let mut readings_in_use = healthy_readings();
+        readings_in_use[0].processes = vec![7];
+        assert!(!tracker.clear_recovered_faults(&devices(), &readings_in_use), "the GPU is in use");
         assert!(tracker.clear_recovered_faults(&devices(), &healthy_readings()));
-        assert_eq!(poll(&mut tracker, &mut reported, &healthy_readings(), None), "GpuFault@1|1");
+        assert_eq!(
+            poll(&mut tracker, &mut reported_conditions, &healthy_readings(), None),
+            "GpuFault@1|1"
+        );
     }
 
     #[test]
     fn a_repeated_interconnect_error_within_a_day_bars_the_gpu() {
         let mut tracker = ConditionTracker::default();
-        let mut reported = Vec::new();
+        let mut reported_conditions = Vec::new();
+        // XID 74 is an interconnect error. The other arguments are the device index and the time.
         assert_eq!(tracker.record_xid(0, 74, 5).condition, None);
         assert_eq!(tracker.record_xid(1, 74, 6).condition, None, "another GPU");
         assert_eq!(tracker.record_xid(0, 74, 5 + XID_WINDOW_MS).condition, None, "another day");
         assert!(tracker.record_xid(0, 74, 7 + XID_WINDOW_MS).condition.is_some());
-        assert_eq!(poll(&mut tracker, &mut reported, &healthy_readings(), None), "GpuFault@0|0");
+        assert_eq!(
+            poll(&mut tracker, &mut reported_conditions, &healthy_readings(), None),
+            "GpuFault@0|0"
+        );
     }
 
     #[test]

@@ -46,9 +46,10 @@ pub struct GpuReading {
     pub busy_percent: u32,
     /// The number of uncorrectable memory errors since the driver was loaded.
     pub uncorrected_error_count: u64,
-    /// Whether a memory repair is pending: it takes effect only after the GPU is reset.
+    /// Whether a repair of the GPU's memory (row remapping or page retirement) is pending. It takes
+    /// effect only after the GPU is reset.
     pub is_repair_pending: bool,
-    /// Whether a memory repair has failed.
+    /// Whether a repair of the GPU's memory has failed.
     pub has_repair_failed: bool,
     /// The recovery action that the driver recommends.
     pub recovery_action: RecoveryAction,
@@ -90,7 +91,7 @@ impl GpuReading {
     /// Whether the GPU is *dirty*: much of its memory is in use, although no process uses the GPU.
     #[must_use]
     pub fn is_dirty(&self) -> bool {
-        // The driver itself may use this much, and 2% of the GPU's memory in addition.
+        // The driver itself may use this much memory, plus 2% of the GPU's total.
         const DRIVER_RESERVE_BYTES: u64 = 1 << 30;
         let is_usage_attributable = self.can_list_processes && !self.is_system_memory;
         let exceeds_reserve = self.used_bytes > DRIVER_RESERVE_BYTES + self.memory_bytes / 50;

@@ -47,8 +47,8 @@ impl RecoveryAction {
     }
 }
 
-/// The conditions that follow from a GPU's memory repairs and recovery action, each with its
-/// reason.
+/// The conditions that follow from a GPU's recovery action and from pending or failed repairs of
+/// its memory, each with its reason.
 pub(super) fn recovery_conditions(reading: &GpuReading) -> Vec<(ConditionKind, String)> {
     let pending_reason = "a memory repair is pending until the GPU is reset";
     let pending_repair =
@@ -83,7 +83,7 @@ pub fn driver_reported_fault(reading: &GpuReading) -> Option<String> {
 /// Whether a condition calls for a reset of its GPU at the node's wall time `wall_ms`.
 #[must_use]
 pub fn needs_reset(condition: &Condition, wall_ms: u64) -> bool {
-    // Memory errors come in bursts, so the reset waits for further errors.
+    // Memory errors come in bursts, so the reset is delayed until further errors have occurred.
     const RESET_DELAY_MS: u64 = 60_000;
     match condition.kind {
         ConditionKind::GpuResetDue => condition.since_wall_ms + RESET_DELAY_MS <= wall_ms,
@@ -119,14 +119,16 @@ mod tests {
             reason: String::new(),
             persists_until_reboot,
         };
-        let fault = condition(ConditionKind::GpuFault, false);
+        let fault = condition(ConditionKind::GpuFault, /* persists_until_reboot */ false);
         assert!(needs_reset(&fault, 1_000));
-        let fault_until_boot = condition(ConditionKind::GpuFault, true);
-        assert!(!needs_reset(&fault_until_boot, 99_000), "only a reboot clears this fault");
-        let pending_repair = condition(ConditionKind::GpuResetDue, false);
+        let fault_until_reboot =
+            condition(ConditionKind::GpuFault, /* persists_until_reboot */ true);
+        assert!(!needs_reset(&fault_until_reboot, 99_000), "only a reboot clears this fault");
+        let pending_repair =
+            condition(ConditionKind::GpuResetDue, /* persists_until_reboot */ false);
         assert!(!needs_reset(&pending_repair, 60_999));
         assert!(needs_reset(&pending_repair, 61_000));
-        let throttling = condition(ConditionKind::GpuSlow, false);
+        let throttling = condition(ConditionKind::GpuSlow, /* persists_until_reboot */ false);
         assert!(!needs_reset(&throttling, 99_000));
     }
 }

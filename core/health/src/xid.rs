@@ -14,10 +14,10 @@ use yard_common::limits::XID_RULES_MAX;
 /// The agent's response to an XID, from the least to the most severe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum XidAction {
-    /// The XID is only logged.
+    /// The XID is only logged. The action is called `note` in the agent's configuration.
     Note,
-    /// An attempt that fails because of the XID is retried. The same XID on the same GPU again
-    /// within a day takes the GPU out of service.
+    /// An attempt that fails because of the XID is retried. If the XID recurs on the same GPU
+    /// within a day, the GPU is taken out of service.
     Restart,
     /// Running work continues. The GPU is out of service until it has been reset and passes a
     /// health check.
@@ -65,7 +65,7 @@ pub struct XidVerdict {
     pub persists_until_reboot: bool,
 }
 
-/// The XID of a memory repair that takes effect at the next reset.
+/// The XID for GPU memory that was repaired (remapped). The repair takes effect at the next reset.
 const XID_MEMORY_REPAIRED: u32 = 63;
 /// The XID of a memory error that affects only one process.
 const XID_CONTAINED_MEMORY_ERROR: u32 = 94;
@@ -77,8 +77,8 @@ type TableRow = (&'static [(u32, u32)], XidAction, XidBlame, &'static str);
 ///
 /// If NVIDIA's catalog recommends a reset, but the driver isolates running work from the error, the
 /// action is `Drain`, so that this work may finish. If the catalog refers to a diagnostic procedure
-/// instead of an action, the row has the mildest action that is needed, and the driver's
-/// [`RecoveryAction`](super::RecoveryAction) may require more.
+/// instead of an action, the row has the mildest action that is needed. The driver's
+/// [`RecoveryAction`](super::RecoveryAction) may then require a stronger one.
 const DEFAULT_RULES: &[TableRow] = {
     use XidAction::{Drain, Note, Reboot, Reset, Restart};
     use XidBlame::{Node, Undetermined, User};
@@ -236,8 +236,8 @@ pub fn xid_rule(xid: u32, overrides: &XidOverrides) -> XidRule {
     });
     match overrides.0.get(&xid) {
         None => rule,
-        // An operator who configures any action above `Note` for an application error attributes
-        // that error to the node.
+        // If an operator configures an action above `Note` for an application error, that error is
+        // attributed to the node.
         Some(action) if *action > XidAction::Note && rule.blame == XidBlame::User => {
             XidRule { action: *action, blame: XidBlame::Node, ..rule }
         }
@@ -309,7 +309,8 @@ mod tests {
     fn application_errors_are_not_blamed_on_the_gpu() {
         for xid in [11, 13, 25, 31, 32, 43, 69, 80] {
             assert_eq!(default_action_and_blame(xid), (XidAction::Note, XidBlame::User), "{xid}");
-            let verdict = evaluate_xid(xid, 5, &XidOverrides::default());
+            let earlier_count = 5;
+            let verdict = evaluate_xid(xid, earlier_count, &XidOverrides::default());
             assert!(
                 !verdict.is_fatal && !verdict.blames_gpu && verdict.condition.is_none(),
                 "{xid}"
@@ -338,7 +339,8 @@ mod tests {
     #[test]
     fn an_unknown_xid_drains_the_gpu_and_kills_no_attempt() {
         for xid in [1, 7, 200, u32::MAX] {
-            let verdict = evaluate_xid(xid, 9, &XidOverrides::default());
+            let earlier_count = 9;
+            let verdict = evaluate_xid(xid, earlier_count, &XidOverrides::default());
             assert!(!verdict.is_fatal && !verdict.blames_gpu, "{xid}");
             assert_eq!(verdict.condition, Some(ConditionKind::GpuFault), "{xid}");
         }
@@ -351,15 +353,16 @@ mod tests {
         assert!(evaluate_xid(13, 0, &overrides).blames_gpu);
         assert_eq!(evaluate_xid(79, 0, &overrides).condition, None);
         assert_eq!(evaluate_xid(48, 0, &overrides), evaluate_xid(48, 0, &XidOverrides::default()));
-        let duplicate = XidOverrides::new([(1, XidAction::Note), (1, XidAction::Drain)]);
-        assert_eq!(duplicate, Err(XidOverridesError::Duplicate(1)));
-        let too_many =
+        let duplicate_result = XidOverrides::new([(1, XidAction::Note), (1, XidAction::Drain)]);
+        assert_eq!(duplicate_result, Err(XidOverridesError::Duplicate(1)));
+        let too_many_result =
             XidOverrides::new((0..=XID_RULES_MAX as u32).map(|xid| (xid, XidAction::Note)));
-        assert_eq!(too_many, Err(XidOverridesError::TooMany(XID_RULES_MAX + 1)));
+        assert_eq!(too_many_result, Err(XidOverridesError::TooMany(XID_RULES_MAX + 1)));
     }
 
-    /// Compares with the column "immediate action" of NVIDIA's catalog for Ampere and later. XIDs
-    /// that the catalog lists as unused, or for which it names a procedure, are left out.
+    /// Compares the rules with the column "immediate action" of NVIDIA's catalog for Ampere and
+    /// later; each constant lists the XID ranges with one such action. XIDs that the catalog lists
+    /// as unused, or for which it names a procedure, are left out.
     #[test]
     fn the_default_rules_follow_nvidias_catalog() {
         const IGNORE: &[(u32, u32)] = &[
