@@ -66,8 +66,10 @@ fn resident_bytes() -> f64 {
 fn cluster_with_nodes(node_count: u32) -> (TestCluster, Vec<NodeId>) {
     let mut cluster = TestCluster::new();
     cluster.should_audit = false;
-    let nodes =
-        (0..node_count).map(|index| cluster.join_node(&format!("n{index}"), 64, &[])).collect();
+    let cpu_count = 64;
+    let nodes = (0..node_count)
+        .map(|index| cluster.join_node(&format!("n{index}"), cpu_count, &[]))
+        .collect();
     (cluster, nodes)
 }
 
@@ -91,14 +93,14 @@ impl SnapshotSimulator {
 }
 
 /// Runs one chain of an array to its end. Each exit report covers `tasks_per_exit` tasks, so 1 is
-/// the slowest case. About one report in `fail_one_in` is a failure, or none if that is 0.
+/// the slowest case. About one in `failure_interval` reports is a failure; 0 means no failures.
 fn run_chain(
     cluster: &mut TestCluster,
     job: JobId,
     node: NodeId,
     first_task: u32,
     tasks_per_exit: u32,
-    fail_one_in: u32,
+    failure_interval: u32,
 ) {
     /// Knuth's multiplicative hash, which scatters the failures.
     const HASH_MULTIPLIER: u32 = 2_654_435_761;
@@ -108,8 +110,8 @@ fn run_chain(
     cluster.report(node, allocation, ReportKind::Started(Chain(vec![link])));
     let exits = (first_task..first_task + CHAIN_LEN).step_by(tasks_per_exit as usize).map(
         |exit_first_task| {
-            let has_failed =
-                fail_one_in > 0 && exit_first_task.wrapping_mul(HASH_MULTIPLIER) % fail_one_in == 0;
+            let has_failed = failure_interval > 0
+                && exit_first_task.wrapping_mul(HASH_MULTIPLIER) % failure_interval == 0;
             let cause = ExitCause::Exited(i32::from(has_failed));
             let link = ChainLink {
                 tasks: TaskRange { first: exit_first_task, len: tasks_per_exit },
@@ -134,10 +136,10 @@ fn bench_array_transitions() {
         let mut snapshots =
             SnapshotSimulator { interval_steps: clone_interval, ..SnapshotSimulator::default() };
         let started_at = Instant::now();
-        let fail_one_in = 0;
+        let no_failures = 0;
         for (chain_index, first_task) in (0..MILLION).step_by(CHAIN_LEN as usize).enumerate() {
             let node = nodes[chain_index % nodes.len()];
-            run_chain(&mut cluster, job, node, first_task, tasks_per_exit, fail_one_in);
+            run_chain(&mut cluster, job, node, first_task, tasks_per_exit, no_failures);
             snapshots.step(&cluster.state);
         }
         let seconds = started_at.elapsed().as_secs_f64();
@@ -166,6 +168,7 @@ fn bench_job_transitions() {
         let mut command_count = 0;
         for (batch_index, jobs) in jobs.chunks(batch_len).enumerate() {
             run_batch(&mut cluster, jobs, nodes[batch_index % nodes.len()]);
+            // One plan and one report.
             command_count += 2;
             snapshots.step(&cluster.state);
         }
@@ -239,10 +242,11 @@ fn bench_million_jobs() {
         "MiB",
     );
     let started_at = Instant::now();
-    let clones: Vec<_> = (0..1_000).map(|_| cluster.state.clone()).collect();
+    let clone_count = 1_000;
+    let clones: Vec<_> = (0..clone_count).map(|_| cluster.state.clone()).collect();
     print_measurement(
         "clone_million_jobs",
-        started_at.elapsed().as_secs_f64() * 1e3 / 1_000.0,
+        started_at.elapsed().as_secs_f64() * 1e3 / f64::from(clone_count),
         "ms",
     );
     drop(clones);
@@ -270,17 +274,17 @@ fn bench_snapshot(name: &str, state: &State) {
     );
 }
 
-/// Measures an array of a million tasks. About one task in `fail_one_in` has failed and the others
-/// have succeeded. With `None`, no task has run.
-fn bench_array_memory(name: &str, fail_one_in: Option<u32>) {
+/// Measures an array of a million tasks. About one in `failure_interval` tasks has failed, and the
+/// others have succeeded. With `None`, no task has run.
+fn bench_array_memory(name: &str, failure_interval: Option<u32>) {
     let (mut cluster, nodes) = cluster_with_nodes(100);
     let baseline_bytes = resident_bytes();
     let job = cluster.submit(array_of(MILLION));
-    if let Some(fail_one_in) = fail_one_in {
+    if let Some(failure_interval) = failure_interval {
         let tasks_per_exit = 1;
         for (chain_index, first_task) in (0..MILLION).step_by(CHAIN_LEN as usize).enumerate() {
             let node = nodes[chain_index % nodes.len()];
-            run_chain(&mut cluster, job, node, first_task, tasks_per_exit, fail_one_in);
+            run_chain(&mut cluster, job, node, first_task, tasks_per_exit, failure_interval);
         }
     }
     // Drop the result of the last command, so that only the state is measured.
