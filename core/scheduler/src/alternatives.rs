@@ -6,7 +6,7 @@ use crate::round::Round;
 use yard_common::id::JobId;
 use yard_core::job::TaskShape;
 
-/// How soon a task with a given shape could start. The best variant comes first.
+/// How soon a task with a given task shape could start. The variants are sorted from best to worst.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum StartProspect {
     Now,
@@ -18,8 +18,8 @@ enum StartProspect {
 }
 
 impl Round<'_> {
-    /// Chooses the task shape that would start soonest, and records it in the job's progress. The
-    /// job's order of preference breaks ties.
+    /// Chooses the task shape that would start soonest, and records it in this round's decisions
+    /// for the job. The job's order of preference breaks ties.
     pub(crate) fn choose_alternative(&mut self, job_id: JobId) {
         let compiled = &self.view.jobs[job_id].compiled;
         if !self.view.may_switch_shape(job_id) || self.job_progress.contains_key(&job_id) {
@@ -46,11 +46,11 @@ impl Round<'_> {
         let job = &self.view.jobs[job_id];
         let request = PlacementRequest::for_shape(view, job, shape, self.now_ms)
             .with_required_paths(view, job);
-        let mut options = self.pool_options(&request);
-        if self.choose_gang(&request, &mut options).is_some() {
+        let mut pool_options = self.pool_options(&request);
+        if self.choose_gang(&request, &mut pool_options).is_some() {
             return StartProspect::Now;
         }
-        let allowed_options = options.allowed;
+        let allowed_options = pool_options.allowed;
         let backfill_depth = view.queues[job.queue].settings.policy().backfill_depth;
         if allowed_options.iter().any(|option| {
             self.could_start_after_growth(&request, option)

@@ -3,8 +3,10 @@
 //!
 //! If a task waits for attempts without a time limit, its start time is unknown, so its hold
 //! applies immediately. The first task in line also gets an **extension**: a hold on additional
-//! nodes, whose attempts have no time limit and so might free them sooner. The longer the task
-//! waits, the more nodes the extension covers.
+//! nodes that run attempts without a time limit, and so might become free sooner. The longer the
+//! task waits, the more nodes the extension covers.
+//!
+//! An *option* ([`PoolOption`]) is one choice of pool, GPU model and zone for a task.
 
 use crate::hold::{HeldAssignment, Hold, HoldKind};
 use crate::limits::RESERVATION_ENDS_MAX;
@@ -27,7 +29,7 @@ pub(crate) enum HoldOutcome {
     /// Every task has a hold.
     AllHeld,
     /// Some tasks have no complete hold: the queue's backfill depth (its limit on holds) is
-    /// reached, or the holds ahead leave too few resources.
+    /// reached, or the holds of jobs ahead leave too few resources.
     PartlyHeld,
     /// The remaining tasks get no hold, since they would exceed a quota once the tasks with holds
     /// have started.
@@ -93,7 +95,7 @@ impl Round<'_> {
         HoldOutcome::AllHeld
     }
 
-    /// How many tasks have holds in the pool and GPU model of an option.
+    /// How many tasks have holds in the pool and on the GPU model of `option`.
     pub(crate) fn hold_count(&self, option: &PoolOption<'_>) -> u32 {
         let mut hold_counts = self.hold_counts_by_pool.iter();
         let entry = hold_counts
@@ -138,7 +140,8 @@ impl Round<'_> {
         self.account_for_hold(job_id, request, option);
     }
 
-    /// Counts a new hold toward the backfill depth and the job's progress, and claims its quota.
+    /// Counts a new hold toward the backfill depth and the job's held tasks, and claims the task's
+    /// quota.
     fn account_for_hold(
         &mut self,
         job_id: JobId,
@@ -162,12 +165,12 @@ impl Round<'_> {
         let waited_ms =
             self.now_ms.saturating_sub(self.view.jobs[hold.job].submitted_at.cluster_ms);
         let starts_at_ms = hold.starts_at_ms.filter(|at_ms| *at_ms > self.now_ms);
-        // If the start time is known, the wait counts only up to the time that remains until then,
-        // since an extension cannot save more than that.
-        let counted_wait_ms =
+        // If the start time is known, cap the wait at the time that remains until the start, since
+        // an extension cannot save more time than that.
+        let capped_wait_ms =
             starts_at_ms.map_or(waited_ms, |at_ms| waited_ms.min(at_ms - self.now_ms));
         let node_count =
-            (counted_wait_ms / HOLD_EXTENSION_INTERVAL_MS).min(HOLD_EXTENSION_NODES_MAX) as usize;
+            (capped_wait_ms / HOLD_EXTENSION_INTERVAL_MS).min(HOLD_EXTENSION_NODES_MAX) as usize;
         if node_count == 0 || mutant!("hold_never_extends") {
             return None;
         }
@@ -181,9 +184,9 @@ impl Round<'_> {
                 .take(node_count)
                 .collect(),
             Some(at_ms) => {
-                let sooner_nodes =
+                let candidate_nodes =
                     self.nodes_possibly_free_sooner(request, option, Moment::at(at_ms), node_count);
-                sooner_nodes.into_iter().filter(is_unheld).take(node_count).collect()
+                candidate_nodes.into_iter().filter(is_unheld).take(node_count).collect()
             }
         };
         let assignments = nodes.into_iter().filter_map(|candidate| {
@@ -197,14 +200,14 @@ impl Round<'_> {
         (!extension.assignments.is_empty()).then_some(extension)
     }
 
-    /// The nodes that are free before `start`, followed by `node_count` or more nodes that are
-    /// occupied by attempts without a time limit. Empty unless the exit of those attempts could let
-    /// the task start before `start`.
+    /// The nodes that are free before `start_moment`, followed by `node_count` or more nodes that
+    /// are occupied by attempts without a time limit. Empty unless the exit of those attempts could
+    /// let the task start before `start_moment`.
     fn nodes_possibly_free_sooner(
         &self,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
-        start: Moment,
+        start_moment: Moment,
         node_count: usize,
     ) -> Vec<(Moment, NodeId)> {
         let group_index = request.hardest_group();
@@ -215,7 +218,7 @@ impl Round<'_> {
                 self.cache
                     .node_index
                     .get(node_id)
-                    .filter(|indexed| kind_indexes.contains(&indexed.kind_index))?;
+                    .filter(|index_entry| kind_indexes.contains(&index_entry.kind_index))?;
                 self.spend_budget(1);
                 let moment =
                     self.first_fitting_moment(request, option, group_index, node_id, Moment::NOW)?;
@@ -227,13 +230,13 @@ impl Round<'_> {
         }
         let early_nodes = self
             .nodes_by_fit_time(request, option, group_index)
-            .take_while(|(free_at, _)| *free_at < start);
+            .take_while(|(free_at, _)| *free_at < start_moment);
         let nodes: Vec<_> = early_nodes.take(nodes_min).chain(unknown_end_nodes).collect();
         if nodes.len() < nodes_min { Vec::new() } else { nodes }
     }
 
-    /// Chooses the resources to hold on a node where the group fits from `moment` on. The hold's
-    /// start time is treated as unknown.
+    /// Chooses the resources to hold on a node where an assignment of the group fits from `moment`
+    /// on. The hold is open-ended: its start time is treated as unknown.
     pub(crate) fn choose_open_ended_assignment(
         &self,
         option: &PoolOption<'_>,
@@ -280,9 +283,9 @@ impl Round<'_> {
         self.ledger.add_hold(Hold::new(job_id, HoldKind::Extension, assignments));
     }
 
-    /// For a task that needs more nodes than a managed pool has now: holds the pool's free nodes.
-    /// If the pool's maximum does not allow enough new machines, also holds busy nodes to make up
-    /// the difference. Otherwise later jobs would take these nodes while the task's machines boot.
+    /// For a task that needs more nodes than a managed pool has now: holds the pool's free nodes,
+    /// since later jobs would take them while the task's machines boot. If the pool's maximum does
+    /// not allow enough new machines, also holds busy nodes to make up the difference.
     fn hold_until_pool_grows(
         &mut self,
         job_id: JobId,
@@ -299,12 +302,12 @@ impl Round<'_> {
                     .is_none()
         });
         let choices = growable_options.map(|option| {
-            let busy_nodes_needed =
+            let needed_busy_node_count =
                 nodes_min.saturating_sub(self.future_machine_count(option.pool));
             let nodes =
                 self.nodes_by_fit_time(request, option, group_index).take(nodes_min).enumerate();
             let nodes = nodes.take_while(|(index, (moment, _))| {
-                *index < busy_nodes_needed || *moment == Moment::NOW
+                *index < needed_busy_node_count || *moment == Moment::NOW
             });
             let assignments = nodes.filter_map(|(_, candidate)| {
                 self.choose_open_ended_assignment(option, group_index, candidate)
@@ -318,9 +321,9 @@ impl Round<'_> {
         HoldOutcome::PartlyHeld
     }
 
-    /// Holds the unreserved nodes of a task that also needs nodes which are reserved for others. If
-    /// the reservation ends in the distant future, the task gets no hold, since a hold would keep
-    /// out all jobs without a time limit until then.
+    /// For a task that cannot start until another workspace's reservation ends: holds the
+    /// unreserved nodes that it needs. If the reservation ends in the distant future, the task gets
+    /// no hold, since a hold would keep out all jobs without a time limit until then.
     fn hold_after_reservations(
         &mut self,
         job_id: JobId,
@@ -363,8 +366,8 @@ impl Round<'_> {
         HoldOutcome::NeverFits
     }
 
-    /// The earliest end of a reservation after which a task has enough nodes, in cluster time, and
-    /// the task's earliest fit from then on.
+    /// Finds the first reservation end after which a task has enough nodes. Returns that cluster
+    /// time, and the task's earliest fit from then on.
     pub(crate) fn earliest_fit_after_reservations(
         &mut self,
         job_id: JobId,

@@ -25,7 +25,7 @@ pub struct Cache {
     /// Nodes that the cloud may reclaim soon, and that still accept jobs.
     pub(crate) at_risk_nodes: BTreeSet<NodeId>,
     /// Nodes with a drain or a maintenance window. Their availability depends on the time, so each
-    /// refresh indexes them again, even if their record is unchanged.
+    /// refresh indexes them again, even if they are unchanged in the view.
     time_dependent_nodes: Vec<NodeId>,
 }
 
@@ -68,8 +68,8 @@ impl Cache {
         self.indexed_view = Some(Box::new(view.clone()));
     }
 
-    /// Updates the indexes of jobs and attempts, and adds the nodes that need an update to
-    /// `changed_nodes`.
+    /// Updates the indexes of jobs and attempts. Adds to `changed_nodes` the nodes that must be
+    /// indexed again.
     fn update_jobs_and_attempts(
         &mut self,
         old_view: &State,
@@ -96,17 +96,15 @@ impl Cache {
         });
         let is_preemption_enabled = has_preempting_queue(view);
         for allocation_id in changed_allocations {
-            let expected_release = |state: &State| {
+            let release_time_and_stop_flag = |state: &State| {
                 let allocation = state.allocations.get(allocation_id)?;
                 let release_at_ms = expected_release_at_ms(&state.jobs[allocation.job], allocation);
                 let is_stopping = allocation.stop_cause.is_some();
                 Some((release_at_ms, is_stopping))
             };
-            if let Some(allocation) = view
-                .allocations
-                .get(allocation_id)
-                .filter(|_| expected_release(old_view) != expected_release(view))
-            {
+            if let Some(allocation) = view.allocations.get(allocation_id).filter(|_| {
+                release_time_and_stop_flag(old_view) != release_time_and_stop_flag(view)
+            }) {
                 changed_nodes.extend(allocation.nodes());
             }
             if is_preemption_enabled {
@@ -121,7 +119,7 @@ fn has_preempting_queue(view: &State) -> bool {
     view.queues.iter().any(|(_, queue)| queue.settings.policy().may_preempt)
 }
 
-/// Whether the settings that all indexes depend on are unchanged.
+/// Whether the settings that the indexes depend on are unchanged. If not, the cache is rebuilt.
 fn has_same_settings(old_view: &State, new_view: &State) -> bool {
     let mut queue_pairs =
         old_view.queues.iter().filter_map(|(id, queue)| Some((queue, new_view.queues.get(id)?)));

@@ -1,5 +1,5 @@
 //! Iterates over the open nodes (those that accept tasks now) of the given [`NodeKind`]s, best fit
-//! first.
+//! first. A kind is a set of nodes that differ only in their amounts and labels.
 
 use crate::node_index::{FreeKey, NodeKind};
 use std::cmp::Reverse;
@@ -12,11 +12,12 @@ use yard_core::fit::Demand;
 pub(crate) struct Candidates<'s> {
     kinds: &'s [NodeKind],
     minimum_free: MinimumFree,
-    /// The next node of each kind. They are merged in order of preference.
+    /// The *head* of each kind: its next node. The heap merges the kinds in order of preference.
     heads: BinaryHeap<Reverse<KindHead>>,
 }
 
-/// The next node of one kind. The order of the fields is the order of preference.
+/// The next node of one kind. The derived ordering compares the fields from top to bottom, and the
+/// smallest head is preferred.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct KindHead {
     /// Whether the node has GPUs that the job would not use.
@@ -89,8 +90,8 @@ impl Iterator for Candidates<'_> {
 
     fn next(&mut self) -> Option<NodeId> {
         let Reverse(KindHead { free_key, kind_index, .. }) = self.heads.pop()?;
-        if let Some(next_node_number) = free_key.node.0.checked_add(1) {
-            self.push_next_head(kind_index, FreeKey { node: NodeId(next_node_number), ..free_key });
+        if let Some(next_node_id) = free_key.node.0.checked_add(1) {
+            self.push_next_head(kind_index, FreeKey { node: NodeId(next_node_id), ..free_key });
         }
         Some(free_key.node)
     }

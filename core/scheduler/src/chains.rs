@@ -27,9 +27,9 @@ pub(crate) fn chain_len(queued_count: u32, slot_count: u32, len_max: u32) -> u32
 pub(crate) fn chain_len_max(view: &State, job: &Job, inputs: &SchedulerInputs) -> u32 {
     // Earlier feature levels do not record task durations.
     let lacks_durations = view.feature_level < feature::NODE_FAULTS;
-    let max_by_duration =
+    let len_max_by_duration =
         job.task_duration.map_or(1, |task_duration| task_duration.chain_len_max());
-    inputs.chain_len_max.min(if lacks_durations { CHAIN_TASKS_MAX } else { max_by_duration })
+    inputs.chain_len_max.min(if lacks_durations { CHAIN_TASKS_MAX } else { len_max_by_duration })
 }
 
 /// Splits a job's queued tasks, in order, into chains of the lengths `chain_lens`. A retried task
@@ -74,8 +74,8 @@ pub(crate) fn build_chains(
     chains
 }
 
-/// The first `count` queued tasks that are not in `tasks_in_repair` (sorted), each as a chain of
-/// one.
+/// The first `count` queued tasks, each as a chain of one task. Skips `tasks_in_repair`, which must
+/// be sorted.
 pub(crate) fn single_tasks_except(
     job: &Job,
     tasks_in_repair: &[TaskIndex],

@@ -1,9 +1,9 @@
 //! Pending reasons: why a task waits, according to the scheduler's own code.
 //!
-//! The reason is found by a dry run of a round up to the task's turn, which is repeated on copies
-//! of the state that differ in one respect: *would the task start if all nodes were reachable? if
-//! no drain were planned? if the cluster were empty?* So an explanation cannot disagree with
-//! [`plan`](crate::plan).
+//! The reason is found by a dry run of a round, up to the task's turn. The dry run is then repeated
+//! on copies of the state that differ in one respect, to find out whether the task would start if
+//! all nodes were reachable, if no drain were planned, or if the cluster were empty. So an
+//! explanation cannot disagree with [`plan`](crate::plan).
 
 use crate::repair::RepairShortage;
 use crate::round::WaitReason;
@@ -74,7 +74,8 @@ pub enum Outlook {
 /// A condition that blocks a task.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Constraint {
-    /// A user or an operator has put the job on hold, with this reason.
+    /// A user or an operator has put the job on hold, with this reason. This is unrelated to the
+    /// scheduler's holds on resources.
     Held(Box<str>),
     /// The job is suspended, with this reason.
     Suspended(Box<str>),
@@ -88,25 +89,26 @@ pub enum Constraint {
     QueueClosed(QueueId),
     /// The array has reached its limit of concurrent tasks.
     Throttle {
-        /// The tasks that hold resources, or would after the next round.
+        /// The number of tasks that have resources, or would have them after the next round.
         running: u32,
         /// The limit.
         max: u32,
     },
     /// The task would exceed a quota.
     QuotaExceeded(QuotaExcess),
-    /// Too few nodes are free. Has the node counts of each group of the gang.
+    /// Too few nodes are free. Contains the node counts of each group of the gang.
     TooFewNodes(Vec<GroupNodeCounts>),
-    /// The jobs ahead of the task that hold eligible nodes, each with the number of those nodes.
-    /// The number is 0 for a job that has claimed the task's quota instead.
+    /// The jobs ahead of the task that have holds on eligible nodes, each with the number of those
+    /// nodes. The number is 0 for a job that has instead claimed quota that the task needs.
     JobsAhead(Vec<(JobId, u32)>),
     /// The jobs that use resources of eligible nodes, or get them in the next round, largest first.
     UsedBy(Vec<OccupyingJob>),
     /// Eligible nodes whose state is uncertain.
     InDoubt {
-        /// Nodes that are `Suspect` or `Lost`.
+        /// The number of nodes that are `Suspect` or `Lost`.
         unreachable: u32,
-        /// Nodes that have not confirmed that the processes of finished attempts have exited.
+        /// The number of nodes that have not confirmed that the processes of finished attempts have
+        /// exited.
         unreaped: u32,
     },
     /// Eligible nodes that are cordoned because attempts failed there.
@@ -121,7 +123,7 @@ pub enum Constraint {
     Repair(RepairStatus),
     /// The machines of managed pools that the task waits for, or why the pools order none.
     Machines(Vec<PoolWait>),
-    /// Reservations of other workspaces, each with its number of eligible nodes.
+    /// The reservations of other workspaces, each as its name and its number of eligible nodes.
     Reserved(Vec<(Box<str>, u32)>),
     /// The task's position in its queue.
     Position {
@@ -144,7 +146,8 @@ pub struct AvoidedNode {
     pub is_excluded: bool,
 }
 
-/// The request of one group of a gang, and counts of the nodes that could serve it.
+/// The request of one group of a gang (its nodes with the same role), and counts of the nodes that
+/// could serve the group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupNodeCounts {
     /// The group's name.
@@ -167,8 +170,8 @@ pub struct GroupNodeCounts {
     /// The largest free amounts of CPU, memory and disk on any capable node; each may come from a
     /// different node. If no node is capable, the nodes that are merely too small are used instead.
     pub most_free: Option<Amounts>,
-    /// The largest number of free whole GPUs that the group accepts, on the same nodes as
-    /// `most_free`.
+    /// The largest number of free whole GPUs that the group accepts, over the same nodes as
+    /// `max_free_amounts`.
     pub most_free_gpus: u32,
     /// For a job with `place.within`: the largest number of free nodes in one topology domain.
     pub nodes_free_in_one_domain: Option<u32>,
@@ -209,7 +212,7 @@ pub enum SuggestedChange {
         /// The required quota, in that resource's unit.
         limit: u64,
     },
-    /// Releasing or resuming the job.
+    /// Releasing the job if it is on hold, or resuming it if it is suspended.
     Release,
     /// Opening the job's queue.
     OpenQueue,
@@ -312,10 +315,14 @@ fn non_resource_constraints(
     if !view.queues[job.queue].settings.starts_tasks {
         constraints.push(Constraint::QueueClosed(job.queue));
     }
+    // A hyperparameter search that blocks a trial is reported as an array's concurrency limit.
     if constraints.is_empty() && job.is_blocked_by_search(task_index) {
-        let running = job.tasks.counts().active();
+        let running_count = job.tasks.counts().active();
         let running_max = job.compiled.array.as_ref().and_then(|array| array.running_max);
-        constraints.push(Constraint::Throttle { running, max: running_max.unwrap_or(running) });
+        constraints.push(Constraint::Throttle {
+            running: running_count,
+            max: running_max.unwrap_or(running_count),
+        });
     }
     constraints
 }
@@ -374,7 +381,7 @@ struct DryRun<'a> {
 /// The outcome of the task's turn in a dry run.
 struct DryRunResult {
     would_start: bool,
-    /// Why the turn left tasks waiting, if it did.
+    /// Why the turn left tasks waiting; `None` if no task waits.
     wait_reason: Option<WaitReason>,
     /// The number of the job's placements in the round.
     placement_count: u32,
@@ -384,7 +391,7 @@ struct DryRunResult {
     free_by_node: BTreeMap<NodeId, FreeResources>,
     /// The assignments that the round placed for jobs ahead.
     placed_ahead: Vec<PlacedAssignment>,
-    /// The nodes that the task lacks, if it is in a repair.
+    /// The nodes that the task lacks, if its gang lost nodes and is in a repair.
     shortage: Option<RepairShortage>,
     start_estimate: Option<StartEstimate>,
     /// The start times of the holds ahead of the task.
@@ -468,11 +475,14 @@ impl DryRun<'_> {
         let mut constraints = match result.wait_reason {
             Some(WaitReason::Throttle) => {
                 let running_max = job.compiled.array.as_ref().and_then(|array| array.running_max);
-                let running = job.allocation_count.saturating_add(result.placement_count);
+                let running_count = job.allocation_count.saturating_add(result.placement_count);
                 // Tasks that wait in a repair count toward the array's limit too, but have no
                 // allocation.
-                let running = running.max(running_max.unwrap_or(0));
-                vec![Constraint::Throttle { running, max: running_max.unwrap_or(running) }]
+                let running_count = running_count.max(running_max.unwrap_or(0));
+                vec![Constraint::Throttle {
+                    running: running_count,
+                    max: running_max.unwrap_or(running_count),
+                }]
             }
             Some(WaitReason::QuotaExceeded(excess)) => vec![Constraint::QuotaExceeded(excess)],
             Some(WaitReason::QuotaClaimedBy(claimant)) => {
@@ -487,7 +497,8 @@ impl DryRun<'_> {
         if let Some(repair) =
             result.shortage.as_ref().and_then(|shortage| self.repair_status(shortage))
         {
-            // A repair has no queue position. The other constraints describe its missing nodes.
+            // A task in a repair has no queue position. The other constraints describe its missing
+            // nodes.
             constraints.insert(0, Constraint::Repair(repair));
             return constraints;
         }
@@ -502,17 +513,19 @@ impl DryRun<'_> {
         for job_id in result.held_nodes.values() {
             *held_counts.entry(*job_id).or_default() += 1;
         }
-        let jobs_ahead: Vec<_> = held_counts.into_iter().collect();
-        let jobs_ahead = (!jobs_ahead.is_empty()).then_some(Constraint::JobsAhead(jobs_ahead));
+        let held_counts_by_job: Vec<_> = held_counts.into_iter().collect();
+        let jobs_ahead =
+            (!held_counts_by_job.is_empty()).then_some(Constraint::JobsAhead(held_counts_by_job));
         let occupying_jobs = self.occupying_jobs(result);
-        let used_by = (!occupying_jobs.is_empty()).then_some(Constraint::UsedBy(occupying_jobs));
+        let occupying_jobs_constraint =
+            (!occupying_jobs.is_empty()).then_some(Constraint::UsedBy(occupying_jobs));
         let mut constraints: Vec<_> = [
             self.in_doubt_constraint(),
             jobs_ahead,
             self.reservation_constraint(),
             Some(too_few_nodes),
             self.cordon_constraint(),
-            used_by,
+            occupying_jobs_constraint,
         ]
         .into_iter()
         .flatten()

@@ -41,8 +41,8 @@ impl NodeAvailability<'_> {
         self.choose_free_gpus(demand, model)
     }
 
-    /// Like [`NodeAvailability::choose_gpus`], but chooses whole GPUs that satisfy `is_preferred`
-    /// first.
+    /// Like [`NodeAvailability::choose_gpus`], but among whole GPUs, first chooses those whose
+    /// index satisfies `is_preferred`.
     pub(crate) fn choose_gpus_preferring(
         &self,
         demand: &Demand<'_>,
@@ -76,8 +76,8 @@ impl NodeAvailability<'_> {
         matching_devices.map(|(device_index, _)| device_index)
     }
 
-    /// Estimates how many such assignments fit on the node. The estimate may be too high, because
-    /// the free GPU parts are summed over all devices.
+    /// Estimates how many assignments with this demand fit on the node. The estimate may be too
+    /// high, because the free GPU parts are summed over all devices.
     pub(crate) fn count_slots(&self, demand: &Demand<'_>, model: Option<&str>) -> u32 {
         if self.choose_gpus(demand, model).is_none() {
             return 0;
@@ -107,7 +107,7 @@ impl NodeAvailability<'_> {
                 let grant = GpuGrant::whole(free_devices.take(count.into()).collect());
                 (grant.devices.len() == u32::from(count)).then_some(grant)
             }
-            // Use the fullest GPU that fits, so that fractions leave whole GPUs free.
+            // Use the fullest GPU that fits, so that fractional requests leave whole GPUs free.
             GpuCount::Part(requested_parts) => {
                 let fullest_device = device_indexes
                     .by_ref()
@@ -122,17 +122,21 @@ impl NodeAvailability<'_> {
 }
 
 /// How many assignments fit into the given free CPU, memory, disk and GPU parts.
-pub(crate) fn count_slots_in(free: &Amounts, gpu_parts: u64, demand: &Demand<'_>) -> u32 {
+pub(crate) fn count_slots_in(
+    free_amounts: &Amounts,
+    free_gpu_parts: u64,
+    demand: &Demand<'_>,
+) -> u32 {
     let Amounts { cpu_milli, memory_bytes, disk_bytes } = demand.amounts;
     let free_and_requested = [
-        (free.cpu_milli, cpu_milli),
-        (free.memory_bytes, memory_bytes),
-        (free.disk_bytes, disk_bytes),
-        (gpu_parts, demand.gpus.parts()),
+        (free_amounts.cpu_milli, cpu_milli),
+        (free_amounts.memory_bytes, memory_bytes),
+        (free_amounts.disk_bytes, disk_bytes),
+        (free_gpu_parts, demand.gpus.parts()),
     ];
-    let slot_count = free_and_requested
+    let assignment_count = free_and_requested
         .into_iter()
         .filter_map(|(free, requested)| free.checked_div(requested))
         .min();
-    u32::try_from(slot_count.unwrap_or(u64::MAX)).unwrap_or(u32::MAX)
+    u32::try_from(assignment_count.unwrap_or(u64::MAX)).unwrap_or(u32::MAX)
 }

@@ -1,10 +1,10 @@
 //! Measures the duration of scheduling rounds. Prints `name value unit` lines, each the best of
 //! several runs, since other load on the machine can only add to the time.
 //!
-//! All cases have 10,000 nodes and 100,000 pending jobs or tasks. They measure a round with an
-//! empty cache: when it fills the plan, when all jobs wait, when quotas block all jobs, and when
-//! all time limits differ. They also measure a round after one event: a submission, an exit or a
-//! drain.
+//! All cases have 10,000 nodes and 100,000 pending jobs or tasks. *Cold* rounds start with an empty
+//! cache, and are measured when the plan reaches its size limit, when all jobs wait, when quotas
+//! block all jobs, and when all time limits differ. *Warm* rounds reuse the cache after one event:
+//! a submission, an exit or a drain.
 
 // A benchmark measures time, which the scheduler itself may not do.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, unused_crate_dependencies)]
@@ -89,8 +89,8 @@ fn measure_warm(
     mut cause_event: impl FnMut(&mut TestCluster, usize),
 ) {
     let _ = run_round(cluster, cache);
-    let times_ms = (0..RUN_COUNT).map(|run| {
-        cause_event(cluster, run);
+    let times_ms = (0..RUN_COUNT).map(|run_index| {
+        cause_event(cluster, run_index);
         let (result, elapsed_ms) = timed(|| run_round(cluster, cache));
         commit(cluster, result);
         elapsed_ms
@@ -115,7 +115,8 @@ fn new_cluster() -> TestCluster {
             3 => &["a100"; 4],
             _ => &[],
         };
-        cluster.join_node(&format!("n{index}"), 64, gpus);
+        let cpu_count = 64;
+        cluster.join_node(&format!("n{index}"), cpu_count, gpus);
     }
     cluster
 }
@@ -137,7 +138,7 @@ fn add_users(cluster: &mut TestCluster, count: u32) -> Vec<PrincipalId> {
 fn job_of_kind(kind: u32) -> CompiledJob {
     let mut compiled = single_task_job();
     let group = &mut compiled.shape.groups[0];
-    let (nodes, cpus, gpus) = match kind % 10 {
+    let (node_count, cpus, gpus) = match kind % 10 {
         0 => (1, 4, GpuCount::Part(5_000)),
         1..=3 => (1, 8, GpuCount::Whole(1)),
         4 | 5 => (1, 16, GpuCount::Whole(2)),
@@ -146,8 +147,8 @@ fn job_of_kind(kind: u32) -> CompiledJob {
         8 => (16, 64, GpuCount::Whole(8)),
         _ => (1, 4, GpuCount::None),
     };
-    group.nodes_min = nodes;
-    group.nodes_max = nodes;
+    group.nodes_min = node_count;
+    group.nodes_max = node_count;
     group.cpus = RequestedAmount::Exactly(cpus * 1000);
     group.memory = RequestedAmount::Exactly(GIB);
     group.gpus = GpuRequest { count: gpus, ..GpuRequest::NONE };
@@ -200,6 +201,7 @@ fn finish_first_allocation(cluster: &mut TestCluster) {
     cluster.run_to_end(node, allocation_id, yard_common::ExitCause::Exited(0));
 }
 
+/// An empty cluster, so one round places jobs until the plan reaches its size limit.
 fn measure_full_plan() {
     let mut cluster = new_cluster();
     let owners = add_users(&mut cluster, 20);
@@ -230,24 +232,25 @@ fn measure_busy_cluster(time_limits: TimeLimits) {
     measure_cold(&format!("{prefix}_cold"), &cluster);
     let mut cache = Cache::default();
     let metric_name = |event: &str| format!("{prefix}_after_{event}");
-    measure_warm(&metric_name("submit"), &mut cluster, &mut cache, |cluster, run| {
-        cluster.submit(job_of_kind(run as u32));
+    measure_warm(&metric_name("submit"), &mut cluster, &mut cache, |cluster, run_index| {
+        cluster.submit(job_of_kind(run_index as u32));
     });
     measure_warm(&metric_name("end"), &mut cluster, &mut cache, |cluster, _| {
         finish_first_allocation(cluster)
     });
-    measure_warm(&metric_name("drain"), &mut cluster, &mut cache, |cluster, run| {
+    measure_warm(&metric_name("drain"), &mut cluster, &mut cache, |cluster, run_index| {
         let schedule = DrainSchedule { delay_ms: 0, grace_ms: None, reason: String::new() };
-        let node = NodeId(9_000 + run as u32);
+        let node = NodeId(9_000 + run_index as u32);
         cluster
             .apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::Drain { node, schedule }));
     });
     if time_limits == TimeLimits::None {
         let last_job = JobId(cluster.state.jobs.next_id().0 - 1);
+        let task_index = 0;
         let inputs = SchedulerInputs::default();
         let times_ms = (0..3).map(|_| {
             let (_, elapsed_ms) =
-                timed(|| explain(&cluster.state, cluster.now_ms, &inputs, last_job, 0));
+                timed(|| explain(&cluster.state, cluster.now_ms, &inputs, last_job, task_index));
             elapsed_ms
         });
         print_best("explain_last", times_ms.collect());
@@ -271,8 +274,8 @@ fn measure_exhausted_quotas() {
         "plan_limited_after_submit",
         &mut cluster,
         &mut Cache::default(),
-        |cluster, run| {
-            submit_as(cluster, owners[run], job_of_kind(1));
+        |cluster, run_index| {
+            submit_as(cluster, owners[run_index], job_of_kind(1));
         },
     );
 }

@@ -1,6 +1,6 @@
-//! Rounds with every policy enabled: 200 task shapes, 20 workspaces with guarantees, 100 users,
-//! racks and blocks, fair share, aging, preemption and a reservation. Prints the median and the
-//! maximum of each measurement.
+//! Measures rounds with every policy enabled: 200 task shapes, 20 workspaces with guarantees, 100
+//! users, racks and blocks, fair share, aging, preemption and a reservation. Prints the median and
+//! the maximum of each measurement.
 
 use crate::support::*;
 use crate::{JOB_COUNT, NODE_COUNT, add_users, commit, run_round, time_cold_round, timed};
@@ -33,23 +33,26 @@ pub(crate) fn measure() {
         let command = Command::Job(JobCommand::Submit(Box::new(submission)));
         assert!(cluster.apply(actor, Some(request_id), command).reply.is_ok());
     };
-    let cold_times_ms = |cluster: &TestCluster| (0..5).map(|_| time_cold_round(cluster)).collect();
+    let time_cold_rounds =
+        |cluster: &TestCluster| (0..5).map(|_| time_cold_round(cluster)).collect();
     (0..JOB_COUNT).for_each(|index| submit(&mut cluster, index, 0));
-    print_median_and_max("fill_cold", cold_times_ms(&cluster));
+    print_median_and_max("fill_cold", time_cold_rounds(&cluster));
     schedule_until_stable(&mut cluster, &mut cache);
+    // Submit more jobs, so that `JOB_COUNT` are pending again.
     (cluster.state.pending_jobs.len() as u32..JOB_COUNT)
         .for_each(|index| submit(&mut cluster, index, 0));
     // Let the running jobs pass their minimum run time, so that they can be preempted.
     cluster.advance_time(11 * 60_000);
     schedule_until_stable(&mut cluster, &mut cache);
     println!("plan_policies_running {} attempts", cluster.state.allocations.len());
-    print_median_and_max("busy_cold", cold_times_ms(&cluster));
+    print_median_and_max("busy_cold", time_cold_rounds(&cluster));
     for event in ["submit", "end", "urgent"] {
         let times_ms = (0..EVENT_COUNT).map(|index| {
             let (first_allocation, _) =
                 cluster.state.allocations.iter().next().expect("something runs");
             match event {
                 "end" => finish_allocation(&mut cluster, first_allocation),
+                // An urgent job has priority 1, and so may preempt the others.
                 _ => submit(&mut cluster, index * 7, i32::from(event == "urgent")),
             }
             let (_, elapsed_ms) = timed(|| run_round(&cluster, &mut cache));
@@ -72,7 +75,9 @@ fn cluster_with_policies() -> TestCluster {
     let mut cluster = crate::new_cluster();
     for index in 0..NODE_COUNT {
         // Racks of 16 nodes of one kind, and blocks of 16 racks.
-        let label = |key: &str, size| (key.into(), format!("{}-{}", index % 5, index / 5 / size));
+        let label = |key: &str, domain_size| {
+            (key.into(), format!("{}-{}", index % 5, index / 5 / domain_size))
+        };
         cluster.state.nodes[NodeId(index)].inventory.make_mut().labels =
             vec![label("block", 256), label("rack", 16)];
     }
@@ -111,7 +116,8 @@ fn cluster_with_policies() -> TestCluster {
     cluster
 }
 
-/// A job of one of ten kinds, with one of twenty memory sizes. A quarter have no time limit.
+/// A job of one of ten kinds, with one of twenty memory sizes. A quarter of the jobs have no time
+/// limit.
 fn job_variant(kind: u32, variant: u32) -> CompiledJob {
     let mut compiled = crate::job_of_kind(kind);
     compiled.shape.groups[0].memory =

@@ -28,13 +28,15 @@ impl DryRun<'_> {
         let turn_end =
             if view.repairs.contains(&task) { TurnEnd::Done } else { round.run_queues() };
         round.select_tasks();
-        let shortage = round.repair_shortages.remove(&task);
+        let repair_shortage = round.repair_shortages.remove(&task);
         let wait_reason = match turn_end {
             TurnEnd::Waiting(wait_reason) => Some(wait_reason),
-            TurnEnd::Done | TurnEnd::Yielded => shortage.as_ref().map(|shortage| shortage.reason),
+            TurnEnd::Done | TurnEnd::Yielded => {
+                repair_shortage.as_ref().map(|repair_shortage| repair_shortage.reason)
+            }
         };
-        let shape = round.next_task_shape(task.job);
-        let request = PlacementRequest::for_shape(view, self.job(), &shape, now_ms)
+        let task_shape = round.next_task_shape(task.job);
+        let request = PlacementRequest::for_shape(view, self.job(), &task_shape, now_ms)
             .with_required_paths(view, self.job());
         let start_estimate = self.estimate_start(&mut round, &request, wait_reason);
         let held_nodes = self.find_nodes_held_ahead(&mut round, &request);
@@ -60,7 +62,7 @@ impl DryRun<'_> {
                 .map(|(node_id, entry)| (node_id, entry.free_resources.clone()))
                 .collect(),
             placed_ahead: placed_ahead.collect(),
-            shortage,
+            shortage: repair_shortage,
             start_estimate,
             hold_start_times_ms: holds_ahead.filter_map(|hold| hold.starts_at_ms).collect(),
         }
@@ -80,8 +82,8 @@ impl DryRun<'_> {
         }
     }
 
-    /// Returns the nodes on which only the holds ahead keep the task from fitting, each with the
-    /// job that holds the node. Rolls back the holds that are not ahead of the task.
+    /// Returns the nodes on which the task would fit if it were not for holds ahead of it, each
+    /// with the job that holds the node. As a side effect, removes all other holds from the ledger.
     fn find_nodes_held_ahead(
         &self,
         round: &mut Round<'_>,
@@ -100,15 +102,17 @@ impl DryRun<'_> {
             let has_several_groups = option.demands.len() > 1;
             for group_index in 0..option.demands.len() {
                 let is_blocked = |(node_id, node): &(NodeId, &Node)| {
-                    let free = round.ledger.get(*node_id).map(|entry| &entry.free_resources);
+                    let free_resources =
+                        round.ledger.get(*node_id).map(|entry| &entry.free_resources);
                     let fits_without_holds = || {
-                        NodeAvailability { node, available: free }
+                        NodeAvailability { node, available: free_resources }
                             .choose_gpus_for_group(option, group_index)
                             .is_some()
                     };
                     let fits_with_holds = || round.fits_now(request, option, group_index, *node_id);
-                    // With several groups, the node counts even if this group still fits: the hold
-                    // may leave too little for the other groups that need the node too.
+                    // With several groups, the node counts as blocked even if this group still
+                    // fits: the hold may leave too little for the other groups that also need the
+                    // node.
                     round.ledger.is_held(*node_id)
                         && accepts_tasks(node, self.now_ms)
                         && domains.contains(&request.domain_of(node))
@@ -129,16 +133,16 @@ impl DryRun<'_> {
     pub(super) fn count_jobs_ahead(&self) -> u32 {
         let classes = JobClasses::from_view(self.view);
         let mut jobs_ahead = BTreeSet::new();
-        let mut order = TurnOrder::new(&classes, self.view, self.now_ms, None);
-        while let Some(turn) = order.next_turn().filter(|turn| turn.job != self.task.job) {
+        let mut turn_order = TurnOrder::new(&classes, self.view, self.now_ms, None);
+        while let Some(turn) = turn_order.next_turn().filter(|turn| turn.job != self.task.job) {
             let job = &self.view.jobs[turn.job];
             if job.queue == self.job().queue && job.tasks.queued().next().is_some() {
                 jobs_ahead.insert(turn.job);
             }
             if turn.tier == Tier::Promoted {
-                order.end_promotion(turn)
+                turn_order.end_promotion(turn)
             } else {
-                order.continue_class(turn)
+                turn_order.continue_class(turn)
             }
         }
         u32::try_from(jobs_ahead.len()).unwrap_or(u32::MAX)

@@ -23,23 +23,25 @@ pub struct IncapableNodes {
 /// The nodes that are large enough for an assignment of a job, but lack a required capability,
 /// grouped by capability and reason.
 pub(super) fn missing_capabilities(view: &State, job: &Job) -> Option<Constraint> {
-    let shape = view.request_shapes.get(job.request_shape);
+    let task_shape = view.request_shapes.get(job.request_shape);
     let pools = &view.queues[job.queue].settings.pools;
     // Most jobs require no capability. Returning early for them avoids a scan of all nodes.
-    let required_capabilities = shape.selector.required_capabilities.as_ref()?;
-    let is_big_enough = |node: &Node| {
-        let demand = |group| Demand::for_group(shape, group, &view.pools[node.pool]);
-        shape
+    let required_capabilities = task_shape.selector.required_capabilities.as_ref()?;
+    let is_large_enough = |node: &Node| {
+        let demand = |group| Demand::for_group(task_shape, group, &view.pools[node.pool]);
+        task_shape
             .groups
             .iter()
             .any(|group| fit::check_fits_when_empty(&demand(group), None, node).is_ok())
     };
-    let present_nodes = || view.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed);
+    let non_removed_nodes =
+        || view.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed);
     let mut entries: Vec<IncapableNodes> = Vec::new();
-    for (id, node) in present_nodes() {
-        let unfit = view.check_node_allowed(shape, pools, node).err();
-        let lacks_capability = matches!(unfit, Some(Unfit::Incapable | Unfit::Lacks));
-        if !lacks_capability || !is_big_enough(node) {
+    for (id, node) in non_removed_nodes() {
+        let failed_check = view.check_node_allowed(task_shape, pools, node).err();
+        // `Unfit::Lacks` covers a missing capability that is temporary: an unreachable volume.
+        let lacks_capability = matches!(failed_check, Some(Unfit::Incapable | Unfit::Lacks));
+        if !lacks_capability || !is_large_enough(node) {
             continue;
         }
         let mut missing_with_reasons = required_capabilities
@@ -52,15 +54,15 @@ pub(super) fn missing_capabilities(view: &State, job: &Job) -> Option<Constraint
             Some(entry) => entry.nodes.push(id),
             None if is_list_full => {}
             None => {
-                let mut inventories = present_nodes().map(|(_, node)| &node.inventory);
-                let is_everywhere = inventories.all(|inventory| {
+                let mut inventories = non_removed_nodes().map(|(_, node)| &node.inventory);
+                let affects_all_nodes = inventories.all(|inventory| {
                     inventory.missing_capability_reason(name).as_ref() == Some(&reason)
                 });
                 entries.push(IncapableNodes {
                     capability: name.clone(),
                     reason,
                     nodes: vec![id],
-                    is_everywhere,
+                    is_everywhere: affects_all_nodes,
                 });
             }
         }

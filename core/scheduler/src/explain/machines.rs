@@ -7,8 +7,8 @@ use yard_common::id::JobId;
 use yard_core::state::State;
 
 /// If a job waits for nodes, adds a constraint that lists the machines that it waits for, or the
-/// reasons why none are ordered. Also corrects `outlook`, and removes node counts that would
-/// mislead.
+/// reasons why none are ordered. If machines are starting or a budget is exhausted, also sets the
+/// pending reason in `outlook` to `Resources`. Removes node counts that would mislead.
 pub(super) fn add_pool_waits(
     view: &State,
     now_ms: u64,
@@ -24,20 +24,20 @@ pub(super) fn add_pool_waits(
     let job = &view.jobs[job_id];
     let supply_check =
         check_pools_can_provide(view, &job.compiled.shape, &view.queues[job.queue].settings.pools);
-    let mut waits = forecast(view, now_ms).waits(view, job_id);
-    if waits.is_empty() && *outlook == Outlook::Waits(PendingReason::Unsatisfiable) {
-        waits = supply_check.clone().err().unwrap_or_default();
+    let mut pool_waits = forecast(view, now_ms).waits(view, job_id);
+    if pool_waits.is_empty() && *outlook == Outlook::Waits(PendingReason::Unsatisfiable) {
+        pool_waits = supply_check.clone().err().unwrap_or_default();
     }
-    if waits.iter().any(|wait| !wait.cause.is_permanent()) {
-        waits.retain(|wait| !wait.cause.is_permanent());
+    if pool_waits.iter().any(|wait| !wait.cause.is_permanent()) {
+        pool_waits.retain(|wait| !wait.cause.is_permanent());
     }
-    if waits.is_empty() {
+    if pool_waits.is_empty() {
         return;
     }
     let awaits_machines_or_budget = |wait: &PoolWait| {
         matches!(wait.cause, WaitCause::Machines { .. } | WaitCause::OverBudget(_))
     };
-    if waits.iter().any(awaits_machines_or_budget) {
+    if pool_waits.iter().any(awaits_machines_or_budget) {
         *outlook = Outlook::Waits(PendingReason::Resources);
     }
     // A count such as "0 of 0 nodes could ever run it" would mislead while the nodes are still to
@@ -53,9 +53,11 @@ pub(super) fn add_pool_waits(
     // Pools that can never run the job are listed last, unless the job's pending reason is
     // `Unsatisfiable`.
     let should_come_first = match outlook {
-        Outlook::Waits(PendingReason::Resources) => !waits[0].cause.is_permanent(),
+        Outlook::Waits(PendingReason::Resources) => !pool_waits[0].cause.is_permanent(),
         other_outlook => *other_outlook == Outlook::Waits(PendingReason::Unsatisfiable),
     };
-    constraints
-        .insert(if should_come_first { 0 } else { constraints.len() }, Constraint::Machines(waits));
+    constraints.insert(
+        if should_come_first { 0 } else { constraints.len() },
+        Constraint::Machines(pool_waits),
+    );
 }

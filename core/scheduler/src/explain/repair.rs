@@ -15,7 +15,8 @@ pub struct RepairStatus {
     pub nodes_needed: u32,
     /// The surviving nodes. A node with assignments of two groups is listed twice.
     pub surviving_nodes: Vec<NodeId>,
-    /// How many surviving nodes are free only once the last attempt's processes have exited.
+    /// The number of surviving nodes that are not free yet, because the last attempt's processes
+    /// have not exited.
     pub reaping_count: u32,
     /// The cluster time from which the gang may start with fewer nodes, and its minimum node count
     /// from then on. `None` if the gang cannot shrink, or if that time has passed.
@@ -28,12 +29,13 @@ impl DryRun<'_> {
     /// Describes the task's repair.
     pub(super) fn repair_status(&self, shortage: &RepairShortage) -> Option<RepairStatus> {
         let repair = self.view.repairs.get(&self.task)?;
-        let nodes_needed = shortage.needed_counts.iter().sum();
+        let needed_node_count = shortage.needed_counts.iter().sum();
         let nodes_min = self.job().compiled.running_nodes_min();
-        let may_shrink_later = self.now_ms < repair.may_shrink_at_ms && nodes_min < nodes_needed;
+        let may_shrink_later =
+            self.now_ms < repair.may_shrink_at_ms && nodes_min < needed_node_count;
         Some(RepairStatus {
             cause: repair.cause,
-            nodes_needed,
+            nodes_needed: needed_node_count,
             surviving_nodes: shortage.usable_survivors.iter().map(|(node, _)| *node).collect(),
             reaping_count: shortage.reaping_count,
             shrink_option: may_shrink_later.then_some((repair.may_shrink_at_ms, nodes_min)),

@@ -19,7 +19,8 @@ use yard_core::job::{CompiledJob, Group, TaskShape};
 use yard_core::state::Node;
 
 const MINUTE_MS: u64 = 60_000;
-/// The time that a suggested time limit leaves for the user to apply it.
+/// The time that a user needs to apply a suggested time limit. It is subtracted from the
+/// suggestion.
 const USER_REACTION_MS: u64 = 30_000;
 /// The maximum length of a list of jobs or reservations. Users would not read more.
 pub(super) const LISTED_JOBS_MAX: usize = 8;
@@ -122,9 +123,9 @@ impl DryRun<'_> {
                     .cloned()
                     .unwrap_or_else(|| FreeResources::current(node));
                 let free_count_before = counts.nodes_free;
-                let is_withheld = result.held_nodes.contains_key(&node_id)
+                let is_held_or_reserved = result.held_nodes.contains_key(&node_id)
                     || self.view.blocking_reservation(self.job(), node_id, self.now_ms).is_some();
-                self.count_node(&mut counts, group, node, &free, is_withheld);
+                self.count_node(&mut counts, group, node, &free, is_held_or_reserved);
                 let topology_level = self.shape().selector.required_topology_level.as_ref();
                 if let Some(domain) = topology_level.and_then(|level| fit::label_of(node, level)) {
                     *free_by_domain.entry(domain).or_default() +=
@@ -137,25 +138,26 @@ impl DryRun<'_> {
         self.shape().groups.iter().enumerate().map(count_group).collect()
     }
 
-    /// Adds a node to `counts`. `is_withheld` is true if the node is held or reserved for another
-    /// job.
+    /// Adds a node to `counts`. `is_held_or_reserved` refers to holds and reservations for other
+    /// jobs.
     fn count_node(
         &self,
         counts: &mut GroupNodeCounts,
         group: &Group,
         node: &Node,
         free: &FreeResources,
-        is_withheld: bool,
+        is_held_or_reserved: bool,
     ) {
         counts.nodes_total += 1;
         counts.nodes_with_gpus += u32::from(!node.inventory.devices.is_empty());
         let fit_result = self.check_fits_now(group, node, free);
         match fit_result {
-            Ok(()) => counts.nodes_free += u32::from(!is_withheld),
+            Ok(()) => counts.nodes_free += u32::from(!is_held_or_reserved),
             Err(unfit) => *counts.unfit_counts.entry(unfit).or_default() += 1,
         }
         let could_ever_fit = !fit_result.is_err_and(Unfit::is_permanent);
-        // For `most_free`, nodes that are too small count only until a capable node is found.
+        // For `max_free_amounts`, nodes that are too small count only until a capable node is
+        // found.
         if !could_ever_fit
             && (counts.nodes_capable > 0 || !fit_result.is_err_and(Unfit::is_too_small))
         {
@@ -225,19 +227,23 @@ impl DryRun<'_> {
 
     /// Counts the eligible nodes that are unreachable or have unreaped processes.
     pub(super) fn in_doubt_constraint(&self) -> Option<Constraint> {
-        let mut unreachable = 0;
-        let mut unreaped = 0;
+        let mut unreachable_count = 0;
+        let mut unreaped_count = 0;
         for (_, node) in self.eligible_nodes() {
-            unreachable += u32::from(matches!(node.state, NodeState::Suspect | NodeState::Lost));
-            unreaped += u32::from(!node.leftovers.is_empty());
+            unreachable_count +=
+                u32::from(matches!(node.state, NodeState::Suspect | NodeState::Lost));
+            unreaped_count += u32::from(!node.leftovers.is_empty());
         }
-        (unreachable + unreaped > 0).then_some(Constraint::InDoubt { unreachable, unreaped })
+        (unreachable_count + unreaped_count > 0).then_some(Constraint::InDoubt {
+            unreachable: unreachable_count,
+            unreaped: unreaped_count,
+        })
     }
 
     /// The eligible nodes that are cordoned.
     pub(super) fn cordon_constraint(&self) -> Option<Constraint> {
-        let cordoned = self.eligible_nodes().filter(|(_, node)| node.is_cordoned);
-        let nodes: Vec<_> = cordoned.map(|(id, _)| id).take(LISTED_NODES_MAX).collect();
+        let cordoned_nodes = self.eligible_nodes().filter(|(_, node)| node.is_cordoned);
+        let nodes: Vec<_> = cordoned_nodes.map(|(id, _)| id).take(LISTED_NODES_MAX).collect();
         (!nodes.is_empty()).then_some(Constraint::Cordoned(nodes))
     }
 
@@ -245,7 +251,8 @@ impl DryRun<'_> {
     pub(super) fn suggest_changes(&self, result: &DryRunResult) -> Vec<SuggestedChange> {
         match &result.wait_reason {
             Some(WaitReason::QuotaExceeded(excess)) => {
-                let needed_limit = excess.held.saturating_add(excess.requested);
+                let used_quota = excess.held;
+                let needed_limit = used_quota.saturating_add(excess.requested);
                 let changed_view =
                     what_if::with_quota(self.view, excess.scope, excess.resource, needed_limit);
                 self.would_start_in(&changed_view)
@@ -256,8 +263,8 @@ impl DryRun<'_> {
                     .into_iter()
                     .collect()
             }
-            // Suggest nothing for a repair, which keeps its task shape, or for a job with spares,
-            // which a smaller gang would lose.
+            // Suggest nothing for a task in a repair, which keeps its task shape, or for a job with
+            // spares, which a smaller gang would lose.
             Some(
                 WaitReason::NoFreeResources | WaitReason::NoFurtherHolds | WaitReason::NeverFits,
             ) if result.shortage.is_some() || self.job().compiled.sizing().spares > 0 => Vec::new(),
@@ -284,7 +291,8 @@ impl DryRun<'_> {
             .then(|| Constraint::Reserved(node_counts.into_iter().take(LISTED_JOBS_MAX).collect()))
     }
 
-    /// The longest time limit with which the task fits before a hold or a reservation.
+    /// Suggests the longest time limit with which the task would finish before a hold or a
+    /// reservation starts, and so could be backfilled.
     fn suggest_shorter_time_limit(&self, result: &DryRunResult) -> Option<SuggestedChange> {
         // The time that an attempt occupies its nodes in addition to its time limit.
         let overhead_ms = CompiledJob { time_limit_ms: Some(0), ..(*self.job().compiled).clone() }

@@ -24,10 +24,10 @@ pub struct StartEstimate {
     pub victims: Vec<AllocationId>,
 }
 
-/// The basis of an estimated start.
+/// The basis of an estimated start. Scenario tests compare the `Debug` form.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EstimateBasis {
-    /// The resources are free.
+    /// The resources are free now.
     Free,
     /// The task has a hold, and the jobs ahead have time limits.
     TimeLimits,
@@ -48,8 +48,8 @@ impl DryRun<'_> {
             .find(|placement| placement.tasks.iter().any(|range| range.contains(self.task.index)))
     }
 
-    /// Estimates the task's start from a round that has reached its turn. May roll back the job's
-    /// holds.
+    /// Estimates the task's start from a round that has reached its turn. May remove the job's
+    /// holds from the ledger.
     pub(super) fn estimate_start(
         &self,
         round: &mut Round<'_>,
@@ -62,12 +62,12 @@ impl DryRun<'_> {
         let new_shape_index =
             round.job_progress.get(&job_id).and_then(|progress| progress.new_shape_index);
         let shape_index = new_shape_index.or(self.job().compiled.shape_index).unwrap_or(0);
-        let estimate = |at_ms, basis, nodes| {
+        let build_estimate = |at_ms, basis, nodes| {
             Some(StartEstimate { at_ms, basis, nodes, shape_index, victims: victims.clone() })
         };
         if let Some(placement) = self.find_placement(round) {
             let nodes = placement.assignments.iter().map(|assignment| assignment.node).collect();
-            return estimate(Some(self.now_ms), EstimateBasis::Free, nodes);
+            return build_estimate(Some(self.now_ms), EstimateBasis::Free, nodes);
         }
         let options = round.pool_options(request).allowed;
         let waits_for_nodes = matches!(
@@ -82,14 +82,14 @@ impl DryRun<'_> {
         if !options.iter().any(|option| round.could_start_when_empty(request, option)) {
             let earliest_at_ms = self.start_after_reservations(round, request, &options)?;
             let known_at_ms = (earliest_at_ms < UNKNOWN_TIME_MS).then_some(earliest_at_ms);
-            return estimate(known_at_ms, EstimateBasis::Behind, Vec::new());
+            return build_estimate(known_at_ms, EstimateBasis::Behind, Vec::new());
         }
         let Some(hold) = self.find_task_hold(round) else {
             let fits =
                 options.iter().filter_map(|option| round.earliest_fit(job_id, request, option));
             let earliest_at_ms = fits.map(|fit| fit.moment.at_ms.max(self.now_ms)).min();
             let known_at_ms = earliest_at_ms.filter(|at_ms| *at_ms < UNKNOWN_TIME_MS);
-            return estimate(known_at_ms, EstimateBasis::Behind, Vec::new());
+            return build_estimate(known_at_ms, EstimateBasis::Behind, Vec::new());
         };
         let nodes = hold.nodes().collect();
         if hold.kind == HoldKind::Preemption {
@@ -97,11 +97,11 @@ impl DryRun<'_> {
                 view.jobs[view.allocations[*allocation_id].job].compiled.stop_duration_ms()
             });
             let freed_at_ms = self.now_ms + stop_durations_ms.max().unwrap_or(0);
-            return estimate(Some(freed_at_ms), EstimateBasis::Preemption, nodes);
+            return build_estimate(Some(freed_at_ms), EstimateBasis::Preemption, nodes);
         }
         match hold.starts_at_ms {
-            Some(at_ms) => estimate(Some(at_ms), EstimateBasis::TimeLimits, nodes),
-            None => estimate(
+            Some(at_ms) => build_estimate(Some(at_ms), EstimateBasis::TimeLimits, nodes),
+            None => build_estimate(
                 None,
                 EstimateBasis::NoTimeLimit(self.jobs_without_time_limit(round, hold)),
                 nodes,
@@ -123,8 +123,8 @@ impl DryRun<'_> {
     }
 
     /// The cluster time at which a task that needs reserved nodes could start. `None` if it could
-    /// not start after any reservation's end. Rolls back the job's holds, which must not delay its
-    /// own start.
+    /// not start after any reservation's end. Removes the job's holds from the ledger, since they
+    /// must not delay its own start.
     fn start_after_reservations(
         &self,
         round: &mut Round<'_>,
@@ -173,8 +173,8 @@ impl DryRun<'_> {
             })
     }
 
-    /// The task's hold. The job's first hold belongs to its first queued task without a placement,
-    /// and so on.
+    /// The task's hold. Holds do not record their task: the job's nth hold belongs to its nth
+    /// queued task without a placement.
     fn find_task_hold<'r>(&self, round: &'r Round<'_>) -> Option<&'r Hold> {
         let ranges = self.job().tasks.queued().map(|(range, _)| range);
         let earlier_task_counts =

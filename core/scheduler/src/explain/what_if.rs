@@ -1,4 +1,5 @@
-//! What-if copies of the state, which differ from the view in one respect and are never committed.
+//! What-if copies of the state. Each differs in one respect from the `view`, the state that the
+//! scheduler reads, and is never committed.
 
 use super::DryRun;
 use crate::check_pools_can_provide;
@@ -68,13 +69,13 @@ pub(super) fn could_ever_start(dry_run: &DryRun<'_>) -> bool {
     {
         return true;
     }
-    let mut copy = view.clone();
+    let mut emptied_view = view.clone();
     for id in node_ids(view) {
-        let original = &view.nodes[id];
-        if original.state == NodeState::Removed {
+        let original_node = &view.nodes[id];
+        if original_node.state == NodeState::Removed {
             continue;
         }
-        let node = &mut copy.nodes[id];
+        let node = &mut emptied_view.nodes[id];
         node.state = NodeState::Up;
         node.is_cordoned = false;
         node.maintenance_until_ms = 0;
@@ -84,14 +85,14 @@ pub(super) fn could_ever_start(dry_run: &DryRun<'_>) -> bool {
         // otherwise.
         let is_reachability_report =
             |entry: &&Capability| capability::is_volume_reachability(&entry.name);
-        if original
+        if original_node
             .inventory
             .capabilities
             .iter()
             .flatten()
             .any(|entry| is_reachability_report(&entry))
         {
-            let other_capabilities = original
+            let other_capabilities = original_node
                 .inventory
                 .capabilities
                 .iter()
@@ -105,22 +106,22 @@ pub(super) fn could_ever_start(dry_run: &DryRun<'_>) -> bool {
         node.drain = None;
         node.notice = None;
         node.used = Amounts::ZERO;
-        node.used_device_parts = Shared::from(vec![0; original.inventory.devices.len()]);
+        node.used_device_parts = Shared::from(vec![0; original_node.inventory.devices.len()]);
         node.allocations = OrderedMap::default();
         node.leftovers = OrderedMap::default();
         node.spare_of = None;
     }
-    copy.repairs = OrderedMap::default();
-    copy.sharing.reservations = OrderedMap::default();
-    copy.sharing.preemptions = OrderedMap::default();
-    copy.quota_table = QuotaTable::default();
-    copy.pending_jobs = PendingIndex::default();
+    emptied_view.repairs = OrderedMap::default();
+    emptied_view.sharing.reservations = OrderedMap::default();
+    emptied_view.sharing.preemptions = OrderedMap::default();
+    emptied_view.quota_table = QuotaTable::default();
+    emptied_view.pending_jobs = PendingIndex::default();
     // Clear the timers too: they list the tasks in backoff, which would hold nodes.
-    copy.timers = Timers::default();
-    let job = &mut copy.jobs[dry_run.task.job];
+    emptied_view.timers = Timers::default();
+    let job = &mut emptied_view.jobs[dry_run.task.job];
     job.allocation_count = 0;
-    copy.pending_jobs.insert(job.pending_key(dry_run.task.job), ());
-    let result = DryRun { view: &copy, ..*dry_run }.run();
+    emptied_view.pending_jobs.insert(job.pending_key(dry_run.task.job), ());
+    let result = DryRun { view: &emptied_view, ..*dry_run }.run();
     result.would_start || result.placement_count > 0
 }
 

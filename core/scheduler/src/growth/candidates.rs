@@ -16,14 +16,15 @@ pub struct CandidateShape<'a> {
     pub pool: PoolId,
     /// The pool's entry for the machine shape, with its prices.
     pub choice: &'a ShapeChoice,
-    /// Whether the pool has a fallback capacity type that the job accepts.
+    /// Whether the pool has a fallback capacity type, such as on-demand for a spot pool, that the
+    /// job accepts.
     pub has_fallback: bool,
     /// The most machines of the pool that the job can use at a time.
     pub machines_max: u32,
 }
 
-/// The machine shapes that fit a job or whose resources are not known yet, by pool and in order of
-/// preference.
+/// The machine shapes that fit a job, or whose resources are not known yet. They are grouped by
+/// pool, and sorted by the pool's preference.
 #[must_use]
 pub fn candidate_shapes<'a>(
     view: &'a State,
@@ -31,20 +32,20 @@ pub fn candidate_shapes<'a>(
     queue_pools: &[PoolId],
 ) -> Vec<CandidateShape<'a>> {
     let running_max = compiled.array.as_ref().and_then(|array| array.running_max);
-    let concurrent_tasks = compiled.tasks().len.min(running_max.unwrap_or(u32::MAX));
+    let concurrent_task_count = compiled.tasks().len.min(running_max.unwrap_or(u32::MAX));
     let mut candidates = Vec::new();
     for (&pool, managed_pool) in view.managed_pools.iter() {
         let settings = &managed_pool.settings;
         let allowed_task_shapes = compiled
             .alternatives()
             .filter(|task_shape| fit::may_use_pool(task_shape, queue_pools, pool));
-        let fitting_by_task_shape: Vec<_> = allowed_task_shapes
+        let machine_shapes_by_task_shape: Vec<_> = allowed_task_shapes
             .map(|task_shape| {
                 (task_shape, fitting_shape_names(view, pool, managed_pool, task_shape))
             })
             .collect();
         for choice in &settings.shapes {
-            let served_task_shapes = fitting_by_task_shape
+            let served_task_shapes = machine_shapes_by_task_shape
                 .iter()
                 .filter(|(_, shape_names)| shape_names.contains(&choice.name));
             let Some(gang_nodes_max) =
@@ -62,7 +63,7 @@ pub fn candidate_shapes<'a>(
                 choice,
                 has_fallback: settings.fallback_capacity_type.is_some_and(accepts_capacity),
                 machines_max: gang_nodes_max
-                    .saturating_mul(concurrent_tasks)
+                    .saturating_mul(concurrent_task_count)
                     .min(settings.machines_max),
             });
         }
@@ -79,7 +80,7 @@ fn fitting_shape_names(
 ) -> Vec<Box<str>> {
     let assessments = assess_shapes(view, pool, managed_pool, task_shape).into_iter();
     let names = assessments.filter_map(|assessment| match assessment {
-        Ok(suitable) => Some(suitable.name.into()),
+        Ok(suitable_shape) => Some(suitable_shape.name.into()),
         Err(WaitCause::UnknownResources(name, None)) => Some(name),
         Err(WaitCause::Unfit(mismatch)) if !mismatch.failed_check.is_permanent() => {
             Some(mismatch.shape)

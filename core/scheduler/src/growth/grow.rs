@@ -13,9 +13,8 @@ use yard_core::feature;
 use yard_core::limits::ORDER_MACHINES_MAX;
 use yard_core::provision::{Machine, ManagedPool, Offering};
 
-/// The order in which a job uses existing machines, best first. Machines that were ordered for
-/// another gang come late, so that the next forecast gives each order to the job that it was made
-/// for.
+/// A job's preference among existing machines, best first. Machines that were ordered for another
+/// gang come late, so that each forecast assigns them to the job that they were ordered for.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum MachineTier {
     OrderedForJob,
@@ -32,9 +31,9 @@ impl MachineTier {
         MachineTier::Draining,
     ];
 
-    fn for_job(latent: &LatentNode, job_id: JobId) -> MachineTier {
-        match latent.gang_job {
-            _ if latent.is_draining => MachineTier::Draining,
+    fn for_job(latent_node: &LatentNode, job_id: JobId) -> MachineTier {
+        match latent_node.gang_job {
+            _ if latent_node.is_draining => MachineTier::Draining,
             Some(gang_job) if gang_job == job_id => MachineTier::OrderedForJob,
             Some(_) => MachineTier::OrderedForOtherGang,
             None => MachineTier::Unassigned,
@@ -53,8 +52,8 @@ struct UnplacedTask<'t> {
 /// The result of asking a pool for new machines for a task.
 enum OrderOutcome {
     Placed(Gang),
-    /// The task waits until the resources of a shape's first machine are known. No other pool
-    /// orders machines for it.
+    /// The task waits until the first machine of a shape has joined and reported its resources. No
+    /// other pool orders machines for the task.
     Measuring,
     /// The pool cannot order machines that would let the task start.
     NotPlaced,
@@ -71,8 +70,9 @@ struct OrderCandidate<'o> {
 }
 
 impl Forecaster<'_> {
-    /// Places a task on latent nodes in addition to the available ones, and orders machines for the
-    /// latent nodes that have none. Returns `None` if that does not let the task start.
+    /// Places a task on the available nodes together with latent nodes, and orders a machine for
+    /// each latent node that has no machine yet. Returns `None` if that does not let the task
+    /// start.
     pub(super) fn place_on_latent_nodes(
         &mut self,
         job_id: JobId,
@@ -122,7 +122,7 @@ impl Forecaster<'_> {
     }
 
     /// The managed pools in which the task fits the quota that remains after earlier jobs, in order
-    /// of preference. A job without GPUs uses pools with GPUs last.
+    /// of preference. For a job without GPUs, pools with GPUs come last.
     fn growable_pools(
         &self,
         request: &PlacementRequest<'_>,
@@ -168,8 +168,8 @@ impl Forecaster<'_> {
             (0..task.options.len()).filter(|option_index| task.options[*option_index].pool == pool)
         {
             let nodes = self.existing_machine_nodes(task, option_index, tier);
-            if let Some(count) = self.fewest_nodes_needed(task, option_index, &nodes) {
-                return self.use_latent_nodes(task, option_index, &nodes[..count], None);
+            if let Some(node_count) = self.fewest_nodes_needed(task, option_index, &nodes) {
+                return self.use_latent_nodes(task, option_index, &nodes[..node_count], None);
             }
         }
         None
@@ -201,16 +201,17 @@ impl Forecaster<'_> {
         nodes.take(nodes_max).collect()
     }
 
-    /// Orders machines in a pool. An avoided offering is used only if no other lets the task start.
+    /// Orders machines in a pool. An offering that is avoided after early losses is used only if no
+    /// other lets the task start.
     fn order_in_pool(
         &mut self,
         task: UnplacedTask<'_>,
         pool: PoolId,
     ) -> Result<OrderOutcome, StockExhausted> {
-        let avoided = self.avoided_offerings(task.job, pool);
-        if !avoided.is_empty() {
+        let avoided_offerings = self.avoided_offerings(task.job, pool);
+        if !avoided_offerings.is_empty() {
             let blocker_count_before = self.blockers.len();
-            match self.order_first_suitable_shape(task, pool, &avoided)? {
+            match self.order_first_suitable_shape(task, pool, &avoided_offerings)? {
                 OrderOutcome::NotPlaced => self.blockers.truncate(blocker_count_before),
                 outcome @ (OrderOutcome::Placed(_) | OrderOutcome::Measuring) => {
                     return Ok(outcome);
@@ -225,9 +226,9 @@ impl Forecaster<'_> {
     fn avoided_offerings(&self, job_id: JobId, pool: PoolId) -> Vec<Offering> {
         let view = self.round.view;
         let Some(managed_pool) = view.managed_pools.get(&pool) else { return Vec::new() };
-        let mut avoided = managed_pool.avoided_offerings(self.round.now_ms).to_vec();
+        let mut avoided_offerings = managed_pool.avoided_offerings(self.round.now_ms).to_vec();
         if managed_pool.waste.as_ref().is_some_and(|waste| waste.early_losses <= 1) {
-            avoided.retain(|offering| {
+            avoided_offerings.retain(|offering| {
                 !view.machines_of(pool).any(|(_, machine)| {
                     machine.gang_job == Some(job_id)
                         && machine.counts_toward_min()
@@ -235,16 +236,16 @@ impl Forecaster<'_> {
                 })
             });
         }
-        avoided
+        avoided_offerings
     }
 
-    /// Orders machines of the pool's first shape that lets a task start without using an `avoided`
-    /// offering. If there is no such shape, records the causes in `blockers`.
+    /// Orders machines of the pool's first shape that lets a task start without using
+    /// `avoided_offerings`. If there is no such shape, records the causes in `order_blockers`.
     fn order_first_suitable_shape(
         &mut self,
         task: UnplacedTask<'_>,
         pool: PoolId,
-        avoided: &[Offering],
+        avoided_offerings: &[Offering],
     ) -> Result<OrderOutcome, StockExhausted> {
         let view = self.round.view;
         let now_ms = self.round.now_ms;
@@ -261,7 +262,7 @@ impl Forecaster<'_> {
                         pool,
                         managed_pool,
                         SuitableShape { fallback_capacity_type: None, ..shape },
-                        avoided,
+                        avoided_offerings,
                     )
                     .is_ok()
             {
@@ -273,7 +274,7 @@ impl Forecaster<'_> {
                 (Err(WaitCause::UnknownResources(_, None)) | Ok(_), Some(cause))
                 | (Err(cause), _) => cause,
                 (Ok(shape), None) => {
-                    match self.offerings_to_try(pool, managed_pool, shape, avoided) {
+                    match self.offerings_to_try(pool, managed_pool, shape, avoided_offerings) {
                         Err(cause) => cause,
                         Ok(offerings) if shape.needs_measurement => {
                             return self.order_machine_to_measure(task, pool, shape, &offerings[0]);
@@ -300,7 +301,7 @@ impl Forecaster<'_> {
         pool: PoolId,
         managed_pool: &ManagedPool,
         shape: SuitableShape<'_>,
-        avoided: &[Offering],
+        avoided_offerings: &[Offering],
     ) -> Result<Vec<Offering>, WaitCause> {
         let view = self.round.view;
         let now_ms = self.round.now_ms;
@@ -312,7 +313,7 @@ impl Forecaster<'_> {
                     *offering.shape == *shape.name
                         && offering.fallback_capacity_type == shape.fallback_capacity_type
                 })
-                .filter(|offering| !avoided.contains(offering))
+                .filter(|offering| !avoided_offerings.contains(offering))
         };
         let mut available_offerings =
             offerings().filter(|offering| managed_pool.active_backoff(offering, now_ms).is_none());
@@ -343,8 +344,8 @@ impl Forecaster<'_> {
         let mut best_candidate: Option<OrderCandidate<'_>> = None;
         for offering in &offerings {
             for (option_index, option) in task.options.iter().enumerate() {
-                // No candidate can improve on one new machine. An option without a zone spans
-                // zones, so it is tried only if no single zone works.
+                // No candidate is better than one that needs a single new machine. An option
+                // without a zone spans zones, so it is tried only if no single zone works.
                 let cannot_improve = best_candidate
                     .as_ref()
                     .is_some_and(|best| best.new_count <= 1 || option.zone.is_none());
@@ -362,11 +363,11 @@ impl Forecaster<'_> {
                     offering,
                     new_count_max.min(ORDER_MACHINES_MAX),
                 )?);
-                let Some(count) = self.fewest_nodes_needed(task, option_index, &nodes) else {
+                let Some(node_count) = self.fewest_nodes_needed(task, option_index, &nodes) else {
                     continue;
                 };
-                nodes.truncate(count);
-                let new_count = count.saturating_sub(existing_count);
+                nodes.truncate(node_count);
+                let new_count = node_count.saturating_sub(existing_count);
                 if best_candidate.as_ref().is_none_or(|best| new_count < best.new_count) {
                     best_candidate =
                         Some(OrderCandidate { new_count, option_index, nodes, offering });
@@ -477,8 +478,8 @@ impl Forecaster<'_> {
         gang.map(|gang| Gang { option_index, ..gang })
     }
 
-    /// Chooses the gang, and adds its latent nodes to the round. Orders the new ones from
-    /// `offering`.
+    /// Chooses the gang, and adds its latent nodes to the round. For those that have no machine
+    /// yet, orders machines from `offering`.
     fn use_latent_nodes(
         &mut self,
         task: UnplacedTask<'_>,
@@ -528,15 +529,15 @@ impl Forecaster<'_> {
         nodes: &[NodeId],
         gang_job: Option<JobId>,
     ) {
-        let is_metered = self.round.view.feature_level >= feature::BUDGETS;
-        let workspace = is_metered.then_some(task.request.quota_subjects.workspace);
+        let is_metering_enabled = self.round.view.feature_level >= feature::BUDGETS;
+        let workspace = is_metering_enabled.then_some(task.request.quota_subjects.workspace);
         let count = supply::count_u32(nodes.iter());
         for node_id in nodes {
             self.round.admit_node(*node_id);
             self.starting_nodes.insert(*node_id, None);
         }
         *self.ordered_counts.entry((pool, offering.clone())).or_default() += nodes.len();
-        self.orderable_counts.entry(pool).and_modify(|orderable| *orderable -= count);
+        self.orderable_counts.entry(pool).and_modify(|orderable_count| *orderable_count -= count);
         let can_merge = |order: &&mut NewMachines| {
             order.gang_job.is_none()
                 && gang_job.is_none()
@@ -562,31 +563,32 @@ impl Forecaster<'_> {
 impl Round<'_> {
     /// Takes a latent node out of the round.
     pub(super) fn withdraw_node(&mut self, node_id: NodeId) {
-        let Some(indexed) = self.cache.node_index.get(node_id) else {
+        let Some(index_entry) = self.cache.node_index.get(node_id) else {
             return;
         };
-        self.ledger.kinds[indexed.kind_index].schedulable_nodes.remove(&node_id);
+        self.ledger.kinds[index_entry.kind_index].schedulable_nodes.remove(&node_id);
         self.close_node(node_id);
     }
 
     /// Makes a latent node part of the round.
     fn admit_node(&mut self, node_id: NodeId) {
-        let Some(indexed) = self.cache.node_index.get(node_id) else {
+        let Some(index_entry) = self.cache.node_index.get(node_id) else {
             return;
         };
-        self.ledger.kinds[indexed.kind_index].schedulable_nodes.insert(node_id, ());
+        self.ledger.kinds[index_entry.kind_index].schedulable_nodes.insert(node_id, ());
         self.open_node(node_id);
     }
 
     /// Lets placements use a latent node.
     fn open_node(&mut self, node_id: NodeId) {
-        let Some(indexed) = self.cache.node_index.get(node_id) else { return };
-        self.ledger.kinds[indexed.kind_index].open_nodes.insert(indexed.free_key, ());
+        let Some(index_entry) = self.cache.node_index.get(node_id) else { return };
+        self.ledger.kinds[index_entry.kind_index].open_nodes.insert(index_entry.free_key, ());
     }
 
+    /// Stops placements from using a latent node.
     fn close_node(&mut self, node_id: NodeId) {
-        let Some(indexed) = self.cache.node_index.get(node_id) else { return };
-        self.ledger.kinds[indexed.kind_index].open_nodes.remove(&indexed.free_key);
+        let Some(index_entry) = self.cache.node_index.get(node_id) else { return };
+        self.ledger.kinds[index_entry.kind_index].open_nodes.remove(&index_entry.free_key);
     }
 
     /// Whether an assignment of some group of a task fits on a latent node.
@@ -596,8 +598,8 @@ impl Round<'_> {
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
     ) -> bool {
-        let Some(indexed) = self.cache.node_index.get(node_id) else { return false };
-        let kind = &self.ledger.kinds[indexed.kind_index];
+        let Some(index_entry) = self.cache.node_index.get(node_id) else { return false };
+        let kind = &self.ledger.kinds[index_entry.kind_index];
         (0..option.demands.len()).any(|group_index| {
             self.kind_suits_group(request, option, group_index, kind)
                 && self.fits_now(request, option, group_index, node_id)

@@ -49,7 +49,7 @@ pub struct Forecast {
     first_blocked_jobs: BTreeMap<ClassKey, JobId>,
 }
 
-/// Machines of one shape in one zone.
+/// Machines to order, all of one shape in one zone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewMachines {
     /// The machines' pool.
@@ -87,7 +87,7 @@ pub enum WaitCause {
         retried_error: Option<ProviderError>,
     },
     /// The job might not fit this machine shape, so the pool first starts one machine to measure
-    /// it.
+    /// the shape's real resources.
     Measuring(Box<str>),
     /// The pool's maximum is below the number of machines that this job and those ahead of it need.
     AtMax,
@@ -111,7 +111,8 @@ pub enum WaitCause {
     Unfit(ShapeMismatch),
     /// The job requires spot machines and the pool has none, or the reverse.
     CapacityTypeMismatch,
-    /// A machine lacked a directory or program of the job, so a new one would lack it too.
+    /// An earlier machine lacked a directory or program that the job needs, so a new machine would
+    /// lack it too.
     MissingPath,
 }
 
@@ -150,9 +151,11 @@ impl Forecast {
         let blocked_job_ahead = self
             .first_blocked_jobs
             .get(&ClassKey::for_job(job_id, job))
-            .filter(|other_id| **other_id < job_id);
-        let waits =
-            blocked_job_ahead.and_then(|other_id| self.waits.get(other_id)).into_iter().flatten();
+            .filter(|blocked_job_id| **blocked_job_id < job_id);
+        let waits = blocked_job_ahead
+            .and_then(|blocked_job_id| self.waits.get(blocked_job_id))
+            .into_iter()
+            .flatten();
         waits.filter(|wait| !matches!(wait.cause, WaitCause::Machines { .. })).cloned().collect()
     }
 }
@@ -187,14 +190,15 @@ pub fn forecast(view: &State, now_ms: u64) -> Forecast {
     let inputs = SchedulerInputs::default();
     cache.refresh(view, now_ms);
     let mut world = ForecastWorld::new(view, now_ms, &cache.job_classes);
-    // A round cannot add nodes to its view. So the first round has no latent nodes for new
-    // machines, and whenever a round needs more of them, it is repeated with a larger stock.
+    // A round cannot add nodes to its view, so latent nodes for new machines (the *stock*) must
+    // exist in advance. The first round has no stock. Whenever a round exhausts it, the round is
+    // repeated with a larger stock.
     loop {
         cache.refresh(&world.state, now_ms);
         let round = Round::new(&cache, &world.state, now_ms, &inputs, WorkBudget::UNLIMITED, None);
         match Forecaster::new(round, &world).run() {
             Ok(forecast) => return forecast,
-            Err(exhausted) => world.add_stock(&exhausted),
+            Err(stock_exhausted) => world.add_stock(&stock_exhausted),
         }
     }
 }
