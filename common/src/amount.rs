@@ -29,7 +29,8 @@ pub enum AmountError {
     /// The unit is not known.
     #[error("unknown unit {0}; valid units are B, KiB, MiB, GiB, TiB, PiB, KB, MB, GB, TB, PB")]
     UnitUnknown(String),
-    /// The amount is not a multiple of the smallest step. The field describes that step.
+    /// The amount is not a multiple of the smallest representable amount, such as 1 byte. The field
+    /// describes that smallest amount.
     #[error("smaller than the smallest step of {0}")]
     TooFine(&'static str),
     /// The amount is larger than the type can hold.
@@ -47,9 +48,9 @@ impl Cpus {
     }
 }
 
-/// Parses a decimal number of units, written as `digits[.digits]` or `.digits`. Returns the amount
-/// as a number of steps, where a step is the smallest representable amount. `step_name` describes
-/// one step in errors.
+/// Parses a decimal number of units, written as `digits[.digits]` or `.digits`, and returns it as a
+/// number of steps. A step is the smallest representable amount, such as 0.001 CPUs. `step_name`
+/// describes one step in errors.
 fn parse_decimal(
     text: &str,
     steps_per_unit: u64,
@@ -302,7 +303,8 @@ mod tests {
             let parsed: Bytes = text.parse().unwrap();
             assert_eq!(parsed.0, bytes, "{text}");
             assert_eq!(parsed.to_string().parse::<Bytes>().unwrap(), parsed);
-            // 10 GB is a whole number of KiB, and `Display` prefers binary units.
+            // 10 GB is displayed in KiB, because it is a whole number of KiB, and `Display` prefers
+            // binary units.
             if text != "10GB" {
                 assert_eq!(parsed.to_string(), displayed);
             }

@@ -9,10 +9,10 @@
 pub struct CapabilityInfo {
     /// The name of the capability.
     pub name: &'static str,
-    /// The first version in which all agents know the capability. If it is 0.3.0 or later, a job
-    /// that needs the capability also needs the feature level of that version.
+    /// The version that introduced the capability. If it is 0.3.0 or later, a job that needs the
+    /// capability also needs the feature level of that version.
     pub since: &'static str,
-    /// Whether a node may lack the capability even though its agent knows it.
+    /// Whether the capability is always available, or depends on the node.
     pub support: Support,
     /// What the capability allows, worded to complete "this agent does not support ...".
     pub allows: &'static str,
@@ -21,9 +21,9 @@ pub struct CapabilityInfo {
 /// How an agent decides whether to report a capability.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Support {
-    /// Every agent that knows the capability reports it.
+    /// Every agent whose version has the capability reports it.
     Always,
-    /// Support depends on the node, so the code that probes the node reports the capability.
+    /// The agent reports the capability only if a probe shows that its node supports it.
     Probed,
 }
 
@@ -49,9 +49,10 @@ macro_rules! capabilities {
 capabilities! {
     /// The agent executes launch specs. Earlier agents parse the job's text.
     LAUNCH "launch" "0.2.0" Always "launchers and job fields added after 0.1.0",
-    /// The agent puts wrappers first on the `PATH`, and numbers the ranks of each role.
+    /// The agent puts wrappers for framework launchers first on the `PATH`, and numbers the ranks
+    /// of each role.
     FRAMEWORKS "launch.frameworks" "0.2.0" Always "Accelerate, DeepSpeed and TensorFlow",
-    /// The agent starts MPI ranks, and connects those of several nodes.
+    /// The agent starts MPI ranks, and connects the ranks of several nodes.
     PMI "launch.pmi" "0.2.0" Always "multi-node MPI and MPICH",
     /// The reported value is the port on which the agent listens for other agents, if it listens.
     GANG "gang" "0.2.0" Probed "preflight checks",
@@ -62,7 +63,7 @@ capabilities! {
     PACKAGES_LOCKED "packages.locked" "0.2.0" Probed "uv.lock",
     SECRETS "secrets" "0.2.0" Probed "secrets",
     INPUTS "inputs" "0.2.0" Always "inputs",
-    /// The agent saves a job's files before it reports that the job has finished.
+    /// The agent saves a job's outputs before it reports that the job has finished.
     SAVE "save" "0.2.0" Always "outputs and volumes",
     FILES "files" "0.2.0" Always "file downloads",
     /// The agent also requests a checkpoint before it stops a job.
@@ -73,7 +74,7 @@ capabilities! {
     /// The agent acts as an arbiter. If its node loses its lease, the ranks get the stop signal
     /// first, and are killed when the fence time expires.
     FENCING "fencing" "0.2.0" Always "isolation.lease",
-    /// The reported value is the server's port, unless all nodes are on one host.
+    /// The reported value is the file server's port, unless all nodes are on one host.
     SERVE "serve" "0.2.0" Probed "file servers",
 
     JOB_INPUTS "inputs.jobs" "0.3.0" Always "inputs from other jobs",
@@ -87,13 +88,13 @@ capabilities! {
     /// that was submitted below feature level 10 keeps its single directory.
     CHECKPOINT_TASKS "checkpoint.tasks" "0.3.0" Always "per-task checkpoint directories",
 
-    /// No job requires this capability.
+    /// This capability is informational: no job requires it.
     CHECKPOINT_RESTORE "checkpoint.restore" "0.5.0" Always
         "resuming from the newest checkpoint after a restore",
     BUCKET_OPTIONS "buckets.options" "0.5.0" Always
         "the volume options cache_time, client and part_size",
-    /// A job with an image requires this capability only while old agents remain, and only if the
-    /// nodes that report it could run the job.
+    /// A job with an image requires this capability only if some agents are too old to have it, and
+    /// the nodes that do have it could run the job.
     IMAGE_USER "images.user" "0.5.0" Always "access to the files of an image's USER",
 
     /// Only jobs with `metrics` or `tracker` require this capability.

@@ -27,7 +27,7 @@ pub enum ExitCause {
     /// A user suspended the job.
     #[n(6)]
     Suspended,
-    /// A node was shut down, or is about to be.
+    /// A node was shut down, or is about to be, for example after a cloud's notice.
     #[n(7)]
     PlannedEvent,
     /// An elastic gang changed its size.
@@ -54,8 +54,8 @@ pub enum ExitCause {
     /// The attempt made no progress for longer than the job allows.
     #[n(15)]
     Stalled,
-    /// The rank was stopped because another rank of the gang ended first. This cause is never
-    /// blamed for a failure.
+    /// The rank was stopped because another rank of the gang exited first. This cause is never
+    /// reported as the reason for a failure.
     #[n(16)]
     StoppedWithGang,
     /// The process could not be started, with this `errno`.
@@ -64,7 +64,8 @@ pub enum ExitCause {
     /// A prepare step failed.
     #[n(18)]
     PrepareFailed(#[n(0)] PrepareStep),
-    /// The exit status is unknown. It is never guessed, and never shown as success.
+    /// The exit status is unknown. Trainyard never guesses it, and never shows it as success. A
+    /// lost node is `NodeLost` instead.
     #[n(19)]
     Lost(#[n(0)] LostReason),
     /// The node ran out of memory, and the kernel killed a process of the attempt even though the
@@ -116,7 +117,7 @@ pub enum PrepareStep {
     /// The node's disk is nearly full.
     #[n(10)]
     Disk,
-    /// The custom health check that the node's operator configured failed.
+    /// The node failed the custom health check that its operator configured.
     #[n(11)]
     NodeCheck,
     /// The directory for the log export (`logs.dir`) cannot be created.
@@ -212,8 +213,8 @@ impl ExitCause {
 
     /// Whether the cause is blamed on the node where it occurred. Users then see the node named as
     /// the culprit, and the failure counts against that node. A node is not blamed for problems
-    /// with the job's own requests, nor for events that may be intentional, such as the stop of an
-    /// agent, its node, or the coordinators.
+    /// with the job's own requests. Nor is it blamed for events that may be intentional, such as
+    /// stopping the agent, the node or the coordinators.
     #[must_use]
     pub fn blames_machine(self) -> bool {
         match self {
@@ -292,8 +293,9 @@ impl PrepareStep {
         }
     }
 
-    /// Whether a failure is blamed on the node. It is not if its cause is something that the job
-    /// names, because the step would fail in the same way on every node.
+    /// Whether a failure of this step is blamed on the node. The node is not blamed if the step
+    /// depends on something that the job names, such as its image, because it would fail in the
+    /// same way on every node.
     fn blames_machine(self) -> bool {
         match self {
             PrepareStep::GpuCheck

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// Declares the codes with number and title.
+/// Declares `ErrorCode`, with a number and a title for each variant.
 macro_rules! codes {
     ($($(#[$doc:meta])* $variant:ident = $number:literal, $title:literal;)+) => {
         /// A stable error code. `Y1...`: problems in a job file; `Y2...`: requests that the state
@@ -37,7 +37,7 @@ macro_rules! codes {
 codes! {
     /// The YAML or JSON cannot be parsed.
     Syntax = 1001, "Invalid YAML or JSON";
-    /// The format has no such key.
+    /// The job file format has no such field.
     UnknownField = 1002, "Unknown field";
     /// A value has the wrong type.
     WrongType = 1003, "Wrong value type";
@@ -84,7 +84,7 @@ codes! {
     Changed = 2007, "Concurrent modification";
     /// The command comes from a leader that was replaced.
     StaleLeader = 2008, "Leader changed";
-    /// The report belongs to an attempt, lease or generation that was replaced.
+    /// The node's report belongs to an attempt, lease or generation that was replaced.
     Stale = 2009, "Superseded by a newer version";
     /// The placement no longer fits the state.
     DoesNotFit = 2010, "Placement no longer fits";
@@ -119,7 +119,7 @@ codes! {
     NotAMember = 3008, "Coordinator no longer in the cluster";
     /// Applying a log entry would break an invariant of the state.
     RuleBroken = 3009, "Internal error: request rejected";
-    /// A provider service that pools need has no instance.
+    /// A provider service that managed pools need has no running instance.
     ProviderDown = 3010, "Provider not running";
     /// A provider lists VMs with the cluster's tag that the cluster has no record of.
     UnknownMachines = 3011, "Unknown VMs with this cluster's tag";
@@ -129,7 +129,7 @@ codes! {
     NoQuorum = 3013, "No quorum";
     /// A managed pool pays for VMs that do no work.
     PoolFailing = 3014, "Pool spends without running jobs";
-    /// The VMs of a shape have fewer GPUs than described.
+    /// The VMs of a shape have fewer GPUs than the shape's description states.
     MissingGpus = 3015, "VM image lacks GPUs";
     /// A budget is nearly or entirely spent, or cannot be enforced or reported.
     Budget = 3016, "Budget warning or limit reached";

@@ -13,7 +13,7 @@ pub enum ConditionKind {
     /// A GPU that was present after boot is no longer listed.
     #[n(0)]
     GpuGone,
-    /// The driver does not respond for a GPU.
+    /// The driver does not respond to queries about a GPU.
     #[n(1)]
     GpuUnresponsive,
     /// The driver reported an error (XID) after which the GPU must not be used.
@@ -23,7 +23,7 @@ pub enum ConditionKind {
     /// used.
     #[n(3)]
     GpuMemory,
-    /// A repair of a GPU's memory is pending until the GPU's next reset.
+    /// A GPU needs a reset to remap faulty memory.
     #[n(4)]
     GpuResetDue,
     /// A process that belongs to no job uses a GPU.
@@ -38,10 +38,10 @@ pub enum ConditionKind {
     /// The GPU driver is broken or unresponsive.
     #[n(8)]
     Driver,
-    /// The job disk is nearly full.
+    /// The disk with the jobs' files is nearly full.
     #[n(9)]
     DiskPressure,
-    /// The custom health check that the node's operator configured fails.
+    /// The node fails the custom health check that its operator configured.
     #[n(10)]
     CheckFailed,
     /// The node's clock differs from the coordinator's.
@@ -56,12 +56,13 @@ pub enum ConditionKind {
     /// A path that a job needed is missing on this node, but exists on others.
     #[n(14)]
     Missing,
-    /// Leftover job files cannot be deleted. This condition is informational: the agent sends it
-    /// with the node's details, which do not go through Raft.
+    /// Leftover job files cannot be deleted. This condition is informational: the agent sends it in
+    /// the node's status details, which do not go through Raft.
     #[n(15)]
     Litter,
     /// A volume is unresponsive or denies access on this node. This condition is informational,
-    /// like `Litter`: the node's capabilities already keep away the jobs that need the volume.
+    /// like `Litter`: the scheduler already uses the node's capabilities to place the jobs that
+    /// need the volume elsewhere.
     #[n(16)]
     Volume,
 }
@@ -139,7 +140,7 @@ impl ConditionKind {
             | ConditionKind::Driver
             | ConditionKind::ClockOff
             | ConditionKind::Litter
-            // Path checks and capabilities keep away only the jobs that need the path or volume.
+            // Path checks and capabilities already exclude the jobs that need the path or volume.
             | ConditionKind::Missing
             | ConditionKind::Volume => BlockScope::Nothing,
             ConditionKind::DiskPressure

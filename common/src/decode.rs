@@ -101,7 +101,7 @@ fn one_based(index: usize) -> u32 {
 
 /// Formats a word with its invalid bytes escaped, as in `\xf6`.
 fn escape_invalid_bytes(word: &[u8]) -> String {
-    /// Without delimiters, a "word" can be a whole long line.
+    /// Truncates the word, which can be a whole long line if the line has no delimiters.
     const BYTES_MAX: usize = 60;
     let mut escaped_word = String::new();
     for chunk in word[..word.len().min(BYTES_MAX)].utf8_chunks() {
@@ -143,8 +143,9 @@ pub struct LookAlike {
     pub replacement: &'static str,
 }
 
-/// Finds the first look-alike character in a line of configuration, outside quotes and comments.
-/// There, the author means it as syntax, but the parser treats it as part of a word.
+/// Finds the first look-alike character in a line of configuration, outside quotes and comments. In
+/// that position, the author means the character as syntax, but a parser treats it as part of a
+/// word.
 #[must_use]
 pub fn find_look_alike(line: &str) -> Option<LookAlike> {
     let mut open_quote = None;

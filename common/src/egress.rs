@@ -19,8 +19,8 @@ pub struct Cidr {
 }
 
 impl Cidr {
-    /// The network that contains `address`, and has `host_bits` variable low bits: 0 for a single
-    /// host.
+    /// The network that contains `address`, and whose lowest `host_bits` bits vary. With 0 bits,
+    /// the network is a single host.
     fn new(address: impl Into<IpAddr>, host_bits: u8) -> Cidr {
         let address = match address.into() {
             IpAddr::V4(address) => address.to_ipv6_mapped(),
@@ -82,14 +82,14 @@ impl Policy {
         self.allow.is_empty() && self.deny.is_empty()
     }
 
-    /// The rules for a longest-prefix match that covers every address: each network, and whether it
-    /// is allowed. Loopback addresses and `hosts` are always allowed.
+    /// The policy as a table for longest-prefix matching: each network, and whether it is allowed.
+    /// Every address matches some entry. Loopback addresses and `hosts` are always allowed.
     ///
     /// # Errors
     /// The first entry that is not a valid network.
     pub fn rules(
         &self,
-        hosts: impl IntoIterator<Item = IpAddr>,
+        always_allowed_hosts: impl IntoIterator<Item = IpAddr>,
     ) -> Result<BTreeMap<Cidr, bool>, &str> {
         let any_v4 = Ipv4Addr::UNSPECIFIED;
         let any_v6 = Ipv6Addr::UNSPECIFIED;
@@ -104,11 +104,14 @@ impl Policy {
         rules.retain(|network, _| !network.address.to_canonical().is_loopback());
         let loopback_host_bits = 24;
         rules.insert(Cidr::new(Ipv4Addr::LOCALHOST, loopback_host_bits), true);
-        // A connection to the unspecified address goes to this host.
+        // The unspecified address is allowed too, because a connection to it goes to this host.
         let local_addresses: [IpAddr; 3] =
             [any_v4.into(), any_v6.into(), Ipv6Addr::LOCALHOST.into()];
         rules.extend(
-            hosts.into_iter().chain(local_addresses).map(|host| (Cidr::new(host, 0), true)),
+            always_allowed_hosts
+                .into_iter()
+                .chain(local_addresses)
+                .map(|host| (Cidr::new(host, 0), true)),
         );
         Ok(rules)
     }

@@ -396,5 +396,5 @@ pub const TOOL_VARIABLES: &[VariableGroup] = &[
     },
 ];
 
-/// The value of `AZ_BATCHAI_MOUNT_ROOT`, as it was in Azure Batch AI.
+/// The value of `AZ_BATCHAI_MOUNT_ROOT`: the same path that Azure Batch AI used.
 pub const BATCH_AI_MOUNT_ROOT: &str = "/mnt/batch/tasks/shared/LS_root/mounts";

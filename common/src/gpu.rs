@@ -1,4 +1,4 @@
-//! GPUs: the devices of a node, the request of a task, and the grant of an assignment.
+//! GPUs: the devices of a node, the GPUs that a task requests, and those granted to an assignment.
 //!
 //! A node lists its devices in a fixed order; an assignment names devices by their position in that
 //! list, as a bit set. Each MIG instance is a separate device. Fractions of a GPU are counted
@@ -95,7 +95,7 @@ impl fmt::Display for MigProfile {
     }
 }
 
-/// The number of GPUs that one node of a gang needs.
+/// The quantity of GPUs that one node of a gang needs: whole devices, a fraction, or MIG instances.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub enum GpuCount {
     /// No GPUs.
@@ -108,7 +108,7 @@ pub enum GpuCount {
     /// A fraction of one device, in parts: 1 to 9,999.
     #[n(2)]
     Part(#[n(0)] u16),
-    /// MIG instances of one profile, at least 1.
+    /// MIG instances: their profile, and their number, which is at least 1.
     #[n(3)]
     Mig(#[n(0)] MigProfile, #[n(1)] u16),
 }
@@ -146,7 +146,7 @@ impl GpuRequest {
             && (self.models.is_empty() || self.models.contains(&device.model))
     }
 
-    /// The parts that the request needs on one node. A MIG instance counts as a whole GPU.
+    /// The size of the request in parts (see [`GPU_PARTS`]). A MIG instance counts as a whole GPU.
     #[must_use]
     pub fn parts(&self) -> u64 {
         match self.count {
@@ -247,8 +247,8 @@ pub struct GpuGrant {
     /// The devices.
     #[n(0)]
     pub devices: DeviceSet,
-    /// The parts held of each device: [`GPU_PARTS`], or fewer if the grant is a fraction of a
-    /// single device.
+    /// The number of parts of each device that are granted: [`GPU_PARTS`], or fewer if the grant is
+    /// a fraction of a single device.
     #[n(1)]
     pub parts: u16,
 }
@@ -269,7 +269,7 @@ impl GpuGrant {
         GpuGrant { devices: DeviceSet::one(position), parts }
     }
 
-    /// The parts held, summed over all devices.
+    /// The number of granted parts, summed over all devices.
     #[must_use]
     pub fn total_parts(&self) -> u64 {
         u64::from(self.devices.len()) * u64::from(self.parts)

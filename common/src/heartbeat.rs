@@ -5,15 +5,16 @@
 //! if its lease requires that, and announces the result in every lease renewal. The safety of
 //! leases and fences does not depend on the interval.
 
-/// The interval in small clusters, and of agents that announce no interval.
+/// The shortest interval. Small fleets use it, and it is assumed for agents that announce no
+/// interval.
 pub const INTERVAL_MS_MIN: u64 = 500;
-/// The longest interval. It must stay below the time for which the leader trusts a node's report
-/// that it holds its lease.
+/// The longest interval. It must stay below the failure detector's `LEASE_REPORT_VALIDITY_MS`: the
+/// time for which the leader trusts a node's report that it has a valid lease.
 pub const INTERVAL_MS_MAX: u64 = 4_000;
 /// A fleet of up to this many nodes uses the shortest interval.
 const SMALL_FLEET_NODES_MAX: usize = 1_000;
-/// A lease must last this many intervals, because a hung connection is detected three intervals
-/// after its last response, and must then be replaced.
+/// A lease must last at least this many intervals: detecting a hung connection takes three
+/// intervals from its last response, and replacing it takes one more.
 const INTERVALS_PER_LEASE_MIN: u64 = 4;
 
 /// The interval that coordinators propose: in a large fleet, about a millisecond per node.
@@ -39,8 +40,9 @@ pub fn clamp_interval_ms(interval_ms: u64, lease_ms: u64) -> u64 {
     interval_ms.min(lease_ms / INTERVALS_PER_LEASE_MIN).clamp(INTERVAL_MS_MIN, INTERVAL_MS_MAX)
 }
 
-/// The additional time for which a node with a longer interval than the minimum may send no
-/// heartbeat. With it, every node becomes suspect after two of its own intervals.
+/// How much longer the failure detector waits for a node's heartbeat than it would with the
+/// shortest interval. With this addition, every node becomes suspect after two of its own
+/// intervals.
 #[must_use]
 pub fn extra_grace_ms(interval_ms: u64, lease_ms: u64) -> u64 {
     2 * (clamp_interval_ms(interval_ms, lease_ms) - INTERVAL_MS_MIN)

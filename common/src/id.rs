@@ -33,7 +33,7 @@ macro_rules! dense_id {
             }
 
             fn from_index(index: usize) -> Self {
-                $name(<$inner>::try_from(index).expect("ids are bounded far below their type"))
+                $name(<$inner>::try_from(index).expect("limits keep ids within their type"))
             }
         }
 
@@ -50,7 +50,8 @@ macro_rules! dense_id {
 #[error("not 32 lowercase hexadecimal digits")]
 pub struct NotAnId;
 
-/// Declares a 128-bit id that displays as 32 hexadecimal digits.
+/// Declares a 128-bit id that displays as 32 hexadecimal digits. Its fields are the high and the
+/// low 64 bits.
 macro_rules! wide_id {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
@@ -118,13 +119,14 @@ dense_id!(/// Resources held by one attempt, or by the attempts of one chain in 
     AllocationId(u64));
 dense_id!(/// A coordinator. The id is never reused after its removal.
     MemberId(u64));
-dense_id!(/// The interned resource request of a task; not a provider's machine shape.
+dense_id!(/// The interned resource request of a task. It is unrelated to a provider's machine
+    /// type, which the glossary calls a shape.
     ShapeId(u32));
-dense_id!(/// A volume definition of a workspace.
+dense_id!(/// A volume that is defined in a workspace; not one mount of it on a node.
     MountId(u32));
 dense_id!(/// A cluster's incarnation. Each restore from a backup starts a higher one.
     Incarnation(u32));
-dense_id!(/// The version of a node's desired set. It is assigned in apply, and only increases.
+dense_id!(/// The version of a node's desired set. `State::apply` assigns increasing values.
     Generation(u64));
 dense_id!(/// The sequence number of a node's report. For one node id, it only increases.
     Sequence(u64));
@@ -133,15 +135,15 @@ dense_id!(/// Identifies a node's lease. A coordinator's promise not to renew a 
     LeaseId(u64));
 dense_id!(/// One execution of a task: 1, 2, 3 and so on. 0 means that there was no attempt yet.
     AttemptNumber(u32));
-dense_id!(/// The replicated feature level, which all coordinators support.
+dense_id!(/// A feature level. The cluster's level is one that all its coordinators support.
     #[derive(Default)]
     FeatureLevel(u32));
 dense_id!(/// Position in the replicated log.
     LogIndex(u64));
 
 impl BootId {
-    /// Another id for the same kernel boot, with `alias` as its upper 64 bits. An agent reports
-    /// such an id after it has reset its state.
+    /// An alias of this boot id: another id for the same kernel boot, with `alias` as its upper 64
+    /// bits. An agent reports such an id after it has reset its state.
     #[must_use]
     pub fn with_alias(self, alias: u64) -> BootId {
         BootId::from_u128(u128::from(alias) << 64 | u128::from(self.low_bits()))
@@ -161,9 +163,9 @@ impl BootId {
 }
 
 impl Incarnation {
-    /// The first log index, lease id and allocation id of this incarnation. A restore uses the
-    /// current Unix time in seconds as the new incarnation. So all numbers of earlier incarnations
-    /// are lower, as long as fewer than a million are assigned per second.
+    /// The value from which this incarnation counts its log indexes, lease ids and allocation ids.
+    /// A restore uses the current Unix time in seconds as the new incarnation. So the values of
+    /// earlier incarnations are all lower, as long as fewer than a million are assigned per second.
     #[must_use]
     pub fn first_number(self) -> u64 {
         // The first incarnation starts at 0, as it did in all earlier versions.
@@ -228,7 +230,7 @@ impl TaskRange {
         TaskRange { first, len: end - first }
     }
 
-    /// One past the last index. Saturates, so that hostile input cannot wrap around.
+    /// One past the last index. Saturates, so that a malicious range cannot wrap around.
     #[must_use]
     pub fn end(self) -> TaskIndex {
         self.first.saturating_add(self.len)
@@ -255,8 +257,8 @@ impl fmt::Display for TaskRange {
     }
 }
 
-/// Identifies a Raft leader. Raft may elect two leaders in one term (leader ids are ordered by
-/// term, then member), so the term alone is not enough to fence off an old leader.
+/// Identifies a Raft leader. openraft orders leaders by term and then by member id, and may elect
+/// two leaders in one term. So the term alone is not enough to fence off an old leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct LeaderId {
     /// The Raft term.

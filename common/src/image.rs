@@ -10,7 +10,7 @@ use std::str::FromStr;
 
 /// The registry of references that name no host.
 pub const DOCKER_HUB: &str = "docker.io";
-/// The reference with which a job runs without an image, even if its pool has a default image.
+/// The reference that makes a job run without an image, even if its pool has a default image.
 pub const NO_IMAGE: &str = "host";
 const EXAMPLE_FIX: &str = "write for example nvcr.io/nvidia/pytorch:25.01-py3";
 /// Length of a tag, according to the OCI distribution specification.
@@ -88,7 +88,7 @@ pub struct FileImage {
     pub format: Format,
     /// The path of the file or directory. The client makes it absolute.
     pub path: String,
-    /// Selects one of several images in the file; `None` if the file has only one.
+    /// Selects one of several images in the file; `None` if the reference names none.
     pub name: Option<String>,
 }
 
@@ -121,6 +121,7 @@ impl fmt::Display for BadReference {
     }
 }
 
+/// An `Err` with the key of `defect`.
 fn invalid_reference<T>(
     defect: Defect<'_>,
     message: &'static str,
@@ -163,7 +164,8 @@ fn parse_file_image(text: &str) -> Result<Option<FileImage>, BadReference> {
     ];
     for (transport, format) in transports {
         let Some(rest) = text.strip_prefix(transport) else { continue };
-        // In KServe and Helm, `oci://` refers to a registry.
+        // In KServe and Helm, `oci://` refers to a registry. Here it names a directory, so such a
+        // URL is rejected with a fix.
         let url = rest.strip_prefix("//").filter(|_| transport == "oci:");
         if let Some(url) = url.filter(|url| url.split('/').next().is_some_and(is_domain)) {
             return invalid_reference(
@@ -368,7 +370,7 @@ impl fmt::Display for Reference {
     }
 }
 
-// Former names, which released programs use.
+// Former names, kept as aliases for code that was written against earlier releases.
 #[doc(hidden)]
 pub use self::{FileImage as Local, NO_IMAGE as HOST, RegistryImage as Remote};
 

@@ -6,7 +6,7 @@
 //! - `name`: validation of user-chosen names, so that two different names never look the same
 //! - `amount`, `gpu`: exact CPUs, bytes, GPUs, GPU fractions and MIG profiles; no floats
 //! - `image`: container image references and digests
-//! - `spec`: the job file, with validation that reports all problems together, each with its line
+//! - `spec`: the job file and its validation, which reports all problems with their lines
 //! - `state`: the states of jobs, tasks, attempts, assignments and nodes, with their valid
 //!   transitions
 //! - `capability`: the capabilities of agents, and the version that introduced each
@@ -14,7 +14,7 @@
 //! - `reason`, `cause`: why a task waits, and why an attempt ended; closed sets that users rely on
 //! - `decode`: decoding of text files as editors and spreadsheets save them
 //! - `egress`: the networks that a pool's jobs may reach
-//! - `environment`: the table of environment variables, which generates their reference page
+//! - `environment`: the table of environment variables, and the reference page generated from it
 //! - `heartbeat`: the heartbeat interval and the lease that suit the size of a cluster
 //! - `limits`: the limits that several crates share, with compile-time checks of their relations
 //! - `code`: error codes; each has a page in `docs/errors`

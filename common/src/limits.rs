@@ -1,11 +1,12 @@
-//! The limits that several crates share. A limit of one crate is in that crate's `limits.rs`.
+//! The limits that several crates share. A limit that only one crate uses is in that crate's
+//! `limits.rs`.
 //!
 //! Units come last in a name. The compiler checks the relations between limits. Input that exceeds
 //! a limit is rejected, unless the limit's comment says otherwise.
 
 // --- Names and text -------------------------------------------------------------------------
 
-/// Length of a name of a job, queue, pool, workspace, and so on.
+/// Length of the name of a job, queue, pool, workspace, and so on.
 pub const NAME_BYTES_MAX: usize = 63;
 /// Size of the canonical text of one job spec.
 pub const SPEC_BYTES_MAX: usize = 256 * 1024;
@@ -22,11 +23,12 @@ pub const JOB_FILE_PROBLEMS_MAX: usize = 100;
 
 /// Tasks of one array.
 pub const ARRAY_TASKS_MAX: u32 = 1_000_000;
-/// Node groups of one task. A job with roles has a group per role.
+/// Node groups of one task: sets of nodes with the same resources and command. A job with roles has
+/// a group per role.
 pub const GROUPS_MAX: usize = 16;
-/// Nodes of one gang, over all groups.
+/// Nodes of one gang, summed over its node groups.
 pub const GANG_NODES_MAX: u32 = 10_000;
-/// Ranks of one group on one node.
+/// Ranks of one node group on one node.
 pub const RANKS_PER_NODE_MAX: u32 = 1_024;
 /// GPU devices of one node, including MIG instances.
 pub const NODE_DEVICES_MAX: usize = 128;
@@ -42,13 +44,13 @@ pub const RETRIES_MAX: u16 = 10_000;
 pub const LABELS_MAX: usize = 64;
 /// Nodes that `exclude_nodes` or `only_nodes` may name.
 pub const NODE_LIST_MAX: usize = 1_024;
-/// Rows of `array.each`. More rows would not fit into a spec, however short they are.
+/// Rows of `array.each`. More rows would not fit into a spec, even if they were very short.
 pub const EACH_ROWS_MAX: usize = 20_000;
 /// Entries in each of `env`, `secrets`, `inputs`, `outputs` and `mounts`.
 pub const SPEC_ENTRIES_MAX: usize = 512;
 /// Absolute value of a job's priority.
 pub const PRIORITY_ABS_MAX: i32 = 1_000;
-/// Longest time limit, delay, grace or lease of any kind, in milliseconds: 400 days.
+/// The longest time limit, delay, grace period or lease of any kind: 400 days.
 pub const DURATION_MS_MAX: u64 = 400 * 24 * 3_600 * 1_000;
 /// Tasks of one chain.
 pub const CHAIN_TASKS_MAX: u32 = 256;
@@ -59,7 +61,7 @@ pub const JOBS_MAX: u64 = 10_000_000;
 
 /// Nodes of the cluster.
 pub const NODES_MAX: usize = 20_000;
-/// Assignments that one node holds at a time, including those that are stopping.
+/// Assignments on one node at a time, including those that are stopping.
 pub const NODE_ASSIGNMENTS_MAX: usize = 1_024;
 /// A node is cordoned once it is blamed for consecutive failures of this many different jobs.
 pub const NODE_FAILURES_MAX: usize = 2;
@@ -75,27 +77,27 @@ pub const LEASE_MS_DEFAULT: u64 = 3_000;
 pub const UNACKNOWLEDGED_REPORTS_MAX: u64 = 256;
 /// CPUs of one node, in thousandths.
 pub const NODE_CPU_MILLI_MAX: u64 = 4_096_000;
-/// Memory and disk of one node in bytes, each: 16 PiB.
+/// Memory of one node, and also its disk size: 16 PiB.
 pub const NODE_BYTES_MAX: u64 = 16 << 50;
 /// Length of a label, address, version, UUID or model that a node reports.
 pub const LABEL_BYTES_MAX: usize = 253;
 /// Lifetime of a token: one hour.
 pub const TOKEN_LIFETIME_MS_MAX: u64 = 3_600 * 1_000;
-/// Serial number of a certificate (RFC 5280, 4.1.2.2).
+/// Length of a certificate's serial number (RFC 5280, 4.1.2.2).
 pub const SERIAL_BYTES_MAX: usize = 20;
-/// Source or option of a volume.
+/// Length of a volume's source, or of one of its options.
 pub const VOLUME_TEXT_BYTES_MAX: usize = 1_024;
-/// Ciphertext of one secret.
+/// Size of the ciphertext of one secret.
 pub const SECRET_BYTES_MAX: usize = 64 * 1024;
 
-// --- One command ----------------------------------------------------------------------------
+// --- One replicated command------------------------------------------------------------------
 
 /// Placements of one plan; the next scheduling round places the rest.
 pub const PLAN_PLACEMENTS_MAX: usize = 4_096;
-/// Task ranges in one command with an agent's reports.
+/// Task ranges in one command that commits an agent's reports.
 pub const REPORT_RANGES_MAX: usize = 1_024;
 
-// --- Memory and time ------------------------------------------------------------------------
+// --- Retention and maintenance--------------------------------------------------------------
 
 /// How long a finished job stays in the state: 30 days.
 pub const FINISHED_JOB_RETENTION_MS: u64 = 30 * 24 * 3_600 * 1_000;
@@ -107,12 +109,13 @@ pub const MAINTENANCE_MS_MAX: u64 = 10 * 60 * 1_000;
 
 /// Size of one message between an agent and a shim; a longer message closes the connection.
 pub const SHIM_MESSAGE_BYTES_MAX: usize = 1024 * 1024;
-/// Size of the details that a node receives for one assignment, including the job's spec and the
-/// launch spec.
+/// Size of the description that a node receives for one assignment, including the job's spec and
+/// the launch spec.
 pub const ASSIGNMENT_DETAIL_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Bytes of one read from a rank's log.
 pub const LOG_READ_BYTES_MAX: usize = 256 * 1024;
-/// Log streams of one attempt on one node that a listing includes.
+/// Log streams that are listed for one attempt on one node: stdout and stderr of each rank, and a
+/// few others.
 pub const LOG_STREAMS_MAX: usize = 2 * RANKS_PER_NODE_MAX as usize + 8;
 /// A killed process that still exists after this time is reported as stuck.
 pub const STUCK_AFTER_KILL_MS: u64 = 5_000;
@@ -134,15 +137,16 @@ pub const LOG_REPLICA_CHUNKS_MAX: usize = 1_024;
 
 // --- Log export (`logs.dir`) ----------------------------------------------------------------
 
-/// Bytes by which a rank's log may exceed its size limit on the node while the export lags. Beyond
-/// this, bytes are omitted from the export, and a line in the log says so.
+/// Bytes by which a rank's log may exceed its size limit on the node while the export lags. Further
+/// bytes are omitted from the export, and a line in the log marks the gap.
 pub const LOG_EXPORT_LAG_BYTES_MAX: u64 = 256 << 20;
 /// Bytes that the export process writes at a time. Each chunk is flushed before the next is sent,
 /// so a hung file system ties up at most this much of the node's memory.
 pub const LOG_EXPORT_CHUNK_BYTES_MAX: usize = 4 * LOG_READ_BYTES_MAX;
 /// Size of one message to the export process.
 pub const LOG_EXPORT_MESSAGE_BYTES_MAX: usize = LOG_EXPORT_CHUNK_BYTES_MAX + 16 * 1024;
-/// Size of a file on the node that records the destination or the progress of a log export.
+/// Size of a file on the node that records the destination of a log export, or how much has been
+/// exported.
 pub const LOG_EXPORT_RECORD_BYTES_MAX: usize = 64 * 1024;
 
 // --- Capabilities and path checks -----------------------------------------------------------
@@ -160,21 +164,22 @@ pub const PATH_CHECK_PATH_BYTES_MAX: usize = 1_024;
 pub const SETUP_BYTES_MAX: usize = 16 * 1024;
 /// Environment variables that a pool defines for its setup script.
 pub const SETUP_VARIABLES_MAX: usize = 32;
-/// Name and value of one variable of a setup script.
+/// Size of the name and value of one variable of a setup script.
 pub const SETUP_VARIABLE_BYTES_MAX: usize = 1_024;
 /// The default timeout of a setup script: 15 minutes.
 pub const SETUP_TIMEOUT_MS_DEFAULT: u64 = 15 * 60 * 1_000;
 
 // --- An agent and its coordinator -----------------------------------------------------------
 
-/// Coordinators that an agent knows, including learners; an agent rejects a longer list.
+/// Coordinators in an agent's list of them, including learners; an agent rejects a longer list.
 pub const MEMBERS_MAX: usize = 32;
 /// Queued outgoing messages of one stream; a sender waits while the queue is full.
 pub const STREAM_QUEUE_LEN_MAX: usize = 8;
 /// Concurrent data calls (log and file requests) that an agent serves, including those that follow
 /// a log; further calls are refused.
 pub const DATA_CALLS_MAX: usize = 128;
-/// Refusals of data calls that an agent sends concurrently; further calls get no reply.
+/// Refusals that an agent sends concurrently for data calls beyond [`DATA_CALLS_MAX`]; further
+/// calls get no reply.
 pub const DATA_REFUSALS_MAX: usize = 64;
 /// Assignments in one request for usage samples or for a checkpoint; further ones are ignored.
 pub const SAMPLES_MAX: usize = 10_000;
@@ -182,9 +187,9 @@ pub const SAMPLES_MAX: usize = 10_000;
 pub const EXEC_ARGUMENTS_MAX: usize = 1_024;
 /// Data bytes in one message of an exec session or a forwarded port.
 pub const EXEC_CHUNK_BYTES_MAX: usize = 64 * 1024;
-/// Bytes that an exec client may send before the program or the port has consumed them. The window
-/// fits into the connection's buffers, so the message that ends a session is never blocked behind
-/// data.
+/// The flow-control window: bytes that an exec client may send before the program or the port has
+/// consumed them. The window fits into the connection's buffers, so the message that closes a
+/// session is never blocked behind data.
 pub const EXEC_WINDOW_BYTES: usize = 1 << 20;
 /// Columns and rows of a terminal.
 pub const TERMINAL_SIZE_MAX: u32 = 10_000;
@@ -204,8 +209,8 @@ pub const CONNECTIONS_MAX: usize = 40_000;
 /// Connections of one authenticated peer to one listener; further connections wait for
 /// `HANDSHAKE_TIMEOUT_MS`, and are then closed.
 pub const CONNECTIONS_PER_PEER_MAX: usize = 1_000;
-/// The lowest per-peer connection limit for an agent or a coordinator, even if the listener's
-/// process has a low limit on open files.
+/// The per-peer connection limit is at least this high if the peer is an agent or a coordinator,
+/// even if the listening process has a low limit on open files.
 pub const CONNECTIONS_PER_DAEMON_MIN: usize = 256;
 /// How long a connection without a client certificate may stay open: long enough to join or to log
 /// in.
@@ -224,12 +229,12 @@ pub const INTERNAL_MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Size of the encoded `yard-core` value in an internal message: a desired set, reports or a
 /// command.
 pub const PAYLOAD_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Size of a payload that is always small: a lease, a fence or an inventory.
+/// Size of a payload of a kind that is always small: a lease, a fence or an inventory.
 pub const SMALL_PAYLOAD_BYTES_MAX: usize = 256 * 1024;
 /// Rows of one page of a list; a request for more gets this many.
 pub const PAGE_ROWS_MAX: usize = 1_000;
-/// Runs (ranges of tasks with the same status) that are scanned to summarize a job; further runs
-/// are ignored.
+/// Task runs (ranges of tasks with the same status) that are scanned to summarize a job; further
+/// runs are ignored.
 pub const SUMMARY_RUNS_MAX: usize = 1_000;
 
 // --- Coordinators ---------------------------------------------------------------------------
@@ -262,10 +267,9 @@ pub const LOCALITY_KEYS_MAX: usize = 256;
 
 /// Length of the checkpoint location that a job reports. A longer location is rejected.
 pub const CHECKPOINT_URI_BYTES_MAX: usize = 1_024;
-/// How long a stop waits for a checkpoint, even if the job requests longer: one hour.
+/// How long a stop waits for a checkpoint, even if the job requests a longer wait: one hour.
 pub const CHECKPOINT_WAIT_MS_MAX: u64 = 3_600 * 1_000;
-/// The prefix of the lines about checkpoints in the log of the prepare steps, by which `yard why`
-/// finds them.
+/// The prefix of checkpoint messages in the log of the prepare steps. `yard why` searches for it.
 pub const CHECKPOINT_NOTE_PREFIX: &str = "checkpoint: ";
 
 // --- Code -----------------------------------------------------------------------------------
@@ -294,8 +298,8 @@ pub const FENCE_MS_MIN: u64 = 10_000;
 pub const CONDITION_BYTES_MAX: usize = 253;
 /// Custom rules for XIDs (GPU driver errors) in an agent's configuration.
 pub const XID_RULES_MAX: usize = 256;
-/// Size of the details that a node reports in addition to its replicated inventory; larger details
-/// are dropped.
+/// Size of a node's status details, which it reports outside Raft, in addition to its inventory;
+/// larger details are dropped.
 pub const NODE_DETAILS_BYTES_MAX: usize = 256 * 1024;
 /// Assignments with stuck processes that a node reports; further assignments are omitted.
 pub const REPORTED_STUCK_ASSIGNMENTS_MAX: usize = 32;
@@ -306,15 +310,16 @@ pub const REPORTED_DELAYED_EXPORTS_MAX: usize = 32;
 
 /// Length of an image reference or an image's path.
 pub const IMAGE_REFERENCE_BYTES_MAX: usize = 512;
-/// Layers that a node fetches and unpacks concurrently, per registry or per account's image files.
+/// Layers that a node fetches and unpacks concurrently. The limit applies to each registry, and to
+/// the image files of each Unix account.
 pub const CONCURRENT_IMAGE_LAYERS_MAX: usize = 4;
 /// Images that a pool preloads on its nodes.
 pub const IMAGES_PRELOADED_MAX: usize = 16;
 
 // --- Outputs --------------------------------------------------------------------------------
 
-/// Undeclared output files and directories that a message names. Only top-level entries are named,
-/// largest first.
+/// Undeclared outputs (files and directories) that a message lists by name. Only top-level entries
+/// are listed, largest first.
 pub const UNDECLARED_NAMES_MAX: usize = 4;
 /// Rows in a listing of the outputs of all attempts of a job. Both the node and the coordinator
 /// truncate a longer listing.
@@ -322,18 +327,20 @@ pub const OUTPUT_ROWS_MAX: usize = 256;
 
 // --- Repairs --------------------------------------------------------------------------------
 
-/// How long before its retry a multi-node task in back-off already claims nodes, so that tasks with
-/// lower precedence do not take them.
+/// A multi-node task in back-off starts to claim nodes this long before its retry, so that tasks
+/// with lower precedence do not take them.
 pub const RETRY_CLAIM_MS: u64 = 5 * 60 * 1_000;
 /// How long a gang in repair keeps its surviving nodes, and is scheduled ahead of the queues. For
 /// an elastic gang, the time starts when it may run with fewer nodes.
 pub const REPAIR_HOLD_MS: u64 = 5 * 60 * 1_000;
-/// The longest `regrow_after`. The surviving nodes are idle for that time.
+/// The longest `regrow_after`. It is limited because a gang's surviving nodes are idle for that
+/// time.
 pub const REGROW_AFTER_MS_MAX: u64 = 3_600_000;
 
 // --- Volumes --------------------------------------------------------------------------------
 
-/// Size of a node's report of which assignments use its volumes; usually enough for all of them.
+/// Size of a node's report of the assignments that use its volumes. It is usually enough to list
+/// all of them.
 pub const MOUNT_USES_BYTES_MAX: usize = 64 * 1024;
 
 // --- Portal ---------------------------------------------------------------------------------
@@ -346,14 +353,15 @@ pub const SESSION_LIFETIME_RANGE_MS: std::ops::RangeInclusive<u64> = 60_000..=30
 // --- Relations ------------------------------------------------------------------------------
 
 const _: () = assert!(SPEC_BYTES_MAX <= JOB_FILE_BYTES_MAX);
-// The canonical text of a spec with the most rows must parse again.
-const _: () = assert!(2 * EACH_ROWS_MAX < JOB_FILE_NODES_MAX, "a spec of short rows reads back");
+// The canonical text of a spec with the most rows must parse again. A row has at least two syntax
+// nodes: a mapping and a value.
+const _: () = assert!(2 * EACH_ROWS_MAX < JOB_FILE_NODES_MAX, "the most rows must be parsable");
 const _: () = assert!(EACH_ROWS_MAX < ARRAY_TASKS_MAX as usize);
 const _: () = assert!(NODE_DEVICES_MAX <= 128, "DeviceSet holds 128 devices");
 const _: () = assert!(GANG_NODES_MAX as usize <= NODES_MAX);
 const _: () = assert!(CHAIN_TASKS_MAX <= ARRAY_TASKS_MAX);
 // The results of a whole chain must fit into one report.
-const _: () = assert!(REPORT_RANGES_MAX >= CHAIN_TASKS_MAX as usize, "one report ends a chain");
+const _: () = assert!(REPORT_RANGES_MAX >= CHAIN_TASKS_MAX as usize, "a chain must fit one report");
 const _: () = assert!(VOTERS_MAX <= MEMBERS_MAX);
 const _: () = assert!(LEASE_MS_DEFAULT < TOLERANT_ISOLATION_GRACE_MS);
 const _: () = assert!(LOG_REPLICA_BYTES_MAX + LOG_READ_BYTES_MAX < INTERNAL_MESSAGE_BYTES_MAX);
@@ -363,7 +371,7 @@ const _: () = assert!(RELAYS_PER_NODE_MAX < CONNECTIONS_PER_PEER_MAX);
 // Log reads must leave a node enough connections to renew its lease.
 const _: () = assert!(
     DATA_CALLS_MAX + DATA_REFUSALS_MAX < CONNECTIONS_PER_DAEMON_MIN,
-    "a node whose logs many read renews its lease"
+    "data calls must leave connections for lease renewals"
 );
 const _: () = assert!(UNAUTHENTICATED_CALL_TIMEOUT_MS < UNAUTHENTICATED_CONNECTION_TIMEOUT_MS);
 const _: () = assert!(PAYLOAD_BYTES_MAX < INTERNAL_MESSAGE_BYTES_MAX);
@@ -374,9 +382,9 @@ const _: () = assert!(
 );
 const _: () = assert!(2 * MOUNT_USES_BYTES_MAX < NODE_DETAILS_BYTES_MAX);
 const _: () = assert!(3 * PATH_CHECKS_MAX * PATH_CHECK_PATH_BYTES_MAX < SMALL_PAYLOAD_BYTES_MAX);
-// The window is replenished a quarter at a time, and a quarter must hold a chunk.
-const _: () = assert!(4 * EXEC_CHUNK_BYTES_MAX <= EXEC_WINDOW_BYTES, "grants come in quarters");
-const _: () = assert!(GPU_PARTS_FIT, "parts of all devices of a node fit 32 bits");
+// The exec window is replenished a quarter at a time, so a chunk must fit into a quarter.
+const _: () = assert!(4 * EXEC_CHUNK_BYTES_MAX <= EXEC_WINDOW_BYTES, "a chunk must fit a quarter");
+const _: () = assert!(GPU_PARTS_FIT, "the GPU parts of a node must fit 32 bits");
 const GPU_PARTS_FIT: bool = NODE_DEVICES_MAX * (crate::gpu::GPU_PARTS as usize) < u32::MAX as usize;
 
 // --- Searches and batch scoring -------------------------------------------------------------

@@ -11,7 +11,7 @@ pub enum PendingReason {
     /// No suitable set of nodes is free, and no task with higher precedence waits for those nodes.
     #[n(0)]
     Resources,
-    /// The nodes that the task could use are held for a task with higher precedence.
+    /// The scheduler reserves the nodes that the task could use for a task with higher precedence.
     #[n(1)]
     Priority,
     /// A limit of the job's queue is reached.
@@ -26,7 +26,8 @@ pub enum PendingReason {
     /// The queue currently starts no jobs.
     #[n(5)]
     QueueClosed,
-    /// The job's owner or an operator has held the job.
+    /// The job's owner or an operator has put the job on hold (`yard hold`). This is unrelated to
+    /// the scheduler's holds on nodes.
     #[n(6)]
     Held,
     /// The job's owner or an operator has suspended the job.
@@ -44,8 +45,8 @@ pub enum PendingReason {
     /// The array already runs its maximum number of concurrent tasks.
     #[n(11)]
     ArrayThrottle,
-    /// Enough resources exist, but some are held by attempts that may still run: their node is
-    /// unreachable, or their processes have not been reaped.
+    /// Enough resources exist, but some are allocated to attempts that may still be running: their
+    /// node is unreachable, or their processes have not been reaped.
     #[n(12)]
     NodesInDoubt,
     /// The nodes that the task could use will be drained before it would finish.

@@ -8,10 +8,10 @@ pub const METRIC_NAME_BYTES_MAX: usize = 128;
 pub const SERIES_MAX: usize = 1_000;
 /// Points of one series. A longer series is downsampled.
 pub const SERIES_POINTS_MAX: usize = 4_096;
-/// The smallest size to downsample to: the first point, the last, the minimum, the maximum, and one
-/// non-finite value.
+/// The fewest points to which a series is downsampled: the first point, the last, the minimum, the
+/// maximum, and one non-finite value.
 pub const SERIES_POINTS_MIN: usize = 5;
-/// Points of one attempt on one node. Above it, the longest series are downsampled further.
+/// Points of one attempt on one node. Above this limit, the longest series are downsampled further.
 pub const RECORDING_POINTS_MAX: usize = 65_536;
 /// Warnings of one attempt on one node. Further warnings are dropped.
 pub const WARNINGS_MAX: usize = 8;
@@ -22,7 +22,7 @@ pub const WARNING_BYTES_MAX: usize = 400;
 pub const BATCH_RANGES_MAX: usize = 1_024;
 /// Python packages that are recorded per job. Further packages are not compared by `yard diff`.
 pub const PACKAGE_NAMES_MAX: usize = 1_000;
-/// Size of a TensorBoard event. A larger event is an image or a graph, and is skipped.
+/// Size of a TensorBoard event. A larger event, such as an image or a graph, is skipped.
 pub const EVENT_BYTES_MAX: u64 = 4 << 20;
 /// Log lines of the Hugging Face Trainer that wait to be paired with a progress bar update. Above
 /// this limit, the oldest lines are reported unpaired.

@@ -1,4 +1,4 @@
-//! Finds reports in the log lines of programs that know nothing about Trainyard.
+//! Finds reports in the log lines of programs that were not written for Trainyard.
 
 use crate::limits::UNPAIRED_LINES_MAX;
 use crate::report::Report;
@@ -47,23 +47,25 @@ impl PatternParser {
 
 /// Parses the logs of the Hugging Face Trainer.
 ///
-/// The Trainer prints its metrics to stdout without their step. For each such line, tqdm blanks
-/// the progress bar on stderr and draws it again. So the nth redrawn bar has the step of the nth
-/// line, however late the two streams are read.
+/// The Trainer prints its metrics to stdout without their step. For each such line, tqdm blanks the
+/// progress bar on stderr and draws it again. So the nth redrawn bar shows the step of the nth
+/// metrics line, even if the two streams are read at different times.
 ///
-/// Scripts also print the results of evaluations before and after the training, without a bar.
+/// Scripts also print evaluation results before and after the training, without a bar. These get
+/// step 0 and the last step, respectively.
 ///
 /// A *read round* is one pass of the caller over the new lines of both streams.
 #[derive(Debug, Default)]
 pub struct HuggingFaceParser {
     /// Evaluations before the first step.
     initial_evaluations: Vec<Report>,
-    /// The last step, once the summary of the training has been printed.
+    /// The bar's last position. It is set once the Trainer has printed its end-of-training summary.
     final_progress: Option<Progress>,
     /// Metrics lines that wait for the step of their redrawn bar, oldest first.
     unpaired_reports: VecDeque<Report>,
     /// Redrawn bars that wait for their metrics line, oldest first.
     redrawn_bars: VecDeque<Progress>,
+    /// The position of the most recently drawn bar.
     latest_progress: Option<Progress>,
     /// Whether the bar has been blanked, so that the next bar is a redraw.
     is_bar_blanked: bool,
@@ -96,23 +98,24 @@ impl HuggingFaceParser {
         }
     }
 
-    /// Parses a line that may be the progress bar. The line may be unterminated, as the bar is for
-    /// a whole step.
+    /// Parses a line that may be the progress bar. The line may be unterminated, because tqdm
+    /// leaves the bar's line open until the next step.
     pub fn push_progress_bar(&mut self, line: &str) {
-        let Some(progress) = parse_training_bar(line) else { return };
-        self.latest_progress = Some(progress);
+        let Some(position) = parse_training_bar(line) else { return };
+        self.latest_progress = Some(position);
         if std::mem::take(&mut self.is_bar_blanked)
-            && progress.step > 0
+            && position.step > 0
             && self.redrawn_bars.len() < UNPAIRED_LINES_MAX
         {
-            self.redrawn_bars.push_back(progress);
+            self.redrawn_bars.push_back(position);
         }
     }
 
     /// Removes and returns the reports whose step is known, or will never be known. `is_round_over`
     /// means that the current read round has reached the end of both streams.
     pub fn take_reports(&mut self, is_round_over: bool) -> Vec<Report> {
-        // These reports are returned even without a bar: they are overdue, or exceed the limit.
+        // This many reports are returned even without a bar, because they are overdue or exceed the
+        // limit.
         let forced_count = if is_round_over {
             self.overdue_count
         } else {
@@ -126,8 +129,8 @@ impl HuggingFaceParser {
                 let is_summary = report.values.iter().any(|(name, _)| name == "train_runtime");
                 self.final_progress = paired_bar.filter(|_| is_summary);
             }
-            let exact_progress = paired_bar.or(self.final_progress);
-            if exact_progress.is_none() && report.step.is_none() {
+            let exact_position = paired_bar.or(self.final_progress);
+            if exact_position.is_none() && report.step.is_none() {
                 report.problems.push(
                     if self.latest_progress.is_some() {
                         UNPAIRED_LINE_WARNING
@@ -137,9 +140,9 @@ impl HuggingFaceParser {
                     .into(),
                 );
             }
-            if let Some(progress) = exact_progress.or(self.latest_progress) {
-                report.step = report.step.or(Some(progress.step));
-                report.total_steps = Some(progress.total_steps);
+            if let Some(position) = exact_position.or(self.latest_progress) {
+                report.step = report.step.or(Some(position.step));
+                report.total_steps = Some(position.total_steps);
             }
             report
         };
@@ -167,7 +170,8 @@ const NO_BAR_WARNING: &str = "the Trainer shows no progress bar, so its log line
     instead of its steps; set disable_tqdm=False, or use metrics.tensorboard";
 
 /// Parses the training bar, such as ` 10%|#   | 10/100 [00:01<00:09, 9.9it/s]`. Returns `None` for
-/// other bars, which start with a description, or are nested and end with a cursor movement.
+/// other bars: those that start with a description, and nested bars, which end with a cursor
+/// movement.
 fn parse_training_bar(line: &str) -> Option<Progress> {
     let (percent, rest) = line.trim().strip_suffix(']')?.split_once("%|")?;
     percent.parse::<u8>().ok()?;

@@ -1,7 +1,8 @@
 //! All metrics of one attempt on one node.
 //!
-//! A node sends numbered batches, each of which is a small [`Recording`]. Merging is idempotent and
-//! independent of the order, so a batch may arrive twice, late, or as part of a larger one.
+//! A node sends its metrics in numbered *batches* (unrelated to batch scoring), each of which is a
+//! small [`Recording`]. Merging is idempotent and independent of the order, so a batch may arrive
+//! twice, late, or as part of a merged recording.
 
 use crate::SYSTEM_PREFIX;
 use crate::limits::{
@@ -71,7 +72,8 @@ impl Recording {
         other.batches.iter().all(is_included)
     }
 
-    /// Adds the batches of `other`.
+    /// Merges the batches of `other` into this recording. Series, warnings and packages beyond the
+    /// limits are dropped.
     pub fn merge(&mut self, other: Recording) {
         let batches_end = |recording: &Recording| recording.batches.last().map(|range| range.end);
         // The recording with the later batch has the newer `total_steps`.
@@ -95,16 +97,17 @@ impl Recording {
         }
     }
 
-    /// Marks batches as included.
+    /// Marks these batch numbers as included. Beyond `BATCH_RANGES_MAX` ranges, the oldest ranges
+    /// are joined.
     pub fn add_batches(&mut self, ranges: impl IntoIterator<Item = Range<u64>>) {
         self.batches.extend(ranges);
         self.batches.sort_by_key(|range| range.start);
-        let mut excess_ranges = self.batches.len().saturating_sub(BATCH_RANGES_MAX);
+        let mut excess_range_count = self.batches.len().saturating_sub(BATCH_RANGES_MAX);
         self.batches.dedup_by(|range, previous| {
-            let should_join = range.start <= previous.end || excess_ranges > 0;
+            let should_join = range.start <= previous.end || excess_range_count > 0;
             if should_join {
                 previous.end = previous.end.max(range.end);
-                excess_ranges = excess_ranges.saturating_sub(1);
+                excess_range_count = excess_range_count.saturating_sub(1);
             }
             should_join
         });
@@ -116,11 +119,12 @@ impl Recording {
         let mut shortest_first: Vec<&mut Series> = self.series.values_mut().collect();
         shortest_first.sort_by_key(|series| series.points.len());
         let mut points_budget = RECORDING_POINTS_MAX;
-        for (remaining_series, series) in (1..=shortest_first.len()).rev().zip(shortest_first) {
-            let allowed_points =
-                points_max.min(points_budget / remaining_series).min(series.points.len());
-            series.downsample(allowed_points);
-            points_budget -= allowed_points;
+        for (remaining_series_count, series) in (1..=shortest_first.len()).rev().zip(shortest_first)
+        {
+            let allowed_point_count =
+                points_max.min(points_budget / remaining_series_count).min(series.points.len());
+            series.downsample(allowed_point_count);
+            points_budget -= allowed_point_count;
         }
     }
 
@@ -292,7 +296,7 @@ mod tests {
             let problems = recorder.record(report(invalid_name, None), NOW_WALL_MS);
             assert_eq!(problems.len(), 1, "{invalid_name}");
         }
-        // 70 points in each series exceed `RECORDING_POINTS_MAX`.
+        // With 70 points in each series, the total exceeds `RECORDING_POINTS_MAX`.
         for index in 0..70 * SERIES_MAX {
             let name = format!("m{}", index % SERIES_MAX);
             assert!(recorder.record(report(&name, None), NOW_WALL_MS).is_empty());

@@ -1,4 +1,4 @@
-//! One report: a JSON object on one line, parsed leniently.
+//! One metrics report: a JSON object on one line, parsed leniently.
 //!
 //! Python prints `NaN` and `Infinity`, which JSON lacks, and dictionaries with single quotes. The
 //! Hugging Face Trainer prints numbers as strings. All of these are accepted.
@@ -6,7 +6,7 @@
 use crate::limits::REPORT_BYTES_MAX;
 use serde_json::{Map, Value};
 
-/// The keys under which programs write the step, in the order of precedence.
+/// The keys under which programs write the step, in order of precedence.
 const STEP_KEYS: [&str; 5] = ["step", "global_step", "_step", "iteration", "iter"];
 const FORMAT_HINT: &str = r#"write one JSON object per line, such as {"step": 400, "loss": 0.31}"#;
 
@@ -58,7 +58,7 @@ impl Report {
 
     fn try_from_fields(mut fields: Map<String, Value>) -> Result<Report, String> {
         fields.retain(|_, value| !is_null(value));
-        // Python's `time.time() * 1000` has a fraction.
+        // Truncate the time to an integer, because Python's `time.time() * 1000` has a fraction.
         if let Some(Value::String(time_text)) = fields.get_mut("_time_ms")
             && let Ok(wall_ms) = time_text.parse::<f64>()
         {
@@ -89,8 +89,8 @@ impl Report {
                 (Some(number), _) => self.values.push((name, number)),
                 (None, Value::Object(inner)) => self.add_values(&format!("{name}/"), inner),
                 (None, value) if is_null(&value) => {}
-                // The message omits the value, so a field that is text in every line causes only
-                // one warning.
+                // The message omits the value, so that it is the same for every line, and the user
+                // gets only one warning for the field.
                 (None, _) => self
                     .problems
                     .push(format!("{} is not a number, and is not recorded", excerpt(&name))),
@@ -98,7 +98,8 @@ impl Report {
         }
     }
 
-    /// The report in the socket protocol, with a line for each value and each problem.
+    /// Formats the report in the protocol of the metrics socket, with a line for each value and
+    /// each problem.
     #[must_use]
     pub fn to_lines(&self) -> String {
         let reserved_fields = [
@@ -159,6 +160,8 @@ pub(crate) fn excerpt(text: &str) -> String {
     format!("{:?}{}", &text[..end], if end < text.len() { "..." } else { "" })
 }
 
+/// Whether the value is JSON's `null` or Python's `None`, after [`quote_scalars`] has made it a
+/// string.
 fn is_null(value: &Value) -> bool {
     matches!(value.as_str(), Some("null" | "None"))
 }

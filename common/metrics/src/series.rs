@@ -37,11 +37,12 @@ pub struct Series {
 impl Series {
     /// Adds the points of `other` that this series lacks.
     pub fn merge(&mut self, other: Series) {
-        // The old points are sorted, so the check for order starts at the last of them.
-        let last_old_position = self.points.len().saturating_sub(1);
+        // The existing points are sorted, so only the last of them and the new points need to be
+        // checked.
+        let last_existing_position = self.points.len().saturating_sub(1);
         self.is_downsampled |= other.is_downsampled;
         self.points.extend(other.points);
-        if !self.points[last_old_position..].is_sorted_by(|a, b| a.index < b.index) {
+        if !self.points[last_existing_position..].is_sorted_by(|a, b| a.index < b.index) {
             self.points.sort_by_key(|point| point.index);
             self.points.dedup_by_key(|point| point.index);
         }
@@ -55,10 +56,12 @@ impl Series {
         if self.points.len() <= points_max {
             return;
         }
-        // Both ends are kept, and up to three points per bucket.
+        // Two points are reserved for the first and the last. Each bucket keeps up to three: its
+        // minimum, its maximum and its first non-finite point.
         let bucket_count = (points_max as u64 - 2) / 3;
         let width_min = last.index.saturating_sub(first.index) / bucket_count;
-        // The width is a power of two, so a later call's buckets consist of whole earlier ones.
+        // The width is a power of two, so each bucket of a later call is a union of this call's
+        // buckets.
         let width_log2 = u64::BITS - width_min.leading_zeros();
         let bucket_of =
             |point: &Point| point.index.saturating_sub(first.index).unbounded_shr(width_log2);
@@ -74,8 +77,8 @@ impl Series {
     }
 }
 
-/// Joins the attempts of a task, given oldest first, into one curve. An attempt that resumes at an
-/// earlier step replaces the points of its predecessors from that step on.
+/// Trims the series of a task's attempts, given oldest first, so that together they form one curve.
+/// If an attempt resumes at step N, the points of earlier attempts from step N on are dropped.
 pub fn drop_superseded<'a>(attempts: impl DoubleEndedIterator<Item = &'a mut Series>) {
     let mut resume_step = None;
     for series in attempts.rev() {

@@ -1,8 +1,8 @@
 //! Reads and writes the scalars of TensorBoard event files.
 //!
-//! A file is a sequence of TFRecords: a length, its checksum, an `Event`, and its checksum. The
-//! messages below have only the fields of TensorFlow's `event.proto`, `summary.proto` and
-//! `tensor.proto` that this module needs.
+//! A file is a sequence of TFRecords. Each has a length, the length's checksum, an `Event`, and the
+//! event's checksum. The messages below have only the fields of TensorFlow's `event.proto`,
+//! `summary.proto` and `tensor.proto` that this module needs.
 
 use crate::limits::{EVENT_BYTES_MAX, SERIES_MAX};
 use crate::report::Report;
@@ -89,8 +89,8 @@ pub struct EventReader {
     /// How many of the next input bytes to discard: the rest of a record that was already parsed,
     /// or that is too large to parse.
     skip_bytes: u64,
-    /// The tags that are known to be scalars. A writer may name the plugin only with the first
-    /// value of a tag.
+    /// The tags (TensorBoard's metric names) that are known to be scalars. They are remembered
+    /// because a writer may name the `scalars` plugin only in the first value of a tag.
     scalar_tags: BTreeSet<String>,
     is_damaged: bool,
 }
@@ -115,9 +115,9 @@ impl EventReader {
                     .push(Report::from_problem("the rest of the file is damaged, and is not read"));
                 break;
             };
-            let body_bytes = u64::from_le_bytes(len_field).saturating_add(CHECKSUM_BYTES as u64);
-            if body_bytes <= EVENT_BYTES_MAX {
-                let Some(event_with_checksum) = body.get(..body_bytes as usize) else { break };
+            let body_len = u64::from_le_bytes(len_field).saturating_add(CHECKSUM_BYTES as u64);
+            if body_len <= EVENT_BYTES_MAX {
+                let Some(event_with_checksum) = body.get(..body_len as usize) else { break };
                 let event =
                     verify_checksum(event_with_checksum).and_then(|data| Event::decode(data).ok());
                 reports.push(event.map_or_else(
@@ -126,7 +126,7 @@ impl EventReader {
                 ));
             }
             rest = body;
-            self.skip_bytes = body_bytes;
+            self.skip_bytes = body_len;
         }
         if !self.is_damaged {
             self.buffer = rest.to_vec();
@@ -157,8 +157,9 @@ impl EventReader {
     }
 }
 
-/// The name prefix for the metrics in a subdirectory of the log directory, such as `validation/`.
-/// Directory names that differ in every run are omitted, so that all attempts continue one series.
+/// The prefix of the metric names from `directory`, which is relative to TensorBoard's log
+/// directory: `validation` gives `validation/`. Directory names that differ in every run are
+/// omitted, so that all attempts continue one series.
 #[must_use]
 pub fn name_prefix(directory: &str) -> String {
     let is_generated = |name: &str| name.starts_with("version_") || has_timestamp(name);

@@ -1,8 +1,8 @@
-//! Stable keys for invalid image references. Coordinators hash the key when they reject a pool's
-//! image, so never change one; reword the messages in the parent module instead (docs/adr/0058).
+//! Stable keys for invalid image references. When coordinators reject a pool's image, their
+//! consistency check hashes the key. So never change a key; reword the message in the parent module
+//! instead (docs/adr/0058).
 
-/// What is wrong with a reference. A variant's text is the part of the reference that its key
-/// quotes.
+/// What is wrong with a reference. If a variant has a field, it is the text that the key quotes.
 #[derive(Clone, Copy)]
 pub(super) enum Defect<'a> {
     Malformed,
@@ -24,7 +24,7 @@ pub(super) enum Defect<'a> {
 }
 
 impl Defect<'_> {
-    /// The frozen key, which is the message of version 0.2.0.
+    /// The frozen key: the text that version 0.2.0 showed as its message. Users no longer see it.
     pub(super) fn key(self) -> String {
         match self {
             Defect::Malformed => "this is no reference to an image; \

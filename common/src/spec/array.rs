@@ -75,17 +75,19 @@ fn parse_index_part(part: &str, ranges: &mut Vec<TaskRange>) -> Result<(), Issue
         }
         Err(issue) => Err(issue),
     };
-    let (range, step) = match part.split_once([':', '/']) {
-        Some((range, step)) => (range, parse_integer(step, 1, ARRAY_TASKS_MAX.into())? as usize),
+    let (range, step_size) = match part.split_once([':', '/']) {
+        Some((range, step_size)) => {
+            (range, parse_integer(step_size, 1, ARRAY_TASKS_MAX.into())? as usize)
+        }
         None => (part, 1),
     };
     let bounds = range.split_once("..").or_else(|| range.split_once('-'));
     if bounds.is_none() && part != range {
-        // `1:10` is ambiguous: ten numbers in some languages, nine in Python, and here a single
-        // index with a step.
+        // `1:10` is ambiguous: it means ten numbers in some languages and nine in Python, and here
+        // it would be a single index with a step. So it is rejected.
         let first = parse_index(range)?;
-        let step = step as TaskIndex;
-        let suggestion = format!("{}-{}", first.min(step), first.max(step));
+        let step_size = step_size as TaskIndex;
+        let suggestion = format!("{}-{}", first.min(step_size), first.max(step_size));
         let message = "a step is only allowed after a range";
         let issue = Issue::new(ErrorCode::OutOfRange, message, format!("write {suggestion}"));
         return Err(issue.with_nearest(Some(suggestion)));
@@ -100,10 +102,10 @@ fn parse_index_part(part: &str, ranges: &mut Vec<TaskRange>) -> Result<(), Issue
         let issue = Issue::new(ErrorCode::OutOfRange, "the range ends before it starts", fix);
         return Err(issue.with_nearest(Some(swapped)));
     }
-    if step == 1 {
+    if step_size == 1 {
         ranges.push(TaskRange::between(first, last + 1));
     } else {
-        let indices = (first..=last).step_by(step).take(SPEC_ENTRIES_MAX + 1);
+        let indices = (first..=last).step_by(step_size).take(SPEC_ENTRIES_MAX + 1);
         ranges.extend(indices.map(TaskRange::one));
     }
     if ranges.len() > SPEC_ENTRIES_MAX {
@@ -198,7 +200,7 @@ impl SpecValue for Array {
 pub enum ParamValues {
     /// The listed values, in order.
     List(Vec<Text>),
-    /// An inclusive range of integers: `0..9`.
+    /// An inclusive range of integers, as its first and last value: `0..9`.
     Range(i64, i64),
 }
 
@@ -224,8 +226,8 @@ impl ParamValues {
     }
 }
 
-/// The bounds of a text that looks like an ascending integer range in any notation: `0-9`, `0:9`,
-/// `0...9`.
+/// The bounds of a text that looks like an ascending integer range in any notation, such as `0-9`,
+/// `0:9` or `0...9`.
 fn range_like_bounds(text: &str) -> Option<(&str, &str)> {
     let is_number =
         |text: &&str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
@@ -333,7 +335,8 @@ impl Sweep {
     /// The number of tasks.
     #[must_use]
     pub fn count(&self) -> u32 {
-        // The product cannot overflow: reading has checked that it is at most `ARRAY_TASKS_MAX`.
+        // The product cannot overflow: `Sweep::read` has checked that it is at most
+        // `ARRAY_TASKS_MAX`.
         self.0.iter().map(|(_, values)| values.count() as u32).product()
     }
 
@@ -355,11 +358,12 @@ impl Sweep {
 impl SpecValue for Sweep {
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Sweep> {
         let params: Vec<(Ident, ParamValues)> = read_params(node, walk)?;
-        let mut count = Some(1u64);
+        let mut combination_count = Some(1u64);
         for (_, values) in &params {
-            count = count.and_then(|count| count.checked_mul(values.count()));
+            combination_count =
+                combination_count.and_then(|count| count.checked_mul(values.count()));
         }
-        if count.is_none_or(|count| count > ARRAY_TASKS_MAX.into()) {
+        if combination_count.is_none_or(|count| count > ARRAY_TASKS_MAX.into()) {
             let message = format!("more than {ARRAY_TASKS_MAX} combinations");
             let issue = Issue::new(ErrorCode::OutOfRange, message, "sweep over fewer values");
             walk.reject(node, issue);

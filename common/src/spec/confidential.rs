@@ -8,15 +8,15 @@ use super::text::Text;
 /// The text that replaces a hidden value.
 pub const HIDDEN: &str = "***";
 
-/// Suffixes of the names of secrets.
+/// Suffixes that mark a variable's name as that of a secret.
 const SECRET_SUFFIXES: [&str; 8] =
     ["TOKEN", "_KEY", "APIKEY", "_PAT", "_PASS", "_PASSPHRASE", "_AUTH", "_CREDENTIALS"];
 /// Substrings that mark a secret anywhere in a name.
 const SECRET_SUBSTRINGS: [&str; 4] = ["PASSWORD", "PASSWD", "SECRET", "PRIVATE_KEY"];
-/// Suffixes of variables that hold the location of a secret, not its value.
+/// Suffixes of variables that contain the location of a secret, not its value.
 const LOCATION_SUFFIXES: [&str; 4] = ["_PATH", "_FILE", "_DIR", "_URL"];
 
-/// Whether a variable with this name usually holds a secret.
+/// Whether a variable with this name usually contains a secret.
 #[must_use]
 pub fn is_confidential(name: &str) -> bool {
     let name = name.to_ascii_uppercase();

@@ -1,7 +1,7 @@
 //! A strict CSV parser (RFC 4180) with a configurable separator.
 //!
 //! Most CSV parsers tolerate errors: an unclosed quote turns the rest of the file into one value.
-//! Here each value is a task's parameter, so such errors are reported with their line.
+//! Here each value is a task's parameter, so such errors are reported with their line number.
 
 /// One field of a record.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -10,18 +10,18 @@ pub(super) struct Field {
     /// The column in characters, from 1. In a multi-line record, it is counted from the start of
     /// the record's first line.
     pub(super) column: u32,
-    /// Whether the field was in quotes, which preserve its surrounding spaces.
+    /// Whether the field was quoted. A quoted field keeps its leading and trailing spaces.
     pub(super) is_quoted: bool,
 }
 
 impl Field {
-    /// Whether the field is empty and unquoted, like those with which spreadsheets pad their rows.
+    /// Whether the field is empty and unquoted. Spreadsheets pad their rows with such fields.
     pub(super) fn is_blank(&self) -> bool {
         self.text.is_empty() && !self.is_quoted
     }
 }
 
-/// A record: the number of its first line, and its fields.
+/// A record: the line number at which it starts, and its fields.
 pub(super) type Record = (u32, Vec<Field>);
 
 /// Iterates over the records of a text, and skips those whose fields are all blank.

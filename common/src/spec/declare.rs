@@ -10,8 +10,9 @@
 ///
 /// These options may follow the struct's name:
 ///
-/// - `short "x"`: a single value is read as the field `x`, and written in that short form.
-/// - `reads "x"`: the short form is read but never written, because older versions do not know it.
+/// - `short "x"`: a scalar in place of the mapping is read as the field `x`. This *short form* is
+///   also written, if `x` is the only field to write.
+/// - `reads "x"`: the short form is read but never written, because older versions cannot read it.
 /// - `manual`: the type implements `SpecValue` itself, using `read_record` and `write_record`.
 /// - `check f`: `f(&value, &map, walk)` reports problems that involve several fields.
 macro_rules! record {
@@ -82,8 +83,8 @@ macro_rules! record {
             }
         }
     };
-    // The rules that start with `@` are internal. `@items` declares the struct and its methods; the
-    // others expand the part for one field.
+    // The rules that start with `@` are internal. `@items` declares the struct and its methods.
+    // `@default`, `@read`, `@write` and `@key` each expand to an expression for one field.
     (
         @items $(#[$doc:meta])*
         pub struct $name:ident $(check $check:path)? {

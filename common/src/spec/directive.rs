@@ -9,7 +9,7 @@ use std::borrow::Cow;
 /// The meaning of one line of a script.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Line<'a> {
-    /// A directive, with the path of its field and the value.
+    /// A valid directive, with the path of the field that it sets, and the value.
     Set(String, Cow<'a, str>),
     /// A line that starts with `#YARD`, but is not a valid directive.
     Invalid(Issue),
@@ -56,16 +56,16 @@ pub(super) fn classify_line(line: &str) -> Line<'_> {
 /// Parses the text after `#YARD` into a field path and a value. After whitespace or a colon, it
 /// accepts `nodes=2`, `nodes: 2`, `--nodes 2` and `--nodes=2`, each with an optional trailing
 /// comment.
-fn parse_assignment(rest: &str) -> Result<(String, Cow<'_, str>), Issue> {
+fn parse_assignment(after_prefix: &str) -> Result<(String, Cow<'_, str>), Issue> {
     let invalid_directive = || {
         let fix = "write #YARD key=value, such as #YARD nodes=2";
         Issue::new(ErrorCode::Syntax, "this line is not a valid directive", fix)
     };
-    let after_colon = rest.strip_prefix(':').unwrap_or(rest);
-    if after_colon.len() == rest.len() && !rest.starts_with(char::is_whitespace) {
+    let without_colon = after_prefix.strip_prefix(':').unwrap_or(after_prefix);
+    if without_colon.len() == after_prefix.len() && !after_prefix.starts_with(char::is_whitespace) {
         return Err(invalid_directive());
     }
-    let text = without_comment(after_colon).trim();
+    let text = without_comment(without_colon).trim();
     let is_key_char = |c: char| c.is_ascii_alphanumeric() || "_-.[]".contains(c);
     let key_end = text.find(|c: char| !is_key_char(c)).unwrap_or(text.len());
     let (key, after_key) = text.split_at(key_end);
@@ -121,7 +121,8 @@ fn without_comment(text: &str) -> &str {
             Some(open) if c == open => open_quote = None,
             Some(_) => {}
             None if c == '#' && previous_char.is_whitespace() => return &text[..offset],
-            // A quote inside a word is an apostrophe, and an unclosed quote is literal too.
+            // A quote inside a word is an apostrophe, so it opens no string. Neither does an
+            // unclosed quote.
             None if matches!(c, '"' | '\'') && !previous_char.is_alphanumeric() => {
                 open_quote = Some(c).filter(|c| text[offset + 1..].contains(*c));
             }

@@ -1,7 +1,7 @@
 //! A draft: the user's input from a job file, a script or flags, before it is validated as a job.
 //!
-//! Flags override the file field by field, before validation. So a problem in a flag's value names
-//! the flag, and an invalid field that a flag replaces causes no problem.
+//! Flags override the file field by field, before validation. So an error in a flag's value names
+//! the flag, and an invalid field of the file is not reported if a flag replaces it.
 
 mod flags;
 
@@ -28,7 +28,7 @@ pub struct Draft {
     problems: Problems,
     /// Warnings about the directives of a script.
     directive_warnings: Vec<Warning>,
-    /// Notes on how ambiguous content of the parameter file was interpreted.
+    /// Notes on how ambiguous content of the parameter file (`array.each`) was interpreted.
     notes: Vec<String>,
     /// The name of the job file or script, if there is one.
     file: Option<String>,
@@ -38,8 +38,8 @@ pub struct Draft {
     is_stored: bool,
 }
 
-/// Mappings with user-chosen keys. In a path, everything after such a mapping is one key, even if
-/// it contains dots.
+/// Mappings with user-chosen keys. In a field path, everything after such a mapping is one key,
+/// even if it contains dots.
 const USER_KEYED_MAPPINGS: [&str; 8] =
     ["search.params", "env", "labels", "secrets", "inputs", "outputs", "sweep", "place.labels"];
 
@@ -102,7 +102,8 @@ impl Draft {
             return draft;
         };
         let mut is_in_header = true;
-        // For each other scheduler: its prefix, its first directive, and its number of directives.
+        // For each other scheduler: its prefix, the location of its first directive, and its number
+        // of directives.
         let mut foreign_directives: Vec<(&str, Location, usize)> = Vec::new();
         for (index, line) in text.lines().enumerate() {
             is_in_header &= line.trim().is_empty() || line.trim_start().starts_with('#');
@@ -201,8 +202,9 @@ impl Draft {
         self.set_node(path, node);
     }
 
-    /// The references in `after` to the jobs that must finish first. A valid spec needs job ids, so
-    /// the submitting client can resolve other references and overwrite them here.
+    /// The job references in `after`, which name the jobs that must finish first. A valid spec
+    /// needs job ids, so the submitting client overwrites other references, such as names, with
+    /// ids.
     pub fn jobs_before(&mut self) -> Vec<&mut String> {
         self.expand_short_form("after", "ok");
         let Value::Map(fields) = &mut self.root.value else { return Vec::new() };
@@ -270,7 +272,8 @@ impl Draft {
             Value::List(row_nodes)
         };
         self.set_node("array.each", Node { value, at });
-        // The note for a single-column file applies only if every row becomes a task.
+        // The note for a single-column file applies only if every row becomes a task, that is, if
+        // no indices select rows.
         let has_indices =
             self.root.get("array").is_some_and(|array| array.get("indices").is_some());
         self.notes.extend(single_column_note.filter(|_| !has_indices));
@@ -396,7 +399,7 @@ impl Draft {
             if self.is_parsed { JobFields::read_record(&self.root, &mut walk) } else { None };
         let mut problems = walk.problems;
         if problems.is_empty() {
-            let mut fields = fields.expect("a walk reports a problem when it makes no value");
+            let mut fields = fields.expect("`read_record` reports a problem if it fails");
             fields.name = fields.name.take().or_else(|| Some(self.default_name(&fields)));
             let spec = JobSpec { fields };
             let size_bytes = spec.to_json().len();
@@ -408,8 +411,8 @@ impl Draft {
         Err(problems.into_sorted(self.file.as_deref()))
     }
 
-    /// The job as YAML with all its fields, each with a comment that names its source. Reading the
-    /// text gives the same job.
+    /// The job as YAML with all its fields, each with a comment that names the value's source. The
+    /// text is a valid job file for the same job.
     #[must_use]
     pub fn print_resolved(&self, spec: &JobSpec) -> String {
         print::resolved_yaml(spec, &self.root)
@@ -426,7 +429,8 @@ impl Draft {
             Command::Shell(line) => {
                 name_from_path(script_or_program(&mut line.as_str().split_whitespace())?)
             }
-            // Split each argument too, because in `bash -c 'LINE'` the program is inside one.
+            // Split each argument too, because in `bash -c 'LINE'` the real program is inside an
+            // argument.
             Command::Exec(words) => {
                 let mut words = words.iter().flat_map(|word| word.as_str().split_whitespace());
                 name_from_path(script_or_program(&mut words)?)
@@ -467,8 +471,8 @@ fn flag_location(flag: &str) -> Location {
     Location { line: 0, column: 0, origin: Origin::Flag(flag.into()) }
 }
 
-/// Parses a job file as JSON if possible, and otherwise as YAML. A file that looks like JSON but is
-/// invalid gets the JSON parser's error.
+/// Parses a job file as JSON if possible, and otherwise as YAML. If the file looks like JSON but is
+/// invalid, the JSON parser's error is reported.
 fn parse_job_file(text: &str, problems: &mut Problems) -> Option<Node> {
     let text = &*syntax::strip_code_fence(text);
     if let Some(after_brace) = skip_leading_comments(text).strip_prefix('{') {

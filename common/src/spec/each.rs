@@ -67,7 +67,7 @@ impl Each {
         }
     }
 
-    /// The value that replaces the rows in the copy of a spec that agents receive.
+    /// A dummy value that replaces the rows in the copy of a spec that agents receive.
     pub(super) fn placeholder() -> Each {
         Each::File(LocalPath::rows_placeholder())
     }
@@ -116,9 +116,9 @@ impl SpecValue for Row {
         }
         let params: Vec<(Ident, Text)> = read_params(node, walk)?;
         check_param_names(node, params.iter().map(|(name, _)| name), "lr: 1e-4", walk);
-        let is_complete =
+        let are_all_params_valid =
             walk.read_entries(node).is_some_and(|entries| entries.len() == params.len());
-        is_complete.then_some(Row(params))
+        are_all_params_valid.then_some(Row(params))
     }
 
     fn write(&self, _: Detail) -> Json {
@@ -139,8 +139,8 @@ fn different_names_issue(row: &Row, first_row: &Row) -> Issue {
     Issue::new(ErrorCode::Conflict, message, fix)
 }
 
-/// Reports a problem if there are no parameters, or if two would set the same variable. `example`
-/// is a sample parameter for the fix.
+/// Reports a problem if there are no parameters, or if two would set the same environment variable.
+/// `example` is a sample parameter for the suggested fix.
 pub(super) fn check_param_names<'a>(
     node: &Node,
     names: impl Iterator<Item = &'a Ident>,
@@ -168,7 +168,8 @@ impl SpecValue for Each {
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Each> {
         let Value::List(items) = &node.value else {
             if matches!(node.value, Value::Map(_)) {
-                // Called for its error, which explains how to write a list.
+                // The result is unused: the call only reports a problem that explains how to write
+                // a list.
                 walk.read_items(node, EACH_ROWS_MAX);
                 return None;
             }
@@ -186,7 +187,7 @@ impl SpecValue for Each {
         }
         let mut reported_problems = BTreeSet::new();
         let mut rows: Vec<Row> = Vec::with_capacity(items.len());
-        let mut is_complete = true;
+        let mut are_all_rows_valid = true;
         for (index, item) in items.iter().enumerate() {
             let earlier_problems = std::mem::take(&mut walk.problems);
             let row = walk.within_item(index, |walk| {
@@ -206,10 +207,10 @@ impl SpecValue for Each {
                     walk.problems.push(problem.clone());
                 }
             }
-            is_complete &= row.is_some();
+            are_all_rows_valid &= row.is_some();
             rows.extend(row);
         }
-        is_complete.then_some(Each::Rows(rows))
+        are_all_rows_valid.then_some(Each::Rows(rows))
     }
 
     fn write(&self, detail: Detail) -> Json {

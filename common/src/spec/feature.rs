@@ -1,12 +1,12 @@
 //! The optional job features, and the fields that need them. A field whose feature is unavailable
-//! is rejected, never ignored.
+//! is rejected, never ignored. These features are not the cluster's feature levels.
 
 use super::json::Json;
 use super::run::Launch;
 
-/// Declares the features. Each has a plural name, the fields that need it, and a workaround for
-/// when it is unavailable. A field with a value (`launch=mpi`) needs the feature only for that
-/// value.
+/// Declares the features. Each has a name for messages (a plural noun), the fields that need it,
+/// and a workaround for when it is unavailable. A field with a value (`launch=mpi`) needs the
+/// feature only for that value.
 macro_rules! features {
     ($(
         $(#[$doc:meta])*
@@ -48,7 +48,7 @@ macro_rules! features {
                 match self { $(Feature::$variant => $workaround,)* }
             }
 
-            /// The fields that need the feature.
+            /// The fields that need the feature, each as `PATH` or `PATH=VALUE`.
             fn fields(self) -> &'static [&'static str] {
                 match self { $(Feature::$variant => &[$($field),*],)* }
             }
@@ -200,7 +200,7 @@ features! {
         "leave the field out, and send the notification from a script after `yard wait JOB`";
 }
 
-const _: () = assert!(Feature::ALL.len() <= 64, "a set of features is one word");
+const _: () = assert!(Feature::ALL.len() <= 64, "`Features` has only 64 bits");
 
 /// A set of features, as one bit per feature.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -239,22 +239,22 @@ impl Features {
         Feature::ALL.iter().copied().filter(move |feature| self.has(*feature))
     }
 
-    /// The first feature that the set lacks, and that the field at `path` needs. `path` contains no
+    /// The first feature that the field at `path` needs and that this set lacks. `path` contains no
     /// list indices. `value` returns the field's value, and is called only if the path matches.
     pub(crate) fn missing_for_field(self, path: &str, value: &dyn Fn() -> Json) -> Option<Feature> {
         let path = ["roles.", "any_of."]
             .iter()
             .find_map(|prefix| path.strip_prefix(prefix))
             .unwrap_or(path);
-        let matches_field = |requirement: &str| match requirement.split_once('=') {
+        let matches_field = |field_pattern: &str| match field_pattern.split_once('=') {
             // A null value turns the field off, so it needs no feature.
-            None => requirement == path && value() != Json::Null,
+            None => field_pattern == path && value() != Json::Null,
             Some((field, required_value)) => {
                 field == path && value() == Json::Text(required_value.into())
             }
         };
         let is_needed = |feature: &Feature| {
-            feature.fields().iter().any(|requirement| matches_field(requirement))
+            feature.fields().iter().any(|field_pattern| matches_field(field_pattern))
         };
         Feature::ALL.iter().copied().filter(|feature| !self.has(*feature)).find(is_needed)
     }

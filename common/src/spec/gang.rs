@@ -1,5 +1,5 @@
 //! The fields that describe a job's gang: nodes, ranks, per-node resources, the node selector, and
-//! roles.
+//! roles. A *group* is the set of nodes of one role, or all nodes of a job without roles.
 
 use super::declare::record;
 use super::feature::Feature;
@@ -85,18 +85,18 @@ impl Scalar for Nodes {
     }
 }
 
-/// Ranks on each node.
+/// The number of ranks on each node, or `auto`.
 pub type RanksPerNode = Auto<Count<1, RANKS_PER_NODE_MAX>>;
 
-/// The ranks on each node of a group: the requested number, or else one per GPU if the launcher
-/// starts a rank per GPU, or else 1.
+/// The number of ranks on each node of a group. Unless the job requests a number, it is one per GPU
+/// if the launcher starts a rank per GPU, and otherwise 1.
 #[must_use]
 pub fn ranks_per_node(requested: RanksPerNode, resources: &Resources, launch: Launch) -> u32 {
-    let default_ranks = match resources.gpu_request().count {
+    let default_rank_count = match resources.gpu_request().count {
         GpuCount::Whole(count) | GpuCount::Mig(_, count) if launch.is_per_gpu() => count.into(),
         GpuCount::None | GpuCount::Whole(_) | GpuCount::Part(_) | GpuCount::Mig(..) => 1,
     };
-    requested.fixed().map_or(default_ranks, |ranks| ranks.get())
+    requested.fixed().map_or(default_rank_count, |rank_count| rank_count.get())
 }
 
 record! {

@@ -164,7 +164,7 @@ impl Gpus {
     }
 
     /// Normalizes the model names. A name may include a memory size, as `a100-80gb` does. Unless
-    /// `memory` is set, the largest such size becomes the minimum.
+    /// `memory` is set, the largest such size becomes the required memory per GPU.
     fn normalize_models(&mut self) {
         let mut largest_memory = None;
         let models = std::mem::take(&mut self.model);
@@ -188,8 +188,9 @@ fn format_count(count: GpuCount) -> String {
     }
 }
 
-/// The items of a scalar short form or of a mapping such as `{a100: 2}`, each with its syntax node.
-/// Returns `None` for a list, and for the long form.
+/// The items of a short form that is a scalar, or a mapping such as `{a100: 2}`, each with its
+/// syntax node. Returns `None` for a list, and for the long form: a mapping with the fields of
+/// [`Gpus`].
 fn short_form_items(node: &Node) -> Option<Vec<(String, &Node)>> {
     match &node.value {
         Value::Scalar(text, _) => {
@@ -313,8 +314,8 @@ fn parse_short_form_item(text: &str) -> Result<(Option<Model>, Option<GpuCount>)
     }
 }
 
-/// Whether a word without a count is certainly a GPU model or a generic word such as `gpu`. Other
-/// words must not request a GPU by accident.
+/// Whether a word without a count is certainly a GPU model, or a generic word such as `gpu`. Any
+/// other word is rejected, so that a typo does not request a GPU.
 fn is_certainly_a_gpu(model: &Model) -> bool {
     normalize_model(model.clone()).is_none_or(|(Model(name), _memory)| {
         !name.contains('-') && name.bytes().any(|byte| byte.is_ascii_digit())
@@ -348,10 +349,10 @@ fn model_name_from_number(number: &str) -> String {
     format!("{family}{number}")
 }
 
-/// The name under which agents report a model, and the memory size that the given name includes.
-/// Returns `None` for a name without a model, such as `gpu`.
+/// The name under which agents report a model, and the memory size in the given name, if it has
+/// one. Returns `None` for a generic name such as `gpu`.
 fn normalize_model(model: Model) -> Option<(Model, Option<Bytes>)> {
-    /// Generic words, and words for variants that agents report as the same model.
+    /// Generic words, and the names of variants that agents do not distinguish from the base model.
     const IGNORED_WORDS: [&str; 20] = [
         "any",
         "gpu",
@@ -374,7 +375,7 @@ fn normalize_model(model: Model) -> Option<(Model, Option<Bytes>)> {
         "super",
         "laptop",
     ];
-    /// A larger size is not GPU memory: that of a GH200 480GB belongs to its CPU.
+    /// A larger size in a name is not GPU memory: in `GH200 480GB`, it is the CPU's memory.
     const GPU_MEMORY_GB_MAX: u64 = 400;
     let mut memory = None;
     let mut words = Vec::new();
@@ -419,7 +420,7 @@ impl Scalar for GpuCount {
     fn parse(text: &str) -> Result<GpuCount, Issue> {
         let text = &*without_exponent(text);
         // Generated job files may write 2 as `2.0`.
-        let text = text.strip_suffix(".0").filter(|whole| *whole != "0").unwrap_or(text);
+        let text = text.strip_suffix(".0").filter(|whole_part| *whole_part != "0").unwrap_or(text);
         let Some(fraction) = text.strip_prefix("0.").or_else(|| text.strip_prefix('.')) else {
             if text.contains('.') {
                 let message = "a fractional GPU count must be less than 1";

@@ -16,8 +16,8 @@ pub struct Interpreter {
     code_position: CodePosition,
     /// The letters of the short options that introduce inline code, such as `c` for `-c`.
     code_options: &'static str,
-    /// The letters of the options with a value: the rest of the argument, or else the next
-    /// argument.
+    /// The letters of the options that take a value. The value is the rest of the argument, or else
+    /// the next argument.
     value_options: &'static str,
     /// The letters of the options whose value, if any, is the rest of the argument.
     attached_value_options: &'static str,
@@ -30,7 +30,8 @@ pub struct Interpreter {
 enum CodePosition {
     /// In the first non-option argument, if a code option precedes it. Shells work this way.
     OperandAfterOption,
-    /// In the value of a code option; all further arguments are passed to the code.
+    /// In the value of a code option, after which no more options are parsed. Python works this
+    /// way.
     LastOption,
     /// In the value of a code option, which may be repeated.
     RepeatableOption,
@@ -39,7 +40,8 @@ enum CodePosition {
     /// In the first non-option argument, unless an option names a program file. `awk` works this
     /// way.
     FirstOperand,
-    /// In all arguments after the host name, which are joined for a shell on that host.
+    /// In all arguments after the host name, which are joined and run by a shell on that host.
+    /// `ssh` works this way.
     Remote,
 }
 
@@ -129,8 +131,8 @@ pub fn find_inline_code(words: &[&str]) -> Vec<InlineCode> {
     for (index, word) in words.iter().enumerate() {
         let is_code = code_arguments.iter().any(|code| code.at == index);
         let Some(interpreter) = Interpreter::of(word).filter(|_| !is_code) else { continue };
-        // The arguments after a script belong to that script: `train.py --kind node -e 3`. A shell
-        // is recognized even there.
+        // The arguments after a script belong to that script, so in `train.py --kind node -e 3`,
+        // `node` is not an interpreter. Only a shell is still recognized after a script.
         if !is_after_script || interpreter.is_shell() {
             let runs_script =
                 interpreter.collect_code_arguments(words, index + 1, &mut code_arguments);
@@ -175,16 +177,16 @@ impl Interpreter {
         self.extension
     }
 
-    /// Whether the inline code inherits the process's environment, which code on a remote host does
-    /// not.
+    /// Whether the inline code inherits the process's environment. Code that runs on a remote host
+    /// does not.
     #[must_use]
     pub fn has_environment(&self) -> bool {
         self.code_position != Remote
     }
 
     /// Scans this interpreter's arguments, which start at `first_index`, and appends those that are
-    /// inline code to `code_arguments`. Returns whether it runs a script instead, to which all
-    /// further arguments belong.
+    /// inline code to `code_arguments`. Returns `true` if the interpreter runs a script file
+    /// instead; all further arguments then belong to that script.
     fn collect_code_arguments(
         &'static self,
         words: &[&str],
@@ -331,7 +333,7 @@ pub fn normalize_script(text: &str) -> Cow<'_, str> {
 
 /// Converts a command prefix that runs inline code into one that runs a script file:
 /// `[/usr/bin/env, python3, -uc]` becomes `[/usr/bin/env, python3, -u]`. Also returns the
-/// interpreter. Returns `None` if the prefix is not known to have such an equivalent.
+/// interpreter. Returns `None` if no such conversion is known for the prefix.
 #[must_use]
 pub fn script_file_command(command_prefix: &[&str]) -> Option<(&'static Interpreter, Vec<String>)> {
     let (last_word, leading_words) = command_prefix.split_last()?;
@@ -360,7 +362,7 @@ pub fn script_file_command(command_prefix: &[&str]) -> Option<(&'static Interpre
     Some((interpreter, words))
 }
 
-// Former names, which released programs use.
+// Former names, kept as aliases for code that was written against earlier releases.
 #[doc(hidden)]
 pub use self::{
     InlineCode as Code, find_inline_code as code, normalize_script as plain_text,

@@ -1,5 +1,5 @@
-//! The top-level fields of a job, with their types and defaults, in the order in which they are
-//! written.
+//! The top-level fields of a job, with their types and defaults. They are serialized in the order
+//! of their declaration.
 
 use super::array::{Array, Sweep};
 use super::batch::Batch;

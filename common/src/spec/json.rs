@@ -1,8 +1,8 @@
-//! JSON: a parser that produces the syntax tree of [`super::tree`], and the value type from which
-//! the canonical form is written.
+//! JSON: a parser that produces the syntax tree of [`super::tree`], and the value type that is used
+//! to write a job's canonical form.
 //!
-//! YAML parsers handle most of JSON, but not its surrogate escapes or its tabs. The stored form of
-//! a job must not depend on that, so JSON has its own parser.
+//! YAML parsers accept most JSON, but not surrogate escapes or tabs. The stored form of a job must
+//! always be readable, so JSON has its own parser.
 
 use super::problem::{Issue, Problems};
 use super::tree::{
@@ -147,10 +147,11 @@ struct Parser<'a> {
     text: &'a str,
     /// Whether comments and trailing commas are allowed.
     is_lenient: bool,
-    /// The byte offset of the next input.
+    /// The byte offset of the next unread byte.
     position: usize,
     line: u32,
-    /// A byte offset on the current line, and the number of characters before it on that line.
+    /// The last computed location: its byte offset in `text`, and the number of characters before
+    /// it on the current line.
     column_cache: (usize, u32),
     node_count: usize,
     problems: &'a mut Problems,
@@ -191,7 +192,8 @@ impl Parser<'_> {
         }
     }
 
-    /// The end of the comment at the current position; the current position if there is none.
+    /// The byte offset at which the comment at the current position ends; the current position if
+    /// no comment starts there.
     fn comment_end(&self) -> usize {
         let rest = &self.text[self.position..];
         // Also accept `#` comments, because a job file may be YAML, a superset of JSON.

@@ -10,7 +10,8 @@ use super::walk::FieldOutline;
 /// The newest draft of JSON Schema that all versions of yaml-language-server support.
 const SCHEMA_DIALECT: &str = "http://json-schema.org/draft-07/schema#";
 
-/// The JSON types of a YAML scalar. Our parser reads a scalar's text, whatever its type.
+/// The JSON types that a YAML scalar can have. All are allowed for any scalar field, because the
+/// job file parser reads only a scalar's text.
 const SCALAR_TYPES: [&str; 3] = ["string", "number", "boolean"];
 
 /// The JSON Schema of the job file, as compact JSON.
@@ -25,7 +26,7 @@ pub fn json_schema() -> String {
         .to_string()
 }
 
-/// The values that a field accepts. The default accepts any value.
+/// The JSON Schema of a field's values. `Schema::default()` accepts any value.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Schema {
     /// The accepted JSON types; empty if the type is not restricted.
@@ -51,7 +52,7 @@ impl Schema {
         ])
     }
 
-    /// A list, or its items as one scalar with commas.
+    /// A list, or a single scalar with comma-separated items.
     pub(crate) fn list(item: Schema) -> Schema {
         Schema::from_types(&["array", "null"]).with_keyword("items", item.into_json()).or_scalar()
     }
@@ -129,7 +130,7 @@ fn field_to_property(field: FieldOutline) -> (String, Json) {
     let description = format!("{}\n\nType: {}", field.description, field.type_name);
     let schema = (field.schema)().with_keyword("description", Json::Text(description));
     let schema = match field.default {
-        // The fields of a mapping have their own defaults.
+        // A mapping's default is omitted, because its fields list their own defaults.
         None | Some(Json::Null | Json::Map(_)) => schema,
         Some(default) => schema.with_keyword("default", default),
     };

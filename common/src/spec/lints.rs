@@ -47,7 +47,7 @@ fn lint_env(env: &Node, walk: &mut Walk<'_>) {
     let unexpanded_entries: Vec<_> =
         entries.iter().filter(|(_, node)| needs_shell_expansion(&text_of(node))).collect();
     if let Some((_, first_node)) = unexpanded_entries.first() {
-        // The message names only the first few.
+        // The message names only the first three variables.
         let names: Vec<&str> =
             unexpanded_entries.iter().take(3).map(|(key, _)| key.text.as_str()).collect();
         let first_name = names[0];
@@ -89,8 +89,8 @@ fn needs_shell_expansion(value: &str) -> bool {
     value == "~" || value.starts_with("~/") || value.split('$').skip(1).any(is_variable)
 }
 
-/// The message and the fix for the first unquoted character in a shell line that only looks like a
-/// space, a quote or a dash.
+/// The message and the fix for the first unquoted character in a shell line that resembles an ASCII
+/// space, quote or dash, but is a different Unicode character.
 fn look_alike_warning(line: &str) -> Option<(&'static str, &'static str)> {
     let mut previous_char = ' ';
     let mut open_quote = None;
@@ -161,7 +161,7 @@ fn scalar_items(node: &Node) -> impl Iterator<Item = (&Node, &str, Style)> {
 fn lint_program(node: &Node, walk: &mut Walk<'_>) {
     let Some((first_item, text, _)) = scalar_items(node).next() else { return };
     let Some((name, rest)) = text.trim().split_once(char::is_whitespace) else { return };
-    // A path may have spaces.
+    // A path may contain spaces, so there is no warning unless an option follows the space.
     if name.contains('/') && !rest.trim_start().starts_with('-') {
         return;
     }
@@ -248,7 +248,8 @@ mod tests {
             "command: a\nsweep: { seed: 0..9, opt: [adam, sgd], day: [2024-05] }",
         ] {
             let warnings = warnings_of(yaml);
-            // Only the job with typographic quotes at the start of a word deserves a warning.
+            // The exception: `“done”` has a typographic quote at the start of a word, and gets a
+            // warning.
             let expected_count = usize::from(yaml.contains("“done”"));
             assert_eq!(warnings.len(), expected_count, "{yaml}: {warnings:?}");
         }

@@ -20,7 +20,7 @@
 //!   writing, the check for unknown keys and the printed form are all derived from that.
 //!
 //! Invariants: only validation creates a [`JobSpec`]; `from_json(to_json(spec)) == spec`; no input
-//! causes a panic; and the limits of a job file also limit the work.
+//! causes a panic; and the size limits of a job file also limit the time to validate it.
 
 mod csv;
 mod declare;
@@ -115,7 +115,7 @@ impl JobSpec {
     /// Creates a job from `fields`, with the same validation as for a file.
     ///
     /// # Errors
-    /// All problems. They refer to no line of a job file.
+    /// All problems. Their locations refer to the generated JSON, not to a job file.
     pub fn from_fields(fields: &JobFields) -> Result<JobSpec, Problems> {
         JobSpec::from_json(&fields.write_record(Detail::NonDefaultFields).to_string())
     }
@@ -145,8 +145,8 @@ impl JobSpec {
         self.fields.name.as_ref().map_or("", |name| name.as_str())
     }
 
-    /// The number of tasks. `None` if there is one per row of the file that `array.each` names,
-    /// which only the submitting client can read.
+    /// The number of tasks. `None` if the number depends on the file that `array.each` names, which
+    /// only the submitting client can read.
     #[must_use]
     pub fn task_count(&self) -> Option<u32> {
         match (&self.array, &self.sweep) {
@@ -177,10 +177,10 @@ impl JobSpec {
         params.iter().map(|(name, value)| (name.as_str(), value.as_str().to_string())).collect()
     }
 
-    /// The canonical form for agents that parse the job's text. It has a placeholder instead of the
-    /// rows of `array.each`. It omits the fields that only coordinators use, including all of
-    /// `retry` except `retry.on`, because an old agent would reject the job if these had a key or a
-    /// name that it does not know.
+    /// The canonical form for old agents, which parse the job's text instead of a launch spec. The
+    /// rows of `array.each` are replaced by a dummy value. The fields that only coordinators use
+    /// are omitted, including all of `retry` except `retry.on`: an old agent would reject the job
+    /// if they contained a key or a name that it does not know.
     #[must_use]
     pub fn to_json_for_agents(&self) -> String {
         const COORDINATOR_ONLY_FIELDS: [&str; 9] = [

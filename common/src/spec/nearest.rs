@@ -1,6 +1,6 @@
 //! "Did you mean" suggestions: finds the known word that is nearest to a misspelled one.
 
-/// Longer words get no suggestion, which limits the work.
+/// Longer words get no suggestion, which limits the time to compute edit distances.
 const WORD_BYTES_MAX: usize = 64;
 
 /// Terms of other systems, each with Trainyard's term.

@@ -22,8 +22,8 @@ struct LauncherProgram {
     name: &'static str,
     /// The `launch` value that is meant for this program; `None` if any launcher can replace it.
     launch: Option<Launch>,
-    /// Whether that launcher runs the program. Otherwise the launcher replaces the program, and
-    /// starts the ranks itself.
+    /// Whether the program stays in the command under that `launch` value. If not, Trainyard starts
+    /// the ranks itself, and the program must be removed.
     stays_in_command: bool,
 }
 
@@ -131,7 +131,8 @@ fn check_launcher_program(
     let name = program.name;
     let has_matching_launch = program.stays_in_command && program.launch == Some(launch);
     let message = match launch {
-        // Such a program needs no `launch` on one node, or if it is passed the job's variables.
+        // With `plain`, one copy per node works if the job has a single node, or if the command
+        // passes `YARD_` variables to the program.
         Launch::Plain
             if copies_per_node == 1
                 && (node_count == 1 || mentions_yard_variables(job, command)) =>
@@ -149,7 +150,8 @@ fn check_launcher_program(
         _ => format!("{name} starts its own ranks, and so does launch: {launch}"),
     };
     let fix = program.fix(launch, walk);
-    // The ranks of `plain` are independent, so several copies of the program may be intended.
+    // The ranks of `plain` are independent, so several copies of the program may be intended, and
+    // only cause a warning.
     if copies_per_node > 1 && launch != Launch::Plain && !walk.is_stored_job {
         walk.reject(node, Issue::new(ErrorCode::Conflict, message, fix));
     } else {
@@ -197,7 +199,7 @@ impl LauncherProgram {
     }
 }
 
-/// The launcher program that a command starts with, ignoring setup commands.
+/// The launcher program that a command runs first, after any of the [`SETUP_COMMANDS`].
 fn find_launcher_program(command: &Command) -> Option<&'static LauncherProgram> {
     match command {
         Command::Exec(words) => launcher_program_of(words.iter().map(|word| word.as_str())),

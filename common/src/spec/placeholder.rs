@@ -99,7 +99,8 @@ pub fn pieces(word: &str) -> impl Iterator<Item = Piece<'_>> {
     })
 }
 
-/// Replaces each placeholder with the result of `lookup`, or with nothing if that is `None`.
+/// Replaces each placeholder with the result of `lookup`, or with an empty string if that is
+/// `None`.
 pub fn expand<'v>(word: &str, lookup: impl Fn(&str) -> Option<&'v str>) -> String {
     let mut expanded = String::new();
     for piece in pieces(word) {
@@ -133,19 +134,19 @@ pub(crate) fn check_placeholders(
 }
 
 fn unknown_placeholder_issue(name: &str) -> Issue {
-    let has_job_prefix =
+    let is_declarable =
         [PARAM_PREFIX, INPUT_PREFIX, OUTPUT_PREFIX].iter().any(|prefix| name.starts_with(prefix));
     let shown_name = super::problem::escaped_excerpt(name);
-    let message = if has_job_prefix {
+    let message = if is_declarable {
         format!("the job declares nothing that sets {shown_name}")
     } else {
         format!("{shown_name} is not in the list of placeholders")
     };
-    let suggestion =
-        if has_job_prefix { None } else { nearest(name, PLACEHOLDERS.iter().copied()) };
+    let suggestion = if is_declarable { None } else { nearest(name, PLACEHOLDERS.iter().copied()) };
     let fix = match suggestion {
         Some(suggestion) => format!("write ${{{suggestion}}}"),
-        // Hydra's `${now:%H}` and `${model.name}` are meant for the program.
+        // Hydra's `${now:%H}` and `${model.name}` are meant for the program, so the fix explains
+        // how to escape them.
         None if !name.starts_with("YARD_") && name.contains(|c: char| c.is_lowercase()) => format!(
             "to pass it unchanged, write the command as one shell line and escape the $ with a \
              backslash: -- 'python3 train.py name=\\${{{shown_name}}}'"

@@ -18,7 +18,7 @@ use crate::ErrorCode;
 use crate::id::JobId;
 use crate::limits::{DEPENDENCIES_MAX, PRIORITY_ABS_MAX};
 
-/// Priority within a queue, -1000 to 1000; higher comes first.
+/// Priority within a queue, from -1000 to 1000. Jobs with a higher priority run first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Priority(i16);
 
@@ -242,8 +242,9 @@ impl Checkpoint {
     const MAX_GRACE_DEFAULT: DurationMs = DurationMs::minutes(10);
     const NOTICE_DEFAULT: DurationMs = DurationMs::seconds(120);
 
-    /// How long a stop waits for a checkpoint, in milliseconds. An unmodified program with a
-    /// `format` saves on its own schedule, so by default a stop does not wait for it.
+    /// The effective `checkpoint.notice`: how long a stop waits for a checkpoint, in milliseconds.
+    /// (It is unrelated to a cloud's notice.) An unmodified program with a `format` saves on its
+    /// own schedule, so by default a stop does not wait for it.
     #[must_use]
     pub fn notice_ms(&self) -> u64 {
         let ignores_requests =
@@ -255,13 +256,14 @@ impl Checkpoint {
         }
     }
 
-    /// Whether a field is set that agents and coordinators below feature level 10 do not know.
+    /// Whether a field is set that is unknown to the agents and coordinators of versions below
+    /// feature level 10.
     #[must_use]
     pub fn needs_resume_support(&self) -> bool {
         self.format.is_some() || self.resume_flag.is_some() || self.per_task.is_some()
     }
 
-    /// Whether a setting works only on agents that accept checkpoint reports.
+    /// Whether a setting needs an agent that accepts checkpoint reports.
     #[must_use]
     pub fn needs_reports(&self) -> bool {
         self.mode == CheckpointMode::Published

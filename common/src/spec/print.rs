@@ -1,5 +1,5 @@
-//! Prints annotated YAML: a resolved job with the origin of each value, or the schema with the
-//! description of each field.
+//! Prints annotated YAML: a resolved job (one with all defaults filled in) with the origin of each
+//! value, or the schema with the description of each field.
 
 use super::JobSpec;
 use super::feature::Features;
@@ -55,7 +55,7 @@ fn print_fields(fields: &[(String, Json)], source: Option<&Node>, indent: usize,
 }
 
 /// Returns the output of `yard schema`: a valid job file that lists every field with its default
-/// and description. The subfields of a mapping that is unset by default are commented out.
+/// and description. If a mapping is unset by default, its subfields are commented out.
 #[must_use]
 pub fn schema(features: &Features) -> String {
     let mut out = String::new();
@@ -75,8 +75,9 @@ struct SchemaWriter<'a> {
 }
 
 impl SchemaWriter<'_> {
-    /// Writes `field` and its subfields. `value` is `None` for a required field. `margin` is the
-    /// text before the key: indentation, and possibly a `#` or the dash of a list item.
+    /// Writes `field` and its subfields. `value` is the field's default, or `None` for a required
+    /// field. `margin` is the text before the key: indentation, and possibly a `#` or the dash of a
+    /// list item.
     fn write_field(
         &mut self,
         field: &FieldOutline,

@@ -8,7 +8,7 @@ use crate::ErrorCode;
 use crate::limits::JOB_FILE_PROBLEMS_MAX;
 use std::fmt;
 
-/// The length to which [`shown`] truncates a text, in characters.
+/// The length to which [`escaped_excerpt`] truncates a text, in characters.
 const EXCERPT_CHARS_MAX: usize = 60;
 
 /// An error in a job file.
@@ -60,8 +60,8 @@ impl fmt::Display for Warning {
     }
 }
 
-/// A [`Problem`] without its location, field and value, which the parser of a single value does not
-/// know.
+/// A [`Problem`] without its location, field and value. The parser of a single value returns this
+/// type, because it does not know that context.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Issue {
     pub(crate) code: ErrorCode,
@@ -122,15 +122,15 @@ impl Problems {
         }
     }
 
-    /// The numbers of listed and of left-out problems so far, to pass to [`Problems::rewind`].
+    /// The numbers of listed and of omitted problems so far, to pass to [`Problems::rewind`].
     pub(crate) fn savepoint(&self) -> (usize, usize) {
         (self.list.len(), self.left_out)
     }
 
     /// Discards the problems that were added since the savepoint.
-    pub(crate) fn rewind(&mut self, (list_len, left_out): (usize, usize)) {
+    pub(crate) fn rewind(&mut self, (list_len, omitted_count): (usize, usize)) {
         self.list.truncate(list_len);
-        self.left_out = left_out;
+        self.left_out = omitted_count;
     }
 
     /// Whether a further problem would only be counted.
@@ -214,7 +214,7 @@ pub fn escaped_excerpt(text: &str) -> String {
     excerpt
 }
 
-// Former names, which released programs use.
+// A former name, kept as an alias for code that was written against earlier releases.
 #[doc(hidden)]
 pub use self::escaped_excerpt as shown;
 

@@ -1,4 +1,5 @@
-//! The job whose output is an input of another job: `train` in `inputs: {model: "train:model"}`.
+//! Producers: jobs whose output is an input of another job, such as `train` in `inputs: {model:
+//! "train:model"}`.
 
 use super::json::Json;
 use super::problem::Issue;
@@ -97,9 +98,10 @@ impl Scalar for Producer {
 }
 
 impl Input {
-    /// The producer and the path among its outputs, from the `job` field or from the short form
-    /// `JOB:OUTPUT/PATH`. A text in the short form may also be a file name; the coordinator decides
-    /// at submission which of the two it is.
+    /// The producer, and the path within its outputs, if this input comes from another job. They
+    /// are taken from the `job` field or from the short form `JOB:OUTPUT/PATH`. A text that looks
+    /// like the short form may also be a file name; the coordinator decides which it is at
+    /// submission.
     #[must_use]
     pub fn producer(&self) -> Option<(Producer, &str)> {
         let path = self.path.as_str();
@@ -148,7 +150,7 @@ pub(super) fn check_input(input: &Input, map: &MapView<'_>, walk: &mut Walk<'_>)
     }
 }
 
-// Former names, which released programs use.
+// Former names, kept as aliases for code that was written against earlier releases.
 #[doc(hidden)]
 pub use self::{split_job_and_path as job_and_path, split_output_and_path as output_and_path};
 

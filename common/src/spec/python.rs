@@ -40,7 +40,7 @@ pub struct PythonOptions {
     /// Dependency groups of the project.
     #[n(1)]
     pub groups: Vec<String>,
-    /// Requirements that are installed before the file.
+    /// Requirements that are installed before the packages that `python.file` lists.
     #[n(2)]
     pub preinstall: Vec<String>,
     /// Whether packages are built in the job's environment instead of a temporary one.
@@ -81,6 +81,7 @@ impl PackageFile {
         }
     }
 
+    /// Whether the file describes a Python project, and so can have extras and dependency groups.
     fn is_project(self) -> bool {
         matches!(self, PackageFile::Project | PackageFile::Lock)
     }
@@ -132,8 +133,8 @@ impl SpecValue for Python {
         Python::read_record(&mapping, walk)
     }
 
-    /// Without options, writes only the file name, because earlier versions cannot read the mapping
-    /// form.
+    /// If no options are set, writes only the file name, because earlier versions cannot read the
+    /// mapping form.
     fn write(&self, detail: Detail) -> Json {
         if self.options().is_some() { self.write_record(detail) } else { self.file.write(detail) }
     }

@@ -43,7 +43,8 @@ fn push_nested_rows(path: &str, parent: &FieldOutline, lines: &mut Vec<String>) 
     let list_suffix = if matches!(parent.default, Some(Json::List(_))) { "[]" } else { "" };
     for field in &parent.subfields {
         let path = format!("{path}{list_suffix}.{}", field.key);
-        // The parent's type already describes its `NAME` entries.
+        // `NAME` stands for a user-chosen key. It gets no row, because the parent's type already
+        // describes such entries.
         if field.key != "NAME" {
             lines.push(table_row(&format!("`{path}`"), field));
         }

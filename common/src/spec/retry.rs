@@ -70,8 +70,8 @@ impl Scalar for Backoff {
     }
 }
 
-/// The exit cause to which a retry rule applies. A number narrows the cause to one exit code,
-/// signal or GPU error.
+/// The exit cause to which a retry rule applies. The optional number restricts the rule to one exit
+/// code, signal or XID (GPU driver error).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum RetryCause {
     /// An exit code other than 0.
@@ -84,11 +84,11 @@ pub enum RetryCause {
     OutOfMemory,
     /// The time limit was reached.
     TimedOut,
-    /// The attempt stopped making progress.
+    /// The attempt stalled: its ranks showed no activity for too long.
     Stalled,
     /// A node of the gang was lost.
     NodeLost,
-    /// A full disk on a node.
+    /// The attempt used more of a node's disk than the job requests.
     DiskFull,
     /// The program could not be started.
     StartFailed,
@@ -98,7 +98,7 @@ pub enum RetryCause {
     Lost,
 }
 
-/// The lowest and the highest number to which a cause can be narrowed.
+/// The lowest and the highest exit code, signal or XID that a rule for a cause may name.
 type NumberBounds = (u32, u32);
 
 /// Each cause with its name in a job file and, if it accepts a number, the bounds of that number.
@@ -180,8 +180,8 @@ pub struct RetryRule {
     pub retries: u16,
 }
 
-/// Retry rules by cause: `{out_of_memory: 1, exited: {75: 5}}`. Rules with a number are sorted
-/// before the general rule of the same cause.
+/// Retry rules by cause: `{out_of_memory: 1, exited: {75: 5}}`. Rules for one exit code, signal or
+/// XID are sorted before the general rule of the same cause.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RetryRules(Vec<RetryRule>);
 
@@ -200,7 +200,8 @@ impl RetryRules {
         self.0.iter().find(|rule| rule.cause.matches(cause))
     }
 
-    /// Adds a rule for each entry of a mapping from numbers to retries, such as `{75: 5}`.
+    /// Adds a rule for each entry of a mapping from exit codes, signals or XIDs to retry counts,
+    /// such as `{75: 5}`.
     fn read_numbered_rules(
         &mut self,
         cause: RetryCause,

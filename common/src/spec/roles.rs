@@ -1,5 +1,5 @@
 //! Validates `roles`: the launcher must support them, and the set of *deciding* roles must be
-//! valid. A role decides if the job waits for it to finish.
+//! valid. A deciding role is one that the job waits for before it finishes (`decides: true`).
 
 use super::job::JobFields;
 use super::problem::Issue;
@@ -33,8 +33,8 @@ fn conflict_issue(message: impl Into<String>, fix: &str) -> Option<Issue> {
     Some(Issue::new(ErrorCode::Conflict, message, fix))
 }
 
-/// Rejects launchers that run a single command to start the ranks of all nodes, because each role
-/// has its own command.
+/// The issue if the launcher starts the ranks of all nodes with a single command. Such a launcher
+/// cannot run roles, each of which has its own command.
 fn unsupported_launcher_issue(job: &JobFields) -> Option<Issue> {
     let launch = job.launch;
     let runs_single_command =
@@ -58,8 +58,9 @@ fn tensorflow_name_issue(job: &JobFields) -> Option<Issue> {
     conflict_issue(message, "write chief, master, worker, ps or evaluator")
 }
 
-/// Requires that either all roles are deciding roles, or only the first, which must then have a
-/// single node. Finishing when any one of several nodes exits is not supported.
+/// The issue if the set of deciding roles is invalid. Either all roles must be deciding roles, or
+/// only the first, which must then have a single node: a job cannot finish as soon as any one of
+/// several nodes exits.
 fn deciding_roles_issue(job: &JobFields) -> Option<Issue> {
     let (first, others) = job.roles.split_first()?;
     let all_decide = job.roles.iter().all(|role| role.decides);

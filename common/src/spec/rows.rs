@@ -40,8 +40,8 @@ pub(crate) fn read_rows(bytes: &[u8], file: &str, problems: &mut Problems) -> Ro
     rows
 }
 
-/// Detects JSON by its first character, which cannot start a column name, or else by the file
-/// extension.
+/// Whether a parameter file is JSON. It is if it starts with `{` or `[`, which cannot start a
+/// column name, or if it has a JSON file extension.
 fn is_json(file: &str, text: &str) -> bool {
     let extension = file.rsplit_once('.').map(|(_, extension)| extension);
     skip_leading_comments(text).starts_with(['{', '['])
@@ -59,11 +59,12 @@ pub(super) fn syntax_problem(line: u32, column: u32, message: &str, fix: &str) -
 pub(crate) struct Rows {
     /// The file name, escaped for display.
     file: Arc<str>,
+    /// The rows, each as a syntax node.
     pub(crate) list: Vec<Node>,
     /// Notes for the user on how ambiguous input was interpreted.
     pub(crate) notes: Vec<String>,
-    /// A note for a table with a single column, which names its parameter. Such a file may really
-    /// be a list without a header, whose first value was read as the name.
+    /// For a table with a single column, a note that shows the user the parameter's name. The file
+    /// may really be a list without a header, whose first value was mistaken for that name.
     pub(crate) single_column_note: Option<String>,
 }
 
@@ -121,7 +122,7 @@ impl Rows {
         self.reject_column_layout(problems);
     }
 
-    /// Rejects a table that is stored column by column, which is the default of pandas.
+    /// Rejects a table that is stored column by column, as pandas writes JSON by default.
     fn reject_column_layout(&mut self, problems: &mut Problems) {
         let [Node { value: Value::Map(columns), at }] = self.list.as_slice() else { return };
         let is_column = |(_, node): &(Key, Node)| matches!(node.value, Value::Map(_));
@@ -133,8 +134,8 @@ impl Rows {
         }
     }
 
-    /// Moves the locations of `node` and its entries into this file, `line_offset` lines further
-    /// down.
+    /// Rewrites the locations of `node` and its entries to refer to this parameter file, and adds
+    /// `line_offset` to their line numbers.
     fn relocate(&self, node: Node, line_offset: u32) -> Node {
         let at = self.location(node.at.line + line_offset, node.at.column);
         let value = match node.value {

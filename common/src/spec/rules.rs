@@ -1,8 +1,8 @@
 //! Validation rules that involve several fields of a job: conflicts and requirements.
 //!
-//! A rule checks values, never whether a field is written out. Otherwise a job could change when
-//! its defaults are omitted from the stored form. A rule also never reports a problem that only
-//! follows from another field's problem.
+//! A rule checks values, never whether a field is explicitly written. Otherwise a valid job could
+//! become invalid in its stored form, which omits default values. A rule also never reports a
+//! problem that is only a consequence of another field's problem.
 
 use super::feature::Feature;
 use super::gang::{Nodes, Resources};
@@ -81,7 +81,7 @@ impl<'n> RuleChecker<'_, '_, 'n> {
     }
 
     /// Whether no problem was reported for this top-level field or its subfields. An invalid field
-    /// holds its default, so rules must not draw conclusions from its value.
+    /// is replaced by its default, so rules must not draw conclusions from its value.
     fn has_no_problems(&self, key: &str) -> bool {
         self.walk.problems.list().iter().all(|problem| {
             let suffix = problem.field.strip_prefix(key);
@@ -126,7 +126,8 @@ impl<'n> RuleChecker<'_, '_, 'n> {
             let fix = format!("put {key} into the roles, or drop them");
             self.report_conflict(key, format!("{key} cannot be combined with roles"), fix);
         }
-        // Without a first choice, the job would start with the defaults: one node and no GPU.
+        // The first choice is the top-level `nodes` and `resources`. Without them, it would be the
+        // defaults: one node and no GPU.
         let is_set_or_invalid = |key: &str, is_set: bool| is_set || !self.has_no_problems(key);
         let has_first_choice =
             is_set_or_invalid("nodes", has_nodes) || is_set_or_invalid("resources", has_resources);
@@ -154,12 +155,12 @@ impl<'n> RuleChecker<'_, '_, 'n> {
         let node_ranges = || {
             std::iter::once(job.nodes).chain(job.any_of.iter().map(|alternative| alternative.nodes))
         };
-        let nodes_max =
+        let node_count_max =
             node_ranges().map(Nodes::max).max().map_or(0, u64::from).max(role_node_count);
-        let nodes_with_spares = nodes_max + u64::from(job.spares.get());
-        if nodes_with_spares > GANG_NODES_MAX.into() {
+        let node_count_with_spares = node_count_max + u64::from(job.spares.get());
+        if node_count_with_spares > GANG_NODES_MAX.into() {
             let message = format!(
-                "{nodes_with_spares} nodes with spares, at most {GANG_NODES_MAX} are allowed"
+                "{node_count_with_spares} nodes with spares, at most {GANG_NODES_MAX} are allowed"
             );
             let key = if role_node_count > 0 { "roles" } else { "spares" };
             self.report(
@@ -187,12 +188,12 @@ impl<'n> RuleChecker<'_, '_, 'n> {
             self.report("regrow_after", Issue::new(ErrorCode::OutOfRange, message, fix));
         }
         let allowed_node_count = job.place.only_nodes.len() as u64;
-        let nodes_needed =
+        let node_count_min =
             node_ranges().map(Nodes::min).min().map_or(0, u64::from).max(role_node_count);
-        let nodes_needed = nodes_needed + u64::from(job.spares.get());
-        if allowed_node_count > 0 && allowed_node_count < nodes_needed {
+        let node_count_min = node_count_min + u64::from(job.spares.get());
+        if allowed_node_count > 0 && allowed_node_count < node_count_min {
             let message = format!(
-                "the job needs {nodes_needed} nodes, and only {allowed_node_count} may be used"
+                "the job needs {node_count_min} nodes, and only {allowed_node_count} may be used"
             );
             self.report_conflict("place", message, "name more nodes in only_nodes");
         }
@@ -203,18 +204,16 @@ impl<'n> RuleChecker<'_, '_, 'n> {
         let job = self.job;
         let is_fractional =
             |resources: &Resources| matches!(resources.gpus.count, GpuCount::Part(_));
-        let is_invalid =
+        let is_fractional_on_several_nodes =
             |nodes: Nodes, resources: &Resources| is_fractional(resources) && nodes.max() > 1;
         let message = "a fractional GPU requires a single-node job";
         let fix = "write nodes: 1, or whole GPUs";
-        if is_invalid(job.nodes, &job.resources) {
+        if is_fractional_on_several_nodes(job.nodes, &job.resources) {
             self.report_conflict("resources", message, fix);
         }
-        if job
-            .any_of
-            .iter()
-            .any(|alternative| is_invalid(alternative.nodes, &alternative.resources))
-        {
+        if job.any_of.iter().any(|alternative| {
+            is_fractional_on_several_nodes(alternative.nodes, &alternative.resources)
+        }) {
             self.report_conflict("any_of", message, fix);
         }
         if job.roles.iter().any(|role| is_fractional(&role.resources)) {
@@ -259,8 +258,8 @@ impl<'n> RuleChecker<'_, '_, 'n> {
 
         let job = self.job;
         let is_declared = |name: &str| self.declares_variable(name);
-        // Returns the arguments from `first_index` on, without inline code such as the argument of
-        // `python -c`, in which placeholders are not replaced.
+        // Returns the arguments from `first_index` on. Inline code, such as the argument of `python
+        // -c`, is left out, because placeholders are not replaced in it.
         let expandable_args = |args: &[Text], first_index: usize| -> IndexedArgs {
             let texts: Vec<&str> = args.iter().map(|arg| arg.as_str()).collect();
             let code_arguments = interpreter::find_inline_code(&texts);
@@ -316,7 +315,8 @@ impl<'n> RuleChecker<'_, '_, 'n> {
         }
     }
 
-    /// Checks that `shell` is an absolute path, and is set only if a command would use it.
+    /// Checks that the program in `shell` is an absolute path, and that `shell` is set only if a
+    /// command would use it.
     fn check_shell(&mut self) {
         let job = self.job;
         let is_exec = |command: &Command| matches!(command, Command::Exec(_));
@@ -434,9 +434,9 @@ impl<'n> RuleChecker<'_, '_, 'n> {
             let fix = "keep one; array.each takes the parameters of each task from a file";
             self.report_conflict("sweep", "array and sweep cannot be combined", fix);
         }
-        let is_single_task = job.array.is_none() && job.sweep.is_none();
+        let has_no_array_or_sweep = job.array.is_none() && job.sweep.is_none();
         let are_fields_valid = self.has_no_problems("array") && self.has_no_problems("sweep");
-        if !job.after.each.is_empty() && is_single_task && are_fields_valid {
+        if !job.after.each.is_empty() && has_no_array_or_sweep && are_fields_valid {
             let message = "after.each waits index by index, and this job has no array";
             self.report_conflict("after", message, "use after.ok, or add an array");
         }

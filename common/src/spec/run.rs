@@ -1,4 +1,5 @@
-//! How ranks are started: launcher, command, environment, image, limits.
+//! The fields that control how ranks are started: launcher, command, environment, image and process
+//! limits.
 
 use super::declare::{record, words};
 use super::job::JobFields;
@@ -25,7 +26,8 @@ words! {
         Torchrun = "torchrun",
         /// TensorFlow, configured through `TF_CONFIG`.
         Tensorflow = "tensorflow",
-        /// JAX, configured through the environment variables for its coordinator process.
+        /// JAX, configured through environment variables that point to JAX's own coordinator
+        /// process.
         Jax = "jax",
         /// Horovod.
         Horovod = "horovod",
@@ -187,7 +189,8 @@ impl Launch {
 pub enum Command {
     /// A command line, which is passed to the job's shell unchanged.
     Shell(Word),
-    /// A program and its arguments, run without a shell. [`super::placeholder`]s are replaced.
+    /// A program and its arguments, run without a shell. Placeholders in them are replaced; see
+    /// [`super::placeholder`].
     Exec(Vec<Text>),
 }
 
@@ -226,7 +229,7 @@ impl SpecValue for Command {
     }
 }
 
-/// The default of `shell`, which runs every [`Command::Shell`].
+/// The default of `shell`: the program and option that run a [`Command::Shell`].
 pub(crate) fn default_shell() -> Vec<Word> {
     vec![Word::constant("/bin/bash"), Word::constant("-c")]
 }

@@ -166,8 +166,8 @@ impl<const MIN: u32, const MAX: u32> Count<MIN, MAX> {
         self.0
     }
 
-    /// A count that is known to be in range, such as a default. Panics otherwise, at compile time
-    /// in a constant.
+    /// A count that is known to be in range, such as a default. Panics if it is out of range; in a
+    /// constant, that is a compile error.
     pub(crate) const fn constant(value: u32) -> Self {
         assert!(MIN <= value && value <= MAX, "constant outside its range");
         Count(value)
@@ -203,8 +203,9 @@ pub(crate) fn is_unlimited_keyword(text: &str) -> bool {
     matches!(text, "unlimited" | "infinite" | "infinity" | "inf" | "never")
 }
 
-/// Replaces a decimal comma by a point, for use in a fix: `1,5TB` becomes `1.5TB`. Returns `None`
-/// unless one or two digits follow the comma, since it may otherwise separate thousands.
+/// Replaces a decimal comma by a point, for a suggested fix: `1,5TB` becomes `1.5TB`. Returns
+/// `None` unless one or two digits follow the comma, because the comma may otherwise be a thousands
+/// separator.
 pub(crate) fn with_decimal_point(text: &str) -> Option<String> {
     let (whole, rest) = text.split_once(',')?;
     let decimal_count = rest.bytes().take_while(u8::is_ascii_digit).count();
@@ -267,7 +268,7 @@ fn parse_amount<T: FromStr<Err = AmountError>>(text: &str, example: &str) -> Res
     let text = &*without_exponent(text);
     text.parse().map_err(|error: AmountError| {
         let is_amount = |text: &String| text.parse::<T>().is_ok();
-        let fix_for = |text: &str| format!("write {text}");
+        let format_fix = |text: &str| format!("write {text}");
         let (code, suggestion) = match &error {
             AmountError::UnitMissing => {
                 let fix = format!("write {text}GiB or {text}MiB");
@@ -284,7 +285,7 @@ fn parse_amount<T: FromStr<Err = AmountError>>(text: &str, example: &str) -> Res
         };
         let suggestion = suggestion.or_else(|| with_decimal_point(text)).filter(is_amount);
         let fix = match (&suggestion, &error) {
-            (Some(suggestion), _) => fix_for(suggestion),
+            (Some(suggestion), _) => format_fix(suggestion),
             (None, AmountError::TooFine(_)) => "round it".into(),
             (None, AmountError::TooLarge) => "write a smaller amount".into(),
             (None, _) => format!("write for example {example}"),
@@ -293,8 +294,8 @@ fn parse_amount<T: FromStr<Err = AmountError>>(text: &str, example: &str) -> Res
     })
 }
 
-/// Whether `text` is a keyword for "all that the node has", which users write in place of an
-/// amount.
+/// Whether `text` is a keyword such as `all`, which users write instead of an amount to request all
+/// of a node's capacity.
 pub(crate) fn is_whole_node_keyword(text: &str) -> bool {
     matches!(text.to_ascii_lowercase().as_str(), "all" | "max" | "full" | "*" | "unlimited")
 }
@@ -404,11 +405,11 @@ macro_rules! keyword_or_value {
     ) => {
         impl<T: SpecValue> SpecValue for $name<T> {
             fn read(node: &Node, walk: &mut Walk<'_>) -> Option<$name<T>> {
-                let lower = match &node.value {
+                let lowercase_text = match &node.value {
                     Value::Scalar(text, _) => normalize_typography(text).to_ascii_lowercase(),
                     Value::List(_) | Value::Map(_) => String::new(),
                 };
-                if lower == $keyword || $is_synonym(&lower) {
+                if lowercase_text == $keyword || $is_synonym(&lowercase_text) {
                     Some($name::$keyword_variant)
                 } else {
                     T::read(node, walk).map($name::$value_variant)

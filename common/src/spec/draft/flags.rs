@@ -1,4 +1,5 @@
-//! Flags that do more than set one field: `--outputs`, `--secret` and `--rows-per-task`.
+//! The `Draft` methods for flags that do more than set one field: `--outputs`, `--secret` and
+//! `--rows-per-task`.
 
 use super::{Draft, flag_location};
 use crate::ErrorCode;
@@ -10,7 +11,7 @@ use crate::spec::walk::{SpecValue, Walk, expand_short_form};
 
 impl Draft {
     /// Adds an output to those of the job file. `output` is `NAME`, `NAME=PATH`, or a path from
-    /// which the name is derived.
+    /// which the name is derived. `flag` names the source in messages.
     pub fn add_output(&mut self, output: &str, flag: &str) {
         self.add_output_with_location(output, flag_location(flag));
     }
@@ -33,8 +34,8 @@ impl Draft {
         };
         self.expand_outputs_short_form();
         let existing_output = self.root.get("outputs").and_then(|outputs| outputs.get(&name));
-        // The flag may replace an output of the file, but must not silently drop the output of an
-        // earlier flag.
+        // A flag may replace an output that the file declares, but must not silently replace one
+        // that an earlier flag added.
         if existing_output.is_some_and(|existing| {
             existing.at.origin == at.origin && existing.get("path").is_some()
         }) {
@@ -78,8 +79,8 @@ impl Draft {
         }
     }
 
-    /// Passes a secret's value to the job in an environment variable. `assignment` is
-    /// `VARIABLE=SECRET`.
+    /// Adds an entry to `secrets` that passes a secret's value to the job in an environment
+    /// variable. `assignment` is `VARIABLE=SECRET`.
     pub fn add_secret(&mut self, assignment: &str, flag: &str) {
         self.add_secret_with_location(assignment, flag_location(flag));
     }
@@ -90,7 +91,7 @@ impl Draft {
                        have stored the value with `yard secret set hub`";
             let message = "the flag needs a variable and the name of a secret";
             let issue = Issue::new(ErrorCode::Syntax, message, fix);
-            // The problem does not quote the text, which may be the secret's value.
+            // The error does not quote `assignment`, which may be the secret's value.
             return self.problems.push(issue_to_problem(
                 issue,
                 at,

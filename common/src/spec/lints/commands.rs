@@ -10,10 +10,10 @@ use crate::spec::text::Text;
 use crate::spec::tree::{Node, Origin};
 use crate::spec::walk::Walk;
 
-/// Suffixes of variables that programs read as values, in addition to those that
-/// [`is_confidential`] recognizes.
+/// Name suffixes of variables in which programs expect a secret's value rather than a path, in
+/// addition to the names that [`is_confidential`] recognizes.
 const VALUE_SUFFIXES: [&str; 6] = ["_KEY_ID", "_URL", "_URI", "_DSN", "_USERNAME", "_WEBHOOK"];
-/// Variables that look like secrets, but that programs read as paths.
+/// Variables whose names suggest a secret's value, but in which programs expect a path.
 const PATH_VARIABLES: [&str; 3] = ["GOOGLE_APPLICATION_CREDENTIALS", "SSH_KEY", "PGSSLKEY"];
 
 /// Runs the lints of this module and of [`super::launchers`]. `root` is the tree from which `job`
@@ -68,9 +68,9 @@ fn lint_command(
         Command::Shell(text) => {
             let shell: Vec<&str> = job.shell.iter().map(|word| word.as_str()).collect();
             let text = normalize_script(text.as_str());
-            let is_shell = !steps::effective_shell(&shell, &text).is_empty();
+            let is_posix_shell = !steps::effective_shell(&shell, &text).is_empty();
             let unset_variable_warning =
-                is_shell.then(|| variables::lint_script(job, &text)).flatten();
+                is_posix_shell.then(|| variables::lint_script(job, &text)).flatten();
             let replaces_placeholders = false;
             let literal_variable_warning = args
                 .filter_map(|word| variables::lint_literal_argument(word, replaces_placeholders))
@@ -112,7 +112,8 @@ fn lint_leading_assignment(program: &str) -> Option<LintWarning> {
     Some((message, format!("set the variable with --env {name}=VALUE, or in env")))
 }
 
-/// Warns about variables that will hold the path of a secret, although programs expect its value.
+/// Warns about variables that will contain the path of a secret's file, although programs expect
+/// the secret's value.
 fn lint_secrets(job: &JobFields, root: &Node, walk: &mut Walk<'_>) {
     for (variable, secret) in &job.secrets {
         let name = variable.as_str();

@@ -18,13 +18,14 @@ use crate::spec::walk::Walk;
 
 /// A launcher that the user's command must call.
 struct Launcher {
+    /// The `launch` value that requires this launcher.
     launch: Launch,
     /// The usual invocation: the program, and its subcommand if it has one.
     invocation: &'static str,
     /// Other names of its program, and its Python modules.
     aliases: &'static [&'static str],
-    /// Whether the launcher gets its flags from Trainyard's wrapper on `PATH`, rather than from
-    /// variables.
+    /// Whether Trainyard passes the job's nodes to the launcher through a wrapper script on `PATH`,
+    /// rather than through environment variables.
     is_wrapped: bool,
     /// Flags, as `--name` or `--name=value`, that confine the launcher to one node.
     single_node_flags: &'static [&'static str],
@@ -78,7 +79,8 @@ pub(super) fn lint_launcher_and_signal(
     if let Some(node) = root.get("command")
         && node_count > 1
     {
-        // The client sets `custom` for a script that names no launcher.
+        // If a submitted script sets no `launch`, the client sets `custom`, with the origin
+        // `script`.
         let is_set_by_client = |node: &Node| node.at.origin == Origin::Flag("script".into());
         let commands = job_commands(job, read_script);
         let warning =
@@ -186,8 +188,9 @@ impl Launcher {
             return Some((message, format!("remove {flag}")));
         }
         let sets_rank = flags.iter().any(|flag| flag == "--machine_rank" || flag == "--node_rank");
-        // An activated environment comes first on `PATH`. The wrapper is then found only as a bash
-        // function, and prefixes such as `exec` or `env` do not call functions.
+        // An activated environment comes first on `PATH`, so it hides the wrapper script. The
+        // wrapper is then reachable only as a bash function, and prefixes such as `exec` or `env`
+        // do not call functions.
         let skips_shell_function =
             words[..launcher_index].iter().any(|word| word != "time" && !is_assignment(word));
         let bypasses_wrapper = words[launcher_index] != self.program()
@@ -208,7 +211,8 @@ impl Launcher {
     }
 }
 
-/// The flags before the training script, each as `--name` and as `--name=value`.
+/// The flags before the training script. Each is returned twice: as `--name`, and as
+/// `--name=value`.
 fn launcher_flags(words: &[String]) -> Vec<String> {
     let words: Vec<&String> = words.iter().take_while(|word| !word.ends_with(".py")).collect();
     let mut flags = Vec::new();
@@ -238,8 +242,8 @@ fn runs_only_python(commands: &[Vec<String>]) -> bool {
     has_script
 }
 
-/// The words of each simple command of the job. A call of a readable shell script is replaced by
-/// the script's commands.
+/// The words of each simple command of the job. A call of a shell script is replaced by the
+/// script's commands, if `read_script` can read it.
 fn job_commands(job: &JobFields, read_script: ReadScript<'_>) -> Vec<Vec<String>> {
     let mut commands = match &job.command {
         Some(Command::Exec(words)) => vec![words.iter().map(|word| word.as_str().into()).collect()],
@@ -274,7 +278,7 @@ fn is_command_prefix(word: &str) -> bool {
     WRAPPER_COMMANDS.contains(&word) || is_assignment(word)
 }
 
-/// Whether the words contain `uv run`, `conda run` or a similar runner, which puts its environment
+/// Whether the words contain `uv run`, `conda run` or a similar command, which puts its environment
 /// first on `PATH`.
 fn has_runner(words: &[String]) -> bool {
     let runners = ["uv", "conda", "mamba", "micromamba", "poetry", "pixi", "pdm", "pipenv"];

@@ -60,8 +60,8 @@ pub(super) enum Statement {
     Group(CommandList),
     /// `( ... )`
     Subshell(CommandList),
-    /// `if` or `case`: the tokens of the first condition or of the subject, and the body of each
-    /// branch.
+    /// `if` or `case`: the tokens of the first `if` condition or of the word that `case` matches,
+    /// and the body of each branch.
     Branches(Vec<Token>, Vec<CommandList>),
     /// The body of `for`, `while` and `until`.
     Loop(CommandList),
@@ -172,7 +172,8 @@ fn scan_word(source: &str) -> Option<Token> {
     (!in_double_quotes).then(|| Token { raw: source[..offset].into(), text, is_operator: false })
 }
 
-/// The length of `text` up to and including the bracket that matches its first one.
+/// The length in bytes of `text`, which starts with `open`, up to and including the matching
+/// `close`.
 fn bracketed_len(text: &str, open: char, close: char) -> Option<usize> {
     let mut depth = 0_usize;
     let mut open_quote = None;

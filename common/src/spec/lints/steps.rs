@@ -10,12 +10,13 @@ use crate::spec::interpreter::{self, Interpreter, normalize_script};
 use crate::spec::problem::escaped_excerpt;
 use std::collections::BTreeMap;
 
-/// Scripts and `bash -c` texts that are analyzed for one command.
+/// The maximum number of scripts and `bash -c` texts that are analyzed for one command.
 const SCRIPTS_MAX: usize = 8;
-/// Depth of the function calls that are analyzed.
+/// The maximum depth of shell function calls that are analyzed.
 const CALL_DEPTH_MAX: usize = 4;
 
-/// Programs that only print or configure, so that their failure does not mean that the job failed.
+/// Programs that only print or configure, so their failure does not mean that the job failed. This
+/// list and the following ones are space-separated.
 const HARMLESS_PROGRAMS: &str = ": ! [ [[ alias awk basename break cat cd chmod column continue \
     cut date declare df dirname disown du echo egrep exit export false file find free getopts \
     grep hash head hostname ibstat id ifconfig ip jobs kill let ln local locale logger ls lsblk \
@@ -89,10 +90,10 @@ pub(super) fn find_hidden_failure_in_arguments(
     read_script: ReadScript<'_>,
 ) -> Option<HiddenFailure> {
     let words: Vec<Token> = words.iter().map(|word| Token::literal(word)).collect();
-    let mut search =
+    let mut finder =
         FailureSearch { read_script, remaining_scripts: SCRIPTS_MAX, first_failure: None };
-    search.analyze_called_script(&words, None);
-    search.first_failure
+    finder.analyze_called_script(&words, None);
+    finder.first_failure
 }
 
 /// The first hidden failure in a shell text. The text is run by `shell`, or by the program of its
@@ -102,14 +103,14 @@ pub(super) fn find_hidden_failure_in_shell_text(
     text: &str,
     read_script: ReadScript<'_>,
 ) -> Option<HiddenFailure> {
-    let mut search =
+    let mut finder =
         FailureSearch { read_script, remaining_scripts: SCRIPTS_MAX, first_failure: None };
-    search.analyze_script(&effective_shell(shell, &normalize_script(text)), text, None);
-    search.first_failure
+    finder.analyze_script(&effective_shell(shell, &normalize_script(text)), text, None);
+    finder.first_failure
 }
 
-/// The shell that runs `text`, with its options; empty if it is not a POSIX shell. A `#!` line
-/// overrides only the default `shell`.
+/// The shell that runs `text`, with its options; empty if it is not a POSIX shell. A `#!` line in
+/// `text` takes effect only if `shell` is the job file's default.
 pub(super) fn effective_shell(shell: &[&str], text: &str) -> Vec<String> {
     let shebang = text.lines().next().and_then(|line| line.strip_prefix("#!"));
     let words: Vec<&str> = match shebang.filter(|_| shell == ["/bin/bash", "-c"]) {
@@ -136,7 +137,7 @@ fn list_contains(list: &str, word: &str) -> bool {
     list.split(' ').any(|item| item == word)
 }
 
-/// The search for the first hidden failure, across the scripts that a command runs.
+/// Finds the first hidden failure in the scripts that a command runs.
 struct FailureSearch<'a> {
     read_script: ReadScript<'a>,
     remaining_scripts: usize,
@@ -248,7 +249,8 @@ struct ShellState<'a, 'r> {
     file: Option<&'a str>,
     supports_pipefail: bool,
     options: ShellOptions,
-    /// The body of each function. It is emptied by the function's first call.
+    /// The body of each shell function. The first call empties it, so that it is analyzed only
+    /// once.
     functions: BTreeMap<String, CommandList>,
     /// The last step that was started in the background.
     background_step: Option<Step>,
@@ -267,7 +269,8 @@ impl ShellState<'_, '_> {
         });
     }
 
-    /// Handles a step whose exit status the next command overwrites.
+    /// Records a hidden failure for a step whose exit status the next command overwrites, unless
+    /// `errexit` covers the step or was explicitly disabled.
     fn on_status_overwritten(&mut self, step: Step) {
         match step.errexit {
             None => self.record_hidden_failure(step, Cause::NextCommand),
@@ -293,7 +296,8 @@ impl ShellState<'_, '_> {
     fn visit_and_or_list(&mut self, and_or_list: &AndOrList) -> Option<Step> {
         let mut first_unhandled_step: Option<Step> = None;
         for pipeline in &and_or_list.pipelines {
-            // `a || b` handles the failure of `a`, and `a && break` is a retry.
+            // `a || b` handles the failure of `a`. So does `a && break`, which is part of a retry
+            // loop.
             let is_control_flow = first_program(pipeline)
                 .is_some_and(|name| list_contains("break continue exit return", name));
             let earlier_step =
@@ -307,7 +311,7 @@ impl ShellState<'_, '_> {
 
     fn visit_pipeline(&mut self, pipeline: &Pipeline) -> Option<Step> {
         let mut steps: Vec<Option<Step>> =
-            pipeline.statements.iter().map(|command| self.visit_statement(command)).collect();
+            pipeline.statements.iter().map(|statement| self.visit_statement(statement)).collect();
         let last_step = steps.pop().flatten();
         match (steps.into_iter().flatten().next(), self.options.pipefail) {
             (Some(step), None) => self.record_hidden_failure(step, Cause::Pipe),
@@ -410,7 +414,8 @@ fn first_program(pipeline: &Pipeline) -> Option<&str> {
     Some(&strip_command_prefixes(words).first()?.text)
 }
 
-/// Whether a command acts on the exit status of the previous command, or fails anyway.
+/// Whether a command uses the exit status of the previous command, or exits with a failure in any
+/// case.
 fn checks_status(and_or_list: &AndOrList) -> bool {
     let Some(pipeline) = and_or_list.pipelines.first() else { return false };
     let Some(Statement::Simple(words) | Statement::Branches(words, _)) =

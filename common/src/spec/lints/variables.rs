@@ -1,6 +1,7 @@
-//! Finds `YARD_` variables that will be empty, or will not be replaced.
+//! Finds `YARD_` variables that will be empty, or will not be expanded.
 //!
-//! In both cases, a program may write its results to a path from which they are not collected.
+//! In both cases, a program may write its results to a wrong path, and they are then not collected
+//! as outputs.
 
 use super::shell::{self, Token};
 use super::steps::{is_harmless, strip_command_prefixes};
@@ -66,8 +67,9 @@ fn assigned_variable(token: &Token) -> Option<&str> {
     token.raw.split('=').next().filter(|name| name.starts_with("YARD_"))
 }
 
-/// Warns if a simple command has a single-quoted argument that starts with a `YARD_` variable,
-/// unless the program is harmless or may expand the variable itself.
+/// Warns if a simple command has a single-quoted argument that starts with a `YARD_` variable.
+/// There is no warning if the program only prints or configures (see [`is_harmless`]), or if it
+/// runs inline code, which may expand the variable itself.
 fn lint_single_quotes(words: &[Token]) -> Option<LintWarning> {
     let (program, arguments) = strip_command_prefixes(words).split_first()?;
     let is_quoted_variable = |word: &&Token| {
@@ -167,8 +169,8 @@ fn lint_unset_variable(
     }
 }
 
-/// Warns about a variable in an argument that no shell expands. `replaces_placeholders` says
-/// whether the agent replaces `${NAME}` in that argument.
+/// Warns about a variable in an argument that no shell expands. `replaces_placeholders` is true if
+/// the agent replaces `${NAME}` in that argument.
 pub(super) fn lint_literal_argument(
     word: &str,
     replaces_placeholders: bool,

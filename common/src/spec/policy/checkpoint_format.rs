@@ -20,11 +20,13 @@ pub enum CheckpointFormat {
     Pattern(StepPattern),
 }
 
-/// A checkpoint name of the form `PREFIX*KEY_FILE_SUFFIX` or `PREFIX*KEY_FILE_SUFFIX/MARKER`, where `*` stands for
-/// the training step.
+/// A pattern for checkpoint names, such as `step-*.pt` or `step-*/DONE`. The `*` stands for the
+/// training step, and the optional part after the `/` names a marker file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StepPattern {
+    /// The text before the `*`.
     prefix: String,
+    /// The text after the `*`, up to the `/`.
     suffix: String,
     marker: Option<String>,
 }
