@@ -1,5 +1,4 @@
 //! Fetches the current secrets of mounted volumes, and passes changed ones to their mount clients.
-//! A mount's **key** is the value of its secret that the client currently uses.
 
 use crate::cluster::{Cluster, link};
 use std::collections::BTreeMap;
@@ -10,11 +9,12 @@ use yard_agent_volumes::mounts::{RotationOutcome, rotate_secret};
 use yard_core::agent::AssignmentId;
 use yard_proto::internal::{NamedSecret, SecretsRequest};
 
-/// The timeout of a secret request. Without a response, each mount keeps its current key.
+/// The timeout of a secret request. Without a response, each mount keeps its current secret.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A mount with a secret.
+/// A mount whose volume needs a secret.
 pub(super) struct MountWithSecret {
+    /// The volume's directory on this node, which identifies the mount.
     pub(super) directory: String,
     pub(super) secret_name: Box<str>,
     /// An assignment that uses the mount. Coordinators give a node only the secrets of its
@@ -22,8 +22,9 @@ pub(super) struct MountWithSecret {
     pub(super) assignment: AssignmentId,
 }
 
-/// Updates the keys of mounts. Returns the outcomes by directory, except for mounts whose secret
-/// could not be fetched.
+/// Passes the current value of its secret to each mount. Returns the outcomes by directory. A mount
+/// whose secret could not be fetched has no outcome, and after a timeout, neither have the
+/// remaining mounts.
 pub(super) async fn refresh(
     cluster: &Cluster,
     agent_executable: &Path,

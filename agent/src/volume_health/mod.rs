@@ -1,8 +1,9 @@
 //! Monitors whether the servers of mounted volumes respond.
 //!
 //! `watcher` probes each volume, `server` derives a server's state from the results, and `report`
-//! turns that into the node's details, conditions and capabilities. `keys` passes rotated secrets
-//! to the mounts, and `notices` reports faults and key changes in the logs of jobs.
+//! turns that into the node's details, conditions and capabilities. `secret_refresh` passes rotated
+//! secrets to the mounts, and `job_messages` reports faults and secret rotations in the logs of
+//! jobs.
 
 mod keys;
 mod notices;

@@ -15,30 +15,31 @@ use yard_agent_volumes::mounts::{ClientError, RotationOutcome};
 use yard_common::id::JobId;
 use yard_core::agent::AssignmentId;
 
-/// How much of the end of a log is searched for an error message.
+/// How many bytes at the end of a log [`JobLog::tail_contains`] reads.
 const TAIL_BYTES: usize = 4 * 1024;
 /// The problem that is reported for a mount that could not switch to the new value of its secret.
 const OLD_KEY_PROBLEM: &str = "still uses its previous key";
 
-/// Messages by topic. A job's log gets one message per topic, until its cause clears and recurs.
+/// Messages by topic: the cause of a mount client's error, `fault` or `key`. A job's log gets one
+/// message per topic, until the problem clears and recurs.
 type MessagesByTopic = BTreeMap<&'static str, String>;
 
-/// The state of a mount's key (the secret value that it uses), and the messages that each
-/// assignment has received.
+/// Decides which messages about one mount each of its jobs gets. It tracks the rotations of the
+/// mount's secret, and the messages that each assignment has received.
 #[derive(Debug, Default)]
 pub(super) struct VolumeNotices {
     /// Why the mount could not switch to the new value of its secret.
     rotation_failure: Option<String>,
-    /// The effect of the last key rotation, and the assignments that have not been notified of it
-    /// yet.
+    /// The message that says when the last rotated secret takes effect, and the assignments that
+    /// have not received it yet.
     last_rotation: Option<(&'static str, Vec<AssignmentId>)>,
     /// The topics that each assignment has been notified of, and whose causes persist.
     notified_topics: BTreeMap<AssignmentId, Vec<&'static str>>,
 }
 
 impl VolumeNotices {
-    /// Records the outcome of a key refresh for the `assignments` that use the mount. Returns
-    /// whether its key problem has changed.
+    /// Records the outcome of a secret rotation for the `assignments` that use the mount. Returns
+    /// whether [`Self::secret_problem`] has changed.
     pub(super) fn record_rotation(
         &mut self,
         rotation: RotationOutcome,
@@ -56,7 +57,7 @@ impl VolumeNotices {
         self.key_problem() != previous_problem
     }
 
-    /// The problem that the node reports for the key.
+    /// The problem that the node reports if the mount could not switch to its new secret.
     pub(super) fn key_problem(&self) -> Option<&'static str> {
         self.rotation_failure.as_ref().map(|_| OLD_KEY_PROBLEM)
     }
@@ -109,19 +110,20 @@ pub(crate) fn describe_error(error: &ClientError) -> String {
     format!("writes may be lost: {} ({})", error.cause, error.quote)
 }
 
-/// Appends a message to the logs of the task that an assignment started last.
+/// Appends a message about the volume that is mounted at `mount_path` to the stderr of the task
+/// that an assignment started last.
 pub(super) fn append_to_job_log(
     paths: &Paths,
     assignment: &AssignmentStatus,
-    target: &str,
+    mount_path: &str,
     message: &str,
 ) {
     let bytes =
         std::fs::read(paths.shim_dir(assignment.id).join(SHIM_INPUT_FILE)).unwrap_or_default();
     let Ok(shim_input) = ShimInput::from_bytes(&bytes) else { return };
-    let position = usize::try_from(assignment.started_count.saturating_sub(1)).unwrap_or(0);
-    if let Some(log) = JobLog::for_task(paths, &shim_input, position) {
-        log.append(&format!("mounts: {target}: {message}"));
+    let chain_position = usize::try_from(assignment.started_count.saturating_sub(1)).unwrap_or(0);
+    if let Some(log) = JobLog::for_task(paths, &shim_input, chain_position) {
+        log.append(&format!("mounts: {mount_path}: {message}"));
     }
 }
 
@@ -148,10 +150,10 @@ impl JobLog {
     }
 
     /// Appends a line with the prefix `yard:`, and writes it to the agent's log too.
-    pub(crate) fn append(&self, notice: &str) {
-        tracing::warn!(job = %self.job, notice, "volume notice for a job");
-        let line = format!("yard: {notice}\n");
-        // On a full disk, the notice is still in the agent's log.
+    pub(crate) fn append(&self, message: &str) {
+        tracing::warn!(job = %self.job, notice = message, "volume notice for a job");
+        let line = format!("yard: {message}\n");
+        // On a full disk, the message is still in the agent's log.
         let _ = open_stream(&self.path).and_then(|mut file| file.write_all(line.as_bytes()));
     }
 
@@ -181,38 +183,38 @@ mod tests {
 
     #[test]
     fn each_job_gets_a_message_once_while_its_cause_lasts() {
-        let mut notices = VolumeNotices::default();
-        assert!(notices.record_rotation(
+        let mut tracker = VolumeNotices::default();
+        assert!(tracker.record_rotation(
             RotationOutcome::NotApplied("s3fs cannot reload it".into()),
             vec![EXISTING_ASSIGNMENT]
         ));
         assert!(
-            notices.take_new_messages(EXISTING_ASSIGNMENT, None, &[])[0]
+            tracker.take_new_messages(EXISTING_ASSIGNMENT, None, &[])[0]
                 .contains("previous key: s3fs cannot")
         );
-        assert!(!notices.record_rotation(
+        assert!(!tracker.record_rotation(
             RotationOutcome::NotApplied("another reason".into()),
             vec![EXISTING_ASSIGNMENT]
         ));
         let errors = [ClientError { cause: "denied", quote: "403".into() }];
         assert_eq!(
-            notices.take_new_messages(EXISTING_ASSIGNMENT, None, &errors),
+            tracker.take_new_messages(EXISTING_ASSIGNMENT, None, &errors),
             ["writes may be lost: denied (403)"]
         );
-        assert_eq!(notices.take_new_messages(EXISTING_ASSIGNMENT, None, &errors), [""; 0]);
+        assert_eq!(tracker.take_new_messages(EXISTING_ASSIGNMENT, None, &errors), [""; 0]);
 
         assert!(
-            notices.record_rotation(RotationOutcome::Switched("done"), vec![EXISTING_ASSIGNMENT])
+            tracker.record_rotation(RotationOutcome::Switched("done"), vec![EXISTING_ASSIGNMENT])
         );
-        assert_eq!(notices.key_problem(), None);
+        assert_eq!(tracker.key_problem(), None);
         assert_eq!(
-            notices.take_new_messages(EXISTING_ASSIGNMENT, None, &[]),
+            tracker.take_new_messages(EXISTING_ASSIGNMENT, None, &[]),
             ["the volume's secret has changed; done"]
         );
-        assert_eq!(notices.take_new_messages(NEW_ASSIGNMENT, None, &[]), [""; 0]);
+        assert_eq!(tracker.take_new_messages(NEW_ASSIGNMENT, None, &[]), [""; 0]);
         let faults = [Some("fails"), Some("fails"), None, Some("fails")];
         let message_counts =
-            faults.map(|fault| notices.take_new_messages(EXISTING_ASSIGNMENT, fault, &[]).len());
+            faults.map(|fault| tracker.take_new_messages(EXISTING_ASSIGNMENT, fault, &[]).len());
         assert_eq!(message_counts, [1, 0, 0, 1]);
     }
 }

@@ -19,7 +19,9 @@ const MOUNT_USE_BYTES: usize = 32;
 /// The last known status of a volume.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct VolumeStatus {
+    /// The description of the mount that users see.
     pub(crate) details: v1::MountFacts,
+    /// The volume's directory on this node, which identifies the mount.
     pub(super) directory: String,
     /// The name of the capability that the node lacks while the volume's server blocks jobs.
     pub(super) capability: Option<Box<str>>,
@@ -100,27 +102,28 @@ pub(crate) fn conditions(volumes: &[VolumeStatus]) -> impl Iterator<Item = v1::H
     })
 }
 
-/// Adds a missing capability for each volume whose unresponsive server blocks jobs.
+/// Adds an entry for each volume whose unresponsive server blocks jobs, which marks that volume's
+/// capability as unavailable. Returns `None` if `capabilities` is `None`.
 pub(crate) fn with_unavailable_volumes(
     capabilities: Option<Box<[Capability]>>,
     volumes: &[VolumeStatus],
 ) -> Option<Box<[Capability]>> {
     let mut capabilities = capabilities?.into_vec();
-    let to_missing_capability = |volume: &VolumeStatus| {
+    let to_unavailable_capability = |volume: &VolumeStatus| {
         let name = volume.capability.clone()?;
         let reason = unavailable_reason(volume).into();
         Some(Capability { name, details: "".into(), unavailable_reason: Some(reason) })
     };
     let blocking_volumes = volumes.iter().filter(|volume| volume.blocks_jobs);
-    let mut missing_capabilities: Vec<Capability> =
-        blocking_volumes.filter_map(to_missing_capability).collect();
-    missing_capabilities.sort_by(|left, right| left.name.cmp(&right.name));
-    // A volume may be mounted once per user account, but has only one capability.
-    missing_capabilities.dedup_by(|left, right| left.name == right.name);
+    let mut unavailable_capabilities: Vec<Capability> =
+        blocking_volumes.filter_map(to_unavailable_capability).collect();
+    unavailable_capabilities.sort_by(|left, right| left.name.cmp(&right.name));
+    // A volume may be mounted once per Unix user, but has only one capability.
+    unavailable_capabilities.dedup_by(|left, right| left.name == right.name);
     // Coordinators reject the whole report if it exceeds the limit.
     let free_slots = CAPABILITIES_MAX.saturating_sub(capabilities.len());
-    missing_capabilities.truncate(VOLUMES_UNREACHABLE_MAX.min(free_slots));
-    capabilities.append(&mut missing_capabilities);
+    unavailable_capabilities.truncate(VOLUMES_UNREACHABLE_MAX.min(free_slots));
+    capabilities.append(&mut unavailable_capabilities);
     capabilities.sort_by(|left, right| left.name.cmp(&right.name));
     Some(capabilities.into())
 }
@@ -156,6 +159,7 @@ mod tests {
         VolumeStatus { is_unresponsive: true, blocks_jobs: true, ..volume }
     }
 
+    /// The `count` capabilities that an agent has apart from its volumes.
     fn agent_capabilities(count: usize) -> Option<Box<[Capability]>> {
         let capability = |index| Capability {
             name: format!("a{index:02}").into(),
@@ -204,7 +208,7 @@ mod tests {
         );
         let conditions: Vec<_> = conditions(std::slice::from_ref(&unresponsive)).collect();
         assert_eq!(conditions[0].why, "a volume of kind nfs does not answer");
-        // The mounts of two accounts count as one volume.
+        // Two mounts of one volume, such as those of two Unix users, count only once.
         let capabilities =
             with_unavailable_volumes(agent_capabilities(1), &[unresponsive.clone(), unresponsive])
                 .unwrap();

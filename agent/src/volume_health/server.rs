@@ -2,8 +2,9 @@
 //! long the server has been unresponsive, and whether that blocks jobs. This module does no I/O,
 //! and takes time as an argument.
 //!
-//! Only an unresponsive server blocks jobs. After any other problem, the next job either recovers
-//! by mounting again, or gets the error.
+//! A server *blocks jobs* if the scheduler must place the jobs that need it on other nodes. Only an
+//! unresponsive server does so. After any other problem, the next job either recovers by mounting
+//! again, or gets the error.
 
 use std::mem::discriminant;
 use std::time::Duration;
@@ -57,9 +58,9 @@ impl VolumeServer {
         }
     }
 
-    /// Records a probe result. Returns whether the kind of state changed; the text of a problem may
-    /// vary between probes. A `Problem` is ignored unless an assignment uses the volume
-    /// (`is_used`), since an unused volume is being unmounted.
+    /// Records a probe result. Returns whether the variant of [`ServerState`] changed; a problem
+    /// with a different text is no change. A `Problem` is ignored unless an assignment uses the
+    /// volume (`is_used`), since an unused volume is being unmounted.
     #[must_use]
     pub(super) fn record_probe(
         &mut self,
@@ -67,7 +68,7 @@ impl VolumeServer {
         is_used: bool,
         now: Instant,
     ) -> bool {
-        let state = match outcome {
+        let new_state = match outcome {
             ProbeOutcome::Responsive(capacity) => {
                 self.capacity = capacity;
                 ServerState::Healthy
@@ -76,13 +77,13 @@ impl VolumeServer {
             ProbeOutcome::Problem(reason) if is_used => ServerState::Broken(reason),
             ProbeOutcome::Problem(_) | ProbeOutcome::NotMounted => return false,
         };
-        if discriminant(&state) == discriminant(&self.state) {
+        if discriminant(&new_state) == discriminant(&self.state) {
             return false;
         }
         if self.blocks_jobs(now) {
             self.grace_period = (2 * self.grace_period).min(GRACE_PERIOD_MAX);
         }
-        self.state = state;
+        self.state = new_state;
         true
     }
 

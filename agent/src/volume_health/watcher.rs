@@ -1,8 +1,8 @@
 //! Periodically probes the mounted volumes.
 //!
-//! Each probe is a separate process, and a volume has at most one at a time. A hung probe is
-//! awaited, since its result is the first sign that the server responds again. `server` interprets
-//! the results, and `report` formats them for the coordinators.
+//! Each probe is a separate process, and a volume has at most one at a time. A hung probe is left
+//! running, since its result is the first sign that the server responds again. The module `server`
+//! interprets the results, and `report` formats them for the coordinators.
 //!
 //! A volume is unmounted when its last job finishes. If its server was unresponsive then, the
 //! watcher probes it by mounting and releasing it, so that the node accepts jobs with that volume
@@ -25,9 +25,9 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use yard_agent_base::paths::{Paths, assignment_tag, parse_assignment_tag};
 use yard_agent_sys::wall_ms;
 use yard_agent_volumes::mounts::{
-    Capacity, HelperRequest, MOUNT_TIMEOUT, MountFailure, Operation, PROBE_TIMEOUT,
-    PROBLEM_UNRESPONSIVE, RotationOutcome, SPEC_FILE, client_errors, mount, mount_table, release,
-    run_helper_process,
+    Capacity, HelperRequest, MOUNT_POINT_DIR, MOUNT_TIMEOUT, MountFailure, Operation,
+    PROBE_TIMEOUT, PROBLEM_UNRESPONSIVE, RotationOutcome, SPEC_FILE, USES_DIR, client_errors,
+    mount, mount_table, release, run_helper_process,
 };
 use yard_agent_volumes::proxy::Proxy;
 use yard_common::format_duration;
@@ -41,14 +41,15 @@ const HEALTHY_PROBE_INTERVAL: Duration = Duration::from_secs(10);
 const UNHEALTHY_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval between requests for the current secrets of mounted volumes.
 const KEY_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
-/// How long an unresponsive volume is still probed after its last job.
+/// How long a volume with an unresponsive server is still probed after its last job has finished.
 const UNUSED_PROBE_PERIOD: Duration = Duration::from_secs(3_600);
 /// The interval between scans of the volumes directory.
 const SCAN_INTERVAL: Duration = Duration::from_secs(2);
-/// Limits the load from many volumes: the interval between probes of one volume, and between key
+/// Limits the load from many volumes: the interval between probes of one volume, and between secret
 /// refreshes, is at least this duration times the number of volumes.
 const INTERVAL_PER_VOLUME: Duration = Duration::from_millis(200);
-/// The limit on concurrent probes that do not hang, and separately on hung probes per server.
+/// The limit on concurrent probes, not counting hung ones. It is also the limit on the hung probes
+/// of each server.
 const CONCURRENT_PROBES_MAX: usize = 8;
 /// A probe is killed after this long, and restarted once it has exited: a process that waits on an
 /// old connection does not notice a new one.
@@ -60,7 +61,8 @@ const NFS_ABORT_DELAY: Duration = Duration::from_secs(300);
 /// tag.
 const WATCHER_CONSUMER: &str = "watcher";
 
-/// The last mount request for a volume. It contains credentials, so it is never written to disk.
+/// The last mount request for a volume. It contains the volume's secret, so the agent keeps it only
+/// in memory.
 struct LastMount {
     request: HelperRequest,
     requested_at: Instant,
@@ -70,7 +72,8 @@ struct LastMount {
     has_unprocessed_timeout: bool,
 }
 
-/// The volume state that the watcher shares with the Tokio tasks that mount volumes.
+/// Mounts volumes for the agent's Tokio tasks. It remembers their requests for the [`Watcher`], and
+/// holds the statuses that the watcher publishes.
 pub(crate) struct Volumes {
     /// Keyed by the volume's directory.
     last_mounts: Mutex<BTreeMap<String, LastMount>>,
@@ -81,7 +84,7 @@ pub(crate) struct Volumes {
 
 impl fmt::Debug for Volumes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Volumes").field("seen", &self.status_tx).finish_non_exhaustive()
+        f.debug_struct("VolumeMounter").field("status_tx", &self.status_tx).finish_non_exhaustive()
     }
 }
 
@@ -170,8 +173,7 @@ pub(crate) struct WatcherContext {
     pub(crate) cluster: Arc<Cluster>,
 }
 
-/// The Tokio task that probes volumes, refreshes their keys (credentials), and publishes their
-/// status.
+/// The Tokio task that probes volumes, refreshes their secrets, and publishes their status.
 pub(crate) struct Watcher {
     context: WatcherContext,
     /// Keyed by the volume's directory.
@@ -182,7 +184,8 @@ pub(crate) struct Watcher {
     /// stuck on it.
     aborted_mounts: BTreeSet<(String, AssignmentId)>,
     abort_tasks: JoinSet<()>,
-    /// The running key refresh, if there is one.
+    /// The running secret refresh, if there is one. It returns the outcome for each volume's
+    /// directory.
     key_refresh_task: JoinSet<Vec<(String, RotationOutcome)>>,
     key_refresh_due_at: Instant,
 }
@@ -229,7 +232,7 @@ impl Watcher {
             if self.volumes.is_empty() && self.context.volumes.status_tx.borrow().is_empty() {
                 continue;
             }
-            // If the driver has stopped, the agent's supervisor reports that.
+            // The call fails if the driver has stopped, which the agent's supervisor reports.
             let Ok((_, assignments)) = self.context.driver.statuses().await else { continue };
             self.abort_mounts_of_killed_jobs(&assignments);
             self.notify_jobs(&assignments);
@@ -237,8 +240,8 @@ impl Watcher {
         }
     }
 
-    /// Whether a volume's first mount is still in progress. Probes are ignored during it, because
-    /// [`Volumes::mount`] reports its own timeout.
+    /// Whether a volume's first mount is still in progress. Failed probes are ignored during it,
+    /// because [`VolumeMounter::mount`] reports its own timeout.
     fn is_first_mount_in_progress(&self, directory: &str) -> bool {
         self.context
             .volumes
@@ -247,7 +250,8 @@ impl Watcher {
             .is_some_and(|last_mount| !last_mount.is_first_mount_over)
     }
 
-    /// Updates the set of watched volumes from the volumes directory.
+    /// Updates the set of watched volumes from the volumes directory, and marks the server of each
+    /// mount that has timed out as unresponsive.
     fn scan(&mut self) {
         let mut volumes_on_disk = read_volumes(&self.context.paths.volume_mounts());
         let mut last_mounts = self.context.volumes.lock_last_mounts();
@@ -297,6 +301,7 @@ impl Watcher {
     fn start_due_probes(&mut self) {
         let now = Instant::now();
         let mut active_probe_count = 0;
+        // The name of a volume's reachability capability serves as the identity of its server.
         let mut hung_probes_by_server = BTreeMap::<Option<Box<str>>, usize>::new();
         for volume in self.volumes.values().filter(|volume| volume.is_probing) {
             if volume.server.is_unresponsive() {
@@ -343,7 +348,7 @@ impl Watcher {
         }
     }
 
-    /// Starts a refresh of the keys of all mounts, if one is due.
+    /// Starts a refresh of the secrets of all mounts, if one is due.
     fn start_key_refresh_if_due(&mut self) {
         let now = Instant::now();
         if now < self.key_refresh_due_at || !self.key_refresh_task.is_empty() {
@@ -378,15 +383,15 @@ impl Watcher {
         }
     }
 
-    /// Writes new faults and key changes to the logs of the jobs that they affect.
+    /// Writes new faults and secret rotations to the logs of the jobs that they affect.
     fn notify_jobs(&mut self, assignments: &[AssignmentStatus]) {
         for (directory, volume) in &mut self.volumes {
-            let WatchedVolume { spec, uses, server, notices, .. } = volume;
-            notices.retain_assignments(|id| uses.iter().any(|(using_id, _)| *using_id == id));
+            let WatchedVolume { spec, uses, server, notices: job_messages, .. } = volume;
+            job_messages.retain_assignments(|id| uses.iter().any(|(using_id, _)| *using_id == id));
             // An unresponsive server is not reported as a fault: calls to it block, and may still
             // succeed.
             let fault = server.problem().filter(|_| !server.is_unresponsive());
-            for (id, target) in uses.iter() {
+            for (id, mount_path) in uses.iter() {
                 // Include assignments whose ranks have exited: they may still be waiting for their
                 // uploads.
                 let assignment = assignments
@@ -398,8 +403,13 @@ impl Watcher {
                 } else {
                     client_errors(directory, &assignment_tag(*id))
                 };
-                for message in notices.take_new_messages(*id, fault, &logged_errors) {
-                    notices::append_to_job_log(&self.context.paths, assignment, target, &message);
+                for message in job_messages.take_new_messages(*id, fault, &logged_errors) {
+                    notices::append_to_job_log(
+                        &self.context.paths,
+                        assignment,
+                        mount_path,
+                        &message,
+                    );
                 }
             }
         }
@@ -413,9 +423,9 @@ impl Watcher {
         for (directory, volume) in &self.volumes {
             // A read-only mount may be aborted even if its server responds: its client may retry a
             // throttled read for a minute, and aborting a read loses nothing.
-            let read_only_fallback = volume.spec.read_only.then_some(Duration::ZERO);
+            let duration_if_read_only = volume.spec.read_only.then_some(Duration::ZERO);
             let Some(unresponsive_duration) =
-                volume.server.unresponsive_duration(now).or(read_only_fallback)
+                volume.server.unresponsive_duration(now).or(duration_if_read_only)
             else {
                 continue;
             };
@@ -503,7 +513,8 @@ impl WatchedVolume {
             return;
         }
         self.record_probe(ProbeOutcome::NoResponse, now);
-        // The probe is killed before this time, and its result then schedules the next one.
+        // The probe is still running. It is killed before this time, and its result then schedules
+        // the next probe.
         self.probe_due_at = now + 2 * PROBE_KILL_TIMEOUT;
     }
 
@@ -542,7 +553,7 @@ impl WatchedVolume {
 }
 
 /// Whether an assignment is stopping, and its killed processes do not exit. Stuck processes alone
-/// are not enough: an earlier task of a chain may have left them, while the current task still
+/// are not enough: they may belong to an earlier task of a chain, while the current task still
 /// needs the volume.
 fn is_stuck_stopping(assignment: &AssignmentStatus) -> bool {
     assignment.is_stopping && assignment.stuck_processes.is_some()
@@ -550,7 +561,7 @@ fn is_stuck_stopping(assignment: &AssignmentStatus) -> bool {
 
 /// Whether a killed job's mount may be aborted after the server was unresponsive for this long.
 fn can_abort_mount(directory: &str, unresponsive_duration: Duration) -> bool {
-    let mount_point = Path::new(directory).join("at");
+    let mount_point = Path::new(directory).join(MOUNT_POINT_DIR);
     let Some(entry) = mount_table::find(&mount_point).ok().flatten() else { return false };
     // If in doubt, assume that another mount shares the connection.
     let is_shared = mount_table::is_mounted_elsewhere(&entry, &mount_point).unwrap_or(true);
@@ -582,7 +593,7 @@ fn read_volumes(volumes_dir: &Path) -> BTreeMap<String, (MountSpec, VolumeUses)>
 /// Reads the current uses of a volume. The record of a use is removed before the volume is
 /// unmounted.
 fn read_uses(directory: &Path) -> VolumeUses {
-    let entries = fs::read_dir(directory.join("uses")).into_iter().flatten().flatten();
+    let entries = fs::read_dir(directory.join(USES_DIR)).into_iter().flatten().flatten();
     let uses = entries.filter_map(|entry| {
         let id = parse_assignment_tag(entry.file_name().to_str()?)?;
         Some((id, fs::read_to_string(entry.path()).unwrap_or_default()))
@@ -618,7 +629,8 @@ async fn probe_by_mounting(yard_executable: &Path, request: HelperRequest) -> Pr
             ProbeOutcome::Problem(_) => ProbeOutcome::Responsive(Capacity::default()),
             outcome => outcome,
         },
-        // The server responds. The next job gets the error, or succeeds with another secret.
+        // The failure is the job's fault, so the server responds. The next job gets the same error,
+        // or succeeds with another secret.
         Some(Err(failure)) if failure.is_job_fault => ProbeOutcome::Responsive(Capacity::default()),
         Some(Err(_)) | None => ProbeOutcome::NoResponse,
     };
