@@ -22,10 +22,11 @@ fn to_words(bytes: &[u8]) -> Vec<u32> {
     bytes.chunks_exact(4).map(to_word).collect()
 }
 
-/// A program that denies these addresses, each given as its words, and compares them with the field
-/// at `offset`. It allows all other addresses, and the DNS port.
-fn blocklist_program(offset: i16, addresses: &[Vec<u32>]) -> Vec<Instruction> {
-    /// Each word is compared with a load and a conditional skip.
+/// Builds a program that denies `addresses`, each given as 32-bit words. `address_offset` locates
+/// the destination address in the program's context. The program allows all other addresses, and
+/// the DNS port of any address.
+fn blocklist_program(address_offset: i16, addresses: &[Vec<u32>]) -> Vec<Instruction> {
+    /// The number of instructions that compare one word: a load and a conditional skip.
     const COMPARISON_LEN: i16 = 2;
     let dns_port = u32::from(DNS_PORT.to_be());
     let mut code = vec![load_word(R2, PORT_OFFSET), skip_unless(R2, dns_port, VERDICT_LEN)];
@@ -36,7 +37,7 @@ fn blocklist_program(offset: i16, addresses: &[Vec<u32>]) -> Vec<Instruction> {
             let index = index as i16;
             // If the word differs, skip this address's remaining comparisons and its denial.
             let skip_count = COMPARISON_LEN * (word_count - index - 1) + VERDICT_LEN;
-            code.push(load_word(R2, offset + 4 * index));
+            code.push(load_word(R2, address_offset + 4 * index));
             code.push(skip_unless(R2, *word, skip_count));
         }
         code.extend(exit_with(Verdict::Deny));

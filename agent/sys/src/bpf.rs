@@ -25,7 +25,7 @@ pub(crate) const R2: u8 = 2;
 pub(crate) const R3: u8 = 3;
 pub(crate) const R4: u8 = 4;
 
-/// The number of instructions that exit with a verdict.
+/// The number of instructions that [`exit_with`] returns.
 pub(crate) const VERDICT_LEN: i16 = 2;
 
 /// The result of a program.
@@ -48,7 +48,7 @@ pub(crate) fn load_word(register: u8, offset: i16) -> Instruction {
     instruction(LOAD_WORD, register | R1 << 4, offset, 0)
 }
 
-/// Skips `count` instructions, unless the register holds this value.
+/// Skips `count` instructions, unless the register holds `value`.
 pub(crate) fn skip_unless(register: u8, value: u32, count: i16) -> Instruction {
     instruction(SKIP_UNLESS_EQUAL, register, count, value)
 }
@@ -177,7 +177,8 @@ pub(crate) fn attach(cgroup: BorrowedFd<'_>, program: &OwnedFd, hook: Hook) -> i
     unsafe { bpf(PROG_ATTACH, &mut attach_args) }.map(drop)
 }
 
-/// Replaces all programs that are attached to a hook of the cgroup itself.
+/// Replaces the programs that are attached to a hook of the cgroup with `new_program`, or with
+/// none. The programs of its ancestors are unaffected.
 pub(crate) fn replace(
     cgroup: BorrowedFd<'_>,
     new_program: Option<&OwnedFd>,
@@ -185,8 +186,8 @@ pub(crate) fn replace(
 ) -> io::Result<()> {
     const PROG_DETACH: libc::c_int = 9;
     let old_programs = attached_programs(cgroup, hook)?;
-    // Attaching fails if the cgroup has a program without `ALLOW_MULTI`, as agents before 0.8.0
-    // attached them. It is then retried after the old programs are detached.
+    // Attaching fails if the cgroup has a program that was attached without `ALLOW_MULTI`, as by
+    // agents before 0.8.0. In that case, retry after the old programs are detached.
     let unattached_program = new_program.filter(|program| attach(cgroup, program, hook).is_err());
     for program in old_programs {
         let mut detach_args = AttachArgs {
@@ -214,7 +215,7 @@ fn attached_programs(cgroup: BorrowedFd<'_>, hook: Hook) -> io::Result<Vec<Owned
         flags: [u32; 2],
         ids_ptr: u64,
         count: u32,
-        /// Newer kernels write further fields, whatever size they are given.
+        /// Newer kernels write further fields, even if the call passes a smaller size.
         reserved: [u32; 9],
     }
     let mut ids = [0_u32; PROGRAMS_MAX];
@@ -225,7 +226,7 @@ fn attached_programs(cgroup: BorrowedFd<'_>, hook: Hook) -> io::Result<Vec<Owned
         count: PROGRAMS_MAX as u32,
         ..QueryArgs::default()
     };
-    // SAFETY: `ids` outlives the call, and has space for `count` entries.
+    // SAFETY: `ids` outlives the call, and has space for `program_count` entries.
     unsafe { bpf(PROG_QUERY, &mut query)? };
     let open_program = |mut id| {
         // SAFETY: the argument contains no pointers, and the result is a new descriptor.

@@ -15,13 +15,14 @@ use std::io::Read;
 use std::os::fd::{AsFd, AsRawFd, RawFd};
 use std::ptr;
 
-/// How many bytes of each command line are read. A pipe delivers a write of this size atomically.
+/// The size of a record: the start of one command line, padded with zeros. A pipe delivers a write
+/// of this size atomically.
 const RECORD_BYTES: usize = 4_096;
 /// How long all reads together may take, in milliseconds.
 const TIMEOUT_MS: u64 = 1_000;
 
-/// Returns the arguments of each process, in the order of `pids`. The list is shorter than `pids`
-/// if a read blocks, and a process that has exited has no arguments.
+/// Returns the arguments of each process, in the order of `pids`. If a read blocks, the list ends
+/// before that process. A process that has exited has no arguments.
 pub fn command_lines(pids: &[i32]) -> Vec<Vec<String>> {
     let cmdline_path = |pid: &i32| CString::new(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let paths: Vec<CString> = pids.iter().map(cmdline_path).collect();
@@ -49,12 +50,13 @@ pub fn command_lines(pids: &[i32]) -> Vec<Vec<String>> {
         );
     }
     if child_pid > 0 {
-        // A child that blocked is reaped later, with the other children of the shim.
-        let flags = if argument_lists.len() == pids.len() { 0 } else { libc::WNOHANG };
+        // Do not wait for a child whose read has blocked. The shim reaps it later, with its other
+        // children.
+        let wait_flags = if argument_lists.len() == pids.len() { 0 } else { libc::WNOHANG };
         // SAFETY: plain system calls on our own child, which has not been reaped.
         unsafe {
             libc::kill(child_pid, libc::SIGKILL);
-            libc::waitpid(child_pid, ptr::null_mut(), flags);
+            libc::waitpid(child_pid, ptr::null_mut(), wait_flags);
         }
     }
     argument_lists

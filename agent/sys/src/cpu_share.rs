@@ -1,8 +1,9 @@
-//! CPU binding: selects one process's share of the CPUs that it is allowed to use.
+//! CPU binding: divides the CPUs that a process may use into equal subsets, called *CPU shares*,
+//! and selects one of them. This is unrelated to the `cpu.shares` weight of a cgroup.
 
 use nix::libc;
 
-/// One of several equal shares of the allowed CPUs.
+/// One of several equal subsets of the allowed CPUs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CpuShare {
     /// The index of this share, from 0.
@@ -25,9 +26,9 @@ pub(crate) fn cpu_set(numbers: &[u32]) -> libc::cpu_set_t {
     set
 }
 
-/// Selects the CPUs of share `share_index`. `None` if there are fewer CPUs than shares and no
-/// groups; the process then keeps all CPUs. Does not allocate, since it runs in a child that uses
-/// the parent's memory.
+/// Selects the CPUs of share `share_index`, and those of its group; see [`CpuShare`]. Returns
+/// `None` if there are fewer CPUs than shares and no groups; the process then keeps all CPUs. Does
+/// not allocate, since it runs in a child that uses the parent's memory.
 pub(crate) fn select_cpus(
     allowed_set: &libc::cpu_set_t,
     (share_index, share_count): (usize, usize),

@@ -23,11 +23,11 @@ pub struct DeviceRule {
 fn filter_program(rule: &DeviceRule) -> Vec<Instruction> {
     const MAJOR_OFFSET: i16 = 4;
     const MINOR_OFFSET: i16 = 8;
-    // A device with another major number is allowed: skip the load of the minor number, its
-    // comparisons, and the denial.
+    // For a device with another major number, skip to the final `Allow` verdict: past the load of
+    // the minor number, its comparisons, and the `Deny` verdict.
     let comparisons_len = (1 + VERDICT_LEN) * rule.allowed_minors.len() as i16;
-    let skip_to_allow = 1 + comparisons_len + VERDICT_LEN;
-    let mut code = vec![load_word(R2, MAJOR_OFFSET), skip_unless(R2, rule.major, skip_to_allow)];
+    let skip_count = 1 + comparisons_len + VERDICT_LEN;
+    let mut code = vec![load_word(R2, MAJOR_OFFSET), skip_unless(R2, rule.major, skip_count)];
     code.push(load_word(R3, MINOR_OFFSET));
     for minor in &rule.allowed_minors {
         code.push(skip_unless(R3, *minor, VERDICT_LEN));

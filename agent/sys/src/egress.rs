@@ -26,8 +26,8 @@ const CALL: u8 = 0x85;
 /// The register that points to the end of the stack.
 const FRAME_POINTER: u8 = 10;
 
-/// The offset of the map's key from the frame pointer. The key is a prefix length of 4 bytes and an
-/// IPv6 address, which ends at the frame pointer.
+/// The offset from the frame pointer of the lookup key, which each program builds on its stack. The
+/// key is a prefix length of 4 bytes, followed by an IPv6 address that ends at the frame pointer.
 const KEY_OFFSET: i16 = -20;
 const V4_ADDRESS_BYTES: i16 = 4;
 const V6_ADDRESS_BYTES: i16 = 16;
@@ -61,9 +61,11 @@ fn exit_with_map_verdict(map: &OwnedFd) -> Vec<Instruction> {
     code.extend(point_to_stack(R2, KEY_OFFSET));
     code.extend([
         instruction(CALL, 0, 0, MAP_LOOKUP_ELEM),
-        // If no entry matches, skip the next three instructions and the `Allow` verdict.
+        // If no entry matches, skip to the `Deny` verdict, past the next three instructions and the
+        // `Allow` verdict.
         instruction(SKIP_IF_EQUAL, R0, 3 + VERDICT_LEN, 0),
-        // Copy the pointer to the entry from `R0`, and read the entry.
+        // Copy the pointer to the entry from `R0` to `R1`. Then load the entry, and skip to the
+        // `Deny` verdict unless it is true.
         instruction(MOVE_REGISTER, R1, 0, 0),
         load_word(R2, 0),
         skip_unless(R2, u32::from(true), VERDICT_LEN),
@@ -77,8 +79,8 @@ fn if_word_equals(offset: i16, value: u32, body: &[Instruction]) -> Vec<Instruct
     [&[load_word(R2, offset), skip_unless(R2, value, body.len() as i16)], body].concat()
 }
 
-/// The program that checks a `connect` call. Its context is a `struct bpf_sock_addr`, whose address
-/// has `address_bytes` at `address_offset`.
+/// The program that checks a `connect` call. Its context is a `struct bpf_sock_addr`, in which the
+/// destination address starts at `address_offset` and is `address_bytes` long.
 fn connect_program(map: &OwnedFd, address_offset: i16, address_bytes: i16) -> Vec<Instruction> {
     const SOCKET_TYPE_OFFSET: i16 = 32;
     let mut body = init_key();
@@ -90,7 +92,7 @@ fn connect_program(map: &OwnedFd, address_offset: i16, address_bytes: i16) -> Ve
     }
     body.extend(exit_with_map_verdict(map));
     // Check only TCP: applications connect a UDP socket to a public address just to find their own
-    // address.
+    // address, and that must not fail. The packet program still filters UDP traffic.
     [
         if_word_equals(SOCKET_TYPE_OFFSET, libc::SOCK_STREAM as u32, &body),
         exit_with(Verdict::Allow).into(),
@@ -126,7 +128,7 @@ fn packet_program(map: &OwnedFd) -> Vec<Instruction> {
     code
 }
 
-/// A filter that the kernel has accepted.
+/// A filter of destination addresses, loaded into the kernel and ready to be attached to cgroups.
 #[derive(Debug)]
 pub struct EgressFilter {
     programs: [(Hook, OwnedFd); 3],

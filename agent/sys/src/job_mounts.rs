@@ -1,4 +1,4 @@
-//! The mount namespace of a job, for the helpers that run as root.
+//! The mount namespace of a job, for the helper programs that a shim runs as root.
 //!
 //! **Invariant:** such a helper starts in the node's namespace, so that no volume of the job can
 //! replace a file that root reads or executes. It receives the job's namespace as a descriptor, and
@@ -9,7 +9,7 @@ use nix::sched::{CloneFlags, setns, unshare};
 use std::fs::File;
 use std::io;
 
-/// The mount namespace that the shim passed to this process.
+/// The job's mount namespace, which the shim passed to this process.
 #[derive(Debug)]
 pub struct JobMounts {
     namespace: File,

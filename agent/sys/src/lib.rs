@@ -71,7 +71,7 @@ pub enum WaitStatus {
 pub enum WaitResult {
     /// The child with this PID has terminated.
     Terminated(i32, WaitStatus),
-    /// No child has terminated.
+    /// No child has terminated yet.
     Running,
     /// There is no such child.
     NoChild,
@@ -149,9 +149,9 @@ pub fn set_terminal_size(terminal: BorrowedFd<'_>, size: &libc::winsize) -> io::
 
 /// Takes ownership of the inherited standard input, and replaces descriptor 0 with `/dev/null`.
 pub fn take_stdin() -> io::Result<OwnedFd> {
-    let first_free_fd = libc::STDERR_FILENO + 1;
+    let fd_min = libc::STDERR_FILENO + 1;
     // SAFETY: the call takes no pointers.
-    let stdin_fd = unsafe { libc::fcntl(libc::STDIN_FILENO, libc::F_DUPFD_CLOEXEC, first_free_fd) };
+    let stdin_fd = unsafe { libc::fcntl(libc::STDIN_FILENO, libc::F_DUPFD_CLOEXEC, fd_min) };
     if stdin_fd < 0 {
         return Err(io::Error::last_os_error());
     }
@@ -165,8 +165,8 @@ pub fn take_stdin() -> io::Result<OwnedFd> {
     Ok(stdin_fd)
 }
 
-/// Reads from a socket into `buffer`. Returns the number of bytes, and the descriptors that were
-/// sent with them. Blocks.
+/// Reads from a Unix socket into `buffer`. Returns the number of bytes, and the descriptors that
+/// were sent with them. Blocks.
 pub fn receive_files(
     stream: BorrowedFd<'_>,
     buffer: &mut [u8],
@@ -193,8 +193,8 @@ pub fn receive_files(
     Ok((message.bytes, files))
 }
 
-/// Gives this process and its future children a new, empty session keyring, since the agent's may
-/// hold keys. Failure is ignored: a kernel without keyrings has no keys to leak.
+/// Gives this process and its future children a new, empty session keyring, since the agent's
+/// keyring may hold secret keys. Failure is ignored: a kernel without keyrings has no keys to leak.
 pub fn join_new_session_keyring() {
     const JOIN_SESSION_KEYRING: libc::c_long = 1;
     // SAFETY: without a name the call takes no pointer.

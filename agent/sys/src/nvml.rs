@@ -17,10 +17,12 @@ pub fn legacy_gpu_memory(device: &Device<'_>) -> Result<(u64, u64), NvmlError> {
     Ok((memory.total, memory.used))
 }
 
-/// The multi-node NVLink domain of a GPU, as `CLUSTER.CLIQUE`; `None` if the GPU is not in one.
+/// The multi-node NVLink domain of a GPU, as `CLUSTER_UUID.CLIQUE_ID` in NVML's terms; `None` if
+/// the GPU is not in one.
 #[must_use]
 pub fn nvlink_domain(device: &Device<'_>) -> Option<String> {
     const FABRIC_STATE_COMPLETED: u8 = 3;
+    const NVML_SUCCESS: u32 = 0;
     let get_fabric_info = device.nvml().lib().nvmlDeviceGetGpuFabricInfo.as_ref().ok()?;
     let mut fabric = MaybeUninit::zeroed();
     // SAFETY: the handle belongs to this library, which stays loaded while the device lives, and
@@ -30,7 +32,8 @@ pub fn nvlink_domain(device: &Device<'_>) -> Option<String> {
     let fabric = unsafe { fabric.assume_init() };
     // A fabric within one node has a zero cluster UUID.
     let cluster_uuid = u128::from_be_bytes(fabric.clusterUuid);
-    let is_in_domain =
-        fabric.state == FABRIC_STATE_COMPLETED && fabric.status == 0 && cluster_uuid != 0;
+    let is_in_domain = fabric.state == FABRIC_STATE_COMPLETED
+        && fabric.status == NVML_SUCCESS
+        && cluster_uuid != 0;
     is_in_domain.then(|| format!("{cluster_uuid:032x}.{}", fabric.cliqueId))
 }

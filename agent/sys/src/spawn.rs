@@ -5,7 +5,8 @@ use nix::errno::Errno;
 use nix::libc;
 use std::os::fd::RawFd;
 
-/// The child's stack size, in units of 16 bytes: far more than it needs before `exec`.
+/// The number of 16-byte elements of the child's stack: 64 KiB, far more than it needs before
+/// `exec`.
 const STACK_UNITS: usize = 64 * 1024 / 16;
 
 /// See clone(2). The constant in the `libc` crate has a type that is too narrow for this value.
@@ -143,7 +144,8 @@ unsafe fn spawn_in_cgroup<T>(
     if result < 0 { Err(Errno::from_raw(-result as i32)) } else { Ok(result as libc::pid_t) }
 }
 
-/// Fails on the other architectures, which are untested. The child then enters the cgroup itself.
+/// Always fails, since the assembly code exists only for x86-64 and AArch64. On other
+/// architectures, the child enters the cgroup itself.
 ///
 /// # Safety
 /// See [`spawn`].

@@ -15,8 +15,8 @@ use thiserror::Error;
 /// The versions whose functions and structures match these declarations.
 const SUPPORTED_VERSIONS: std::ops::RangeInclusive<(u32, u32)> = (4, 1)..=(5, u32::MAX);
 
-/// How much of a library is searched for its version. Its code and constants take about 2 MiB, and
-/// debug information follows them.
+/// How many bytes at the start of a library file are scanned for its version text. Its code and
+/// constants take about 2 MiB, and only debug information follows them.
 const SEARCHED_BYTES_MAX: u64 = 16 << 20;
 /// How many bytes of the library are read at a time.
 const CHUNK_BYTES: u64 = 64 * 1024;
@@ -75,11 +75,12 @@ pub(super) type RankDataCallback = extern "C" fn(Status, *const c_char, usize, *
 /// the library tolerates where possible.
 #[repr(C)]
 pub(super) struct ServerCallbacks {
-    /// The old form of `client_connected2`.
+    /// The predecessor of `client_connected2`, which this server implements instead.
     pub(super) client_connected: Unimplemented,
     pub(super) finalized:
         extern "C" fn(*const ProcessId, *mut c_void, DoneCallback, *mut c_void) -> Status,
     pub(super) abort: AbortCallback,
+    /// A PMIx fence: a barrier among ranks, with an exchange of data.
     pub(super) fence: FenceCallback,
     /// `direct_modex`: a request for the data that a rank of another node has published.
     pub(super) modex: ModexCallback,
@@ -197,8 +198,8 @@ functions! {
     map_ranks, c"PMIx_generate_ppn", (*const c_char, *mut *mut c_char) -> Status;
     /// Initializes the server with its callbacks and attributes.
     init, c"PMIx_server_init", (*const ServerCallbacks, *const c_void, usize) -> Status;
-    /// Registers a namespace. Blocks until completion if no callback is given, as do the next two
-    /// functions.
+    /// Registers a namespace. This function, `register_rank` and `deregister` block until
+    /// completion if no callback is given.
     register, c"PMIx_server_register_nspace",
         (*const c_char, c_int, *const c_void, usize, DoneCallback, *mut c_void) -> Status;
     /// Registers a local rank, with its UID and GID.
@@ -209,7 +210,8 @@ functions! {
     /// Returns the environment variables of a rank, in memory that is never freed.
     variables, c"PMIx_server_setup_fork", (*const ProcessId, *mut *mut *mut c_char) -> Status;
     /// Requests the data that a local rank has published.
-    find, c"PMIx_server_dmodex_request", (*const ProcessId, RankDataCallback, *mut c_void) -> Status;
+    find, c"PMIx_server_dmodex_request",
+        (*const ProcessId, RankDataCallback, *mut c_void) -> Status;
 }
 
 /// Loads the library from a file, and checks its version.
@@ -244,18 +246,17 @@ pub fn is_supported_pmix(path: &Path) -> bool {
     file.and_then(find_version).is_some_and(|version| SUPPORTED_VERSIONS.contains(&version))
 }
 
-/// The version after the first `OpenPMIx ` near the start of a library.
+/// The major and minor version that follow the first `OpenPMIx ` near the start of a library file.
 fn find_version(library: impl Read) -> Option<(u32, u32)> {
     let mut library = library.take(SEARCHED_BYTES_MAX);
     let mut chunk = Vec::new();
     loop {
         let is_eof = library.by_ref().take(CHUNK_BYTES).read_to_end(&mut chunk).ok()? == 0;
         // A version text that starts in the last bytes may continue in the next chunk.
-        let search_end =
-            if is_eof { chunk.len() } else { chunk.len().saturating_sub(VERSION_BYTES) };
-        let mut unsearched = &chunk[..search_end];
-        while unsearched.skip_until(b'O').ok()? > 0 {
-            let text = &chunk[search_end - unsearched.len() - 1..];
+        let scan_end = if is_eof { chunk.len() } else { chunk.len().saturating_sub(VERSION_BYTES) };
+        let mut unscanned = &chunk[..scan_end];
+        while unscanned.skip_until(b'O').ok()? > 0 {
+            let text = &chunk[scan_end - unscanned.len() - 1..];
             if text.starts_with(b"OpenPMIx ") {
                 return parse_version(&String::from_utf8_lossy(
                     &text[..text.len().min(VERSION_BYTES)],
@@ -265,7 +266,7 @@ fn find_version(library: impl Read) -> Option<(u32, u32)> {
         if is_eof {
             return None;
         }
-        chunk.drain(..search_end);
+        chunk.drain(..scan_end);
     }
 }
 

@@ -34,7 +34,8 @@ pub enum PmixEvent {
     Fence(Vec<u8>, PmixReply),
     /// A local rank requests the data that the given rank, on another node, has published.
     DataRequested(u32, PmixReply),
-    /// The result of [`PmixLibraryServer::request_data`], with the request's id.
+    /// The result of [`PmixLibraryServer::request_data`]: the request's id, and the data unless the
+    /// request failed.
     DataReady(u64, Option<Vec<u8>>),
 }
 
@@ -202,10 +203,11 @@ impl PmixLibraryServer {
     /// # Errors
     /// If the library call fails.
     pub fn rank_variables(&self, rank: u32) -> Result<Vec<(String, String)>, PmixError> {
+        let get_rank_variables = self.library.variables;
         let mut cursor = ptr::null_mut();
         // SAFETY: the library allocates the list, and terminates it with a null pointer.
         check_status("PMIx_server_setup_fork", unsafe {
-            (self.library.variables)(&self.process_id(rank), &mut cursor)
+            get_rank_variables(&self.process_id(rank), &mut cursor)
         })?;
         let mut variables = Vec::new();
         // SAFETY: the list ends with a null pointer, and each string with a NUL.
@@ -254,7 +256,7 @@ enum AttributeValue<'a> {
     Flag(bool),
     Number(u32),
     Text(&'a CStr),
-    /// A node or process map that the library generated, whose length only the library knows.
+    /// A node map or rank map that the library generated, whose length only the library knows.
     Map(*const c_char),
 }
 
@@ -353,7 +355,7 @@ fn rank_of(process: *const ProcessId) -> u32 {
     unsafe { process.as_ref() }.map_or(0, |process| process.rank)
 }
 
-/// Completes a request, so that the calling rank continues.
+/// Completes a request, so that the calling rank continues. Returns the status for the library.
 fn complete_request(on_done: DoneCallback, context: *mut c_void) -> Status {
     let Some(on_done) = on_done else { return OPERATION_SUCCEEDED };
     // SAFETY: the callback is called once, with the context that came with it.
@@ -410,8 +412,8 @@ extern "C" fn on_fence(
     callback: OptionalReplyCallback,
     context: *mut c_void,
 ) -> Status {
-    // Only fences over all ranks are supported, which is all that MPI uses. A fence over some of
-    // the ranks would need its own exchange between their nodes.
+    // Only PMIx fences (barriers) over all ranks are supported, which is all that MPI uses. A fence
+    // over some of the ranks would need its own exchange between their nodes.
     let is_wildcard = process_count == 1 && rank_of(processes) == RANK_WILDCARD;
     if !is_wildcard && EVENT_SINK.get().is_none_or(|sink| sink.world_size != process_count) {
         return NOT_SUPPORTED;
@@ -434,7 +436,8 @@ extern "C" fn on_direct_modex(
     SUCCESS
 }
 
-/// Without this callback, the library would not delete the files that ranks register for cleanup.
+/// Rejects every request. The callback must still exist: without it, the library would not delete
+/// the files that ranks register for cleanup.
 extern "C" fn on_job_control(
     _: *const ProcessId,
     _: *const ProcessId,

@@ -8,20 +8,20 @@ pub struct Namespace {
     /// The namespace's name, which is the same on all nodes and unique to the gang.
     #[n(0)]
     pub name: String,
-    /// The name and the number of ranks of each node, in order.
+    /// The name and the number of ranks of each node, in the order of their ranks.
     #[n(1)]
     pub nodes: Vec<(String, u32)>,
     /// The index of this node in `nodes`.
     #[n(2)]
     pub node_index: u32,
-    /// The directory for temporary files of the ranks and the server. It is created for them, and
-    /// removed after they exit.
+    /// The directory for temporary files of the ranks and the server. It is created before they
+    /// start, and removed after they exit.
     #[n(3)]
     pub directory: String,
 }
 
 impl Namespace {
-    /// The ranks of this node.
+    /// The global numbers of the ranks that run on this node.
     pub fn local_ranks(&self) -> std::ops::Range<u32> {
         let rank_count_of = |(_, rank_count): &(String, u32)| *rank_count;
         let first_rank = self.nodes.iter().take(self.node_index as usize).map(rank_count_of).sum();

@@ -59,8 +59,8 @@ unsafe fn set_up_and_exec(args: &ChildArgs) -> (StartStep, i32) {
         if !enter_mount_namespace(args) {
             return (StartStep::Mounts, errno());
         }
-        for (target, fd) in args.stdio.iter().enumerate() {
-            if libc::dup2(*fd, target as RawFd) < 0 {
+        for (target_fd, fd) in args.stdio.iter().enumerate() {
+            if libc::dup2(*fd, target_fd as RawFd) < 0 {
                 return (StartStep::Setup, errno());
             }
         }
@@ -98,8 +98,8 @@ unsafe fn set_up_and_exec(args: &ChildArgs) -> (StartStep, i32) {
         if let Some((share_index, share_count)) = args.cpu_share {
             bind_cpus(share_index as usize, share_count as usize, &args.cpu_groups);
         }
-        // Check the deadline here rather than before the fork, since the node may have been paused
-        // in between.
+        // Check the deadline here rather than in the parent, since the node may have been paused
+        // since the parent's `clone`.
         if boot_ms() >= args.deadline_at_ms {
             return (StartStep::Deadline, libc::ETIME);
         }
@@ -157,8 +157,8 @@ unsafe fn switch_identity(args: &ChildArgs) -> bool {
     }
 }
 
-/// Resets the OOM score, the scheduling policy and the nice value, which are inherited from the
-/// agent.
+/// Resets the OOM score, the scheduling policy and the nice value, which the child has inherited
+/// from the shim and the agent.
 ///
 /// # Safety
 /// Must be called only in the child.
@@ -299,7 +299,7 @@ unsafe fn inherit_descriptor(fd: Option<RawFd>) -> bool {
     }
 }
 
-/// Binds the process to its share of the allowed CPUs.
+/// Binds the process to its subset of the allowed CPUs; see [`select_cpus`].
 ///
 /// # Safety
 /// Must be called only in the child.

@@ -17,8 +17,8 @@ use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::ptr;
 use std::sync::OnceLock;
 
-/// A resource limit. Both the soft and the hard limit are set if permitted, or else the soft limit
-/// as close as possible.
+/// A resource limit. If the hard limit may not be raised to `value`, the soft limit is set as high
+/// as the hard limit allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProcessLimit {
     /// `RLIMIT_*`.
@@ -74,7 +74,7 @@ pub struct Program<'a> {
     pub stdio: [BorrowedFd<'a>; 3],
     /// An extra descriptor that the program inherits as [`EXTRA_FD`].
     pub extra_fd: Option<BorrowedFd<'a>>,
-    /// The share of CPUs to bind to; `None` means all allowed CPUs.
+    /// The subset of CPUs to bind to; `None` means all allowed CPUs.
     pub cpu_share: Option<&'a CpuShare>,
     /// The process group, session and terminal.
     pub session_kind: SessionKind,
@@ -93,8 +93,7 @@ pub struct Program<'a> {
     pub identity: Option<&'a Identity>,
     /// Whether the process keeps root's capabilities. Otherwise it has none, and cannot gain any.
     pub is_privileged: bool,
-    /// The deadline on the boot clock, in milliseconds. Once it has passed, the program is not
-    /// executed.
+    /// The latest time at which the program may start, in milliseconds of the boot clock.
     pub deadline_at_ms: u64,
 }
 
@@ -113,7 +112,7 @@ pub enum StartStep {
     Identity,
     /// Entering the working directory.
     Directory,
-    /// The deadline `deadline_at_ms` had passed.
+    /// Checking that [`Program::deadline_at_ms`] has not passed.
     Deadline,
     /// Running the program.
     Exec,
@@ -138,7 +137,7 @@ pub(crate) struct ChildArgs {
     pub(crate) extra_fd: Option<RawFd>,
     /// The index of the process's [`CpuShare`], and the number of shares.
     pub(crate) cpu_share: Option<(u32, u32)>,
-    /// See [`CpuShare`].
+    /// The groups of CPUs, such as NUMA nodes; see [`CpuShare`].
     pub(crate) cpu_groups: Vec<libc::cpu_set_t>,
     pub(crate) session_kind: SessionKind,
     /// The `cgroup.procs` file that the child must write to, if the kernel did not start it in its
@@ -218,7 +217,8 @@ pub fn start(program: &Program<'_>) -> Result<i32, StartError> {
     let fork_error = |errno: Errno| StartError { step: StartStep::Fork, errno: errno as i32 };
     let pid = spawn_result.map_err(fork_error)?;
     match args.failure.get() {
-        // If the child was killed before `exec`, its wait status shows that later.
+        // A child that was killed before `exec` also counts as started. The caller finds that out
+        // from its wait status.
         None => Ok(pid),
         Some(ChildFailure { step, errno }) => {
             let pid = nix::unistd::Pid::from_raw(pid);
@@ -235,7 +235,8 @@ fn ignored_signals() -> &'static [libc::c_int] {
     IGNORED.get_or_init(|| {
         let is_ignored = |signal: &libc::c_int| {
             // Use the raw system call, since libc rejects the two signals that it uses internally.
-            // The handler is the first field, and no architecture has a longer structure.
+            // The handler is the first field of the kernel's `sigaction`, which fits into
+            // `old_action` on every architecture.
             let new_action = ptr::null::<u64>();
             let mut old_action = [0u64; 4];
             // SAFETY: no action is set, and the pointer is to a large enough local buffer.
