@@ -1,5 +1,6 @@
-//! Killing agents and shims: ranks keep running, exit statuses stay exact, and a task whose status
-//! cannot be known is reported as lost.
+//! Adoption, in which a new agent takes over the shims of its predecessor. The tests kill agents
+//! and shims: ranks keep running, exit statuses stay exact, and a task whose status cannot be known
+//! is reported as lost.
 
 use crate::machine::harness::{
     AgentProcess, DataDirectory, FIRST_TASK, JOB_ID, ONE_HOUR_MS, ReportLog, TEST_EXECUTABLE,
@@ -96,14 +97,14 @@ fn a_chain_continues_after_its_agent_is_killed_during_each_task() {
     }
 }
 
-/// The agent is killed right after it receives a desired set, at various stages of the start.
+/// The agent is killed right after it receives a desired set, at various points of the job's start.
 #[test]
 fn a_job_runs_exactly_once_if_its_agent_is_killed_during_the_start() {
     let data_dir = DataDirectory::new();
     let mut reports = ReportLog::default();
     for round in 1..=20u64 {
-        let run_log = data_dir.path().join(format!("ran.{round}"));
-        let yaml = format!("command: 'echo x >>{}; exit 3'", run_log.display());
+        let run_marker_file = data_dir.path().join(format!("ran.{round}"));
+        let yaml = format!("command: 'echo x >>{}; exit 3'", run_marker_file.display());
         let desired = desired_set(
             Generation(round),
             vec![desired_entry(round, single_task(), DesiredPhase::Run)],
@@ -112,21 +113,25 @@ fn a_job_runs_exactly_once_if_its_agent_is_killed_during_the_start() {
         let mut agent = AgentProcess::start(data_dir.path());
         agent.grant_lease(ONE_HOUR_MS);
         agent.send_desired(&desired, &details);
-        // Wait a little longer in each round.
+        // Spin a little longer in each round, to vary the timing of the kill.
         for _ in 0..round * 2_000 {
             std::hint::spin_loop();
         }
         // Vary the point at which the agent is killed.
-        let directory = shim_directory(data_dir.path(), round);
+        let shim_dir = shim_directory(data_dir.path(), round);
         match round % 4 {
             0 => {}
             // The job may finish, and its directory may be removed, before the first check.
-            1 => eventually("the directory is there", || directory.exists() || run_log.exists()),
+            1 => eventually("the directory is there", || {
+                shim_dir.exists() || run_marker_file.exists()
+            }),
             2 => {
-                let record = directory.join("record");
-                eventually("the record is there", || record.exists() || run_log.exists());
+                let record_path = shim_dir.join("record");
+                eventually("the record is there", || {
+                    record_path.exists() || run_marker_file.exists()
+                });
             }
-            _ => eventually("the job has run", || run_log.exists()),
+            _ => eventually("the job has run", || run_marker_file.exists()),
         }
         agent.kill();
         let mut agent = AgentProcess::start(data_dir.path());
@@ -138,13 +143,13 @@ fn a_job_runs_exactly_once_if_its_agent_is_killed_during_the_start() {
             [ExitCause::Exited(3)],
             "round {round}"
         );
-        assert_eq!(std::fs::read_to_string(&run_log).unwrap(), "x\n", "round {round}");
+        assert_eq!(std::fs::read_to_string(&run_marker_file).unwrap(), "x\n", "round {round}");
         agent.kill();
     }
 }
 
 /// The agent and the shim die when only the scratch directory has been prepared. The next shim
-/// re-creates it.
+/// re-creates that directory.
 #[test]
 fn an_interrupted_preparation_is_redone_in_a_clean_scratch_directory() {
     let data_dir = DataDirectory::new();
@@ -163,8 +168,8 @@ fn an_interrupted_preparation_is_redone_in_a_clean_scratch_directory() {
         .unwrap();
     eventually("the shim is gone", || !is_alive(shim_pid));
     let scratch_dir = Paths::new(data_dir.path()).scratch(JOB_ID, assignment_id(1));
-    // Leave an old file in the scratch directory, and only the assignment's details in the shim's
-    // directory.
+    // Leave a stale file in the scratch directory. In the shim's directory, keep only the file with
+    // the assignment's description.
     std::fs::write(scratch_dir.join("old"), "").unwrap();
     for file in std::fs::read_dir(shim_directory(data_dir.path(), 1)).unwrap().flatten() {
         if file.file_name() != "detail" {
@@ -270,9 +275,9 @@ fn a_shim_that_died_while_no_agent_ran_is_reported_as_lost() {
     agent.kill();
 }
 
-/// A data directory that was restored to an earlier state has no record of running processes. They
-/// are found by their cgroup. The `YARD_ASSIGNMENT` variable is used only without cgroups, since
-/// any process can set it.
+/// A data directory that was restored to an earlier state has no record of running processes, so
+/// `kill_all` finds them by their cgroup. It trusts the `YARD_ASSIGNMENT` variable only on a node
+/// without cgroups, since any process can set that variable.
 #[test]
 fn kill_all_finds_processes_that_the_data_directory_does_not_record_as_root() {
     let no_cgroups = CgroupSupport::none();
@@ -309,7 +314,7 @@ fn kill_all_finds_processes_that_the_data_directory_does_not_record_as_root() {
         impostor.kill().unwrap();
         impostor.wait().unwrap();
         assert_eq!(killed_assignment_count.unwrap(), 0, "the directory records no assignment");
-        // A killed process leaves its cgroup shortly before it exits.
+        // A killed process leaves its cgroup shortly before it exits, so it may outlive `kill_all`.
         eventually("both are gone", || !is_alive(rank_pid) && !is_alive(shim_pid));
         assert_eq!(is_impostor_spared, has_cgroups);
     }
@@ -364,6 +369,7 @@ fn the_shim_record_lists_the_started_processes() {
     agent.wait_until(&mut reports, |reports| reports.started_count(assignment_id(1)) == 1);
     let shim_record =
         RecordedState::read(&shim_directory(data_dir.path(), 1).join("record")).unwrap();
+    // The chain has one task, which has started.
     assert_eq!(
         (shim_record.starting_count, shim_record.started_count, shim_record.effective_len),
         (1, 1, 1)
@@ -375,7 +381,7 @@ fn the_shim_record_lists_the_started_processes() {
     agent.kill();
 }
 
-/// Two agents would control the same shims.
+/// A second agent must be refused, since both agents would control the same shims.
 #[tokio::test]
 async fn a_second_agent_cannot_use_the_same_data_directory() {
     let node = TestNode::start().await;

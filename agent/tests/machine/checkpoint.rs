@@ -8,8 +8,8 @@ use yard_common::ExitCause;
 use yard_common::id::{AttemptNumber, TaskRange};
 use yard_core::agent::{Chain, ChainLink, DesiredPhase};
 
-/// Waits for the request file, and prints its content and mode, and the checkpoint directory. Every
-/// task but task 0 removes the file.
+/// Waits for the request file, and prints its content and mode, and the checkpoint directory. Task
+/// 0 leaves the file behind, and the other tasks remove it.
 const WAIT_FOR_REQUEST_SCRIPT: &str = "until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.1; done; \
                      cat $YARD_CHECKPOINT_REQUEST; stat -c %a $YARD_CHECKPOINT_REQUEST; \
                      [ $YARD_TASK_INDEX = 0 ] || rm $YARD_CHECKPOINT_REQUEST; \
@@ -20,8 +20,8 @@ async fn each_task_of_a_chain_gets_a_checkpoint_request_before_its_time_limit() 
     let mut node = TestNode::start().await;
     let yaml = format!("command: {WAIT_FOR_REQUEST_SCRIPT}\ncheckpoint: {{ dir: /c, notice: 1m }}");
     let mut job_assignment = assignment_from_yaml(&yaml);
-    // The request is due one minute (`checkpoint.notice`) before the time limit, so 50 ms after the
-    // start.
+    // The job file's `checkpoint.notice` makes the request due one minute before the time limit,
+    // which is 50 ms after the start.
     job_assignment.time_limit_ms = Some(60_050);
     let chain =
         Chain(vec![ChainLink { tasks: TaskRange::between(0, 2), attempt: AttemptNumber(1) }]);

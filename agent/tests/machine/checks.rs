@@ -12,7 +12,8 @@ use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_core::agent::{AssignmentId, DesiredPhase};
 
-/// Starts a node that checks every assignment. Returns it with the receiver of its check requests.
+/// Starts a node that requests a health check before every assignment. Returns the node, and the
+/// receiver of those requests.
 async fn start_checking_node(data_dir: DataDirectory) -> (TestNode, Receiver<HealthCheckRequest>) {
     let (check_tx, check_rx) = mpsc::channel(16);
     let configure = |options: &mut DriverOptions| {

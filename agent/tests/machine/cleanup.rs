@@ -28,6 +28,7 @@ async fn an_agent_survives_a_very_deep_directory_tree() {
     );
     node.send_desired(Vec::new(), Vec::new()).await;
     let jobs_dir = node.data_dir.path().join("jobs");
+    // The files of a finished job are moved here, and then deleted in the background.
     let trash = node.data_dir.path().join("trash");
     eventually("the job's files are removed", || is_empty(&jobs_dir) && is_empty(&trash));
     assert_eq!(node.run_to_exit(2, "command: 'true'").await, ExitCause::Exited(0));
@@ -35,7 +36,8 @@ async fn an_agent_survives_a_very_deep_directory_tree() {
     node.driver.shutdown().await.unwrap();
 }
 
-/// If such a tree crashed the agent, it would do so at every restart.
+/// The trash is the directory to which the agent moves the files of finished jobs, to delete them
+/// in the background. If a deep tree in it crashed the agent, that would happen at every restart.
 #[test]
 fn an_agent_starts_with_a_very_deep_tree_in_its_trash() {
     let data_dir = fast_data_directory();
@@ -49,8 +51,8 @@ fn an_agent_starts_with_a_very_deep_tree_in_its_trash() {
     agent.shutdown();
 }
 
-/// Other jobs run while many files are removed. With `YARD_ALL_MOMENTS=1`, the test uses a million
-/// files on a real disk, and prints the timing.
+/// With `YARD_ALL_MOMENTS=1`, which selects the full-scale variant, the test uses a million files
+/// on a real disk, and prints the timing.
 #[tokio::test]
 async fn other_jobs_run_while_many_files_are_removed() {
     let is_full_scale = std::env::var_os("YARD_ALL_MOMENTS").is_some();
@@ -81,9 +83,11 @@ async fn other_jobs_run_while_many_files_are_removed() {
 #[tokio::test]
 async fn a_leftover_mount_is_reported_and_its_contents_are_kept_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
+    // `jobs/812/1-0` is the job's scratch directory.
     for relative_path in ["jobs/812/1-0/m", "jobs/812/1-0"] {
         let mut node = TestNode::start().await;
         let target = node.data_dir.path().join(relative_path);
+        // The job runs until this file exists.
         let gate_file = node.data_dir.path().join("gate");
         let wait_for_gate = format!("until test -e {}; do sleep 0.1; done", gate_file.display());
         node.start_job(1, &format!("command: 'mkdir $YARD_JOB_TEMP/m; {wait_for_gate}'")).await;

@@ -99,7 +99,8 @@ async fn a_script_may_exceed_the_size_limit_of_an_argument() {
     }
 }
 
-/// A job whose script waits for a long-running child, which saves its state on SIGTERM.
+/// A job whose script waits for a long-running child. The child prints `on` once it is ready, and
+/// `saved` when it receives SIGTERM.
 const JOB_THAT_SAVES_ON_SIGTERM: &str = "command: |\n  #!/bin/bash\n  cd /\n  \
     /usr/bin/python3 -u -c '\n  \
     import signal\n  signals = [signal.SIGTERM]\n  \

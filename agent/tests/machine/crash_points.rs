@@ -24,7 +24,7 @@ const EXIT_CASES: [(&str, ExitCause); 6] = [
 /// The number of standby shims that an agent starts on a host with several CPUs.
 const STANDBY_SHIM_COUNT: usize = 4;
 
-/// An `strace` process that kills threads right before their nth use of a system call.
+/// An `strace` process that sends SIGKILL right before a traced thread's nth use of a system call.
 struct Tracer {
     strace: Child,
 }
@@ -85,8 +85,8 @@ fn shim_pids(agent_pid: u32) -> Vec<i32> {
         .collect()
 }
 
-/// Runs a job under a tracer, and restarts the agent if it dies. Returns the exit cause, and how
-/// many times the command ran.
+/// Runs a job, and kills the process of `traced_threads` right before the `nth` use of `syscall`.
+/// Restarts the agent if it dies. Returns the exit cause, and how many times the command ran.
 fn run_with_injected_kill(
     command: &str,
     traced_threads: impl Fn(&AgentProcess) -> Vec<i32>,
@@ -95,9 +95,9 @@ fn run_with_injected_kill(
 ) -> (ExitCause, usize) {
     let data_dir = DataDirectory::new();
     require_cgroups(data_dir.path(), &["memory"]);
-    let run_log = data_dir.path().join("ran");
+    let pid_log = data_dir.path().join("ran");
     let mut job_assignment =
-        assignment_from_yaml(&format!("command: 'echo $$ >>{}; {command}'", run_log.display()));
+        assignment_from_yaml(&format!("command: 'echo $$ >>{}; {command}'", pid_log.display()));
     job_assignment.amounts.memory_bytes = 32 << 20;
     let desired =
         desired_set(Generation(1), vec![desired_entry(1, single_task(), DesiredPhase::Run)]);
@@ -106,12 +106,12 @@ fn run_with_injected_kill(
     let mut agent = AgentProcess::start(data_dir.path());
     eventually("the agent has started", || {
         let standby_shims = shim_pids(agent.pid());
-        // Standby shims have entered their cgroups by the time they wait for the agent.
+        // Wait for the standby shims too, since a test may trace them.
         !thread_ids_by_name(agent.pid(), "yard-driver").is_empty()
             && standby_shims.len() >= STANDBY_SHIM_COUNT
     });
     {
-        let _tracer = Tracer::attach(&traced_threads(&agent), syscall, nth);
+        let _kill_injector = Tracer::attach(&traced_threads(&agent), syscall, nth);
         agent.grant_lease(ONE_HOUR_MS);
         agent.send_desired(&desired, &details);
         if !agent
@@ -125,7 +125,7 @@ fn run_with_injected_kill(
         }
     }
     agent.kill();
-    let logged_pids = std::fs::read_to_string(&run_log).unwrap_or_default();
+    let logged_pids = std::fs::read_to_string(&pid_log).unwrap_or_default();
     for pid in logged_pids.lines() {
         assert!(!is_alive(pid.parse().unwrap()), "{syscall} {nth}: {pid} was left behind");
     }

@@ -1,4 +1,4 @@
-//! A node's disk: per-job quotas, and the reserve of free space.
+//! A node's disk: per-job quotas, the minimum of free space, and the size limit of logs.
 
 use crate::machine::harness::{
     DataDirectory, FIRST_TASK, JOB_ID, TestNode, assignment_from_yaml, assignment_id,
@@ -31,6 +31,7 @@ async fn only_the_job_that_exceeds_its_disk_quota_is_killed() {
     .await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     assert_eq!(node.report_log.exit_causes(assignment_id(1)), [ExitCause::DiskFull]);
+    // This is the stdout of job 2, task 0, attempt 1, rank 0, which holds the rank's pid.
     let stdout = std::fs::read_to_string(node.data_dir.path().join("logs/2/0.1/0.out")).unwrap();
     assert!(is_alive(stdout.trim().parse().unwrap()), "the other job was killed too");
     assert_eq!(node.report_log.exit_causes(assignment_id(2)), []);
@@ -63,7 +64,7 @@ impl<'a> SmallDisk<'a> {
         SmallDisk { mount_point: path }
     }
 
-    /// A file system that cannot punch holes in files.
+    /// Mounts a file system that cannot punch holes in files.
     fn mount_without_holes(path: &'a Path) -> SmallDisk<'a> {
         SmallDisk::mount_with_options(path, "ramfs", "mode=755")
     }
@@ -121,7 +122,7 @@ async fn logs_are_limited_on_a_file_system_without_holes_as_root() {
     let _disk = SmallDisk::mount_without_holes(mount_point.path());
     let mut node =
         TestNode::start_with(DataDirectory::new_in(mount_point.path()), "n1", |_| {}).await;
-    // 500,000 lines have 3.4 MB.
+    // The 500,000 lines take 3.4 MB, which exceeds the limit.
     let yaml = "command: seq 500000; echo said >&2; exit 3\nlogs: {max_per_rank: 1MiB}";
     assert_eq!(node.run_to_exit(1, yaml).await, ExitCause::Exited(3));
     let logs =

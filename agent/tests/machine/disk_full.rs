@@ -35,8 +35,8 @@ fn exhaust(directory: &Path, resource: DiskResource) {
     }
 }
 
-/// The details of a job that waits until its gate file exists, and then exits with its allocation
-/// number.
+/// The assignment of a job that waits until its *gate file* exists, and then exits with its
+/// allocation number as the exit code.
 fn gated_job(
     allocation: u64,
     gate_dir: &Path,
@@ -52,6 +52,7 @@ fn gated_job(
     (assignment_id(allocation), assignment)
 }
 
+/// The desired set's entry that runs a chain. The job's id equals the allocation number.
 fn run_entry(allocation: u64, chain: Chain) -> DesiredAssignment {
     DesiredAssignment {
         job: JobId(allocation),
@@ -146,7 +147,8 @@ fn running_jobs_survive_a_disk_without_free_inodes_as_root() {
     assert_running_jobs_survive_full_disk(DiskResource::Inodes);
 }
 
-/// Some file systems need free space even to overwrite a file.
+/// Some file systems need free space even to overwrite a file, so a full disk can make this write
+/// fail.
 #[test]
 fn an_agent_survives_a_failed_write_of_its_lease_file() {
     let data_dir = DataDirectory::new();
@@ -172,6 +174,7 @@ fn an_agent_survives_a_failed_write_of_its_lease_file() {
 async fn a_task_that_prints_nothing_leaves_only_one_log_file() {
     let mut node = TestNode::start().await;
     assert_eq!(node.run_to_exit(1, "command: 'true'").await, ExitCause::Exited(0));
+    // These are the logs of job 812, task 0, attempt 1.
     let entries = std::fs::read_dir(node.data_dir.path().join("logs/812/0.1")).unwrap().flatten();
     let files: Vec<_> = entries.map(|entry| entry.file_name()).collect();
     assert_eq!(files, ["0.out"]);

@@ -26,7 +26,7 @@ const FAKE_LAUNCHER: &str = "#!/bin/sh\n\
 /// Runs a job with a launcher. Returns two environments: that of its command, which is read from
 /// the log of `writer`, and that of its `prepare` command.
 async fn capture_environments(launcher: &str, writer: WriterId) -> [BTreeMap<String, String>; 2] {
-    // A custom launcher starts further ranks itself.
+    // With `launch: custom`, the job's command runs once, and starts any further ranks itself.
     let rank_count = if launcher == "custom" { 1 } else { 2 };
     let tools_dir = tempfile::tempdir().unwrap();
     let program = tools_dir.path().join("mpirun");
@@ -92,6 +92,7 @@ async fn job_environments_match_the_recorded_file() {
             let unset_names = baseline.keys().filter(|name| !env.contains_key(*name));
             unset_names.for_each(|name| actual += &format!("  -{name}\n"));
             if baseline.is_empty() {
+                // The first environment, that of a `plain` rank, is the baseline for all others.
                 baseline = env;
             }
         }

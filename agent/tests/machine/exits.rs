@@ -85,7 +85,7 @@ async fn recalled_tasks_of_a_chain_never_start() {
     node.send_desired(vec![entry.clone()], vec![(assignment_id(1), assignment_from_yaml(&yaml))])
         .await;
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
-    // Recall (take back) the last two tasks of the chain.
+    // Recall (take back) the last two tasks of the chain, by allowing only two to start.
     entry.startable_tasks = 2;
     node.send_desired(vec![entry], Vec::new()).await;
     node.wait_until(|reports| reports.recalled_count(assignment_id(1)) == 2).await;
@@ -99,6 +99,7 @@ async fn the_first_failing_rank_is_blamed_and_the_others_are_killed() {
     let mut node = TestNode::start().await;
     let yaml = "ranks_per_node: 3\ncommand: if [ $YARD_RANK = 1 ]; then exit 7; fi; sleep 1000";
     assert_eq!(node.run_to_exit(1, yaml).await, ExitCause::Exited(7));
+    // No stop has replaced the process's own exit status.
     let overridden_status = None;
     let blamed_rank = Some(1);
     assert_eq!(

@@ -1,5 +1,5 @@
-//! How frameworks are started on the second node of a gang. Fakes of their programs print their
-//! arguments.
+//! How training frameworks are started on the second node of a gang. The tests replace their
+//! programs with fakes that print their arguments.
 
 use crate::machine::harness::{
     DataDirectory, FIRST_TASK, TestNode, assignment_from_yaml, assignment_id, desired_entry,
@@ -14,7 +14,8 @@ use yard_common::spec::JobSpec;
 use yard_core::agent::DesiredPhase;
 use yard_core::launch;
 
-/// Prints its arguments without their directories, and the content of the `--hostfile`, if any.
+/// Prints its arguments, with each path reduced to its file name, and the content of the
+/// `--hostfile`, if any.
 const FAKE_FRAMEWORK_SCRIPT: &str = "#!/bin/sh\n\
     for word; do printf '%s ' \"${word##*/}\"; done; echo\n\
     if [ \"$1\" = --hostfile ]; then cat \"$2\"; fi\n";
@@ -102,9 +103,10 @@ async fn the_shared_directory_is_removed_with_the_job() {
     let yaml = "command: cd $YARD_SHARED_TEMP && touch a && ls $AZ_BATCHAI_SHARED_JOB_TEMP";
     let job_assignment = assignment_from_yaml(yaml);
     let nodes = [launch::GangNode { group_index: 0, address: "127.0.0.1", rank_count: 1 }];
+    let node_rank = 0;
     let gang = launch::Gang {
         shared_directory: Some(&shared_path),
-        ..launch::Gang::new(&nodes, 0, job_assignment.amounts)
+        ..launch::Gang::new(&nodes, node_rank, job_assignment.amounts)
     };
     let spec = JobSpec::from_yaml(yaml).unwrap();
     let launch = launch::compile(&spec, &gang, &launch::DataSources::NONE).unwrap();

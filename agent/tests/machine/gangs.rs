@@ -140,19 +140,21 @@ async fn torch_ranks_get_the_same_rendezvous_address() {
 
 /// A rendezvous port is this number plus the allocation's id.
 const RENDEZVOUS_PORT_BASE: u16 = 20_000;
-/// An allocation whose rendezvous port, 27777, no other test uses.
+/// An allocation whose rendezvous port, [`CONTESTED_PORT`], no other test uses.
 const PORT_TEST_ALLOCATION: u64 = 7_777;
+/// The rendezvous port of that allocation.
+const CONTESTED_PORT: u16 = RENDEZVOUS_PORT_BASE + PORT_TEST_ALLOCATION as u16;
 
 #[tokio::test]
 async fn a_port_in_use_is_not_blamed_on_the_job() {
-    let port_blocker = std::net::TcpListener::bind(("127.0.0.1", 27_777)).unwrap();
+    let port_blocker = std::net::TcpListener::bind(("127.0.0.1", CONTESTED_PORT)).unwrap();
     let mut node = TestNode::start().await;
     // A single-node gang switches to another port.
     let yaml = "launch: torch\ncommand: echo $MASTER_PORT";
     assert_eq!(node.run_to_exit(PORT_TEST_ALLOCATION, yaml).await, ExitCause::Exited(0));
     let port: u16 =
         node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout).trim().parse().unwrap();
-    assert!(port > 27_777, "{port}");
+    assert!(port > CONTESTED_PORT, "{port}");
     // The nodes of a larger gang derive the port independently, so they cannot switch.
     let (_shared_dir, mut nodes) = start_nodes(2).await;
     let yaml = "nodes: 2\nlaunch: torch\ncommand: 'true'";
@@ -174,7 +176,7 @@ async fn a_port_in_use_is_not_blamed_on_the_job() {
 async fn a_port_that_is_taken_after_the_start_is_not_blamed_on_the_job() {
     let mut node = TestNode::start().await;
     let directory = tempfile::tempdir().unwrap();
-    // A Python program fails with an exit code, and a C++ program aborts.
+    // When its port is in use, a Python program fails with an exit code, and a C++ program aborts.
     for (case_number, exit_command) in [(1, "exit 1"), (2, "kill -ABRT $$")] {
         // The job waits until this file exists.
         let gate_file = directory.path().join(case_number.to_string());
@@ -285,7 +287,8 @@ async fn mpi_reaches_the_other_nodes_through_their_shims() {
 #[tokio::test]
 async fn a_rank_is_released_from_a_barrier_even_if_its_shim_is_idle() {
     let (shared_dir, mut nodes) = start_nodes(2).await;
-    // The sleep outlasts the timers that the shim sets at the start.
+    // The sleep outlasts the timers that the shim sets at the start, so no timer wakes the shim
+    // during the barrier.
     let yaml = format!(
         "nodes: 2\nranks_per_node: 2\nlaunch: mpi\nlaunch_options: {{mpi: mpich}}\ncommand: |\n  \
          if [ $YARD_RANK = 0 ]; then\n    \
@@ -325,6 +328,7 @@ async fn mpi_fails_as_a_user_fault_if_shims_cannot_reach_each_other() {
 #[tokio::test]
 async fn the_exit_code_of_a_failing_mpi_rank_becomes_the_cause_of_the_gang() {
     let (shared_dir, mut nodes) = start_nodes_with_mpirun(2).await;
+    // Rank 0 creates this file once it runs, and rank 1 then fails.
     let gate_file = shared_dir.path().join("gate");
     let yaml = format!(
         "nodes: 2\nranks_per_node: 1\nlaunch: mpi\n\

@@ -46,7 +46,7 @@ struct HungFileSystem {
 }
 
 impl HungFileSystem {
-    fn mount(hang: Hang) -> HungFileSystem {
+    fn mount(hang_kind: Hang) -> HungFileSystem {
         assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
         let mut options = File::options();
         options.read(true).write(true).custom_flags(nix::libc::O_NONBLOCK);
@@ -64,13 +64,20 @@ impl HungFileSystem {
         )
         .unwrap();
         let should_stop = Arc::new(AtomicBool::new(false));
-        let has_request = Arc::new(AtomicBool::new(false));
+        let has_unanswered_request = Arc::new(AtomicBool::new(false));
         let server = {
             let should_stop = should_stop.clone();
-            let has_request = has_request.clone();
-            std::thread::spawn(move || serve(device, hang, &should_stop, &has_request))
+            let has_unanswered_request = has_unanswered_request.clone();
+            std::thread::spawn(move || {
+                serve(device, hang_kind, &should_stop, &has_unanswered_request)
+            })
         };
-        HungFileSystem { mount_point, should_stop, has_request, server: Some(server) }
+        HungFileSystem {
+            mount_point,
+            should_stop,
+            has_request: has_unanswered_request,
+            server: Some(server),
+        }
     }
 
     fn path(&self) -> &Path {
@@ -94,7 +101,12 @@ impl Drop for HungFileSystem {
 }
 
 /// Runs the FUSE server. Returning closes the device.
-fn serve(mut device: File, hang: Hang, should_stop: &AtomicBool, has_request: &AtomicBool) {
+fn serve(
+    mut device: File,
+    hang_kind: Hang,
+    should_stop: &AtomicBool,
+    has_unanswered_request: &AtomicBool,
+) {
     const INIT: u32 = 26;
     let mut request = vec![0; 256 * 1024];
     let mut poll_events = PollFlags::POLLIN;
@@ -106,7 +118,7 @@ fn serve(mut device: File, hang: Hang, should_stop: &AtomicBool, has_request: &A
         let Ok(request_bytes) = device.read(&mut request) else { continue };
         // A request starts with its length (4 bytes), its opcode (4) and its id (8).
         if request_bytes < 16 || request[4..8] != INIT.to_ne_bytes() {
-            has_request.store(true, Ordering::Relaxed);
+            has_unanswered_request.store(true, Ordering::Relaxed);
             continue;
         }
         // The reply's header: length, no error, request id. Then protocol version 7.31, no optional
@@ -120,7 +132,8 @@ fn serve(mut device: File, hang: Hang, should_stop: &AtomicBool, has_request: &A
         }
         reply.resize(80, 0);
         device.write_all(&reply).unwrap();
-        if hang == Hang::Killable {
+        if hang_kind == Hang::Killable {
+            // Stop reading, so that later requests stay queued in the kernel.
             poll_events = PollFlags::empty();
         }
     }
@@ -178,7 +191,7 @@ async fn an_unkillable_process_is_reported_and_keeps_its_resources_as_root() {
 async fn ranks_of_a_frozen_shim_are_still_killed() {
     const ALLOCATIONS: [u64; 3] = [1, 2, 3];
     let mut node = TestNode::start().await;
-    let entries_with = |phases: [DesiredPhase; 3]| -> Vec<DesiredAssignment> {
+    let entries_with_phases = |phases: [DesiredPhase; 3]| -> Vec<DesiredAssignment> {
         ALLOCATIONS
             .into_iter()
             .zip(phases)
@@ -191,7 +204,8 @@ async fn ranks_of_a_frozen_shim_are_still_killed() {
         (assignment_id(allocation), job_assignment)
     };
     let run_phase = DesiredPhase::Run;
-    node.send_desired(entries_with([run_phase; 3]), ALLOCATIONS.map(details_of).into()).await;
+    node.send_desired(entries_with_phases([run_phase; 3]), ALLOCATIONS.map(details_of).into())
+        .await;
     node.wait_until(|reports| {
         ALLOCATIONS.iter().all(|allocation| reports.started_count(assignment_id(*allocation)) == 1)
     })
@@ -208,7 +222,7 @@ async fn ranks_of_a_frozen_shim_are_still_killed() {
     assert!(rank_pids.len() == 3 && rank_pids.iter().all(|pid| is_alive(*pid)));
     let stop = |cause| DesiredPhase::Stop { cause, grace_ms: 0 };
     let phases = [stop(ExitCause::Cancelled), stop(ExitCause::TimedOut), run_phase];
-    node.send_desired(entries_with(phases), Vec::new()).await;
+    node.send_desired(entries_with_phases(phases), Vec::new()).await;
     let mut expired_lease = lease_valid_for(2 * ONE_HOUR_MS);
     expired_lease.fenced_until_ms = yard_agent_sys::boot_ms();
     node.driver.apply_lease(expired_lease).await.unwrap();
@@ -224,7 +238,8 @@ async fn ranks_of_a_frozen_shim_are_still_killed() {
     node.driver.shutdown().await.unwrap();
 }
 
-/// An agent that did not start the shim knows it only by its socket.
+/// An agent that did not start a shim is not its parent, and can identify it only through its
+/// socket.
 #[test]
 fn ranks_of_a_frozen_shim_of_an_earlier_agent_are_killed() {
     let data_dir = DataDirectory::new();
@@ -264,7 +279,8 @@ async fn a_hung_shim_is_killed_when_its_job_is_cancelled_as_root() {
     node.driver.shutdown().await.unwrap();
 }
 
-/// A shim that receives the stop only after its ranks were killed must not blame them.
+/// The agent kills the rank while the shim is frozen. When the shim resumes, it must report the
+/// stop's cause, and not blame the rank.
 #[tokio::test]
 async fn a_rank_killed_while_its_shim_was_frozen_has_the_cause_of_the_stop() {
     let mut node = TestNode::start().await;
@@ -283,7 +299,8 @@ async fn a_rank_killed_while_its_shim_was_frozen_has_the_cause_of_the_stop() {
     node.driver.shutdown().await.unwrap();
 }
 
-/// A job that started before the agent's cgroup setting changed is in none of its new cgroups.
+/// After the agent's cgroup setting has changed, a job that started earlier is in none of the
+/// agent's new cgroups.
 #[test]
 fn jobs_outside_the_current_cgroups_are_cleaned_up_as_root() {
     let data_dir = DataDirectory::new();
@@ -317,6 +334,7 @@ fn assert_cleanup_after_cgroup_change(data_dir: &DataDirectory, old_cgroup: &str
         &[(assignment_id(1), job_assignment)],
     );
     agent.wait_until(&mut reports, |reports| reports.started_count(assignment_id(1)) == 1);
+    // This is the stdout of job 1, task 0, attempt 1, rank 0.
     let stdout_path = data_dir.path().join("logs/1/0.1/0.out");
     let child_pid = || std::fs::read_to_string(&stdout_path).ok()?.trim().parse::<i32>().ok();
     eventually("the rank prints its child's pid", || child_pid().is_some());

@@ -1,4 +1,8 @@
-//! The test harness: a node with a driver, and the messages that a coordinator would send it.
+//! The test harness: a node that runs only the agent's driver (the part that starts and supervises
+//! shims), and the messages that a coordinator would send it.
+//!
+//! The *details* of an assignment are its full description, an [`Assignment`], which is sent along
+//! with the desired set.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -23,7 +27,7 @@ use yard_core::agent::{
 };
 use yard_core::launch;
 
-/// The test executable, which runs as the shim and as a killable agent.
+/// The executable that runs as the shim, and as an agent that tests can kill.
 pub(crate) const TEST_EXECUTABLE: &str = env!("CARGO_BIN_EXE_yard-agent-host");
 /// The timeout of every wait. It only detects hangs.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -255,9 +259,8 @@ impl Drop for DataDirectory {
     }
 }
 
-/// Kills a cgroup's processes until the cgroup can be removed, for at most 10 seconds. A cgroup
-/// empties shortly after its processes exit. Standby shims exit on their own, and their new parent
-/// reaps them.
+/// Kills a cgroup's processes until the cgroup can be removed, for at most 10 seconds. Retries are
+/// needed because a cgroup empties only shortly after its processes exit.
 fn kill_and_remove_cgroup(cgroup: &Path) {
     let deadline = std::time::Instant::now() + Duration::from_secs(10);
     while std::fs::remove_dir(cgroup).is_err() && std::time::Instant::now() < deadline {
@@ -290,8 +293,8 @@ pub(crate) struct ReportLog {
 }
 
 impl ReportLog {
-    /// For each task, in order: its exit cause, the process's own exit status if that cause
-    /// overrides it, and the blamed local rank.
+    /// For each task, in order: its exit cause; the process's own exit status, if another cause
+    /// such as a cancellation has replaced it; and the local rank that is blamed.
     pub(crate) fn exits(
         &self,
         assignment: AssignmentId,
@@ -391,7 +394,8 @@ impl TestNode {
         self.send_desired_uncompiled(assignments, details).await;
     }
 
-    /// Sends a desired set without compiling the details into launch specs.
+    /// Sends a desired set whose details stay as they are, without compiling their job files into
+    /// launch specs.
     pub(crate) async fn send_desired_uncompiled(
         &mut self,
         assignments: Vec<DesiredAssignment>,
@@ -492,7 +496,7 @@ impl AgentProcess {
         AgentProcess::spawn(Command::new(TEST_EXECUTABLE).arg("agent").arg(data_dir).arg(cgroup))
     }
 
-    /// Starts an agent with a command that execs it.
+    /// Starts an agent with a command that runs it, directly or through `exec`.
     pub(crate) fn spawn(command: &mut Command) -> AgentProcess {
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let stdin = child.stdin.take().unwrap();
@@ -517,7 +521,8 @@ impl AgentProcess {
         self.send_line(&format!("lease {duration_ms} {duration_ms}"));
     }
 
-    /// Grants a lease with a separate deadline for `fenced` ranks.
+    /// Grants a lease that expires after `duration_ms`, but lets `fenced` ranks run for
+    /// `fenced_duration_ms`.
     pub(crate) fn grant_lease_with_fence_time(
         &mut self,
         duration_ms: u64,

@@ -51,7 +51,8 @@ fn a_rank_inherits_no_process_state_from_the_agent_as_root() {
     let stdout = read_log(data_dir.path(), FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout);
     let stderr = read_log(data_dir.path(), FIRST_TASK, WriterId::Rank(0), StreamKind::Stderr);
     assert_eq!(reports.exit_causes(assignment_id(1)), [ExitCause::Exited(0)], "{stdout}{stderr}");
-    let printed_value = |name: &str| {
+    // The rest of the line of stdout that starts with `name`.
+    let value_after = |name: &str| {
         let line = stdout.lines().find_map(|line| line.strip_prefix(name));
         line.unwrap_or_else(|| panic!("no {name} in {stdout}")).trim().replace('\t', " ")
     };
@@ -73,20 +74,20 @@ fn a_rank_inherits_no_process_state_from_the_agent_as_root() {
         ("secret", ""),
         ("sched", "0"),
     ] {
-        assert_eq!(printed_value(name), expected, "{name}");
+        assert_eq!(value_after(name), expected, "{name}");
     }
     assert!(
-        printed_value("pwd").starts_with(&data_dir.path().display().to_string()),
+        value_after("pwd").starts_with(&data_dir.path().display().to_string()),
         "{}",
-        printed_value("pwd")
+        value_after("pwd")
     );
     let nobody = nix::unistd::User::from_name("nobody").unwrap().unwrap();
     let uid = nobody.uid;
     let gid = nobody.gid;
-    assert_eq!(printed_value("Uid:"), format!("{uid} {uid} {uid} {uid}"));
-    assert_eq!(printed_value("Gid:"), format!("{gid} {gid} {gid} {gid}"));
-    assert_eq!(printed_value("Groups:"), gid.to_string());
-    assert_eq!(printed_value("CapBnd:"), empty_mask);
+    assert_eq!(value_after("Uid:"), format!("{uid} {uid} {uid} {uid}"));
+    assert_eq!(value_after("Gid:"), format!("{gid} {gid} {gid} {gid}"));
+    assert_eq!(value_after("Groups:"), gid.to_string());
+    assert_eq!(value_after("CapBnd:"), empty_mask);
     agent.kill();
 }
 
@@ -179,7 +180,7 @@ async fn only_the_job_enters_its_mount_namespace_as_root() {
 }
 
 /// A Python script in which the first rank creates a new System V shared memory segment, and the
-/// second rank waits until it finds that segment.
+/// second rank waits until it finds that segment. The test replaces `KEY` with the segment's key.
 const SHARED_MEMORY_SCRIPT: &str = "
 import ctypes, os, sys, time
 get = ctypes.CDLL(None).shmget

@@ -1,5 +1,5 @@
-//! The checkpoint signal and the stop signal reach the training program, wherever it runs below
-//! the main process.
+//! The checkpoint signal and the stop signal reach the training program, wherever it is in the
+//! job's process tree.
 
 use crate::machine::harness::{
     FIRST_TASK, ONE_HOUR_MS, TestNode, assignment_id, desired_entry, eventually, single_task,
@@ -48,8 +48,8 @@ os.kill(loader, signal.SIGKILL)
 os.wait()
 "#;
 
-/// A training script that takes a while to save on TERM. Like a real script, it fails if its stdout
-/// has been closed.
+/// A training script that prints `on` once it is ready, and takes a while to save on TERM. Like a
+/// real script, it fails if its stdout has been closed.
 const SAVE_ON_TERM_SCRIPT: &str = r#"
 import os, signal, sys, time
 def save(*_):
@@ -87,8 +87,8 @@ impl RunningJob {
         );
         let mut node = TestNode::start().await;
         let mut job_assignment = crate::machine::harness::assignment_from_yaml(&yaml);
-        // The time limit equals `checkpoint.notice`, so a checkpoint is requested as soon as the
-        // job starts.
+        // The time limit equals `checkpoint.notice`, the lead time of the checkpoint request. So a
+        // checkpoint is requested as soon as the job starts.
         job_assignment.time_limit_ms = Some(600_000);
         node.start_assignment(1, job_assignment).await;
         node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;

@@ -28,6 +28,7 @@ fn read_cgroup_file(
     std::fs::read_to_string(path).unwrap().trim().to_string()
 }
 
+/// The desired set's entry that runs one task.
 fn running_entry(allocation: u64) -> DesiredAssignment {
     desired_entry(allocation, single_task(), DesiredPhase::Run)
 }
@@ -57,7 +58,8 @@ async fn whole_cpus_are_exclusive_as_root() {
     })
     .await;
     let data_dir = node.data_dir.path().to_path_buf();
-    // The only CPU of a job; `None` until the job has printed it.
+    // The only CPU of a job, from the stdout of its first rank; `None` until the job has printed
+    // it.
     let printed_cpu = |job_id: u64| -> Option<u32> {
         let stdout =
             std::fs::read_to_string(data_dir.join(format!("logs/{job_id}/0.1/0.out"))).ok()?;
@@ -135,7 +137,7 @@ async fn a_fork_bomb_is_limited_and_killed_with_its_job_as_root() {
         read_cgroup_file(&cgroups, "pids", "pids.current", "pids.current").parse::<u32>().unwrap()
     };
     eventually("the job has forked many processes", || process_count() > 40);
-    // In cgroup v1, the shim counts as one more process.
+    // In cgroup v1, the shim counts as one more process than the job's limit of 64.
     assert!(process_count() <= 65);
     // Another job still starts.
     node.send_desired(
@@ -161,8 +163,8 @@ async fn a_job_opens_its_own_gpus_and_no_others_as_root() {
         std::fs::write(gpu_driver_dir.path().join(uuid).join("information"), information).unwrap();
     }
     let directory = gpu_driver_dir.path().to_string_lossy().into_owned();
-    // Major 1 is the kernel's memory devices. Of these, null (3), random (8) and urandom (9) act as
-    // the driver's control devices, which all jobs may open.
+    // Major number 1 belongs to the kernel's memory devices. Of these, null (3), random (8) and
+    // urandom (9) act as the GPU driver's control devices, which all jobs may open.
     let device_files = GpuDeviceFiles { directory, major: 1, control_minors: vec![3, 8, 9] };
     let mut node = TestNode::start_with(DataDirectory::new(), "n1", |options| {
         options.gpu_device_files = device_files

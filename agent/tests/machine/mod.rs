@@ -2,7 +2,8 @@
 //! fork and are killed.
 //!
 //! Tests identify an assignment by the number of its allocation, usually 1: it is the first
-//! argument of `start_job`, `run_to_exit`, `desired_entry` and `assignment_id`.
+//! argument of `start_job`, `run_to_exit`, `desired_entry` and `assignment_id`. A *gate file* is a
+//! file that a job waits for, so that the test decides when the job continues.
 
 mod adoption;
 mod checkpoint;

@@ -10,14 +10,14 @@ use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_core::agent::DesiredPhase;
 
-/// Builds `ring.c` with the MPI implementation `mpi`. `test_name` keeps the executables of
-/// concurrent tests apart.
+/// Builds `ring.c`, an MPI program whose ranks pass a message around a ring, with the MPI
+/// implementation `mpi`. `test_label` keeps the executables of concurrent tests apart.
 ///
 /// With the arguments `RANK MODE`, that rank exits early. The mode is `exit` (code 9), `kill`
 /// (SIGKILL), `abort` (code 7) or `leave` (code 0).
-fn build_ring_program(mpi: &str, test_name: &str) -> PathBuf {
+fn build_ring_program(mpi: &str, test_label: &str) -> PathBuf {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/support/ring.c");
-    let program = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("ring-{test_name}-{mpi}"));
+    let program = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("ring-{test_label}-{mpi}"));
     let compiler_output =
         Command::new(format!("mpicc.{mpi}")).arg(source).arg("-o").arg(&program).output();
     let is_built =
@@ -27,8 +27,9 @@ fn build_ring_program(mpi: &str, test_name: &str) -> PathBuf {
     program
 }
 
-/// Runs a program with three ranks on a new node. `yaml_tail` has its arguments, and may continue
-/// with further lines of the job file. Returns the exit cause, the blamed rank and the node.
+/// Runs a program with three ranks on a new node. `yaml_tail` starts with the program's arguments,
+/// and may continue with further lines of the job file. Returns the exit cause, the blamed rank and
+/// the node.
 async fn run_three_ranks(program: &Path, yaml_tail: &str) -> (ExitCause, Option<u32>, TestNode) {
     let mut node = TestNode::start().await;
     let program = program.display();
@@ -82,18 +83,19 @@ async fn ranks_do_not_wait_for_a_node_whose_only_rank_has_exited() {
     for mpi in ["mpich", "openmpi"] {
         let program = build_ring_program(mpi, "only").display().to_string();
         let yaml = format!("nodes: 2\nranks_per_node: 1\nlaunch: mpi\ncommand: {program} 0 leave");
-        let (_shared_dir, mut gang) = start_nodes(2).await;
+        let (_shared_dir, mut nodes) = start_nodes(2).await;
         let ranks_per_node = 1;
-        start_gang(&mut gang, &yaml, ranks_per_node).await;
-        gang[0].wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
-        if gang[0].report_log.exit_causes(assignment_id(1)) == [ExitCause::Exited(1)] {
+        start_gang(&mut nodes, &yaml, ranks_per_node).await;
+        nodes[0].wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+        if nodes[0].report_log.exit_causes(assignment_id(1)) == [ExitCause::Exited(1)] {
             // Stop the other node, as the coordinator would.
             let stop = DesiredPhase::Stop { cause: ExitCause::Exited(1), grace_ms: 1_000 };
-            gang[1].send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
+            nodes[1].send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
         }
         // Without that stop, the other rank exits because it has noticed that its peer is gone.
-        gang[1].wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
-        let causes = [&gang[0], &gang[1]].map(|node| node.report_log.exit_causes(assignment_id(1)));
+        nodes[1].wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+        let causes =
+            [&nodes[0], &nodes[1]].map(|node| node.report_log.exit_causes(assignment_id(1)));
         assert!(causes.iter().flatten().any(|cause| !cause.is_success()), "{mpi}: {causes:?}");
     }
 }
@@ -104,16 +106,16 @@ async fn a_rank_may_run_several_mpi_programs_in_turn() {
     // programs need.
     let program = build_ring_program("openmpi", "twice").display().to_string();
     let yaml = format!("nodes: 2\nranks_per_node: 2\nlaunch: mpi\ncommand: {program} && {program}");
-    let (_shared_dir, mut gang) = start_nodes(2).await;
+    let (_shared_dir, mut nodes) = start_nodes(2).await;
     let ranks_per_node = 2;
-    start_gang(&mut gang, &yaml, ranks_per_node).await;
-    gang[1].wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
-    let stderr = gang[1].read_log(FIRST_TASK, WriterId::Rank(2), StreamKind::Stderr);
+    start_gang(&mut nodes, &yaml, ranks_per_node).await;
+    nodes[1].wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    let stderr = nodes[1].read_log(FIRST_TASK, WriterId::Rank(2), StreamKind::Stderr);
     assert_eq!(
-        (gang[1].report_log.exit_causes(assignment_id(1)), &*stderr),
+        (nodes[1].report_log.exit_causes(assignment_id(1)), &*stderr),
         (vec![ExitCause::Exited(0)], "")
     );
-    let stdout = gang[1].read_log(FIRST_TASK, WriterId::Rank(2), StreamKind::Stdout);
+    let stdout = nodes[1].read_log(FIRST_TASK, WriterId::Rank(2), StreamKind::Stdout);
     assert_eq!(stdout, "rank 2 of 4: ring 10, all 10\n".repeat(2));
 }
 
@@ -173,10 +175,10 @@ async fn assert_ring_works_on_two_nodes(program: &Path) {
         let program = program.display();
         format!("nodes: 2\nranks_per_node: 2\nlaunch: mpi\ncommand: {program} {args}")
     };
-    let (_shared_dir, mut gang) = start_nodes(2).await;
+    let (_shared_dir, mut nodes) = start_nodes(2).await;
     let ranks_per_node = 2;
-    start_gang(&mut gang, &yaml_with_args(""), ranks_per_node).await;
-    for (first_rank, node) in (0..).step_by(2).zip(&mut gang) {
+    start_gang(&mut nodes, &yaml_with_args(""), ranks_per_node).await;
+    for (first_rank, node) in (0..).step_by(2).zip(&mut nodes) {
         node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
         let stderr = node.read_log(FIRST_TASK, WriterId::Rank(first_rank), StreamKind::Stderr);
         assert_eq!(
@@ -191,9 +193,9 @@ async fn assert_ring_works_on_two_nodes(program: &Path) {
     }
     // Rank 3 is local rank 1 of the second node. That node blames it, regardless of the other
     // node's reports.
-    let (_shared_dir, mut gang) = start_nodes(2).await;
-    start_gang(&mut gang, &yaml_with_args("3 exit"), ranks_per_node).await;
-    gang[1].wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
-    let (cause, _, blamed_local_rank) = gang[1].report_log.exits(assignment_id(1))[0];
+    let (_shared_dir, mut nodes) = start_nodes(2).await;
+    start_gang(&mut nodes, &yaml_with_args("3 exit"), ranks_per_node).await;
+    nodes[1].wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    let (cause, _, blamed_local_rank) = nodes[1].report_log.exits(assignment_id(1))[0];
     assert_eq!((cause, blamed_local_rank), (ExitCause::Exited(9), Some(1)));
 }

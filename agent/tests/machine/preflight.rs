@@ -7,11 +7,11 @@ use yard_agent_base::logs::{StreamKind, WriterId};
 use yard_common::ExitCause;
 use yard_core::launch::RENDEZVOUS_PORTS;
 
-/// Runs a gang of two nodes, and returns the first node's preflight log. `python_script` is a shell
-/// script that is installed as `python3`; with `None`, there is no `python3`.
-async fn run_preflight(python_script: Option<&str>) -> String {
+/// Runs a gang of two nodes, and returns the first node's preflight log. `fake_python_script` is a
+/// shell script that is installed as `python3`; with `None`, there is no `python3`.
+async fn run_preflight(fake_python_script: Option<&str>) -> String {
     let bin_dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    if let Some(script) = python_script {
+    if let Some(script) = fake_python_script {
         let python_path = bin_dir.path().join("python3");
         std::fs::write(&python_path, format!("#!/bin/sh\n{script}\n")).unwrap();
         std::fs::set_permissions(&python_path, PermissionsExt::from_mode(0o755)).unwrap();
@@ -33,7 +33,8 @@ async fn run_preflight(python_script: Option<&str>) -> String {
 
 #[tokio::test]
 async fn the_all_reduce_runs_if_torch_exists_and_avoids_the_ports_of_allocations() {
-    // The check for PyTorch has two arguments. The all-reduce has more, and the sixth is its port.
+    // The fake `python3` is called twice: with two arguments to check for PyTorch, and with more to
+    // run the all-reduce, whose sixth argument is its port.
     let log = run_preflight(Some("[ $# = 2 ] || echo port $6")).await;
     let port = log.lines().find_map(|line| line.strip_prefix("port "));
     assert!(port.is_some_and(|port| !RENDEZVOUS_PORTS.contains(&port.parse().unwrap())), "{log}");

@@ -69,6 +69,7 @@ async fn prepare_runs_once_before_all_tasks_of_a_chain() {
 async fn a_gang_is_ready_once_prepare_has_succeeded() {
     let mut node = TestNode::start().await;
     let gate_dir = tempfile::tempdir().unwrap();
+    // `prepare` runs until this file exists.
     let gate_file = gate_dir.path().join("gate");
     let yaml = format!(
         "command: echo ran\nprepare: 'echo $$; while [ ! -e {} ]; do sleep 0.1; done'",
@@ -245,7 +246,8 @@ fn prepare_steps_are_cleaned_up_after_an_agent_restart_as_root() {
         &[(assignment_id(1), job_assignment)],
     );
     let job_dir = data_dir.path().join(format!("jobs/{JOB_ID}"));
-    // `1-0` is the tag of the assignment, which names its scratch directory and its cgroups.
+    // `1-0` identifies the assignment (allocation 1, node group 0). It names its scratch directory
+    // and its cgroups.
     eventually("prepare is running", || job_dir.join("1-0/begun").exists());
     agent.kill();
     let mut agent = AgentProcess::start(data_dir.path());
@@ -254,11 +256,11 @@ fn prepare_steps_are_cleaned_up_after_an_agent_restart_as_root() {
     agent.wait_until(&mut ReportLog::default(), |reports| reports.is_reaped(assignment_id(1)));
     let cgroups = require_cgroups(data_dir.path(), &[]);
     let cgroup_roots = cgroups.v2_root.iter().chain(cgroups.v1_roots.iter().map(|(_, path)| path));
-    let mut removed_paths: Vec<_> =
+    let mut paths_to_be_removed: Vec<_> =
         cgroup_roots.map(|cgroup_root| cgroup_root.join("1-0")).collect();
-    removed_paths.extend([job_dir, shim_directory(data_dir.path(), 1)]);
+    paths_to_be_removed.extend([job_dir, shim_directory(data_dir.path(), 1)]);
     eventually("the assignment's directories and cgroups are removed", || {
-        !removed_paths.iter().any(|path| path.exists())
+        !paths_to_be_removed.iter().any(|path| path.exists())
     });
     agent.kill();
 }

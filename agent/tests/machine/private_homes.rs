@@ -12,8 +12,8 @@ use yard_common::cause::PrepareStep;
 use yard_common::id::AttemptNumber;
 use yard_core::agent::{Chain, DesiredPhase};
 
-/// With `root_squash`, root cannot access a private home directory on a share. The test simulates
-/// that by dropping the capabilities that bypass file permissions.
+/// With `root_squash`, root cannot access a private home directory on an NFS export. The test
+/// simulates that by dropping the Linux capabilities that bypass file permissions.
 #[tokio::test]
 async fn a_job_runs_in_a_home_that_root_cannot_access_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
@@ -39,7 +39,8 @@ async fn a_job_runs_in_a_home_that_root_cannot_access_as_root() {
         options.yard_executable = restricted_program
     })
     .await;
-    // Task 0 runs repeatedly, to cover log files that the user already owns.
+    // Task 0 runs repeatedly, to cover log files that the user already owns. The directory `gone`
+    // does not exist.
     for (allocation, task, submit_dir_name, expected_cause) in [
         (1, 0, "work", ExitCause::Exited(0)),
         (2, 0, "work", ExitCause::Exited(0)),

@@ -102,11 +102,11 @@ async fn a_task_of_an_array_with_gaps_receives_its_user_visible_index() {
     let mut node = TestNode::start().await;
     let command = "['/bin/sh', -c, 'echo $0 $YARD_TASK_INDEX', '${YARD_TASK_INDEX}']";
     let mut job_assignment = assignment_from_yaml(&format!("array: 5,10\ncommand: {command}"));
-    let index_run = |position, display_index| TaskIndexRun {
+    let index_mapping = |position, display_index| TaskIndexRun {
         positions: TaskRange::one(position),
         first_display_index: display_index,
     };
-    job_assignment.display_indexes = vec![index_run(0, 5), index_run(1, 10)];
+    job_assignment.display_indexes = vec![index_mapping(0, 5), index_mapping(1, 10)];
     let tasks = TaskRange { first: 0, len: 2 };
     let chain = Chain(vec![ChainLink { tasks, attempt: AttemptNumber(1) }]);
     node.send_desired(
@@ -116,8 +116,8 @@ async fn a_task_of_an_array_with_gaps_receives_its_user_visible_index() {
     .await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     for (position, expected) in [(0, "5 5\n"), (1, "10 10\n")] {
-        // Logs use a task's position in the array, as do all messages between coordinator and
-        // agent.
+        // Logs are named by a task's position in the array (0 and 1), not by its user-visible
+        // index. So are tasks in all messages between coordinator and agent.
         assert_eq!(node.read_log(position, WriterId::Rank(0), StreamKind::Stdout), expected);
     }
 }
@@ -196,7 +196,7 @@ async fn an_uncompiled_job_file_from_an_older_coordinator_runs() {
         .await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     assert_eq!(node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout), "0\n");
-    // A job file with a field from a newer version fails without blaming the job.
+    // A job file with an unknown field, as from a newer version, fails without blaming the job.
     job_assignment.job_file_json =
         job_assignment.job_file_json.replacen('{', "{\"of_later\": 1,", 1);
     node.send_desired_uncompiled(entries_for(2), vec![(assignment_id(2), job_assignment)]).await;

@@ -15,8 +15,8 @@ const SHELL_JOB_YAML: &str = r#"command: |
   echo after
 "#;
 
-/// A job whose program has two workers, which it stops with SIGUSR1 before it exits. The variable
-/// `ASKED` means that the shim signals the workers too, so the program only waits for them.
+/// A job whose program has two workers, which it stops with SIGUSR1 before it exits. A test sets
+/// the variable `ASKED` if the shim signals the workers too; the program then only waits for them.
 const TWO_WORKERS_JOB_YAML: &str = r#"command: |
   exec /usr/bin/python3 -u -c '
   import os, signal
@@ -67,7 +67,10 @@ async fn run_and_stop(yaml: &str, worker_count: usize) -> (ExitCause, Vec<String
 #[tokio::test]
 async fn the_stop_signal_terminates_a_shell_and_reaches_its_foreground_child() {
     let (status, lines) = run_and_stop(SHELL_JOB_YAML, 1).await;
-    assert_eq!((status, lines), (ExitCause::Signaled(15), vec!["worker".to_string()]));
+    assert_eq!(
+        (status, lines),
+        (ExitCause::Signaled(nix::libc::SIGTERM), vec!["worker".to_string()])
+    );
 }
 
 #[tokio::test]
@@ -75,7 +78,10 @@ async fn signaling_all_processes_reaches_the_shell_and_its_child() {
     let yaml = format!("{SHELL_JOB_YAML}stop: {{ to: all }}\n");
     let (status, lines) = run_and_stop(&yaml, 1).await;
     // The shell exits immediately, and its child still gets the grace period.
-    assert_eq!((status, lines), (ExitCause::Signaled(15), vec!["worker".to_string()]));
+    assert_eq!(
+        (status, lines),
+        (ExitCause::Signaled(nix::libc::SIGTERM), vec!["worker".to_string()])
+    );
 }
 
 #[tokio::test]

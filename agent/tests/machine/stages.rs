@@ -23,8 +23,8 @@ const SAVE_TIMEOUT_MS: u64 = 600_000;
 /// The shorter time for saving outputs once the assignment is stopped.
 const SAVE_TIMEOUT_AFTER_STOP_MS: u64 = 120_000;
 
-/// Starts a node whose staging service is the test. Returns it with the receiver of the driver's
-/// staging requests.
+/// Starts a node for which the test acts as the staging service, which fetches and saves data.
+/// Returns the node, and the receiver of the driver's staging requests.
 async fn start_staging_node(data_dir: DataDirectory) -> (TestNode, Receiver<StageRequest>) {
     let (request_tx, requests) = mpsc::channel(16);
     let enable_staging = |options: &mut DriverOptions| {
@@ -156,12 +156,13 @@ async fn a_job_is_reaped_only_after_its_outputs_are_saved() {
     new_node.driver.shutdown().await.unwrap();
 }
 
-/// While an agent shuts down, its staging service is gone but tasks still exit.
+/// While an agent shuts down, tasks may still exit after its staging service has stopped.
 #[tokio::test]
 async fn the_next_agent_saves_outputs_that_a_stopping_agent_could_not() {
     let (mut old_node, mut requests) = start_staging_node(DataDirectory::new()).await;
     old_node.start_job(1, STAGED_JOB_YAML).await;
     assert_eq!(next_request(&mut requests).await, StageRequest::Fetch(assignment_id(1)));
+    // Stop the staging service.
     drop(requests);
     old_node.driver.report_fetch_result(assignment_id(1), Ok(())).await.unwrap();
     old_node.wait_until(|reports| !reports.exit_causes(assignment_id(1)).is_empty()).await;
@@ -184,7 +185,7 @@ async fn a_recalled_task_does_not_wait_for_staging() {
     )
     .await;
     assert_eq!(next_request(&mut requests).await, StageRequest::Fetch(assignment_id(1)));
-    // Recall the last two tasks of the chain.
+    // Recall (take back) the last two tasks of the chain, by allowing only one to start.
     entry.startable_tasks = 1;
     node.send_desired(vec![entry], Vec::new()).await;
     node.wait_until(|reports| reports.recalled_count(assignment_id(1)) == 2).await;

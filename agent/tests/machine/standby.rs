@@ -1,5 +1,5 @@
-//! Standby shims: later jobs use them, and unused ones never outlive their agent. Also the removal
-//! of jobs' cgroups.
+//! Standby shims: later jobs use them, and unused ones never outlive their agent. This file also
+//! tests that the cgroups of jobs are removed.
 
 use crate::machine::harness::{
     AgentProcess, DataDirectory, ONE_HOUR_MS, ReportLog, assignment_from_yaml, assignment_id,
@@ -34,7 +34,7 @@ fn wait_for_standbys(agent: &AgentProcess) -> Vec<i32> {
     pids
 }
 
-/// The number of v1 cgroups of standby shims.
+/// The number of v1 cgroups of standby shims, whose names begin with `ready-`.
 fn count_standby_cgroups(data_dir: &Path) -> usize {
     let v1_roots = detect_cgroups(data_dir).v1_roots;
     let entries = v1_roots.iter().flat_map(|(_, path)| std::fs::read_dir(path).unwrap().flatten());
@@ -48,6 +48,7 @@ fn run_job(
     data_dir: &Path,
     allocation: u64,
 ) -> i32 {
+    // The job runs until this file exists, so that its shim can be found.
     let gate_file = data_dir.join(format!("gate-{allocation}"));
     let yaml = format!("command: 'while [ ! -e {} ]; do sleep 0.1; done'", gate_file.display());
     let entry = desired_entry(allocation, single_task(), DesiredPhase::Run);

@@ -54,7 +54,7 @@ async fn a_rank_that_ignores_the_stop_signal_is_killed_with_its_children() {
     let daemon_pid = read_stdout().trim().parse().unwrap();
     node.send_desired(vec![desired_entry(1, single_task(), cancel_phase(100))], Vec::new()).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
-    let process_status = Some(ExitCause::Signaled(9));
+    let process_status = Some(ExitCause::Signaled(nix::libc::SIGKILL));
     let blamed_rank = Some(0);
     assert_eq!(
         node.report_log.exits(assignment_id(1)),
@@ -84,7 +84,7 @@ fn the_shim_kills_its_ranks_at_the_lease_deadline() {
     let desired: DesiredSet =
         desired_set(Generation(1), vec![desired_entry(1, single_task(), DesiredPhase::Run)]);
     // The first lease has a long fence time, as with a single coordinator. The second has a short
-    // one, as with several coordinators, and so moves the kill deadline closer.
+    // one, as with several coordinators, and so moves the kill deadline earlier.
     let lease_ms = 2_000;
     agent.grant_lease_with_fence_time(lease_ms, ONE_HOUR_MS);
     agent.send_desired(
@@ -128,8 +128,8 @@ fn the_shim_kills_its_ranks_at_the_lease_deadline() {
 
 #[tokio::test]
 async fn partitioned_ranks_get_the_stop_signal_before_they_are_killed() {
-    // The shell exits immediately, and its child takes longer to save than orphans are normally
-    // given.
+    // The shell exits immediately on the stop signal. Its child needs 4 s to save, which is longer
+    // than orphans are normally allowed to run.
     let mut node = TestNode::start().await;
     node.start_job(
         1,
@@ -194,7 +194,7 @@ async fn no_rank_starts_without_a_lease() {
     assert_eq!(reports.exit_causes(assignment_id(1)), [ExitCause::Exited(0)]);
 }
 
-/// Runs a job with a time limit of 1 ms. No coordinator is there to enforce it.
+/// Runs a job with a time limit of 1 ms, which no coordinator enforces. Returns its exit cause.
 async fn run_past_time_limit(yaml: &str) -> ExitCause {
     let mut node = TestNode::start().await;
     let entry = DesiredAssignment {

@@ -45,7 +45,7 @@ impl FakeCluster {
         let authority =
             Authority::create(ClusterId::from_u128(rand::random()), now_wall_ms()).unwrap();
         let trust = authority.trust().clone();
-        let shared = SharedState {
+        let shared_state = SharedState {
             authority,
             coordinators: Vec::new(),
             unused_tokens: BTreeMap::new(),
@@ -56,15 +56,15 @@ impl FakeCluster {
             clock_ahead_ms: 0,
             coordinators_in_join_reply: usize::MAX,
         };
-        let shared = Arc::new(Mutex::new(shared));
-        let (events_tx, events) = mpsc::unbounded_channel();
+        let shared_state = Arc::new(Mutex::new(shared_state));
+        let (events_tx, event_rx) = mpsc::unbounded_channel();
         let mut behaviors = BTreeMap::new();
         let mut servers = JoinSet::new();
         for id in 1..=coordinator_count {
             let key_request = KeyRequest::new().unwrap();
             let principal = Principal::Member(MemberId(id));
             let dns_names = ["localhost".to_string()];
-            let issue_result = shared.lock().unwrap().authority.issue(
+            let issue_result = shared_state.lock().unwrap().authority.issue(
                 key_request.der(),
                 principal,
                 &dns_names,
@@ -77,12 +77,12 @@ impl FakeCluster {
             let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
             let incoming = Incoming::bind(any_port, tls).await.unwrap();
             let address = incoming.local_addr().unwrap().to_string();
-            shared.lock().unwrap().coordinators.push((id, address));
+            shared_state.lock().unwrap().coordinators.push((id, address));
             let behavior = Arc::new(Mutex::new(Behavior::default()));
             behaviors.insert(id, behavior.clone());
             let coordinator = FakeCoordinator {
                 id,
-                shared: shared.clone(),
+                shared: shared_state.clone(),
                 behavior,
                 events_tx: events_tx.clone(),
             };
@@ -92,7 +92,7 @@ impl FakeCluster {
                 .serve_with_incoming(incoming);
             servers.spawn(async move { server.await.unwrap() });
         }
-        FakeCluster { shared, behaviors, events, _servers: servers }
+        FakeCluster { shared: shared_state, behaviors, events: event_rx, _servers: servers }
     }
 
     /// Creates a single-use join token.
@@ -194,7 +194,8 @@ impl FakeCluster {
     }
 
     /// Makes a data call (a request for logs, files or an exec session) through a coordinator.
-    /// Returns the agent's messages, of which the first is the call's ticket.
+    /// Returns the agent's messages. The first is the ticket, with which the agent identifies the
+    /// call that it answers.
     pub(crate) async fn request_data(
         &mut self,
         coordinator_id: u64,
@@ -204,7 +205,7 @@ impl FakeCluster {
         self.collect_data_responses().await
     }
 
-    /// Starts a data call for user 1. [`FakeCluster::collect_data_responses`] collects the
+    /// Starts a data call for user 1. Use [`FakeCluster::collect_data_responses`] to receive the
     /// responses.
     pub(crate) async fn start_data_call(&mut self, coordinator_id: u64, request: DataRequest) {
         let user_id = 1;

@@ -47,7 +47,8 @@ async fn a_desired_set_starts_a_process_and_its_exit_is_reported() {
     let inventory = Inventory::from_payload(&hello.inventory).unwrap();
     assert_eq!((inventory.devices.len(), &*inventory.address), (2, "127.0.0.1"));
     assert_eq!(Fence::from_payload(&hello.fence).unwrap(), fence_of_generation(1));
-    // The details arrive before their desired set, and one of them is invalid.
+    // The details (full descriptions) of the assignments arrive before their desired set, and those
+    // of one assignment are invalid.
     let mut invalid_detail = assignment_detail(OTHER_ALLOCATION, "exit 0");
     invalid_detail.gpu_uuids = vec!["none of ours".into()];
     let details_only = internal::Desired {
@@ -101,7 +102,8 @@ async fn unacknowledged_reports_are_resent_in_order() {
     let unacknowledged_reports = cluster.receive_reports_until(should_acknowledge, is_reaped).await;
     cluster.drop_stream(leader_id).await;
     let (_, hello) = cluster.wait_for_hello().await;
-    assert_eq!(hello.sent, 0, "the new stream has had no batch yet");
+    let sent_batch_count = hello.sent;
+    assert_eq!(sent_batch_count, 0, "the new stream has had no batch yet");
     assert_eq!(Fence::from_payload(&hello.fence).unwrap(), fence_of_generation(2));
     let should_acknowledge = true;
     let resent_reports = cluster.receive_reports_until(should_acknowledge, is_reaped).await;
@@ -146,11 +148,12 @@ async fn an_invalid_message_closes_the_stream_and_the_job_keeps_running() {
     join_cluster(&data_dir, &cluster).await;
     let agent = start_agent(&data_dir).await;
     let leader_id = cluster.wait_for_connection().await;
+    // The job runs until this file exists.
     let gate_file = data_dir.path().join("gate");
     let command = format!("until test -e {}; do sleep 0.1; done; exit 5", gate_file.display());
     start_job(&cluster, leader_id, &command).await;
     cluster.acknowledge_reports_until(|report| matches!(report.kind, ReportKind::Started(_))).await;
-    // This desired set lets more tasks start than its assignment has.
+    // This desired set is invalid: it lets more tasks start than its assignment has.
     let mut out_of_range_set = desired_set(Generation(3), &[ALLOCATION]);
     out_of_range_set.assignments[0].startable_tasks = 9;
     let out_of_range_set = minicbor::to_vec(&out_of_range_set).unwrap();
@@ -224,7 +227,7 @@ async fn a_coordinator_of_an_earlier_incarnation_is_rejected() {
         let current_fence = Fence::from_payload(&hello.fence).unwrap();
         assert_eq!((leader_id, current_fence), (2, restored_set.fence));
         // Both coordinators now treat the old one as the leader. An `old_incarnation` of 0 means
-        // that it does not report its incarnation at all.
+        // that the old coordinator does not report its incarnation at all.
         set_leader_and_incarnation(&cluster, 1, None, old_incarnation);
         set_leader_and_incarnation(&cluster, 2, Some(1), incarnation);
         cluster.drop_stream(2).await;

@@ -29,7 +29,8 @@ fn follow_stdout_request() -> DataRequest {
     DataRequest::Log(LogWant { follow: true, ..stdout_request(0) })
 }
 
-/// The text and the end marker of a log stream. Its chunks must be contiguous from `start_offset`.
+/// Returns the text and the end marker of a log stream. The first response must be the ticket that
+/// identifies the call, and the chunks must be contiguous from `start_offset`.
 fn assemble_log(responses: &[AgentData], start_offset: u64) -> (String, LogEnd) {
     assert_eq!(responses[0].what, Some(DataResponse::Ticket(b"ticket".as_slice().into())));
     let mut bytes = Vec::new();
@@ -69,7 +70,7 @@ async fn logs_are_followed_to_the_end_and_read_again_later() {
     assert_eq!(log, "line 1\nline 2\nline 3\n");
     let line_len = "line 1\n".len() as u64;
     assert!(log_end.complete && log_end.offset == 3 * line_len, "{log_end:?}");
-    // After the assignment is released, its logs are still readable from any offset.
+    // After the assignment has left the desired set, its logs are still readable from any offset.
     release_job(&cluster, leader_id).await;
     let shim_dir = data_dir.path().join("shims/57-0");
     while shim_dir.exists() {
@@ -101,6 +102,7 @@ async fn following_the_tail_includes_a_stderr_file_that_appears_later() {
     let agent = start_agent(&data_dir).await;
     let leader_id = cluster.wait_for_connection().await;
     let gate_dir = tempfile::tempdir().unwrap();
+    // The job writes to stderr once this file exists.
     let gate_file = gate_dir.path().join("gate");
     let command = format!(
         "echo old; echo begun; while [ ! -e {} ]; do sleep 0.1; done; printf '1\\n2\\n3\\n' >&2",
@@ -178,7 +180,7 @@ async fn logs_of_a_short_job_are_replicated_to_two_coordinators() {
     let leader_id = cluster.wait_for_connection().await;
     start_job(&cluster, leader_id, "echo quick; echo bad >&2").await;
     cluster.acknowledge_reports_until(|report| report.kind == ReportKind::Reaped).await;
-    // Release the assignment before the agent has replicated its logs.
+    // Remove the assignment from the desired set before the agent has replicated its logs.
     release_job(&cluster, leader_id).await;
     // Expect stdout and stderr on each of two coordinators.
     let mut replicas = Vec::new();
@@ -203,6 +205,7 @@ async fn logs_of_a_short_job_are_replicated_to_two_coordinators() {
             )
         })
         .collect();
+    // The fields are: job, attempt, rank, stream, offset and data.
     let stdout_replica = (JOB_ID, 1, 0, i32::from(LogStream::Stdout), 0, &b"quick\n"[..]);
     let stderr_replica = (JOB_ID, 1, 0, i32::from(LogStream::Stderr), 0, &b"bad\n"[..]);
     assert_eq!(
@@ -232,6 +235,7 @@ async fn files_are_read_and_no_path_escapes_their_root_as_root() {
     join_cluster(&data_dir, &cluster).await;
     let agent = start_agent(&data_dir).await;
     let leader_id = cluster.wait_for_connection().await;
+    // The job runs until this file exists.
     let gate_file = data_dir.path().join("gate");
     let command = format!(
         "echo said; printf abcdef > f; ln -s ../../../identity/identity.pem key; mkdir d; \
@@ -304,18 +308,19 @@ async fn an_exec_client_that_exceeds_its_flow_control_window_is_disconnected() {
     start_job(&cluster, leader_id, "exec sleep 1000").await;
     cluster.acknowledge_reports_until(|report| matches!(report.kind, ReportKind::Started(_))).await;
     let command = ["sleep", "1000"].map(String::from).to_vec();
-    let start = Some(ExecStart { words: command, ..ExecStart::default() });
+    let exec_start = Some(ExecStart { words: command, ..ExecStart::default() });
     let bytes = bytes::Bytes::from(vec![b'x'; EXEC_CHUNK_BYTES_MAX]);
     let input = DataRequest::ExecInput(ExecInput { what: Some(exec_input::What::Stdin(bytes)) });
     let chunk_count = 4 * EXEC_WINDOW_BYTES / EXEC_CHUNK_BYTES_MAX;
     cluster.behaviors[&leader_id].lock().unwrap().follow_up_requests = vec![input; chunk_count];
-    let request = ExecWant { assignment: assignment_ref(ALLOCATION), local_rank: 0, start };
+    let request =
+        ExecWant { assignment: assignment_ref(ALLOCATION), local_rank: 0, start: exec_start };
     let responses = cluster.request_data(leader_id, DataRequest::Exec(request)).await;
     assert_eq!(final_error_kind(&responses), DataErrorKind::Limit, "{:?}", responses.last());
     agent.stop().await.unwrap();
 }
 
-/// A call that follows a log occupies a slot for as long as the job runs.
+/// A call that follows a log counts towards the limit for as long as the job runs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_data_call_limit_applies_per_user() {
     let data_dir = DataDirectory::new();

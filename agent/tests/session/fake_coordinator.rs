@@ -38,7 +38,7 @@ pub(crate) const FIRST_NODE_ID: u32 = 7;
 /// The lease duration that the coordinators announce.
 pub(crate) const LEASE_MS: u64 = 3_000;
 
-/// A message that a coordinator received from an agent.
+/// Something that an agent did, as a coordinator observed it: usually a message that it received.
 #[derive(Debug)]
 pub(crate) enum Event {
     Join {
@@ -66,12 +66,13 @@ pub(crate) enum Event {
     LogReplicas(Vec<LogCopy>),
 }
 
-/// An agent's request that opens or ends a maintenance window.
+/// An agent's request that opens or ends a maintenance window, during which its ranks keep running
+/// without lease renewals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MaintenanceCall {
     /// The duration of the window; 0 when the agent returns from maintenance.
     pub(crate) window_ms: u64,
-    /// Whether the returning agent's ranks still rely on the window, so that it must stay open.
+    /// Whether the restarted agent's ranks still rely on the window, so that it must stay open.
     pub(crate) keeps_window: bool,
 }
 
@@ -91,7 +92,7 @@ pub(crate) struct SharedState {
     pub(crate) join_replies_to_drop: u32,
     /// The lifetime of issued certificates.
     pub(crate) certificate_lifetime_ms: u64,
-    /// How far the clock that signs certificates is ahead.
+    /// How far the clock that signs certificates is ahead of the real time.
     pub(crate) clock_ahead_ms: u64,
     /// How many coordinators a join reply lists. The leader announces the others.
     pub(crate) coordinators_in_join_reply: usize,
@@ -156,29 +157,30 @@ impl FakeCoordinator {
         let shared = self.shared.lock().unwrap();
         let now_wall_ms = crate::session::cluster::now_wall_ms() + shared.clock_ahead_ms;
         let principal = Principal::Node(NodeId(node_id));
-        let issued = shared.authority.issue(
+        let issue_result = shared.authority.issue(
             csr,
             principal,
             &[],
             now_wall_ms,
             shared.certificate_lifetime_ms,
         );
-        let issued = issued.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let issued_certificate =
+            issue_result.map_err(|error| Status::invalid_argument(error.to_string()))?;
         let trust = shared.authority.trust().certificates();
         Ok(AgentCertificate {
-            chain_der: vec![issued.certificate.into()],
+            chain_der: vec![issued_certificate.certificate.into()],
             trust_der: trust.iter().map(|der| Bytes::copy_from_slice(der)).collect(),
-            expires_wall_ms: issued.peer.not_after_wall_ms,
+            expires_wall_ms: issued_certificate.peer.not_after_wall_ms,
         })
     }
 
-    /// Delays the reply to a maintenance request, to provoke a race. The reply to a return from
-    /// maintenance waits until the agent requests its next window. The reply to that request then
-    /// waits long enough for the agent to receive the earlier reply first.
+    /// Delays the reply to a maintenance request, to provoke a race. The reply to a request that
+    /// ends maintenance is held until the agent requests its next window. The reply to that next
+    /// request is then delayed a little, so that the agent receives the earlier reply first.
     async fn delay_maintenance_reply(&self, call: MaintenanceCall) {
         let poll_interval = std::time::Duration::from_millis(20);
-        let is_return = call.window_ms == 0;
-        if is_return {
+        let ends_maintenance = call.window_ms == 0;
+        if ends_maintenance {
             while self.shared.lock().unwrap().maintenance_calls.last() == Some(&call) {
                 tokio::time::sleep(poll_interval).await;
             }
@@ -233,6 +235,7 @@ type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 impl AgentService for FakeCoordinator {
     type RelayStream = ResponseStream<RelayPiece>;
 
+    /// Tunnels a connection to another coordinator.
     async fn relay(
         &self,
         _: Request<Streaming<RelayPiece>>,
@@ -242,6 +245,7 @@ impl AgentService for FakeCoordinator {
 
     type ReachStream = ResponseStream<RelayPiece>;
 
+    /// Tunnels a connection to another agent.
     async fn reach(
         &self,
         _: Request<Streaming<RelayPiece>>,
@@ -274,6 +278,7 @@ impl AgentService for FakeCoordinator {
 
     type FetchTreeStream = ResponseStream<TreePiece>;
 
+    /// Streams a job's code.
     async fn fetch_tree(
         &self,
         _: Request<FetchTreeRequest>,
@@ -415,6 +420,8 @@ impl AgentService for FakeCoordinator {
                             batch,
                         });
                     }
+                    // The tests ignore the node's inventory, its cache contents and its arbiter
+                    // receipts.
                     FromAgent::Facts(_) | FromAgent::Kept(_) | FromAgent::Receipt(_) => {}
                     FromAgent::Ping(_) if coordinator.behavior.lock().unwrap().ignores_pings => {}
                     FromAgent::Ping(_) => {

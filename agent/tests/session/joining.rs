@@ -14,7 +14,7 @@ use yard_core::command::Inventory;
 use yard_proto::internal::Hello;
 use yard_runtime::identity::{Identity, Principal, Token, TokenKind};
 
-/// Drains the events so far, which are all join requests.
+/// Removes and returns the events that have arrived so far, which are all join requests.
 fn drain_join_requests(cluster: &mut FakeCluster) -> Vec<Event> {
     let mut events = Vec::new();
     while let Ok(event) = cluster.events.try_recv() {
@@ -55,7 +55,8 @@ async fn a_retry_repeats_the_same_join_request() {
     options.retry_timeout = Duration::ZERO;
     let error = join(options.clone()).await.unwrap_err();
     assert!(matches!(error, JoinError::TimedOut { .. }), "{error}");
-    // The second `join`, with another node name, receives the reply on its second try.
+    // The second `join` loses one more reply, and succeeds on its retry. It asks for another node
+    // name, but repeats the original request, so the name stays `n1`.
     cluster.shared.lock().unwrap().join_replies_to_drop = 1;
     options.retry_timeout = Duration::from_secs(30);
     options.node_name = "other".into();

@@ -18,11 +18,12 @@ use yard_proto::internal::Pong;
 use yard_proto::internal::coordinator_message::What as ToAgent;
 use yard_runtime::identity::Identity;
 
-/// The request of an agent that stops for maintenance.
+/// The request of an agent that stops for a planned restart. It opens a *maintenance window*,
+/// during which the node's ranks keep running without lease renewals.
 const OPEN_WINDOW: MaintenanceCall = MaintenanceCall { window_ms: 120_000, keeps_window: false };
-/// The request of a returning agent whose ranks still rely on the window.
+/// The request of a restarted agent whose ranks still rely on the window.
 const KEEP_WINDOW: MaintenanceCall = MaintenanceCall { window_ms: 0, keeps_window: true };
-/// The request of a returning agent that no longer needs the window.
+/// The request of a restarted agent that no longer needs the window.
 const END_WINDOW: MaintenanceCall = MaintenanceCall { window_ms: 0, keeps_window: false };
 
 /// The lease renewal in an event, with the id of the coordinator that received it.
@@ -185,6 +186,7 @@ async fn jobs_keep_running_during_a_planned_agent_restart() {
     join_cluster(&data_dir, &cluster).await;
     let agent = start_agent(&data_dir).await;
     let leader_id = cluster.wait_for_connection().await;
+    // The job runs until this file exists.
     let gate_file = data_dir.path().join("gate");
     let command = format!("until test -e {}; do sleep 0.1; done; exit 3", gate_file.display());
     start_job(&cluster, leader_id, &command).await;
@@ -201,7 +203,8 @@ async fn jobs_keep_running_during_a_planned_agent_restart() {
     std::fs::write(&gate_file, "").unwrap();
     let agent = Service::start(agent_options(&data_dir)).await.unwrap();
     let (_, hello) = cluster.wait_for_hello().await;
-    assert_eq!(hello.sent, 0, "the new stream has had no batch yet");
+    let sent_batch_count = hello.sent;
+    assert_eq!(sent_batch_count, 0, "the new stream has had no batch yet");
     let exit_reports =
         cluster.acknowledge_reports_until(|report| matches!(report.kind, ReportKind::Reaped)).await;
     let exits = exit_reports.iter().find_map(|report| match &report.kind {
@@ -209,8 +212,8 @@ async fn jobs_keep_running_during_a_planned_agent_restart() {
         _ => None,
     });
     assert_eq!(exits.unwrap()[0].cause, yard_common::ExitCause::Exited(3));
-    // Ranks rely on the granted window, so the agent keeps it, and only reports that it has
-    // returned.
+    // Ranks rely on the granted window, so the agent keeps the window open, and only reports that
+    // it is running again.
     assert_eq!(wait_for_maintenance_call(&cluster, 1).await, KEEP_WINDOW);
     release_job(&cluster, leader_id).await;
     // The window is kept even without a job: shims that start from now on also read its deadline

@@ -72,7 +72,7 @@ async fn the_exporter_runs_as_the_user_without_privileges_as_root() {
     let metadata = exported_log.metadata().unwrap();
     assert_eq!((metadata.uid(), metadata.gid(), metadata.mode() & 0o7777), (uid, gid, 0o640));
     let status = exporter_status().expect("the exporter is running");
-    // The status has the real, effective, saved and file system id.
+    // The `Uid` and `Gid` lines each list the real, effective, saved and file system id.
     let all_four_ids = |id: u32| [id; 4].map(|id| id.to_string()).join(" ");
     let user_name = CString::new("nobody").unwrap();
     let groups = nix::unistd::getgrouplist(&user_name, nobody.gid).unwrap();

@@ -19,12 +19,12 @@ use yard_proto::internal::{self, AssignmentRef, Detail, DetailTask, GangNode};
 use yard_proto::v1;
 use yard_runtime::identity::Token;
 
-/// The test executable, which acts as the shim.
+/// The executable that runs as the shim.
 const TEST_EXECUTABLE: &str = env!("CARGO_BIN_EXE_yard-agent-host");
 pub(crate) const NODE_NAME: &str = "n1";
 pub(crate) const JOB_ID: u64 = 812;
-/// The allocation of a test's first job, which is also its task index. So its assignment has the
-/// tag `57-0`, and its logs are in `logs/812/57.1`.
+/// The allocation number of a test's first job. It also serves as that job's task index. So the
+/// assignment's directories are named `57-0`, and its logs are in `logs/812/57.1`.
 pub(crate) const ALLOCATION: u64 = 57;
 
 /// An agent's data directory. Dropping it kills the test's remaining processes.
@@ -119,7 +119,8 @@ pub(crate) fn desired_set(generation: Generation, allocations: &[u64]) -> Desire
     DesiredSet { fence, lease: LeaseId(1), assignments, health_check_number: 0 }
 }
 
-/// The details that the leader sends for the assignment of a single-node job with this command.
+/// The full description that the leader sends for the assignment of a single-node job with this
+/// command.
 pub(crate) fn assignment_detail(allocation: u64, command: &str) -> Detail {
     let yaml = format!("name: j\ncommand: {command:?}\n");
     let spec = JobSpec::from_yaml(&yaml).unwrap_or_else(|problems| panic!("{problems}"));
@@ -169,7 +170,7 @@ pub(crate) async fn start_job(cluster: &FakeCluster, leader_id: u64, command: &s
         .await;
 }
 
-/// Sends the empty desired set that follows the one of [`start_job`].
+/// Removes the job that [`start_job`] started, by sending an empty desired set.
 pub(crate) async fn release_job(cluster: &FakeCluster, leader_id: u64) {
     cluster.send(leader_id, desired_message(&desired_set(Generation(3), &[]), Vec::new())).await;
 }

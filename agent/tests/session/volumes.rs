@@ -38,7 +38,8 @@ fn mount_spec(kind: &str, source: &str, options: &[(&str, &str)]) -> MountSpec {
     }
 }
 
-/// The assignment details of a job of the user `nobody`, whose volumes `find_volume` resolves.
+/// The description of the assignment of a job that runs as the user `nobody`. `find_volume`
+/// resolves the names of its volumes.
 fn job_detail(
     allocation: u64,
     yaml: &str,
@@ -47,7 +48,8 @@ fn job_detail(
     let spec = JobSpec::from_yaml(yaml).unwrap_or_else(|problems| panic!("{problems}"));
     let nodes = [launch::GangNode { group_index: 0, address: "127.0.0.1", rank_count: 1 }];
     let amounts = Amounts { cpu_milli: 1_000, memory_bytes: 0, disk_bytes: 0 };
-    let gang = launch::Gang::new(&nodes, 0, amounts);
+    let node_rank = 0;
+    let gang = launch::Gang::new(&nodes, node_rank, amounts);
     let sources = DataSources { find_volume, ..DataSources::NONE };
     let launch = launch::compile(&spec, &gang, &sources).unwrap().to_payload().unwrap();
     Detail { launch, unix_login: "nobody".into(), ..assignment_detail(allocation, "true") }
@@ -65,11 +67,11 @@ async fn run_job(
     let allocation = detail.allocation_id;
     let desired = desired_set(generation, &[allocation]);
     cluster.send(leader_id, desired_message(&desired, vec![detail])).await;
-    let is_of_job = |report: &Report| report.assignment == assignment_id(allocation);
-    let is_last = |report: &Report| is_of_job(report) && report.kind == ReportKind::Reaped;
+    let is_about_job = |report: &Report| report.assignment == assignment_id(allocation);
+    let is_last = |report: &Report| is_about_job(report) && report.kind == ReportKind::Reaped;
     let reports = cluster.acknowledge_reports_until(is_last).await;
     let cause = reports.iter().find_map(|report| match &report.kind {
-        ReportKind::Exited(exits) if is_of_job(report) => Some(exits[0].cause),
+        ReportKind::Exited(exits) if is_about_job(report) => Some(exits[0].cause),
         _ => None,
     });
     let log_dir = data_dir.path().join(format!("logs/812/{allocation}.1"));
@@ -137,7 +139,8 @@ async fn volumes_are_mounted_only_for_their_job_as_root() {
     let (cause, stdout, _) =
         run_job(&data_dir, &mut cluster, leader_id, Generation(3), detail).await;
     assert_eq!((cause, &*stdout), (ExitCause::Exited(0), "1\n"));
-    // Mounts do not bypass the user's permissions, and `sub` cannot escape its volume.
+    // Mounts do not bypass the user's permissions, and a mount's subdirectory (`sub`) cannot escape
+    // its volume.
     for (allocation, mount, expected_reason) in [
         (58, "{name: private, path: in}", "Permission denied"),
         (59, "{name: data, sub: out, path: in}", "sub: out: "),

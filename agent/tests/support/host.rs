@@ -1,8 +1,9 @@
 //! The executable that tests run as the shim, as the replacement for `ssh`, and as a killable
 //! agent.
 //!
-//! With the arguments `agent DATA_DIR READERS_CGROUP`, it reads one command per line from standard input
-//! (`desired`, `lease` or `acknowledged`), and prints each report as a line of hex-encoded CBOR.
+//! With the arguments `agent DATA_DIR CGROUP_NAME`, it runs as an agent: it reads one command per
+//! line from standard input (`desired`, `lease` or `acknowledged`), and prints each report as a
+//! line of hex-encoded CBOR.
 #![forbid(unsafe_code)]
 
 use std::io::{BufRead, Write};
@@ -60,15 +61,15 @@ fn run_agent(arguments: Vec<String>) -> ExitCode {
                 };
                 runtime.block_on(driver.apply_desired_set(desired, details)).is_ok()
             }
-            ["lease", expires_in_ms, fenced_in_ms] => {
+            ["lease", expires_in_ms, fence_time_ms] => {
                 let to_deadline =
                     |delay_ms: &str| yard_agent_sys::boot_ms() + delay_ms.parse().unwrap_or(0);
                 let expires_at_ms = to_deadline(expires_in_ms);
-                let fenced_at_ms = to_deadline(fenced_in_ms);
+                let fenced_until_ms = to_deadline(fence_time_ms);
                 let lease = LeaseDeadlines {
                     id: LeaseId(1),
                     strict_until_ms: expires_at_ms,
-                    fenced_until_ms: fenced_at_ms,
+                    fenced_until_ms,
                     tolerant_until_ms: expires_at_ms,
                     maintenance_until_ms: 0,
                     grace_ms_max: 0,

@@ -1,4 +1,4 @@
-//! A fake cloud metadata service on loopback. It serves the items that a test sets, but only to
+//! A fake cloud metadata service on loopback. It serves the responses that a test sets, but only to
 //! clients that send the headers that the real service requires.
 
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ pub(crate) const GCP_PREEMPTED_PATH: &str = "/computeMetadata/v1/instance/preemp
 pub(crate) const GCP_MAINTENANCE_PATH: &str = "/computeMetadata/v1/instance/maintenance-event";
 /// The server's fixed clock, which is years behind the real time.
 pub(crate) const SERVER_DATE: &str = "Mon, 11 Apr 2022 22:00:00 GMT";
-/// A special value of an item: requests for that item never get a response.
+/// A special response body: requests for its path never get a response.
 pub(crate) const NEVER_RESPOND: &str = "hangs";
 
 #[derive(Default)]
@@ -34,12 +34,12 @@ pub(crate) struct MetadataServer {
 }
 
 impl MetadataServer {
-    /// Starts a server with these (path, response body) items.
-    pub(crate) fn start(items: &[(&str, &str)]) -> MetadataServer {
+    /// Starts a server with these (path, response body) pairs.
+    pub(crate) fn start(responses: &[(&str, &str)]) -> MetadataServer {
         let listener = TcpListener::bind("127.0.0.1:0").expect("loopback has a port");
         let address = listener.local_addr().expect("the listener is bound");
         let server = MetadataServer { address, state: Arc::default() };
-        for (path, text) in items {
+        for (path, text) in responses {
             server.set_item(path, text);
         }
         let state = server.state.clone();
@@ -79,6 +79,8 @@ fn serve_request(mut stream: TcpStream, state: &Mutex<ServerState>) -> std::io::
     let path = request_line_parts.next().unwrap_or("");
     let mut state = state.lock().expect("the lock is not poisoned");
     state.requests.push(format!("{method} {path} {}", String::from_utf8_lossy(&request_body)));
+    // Each cloud requires its own headers. The arms are for Azure, Google Cloud, the EC2 token, and
+    // all other EC2 paths.
     let (is_allowed, refusal_status) = match path.split('/').nth(1) {
         Some("metadata") => (
             find_header("Metadata") == Some("true") && head_lines[0].contains("?api-version="),
@@ -112,8 +114,8 @@ fn serve_request(mut stream: TcpStream, state: &Mutex<ServerState>) -> std::io::
     stream.write_all(response.as_bytes())
 }
 
-/// An Azure scheduled event of the type `kind` for these machines. `start_time` is `HH:MM:SS` on
-/// the day of [`SERVER_DATE`], or empty if the event has started.
+/// An Azure scheduled event of the type `kind` for these VMs. `start_time` is `HH:MM:SS` on the day
+/// of [`SERVER_DATE`], or empty if the event has started.
 pub(crate) fn azure_event(
     kind: &str,
     machines: &[&str],
