@@ -7,7 +7,7 @@ use minicbor::{Decode, Encode};
 use std::fmt;
 use yard_runtime::config::Section;
 
-/// The proxy settings. Each is `None` if it is not set.
+/// The proxy settings. A field is `None` if it is not configured; an empty URL disables the proxy.
 #[derive(Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Proxy {
     /// The proxy URL for HTTPS requests.

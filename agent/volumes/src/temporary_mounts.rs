@@ -6,6 +6,9 @@ use yard_agent_base::cgroup::{CgroupLimits, CgroupSupport};
 use yard_agent_base::paths::Paths;
 use yard_core::launch::MountSpec;
 
+/// The name that stands for all temporary mounts in the key of a write-back volume's mount.
+const SHARED_CONSUMER_NAME: &str = "visits";
+
 /// Where the files of a volume are on this node.
 pub enum VolumeSource {
     /// A directory of the node.
@@ -15,8 +18,9 @@ pub enum VolumeSource {
     NeedsMount(HelperRequest),
 }
 
-/// Resolves a volume for the uid and gid `owner`. `custom_programs` has the name and path of each
-/// program that may mount custom volumes.
+/// Determines how the user with the uid and gid `owner` can access a volume on this node, and
+/// creates the cgroup for its mount client if it needs one. `custom_programs` has the name and path
+/// of each program that may mount custom volumes.
 ///
 /// # Errors
 /// Why this node cannot provide the volume.
@@ -39,8 +43,8 @@ pub fn resolve_volume(
     }
     let exclusive_owner = kind.is_per_user.then_some(owner);
     // Temporary mounts of a write-back volume share one mount among themselves, but never with a
-    // job.
-    let exclusive_consumer = kind.is_write_back(spec).then(|| "visits".into());
+    // job. So they all use one consumer name in the mount's key.
+    let exclusive_consumer = kind.is_write_back(spec).then(|| SHARED_CONSUMER_NAME.into());
     let key = mount_key(spec, credentials.as_deref(), (exclusive_owner, exclusive_consumer));
     let directory = paths.volume_mounts().join(&key).to_string_lossy().into_owned();
     let cache_prefix = paths.volume_caches().join(&key).to_string_lossy().into_owned();

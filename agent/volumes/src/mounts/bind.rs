@@ -124,7 +124,8 @@ pub fn main() -> ExitCode {
 }
 
 fn read_bind_list() -> Result<BindList, String> {
-    // Reopen stdin to read it from the start, even after an earlier failed run.
+    // Reopen stdin, which is a file, to read it from the start: an earlier failed run may have
+    // moved its offset.
     let bytes = std::fs::read("/proc/self/fd/0").map_err(|error| error.to_string())?;
     minicbor::decode(&bytes).map_err(|error| error.to_string())
 }
@@ -287,6 +288,7 @@ mod tests {
     use std::fs::{self, Permissions};
     use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 
+    const ROOT_UID: u32 = 0;
     const JOB_UID: u32 = 60_001;
     const OTHER_UID: u32 = 60_002;
     /// The values of `is_required`.
@@ -311,8 +313,8 @@ mod tests {
         fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
     }
 
-    /// Bind-mounts directories of the node, given as (source, target). Returns the reason of a
-    /// failure, which must be the job's fault.
+    /// Bind-mounts directories of the node, given as (source, target), for the user [`JOB_UID`].
+    /// Returns the reason of a failure, which must be the job's fault.
     fn mount_all(mounts: &[(&str, &str)], is_required: bool) -> Result<(), String> {
         let to_bind = |(source, target): &(&str, &str)| Bind {
             source: BindSource::Local(source.to_string()),
@@ -335,11 +337,11 @@ mod tests {
     #[test]
     fn mount_points_are_not_created_or_probed_in_other_users_directories_as_root() {
         with_empty_mnt(|| {
-            create_directory("/mnt/source", 0, 0o755);
+            create_directory("/mnt/source", ROOT_UID, 0o755);
             create_directory("/mnt/private", OTHER_UID, 0o700);
             create_directory("/mnt/private/there", OTHER_UID, 0o755);
             create_directory("/mnt/open", OTHER_UID, 0o755);
-            create_directory("/mnt/shared", 0, 0o1777);
+            create_directory("/mnt/shared", ROOT_UID, 0o1777);
             let mount_at = |target: &str| mount_all(&[("/mnt/source", target)], REQUIRED);
             for private_target in ["/mnt/private/new", "/mnt/private/there"] {
                 assert!(
@@ -354,7 +356,7 @@ mod tests {
             for parent in ["private", "open", "source"] {
                 assert!(!Path::new("/mnt").join(parent).join("new").exists(), "{parent}");
             }
-            for (parent, owner) in [("/mnt/shared/new", JOB_UID), ("/mnt/sets/new", 0)] {
+            for (parent, owner) in [("/mnt/shared/new", JOB_UID), ("/mnt/sets/new", ROOT_UID)] {
                 mount_at(&format!("{parent}/deep")).unwrap();
                 assert_eq!(fs::metadata(parent).unwrap().uid(), owner, "{parent}");
             }

@@ -1,7 +1,7 @@
 //! The log of a volume's mount client, and the errors in it that a job's owner must see.
 //!
 //! A failed upload is often invisible to a job: rclone uploads after `close`, and shells and many
-//! programs ignore the error of `close`. The log is in memory, so reading it cannot hang.
+//! programs ignore the error of `close`. The log is on a tmpfs, so reading it cannot hang.
 
 use super::client_record::ClientRecord;
 use nix::fcntl::{FallocateFlags, fallocate};
@@ -39,7 +39,7 @@ const ERROR_PATTERNS: &[(&str, &str, &str)] = &[
     ("s3fs", "###curlCode", CAUSE_REQUEST_FAILED),
 ];
 
-/// An error in the log of a client, after which writes may be missing.
+/// An error in the log of a mount client, which means that writes may have been lost.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ClientError {
     /// The explanation for the user. Errors with the same cause have the same text.
@@ -56,8 +56,8 @@ impl ClientError {
     }
 }
 
-/// The errors that the client of the volume in `directory` has logged since `consumer` (usually an
-/// assignment's tag) began to use the volume, one per cause.
+/// The errors, one per cause, that the client of the volume in `directory` has logged since
+/// `consumer` began to use the volume. `consumer` names an assignment or a temporary mount.
 #[must_use]
 pub fn client_errors(directory: &str, consumer: &str) -> Vec<ClientError> {
     let directory = Path::new(directory);
@@ -87,7 +87,8 @@ pub(super) fn start_offset_file(directory: &Path, consumer: &str) -> PathBuf {
     directory.join(format!("log-start.{consumer}"))
 }
 
-/// Frees the memory of all but the end of the log. The offsets of later lines do not change.
+/// Frees the memory of all but the end of the log, by punching a hole. The offsets of later lines
+/// do not change.
 pub(super) fn trim(directory: &Path) {
     let Ok(file) = OpenOptions::new().write(true).open(directory.join(CLIENT_LOG_FILE)) else {
         return;
@@ -158,13 +159,13 @@ fn extract_message(line: &str) -> &str {
 /// Removes the query strings of URLs, which may contain tokens.
 fn remove_url_queries(text: &str) -> String {
     let mut is_in_query = false;
-    let kept_chars = text.chars().filter(|c| {
-        is_in_query &= !c.is_whitespace() && !"\"'".contains(*c);
-        let is_kept = !is_in_query;
-        is_in_query |= *c == '?';
-        is_kept
+    let chars_outside_queries = text.chars().filter(|character| {
+        is_in_query &= !character.is_whitespace() && !"\"'".contains(*character);
+        let is_outside_query = !is_in_query;
+        is_in_query |= *character == '?';
+        is_outside_query
     });
-    kept_chars.collect()
+    chars_outside_queries.collect()
 }
 
 /// Masks the user name and password of URLs, such as that of a proxy.

@@ -1,5 +1,6 @@
-//! The record of a running mount client. Later helper processes use it to probe the volume's server
-//! and to replace the client's credentials.
+//! The record of a running mount client: the program that serves a mounted volume. Later runs of
+//! `yard mount-volume` use the record to probe the volume's server, and to replace the client's
+//! credentials.
 //!
 //! The record contains credentials, so it is stored like the client's own files: on a tmpfs, and
 //! readable only by root.
@@ -30,7 +31,7 @@ pub(super) struct ClientRecord {
     /// The client's environment.
     #[n(4)]
     pub(super) variables: Vec<(String, String)>,
-    /// A known defect of the client; see [`client_limitation`].
+    /// A known defect of the client; see [`client_known_defect`].
     #[n(5)]
     pub(super) limitation: Option<String>,
 }
@@ -46,8 +47,8 @@ impl ClientRecord {
     }
 }
 
-/// A known defect that causes I/O errors in the client of the volume in `directory`, as a message
-/// that includes the fix.
+/// The known defect, if any, of the client of the volume in `directory`. Such a defect causes I/O
+/// errors in jobs. The result is a message for the user, which includes the fix.
 #[must_use]
 pub fn client_limitation(directory: &str) -> Option<String> {
     ClientRecord::read(Path::new(directory))?.limitation

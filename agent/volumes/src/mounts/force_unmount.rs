@@ -2,8 +2,7 @@
 //! it.
 //!
 //! **Invariant:** a forced unmount fails the pending I/O of all mounts of the same file system. So
-//! it is used only if the file system has no other user: no running job, and no other mount on the
-//! node.
+//! it is used only if no running job uses the file system, and the node has no other mount of it.
 
 use super::kind;
 use super::mount_table::{self, MountEntry};
@@ -20,9 +19,9 @@ use std::time::{Duration, Instant};
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long the kernel may take to detach a mount.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(10);
-/// For how long the pending I/O of killed processes is repeatedly made to fail.
+/// For how long [`unblock_killed_processes`] keeps making pending I/O fail.
 const UNBLOCK_TIMEOUT: Duration = Duration::from_secs(10);
-/// The pause between two such rounds.
+/// The pause between the rounds of [`unblock_killed_processes`].
 const UNBLOCK_INTERVAL: Duration = Duration::from_millis(200);
 /// The mount point of `fusectl`, the control file system of FUSE connections.
 const FUSE_CONNECTIONS_DIR: &str = "/sys/fs/fuse/connections";
@@ -66,7 +65,8 @@ pub(super) fn detach(mount_point: &Path, entry: &MountEntry, is_used: bool) -> R
 /// the mount is detached, since it is impossible afterwards.
 fn unblock_killed_processes(mount_point: &Path, entry: &MountEntry) {
     let deadline = Instant::now() + UNBLOCK_TIMEOUT;
-    // If this does not succeed, the caller detaches the mount anyway.
+    // If processes are still blocked at the deadline, or a round fails, the caller detaches the
+    // mount anyway.
     while mount_table::is_mounted_in_other_namespace(entry, mount_point)
         && Instant::now() < deadline
         && fail_pending_io(mount_point).is_ok()

@@ -40,8 +40,8 @@ pub use kind::{KINDS, find_kind};
 pub use rotation::{RotationOutcome, rotate_secret};
 pub use uploads::{PendingUploads, pending_files};
 pub use volume::{
-    Capacity, HelperRequest, MountRequest, Operation, PROBLEM_UNRESPONSIVE, SPEC_FILE,
-    main as volume_main,
+    Capacity, HelperRequest, MOUNT_POINT_DIR, MountRequest, Operation, PROBLEM_UNRESPONSIVE,
+    SPEC_FILE, USES_DIR, main as volume_main,
 };
 
 use std::path::Path;
@@ -81,7 +81,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 const RECOVERY_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The timeout of a flush. The caller may cancel it earlier.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(900);
-/// A helper kills itself this long after its timeout, in case the agent has died.
+/// A helper process kills itself this long after its timeout, in case the agent has died.
 const SELF_KILL_MARGIN: Duration = Duration::from_secs(5);
 
 /// Mounts a volume, unless it is already mounted. `yard_executable` is run as the helper. Returns
@@ -171,7 +171,7 @@ fn list_consumers(paths: &Paths) -> Vec<(String, String)> {
     let mut pairs = Vec::new();
     for volume_dir in list_entries(&paths.volume_mounts()).map(|entry| entry.path()) {
         let mut consumers: Vec<_> =
-            list_entries(&volume_dir.join("uses")).map(|entry| entry.file_name()).collect();
+            list_entries(&volume_dir.join(USES_DIR)).map(|entry| entry.file_name()).collect();
         if consumers.is_empty() {
             consumers.push(NO_CONSUMER.into());
         }
@@ -287,12 +287,13 @@ pub async fn run_helper_process(
 #[cfg(test)]
 mod tests;
 
-/// The cgroup of mount clients, which outlive the agent's systemd unit.
+/// The name of the cgroup of mount clients. It is outside the agent's systemd unit, so that clients
+/// outlive the agent.
 pub const CLIENT_CGROUP: &str = "volumes";
 
 /// The name of a volume's directory: a hash of everything that jobs must have in common to share a
-/// mount. `exclusive_to` is a pair: the uid and gid if the mount is limited to one user, and the
-/// consumer if it is limited to one consumer.
+/// mount. `exclusive_to` restricts the sharing. Its first element is the uid and gid, if only one
+/// user may use the mount. Its second is the consumer, if only one consumer may.
 pub fn mount_key(
     spec: &MountSpec,
     credentials: Option<&str>,

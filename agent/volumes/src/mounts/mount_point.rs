@@ -1,9 +1,9 @@
 //! Finds the directory on which a job's volume is mounted, and creates it if that is allowed.
 //!
 //! **Invariant:** the path is traversed as the job's user, without following symlinks. Root creates
-//! a directory only in three places: in the job's scratch directory, directly in `/mnt` or `/data`,
-//! and in a deeper directory of those two that only root can write to. So a job can neither probe
-//! nor change the directories of other users.
+//! a directory only in the job's scratch directory, directly in `/mnt` or `/data`, or in a
+//! directory below those two that only root can write to. So a job can neither probe nor change the
+//! directories of other users.
 
 use super::bind::{DIRECTORY_OPEN_FLAGS, MountFailure, open_trusted_dir};
 use nix::errno::Errno;
@@ -24,9 +24,9 @@ pub(super) struct MountPoint {
 }
 
 impl MountPoint {
-    /// Finds or creates `target` for the uid and gid `owner`. A relative path starts at
-    /// `scratch_dir`. `is_nested` means that the path is inside another volume of the job, where
-    /// root creates nothing.
+    /// Finds or creates `target` for the job's user, whose uid and gid are `owner`. A relative path
+    /// starts at `scratch_dir`. `is_nested` means that the path is inside another volume of the
+    /// job, where root creates nothing.
     pub(super) fn find_or_create(
         target: &str,
         scratch_dir: &OwnedFd,
@@ -45,7 +45,7 @@ impl MountPoint {
                 openat(parent, component, DIRECTORY_OPEN_FLAGS, Mode::empty())
             };
             if may_create && matches!(open_as_owner(), Err(Errno::ENOENT)) {
-                // The parents at depths 0 and 1 are `/` and one of `AUTO_CREATE_ROOTS`.
+                // At depth 0 the parent is `/`, and at depth 1 it is one of `AUTO_CREATE_ROOTS`.
                 let should_create_as_root =
                     !is_nested && (is_relative || depth <= 1 || is_writable_only_by_root(parent));
                 create_directory(parent, component, (!should_create_as_root).then_some(owner))?;
@@ -84,8 +84,8 @@ fn split_path(target: &str) -> Result<Vec<String>, MountFailure> {
     Ok(names)
 }
 
-/// Whether only root can create entries in a directory. This also covers an ACL, since the group
-/// bits are then its mask.
+/// Whether only root can create entries in a directory. The check also holds for a directory with
+/// an ACL, since the group bits then show the ACL's mask.
 fn is_writable_only_by_root(directory: &OwnedFd) -> bool {
     fstat(directory).is_ok_and(|stat| stat.st_uid == 0 && stat.st_mode & 0o022 == 0)
 }

@@ -32,7 +32,8 @@ impl MountEntry {
 
 /// Returns the topmost mount at a path. The path must have no characters that the kernel escapes.
 pub fn find(mount_point: &Path) -> io::Result<Option<MountEntry>> {
-    // This thread may be in a job's mount namespace while the process is not.
+    // Read this thread's table, since the thread may be in a job's mount namespace while the rest
+    // of the process is not.
     let table = fs::read_to_string("/proc/thread-self/mountinfo")?;
     Ok(table.lines().filter_map(|line| parse_entry_at(line, mount_point)).next_back())
 }

@@ -6,14 +6,14 @@ use super::{HelperRequest, Operation, run_helper};
 use std::path::Path;
 use std::time::Duration;
 
-/// How long a client may take to verify a new secret. An unmount waits for the verification, so
-/// this is shorter than the timeout of an unmount.
+/// How long a client may take to verify a new secret. An unmount must wait for a running
+/// verification, so this is shorter than the timeout of an unmount.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// The outcome of passing the current value of a secret to a mount.
 #[derive(Debug, PartialEq, Eq)]
 pub enum RotationOutcome {
-    /// The mount already has this value.
+    /// The mount already has this value, or there is no record of its client.
     Unchanged,
     /// The client received the new value. The message explains when that value takes effect.
     Switched(&'static str),

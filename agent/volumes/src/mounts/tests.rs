@@ -1,6 +1,6 @@
 //! Mounts volumes from servers that the tests start. These tests need root.
 
-use super::{HelperRequest, MountRequest, Operation, force_unmount, mount_table};
+use super::{HelperRequest, MOUNT_POINT_DIR, MountRequest, Operation, force_unmount, mount_table};
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -95,7 +95,7 @@ impl FakeNode {
     }
 
     fn mount_point(&self, volume: &str) -> PathBuf {
-        self.volumes_dir().join(volume).join("at")
+        self.volumes_dir().join(volume).join(MOUNT_POINT_DIR)
     }
 }
 
@@ -133,20 +133,21 @@ const RELEASE: Operation = Operation::Release { is_forced: false };
 fn a_share_is_mounted_once_and_unmounted_with_its_last_consumer_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let sshd = Sshd::start();
-    let share = tempfile::tempdir().unwrap();
+    let remote_dir = tempfile::tempdir().unwrap();
     let node = FakeNode { directory: tempfile::tempdir().unwrap() };
     let mount = |volume, consumer, path: &Path, host_key: &str| {
         node.execute(volume, consumer, mount_operation(&sshd, path, host_key))
     };
     let host_key = sshd.host_key();
+    // Two assignments, named by their tags, mount the volume `a`.
     for consumer in ["57-0", "58-0"] {
-        mount("a", consumer, share.path(), &host_key).unwrap();
+        mount("a", consumer, remote_dir.path(), &host_key).unwrap();
     }
     fs::write(node.mount_point("a").join("made"), "x").unwrap();
     let no_consumer = "";
     node.execute("a", no_consumer, Operation::Probe).unwrap();
     node.execute("a", no_consumer, Operation::Flush).unwrap();
-    assert_eq!(fs::read_to_string(share.path().join("made")).unwrap(), "x");
+    assert_eq!(fs::read_to_string(remote_dir.path().join("made")).unwrap(), "x");
     assert_eq!(node.mount_point("a").join("made").metadata().unwrap().uid(), NOBODY_ID);
     let entry = mount_table::find(&node.mount_point("a")).unwrap().unwrap();
     assert!(entry.options.contains(&"nosuid".into()) && entry.options.contains(&"nodev".into()));
@@ -156,9 +157,9 @@ fn a_share_is_mounted_once_and_unmounted_with_its_last_consumer_as_root() {
     assert!(node.mount_point("a").join("made").exists(), "the volume has another consumer");
     // A failed mount reports its cause, and leaves no files.
     let wrong_key = sshd.read_file("user.pub").split(' ').take(2).collect::<Vec<_>>().join(" ");
-    let error = mount("b", "59-0", share.path(), &wrong_key).unwrap_err();
+    let error = mount("b", "59-0", remote_dir.path(), &wrong_key).unwrap_err();
     assert!(error.contains("host_key must be the server's key"), "{error}");
-    let error = mount("c", "59-0", &share.path().join("none"), &host_key).unwrap_err();
+    let error = mount("c", "59-0", &remote_dir.path().join("none"), &host_key).unwrap_err();
     assert!(error.contains("the server has no such directory"), "{error}");
     assert!(!node.volumes_dir().join("b").exists() && !node.volumes_dir().join("c").exists());
     node.execute("a", "58-0", RELEASE).unwrap();
@@ -167,7 +168,7 @@ fn a_share_is_mounted_once_and_unmounted_with_its_last_consumer_as_root() {
     node.execute("a", "58-0", RELEASE).unwrap();
 }
 
-/// Pending I/O can be made to fail repeatedly while a job has the mount.
+/// `fail_pending_io` can be called repeatedly while a job has the volume in its mount namespace.
 #[test]
 fn failing_pending_io_keeps_the_mount_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
@@ -213,10 +214,10 @@ fn failing_pending_io_keeps_the_mount_as_root() {
 fn a_hung_share_can_be_force_unmounted_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let sshd = Sshd::start();
-    let share = tempfile::tempdir().unwrap();
+    let remote_dir = tempfile::tempdir().unwrap();
     let node = FakeNode { directory: tempfile::tempdir().unwrap() };
-    node.execute("a", "57-0", mount_operation(&sshd, share.path(), &sshd.host_key())).unwrap();
-    std::fs::write(share.path().join("file"), "").unwrap();
+    node.execute("a", "57-0", mount_operation(&sshd, remote_dir.path(), &sshd.host_key())).unwrap();
+    std::fs::write(remote_dir.path().join("file"), "").unwrap();
     sshd.freeze();
     // List a file, not the directory: the empty mount point briefly exists after the unmount.
     let file = node.mount_point("a").join("file");

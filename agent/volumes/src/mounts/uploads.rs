@@ -28,8 +28,8 @@ struct DirtyFile {
 }
 
 impl PendingUploads {
-    /// Finds the pending uploads of the assignment in `shim_dir`. `list_job_pids` lists its
-    /// processes.
+    /// Finds the pending uploads of the assignment whose shim uses `shim_dir`. `checkpoint` is the
+    /// path that the job has reported, and `list_job_pids` lists the job's processes.
     ///
     /// The reported checkpoint may be a small file that refers to other files. So files outside the
     /// checkpoint count too, unless the job keeps them open, as it does with logs.
@@ -45,10 +45,10 @@ impl PendingUploads {
         let mut dirty_files = Vec::new();
         for bind in bind_list.mounts.iter().filter(|bind| !bind.is_read_only) {
             let BindSource::Volume(directory) = &bind.source else { continue };
-            let target = Path::new(&bind_list.scratch_dir).join(&bind.target);
+            let mount_path = Path::new(&bind_list.scratch_dir).join(&bind.target);
             let states_dir = kind::upload_states_dir(Path::new(directory));
             dirty_files.extend(
-                find_dirty_files(&states_dir).into_iter().map(|file| (target.clone(), file)),
+                find_dirty_files(&states_dir).into_iter().map(|file| (mount_path.clone(), file)),
             );
         }
         let open_paths =
@@ -64,7 +64,7 @@ impl PendingUploads {
         checkpoint: Option<&Path>,
     ) -> PendingUploads {
         let mut uploads = PendingUploads::default();
-        for (target, DirtyFile { state_path, modified_at }) in dirty_files {
+        for (mount_path, DirtyFile { state_path, modified_at }) in dirty_files {
             // Skip Trainyard's own files, such as the record of the previous checkpoint report.
             if state_path
                 .file_name()
@@ -74,7 +74,7 @@ impl PendingUploads {
             }
             // The path of a state file ends with the path of its file below the mount point.
             let is_this_file = |path: &&PathBuf| {
-                let relative_path = path.strip_prefix(&target);
+                let relative_path = path.strip_prefix(&mount_path);
                 relative_path.is_ok_and(|relative_path| {
                     relative_path.file_name().is_some() && state_path.ends_with(relative_path)
                 })
@@ -91,9 +91,9 @@ impl PendingUploads {
         uploads
     }
 
-    /// Removes the files that are no longer pending, and returns whether none remains. A file that
-    /// the job has deleted or rewritten meanwhile does not count as pending, since a file that
-    /// changes every second would never be uploaded.
+    /// Removes uploaded files from the list, and returns whether it is now empty. Files that the
+    /// job has deleted or rewritten meanwhile are removed too, since a file that changes every
+    /// second would never be uploaded.
     pub fn poll_done(&mut self) -> bool {
         while let Some(DirtyFile { state_path, modified_at }) = self.files.last() {
             let is_unchanged = |current_modified_at: Value| {
@@ -110,7 +110,8 @@ impl PendingUploads {
     }
 }
 
-/// The files of the volume in `directory` that are not uploaded yet, as sorted `BUCKET/PATH`.
+/// The files of the volume in `directory` that are not uploaded yet, as a sorted list of paths of
+/// the form `BUCKET/PATH`.
 #[must_use]
 pub fn pending_files(directory: &str) -> Vec<String> {
     let states_dir = kind::upload_states_dir(Path::new(directory));

@@ -29,8 +29,10 @@ use yard_core::launch::MountSpec;
 /// The limit on mounts stacked on one mount point. Dead clients may leave such stacks behind.
 const STACKED_MOUNTS_MAX: usize = 8;
 /// The name of the mount point in a volume's directory.
-pub(super) const MOUNT_POINT_DIR: &str = "at";
-/// The file that holds a volume's spec.
+pub const MOUNT_POINT_DIR: &str = "at";
+/// The subdirectory of a volume's directory that has one file for each consumer.
+pub const USES_DIR: &str = "uses";
+/// The file in a volume's directory that holds the volume's spec.
 pub const SPEC_FILE: &str = "what";
 /// The phrase that describes a volume whose server does not respond.
 pub const PROBLEM_UNRESPONSIVE: &str = "does not answer";
@@ -47,8 +49,8 @@ pub struct HelperRequest {
     /// The directory of the volume.
     #[n(0)]
     pub directory: String,
-    /// The tag of the assignment, or the name of the temporary mount, that uses the volume. Only
-    /// mounts and releases need it.
+    /// The consumer that uses the volume: an assignment's tag, such as `57-0`, or the name of a
+    /// temporary mount. Only `Mount` and `Release` need it.
     #[n(1)]
     pub consumer: String,
     /// What to do with the volume.
@@ -112,8 +114,8 @@ pub struct MountRequest {
     /// The value of the volume's secret.
     #[n(2)]
     pub credentials: Option<String>,
-    /// The cgroups for the client. They are outside the agent's systemd unit, which clients
-    /// outlive.
+    /// The directories of the cgroups for the client. They are outside the agent's systemd unit, so
+    /// that the client outlives the agent.
     #[n(3)]
     pub cgroups: Vec<String>,
     /// The path prefix of the client's write-back cache, on the agent's disk.
@@ -153,7 +155,7 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     }
 }
 
-/// Kills this process after `delay`, along with a client that has not daemonized.
+/// Kills this process's group after `delay`. The group includes a client that has not daemonized.
 fn kill_self_after(delay: Duration) {
     let kill_group = move || {
         std::thread::sleep(delay);
@@ -245,13 +247,13 @@ impl<'a> VolumeDirectory<'a> {
         for cgroup_path in &request.cgroups {
             drop(cgroup::enter(Path::new(cgroup_path)));
         }
-        let is_new_consumer = !self.file_path(&format!("uses/{consumer}")).exists();
+        let is_new_consumer = !self.file_path(&format!("{USES_DIR}/{consumer}")).exists();
         {
             let _base_lock = self.lock_base_dir()?;
             create_base_dir(self.base_dir())?;
             create_private_dir(self.directory)
                 .map_err(io_error_formatter("make", self.directory))?;
-            for path in [self.mount_point(), self.directory.join("uses")] {
+            for path in [self.mount_point(), self.directory.join(USES_DIR)] {
                 // Do not stat an existing mount point: its server may hang.
                 match DirBuilder::new().mode(0o700).create(&path) {
                     Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
@@ -260,7 +262,7 @@ impl<'a> VolumeDirectory<'a> {
                     _ => {}
                 }
             }
-            self.write_file(&format!("uses/{consumer}"), &request.spec.target)?;
+            self.write_file(&format!("{USES_DIR}/{consumer}"), &request.spec.target)?;
             let spec_bytes =
                 minicbor::to_vec(&request.spec).expect("writing to memory does not fail");
             self.replace_file(SPEC_FILE, spec_bytes)?;
@@ -380,7 +382,7 @@ impl<'a> VolumeDirectory<'a> {
                 lock_result => Some(lock_result?),
             }
         };
-        let _ = fs::remove_file(self.directory.join("uses").join(consumer));
+        let _ = fs::remove_file(self.directory.join(USES_DIR).join(consumer));
         let _ = fs::remove_file(client_log::start_offset_file(self.directory, consumer));
         if self.has_consumers() {
             return Ok(());
@@ -440,7 +442,8 @@ impl<'a> VolumeDirectory<'a> {
             SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
         let name = format!(".yard-look-{}-{now_wall_ns}", std::process::id());
         match fs::symlink_metadata(self.mount_point().join(name)) {
-            // s3fs reports a name as an existing file if the server answers with status 403.
+            // If the server answers with status 403, s3fs reports the unknown name as an existing
+            // file.
             Ok(_) if entry.fs_type == "fuse.s3fs" => Err(PROBLEM_CREDENTIALS_REJECTED.into()),
             Err(error) if !is_healthy_response(&error, entry) => {
                 Err(describe_problem(error, entry))
@@ -465,7 +468,7 @@ impl<'a> VolumeDirectory<'a> {
     }
 
     fn has_consumers(self) -> bool {
-        let consumer_files = fs::read_dir(self.directory.join("uses"));
+        let consumer_files = fs::read_dir(self.directory.join(USES_DIR));
         consumer_files.is_ok_and(|mut consumer_files| consumer_files.next().is_some())
     }
 
@@ -483,7 +486,7 @@ impl<'a> VolumeDirectory<'a> {
     fn remove(self) -> io::Result<()> {
         kind::remove_cache(self)?;
         fs::remove_dir(self.mount_point())?;
-        fs::remove_dir(self.directory.join("uses"))?;
+        fs::remove_dir(self.directory.join(USES_DIR))?;
         for entry in fs::read_dir(self.directory)? {
             fs::remove_file(entry?.path())?;
         }
@@ -563,8 +566,8 @@ impl<'a> VolumeDirectory<'a> {
     }
 }
 
-/// Whether a lookup error is a normal answer of a healthy server. A permission error can be one,
-/// since servers may squash root.
+/// Whether a lookup error is a normal response of a healthy server. A permission error can be one,
+/// since a server may map root to an unprivileged user (`root_squash`).
 fn is_healthy_response(error: &io::Error, entry: &MountEntry) -> bool {
     match error.kind() {
         io::ErrorKind::NotFound => true,
@@ -590,8 +593,8 @@ fn describe_problem(error: io::Error, entry: &MountEntry) -> String {
     }
 }
 
-/// Creates the base directory of all volumes: a tmpfs with shared propagation. So an unmount there
-/// propagates to the mount namespaces of all jobs, which would otherwise keep the mount.
+/// Creates the base directory of all volumes: a tmpfs with shared propagation. An unmount there
+/// then propagates to the mount namespaces of all jobs, which would otherwise keep the mount.
 fn create_base_dir(base_dir: &Path) -> Result<(), String> {
     create_private_dir(base_dir).map_err(io_error_formatter("make", base_dir))?;
     if mount_table::find(base_dir).map_err(io_error_formatter("read", base_dir))?.is_some() {

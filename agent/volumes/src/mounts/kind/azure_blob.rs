@@ -45,7 +45,7 @@ pub(super) const BLOBFUSE_PROGRAM: &str = "blobfuse2";
 /// How long blobfuse2 caches file attributes, unless the volume sets `cache_time`.
 const BLOBFUSE_CACHE_TIME_S: u32 = 5;
 
-/// The published account and key of Azure's storage emulators.
+/// The account name and key of Azure's storage emulators, which are publicly documented.
 const EMULATOR_CREDENTIALS: (&str, &str) = (
     "devstoreaccount1",
     "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr/KBHBeksoGMGw==",
@@ -77,8 +77,8 @@ fn parse_container_access(request: &MountRequest) -> Result<ContainerAccess<'_>,
     })
 }
 
-/// Whether a secret is a SAS token. `sig=` alone does not prove that: a Base64 account key may end
-/// with it.
+/// Whether a secret is a shared access signature (SAS) token rather than an account key. `sig=`
+/// alone does not prove that: a Base64 account key may end with it.
 pub(super) fn is_sas_token(secret: &str) -> bool {
     secret.contains("sig=") && secret.contains('&')
 }

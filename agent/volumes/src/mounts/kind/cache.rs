@@ -19,6 +19,8 @@ const LOG_TARGET: &str = "yard_agent::mounts::kind::cache";
 
 /// The name of the symlink in the volume's directory.
 const CACHE_LINK: &str = "cache";
+/// The start of a cache directory's name, if the request has no cache prefix.
+const FALLBACK_CACHE_NAME: &str = "kept";
 /// The directory in the cache where rclone keeps a state file for each cached file. The state file
 /// records whether that file is *dirty*: not uploaded yet.
 const UPLOAD_STATES_DIR: &str = "vfsMeta";
@@ -33,9 +35,9 @@ pub(super) fn create(
     volume: VolumeDirectory<'_>,
 ) -> Result<String, MountFailure> {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    // Requests from older agents have no cache prefix.
+    // Requests from older agents have no cache prefix. Their cache is in the volume's directory.
     let path_prefix = if request.cache_prefix.is_empty() {
-        volume.file_path("kept").to_string_lossy().into_owned()
+        volume.file_path(FALLBACK_CACHE_NAME).to_string_lossy().into_owned()
     } else {
         request.cache_prefix.clone()
     };
@@ -81,7 +83,8 @@ pub(in crate::mounts) fn remove(volume: VolumeDirectory<'_>) -> io::Result<()> {
 pub(in crate::mounts) fn remove_unlinked_caches(paths: &Paths) {
     for entry in fs::read_dir(paths.volume_caches()).into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
-        // A cache directory is named `<mount key>.<timestamp>`.
+        // A cache directory is named `<mount key>.<timestamp>`. The mount key is the name of its
+        // volume's directory.
         let mount_key = name.split('.').next().unwrap_or_default();
         let linked_dir = fs::read_link(paths.volume_mounts().join(mount_key).join(CACHE_LINK));
         if linked_dir.is_ok_and(|cache_dir| cache_dir == entry.path()) {
@@ -108,24 +111,25 @@ pub(in crate::mounts) fn upload_states_dir(volume_dir: &Path) -> PathBuf {
 /// files become dirty.
 pub(in crate::mounts) fn wait_for_uploads(volume: VolumeDirectory<'_>) {
     let Ok(cache_dir) = fs::read_link(volume.file_path(CACHE_LINK)) else { return };
-    let mut dirty_states = Vec::new();
-    collect_dirty_states(&cache_dir.join(UPLOAD_STATES_DIR), &mut dirty_states);
-    while !dirty_states.is_empty() {
+    let mut dirty_state_paths = Vec::new();
+    collect_dirty_states(&cache_dir.join(UPLOAD_STATES_DIR), &mut dirty_state_paths);
+    while !dirty_state_paths.is_empty() {
         std::thread::sleep(POLL_INTERVAL);
-        dirty_states.retain(|path| is_dirty(path));
+        dirty_state_paths.retain(|path| is_dirty(path));
     }
 }
 
-/// Adds the state files of all dirty files below `directory` to `dirty_states`.
-fn collect_dirty_states(directory: &Path, dirty_states: &mut Vec<PathBuf>) {
+/// Adds the state files of all dirty files below `directory` to `dirty_state_paths`.
+fn collect_dirty_states(directory: &Path, dirty_state_paths: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         match entry.file_type() {
             Ok(file_type) if file_type.is_dir() => {
-                collect_dirty_states(&entry.path(), dirty_states)
+                collect_dirty_states(&entry.path(), dirty_state_paths)
             }
-            // A `yard files put` that is in progress flushes its own file later.
+            // Skip the file of a `yard files put` that is in progress: that transfer flushes it
+            // later.
             Ok(_) if is_partial_upload(&entry.file_name().to_string_lossy()) => {}
-            Ok(_) => dirty_states.extend(Some(entry.path()).filter(|path| is_dirty(path))),
+            Ok(_) => dirty_state_paths.extend(Some(entry.path()).filter(|path| is_dirty(path))),
             // The file was deleted meanwhile.
             Err(_) => {}
         }
@@ -141,7 +145,7 @@ fn is_partial_upload(name: &str) -> bool {
 fn is_dirty(state_path: &Path) -> bool {
     // A state file disappears only together with its cached file.
     let Ok(text) = fs::read_to_string(state_path) else { return false };
-    // rclone rewrites a state file in place, so an incomplete one proves no upload.
+    // rclone rewrites a state file in place. One that is incomplete at this moment counts as dirty.
     !text.split_whitespace().collect::<String>().contains("\"Dirty\":false")
 }
 

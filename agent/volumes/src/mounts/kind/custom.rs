@@ -1,6 +1,7 @@
 //! Volumes mounted by a program that the operator allows in `volume_programs` of `agent.toml`.
 //!
-//! The program's environment and duties are a public interface: see docs/volumes.md.
+//! The program's environment variables and its required behavior are a public interface: see
+//! docs/volumes.md.
 
 use super::{Invocation, MountClient, VolumeKind};
 use crate::mounts::MountRequest;

@@ -4,8 +4,8 @@
 //! To add a kind, add a file to this directory and an entry to [`KINDS`]. Its valid settings are
 //! defined in `yard_common::spec::volume`.
 //!
-//! No argument passes through a shell, and options come from a closed list. A value cannot inject
-//! another option, since it contains no comma (`yard_common::spec`). Credentials are passed in
+//! No argument passes through a shell, and options come from a fixed list. A value cannot inject
+//! another option, since `yard_common::spec` rejects values with a comma. Credentials are passed in
 //! files that only root can read, never in arguments or environment variables.
 
 mod azure_blob;
@@ -45,11 +45,11 @@ use yard_agent_base::search_path::candidate_paths;
 use yard_common::spec::volume::bucket;
 use yard_core::launch::MountSpec;
 
-/// The search path for clients, regardless of the agent's own `PATH`.
+/// The `PATH` on which clients are found and with which they run, regardless of the agent's own.
 pub(super) const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// The pauses before each repeated check of a server that throttles requests. If the server still
-/// throttles after the last one, the mount fails.
+/// The delay before each retry of a server check, if the server throttles requests. If it still
+/// throttles after the last retry, the mount fails.
 const THROTTLE_PAUSES_S: [u64; 4] = [1, 2, 4, 8];
 
 /// A kind of volume.
@@ -170,11 +170,11 @@ impl VolumeKind {
     /// The client that the volume's `client` option selects, or else the most preferred one. Only
     /// installed clients are considered.
     fn choose_client(&self, spec: &MountSpec) -> Option<&'static MountClient> {
-        let selected_program = client_option(spec);
+        let requested_program = client_option(spec);
         let candidates =
             self.clients.iter().filter(|client| client.supports_writes || spec.read_only);
         let mut candidates =
-            candidates.filter(|client| selected_program.is_none_or(|name| name == client.program));
+            candidates.filter(|client| requested_program.is_none_or(|name| name == client.program));
         candidates.find(|client| client.installed_path().is_some())
     }
 }
@@ -221,11 +221,11 @@ pub(super) fn prepare_client(
     if bucket::is_bucket(kind.name) {
         invocation.variables.extend(request.proxy.iter().flat_map(Proxy::variables));
     }
-    let limitation = match client.program {
+    let known_defect = match client.program {
         rclone::PROGRAM => rclone::check_version(&rclone::installed_version(), &invocation)?,
         _ => None,
     };
-    let prepared_client = PreparedClient { client, invocation, limitation };
+    let prepared_client = PreparedClient { client, invocation, limitation: known_defect };
     prepared_client.check_server()?;
     Ok(prepared_client)
 }
@@ -271,11 +271,11 @@ impl PreparedClient {
         let Some(args) = &self.invocation.check_args else { return Ok(()) };
         let run_once = || run_server_check(self.program(), args, &self.invocation.variables);
         let mut result = run_once();
-        for pause_s in THROTTLE_PAUSES_S {
+        for delay_s in THROTTLE_PAUSES_S {
             if !result.as_ref().is_err_and(|output| rclone::is_throttled(output)) {
                 break;
             }
-            std::thread::sleep(Duration::from_secs(pause_s));
+            std::thread::sleep(Duration::from_secs(delay_s));
             result = run_once();
         }
         result.map_err(|output| self.explain_failure(&output))
@@ -360,7 +360,7 @@ fn client_option(spec: &MountSpec) -> Option<&str> {
     entry.filter(|_| bucket::is_bucket(&spec.kind)).map(|(_, value)| &**value)
 }
 
-/// The value of the option `cache_time`.
+/// The value of the volume's option `cache_time`, in seconds.
 fn cache_time_option_s(request: &MountRequest) -> Option<u32> {
     volume_option(request, bucket::CACHE_TIME).and_then(bucket::cache_time_s)
 }
@@ -374,7 +374,8 @@ fn mount_args(
     mount_args_with_source(request.spec.source.to_string(), request, volume, options)
 }
 
-/// Like [`mount_args`], for a program that expects the source in another form than the volume's.
+/// Like [`mount_args`], for a program that expects the source in a different format from that of
+/// the volume's definition.
 fn mount_args_with_source(
     source: String,
     request: &MountRequest,

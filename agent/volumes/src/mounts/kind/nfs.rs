@@ -39,8 +39,8 @@ pub(super) static KIND: VolumeKind = VolumeKind {
 };
 
 /// Builds the invocation of `mount.nfs`. With `hard`, writes survive a server outage. With
-/// `retry=0`, the program does not retry a failed mount: the cluster does, possibly on another
-/// node.
+/// `retry=0`, the program does not retry a failed mount. The cluster retries the task instead,
+/// possibly on another node.
 fn invocation(
     request: &MountRequest,
     volume: VolumeDirectory<'_>,

@@ -19,10 +19,11 @@ pub(super) const FUSE_HELPERS: &[&str] = &["fusermount3", "fusermount"];
 /// The name of the remote in rclone's configuration.
 const REMOTE: &str = "volume";
 /// A directory name that is not expected to exist in any bucket. Listing it checks the bucket and
-/// the key, at a cost that does not depend on the bucket's size.
+/// the credentials, at a cost that does not depend on the bucket's size.
 const PROBE_DIRECTORY: &str = ".yard-looks";
 
-/// How long rclone caches the directories of a writable mount by default.
+/// How long rclone caches the directory listings of a writable mount, unless the volume sets
+/// `cache_time`.
 const WRITABLE_CACHE_TIME_S: u32 = 8;
 /// How long rclone may take after mounting to install its `SIGHUP` handler.
 const SIGHUP_HANDLER_DELAY: Duration = Duration::from_secs(2);
@@ -149,10 +150,13 @@ pub(super) fn check_version(
     version: &str,
     invocation: &Invocation,
 ) -> Result<Option<String>, MountFailure> {
-    let minor = version.strip_prefix("v1.").and_then(|rest| rest.split('.').next());
-    let minor: Option<u32> = minor.and_then(|minor| minor.parse().ok());
+    let minor_version = version.strip_prefix("v1.").and_then(|rest| rest.split('.').next());
+    let minor_version: Option<u32> =
+        minor_version.and_then(|minor_version| minor_version.parse().ok());
     // Versions up to 1.60 append the endpoint to the account name, as if it were a domain.
-    if invocation.has_azure_key_and_endpoint && minor.is_some_and(|minor| minor <= 60) {
+    if invocation.has_azure_key_and_endpoint
+        && minor_version.is_some_and(|minor_version| minor_version <= 60)
+    {
         return Err(format!(
             "rclone {version} needs a SAS token with a custom endpoint, but the volume's secret \
              holds an account key: store a SAS token in it, or upgrade rclone on this node"
@@ -161,7 +165,7 @@ pub(super) fn check_version(
     }
     // Distributions build 1.60 with a FUSE library that turns rclone's ENOSYS for extended
     // attributes into EIO.
-    let has_xattr_defect = minor == Some(60) && version.ends_with("-DEV");
+    let has_xattr_defect = minor_version == Some(60) && version.ends_with("-DEV");
     Ok(has_xattr_defect.then(|| {
         format!(
             "with this node's rclone {version}, shutil.copy2 and copytree fail with an I/O error \
@@ -195,7 +199,8 @@ pub(in crate::mounts) fn clear_directory_cache(volume: VolumeDirectory<'_>) {
     if program != PROGRAM || !request.spec.read_only || cache_time_option_s(&request).is_some() {
         return;
     }
-    // A `SIGHUP` would kill an rclone that has not installed its handler yet.
+    // `SIGHUP` makes rclone clear the cache, but would kill an rclone that has not installed its
+    // handler yet. The record file was written when rclone started.
     let started_at =
         fs::metadata(volume.file_path(CLIENT_RECORD_FILE)).and_then(|metadata| metadata.modified());
     let is_starting = started_at

@@ -1,4 +1,5 @@
-//! Which mount clients can switch to a new key while they run, and how.
+//! Which mount clients can switch to a new key while they run, and how. A *key* here is the value
+//! of a volume's secret: an access key, a token or a private key.
 //!
 //! s3fs, gcsfuse, the kernel's clients, and rclone for Azure and Google read their key only once.
 
@@ -27,7 +28,7 @@ pub(in crate::mounts) fn find_reload_method(
             apply: s3::reload_rclone,
             effect_message: "the mount uses the new key within 5 seconds",
         },
-        // The AWS Common Runtime reads the file again when its cached key is 15 minutes old.
+        // `mount-s3` reads the file again when its cached key is 15 minutes old.
         ("s3", s3::MOUNT_S3_PROGRAM) => ReloadMethod {
             apply: |_, request, volume| s3::write_mount_s3_credentials(request, volume).map(drop),
             effect_message: "mount-s3 switches to the new key within 15 minutes",

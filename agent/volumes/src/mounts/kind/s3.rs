@@ -17,7 +17,8 @@ use yard_common::spec::volume::bucket;
 pub(super) static KIND: VolumeKind = VolumeKind {
     name: "s3",
     is_per_user: true,
-    // Some error patterns omit their first letter, so that they match in either case.
+    // Some error patterns omit their first letter, so that they match whether or not it is
+    // capitalized.
     clients: &[
         MountClient {
             program: MOUNT_S3_PROGRAM,
@@ -69,7 +70,7 @@ const SECRET_FORMAT: &str = "KEY_ID:SECRET_KEY";
 /// How long s3fs caches file attributes, unless the volume sets `cache_time`.
 const S3FS_CACHE_TIME_S: u32 = 10;
 
-/// The file from which rclone gets its key.
+/// The file from which rclone gets its S3 access key, through [`CREDENTIAL_PROCESS_SCRIPT`].
 const KEY_FILE: &str = "key";
 /// The environment variable that holds the path of [`KEY_FILE`].
 const KEY_FILE_VARIABLE: &str = "VOLUME_KEY_FILE";
@@ -162,6 +163,7 @@ fn s3fs_invocation(
     if let Some(endpoint) = volume_option(request, "endpoint") {
         options.extend([format!("url={endpoint}"), "use_path_request_style".into()]);
     }
+    // s3fs calls the region `endpoint`.
     options.extend(volume_option(request, "region").map(|region| format!("endpoint={region}")));
     // s3fs expects `BUCKET:/DIRECTORY`.
     let source = request.spec.source.replacen('/', ":/", 1);
@@ -222,6 +224,8 @@ pub(super) fn reload_rclone(
     else {
         return Ok(());
     };
+    // Check the new key first: this later value of the variable points the script to a separate
+    // file.
     let mut variables = record.variables.clone();
     variables.push((
         KEY_FILE_VARIABLE.into(),
@@ -233,7 +237,7 @@ pub(super) fn reload_rclone(
     Ok(())
 }
 
-/// Formats a key as the end of the JSON object that [`KEY_SCRIPT`] prints.
+/// Formats an access key as the end of the JSON object that [`CREDENTIAL_PROCESS_SCRIPT`] prints.
 fn key_json_fields((key_id, secret_key): (&str, &str)) -> String {
     format!(
         "\"AccessKeyId\": {}, \"SecretAccessKey\": {}}}\n",

@@ -48,7 +48,7 @@ fn invocation(
         "allow_other",
         "default_permissions",
         "reconnect",
-        // Changes by other clients become visible after this many seconds.
+        // Changes that other machines make on the server become visible after this many seconds.
         "dcache_timeout=5",
         // A process that waits for the server ignores signals, so a killed process exits only when
         // this keepalive drops the connection.

@@ -324,7 +324,7 @@ fn bucket_options_reach_every_client_and_s3fs_keeps_its_default_retries() {
     assert!(rclone.contains("--dir-cache-time=3600s"), "{rclone}");
     let gcsfuse = &command_lines(&mount_request("gcs", "sets", &tuned_options))[0];
     assert!(gcsfuse.contains("cache-ttl-secs=3600"));
-    // rclone is the last client of each kind.
+    // rclone is the last client of each kind, so `pop` returns its command line.
     for (kind, source) in [("azure-blob", "corpus/sets"), ("gcs", "sets"), ("s3", "sets")] {
         let mut request = mount_request(kind, source, &[]);
         assert!(command_lines(&request).pop().unwrap().contains("--dir-cache-time=8s"));
