@@ -25,7 +25,8 @@ pub struct Account {
     pub uid: u32,
     /// The primary group id.
     pub gid: u32,
-    /// The identity that a process must switch to; `None` if no switch is needed.
+    /// The ids that a process must switch to in order to run as this account; `None` if no switch
+    /// is needed.
     pub identity: Option<Identity>,
     /// The groups that the account is a member of, but that are withheld from its job processes.
     pub dropped_groups: Vec<String>,

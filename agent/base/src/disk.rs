@@ -29,9 +29,9 @@ impl std::fmt::Display for Shortage {
     }
 }
 
-/// The resource, space or inodes, of which less than `DISK_RESERVE_PERCENT` is free. A disk with
-/// such a shortage must accept no new data. `None` if there is no shortage, or if the disk cannot
-/// be queried.
+/// Checks whether less than `DISK_RESERVE_PERCENT` of a disk's space or inodes is free, and returns
+/// the resource that is low. A disk with such a shortage must accept no new data. `None` if there
+/// is no shortage, or if the disk cannot be queried.
 pub fn shortage(path: &Path) -> Option<Shortage> {
     shortage_below(path, DISK_RESERVE_PERCENT)
 }

@@ -1,4 +1,4 @@
-//! A file that other nodes can read while it is still being downloaded.
+//! A file that this node can serve to other nodes while it is still downloading the file itself.
 
 use std::fs::File;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! The groups that are withheld from a job's processes, although their account is a member.
+//! The Unix groups that are *dropped*: withheld from a job's processes, even if the job's account
+//! belongs to them.
 //!
 //! Some groups are equivalent to root. `no_new_privs` blocks `sudo`, but does not stop a job whose
 //! groups let it open Docker's socket or a raw disk.
@@ -43,13 +44,13 @@ pub(crate) struct GroupMembership {
 impl GroupMembership {
     /// Removes the groups with these names or GIDs. Returns those that the process was a member of.
     pub(crate) fn remove(&mut self, groups: &[String]) -> Result<Vec<String>, Errno> {
-        let mut removed = Vec::new();
+        let mut removed_groups = Vec::new();
         for group in groups {
             if gid_of(group)?.is_some_and(|gid| self.remove_gid(gid)) {
-                removed.push(group.clone());
+                removed_groups.push(group.clone());
             }
         }
-        Ok(removed)
+        Ok(removed_groups)
     }
 
     /// Returns whether the process was a member of the group.
@@ -84,8 +85,8 @@ mod tests {
     fn groups_are_removed_by_name_or_gid_even_if_they_are_primary() {
         let mut membership =
             GroupMembership { primary_gid: 0, supplementary_gids: vec![0, 44, 999] };
-        let dropped = ["no-such-group", "999", "998", "root"].map(String::from);
-        assert_eq!(membership.remove(&dropped).unwrap(), ["999", "root"]);
+        let dropped_groups = ["no-such-group", "999", "998", "root"].map(String::from);
+        assert_eq!(membership.remove(&dropped_groups).unwrap(), ["999", "root"]);
         assert_eq!(
             membership,
             GroupMembership { primary_gid: NOGROUP_GID, supplementary_gids: vec![44] }

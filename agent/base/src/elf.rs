@@ -1,4 +1,4 @@
-//! Reads from an ELF file the libraries that a program is linked against, and their search path.
+//! Reads the names of the libraries that an ELF program is linked against, and their search path.
 //!
 //! Unlike `ldd`, this runs none of the program's code. Only 64-bit little-endian files are
 //! supported, which covers all machines that agents run on.
@@ -7,7 +7,7 @@ use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-/// The length limit for reading a string. No relevant library name is longer.
+/// The length limit for reading a string, such as a library name or a search path.
 const NAME_BYTES_MAX: usize = 256;
 /// The limit on the entries that are read from a table. Only a damaged file has more.
 const TABLE_ENTRIES_MAX: u64 = 4_096;

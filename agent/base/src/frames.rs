@@ -35,7 +35,7 @@ pub enum FrameError {
     },
 }
 
-/// The condition of a file's end, which is where parsing stopped.
+/// Whether a file is valid up to its end, and if not, why parsing stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileEnd {
     /// The file ends with a complete frame.
@@ -51,9 +51,9 @@ pub enum FileEnd {
 pub struct ParsedFile {
     /// The valid frames in order, each as its kind and the byte range of its body.
     pub frames: Vec<(u16, Range<usize>)>,
-    /// How the file ends.
+    /// Whether the file is valid up to its end.
     pub end: FileEnd,
-    /// The offset of the end of the last valid frame.
+    /// The length of the valid part of the file, up to the end of the last valid frame.
     pub valid_len: usize,
     /// The checksum state for appending the next frame.
     pub chain: ChecksumChain,
@@ -102,7 +102,7 @@ pub fn parse_file(
 ) -> Result<ParsedFile, FrameError> {
     let file_header = bytes.get(..FILE_HEADER_LEN).ok_or(FrameError::InvalidHeader)?;
     let file_version = u32_at(file_header, magic.len()).ok_or(FrameError::InvalidHeader)?;
-    let (expected_header, mut chain) = encode_header(magic, file_version);
+    let (expected_header, mut checksum_chain) = encode_header(magic, file_version);
     if file_header != expected_header {
         return Err(FrameError::InvalidHeader);
     }
@@ -112,28 +112,37 @@ pub fn parse_file(
     let mut frames = Vec::new();
     let mut offset = FILE_HEADER_LEN;
     while offset < bytes.len() {
-        let Some((kind, body, crc)) = frame_at(bytes, offset, chain) else {
-            let end = if is_followed_by_valid_frame(bytes, offset) {
+        let Some((kind, body, crc)) = frame_at(bytes, offset, checksum_chain) else {
+            let integrity = if is_followed_by_valid_frame(bytes, offset) {
                 FileEnd::Damaged
             } else {
                 FileEnd::Torn
             };
-            return Ok(ParsedFile { frames, end, valid_len: offset, chain });
+            return Ok(ParsedFile {
+                frames,
+                end: integrity,
+                valid_len: offset,
+                chain: checksum_chain,
+            });
         };
         offset = body.end;
-        chain = ChecksumChain(crc);
+        checksum_chain = ChecksumChain(crc);
         frames.push((kind, body));
     }
-    Ok(ParsedFile { frames, end: FileEnd::Clean, valid_len: offset, chain })
+    Ok(ParsedFile { frames, end: FileEnd::Clean, valid_len: offset, chain: checksum_chain })
 }
 
 /// The kind, body range and checksum of the frame at `offset`, if it is complete and its checksum
 /// is valid.
-fn frame_at(bytes: &[u8], offset: usize, chain: ChecksumChain) -> Option<(u16, Range<usize>, u32)> {
+fn frame_at(
+    bytes: &[u8],
+    offset: usize,
+    checksum_chain: ChecksumChain,
+) -> Option<(u16, Range<usize>, u32)> {
     let (len, kind, crc) = frame_header_at(bytes, offset)?;
     let body_range = offset + FRAME_HEADER_LEN..offset + FRAME_HEADER_LEN + len;
     let body = bytes.get(body_range.clone())?;
-    (checksum(chain.0, len as u32, kind, body) == crc).then_some((kind, body_range, crc))
+    (checksum(checksum_chain.0, len as u32, kind, body) == crc).then_some((kind, body_range, crc))
 }
 
 /// Whether a valid frame follows the invalid frame at `offset`. Locates the next frame by the
@@ -172,11 +181,11 @@ mod tests {
 
     /// The bytes of a file with `count` frames, and the end offset of each frame.
     fn file_with_frames(count: u16) -> (Vec<u8>, Vec<usize>) {
-        let (file_header, mut chain) = encode_header(MAGIC, VERSION);
+        let (file_header, mut checksum_chain) = encode_header(MAGIC, VERSION);
         let mut bytes = file_header.to_vec();
         let mut frame_ends = Vec::new();
         for kind in 0..count {
-            chain.append_frame(kind, &vec![kind as u8; 5 + kind as usize], &mut bytes);
+            checksum_chain.append_frame(kind, &vec![kind as u8; 5 + kind as usize], &mut bytes);
             frame_ends.push(bytes.len());
         }
         (bytes, frame_ends)

@@ -1,9 +1,9 @@
 //! The lease file: the deadlines of the node's lease, which the agent writes and every shim reads.
 //!
 //! The file acts as shared memory: each renewal overwrites it in place, it is never flushed, and it
-//! is valid for one boot only. A shim reads it when its cached deadline passes, and before each
-//! start, so a renewal costs one write regardless of the number of shims. A restarted agent reads
-//! it to learn the deadlines that the shims rely on.
+//! is valid for one boot only. A shim reads it when its cached deadline passes, and before it
+//! starts ranks, so a renewal costs one write regardless of the number of shims. A restarted agent
+//! reads it to learn the deadlines that the shims rely on.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -16,7 +16,8 @@ use yard_core::agent::LeaseDeadlines;
 /// The file has seven `u64` fields (the boot id in two halves, the lease id and four deadlines),
 /// the grace period and a checksum.
 const FILE_BYTES: usize = 64;
-/// The offset of the 4-byte grace period. Older agents leave it 0, and older shims ignore it.
+/// The offset of the 4-byte grace period, the longest time between a stop signal and the kill.
+/// Older agents leave it 0, and older shims ignore it.
 const GRACE_OFFSET: usize = 56;
 /// The offset of the 4-byte checksum of all earlier bytes.
 const CHECKSUM_OFFSET: usize = FILE_BYTES - 4;
@@ -65,8 +66,13 @@ impl LeaseFile {
     ///
     /// # Errors
     /// If an I/O operation fails.
-    pub fn merge_and_write(&self, received: LeaseDeadlines) -> io::Result<LeaseDeadlines> {
-        let lease = self.read().map_or(received, |stored| received.merged_with(stored));
+    pub fn merge_and_write(
+        &self,
+        received_deadlines: LeaseDeadlines,
+    ) -> io::Result<LeaseDeadlines> {
+        let lease = self.read().map_or(received_deadlines, |stored_deadlines| {
+            received_deadlines.merged_with(stored_deadlines)
+        });
         let boot = self.boot.to_u128();
         let fields = [
             (boot >> 64) as u64,
@@ -112,7 +118,7 @@ fn has_valid_checksum(bytes: &[u8; FILE_BYTES]) -> bool {
     bytes[CHECKSUM_OFFSET..] == crc.to_le_bytes()
 }
 
-/// The lease's id, if its strict deadline has not passed.
+/// The lease's id, if its deadline for `strict` isolation has not passed.
 pub fn lease_id_if_unexpired(lease: &LeaseDeadlines) -> Option<LeaseId> {
     (boot_ms() < lease.strict_until_ms).then_some(lease.id)
 }
@@ -154,8 +160,8 @@ mod tests {
         file.merge_and_write(late_reply).unwrap();
         let reader = LeaseFile::open_or_create(&path, boot).unwrap();
         assert_eq!(reader.read(), Some(LeaseDeadlines { fenced_until_ms: 61_000, ..lease }));
-        // A newer renewal may shorten the `fenced` deadline, which is shorter in a cluster with
-        // several coordinators than with one.
+        // A newer renewal may shorten the `fenced` deadline, because the fence time is shorter in a
+        // cluster with several coordinators than in a cluster with one.
         let newer_renewal =
             LeaseDeadlines { strict_until_ms: 3_500, fenced_until_ms: 60_500, ..lease };
         file.merge_and_write(newer_renewal).unwrap();

@@ -4,22 +4,23 @@ pub(crate) use yard_common::limits::*;
 
 // --- Agent state and disk use ----------------------------------------------------------------
 
-/// The most bytes queued for one peer of a shim. Beyond that, the peer is disconnected, and
-/// receives the current state when it reconnects.
+/// The most bytes that may be queued for sending on one connection of a shim. Beyond that, the peer
+/// is disconnected, and receives the current state when it reconnects.
 pub(crate) const SHIM_BACKLOG_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The size limit of one record in a file of the agent or a shim. A longer record counts as damage.
 pub(crate) const RECORD_BYTES_MAX: usize = 1024 * 1024;
 /// How much the agent's state log may grow before it is compacted.
 pub(crate) const STATE_LOG_GROWTH_BYTES_MAX: u64 = 8 * 1024 * 1024;
 /// The disk space reserved for growth of the agent's state log. The same amount is reserved in the
-/// spare file that replaces the log on a full disk. Enough for the changes of a few hundred
-/// assignments between compactions.
+/// file `store.spare`, which replaces the log on a full disk. Enough for the changes of a few
+/// hundred assignments between compactions.
 pub(crate) const STATE_LOG_RESERVE_BYTES: u64 = 256 * 1024;
 /// The minimum size that a directory entry counts as, since even an empty file uses disk space.
 pub(crate) const DISK_ENTRY_BYTES_MIN: u64 = 512;
 /// The directory depth up to which disk usage is measured. A deeper tree exceeds any quota.
 pub(crate) const DISK_DEPTH_MAX: usize = 256;
-/// How long the trash sweeper works on one tree before it moves to the next, in milliseconds.
+/// How long the trash sweeper (see `tree::sweep`) works on one tree before it moves to the next, in
+/// milliseconds.
 pub(crate) const SWEEP_TIME_SLICE_MS: u64 = 60_000;
 /// The most removal failures that the trash sweeper reports.
 pub(crate) const SWEEP_REPORTED_FAILURES_MAX: usize = 16;

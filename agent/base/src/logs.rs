@@ -44,9 +44,9 @@ use yard_agent_sys as sys;
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 use yard_common::limits::{LOG_READ_BYTES_MAX, LOG_STREAMS_MAX};
 
-/// The name of the file with an attempt's findings ([`yard_core::launch::Finding`]). The file is
-/// not listed as a stream, so users do not see it in the logs, because one node's finding alone may
-/// not justify a warning.
+/// The name of the file with an attempt's findings ([`yard_core::launch::Finding`]). One node's
+/// finding alone may not justify a warning. So the file is not listed as a stream, and users do not
+/// see it in the logs.
 pub const FINDINGS_FILE: &str = "findings";
 
 /// Identifies the writer of a stream.
@@ -146,13 +146,13 @@ impl AttemptLogs {
     /// If the attempt has no log directory on this node, or it cannot be read.
     pub fn streams(&self) -> Result<Vec<StreamInfo>, LogError> {
         let mut streams = Vec::new();
-        let mut segmented_names = BTreeSet::new();
+        let mut segmented_stream_names = BTreeSet::new();
         for entry in std::fs::read_dir(&self.directory)? {
             let entry = entry?;
             let name = entry.file_name();
             let name = name.to_str().unwrap_or_default();
             let Some((writer, kind)) = parse_stream_file_name(name) else {
-                segmented_names
+                segmented_stream_names
                     .extend(name.strip_suffix(segments::DIRECTORY_SUFFIX).map(str::to_string));
                 continue;
             };
@@ -161,7 +161,7 @@ impl AttemptLogs {
             streams.push(StreamInfo { writer, kind, size });
         }
         for stream in
-            streams.iter_mut().filter(|stream| segmented_names.contains(&stream.file_name()))
+            streams.iter_mut().filter(|stream| segmented_stream_names.contains(&stream.file_name()))
         {
             if let Some((end_offset, _)) =
                 segments::stream_end(&self.path(stream.writer, stream.kind))
@@ -248,8 +248,8 @@ impl LogStreamReader {
         let mut layout = StreamLayout::read(&self.path)?;
         loop {
             let piece = self.read_with_layout(offset, bytes_max, layout)?;
-            // An empty gap means that this read detected a truncation and changed the layout
-            // itself, so it must not be retried.
+            // A gap of zero length means that this read detected a truncation and changed the
+            // layout itself, so the read must not be retried.
             if matches!(piece, LogPiece::Gap { resume_offset, .. } if resume_offset == offset) {
                 return Ok(piece);
             }
@@ -328,8 +328,8 @@ fn open_regular_file(path: &Path, options: &mut OpenOptions) -> io::Result<File>
     if file.metadata()?.is_file() { Ok(file) } else { Err(io::Error::other("not a regular file")) }
 }
 
-/// Maps the file's first byte to stream offset `known_size`, unless the truncation is already
-/// recorded.
+/// Maps the file's first byte to stream offset `known_size`. Does nothing if the truncation is
+/// already recorded.
 fn record_truncation(path: &Path, known_size: u64) -> io::Result<()> {
     let file_len = std::fs::symlink_metadata(path)?.len();
     StreamLayout::update(path, |layout| {
@@ -443,7 +443,8 @@ mod tests {
                 }
             }
         }
-        // The head keeps a quarter of the limit and the tail half of it, rounded to a block.
+        // The head keeps a quarter of the limit. The tail keeps half of the limit, rounded to a
+        // block.
         let gap_start = 1 << 18;
         let gap_end = (content.len() as u64 - (1 << 19)) / 4_096 * 4_096;
         assert_eq!(gaps, [(gap_start, gap_end)]);
@@ -478,8 +479,8 @@ mod tests {
         std::fs::create_dir(path(2)).unwrap();
         drop(std::os::unix::net::UnixListener::bind(path(3)).unwrap());
         for rank in 0..4 {
-            let opened = logs.open(WriterId::Rank(rank), StreamKind::Stdout);
-            assert!(matches!(opened, Err(LogError::Io(_))), "{rank}");
+            let open_result = logs.open(WriterId::Rank(rank), StreamKind::Stdout);
+            assert!(matches!(open_result, Err(LogError::Io(_))), "{rank}");
             assert!(enforce_size_limit(&path(rank), 1 << 20).is_err(), "{rank}");
         }
     }

@@ -1,7 +1,8 @@
 //! The metrics spool: the directory in which shims queue batches of metrics for the agent.
 //!
-//! A shim renames each file into place. The agent deletes it once a coordinator has stored it, and
-//! keeps no other state. While the agent is down, a shim merges its batches into one file.
+//! A shim renames each file into place. The agent deletes a file once a coordinator has stored its
+//! metrics, and keeps no other state. While the agent is down, a shim merges its batches into one
+//! file.
 
 use std::fmt;
 use std::io;

@@ -124,9 +124,9 @@ pub struct LeaseIdFile {
 }
 
 impl LeaseIdFile {
-    /// The current lease of a node whose last applied fence is `applied`.
-    pub fn lease_at(&self, applied: Fence) -> LeaseId {
-        if applied >= self.fence { self.lease } else { self.previous_lease }
+    /// The current lease of a node whose last applied desired set has `applied_fence`.
+    pub fn lease_at(&self, applied_fence: Fence) -> LeaseId {
+        if applied_fence >= self.fence { self.lease } else { self.previous_lease }
     }
 }
 
@@ -208,8 +208,8 @@ impl NodeFiles {
     }
 
     /// Stores the node's identity.
-    pub fn save_node(&self, node: &NodeIdentityFile) -> Result<(), NodeFilesError> {
-        self.write("node", node)
+    pub fn save_node(&self, identity: &NodeIdentityFile) -> Result<(), NodeFilesError> {
+        self.write("node", identity)
     }
 
     /// Reads the pending join request.
@@ -218,8 +218,8 @@ impl NodeFiles {
     }
 
     /// Stores the pending join request.
-    pub fn save_join(&self, join: &JoinFile) -> Result<(), NodeFilesError> {
-        self.write("join", join)
+    pub fn save_join(&self, request: &JoinFile) -> Result<(), NodeFilesError> {
+        self.write("join", request)
     }
 
     /// Removes the pending join request.
@@ -233,8 +233,8 @@ impl NodeFiles {
     }
 
     /// Stores the addresses of the coordinators.
-    pub fn save_coordinators(&self, members: &CoordinatorsFile) -> Result<(), NodeFilesError> {
-        self.write("members", members)
+    pub fn save_coordinators(&self, coordinators: &CoordinatorsFile) -> Result<(), NodeFilesError> {
+        self.write("members", coordinators)
     }
 
     /// Reads which lease the node renews.
@@ -291,7 +291,7 @@ impl NodeFiles {
         Ok(files::write_durably(&self.directory.join("away"), b"", files::PRIVATE_MODE)?)
     }
 
-    /// Records that the return was announced.
+    /// Records that the agent has announced its return from maintenance.
     pub fn clear_pending_return(&self) -> Result<(), NodeFilesError> {
         self.remove("away")
     }

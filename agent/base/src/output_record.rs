@@ -91,9 +91,9 @@ impl OutputRecord {
             }
             std::thread::sleep(LOCK_RETRY_INTERVAL);
         }
-        let stored = OutputRecord::read(attempt_dir);
-        let record = change(stored.clone());
-        if stored.as_ref() == Some(&record) {
+        let stored_record = OutputRecord::read(attempt_dir);
+        let record = change(stored_record.clone());
+        if stored_record.as_ref() == Some(&record) {
             return Ok(());
         }
         let bytes = minicbor::to_vec(&record).map_err(io::Error::other)?;

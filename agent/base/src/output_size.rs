@@ -25,7 +25,8 @@ pub struct DirectorySize {
     pub file_count: u32,
 }
 
-/// Whether a directory is known to hold nothing but empty directories, or does not exist.
+/// Whether `path` does not exist, or is a directory that contains only empty directories. False if
+/// any part of it cannot be read.
 pub fn has_no_files(path: &Path) -> bool {
     let directory = match WalkRoot::open(path).and_then(|root| root.entry().open_directory()) {
         Ok(directory) => directory,
@@ -69,19 +70,21 @@ pub fn visit_entry_sizes(path: &Path, visit: &mut dyn FnMut(Option<String>, Entr
             }
             WalkEvent::NonDirectory => {
                 let stat = stat_at(parent, name, StatxFlags::TYPE | StatxFlags::SIZE).ok();
-                let regular_file = stat.filter(|stat| {
+                let regular_file_stat = stat.filter(|stat| {
                     FileType::from_raw_mode(stat.stx_mode.into()) == FileType::RegularFile
                 });
                 visit(
                     top_level_name,
                     EntryKind::File,
-                    regular_file.map_or(0, |regular_file| regular_file.stx_size),
+                    regular_file_stat.map_or(0, |regular_file_stat| regular_file_stat.stx_size),
                 );
                 entry_count += 1;
             }
             // The current directory could not be listed completely. Its `DirectoryEnd` still
             // follows.
             WalkEvent::Unreadable(_) if name == c"." => {}
+            // Each of these events ends a directory for which a `Directory` event increased the
+            // depth.
             WalkEvent::DirectoryEnd | WalkEvent::TooDeep | WalkEvent::Unreadable(_) => depth -= 1,
         }
         if entry_count < FILE_ENTRIES_SCAN_MAX {

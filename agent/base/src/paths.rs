@@ -97,8 +97,8 @@ impl Paths {
         self.root.join("copy-queue")
     }
 
-    /// The directory that lists the attempts whose outputs and logs are completely copied to the
-    /// coordinators.
+    /// The directory that lists the attempts whose evacuation is complete: their outputs and logs
+    /// are copied to the coordinators.
     #[must_use]
     pub fn receipts(&self) -> PathBuf {
         self.root.join("receipts")
@@ -152,7 +152,8 @@ impl Paths {
         self.root.join("setup")
     }
 
-    /// The directory of data that volume clients have not uploaded yet.
+    /// The directory in which the programs that mount volumes cache data that they have not
+    /// uploaded yet.
     #[must_use]
     pub fn volume_caches(&self) -> PathBuf {
         self.root.join("volumes")
@@ -190,8 +191,8 @@ impl Paths {
 /// The name of the subdirectory for outputs in an attempt's log directory.
 pub const OUTPUTS_DIR: &str = "outputs";
 
-/// An assignment's tag, `ALLOCATION-GROUP`, such as `57-0`. It names the assignment's directories
-/// and its cgroup.
+/// An assignment's tag, `ALLOCATION-GROUP`, such as `57-0`: the id of its allocation, and the index
+/// of its group in the job. The tag names the assignment's directories and its cgroup.
 #[must_use]
 pub fn assignment_tag(id: AssignmentId) -> String {
     format!("{}-{}", id.allocation, id.group)

@@ -186,7 +186,8 @@ pub enum PrepareError {
 }
 
 impl PrepareError {
-    /// The prepare step that the failure is reported under.
+    /// The prepare step that the failure is reported under, which also determines whose fault it
+    /// is. There are few steps, so some cover errors that their name does not suggest.
     #[must_use]
     pub fn step(&self) -> PrepareStep {
         match self {
@@ -210,7 +211,8 @@ impl PrepareError {
             PrepareError::PortInUse { .. }
             | PrepareError::PeerUnreachable(_)
             | PrepareError::OpenMpiServer { .. } => PrepareStep::Barrier,
-            // A retry would fail in the same way on any node.
+            // A retry would fail in the same way on any node. `MissingInput` is the exception, and
+            // has its own exit cause.
             PrepareError::Mpi(_)
             | PrepareError::UnusableInterface { .. }
             | PrepareError::PeerNotListening { .. }

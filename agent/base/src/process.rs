@@ -56,7 +56,8 @@ pub struct ProcessStat {
     pub is_zombie: bool,
     /// Whether the process was forked and has not called `exec` since.
     pub is_fork_without_exec: bool,
-    /// The number of its threads. Listing `/proc/PID/task` misses some while threads exit.
+    /// The number of its threads. Counting the entries of `/proc/PID/task` instead would miss some
+    /// threads while others exit.
     pub thread_count: u32,
 }
 
@@ -289,7 +290,8 @@ fn read_environment(pid: i32) -> Option<Vec<u8>> {
         if !bytes.is_empty() || is_exec_done || Instant::now() >= deadline {
             return Some(bytes);
         }
-        // The `exec` may have finished since the read, so read once more in either case.
+        // The `exec` may have finished between the read and this check, so read once more even if
+        // it is done.
         is_exec_done = !is_in_exec(pid);
         if !is_exec_done {
             std::thread::sleep(Duration::from_millis(1));

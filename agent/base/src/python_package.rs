@@ -19,8 +19,8 @@ pub fn search_path(bin_dir: &Path) -> PathBuf {
     bin_dir.join("yard-python")
 }
 
-/// Writes the package below [`search_path`]. Each file is replaced atomically, since running jobs
-/// may be importing it.
+/// Writes the package below [`python_path_entry`]. Each file is replaced atomically, since running
+/// jobs may be importing it.
 ///
 /// # Errors
 /// If a file cannot be written.

@@ -7,9 +7,9 @@
 //! ```
 //!
 //! The agent writes `values`, and the shim passes that file to a program that writes the files as
-//! the job's user. A job with a private `/dev/shm` cannot see the node's `/dev/shm`. The program
-//! then creates the same path in the job's private one, which disappears with the job's last
-//! process.
+//! the job's user. If the secrets are stored in the node's `/dev/shm`, a job with a private
+//! `/dev/shm` cannot see them. The program then creates the same path in the job's private
+//! `/dev/shm`, which disappears with the job's last process.
 //!
 //! **Invariant:** no secret is written before `statfs` has confirmed an in-memory file system.
 
@@ -133,8 +133,8 @@ impl SecretDirectory {
 }
 
 impl SecretDirectory {
-    /// Creates the directory. Retries, because the parent is removed with the last assignment,
-    /// possibly concurrently.
+    /// Creates the directory. Retries, because the cleanup of another assignment may concurrently
+    /// remove the empty parent.
     fn create_directory(&self) -> io::Result<()> {
         let mut create_result = Ok(());
         for _ in 0..CREATE_TRIES_MAX {
@@ -181,6 +181,7 @@ pub fn remove(data_dir: &Path, id: AssignmentId) {
 /// safe even if a job has left a tree of any depth, or has replaced the agent's directory with a
 /// symlink.
 pub fn sweep(data_dir: &Path, should_keep: impl Fn(AssignmentId) -> bool) {
+    let mut always_continue = || true;
     for agent_directory in agent_directories(data_dir)
         .filter(|agent_directory| is_protected_directory(agent_directory).unwrap_or(false))
     {
@@ -189,7 +190,8 @@ pub fn sweep(data_dir: &Path, should_keep: impl Fn(AssignmentId) -> bool) {
             if id.is_some_and(&should_keep) {
                 continue;
             }
-            if let RemoveOutcome::Failed(reason) = tree::remove(&entry.path(), &mut || true) {
+            if let RemoveOutcome::Failed(reason) = tree::remove(&entry.path(), &mut always_continue)
+            {
                 let path = entry.path();
                 tracing::warn!(
                     target: LOG_TARGET,
@@ -272,7 +274,8 @@ mod tests {
             .unwrap();
         remove(data_dir.path(), id);
         assert!(!secret_dir.0.exists() && secret_dir.0.parent().unwrap().exists());
-        sweep(data_dir.path(), |_| false);
+        let keep_none = |_: AssignmentId| false;
+        sweep(data_dir.path(), keep_none);
         assert!(!secret_dir.0.parent().unwrap().exists());
     }
 }

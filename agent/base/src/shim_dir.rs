@@ -11,7 +11,7 @@ pub const RECORD_FILE: &str = "record";
 /// The socket on which the shim accepts connections from its agent.
 pub const AGENT_SOCKET: &str = "sock";
 
-/// The socket for `yard exec` and similar requests.
+/// The socket for `yard exec` and port forwarding.
 pub const EXEC_SOCKET: &str = "visit.sock";
 
 /// The socket through which the agent connects the shim with the other shims of its gang.

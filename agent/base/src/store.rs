@@ -107,7 +107,8 @@ pub struct Store {
 }
 
 impl Store {
-    /// Opens the log when the agent starts. If there is none, creates it from `initial_state`.
+    /// Opens the log when the agent starts. If there is none, creates it from `initial_state`. The
+    /// state is marked as *unconfirmed*: it may be stale until a leader has confirmed it.
     ///
     /// # Errors
     /// If an I/O operation fails, or the file is damaged.
@@ -209,7 +210,7 @@ impl Store {
 
     /// Compacts the log: replaces it with a snapshot of the state.
     fn compact(path: &Path, state: &PersistentState) -> Result<Store, StoreError> {
-        let (bytes, chain) = encode_snapshot(state);
+        let (bytes, checksum_chain) = encode_snapshot(state);
         let end_offset = bytes.len() as u64;
         let (file, is_former_spare) = match write_new_log(path, &bytes, reserve_bytes(end_offset)) {
             Err(StoreError::Io { source, .. }) if is_disk_full(&source) => {
@@ -241,7 +242,7 @@ impl Store {
         Ok(Store {
             path: path.into(),
             file,
-            chain,
+            chain: checksum_chain,
             end_offset,
             growth_bytes: 0,
             growth_bytes_max,
@@ -252,21 +253,22 @@ impl Store {
 
 /// Encodes a complete log file for a state. Also returns the checksum state for the next frame.
 fn encode_snapshot(state: &PersistentState) -> (Vec<u8>, ChecksumChain) {
-    let (header, mut chain) = frames::encode_header(MAGIC, VERSION);
+    let (header, mut checksum_chain) = frames::encode_header(MAGIC, VERSION);
     let mut bytes = header.to_vec();
     let mut base_state = PersistentState::new(state.boot, state.fence, state.last_sequence);
     base_state.lease = state.lease;
     base_state.last_sequence_before_start = state.last_sequence_before_start;
-    // The reports are replayed after the base state, so its sequence number must precede theirs.
+    // The queued reports (`outbox`) are replayed after the base state, so the base state's sequence
+    // number must precede theirs.
     if let Some(first_report) = state.outbox.front() {
         base_state.last_sequence = Sequence(first_report.sequence.0 - 1);
     }
-    chain.append_frame(BASE_FRAME, &encode_cbor(&base_state), &mut bytes);
+    checksum_chain.append_frame(BASE_FRAME, &encode_cbor(&base_state), &mut bytes);
     let records = state.records.values().cloned().map(StateChange::RecordUpdated);
     let reports = state.outbox.iter().cloned().map(StateChange::ReportQueued);
     let changes: Vec<StateChange> = records.chain(reports).collect();
-    append_change_frames(&changes, FINAL_FRAME, &mut chain, &mut bytes);
-    (bytes, chain)
+    append_change_frames(&changes, FINAL_FRAME, &mut checksum_chain, &mut bytes);
+    (bytes, checksum_chain)
 }
 
 /// Replaces the log with a new file, and preallocates `reserved_bytes` after its end.
@@ -299,9 +301,9 @@ fn write_new_log(path: &Path, bytes: &[u8], reserved_bytes: u64) -> Result<File,
 }
 
 /// Overwrites the spare file, and swaps it with the log.
-fn swap_in_spare(spare_file: &Path, path: &Path, bytes: &[u8]) -> io::Result<File> {
-    let metadata = std::fs::metadata(spare_file)?;
-    let mut file = overwrite_in_place(spare_file, bytes)?;
+fn swap_in_spare(spare_file_path: &Path, path: &Path, bytes: &[u8]) -> io::Result<File> {
+    let metadata = std::fs::metadata(spare_file_path)?;
+    let mut file = overwrite_in_place(spare_file_path, bytes)?;
     // Zero the old contents, so that they are not parsed as frames. Then extend the file over any
     // blocks that are preallocated after its end.
     let stale_bytes = metadata.len().saturating_sub(bytes.len() as u64) as usize;
@@ -314,23 +316,23 @@ fn swap_in_spare(spare_file: &Path, path: &Path, bytes: &[u8]) -> io::Result<Fil
         Ok(()) | Err(_) => {}
     }
     file.sync_all()?;
-    exchange_or_rename(spare_file, path)?;
+    exchange_or_rename(spare_file_path, path)?;
     Ok(file)
 }
 
 /// Creates the spare file, if it is missing or too small for a snapshot of `snapshot_bytes` and its
 /// reserve.
 fn reserve_spare(path: &Path, snapshot_bytes: u64) -> io::Result<()> {
-    let spare_file = spare_path(path);
+    let spare_file_path = spare_path(path);
     let required_bytes = snapshot_bytes + reserve_bytes(snapshot_bytes);
-    match std::fs::metadata(&spare_file) {
+    match std::fs::metadata(&spare_file_path) {
         Ok(metadata)
             if metadata.len().max(metadata.blocks() * STAT_BLOCK_BYTES) >= required_bytes =>
         {
             Ok(())
         }
         Ok(_) | Err(_) => {
-            overwrite_in_place(&spare_file, &vec![0; required_bytes as usize]).map(drop)
+            overwrite_in_place(&spare_file_path, &vec![0; required_bytes as usize]).map(drop)
         }
     }
 }
@@ -355,16 +357,16 @@ fn flush_parent_directory(path: &Path) -> Result<(), StoreError> {
 fn append_change_frames(
     changes: &[StateChange],
     last_kind: u16,
-    chain: &mut ChecksumChain,
+    checksum_chain: &mut ChecksumChain,
     bytes: &mut Vec<u8>,
 ) {
     let body = encode_cbor(&changes);
     if body.len() <= FRAME_SPLIT_BYTES || changes.len() < 2 {
-        return chain.append_frame(last_kind, &body, bytes);
+        return checksum_chain.append_frame(last_kind, &body, bytes);
     }
     let (first_half, second_half) = changes.split_at(changes.len() / 2);
-    append_change_frames(first_half, CONTINUED_FRAME, chain, bytes);
-    append_change_frames(second_half, last_kind, chain, bytes);
+    append_change_frames(first_half, CONTINUED_FRAME, checksum_chain, bytes);
+    append_change_frames(second_half, last_kind, checksum_chain, bytes);
 }
 
 fn encode_cbor(value: &impl minicbor::Encode<()>) -> Vec<u8> {
@@ -411,12 +413,12 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("store");
         let (mut store, mut state) = Store::open(&path, initial_state).unwrap();
-        for round in 1..20 {
-            persist(&mut store, &mut state, &[fence_change(round), report_change(round)]);
+        for generation in 1..20 {
+            persist(&mut store, &mut state, &[fence_change(generation), report_change(generation)]);
             let (reopened_store, loaded_state) =
                 Store::open(&path, || panic!("the log must exist")).unwrap();
             state.mark_unconfirmed();
-            assert_eq!(loaded_state, state, "round {round}");
+            assert_eq!(loaded_state, state, "generation {generation}");
             store = reopened_store;
         }
         persist(&mut store, &mut state, &[StateChange::Acknowledged(Sequence(19))]);
@@ -523,7 +525,7 @@ mod tests {
         disk.fill();
         let mut sequence = 0;
         // Write four times the reserve, with agent restarts in between.
-        for round in 0..40 {
+        for restart_number in 0..40 {
             for _ in 0..10 {
                 let changes: Vec<StateChange> = (sequence..sequence + 100)
                     .map(|previous_sequence| report_change(previous_sequence + 1))
@@ -539,7 +541,7 @@ mod tests {
             let (reopened_store, loaded_state) =
                 Store::open(&path, || panic!("the log must exist")).unwrap();
             state.mark_unconfirmed();
-            assert_eq!(loaded_state, state, "round {round}");
+            assert_eq!(loaded_state, state, "restart {restart_number}");
             store = reopened_store;
         }
         assert!(store.is_former_spare);

@@ -26,9 +26,9 @@ pub fn create_task_logs(
 ) -> Result<TaskLogFiles, PrepareError> {
     create_log_directory(&directory)?;
     if nix::unistd::geteuid().is_root() {
-        let grant_result = std::os::unix::fs::lchown(&directory, None, Some(account.gid))
+        let permissions_result = std::os::unix::fs::lchown(&directory, None, Some(account.gid))
             .and_then(|()| fs::set_permissions(&directory, fs::Permissions::from_mode(0o750)));
-        grant_result
+        permissions_result
             .map_err(|source| PrepareError::CreatePath { path: directory.clone(), source })?;
     }
     Ok(TaskLogFiles { directory })
@@ -45,8 +45,8 @@ fn create_log_directory(directory: &Path) -> Result<(), PrepareError> {
     create_directories(directory, 0o700)
 }
 
-/// Writes to `prepare.err` why an attempt cannot start. Errors are ignored: the exit cause is
-/// reported anyway, and the disk may be full.
+/// Writes the reason why an attempt cannot start to `prepare.err`. Errors are ignored: the exit
+/// cause is reported anyway, and the disk may be full.
 pub fn write_prepare_error(directory: &Path, reason: &str) {
     if create_log_directory(directory).is_ok() {
         let file = open_stream(&directory.join("prepare.err"));
@@ -84,7 +84,8 @@ pub fn open_stream(path: &Path) -> io::Result<File> {
     sys::open_as_root_or_owner(path, &options)
 }
 
-/// Like [`open_stream`], but makes this UID and GID the owner, so that the job can read the file.
+/// Like [`open_for_appending`], but makes this UID and GID the owner, so that the job can read the
+/// file.
 pub fn open_owned_stream(path: &Path, (uid, gid): (u32, u32)) -> io::Result<File> {
     let file = open_stream(path)?;
     if nix::unistd::geteuid().is_root() {

@@ -55,7 +55,7 @@ pub fn read_message<T: for<'b> Decode<'b, ()>>(
     minicbor::decode(&body).map_err(io::Error::other)
 }
 
-/// A non-blocking connection, with its input and output buffers.
+/// A non-blocking connection, with its receive buffer and its send queue.
 #[derive(Debug)]
 pub struct FramedConnection {
     stream: UnixStream,

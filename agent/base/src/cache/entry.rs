@@ -112,16 +112,17 @@ impl LockedEntry {
         self.path.join(COMPLETE_MARKER).exists()
     }
 
-    /// Records a use of the entry, which postpones its eviction. Also creates the completion
-    /// marker.
+    /// Postpones the entry's eviction, by setting the modification time of its completion marker to
+    /// now. Creates the marker if it is missing, so the entry then counts as complete.
     pub fn touch(&self) -> io::Result<()> {
         File::create(self.path.join(COMPLETE_MARKER))?.set_modified(SystemTime::now())
     }
 
     /// Removes the contents of the entry.
     pub fn clear(&self) -> io::Result<()> {
+        let mut always_continue = || true;
         for child in fs::read_dir(&self.path)? {
-            if let RemoveOutcome::Failed(reason) = remove(&child?.path(), &mut || true) {
+            if let RemoveOutcome::Failed(reason) = remove(&child?.path(), &mut always_continue) {
                 return Err(io::Error::other(reason));
             }
         }
@@ -144,21 +145,21 @@ mod tests {
     #[test]
     fn the_lock_is_exclusive_and_an_entry_is_incomplete_until_it_is_marked() {
         let directory = tempfile::tempdir().unwrap();
-        let first =
+        let first_lock =
             LockedEntry::lock(directory.path(), "a", || panic!("the lock must be free")).unwrap();
-        fs::create_dir(first.path().join("env")).unwrap();
-        assert!(!first.is_complete());
+        fs::create_dir(first_lock.path().join("env")).unwrap();
+        assert!(!first_lock.is_complete());
         let (waiting_tx, waiting_rx) = mpsc::channel();
         std::thread::scope(|scope| {
             let waiter = scope.spawn(|| {
-                let second =
+                let second_lock =
                     LockedEntry::lock(directory.path(), "a", || waiting_tx.send(()).unwrap())
                         .unwrap();
-                second.is_complete()
+                second_lock.is_complete()
             });
             waiting_rx.recv().unwrap();
-            first.mark_complete().unwrap();
-            drop(first);
+            first_lock.mark_complete().unwrap();
+            drop(first_lock);
             assert!(waiter.join().unwrap());
         });
     }
@@ -167,10 +168,10 @@ mod tests {
     fn waiting_for_the_lock_times_out_at_the_deadline() {
         let directory = tempfile::tempdir().unwrap();
         let deadline = Instant::now();
-        let first = LockedEntry::lock_until(directory.path(), "a", deadline, || {}).unwrap();
-        let second = LockedEntry::lock_until(directory.path(), "a", deadline, || {});
-        assert_eq!(second.unwrap_err().kind(), io::ErrorKind::TimedOut);
-        drop(first);
+        let first_lock = LockedEntry::lock_until(directory.path(), "a", deadline, || {}).unwrap();
+        let second_lock_result = LockedEntry::lock_until(directory.path(), "a", deadline, || {});
+        assert_eq!(second_lock_result.unwrap_err().kind(), io::ErrorKind::TimedOut);
+        drop(first_lock);
         assert!(LockedEntry::lock_until(directory.path(), "a", deadline, || {}).is_ok());
     }
 
@@ -189,19 +190,19 @@ mod tests {
     #[test]
     fn an_entry_evicted_during_the_wait_for_its_lock_is_created_again() {
         let directory = tempfile::tempdir().unwrap();
-        let first = LockedEntry::lock(directory.path(), "a", || {}).unwrap();
-        first.mark_complete().unwrap();
+        let first_lock = LockedEntry::lock(directory.path(), "a", || {}).unwrap();
+        first_lock.mark_complete().unwrap();
         let (waiting_tx, waiting_rx) = mpsc::channel();
         std::thread::scope(|scope| {
             let waiter = scope.spawn(|| {
-                let second =
+                let second_lock =
                     LockedEntry::lock(directory.path(), "a", || waiting_tx.send(()).unwrap())
                         .unwrap();
-                (second.is_complete(), second.path().exists())
+                (second_lock.is_complete(), second_lock.path().exists())
             });
             waiting_rx.recv().unwrap();
-            fs::rename(first.path(), directory.path().join("trash")).unwrap();
-            drop(first);
+            fs::rename(first_lock.path(), directory.path().join("trash")).unwrap();
+            drop(first_lock);
             let (is_complete, exists) = waiter.join().unwrap();
             assert!(exists && !is_complete);
         });

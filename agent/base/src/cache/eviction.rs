@@ -157,7 +157,8 @@ impl CacheManager {
         self.evict_while(evictable_entries, &must_evict, should_continue);
     }
 
-    /// Publishes the locality keys of the largest cache entries and code bundles.
+    /// Publishes the locality keys of the largest cache entries and, up to the limit on keys, those
+    /// of large code bundles.
     fn publish_locality(&self, recorded_keys: locality::RecordedKeys, entries: &[ScannedEntry]) {
         let complete_entries = entries.iter().filter(|entry| entry.last_used_at_s > 0);
         let bytes_by_path = complete_entries.map(|entry| (&*entry.path, entry.bytes)).collect();
@@ -242,8 +243,9 @@ impl CacheManager {
             if error.kind() != io::ErrorKind::CrossesDevices {
                 return Err(error);
             }
-            // The cache is on a separate disk. Leftovers in this trash directory are scanned and
-            // evicted like entries.
+            // The cache is on a separate disk, so use a trash directory inside the cache. Its path
+            // has the form of an account's directory, `KIND/UID`, so that leftovers in it are
+            // scanned and evicted like entries.
             let cache_trash_dir = self.paths.cache().join("trash/0");
             fs::create_dir_all(&cache_trash_dir)?;
             trash_path = cache_trash_dir.join(trash_name);
@@ -272,16 +274,18 @@ impl ScanState {
             statx(&entry_fd, COMPLETE_MARKER, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::MTIME).ok();
         let last_used_at_s = marker.map_or(0, |marker| marker.stx_mtime.tv_sec);
         let inode = fstat(&entry_fd).ok()?.st_ino;
-        // A complete entry that is named by a key is immutable. Others, such as the installers'
-        // download cache, may grow with each use.
+        // A complete entry whose name is a hash is immutable. Other entries, such as the Python
+        // installers' download cache, may grow with each use.
         let is_immutable = path.file_name().is_some_and(|name| is_key(&name.to_string_lossy()));
-        let version = (inode, if is_immutable { 0 } else { last_used_at_s });
+        let inode_and_last_use = (inode, if is_immutable { 0 } else { last_used_at_s });
         let is_complete = last_used_at_s > 0;
-        let known_size =
-            self.sizes.get(&path).filter(|measured| measured.version == version && is_complete);
+        let known_size = self
+            .sizes
+            .get(&path)
+            .filter(|measured| measured.version == inode_and_last_use && is_complete);
         let bytes = known_size.map_or_else(|| disk_usage(entry_fd), |measured| measured.bytes);
         if is_complete {
-            self.sizes.insert(path.clone(), MeasuredSize { version, bytes });
+            self.sizes.insert(path.clone(), MeasuredSize { version: inode_and_last_use, bytes });
         }
         Some(ScannedEntry { last_used_at_s, path, bytes })
     }
@@ -327,6 +331,8 @@ mod tests {
     use std::io::{Seek, Write};
     use std::time::SystemTime;
 
+    const ALWAYS_CONTINUE: &dyn Fn() -> bool = &|| true;
+
     #[test]
     fn eviction_is_least_recently_used_first_and_skips_entries_in_use() {
         let temp_dir = tempfile::tempdir().unwrap();
@@ -361,7 +367,7 @@ mod tests {
                 entries.iter().all(|entry| (100_000..110_000).contains(&entry.bytes)),
                 "{entries:?}"
             );
-            manager.evict_while(entries, &|bytes| bytes > bytes_max, &|| true);
+            manager.evict_while(entries, &|bytes| bytes > bytes_max, ALWAYS_CONTINUE);
         };
         shrink_to(350_000);
         assert_eq!(entries_exist(), [true, true, false, true]);
@@ -391,10 +397,10 @@ mod tests {
         drop(entry);
         assert!(manager.entry_bytes(&path) >= 100_000);
         let protect_entry = || vec![path.clone()];
-        manager.enforce_budget(&protect_entry, &|| true);
+        manager.enforce_budget(&protect_entry, ALWAYS_CONTINUE);
         assert!(path.exists());
         let protect_nothing = Vec::new;
-        CacheManager::new(&paths, Some(0)).enforce_budget(&protect_nothing, &|| true);
+        CacheManager::new(&paths, Some(0)).enforce_budget(&protect_nothing, ALWAYS_CONTINUE);
         assert!(!path.exists());
     }
 
@@ -408,7 +414,8 @@ mod tests {
             fs::File::create(boot_dir.join(name)).unwrap().set_len(bytes).unwrap();
         }
         let manager = CacheManager::new(&paths, None);
-        manager.enforce_budget(&Vec::new, &|| true);
+        let protect_nothing = Vec::new;
+        manager.enforce_budget(&protect_nothing, ALWAYS_CONTINUE);
         let key = LocalityKey(0xabab_abab_abab_abab);
         assert_eq!(
             *manager.subscribe_contents().borrow(),
@@ -431,9 +438,9 @@ mod tests {
         // A directory can be opened, but reading it as a file fails.
         fs::create_dir_all(paths.shim_dir(assignment_id(57)).join(CacheKind::Packages.name()))
             .unwrap();
-        assert!(manager.evict(&path, &|| true).is_err() && path.exists());
+        assert!(manager.evict(&path, ALWAYS_CONTINUE).is_err() && path.exists());
         fs::remove_dir_all(paths.shim_dirs_root()).unwrap();
-        assert!(manager.evict(&path, &|| true).unwrap() && !path.exists());
+        assert!(manager.evict(&path, ALWAYS_CONTINUE).unwrap() && !path.exists());
     }
 
     #[test]
@@ -449,7 +456,10 @@ mod tests {
         let key = compute_key([&b"a"[..]]);
         drop(LockedEntry::lock(&account_dir, &key, || {}).unwrap());
         let path = account_dir.join(&key);
-        assert!(CacheManager::new(&paths, None).evict(&path, &|| true).unwrap() && !path.exists());
+        assert!(
+            CacheManager::new(&paths, None).evict(&path, ALWAYS_CONTINUE).unwrap()
+                && !path.exists()
+        );
         assert_eq!(fs::read_dir(cache_disk.path().join("trash/0")).unwrap().count(), 0);
     }
 

@@ -5,8 +5,8 @@
 //! locality/<16 hex digits>   one key; contains the entry's path relative to the cache
 //! ```
 //!
-//! A shim records a key once its job has created or found the entry. Before each report, the keys
-//! are checked against the entries, and keys without an entry are deleted.
+//! A shim records a locality key once its job has created or found the entry. Before each report,
+//! the agent deletes the keys whose entry no longer exists.
 
 use crate::paths::Paths;
 use std::collections::BTreeMap;
@@ -59,9 +59,9 @@ pub(super) fn read_recorded_keys(paths: &Paths) -> RecordedKeys {
     keys.collect()
 }
 
-/// Keeps the keys of the `keys_max` largest entries with at least `bytes_min` bytes, and returns
-/// them for the report. Deletes all other keys. `bytes_by_path` has the sizes of the complete
-/// entries.
+/// Keeps the locality keys of the `keys_max` largest entries with at least `bytes_min` bytes, and
+/// returns them for the report. Deletes all other keys. `bytes_by_path` has the sizes of the
+/// complete entries.
 pub(super) fn retain_largest_entries(
     paths: &Paths,
     recorded_keys: RecordedKeys,

@@ -13,7 +13,10 @@
 //! - `request`: a prepare step's request to the program that fills the entries, and that program's
 //!   response, which lists the entries in use.
 //! - `eviction`: the agent's eviction of the least recently used entries.
-//! - `locality`: the keys by which the cache contents are reported to the leader.
+//! - `locality`: the locality keys, by which the cache contents are reported to the leader.
+//!
+//! An entry's *key* is the name of its directory: a hash of everything that determines its content.
+//! It is not the same as a locality key.
 //!
 //! **Invariants:** before an assignment uses an entry, it records the key in its shim's directory
 //! while holding the entry's lock. So no entry in use is evicted, and no incomplete entry is

@@ -49,8 +49,8 @@ pub struct ResponseWriter {
 }
 
 impl ResponseWriter {
-    /// Appends a line. If the line is an entry's key, the agent no longer evicts that entry. The
-    /// caller must hold the entry's lock during this call.
+    /// Appends a line. If the line is an entry's key, that entry is protected from eviction from
+    /// now on. The caller must hold the entry's lock during this call.
     pub fn write_line(&mut self, line: &str) -> io::Result<()> {
         if std::mem::take(&mut self.still_holds_request) {
             self.file.set_len(0)?;
@@ -78,7 +78,7 @@ fn try_read_response(shim_dir: &Path, kind: CacheKind) -> io::Result<Vec<String>
 }
 
 /// The keys of all entries that assignments on this node use. Fails if a response cannot be read,
-/// since it could list any entry.
+/// since that response could list any entry.
 pub fn keys_in_use(paths: &Paths) -> io::Result<BTreeSet<String>> {
     let mut keys = BTreeSet::new();
     let shim_dirs = match std::fs::read_dir(paths.shim_dirs_root()) {

@@ -1,7 +1,7 @@
 //! Selects exclusive CPUs for jobs.
 //!
-//! If possible, all of a job's CPUs come from one NUMA node: the one with the fewest free CPUs that
-//! still has enough. Whole cores are preferred to single hardware threads.
+//! If possible, all of a job's CPUs come from one NUMA node: of the NUMA nodes with enough free
+//! CPUs, the one with the fewest. Whole cores are preferred to single hardware threads.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -101,27 +101,27 @@ pub struct CpuTopology {
 }
 
 impl CpuTopology {
-    /// Reads the topology of the `usable` CPUs from `system_dir`, normally `/sys/devices/system`.
-    pub fn read(system_dir: &Path, usable: &CpuList) -> CpuTopology {
+    /// Reads the topology of `usable_cpus` from `system_dir`, normally `/sys/devices/system`.
+    pub fn read(system_dir: &Path, usable_cpus: &CpuList) -> CpuTopology {
         let read_usable_cpus = |path: &Path| -> Option<CpuList> {
-            let listed: CpuList = std::fs::read_to_string(path).ok()?.parse().ok()?;
-            Some(CpuList(listed.0.intersection(&usable.0).copied().collect()))
+            let listed_cpus: CpuList = std::fs::read_to_string(path).ok()?.parse().ok()?;
+            Some(CpuList(listed_cpus.0.intersection(&usable_cpus.0).copied().collect()))
         };
         let online_text =
             std::fs::read_to_string(system_dir.join("node/online")).unwrap_or_default();
         // The list of NUMA nodes has the same format as a list of CPUs.
-        let online_nodes: CpuList = online_text.parse().unwrap_or_default();
-        let cpus_of_node =
+        let online_numa_nodes: CpuList = online_text.parse().unwrap_or_default();
+        let cpus_of_numa_node =
             |node: &u32| read_usable_cpus(&system_dir.join(format!("node/node{node}/cpulist")));
-        let numa_nodes = online_nodes.0.iter().filter_map(cpus_of_node);
+        let numa_nodes = online_numa_nodes.0.iter().filter_map(cpus_of_numa_node);
         let mut numa_nodes: Vec<CpuList> = numa_nodes.filter(|cpus| !cpus.is_empty()).collect();
         if numa_nodes.is_empty() {
-            numa_nodes.push(usable.clone());
+            numa_nodes.push(usable_cpus.clone());
         }
         let mut cores = Vec::new();
         // A core is identified by its first CPU.
         let mut seen_cores = BTreeSet::new();
-        for cpu in &usable.0 {
+        for cpu in &usable_cpus.0 {
             let path = system_dir.join(format!("cpu/cpu{cpu}/topology/thread_siblings_list"));
             let core = read_usable_cpus(&path).unwrap_or_else(|| CpuList(BTreeSet::from([*cpu])));
             if seen_cores.insert(core.0.first().copied()) {
@@ -131,14 +131,16 @@ impl CpuTopology {
         CpuTopology { numa_nodes, cores }
     }
 
-    /// Selects `count` CPUs that are not `taken`; `None` if too few are free or `count` is 0.
-    pub fn choose(&self, taken: &CpuList, count: usize) -> Option<CpuList> {
-        let free_cpus_of = |numa_node: &CpuList| -> BTreeSet<u32> { &numa_node.0 - &taken.0 };
-        let free_by_node: Vec<BTreeSet<u32>> = self.numa_nodes.iter().map(free_cpus_of).collect();
-        let fitting_nodes = free_by_node.iter().filter(|cpus| cpus.len() >= count);
-        let candidates = match fitting_nodes.min_by_key(|cpus| cpus.len()) {
+    /// Selects `count` CPUs that are not in `taken_cpus`; `None` if too few are free or `count` is
+    /// 0.
+    pub fn choose(&self, taken_cpus: &CpuList, count: usize) -> Option<CpuList> {
+        let free_cpus_of = |numa_node: &CpuList| -> BTreeSet<u32> { &numa_node.0 - &taken_cpus.0 };
+        let free_cpus_by_numa_node: Vec<BTreeSet<u32>> =
+            self.numa_nodes.iter().map(free_cpus_of).collect();
+        let fitting_numa_nodes = free_cpus_by_numa_node.iter().filter(|cpus| cpus.len() >= count);
+        let candidates = match fitting_numa_nodes.min_by_key(|cpus| cpus.len()) {
             Some(cpus) => cpus.clone(),
-            None => free_by_node.iter().flatten().copied().collect(),
+            None => free_cpus_by_numa_node.iter().flatten().copied().collect(),
         };
         if candidates.len() < count || count == 0 {
             return None;
@@ -148,10 +150,10 @@ impl CpuTopology {
         let is_entirely_free = |core: &&CpuList| core.0.is_subset(&candidates);
         let (free_cores, other_cores): (Vec<&CpuList>, Vec<&CpuList>) =
             self.cores.iter().partition(is_entirely_free);
-        let mut chosen: Vec<u32> = Vec::new();
+        let mut chosen_cpus: Vec<u32> = Vec::new();
         for core in free_cores {
-            if chosen.len() + core.len() <= count {
-                chosen.extend(&core.0);
+            if chosen_cpus.len() + core.len() <= count {
+                chosen_cpus.extend(&core.0);
             }
         }
         let leftover_threads = other_cores
@@ -160,11 +162,11 @@ impl CpuTopology {
             .filter(|cpu| candidates.contains(*cpu));
         let fallback_cpus: Vec<u32> = leftover_threads.chain(&candidates).copied().collect();
         for cpu in fallback_cpus {
-            if !chosen.contains(&cpu) {
-                chosen.push(cpu);
+            if !chosen_cpus.contains(&cpu) {
+                chosen_cpus.push(cpu);
             }
         }
-        Some(CpuList(chosen.into_iter().take(count).collect()))
+        Some(CpuList(chosen_cpus.into_iter().take(count).collect()))
     }
 }
 
@@ -218,14 +220,14 @@ mod tests {
 
     #[test]
     fn the_topology_covers_all_usable_cpus_even_without_sysfs() {
-        let usable = CpuList::of_this_process();
-        let topology = CpuTopology::read(Path::new("/sys/devices/system"), &usable);
+        let usable_cpus = CpuList::of_this_process();
+        let topology = CpuTopology::read(Path::new("/sys/devices/system"), &usable_cpus);
         let cpu_count = |lists: &[CpuList]| lists.iter().map(CpuList::len).sum::<usize>();
         assert_eq!(
             (cpu_count(&topology.numa_nodes), cpu_count(&topology.cores)),
-            (usable.len(), usable.len())
+            (usable_cpus.len(), usable_cpus.len())
         );
-        assert_eq!(topology.choose(&CpuList::default(), usable.len()), Some(usable));
+        assert_eq!(topology.choose(&CpuList::default(), usable_cpus.len()), Some(usable_cpus));
         let fallback = CpuTopology::read(Path::new("/nowhere"), &cpu_list("2-3"));
         assert_eq!(fallback.choose(&cpu_list("2"), 1), Some(cpu_list("3")));
     }

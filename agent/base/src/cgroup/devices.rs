@@ -58,20 +58,20 @@ impl GpuDeviceFiles {
         entries.take(NODE_DEVICES_MAX).filter_map(read_gpu).collect()
     }
 
-    /// The device rule for an assignment with the `granted` GPUs. `None` if the driver reports no
-    /// GPUs, or does not report a granted one. The driver does not report MIG instances, which
-    /// share the device file of their physical GPU.
-    pub fn device_rule(&self, granted: &[GrantedGpu]) -> Option<DeviceRule> {
+    /// The device rule for an assignment with `granted_gpus`. `None` if the driver reports no GPUs,
+    /// or does not report a granted one. That includes a granted MIG instance, which has no device
+    /// file apart from that of its physical GPU.
+    pub fn device_rule(&self, granted_gpus: &[GrantedGpu]) -> Option<DeviceRule> {
         let physical_gpus = self.list_gpus();
         let minor_of = |granted_gpu: &GrantedGpu| {
             physical_gpus
                 .iter()
-                .find(|physical| physical.uuid == granted_gpu.uuid)
-                .map(|physical| physical.minor)
+                .find(|physical_gpu| physical_gpu.uuid == granted_gpu.uuid)
+                .map(|physical_gpu| physical_gpu.minor)
         };
-        let mut allowed_minors = granted.iter().map(minor_of).collect::<Option<Vec<u32>>>()?;
+        let mut allowed_minors = granted_gpus.iter().map(minor_of).collect::<Option<Vec<u32>>>()?;
         allowed_minors.extend(&self.control_minors);
-        let present_minors = physical_gpus.iter().map(|physical| physical.minor).collect();
+        let present_minors = physical_gpus.iter().map(|physical_gpu| physical_gpu.minor).collect();
         let rule = DeviceRule { major: self.major, allowed_minors, present_minors };
         (!physical_gpus.is_empty()).then_some(rule)
     }

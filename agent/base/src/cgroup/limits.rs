@@ -149,11 +149,11 @@ mod tests {
 
     /// Applies limits to a fake cgroup with these control files. Returns a function that reads a
     /// control file by its name.
-    fn apply_to_fake_cgroup(files: &[&str], limits: &CgroupLimits) -> impl Fn(&str) -> String {
+    fn apply_to_fake_cgroup(file_names: &[&str], limits: &CgroupLimits) -> impl Fn(&str) -> String {
         let root = tempfile::tempdir().unwrap();
         let cgroup = root.path().join("57-0");
         fs::create_dir(&cgroup).unwrap();
-        for name in files {
+        for name in file_names {
             fs::write(cgroup.join(name), "").unwrap();
         }
         let support = CgroupSupport { v2_root: Some(root.path().into()), ..CgroupSupport::none() };
@@ -181,11 +181,20 @@ mod tests {
             "cpu.max",
             "cpuset.cpus",
         ];
-        let read = apply_to_fake_cgroup(&files, &limits);
-        assert_eq!(read("memory.max"), "1073741824");
-        assert_eq!((read("memory.swap.max"), read("memory.oom.group")), ("0".into(), "1".into()));
-        assert_eq!((read("pids.max"), read("cpu.weight")), ("64".into(), "200".into()));
-        assert_eq!((read("cpuset.cpus"), read("cpu.max")), ("4-5".into(), String::new()));
+        let read_control_file = apply_to_fake_cgroup(&files, &limits);
+        assert_eq!(read_control_file("memory.max"), "1073741824");
+        assert_eq!(
+            (read_control_file("memory.swap.max"), read_control_file("memory.oom.group")),
+            ("0".into(), "1".into())
+        );
+        assert_eq!(
+            (read_control_file("pids.max"), read_control_file("cpu.weight")),
+            ("64".into(), "200".into())
+        );
+        assert_eq!(
+            (read_control_file("cpuset.cpus"), read_control_file("cpu.max")),
+            ("4-5".into(), String::new())
+        );
     }
 
     #[test]
@@ -198,8 +207,8 @@ mod tests {
                 cpu_limit: CpuLimit::Quota,
                 ..CgroupLimits::default()
             };
-            let read = apply_to_fake_cgroup(&["cpu.max", "cpuset.cpus"], &limits);
-            assert_eq!(read("cpu.max"), expected);
+            let read_control_file = apply_to_fake_cgroup(&["cpu.max", "cpuset.cpus"], &limits);
+            assert_eq!(read_control_file("cpu.max"), expected);
         }
     }
 
@@ -211,7 +220,7 @@ mod tests {
             cpu_milli: Some(1),
             cpu_limit: CpuLimit::Pinned("0".parse().unwrap()),
         };
-        let read = apply_to_fake_cgroup(&["memory.max"], &limits);
-        assert_eq!(read("memory.max"), "1");
+        let read_control_file = apply_to_fake_cgroup(&["memory.max"], &limits);
+        assert_eq!(read_control_file("memory.max"), "1");
     }
 }

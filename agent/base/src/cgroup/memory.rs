@@ -68,21 +68,22 @@ impl Cgroup {
             return OomCounters { kills: count("oom_kill "), limit_hits: count("oom ") };
         }
         let Some(path) = self.v1_directory("memory") else { return OomCounters::default() };
-        let kills = parse_field(&read(path.join("memory.oom_control")), "oom_kill ").unwrap_or(0);
-        if kills == 0 {
+        let kill_count =
+            parse_field(&read(path.join("memory.oom_control")), "oom_kill ").unwrap_or(0);
+        if kill_count == 0 {
             return OomCounters::default();
         }
         // Cgroup v1 does not count limit hits (`memory.failcnt` stays 0 on newer kernels), so use
-        // the peak usage. If in doubt, blame the cgroup's own limit: a peak within 1/64 of it
-        // counts as a hit.
+        // the peak usage. If in doubt, blame the cgroup's own limit: a peak that comes within 1/64
+        // of the limit counts as a hit.
         let no_field_name = "";
         let read_bytes =
             |file: &str| parse_field(&read(path.join(file)), no_field_name).unwrap_or(0);
         let peak_bytes = read_bytes("memory.max_usage_in_bytes");
         let limit_bytes = read_bytes("memory.limit_in_bytes");
         let was_at_limit = peak_bytes.saturating_add(limit_bytes / 64) >= limit_bytes;
-        let limit_hits = if was_at_limit { kills } else { 0 };
-        OomCounters { kills, limit_hits }
+        let limit_hit_count = if was_at_limit { kill_count } else { 0 };
+        OomCounters { kills: kill_count, limit_hits: limit_hit_count }
     }
 }
 
@@ -93,14 +94,18 @@ mod tests {
     #[test]
     fn an_oom_kill_below_the_limit_is_blamed_on_the_node() {
         let earlier = OomCounters { kills: 1, limit_hits: 4 };
-        for (kills, limit_hits, cause) in [
+        for (kill_count, limit_hit_count, cause) in [
             (1, 4, None),
             // The cgroup reached its limit, but no process was killed.
             (1, 9, None),
             (2, 5, Some(OomCause::Limit)),
             (2, 4, Some(OomCause::Node)),
         ] {
-            assert_eq!(OomCounters { kills, limit_hits }.oom_cause_since(earlier), cause);
+            assert_eq!(
+                OomCounters { kills: kill_count, limit_hits: limit_hit_count }
+                    .oom_cause_since(earlier),
+                cause
+            );
         }
     }
 

@@ -1,9 +1,9 @@
 //! Detects the node's cgroup support, and manages one cgroup per assignment.
 //!
 //! Cgroup v2 is used wherever it is mounted, even without controllers: it can kill all processes of
-//! a cgroup in one step, and reports when the cgroup is empty. Limits use the v2 controllers, or
-//! else those of v1. Without cgroups, ranks are found as descendants of their shim, which is their
-//! subreaper.
+//! a cgroup in one step, and reports when the cgroup is empty. Limits are set through the v2
+//! controllers, or else through those of v1. Without cgroups, ranks are found as descendants of
+//! their shim, which is their subreaper.
 
 mod cpus;
 mod devices;
@@ -57,7 +57,8 @@ pub struct CgroupSupport {
     pub v1_roots: Vec<(String, PathBuf)>,
     /// Whether BPF device filters can be attached to v2 cgroups, to isolate GPUs.
     pub has_device_bpf: bool,
-    /// Whether the address blocklist is enforced. Also true if the list is empty.
+    /// Whether jobs are blocked from the IP addresses that were passed to
+    /// [`CgroupSupport::block_addresses`]. Also true if that list was empty.
     pub blocks_addresses: bool,
 }
 
@@ -203,7 +204,8 @@ impl CgroupSupport {
 
     /// Removes this agent's empty cgroups and their parents, when the node leaves its cluster.
     pub fn remove_roots(&self) {
-        self.remove_empty(|_| true);
+        let any_name = |_: &str| true;
+        self.remove_empty(any_name);
         for root in self.roots() {
             let _ = fs::remove_dir(root);
         }
@@ -258,10 +260,10 @@ impl CgroupSupport {
     pub fn remove_empty(&self, name_matches: impl Fn(&str) -> bool) {
         for root in self.roots() {
             let entries = fs::read_dir(root).into_iter().flatten().filter_map(Result::ok);
-            let matching =
+            let matching_entries =
                 entries.filter(|entry| name_matches(&entry.file_name().to_string_lossy()));
             // Removal fails harmlessly for control files and for cgroups that have processes.
-            matching.for_each(|entry| drop(fs::remove_dir(entry.path())));
+            matching_entries.for_each(|entry| drop(fs::remove_dir(entry.path())));
         }
     }
 
@@ -350,7 +352,8 @@ impl Cgroup {
         self.v2_path.as_ref()
     }
 
-    /// Renames the v1 cgroups to those of another assignment. A v2 cgroup cannot be renamed.
+    /// Renames this cgroup's v1 directories to those of `target`, the cgroup of another assignment.
+    /// A v2 cgroup cannot be renamed.
     ///
     /// # Errors
     /// If a rename fails. Earlier renames are not undone.
@@ -373,7 +376,7 @@ impl Cgroup {
             .try_for_each(|path| enter(path))
     }
 
-    /// Opens the v2 cgroup, so that processes can be started in it.
+    /// Opens the v2 cgroup, so that processes can be started in it; `None` without cgroup v2.
     ///
     /// # Errors
     /// If the cgroup cannot be opened.

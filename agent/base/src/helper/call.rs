@@ -37,7 +37,7 @@ pub struct Report<'a> {
     pub checkpoint: Option<(&'a str, u64)>,
     /// Whether the job is making progress on a checkpoint that it is still writing.
     pub is_making_progress: bool,
-    /// Whether to wait until the checkpoint is published.
+    /// Whether to wait until the checkpoint is published: committed to the cluster's state.
     pub wait_for_publish: bool,
 }
 
@@ -119,7 +119,7 @@ pub fn report(report: Report<'_>) -> Result<(), ReportError> {
         report.checkpoint.map(|(uri, _)| resolve_checkpoint(uri, &checkpoint_dir)).transpose()?;
     let checkpoint = uri.as_deref().zip(report.checkpoint.map(|(_, step)| step));
     match send_request(&socket, &encode_report_request(Report { checkpoint, ..report })) {
-        Ok((_, None)) => {
+        Ok((_exit_code, None)) => {
             if let Some((uri, step)) = checkpoint
                 && let Err(error) =
                     record::record_checkpoint(&checkpoint_dir, (uri.into(), step), |name| {
@@ -133,7 +133,7 @@ pub fn report(report: Report<'_>) -> Result<(), ReportError> {
             }
             Ok(())
         }
-        Ok((_, Some(message))) => {
+        Ok((_exit_code, Some(message))) => {
             Err(ReportError { exit_code: ReportError::REFUSED, message, hint: "" })
         }
         Err(error) => Err(ReportError::unreachable(&socket, &error)),
@@ -181,14 +181,14 @@ pub(crate) fn encode_dial_request(host: &str, arguments: &[String]) -> Vec<u8> {
 
 /// Encodes a `JobSocketRequest` that carries a report.
 pub(crate) fn encode_report_request(
-    Report { checkpoint, is_making_progress: progress, wait_for_publish }: Report<'_>,
+    Report { checkpoint, is_making_progress, wait_for_publish }: Report<'_>,
 ) -> Vec<u8> {
     let checkpoint = checkpoint
         .map(|(uri, step)| encode_array(&[encode_text(uri), encode_head(CBOR_UNSIGNED, step)]));
     let encode_bool = |is_set: bool| vec![CBOR_FALSE + u8::from(is_set)];
     let report = encode_array(&[
         checkpoint.unwrap_or(vec![CBOR_NULL]),
-        encode_bool(progress),
+        encode_bool(is_making_progress),
         encode_bool(wait_for_publish),
     ]);
     let no_host = vec![CBOR_NULL];

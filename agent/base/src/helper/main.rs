@@ -21,7 +21,7 @@ fn main() -> ExitCode {
         Some("report") => report(arguments),
         _ => Err(usage_error("inside an image, the only available command is yard report".into())),
     };
-    let Err(ReportError { exit_code: exit_code, message, hint }) = report_result else {
+    let Err(ReportError { exit_code, message, hint }) = report_result else {
         return ExitCode::SUCCESS;
     };
     eprintln!("error: {message}");
@@ -38,7 +38,7 @@ fn usage_error(message: String) -> ReportError {
 fn report(mut arguments: impl Iterator<Item = String>) -> Result<(), ReportError> {
     let mut uri = None;
     let mut step = None;
-    let mut is_progress_report = false;
+    let mut is_making_progress = false;
     let mut wait_for_publish = false;
     let mut metric_pairs = Vec::new();
     let mut total_steps = None;
@@ -58,7 +58,7 @@ fn report(mut arguments: impl Iterator<Item = String>) -> Result<(), ReportError
             "--checkpoint" => uri = Some(take_value()?),
             "--step" => step = Some(parse_number(take_value()?)?),
             "--total-steps" => total_steps = Some(parse_number(take_value()?)?),
-            "--progress" => is_progress_report = true,
+            "--progress" => is_making_progress = true,
             "--wait" => wait_for_publish = true,
             _ if !argument.starts_with('-') => metric_pairs.push(argument.clone()),
             _ => return Err(usage_error(format!("unknown argument {argument} for yard report"))),
@@ -66,8 +66,8 @@ fn report(mut arguments: impl Iterator<Item = String>) -> Result<(), ReportError
     }
     let checkpoint = uri.as_deref().zip(step);
     let has_metrics = !metric_pairs.is_empty() || total_steps.is_some();
-    let has_checkpoint_report = uri.is_some() || is_progress_report;
-    let is_checkpoint_invalid = uri.is_some() && (is_progress_report || step.is_none());
+    let has_checkpoint_report = uri.is_some() || is_making_progress;
+    let is_checkpoint_invalid = uri.is_some() && (is_making_progress || step.is_none());
     let has_nothing_to_report = !has_checkpoint_report && !has_metrics;
     if is_checkpoint_invalid || has_nothing_to_report {
         return Err(usage_error("pass NAME=VALUE, --checkpoint with --step, or --progress".into()));
@@ -76,7 +76,7 @@ fn report(mut arguments: impl Iterator<Item = String>) -> Result<(), ReportError
     let metrics_result =
         if has_metrics { metrics::report(&metric_pairs, step, total_steps) } else { Ok(()) };
     if has_checkpoint_report {
-        call::report(Report { checkpoint, is_making_progress: is_progress_report, wait_for_publish })?;
+        call::report(Report { checkpoint, is_making_progress, wait_for_publish })?;
     }
     metrics_result
 }

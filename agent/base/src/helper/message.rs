@@ -3,8 +3,8 @@
 
 use minicbor::{Decode, Encode};
 
-/// A request from a job's process: either to run a program on a node of the gang, or to accept a
-/// report.
+/// A request from a job's process to its shim. It either asks to run a program on a node of the
+/// gang, or carries a checkpoint report.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct JobSocketRequest {
     /// The node to run the program on; `None` means the node that receives the request.
@@ -27,7 +27,8 @@ pub struct JobReport {
     /// Whether the job is making progress on a checkpoint that it is still writing.
     #[n(1)]
     pub is_making_progress: bool,
-    /// Whether to delay the reply until the checkpoint is published.
+    /// Whether to delay the reply until the checkpoint is published: committed to the cluster's
+    /// state.
     #[n(2)]
     pub wait_for_publish: bool,
 }

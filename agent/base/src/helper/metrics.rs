@@ -44,14 +44,15 @@ pub fn report(
 }
 
 /// Converts a `NAME=VALUE` argument to a member of a JSON object.
-fn to_json_field(pair: &str) -> Result<String, ReportError> {
+fn to_json_field(argument: &str) -> Result<String, ReportError> {
     let usage_error = |message| ReportError {
         exit_code: ReportError::USAGE,
         message,
         hint: "write a name and a number, as in: yard report loss=0.31 --step 400",
     };
-    let (name, value) =
-        pair.rsplit_once('=').ok_or_else(|| usage_error(format!("{pair:?} is not NAME=VALUE")))?;
+    let (name, value) = argument
+        .rsplit_once('=')
+        .ok_or_else(|| usage_error(format!("{argument:?} is not NAME=VALUE")))?;
     let not_a_number =
         |_| usage_error(format!("the value of {name} is {value:?}, which is not a number"));
     let number: f64 = value.trim().parse().map_err(not_a_number)?;

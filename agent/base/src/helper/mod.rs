@@ -25,14 +25,14 @@ mod tests {
     #[test]
     fn the_shim_decodes_the_hand_encoded_requests() {
         let arguments: Vec<String> = [0, 23, 24, 256, 70_000].map(|len| "é".repeat(len)).into();
-        let dial_message = JobSocketRequest {
+        let expected_dial_request = JobSocketRequest {
             host: Some("n1".into()),
             arguments: arguments.clone(),
             report: None,
         };
         assert_eq!(
             minicbor::decode::<JobSocketRequest>(&encode_dial_request("n1", &arguments)).unwrap(),
-            dial_message
+            expected_dial_request
         );
         for checkpoint in [None, Some(("s3://a", u64::MAX))] {
             let report = Report {

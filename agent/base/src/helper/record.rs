@@ -3,8 +3,8 @@
 //! A restored cluster has only the checkpoints in its backup, and the nodes that reported later
 //! ones may be gone. The next attempt finds those later checkpoints in these files (docs/adr/0068).
 //!
-//! **Invariant:** `yard report` writes the record before it returns. So a job that deletes old
-//! checkpoints only after its report never deletes the newest one in its record.
+//! **Invariant:** `yard report` writes the record before it returns. So if a job deletes old
+//! checkpoints only after reporting a new one, the record's newest checkpoint always exists.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
@@ -46,8 +46,8 @@ impl CheckpointRecord {
         })
     }
 
-    /// Writes the record to a temporary file next to `path`, and calls `publish` to move it to
-    /// `path`. `writer_id` distinguishes the nodes that may write concurrently.
+    /// Writes the record to a temporary file next to `path`, and calls `move_into_place` with both
+    /// paths. `writer_id` distinguishes the nodes that may write concurrently.
     ///
     /// # Errors
     /// If a file operation fails.
@@ -55,7 +55,7 @@ impl CheckpointRecord {
         &self,
         path: &Path,
         writer_id: &str,
-        publish: impl FnOnce(&Path, &Path) -> io::Result<()>,
+        move_into_place: impl FnOnce(&Path, &Path) -> io::Result<()>,
     ) -> io::Result<()> {
         let checkpoints = std::iter::once(&self.last).chain(&self.previous);
         let text: String = checkpoints.map(|(uri, step)| format!("{step} {uri}\n")).collect();
@@ -65,9 +65,9 @@ impl CheckpointRecord {
             file.write_all(text.as_bytes())?;
             file.sync_all()
         });
-        let publish_result = write_result.and_then(|()| publish(&temporary, path));
+        let move_result = write_result.and_then(|()| move_into_place(&temporary, path));
         let _ = fs::remove_file(temporary);
-        publish_result
+        move_result
     }
 }
 
@@ -98,8 +98,9 @@ pub fn record_checkpoint(
     read_env: impl Fn(&str) -> Option<String>,
 ) -> io::Result<()> {
     let path_and_writer_id = || -> Option<(PathBuf, String)> {
+        // The value has the form `DATA_DIRECTORY/ALLOCATION-GROUP`.
         let assignment = read_env("YARD_ASSIGNMENT")?;
-        let (allocation, _) = assignment.rsplit('/').next()?.split_once('-')?;
+        let (allocation, _group) = assignment.rsplit('/').next()?.split_once('-')?;
         let task = format!("{}.{}", read_env("YARD_JOB_ID")?, read_env("YARD_TASK_INDEX")?);
         let directory = records_directory(checkpoint_dir, &read_env("YARD_ATTEMPT")?);
         let writer_id = format!("{allocation}-{}", read_env("YARD_NODE_RANK")?);

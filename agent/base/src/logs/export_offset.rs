@@ -1,4 +1,4 @@
-//! How much of a stream has been exported to the job's log directory, stored in a sidecar file.
+//! The position of a stream's log export, stored in a sidecar file next to the stream's file.
 //!
 //! The length of the exported file shows how much has been exported, and the sidecar maps that
 //! length to a stream offset. The mapping changes at each gap, where a marker line replaces the
@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 use yard_common::limits::LOG_EXPORT_RECORD_BYTES_MAX;
 use yard_runtime::files;
 
-/// The point at which the last contiguous range of a stream starts in the exported file.
+/// The start of the stream's last range without gaps, as an offset in both the stream and the
+/// exported file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ExportOffset {
     /// The offset of the range in the stream.

@@ -2,13 +2,18 @@
 //!
 //! A node is not informed when a job finishes, so it treats every job without an assignment on this
 //! node as *finished*. A job with an assignment here has a scratch directory, which is removed with
-//! its last assignment. The directories of a finished job's attempts expire at the time in their
-//! [`OutputRecord`], or else `logs.keep` after their last write. When the disk fills up, attempts
-//! that have only logs are removed early, oldest first.
+//! its last assignment.
+//!
+//! A finished attempt's outputs are *guaranteed* to stay until the time in its [`OutputRecord`].
+//! Without a record, the guarantee lasts for `logs.keep` after the last write, but for at most
+//! `FINISHED_JOB_RETENTION_MS`. The attempt's directory expires when the guarantee ends, or later
+//! if `logs.keep` exceeds that limit. When the disk fills up, attempts that have only logs, or
+//! whose guarantee has ended, are removed early, oldest first.
 //!
 //! **Invariants:** while a job has an assignment on this node, none of its files are removed.
-//! Outputs and undeclared files are never removed before they expire, except by `yard rm`. A
-//! directory is renamed before it is removed, so that readers never see half of an attempt.
+//! Only the command `yard rm` removes outputs before their guarantee ends, or undeclared files
+//! before their own expiry time. A directory is renamed before it is removed, so that readers never
+//! see half of an attempt.
 
 use crate::disk::STAT_BLOCK_BYTES;
 use crate::limits::{
@@ -173,16 +178,16 @@ impl Retention {
 
     /// The oldest removable attempts, at most `LOG_REMOVAL_BATCH_MAX`.
     fn oldest_removable_attempts(&self) -> io::Result<BTreeSet<FinishedAttempt>> {
-        let mut oldest = BTreeSet::new();
+        let mut oldest_attempts = BTreeSet::new();
         for job_dir in self.finished_job_dirs()? {
             for attempt in removable_attempts(&job_dir) {
-                oldest.insert(attempt);
-                if oldest.len() > LOG_REMOVAL_BATCH_MAX {
-                    oldest.pop_last();
+                oldest_attempts.insert(attempt);
+                if oldest_attempts.len() > LOG_REMOVAL_BATCH_MAX {
+                    oldest_attempts.pop_last();
                 }
             }
         }
-        Ok(oldest)
+        Ok(oldest_attempts)
     }
 
     /// The log directories of the jobs that have no assignment on this node.
@@ -301,7 +306,8 @@ impl Retention {
             Err(_) => return false,
         };
         // Leftovers in the trash are removed when the agent next starts.
-        remove(target, &mut || true) == RemoveOutcome::Complete
+        let mut always_continue = || true;
+        remove(target, &mut always_continue) == RemoveOutcome::Complete
     }
 
     fn remove_attempt(&self, attempt: &FinishedAttempt, freed: &mut RemovalTotals) {
@@ -321,7 +327,8 @@ impl Retention {
         }
     }
 
-    /// Removes the directory of a job that has no attempts left, including its metadata files.
+    /// Removes a job's directory, including its metadata files, if it has no attempts left and has
+    /// been unchanged for `JOB_DIR_IDLE_TIMEOUT`.
     fn remove_empty_job(&self, job_dir: &Path, now: SystemTime) {
         let is_idle = |path: &Path| {
             let modified = path.metadata().and_then(|metadata| metadata.modified());
@@ -355,7 +362,7 @@ fn scan_attempt(path: PathBuf) -> FinishedAttempt {
     let modified = path.metadata().and_then(|metadata| metadata.modified());
     let mut last_write_at = modified.unwrap_or(UNIX_EPOCH);
     let mut bytes = 0u64;
-    let mut inodes = 1;
+    let mut inode_count = 1;
     let mut count_entry = |TreeEntry { parent, name }: TreeEntry<'_>, event| {
         let fields = StatxFlags::BLOCKS | StatxFlags::MTIME;
         // A directory, such as that of a stream's segments, also takes blocks and an inode itself.
@@ -363,13 +370,13 @@ fn scan_attempt(path: PathBuf) -> FinishedAttempt {
             && let Ok(stat) = stat_at(parent, name, fields)
         {
             bytes = bytes.saturating_add(stat.stx_blocks.saturating_mul(STAT_BLOCK_BYTES));
-            inodes += 1;
+            inode_count += 1;
             let seconds = u64::try_from(stat.stx_mtime.tv_sec).unwrap_or(0);
             let mtime = UNIX_EPOCH.checked_add(Duration::new(seconds, stat.stx_mtime.tv_nsec));
             last_write_at = last_write_at.max(mtime.unwrap_or(UNIX_EPOCH));
         }
         // Limit the scan: jobs that run as the agent's account can create files here too.
-        if inodes < FILE_ENTRIES_SCAN_MAX as u64 {
+        if inode_count < FILE_ENTRIES_SCAN_MAX as u64 {
             ControlFlow::Continue(())
         } else {
             ControlFlow::Break(())
@@ -379,7 +386,7 @@ fn scan_attempt(path: PathBuf) -> FinishedAttempt {
         // The totals are the result even if the walk stops early.
         let _ = walk(directory, SCAN_DEPTH_MAX, &mut count_entry);
     }
-    FinishedAttempt { last_write_at, path, bytes, inodes }
+    FinishedAttempt { last_write_at, path, bytes, inodes: inode_count }
 }
 
 /// Whether an attempt has outputs or undeclared files.
@@ -429,8 +436,8 @@ fn read_retention_ms(job_dir: &Path) -> u64 {
     recorded_ms.unwrap_or(Logs::DEFAULT.keep.ms())
 }
 
-/// The capacity of the disk that holds the logs. File systems without a fixed number of inodes
-/// report 0 `total_inodes`.
+/// The total and free space of the disk that holds the logs. File systems without a fixed number of
+/// inodes report 0 `total_inodes`.
 #[derive(Clone, Copy, Debug)]
 struct DiskCapacity {
     total_bytes: u64,
@@ -518,10 +525,13 @@ mod tests {
     #[test]
     fn logs_are_removed_only_after_they_expire() {
         let node = test_node();
-        let expired = node.create_logs(8, 1, 15 * DAY);
-        let unexpired = node.create_logs(8, 2, 13 * DAY);
+        let expired_dir = node.create_logs(8, 1, 15 * DAY);
+        let unexpired_dir = node.create_logs(8, 2, 13 * DAY);
         let freed = node.retention.remove_expired(node.now).unwrap();
-        assert_eq!((freed.attempts, expired.exists(), unexpired.exists()), (1, false, true));
+        assert_eq!(
+            (freed.attempts, expired_dir.exists(), unexpired_dir.exists()),
+            (1, false, true)
+        );
         assert!(freed.bytes >= 8_192, "{freed:?}");
         assert_eq!(node.retention.remove_expired(node.now).unwrap(), RemovalTotals::default());
     }
@@ -553,28 +563,30 @@ mod tests {
 
     #[test]
     fn logs_of_a_job_with_an_assignment_are_kept() {
+        let never_enough = |_: RemovalTotals| Ok(false);
         let node = test_node();
         let path = node.create_logs(8, 1, 400 * DAY);
         let scratch = node.create_scratch(8);
         assert_eq!(node.retention.remove_expired(node.now).unwrap(), RemovalTotals::default());
         assert_eq!(
-            node.retention.remove_oldest_until(|_| Ok(false)).unwrap(),
+            node.retention.remove_oldest_until(never_enough).unwrap(),
             RemovalTotals::default()
         );
         assert!(path.exists());
         fs::remove_dir(scratch).unwrap();
-        assert_eq!(node.retention.remove_oldest_until(|_| Ok(false)).unwrap().attempts, 1);
+        assert_eq!(node.retention.remove_oldest_until(never_enough).unwrap().attempts, 1);
     }
 
     #[test]
     fn outputs_are_not_removed_for_space() {
+        let never_enough = |_: RemovalTotals| Ok(false);
         let node = test_node();
         let with_output = node.create_logs(8, 1, 9 * DAY);
         let with_empty_output = node.create_logs(9, 1, DAY);
         fs::create_dir_all(with_output.join("outputs/model")).unwrap();
         fs::write(with_output.join("outputs/model/w"), [0; 5_000]).unwrap();
         fs::create_dir_all(with_empty_output.join("outputs/model")).unwrap();
-        node.retention.remove_oldest_until(|_| Ok(false)).unwrap();
+        node.retention.remove_oldest_until(never_enough).unwrap();
         assert_eq!((with_output.exists(), with_empty_output.exists()), (true, false));
         assert_eq!(node.retention.jobs_with_outputs(), [(JobId(8), 5_000)]);
     }

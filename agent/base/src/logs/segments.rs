@@ -38,7 +38,8 @@ pub struct SegmentWriter {
 }
 
 impl SegmentWriter {
-    /// Starts an empty stream.
+    /// Starts an empty stream. The head and each tail segment get a quarter of the size limit
+    /// `bytes_max`.
     pub fn new(stream_path: &Path, bytes_max: u64, owner: (u32, u32)) -> io::Result<SegmentWriter> {
         let segment_bytes_max = bytes_max.max(LOG_LIMIT_BYTES_MIN) / 4;
         let current_file = Some((open_owned_stream(stream_path, owner)?, segment_bytes_max));
@@ -68,8 +69,8 @@ impl SegmentWriter {
                 self.len += data.len() as u64;
                 return;
             };
-            let capacity = usize::try_from(*end_offset - self.len).unwrap_or(usize::MAX);
-            match file.write(&data[..data.len().min(capacity)]) {
+            let remaining_bytes = usize::try_from(*end_offset - self.len).unwrap_or(usize::MAX);
+            match file.write(&data[..data.len().min(remaining_bytes)]) {
                 Ok(count) if count > 0 => {
                     self.len += count as u64;
                     data = &data[count..];
@@ -133,7 +134,8 @@ pub(super) fn read_piece(
     Err(io::Error::other("the log segments keep changing while they are opened"))
 }
 
-/// The end offset of a segmented stream, and the metadata of its last segment.
+/// The end offset of a segmented stream, and the metadata of its last segment; `None` if the stream
+/// has no segments.
 pub(super) fn stream_end(stream_path: &Path) -> Option<(u64, Metadata)> {
     let segments = list_segments(stream_path).ok()?;
     let (start, path) = segments.last()?;

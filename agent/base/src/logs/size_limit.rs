@@ -73,8 +73,8 @@ fn punch_hole(stream_path: &Path, bytes_max: u64, exported_offset: u64) -> io::R
 }
 
 /// The size limit of `streams[index]`. A rank's two streams, which are adjacent in the sorted list,
-/// share the per-rank limit `bytes_max`: each may use the part that the other does not, and at
-/// least half.
+/// together have the per-rank limit `bytes_max`. Each may use all bytes that the other leaves
+/// unused, and always at least half of the limit.
 pub fn stream_size_limit(streams: &[StreamInfo], index: usize, bytes_max: u64) -> u64 {
     let neighbor_indexes = [index.checked_sub(1), index.checked_add(1)];
     let neighbors = neighbor_indexes.iter().flatten().filter_map(|index| streams.get(*index));
@@ -95,9 +95,10 @@ pub fn enforce_attempt_size_limits(logs: &AttemptLogs, bytes_max: u64) {
     }
 }
 
-/// The layout with a larger hole, for a file of this size. `None` if the file is within its limit,
-/// or if the hole would have to cover bytes that are not exported yet. The head keeps a quarter of
-/// the limit and the tail half of it, so that the hole need not grow again immediately.
+/// The layout with a larger hole, for a file of `file_bytes` bytes. `None` if the file is within
+/// its limit, or if the hole would have to cover bytes that are not exported yet. The head keeps a
+/// quarter of the limit, and the tail keeps half of the limit, so that the hole need not grow again
+/// immediately.
 fn layout_with_larger_hole(
     layout: StreamLayout,
     file_bytes: u64,

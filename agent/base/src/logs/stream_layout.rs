@@ -21,7 +21,7 @@ const CHECKSUM_OFFSET: usize = RECORD_BYTES - 4;
 /// How many times a read is tried while concurrent writes invalidate the checksum.
 const READ_TRIES_MAX: u32 = 100;
 
-/// The missing ranges of one log file.
+/// The position of one log file in its stream, and the file's hole.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StreamLayout {
     /// The stream offset of the file's first byte; 0 unless the job has truncated the file.
@@ -132,11 +132,11 @@ impl StreamLayout {
 /// Reads the record of a sidecar; `None` if it is incomplete or its checksum is wrong.
 fn read_record(file: &File) -> io::Result<Option<StreamLayout>> {
     let mut bytes = [0; RECORD_BYTES];
-    let mut len = 0;
-    while len < RECORD_BYTES {
-        match file.read_at(&mut bytes[len..], len as u64) {
+    let mut filled_len = 0;
+    while filled_len < RECORD_BYTES {
+        match file.read_at(&mut bytes[filled_len..], filled_len as u64) {
             Ok(0) => return Ok(None),
-            Ok(count) => len += count,
+            Ok(count) => filled_len += count,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }

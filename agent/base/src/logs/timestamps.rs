@@ -117,8 +117,7 @@ impl StreamTimestamps {
         }
     }
 
-    /// The end offset of the bytes from `offset` on that had been written by `wall_ms`; `offset`
-    /// itself if there are none.
+    /// The offset up to which the stream had been written at `wall_ms`, but at least `offset`.
     pub fn end_written_by(&self, offset: u64, wall_ms: u64) -> u64 {
         let first_index = self.0.partition_point(|mark| mark.stream_len <= offset);
         let marks = self.0.iter().skip(first_index).take_while(|mark| mark.wall_ms <= wall_ms);

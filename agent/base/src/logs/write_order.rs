@@ -139,8 +139,9 @@ impl WriteOrder {
         let mut previous_end_wall_ms = 0;
         for turn in &self.0 {
             if turn.stream == stream {
-                // The agent reads all sizes under one timestamp, so a mark may include bytes that
-                // were written after its time. Clamp the time to the turn that wrote them.
+                // The agent polls the sizes of all streams and gives them one timestamp, so a mark
+                // may include bytes that were written after its time. Clamp the time to the turn
+                // that wrote them.
                 while let Some(mark) = marks.next_if(|mark| mark.stream_len <= turn.stream_len) {
                     let wall_ms = mark.wall_ms.clamp(previous_end_wall_ms + 1, turn.end_wall_ms);
                     if mark.stream_len < turn.stream_len {

@@ -2,9 +2,9 @@
 //! of its environment.
 //!
 //! Such a read waits for the process's memory lock. A process that maps a file on an unresponsive
-//! share holds that lock indefinitely, and blocks all readers, including `ps`. So each read runs on
-//! a separate thread, which is abandoned if it hangs. The process is then skipped until that read
-//! returns. Shims must not use this module, since they are single-threaded.
+//! network file system holds that lock indefinitely, and blocks all readers, including `ps`. So
+//! reads run on a separate thread, which is abandoned if one hangs. The process is then skipped
+//! until that read returns. Shims must not use this module, since they are single-threaded.
 
 use std::collections::BTreeSet;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};

@@ -16,9 +16,9 @@ use thiserror::Error;
 /// The most directories that are open at a time.
 const DEPTH_MAX: usize = 64;
 
-/// The most extra passes for entries that remain although no subtree was moved to the root. Entries
-/// can remain because a process keeps writing, or because some file systems keep a deleted file
-/// under another name while it is open.
+/// The most passes that are repeated because entries remain, not counting passes that moved a
+/// subtree to the root. Entries can remain because a process keeps writing, or because some file
+/// systems keep a deleted file under another name while it is open.
 const RETRIES_MAX: u32 = 8;
 
 /// The outcome of a removal.
@@ -53,7 +53,7 @@ pub fn remove(path: &Path, should_continue: &mut dyn FnMut() -> bool) -> RemoveO
     };
     let entry = root.entry();
     make_accessible(entry);
-    let mut retries = 0;
+    let mut retry_count = 0;
     loop {
         let directory = match entry.open_directory() {
             Ok(directory) => directory,
@@ -81,10 +81,10 @@ pub fn remove(path: &Path, should_continue: &mut dyn FnMut() -> bool) -> RemoveO
         if walk(directory, DEPTH_MAX, &mut visit).is_break() {
             return RemoveOutcome::Interrupted;
         }
-        retries += u32::from(!pass.has_moved_subtree);
+        retry_count += u32::from(!pass.has_moved_subtree);
         match unlinkat(entry.parent, entry.name, AtFlags::REMOVEDIR) {
             Ok(()) | Err(Errno::NOENT) => return RemoveOutcome::Complete,
-            Err(errno) if pass.progress_count == 0 || retries > RETRIES_MAX => {
+            Err(errno) if pass.progress_count == 0 || retry_count > RETRIES_MAX => {
                 return pass
                     .first_failure
                     .map_or_else(|| failure_outcome(errno), RemoveOutcome::Failed);
@@ -95,8 +95,8 @@ pub fn remove(path: &Path, should_continue: &mut dyn FnMut() -> bool) -> RemoveO
     }
 }
 
-/// Removes a trusted directory, with everything that users left in it. If the directory is a mount
-/// point, it is only emptied. A missing directory is not an error.
+/// Removes a directory whose own path is trusted, with everything that users left in it. If the
+/// directory is a mount point, it is only emptied. A missing directory is not an error.
 ///
 /// # Errors
 /// If an entry cannot be removed. All other entries are still removed.
@@ -107,9 +107,10 @@ pub fn remove_data_directory(directory: &Path) -> Result<(), RemoveError> {
         entries => entries.map_err(io_error)?,
     };
     let mut first_failure = None;
+    let mut always_continue = || true;
     for entry in entries {
         if let RemoveOutcome::Failed(reason) =
-            remove(&entry.map_err(io_error)?.path(), &mut || true)
+            remove(&entry.map_err(io_error)?.path(), &mut always_continue)
         {
             first_failure.get_or_insert(reason);
         }

@@ -96,6 +96,10 @@ fn is_exhaustive() -> bool {
     std::env::var_os("YARD_ALL_MOMENTS").is_some()
 }
 
+fn always_continue() -> bool {
+    true
+}
+
 fn many_files_count() -> u32 {
     if is_exhaustive() { 1_000_000 } else { 5_000 }
 }
@@ -150,7 +154,11 @@ fn unusual_trees_are_removed() {
     for (case, build_tree) in UNUSUAL_TREES {
         let fixture = Fixture::new();
         build_tree(&fixture.path("tree"), &fixture.path("other"));
-        assert_eq!(remove(&fixture.path("tree"), &mut || true), RemoveOutcome::Complete, "{case}");
+        assert_eq!(
+            remove(&fixture.path("tree"), &mut always_continue),
+            RemoveOutcome::Complete,
+            "{case}"
+        );
         assert!(!fixture.path("tree").exists(), "{case}");
         fixture.assert_sibling_intact(case);
     }
@@ -168,7 +176,7 @@ fn devices_are_removed_without_being_opened_as_root() {
         makedev(5, 1),
     );
     mknod_result.expect("this test needs CAP_MKNOD");
-    assert_eq!(remove(&fixture.path("tree"), &mut || true), RemoveOutcome::Complete);
+    assert_eq!(remove(&fixture.path("tree"), &mut always_continue), RemoveOutcome::Complete);
 }
 
 /// A bind mount that is unmounted on drop.
@@ -198,7 +206,7 @@ fn mount_points_in_a_tree_are_reported_and_kept_as_root() {
         fs::write(fixture.path("tree/more"), "").unwrap();
         let target_path = fixture.path(target);
         let bind_mount = BindMount::new(&fixture.path(source), &target_path);
-        let outcome = remove(&fixture.path("tree"), &mut || true);
+        let outcome = remove(&fixture.path("tree"), &mut always_continue);
         assert_eq!(outcome, RemoveOutcome::Failed("it contains a mount point".into()), "{target}");
         fixture.assert_sibling_intact(target);
         assert!(
@@ -207,7 +215,7 @@ fn mount_points_in_a_tree_are_reported_and_kept_as_root() {
         );
         drop(bind_mount);
         assert_eq!(
-            remove(&fixture.path("tree"), &mut || true),
+            remove(&fixture.path("tree"), &mut always_continue),
             RemoveOutcome::Complete,
             "{target}"
         );
@@ -219,7 +227,7 @@ fn mount_points_in_a_tree_are_reported_and_kept_as_root() {
 fn an_interrupted_removal_can_be_resumed() {
     let fixture = Fixture::new();
     create_nested_directories(&fixture.path("tree"), 1_000, "d");
-    let mut interruptions = 0;
+    let mut interruption_count = 0;
     loop {
         let mut entries_left = 300;
         let mut should_continue = || {
@@ -227,21 +235,21 @@ fn an_interrupted_removal_can_be_resumed() {
             entries_left > 0
         };
         match remove(&fixture.path("tree"), &mut should_continue) {
-            RemoveOutcome::Interrupted => interruptions += 1,
+            RemoveOutcome::Interrupted => interruption_count += 1,
             outcome => break assert_eq!(outcome, RemoveOutcome::Complete),
         }
     }
-    assert!(interruptions > 3, "{interruptions}");
+    assert!(interruption_count > 3, "{interruption_count}");
 }
 
 #[test]
 fn removing_a_missing_path_or_a_symlink_succeeds() {
     let fixture = Fixture::new();
-    assert_eq!(remove(&fixture.path("missing"), &mut || true), RemoveOutcome::Complete);
-    assert_eq!(remove(&fixture.path("missing/too"), &mut || true), RemoveOutcome::Complete);
+    assert_eq!(remove(&fixture.path("missing"), &mut always_continue), RemoveOutcome::Complete);
+    assert_eq!(remove(&fixture.path("missing/too"), &mut always_continue), RemoveOutcome::Complete);
     symlink("other", fixture.path("link")).unwrap();
     for name in ["link", "tree"] {
-        assert_eq!(remove(&fixture.path(name), &mut || true), RemoveOutcome::Complete);
+        assert_eq!(remove(&fixture.path(name), &mut always_continue), RemoveOutcome::Complete);
         assert!(fixture.path(name).symlink_metadata().is_err());
     }
     fixture.assert_sibling_intact("the target of a removed symlink");
@@ -252,12 +260,13 @@ fn a_walk_stops_at_its_depth_limit() {
     let fixture = Fixture::new();
     create_nested_directories(&fixture.path("tree"), 1_000, "d");
     let root = super::WalkRoot::open(&fixture.path("tree")).unwrap();
+    let depth_max = 2;
     let mut events = Vec::new();
     let mut visit = |_: super::TreeEntry<'_>, event| {
         events.push(event);
         ControlFlow::Continue(())
     };
-    assert!(walk(root.entry().open_directory().unwrap(), 2, &mut visit).is_continue());
+    assert!(walk(root.entry().open_directory().unwrap(), depth_max, &mut visit).is_continue());
     assert_eq!(
         events,
         [
@@ -275,11 +284,12 @@ fn an_unreadable_directory_is_reported() {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let unreadable_fd = openat(CWD, fixture.path("tree"), flags, Mode::empty()).unwrap();
     let mut events = Vec::new();
+    let depth_max = 2;
     let mut visit = |_: super::TreeEntry<'_>, event| {
         events.push(event);
         ControlFlow::Continue(())
     };
-    assert!(walk(unreadable_fd, 2, &mut visit).is_continue());
+    assert!(walk(unreadable_fd, depth_max, &mut visit).is_continue());
     assert_eq!(events, [super::WalkEvent::Unreadable(rustix::io::Errno::BADF)]);
 }
 

@@ -10,11 +10,11 @@ use std::path::{Path, PathBuf};
 
 pub(super) const WILDCARDS: [char; 3] = ['*', '?', '['];
 
-/// The state of one search of a directory tree.
+/// The state of one scan of a directory tree for matching files.
 pub(super) struct Glob<'a> {
     /// The pattern, split into its path components.
     pub(super) components: Vec<&'a str>,
-    /// A directory that is not searched, as a canonical path.
+    /// A directory that is not scanned, as a canonical path.
     pub(super) excluded_dir: PathBuf,
     /// The number of hidden entries, special files and symlinks to directories that were skipped.
     pub(super) skipped_count: u64,
@@ -23,9 +23,9 @@ pub(super) struct Glob<'a> {
 }
 
 impl Glob<'_> {
-    /// Searches a directory. `positions` are the indexes of the pattern components that the
-    /// directory's entries may match; with `**` there can be several. Each directory is read once,
-    /// so no file is found twice.
+    /// Scans a directory and its subdirectories. `positions` are the indexes of the pattern
+    /// components that the directory's entries may match; with `**` there can be several. Each
+    /// directory is read once, so no file is found twice.
     pub(super) fn search(
         &mut self,
         directory: &Path,

@@ -20,7 +20,7 @@ pub(super) fn read(source: &str, output_dir: &Path, on_item: &mut ItemSink<'_>) 
         }
         (Ok(_), _) => (source, vec!["**"]),
         (Err(_), Some(wildcard_index)) => {
-            // The search starts in the last directory before the first wildcard.
+            // The scan starts in the last directory before the first wildcard.
             let base_len = source[..wildcard_index].rfind('/').map_or(0, |slash| slash + 1);
             let (base_dir, pattern) = source.split_at(base_len);
             (base_dir, pattern.split('/').filter(|component| !component.is_empty()).collect())
@@ -42,8 +42,8 @@ pub(super) fn read(source: &str, output_dir: &Path, on_item: &mut ItemSink<'_>) 
         skipped_count: 0,
         on_match,
     };
-    let first_position = 0;
-    glob.search(Path::new(base_dir), [first_position].into())?;
+    let first_component_index = 0;
+    glob.search(Path::new(base_dir), [first_component_index].into())?;
     if glob.skipped_count > 0 {
         let warning = format!(
             "batch.items: skipped {} hidden entries, special files or symlinks to directories",

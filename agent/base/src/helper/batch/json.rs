@@ -24,10 +24,11 @@ pub(super) fn has_non_finite(text: &str) -> bool {
     if !text.contains("NaN") && !text.contains("Infinity") {
         return false;
     }
-    // The match may be inside a string, so search for it as a bare value. A scalar that starts with
-    // `-` and contains one of the two words can only be `-Infinity`.
-    let is_bare_number = text.starts_with(['N', 'I', '-']);
-    is_bare_number || parse_parts(text).into_iter().flatten().any(|part| has_non_finite(part.value))
+    // The word may be inside a string, so check each value. Given one of the two words, a value
+    // that starts with `N`, `I` or `-` can only be `NaN`, `Infinity` or `-Infinity`.
+    let is_non_finite_scalar = text.starts_with(['N', 'I', '-']);
+    is_non_finite_scalar
+        || parse_parts(text).into_iter().flatten().any(|part| has_non_finite(part.value))
 }
 
 /// Encodes a text as a JSON string.

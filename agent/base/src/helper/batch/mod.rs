@@ -58,9 +58,10 @@ fn parse_settings(arguments: &mut impl Iterator<Item = String>) -> io::Result<Se
     })
 }
 
-/// The worker's main loop. In each round, it sends the shim the line `LISTED FAILED`: the counts of
-/// listed and of failed items. The shim replies `LIST UNIT`: the id of the item list and the next
-/// unit of work. A unit is `list`, `merge`, the number of a batch, or `exit`, which ends the loop.
+/// The worker's main loop. In each iteration, it sends the shim the line `LISTED FAILED`: the
+/// counts of listed and of failed items. The shim replies `LIST UNIT`: the id of the item list and
+/// the next unit of work. A unit is `list`, `merge`, the number of a batch, or `exit`, which ends
+/// the loop.
 fn run_worker(settings: &Settings, command: Vec<String>) -> io::Result<()> {
     let shim = connect(&settings.shim_socket)?;
     let mut shim_lines = BufReader::new(&shim).lines();
@@ -80,8 +81,10 @@ fn run_worker(settings: &Settings, command: Vec<String>) -> io::Result<()> {
             BatchStore::new(&settings.output_dir, settings.job_id, list_id, settings.batch_size);
         let mut score_batch = |batch| {
             let outcomes = scorer.score(&store.batch_items(batch)?, &|| store.sample_items())?;
-            let mut results = outcomes.iter().flat_map(|outcome| &outcome.result);
-            if !has_warned_of_non_finite && results.any(|result| json::has_non_finite(result)) {
+            let mut successful_results = outcomes.iter().flat_map(|outcome| &outcome.result);
+            if !has_warned_of_non_finite
+                && successful_results.any(|result| json::has_non_finite(result))
+            {
                 has_warned_of_non_finite = true;
                 warn(
                     "batch: some results contain NaN or Infinity, which strict JSON parsers reject",
@@ -100,6 +103,7 @@ fn run_worker(settings: &Settings, command: Vec<String>) -> io::Result<()> {
     Ok(())
 }
 
+/// Parses a command-line argument, or a field of a line from the shim.
 fn parse_argument<T: FromStr>(text: Option<String>) -> io::Result<T> {
     text.and_then(|text| text.parse().ok())
         .ok_or_else(|| other_error("invalid message from the shim"))

@@ -63,7 +63,7 @@ impl Program {
         self.last_request_id += 1;
         let request =
             format!("{{\"id\":{},\"items\":[{}]}}\n", self.last_request_id, items.join(","));
-        let _ = process.requests.as_ref().map(|requests| requests.send(request));
+        let _ = process.requests.as_ref().map(|request_tx| request_tx.send(request));
         let sent_at = Instant::now();
         let mut needs_hint = self.last_request_id == 1;
         let (reply_id, reply) = loop {
@@ -120,7 +120,8 @@ impl Program {
         }))
     }
 
-    /// Closes the program's stdin, and waits for its exit and its last output.
+    /// Closes the program's stdin, and waits for its exit and its last output. Kills the program,
+    /// by dropping it, if it does not exit within `EXIT_TIMEOUT`.
     pub(super) fn finish(self) {
         let started_at = Instant::now();
         let Some(mut process) = self.process else { return };
@@ -167,7 +168,7 @@ impl Drop for Process {
 }
 
 /// Forwards replies to the channel, and copies all other output to the job's stdout.
-fn read_replies(stdout: ChildStdout, replies: &SyncSender<io::Result<(String, Reply)>>) {
+fn read_replies(stdout: ChildStdout, reply_tx: &SyncSender<io::Result<(String, Reply)>>) {
     let mut reader = BufReader::new(stdout);
     let mut line = Vec::new();
     while let Ok(len @ 1..) = (&mut reader).take(REPLY_BYTES_MAX).read_until(b'\n', &mut line) {
@@ -177,9 +178,9 @@ fn read_replies(stdout: ChildStdout, replies: &SyncSender<io::Result<(String, Re
             REPLY_BYTES_MAX => Some(Err(other_error("a reply exceeds 256 MiB; lower batch.size"))),
             _ => parse_reply(&line[reply_start..]),
         };
-        let log_len = if reply.is_some() { reply_start } else { len };
-        let _ = io::stdout().write_all(&line[..log_len]);
-        if reply.is_some_and(|reply| replies.send(reply).is_err()) {
+        let non_reply_len = if reply.is_some() { reply_start } else { len };
+        let _ = io::stdout().write_all(&line[..non_reply_len]);
+        if reply.is_some_and(|reply| reply_tx.send(reply).is_err()) {
             return;
         }
         line.clear();

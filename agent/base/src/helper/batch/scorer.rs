@@ -29,8 +29,8 @@ pub(super) struct Scorer<F> {
 }
 
 impl<F: FnMut(&[String]) -> io::Result<Reply>> Scorer<F> {
-    pub(super) fn new(retries: u32, call_program: F) -> Scorer<F> {
-        Scorer { retries, call_program, known_good_item: None }
+    pub(super) fn new(item_retries_max: u32, call_program: F) -> Scorer<F> {
+        Scorer { retries: item_retries_max, call_program, known_good_item: None }
     }
 
     /// Scores items, and returns one outcome per item, in order.

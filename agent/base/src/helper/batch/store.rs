@@ -10,7 +10,8 @@
 //! ```
 //!
 //! **Invariant:** the merge checks each batch, and scores it again if it is missing or incomplete.
-//! So the result depends neither on locks nor on which of a lost node's writes reached the storage.
+//! So the result needs no locks, and is the same whether or not a lost node's writes reached the
+//! storage.
 
 use super::scorer::ItemOutcome;
 use super::{error_context, items, json, log, other_error};
@@ -111,11 +112,12 @@ impl BatchStore {
     /// The items of a batch.
     pub(super) fn batch_items(&self, batch: u32) -> io::Result<Vec<String>> {
         let mut file = self.open_list_file("items")?;
-        let len = self.batch_len(batch, self.read_item_count()?);
+        let expected_count = self.batch_len(batch, self.read_item_count()?);
         // The index starts with the number of items, so the offset of a batch is one entry later.
         file.seek(SeekFrom::Start(self.read_index_entry(batch + 1)?))?;
-        let items: Vec<_> = BufReader::new(file).lines().take(len).collect::<io::Result<_>>()?;
-        if items.len() != len {
+        let items: Vec<_> =
+            BufReader::new(file).lines().take(expected_count).collect::<io::Result<_>>()?;
+        if items.len() != expected_count {
             return Err(other_error(format!(
                 "the list in {} is truncated",
                 self.list_dir.display()
@@ -154,8 +156,8 @@ impl BatchStore {
     ) -> io::Result<u32> {
         let marker_path = self.list_dir.join("merging");
         let index_path = self.list_dir.join("index");
-        // An earlier attempt may have finished the merge, and been lost before it could report
-        // that. It then left the marker, or had already deleted the index.
+        // An earlier attempt may have finished the merge, and lost its node before it could report
+        // that. In that case the marker exists, or the index is already deleted.
         let is_merged =
             self.results_path.exists() && (marker_path.exists() || !index_path.exists());
         if !is_merged {

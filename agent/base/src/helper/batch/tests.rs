@@ -95,13 +95,13 @@ fn bad_items_are_isolated_and_retried() {
             .any(|item| item == "0" || item == "7" || (item == "5" && flaky_item_tries < 3));
         Ok(if is_bad { Err("bad".into()) } else { Ok(items.to_vec()) })
     });
-    let expected = numbered_items(0..10).into_iter().map(|item| {
+    let expected_outcomes = numbered_items(0..10).into_iter().map(|item| {
         let result = if item == "0" || item == "7" { Err("bad".into()) } else { Ok(item.clone()) };
         ItemOutcome { item, result }
     });
     assert_eq!(
         scorer.score(&numbered_items(0..10), &|| Ok(numbered_items(7..9))).unwrap(),
-        Vec::from_iter(expected)
+        Vec::from_iter(expected_outcomes)
     );
 }
 
@@ -113,9 +113,9 @@ fn a_broken_program_fails_the_worker_instead_of_its_items() {
         call_count += 1;
         Ok(if call_count > 1 { Err("no GPU".into()) } else { Ok(items.to_vec()) })
     });
-    let samples = || Ok(numbered_items(0..3));
-    scorer.score(&numbered_items(0..4), &samples).unwrap();
-    let error = scorer.score(&numbered_items(4..8), &samples).unwrap_err();
+    let sample_items = || Ok(numbered_items(0..3));
+    scorer.score(&numbered_items(0..4), &sample_items).unwrap();
+    let error = scorer.score(&numbered_items(4..8), &sample_items).unwrap_err();
     assert!(error.to_string().contains("every item that was tried: no GPU"));
 }
 
@@ -143,13 +143,13 @@ fn replies_are_distinguished_from_log_lines_and_protocol_errors() {
 fn a_merge_scores_lost_batches_again_and_can_be_repeated() {
     let root = tempfile::tempdir().unwrap();
     let source = root.path().join("in.jsonl");
-    let output = root.path().join("out");
+    let output_dir = root.path().join("out");
     fs::write(&source, numbered_items(0..5).join("\n")).unwrap();
     let list_id = "1";
     let batch_size = 2;
     let job_id = 7;
-    let mut store = BatchStore::new(&output, job_id, list_id, batch_size);
-    let mut other_job_store = BatchStore::new(&output, job_id + 1, list_id, batch_size);
+    let mut store = BatchStore::new(&output_dir, job_id, list_id, batch_size);
+    let mut other_job_store = BatchStore::new(&output_dir, job_id + 1, list_id, batch_size);
     for job_store in [&mut store, &mut other_job_store] {
         job_store.visibility_deadline = Instant::now();
         assert_eq!(job_store.write_item_list(source.to_str().unwrap()).unwrap(), 5);
@@ -163,7 +163,7 @@ fn a_merge_scores_lost_batches_again_and_can_be_repeated() {
     };
     score(&store, 0).unwrap();
     // Batch 1 is incomplete, and batch 2 is missing.
-    fs::write(output.join(".yard-7/1/0/1"), "{\"item\":2,\"result\":9}\n{").unwrap();
+    fs::write(output_dir.join(".yard-7/1/0/1"), "{\"item\":2,\"result\":9}\n{").unwrap();
     let mut rescored_batches = Vec::new();
     for _ in 0..2 {
         let mut rescore = |batch| score(&store, batch).inspect(|_| rescored_batches.push(batch));
@@ -171,12 +171,12 @@ fn a_merge_scores_lost_batches_again_and_can_be_repeated() {
         assert_eq!(failed_count, 1);
     }
     assert_eq!(rescored_batches, [1, 2]);
-    let results = fs::read_to_string(output.join("results.jsonl")).unwrap();
+    let results = fs::read_to_string(output_dir.join("results.jsonl")).unwrap();
     let item_of_line =
         |line| serde_json::from_str::<serde_json::Value>(line).unwrap()["item"].to_string();
     assert!(results.lines().map(item_of_line).eq(numbered_items(0..5)));
-    assert_eq!(fs::read_to_string(output.join("failed.jsonl")).unwrap(), "3\n");
-    assert!(!output.join(".yard-7").exists());
+    assert_eq!(fs::read_to_string(output_dir.join("failed.jsonl")).unwrap(), "3\n");
+    assert!(!output_dir.join(".yard-7").exists());
     assert!(store.batch_items(0).unwrap_err().to_string().contains("had already finished"));
     let merge_error =
         other_job_store.merge(&mut |batch| score(&other_job_store, batch)).unwrap_err();
