@@ -1,7 +1,8 @@
-//! The helper processes that unpack an archive stream into files, and pack files into one.
+//! The helper processes that unpack a bundle, such as a job's code, into files, and that pack a
+//! directory of outputs into a bundle.
 //!
-//! - `yard unpack DIRECTORY` runs as the job's user, and reads the stream from standard input.
-//! - `yard pack LOGIN DIRECTORY` switches to the user `LOGIN`, and writes the stream to standard
+//! - `yard unpack DIRECTORY` runs as the job's user, and reads the bundle from standard input.
+//! - `yard pack LOGIN DIRECTORY` switches to the user `LOGIN`, and writes the bundle to standard
 //!   output. With a third argument `evacuate`, the directory may have any size.
 
 use std::error::Error;

@@ -124,7 +124,7 @@ pub(super) fn find_or_create_copy(
     locked_entry: &mut Option<LockedEntry>,
 ) -> Result<String, CopyError> {
     let source = Path::new(&input.path);
-    let cache = Path::new(&request.cache_directory);
+    let cache_directory = Path::new(&request.cache_directory);
     let fingerprint = Fingerprint::default();
     let is_public = input.public_path.is_some();
     walk_tree(source, &|path, metadata| {
@@ -149,20 +149,22 @@ pub(super) fn find_or_create_copy(
     };
     let on_wait =
         || println!("inputs.{id}: waiting for another job that is copying the same input");
-    let entry = LockedEntry::lock_until(cache, &key, lock_deadline, on_wait).map_err(|error| {
-        if error.kind() == io::ErrorKind::TimedOut {
-            timeout_reason.into()
-        } else {
-            CopyError::from(error)
-        }
-    })?;
+    let entry = LockedEntry::lock_until(cache_directory, &key, lock_deadline, on_wait).map_err(
+        |error| {
+            if error.kind() == io::ErrorKind::TimedOut {
+                timeout_reason.into()
+            } else {
+                CopyError::from(error)
+            }
+        },
+    )?;
     if entry.is_complete() {
         entry.touch()?;
         println!("inputs.{id}: already cached on node {}", request.node);
         *locked_entry = Some(entry);
         return Ok(key);
     }
-    let free_bytes = disk::free_above_reserve(cache, CACHE_FREE_DISK_PERCENT_MIN);
+    let free_bytes = disk::free_above_reserve(cache_directory, CACHE_FREE_DISK_PERCENT_MIN);
     let available_bytes = request.copy_bytes_max.min(free_bytes);
     if total_bytes > available_bytes {
         let reason = format!(
@@ -343,13 +345,14 @@ impl Fingerprint {
             return Err(io::Error::other("not a regular file or directory"));
         }
         let mut hash = Sha256::default();
-        // Only the path of a directory is hashed: its entries are added separately.
-        let fields = if is_file {
+        // For a directory, the size and the time are replaced by -1, so only its path counts. Its
+        // entries are added separately.
+        let size_and_mtime = if is_file {
             [metadata.len() as i64, metadata.mtime(), metadata.mtime_nsec()]
         } else {
             [-1; 3]
         };
-        fields.iter().for_each(|field| hash.update(&field.to_le_bytes()));
+        size_and_mtime.iter().for_each(|field| hash.update(&field.to_le_bytes()));
         hash.update(path.as_os_str().as_bytes());
         let truncated_hash = hash.finish().first_chunk::<16>().copied().unwrap_or([0; 16]);
         let file_bytes = if is_file { metadata.len() } else { 0 };
@@ -395,7 +398,7 @@ mod tests {
     #[test]
     fn waiting_for_another_jobs_copy_times_out() {
         let directory = tempfile::tempdir().unwrap();
-        let cache = tempfile::tempdir().unwrap();
+        let cache_directory = tempfile::tempdir().unwrap();
         let source = directory.path().join("sets");
         fs::create_dir(&source).unwrap();
         fs::write(source.join("one"), "").unwrap();
@@ -419,7 +422,7 @@ mod tests {
         let request = InputsRequest {
             node: "n1".into(),
             inputs: Vec::new(),
-            cache_directory: cache.path().display().to_string(),
+            cache_directory: cache_directory.path().display().to_string(),
             copy_bytes_max: u64::MAX,
             copy_timeout_ms: None,
         };
@@ -428,7 +431,7 @@ mod tests {
         let key =
             find_or_create_copy(&request, &input, Instant::now() + NO_TIMEOUT, &mut first_lock)
                 .unwrap();
-        let copied_file = cache.path().join(&key).join("sets/one");
+        let copied_file = cache_directory.path().join(&key).join("sets/one");
         assert!(copied_file.is_file());
         assert_eq!(
             find_or_create_copy(&request, &input, Instant::now(), &mut second_lock)

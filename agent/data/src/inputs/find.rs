@@ -12,7 +12,7 @@ use yard_agent_base::cache::read_request;
 use yard_agent_base::prepare_error::EXIT_JOB_ERROR;
 use yard_common::spec::nearest;
 
-/// How many entries of a directory are searched for a similar name.
+/// How many entries of a directory are compared with a missing name, to suggest a similar one.
 const SEARCHED_NAMES_MAX: usize = 10_000;
 /// How many entries of a directory an error message lists.
 const LISTED_NAMES_MAX: usize = 3;
@@ -43,7 +43,7 @@ fn check_inputs(
     request: &InputsRequest,
     respond: &mut dyn FnMut(&str) -> io::Result<()>,
 ) -> io::Result<Option<String>> {
-    for (position, input) in request.inputs.iter().enumerate() {
+    for (input_index, input) in request.inputs.iter().enumerate() {
         let id = &input.spec.id;
         let path = Path::new(&input.path);
         let Some(problem) = check_input(path, input, &request.node)? else {
@@ -65,7 +65,7 @@ fn check_inputs(
             _ if problem.is_job_error => return Ok(Some(message)),
             _ if input.spec.is_optional => respond(RESPONSE_ABSENT)?,
             Location::OnNode => {
-                respond(&format!("{RESPONSE_MISSING_ON_NODE} {position} {message}"))?;
+                respond(&format!("{RESPONSE_MISSING_ON_NODE} {input_index} {message}"))?;
                 return Ok(None);
             }
             Location::OnVolume | Location::InStagedFiles | Location::InTempDirectory => {
@@ -79,8 +79,8 @@ fn check_inputs(
 /// Why an input is unusable.
 struct InputProblem {
     reason: String,
-    /// Whether the job itself must be fixed: another node would not help, and the input counts even
-    /// if it is `optional`.
+    /// Whether the job itself must be fixed. Another node would not help, and the job fails even if
+    /// the input is `optional`.
     is_job_error: bool,
 }
 

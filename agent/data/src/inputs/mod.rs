@@ -32,7 +32,8 @@ pub struct Input {
     /// Where the input is stored.
     #[n(2)]
     pub location: Location,
-    /// A second path to which the job's spec could refer. If both exist, the spec is ambiguous.
+    /// A second path that the input's path in the job file could mean. If both paths exist, the
+    /// input is rejected as ambiguous.
     #[n(3)]
     pub alternative_path: Option<String>,
     /// Identifies the source in the cache key, since different sources may appear at the same path.
@@ -104,11 +105,11 @@ pub struct InputsRequest {
 pub(crate) const RESPONSE_PRESENT: &str = "-";
 /// The response line for an optional input that does not exist.
 pub const RESPONSE_ABSENT: &str = "!";
-/// The response line for an input that cannot be shared, and may be copied only for the job's
+/// The response line for an input that gets no public copy, and may be copied only for the job's
 /// account.
 pub const RESPONSE_PRIVATE: &str = "private";
 /// The start of the response line for an input that this node lacks but others may have. The
-/// input's position and the reason follow it.
+/// input's index and the reason follow it.
 pub const RESPONSE_MISSING_ON_NODE: &str = "lacks";
 
 /// The path at which a job finds an input that is another job's output. It ends with the last

@@ -44,7 +44,8 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Copies a cached input of a public volume, and adds the input's line to the response.
+/// Copies an input of a public volume if the job asks for caching, and adds the input's line to the
+/// response.
 fn copy_and_respond(
     request: &InputsRequest,
     input: &Input,
@@ -88,21 +89,24 @@ fn copy_from_volume(
         deadline,
         &mut locked_entry,
     )?;
-    // Open the entry to other users only now that the copy is complete. The working directory is
-    // the cache, so the key is the entry's path.
+    // Give other users access to the entry only now that the copy is complete. The working
+    // directory is the cache, so the key is the entry's path.
     fs::set_permissions(&key, Permissions::from_mode(0o711))?;
     Ok((key, locked_entry))
 }
 
-/// Chroots this thread into the volume and switches it to the unprivileged user. Its working
-/// directory becomes the cache, which is outside the new root.
-fn enter_volume(volume_directory: &Path, cache: &Path) -> io::Result<Option<FsIdentityGuard>> {
+/// Chroots this thread into the volume, and switches it to the unprivileged user `PUBLIC_CACHE_ID`.
+/// The thread's working directory becomes the cache, which is outside the new root.
+fn enter_volume(
+    volume_directory: &Path,
+    cache_directory: &Path,
+) -> io::Result<Option<FsIdentityGuard>> {
     let open_directory = |path: &Path| -> nix::Result<OwnedFd> {
         open(path, OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())
     };
     // The volume's mount point is named `at`.
     let volume_fd = open_directory(&volume_directory.join("at"))?;
-    let cache_fd = open_directory(cache)?;
+    let cache_fd = open_directory(cache_directory)?;
     unshare(CloneFlags::CLONE_FS)?;
     fchdir(&volume_fd)?;
     chroot(".")?;

@@ -1,21 +1,21 @@
-//! A parallel directory walk. It uses several threads, because a file server has a high latency per
-//! file. Visited entries are not retained, so only pending paths take memory.
+//! A parallel directory walk. It uses several threads, because a network file system has a high
+//! latency per file. Visited entries are not retained, so only pending paths take memory.
 
 use std::fs::{self, Metadata};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Condvar, Mutex, PoisonError};
 
-/// The number of worker threads.
+/// The number of threads that walk the tree.
 const WORKER_COUNT: usize = 8;
-/// How many paths a worker takes in one batch.
+/// How many paths a thread takes in one batch.
 const BATCH_LEN: usize = 256;
 
-/// The work queue that the workers share.
+/// The work queue that the threads share.
 #[derive(Default)]
 struct WorkQueue {
     items: Vec<WorkItem>,
-    /// The number of workers that are processing an item, and so may add more.
+    /// The number of threads that are processing a work item, and so may add more.
     busy_workers: usize,
     first_error: Option<io::Error>,
 }
@@ -133,14 +133,14 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     fn visited_paths(root: &Path) -> io::Result<BTreeSet<String>> {
-        let visited = Mutex::new(BTreeSet::new());
+        let seen_paths = Mutex::new(BTreeSet::new());
         walk_tree(root, &|path, metadata| {
             let suffix = if metadata.is_dir() { "/" } else { "" };
-            let is_new = visited.lock().unwrap().insert(format!("{}{suffix}", path.display()));
+            let is_new = seen_paths.lock().unwrap().insert(format!("{}{suffix}", path.display()));
             assert!(is_new, "{path:?} was visited twice");
             Ok(())
         })?;
-        Ok(visited.into_inner().unwrap())
+        Ok(seen_paths.into_inner().unwrap())
     }
 
     #[test]

@@ -29,16 +29,18 @@ pub type CollectionWarnings = BTreeMap<String, String>;
 
 /// Whether there is anything to collect. Most jobs leave no files, and need no collector process.
 pub fn has_files_to_collect(plan: &CollectionPlan, shim_dir: &Path) -> bool {
-    let has_new_files = |search_root: &PathInBase| -> io::Result<bool> {
-        let directory = search_root.open_below(plan.open_base(shim_dir, search_root.base)?)?;
+    let has_new_files = |undeclared_files_root: &PathInBase| -> io::Result<bool> {
+        let directory = undeclared_files_root
+            .open_below(plan.open_base(shim_dir, undeclared_files_root.base)?)?;
         let stop_at_first = &mut |_: &Path| ControlFlow::Break(());
         let baseline = Baseline::open(shim_dir)?;
-        let skipped_names = skipped_directories(search_root);
-        let search =
+        let skipped_names = skipped_directories(undeclared_files_root);
+        let walk_result =
             baseline.for_each_new_file(directory, Path::new(""), skipped_names, stop_at_first);
-        Ok(search.is_break())
+        Ok(walk_result.is_break())
     };
-    let has_undeclared_files = |search_root| has_new_files(search_root).unwrap_or(false);
+    let has_undeclared_files =
+        |undeclared_files_root| has_new_files(undeclared_files_root).unwrap_or(false);
     !plan.outputs.is_empty() || plan.search_root.as_ref().is_some_and(has_undeclared_files)
 }
 
@@ -78,7 +80,8 @@ struct ResolvedPath<'a> {
 }
 
 impl Collector {
-    /// Opens the directories that the plan names, and then switches this process to the job's user.
+    /// Opens the directories that the collection plan names, and then switches this process to the
+    /// job's user.
     fn open_and_drop_privileges(shim_dir: &Path) -> io::Result<Collector> {
         let plan = CollectionPlan::read(shim_dir)
             .ok_or_else(|| io::Error::other("cannot read the output collection plan"))?;
@@ -101,30 +104,31 @@ impl Collector {
         let mut resolved_paths = Vec::new();
         for output in &self.plan.outputs {
             match self.resolve_path(output) {
-                Ok(resolved) => resolved_paths.extend(resolved),
+                Ok(resolved_path) => resolved_paths.extend(resolved_path),
                 Err(warning) => drop(warnings.insert(output.name.clone(), warning)),
             }
         }
         // Collect the deepest paths first: an output within another one must be copied before the
         // outer one is moved.
-        resolved_paths.sort_by_key(|resolved| Reverse(resolved.path.components().count()));
-        for (position, resolved) in resolved_paths.iter().enumerate() {
+        resolved_paths
+            .sort_by_key(|resolved_path| Reverse(resolved_path.path.components().count()));
+        for (position, resolved_path) in resolved_paths.iter().enumerate() {
             let contains_output = |outer: &ResolvedPath<'_>| {
-                outer.base == resolved.base && resolved.path.starts_with(&outer.path)
+                outer.base == resolved_path.base && resolved_path.path.starts_with(&outer.path)
             };
-            let should_move = resolved.base.is_some()
+            let should_move = resolved_path.base.is_some()
                 && !resolved_paths[position + 1..].iter().any(contains_output);
             let mode = if should_move { TransferMode::Move } else { TransferMode::Copy };
-            if let Err(warning) = self.collect_output(resolved, mode) {
-                warnings.insert(resolved.output.name.clone(), warning);
+            if let Err(warning) = self.collect_output(resolved_path, mode) {
+                warnings.insert(resolved_path.output.name.clone(), warning);
             }
         }
         self.plan
             .outputs
             .iter()
             .for_each(|output| self.remove_output_symlink(output, &resolved_paths));
-        if let Some(search_root) = &self.plan.search_root
-            && let Err(cause) = self.collect_undeclared(search_root)
+        if let Some(undeclared_files_root) = &self.plan.search_root
+            && let Err(cause) = self.collect_undeclared(undeclared_files_root)
         {
             let warning = format!("cannot collect some files: {cause}");
             warnings.insert(self.plan.undeclared_output_name.clone(), warning);
@@ -149,7 +153,7 @@ impl Collector {
     fn resolve_path<'a>(&self, output: &'a PathOutput) -> Result<Option<ResolvedPath<'a>>, String> {
         let declared_path = &output.declared_path;
         // The inner error is the target of a symlink that leaves the base directory.
-        let resolved = match &output.source {
+        let resolve_result = match &output.source {
             OutputSource::Volume => {
                 return Err(format!("{declared_path} is on a volume, so it is not collected"));
             }
@@ -170,7 +174,7 @@ impl Collector {
                 })
             }
         };
-        match resolved {
+        match resolve_result {
             Ok(Ok((base, path))) => Ok(Some(ResolvedPath { output, base, path })),
             Ok(Err(canonical_path)) => {
                 let canonical_path = canonical_path.display();
@@ -188,28 +192,28 @@ impl Collector {
     /// for the user.
     fn collect_output(
         &self,
-        resolved: &ResolvedPath<'_>,
+        resolved_path: &ResolvedPath<'_>,
         mode: TransferMode,
     ) -> Result<(), String> {
-        let PathOutput { name, declared_path, job_path, .. } = resolved.output;
+        let PathOutput { name, declared_path, job_path, .. } = resolved_path.output;
         let failure_message = |cause: &dyn std::fmt::Display| {
             format!("cannot collect all of {declared_path}: {cause}")
         };
-        if let Some(base) = resolved.base {
+        if let Some(base) = resolved_path.base {
             self.change_directory(base).map_err(|error| failure_message(&error))?;
         }
         let destination = Path::new(&self.plan.destination).join(name);
         if fs::canonicalize(&destination)
-            .is_ok_and(|canonical_path| canonical_path.starts_with(&resolved.path))
+            .is_ok_and(|canonical_path| canonical_path.starts_with(&resolved_path.path))
         {
             return Err(failure_message(&"the path contains the agent's data directory"));
         }
-        let is_unchanged = !self.has_new_files(resolved).unwrap_or(true);
+        let is_unchanged = !self.has_new_files(resolved_path).unwrap_or(true);
         let target = match Path::new(declared_path).file_name() {
-            Some(file_name) if !resolved.path.is_dir() => destination.join(file_name),
+            Some(file_name) if !resolved_path.path.is_dir() => destination.join(file_name),
             Some(_) | None => destination.clone(),
         };
-        let transfer_result = transfer(&resolved.path, &target, mode);
+        let transfer_result = transfer(&resolved_path.path, &target, mode);
         let external_links = retarget_links(&destination, Path::new(job_path));
         transfer_result.map_err(|cause| failure_message(&cause))?;
         if let [first_link, other_links @ ..] = &external_links[..] {
@@ -231,11 +235,11 @@ impl Collector {
         Ok(())
     }
 
-    /// Removes the symlink that led to a collected output, so that it is not reported as
-    /// undeclared.
+    /// Removes the symlink that led to a collected output, so that the symlink is not collected as
+    /// an undeclared file.
     fn remove_output_symlink(&self, output: &PathOutput, resolved_paths: &[ResolvedPath<'_>]) {
         if let OutputSource::Temporary(PathInBase { base, path }) = &output.source
-            && resolved_paths.iter().any(|resolved| resolved.output.name == output.name)
+            && resolved_paths.iter().any(|resolved_path| resolved_path.output.name == output.name)
             && self.change_directory(*base).is_ok()
             && Path::new(path).is_symlink()
         {
@@ -244,13 +248,14 @@ impl Collector {
     }
 
     /// Whether the job created or changed any file of an output.
-    fn has_new_files(&self, resolved: &ResolvedPath<'_>) -> io::Result<bool> {
-        let search_root =
+    fn has_new_files(&self, resolved_path: &ResolvedPath<'_>) -> io::Result<bool> {
+        let undeclared_files_root =
             self.plan.search_root.as_ref().map(|root| Path::new(".").join(&root.path));
-        let prefix = search_root.and_then(|root| resolved.path.strip_prefix(root).ok());
-        let prefix = prefix.unwrap_or(&resolved.path);
-        let root = WalkRoot::open(&resolved.path)?;
-        if !resolved.path.is_dir() {
+        let prefix =
+            undeclared_files_root.and_then(|root| resolved_path.path.strip_prefix(root).ok());
+        let prefix = prefix.unwrap_or(&resolved_path.path);
+        let root = WalkRoot::open(&resolved_path.path)?;
+        if !resolved_path.path.is_dir() {
             return Ok(self.baseline.is_new(root.entry(), prefix));
         }
         let stop_at_first = &mut |_: &Path| ControlFlow::Break(());
@@ -262,10 +267,10 @@ impl Collector {
 
     /// Moves the remaining new files to the output for undeclared files, and keeps their relative
     /// paths.
-    fn collect_undeclared(&self, search_root: &PathInBase) -> Result<(), String> {
+    fn collect_undeclared(&self, undeclared_files_root: &PathInBase) -> Result<(), String> {
         let directory = self
-            .change_directory(search_root.base)
-            .and_then(|base| search_root.open_below(base.try_clone()?));
+            .change_directory(undeclared_files_root.base)
+            .and_then(|base| undeclared_files_root.open_below(base.try_clone()?));
         // The job removed the directory, or wrote nothing to that part of its image.
         let Ok(directory) = directory else { return Ok(()) };
         fchdir(&directory).map_err(|errno| errno.to_string())?;
@@ -274,7 +279,7 @@ impl Collector {
         let _ = self.baseline.for_each_new_file(
             directory,
             Path::new(""),
-            skipped_directories(search_root),
+            skipped_directories(undeclared_files_root),
             &mut |path| {
                 let target = destination.join(path);
                 // If this fails, so does the transfer, which reports it.

@@ -51,10 +51,10 @@ impl Baseline {
     /// The baseline of the assignment with this shim directory.
     pub(super) fn open(shim_dir: &Path) -> io::Result<Baseline> {
         let plan_metadata = shim_dir.join(COLLECTION_PLAN_FILE).metadata()?;
-        let plan_ctime = (plan_metadata.ctime(), plan_metadata.ctime_nsec());
+        let collection_plan_ctime = (plan_metadata.ctime(), plan_metadata.ctime_nsec());
         let code_bundle = File::open(shim_dir.join(CODE_BUNDLE));
         Ok(Baseline {
-            plan_ctime,
+            plan_ctime: collection_plan_ctime,
             code_bundle: code_bundle.ok(),
             uploaded_entries: OnceCell::new(),
         })
@@ -132,9 +132,11 @@ impl Baseline {
     }
 }
 
-/// The names of the top-level directories of `search_root` that hold no results.
-pub(super) fn skipped_directories(search_root: &PathInBase) -> &'static [&'static str] {
-    if search_root.base == BaseDirectory::WritableLayer && search_root.path.is_empty() {
+/// The names of the top-level directories of `undeclared_files_root` that hold no results.
+pub(super) fn skipped_directories(undeclared_files_root: &PathInBase) -> &'static [&'static str] {
+    if undeclared_files_root.base == BaseDirectory::WritableLayer
+        && undeclared_files_root.path.is_empty()
+    {
         &SYSTEM_DIRECTORIES
     } else {
         &[]

@@ -36,7 +36,7 @@ pub struct CollectionPlan {
     /// The outputs that are declared as paths.
     #[n(3)]
     pub outputs: Vec<PathOutput>,
-    /// The directory to search for undeclared files; `None` if the working directory outlives the
+    /// The directory to scan for undeclared files; `None` if the working directory outlives the
     /// job.
     #[n(4)]
     pub search_root: Option<PathInBase>,
@@ -132,7 +132,7 @@ impl CollectionPlan {
 }
 
 impl OutputSource {
-    /// The source of `relative_path` below this source.
+    /// The source of the path `relative_path` inside this source.
     pub fn join(&self, relative_path: &str) -> OutputSource {
         match self {
             OutputSource::Temporary(PathInBase { base, path }) => {

@@ -19,10 +19,10 @@ pub(super) enum TransferMode {
 /// # Errors
 /// The first path that failed, with the cause. All other paths were transferred.
 pub(super) fn transfer(from: &Path, to: &Path, mode: TransferMode) -> Result<(), String> {
-    let mut pending = vec![(from.to_path_buf(), to.to_path_buf())];
+    let mut pending_entries = vec![(from.to_path_buf(), to.to_path_buf())];
     let mut outcome = Ok(());
-    while let Some((from, to)) = pending.pop() {
-        if let Err(error) = transfer_entry(&from, &to, mode, &mut pending) {
+    while let Some((from, to)) = pending_entries.pop() {
+        if let Err(error) = transfer_entry(&from, &to, mode, &mut pending_entries) {
             outcome = outcome.and(Err(format!("{}: {error}", from.display())));
         }
     }
@@ -30,12 +30,12 @@ pub(super) fn transfer(from: &Path, to: &Path, mode: TransferMode) -> Result<(),
 }
 
 /// Transfers one entry. If a directory is not renamed as a whole, its entries are added to
-/// `pending`.
+/// `pending_entries`.
 fn transfer_entry(
     from: &Path,
     to: &Path,
     mode: TransferMode,
-    pending: &mut Vec<(PathBuf, PathBuf)>,
+    pending_entries: &mut Vec<(PathBuf, PathBuf)>,
 ) -> io::Result<()> {
     let file_type = from.symlink_metadata()?.file_type();
     let should_merge =
@@ -49,7 +49,7 @@ fn transfer_entry(
         }
         for entry in fs::read_dir(from)? {
             let name = entry?.file_name();
-            pending.push((from.join(&name), to.join(&name)));
+            pending_entries.push((from.join(&name), to.join(&name)));
         }
         return Ok(());
     }
@@ -76,13 +76,13 @@ fn transfer_entry(
 pub(super) fn retarget_links(root: &Path, old_root: &Path) -> Vec<PathBuf> {
     let mut external_links = Vec::new();
     // Each directory to scan, with the relative path (`../..`) that leads from it back to `root`.
-    let mut pending = vec![(root.to_path_buf(), PathBuf::new())];
-    while let Some((directory, path_to_root)) = pending.pop() {
+    let mut pending_directories = vec![(root.to_path_buf(), PathBuf::new())];
+    while let Some((directory, path_to_root)) = pending_directories.pop() {
         for entry in fs::read_dir(&directory).into_iter().flatten().flatten() {
             let Ok(file_type) = entry.file_type() else { continue };
             let path = entry.path();
             if file_type.is_dir() {
-                pending.push((path, path_to_root.join("..")));
+                pending_directories.push((path, path_to_root.join("..")));
             } else if file_type.is_symlink()
                 && let Ok(target) = fs::read_link(&path)
             {

@@ -29,30 +29,31 @@ pub(super) struct CondaFile {
 }
 
 impl CondaFile {
-    /// Parses `text`, the contents of `file`. `needs_pip` is whether pip will run even if the file
-    /// has no `pip:` list.
+    /// Parses `text`, the contents of the file `file_name`. `needs_pip` is whether pip will run
+    /// even if the file has no `pip:` list.
     pub(super) fn parse(
-        file: &str,
+        file_name: &str,
         text: &str,
         needs_pip: bool,
     ) -> Result<CondaFile, PackageFailure> {
         let root = parse_conda_file(text)
-            .map_err(|reason| PackageFailure::job_error(format!("{file} {reason}")))?;
-        let error_at = |node: &Node, reason: &str| {
-            PackageFailure::job_error(format!("{file} line {}: {reason}", node.at.line))
+            .map_err(|reason| PackageFailure::job_error(format!("{file_name} {reason}")))?;
+        let error_at = |yaml_node: &Node, reason: &str| {
+            PackageFailure::job_error(format!("{file_name} line {}: {reason}", yaml_node.at.line))
         };
-        let scalar_value = |node: &Node| match &node.value {
+        let scalar_value = |yaml_node: &Node| match &yaml_node.value {
             Value::Scalar(text, _) => Ok(text.clone()),
-            _ => Err(error_at(node, "expected a single value")),
+            _ => Err(error_at(yaml_node, "expected a single value")),
         };
-        let list_values = |node: &Node| match &node.value {
+        let list_values = |yaml_node: &Node| match &yaml_node.value {
             Value::List(items) => items.iter().map(scalar_value).collect::<Result<Vec<_>, _>>(),
-            _ if node.is_null() => Ok(Vec::new()),
-            _ => Err(error_at(node, "expected a list; start each item with a dash")),
+            _ if yaml_node.is_null() => Ok(Vec::new()),
+            _ => Err(error_at(yaml_node, "expected a list; start each item with a dash")),
         };
-        let Some(Value::List(items)) = root.get("dependencies").map(|node| &node.value) else {
+        let Some(Value::List(items)) = root.get("dependencies").map(|yaml_node| &yaml_node.value)
+        else {
             let message =
-                format!("{file} is not a conda environment file: it lists no dependencies");
+                format!("{file_name} is not a conda environment file: it lists no dependencies");
             return Err(PackageFailure::job_error(message));
         };
         let channels = root.get("channels").map_or(Ok(Vec::new()), list_values)?;
@@ -62,10 +63,12 @@ impl CondaFile {
                 conda_file.packages.push(scalar_value(item)?);
                 continue;
             };
-            for (key, node) in entries {
+            for (key, yaml_node) in entries {
                 match &*key.text {
-                    "pip" => conda_file.pip_lines.extend(list_values(node)?),
-                    "sel(linux)" | "sel(unix)" => conda_file.packages.push(scalar_value(node)?),
+                    "pip" => conda_file.pip_lines.extend(list_values(yaml_node)?),
+                    "sel(linux)" | "sel(unix)" => {
+                        conda_file.packages.push(scalar_value(yaml_node)?)
+                    }
                     "sel(osx)" | "sel(win)" => {}
                     unknown_key => {
                         return Err(error_at(
@@ -76,9 +79,9 @@ impl CondaFile {
                 }
             }
         }
-        if let Some(Value::Map(entries)) = root.get("variables").map(|node| &node.value) {
-            for (key, node) in entries {
-                conda_file.variables.push((key.text.clone(), scalar_value(node)?));
+        if let Some(Value::Map(entries)) = root.get("variables").map(|yaml_node| &yaml_node.value) {
+            for (key, yaml_node) in entries {
+                conda_file.variables.push((key.text.clone(), scalar_value(yaml_node)?));
             }
         }
         if needs_pip || !conda_file.pip_lines.is_empty() {
@@ -123,7 +126,8 @@ impl CondaFile {
             .env_clear()
             .envs(self.variables.clone())
             .envs(&initial_variables);
-        // Unlike a virtual environment, a conda environment would prefer the packages in ~/.local.
+        // Unlike a virtual environment, a conda environment would prefer the packages in
+        // `~/.local`, so disable those.
         shell.env(
             "PYTHONNOUSERSITE",
             job_variables.get("PYTHONNOUSERSITE").map_or("1", |value| value),

@@ -119,10 +119,11 @@ pub(super) fn reports_unknown_extra(output: &str, extra: &str) -> bool {
 fn suggest_fix(packages: &RequestedPackages, cause: &str, lines: &[&str]) -> Option<String> {
     if let Some(build_log) = failed_build_output(lines) {
         let build_log = build_log.join("\n").to_lowercase();
-        let needs_git =
+        let mentions_git =
             ["git", "version control", "scm"].iter().any(|word| build_log.contains(word));
-        let plugin =
-            GIT_VERSION_PLUGINS.iter().find(|(phrase, _)| needs_git && build_log.contains(phrase));
+        let plugin = GIT_VERSION_PLUGINS
+            .iter()
+            .find(|(phrase, _)| mentions_git && build_log.contains(phrase));
         if let Some((_, variable)) = plugin {
             return Some(format!(
                 "the package takes its version from git, but .git is not uploaded: add --env \
@@ -182,7 +183,8 @@ pub(super) fn redact_credentials(text: &str) -> String {
     redacted + rest
 }
 
-/// Splits output into lines, and rejoins those that uv wrapped in its tree of causes.
+/// Splits output into lines. uv draws the causes of an error as a tree and wraps long ones; those
+/// lines are rejoined.
 fn rejoin_wrapped_lines(output: &str) -> Vec<String> {
     let mut lines = Vec::<String>::new();
     let mut is_in_cause_tree = false;
@@ -192,7 +194,8 @@ fn rejoin_wrapped_lines(output: &str) -> Vec<String> {
         match lines.last_mut().filter(|_| is_in_cause_tree && !starts_cause && !text.is_empty()) {
             Some(last_line) => *last_line += &format!(" {text}"),
             None => {
-                // pip's arrow introduces the output of a build, whose lines must stay separate.
+                // A line with pip's arrow, `─>`, introduces the output of a build, whose lines must
+                // stay separate.
                 is_in_cause_tree = starts_cause && !text.contains("─>");
                 lines.push(line.into());
             }
@@ -277,7 +280,7 @@ fn failed_build_output<'a, 'b>(lines: &'b [&'a str]) -> Option<&'b [&'a str]> {
 }
 
 /// The line of a build's output that names the error: the first compiler error, else the last
-/// exception or error, else the last line. The last line is the worst choice, since advice often
+/// exception or error, else the last line. The last line is only a fallback, since advice often
 /// follows an exception.
 fn build_error_line<'a>(lines: &[&'a str]) -> Option<&'a str> {
     let is_compiler_error =

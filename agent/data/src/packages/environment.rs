@@ -20,8 +20,8 @@ use yard_agent_base::cache::{LockedEntry, ResponseWriter, compute_key};
 const DOWNLOADS_KEY: &str = "downloads";
 /// The name of the file with the [`EnvironmentRecord`], in the cache entry of an environment.
 const RECORD_FILE: &str = "record";
-/// How many keys are tried before a final one, which also covers the hash of the job's code and so
-/// is always accepted.
+/// How many cache keys are tried before the final one. The final key also covers the hash of the
+/// job's code, so its environment is always accepted.
 const KEY_TRIES_MAX: usize = 3;
 
 /// Prepares the environment of one job.
@@ -56,7 +56,7 @@ struct EnvironmentRecord {
 struct BuildState<'a> {
     overlay: Overlay,
     cache: &'a Path,
-    /// The job's files before any build; `None` until a build first needs it.
+    /// The state of the job's files before any build; `None` until the first build needs it.
     snapshot: Option<CodeSnapshot>,
     warnings: Vec<String>,
 }
@@ -133,8 +133,8 @@ impl EnvironmentBuilder<'_> {
         state: &mut BuildState<'_>,
         entry: &LockedEntry,
     ) -> Result<EnvironmentRecord, PackageFailure> {
-        let write_failure = PackageFailure::write_error_at(entry.path());
-        entry.clear().map_err(&write_failure)?;
+        let to_write_failure = PackageFailure::write_error_at(entry.path());
+        entry.clear().map_err(&to_write_failure)?;
         let packages = self.main_installer.packages;
         state.snapshot.get_or_insert_with(|| CodeSnapshot::take(&packages.code_directory));
         let directory = entry.path().join(ENVIRONMENT_DIRECTORY);
@@ -165,16 +165,18 @@ impl EnvironmentBuilder<'_> {
         record.requirements = self.fill_overlay(state, entry.path(), &record.projects)?;
         if !record.projects.is_empty() {
             self.main_installer.uninstall(dirs, &state.overlay.project_names())?;
-            overlay::add_import_hook(&directory).map_err(&write_failure)?;
+            overlay::add_import_hook(&directory).map_err(&to_write_failure)?;
         }
         let bytes = minicbor::to_vec(&record).expect("writing to memory does not fail");
-        fs::write(entry.path().join(RECORD_FILE), bytes).map_err(&write_failure)?;
-        make_read_only(&directory).and_then(|()| entry.mark_complete()).map_err(&write_failure)?;
+        fs::write(entry.path().join(RECORD_FILE), bytes).map_err(&to_write_failure)?;
+        make_read_only(&directory)
+            .and_then(|()| entry.mark_complete())
+            .map_err(&to_write_failure)?;
         Ok(record)
     }
 
-    /// Installs the local projects into the job's overlay, from a cached snapshot if there is one.
-    /// Returns their requirements.
+    /// Installs the local projects into the job's overlay, or restores a cached build of the same
+    /// code. Returns the projects' requirements.
     fn fill_overlay(
         &self,
         state: &mut BuildState<'_>,
@@ -201,14 +203,14 @@ impl EnvironmentBuilder<'_> {
         let on_wait = || println!("waiting for another job that is building the same code");
         let entry = LockedEntry::lock(state.cache, &cache_key, on_wait)
             .map_err(PackageFailure::write_error_at(state.cache))?;
-        let write_failure = PackageFailure::write_error_at(entry.path());
+        let to_write_failure = PackageFailure::write_error_at(entry.path());
         if entry.is_complete() {
             CodeSnapshot::restore_build(entry.path(), code_directory)
                 .and_then(|()| entry.touch())
-                .map_err(write_failure)?;
+                .map_err(to_write_failure)?;
             return Ok(state.overlay.requirements_text(projects));
         }
-        entry.clear().map_err(&write_failure)?;
+        entry.clear().map_err(&to_write_failure)?;
         let snapshot = state.snapshot.get_or_insert_with(|| CodeSnapshot::take(code_directory));
         let downloads = lock_downloads(state.cache)?;
         let dirs = InstallDirs { cache_entry: environment_entry, downloads: downloads.path() };
@@ -222,8 +224,8 @@ impl EnvironmentBuilder<'_> {
             .overlay
             .write_pth_files_for_egg_links()
             .map_err(PackageFailure::write_error_at(state.overlay.path()))?;
-        if snapshot.save_build(state.overlay.path(), entry.path()).map_err(&write_failure)? {
-            entry.mark_complete().map_err(&write_failure)?;
+        if snapshot.save_build(state.overlay.path(), entry.path()).map_err(&to_write_failure)? {
+            entry.mark_complete().map_err(&to_write_failure)?;
         }
         Ok(state.overlay.requirements_text(projects))
     }

@@ -1,6 +1,6 @@
 //! Package index configuration. The job's `PIP_*` and `UV_*` variables take precedence over the
-//! agent's settings, and those over the node's pip configuration. uv reads none of pip's settings,
-//! so they are translated for it.
+//! agent's settings, which take precedence over the node's pip configuration. uv reads none of
+//! pip's settings, so they are translated for it.
 
 use super::request::{DependencyFormat, RequestedPackages};
 use super::{PackageSettings, local};
@@ -117,11 +117,11 @@ pub(super) fn configure_uv(
 ) -> bool {
     let has_job_index = UV_INDEX_OVERRIDES.iter().any(|name| variables.contains_key(*name));
     for (config_key, pip_variable, uv_variable) in EQUIVALENT_SETTINGS {
-        let is_index = config_key.ends_with("index-url");
+        let is_index_setting = config_key.ends_with("index-url");
         // If the package file sets the index, pip prefers that to its variables. uv prefers its
         // variables, so they must stay unset.
         if variables.contains_key(uv_variable)
-            || is_index && (has_job_index || packages.replaces_index)
+            || is_index_setting && (has_job_index || packages.replaces_index)
         {
             continue;
         }
@@ -255,7 +255,9 @@ mod tests {
             job_variables,
             variables(&[("PIP_FIND_LINKS", "/srv/wheels"), ("PIP_NO_INDEX", "1")])
         );
-        assert!(configure_uv(&default_packages(), &Variables::new(), &mut job_variables));
+        let is_index_disabled =
+            configure_uv(&default_packages(), &Variables::new(), &mut job_variables);
+        assert!(is_index_disabled);
         assert_eq!(job_variables["UV_FIND_LINKS"], "/srv/wheels");
         let mut job_variables = variables(&[("PIP_FIND_LINKS", "own"), ("UV_FIND_LINKS", "own")]);
         apply_node_settings(&settings, &default_packages(), &mut job_variables);
@@ -271,8 +273,10 @@ mod tests {
             (with_index, variables(&[])),
             (default_packages(), variables(&[("PIP_EXTRA_INDEX_URL", "https://a")])),
         ] {
-            assert!(apply_node_settings(&settings, &packages, &mut job_variables));
-            assert!(!configure_uv(&packages, &Variables::new(), &mut job_variables));
+            let has_wheel_fallback = apply_node_settings(&settings, &packages, &mut job_variables);
+            assert!(has_wheel_fallback);
+            let is_index_disabled = configure_uv(&packages, &Variables::new(), &mut job_variables);
+            assert!(!is_index_disabled);
             assert_eq!(
                 job_variables["UV_INDEX_URL"], "file:///srv/wheels",
                 "the directory replaces the public index"
@@ -309,7 +313,8 @@ mod tests {
         ]);
         assert_eq!(pip_config, expected);
         let mut job_variables = variables(&[("PIP_EXTRA_INDEX_URL", "https://d")]);
-        assert!(!configure_uv(&default_packages(), &pip_config, &mut job_variables));
+        let is_index_disabled = configure_uv(&default_packages(), &pip_config, &mut job_variables);
+        assert!(!is_index_disabled);
         let uv_settings = ["UV_INDEX_URL", "UV_EXTRA_INDEX_URL", "SSL_CERT_FILE"]
             .map(|name| &*job_variables[name]);
         assert_eq!(uv_settings, ["https://a/simple", "https://d", "/ca"]);

@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use yard_agent_base::cache::compute_key;
 
-/// Temporary files for the installer. They are in its working directory, because a `-r` path in
-/// such a file is relative to that file.
+/// Temporary files for the installer. They are created in its working directory, so that relative
+/// `-r` paths in them still resolve: such a path is relative to the file that contains it.
 const REQUIREMENTS_FILE: &str = ".yard-requirements.txt";
 const CONSTRAINTS_FILE: &str = ".yard-constraints.txt";
 /// Variables that affect package builds.
@@ -131,7 +131,7 @@ impl<'a> Installer<'a> {
         let listed_paths = path_lists.flat_map(|path_list| path_list.split_whitespace());
         let mut files: Vec<PathBuf> =
             listed_paths.map(|path| self.packages.working_directory.join(path)).collect();
-        let tool = match self.tool {
+        let tool_description = match self.tool {
             Tool::Uv(_, python) => format!("uv {python:?}"),
             Tool::Pip(python) => format!("pip {python:?}"),
             Tool::Conda(conda) => {
@@ -143,8 +143,11 @@ impl<'a> Installer<'a> {
             |path| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
         let texts =
             index::read_config_texts(&home).chain(self.packages.cache_key_parts.iter().cloned());
-        let parts =
-            [tool].into_iter().chain(variables).chain(files.iter().map(read_text)).chain(texts);
+        let parts = [tool_description]
+            .into_iter()
+            .chain(variables)
+            .chain(files.iter().map(read_text))
+            .chain(texts);
         // Neither credentials nor the job's directory affect what is installed.
         let code_directory = self.packages.code_directory.to_string_lossy();
         let normalize = |text: String| {
@@ -188,19 +191,19 @@ impl<'a> Installer<'a> {
         self.run(command, dirs).map(drop)
     }
 
-    /// Installs the requested packages. `installed` lists the distributions that the environment
-    /// already has. May return a warning.
+    /// Installs the requested packages. `installed_packages` lists the packages that the
+    /// environment already has. May return a warning.
     pub(super) fn install(
         &self,
         dirs: InstallDirs<'_>,
-        installed: &[String],
+        installed_packages: &[String],
     ) -> Result<Option<String>, PackageFailure> {
         if self.packages.format == DependencyFormat::CondaPipList
             && self.packages.requirement_lines.is_empty()
         {
             return Ok(None);
         }
-        let build_command = || self.install_command(dirs, installed);
+        let build_command = || self.install_command(dirs, installed_packages);
         let (output, warning) =
             self.run_install(&self.packages.requirement_lines, dirs, build_command)?;
         // Installers only warn about an unknown extra. Fail instead, or the job would run without
@@ -231,10 +234,10 @@ impl<'a> Installer<'a> {
             projects.iter().map(|project| project.requirement_line(&self.packages.code_directory));
         let lines: Vec<String> =
             self.packages.index_lines.iter().cloned().chain(project_lines).collect();
-        let installed =
+        let installed_packages =
             overlay::installed_distributions(&dirs.cache_entry.join(ENVIRONMENT_DIRECTORY));
         let build_command = || {
-            let mut command = self.pip_command("install", dirs, &installed);
+            let mut command = self.pip_command("install", dirs, &installed_packages);
             command.args(["--no-deps", "-r", REQUIREMENTS_FILE, "--prefix"]).arg(prefix);
             command.args(self.builds_without_isolation().then_some("--no-build-isolation"));
             // pip would otherwise uninstall a package of the same name from the environment.
@@ -270,18 +273,18 @@ impl<'a> Installer<'a> {
             && self.packages.format != DependencyFormat::Preinstall
     }
 
-    fn install_command(&self, dirs: InstallDirs<'_>, installed: &[String]) -> Command {
+    fn install_command(&self, dirs: InstallDirs<'_>, installed_packages: &[String]) -> Command {
         let packages = self.packages;
         let options = &self.request.options;
         let extras = options.extras.iter().map(|name| format!("--extra={name}"));
         let groups = options.groups.iter().map(|name| format!("--group={name}"));
         let mut command = match (self.tool, packages.format) {
             (Tool::Uv(uv, python), DependencyFormat::UvLock) => {
-                let mut sync_command = self.base_command(uv, dirs, installed);
+                let mut sync_command = self.base_command(uv, dirs, installed_packages);
                 sync_command.args(["sync", "--frozen", "--inexact", "--python"]).arg(&python.path);
                 sync_command
             }
-            _ => self.pip_command("install", dirs, installed),
+            _ => self.pip_command("install", dirs, installed_packages),
         };
         match packages.format {
             DependencyFormat::Requirements => command.args(["-r", &packages.file]),
@@ -312,23 +315,28 @@ impl<'a> Installer<'a> {
         &self,
         subcommand: &str,
         dirs: InstallDirs<'_>,
-        installed: &[String],
+        installed_packages: &[String],
     ) -> Command {
         if let Tool::Uv(uv, _) = self.tool {
-            let mut command = self.base_command(uv, dirs, installed);
+            let mut command = self.base_command(uv, dirs, installed_packages);
             command.args(["pip", subcommand, "--python"]).arg(dirs.python_path());
             return command;
         }
-        let mut command = self.base_command(&dirs.python_path(), dirs, installed);
+        let mut command = self.base_command(&dirs.python_path(), dirs, installed_packages);
         command
             .args(["-I", "-m", "pip", subcommand])
             .args((subcommand == "install").then_some("--target="));
         command
     }
 
-    /// Builds a command with the environment variables of an installation. `installed` lists the
-    /// distributions that the environment already has.
-    fn base_command(&self, program: &Path, dirs: InstallDirs<'_>, installed: &[String]) -> Command {
+    /// Builds a command with the environment variables of an installation. `installed_packages`
+    /// lists the packages that the environment already has.
+    fn base_command(
+        &self,
+        program: &Path,
+        dirs: InstallDirs<'_>,
+        installed_packages: &[String],
+    ) -> Command {
         let mut command = Command::new(program);
         command.current_dir(&self.packages.working_directory).envs(&self.variables);
         // Installers reuse cached wheels regardless of how those were built, so each combination of
@@ -336,7 +344,7 @@ impl<'a> Installer<'a> {
         let build_inputs = self.variables.iter().filter(|(name, _)| is_build_variable(name));
         let build_inputs = build_inputs.map(|(name, value)| format!("{name}={value}"));
         let visible_packages =
-            installed.iter().filter(|_| self.builds_without_isolation()).cloned();
+            installed_packages.iter().filter(|_| self.builds_without_isolation()).cloned();
         let build_inputs: Vec<String> = build_inputs.chain(visible_packages).collect();
         let cache_suffix = if build_inputs.is_empty() {
             String::new()

@@ -23,15 +23,15 @@ pub(super) fn editable_metadata_files(path: &Path) -> Vec<PathBuf> {
 /// the path does not exist.
 pub(super) fn fingerprint(root: &Path) -> String {
     let mut lines = Vec::new();
-    let mut pending = vec![root.to_path_buf()];
-    while let Some(path) = pending.pop() {
+    let mut pending_paths = vec![root.to_path_buf()];
+    while let Some(path) = pending_paths.pop() {
         // Symlinks below the root are not followed, since they may form a loop.
         let metadata = if path == root { path.metadata() } else { path.symlink_metadata() };
         let Ok(metadata) = metadata else { continue };
         if metadata.is_dir() {
             let entries = fs::read_dir(&path).into_iter().flatten().flatten();
             let sources = entries.filter(|entry| is_source(&entry.file_name().to_string_lossy()));
-            pending.extend(sources.map(|entry| entry.path()));
+            pending_paths.extend(sources.map(|entry| entry.path()));
         } else {
             let len = metadata.len();
             let seconds = metadata.mtime();
@@ -61,7 +61,7 @@ pub(super) fn hash_file(path: &Path) -> String {
 }
 
 /// The names and hashes of the packages at a `--find-links` path, which is a directory or an HTML
-/// page. For a page, covers the page and the archives next to it.
+/// page. For a page, the result covers the page and the archives next to it.
 pub(super) fn find_links_fingerprint(path: &Path) -> String {
     let directory = if path.is_file() { path.parent().unwrap_or(path) } else { path };
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
@@ -114,14 +114,14 @@ mod tests {
         fs::create_dir_all(path_of("mylib")).unwrap();
         fs::write(path_of("mylib/a.py"), "1").unwrap();
         std::os::unix::fs::symlink("..", path_of("mylib/up")).unwrap();
-        let original = fingerprint(directory.path());
+        let original_fingerprint = fingerprint(directory.path());
         for artifact in ["build", "mylib.egg-info", "mylib/__pycache__", ".git"] {
             fs::create_dir(path_of(artifact)).unwrap();
             fs::write(path_of(artifact).join("x"), "").unwrap();
         }
-        assert_eq!(fingerprint(directory.path()), original);
+        assert_eq!(fingerprint(directory.path()), original_fingerprint);
         fs::write(path_of("mylib/a.py"), "22").unwrap();
-        assert_ne!(fingerprint(directory.path()), original);
+        assert_ne!(fingerprint(directory.path()), original_fingerprint);
         assert_eq!(fingerprint(Path::new("/nowhere/mylib")), "");
     }
 }

@@ -1,6 +1,6 @@
 //! Python environments of jobs. Dependencies are installed once for an account and cached for its
 //! next jobs (`yard_agent_base::cache`). Projects that are part of the job's code are installed for
-//! each job, into an overlay in its scratch directory (docs/adr/0056).
+//! each job, into an *overlay*: an installation prefix in its scratch directory (docs/adr/0056).
 //!
 //! The program `yard python-packages` does this as the job's user and in the ranks' sandbox,
 //! because installing a package runs its code.
@@ -130,11 +130,11 @@ pub fn main() -> ExitCode {
         });
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(PackageFailure { message, is_job_error, was_killed: is_killed }) => {
+        Err(PackageFailure { message, is_job_error, was_killed }) => {
             eprintln!("python: {message}");
             if is_job_error {
                 ExitCode::from(EXIT_JOB_ERROR)
-            } else if is_killed {
+            } else if was_killed {
                 ExitCode::from(EXIT_KILLED)
             } else {
                 ExitCode::FAILURE
@@ -183,9 +183,9 @@ fn prepare_environment(
     activation.packages.truncate(yard_metrics::limits::PACKAGE_NAMES_MAX);
     let overlay = overlay::Overlay::for_code_directory(&code_directory);
     overlay.activate(&environment.directory, uv.as_deref(), &request.options, &mut activation)?;
-    let report_failure =
+    let to_report_failure =
         |error| PackageFailure::node_error(format!("cannot report the environment: {error}"));
-    response.write_line(&activation.to_line()).map_err(report_failure)
+    response.write_line(&activation.to_line()).map_err(to_report_failure)
 }
 
 /// Selects the tool that creates the environment. Also returns a warning if its Python is not the

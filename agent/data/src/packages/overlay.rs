@@ -24,8 +24,8 @@ pub(super) struct LocalProject {
     /// The project's directory, relative to the code directory.
     #[n(0)]
     pub(super) path: String,
-    /// The requirements line that names the project; `None` if it comes from a project file or was
-    /// discovered by the installer.
+    /// The line of the job's requirements file that names the project; `None` if the project comes
+    /// from a project file or was discovered by the installer.
     #[n(1)]
     pub(super) line: Option<String>,
     #[n(2)]
@@ -94,7 +94,7 @@ impl Overlay {
             .collect()
     }
 
-    /// A text with everything about the installed projects that determines their dependencies. It
+    /// A text with all properties of the installed projects that determine their dependencies. It
     /// does not contain the job's directory, so it can be compared between jobs.
     pub(super) fn requirements_text(&self, projects: &[LocalProject]) -> String {
         let mut lines = self.project_names();
@@ -199,8 +199,8 @@ pub(super) fn projects_installed_from(
     site_entries(environment, "dist-info").into_iter().filter_map(read_project).collect()
 }
 
-/// The projects that the job's package file names, followed by the others that the installer
-/// discovered.
+/// The projects that the job's package file names, followed by any other projects that the
+/// installer discovered.
 pub(super) fn merge_projects(
     listed_projects: &[LocalProject],
     discovered_projects: impl Iterator<Item = LocalProject>,

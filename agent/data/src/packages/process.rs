@@ -40,15 +40,16 @@ pub(super) fn run(
     let (reader, writer) = io::pipe().map_err(io_failure)?;
     command.stdin(Stdio::null()).stderr(writer.try_clone().map_err(io_failure)?).stdout(writer);
     let mut child = command.spawn().map_err(io_failure)?;
-    // Closes this process's write ends, so that the pipe closes when the child's last writer exits.
+    // Dropping the command closes this process's write ends of the pipe. The pipe then reaches its
+    // end when the child and its descendants have exited.
     drop(command);
-    let lines = spawn_line_reader(reader);
+    let line_rx = spawn_line_reader(reader);
     let mut output_tail = Vec::new();
     let mut disk_low_since = None;
     let mut exited_at = None;
     let mut next_poll_at = Instant::now() + POLL_INTERVAL;
     loop {
-        match lines.recv_timeout(next_poll_at.saturating_duration_since(Instant::now())) {
+        match line_rx.recv_timeout(next_poll_at.saturating_duration_since(Instant::now())) {
             Ok(line) => {
                 // Ignore write errors: the job's log may no longer have a reader.
                 let _ = io::stdout().write_all(line.as_bytes());

@@ -59,8 +59,10 @@ impl Pyproject {
 
     /// Rejects a project that is not a package and lists nothing to install.
     pub(super) fn ensure_not_empty(&self, options: &PythonOptions) -> Result<(), PackageFailure> {
-        let has_selection = !options.extras.is_empty() || !options.groups.is_empty();
-        if self.is_package || has_selection || value_at(&self.document, &DEPENDENCIES_KEY).is_some()
+        let selects_extras_or_groups = !options.extras.is_empty() || !options.groups.is_empty();
+        if self.is_package
+            || selects_extras_or_groups
+            || value_at(&self.document, &DEPENDENCIES_KEY).is_some()
         {
             return Ok(());
         }
@@ -135,8 +137,8 @@ impl Pyproject {
         Ok(requirements)
     }
 
-    /// Looks up an extra or a dependency group by its normalized name. `kind` is the word for it in
-    /// the error message.
+    /// Looks up an extra or a dependency group by its normalized name. `kind` is `extra` or
+    /// `dependency group`, for the error message.
     fn lookup(&self, table_key: &[&str], kind: &str, name: &str) -> Result<&Value, PackageFailure> {
         let entries =
             || value_at(&self.document, table_key).and_then(Value::as_table).into_iter().flatten();

@@ -99,9 +99,11 @@ pub(super) fn find_interpreter(
     }
     let actual_version = version_components(python.version_number());
     let unmet_pin = request.pin.clone().filter(|(pin, _)| {
-        let pinned_version =
-            version_components(pin.trim_start_matches(|c: char| !c.is_ascii_digit()));
-        // For a path or a range, only check that an interpreter was found.
+        let pinned_version = version_components(
+            pin.trim_start_matches(|character: char| !character.is_ascii_digit()),
+        );
+        // If the pinned value is a path, a range or a name, only check that an interpreter was
+        // found.
         if pinned_version.is_empty() || pin.starts_with(['/', '<', '>', '=', '~', '!']) {
             pinned_path.is_none()
         } else {
@@ -122,8 +124,10 @@ pub(super) fn find_interpreter(
 
 /// The leading numbers of a version such as `3.12.0rc1`.
 fn version_components(version: &str) -> Vec<u32> {
-    let numeric_prefix =
-        version.split(|c: char| !c.is_ascii_digit() && c != '.').next().unwrap_or_default();
+    let numeric_prefix = version
+        .split(|character: char| !character.is_ascii_digit() && character != '.')
+        .next()
+        .unwrap_or_default();
     numeric_prefix.split('.').map_while(|part| part.parse().ok()).collect()
 }
 
@@ -131,7 +135,8 @@ fn version_components(version: &str) -> Vec<u32> {
 fn range_allows(range: &str, version: &str) -> bool {
     let actual_version = version_components(version);
     range.split(',').all(|clause| {
-        let version_start = clause.find(|c: char| c.is_ascii_digit()).unwrap_or(clause.len());
+        let version_start =
+            clause.find(|character: char| character.is_ascii_digit()).unwrap_or(clause.len());
         let operator = clause[..version_start].trim();
         let clause_version = version_components(&clause[version_start..]);
         let padded = |parts: &[u32]| [0, 1, 2].map(|index| parts.get(index).copied().unwrap_or(0));
@@ -163,7 +168,7 @@ fn find_pinned(pin: &str, search_path: &str, uv: Option<&Path>) -> Option<PathBu
     if pin.starts_with('/') {
         return Some(PathBuf::from(pin)).filter(|path| path.exists());
     }
-    let version_number = pin.trim_start_matches(|c: char| !c.is_ascii_digit());
+    let version_number = pin.trim_start_matches(|character: char| !character.is_ascii_digit());
     let mut parts = version_number.splitn(3, '.');
     let major = parts.next()?;
     let minor = parts.next()?;
@@ -183,7 +188,7 @@ fn find_with_uv(uv: &Path, request: &str) -> Option<PathBuf> {
     Some(PathBuf::from(stdout.trim())).filter(|path| path.is_absolute())
 }
 
-/// Runs an interpreter to get its version.
+/// Runs an interpreter, and returns it with the version that it reports.
 fn query_version(path: PathBuf) -> Result<Python, String> {
     let mut command = Command::new(&path);
     command.args(["-I", "-S", "-c", "import sys; print(sys.version, sys.base_prefix)"]);
@@ -235,7 +240,8 @@ mod tests {
     #[test]
     fn a_version_that_the_node_lacks_is_reported() {
         let temp_dir = tempfile::tempdir().unwrap();
-        // Symlinks, because a script that was just written may still be open in a forked process.
+        // Use symlinks to a checked-in script: a newly written script may still be open for writing
+        // in a forked process, and then cannot be executed.
         let fake_python = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/packages/fake_python.sh");
         for name in ["python3", "python3.9"] {
             symlink(&fake_python, temp_dir.path().join(name)).unwrap();

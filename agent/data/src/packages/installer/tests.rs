@@ -38,8 +38,13 @@ impl InstallerFixture {
         Installer::new(&self.tool, &self.packages, &self.request, pairs.collect())
     }
 
-    fn install_command(&self, variables: &[(&str, &str)], installed: &[String]) -> Command {
-        self.installer(variables).install_command(install_dirs(Path::new("/cache/a")), installed)
+    fn install_command(
+        &self,
+        variables: &[(&str, &str)],
+        installed_packages: &[String],
+    ) -> Command {
+        self.installer(variables)
+            .install_command(install_dirs(Path::new("/cache/a")), installed_packages)
     }
 
     fn install_arguments(&self) -> String {
@@ -141,17 +146,17 @@ fn the_cache_key_covers_packages_and_build_settings_but_not_credentials() {
             [("TOKEN", "t0"), ("REF", "main"), ("PIP_CONSTRAINT", "c.txt"), (name, value)];
         fixture.installer(&variables).key_parts()
     };
-    let baseline = key_parts("A", "1");
-    assert_eq!(key_parts("TOKEN", "t1"), baseline);
-    assert_eq!(key_parts("UV_INDEX_OWN_PASSWORD", "t1"), baseline);
-    assert_eq!(key_parts("UV_DYNAMIC_VERSIONING_BYPASS", "1.2"), baseline);
-    assert_ne!(key_parts("REF", "next"), baseline);
-    assert_ne!(key_parts("DS_BUILD_OPS", "1"), baseline);
+    let baseline_key_parts = key_parts("A", "1");
+    assert_eq!(key_parts("TOKEN", "t1"), baseline_key_parts);
+    assert_eq!(key_parts("UV_INDEX_OWN_PASSWORD", "t1"), baseline_key_parts);
+    assert_eq!(key_parts("UV_DYNAMIC_VERSIONING_BYPASS", "1.2"), baseline_key_parts);
+    assert_ne!(key_parts("REF", "next"), baseline_key_parts);
+    assert_ne!(key_parts("DS_BUILD_OPS", "1"), baseline_key_parts);
     let key_parts_with_login =
         |login: &str| key_parts("PIP_INDEX_URL", &format!("https://{login}@own/simple"));
     assert_eq!(key_parts_with_login("ann:1"), key_parts_with_login("ann:2"));
     fs::write(directory.path().join("c.txt"), "six==2").unwrap();
-    assert_ne!(key_parts("A", "1"), baseline);
+    assert_ne!(key_parts("A", "1"), baseline_key_parts);
 }
 
 #[test]
