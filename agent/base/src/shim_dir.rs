@@ -11,7 +11,8 @@ pub const RECORD_FILE: &str = "record";
 /// The socket on which the shim accepts connections from its agent.
 pub const AGENT_SOCKET: &str = "sock";
 
-/// The socket for `yard exec` and port forwarding.
+/// The socket for requests to run a program next to the ranks (`yard exec`), to list their
+/// processes, or to save a checkpoint.
 pub const EXEC_SOCKET: &str = "visit.sock";
 
 /// The socket through which the agent connects the shim with the other shims of its gang.
