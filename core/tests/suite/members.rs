@@ -10,15 +10,18 @@ use yard_core::command::*;
 use yard_core::feature;
 use yard_core::state::State;
 
+/// The hash of every token's secret.
 const SECRET_SHA256: [u8; 32] = [3; 32];
 const KEY_SHA256: [u8; 32] = [4; 32];
+const OTHER_KEY_SHA256: [u8; 32] = [9; 32];
 const TOKEN_LIFETIME_MS: u64 = 60_000;
 
 fn member_ids(numbers: &[u64]) -> BTreeSet<MemberId> {
     numbers.iter().copied().map(MemberId).collect()
 }
 
-/// Commits a Raft membership. With `next_voters`, it is a joint one.
+/// Commits a Raft membership. With `next_voters`, it is a joint membership (Raft's joint
+/// consensus).
 fn commit_membership(cluster: &mut TestCluster, voters: &[u64], next_voters: Option<&[u64]>) {
     let next_voters = next_voters.map(member_ids);
     cluster.apply_ok(
@@ -121,7 +124,8 @@ fn a_join_can_be_retried_with_the_same_key_until_the_token_expires() {
     );
     assert_eq!(cluster.state.members.len(), 1);
     // A different machine tries the same token.
-    let rejection = cluster.apply_refused(Actor::Bearer, join_command(token, [9; 32], "c:7100"));
+    let rejection =
+        cluster.apply_refused(Actor::Bearer, join_command(token, OTHER_KEY_SHA256, "c:7100"));
     assert_eq!(rejection, Rejection::BadToken);
     cluster.advance_time(TOKEN_LIFETIME_MS);
     assert_eq!(
@@ -150,8 +154,9 @@ fn a_leaving_member_cannot_rejoin_with_its_token() {
 fn a_restore_drops_joined_members_and_does_not_reuse_their_ids() {
     let mut cluster = cluster_with_one_voter();
     join_new_member(&mut cluster, 1);
-    let restored = ClusterCommand::Restored { incarnation: Incarnation(2), backup_age_ms: 0 };
-    cluster.apply_ok(Actor::Leader, Command::Cluster(restored));
+    let restore_command =
+        ClusterCommand::Restored { incarnation: Incarnation(2), backup_age_ms: 0 };
+    cluster.apply_ok(Actor::Leader, Command::Cluster(restore_command));
     assert!(cluster.state.members.is_empty());
     assert_eq!(join_new_member(&mut cluster, 2), MemberId(3));
 }
@@ -161,15 +166,15 @@ fn an_invalid_join_does_not_consume_the_token() {
     let mut cluster = cluster_with_one_voter();
     join_new_member(&mut cluster, 1);
     let valid_token = add_join_token(&mut cluster, 7);
-    let address_taken =
+    let address_taken_rejection =
         cluster.apply_refused(Actor::Bearer, join_command(valid_token, KEY_SHA256, "m1:7100"));
-    assert_eq!(address_taken.code(), ErrorCode::InvalidArgument);
+    assert_eq!(address_taken_rejection.code(), ErrorCode::InvalidArgument);
     for address in ["", &"x".repeat(254)] {
         let rejection =
             cluster.apply_refused(Actor::Bearer, join_command(valid_token, KEY_SHA256, address));
         assert_eq!(rejection.code(), ErrorCode::InvalidArgument);
     }
-    let wrong_secret = AccessCommand::JoinMember {
+    let wrong_secret_join = AccessCommand::JoinMember {
         token: valid_token,
         secret_sha256: [0; 32],
         key_sha256: KEY_SHA256,
@@ -178,7 +183,7 @@ fn an_invalid_join_does_not_consume_the_token() {
     };
     // A caller without a valid token does not learn which addresses are taken.
     assert_eq!(
-        cluster.apply_refused(Actor::Bearer, Command::Access(wrong_secret)),
+        cluster.apply_refused(Actor::Bearer, Command::Access(wrong_secret_join)),
         Rejection::BadToken
     );
     let login_token = TokenId::from_u128(8);
@@ -285,7 +290,7 @@ fn all_current_and_future_members_must_support_a_raised_feature_level() {
             FeatureLevelRaise { supported_by: supported_by.clone(), ..feature_level_raise(1) };
         Command::Cluster(ClusterCommand::RaiseFeatureLevel(raise))
     };
-    // The third member joined after the others had confirmed the level.
+    // The third member joined after the first two had confirmed that they support the level.
     let rejection = cluster.apply_refused(Actor::Leader, raise_command(&voters));
     assert!(rejection.to_string().starts_with("coordinator 3 is not confirmed"), "{rejection}");
     let all_members = voters.iter().copied().chain([third_member]).collect();
@@ -293,14 +298,17 @@ fn all_current_and_future_members_must_support_a_raised_feature_level() {
     assert_eq!((cluster.state.feature_level.0, &*cluster.state.level_version), (1, "0.1.0"));
 
     let token = add_join_token(&mut cluster, 9);
-    let rejection =
-        cluster.apply_refused(Actor::Bearer, join_command_at_level(token, KEY_SHA256, "d:7100", 0));
+    let old_level = 0;
+    let old_join = join_command_at_level(token, KEY_SHA256, "d:7100", old_level);
+    let rejection = cluster.apply_refused(Actor::Bearer, old_join);
     assert_eq!(
         rejection,
         Rejection::invalid("level_max", Detail::from_key("0; the cluster is at 1"))
     );
     // The rejection did not consume the token.
-    cluster.apply_ok(Actor::Bearer, join_command_at_level(token, KEY_SHA256, "d:7100", 1));
+    let current_level = 1;
+    let current_join = join_command_at_level(token, KEY_SHA256, "d:7100", current_level);
+    cluster.apply_ok(Actor::Bearer, current_join);
 }
 
 #[test]

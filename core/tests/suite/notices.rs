@@ -1,4 +1,6 @@
-//! Cloud notices: how announced freezes, restarts and reclaims affect nodes and their jobs.
+//! Cloud notices: how announced events affect nodes and their jobs. The kinds are `Gone` (the
+//! machine is reclaimed), `Down` (it is restarted), `AtRisk` (it may be reclaimed soon) and
+//! `Freeze` (it is paused for seconds).
 
 use crate::support::*;
 use yard_common::ExitCause;
@@ -25,14 +27,14 @@ fn report_notice(cluster: &mut TestCluster, node: NodeId, notice: Option<NoticeR
 /// A node with a running job that has no retries and `tolerant` isolation.
 fn node_with_running_job() -> (TestCluster, NodeId, JobId, AllocationId) {
     let mut cluster = TestCluster::new();
-    let node = cluster.join_node("a", 4, &[]);
+    let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
     let mut compiled = single_task_job();
     compiled.retry.user = 0;
     compiled.retry.infra = 0;
     compiled.isolation.class = IsolationClass::Tolerant;
     let job = cluster.submit(compiled);
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);
-    cluster.report_started(node, allocation, 1);
+    cluster.report_started(node, allocation, ONE_TASK);
     (cluster, node, job, allocation)
 }
 
@@ -99,12 +101,12 @@ fn a_drain_and_a_notice_are_cleared_independently() {
 
 #[test]
 fn a_lost_node_counts_as_dead_after_its_announced_reclaim() {
-    for (kind, is_lost_first) in
+    for (kind, is_lost_before_event) in
         [(NoticeKind::Gone, true), (NoticeKind::Gone, false), (NoticeKind::Down, true)]
     {
         let (mut cluster, node, job, _) = node_with_running_job();
         report_notice(&mut cluster, node, Some(notice_of(kind, 30_000)));
-        if is_lost_first {
+        if is_lost_before_event {
             cluster.mark_lost(node);
         }
         cluster.advance_time(20_000);
@@ -112,8 +114,9 @@ fn a_lost_node_counts_as_dead_after_its_announced_reclaim() {
         report_notice(&mut cluster, node, Some(notice_of(kind, 30_000)));
         assert_eq!(cluster.task_states(job), "0:Stopping", "the job may still be running");
         cluster.advance_time(10_000);
-        if !is_lost_first {
-            // The announced shutdown does not extend the wait for the node.
+        if !is_lost_before_event {
+            // The agent's announcement of a long shutdown does not delay the time at which the node
+            // counts as dead.
             let shutting_down = NodeCommand::ShuttingDown { node, duration_ms: 120_000 };
             cluster.apply_ok(Actor::Node(node), Command::Node(shutting_down));
             cluster.advance_time(1);
@@ -143,15 +146,17 @@ fn a_notice_has_limits_and_needs_its_feature_level() {
     let name = "x".repeat(NOTICE_NAME_BYTES_MAX);
     let largest_notice = NoticeReport { name, ..notice_of(NoticeKind::Down, DURATION_MS_MAX) };
     report_notice(&mut cluster, node, Some(largest_notice.clone()));
-    let long_name =
+    let overlong_name_notice =
         NoticeReport { name: largest_notice.name.clone() + "x", ..largest_notice.clone() };
-    for notice in [long_name, NoticeReport { starts_in_ms: DURATION_MS_MAX + 1, ..largest_notice }]
+    for notice in
+        [overlong_name_notice, NoticeReport { starts_in_ms: DURATION_MS_MAX + 1, ..largest_notice }]
     {
         let command = Command::Node(NodeCommand::SetNotice { node, notice: Some(notice) });
         cluster.apply_refused(Actor::Node(node), command);
     }
+    // `FILE_SERVERS` is a feature level below the one that introduced notices.
     let mut cluster = TestCluster::at_level(feature::FILE_SERVERS);
-    let node = cluster.join_node("a", 4, &[]);
+    let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
     let command = Command::Node(NodeCommand::SetNotice { node, notice: None });
     let rejection = cluster.apply_refused(Actor::Node(node), command);
     assert!(matches!(rejection, Rejection::FeatureLevelTooLow { .. }), "{rejection}");

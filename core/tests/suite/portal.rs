@@ -44,8 +44,8 @@ fn cluster_grants(role: Option<Role>) -> Vec<Grant> {
     role.map(|role| Grant { workspace: None, role }).into_iter().collect()
 }
 
-/// A sign-in of the account `subject` at the identity provider, which grants it `role`. A full
-/// subject has the form `ISSUER ID`.
+/// A sign-in of the account `subject` at the identity provider, which grants it `role`. A subject
+/// has the form `ISSUER ID`; tests in which the issuer does not matter give only the id.
 fn sign_in_command(subject: &str, name: &str, role: Option<Role>) -> Command {
     Command::Portal(PortalCommand::SignIn(SignIn {
         subject: subject.into(),
@@ -66,6 +66,7 @@ fn add_session_token_command(token_number: u128, user: PrincipalId) -> Command {
     })
 }
 
+/// The command that redeems a token as a session token.
 fn redeem_token_command(token_number: u128) -> Command {
     Command::Access(AccessCommand::RedeemLogin {
         token: TokenId::from_u128(token_number),
@@ -73,11 +74,13 @@ fn redeem_token_command(token_number: u128) -> Command {
     })
 }
 
+/// The command that links the single sign-on account `subject` to the existing `user`.
 fn link_subject_command(user: PrincipalId, subject: &str) -> Command {
     Command::Portal(PortalCommand::LinkSubject(user, subject.into(), RoleSource::Local))
 }
 
-/// The command that creates a link token: the account that signs in with it is linked to `user`.
+/// The command that creates a link token: the single sign-on account that presents it at a sign-in
+/// is linked to `user`.
 fn add_link_token_command(token_number: u128, user: PrincipalId) -> Command {
     Command::Access(AccessCommand::AddToken {
         token: TokenId::from_u128(token_number),
@@ -87,6 +90,7 @@ fn add_link_token_command(token_number: u128, user: PrincipalId) -> Command {
     })
 }
 
+/// A sign-in that presents a link token.
 fn link_sign_in_command(subject: &str, token_number: u128, secret_sha256: [u8; 32]) -> Command {
     Command::Portal(PortalCommand::SignIn(SignIn {
         subject: subject.into(),
@@ -222,12 +226,12 @@ fn a_sign_in_matches_a_user_by_name_only_below_the_budgets_level() {
     assert!(cluster.state.check_sign_in_name(sign_in_request).is_err());
     assert_eq!(cluster.apply_ok(portal, sign_in_by_name.clone()), Reply::Login(early_user));
     assert_eq!(cluster.state.check_sign_in_name(sign_in_request), Ok(()));
-    let newer_commands = [
+    let link_commands = [
         link_subject_command(late_user, "i 2"),
         add_link_token_command(1, late_user),
         link_sign_in_command("i 2", 1, SECRET_SHA256),
     ];
-    assert_eq!(newer_commands.each_ref().map(required_level), [feature::BUDGETS; 3]);
+    assert_eq!(link_commands.each_ref().map(required_level), [feature::BUDGETS; 3]);
 
     let raise = ClusterCommand::RaiseFeatureLevel(feature_level_raise(feature::BUDGETS.0));
     cluster.apply_ok(Actor::Leader, Command::Cluster(raise));
@@ -264,13 +268,13 @@ fn a_subject_belongs_to_one_issuer_and_one_user() {
 fn a_link_token_works_once_unless_it_expires_or_is_withdrawn() {
     let (mut cluster, portal) = cluster_with_portal();
     let user_actor @ Actor::User(user) = cluster.add_user("bo", Vec::new()) else { panic!() };
-    let withdrawals = [
+    let token_withdrawals = [
         Command::Portal(PortalCommand::SetSso(user, None)),
         Command::Access(AccessCommand::RevokeUser(user)),
         link_subject_command(user, "i 0"),
         add_link_token_command(2, user),
     ];
-    for withdrawal in withdrawals {
+    for withdrawal in token_withdrawals {
         cluster.apply_ok(cluster.admin_actor(), add_link_token_command(1, user));
         cluster.apply_ok(cluster.admin_actor(), withdrawal);
         assert_eq!(
@@ -350,14 +354,17 @@ fn run_job_that_fails_three_times(cluster: &mut TestCluster) -> JobId {
 fn notifications_wait_in_the_state_and_repeated_events_are_merged() {
     let (mut cluster, portal) = cluster_with_portal();
     let job = run_job_that_fails_three_times(&mut cluster);
-    let pending = State::from_bytes(&cluster.state.to_bytes()).unwrap().outbox.pending;
-    let triggers: Vec<_> =
-        pending.iter().map(|(_, notification)| notification.subscription.trigger).collect();
+    let pending_notifications =
+        State::from_bytes(&cluster.state.to_bytes()).unwrap().outbox.pending;
+    let triggers: Vec<_> = pending_notifications
+        .iter()
+        .map(|(_, notification)| notification.subscription.trigger)
+        .collect();
     assert_eq!(
         triggers,
         [NotificationTrigger::Started, NotificationTrigger::Retried, NotificationTrigger::Failed]
     );
-    let (notification_id, _) = pending.first().unwrap();
+    let (notification_id, _) = pending_notifications.first().unwrap();
     let delivery_failure = Some("404".into());
     let acknowledge = PortalCommand::AcknowledgeNotification(*notification_id, delivery_failure);
     cluster.apply_ok(portal, Command::Portal(acknowledge));

@@ -1,5 +1,6 @@
-//! Applies commands in orders that no correct client would send, including inventories that are
-//! smaller than a node's allocations. No such log may cause a panic or fail the state's audit.
+//! Applies commands in sequences that no correct client would send, including inventories that are
+//! smaller than a node's allocations. No such log may cause a panic or fail the state's audit
+//! (`State::check`).
 //!
 //! Ids, chains, counts and times are a mix of existing and arbitrary values. This covers an agent
 //! whose disk was rolled back, and third-party clients.
@@ -88,7 +89,7 @@ impl Scenario {
     fn apply_operation(&mut self, operation: &Operation) {
         // Each kind of command interprets the seeds differently.
         let (selector, seeds) = *operation;
-        // The highest 48 selectors, about a fifth of all, give provisioning commands.
+        // The highest 48 of the 256 selector values produce provisioning commands.
         if selector >= 208 && self.cluster.state.feature_level >= feature::PROVISIONING {
             let (actor, command) =
                 arbitrary::provisioning_command(&self.cluster, first_seeds(seeds));
@@ -139,7 +140,6 @@ impl Scenario {
         self.try_apply(actor, command);
     }
 
-    /// Applies a command, and ignores a rejection.
     fn try_apply(&mut self, actor: Actor, command: Command) {
         let _ = self.cluster.apply(actor, None, command);
     }
@@ -156,11 +156,12 @@ impl Scenario {
         let [kind_seed, size_seed, dependency_seed, dependency_kind_seed] = seeds;
         let mut compiled = compiled_job_from(kind_seed, size_seed);
         let dependency = self.pick_job(dependency_seed);
-        let dependency_tasks = self.cluster.state.jobs.get(dependency).map(|job| job.tasks.range());
+        let dependency_task_range =
+            self.cluster.state.jobs.get(dependency).map(|job| job.tasks.range());
         match dependency_kind_seed % 8 {
             0 => compiled.dependencies.on_success = vec![dependency],
             1 => compiled.dependencies.on_any_outcome = vec![dependency],
-            2 | 3 if dependency_tasks == Some(compiled.tasks()) => {
+            2 | 3 if dependency_task_range == Some(compiled.tasks()) => {
                 compiled.dependencies.per_index = vec![dependency]
             }
             _ => (),
@@ -175,15 +176,16 @@ impl Scenario {
     fn plan_command(&self, seeds: [u8; 5]) -> Command {
         let [job_seed, node_seed, task_seed, gpu_seed, variant_seed] = seeds;
         let job = self.pick_job(job_seed);
-        let record = self.cluster.state.jobs.get(job);
-        let group_count = record.map_or(1, |job| job.compiled.shape.groups.len());
-        let node_count = record.map_or(1, |job| job.compiled.shape.groups[0].nodes_min as usize);
+        let job_record = self.cluster.state.jobs.get(job);
+        let group_count = job_record.map_or(1, |job| job.compiled.shape.groups.len());
+        let node_count =
+            job_record.map_or(1, |job| job.compiled.shape.groups[0].nodes_min as usize);
         let now_ms = self.cluster.state.now_ms();
         let is_eligible = |node: &Node| variant_seed % 8 == 7 || node.accepts_work(now_ms);
         let nodes = self.cluster.state.nodes.iter().filter(|(_, node)| is_eligible(node));
         let node_ids: Vec<_> = nodes.map(|(id, _)| id).collect();
         let gpu_position = usize::from(gpu_seed);
-        let gpus = match record.map(|job| job.compiled.shape.groups[0].gpus.count) {
+        let gpus = match job_record.map(|job| job.compiled.shape.groups[0].gpus.count) {
             _ if variant_seed.is_multiple_of(16) => {
                 GpuGrant { devices: DeviceSet::one(gpu_position / 2), parts: u16::MAX }
             }
@@ -200,18 +202,18 @@ impl Scenario {
             (0..node_count).map(|index| assignment_for(0, index)).collect();
         assignments.extend((1..group_count).map(|group_index| assignment_for(group_index, 0)));
         let queued_range =
-            record.and_then(|job| job.tasks.queued().next().map(|(task_range, _)| task_range));
+            job_record.and_then(|job| job.tasks.queued().next().map(|(task_range, _)| task_range));
         let task_range = queued_range.unwrap_or(TaskRange {
             first: ordinary_or_extreme(task_seed) as u32,
             len: ordinary_or_extreme(gpu_seed) as u32,
         });
         let len = if task_seed.is_multiple_of(4) { 1 } else { task_range.len };
         let tasks = vec![TaskRange { len, ..task_range }];
-        let stop = gpu_seed.is_multiple_of(16).then(|| AttemptStop {
+        let attempt_stop = gpu_seed.is_multiple_of(16).then(|| AttemptStop {
             allocation: self.pick_allocation(variant_seed),
             cause: ExitCause::Preempted,
         });
-        let promise = ResourcePromise {
+        let hold = ResourcePromise {
             job,
             task: task_range.first,
             nodes: node_ids,
@@ -224,8 +226,8 @@ impl Scenario {
         Command::Plan(Plan {
             node_additions: gpu_seed.is_multiple_of(3).then(|| vec![node_addition]),
             placements: vec![Placement { job, tasks, assignments }],
-            stops: stop.into_iter().collect(),
-            promises: vec![promise],
+            stops: attempt_stop.into_iter().collect(),
+            promises: vec![hold],
             policy_decisions: None,
         })
     }
@@ -235,25 +237,29 @@ impl Scenario {
         let [allocation_seed, assignment_seed, start_seed, len_seed, kind_seed, detail_seed] =
             seeds;
         let allocation = self.pick_allocation(allocation_seed);
-        let Some(record) = self.cluster.state.allocations.get(allocation).cloned() else { return };
-        let chosen_assignment =
-            &record.assignments[usize::from(assignment_seed) % record.assignments.len()];
+        let Some(allocation_record) = self.cluster.state.allocations.get(allocation).cloned()
+        else {
+            return;
+        };
+        let chosen_assignment = &allocation_record.assignments
+            [usize::from(assignment_seed) % allocation_record.assignments.len()];
         let node = chosen_assignment.node;
         let group_index =
             if assignment_seed > 240 { assignment_seed } else { chosen_assignment.group_index };
         // Most reports continue from the position in the chain that the state has recorded. The
         // rest name any part of the chain, or tasks outside it.
         let first_position = match start_seed % 4 {
-            0 | 1 => record.ended_tasks,
-            2 => record.started_tasks,
-            _ => u32::from(start_seed) % (record.chain.len() + 2),
+            0 | 1 => allocation_record.ended_tasks,
+            2 => allocation_record.started_tasks,
+            _ => u32::from(start_seed) % (allocation_record.chain.len() + 2),
         };
         let len = if len_seed.is_multiple_of(2) {
             1
         } else {
-            u32::from(len_seed) % (record.chain.len() + 2)
+            u32::from(len_seed) % (allocation_record.chain.len() + 2)
         };
-        let mut reported_tasks = record.chain.slice(first_position, first_position + len);
+        let mut reported_tasks =
+            allocation_record.chain.slice(first_position, first_position + len);
         if detail_seed > 250 {
             let tasks = TaskRange {
                 first: ordinary_or_extreme(detail_seed) as u32,
@@ -277,7 +283,9 @@ impl Scenario {
                 ReportKind::Exited(reported_tasks.0.iter().map(to_exit).collect())
             }
             9 | 10 => ReportKind::Recalled(reported_tasks),
-            11 => ReportKind::Recalled(record.chain.slice(first_position, record.chain_len)),
+            11 => ReportKind::Recalled(
+                allocation_record.chain.slice(first_position, allocation_record.chain_len),
+            ),
             12 | 13 => ReportKind::Reaped,
             14 => ReportKind::Stalled { inactive_for_ms: ordinary_or_extreme(detail_seed) },
             _ if detail_seed % 3 == 1 => {
@@ -294,28 +302,30 @@ impl Scenario {
     }
 
     fn job_command(&mut self, seeds: [u8; 4]) -> Command {
-        let [job_seed, kind_seed, first_seed, second_seed] = seeds;
+        let [job_seed, kind_seed, first_value_seed, second_value_seed] = seeds;
         let job = self.pick_job(job_seed);
         let reason = String::new();
         let tasks = kind_seed.is_multiple_of(2).then_some(TaskRange {
-            first: ordinary_or_extreme(first_seed) as u32,
-            len: ordinary_or_extreme(second_seed) as u32,
+            first: ordinary_or_extreme(first_value_seed) as u32,
+            len: ordinary_or_extreme(second_value_seed) as u32,
         });
-        let low_index_task =
-            (kind_seed % 4 == 1).then_some(TaskRange { first: u32::from(first_seed % 8), len: 1 });
+        let low_index_task = (kind_seed % 4 == 1)
+            .then_some(TaskRange { first: u32::from(first_value_seed % 8), len: 1 });
         let tasks = low_index_task.or(tasks);
         let adjustment = JobAdjustment {
-            priority: Some(i32::from(first_seed) - 100),
-            time_limit_ms: Some(ordinary_or_extreme(second_seed)),
-            running_max: second_seed.is_multiple_of(3).then_some(u32::from(first_seed % 3)),
+            priority: Some(i32::from(first_value_seed) - 100),
+            time_limit_ms: Some(ordinary_or_extreme(second_value_seed)),
+            running_max: second_value_seed
+                .is_multiple_of(3)
+                .then_some(u32::from(first_value_seed % 3)),
         };
         Command::Job(match kind_seed / 4 % 8 {
-            0 if first_seed > 200 => JobCommand::Remove(job),
+            0 if first_value_seed > 200 => JobCommand::Remove(job),
             0 => JobCommand::Cancel { job, tasks, reason },
             1 | 2 => JobCommand::Requeue { job, tasks },
-            3 if first_seed < 90 => JobCommand::Hold { job, reason },
+            3 if first_value_seed < 90 => JobCommand::Hold { job, reason },
             3 | 4 => JobCommand::Release(job),
-            5 if first_seed < 90 => JobCommand::Suspend { job, reason },
+            5 if first_value_seed < 90 => JobCommand::Suspend { job, reason },
             5 | 6 => JobCommand::Resume(job),
             _ => JobCommand::Adjust { job, adjustment },
         })
@@ -374,7 +384,8 @@ impl Scenario {
         }
     }
 
-    /// Changes a node's amounts, and removes, adds or reorders its devices.
+    /// Changes a node's CPU, memory and disk amounts, and removes, adds, reorders or alters its
+    /// GPUs.
     fn change_inventory(&mut self, seeds: [u8; 4]) {
         let [node_seed, cpu_seed, memory_seed, disk_seed] = seeds;
         let node = self.pick_node(node_seed);
@@ -416,7 +427,7 @@ impl Scenario {
     }
 }
 
-/// As many of an operation's seeds as the caller needs.
+/// The first `N` of an operation's seeds.
 fn first_seeds<const N: usize>(seeds: [u8; 6]) -> [u8; N] {
     std::array::from_fn(|index| seeds[index])
 }

@@ -1,5 +1,6 @@
-//! Compares an array with a reference of one job per task. Both get the same operations, and each
-//! task of the array must have the same status as the task of its separate job.
+//! Compares an array job with a reference that has a separate job for each task. Both get the same
+//! operations, and each task of the array must have the same status as the task of its separate
+//! job.
 
 use crate::support::*;
 use proptest::collection::vec;
@@ -60,7 +61,7 @@ struct Side {
     node: NodeId,
     /// The array, on the side that has one.
     array: Option<JobId>,
-    /// One job per task, on the other side.
+    /// One job per task, on the side without an array.
     separate_jobs: Vec<JobId>,
 }
 
@@ -91,8 +92,8 @@ impl Side {
         *self.cluster.state.jobs[job].tasks.get(task).unwrap()
     }
 
-    /// The job that stands for task `index` of the array on this side, and the task's index within
-    /// it.
+    /// The job that stands for the array's task `index` on this side, and the index of that task
+    /// within the job.
     fn locate_task(&self, index: u32) -> (JobId, u32) {
         match self.array {
             Some(job) => (job, index),
@@ -110,7 +111,7 @@ impl Side {
                 &[self.node],
             );
             for seed in cause_seeds {
-                self.cluster.report_started(self.node, allocation, 1);
+                self.cluster.report_started(self.node, allocation, ONE_TASK);
                 self.cluster.report_exited(self.node, allocation, exit_cause_from(*seed));
             }
             self.cluster.report_reaped(self.node, allocation);
@@ -121,7 +122,7 @@ impl Side {
             let allocation = self.cluster.place(job, TaskRange::one(0), &[self.node]);
             self.cluster.run_to_end(self.node, allocation, exit_cause_from(*seed));
             // A node on which several jobs fail is cordoned. That cannot happen with the array,
-            // which is one job, so undo it.
+            // which is one job, so uncordon the node.
             if self.cluster.state.nodes[self.node].is_cordoned {
                 let undrain = NodeCommand::Undrain(self.node);
                 self.cluster.apply_ok(self.cluster.admin_actor(), Command::Node(undrain));
@@ -180,9 +181,9 @@ fn an_array_behaves_like_separate_jobs(
                     separate_side.apply_to_tasks(range, cancel);
                 }
                 Operation::Hold => {
-                    let hold = |job, _| JobCommand::Hold { job, reason: "".into() };
-                    array_side.apply_to_tasks(ALL_TASKS, hold);
-                    separate_side.apply_to_tasks(ALL_TASKS, hold);
+                    let hold_job = |job, _| JobCommand::Hold { job, reason: "".into() };
+                    array_side.apply_to_tasks(ALL_TASKS, hold_job);
+                    separate_side.apply_to_tasks(ALL_TASKS, hold_job);
                 }
                 Operation::Release => {
                     array_side.apply_to_tasks(ALL_TASKS, |job, _| JobCommand::Release(job));

@@ -1,7 +1,7 @@
-//! Random membership histories: coordinators join, crash, recover and are removed, while the leader
-//! takes the steps that `yard_core::voters` chooses. No step may select voters without a live
-//! majority, or promote a member whose log is behind. Once all members are healthy, the membership
-//! must converge.
+//! Random membership histories: coordinators (*members*, in Raft's terms) join, crash, recover and
+//! are removed, while the leader takes the steps that `yard_core::voters` chooses. No step may
+//! select voters without a live majority, or promote a member whose log is behind. Once all members
+//! are healthy, the membership must converge.
 
 use crate::support::*;
 use proptest::collection::vec;
@@ -128,7 +128,8 @@ impl RaftModel {
         self.leader = *live_voter.expect("a majority is alive");
     }
 
-    /// Changes the voters through a joint membership. If `is_interrupted`, the change stops there.
+    /// Changes the voters through a joint membership. If `is_interrupted`, the joint membership
+    /// remains, and a leader is elected again.
     fn change_voters(&mut self, new_voters: BTreeSet<MemberId>, is_interrupted: bool) {
         self.learners.retain(|id| !new_voters.contains(id));
         if new_voters != self.voters {
@@ -184,16 +185,16 @@ impl RaftModel {
                     self.dead_members
                 );
                 assert!(new_voters.contains(&self.leader), "the leader hands over first");
-                for promoted in new_voters.difference(&old_voters) {
-                    let is_ready = !self.lagging_members.contains(promoted)
-                        && !self.dead_members.contains(promoted);
-                    assert!(is_ready, "{promoted} is promoted, but is dead or behind");
+                for promoted_member in new_voters.difference(&old_voters) {
+                    let is_ready = !self.lagging_members.contains(promoted_member)
+                        && !self.dead_members.contains(promoted_member);
+                    assert!(is_ready, "{promoted_member} is promoted, but is dead or behind");
                 }
-                for removed in old_voters.difference(&new_voters) {
-                    let record = self.cluster.state.members.get(removed);
+                for removed_member in old_voters.difference(&new_voters) {
+                    let record = self.cluster.state.members.get(removed_member);
                     assert!(
                         record.is_some_and(|member| member.is_leaving),
-                        "{removed} was not asked to leave"
+                        "{removed_member} was not asked to leave"
                     );
                 }
                 if !self.was_promotion_requested
@@ -258,7 +259,7 @@ impl RaftModel {
             Operation::Crash(seed) => {
                 let id = self.pick_member(seed);
                 self.dead_members.insert(id);
-                // The test never takes away the quorum.
+                // Undo a crash that would cost the cluster its quorum.
                 if !self.has_quorum() {
                     self.dead_members.remove(&id);
                 } else if id == self.leader {

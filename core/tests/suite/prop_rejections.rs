@@ -10,15 +10,15 @@ use yard_common::id::*;
 use yard_core::command::*;
 use yard_core::state::State;
 
-/// Small ids, of which some exist, and occasionally the largest id.
+/// A small id, which may exist, or occasionally the largest id.
 fn any_id() -> impl Strategy<Value = u32> {
     prop_oneof![8 => 0..4u32, 1 => Just(u32::MAX)]
 }
 
 fn any_name() -> impl Strategy<Value = String> {
-    let valid = prop_oneof![Just("a"), Just("b"), Just("default"), Just("root-admin")];
-    let invalid = prop_oneof![Just(""), Just("A"), Just("a\0"), Just("../a")];
-    prop_oneof![8 => valid, 1 => invalid].prop_map(String::from)
+    let valid_name = prop_oneof![Just("a"), Just("b"), Just("default"), Just("root-admin")];
+    let invalid_name = prop_oneof![Just(""), Just("A"), Just("a\0"), Just("../a")];
+    prop_oneof![8 => valid_name, 1 => invalid_name].prop_map(String::from)
 }
 
 fn any_unix_login() -> impl Strategy<Value = Option<String>> {
@@ -281,7 +281,7 @@ fn any_actor() -> impl Strategy<Value = Option<Actor>> {
     prop_oneof![3 => Just(None), 1 => random_actor.prop_map(Some)]
 }
 
-/// The kind of actor that may issue the command.
+/// An actor of the kind that may issue the command.
 fn authorized_actor(command: &Command) -> Actor {
     let admin = Actor::User(PrincipalId(0));
     match command {
@@ -297,11 +297,11 @@ fn authorized_actor(command: &Command) -> Actor {
 
 /// The encoded state, without its log position, clock and hashes.
 fn encoded_tables(state: &State) -> Vec<u8> {
-    let blank = State::default();
+    let empty_state = State::default();
     let mut state = state.clone();
-    state.applied_index = blank.applied_index;
-    state.clock = blank.clock;
-    state.digest = blank.digest;
+    state.applied_index = empty_state.applied_index;
+    state.clock = empty_state.clock;
+    state.digest = empty_state.digest;
     state.history_hash = 0;
     state.to_bytes()
 }
@@ -312,8 +312,8 @@ proptest! {
     #[test]
     fn a_refused_command_changes_nothing(
         steps in vec((any_actor(), any_command(), any::<bool>(), 0..2_000u64), 1..60),
-        // If present, this has an entry for each step. A step whose entry has seeds applies a
-        // provisioning command instead of its own.
+        // If present, this list has one entry per step. A step whose entry has seeds applies the
+        // provisioning command that they generate, instead of its own command.
         provisioning_seeds in option::weighted(0.3, vec(option::of(any::<[u8; 4]>()), 60)),
     ) {
         let mut cluster = TestCluster::new();
@@ -331,11 +331,11 @@ proptest! {
             };
             let actor = actor.unwrap_or(default_actor);
             let request_id = has_request_id.then(|| cluster.next_request_id());
-            let applied = cluster.apply(actor, request_id, command.clone());
-            if let Err(rejection) = applied.reply {
+            let result = cluster.apply(actor, request_id, command.clone());
+            if let Err(rejection) = result.reply {
                 let is_unchanged = encoded_tables(&cluster.state) == tables_before;
                 prop_assert!(is_unchanged, "{:?} by {:?}: {}", command, actor, rejection);
-                prop_assert!(applied.events.is_empty(), "{:?}: {:?}", command, applied.events);
+                prop_assert!(result.events.is_empty(), "{:?}: {:?}", command, result.events);
             }
         }
     }

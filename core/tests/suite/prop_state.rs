@@ -147,11 +147,11 @@ impl Scenario {
             Operation::Wait { seconds } => self.cluster.advance_time(u64::from(seconds) * 1_000),
             Operation::Restore { backup_age_s } => {
                 let incarnation = Incarnation(self.cluster.state.incarnation.0 + 1);
-                let restored = ClusterCommand::Restored {
+                let restore_command = ClusterCommand::Restored {
                     incarnation,
                     backup_age_ms: u64::from(backup_age_s) * 1_000,
                 };
-                self.cluster.apply_ok(Actor::Leader, Command::Cluster(restored));
+                self.cluster.apply_ok(Actor::Leader, Command::Cluster(restore_command));
                 assert!(self.cluster.state.nodes.iter().all(|(_, node)| node.may_skip_reports));
             }
         }
@@ -176,19 +176,20 @@ impl Scenario {
             _ => (),
         }
         let request_id = self.cluster.next_request_id();
-        let submit = Command::Job(JobCommand::Submit(Box::new(self.cluster.submission(compiled))));
+        let submit_command =
+            Command::Job(JobCommand::Submit(Box::new(self.cluster.submission(compiled))));
         let admin = self.cluster.admin_actor();
         if let Ok(Reply::Job(job)) =
-            self.cluster.apply(admin, Some(request_id), submit.clone()).reply
+            self.cluster.apply(admin, Some(request_id), submit_command.clone()).reply
         {
             self.jobs.push(job);
-            let retry_reply = self.cluster.apply(admin, Some(request_id), submit).reply;
+            let retry_reply = self.cluster.apply(admin, Some(request_id), submit_command).reply;
             assert_eq!(retry_reply, Ok(Reply::Job(job)), "a retry finds the same job");
         }
     }
 
-    /// Proposes to add a node to every allocation, and then proposes a placement. The state may
-    /// reject any of these.
+    /// Proposes to add a node to every existing allocation, and then proposes a placement of a job.
+    /// The state may reject any of these proposals.
     fn propose_placement(&mut self, job_seed: u8, node_seed: u8, chain_seed: u8) {
         let Some(job) = pick(&self.jobs, job_seed) else { return };
         let Some(record) = self.cluster.state.jobs.get(job) else { return };
@@ -224,7 +225,7 @@ impl Scenario {
         let _ = self.cluster.try_place(placement);
     }
 
-    /// Sends the next report from one node of an allocation, as an agent would.
+    /// Sends a report that a correct agent could send next, from one node of an allocation.
     fn send_report(&mut self, allocation: AllocationId, seed: u8) {
         let record = self.cluster.state.allocations[allocation].clone();
         let Some(assignment) = record.assignments.get(usize::from(seed) % record.assignments.len())
@@ -248,7 +249,7 @@ impl Scenario {
         match seed / 11 % 8 {
             0 => drop(self.cluster.report(node, allocation, ReportKind::Ready)),
             1 if record.started_tasks < record.startable_tasks || !is_single_node => {
-                self.cluster.report_started(node, allocation, 1)
+                self.cluster.report_started(node, allocation, ONE_TASK)
             }
             4 if is_single_node && record.startable_tasks < record.chain_len => {
                 let recalled_tasks = record
@@ -353,7 +354,7 @@ impl Scenario {
         self.try_apply(actor, Command::Node(command));
     }
 
-    /// Changes or removes the pool's setup.
+    /// Changes or removes the pool's setup script.
     fn change_setup(&mut self, variant_seed: u8) {
         let setup = Setup {
             script: format!("echo {}", variant_seed % 3),
@@ -366,7 +367,7 @@ impl Scenario {
     }
 
     /// Reports, as the node's agent, that the requested health check is done. The seed selects the
-    /// conditions, the stage of the setup, and the results of path checks.
+    /// health conditions, the stage of the pool's setup script, and the results of path checks.
     fn report_health_check(&mut self, node: NodeId, variant_seed: u8) {
         let Some(record) = self.cluster.state.nodes.get(node) else { return };
         let mut inventory = (*record.inventory).clone();
@@ -415,12 +416,12 @@ impl Scenario {
 
 /// The encoded state, without its log position, clock and hashes.
 fn encoded_tables(state: &State) -> Vec<u8> {
-    let blank = State::default();
+    let empty_state = State::default();
     let mut state = state.clone();
-    state.applied_index = blank.applied_index;
-    state.clock = blank.clock;
+    state.applied_index = empty_state.applied_index;
+    state.clock = empty_state.clock;
     state.history_hash = 0;
-    state.digest = blank.digest;
+    state.digest = empty_state.digest;
     state.to_bytes()
 }
 

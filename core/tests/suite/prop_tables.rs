@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use yard_common::id::{JobId, TaskRange};
 use yard_core::table::{OrderedMap, RunLengthMap, Table};
 
-/// An operation on a container. `Table` assigns its own ids, and uses the keys as random seeds.
+/// An operation on a container. The `u16` is a key, and the `u8` a value. `Table` assigns its own
+/// ids, so its test uses the key as a random seed.
 #[derive(Clone, Debug)]
 enum Operation {
     Put(u16, u8),
@@ -71,7 +72,7 @@ proptest! {
         for operation in operations {
             match operation {
                 Operation::Put(seed, value) => {
-                    // Create id gaps, from none to far larger than the table.
+                    // Occasionally skip ids. The gaps range from none to far larger than the table.
                     if seed % 50 == 0 {
                         table.skip_to(JobId(table.next_id().0 + u64::from(seed) * 5_000));
                     }
@@ -99,9 +100,9 @@ proptest! {
         // Iterate from an existing id, or from one in a gap.
         let base_id = reference.keys().nth(start_seed as usize % 60).map_or(start_seed, |id| id.0);
         let start = JobId((base_id + start_seed % 3 * 1_000).saturating_sub(start_seed % 7));
-        let entries_before = table.iter_before(start).map(|(id, value)| (id, *value));
-        let expected_before = reference.range(..start).rev().map(|(id, value)| (*id, *value));
-        prop_assert!(entries_before.eq(expected_before));
+        let entries_before_start = table.iter_before(start).map(|(id, value)| (id, *value));
+        let expected_before_start = reference.range(..start).rev().map(|(id, value)| (*id, *value));
+        prop_assert!(entries_before_start.eq(expected_before_start));
         for id in reference.keys() {
             prop_assert_eq!(table.get(*id), reference.get(id));
         }
@@ -121,33 +122,33 @@ proptest! {
         (query_first, query_len) in (0..70u32, 1..70u32),
     ) {
         let range = TaskRange { first, len };
-        let mut runs = RunLengthMap::new(range, 0u8);
+        let mut run_map = RunLengthMap::new(range, 0u8);
         let mut reference = vec![0u8; len as usize];
         for (start_seed, count, value) in updates {
             let start = first + start_seed % len;
             let end = (start + count).min(range.end());
-            runs.set(TaskRange::between(start, end), value);
+            run_map.set(TaskRange::between(start, end), value);
             reference[(start - first) as usize..(end - first) as usize].fill(value);
             let boundary_count = reference.windows(2).filter(|pair| pair[0] != pair[1]).count();
-            prop_assert_eq!(runs.run_count(), boundary_count + 1, "equal neighbors are merged");
+            prop_assert_eq!(run_map.run_count(), boundary_count + 1, "equal neighbors are merged");
         }
         for index in 0..70u32 {
             let offset = index.checked_sub(first);
             let expected = offset.and_then(|offset| reference.get(offset as usize));
-            prop_assert_eq!(runs.get(index), expected);
+            prop_assert_eq!(run_map.get(index), expected);
         }
         let query = TaskRange { first: query_first, len: query_len };
         let mut actual = Vec::new();
-        for (run, value) in runs.within(query) {
+        for (run, value) in run_map.within(query) {
             for index in run.indices() {
                 actual.push((index, *value));
             }
         }
         let expected: Vec<_> =
-            query.indices().filter_map(|index| Some((index, *runs.get(index)?))).collect();
+            query.indices().filter_map(|index| Some((index, *run_map.get(index)?))).collect();
         prop_assert_eq!(actual, expected);
-        let bytes = minicbor::to_vec(&runs).unwrap();
+        let bytes = minicbor::to_vec(&run_map).unwrap();
         let decoded: RunLengthMap<u8> = minicbor::decode(&bytes).unwrap();
-        prop_assert!(decoded.iter().eq(runs.iter()));
+        prop_assert!(decoded.iter().eq(run_map.iter()));
     }
 }

@@ -18,10 +18,10 @@ const FIRST_SIX_TASKS: TaskRange = TaskRange { first: 0, len: 6 };
 
 /// Submits an array of ten tasks, assigns six of them to one node, and starts the first.
 fn start_chain_of_six(cluster: &mut TestCluster) -> (NodeId, JobId, AllocationId) {
-    let node = cluster.join_node("a", 4, &[]);
+    let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
     let job = cluster.submit(array_of(10));
     let allocation = cluster.place(job, FIRST_SIX_TASKS, &[node]);
-    cluster.report_started(node, allocation, 1);
+    cluster.report_started(node, allocation, ONE_TASK);
     (node, job, allocation)
 }
 
@@ -30,7 +30,7 @@ fn startable_tasks(cluster: &TestCluster, node: NodeId) -> u32 {
     cluster.state.desired_set(node).unwrap().assignments[0].startable_tasks
 }
 
-/// Reports that the node will not start the chain's tasks from `first_position` on.
+/// Reports that the node will not start the chain's task at `first_position`, nor any later one.
 fn report_recall(
     cluster: &mut TestCluster,
     node: NodeId,
@@ -68,6 +68,7 @@ fn holding_a_job_recalls_the_waiting_tasks_of_its_chain() {
     cluster.report_exited(node, allocation, ExitCause::Exited(0));
     cluster.apply_job_command(JobCommand::Release(job));
     let allocation = cluster.place(job, TaskRange { first: 1, len: 9 }, &[node]);
+    // A chain is shown as `TASKS#ATTEMPT`: tasks 1 to 9 are in their first attempt.
     assert_eq!(cluster.state.allocations[allocation].chain.to_string(), "1-9#1");
 }
 
@@ -77,7 +78,7 @@ fn a_task_that_starts_during_a_recall_keeps_running() {
     let (node, job, allocation) = start_chain_of_six(&mut cluster);
     hold_job(&mut cluster, job);
     cluster.report_exited(node, allocation, ExitCause::Exited(0));
-    cluster.report_started(node, allocation, 1);
+    cluster.report_started(node, allocation, ONE_TASK);
     assert_eq!(startable_tasks(&cluster, node), 2);
     report_recall(&mut cluster, node, allocation, 2);
     assert_eq!(cluster.task_states(job), "0:Succeeded 1:Running 2-9:Blocked");
@@ -108,7 +109,7 @@ fn holding_a_job_recalls_a_task_that_is_being_prepared() {
     strict_job.isolation.class = IsolationClass::Strict;
     for compiled in [single_task_job(), strict_job] {
         let mut cluster = TestCluster::new();
-        let node = cluster.join_node("a", 4, &[]);
+        let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
         let job = cluster.submit(compiled);
         let allocation = cluster.place(job, TaskRange::one(0), &[node]);
         hold_job(&mut cluster, job);
@@ -125,8 +126,8 @@ fn holding_a_job_recalls_a_task_that_is_being_prepared() {
 #[test]
 fn a_gang_is_recalled_or_started_as_a_whole() {
     let mut cluster = TestCluster::new();
-    let node_a = cluster.join_node("a", 4, &[]);
-    let node_b = cluster.join_node("b", 4, &[]);
+    let node_a = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
+    let node_b = cluster.join_node("b", NODE_CPU_COUNT, NO_GPUS);
     let job = cluster.submit(gang_of(2, 1));
     let first_allocation = cluster.place(job, TaskRange::one(0), &[node_a, node_b]);
     cluster.report(node_a, first_allocation, ReportKind::Ready);
@@ -159,8 +160,8 @@ fn a_gang_is_recalled_or_started_as_a_whole() {
 #[test]
 fn a_recalled_gang_uses_no_retry_when_its_node_is_lost() {
     let mut cluster = TestCluster::new();
-    let node_a = cluster.join_node("a", 4, &[]);
-    let node_b = cluster.join_node("b", 4, &[]);
+    let node_a = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
+    let node_b = cluster.join_node("b", NODE_CPU_COUNT, NO_GPUS);
     let job = cluster.submit(gang_of(2, 1));
     let allocation = cluster.place(job, TaskRange::one(0), &[node_a, node_b]);
     drain_node(&mut cluster, node_a, 0);
@@ -243,7 +244,7 @@ fn place_four_chains(cluster: &mut TestCluster) -> (JobId, Vec<AllocationId>) {
     let allocations: Vec<_> = (0..4)
         .map(|chain_index| cluster.place(job, tasks_of_chain(chain_index), &[node]))
         .collect();
-    cluster.report_started(node, allocations[1], 1);
+    cluster.report_started(node, allocations[1], ONE_TASK);
     (job, allocations)
 }
 
@@ -270,7 +271,7 @@ fn a_lower_quota_recalls_unstarted_tasks() {
     let mut cluster = TestCluster::new();
     let (_, allocations) = place_four_chains(&mut cluster);
     let scope = QuotaScope::Queue(cluster.queue);
-    let mut startable_under_quota = |tasks_max| {
+    let mut set_quota_and_count_startable = |tasks_max| {
         let quota = QuotaLimits { tasks: Some(tasks_max), ..QuotaLimits::default() };
         cluster.apply_ok(
             cluster.admin_actor(),
@@ -278,9 +279,13 @@ fn a_lower_quota_recalls_unstarted_tasks() {
         );
         startable_counts(&cluster, &allocations)
     };
-    assert_eq!(startable_under_quota(4), [10, 10, 10, 10]);
-    assert_eq!(startable_under_quota(2), [10, 10, 0, 0], "the running chain and the oldest");
-    assert_eq!(startable_under_quota(0), [0, 1, 0, 0], "the running task continues");
+    assert_eq!(set_quota_and_count_startable(4), [10, 10, 10, 10]);
+    assert_eq!(
+        set_quota_and_count_startable(2),
+        [10, 10, 0, 0],
+        "the running chain and the oldest"
+    );
+    assert_eq!(set_quota_and_count_startable(0), [0, 1, 0, 0], "the running task continues");
 }
 
 #[test]
@@ -298,9 +303,9 @@ fn a_gpu_quota_does_not_recall_tasks_without_gpus() {
         let placement = Placement { job, tasks: vec![TaskRange::one(0)], assignments };
         allocations.push(cluster.try_place(placement).unwrap());
     }
-    let one_gpu = QuotaLimits { gpu_parts: Some(GPU_PARTS.into()), ..QuotaLimits::default() };
+    let one_gpu_quota = QuotaLimits { gpu_parts: Some(GPU_PARTS.into()), ..QuotaLimits::default() };
     let owner = cluster.state.jobs[JobId(1)].owner;
-    let set_quota = ConfigCommand::SetQuota(QuotaScope::Owner(owner), Some(one_gpu));
+    let set_quota = ConfigCommand::SetQuota(QuotaScope::Owner(owner), Some(one_gpu_quota));
     cluster.apply_ok(cluster.admin_actor(), Command::Config(set_quota));
     assert_eq!(startable_counts(&cluster, &allocations), [1, 1, 0]);
 }
@@ -314,13 +319,14 @@ fn canceling_one_task_of_a_chain_keeps_the_attempt_numbers_of_the_others() {
     assert_eq!(cluster.task_states(job), "0:Running 1-2:Queued 3:Cancelled 4-9:Queued");
     cluster.report_exited(node, allocation, ExitCause::Exited(0));
     let allocation = cluster.place(job, TaskRange { first: 1, len: 2 }, &[node]);
+    // A chain is shown as `TASKS#ATTEMPT`: tasks 1 and 2 are in their first attempt.
     assert_eq!(cluster.state.allocations[allocation].chain.to_string(), "1-2#1");
 }
 
 #[test]
 fn tasks_that_wait_too_long_in_a_chain_are_recalled() {
     let mut cluster = TestCluster::new();
-    let node = cluster.join_node("a", 4, &[]);
+    let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
     let job = cluster.submit(array_of(10));
     let allocation = cluster.place(job, FIRST_SIX_TASKS, &[node]);
     cluster.advance_time(CHAIN_DURATION_MS - 1);
@@ -338,7 +344,7 @@ fn the_recall_timer_restarts_with_each_task_of_a_chain() {
     for _ in 0..3 {
         cluster.advance_time(CHAIN_DURATION_MS - 100);
         cluster.report_exited(node, allocation, ExitCause::Exited(0));
-        cluster.report_started(node, allocation, 1);
+        cluster.report_started(node, allocation, ONE_TASK);
     }
     assert_eq!(startable_tasks(&cluster, node), 6);
     cluster.advance_time(CHAIN_DURATION_MS);
@@ -346,8 +352,8 @@ fn the_recall_timer_restarts_with_each_task_of_a_chain() {
 }
 
 /// The agent reports starts and exits in batches, and a broken connection delays them. So a task's
-/// time limit may pass before the start of the next task is reported. Old feature levels then stop
-/// the chain.
+/// time limit may pass before the start of the next task is reported. At old feature levels, the
+/// chain is then stopped with a prepare timeout.
 #[test]
 fn the_time_limit_of_a_task_does_not_stop_the_next_task_of_its_chain() {
     let prepare_timeout = ExitCause::PrepareFailed(PrepareStep::Barrier);
@@ -355,16 +361,16 @@ fn the_time_limit_of_a_task_does_not_stop_the_next_task_of_its_chain() {
         [(feature::USER_QUOTAS, Some(prepare_timeout)), (FEATURE_LEVEL_MAX, None)]
     {
         let mut cluster = TestCluster::at_level(level);
-        let node = cluster.join_node("a", 4, &[]);
+        let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
         let mut compiled = array_of(2);
         compiled.time_limit_ms = Some(300);
         let job = cluster.submit(compiled);
         let allocation = cluster.place(job, TaskRange { first: 0, len: 2 }, &[node]);
-        cluster.report_started(node, allocation, 1);
+        cluster.report_started(node, allocation, ONE_TASK);
         cluster.report_exited(node, allocation, ExitCause::Exited(0));
         cluster.advance_time(400);
         assert_eq!(cluster.state.allocations[allocation].stop_cause, expected_cause);
-        cluster.report_started(node, allocation, 1);
+        cluster.report_started(node, allocation, ONE_TASK);
         cluster.advance_time(400);
         let expected_cause = expected_cause.or(Some(ExitCause::TimedOut));
         assert_eq!(cluster.state.allocations[allocation].stop_cause, expected_cause);
@@ -380,11 +386,11 @@ fn stop_cause_after_recall(
     wait_ms: u64,
 ) -> Option<ExitCause> {
     let mut cluster = TestCluster::at_level(level);
-    let node = cluster.join_node("a", 4, &[]);
+    let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
     let job = cluster.submit(CompiledJob { time_limit_ms, ..array_of(6) });
     let allocation = cluster.place(job, FIRST_SIX_TASKS, &[node]);
     if is_started {
-        cluster.report_started(node, allocation, 1);
+        cluster.report_started(node, allocation, ONE_TASK);
     }
     cluster.advance_time(CHAIN_DURATION_MS);
     report_recall(&mut cluster, node, allocation, 1);
@@ -396,8 +402,9 @@ fn stop_cause_after_recall(
 fn a_recall_keeps_the_deadline_of_the_current_task() {
     let prepare_timeout = Some(ExitCause::PrepareFailed(PrepareStep::Barrier));
     let time_limit_ms = Some(CHAIN_DURATION_MS + 500);
-    // Each case has its name, the time limit, whether the task has started, the wait, and the
-    // expected stop causes below and at the level `TASK_DEADLINES`.
+    // Each case has its name, the time limit, whether the task has started, the wait in
+    // milliseconds, and two expected stop causes: below the feature level `TASK_DEADLINES`, and at
+    // that level.
     let cases = [
         (
             "preparing outlasts the time limit",
@@ -409,11 +416,11 @@ fn a_recall_keeps_the_deadline_of_the_current_task() {
         ("preparing hangs", None, false, 3_600_000, [None, prepare_timeout]),
         ("the task reaches its limit", time_limit_ms, true, 600, [None, Some(ExitCause::TimedOut)]),
     ];
-    for (case, time_limit_ms, is_started, wait_ms, expected) in cases {
+    for (case, time_limit_ms, is_started, wait_ms, expected_causes) in cases {
         let levels = [feature::SHARING, feature::TASK_DEADLINES];
         let causes =
             levels.map(|level| stop_cause_after_recall(level, time_limit_ms, is_started, wait_ms));
-        assert_eq!(causes, expected, "{case}");
+        assert_eq!(causes, expected_causes, "{case}");
     }
 }
 

@@ -26,8 +26,12 @@ fn rejection_cases() -> Vec<(Rejection, &'static str)> {
     cases.push((reject_config(&mut cluster, remove_unknown_queue), "queue 404 does not exist"));
     let add_duplicate = ConfigCommand::AddWorkspace("default".into());
     cases.push((reject_config(&mut cluster, add_duplicate), "workspace 0 already exists"));
-    let not_allowed = cluster.apply_refused(Actor::Node(node), Command::Plan(Plan::default()));
-    cases.push((not_allowed, "permission denied: this operation requires the leading coordinator"));
+    let not_allowed_rejection =
+        cluster.apply_refused(Actor::Node(node), Command::Plan(Plan::default()));
+    cases.push((
+        not_allowed_rejection,
+        "permission denied: this operation requires the leading coordinator",
+    ));
     cases.push((
         reject_job(&mut cluster, JobCommand::Release(job)),
         "job 0 is not held, so there is nothing to release",
@@ -36,10 +40,10 @@ fn rejection_cases() -> Vec<(Rejection, &'static str)> {
     let message = "queue 0 is in use: the cluster always keeps the workspace, pool and queue named \
                 'default'";
     cases.push((reject_config(&mut cluster, remove_default), message));
-    let invalid_name = ConfigCommand::SetSetting("A".into(), None);
+    let set_invalid_name = ConfigCommand::SetSetting("A".into(), None);
     let message = "name: not a valid name; use 1 to 63 lowercase letters, digits, '-' and single \
                 '_', starting with a letter or digit";
-    cases.push((reject_config(&mut cluster, invalid_name), message));
+    cases.push((reject_config(&mut cluster, set_invalid_name), message));
 
     let replacement = Box::new(cluster.submission(single_task_job()));
     let replace = JobCommand::Replace { job, revision: 9, replacement };
@@ -60,22 +64,22 @@ fn rejection_cases() -> Vec<(Rejection, &'static str)> {
         tasks: vec![TaskRange::one(0)],
         assignments: vec![assignment],
     };
-    let unfit = cluster.try_place(placement).expect_err("one CPU is too few");
-    cases.push((unfit, "cannot place the job: node a has too few free CPUs"));
+    let unfit_rejection = cluster.try_place(placement).expect_err("one CPU is too few");
+    cases.push((unfit_rejection, "cannot place the job: node a has too few free CPUs"));
     let redeem_login =
         AccessCommand::RedeemLogin { token: TokenId::from_u128(1), secret_sha256: [0; 32] };
-    let bad_token = cluster.apply_refused(Actor::Bearer, Command::Access(redeem_login));
+    let bad_token_rejection = cluster.apply_refused(Actor::Bearer, Command::Access(redeem_login));
     let message = "the token is not valid: it is unknown, expired, already used, or for another \
                 purpose; ask for a new one";
-    cases.push((bad_token, message));
+    cases.push((bad_token_rejection, message));
     let raise = Command::Cluster(ClusterCommand::RaiseFeatureLevel(feature_level_raise(20)));
     let level_too_low = cluster.apply_refused(Actor::Leader, raise);
     let message = "this operation needs feature level 19, but the cluster is at level 18; upgrade \
                 all coordinators, then run `yard cluster raise-level`";
     cases.push((level_too_low, message));
 
-    let one_job = QuotaLimits { jobs: Some(1), ..QuotaLimits::default() };
-    let set_quota = ConfigCommand::SetQuota(QuotaScope::Queue(queue), Some(one_job));
+    let one_job_quota = QuotaLimits { jobs: Some(1), ..QuotaLimits::default() };
+    let set_quota = ConfigCommand::SetQuota(QuotaScope::Queue(queue), Some(one_job_quota));
     cluster.apply_ok(admin, Command::Config(set_quota));
     let message = "limit of 1 reached: queue default has the maximum number of unfinished jobs; \
                 wait until some finish, or ask an operator to raise the quota: yard queue set \
@@ -91,8 +95,8 @@ fn rejection_cases() -> Vec<(Rejection, &'static str)> {
     let Actor::User(bob) = bob_actor else { panic!("bob is a user") };
     let disable = AccessCommand::DisableUser { user: bob, is_disabled: true };
     cluster.apply_ok(admin, Command::Access(disable));
-    let revoked = cluster.apply_refused(bob_actor, Command::Plan(Plan::default()));
-    cases.push((revoked, "user 1 is disabled or revoked; contact an admin"));
+    let revoked_rejection = cluster.apply_refused(bob_actor, Command::Plan(Plan::default()));
+    cases.push((revoked_rejection, "user 1 is disabled or revoked; contact an admin"));
     cluster.leader = LeaderId { term: 0, member: MemberId(9) };
     let stale_leader = cluster.apply_refused(Actor::Leader, Command::Cluster(ClusterCommand::Tick));
     cases.push((stale_leader, "the leading coordinator changed; retry the request"));
@@ -147,10 +151,13 @@ fn messages_show_names_instead_of_ids() {
 fn each_error_code_of_the_state_has_a_test_case() {
     let tested_codes: BTreeSet<ErrorCode> =
         rejection_cases().iter().map(|(rejection, _)| rejection.code()).collect();
-    let state_codes = ErrorCode::ALL.iter().filter(|code| (2000..3000).contains(&code.number()));
-    // This error is about uploaded code bundles, which are stored outside the state.
-    let state_codes = state_codes.filter(|code| **code != ErrorCode::CodeMissing);
-    let untested_codes: Vec<_> = state_codes.filter(|code| !tested_codes.contains(code)).collect();
+    // Codes 2000 to 2999 are the errors of the state machine.
+    let state_machine_codes =
+        ErrorCode::ALL.iter().filter(|code| (2000..3000).contains(&code.number()));
+    // `CodeMissing` is about uploaded code bundles, which are stored outside the state.
+    let state_machine_codes = state_machine_codes.filter(|code| **code != ErrorCode::CodeMissing);
+    let untested_codes: Vec<_> =
+        state_machine_codes.filter(|code| !tested_codes.contains(code)).collect();
     assert!(untested_codes.is_empty(), "{untested_codes:?}");
 }
 
@@ -193,9 +200,9 @@ fn a_request_id_is_deduplicated_and_bound_to_one_command() {
         "request ids are per actor"
     );
     cluster.advance_time(limits::DEDUP_RETENTION_MS + 1);
-    let late_reply = cluster.apply(admin, request_id, add_workspace("vision")).reply;
+    let reply_after_expiry = cluster.apply(admin, request_id, add_workspace("vision")).reply;
     assert_eq!(
-        late_reply.unwrap_err().code(),
+        reply_after_expiry.unwrap_err().code(),
         ErrorCode::AlreadyExists,
         "the request id has expired"
     );
@@ -225,7 +232,7 @@ fn an_array_keeps_its_indices_while_another_array_depends_on_them() {
     let dependencies =
         yard_core::job::Dependencies { per_index: vec![dependency], ..Default::default() };
     let dependent = cluster.submit(yard_core::job::CompiledJob { dependencies, ..array_of(3) });
-    let mut replace = |revision, compiled| {
+    let mut replace_dependency = |revision, compiled| {
         let replacement = Box::new(cluster.submission(compiled));
         let command = Command::Job(JobCommand::Replace { job: dependency, revision, replacement });
         cluster.apply(cluster.admin_actor(), None, command).reply
@@ -233,8 +240,8 @@ fn an_array_keeps_its_indices_while_another_array_depends_on_them() {
     let detail_key = format!("job {dependent} waits for it index by index; keep its indices");
     let reason = Detail::from_key(&detail_key);
     assert_eq!(
-        replace(0, single_task_job()),
+        replace_dependency(0, single_task_job()),
         Err(Rejection::InUse(Object::Job(dependency), reason))
     );
-    assert_eq!(replace(0, array_of(3)), Ok(Reply::Job(dependency)));
+    assert_eq!(replace_dependency(0, array_of(3)), Ok(Reply::Job(dependency)));
 }

@@ -8,20 +8,21 @@ use yard_core::command::*;
 use yard_core::event::Applied;
 use yard_core::state::State;
 
-/// A corrupted state: finishing the task on node `a` would free more resources than are in use.
+/// A cluster with a corrupted state: finishing the task on node `a` would free more resources than
+/// are recorded as in use.
 fn corrupted_cluster() -> (TestCluster, NodeId, AllocationId) {
     let mut cluster = TestCluster::new();
-    let node = cluster.join_node("a", 4, &[]);
+    let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
     let job = cluster.submit(single_task_job());
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);
-    cluster.report_started(node, allocation, 1);
+    cluster.report_started(node, allocation, ONE_TASK);
     cluster.state.nodes[node].used = Amounts::ZERO;
     cluster.should_audit = false;
     (cluster, node, allocation)
 }
 
-/// Applies a command to `state`, with the time and the leader of `cluster`. Also returns the
-/// message of the invariant that it broke, if any.
+/// Applies a command to `state`, with the time and the leader of `cluster`. Returns its result, and
+/// the message of the invariant that it broke, if any.
 fn apply_with_rollback(
     state: &mut State,
     cluster: &TestCluster,
@@ -35,12 +36,12 @@ fn apply_with_rollback(
 
 /// The encoded state, without its log position, clock and hashes.
 fn encoded_tables(state: &State) -> Vec<u8> {
-    let blank = State::default();
+    let empty_state = State::default();
     let mut state = state.clone();
-    state.applied_index = blank.applied_index;
+    state.applied_index = empty_state.applied_index;
     state.history_hash = 0;
-    state.digest = blank.digest;
-    state.clock = blank.clock;
+    state.digest = empty_state.digest;
+    state.clock = empty_state.clock;
     state.to_bytes()
 }
 
@@ -51,25 +52,25 @@ fn a_command_that_breaks_an_invariant_changes_nothing_on_any_coordinator() {
         cluster.report_command(node, allocation, yard_core::agent::ReportKind::Reaped);
     let mut first_replica = cluster.state.clone();
     let mut second_replica = cluster.state.clone();
-    let (applied, violation) =
+    let (first_result, violation) =
         apply_with_rollback(&mut first_replica, &cluster, Actor::Node(node), &reaped_report);
-    assert_eq!(applied.reply, Err(Rejection::BreaksInvariant));
+    assert_eq!(first_result.reply, Err(Rejection::BreaksInvariant));
     assert_eq!(
-        (applied.events.len(), violation.as_deref()),
+        (first_result.events.len(), violation.as_deref()),
         (0, Some("node a freed more than held"))
     );
     assert!(encoded_tables(&first_replica) == encoded_tables(&cluster.state));
     assert_eq!(first_replica.applied_index.0, cluster.state.applied_index.0 + 1);
-    let (second_applied, _) =
+    let (second_result, _) =
         apply_with_rollback(&mut second_replica, &cluster, Actor::Node(node), &reaped_report);
-    assert_eq!(second_applied, applied);
+    assert_eq!(second_result, first_result);
     assert_eq!(
         (first_replica.history_hash, first_replica.to_bytes()),
         (second_replica.history_hash, second_replica.to_bytes())
     );
     let tick = Command::Cluster(ClusterCommand::Tick);
-    let (tick_applied, _) = apply_with_rollback(&mut first_replica, &cluster, Actor::Leader, &tick);
-    assert_eq!(tick_applied.reply, Ok(Reply::Done));
+    let (tick_result, _) = apply_with_rollback(&mut first_replica, &cluster, Actor::Leader, &tick);
+    assert_eq!(tick_result.reply, Ok(Reply::Done));
 }
 
 #[test]
@@ -83,16 +84,16 @@ fn a_timer_that_breaks_an_invariant_is_postponed_and_rejects_no_command() {
     cluster.state.jobs[JobId(0)].allocation_count = 0;
     cluster.now_ms += yard_common::limits::TOLERANT_ISOLATION_GRACE_MS + 1;
     let mut state = cluster.state.clone();
-    let hold_command = Command::Job(JobCommand::Hold { job: JobId(0), reason: String::new() });
-    let (applied, violation) =
-        apply_with_rollback(&mut state, &cluster, cluster.admin_actor(), &hold_command);
-    assert!(applied.reply.is_ok() && violation.is_some(), "{applied:?} {violation:?}");
+    let hold_job_command = Command::Job(JobCommand::Hold { job: JobId(0), reason: String::new() });
+    let (result, violation) =
+        apply_with_rollback(&mut state, &cluster, cluster.admin_actor(), &hold_job_command);
+    assert!(result.reply.is_ok() && violation.is_some(), "{result:?} {violation:?}");
     assert!(
         state.allocations.contains(allocation)
             && state.jobs[JobId(0)].blockers.hold_reason.is_some()
     );
     // The timer was postponed, so it does not fire again with the next command.
-    let (applied, violation) =
-        apply_with_rollback(&mut state, &cluster, cluster.admin_actor(), &hold_command);
-    assert!(applied.reply.is_ok() && violation.is_none(), "{applied:?} {violation:?}");
+    let (result, violation) =
+        apply_with_rollback(&mut state, &cluster, cluster.admin_actor(), &hold_job_command);
+    assert!(result.reply.is_ok() && violation.is_none(), "{result:?} {violation:?}");
 }

@@ -2,9 +2,10 @@
 //! coordinators of different versions would fail the consistency check. The state is hashed in
 //! parts called *slices*, and a *schema* defines the slices of a feature level (docs/adr/0014).
 //! These tests hash a small sample state, and compare the result with the hashes recorded for its
-//! schema.
+//! schema in `tests/schema/`.
 //!
-//! `UPDATE=1` records a schema that has no file yet. It never changes an existing file.
+//! With the environment variable `UPDATE=1`, the tests write the file of a schema that has none
+//! yet. They never change an existing file.
 
 // These tests read files and one environment variable; core itself may not.
 #![allow(clippy::disallowed_methods)]
@@ -25,8 +26,8 @@ use yard_core::notice::{NoticeKind, NoticeReport};
 use yard_core::provision::*;
 use yard_core::state::{HashSchema, State, slice_name};
 
-/// A state with a record of every kind. A type without a record is not hashed, so a change to it
-/// would go undetected.
+/// A state with a record of every kind. The hashes cover only the types that have a record here, so
+/// a change to any other type would go undetected.
 fn sample_state(level: FeatureLevel) -> State {
     let mut cluster = TestCluster::at_level(level);
     let voters = [MemberId(1), MemberId(2)].into();
@@ -59,7 +60,7 @@ fn sample_state(level: FeatureLevel) -> State {
     if level >= feature::RECOVERY {
         add_arbiters(&mut cluster);
         add_checkpoints(&mut cluster);
-        let node = cluster.join_node("spot", 4, &[]);
+        let node = cluster.join_node("spot", NODE_CPU_COUNT, NO_GPUS);
         let kind = NoticeKind::Down;
         let notice = Some(NoticeReport {
             kind,
@@ -83,7 +84,8 @@ fn sample_state(level: FeatureLevel) -> State {
     if level >= feature::SHARING {
         crate::sharing::add_sample_records(&mut cluster);
     }
-    // Tick until the incremental digest has covered the whole state.
+    // Each tick hashes a part of the state into its rolling digest. Tick until the digest has
+    // covered all of it.
     for _ in 0..50 {
         cluster.advance_time(100);
     }
@@ -160,10 +162,11 @@ fn current_holds(cluster: &TestCluster) -> Vec<ResourcePromise> {
     cluster.state.resource_promises.iter().map(|(_, promise)| promise.clone()).collect()
 }
 
-/// Adds two gangs with a spare each, and loses a node of both. Only the first is then reaped on a
-/// surviving node, so they are in different stages of their repair.
+/// Adds two gangs with a spare each on the same three nodes, and marks one node `Lost`. Only the
+/// first gang is then reaped on a surviving node, so the two are in different stages of their
+/// repair.
 fn add_repairs(cluster: &mut TestCluster) {
-    let nodes = ["r0", "r1", "r2"].map(|name| cluster.join_node(name, 4, &[]));
+    let nodes = ["r0", "r1", "r2"].map(|name| cluster.join_node(name, NODE_CPU_COUNT, NO_GPUS));
     let sizing = Some(Sizing { group_index: 0, spares: 1, regrow_after_ms: 9 });
     let holds = current_holds(cluster);
     let [first_allocation, _] = [0, 1].map(|_| {
@@ -216,9 +219,10 @@ fn add_pool_volumes(cluster: &mut TestCluster) {
         panic!("no pool")
     };
     assert_eq!(cluster.state.pools[pool].required_capabilities.as_ref().map(Vec::len), Some(8));
-    // An attempt in the pool. Its writes to the volumes must be flushed before it finishes.
+    // Start an attempt in the pool. It must flush its writes to the volumes before it finishes
+    // (`saves_results`).
     let default_pool = std::mem::replace(&mut cluster.pool, pool);
-    let node = cluster.join_node("d", 4, &[]);
+    let node = cluster.join_node("d", NODE_CPU_COUNT, NO_GPUS);
     cluster.pool = default_pool;
     let capability_names =
         ["mount.custom.juicefs", "mount.local", "mount.nfs", "mount.ssh", "save"];
@@ -240,7 +244,7 @@ fn add_pool_volumes(cluster: &mut TestCluster) {
     assert_eq!(cluster.state.allocations[allocation].saves_results, Some(true));
 }
 
-/// Adds a pool with its own fence time, and a node that becomes the only arbiter.
+/// Adds a pool with its own fence time, and a node that becomes the cluster's only arbiter.
 fn add_arbiters(cluster: &mut TestCluster) {
     let fence_ms = Some(20_000);
     let isolation = Some(IsolationClass::Tolerant);
@@ -249,7 +253,7 @@ fn add_arbiters(cluster: &mut TestCluster) {
         cluster.admin_actor(),
         Command::Config(ConfigCommand::AddPool("patient".into(), pool_config)),
     );
-    let node = cluster.join_node("arbiter", 4, &[]);
+    let node = cluster.join_node("arbiter", NODE_CPU_COUNT, NO_GPUS);
     let capability_names = [capability::FENCING, capability::GANG];
     let capabilities = capability_names.map(|name| Capability {
         name: name.into(),
@@ -333,7 +337,7 @@ fn add_pools_and_queues(cluster: &mut TestCluster) {
 
 fn add_jobs(cluster: &mut TestCluster) {
     let node_a = cluster.join_node("a", 4, &["H100", "H100"]);
-    let node_b = cluster.join_node("b", 4, &[]);
+    let node_b = cluster.join_node("b", NODE_CPU_COUNT, NO_GPUS);
     let succeeded_job = cluster.submit(single_task_job());
     let allocation = cluster.place(succeeded_job, TaskRange::one(0), &[node_a]);
     cluster.run_to_end(node_a, allocation, ExitCause::Exited(0));
@@ -382,14 +386,14 @@ fn add_jobs(cluster: &mut TestCluster) {
 
 /// Adds a job that has reported a checkpoint, and whose planned stop waits for another checkpoint.
 fn add_checkpoints(cluster: &mut TestCluster) {
-    let node = cluster.join_node("saves", 4, &[]);
+    let node = cluster.join_node("saves", NODE_CPU_COUNT, NO_GPUS);
     cluster.set_only_capability(node, capability::CHECKPOINT);
     let policy = CheckpointPolicy { wait_ms: 120_000, total_wait_ms_max: 600_000 };
     let job = cluster.submit(CompiledJob { checkpoint: Some(policy), ..single_task_job() });
     let holds = current_holds(cluster);
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);
     cluster.apply_ok(Actor::Leader, Command::Plan(Plan { promises: holds, ..Plan::default() }));
-    cluster.report_started(node, allocation, 1);
+    cluster.report_started(node, allocation, ONE_TASK);
     let answers_stop = false;
     cluster.report(node, allocation, checkpoint_report(9, answers_stop));
     cluster.apply_ok(
@@ -398,8 +402,9 @@ fn add_checkpoints(cluster: &mut TestCluster) {
     );
 }
 
+/// Adds a job with a pinned image, a pool with a default image, and registry credentials.
 fn add_images(cluster: &mut TestCluster) {
-    let node = cluster.join_node("images", 4, &[]);
+    let node = cluster.join_node("images", NODE_CPU_COUNT, NO_GPUS);
     cluster.set_only_capability(node, capability::IMAGE);
     let keys = LocalityKeys { image: Some(LocalityKey(5)), ..LocalityKeys::default() };
     let mut compiled = CompiledJob { locality: Some(keys.into()), ..single_task_job() };
@@ -422,8 +427,9 @@ fn add_images(cluster: &mut TestCluster) {
     cluster.apply_ok(cluster.admin_actor(), Command::Access(put_credentials));
 }
 
+/// Adds a node that reports a capability as unavailable, and a job that requires it.
 fn add_capabilities(cluster: &mut TestCluster) {
-    let node = cluster.join_node("c", 4, &[]);
+    let node = cluster.join_node("c", NODE_CPU_COUNT, NO_GPUS);
     let image_capability = Capability {
         name: "image".into(),
         details: "6.8".into(),
@@ -458,16 +464,18 @@ fn slice_hashes_match_the_recorded_schemas() {
 fn assert_hashes_match_at(level: FeatureLevel) {
     let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/schema");
     let file = directory.join(format!("{}.txt", HashSchema::for_level(level).number));
-    let actual = render_hashes(level);
+    let actual_hashes = render_hashes(level);
     if std::env::var_os("UPDATE").is_some() && !file.exists() {
         std::fs::create_dir_all(&directory).unwrap();
-        std::fs::write(&file, &actual).unwrap();
+        std::fs::write(&file, &actual_hashes).unwrap();
     }
-    let recorded = std::fs::read_to_string(&file).unwrap_or_default();
-    let first_difference =
-        recorded.lines().zip(actual.lines()).find(|(recorded, actual)| recorded != actual);
+    let recorded_hashes = std::fs::read_to_string(&file).unwrap_or_default();
+    let first_difference = recorded_hashes
+        .lines()
+        .zip(actual_hashes.lines())
+        .find(|(recorded_line, actual_line)| recorded_line != actual_line);
     assert!(
-        recorded == actual,
+        recorded_hashes == actual_hashes,
         "coordinators of this version and the previous one would fail the consistency check: \
          {first_difference:?} in {}. Add a schema for a new feature level, or record the \
          unreleased schema again: docs/adr/0014",

@@ -1,5 +1,5 @@
-//! The setup of a pool, a script that each of its nodes runs before it accepts jobs: how it is
-//! changed, and what nodes must report.
+//! The setup of a pool: a script that each of its nodes runs before it accepts jobs. Tests how a
+//! setup is changed, and which report a node must send to accept jobs again.
 
 use crate::support::*;
 use yard_common::condition::ConditionKind;
@@ -11,6 +11,7 @@ fn setup_with_script(script: &str) -> Option<Setup> {
     Some(Setup { script: script.into(), variables: Vec::new(), timeout_ms: 60_000 })
 }
 
+/// Sets or removes the setup of the default pool, and returns the new setup id.
 fn set_setup(cluster: &mut TestCluster, setup: Option<Setup>) -> SetupId {
     let pool = cluster.pool;
     cluster.apply_ok(cluster.admin_actor(), Command::Config(ConfigCommand::SetSetup(pool, setup)));
@@ -30,8 +31,9 @@ fn setup_report(id: SetupId, stage: SetupStage) -> Option<SetupReport> {
     Some(SetupReport { id, stage, since_wall_ms: 7 })
 }
 
-/// Tries to place a new job on the node and to run it to its end. Returns whether the node accepted
-/// the job. Asserts that the fit check, the node's record and the placement agree on that.
+/// Tries to place a new job on the node and to run it to completion. Returns whether the node
+/// accepted the job. Asserts that `check_accepts_work`, `Node::accepts_work` and the placement's
+/// result agree.
 fn try_running_job(cluster: &mut TestCluster, node: NodeId) -> bool {
     let record = &cluster.state.nodes[node];
     let now_ms = cluster.state.now_ms();
@@ -54,8 +56,8 @@ fn try_running_job(cluster: &mut TestCluster, node: NodeId) -> bool {
 #[test]
 fn a_node_accepts_work_only_after_the_current_setup_of_its_pool() {
     let mut cluster = TestCluster::new();
-    let node_a = cluster.join_node("a", 4, &[]);
-    let node_b = cluster.join_node("b", 4, &[]);
+    let node_a = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
+    let node_b = cluster.join_node("b", NODE_CPU_COUNT, NO_GPUS);
     let job = cluster.submit(single_task_job());
     let allocation = cluster.place(job, TaskRange::one(0), &[node_b]);
     assert!(try_running_job(&mut cluster, node_a));
@@ -87,14 +89,14 @@ fn a_node_accepts_work_only_after_the_current_setup_of_its_pool() {
     });
     assert!(try_running_job(&mut cluster, node_a));
     // After a reboot, the setup must run again.
-    let new_boot_id = node_inventory("x", 4, &[], 99).boot_id;
+    let new_boot_id = BootId::from_u128(99);
     update_inventory(&mut cluster, node_a, |inventory| {
         inventory.boot_id = new_boot_id;
         inventory.setup = None;
     });
     assert!(!try_running_job(&mut cluster, node_a));
-    let no_setup_id = set_setup(&mut cluster, None);
-    assert_eq!((no_setup_id.revision, no_setup_id.has_setup()), (3, false));
+    let id_after_removal = set_setup(&mut cluster, None);
+    assert_eq!((id_after_removal.revision, id_after_removal.has_setup()), (3, false));
     assert!(try_running_job(&mut cluster, node_a) && try_running_job(&mut cluster, node_b));
     // A report for the first revision does not count when the same script is set again.
     update_inventory(&mut cluster, node_a, |inventory| {
@@ -107,7 +109,7 @@ fn a_node_accepts_work_only_after_the_current_setup_of_its_pool() {
 #[test]
 fn a_new_node_needs_the_setup_of_its_own_pool_only() {
     let mut cluster = TestCluster::new();
-    let node_a = cluster.join_node("a", 4, &[]);
+    let node_a = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
     let add_pool = ConfigCommand::AddPool("other".into(), PoolConfig::default());
     let Reply::Created(Object::Pool(other_pool)) =
         cluster.apply_ok(cluster.admin_actor(), Command::Config(add_pool))
@@ -120,17 +122,17 @@ fn a_new_node_needs_the_setup_of_its_own_pool_only() {
     );
     assert!(try_running_job(&mut cluster, node_a));
     set_setup(&mut cluster, setup_with_script("two"));
-    let node_b = cluster.join_node("b", 4, &[]);
+    let node_b = cluster.join_node("b", NODE_CPU_COUNT, NO_GPUS);
     assert!(!try_running_job(&mut cluster, node_b));
 }
 
 #[test]
 fn a_setup_condition_alone_does_not_block_a_node() {
     let mut cluster = TestCluster::new();
-    let node = cluster.join_node("a", 4, &[]);
+    let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
     update_inventory(&mut cluster, node, |inventory| {
         let kind = ConditionKind::Setup;
-        let reason = "an old one runs".to_string();
+        let reason = "an earlier setup is still running".to_string();
         let persists_until_reboot = false;
         inventory.conditions = vec![Condition {
             kind,

@@ -1,5 +1,5 @@
-//! Sharing a cluster: how `State::apply` checks and records preemptions, node reservations and
-//! entitlements.
+//! Sharing a cluster among workspaces: how `State::apply` checks and records preemptions, node
+//! reservations and entitlements (a workspace's fair-share weight and guaranteed resources).
 
 use crate::support::*;
 use yard_common::ExitCause;
@@ -39,8 +39,8 @@ fn apply_as_admin(cluster: &mut TestCluster, command: SharingCommand) -> Result<
         .map_err(|rejection| rejection.to_string())
 }
 
-/// Places a job on a new node, and commits a plan that preempts it for a job of
-/// `preemptor_priority`. Returns the node and the first job's allocation.
+/// Places a job (the victim) on a new node, and commits a plan that preempts it for a job with the
+/// priority `preemptor_priority`. Returns the node and the victim's allocation.
 fn commit_preemption(
     cluster: &mut TestCluster,
     victim_kind: VictimKind,
@@ -58,15 +58,15 @@ fn commit_preemption(
     let node = cluster.join_node("contested", 1, &[]);
     let preemptible = Some(victim_kind == VictimKind::Preemptible);
     let victim_job = cluster.submit(CompiledJob { preemptible, ..single_task_job() });
-    let victim = cluster.place(victim_job, TaskRange::one(0), &[node]);
-    let preemptor =
+    let victim_allocation = cluster.place(victim_job, TaskRange::one(0), &[node]);
+    let preemptor_job =
         cluster.submit(CompiledJob { priority: preemptor_priority, ..single_task_job() });
     let assignments = vec![AssignmentChoice { node, group_index: 0, gpus: GpuGrant::NONE }];
     let preemptions = vec![Preemption {
-        job: preemptor,
+        job: preemptor_job,
         revision: 0,
         assignments,
-        victims: vec![victim],
+        victims: vec![victim_allocation],
         hold_expires_at_ms: None,
     }];
     let decisions = Some(PolicyDecisions { preemptions, ..Default::default() }.into());
@@ -74,15 +74,16 @@ fn commit_preemption(
         Actor::Leader,
         Command::Plan(Plan { policy_decisions: decisions, promises: holds, ..Plan::default() }),
     );
-    (node, victim)
+    (node, victim_allocation)
 }
 
 /// Adds a record of every kind in `State::sharing`, for the sample state of `schema.rs`.
 pub(crate) fn add_sample_records(cluster: &mut TestCluster) {
     let preemptor_priority = 1;
-    let (_, victim) = commit_preemption(cluster, VictimKind::Preemptible, preemptor_priority);
+    let (_, victim_allocation) =
+        commit_preemption(cluster, VictimKind::Preemptible, preemptor_priority);
     let idle_since_ms = Some(1);
-    let mark_idle = SharingCommand::MarkIdle(victim, idle_since_ms);
+    let mark_idle = SharingCommand::MarkIdle(victim_allocation, idle_since_ms);
     cluster.apply_ok(Actor::Leader, Command::Sharing(mark_idle));
     let entitlement = Entitlement { weight: 2, gpu_parts: 3, cpu_milli: 4 };
     let reserve = SharingCommand::Reserve(reservation_request("course", 1, cluster).into());
@@ -93,14 +94,15 @@ pub(crate) fn add_sample_records(cluster: &mut TestCluster) {
 
 #[test]
 fn a_preemption_needs_a_preemptible_victim_of_lower_priority() {
-    for (victim_kind, preemptor_priority, is_stopped) in [
+    for (victim_kind, preemptor_priority, expects_stop) in [
         (VictimKind::Preemptible, 1, true),
         (VictimKind::NotPreemptible, 1, false),
         (VictimKind::Preemptible, 0, false),
     ] {
         let mut cluster = TestCluster::new();
-        let (_, victim) = commit_preemption(&mut cluster, victim_kind, preemptor_priority);
-        assert_eq!(cluster.state.allocations[victim].stop_cause.is_some(), is_stopped);
+        let (_, victim_allocation) =
+            commit_preemption(&mut cluster, victim_kind, preemptor_priority);
+        assert_eq!(cluster.state.allocations[victim_allocation].stop_cause.is_some(), expects_stop);
     }
 }
 
@@ -108,10 +110,10 @@ fn a_preemption_needs_a_preemptible_victim_of_lower_priority() {
 fn an_unused_hold_expires_after_the_last_victim_has_stopped() {
     let mut cluster = TestCluster::new();
     let preemptor_priority = 1;
-    let (node, victim) =
+    let (node, victim_allocation) =
         commit_preemption(&mut cluster, VictimKind::Preemptible, preemptor_priority);
     cluster.advance_time(2 * PREEMPTION_HOLD_MS);
-    cluster.run_to_end(node, victim, ExitCause::Preempted);
+    cluster.run_to_end(node, victim_allocation, ExitCause::Preempted);
     assert_eq!(cluster.state.sharing.preemptions.len(), 1);
     cluster.advance_time(PREEMPTION_HOLD_MS);
     assert!(cluster.state.sharing.preemptions.is_empty());

@@ -1,4 +1,5 @@
-//! Stall detection: when an attempt counts as stalled, and when it is stopped for that.
+//! Stall detection: when an attempt counts as stalled (all of its ranks are inactive), and when a
+//! stall causes it to be stopped.
 
 use crate::support::*;
 use yard_common::ExitCause;
@@ -20,7 +21,8 @@ fn stalled_since_ms(cluster: &TestCluster, allocation: AllocationId) -> Option<u
     cluster.state.allocations[allocation].stalled_since_ms()
 }
 
-/// The start of the stall in each `StallChanged` event of the last command. `None` clears a stall.
+/// The time at which the stall began, from each `StallChanged` event of the last command. `None`
+/// means that the stall is over.
 fn stall_events(cluster: &TestCluster) -> Vec<Option<u64>> {
     let events = cluster.last_events().iter().filter_map(|event| match event {
         Event::StallChanged { stalled_since_ms, .. } => Some(*stalled_since_ms),
@@ -34,11 +36,14 @@ fn start_gang(
     cluster: &mut TestCluster,
     compiled: CompiledJob,
 ) -> (JobId, AllocationId, [NodeId; 2]) {
-    let nodes = [cluster.join_node("a", 4, &[]), cluster.join_node("b", 4, &[])];
+    let nodes = [
+        cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS),
+        cluster.join_node("b", NODE_CPU_COUNT, NO_GPUS),
+    ];
     let job = cluster.submit(compiled);
     let allocation = cluster.place(job, FIRST_TASK, &nodes);
     nodes.iter().for_each(|node| drop(cluster.report(*node, allocation, ReportKind::Ready)));
-    nodes.iter().for_each(|node| cluster.report_started(*node, allocation, 1));
+    nodes.iter().for_each(|node| cluster.report_started(*node, allocation, ONE_TASK));
     (job, allocation, nodes)
 }
 
@@ -74,7 +79,7 @@ fn a_gang_is_stalled_only_when_all_its_nodes_are() {
     cluster.report(node_b, allocation, ReportKind::Active);
     assert_eq!(stall_events(&cluster), vec![]);
     assert_eq!(cluster.state.jobs[job].state, JobState::Running, "the job has no stall timeout");
-    // A stall cannot begin before the attempt.
+    // A stall cannot begin before the attempt was placed.
     cluster.report(node_a, allocation, stall_report(u64::MAX));
     cluster.report(node_b, allocation, stall_report(u64::MAX));
     assert_eq!(
@@ -131,15 +136,16 @@ fn an_attempt_is_stopped_after_the_stall_timeout_of_its_job() {
 #[test]
 fn the_stall_timeout_is_deferred_while_the_agent_is_in_maintenance() {
     let mut cluster = TestCluster::new();
-    let node = cluster.join_node("a", 4, &[]);
+    let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
     let job = cluster.submit(with_stall_timeout(single_task_job(), 60_000));
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
-    cluster.report_started(node, allocation, 1);
+    cluster.report_started(node, allocation, ONE_TASK);
     cluster.report(node, allocation, stall_report(0));
     let maintenance = NodeCommand::Maintenance { node, duration_ms: 90_000 };
     cluster.apply_ok(Actor::Node(node), Command::Node(maintenance));
     cluster.advance_time(61_000);
     assert_eq!(cluster.state.jobs[job].state, JobState::Running, "the agent is in maintenance");
+    // The maintenance has 29 s remaining.
     cluster.advance_time(29_000 + STALL_DEFER_MS);
     assert_eq!(cluster.state.jobs[job].state, JobState::Stopping, "the deferral has expired");
 }
@@ -147,15 +153,15 @@ fn the_stall_timeout_is_deferred_while_the_agent_is_in_maintenance() {
 #[test]
 fn the_stall_timer_restarts_with_the_next_task_of_a_chain() {
     let mut cluster = TestCluster::new();
-    let node = cluster.join_node("a", 4, &[]);
+    let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
     let job = cluster.submit(with_stall_timeout(array_of(3), 60_000));
     let allocation = cluster.place(job, TaskRange { first: 0, len: 3 }, &[node]);
-    cluster.report_started(node, allocation, 1);
+    cluster.report_started(node, allocation, ONE_TASK);
     cluster.report(node, allocation, stall_report(10_000));
     assert!(cluster.state.allocations[allocation].stall_stop_at_ms.is_some());
     cluster.report_exited(node, allocation, ExitCause::Exited(0));
     assert_eq!((stalled_since_ms(&cluster, allocation), stall_events(&cluster)), (None, vec![]));
-    cluster.report_started(node, allocation, 1);
+    cluster.report_started(node, allocation, ONE_TASK);
     cluster.advance_time(70_000);
     assert_eq!(cluster.state.jobs[job].state, JobState::Running);
     cluster.report(node, allocation, stall_report(70_000));

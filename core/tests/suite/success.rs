@@ -1,4 +1,4 @@
-//! When a gang has succeeded: exit code 0 counts only if the cluster did not interrupt the work.
+//! The rules for a gang's success: exit code 0 counts only if the cluster did not interrupt it.
 //!
 //! Under `SuccessRule::FirstRank`, the exit of rank 0 decides the result. Rank 0 runs on
 //! `first_node`.
@@ -21,13 +21,13 @@ fn start_gang(
     success_rule: SuccessRule,
 ) -> (TestCluster, [NodeId; 2], JobId, AllocationId) {
     let mut cluster = TestCluster::at_level(level);
-    let nodes = ["a", "b"].map(|name| cluster.join_node(name, 4, &[]));
+    let nodes = ["a", "b"].map(|name| cluster.join_node(name, NODE_CPU_COUNT, NO_GPUS));
     let mut compiled = gang_of(2, 4);
     compiled.success_rule = success_rule;
     let job = cluster.submit(compiled);
     let allocation = cluster.place(job, TaskRange::one(0), &nodes);
     nodes.iter().for_each(|node| drop(cluster.report(*node, allocation, ReportKind::Ready)));
-    nodes.iter().for_each(|node| cluster.report_started(*node, allocation, 1));
+    nodes.iter().for_each(|node| cluster.report_started(*node, allocation, ONE_TASK));
     (cluster, nodes, job, allocation)
 }
 
@@ -72,8 +72,9 @@ fn losing_a_node_before_its_exit_overrides_exit_code_0_of_the_first_rank() {
 
 #[test]
 fn ranks_that_exit_because_the_first_rank_has_finished_do_not_change_its_success() {
-    // For ranks that it stopped, an agent reports the cause of the stop. Here that is the exit of
-    // rank 0, so the other node may report `EXIT_SUCCESS` too.
+    // For ranks that it stopped, an agent reports the cause of the stop instead of their own exit
+    // status. Here the cause is the successful exit of rank 0, so the other node may report
+    // `EXIT_SUCCESS` too.
     for exit_cause in [EXIT_SUCCESS, ExitCause::Exited(1), ExitCause::Signaled(6)] {
         for first_node_exits_first in [true, false] {
             let (mut cluster, [first_node, other_node], job, allocation) =

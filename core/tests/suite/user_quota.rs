@@ -12,7 +12,8 @@ use yard_core::limits::{
 };
 use yard_core::state::QuotaKey;
 
-/// The size of a job from [`TestCluster::submission`], whose spec is `{}`.
+/// The bytes that count toward the quota for a job from [`TestCluster::submission`], whose spec is
+/// the 2 bytes `{}`.
 const SMALL_JOB_BYTES: u64 = JOB_RECORD_BYTES + 2;
 
 fn user_id(actor: Actor) -> PrincipalId {
@@ -44,18 +45,18 @@ fn try_submit(
     let request_id = cluster.next_request_id();
     let spec = "x".repeat(spec_bytes).into();
     let submission = JobSubmission { spec, ..cluster.submission(compiled) };
-    let predicted = cluster.state.check_new_job_quota(user_id(actor), &submission);
+    let predicted_result = cluster.state.check_new_job_quota(user_id(actor), &submission);
     let command = Command::Job(JobCommand::Submit(Box::new(submission)));
     let result = match cluster.apply(actor, Some(request_id), command).reply {
         Ok(Reply::Job(job)) => Ok(job),
         Ok(other) => panic!("{other:?}"),
         Err(rejection) => Err(rejection),
     };
-    assert_eq!(predicted.err().as_ref(), result.as_ref().err());
+    assert_eq!(predicted_result.err().as_ref(), result.as_ref().err());
     result
 }
 
-/// A held job that depends on these jobs.
+/// A job that depends on these jobs, and is submitted on hold so that it stays unfinished.
 fn held_dependent_of(jobs: &[JobId]) -> CompiledJob {
     CompiledJob {
         dependencies: Dependencies { on_any_outcome: jobs.to_vec(), ..Dependencies::default() },
@@ -96,7 +97,8 @@ fn every_user_has_a_default_quota() {
     let mut cluster = TestCluster::new();
     let ann = add_cluster_user(&mut cluster, "ann");
     let bob = add_cluster_user(&mut cluster, "bob");
-    // Large specs count once for each dependent job, so the test needs little real memory.
+    // A dependency's spec counts toward the quota again for each job that depends on it, so the
+    // test can fill the quota with little real memory.
     let submit_large_job =
         |_| try_submit(&mut cluster, ann, single_task_job(), SPEC_BYTES_MAX).unwrap();
     let dependencies: Vec<JobId> = (0..DEPENDENCIES_MAX).map(submit_large_job).collect();
@@ -105,7 +107,7 @@ fn every_user_has_a_default_quota() {
     let bytes_per_dependent_job =
         DEPENDENCIES_MAX as u64 * (SPEC_BYTES_MAX as u64 + JOB_RECORD_BYTES) + SMALL_JOB_BYTES;
     let jobs_within_quota = OWNER_JOB_BYTES_MAX / bytes_per_dependent_job;
-    // The large jobs themselves use up the quota of one dependent job.
+    // The large jobs themselves use as much of the quota as one dependent job, so one fewer fits.
     for _ in 1..jobs_within_quota {
         submit_dependent(ann).unwrap();
     }
@@ -125,11 +127,11 @@ fn replacing_a_job_counts_only_the_added_bytes() {
     let scope = QuotaScope::Queue(cluster.queue);
     let admin = cluster.admin_actor();
     let job = try_submit(&mut cluster, admin, single_task_job(), 100).unwrap();
-    let quota_of = |jobs_max, spec_bytes: u64| {
+    let new_quota = |jobs_max, spec_bytes: u64| {
         let job_bytes = Some(JOB_RECORD_BYTES + spec_bytes);
         QuotaLimits { jobs: Some(jobs_max), job_bytes, ..QuotaLimits::default() }
     };
-    set_quota(&mut cluster, scope, quota_of(0, 200));
+    set_quota(&mut cluster, scope, new_quota(0, 200));
     let mut replace = |revision, spec_bytes| {
         let replacement = JobSubmission {
             spec: "x".repeat(spec_bytes).into(),
@@ -157,7 +159,7 @@ fn dependencies_count_toward_the_quota_of_the_waiting_user() {
         cluster.state.quota_table.get(QuotaKey::Owner(user_id(user))).job_bytes
     };
     assert_eq!((used_bytes(&cluster, ann), used_bytes(&cluster, bob)), (0, 2 * SMALL_JOB_BYTES));
-    // A job that another job waits for cannot be evicted.
+    // A finished job that another job depends on cannot be evicted from the state.
     assert!(cluster.state.evictable_jobs.is_empty());
     cluster.cancel(dependent, None);
     assert_eq!((used_bytes(&cluster, bob), cluster.state.evictable_jobs.len()), (0, 2));
@@ -178,7 +180,7 @@ fn finished_jobs_of_the_user_with_the_most_bytes_are_evicted_first() {
     let first_ann_job = add_finished_job(ann);
     let second_ann_job = add_finished_job(ann);
     let third_ann_job = add_finished_job(ann);
-    // Pretend that one job's spec fills the whole budget for finished jobs.
+    // Pretend that one job's spec alone reaches the size limit for all finished jobs.
     cluster.should_audit = false;
     let finished_at_ms = cluster.state.jobs[second_ann_job].finished_at.unwrap().cluster_ms;
     cluster.state.evictable_jobs.insert(
@@ -207,7 +209,8 @@ fn a_large_job_among_many_small_ones_is_not_evicted_when_it_finishes() {
     let bob = add_cluster_user(&mut cluster, "bob");
     let small_job = cluster.submit_as(ann, single_task_job());
     cluster.cancel(small_job, None);
-    // Pretend that a thousand users together have the maximum number of such finished jobs.
+    // Pretend that a thousand users together have the maximum number of finished jobs, all as small
+    // as that one.
     cluster.should_audit = false;
     let (&(_, finished_at_ms, _), &job_bytes) = cluster.state.evictable_jobs.iter().next().unwrap();
     for index in 0..FINISHED_JOBS_MAX as u32 {
@@ -215,7 +218,7 @@ fn a_large_job_among_many_small_ones_is_not_evicted_when_it_finishes() {
         let job = JobId(1_000_000 + u64::from(index));
         cluster.state.evictable_jobs.insert(owner, finished_at_ms, job, job_bytes);
     }
-    let large_job = try_submit(&mut cluster, bob, single_task_job(), 200 << 10).unwrap();
+    let large_job = try_submit(&mut cluster, bob, single_task_job(), 200 * 1024).unwrap();
     cluster.cancel(large_job, None);
     cluster.advance_time(1);
     assert!(
@@ -226,6 +229,7 @@ fn a_large_job_among_many_small_ones_is_not_evicted_when_it_finishes() {
 
 #[test]
 fn existing_finished_jobs_are_indexed_when_the_feature_level_rises() {
+    // `REQUIRED_PATHS` is the last feature level before `USER_QUOTAS`.
     let mut cluster = TestCluster::at_level(feature::REQUIRED_PATHS);
     let independent_job = cluster.submit(single_task_job());
     let dependency = cluster.submit(single_task_job());
@@ -248,6 +252,7 @@ fn existing_finished_jobs_are_indexed_when_the_feature_level_rises() {
 
 #[test]
 fn jobs_accepted_before_quotas_existed_stay_even_if_they_exceed_a_quota() {
+    // `REQUIRED_PATHS` is the last feature level before `USER_QUOTAS`.
     let mut cluster = TestCluster::at_level(feature::REQUIRED_PATHS);
     let admin = cluster.admin_actor();
     let owner_scope = QuotaScope::Owner(cluster.admin);
@@ -299,16 +304,16 @@ fn a_job_can_be_removed_only_after_it_has_finished() {
     compiled.dependencies.on_any_outcome = vec![job];
     let dependent = cluster.submit(compiled);
     let remove = Command::Job(JobCommand::Remove(job));
-    let refused_removal_code = |cluster: &mut TestCluster| {
+    let try_removal_for_error_code = |cluster: &mut TestCluster| {
         cluster.apply_refused(cluster.admin_actor(), remove.clone()).code()
     };
-    assert_eq!(refused_removal_code(&mut cluster), ErrorCode::WrongState);
+    assert_eq!(try_removal_for_error_code(&mut cluster), ErrorCode::WrongState);
     cluster.state.jobs.get(job).expect("the job still exists");
     cluster.apply_job_command(JobCommand::Hold { job: dependent, reason: String::new() });
-    let node = cluster.join_node("a", 4, &[]);
+    let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);
     cluster.run_to_end(node, allocation, ExitCause::Exited(0));
     cluster.cancel(dependent, None);
     cluster.apply_job_command(JobCommand::Remove(job));
-    assert_eq!(refused_removal_code(&mut cluster), ErrorCode::NotFound);
+    assert_eq!(try_removal_for_error_code(&mut cluster), ErrorCode::NotFound);
 }

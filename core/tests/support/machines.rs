@@ -113,11 +113,13 @@ impl TestCluster {
         self.apply_ok(Actor::Leader, Command::Provision(command))
     }
 
-    /// Builds an order for `count` machines of one of the pool's offerings, without applying it.
+    /// Builds an order for `count` machines of the pool's offering at `offering_index`, without
+    /// applying it.
     pub fn build_order(&self, pool: PoolId, offering_index: usize, count: u64) -> Order {
         let last_id = self.state.last_machine_id;
         let new_machine = |number: u64| NewMachine {
             name: generate_machine_name(&self.state.pools[pool].name, number),
+            // The shift keeps these ids apart from the small token ids that tests choose.
             token_id: TokenId::from_u128(u128::from(number) << 64),
             secret_sha256: MACHINE_SECRET_SHA256,
         };
@@ -159,7 +161,7 @@ impl TestCluster {
         self.apply_ok(Actor::User(machine.provider), Command::Provision(observe));
     }
 
-    /// The command with which a machine joins. Its inventory has no capabilities.
+    /// The command with which a machine joins. Its inventory has neither GPUs nor capabilities.
     pub fn join_command(&self, id: MachineId) -> Command {
         let Machine { name, token_id: token, .. } = &self.state.machines[id];
         Command::Node(NodeCommand::Join {

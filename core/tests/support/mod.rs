@@ -19,6 +19,12 @@ use yard_core::retry::RetryPolicy;
 use yard_core::state::State;
 
 pub const GIB: u64 = 1 << 30;
+/// The number of CPUs of a node whose size does not matter to the test.
+pub const NODE_CPU_COUNT: u64 = 4;
+/// The GPU models of a node without GPUs.
+pub const NO_GPUS: &[&str] = &[];
+/// The task count for [`TestCluster::report_started`], when a single task starts.
+pub const ONE_TASK: u32 = 1;
 /// The initial difference between the wall clock and the cluster time.
 const WALL_OFFSET_MS: u64 = 1_800_000_000_000;
 
@@ -114,13 +120,13 @@ impl TestCluster {
             last_applied: None,
             should_audit: true,
             command_log: None,
-            // Far above the request ids that the state may already have recorded.
+            // Start far above the request ids that the state may already have recorded.
             last_request_id: 1 << 64,
             last_sequences: BTreeMap::new(),
         }
     }
 
-    /// Applies a command, whether it is accepted or refused.
+    /// Applies a command, and returns its result, which may be a rejection.
     pub fn apply(
         &mut self,
         actor: Actor,
@@ -317,8 +323,8 @@ impl TestCluster {
         Sequence(*sequence)
     }
 
-    /// Reports that the next `task_count` tasks of a chain, or a node's assignment of a gang, have
-    /// started.
+    /// Reports that the next `task_count` tasks of a chain have started. For a gang, reports that
+    /// the node's assignment has started; `task_count` is then 1.
     #[track_caller]
     pub fn report_started(&mut self, node: NodeId, allocation: AllocationId, task_count: u32) {
         let record = &self.state.allocations[allocation];
@@ -344,10 +350,11 @@ impl TestCluster {
         self.report(node, allocation, ReportKind::Reaped);
     }
 
-    /// Reports the start, exit and reaping of a single-node attempt.
+    /// Reports that a single-node attempt has started, has exited with `cause`, and has been
+    /// reaped.
     #[track_caller]
     pub fn run_to_end(&mut self, node: NodeId, allocation: AllocationId, cause: ExitCause) {
-        self.report_started(node, allocation, 1);
+        self.report_started(node, allocation, ONE_TASK);
         self.report_exited(node, allocation, cause);
         self.report_reaped(node, allocation);
     }
@@ -416,8 +423,8 @@ pub fn node_inventory(
     }
 }
 
-/// A job's report of a checkpoint at `step`. `answers_stop` is whether the job saved it in response
-/// to a planned stop.
+/// A job's report of a checkpoint at `step`. `answers_stop` is true if the job saved the checkpoint
+/// in response to a planned stop.
 pub fn checkpoint_report(step: u64, answers_stop: bool) -> ReportKind {
     let uri = format!("/c/{step}").into();
     ReportKind::Checkpoint(CheckpointReport { number: step, uri, step, answers_stop })

@@ -5,6 +5,8 @@
 //! [`LeaseGrantor`] and [`LeaseHolder`] are rebuilt from a state through their public functions, by
 //! replaying the events at those ages. Their decisions determine the next state. Since ages are
 //! capped, the number of states is finite although time is not.
+//!
+//! A *member* is a coordinator, as in Raft. The *holder* is the node that holds the lease.
 
 use super::decision_cache::PromiseReply;
 use std::collections::BTreeSet;
@@ -19,7 +21,7 @@ pub(crate) const MEMBER_COUNT: usize = 3;
 /// The maximum number of memberships: old, joint and new.
 pub(crate) const MEMBERSHIPS_MAX: usize = 3;
 const NODE: NodeId = NodeId(7);
-/// The step that is "now" whenever an automaton is built.
+/// The number of the step that stands for the current time whenever an automaton is built.
 const CURRENT_STEP: u64 = 100;
 /// How long after a deadline a kill may take to reach the last process.
 const KILL_DURATION_MS: u64 = 200;
@@ -45,13 +47,13 @@ pub(crate) enum Weakening {
     NoMembershipWait,
     /// A member acknowledges renewals under a membership that it has appended but not applied.
     AcksUnderUnappliedMembership,
-    /// Members wait only 98% of the lease duration before they promise.
+    /// Members wait only 98% of the lease duration before they promise not to renew the lease.
     ShortWait,
 }
 
 /// How acks are delivered to the holder. An ack can only extend the holder's deadline, so immediate
-/// delivery of all acks hides no violation. Immediate delivery shrinks the state space, so that an
-/// exploration can afford more events of other kinds.
+/// delivery of all acks hides no violation. Immediate delivery also shrinks the state space, so
+/// that an exploration can cover more events of other kinds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AckDelivery {
     Immediate,
@@ -79,7 +81,7 @@ pub(crate) struct MemberState {
     pub(crate) delivered_promise_bits: u8,
     /// Per membership, the age of the newest renewal whose ack the holder has received.
     pub(crate) acked_ages: [u8; MEMBERSHIPS_MAX],
-    /// The age of the renewal whose ack is in flight. The expired age means that there is none.
+    /// The age of the renewal whose ack is in flight; [`World::expired_age`] if there is none.
     pub(crate) in_flight_ack_age: u8,
     /// The number of log entries that it has appended.
     pub(crate) appended_len: u8,
@@ -92,8 +94,8 @@ pub(crate) struct MemberState {
 pub(crate) enum Entry {
     /// A change to the next entry of `World::memberships`.
     MembershipChange,
-    /// Lifts the members' promises: replaces the current lease with a new one, to which they do not
-    /// apply.
+    /// Ends the members' promises not to renew the current lease: replaces it with a new lease, to
+    /// which the promises do not apply.
     LiftPromises,
     /// Marks the node `Lost` under the lease that is current at this entry. The value is the index
     /// of the membership under which the members promised.
@@ -133,7 +135,8 @@ pub(crate) struct World {
     pub(crate) weakening: Option<Weakening>,
 }
 
-/// The membership at `log_index`. With `new_voters`, it is a joint one.
+/// The membership at `log_index`. With `new_voters`, it is a joint membership (Raft's joint
+/// consensus).
 pub(crate) fn membership(log_index: u64, voters: &[u64], new_voters: Option<&[u64]>) -> Membership {
     let id_set =
         |ids: &[u64]| -> BTreeSet<MemberId> { ids.iter().copied().map(MemberId).collect() };
@@ -204,33 +207,35 @@ impl World {
 
     /// Applies a log or a log prefix, starting from lease 1 and the first membership.
     pub(crate) fn apply_log(&self, log: &[Entry]) -> AppliedLog {
-        let mut applied = AppliedLog { lease: LeaseId(1), membership_index: 0, lost_lease: None };
+        let mut applied_log =
+            AppliedLog { lease: LeaseId(1), membership_index: 0, lost_lease: None };
         for entry in log {
             match entry {
-                Entry::MembershipChange => applied.membership_index += 1,
+                Entry::MembershipChange => applied_log.membership_index += 1,
                 Entry::LiftPromises => {
-                    let lift = yard_core::lease::LiftPromises { node: NODE, lease: applied.lease };
-                    applied.lease = lift.next_lease(applied.lease).unwrap();
+                    let lift =
+                        yard_core::lease::LiftPromises { node: NODE, lease: applied_log.lease };
+                    applied_log.lease = lift.next_lease(applied_log.lease).unwrap();
                 }
                 Entry::MarkLost(membership_index) => {
                     let voted_membership = self.memberships[usize::from(*membership_index)].id;
                     let mark_lost = yard_core::lease::MarkLost {
                         node: NODE,
-                        lease: applied.lease,
+                        lease: applied_log.lease,
                         membership: voted_membership,
                     };
                     let current_membership =
-                        self.memberships[usize::from(applied.membership_index)].id;
+                        self.memberships[usize::from(applied_log.membership_index)].id;
                     if let Some(next_lease) =
-                        mark_lost.next_lease(applied.lease, current_membership)
+                        mark_lost.next_lease(applied_log.lease, current_membership)
                     {
-                        applied.lost_lease = Some(applied.lease);
-                        applied.lease = next_lease;
+                        applied_log.lost_lease = Some(applied_log.lease);
+                        applied_log.lease = next_lease;
                     }
                 }
             }
         }
-        applied
+        applied_log
     }
 
     /// Rebuilds the member's automaton. Also returns its promise if that is not yet on disk.
@@ -239,7 +244,7 @@ impl World {
         member_state: &MemberState,
         log: &[Entry],
     ) -> (LeaseGrantor, Option<PendingPromise>) {
-        let applied = self.apply_log(&log[..usize::from(member_state.applied_len)]);
+        let applied_log = self.apply_log(&log[..usize::from(member_state.applied_len)]);
         let latest_membership_index =
             self.apply_log(&log[..usize::from(member_state.appended_len)]).membership_index;
         // The indexes of the memberships that the grantor sees as applied and as appended.
@@ -248,13 +253,14 @@ impl World {
             Some(Weakening::AcksUnderUnappliedMembership) => {
                 (latest_membership_index, latest_membership_index)
             }
-            Some(_) | None => (applied.membership_index, latest_membership_index),
+            Some(_) | None => (applied_log.membership_index, latest_membership_index),
         };
         let pending_lease = (member_state.promised_lease > member_state.promised_lease_on_disk)
             .then_some(LeaseId(member_state.promised_lease.into()));
         let initial_membership_index = match pending_lease {
             Some(_) => member_state.pending_promise_membership,
-            // The member applied its current membership after its start.
+            // A membership that is younger than the process was applied after the start, so the
+            // process starts with the first membership.
             None if member_state.membership_age < member_state.process_age => 0,
             None => applied_membership_index,
         };
@@ -262,8 +268,8 @@ impl World {
         let started_at_ms = self.member_clock_ms(member_state.process_age);
         let mut grantor =
             LeaseGrantor::new(MemberId(1), initial_membership, self.member_times(), started_at_ms);
-        if pending_lease.is_none_or(|lease| lease == applied.lease) {
-            self.replay_lease(&mut grantor, member_state, applied.lease);
+        if pending_lease.is_none_or(|lease| lease == applied_log.lease) {
+            self.replay_lease(&mut grantor, member_state, applied_log.lease);
         }
         if member_state.promised_lease_on_disk > 0 {
             let lease = LeaseId(member_state.promised_lease_on_disk.into());
@@ -271,16 +277,16 @@ impl World {
         }
         let pending_promise = pending_lease.map(|lease| {
             grantor.on_lease_applied(NODE, lease);
-            // The member did promise, so its wait must have elapsed. Request the promise far in the
-            // future, when that is certain.
+            // The member did promise, so its wait before a promise must have elapsed. Replay the
+            // request at a time far in the future, when the wait has certainly elapsed.
             let far_future_at_ms = 2 * self.member_clock_ms(0);
             match grantor.on_promise_request(NODE, lease, far_future_at_ms) {
                 PromiseResponse::MustPersist(promise) => promise,
                 other => panic!("no pending promise in {member_state:?}: {other:?}"),
             }
         });
-        if pending_lease.is_some_and(|lease| lease != applied.lease) {
-            self.replay_lease(&mut grantor, member_state, applied.lease);
+        if pending_lease.is_some_and(|lease| lease != applied_log.lease) {
+            self.replay_lease(&mut grantor, member_state, applied_log.lease);
         }
         let applied_at_ms = self.member_clock_ms(member_state.membership_age);
         let membership = self.memberships[usize::from(applied_membership_index)].clone();
@@ -289,7 +295,8 @@ impl World {
         (grantor, pending_promise)
     }
 
-    /// Replays that the member applied the lease, and replays its last ack if that has not expired.
+    /// Replays two events: the member applied the lease, and sent its last ack (unless that ack has
+    /// expired).
     fn replay_lease(&self, grantor: &mut LeaseGrantor, member_state: &MemberState, lease: LeaseId) {
         grantor.on_lease_applied(NODE, lease);
         if member_state.last_ack_age < self.expired_age() {
@@ -305,7 +312,8 @@ impl World {
         Renewal { node: NODE, lease, sent_at_ms: self.holder_clock_ms(age), lease_ms }
     }
 
-    /// Delivers a renewal to the member. Returns the index of the membership in its ack, if any.
+    /// Delivers a renewal to a rebuilt copy of the member. Returns the index of the membership in
+    /// its ack; `None` if it sends no ack.
     pub(crate) fn deliver_renewal(
         &self,
         member_state: &MemberState,
@@ -432,7 +440,7 @@ impl World {
         }
     }
 
-    /// Whether the holder may act on its lease now.
+    /// Whether the holder's lease is valid now, so that it may start ranks.
     pub(crate) fn is_lease_held(&self, holder: &LeaseHolder) -> bool {
         holder.may_start(self.holder_clock_ms(0))
     }

@@ -1,7 +1,11 @@
 //! Checks the lease rules under random schedules, with clock drift of up to 0.1 %, network
 //! partitions, delays of up to 2.5 s, up to five restarts, lifted promises, and up to two
-//! membership changes. The safety property is that of `lease_model`. The same schedules must find a
-//! violation for each weakened rule.
+//! membership changes. The safety property is that of `lease_model`: a node's ranks are dead by the
+//! time it is marked `Lost`. The same schedules must find a violation for each deliberately
+//! weakened rule.
+//!
+//! A *member* is a coordinator. It *promises* not to renew a lease, and a new lease *lifts* that
+//! promise.
 
 mod random;
 mod received_acks;
@@ -13,20 +17,21 @@ use run::{Run, Summary, Weakening};
 fn assert_safe(seeds: std::ops::Range<u64>) {
     let summaries: Vec<(u64, Summary)> =
         seeds.map(|seed| (seed, Run::new(seed, None).simulate())).collect();
-    let assert_coverage = |name: &str, predicate: fn(&Summary) -> bool, percent_min: usize| {
-        let count = summaries.iter().filter(|(_, summary)| predicate(summary)).count();
-        println!("{name} {count} of {}", summaries.len());
-        assert!(100 * count >= percent_min * summaries.len(), "{name}: only {count}");
-    };
+    let assert_coverage =
+        |situation: &str, has_occurred: fn(&Summary) -> bool, percent_min: usize| {
+            let count = summaries.iter().filter(|(_, summary)| has_occurred(summary)).count();
+            println!("{situation} {count} of {}", summaries.len());
+            assert!(100 * count >= percent_min * summaries.len(), "{situation}: only {count}");
+        };
     // If nodes lost their leases early in most schedules, even unsafe rules would pass. So each
     // situation must occur in a minimum percentage of the schedules, given by the last argument.
-    assert_coverage("held", |summary| summary.was_lease_held, 60);
+    assert_coverage("lease held", |summary| summary.was_lease_held, 60);
     assert_coverage("held after a restart or a change", |summary| summary.was_held_after_fault, 50);
     assert_coverage("lost", |summary| summary.was_lost, 50);
     assert_coverage("held, then lost", |summary| summary.was_lease_held && summary.was_lost, 35);
-    assert_coverage("lifted", |summary| summary.were_promises_lifted, 25);
+    assert_coverage("promises lifted", |summary| summary.were_promises_lifted, 25);
     assert_coverage("restarts", |summary| summary.restart_count > 0, 50);
-    assert_coverage("changes", |summary| summary.membership_change_count > 0, 50);
+    assert_coverage("membership changes", |summary| summary.membership_change_count > 0, 50);
     let violating_seeds: Vec<u64> = summaries
         .iter()
         .filter(|(_, summary)| summary.has_violation)

@@ -1,7 +1,7 @@
 //! The random inputs of a schedule: numbers, clocks and network phases.
 
-/// The number of machines that can run a coordinator (a *member*). Any subset of them may be the
-/// voters.
+/// The number of machines that can run a coordinator (a *member*, in Raft's terms). Any nonempty
+/// subset of them may be the voters.
 pub(crate) const MACHINE_COUNT: usize = 5;
 /// The minimum initial value of a boot clock. Each clock adds a random offset.
 pub(crate) const CLOCK_OFFSET_MS_MIN: u64 = 10_000_000;
@@ -42,9 +42,9 @@ pub(crate) struct Clock {
 }
 
 impl Clock {
-    pub(crate) fn random(random: &mut Random) -> Clock {
-        let drift_ppm = random.pick(&[-1_000, -1_000, 0, 1_000, 1_000]);
-        Clock { offset_ms: CLOCK_OFFSET_MS_MIN + random.below(CLOCK_OFFSET_MS_MIN), drift_ppm }
+    pub(crate) fn random(rng: &mut Random) -> Clock {
+        let drift_ppm = rng.pick(&[-1_000, -1_000, 0, 1_000, 1_000]);
+        Clock { offset_ms: CLOCK_OFFSET_MS_MIN + rng.below(CLOCK_OFFSET_MS_MIN), drift_ppm }
     }
 
     /// The reading of this clock at the real time `real_time_ms`.
@@ -69,16 +69,16 @@ pub(crate) struct NetworkPhase {
 }
 
 impl NetworkPhase {
-    pub(crate) fn random(random: &mut Random, now_ms: u64) -> NetworkPhase {
+    pub(crate) fn random(rng: &mut Random, now_ms: u64) -> NetworkPhase {
         let mut phase = NetworkPhase {
-            ends_at_ms: now_ms + random.pick(&[500, 2_000, 4_000, 8_000]),
-            delay_ms_max: random.pick(&[5, 5, 50, 500, 2_500]),
-            loss_percent: random.pick(&[0, 0, 10, 30]),
+            ends_at_ms: now_ms + rng.pick(&[500, 2_000, 4_000, 8_000]),
+            delay_ms_max: rng.pick(&[5, 5, 50, 500, 2_500]),
+            loss_percent: rng.pick(&[0, 0, 10, 30]),
             ..NetworkPhase::default()
         };
-        let failure_pattern = random.below(6);
+        let failure_pattern = rng.below(6);
         for machine_index in 0..MACHINE_COUNT {
-            let mut fails_with_percent = |percent| random.chance(percent);
+            let mut fails_with_percent = |percent| rng.chance(percent);
             match failure_pattern {
                 0 => {}
                 1 => phase.is_down_to_member[machine_index] = true,

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::MemberId;
 use yard_core::lease::{Membership, MembershipId, RenewalAck};
 
-/// The fence time with a single coordinator.
+/// The fence time if the cluster has a single voting coordinator.
 const SINGLE_VOTER_FENCE_MS: u64 = 3_600_000;
-/// The fence time with several coordinators.
+/// The fence time if the cluster has several voting coordinators.
 const FENCE_MS: u64 = 60_000;
 
 /// The memberships under which the node's renewals were acknowledged.

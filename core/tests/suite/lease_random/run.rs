@@ -1,9 +1,10 @@
-//! One random schedule: a node, up to five members, a leader, and the links between them.
+//! One random schedule: a node, up to five members (coordinators), a leader, and the links between
+//! them.
 //!
 //! Links fail for whole phases, separately in each direction, since independent short failures
-//! rarely cause a violation. Unlike in `lease_model`, each automaton lives as long as its process.
-//! The log and the leader are abstract: there is one log, which each member follows at its own
-//! pace.
+//! rarely cause a violation. Unlike `lease_model`, which rebuilds the automata at each step, a run
+//! keeps each automaton for the lifetime of its process. The log and the leader are abstract: there
+//! is one log, which each member follows at its own pace.
 
 use super::random::{CLOCK_OFFSET_MS_MIN, Clock, MACHINE_COUNT, NetworkPhase, Random};
 use super::received_acks::ReceivedAcks;
@@ -25,6 +26,7 @@ const TICK_INTERVAL_MS: u64 = 50;
 /// How long a run continues after the node is marked `Lost`.
 const RUN_AFTER_LOSS_MS: u64 = 4_000;
 const RENEW_INTERVAL_MS: u64 = 500;
+/// How often the leader acts: see `Run::act_as_leader`.
 const LEADER_INTERVAL_MS: u64 = 100;
 
 /// A deliberately unsafe variant of a rule. `lease_model/world.rs` describes each one.
@@ -58,7 +60,7 @@ enum Event {
     PromiseSynced { machine_index: usize, start_count: u32, pending_promise: PendingPromise },
     /// A promise reaches the leader.
     Promised(Promise),
-    /// A member's reply that it cannot promise yet reaches the leader.
+    /// A member's refusal to promise yet reaches the leader.
     NotPromised { machine_index: usize, heartbeat_age_ms: u64 },
     /// A crashed member starts again.
     Restart { machine_index: usize },
@@ -72,9 +74,11 @@ struct Machine {
     /// The number of times that the process has started.
     start_count: u32,
     promises_on_disk: BTreeSet<PromiseRecord>,
-    /// The numbers of log entries that are appended, applied, and covered by the snapshot.
+    /// The number of log entries that the member has appended.
     appended_len: usize,
+    /// The number of log entries that the member has applied.
     applied_len: usize,
+    /// The number of log entries that its snapshot covers.
     snapshot_len: usize,
 }
 
@@ -117,6 +121,7 @@ pub(crate) struct Run {
     memberships: Vec<Membership>,
     log: Vec<Entry>,
     committed_len: usize,
+    /// The leader's current vote on marking the node `Lost`.
     vote: LossVote,
     remaining_restarts: u64,
     remaining_membership_changes: u64,
@@ -255,17 +260,17 @@ impl Run {
     /// Updates the summary. Safety requires that the holder's ranks are dead when its lease is
     /// lost, and that it never holds that lease again; anything else is a violation.
     fn update_summary(&mut self) {
-        let now_ms = self.node_clock.reading_at(self.now_ms);
+        let node_now_ms = self.node_clock.reading_at(self.now_ms);
         let fenced_deadline_at_ms = self.holder.deadline_ms(DeadlineKind::Fenced);
         self.summary.has_late_fencing |=
-            fenced_deadline_at_ms > Some(self.received_acks.latest_kill_at_ms(now_ms));
-        if self.holder.may_start(now_ms) {
+            fenced_deadline_at_ms > Some(self.received_acks.latest_kill_at_ms(node_now_ms));
+        if self.holder.may_start(node_now_ms) {
             self.summary.was_lease_held = true;
             // More than 2 s of the 3 s lease remain only if a renewal of the last second was
             // acknowledged.
             self.summary.was_held_after_fault |=
                 self.summary.restart_count + self.summary.membership_change_count > 0
-                    && self.holder.deadline_ms(DeadlineKind::Strict) > Some(now_ms + 2_000);
+                    && self.holder.deadline_ms(DeadlineKind::Strict) > Some(node_now_ms + 2_000);
         }
         let Some((lost_lease, lost_at_ms)) = self.loss else { return };
         if self.holder.lease() > lost_lease {
@@ -302,8 +307,8 @@ impl Run {
         let mut renewal = self.holder.create_renewal(self.node_clock.reading_at(self.now_ms));
         renewal.lease_ms = self.member_times().lease_ms();
         for machine_index in 0..MACHINE_COUNT {
-            let copies = if self.random.chance(5) { 2 } else { 1 };
-            for _ in 0..copies {
+            let copy_count = if self.random.chance(5) { 2 } else { 1 };
+            for _ in 0..copy_count {
                 if let Some(delay_ms) =
                     self.draw_network_delay_ms(self.phase.is_down_to_member[machine_index])
                 {
@@ -368,20 +373,20 @@ impl Run {
         }
         self.remaining_membership_changes -= 1;
         self.summary.membership_change_count += 1;
-        let id_at =
+        let id_at_offset =
             |offset: usize| MembershipId(LogIndex(latest_membership_index as u64 + offset as u64));
         let voters = self.memberships[latest_membership_index].voters.clone();
         let joint_membership =
-            Membership { id: id_at(1), voters, new_voters: Some(new_voters.clone()) };
+            Membership { id: id_at_offset(1), voters, new_voters: Some(new_voters.clone()) };
         self.memberships.extend([
             joint_membership,
-            Membership { id: id_at(2), voters: new_voters, new_voters: None },
+            Membership { id: id_at_offset(2), voters: new_voters, new_voters: None },
         ]);
         self.log.push(Entry::MembershipChange);
     }
 
-    /// Lets the reachable members append and apply, and commits the entries that a majority has.
-    /// Once a joint membership is committed, proposes the final one.
+    /// Lets the reachable members append and apply log entries, and commits the entries that a
+    /// majority has. Once a joint membership is committed, proposes the final membership.
     fn replicate(&mut self) {
         for machine_index in 0..MACHINE_COUNT {
             let is_reachable = !self.phase.is_down_to_leader[machine_index]
@@ -445,7 +450,8 @@ impl Run {
     fn act_as_leader(&mut self) {
         let AppliedLog { lease, lost_lease, .. } =
             apply_log(&self.log[..self.committed_len], &self.memberships);
-        // The leader's link to the first machine also stands for its link to the node.
+        // The node has no link of its own to the leader: the state of the first machine's link is
+        // used instead.
         let is_node_reachable = !self.phase.is_down_to_leader[0];
         if lost_lease.is_none() && lease > self.holder.lease() && is_node_reachable {
             self.holder.switch_lease(lease, LeaseTimes::DEFAULT);
@@ -477,11 +483,11 @@ impl Run {
 
     fn request_promise(&mut self, machine_index: usize, lease: LeaseId) {
         let machine = &mut self.machines[machine_index];
-        let now_ms = machine.clock.reading_at(self.now_ms);
+        let member_now_ms = machine.clock.reading_at(self.now_ms);
         let Some(grantor) = machine.grantor.as_mut() else { return };
         let grantor_before_request = grantor.clone();
         let start_count = machine.start_count;
-        let response = grantor.on_promise_request(NODE, lease, now_ms);
+        let response = grantor.on_promise_request(NODE, lease, member_now_ms);
         let reply = match response {
             PromiseResponse::MustPersist(pending_promise)
                 if self.has_weakening(Weakening::PromiseNotKept) =>
@@ -493,8 +499,9 @@ impl Run {
             }
             PromiseResponse::MustPersist(pending_promise) => {
                 let sync_duration_ms = 1 + self.random.below(30);
-                let synced = Event::PromiseSynced { machine_index, start_count, pending_promise };
-                self.schedule(sync_duration_ms, synced);
+                let synced_event =
+                    Event::PromiseSynced { machine_index, start_count, pending_promise };
+                self.schedule(sync_duration_ms, synced_event);
                 return;
             }
             PromiseResponse::Promised(promise) => Event::Promised(promise),
@@ -515,16 +522,16 @@ impl Run {
                 self.handle_renewal(machine_index, &renewal)
             }
             Event::Ack(mut ack) => {
-                let now_ms = self.node_clock.reading_at(self.now_ms);
+                let node_now_ms = self.node_clock.reading_at(self.now_ms);
                 if self.has_weakening(Weakening::TimeAtAckArrival) {
-                    ack.sent_at_ms = self.holder.create_renewal(now_ms).sent_at_ms;
+                    ack.sent_at_ms = self.holder.create_renewal(node_now_ms).sent_at_ms;
                 }
                 if self.has_weakening(Weakening::OneAck) {
                     // Each ack names a distinct membership in which its sender is the only voter.
                     let id = MembershipId(LogIndex(100 + ack.member.0));
                     ack.membership = Membership::new(id, [ack.member]);
                 }
-                if self.holder.on_ack(&ack, now_ms) {
+                if self.holder.on_ack(&ack, node_now_ms) {
                     self.summary.has_cluster_grown |= self.received_acks.record_ack(&ack);
                 }
             }
@@ -568,9 +575,9 @@ impl Run {
 
     fn handle_renewal(&mut self, machine_index: usize, renewal: &Renewal) {
         let machine = &mut self.machines[machine_index];
-        let now_ms = machine.clock.reading_at(self.now_ms);
+        let member_now_ms = machine.clock.reading_at(self.now_ms);
         let Some(grantor) = machine.grantor.as_mut() else { return };
-        let Ok(ack) = grantor.on_renewal(renewal, now_ms) else { return };
+        let Ok(ack) = grantor.on_renewal(renewal, member_now_ms) else { return };
         if let Some(delay_ms) =
             self.draw_network_delay_ms(self.phase.is_down_from_member[machine_index])
         {

@@ -10,8 +10,10 @@ pub(crate) fn add_pools(cluster: &mut TestCluster) {
             name,
             ProvisioningSettings { capacity_type, ..default_provisioning(provider) },
         );
-        let machine = cluster.order_machines(pool, 1)[0];
-        cluster.boot_machine(machine, 2);
+        let machine_count = 1;
+        let machine = cluster.order_machines(pool, machine_count)[0];
+        let gpu_count = 2;
+        cluster.boot_machine(machine, gpu_count);
     }
 }
 
@@ -29,12 +31,13 @@ pub(crate) fn provisioning_command(
     let service = service_entry.map_or(unknown_service, |(id, _)| *id);
     let pool =
         state.managed_pools.iter().nth(pick_index(state.managed_pools.len())).map(|(id, _)| *id);
-    let live_machines = &state.machine_index.live;
-    let live_machine =
-        live_machines.iter().nth(pick_index(live_machines.len())).map(|((_, id), ())| *id);
-    // Occasionally use an arbitrary id, which probably names no machine.
+    // Pick among the machines that are not deleted.
+    let machine_keys = &state.machine_index.live;
+    let picked_id =
+        machine_keys.iter().nth(pick_index(machine_keys.len())).map(|((_, id), ())| *id);
+    // Occasionally use an arbitrary id, which probably belongs to no machine.
     let machine_id =
-        live_machine.filter(|_| target_seed < 240).unwrap_or(MachineId(target_seed.into()));
+        picked_id.filter(|_| target_seed < 240).unwrap_or(MachineId(target_seed.into()));
     let as_leader = |command| (Actor::Leader, Command::Provision(command));
     let as_admin = |command| (cluster.admin_actor(), Command::Provision(command));
     let drain_policies = [RunningJobs::Requeue, RunningJobs::Wait, RunningJobs::Terminate];
@@ -94,7 +97,8 @@ pub(crate) fn provisioning_command(
     }
 }
 
-/// A machine's inventory, which may report a new boot, a completed evacuation, or other GPUs.
+/// A machine's inventory, which may report a new boot, a completed evacuation, or a different
+/// number of GPUs.
 fn arbitrary_inventory(machine: &Machine, first_seed: u8, second_seed: u8) -> Inventory {
     let evacuation = (first_seed > 64)
         .then_some(Evacuation { number: machine.evacuation_number, unsaved_data: None });

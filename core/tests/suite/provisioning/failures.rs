@@ -1,4 +1,5 @@
-//! Failing machines: back-offs, the circuit breaker, repairs, and a pool's list of errors.
+//! Failing machines: order back-offs, the circuit breaker that pauses a pool's orders, reboots, and
+//! a pool's list of errors.
 
 use super::*;
 use yard_core::limits::*;
@@ -30,19 +31,22 @@ fn cloud_with_two_shapes_in_two_zones() -> CloudFixture {
 #[test]
 fn a_capacity_error_backs_off_one_offering_and_doubles_once_per_round_of_orders() {
     let mut cloud = cloud_with_two_shapes_in_two_zones();
-    for expected_s in [30, 60, 120, 240, 480, 900, 900] {
+    for expected_backoff_s in [30, 60, 120, 240, 480, 900, 900] {
         let ids_by_order = [3, 1].map(|count| cloud.cluster.order_machines(cloud.pool, count));
         for id in ids_by_order.concat() {
             fail_creation(&mut cloud, id, ProviderFailureKind::Capacity);
         }
-        assert_eq!(remaining_backoffs_s(&cloud), [expected_s, 0, 0, 0]);
-        let early_order =
-            ProvisionCommand::Order(Box::new(cloud.cluster.build_order(cloud.pool, 0, 1)));
-        cloud.cluster.apply_refused(Actor::Leader, Command::Provision(early_order));
-        cloud.cluster.advance_time(expected_s * 1_000);
+        assert_eq!(remaining_backoffs_s(&cloud), [expected_backoff_s, 0, 0, 0]);
+        let order_during_backoff = ProvisionCommand::Order(Box::new(cloud.cluster.build_order(
+            cloud.pool,
+            FIRST_OFFERING,
+            1,
+        )));
+        cloud.cluster.apply_refused(Actor::Leader, Command::Provision(order_during_backoff));
+        cloud.cluster.advance_time(expected_backoff_s * 1_000);
     }
     assert_eq!(cloud.managed_pool().consecutive_failures, 0, "the breaker is for broken machines");
-    // All 7 rounds of 4 machines are counted in one entry.
+    // One error entry counts all 28 failures: 7 rounds of 4 machines.
     assert_eq!(
         cloud.managed_pool().errors.iter().map(|error| error.count).collect::<Vec<_>>(),
         [28]
@@ -85,9 +89,9 @@ fn the_breaker_opens_half_opens_and_closes() {
             if failure_count < BREAKER_FAILURES { 0 } else { BREAKER_PAUSE_MS }
         );
     }
-    let early_order =
-        ProvisionCommand::Order(Box::new(cloud.cluster.build_order(cloud.pool, 0, 1)));
-    cloud.cluster.apply_refused(Actor::Leader, Command::Provision(early_order));
+    let order_during_pause =
+        ProvisionCommand::Order(Box::new(cloud.cluster.build_order(cloud.pool, FIRST_OFFERING, 1)));
+    cloud.cluster.apply_refused(Actor::Leader, Command::Provision(order_during_pause));
     cloud.cluster.advance_time(BREAKER_PAUSE_MS);
     // A machine whose agent never starts does not close the breaker.
     let probe_machine = cloud.order_machine();
@@ -112,6 +116,7 @@ fn a_reboot_is_requested_once_and_dropped_if_the_machine_recovers() {
     assert_eq!(cloud.machine(id).unhealthy_since_ms, Some(cloud.cluster.now_ms));
     cloud.cluster.apply_provision_command(reboot.clone());
     cloud.cluster.apply_refused(Actor::Leader, Command::Provision(reboot.clone()));
+    // The number in `Reboot` and `Rebooted` counts the machine's reboots.
     assert_eq!(cloud.provider_work().intents[0].action, DesiredAction::Reboot(1));
     cloud.cluster.observe(id, |name| Observation::Rebooted(name, 1));
     cloud.cluster.apply_provision_command(reboot);
@@ -120,6 +125,7 @@ fn a_reboot_is_requested_once_and_dropped_if_the_machine_recovers() {
         cloud.provider_work().intents[0].action,
         DesiredAction::Watch { is_reachable: true }
     );
+    // The pool has recorded the times of both reboots.
     assert_eq!(
         (cloud.machine(id).unhealthy_since_ms, cloud.managed_pool().repair_times_ms.len()),
         (None, 2)
@@ -146,7 +152,7 @@ fn repeated_errors_keep_their_last_boot_logs_and_evict_no_other_error() {
         first_error.reason,
         PhaseReason::CreateFailed(provider_error(ProviderFailureKind::Invalid))
     );
-    // The 32 equal errors occupy only three entries, each with a boot log.
+    // The 32 identical errors occupy only three entries, each with a boot log.
     assert_eq!(
         (later_errors.len(), later_errors.iter().map(|entry| entry.count).sum::<u32>()),
         (3, 32)

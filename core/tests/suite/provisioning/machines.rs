@@ -28,6 +28,7 @@ fn a_machine_boots_works_drains_and_is_deleted_with_its_node() {
     let allocation = cloud.cluster.place(job, TaskRange::one(0), &[node]);
     let drain_policy = RunningJobs::Requeue;
     let drain = ProvisionCommand::Drain { machine: id, reason: PhaseReason::Idle, drain_policy };
+    // A machine with a job cannot be drained for being idle.
     cloud.cluster.apply_refused(Actor::Leader, Command::Provision(drain.clone()));
     cloud.cluster.advance_time(4_000);
     cloud.cluster.run_to_end(node, allocation, ExitCause::Exited(0));
@@ -69,6 +70,8 @@ fn a_token_admits_its_machine_until_the_agent_has_connected() {
         panic!("not a join")
     };
     let other_name = cloud.machine(other_machine).name.to_string();
+    // A join fails with a name that the agent chose, with another machine's name, or with a wrong
+    // secret.
     for (name, secret_sha256) in [
         ("own".into(), MACHINE_SECRET_SHA256),
         (other_name, MACHINE_SECRET_SHA256),
@@ -131,7 +134,8 @@ fn only_the_evacuation_report_for_the_current_drain_allows_a_deletion() {
     assert_eq!(cloud.machine(id).unsaved_data, Some(unsaved_data));
     assert!(cloud.cluster.state.nodes[node].accepts_work(cloud.cluster.now_ms));
 
-    let backup = cloud.cluster.state.clone();
+    // Each drain needs a new evacuation report.
+    let backup_state = cloud.cluster.state.clone();
     cloud.drain(id, RunningJobs::Wait);
     cloud.cluster.report_evacuation(id, None);
     assert!(may_delete(&cloud));
@@ -140,7 +144,7 @@ fn only_the_evacuation_report_for_the_current_drain_allows_a_deletion() {
     cloud.drain(id, RunningJobs::Wait);
     assert!(!may_delete(&cloud));
 
-    cloud.cluster.state = backup;
+    cloud.cluster.state = backup_state;
     cloud.cluster.apply_provision_command(ProvisionCommand::SetInstance(
         cloud.provider,
         Some(instance_for_account("a")),
@@ -154,7 +158,7 @@ fn only_the_evacuation_report_for_the_current_drain_allows_a_deletion() {
 
 #[test]
 fn a_drained_machine_leaves_the_arbiter_set_before_it_is_deleted() {
-    for leaves_by_timeout in [false, true] {
+    for should_time_out in [false, true] {
         let mut cloud = CloudFixture::new();
         let (id, _) = cloud.add_ready_machine();
         let rotate_arbiters = |cluster: &mut TestCluster| {
@@ -169,9 +173,11 @@ fn a_drained_machine_leaves_the_arbiter_set_before_it_is_deleted() {
         rotate_arbiters(&mut cloud.cluster);
         cloud.drain(id, RunningJobs::Requeue);
         cloud.cluster.report_evacuation(id, None);
+        // After one rotation the machine is still in the previous arbiter set. It leaves with the
+        // next rotation, or after a timeout.
         rotate_arbiters(&mut cloud.cluster);
         assert!(!cloud.cluster.state.may_delete(cloud.machine(id)));
-        if leaves_by_timeout {
+        if should_time_out {
             cloud.cluster.advance_time(ARBITER_EXIT_TIMEOUT_MS);
         } else {
             rotate_arbiters(&mut cloud.cluster);
@@ -201,16 +207,16 @@ fn node_commands_do_not_leak_the_machine_of_the_node() {
     assert!(cloud.refusal_message(postpone_drain).contains("already draining"));
     cloud.cluster.apply_ok(admin, undrain.clone());
     assert_eq!(cloud.machine(id).phase, MachinePhase::Joined);
-    let confirm_deleted = Command::Provision(ProvisionCommand::ConfirmDeleted(id));
-    assert!(cloud.refusal_message(confirm_deleted.clone()).contains("not being deleted"));
+    let confirm_deleted_command = Command::Provision(ProvisionCommand::ConfirmDeleted(id));
+    assert!(cloud.refusal_message(confirm_deleted_command.clone()).contains("not being deleted"));
     cloud.cluster.mark_lost(node);
     cloud.cluster.apply_ok(admin, Command::Node(NodeCommand::ConfirmDead(node)));
     assert_eq!(desired_action(&cloud), "Delete(boot_log: false)");
     assert!(cloud.refusal_message(undrain).contains("cannot be undone"));
     cloud.cluster.mark_reachable(node);
-    assert!(cloud.refusal_message(confirm_deleted.clone()).contains("still running"));
+    assert!(cloud.refusal_message(confirm_deleted_command.clone()).contains("still running"));
     cloud.cluster.mark_lost(node);
-    cloud.cluster.apply_ok(admin, confirm_deleted);
+    cloud.cluster.apply_ok(admin, confirm_deleted_command);
     assert!(
         cloud.cluster.state.nodes.is_empty() && cloud.provider_work().deleted_machines.len() == 1
     );
@@ -223,7 +229,7 @@ fn churn_does_not_grow_the_state_or_reach_the_node_limit() {
     cloud.cluster.should_audit = false;
     // The size of the state after each round of `DELETED_MACHINES_MAX` machines. No record expires
     // by age.
-    let sizes = [(); 5].map(|()| {
+    let state_sizes = [(); 5].map(|()| {
         for _ in 0..DELETED_MACHINES_MAX {
             let (id, _) = cloud.add_ready_machine();
             cloud.cluster.now_ms += 100;
@@ -233,8 +239,8 @@ fn churn_does_not_grow_the_state_or_reach_the_node_limit() {
         assert_eq!(cloud.cluster.state.machines.len(), DELETED_MACHINES_MAX);
         cloud.cluster.state.to_bytes().len()
     });
-    println!("bytes of the state: {sizes:?}");
+    println!("bytes of the state: {state_sizes:?}");
     // The last size may exceed the second by 10%, since larger ids and times take a few more bytes.
-    assert!(sizes[4] < sizes[1] + sizes[1] / 10, "{sizes:?}");
+    assert!(state_sizes[4] < state_sizes[1] + state_sizes[1] / 10, "{state_sizes:?}");
     assert_eq!(cloud.cluster.state.check(), []);
 }

@@ -14,7 +14,10 @@ use yard_common::id::*;
 use yard_core::command::*;
 use yard_core::provision::*;
 
-/// A cluster with the provider `cloud` and its pool `gpu`.
+/// The index of a pool's first offering, for `TestCluster::build_order`.
+const FIRST_OFFERING: usize = 0;
+
+/// A cluster with the provider `cloud` and its managed pool `gpu`.
 struct CloudFixture {
     cluster: TestCluster,
     provider: PrincipalId,
@@ -90,13 +93,14 @@ impl CloudFixture {
         self.cluster.observe(id, |machine| Observation::Stopped { machine, was_reclaimed: false });
     }
 
-    /// The work that the provider would receive now.
+    /// The `ProviderWork` message that the provider would receive now: its intents for machines,
+    /// and its queries.
     fn provider_work(&self) -> ProviderWork {
         let fake_join_token = |machine: &Machine| machine.token_id.to_string().into();
         provider_work(&self.cluster.state, self.provider, fake_join_token)
     }
 
-    /// Applies a command of the administrator that must be refused, and returns the message.
+    /// Applies a command as the administrator. It must be refused; returns the rejection's message.
     #[track_caller]
     fn refusal_message(&mut self, command: Command) -> String {
         self.cluster
@@ -105,7 +109,8 @@ impl CloudFixture {
     }
 }
 
-/// The command that changes an existing pool, and asks for `initial_count` machines.
+/// The command that changes the settings of an existing pool. The pool then orders `initial_count`
+/// machines, even without jobs.
 fn reconfigure_command(
     pool_name: &str,
     settings: ProvisioningSettings,
@@ -127,7 +132,7 @@ fn instance_for_account(account: &str) -> ServiceInstance {
     ServiceInstance { host, version, driver, account: account.into() }
 }
 
-/// Commits that the cluster was restored from a backup.
+/// Commits the command that records a restore of the cluster from a backup.
 fn commit_restore(cluster: &mut TestCluster) {
     let incarnation = Incarnation(cluster.state.incarnation.0 + 1);
     cluster.apply_ok(

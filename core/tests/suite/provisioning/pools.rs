@@ -9,7 +9,7 @@ use yard_core::limits::*;
 fn provisioning_is_refused_below_its_feature_level() {
     // `RESULTS` is the last level before `PROVISIONING`.
     let mut cluster = TestCluster::at_level(feature::RESULTS);
-    let node = cluster.join_node("a", 4, &[]);
+    let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
     let add_service =
         ProvisionCommand::AddService { name: "c".into(), kind: ServiceKind::Provider };
     let queue_config =
@@ -64,13 +64,14 @@ fn a_service_gets_no_roles_and_observes_only_its_own_machines() {
         Command::Provision(ProvisionCommand::Observe(vec![created_observation])),
     );
     assert!(matches!(rejection, Rejection::NotAllowed(_)));
-    let shape_error = Observation::ShapeDescribed(
+    let failed_shape_description = Observation::ShapeDescribed(
         "small".into(),
         Err(provider_error(ProviderFailureKind::Invalid)),
     );
-    cloud
-        .cluster
-        .apply_ok(other_provider, Command::Provision(ProvisionCommand::Observe(vec![shape_error])));
+    cloud.cluster.apply_ok(
+        other_provider,
+        Command::Provision(ProvisionCommand::Observe(vec![failed_shape_description])),
+    );
     assert_eq!(cloud.managed_pool().shape_infos, [ShapeInfo::default()]);
 }
 
@@ -135,11 +136,13 @@ fn managed_and_hand_installed_nodes_never_share_a_pool() {
         })
     };
     assert!(cloud.refusal_message(add_join_token(cloud.pool)).starts_with("pool gpu is managed"));
-    let make_managed =
-        |pool_name| reconfigure_command(pool_name, default_provisioning(cloud.provider), 0);
+    let initial_count = 0;
+    let make_managed = |pool_name| {
+        reconfigure_command(pool_name, default_provisioning(cloud.provider), initial_count)
+    };
     let manage_default = make_managed("default");
     let manage_empty = make_managed("empty");
-    cloud.cluster.join_node("own", 4, &[]);
+    cloud.cluster.join_node("own", NODE_CPU_COUNT, NO_GPUS);
     assert!(cloud.refusal_message(manage_default).contains("installed by hand (nodes: 1)"));
     let admin = cloud.cluster.admin_actor();
     cloud.cluster.apply_ok(
@@ -195,7 +198,7 @@ fn bad_settings_are_refused_with_field_and_value() {
 fn an_order_is_accepted_once_and_never_exceeds_the_maximum() {
     let mut cloud = CloudFixture::with_settings(|settings| settings.machines_max = 2);
     let order_command = |cloud: &CloudFixture, count| {
-        let order = cloud.cluster.build_order(cloud.pool, 0, count);
+        let order = cloud.cluster.build_order(cloud.pool, FIRST_OFFERING, count);
         Command::Provision(ProvisionCommand::Order(Box::new(order)))
     };
     let rejection = cloud.cluster.apply_refused(Actor::Leader, order_command(&cloud, 3));
@@ -217,7 +220,8 @@ fn an_order_is_accepted_once_and_never_exceeds_the_maximum() {
         0,
         "the deleted machine's VM may still run"
     );
-    // Stopped VMs free capacity for new orders, up to a limit.
+    // A stopped VM no longer counts toward the pool's maximum, but only a limited number of them
+    // may await deletion.
     cloud.report_reclaimed(MachineId(1));
     for _ in 0..2 {
         let id = cloud.order_machine();
@@ -254,6 +258,7 @@ fn auto_amounts_of_an_empty_pool_follow_its_shape() {
     };
     // The shape has 16 GiB and 2 GPUs. A job with one GPU gets 15/16 of half of the memory.
     assert_eq!(auto_memory_bytes(&cloud), 15 * GIB / 2);
+    // The resources that a machine reported replace those of the shape, until the VM image changes.
     let (id, node) = cloud.add_ready_machine();
     cloud.cluster.update_inventory(node, |inventory| inventory.amounts.memory_bytes = 8 * GIB);
     cloud.force_delete(id, PhaseReason::Idle);
@@ -278,7 +283,8 @@ fn a_shape_is_measured_after_the_setup_and_its_reboot() {
         Command::Config(ConfigCommand::SetSetup(cloud.pool, Some(setup))),
     );
     let machine = cloud.order_machine();
-    let node = cloud.cluster.boot_machine(machine, 0);
+    let gpu_count_before_setup = 0;
+    let node = cloud.cluster.boot_machine(machine, gpu_count_before_setup);
     cloud.cluster.mark_lost(node);
     cloud.cluster.mark_reachable(node);
     assert_eq!(
@@ -313,8 +319,8 @@ fn one_machine_with_a_missing_gpu_does_not_shrink_its_shape_permanently() {
     assert_eq!(shape_gpu_count(&cloud), 1);
     cloud.cluster.advance_time(1);
     assert_eq!(shape_gpu_count(&cloud), 2);
-    // Two machines with one GPU confirm the measurement. It then stays until a machine with both
-    // GPUs boots.
+    // Two machines with one GPU confirm that the shape has only one. That measurement then stays
+    // until a machine with both GPUs boots.
     boot_with_gpus(&mut cloud, 1);
     boot_with_gpus(&mut cloud, 1);
     cloud.cluster.advance_time(UNCONFIRMED_SHAPE_RETENTION_MS);
@@ -337,7 +343,8 @@ fn only_vms_without_a_machine_record_are_listed_as_unknown() {
 fn a_discarded_measurement_does_not_return_with_the_machines_of_the_old_image() {
     let mut cloud = CloudFixture::new();
     let old_machine = cloud.order_machine();
-    let node = cloud.cluster.boot_machine(old_machine, 0);
+    let reported_gpu_count = 0;
+    let node = cloud.cluster.boot_machine(old_machine, reported_gpu_count);
     let missing_gpus = cloud.cluster.state.missing_gpus(cloud.pool, "small").unwrap();
     assert_eq!(
         (&missing_gpus.machine, missing_gpus.expected_count, missing_gpus.actual_count),

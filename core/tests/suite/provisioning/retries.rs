@@ -1,4 +1,4 @@
-//! What happens to jobs when their machines are drained, reclaimed or lost.
+//! Job retries after a machine is drained, reclaimed or lost.
 
 use super::*;
 use yard_common::ExitCause;
@@ -26,7 +26,7 @@ fn start_job(cloud: &mut CloudFixture, job: JobId, nodes: &[NodeId]) -> Allocati
             .iter()
             .for_each(|node| drop(cloud.cluster.report(*node, allocation, ReportKind::Ready)));
     }
-    nodes.iter().for_each(|node| cloud.cluster.report_started(*node, allocation, 1));
+    nodes.iter().for_each(|node| cloud.cluster.report_started(*node, allocation, ONE_TASK));
     allocation
 }
 
@@ -93,13 +93,13 @@ fn a_reclaim_uses_no_retry_regardless_of_how_it_is_detected() {
         let kind = NoticeKind::Gone;
         let name = "Preempt".into();
         let notice = Some(NoticeReport { kind, name, starts_in_ms: 30_000, drain_lead_ms: 60_000 });
-        let warning = match detected_by {
+        let advance_warning = match detected_by {
             "notice" => Some(NodeCommand::SetNotice { node, notice }),
             "shutdown" => Some(NodeCommand::ShuttingDown { node, duration_ms: 30_000 }),
             _ => None,
         };
-        if let Some(warning) = warning {
-            cloud.cluster.apply_ok(Actor::Node(node), Command::Node(warning));
+        if let Some(advance_warning) = advance_warning {
+            cloud.cluster.apply_ok(Actor::Node(node), Command::Node(advance_warning));
             cloud.cluster.report_exited(node, allocation, ExitCause::PlannedEvent);
         } else if detected_by == "lease" {
             cloud.cluster.mark_lost(node);
@@ -109,7 +109,8 @@ fn a_reclaim_uses_no_retry_regardless_of_how_it_is_detected() {
         assert_requeued_without_using_a_retry(&cloud, job);
         cloud.cluster.observe(id, Observation::Deleted);
         assert!(cloud.cluster.state.nodes.is_empty(), "{detected_by}");
-        // The third early loss opens the circuit breaker, so wait until it allows orders again.
+        // Each reclaim here is an early loss, and the third opens the pool's circuit breaker. Wait
+        // until the pool may order machines again.
         cloud.cluster.advance_time(yard_core::limits::BREAKER_PAUSE_MS);
     }
 }
@@ -139,7 +140,9 @@ fn a_job_that_crashes_spot_machines_runs_out_of_retries() {
         let mut cloud = cloud_with_spot_pool();
         let retry = RetryPolicy { infra: 1, ..RetryPolicy::default() };
         let job = cloud.cluster.submit(CompiledJob { retry, ..single_task_job() });
-        for expected in ["0:Queued", "0:Queued", "0:Failed"] {
+        // The loss of a spot machine is charged as a retry only after the task is queued again, so
+        // one retry allows three attempts.
+        for expected_states in ["0:Queued", "0:Queued", "0:Failed"] {
             let (id, node, _) = start_on_new_machine(&mut cloud, job);
             cloud.cluster.mark_lost(node);
             if does_node_return {
@@ -147,7 +150,7 @@ fn a_job_that_crashes_spot_machines_runs_out_of_retries() {
             } else {
                 cloud.force_delete(id, PhaseReason::Unreachable);
             }
-            assert_eq!(cloud.cluster.task_states(job), expected);
+            assert_eq!(cloud.cluster.task_states(job), expected_states);
         }
     }
 }

@@ -29,12 +29,12 @@ fn total_cost_micros(cloud: &CloudFixture) -> u64 {
     state.costs_at(state.clock).rows_since(UNDATED_DAY).map(|(_, cost)| cost.time.cost_micros).sum()
 }
 
-/// Values for the `stops_jobs` argument of `set_budget`: whether an exhausted budget stops the
-/// running jobs.
+/// A value of `set_budget`'s argument `stops_jobs`: an exhausted budget stops the running jobs.
 const STOPS_JOBS: bool = true;
+/// A value of `set_budget`'s argument `stops_jobs`: running jobs continue.
 const KEEPS_JOBS: bool = false;
 
-/// Sets a daily budget that pays for `machine_minutes`, and warns at 80%.
+/// Sets a daily budget that pays for `machine_minutes` minutes of one machine, and warns at 80%.
 fn set_budget(
     cloud: &mut CloudFixture,
     scope: BudgetScope,
@@ -57,7 +57,7 @@ impl CloudFixture {
     fn start_job(&mut self, node: NodeId) -> AllocationId {
         let job = self.cluster.submit(single_task_job());
         let allocation = self.cluster.place(job, TaskRange::one(0), &[node]);
-        self.cluster.report_started(node, allocation, 1);
+        self.cluster.report_started(node, allocation, ONE_TASK);
         allocation
     }
 
@@ -87,7 +87,7 @@ fn a_workspace_pays_for_the_boot_and_the_idle_time_that_it_causes() {
     let mut cloud = CloudFixture::new();
     advance_to_midnight(&mut cloud);
     let workspace = Some(cloud.cluster.workspace);
-    let order = Order { workspace, ..cloud.cluster.build_order(cloud.pool, 0, 1) };
+    let order = Order { workspace, ..cloud.cluster.build_order(cloud.pool, FIRST_OFFERING, 1) };
     cloud.cluster.apply_provision_command(ProvisionCommand::Order(Box::new(order)));
     let id = MachineId(1);
     cloud.cluster.observe(id, Observation::Created);
@@ -96,7 +96,8 @@ fn a_workspace_pays_for_the_boot_and_the_idle_time_that_it_causes() {
     let allocation = cloud.start_job(node);
     cloud.cluster.advance_time(20 * MINUTE_MS);
     cloud.finish_job(node, allocation);
-    // After the pool's idle timeout, further idle time is charged to the pool.
+    // The workspace pays for the pool's idle timeout of 10 minutes. Further idle time is charged to
+    // the pool.
     cloud.cluster.advance_time(10 * MINUTE_MS);
     cloud.cluster.advance_time(7 * MINUTE_MS);
     assert_eq!(cost_rows(&cloud), ["gpu/ 7=0+7+0", "gpu/default 33=20+10+3"]);
@@ -146,7 +147,7 @@ fn a_coordinator_outage_is_charged_and_does_not_change_the_order_time() {
         expected_micros
     );
     assert_eq!(cloud.machine(id).meter.as_ref().unwrap().ordered_wall_ms, ordered_wall_ms);
-    // A step of the wall clock under a running leader is not an outage.
+    // A jump of the wall clock under a running leader is not an outage, so it is not charged.
     cloud.cluster.wall_offset_ms += 24 * HOUR_MS;
     cloud.cluster.advance_time(MINUTE_MS);
     restart_after_outage(&mut cloud, 0);
@@ -182,16 +183,18 @@ fn a_daily_budget_warns_then_refuses_orders_and_resets_at_midnight() {
     let (id, node) = cloud.add_ready_machine();
     let allocation = cloud.start_job(node);
     let pool_scope = BudgetScope::Pool(cloud.pool);
-    let key = set_budget(&mut cloud, pool_scope, 10, KEEPS_JOBS);
+    let machine_minutes = 10;
+    let key = set_budget(&mut cloud, pool_scope, machine_minutes, KEEPS_JOBS);
     let budget_level =
         |cloud: &CloudFixture| cloud.cluster.state.spending.budgets.get(&key).unwrap().level;
-    for (minutes, expected) in
+    for (minutes, expected_level) in
         [(7, BudgetLevel::Ok), (1, BudgetLevel::Warning), (2, BudgetLevel::Exhausted)]
     {
         cloud.cluster.advance_time(minutes * MINUTE_MS);
-        assert_eq!(budget_level(&cloud), expected);
+        assert_eq!(budget_level(&cloud), expected_level);
     }
-    let order = ProvisionCommand::Order(Box::new(cloud.cluster.build_order(cloud.pool, 0, 1)));
+    let order =
+        ProvisionCommand::Order(Box::new(cloud.cluster.build_order(cloud.pool, FIRST_OFFERING, 1)));
     cloud.cluster.apply_refused(Actor::Leader, Command::Provision(order));
     assert_eq!(
         cloud.cluster.state.allocations[allocation].stop_cause, None,
@@ -221,7 +224,8 @@ fn a_budget_that_stops_jobs_requeues_only_those_of_its_workspace() {
     );
     cloud.cluster.workspace = cloud.cluster.state.workspaces.find("other").unwrap();
     let other_allocation = cloud.start_job(node);
-    set_budget(&mut cloud, BudgetScope::Workspace(budgeted_workspace), 10, STOPS_JOBS);
+    let machine_minutes = 10;
+    set_budget(&mut cloud, BudgetScope::Workspace(budgeted_workspace), machine_minutes, STOPS_JOBS);
     // The two workspaces use equal parts of the machine, so a budget of 10 minutes lasts 20.
     cloud.cluster.advance_time(19 * MINUTE_MS);
     assert_eq!(cloud.cluster.state.allocations[budgeted_allocation].stop_cause, None);
@@ -243,7 +247,8 @@ fn a_budget_that_stops_jobs_requeues_only_those_of_its_workspace() {
 fn only_a_managed_pool_has_a_budget_and_it_is_removed_with_the_pool() {
     let mut cloud = CloudFixture::new();
     let pool_scope = BudgetScope::Pool(cloud.pool);
-    let key = set_budget(&mut cloud, pool_scope, 0, KEEPS_JOBS);
+    let machine_minutes = 0;
+    let key = set_budget(&mut cloud, pool_scope, machine_minutes, KEEPS_JOBS);
     let settings =
         cloud.cluster.state.spending.budgets.get(&key).map(|budget| budget.settings.clone());
     let unmanaged_key = BudgetKey { scope: BudgetScope::Pool(PoolId(0)), ..key };

@@ -22,6 +22,7 @@ fn only_a_reported_vm_with_a_generated_name_is_deleted() {
     report_unknown_vms(&mut cloud, &[&name, "database"]);
     assert!(cloud.refusal_message(delete_command("database")).contains("did not create it"));
     assert_eq!(cloud.provider_work().unknown_vms_to_delete, None);
+    // Repeating the request is accepted.
     for _ in 0..2 {
         cloud.cluster.apply_ok(cloud.cluster.admin_actor(), delete_command(&name));
     }
