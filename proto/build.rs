@@ -50,15 +50,15 @@ fn main() -> Result<(), Box<dyn Error>> {
     let all_descriptors = protox::compile(PUBLIC_FILES.iter().chain(&INTERNAL_FILES), [PROTO_DIR])?;
     let mut public_descriptors = protox::compile(PUBLIC_FILES, [PROTO_DIR])?;
     let mut stripped_descriptors = all_descriptors.clone();
-    // Comments become the documentation of the generated code. The embedded descriptors do not need
-    // them.
+    // Comments (`source_code_info`) become the documentation of the generated code. The descriptors
+    // that are embedded in the program do not need them, so strip them there.
     for file in public_descriptors.file.iter_mut().chain(&mut stripped_descriptors.file) {
         file.source_code_info = None;
     }
     std::fs::write(out_dir.join("public.bin"), public_descriptors.encode_to_vec())?;
     std::fs::write(out_dir.join("all.bin"), stripped_descriptors.encode_to_vec())?;
-    let unary_requests = implement_unary_requests(&public_descriptors);
-    std::fs::write(out_dir.join("unary_requests.rs"), unary_requests)?;
+    let unary_request_impls = implement_unary_requests(&public_descriptors);
+    std::fs::write(out_dir.join("unary_requests.rs"), unary_request_impls)?;
     tonic_prost_build::configure()
         .bytes(".")
         .boxed(".yard.internal.v1.JobRecord.details")
@@ -74,19 +74,21 @@ fn main() -> Result<(), Box<dyn Error>> {
 
 /// Rewrites the generated unary methods to call the shared code in `src/unary.rs`. Tonic has no
 /// option for that.
-fn use_shared_unary_code(generated: &str) -> String {
+fn use_shared_unary_code(generated_code: &str) -> String {
     const CODEC: &str = "tonic_prost::ProstCodec::default()";
-    assert!(generated.contains(CODEC), "tonic's generated code has changed");
-    // Each method creates its codec, and then makes one call with it.
-    let mut parts = generated.split(CODEC);
-    let mut code = parts.next().unwrap_or_default().to_string();
+    assert!(generated_code.contains(CODEC), "tonic's generated code has changed");
+    // Each method creates its codec, and then makes one call with it. So the text up to the next
+    // codec shows whether the method is unary.
+    let mut parts = generated_code.split(CODEC);
+    let mut rewritten_code = parts.next().unwrap_or_default().to_string();
     for after_codec in parts {
-        code += if after_codec.contains(".unary(") { "crate::unary::BytesCodec" } else { CODEC };
-        code += &after_codec
+        rewritten_code +=
+            if after_codec.contains(".unary(") { "crate::unary::BytesCodec" } else { CODEC };
+        rewritten_code += &after_codec
             .replace("self.inner.unary(", "crate::unary::call(&mut self.inner, ")
             .replace("grpc.unary(method", "grpc.unary(crate::unary::Method::new(method)");
     }
-    code
+    rewritten_code
 }
 
 /// Generates an implementation of `UnaryRequest` for the request of each unary RPC.

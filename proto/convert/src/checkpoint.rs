@@ -21,22 +21,23 @@ pub fn task_checkpoint(job: &Job, task: TaskIndex) -> Option<v1::Checkpoint> {
     })
 }
 
-/// Returns the most recent checkpoint of a job, among the first `SUMMARY_RUNS_MAX` tasks that have
-/// one.
+/// Returns the most recent checkpoint of a job. To limit the cost, considers only the first
+/// `SUMMARY_RUNS_MAX` tasks that have a checkpoint.
 pub(super) fn latest_checkpoint(job: &Job) -> Option<v1::Checkpoint> {
     let checkpoints = job.checkpoints.as_ref()?.iter().take(SUMMARY_RUNS_MAX);
     let (task, _) = checkpoints.max_by_key(|(_, checkpoint)| checkpoint.committed_at.cluster_ms)?;
     task_checkpoint(job, *task)
 }
 
-/// Completes the checkpoint and experiment tracker settings of a launch spec from the state.
+/// Completes a launch spec's settings for checkpoints and for the experiment tracker, with data
+/// from the state.
 pub(super) fn with_checkpoint_and_tracker(
     mut launch: LaunchSpec,
     state: &State,
     job: &Job,
     allocation: &Allocation,
 ) -> LaunchSpec {
-    /// How much of the cluster id identifies the cluster in an experiment tracker.
+    /// How many characters of the cluster id identify the cluster in an experiment tracker.
     const CLUSTER_ID_PREFIX_CHARS: usize = 12;
 
     if let Some((tracker, cluster_id)) = launch.tracker.as_mut().zip(state.cluster) {
@@ -54,13 +55,13 @@ pub(super) fn with_checkpoint_and_tracker(
     };
     settings.should_check_sharing = allocation.assignments.len() > 1
         && allocation.assignments.iter().all(can_check_shared_storage);
-    // Tasks that report checkpoints form no chains, so only the first task matters.
+    // Tasks that report checkpoints are never chained, so the chain's first task is its only one.
     let last_checkpoint =
         allocation.chain.tasks().next().and_then(|(task, _)| job.checkpoint_of(task));
     let last_recorded_at =
         last_checkpoint.map_or(job.submitted_at, |checkpoint| checkpoint.committed_at);
-    // The first incarnation is 1. The number of a later one is the Unix time of its restore, in
-    // seconds.
+    // The first incarnation has the number 1. Each later incarnation is numbered with the Unix time
+    // of its restore, in seconds.
     let restored_at_s = u64::from(state.incarnation.0);
     let was_cluster_restored = restored_at_s > 1;
     settings.is_after_restore =

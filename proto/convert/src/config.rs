@@ -53,7 +53,8 @@ fn queue_policy_to_proto(policy: &QueuePolicy) -> v1::QueuePolicy {
     }
 }
 
-/// Converts a queue's settings, without its capacity order and scheduling policy.
+/// Converts a queue's settings, without its scheduling policy and its preference among spot and
+/// dedicated capacity (`capacity_order`).
 #[must_use]
 pub fn queue_settings_to_proto(state: &State, config: &QueueConfig) -> v1::QueueSettings {
     v1::QueueSettings {
@@ -93,7 +94,7 @@ pub fn queue_config_from_proto(
 }
 
 /// Converts a pool. The API calls the resources of its smallest node its `floor`. The caller fills
-/// in its setup, provisioning and image status.
+/// in `setup`, `managed` and `image_status`.
 #[must_use]
 pub fn pool_to_proto(state: &State, id: PoolId, pool: &Pool) -> v1::Pool {
     let mount_to_proto = |mount: &PoolMount| v1::PoolMount {
@@ -170,7 +171,8 @@ pub fn experiment_to_proto(
     }
 }
 
-/// The API calls required mounts `needs`, and volumes `mounts`.
+/// In the API, `needs` lists the paths that must be mounted on the pool's nodes, and `mounts` lists
+/// the pool's volumes.
 impl ToProto for PoolConfig {
     type Proto = v1::PoolSettings;
 
@@ -182,6 +184,7 @@ impl ToProto for PoolConfig {
             // Mounts need workspace names from the state, so `pool_to_proto` fills them in.
             mounts: None,
             fence_ms: self.fence_ms,
+            // 0 is the protobuf value for "unspecified".
             isolation: self.isolation.map_or(0, |class| class.to_proto().into()),
             image: self.image.clone(),
             networks: self
@@ -224,6 +227,7 @@ impl FromProto<&v1::PoolSettings> for PoolConfig {
     }
 }
 
+/// The API calls the current usage of a quota scope its `Holding`.
 impl ToProto for QuotaUsage {
     type Proto = v1::Holding;
 
@@ -238,6 +242,7 @@ impl ToProto for QuotaUsage {
     }
 }
 
+/// The API calls a quota a `HolderLimit`.
 impl ToProto for QuotaLimits {
     type Proto = v1::HolderLimit;
 
@@ -296,21 +301,20 @@ pub fn quota_scope_from_proto(
 /// Converts one row of daily usage, rounded down to whole units.
 #[must_use]
 pub fn usage_row_to_proto(state: &State, key: &UsageKey, usage: &Usage) -> v1::UsageRow {
-    let whole_units = |sum: u128, unit: u128| u64::try_from(sum / unit).unwrap_or(u64::MAX);
+    let to_whole_units = |sum: u128, unit: u128| u64::try_from(sum / unit).unwrap_or(u64::MAX);
     let parts_per_gpu = u128::from(yard_common::gpu::GPU_PARTS);
     v1::UsageRow {
         day: key.day,
         owner: user_name(state, key.owner),
         queue: queue_name(state, key.queue),
         gpu_model: key.gpu_model.to_string(),
-        cpu_core_ms: whole_units(usage.cpu_milli_ms.get(), 1_000),
-        memory_mib_ms: whole_units(usage.memory_byte_ms.get(), MIB_BYTES),
-        gpu_ms: whole_units(usage.gpu_part_ms.get(), parts_per_gpu),
-        gpu_lost_ms: whole_units(usage.gpu_part_ms_lost.get(), parts_per_gpu),
+        // There are 1,000 milli-CPUs in a CPU.
+        cpu_core_ms: to_whole_units(usage.cpu_milli_ms.get(), 1_000),
+        memory_mib_ms: to_whole_units(usage.memory_byte_ms.get(), MIB_BYTES),
+        gpu_ms: to_whole_units(usage.gpu_part_ms.get(), parts_per_gpu),
+        gpu_lost_ms: to_whole_units(usage.gpu_part_ms_lost.get(), parts_per_gpu),
     }
 }
-
-// These functions return the id in place of the name of a deleted object.
 
 /// The name of a queue, or its id if it was deleted.
 #[must_use]

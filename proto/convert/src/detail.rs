@@ -1,5 +1,5 @@
-//! Builds the [`Detail`] of an assignment: the data that its agent needs in addition to the desired
-//! set, such as the launch spec and the gang's nodes.
+//! Builds the *detail* of an assignment (the protobuf message [`Detail`]): the data that its agent
+//! needs in addition to the desired set, such as the launch spec and the gang's nodes.
 
 use crate::task::{RankRange, TaskIndices, rank_ranges};
 use crate::wire::{Payload, PayloadError};
@@ -25,7 +25,7 @@ const DETAILS_BYTES_MAX: usize = INTERNAL_MESSAGE_BYTES_MAX - PAYLOAD_BYTES_MAX 
 #[derive(Clone, Debug)]
 pub struct ParsedSpec {
     /// `None` if this version cannot parse the spec, because a later version wrote it. An agent of
-    /// that version may still be able to run the job.
+    /// that later version may still be able to run the job.
     spec: Option<JobSpec>,
     /// The spec as JSON, for older agents that do not read launch specs.
     legacy_json: String,
@@ -59,15 +59,15 @@ impl GangLayout {
     /// Computes the layout of a running attempt.
     #[must_use]
     pub fn new(state: &State, allocation: &Allocation, parsed_spec: &ParsedSpec) -> GangLayout {
-        let shape: &TaskShape = state.request_shapes.get(allocation.request_shape);
-        let rank_ranges = rank_ranges(Some(shape), &allocation.assignments);
+        let task_shape: &TaskShape = state.request_shapes.get(allocation.request_shape);
+        let rank_ranges = rank_ranges(Some(task_shape), &allocation.assignments);
         let node_ids: Vec<NodeId> =
             allocation.assignments.iter().map(|assignment| assignment.node).collect();
         let network = choose_network(state, &node_ids, parsed_spec.spec.as_ref());
         let nodes = rank_ranges
             .iter()
             .zip(&network.routes)
-            .map(|(ranks, route)| gang_node(state, shape, ranks, route))
+            .map(|(rank_range, route)| gang_node(state, task_shape, rank_range, route))
             .collect();
         let packed_gang = PackedGang { nodes };
         let shared_directory = shared_directory(state, &allocation.assignments).map(String::from);
@@ -80,7 +80,8 @@ impl GangLayout {
         }
     }
 
-    /// Replaces a detail's `packed_gang` with the equivalent `gang`, for an older agent.
+    /// Replaces a detail's `packed_gang`, the encoded list of its nodes, with the same list in
+    /// `gang`, for an older agent.
     #[must_use]
     pub fn with_unpacked_gang(&self, detail: Detail) -> Detail {
         Detail { gang: self.nodes.clone(), packed_gang: Bytes::new(), ..detail }
@@ -88,7 +89,8 @@ impl GangLayout {
 }
 
 /// Builds the detail of one assignment on `node`. Returns `None` if the state has no such
-/// assignment, or if it is a leftover of a finished attempt, which can start nothing.
+/// assignment. That includes a leftover (an assignment of a finished attempt), which can start
+/// nothing.
 #[must_use]
 pub fn build_detail(
     state: &State,
@@ -99,7 +101,7 @@ pub fn build_detail(
 ) -> Option<Detail> {
     let allocation = state.allocations.get(id.allocation)?;
     let job = state.jobs.get(allocation.job)?;
-    let shape: &TaskShape = state.request_shapes.try_get(allocation.request_shape)?;
+    let task_shape: &TaskShape = state.request_shapes.try_get(allocation.request_shape)?;
     let node_rank = allocation.assignment_index(node, id.group)?;
     let assignment = &allocation.assignments[node_rank];
     let owner = state.principals.get(job.owner);
@@ -150,7 +152,7 @@ pub fn build_detail(
         .and_then(|launch| launch.to_payload().ok())
         .unwrap_or_default(),
         spec: parsed_spec.legacy_json.clone(),
-        group_name: group_name(shape, assignment.group_index),
+        group_name: group_name(task_shape, assignment.group_index),
         node_rank: u32::try_from(node_rank).ok()?,
         gang: Vec::new(),
         packed_gang: layout.encoded_nodes.clone(),
@@ -168,9 +170,10 @@ pub fn build_detail(
 /// other. The next attempt then runs the preflight check, which tests the network between its
 /// nodes.
 fn previous_attempt_exited_nonzero(job: &Job, chain: &Chain) -> bool {
-    let first_tasks = chain.0.first().and_then(|link| job.tasks.within(link.tasks).next());
-    let cause = first_tasks.and_then(|(_, status)| status.cause);
-    // A failed preflight check has another exit cause, so the attempt after it runs without the
+    let first_range_and_status =
+        chain.0.first().and_then(|link| job.tasks.within(link.tasks).next());
+    let cause = first_range_and_status.and_then(|(_, status)| status.cause);
+    // A failed preflight check has a different exit cause, so the attempt after it runs without the
     // check. That lets a job that needs no network succeed.
     cause.is_some_and(|cause| matches!(cause, ExitCause::Exited(code) if code != 0))
 }
@@ -207,7 +210,7 @@ fn compile_launch_spec(
 }
 
 /// Adds the pinned image digests to a launch spec. If the job has no registry credentials, selects
-/// those of the cluster, if there are any.
+/// the cluster's credentials for that registry, if it has any.
 fn with_image_pins_and_credentials(
     mut launch: LaunchSpec,
     state: &State,
@@ -264,33 +267,40 @@ fn shared_directory<'a>(state: &'a State, assignments: &[Assignment]) -> Option<
         .then_some(directory)
 }
 
-fn group_name(shape: &TaskShape, group_index: u8) -> String {
-    shape
+fn group_name(task_shape: &TaskShape, group_index: u8) -> String {
+    task_shape
         .groups
         .get(usize::from(group_index))
         .map(|group| group.name.to_string())
         .unwrap_or_default()
 }
 
-fn gang_node(state: &State, shape: &TaskShape, ranks: &RankRange<'_>, route: &Route) -> GangNode {
-    let assignment = ranks.assignment;
+fn gang_node(
+    state: &State,
+    task_shape: &TaskShape,
+    rank_range: &RankRange<'_>,
+    route: &Route,
+) -> GangNode {
+    let assignment = rank_range.assignment;
     let inventory = state.nodes.get(assignment.node).map(|node| &node.inventory);
     GangNode {
         group: assignment.group_index.into(),
-        group_name: group_name(shape, assignment.group_index),
+        group_name: group_name(task_shape, assignment.group_index),
         node_id: assignment.node.0,
         name: crate::node_name(state, assignment.node),
         address: route.address.to_string(),
         peer_port: inventory.and_then(|inventory| inventory.peer_port()).map_or(0, u32::from),
         agent_address: inventory.map_or(String::new(), |inventory| inventory.address.clone()),
-        ranks: ranks.count,
-        first_rank: ranks.first,
+        // In the message, `ranks` and `gpus` are counts.
+        ranks: rank_range.count,
+        first_rank: rank_range.first,
         gpus: u32::try_from(assignment.gpus.devices.positions().count()).unwrap_or(u32::MAX),
     }
 }
 
-/// Lists the tasks of a chain in order. Consecutive tasks that differ only in their index share one
-/// entry.
+/// Lists the tasks of a chain in order. Consecutive tasks that differ only in their index form one
+/// entry. A task has a position within its job, and a user index that users see: see
+/// [`TaskIndices`].
 fn chain_tasks(job: &Job, spec: Option<&JobSpec>, chain: &Chain) -> Vec<DetailTask> {
     let indices = TaskIndices::for_job(&job.compiled);
     let mut entries = Vec::new();
@@ -306,6 +316,7 @@ fn chain_tasks(job: &Job, spec: Option<&JobSpec>, chain: &Chain) -> Vec<DetailTa
                     tasks: Some(positions.into()),
                     last_cause: status.cause.map(Into::into),
                     parameters: Vec::new(),
+                    // The user index of the entry's first task.
                     shown_first: first_user_index,
                 };
                 let Some(spec) = spec.filter(|spec| spec.has_parameters()) else {
@@ -331,15 +342,15 @@ fn detail_parameters(job: &Job, spec: &JobSpec, user_index: u32) -> Vec<TaskPara
 }
 
 /// Builds the messages that send a desired set and its details to a node. The last message has the
-/// set; details that do not fit into it are sent first.
+/// desired set. Details that do not fit into that message are sent in earlier ones.
 ///
 /// # Errors
-/// If the set, or a single detail, exceeds its size limit.
+/// If the desired set, or a single detail, exceeds its size limit.
 pub fn desired_set_messages(
-    desired: &agent::DesiredSet,
+    desired_set: &agent::DesiredSet,
     details: Vec<Detail>,
 ) -> Result<Vec<Desired>, PayloadError> {
-    let payload = desired.to_payload()?;
+    let payload = desired_set.to_payload()?;
     let mut messages: Vec<Desired> = Vec::new();
     let mut batch = Vec::new();
     let mut batch_bytes = 0;

@@ -12,7 +12,8 @@ use yard_core::provision::{BudgetLevel, BudgetPeriod, Capacity, CapacityOrder, R
 use yard_proto::convert::ConvertError;
 use yard_proto::v1;
 
-/// Implements both conversions. The protobuf enum has the additional variant `Unspecified`.
+/// Implements the conversions in both directions for each listed enum. The protobuf enum has the
+/// additional variant `Unspecified`.
 macro_rules! same_variants {
     ($($name:ident { $($variant:ident),+ $(,)? })+) => {
         $(
@@ -42,6 +43,8 @@ same_variants! {
     NoticeKind { Gone, Down, AtRisk, Freeze }
     IsolationClass { Strict, Fenced, Tolerant }
     Role { Viewer, User, Operator, Admin }
+    // Why a node cannot take a task. `...Ever`: not even when the node is empty. `Unwell`:
+    // unhealthy. `Lacks`: a path or volume is missing. `Incapable`: a capability is missing.
     Unfit {
         Pool, Excluded, NotNamed, Label, GpuKind, CpusEver, MemoryEver, DiskEver, GpusEver, NotUp,
         Cordoned, Unwell, Maintenance, Draining, PlannedDrain, NotIdle, Full, Cpus, Memory, Disk,
@@ -51,6 +54,7 @@ same_variants! {
     BudgetLevel { Ok, Warning, Exhausted }
     Capacity { Reserved, Dedicated, Spot }
     CapacityOrder { DedicatedFirst, SpotFirst }
+    // The policy for running jobs when a machine is drained.
     RunningJobs { Requeue, Wait, Terminate }
     SetupStage { Running, Failed, Done, Refused }
 }

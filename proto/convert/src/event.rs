@@ -10,9 +10,9 @@ use yard_core::event::Event;
 use yard_core::state::State;
 use yard_proto::v1::{self, event::What as EventBody};
 
-/// Converts an event to the bodies of its messages: one per contiguous range of user indices (the
-/// task indices that users see) for an event about tasks, none for an internal event, and otherwise
-/// one.
+/// Converts an event to the bodies of its API messages. An event about tasks gives one body per
+/// contiguous range of user indices (the task indices that users see). An internal event gives
+/// none, and any other event gives one.
 ///
 /// `state` is the state after the command. Only names and indices are read from it, so a later
 /// state gives the same result for objects that still exist.
@@ -61,11 +61,13 @@ pub fn event_to_proto(state: &State, event: &Event) -> Vec<EventBody> {
             EventBody::Freed(v1::Freed { allocation_id: allocation.0 })
         }
         Event::Node { node, state: node_state } => node_state_changed(state, *node, *node_state),
-        // These events are internal. Watchers learn of lost assignments when their attempt ends.
+        // These events are internal. API clients see lost assignments through the `AttemptEnded`
+        // event.
         Event::DesiredSetChanged { .. } | Event::AssignmentsLost { .. } | Event::Spares { .. } => {
             return Vec::new();
         }
         Event::Budget(change) => EventBody::Budget(crate::budget_change_to_proto(state, change)),
+        // The API calls a job that has left the state "forgotten".
         Event::JobEvicted(job) => EventBody::Forgotten(v1::JobForgotten { job_id: job.0 }),
         Event::Checkpoint { job, task, attempt, step } => {
             EventBody::Checkpoint(v1::CheckpointReported {
@@ -76,6 +78,7 @@ pub fn event_to_proto(state: &State, event: &Event) -> Vec<EventBody> {
             })
         }
         Event::StallChanged { job, task, attempt, stalled_since_ms } => {
+            // The API calls a stall "silence".
             EventBody::Silence(v1::SilenceChanged {
                 job_id: job.0,
                 tasks: single_task_range(job, task),
@@ -95,6 +98,7 @@ pub fn event_message(index: LogIndex, position: u32, stamp: Stamp, body: EventBo
 }
 
 fn job_state_changed(job: JobId, job_state: JobState) -> EventBody {
+    // In the API, `...Moved` means that the object has changed its state.
     let mut message = v1::JobMoved { job_id: job.0, state: 0 };
     message.set_state(job_state.into());
     EventBody::Job(message)
@@ -169,6 +173,7 @@ fn object_changed(state: &State, object: Object) -> v1::ObjectChanged {
             let name = state.experiments.get(id).map(|experiment| &*experiment.name);
             (Kind::Experiment, id.to_string(), or_empty(name))
         }
+        // The API calls a configuration entry a "definition".
         Object::ConfigEntry => (Kind::Definition, String::new(), String::new()),
         Object::Machine(id) => {
             let name = state.machines.get(&id).map(|machine| &*machine.name);

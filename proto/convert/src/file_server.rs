@@ -31,9 +31,10 @@ pub fn file_server_from_proto(
         return Err(format!("{client:?} is not an IP address or network"));
     }
     let exports = message.exports.into_iter().map(|export| {
-        let number = u16::try_from(export.number).ok().filter(|number| *number > 0);
-        let number =
-            number.ok_or_else(|| format!("{} is not a valid export number", export.number))?;
+        let export_number =
+            u16::try_from(export.number).ok().filter(|export_number| *export_number > 0);
+        let export_number = export_number
+            .ok_or_else(|| format!("{} is not a valid export number", export.number))?;
         let name = &export.name;
         let directory = &export.directory;
         if !is_config_safe(name)
@@ -45,7 +46,7 @@ pub fn file_server_from_proto(
         }
         let name = export.name.into();
         let directory = export.directory.into();
-        Ok(Export { number, name, directory, read_only: export.read_only })
+        Ok(Export { number: export_number, name, directory, read_only: export.read_only })
     });
     Ok((exports.collect::<Result<_, String>>()?, message.clients))
 }

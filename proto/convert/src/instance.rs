@@ -1,4 +1,4 @@
-//! The payloads of the stream between the leader and an instance of a service.
+//! The payloads of the stream between the leader and an instance of the provider service.
 
 use crate::limits::{INSTANCE_TEXT_BYTES_MAX, PAYLOAD_BYTES_MAX, SMALL_PAYLOAD_BYTES_MAX};
 use crate::wire::Payload;

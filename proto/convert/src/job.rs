@@ -40,6 +40,7 @@ pub fn job_to_proto(state: &State, id: JobId, job: &Job) -> v1::Job {
         groups: (0..compiled.shape.groups.len())
             .map(|group_index| group_to_proto(compiled, group_index))
             .collect(),
+        // Here `nodes` is a count: the minimum number of nodes on which a task runs.
         nodes: compiled.running_nodes_min(),
         gpu_parts: gpu_parts_min(compiled),
         spares: compiled.sizing().spares,
@@ -54,6 +55,7 @@ pub fn job_to_proto(state: &State, id: JobId, job: &Job) -> v1::Job {
         revision: job.revision,
         submitted: Some(job.submitted_at.to_proto()),
         ended: job.finished_at.as_ref().map(ToProto::to_proto),
+        // `held` and `suspended` carry the reason for the hold or the suspension.
         held: job.blockers.hold_reason.as_deref().map(str::to_string),
         suspended: job.blockers.suspend_reason.as_deref().map(str::to_string),
         not_before_cluster_ms: (job.blockers.earliest_start_at_ms > 0)
@@ -61,6 +63,7 @@ pub fn job_to_proto(state: &State, id: JobId, job: &Job) -> v1::Job {
         waits_for_jobs: job.blockers.unfinished_dependencies,
         deadline_cluster_ms: summary.deadline_at_ms,
         granted_cluster_ms: summary.granted_at_ms,
+        // The nodes that the job's attempts occupy.
         nodes_held: first_node_names(state, &summary.nodes),
         nodes_held_count: u32::try_from(summary.nodes.len()).unwrap_or(u32::MAX),
         // The API calls a stalled attempt "silent".
@@ -70,7 +73,7 @@ pub fn job_to_proto(state: &State, id: JobId, job: &Job) -> v1::Job {
             .map_or(String::new(), |cancellation| state.name_of_actor(cancellation.cancelled_by)),
         cancel_reason: cancellation
             .map_or(String::new(), |cancellation| cancellation.reason.to_string()),
-        // How long ranks keep running on a partitioned node.
+        // `cut_off_ms` is how long ranks keep running on a partitioned node.
         cut_off_ms: state.partition_survival_ms(compiled, job.queue),
         checkpoint: crate::checkpoint::latest_checkpoint(job),
         image_digests: image_digests(job),
@@ -162,13 +165,14 @@ impl TaskSummary {
 }
 
 /// For a finished job, the exit cause of the task that determined its outcome. For an unfinished
-/// job, the cause of an unsuccessful attempt.
+/// job, the exit cause of an unsuccessful attempt, if there was one.
 fn exit_cause<'a>(job: &Job, statuses: impl Iterator<Item = &'a TaskStatus>) -> Option<ExitCause> {
     let is_relevant_task = |status: &TaskStatus| match job.state {
         JobState::Failed => status.phase == TaskPhase::Failed,
         JobState::Cancelled => status.phase == TaskPhase::Cancelled,
         JobState::Succeeded => status.phase == TaskPhase::Succeeded,
-        // A search routinely stops and pauses its trials, so those are not reported as failures.
+        // A hyperparameter search routinely stops and pauses its trials, so their exit causes are
+        // not reported as failures.
         JobState::Queued | JobState::Preparing | JobState::Running | JobState::Stopping => {
             job.search.is_none()
                 || !matches!(status.phase, TaskPhase::Cancelled | TaskPhase::Blocked)

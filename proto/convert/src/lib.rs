@@ -1,11 +1,11 @@
-//! Conversions between gRPC messages and the types of `yard-core`, for the two daemons.
+//! Conversions between gRPC messages and the types of `yard-core`, for coordinators and agents.
 //!
 //! - [`ToProto`], [`FromProto`] and [`FromProtoEnum`] convert values that need no context.
-//! - The functions take the [`State`](yard_core::state::State), to map between ids and names.
+//! - The free functions take the [`State`](yard_core::state::State), to map between ids and names.
 //! - [`wire`] encodes core types as size-limited CBOR payloads of internal messages.
 //! - [`detail`] builds the description of an assignment that its agent receives.
 //! - [`instance`] defines the payloads of a service instance's stream.
-//! - [`LinkCall`] identifies the two ends of a connection between the shims of a gang.
+//! - [`GangLinkEnds`] identifies the two ends of a connection between the shims of a gang.
 //! - `limits` has the limits that this crate enforces.
 //!
 //! A conversion to a message cannot fail. A conversion from a message that can fail returns a

@@ -4,8 +4,8 @@ pub(crate) use yard_common::limits::*;
 
 // --- Assignments -----------------------------------------------------------------------------
 
-/// The maximum size of a launch spec: the job's commands and variables, and those that its launcher
-/// adds. The launch spec is part of an assignment's `Detail` message.
+/// The maximum size of a launch spec, which holds the job's commands and variables, and those that
+/// its launcher adds. The launch spec is part of an assignment's `Detail` message.
 pub(crate) const LAUNCH_BYTES_MAX: usize = 1024 * 1024;
 
 // --- Wire ------------------------------------------------------------------------------------

@@ -4,7 +4,8 @@ use tonic::metadata::MetadataMap;
 use yard_common::id::{AllocationId, NodeId};
 use yard_core::agent::AssignmentId;
 
-/// The metadata keys, in the order of the fields of [`LinkCall`].
+/// The metadata keys, in this order: the assignment's allocation and group, its node, and the
+/// caller's position in the gang.
 const METADATA_KEYS: [&str; 4] = ["yard-allocation", "yard-group", "yard-node", "yard-node-rank"];
 
 /// Identifies both ends of a gang link, in the call that opens it.
@@ -51,10 +52,10 @@ mod tests {
     #[test]
     fn metadata_round_trips_and_an_out_of_range_group_is_rejected() {
         let id = AssignmentId { allocation: AllocationId(u64::MAX), group: 3 };
-        let call = LinkCall { assignment: id, node: NodeId(7), node_rank: 9_999 };
+        let link_ends = LinkCall { assignment: id, node: NodeId(7), node_rank: 9_999 };
         let mut metadata = MetadataMap::new();
-        call.write_metadata(&mut metadata);
-        assert_eq!(LinkCall::from_metadata(&metadata), Some(call));
+        link_ends.write_metadata(&mut metadata);
+        assert_eq!(LinkCall::from_metadata(&metadata), Some(link_ends));
         metadata.insert("yard-group", 256u64.into());
         assert_eq!(LinkCall::from_metadata(&metadata), None);
     }

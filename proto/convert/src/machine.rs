@@ -13,22 +13,23 @@ use yard_core::state::{Node, State};
 use yard_proto::convert::wall_ms;
 use yard_proto::v1::{self, MachineReason, MachineState, ProviderErrorKind};
 
-/// The unsaved data that prevents a machine's deletion. The agent keeps retrying the evacuation, so
-/// its latest result replaces the one that was recorded when the drain was cancelled.
+/// The unsaved data that prevents a machine's deletion. A failed evacuation cancels the drain, and
+/// the machine's record keeps the result. The agent keeps retrying that evacuation, so its latest
+/// report takes precedence over the record.
 fn current_unsaved_data<'a>(
     machine: &'a Machine,
     node: Option<&'a Node>,
 ) -> Option<&'a UnsavedData> {
-    let recorded_data = machine.unsaved_data.as_ref()?;
+    let recorded_unsaved_data = machine.unsaved_data.as_ref()?;
     match node.and_then(|node| node.inventory.evacuation.as_ref()) {
         Some(evacuation) if evacuation.number == machine.evacuation_number => {
             evacuation.unsaved_data.as_ref()
         }
-        Some(_) | None => Some(recorded_data),
+        Some(_) | None => Some(recorded_unsaved_data),
     }
 }
 
-/// Converts a machine as of `now`. Jobs that `is_visible` rejects are omitted.
+/// Converts a machine as of `now`. Omits the ids of jobs for which `is_visible` returns false.
 #[must_use]
 pub fn machine_to_proto(
     state: &State,
@@ -47,8 +48,9 @@ pub fn machine_to_proto(
     let (reason, error) = machine.reason.as_ref().map(reason_to_proto).unwrap_or_default();
     let display_state = machine_state(state, machine);
     let idle_since_ms = machine.idle_since_ms.filter(|_| display_state == MachineState::Idle);
-    // A machine's meter records its wall times. Without a meter, they are derived from cluster
-    // time, and so are off by any time during which no coordinator ran.
+    // A machine's meter (its cost record) has its wall-clock times. If it has no meter, those times
+    // are derived from cluster time, and so are wrong by the duration of any outage of all
+    // coordinators.
     let meter = machine.meter.clone().unwrap_or_else(|| Meter {
         ordered_wall_ms: wall_ms(machine.ordered_at_ms, now),
         created_wall_ms: machine.created_at_ms.map(|cluster_ms| wall_ms(cluster_ms, now)),
@@ -78,6 +80,7 @@ pub fn machine_to_proto(
         job_ids,
         gang_job_id: machine.gang_job.filter(|job| is_visible(*job)).map(|job| job.0),
         unsaved,
+        // The error of the provider call that is being retried.
         retrying: machine.last_retried_error.as_ref().map(ToProto::to_proto),
         time: Some(machine.time_and_cost(now.cluster_ms).to_proto()),
     }
@@ -101,7 +104,8 @@ pub(crate) fn machine_state(state: &State, machine: &Machine) -> MachineState {
     }
 }
 
-/// Whether a reboot was requested, and the machine has neither reconnected nor recovered since.
+/// Whether a reboot was requested, and either the provider has not confirmed it, or the machine has
+/// neither reconnected nor recovered since.
 fn is_rebooting(machine: &Machine, node: Option<&Node>) -> bool {
     let is_down = node.is_none_or(|node| node.state != NodeState::Up || !node.has_connected());
     let has_recovered = machine.ready_at_ms.is_some()
@@ -133,10 +137,13 @@ fn joined_machine_state(state: &State, node: &Node) -> MachineState {
     }
 }
 
-/// Converts an entry of a pool's recent errors. The boot log is included only if `with_boot_log` is
-/// set.
+/// Converts an entry of a pool's recent errors. The boot log is included only if
+/// `should_include_boot_log` is set.
 #[must_use]
-pub fn machine_error_to_proto(entry: &PoolError, with_boot_log: bool) -> v1::MachineError {
+pub fn machine_error_to_proto(
+    entry: &PoolError,
+    should_include_boot_log: bool,
+) -> v1::MachineError {
     let (reason, error) = reason_to_proto(&entry.reason);
     let boot_log = entry.boot_log.as_deref().unwrap_or_default();
     v1::MachineError {
@@ -147,7 +154,7 @@ pub fn machine_error_to_proto(entry: &PoolError, with_boot_log: bool) -> v1::Mac
         reason: reason.into(),
         error,
         has_boot_log: !boot_log.is_empty(),
-        boot_log: if with_boot_log { boot_log.into() } else { String::new() },
+        boot_log: if should_include_boot_log { boot_log.into() } else { String::new() },
         count: entry.count,
     }
 }

@@ -14,8 +14,8 @@ use yard_core::state::State;
 use yard_proto::convert::ConvertError;
 use yard_proto::v1;
 
-/// Converts a managed pool at the cluster time `now_ms`. Sets only the fields that a list of pools
-/// includes. Returns `None` if the pool is not managed.
+/// Converts a managed pool at the cluster time `now_ms`. Sets only the fields that the response to
+/// a pool listing includes. Returns `None` if the pool is not managed.
 #[must_use]
 pub fn managed_pool_to_proto(state: &State, id: PoolId, now_ms: u64) -> Option<v1::ManagedPool> {
     let pool = state.managed_pools.get(&id)?;
@@ -27,8 +27,9 @@ pub fn managed_pool_to_proto(state: &State, id: PoolId, now_ms: u64) -> Option<v
         let price = machine.created_at_ms.and(machine.hourly_price_micros);
         hourly_micros = hourly_micros.saturating_add(price.unwrap_or(0));
     }
-    let machine_counts =
-        machine_counts.into_iter().map(|(state, count)| v1::MachineCount { state, count });
+    let machine_counts = machine_counts
+        .into_iter()
+        .map(|(state_number, count)| v1::MachineCount { state: state_number, count });
     let instance = state.services.get(&pool.settings.provider).and_then(|service| {
         service.active_instance.as_ref().map(|instance| v1::ProviderInstance {
             host: instance.host.to_string(),
@@ -70,12 +71,14 @@ pub fn managed_pool_to_proto(state: &State, id: PoolId, now_ms: u64) -> Option<v
             .filter(|remaining_ms| *remaining_ms > 0),
         time: Some(state.machine_time(id, now_ms).to_proto()),
         hourly_micros,
+        // The number of initial machines that have yet to be ordered.
         initial: pool.initial_machines_remaining,
         waste: Some(pool_waste_to_proto(pool, now_ms)),
         failed_gangs: state
             .waiting_failed_gangs(id)
             .map(|gang| failed_orders_to_proto(gang, now_ms))
             .collect(),
+        // The number of machines whose deletion is overdue.
         undeleted: u32::try_from(overdue_deletions.count()).unwrap_or(u32::MAX),
         budgets: budgets.collect(),
         ..v1::ManagedPool::default()
@@ -122,6 +125,7 @@ fn provisioning_to_proto(state: &State, settings: &ProvisioningSettings) -> v1::
         vm_image: settings.vm_image.as_deref().unwrap_or_default().into(),
         create_accounts: settings.should_create_accounts,
         on_demand_fallback: settings.fallback_capacity_type.is_some(),
+        // How long a machine with unsaved data is kept.
         keep_limit: Some(v1::KeepLimit { for_ms: settings.unsaved_data_timeout_ms }),
     }
 }
@@ -169,14 +173,14 @@ pub fn provisioning_from_proto(
 }
 
 fn resources_from_proto(message: &v1::ShapeResources) -> Result<MachineResources, ConvertError> {
-    let gpus = u16::try_from(message.gpus).map_err(|_| ConvertError::OutOfRange {
+    let gpu_count = u16::try_from(message.gpus).map_err(|_| ConvertError::OutOfRange {
         field: "resources.gpus",
         found: message.gpus.into(),
         wanted: "the number of GPUs of one machine",
     })?;
     Ok(MachineResources {
         amounts: message.amounts.as_ref().map_or(Amounts::ZERO, Into::into),
-        gpu_count: gpus,
+        gpu_count,
         gpu_model: message.gpu_model.as_str().into(),
         gpu_memory: Bytes(message.gpu_memory_bytes),
         ..MachineResources::default()

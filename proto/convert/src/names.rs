@@ -36,7 +36,7 @@ name_resolvers! {
 /// Returns the id of the job with this number.
 ///
 /// # Errors
-/// If the state has no such job, or the number is too large to index a table.
+/// If the state has no such job, or the number does not fit into a `usize`.
 pub fn job_id(state: &State, number: u64) -> Result<JobId, ConvertError> {
     let id = JobId(number);
     let exists = usize::try_from(number).is_ok() && state.jobs.contains(id);

@@ -52,9 +52,10 @@ pub fn node_to_proto(
             ..v1::NodeShare::default()
         });
     }
-    // A node that accepts work is reserved for each gang under repair in which it has survived.
+    // A gang under repair reserves its surviving nodes, but only those that accept work.
     let repairs = state.repairs.iter().filter(|_| node.accepts_work(state.now_ms()));
-    // Only the node ids matter here, so the group index of the spares is arbitrary.
+    // `surviving_nodes` pairs each node with a group index. Only the nodes are used here, so the
+    // index given for spares is arbitrary.
     let spare_group_index = 0;
     let repairs = repairs.filter(|(_, repair)| {
         repair.surviving_nodes(spare_group_index).any(|(survivor, _)| survivor == id)
@@ -70,10 +71,13 @@ pub fn node_to_proto(
         .collect();
     let capability_to_proto = |capability: &Capability| v1::NodeCapability {
         name: capability.name.to_string(),
+        // In the API, `found` has the details, and `lacks` the reason why the capability is
+        // unavailable.
         found: capability.details.to_string(),
         lacks: capability.unavailable_reason.as_deref().unwrap_or_default().to_string(),
     };
-    // The capabilities of individual volumes are reported with those volumes instead.
+    // Omit the capabilities that say whether one volume is reachable: the volume's status reports
+    // those.
     let is_listed =
         |capability: &&Capability| !capability::is_volume_reachability(&capability.name);
     let capabilities = node.inventory.capabilities.iter().flatten().filter(is_listed);
@@ -118,6 +122,7 @@ pub fn node_summary_to_proto(
             .is_in_maintenance(state.now_ms())
             .then_some(node.maintenance_until_ms),
         job_ids: job_ids(state, node),
+        // The API calls the heartbeat age `silent_ms`.
         silent_ms: heartbeat_age_ms,
         generation: node.generation.0,
         lease_id: node.lease.0,
@@ -129,7 +134,9 @@ pub fn node_summary_to_proto(
             .map(|condition| health_condition_to_proto(node, condition))
             .collect(),
         cordon: node.cordon_details.as_ref().map(cordon_to_proto),
+        // The API calls drained GPUs "held back".
         held_back: node.drained_gpus.iter().map(drained_gpu_to_proto).collect(),
+        // The sequence numbers of the last requested and the last completed health check.
         check_asked: node.requested_health_check,
         check_done: inventory.completed_health_check,
         setup: crate::setup::node_setup_to_proto(state, node),
@@ -145,8 +152,9 @@ pub fn node_summary_to_proto(
     message
 }
 
-/// The conditions that are derived from the state rather than reported by the agent: mounts and
-/// capabilities that the node's pool requires, and paths that only other nodes have.
+/// The health conditions that are derived from the state rather than reported by the agent. They
+/// report what the node lacks: mounts and capabilities that its pool requires, and paths that other
+/// nodes have.
 fn missing_requirement_conditions(state: &State, id: NodeId, node: &Node) -> Vec<Condition> {
     let new_condition = |kind, since_wall_ms, reason: String| {
         let end = reason.floor_char_boundary(CONDITION_BYTES_MAX);
@@ -181,7 +189,7 @@ fn missing_requirement_conditions(state: &State, id: NodeId, node: &Node) -> Vec
                 format!("the pool has volumes, and the agent ({version}) has no {name}: upgrade it")
             }
         };
-        // The state does not record when this began; 0 means unknown.
+        // The state does not record when the capability went missing; the time 0 means unknown.
         new_condition(ConditionKind::NotMounted, 0, reason)
     });
     let missing_paths = state.common_paths_missing_on(id).map(|(absent_path, since_wall_ms, _)| {
@@ -245,6 +253,7 @@ fn gpus_to_proto(node: &Node) -> Vec<v1::GpuDevice> {
         mig_profile: device.mig.map(|profile| profile.to_string()).unwrap_or_default(),
         healthy: device.healthy,
         parts_used: (*used_parts).into(),
+        // "Held back" means drained.
         held_back: node.drained_gpus.iter().any(|drained_gpu| *drained_gpu.uuid == *device.uuid),
     });
     messages.collect()
@@ -261,6 +270,7 @@ fn health_condition_to_proto(node: &Node, condition: &Condition) -> v1::HealthCo
         ..v1::HealthCondition::default()
     };
     message.set_kind(condition.kind.into());
+    // `bars` is what the condition makes unusable.
     message.set_bars(condition.kind.block_scope().into());
     message
 }
@@ -279,6 +289,7 @@ fn cordon_to_proto(cordon: &Cordon) -> v1::Cordon {
         reason: cordon.message(),
         since_wall_ms: cordon.since_wall_ms,
         check_at_cluster_ms: cordon.check_at_ms,
+        // The addresses of the machines that use this node's identity.
         machines: cordon.duplicate_addresses.iter().flatten().map(ToString::to_string).collect(),
     }
 }

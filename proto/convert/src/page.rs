@@ -4,8 +4,8 @@ use crate::ToProto;
 use yard_core::state::State;
 use yard_proto::v1;
 
-/// The metadata of a page that was read from `state`. `next_key` is the key of its last row, if
-/// more rows follow.
+/// The metadata of a page that was read from `state`. If more rows follow, `next_key` is the key of
+/// this page's last row: the next page starts after it.
 #[must_use]
 pub fn page_info(state: &State, next_key: Option<String>) -> v1::PageInfo {
     v1::PageInfo {

@@ -4,15 +4,17 @@ use yard_core::search::{AbortReason, GPU_HOUR, TrialStatus};
 use yard_core::state::{Job, State};
 use yard_proto::v1;
 
-/// The status of a job's trials at the cluster time `now_ms`; `None` if the job is not a search.
+/// The status of a job's trials at the cluster time `now_ms`; `None` if the job is not a
+/// hyperparameter search.
 #[must_use]
 pub fn search_status(state: &State, job: &Job, now_ms: u64) -> Option<v1::SearchStatus> {
     let (policy, search) = job.as_search()?;
     let ranking = search.ranking(&policy.objective);
     let trials = ranking.iter().map(|&(task, trial)| {
-        let is_placed = job.tasks.get(task).is_some_and(|status| status.phase.state().is_active());
+        let has_active_attempt =
+            job.tasks.get(task).is_some_and(|status| status.phase.state().is_active());
         let trial_state = match trial.status {
-            TrialStatus::Active if is_placed => v1::TrialState::Running,
+            TrialStatus::Active if has_active_attempt => v1::TrialState::Running,
             TrialStatus::Active => v1::TrialState::Queued,
             TrialStatus::Paused => v1::TrialState::Paused,
             TrialStatus::Stopped => v1::TrialState::Stopped,
@@ -47,13 +49,14 @@ pub fn search_status(state: &State, job: &Job, now_ms: u64) -> Option<v1::Search
 #[must_use]
 pub fn batch_status(job: &Job, now_ms: u64) -> Option<v1::BatchStatus> {
     let work_queue = job.work_queue.as_ref()?;
-    let end_at_ms = job.finished_at.map_or(now_ms, |finished_at| finished_at.cluster_ms);
-    let (recent_items, elapsed_ms) = work_queue.recent_rate(end_at_ms);
+    let rate_window_end_at_ms =
+        job.finished_at.map_or(now_ms, |finished_at| finished_at.cluster_ms);
+    let (recent_item_count, elapsed_ms) = work_queue.recent_rate(rate_window_end_at_ms);
     Some(v1::BatchStatus {
         items: work_queue.item_count,
         done: work_queue.finished_items,
         failed: work_queue.failed_items,
-        items_per_second: f64::from(recent_items) * 1_000.0 / elapsed_ms.max(1) as f64,
+        items_per_second: f64::from(recent_item_count) * 1_000.0 / elapsed_ms.max(1) as f64,
         merged: work_queue.is_merged,
     })
 }

@@ -1,4 +1,4 @@
-//! Rejected commands as gRPC errors.
+//! Converts the rejection of a command to a gRPC error, a [`Refused`].
 
 use crate::ToProto;
 use tonic::Code;
@@ -31,6 +31,7 @@ impl ToProto for Rejection {
 
     fn to_proto(&self) -> Refused {
         let refusal = Refused::new(status_code(self), self.code(), self.to_string());
+        // Each call of `with` adds a metadata entry to the error.
         match self {
             Rejection::NotFound(object)
             | Rejection::AlreadyExists(object)
@@ -47,7 +48,10 @@ impl ToProto for Rejection {
             Rejection::FeatureLevelTooLow { required, current } => {
                 refusal.with("needed", required).with("have", current)
             }
-            Rejection::StaleLeader => refusal.retry_after(0),
+            Rejection::StaleLeader => {
+                let delay_ms = 0;
+                refusal.retry_after(delay_ms)
+            }
             Rejection::NotAllowed(_)
             | Rejection::DoesNotFit(_)
             | Rejection::BadToken

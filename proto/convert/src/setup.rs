@@ -1,4 +1,5 @@
-//! Converts a pool's setup script, and its progress on the pool's nodes.
+//! Converts a pool's setup (the script that its nodes run before they accept jobs), and the setup's
+//! status on those nodes.
 
 use crate::{FromProto, ToProto};
 use std::collections::BTreeMap;
@@ -11,11 +12,11 @@ use yard_proto::{internal, v1};
 /// The number of a pool's nodes in each stage of its current setup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SetupCounts {
-    /// Nodes that have completed the setup.
+    /// The number of nodes that have completed the setup.
     pub done: u32,
-    /// Nodes on which the setup failed or is not allowed.
+    /// The number of nodes on which the setup failed or is not allowed.
     pub failed: u32,
-    /// Nodes that have not started the setup, or are running it.
+    /// The number of nodes that have not started the setup, or are running it.
     pub pending: u32,
 }
 
@@ -43,24 +44,24 @@ pub fn setup_counts(state: &State) -> BTreeMap<PoolId, SetupCounts> {
 }
 
 /// Converts the setup of a pool; `None` if it has none. The script is included only if
-/// `with_script` is set.
+/// `should_include_script` is set.
 #[must_use]
 pub fn pool_setup_to_proto(
     pool: &Pool,
     counts: SetupCounts,
-    with_script: bool,
+    should_include_script: bool,
 ) -> Option<v1::PoolSetup> {
     let setup = pool.setup.as_ref()?;
     Some(v1::PoolSetup {
         revision: pool.setup_id.revision,
-        setup: with_script.then(|| setup.to_proto()),
+        setup: should_include_script.then(|| setup.to_proto()),
         nodes_done: counts.done,
         nodes_failed: counts.failed,
         nodes_due: counts.pending,
     })
 }
 
-/// The progress of the pool's setup on a node; `None` if the pool has no setup script.
+/// The status of the pool's setup on a node; `None` if the pool has no setup script.
 pub(super) fn node_setup_to_proto(state: &State, node: &Node) -> Option<v1::NodeSetup> {
     let pool = state.pools.get(node.pool).filter(|pool| pool.setup.is_some())?;
     let mut message = v1::NodeSetup {
@@ -69,6 +70,7 @@ pub(super) fn node_setup_to_proto(state: &State, node: &Node) -> Option<v1::Node
         ..v1::NodeSetup::default()
     };
     if let Some(report) = node.inventory.setup.filter(|report| report.id.has_setup()) {
+        // `told_revision` is the revision that the node has reported on.
         message.told_revision = report.id.revision;
         message.since_wall_ms = report.since_wall_ms;
         message.set_stage(report.stage.to_proto());
@@ -92,7 +94,8 @@ impl ToProto for Setup {
     }
 }
 
-/// Does not check limits: `State::apply` does, and so does each agent that receives the setup.
+/// Does not check limits. `State::apply` checks them, and so does each agent that receives the
+/// setup.
 impl FromProto<v1::Setup> for Setup {
     fn from_proto(message: v1::Setup) -> Self {
         let variables =
@@ -119,9 +122,9 @@ impl FromProto<internal::SetupId> for SetupId {
     }
 }
 
-/// Builds the setup message for an agent that has the setup `agent_setup_id`. It includes the
-/// script only if the pool's setup differs. The caller fills in the path checks (`looks`) and the
-/// feature level.
+/// Builds the setup message for an agent that has the setup `agent_setup_id`. The message includes
+/// the script only if the pool's setup differs from the agent's. The caller fills in the path
+/// checks (`looks`) and the feature level.
 #[must_use]
 pub fn setup_message_for_agent(pool: &Pool, agent_setup_id: SetupId) -> internal::PoolSetup {
     let is_outdated = agent_setup_id != pool.setup_id;
@@ -146,8 +149,8 @@ pub fn image_to_check(pool: &Pool) -> &str {
     if mounts.any(|mount| path.starts_with(&mount.path)) { "" } else { image }
 }
 
-/// Returns the id of the setup that an agent has received, and its script if the message includes
-/// it.
+/// For an agent: returns the setup id in a message from the leader, and the setup itself if the
+/// message includes it.
 ///
 /// # Errors
 /// If the id is missing, or the script exceeds a limit.

@@ -26,8 +26,8 @@ fn budget_key_to_proto(state: &State, key: BudgetKey) -> v1::BudgetKey {
     message
 }
 
-/// Converts a budget, without its spending, which is expensive to compute. Returns `None` if there
-/// is no such budget.
+/// Converts a budget, but leaves `spent` unset, since it is expensive to compute. Returns `None` if
+/// there is no such budget.
 #[must_use]
 pub fn budget_to_proto(state: &State, key: BudgetKey, now_wall_ms: u64) -> Option<v1::Budget> {
     let budget = state.spending.budgets.get(&key)?;
@@ -44,6 +44,7 @@ pub fn budget_to_proto(state: &State, key: BudgetKey, now_wall_ms: u64) -> Optio
         level: budget.level.to_proto().into(),
         spent: None,
         period_end_wall_ms: key.period.end_wall_ms(now_wall_ms),
+        // When the oldest undelivered alert of this budget was raised.
         undelivered_wall_ms: undelivered_alerts
             .find(|alert| alert.change.key == key)
             .map(|alert| alert.wall_ms),
@@ -51,7 +52,8 @@ pub fn budget_to_proto(state: &State, key: BudgetKey, now_wall_ms: u64) -> Optio
     })
 }
 
-/// Converts the budgets whose scopes `include_scope` accepts, with their spending up to `now`.
+/// Converts the budgets for whose scope `include_scope` returns true, with their spending up to
+/// `now`.
 #[must_use]
 pub fn budgets_with_spending(
     state: &State,
@@ -94,7 +96,7 @@ pub fn budget_period(key: &v1::BudgetKey) -> Result<BudgetPeriod, ConvertError> 
     BudgetPeriod::from_number("key.period", key.period)
 }
 
-/// Sums the costs up to `now` that match `request` and that `is_visible` accepts.
+/// Sums the costs up to `now` that match `request`, and for which `is_visible` returns true.
 #[must_use]
 pub fn cost_report(
     state: &State,
@@ -110,7 +112,7 @@ pub fn cost_report(
             && (request.workspace.is_empty() || *key.workspace == *request.workspace)
     };
     let costs = state.costs_at(now);
-    // Old costs lose their date, and are kept as one sum under `UNDATED_DAY`.
+    // Old daily costs are merged into one sum, whose day is `UNDATED_DAY`.
     let mut undated_time = MachineTime::default();
     let mut sums: BTreeMap<RowKey<'_>, Cost> = BTreeMap::new();
     for (key, cost) in

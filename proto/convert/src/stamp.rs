@@ -1,4 +1,4 @@
-//! Timestamps.
+//! Converts timestamps, which have both cluster time and wall-clock time, to API messages.
 
 use crate::ToProto;
 use yard_core::command::Stamp;

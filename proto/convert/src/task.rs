@@ -45,7 +45,7 @@ impl TaskIndices {
         let mut user_ranges = Vec::new();
         let mut start_position: TaskIndex = 0;
         for range in &self.user_ranges {
-            // The overlap is in positions, too.
+            // The overlap of `range` with `positions`, expressed in positions.
             let end_position = start_position.saturating_add(range.len);
             let overlap_start = positions.first.max(start_position);
             let overlap_end = positions.end().min(end_position);
@@ -104,9 +104,9 @@ pub fn task_parameters(job: &Job, spec: &JobSpec, user_index: TaskIndex) -> Vec<
     pairs.map(|(key, value)| v1::Parameter { key: key.to_string(), value }).collect()
 }
 
-/// Lists the runs within `positions` whose status `include_status` accepts, and stops once it has
-/// `runs_max` rows. Also returns the position at which the next page starts, or `None` if this is
-/// the last page.
+/// Lists the runs within `positions` for whose status `include_status` returns true, and stops once
+/// it has `runs_max` rows. Also returns the position at which the next page starts, or `None` if
+/// this is the last page.
 #[must_use]
 pub fn task_runs(
     state: &State,
@@ -161,6 +161,7 @@ fn task_run_to_proto(state: &State, user_range: TaskRange, status: &TaskStatus) 
             .iter()
             .map(|assignment| crate::node_name(state, assignment.node))
             .collect(),
+        // The API calls a stall "silence".
         silent_cluster_ms: match status.phase {
             TaskPhase::Running(_) => allocation.and_then(Allocation::stalled_since_ms),
             TaskPhase::Backoff(_)
@@ -178,6 +179,7 @@ fn task_run_to_proto(state: &State, user_range: TaskRange, status: &TaskStatus) 
     row
 }
 
+/// The API calls the retry counts `Tries`.
 impl ToProto for RetryCounts {
     type Proto = v1::Tries;
 
@@ -192,7 +194,8 @@ impl ToProto for RetryCounts {
 }
 
 /// The current attempts of an allocation: those of its chain that have neither finished nor been
-/// recalled. Consecutive tasks with the same attempt number share one message.
+/// recalled (taken back before their start). Consecutive tasks with the same attempt number form
+/// one message.
 #[must_use]
 pub fn current_attempts(
     state: &State,
@@ -201,10 +204,11 @@ pub fn current_attempts(
 ) -> Vec<v1::Attempt> {
     let job = state.jobs.get(allocation.job);
     let indices = job.map(|job| TaskIndices::for_job(&job.compiled)).unwrap_or_default();
-    let shape = state.request_shapes.try_get(allocation.request_shape).map(|shape| &**shape);
-    let rank_ranges = rank_ranges(shape, &allocation.assignments);
+    let task_shape =
+        state.request_shapes.try_get(allocation.request_shape).map(|task_shape| &**task_shape);
+    let rank_ranges = rank_ranges(task_shape, &allocation.assignments);
     let assignments: Vec<_> =
-        rank_ranges.iter().map(|ranks| assignment_to_proto(state, shape, ranks)).collect();
+        rank_ranges.iter().map(|range| assignment_to_proto(state, task_shape, range)).collect();
     // The tasks of a chain run in turn. Those that wait for their turn are shown as preparing.
     let started_tasks = allocation.chain.slice(allocation.ended_tasks, allocation.started_tasks);
     let waiting_tasks = allocation
@@ -219,7 +223,7 @@ pub fn current_attempts(
     let network = network.unwrap_or_default();
     let spares = allocation.spares().iter().map(|spare| crate::node_name(state, spare.node));
     let spares: Vec<String> = spares.collect();
-    // In a chain, a stall concerns only the running task.
+    // In a chain, a stall concerns only the running task, so waiting tasks do not report it.
     let stalled_since_ms = allocation.stalled_since_ms();
     let chain_to_proto = |chain: &Chain, attempt_state: AttemptState| {
         let mut messages = Vec::new();
@@ -232,6 +236,7 @@ pub fn current_attempts(
                     cause: allocation.stop_cause.map(Into::into),
                     granted_cluster_ms: Some(allocation.granted_at_ms),
                     deadline_cluster_ms: allocation.deadline_at_ms,
+                    // The API calls assignments `shares`.
                     shares: assignments.clone(),
                     silent_cluster_ms: stalled_since_ms
                         .filter(|_| attempt_state == allocation.state),
@@ -259,27 +264,29 @@ pub(super) struct RankRange<'a> {
 
 /// Numbers the ranks of a gang consecutively, in the order of its assignments.
 pub(super) fn rank_ranges<'a>(
-    shape: Option<&TaskShape>,
+    task_shape: Option<&TaskShape>,
     assignments: &'a [Assignment],
 ) -> Vec<RankRange<'a>> {
-    let mut first_rank = 0u32;
+    let mut next_rank = 0u32;
     let next_range = |assignment: &'a Assignment| {
-        let group = shape.and_then(|shape| shape.groups.get(usize::from(assignment.group_index)));
+        let group = task_shape
+            .and_then(|task_shape| task_shape.groups.get(usize::from(assignment.group_index)));
         let count = group.map_or(0, |group| group.ranks_per_node);
-        let ranks = RankRange { assignment, first: first_rank, count };
-        first_rank = first_rank.saturating_add(count);
-        ranks
+        let rank_range = RankRange { assignment, first: next_rank, count };
+        next_rank = next_rank.saturating_add(count);
+        rank_range
     };
     assignments.iter().map(next_range).collect()
 }
 
 fn assignment_to_proto(
     state: &State,
-    shape: Option<&TaskShape>,
-    ranks: &RankRange<'_>,
+    task_shape: Option<&TaskShape>,
+    rank_range: &RankRange<'_>,
 ) -> v1::AttemptShare {
-    let assignment = ranks.assignment;
-    let group = shape.and_then(|shape| shape.groups.get(usize::from(assignment.group_index)));
+    let assignment = rank_range.assignment;
+    let group = task_shape
+        .and_then(|task_shape| task_shape.groups.get(usize::from(assignment.group_index)));
     let mut message = v1::AttemptShare {
         node: crate::node_name(state, assignment.node),
         node_id: assignment.node.0,
@@ -288,8 +295,8 @@ fn assignment_to_proto(
         gpu_uuids: crate::node::gpu_uuids(state, assignment.node, &assignment.gpus),
         gpu_parts_each: assignment.gpus.parts.into(),
         exit: assignment.exit_cause.map(Into::into),
-        ranks: ranks.count,
-        first_rank: ranks.first,
+        ranks: rank_range.count,
+        first_rank: rank_range.first,
         silent_cluster_ms: assignment.stalled_since_ms,
         ..v1::AttemptShare::default()
     };
@@ -297,7 +304,7 @@ fn assignment_to_proto(
     message
 }
 
-/// The ids of the allocations that the first `runs_max` runs of a job hold.
+/// The ids of the allocations of the tasks in a job's first `runs_max` runs.
 pub(super) fn allocation_ids(job: &Job, runs_max: usize) -> BTreeSet<AllocationId> {
     let runs = job.tasks.iter().take(runs_max);
     runs.filter_map(|(_, status)| status.phase.allocation()).collect()

@@ -24,7 +24,7 @@ pub fn pool_waste_to_proto(pool: &ManagedPool, now_ms: u64) -> v1::PoolWaste {
         None => (BreakerCause::Unspecified, None),
     };
     let (reason, error) = last_reason.map(reason_to_proto).unwrap_or_default();
-    let avoided_to_proto = |offering: &Offering| v1::AvoidedOffering {
+    let avoided_offering_to_proto = |offering: &Offering| v1::AvoidedOffering {
         shape: offering.shape.to_string(),
         zone: offering.zone.as_deref().unwrap_or_default().into(),
         fallback: offering.fallback_capacity_type.is_some(),
@@ -34,12 +34,13 @@ pub fn pool_waste_to_proto(pool: &ManagedPool, now_ms: u64) -> v1::PoolWaste {
         cause: cause.into(),
         reason: reason.into(),
         error,
+        // `stopped`: the pool orders no machines until an operator resets it.
         stopped: pool.is_paused_until_reset(),
         machines: waste.machine_count,
         cost_micros: waste.cost_micros,
         early_losses: waste.early_losses,
         jobless_ms_max: pool.settings.jobless_ms_max(),
-        avoided: pool.avoided_offerings(now_ms).iter().map(avoided_to_proto).collect(),
+        avoided: pool.avoided_offerings(now_ms).iter().map(avoided_offering_to_proto).collect(),
     }
 }
 
@@ -53,6 +54,7 @@ pub fn failed_orders_to_proto(failures: &GangFailures, now_ms: u64) -> v1::Faile
         reason: reason.into(),
         error,
         failed_machines: failures.failed_machines,
+        // How often its healthy machines were released because the others did not become ready.
         releases: failures.release_count,
         cost_micros: failures.cost_micros,
         pauses: failures.pause_count,
@@ -60,6 +62,7 @@ pub fn failed_orders_to_proto(failures: &GangFailures, now_ms: u64) -> v1::Faile
             .paused_until_ms
             .checked_sub(now_ms)
             .filter(|remaining_ms| *remaining_ms > 0),
+        // `stopped`: no machines are ordered for the gang until an operator resets the pool.
         stopped: failures.is_paused_until_reset(),
     }
 }

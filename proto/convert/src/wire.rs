@@ -128,6 +128,7 @@ macro_rules! payloads {
     };
 }
 
+// Each line gives a type, its name in error messages, and its size limit.
 payloads! {
     Renewal = "renewal", SMALL_PAYLOAD_BYTES_MAX;
     RenewalAck = "ack", SMALL_PAYLOAD_BYTES_MAX;
@@ -135,6 +136,7 @@ payloads! {
     VouchQuery = "arbiter request", SMALL_PAYLOAD_BYTES_MAX;
     Fence = "fence", SMALL_PAYLOAD_BYTES_MAX;
     Inventory = "inventory", SMALL_PAYLOAD_BYTES_MAX;
+    // Error messages call path checks "looks".
     Vec<PathCheck> = "looks", SMALL_PAYLOAD_BYTES_MAX;
     LaunchSpec = "launch spec", LAUNCH_BYTES_MAX;
     ForwardedCommand = "forwarded command", PAYLOAD_BYTES_MAX;
@@ -221,8 +223,9 @@ pub struct ForwardedCommandReply {
     /// The result of applying the command.
     #[n(1)]
     pub outcome: Result<Reply, Rejection>,
-    /// The human-readable message of a rejection's `Detail`, whose own encoding holds only a stable
-    /// key. Earlier versions neither send nor read this field.
+    /// The human-readable message of a rejection's `Detail`. It is sent separately, because the
+    /// encoding of a `Detail` holds only a stable key. Earlier versions neither send nor read this
+    /// field.
     #[n(2)]
     rejection_message: Option<String>,
 }
@@ -258,8 +261,8 @@ pub struct LeaseSweep {
     /// The requesting leader. A coordinator that has voted for a later leader ignores the request.
     #[n(0)]
     pub leader: LeaderId,
-    /// The leases that the coordinator is asked never to renew again. It promises that only for
-    /// nodes that have sent no heartbeat for long enough.
+    /// The leases that the coordinator is asked to promise never to renew. It promises only for
+    /// nodes whose last heartbeat is old enough.
     #[n(1)]
     pub promise_requests: Vec<(NodeId, LeaseId)>,
 }
@@ -285,8 +288,8 @@ pub struct LeaseSweepReply {
     /// The time since each node's last heartbeat.
     #[n(2)]
     pub heartbeat_ages_ms: Vec<(NodeId, u64)>,
-    /// The coordinator's vote on each requested lease. Promises that it is still persisting are
-    /// omitted.
+    /// The coordinator's vote on each requested lease: whether it has promised not to renew it.
+    /// Promises that it is still persisting are omitted.
     #[n(3)]
     pub votes: Vec<LeaseVote>,
 }

@@ -21,10 +21,10 @@ use yard_proto::{internal, v1};
 fn assert_round_trips<T: Payload + PartialEq + std::fmt::Debug>(value: &T) {
     let bytes = value.to_payload().unwrap();
     assert_eq!(T::from_payload(&bytes).as_ref(), Ok(value));
-    let mut extended = bytes.to_vec();
-    extended.push(0);
+    let mut extended_bytes = bytes.to_vec();
+    extended_bytes.push(0);
     let trailing_error = PayloadError::TrailingBytes { payload_name: T::NAME, extra_bytes: 1 };
-    assert_eq!(T::from_payload(&extended), Err(trailing_error));
+    assert_eq!(T::from_payload(&extended_bytes), Err(trailing_error));
     for len in 0..bytes.len() {
         assert!(T::from_payload(&bytes[..len]).is_err(), "{} truncated to {len} bytes", T::NAME);
     }
@@ -115,16 +115,16 @@ fn every_payload_round_trips() {
 
 #[test]
 fn payloads_that_violate_a_limit_are_rejected() {
-    let oversized = vec![0; SMALL_PAYLOAD_BYTES_MAX + 1];
-    let error = Renewal::from_payload(&oversized).unwrap_err();
+    let oversized_bytes = vec![0; SMALL_PAYLOAD_BYTES_MAX + 1];
+    let error = Renewal::from_payload(&oversized_bytes).unwrap_err();
     assert_eq!(error.to_string(), "renewal: 262145 bytes, at most 262144 are allowed");
     let reports: Vec<Report> = (1..=UNACKNOWLEDGED_REPORTS_MAX + 1).map(ready_report).collect();
     let bytes = reports.to_payload().unwrap();
     let error = Vec::<Report>::from_payload(&bytes).unwrap_err();
     assert_eq!(error.to_string(), "reports: 257 reports, at most 256 are allowed");
-    let mut with_duplicate_id = desired_set(2);
-    with_duplicate_id.assignments[1].id = with_duplicate_id.assignments[0].id;
-    let bytes = with_duplicate_id.to_payload().unwrap();
+    let mut set_with_duplicate_id = desired_set(2);
+    set_with_duplicate_id.assignments[1].id = set_with_duplicate_id.assignments[0].id;
+    let bytes = set_with_duplicate_id.to_payload().unwrap();
     assert!(matches!(DesiredSet::from_payload(&bytes), Err(PayloadError::Invalid { .. })));
     let leader = LeaderId { term: 2, member: MemberId(1) };
     let promise_requests = vec![(NodeId(1), LeaseId(1)); NODES_MAX + 1];
@@ -157,7 +157,7 @@ proptest! {
         let _ = yard_proto::convert::error::Refused::read(&status);
     }
 
-    /// Nearly valid input reaches deeper into the decoders than random bytes do.
+    /// Nearly valid input exercises more of the decoders than random bytes do.
     #[test]
 fn one_corrupt_byte_causes_no_panic(index in any::<prop::sample::Index>(), byte in any::<u8>()) {
         let mut bytes = desired_set(4).to_payload().unwrap().to_vec();

@@ -33,7 +33,7 @@ fn every_rejection() -> Vec<(Rejection, Code)> {
         (Rejection::Changed(sample_job()), Code::Aborted),
         (Rejection::StaleLeader, Code::Unavailable),
         (Rejection::Stale(sample_job()), Code::Aborted),
-        (Rejection::DoesNotFit(Detail::from_key("no room")), Code::Aborted),
+        (Rejection::DoesNotFit(Detail::from_key("no capacity")), Code::Aborted),
         (Rejection::InUse(sample_job(), Detail::from_key("3 jobs")), Code::FailedPrecondition),
         (Rejection::BadToken, Code::Unauthenticated),
         (
@@ -59,7 +59,7 @@ fn every_rejection_reaches_the_client() {
         assert_eq!((status.code(), status.message()), (status_code, &*refusal.message));
         assert_eq!(Refused::read(&status), refusal);
     }
-    assert_eq!(error_codes.len(), every_rejection().len(), "each has a code of its own");
+    assert_eq!(error_codes.len(), every_rejection().len(), "each rejection has its own error code");
     assert!(error_codes.contains(&ErrorCode::Revoked));
 }
 
@@ -94,6 +94,7 @@ fn every_problem_of_a_job_file_reaches_the_client() {
     assert_eq!(received.reason, problems.list()[0].code.to_string());
     assert_eq!(received.message, format!("{} problems in job.yaml", problems.list().len()));
     let received_list = received.problems.unwrap();
+    // `left_out` is the number of problems that were omitted.
     assert_eq!(received_list.left_out, 0);
     let received_texts: Vec<String> =
         received_list.problems.iter().map(ToString::to_string).collect();
@@ -101,7 +102,8 @@ fn every_problem_of_a_job_file_reaches_the_client() {
     assert_eq!(received_texts, expected_texts);
 }
 
-/// The size of a status's headers, as HTTP/2 counts it: 32 bytes of overhead for each header.
+/// The size of the headers that carry a gRPC status, as HTTP/2 counts it: with 32 bytes of overhead
+/// for each header.
 fn header_bytes(status: &Status) -> usize {
     let response = status.clone().into_http::<()>();
     response.headers().iter().map(|(name, value)| name.as_str().len() + value.len() + 32).sum()
@@ -136,18 +138,20 @@ fn no_refusal_is_too_long_for_a_client() {
     };
     let mut problems: Vec<v1::Problem> =
         (0..90).map(|number| new_problem("Y1001", number)).collect();
-    // The first problem is too large for any response. The last has a code that no other has.
+    // The first problem is too large for any response, so it must be dropped. The last is the only
+    // one with its error code, so it must be kept.
     problems.insert(0, v1::Problem { value: "v".repeat(9_000), ..new_problem("Y1003", 90) });
     problems.push(new_problem("Y1002", 91));
-    for text in ["short", &"Überlänge ".repeat(2_000)] {
-        let refusal = Refused::new(Code::InvalidArgument, ErrorCode::InvalidArgument, text);
+    for error_message in ["short", &"Überlänge ".repeat(2_000)] {
+        let refusal =
+            Refused::new(Code::InvalidArgument, ErrorCode::InvalidArgument, error_message);
         let list = v1::ProblemList { problems: problems.clone(), left_out: 3 };
         let status = Status::from(Refused { problems: Some(list), ..refusal.retry_after(5) });
         assert!(header_bytes(&status) <= CLIENT_HEADER_BYTES_MAX, "{}", header_bytes(&status));
         let received = Refused::read(&status);
         assert_eq!((&*received.reason, received.retry_after_ms), ("Y2006", Some(5)));
         assert!(
-            text.starts_with(received.message.trim_end_matches(" ...")),
+            error_message.starts_with(received.message.trim_end_matches(" ...")),
             "{}",
             received.message
         );
@@ -169,16 +173,16 @@ fn error_info_of_another_domain_is_ignored() {
         domain: "elsewhere".into(),
         metadata: Default::default(),
     };
-    let detail = prost_types::Any {
+    let foreign_error_detail = prost_types::Any {
         type_url: "type.googleapis.com/google.rpc.ErrorInfo".into(),
         value: info.encode_to_vec(),
     };
-    let details = tonic_types::Status {
+    let status_details = tonic_types::Status {
         code: Code::NotFound as i32,
         message: String::new(),
-        details: vec![detail],
+        details: vec![foreign_error_detail],
     };
-    let bytes = details.encode_to_vec().into();
+    let bytes = status_details.encode_to_vec().into();
     let received = Refused::read(&Status::with_details(Code::NotFound, "gone", bytes));
     assert_eq!(received, Refused::plain(Code::NotFound, "gone"));
     assert_ne!(DOMAIN, "elsewhere");

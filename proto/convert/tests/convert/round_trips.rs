@@ -15,7 +15,8 @@ use yard_proto::convert::{self, ConvertError, known, known_all};
 use yard_proto::v1;
 
 /// Asserts that each enum has `$count` variants, each of which keeps its protobuf number, and that
-/// zero and unknown numbers are rejected.
+/// zero and unknown numbers are rejected. `known` converts a protobuf number to the `$domain` enum,
+/// or fails.
 macro_rules! assert_enums_round_trip {
     ($(($domain:ty, $proto:ty, $count:literal)),+ $(,)?) => {$(
         let mut variant_count = 0;
@@ -162,7 +163,8 @@ proptest! {
         let [cluster_ms, wall_ms, duration_ms] = numbers;
         let stamp = Stamp { cluster_ms, wall_ms };
         prop_assert_eq!(stamp.to_proto(), v1::Stamp { cluster_ms, wall_ms });
-        // An absent list (unchanged) and an empty one (cleared) must stay distinct.
+        // An absent list means "unchanged" and an empty list "cleared", so the two must stay
+        // distinct.
         let required_mounts = match numbers[0] % 3 {
             0 => None,
             1 => Some(vec![]),
@@ -182,7 +184,8 @@ proptest! {
         prop_assert_eq!(PoolConfig::from_proto(&config.to_proto()), config);
     }
 
-    /// The oracle is the plain list of user indices, in position order.
+    /// Compares `TaskIndices` with a plain list of the user indices (those that users see), ordered
+    /// by the tasks' positions in the job.
     #[test]
     fn user_indices_map_to_positions_and_back(
         (text, user_indices) in any_indices(), first in 0u32..45, len in 1u32..45,
@@ -209,8 +212,8 @@ proptest! {
             let actual: Vec<u32> = positions.into_iter().flat_map(TaskRange::indices).collect();
             prop_assert_eq!(actual, expected);
             let user_ranges = indices.to_user_ranges(TaskRange { first: 0, len: task_count });
-            let converted = user_ranges.into_iter().flat_map(TaskRange::indices);
-            prop_assert_eq!(converted.collect::<Vec<_>>(), user_indices);
+            let converted_indices = user_ranges.into_iter().flat_map(TaskRange::indices);
+            prop_assert_eq!(converted_indices.collect::<Vec<_>>(), user_indices);
         }
     }
 }

@@ -1,5 +1,5 @@
 //! Tests of the messages that users and agents receive about a cluster's state, from a job's
-//! submission to its exit.
+//! submission to its exit. A *detail* is the message that describes an assignment to its agent.
 
 use yard_common::gpu::GpuDevice;
 use yard_common::id::*;
@@ -50,11 +50,12 @@ impl TestCluster {
         let parsed_spec = ParsedSpec::parse(&self.state.jobs[job]);
         let layout =
             GangLayout::new(&self.state, &self.state.allocations[id.allocation], &parsed_spec);
-        let packed = build_detail(&self.state, node, id, &parsed_spec, &layout)?;
-        let gang: internal::PackedGang = prost::Message::decode(&*packed.packed_gang).unwrap();
-        let unpacked = layout.with_unpacked_gang(packed);
-        assert_eq!(gang.nodes, unpacked.gang);
-        Some(unpacked)
+        let packed_detail = build_detail(&self.state, node, id, &parsed_spec, &layout)?;
+        let packed_gang: internal::PackedGang =
+            prost::Message::decode(&*packed_detail.packed_gang).unwrap();
+        let unpacked_detail = layout.with_unpacked_gang(packed_detail);
+        assert_eq!(packed_gang.nodes, unpacked_detail.gang);
+        Some(unpacked_detail)
     }
 
     /// Applies a command, and panics if it is rejected.
@@ -127,9 +128,9 @@ impl TestCluster {
     /// Runs and commits one round of the scheduler, and returns the new allocations.
     fn schedule(&mut self) -> Vec<AllocationId> {
         let inputs = SchedulerInputs::default();
-        let view = self.state.clone();
+        let state_snapshot = self.state.clone();
         let cache = &mut Cache::default();
-        let round = plan(cache, &view, self.now_ms, &inputs, WorkBudget::UNLIMITED);
+        let round = plan(cache, &state_snapshot, self.now_ms, &inputs, WorkBudget::UNLIMITED);
         match self.apply_ok(Actor::Leader, Command::Plan(round.plan)) {
             Reply::Planned { placements } => placements.into_iter().map(Result::unwrap).collect(),
             other => panic!("{other:?}"),
@@ -149,8 +150,9 @@ impl TestCluster {
 
     fn task_runs(&self, id: JobId) -> Vec<v1::TaskRun> {
         let job = &self.state.jobs[id];
+        let runs_max = 100;
         let (runs, next_position) =
-            yard_convert::task_runs(&self.state, job, job.tasks.range(), |_| true, 100);
+            yard_convert::task_runs(&self.state, job, job.tasks.range(), |_| true, runs_max);
         assert_eq!(next_position, None);
         runs
     }
@@ -189,6 +191,7 @@ fn job_attempt_and_node_messages_follow_a_gang_from_queue_to_placement() {
     );
     let [attempt] = &attempts[..] else { panic!("{attempts:?}") };
     assert_eq!((attempt.attempt, attempt.state()), (1, v1::AttemptState::Preparing));
+    // The API calls assignments `shares`.
     let assignments: Vec<_> = attempt
         .shares
         .iter()
@@ -198,14 +201,15 @@ fn job_attempt_and_node_messages_follow_a_gang_from_queue_to_placement() {
         .collect();
     assert_eq!(assignments, [("n1", 0, 2, 2), ("n2", 2, 2, 2)]);
 
+    let heartbeat_age_ms = Some(40);
     let node = yard_convert::node_to_proto(
         &cluster.state,
         nodes[0],
         &cluster.state.nodes[nodes[0]],
-        Some(40),
+        heartbeat_age_ms,
     );
     assert_eq!((&*node.name, node.gpus.len(), node.gpus_free, node.gpus_bad), ("n1", 4, 2, 0));
-    assert_eq!((node.silent_ms, node.conditions.len()), (Some(40), 0));
+    assert_eq!((node.silent_ms, node.conditions.len()), (heartbeat_age_ms, 0));
     assert_eq!((node.shares.len(), node.shares[0].job_id), (1, id.0));
     assert_eq!(node.used.unwrap().cpu_milli, 2_000);
 }
@@ -302,9 +306,9 @@ fn details_that_do_not_fit_with_the_desired_set_are_sent_first() {
         .map(|message| (message.payload.is_empty(), message.details.len()))
         .collect();
     assert_eq!(message_summaries, [(true, 2), (true, 2), (false, 1)]);
-    let without_details =
+    let messages_without_details =
         yard_convert::detail::desired_set_messages(&desired_set, Vec::new()).unwrap();
-    assert_eq!(without_details.len(), 1);
+    assert_eq!(messages_without_details.len(), 1);
 }
 
 #[test]
@@ -332,6 +336,7 @@ fn tasks_are_reported_by_user_index() {
     let allocation = cluster.schedule()[0];
     let assignment = AssignmentId { allocation, group: 0 };
     let detail = cluster.unpacked_detail(node, assignment).unwrap();
+    // Each pair is a task's position and its user index (`shown_first`).
     let tasks: Vec<_> =
         detail.tasks.iter().map(|task| (task.tasks.unwrap().first, task.shown_first)).collect();
     assert_eq!(tasks, [(0, 0), (1, 8)], "the chain has half of the tasks");
@@ -417,7 +422,8 @@ fn an_array_task_gets_the_row_of_its_user_index() {
             let position = task.tasks.unwrap().first;
             (position, task.shown_first, task.parameters[0].value.clone())
         }));
-        // The spec in a detail omits the rows, so that their total size is not sent for every task.
+        // The spec in a detail omits the array's parameter rows, so that not every assignment
+        // receives all of them.
         assert!(detail.spec.contains(r#""each":"rows""#), "{}", detail.spec);
         let spec = yard_common::spec::JobSpec::from_json(&detail.spec).unwrap();
         assert_eq!(spec.task_count(), Some(2));
@@ -465,8 +471,8 @@ fn queue_settings_quota_scopes_and_grants_convert_by_name() {
         yard_convert::quota_scope_from_proto(&cluster.state, Some(&scope_message)),
         Ok(scope)
     );
-    let without_scope = yard_convert::quota_scope_from_proto(&cluster.state, None);
-    assert_eq!(without_scope, Err(ConvertError::Missing { field: "scope" }));
+    let missing_scope_result = yard_convert::quota_scope_from_proto(&cluster.state, None);
+    assert_eq!(missing_scope_result, Err(ConvertError::Missing { field: "scope" }));
 
     let user = yard_convert::user_to_proto(
         &cluster.state,
