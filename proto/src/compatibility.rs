@@ -11,7 +11,8 @@ use std::collections::BTreeSet;
 
 const PUBLISHED_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/published.txt");
 
-/// RPCs that are not plain reads and have no request id, each with the reason why it needs none.
+/// RPCs that have no request id although their names are not in `READ_ONLY_PREFIXES`. Each group
+/// gives the reason why it needs none.
 const RPCS_WITHOUT_REQUEST_ID: [&str; 14] = [
     // The nested `SubmitRequest` has the id.
     "/yard.v1.JobService/Replace",
@@ -33,8 +34,8 @@ const RPCS_WITHOUT_REQUEST_ID: [&str; 14] = [
     "/yard.v1.ClusterService/SaveBackup",
     "/yard.v1.ClusterService/SaveSnapshot",
 ];
-/// The name prefixes of read-only RPCs. `RenewCertificate` counts as one, since it leaves the old
-/// certificate unchanged.
+/// The name prefixes of read-only RPCs. `RenewCertificate` counts as read-only, since it leaves the
+/// old certificate unchanged.
 const READ_ONLY_PREFIXES: [&str; 16] = [
     "CheckPool",
     "List",
@@ -178,9 +179,9 @@ fn lines_include_types_labels_and_oneofs() {
 
 #[test]
 fn every_enum_starts_with_an_unspecified_zero() {
-    let files = descriptors().file;
-    let enums: Vec<_> = files.iter().flat_map(|file| &file.enum_type).collect();
-    assert!(enums.len() > 10);
+    let proto_files = descriptors().file;
+    let enums: Vec<_> = proto_files.iter().flat_map(|file| &file.enum_type).collect();
+    assert!(enums.len() > 10, "the descriptors include the enums");
     for enum_type in enums {
         let first_value = &enum_type.value[0];
         assert_eq!(first_value.number(), 0, "{}", enum_type.name());
@@ -190,13 +191,13 @@ fn every_enum_starts_with_an_unspecified_zero() {
 
 #[test]
 fn every_mutating_rpc_has_a_request_id() {
-    let files = descriptors().file;
+    let proto_files = descriptors().file;
     let public_rpcs = crate::rpcs().into_iter().filter(crate::Rpc::is_public);
     for rpc in public_rpcs {
         let method_name = rpc.path.rsplit('/').next().unwrap();
         let is_read_only = READ_ONLY_PREFIXES.iter().any(|prefix| method_name.starts_with(prefix));
         let request_name = rpc.request.rsplit('.').next().unwrap();
-        let mut messages = files.iter().flat_map(|file| &file.message_type);
+        let mut messages = proto_files.iter().flat_map(|file| &file.message_type);
         let message = messages.find(|message| message.name() == request_name).unwrap();
         let has_request_id = message.field.iter().any(|field| field.name() == "request_id");
         let needs_request_id =

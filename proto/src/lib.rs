@@ -2,10 +2,9 @@
 //! `yard-core`; conversions of core types are in `yard-convert`.
 //!
 //! - [`v1`] is the public API. It is stable: fields are only ever added.
-//! - [`internal`] is the protocol among agents and coordinators.
+//! - [`internal`] is the protocol among agents, coordinators and services.
 //! - [`convert`] converts between messages and the types of `yard-common`, and encodes errors.
-//! - [`rpcs`] lists every RPC, so that tables such as that of permissions can be checked against
-//!   it.
+//! - [`rpcs`] lists every RPC, so that tests can check that the table of permissions is complete.
 //! - `unary` is the shared implementation of all unary calls.
 //! - `limits` has the limits that this crate enforces.
 //!
@@ -60,7 +59,8 @@ pub const MEMBERS_INDEX: &str = "yard-members-index";
 /// The name of a header in every response, including errors. Its value is the incarnation of the
 /// responding coordinator's cluster. A caller that has seen a later incarnation ignores responses
 /// of earlier ones, because a backup was restored since. Coordinators also send the header in their
-/// requests to each other, and serve only coordinators of their own incarnation.
+/// requests to each other, and serve only coordinators of their own incarnation. The header's name
+/// has "life", the former term for an incarnation.
 pub const INCARNATION: &str = "yard-life";
 
 /// The name of a header in a `Relay` request. Its value is the id of the target coordinator.

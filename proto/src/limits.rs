@@ -2,7 +2,7 @@
 
 // --- Wire ------------------------------------------------------------------------------------
 
-/// The encoded size of an error's message and details in the response headers. Problems that do not
-/// fit are only counted. Clients based on gRPC's C core, such as those for Python and C++, accept 8
-/// KiB of headers in total.
+/// The most bytes that an error's encoded message and details may take in the response headers.
+/// Clients based on gRPC's C core, such as those for Python and C++, accept only 8 KiB of headers.
+/// Of a job file's problems that do not fit, only the number is sent.
 pub(crate) const STATUS_BYTES_MAX: usize = 7 * 1024;

@@ -1,5 +1,5 @@
 //! Unary calls over encoded messages, so that tonic's framing is compiled once instead of for each
-//! method. `build.rs` routes the generated clients and servers through here.
+//! method. `build.rs` makes the generated clients and servers call this module.
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
@@ -17,7 +17,8 @@ pub trait UnaryRequest: Message {
     /// The RPC's path, such as `/yard.v1.JobService/Submit`.
     const PATH: &str;
 
-    /// The field that makes retries idempotent. Only requests that change something have one.
+    /// The request id, which makes retries idempotent. Only requests that change something have
+    /// one.
     fn request_id_mut(&mut self) -> Option<&mut Bytes>;
 }
 
@@ -54,9 +55,9 @@ impl Method {
     ) -> Method {
         Method(Box::new(move |request| {
             let (metadata, extensions, bytes) = request.into_parts();
-            let call_method =
+            let call_handler =
                 |message| handler.call(Request::from_parts(metadata, extensions, message));
-            let response_future = decode(bytes).map(call_method);
+            let response_future = decode(bytes).map(call_handler);
             Box::pin(async { Ok(response_future?.await?.map(encode)) })
         }))
     }
@@ -67,7 +68,8 @@ impl UnaryService<Bytes> for Method {
     type Future = ResponseFuture<Bytes>;
 
     fn call(&mut self, request: Request<Bytes>) -> ResponseFuture<Bytes> {
-        self.0(request)
+        let Method(handler) = self;
+        handler(request)
     }
 }
 

@@ -41,8 +41,9 @@ pub fn range(range: Option<&v1::TaskRange>) -> Result<Option<TaskRange>, Convert
     Ok(Some(TaskRange { first, len }))
 }
 
-/// Estimates the wall time that corresponds to a cluster time, assuming that both clocks advance at
-/// the same rate. Use it only for display, never for decisions.
+/// Estimates the wall time that corresponds to `cluster_ms`, an instant in cluster time. `now` is
+/// the current time on both clocks, which are assumed to advance at the same rate. Use the result
+/// only for display, never for decisions.
 #[must_use]
 pub fn wall_ms(cluster_ms: u64, now: &v1::Stamp) -> u64 {
     if cluster_ms >= now.cluster_ms {

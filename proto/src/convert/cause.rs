@@ -62,7 +62,7 @@ impl From<ExitCause> for v1::ExitCause {
 impl TryFrom<&v1::ExitCause> for ExitCause {
     type Error = ConvertError;
 
-    /// Ignores the message's `fault`, which follows from the cause.
+    /// Ignores the message's `fault` (who is to blame), which can be derived from the cause.
     fn try_from(message: &v1::ExitCause) -> Result<Self, ConvertError> {
         let kind_number = message.kind;
         let unknown_kind = ConvertError::Unknown { field: "kind", found: kind_number };
@@ -73,6 +73,7 @@ impl TryFrom<&v1::ExitCause> for ExitCause {
             ExitKind::GpuFault => ExitCause::GpuFault(narrow_number(message)?),
             ExitKind::StartFailed => ExitCause::StartFailed(narrow_number(message)?),
             ExitKind::PrepareFailed => {
+                // `known` converts an enum number, and rejects one that this version does not know.
                 ExitCause::PrepareFailed(known::<v1::PrepareStep, _>("step", message.step)?)
             }
             ExitKind::Lost => ExitCause::Lost(known::<v1::LostReason, _>("lost", message.lost)?),
@@ -96,7 +97,8 @@ impl TryFrom<&v1::ExitCause> for ExitCause {
     }
 }
 
-/// Narrows the message's `number` to the integer type of its variant.
+/// Narrows the message's `number` (an exit code, signal, XID, errno or input position) to the
+/// integer type that its `ExitCause` variant holds.
 fn narrow_number<T: TryFrom<i64>>(message: &v1::ExitCause) -> Result<T, ConvertError> {
     T::try_from(message.number).map_err(|_| ConvertError::OutOfRange {
         field: "number",

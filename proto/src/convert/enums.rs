@@ -17,7 +17,8 @@ use yard_common::state::{AssignmentState, AttemptState, JobState, NodeState, Tas
 #[error("the value is not specified")]
 pub struct Unspecified;
 
-/// Implements both conversions. The protobuf enum has the additional variant `Unspecified`.
+/// Implements both conversions for each `Enum = v1::ProtobufEnum { variants }`. The protobuf enum
+/// has the additional variant `Unspecified`.
 macro_rules! same_variants {
     ($($name:ident = v1::$proto:ident { $($variant:ident),+ $(,)? })+) => {
         $(

@@ -17,16 +17,17 @@ use yard_common::spec::Problems;
 /// The `ErrorInfo` domain of Trainyard's error codes.
 pub const DOMAIN: &str = "trainyard";
 
-/// The metadata key that the refusal of a revoked certificate carries. Its value is a Unix time in
-/// milliseconds: the user's certificates are accepted only if they were issued from then on.
+/// A key in [`Refused::metadata`], set when a revoked certificate is refused. Its value is a Unix
+/// time in milliseconds: the user's certificates are accepted only if they were issued from then
+/// on.
 pub const VALID_FROM: &str = "valid_from_wall_ms";
 
 const ERROR_INFO_TYPE_URL: &str = "type.googleapis.com/google.rpc.ErrorInfo";
 const RETRY_INFO_TYPE_URL: &str = "type.googleapis.com/google.rpc.RetryInfo";
 const PROBLEM_LIST_TYPE_URL: &str = "type.googleapis.com/yard.v1.ProblemList";
 
-/// The limit of a status's message, after percent-encoding. The message is sent twice, since gRPC
-/// libraries expect it in the details too.
+/// The size limit of a status's message, after percent-encoding. It is only a third of the status's
+/// limit, because the message is sent twice: gRPC libraries expect it in the details too.
 const MESSAGE_BYTES_MAX: usize = STATUS_BYTES_MAX / 3;
 /// The suffix of a truncated message.
 const TRUNCATION_SUFFIX: &str = " ...";
@@ -54,8 +55,8 @@ pub struct Refused {
 impl Refused {
     /// Creates a refusal with a stable error code.
     #[must_use]
-    pub fn new(code: Code, error: ErrorCode, message: impl Into<String>) -> Refused {
-        Refused { reason: error.to_string(), ..Refused::plain(code, message) }
+    pub fn new(code: Code, error_code: ErrorCode, message: impl Into<String>) -> Refused {
+        Refused { reason: error_code.to_string(), ..Refused::plain(code, message) }
     }
 
     /// Creates a refusal without a stable error code.
@@ -85,7 +86,8 @@ impl Refused {
         self
     }
 
-    /// Decodes a status. Details that are malformed, or of another type or domain, are ignored.
+    /// Decodes a refusal from a gRPC status. Details that are malformed, or of another type or
+    /// domain, are ignored.
     #[must_use]
     pub fn read(status: &Status) -> Refused {
         let mut refused = Refused::plain(status.code(), status.message());
@@ -188,14 +190,15 @@ fn truncate_message(message: String) -> String {
     message.chars().take_while(add_and_check_fit).chain(TRUNCATION_SUFFIX.chars()).collect()
 }
 
-/// Keeps the problems that fit into `free_bytes`, in their order, and counts the others. The first
-/// problem of each code has priority, so that a repeated mistake does not hide the other ones.
+/// Keeps the problems that fit into `free_bytes`, in their order, and counts the others in
+/// `left_out`. The first problem of each code has priority, so that a repeated mistake does not
+/// hide the other ones.
 fn truncate_problems(list: v1::ProblemList, mut free_bytes: usize) -> v1::ProblemList {
     let mut seen_codes = BTreeSet::new();
-    let (first_of_code, repeated): (Vec<_>, Vec<_>) =
+    let (first_problem_per_code, repeated_problems): (Vec<_>, Vec<_>) =
         list.problems.iter().enumerate().partition(|(_, problem)| seen_codes.insert(&problem.code));
     let mut kept_indices = BTreeSet::new();
-    for (index, problem) in first_of_code.into_iter().chain(repeated) {
+    for (index, problem) in first_problem_per_code.into_iter().chain(repeated_problems) {
         let problem_bytes = problem.encoded_len() + FRAMING_BYTES;
         if problem_bytes <= free_bytes {
             free_bytes -= problem_bytes;
@@ -206,8 +209,8 @@ fn truncate_problems(list: v1::ProblemList, mut free_bytes: usize) -> v1::Proble
     let problems = list.problems.into_iter().enumerate();
     let problems =
         problems.filter(|(index, _)| kept_indices.contains(index)).map(|(_, problem)| problem);
-    let left_out = list.left_out.saturating_add(omitted_count);
-    v1::ProblemList { problems: problems.collect(), left_out }
+    let total_omitted_count = list.left_out.saturating_add(omitted_count);
+    v1::ProblemList { problems: problems.collect(), left_out: total_omitted_count }
 }
 
 fn duration_from_ms(duration_ms: u64) -> prost_types::Duration {

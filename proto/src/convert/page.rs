@@ -14,14 +14,15 @@ pub fn rows_max(page: Option<&v1::Page>) -> usize {
     if requested_rows == 0 { PAGE_ROWS_MAX } else { requested_rows.min(PAGE_ROWS_MAX) }
 }
 
-/// The log index that must be applied before the page is read; 0 if there is no minimum.
+/// The lowest log index that the coordinator must have applied before it reads the page; 0 if there
+/// is no minimum.
 #[must_use]
 pub fn index_min(page: Option<&v1::Page>) -> u64 {
     page.map_or(0, |page| page.applied_index)
 }
 
-/// The key after which the page starts, for tables that are sorted by number; `None` for the first
-/// page.
+/// The key after which the page starts, for lists that are sorted by a number such as an id; `None`
+/// for the first page.
 ///
 /// # Errors
 /// If the key is not a valid number.
@@ -32,7 +33,7 @@ pub fn after_number<T: FromStr>(page: Option<&v1::Page>) -> Result<Option<T>, Co
     }
 }
 
-/// The key after which the page starts, for tables that are sorted by name; empty for the first
+/// The key after which the page starts, for lists that are sorted by name; empty for the first
 /// page.
 #[must_use]
 pub fn after_name(page: Option<&v1::Page>) -> &str {

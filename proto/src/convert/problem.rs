@@ -20,8 +20,8 @@ impl From<&Problem> for v1::Problem {
             Origin::File => (ProblemOrigin::File, String::new()),
             Origin::Directive => (ProblemOrigin::Directive, String::new()),
             Origin::Flag(flag) => (ProblemOrigin::Flag, flag.to_string()),
-            // A file of array rows has no protobuf origin. It is reported like a flag, as
-            // `FILE:LINE`.
+            // The protocol has no origin for a file that supplies the rows of an array job. So such
+            // a file is reported as a flag whose text is `FILE:LINE`.
             Origin::Rows(file) => (ProblemOrigin::Flag, format!("{file}:{}", problem.at.line)),
         };
         v1::Problem {
@@ -33,6 +33,7 @@ impl From<&Problem> for v1::Problem {
             field: problem.field.clone(),
             value: problem.value.clone(),
             message: problem.message.clone(),
+            // `nearest` is the most similar valid name, for "did you mean".
             nearest: problem.nearest.clone().unwrap_or_default(),
             fix: problem.fix.clone(),
         }
@@ -45,6 +46,7 @@ impl fmt::Display for v1::Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.origin(), self.line) {
             (ProblemOrigin::Flag, _) => f.write_str(&self.flag)?,
+            // Line 0 means that the problem concerns the whole file.
             (_, 0) => f.write_str("file")?,
             (_, line) => write!(f, "{line}:{}", self.column)?,
         }
