@@ -1,5 +1,6 @@
 //! Atomic file creation. The file has no name until it is complete, so a crash leaves no partial
-//! file behind, unless the file system does not support unnamed files (`O_TMPFILE`).
+//! file behind. On a file system without unnamed files (`O_TMPFILE`), a crash may leave a hidden
+//! temporary file.
 
 use crate::files::{FileError, flush_directory};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, linkat, openat};
@@ -67,8 +68,8 @@ impl AtomicFile {
         self.temporary_path.is_some()
     }
 
-    /// Flushes the file, and links it as `path`, which must be in its directory. Never replaces an
-    /// existing file.
+    /// Flushes the file, and links it as `path`, which must be in the directory that the file was
+    /// created in. Never replaces an existing file.
     ///
     /// # Errors
     /// If flushing or linking fails, or `path` exists.
@@ -125,8 +126,11 @@ mod tests {
             assert_eq!(std::fs::read(&path).unwrap(), b"whole");
             assert_eq!(std::fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
             // An existing file is not replaced, and a dropped `AtomicFile` leaves nothing behind.
-            let second_commit = create_file(directory, PRIVATE_MODE).unwrap().commit(&path);
-            assert!(matches!(second_commit, Err(FileError::Rename(..))), "{second_commit:?}");
+            let second_commit_result = create_file(directory, PRIVATE_MODE).unwrap().commit(&path);
+            assert!(
+                matches!(second_commit_result, Err(FileError::Rename(..))),
+                "{second_commit_result:?}"
+            );
             drop(create_file(directory, PRIVATE_MODE).unwrap());
             assert_eq!(entry_count(directory), index + 1);
         }

@@ -14,8 +14,8 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Creates a backoff whose step, the upper limit of a delay, starts at `first_step_ms` and
-    /// doubles with each retry up to `step_ms_max`.
+    /// Creates a backoff. The "step" is the upper limit of a delay: it starts at `first_step_ms`,
+    /// and doubles with each retry up to `step_ms_max`.
     #[must_use]
     pub const fn new(first_step_ms: u64, step_ms_max: u64) -> Backoff {
         Backoff { first_step_ms, step_ms_max, retry_count: 0 }
@@ -28,8 +28,8 @@ impl Backoff {
         let step_ms = self.first_step_ms.saturating_mul(factor).min(self.step_ms_max);
         self.retry_count = self.retry_count.saturating_add(1);
         let half_step_ms = step_ms / 2;
-        // The upper 64 bits of the product scale `random` to the range `0..=step_ms -
-        // half_step_ms`.
+        // Scale `random` to a jitter from 0 to `step_ms - half_step_ms`, by taking the upper 64
+        // bits of the product.
         let jitter_ms = (u128::from(random) * u128::from(step_ms - half_step_ms + 1)) >> 64;
         Duration::from_millis(half_step_ms + u64::try_from(jitter_ms).unwrap_or(0))
     }
@@ -65,6 +65,7 @@ mod tests {
     fn a_thousand_retries_do_not_overflow() {
         let mut backoff = Backoff::new(1, u64::MAX);
         for _ in 0..1_000 {
+            // The first step is 1 ms, and its half is 0, so only the first delay may be zero.
             assert!(backoff.next_delay(u64::MAX) > Duration::ZERO || backoff.retry_count() < 2);
         }
         assert_eq!(backoff.next_delay(u64::MAX).as_millis(), u128::from(u64::MAX));

@@ -1,9 +1,9 @@
 //! Configuration files of the daemons: TOML, read key by key.
 //!
-//! The caller requests each key with its type, default and range. All problems in a file are
-//! reported together, each with its position, value and fix. A key that the caller never requested
-//! is rejected, and the most similar valid key is suggested: a misspelled setting must not be
-//! silently ignored.
+//! The caller passes a `build` function, which requests each key with its type, default and range.
+//! All problems in a file are reported together, each with its position, value and fix. A key that
+//! the caller never requested is rejected, and the most similar valid key is suggested: a
+//! misspelled setting must not be silently ignored.
 //!
 //! ```
 //! let text = "listen = \"127.0.0.1:7100\"\n[lease]\nretries = 4\n";
@@ -15,7 +15,7 @@
 //! assert_eq!(settings.unwrap(), ("127.0.0.1:7100".parse().unwrap(), 4));
 //! ```
 //!
-//! The code that reads a file also lists the available settings ([`settings`]), from which
+//! The same `build` function also yields the list of available settings ([`settings`]), from which
 //! [`template`] generates a commented file. So there is no separate list of settings to maintain.
 
 mod template;
@@ -115,17 +115,17 @@ pub fn parse<T>(
     build: impl FnOnce(&mut Section<'_>) -> Option<T>,
 ) -> Result<T, ConfigError> {
     let table = DeTable::parse(text).map_err(|error| {
-        let position = position_of(text, error.span().map_or(0, |span| span.start));
-        let line_text = text.lines().nth(position.line as usize - 1).unwrap_or_default();
+        let location = position_of(text, error.span().map_or(0, |span| span.start));
+        let line_text = text.lines().nth(location.line as usize - 1).unwrap_or_default();
         // A character that resembles an ASCII one, such as a typographic quote, is the likely
         // cause.
         let (column, message) = match decode::find_look_alike(line_text) {
             Some(LookAlike { column, name: character_name, replacement }) => {
                 (column, format!("found {character_name}; write {replacement}"))
             }
-            None => (position.column, error.message().to_string()),
+            None => (location.column, error.message().to_string()),
         };
-        ConfigError::Syntax { file: file_name.into(), line: position.line, column, message }
+        ConfigError::Syntax { file: file_name.into(), line: location.line, column, message }
     })?;
     let mut problems = Vec::new();
     let mut settings = Vec::new();
@@ -146,11 +146,11 @@ pub fn parse<T>(
         problems.sort_by_key(|problem| (problem.at.line, problem.at.column));
         return Err(ConfigError::Problems { file: file_name.into(), problems });
     }
-    Ok(config.expect("a builder gives up only where a key is missing, and that is a problem"))
+    Ok(config.expect("`build` returns `None` only after a problem was reported"))
 }
 
-/// Lists every setting that `build` requests, in order, with its default. Tables with user-chosen
-/// names are omitted.
+/// Lists every setting that `build` requests, in order, with its default. The settings of
+/// [`Section::named_sections`] are omitted.
 pub fn settings<T>(build: impl FnOnce(&mut Section<'_>) -> T) -> Vec<Setting> {
     let mut problems = Vec::new();
     let mut settings = Vec::new();
@@ -199,7 +199,8 @@ fn position_of(text: &str, offset: usize) -> Location {
     Location { line: to_u32(line), column: to_u32(column), origin: Origin::File }
 }
 
-/// A table of the file. If the table is absent, all its keys have their defaults.
+/// Reads the keys of one TOML table, and collects their problems. If the table is absent, all its
+/// keys have their defaults.
 #[derive(Debug)]
 pub struct Section<'a> {
     /// The text of the whole file.
@@ -295,11 +296,11 @@ impl<'a> Section<'a> {
         self.record_setting(key, expected, None);
         if self.table.is_none_or(|table| !table.contains_key(key)) {
             self.requested_keys.push(key);
-            let position = position_of(self.file_text, self.start_offset);
+            let location = position_of(self.file_text, self.start_offset);
             let fix = format!("add {key} = {expected}");
             self.report_problem(
                 ErrorCode::FieldMissing,
-                position,
+                location,
                 key,
                 "",
                 "this setting is required",
@@ -361,16 +362,16 @@ impl<'a> Section<'a> {
         expected: &str,
     ) -> Option<Vec<T>> {
         let value = self.request_key(key)?;
-        let position = position_of(self.file_text, value.span().start);
+        let location = position_of(self.file_text, value.span().start);
         let Some(list) = value.get_ref().as_array() else {
             self.report_wrong_type(key, value, &format!("a list of {expected}"));
             return Some(Vec::new());
         };
         if list.len() > count_max {
-            let count = list.len().to_string();
+            let count_text = list.len().to_string();
             let message = format!("more than {count_max} entries");
             let fix = format!("keep at most {count_max}");
-            self.report_problem(ErrorCode::OutOfRange, position, key, &count, &message, &fix);
+            self.report_problem(ErrorCode::OutOfRange, location, key, &count_text, &message, &fix);
             return Some(Vec::new());
         }
         Some(list.iter().filter_map(|entry| self.parse_string(key, entry, expected)).collect())
@@ -384,10 +385,11 @@ impl<'a> Section<'a> {
         default_ms: u64,
         range: RangeInclusive<u64>,
     ) -> u64 {
-        let min = format_duration(*range.start());
-        let max = format_duration(*range.end());
-        let expected =
-            format!("a duration from \"{min}\" to \"{max}\", or a number of milliseconds");
+        let min_text = format_duration(*range.start());
+        let max_text = format_duration(*range.end());
+        let expected = format!(
+            "a duration from \"{min_text}\" to \"{max_text}\", or a number of milliseconds"
+        );
         self.record_setting(key, &expected, Some(default_ms.to_string()));
         let Some(value) = self.request_key(key) else { return default_ms };
         let (text, parsed_ms) = if let Some(number) = value.get_ref().as_integer() {
@@ -402,10 +404,10 @@ impl<'a> Section<'a> {
             return default_ms;
         };
         parsed_ms.filter(|duration_ms| range.contains(duration_ms)).unwrap_or_else(|| {
-            let position = position_of(self.file_text, value.span().start);
+            let location = position_of(self.file_text, value.span().start);
             let message = "the value is out of range";
             let fix = format!("write {expected}");
-            self.report_problem(ErrorCode::OutOfRange, position, key, text, message, &fix);
+            self.report_problem(ErrorCode::OutOfRange, location, key, text, message, &fix);
             default_ms
         })
     }
@@ -419,16 +421,16 @@ impl<'a> Section<'a> {
             self.report_wrong_type(key, value, "a whole number");
             return default;
         };
-        let parsed = u64::from_str_radix(number.as_str(), number.radix()).ok();
-        match parsed.filter(|parsed| range.contains(parsed)) {
-            Some(parsed) => parsed,
+        let parsed_number = u64::from_str_radix(number.as_str(), number.radix()).ok();
+        match parsed_number.filter(|parsed_number| range.contains(parsed_number)) {
+            Some(parsed_number) => parsed_number,
             None => {
-                let position = position_of(self.file_text, value.span().start);
+                let location = position_of(self.file_text, value.span().start);
                 let fix = format!("write a number from {} to {}", range.start(), range.end());
                 let text = number.as_str();
                 self.report_problem(
                     ErrorCode::OutOfRange,
-                    position,
+                    location,
                     key,
                     text,
                     "the value is out of range",
@@ -479,12 +481,13 @@ impl<'a> Section<'a> {
         self.requested_keys.push(key);
     }
 
-    /// Rejects a value that was read, because it conflicts with another setting.
+    /// Rejects a value that was parsed but is not usable, for example because it conflicts with
+    /// another setting.
     pub fn report_conflict(&mut self, key: &'static str, value: &str, message: &str, fix: &str) {
         let spanned_value = self.table.and_then(|table| table.get(key));
         let offset = spanned_value.map_or(self.start_offset, |value| value.span().start);
-        let position = position_of(self.file_text, offset);
-        self.report_problem(ErrorCode::Conflict, position, key, value, message, fix);
+        let location = position_of(self.file_text, offset);
+        self.report_problem(ErrorCode::Conflict, location, key, value, message, fix);
     }
 
     /// Reads tables with user-chosen names, such as `[contexts.prod]`, sorted by name.
@@ -513,14 +516,14 @@ impl<'a> Section<'a> {
             nested_section.reject_unknown_keys();
         }
         if tables.len() > count_max {
-            let position = position_of(self.file_text, value.span().start);
-            let count = tables.len().to_string();
+            let location = position_of(self.file_text, value.span().start);
+            let count_text = tables.len().to_string();
             let fix = format!("keep at most {count_max}");
             self.report_problem(
                 ErrorCode::OutOfRange,
-                position,
+                location,
                 key,
-                &count,
+                &count_text,
                 "too many tables",
                 &fix,
             );
@@ -547,27 +550,27 @@ impl<'a> Section<'a> {
         match text.parse() {
             Ok(parsed) => Some(parsed),
             Err(error) => {
-                let position = position_of(self.file_text, value.span().start);
+                let location = position_of(self.file_text, value.span().start);
                 let fix = format!("write {expected}");
                 let message = error.to_string();
-                self.report_problem(ErrorCode::UnknownValue, position, key, text, &message, &fix);
+                self.report_problem(ErrorCode::UnknownValue, location, key, text, &message, &fix);
                 None
             }
         }
     }
 
     fn report_wrong_type(&mut self, key: &str, value: &Spanned<DeValue<'_>>, expected: &str) {
-        let position = position_of(self.file_text, value.span().start);
+        let location = position_of(self.file_text, value.span().start);
         let value_text = self.file_text.get(value.span()).unwrap_or_default();
         let message = format!("wrong value type: {}", value.get_ref().type_str());
         let fix = format!("write {expected}");
-        self.report_problem(ErrorCode::WrongType, position, key, value_text, &message, &fix);
+        self.report_problem(ErrorCode::WrongType, location, key, value_text, &message, &fix);
     }
 
     fn report_problem(
         &mut self,
         code: ErrorCode,
-        position: Location,
+        location: Location,
         key: &str,
         value: &str,
         message: &str,
@@ -576,7 +579,7 @@ impl<'a> Section<'a> {
         if self.problems.len() < CONFIG_PROBLEMS_MAX {
             self.problems.push(Problem {
                 code,
-                at: position,
+                at: location,
                 field: format!("{}{key}", self.key_prefix),
                 value: escaped_excerpt(value),
                 message: message.into(),

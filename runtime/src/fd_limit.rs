@@ -1,7 +1,8 @@
 //! Raises the limit on open file descriptors (`RLIMIT_NOFILE`).
 //!
-//! Outside our own systemd unit the soft limit is usually 1,024, which is too low for a coordinator
-//! with a few hundred nodes. A process may raise its soft limit up to the hard limit.
+//! Unless Trainyard's systemd unit starts the process, the soft limit is usually 1,024. That is too
+//! low for a coordinator with a few hundred nodes. A process may raise its soft limit up to the
+//! hard limit.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 

@@ -3,8 +3,8 @@
 //! A file is written under a temporary name, flushed and renamed, and then its directory is
 //! flushed. So a reader gets the old content or the new content, never a mix, and a successful
 //! write survives a crash. A failed flush is never retried, since the kernel may have dropped the
-//! data (ARCHITECTURE.md, invariant 9). If the disk is full, a preallocated spare file serves as
-//! the temporary file, if there is one: see [`crate::reserved_space`].
+//! data (ARCHITECTURE.md, invariant 9). If the disk is full and the directory has a preallocated
+//! spare file, that file serves as the temporary file: see [`crate::reserved_space`].
 
 use crate::reserved_space;
 use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
@@ -30,13 +30,13 @@ pub enum FileError {
     /// The file could not be read.
     #[error("cannot read {}", .0.display())]
     Read(PathBuf, #[source] io::Error),
-    /// The file exceeds the size limit, which is given in bytes.
+    /// The file exceeds the size limit. The number is that limit in bytes.
     #[error("{} is larger than {} bytes", .0.display(), .1)]
     TooLarge(PathBuf, usize),
     /// The file is not UTF-8.
     #[error("{} is not UTF-8", .0.display())]
     NotUtf8(PathBuf),
-    /// The group or other users have access to the file or directory, whose mode is given.
+    /// The group or other users have access to the file or directory. The number is its mode.
     #[error("{} has mode {:03o}: others can access it; run chmod go= on it", .0.display(), .1)]
     NotPrivate(PathBuf, u32),
     /// The directory belongs to another user. The numbers are the owner's uid and the uid of this
@@ -236,9 +236,9 @@ impl DirectoryLock {
             }
             Err(TryLockError::Error(error)) => return Err(open_error(error)),
         }
-        // The pid is only for the error message above, so a failed write is ignored: the kernel
-        // holds the lock, even on a full disk. Overwrite in place, since a truncated file would
-        // have to allocate its space again.
+        // The pid is only for the error message above, so a failed write is ignored: the lock
+        // itself needs no disk space. Overwrite in place, since a truncated file would have to
+        // allocate its space again.
         let pid = std::process::id().to_string();
         let _ = file.write_all_at(pid.as_bytes(), 0).and_then(|()| file.set_len(pid.len() as u64));
         Ok(DirectoryLock { file })
@@ -279,9 +279,9 @@ mod tests {
         let error = write_durably(&path, b"x", PUBLIC_MODE).unwrap_err();
         assert!(matches!(error, FileError::Rename(..)), "{error}");
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1);
-        let without_parent = directory.path().join("no/such/folder");
+        let path_without_parent = directory.path().join("no/such/folder");
         assert!(matches!(
-            write_durably(&without_parent, b"x", PUBLIC_MODE),
+            write_durably(&path_without_parent, b"x", PUBLIC_MODE),
             Err(FileError::Open(..))
         ));
     }

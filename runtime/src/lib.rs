@@ -1,10 +1,11 @@
-//! Code that the processes of Trainyard share, and that the pure crates must not depend on:
-//! identity and TLS, configuration files, telemetry, durable files, and shutdown.
+//! Code that the processes of Trainyard share: identity and TLS, configuration files, telemetry,
+//! durable files, and shutdown. It does I/O, so `yard-core`, the scheduler and the autoscaler must
+//! not depend on it.
 //!
 //! | module | contents |
 //! |---|---|
 //! | [`identity`] | CAs, certificates, join and login tokens |
-//! | [`tls`] | mutual TLS between principals, with certificate reloading |
+//! | [`tls`] | mutual TLS between coordinators, nodes and users, with certificate reloading |
 //! | [`files`] | durable small files; private directories; locks |
 //! | [`atomic_file`] | atomic creation of a file |
 //! | [`archive`] | a directory as one byte stream |

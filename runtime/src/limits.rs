@@ -4,8 +4,8 @@ pub(crate) use yard_common::limits::*;
 
 // --- Connections and files -------------------------------------------------------------------
 
-/// The most TLS handshakes in progress at one listener. When another one starts at this limit, the
-/// listener aborts the oldest handshake of the address with the most handshakes.
+/// The most TLS handshakes in progress at one listener. To start one more, the listener aborts the
+/// oldest handshake from the IP address that has the most handshakes.
 pub(crate) const HANDSHAKES_MAX: usize = 1_024;
 /// How long a TLS handshake may take, in milliseconds.
 pub(crate) const HANDSHAKE_TIMEOUT_MS: u64 = 5_000;

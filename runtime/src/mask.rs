@@ -1,7 +1,8 @@
 //! Masks the values of secrets in a job's logs.
 //!
-//! Values are matched line by line, so that a key stays masked when only some of its lines are
-//! quoted or each line gets a prefix. An encoded value (base64, URL encoding) is not recognized.
+//! A multi-line value, such as a private key, is matched line by line. So it stays masked if only
+//! some of its lines are printed, or if each line gets a prefix. An encoded value (base64, URL
+//! encoding) is not recognized.
 
 use aho_corasick::{AhoCorasick, MatchKind};
 use std::fmt;
@@ -41,7 +42,7 @@ impl Masker {
         Masker { patterns, searcher }
     }
 
-    /// Masks an excerpt, which may begin in the middle of a value.
+    /// Masks an excerpt of a log, which may begin in the middle of a secret value.
     #[must_use]
     pub fn mask_excerpt(&self, text: &[u8]) -> Vec<u8> {
         // The length of the longest prefix of `text` that is a suffix of the pattern.
@@ -103,7 +104,7 @@ impl MaskedStream {
         self.drain_masked(self.pending.len())
     }
 
-    /// Removes the pending bytes before the offset `end`, and returns them masked.
+    /// Removes the held-back bytes before the offset `end`, and returns them masked.
     fn drain_masked(&mut self, end: usize) -> Vec<u8> {
         let mut masked = Vec::with_capacity(end);
         let consumed_len = self.masker.mask_before(&self.pending, end, &mut masked);
@@ -137,8 +138,10 @@ mod tests {
     use super::*;
 
     fn masker() -> Arc<Masker> {
-        let key = "{\r\n  first-line-of-key\r\n  second-line-of-key\r\n}\r\n";
-        Arc::new(Masker::new(["hf_token", "hf_token_longer", "1", key].map(str::as_bytes)))
+        let multiline_key = "{\r\n  first-line-of-key\r\n  second-line-of-key\r\n}\r\n";
+        Arc::new(Masker::new(
+            ["hf_token", "hf_token_longer", "1", multiline_key].map(str::as_bytes),
+        ))
     }
 
     #[test]

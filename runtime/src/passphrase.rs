@@ -34,7 +34,8 @@ pub struct KdfParams {
 pub struct KdfParamsError;
 
 impl KdfParams {
-    /// Generates a new salt, with the RFC's second recommended parameters: 64 MiB and three passes.
+    /// Generates a new salt, with the second recommended parameters of RFC 9106: 64 MiB, three
+    /// passes and four lanes.
     #[must_use]
     pub fn generate() -> KdfParams {
         KdfParams { memory_kib: 64 << 10, passes: 3, lanes: 4, salt: rand::random() }
@@ -99,24 +100,24 @@ mod tests {
         };
         assert_eq!(key_id(&cheap_params, "correct horse"), key_id(&parsed_params, "correct horse"));
         assert_ne!(key_id(&cheap_params, "correct horse"), key_id(&cheap_params, "correct house"));
-        let with_other_salt = KdfParams { salt: [1; SALT_BYTES], ..cheap_params };
+        let other_salt_params = KdfParams { salt: [1; SALT_BYTES], ..cheap_params };
         assert_ne!(
             key_id(&parsed_params, "correct horse"),
-            key_id(&with_other_salt, "correct horse")
+            key_id(&other_salt_params, "correct horse")
         );
     }
 
     #[test]
     fn excessive_or_malformed_parameters_are_rejected() {
         let salt = "00".repeat(SALT_BYTES);
-        for (invalid_text, case) in [
+        for (invalid_text, invalid_part) in [
             (format!("argon2id 4294967295 3 4 {salt}"), "memory"),
             (format!("argon2id 65536 4000000 4 {salt}"), "passes"),
             (format!("scrypt 65536 3 4 {salt}"), "algorithm"),
             ("argon2id 65536 3 4 00".to_string(), "salt"),
             (String::new(), "empty"),
         ] {
-            assert_eq!(invalid_text.parse::<KdfParams>(), Err(KdfParamsError), "{case}");
+            assert_eq!(invalid_text.parse::<KdfParams>(), Err(KdfParamsError), "{invalid_part}");
         }
     }
 }

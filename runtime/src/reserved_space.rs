@@ -19,8 +19,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use yard_common::limits::{SETUP_BYTES_MAX, SETUP_VARIABLE_BYTES_MAX, SETUP_VARIABLES_MAX};
 
-/// The number of spares, including the large ones. Replacing an existing file yields a new spare;
-/// creating a file uses one up.
+/// The number of spares, including the large ones. Replacing an existing file leaves this number
+/// unchanged, since the old file becomes a spare. Creating a file uses one spare up.
 const SPARE_COUNT: usize = 8;
 /// The size of a regular spare: more than a certificate with its key, or a node's inventory.
 const SPARE_BYTES: usize = 16 * 1024;
@@ -31,12 +31,13 @@ const LARGE_SPARE_COUNT: usize = 2;
 /// The size of a large spare.
 const LARGE_SPARE_BYTES: usize = 64 * 1024;
 
+// A large spare holds the largest setup script with its variables, and 8 KiB of overhead.
 const _: () = assert!(
     SETUP_BYTES_MAX + SETUP_VARIABLES_MAX * SETUP_VARIABLE_BYTES_MAX + 8 * 1024 < LARGE_SPARE_BYTES
 );
 
-/// Serializes access to the spares, so that a search finds all of them, and never one that is being
-/// written.
+/// Serializes access to the spares. A spare is renamed while it is being written, so a concurrent
+/// thread would miss it.
 static SPARES_LOCK: Mutex<()> = Mutex::new(());
 
 /// The path and intended size of each spare.
@@ -49,11 +50,11 @@ fn spares(directory: &Path) -> impl Iterator<Item = (PathBuf, usize)> {
 /// `temporary_path`. Returns the spare's original path.
 fn claim_spare(directory: &Path, needed_len: u64, temporary_path: &Path) -> Option<PathBuf> {
     let mut candidates: Vec<(u64, PathBuf)> = spares(directory)
-        .filter_map(|(spare, _)| {
-            let metadata = fs::metadata(&spare).ok()?;
+        .filter_map(|(spare_path, _)| {
+            let metadata = fs::metadata(&spare_path).ok()?;
             // `st_blocks` counts units of 512 bytes.
             let capacity = metadata.len().max(metadata.blocks() * 512);
-            Some((capacity, spare))
+            Some((capacity, spare_path))
         })
         .collect();
     // First the spares that fit, from the smallest; then the others, from the largest.
@@ -62,8 +63,8 @@ fn claim_spare(directory: &Path, needed_len: u64, temporary_path: &Path) -> Opti
     });
     candidates
         .into_iter()
-        .map(|(_, spare)| spare)
-        .find(|spare| fs::rename(spare, temporary_path).is_ok())
+        .map(|(_, spare_path)| spare_path)
+        .find(|spare_path| fs::rename(spare_path, temporary_path).is_ok())
 }
 
 /// Whether an error means that the disk or quota has no space for more bytes or files.
@@ -78,19 +79,20 @@ pub fn is_disk_full(error: &io::Error) -> bool {
 /// If a file operation fails. The spares that were already created remain.
 pub fn refill_spares(directory: &Path) -> io::Result<()> {
     let _guard = SPARES_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
-    for (spare, len) in spares(directory) {
-        if fs::metadata(&spare).is_ok_and(|metadata| metadata.len() >= len as u64) {
+    for (spare_path, len) in spares(directory) {
+        if fs::metadata(&spare_path).is_ok_and(|metadata| metadata.len() >= len as u64) {
             continue;
         }
-        // Spares are claimed by name, so rename this one while it is being written.
-        let refill_path = spare.with_extension("new");
-        match fs::rename(&spare, &refill_path) {
+        // Rename the spare while it is being written, so that it cannot be claimed under its usual
+        // name.
+        let refill_path = spare_path.with_extension("new");
+        match fs::rename(&spare_path, &refill_path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             Ok(()) | Err(_) => {}
         }
         // This also erases the previous content of a replaced file, such as a key.
         let write_result = overwrite_in_place(&refill_path, &vec![0; len]).map(drop);
-        fs::rename(&refill_path, &spare)?;
+        fs::rename(&refill_path, &spare_path)?;
         write_result?;
     }
     Ok(())
@@ -130,7 +132,7 @@ pub(crate) fn replace_using_spare(path: &Path, content: &[u8], mode: u32) -> io:
     let temporary_path =
         directory.join(format!(".{}.{:016x}", name.display(), rand::random::<u64>()));
     let _guard = SPARES_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
-    let spare =
+    let spare_path =
         claim_spare(directory, content.len() as u64, &temporary_path).ok_or_else(storage_full)?;
     // Set the mode before writing, since the content may be a key.
     let chmod_result = fs::set_permissions(&temporary_path, Permissions::from_mode(mode));
@@ -143,7 +145,7 @@ pub(crate) fn replace_using_spare(path: &Path, content: &[u8], mode: u32) -> io:
     // The temporary path now holds the old file, or the spare itself after a failure. Either
     // becomes a spare. After a plain rename (`Ok(false)`), the temporary path no longer exists.
     if !matches!(exchange_result, Ok(false)) {
-        fs::rename(&temporary_path, &spare)?;
+        fs::rename(&temporary_path, &spare_path)?;
     }
     exchange_result?;
     flush_directory(directory).map_err(io::Error::other)
@@ -175,9 +177,10 @@ mod tests {
         }
         // Refilling the spares erases the replaced content.
         refill_spares(directory.path()).unwrap();
-        for (spare, len) in spares(directory.path()) {
-            assert_eq!(fs::read(&spare).unwrap(), vec![0; len], "{spare:?}");
+        for (spare_path, len) in spares(directory.path()) {
+            assert_eq!(fs::read(&spare_path).unwrap(), vec![0; len], "{spare_path:?}");
         }
+        // The spares, and the file `a`.
         assert_eq!(file_count(), SPARE_COUNT + 1);
     }
 }

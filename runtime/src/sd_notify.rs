@@ -75,8 +75,8 @@ impl ServiceManager {
         self.notify(&format!("EXTEND_TIMEOUT_USEC={}", extra_time.as_micros()));
     }
 
-    /// Pings the watchdog. Do not call this from a Tokio task that keeps running when the others
-    /// hang, since the watchdog would then miss the hang.
+    /// Pings the watchdog. Call this from the Tokio task whose hang the watchdog should detect, not
+    /// from a separate one that would keep running.
     pub fn ping_watchdog(&self) {
         self.notify("WATCHDOG=1");
     }
@@ -170,12 +170,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_watchdog_is_pinged_three_times_per_timeout() {
         let socket_variable = ("NOTIFY_SOCKET", "/nowhere");
-        let with_watchdog = [socket_variable, ("WATCHDOG_USEC", "3000000"), ("WATCHDOG_PID", "7")];
-        let mut timer = manager_with_variables(&with_watchdog).watchdog_timer();
+        let watchdog_variables =
+            [socket_variable, ("WATCHDOG_USEC", "3000000"), ("WATCHDOG_PID", "7")];
+        let mut timer = manager_with_variables(&watchdog_variables).watchdog_timer();
         timer.tick().await;
         let started_at = tokio::time::Instant::now();
         timer.tick().await;
         assert_eq!(started_at.elapsed(), Duration::from_secs(1));
+        // No watchdog: without a timeout, with the pid of another process, and without a socket.
         for variables in [
             &[socket_variable][..],
             &[socket_variable, ("WATCHDOG_USEC", "3000000"), ("WATCHDOG_PID", "8")],
@@ -187,9 +189,9 @@ mod tests {
 
     #[test]
     fn without_a_manager_nothing_is_sent() {
-        let without_manager = manager_with_variables(&[]);
-        assert!(without_manager.socket.is_none());
-        without_manager.notify_ready();
+        let inactive_manager = manager_with_variables(&[]);
+        assert!(inactive_manager.socket.is_none());
+        inactive_manager.notify_ready();
         assert!(manager_with_variables(&[("NOTIFY_SOCKET", "")]).socket.is_none());
     }
 }

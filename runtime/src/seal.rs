@@ -1,10 +1,11 @@
-//! Sealing (encryption) of small secrets. The stored and replicated data is useless without the
-//! sealing key, which is stored elsewhere.
+//! Sealing (encryption) of small secrets. Sealed data can be stored and replicated safely, since it
+//! is useless without the sealing key, which is stored separately.
 //!
 //! Each value has its own key, derived by HKDF from the sealing key and a random salt of 16 bytes,
 //! and is encrypted with AES-256-GCM. The value's context, the object that it belongs to, is
-//! authenticated as associated data, so that one value cannot be substituted for another. No key is
-//! used twice, even after a restore from a backup, since no counter is involved.
+//! authenticated as associated data, so that one value cannot be substituted for another. No
+//! derived key is used twice, even after a restore from a backup, because the salt is random and
+//! not a counter that a restore would reset.
 //!
 //! ```text
 //! format (1) | id of the sealing key (8) | salt (16) | ciphertext and tag
@@ -22,6 +23,7 @@ use zeroize::Zeroizing;
 const KEY_BYTES: usize = 32;
 const KEY_ID_BYTES: usize = 8;
 const SALT_BYTES: usize = 16;
+/// The length of the format version, the key id and the salt.
 const HEADER_BYTES: usize = 1 + KEY_ID_BYTES + SALT_BYTES;
 /// The first byte of sealed data. There is only one format so far.
 const FORMAT_VERSION: u8 = 1;
@@ -104,9 +106,9 @@ impl SealingKey {
     }
 
     fn new(bytes: Zeroizing<[u8; KEY_BYTES]>) -> SealingKey {
-        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, bytes.as_ref()), b"yard key id");
+        let id_mac = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, bytes.as_ref()), b"yard key id");
         let mut id = [0; KEY_ID_BYTES];
-        id.copy_from_slice(&tag.as_ref()[..KEY_ID_BYTES]);
+        id.copy_from_slice(&id_mac.as_ref()[..KEY_ID_BYTES]);
         SealingKey { bytes, id: u64::from_be_bytes(id) }
     }
 

@@ -112,15 +112,15 @@ impl TokioTasks {
 
     /// Waits for the next task to finish. Returns `None` if there are no tasks. Cancel-safe.
     pub async fn next_finished(&mut self) -> Option<FinishedTask> {
-        let (id, outcome) = match self.running.join_next_with_id().await? {
-            Ok((id, ())) => (id, TokioTaskOutcome::Returned),
+        let (task_id, outcome) = match self.running.join_next_with_id().await? {
+            Ok((task_id, ())) => (task_id, TokioTaskOutcome::Returned),
             Err(error) => (error.id(), outcome_of(error)),
         };
-        let name = self.names.remove(&id).expect("every task was given a name");
+        let name = self.names.remove(&task_id).expect("every task was given a name");
         Some(FinishedTask { name, outcome })
     }
 
-    /// Cancels the token and waits for all tasks, aborting those that still run after `grace`.
+    /// Cancels the stop token and waits for all tasks, aborting those that still run after `grace`.
     /// Returns the tasks that panicked or were aborted.
     pub async fn stop(mut self, grace: Duration) -> Vec<FinishedTask> {
         self.stop_token.cancel();
@@ -165,10 +165,10 @@ mod tests {
     #[tokio::test]
     async fn tasks_are_cancelled_and_awaited() {
         let mut tasks = TokioTasks::new(CancellationToken::new());
-        let token = tasks.stop_token();
+        let stop_token = tasks.stop_token();
         let (done_tx, done_rx) = tokio::sync::oneshot::channel();
-        tasks.spawn("good", async move {
-            token.cancelled().await;
+        tasks.spawn("cooperative", async move {
+            stop_token.cancelled().await;
             done_tx.send(()).unwrap();
         });
         assert!(tasks.stop(Duration::from_secs(600)).await.is_empty());
@@ -178,12 +178,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_task_that_ignores_cancellation_is_aborted_and_reported() {
         let mut tasks = TokioTasks::default();
-        tasks.spawn("deaf", std::future::pending());
+        tasks.spawn("uncooperative", std::future::pending());
         let failed_tasks = tasks.stop(Duration::from_secs(5)).await;
         assert_eq!(failed_tasks.len(), 1);
         assert_eq!(
             (failed_tasks[0].name, &failed_tasks[0].outcome),
-            ("deaf", &TokioTaskOutcome::Aborted)
+            ("uncooperative", &TokioTaskOutcome::Aborted)
         );
     }
 

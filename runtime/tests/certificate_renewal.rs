@@ -1,10 +1,10 @@
 //! Simulates two years of certificate renewals, some missed, late or early. Machines are off for
 //! weeks, and their clocks are sometimes wrong, individually or all together.
 //!
-//! The certificates, CA keys and verification are real; clocks and randomness come from a seed. The
-//! two documented ways to access a cluster must always work: the root user on a running coordinator
-//! can issue itself a certificate with the CA keys, and any principal that has connected often
-//! enough can use its own certificate.
+//! The certificates, CA keys and verification are real; clocks and randomness come from a seed. Two
+//! documented guarantees must always hold. First, the root user on a running coordinator can issue
+//! itself a certificate with the CA keys. Second, a principal that connects often enough keeps a
+//! valid certificate.
 //!
 //! Throughout, `now_ms` is the true time, and a `clock_ms` is the time on one machine's clock.
 
@@ -21,8 +21,8 @@ const DAY_MS: u64 = 24 * HOUR_MS;
 const STEP_MS: u64 = 12 * HOUR_MS;
 /// The start of the simulation, as Unix time: midnight of an arbitrary day.
 const START_WALL_MS: u64 = 20_500 * DAY_MS;
-/// A principal that reaches a coordinator at least this often never lets its certificate expire.
-/// Renewal is due after at most 2/3 + 1/10 of the lifetime, which leaves more than a fifth.
+/// The longest absence (time without contact to a coordinator) during which a certificate cannot
+/// expire. Renewal is due after at most 2/3 + 1/10 of the lifetime, which leaves more than a fifth.
 const SAFE_ABSENCE_MS: u64 = CERTIFICATE_LIFETIME_MS / 5;
 
 /// The number of simulated runs.
@@ -39,6 +39,7 @@ impl Rng {
         mixed ^ (mixed >> 31)
     }
 
+    /// Returns a number in `0..end`.
     fn below(&mut self, end: u64) -> u64 {
         self.next_u64() % end
     }
@@ -48,7 +49,7 @@ impl Rng {
         self.below(count) == 0
     }
 
-    /// Draws the offset of a wrong clock.
+    /// Draws the offset of a wrong clock from the true time.
     fn clock_error_ms(&mut self, now_ms: u64) -> i64 {
         let hour_ms = HOUR_MS.cast_signed();
         let day_ms = DAY_MS.cast_signed();
@@ -114,8 +115,7 @@ struct Participant {
     certificate: IssuedCertificate,
     /// The random value that determines when the certificate is renewed.
     renewal_random: u64,
-    /// The number of steps between two of the participant's actions. Users are not active all the
-    /// time.
+    /// The number of steps between two of the participant's actions.
     period_steps: u64,
     /// When the participant last had an opportunity to renew its certificate.
     last_contact_at_ms: u64,
@@ -164,12 +164,12 @@ impl Simulation {
         let authority =
             Authority::create(ClusterId::from_u128(7), START_WALL_MS).expect("the CAs are created");
         let key_request = KeyRequest::new().expect("a key is generated");
-        let mut new_participant = |principal, period_steps| Participant {
+        let mut new_participant = |principal, steps_between_actions| Participant {
             principal,
             machine: Machine::default(),
             certificate: issue_certificate(&authority, &key_request, principal, START_WALL_MS),
             renewal_random: rng.next_u64(),
-            period_steps,
+            period_steps: steps_between_actions,
             last_contact_at_ms: START_WALL_MS,
         };
         let coordinators =
@@ -177,14 +177,16 @@ impl Simulation {
         // The agents are active daily, which is every second step.
         let agents = (0..4).map(|id| (Principal::Node(NodeId(id)), 2));
         // The users are active daily, weekly, and every 25 days.
-        let user_periods_steps = [2, 14, 50];
-        let users = user_periods_steps
-            .into_iter()
-            .zip(0..)
-            .map(|(period_steps, id)| (Principal::User(PrincipalId(id)), period_steps));
+        let steps_between_user_actions = [2, 14, 50];
+        let users =
+            steps_between_user_actions.into_iter().zip(0..).map(|(steps_between_actions, id)| {
+                (Principal::User(PrincipalId(id)), steps_between_actions)
+            });
         let clients = agents
             .chain(users)
-            .map(|(principal, period_steps)| new_participant(principal, period_steps))
+            .map(|(principal, steps_between_actions)| {
+                new_participant(principal, steps_between_actions)
+            })
             .collect();
         Simulation { rng, authority, key_request, coordinators, clients, token_recoveries: 0 }
     }
@@ -213,10 +215,10 @@ impl Simulation {
             // A power outage, after which all clocks have the same error until they are
             // synchronized.
             let offset_ms = rng.clock_error_ms(now_ms);
-            let until_ms = now_ms + rng.below(3 * DAY_MS);
+            let clock_wrong_until_ms = now_ms + rng.below(3 * DAY_MS);
             machines.for_each(|machine| {
                 machine.clock_offset_ms = offset_ms;
-                machine.clock_wrong_until_ms = until_ms;
+                machine.clock_wrong_until_ms = clock_wrong_until_ms;
             });
         } else {
             machines.for_each(|machine| machine.inject_faults(rng, now_ms));
@@ -236,7 +238,8 @@ impl Simulation {
             coordinator.certificate =
                 issue_certificate(authority, key_request, coordinator.principal, clock_ms);
         } else if coordinator.machine.has_correct_clock(now_ms) && !rng.one_in(10) {
-            // Nothing has changed, so the login is checked only occasionally.
+            // The certificate is unchanged and the clock is correct, so check the login only in one
+            // step out of ten.
             return;
         }
         let root_certificate =
@@ -250,28 +253,28 @@ impl Simulation {
     }
 
     /// Simulates one action of a client: an agent checks its certificate, or a user runs a command.
-    /// A client that cannot connect must have been absent for longer than `SAFE_ABSENCE_MS`.
+    /// A client that cannot connect must have been absent for longer than `SAFE_ABSENCE_MS_MAX`.
     fn step_client(&mut self, index: usize, now_ms: u64) {
         let Simulation { authority, key_request, coordinators, clients, .. } = self;
         let client = &mut clients[index];
         let clock_ms = client.machine.clock_ms(now_ms);
-        let mut is_served = false;
-        let mut should_be_served = false;
+        let mut has_connected = false;
+        let mut must_be_able_to_connect = false;
         for coordinator in
             coordinators.iter().filter(|coordinator| coordinator.machine.is_on(now_ms))
         {
             let server_clock_ms = coordinator.machine.clock_ms(now_ms);
-            should_be_served |= client.machine.has_correct_clock(now_ms)
+            must_be_able_to_connect |= client.machine.has_correct_clock(now_ms)
                 && coordinator.machine.has_correct_clock(now_ms);
             let client_side = (&client.certificate, clock_ms);
             let server_side = (&coordinator.certificate, server_clock_ms);
             let should_renew =
                 client.certificate.peer.should_request_renewal(clock_ms, client.renewal_random);
-            let needs_connection = !is_served || should_renew;
+            let needs_connection = !has_connected || should_renew;
             if !needs_connection || !can_connect(authority.trust(), client_side, server_side) {
                 continue;
             }
-            is_served = true;
+            has_connected = true;
             if should_renew {
                 let renewed_certificate =
                     issue_certificate(authority, key_request, client.principal, server_clock_ms);
@@ -280,12 +283,12 @@ impl Simulation {
                 }
             }
         }
-        if !should_be_served {
+        if !must_be_able_to_connect {
             return;
         }
         let absence_ms = now_ms - client.last_contact_at_ms;
         client.last_contact_at_ms = now_ms;
-        if !is_served {
+        if !has_connected {
             let principal = client.principal;
             assert!(
                 absence_ms > SAFE_ABSENCE_MS,
@@ -303,14 +306,14 @@ impl Simulation {
 
 #[test]
 fn the_cluster_stays_accessible_for_two_years() {
-    let mut token_recoveries = 0;
+    let mut token_recovery_count = 0;
     for seed in 0..SEED_COUNT {
         let mut simulation = Simulation::new(seed);
         let step_count = 2 * 365 * DAY_MS / STEP_MS;
         for step_number in 0..step_count {
             simulation.step(step_number);
         }
-        token_recoveries += simulation.token_recoveries;
+        token_recovery_count += simulation.token_recoveries;
     }
-    assert!(token_recoveries > 0, "no client was absent for too long: {token_recoveries}");
+    assert!(token_recovery_count > 0, "no client was absent for too long: {token_recovery_count}");
 }

@@ -1,8 +1,8 @@
 //! The global allocator of every program that links this crate.
 //!
 //! mimalloc is faster than glibc's allocator, but uses 4 MiB from its first allocation on. That
-//! suits a coordinator, but not a short command or a thousand shims. Since they are all one
-//! executable, a process starts with the system allocator and may call [`use_mimalloc`].
+//! suits a coordinator, but not a short CLI command or a thousand shims. Since all three are the
+//! same executable, a process starts with the system allocator and may call [`use_mimalloc`].
 //!
 //! **Invariant:** a block is resized and freed by the allocator that returned it.
 #![allow(unsafe_code)]
@@ -14,8 +14,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 #[global_allocator]
 static ALLOCATOR: SwitchableAllocator = SwitchableAllocator;
 
-/// Set once, and never reset. Relaxed ordering is enough: a thread that receives a block from
-/// mimalloc also observes the `true` that the allocating thread read.
+/// Set once, and never reset. Relaxed ordering is enough: a thread that receives a mimalloc block
+/// from another thread is synchronized with that thread, and so also observes `true`.
 static USES_MIMALLOC: AtomicBool = AtomicBool::new(false);
 
 /// Serves all further allocations of this process from mimalloc.
@@ -94,13 +94,13 @@ mod tests {
     fn blocks_are_resized_and_freed_by_their_own_allocator() {
         // The sizes reach 1 GiB, so that the largest blocks get a memory mapping of their own. They
         // use little memory, since zeroed pages are not touched.
-        let allocate = || {
+        let allocate_blocks_and_page = || {
             let blocks: Vec<_> = (0..=30).map(|power| vec![0u8; 1 << power]).collect();
             (blocks, vec![Page(7)])
         };
-        let system_allocations = allocate();
+        let system_allocations = allocate_blocks_and_page();
         use_mimalloc();
-        let mimalloc_allocations = allocate();
+        let mimalloc_allocations = allocate_blocks_and_page();
         let cases = [(system_allocations, false), (mimalloc_allocations, true)];
         for ((blocks, mut pages), expects_mimalloc) in cases {
             for block in blocks {

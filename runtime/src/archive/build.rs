@@ -70,8 +70,8 @@ pub fn hash_file(path: &Path) -> io::Result<ContentId> {
     copy_hashed(&mut File::open(path)?, &mut io::sink())
 }
 
-/// Writes the file contents for which `should_write` is true to `writer`, in stream order. Does not
-/// write the header or the manifest.
+/// Writes the file contents for which `should_write` is true to `writer`, in the order of the
+/// manifest. Does not write the header or the manifest.
 ///
 /// # Errors
 /// If a file cannot be read or has changed since the manifest was built, or a write fails.

@@ -48,10 +48,11 @@ impl StreamChecker {
     /// # Errors
     /// If the bytes do not belong to the expected stream. The checker is unusable afterwards.
     pub fn update(&mut self, chunk: &[u8]) -> Result<(), ArchiveError> {
-        let mut rest = self.consume_prefix(chunk)?;
+        let mut unconsumed = self.consume_prefix(chunk)?;
         let Some(contents) = &mut self.remaining_contents else { return Ok(()) };
         loop {
-            // Verify each complete content. An empty file is complete without any bytes.
+            // Verify each file content that has arrived completely. An empty file is complete
+            // without any bytes.
             while let Some(content) = contents.as_slice().first()
                 && content.len == self.received_len
             {
@@ -61,7 +62,7 @@ impl StreamChecker {
                 contents.next();
                 self.received_len = 0;
             }
-            if rest.is_empty() {
+            if unconsumed.is_empty() {
                 return Ok(());
             }
             let Some(content) = contents.as_slice().first() else {
@@ -71,21 +72,24 @@ impl StreamChecker {
             };
             let missing_len =
                 usize::try_from(content.len - self.received_len).unwrap_or(usize::MAX);
-            let (content_bytes, after_content) = rest.split_at(missing_len.min(rest.len()));
+            let (content_bytes, after_content) =
+                unconsumed.split_at(missing_len.min(unconsumed.len()));
             self.content_hasher.update(content_bytes);
             self.received_len += content_bytes.len() as u64;
-            rest = after_content;
+            unconsumed = after_content;
         }
     }
 
-    /// Takes the bytes that the header and manifest still lack from the start of `chunk`. Returns
-    /// the rest of the chunk.
+    /// Consumes the bytes at the start of `chunk` that belong to the header and the manifest, and
+    /// parses the manifest once it is complete. Returns the rest of the chunk.
     fn consume_prefix<'a>(&mut self, mut chunk: &'a [u8]) -> Result<&'a [u8], ArchiveError> {
         while self.remaining_contents.is_none() {
             let manifest_range = manifest_byte_range(&self.prefix, self.manifest_bytes_max)?;
             // Only the header is expected at first. The header then gives the manifest's length.
-            let prefix_len = manifest_range.as_ref().map_or(HEADER_BYTES, |range| range.end);
-            if let Some(manifest_range) = manifest_range.filter(|_| self.prefix.len() == prefix_len)
+            let expected_prefix_len =
+                manifest_range.as_ref().map_or(HEADER_BYTES, |range| range.end);
+            if let Some(manifest_range) =
+                manifest_range.filter(|_| self.prefix.len() == expected_prefix_len)
             {
                 let manifest_bytes = &self.prefix[manifest_range];
                 if Manifest::hash_of(manifest_bytes) != self.manifest_hash {
@@ -98,7 +102,7 @@ impl StreamChecker {
                 break;
             } else {
                 let (prefix_bytes, rest) =
-                    chunk.split_at(chunk.len().min(prefix_len - self.prefix.len()));
+                    chunk.split_at(chunk.len().min(expected_prefix_len - self.prefix.len()));
                 self.prefix.extend_from_slice(prefix_bytes);
                 chunk = rest;
             }

@@ -61,10 +61,10 @@ pub struct ContentId {
 /// Why a manifest is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ManifestError {
-    /// The manifest cannot be decoded.
+    /// The manifest is malformed, and cannot be decoded. The string is the decoder's message.
     #[error("cannot read the archive's manifest: {0}")]
     Form(String),
-    /// A path is malformed or leaves the directory, or a symlink target is malformed.
+    /// A path is malformed or points outside the archive's root, or a symlink target is malformed.
     #[error("{0:?} is not a relative path inside the directory")]
     Path(String),
     /// A path is duplicated or out of order.
@@ -148,7 +148,8 @@ impl Manifest {
         contents.filter(|content| seen_hashes.insert(content.sha256)).collect()
     }
 
-    /// The total size of all files, in bytes.
+    /// The total size of all files, in bytes. This is not the encoded manifest: see
+    /// [`Manifest::to_bytes`].
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.files().fold(0, |sum: u64, (_, content)| sum.saturating_add(content.len))
@@ -171,7 +172,8 @@ impl Manifest {
             }
             previous_path = Some(path);
             // A parent is a prefix of its children, so it sorts before them.
-            let parent = path.iter().rposition(|byte| *byte == b'/').map(|slash| &path[..slash]);
+            let parent =
+                path.iter().rposition(|byte| *byte == b'/').map(|slash_index| &path[..slash_index]);
             if parent.is_some_and(|parent| !directories.contains(parent)) {
                 return Err(ManifestError::Parent(path_text()));
             }

@@ -1,5 +1,6 @@
 //! Archives: a directory encoded as one byte stream. They transfer the code and the outputs of a
-//! job. The manifest lists the entries, and files with equal bytes share one "content".
+//! job. The manifest lists the entries. A "content" is the bytes of a file; identical files share
+//! one content.
 //!
 //! ```text
 //!   magic | length of the manifest | manifest | each content once, in the order of the manifest
@@ -57,7 +58,7 @@ pub enum ArchiveError {
     TooMuch(String),
 }
 
-// Former names, which released programs use.
+// Former names, kept as aliases because they are part of a released API.
 #[doc(hidden)]
 pub use self::{ContentId as Content, EntryKind as Kind};
 

@@ -26,7 +26,7 @@ pub fn manifest_byte_range(
     Ok(Some(HEADER_BYTES..HEADER_BYTES + manifest_len))
 }
 
-/// An archive stream whose manifest has been read.
+/// Reads the file contents of an archive stream, after its manifest.
 pub struct StreamReader<R> {
     reader: R,
     manifest: Manifest,

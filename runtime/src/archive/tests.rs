@@ -23,6 +23,7 @@ fn create_tree(paths: &[&str]) -> tempfile::TempDir {
     root
 }
 
+/// Includes two files with the same content (`a.py`), and names that are awkward to sort or print.
 const FILE_PATHS: [&str; 6] = ["run.sh", "lib/a.py", "lib/b/a.py", "lib-2", "new\nline", "none"];
 
 fn archive_bytes(root: &Path) -> Vec<u8> {
@@ -87,6 +88,7 @@ fn a_truncated_or_corrupt_stream_is_rejected() {
 fn a_stream_is_verified_incrementally() {
     let bytes = archive_bytes(create_tree(&FILE_PATHS).path());
     let manifest_hash = StreamReader::open(&bytes[..], MANIFEST_BYTES_MAX).unwrap().manifest_hash();
+    // Returns whether the stream is complete.
     let verify_in_chunks = |bytes: &[u8], chunk_len: usize| {
         let mut checker = StreamChecker::new(manifest_hash, MANIFEST_BYTES_MAX);
         bytes
@@ -97,17 +99,21 @@ fn a_stream_is_verified_incrementally() {
     for chunk_len in [1, 2, 7, 13, bytes.len()] {
         assert!(verify_in_chunks(&bytes, chunk_len).unwrap(), "in chunks of {chunk_len}");
     }
+    let chunk_len = 5;
     for offset in 0..bytes.len() {
-        assert!(!verify_in_chunks(&bytes[..offset], 5).unwrap(), "truncated at {offset}");
+        assert!(!verify_in_chunks(&bytes[..offset], chunk_len).unwrap(), "truncated at {offset}");
         let mut corrupt_bytes = bytes.clone();
         corrupt_bytes[offset] ^= 1;
         assert!(
-            !verify_in_chunks(&corrupt_bytes, 5).is_ok_and(|is_complete| is_complete),
+            !verify_in_chunks(&corrupt_bytes, chunk_len).is_ok_and(|is_complete| is_complete),
             "changed at {offset}"
         );
     }
     let with_trailing_byte = [&bytes[..], b"x"].concat();
-    assert!(matches!(verify_in_chunks(&with_trailing_byte, 5), Err(ArchiveError::TooMuch(_))));
+    assert!(matches!(
+        verify_in_chunks(&with_trailing_byte, chunk_len),
+        Err(ArchiveError::TooMuch(_))
+    ));
 }
 
 #[test]
@@ -117,13 +123,18 @@ fn a_changed_file_or_too_many_entries_is_an_error() {
     std::fs::write(source.path().join("lib-2"), "longer than it was").unwrap();
     let error = write_contents(source.path(), &manifest, |_| true, &mut io::sink()).unwrap_err();
     assert!(error.to_string().contains("lib-2"), "{error}");
-    assert!(matches!(build_manifest(source.path(), 3, hash_file), Err(ArchiveError::TooMuch(_))));
+    let entries_max = 3;
+    assert!(matches!(
+        build_manifest(source.path(), entries_max, hash_file),
+        Err(ArchiveError::TooMuch(_))
+    ));
 }
 
 #[test]
 fn invalid_manifests_are_rejected() {
-    let content = |len| ContentId { sha256: [7; 32], len };
-    let file_of_len = |len| EntryKind::File { content: content(len), executable: false };
+    // All contents have the same hash, so files of different lengths conflict.
+    let content_id_of_len = |len| ContentId { sha256: [7; 32], len };
+    let file_of_len = |len| EntryKind::File { content: content_id_of_len(len), executable: false };
     let link = |target: &[u8]| EntryKind::Link(target.to_vec());
     let invalid_manifests: [&[(&[u8], EntryKind)]; 10] = [
         &[(b"../a", file_of_len(1))],
@@ -144,6 +155,8 @@ fn invalid_manifests_are_rejected() {
         assert!(Manifest::new(entries.clone()).is_err(), "{entries:?}");
     }
     let file_entry = |path: &[u8]| Entry { path: path.to_vec(), kind: file_of_len(1) };
-    let unsorted = minicbor::to_vec([vec![file_entry(b"b"), file_entry(b"a")]]).unwrap();
-    assert!(matches!(Manifest::from_bytes(&unsorted), Err(ManifestError::Order(_))));
+    // Encode the manifest directly, since `Manifest::new` would sort the entries.
+    let unsorted_manifest_bytes =
+        minicbor::to_vec([vec![file_entry(b"b"), file_entry(b"a")]]).unwrap();
+    assert!(matches!(Manifest::from_bytes(&unsorted_manifest_bytes), Err(ManifestError::Order(_))));
 }

@@ -27,18 +27,18 @@ pub fn unpack(
     let mut stream = StreamReader::open(reader, manifest_bytes_max)?;
     let manifest = stream.manifest().clone();
     let path_of = |entry: &Entry| directory.join(OsStr::from_bytes(&entry.path));
-    let file_error = |path: &Path| {
+    let file_error_at = |path: &Path| {
         let path = path.to_path_buf();
         move |error| ArchiveError::File(path, error)
     };
-    DirBuilder::new().recursive(true).create(directory).map_err(file_error(directory))?;
+    DirBuilder::new().recursive(true).create(directory).map_err(file_error_at(directory))?;
     // For each content: the path of every file that has it, and whether that file is executable.
     let mut files_by_content: HashMap<ContentId, Vec<(PathBuf, bool)>> = HashMap::new();
     for entry in manifest.entries() {
         match entry.kind {
             EntryKind::Directory => {
                 let path = path_of(entry);
-                std::fs::create_dir(&path).map_err(file_error(&path))?;
+                std::fs::create_dir(&path).map_err(file_error_at(&path))?;
             }
             EntryKind::File { content, executable } => {
                 files_by_content.entry(content).or_default().push((path_of(entry), executable));
@@ -53,7 +53,7 @@ pub fn unpack(
             continue;
         };
         let mut file =
-            create_new_file(first_path, *is_executable).map_err(file_error(first_path))?;
+            create_new_file(first_path, *is_executable).map_err(file_error_at(first_path))?;
         stream.copy_next_content(&mut file)?;
         for (path, is_executable) in duplicates {
             // A copy, not a hard link: a change to one file must not affect the other.
@@ -61,7 +61,7 @@ pub fn unpack(
                 let mut duplicate = create_new_file(path, *is_executable)?;
                 io::copy(&mut File::open(first_path)?, &mut duplicate)
             };
-            copy_file().map_err(file_error(path))?;
+            copy_file().map_err(file_error_at(path))?;
         }
     }
     // Symlinks are created last, so that none of the writes above can follow one.
@@ -69,7 +69,7 @@ pub fn unpack(
         if let EntryKind::Link(target) = &entry.kind {
             let path = path_of(entry);
             std::os::unix::fs::symlink(OsStr::from_bytes(target), &path)
-                .map_err(file_error(&path))?;
+                .map_err(file_error_at(&path))?;
         }
     }
     Ok(manifest)

@@ -12,7 +12,7 @@ pub struct Setting {
     pub key: String,
     /// The purpose of the setting.
     pub description: &'static str,
-    /// Describes the valid values, such as "a whole number from 0 to 5".
+    /// A description of the valid values, such as "a whole number from 0 to 5".
     pub expected: String,
     /// The default in TOML syntax. `None` if the setting is required, or unset by default.
     pub default: Option<String>,
@@ -73,18 +73,18 @@ mod tests {
     use crate::config::{Section, parse, settings};
     use std::path::{Path, PathBuf};
 
-    /// The values of `name`, `path`, `number`, `flag`, `none` and `part.size`.
+    /// The values of the settings `name`, `path`, `number`, `flag`, `none` (which has no default)
+    /// and `part.size`.
     type Values = (String, PathBuf, u64, bool, Option<String>, u64);
 
     fn read_values(root: &mut Section<'_>) -> Option<Values> {
         let name = root.describe("Its name").value_or("name", "a \"b\"".to_string(), "a word");
-        let path = root.describe("Where it lies").path("path", Path::new("/var/x"));
+        let path = root.describe("The location").path("path", Path::new("/var/x"));
         let number = root.describe("How many").number("number", 7, 1..=9);
-        let flag = root.describe("Whether it does").flag("flag", true);
-        let optional_name =
-            root.describe("Who it is; nobody if not set").optional("none", "a name");
-        let nested_size =
-            root.section("part", |part| part.describe("Of a part").number("size", 3, 0..=5));
+        let flag = root.describe("Whether it is enabled").flag("flag", true);
+        let optional_name = root.describe("The owner; none by default").optional("none", "a name");
+        let nested_size = root
+            .section("part", |part| part.describe("The size of a part").number("size", 3, 0..=5));
         Some((name, path, number, flag, optional_name, nested_size))
     }
 
@@ -98,19 +98,19 @@ mod tests {
 # Its name: a word.
 #name = 'a \"b\"'
 
-# Where it lies: a path.
+# The location: a path.
 #path = \"/var/x\"
 
 # How many: a whole number from 1 to 9.
 #number = 7
 
-# Whether it does: true or false.
+# Whether it is enabled: true or false.
 #flag = true
 
-# Who it is; nobody if not set: a name.
+# The owner; none by default: a name.
 #none =
 
-# Of a part: a whole number from 0 to 5.
+# The size of a part: a whole number from 0 to 5.
 #part.size = 3
 ";
         assert_eq!(text, expected);

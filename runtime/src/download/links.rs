@@ -7,8 +7,9 @@
 use super::split_parent;
 use std::path::{Path, PathBuf};
 
-/// Returns the path that a link points to, relative to the root. Returns `None` if the target
-/// leaves the root, or applies `..` to another symlink, which cannot be resolved lexically.
+/// Returns the path that a link points to, relative to the root of the remote directory. Returns
+/// `None` if the target leaves that root. Also returns `None` if a `..` in the target follows
+/// another symlink, since that cannot be resolved from the text alone.
 pub(super) fn resolve_target(
     link_path: &str,
     target: &str,
@@ -18,15 +19,15 @@ pub(super) fn resolve_target(
         return None;
     }
     let (link_directory, _) = split_parent(link_path);
-    let mut resolved: Vec<&str> = components(link_directory).collect();
+    let mut resolved_components: Vec<&str> = components(link_directory).collect();
     for component in components(target) {
         if component != ".." {
-            resolved.push(component);
-        } else if is_link(&resolved.join("/")) || resolved.pop().is_none() {
+            resolved_components.push(component);
+        } else if is_link(&resolved_components.join("/")) || resolved_components.pop().is_none() {
             return None;
         }
     }
-    Some(resolved.join("/"))
+    Some(resolved_components.join("/"))
 }
 
 /// Returns the target to write for a link that must resolve to `resolved_path`. This is
@@ -45,8 +46,9 @@ pub(super) fn safe_target(link_path: &str, resolved_path: &str, original_target:
     path_between(Path::new(link_directory), Path::new(resolved_path)).to_string_lossy().into_owned()
 }
 
-/// Rewrites an absolute target below `root` as a relative one, for a link in `directory`, which is
-/// relative to `root`. Returns `None` if the target is not an absolute path below `root`.
+/// Rewrites an absolute `target` below `root` as a path relative to `directory`, the link's parent.
+/// `directory` is itself relative to `root`. Returns `None` if the target is not an absolute path
+/// below `root`.
 #[must_use]
 pub fn make_target_relative(root: &Path, directory: &Path, target: &Path) -> Option<PathBuf> {
     let below_root = target.strip_prefix(root).ok().filter(|_| target.is_absolute())?;

@@ -1,8 +1,8 @@
 //! Writes downloaded files to the local disk.
 //!
-//! **Invariants.** No symlink below the local directory is followed: a symlink at a path that is
-//! written is replaced. A file gets its final name only when it is complete, and an interrupted
-//! download resumes.
+//! **Invariants.** No symlink below the local directory is followed: if a symlink exists where a
+//! file or directory is to be written, it is replaced. A file gets its final name only when it is
+//! complete, and an interrupted download resumes.
 
 use super::scan::RemoteFile;
 use super::{
@@ -36,13 +36,13 @@ pub async fn download_file<R: RemoteDirectory>(
         check_space(len, options)?;
     }
     let is_executable = matches!(file.kind, RemoteEntryKind::File { executable: Some(true), .. });
-    // A download reads to the end of the file, so it does not use `len`.
+    // `fetch_resumable` reads to the end of the file and ignores `len`, so 0 is a placeholder.
     let remote_file =
         RemoteFile { node: file.nodes[0], path: file.path.clone(), len: 0, is_executable };
     fetch_resumable(remote, &remote_file, local_path, options).await
 }
 
-/// Refuses a download that would not fit.
+/// Fails if `needed_bytes` exceeds the free disk space in `options`.
 pub(super) fn check_space<E>(
     needed_bytes: u64,
     options: DownloadOptions,
@@ -168,8 +168,8 @@ pub(super) async fn has_same_content<R: RemoteDirectory>(
     Ok(local_file.read(&mut [0]).map_err(local_error(local_path))? == 0)
 }
 
-/// Downloads a file into its partial file, and renames that to `local_path`. Returns the file's
-/// size, and the offset at which the download resumed.
+/// Downloads a file to `local_path` plus `PARTIAL_SUFFIX`, and then renames it to `local_path`.
+/// Returns the file's size, and the offset at which the download resumed.
 async fn fetch_resumable<R: RemoteDirectory>(
     remote: &R,
     file: &RemoteFile,
@@ -219,8 +219,8 @@ fn set_mode_and_flush(
     let base_mode = if options.is_job_input { 0o644 } else { current_mode & 0o666 };
     // Set the execute bit wherever the read bit is set, so that the umask applies.
     let mode = if is_executable { base_mode | (base_mode & 0o444) >> 2 } else { base_mode };
-    // Change the mode only if necessary: some file systems have fixed modes, in which every file is
-    // executable.
+    // Change the mode only if necessary: on a file system with fixed modes, such as one on which
+    // every file is executable, the change may fail.
     if mode != current_mode && (is_executable || options.is_job_input) {
         file.set_permissions(Permissions::from_mode(mode))?;
     }

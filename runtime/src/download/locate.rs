@@ -39,9 +39,9 @@ pub async fn locate<R: RemoteDirectory>(
     if components(path).any(|component| component == "..") {
         return Err(DownloadError::NotAllowed("the path points outside its directory".into()));
     }
-    let mut search =
+    let mut lookup =
         PathSearch { remote, responsive_nodes: Vec::new(), failure_messages: Vec::new() };
-    search.probe_nodes().await?;
+    lookup.probe_nodes().await?;
     let mut remaining_components: Vec<String> = components(path).rev().map(String::from).collect();
     let mut resolved_path = String::new();
     let mut links_followed = 0;
@@ -57,7 +57,7 @@ pub async fn locate<R: RemoteDirectory>(
         }
         // The first node that has the entry decides its type.
         let (_, first_kind) =
-            search.query_kinds(&join_relative(&resolved_path, &name)).await?.swap_remove(0);
+            lookup.query_kinds(&join_relative(&resolved_path, &name)).await?.swap_remove(0);
         match first_kind {
             RemoteEntryKind::Link(target) if target.is_empty() => {
                 return Err(not_allowed(TARGET_UNKNOWN_MESSAGE));
@@ -81,24 +81,24 @@ pub async fn locate<R: RemoteDirectory>(
         }
     }
     let kinds_by_node = if resolved_path.is_empty() {
-        search.responsive_nodes.iter().map(|node| (*node, RemoteEntryKind::Directory)).collect()
+        lookup.responsive_nodes.iter().map(|node| (*node, RemoteEntryKind::Directory)).collect()
     } else {
-        search.query_kinds(&resolved_path).await?
+        lookup.query_kinds(&resolved_path).await?
     };
     let (_, kind) = kinds_by_node[0].clone();
     let mut nodes = Vec::new();
-    let mut missing = search.failure_messages;
+    let mut missing_messages = lookup.failure_messages;
     for (node, node_kind) in kinds_by_node {
         if std::mem::discriminant(&node_kind) == std::mem::discriminant(&kind) {
             nodes.push(node);
         } else {
             let node_name = &remote.node_names()[node];
-            missing.push(format!(
+            missing_messages.push(format!(
                 "{resolved_path} of node {node_name}: it has a different file type on that node"
             ));
         }
     }
-    Ok(Located { path: resolved_path, kind, nodes, missing })
+    Ok(Located { path: resolved_path, kind, nodes, missing: missing_messages })
 }
 
 /// The message for a symlink whose target was not reported.
@@ -184,8 +184,8 @@ pub(super) async fn entry_kind<R: RemoteDirectory>(
     path: &str,
 ) -> Result<Option<RemoteEntryKind>, R::Error> {
     let (directory, name) = split_parent(path);
-    // A listing starts after a given name. The name without its last character sorts shortly before
-    // the entry.
+    // A listing begins after `start_after`, exclusively. So use the name without its last
+    // character, which sorts shortly before the entry.
     let mut start_after = name.to_string();
     start_after.pop();
     loop {

@@ -16,8 +16,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use yard_common::limits::FILES_COPIED_MAX;
 
-/// The most files that are transferred concurrently. A node serves a limited number of calls for
-/// one user.
+/// The most files that are transferred concurrently. It is low because a node serves only a limited
+/// number of concurrent calls for one user.
 const CONCURRENT_FILES_MAX: usize = 4;
 
 /// For each path, the nodes that have it, in rank order: each node's index, and its version of the
@@ -47,36 +47,37 @@ pub async fn download<R: RemoteDirectory>(
             return Err(DownloadError::TooMany(message));
         }
     }
-    let merged = select_first_versions(&versions);
+    let merged_tree = select_first_versions(&versions);
     let file_len =
         |item: &DownloadItem| if let DownloadItem::File(file) = item { file.len } else { 0 };
-    let total_bytes = merged.values().map(file_len).fold(0, u64::saturating_add);
+    let total_bytes = merged_tree.values().map(file_len).fold(0, u64::saturating_add);
     check_space(total_bytes, options)?;
     let local_tree = LocalTree::create(local_directory, options)?;
     let mut writer = TreeWriter { remote, local_tree, report, downloaded_paths: BTreeSet::new() };
-    writer.write_items(&merged).await?;
-    let mut collisions = Vec::new();
+    writer.write_items(&merged_tree).await?;
+    let mut colliding_paths = Vec::new();
     for (path, path_versions) in &versions {
-        if !merged.contains_key(path) || writer.versions_differ(path, path_versions).await? {
-            collisions.push(path);
+        if !merged_tree.contains_key(path) || writer.versions_differ(path, path_versions).await? {
+            colliding_paths.push(path);
         }
     }
-    writer.write_collisions(&versions, &merged, &collisions).await?;
+    writer.write_collisions(&versions, &merged_tree, &colliding_paths).await?;
     Ok(writer.report)
 }
 
-/// Selects the first version of each path, unless its parent is not a directory in the merged tree.
+/// Builds the merged tree from the first version of each path. Omits a path whose parent is not a
+/// directory in that tree, because an earlier node has a file or link there.
 fn select_first_versions(versions: &VersionsByPath) -> BTreeMap<String, DownloadItem> {
-    let mut merged = BTreeMap::new();
+    let mut merged_tree = BTreeMap::new();
     // A directory sorts before its entries.
     for (path, path_versions) in versions {
         let (parent, _) = split_parent(path);
-        if parent.is_empty() || merged.get(parent) == Some(&DownloadItem::Directory) {
+        if parent.is_empty() || merged_tree.get(parent) == Some(&DownloadItem::Directory) {
             let (_, first_version) = &path_versions[0];
-            merged.insert(path.clone(), first_version.clone());
+            merged_tree.insert(path.clone(), first_version.clone());
         }
     }
-    merged
+    merged_tree
 }
 
 /// The name of the directory for a node's own versions: the node's name, with underscores appended
@@ -112,11 +113,12 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
                 DownloadItem::Link { .. } => {}
             }
         }
-        // `x.part` is also the temporary name of `x`, so it must be written after `x`.
-        let (part_files, other_files): (Vec<_>, Vec<_>) =
+        // A job's file named `x.part` has the name that the download of `x` uses temporarily. So
+        // such files are written last, one at a time and in sorted order.
+        let (files_with_partial_suffix, other_files): (Vec<_>, Vec<_>) =
             files.into_iter().partition(|(path, _)| path.ends_with(PARTIAL_SUFFIX));
         self.write_files(other_files, CONCURRENT_FILES_MAX).await?;
-        self.write_files(part_files, 1).await?;
+        self.write_files(files_with_partial_suffix, 1).await?;
         for (path, item) in items {
             if let DownloadItem::Link { resolved_path, target } = item {
                 self.local_tree.create_symlink(path, &safe_target(path, resolved_path, target))?;
@@ -189,25 +191,25 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
     async fn write_collisions(
         &mut self,
         versions: &VersionsByPath,
-        merged: &BTreeMap<String, DownloadItem>,
-        collisions: &[&String],
+        merged_tree: &BTreeMap<String, DownloadItem>,
+        colliding_paths: &[&String],
     ) -> Result<(), DownloadError<R::Error>> {
         let remote = self.remote;
         let path_in_node_directory = |node: usize, path: &str| {
             join_relative(&node_directory(&remote.node_names()[node], versions), path)
         };
-        let colliding_versions = collisions.iter().flat_map(|path| {
+        let colliding_versions = colliding_paths.iter().flat_map(|path| {
             versions[*path].iter().map(move |(node, item)| ((*node, path.as_str()), item))
         });
         let colliding_versions: BTreeMap<(usize, &str), &DownloadItem> =
             colliding_versions.collect();
-        let mut remaining_items = BTreeMap::new();
+        let mut items_to_write = BTreeMap::new();
         for (&(node, path), &item) in &colliding_versions {
             let per_node_path = path_in_node_directory(node, path);
             let (parent, _) = split_parent(&per_node_path);
             self.local_tree.create_directory(parent)?;
             let (first_node, _) = versions[path][0];
-            let is_in_merged_tree = merged.contains_key(path) && first_node == node;
+            let is_in_merged_tree = merged_tree.contains_key(path) && first_node == node;
             match item {
                 // This version could not be downloaded, which is already in the report.
                 DownloadItem::File(_)
@@ -231,12 +233,12 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
                     self.report.files += u64::from(!is_in_merged_tree);
                 }
                 DownloadItem::Directory | DownloadItem::File(_) => {
-                    remaining_items.insert(per_node_path, item.clone());
+                    items_to_write.insert(per_node_path, item.clone());
                 }
             }
         }
-        self.write_items(&remaining_items).await?;
-        for path in collisions.iter().filter(|path| merged.contains_key(**path)) {
+        self.write_items(&items_to_write).await?;
+        for path in colliding_paths.iter().filter(|path| merged_tree.contains_key(**path)) {
             let path_versions = &versions[*path];
             let (first_node, _) = path_versions[0];
             let (last_node, _) = path_versions[path_versions.len() - 1];

@@ -7,7 +7,7 @@
 //!
 //! **Invariants.** Names and link targets come from a job, so they are not trusted: nothing is
 //! written outside the local directory, and no symlink that is created leads out of it. Every entry
-//! that is not downloaded is named in the [`Report`].
+//! that is not downloaded is named in the [`DownloadReport`].
 
 mod links;
 mod local_tree;
@@ -147,7 +147,7 @@ pub enum DownloadError<E> {
 #[must_use]
 pub fn join_relative(directory: &str, path: &str) -> String {
     match (directory, path) {
-        ("", non_empty) | (non_empty, "") => non_empty.to_string(),
+        ("", other_path) | (other_path, "") => other_path.to_string(),
         _ => format!("{directory}/{path}"),
     }
 }
@@ -157,7 +157,7 @@ fn split_parent(path: &str) -> (&str, &str) {
     path.rsplit_once('/').unwrap_or(("", path))
 }
 
-// Former names, which released programs use.
+// Former names, kept as aliases because they are part of a released API.
 #[doc(hidden)]
 pub use self::{DownloadReport as Report, RemoteEntryKind as Kind};
 

@@ -107,8 +107,9 @@ fn file_item(node: usize, path: String, len: u64, executable: Option<bool>) -> D
 }
 
 /// Returns the item for a symlink that resolves to `resolved_path`, which is relative to the remote
-/// root. If that path is outside the downloaded directory, as the blobs of a Hugging Face snapshot
-/// are, the item is the file itself instead of the link.
+/// root. If that path is outside the downloaded directory, the item is the target file instead of
+/// the link. For example, a Hugging Face snapshot links to blobs outside itself. The error is the
+/// reason why the link cannot be downloaded.
 async fn link_item<R: RemoteDirectory>(
     remote: &R,
     node: usize,
@@ -129,6 +130,7 @@ async fn link_item<R: RemoteDirectory>(
                 Ok(Some(RemoteEntryKind::File { len, executable })) => {
                     return Ok(file_item(source_node, located.path, len, executable));
                 }
+                // The target is a directory, or does not exist. "Both" are the link and its target.
                 Ok(_) => "download a directory that contains both".to_string(),
                 Err(error) => error.cause().to_string(),
             }

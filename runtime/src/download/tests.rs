@@ -67,7 +67,7 @@ impl RemoteDirectory for FakeNodes {
         node: usize,
         path: &str,
         start_after: &str,
-        _: u32,
+        _count_max: u32,
     ) -> Result<ListingPage, FakeError> {
         if self.entries_by_node[node] == ["gone"] {
             return Err(FakeError("gone"));
@@ -82,8 +82,9 @@ impl RemoteDirectory for FakeNodes {
         }
         entries.sort_by(|(left_name, _), (right_name, _)| left_name.cmp(right_name));
         // Use short pages, so that every test exercises paging.
-        let has_more = entries.len() > 2;
-        entries.truncate(2);
+        let page_entries_max = 2;
+        let has_more = entries.len() > page_entries_max;
+        entries.truncate(page_entries_max);
         Ok(ListingPage { entries, has_more })
     }
 
@@ -150,6 +151,7 @@ async fn nodes_are_merged_and_equal_files_are_stored_once() {
 #[tokio::test]
 async fn every_version_of_a_colliding_name_is_kept() {
     let destination = tempfile::tempdir().unwrap();
+    // The job has a file named `n2`, so the versions of node `n2` are stored in `n2_`.
     let remote = fake_nodes(&["log=a n2=job's x=file l>log", "log=b x/ x/in=c s=d l>s"]);
     let report = locate_and_download(&remote, "", destination.path()).await;
     let expected = "l>log log=a n1/l>log n1/log=a n1/x=file n2=job's n2_/l>../s n2_/log=b \
@@ -163,12 +165,14 @@ async fn every_version_of_a_colliding_name_is_kept() {
 #[tokio::test]
 async fn every_skipped_entry_is_reported() {
     let destination = tempfile::tempdir().unwrap();
+    // `old>` is a link whose target an old agent did not report.
     let remote = fake_nodes(&["a=1 secret=denied old> out>/etc up>..", "gone"]);
     let report = locate_and_download(&remote, "", destination.path()).await;
     assert_eq!(describe_tree(destination.path()), "a=1");
     let reported_paths = |lines: &[String]| -> Vec<String> {
         lines.iter().map(|line| line.split(" of node").next().unwrap().into()).collect()
     };
+    // "the files" is the start of the message for the node that does not answer.
     assert_eq!(reported_paths(&report.missing), ["the files", "old", "secret"]);
     assert_eq!(reported_paths(&report.notes), ["out", "up"]);
     let error = locate(&remote, "b").await.unwrap_err().to_string();
@@ -178,9 +182,11 @@ async fn every_skipped_entry_is_reported() {
 #[tokio::test]
 async fn links_to_files_outside_a_subdirectory_become_files() {
     let destination = tempfile::tempdir().unwrap();
+    // `main` links to `snap`, whose links point outside `snap`. `o` links to itself.
     let remote =
         fake_nodes(&["blobs/ blobs/1=w snap/ snap/w>../blobs/1 snap/d>../blobs main>snap o>o"]);
     let report = locate_and_download(&remote, "main", destination.path()).await;
+    // The link to a file became a file. The link to a directory, `d`, is missing.
     assert_eq!((describe_tree(destination.path()), report.missing.len()), ("w=w".into(), 1));
     assert_eq!(locate(&remote, "main/w").await.unwrap().path, "blobs/1");
     assert!(matches!(locate(&remote, "o").await, Err(DownloadError::NotAllowed(_))));
@@ -205,6 +211,7 @@ async fn symlinks_cannot_redirect_writes_outside_the_destination() {
     .await;
     assert_eq!(describe_tree(&outside), "kept=kept");
     assert_eq!(describe_tree(&destination), "d/kept=new f=new g=new here>.");
+    // The note is for the link `up`, which cannot be resolved. The missing entry is `..`.
     assert_eq!((report.notes.len(), report.missing.len()), (1, 1));
 }
 

@@ -36,8 +36,8 @@ const AUTHORITY_BACKDATING_MS: u64 = 365 * DAY_MS;
 const WALL_MS_MAX: u64 = 253_402_300_799_000;
 /// The length of a serial number: long enough that it is never guessed or repeated.
 const SERIAL_BYTES: usize = 16;
-/// The length of the serial number of a [`super::Credential`]. This length marks the certificate as
-/// not renewable.
+/// The length of the serial number of a [`super::Credential`]. It differs from `SERIAL_BYTES`, and
+/// that difference marks the certificate as not renewable.
 pub(super) const CREDENTIAL_SERIAL_BYTES: usize = 17;
 
 /// The three CAs of a cluster, with their private keys.
@@ -45,7 +45,7 @@ pub struct Authority {
     trust: Trust,
     /// In the order of [`PrincipalKind::ALL`].
     issuers: [Issuer<'static, KeyPair>; 3],
-    /// The key from which tokens are derived. It is the same on all coordinators with these CAs.
+    /// The key from which tokens are derived. All coordinators of a cluster have the same one.
     token_key: hmac::Key,
 }
 
@@ -181,8 +181,8 @@ impl Authority {
     }
 
     /// Derives the token for a request deterministically, so that a retry gets the same token
-    /// although no secret is stored. `request_key` must identify the caller, the request and its
-    /// purpose.
+    /// although no secret is stored. `request_key` is not a secret: it is a byte string that must
+    /// identify the caller, the request and its purpose.
     #[must_use]
     pub fn derive_token(&self, kind: TokenKind, request_key: &[u8]) -> Token {
         Token::derive(kind, self.trust.fingerprint(), &self.token_key, request_key)
@@ -297,8 +297,8 @@ fn set_validity(params: &mut CertificateParams, issued_wall_ms: u64, lifetime_ms
     params.not_after = to_date_time(issued_wall_ms.saturating_add(lifetime_ms));
 }
 
-/// A random serial number that is positive and has no leading zeros, so that encoding keeps its
-/// bytes unchanged.
+/// Returns a random serial number whose two highest bits are `01`. So it is positive and has no
+/// leading zeros, and DER encodes its bytes unchanged.
 fn random_serial<const BYTES: usize>() -> SerialNumber {
     let mut bytes = [0; BYTES];
     fill_random(&mut bytes);

@@ -1,5 +1,5 @@
 //! Credentials: a user's identity and the cluster's addresses in one line of text, for programs
-//! that cannot log in or store a renewed certificate (docs/adr/0069).
+//! that cannot log in or store a renewed certificate (ADR 0069).
 
 use super::{Identity, IdentityError, Trust};
 use crate::files;
@@ -25,9 +25,9 @@ pub struct Credential {
 }
 
 impl Credential {
-    /// Returns the credential as text, including its private key: the prefix, followed by the
-    /// addresses, the CAs, the certificate and the key. Each part is in URL-safe Base64, and dots
-    /// separate the parts.
+    /// Returns the credential as text, including its private key. The text is `yard-credential-`,
+    /// followed by the addresses, the CAs, the certificate and the key. Each part is in URL-safe
+    /// Base64, and dots separate the parts.
     #[must_use]
     pub fn reveal(&self) -> Zeroizing<String> {
         let addresses = self.addresses.join(",");
@@ -48,6 +48,7 @@ impl Credential {
     /// # Errors
     /// If the text is damaged or incomplete. The error never quotes it.
     pub fn parse(text: &str) -> Result<Credential, IdentityError> {
+        // Some editors begin a file with a byte order mark.
         let text = text.trim_start_matches('\u{feff}').trim();
         let text = text.strip_prefix(PREFIX).filter(|text| text.len() <= PEM_FILE_BYTES_MAX);
         let parts = text.ok_or(IdentityError::BadCredential)?.split('.');
@@ -90,11 +91,12 @@ mod tests {
     fn new_credential() -> Credential {
         let authority = Authority::create(ClusterId::from_u128(1), NOW_WALL_MS).unwrap();
         let key_request = KeyRequest::new().unwrap();
-        let issued = authority
+        let issued_certificate = authority
             .issue_credential(key_request.der(), PrincipalId(3), NOW_WALL_MS, 60_000)
             .unwrap();
-        let identity =
-            key_request.complete(&issued.certificate, authority.trust().clone()).unwrap();
+        let identity = key_request
+            .complete(&issued_certificate.certificate, authority.trust().clone())
+            .unwrap();
         Credential { addresses: vec!["head.example:7100".into(), "[::1]:7100".into()], identity }
     }
 
@@ -115,12 +117,17 @@ mod tests {
     fn a_damaged_credential_is_rejected() {
         let text = new_credential().reveal();
         let other_text = new_credential().reveal();
-        let (without_key, _) = text.rsplit_once('.').unwrap();
+        let (text_without_key, _) = text.rsplit_once('.').unwrap();
         let (_, other_key) = other_text.rsplit_once('.').unwrap();
-        let with_other_key = format!("{without_key}.{other_key}");
-        for damaged_text in
-            ["", PREFIX, &text[1..], &text[..text.len() - 4], without_key, &with_other_key]
-        {
+        let text_with_other_key = format!("{text_without_key}.{other_key}");
+        for damaged_text in [
+            "",
+            PREFIX,
+            &text[1..],
+            &text[..text.len() - 4],
+            text_without_key,
+            &text_with_other_key,
+        ] {
             assert!(matches!(Credential::parse(damaged_text), Err(IdentityError::BadCredential)));
         }
     }

@@ -18,7 +18,7 @@ mod store;
 mod token;
 mod trust;
 
-// Former names, which released programs use.
+// A former name, kept as an alias because it is part of a released API.
 #[doc(hidden)]
 pub use self::CREDENTIAL_LIFETIME_RANGE_MS as CREDENTIAL_LIFE_MS;
 
@@ -59,7 +59,8 @@ pub enum IdentityError {
     /// The CSR is malformed, or is not signed by its key.
     #[error("the certificate signing request is not valid")]
     ReadRequest(#[source] rcgen::Error),
-    /// The key in the CSR has an unsupported type, even if that type is a strong one.
+    /// The key in the CSR has an unsupported type. Despite the variant's name, that type may be a
+    /// strong one.
     #[error("the key in the request is neither ECDSA P-256 nor Ed25519")]
     WeakKey,
     /// A server name is not a valid DNS name.
@@ -71,11 +72,11 @@ pub enum IdentityError {
     /// The text is not a credential, or a part of it is missing.
     #[error("the text is not a complete credential from `yard user credential`")]
     BadCredential,
-    /// The item that the string names, such as "the private key", is not valid PEM.
+    /// A text is not valid PEM. The string names its expected content, such as "the private key".
     #[error("{0} is not valid PEM")]
     BadPem(&'static str),
-    /// The CA bundle, the list of a cluster's CA certificates, does not have exactly one CA per
-    /// principal kind, all of one cluster.
+    /// The CA bundle (the list of a cluster's CA certificates, unrelated to code bundles) is
+    /// invalid. It must have exactly one CA per principal kind, all of one cluster.
     #[error("the CA bundle is not valid: {0}")]
     BadBundle(&'static str),
     /// The CA bundle does not have the expected fingerprint.
@@ -89,7 +90,7 @@ pub enum IdentityError {
         /// The fingerprint in the token.
         expected: Fingerprint,
     },
-    /// The certificate is invalid.
+    /// The certificate is rejected, for the reason in the [`PeerError`].
     #[error("the certificate is not valid")]
     Peer(#[from] PeerError),
     /// The directory already has CAs. The path is one of their key files.

@@ -22,7 +22,7 @@ pub enum PrincipalKind {
 }
 
 impl PrincipalKind {
-    /// Every kind, in the order of a CA bundle.
+    /// Every kind, in the order in which a cluster's CA certificates are listed.
     pub const ALL: [PrincipalKind; 3] =
         [PrincipalKind::Member, PrincipalKind::Node, PrincipalKind::User];
 
@@ -201,13 +201,13 @@ impl Peer {
         now_wall_ms < self.not_after_wall_ms
     }
 
-    /// Whether `now_wall_ms` is within the validity period.
+    /// Whether `now_wall_ms` is within the validity period. The signature is not checked.
     #[must_use]
     pub fn is_valid(&self, now_wall_ms: u64) -> bool {
         self.not_before_wall_ms <= now_wall_ms && self.is_unexpired(now_wall_ms)
     }
 
-    /// Whether this certificate may replace `old`. There are two cases in which it may not:
+    /// Whether this certificate may replace `old`. It may not in either of two cases:
     /// - It is not valid now, while `old` is. The issuer's clock was probably ahead.
     /// - It expires before `old`. The issuer's clock was behind, so the certificate may turn out to
     ///   have expired once all clocks are correct.
@@ -217,8 +217,9 @@ impl Peer {
             && (self.is_valid(now_wall_ms) || !old.is_valid(now_wall_ms))
     }
 
-    /// Whether the certificate's owner should request a renewal now. A certificate that is not
-    /// valid yet needs no renewal: peers accept it, and the local clock may be wrong.
+    /// Whether the certificate's owner should request a renewal now. `random` is the jitter input
+    /// of [`Peer::renew_at_wall_ms`]. A certificate that is not valid yet needs no renewal: peers
+    /// accept it, and the local clock may be wrong.
     #[must_use]
     pub fn should_request_renewal(&self, now_wall_ms: u64, random: u64) -> bool {
         self.renew_at_wall_ms(random) <= now_wall_ms
@@ -293,28 +294,31 @@ mod tests {
 
     #[test]
     fn renewal_is_due_after_two_thirds_of_the_lifetime() {
-        let peer = Peer {
+        let current_peer = Peer {
             principal: Principal::User(PrincipalId(1)),
             cluster: CLUSTER.parse().unwrap(),
             serial: vec![1],
             not_before_wall_ms: 3_000,
             not_after_wall_ms: 33_000,
         };
-        assert_eq!(peer.renew_at_wall_ms(0), 23_000);
-        assert_eq!(peer.renew_at_wall_ms(u64::MAX), 25_999);
-        assert!(peer.is_unexpired(32_999) && !peer.is_unexpired(33_000));
-        let not_yet_valid =
-            Peer { not_before_wall_ms: 40_000, not_after_wall_ms: 90_000, ..peer.clone() };
-        assert!(!not_yet_valid.may_replace(&peer, 32_000), "a valid certificate is kept");
+        assert_eq!(current_peer.renew_at_wall_ms(0), 23_000);
+        assert_eq!(current_peer.renew_at_wall_ms(u64::MAX), 25_999);
+        assert!(current_peer.is_unexpired(32_999) && !current_peer.is_unexpired(33_000));
+        let future_peer =
+            Peer { not_before_wall_ms: 40_000, not_after_wall_ms: 90_000, ..current_peer.clone() };
+        assert!(!future_peer.may_replace(&current_peer, 32_000), "a valid certificate is kept");
         assert!(
-            not_yet_valid.may_replace(&peer, 33_000) && not_yet_valid.may_replace(&peer, 40_000)
+            future_peer.may_replace(&current_peer, 33_000)
+                && future_peer.may_replace(&current_peer, 40_000)
         );
-        assert!(!peer.may_replace(&not_yet_valid, 32_000), "the local clock may be behind");
+        assert!(!current_peer.may_replace(&future_peer, 32_000), "the local clock may be behind");
         assert!(
-            !not_yet_valid.should_request_renewal(32_000, 0)
-                && not_yet_valid.should_reissue(32_000, 0)
+            !future_peer.should_request_renewal(32_000, 0) && future_peer.should_reissue(32_000, 0)
         );
-        assert!(!peer.should_reissue(22_999, 0) && peer.should_request_renewal(23_000, 0));
+        assert!(
+            !current_peer.should_reissue(22_999, 0)
+                && current_peer.should_request_renewal(23_000, 0)
+        );
     }
 
     #[test]

@@ -40,8 +40,7 @@ impl KeyRequest {
         KeyRequest::from_key(generate_key()?)
     }
 
-    /// Loads a key that [`KeyRequest::save`] wrote before an earlier request, and creates its CSR.
-    ///
+    /// Loads a key that [`KeyRequest::save`] has written, and creates a new CSR for it.
     /// # Errors
     /// If the file cannot be read, or others may read it.
     pub fn load(path: &Path) -> Result<KeyRequest, IdentityError> {
@@ -71,8 +70,8 @@ impl KeyRequest {
         &self.csr_der
     }
 
-    /// Builds the identity from this key and the certificate, in DER, that was issued for it.
-    ///
+    /// Builds the identity from this key and `certificate`, which is in DER and was issued for this
+    /// key.
     /// # Errors
     /// If the certificate does not match this key, or the CAs did not issue it.
     pub fn complete(self, certificate: &[u8], trust: Trust) -> Result<Identity, IdentityError> {
@@ -88,8 +87,9 @@ impl fmt::Debug for KeyRequest {
     }
 }
 
-/// The key and certificate with which a principal authenticates. They match, and the trusted CAs
-/// issued the certificate. The certificate may have expired: see [`Peer::is_unexpired`].
+/// The key and certificate with which a principal authenticates. The key always matches the
+/// certificate, which one of the trusted CAs issued. The certificate may have expired: see
+/// [`Peer::is_unexpired`].
 #[derive(Clone)]
 pub struct Identity {
     trust: Trust,
@@ -159,7 +159,7 @@ impl Identity {
         Ok(())
     }
 
-    /// The principal and validity period in the certificate.
+    /// The principal and validity period in this identity's own certificate, as its peers see them.
     #[must_use]
     pub fn peer(&self) -> &Peer {
         &self.peer

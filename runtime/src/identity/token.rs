@@ -121,9 +121,9 @@ impl Token {
         token
     }
 
-    /// Derives a token from `request_key`, which identifies a request, and the secret `token_key`.
-    /// Without `token_key`, the result is indistinguishable from a random token. A retried request
-    /// gets the same token, although the cluster stores no secret.
+    /// Derives a token from the secret `token_key` and from `request_key`, a byte string that
+    /// identifies a request. Without `token_key`, the result is indistinguishable from a random
+    /// token. A retried request gets the same token, although the cluster stores no secret.
     #[must_use]
     pub(super) fn derive(
         kind: TokenKind,
@@ -176,10 +176,11 @@ pub enum TokenError {
          yard-renew- or yard-sso-"
     )]
     NotAToken,
-    /// The token does not have three dot-separated parts. The number is how many it has.
+    /// The token does not have three dot-separated parts. The number is how many parts were found,
+    /// up to five.
     #[error("the token has {0} dot-separated parts, not 3; check that you copied all of it")]
     Parts(usize),
-    /// The part of the token that the string names is damaged.
+    /// A part of the token is damaged. The string names the part.
     #[error("the {0} of the token is damaged; check that you copied all of it")]
     Damaged(&'static str),
     /// The token is for another purpose.
@@ -228,7 +229,8 @@ impl FromStr for Token {
         };
         let kind_and_rest = TokenKind::ALL.iter().find_map(strip_kind);
         let (kind, rest) = kind_and_rest.ok_or(TokenError::NotAToken)?;
-        // Five parts are enough to detect too many, and keep the vector small for any input.
+        // Split off at most five parts: that detects a token with too many, and keeps the vector
+        // small for any input.
         let parts: Vec<&str> = rest.split('.').take(5).collect();
         let [id, secret, fingerprint] = parts[..] else {
             return Err(TokenError::Parts(parts.len()));
@@ -305,8 +307,8 @@ mod tests {
         let debug_text = format!("{token:?} {token:#?}");
         assert!(!debug_text.contains(&secret[..8]), "{debug_text}");
         assert!(debug_text.contains("Secret(...)") && !debug_text.contains("Secret(["));
-        let damaged = token.reveal().replace("yard-join", "yard-jion");
-        let error = damaged.parse::<Token>().unwrap_err();
+        let damaged_text = token.reveal().replace("yard-join", "yard-jion");
+        let error = damaged_text.parse::<Token>().unwrap_err();
         assert!(!format!("{error} {error:?}").contains(&secret[..8]));
     }
 

@@ -1,5 +1,5 @@
-//! The trust anchors of a cluster: the certificates of its three CAs, which together are the CA
-//! bundle, and their fingerprint.
+//! The trust anchors of a cluster: the certificates of its three CAs, and their fingerprint. The
+//! three certificates together are the "CA bundle", which is unrelated to code bundles.
 
 use super::IdentityError;
 use super::peer::{self, Peer, PeerError, PrincipalKind, URI_PREFIX};
@@ -157,10 +157,10 @@ impl Trust {
     ) -> Result<Peer, PeerError> {
         let peer = self.parse_and_check_cluster(leaf)?;
         let verifier = &self.client_verifiers[peer.principal.kind() as usize];
-        let verify_at = verification_time(&peer, now);
+        let verification_at = verification_time(&peer, now);
         // There are no intermediate certificates: the CAs issue directly.
         verifier
-            .verify_client_cert(leaf, &[], verify_at)
+            .verify_client_cert(leaf, &[], verification_at)
             .map_err(|_| PeerError::VerificationFailed)?;
         Ok(peer)
     }
@@ -177,12 +177,18 @@ impl Trust {
         now: UnixTime,
     ) -> Result<Peer, PeerError> {
         let peer = self.parse_and_check_cluster(leaf)?;
-        let parsed = ParsedCertificate::try_from(leaf).map_err(|_| PeerError::Unreadable)?;
+        let parsed_leaf = ParsedCertificate::try_from(leaf).map_err(|_| PeerError::Unreadable)?;
         let roots = &self.root_stores[peer.principal.kind() as usize];
         let algorithms = tls::crypto_provider().signature_verification_algorithms.all;
-        let verify_at = verification_time(&peer, now);
-        verify_server_cert_signed_by_trust_anchor(&parsed, roots, &[], verify_at, algorithms)
-            .map_err(|_| PeerError::VerificationFailed)?;
+        let verification_at = verification_time(&peer, now);
+        verify_server_cert_signed_by_trust_anchor(
+            &parsed_leaf,
+            roots,
+            &[],
+            verification_at,
+            algorithms,
+        )
+        .map_err(|_| PeerError::VerificationFailed)?;
         Ok(peer)
     }
 

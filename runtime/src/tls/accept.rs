@@ -45,7 +45,8 @@ pub struct ListenerLimits {
     pub handshakes_max: usize,
     /// The handshake timeout, in milliseconds.
     pub handshake_timeout_ms: u64,
-    /// The most authenticated connections, in total.
+    /// The most authenticated connections, in total. Connections without a certificate do not
+    /// count.
     pub connections_max: usize,
     /// The most connections of one authenticated principal.
     pub per_peer_max: usize,
@@ -65,8 +66,8 @@ impl ListenerLimits {
         ListenerLimits::for_descriptor_limit(fd_limit::raise_soft_limit())
     }
 
-    /// Limits that leave a quarter of the descriptors for files. A coordinator exits if it cannot
-    /// open its log, whereas a connection that has to wait does no harm.
+    /// Returns limits that leave a quarter of the descriptors for files. A coordinator exits if it
+    /// cannot open its Raft log, whereas a connection that has to wait does no harm.
     #[must_use]
     fn for_descriptor_limit(descriptor_limit: usize) -> ListenerLimits {
         let defaults = ListenerLimits::default();
@@ -132,8 +133,8 @@ impl Stream for TcpConnections {
     type Item = io::Result<(TcpStream, SocketAddr)>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let accepted = ready!(self.listener.poll_accept(cx));
-        Poll::Ready(Some(accepted.and_then(|(socket, address)| {
+        let accept_result = ready!(self.listener.poll_accept(cx));
+        Poll::Ready(Some(accept_result.and_then(|(socket, address)| {
             set_socket_options(&socket)?;
             Ok((socket, address))
         })))
@@ -207,12 +208,13 @@ where
             self.handshakes_by_age.pop_front();
         }
         if self.handshakes.len() >= self.limits.handshakes_max {
-            // Many finished handshakes may be queued behind a stalled one.
+            // The loop above removes finished handshakes only from the front, so many may remain
+            // behind a stalled one.
             self.handshakes_by_age.retain(|(_, handshake)| !handshake.is_finished());
-            let sources: Vec<IpAddr> =
+            let source_addresses: Vec<IpAddr> =
                 self.handshakes_by_age.iter().map(|(source, _)| *source).collect();
-            if let Some((source, oldest_handshake)) =
-                handshake_to_abort(&sources).and_then(|index| self.handshakes_by_age.remove(index))
+            if let Some((source, oldest_handshake)) = handshake_to_abort(&source_addresses)
+                .and_then(|index| self.handshakes_by_age.remove(index))
             {
                 debug!(
                     from = %source,
@@ -229,14 +231,14 @@ where
 }
 
 /// Returns the index of the oldest handshake from the address that has the most handshakes.
-/// `sources` has the source address of each handshake, oldest first.
-fn handshake_to_abort(sources: &[IpAddr]) -> Option<usize> {
-    let mut counts: BTreeMap<IpAddr, usize> = BTreeMap::new();
-    for address in sources {
-        *counts.entry(*address).or_default() += 1;
+/// `source_addresses` has the address of each handshake, oldest first.
+fn handshake_to_abort(source_addresses: &[IpAddr]) -> Option<usize> {
+    let mut count_by_address: BTreeMap<IpAddr, usize> = BTreeMap::new();
+    for address in source_addresses {
+        *count_by_address.entry(*address).or_default() += 1;
     }
-    let count_max = counts.values().max()?;
-    sources.iter().position(|address| counts.get(address) == Some(count_max))
+    let count_max = count_by_address.values().max()?;
+    source_addresses.iter().position(|address| count_by_address.get(address) == Some(count_max))
 }
 
 /// Performs one handshake. Returns `None` if it fails, or the connection is rejected.
@@ -287,9 +289,9 @@ async fn perform_handshake<IO: AsyncRead + AsyncWrite + Unpin>(
     Some(AcceptedConnection::new(stream, Caller::new(peer, address), expiry_timer, permit))
 }
 
-/// Acquires a connection permit. An authenticated peer waits up to `wait_max` for one: most user
-/// connections are short, so a permit is soon free, and a client whose connection is closed would
-/// not learn the reason.
+/// Acquires a connection permit. An authenticated peer waits up to `wait_max` for one instead of
+/// being rejected immediately. Most user connections are short, so a permit is soon free; and a
+/// rejected client would not learn why its connection was closed.
 async fn acquire_permit(
     limiter: &ConnectionLimiter,
     peer: Option<&Peer>,
@@ -316,7 +318,9 @@ where
         let this = &mut *self;
         loop {
             match this.handshakes.poll_join_next(cx) {
-                Poll::Ready(Some(Ok(Some(accepted)))) => return Poll::Ready(Some(Ok(accepted))),
+                Poll::Ready(Some(Ok(Some(connection)))) => {
+                    return Poll::Ready(Some(Ok(connection)));
+                }
                 // The handshake failed, was aborted, or panicked. None of these stops the loop.
                 Poll::Ready(Some(Ok(None) | Err(_))) => continue,
                 Poll::Ready(None) if this.is_listener_closed => return Poll::Ready(None),
@@ -375,8 +379,8 @@ mod tests {
 
     #[test]
     fn the_oldest_handshake_of_the_busiest_address_is_aborted() {
-        let addresses = |octets: &[u8]| {
-            octets.iter().map(|octet| [10, 0, 0, *octet].into()).collect::<Vec<IpAddr>>()
+        let addresses = |last_octets: &[u8]| {
+            last_octets.iter().map(|octet| [10, 0, 0, *octet].into()).collect::<Vec<IpAddr>>()
         };
         assert_eq!(handshake_to_abort(&addresses(&[1, 2, 3, 2])), Some(1));
         assert_eq!(handshake_to_abort(&addresses(&[3, 2, 1])), Some(0), "the oldest of all");

@@ -32,8 +32,8 @@ pub enum BootstrapError {
     },
 }
 
-/// Connects to a coordinator, which must present the CAs with this fingerprint. Afterwards,
-/// [`ClientTls::pinned_trust`] returns those CAs.
+/// Connects to a coordinator, which must present the CAs with this fingerprint (the CAs are
+/// "pinned"). Afterwards, [`ClientTls::pinned_trust`] returns those CAs.
 ///
 /// # Errors
 /// If the connection fails, or the server belongs to another cluster.

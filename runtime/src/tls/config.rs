@@ -15,7 +15,8 @@ use std::sync::{Arc, OnceLock};
 /// Why an identity cannot be used for connections.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// The certificate fails verification at the current time, which means that it has expired.
+    /// The certificate has expired. The string names its principal. Despite the message, a
+    /// certificate that is not valid yet is accepted.
     #[error("the certificate of {0} has expired or is not valid yet; check the system clock")]
     NotCurrent(String),
     /// rustls rejects the certificate or key.
@@ -130,7 +131,7 @@ impl fmt::Debug for ClientTls {
     }
 }
 
-/// Rejects an identity that peers would reject.
+/// Fails if the certificate has expired, since peers would reject it.
 fn check_unexpired(identity: &Identity) -> Result<(), TlsError> {
     let verification = identity.trust().verify_client(identity.certificate(), UnixTime::now());
     verification.map(drop).map_err(|_| TlsError::NotCurrent(identity.peer().principal.to_string()))
@@ -183,7 +184,6 @@ fn client_config_builder(
         .with_custom_certificate_verifier(verifier)
 }
 
-/// Applies the settings that all clients share.
 fn finish_client_config(mut config: ClientConfig) -> Arc<ClientConfig> {
     config.alpn_protocols = vec![ALPN_HTTP2.to_vec()];
     config.resumption = Resumption::disabled();

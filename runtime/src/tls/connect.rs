@@ -29,8 +29,8 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 /// How long an answer to a ping may take.
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
-/// The limit on the headers of one response. It is this high because coordinators of the first
-/// release send up to 32 KiB of error details, in Base64.
+/// The size limit on the headers of one response. It is far above the size of current errors,
+/// because coordinators of the first release send up to 32 KiB of error details, in Base64.
 const HEADERS_BYTES_MAX: u32 = 128 * 1024;
 
 /// The identity that the server must have.
@@ -98,14 +98,15 @@ pub enum ConnectError {
 /// # Errors
 /// If the connection is refused, or is not established within a few seconds.
 pub async fn dial(host: String, port: u16) -> io::Result<TcpStream> {
-    let connecting = TcpStream::connect((host.as_str(), port));
-    let socket = timeout(DIAL_TIMEOUT, connecting).await.map_err(|_| io::ErrorKind::TimedOut)??;
+    let connect_future = TcpStream::connect((host.as_str(), port));
+    let socket =
+        timeout(DIAL_TIMEOUT, connect_future).await.map_err(|_| io::ErrorKind::TimedOut)??;
     set_socket_options(&socket)?;
     Ok(socket)
 }
 
 /// Opens verified connections, for tonic's `Endpoint::connect_with_connector`. `D` is the function
-/// that opens a socket: [`dial`] for TCP, or the function of a simulated network.
+/// that opens a socket: [`dial`] for TCP, or its equivalent on a simulated network.
 #[derive(Clone, Debug)]
 pub struct Connector<D> {
     tls: Arc<ClientTls>,
@@ -140,12 +141,12 @@ where
         // A URI puts brackets around an IPv6 address, but sockets and TLS need it without them.
         let host = host.trim_start_matches('[').trim_end_matches(']').to_string();
         let server_name = ServerName::try_from(host.clone());
-        let dialing = (self.dial)(host, port);
+        let dial_future = (self.dial)(host, port);
         async move {
             let Ok(server_name) = server_name else {
                 return Err(ConnectError::InvalidAddress(address));
             };
-            let socket = match dialing.await {
+            let socket = match dial_future.await {
                 Ok(socket) => socket,
                 Err(error) => return Err(ConnectError::Dial(address, error)),
             };
@@ -162,7 +163,8 @@ where
     }
 }
 
-/// Converts a handshake error. If one of our verifiers rejected the server, keeps its reason.
+/// Converts a handshake error. If a verifier in `verify.rs` rejected the server, the result has
+/// that verifier's reason.
 fn handshake_error(address: String, error: io::Error) -> ConnectError {
     let cause = error.get_ref().and_then(|inner| inner.downcast_ref());
     match cause {
@@ -213,8 +215,8 @@ where
                 uri.to_string(),
             ))));
         };
-        let connecting = self.connect(host, port);
-        Box::pin(async move { connecting.await.map(TokioIo::new) })
+        let connect_future = self.connect(host, port);
+        Box::pin(async move { connect_future.await.map(TokioIo::new) })
     }
 }
 

@@ -1,8 +1,8 @@
 //! Total and per-peer connection limits of one listener.
 //!
 //! **Invariant.** However many connections users and unauthenticated clients open, agents and
-//! coordinators can still connect. A node that cannot renew its lease is marked `Lost`, and
-//! coordinators that cannot communicate elect no leader.
+//! coordinators can still connect. Otherwise nodes could not renew their leases and would be marked
+//! `Lost`, and coordinators could not elect a leader.
 
 use super::accept::ListenerLimits;
 use crate::identity::{Peer, Principal};
@@ -45,7 +45,7 @@ pub(super) struct ConnectionPermit {
     shared_permits: [Option<OwnedSemaphorePermit>; 2],
 }
 
-/// Which limit was reached.
+/// The limit that was reached, with its value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub(super) enum LimitReached {
     #[error("the peer has reached its limit of {0} connections")]
@@ -84,6 +84,7 @@ impl ConnectionLimiter {
         let unauthenticated_max = limits.unauthenticated_max;
         let principal = peer.map(|peer| peer.principal);
         let peer_key = principal.map_or(PeerKey::Unauthenticated(address), PeerKey::Authenticated);
+        // Each shared limit is a semaphore and its size, in the order of `shared_permits`.
         let (per_peer_max, shared_limits) = match principal {
             Some(Principal::User(_)) => (
                 limits.per_peer_max,
@@ -191,6 +192,7 @@ mod tests {
         for principal in [Principal::Node(NodeId(1)), Principal::Member(MemberId(1))] {
             permits.push(limiter.try_acquire(Some(&peer(principal)), loopback(1)).unwrap());
         }
+        // Closing one connection of user 1 lets that user connect again.
         permits.remove(0);
         permits.push(connect_user(1).unwrap());
         drop(permits);

@@ -1,5 +1,5 @@
-//! Connections between principals: TLS 1.3, where each side authenticates with a certificate from
-//! the CA of its kind.
+//! Connections between principals (coordinators, nodes and users), over TLS 1.3. Each side
+//! authenticates with a certificate from the CA for its kind of principal.
 //!
 //! - [`ServerTls`] and [`ClientTls`] hold the TLS configuration, and can replace it: open
 //!   connections continue, and new ones use the new certificate. Session resumption is disabled, so

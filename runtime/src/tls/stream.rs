@@ -51,12 +51,12 @@ pub struct AcceptedConnection<IO> {
 
 impl<IO> AcceptedConnection<IO> {
     pub(super) fn new(
-        inner: TlsStream<IO>,
+        tls_stream: TlsStream<IO>,
         caller: Caller,
         expiry_timer: Option<Pin<Box<Sleep>>>,
         permit: ConnectionPermit,
     ) -> AcceptedConnection<IO> {
-        AcceptedConnection { inner, caller, expiry_timer, _permit: permit }
+        AcceptedConnection { inner: tls_stream, caller, expiry_timer, _permit: permit }
     }
 
     /// The client of this connection.

@@ -36,11 +36,11 @@ fn identity_issued_at(
     principal: Principal,
     issued_wall_ms: u64,
 ) -> Identity {
-    let request = KeyRequest::new().unwrap();
+    let key_request = KeyRequest::new().unwrap();
     let lifetime_ms = CERTIFICATE_LIFETIME_MS;
     let issued =
-        authority.issue(request.der(), principal, &[], issued_wall_ms, lifetime_ms).unwrap();
-    request.complete(&issued.certificate, authority.trust().clone()).unwrap()
+        authority.issue(key_request.der(), principal, &[], issued_wall_ms, lifetime_ms).unwrap();
+    key_request.complete(&issued.certificate, authority.trust().clone()).unwrap()
 }
 
 type Listener = Incoming<TcpConnections, TcpStream>;
@@ -51,8 +51,8 @@ async fn listen(tls: &Arc<ServerTls>, limits: ListenerLimits) -> (Listener, Sock
     (Incoming::new(sockets, tls.clone(), limits), address)
 }
 
-/// Starts a server that sends the caller's name and then echoes its input. The server runs until
-/// its handle is aborted.
+/// Starts a server that sends a line with the client's principal, such as `user/3`, and then echoes
+/// the client's input. The server runs until its handle is aborted.
 async fn spawn_echo_server(
     tls: &Arc<ServerTls>,
     limits: ListenerLimits,
@@ -63,7 +63,7 @@ async fn spawn_echo_server(
         while let Some(Ok(mut stream)) = incoming.next().await {
             connections.spawn(async move {
                 let peer = stream.caller().peer.clone();
-                let name = peer.map_or("stranger".into(), |peer| peer.principal.to_string());
+                let name = peer.map_or("unauthenticated".into(), |peer| peer.principal.to_string());
                 let _ = stream.write_all(format!("{name}\n").as_bytes()).await;
                 let _ = stream.flush().await;
                 let mut byte = [0];
@@ -175,7 +175,7 @@ async fn unauthenticated_clients_are_admitted_only_where_allowed() {
     let (address, _permissive_server) = spawn_echo_server(&permissive_tls, limits).await;
     let mut first_stream =
         connect(address, &anonymous_tls, ExpectedServer::Any(PrincipalKind::Member)).await.unwrap();
-    assert_eq!(read_line(&mut first_stream).await.unwrap(), "stranger");
+    assert_eq!(read_line(&mut first_stream).await.unwrap(), "unauthenticated");
     let mut second_stream =
         connect(address, &anonymous_tls, ExpectedServer::Any(PrincipalKind::Member)).await.unwrap();
     assert_eq!(read_line(&mut second_stream).await, None, "the limit is one connection");
@@ -203,9 +203,9 @@ async fn a_user_at_the_connection_limit_waits_for_a_permit() {
     assert_eq!(read_line(&mut first_stream).await.unwrap(), "user/3");
     let mut second_stream =
         connect(address, &client_tls, ExpectedServer::Only(COORDINATOR)).await.unwrap();
-    let early_read =
+    let read_while_at_limit =
         tokio::time::timeout(Duration::from_millis(1), read_line(&mut second_stream)).await;
-    assert!(early_read.is_err(), "{early_read:?}");
+    assert!(read_while_at_limit.is_err(), "{read_while_at_limit:?}");
     drop(first_stream);
     assert_eq!(read_line(&mut second_stream).await.unwrap(), "user/3");
 }
@@ -242,12 +242,13 @@ async fn the_time_limit_of_a_connection_can_be_extended() {
     let limits = ListenerLimits { unauthenticated_timeout_ms: 1, ..ListenerLimits::default() };
     let (mut incoming, address) = listen(&server_tls, limits).await;
     let anonymous_tls = ClientTls::pinned(authority.trust().fingerprint());
-    let connecting = connect(address, &anonymous_tls, ExpectedServer::Any(PrincipalKind::Member));
-    let (_client, accepted) = tokio::join!(connecting, incoming.next());
-    let mut accepted = accepted.unwrap().unwrap();
+    let connect_future =
+        connect(address, &anonymous_tls, ExpectedServer::Any(PrincipalKind::Member));
+    let (_client, server_side) = tokio::join!(connect_future, incoming.next());
+    let mut server_side = server_side.unwrap().unwrap();
     let deadline = tokio::time::Instant::now() + std::time::Duration::from_millis(100);
-    accepted.caller().extend_deadline(deadline);
-    assert_eq!(accepted.read_u8().await.unwrap_err().kind(), std::io::ErrorKind::TimedOut);
+    server_side.caller().extend_deadline(deadline);
+    assert_eq!(server_side.read_u8().await.unwrap_err().kind(), std::io::ErrorKind::TimedOut);
     assert!(tokio::time::Instant::now() >= deadline);
 }
 
@@ -264,13 +265,13 @@ async fn a_joining_client_obtains_the_cas_that_match_the_fingerprint() {
     assert!(joining_tls.pinned_trust().is_none());
     let mut stream =
         connect(address, &joining_tls, ExpectedServer::Any(PrincipalKind::Member)).await.unwrap();
-    assert_eq!(read_line(&mut stream).await.unwrap(), "stranger");
+    assert_eq!(read_line(&mut stream).await.unwrap(), "unauthenticated");
     let received_trust = joining_tls.pinned_trust().unwrap();
     assert_eq!(received_trust.fingerprint(), authority.trust().fingerprint());
 }
 
-/// Accepts one connection with this certificate chain and the key of `key_owner`. The Tokio task
-/// returns all application data that the client sent.
+/// Starts a server that accepts one connection, with this certificate chain and the key of
+/// `key_owner`. Its Tokio task returns all application data that the client sent.
 async fn spawn_impostor(
     chain: Vec<rustls::pki_types::CertificateDer<'static>>,
     key_owner: &Identity,

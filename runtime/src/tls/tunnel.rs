@@ -66,7 +66,8 @@ impl<S: Unpin> AsyncWrite for Tunnel<S> {
         Poll::Ready(Ok(chunk.len()))
     }
 
-    /// There is nothing to flush: the channel's receiver sends the queued chunks.
+    /// There is nothing to flush: every written chunk is already in the channel, whose receiver
+    /// forwards it to the other end.
     fn poll_flush(self: Pin<&mut Self>, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }
@@ -107,16 +108,16 @@ mod tests {
         let (mut near, mut far) = connected_pair();
         // More than the channel holds, and not a multiple of the chunk size.
         let payload: Vec<u8> = (0..200_000u32).map(|index| (index % 251) as u8).collect();
-        let expected = payload.clone();
-        let writing = async move {
+        let expected_payload = payload.clone();
+        let write_future = async move {
             near.write_all(&payload).await.unwrap();
             near.shutdown().await.unwrap();
             near
         };
         let mut received = Vec::new();
-        let (mut near, read_result) = tokio::join!(writing, far.read_to_end(&mut received));
-        assert_eq!(read_result.unwrap(), expected.len());
-        assert!(received == expected);
+        let (mut near, read_result) = tokio::join!(write_future, far.read_to_end(&mut received));
+        assert_eq!(read_result.unwrap(), expected_payload.len());
+        assert!(received == expected_payload);
         // The other direction is still open.
         far.write_all(b"yes").await.unwrap();
         drop(far);

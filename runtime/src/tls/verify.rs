@@ -32,7 +32,7 @@ fn check_signature(
     verify_tls13_signature(message, certificate, signature, algorithms)
 }
 
-/// The methods that are the same in every verifier.
+/// Defines the methods for handshake signatures, which are the same in every verifier.
 macro_rules! signature_methods {
     () => {
         fn verify_tls12_signature(
@@ -63,7 +63,8 @@ macro_rules! signature_methods {
 #[derive(Debug)]
 pub(super) struct ClusterClientVerifier {
     pub(super) trust: Trust,
-    /// Whether a client may connect without a certificate, to join or to log in.
+    /// Whether a client may connect without a certificate, to join, log in or download the `yard`
+    /// program.
     pub(super) allows_unauthenticated: bool,
 }
 
@@ -129,14 +130,16 @@ impl ServerCertVerifier for PinnedServerVerifier {
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let unknown_issuer = Error::InvalidCertificate(CertificateError::UnknownIssuer);
-        let Ok(trust) = Trust::from_certificates(intermediates) else { return Err(unknown_issuer) };
+        let unknown_issuer_error = Error::InvalidCertificate(CertificateError::UnknownIssuer);
+        let Ok(trust) = Trust::from_certificates(intermediates) else {
+            return Err(unknown_issuer_error);
+        };
         if trust.fingerprint() != self.fingerprint {
             let found = trust.fingerprint();
             let expected = self.fingerprint;
-            let mismatch = crate::identity::IdentityError::Fingerprint { found, expected };
-            let mismatch = OtherError(Arc::new(mismatch));
-            return Err(Error::InvalidCertificate(CertificateError::Other(mismatch)));
+            let mismatch_error = crate::identity::IdentityError::Fingerprint { found, expected };
+            let mismatch_error = OtherError(Arc::new(mismatch_error));
+            return Err(Error::InvalidCertificate(CertificateError::Other(mismatch_error)));
         }
         trust.verify_server(leaf, now).map_err(certificate_error)?;
         // `set` fails if an earlier handshake has pinned the CAs. They have the same fingerprint,
