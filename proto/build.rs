@@ -57,7 +57,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     std::fs::write(out_dir.join("public.bin"), public_descriptors.encode_to_vec())?;
     std::fs::write(out_dir.join("all.bin"), stripped_descriptors.encode_to_vec())?;
-    let unary_request_impls = implement_unary_requests(&public_descriptors);
+    let unary_request_impls = generate_unary_request_impls(&public_descriptors);
     std::fs::write(out_dir.join("unary_requests.rs"), unary_request_impls)?;
     tonic_prost_build::configure()
         .bytes(".")
@@ -67,14 +67,14 @@ fn main() -> Result<(), Box<dyn Error>> {
         .emit_rerun_if_changed(false)
         .compile_fds(all_descriptors)?;
     for path in ["yard.v1.rs", "yard.internal.v1.rs"].map(|name| out_dir.join(name)) {
-        std::fs::write(&path, use_shared_unary_code(&std::fs::read_to_string(&path)?))?;
+        std::fs::write(&path, rewrite_unary_methods(&std::fs::read_to_string(&path)?))?;
     }
     Ok(())
 }
 
 /// Rewrites the generated unary methods to call the shared code in `src/unary.rs`. Tonic has no
 /// option for that.
-fn use_shared_unary_code(generated_code: &str) -> String {
+fn rewrite_unary_methods(generated_code: &str) -> String {
     const CODEC: &str = "tonic_prost::ProstCodec::default()";
     assert!(generated_code.contains(CODEC), "tonic's generated code has changed");
     // Each method creates its codec, and then makes one call with it. So the text up to the next
@@ -92,7 +92,7 @@ fn use_shared_unary_code(generated_code: &str) -> String {
 }
 
 /// Generates an implementation of `UnaryRequest` for the request of each unary RPC.
-fn implement_unary_requests(descriptors: &FileDescriptorSet) -> String {
+fn generate_unary_request_impls(descriptors: &FileDescriptorSet) -> String {
     let messages = descriptors.file.iter().flat_map(|file| &file.message_type);
     let has_request_id =
         |message: &&DescriptorProto| message.field.iter().any(|field| field.name() == "request_id");

@@ -37,7 +37,7 @@ const LOGIN_HASH_DIGITS: usize = 24;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AccountOptions {
     /// Whether missing accounts are created.
-    pub creates_accounts: bool,
+    pub should_create_accounts: bool,
     /// Uids to use instead of the derived ones, by login.
     pub pinned_uids: BTreeMap<String, u32>,
 }
@@ -54,7 +54,7 @@ impl AccountOptions {
             {
                 let entry = format!("{login}={uid}");
                 let fix = "give each login one UID of its own";
-                root.report_conflict(
+                root.report_invalid(
                     "account_ids",
                     &entry,
                     "the login or the UID appears twice",
@@ -63,7 +63,7 @@ impl AccountOptions {
             }
             pinned_uids.insert(login, uid);
         }
-        AccountOptions { creates_accounts, pinned_uids }
+        AccountOptions { should_create_accounts: creates_accounts, pinned_uids }
     }
 }
 
@@ -82,7 +82,7 @@ impl AccountCreator {
             pinned_uids: options.pinned_uids.clone(),
             creation_lock: Mutex::new(()),
         };
-        options.creates_accounts.then(new_creator).map(Arc::new)
+        options.should_create_accounts.then(new_creator).map(Arc::new)
     }
 
     /// Creates an account unless it exists. The error message is addressed to the job's owner.

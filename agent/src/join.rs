@@ -18,7 +18,7 @@ use thiserror::Error;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 use yard_agent_base::cgroup::CgroupSupport;
-use yard_agent_base::node_files::{JoinFile, NodeFiles, NodeFilesError, NodeIdentityFile};
+use yard_agent_base::node_files::{JoinRequestFile, NodeFiles, NodeFilesError, NodeIdentityFile};
 use yard_common::id::{ClusterId, Generation, Incarnation, LeaseId, NodeId, RequestId};
 use yard_common::limits::{LABEL_BYTES_MAX, MEMBERS_MAX};
 use yard_convert::wire::{Payload, PayloadError};
@@ -90,7 +90,7 @@ impl From<NodeIdentityFile> for JoinedNode {
 /// # Errors
 /// If the node file cannot be read.
 pub fn read_joined_node(data_dir: &Path) -> Result<Option<JoinedNode>, JoinError> {
-    Ok(NodeFiles::new(data_dir).read_node()?.map(JoinedNode::from))
+    Ok(NodeFiles::new(data_dir).read_node_identity()?.map(JoinedNode::from))
 }
 
 /// Why a machine did not join.
@@ -136,7 +136,7 @@ pub enum JoinError {
     Key(#[source] IdentityError),
     /// The server does not belong to the token's cluster. The secret was not sent.
     #[error("cannot verify the coordinator, so the secret was not sent")]
-    ForeignCluster(#[source] BootstrapError),
+    WrongCluster(#[source] BootstrapError),
     /// No coordinator accepted the request before the deadline.
     #[error("cannot join: no coordinator accepted the request in time: {last_error}")]
     TimedOut {
@@ -195,7 +195,7 @@ pub async fn join(options: Options) -> Result<JoinedNode, JoinError> {
     let node_files = NodeFiles::create(&options.data_dir)?;
     let _lock =
         DirectoryLock::try_acquire(node_files.directory()).map_err(JoinError::DirectoryInUse)?;
-    if let Some(node_file) = node_files.read_node()? {
+    if let Some(node_file) = node_files.read_node_identity()? {
         if node_file.token == options.token.id {
             return Ok(node_file.into());
         }
@@ -212,7 +212,7 @@ pub async fn join(options: Options) -> Result<JoinedNode, JoinError> {
 
 /// A join request and its private key.
 struct PendingRequest {
-    file: JoinFile,
+    file: JoinRequestFile,
     key: KeyRequest,
 }
 
@@ -223,7 +223,8 @@ async fn load_or_create_request(
 ) -> Result<PendingRequest, JoinError> {
     let token_id = options.token.id;
     let key_path = node_files.directory().join(KEY_FILE);
-    if let Some(file) = node_files.read_join()?.filter(|pending| pending.token == token_id) {
+    if let Some(file) = node_files.read_join_request()?.filter(|pending| pending.token == token_id)
+    {
         // Earlier versions did not store the key.
         let key = KeyRequest::load(&key_path).or_else(|_| generate_and_save_key(&key_path))?;
         return Ok(PendingRequest { file, key });
@@ -249,8 +250,8 @@ async fn load_or_create_request(
     let job_processes = JobProcessMatcher::new(None, PathBuf::new());
     let probe = inventory_report::start_gpu_probe(&scan_options, &options.health, job_processes)
         .map_err(JoinError::SpawnThread)?;
-    let gpu_scan = probe.client().fresh_round().await.scan.clone();
-    let gpu_numa_nodes = gpu_scan.numa_nodes();
+    let gpu_scan = probe.client().run_fresh_round().await.scan.clone();
+    let gpu_numa_nodes = gpu_scan.gpu_numa_nodes();
     let node_scan = inventory_report::scan_node(
         &scan_options,
         &CgroupSupport::none(),
@@ -259,7 +260,7 @@ async fn load_or_create_request(
     )
     .await?;
     let request_id = RequestId::from_u128(rand::random());
-    let file = JoinFile {
+    let file = JoinRequestFile {
         token: token_id,
         request: request_id,
         name: options.node_name.clone(),
@@ -267,7 +268,7 @@ async fn load_or_create_request(
     };
     let key = generate_and_save_key(&key_path)?;
     // Saved after the key, so that a stored request always has one.
-    node_files.save_join(&file)?;
+    node_files.save_join_request(&file)?;
     Ok(PendingRequest { file, key })
 }
 
@@ -322,7 +323,7 @@ async fn send_request(
     let connection = connect_pinned(address, options.token.fingerprint).await;
     let (channel, tls) = connection.map_err(|error| match error {
         BootstrapError::WrongCluster { .. } => {
-            RequestFailure::Permanent(JoinError::ForeignCluster(error))
+            RequestFailure::Permanent(JoinError::WrongCluster(error))
         }
         BootstrapError::Unreachable { .. } => RequestFailure::Retryable(error.to_string()),
     })?;
@@ -405,8 +406,8 @@ fn store_identity(
         is_managed: response.is_managed,
     };
     // Saved last: this file marks the machine as joined.
-    node_files.save_node(&node_file)?;
-    node_files.remove_join()?;
+    node_files.save_node_identity(&node_file)?;
+    node_files.remove_join_request()?;
     // The key is now part of the identity, in the same directory, so a leftover copy is harmless.
     std::fs::remove_file(node_files.directory().join(KEY_FILE)).ok();
     Ok(node_file.into())

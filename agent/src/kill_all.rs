@@ -60,7 +60,7 @@ pub fn kill_all(data_dir: &Path, cgroups: &CgroupSupport) -> Result<usize, KillA
         .into_iter()
         .map(|(id, shim_dir)| RemainingAssignment::new(id, shim_dir))
         .collect();
-    let mut killed_count = kill_round(&mut remaining_assignments);
+    let mut killed_count = kill_and_remove_finished(&mut remaining_assignments);
     let deadline = Instant::now() + EXIT_TIMEOUT;
     while !remaining_assignments.is_empty() {
         if Instant::now() > deadline {
@@ -70,14 +70,14 @@ pub fn kill_all(data_dir: &Path, cgroups: &CgroupSupport) -> Result<usize, KillA
             ));
         }
         std::thread::sleep(POLL_INTERVAL);
-        killed_count += kill_round(&mut remaining_assignments);
+        killed_count += kill_and_remove_finished(&mut remaining_assignments);
     }
     let paths = Paths::new(data_dir);
     file_server::kill_server(&paths);
     kill_untracked(data_dir, cgroups, deadline)?;
     mounts::unmount_all(&paths);
     let keep_no_secrets = |_| false;
-    secret_files::sweep(paths.root(), keep_no_secrets);
+    secret_files::remove_all_except(paths.root(), keep_no_secrets);
     remove_lease_file(data_dir)?;
     Ok(killed_count)
 }
@@ -98,7 +98,7 @@ fn kill_untracked(
             cgroups.pids()
         } else {
             // Any process can forge the environment marker, so it is used only without cgroups.
-            marked_processes(data_dir)
+            marked_ranks_and_their_shims(data_dir)
         };
         if untracked_pids.is_empty() {
             return Ok(());
@@ -113,9 +113,9 @@ fn kill_untracked(
 
 /// The pids of the ranks whose environment has the *marker* of this data directory, a variable that
 /// shims set for their ranks. The pids of their shims come first in the list.
-fn marked_processes(data_dir: &Path) -> Vec<i32> {
+fn marked_ranks_and_their_shims(data_dir: &Path) -> Vec<i32> {
     let mut rank_pids =
-        process::find_marked_with_prefix(&launch::assignment_marker_prefix(data_dir));
+        process::find_pids_with_marker_prefix(&launch::assignment_marker_prefix(data_dir));
     let parent_pids = rank_pids.iter().filter_map(|pid| Some(process::stat(*pid)?.parent_pid));
     let mut pids: Vec<i32> =
         parent_pids.filter(|pid| process::has_subcommand(*pid, "shim")).collect();
@@ -174,7 +174,7 @@ struct RemainingAssignment {
 /// Sends one round of kills to the processes of these assignments, and removes from the list each
 /// assignment that has no process left. Returns how many of the removed assignments ever had a
 /// process to kill.
-fn kill_round(remaining_assignments: &mut Vec<RemainingAssignment>) -> usize {
+fn kill_and_remove_finished(remaining_assignments: &mut Vec<RemainingAssignment>) -> usize {
     let had_processes = |assignment: &RemainingAssignment| {
         assignment.had_live_shim
             || assignment.orphans.as_ref().is_some_and(Orphans::has_found_processes)
@@ -213,7 +213,7 @@ fn load_orphans(id: AssignmentId, shim_dir: &Path) -> Option<Orphans> {
         ShimInput::from_bytes(&std::fs::read(shim_dir.join(SHIM_INPUT_FILE)).ok()?).ok()?;
     let recorded_state = RecordedState::read(&shim_dir.join(RECORD_FILE)).unwrap_or_default();
     let is_same_boot = recorded_state.boot_id == Some(shim_input.settings.boot_id);
-    let main_processes = if is_same_boot { recorded_state.processes } else { Vec::new() };
+    let main_processes = if is_same_boot { recorded_state.main_processes } else { Vec::new() };
     let cgroup = shim_input.settings.cgroups().cgroup_named(&assignment_tag(id));
     Some(Orphans::new(
         cgroup,

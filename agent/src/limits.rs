@@ -176,9 +176,9 @@ pub const METRIC_UPLOAD_BYTES_MAX: usize = 2 << 20;
 pub const METRIC_UPLOAD_FILES_MAX: usize = 1_024;
 /// Attempts whose resource usage samples wait for upload. Further attempts have a gap in their
 /// series.
-pub const SYSTEM_RECORDINGS_MAX: usize = 1_024;
+pub const USAGE_RECORDINGS_UNSENT_MAX: usize = 1_024;
 /// Resource usage samples of one series that wait for upload. A longer series is downsampled.
-pub const SYSTEM_POINTS_UNSENT_MAX: usize = 64;
+pub const USAGE_POINTS_UNSENT_MAX: usize = 64;
 /// Rounds of resource usage samples that wait while an upload is in progress. Further ones are
 /// dropped.
 pub const SAMPLE_ROUNDS_MAX: usize = 32;

@@ -51,8 +51,9 @@ pub(crate) async fn fetch_cluster_credentials(
         let request = request.clone();
         async move { client.registry_login(request).await }
     };
-    let response =
-        link::call_any(cluster, request_credentials).await.map_err(ImageFailure::node_error)?;
+    let response = link::call_any_coordinator(cluster, request_credentials)
+        .await
+        .map_err(ImageFailure::node_error)?;
     let credentials =
         response.login.map(|login| RegistryCredentials::parse(&login.data, host)).transpose();
     credentials.map_err(|reason| {
@@ -68,7 +69,7 @@ pub(crate) fn peer_blob_source(
     assignment: AssignmentId,
 ) -> PeerSource {
     let allocation_id = assignment.allocation.0;
-    let group = u32::from(assignment.group);
+    let group = u32::from(assignment.group_index);
     Box::new(move |blob_key, offset| {
         let request = FetchBlobRequest { allocation_id, group, key: blob_key, offset };
         Box::pin(open_blob_stream(tls.clone(), source.clone(), request))
@@ -83,7 +84,7 @@ async fn open_blob_stream(
     let stream =
         peers::fetch_blob(&tls, &source, request).await.map_err(|error| error.to_string())?;
     let pieces = stream.map(|piece| match piece {
-        Ok(piece) => Ok(BlobPiece { data: piece.data, size_bytes: piece.size_bytes }),
+        Ok(piece) => Ok(BlobPiece { data: piece.data, total_bytes: piece.size_bytes }),
         Err(status) => Err(status.message().to_string()),
     });
     Ok(Box::pin(pieces))

@@ -68,14 +68,14 @@ impl PoolImagePreloader {
                 () = stop.cancelled() => return,
                 _ = preload_rx.changed() => {}
                 _ = default_image_rx.changed() => {}
-                () = self.keep_preloaded(&preload_list) => {}
-                () = self.keep_checking(&default_image), if should_check_default => {}
+                () = self.preload_periodically(&preload_list) => {}
+                () = self.check_periodically(&default_image), if should_check_default => {}
             }
         }
     }
 
     /// Pulls the images periodically. Never returns.
-    async fn keep_preloaded(&self, references: &[String]) {
+    async fn preload_periodically(&self, references: &[String]) {
         let mut backoff = Backoff::new(FIRST_RETRY_DELAY_MS, REFRESH_INTERVAL_MS);
         loop {
             let mut are_all_pulled = true;
@@ -86,19 +86,19 @@ impl PoolImagePreloader {
                 are_all_pulled &= pull_result.is_ok();
                 self.publish_result(image, pull_result.err());
             }
-            sleep(next_delay(&mut backoff, are_all_pulled)).await;
+            sleep(advance_backoff(&mut backoff, are_all_pulled)).await;
         }
     }
 
     /// Checks the image periodically. Never returns.
-    async fn keep_checking(&self, image: &str) {
+    async fn check_periodically(&self, image: &str) {
         let mut backoff = Backoff::new(FIRST_RETRY_DELAY_MS, REFRESH_INTERVAL_MS);
         let Ok(reference) = image.parse::<Reference>() else { return std::future::pending().await };
         loop {
             let check_result = self.check_image(&reference).await;
             let delay = match reference {
                 Reference::File(_) => Duration::from_millis(FILE_CHECK_INTERVAL_MS),
-                Reference::Registry(_) => next_delay(&mut backoff, check_result.is_ok()),
+                Reference::Registry(_) => advance_backoff(&mut backoff, check_result.is_ok()),
             };
             self.publish_result(image, check_result.err());
             sleep(delay).await;
@@ -146,7 +146,7 @@ impl PoolImagePreloader {
 }
 
 /// Returns the delay before the next request to a registry, and updates the backoff.
-fn next_delay(backoff: &mut Backoff, has_succeeded: bool) -> Duration {
+fn advance_backoff(backoff: &mut Backoff, has_succeeded: bool) -> Duration {
     if has_succeeded {
         backoff.reset();
         return Duration::from_millis(REFRESH_INTERVAL_MS);

@@ -21,7 +21,7 @@ use crate::driver::{self, DriverError};
 use crate::fatal::FatalError;
 use crate::inventory::InventoryError;
 use crate::kill_all::KillAllError;
-use crate::session::{Shared, certificate};
+use crate::session::{SessionState, certificate};
 use crate::shutdown;
 use std::io;
 use std::path::PathBuf;
@@ -40,7 +40,7 @@ use yard_runtime::shutdown::{Signal, Signals, TokioTaskOutcome, TokioTasks};
 use yard_runtime::tls::TlsError;
 
 /// How long Tokio tasks may take to stop.
-const TASK_STOP_TIMEOUT: Duration = Duration::from_secs(3);
+const TOKIO_TASK_STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the driver may take to answer a liveness check.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(5);
 /// The exit code of a process whose storage failed (`EX_SOFTWARE`).
@@ -134,7 +134,7 @@ pub struct Service;
 #[derive(Debug)]
 pub struct RunningAgent {
     node_file: NodeIdentityFile,
-    shared: Arc<Shared>,
+    shared: Arc<SessionState>,
     driver: Arc<driver::DriverHandle>,
     /// All Tokio tasks except `maintenance_task`.
     tasks: TokioTasks,
@@ -185,7 +185,7 @@ impl RunningAgent {
     }
 
     /// Whether the driver responds. All Tokio tasks depend on it.
-    pub async fn is_alive(&self) -> bool {
+    pub async fn is_driver_responsive(&self) -> bool {
         let response = tokio::time::timeout(LIVENESS_TIMEOUT, self.driver.statuses()).await;
         matches!(response, Ok(Ok(_)))
     }
@@ -257,7 +257,8 @@ impl RunningAgent {
     }
 
     async fn stop_maintenance_task(&mut self) {
-        for overdue_task in std::mem::take(&mut self.maintenance_task).stop(TASK_STOP_TIMEOUT).await
+        for overdue_task in
+            std::mem::take(&mut self.maintenance_task).stop(TOKIO_TASK_STOP_TIMEOUT).await
         {
             tracing::warn!(
                 outcome = ?overdue_task.outcome,
@@ -268,7 +269,7 @@ impl RunningAgent {
 
     async fn stop_tasks_and_driver(mut self) -> Result<(), ServiceError> {
         self.stop_maintenance_task().await;
-        for overdue_task in self.tasks.stop(TASK_STOP_TIMEOUT).await {
+        for overdue_task in self.tasks.stop(TOKIO_TASK_STOP_TIMEOUT).await {
             tracing::warn!(
                 task = overdue_task.name,
                 outcome = ?overdue_task.outcome,
@@ -340,7 +341,7 @@ async fn supervise(
                 }
             },
             () = watchdog_timer.tick() => {
-                if agent.is_alive().await {
+                if agent.is_driver_responsive().await {
                     systemd.ping_watchdog();
                 }
             }

@@ -41,14 +41,14 @@ pub fn run_subprogram(name: &OsStr, args: impl Iterator<Item = OsString>) -> Opt
         // Prints the archive of a directory.
         "pack" => code::pack_main(args),
         "pmix-server" => pmix::main(args),
-        "python-packages" => packages::main(),
+        "python-packages" => packages::python_packages_main(),
         "read-metrics" => metric_reader::main(args),
         "run-batches" => helper::batch::main(args),
-        "secret-files" => secret_files::main(args),
+        "secret-files" => secret_files::write_files_main(args),
         // Replaces `ssh`: runs a program on another node of the gang.
         "shim-dial" => helper::call::dial(args),
         // Deletes directory trees.
-        "sweep" => tree::main(args),
+        "sweep" => tree::sweeper_main(args),
         "unpack" => code::unpack_main(args),
         _ => return None,
     })

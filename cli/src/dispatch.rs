@@ -71,7 +71,9 @@ async fn run_coordinator_command(
         CoordinatorCommand::Run(args) => daemon::coordinator::run(args, build).await,
         CoordinatorCommand::Join(args) => daemon::coordinator::join(args, build).await,
         CoordinatorCommand::Login(args) => daemon::login::login(args).await,
-        CoordinatorCommand::Address(args) => daemon::address::address(args, build).await,
+        CoordinatorCommand::Address(args) => {
+            daemon::address::show_or_set_addresses(args, build).await
+        }
         CoordinatorCommand::Restore(args) => daemon::restore::restore(args, build).await,
         CoordinatorCommand::Extract(args) => daemon::extract::extract(args),
         CoordinatorCommand::Reset(args) => daemon::coordinator::reset(args),

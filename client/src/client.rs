@@ -1,7 +1,7 @@
 //! The client: one gRPC channel per coordinator, and the retry loop that every call goes through.
 
 use crate::error::{ClientError, RetryDecision, decide_retry, describe_status};
-use crate::route::{NextTry, RetryState, Route};
+use crate::failover::{AddressRotation, NextTry, RetryState};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::future::Future;
@@ -21,7 +21,7 @@ use yard_runtime::identity::{Identity, PrincipalKind};
 use yard_runtime::tls::{self, ClientTls, ExpectedServer};
 
 /// The delay after every coordinator has been tried once.
-const BACKOFF: Backoff = Backoff::new(50, 1_000);
+const RETRY_BACKOFF: Backoff = Backoff::new(50, 1_000);
 /// The minimum time that a try needs. A call fails instead of retrying if less than this would
 /// remain of its retry timeout.
 const TRY_DURATION_MIN: Duration = Duration::from_millis(100);
@@ -80,12 +80,12 @@ impl Options {
 /// A client of one cluster. Clones share their connections.
 #[derive(Clone)]
 pub struct Client {
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     /// How long a call is retried.
     pub(crate) retry_timeout: Duration,
 }
 
-struct Shared {
+struct SharedState {
     tls: Arc<ClientTls>,
     try_timeout: Duration,
     on_wait: fn(&str),
@@ -93,7 +93,7 @@ struct Shared {
 }
 
 struct KnownCoordinators {
-    route: Route,
+    rotation: AddressRotation,
     channels: BTreeMap<String, Channel>,
     /// The Raft log index of the newest known coordinator list.
     roster_index: u64,
@@ -105,7 +105,7 @@ struct KnownCoordinators {
 
 impl fmt::Debug for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Client({:?})", self.lock_coordinators().route)
+        write!(f, "Client({:?})", self.lock_coordinators().rotation)
     }
 }
 
@@ -123,7 +123,7 @@ impl Client {
             return Err(ClientError::NoAddress);
         }
         let coordinators = KnownCoordinators {
-            route: Route::new(&options.addresses),
+            rotation: AddressRotation::new(&options.addresses),
             channels: BTreeMap::new(),
             roster_index: options.members_index,
             fetched_roster: None,
@@ -131,7 +131,7 @@ impl Client {
         };
         Ok(Client {
             retry_timeout: options.patience,
-            shared: Arc::new(Shared {
+            shared: Arc::new(SharedState {
                 tls: ClientTls::new(&options.identity)?,
                 try_timeout: options.try_timeout,
                 on_wait: options.on_wait,
@@ -194,7 +194,7 @@ impl Client {
         let started_at = Instant::now();
         let mut has_reported_wait = false;
         let deadline = started_at + self.retry_timeout;
-        let mut backoff = BACKOFF;
+        let mut backoff = RETRY_BACKOFF;
         let mut retry_state = RetryState::default();
         loop {
             let (address, channel, coordinator_count) = self.current_coordinator()?;
@@ -228,7 +228,7 @@ impl Client {
                     retry_state.record_hint(&address)
                 }
                 RetryDecision::Redirect(_) | RetryDecision::Retry => {
-                    self.lock_coordinators().route.advance_from(&address);
+                    self.lock_coordinators().rotation.advance_from(&address);
                     // A status has a source only if it was created locally, from a connection
                     // error.
                     let did_respond = std::error::Error::source(&status).is_none();
@@ -296,7 +296,7 @@ impl Client {
             .collect();
         let mut coordinators = self.lock_coordinators();
         if !addresses.is_empty() && status.members_index > coordinators.roster_index {
-            coordinators.route.update_coordinators(&addresses);
+            coordinators.rotation.update_coordinators(&addresses);
             coordinators.roster_index = status.members_index;
             let incarnation = status.incarnation;
             coordinators.fetched_roster =
@@ -307,8 +307,8 @@ impl Client {
     /// The address and channel of the coordinator to try, and the number of known coordinators.
     fn current_coordinator(&self) -> Result<(String, Channel, usize), ClientError> {
         let mut coordinators = self.lock_coordinators();
-        let address = coordinators.route.current().ok_or(ClientError::NoAddress)?.to_string();
-        let coordinator_count = coordinators.route.len();
+        let address = coordinators.rotation.current().ok_or(ClientError::NoAddress)?.to_string();
+        let coordinator_count = coordinators.rotation.len();
         if let Some(channel) = coordinators.channels.get(&address) {
             return Ok((address, channel.clone(), coordinator_count));
         }
@@ -322,7 +322,7 @@ impl Client {
     /// Sends the next tries to `leader`. An invalid address is the server's fault, and is ignored.
     fn follow_leader_hint(&self, leader: &str) {
         match tls::endpoint(leader) {
-            Ok(_) => self.lock_coordinators().route.prefer(leader),
+            Ok(_) => self.lock_coordinators().rotation.prefer(leader),
             Err(_) => tracing::debug!(leader, "ignoring a leader hint with an invalid address"),
         }
     }

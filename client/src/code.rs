@@ -12,7 +12,7 @@ use yard_proto::v1::{
 };
 
 /// The capacity of the send queue. Senders wait while it is full.
-const QUEUE_LEN_MAX: usize = 8;
+const SEND_QUEUE_LEN_MAX: usize = 8;
 
 /// An upload in progress: the file list was sent, and the coordinator has reported which file
 /// contents it lacks.
@@ -20,7 +20,7 @@ const QUEUE_LEN_MAX: usize = 8;
 pub struct Upload {
     /// The contents that must be sent, in order, as indices into the manifest's distinct contents.
     pub missing: Vec<u32>,
-    inputs: UploadInputs,
+    sender: UploadInputs,
     responses: Streaming<UploadResponse>,
 }
 
@@ -51,11 +51,11 @@ impl Client {
         self.call_with_retries(|channel| {
             let file_list = file_list.clone();
             async move {
-                let (sender, receiver) = mpsc::channel(QUEUE_LEN_MAX);
+                let (sender, receiver) = mpsc::channel(SEND_QUEUE_LEN_MAX);
                 let mut client = CodeServiceClient::new(channel);
                 let response = client.upload(ReceiverStream::new(receiver)).await?;
                 let (metadata, responses, extensions) = response.into_parts();
-                let upload = Upload::begin(sender, responses, file_list).await?;
+                let upload = Upload::send_file_list(sender, responses, file_list).await?;
                 Ok(Response::from_parts(metadata, upload, extensions))
             }
         })
@@ -65,7 +65,7 @@ impl Client {
 
 impl Upload {
     /// Sends the file list, and waits for the coordinator to report which contents it lacks.
-    async fn begin(
+    async fn send_file_list(
         sender: mpsc::Sender<UploadRequest>,
         mut responses: Streaming<UploadResponse>,
         file_list: Bytes,
@@ -84,7 +84,7 @@ impl Upload {
         match responses.message().await?.and_then(|response| response.what) {
             Some(upload_response::What::Missing(missing)) => {
                 let missing = missing.positions;
-                Ok(Upload { missing, inputs: UploadInputs(sender), responses })
+                Ok(Upload { missing, sender: UploadInputs(sender), responses })
             }
             Some(upload_response::What::Stored(_)) | None => {
                 Err(Status::internal("the coordinator did not report which files to upload"))
@@ -95,7 +95,7 @@ impl Upload {
     /// A handle for sending the missing file contents.
     #[must_use]
     pub fn inputs(&self) -> UploadInputs {
-        self.inputs.clone()
+        self.sender.clone()
     }
 
     /// Completes the upload after all contents were sent. On success, a majority of the
@@ -104,7 +104,7 @@ impl Upload {
     /// # Errors
     /// If the coordinator rejects the upload, or the connection breaks.
     pub async fn finish(self) -> Result<CodeRef, ClientError> {
-        let Upload { inputs, mut responses, .. } = self;
+        let Upload { sender: inputs, mut responses, .. } = self;
         drop(inputs);
         match responses.message().await?.and_then(|response| response.what) {
             Some(upload_response::What::Stored(code)) => Ok(code),

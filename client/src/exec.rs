@@ -15,7 +15,7 @@ use yard_proto::v1::{
 };
 
 /// The capacity of the send queue. Senders wait while it is full.
-const QUEUE_LEN_MAX: usize = 8;
+const SEND_QUEUE_LEN_MAX: usize = 8;
 
 /// A bidirectional exec or port-forward stream. It ends with its connection and is not retried,
 /// because a retry would start another process or connection.
@@ -86,7 +86,7 @@ impl Client {
 
 /// Creates a send queue that already holds `first_message`.
 fn queue_starting_with<T>(first_message: T) -> (mpsc::Sender<T>, mpsc::Receiver<T>) {
-    let (sender, receiver) = mpsc::channel(QUEUE_LEN_MAX);
+    let (sender, receiver) = mpsc::channel(SEND_QUEUE_LEN_MAX);
     // This cannot fail: the queue is empty, and its receiver is alive.
     let _ = sender.try_send(first_message);
     (sender, receiver)

@@ -18,11 +18,11 @@ mod client;
 mod code;
 mod error;
 mod exec;
+mod failover;
 mod files;
 mod login;
 mod logs;
 mod reopen;
-mod route;
 mod watch;
 mod write;
 

@@ -125,12 +125,12 @@ struct ResumePoint {
     /// The last event that was returned, as its log index and its position within that log entry.
     /// One entry may have several events, so a reopened stream repeats that entry, and duplicates
     /// are dropped.
-    last_event: Option<(u64, u32)>,
+    last_event_key: Option<(u64, u32)>,
 }
 
 impl ResumePoint {
     fn new(from_index: u64) -> ResumePoint {
-        ResumePoint { from_index, last_event: None }
+        ResumePoint { from_index, last_event_key: None }
     }
 
     /// Advances the position past a message. Returns `None` for a duplicate event.
@@ -138,12 +138,12 @@ impl ResumePoint {
         match payload {
             Payload::Event(event) => {
                 let event_key = (event.index, event.position);
-                if self.last_event.is_some_and(|last_key| event_key <= last_key)
+                if self.last_event_key.is_some_and(|last_key| event_key <= last_key)
                     || event.index < self.from_index
                 {
                     return None;
                 }
-                self.last_event = Some(event_key);
+                self.last_event_key = Some(event_key);
                 self.from_index = event.index;
                 Some(WatchItem::Event(event))
             }

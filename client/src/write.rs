@@ -17,7 +17,7 @@ use yard_proto::v1::{FileBegin, FileEnd, FilePlace, WriteFilesRequest, WriteFile
 use yard_runtime::digest::Sha256;
 
 /// The capacity of the send queue. Senders wait while it is full.
-const QUEUE_LEN_MAX: usize = 8;
+const SEND_QUEUE_LEN_MAX: usize = 8;
 /// How long a file is retried while no further bytes reach the node. It is long because, after a
 /// network partition, the previous stream keeps the file locked until the node detects that the
 /// stream is dead.
@@ -52,17 +52,17 @@ struct WriteStream {
 }
 
 /// Why one try to write a file failed.
-enum TryError {
+enum SendTryError {
     /// A retry may succeed.
     Transient(Status),
     Permanent(WriteError),
 }
 
-impl From<Status> for TryError {
-    fn from(status: Status) -> TryError {
+impl From<Status> for SendTryError {
+    fn from(status: Status) -> SendTryError {
         match decide_retry(&status) {
-            RetryDecision::Fail => TryError::Permanent(WriteError::Client(status.into())),
-            RetryDecision::Retry | RetryDecision::Redirect(_) => TryError::Transient(status),
+            RetryDecision::Fail => SendTryError::Permanent(WriteError::Client(status.into())),
+            RetryDecision::Retry | RetryDecision::Redirect(_) => SendTryError::Transient(status),
         }
     }
 }
@@ -127,11 +127,11 @@ impl FileWriter {
             let mut resume_offset = 0;
             let status = match self.try_send(header, read, &mut resume_offset).await {
                 Ok(()) => return Ok(()),
-                Err(TryError::Permanent(error)) => {
+                Err(SendTryError::Permanent(error)) => {
                     self.stream = None;
                     return Err(error);
                 }
-                Err(TryError::Transient(status)) => status,
+                Err(SendTryError::Transient(status)) => status,
             };
             self.stream = None;
             if resume_offset > highest_offset {
@@ -152,10 +152,10 @@ impl FileWriter {
         header: &FileBegin,
         read: &mut dyn FnMut(u64) -> io::Result<Bytes>,
         resume_offset: &mut u64,
-    ) -> Result<(), TryError> {
+    ) -> Result<(), SendTryError> {
         if self.stream.is_none() {
             let new_stream = open_stream(&self.client, &self.directory).await;
-            self.stream = Some(new_stream.map_err(|error| TryError::Permanent(error.into()))?);
+            self.stream = Some(new_stream.map_err(|error| SendTryError::Permanent(error.into()))?);
         }
         let Some(stream) = &mut self.stream else { return Ok(()) };
         stream.send(Input::Begin(header.clone())).await;
@@ -168,7 +168,7 @@ impl FileWriter {
             let mut read_offset = 0;
             loop {
                 let chunk = read(read_offset)
-                    .map_err(|error| TryError::Permanent(WriteError::Source(error)))?;
+                    .map_err(|error| SendTryError::Permanent(WriteError::Source(error)))?;
                 if chunk.is_empty() {
                     break;
                 }
@@ -195,14 +195,14 @@ fn is_private(mode: u32) -> bool {
     mode & 0o077 == 0
 }
 
-fn unexpected_reply_error() -> TryError {
-    TryError::Permanent(WriteError::Client(ClientError::Incomplete("file status")))
+fn unexpected_reply_error() -> SendTryError {
+    SendTryError::Permanent(WriteError::Client(ClientError::Incomplete("file status")))
 }
 
 async fn open_stream(client: &Client, directory: &FilePlace) -> Result<WriteStream, ClientError> {
     client
         .call_with_retries(|channel| {
-            let (sender, receiver) = mpsc::channel(QUEUE_LEN_MAX);
+            let (sender, receiver) = mpsc::channel(SEND_QUEUE_LEN_MAX);
             // This cannot fail: the queue is empty, and its receiver is alive.
             let _ = sender.try_send(to_request(Input::Directory(directory.clone())));
             async move {
@@ -220,14 +220,14 @@ impl WriteStream {
         self.requests.send(to_request(payload)).await.is_ok()
     }
 
-    async fn next_reply(&mut self) -> Result<Reply, TryError> {
+    async fn next_reply(&mut self) -> Result<Reply, SendTryError> {
         loop {
             match self.responses.message().await? {
                 Some(WriteFilesResponse { what: Some(payload) }) => return Ok(payload),
                 // A message type that this version does not know.
                 Some(WriteFilesResponse { what: None }) => {}
                 None => {
-                    return Err(TryError::Transient(Status::unavailable(
+                    return Err(SendTryError::Transient(Status::unavailable(
                         "the response stream closed early",
                     )));
                 }

@@ -49,7 +49,7 @@ struct Script {
     leader_hint: Option<String>,
     /// The request ids of the `Add` calls, in order.
     add_request_ids: Vec<Vec<u8>>,
-    who_am_i_calls: usize,
+    who_am_i_call_count: usize,
     /// The token secrets of the `Login` calls.
     login_secrets: Vec<Option<TokenSecret>>,
 }
@@ -81,7 +81,7 @@ impl UserService for FakeCoordinator {
         request: Request<WhoAmIRequest>,
     ) -> Result<Response<WhoAmIResponse>, Status> {
         let mut script = self.script.lock().unwrap();
-        script.who_am_i_calls += 1;
+        script.who_am_i_call_count += 1;
         if let Some(leader) = &script.leader_hint {
             let code = ErrorCode::StaleLeader;
             let refused = Refused::new(Code::Unavailable, code, "not the leader");
@@ -184,7 +184,7 @@ async fn hints_lead_to_the_leader_and_are_remembered() {
         let response = client.who_am_i(WhoAmIRequest {}).await.unwrap();
         assert_eq!(response.user.unwrap().name, "user/3");
     }
-    assert_eq!(follower_script.lock().unwrap().who_am_i_calls, 1);
+    assert_eq!(follower_script.lock().unwrap().who_am_i_call_count, 1);
 }
 
 #[tokio::test]
@@ -329,7 +329,7 @@ async fn login_exchanges_a_token_for_a_working_identity() {
 }
 
 #[tokio::test]
-async fn another_cluster_never_sees_the_secret() {
+async fn login_sends_no_token_secret_to_another_cluster() {
     let our_authority = new_authority();
     let other_authority = new_authority();
     let mut tasks = new_tokio_tasks();

@@ -106,7 +106,7 @@ capabilities! {
 
 /// The major, minor and patch number of a version such as `0.5.0` or `0.5.0-rc1`.
 #[must_use]
-pub fn version_numbers(version: &str) -> Option<[u32; 3]> {
+pub fn parse_version(version: &str) -> Option<[u32; 3]> {
     let mut numbers = version.split(['.', '-', '+']).map(|number| number.parse().ok());
     Some([numbers.next()??, numbers.next()??, numbers.next()??])
 }
@@ -123,14 +123,14 @@ mod tests {
         assert_eq!(names.len(), KNOWN_CAPABILITIES.len());
         assert!(
             KNOWN_CAPABILITIES
-                .is_sorted_by_key(|capability| version_numbers(capability.since).unwrap())
+                .is_sorted_by_key(|capability| parse_version(capability.since).unwrap())
         );
     }
 
     #[test]
     fn versions_compare_by_number() {
-        assert!(version_numbers("0.10.0") > version_numbers("0.9.3-rc1"));
-        assert_eq!(version_numbers("0.9.3-rc1"), Some([0, 9, 3]));
-        assert_eq!([version_numbers(""), version_numbers("0.5")], [None, None]);
+        assert!(parse_version("0.10.0") > parse_version("0.9.3-rc1"));
+        assert_eq!(parse_version("0.9.3-rc1"), Some([0, 9, 3]));
+        assert_eq!([parse_version(""), parse_version("0.5")], [None, None]);
     }
 }

@@ -221,7 +221,7 @@ impl ExitCause {
             ExitCause::GpuFault(_)
             | ExitCause::NodeOutOfMemory
             | ExitCause::Lost(LostReason::Record) => true,
-            ExitCause::PrepareFailed(step) => step.blames_machine(),
+            ExitCause::PrepareFailed(step) => step.blames_node(),
             ExitCause::Exited(_)
             | ExitCause::Signaled(_)
             | ExitCause::OutOfMemory
@@ -296,7 +296,7 @@ impl PrepareStep {
     /// Whether a failure of this step is blamed on the node. The node is not blamed if the step
     /// depends on something that the job names, such as its image, because it would fail in the
     /// same way on every node.
-    fn blames_machine(self) -> bool {
+    fn blames_node(self) -> bool {
         match self {
             PrepareStep::GpuCheck
             | PrepareStep::Limits
@@ -404,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cause_takes_few_bytes() {
+    fn a_cause_takes_at_most_8_bytes() {
         // The state stores a cause for every range of tasks of every array.
         assert!(std::mem::size_of::<ExitCause>() <= 8);
         assert!(minicbor::to_vec(ExitCause::Exited(137)).unwrap().len() <= 8);

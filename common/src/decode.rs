@@ -38,7 +38,7 @@ const SAVE_AS_CSV_FIX: &str = "save the sheet as CSV (in Excel: CSV UTF-8)";
 ///
 /// # Errors
 /// If the bytes are a known non-text format, or neither UTF-8 nor UTF-16.
-pub fn text(bytes: &[u8]) -> Result<Cow<'_, str>, TextDecodeError> {
+pub fn to_text(bytes: &[u8]) -> Result<Cow<'_, str>, TextDecodeError> {
     match bytes {
         [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
         [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
@@ -102,9 +102,9 @@ fn one_based(index: usize) -> u32 {
 /// Formats a word with its invalid bytes escaped, as in `\xf6`.
 fn escape_invalid_bytes(word: &[u8]) -> String {
     /// Truncates the word, which can be a whole long line if the line has no delimiters.
-    const BYTES_MAX: usize = 60;
+    const WORD_BYTES_MAX: usize = 60;
     let mut escaped_word = String::new();
-    for chunk in word[..word.len().min(BYTES_MAX)].utf8_chunks() {
+    for chunk in word[..word.len().min(WORD_BYTES_MAX)].utf8_chunks() {
         escaped_word.push_str(chunk.valid());
         chunk.invalid().iter().for_each(|byte| escaped_word.push_str(&format!("\\x{byte:02x}")));
     }
@@ -193,19 +193,19 @@ mod tests {
             encode_utf16(expected, u16::to_le_bytes),
             encode_utf16(expected, u16::to_be_bytes),
         ] {
-            assert_eq!(text(&bytes).unwrap(), expected, "{bytes:?}");
+            assert_eq!(to_text(&bytes).unwrap(), expected, "{bytes:?}");
         }
-        assert_eq!(text(b"").unwrap(), "");
-        assert_eq!(text(b"\xff\xfe").unwrap(), "");
+        assert_eq!(to_text(b"").unwrap(), "");
+        assert_eq!(to_text(b"\xff\xfe").unwrap(), "");
     }
 
     #[test]
     fn an_encoding_error_quotes_the_invalid_word() {
-        let error = text(b"a: 1\nb: \"x\", gr\xf6\xdfe=2\n").unwrap_err();
+        let error = to_text(b"a: 1\nb: \"x\", gr\xf6\xdfe=2\n").unwrap_err();
         assert_eq!((error.line, error.column), (2, 11));
         assert_eq!(error.message, "the file is not UTF-8 here: gr\\xf6\\xdfe");
-        assert!(text(b"\xff\xfea").is_err(), "half a code unit");
-        assert!(text(b"\xff\xfe\x00\xd8").is_err(), "half a surrogate pair");
+        assert!(to_text(b"\xff\xfea").is_err(), "half a code unit");
+        assert!(to_text(b"\xff\xfe\x00\xd8").is_err(), "half a surrogate pair");
     }
 
     #[test]
@@ -221,7 +221,7 @@ mod tests {
             (b"{\\rtf1\\ansi command: x}", "RTF"),
             (b"<!DOCTYPE html>\n<html>", "web page"),
         ] {
-            let error = text(bytes).unwrap_err();
+            let error = to_text(bytes).unwrap_err();
             assert!(error.message.contains(format_name), "{}", error.message);
             assert_eq!(error.line, 0);
         }

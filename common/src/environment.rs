@@ -34,8 +34,11 @@ impl VariableGroup {
 /// The environment variable reference as Markdown.
 #[must_use]
 pub fn reference_page() -> String {
-    let sections: String =
-        JOB_VARIABLES.iter().chain(TOOL_VARIABLES).map(VariableGroup::render_markdown).collect();
+    let sections: String = JOB_VARIABLES
+        .iter()
+        .chain(CLI_AND_OPERATOR_VARIABLES)
+        .map(VariableGroup::render_markdown)
+        .collect();
     let non_placeholders = code_list(ENVIRONMENT_ONLY.iter().copied());
     format!(
         "# Environment variables\n\n\
@@ -321,7 +324,7 @@ pub const JOB_VARIABLES: &[VariableGroup] = &[
 ];
 
 /// The variables that `yard` reads, and those that the agent gives to an operator's scripts.
-pub const TOOL_VARIABLES: &[VariableGroup] = &[
+pub const CLI_AND_OPERATOR_VARIABLES: &[VariableGroup] = &[
     VariableGroup {
         title: "Variables that yard reads",
         introduction: "These configure the `yard` program. Flags take precedence over them.",

@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hostile_range_does_not_wrap() {
+    fn an_oversized_range_does_not_wrap() {
         let range = TaskRange { first: u32::MAX - 1, len: 10 };
         assert_eq!(range.end(), u32::MAX);
         assert!(!range.contains(0));

@@ -12,7 +12,7 @@ use std::str::FromStr;
 pub const DOCKER_HUB: &str = "docker.io";
 /// The reference that makes a job run without an image, even if its pool has a default image.
 pub const NO_IMAGE: &str = "host";
-const EXAMPLE_FIX: &str = "write for example nvcr.io/nvidia/pytorch:25.01-py3";
+const EXAMPLE_REFERENCE_FIX: &str = "write for example nvcr.io/nvidia/pytorch:25.01-py3";
 /// Length of a tag, according to the OCI distribution specification.
 const TAG_BYTES_MAX: usize = 128;
 
@@ -138,14 +138,14 @@ impl FromStr for Reference {
             return invalid_reference(
                 Defect::Malformed,
                 "this is not an image reference",
-                EXAMPLE_FIX,
+                EXAMPLE_REFERENCE_FIX,
             );
         }
         if text.contains(char::is_control) {
             return invalid_reference(
                 Defect::ControlCharacter,
                 "the reference contains a control character",
-                EXAMPLE_FIX,
+                EXAMPLE_REFERENCE_FIX,
             );
         }
         match parse_file_image(text)? {
@@ -218,7 +218,7 @@ fn is_domain(word: &str) -> bool {
 }
 
 /// Rejects texts that users paste instead of a reference: URLs, commands and local image ids.
-fn check_is_reference(text: &str) -> Result<(), BadReference> {
+fn reject_pasted_non_reference(text: &str) -> Result<(), BadReference> {
     if let Some((_, rest)) = text.split_once("://") {
         return invalid_reference(
             Defect::Scheme(rest),
@@ -254,7 +254,7 @@ fn check_is_reference(text: &str) -> Result<(), BadReference> {
 
 fn parse_registry_image(text: &str) -> Result<RegistryImage, BadReference> {
     let text = text.strip_prefix("docker://").unwrap_or(text);
-    check_is_reference(text)?;
+    reject_pasted_non_reference(text)?;
     let (name, digest) = match text.split_once('@') {
         None => (text, None),
         Some((name, digest)) => match Digest::parse(digest) {
@@ -303,7 +303,11 @@ fn parse_registry_image(text: &str) -> Result<RegistryImage, BadReference> {
             && component.bytes().all(is_tag_byte)
     };
     if !path.split('/').all(is_valid_component) {
-        return invalid_reference(Defect::Malformed, "this is not an image reference", EXAMPLE_FIX);
+        return invalid_reference(
+            Defect::Malformed,
+            "this is not an image reference",
+            EXAMPLE_REFERENCE_FIX,
+        );
     }
     if path.contains(|c: char| c.is_ascii_uppercase()) {
         let lowercase = text.replacen(path, &path.to_ascii_lowercase(), 1);

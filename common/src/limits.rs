@@ -25,7 +25,7 @@ pub const JOB_FILE_PROBLEMS_MAX: usize = 100;
 pub const ARRAY_TASKS_MAX: u32 = 1_000_000;
 /// Node groups of one task: sets of nodes with the same resources and command. A job with roles has
 /// a group per role.
-pub const GROUPS_MAX: usize = 16;
+pub const NODE_GROUPS_MAX: usize = 16;
 /// Nodes of one gang, summed over its node groups.
 pub const GANG_NODES_MAX: u32 = 10_000;
 /// Ranks of one node group on one node.
@@ -78,13 +78,13 @@ pub const UNACKNOWLEDGED_REPORTS_MAX: u64 = 256;
 /// CPUs of one node, in thousandths.
 pub const NODE_CPU_MILLI_MAX: u64 = 4_096_000;
 /// Memory of one node, and also its disk size: 16 PiB.
-pub const NODE_BYTES_MAX: u64 = 16 << 50;
+pub const NODE_CAPACITY_BYTES_MAX: u64 = 16 << 50;
 /// Length of a label, address, version, UUID or model that a node reports.
 pub const LABEL_BYTES_MAX: usize = 253;
 /// Lifetime of a token: one hour.
 pub const TOKEN_LIFETIME_MS_MAX: u64 = 3_600 * 1_000;
 /// Length of a certificate's serial number (RFC 5280, 4.1.2.2).
-pub const SERIAL_BYTES_MAX: usize = 20;
+pub const CERTIFICATE_SERIAL_BYTES_MAX: usize = 20;
 /// Length of a volume's source, or of one of its options.
 pub const VOLUME_TEXT_BYTES_MAX: usize = 1_024;
 /// Size of the ciphertext of one secret.
@@ -131,7 +131,7 @@ pub const LOG_REPLICA_HEAD_BYTES: u64 = 256 * 1024;
 /// Bytes at the end of a log stream that are replicated; the middle is omitted.
 pub const LOG_REPLICA_TAIL_BYTES: u64 = 4 * 1024 * 1024;
 /// Log bytes in one replication message.
-pub const LOG_REPLICA_BYTES_MAX: usize = 1024 * 1024;
+pub const LOG_REPLICA_MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 /// Log chunks in one replication message; a coordinator rejects more.
 pub const LOG_REPLICA_CHUNKS_MAX: usize = 1_024;
 
@@ -161,7 +161,7 @@ pub const PATH_CHECK_PATH_BYTES_MAX: usize = 1_024;
 // --- The setup of a pool --------------------------------------------------------------------
 
 /// Size of a pool's setup script.
-pub const SETUP_BYTES_MAX: usize = 16 * 1024;
+pub const SETUP_SCRIPT_BYTES_MAX: usize = 16 * 1024;
 /// Environment variables that a pool defines for its setup script.
 pub const SETUP_VARIABLES_MAX: usize = 32;
 /// Size of the name and value of one variable of a setup script.
@@ -182,7 +182,7 @@ pub const DATA_CALLS_MAX: usize = 128;
 /// calls get no reply.
 pub const DATA_REFUSALS_MAX: usize = 64;
 /// Assignments in one request for usage samples or for a checkpoint; further ones are ignored.
-pub const SAMPLES_MAX: usize = 10_000;
+pub const ASSIGNMENTS_PER_REQUEST_MAX: usize = 10_000;
 /// Arguments of the command of an exec session.
 pub const EXEC_ARGUMENTS_MAX: usize = 1_024;
 /// Data bytes in one message of an exec session or a forwarded port.
@@ -235,7 +235,7 @@ pub const SMALL_PAYLOAD_BYTES_MAX: usize = 256 * 1024;
 pub const PAGE_ROWS_MAX: usize = 1_000;
 /// Task runs (ranges of tasks with the same status) that are scanned to summarize a job; further
 /// runs are ignored.
-pub const SUMMARY_RUNS_MAX: usize = 1_000;
+pub const SUMMARY_TASK_RUNS_MAX: usize = 1_000;
 
 // --- Coordinators ---------------------------------------------------------------------------
 
@@ -256,7 +256,7 @@ pub const STALL_OUTLIERS_MAX: usize = 8;
 
 /// The default budget of a node's cache, as a percentage of its disk. The least recently used
 /// entries are evicted first.
-pub const CACHE_DISK_PERCENT: u64 = 25;
+pub const CACHE_DISK_PERCENT_DEFAULT: u64 = 25;
 /// While less than this percentage of the disk is free, all unused cache entries are evicted. It is
 /// above [`DISK_RESERVE_PERCENT`], so eviction starts before the node refuses new work.
 pub const CACHE_FREE_DISK_PERCENT_MIN: u32 = 6;
@@ -320,7 +320,7 @@ pub const IMAGES_PRELOADED_MAX: usize = 16;
 
 /// Undeclared outputs (files and directories) that a message lists by name. Only top-level entries
 /// are listed, largest first.
-pub const UNDECLARED_NAMES_MAX: usize = 4;
+pub const UNDECLARED_OUTPUT_NAMES_MAX: usize = 4;
 /// Rows in a listing of the outputs of all attempts of a job. Both the node and the coordinator
 /// truncate a longer listing.
 pub const OUTPUT_ROWS_MAX: usize = 256;
@@ -329,10 +329,10 @@ pub const OUTPUT_ROWS_MAX: usize = 256;
 
 /// A multi-node task in back-off starts to claim nodes this long before its retry, so that tasks
 /// with lower precedence do not take them.
-pub const RETRY_CLAIM_MS: u64 = 5 * 60 * 1_000;
+pub const RETRY_CLAIM_LEAD_TIME_MS: u64 = 5 * 60 * 1_000;
 /// How long a gang in repair keeps its surviving nodes, and is scheduled ahead of the queues. For
 /// an elastic gang, the time starts when it may run with fewer nodes.
-pub const REPAIR_HOLD_MS: u64 = 5 * 60 * 1_000;
+pub const REPAIR_RESERVATION_MS: u64 = 5 * 60 * 1_000;
 /// The longest `regrow_after`. It is limited because a gang's surviving nodes are idle for that
 /// time.
 pub const REGROW_AFTER_MS_MAX: u64 = 3_600_000;
@@ -364,7 +364,8 @@ const _: () = assert!(CHAIN_TASKS_MAX <= ARRAY_TASKS_MAX);
 const _: () = assert!(REPORT_RANGES_MAX >= CHAIN_TASKS_MAX as usize, "a chain must fit one report");
 const _: () = assert!(VOTERS_MAX <= MEMBERS_MAX);
 const _: () = assert!(LEASE_MS_DEFAULT < TOLERANT_ISOLATION_GRACE_MS);
-const _: () = assert!(LOG_REPLICA_BYTES_MAX + LOG_READ_BYTES_MAX < INTERNAL_MESSAGE_BYTES_MAX);
+const _: () =
+    assert!(LOG_REPLICA_MESSAGE_BYTES_MAX + LOG_READ_BYTES_MAX < INTERNAL_MESSAGE_BYTES_MAX);
 
 const _: () = assert!(CONNECTIONS_PER_PEER_MAX < CONNECTIONS_MAX / 8);
 const _: () = assert!(RELAYS_PER_NODE_MAX < CONNECTIONS_PER_PEER_MAX);
@@ -378,14 +379,16 @@ const _: () = assert!(PAYLOAD_BYTES_MAX < INTERNAL_MESSAGE_BYTES_MAX);
 const _: () = assert!(SPEC_BYTES_MAX < PAYLOAD_BYTES_MAX, "a job fits a forwarded command");
 
 const _: () = assert!(
-    SETUP_BYTES_MAX + SETUP_VARIABLES_MAX * SETUP_VARIABLE_BYTES_MAX < SMALL_PAYLOAD_BYTES_MAX / 2
+    SETUP_SCRIPT_BYTES_MAX + SETUP_VARIABLES_MAX * SETUP_VARIABLE_BYTES_MAX
+        < SMALL_PAYLOAD_BYTES_MAX / 2
 );
 const _: () = assert!(2 * MOUNT_USES_BYTES_MAX < NODE_DETAILS_BYTES_MAX);
 const _: () = assert!(3 * PATH_CHECKS_MAX * PATH_CHECK_PATH_BYTES_MAX < SMALL_PAYLOAD_BYTES_MAX);
 // The exec window is replenished a quarter at a time, so a chunk must fit into a quarter.
 const _: () = assert!(4 * EXEC_CHUNK_BYTES_MAX <= EXEC_WINDOW_BYTES, "a chunk must fit a quarter");
-const _: () = assert!(GPU_PARTS_FIT, "the GPU parts of a node must fit 32 bits");
-const GPU_PARTS_FIT: bool = NODE_DEVICES_MAX * (crate::gpu::GPU_PARTS as usize) < u32::MAX as usize;
+const _: () = assert!(NODE_GPU_PARTS_FIT_U32, "the GPU parts of a node must fit 32 bits");
+const NODE_GPU_PARTS_FIT_U32: bool =
+    NODE_DEVICES_MAX * (crate::gpu::GPU_PARTS as usize) < u32::MAX as usize;
 
 // --- Searches and batch scoring -------------------------------------------------------------
 

@@ -29,7 +29,7 @@ struct NoPeersTransport;
 impl Transport for NoPeersTransport {
     fn send_rpc(&self, request: OutboundRpc) -> BoxFuture<'static, Result<Bytes, TransportError>> {
         let error = TransportError::Unreachable(
-            request.to,
+            request.recipient,
             "the benchmark has no other coordinator".into(),
         );
         futures_util::future::ready(Err(error)).boxed()
@@ -72,7 +72,7 @@ async fn measure_proposals(handle: &Handle, client_count: usize) -> (f64, f64, f
                 }
                 let key = format!("bench.{client_index}");
                 let value = format!("{sequence:064}");
-                let setting = ConfigCommand::SetSetting(key, Some(value));
+                let setting = ConfigCommand::SetClusterSetting(key, Some(value));
                 let proposed_at = Instant::now();
                 let command = Command::Config(setting);
                 let outcome = handle.propose(Actor::User(PrincipalId(0)), None, &command).await;

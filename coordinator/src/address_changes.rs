@@ -190,7 +190,7 @@ impl AddressChanges {
     }
 
     /// Drops superseded changes, and returns the remaining ones that are not committed yet.
-    pub(crate) fn refresh_pending(&self, peers: &Peers) -> TrackedChanges {
+    pub(crate) fn prune_and_list_pending(&self, peers: &Peers) -> TrackedChanges {
         self.changes.send_if_modified(|changes| {
             reconcile_with_log(changes, peers);
             // Subscribers need no notification, since no change was added.
@@ -345,9 +345,9 @@ mod tests {
         assert_eq!(changes.effective_address(OTHER_ID, "b:1"), "b:1");
         changes.mark_verified(OTHER_ID, "c:1");
         assert_eq!(changes.effective_address(OTHER_ID, "b:1"), "c:1");
-        assert_eq!(changes.refresh_pending(&initial_peers).len(), 1);
+        assert_eq!(changes.prune_and_list_pending(&initial_peers).len(), 1);
         assert!(
-            changes.refresh_pending(&peers("a:1", "c:1")).is_empty(),
+            changes.prune_and_list_pending(&peers("a:1", "c:1")).is_empty(),
             "the change is committed"
         );
         assert_eq!(

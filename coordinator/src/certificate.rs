@@ -25,23 +25,29 @@ pub enum ReplaceError {
 }
 
 /// The coordinator's current identity, and the TLS configurations that present it.
-pub(crate) struct Certificate {
-    dir: DataDir,
+pub(crate) struct CertificateManager {
+    data_dir: DataDir,
     identity: Mutex<Identity>,
     server_tls: Arc<ServerTls>,
     client_tls: Arc<ClientTls>,
     peers: Arc<Peers>,
 }
 
-impl Certificate {
+impl CertificateManager {
     pub(crate) fn new(
         data_dir: DataDir,
         identity: Identity,
         server_tls: Arc<ServerTls>,
         client_tls: Arc<ClientTls>,
         peers: Arc<Peers>,
-    ) -> Certificate {
-        Certificate { dir: data_dir, identity: Mutex::new(identity), server_tls, client_tls, peers }
+    ) -> CertificateManager {
+        CertificateManager {
+            data_dir,
+            identity: Mutex::new(identity),
+            server_tls,
+            client_tls,
+            peers,
+        }
     }
 
     /// Whether the certificate should be renewed. `jitter` is a random number that spreads out
@@ -60,7 +66,7 @@ impl Certificate {
     /// Loads the identity from the data directory, and uses it for new connections. Fails if that
     /// would replace a certificate that is valid now with one that is expired or not yet valid.
     pub(crate) fn reload(&self, now_wall_ms: u64) -> Result<(), ReplaceError> {
-        let new_identity = Identity::load(&self.dir.identity)?;
+        let new_identity = Identity::load(&self.data_dir.identity)?;
         let current_certificate =
             self.identity.lock().unwrap_or_else(PoisonError::into_inner).peer().clone();
         if new_identity.peer().is_valid(now_wall_ms) || !current_certificate.is_valid(now_wall_ms) {
@@ -72,7 +78,7 @@ impl Certificate {
 
     /// Saves a new identity in the data directory, and uses it for new connections.
     pub(crate) fn save_and_replace(&self, identity: Identity) -> Result<(), ReplaceError> {
-        identity.save(&self.dir.identity)?;
+        identity.save(&self.data_dir.identity)?;
         self.replace(identity)
     }
 

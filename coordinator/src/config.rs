@@ -34,16 +34,16 @@ impl Options {
     /// # Errors
     /// If the file cannot be read, or is invalid.
     pub fn read(path: &Path) -> Result<Options, ConfigError> {
-        config::read(path, Options::build)
+        config::read(path, Options::from_section)
     }
 
     /// Describes every setting that the file can contain.
     #[must_use]
-    pub fn settings() -> Vec<Setting> {
-        config::settings(Options::build)
+    pub fn describe_settings() -> Vec<Setting> {
+        config::settings(Options::from_section)
     }
 
-    fn build(root: &mut Section<'_>) -> Option<Options> {
+    fn from_section(root: &mut Section<'_>) -> Option<Options> {
         root.describe("Data directory for the coordinator's keys, certificate and Raft log");
         let data_dir: PathBuf = root.path("folder", Path::new(Options::DEFAULT_DATA_DIR));
         root.describe(
@@ -95,7 +95,8 @@ impl Options {
 }
 
 fn disk_options(root: &mut Section<'_>) -> DiskOptions {
-    let DiskOptions { flush_timeout_ms, floor_bytes, reserve_bytes } = DiskOptions::DEFAULT;
+    let DiskOptions { flush_timeout_ms, free_bytes_min: floor_bytes, reserve_bytes } =
+        DiskOptions::DEFAULT;
     root.describe("Free disk space, in MiB, below which the coordinator rejects new work");
     let floor_mib = root.number("disk_floor_mib", floor_bytes >> 20, 0..=DISK_MIB_MAX);
     // The reserve must hold at least one frame (a batch of entries) of the Raft log, hence the
@@ -104,7 +105,11 @@ fn disk_options(root: &mut Section<'_>) -> DiskOptions {
     let reserve_mib = root.number("disk_reserve_mib", reserve_bytes >> 20, 1..=DISK_MIB_MAX);
     root.describe("Flush time above which a leader transfers leadership");
     let flush_timeout_ms = root.duration_ms("disk_stuck_ms", flush_timeout_ms, 100..=60_000);
-    DiskOptions { flush_timeout_ms, floor_bytes: floor_mib << 20, reserve_bytes: reserve_mib << 20 }
+    DiskOptions {
+        flush_timeout_ms,
+        free_bytes_min: floor_mib << 20,
+        reserve_bytes: reserve_mib << 20,
+    }
 }
 
 /// The renewal period and kill timeout for a lease of `lease_ms`, which must be in the range of
@@ -119,7 +124,7 @@ fn lease_times(lease_ms: u64) -> LeaseTimes {
 fn history_options(root: &mut Section<'_>) -> HistoryOptions {
     let defaults = HistoryOptions::default();
     root.describe("Days for which finished jobs, metrics, usage and audit records are kept");
-    let days = root.number("history_days", defaults.days, 30..=36_600);
+    let days = root.number("history_days", defaults.retention_days, 30..=36_600);
     root.describe("Size, in MiB, at which the history database evicts old metrics and jobs");
     let size_max_mib = root.number("history_mib", defaults.bytes_max >> 20, 1..=DISK_MIB_MAX);
     root.describe(
@@ -128,7 +133,7 @@ fn history_options(root: &mut Section<'_>) -> HistoryOptions {
     let user_metrics_mib =
         root.number("user_metrics_mib", defaults.user_metric_bytes >> 20, 1..=DISK_MIB_MAX);
     HistoryOptions {
-        days,
+        retention_days: days,
         bytes_max: size_max_mib << 20,
         user_metric_bytes: user_metrics_mib << 20,
     }
@@ -148,7 +153,7 @@ mod tests {
 
     #[test]
     fn every_setting_has_a_description() {
-        let undescribed: Vec<_> = Options::settings()
+        let undescribed: Vec<_> = Options::describe_settings()
             .into_iter()
             .filter(|setting| setting.description.is_empty())
             .collect();
@@ -157,23 +162,24 @@ mod tests {
 
     #[test]
     fn parsing_applies_defaults_and_reports_every_problem() {
-        let options = config::parse("listen = \"127.0.0.1:1\"", "c.toml", Options::build).unwrap();
+        let options =
+            config::parse("listen = \"127.0.0.1:1\"", "c.toml", Options::from_section).unwrap();
         assert_eq!(options.listen, "127.0.0.1:1".parse().unwrap());
         assert_eq!(options.data_dir, Path::new(Options::DEFAULT_DATA_DIR));
         assert_eq!(options.disk, DiskOptions::DEFAULT);
         assert_eq!(options.round_trip_ms, 40);
         let slow_link_options =
-            config::parse("round_trip_ms = 250", "c.toml", Options::build).unwrap();
+            config::parse("round_trip_ms = 250", "c.toml", Options::from_section).unwrap();
         assert_eq!(slow_link_options.round_trip_ms, 250);
         let text = "disk_floor_mib = 3\ndisk_reserve_mib = 2\ndisk_stuck_ms = 100";
-        let disk = config::parse(text, "c.toml", Options::build).unwrap().disk;
+        let disk = config::parse(text, "c.toml", Options::from_section).unwrap().disk;
         assert_eq!(
-            (disk.floor_bytes, disk.reserve_bytes, disk.flush_timeout_ms),
+            (disk.free_bytes_min, disk.reserve_bytes, disk.flush_timeout_ms),
             (3 << 20, 2 << 20, 100)
         );
         let invalid_text =
             "listen = \"x\"\nlongest_lease_ms = 1\nfoldr = \"/x\"\nround_trip_ms = 301\n";
-        let error = config::parse(invalid_text, "c.toml", Options::build).unwrap_err();
+        let error = config::parse(invalid_text, "c.toml", Options::from_section).unwrap_err();
         assert_eq!(error.problems().len(), 4, "{error}");
     }
 }

@@ -39,11 +39,11 @@ use yard_runtime::identity::{
 use yard_runtime::tls::{self, ClientTls, ConnectError, TlsError};
 
 /// The first coordinator of every cluster.
-const FIRST_MEMBER: MemberId = MemberId(1);
+const FIRST_COORDINATOR_ID: MemberId = MemberId(1);
 /// The first incarnation of every cluster.
 pub(crate) const FIRST_INCARNATION: Incarnation = Incarnation(1);
 /// The administrator that the `Initialize` command creates.
-const FIRST_USER: PrincipalId = PrincipalId(0);
+const FIRST_ADMIN_ID: PrincipalId = PrincipalId(0);
 
 /// The paths within a data directory. The table in this module's documentation describes them.
 #[derive(Clone, Debug)]
@@ -51,7 +51,7 @@ pub(crate) struct DataDir {
     pub(crate) authority: PathBuf,
     pub(crate) identity: PathBuf,
     /// The Raft log, snapshots, and promises not to renew leases.
-    pub(crate) data: PathBuf,
+    pub(crate) raft_storage: PathBuf,
     /// The directory `copies/`.
     pub(crate) log_replicas: PathBuf,
     /// The directory `packs/`.
@@ -70,7 +70,7 @@ impl DataDir {
         DataDir {
             authority: directory.join("authority"),
             identity: directory.join("identity"),
-            data: directory.join("data"),
+            raft_storage: directory.join("data"),
             log_replicas: directory.join("copies"),
             bundles: directory.join("packs"),
             outputs: directory.join("outputs"),
@@ -90,9 +90,9 @@ pub struct InitOptions {
     /// The host and port at which clients, agents and other coordinators reach the coordinator.
     pub address: String,
     /// Name of the first administrator.
-    pub admin: String,
+    pub admin_name: String,
     /// The administrator's Unix login on the nodes.
-    pub admin_unix: Option<String>,
+    pub admin_unix_login: Option<String>,
     /// The version of this program. The cluster starts at the highest feature level that it
     /// supports.
     pub build: Build,
@@ -104,7 +104,7 @@ pub struct NewCluster {
     /// The cluster's id.
     pub cluster: ClusterId,
     /// The certificate and key of the first administrator. They are not stored anywhere else.
-    pub admin: Identity,
+    pub admin_identity: Identity,
     /// The administrator's name.
     pub admin_name: String,
     /// The address of the first coordinator.
@@ -134,7 +134,7 @@ pub enum InitError {
     Bootstrap(#[from] MembershipError),
     /// The `Initialize` command was rejected.
     #[error("cannot initialize the cluster: {0}")]
-    Refused(Rejection),
+    Rejected(Rejection),
     /// Raft stopped with a fatal error, such as a disk failure.
     #[error("the coordinator stopped")]
     Fatal(#[source] Arc<FatalError>),
@@ -146,12 +146,11 @@ pub enum InitError {
 /// # Errors
 /// Names the step that failed.
 pub async fn init(options: InitOptions, env: Arc<dyn Env>) -> Result<NewCluster, InitError> {
-    let InitOptions { data_dir, address, admin: admin_name, admin_unix: admin_unix_login, build } =
-        options;
+    let InitOptions { data_dir, address, admin_name, admin_unix_login, build } = options;
     tls::endpoint(&address).map_err(InitError::Address)?;
     let atomic_dir = AtomicDir::new(&data_dir, "new")?;
     atomic_dir.check_target()?;
-    let _lock = atomic_dir.begin_empty()?;
+    let _lock = atomic_dir.lock_empty_staging_dir()?;
     let outcome = bootstrap_cluster(
         atomic_dir.staging_dir(),
         &address,
@@ -170,7 +169,7 @@ pub async fn init(options: InitOptions, env: Arc<dyn Env>) -> Result<NewCluster,
         }
     };
     atomic_dir.commit()?;
-    Ok(NewCluster { cluster, admin: admin_identity, admin_name, address })
+    Ok(NewCluster { cluster, admin_identity, admin_name, address })
 }
 
 /// Bootstraps a cluster in `directory`. Returns its id, and the identity of its administrator.
@@ -187,20 +186,24 @@ async fn bootstrap_cluster(
     let cluster = ClusterId::from_u128(random_bits);
     let authority = Authority::create(cluster, env.wall_ms())?;
     authority.save(&dir.authority)?;
-    let identity =
-        issue_identity(&authority, Principal::Member(FIRST_MEMBER), address, env.wall_ms())?;
+    let identity = issue_identity(
+        &authority,
+        Principal::Member(FIRST_COORDINATOR_ID),
+        address,
+        env.wall_ms(),
+    )?;
     identity.save(&dir.identity)?;
     let storage_identity =
-        storage::Identity { cluster, incarnation: FIRST_INCARNATION, member: FIRST_MEMBER };
+        storage::Identity { cluster, incarnation: FIRST_INCARNATION, member: FIRST_COORDINATOR_ID };
     let tls = ClientTls::new(&identity)?;
     let timeouts = Timeouts::new(proposer::DEFAULT_ROUND_TRIP_MS);
     let peers = Arc::new(Peers::new(tls, Arc::clone(env), storage_identity.incarnation, timeouts));
     // The disk space limits are settings of the daemon, and do not apply to this short run.
-    let disk = DiskOptions { floor_bytes: 0, reserve_bytes: 0, ..DiskOptions::DEFAULT };
+    let disk = DiskOptions { free_bytes_min: 0, reserve_bytes: 0, ..DiskOptions::DEFAULT };
     let round_trip_ms = proposer::DEFAULT_ROUND_TRIP_MS;
     let options = proposer::Options {
         identity: storage_identity,
-        directory: dir.data,
+        directory: dir.raft_storage,
         disk,
         round_trip_ms,
         build,
@@ -216,10 +219,14 @@ async fn bootstrap_cluster(
     let init_outcome = handle.init_cluster(peer, &Command::Cluster(initialize)).await;
     handle.shutdown();
     service.wait().await.map_err(InitError::Fatal)?;
-    init_outcome?.map_err(InitError::Refused)?;
+    init_outcome?.map_err(InitError::Rejected)?;
     let no_server_address = "";
-    let admin_identity =
-        issue_identity(&authority, Principal::User(FIRST_USER), no_server_address, env.wall_ms())?;
+    let admin_identity = issue_identity(
+        &authority,
+        Principal::User(FIRST_ADMIN_ID),
+        no_server_address,
+        env.wall_ms(),
+    )?;
     Ok((cluster, admin_identity))
 }
 
@@ -248,7 +255,7 @@ pub(crate) fn issue_identity(
 ///
 /// # Errors
 /// If there are no keys, or they cannot be read.
-pub fn user_identity(
+pub fn issue_user_identity(
     directory: &Path,
     user: PrincipalId,
     valid_from_wall_ms: u64,

@@ -49,7 +49,7 @@ pub(crate) struct Attachment {
 }
 
 /// The longest-connected instance of a service. It is active, or is about to be activated.
-pub(crate) struct Candidate {
+pub(crate) struct OldestInstance {
     pub(crate) serial: u64,
     pub(crate) instance: ServiceInstance,
     /// The leader cancels this token to signal to the instance's stream that it is now active.
@@ -168,10 +168,10 @@ impl Instances {
     }
 
     /// The instance of a service that has been connected longest.
-    pub(crate) fn oldest(&self, service: PrincipalId) -> Option<Candidate> {
+    pub(crate) fn oldest(&self, service: PrincipalId) -> Option<OldestInstance> {
         let registry = self.lock();
         let Entry { serial, instance, activated, .. } = registry.services.get(&service)?.first()?;
-        Some(Candidate {
+        Some(OldestInstance {
             serial: *serial,
             instance: instance.clone(),
             activated: activated.clone(),

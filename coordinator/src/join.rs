@@ -39,7 +39,7 @@ const RETRY_DELAY_MS_MAX: u64 = 2_000;
 /// The file with the private key, until the join is complete.
 const KEY_FILE: &str = "request.key";
 /// The file with the token id and the request id of the join.
-const TOKEN_FILE: &str = "joined-with";
+const JOIN_IDS_FILE: &str = "joined-with";
 
 /// The settings for joining a cluster.
 #[derive(Clone, Debug)]
@@ -49,7 +49,7 @@ pub struct JoinOptions {
     /// The join token for coordinators.
     pub token: Token,
     /// The addresses of existing coordinators, as `host:port`.
-    pub members: Vec<String>,
+    pub coordinator_addresses: Vec<String>,
     /// The host and port at which clients, agents and other coordinators reach the new coordinator.
     pub address: String,
     /// How long to retry while no coordinator answers.
@@ -75,7 +75,7 @@ pub enum JoinError {
     WrongTokenKind,
     /// Too many coordinator addresses were given, or none.
     #[error("{0} coordinator addresses were given; give at least one, and at most {MEMBERS_MAX}")]
-    AddressCount(usize),
+    InvalidAddressCount(usize),
     /// The new coordinator's address is not `host:port`, or is too long.
     #[error("the address of the new coordinator is invalid")]
     Address(#[source] ConnectError),
@@ -91,7 +91,7 @@ pub enum JoinError {
     /// The server belongs to another cluster than the token does, so the token's secret was
     /// withheld.
     #[error("the secret was not sent")]
-    Foreign(#[source] BootstrapError),
+    WrongCluster(#[source] BootstrapError),
     /// No coordinator accepted or refused the request before the timeout.
     #[error("cannot join through any coordinator: {last_error}")]
     TimedOut {
@@ -103,7 +103,7 @@ pub enum JoinError {
     Refused(Box<Refused>),
     /// The response lacks a required field.
     #[error("the join response has no {0}")]
-    Missing(&'static str),
+    MissingField(&'static str),
     /// The response cannot be decoded.
     #[error("cannot decode the join response")]
     Convert(#[from] ConvertError),
@@ -134,7 +134,7 @@ pub async fn join(options: JoinOptions) -> Result<JoinOutcome, JoinError> {
         return Ok(outcome);
     }
     atomic_dir.check_target()?;
-    let _lock = atomic_dir.begin()?;
+    let _lock = atomic_dir.lock_staging_dir()?;
     let request = load_or_create_request(atomic_dir.staging_dir(), options.token.id)?;
     let answer = match try_all_coordinators(&options, &request).await {
         Ok(answer) => answer,
@@ -162,9 +162,9 @@ fn validate_options(options: &JoinOptions) -> Result<(), JoinError> {
     if options.token.kind != TokenKind::Member {
         return Err(JoinError::WrongTokenKind);
     }
-    let count = options.members.len();
+    let count = options.coordinator_addresses.len();
     if count == 0 || count > MEMBERS_MAX {
-        return Err(JoinError::AddressCount(count));
+        return Err(JoinError::InvalidAddressCount(count));
     }
     tls::endpoint(&options.address).map_err(JoinError::Address)?;
     if options.address.len() > LABEL_BYTES_MAX {
@@ -177,7 +177,7 @@ fn validate_options(options: &JoinOptions) -> Result<(), JoinError> {
 /// The outcome of an earlier join, if the data directory is complete and was created with this
 /// token.
 fn previous_join(options: &JoinOptions) -> Option<JoinOutcome> {
-    let (token_id, _) = read_token_file(&options.data_dir)?;
+    let (token_id, _) = read_join_ids(&options.data_dir)?;
     let identity = Identity::load(&DataDir::new(&options.data_dir).identity).ok()?;
     let peer = identity.peer();
     match peer.principal {
@@ -188,14 +188,14 @@ fn previous_join(options: &JoinOptions) -> Option<JoinOutcome> {
     }
 }
 
-fn read_token_file(directory: &Path) -> Option<(TokenId, RequestId)> {
-    let text = files::read_text(&directory.join(TOKEN_FILE), CONFIG_FILE_BYTES_MAX).ok()?;
+fn read_join_ids(directory: &Path) -> Option<(TokenId, RequestId)> {
+    let text = files::read_text(&directory.join(JOIN_IDS_FILE), CONFIG_FILE_BYTES_MAX).ok()?;
     let (token, request) = text.trim().split_once(' ')?;
     Some((token.parse().ok()?, request.parse().ok()?))
 }
 
 /// The id and the key of a join request, which stay the same across retries.
-struct Request {
+struct PendingJoin {
     id: RequestId,
     key: KeyRequest,
     /// Whether the key was just created, so that no coordinator has seen it before this run.
@@ -203,25 +203,25 @@ struct Request {
 }
 
 /// Loads the request of an earlier run with this token, or creates one and writes it to disk.
-fn load_or_create_request(directory: &Path, token: TokenId) -> Result<Request, JoinError> {
+fn load_or_create_request(directory: &Path, token: TokenId) -> Result<PendingJoin, JoinError> {
     let key_file = directory.join(KEY_FILE);
-    let saved_ids = read_token_file(directory).filter(|(saved_token, _)| *saved_token == token);
+    let saved_ids = read_join_ids(directory).filter(|(saved_token, _)| *saved_token == token);
     if let Some((_, id)) = saved_ids
         && let Ok(key) = KeyRequest::load(&key_file)
     {
-        return Ok(Request { id, key, is_new: false });
+        return Ok(PendingJoin { id, key, is_new: false });
     }
     let id = RequestId::from_u128(rand::random());
     let key = KeyRequest::new()?;
     key.save(&key_file)?;
     let text = format!("{token} {id}\n");
     // Written last, since this file marks the request as complete.
-    files::write_durably(&directory.join(TOKEN_FILE), text.as_bytes(), files::PRIVATE_MODE)?;
-    Ok(Request { id, key, is_new: true })
+    files::write_durably(&directory.join(JOIN_IDS_FILE), text.as_bytes(), files::PRIVATE_MODE)?;
+    Ok(PendingJoin { id, key, is_new: true })
 }
 
 /// A coordinator's response, and the TLS configuration that verified its connection.
-struct Answer {
+struct VerifiedResponse {
     response: JoinMemberResponse,
     tls: Arc<ClientTls>,
 }
@@ -229,7 +229,7 @@ struct Answer {
 /// Why the request to one coordinator failed.
 enum ContactError {
     /// No retry can succeed.
-    Final(JoinError),
+    Permanent(JoinError),
     /// The coordinator refused the request, and reported this incarnation of the cluster.
     Refused(Incarnation, Box<Refused>),
     /// Another coordinator, or a later try, may succeed.
@@ -253,24 +253,24 @@ impl From<JoinError> for JoinFailure {
 /// when the timeout expires.
 async fn try_all_coordinators(
     options: &JoinOptions,
-    request: &Request,
-) -> Result<Answer, JoinFailure> {
+    request: &PendingJoin,
+) -> Result<VerifiedResponse, JoinFailure> {
     let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
     let started_at = Instant::now();
     loop {
         let mut refusals = Vec::new();
         let mut last_error = String::new();
-        for address in &options.members {
+        for address in &options.coordinator_addresses {
             match try_coordinator(options, request, address).await {
                 Ok(answer) => return Ok(answer),
-                Err(ContactError::Final(error)) => return Err(error.into()),
+                Err(ContactError::Permanent(error)) => return Err(error.into()),
                 Err(ContactError::Refused(incarnation, refusal)) => {
                     refusals.push((incarnation, refusal))
                 }
                 Err(ContactError::Transient(message)) => last_error = message,
             }
         }
-        let is_refused_by_all = refusals.len() == options.members.len();
+        let is_refused_by_all = refusals.len() == options.coordinator_addresses.len();
         // Report the refusal from the latest incarnation: a coordinator of an earlier incarnation
         // does not know the tokens that were created since.
         if let Some((_, refusal)) = refusals.into_iter().max_by_key(|(incarnation, _)| *incarnation)
@@ -287,12 +287,14 @@ async fn try_all_coordinators(
 
 async fn try_coordinator(
     options: &JoinOptions,
-    request: &Request,
+    request: &PendingJoin,
     address: &str,
-) -> Result<Answer, ContactError> {
+) -> Result<VerifiedResponse, ContactError> {
     let connection = connect_pinned(address, options.token.fingerprint).await;
     let (channel, tls): (Channel, _) = connection.map_err(|error| match error {
-        BootstrapError::WrongCluster { .. } => ContactError::Final(JoinError::Foreign(error)),
+        BootstrapError::WrongCluster { .. } => {
+            ContactError::Permanent(JoinError::WrongCluster(error))
+        }
         BootstrapError::Unreachable { .. } => ContactError::Transient(error.to_string()),
     })?;
     let message = JoinMemberRequest {
@@ -307,7 +309,7 @@ async fn try_coordinator(
     let mut client = MemberServiceClient::new(channel);
     match timeout(RESPONSE_TIMEOUT, client.join(message)).await {
         Err(_) => Err(ContactError::Transient(format!("{address} does not answer"))),
-        Ok(Ok(response)) => Ok(Answer { response: response.into_inner(), tls }),
+        Ok(Ok(response)) => Ok(VerifiedResponse { response: response.into_inner(), tls }),
         Ok(Err(status)) => Err(classify_status(address, &status)),
     }
 }
@@ -340,12 +342,13 @@ fn classify_status(address: &str, status: &Status) -> ContactError {
 fn save_credentials(
     directory: &Path,
     key: KeyRequest,
-    answer: Answer,
+    answer: VerifiedResponse,
 ) -> Result<JoinOutcome, JoinError> {
-    let Answer { response, tls } = answer;
-    let trust = tls.pinned_trust().ok_or(JoinError::Missing("authority"))?;
-    let certificate = response.certificate.as_ref().ok_or(JoinError::Missing("certificate"))?;
-    let leaf = certificate.chain_der.first().ok_or(JoinError::Missing("certificate"))?;
+    let VerifiedResponse { response, tls } = answer;
+    let trust = tls.pinned_trust().ok_or(JoinError::MissingField("authority"))?;
+    let certificate =
+        response.certificate.as_ref().ok_or(JoinError::MissingField("certificate"))?;
+    let leaf = certificate.chain_der.first().ok_or(JoinError::MissingField("certificate"))?;
     let identity = key.complete(leaf, trust.clone())?;
     let member = MemberId(response.member_id);
     let in_response = Principal::Member(member);

@@ -68,13 +68,17 @@ use yard_coordinator_storage::atomic_dir;
 
 pub use atomic_dir::AtomicDirError;
 pub use certificate::ReplaceError;
-pub use data_dir::{IncarnationError, InitError, InitOptions, NewCluster, init, user_identity};
+pub use data_dir::{
+    IncarnationError, InitError, InitOptions, NewCluster, init, issue_user_identity,
+};
 pub use history::HistoryOptions;
 pub use join::{JoinError, JoinOptions, JoinOutcome, join};
-pub use offline::{Addresses, OfflineError, read_offline_contents, readdress};
+pub use offline::{
+    CoordinatorAddresses, OfflineError, read_offline_contents, set_coordinator_addresses,
+};
 pub use reset::{DataDirSummary, ResetError, inspect_data_dir, reset};
 pub use restore::{
-    RestoreError, RestoreOptions, Restored, is_data_directory, restore, stored_files,
+    RestoreError, RestoreOptions, RestoreOutcome, is_data_directory, restore, scan_stored_files,
 };
 pub use secrets::write_keys;
 pub use service::{

@@ -8,7 +8,7 @@ pub use yard_coordinator_storage::limits::*;
 // --- Nodes -----------------------------------------------------------------------------------
 
 /// Unreachable nodes that one response lists.
-pub const MISSING_NODES_MAX: usize = 100;
+pub const UNREACHABLE_NODES_LISTED_MAX: usize = 100;
 
 // --- An agent and its coordinator ------------------------------------------------------------
 
@@ -36,7 +36,7 @@ pub const UNAUTHENTICATED_CALLS_MAX: usize = 2;
 
 /// Distinct resource requests (`TaskShape`s) of pending jobs that are checked against the nodes for
 /// one page of a list. Further ones are not reported as unsatisfiable.
-pub const CHECKED_SHAPES_MAX: usize = 64;
+pub const CHECKED_TASK_SHAPES_MAX: usize = 64;
 /// The largest number of pending jobs at which job lists still show why each job waits for a
 /// managed pool. With more, only `yard why` shows that, since it can run the forecast on a blocking
 /// thread.
@@ -134,7 +134,7 @@ pub const EVACUATED_BYTES_DEFAULT: u64 = 256 << 30;
 /// Bytes of the index of an attempt's logs; with a longer one, the log replicas are read instead.
 pub const LOG_INDEX_BYTES_MAX: u64 = 160 << 20;
 /// How far back from its end an evacuated log is searched for its last lines, in bytes.
-pub const TAIL_BYTES_MAX: u64 = 16 << 20;
+pub const EVACUATED_TAIL_SCAN_BYTES_MAX: u64 = 16 << 20;
 /// Checkpoints that a draining node is asked to locate; further ones are not checked.
 pub const NEEDED_CHECKPOINTS_MAX: usize = 256;
 
@@ -147,9 +147,9 @@ pub const REPLICATION_COPIES: usize = 2;
 pub const REPLICATION_GRACE_MS: u64 = 10 * 60 * 1_000;
 /// Consecutive failures on one user's items, after which a replication pass skips that user's
 /// remaining items.
-pub const REPAIR_FAILURES_MAX: usize = 1_000;
+pub const REPLICATION_ITEM_FAILURES_MAX: usize = 1_000;
 /// Consecutive failed calls after which a replication pass no longer pulls from a coordinator.
-pub const REPAIR_CALL_FAILURES_MAX: usize = 3;
+pub const REPLICATION_CALL_FAILURES_MAX: usize = 3;
 /// Items in one message of a coordinator's inventory of stored data; the rest follows in the next.
 pub const INVENTORY_PAGE_ITEMS: usize = 4_096;
 /// Items in an inventory; a coordinator that lists more counts as unreachable.
@@ -191,16 +191,17 @@ pub const METRIC_JOBS_MAX: usize = 1_000;
 pub const FILTER_LABELS_MAX: usize = 64;
 
 const _: () = assert!(SPEC_BYTES_MAX < COMMAND_BYTES_MAX);
-const _: () = assert!(COMMAND_BYTES_MAX as u64 <= PROPOSALS_KIB_MAX as u64 * 1024);
+const _: () = assert!(COMMAND_BYTES_MAX as u64 <= QUEUED_PROPOSALS_KIB_MAX as u64 * 1024);
 const _: () = assert!(ENTRIES_READ_BYTES_MAX + 2 * COMMAND_BYTES_MAX < MEMBER_MESSAGE_BYTES_MAX);
 const _: () = assert!(SNAPSHOT_CHUNK_BYTES < MEMBER_MESSAGE_BYTES_MAX);
 const _: () = assert!(
-    LOG_VOTE_HEADROOM_BYTES < LOG_GROW_BYTES && LOG_VOTE_HEADROOM_BYTES < LOG_RESERVE_BYTES
+    LOG_VOTE_HEADROOM_BYTES < LOG_PREALLOCATION_STEP_BYTES
+        && LOG_VOTE_HEADROOM_BYTES < LOG_RESERVE_BYTES
 );
 const _: () = assert!(LOG_RANKS_MAX <= TICKETS_USER_MAX && TICKETS_USER_MAX < TICKETS_MAX);
 const _: () = assert!(MEMBER_MESSAGE_BYTES_MAX >= INTERNAL_MESSAGE_BYTES_MAX);
 const _: () = assert!(USER_CALLS_MAX * PUBLIC_REQUEST_BYTES_MAX < 100 << 20);
 const _: () =
     assert!(2 * PUBLIC_REQUEST_BYTES_MAX + WAITING_CALL_OVERHEAD_BYTES < USER_WAITING_BYTES_MAX);
-const _: () = assert!(USER_CALLS_MAX < PROPOSALS_MAX / 8, "a user leaves room for others");
+const _: () = assert!(USER_CALLS_MAX < QUEUED_PROPOSALS_MAX / 8, "a user leaves room for others");
 const _: () = assert!(UNAUTHENTICATED_BYTES_MAX < PUBLIC_REQUEST_BYTES_MAX);

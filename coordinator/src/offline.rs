@@ -43,12 +43,12 @@ pub enum OfflineError {
     #[error("cannot load the coordinator's state")]
     State(#[source] FatalError),
     /// There is no such coordinator.
-    #[error("there is no coordinator {id}; the coordinators are {known}")]
+    #[error("there is no coordinator {id}; the coordinators are {known_coordinators}")]
     UnknownMember {
         /// The requested id.
         id: MemberId,
         /// The existing coordinators with their addresses, as text.
-        known: String,
+        known_coordinators: String,
     },
     /// A new address is not `host:port`.
     #[error("the new address of coordinator {0} is invalid")]
@@ -62,7 +62,7 @@ pub enum OfflineError {
 }
 
 /// The stored data of a stopped coordinator.
-struct OfflineMember {
+struct OfflineCoordinator {
     identity: storage::Identity,
     /// The state and the membership, rebuilt from the snapshot and the log.
     offline_state: OfflineState,
@@ -70,23 +70,25 @@ struct OfflineMember {
     last_position: Position,
 }
 
-async fn load_offline_member(
+async fn load_offline_coordinator(
     data_dir: &Path,
     env: &Arc<dyn Env>,
     build: Build,
-) -> Result<OfflineMember, OfflineError> {
+) -> Result<OfflineCoordinator, OfflineError> {
     let identity_error = |error| OfflineError::Identity(data_dir.to_path_buf(), error);
     let dir = DataDir::new(data_dir);
     let identity = yard_runtime::identity::Identity::load(&dir.identity).map_err(identity_error)?;
     let empty_error = || OfflineError::Empty(data_dir.to_path_buf());
     let storage_identity = storage_identity_of(&identity, read_incarnation(&dir)?)
-        .filter(|_| Store::is_initialized(&dir.data));
+        .filter(|_| Store::is_initialized(&dir.raft_storage));
     let storage_identity = storage_identity.ok_or_else(empty_error)?;
     let store =
-        Store::open(env, &dir.data, storage_identity).await.map_err(|error| match error {
-            StorageError::Locked => OfflineError::Running,
-            error => OfflineError::Storage(error),
-        })?;
+        Store::open(env, &dir.raft_storage, storage_identity).await.map_err(
+            |error| match error {
+                StorageError::Locked => OfflineError::Running,
+                error => OfflineError::Storage(error),
+            },
+        )?;
     let Store { log, snapshots, writer_exit, lock_guard, .. } = store;
     let offline_state = raft::load_offline_state(&log, snapshots, build).await;
     drop(log);
@@ -95,7 +97,7 @@ async fn load_offline_member(
     let offline_state = offline_state.map_err(OfflineError::State)?;
     match offline_state.last_applied {
         Some(last_position) if offline_state.state.cluster.is_some() => {
-            Ok(OfflineMember { identity: storage_identity, offline_state, last_position })
+            Ok(OfflineCoordinator { identity: storage_identity, offline_state, last_position })
         }
         Some(_) | None => Err(empty_error()),
     }
@@ -111,8 +113,8 @@ pub async fn read_offline_contents(
     env: Arc<dyn Env>,
     build: Build,
 ) -> Result<RestoreContents, OfflineError> {
-    let OfflineMember { identity, offline_state, last_position } =
-        load_offline_member(data_dir, &env, build).await?;
+    let OfflineCoordinator { identity, offline_state, last_position } =
+        load_offline_coordinator(data_dir, &env, build).await?;
     let authority = Authority::load(&DataDir::new(data_dir).authority);
     let authority =
         authority.map_err(|error| OfflineError::Identity(data_dir.to_path_buf(), error))?;
@@ -129,16 +131,23 @@ pub async fn read_offline_contents(
     );
     let state_bytes = minicbor::to_vec(&state).expect("writing to memory does not fail");
     let source = RestoreSource::Directory(data_dir.to_path_buf());
-    Ok(RestoreContents { head, authority, state, state_bytes, sealed_keys: None, source })
+    Ok(RestoreContents {
+        head,
+        authority,
+        state,
+        state_bytes,
+        encrypted_sealing_keys: None,
+        source,
+    })
 }
 
 /// The addresses of a cluster's coordinators, according to one stopped coordinator.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Addresses {
+pub struct CoordinatorAddresses {
     /// The coordinator that owns the data directory.
     pub own_id: MemberId,
     /// The address of each coordinator in the Raft log.
-    pub logged_addresses: BTreeMap<MemberId, String>,
+    pub raft_log_addresses: BTreeMap<MemberId, String>,
     /// New addresses that an operator has set, and that override those in the log.
     pub overrides: BTreeMap<MemberId, String>,
 }
@@ -148,14 +157,14 @@ pub struct Addresses {
 ///
 /// # Errors
 /// If the coordinator is running, an id is unknown, or an address is invalid or used twice.
-pub async fn readdress(
+pub async fn set_coordinator_addresses(
     data_dir: &Path,
     new_addresses: &BTreeMap<Option<MemberId>, String>,
     env: Arc<dyn Env>,
     build: Build,
-) -> Result<Addresses, OfflineError> {
-    let OfflineMember { identity, offline_state, .. } =
-        load_offline_member(data_dir, &env, build).await?;
+) -> Result<CoordinatorAddresses, OfflineError> {
+    let OfflineCoordinator { identity, offline_state, .. } =
+        load_offline_coordinator(data_dir, &env, build).await?;
     let raft_log_addresses =
         offline_state.members.peers.into_iter().map(|(id, peer)| (id, peer.address));
     let raft_log_addresses: BTreeMap<MemberId, String> = raft_log_addresses.collect();
@@ -173,7 +182,7 @@ pub async fn readdress(
                 .iter()
                 .map(|(id, address)| format!("{id} at {address}"))
                 .collect();
-            OfflineError::UnknownMember { id, known: descriptions.join(", ") }
+            OfflineError::UnknownMember { id, known_coordinators: descriptions.join(", ") }
         })?;
         // An address that equals the one in the Raft log needs no override.
         if raft_log_address == address {
@@ -182,8 +191,7 @@ pub async fn readdress(
             overrides.insert(id, address.clone())
         };
     }
-    let addresses =
-        Addresses { own_id: identity.member, logged_addresses: raft_log_addresses, overrides };
+    let addresses = CoordinatorAddresses { own_id: identity.member, raft_log_addresses, overrides };
     let mut id_by_address = BTreeMap::new();
     for (id, address) in addresses.effective() {
         if let Some(other_id) = id_by_address.insert(address.to_string(), id) {
@@ -192,7 +200,7 @@ pub async fn readdress(
     }
     if !new_addresses.is_empty() {
         let to_change = |(id, to): (&MemberId, &String)| {
-            (*id, AddressChange { from: addresses.logged_addresses[id].clone(), to: to.clone() })
+            (*id, AddressChange { from: addresses.raft_log_addresses[id].clone(), to: to.clone() })
         };
         address_changes::write(
             &overrides_file,
@@ -207,10 +215,10 @@ pub async fn readdress(
     Ok(addresses)
 }
 
-impl Addresses {
+impl CoordinatorAddresses {
     /// The address of each coordinator: its override if it has one, else the one in the Raft log.
     pub fn effective(&self) -> impl Iterator<Item = (MemberId, &str)> {
-        self.logged_addresses.iter().map(|(id, raft_log_address)| {
+        self.raft_log_addresses.iter().map(|(id, raft_log_address)| {
             (*id, self.overrides.get(id).unwrap_or(raft_log_address).as_str())
         })
     }

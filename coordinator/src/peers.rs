@@ -11,7 +11,7 @@ use self::connections::{Connections, Purpose, Streams};
 use crate::address_changes::AddressChanges;
 use crate::env::Env;
 use crate::limits::MEMBER_FRAME_BYTES_MAX;
-use crate::member::attempts::Page;
+use crate::member::attempts::AttemptPage;
 use crate::raft::{Lane, OutboundRpc, RpcKind, Transport, TransportError};
 use crate::timeouts::Timeouts;
 use bytes::Bytes;
@@ -58,10 +58,10 @@ const FORWARDED_READ_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How long a background transfer, such as a chunk of a stored file, may take. The coordinator may
 /// have to read a large file first, to verify it.
-const PULL_TIMEOUT: Duration = Duration::from_secs(60);
+const BACKGROUND_TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a coordinator may take to pull all its missing items. The timeout can be this long
 /// because HTTP/2 pings detect a dead coordinator sooner.
-const REPAIR_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
+const PULL_MISSING_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 
 /// The reply to a call that only the leader can serve.
 #[derive(Debug)]
@@ -146,7 +146,7 @@ impl Peers {
     pub(crate) fn record_forwarded_request(&self, follower: MemberId) {
         let mut last_forwarded_at_ms =
             self.last_forwarded_at_ms.lock().unwrap_or_else(PoisonError::into_inner);
-        last_forwarded_at_ms.insert(follower, self.env.boot_ms());
+        last_forwarded_at_ms.insert(follower, self.env.monotonic_ms());
     }
 
     /// The new addresses of coordinators that are not in the Raft log yet.
@@ -200,7 +200,7 @@ impl Peers {
     }
 
     /// Wraps a message in a request that carries this coordinator's cluster incarnation.
-    fn request<T>(&self, message: T) -> Request<T> {
+    fn request_with_incarnation<T>(&self, message: T) -> Request<T> {
         with_incarnation(self.incarnation, message)
     }
 
@@ -244,14 +244,14 @@ impl Peers {
     }
 
     /// Requests a read index from the leader.
-    pub(crate) async fn read_index(
+    pub(crate) async fn fetch_read_index(
         &self,
         to: MemberId,
         address: &str,
     ) -> Result<LeaderReply<LogIndex>, PeerError> {
         let mut client = self.client(to, address, Purpose::ShortCalls)?;
-        let call = client.read_index(self.request(ReadIndexRequest {}));
-        let response = self.await_tracked_call(to, self.timeouts.leader_search(), call).await?;
+        let call = client.read_index(self.request_with_incarnation(ReadIndexRequest {}));
+        let response = self.await_tracked_call(to, self.timeouts.leader_request(), call).await?;
         match response.answer.ok_or(PeerError::UnknownResponse)? {
             read_index_response::Answer::Index(index) => Ok(LeaderReply::Answer(LogIndex(index))),
             read_index_response::Answer::NotLeader(_) => Ok(LeaderReply::NotLeader),
@@ -259,7 +259,7 @@ impl Peers {
     }
 
     /// Sends a command to the leader. The command may arrive twice, so it needs a request id.
-    pub(crate) async fn forward(
+    pub(crate) async fn forward_command(
         &self,
         to: MemberId,
         address: &str,
@@ -268,15 +268,15 @@ impl Peers {
         let (mut client, streams) = self.connection(to, address, Purpose::ShortCalls)?;
         let request = ForwardRequest { payload: command.to_payload()? };
         let call = async {
-            let streamed_call = streams
-                .forwards
-                .call(&request, |requests| client.forward_stream(self.request(requests)).boxed());
+            let streamed_call = streams.forwards.call(&request, |requests| {
+                client.forward_stream(self.request_with_incarnation(requests)).boxed()
+            });
             match streamed_call.await {
                 Some(response) => response,
-                None => client.forward(self.request(request)).boxed().await,
+                None => client.forward(self.request_with_incarnation(request)).boxed().await,
             }
         };
-        let response = self.await_tracked_call(to, self.timeouts.leader_search(), call).await?;
+        let response = self.await_tracked_call(to, self.timeouts.leader_request(), call).await?;
         match response.answer.ok_or(PeerError::UnknownResponse)? {
             forward_response::Answer::Payload(bytes) => {
                 Ok(LeaderReply::Answer(ForwardedCommandReply::from_payload(&bytes)?))
@@ -289,14 +289,14 @@ impl Peers {
     }
 
     /// Sends the leader's request for the heartbeat ages of nodes, and for lease promises.
-    pub(crate) async fn sweep(
+    pub(crate) async fn send_lease_sweep(
         &self,
         to: MemberId,
         address: &str,
         sweep: &LeaseSweep,
     ) -> Result<LeaseSweepReply, PeerError> {
         let mut client = self.client(to, address, Purpose::ShortCalls)?;
-        let request = self.request(SweepRequest { payload: sweep.to_payload()? });
+        let request = self.request_with_incarnation(SweepRequest { payload: sweep.to_payload()? });
         let response = self
             .await_tracked_call(to, self.timeouts.quick_request(), client.sweep(request))
             .await?;
@@ -310,7 +310,7 @@ impl Peers {
         address: &str,
     ) -> Result<AboutResponse, PeerError> {
         let mut client = self.client(to, address, Purpose::ShortCalls)?;
-        let call = client.about(self.request(AboutRequest::default()));
+        let call = client.about(self.request_with_incarnation(AboutRequest::default()));
         self.await_call(to, self.timeouts.quick_request(), call).await
     }
 
@@ -323,8 +323,8 @@ impl Peers {
         moves: Vec<MemberMove>,
     ) -> Result<(), PeerError> {
         let mut client = self.client(to, address, Purpose::AddressProbes)?;
-        let call = client.about(self.request(AboutRequest { moves }));
-        self.await_call(to, self.timeouts.leader_search(), call).await.map(drop)
+        let call = client.about(self.request_with_incarnation(AboutRequest { moves }));
+        self.await_call(to, self.timeouts.leader_request(), call).await.map(drop)
     }
 
     /// Reads a chunk of a log replica from a coordinator.
@@ -335,8 +335,8 @@ impl Peers {
         request: ReadLogCopyRequest,
     ) -> Result<ReadLogCopyResponse, PeerError> {
         let mut client = self.client(to, address, Purpose::ShortCalls)?;
-        let call = client.read_log_copy(self.request(request));
-        self.await_call(to, self.timeouts.leader_search(), call).await
+        let call = client.read_log_copy(self.request_with_incarnation(request));
+        self.await_call(to, self.timeouts.leader_request(), call).await
     }
 
     /// Queries which files of a job's code a coordinator lacks. The query also makes the
@@ -349,9 +349,13 @@ impl Peers {
     ) -> Result<HoldTreeResponse, PeerError> {
         let mut client = self.client(to, address, Purpose::BulkTransfers)?;
         // With a file list, the coordinator reads the files that it has, to verify them.
-        let call_timeout =
-            if request.list.is_empty() { self.timeouts.leader_search() } else { PULL_TIMEOUT };
-        self.await_call(to, call_timeout, client.hold_tree(self.request(request))).await
+        let call_timeout = if request.list.is_empty() {
+            self.timeouts.leader_request()
+        } else {
+            BACKGROUND_TRANSFER_TIMEOUT
+        };
+        self.await_call(to, call_timeout, client.hold_tree(self.request_with_incarnation(request)))
+            .await
     }
 
     /// Uploads the missing files of a job's code to a coordinator.
@@ -362,7 +366,7 @@ impl Peers {
         chunks: impl Stream<Item = PutPackRequest> + Send + 'static,
     ) -> Result<(), PeerError> {
         let mut client = self.client(to, address, Purpose::BulkTransfers)?;
-        let call = client.put_pack(self.request(chunks));
+        let call = client.put_pack(self.request_with_incarnation(chunks));
         self.await_call(to, PUT_BUNDLE_TIMEOUT, call).await.map(drop)
     }
 
@@ -374,8 +378,8 @@ impl Peers {
         request: ReadOutputRequest,
     ) -> Result<ReadOutputResponse, PeerError> {
         let mut client = self.client(to, address, Purpose::BulkTransfers)?;
-        let call = client.read_output(self.request(request));
-        self.await_call(to, self.timeouts.leader_search(), call).await
+        let call = client.read_output(self.request_with_incarnation(request));
+        self.await_call(to, self.timeouts.leader_request(), call).await
     }
 
     /// Like [`Peers::read_output`], for a transfer that no client waits for.
@@ -386,8 +390,8 @@ impl Peers {
         request: ReadOutputRequest,
     ) -> Result<ReadOutputResponse, PeerError> {
         let mut client = self.client(to, address, Purpose::BulkTransfers)?;
-        let call = client.read_output(self.request(request));
-        self.await_call(to, PULL_TIMEOUT, call).await
+        let call = client.read_output(self.request_with_incarnation(request));
+        self.await_call(to, BACKGROUND_TRANSFER_TIMEOUT, call).await
     }
 
     /// Reads the changes of a coordinator's history database that follow `cursor`.
@@ -398,8 +402,8 @@ impl Peers {
         cursor: HistoryCursor,
     ) -> Result<HistoryPage, PeerError> {
         let mut client = self.client(to, address, Purpose::BulkTransfers)?;
-        let call = client.read_history(self.request(cursor));
-        self.await_call(to, PULL_TIMEOUT, call).await
+        let call = client.read_history(self.request_with_incarnation(cursor));
+        self.await_call(to, BACKGROUND_TRANSFER_TIMEOUT, call).await
     }
 
     /// Reads individual records of a coordinator's history database.
@@ -410,7 +414,12 @@ impl Peers {
         request: FetchHistoryRequest,
     ) -> Result<FetchHistoryResponse, PeerError> {
         let mut client = self.client(to, address, Purpose::BulkTransfers)?;
-        self.await_call(to, PULL_TIMEOUT, client.fetch_history(self.request(request))).await
+        self.await_call(
+            to,
+            BACKGROUND_TRANSFER_TIMEOUT,
+            client.fetch_history(self.request_with_incarnation(request)),
+        )
+        .await
     }
 
     /// Forwards a user's read to the leader.
@@ -421,8 +430,12 @@ impl Peers {
         request: ForwardReadRequest,
     ) -> Result<ForwardReadResponse, PeerError> {
         let mut client = self.client(to, address, Purpose::BulkTransfers)?;
-        self.await_call(to, FORWARDED_READ_TIMEOUT, client.forward_read(self.request(request)))
-            .await
+        self.await_call(
+            to,
+            FORWARDED_READ_TIMEOUT,
+            client.forward_read(self.request_with_incarnation(request)),
+        )
+        .await
     }
 
     /// Opens the stream on which a coordinator lists its stored items. The call returns before the
@@ -435,21 +448,24 @@ impl Peers {
         call_timeout: Duration,
     ) -> Result<Streaming<InventoryPage>, PeerError> {
         let mut client = self.client(to, address, Purpose::BulkTransfers)?;
-        let call = client.inventory(self.request(request));
+        let call = client.inventory(self.request_with_incarnation(request));
         self.await_call(to, call_timeout, call).await
     }
 
     /// Asks a coordinator to pull the items that it lacks.
-    pub(crate) async fn request_repair(
+    pub(crate) async fn request_pull_of_missing_items(
         &self,
         to: MemberId,
         address: &str,
         request: RepairRequest,
     ) -> Result<RepairResponse, PeerError> {
         let mut client = self.client(to, address, Purpose::BulkTransfers)?;
-        let call_timeout =
-            if request.in_background { self.timeouts.leader_search() } else { REPAIR_TIMEOUT };
-        let call = client.repair(self.request(request));
+        let call_timeout = if request.in_background {
+            self.timeouts.leader_request()
+        } else {
+            PULL_MISSING_TIMEOUT
+        };
+        let call = client.repair(self.request_with_incarnation(request));
         self.await_call(to, call_timeout, call).await
     }
 
@@ -459,11 +475,12 @@ impl Peers {
         to: MemberId,
         address: &str,
         from: AllocationId,
-    ) -> Result<Page, PeerError> {
+    ) -> Result<AttemptPage, PeerError> {
         let mut client = self.client(to, address, Purpose::ShortCalls)?;
-        let call = client.recall(self.request(RecallRequest { from_allocation_id: from.0 }));
-        let response = self.await_call(to, self.timeouts.leader_search(), call).await?;
-        Ok(Page::from_payload(&response.payload)?)
+        let call = client
+            .recall(self.request_with_incarnation(RecallRequest { from_allocation_id: from.0 }));
+        let response = self.await_call(to, self.timeouts.leader_request(), call).await?;
+        Ok(AttemptPage::from_payload(&response.payload)?)
     }
 
     /// Fetches a sealing key from a coordinator, or sends it one if the request contains the key.
@@ -474,8 +491,8 @@ impl Peers {
         request: SealingKeyRequest,
     ) -> Result<SealingKeyResponse, PeerError> {
         let mut client = self.client(to, address, Purpose::ShortCalls)?;
-        let call = client.sealing_key(self.request(request));
-        self.await_call(to, self.timeouts.leader_search(), call).await
+        let call = client.sealing_key(self.request_with_incarnation(request));
+        self.await_call(to, self.timeouts.leader_request(), call).await
     }
 
     /// Asks the leader to send an agent a `DataCall`, a request to open a data stream to this
@@ -488,9 +505,10 @@ impl Peers {
         call: DataCall,
     ) -> Result<LeaderReply<bool>, PeerError> {
         let mut client = self.client(to, address, Purpose::ShortCalls)?;
-        let request = self.request(CallAgentRequest { node_id: node.0, call: Some(call) });
+        let request =
+            self.request_with_incarnation(CallAgentRequest { node_id: node.0, call: Some(call) });
         let response = self
-            .await_tracked_call(to, self.timeouts.leader_search(), client.call_agent(request))
+            .await_tracked_call(to, self.timeouts.leader_request(), client.call_agent(request))
             .await?;
         let is_accepted = response.told;
         Ok(match response.not_leader {
@@ -550,11 +568,11 @@ impl Transport for Peers {
             self.last_forwarded_at_ms.lock().unwrap_or_else(PoisonError::into_inner);
         last_forwarded_at_ms
             .get(&follower)
-            .is_some_and(|at_ms| self.env.boot_ms() < at_ms + FORWARDING_WINDOW_MS)
+            .is_some_and(|at_ms| self.env.monotonic_ms() < at_ms + FORWARDING_WINDOW_MS)
     }
 
     fn send_rpc(&self, rpc: OutboundRpc) -> BoxFuture<'static, Result<Bytes, TransportError>> {
-        let OutboundRpc { to, peer, lane, kind, body, timeout: call_timeout } = rpc;
+        let OutboundRpc { recipient: to, peer, lane, kind, body, timeout: call_timeout } = rpc;
         let purpose = match lane {
             Lane::Control => Purpose::RaftControl,
             Lane::Log => Purpose::RaftLog,
@@ -585,8 +603,8 @@ impl Transport for Peers {
                     RpcKind::Vote => client.vote(message).await,
                     RpcKind::PreVote => client.pre_vote(message).await,
                     RpcKind::Snapshot => client.snapshot(message).await,
-                    RpcKind::Transfer => client.transfer_leader(message).await,
-                    RpcKind::Compare => client.compare(message).await,
+                    RpcKind::LeadershipTransfer => client.transfer_leader(message).await,
+                    RpcKind::ConsistencyCheck => client.compare(message).await,
                 }
             };
             let pending_call = connections.begin_call(connection_key);

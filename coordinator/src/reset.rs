@@ -64,11 +64,11 @@ pub fn inspect_data_dir(data_dir: &Path) -> Result<DataDirSummary, ResetError> {
         return Err(ResetError::NotFound(data_dir.to_path_buf()));
     }
     let dir = DataDir::new(data_dir);
-    for subdirectory in [&dir.authority, &dir.identity, &dir.data] {
+    for subdirectory in [&dir.authority, &dir.identity, &dir.raft_storage] {
         refuse_symlink(subdirectory)?;
     }
     // A crash during an earlier reset may have left only the incarnation file.
-    if !dir.identity.is_dir() && !dir.data.is_dir() && !dir.incarnation.exists() {
+    if !dir.identity.is_dir() && !dir.raft_storage.is_dir() && !dir.incarnation.exists() {
         return Err(ResetError::NotADataDir(data_dir.to_path_buf()));
     }
     // An unreadable certificate is a reason to reset, so it is not an error.
@@ -102,7 +102,7 @@ pub fn reset(data_dir: &Path, keys_dir: &Path) -> Result<DataDirSummary, ResetEr
     let keys_dir = &without_trailing_slash(keys_dir);
     let summary = inspect_data_dir(data_dir)?;
     refuse_symlink(keys_dir)?;
-    let DataDir { authority, identity, data, .. } = DataDir::new(data_dir);
+    let DataDir { authority, identity, raft_storage: data, .. } = DataDir::new(data_dir);
     let _lock = if data.is_dir() {
         Some(DirectoryLock::try_acquire(&data).map_err(ResetError::Running)?)
     } else {

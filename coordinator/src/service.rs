@@ -2,7 +2,7 @@
 
 use crate::api::{self, AuthLayer};
 use crate::bundles::{self, BundleStore};
-use crate::certificate::{Certificate, ReplaceError};
+use crate::certificate::{CertificateManager, ReplaceError};
 use crate::data_dir::{
     DataDir, IncarnationError, issue_identity, read_incarnation, storage_identity_of,
 };
@@ -49,7 +49,7 @@ use yard_runtime::shutdown::{FinishedTask, TokioTaskOutcome, TokioTasks};
 use yard_runtime::tls::{ClientPolicy, ClientTls, Incoming, ListenerLimits, ServerTls, TlsError};
 
 /// How long a stopping leader waits after the transfer, so that its forwarded writes complete.
-const FORWARDED_WRITES_GRACE: Duration = Duration::from_millis(50);
+const POST_TRANSFER_GRACE: Duration = Duration::from_millis(50);
 /// How long calls in progress may take to finish when this coordinator stops.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 /// How long to retry binding an address that is in use.
@@ -323,7 +323,7 @@ fn load_attempts_and_addresses(
 }
 
 /// Spawns the coordinator's background Tokio tasks.
-fn spawn_background(
+fn spawn_background_tasks(
     member: &Arc<Member>,
     data_dir: PathBuf,
     journal: AttemptJournal,
@@ -338,12 +338,12 @@ fn spawn_background(
     tasks.spawn("standing", stop_when_removed(Arc::clone(member), stop()));
     tasks.spawn("replication", crate::replication::run(Arc::clone(member), stop()));
     tasks.spawn("copies", removed_jobs::run(Arc::clone(member), data_dir, stop()));
-    tasks.spawn("scrub", scrub(Arc::clone(member), stop()));
+    tasks.spawn("scrub", scrub_stored_files(Arc::clone(member), stop()));
     tasks.spawn("moves", address_propagation::run(Arc::clone(member), stop()));
 }
 
 /// Verifies the stored code, outputs and logs in the background, until `stop` is cancelled.
-async fn scrub(member: Arc<Member>, stop: CancellationToken) {
+async fn scrub_stored_files(member: Arc<Member>, stop: CancellationToken) {
     tokio::select! {
         () = stop.cancelled() => {}
         () = member.code_bundles.scrub() => {}
@@ -373,8 +373,8 @@ fn open_stores(
     env: &Arc<dyn Env>,
     evacuated_bytes: u64,
 ) -> (LogReplicas, BundleStore, BundleStore) {
-    let code = BundleStore::new(dir.bundles.clone(), Arc::clone(env), bundles::CODE_LIMITS);
-    let limits = bundles::OUTPUT_LIMITS.with_evacuated_bytes_max(evacuated_bytes);
+    let code = BundleStore::new(dir.bundles.clone(), Arc::clone(env), bundles::CODE_STORE_SETTINGS);
+    let limits = bundles::OUTPUT_STORE_SETTINGS.with_evacuated_bytes_max(evacuated_bytes);
     let outputs = BundleStore::new(dir.outputs.clone(), Arc::clone(env), limits);
     (LogReplicas::new(dir.log_replicas.clone(), Arc::clone(env)), code, outputs)
 }
@@ -404,7 +404,7 @@ impl Service {
         let build = options.build;
         let raft_options = proposer::Options {
             identity: storage_identity,
-            directory: dir.data.clone(),
+            directory: dir.raft_storage.clone(),
             disk: options.disk,
             round_trip_ms: options.round_trip_ms,
             build,
@@ -437,14 +437,15 @@ impl Service {
         attempts.resync_with_state(&state);
         let stop = CancellationToken::new();
         let shutdown_requested = CancellationToken::new();
-        let certificate = Certificate::new(dir, identity, server_tls, client_tls, peers.clone());
+        let certificate =
+            CertificateManager::new(dir, identity, server_tls, client_tls, peers.clone());
         let member = Arc::new(Member {
             id: storage_identity.member,
             cluster: storage_identity.cluster,
             incarnation,
             timeouts,
             features: options.features,
-            inline_mounts: options.inline_mounts,
+            inline_mount_servers: options.inline_mounts,
             build,
             env,
             raft: raft_handle,
@@ -484,7 +485,7 @@ impl Service {
         tasks.spawn("health", report_health(Arc::clone(&member), health_reporter, stop.clone()));
         tasks.spawn("server", serve(router, incoming, stop));
         tasks.spawn("history", history::run(member.clone(), history_feed, member.stop.clone()));
-        spawn_background(&member, options.data_dir, journal, &mut tasks);
+        spawn_background_tasks(&member, options.data_dir, journal, &mut tasks);
         let handle = Handle { member: Arc::clone(&member), local_addr, shutdown_requested };
         tracing::info!(
             member = %member.id,
@@ -602,7 +603,7 @@ async fn transfer_leadership_before_stop(member: &Member) {
                 return;
             }
         }
-        tokio::time::sleep(FORWARDED_WRITES_GRACE).await;
+        tokio::time::sleep(POST_TRANSFER_GRACE).await;
     };
     // Stop even after a timeout; the other coordinators then elect a leader.
     let _ = timeout(member.timeouts.leadership_transfer(), takeover).await;

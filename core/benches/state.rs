@@ -201,16 +201,16 @@ fn run_batch(cluster: &mut TestCluster, jobs: &[JobId], node: NodeId) {
     let exit = Exit { link, cause: ExitCause::Exited(0), overridden_status: None, rank: None };
     let mut reports = Vec::with_capacity(3 * jobs.len());
     for allocation in (first_allocation..).take(jobs.len()) {
-        let assignment = AssignmentId { allocation: AllocationId(allocation), group: 0 };
+        let assignment = AssignmentId { allocation: AllocationId(allocation), group_index: 0 };
         for kind in [
             ReportKind::Started(Chain(vec![link])),
             ReportKind::Exited(vec![exit]),
             ReportKind::Reaped,
         ] {
-            reports.push(Report { sequence: cluster.next_sequence(node), assignment, kind });
+            reports.push(Report { sequence: cluster.next_report_sequence(node), assignment, kind });
         }
     }
-    cluster.apply_ok(Actor::Node(node), Command::Report(NodeReport { node, reports }));
+    cluster.apply_ok(Actor::Node(node), Command::Report(NodeReportBatch { node, reports }));
 }
 
 fn bench_million_jobs() {
@@ -235,7 +235,7 @@ fn bench_million_jobs() {
         "jobs/s",
     );
     // Drop the result of the last command, so that only the state is measured.
-    cluster.last_applied = None;
+    cluster.last_result = None;
     print_measurement(
         "memory_million_jobs",
         (resident_bytes() - baseline_bytes) / f64::from(1 << 20),
@@ -288,7 +288,7 @@ fn bench_array_memory(name: &str, failure_interval: Option<u32>) {
         }
     }
     // Drop the result of the last command, so that only the state is measured.
-    cluster.last_applied = None;
+    cluster.last_result = None;
     let range_count = cluster.state.jobs[job].tasks.range_count();
     print_measurement(
         &format!("memory_array_{name}"),

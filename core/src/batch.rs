@@ -32,14 +32,14 @@ pub enum WorkUnit {
 pub struct WorkReport {
     /// The number of completed units.
     #[n(0)]
-    pub completed_units: u32,
+    pub completed_unit_count: u32,
     /// The number of items, if the attempt has listed them.
     #[n(1)]
-    pub listed_items: u32,
+    pub listed_item_count: u32,
     /// The number of failed items in the attempt's batches. After the attempt has merged the
     /// results, it is the number in all batches of the job.
     #[n(2)]
-    pub failed_items: u32,
+    pub failed_item_count: u32,
 }
 
 /// The work that is granted to one attempt.
@@ -47,17 +47,17 @@ pub struct WorkReport {
 pub struct WorkGrant {
     /// The number of units that the attempt is known to have completed.
     #[n(0)]
-    pub completed_units: u32,
+    pub completed_unit_count: u32,
     /// The units to work on next, in order.
     #[n(1)]
     pub units: Vec<WorkUnit>,
     /// The allocation that wrote the item list. Each writer's list is stored under its own id, so
     /// that a replaced attempt cannot overwrite the valid list.
     #[n(2)]
-    pub list_writer: AllocationId,
+    pub list_allocation_id: AllocationId,
     /// Whether the worker exits after these units.
     #[n(3)]
-    pub is_last: bool,
+    pub is_final_grant: bool,
 }
 
 /// The state of a batch scoring job.
@@ -70,10 +70,10 @@ pub struct WorkQueue {
     pub item_count: u32,
     /// The number of items that have a result or have failed.
     #[n(2)]
-    pub finished_items: u32,
+    pub finished_item_count: u32,
     /// The number of items that have failed.
     #[n(3)]
-    pub failed_items: u32,
+    pub failed_item_count: u32,
     /// Whether the results are merged and saved.
     #[n(4)]
     pub is_merged: bool,
@@ -123,17 +123,17 @@ impl WorkQueue {
     #[must_use]
     pub fn recent_rate(&self, now_ms: u64) -> (u32, u64) {
         let [(sampled_at_ms, count_at_sample), _] = self.rate_samples;
-        (self.finished_items - count_at_sample, now_ms.saturating_sub(sampled_at_ms))
+        (self.finished_item_count - count_at_sample, now_ms.saturating_sub(sampled_at_ms))
     }
 
     /// The work that is granted to a task; `None` until the task has requested work.
     #[must_use]
     pub fn grant_for(&self, task: TaskIndex) -> Option<WorkGrant> {
         self.workers.get(&task).map(|worker| WorkGrant {
-            completed_units: worker.last_report.completed_units,
+            completed_unit_count: worker.last_report.completed_unit_count,
             units: worker.units.clone(),
-            list_writer: self.list_writer.unwrap_or(worker.allocation),
-            is_last: self.is_scoring_complete(),
+            list_allocation_id: self.list_writer.unwrap_or(worker.allocation),
+            is_final_grant: self.is_scoring_complete(),
         })
     }
 
@@ -154,23 +154,24 @@ impl WorkQueue {
         };
         let mut worker = self.workers.remove(&task).unwrap_or(new_worker);
         let newly_completed_count =
-            report.completed_units.saturating_sub(worker.last_report.completed_units) as usize;
+            report.completed_unit_count.saturating_sub(worker.last_report.completed_unit_count)
+                as usize;
         let old_phase = (self.list_writer, self.is_scoring_complete());
         if (1..=worker.units.len()).contains(&newly_completed_count) {
             let newly_failed_count =
-                report.failed_items.saturating_sub(worker.last_report.failed_items);
-            self.failed_items = self.failed_items.saturating_add(newly_failed_count);
+                report.failed_item_count.saturating_sub(worker.last_report.failed_item_count);
+            self.failed_item_count = self.failed_item_count.saturating_add(newly_failed_count);
             worker.last_report = report;
             for unit in worker.units.drain(..newly_completed_count) {
                 match unit {
                     WorkUnit::List => {
                         self.list_writer = Some(allocation);
-                        self.item_count = report.listed_items;
+                        self.item_count = report.listed_item_count;
                         self.rate_samples = [(now_ms, 0); 2];
                     }
-                    WorkUnit::Score(batch) => self.finished_items += self.batch_len(batch),
+                    WorkUnit::Score(batch) => self.finished_item_count += self.batch_len(batch),
                     WorkUnit::Merge => {
-                        self.failed_items = report.failed_items;
+                        self.failed_item_count = report.failed_item_count;
                         worker.has_merged = true;
                     }
                 }
@@ -178,7 +179,7 @@ impl WorkQueue {
             let [_, newer_sample] = self.rate_samples;
             let (sampled_at_ms, _) = newer_sample;
             if now_ms >= sampled_at_ms.saturating_add(RATE_SAMPLE_INTERVAL_MS) {
-                self.rate_samples = [newer_sample, (now_ms, self.finished_items)];
+                self.rate_samples = [newer_sample, (now_ms, self.finished_item_count)];
             }
         }
         self.workers.insert(task, worker);
@@ -253,12 +254,12 @@ impl WorkQueue {
             && unfinished_units.contains(&WorkUnit::List) == self.list_writer.is_none()
             && unfinished_units.contains(&WorkUnit::Merge)
                 == (self.is_scoring_complete() && !self.is_merged)
-            && self.finished_items + unfinished_item_counts.sum::<u32>() == granted_item_count
+            && self.finished_item_count + unfinished_item_counts.sum::<u32>() == granted_item_count
     }
 
     /// Whether the items are listed, and all of them have a result or have failed.
     fn is_scoring_complete(&self) -> bool {
-        self.list_writer.is_some() && self.finished_items == self.item_count
+        self.list_writer.is_some() && self.finished_item_count == self.item_count
     }
 
     fn batch_len(&self, batch: u32) -> u32 {

@@ -5,7 +5,7 @@
 use crate::command::capability;
 use crate::feature::FEATURE_LEVEL_MAX;
 use crate::job::{
-    Array, CheckpointPolicy, CompiledJob, Dependencies, Group, Isolation, IsolationClass,
+    Array, CheckpointPolicy, CompiledJob, Dependencies, Group, IsolationClass, IsolationPolicy,
     NodeSelector, RequestedAmount, RequiredPaths, Sizing, SuccessRule, TaskShape,
 };
 use crate::launch::{self, DataSources, find_launcher, needs_shared_directory};
@@ -124,8 +124,8 @@ fn dependencies(spec: &JobSpec) -> Dependencies {
     }
 }
 
-fn isolation(spec: &JobSpec) -> Isolation {
-    Isolation {
+fn isolation(spec: &JobSpec) -> IsolationPolicy {
+    IsolationPolicy {
         class: match spec.isolation.class {
             policy::IsolationClass::Fenced => IsolationClass::Fenced,
             policy::IsolationClass::Strict => IsolationClass::Strict,
@@ -221,7 +221,7 @@ fn add_spares(spec: &JobSpec, groups: &mut [Group]) -> Option<Sizing> {
     let spares = spec.spares.get();
     group.nodes_min += spares;
     group.nodes_max += spares;
-    Some(Sizing { group_index, spares, regrow_after_ms: spec.regrow_after.ms() })
+    Some(Sizing { group_index, spare_count: spares, regrow_after_ms: spec.regrow_after.ms() })
 }
 
 fn compile_group(
@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn the_launcher_determines_which_ranks_decide() {
+    fn the_launcher_determines_the_success_rule() {
         let success_rule_of = |launch: &str| {
             let json = r#"{"name":"a","command":"true","launch":"LAUNCH"}"#;
             compile_json(&json.replace("LAUNCH", launch)).success_rule

@@ -19,7 +19,7 @@ use yard_common::state::{JobState, NodeState, TaskState};
 pub enum Event {
     /// An object was created, changed or removed, in a way that no other event covers.
     #[n(0)]
-    Changed(#[n(0)] Object),
+    ObjectChanged(#[n(0)] Object),
     /// A job changed state. A new job starts with `Queued`.
     #[n(1)]
     Job {
@@ -107,7 +107,7 @@ pub enum Event {
     },
     /// A finished job was removed from the state. It remains in the history database.
     #[n(8)]
-    JobEvicted(#[n(0)] JobId),
+    JobArchived(#[n(0)] JobId),
     /// All ranks of an attempt have stalled, or one of them is active again.
     #[n(9)]
     StallChanged {
@@ -136,7 +136,7 @@ pub enum Event {
     },
     /// A task has a new last checkpoint.
     #[n(11)]
-    Checkpoint {
+    CheckpointRecorded {
         /// The task's job.
         #[n(0)]
         job: JobId,
@@ -152,7 +152,7 @@ pub enum Event {
     },
     /// These nodes of a new placement are spares, and run nothing.
     #[n(12)]
-    Spares {
+    SparesAllocated {
         /// The allocation.
         #[n(0)]
         allocation: AllocationId,
@@ -165,7 +165,7 @@ pub enum Event {
     },
     /// A budget's spending has moved it to another `BudgetLevel`, such as `Warning` or `Exhausted`.
     #[n(13)]
-    Budget(#[n(0)] BudgetChange),
+    BudgetLevelChanged(#[n(0)] BudgetChange),
 }
 
 /// The audit record of a command: who issued it, when, and with which outcome.
@@ -195,7 +195,7 @@ pub struct Audit {
 /// The result of applying one command.
 #[must_use]
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Applied {
+pub struct ApplyResult {
     /// The reply to the caller.
     pub reply: Result<Reply, Rejection>,
     /// The events that the command produced, in order.

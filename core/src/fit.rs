@@ -107,7 +107,7 @@ impl<'a> Demand<'a> {
     /// The demand of one assignment of a group, with the amounts that apply in `pool`.
     #[must_use]
     pub fn for_group(shape: &TaskShape, group: &'a Group, pool: &Pool) -> Demand<'a> {
-        let amounts = pool.amounts_of(group);
+        let amounts = pool.per_node_amounts(group);
         Demand { amounts, gpus: &group.gpus, is_exclusive: shape.is_exclusive }
     }
 
@@ -177,7 +177,7 @@ pub fn check_selector(shape: &TaskShape, queue_pools: &[PoolId], node: &Node) ->
     let has_topology_level = selector
         .required_topology_level
         .as_ref()
-        .is_none_or(|level| label_of(node, level).is_some());
+        .is_none_or(|level| label_value(node, level).is_some());
     if !selector.labels.iter().all(has_label) || !has_topology_level {
         return Err(Unfit::Label);
     }
@@ -198,7 +198,7 @@ pub fn check_selector(shape: &TaskShape, queue_pools: &[PoolId], node: &Node) ->
 
 /// The value of a label of a node.
 #[must_use]
-pub fn label_of<'a>(node: &'a Node, key: &str) -> Option<&'a str> {
+pub fn label_value<'a>(node: &'a Node, key: &str) -> Option<&'a str> {
     let labels = &node.inventory.labels;
     let index = labels.binary_search_by(|(label_key, _)| label_key.as_str().cmp(key)).ok()?;
     let (_, value) = &labels[index];
@@ -259,7 +259,7 @@ pub fn check_accepts_work(
     if node.is_unhealthy {
         return Err(Unfit::Unwell);
     }
-    if node.is_setup_due {
+    if node.is_setup_incomplete {
         return Err(Unfit::Setup);
     }
     if node.is_in_maintenance(now_ms) {
@@ -407,7 +407,7 @@ fn check_grant(demand: &Demand<'_>, node: &Node, grant: &GpuGrant) -> Result<(),
 
 /// The model of the GPUs in `grant`; `None` if it has no GPUs.
 #[must_use]
-pub fn model_of<'a>(node: &'a Node, grant: &GpuGrant) -> Option<&'a str> {
+pub fn granted_gpu_model<'a>(node: &'a Node, grant: &GpuGrant) -> Option<&'a str> {
     let device_index = grant.devices.positions().next()?;
     node.inventory.devices.get(device_index).map(|device| device.model.as_str())
 }

@@ -78,13 +78,13 @@ pub const LOGIN_BYTES_MAX: usize = 128;
 /// Users and services.
 pub const PRINCIPALS_MAX: usize = 100_000;
 /// Role grants of one user.
-pub const GRANTS_MAX: usize = 256;
+pub const ROLE_GRANTS_MAX: usize = 256;
 /// Unused join and login tokens.
 pub const TOKENS_MAX: usize = 100_000;
 /// Revoked identities.
 pub const REVOCATIONS_MAX: usize = 100_000;
 /// The number of cluster settings, of secrets and of volumes, counted separately.
-pub const DEFINITIONS_MAX: usize = 100_000;
+pub const CONFIG_ENTRIES_MAX: usize = 100_000;
 /// Bytes of a setting's value, or of a volume definition.
 pub const DEFINITION_BYTES_MAX: usize = 64 * 1024;
 /// Experiments of the cluster.
@@ -248,7 +248,7 @@ pub const REPAIR_REAP_TIMEOUT_MS: u64 = 5_000;
 /// shorter.
 pub const REPAIR_GRACE_MS: u64 = 2_000;
 /// Within this time after a checkpoint, an elastic gang may be stopped in order to grow.
-pub const GROW_WINDOW_MS: u64 = 5_000;
+pub const GROWTH_AFTER_CHECKPOINT_WINDOW_MS: u64 = 5_000;
 
 // --- Managed pools ---------------------------------------------------------------------------
 
@@ -294,7 +294,7 @@ pub const OFFERING_BACKOFF_MS: u64 = 30_000;
 /// The longest backoff of an offering: 15 minutes.
 pub const OFFERING_BACKOFF_MS_MAX: u64 = 15 * 60_000;
 /// Consecutive machine failures that open a pool's circuit breaker.
-pub const BREAKER_FAILURES: u32 = 3;
+pub const FAILURES_TO_OPEN_BREAKER: u32 = 3;
 /// How long the circuit breaker first stays open: 5 minutes. The time doubles with each further
 /// failure.
 pub const BREAKER_PAUSE_MS: u64 = 5 * 60_000;
@@ -374,4 +374,5 @@ const _: () = assert!(
         && SETUP_TIMEOUT_MS_DEFAULT <= SETUP_TIMEOUT_MS_MAX
 );
 const _: () = assert!(STALL_SAMPLE_GAP_MS_MAX < STALL_REPORT_INTERVAL_MS);
-const _: () = assert!(REPAIRS_MAX < PLAN_PLACEMENTS_MAX && REPAIR_REAP_TIMEOUT_MS < REPAIR_HOLD_MS);
+const _: () =
+    assert!(REPAIRS_MAX < PLAN_PLACEMENTS_MAX && REPAIR_REAP_TIMEOUT_MS < REPAIR_RESERVATION_MS);

@@ -88,13 +88,13 @@ pub struct CacheEntry {
 
 /// The cache entries of all nodes, as last reported. Cloning is cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Locality {
+pub struct LocalityIndex {
     /// The size of each entry on each node.
     bytes_by_key: OrderedMap<(LocalityKey, NodeId), u64>,
     entries_by_node: OrderedMap<NodeId, Shared<Vec<CacheEntry>>>,
 }
 
-impl Locality {
+impl LocalityIndex {
     /// Whether no node has a cache entry.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -173,10 +173,10 @@ mod tests {
 
     #[test]
     fn a_report_replaces_the_previous_entries_of_its_node() {
-        let mut locality = Locality::default();
+        let mut locality = LocalityIndex::default();
         locality.set_node_entries(NodeId(3), cache_entries(&[1, 2]));
         locality.set_node_entries(NodeId(7), cache_entries(&[2]));
-        let nodes_with = |locality: &Locality, key, first_node| {
+        let nodes_with = |locality: &LocalityIndex, key, first_node| {
             locality.nodes_with(LocalityKey(key), NodeId(first_node)).collect::<Vec<_>>()
         };
         assert_eq!(nodes_with(&locality, 2, 0), [(NodeId(3), 200), (NodeId(7), 200)]);
@@ -191,6 +191,6 @@ mod tests {
         );
         locality.set_node_entries(NodeId(3), Vec::new());
         locality.set_node_entries(NodeId(7), Vec::new());
-        assert_eq!(locality, Locality::default());
+        assert_eq!(locality, LocalityIndex::default());
     }
 }

@@ -1,6 +1,6 @@
 //! The portal's part of the state: single sign-on, and notifications that await delivery.
 
-use crate::command::Grant;
+use crate::command::RoleGrant;
 use crate::table::OrderedMap;
 use minicbor::{Decode, Encode};
 use std::ops::RangeInclusive;
@@ -44,7 +44,7 @@ pub struct SignIn {
     pub unix_login: Option<String>,
     /// The roles that follow from the user's groups at the identity provider.
     #[n(3)]
-    pub grants: Vec<Grant>,
+    pub grants: Vec<RoleGrant>,
     /// If present, the subject is linked to the user for whom an admin created this token.
     #[n(4)]
     pub link_token: Option<LinkToken>,

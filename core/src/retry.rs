@@ -157,7 +157,7 @@ pub struct RetryCounts {
     /// How many times the task has moved because its node lacked a path that other nodes have;
     /// `None` instead of 0. These moves are not retries.
     #[n(4)]
-    pub relocations: Option<NonZeroU16>,
+    pub relocation_count: Option<NonZeroU16>,
 }
 
 /// The decision for a task whose attempt has ended.
@@ -267,7 +267,7 @@ pub fn decide(
 
 /// When to restart a task on another node, after its own node lacked a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Relocation {
+pub(crate) enum RelocationTiming {
     /// Immediately, on a node that has the path.
     Now,
     /// Once a node with the path is known, or at the latest after this many milliseconds.
@@ -276,13 +276,16 @@ pub(crate) enum Relocation {
 
 /// The verdict for a task whose node lacked a path that other nodes may have. The move costs no
 /// retry. `None` if the task has already moved [`RELOCATIONS_MAX`] times.
-pub(crate) fn relocate(timing: Relocation, counts: RetryCounts) -> Option<RetryVerdict> {
-    let relocation_count = counts.relocations.map_or(0, NonZeroU16::get).saturating_add(1);
+pub(crate) fn relocation_verdict(
+    timing: RelocationTiming,
+    counts: RetryCounts,
+) -> Option<RetryVerdict> {
+    let relocation_count = counts.relocation_count.map_or(0, NonZeroU16::get).saturating_add(1);
     let delay_ms = match timing {
-        Relocation::Now => 0,
-        Relocation::AfterPathCheck(timeout_ms) => timeout_ms,
+        RelocationTiming::Now => 0,
+        RelocationTiming::AfterPathCheck(timeout_ms) => timeout_ms,
     };
-    let counts = RetryCounts { relocations: NonZeroU16::new(relocation_count), ..counts };
+    let counts = RetryCounts { relocation_count: NonZeroU16::new(relocation_count), ..counts };
     (relocation_count <= RELOCATIONS_MAX).then_some(RetryVerdict::Retry { delay_ms, counts })
 }
 

@@ -24,13 +24,13 @@ pub struct MembershipView {
     /// The voters; during a change, the new ones.
     pub voters: BTreeSet<MemberId>,
     /// Whether a change of the voters is in progress.
-    pub is_changing: bool,
+    pub is_changing_voters: bool,
     /// The members that receive the log and do not vote.
     pub learners: BTreeSet<MemberId>,
     /// The members that responded recently, including the leader.
-    pub responsive: BTreeSet<MemberId>,
+    pub responsive_members: BTreeSet<MemberId>,
     /// The members that have nearly all of the log.
-    pub caught_up: BTreeSet<MemberId>,
+    pub caught_up_members: BTreeSet<MemberId>,
 }
 
 /// The leader's next step toward the desired membership.
@@ -55,7 +55,7 @@ impl MembershipView {
     /// Whether a majority of these voters responds.
     #[must_use]
     pub fn has_quorum(&self, voters: &BTreeSet<MemberId>) -> bool {
-        2 * voters.intersection(&self.responsive).count() > voters.len()
+        2 * voters.intersection(&self.responsive_members).count() > voters.len()
     }
 
     /// The voters that would remain without `id` and without those that are already leaving.
@@ -80,7 +80,7 @@ impl MembershipView {
             |id: &MemberId| !self.voters.contains(id) && !self.learners.contains(id);
         let mut departed_members =
             members.iter().filter(|(id, member)| member.is_leaving && is_outside_raft(id));
-        if let Some((id, _)) = departed_members.next().filter(|_| !self.is_changing) {
+        if let Some((id, _)) = departed_members.next().filter(|_| !self.is_changing_voters) {
             return MembershipStep::DeleteRecord(*id);
         }
         let mut joined_members =
@@ -89,7 +89,8 @@ impl MembershipView {
             return MembershipStep::AddLearner(*id);
         }
         let desired_voters = self.desired_voters(members);
-        if (desired_voters == self.voters && !self.is_changing) || !self.has_quorum(&desired_voters)
+        if (desired_voters == self.voters && !self.is_changing_voters)
+            || !self.has_quorum(&desired_voters)
         {
             return MembershipStep::NoChange;
         }
@@ -98,8 +99,8 @@ impl MembershipView {
         }
         let can_lead = |id: &&MemberId| {
             self.voters.contains(*id)
-                && self.responsive.contains(*id)
-                && self.caught_up.contains(*id)
+                && self.responsive_members.contains(*id)
+                && self.caught_up_members.contains(*id)
         };
         desired_voters
             .iter()
@@ -116,7 +117,9 @@ impl MembershipView {
         let has_active_record =
             |id: &MemberId| members.get(id).is_some_and(|member| !member.is_leaving);
         let is_ready = |id: &&MemberId| {
-            has_active_record(id) && self.responsive.contains(*id) && self.caught_up.contains(*id)
+            has_active_record(id)
+                && self.responsive_members.contains(*id)
+                && self.caught_up_members.contains(*id)
         };
         let mut promotion_candidates = Vec::new();
         for id in self.learners.iter().filter(is_ready) {
@@ -161,10 +164,10 @@ mod tests {
         MembershipView {
             leader: MemberId(1),
             voters,
-            is_changing: false,
+            is_changing_voters: false,
             learners,
-            responsive: all_members.clone(),
-            caught_up: all_members,
+            responsive_members: all_members.clone(),
+            caught_up_members: all_members,
         }
     }
 
@@ -239,10 +242,10 @@ mod tests {
     fn a_lagging_or_unresponsive_learner_is_not_promoted() {
         let records = member_records(&[2, 3], &[], &[]);
         let mut lagging_view = healthy_view(&[1], &[2, 3]);
-        lagging_view.caught_up.remove(&MemberId(3));
+        lagging_view.caught_up_members.remove(&MemberId(3));
         assert_eq!(lagging_view.next_step(&records), MembershipStep::NoChange);
         let mut unresponsive_view = healthy_view(&[1], &[2, 3]);
-        unresponsive_view.responsive.remove(&MemberId(2));
+        unresponsive_view.responsive_members.remove(&MemberId(2));
         assert_eq!(unresponsive_view.next_step(&records), MembershipStep::NoChange);
     }
 
@@ -252,11 +255,11 @@ mod tests {
         let mut view = healthy_view(&[1, 2, 3], &[]);
         assert_eq!(view.next_step(&records), MembershipStep::ChangeVoters(ids(&[1, 2])));
         // The leaving voter is removed even if it is dead.
-        view.responsive.remove(&MemberId(3));
+        view.responsive_members.remove(&MemberId(3));
         assert_eq!(view.next_step(&records), MembershipStep::ChangeVoters(ids(&[1, 2])));
         assert!(view.has_quorum(&view.voters_without(MemberId(3), &records)));
         // Another voter is dead: the two remaining voters would have no quorum.
-        view.responsive = ids(&[1, 3]);
+        view.responsive_members = ids(&[1, 3]);
         assert_eq!(view.next_step(&records), MembershipStep::NoChange);
         assert!(!view.has_quorum(&view.voters_without(MemberId(3), &records)));
     }
@@ -264,7 +267,7 @@ mod tests {
     #[test]
     fn a_dead_voter_is_replaced_in_one_step() {
         let mut view = healthy_view(&[1, 2, 3], &[4]);
-        view.responsive.remove(&MemberId(3));
+        view.responsive_members.remove(&MemberId(3));
         let records = member_records(&[2, 3, 4], &[], &[3]);
         assert_eq!(view.next_step(&records), MembershipStep::ChangeVoters(ids(&[1, 2, 4])));
     }
@@ -273,9 +276,9 @@ mod tests {
     fn a_leaving_leader_transfers_leadership_first() {
         let records = member_records(&[2, 3], &[], &[1]);
         let mut view = healthy_view(&[1, 2, 3], &[]);
-        view.caught_up.remove(&MemberId(2));
+        view.caught_up_members.remove(&MemberId(2));
         assert_eq!(view.next_step(&records), MembershipStep::TransferLeadership(MemberId(3)));
-        view.responsive = ids(&[1]);
+        view.responsive_members = ids(&[1]);
         assert_eq!(view.next_step(&records), MembershipStep::NoChange, "no member could take over");
     }
 
@@ -297,7 +300,7 @@ mod tests {
     #[test]
     fn a_new_leader_completes_a_change_that_is_in_progress() {
         let mut view = healthy_view(&[1, 2, 3], &[]);
-        view.is_changing = true;
+        view.is_changing_voters = true;
         assert_eq!(
             view.next_step(&member_records(&[2, 3], &[], &[])),
             MembershipStep::ChangeVoters(ids(&[1, 2, 3]))

@@ -89,7 +89,7 @@ fn lock_state() -> MutexGuard<'static, LibraryState> {
     STATE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn init() -> ReturnCode {
+fn init_library() -> ReturnCode {
     if !script::has_driver() {
         return DRIVER_NOT_LOADED;
     }
@@ -263,8 +263,8 @@ macro_rules! exports {
 }
 
 exports! {
-    fn nvmlInit_v2() { init() }
-    fn nvmlInitWithFlags(_flags: c_uint) { init() }
+    fn nvmlInit_v2() { init_library() }
+    fn nvmlInitWithFlags(_flags: c_uint) { init_library() }
     fn nvmlShutdown() { shutdown() }
     fn nvmlSystemGetDriverVersion(out: *mut c_char, capacity: c_uint) {
         write_string(out, capacity, "550.54.15")
@@ -384,7 +384,7 @@ NOT_FOUND
         write_property(device, out, |_| CLOCK_MHZ_MAX)
     }
     fn nvmlDeviceGetCurrentClocksThrottleReasons(device: nvmlDevice_t, out: *mut c_ulonglong) {
-        write_property(device, out, |gpu| gpu.throttle_reasons)
+        write_property(device, out, |gpu| gpu.throttle_reason_mask)
     }
     fn nvmlDeviceGetMigMode(device: nvmlDevice_t, current: *mut c_uint, pending: *mut c_uint) {
         match resolve_gpu(device) {
@@ -429,7 +429,7 @@ NOT_FOUND
         })
     }
     fn nvmlDeviceGetRetiredPagesPendingStatus(device: nvmlDevice_t, out: *mut c_uint) {
-        write_property(device, out, |gpu| gpu.has_pending_retirement.into())
+        write_property(device, out, |gpu| gpu.has_pending_page_retirement.into())
     }
     fn nvmlDeviceGetFieldValues(device: nvmlDevice_t, count: c_int, out: *mut nvmlFieldValue_t) {
         match resolve_gpu(device) {
@@ -438,7 +438,7 @@ NOT_FOUND
         }
     }
     fn nvmlDeviceGetCurrPcieLinkWidth(device: nvmlDevice_t, out: *mut c_uint) {
-        write_property(device, out, |gpu| gpu.pcie_lanes)
+        write_property(device, out, |gpu| gpu.pcie_lane_count)
     }
     fn nvmlDeviceGetMaxPcieLinkWidth(device: nvmlDevice_t, out: *mut c_uint) {
         write_property(device, out, |_| PCIE_LANES_MAX)

@@ -14,4 +14,4 @@
 mod exports;
 mod script;
 
-pub use script::{Gpu, Script, copy_library_without};
+pub use script::{Gpu, Script, copy_library_without_functions};

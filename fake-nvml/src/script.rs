@@ -19,15 +19,15 @@ pub struct Gpu {
     /// The number of uncorrected ECC errors.
     pub uncorrected_ecc_errors: u64,
     /// Whether memory pages will be retired at the next reset.
-    pub has_pending_retirement: bool,
+    pub has_pending_page_retirement: bool,
     /// The state of memory row remapping. 0: none is needed; 1: pending until a reset; 2: failed.
     pub row_remap_state: u32,
     /// The recovery action that the driver recommends, as an `nvmlDeviceGpuRecoveryAction_t`.
     pub recovery_action: u32,
     /// NVML's bit mask of the reasons why the clocks are throttled.
-    pub throttle_reasons: u64,
+    pub throttle_reason_mask: u64,
     /// The current width of the PCIe link, in lanes.
-    pub pcie_lanes: u32,
+    pub pcie_lane_count: u32,
     /// The NUMA node as which the host sees the GPU's memory; `None` for a discrete GPU.
     pub numa_node: Option<u32>,
     /// Whether every call about this GPU fails with `NVML_ERROR_GPU_IS_LOST`.
@@ -52,11 +52,11 @@ impl Gpu {
             memory_bytes: 80 << 30,
             used_bytes: 0,
             uncorrected_ecc_errors: 0,
-            has_pending_retirement: false,
+            has_pending_page_retirement: false,
             row_remap_state: 0,
             recovery_action: 0,
-            throttle_reasons: 0,
-            pcie_lanes: 16,
+            throttle_reason_mask: 0,
+            pcie_lane_count: 16,
             numa_node: None,
             is_lost: false,
             is_hung: false,
@@ -97,11 +97,11 @@ impl Gpu {
                 "memory" => gpu.memory_bytes = number,
                 "used" => gpu.used_bytes = number,
                 "uncorrected" => gpu.uncorrected_ecc_errors = number,
-                "pending" => gpu.has_pending_retirement = number > 0,
+                "pending" => gpu.has_pending_page_retirement = number > 0,
                 "remap" => gpu.row_remap_state = u32::try_from(number).unwrap_or(0),
                 "recovery" => gpu.recovery_action = u32::try_from(number).unwrap_or(0),
-                "throttle" => gpu.throttle_reasons = number,
-                "width" => gpu.pcie_lanes = u32::try_from(number).unwrap_or(0),
+                "throttle" => gpu.throttle_reason_mask = number,
+                "width" => gpu.pcie_lane_count = u32::try_from(number).unwrap_or(0),
                 "numa" => gpu.numa_node = value.parse().ok(),
                 "lost" => gpu.is_lost = number > 0,
                 "hang" => gpu.is_hung = number > 0,
@@ -120,11 +120,11 @@ impl Gpu {
         let numeric_fields = [
             ("used", self.used_bytes),
             ("uncorrected", self.uncorrected_ecc_errors),
-            ("pending", self.has_pending_retirement.into()),
+            ("pending", self.has_pending_page_retirement.into()),
             ("remap", self.row_remap_state.into()),
             ("recovery", self.recovery_action.into()),
-            ("throttle", self.throttle_reasons),
-            ("width", self.pcie_lanes.into()),
+            ("throttle", self.throttle_reason_mask),
+            ("width", self.pcie_lane_count.into()),
             ("lost", self.is_lost.into()),
             ("hang", self.is_hung.into()),
         ];
@@ -161,7 +161,7 @@ fn parse_xid(text: &str) -> Option<(u32, u32)> {
 ///
 /// # Errors
 /// If the library cannot be read or written, or lacks one of the functions.
-pub fn copy_library_without(
+pub fn copy_library_without_functions(
     library: &Path,
     functions: &[&str],
     destination: &Path,
@@ -253,7 +253,7 @@ impl Script {
         let gpu = &mut self.gpus[gpu_index];
         gpu.row_remap_state = 0;
         gpu.recovery_action = 0;
-        gpu.has_pending_retirement = false;
+        gpu.has_pending_page_retirement = false;
         gpu.uncorrected_ecc_errors = 0;
         self.write()
     }

@@ -127,7 +127,7 @@ pub enum Outcome {
         /// The answer.
         answer: Answer,
         /// A Raft log index at which the state reflects the answer. `None` for a refusal.
-        index: Option<u64>,
+        log_index: Option<u64>,
     },
 }
 
@@ -137,7 +137,7 @@ pub struct Operation {
     /// The client that made the call.
     pub client: ClientNumber,
     /// The request id. A read has none.
-    pub request: Option<RequestNumber>,
+    pub request_id: Option<RequestNumber>,
     /// The call.
     pub call: Call,
     /// When the client sent the call.
@@ -153,7 +153,7 @@ impl Operation {
     #[must_use]
     pub fn answer_and_index(&self) -> Option<(Answer, Option<u64>)> {
         match self.outcome {
-            Outcome::Answered { answer, index } => Some((answer, index)),
+            Outcome::Answered { answer, log_index: index } => Some((answer, index)),
             Outcome::Unknown | Outcome::Failed => None,
         }
     }
@@ -161,7 +161,7 @@ impl Operation {
 
 impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Operation { client, request, call, started_at, ended_at, outcome } = self;
+        let Operation { client, request_id: request, call, started_at, ended_at, outcome } = self;
         write!(
             f,
             "[{:>4} {:>6} ms] client {client}: {call:?}",
@@ -179,8 +179,10 @@ impl fmt::Display for Operation {
         match outcome {
             Outcome::Unknown => write!(f, "no answer"),
             Outcome::Failed => write!(f, "failed"),
-            Outcome::Answered { answer, index: Some(index) } => write!(f, "{answer:?} at {index}"),
-            Outcome::Answered { answer, index: None } => write!(f, "{answer:?}"),
+            Outcome::Answered { answer, log_index: Some(index) } => {
+                write!(f, "{answer:?} at {index}")
+            }
+            Outcome::Answered { answer, log_index: None } => write!(f, "{answer:?}"),
         }
     }
 }
@@ -217,7 +219,8 @@ impl History {
         let mut last_end_by_client: BTreeMap<ClientNumber, Option<u64>> = BTreeMap::new();
         let mut previous_start = None;
         for operation in &self.operations {
-            let Operation { client, request, call, started_at, ended_at, outcome } = operation;
+            let Operation { client, request_id: request, call, started_at, ended_at, outcome } =
+                operation;
             for moment in std::iter::once(started_at).chain(ended_at) {
                 if !used_sequences.insert(moment.sequence) {
                     return Err(format!("two moments have the same sequence number: {operation}"));
@@ -279,12 +282,12 @@ impl Recorder {
         at_ms: u64,
     ) -> PendingCall {
         self.with_state(|state| {
-            let started_at = state.next_moment(at_ms);
+            let started_at = state.allocate_moment(at_ms);
             let ended_at = None;
             let outcome = Outcome::Unknown;
             state.operations.push(Operation {
                 client,
-                request,
+                request_id: request,
                 call,
                 started_at,
                 ended_at,
@@ -301,7 +304,7 @@ impl Recorder {
     pub fn end(&self, pending: PendingCall, outcome: Outcome, at_ms: u64) {
         assert_ne!(outcome, Outcome::Unknown, "a call with an unknown outcome cannot end");
         self.with_state(|state| {
-            let ended_at = state.next_moment(at_ms);
+            let ended_at = state.allocate_moment(at_ms);
             let PendingCall(operation_index) = pending;
             let operation = &mut state.operations[operation_index];
             operation.ended_at = Some(ended_at);
@@ -311,8 +314,8 @@ impl Recorder {
 
     /// Allocates a moment for an event that is not a call.
     #[must_use]
-    pub fn next_moment(&self, at_ms: u64) -> Moment {
-        self.with_state(|state| state.next_moment(at_ms))
+    pub fn allocate_moment(&self, at_ms: u64) -> Moment {
+        self.with_state(|state| state.allocate_moment(at_ms))
     }
 
     /// A copy of the history recorded so far.
@@ -323,7 +326,7 @@ impl Recorder {
 }
 
 impl RecorderState {
-    fn next_moment(&mut self, at_ms: u64) -> Moment {
+    fn allocate_moment(&mut self, at_ms: u64) -> Moment {
         self.moment_count += 1;
         Moment { sequence: self.moment_count, at_ms }
     }

@@ -29,14 +29,14 @@ pub trait SequentialSpec {
 
 /// A call on one object, with the interval in which it can take effect.
 #[derive(Clone, Debug)]
-pub struct Interval<S> {
+pub struct CallInterval<S> {
     /// The call.
     pub step: S,
     /// The sequence number of the call's start.
-    pub start: u64,
+    pub start_sequence: u64,
     /// The sequence number of the call's end. With `None`, the call may take effect at any time
     /// after its start, or never.
-    pub end: Option<u64>,
+    pub end_sequence: Option<u64>,
 }
 
 /// Limits on the cost of a search.
@@ -78,7 +78,7 @@ type Configuration<O> = (<O as SequentialSpec>::State, u64);
 /// A search in progress: the open calls, and the configurations that are still possible.
 struct Search<'a, O: SequentialSpec> {
     object: &'a O,
-    calls: &'a [Interval<O::Step>],
+    calls: &'a [CallInterval<O::Step>],
     limits: SearchLimits,
     /// The index of the open call in each slot.
     slots: [Option<usize>; OPEN_CALLS_MAX],
@@ -95,13 +95,17 @@ struct Search<'a, O: SequentialSpec> {
 /// If two starts or ends have the same sequence number.
 pub fn check<O: SequentialSpec>(
     object: &O,
-    calls: &[Interval<O::Step>],
+    calls: &[CallInterval<O::Step>],
     limits: SearchLimits,
 ) -> Result<(), CheckError> {
     let mut events = Vec::with_capacity(2 * calls.len());
     for (call_index, call) in calls.iter().enumerate() {
-        events.push(CallEvent { sequence: call.start, call_index, is_end: false });
-        events.extend(call.end.map(|sequence| CallEvent { sequence, call_index, is_end: true }));
+        events.push(CallEvent { sequence: call.start_sequence, call_index, is_end: false });
+        events.extend(call.end_sequence.map(|sequence| CallEvent {
+            sequence,
+            call_index,
+            is_end: true,
+        }));
     }
     events.sort_unstable_by_key(|event| event.sequence);
     let is_strictly_ordered = events.windows(2).all(|pair| pair[0].sequence < pair[1].sequence);
@@ -110,7 +114,7 @@ pub fn check<O: SequentialSpec>(
     let slots = [None; OPEN_CALLS_MAX];
     let mut search = Search { object, calls, limits, slots, configurations, step_count: 0 };
     for CallEvent { call_index, is_end, .. } in events {
-        if is_end { search.close(call_index)? } else { search.open(call_index)? }
+        if is_end { search.close_call(call_index)? } else { search.open_call(call_index)? }
     }
     Ok(())
 }
@@ -123,7 +127,7 @@ struct CallEvent {
 }
 
 impl<O: SequentialSpec> Search<'_, O> {
-    fn open(&mut self, call_index: usize) -> Result<(), CheckError> {
+    fn open_call(&mut self, call_index: usize) -> Result<(), CheckError> {
         let free_slot = self.slots.iter().position(Option::is_none);
         let free_slot = free_slot.ok_or(CheckError::LimitExceeded("too many calls are open"))?;
         self.slots[free_slot] = Some(call_index);
@@ -131,7 +135,7 @@ impl<O: SequentialSpec> Search<'_, O> {
     }
 
     /// Ends a call. Only the configurations in which the call can have taken effect remain.
-    fn close(&mut self, call_index: usize) -> Result<(), CheckError> {
+    fn close_call(&mut self, call_index: usize) -> Result<(), CheckError> {
         let slot = self.slots.iter().position(|occupant| *occupant == Some(call_index));
         let slot = slot.expect("a call starts before it ends");
         let closing_bit = 1u64 << slot;

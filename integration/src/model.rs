@@ -43,7 +43,7 @@ pub enum LogEvent {
         answer: Answer,
     },
     /// An attempt was allocated GPUs.
-    Granted {
+    GpusAllocated {
         /// The attempt's job.
         job: JobNumber,
         /// The attempt.
@@ -112,15 +112,17 @@ impl Model {
                 }
                 Ok(())
             }
-            LogEvent::Granted { job, attempt_key, gpus } => self.grant(*job, *attempt_key, gpus),
-            LogEvent::Exited { attempt_key, result } => self.exit(*attempt_key, *result),
+            LogEvent::GpusAllocated { job, attempt_key, gpus } => {
+                self.allocate_gpus(*job, *attempt_key, gpus)
+            }
+            LogEvent::Exited { attempt_key, result } => self.record_exit(*attempt_key, *result),
             LogEvent::Reaped(attempt_key) => self.reap(*attempt_key),
         }
     }
 
     /// The answer to a read of the job: its status, or `NotFound`.
     #[must_use]
-    pub fn show(&self, job: JobNumber) -> Answer {
+    pub fn read_status(&self, job: JobNumber) -> Answer {
         match self.job(job) {
             Some(Job { phase, is_held }) => {
                 Answer::Status(JobStatus { phase: *phase, is_held: *is_held })
@@ -152,7 +154,7 @@ impl Model {
             Call::Cancel(job) => self.update_job(job, cancel),
             Call::Hold(job) => self.update_job(job, hold),
             Call::Release(job) => self.update_job(job, release),
-            Call::Show(job) => self.show(job),
+            Call::Show(job) => self.read_status(job),
         };
         if !matches!(answer, Answer::Refused(_)) {
             self.applied_requests.insert(request, (call, answer));
@@ -170,7 +172,7 @@ impl Model {
         update(job).map_or(Answer::Refused(Refusal::WrongState), Answer::TasksAffected)
     }
 
-    fn grant(
+    fn allocate_gpus(
         &mut self,
         job: JobNumber,
         attempt_key: AttemptKey,
@@ -197,7 +199,11 @@ impl Model {
         Ok(())
     }
 
-    fn exit(&mut self, attempt_key: AttemptKey, result: AttemptResult) -> Result<(), String> {
+    fn record_exit(
+        &mut self,
+        attempt_key: AttemptKey,
+        result: AttemptResult,
+    ) -> Result<(), String> {
         let attempt = self.attempts.get_mut(&attempt_key);
         let attempt = attempt.ok_or(format!("attempt {attempt_key} exits but never had GPUs"))?;
         if std::mem::replace(&mut attempt.has_exited, true) {

@@ -6,7 +6,7 @@
 
 use crate::history::{Answer, Call, History, JobNumber, Operation, Phase, Refusal};
 use crate::history::{JobStatus, RequestNumber};
-use crate::linearizability::{self, CheckError, Interval, SearchLimits, SequentialSpec};
+use crate::linearizability::{self, CallInterval, CheckError, SearchLimits, SequentialSpec};
 use crate::model::{AttemptKey, Gpu};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -19,16 +19,16 @@ pub struct GpuObservation {
     /// The event.
     pub step: GpuStep,
     /// The sequence number of the interval's start.
-    pub start: u64,
+    pub start_sequence: u64,
     /// The sequence number of the interval's end. With `None`, the event may never have happened.
-    pub end: Option<u64>,
+    pub end_sequence: Option<u64>,
 }
 
 /// An event of one GPU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum GpuStep {
     /// The GPU was allocated to this attempt.
-    Granted(AttemptKey),
+    Allocated(AttemptKey),
     /// This attempt released the GPU.
     Freed(AttemptKey),
 }
@@ -37,18 +37,18 @@ pub enum GpuStep {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CheckCounts {
     /// The number of jobs.
-    pub jobs: usize,
+    pub job_count: usize,
     /// The number of GPUs.
-    pub gpus: usize,
+    pub gpu_count: usize,
     /// The number of calls and GPU observations.
-    pub steps: usize,
+    pub step_count: usize,
 }
 
 /// An object that failed the check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ObjectFailure {
     /// The object's name.
-    pub object: String,
+    pub object_name: String,
     /// Why the check failed.
     pub error: CheckError,
     /// All calls on the object, formatted for the failure message.
@@ -57,7 +57,7 @@ pub struct ObjectFailure {
 
 impl fmt::Display for ObjectFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {:?}", self.object, self.error)?;
+        write!(f, "{}: {:?}", self.object_name, self.error)?;
         self.calls.iter().try_for_each(|call| write!(f, "\n  {call}"))
     }
 }
@@ -77,8 +77,8 @@ pub fn check(
     let merged_calls = merge_retries(history)?;
     let mut counts = CheckCounts::default();
     for (job_number, calls) in group_by_job(&merged_calls) {
-        counts.jobs += 1;
-        counts.steps += calls.len();
+        counts.job_count += 1;
+        counts.step_count += calls.len();
         let job_file_number = calls.iter().find_map(|call| match call.step.call {
             Call::Submit(job_file_number) => Some(job_file_number),
             _ => None,
@@ -86,20 +86,20 @@ pub fn check(
         let job = JobObject { is_schedulable: job_file_number.is_none_or(&is_schedulable) };
         linearizability::check(&job, &calls, limits).map_err(|error| {
             let descriptions = calls.iter().map(|call| format!("{call:?}")).collect();
-            ObjectFailure { object: format!("job {job_number}"), error, calls: descriptions }
+            ObjectFailure { object_name: format!("job {job_number}"), error, calls: descriptions }
         })?;
     }
-    let mut steps_by_gpu: BTreeMap<Gpu, Vec<Interval<GpuStep>>> = BTreeMap::new();
-    for GpuObservation { gpu, step, start, end } in observations {
-        let interval = Interval { step: *step, start: *start, end: *end };
+    let mut steps_by_gpu: BTreeMap<Gpu, Vec<CallInterval<GpuStep>>> = BTreeMap::new();
+    for GpuObservation { gpu, step, start_sequence: start, end_sequence: end } in observations {
+        let interval = CallInterval { step: *step, start_sequence: *start, end_sequence: *end };
         steps_by_gpu.entry(*gpu).or_default().push(interval);
     }
     for (gpu, steps) in steps_by_gpu {
-        counts.gpus += 1;
-        counts.steps += steps.len();
+        counts.gpu_count += 1;
+        counts.step_count += steps.len();
         linearizability::check(&GpuObject, &steps, limits).map_err(|error| {
             let descriptions = steps.iter().map(|step| format!("{step:?}")).collect();
-            ObjectFailure { object: format!("{gpu:?}"), error, calls: descriptions }
+            ObjectFailure { object_name: format!("{gpu:?}"), error, calls: descriptions }
         })?;
     }
     Ok(counts)
@@ -121,19 +121,20 @@ pub struct JobStep {
 ///
 /// # Errors
 /// If one request got two different answers, or two requests created the same job.
-fn merge_retries(history: &History) -> Result<Vec<Interval<JobStep>>, ObjectFailure> {
-    let mut merged_requests: BTreeMap<RequestNumber, (Interval<JobStep>, &Operation)> =
+fn merge_retries(history: &History) -> Result<Vec<CallInterval<JobStep>>, ObjectFailure> {
+    let mut merged_requests: BTreeMap<RequestNumber, (CallInterval<JobStep>, &Operation)> =
         BTreeMap::new();
     let mut request_by_job: BTreeMap<JobNumber, RequestNumber> = BTreeMap::new();
     let mut intervals = Vec::new();
     for operation in &history.operations {
-        let Operation { request, call, started_at, ended_at, outcome: _, client: _ } = *operation;
+        let Operation { request_id: request, call, started_at, ended_at, outcome: _, client: _ } =
+            *operation;
         let answer = operation.answer_and_index().map(|(answer, _)| answer);
         let has_failed = ended_at.is_some() && answer.is_none();
-        let interval = Interval {
+        let interval = CallInterval {
             step: JobStep { request, call, answer },
-            start: started_at.sequence,
-            end: ended_at.map(|ended_at| ended_at.sequence),
+            start_sequence: started_at.sequence,
+            end_sequence: ended_at.map(|ended_at| ended_at.sequence),
         };
         let Some(request) = request else {
             intervals.push(interval);
@@ -146,7 +147,7 @@ fn merge_retries(history: &History) -> Result<Vec<Interval<JobStep>>, ObjectFail
                 if let Some(Answer::Job(job)) = answer
                     && *request_by_job.entry(job).or_insert(request) != request
                 {
-                    return Err(conflicting_answers(
+                    return Err(conflicting_answers_failure(
                         format!("job {job}"),
                         request_by_job[&job],
                         operation,
@@ -157,15 +158,15 @@ fn merge_retries(history: &History) -> Result<Vec<Interval<JobStep>>, ObjectFail
         }
     }
     intervals.extend(merged_requests.into_values().map(|(interval, _)| interval));
-    intervals.sort_by_key(|interval| interval.start);
+    intervals.sort_by_key(|interval| interval.start_sequence);
     Ok(intervals)
 }
 
 /// Merges one call into the earlier calls of its request.
 fn merge_call<'a>(
-    merged_requests: &mut BTreeMap<RequestNumber, (Interval<JobStep>, &'a Operation)>,
+    merged_requests: &mut BTreeMap<RequestNumber, (CallInterval<JobStep>, &'a Operation)>,
     request: RequestNumber,
-    interval: Interval<JobStep>,
+    interval: CallInterval<JobStep>,
     operation: &'a Operation,
 ) -> Result<(), ObjectFailure> {
     let Some((merged, first_operation)) = merged_requests.get_mut(&request) else {
@@ -177,35 +178,37 @@ fn merge_call<'a>(
             if earlier_answer != later_answer || merged.step.call != interval.step.call =>
         {
             let mut failure =
-                conflicting_answers(format!("request {request:x}"), request, operation);
+                conflicting_answers_failure(format!("request {request:x}"), request, operation);
             failure.calls.push(first_operation.to_string());
             return Err(failure);
         }
         (None, Some(_)) => merged.step = interval.step,
         _ => (),
     }
-    merged.start = merged.start.min(interval.start);
+    merged.start_sequence = merged.start_sequence.min(interval.start_sequence);
     // The request took effect no later than its first answer.
-    merged.end = [merged.end, interval.end].into_iter().flatten().min();
+    merged.end_sequence = [merged.end_sequence, interval.end_sequence].into_iter().flatten().min();
     Ok(())
 }
 
-fn conflicting_answers(
+fn conflicting_answers_failure(
     object: String,
     request: RequestNumber,
     operation: &Operation,
 ) -> ObjectFailure {
     let description = format!("conflicting answers; the first was to request {request:x}");
     let error = CheckError::Violation { call_index: 0, description };
-    ObjectFailure { object, error, calls: vec![operation.to_string()] }
+    ObjectFailure { object_name: object, error, calls: vec![operation.to_string()] }
 }
 
 /// Groups the calls by job. A job that no answered submit created may stem from an unanswered
 /// submit, so the earliest unanswered submit is added to that job's calls.
-fn group_by_job(calls: &[Interval<JobStep>]) -> BTreeMap<JobNumber, Vec<Interval<JobStep>>> {
-    let mut calls_by_job: BTreeMap<JobNumber, Vec<Interval<JobStep>>> = BTreeMap::new();
+fn group_by_job(
+    calls: &[CallInterval<JobStep>],
+) -> BTreeMap<JobNumber, Vec<CallInterval<JobStep>>> {
+    let mut calls_by_job: BTreeMap<JobNumber, Vec<CallInterval<JobStep>>> = BTreeMap::new();
     let mut acknowledged_jobs = BTreeSet::new();
-    let is_submit = |call: &&Interval<JobStep>| matches!(call.step.call, Call::Submit(_));
+    let is_submit = |call: &&CallInterval<JobStep>| matches!(call.step.call, Call::Submit(_));
     for call in calls {
         let job = match call.step.answer {
             Some(Answer::Job(job)) => {
@@ -334,9 +337,9 @@ impl SequentialSpec for GpuObject {
 
     fn apply(&self, state: &Option<AttemptKey>, step: &GpuStep) -> Option<Option<AttemptKey>> {
         match (state, step) {
-            (None, GpuStep::Granted(attempt_key)) => Some(Some(*attempt_key)),
+            (None, GpuStep::Allocated(attempt_key)) => Some(Some(*attempt_key)),
             (Some(owner), GpuStep::Freed(attempt_key)) if owner == attempt_key => Some(None),
-            (_, GpuStep::Granted(_) | GpuStep::Freed(_)) => None,
+            (_, GpuStep::Allocated(_) | GpuStep::Freed(_)) => None,
         }
     }
 }

@@ -20,25 +20,25 @@ use std::fmt;
 #[derive(Clone, Copy, Debug)]
 pub struct HistoryRequirements {
     /// The minimum number of answered calls.
-    pub answered_min: usize,
+    pub answered_calls_min: usize,
     /// The maximum number of calls with an unknown outcome.
-    pub unknown_max: usize,
+    pub unknown_calls_max: usize,
 }
 
 /// Why a history failed the check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReplayError {
     /// The history is malformed, or does not meet its requirements.
-    History(String),
+    UnusableHistory(String),
     /// The log contradicts the model, or contains a request that no client sent.
-    Log {
+    InvalidLog {
         /// The index of the offending entry.
         index: u64,
         /// The explanation.
         reason: String,
     },
     /// The outcome that a client observed contradicts the log.
-    ClientOutcome {
+    WrongClientOutcome {
         /// The call, formatted for the failure message.
         operation: String,
         /// The explanation.
@@ -49,9 +49,13 @@ pub enum ReplayError {
 impl fmt::Display for ReplayError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            ReplayError::History(reason) => write!(f, "the history proves nothing: {reason}"),
-            ReplayError::Log { index, reason } => write!(f, "entry {index} of the log: {reason}"),
-            ReplayError::ClientOutcome { operation, reason } => {
+            ReplayError::UnusableHistory(reason) => {
+                write!(f, "the history proves nothing: {reason}")
+            }
+            ReplayError::InvalidLog { index, reason } => {
+                write!(f, "entry {index} of the log: {reason}")
+            }
+            ReplayError::WrongClientOutcome { operation, reason } => {
                 write!(f, "{reason}\n  {operation}")
             }
         }
@@ -75,7 +79,7 @@ pub fn check(
     log: &[LogRecord],
     requirements: HistoryRequirements,
 ) -> Result<(), ReplayError> {
-    history.validate().map_err(ReplayError::History)?;
+    history.validate().map_err(ReplayError::UnusableHistory)?;
     check_requirements(history, requirements)?;
     check_log_against_model(log)?;
     let logged_requests = group_by_request(log);
@@ -86,7 +90,7 @@ pub fn check(
     let expected_answers = expected_read_answers(history, log, &index_floors);
     for (position, operation) in history.operations.iter().enumerate() {
         let floor = index_floors[position];
-        let result = match operation.request {
+        let result = match operation.request_id {
             Some(request) => {
                 let occurrences = logged_requests.get(&request).map_or(&[][..], Vec::as_slice);
                 let is_first_call = first_call_by_request.get(&request) == Some(&position);
@@ -98,7 +102,7 @@ pub fn check(
             None => check_not_stale(operation, floor, log)
                 .and_then(|()| check_read(operation, expected_answers.get(&position))),
         };
-        result.map_err(|reason| ReplayError::ClientOutcome {
+        result.map_err(|reason| ReplayError::WrongClientOutcome {
             operation: operation.to_string(),
             reason,
         })?;
@@ -112,19 +116,19 @@ fn check_requirements(
 ) -> Result<(), ReplayError> {
     let answered_count = history.answered_count();
     let unknown_count = history.unknown_count();
-    if answered_count < requirements.answered_min {
+    if answered_count < requirements.answered_calls_min {
         let reason = format!(
             "{answered_count} calls were answered, {} are needed",
-            requirements.answered_min
+            requirements.answered_calls_min
         );
-        return Err(ReplayError::History(reason));
+        return Err(ReplayError::UnusableHistory(reason));
     }
-    if unknown_count > requirements.unknown_max {
+    if unknown_count > requirements.unknown_calls_max {
         let reason = format!(
             "{unknown_count} outcomes are unknown, at most {} may be",
-            requirements.unknown_max
+            requirements.unknown_calls_max
         );
-        return Err(ReplayError::History(reason));
+        return Err(ReplayError::UnusableHistory(reason));
     }
     Ok(())
 }
@@ -134,7 +138,7 @@ fn check_log_against_model(log: &[LogRecord]) -> Result<(), ReplayError> {
     let mut model = Model::default();
     let mut previous_index = 0;
     for LogRecord { index, event } in log {
-        let to_error = |reason| ReplayError::Log { index: *index, reason };
+        let to_error = |reason| ReplayError::InvalidLog { index: *index, reason };
         if *index < previous_index {
             return Err(to_error(format!("it comes after entry {previous_index}")));
         }
@@ -163,7 +167,7 @@ fn check_requests_were_sent(
 ) -> Result<(), ReplayError> {
     let mut sent_calls: BTreeMap<RequestNumber, Vec<Call>> = BTreeMap::new();
     for operation in &history.operations {
-        if let Some(request) = operation.request {
+        if let Some(request) = operation.request_id {
             sent_calls.entry(request).or_default().push(operation.call);
         }
     }
@@ -171,7 +175,7 @@ fn check_requests_were_sent(
         for logged in occurrences {
             if !sent_calls.get(request).is_some_and(|calls| calls.contains(&logged.call)) {
                 let reason = format!("no client sent {:?} as request {request:x}", logged.call);
-                return Err(ReplayError::Log { index: logged.index, reason });
+                return Err(ReplayError::InvalidLog { index: logged.index, reason });
             }
         }
     }
@@ -200,7 +204,7 @@ fn compute_floors(
             continue;
         };
         // An answer without an index is at least as recent as its first occurrence in the log.
-        let occurrences = operation.request.and_then(|request| logged_requests.get(&request));
+        let occurrences = operation.request_id.and_then(|request| logged_requests.get(&request));
         let first_index = || {
             occurrences?.iter().find(|logged| logged.answer == answer).map(|logged| logged.index)
         };
@@ -228,7 +232,7 @@ fn compute_floors(
 fn first_call_positions(history: &History) -> BTreeMap<RequestNumber, usize> {
     let mut positions = BTreeMap::new();
     for (position, operation) in history.operations.iter().enumerate() {
-        if let Some(request) = operation.request {
+        if let Some(request) = operation.request_id {
             positions.entry(request).or_insert(position);
         }
     }
@@ -262,7 +266,7 @@ fn expected_read_answers(
                 .expect("the whole log was already replayed without an error");
             next_record += 1;
         }
-        expected_answers.insert(position, model.show(job));
+        expected_answers.insert(position, model.read_status(job));
     }
     expected_answers
 }
@@ -306,7 +310,7 @@ fn check_write(operation: &Operation, occurrences: &[LoggedRequest]) -> Result<(
             }
             None => Ok(()),
         },
-        Outcome::Answered { answer, index } => {
+        Outcome::Answered { answer, log_index: index } => {
             match same_call_occurrences.find(|logged| logged.answer == answer) {
                 Some(occurrence) if index.is_some_and(|index| occurrence.index > index) => {
                     Err(format!(

@@ -115,7 +115,7 @@ fn every_error_code_has_its_page() {
     let pages = error_pages();
     let problems = |code: &ErrorCode| page_problems(*code, &pages);
     let findings: Vec<Finding> = ErrorCode::ALL.iter().flat_map(problems).collect();
-    repo::assert_none("Write the page as docs/errors/README.md says:", &findings);
+    repo::assert_no_findings("Write the page as docs/errors/README.md says:", &findings);
 }
 
 #[test]
@@ -123,13 +123,13 @@ fn every_error_code_is_used() {
     let product_files = repo::rust_files().filter(|file| file.path.contains("/src/"));
     let sources: Vec<File> = product_files.cloned().collect();
     let remedy = "Give the code where it belongs; its number may not be used again:";
-    repo::assert_none(remedy, &unused_codes(ErrorCode::ALL, &sources));
+    repo::assert_no_findings(remedy, &unused_codes(ErrorCode::ALL, &sources));
 }
 
 #[test]
 fn every_error_page_has_its_code() {
     let remedy = "Delete the page, or add the code and the link:";
-    repo::assert_none(remedy, &stray_pages(ErrorCode::ALL, &error_pages()));
+    repo::assert_no_findings(remedy, &stray_pages(ErrorCode::ALL, &error_pages()));
 }
 
 #[test]
@@ -137,7 +137,7 @@ fn module_documentation_lists_every_submodule() {
     let sources: Vec<File> = repo::rust_files().cloned().collect();
     let check_module = |path: &&str| unlisted_submodules(repo::get(path), &sources);
     let remedy = "Say in the documentation of this module what the one below is for:";
-    repo::assert_none(
+    repo::assert_no_findings(
         remedy,
         &MODULES_WITH_OVERVIEW.iter().flat_map(check_module).collect::<Vec<Finding>>(),
     );

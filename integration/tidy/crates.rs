@@ -102,7 +102,7 @@ fn agent_modules_have_no_import_cycle() {
     let findings: Vec<_> = agent_crates
         .flat_map(|(directory, _)| import_cycles(directory, &product_sources(directory)))
         .collect();
-    repo::assert_none("Pass in the handle that a module needs, or move it down:", &findings);
+    repo::assert_no_findings("Pass in the handle that a module needs, or move it down:", &findings);
 }
 
 #[cfg(test)]

@@ -59,7 +59,7 @@ const PURE_CRATE_PACKAGES: [(&str, &[&str]); 5] = [
 const FEATURE_SELECTOR_CRATE: &str = "integration/dependencies";
 /// Packages that a crate needs although its own sources do not name them. Only generated code names
 /// them, or the SDK example that `integration` builds.
-const USED_ELSEWHERE: [&str; 3] = ["tonic-prost", "prost-types", "yard-sdk"];
+const INDIRECTLY_USED_PACKAGES: [&str; 3] = ["tonic-prost", "prost-types", "yard-sdk"];
 
 /// Every dependency of a manifest, of any kind, with its settings.
 fn dependencies(manifest: &File) -> Vec<(String, toml::Value)> {
@@ -84,7 +84,7 @@ fn layer_of(directory: &str) -> Option<(&'static str, &'static [&'static str])> 
 
 /// Finds dependencies on a layer that the crate may not use, and unlisted third-party packages in a
 /// crate without I/O.
-fn wrong_dependencies(directory: &str, manifest: &File) -> Vec<Finding> {
+fn forbidden_dependencies(directory: &str, manifest: &File) -> Vec<Finding> {
     let to_finding = |message| Finding::new(&manifest.path, 1, message);
     let Some((own_layer, allowed_layers)) = layer_of(directory) else {
         return vec![to_finding(format!("{directory} is not in the table LAYERS"))];
@@ -115,7 +115,8 @@ fn unused_dependencies(manifest: &File, sources: &[&File]) -> Vec<Finding> {
     let words: BTreeSet<&str> = sources.iter().flat_map(|file| repo::words(&file.text)).collect();
     let is_used = |name: &str| words.contains(name.replace('-', "_").as_str());
     let names = dependencies(manifest).into_iter().map(|(name, _)| name);
-    let unused = names.filter(|name| !is_used(name) && !USED_ELSEWHERE.contains(&name.as_str()));
+    let unused =
+        names.filter(|name| !is_used(name) && !INDIRECTLY_USED_PACKAGES.contains(&name.as_str()));
     unused.map(|name| Finding::new(&manifest.path, 1, format!("{name} is not used"))).collect()
 }
 
@@ -151,9 +152,12 @@ fn feature_drift(selector: &File, crate_manifests: &[&File]) -> Vec<Finding> {
 #[test]
 fn dependencies_point_one_way() {
     let findings: Vec<_> = manifests()
-        .flat_map(|(directory, manifest)| wrong_dependencies(directory, manifest))
+        .flat_map(|(directory, manifest)| forbidden_dependencies(directory, manifest))
         .collect();
-    repo::assert_none("Move the code to the crate where it belongs (ARCHITECTURE.md):", &findings);
+    repo::assert_no_findings(
+        "Move the code to the crate where it belongs (ARCHITECTURE.md):",
+        &findings,
+    );
 }
 
 #[test]
@@ -172,7 +176,7 @@ fn every_dependency_is_used() {
     let unused = workspace_dependencies
         .filter(|(name, _)| !crate_dependencies.iter().any(|(key, _)| key == name));
     findings.extend(unused.map(|(name, _)| Finding::new("Cargo.toml", 1, name)));
-    repo::assert_none("Remove these dependencies:", &findings);
+    repo::assert_no_findings("Remove these dependencies:", &findings);
 }
 
 #[test]
@@ -183,7 +187,10 @@ fn one_crate_selects_all_third_party_features() {
         .collect();
     let findings =
         feature_drift(repo::get(&format!("{FEATURE_SELECTOR_CRATE}/Cargo.toml")), &crate_manifests);
-    repo::assert_none("List exactly the packages in use, or `cargo -p` rebuilds them:", &findings);
+    repo::assert_no_findings(
+        "List exactly the packages in use, or `cargo -p` rebuilds them:",
+        &findings,
+    );
 }
 
 #[cfg(test)]
@@ -197,20 +204,20 @@ mod the_rules_can_fail {
     #[test]
     fn dependencies_on_a_forbidden_layer_are_reported() {
         let uses_core = manifest("[dependencies]\nyard-core.workspace = true\n# yard-sim = 1\n");
-        assert_eq!(wrong_dependencies("client/sdk", &uses_core).len(), 1);
-        assert_eq!(wrong_dependencies("agent/shim", &uses_core).len(), 0);
+        assert_eq!(forbidden_dependencies("client/sdk", &uses_core).len(), 1);
+        assert_eq!(forbidden_dependencies("agent/shim", &uses_core).len(), 0);
         let uses_agent = manifest("[dev-dependencies.yard-agent]\nworkspace = true\n");
-        assert_eq!(wrong_dependencies("cli/commands", &uses_agent).len(), 1);
-        assert_eq!(wrong_dependencies("cli", &uses_agent).len(), 0);
-        assert_eq!(wrong_dependencies("new", &manifest("")).len(), 1, "an unknown crate");
+        assert_eq!(forbidden_dependencies("cli/commands", &uses_agent).len(), 1);
+        assert_eq!(forbidden_dependencies("cli", &uses_agent).len(), 0);
+        assert_eq!(forbidden_dependencies("new", &manifest("")).len(), 1, "an unknown crate");
     }
 
     #[test]
     fn async_runtime_in_core_is_reported() {
         let uses_tokio =
             manifest("[target.'cfg(unix)'.dependencies]\ntokio = \"1\"\nminicbor = \"2\"\n");
-        assert_eq!(wrong_dependencies("core", &uses_tokio).len(), 1);
-        assert_eq!(wrong_dependencies("agent", &uses_tokio).len(), 0);
+        assert_eq!(forbidden_dependencies("core", &uses_tokio).len(), 1);
+        assert_eq!(forbidden_dependencies("agent", &uses_tokio).len(), 0);
     }
 
     #[test]

@@ -175,7 +175,7 @@ fn exists(path: &str) -> bool {
 fn all_links_resolve() {
     let mut findings: Vec<Finding> = pages().flat_map(|page| dead_links(page, exists)).collect();
     findings.extend(pages().flat_map(|page| dead_anchors(page, repo::find)));
-    repo::assert_none("Fix these links:", &findings);
+    repo::assert_no_findings("Fix these links:", &findings);
 }
 
 #[test]
@@ -187,21 +187,27 @@ fn paths_in_prose_exist() {
     let current_pages = pages().filter(|page| !page.path.starts_with(ADR_DIR));
     let findings: Vec<Finding> =
         current_pages.flat_map(|page| dead_paths(page, &top_level_dirs, exists)).collect();
-    repo::assert_none("Fix these paths, or say in plain words what is still to come:", &findings);
+    repo::assert_no_findings(
+        "Fix these paths, or say in plain words what is still to come:",
+        &findings,
+    );
 }
 
 #[test]
 fn adrs_are_numbered_and_complete() {
     let adrs: Vec<&File> = pages().filter(|page| page.path.starts_with(ADR_DIR)).collect();
     assert!(adrs.len() > 1, "{ADR_DIR} is empty");
-    repo::assert_none("Fix these decisions:", &adr_problems(&adrs));
+    repo::assert_no_findings("Fix these decisions:", &adr_problems(&adrs));
 }
 
 #[test]
 fn every_invariant_names_its_check() {
     let page = repo::get("ARCHITECTURE.md");
     assert!(page.text.matches("**Invariant").count() >= 11, "ARCHITECTURE.md has lost its rules");
-    repo::assert_none("Name the test or lint that keeps the rule:", &unenforced_invariants(page));
+    repo::assert_no_findings(
+        "Name the test or lint that keeps the rule:",
+        &unenforced_invariants(page),
+    );
 }
 
 #[cfg(test)]

@@ -26,7 +26,7 @@ fn uses_outside_directory(file: &File) -> Vec<Finding> {
 fn confined_packages_are_used_only_in_their_directory() {
     let remedy = "Use what the module at the edge offers (ARCHITECTURE.md, rule 6):";
     let findings: Vec<Finding> = repo::rust_files().flat_map(uses_outside_directory).collect();
-    repo::assert_none(remedy, &findings);
+    repo::assert_no_findings(remedy, &findings);
 }
 
 #[test]

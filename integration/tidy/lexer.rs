@@ -112,7 +112,7 @@ fn scan_token(state: LexState, chars: &[char], position: usize) -> (LexState, us
             (LexState::StringLiteral { is_escaped: starts_with("\\") }, 1)
         }
         LexState::RawStringLiteral(hash_count)
-            if starts_with("\"") && hash_count_after(chars, position) >= hash_count =>
+            if starts_with("\"") && hash_sign_count_after(chars, position) >= hash_count =>
         {
             (LexState::Code, hash_count + 1)
         }
@@ -121,7 +121,7 @@ fn scan_token(state: LexState, chars: &[char], position: usize) -> (LexState, us
 }
 
 /// The number of consecutive `#` right after `position`.
-fn hash_count_after(chars: &[char], position: usize) -> usize {
+fn hash_sign_count_after(chars: &[char], position: usize) -> usize {
     chars[position + 1..].iter().take_while(|c| **c == '#').count()
 }
 
@@ -132,7 +132,7 @@ fn raw_string_hash_count(chars: &[char], position: usize) -> Option<usize> {
     if chars[position] != 'r' || position > 0 && continues_identifier(&chars[position - 1]) {
         return None;
     }
-    let hash_count = hash_count_after(chars, position);
+    let hash_count = hash_sign_count_after(chars, position);
     (chars.get(position + 1 + hash_count) == Some(&'"')).then_some(hash_count)
 }
 

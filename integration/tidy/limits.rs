@@ -18,7 +18,7 @@ fn declared_constant(line: &str) -> Option<&str> {
 }
 
 /// Finds limits that no code enforces, and limits of `yard-common` that only one other crate uses.
-fn misplaced_limits(sources: &[&File]) -> Vec<Finding> {
+fn unenforced_or_misplaced_limits(sources: &[&File]) -> Vec<Finding> {
     let code_by_file: Vec<Vec<String>> =
         sources.iter().map(|file| split_source(&file.text).code).collect();
     // A mention inside a `limits.rs`, such as an assertion that relates two limits, does not
@@ -65,7 +65,10 @@ fn misplaced_limits(sources: &[&File]) -> Vec<Finding> {
 #[test]
 fn every_limit_is_enforced_and_declared_where_it_is_used() {
     let sources: Vec<&File> = repo::rust_files().collect();
-    repo::assert_none("Enforce, move or delete these limits:", &misplaced_limits(&sources));
+    repo::assert_no_findings(
+        "Enforce, move or delete these limits:",
+        &unenforced_or_misplaced_limits(&sources),
+    );
 }
 
 #[test]
@@ -73,8 +76,11 @@ fn unenforced_and_misplaced_limits_are_reported() {
     let declarations = "pub const A: u8 = 1;\npub const B: u8 = 2;\npub const C: u8 = 3;\n";
     let limits_file = File::new("common/src/limits.rs", declarations);
     let core_file = File::new("core/src/a.rs", "// B\nlet a = \"B\" + A + NOT_B + C;\n");
-    let findings =
-        misplaced_limits(&[&limits_file, &core_file, &File::new("runtime/src/a.rs", "A\n")]);
+    let findings = unenforced_or_misplaced_limits(&[
+        &limits_file,
+        &core_file,
+        &File::new("runtime/src/a.rs", "A\n"),
+    ]);
     let findings: Vec<String> = findings.iter().map(ToString::to_string).collect();
     assert_eq!(
         findings,

@@ -55,7 +55,7 @@ impl fmt::Display for Finding {
 
 /// Fails the test if there are findings, and prints the remedy and all of them.
 #[track_caller]
-pub(crate) fn assert_none(remedy: &str, findings: &[Finding]) {
+pub(crate) fn assert_no_findings(remedy: &str, findings: &[Finding]) {
     let list: Vec<String> = findings.iter().map(|finding| format!("  {finding}")).collect();
     assert!(list.is_empty(), "{remedy}\n{}", list.join("\n"));
 }

@@ -155,41 +155,47 @@ fn check_all_sources(check: impl Fn(&File) -> Vec<Finding>) -> Vec<Finding> {
 
 #[test]
 fn no_source_contains_banned_code() {
-    repo::assert_none("Remove these:", &check_all_sources(banned_code));
+    repo::assert_no_findings("Remove these:", &check_all_sources(banned_code));
 }
 
 #[test]
 fn no_test_returns_early() {
     let remedy = "Assert the prerequisite, or mark the test #[ignore = \"needs ...\"]:";
-    repo::assert_none(remedy, &check_all_sources(early_returns));
+    repo::assert_no_findings(remedy, &check_all_sources(early_returns));
 }
 
 #[test]
 fn should_panic_tests_name_their_message() {
-    repo::assert_none("Say which panic is expected:", &check_all_sources(panics_without_message));
+    repo::assert_no_findings(
+        "Say which panic is expected:",
+        &check_all_sources(panics_without_message),
+    );
 }
 
 #[test]
 fn todo_comments_have_an_owner() {
-    repo::assert_none("Finish these, or name who will:", &check_all_sources(markers_without_owner));
+    repo::assert_no_findings(
+        "Finish these, or name who will:",
+        &check_all_sources(markers_without_owner),
+    );
 }
 
 #[test]
 fn every_source_has_a_module_doc() {
     let remedy = "Begin with purpose and invariants of the module, as `//!` lines:";
-    repo::assert_none(remedy, &check_all_sources(missing_module_doc));
+    repo::assert_no_findings(remedy, &check_all_sources(missing_module_doc));
 }
 
 #[test]
 fn unsafe_is_confined_and_has_safety_comments() {
     let remedy = "Do without unsafe, or move it to agent/sys:";
-    repo::assert_none(remedy, &check_all_sources(unjustified_unsafe));
+    repo::assert_no_findings(remedy, &check_all_sources(unjustified_unsafe));
 }
 
 #[test]
 fn every_crate_root_sets_the_unsafe_code_lint() {
     let remedy = "Add this line below the module doc of the crate's root:";
-    repo::assert_none(remedy, &check_all_sources(missing_unsafe_lint));
+    repo::assert_no_findings(remedy, &check_all_sources(missing_unsafe_lint));
 }
 
 #[cfg(test)]

@@ -47,7 +47,7 @@ fn script_header_problems(file: &File) -> Vec<Finding> {
 fn scripts_have_a_shebang_strict_mode_and_a_purpose() {
     let findings: Vec<Finding> = repo::files().iter().flat_map(script_header_problems).collect();
     assert!(repo::files().iter().any(is_script), "no script was found");
-    repo::assert_none("Fix these scripts:", &findings);
+    repo::assert_no_findings("Fix these scripts:", &findings);
 }
 
 #[cfg(unix)]
@@ -62,7 +62,7 @@ fn scripts_are_executable() {
             findings.push(Finding::new(&script.path, 1, "not executable: chmod +x"));
         }
     }
-    repo::assert_none("Fix these scripts:", &findings);
+    repo::assert_no_findings("Fix these scripts:", &findings);
 }
 
 #[cfg(test)]

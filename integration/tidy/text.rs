@@ -7,7 +7,7 @@ const FILE_LINES_MAX: usize = 800;
 /// The most columns in a line of code.
 const LINE_COLUMNS_MAX: usize = 100;
 /// Top-level directories under which developers keep their checkouts.
-const PRIVATE_ROOT_DIRS: [&str; 4] = ["home", "root", "work", "Users"];
+const DEVELOPER_ROOT_DIRS: [&str; 4] = ["home", "root", "work", "Users"];
 /// Accounts whose home directories may be named: those of the examples, and that of Azure's VMs.
 const EXAMPLE_ACCOUNTS: [&str; 4] = ["ann", "ben", "user", "azureuser"];
 
@@ -64,9 +64,9 @@ fn stray_white_space(file: &File) -> Vec<Finding> {
 }
 
 /// Finds absolute paths into a developer's own directories, which exist on no other machine.
-fn private_paths(file: &File) -> Vec<Finding> {
+fn developer_paths(file: &File) -> Vec<Finding> {
     check_each_line(file, |line| {
-        for directory in PRIVATE_ROOT_DIRS {
+        for directory in DEVELOPER_ROOT_DIRS {
             let path = format!("/{directory}/");
             for (offset, _) in line.match_indices(&path) {
                 let previous_char = line[..offset].chars().next_back();
@@ -101,23 +101,23 @@ fn check_all_files(check: impl Fn(&File) -> Vec<Finding>) -> Vec<Finding> {
 #[test]
 fn files_are_within_the_length_limit() {
     let remedy = "Split these files by idea; the soft limit is 500 lines:";
-    repo::assert_none(remedy, &check_all_files(excessive_file_length));
+    repo::assert_no_findings(remedy, &check_all_files(excessive_file_length));
 }
 
 #[test]
 fn lines_are_within_the_width_limit() {
-    repo::assert_none("Break these lines:", &check_all_files(overlong_lines));
+    repo::assert_no_findings("Break these lines:", &check_all_files(overlong_lines));
 }
 
 #[test]
 fn no_stray_white_space() {
-    repo::assert_none("Clean these lines:", &check_all_files(stray_white_space));
+    repo::assert_no_findings("Clean these lines:", &check_all_files(stray_white_space));
 }
 
 #[test]
 fn no_file_contains_a_developer_path() {
     let remedy = "Use a relative path, or one that every machine has:";
-    repo::assert_none(remedy, &check_all_files(private_paths));
+    repo::assert_no_findings(remedy, &check_all_files(developer_paths));
 }
 
 #[cfg(test)]
@@ -166,18 +166,18 @@ mod the_rules_can_fail {
     }
 
     #[test]
-    fn private_paths_are_reported() {
+    fn developer_paths_are_reported() {
         let line_with_path = |directory: &str| format!("see `/{directory}/me/x`\n");
-        for directory in PRIVATE_ROOT_DIRS {
+        for directory in DEVELOPER_ROOT_DIRS {
             assert_eq!(
-                run_check(private_paths, "a.md", &line_with_path(directory)).len(),
+                run_check(developer_paths, "a.md", &line_with_path(directory)).len(),
                 1,
                 "{directory}"
             );
         }
         for allowed_path in ["/home/ann/x", "the/work/of", "$HOME/work/x", "/homes/", "${X}/root/"]
         {
-            assert!(run_check(private_paths, "a.md", allowed_path).is_empty(), "{allowed_path}");
+            assert!(run_check(developer_paths, "a.md", allowed_path).is_empty(), "{allowed_path}");
         }
     }
 }

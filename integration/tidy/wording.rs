@@ -81,7 +81,7 @@ fn the_manual_help_and_messages_use_standard_terms() {
     let is_checked = |file: &&File| !EXEMPT_PATHS.iter().any(|path| file.path.starts_with(path));
     let findings: Vec<Finding> =
         repo::files().iter().filter(is_checked).flat_map(banned_words_in_file).collect();
-    repo::assert_none("Use the standard term (STYLE.md):", &findings);
+    repo::assert_no_findings("Use the standard term (STYLE.md):", &findings);
 }
 
 #[test]

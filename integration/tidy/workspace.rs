@@ -57,7 +57,7 @@ fn every_crate_inherits_the_shared_settings() {
     let remedy = "Inherit these from the workspace:";
     let findings: Vec<Finding> =
         manifests().flat_map(|(_, file)| missing_inherited_settings(file)).collect();
-    repo::assert_none(remedy, &findings);
+    repo::assert_no_findings(remedy, &findings);
     let workspace_manifest = &repo::get("Cargo.toml").text;
     for lint in ["unsafe_code = \"deny\"", "unwrap_used = \"deny\"", "missing_docs = \"warn\""] {
         assert!(workspace_manifest.contains(lint), "Cargo.toml has lost the lint {lint}");
@@ -69,7 +69,7 @@ fn packages_come_from_the_public_registry() {
     let toml_files = repo::files().iter().filter(|file| file.has_extension("toml"));
     let mut findings: Vec<Finding> = toml_files.flat_map(private_registries).collect();
     findings.extend(non_public_sources(repo::get("Cargo.lock")));
-    repo::assert_none("Anyone must be able to build this from crates.io:", &findings);
+    repo::assert_no_findings("Anyone must be able to build this from crates.io:", &findings);
 }
 
 #[cfg(test)]

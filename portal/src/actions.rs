@@ -45,7 +45,7 @@ pub(crate) struct ReasonBody {
     reason: String,
 }
 
-pub(crate) async fn cancel(
+pub(crate) async fn cancel_job(
     viewer: Viewer,
     job_id: u64,
     ReasonBody { reason }: ReasonBody,
@@ -58,7 +58,7 @@ pub(crate) async fn cancel(
     Ok(success_outcome(&viewer, format!("job {job_id} {result_text}")))
 }
 
-pub(crate) async fn hold(
+pub(crate) async fn hold_job(
     viewer: Viewer,
     job_id: u64,
     ReasonBody { reason }: ReasonBody,
@@ -67,12 +67,12 @@ pub(crate) async fn hold(
     Ok(success_outcome(&viewer, format!("job {job_id} held")))
 }
 
-pub(crate) async fn release(viewer: Viewer, job_id: u64, _: NoParameters) -> Result<Outcome> {
+pub(crate) async fn release_job(viewer: Viewer, job_id: u64, _: NoParameters) -> Result<Outcome> {
     viewer.client.release(v1::ReleaseRequest { job_id, ..Default::default() }).await?;
     Ok(success_outcome(&viewer, format!("job {job_id} released")))
 }
 
-pub(crate) async fn suspend(
+pub(crate) async fn suspend_job(
     viewer: Viewer,
     job_id: u64,
     ReasonBody { reason }: ReasonBody,
@@ -81,7 +81,7 @@ pub(crate) async fn suspend(
     Ok(success_outcome(&viewer, format!("job {job_id} suspended")))
 }
 
-pub(crate) async fn resume(viewer: Viewer, job_id: u64, _: NoParameters) -> Result<Outcome> {
+pub(crate) async fn resume_job(viewer: Viewer, job_id: u64, _: NoParameters) -> Result<Outcome> {
     viewer.client.resume(v1::ResumeRequest { job_id, ..Default::default() }).await?;
     Ok(success_outcome(&viewer, format!("job {job_id} resumed")))
 }
@@ -95,7 +95,7 @@ pub(crate) struct RerunBody {
     only_failed: bool,
 }
 
-pub(crate) async fn rerun(viewer: Viewer, job_id: u64, body: RerunBody) -> Result<Outcome> {
+pub(crate) async fn rerun_job(viewer: Viewer, job_id: u64, body: RerunBody) -> Result<Outcome> {
     let mut new_jobs = Vec::new();
     let result = retry::retry(
         &viewer,
@@ -122,7 +122,7 @@ pub(crate) struct DrainBody {
     deadline: Option<String>,
 }
 
-pub(crate) async fn drain(
+pub(crate) async fn drain_node(
     viewer: Viewer,
     node: String,
     DrainBody { reason, deadline }: DrainBody,
@@ -146,7 +146,7 @@ pub(crate) async fn drain(
     Ok(success_outcome(&viewer, format!("node {node} accepts no new jobs")))
 }
 
-pub(crate) async fn undrain(viewer: Viewer, node: String, _: NoParameters) -> Result<Outcome> {
+pub(crate) async fn undrain_node(viewer: Viewer, node: String, _: NoParameters) -> Result<Outcome> {
     viewer.client.undrain(v1::UndrainRequest { node: node.clone(), ..Default::default() }).await?;
     let node_details = viewer.client.node(v1::GetNodeRequest { node: node.clone() }).await?;
     // The node may still be about to leave service, for example because of a cloud's notice.
@@ -164,7 +164,7 @@ pub(crate) struct ResizeBody {
     max: u32,
     /// What happens to the jobs on VMs above the maximum; by default, the pool's setting.
     #[serde(rename = "running")]
-    running: Option<RunningJobsPolicy>,
+    running_jobs_policy: Option<RunningJobsPolicy>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -176,10 +176,10 @@ enum RunningJobsPolicy {
     Terminate,
 }
 
-pub(crate) async fn resize(
+pub(crate) async fn resize_pool(
     viewer: Viewer,
     pool: String,
-    ResizeBody { min, max, running }: ResizeBody,
+    ResizeBody { min, max, running_jobs_policy: running }: ResizeBody,
 ) -> Result<Outcome> {
     let response = viewer.client.pool(v1::GetPoolRequest { pool: pool.clone() }).await?;
     let managed = response.pool.and_then(|pool| pool.managed).unwrap_or_default();

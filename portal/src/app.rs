@@ -2,7 +2,7 @@
 
 use crate::error::{Result, WebError};
 use crate::oidc::OidcClient;
-use crate::sessions::{Secret, Session, Sessions, lock, sha256};
+use crate::sessions::{Session, SessionSecret, Sessions, lock, sha256};
 use crate::site::{self, Site};
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
@@ -63,9 +63,12 @@ impl App {
     }
 
     /// The session cookie of a request, if this site accepts one.
-    pub(crate) fn session_cookie<'a>(&self, headers: &'a HeaderMap) -> Option<Secret<'a>> {
+    pub(crate) fn session_cookie<'a>(&self, headers: &'a HeaderMap) -> Option<SessionSecret<'a>> {
         let is_signed_in_site = self.site.base_path() == self.signed_in_site().base_path();
-        self.site.cookie(headers, SESSION_COOKIE).filter(|_| is_signed_in_site).map(Secret::Cookie)
+        self.site
+            .cookie(headers, SESSION_COOKIE)
+            .filter(|_| is_signed_in_site)
+            .map(SessionSecret::Cookie)
     }
 
     /// The session for a bearer token. The caller must still check that the coordinators accept it.
@@ -159,13 +162,13 @@ impl FromRequestParts<Arc<App>> for Viewer {
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Viewer> {
         let not_signed_in_error = || WebError::unauthenticated("you are not signed in", "");
-        let bearer = site::bearer_token(&parts.headers).map(Secret::Bearer);
+        let bearer = site::bearer_token(&parts.headers).map(SessionSecret::Bearer);
         let secret =
             bearer.or(app.session_cookie(&parts.headers)).ok_or_else(not_signed_in_error)?;
-        let (session, is_new_session) = match (app.sessions.get(secret), secret) {
+        let (session, is_new_session) = match (app.sessions.get_and_touch(secret), secret) {
             (Some(session), _) => (session, false),
-            (None, Secret::Bearer(token)) => (app.session_for_token(token)?, true),
-            (None, Secret::Cookie(_)) => return Err(not_signed_in_error()),
+            (None, SessionSecret::Bearer(token)) => (app.session_for_token(token)?, true),
+            (None, SessionSecret::Cookie(_)) => return Err(not_signed_in_error()),
         };
         let user = authenticate(&session).await.inspect_err(|error| {
             if error.status == StatusCode::UNAUTHORIZED {

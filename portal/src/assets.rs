@@ -42,7 +42,7 @@ static ASSETS: [Asset; 3] = [
 
 /// The relative URL of an asset. It changes with the content, so browsers can cache it forever.
 pub(crate) fn versioned_url(name: &str) -> String {
-    const VERSION_CHARS: usize = 12;
+    const VERSION_HASH_LEN: usize = 12;
     static CONTENT_HASH: LazyLock<String> = LazyLock::new(|| {
         let contents: String = ASSETS.iter().map(|asset| asset.content).collect();
         yard_runtime::digest::hex(&sha256(contents))
@@ -50,7 +50,7 @@ pub(crate) fn versioned_url(name: &str) -> String {
     let version = if development_directory().is_some() {
         "development"
     } else {
-        &CONTENT_HASH[..VERSION_CHARS]
+        &CONTENT_HASH[..VERSION_HASH_LEN]
     };
     format!("assets/{version}/{name}")
 }

@@ -1,6 +1,6 @@
 //! The configuration file of `yard portal`.
 
-use crate::server::{ADDRESS_CONNECTIONS_MAX, ConnectionLimits, PROXY_CONNECTIONS_MAX};
+use crate::server::{CONNECTIONS_PER_ADDRESS_MAX, CONNECTIONS_PER_PROXY_MAX, ConnectionLimits};
 use crate::site::{PublicUrl, parse_secure_url};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -34,7 +34,7 @@ pub struct Config {
     pub(crate) listen_address: SocketAddr,
     /// Host names to accept in addition to that of `url`.
     pub(crate) extra_hosts: Vec<String>,
-    pub(crate) limits: ConnectionLimits,
+    pub(crate) connection_limits: ConnectionLimits,
     pub(crate) serves_tls: bool,
     /// The paths of the certificate chain and of its private key. If `None`, a self-signed
     /// certificate is used.
@@ -86,18 +86,18 @@ impl Config {
     /// # Errors
     /// If the file cannot be read, or has invalid values or unknown keys.
     pub fn read(path: &Path) -> Result<Config, ConfigError> {
-        config::read(path, Config::build)
+        config::read(path, Config::parse)
     }
 
     /// The descriptions of all settings, except those of OIDC groups and webhooks.
     #[must_use]
     pub fn settings() -> Vec<Setting> {
-        config::settings(Config::build)
+        config::settings(Config::parse)
     }
 
     /// The workspaces that OIDC groups and webhooks refer to. Each comes with the key of one
     /// setting that refers to it, for warnings.
-    pub(crate) fn workspaces(&self) -> Vec<ConfiguredWorkspace> {
+    pub(crate) fn referenced_workspaces(&self) -> Vec<ConfiguredWorkspace> {
         let mut setting_by_workspace = BTreeMap::new();
         for webhook in &self.webhooks {
             for name in &webhook.workspaces {
@@ -117,7 +117,7 @@ impl Config {
             .collect()
     }
 
-    pub(crate) fn build(root: &mut Section<'_>) -> Option<Config> {
+    pub(crate) fn parse(root: &mut Section<'_>) -> Option<Config> {
         let url: Option<PublicUrl> =
             root.describe("The address that users open").required("url", "a URL");
         root.describe(
@@ -131,7 +131,7 @@ impl Config {
             url.as_ref().and_then(|PublicUrl(url)| url.port()).unwrap_or(DEFAULT_PORT);
         let listen_address = listen_address.unwrap_or((default_ip, default_port).into());
         if !serves_tls && !listen_address.ip().is_loopback() {
-            root.report_conflict(
+            root.report_invalid(
                 "listen",
                 &listen_address.to_string(),
                 "tls = false needs a loopback address",
@@ -141,7 +141,7 @@ impl Config {
         if let Some(url) =
             url.as_ref().filter(|PublicUrl(url)| serves_tls && url.scheme() == "http")
         {
-            root.report_conflict(
+            root.report_invalid(
                 "url",
                 &url.to_string(),
                 "the portal serves TLS",
@@ -154,7 +154,7 @@ impl Config {
             LIST_LEN_MAX,
             "names",
         );
-        let limits = parse_limits(root, serves_tls);
+        let limits = parse_connection_limits(root, serves_tls);
         let session_lifetime_ms = parse_lifetime_ms(
             root.describe("How long a browser stays signed in"),
             "session_life",
@@ -174,7 +174,7 @@ impl Config {
             token_file,
             listen_address,
             extra_hosts,
-            limits,
+            connection_limits: limits,
             serves_tls,
             certificate_paths,
             session_lifetime_ms,
@@ -189,7 +189,7 @@ fn parse_directory(root: &mut Section<'_>) -> PathBuf {
         .describe("Data directory, for the service's identity")
         .path("directory", Path::new(DEFAULT_DIRECTORY));
     if !directory.is_absolute() {
-        root.report_conflict(
+        root.report_invalid(
             "directory",
             &directory.display().to_string(),
             "the path is relative",
@@ -205,16 +205,16 @@ fn parse_certificate_paths(root: &mut Section<'_>) -> Option<[PathBuf; 2]> {
     let key: Option<PathBuf> =
         root.describe("Private key of cert_file").optional("key_file", "a path");
     if chain.is_some() != key.is_some() {
-        root.report_conflict("key_file", "", "cert_file and key_file belong together", "set both");
+        root.report_invalid("key_file", "", "cert_file and key_file belong together", "set both");
     }
     chain.zip(key).map(Into::into)
 }
 
-fn parse_limits(root: &mut Section<'_>, serves_tls: bool) -> ConnectionLimits {
+fn parse_connection_limits(root: &mut Section<'_>, serves_tls: bool) -> ConnectionLimits {
     root.describe("Most connections from one IPv4 address or IPv6 /64");
-    let valid_range = 1..=PROXY_CONNECTIONS_MAX as u64;
+    let valid_range = 1..=CONNECTIONS_PER_PROXY_MAX as u64;
     let per_address =
-        root.number("connections_per_address", ADDRESS_CONNECTIONS_MAX as u64, valid_range);
+        root.number("connections_per_address", CONNECTIONS_PER_ADDRESS_MAX as u64, valid_range);
     root.describe(
         "Reverse proxies, which get a higher limit; with tls = false, by default this host",
     );
@@ -265,7 +265,7 @@ fn parse_oidc(section: &mut Section<'_>) -> Option<OidcConfig> {
         }
     });
     if issuer.is_some() != client_id.is_some() || issuer.is_none() && !groups.is_empty() {
-        section.report_conflict(
+        section.report_invalid(
             "issuer",
             "",
             "single sign-on needs issuer and client_id",
@@ -274,7 +274,7 @@ fn parse_oidc(section: &mut Section<'_>) -> Option<OidcConfig> {
     }
     let issuer = issuer?;
     if let Err(fix) = parse_secure_url(&issuer) {
-        section.report_conflict("issuer", &issuer, "invalid issuer", &fix);
+        section.report_invalid("issuer", &issuer, "invalid issuer", &fix);
     }
     Some(OidcConfig {
         issuer,
@@ -302,10 +302,10 @@ fn parse_webhook(name: &str, section: &mut Section<'_>) -> WebhookConfig {
         requests_per_minute: section.number("per_minute", 60, 1..=6_000) as u32,
     };
     if !config.is_slack && format != "generic" {
-        section.report_conflict("format", &format, "unknown format", "write generic or slack");
+        section.report_invalid("format", &format, "unknown format", "write generic or slack");
     }
     if config.url.is_some() == config.url_file.is_some() {
-        section.report_conflict(
+        section.report_invalid(
             "url",
             "",
             "a webhook needs one address",
@@ -314,17 +314,12 @@ fn parse_webhook(name: &str, section: &mut Section<'_>) -> WebhookConfig {
     }
     if !config.is_slack && config.secret_file.is_none() {
         let fix = "name a file with the output of: openssl rand -base64 32";
-        section.report_conflict(
-            "secret_file",
-            "",
-            "only Slack webhooks work without a secret",
-            fix,
-        );
+        section.report_invalid("secret_file", "", "only Slack webhooks work without a secret", fix);
     }
     let names = config.workspaces.iter().chain([&config.name]);
     for name in names.filter(|name| !yard_common::name::is_name(name)) {
         let key = if *name == config.name { "name" } else { "workspaces" };
-        section.report_conflict(
+        section.report_invalid(
             key,
             name,
             "invalid name",
@@ -338,7 +333,7 @@ fn parse_lifetime_ms(section: &mut Section<'_>, key: &'static str, default: &str
     let duration: DurationMs =
         section.value_or(key, default.parse().expect("the default is a duration"), "a duration");
     if !SESSION_LIFETIME_RANGE_MS.contains(&duration.ms()) {
-        section.report_conflict(
+        section.report_invalid(
             key,
             &duration.to_string(),
             "out of range",
@@ -398,7 +393,7 @@ mod tests {
         ];
         for (text, expected) in cases {
             let text = format!("url = 'https://yard.example'\n{text}");
-            let error = config::parse(&text, "portal.toml", Config::build).unwrap_err().to_string();
+            let error = config::parse(&text, "portal.toml", Config::parse).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
     }

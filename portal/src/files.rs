@@ -23,7 +23,7 @@ use yard_runtime::download::join_relative;
 const PAGE_SIZE: u32 = 500;
 /// The most pages of a directory listing that are read to find a symlink. If the symlink is on a
 /// later page, a download through it fails with `Forbidden` instead of a more helpful error.
-const SEARCHED_PAGES_MAX: usize = 100;
+const SYMLINK_LOOKUP_PAGES_MAX: usize = 100;
 const TAR_BLOCK_BYTES: u64 = 512;
 
 /// Sends the body of a download. Sending an error aborts the response, so that an incomplete
@@ -143,7 +143,7 @@ pub(crate) async fn download(viewer: Viewer, job_id: u64, query: FileQuery) -> R
         .to_string();
     let list_error = match client.list_files(list_request(location.clone(), String::new())).await {
         Ok(_) => {
-            return Ok(attachment(&format!("{name}.tar"), |sender| {
+            return Ok(attachment_response(&format!("{name}.tar"), |sender| {
                 send_tar_archive(client, location, name, sender)
             }));
         }
@@ -159,7 +159,7 @@ pub(crate) async fn download(viewer: Viewer, job_id: u64, query: FileQuery) -> R
     let mut file =
         client.read_file(v1::ReadFileRequest { place: Some(location), ..Default::default() });
     let v1::ReadFileResponse { data, size_bytes, .. } = file.next().await?.unwrap_or_default();
-    let response = attachment(&name, move |sender| async move {
+    let response = attachment_response(&name, move |sender| async move {
         let offset = data.len() as u64;
         send_bytes(&sender, data).await?;
         send_file(file, offset, size_bytes, &sender).await
@@ -190,7 +190,7 @@ async fn find_entry(
     name: &str,
 ) -> Option<v1::FileEntry> {
     let mut after_key = String::new();
-    for _ in 0..SEARCHED_PAGES_MAX {
+    for _ in 0..SYMLINK_LOOKUP_PAGES_MAX {
         let response = client.list_files(list_request(directory.clone(), after_key)).await.ok()?;
         if let Some(entry) = response.entries.into_iter().find(|entry| entry.name == name) {
             return Some(entry);
@@ -202,7 +202,10 @@ async fn find_entry(
 
 /// A response that the browser saves as the file `name`. `write_body` produces the body in a
 /// background Tokio task, which stops when the client disconnects.
-pub(crate) fn attachment<F>(name: &str, write_body: impl FnOnce(BodySender) -> F) -> Response
+pub(crate) fn attachment_response<F>(
+    name: &str,
+    write_body: impl FnOnce(BodySender) -> F,
+) -> Response
 where
     F: Future<Output = io::Result<()>> + Send + 'static,
 {

@@ -35,7 +35,6 @@ mod oidc;
 mod outbound;
 mod pages;
 mod queries;
-mod reasons;
 mod routes;
 mod server;
 #[cfg(target_os = "linux")]
@@ -45,5 +44,6 @@ mod sign_in;
 mod site;
 mod submit;
 mod tls;
+mod wait_reasons;
 
 pub use site::PublicUrl;

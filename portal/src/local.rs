@@ -81,7 +81,7 @@ fn router(public_site: Site, token: &str, session: &Arc<Session>) -> Router {
     });
     let rewrite_uri = move |mut request: Request| {
         let target = request.uri().path_and_query().map_or("/", |target| target.as_str());
-        let target = internal_target(public_site.relative_url(target), &secret_segment);
+        let target = internal_url(public_site.relative_url(target), &secret_segment);
         let mut parts = request.uri().clone().into_parts();
         parts.path_and_query = target.parse().ok();
         *request.uri_mut() = parts.try_into().unwrap_or_default();
@@ -97,7 +97,7 @@ fn router(public_site: Site, token: &str, session: &Arc<Session>) -> Router {
 /// Maps a request's relative URL to an internal one: below `/home`, the signed-in site, if it
 /// begins with the secret segment, and otherwise below `/public`. The secret segment of an earlier
 /// `yard ui` process is removed, so that an old browser tab shows the sign-in page.
-fn internal_target(relative_url: &str, secret_segment: &str) -> String {
+fn internal_url(relative_url: &str, secret_segment: &str) -> String {
     let (first_segment, rest) =
         relative_url.split_at(relative_url.find(['/', '?']).unwrap_or(relative_url.len()));
     if !first_segment.starts_with(SECRET_SEGMENT_PREFIX) {

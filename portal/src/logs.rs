@@ -4,7 +4,7 @@
 
 use crate::app::Viewer;
 use crate::error::{Result, WebError};
-use crate::files::{attachment, send_bytes};
+use crate::files::{attachment_response, send_bytes};
 use aho_corasick::AhoCorasick;
 use anstream::adapter::strip_bytes;
 use axum::response::Response;
@@ -142,7 +142,7 @@ pub(crate) struct Window {
     pub(crate) head: v1::LogHead,
     pub(crate) lines: VecDeque<Line>,
     /// Finds the search text, if the query has one.
-    pub(crate) search: Option<AhoCorasick>,
+    pub(crate) matcher: Option<AhoCorasick>,
     /// Whether the log continues after this window. Once it is set, no more lines are added.
     pub(crate) has_more: bool,
     /// Whether a full window drops its oldest lines to accept new ones. Otherwise a full window
@@ -169,7 +169,7 @@ impl Window {
                 .map_err(|_| too_long_error())
         };
         Ok(Window {
-            search: (!query.search_text.is_empty()).then(build_matcher).transpose()?,
+            matcher: (!query.search_text.is_empty()).then(build_matcher).transpose()?,
             drops_oldest_lines: query.is_tail() || query.end_offset.is_some(),
             end_offset: query.end_offset.unwrap_or(u64::MAX),
             ..Default::default()
@@ -202,14 +202,14 @@ impl Window {
         // no bytes are skipped, and each line is searched without its escape sequences.
         let has_escapes = buffer.bytes.contains(&ESCAPE);
         while !self.has_more {
-            if let Some(matcher) = self.search.as_ref().filter(|_| !has_escapes) {
+            if let Some(matcher) = self.matcher.as_ref().filter(|_| !has_escapes) {
                 consumed_len += skippable_len(matcher, &buffer.bytes[consumed_len..]);
             }
             let scan_end = buffer.bytes.len().min(consumed_len + LINE_BYTES_MAX);
             let unread_bytes = &buffer.bytes[consumed_len..scan_end];
             // For a text search, a carriage return also ends a line, so that each state of a
             // progress bar can match.
-            let ends_line = |byte: &u8| *byte == b'\n' || *byte == b'\r' && self.search.is_some();
+            let ends_line = |byte: &u8| *byte == b'\n' || *byte == b'\r' && self.matcher.is_some();
             let line_len = match unread_bytes.iter().position(ends_line) {
                 Some(index) => index + 1,
                 None if unread_bytes.len() == LINE_BYTES_MAX => unread_bytes.len(),
@@ -218,7 +218,7 @@ impl Window {
             };
             let line = &unread_bytes[..line_len];
             let is_shown = self
-                .search
+                .matcher
                 .as_ref()
                 .is_none_or(|matcher| matcher.is_match(&strip_bytes(line).into_vec()));
             if is_shown {
@@ -314,7 +314,7 @@ pub(crate) async fn read_window(viewer: &Viewer, job_id: u64, query: &LogQuery) 
                 window.push_line(Line {
                     source,
                     offset: gap.offset,
-                    text: gap_notice(&gap),
+                    text: gap_message(&gap),
                     is_gap: true,
                 });
             }
@@ -324,7 +324,7 @@ pub(crate) async fn read_window(viewer: &Viewer, job_id: u64, query: &LogQuery) 
     Ok(window)
 }
 
-fn gap_notice(gap: &v1::LogGap) -> String {
+fn gap_message(gap: &v1::LogGap) -> String {
     let amount = if gap.len == 0 { "the rest".into() } else { text::bytes(gap.len) };
     format!("[yard: {amount} of this log is missing: {}]", gap.reason)
 }
@@ -359,12 +359,12 @@ pub(crate) async fn download(
     // Read the first item, which has only metadata, before responding: an error at this point can
     // still set the HTTP status.
     logs.next().await?;
-    Ok(attachment(&format!("job-{job_id}-rank-{rank}.log"), |sender| async move {
+    Ok(attachment_response(&format!("job-{job_id}-rank-{rank}.log"), |sender| async move {
         while let Some(item) = logs.next().await.map_err(std::io::Error::other)? {
             match item {
                 LogItem::Chunk(chunk) => send_bytes(&sender, chunk.data).await?,
                 LogItem::Gap(gap) => {
-                    send_bytes(&sender, format!("\n{}\n", gap_notice(&gap))).await?
+                    send_bytes(&sender, format!("\n{}\n", gap_message(&gap))).await?
                 }
                 LogItem::Head(_) | LogItem::End(_) => {}
             }

@@ -4,7 +4,7 @@ use reqwest::{Client, RequestBuilder};
 use serde::de::DeserializeOwned;
 use std::time::Duration;
 
-const TIMEOUT: Duration = Duration::from_secs(15);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 /// Creates a client that follows no redirects, since they could lead to a host that the operator
@@ -12,7 +12,8 @@ const RESPONSE_BYTES_MAX: usize = 1 << 20;
 pub(crate) fn new_client() -> Result<Client, String> {
     // An error only means that rustls already has a default `CryptoProvider`.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let builder = Client::builder().redirect(reqwest::redirect::Policy::none()).timeout(TIMEOUT);
+    let builder =
+        Client::builder().redirect(reqwest::redirect::Policy::none()).timeout(REQUEST_TIMEOUT);
     let client = builder.user_agent(concat!("Trainyard/", env!("CARGO_PKG_VERSION"))).build();
     client.map_err(|error| {
         format!("cannot set up HTTPS: {}; install ca-certificates", describe_error(error))

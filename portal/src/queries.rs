@@ -80,7 +80,10 @@ pub(crate) struct JobPage {
 
 /// Reads pages until one has matching jobs. Returns an empty page at the end of the list, or after
 /// [`LIST_CALLS_MAX`] calls.
-pub(crate) async fn jobs(viewer: &Viewer, mut request: v1::ListJobsRequest) -> Result<JobPage> {
+pub(crate) async fn first_nonempty_job_page(
+    viewer: &Viewer,
+    mut request: v1::ListJobsRequest,
+) -> Result<JobPage> {
     let mut job_page = JobPage::default();
     let search_text = request.search.to_ascii_lowercase();
     for _ in 0..LIST_CALLS_MAX {

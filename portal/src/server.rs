@@ -23,10 +23,10 @@ use tokio::time::{sleep, timeout};
 
 const CONNECTIONS_MAX: usize = 4_096;
 /// The default limit on connections from one address. Further ones are closed.
-pub(crate) const ADDRESS_CONNECTIONS_MAX: usize = 256;
+pub(crate) const CONNECTIONS_PER_ADDRESS_MAX: usize = 256;
 /// The limit on connections from a reverse proxy, which carries the requests of many clients.
-pub(crate) const PROXY_CONNECTIONS_MAX: usize = 3_072;
-const _: () = assert!(PROXY_CONNECTIONS_MAX < CONNECTIONS_MAX);
+pub(crate) const CONNECTIONS_PER_PROXY_MAX: usize = 3_072;
+const _: () = assert!(CONNECTIONS_PER_PROXY_MAX < CONNECTIONS_MAX);
 const HTTP2_STREAMS_MAX: u32 = 64;
 /// The timeout for a TLS handshake, for reading a request's headers, and for an idle connection.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -46,14 +46,14 @@ impl ConnectionLimits {
     /// For a listener on loopback, where all clients have the address of a tunnel or a proxy.
     pub(crate) fn behind_local_proxy() -> ConnectionLimits {
         let proxies = vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
-        ConnectionLimits { per_address: ADDRESS_CONNECTIONS_MAX, proxies }
+        ConnectionLimits { per_address: CONNECTIONS_PER_ADDRESS_MAX, proxies }
     }
 
     /// The address under which a peer's connections are counted, and their limit. An IPv6 /64
     /// counts as one client, because one host can use all of its addresses.
     fn client_and_limit(&self, address: IpAddr) -> (IpAddr, usize) {
         match address.to_canonical() {
-            proxy if self.proxies.contains(&proxy) => (proxy, PROXY_CONNECTIONS_MAX),
+            proxy if self.proxies.contains(&proxy) => (proxy, CONNECTIONS_PER_PROXY_MAX),
             IpAddr::V6(address) => {
                 (Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(), self.per_address)
             }
@@ -154,7 +154,7 @@ impl RequestGuard {
     /// connection of a followed log is not closed as idle, even if the log is quiet for hours. Only
     /// signed-in users get streamed responses, so an anonymous client cannot use this to keep a
     /// connection open.
-    fn hold_until_sent(self, response: Response) -> Response {
+    fn keep_until_sent(self, response: Response) -> Response {
         if response.body().size_hint().exact().is_some() {
             return response;
         }
@@ -189,7 +189,7 @@ async fn serve_connection(
     let (request_count_tx, mut request_count_rx) = watch::channel(0);
     let router = router.layer(from_fn(move |request: Request, next: Next| {
         let guard = RequestGuard::begin(&request_count_tx);
-        async move { guard.hold_until_sent(next.run(request).await) }
+        async move { guard.keep_until_sent(next.run(request).await) }
     }));
     let service = TowerToHyperService::new(router);
     let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service));
@@ -275,7 +275,7 @@ mod tests {
         }
         let proxy_slots: Vec<ConnectionSlot> =
             std::iter::from_fn(|| try_connect("::ffff:192.0.2.9")).collect();
-        assert_eq!(proxy_slots.len(), PROXY_CONNECTIONS_MAX);
+        assert_eq!(proxy_slots.len(), CONNECTIONS_PER_PROXY_MAX);
         drop(proxy_slots);
         assert!(lock(&counts).is_empty());
     }

@@ -21,13 +21,13 @@ use yard_service::{Options, Service};
 /// # Errors
 /// If a configured file or the port cannot be used, or the cluster refuses the service.
 pub async fn run(config: Config, version: &str) -> Result<(), ServiceError> {
-    let workspaces = config.workspaces();
+    let workspaces = config.referenced_workspaces();
     let issuer = config.oidc.as_ref().map(|oidc| oidc.issuer.clone()).unwrap_or_default();
     let Config {
         url,
         listen_address,
         extra_hosts,
-        limits,
+        connection_limits: limits,
         directory,
         coordinators,
         token_file,
@@ -38,7 +38,10 @@ pub async fn run(config: Config, version: &str) -> Result<(), ServiceError> {
     let service = Service::open(options.clone())?;
     let tls = config.serves_tls.then(|| match config.certificate_paths {
         Some(paths) => ReloadingTls::load(paths),
-        None => ReloadingTls::self_signed(&options.directory, url.0.host_str().unwrap_or_default()),
+        None => ReloadingTls::load_or_create_self_signed(
+            &options.directory,
+            url.0.host_str().unwrap_or_default(),
+        ),
     });
     let tls = tls.transpose().map_err(Refused)?;
     let http = outbound::new_client().map_err(Refused)?;

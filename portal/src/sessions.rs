@@ -1,7 +1,7 @@
 //! The sessions of signed-in browsers and API clients. The users' private keys exist only in
 //! memory.
 
-use crate::reasons::ReasonCache;
+use crate::wait_reasons::ReasonCache;
 use data_encoding::BASE64URL_NOPAD;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -40,16 +40,16 @@ impl Session {
 /// The secret that identifies a request's session. A cookie is never accepted as a bearer token,
 /// nor the reverse, because the origin check against CSRF applies only to requests with a cookie.
 #[derive(Clone, Copy)]
-pub(crate) enum Secret<'a> {
+pub(crate) enum SessionSecret<'a> {
     Cookie(&'a str),
     Bearer(&'a str),
 }
 
-impl Secret<'_> {
+impl SessionSecret<'_> {
     fn hash(self) -> Hash {
         match self {
-            Secret::Cookie(text) => sha256(format!("cookie.{text}")),
-            Secret::Bearer(text) => sha256(format!("bearer.{text}")),
+            SessionSecret::Cookie(text) => sha256(format!("cookie.{text}")),
+            SessionSecret::Bearer(text) => sha256(format!("bearer.{text}")),
         }
     }
 }
@@ -65,7 +65,7 @@ struct Entry {
 
 impl Sessions {
     /// Looks up a session, and marks it as recently used.
-    pub(crate) fn get(&self, secret: Secret<'_>) -> Option<Arc<Session>> {
+    pub(crate) fn get_and_touch(&self, secret: SessionSecret<'_>) -> Option<Arc<Session>> {
         let mut entries = lock(&self.0);
         let entry = entries.get_mut(&secret.hash())?;
         entry.last_used_at = Instant::now();
@@ -75,7 +75,7 @@ impl Sessions {
     /// Adds a session, and removes expired ones. If the user is at their limit, evicts their least
     /// recently used session. Otherwise, if the portal is at its limit, evicts the least recently
     /// used session of any user.
-    pub(crate) fn insert(&self, secret: Secret<'_>, session: Arc<Session>) {
+    pub(crate) fn insert(&self, secret: SessionSecret<'_>, session: Arc<Session>) {
         let mut entries = lock(&self.0);
         let now_wall_ms = yard_sdk::now_wall_ms();
         entries.retain(|_, entry| entry.session.expires_wall_ms > now_wall_ms);
@@ -92,7 +92,7 @@ impl Sessions {
         entries.insert(secret.hash(), Entry { session, last_used_at: Instant::now() });
     }
 
-    pub(crate) fn remove(&self, secret: Secret<'_>) {
+    pub(crate) fn remove(&self, secret: SessionSecret<'_>) {
         lock(&self.0).remove(&secret.hash());
     }
 }

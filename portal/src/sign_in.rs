@@ -10,7 +10,7 @@ use crate::input::{self, Query, with_query};
 use crate::oidc::{
     FlowSecrets, OidcClient, ProviderResponse, UNVERIFIED_EMAIL_MESSAGE, sign_in_refused,
 };
-use crate::sessions::{Secret, lock, new_secret, sha256};
+use crate::sessions::{SessionSecret, lock, new_secret, sha256};
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, State};
 use axum::http::header::SET_COOKIE;
@@ -50,7 +50,7 @@ struct SignInParameters {
 
 pub(crate) fn routes() -> Router<Arc<App>> {
     Router::new()
-        .route("/login", get(show_form).post(submit_form))
+        .route("/login", get(show_form).post(handle_sign_in_form))
         .route("/logout", post(sign_out))
         .route("/auth/start", get(start_sso))
         .route("/auth/callback", get(finish_sso))
@@ -78,7 +78,7 @@ pub(crate) fn page(app: &App, next_url: &str, problem: &str) -> Response {
             button.primary[!has_sso] { "Sign in" }
         }
     };
-    layout::bare_page(&app.site, "Sign in to Trainyard", body)
+    layout::page_without_navigation(&app.site, "Sign in to Trainyard", body)
 }
 
 async fn show_form(
@@ -88,12 +88,12 @@ async fn show_form(
     page(&app, &parameters.next_url, "")
 }
 
-async fn submit_form(State(app): State<Arc<App>>, body: Bytes) -> Result<Response> {
+async fn handle_sign_in_form(State(app): State<Arc<App>>, body: Bytes) -> Result<Response> {
     let SignInParameters { token, next_url, .. } = input::parse_form(&body)?;
     // The user may have pasted a whole link, which ends with the token.
     let token = token.trim().rsplit(['#', '=']).next().unwrap_or_default();
     match Token::parse_for(TokenKind::Sso, token) {
-        Ok(_) => confirm_account_link(&app, token).await,
+        Ok(_) => show_account_link_confirmation(&app, token).await,
         Err(error @ (TokenError::Parts(_) | TokenError::Damaged(_))) => {
             Err(WebError::unauthenticated(error.to_string(), ""))
         }
@@ -104,7 +104,7 @@ async fn submit_form(State(app): State<Arc<App>>, body: Bytes) -> Result<Respons
 /// Starts a sign-in with a token from `yard user sso`, which links an account at the identity
 /// provider to an existing user. The user must click once more, because the content security policy
 /// does not let a form redirect to the identity provider.
-async fn confirm_account_link(app: &App, token: &str) -> Result<Response> {
+async fn show_account_link_confirmation(app: &App, token: &str) -> Result<Response> {
     let (cookie, url) = begin_flow(app, "", token).await?;
     let body = html! {
         p {
@@ -113,7 +113,7 @@ async fn confirm_account_link(app: &App, token: &str) -> Result<Response> {
         }
         a.button.primary href=(url) { "Sign in with single sign-on" }
     };
-    let page = layout::bare_page(&app.site, "Link your account", body);
+    let page = layout::page_without_navigation(&app.site, "Link your account", body);
     Ok(([(SET_COOKIE, cookie)], page).into_response())
 }
 
@@ -146,7 +146,7 @@ pub(crate) async fn sign_in_with_token(
     };
     lock(&session.flash_messages).extend(warnings.into_iter().map(|text| (Tone::Plain, text)));
     let secret = new_secret();
-    app.sessions.insert(Secret::Cookie(&secret), session);
+    app.sessions.insert(SessionSecret::Cookie(&secret), session);
     let cookie = app.signed_in_site().set_cookie_header(SESSION_COOKIE, &secret, lifetime_ms);
     Ok(([(SET_COOKIE, cookie)], app.signed_in_site().redirect(next_url)).into_response())
 }
@@ -259,7 +259,7 @@ async fn issue_token(
 /// Explains why the cluster refused a sign-in. The text names the user's account at the identity
 /// provider, which an admin needs in order to link it.
 fn explain_refusal(request: &v1::SignInRequest, error: &ClientError) -> String {
-    let account = yard_present::view::sso::account(&request.subject);
+    let account = yard_present::view::sso::describe_account(&request.subject);
     let is_invalid =
         matches!(error, ClientError::Refused(refusal) if refusal.status == INVALID_ARGUMENT);
     if request.link_token.is_some() {

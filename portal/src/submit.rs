@@ -62,7 +62,7 @@ pub(crate) async fn submit(viewer: &Viewer, submission: Submission) -> Result<Ou
         .submit(v1::SubmitRequest { request_id, workspace, spec, dry_run, ..Default::default() })
         .await?;
     viewer.add_warnings(view::price::notes(&response.prices));
-    viewer.add_warnings(response.warnings.iter().map(view::submission::warning));
+    viewer.add_warnings(response.warnings.iter().map(view::submission::format_warning));
     Ok(if dry_run {
         success_outcome(viewer, "the job is valid; it was not submitted".into())
     } else {

@@ -30,7 +30,10 @@ impl ReloadingTls {
 
     /// Loads the self-signed certificate for a host from `directory`. Creates it first if it does
     /// not exist.
-    pub(crate) fn self_signed(directory: &Path, host: &str) -> Result<ReloadingTls, String> {
+    pub(crate) fn load_or_create_self_signed(
+        directory: &Path,
+        host: &str,
+    ) -> Result<ReloadingTls, String> {
         let host = host.trim_matches(['[', ']']);
         let [certificate_path, key_path] =
             ["crt", "key"].map(|extension| directory.join(format!("{host}.{extension}")));

@@ -61,10 +61,10 @@ fn current_lines() -> BTreeSet<String> {
     for file in descriptors().file {
         let package = file.package().to_string();
         for message in &file.message_type {
-            add_message(&package, message, &mut lines);
+            add_message_lines(&package, message, &mut lines);
         }
         for enum_type in &file.enum_type {
-            add_enum(&package, enum_type, &mut lines);
+            add_enum_lines(&package, enum_type, &mut lines);
         }
     }
     for rpc in crate::rpcs() {
@@ -79,17 +79,17 @@ fn current_lines() -> BTreeSet<String> {
     lines
 }
 
-fn add_message(scope: &str, message: &DescriptorProto, lines: &mut BTreeSet<String>) {
+fn add_message_lines(scope: &str, message: &DescriptorProto, lines: &mut BTreeSet<String>) {
     let name = format!("{scope}.{}", message.name());
     lines.insert(format!("message {name}"));
     for field in &message.field {
         lines.insert(format!("field {name} {}", field_text(message, field)));
     }
     for nested_message in &message.nested_type {
-        add_message(&name, nested_message, lines);
+        add_message_lines(&name, nested_message, lines);
     }
     for nested_enum in &message.enum_type {
-        add_enum(&name, nested_enum, lines);
+        add_enum_lines(&name, nested_enum, lines);
     }
 }
 
@@ -110,7 +110,7 @@ fn field_text(message: &DescriptorProto, field: &FieldDescriptorProto) -> String
     format!("{:03} {} {label}{type_name}{oneof_suffix}", field.number(), field.name())
 }
 
-fn add_enum(scope: &str, enum_type: &EnumDescriptorProto, lines: &mut BTreeSet<String>) {
+fn add_enum_lines(scope: &str, enum_type: &EnumDescriptorProto, lines: &mut BTreeSet<String>) {
     let name = format!("{scope}.{}", enum_type.name());
     for value in &enum_type.value {
         lines.insert(format!("value {name} {:03} {}", value.number(), value.name()));

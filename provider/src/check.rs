@@ -2,7 +2,7 @@
 
 use crate::driver::{Driver, NewVm, VmKey};
 use crate::text;
-use yard_core::provision::{Bootstrap, PoolCheck, ProviderError, generate_machine_name};
+use yard_core::provision::{FirstBootInputs, PoolCheck, ProviderError, generate_machine_name};
 use yard_proto::v1::{FindingOutcome, PoolFinding};
 use zeroize::Zeroizing;
 
@@ -23,32 +23,32 @@ impl CheckReport {
         }
     }
 
-    pub(crate) fn pass(&mut self, subject: &str, message: impl AsRef<str>) {
+    pub(crate) fn add_pass(&mut self, subject: &str, message: impl AsRef<str>) {
         self.add(subject, FindingOutcome::Ok, message.as_ref());
     }
 
-    pub(crate) fn warn(&mut self, subject: &str, message: impl AsRef<str>) {
+    pub(crate) fn add_warning(&mut self, subject: &str, message: impl AsRef<str>) {
         self.add(subject, FindingOutcome::Warning, message.as_ref());
     }
 
-    pub(crate) fn fail(&mut self, subject: &str, message: impl AsRef<str>) {
+    pub(crate) fn add_failure(&mut self, subject: &str, message: impl AsRef<str>) {
         self.add(subject, FindingOutcome::Failed, message.as_ref());
     }
 
     /// Returns the value of a successful result. Reports an error as a failed finding.
-    pub(crate) fn value_or_fail<T>(
+    pub(crate) fn value_or_add_failure<T>(
         &mut self,
         subject: &str,
         result: Result<T, ProviderError>,
     ) -> Option<T> {
-        result.map_err(|error| self.fail(subject, error.message)).ok()
+        result.map_err(|error| self.add_failure(subject, error.message)).ok()
     }
 
     /// Reports a successful result as a passed finding with that message, and an error as a failed
     /// one.
-    pub(crate) fn pass_or_fail(&mut self, subject: &str, result: Result<String, ProviderError>) {
-        if let Some(message) = self.value_or_fail(subject, result) {
-            self.pass(subject, message);
+    pub(crate) fn add_result(&mut self, subject: &str, result: Result<String, ProviderError>) {
+        if let Some(message) = self.value_or_add_failure(subject, result) {
+            self.add_pass(subject, message);
         }
     }
 
@@ -65,9 +65,12 @@ impl CheckReport {
             .filter(|permission| !is_granted(permission))
             .collect();
         if missing_permissions.is_empty() {
-            self.pass("permissions", format!("sufficient on {scope}"))
+            self.add_pass("permissions", format!("sufficient on {scope}"))
         } else {
-            self.fail("permissions", format!("grant {} on {scope}", missing_permissions.join(", ")))
+            self.add_failure(
+                "permissions",
+                format!("grant {} on {scope}", missing_permissions.join(", ")),
+            )
         }
     }
 
@@ -92,11 +95,10 @@ impl CheckReport {
             ),
         };
         match reachable_machine_count {
-            0 => self.fail("quota", format!("{message}; request an increase")),
-            _ if reachable_machine_count < machines_max => {
-                self.warn("quota", format!("{message}; the pool's maximum is {machines_max}"))
-            }
-            _ => self.pass("quota", message),
+            0 => self.add_failure("quota", format!("{message}; request an increase")),
+            _ if reachable_machine_count < machines_max => self
+                .add_warning("quota", format!("{message}; the pool's maximum is {machines_max}")),
+            _ => self.add_pass("quota", message),
         }
     }
 }
@@ -114,10 +116,10 @@ pub(crate) struct Quota<'a> {
 
 /// Checks the credentials and the pool's shapes, and then runs the driver's own checks.
 pub(crate) async fn run(driver: &dyn Driver, pool: &PoolCheck, report: &mut CheckReport) {
-    if report.value_or_fail("credentials", driver.list(pool.cluster).await).is_none() {
+    if report.value_or_add_failure("credentials", driver.list(pool.cluster).await).is_none() {
         return;
     }
-    report.pass("credentials", format!("can list the VMs of {}", driver.account()));
+    report.add_pass("credentials", format!("can list the VMs of {}", driver.account()));
     let mut vms = sample_vms(pool);
     for shape_choice in &pool.settings.shapes {
         let shape = &shape_choice.name;
@@ -129,15 +131,17 @@ pub(crate) async fn run(driver: &dyn Driver, pool: &PoolCheck, report: &mut Chec
                     0 => "no GPU".into(),
                     count => format!("{count} × {}", resources.gpu_model),
                 };
-                report.pass(
+                report.add_pass(
                     "shape",
                     format!("{shape}: {cpu_count} CPUs, {memory_gib} GiB, {gpu_text}"),
                 );
             }
             // If the operator has specified the shape's resources, the driver need not know them.
-            Err(error) if shape_choice.resources.is_some() => report.warn("shape", error.message),
+            Err(error) if shape_choice.resources.is_some() => {
+                report.add_warning("shape", error.message)
+            }
             Err(error) => {
-                report.fail("shape", error.message);
+                report.add_failure("shape", error.message);
                 vms.retain(|vm| vm.offering.shape != *shape);
             }
         }
@@ -157,7 +161,10 @@ fn sample_vms(pool: &PoolCheck) -> Vec<NewVm> {
         pool: pool.name.clone(),
         capacity: settings.capacity_type_of(&offering),
         offering,
-        bootstrap: Bootstrap { vm_image: settings.vm_image.clone(), ..Bootstrap::default() },
+        bootstrap: FirstBootInputs {
+            vm_image: settings.vm_image.clone(),
+            ..FirstBootInputs::default()
+        },
         token: Zeroizing::default(),
         user_data: Zeroizing::new("#cloud-config\n".into()),
     });

@@ -88,7 +88,7 @@ impl Config {
         let directory = root.path("directory", Path::new(DEFAULT_DIRECTORY));
         if !directory.is_absolute() {
             let directory_text = directory.display().to_string();
-            root.report_conflict(
+            root.report_invalid(
                 "directory",
                 &directory_text,
                 "the path is relative",
@@ -114,7 +114,7 @@ impl Config {
                 "write {}",
                 nearest(&requested_driver, driver_names()).unwrap_or(&expected_drivers)
             );
-            root.report_conflict("driver", &requested_driver, "there is no such driver", &fix);
+            root.report_invalid("driver", &requested_driver, "there is no such driver", &fix);
             return None;
         };
         // Read only this driver's table. Those of other drivers would have no effect, and are

@@ -5,7 +5,7 @@
 
 use crate::config::Config;
 use crate::driver::{Driver, DriverContext, NewVm, VmKey, VmState};
-use crate::error::{invalid, transient};
+use crate::error::{invalid_error, transient_error};
 use crate::text;
 use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, OnceLock};
@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 use yard_common::id::ClusterId;
 use yard_common::spec::nearest;
 use yard_core::provision::{
-    Bootstrap, Capacity, Offering, ProviderError, ProviderFailureKind, generate_machine_name,
+    Capacity, FirstBootInputs, Offering, ProviderError, ProviderFailureKind, generate_machine_name,
 };
 use zeroize::Zeroizing;
 
@@ -27,7 +27,7 @@ const DEFAULT_POOL: &str = "yard-test";
 /// The text that the first-boot data prints on the console, to prove that the VM has booted.
 const BOOT_MARKER: &str = "yard provider test";
 /// How much of the end of the console output an error quotes.
-const QUOTE_BYTES_MAX: usize = 300;
+const CONSOLE_QUOTE_BYTES_MAX: usize = 300;
 
 /// Which VM the test creates, and how it checks that VM.
 #[derive(Debug)]
@@ -101,7 +101,7 @@ impl ConformanceTest {
         options: Options,
         print_progress: fn(&str),
     ) -> Result<ConformanceTest, ProviderError> {
-        let listen_error = |error| invalid(format!("cannot listen on loopback: {error}"));
+        let listen_error = |error| invalid_error(format!("cannot listen on loopback: {error}"));
         let listener = TcpListener::bind("127.0.0.1:0").map_err(listen_error)?;
         listener.set_nonblocking(true).map_err(listen_error)?;
         let coordinator_addresses =
@@ -113,10 +113,10 @@ impl ConformanceTest {
             pool: options.pool.as_deref().unwrap_or(DEFAULT_POOL).into(),
             offering: Offering { shape: options.shape.into(), zone, fallback_capacity_type: None },
             capacity: if options.is_spot { Capacity::Spot } else { Capacity::Dedicated },
-            bootstrap: Bootstrap {
+            bootstrap: FirstBootInputs {
                 coordinator_addresses,
                 vm_image: options.image.map(Into::into),
-                ..Bootstrap::default()
+                ..FirstBootInputs::default()
             },
             token: Zeroizing::new(format!("yard-join-{0:032}.{0:064}.{0:064}", 1)),
             // Drivers return only the end of the console output, so `final_message` prints the
@@ -169,7 +169,7 @@ impl ConformanceTest {
         })
         .await?;
         self.run_step("a VM that does not exist is not found, and can be deleted", async || {
-            self.expect_absent(key).await
+            self.expect_absent_and_deletable(key).await
         })
         .await
     }
@@ -179,7 +179,7 @@ impl ConformanceTest {
     ///
     /// # Errors
     /// The error of the first step that fails.
-    pub async fn run(&self) -> Result<(), ProviderError> {
+    pub async fn run_vm_steps(&self) -> Result<(), ProviderError> {
         let driver = &self.driver;
         let key = &self.vm.key;
         self.run_step(&format!("create {}", key.name), async || driver.create(&self.vm).await)
@@ -196,7 +196,7 @@ impl ConformanceTest {
         self.run_step("it is listed exactly once", async || self.expect_listed(&[&key.name]).await)
             .await?;
         self.run_step("another cluster can neither see nor delete it", async || {
-            self.expect_absent(&VmKey {
+            self.expect_absent_and_deletable(&VmKey {
                 cluster: ClusterId::from_u128(rand::random()),
                 ..key.clone()
             })
@@ -246,7 +246,7 @@ impl ConformanceTest {
     }
 
     /// Checks that the VM is neither found nor listed, and that deleting it succeeds.
-    async fn expect_absent(&self, key: &VmKey) -> Result<(), ProviderError> {
+    async fn expect_absent_and_deletable(&self, key: &VmKey) -> Result<(), ProviderError> {
         let state_and_listed_vms =
             (self.driver.get(key).await?, self.driver.list(key.cluster).await?);
         require(state_and_listed_vms == (VmState::NotFound, Vec::new()), &state_and_listed_vms)?;
@@ -256,7 +256,7 @@ impl ConformanceTest {
     async fn expect_running(&self) -> Result<(), ProviderError> {
         match self.driver.get(&self.vm.key).await? {
             VmState::Failed(error) | VmState::Terminated { error: Some(error), .. } => {
-                Err(invalid(error.message))
+                Err(invalid_error(error.message))
             }
             state @ VmState::NotFound => require_eventually(false, &state),
             state => require(state == VmState::Running, &state),
@@ -272,15 +272,15 @@ impl ConformanceTest {
             self.agent_connection.get_or_init(|| stream);
             return Ok(());
         }
-        let console = text::redact(&self.driver.boot_log(&self.vm.key).await?);
+        let console = text::redact_tokens(&self.driver.boot_log(&self.vm.key).await?);
         if console.contains(BOOT_MARKER) {
             return Ok(());
         }
-        let console_summary = match text::tail(console.trim(), QUOTE_BYTES_MAX) {
+        let console_summary = match text::tail(console.trim(), CONSOLE_QUOTE_BYTES_MAX) {
             "" => "is empty".into(),
             console_tail => format!("ends with {console_tail:?}"),
         };
-        Err(transient(format!(
+        Err(transient_error(format!(
             "the VM has not printed \"{BOOT_MARKER}\", and its console {console_summary}; check \
              that the image has cloud-init and a serial console, or pass --no-boot-check"
         )))
@@ -323,7 +323,8 @@ impl ConformanceTest {
             }
         };
         let result = timeout(self.step_timeout, retry_loop).await;
-        let result = result.unwrap_or_else(|_| Err(invalid(format!("timed out: {last_error}"))));
+        let result =
+            result.unwrap_or_else(|_| Err(invalid_error(format!("timed out: {last_error}"))));
         (self.print_progress)(&format!(
             "{:8} {name}",
             if result.is_ok() { "ok" } else { "FAILED" }
@@ -338,7 +339,11 @@ fn exists(state: &VmState) -> bool {
 
 /// Fails the step unless `is_satisfied`. The error quotes the driver's `response`.
 fn require(is_satisfied: bool, response: &dyn std::fmt::Debug) -> Result<(), ProviderError> {
-    if is_satisfied { Ok(()) } else { Err(invalid(format!("the driver answered {response:?}"))) }
+    if is_satisfied {
+        Ok(())
+    } else {
+        Err(invalid_error(format!("the driver answered {response:?}")))
+    }
 }
 
 /// Like [`require`], but its error is transient, so the step is retried.
@@ -346,5 +351,5 @@ fn require_eventually(
     is_satisfied: bool,
     response: &dyn std::fmt::Debug,
 ) -> Result<(), ProviderError> {
-    require(is_satisfied, response).map_err(|error| transient(error.message))
+    require(is_satisfied, response).map_err(|error| transient_error(error.message))
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use yard_autoscaler::reconcile;
 use yard_common::id::ClusterId;
 use yard_core::provision::{
-    Bootstrap, Capacity, MachineResources, Offering, PoolCheck, ProviderError,
+    Capacity, FirstBootInputs, MachineResources, Offering, PoolCheck, ProviderError,
 };
 pub use yard_core::provision::{ListedVm, VmState};
 use zeroize::Zeroizing;
@@ -38,7 +38,7 @@ pub struct NewVm {
     /// The capacity type: reserved, dedicated (on demand) or spot.
     pub capacity: Capacity,
     /// The VM's image, and the information that it needs to join the cluster.
-    pub bootstrap: Bootstrap,
+    pub bootstrap: FirstBootInputs,
     /// The VM's join token.
     pub token: Zeroizing<String>,
     /// The first-boot data in cloud-init's format, which contains the token.
@@ -76,7 +76,10 @@ pub trait Driver: Send + Sync {
     /// Reports problems that would prevent the creation of the pool's VMs, and creates nothing.
     /// `vms` has a sample for each of the pool's offerings, and is never empty.
     async fn check(&self, _pool: &PoolCheck, _vms: &[NewVm], report: &mut CheckReport) {
-        report.warn("settings", "this driver cannot check images, networks or quotas in advance");
+        report.add_warning(
+            "settings",
+            "this driver cannot check images, networks or quotas in advance",
+        );
     }
 }
 

@@ -7,17 +7,17 @@ use yard_core::provision::ProviderFailureKind;
 pub use yard_service::format_error_chain;
 
 /// An error that a retry cannot fix: an operator must correct the settings or the request.
-pub fn invalid(message: impl Into<Box<str>>) -> ProviderError {
+pub fn invalid_error(message: impl Into<Box<str>>) -> ProviderError {
     ProviderError { kind: ProviderFailureKind::Invalid, message: message.into() }
 }
 
 /// A temporary error, after which the call is retried.
-pub fn transient(message: impl Into<Box<str>>) -> ProviderError {
+pub fn transient_error(message: impl Into<Box<str>>) -> ProviderError {
     ProviderError { kind: ProviderFailureKind::Transient, message: message.into() }
 }
 
 /// An error that means that there is no capacity for another machine.
-pub fn no_capacity(message: impl Into<Box<str>>) -> ProviderError {
+pub fn no_capacity_error(message: impl Into<Box<str>>) -> ProviderError {
     ProviderError { kind: ProviderFailureKind::Capacity, message: message.into() }
 }
 
@@ -26,8 +26,10 @@ pub fn no_capacity(message: impl Into<Box<str>>) -> ProviderError {
 pub fn file_error(action: &str, path: &Path, error: &io::Error) -> ProviderError {
     let message = format!("cannot {action} {}: {error}", path.display());
     match error.kind() {
-        io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => invalid(message),
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => no_capacity(message),
-        _ => transient(message),
+        io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => {
+            invalid_error(message)
+        }
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => no_capacity_error(message),
+        _ => transient_error(message),
     }
 }

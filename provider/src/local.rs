@@ -10,7 +10,7 @@
 //! ```
 
 use crate::driver::{Driver, DriverContext, DriverSettings, ListedVm, NewVm, VmKey, VmState};
-use crate::error::{invalid, no_capacity, transient};
+use crate::error::{invalid_error, no_capacity_error, transient_error};
 use crate::host::{LockedVm, VmStore};
 use crate::shape::Shape;
 use serde::Serialize;
@@ -57,7 +57,7 @@ impl DriverSettings for Settings {
             vms: VmStore::open(&context.directory)?,
             context: context.clone(),
             settings: self.clone(),
-            admission_lock: tokio::sync::Mutex::new(()),
+            machine_count_lock: tokio::sync::Mutex::new(()),
         }))
     }
 
@@ -76,7 +76,7 @@ struct LocalDriver {
     settings: Settings,
     /// Held while the machines are counted and one is added, so that concurrent calls respect
     /// `machines_max`.
-    admission_lock: tokio::sync::Mutex<()>,
+    machine_count_lock: tokio::sync::Mutex<()>,
 }
 
 /// A machine's `agent.toml`. The field names are the agent's configuration keys.
@@ -112,14 +112,14 @@ impl Driver for LocalDriver {
     async fn create(&self, new_vm: &NewVm) -> Result<(), ProviderError> {
         let shape = Shape::parse(&new_vm.offering.shape)?;
         if let Some(image) = &new_vm.bootstrap.vm_image {
-            return Err(invalid(format!(
+            return Err(invalid_error(format!(
                 "the local provider cannot boot the image {image}; run: yard pool set {} \
                  --vm-image ''",
                 new_vm.pool
             )));
         }
         let vm = self.vms.lock(&new_vm.key).await?;
-        if !self.admit(&vm).await? {
+        if !self.begin_create_within_limit(&vm).await? {
             return Ok(());
         }
         if new_vm.bootstrap.should_create_accounts {
@@ -127,15 +127,15 @@ impl Driver for LocalDriver {
             tracing::warn!(pool, "--create-accounts is ignored: jobs run as the service's account");
         }
         vm.record_capacity_type(new_vm.capacity)?;
-        vm.write(
+        vm.write_file(
             AGENT_CONFIG_FILE,
             self.agent_config_toml(&vm, &new_vm.key.name, shape)?.as_bytes(),
         )?;
-        vm.write(
+        vm.write_file(
             "servers",
             format!("{}\n", new_vm.bootstrap.coordinator_addresses.join(",")).as_bytes(),
         )?;
-        vm.write("token", new_vm.token.as_bytes())?;
+        vm.write_file("token", new_vm.token.as_bytes())?;
         self.start(&vm, &new_vm.key).await
     }
 
@@ -184,11 +184,12 @@ impl Driver for LocalDriver {
 impl LocalDriver {
     /// Begins to create a machine, unless the host already has `machines_max`. Returns false if the
     /// machine was already created or is being deleted.
-    async fn admit(&self, vm: &LockedVm) -> Result<bool, ProviderError> {
-        let _guard = self.admission_lock.lock().await;
+    async fn begin_create_within_limit(&self, vm: &LockedVm) -> Result<bool, ProviderError> {
+        let _guard = self.machine_count_lock.lock().await;
         let machines_max = self.settings.machines_max;
-        if vm.state()? == VmState::NotFound && self.vms.keys()?.len() as u64 >= machines_max {
-            return Err(no_capacity(format!(
+        if vm.state()? == VmState::NotFound && self.vms.all_vm_keys()?.len() as u64 >= machines_max
+        {
+            return Err(no_capacity_error(format!(
                 "this host already has {machines_max} local machines; raise local.machines_max"
             )));
         }
@@ -207,16 +208,17 @@ impl LocalDriver {
             address: "127.0.0.1",
             gang_dir: gang_dir.unwrap_or_else(|| self.context.directory.join("gang")),
             cgroup: format!("yard-local-{name}"),
-            offered_cpus: shape.cpus.to_string(),
+            offered_cpus: shape.cpu_count.to_string(),
             offered_memory: Bytes(shape.memory_bytes).to_string(),
             // Without fake GPUs, turn GPU discovery off. Otherwise every machine would offer the
             // host's real GPUs.
-            gpus: shape.gpus > 0,
-            gpus_fake: shape.gpus,
+            gpus: shape.gpu_count > 0,
+            gpus_fake: shape.gpu_count,
             jobs_as_agent: true,
             cpus_bound: false,
         };
-        let serialize_error = |error| invalid(format!("cannot write {AGENT_CONFIG_FILE}: {error}"));
+        let serialize_error =
+            |error| invalid_error(format!("cannot write {AGENT_CONFIG_FILE}: {error}"));
         toml::to_string(&config).map_err(serialize_error)
     }
 
@@ -238,7 +240,7 @@ async fn clean_up(
         let config_path = vm.directory().join(AGENT_CONFIG_FILE);
         // Without the configuration file, either no agent was ever started or the cleanup has
         // already run.
-        if config_path.exists() { cleanup(&config_path).map_err(transient) } else { Ok(()) }
+        if config_path.exists() { cleanup(&config_path).map_err(transient_error) } else { Ok(()) }
     })
     .await
 }

@@ -1,8 +1,8 @@
 //! The shapes of the drivers `local` and `qemu`. A shape's name gives its size, as in `2cpu-4gb`.
 
-use crate::error::invalid;
+use crate::error::invalid_error;
 use yard_common::Amounts;
-use yard_common::limits::{NODE_BYTES_MAX, NODE_CPU_MILLI_MAX, NODE_DEVICES_MAX};
+use yard_common::limits::{NODE_CAPACITY_BYTES_MAX, NODE_CPU_MILLI_MAX, NODE_DEVICES_MAX};
 use yard_core::provision::{MachineResources, ProviderError};
 
 const MIB: u64 = 1024 * 1024;
@@ -13,11 +13,11 @@ const MEMORY_MIB_MIN: u64 = 64;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shape {
     /// The number of CPUs.
-    pub cpus: u64,
+    pub cpu_count: u64,
     /// The memory size: a whole number of MiB.
     pub memory_bytes: u64,
     /// The number of fake GPUs. Only the `local` driver supports them.
-    pub gpus: u16,
+    pub gpu_count: u16,
 }
 
 impl Shape {
@@ -27,7 +27,8 @@ impl Shape {
     /// # Errors
     /// An error of the kind `Invalid`, which shows the expected form.
     pub fn parse(name: &str) -> Result<Shape, ProviderError> {
-        let invalid_shape = |reason: String| invalid(format!("invalid shape {name:?}: {reason}"));
+        let invalid_shape =
+            |reason: String| invalid_error(format!("invalid shape {name:?}: {reason}"));
         let syntax_error =
             || invalid_shape("write CPUs and memory, such as 2cpu-4gb or 1cpu-512mb".into());
         let parts: Vec<&str> = name.split('-').collect();
@@ -47,7 +48,7 @@ impl Shape {
             return Err(syntax_error());
         };
         let cpus_max = NODE_CPU_MILLI_MAX / 1_000;
-        let mib_max = NODE_BYTES_MAX / MIB;
+        let mib_max = NODE_CAPACITY_BYTES_MAX / MIB;
         if !(1..=cpus_max).contains(&cpus) {
             return Err(invalid_shape(format!("a machine has 1 to {cpus_max} CPUs")));
         }
@@ -58,18 +59,22 @@ impl Shape {
         let gpus = u16::try_from(gpus).ok().filter(|gpus| usize::from(*gpus) <= NODE_DEVICES_MAX);
         let too_many_gpus =
             || invalid_shape(format!("a machine has at most {NODE_DEVICES_MAX} GPUs"));
-        Ok(Shape { cpus, memory_bytes: memory_mib * MIB, gpus: gpus.ok_or_else(too_many_gpus)? })
+        Ok(Shape {
+            cpu_count: cpus,
+            memory_bytes: memory_mib * MIB,
+            gpu_count: gpus.ok_or_else(too_many_gpus)?,
+        })
     }
 
     /// The shape's resources. The disk size is unknown, and reported as 0.
     #[must_use]
     pub fn resources(self) -> MachineResources {
-        let cpu_milli = self.cpus * 1_000;
+        let cpu_milli = self.cpu_count * 1_000;
         let memory_bytes = self.memory_bytes;
         MachineResources {
             amounts: Amounts { cpu_milli, memory_bytes, disk_bytes: 0 },
-            gpu_count: self.gpus,
-            gpu_model: if self.gpus > 0 { "fake".into() } else { "".into() },
+            gpu_count: self.gpu_count,
+            gpu_model: if self.gpu_count > 0 { "fake".into() } else { "".into() },
             ..MachineResources::default()
         }
     }
@@ -87,7 +92,9 @@ mod tests {
 
     #[test]
     fn shape_names_parse_into_cpus_memory_and_gpus() {
-        let shape = |cpus, mib: u64, gpus| Ok(Shape { cpus, memory_bytes: mib * MIB, gpus });
+        let shape = |cpus, mib: u64, gpus| {
+            Ok(Shape { cpu_count: cpus, memory_bytes: mib * MIB, gpu_count: gpus })
+        };
         assert_eq!(Shape::parse("2cpu-4gb"), shape(2, 4096, 0));
         assert_eq!(Shape::parse("1cpu-64mb"), shape(1, 64, 0));
         assert_eq!(Shape::parse("8cpu-1gb-2gpu"), shape(8, 1024, 2));

@@ -9,7 +9,7 @@ const TOKEN_DIGITS_MIN: usize = 16;
 
 /// Replaces the digits of all tokens with `***`. Tokens are recognized by their format, since a
 /// restarted service does not know the token of a machine that was created earlier.
-pub(crate) fn redact(text: &str) -> String {
+pub(crate) fn redact_tokens(text: &str) -> String {
     TOKEN_PREFIXES.iter().fold(text.to_string(), |text, prefix| {
         let mut parts = text.split(prefix);
         let mut redacted = parts.next().unwrap_or_default().to_string();
@@ -44,7 +44,10 @@ mod tests {
     fn tokens_are_removed_and_names_are_kept() {
         let token = format!("yard-join-{}.{}.{}", "1".repeat(32), "a".repeat(64), "b".repeat(64));
         let text = format!("\"{token}\" yard-join-failed.service {}", &token[..60]);
-        assert_eq!(redact(&text), "\"yard-join-***\" yard-join-failed.service yard-join-***");
+        assert_eq!(
+            redact_tokens(&text),
+            "\"yard-join-***\" yard-join-failed.service yard-join-***"
+        );
     }
 
     #[test]

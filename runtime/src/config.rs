@@ -93,7 +93,7 @@ pub fn read<T>(
 ) -> Result<T, ConfigError> {
     let bytes = files::read(path, CONFIG_FILE_BYTES_MAX)?;
     let file_name = path.display().to_string();
-    let text = decode::text(&bytes).map_err(|error| {
+    let text = decode::to_text(&bytes).map_err(|error| {
         let TextDecodeError { line, column, message, fix } = error;
         ConfigError::Syntax {
             file: file_name.clone(),
@@ -115,7 +115,7 @@ pub fn parse<T>(
     build: impl FnOnce(&mut Section<'_>) -> Option<T>,
 ) -> Result<T, ConfigError> {
     let table = DeTable::parse(text).map_err(|error| {
-        let location = position_of(text, error.span().map_or(0, |span| span.start));
+        let location = location_of(text, error.span().map_or(0, |span| span.start));
         let line_text = text.lines().nth(location.line as usize - 1).unwrap_or_default();
         // A character that resembles an ASCII one, such as a typographic quote, is the likely
         // cause.
@@ -142,7 +142,7 @@ pub fn parse<T>(
     let config = build(&mut root);
     root.reject_unknown_keys();
     if !problems.is_empty() {
-        problems.iter_mut().for_each(|problem| explain_misplaced(problem, &settings));
+        problems.iter_mut().for_each(|problem| reword_if_misplaced(problem, &settings));
         problems.sort_by_key(|problem| (problem.at.line, problem.at.column));
         return Err(ConfigError::Problems { file: file_name.into(), problems });
     }
@@ -172,7 +172,7 @@ pub fn settings<T>(build: impl FnOnce(&mut Section<'_>) -> T) -> Vec<Setting> {
 
 /// Rewords the problem of an unknown key that is a setting of another table. This mistake is
 /// common, since a line that is appended to a file belongs to the last table.
-fn explain_misplaced(problem: &mut Problem, settings: &[Setting]) {
+fn reword_if_misplaced(problem: &mut Problem, settings: &[Setting]) {
     if problem.code != ErrorCode::UnknownField {
         return;
     }
@@ -191,7 +191,7 @@ fn explain_misplaced(problem: &mut Problem, settings: &[Setting]) {
 }
 
 /// Converts a byte offset in `text` to a line and a column, both from 1.
-fn position_of(text: &str, offset: usize) -> Location {
+fn location_of(text: &str, offset: usize) -> Location {
     let preceding_text = text.get(..offset).unwrap_or(text);
     let line = preceding_text.matches('\n').count() + 1;
     let column = preceding_text.rsplit('\n').next().unwrap_or(preceding_text).chars().count() + 1;
@@ -264,7 +264,7 @@ impl<'a> Section<'a> {
         default: T,
         expected: &str,
     ) -> T {
-        self.record_setting(key, expected, Some(template::quoted(&default.to_string())));
+        self.record_setting(key, expected, Some(template::to_toml_string(&default.to_string())));
         self.parse_key(key, expected).unwrap_or(default)
     }
 
@@ -296,7 +296,7 @@ impl<'a> Section<'a> {
         self.record_setting(key, expected, None);
         if self.table.is_none_or(|table| !table.contains_key(key)) {
             self.requested_keys.push(key);
-            let location = position_of(self.file_text, self.start_offset);
+            let location = location_of(self.file_text, self.start_offset);
             let fix = format!("add {key} = {expected}");
             self.report_problem(
                 ErrorCode::FieldMissing,
@@ -314,7 +314,11 @@ impl<'a> Section<'a> {
     /// Reads a path. A relative path is relative to the working directory of the process.
     pub fn path(&mut self, key: &'static str, default: &Path) -> PathBuf {
         let expected = "a path";
-        self.record_setting(key, expected, Some(template::quoted(&default.display().to_string())));
+        self.record_setting(
+            key,
+            expected,
+            Some(template::to_toml_string(&default.display().to_string())),
+        );
         self.parse_key(key, expected).unwrap_or_else(|| default.to_path_buf())
     }
 
@@ -362,7 +366,7 @@ impl<'a> Section<'a> {
         expected: &str,
     ) -> Option<Vec<T>> {
         let value = self.request_key(key)?;
-        let location = position_of(self.file_text, value.span().start);
+        let location = location_of(self.file_text, value.span().start);
         let Some(list) = value.get_ref().as_array() else {
             self.report_wrong_type(key, value, &format!("a list of {expected}"));
             return Some(Vec::new());
@@ -404,7 +408,7 @@ impl<'a> Section<'a> {
             return default_ms;
         };
         parsed_ms.filter(|duration_ms| range.contains(duration_ms)).unwrap_or_else(|| {
-            let location = position_of(self.file_text, value.span().start);
+            let location = location_of(self.file_text, value.span().start);
             let message = "the value is out of range";
             let fix = format!("write {expected}");
             self.report_problem(ErrorCode::OutOfRange, location, key, text, message, &fix);
@@ -425,7 +429,7 @@ impl<'a> Section<'a> {
         match parsed_number.filter(|parsed_number| range.contains(parsed_number)) {
             Some(parsed_number) => parsed_number,
             None => {
-                let location = position_of(self.file_text, value.span().start);
+                let location = location_of(self.file_text, value.span().start);
                 let fix = format!("write a number from {} to {}", range.start(), range.end());
                 let text = number.as_str();
                 self.report_problem(
@@ -483,10 +487,10 @@ impl<'a> Section<'a> {
 
     /// Rejects a value that was parsed but is not usable, for example because it conflicts with
     /// another setting.
-    pub fn report_conflict(&mut self, key: &'static str, value: &str, message: &str, fix: &str) {
+    pub fn report_invalid(&mut self, key: &'static str, value: &str, message: &str, fix: &str) {
         let spanned_value = self.table.and_then(|table| table.get(key));
         let offset = spanned_value.map_or(self.start_offset, |value| value.span().start);
-        let location = position_of(self.file_text, offset);
+        let location = location_of(self.file_text, offset);
         self.report_problem(ErrorCode::Conflict, location, key, value, message, fix);
     }
 
@@ -516,7 +520,7 @@ impl<'a> Section<'a> {
             nested_section.reject_unknown_keys();
         }
         if tables.len() > count_max {
-            let location = position_of(self.file_text, value.span().start);
+            let location = location_of(self.file_text, value.span().start);
             let count_text = tables.len().to_string();
             let fix = format!("keep at most {count_max}");
             self.report_problem(
@@ -550,7 +554,7 @@ impl<'a> Section<'a> {
         match text.parse() {
             Ok(parsed) => Some(parsed),
             Err(error) => {
-                let location = position_of(self.file_text, value.span().start);
+                let location = location_of(self.file_text, value.span().start);
                 let fix = format!("write {expected}");
                 let message = error.to_string();
                 self.report_problem(ErrorCode::UnknownValue, location, key, text, &message, &fix);
@@ -560,7 +564,7 @@ impl<'a> Section<'a> {
     }
 
     fn report_wrong_type(&mut self, key: &str, value: &Spanned<DeValue<'_>>, expected: &str) {
-        let location = position_of(self.file_text, value.span().start);
+        let location = location_of(self.file_text, value.span().start);
         let value_text = self.file_text.get(value.span()).unwrap_or_default();
         let message = format!("wrong value type: {}", value.get_ref().type_str());
         let fix = format!("write {expected}");
@@ -606,7 +610,7 @@ impl<'a> Section<'a> {
             };
             self.problems.push(Problem {
                 code: ErrorCode::UnknownField,
-                at: position_of(self.file_text, key.span().start),
+                at: location_of(self.file_text, key.span().start),
                 field: format!("{}{}", self.key_prefix, escaped_excerpt(name)),
                 value: String::new(),
                 message: "there is no such setting".into(),

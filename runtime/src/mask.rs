@@ -27,7 +27,7 @@ pub struct MaskedStream {
     masker: Arc<Masker>,
     /// The bytes at the end of the stream that are held back, because they could begin a secret
     /// value.
-    pending: Vec<u8>,
+    held_back_bytes: Vec<u8>,
 }
 
 impl Masker {
@@ -87,28 +87,28 @@ impl MaskedStream {
     /// Starts masking a new stream.
     #[must_use]
     pub fn new(masker: Arc<Masker>) -> MaskedStream {
-        MaskedStream { masker, pending: Vec::new() }
+        MaskedStream { masker, held_back_bytes: Vec::new() }
     }
 
     /// Takes the next chunk, and returns the masked bytes that are safe to write.
     #[must_use]
     pub fn push(&mut self, chunk: &[u8]) -> Vec<u8> {
-        self.pending.extend_from_slice(chunk);
-        let held_back_len = self.masker.incomplete_suffix_len(&self.pending);
-        self.drain_masked(self.pending.len() - held_back_len)
+        self.held_back_bytes.extend_from_slice(chunk);
+        let held_back_len = self.masker.incomplete_suffix_len(&self.held_back_bytes);
+        self.drain_masked(self.held_back_bytes.len() - held_back_len)
     }
 
     /// Masks and returns the bytes that were held back. Call this at the end of the stream.
     #[must_use]
     pub fn finish(&mut self) -> Vec<u8> {
-        self.drain_masked(self.pending.len())
+        self.drain_masked(self.held_back_bytes.len())
     }
 
     /// Removes the held-back bytes before the offset `end`, and returns them masked.
     fn drain_masked(&mut self, end: usize) -> Vec<u8> {
         let mut masked = Vec::with_capacity(end);
-        let consumed_len = self.masker.mask_before(&self.pending, end, &mut masked);
-        self.pending.drain(..consumed_len);
+        let consumed_len = self.masker.mask_before(&self.held_back_bytes, end, &mut masked);
+        self.held_back_bytes.drain(..consumed_len);
         masked
     }
 }
@@ -137,7 +137,7 @@ fn patterns_of(value: &[u8]) -> Vec<Vec<u8>> {
 mod tests {
     use super::*;
 
-    fn masker() -> Arc<Masker> {
+    fn test_masker() -> Arc<Masker> {
         let multiline_key = "{\r\n  first-line-of-key\r\n  second-line-of-key\r\n}\r\n";
         Arc::new(Masker::new(
             ["hf_token", "hf_token_longer", "1", multiline_key].map(str::as_bytes),
@@ -148,7 +148,7 @@ mod tests {
     fn masking_does_not_depend_on_chunk_boundaries() {
         let text = b"1 hf_token_longer hf_token\n[rank0] second-line-of-key }\nhf_tok hf_token";
         for chunk_len in 1..=text.len() {
-            let mut stream = MaskedStream::new(masker());
+            let mut stream = MaskedStream::new(test_masker());
             let mut masked: Vec<u8> =
                 text.chunks(chunk_len).flat_map(|chunk| stream.push(chunk)).collect();
             masked.extend(stream.finish());
@@ -159,12 +159,12 @@ mod tests {
 
     #[test]
     fn a_complete_line_is_never_held_back() {
-        assert_eq!(MaskedStream::new(masker()).push(b"loss hf_\n"), b"loss hf_\n");
+        assert_eq!(MaskedStream::new(test_masker()).push(b"loss hf_\n"), b"loss hf_\n");
     }
 
     #[test]
     fn an_excerpt_that_begins_within_a_value_shows_no_part_of_it() {
-        assert_eq!(masker().mask_excerpt(b"token_longer and hf_token"), b"*** and ***");
-        assert_eq!(masker().mask_excerpt(b"no secret"), b"no secret");
+        assert_eq!(test_masker().mask_excerpt(b"token_longer and hf_token"), b"*** and ***");
+        assert_eq!(test_masker().mask_excerpt(b"no secret"), b"no secret");
     }
 }

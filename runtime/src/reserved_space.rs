@@ -17,7 +17,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
-use yard_common::limits::{SETUP_BYTES_MAX, SETUP_VARIABLE_BYTES_MAX, SETUP_VARIABLES_MAX};
+use yard_common::limits::{SETUP_SCRIPT_BYTES_MAX, SETUP_VARIABLE_BYTES_MAX, SETUP_VARIABLES_MAX};
 
 /// The number of spares, including the large ones. Replacing an existing file leaves this number
 /// unchanged, since the old file becomes a spare. Creating a file uses one spare up.
@@ -33,7 +33,8 @@ const LARGE_SPARE_BYTES: usize = 64 * 1024;
 
 // A large spare holds the largest setup script with its variables, and 8 KiB of overhead.
 const _: () = assert!(
-    SETUP_BYTES_MAX + SETUP_VARIABLES_MAX * SETUP_VARIABLE_BYTES_MAX + 8 * 1024 < LARGE_SPARE_BYTES
+    SETUP_SCRIPT_BYTES_MAX + SETUP_VARIABLES_MAX * SETUP_VARIABLE_BYTES_MAX + 8 * 1024
+        < LARGE_SPARE_BYTES
 );
 
 /// Serializes access to the spares. A spare is renamed while it is being written, so a concurrent
@@ -41,7 +42,7 @@ const _: () = assert!(
 static SPARES_LOCK: Mutex<()> = Mutex::new(());
 
 /// The path and intended size of each spare.
-fn spares(directory: &Path) -> impl Iterator<Item = (PathBuf, usize)> {
+fn spare_paths_and_lens(directory: &Path) -> impl Iterator<Item = (PathBuf, usize)> {
     let spare_len = |index| if index < LARGE_SPARE_COUNT { LARGE_SPARE_BYTES } else { SPARE_BYTES };
     (0..SPARE_COUNT).map(move |index| (directory.join(format!(".spare-{index}")), spare_len(index)))
 }
@@ -49,7 +50,7 @@ fn spares(directory: &Path) -> impl Iterator<Item = (PathBuf, usize)> {
 /// Renames the smallest spare that holds `needed_len` bytes, or else the largest spare, to
 /// `temporary_path`. Returns the spare's original path.
 fn claim_spare(directory: &Path, needed_len: u64, temporary_path: &Path) -> Option<PathBuf> {
-    let mut candidates: Vec<(u64, PathBuf)> = spares(directory)
+    let mut candidates: Vec<(u64, PathBuf)> = spare_paths_and_lens(directory)
         .filter_map(|(spare_path, _)| {
             let metadata = fs::metadata(&spare_path).ok()?;
             // `st_blocks` counts units of 512 bytes.
@@ -79,7 +80,7 @@ pub fn is_disk_full(error: &io::Error) -> bool {
 /// If a file operation fails. The spares that were already created remain.
 pub fn refill_spares(directory: &Path) -> io::Result<()> {
     let _guard = SPARES_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
-    for (spare_path, len) in spares(directory) {
+    for (spare_path, len) in spare_paths_and_lens(directory) {
         if fs::metadata(&spare_path).is_ok_and(|metadata| metadata.len() >= len as u64) {
             continue;
         }
@@ -177,7 +178,7 @@ mod tests {
         }
         // Refilling the spares erases the replaced content.
         refill_spares(directory.path()).unwrap();
-        for (spare_path, len) in spares(directory.path()) {
+        for (spare_path, len) in spare_paths_and_lens(directory.path()) {
             assert_eq!(fs::read(&spare_path).unwrap(), vec![0; len], "{spare_path:?}");
         }
         // The spares, and the file `a`.

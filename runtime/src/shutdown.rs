@@ -75,15 +75,15 @@ pub enum TokioTaskOutcome {
 #[derive(Debug, Default)]
 pub struct TokioTasks {
     stop_token: CancellationToken,
-    running: JoinSet<()>,
-    names: HashMap<Id, &'static str>,
+    join_set: JoinSet<()>,
+    names_by_task_id: HashMap<Id, &'static str>,
 }
 
 impl TokioTasks {
     /// Creates an empty set, whose tasks should return when `stop_token` is cancelled.
     #[must_use]
     pub fn new(stop_token: CancellationToken) -> TokioTasks {
-        TokioTasks { stop_token, running: JoinSet::new(), names: HashMap::new() }
+        TokioTasks { stop_token, join_set: JoinSet::new(), names_by_task_id: HashMap::new() }
     }
 
     /// The cancellation token that the tasks should watch.
@@ -94,29 +94,29 @@ impl TokioTasks {
 
     /// Starts a task.
     pub fn spawn(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-        let handle = self.running.spawn(task);
-        self.names.insert(handle.id(), name);
+        let handle = self.join_set.spawn(task);
+        self.names_by_task_id.insert(handle.id(), name);
     }
 
     /// The number of tasks that have not been joined yet.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.running.len()
+        self.join_set.len()
     }
 
     /// Whether all tasks have been joined.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.running.is_empty()
+        self.join_set.is_empty()
     }
 
     /// Waits for the next task to finish. Returns `None` if there are no tasks. Cancel-safe.
     pub async fn next_finished(&mut self) -> Option<FinishedTask> {
-        let (task_id, outcome) = match self.running.join_next_with_id().await? {
+        let (task_id, outcome) = match self.join_set.join_next_with_id().await? {
             Ok((task_id, ())) => (task_id, TokioTaskOutcome::Returned),
             Err(error) => (error.id(), outcome_of(error)),
         };
-        let name = self.names.remove(&task_id).expect("every task was given a name");
+        let name = self.names_by_task_id.remove(&task_id).expect("every task was given a name");
         Some(FinishedTask { name, outcome })
     }
 
@@ -133,7 +133,7 @@ impl TokioTasks {
                 finished_task = self.next_finished() => finished_task,
                 () = &mut grace_timer, if !is_grace_over => {
                     is_grace_over = true;
-                    self.running.abort_all();
+                    self.join_set.abort_all();
                     continue;
                 }
             };

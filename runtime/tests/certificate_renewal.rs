@@ -23,7 +23,7 @@ const STEP_MS: u64 = 12 * HOUR_MS;
 const START_WALL_MS: u64 = 20_500 * DAY_MS;
 /// The longest absence (time without contact to a coordinator) during which a certificate cannot
 /// expire. Renewal is due after at most 2/3 + 1/10 of the lifetime, which leaves more than a fifth.
-const SAFE_ABSENCE_MS: u64 = CERTIFICATE_LIFETIME_MS / 5;
+const SAFE_ABSENCE_MS_MAX: u64 = CERTIFICATE_LIFETIME_MS / 5;
 
 /// The number of simulated runs.
 const SEED_COUNT: u64 = 3;
@@ -40,17 +40,17 @@ impl Rng {
     }
 
     /// Returns a number in `0..end`.
-    fn below(&mut self, end: u64) -> u64 {
+    fn next_below(&mut self, end: u64) -> u64 {
         self.next_u64() % end
     }
 
     /// Returns `true` with a probability of one in `count`.
     fn one_in(&mut self, count: u64) -> bool {
-        self.below(count) == 0
+        self.next_below(count) == 0
     }
 
     /// Draws the offset of a wrong clock from the true time.
-    fn clock_error_ms(&mut self, now_ms: u64) -> i64 {
+    fn draw_clock_error_ms(&mut self, now_ms: u64) -> i64 {
         let hour_ms = HOUR_MS.cast_signed();
         let day_ms = DAY_MS.cast_signed();
         let offsets_ms = [
@@ -66,7 +66,7 @@ impl Rng {
             -now_ms.cast_signed(),
         ];
         let index =
-            usize::try_from(self.below(offsets_ms.len() as u64)).expect("the index is small");
+            usize::try_from(self.next_below(offsets_ms.len() as u64)).expect("the index is small");
         offsets_ms[index]
     }
 }
@@ -98,11 +98,11 @@ impl Machine {
 
     fn inject_faults(&mut self, rng: &mut Rng, now_ms: u64) {
         if rng.one_in(150) {
-            self.off_until_ms = now_ms + rng.below(60 * DAY_MS);
+            self.off_until_ms = now_ms + rng.next_below(60 * DAY_MS);
         }
         if rng.one_in(100) {
-            self.clock_offset_ms = rng.clock_error_ms(now_ms);
-            self.clock_wrong_until_ms = now_ms + rng.below(6 * DAY_MS);
+            self.clock_offset_ms = rng.draw_clock_error_ms(now_ms);
+            self.clock_wrong_until_ms = now_ms + rng.next_below(6 * DAY_MS);
         }
     }
 }
@@ -116,7 +116,7 @@ struct Participant {
     /// The random value that determines when the certificate is renewed.
     renewal_random: u64,
     /// The number of steps between two of the participant's actions.
-    period_steps: u64,
+    steps_between_actions: u64,
     /// When the participant last had an opportunity to renew its certificate.
     last_contact_at_ms: u64,
 }
@@ -130,7 +130,7 @@ struct Simulation {
     /// The agents and the users.
     clients: Vec<Participant>,
     /// How often a client was absent for too long, and needed a token to get a new certificate.
-    token_recoveries: u32,
+    token_recovery_count: u32,
 }
 
 fn issue_certificate(
@@ -169,7 +169,7 @@ impl Simulation {
             machine: Machine::default(),
             certificate: issue_certificate(&authority, &key_request, principal, START_WALL_MS),
             renewal_random: rng.next_u64(),
-            period_steps: steps_between_actions,
+            steps_between_actions,
             last_contact_at_ms: START_WALL_MS,
         };
         let coordinators =
@@ -188,7 +188,7 @@ impl Simulation {
                 new_participant(principal, steps_between_actions)
             })
             .collect();
-        Simulation { rng, authority, key_request, coordinators, clients, token_recoveries: 0 }
+        Simulation { rng, authority, key_request, coordinators, clients, token_recovery_count: 0 }
     }
 
     fn step(&mut self, step_number: u64) {
@@ -200,7 +200,7 @@ impl Simulation {
         for index in 0..self.clients.len() {
             let participant = &self.clients[index];
             if participant.machine.is_on(now_ms)
-                && step_number.is_multiple_of(participant.period_steps)
+                && step_number.is_multiple_of(participant.steps_between_actions)
             {
                 self.step_client(index, now_ms);
             }
@@ -214,8 +214,8 @@ impl Simulation {
         if rng.one_in(120) {
             // A power outage, after which all clocks have the same error until they are
             // synchronized.
-            let offset_ms = rng.clock_error_ms(now_ms);
-            let clock_wrong_until_ms = now_ms + rng.below(3 * DAY_MS);
+            let offset_ms = rng.draw_clock_error_ms(now_ms);
+            let clock_wrong_until_ms = now_ms + rng.next_below(3 * DAY_MS);
             machines.for_each(|machine| {
                 machine.clock_offset_ms = offset_ms;
                 machine.clock_wrong_until_ms = clock_wrong_until_ms;
@@ -291,7 +291,7 @@ impl Simulation {
         if !has_connected {
             let principal = client.principal;
             assert!(
-                absence_ms > SAFE_ABSENCE_MS,
+                absence_ms > SAFE_ABSENCE_MS_MAX,
                 "{principal} is locked out after {} h",
                 absence_ms / HOUR_MS
             );
@@ -299,7 +299,7 @@ impl Simulation {
             // always has access.
             client.certificate =
                 issue_certificate(authority, key_request, client.principal, now_ms);
-            self.token_recoveries += 1;
+            self.token_recovery_count += 1;
         }
     }
 }
@@ -313,7 +313,7 @@ fn the_cluster_stays_accessible_for_two_years() {
         for step_number in 0..step_count {
             simulation.step(step_number);
         }
-        token_recovery_count += simulation.token_recoveries;
+        token_recovery_count += simulation.token_recovery_count;
     }
     assert!(token_recovery_count > 0, "no client was absent for too long: {token_recovery_count}");
 }

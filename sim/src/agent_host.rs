@@ -112,7 +112,7 @@ impl World {
         observed_shims.extend(persistent_state.records.values().filter_map(|record| {
             let should_have_shim = persistent_state.boot == boot_id
                 && record.instruction > ShimInstruction::Nothing
-                && record.is_live()
+                && record.is_unfinished()
                 && record.stop.is_none()
                 && !machine.shims.contains_key(&record.id());
             should_have_shim.then(|| uncreated_shim(record.id()))
@@ -127,7 +127,7 @@ impl World {
             now_ms,
         );
         let target_member_index = self.rng.below(self.members.len() as u64) as usize;
-        self.streams_opened += 1;
+        self.opened_stream_count += 1;
         let inventory = Rc::new(machine.inventory());
         self.machines[machine_index].agent = Some(AgentHost {
             automaton,
@@ -140,7 +140,7 @@ impl World {
             arbiter_poll: None,
             terms_ack: None,
             target_member_index,
-            stream_id: self.streams_opened,
+            stream_id: self.opened_stream_count,
             is_connected: false,
             last_contact_at_us: now_us,
             routes: vec![Route::new(now_us); self.members.len()],
@@ -150,7 +150,7 @@ impl World {
             pending_maintenance: None,
         });
         self.write_trace(|_| format!("agent {machine_index} starts"));
-        self.release_delayed_hello(machine_index);
+        self.schedule_delayed_hello(machine_index);
         self.perform_actions(machine_index, actions);
         self.start_agent_timers(machine_index);
     }
@@ -222,8 +222,8 @@ impl World {
         let member_count = self.members.len();
         let Some(host) = &mut self.machines[machine_index].agent else { return };
         if now_us > host.last_contact_at_us + STREAM_TIMEOUT_US {
-            self.streams_opened += 1;
-            host.reset_stream(self.streams_opened);
+            self.opened_stream_count += 1;
+            host.reset_stream(self.opened_stream_count);
             host.target_member_index = (host.target_member_index + 1) % member_count;
             // The new stream times out after only one hello interval, so that the agent finds the
             // leader quickly.
@@ -365,8 +365,8 @@ impl World {
         else {
             return;
         };
-        self.streams_opened += 1;
-        host.reset_stream(self.streams_opened);
+        self.opened_stream_count += 1;
+        host.reset_stream(self.opened_stream_count);
         host.target_member_index =
             leader_hint.unwrap_or((host.target_member_index + 1) % member_count);
         host.last_contact_at_us = now_us;
@@ -424,8 +424,8 @@ impl World {
                 Action::Start { id, len } => self.start_shim(machine_index, id, len),
                 Action::Truncate { id, len } => self.truncate_chain(machine_index, id, len),
                 Action::SignalStop(id) => self.send_stop_signal(machine_index, id),
-                Action::Kill(id) => self.kill_shim(machine_index, id),
-                Action::Release(id) => self.release_shim(machine_index, id),
+                Action::Kill(id) => self.kill_assignment(machine_index, id),
+                Action::Release(id) => self.remove_shim_record(machine_index, id),
                 Action::Send(report) => reports.push(report),
                 Action::ResetState(last_committed_report) => {
                     return self.reset_agent_state(machine_index, last_committed_report);

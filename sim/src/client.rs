@@ -172,11 +172,11 @@ impl World {
     ) -> Option<(Command, Option<JobBehavior>)> {
         let is_operator = client_index == 0;
         match self.phase {
-            Phase::Busy if is_operator => return Some((self.choose_operator_command(), None)),
-            Phase::Healing | Phase::Closing | Phase::Over if is_operator => {
+            Phase::Faulting if is_operator => return Some((self.choose_operator_command(), None)),
+            Phase::Recovering | Phase::Settling | Phase::Finished if is_operator => {
                 return self.next_undo_command().map(|command| (command, None));
             }
-            Phase::Healing => return self.low_priority_submission(),
+            Phase::Recovering => return self.low_priority_submission(),
             _ if self.has_submitted_enough() => return None,
             _ => {}
         }
@@ -221,7 +221,7 @@ impl World {
         let unfinished_task_counts =
             jobs.filter(|(_, job)| !job.state.is_terminal()).map(|(_, job)| {
                 let counts = job.tasks.counts();
-                u64::from(job.tasks.range().len - counts.finished())
+                u64::from(job.tasks.range().len - counts.finished_count())
             });
         let expected_commands = COMMANDS_PER_TASK * unfinished_task_counts.sum::<u64>();
         self.stats.commands_applied + expected_commands >= self.scenario.commands_target
@@ -245,7 +245,7 @@ impl World {
     /// Chooses a random operator command. It never uncordons a node that the cluster has cordoned:
     /// the cluster must do that automatically.
     fn choose_operator_command(&mut self) -> Command {
-        if let Some(command) = self.next_command_for_disabled_users_jobs() {
+        if let Some(command) = self.next_command_to_release_disabled_users_jobs() {
             return command;
         }
         match self.workload.draw_below(11) {
@@ -287,7 +287,7 @@ impl World {
     /// first enables the user, and then releases each job. Held jobs count as unfinished work, so
     /// without this the clients would stop submitting, and the cluster would be idle during the
     /// faults.
-    fn next_command_for_disabled_users_jobs(&self) -> Option<Command> {
+    fn next_command_to_release_disabled_users_jobs(&self) -> Option<Command> {
         let state = &self.members[self.most_advanced_member_index()?].state;
         let (id, job) = state.jobs.iter().find(|(_, job)| {
             let reason = job.blockers.hold_reason.as_deref();

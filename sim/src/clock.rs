@@ -23,14 +23,14 @@ pub struct Clock {
     /// The drift of the boot clock in parts per million. A positive value makes it fast.
     drift_ppm: i64,
     /// The offset of the wall clock from the correct time.
-    wall_error_ms: i64,
+    wall_offset_ms: i64,
 }
 
 impl Clock {
     /// The clocks of a host that boots at `booted_at_us`.
     #[must_use]
     pub fn new(booted_at_us: Micros, drift_ppm: i64) -> Clock {
-        Clock { booted_at_us, drift_ppm, wall_error_ms: 0 }
+        Clock { booted_at_us, drift_ppm, wall_offset_ms: 0 }
     }
 
     /// Restarts the boot clock. The wall clock keeps its offset.
@@ -39,8 +39,8 @@ impl Clock {
     }
 
     /// Sets the offset of the wall clock from the correct time.
-    pub fn set_wall_error(&mut self, offset_ms: i64) {
-        self.wall_error_ms = offset_ms;
+    pub fn set_wall_offset(&mut self, offset_ms: i64) {
+        self.wall_offset_ms = offset_ms;
     }
 
     /// The microseconds that the boot clock counts per second of true time: 1,000,000 without
@@ -66,7 +66,7 @@ impl Clock {
     /// The wall clock in milliseconds since 1970.
     #[must_use]
     pub fn wall_ms(&self, now_us: Micros) -> u64 {
-        (RUN_START_WALL_MS + now_us / MS).saturating_add_signed(self.wall_error_ms)
+        (RUN_START_WALL_MS + now_us / MS).saturating_add_signed(self.wall_offset_ms)
     }
 }
 

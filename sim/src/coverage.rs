@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 /// The names are stable labels. In them, "X met what had not started" means that the command X
 /// affected a placed task before its ranks started, "share" is an assignment, "member" is a
 /// coordinator, "silence" is a stall, and "the truth" is the state that the cluster has committed.
-pub const POINTS: &[&str] = &[
+pub const ALL_POINTS: &[&str] = &[
     "agent came back from maintenance",
     "agent died between writing and starting",
     "agent found its disk older than the truth",
@@ -76,7 +76,7 @@ pub const COMMON_POINTS: &[&str] = &[
 
 /// Points that the first [`CI_SEED_COUNT`] seeds do not reach. Keep this list short: CI does not
 /// cover them.
-pub const RARE: &[&str] = &[];
+pub const RARE_POINTS: &[&str] = &[];
 
 /// CI runs the seeds from 1 to this number. They must reach every point that is not in
 /// [`RARE_POINTS`].
@@ -96,7 +96,7 @@ impl Coverage {
     /// If the point is not listed.
     pub fn mark_reached(&mut self, point: &'static str) {
         if self.0.insert(point, 1).is_none() {
-            assert!(POINTS.contains(&point), "the point '{point}' is not listed");
+            assert!(ALL_POINTS.contains(&point), "the point '{point}' is not listed");
         }
     }
 
@@ -121,7 +121,7 @@ impl Coverage {
         // seeds.
         let has_ci_seeds = (1..=CI_SEED_COUNT).all(|seed| seeds.contains(&seed));
         let is_required = |point: &str| {
-            seed_count >= FULL_COVERAGE_SEED_COUNT || has_ci_seeds && !RARE.contains(&point)
+            seed_count >= FULL_COVERAGE_SEED_COUNT || has_ci_seeds && !RARE_POINTS.contains(&point)
         };
         let is_covered = |point: &str| {
             if COMMON_POINTS.contains(&point) {
@@ -130,7 +130,11 @@ impl Coverage {
                 self.run_count(point) > 0
             }
         };
-        POINTS.iter().copied().filter(|point| is_required(point) && !is_covered(point)).collect()
+        ALL_POINTS
+            .iter()
+            .copied()
+            .filter(|point| is_required(point) && !is_covered(point))
+            .collect()
     }
 }
 
@@ -145,8 +149,8 @@ mod tests {
                 .missing_points(&(first_seed..first_seed + seed_count).collect::<Vec<_>>())
                 .len()
         };
-        assert_eq!(missing_count(1, CI_SEED_COUNT), POINTS.len() - RARE.len());
-        assert_eq!(missing_count(5_000, FULL_COVERAGE_SEED_COUNT), POINTS.len());
+        assert_eq!(missing_count(1, CI_SEED_COUNT), ALL_POINTS.len() - RARE_POINTS.len());
+        assert_eq!(missing_count(5_000, FULL_COVERAGE_SEED_COUNT), ALL_POINTS.len());
         assert_eq!(
             (missing_count(1, CI_SEED_COUNT - 1), missing_count(5_000, CI_SEED_COUNT)),
             (0, 0)
@@ -157,7 +161,7 @@ mod tests {
     fn common_points_need_more_than_a_third_of_the_seeds() {
         let seeds: Vec<u64> = (1..=CI_SEED_COUNT).collect();
         let coverage_with =
-            |run_count| Coverage(POINTS.iter().map(|point| (*point, run_count)).collect());
+            |run_count| Coverage(ALL_POINTS.iter().map(|point| (*point, run_count)).collect());
         assert_eq!(
             coverage_with(CI_SEED_COUNT / 3).missing_points(&seeds).len(),
             COMMON_POINTS.len()

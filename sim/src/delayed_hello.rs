@@ -18,9 +18,9 @@ impl World {
     pub(crate) fn maybe_delay_hello(&mut self, machine_index: usize) {
         let Some((recipient, hello)) = self.build_hello(machine_index) else { return };
         if self.fault_rng.chance_permille(DELAYED_PERMILLE) {
-            self.streams_opened += 1;
+            self.opened_stream_count += 1;
             let hello = Hello {
-                stream_id: self.streams_opened,
+                stream_id: self.opened_stream_count,
                 sent_batch_count: 0,
                 terms_ack: None,
                 ..hello
@@ -30,7 +30,7 @@ impl World {
     }
 
     /// Schedules the arrival of a machine's delayed hello, if there is one.
-    pub(crate) fn release_delayed_hello(&mut self, machine_index: usize) {
+    pub(crate) fn schedule_delayed_hello(&mut self, machine_index: usize) {
         let Some((recipient, hello)) = self.machines[machine_index].delayed_hello.take() else {
             return;
         };

@@ -104,13 +104,13 @@ impl World {
         let member = &mut self.members[member_index];
         let Role::Leader(leadership) = &mut member.role else { return };
         leadership.detector.sync_with_state(&member.state);
-        let held_lease = |node| leadership.held_leases.get(&node).copied();
+        let held_lease = |node| leadership.reported_leases.get(&node).copied();
         let DetectorVerdict {
             commands,
-            deferred_by_eviction_limit,
-            awaiting_arbiters,
+            nodes_deferred_by_eviction_limit: deferred_by_eviction_limit,
+            nodes_awaiting_arbiters: awaiting_arbiters,
             arbiter_requests,
-            next_arbiter_set: arbiter_set_command,
+            next_arbiter_set_command: arbiter_set_command,
             is_loss_imminent: _,
         } = leadership.detector.evaluate(&member.state, held_lease, local_now_ms);
         leadership.requested_promises = arbiter_requests;

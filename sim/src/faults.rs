@@ -7,7 +7,7 @@ use crate::machine::PowerState;
 use crate::member::{Member, Role, StopCause};
 use crate::message::{Event, FaultEvent, Message, Party};
 use crate::net::NORMAL_DELAY_RANGE_US;
-use crate::scenario::VOTERS_MIN;
+use crate::scenario::GROWN_VOTER_COUNT;
 use crate::world::{Phase, World};
 
 /// The longest duration of the partition between two rival candidates in an election.
@@ -109,7 +109,7 @@ impl World {
     pub fn on_fault_event(&mut self, fault: FaultEvent) {
         match fault {
             FaultEvent::InjectNext => {
-                if self.phase == Phase::Busy {
+                if self.phase == Phase::Faulting {
                     let kind = self.fault_rng.pick(&self.scenario.fault_kinds);
                     self.stats.faults_injected += 1;
                     self.write_trace(|_| format!("fault: {kind:?}"));
@@ -153,7 +153,7 @@ impl World {
         else {
             return;
         };
-        if self.phase == Phase::Busy {
+        if self.phase == Phase::Faulting {
             let other_members =
                 (0..self.members.len()).filter(|index| *index != winner_index).map(Party::Member);
             self.partition_temporarily(
@@ -441,7 +441,7 @@ impl World {
                 let year_ms = 8_766 * hour_ms;
                 let errors_ms = [-10 * year_ms, -hour_ms, 0, 7_000, hour_ms, 30 * year_ms];
                 let error_ms = self.fault_rng.pick(&errors_ms);
-                self.members[member_index].clock.set_wall_error(error_ms);
+                self.members[member_index].clock.set_wall_offset(error_ms);
                 self.record_coverage("wall clock jumped");
             }
             FaultKind::MemberReplacement => self.replace_member(),
@@ -490,7 +490,7 @@ impl World {
         let (Some(new_index), None) = (unused_index, self.pending_replacement) else { return };
         let old_index = self.fault_rng.below(self.members.len() as u64) as usize;
         // A cluster that is still growing needs all of its unused coordinators.
-        if !self.members[old_index].is_enrolled || self.enrolled_count() < VOTERS_MIN {
+        if !self.members[old_index].is_enrolled || self.enrolled_count() < GROWN_VOTER_COUNT {
             return;
         }
         self.enroll_member(new_index, Some(old_index));
@@ -504,7 +504,7 @@ impl World {
             self.members.iter().position(|member| !member.is_enrolled && member.start_count == 0);
         if let (Some(new_index), None) = (unused_index, self.pending_replacement)
             && is_due
-            && self.enrolled_count() < VOTERS_MIN
+            && self.enrolled_count() < GROWN_VOTER_COUNT
         {
             self.enroll_member(new_index, None);
         }
@@ -529,7 +529,7 @@ impl World {
         for member_index in 0..self.members.len() {
             self.members[member_index].disk_slowdown_factor = 1;
             self.members[member_index].should_fail_flush = false;
-            self.members[member_index].clock.set_wall_error(0);
+            self.members[member_index].clock.set_wall_offset(0);
             if self.members[member_index].is_enrolled {
                 self.start_member(member_index);
             }

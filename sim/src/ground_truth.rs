@@ -189,7 +189,7 @@ impl GroundTruth {
             PREPARE_DRAW_SALT,
             machine_index as u64,
             id.allocation.0,
-            u64::from(id.group),
+            u64::from(id.group_index),
         ]);
         (draw % 1_000 < failure_permille).then_some(PrepareStep::Mount)
     }
@@ -243,7 +243,7 @@ impl GroundTruth {
 
     /// The executions that are running on one machine.
     pub fn running_executions_on(&self, machine_index: usize) -> impl Iterator<Item = &Execution> {
-        let lowest_id = AssignmentId { allocation: AllocationId(0), group: 0 };
+        let lowest_id = AssignmentId { allocation: AllocationId(0), group_index: 0 };
         let range = self
             .running_execution_indexes
             .range((machine_index, lowest_id)..(machine_index + 1, lowest_id));
@@ -252,7 +252,7 @@ impl GroundTruth {
 
     /// The assignments whose processes exist on a machine.
     pub fn processes_on(&self, machine_index: usize) -> impl Iterator<Item = AssignmentId> {
-        let lowest_id = AssignmentId { allocation: AllocationId(0), group: 0 };
+        let lowest_id = AssignmentId { allocation: AllocationId(0), group_index: 0 };
         self.processes
             .range((machine_index, lowest_id)..(machine_index + 1, lowest_id))
             .map(|(_, id)| *id)

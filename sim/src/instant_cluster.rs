@@ -7,9 +7,9 @@ use yard_common::id::{
 };
 use yard_core::agent::{AssignmentId, CheckpointReport, Exit, Report, ReportKind};
 use yard_core::command::{
-    self, AccessCommand, Actor, Command, ConfigCommand, Envelope, FeatureLevelRaise, Grant,
-    Inventory, JobCommand, JobSubmission, NodeCommand, NodeReport, Plan, Rejection, Reply, Role,
-    Stamp, TokenScope,
+    self, AccessCommand, Actor, Command, ConfigCommand, Envelope, FeatureLevelRaise, Inventory,
+    JobCommand, JobSubmission, NodeCommand, NodeReportBatch, Plan, Rejection, Reply, Role,
+    RoleGrant, Stamp, TokenScope,
 };
 use yard_core::feature;
 use yard_core::job::CompiledJob;
@@ -91,7 +91,7 @@ impl InstantCluster {
         let add_token = AccessCommand::AddToken {
             token,
             secret_sha256: SECRET_SHA256,
-            scope: TokenScope::Join(PoolId(0)),
+            scope: TokenScope::JoinPool(PoolId(0)),
             lifetime_ms: 60_000,
         };
         self.apply(ADMIN, &Command::Access(add_token));
@@ -106,7 +106,7 @@ impl InstantCluster {
         let user = self.state.principals.next_id();
         let name = format!("tenant{workspace}");
         self.apply(ADMIN, &Command::Config(ConfigCommand::AddWorkspace(name.clone())));
-        let grants = vec![Grant { workspace: None, role: Role::User }];
+        let grants = vec![RoleGrant { workspace: None, role: Role::User }];
         self.apply(
             ADMIN,
             &Command::Access(AccessCommand::AddUser { name, unix_login: None, grants }),
@@ -137,7 +137,7 @@ impl InstantCluster {
     /// Commits a plan, starts its attempts, and returns their allocations.
     pub(crate) fn commit_plan(&mut self, plan: Plan) -> Vec<AllocationId> {
         let reply = self.apply(Actor::Leader, &Command::Plan(plan));
-        let Reply::Planned { placements } = reply else { return Vec::new() };
+        let Reply::PlanApplied { placements } = reply else { return Vec::new() };
         let start_attempt = |placement_result: Result<AllocationId, Rejection>| {
             let id =
                 placement_result.expect("a plan is valid for the state that it was computed from");
@@ -181,9 +181,9 @@ impl InstantCluster {
     fn report_from_nodes(&mut self, allocation: AllocationId, nodes: &[NodeId], kind: &ReportKind) {
         for &node in nodes {
             let sequence = Sequence(self.state.nodes[node].last_report_sequence.0 + 1);
-            let assignment = AssignmentId { allocation, group: 0 };
+            let assignment = AssignmentId { allocation, group_index: 0 };
             let reports = vec![Report { sequence, assignment, kind: kind.clone() }];
-            self.apply(Actor::Node(node), &Command::Report(NodeReport { node, reports }));
+            self.apply(Actor::Node(node), &Command::Report(NodeReportBatch { node, reports }));
         }
     }
 }
@@ -202,7 +202,7 @@ pub(crate) fn build_inventory(
         address: name.into(),
         version: "1".into(),
         conditions: Vec::new(),
-        completed_health_check: 0,
+        completed_health_check_number: 0,
         setup: None,
         path_results: None,
         capabilities: Some(Box::default()),

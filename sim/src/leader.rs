@@ -9,12 +9,12 @@ use std::rc::Rc;
 use yard_common::id::{BootId, LeaderId, LeaseId, NodeId, RequestId};
 use yard_core::agent::Report;
 use yard_core::command::{
-    Actor, ClusterCommand, Command, Envelope, NodeCommand, NodeReport, Rejection, Reply, Stamp,
+    Actor, ClusterCommand, Command, Envelope, NodeCommand, NodeReportBatch, Rejection, Reply, Stamp,
 };
-use yard_core::event::{Applied, Event as StateEvent};
+use yard_core::event::{ApplyResult, Event as StateEvent};
 use yard_core::lease::FailureDetector;
 use yard_core::lease::{NodeLease, TermsAck};
-use yard_core::locality::Locality;
+use yard_core::locality::LocalityIndex;
 use yard_core::mutant;
 use yard_scheduler::{SchedulerInputs, WorkBudget, plan};
 
@@ -61,13 +61,13 @@ pub struct Leadership {
     /// The lease that each agent last reported as valid, and when, by the leader's boot clock. A
     /// `Lost` node can return only through this record, because its reports are rejected, and each
     /// rejection closes its stream.
-    pub held_leases: BTreeMap<NodeId, (LeaseId, u64)>,
+    pub reported_leases: BTreeMap<NodeId, (LeaseId, u64)>,
     /// For each arbiter, the leases for which it must promise not to vouch. To vouch is to confirm
     /// to a node without a lease that the coordinators are unavailable, so that its ranks may keep
     /// running.
     pub requested_promises: BTreeMap<NodeId, Vec<NodeLease>>,
     /// The cache contents that the nodes last reported.
-    pub locality: Locality,
+    pub locality: LocalityIndex,
 }
 
 /// The leader's view of a follower's log.
@@ -167,9 +167,9 @@ impl Leadership {
             next_tick_at_us: Micros::MAX,
             sessions: BTreeMap::new(),
             detector: FailureDetector::default(),
-            held_leases: BTreeMap::new(),
+            reported_leases: BTreeMap::new(),
             requested_promises: BTreeMap::new(),
-            locality: Locality::default(),
+            locality: LocalityIndex::default(),
         }
     }
 }
@@ -321,7 +321,7 @@ impl World {
     }
 
     /// Pushes the desired sets that an applied command has changed.
-    pub fn push_changed_desired_sets(&mut self, member_index: usize, applied: &Applied) {
+    pub fn push_changed_desired_sets(&mut self, member_index: usize, applied: &ApplyResult) {
         let mut changed_nodes = Vec::new();
         for event in &applied.events {
             if let StateEvent::DesiredSetChanged { node, .. } = event {
@@ -403,7 +403,7 @@ impl World {
             }
             Waiter::AgentReports { machine_index, stream_id } => {
                 let message = match result {
-                    Ok(Reply::Reported(last_sequence)) => {
+                    Ok(Reply::ReportsApplied(last_sequence)) => {
                         Message::ReportsCommitted { stream_id, last_sequence: *last_sequence }
                     }
                     Ok(_) => return,
@@ -566,8 +566,8 @@ impl World {
         let Some(leadership) = self.members[member_index].leadership_mut() else { return };
         leadership.locality.set_node_entries(node, hello.cached_inputs.clone());
         match hello.held_lease {
-            Some(lease) => leadership.held_leases.insert(node, (lease, local_now_ms)),
-            None => leadership.held_leases.remove(&node),
+            Some(lease) => leadership.reported_leases.insert(node, (lease, local_now_ms)),
+            None => leadership.reported_leases.remove(&node),
         };
         if leadership
             .sessions
@@ -577,8 +577,8 @@ impl World {
             leadership.sessions.remove(&machine_index);
         }
         let session = leadership.sessions.entry(machine_index).or_insert_with(|| {
-            self.sessions_opened += 1;
-            Session::new(self.sessions_opened, hello, now_us)
+            self.opened_session_count += 1;
+            Session::new(self.opened_session_count, hello, now_us)
         });
         session.is_confirmed |= hello.confirmed_session_id == Some(session.id);
         session.last_hello_at_us = now_us;
@@ -678,14 +678,18 @@ impl World {
                 return self.send_stream_closed(member_index, machine_index, stream_id, None);
             }
         }
-        let command = Command::Report(NodeReport { node, reports });
+        let command = Command::Report(NodeReportBatch { node, reports });
         let actor = Actor::Node(node);
         let waiter = Waiter::AgentReports { machine_index, stream_id };
         self.enqueue_proposal(member_index, Proposal { actor, request: None, command, waiter });
     }
 
     /// Appends the commands that a deposed leader has forwarded, with their original envelopes.
-    pub fn on_forward(&mut self, member_index: usize, commands: Vec<(Envelope, Command)>) {
+    pub fn on_forwarded_commands(
+        &mut self,
+        member_index: usize,
+        commands: Vec<(Envelope, Command)>,
+    ) {
         if self.members[member_index].is_active_leader() {
             self.append_entry(member_index, commands, None);
         }

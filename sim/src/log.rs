@@ -65,7 +65,7 @@ pub struct Disk {
     /// The entries after the snapshot.
     entries: VecDeque<Rc<Entry>>,
     /// The position of the last compacted entry, just before `entries`.
-    base: LogPosition,
+    compacted_position: LogPosition,
     /// The membership at `compacted_position` and each later one in the log, oldest first. Never
     /// empty.
     memberships: Vec<Membership>,
@@ -85,7 +85,7 @@ impl Disk {
         Disk {
             vote: NO_LEADER,
             entries: VecDeque::new(),
-            base: LOG_START,
+            compacted_position: LOG_START,
             memberships: vec![initial_membership],
             snapshot: None,
             promises: Vec::new(),
@@ -96,27 +96,27 @@ impl Disk {
     /// The position of the last entry, which may be in the snapshot.
     #[must_use]
     pub fn last_position(&self) -> LogPosition {
-        self.entries.back().map_or(self.base, |entry| entry.position)
+        self.entries.back().map_or(self.compacted_position, |entry| entry.position)
     }
 
     /// The position of the last entry that was compacted into the snapshot.
     #[must_use]
-    pub fn base(&self) -> LogPosition {
-        self.base
+    pub fn compacted_position(&self) -> LogPosition {
+        self.compacted_position
     }
 
     /// The entry at an index, unless it is compacted or beyond the end of the log.
     #[must_use]
     pub fn entry(&self, index: u64) -> Option<&Rc<Entry>> {
-        self.entries.get(index.checked_sub(self.base.index + 1)? as usize)
+        self.entries.get(index.checked_sub(self.compacted_position.index + 1)? as usize)
     }
 
     /// The position of the entry at an index. `None` before the last compacted entry, and beyond
     /// the end of the log.
     #[must_use]
     pub fn position(&self, index: u64) -> Option<LogPosition> {
-        if index == self.base.index {
-            return Some(self.base);
+        if index == self.compacted_position.index {
+            return Some(self.compacted_position);
         }
         self.entry(index).map(|entry| entry.position)
     }
@@ -138,9 +138,10 @@ impl Disk {
 
     /// Drops every entry after this index.
     pub fn truncate(&mut self, index: u64) {
-        let retained_count = index.saturating_sub(self.base.index) as usize;
+        let retained_count = index.saturating_sub(self.compacted_position.index) as usize;
         self.entries.truncate(retained_count);
-        self.durable.last_index = self.durable.last_index.min(index.max(self.base.index));
+        self.durable.last_index =
+            self.durable.last_index.min(index.max(self.compacted_position.index));
         while self.memberships.len() > 1 && self.membership().id.0 > LogIndex(index) {
             self.memberships.pop();
         }
@@ -162,7 +163,7 @@ impl Disk {
             // The log has diverged or is too short, so the snapshot replaces all of it.
             self.memberships.clear();
         }
-        self.base = last_position;
+        self.compacted_position = last_position;
         self.memberships.retain(|membership| membership.id > snapshot.membership.id);
         self.memberships.insert(0, snapshot.membership.clone());
         // A snapshot is renamed into place only after it was flushed.

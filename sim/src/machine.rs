@@ -159,7 +159,7 @@ impl Machine {
             address: self.name.clone(),
             version: if self.has_old_agent { "0.1.0" } else { "0.2.0" }.into(),
             conditions: self.conditions(),
-            completed_health_check: self.health_checks.completed_number,
+            completed_health_check_number: self.health_checks.completed_number,
             setup: None,
             path_results: None,
             evacuation: None,
@@ -278,7 +278,7 @@ impl World {
             {
                 self.record_coverage("strict attempt killed at its deadline");
             }
-            self.kill_shim(machine_index, id);
+            self.kill_assignment(machine_index, id);
         }
         self.schedule_deadline_check(machine_index);
     }

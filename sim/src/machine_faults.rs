@@ -47,7 +47,7 @@ const SERIES_GAP_US: Micros = 3 * SECOND;
 /// How long a coordinator may still refuse renewals after it is reachable again. It may have
 /// promised not to renew the lease, and that promise holds until the leader has committed the
 /// node's next lease.
-const PROMISE_LIFT_DELAY_US: Micros = 5 * SECOND;
+const RENEWAL_REFUSAL_US_MAX: Micros = 5 * SECOND;
 
 /// The time within which an agent must find a working route to a coordinator, if there is one.
 const REROUTE_TIMEOUT_US: Micros = 10 * SECOND;
@@ -133,7 +133,7 @@ impl World {
                 };
                 let unreachable_at_us =
                     self.truth.last_unreachable_at_us.get(&(machine_index, member_index));
-                unreachable_at_us.is_none_or(|at_us| at_us + PROMISE_LIFT_DELAY_US <= self.now_us)
+                unreachable_at_us.is_none_or(|at_us| at_us + RENEWAL_REFUSAL_US_MAX <= self.now_us)
             };
             let is_reachable = has_leader && membership.is_majority(accepts_renewals);
             self.truth.set_fault_active(

@@ -9,13 +9,13 @@ use std::process::ExitCode;
 use std::time::Instant;
 use yard_common::format_duration;
 use yard_common::spec::time::DurationMs;
-use yard_sim::coverage::{Coverage, POINTS};
-use yard_sim::cuts;
+use yard_sim::coverage::{ALL_POINTS, Coverage};
 use yard_sim::mutants::{self, MUTANTS, Verdict};
+use yard_sim::partitions;
 use yard_sim::pools;
 use yard_sim::replay::{self, Outcome, Settings};
 use yard_sim::runner::{Totals, install_panic_hook, run_seed, run_seeds};
-use yard_sim::{shared, traces};
+use yard_sim::{shared_cluster, traces};
 
 /// Whole clusters in virtual time, from one seed each.
 #[derive(Debug, Parser)]
@@ -149,14 +149,17 @@ fn main() -> ExitCode {
             activate_requested_mutant(args.mutant.as_deref()) && run_selected_seeds(&args)
         }
         SimCommand::Cuts { count, mutant } => {
-            activate_requested_mutant(mutant.as_deref()) && run_cuts(count)
+            activate_requested_mutant(mutant.as_deref()) && run_partition_simulation(count)
         }
         SimCommand::Pools(args) => {
             run_schedules("pools", pools::run_seed, pools::COVERAGE_POINTS, &args)
         }
-        SimCommand::Shared(args) => {
-            run_schedules("shared", shared::run_seed, shared::COVERAGE_POINTS, &args)
-        }
+        SimCommand::Shared(args) => run_schedules(
+            "shared",
+            shared_cluster::run_seed,
+            shared_cluster::COVERAGE_POINTS,
+            &args,
+        ),
         SimCommand::Replay { options, .. } if options.trace.is_some() => replay_job_trace(&options),
         SimCommand::Replay { boot, idle, .. } => {
             compare_autoscaling_with_fixed_pool(boot.ms(), idle.ms())
@@ -188,22 +191,22 @@ fn activate_requested_mutant(mutant: Option<&str>) -> bool {
 
 /// Runs the partition simulation, `yard-sim cuts`. Like the functions of the other subcommands,
 /// returns whether it succeeded.
-fn run_cuts(partition_count: u64) -> bool {
+fn run_partition_simulation(partition_count: u64) -> bool {
     // Restore the default panic hook: this subcommand does not report panics as violations.
     drop(std::panic::take_hook());
     let started_at = Instant::now();
-    let totals = match cuts::run(partition_count) {
+    let totals = match partitions::run(partition_count) {
         Ok(totals) => totals,
         Err((seed, violation)) => {
             println!("broken {} seed {seed}: {}", violation.rule, violation.description);
             return false;
         }
     };
-    println!("trials {} trials", totals.trials);
-    println!("strict_cuts {} cuts", totals.strict_partitions);
-    println!("fenced_cuts {} cuts", totals.fenced_partitions);
-    println!("outages {} outages", totals.outages);
-    println!("nodes_lost {} nodes", totals.nodes_lost);
+    println!("trials {} trials", totals.run_count);
+    println!("strict_cuts {} cuts", totals.strict_partition_count);
+    println!("fenced_cuts {} cuts", totals.fenced_partition_count);
+    println!("outages {} outages", totals.outage_count);
+    println!("nodes_lost {} nodes", totals.lost_node_count);
     println!("fenced_overlap_longest {} ms", totals.overlap_ms_max);
     println!("elapsed {} ms", started_at.elapsed().as_millis());
     true
@@ -372,7 +375,7 @@ fn print_totals(totals: &Totals, elapsed_ms: u128) {
         println!("tasks_ended_least {tasks_min} tasks");
         println!("faults_least {faults_min} faults");
     }
-    for point in POINTS {
+    for point in ALL_POINTS {
         println!("reached_{} {} seeds", point.replace(' ', "_"), coverage.run_count(point));
     }
     println!("elapsed {}.{:03} seconds", elapsed_ms / 1_000, elapsed_ms % 1_000);

@@ -77,8 +77,8 @@ impl World {
         }
         let node = NodeId(machine_index as u32);
         let command = Command::Node(match duration_ms {
-            0 if !ends_window => NodeCommand::AgentBack(node),
-            duration_ms => NodeCommand::Maintenance { node, duration_ms },
+            0 if !ends_window => NodeCommand::AgentReconnected(node),
+            duration_ms => NodeCommand::SetMaintenance { node, duration_ms },
         });
         let waiter = Waiter::AgentMaintenance { machine_index, stream_id, duration_ms };
         self.enqueue_proposal(

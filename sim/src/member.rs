@@ -32,7 +32,7 @@ pub struct Member {
     pub disk: Disk,
     /// When the latest scheduled flush starts, and when it finishes. That flush covers all writes
     /// that arrive before its start.
-    pub next_flush_span_us: (Micros, Micros),
+    pub latest_flush_span_us: (Micros, Micros),
     /// The factor by which flushes are slower than usual.
     pub disk_slowdown_factor: u64,
     /// An injected fault: whether the next flush fails.
@@ -96,7 +96,7 @@ impl Member {
             clock,
             cluster_clock: ClusterClock::default(),
             disk: Disk::new(voters),
-            next_flush_span_us: (0, 0),
+            latest_flush_span_us: (0, 0),
             disk_slowdown_factor: 1,
             should_fail_flush: false,
             role: Role::Follower,

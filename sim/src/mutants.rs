@@ -3,7 +3,7 @@
 //! simulator must catch every one.
 
 use crate::progress::FIRST_SEARCH_SEED;
-use crate::{cuts, pools, shared};
+use crate::{partitions, pools, shared_cluster};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -292,7 +292,7 @@ pub fn try_mutant(program: &Path, mutant: &Mutant, threads: usize) -> std::io::R
             stdout.lines().find(|line| line.starts_with("broken ")).map(String::from),
         )
     };
-    if cuts::RULES.contains(&mutant.caught_by) {
+    if partitions::RULES.contains(&mutant.caught_by) {
         // A control run without the mutant is not needed, since `scripts/test` does one.
         let violation = find_violation(&["cuts"], Some(mutant.name))?;
         return Ok(violation.map_or(Verdict::Missed, Verdict::Caught));
@@ -300,7 +300,7 @@ pub fn try_mutant(program: &Path, mutant: &Mutant, threads: usize) -> std::io::R
     let threads = threads.to_string();
     let (subcommand, seed_count) = if pools::INVARIANTS.contains(&mutant.caught_by) {
         ("pools", SHORT_RUN_SEED_COUNT_MAX)
-    } else if shared::INVARIANTS.contains(&mutant.caught_by) {
+    } else if shared_cluster::INVARIANTS.contains(&mutant.caught_by) {
         ("shared", SHORT_RUN_SEED_COUNT_MAX)
     } else {
         ("run", SEED_COUNT_MAX)

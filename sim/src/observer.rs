@@ -16,10 +16,10 @@ use yard_common::state::{NodeState, TaskState};
 use yard_core::agent::{AssignmentId, Fence, ObservedExit, ReportKind};
 use yard_core::command::{
     AccessCommand, Actor, ClusterCommand, Command, ConfigCommand, Envelope, FEATURE_LEVEL_MAX,
-    FeatureLevelRaise, Grant, JobCommand, NodeCommand, NodeReport, PoolConfig, QueueConfig,
-    Rejection, Reply, Role, TokenScope,
+    FeatureLevelRaise, JobCommand, NodeCommand, NodeReportBatch, PoolConfig, QueueConfig,
+    Rejection, Reply, Role, RoleGrant, TokenScope,
 };
-use yard_core::event::{Applied, Event};
+use yard_core::event::{ApplyResult, Event};
 use yard_core::state::State;
 use yard_scheduler::{RoundResult, SchedulerInputs};
 
@@ -109,7 +109,12 @@ impl World {
 
     /// Passes the membership and lease changes of an applied command to a coordinator's lease
     /// grantor.
-    fn update_lease_grantor(&mut self, member_index: usize, command: &Command, applied: &Applied) {
+    fn update_lease_grantor(
+        &mut self,
+        member_index: usize,
+        command: &Command,
+        applied: &ApplyResult,
+    ) {
         let now_us = self.now_us;
         let member = &mut self.members[member_index];
         let local_now_ms = member.local_now_ms(now_us);
@@ -150,7 +155,7 @@ impl World {
         (log_index, command_index): (u64, usize),
         envelope: &Envelope,
         command: &Command,
-        applied: &Applied,
+        applied: &ApplyResult,
     ) {
         self.stats.commands_applied += 1;
         self.write_trace(|_| {
@@ -249,7 +254,7 @@ impl World {
         &mut self,
         member_index: usize,
         command: &Command,
-        applied: &Applied,
+        applied: &ApplyResult,
     ) {
         match command {
             Command::Plan(plan) if plan.node_additions.is_some() => {
@@ -258,13 +263,14 @@ impl World {
             Command::Node(NodeCommand::LiftLeasePromises(_)) if applied.reply.is_ok() => {
                 self.record_coverage("promise lifted");
             }
-            Command::Node(NodeCommand::ReachableAgain { .. }) if applied.reply.is_ok() => {
+            Command::Node(NodeCommand::MarkReachable { .. }) if applied.reply.is_ok() => {
                 self.record_coverage("node returned");
             }
             Command::Node(NodeCommand::UpdateInventory { node, inventory })
                 if applied.reply.is_ok() =>
             {
-                let used = self.members[member_index].state.nodes.get(*node).map(|node| node.used);
+                let used =
+                    self.members[member_index].state.nodes.get(*node).map(|node| node.used_amounts);
                 if used.is_some_and(|used| !used.fits(&inventory.amounts)) {
                     self.record_coverage("machine had less than its jobs held");
                 }
@@ -438,7 +444,7 @@ impl World {
                 .push((Actor::Leader, Command::Cluster(ClusterCommand::RaiseFeatureLevel(raise))));
         }
         for name in ["ada", "bob"] {
-            let grants = vec![Grant { workspace: None, role: Role::User }];
+            let grants = vec![RoleGrant { workspace: None, role: Role::User }];
             let add_user = AccessCommand::AddUser { name: name.into(), unix_login: None, grants };
             commands.push((admin, Command::Access(add_user)));
         }
@@ -452,7 +458,7 @@ impl World {
             let token = TokenId::from_u128(machine_index as u128 + 1);
             let secret_sha256 = [7; 32];
             let pool = PoolId(0);
-            let scope = TokenScope::Join(pool);
+            let scope = TokenScope::JoinPool(pool);
             let add_token =
                 AccessCommand::AddToken { token, secret_sha256, scope, lifetime_ms: 60_000 };
             commands.push((admin, Command::Access(add_token)));
@@ -470,8 +476,8 @@ impl World {
 /// The coverage points that an accepted batch of reports has reached, given the state after it.
 fn report_coverage_points(
     state: &State,
-    batch: &NodeReport,
-    applied: &Applied,
+    batch: &NodeReportBatch,
+    applied: &ApplyResult,
 ) -> Vec<&'static str> {
     let has_attempt_ended_as = |expected_cause: ExitCause| {
         applied.events.iter().any(

@@ -13,11 +13,11 @@ use yard_core::state::{Allocation, QuotaKey, State};
 /// passes through `Stopping`.
 #[must_use]
 pub fn may_have_started(allocation: &Allocation) -> bool {
-    allocation.started_tasks > 0
+    allocation.started_task_count > 0
         || match allocation.state {
             AttemptState::Preparing => false,
             AttemptState::Running => allocation.assignments.len() > 1,
-            AttemptState::Stopping | AttemptState::Ended => allocation.startable_tasks > 0,
+            AttemptState::Stopping | AttemptState::Ended => allocation.startable_task_count > 0,
         }
 }
 
@@ -40,7 +40,7 @@ pub fn usage_keys_in_scope(state: &State, scope: QuotaScope) -> impl Iterator<It
 fn is_usage_above_limit(state: &State, scope: QuotaScope, limit: &QuotaLimits) -> bool {
     usage_keys_in_scope(state, scope).any(|key| {
         let usage = state.quota_table.get(key);
-        limit.tasks.is_some_and(|max| usage.tasks > max)
+        limit.tasks.is_some_and(|max| usage.task_count > max)
             || limit.gpu_parts.is_some_and(|max| usage.gpu_parts > max)
     })
 }

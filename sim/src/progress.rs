@@ -47,7 +47,7 @@ impl World {
                 parameter_names,
                 objective,
                 gpu_time_max,
-                extends: None,
+                extended_search: None,
                 memory_bytes: 0,
             }));
             let group = &mut compiled.shape.groups[0];
@@ -122,11 +122,11 @@ impl World {
                 Some(Permit::Work(grant)) => {
                     let newly_completed_units =
                         self.rng.between(1, 2).min(grant.units.len() as u64);
-                    let completed_units = grant.completed_units + newly_completed_units as u32;
+                    let completed_units = grant.completed_unit_count + newly_completed_units as u32;
                     Progress::Work(WorkReport {
-                        completed_units,
-                        listed_items: 20,
-                        failed_items: 0,
+                        completed_unit_count: completed_units,
+                        listed_item_count: 20,
+                        failed_item_count: 0,
                     })
                 }
                 None => Progress::Work(WorkReport::default()),

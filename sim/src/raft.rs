@@ -48,7 +48,7 @@ impl World {
         member.leader_hint = None;
         member.last_leader_contact_at_us = now_us;
         member.matched_index = 0;
-        member.next_flush_span_us = (now_us, now_us);
+        member.latest_flush_span_us = (now_us, now_us);
         member.scheduler_cache = Default::default();
         let snapshot = member.disk.snapshot.clone();
         match &snapshot {
@@ -162,14 +162,14 @@ impl World {
         let flush_duration_us =
             self.rng.log_uniform(200, 6_000) * self.members[member_index].disk_slowdown_factor;
         let member = &mut self.members[member_index];
-        let (last_flush_starts_at_us, last_flush_ends_at_us) = member.next_flush_span_us;
+        let (last_flush_starts_at_us, last_flush_ends_at_us) = member.latest_flush_span_us;
         if self.now_us >= last_flush_starts_at_us {
             // The last flush has already started, so this write needs a new one. The new flush
             // covers all writes that arrive before it starts.
             let starts_at_us = last_flush_ends_at_us.max(self.now_us);
-            member.next_flush_span_us = (starts_at_us, starts_at_us + flush_duration_us);
+            member.latest_flush_span_us = (starts_at_us, starts_at_us + flush_duration_us);
         }
-        let (_, done_at_us) = member.next_flush_span_us;
+        let (_, done_at_us) = member.latest_flush_span_us;
         let start_count = member.start_count;
         self.event_queue.schedule_at(
             done_at_us,
@@ -431,7 +431,7 @@ impl World {
         let member = &mut self.members[member_index];
         let last_index = member.disk.last_position().index;
         let commit_index = member.commit_index;
-        let base = member.disk.base();
+        let base = member.disk.compacted_position();
         let Role::Leader(leadership) = &mut member.role else { return };
         let leader = leadership.id;
         let progress = &mut leadership.follower_progress[follower_index];
@@ -504,7 +504,7 @@ impl World {
             return self.send(Party::Member(member_index), from, refusal(vote, 0));
         }
         let member = &mut self.members[member_index];
-        let base_index = member.disk.base().index;
+        let base_index = member.disk.compacted_position().index;
         if previous_position.index >= base_index
             && member.disk.position(previous_position.index) != Some(previous_position)
         {
@@ -709,7 +709,7 @@ impl World {
     /// Writes a snapshot of a member's state, and compacts its log up to that point.
     pub fn take_snapshot(&mut self, member_index: usize) {
         let member = &mut self.members[member_index];
-        if !member.is_up || member.last_applied.index == member.disk.base().index {
+        if !member.is_up || member.last_applied.index == member.disk.compacted_position().index {
             return;
         }
         let bytes = member.state.to_bytes();
@@ -734,7 +734,7 @@ impl World {
                 member.disk.entry(next_index).map(Rc::clone).expect("committed entries are kept");
             self.apply_entry(member_index, &entry);
             let member = &self.members[member_index];
-            if member.last_applied.index - member.disk.base().index
+            if member.last_applied.index - member.disk.compacted_position().index
                 >= self.scenario.snapshot_interval_entries
             {
                 self.take_snapshot(member_index);
@@ -745,7 +745,7 @@ impl World {
     /// Whether the log still has the command that initializes the cluster.
     #[must_use]
     pub fn log_has_initialize_command(disk: &Disk) -> bool {
-        let first_index = disk.base().index + 1;
+        let first_index = disk.compacted_position().index + 1;
         let entries =
             (first_index..=disk.last_position().index).filter_map(|index| disk.entry(index));
         let mut commands = entries.flat_map(|entry| &entry.commands);

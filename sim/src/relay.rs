@@ -14,7 +14,7 @@ const DIRECT_RETRY_DELAY_US: Micros = 10 * SECOND;
 #[derive(Clone, Copy, Debug)]
 pub struct Route {
     /// The index of the coordinator that relays the connection; `None` for a direct connection.
-    pub relay: Option<usize>,
+    pub relay_index: Option<usize>,
     chosen_at_us: Micros,
     last_response_at_us: Micros,
 }
@@ -23,7 +23,7 @@ impl Route {
     /// A direct route.
     #[must_use]
     pub fn new(now_us: Micros) -> Route {
-        Route { relay: None, chosen_at_us: now_us, last_response_at_us: now_us }
+        Route { relay_index: None, chosen_at_us: now_us, last_response_at_us: now_us }
     }
 }
 
@@ -38,7 +38,7 @@ impl World {
             }
             _ => return None,
         };
-        self.machines[machine_index].agent.as_ref()?.routes[member_index].relay
+        self.machines[machine_index].agent.as_ref()?.routes[member_index].relay_index
     }
 
     /// Whether the network connects two parties in both directions.
@@ -75,7 +75,7 @@ impl World {
             let route = agent.routes[member_index];
             let is_unresponsive =
                 now_us > route.last_response_at_us.max(route.chosen_at_us) + RESPONSE_TIMEOUT_US;
-            let is_direct_link_restored = route.relay.is_some()
+            let is_direct_link_restored = route.relay_index.is_some()
                 && now_us > route.chosen_at_us + DIRECT_RETRY_DELAY_US
                 && self.members[member_index].is_up
                 && self.are_linked(Party::Machine(machine_index), Party::Member(member_index));
@@ -83,7 +83,7 @@ impl World {
                 continue;
             }
             let usable_relay = |(relay_index, relay_route): (usize, &Route)| {
-                let is_direct = relay_route.relay.is_none() && relay_index != member_index;
+                let is_direct = relay_route.relay_index.is_none() && relay_index != member_index;
                 let is_responsive = now_us <= relay_route.last_response_at_us + RESPONSE_TIMEOUT_US;
                 (is_direct && is_responsive).then_some(relay_index)
             };
@@ -99,7 +99,7 @@ impl World {
             }
             if let Some(agent) = &mut self.machines[machine_index].agent {
                 agent.routes[member_index] =
-                    Route { relay: chosen_relay, chosen_at_us: now_us, ..route };
+                    Route { relay_index: chosen_relay, chosen_at_us: now_us, ..route };
             }
         }
     }

@@ -43,7 +43,7 @@ pub struct Scenario {
 }
 
 /// The number of coordinators to which a smaller cluster grows.
-pub const VOTERS_MIN: usize = 3;
+pub const GROWN_VOTER_COUNT: usize = 3;
 
 /// Each run must apply at least this many commands.
 pub const COMMANDS_MIN: u64 = 2_000;

@@ -99,7 +99,7 @@ impl Shim {
     /// The time by which the shim must have killed its ranks under this lease.
     #[must_use]
     pub fn kill_deadline_ms(&self, lease_deadlines: &LeaseDeadlines) -> u64 {
-        lease_deadlines.deadline_ms(self.isolation, self.lease_extra_ms)
+        lease_deadlines.kill_at_ms(self.isolation, self.lease_extra_ms)
     }
 
     /// Whether the shim would still kill its ranks at the lease deadline.
@@ -200,7 +200,8 @@ impl World {
         let started_count = shim.started_count;
         let boot_count = machine.boot_count;
         let task = shim.last_started_task();
-        let (run_duration_us, _) = self.truth.natural_outcome(machine_index, job, id.group, task);
+        let (run_duration_us, _) =
+            self.truth.natural_outcome(machine_index, job, id.group_index, task);
         self.observe_ranks_started(machine_index, id, job, task);
         self.schedule_shim_work(machine_index, id, run_duration_us, ShimWork::RanksFinished);
         self.schedule_time_limit_check(machine_index, id);
@@ -321,7 +322,7 @@ impl World {
     }
 
     /// Kills all processes of an assignment. If it has none, reports it as reaped immediately.
-    pub fn kill_shim(&mut self, machine_index: usize, id: AssignmentId) {
+    pub fn kill_assignment(&mut self, machine_index: usize, id: AssignmentId) {
         let boot_count = self.machines[machine_index].boot_count;
         let Some(shim) = self.machines[machine_index].shims.get_mut(&id) else {
             return self.send_shim_event(machine_index, boot_count, id, ShimEvent::Reaped);
@@ -337,7 +338,7 @@ impl World {
     }
 
     /// Removes a shim's record. Its ranks must not be running.
-    pub fn release_shim(&mut self, machine_index: usize, id: AssignmentId) {
+    pub fn remove_shim_record(&mut self, machine_index: usize, id: AssignmentId) {
         let removed_shim = self.machines[machine_index].shims.remove(&id);
         let is_running = removed_shim.is_some_and(|shim| shim.is_running);
         assert!(
@@ -444,7 +445,7 @@ impl World {
             }
             _ => {
                 let (_, natural_cause) =
-                    self.truth.natural_outcome(machine_index, job, id.group, task);
+                    self.truth.natural_outcome(machine_index, job, id.group_index, task);
                 natural_cause
             }
         };

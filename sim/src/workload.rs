@@ -13,7 +13,7 @@ use yard_core::command::{
     NodeCommand, TokenScope,
 };
 use yard_core::job::{
-    Array, CheckpointPolicy, CompiledJob, Dependencies, Group, Isolation, IsolationClass,
+    Array, CheckpointPolicy, CompiledJob, Dependencies, Group, IsolationClass, IsolationPolicy,
     NodeSelector, RequestedAmount, Sizing, SuccessRule, TaskShape,
 };
 use yard_core::notice::{NoticeKind, NoticeReport};
@@ -197,7 +197,7 @@ impl Workload {
             retry,
             grace_ms: self.rng.pick(&[0, 1_000, 3_000]),
             prepare_timeout_ms: 30_000,
-            isolation: Isolation {
+            isolation: IsolationPolicy {
                 class: isolation_class,
                 lease_ms: isolation_draw.is_multiple_of(12).then_some(6_000),
             },
@@ -335,11 +335,13 @@ impl Workload {
             }
             3..9 if !is_cordoned => NodeCommand::Undrain(node),
             3..9 => NodeCommand::RequestHealthCheck(node),
-            9 => NodeCommand::AgentBack(node),
+            9 => NodeCommand::AgentReconnected(node),
             13 => NodeCommand::DrainGpu { node, gpu_uuid, reason },
             14 => NodeCommand::UndrainGpu { node, gpu_uuid },
             10 => NodeCommand::ShuttingDown { node, duration_ms: self.rng.pick(&[500, 9_000]) },
-            _ => NodeCommand::Maintenance { node, duration_ms: self.rng.pick(&[0, 2_000, 6_000]) },
+            _ => {
+                NodeCommand::SetMaintenance { node, duration_ms: self.rng.pick(&[0, 2_000, 6_000]) }
+            }
         })
     }
 
@@ -385,7 +387,7 @@ fn add_spares_or_elasticity(compiled: &mut CompiledJob, request_number: u64) {
     };
     compiled.shape.groups[0].nodes_max += extra_nodes;
     let regrow_after_ms = [0, 1_000, 4_000][(request_number / 6 % 3) as usize];
-    compiled.sizing = Some(Sizing { group_index: 0, spares, regrow_after_ms });
+    compiled.sizing = Some(Sizing { group_index: 0, spare_count: spares, regrow_after_ms });
 }
 
 /// A group of `node_count` nodes, each with one rank and `cpus_per_node` CPUs.

@@ -28,19 +28,19 @@ const FINISH_TIMEOUT_US: Micros = 2_400 * SECOND;
 
 /// The true time after which faults stop, even if the run has applied fewer commands than its
 /// scenario's target.
-const BUSY_PHASE_MAX_US: Micros = 150 * SECOND;
+const FAULTING_PHASE_MAX_US: Micros = 150 * SECOND;
 
 /// The phase of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
     /// Clients send requests, and faults are injected.
-    Busy,
+    Faulting,
     /// Faults have stopped. Clients keep submitting, and the earlier jobs must finish nevertheless.
-    Healing,
+    Recovering,
     /// Clients have stopped too, and all jobs must finish.
-    Closing,
+    Settling,
     /// All jobs have finished.
-    Over,
+    Finished,
 }
 
 /// The counters of a run.
@@ -110,9 +110,9 @@ pub struct World {
     /// if the coordinator was down, or its cluster time was far behind.
     pub start_counts_at_last_stamp: Vec<u32>,
     /// The number of control streams that agents have opened, and so the id of the latest.
-    pub streams_opened: u64,
+    pub opened_stream_count: u64,
     /// The number of sessions that leaders have opened.
-    pub sessions_opened: u64,
+    pub opened_session_count: u64,
     /// The run's counters.
     pub stats: Stats,
     /// The coverage points that the run has reached.
@@ -152,7 +152,7 @@ impl World {
             event_queue: EventQueue::default(),
             fault_rng: Rng::new(seed, fault_rng_stream),
             rival_candidates: None,
-            phase: Phase::Busy,
+            phase: Phase::Faulting,
             pending_replacement: None,
             net: Network::new(members.len(), machines.len(), clients.len()),
             members,
@@ -166,8 +166,8 @@ impl World {
             violation: None,
             highest_applied_index: 0,
             start_counts_at_last_stamp: Vec::new(),
-            streams_opened: 0,
-            sessions_opened: 0,
+            opened_stream_count: 0,
+            opened_session_count: 0,
             stats: Stats::default(),
             coverage: Coverage::default(),
             trace: should_trace.then(String::new),
@@ -200,7 +200,7 @@ impl World {
         }
         self.schedule_after(3 * SECOND, Event::Fault(FaultEvent::InjectNext));
         self.schedule_after(SECOND, Event::SuperviseRun);
-        while self.phase != Phase::Over && self.violation.is_none() {
+        while self.phase != Phase::Finished && self.violation.is_none() {
             let Some((at_us, event)) = self.event_queue.pop() else { break };
             self.now_us = at_us;
             self.truth.now_us = at_us;
@@ -361,7 +361,9 @@ impl World {
             Message::Reports { stream_id, batch_number, reports } => {
                 self.on_reports(member_index, sender_index, stream_id, batch_number, reports);
             }
-            Message::ForwardedCommands { commands } => self.on_forward(member_index, commands),
+            Message::ForwardedCommands { commands } => {
+                self.on_forwarded_commands(member_index, commands)
+            }
             Message::MaintenanceRequest { stream_id, duration_ms, ends_window } => {
                 self.on_maintenance_request(
                     member_index,
@@ -470,28 +472,28 @@ impl World {
             self.audit_latest_state();
         }
         match self.phase {
-            Phase::Busy => {
+            Phase::Faulting => {
                 self.grow_cluster_if_due();
                 let has_enough_commands =
                     self.stats.commands_applied >= self.scenario.commands_target;
-                let is_overdue = self.now_us > BUSY_PHASE_MAX_US;
+                let is_overdue = self.now_us > FAULTING_PHASE_MAX_US;
                 if (has_enough_commands || is_overdue) && self.stats.faults_injected >= FAULTS_MIN {
                     let last_job = self.truth.jobs.last_key_value();
                     self.first_job_after_faults =
                         last_job.map_or(JobId(0), |(id, _)| JobId(id.0 + 1));
-                    self.enter_phase(Phase::Healing);
+                    self.enter_phase(Phase::Recovering);
                     self.heal_all_faults();
                 }
             }
-            Phase::Healing => {
+            Phase::Recovering => {
                 // Faults that were scheduled during the `Faulting` phase may have occurred since.
                 self.heal_all_faults();
                 match self.describe_unfinished_early_job() {
                     Some(unfinished_work) => self.check_finish_timeout(unfinished_work),
-                    None => self.enter_phase(Phase::Closing),
+                    None => self.enter_phase(Phase::Settling),
                 }
             }
-            Phase::Closing => {
+            Phase::Settling => {
                 self.heal_all_faults();
                 if let Some(unfinished_work) = self.describe_unsettled_state() {
                     self.settled_at_us = None;
@@ -499,12 +501,12 @@ impl World {
                 } else if *self.settled_at_us.get_or_insert(self.now_us) + 3 * SECOND <= self.now_us
                 {
                     self.observe_end_of_run();
-                    self.phase = Phase::Over;
+                    self.phase = Phase::Finished;
                 }
             }
-            Phase::Over => {}
+            Phase::Finished => {}
         }
-        let wait_us = if self.phase == Phase::Busy { SECOND } else { 500 * MS };
+        let wait_us = if self.phase == Phase::Faulting { SECOND } else { 500 * MS };
         self.schedule_after(wait_us, Event::SuperviseRun);
     }
 
@@ -524,7 +526,7 @@ impl World {
             return None;
         }
         let work_per_job_us = self.members[member_index].state.jobs.iter().map(|(id, job)| {
-            let unfinished_tasks = job.tasks.range().len - job.tasks.counts().finished();
+            let unfinished_tasks = job.tasks.range().len - job.tasks.counts().finished_count();
             let attempts_max = 1 + u64::from(job.compiled.retry.user);
             let run_time_range_ms =
                 self.truth.jobs.get(&id).map(|job_truth| job_truth.behavior.run_time_range_ms);

@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn jobs_run_as_root_only_if_the_policy_allows_it_as_root() {
+    fn an_account_with_uid_0_needs_the_policys_permission_as_root() {
         assert!(geteuid().is_root(), "this test needs root: run it with sudo");
         let error = resolve(Some("root"), &strict_policy(&["toor".into()])).unwrap_err();
         assert!(matches!(error, PrepareError::RootAccount { .. }), "{error}");

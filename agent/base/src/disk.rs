@@ -42,15 +42,15 @@ pub(crate) fn has_less_free_than(path: &Path, percent: u32) -> bool {
 }
 
 /// The number of bytes in `percent` of a disk's capacity.
-pub fn percent_of_capacity(path: &Path, percent: u64) -> u64 {
+pub fn capacity_percent_to_bytes(path: &Path, percent: u64) -> u64 {
     let bytes = statvfs(path).map_or(0, |stat| stat.f_blocks.saturating_mul(stat.f_frsize));
     bytes / 100 * percent
 }
 
 /// The free bytes in excess of a reserve of `percent` of the disk.
-pub fn free_above_reserve(path: &Path, percent: u32) -> u64 {
+pub fn free_bytes_above_reserve(path: &Path, percent: u32) -> u64 {
     let free_bytes = statvfs(path).map_or(0, |stat| stat.f_bavail.saturating_mul(stat.f_frsize));
-    free_bytes.saturating_sub(percent_of_capacity(path, percent.into()))
+    free_bytes.saturating_sub(capacity_percent_to_bytes(path, percent.into()))
 }
 
 fn shortage_below(path: &Path, percent: u32) -> Option<Shortage> {
@@ -72,7 +72,7 @@ fn shortage_below(path: &Path, percent: u32) -> Option<Shortage> {
 /// The disk usage of a directory's contents, in bytes. Counting stops once the total exceeds
 /// `bytes_max`. Unreadable entries and deleted files, even open ones, are not counted. A file with
 /// two hard links counts twice. A tree deeper than `DISK_DEPTH_MAX` yields `u64::MAX`.
-pub fn usage(path: &Path, bytes_max: u64) -> u64 {
+pub fn usage_bytes(path: &Path, bytes_max: u64) -> u64 {
     let Ok(directory) = WalkRoot::open(path).and_then(|root| root.entry().open_directory()) else {
         return 0;
     };
@@ -111,21 +111,21 @@ mod tests {
     fn usage_counts_the_contents_and_follows_no_symlinks() {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path();
-        assert_eq!(usage(root, u64::MAX), 0);
+        assert_eq!(usage_bytes(root, u64::MAX), 0);
         fs::create_dir_all(root.join("a/b")).unwrap();
         fs::write(root.join("a/b/file"), vec![1; 100_000]).unwrap();
-        let initial_bytes = usage(root, u64::MAX);
+        let initial_bytes = usage_bytes(root, u64::MAX);
         assert!((100_000..200_000).contains(&initial_bytes), "{initial_bytes}");
         std::os::unix::fs::symlink("/usr", root.join("link")).unwrap();
         std::os::unix::fs::symlink("..", root.join("a/b/up")).unwrap();
         fs::File::create(root.join("hole")).unwrap().set_len(1 << 40).unwrap();
-        let bytes_with_links = usage(root, u64::MAX);
+        let bytes_with_links = usage_bytes(root, u64::MAX);
         assert!(
             (initial_bytes..initial_bytes + 3 * 8_192).contains(&bytes_with_links),
             "{bytes_with_links} after {initial_bytes}"
         );
-        assert_eq!(usage(&root.join("link"), u64::MAX), 0);
-        assert_eq!(usage(&root.join("missing"), u64::MAX), 0);
+        assert_eq!(usage_bytes(&root.join("link"), u64::MAX), 0);
+        assert_eq!(usage_bytes(&root.join("missing"), u64::MAX), 0);
     }
 
     #[test]
@@ -134,9 +134,9 @@ mod tests {
         for name in 0..100 {
             fs::write(directory.path().join(name.to_string()), "").unwrap();
         }
-        assert!(usage(directory.path(), u64::MAX) >= 100 * DISK_ENTRY_BYTES_MIN);
+        assert!(usage_bytes(directory.path(), u64::MAX) >= 100 * DISK_ENTRY_BYTES_MIN);
         let bytes_max = 10 * DISK_ENTRY_BYTES_MIN;
-        let counted_bytes = usage(directory.path(), bytes_max);
+        let counted_bytes = usage_bytes(directory.path(), bytes_max);
         assert!(
             (bytes_max..bytes_max + 8_192 + DISK_ENTRY_BYTES_MIN).contains(&counted_bytes),
             "{counted_bytes}"
@@ -149,7 +149,7 @@ mod tests {
         let mut path = directory.path().to_path_buf();
         (0..DISK_DEPTH_MAX + 1).for_each(|_| path.push("d"));
         fs::create_dir_all(&path).unwrap();
-        assert_eq!(usage(directory.path(), u64::MAX), u64::MAX);
+        assert_eq!(usage_bytes(directory.path(), u64::MAX), u64::MAX);
     }
 
     #[test]

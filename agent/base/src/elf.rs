@@ -8,7 +8,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 /// The length limit for reading a string, such as a library name or a search path.
-const NAME_BYTES_MAX: usize = 256;
+const STRING_BYTES_MAX: usize = 256;
 /// The limit on the entries that are read from a table. Only a damaged file has more.
 const TABLE_ENTRIES_MAX: u64 = 4_096;
 
@@ -46,7 +46,7 @@ pub fn run_path_directories(program: &Path, readable_path: &Path) -> Vec<PathBuf
 
 /// The content of a small section; `None` if the file has no such section, or is damaged.
 pub fn read_section(file: File, name: &str) -> Option<Vec<u8>> {
-    ElfFile(file).section(name)
+    ElfFile(file).read_section(name)
 }
 
 /// The strings of the dynamic section's entries with these tags.
@@ -124,7 +124,7 @@ impl ElfFile {
         identification == Some(u64::from_le_bytes(*b"\x7fELF\x02\x01\0\0"))
     }
 
-    fn section(&self, name: &str) -> Option<Vec<u8>> {
+    fn read_section(&self, name: &str) -> Option<Vec<u8>> {
         if !self.is_supported() {
             return None;
         }
@@ -196,7 +196,7 @@ impl ElfFile {
 
     /// Reads a NUL-terminated string.
     fn string_at(&self, offset: u64) -> Option<String> {
-        let mut bytes = [0; NAME_BYTES_MAX];
+        let mut bytes = [0; STRING_BYTES_MAX];
         let read_len = self.0.read_at(&mut bytes, offset).ok()?;
         let len = bytes[..read_len].iter().position(|byte| *byte == 0)?;
         Some(String::from_utf8_lossy(&bytes[..len]).into_owned())

@@ -37,7 +37,7 @@ pub enum FrameError {
 
 /// Whether a file is valid up to its end, and if not, why parsing stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FileEnd {
+pub enum FileIntegrity {
     /// The file ends with a complete frame.
     Clean,
     /// The file ends in the middle of a frame: the writer or the machine crashed.
@@ -52,11 +52,11 @@ pub struct ParsedFile {
     /// The valid frames in order, each as its kind and the byte range of its body.
     pub frames: Vec<(u16, Range<usize>)>,
     /// Whether the file is valid up to its end.
-    pub end: FileEnd,
+    pub integrity: FileIntegrity,
     /// The length of the valid part of the file, up to the end of the last valid frame.
     pub valid_len: usize,
     /// The checksum state for appending the next frame.
-    pub chain: ChecksumChain,
+    pub checksum_chain: ChecksumChain,
 }
 
 /// The running checksum, which the next frame's checksum covers.
@@ -114,22 +114,17 @@ pub fn parse_file(
     while offset < bytes.len() {
         let Some((kind, body, crc)) = frame_at(bytes, offset, checksum_chain) else {
             let integrity = if is_followed_by_valid_frame(bytes, offset) {
-                FileEnd::Damaged
+                FileIntegrity::Damaged
             } else {
-                FileEnd::Torn
+                FileIntegrity::Torn
             };
-            return Ok(ParsedFile {
-                frames,
-                end: integrity,
-                valid_len: offset,
-                chain: checksum_chain,
-            });
+            return Ok(ParsedFile { frames, integrity, valid_len: offset, checksum_chain });
         };
         offset = body.end;
         checksum_chain = ChecksumChain(crc);
         frames.push((kind, body));
     }
-    Ok(ParsedFile { frames, end: FileEnd::Clean, valid_len: offset, chain: checksum_chain })
+    Ok(ParsedFile { frames, integrity: FileIntegrity::Clean, valid_len: offset, checksum_chain })
 }
 
 /// The kind, body range and checksum of the frame at `offset`, if it is complete and its checksum
@@ -195,7 +190,7 @@ mod tests {
     fn frames_round_trip() {
         let (bytes, _) = file_with_frames(4);
         let parsed = parse_file(&bytes, MAGIC, VERSION).unwrap();
-        assert_eq!((parsed.end, parsed.valid_len), (FileEnd::Clean, bytes.len()));
+        assert_eq!((parsed.integrity, parsed.valid_len), (FileIntegrity::Clean, bytes.len()));
         let kinds: Vec<u16> = parsed.frames.iter().map(|(kind, _)| *kind).collect();
         assert_eq!(kinds, [0, 1, 2, 3]);
         let (_, third_body) = parsed.frames[2].clone();
@@ -210,7 +205,11 @@ mod tests {
             let parsed = parse_file(&bytes[..len], MAGIC, VERSION).unwrap();
             assert_eq!(parsed.frames.len(), complete_count, "{len}");
             let is_clean = len == FILE_HEADER_LEN || frame_ends.contains(&len);
-            assert_eq!(parsed.end, if is_clean { FileEnd::Clean } else { FileEnd::Torn }, "{len}");
+            assert_eq!(
+                parsed.integrity,
+                if is_clean { FileIntegrity::Clean } else { FileIntegrity::Torn },
+                "{len}"
+            );
         }
         assert_eq!(parse_file(&bytes[..9], MAGIC, VERSION).unwrap_err(), FrameError::InvalidHeader);
     }
@@ -222,14 +221,17 @@ mod tests {
             let mut corrupted = bytes.clone();
             corrupted[bit / 8] ^= 1 << (bit % 8);
             let parsed = parse_file(&corrupted, MAGIC, VERSION).unwrap();
-            assert_ne!(parsed.end, FileEnd::Clean, "bit {bit}");
+            assert_ne!(parsed.integrity, FileIntegrity::Clean, "bit {bit}");
             let intact_count = frame_ends.iter().filter(|end| **end <= bit / 8).count();
             assert_eq!(parsed.frames.len(), intact_count, "bit {bit}");
         }
         let mut corrupted = bytes.clone();
         let second_body_offset = frame_ends[0] + FRAME_HEADER_LEN;
         corrupted[second_body_offset] ^= 1;
-        assert_eq!(parse_file(&corrupted, MAGIC, VERSION).unwrap().end, FileEnd::Damaged);
+        assert_eq!(
+            parse_file(&corrupted, MAGIC, VERSION).unwrap().integrity,
+            FileIntegrity::Damaged
+        );
     }
 
     #[test]

@@ -29,7 +29,7 @@ const READ_TRIES_MAX: usize = 1_000;
 #[derive(Debug)]
 pub struct LeaseFile {
     file: File,
-    boot: BootId,
+    boot_id: BootId,
 }
 
 impl LeaseFile {
@@ -40,7 +40,7 @@ impl LeaseFile {
     pub fn open_or_create(path: &Path, boot: BootId) -> io::Result<LeaseFile> {
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(false).mode(0o600);
-        Ok(LeaseFile { file: options.open(path)?, boot })
+        Ok(LeaseFile { file: options.open(path)?, boot_id: boot })
     }
 
     /// Reads the deadlines; `None` after a reboot, or before the first renewal.
@@ -73,7 +73,7 @@ impl LeaseFile {
         let lease = self.read().map_or(received_deadlines, |stored_deadlines| {
             received_deadlines.merged_with(stored_deadlines)
         });
-        let boot = self.boot.to_u128();
+        let boot = self.boot_id.to_u128();
         let fields = [
             (boot >> 64) as u64,
             boot as u64,
@@ -102,7 +102,7 @@ impl LeaseFile {
         let boot = u128::from(field(0)) << 64 | u128::from(field(1));
         let grace_ms =
             bytes[GRACE_OFFSET..GRACE_OFFSET + 4].try_into().map_or(0, u32::from_le_bytes);
-        (boot == self.boot.to_u128()).then(|| LeaseDeadlines {
+        (boot == self.boot_id.to_u128()).then(|| LeaseDeadlines {
             id: LeaseId(field(2)),
             strict_until_ms: field(3),
             fenced_until_ms: field(4),

@@ -24,7 +24,7 @@ pub use hole_support::supports_holes;
 pub use retention::{RemovalTotals, Retention};
 pub use segments::SegmentWriter;
 pub use size_limit::{
-    enforce_attempt_size_limits, enforce_size_limit, enforce_size_limit_after_export,
+    enforce_attempt_size_limits, enforce_size_limit, enforce_size_limit_sparing_unexported,
     stream_size_limit,
 };
 pub use timestamps::StreamTimestamps;
@@ -164,7 +164,7 @@ impl AttemptLogs {
             streams.iter_mut().filter(|stream| segmented_stream_names.contains(&stream.file_name()))
         {
             if let Some((end_offset, _)) =
-                segments::stream_end(&self.path(stream.writer, stream.kind))
+                segments::end_offset_and_last_metadata(&self.path(stream.writer, stream.kind))
             {
                 stream.size = stream.size.max(end_offset);
             }
@@ -218,13 +218,13 @@ impl LogStreamReader {
     pub fn size(&self) -> Result<u64, LogError> {
         let base_offset = StreamLayout::read(&self.path)?.base_offset;
         let main_file_end = base_offset.saturating_add(self.file.metadata()?.len());
-        Ok(segments::stream_end(&self.path)
+        Ok(segments::end_offset_and_last_metadata(&self.path)
             .map_or(main_file_end, |(segments_end, _)| segments_end.max(main_file_end)))
     }
 
     /// The time of the last write, in milliseconds since 1970.
     pub fn modified_wall_ms(&self) -> Option<u64> {
-        let metadata = match segments::stream_end(&self.path) {
+        let metadata = match segments::end_offset_and_last_metadata(&self.path) {
             Some((_, metadata)) => metadata,
             None => self.file.metadata().ok()?,
         };
@@ -236,7 +236,7 @@ impl LogStreamReader {
     pub fn timestamps(&self) -> StreamTimestamps {
         let timestamps = StreamTimestamps::read(&self.path);
         let Some((attempt_dir, stream)) = parse_stream_path(&self.path) else { return timestamps };
-        timestamps.refined(&WriteOrder::read(&attempt_dir), stream)
+        timestamps.refined_by_write_order(&WriteOrder::read(&attempt_dir), stream)
     }
 
     /// Reads from an offset, at most `bytes_max` bytes and never more than `LOG_READ_BYTES_MAX`.

@@ -81,7 +81,7 @@ impl NodeIdentityFile {
 
 /// The join request, stored so that a retry sends an identical one.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct JoinFile {
+pub struct JoinRequestFile {
     /// The id of the join token.
     #[n(0)]
     pub token: TokenId,
@@ -133,7 +133,7 @@ impl LeaseIdFile {
 /// A replacement boot id, used after the agent had to reset its state without a reboot. The cluster
 /// treats it as a new boot, and ends all assignments of the previous one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct BootFile {
+pub struct ReplacementBootFile {
     /// The kernel's boot id.
     #[n(0)]
     pub kernel_boot: BootId,
@@ -203,27 +203,27 @@ impl NodeFiles {
     }
 
     /// Reads the node's identity; `None` if the machine has not joined a cluster.
-    pub fn read_node(&self) -> Result<Option<NodeIdentityFile>, NodeFilesError> {
+    pub fn read_node_identity(&self) -> Result<Option<NodeIdentityFile>, NodeFilesError> {
         self.read("node")
     }
 
     /// Stores the node's identity.
-    pub fn save_node(&self, identity: &NodeIdentityFile) -> Result<(), NodeFilesError> {
+    pub fn save_node_identity(&self, identity: &NodeIdentityFile) -> Result<(), NodeFilesError> {
         self.write("node", identity)
     }
 
     /// Reads the pending join request.
-    pub fn read_join(&self) -> Result<Option<JoinFile>, NodeFilesError> {
+    pub fn read_join_request(&self) -> Result<Option<JoinRequestFile>, NodeFilesError> {
         self.read("join")
     }
 
     /// Stores the pending join request.
-    pub fn save_join(&self, request: &JoinFile) -> Result<(), NodeFilesError> {
+    pub fn save_join_request(&self, request: &JoinRequestFile) -> Result<(), NodeFilesError> {
         self.write("join", request)
     }
 
     /// Removes the pending join request.
-    pub fn remove_join(&self) -> Result<(), NodeFilesError> {
+    pub fn remove_join_request(&self) -> Result<(), NodeFilesError> {
         self.remove("join")
     }
 
@@ -258,12 +258,12 @@ impl NodeFiles {
     }
 
     /// The number of the last health check that was requested of this node; 0 if there was none.
-    pub fn read_requested_check(&self) -> Result<u32, NodeFilesError> {
+    pub fn read_requested_check_number(&self) -> Result<u32, NodeFilesError> {
         Ok(self.read("check")?.unwrap_or(0))
     }
 
     /// Stores the number of the last health check that was requested of this node.
-    pub fn save_requested_check(&self, check_number: u32) -> Result<(), NodeFilesError> {
+    pub fn save_requested_check_number(&self, check_number: u32) -> Result<(), NodeFilesError> {
         self.write("check", &check_number)
     }
 
@@ -272,27 +272,27 @@ impl NodeFiles {
         &self,
         kernel_boot: BootId,
     ) -> Result<Option<BootId>, NodeFilesError> {
-        let file: Option<BootFile> = self.read("boot")?;
+        let file: Option<ReplacementBootFile> = self.read("boot")?;
         Ok(file.filter(|file| file.kernel_boot == kernel_boot).map(|file| file.reported_boot))
     }
 
     /// Stores the boot id that is reported to the cluster in place of the kernel's.
-    pub fn save_replacement_boot(&self, boot: &BootFile) -> Result<(), NodeFilesError> {
+    pub fn save_replacement_boot(&self, boot: &ReplacementBootFile) -> Result<(), NodeFilesError> {
         self.write("boot", boot)
     }
 
     /// Whether the agent has yet to announce its return from maintenance.
-    pub fn has_pending_return(&self) -> bool {
+    pub fn has_pending_maintenance_return(&self) -> bool {
         self.directory.join("away").exists()
     }
 
     /// Records that the agent must announce its return from maintenance when it starts again.
-    pub fn save_pending_return(&self) -> Result<(), NodeFilesError> {
+    pub fn save_pending_maintenance_return(&self) -> Result<(), NodeFilesError> {
         Ok(files::write_durably(&self.directory.join("away"), b"", files::PRIVATE_MODE)?)
     }
 
     /// Records that the agent has announced its return from maintenance.
-    pub fn clear_pending_return(&self) -> Result<(), NodeFilesError> {
+    pub fn clear_pending_maintenance_return(&self) -> Result<(), NodeFilesError> {
         self.remove("away")
     }
 
@@ -356,7 +356,7 @@ mod tests {
         bytes[last_index] ^= 1;
         std::fs::write(&path, bytes).unwrap();
         assert!(matches!(node_files.read_coordinators(), Err(NodeFilesError::Damaged(_))));
-        node_files.remove_join().unwrap();
+        node_files.remove_join_request().unwrap();
     }
 
     #[test]

@@ -12,7 +12,7 @@ use yard_core::agent::AssignmentId;
 use yard_runtime::files::{self, PRIVATE_MODE};
 
 const FILE_NAME: &str = ".outputs";
-const LOCK_TRIES: u32 = 100;
+const LOCK_TRIES_MAX: u32 = 100;
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The outputs of one attempt that are stored on this node.
@@ -32,7 +32,7 @@ pub struct OutputRecord {
     pub outputs: Vec<DeclaredOutput>,
     /// New files that belong to no declared output.
     #[n(4)]
-    pub undeclared: Option<UndeclaredFiles>,
+    pub undeclared_files: Option<UndeclaredFiles>,
 }
 
 /// A declared output.
@@ -63,7 +63,7 @@ pub struct UndeclaredFiles {
     pub collection_error: String,
     /// When they are deleted, in milliseconds since 1970.
     #[n(2)]
-    pub expiry_wall_ms: u64,
+    pub expires_at_wall_ms: u64,
 }
 
 impl OutputRecord {
@@ -85,7 +85,7 @@ impl OutputRecord {
         let directory = File::open(attempt_dir)?;
         // The job's user can lock the directory too, so wait for one second at most, and then
         // continue without the lock.
-        for _ in 0..LOCK_TRIES {
+        for _ in 0..LOCK_TRIES_MAX {
             if directory.try_lock().is_ok() {
                 break;
             }
@@ -102,7 +102,7 @@ impl OutputRecord {
     }
 
     /// The output with this name.
-    pub fn output(&self, name: &str) -> Option<&DeclaredOutput> {
+    pub fn find_output(&self, name: &str) -> Option<&DeclaredOutput> {
         self.outputs.iter().find(|output| output.name == name)
     }
 }

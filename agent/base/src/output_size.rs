@@ -13,7 +13,7 @@ pub enum EntryKind {
     /// A directory.
     Directory,
     /// Any entry that is not a directory. Only regular files have a size.
-    File,
+    NonDirectory,
 }
 
 /// The size of a directory's contents, including its subdirectories.
@@ -75,7 +75,7 @@ pub fn visit_entry_sizes(path: &Path, visit: &mut dyn FnMut(Option<String>, Entr
                 });
                 visit(
                     top_level_name,
-                    EntryKind::File,
+                    EntryKind::NonDirectory,
                     regular_file_stat.map_or(0, |regular_file_stat| regular_file_stat.stx_size),
                 );
                 entry_count += 1;

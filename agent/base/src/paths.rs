@@ -100,7 +100,7 @@ impl Paths {
     /// The directory that lists the attempts whose evacuation is complete: their outputs and logs
     /// are copied to the coordinators.
     #[must_use]
-    pub fn receipts(&self) -> PathBuf {
+    pub fn evacuation_receipts(&self) -> PathBuf {
         self.root.join("receipts")
     }
 
@@ -195,7 +195,7 @@ pub const OUTPUTS_DIR: &str = "outputs";
 /// of its group in the job. The tag names the assignment's directories and its cgroup.
 #[must_use]
 pub fn assignment_tag(id: AssignmentId) -> String {
-    format!("{}-{}", id.allocation, id.group)
+    format!("{}-{}", id.allocation, id.group_index)
 }
 
 /// Parses a name that [`assignment_tag`] produced.
@@ -204,7 +204,7 @@ pub fn parse_assignment_tag(tag: &str) -> Option<AssignmentId> {
     let (allocation, group) = tag.split_once('-')?;
     let id = AssignmentId {
         allocation: AllocationId(allocation.parse().ok()?),
-        group: group.parse().ok()?,
+        group_index: group.parse().ok()?,
     };
     (assignment_tag(id) == tag).then_some(id)
 }
@@ -215,7 +215,7 @@ mod tests {
 
     #[test]
     fn only_canonical_tags_are_parsed() {
-        let id = AssignmentId { allocation: AllocationId(57), group: 3 };
+        let id = AssignmentId { allocation: AllocationId(57), group_index: 3 };
         assert_eq!(parse_assignment_tag(&assignment_tag(id)), Some(id));
         for invalid_tag in ["57", "057-0", "57-0x", "57-256", "-", "lost+found"] {
             assert_eq!(parse_assignment_tag(invalid_tag), None, "{invalid_tag}");

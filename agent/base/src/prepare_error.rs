@@ -100,10 +100,10 @@ pub enum PrepareError {
     },
     /// The pool's network restrictions, which are mandatory, cannot be applied.
     #[error("cannot apply the pool's network restrictions: {0}")]
-    Egress(std::io::Error),
+    NetworkRestrictions(std::io::Error),
     /// The secrets cannot be passed to the job.
     #[error("cannot pass the secrets to the job: {0}")]
-    Secret(std::io::Error),
+    PassSecrets(std::io::Error),
     /// A directory or file of the attempt cannot be created.
     #[error("cannot create {path}: {source}")]
     CreatePath {
@@ -198,12 +198,12 @@ impl PrepareError {
             | PrepareError::AccountLookup { .. } => PrepareStep::Account,
             PrepareError::MissingWorkdir { .. } => PrepareStep::Workdir,
             PrepareError::NoMountNamespace { .. } => PrepareStep::Mount,
-            PrepareError::Secret(_) => PrepareStep::Secret,
+            PrepareError::PassSecrets(_) => PrepareStep::Secret,
             PrepareError::MissingImage(_) => PrepareStep::Image,
             PrepareError::CreatePath { source, .. } if is_disk_full(source) => PrepareStep::Disk,
-            PrepareError::Cgroup(_) | PrepareError::Egress(_) | PrepareError::CreatePath { .. } => {
-                PrepareStep::Limits
-            }
+            PrepareError::Cgroup(_)
+            | PrepareError::NetworkRestrictions(_)
+            | PrepareError::CreatePath { .. } => PrepareStep::Limits,
             PrepareError::UnreadableShimInput(_)
             | PrepareError::UnsupportedSpec(_)
             | PrepareError::AssignmentMismatch { .. }
@@ -223,7 +223,7 @@ impl PrepareError {
 
     /// The exit cause of an attempt that fails with this error.
     #[must_use]
-    pub fn cause(&self) -> ExitCause {
+    pub fn exit_cause(&self) -> ExitCause {
         match self {
             PrepareError::MissingInput { input_index, .. } => ExitCause::InputMissing(*input_index),
             error => ExitCause::PrepareFailed(error.step()),

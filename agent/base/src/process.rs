@@ -48,7 +48,7 @@ pub struct ProcessStat {
     /// The parent's PID.
     pub parent_pid: i32,
     /// The session id.
-    pub session: i32,
+    pub session_id: i32,
     /// The start time, in ticks since boot. Distinguishes the process from a later one with the
     /// same PID.
     pub start_ticks: u64,
@@ -71,7 +71,7 @@ pub fn stat(pid: i32) -> Option<ProcessStat> {
     Some(ProcessStat {
         is_zombie: matches!(*fields.get(STATE_FIELD)?, "Z" | "X"),
         parent_pid: fields.get(PARENT_FIELD)?.parse().ok()?,
-        session: fields.get(SESSION_FIELD)?.parse().ok()?,
+        session_id: fields.get(SESSION_FIELD)?.parse().ok()?,
         is_fork_without_exec: fields.get(FLAGS_FIELD)?.parse::<u64>().ok()? & PF_FORKNOEXEC != 0,
         thread_count: fields.get(THREAD_COUNT_FIELD)?.parse().ok()?,
         start_ticks: fields.get(START_TIME_FIELD)?.parse().ok()?,
@@ -128,7 +128,7 @@ pub fn usage(pid: i32) -> Option<ProcessUsage> {
 
 /// The value of the first variable in `names` that is set in a process's initial environment.
 pub fn environment_variable(pid: i32, names: &[&str]) -> Option<String> {
-    let (_, environment) = may_hang::read_each(&[pid], read_environment).pop()?;
+    let (_, environment) = may_hang::read_each_with_timeout(&[pid], read_environment).pop()?;
     let environment = environment?;
     let entries =
         || environment.split(|byte| *byte == 0).filter_map(|entry| str::from_utf8(entry).ok());
@@ -211,23 +211,23 @@ pub fn is_running(pid: i32, start_ticks: u64) -> bool {
 #[derive(Debug, Default)]
 pub struct MarkerSearchResult {
     /// The processes that have the marker.
-    pub marked: Vec<(i32, u64)>,
+    pub marked_processes: Vec<(i32, u64)>,
     /// The processes whose environment could not be read in time.
-    pub unreadable: Vec<(i32, u64)>,
+    pub unreadable_processes: Vec<(i32, u64)>,
 }
 
 /// Finds the live processes whose environment contains this `NAME=value` entry. A process that
 /// cleared its environment is not found.
-pub fn find_marked(marker: &str) -> MarkerSearchResult {
+pub fn find_marked_processes(marker: &str) -> MarkerSearchResult {
     let marker = marker.to_string();
     find_by_environment(move |entry| entry == marker.as_bytes())
 }
 
 /// The PIDs of the live processes with an environment entry that starts with `prefix`.
-pub fn find_marked_with_prefix(prefix: &str) -> Vec<i32> {
+pub fn find_pids_with_marker_prefix(prefix: &str) -> Vec<i32> {
     let prefix = prefix.to_string();
     let search_result = find_by_environment(move |entry| entry.starts_with(prefix.as_bytes()));
-    search_result.marked.into_iter().map(|(pid, _)| pid).collect()
+    search_result.marked_processes.into_iter().map(|(pid, _)| pid).collect()
 }
 
 fn find_by_environment(
@@ -241,15 +241,15 @@ fn find_by_environment(
     };
     let pids: Vec<i32> = unchecked_processes.keys().copied().collect();
     let mut search_result = MarkerSearchResult::default();
-    for (pid, is_marked) in may_hang::read_each(&pids, has_marker) {
+    for (pid, is_marked) in may_hang::read_each_with_timeout(&pids, has_marker) {
         if let Some(stat) = unchecked_processes.remove(&pid)
             && is_marked
         {
-            search_result.marked.push((pid, stat.start_ticks));
+            search_result.marked_processes.push((pid, stat.start_ticks));
         }
     }
     search_result
-        .unreadable
+        .unreadable_processes
         .extend(unchecked_processes.into_iter().map(|(pid, stat)| (pid, stat.start_ticks)));
     search_result
 }
@@ -273,7 +273,7 @@ pub fn command_line_start(path: &Path) -> Vec<u8> {
 pub fn has_subcommand(pid: i32, subcommand: &str) -> bool {
     let read_command_line =
         |pid: i32| command_line_start(Path::new(&format!("/proc/{pid}/cmdline")));
-    let read_result = may_hang::read_each(&[pid], read_command_line).pop();
+    let read_result = may_hang::read_each_with_timeout(&[pid], read_command_line).pop();
     read_result.is_some_and(|(_, command_line)| {
         command_line.split(|byte| *byte == 0).nth(1) == Some(subcommand.as_bytes())
     })

@@ -15,7 +15,7 @@ const FILES: [(&str, &str); 4] = [
 
 /// The directory to add to `PYTHONPATH`. `bin_dir` is the directory that has the job's `yard`.
 #[must_use]
-pub fn search_path(bin_dir: &Path) -> PathBuf {
+pub fn python_path_entry(bin_dir: &Path) -> PathBuf {
     bin_dir.join("yard-python")
 }
 
@@ -25,7 +25,7 @@ pub fn search_path(bin_dir: &Path) -> PathBuf {
 /// # Errors
 /// If a file cannot be written.
 pub fn install(bin_dir: &Path) -> io::Result<()> {
-    let package_dir = search_path(bin_dir).join("yardwork");
+    let package_dir = python_path_entry(bin_dir).join("yardwork");
     fs::create_dir_all(&package_dir)?;
     // The package's directory and its parent must be readable by all users, whatever the umask.
     for directory in package_dir.ancestors().take(2) {

@@ -5,7 +5,7 @@
 //! The list is stored with the attempt's logs, and is removed with them.
 
 use crate::limits::RESULT_PATHS_MAX;
-use crate::task_files::open_stream;
+use crate::task_files::open_for_appending;
 use std::ffi::OsStr;
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
@@ -21,7 +21,7 @@ pub fn add(attempt_dir: &Path, path: &Path) -> io::Result<()> {
     if is_covered || !path.is_absolute() || listed_paths.len() >= RESULT_PATHS_MAX {
         return Ok(());
     }
-    open_stream(&attempt_dir.join(FILE_NAME))?
+    open_for_appending(&attempt_dir.join(FILE_NAME))?
         .write_all(&[path.as_os_str().as_bytes(), b"\0"].concat())
 }
 

@@ -174,13 +174,13 @@ fn is_protected_directory(path: &Path) -> io::Result<bool> {
 
 /// Removes the secrets of an assignment.
 pub fn remove(data_dir: &Path, id: AssignmentId) {
-    sweep(data_dir, |stored_id| stored_id != id);
+    remove_all_except(data_dir, |stored_id| stored_id != id);
 }
 
 /// Removes the secrets of all assignments except those for which `should_keep` is true. This is
 /// safe even if a job has left a tree of any depth, or has replaced the agent's directory with a
 /// symlink.
-pub fn sweep(data_dir: &Path, should_keep: impl Fn(AssignmentId) -> bool) {
+pub fn remove_all_except(data_dir: &Path, should_keep: impl Fn(AssignmentId) -> bool) {
     let mut always_continue = || true;
     for agent_directory in agent_directories(data_dir)
         .filter(|agent_directory| is_protected_directory(agent_directory).unwrap_or(false))
@@ -209,7 +209,7 @@ pub fn sweep(data_dir: &Path, should_keep: impl Fn(AssignmentId) -> bool) {
 /// The `secret-files DIRECTORY NAME...` program: writes the named secrets into the directory, as
 /// the current user. Reads the values from standard input.
 #[must_use]
-pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
+pub fn write_files_main(arguments: impl Iterator<Item = String>) -> ExitCode {
     let arguments: Vec<String> = arguments.collect();
     let Some((directory, names)) = arguments.split_first() else {
         eprintln!("usage: secret-files DIRECTORY NAME...");
@@ -249,7 +249,7 @@ mod tests {
     #[test]
     fn secrets_are_stored_in_memory_and_removed_with_their_assignment() {
         let data_dir = tempfile::tempdir().unwrap();
-        let id = AssignmentId { allocation: AllocationId(57), group: 0 };
+        let id = AssignmentId { allocation: AllocationId(57), group_index: 0 };
         // A node without an in-memory file system reports that, and gets no jobs with secrets.
         let Some(secret_dir) = SecretDirectory::for_assignment(data_dir.path(), id) else {
             return assert!(!is_supported());
@@ -267,7 +267,7 @@ mod tests {
             mkdirat(&directory, "d", Mode::RWXU).unwrap();
             directory = openat(&directory, "d", OFlags::DIRECTORY, Mode::empty()).unwrap().into();
         }
-        let other_id = AssignmentId { group: 1, ..id };
+        let other_id = AssignmentId { group_index: 1, ..id };
         SecretDirectory::for_assignment(data_dir.path(), other_id)
             .unwrap()
             .write_values(&values)
@@ -275,7 +275,7 @@ mod tests {
         remove(data_dir.path(), id);
         assert!(!secret_dir.0.exists() && secret_dir.0.parent().unwrap().exists());
         let keep_none = |_: AssignmentId| false;
-        sweep(data_dir.path(), keep_none);
+        remove_all_except(data_dir.path(), keep_none);
         assert!(!secret_dir.0.parent().unwrap().exists());
     }
 }

@@ -16,7 +16,7 @@
 //! its end is rejected: an agent must not continue under its old fence after losing state.
 
 use crate::disk::STAT_BLOCK_BYTES;
-use crate::frames::{self, ChecksumChain, FileEnd};
+use crate::frames::{self, ChecksumChain, FileIntegrity};
 use crate::limits::{RECORD_BYTES_MAX, STATE_LOG_GROWTH_BYTES_MAX, STATE_LOG_RESERVE_BYTES};
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
@@ -93,7 +93,7 @@ pub enum StoreError {
 pub struct Store {
     path: PathBuf,
     file: File,
-    chain: ChecksumChain,
+    checksum_chain: ChecksumChain,
     /// The file offset of the next frame.
     end_offset: u64,
     /// The bytes appended since the last compaction.
@@ -127,7 +127,7 @@ impl Store {
         };
         let parsed = frames::parse_file(&bytes, MAGIC, VERSION)
             .map_err(|source| StoreError::InvalidHeader { path: path.into(), source })?;
-        if parsed.end == FileEnd::Damaged {
+        if parsed.integrity == FileIntegrity::Damaged {
             return Err(StoreError::Damaged { path: path.into(), offset: parsed.valid_len });
         }
         let missing_base_error =
@@ -187,7 +187,7 @@ impl Store {
         new_state: &PersistentState,
     ) -> Result<(), StoreError> {
         let mut bytes = Vec::new();
-        append_change_frames(changes, FINAL_FRAME, &mut self.chain, &mut bytes);
+        append_change_frames(changes, FINAL_FRAME, &mut self.checksum_chain, &mut bytes);
         self.growth_bytes += bytes.len() as u64;
         if self.growth_bytes <= self.growth_bytes_max {
             match self.append(&bytes) {
@@ -212,21 +212,22 @@ impl Store {
     fn compact(path: &Path, state: &PersistentState) -> Result<Store, StoreError> {
         let (bytes, checksum_chain) = encode_snapshot(state);
         let end_offset = bytes.len() as u64;
-        let (file, is_former_spare) = match write_new_log(path, &bytes, reserve_bytes(end_offset)) {
-            Err(StoreError::Io { source, .. }) if is_disk_full(&source) => {
-                match swap_in_spare(&spare_path(path), path, &bytes) {
-                    Ok(file) => (file, true),
-                    // The spare file is missing or too small. There may still be space for the log
-                    // without a reserve.
-                    Err(_) => (write_new_log(path, &bytes, 0)?, false),
+        let (file, is_former_spare) =
+            match write_new_log(path, &bytes, growth_reserve_bytes(end_offset)) {
+                Err(StoreError::Io { source, .. }) if is_disk_full(&source) => {
+                    match swap_in_spare(&spare_path(path), path, &bytes) {
+                        Ok(file) => (file, true),
+                        // The spare file is missing or too small. There may still be space for the log
+                        // without a reserve.
+                        Err(_) => (write_new_log(path, &bytes, 0)?, false),
+                    }
                 }
-            }
-            write_result => (write_result?, false),
-        };
+                write_result => (write_result?, false),
+            };
         flush_parent_directory(path)?;
         // Without a spare file, a full disk may be fatal later. Continue anyway, since stopping now
         // would be no better.
-        let reserve_result = reserve_spare(path, end_offset);
+        let reserve_result = ensure_spare_file(path, end_offset);
         if let Err(error) = &reserve_result {
             tracing::warn!(
                 target: LOG_TARGET,
@@ -237,12 +238,12 @@ impl Store {
         let growth_bytes_max = if is_former_spare || reserve_result.is_err() {
             LOW_SPACE_GROWTH_BYTES
         } else {
-            reserve_bytes(end_offset)
+            growth_reserve_bytes(end_offset)
         };
         Ok(Store {
             path: path.into(),
             file,
-            chain: checksum_chain,
+            checksum_chain,
             end_offset,
             growth_bytes: 0,
             growth_bytes_max,
@@ -322,9 +323,9 @@ fn swap_in_spare(spare_file_path: &Path, path: &Path, bytes: &[u8]) -> io::Resul
 
 /// Creates the spare file, if it is missing or too small for a snapshot of `snapshot_bytes` and its
 /// reserve.
-fn reserve_spare(path: &Path, snapshot_bytes: u64) -> io::Result<()> {
+fn ensure_spare_file(path: &Path, snapshot_bytes: u64) -> io::Result<()> {
     let spare_file_path = spare_path(path);
-    let required_bytes = snapshot_bytes + reserve_bytes(snapshot_bytes);
+    let required_bytes = snapshot_bytes + growth_reserve_bytes(snapshot_bytes);
     match std::fs::metadata(&spare_file_path) {
         Ok(metadata)
             if metadata.len().max(metadata.blocks() * STAT_BLOCK_BYTES) >= required_bytes =>
@@ -343,7 +344,7 @@ fn spare_path(path: &Path) -> PathBuf {
 
 /// The space to reserve for changes after a snapshot of `snapshot_bytes`: enough for the state to
 /// more than double.
-fn reserve_bytes(snapshot_bytes: u64) -> u64 {
+fn growth_reserve_bytes(snapshot_bytes: u64) -> u64 {
     (snapshot_bytes + STATE_LOG_RESERVE_BYTES).min(STATE_LOG_GROWTH_BYTES_MAX)
 }
 
@@ -393,7 +394,7 @@ mod tests {
     }
 
     fn report_change(sequence: u64) -> StateChange {
-        let assignment = AssignmentId { allocation: AllocationId(3), group: 0 };
+        let assignment = AssignmentId { allocation: AllocationId(3), group_index: 0 };
         let kind = ReportKind::Reaped;
         StateChange::ReportQueued(Report { sequence: Sequence(sequence), assignment, kind })
     }

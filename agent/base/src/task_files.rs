@@ -20,11 +20,11 @@ pub struct TaskLogFiles {
 
 /// Creates a task's log directory. The job's user can list it through their primary group. That
 /// group may include all users, so each file is readable only by its owner.
-pub fn create_task_logs(
+pub fn create_task_log_directory(
     directory: PathBuf,
     account: &Account,
 ) -> Result<TaskLogFiles, PrepareError> {
-    create_log_directory(&directory)?;
+    create_private_log_directory(&directory)?;
     if nix::unistd::geteuid().is_root() {
         let permissions_result = std::os::unix::fs::lchown(&directory, None, Some(account.gid))
             .and_then(|()| fs::set_permissions(&directory, fs::Permissions::from_mode(0o750)));
@@ -34,7 +34,7 @@ pub fn create_task_logs(
     Ok(TaskLogFiles { directory })
 }
 
-fn create_log_directory(directory: &Path) -> Result<(), PrepareError> {
+fn create_private_log_directory(directory: &Path) -> Result<(), PrepareError> {
     // Try the common case first: the parent exists for all but a job's first task.
     if fs::DirBuilder::new().mode(0o700).create(directory).is_ok() {
         return Ok(());
@@ -48,8 +48,8 @@ fn create_log_directory(directory: &Path) -> Result<(), PrepareError> {
 /// Writes the reason why an attempt cannot start to `prepare.err`. Errors are ignored: the exit
 /// cause is reported anyway, and the disk may be full.
 pub fn write_prepare_error(directory: &Path, reason: &str) {
-    if create_log_directory(directory).is_ok() {
-        let file = open_stream(&directory.join("prepare.err"));
+    if create_private_log_directory(directory).is_ok() {
+        let file = open_for_appending(&directory.join("prepare.err"));
         let file = file.and_then(|file| file.set_len(0).map(|()| file));
         let _ = file.and_then(|mut file| writeln!(file, "{reason}"));
     }
@@ -64,7 +64,7 @@ impl TaskLogFiles {
         }
         // Errors are ignored, since the task can run without the notes.
         let owner = (account.uid, account.gid);
-        let file = open_owned_stream(&self.directory.join("prepare.err"), owner);
+        let file = open_for_appending_with_owner(&self.directory.join("prepare.err"), owner);
         let _ = file.and_then(|mut file| file.write_all((notes.join("\n") + "\n").as_bytes()));
     }
 
@@ -76,7 +76,7 @@ impl TaskLogFiles {
 }
 
 /// Opens a log file for appending, and creates it if it is missing.
-pub fn open_stream(path: &Path) -> io::Result<File> {
+pub fn open_for_appending(path: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
     // The file's owner may hold a file lease (`F_SETLEASE`), which must not block the open.
     let flags = nix::libc::O_NOFOLLOW | nix::libc::O_NONBLOCK;
@@ -86,8 +86,8 @@ pub fn open_stream(path: &Path) -> io::Result<File> {
 
 /// Like [`open_for_appending`], but makes this UID and GID the owner, so that the job can read the
 /// file.
-pub fn open_owned_stream(path: &Path, (uid, gid): (u32, u32)) -> io::Result<File> {
-    let file = open_stream(path)?;
+pub fn open_for_appending_with_owner(path: &Path, (uid, gid): (u32, u32)) -> io::Result<File> {
+    let file = open_for_appending(path)?;
     if nix::unistd::geteuid().is_root() {
         std::os::unix::fs::fchown(&file, Some(uid), Some(gid))?;
     }
@@ -111,11 +111,11 @@ mod tests {
         let directory = temp_dir.path().join("812/0.1");
         let account = Account::nobody();
         write_prepare_error(&directory, "no room");
-        let files = create_task_logs(directory.clone(), &account).unwrap();
+        let files = create_task_log_directory(directory.clone(), &account).unwrap();
         files.append_notes(&["no environment".into()], &account);
         let [stdout_path, stderr_path] = files.stream_paths("0");
         for path in [&stdout_path, &stderr_path] {
-            drop(open_owned_stream(path, (account.uid, account.gid)).unwrap());
+            drop(open_for_appending_with_owner(path, (account.uid, account.gid)).unwrap());
         }
         for path in [&stdout_path, &stderr_path, &directory.join("prepare.err")] {
             assert_eq!(path.metadata().unwrap().uid(), account.uid);

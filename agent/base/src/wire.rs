@@ -106,7 +106,7 @@ impl FramedConnection {
     }
 
     /// Whether queued bytes are waiting to be sent.
-    pub fn has_pending_output(&self) -> bool {
+    pub fn has_unsent_bytes(&self) -> bool {
         !self.send_queue.is_empty()
     }
 
@@ -117,12 +117,12 @@ impl FramedConnection {
 
     /// Queues a message, and sends as much as the socket accepts.
     pub fn send<T: Encode<()>>(&mut self, message: &T) -> Result<(), WireError> {
-        self.queue(message)?;
+        self.enqueue(message)?;
         self.flush()
     }
 
     /// Queues a message without sending it. The next `send` or `flush` sends it.
-    pub fn queue<T: Encode<()>>(&mut self, message: &T) -> Result<(), WireError> {
+    pub fn enqueue<T: Encode<()>>(&mut self, message: &T) -> Result<(), WireError> {
         let frame = encode_frame(message);
         if frame.len() > self.send_bytes_max + PREFIX_BYTES {
             return Err(WireError::TooLong(frame.len() - PREFIX_BYTES));

@@ -33,7 +33,10 @@ pub fn unpack_main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
         eprintln!("usage: unpack DIRECTORY");
         return ExitCode::from(EXIT_USAGE);
     };
-    report_outcome("cannot unpack the job's code", unpack_stdin_to(Path::new(&directory)))
+    print_error_and_get_exit_code(
+        "cannot unpack the job's code",
+        unpack_stdin_to(Path::new(&directory)),
+    )
 }
 
 fn unpack_stdin_to(directory: &Path) -> Result<(), Box<dyn Error>> {
@@ -55,7 +58,7 @@ pub fn pack_main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     } else {
         (CODE_FILES_MAX, CODE_BYTES_MAX)
     };
-    report_outcome(
+    print_error_and_get_exit_code(
         "the directory cannot be read",
         pack_to_stdout(&account_argument, Path::new(&directory), files_max, bytes_max),
     )
@@ -105,7 +108,7 @@ fn with_relative_links(manifest: &Manifest, root: &Path) -> Result<Manifest, Man
 }
 
 /// Prints an error, if any, after `context`, and returns the exit code.
-fn report_outcome(context: &str, outcome: Result<(), Box<dyn Error>>) -> ExitCode {
+fn print_error_and_get_exit_code(context: &str, outcome: Result<(), Box<dyn Error>>) -> ExitCode {
     let Err(error) = outcome else { return ExitCode::SUCCESS };
     let cause = error.source().map_or(String::new(), |cause| format!(": {cause}"));
     eprintln!("{context}: {error}{cause}");

@@ -5,9 +5,9 @@ pub(crate) use yard_common::limits::*;
 // --- Path checks -----------------------------------------------------------------------------
 
 /// The interval between checks of a path that exists, in milliseconds.
-pub(crate) const PATH_PRESENT_INTERVAL_MS: u64 = 10_000;
+pub(crate) const PRESENT_PATH_CHECK_INTERVAL_MS: u64 = 10_000;
 /// The interval between checks of a path that is missing, in milliseconds.
-pub(crate) const PATH_MISSING_INTERVAL_MS: u64 = 2_000;
+pub(crate) const MISSING_PATH_CHECK_INTERVAL_MS: u64 = 2_000;
 /// The timeout of a path check, in milliseconds. A path on an unresponsive mount counts as missing.
 pub(crate) const PATH_CHECK_TIMEOUT_MS: u64 = 5_000;
 

@@ -27,7 +27,7 @@ pub fn check_credentials(bytes: &[u8], host: &str) -> Result<(), String> {
 impl RegistryCredentials {
     /// Parses the credentials for a registry. Fails as [`check_credentials`] does.
     pub fn parse(bytes: &[u8], host: &str) -> Result<RegistryCredentials, String> {
-        let text = decode::text(bytes).map_err(|_| "is not valid text")?;
+        let text = decode::to_text(bytes).map_err(|_| "is not valid text")?;
         let text = text.trim();
         if !text.starts_with('{') {
             return RegistryCredentials::from_pair(text)

@@ -15,7 +15,7 @@ const STANDARD_DEVICES: [&str; 13] = [
     "urandom", "zero",
 ];
 /// The limit on additional devices per container. Further matches are ignored.
-const DEVICES_MAX: usize = 256;
+const ADDITIONAL_DEVICES_MAX: usize = 256;
 
 /// A path below `/dev`. A trailing `*` matches the rest of the file name.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,14 +40,14 @@ pub(crate) fn matching_devices(
         |path: PathBuf| Some(path.strip_prefix(dev_directory).ok()?.to_str()?.to_string());
     let mut names: Vec<String> =
         paths.filter(is_device_or_directory).filter_map(relative_name).collect();
-    names.retain(|name| !is_reserved(name));
+    names.retain(|name| !is_standard_or_gpu_device(name));
     names.sort();
     names.dedup();
-    names.iter().take(DEVICES_MAX).map(|name| format!("/dev/{name}")).collect()
+    names.iter().take(ADDITIONAL_DEVICES_MAX).map(|name| format!("/dev/{name}")).collect()
 }
 
 /// Whether a path relative to `/dev` is a standard device or the device file of one GPU.
-fn is_reserved(path: &str) -> bool {
+fn is_standard_or_gpu_device(path: &str) -> bool {
     let first_component = path.split('/').next().unwrap_or_default();
     let is_gpu =
         first_component.strip_prefix("nvidia").is_some_and(|minor| minor.parse::<u32>().is_ok());
@@ -86,7 +86,7 @@ impl FromStr for DevicePattern {
         {
             return Err("the only wildcard is a * at the end");
         }
-        if is_reserved(relative_pattern) {
+        if is_standard_or_gpu_device(relative_pattern) {
             return Err("containers get the standard devices and their own GPUs automatically");
         }
         Ok(DevicePattern(text.into()))

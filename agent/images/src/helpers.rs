@@ -45,7 +45,7 @@ const INHERITED_VARIABLES: [&str; 10] = [
 /// The name under which helpers store the credentials of Docker Hub.
 const DOCKER_HUB_SERVER: &str = "https://index.docker.io/v1/";
 /// The user name with which a helper returns an identity token instead of a password.
-const TOKEN_USER: &str = "<token>";
+const IDENTITY_TOKEN_USER: &str = "<token>";
 /// The user name with which Azure Container Registry accepts such a token as a password.
 const AZURE_TOKEN_USER: &str = "00000000-0000-0000-0000-000000000000";
 /// Suffixes of the words that may precede a secret in an error message, as in `password: ...`.
@@ -55,7 +55,7 @@ const SECRET_LABELS: [&str; 5] = ["password", "secret", "token", "key", "bearer"
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CredentialHelper {
     name: String,
-    scope: RegistryScope,
+    registry_scope: RegistryScope,
     program: String,
     workspaces: Vec<String>,
     env: Vec<Variable>,
@@ -90,7 +90,7 @@ pub(crate) fn select_helper<'a>(
     let helpers = helpers.iter().filter(|helper| helper.covers(image));
     let eligible =
         helpers.filter(|helper| names_workspace(helper) || helper.serves_all_workspaces());
-    eligible.max_by_key(|helper| (helper.scope.path.len(), names_workspace(helper)))
+    eligible.max_by_key(|helper| (helper.registry_scope.path.len(), names_workspace(helper)))
 }
 
 impl CredentialHelper {
@@ -102,12 +102,12 @@ impl CredentialHelper {
         let workspaces: Vec<String> = section.list("workspaces", LIST_LEN_MAX, "workspace names");
         if workspaces.is_empty() {
             let fix = "list the workspaces whose jobs may use this helper, or write [\"*\"]";
-            section.report_conflict("workspaces", "[]", "the helper serves no workspace", fix);
+            section.report_invalid("workspaces", "[]", "the helper serves no workspace", fix);
         }
         let env = section.list("env", LIST_LEN_MAX, "\"NAME=VALUE\"");
         Some(CredentialHelper {
             name: name.into(),
-            scope: scope?,
+            registry_scope: scope?,
             program: program?,
             workspaces,
             env,
@@ -122,7 +122,7 @@ impl CredentialHelper {
 
     /// Whether the helper's scope includes the registry and repository of an image.
     pub(crate) fn covers(&self, image: &RegistryImage) -> bool {
-        self.scope.covers(image)
+        self.registry_scope.covers(image)
     }
 
     fn serves_all_workspaces(&self) -> bool {
@@ -141,7 +141,7 @@ impl CredentialHelper {
     /// # Errors
     /// If the helper fails, times out or returns no credentials. These count as the node's fault.
     pub async fn fetch_credentials(&self) -> Result<RegistryCredentials, ImageFailure> {
-        let host = self.scope.host.as_str();
+        let host = self.registry_scope.host.as_str();
         let server = if host == DOCKER_HUB { DOCKER_HUB_SERVER } else { host };
         let time_limit = Duration::from_millis(HELPER_TIMEOUT_MS);
         let credentials = match timeout(time_limit, run_helper(self.command(), server)).await {
@@ -215,7 +215,7 @@ fn parse_credentials(output: &[u8]) -> Option<RegistryCredentials> {
     };
     let user = field("Username")?;
     let password = field("Secret")?;
-    let user = if user == TOKEN_USER { AZURE_TOKEN_USER } else { user };
+    let user = if user == IDENTITY_TOKEN_USER { AZURE_TOKEN_USER } else { user };
     Some(RegistryCredentials { user: user.into(), password: password.into() })
 }
 

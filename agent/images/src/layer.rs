@@ -38,7 +38,7 @@ const QUEUED_CHUNKS_MAX: usize = 16;
 /// The state of all blobs that pulls are currently fetching or waiting for.
 #[derive(Debug, Default)]
 pub(crate) struct FetchStates {
-    by_key: Mutex<BTreeMap<String, Weak<FetchState>>>,
+    states_by_key: Mutex<BTreeMap<String, Weak<FetchState>>>,
     /// Limits concurrent downloads per source, so that a slow source delays no other.
     semaphores_by_source: Mutex<BTreeMap<String, Weak<Semaphore>>>,
 }
@@ -58,7 +58,7 @@ pub(crate) struct FetchState {
 
 impl FetchStates {
     pub(crate) fn get_or_create(&self, key: &str) -> Arc<FetchState> {
-        get_or_create_shared(&self.by_key, key, FetchState::default)
+        get_or_create_shared(&self.states_by_key, key, FetchState::default)
     }
 }
 
@@ -96,7 +96,7 @@ struct TrackedLayers {
 impl PullProgress {
     /// Starts tracking the `missing_layers`. `cached_bytes` of the image's `total_bytes` are
     /// already present.
-    pub(crate) fn begin(
+    pub(crate) fn start_tracking(
         &self,
         total_bytes: u64,
         cached_bytes: u64,
@@ -118,7 +118,7 @@ impl PullProgress {
 impl Images {
     /// Opens a blob to serve it to another node. Returns `None` if its download has not started.
     pub fn open_blob(&self, key: &str) -> Option<SharedDownload> {
-        let fetch_state = lock(&self.fetch_states.by_key).get(key).and_then(Weak::upgrade);
+        let fetch_state = lock(&self.fetch_states.states_by_key).get(key).and_then(Weak::upgrade);
         let download = fetch_state.and_then(|fetch_state| lock(&fetch_state.download).clone());
         // An aborted download has dropped its progress sender.
         download.filter(|download| download.progress.has_changed().is_ok()).or_else(|| {
@@ -160,15 +160,15 @@ pub(crate) async fn fetch_layer(
     if entry.is_complete() {
         return Ok(());
     }
-    let should_resume = source.is_remote();
+    let should_resume = source.is_registry();
     let mut outcome = download_and_unpack(source, blob, fetch_state, &entry, should_resume).await;
-    if source.is_remote() && matches!(outcome, Ok(LayerOutcome::DigestMismatch)) {
+    if source.is_registry() && matches!(outcome, Ok(LayerOutcome::DigestMismatch)) {
         // The partial blob on disk, or the data from a peer, may have been corrupt.
         source.disable_peers("a layer does not match its digest");
         let should_resume = false;
         outcome = download_and_unpack(source, blob, fetch_state, &entry, should_resume).await;
     }
-    let blame = if source.is_remote() { Blame::Source } else { Blame::Job };
+    let blame = if source.is_registry() { Blame::Source } else { Blame::Job };
     let (failure, should_keep_blob) = match outcome {
         Ok(LayerOutcome::Complete) => return Ok(()),
         Ok(LayerOutcome::DigestMismatch) => {
@@ -177,7 +177,7 @@ pub(crate) async fn fetch_layer(
         }
         Err(failure) => {
             let is_temporary = matches!(failure.blame, Blame::Source | Blame::Credentials);
-            let can_resume = source.is_remote() && is_temporary;
+            let can_resume = source.is_registry() && is_temporary;
             (failure, can_resume)
         }
     };
@@ -215,7 +215,7 @@ async fn download_and_unpack(
     let shared_download =
         SharedDownload { file: Arc::clone(&file), progress: progress.subscribe() };
     *lock(&fetch_state.download) = Some(shared_download.clone());
-    let blob_reader = TailReader {
+    let blob_reader = GrowingBlobReader {
         download: shared_download,
         offset: 0,
         hash: Sha256::default(),
@@ -224,7 +224,7 @@ async fn download_and_unpack(
     let blocking_entry = Arc::clone(entry);
     let destination = unpack_directory.clone();
     let digest = blob.digest;
-    let should_keep_blob = source.is_remote();
+    let should_keep_blob = source.is_registry();
     let mut unpacking = std::pin::pin!(run_blocking(move || {
         let outcome = unpack_and_verify(blob_reader, &destination, digest)?;
         if matches!(outcome, LayerOutcome::Complete) {
@@ -261,7 +261,7 @@ async fn download(
         }
         let failure = match download_once(source, blob, file, directory, progress).await {
             Ok(()) => continue,
-            Err(failure) if source.is_remote() => failure,
+            Err(failure) if source.is_registry() => failure,
             Err(failure) => return Err(failure),
         };
         if progress.borrow().downloaded_bytes > progress_before_try.downloaded_bytes {
@@ -307,7 +307,7 @@ async fn download_once(
     };
     if total_bytes > 0 && downloaded_bytes == total_bytes {
         Ok(())
-    } else if source.is_remote() {
+    } else if source.is_registry() {
         Err(ImageFailure::source_error(truncated_message()))
     } else {
         Err(ImageFailure::job_error(truncated_message()))
@@ -315,14 +315,14 @@ async fn download_once(
 }
 
 /// Reads and hashes a blob while it is being downloaded.
-struct TailReader {
+struct GrowingBlobReader {
     download: SharedDownload,
     offset: u64,
     hash: Sha256,
     fetch_state: Arc<FetchState>,
 }
 
-impl TailReader {
+impl GrowingBlobReader {
     fn read(&mut self, runtime: &Handle, buffer: &mut [u8]) -> io::Result<usize> {
         let to_aborted_error = |_| io::Error::from(io::ErrorKind::ConnectionAborted);
         let offset = self.offset;
@@ -358,7 +358,7 @@ impl<F: FnMut(&mut [u8]) -> io::Result<usize>> Read for FnReader<F> {
 
 /// Unpacks a blob and verifies its digest. One thread decompresses while another writes files.
 fn unpack_and_verify(
-    mut blob_reader: TailReader,
+    mut blob_reader: GrowingBlobReader,
     destination: &Path,
     digest: Digest,
 ) -> Result<LayerOutcome, ImageFailure> {

@@ -53,14 +53,14 @@ pub use pull::ImagePull;
 pub(crate) use pulled::PulledImage;
 pub use reader::{ImageVolume, main as reader_main};
 pub use root::main as root_main;
-pub use settings::Settings;
+pub use settings::ImageSettings;
 pub use source::{BlobPiece, BlobStream, PeerSource, Requester};
 
 use layer::{FetchStates, PullProgress};
 use minicbor::{Decode, Encode};
 use preload::PreloadList;
 use reader::ReaderPool;
-use records::Records;
+use records::ImageRecords;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
@@ -77,10 +77,10 @@ use yard_runtime::reserved_space::is_disk_full;
 #[derive(Debug)]
 pub struct Images {
     /// The `[images]` section of the configuration.
-    pub settings: Settings,
+    pub settings: ImageSettings,
     paths: Paths,
     store: Store,
-    records: Records,
+    records: ImageRecords,
     readers: ReaderPool,
     fetch_states: FetchStates,
     /// The byte counts of each assignment's running pull.
@@ -97,17 +97,17 @@ impl Images {
     pub fn new(
         paths: &Paths,
         program: PathBuf,
-        settings: Settings,
+        settings: ImageSettings,
         cgroups: CgroupSupport,
     ) -> Arc<Images> {
         let store = Store::new(paths);
         // The previous agent may have exited before it flushed its entries.
-        store.flush_in_background(store.keys());
+        store.flush_in_background(store.list_keys());
         Arc::new(Images {
             settings,
             paths: paths.clone(),
             store,
-            records: Records::new(paths),
+            records: ImageRecords::new(paths),
             readers: ReaderPool::new(program, cgroups),
             fetch_states: FetchStates::default(),
             progress_by_assignment: Mutex::default(),
@@ -124,7 +124,7 @@ impl Images {
 
     /// Subscribes to the pool's preload list, which is `None` until this agent has received one.
     pub fn watch_preload_list(&self) -> watch::Receiver<Option<Vec<String>>> {
-        self.preload_list.watch()
+        self.preload_list.subscribe()
     }
 
     /// Sets the default image of the pool. An empty string means none.
@@ -211,7 +211,7 @@ impl ImageFailure {
     /// The failed step to report to the coordinator. A full disk is not reported as
     /// `PrepareStep::Disk`, which counts against the node: one huge image would take one node after
     /// another out of service.
-    pub fn step(&self) -> PrepareStep {
+    pub fn failed_prepare_step(&self) -> PrepareStep {
         match self.blame {
             Blame::Job | Blame::Credentials => PrepareStep::ImageRefused,
             Blame::Source | Blame::Node => PrepareStep::Image,

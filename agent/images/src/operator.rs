@@ -2,7 +2,7 @@
 
 use crate::limits::IMAGE_DOCUMENT_BYTES_MAX;
 use crate::reader::ReaderRequest;
-use crate::records::Record;
+use crate::records::ImageRecord;
 use crate::source::{Source, file_reader_setup};
 use crate::{ImageFailure, ImagePull, Images, RegistryCredentials, Requester, lock, run_blocking};
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,7 +49,7 @@ pub async fn pull_for_all_jobs(
 ) -> Result<Digest, ImageFailure> {
     let requester = Requester::of_node(credentials, PullPolicy::Always);
     let reference = Reference::Registry(registry_image);
-    let mut pull = ImagePull::new(images, reference.clone(), requester).for_node();
+    let mut pull = ImagePull::new(images, reference.clone(), requester).without_assignment();
     let progress = Arc::clone(&pull.progress);
     let mut ticks = interval(REPORT_INTERVAL);
     let mut pulling = std::pin::pin!(async {
@@ -113,7 +113,7 @@ pub async fn check_image_file_exists(
 
 impl Images {
     /// The records of the images that are completely cached.
-    fn complete_records(&self) -> Vec<Record> {
+    fn complete_records(&self) -> Vec<ImageRecord> {
         let mut records = self.records.read_all();
         records.retain(|record| {
             record.image.cache_keys().iter().all(|key| self.store.is_complete(key))
@@ -139,7 +139,7 @@ impl Images {
         keys.iter().map(|key| self.store.entry_path(key)).collect()
     }
 
-    fn is_preloaded(&self, record: &Record) -> bool {
+    fn is_preloaded(&self, record: &ImageRecord) -> bool {
         self.preload_list.qualified_references().contains(&record.reference)
     }
 }
@@ -152,7 +152,7 @@ pub async fn list_images(
     run_blocking(move || {
         let keys_in_use = cache::keys_in_use(&images.paths)?;
         let entry_bytes = |key: &String| cache.entry_bytes(&images.store.entry_path(key));
-        let describe = |record: Record| {
+        let describe = |record: ImageRecord| {
             let keys = record.image.cache_keys();
             // The image's first cache entry belongs to it alone, whereas layers may be shared.
             let unshared_key = &keys[0];
@@ -191,7 +191,7 @@ pub async fn remove_image(
         let full_reference = name.parse::<Reference>().ok().map(|reference| reference.to_string());
         let digest_prefix = Some(name.trim_start_matches("sha256:"))
             .filter(|digest_prefix| digest_prefix.len() >= DIGEST_PREFIX_DIGITS_MIN);
-        let matches_name = |record: &Record| {
+        let matches_name = |record: &ImageRecord| {
             full_reference.as_ref() == Some(&record.reference)
                 || digest_prefix.is_some_and(|digest_prefix| {
                     record.image.digest.hex().starts_with(digest_prefix)
@@ -216,7 +216,7 @@ pub async fn remove_image(
                 format!("preloaded by the pool of {node_name}; change the pool's --preload first");
             return Err(ImageFailure::node_error(message));
         }
-        let keys_of = |records: &[Record]| -> BTreeSet<String> {
+        let keys_of = |records: &[ImageRecord]| -> BTreeSet<String> {
             records.iter().flat_map(|record| record.image.cache_keys()).collect()
         };
         selected_records
@@ -228,7 +228,7 @@ pub async fn remove_image(
         for key in keys_of(&selected_records).difference(&keys_of(&other_records)) {
             let path = images.store.entry_path(key);
             let bytes = cache.entry_bytes(&path);
-            freed_bytes += if cache.evict(&path, &should_continue)? { bytes } else { 0 };
+            freed_bytes += if cache.evict_if_unused(&path, &should_continue)? { bytes } else { 0 };
         }
         Ok(freed_bytes)
     })

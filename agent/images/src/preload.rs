@@ -48,7 +48,7 @@ impl PreloadList {
     }
 
     /// Subscribes to the received list.
-    pub(crate) fn watch(&self) -> watch::Receiver<Option<Vec<String>>> {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Option<Vec<String>>> {
         self.received_references.subscribe()
     }
 

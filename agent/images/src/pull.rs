@@ -6,7 +6,7 @@ use crate::limits::IMAGE_DOCUMENT_BYTES_MAX;
 use crate::manifest::{self, Blob, Document, ImageConfig, node_architecture};
 use crate::pulled::PulledImage;
 use crate::reader::ReaderRequest;
-use crate::records::Record;
+use crate::records::ImageRecord;
 use crate::source::{BlobRole, Requester, RetryBudget, Source, file_reader_setup};
 use crate::unpack::{create_patches, patch_keys};
 use crate::{Blame, ImageFailure, Images, lock, run_blocking};
@@ -48,7 +48,7 @@ pub struct ImagePull<'a> {
     document_keys: Vec<String>,
     /// Whether the node's copy is used although the registry has not confirmed the requester's
     /// access. If so, no grant of access is recorded.
-    is_unconfirmed: bool,
+    is_access_unconfirmed: bool,
     /// Whether this node resolved the reference, rather than another node or an earlier attempt.
     is_resolved_locally: bool,
     /// A note for the user on why the digest may differ from the registry's current one.
@@ -102,7 +102,7 @@ impl<'a> ImagePull<'a> {
             file_hash_state: None,
             should_bypass_peers: false,
             document_keys: Vec::new(),
-            is_unconfirmed: false,
+            is_access_unconfirmed: false,
             is_resolved_locally: false,
             note: None,
         }
@@ -120,7 +120,7 @@ impl<'a> ImagePull<'a> {
 
     /// Makes this a pull for an operator or for the pool's preload list. Its finished layers are
     /// protected from eviction while the others download.
-    pub(crate) fn for_node(self) -> ImagePull<'a> {
+    pub(crate) fn without_assignment(self) -> ImagePull<'a> {
         let mut keys_by_pull = lock(&self.source.images().claimed_keys_by_pull);
         keys_by_pull.retain(|keys| keys.strong_count() > 0);
         keys_by_pull.push(Arc::downgrade(&self.claimed_keys));
@@ -138,7 +138,7 @@ impl<'a> ImagePull<'a> {
     }
 
     /// The node's record of this reference for the requester, if there is one.
-    fn read_record(&self) -> Option<Record> {
+    fn read_record(&self) -> Option<ImageRecord> {
         let Source { reference, requester, .. } = &self.source;
         let records = &self.source.images().records;
         let reference = reference.to_string();
@@ -148,7 +148,7 @@ impl<'a> ImagePull<'a> {
     /// The name under which the grant of access is recorded. If another node resolved the digest,
     /// this requester's own access is unproven. The grant is then recorded only for the job's
     /// workspace, because a grant to an anonymous requester would apply to all jobs.
-    fn grantee(&self, previous_record: Option<&Record>) -> String {
+    fn grantee_to_record(&self, previous_record: Option<&ImageRecord>) -> String {
         let requester = &self.source.requester;
         let has_proven_access = self.is_resolved_locally
             || previous_record.is_some_and(|record| record.grantee == requester.grantee_name);
@@ -179,7 +179,7 @@ impl<'a> ImagePull<'a> {
     pub async fn resolve(&mut self) -> Result<Digest, ImageFailure> {
         self.is_resolved_locally = true;
         match self.source.reference.clone() {
-            Reference::Registry(registry_image) => self.resolve_remote(&registry_image).await,
+            Reference::Registry(registry_image) => self.resolve_in_registry(&registry_image).await,
             Reference::File(file) => self.resolve_file(&file).await,
         }
     }
@@ -222,7 +222,7 @@ impl<'a> ImagePull<'a> {
     /// Prepares to fetch the digest of a previous attempt. If the image is cached, the registry
     /// does not confirm the access, so no grant is recorded for other jobs.
     pub async fn reuse_previous_digest(&mut self, digest: Digest) {
-        self.is_unconfirmed = self.is_cached(digest).await;
+        self.is_access_unconfirmed = self.is_cached(digest).await;
         self.pin_digest_if_tag_moved(digest);
     }
 
@@ -243,7 +243,10 @@ impl<'a> ImagePull<'a> {
             && layers.iter().all(|layer| is_stored(BlobRole::Layer, layer))
     }
 
-    async fn resolve_remote(&mut self, remote: &RegistryImage) -> Result<Digest, ImageFailure> {
+    async fn resolve_in_registry(
+        &mut self,
+        remote: &RegistryImage,
+    ) -> Result<Digest, ImageFailure> {
         let policy = self.source.requester.pull_policy;
         if policy == PullPolicy::Never
             && let Some(digest) = self.previously_granted_digest(remote).await?
@@ -293,7 +296,7 @@ impl<'a> ImagePull<'a> {
             return Ok(None);
         }
         let cached_digest = self.previously_granted_digest(remote).await?;
-        self.is_unconfirmed = cached_digest.is_some();
+        self.is_access_unconfirmed = cached_digest.is_some();
         self.note = cached_digest.map(|_| format!("{}; using the node's copy", failure.message));
         Ok(cached_digest)
     }
@@ -342,7 +345,7 @@ impl<'a> ImagePull<'a> {
         let remote = remote.clone();
         let grantee_names: Vec<String> = self.source.requester.grantee_names().cloned().collect();
         run_blocking(move || {
-            let is_granted = |record: &&Record| {
+            let is_granted = |record: &&ImageRecord| {
                 let Ok(Reference::Registry(recorded_remote)) = record.reference.parse() else {
                     return false;
                 };
@@ -423,8 +426,8 @@ impl<'a> ImagePull<'a> {
         };
         let Source { reference, requester, .. } = &self.source;
         let reference = reference.to_string();
-        let grantee = self.grantee(previous_record.as_ref());
-        let record = Record {
+        let grantee = self.grantee_to_record(previous_record.as_ref());
+        let record = ImageRecord {
             reference,
             grantee,
             file_stamp: self.file_stamp.clone(),
@@ -432,8 +435,10 @@ impl<'a> ImagePull<'a> {
         };
         // If the registry was not contacted, there is no new grant to record.
         let has_contacted_source =
-            !self.source.is_remote() || requester.pull_policy != PullPolicy::Never;
-        if previous_record.as_ref() != Some(&record) && has_contacted_source && !self.is_unconfirmed
+            !self.source.is_registry() || requester.pull_policy != PullPolicy::Never;
+        if previous_record.as_ref() != Some(&record)
+            && has_contacted_source
+            && !self.is_access_unconfirmed
         {
             let images = Arc::clone(self.source.images());
             run_blocking(move || Ok(images.records.put(&record)?)).await?;
@@ -540,7 +545,7 @@ impl<'a> ImagePull<'a> {
     async fn fetch_document(&self, blob: &Blob, role: BlobRole) -> Result<Vec<u8>, ImageFailure> {
         let offset = 0;
         let mut stream = if self.should_bypass_peers {
-            self.source.open_direct(blob, role, offset).await?
+            self.source.open_without_peer(blob, role, offset).await?
         } else {
             self.source.open(blob, role, offset).await?
         };
@@ -563,7 +568,7 @@ impl<'a> ImagePull<'a> {
         let message = format!("the content of {} does not match its digest", blob.digest);
         self.source.disable_peers(&message);
         Err(ImageFailure {
-            blame: if self.source.is_remote() { Blame::Source } else { Blame::Job },
+            blame: if self.source.is_registry() { Blame::Source } else { Blame::Job },
             message,
         })
     }
@@ -601,7 +606,7 @@ impl<'a> ImagePull<'a> {
         // of `file_stamp`, is a close estimate of their sum.
         let file_size = self.file_stamp.split(' ').next().and_then(|size| size.parse().ok());
         let cached_bytes = total_bytes.saturating_sub(sum_sizes(&blobs));
-        self.progress.begin(
+        self.progress.start_tracking(
             file_size.filter(|_| total_bytes == 0).unwrap_or(total_bytes),
             cached_bytes,
             fetch_states.clone(),
@@ -623,7 +628,7 @@ impl<'a> ImagePull<'a> {
             config,
             is_squashfs: false,
             largest_layer_key,
-            mount_keys,
+            patched_mount_keys: mount_keys,
         })
     }
 
@@ -678,7 +683,7 @@ impl<'a> ImagePull<'a> {
             config: ImageConfig::default(),
             is_squashfs: true,
             largest_layer_key: key,
-            mount_keys: None,
+            patched_mount_keys: None,
         })
     }
 
@@ -715,7 +720,7 @@ impl<'a> ImagePull<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Settings;
+    use crate::ImageSettings;
     use serde_json::json;
     use yard_agent_base::cgroup::CgroupSupport;
     use yard_agent_base::paths::Paths;
@@ -763,7 +768,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let paths = Paths::new(directory.path());
         let program = directory.path().join("absent");
-        let images = Images::new(&paths, program, Settings::default(), CgroupSupport::none());
+        let images = Images::new(&paths, program, ImageSettings::default(), CgroupSupport::none());
         let mut gang_pull = anonymous_pull(&images, "vision", PullPolicy::Missing);
         store_image_from_peer(&gang_pull.source);
         gang_pull.fetch(MANIFEST_DIGEST).await.unwrap();

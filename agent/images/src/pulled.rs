@@ -28,7 +28,7 @@ pub struct PulledImage {
     /// The cache keys of the entries to mount, the lowest first: the visible layers and their patch
     /// layers. If `None`, the entries of `layer_keys` are mounted.
     #[n(6)]
-    pub(crate) mount_keys: Option<Vec<String>>,
+    pub(crate) patched_mount_keys: Option<Vec<String>>,
 }
 
 impl PulledImage {
@@ -40,6 +40,6 @@ impl PulledImage {
 
     /// The cache keys of the entries that form its root file system, the lowest first.
     pub(crate) fn keys_to_mount(&self) -> &[String] {
-        self.mount_keys.as_ref().unwrap_or(&self.layer_keys)
+        self.patched_mount_keys.as_ref().unwrap_or(&self.layer_keys)
     }
 }

@@ -15,13 +15,13 @@ use yard_runtime::digest::{Sha256, hex};
 
 /// The directory of image records.
 #[derive(Clone, Debug)]
-pub(crate) struct Records {
+pub(crate) struct ImageRecords {
     directory: PathBuf,
 }
 
 /// The image that one reference resolved to, for one grantee.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct Record {
+pub(crate) struct ImageRecord {
     /// The fully qualified reference.
     #[n(0)]
     pub(crate) reference: String,
@@ -36,9 +36,9 @@ pub(crate) struct Record {
     pub(crate) image: PulledImage,
 }
 
-impl Records {
-    pub(crate) fn new(paths: &Paths) -> Records {
-        Records { directory: paths.images().join("records") }
+impl ImageRecords {
+    pub(crate) fn new(paths: &Paths) -> ImageRecords {
+        ImageRecords { directory: paths.images().join("records") }
     }
 
     fn record_path(&self, reference: &str, grantee: &str) -> PathBuf {
@@ -47,11 +47,11 @@ impl Records {
         self.directory.join(hex(&hash.finish()))
     }
 
-    pub(crate) fn get(&self, reference: &str, grantee: &str) -> Option<Record> {
+    pub(crate) fn get(&self, reference: &str, grantee: &str) -> Option<ImageRecord> {
         read_record(&self.record_path(reference, grantee))
     }
 
-    pub(crate) fn read_all(&self) -> Vec<Record> {
+    pub(crate) fn read_all(&self) -> Vec<ImageRecord> {
         self.record_paths().filter_map(|path| read_record(&path)).collect()
     }
 
@@ -60,7 +60,7 @@ impl Records {
     }
 
     /// Stores a record, and removes the oldest ones if there are too many.
-    pub(crate) fn put(&self, record: &Record) -> io::Result<()> {
+    pub(crate) fn put(&self, record: &ImageRecord) -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
         let body = minicbor::to_vec(record).map_err(io::Error::other)?;
         let path = self.record_path(&record.reference, &record.grantee);
@@ -85,7 +85,7 @@ impl Records {
 
 /// Reads a record and verifies its checksum. Records are not flushed, so a power loss may corrupt
 /// them.
-fn read_record(path: &Path) -> Option<Record> {
+fn read_record(path: &Path) -> Option<ImageRecord> {
     let bytes = fs::read(path).ok()?;
     let (checksum, body) = bytes.split_first_chunk::<4>()?;
     let is_intact = u32::from_le_bytes(*checksum) == crc32fast::hash(body);

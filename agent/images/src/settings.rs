@@ -17,7 +17,7 @@ const DEFAULT_CDI_DIRECTORIES: [&str; 2] = ["/etc/cdi", "/run/cdi"];
 
 /// How a node pulls images, and which devices containers get.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Settings {
+pub struct ImageSettings {
     /// A file with CA certificates for registries, in addition to the system's.
     pub ca_file: Option<PathBuf>,
     /// The proxy for registries. If `None`, the agent's environment applies.
@@ -34,9 +34,9 @@ pub struct Settings {
     helpers: Vec<CredentialHelper>,
 }
 
-impl Default for Settings {
-    fn default() -> Settings {
-        Settings {
+impl Default for ImageSettings {
+    fn default() -> ImageSettings {
+        ImageSettings {
             ca_file: None,
             proxy: None,
             no_proxy: None,
@@ -51,9 +51,9 @@ impl Default for Settings {
     }
 }
 
-impl Settings {
+impl ImageSettings {
     /// Reads the `[images]` section.
-    pub fn read(section: &mut Section<'_>) -> Settings {
+    pub fn read(section: &mut Section<'_>) -> ImageSettings {
         section.describe("CA certificates for registries, in addition to the system's");
         let ca_file = section.optional::<AbsPath>("ca", "an absolute path");
         section.describe("Proxy for registries; defaults to the agent's HTTPS_PROXY");
@@ -71,7 +71,7 @@ impl Settings {
         let cdi_dirs =
             section.list_or::<AbsPath>("cdi_dirs", default_cdi_dirs, LIST_LEN_MAX, "\"/etc/cdi\"");
         section.describe("Additional devices that containers get if the node has them");
-        let default_devices = Settings::default().device_patterns;
+        let default_devices = ImageSettings::default().device_patterns;
         let device_patterns =
             section.list_or("devices", default_devices, LIST_LEN_MAX, "\"/dev/nvidia-fs*\"");
         let helpers = section.named_sections("helpers", LIST_LEN_MAX, CredentialHelper::read);
@@ -81,7 +81,7 @@ impl Settings {
                 helpers.iter_mut().for_each(|helper| helper.set_default_variable(name, value));
             }
         }
-        Settings {
+        ImageSettings {
             ca_file: ca_file.map(|path| path.as_str().into()),
             proxy,
             no_proxy,

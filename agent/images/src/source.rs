@@ -22,7 +22,7 @@ const LOG_TARGET: &str = "yard_agent::images::source";
 
 /// The uid and gid of a reader process that accesses a registry: `nobody`, rather than any job's
 /// user.
-const NOBODY_ID: u32 = 65_534;
+const NOBODY_UID_AND_GID: u32 = 65_534;
 /// How long to wait for a peer's next message. A peer sends at least one per second.
 const PEER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How many consecutive tries may fail without receiving data. After that, the pull fails, and the
@@ -100,7 +100,7 @@ pub struct BlobPiece {
     /// The next bytes; empty in a keepalive.
     pub data: Bytes,
     /// The size of the whole blob; 0 if it is not known yet.
-    pub size_bytes: u64,
+    pub total_bytes: u64,
 }
 
 /// The source of one image, for one requester.
@@ -164,7 +164,7 @@ impl<'a> Source<'a> {
         requester: Requester<'a>,
     ) -> Self {
         let are_peers_disabled =
-            AtomicBool::new(requester.peer.is_none() || !is_remote(&reference));
+            AtomicBool::new(requester.peer.is_none() || !is_registry_reference(&reference));
         Source { images, reference, requester, reader_setup: OnceCell::new(), are_peers_disabled }
     }
 
@@ -173,8 +173,8 @@ impl<'a> Source<'a> {
     }
 
     /// Whether the source is a registry.
-    pub(crate) fn is_remote(&self) -> bool {
-        is_remote(&self.reference)
+    pub(crate) fn is_registry(&self) -> bool {
+        is_registry_reference(&self.reference)
     }
 
     /// The scope of the image's cache keys, within which blobs are shared: the registry's host, or
@@ -229,8 +229,9 @@ impl<'a> Source<'a> {
                     is_plain_http,
                 })
             };
-            let identity =
-                nix::unistd::geteuid().is_root().then(|| (NOBODY_ID, NOBODY_ID, Vec::new()));
+            let identity = nix::unistd::geteuid()
+                .is_root()
+                .then(|| (NOBODY_UID_AND_GID, NOBODY_UID_AND_GID, Vec::new()));
             Ok(ReaderSetup {
                 identity,
                 registry: Some(run_blocking(load_registry_access).await?),
@@ -262,11 +263,11 @@ impl<'a> Source<'a> {
                 Err(error) => self.disable_peers(&error),
             }
         }
-        self.open_direct(blob, role, offset).await
+        self.open_without_peer(blob, role, offset).await
     }
 
     /// Like [`Source::open`], but never from a peer.
-    pub(crate) async fn open_direct(
+    pub(crate) async fn open_without_peer(
         &self,
         blob: &Blob,
         role: BlobRole,
@@ -322,8 +323,8 @@ impl<'a> Source<'a> {
                 let Some(piece) = received.map_err(ImageFailure::source_error)? else {
                     return Ok(None);
                 };
-                if piece.size_bytes > 0 {
-                    *total_size = Some(piece.size_bytes);
+                if piece.total_bytes > 0 {
+                    *total_size = Some(piece.total_bytes);
                 }
                 Ok(Some(piece.data))
             }
@@ -342,6 +343,6 @@ impl OpenBlob {
     }
 }
 
-fn is_remote(reference: &Reference) -> bool {
+fn is_registry_reference(reference: &Reference) -> bool {
     matches!(reference, Reference::Registry(_))
 }

@@ -218,7 +218,7 @@ impl Store {
     }
 
     /// The keys of all entries.
-    pub(crate) fn keys(&self) -> Vec<String> {
+    pub(crate) fn list_keys(&self) -> Vec<String> {
         let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
         entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
     }
@@ -275,7 +275,7 @@ mod tests {
             next_boot_store.touch_if_complete(&keys[0])
                 && !next_boot_store.touch_if_complete(&keys[1])
         );
-        store.flush(&store.keys()).unwrap();
+        store.flush(&store.list_keys()).unwrap();
         assert!(next_boot_store.touch_if_complete(&keys[1]));
     }
 }

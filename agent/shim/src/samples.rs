@@ -64,7 +64,7 @@ pub struct RunningAssignment {
     /// The assignment's id.
     pub id: AssignmentId,
     /// The position of the running task in its chain.
-    pub position: u32,
+    pub chain_position: u32,
     /// Whether the task has been reported to the coordinator as stalled.
     pub is_reported_stalled: bool,
 }
@@ -98,8 +98,8 @@ struct SampleHistory {
     info: Arc<AssignmentInfo>,
     process_ranks: ProcessRanks,
     traffic: TrafficCounter,
-    latest: Sample,
-    previous: Option<Sample>,
+    latest_sample: Sample,
+    previous_sample: Option<Sample>,
     /// The idle time of the whole assignment.
     idle_timer: IdleTimer,
     /// The idle time of each rank that has a process.
@@ -132,7 +132,7 @@ struct Sample {
     /// When the sample was taken, by the boot clock.
     taken_at_ms: u64,
     /// The position of the running task in its chain.
-    position: u32,
+    chain_position: u32,
     usage: CgroupUsage,
     activity: ActivityCounters,
     is_traffic_sampled: bool,
@@ -223,12 +223,12 @@ impl UsageSampler {
             let mut history = SampleHistory::take_sample(
                 paths,
                 info,
-                assignment.position,
+                assignment.chain_position,
                 old_history,
                 &mut node_sample,
                 was_queried_recently,
             );
-            let taken_at_ms = history.latest.taken_at_ms;
+            let taken_at_ms = history.latest_sample.taken_at_ms;
             let stall_threshold_ms = history.info.stall_threshold_ms;
             let stall_report = history.stall_reporter.take_due_report(
                 &history.idle_timer,
@@ -236,9 +236,9 @@ impl UsageSampler {
                 stall_threshold_ms,
                 assignment.is_reported_stalled,
             );
-            round
-                .stall_reports
-                .extend(stall_report.map(|report| (assignment.id, assignment.position, report)));
+            round.stall_reports.extend(
+                stall_report.map(|report| (assignment.id, assignment.chain_position, report)),
+            );
             if stall_threshold_ms.is_some_and(|threshold_ms| threshold_ms < 2 * SAMPLE_INTERVAL_MS)
             {
                 round.next_delay = Duration::from_millis(SHORT_SAMPLE_INTERVAL_MS);
@@ -318,7 +318,7 @@ impl SampleHistory {
     ) -> SampleHistory {
         // A new task of the chain does not inherit the idle time of the previous one.
         let same_task_history =
-            old_history.as_ref().filter(|history| history.latest.position == position);
+            old_history.as_ref().filter(|history| history.latest_sample.chain_position == position);
         let idle_ms = same_task_history.map_or(0, |history| history.idle_timer.idle_ms());
         let take_trackers = |history: &mut SampleHistory| {
             (take(&mut history.process_ranks), take(&mut history.traffic))
@@ -328,8 +328,8 @@ impl SampleHistory {
         let pids = if info.cgroup.is_available() {
             info.cgroup.pids()
         } else {
-            process::find_marked(&info.environment_marker)
-                .marked
+            process::find_marked_processes(&info.environment_marker)
+                .marked_processes
                 .into_iter()
                 .map(|(pid, _)| pid)
                 .collect()
@@ -343,7 +343,8 @@ impl SampleHistory {
         } else {
             traffic.pause();
         }
-        let mut sample = Sample { taken_at_ms: boot_ms(), position, ..Sample::default() };
+        let mut sample =
+            Sample { taken_at_ms: boot_ms(), chain_position: position, ..Sample::default() };
         sample.usage = info.cgroup.usage(&pids);
         sample.usage.process_count = u32::try_from(pids.len()).unwrap_or(u32::MAX);
         // If the cgroup has no disk counters, use the sums over the processes.
@@ -373,11 +374,11 @@ impl SampleHistory {
     ) -> SampleHistory {
         let stall_reporter =
             old_history.as_ref().map(|history| history.stall_reporter).unwrap_or_default();
-        let same_task_history =
-            old_history.filter(|history| history.latest.position == sample.position);
+        let same_task_history = old_history
+            .filter(|history| history.latest_sample.chain_position == sample.chain_position);
         let (previous_sample, idle_timer, mut old_rank_timers) = match same_task_history {
             Some(history) => {
-                (Some(history.latest), Some(history.idle_timer), history.rank_idle_timers)
+                (Some(history.latest_sample), Some(history.idle_timer), history.rank_idle_timers)
             }
             None => (None, None, BTreeMap::new()),
         };
@@ -406,8 +407,8 @@ impl SampleHistory {
             info,
             process_ranks,
             traffic,
-            latest: sample,
-            previous: previous_sample,
+            latest_sample: sample,
+            previous_sample,
             idle_timer,
             rank_idle_timers,
             stall_reporter,
@@ -415,20 +416,20 @@ impl SampleHistory {
     }
 
     fn usage_report(&self, now_ms: u64) -> Option<UsageReport> {
-        let (task, attempt) = *self.info.tasks.get(self.latest.position as usize)?;
+        let (task, attempt) = *self.info.tasks.get(self.latest_sample.chain_position as usize)?;
         Some(UsageReport {
             job: self.info.job,
             first_rank: self.info.first_rank,
             idle_gpus: Vec::new(),
             task,
             attempt,
-            age_ms: now_ms.saturating_sub(self.latest.taken_at_ms),
-            usage: self.latest.usage,
+            age_ms: now_ms.saturating_sub(self.latest_sample.taken_at_ms),
+            usage: self.latest_sample.usage,
             rates: self
-                .previous
+                .previous_sample
                 .as_ref()
-                .and_then(|previous| rates_between(previous, &self.latest)),
-            gpu_usage: self.latest.gpu_usage,
+                .and_then(|previous| rates_between(previous, &self.latest_sample)),
+            gpu_usage: self.latest_sample.gpu_usage,
             idle_ms: self.idle_timer.idle_ms(),
             idle_ms_by_rank: self
                 .rank_idle_timers
@@ -503,7 +504,7 @@ fn summarize_gpus(info: &AssignmentInfo, gpus: &GpuSamples) -> (Option<GpuUsage>
 
 /// Adds the sizes of the task's stdout and stderr logs to the sample.
 fn add_log_bytes(paths: &Paths, info: &AssignmentInfo, sample: &mut Sample) {
-    let Some((task, attempt)) = info.tasks.get(sample.position as usize) else { return };
+    let Some((task, attempt)) = info.tasks.get(sample.chain_position as usize) else { return };
     let streams = AttemptLogs::new(paths, info.job, *task, *attempt).streams();
     for stream in streams.iter().flatten() {
         // A job can give a file any size, so the sums saturate.

@@ -17,7 +17,7 @@ const REBALANCE_PATH: &str = "/latest/meta-data/events/recommendations/rebalance
 const SCHEDULED_EVENTS_PATH: &str = "/latest/meta-data/events/maintenance/scheduled";
 /// How long an interruption or a recommendation stays in effect after its timestamp. EC2 need not
 /// withdraw either if nothing happens, and a billed VM must not stay idle forever.
-const NOTICE_EXPIRY_MS: u64 = 30 * 60_000;
+const NOTICE_TTL_MS: u64 = 30 * 60_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Ec2 {
@@ -40,7 +40,7 @@ impl Ec2 {
             let notice_wall_ms =
                 response.json()?["noticeTime"].as_str().and_then(rfc3339_to_wall_ms);
             if notice_wall_ms
-                .is_some_and(|notice_wall_ms| response.age_ms(notice_wall_ms) <= NOTICE_EXPIRY_MS)
+                .is_some_and(|notice_wall_ms| response.age_ms(notice_wall_ms) <= NOTICE_TTL_MS)
             {
                 // A time in the past means that the event may start at any moment.
                 let starts_at_ms = 0;
@@ -101,8 +101,8 @@ fn parse_interruption(response: &MetadataResponse) -> Result<Option<PlannedEvent
     // start time, and for a hibernated VM, whose processes resume when it wakes.
     let is_gone = matches!(action, "terminate" | "stop") && start_wall_ms.is_some();
     let kind = if is_gone { NoticeKind::Gone } else { NoticeKind::Down };
-    let is_current = start_wall_ms
-        .is_none_or(|start_wall_ms| response.age_ms(start_wall_ms) <= NOTICE_EXPIRY_MS);
+    let is_current =
+        start_wall_ms.is_none_or(|start_wall_ms| response.age_ms(start_wall_ms) <= NOTICE_TTL_MS);
     Ok(is_current.then(|| {
         planned_event(kind, &format!("spot {action}"), response.to_boot_ms(start_wall_ms))
     }))

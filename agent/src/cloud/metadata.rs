@@ -20,7 +20,7 @@ use yard_common::spec::time::rfc3339_to_wall_ms;
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// If the local clock differs from the service's `Date` header by at least this much, the header is
 /// used instead. The header has a resolution of one second.
-const CLOCK_SKEW_MIN_MS: u64 = 2_000;
+const CLOCK_SKEW_THRESHOLD_MS: u64 = 2_000;
 const MONTHS: [&str; 12] =
     ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
 
@@ -107,8 +107,9 @@ impl MetadataService {
             return Err(MetadataError::Status(status));
         }
         let local_wall_ms = wall_ms();
-        let is_skewed =
-            |server_wall_ms: &u64| server_wall_ms.abs_diff(local_wall_ms) >= CLOCK_SKEW_MIN_MS;
+        let is_skewed = |server_wall_ms: &u64| {
+            server_wall_ms.abs_diff(local_wall_ms) >= CLOCK_SKEW_THRESHOLD_MS
+        };
         let received_wall_ms = server_wall_ms.filter(is_skewed).unwrap_or(local_wall_ms);
         let text = String::from_utf8_lossy(&body).trim().to_string();
         Ok(MetadataResponse { text, received_wall_ms, received_at_ms: boot_ms() })

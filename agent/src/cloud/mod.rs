@@ -40,7 +40,7 @@ use yard_runtime::shutdown::CancellationToken;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout of each of the two calls during a system shutdown: to the metadata service, and to
 /// the cluster.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+const SHUTDOWN_CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The parts of the agent that notices act on.
 #[derive(Clone, Copy, Debug)]
@@ -137,7 +137,8 @@ async fn poll_events(settings: &CloudSettings, snapshot_tx: watch::Sender<Option
 pub(crate) async fn report_shutdown_notice(cluster: &Cluster, settings: &CloudSettings) {
     let mut source = EventSource::new(settings.provider);
     let Ok(Ok(events)) =
-        timeout(SHUTDOWN_TIMEOUT, source.fetch_events(MetadataService(settings.endpoint))).await
+        timeout(SHUTDOWN_CALL_TIMEOUT, source.fetch_events(MetadataService(settings.endpoint)))
+            .await
     else {
         return;
     };
@@ -148,7 +149,7 @@ pub(crate) async fn report_shutdown_notice(cluster: &Cluster, settings: &CloudSe
         && let Err(error) = maintenance::request_maintenance(
             cluster,
             MaintenanceAction::SetNotice(Some(&notice)),
-            SHUTDOWN_TIMEOUT,
+            SHUTDOWN_CALL_TIMEOUT,
         )
         .await
     {

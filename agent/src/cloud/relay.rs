@@ -73,7 +73,7 @@ impl<'a> NoticeRelay<'a> {
             let NoticeResponse { notice, freeze_duration_ms, approval_ids } =
                 derive_response(&events, polled_at_ms, self.settings.drain_lead_ms, now_ms);
             if let Some(freeze_duration_ms) = freeze_duration_ms {
-                self.extend_lease(freeze_duration_ms).await;
+                self.extend_lease_if_due(freeze_duration_ms).await;
             }
             let must_stop_jobs = notice.as_ref().is_some_and(NoticeReport::stops_jobs_now);
             let age_ms = |last_sent: &SentNotice| now_ms.saturating_sub(last_sent.sent_at_ms);
@@ -90,7 +90,7 @@ impl<'a> NoticeRelay<'a> {
                         // any assignments that were placed before the notice have arrived.
                         self.approve_events(approval_ids).await;
                     } else if must_stop_jobs {
-                        self.announce_shutdown().await;
+                        self.announce_shutdown_if_due().await;
                     }
                 }
                 Some(_) | None => self.send_notice(notice, now_ms).await,
@@ -125,7 +125,7 @@ impl<'a> NoticeRelay<'a> {
 
     /// Extends the lease so that the ranks and the cluster tolerate a freeze of
     /// `freeze_duration_ms`, whenever it starts. Does nothing while the last extension suffices.
-    async fn extend_lease(&mut self, freeze_duration_ms: u64) {
+    async fn extend_lease_if_due(&mut self, freeze_duration_ms: u64) {
         let requested_at_ms = boot_ms();
         let window_ms = freeze_duration_ms + MAINTENANCE_MARGIN_MS;
         if requested_at_ms + freeze_duration_ms + MAINTENANCE_MARGIN_MS / 2
@@ -166,7 +166,7 @@ impl<'a> NoticeRelay<'a> {
 
     /// Announces a shutdown as a maintenance window, for a cluster that does not support notices.
     /// The announcement expires automatically, so it is repeated when half of its time has passed.
-    async fn announce_shutdown(&mut self) {
+    async fn announce_shutdown_if_due(&mut self) {
         let requested_at_ms = boot_ms();
         if requested_at_ms + MAINTENANCE_MARGIN_MS / 2 < self.shutdown_expires_at_ms {
             return;

@@ -8,10 +8,10 @@ use yard_runtime::config::Section;
 const DEFAULT_ENDPOINT: ([u8; 4], u16) = ([169, 254, 169, 254], 80);
 /// The default for `cloud_lead_ms`, the time between the drain of a node and its event. It equals
 /// Azure's notice period for a reboot, so such a notice, or a shorter one, stops jobs immediately.
-const DEFAULT_LEAD_MS: u64 = 15 * 60_000;
+const DEFAULT_DRAIN_LEAD_MS: u64 = 15 * 60_000;
 /// The valid values of `cloud_lead_ms`. Jobs cannot stop in less than the minimum. If they need
 /// more than the maximum, drain the node instead.
-const LEAD_MS_RANGE: std::ops::RangeInclusive<u64> = 10_000..=24 * 60 * 60_000;
+const DRAIN_LEAD_MS_RANGE: std::ops::RangeInclusive<u64> = 10_000..=24 * 60 * 60_000;
 
 /// The cloud that hosts the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +50,8 @@ impl CloudSettings {
         let endpoint =
             root.value_or("cloud_endpoint", SocketAddr::from(DEFAULT_ENDPOINT), expected);
         root.describe("How long before an announced event jobs are stopped");
-        let drain_lead_ms = root.duration_ms("cloud_lead_ms", DEFAULT_LEAD_MS, LEAD_MS_RANGE);
+        let drain_lead_ms =
+            root.duration_ms("cloud_lead_ms", DEFAULT_DRAIN_LEAD_MS, DRAIN_LEAD_MS_RANGE);
         root.describe("Whether Azure may begin an event early once the node is empty");
         let approves_early_start = root.flag("cloud_approve", true);
         provider.map(|provider| CloudSettings {

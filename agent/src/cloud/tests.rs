@@ -58,7 +58,7 @@ async fn azure_reports_only_events_that_affect_this_vm() {
             "Down Azure Reboot id-Reboot in 0",
         ]
     );
-    server.set_item(AZURE_EVENTS_PATH, &azure_events_response(&[]));
+    server.set_response(AZURE_EVENTS_PATH, &azure_events_response(&[]));
     assert_eq!(poll_and_summarize(&mut azure, &server).await, Ok(vec![]));
     assert_eq!(server.requests_with_prefix(&format!("GET {AZURE_NAME_PATH}")).len(), 1);
 }
@@ -69,13 +69,13 @@ async fn ec2_renews_its_token_and_reports_current_events() {
     let mut ec2 = EventSource::new(CloudProvider::Ec2);
     assert_eq!(poll_and_summarize(&mut ec2, &server).await, Ok(vec![]));
     assert_eq!(server.requests_with_prefix("PUT").len(), 1);
-    server.set_item(EC2_TOKEN_PATH, "second");
+    server.set_response(EC2_TOKEN_PATH, "second");
     assert!(poll_and_summarize(&mut ec2, &server).await.unwrap_err().contains("401"));
 
     let rebalance_path = "/latest/meta-data/events/recommendations/rebalance";
     let scheduled_path = "/latest/meta-data/events/maintenance/scheduled";
-    server.set_item(rebalance_path, r#"{"noticeTime": "2022-04-11T21:59:00Z"}"#);
-    server.set_item(
+    server.set_response(rebalance_path, r#"{"noticeTime": "2022-04-11T21:59:00Z"}"#);
+    server.set_response(
         scheduled_path,
         r#"[{"NotBefore": "12 Apr 2022 22:00:00 GMT", "Code": "system-reboot", "EventId": "e-1",
              "State": "active"},
@@ -87,14 +87,15 @@ async fn ec2_renews_its_token_and_reports_current_events() {
     assert_eq!(poll_and_summarize(&mut ec2, &server).await.unwrap(), both_events);
     // The fake service's clock stands at 22:00 on 11 April 2022.
     // Notices expire 30 minutes after their timestamps.
-    server.set_item(rebalance_path, r#"{"noticeTime": "2022-04-11T21:29:00Z"}"#);
-    server.set_item(EC2_SPOT_PATH, r#"{"action": "terminate", "time": "2022-04-11T21:29:00Z"}"#);
+    server.set_response(rebalance_path, r#"{"noticeTime": "2022-04-11T21:29:00Z"}"#);
+    server
+        .set_response(EC2_SPOT_PATH, r#"{"action": "terminate", "time": "2022-04-11T21:29:00Z"}"#);
     assert_eq!(poll_and_summarize(&mut ec2, &server).await.unwrap(), [reboot]);
 
-    server.set_item(scheduled_path, "<html>");
+    server.set_response(scheduled_path, "<html>");
     for (action, kind) in [("terminate", "Gone"), ("stop", "Gone"), ("hibernate", "Down")] {
         let item = format!(r#"{{"action": "{action}", "time": "2022-04-11T22:02:00Z"}}"#);
-        server.set_item(EC2_SPOT_PATH, &item);
+        server.set_response(EC2_SPOT_PATH, &item);
         let expected = format!("{kind} EC2 spot {action} in 120");
         assert_eq!(poll_and_summarize(&mut ec2, &server).await.unwrap(), [expected]);
     }
@@ -107,11 +108,11 @@ async fn gcp_reports_maintenance_and_preemption() {
     let mut gcp = EventSource::new(CloudProvider::Gcp);
     assert_eq!(poll_and_summarize(&mut gcp, &server).await, Ok(vec![]));
     for (action, kind) in [("MIGRATE", "Freeze"), ("TERMINATE", "Down")] {
-        server.set_item(GCP_MAINTENANCE_PATH, &format!("{action}_ON_HOST_MAINTENANCE"));
+        server.set_response(GCP_MAINTENANCE_PATH, &format!("{action}_ON_HOST_MAINTENANCE"));
         let expected = format!("{kind} GCP {action}_ON_HOST_MAINTENANCE in 0");
         assert_eq!(poll_and_summarize(&mut gcp, &server).await.unwrap(), [expected]);
     }
-    server.set_item(GCP_PREEMPTED_PATH, "TRUE");
+    server.set_response(GCP_PREEMPTED_PATH, "TRUE");
     assert_eq!(poll_and_summarize(&mut gcp, &server).await.unwrap(), ["Gone GCP preemption in 30"]);
 }
 
@@ -129,13 +130,13 @@ async fn invalid_oversized_and_late_responses_are_errors() {
         ("{}", "Events list is missing"),
         (&*padded_to(METADATA_BYTES_MAX + 1), "limit"),
     ] {
-        server.set_item(AZURE_EVENTS_PATH, text);
+        server.set_response(AZURE_EVENTS_PATH, text);
         let error = poll_and_summarize(&mut azure, &server).await.unwrap_err();
         assert!(error.contains(expected), "{error}");
     }
-    server.set_item(AZURE_EVENTS_PATH, &padded_to(METADATA_BYTES_MAX));
+    server.set_response(AZURE_EVENTS_PATH, &padded_to(METADATA_BYTES_MAX));
     assert_eq!(poll_and_summarize(&mut azure, &server).await, Ok(vec![]));
-    server.set_item(AZURE_EVENTS_PATH, NEVER_RESPOND);
+    server.set_response(AZURE_EVENTS_PATH, NEVER_RESPOND);
     assert_eq!(
         poll_and_summarize(&mut azure, &server).await.unwrap_err(),
         "the metadata request timed out"

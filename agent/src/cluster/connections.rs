@@ -111,7 +111,8 @@ impl Connections {
 
     /// The coordinator at an address, unless its last direct lease renewal failed.
     pub(crate) fn reachable_member_at(&self, address: &str) -> Option<MemberId> {
-        self.member_at(address).filter(|_| !self.pacing.unreachable.borrow().contains(address))
+        self.member_at(address)
+            .filter(|_| !self.pacing.unreachable_addresses.borrow().contains(address))
     }
 
     /// The coordinator that the roster lists at an address.

@@ -138,18 +138,18 @@ pub(crate) fn client_for_member(
 /// prepared in time, without blaming the job or the node.
 ///
 /// Returns an error only for a rejection that every coordinator would give.
-pub(crate) async fn call_any<T, F>(
+pub(crate) async fn call_any_coordinator<T, F>(
     cluster: &Cluster,
     call: impl Fn(Client) -> F,
 ) -> Result<T, String>
 where
     F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 {
-    call_any_with_status(cluster, call).await.map_err(|status| status.message().into())
+    call_any_coordinator_with_status(cluster, call).await.map_err(|status| status.message().into())
 }
 
 /// Like [`call_any_coordinator`], but returns the gRPC status of a rejection.
-pub(crate) async fn call_any_with_status<T, F>(
+pub(crate) async fn call_any_coordinator_with_status<T, F>(
     cluster: &Cluster,
     call: impl Fn(Client) -> F,
 ) -> Result<T, tonic::Status>
@@ -202,7 +202,7 @@ where
     {
         return Ok(response.into_inner());
     }
-    call_any(cluster, call).await
+    call_any_coordinator(cluster, call).await
 }
 
 /// Waits until the destination of a relayed route is directly reachable. Never returns for a direct

@@ -56,8 +56,8 @@ impl Cluster {
 
     /// The address of a coordinator that can relay connections to `address`. Returns `None` if
     /// `address` is directly reachable, or if no other coordinator is.
-    pub(crate) fn relay_for(&self, address: &str) -> Option<String> {
-        let unreachable = self.connections.pacing.unreachable.borrow();
+    pub(crate) fn relay_address_for(&self, address: &str) -> Option<String> {
+        let unreachable = self.connections.pacing.unreachable_addresses.borrow();
         let roster_rx = self.roster_store.subscribe();
         // The addresses in the agent's configuration are not candidates: one may be another name
         // for the unreachable coordinator.

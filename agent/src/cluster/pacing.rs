@@ -10,9 +10,9 @@ use tokio::time::timeout;
 #[derive(Debug, Default)]
 pub(crate) struct ReconnectPacing {
     /// Coordinators that did not answer their last direct lease renewal.
-    pub(crate) unreachable: watch::Sender<BTreeSet<String>>,
+    pub(crate) unreachable_addresses: watch::Sender<BTreeSet<String>>,
     /// Coordinators whose next connection attempt is postponed.
-    paused: watch::Sender<BTreeSet<String>>,
+    paused_addresses: watch::Sender<BTreeSet<String>>,
 }
 
 impl ReconnectPacing {
@@ -26,9 +26,9 @@ impl ReconnectPacing {
                 .filter(|other| *other != address && !unreachable.contains(*other));
             2 * reachable_others.count() <= member_addresses.len()
         };
-        let mut unreachable_rx = self.unreachable.subscribe();
-        let mut paused_rx = self.paused.subscribe();
-        self.paused.send_if_modified(|addresses| addresses.insert(address.into()));
+        let mut unreachable_rx = self.unreachable_addresses.subscribe();
+        let mut paused_rx = self.paused_addresses.subscribe();
+        self.paused_addresses.send_if_modified(|addresses| addresses.insert(address.into()));
         tokio::select! {
             _ = timeout(delay, unreachable_rx.wait_for(is_needed_for_majority)) => {}
             _ = paused_rx.wait_for(|addresses| !addresses.contains(address)) => {}
@@ -39,8 +39,8 @@ impl ReconnectPacing {
     /// Ends a pause, and waits up to `wait_timeout` for the outcome of the connection attempt that
     /// follows: the coordinator becomes reachable, or is paused again.
     pub(crate) async fn resume_and_wait(&self, address: &str, wait_timeout: Duration) {
-        let mut unreachable_rx = self.unreachable.subscribe();
-        let mut paused_rx = self.paused.subscribe();
+        let mut unreachable_rx = self.unreachable_addresses.subscribe();
+        let mut paused_rx = self.paused_addresses.subscribe();
         if self.end_pause(address) {
             let is_reachable = |addresses: &BTreeSet<String>| !addresses.contains(address);
             tokio::select! {
@@ -52,11 +52,11 @@ impl ReconnectPacing {
 
     /// Ends the pause of `address`. Returns whether it was paused.
     pub(crate) fn end_pause(&self, address: &str) -> bool {
-        self.paused.send_if_modified(|addresses| addresses.remove(address))
+        self.paused_addresses.send_if_modified(|addresses| addresses.remove(address))
     }
 
     pub(crate) fn is_paused(&self, address: &str) -> bool {
-        self.paused.borrow().contains(address)
+        self.paused_addresses.borrow().contains(address)
     }
 }
 
@@ -66,14 +66,14 @@ mod tests {
     use tokio::time::{Instant, sleep};
 
     /// How many seconds a 20 s pause of coordinator `a` lasts if `event` occurs after 3 s.
-    async fn pause_seconds(event: impl AsyncFnOnce(&ReconnectPacing)) -> u64 {
+    async fn measure_pause_seconds(event: impl AsyncFnOnce(&ReconnectPacing)) -> u64 {
         let pacing = ReconnectPacing::default();
         let started_at = Instant::now();
-        pacing.unreachable.send_replace(["a".into()].into());
+        pacing.unreachable_addresses.send_replace(["a".into()].into());
         let pause = async {
             pacing.pause("a", &["a", "b", "c"].map(String::from), Duration::from_secs(20)).await;
             assert!(!pacing.is_paused("a"));
-            pacing.unreachable.send_replace(BTreeSet::new());
+            pacing.unreachable_addresses.send_replace(BTreeSet::new());
         };
         tokio::join!(pause, async {
             sleep(Duration::from_secs(3)).await;
@@ -89,13 +89,19 @@ mod tests {
             [("a", 20, 3), ("b", 3, 20), ("removed", 20, 20)]
         {
             let mark_unreachable = async |pacing: &ReconnectPacing| {
-                pacing.unreachable.send_if_modified(|addresses| addresses.insert(address.into()));
+                pacing
+                    .unreachable_addresses
+                    .send_if_modified(|addresses| addresses.insert(address.into()));
             };
-            assert_eq!(pause_seconds(mark_unreachable).await, pause_if_unreachable_s, "{address}");
+            assert_eq!(
+                measure_pause_seconds(mark_unreachable).await,
+                pause_if_unreachable_s,
+                "{address}"
+            );
             let resume = async |pacing: &ReconnectPacing| {
                 pacing.resume_and_wait(address, Duration::from_secs(60)).await
             };
-            assert_eq!(pause_seconds(resume).await, pause_if_resumed_s, "{address}");
+            assert_eq!(measure_pause_seconds(resume).await, pause_if_resumed_s, "{address}");
         }
     }
 }

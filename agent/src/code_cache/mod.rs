@@ -92,7 +92,7 @@ impl CodeCache {
     }
 
     /// Removes the caches of earlier boots. Blocks.
-    pub(crate) fn remove_earlier_boots(&self) {
+    pub(crate) fn remove_caches_of_earlier_boots(&self) {
         let boot_directories =
             self.directory.parent().and_then(|parent| std::fs::read_dir(parent).ok());
         for entry in boot_directories.into_iter().flatten().flatten() {
@@ -171,7 +171,7 @@ impl CodeCache {
 
     /// Hard-links a bundle to `destination`, so that eviction does not affect the assignment. Then
     /// evicts bundles over the size limit. Blocks.
-    pub(crate) fn link_to(&self, bundle_hash: Hash, destination: &Path) -> io::Result<()> {
+    pub(crate) fn link_and_evict(&self, bundle_hash: Hash, destination: &Path) -> io::Result<()> {
         let path = self.bundle_path(bundle_hash);
         // An earlier agent may have created the link already.
         let _ = std::fs::remove_file(destination);
@@ -228,7 +228,7 @@ mod tests {
         let earlier_boot = temp_dir.path().join("trees/0123");
         std::fs::create_dir_all(&earlier_boot).unwrap();
         code_cache.create_directory().unwrap();
-        code_cache.remove_earlier_boots();
+        code_cache.remove_caches_of_earlier_boots();
         assert!(!earlier_boot.exists(), "the cache of an earlier boot is removed");
         let stale_partial = code_cache.bundle_path([4; 32]).with_extension("1.part");
         let own_partial = code_cache.partial_path([5; 32]);
@@ -242,7 +242,7 @@ mod tests {
             file.set_modified(SystemTime::now() - age).unwrap();
         }
         let link = temp_dir.path().join("code");
-        code_cache.link_to([1; 32], &link).unwrap();
+        code_cache.link_and_evict([1; 32], &link).unwrap();
         code_cache.evict(200);
         let is_cached = |hash_byte| code_cache.bundle_path([hash_byte; 32]).exists();
         assert!(is_cached(1) && !is_cached(2) && is_cached(3));

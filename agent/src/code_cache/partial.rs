@@ -60,12 +60,12 @@ impl<'a> PartialBundle<'a> {
             progress,
             checker: new_checker(bundle_hash),
         };
-        partial.share();
+        partial.share_with_peers();
         Ok(partial)
     }
 
     /// Shares the current file with other nodes.
-    fn share(&self) {
+    fn share_with_peers(&self) {
         let file = Arc::clone(&self.file);
         let progress = self.progress.subscribe();
         self.code_cache.share_partial(self.secret_name, SharedDownload { file, progress });
@@ -119,7 +119,7 @@ impl<'a> PartialBundle<'a> {
                 self.file = create_private_file(&self.path).map_err(|error| error.to_string())?;
                 // Replacing the channel notifies readers that the old file is abandoned.
                 self.progress = watch::Sender::default();
-                self.share();
+                self.share_with_peers();
                 Err(mismatch.to_string())
             }
         }

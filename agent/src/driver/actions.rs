@@ -51,7 +51,7 @@ impl EventLoop {
                 }
             }
             Action::SetTimer(at_ms) => {
-                self.timers.insert(at_ms);
+                self.timers_due_at_ms.insert(at_ms);
             }
         }
     }
@@ -104,18 +104,18 @@ impl EventLoop {
     }
 
     fn signal_stop(&mut self, id: AssignmentId) {
-        if self.cancel_wait(id) {
+        if self.cancel_wait_for_shim(id) {
             // No task has started, and none will.
             self.on_shim_event(id, ShimEvent::Truncated(0));
         } else {
-            self.log_prepare_timeout(id);
+            self.log_step_if_prepare_timed_out(id);
             self.with_live_shim(id, ShimHandle::send_signal_stop);
         }
     }
 
     fn kill_assignment(&mut self, id: AssignmentId) {
-        if !self.cancel_wait(id) {
-            self.log_prepare_timeout(id);
+        if !self.cancel_wait_for_shim(id) {
+            self.log_step_if_prepare_timed_out(id);
         }
         match self.shims.get_mut(&id) {
             Some(shim) if !shim.is_dead => shim.send_kill(),
@@ -129,7 +129,7 @@ impl EventLoop {
     }
 
     /// Describes the assignment's processes that were killed but have not exited.
-    pub(super) fn describe_stuck_processes(&self, id: AssignmentId) -> Option<String> {
+    pub(super) fn stuck_processes_description(&self, id: AssignmentId) -> Option<String> {
         let reported_by_shim = self.shims.get(&id).and_then(|shim| shim.stuck_processes.clone());
         reported_by_shim.or_else(|| self.orphans.get(&id).and_then(Orphans::describe_stuck))
     }
@@ -152,7 +152,7 @@ impl EventLoop {
         let marker =
             yard_agent_shim::launch::assignment_marker(&self.settings, &assignment_tag(id));
         let is_same_boot = recorded_state.boot_id == Some(self.settings.boot_id);
-        let main_processes = if is_same_boot { recorded_state.processes } else { Vec::new() };
+        let main_processes = if is_same_boot { recorded_state.main_processes } else { Vec::new() };
         let mut orphans = Orphans::new(cgroup, marker, main_processes);
         if let Some(shim_input) = shim_input {
             orphans =
@@ -168,7 +168,7 @@ impl EventLoop {
 
     /// Removes an assignment's files and cgroup from the node, except its logs and outputs.
     pub(super) fn release_assignment(&mut self, id: AssignmentId) {
-        self.cancel_wait(id);
+        self.cancel_wait_for_shim(id);
         self.pending_refusals.remove(&id);
         let child = self.shims.remove(&id).and_then(ShimHandle::request_exit);
         self.cpu_allocator.free(id);
@@ -300,11 +300,11 @@ impl EventLoop {
     /// exiting shims, orphans and disconnected shims.
     pub(super) fn poll_background_work(&mut self) -> Result<(), DriverError> {
         let now_ms = sys::boot_ms();
-        if self.timers.first().is_some_and(|at_ms| *at_ms <= now_ms) {
-            self.timers.retain(|at_ms| *at_ms > now_ms);
+        if self.timers_due_at_ms.first().is_some_and(|at_ms| *at_ms <= now_ms) {
+            self.timers_due_at_ms.retain(|at_ms| *at_ms > now_ms);
             self.inputs.push_back(Input::Tick);
         }
-        self.standby_shims.refill();
+        self.standby_shims.reap_and_refill();
         let is_running = |child: &mut Child| matches!(child.try_wait(), Ok(None));
         let exited_shims =
             self.exiting_shims.extract_if(.., |(child, _)| !child.as_mut().is_some_and(is_running));
@@ -366,7 +366,7 @@ impl EventLoop {
             let started_count = if recorded_state.is_damaged {
                 chain_len
             } else {
-                recorded_state.starting_count.max(recorded_state.started_count)
+                recorded_state.started_or_starting_count.max(recorded_state.started_count)
             };
             self.on_shim_event(id, ShimEvent::Died { started_count });
             let is_kill_requested = self

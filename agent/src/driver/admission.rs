@@ -77,13 +77,13 @@ impl EventLoop {
             self.settings.node_name,
             data_directory.display()
         );
-        self.log_refusal(shim_input, &reason);
+        self.write_refusal_to_job_log(shim_input, &reason);
         Err(Refusal { step: PrepareStep::Disk, reason })
     }
 
     /// Restores the CPU allocations, disk quotas and stage tracking of the assignments that were
     /// adopted from the previous agent. Also removes stale scratch directories.
-    pub(super) fn restore_adopted(&mut self) {
+    pub(super) fn restore_adopted_assignments(&mut self) {
         let adopted_shims: Vec<_> =
             self.shims.iter().map(|(id, shim)| (*id, shim.directory().to_path_buf())).collect();
         for (id, directory) in adopted_shims {
@@ -117,7 +117,7 @@ impl EventLoop {
 
     /// Kills the assignments that exceed their disk quota.
     pub(super) fn enforce_disk_quotas(&mut self) {
-        for id in self.quota_monitor.take_exceeded() {
+        for id in self.quota_monitor.take_over_quota_ids() {
             if let Some(shim) = self.shims.get_mut(&id).filter(|shim| !shim.is_dead) {
                 tracing::warn!(assignment = %id, "job exceeded its disk quota");
                 shim.send_quota_exceeded();
@@ -129,7 +129,7 @@ impl EventLoop {
     }
 
     /// Writes the reason for a refusal to the log directory of the assignment's first task.
-    fn log_refusal(&self, shim_input: &ShimInput, reason: &str) {
+    fn write_refusal_to_job_log(&self, shim_input: &ShimInput, reason: &str) {
         let Some((task, attempt)) = shim_input.chain.tasks().next() else { return };
         write_prepare_error(
             &self.paths.attempt_logs(shim_input.assignment.job, task, attempt),

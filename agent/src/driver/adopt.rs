@@ -36,7 +36,7 @@ pub(super) struct AdoptedAssignments {
     /// Their state, for restoring the automaton.
     pub(super) shim_states: Vec<ObservedShim>,
     /// Finished or unknown assignments that never had a shim, but may have staged data to release.
-    pub(super) to_release: Vec<AssignmentId>,
+    pub(super) assignments_to_release: Vec<AssignmentId>,
 }
 
 /// Scans the shim directories, and connects to the live shims.
@@ -57,13 +57,13 @@ pub(super) fn scan_shim_directories(
         if !is_alive && !shim_record_path.exists() {
             // The shim never started, so it received no command.
             if agent_record.is_none_or(|record| record.state == AssignmentState::Reaped) {
-                adopted.to_release.push(id);
+                adopted.assignments_to_release.push(id);
             } else if agent_state.boot == boot_id && agent_record.is_some_and(needs_shim) {
                 // The agent died after it persisted the decision to prepare the assignment and
                 // before it started the shim, perhaps during the preflight check. The free lock and
                 // the missing shim record prove that nothing ran, so the assignment is prepared
                 // again from the beginning.
-                adopted.shim_states.push(unprepared_shim(id, boot_id));
+                adopted.shim_states.push(unprepared_shim_state(id, boot_id));
             }
             continue;
         }
@@ -103,7 +103,7 @@ pub(super) fn scan_shim_directories(
 
 /// A placeholder state, that of a live shim that has done nothing yet. It makes the automaton
 /// prepare the assignment again.
-fn unprepared_shim(id: AssignmentId, boot_id: BootId) -> ObservedShim {
+fn unprepared_shim_state(id: AssignmentId, boot_id: BootId) -> ObservedShim {
     let is_alive = true;
     let chain_len = 0;
     let requested_start_count = None;
@@ -139,7 +139,7 @@ pub(super) fn has_job_process(cgroup: &Cgroup) -> bool {
 /// Whether the agent record calls for a shim: the automaton has decided to start one, and the
 /// assignment is neither finished nor stopping.
 fn needs_shim(record: &AssignmentRecord) -> bool {
-    record.instruction > ShimInstruction::Nothing && record.is_live() && record.stop.is_none()
+    record.instruction > ShimInstruction::Nothing && record.is_unfinished() && record.stop.is_none()
 }
 
 /// Returns whether the shim is alive, and stores its state in `live_state` if it responds in time.
@@ -150,12 +150,12 @@ fn probe_shim(shim: &mut ShimHandle, live_state: &mut ShimState) -> bool {
         if shim.is_lock_free() {
             return false;
         }
-        if shim.wire().is_none() && shim.connect().is_err() {
+        if shim.connection().is_none() && shim.connect().is_err() {
             // The shim may not be listening yet.
             std::thread::sleep(Duration::from_millis(1));
             continue;
         }
-        let Some(wire) = shim.wire() else { continue };
+        let Some(wire) = shim.connection() else { continue };
         let mut fds = [PollFd::new(wire.fd(), PollFlags::POLLIN)];
         let _ = poll(&mut fds, PollTimeout::from(POLL_TIMEOUT_MS));
         let mut has_responded = false;

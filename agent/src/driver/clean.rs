@@ -143,7 +143,7 @@ impl CleanupWorker {
             match request_rx.recv_timeout(retry_at.saturating_duration_since(Instant::now())) {
                 Ok(request) => self.handle_request(request),
                 Err(RecvTimeoutError::Timeout) => {
-                    self.retry_failed();
+                    self.retry_failed_removals();
                     self.sweeper.set_external_failures(&self.failed_removals);
                     retry_at = Instant::now() + retry_interval;
                 }
@@ -152,7 +152,7 @@ impl CleanupWorker {
         }
     }
 
-    fn retry_failed(&mut self) {
+    fn retry_failed_removals(&mut self) {
         std::mem::take(&mut self.failed_removals)
             .into_keys()
             .for_each(|path| self.remove_directory(path));
@@ -163,7 +163,7 @@ impl CleanupWorker {
             CleanupRequest::RemoveDirectory(path) => self.remove_directory(path),
             CleanupRequest::RemoveCgroup(cgroup) => return remove_cgroup_with_retries(&cgroup),
             CleanupRequest::RetryAll => {
-                self.retry_failed();
+                self.retry_failed_removals();
                 self.sweeper.retry_all();
             }
         }

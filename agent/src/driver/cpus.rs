@@ -14,7 +14,7 @@ use yard_core::agent::AssignmentId;
 #[derive(Debug, Default)]
 pub(super) struct CpuAllocator {
     topology: CpuTopology,
-    allocations: BTreeMap<AssignmentId, CpuList>,
+    cpus_by_assignment: BTreeMap<AssignmentId, CpuList>,
 }
 
 impl CpuAllocator {
@@ -22,14 +22,14 @@ impl CpuAllocator {
     pub(super) fn for_this_node() -> CpuAllocator {
         let usable_cpus = CpuList::of_this_process();
         let topology = CpuTopology::read(Path::new("/sys/devices/system"), &usable_cpus);
-        CpuAllocator { topology, allocations: BTreeMap::new() }
+        CpuAllocator { topology, cpus_by_assignment: BTreeMap::new() }
     }
 
     /// Restores the CPUs of an assignment that an earlier agent started, from its shim directory.
     pub(super) fn restore(&mut self, id: AssignmentId, shim_dir: &Path) {
         let text = std::fs::read_to_string(shim_dir.join(CPUS_FILE)).ok();
         if let Some(cpus) = text.and_then(|text| text.parse().ok()) {
-            self.allocations.insert(id, cpus);
+            self.cpus_by_assignment.insert(id, cpus);
         }
     }
 
@@ -49,17 +49,19 @@ impl CpuAllocator {
             return Ok(());
         }
         let mut allocated_cpus = CpuList::default();
-        self.allocations.values().for_each(|cpus| allocated_cpus.extend_from(cpus));
+        self.cpus_by_assignment.values().for_each(|cpus| allocated_cpus.extend_from(cpus));
         let cpu_count = usize::try_from(cpu_milli / 1_000).unwrap_or(usize::MAX);
-        let Some(cpus) = self.topology.choose(&allocated_cpus, cpu_count) else { return Ok(()) };
+        let Some(cpus) = self.topology.choose_cpus(&allocated_cpus, cpu_count) else {
+            return Ok(());
+        };
         std::fs::write(shim_dir.join(CPUS_FILE), cpus.to_string())?;
-        self.allocations.insert(id, cpus);
+        self.cpus_by_assignment.insert(id, cpus);
         Ok(())
     }
 
     /// Frees the CPUs of an assignment.
     pub(super) fn free(&mut self, id: AssignmentId) {
-        self.allocations.remove(&id);
+        self.cpus_by_assignment.remove(&id);
     }
 }
 
@@ -70,7 +72,7 @@ mod tests {
 
     #[test]
     fn an_allocation_survives_a_restart_and_stays_exclusive() {
-        let id = |number| AssignmentId { allocation: AllocationId(number), group: 0 };
+        let id = |number| AssignmentId { allocation: AllocationId(number), group_index: 0 };
         let first_dir = tempfile::tempdir().unwrap();
         let second_dir = tempfile::tempdir().unwrap();
         let mut allocator = CpuAllocator::for_this_node();

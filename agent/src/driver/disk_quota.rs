@@ -37,9 +37,9 @@ struct WatchedAssignment {
 
 #[derive(Debug, Default)]
 struct MonitorState {
-    watched: BTreeMap<AssignmentId, WatchedAssignment>,
+    watched_assignments: BTreeMap<AssignmentId, WatchedAssignment>,
     /// Assignments that have exceeded their quota.
-    exceeded: Vec<AssignmentId>,
+    over_quota_ids: Vec<AssignmentId>,
     /// Whether a measurement is in progress.
     is_measuring: bool,
     is_stopping: bool,
@@ -84,7 +84,7 @@ impl QuotaMonitor {
     pub(super) fn watch(&self, id: AssignmentId, quota: DiskQuota) {
         self.shared
             .lock_state()
-            .watched
+            .watched_assignments
             .insert(id, WatchedAssignment { quota, due_at: Instant::now() });
         self.shared.state_changed.notify_one();
     }
@@ -92,8 +92,8 @@ impl QuotaMonitor {
     /// Stops monitoring an assignment.
     pub(super) fn unwatch(&self, id: AssignmentId) {
         let mut state = self.shared.lock_state();
-        state.watched.remove(&id);
-        state.exceeded.retain(|other_id| *other_id != id);
+        state.watched_assignments.remove(&id);
+        state.over_quota_ids.retain(|other_id| *other_id != id);
     }
 
     /// A descriptor that becomes readable when an assignment has exceeded its quota.
@@ -102,10 +102,10 @@ impl QuotaMonitor {
     }
 
     /// The assignments that were found over their quota since the last call.
-    pub(super) fn take_exceeded(&mut self) -> Vec<AssignmentId> {
+    pub(super) fn take_over_quota_ids(&mut self) -> Vec<AssignmentId> {
         let mut wake_bytes = [0; 64];
         while self.wake_rx.read(&mut wake_bytes).is_ok_and(|count| count > 0) {}
-        std::mem::take(&mut self.shared.lock_state().exceeded)
+        std::mem::take(&mut self.shared.lock_state().over_quota_ids)
     }
 }
 
@@ -129,11 +129,11 @@ impl Drop for QuotaMonitor {
 fn run_measurements(shared: &SharedState, wake_tx: &UnixStream) {
     while let Some((id, quota)) = wait_until_due(shared) {
         let started_at = Instant::now();
-        let should_continue = check_quota(shared, id, &quota, wake_tx);
+        let should_continue = check_quota_unless_stopping(shared, id, &quota, wake_tx);
         let duration = started_at.elapsed();
         let mut state = shared.lock_state();
-        let interval = measurement_interval(duration, state.watched.len());
-        if let Some(watched) = state.watched.get_mut(&id) {
+        let interval = measurement_interval(duration, state.watched_assignments.len());
+        if let Some(watched) = state.watched_assignments.get_mut(&id) {
             watched.due_at = Instant::now() + interval;
         }
         drop(state);
@@ -157,7 +157,7 @@ fn wait_until_due(shared: &SharedState) -> Option<(AssignmentId, DiskQuota)> {
         if state.is_stopping {
             return None;
         }
-        let next_due = state.watched.iter().min_by_key(|(_, watched)| watched.due_at);
+        let next_due = state.watched_assignments.iter().min_by_key(|(_, watched)| watched.due_at);
         let wait_time =
             next_due.map(|(_, watched)| watched.due_at.saturating_duration_since(Instant::now()));
         if let (Some((id, watched)), Some(Duration::ZERO)) = (next_due, wait_time) {
@@ -171,7 +171,7 @@ fn wait_until_due(shared: &SharedState) -> Option<(AssignmentId, DiskQuota)> {
 
 /// Measures one assignment, and wakes the driver if it exceeds its quota. Returns false at
 /// shutdown.
-fn check_quota(
+fn check_quota_unless_stopping(
     shared: &SharedState,
     id: AssignmentId,
     quota: &DiskQuota,
@@ -186,7 +186,7 @@ fn check_quota(
     }
     let mut remaining_bytes = quota.bytes_max;
     let is_over_quota = quota.directories.iter().any(|directory| {
-        let used_bytes = disk::usage(directory, remaining_bytes);
+        let used_bytes = disk::usage_bytes(directory, remaining_bytes);
         let is_exceeded = used_bytes > remaining_bytes;
         remaining_bytes = remaining_bytes.saturating_sub(used_bytes);
         is_exceeded
@@ -195,8 +195,11 @@ fn check_quota(
     state.is_measuring = false;
     shared.state_changed.notify_all();
     // The assignment may have been released during the measurement.
-    if is_over_quota && state.watched.contains_key(&id) && !state.exceeded.contains(&id) {
-        state.exceeded.push(id);
+    if is_over_quota
+        && state.watched_assignments.contains_key(&id)
+        && !state.over_quota_ids.contains(&id)
+    {
+        state.over_quota_ids.push(id);
         // A full socket buffer means that a wakeup is already pending.
         let _ = wake_tx.write(&[1]);
     }
@@ -210,7 +213,7 @@ mod tests {
     use yard_common::id::AllocationId;
 
     #[test]
-    fn measuring_takes_a_twentieth_of_the_time() {
+    fn the_interval_grows_with_measuring_time_and_assignment_count() {
         let short_duration = Duration::from_millis(1);
         assert_eq!(
             measurement_interval(short_duration, 10),
@@ -229,7 +232,7 @@ mod tests {
     #[test]
     fn only_the_assignment_over_its_quota_is_reported() {
         let directory = tempfile::tempdir().unwrap();
-        let id = |number| AssignmentId { allocation: AllocationId(number), group: 0 };
+        let id = |number| AssignmentId { allocation: AllocationId(number), group_index: 0 };
         let quota_for_new_directory = |name: &str, bytes_max| {
             let path = directory.path().join(name);
             std::fs::create_dir(&path).unwrap();
@@ -241,8 +244,8 @@ mod tests {
         quota_monitor.watch(id(2), quota_for_new_directory("b", 40_000));
         let mut fds = [PollFd::new(quota_monitor.wake_fd(), PollFlags::POLLIN)];
         assert_eq!(poll(&mut fds, PollTimeout::from(20_000u16)), Ok(1));
-        assert_eq!(quota_monitor.take_exceeded(), [id(2)]);
+        assert_eq!(quota_monitor.take_over_quota_ids(), [id(2)]);
         quota_monitor.unwatch(id(2));
-        assert_eq!(quota_monitor.take_exceeded(), []);
+        assert_eq!(quota_monitor.take_over_quota_ids(), []);
     }
 }

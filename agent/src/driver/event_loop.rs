@@ -83,7 +83,7 @@ pub(super) struct EventLoop {
     /// The queue of reports for the control stream, while that is open.
     pub(super) report_tx: Option<mpsc::Sender<Report>>,
     /// When the automaton's timers are due, by the boot clock.
-    pub(super) timers: BTreeSet<u64>,
+    pub(super) timers_due_at_ms: BTreeSet<u64>,
     request_rx: Receiver<Request>,
     wake_rx: UnixStream,
 }
@@ -124,7 +124,7 @@ impl EventLoop {
         let lock = lock_data_directory(&paths)?;
         let settings = options.node_settings()?;
         let boot_id = settings.boot_id;
-        let (fence, last_sequence) = options.initial_state;
+        let (fence, last_sequence) = options.initial_fence_and_sequence;
         let (store, persistent_state) = Store::open(&paths.state_log(), || {
             PersistentState::new(boot_id, fence, last_sequence)
         })?;
@@ -143,9 +143,9 @@ impl EventLoop {
             .map_err(io_error("scan for running shims"))?;
         // Remove the cgroups of shims that an earlier agent released.
         let is_known = |id| adopted.shims.contains_key(&id);
-        options
-            .cgroups
-            .remove_empty(|name| parse_assignment_tag(name).is_some_and(|id| !is_known(id)));
+        options.cgroups.remove_empty_cgroups(|name| {
+            parse_assignment_tag(name).is_some_and(|id| !is_known(id))
+        });
         let unrecorded_cgroups =
             adopt::unrecorded_cgroups(&options.cgroups, &paths, &persistent_state);
         let quota_monitor =
@@ -176,14 +176,14 @@ impl EventLoop {
             quota_monitor,
             inputs: VecDeque::new(),
             report_tx: None,
-            timers: BTreeSet::new(),
+            timers_due_at_ms: BTreeSet::new(),
             request_rx,
             wake_rx,
         };
-        event_loop.restore_adopted();
-        adopted.to_release.into_iter().for_each(|id| event_loop.release_assignment(id));
+        event_loop.restore_adopted_assignments();
+        adopted.assignments_to_release.into_iter().for_each(|id| event_loop.release_assignment(id));
         // The releases above have queued their cgroups for background removal, although
-        // `remove_empty` has already removed them. Cancel that: the coordinator may send the same
+        // `remove_empty_cgroups` has already removed them. Cancel that: the coordinator may send the same
         // assignment again, and the background removal would then delete the cgroup of its new
         // shim.
         event_loop.exiting_shims.clear();
@@ -312,14 +312,14 @@ impl EventLoop {
         let now_ms = sys::boot_ms();
         let needs_polling = !self.orphans.is_empty()
             || !self.exiting_shims.is_empty()
-            || self.standby_shims.has_exiting_shims()
+            || self.standby_shims.has_unreaped_shims()
             || self.shims.values().any(|shim| shim.is_disconnected);
         let poll_at_ms = needs_polling.then_some(now_ms + POLL_INTERVAL_MS);
         let kill_check_at_ms = self.shims.values().filter_map(ShimHandle::kill_check_at_ms).min();
         let due_times = [
             poll_at_ms,
             kill_check_at_ms,
-            self.timers.first().copied(),
+            self.timers_due_at_ms.first().copied(),
             self.standby_shims.start_due_at_ms(),
         ];
         let wake_at_ms = due_times.into_iter().flatten().min();
@@ -331,9 +331,9 @@ impl EventLoop {
             PollFd::new(self.wake_rx.as_fd(), PollFlags::POLLIN),
             PollFd::new(self.quota_monitor.wake_fd(), PollFlags::POLLIN),
         ];
-        for wire in self.shims.values().filter_map(ShimHandle::wire) {
+        for wire in self.shims.values().filter_map(ShimHandle::connection) {
             let write_flag =
-                if wire.has_pending_output() { PollFlags::POLLOUT } else { PollFlags::empty() };
+                if wire.has_unsent_bytes() { PollFlags::POLLOUT } else { PollFlags::empty() };
             fds.push(PollFd::new(wire.fd(), PollFlags::POLLIN | write_flag));
         }
         match poll(&mut fds, timeout) {
@@ -457,10 +457,13 @@ impl EventLoop {
                 state: record.state,
                 started_count: record.started_count,
                 exited_count: record.exited_count,
-                is_shim_connected: self.shims.get(id).is_some_and(|shim| shim.wire().is_some()),
+                is_shim_connected: self
+                    .shims
+                    .get(id)
+                    .is_some_and(|shim| shim.connection().is_some()),
                 is_stopping: record.stop.is_some(),
                 is_stalled: record.is_stalled,
-                stuck_processes: self.describe_stuck_processes(*id),
+                stuck_processes: self.stuck_processes_description(*id),
                 preparing_step: self.shims.get(id).and_then(|shim| shim.preparing_step.clone()),
             };
         self.persistent_state().records.iter().map(to_status).collect()

@@ -59,7 +59,7 @@ pub struct DriverOptions {
     pub gpu_device_files: GpuDeviceFiles,
     /// The initial fence and report sequence number of an agent that has no stored state; see
     /// `yard_core::agent::PersistentState::new`.
-    pub initial_state: (Fence, Sequence),
+    pub initial_fence_and_sequence: (Fence, Sequence),
     /// Which assignments get health checks; `None` disables them.
     pub health_checks: Option<HealthCheckOptions>,
     /// The connection to the Tokio task that runs stages; `None` skips all stages.
@@ -501,9 +501,9 @@ impl DriverOptions {
             job_search_path: self.job_search_path.clone(),
             yard_executable: path_to_string(&self.yard_executable),
             gang_dir: self.gang_dir.as_ref().map(path_to_string),
-            cgroup_v2: None,
-            cgroup_controllers: Vec::new(),
-            cgroup_v1: Vec::new(),
+            cgroup_v2_root: None,
+            cgroup_v2_controllers: Vec::new(),
+            cgroup_v1_roots: Vec::new(),
             runs_jobs_as_agent: self.runs_jobs_as_agent,
             has_device_bpf: false,
             has_cpu_quota: self.has_cpu_quota,

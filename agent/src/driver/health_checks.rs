@@ -11,7 +11,7 @@ use crate::limits::HEALTH_CHECK_TTL_MS;
 use std::io::Write;
 use tokio::sync::mpsc;
 use yard_agent_base::shim_dir::SHIM_INPUT_FILE;
-use yard_agent_base::task_files::{open_stream, write_prepare_error};
+use yard_agent_base::task_files::{open_for_appending, write_prepare_error};
 use yard_agent_shim::launch::ShimInput;
 use yard_agent_sys::{boot_ms, wall_ms};
 use yard_common::ExitCause;
@@ -161,19 +161,23 @@ impl EventLoop {
 
     /// Stops waiting for the assignment's stages or preflight check. Returns whether it was
     /// waiting, in which case it has no processes.
-    pub(super) fn cancel_wait(&mut self, id: AssignmentId) -> bool {
+    pub(super) fn cancel_wait_for_shim(&mut self, id: AssignmentId) -> bool {
         // `|` does not short-circuit, so both waits are cancelled.
-        let was_waiting = self.awaiting_preflight.remove(&id) | self.staging.cancel_wait(id);
+        let was_waiting =
+            self.awaiting_preflight.remove(&id) | self.staging.stop_waiting_for_fetch(id);
         if was_waiting {
             let placeholder = self.shims.insert(id, ShimHandle::dead(self.paths.shim_dir(id)));
-            self.log_stage_timeout(id, placeholder.and_then(|shim| shim.preparing_step));
+            self.log_stage_if_prepare_timed_out(
+                id,
+                placeholder.and_then(|shim| shim.preparing_step),
+            );
         }
         was_waiting
     }
 
     /// After a prepare timeout, writes to the job's log which stage was still in progress. `stage`
     /// is its name and start time.
-    fn log_stage_timeout(&self, id: AssignmentId, stage: Option<(String, u64)>) {
+    fn log_stage_if_prepare_timed_out(&self, id: AssignmentId, stage: Option<(String, u64)>) {
         if let Some(reason) = self.prepare_timeout_message(id, stage) {
             self.log_start_failure(id, &reason);
         }
@@ -181,7 +185,7 @@ impl EventLoop {
 
     /// After a prepare timeout, appends the shim's unfinished step to the job's log `prepare.err`,
     /// once. Does nothing after any other stop.
-    pub(super) fn log_prepare_timeout(&mut self, id: AssignmentId) {
+    pub(super) fn log_step_if_prepare_timed_out(&mut self, id: AssignmentId) {
         let step = self.shims.get(&id).and_then(|shim| shim.preparing_step.clone());
         let Some(reason) = self.prepare_timeout_message(id, step) else { return };
         self.set_preparing_step(id, None);
@@ -189,7 +193,7 @@ impl EventLoop {
         let Some((task, attempt)) = shim_input.chain.tasks().next() else { return };
         let log_directory = self.paths.attempt_logs(shim_input.assignment.job, task, attempt);
         // Best effort: the exit cause is reported in any case.
-        let file = open_stream(&log_directory.join("prepare.err"));
+        let file = open_for_appending(&log_directory.join("prepare.err"));
         let _ = file.and_then(|mut file| writeln!(file, "{reason}"));
     }
 
@@ -214,8 +218,9 @@ impl EventLoop {
     /// `xid` is the error number of NVIDIA's driver.
     pub(super) fn on_gpu_fault(&mut self, gpu_uuids: &[String], xid: u32, is_fatal: bool) {
         let records = self.persistent_state().records.values();
-        let active_records = records
-            .filter(|record| record.is_live() && record.instruction > ShimInstruction::Nothing);
+        let active_records = records.filter(|record| {
+            record.is_unfinished() && record.instruction > ShimInstruction::Nothing
+        });
         let ids: Vec<AssignmentId> =
             active_records.map(yard_core::agent::AssignmentRecord::id).collect();
         for id in ids {

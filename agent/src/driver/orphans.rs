@@ -59,7 +59,7 @@ impl MarkerSearch {
         }
         let (result_tx, result_rx) = sync_channel(1);
         let marker = self.marker.clone();
-        let search = move || drop(result_tx.send(process::find_marked(&marker)));
+        let search = move || drop(result_tx.send(process::find_marked_processes(&marker)));
         // If the thread cannot be spawned, the next scan tries again.
         self.result_rx =
             Builder::new().name("yard-marks".into()).spawn(search).ok().map(|_| result_rx);
@@ -95,7 +95,7 @@ impl Orphans {
     /// started no earlier than the assignment's first main process. They may belong to the
     /// assignment, so they are waited for, but not killed. Each process is given as its pid and
     /// start time.
-    fn possible_orphans(&self, unreadable_processes: &[(i32, u64)]) -> Vec<i32> {
+    fn possible_orphan_pids(&self, unreadable_processes: &[(i32, u64)]) -> Vec<i32> {
         let Some(first_start_ticks) = self.main_processes.iter().map(|main| main.start_ticks).min()
         else {
             return Vec::new();
@@ -126,21 +126,22 @@ impl Orphans {
             None => Some(MarkerSearchResult::default()),
         };
         self.next_scan_at_ms = now_ms + self.scan_interval_ms;
-        let has_search_found_nothing =
-            search_result.as_ref().is_some_and(|search_result| search_result.marked.is_empty());
+        let has_search_found_nothing = search_result
+            .as_ref()
+            .is_some_and(|search_result| search_result.marked_processes.is_empty());
         if search_result.is_some() {
             self.scan_interval_ms = (2 * self.scan_interval_ms).min(KILL_POLL_INTERVAL_MS_MAX);
         }
         let mut remaining_pids = self.cgroup.pids();
         let main_processes = self.main_processes.iter().map(|main| (main.pid, main.start_ticks));
         let search_result = search_result.unwrap_or_default();
-        let known_processes = search_result.marked.into_iter().chain(main_processes);
+        let known_processes = search_result.marked_processes.into_iter().chain(main_processes);
         remaining_pids.extend(
             known_processes
                 .filter(|(pid, start_ticks)| process::is_running(*pid, *start_ticks))
                 .map(|(pid, _)| pid),
         );
-        let possible_orphan_pids = self.possible_orphans(&search_result.unreadable);
+        let possible_orphan_pids = self.possible_orphan_pids(&search_result.unreadable_processes);
         if remaining_pids.is_empty() && possible_orphan_pids.is_empty() {
             // A process with the marker may have forked before it exited, so only a search that
             // found none proves that all have exited.

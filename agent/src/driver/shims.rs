@@ -1,7 +1,7 @@
 //! The driver's view of one shim: its process, its connection, and the commands sent to it.
 
 use super::standby::{ShimProcess, StandbyShims};
-use super::unresponsive::{KillProgress, KillTarget};
+use super::unresponsive::{KillTarget, PendingKill};
 use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
 use std::fs::{File, OpenOptions, TryLockError};
@@ -23,19 +23,19 @@ use yard_core::agent::{AssignmentId, Permit};
 pub(super) struct ShimHandle {
     directory: PathBuf,
     /// The connection to the shim; `None` while there is none.
-    wire: Option<FramedConnection>,
+    connection: Option<FramedConnection>,
     /// The shim's process, if this agent started it and has not reaped it.
     child: Option<Child>,
     /// Whether the connection is lost, and it is not known yet whether the shim is alive.
     pub(super) is_disconnected: bool,
     /// Whether the shim has died, or will never be started.
     pub(super) is_dead: bool,
-    // The fields from `start_len` to `permit` hold the commands so far, which are resent after a
+    // The fields from `start_task_count` to `permit` hold the commands so far, which are resent after a
     // reconnect.
     /// The number of tasks to start.
-    start_len: Option<u32>,
+    start_task_count: Option<u32>,
     /// The length to which the chain has been truncated.
-    truncated_len: Option<u32>,
+    truncated_chain_len: Option<u32>,
     is_stop_requested: bool,
     is_kill_requested: bool,
     time_limit_ms: Option<u64>,
@@ -43,10 +43,10 @@ pub(super) struct ShimHandle {
     /// sent anyway.
     checkpoint_before_stop: Option<(ExitCause, u64)>,
     /// The number of the last checkpoint whose report the cluster has acknowledged.
-    published_checkpoint: Option<u64>,
+    published_checkpoint_number: Option<u64>,
     permit: Option<Permit>,
     /// The kill that the shim is carrying out; `None` if none was requested, or it is complete.
-    kill_progress: Option<KillProgress>,
+    pending_kill: Option<PendingKill>,
     /// Whether all processes of the assignment have exited, so that the shim only waits to be
     /// released.
     is_reaped: bool,
@@ -62,19 +62,19 @@ impl ShimHandle {
     fn new(directory: PathBuf) -> ShimHandle {
         ShimHandle {
             directory,
-            wire: None,
+            connection: None,
             child: None,
             is_disconnected: false,
             is_dead: false,
-            start_len: None,
-            truncated_len: None,
+            start_task_count: None,
+            truncated_chain_len: None,
             is_stop_requested: false,
             is_kill_requested: false,
             time_limit_ms: None,
             checkpoint_before_stop: None,
-            published_checkpoint: None,
+            published_checkpoint_number: None,
             permit: None,
-            kill_progress: None,
+            pending_kill: None,
             is_reaped: false,
             durable_exit_count: 0,
             stuck_processes: None,
@@ -100,9 +100,9 @@ impl ShimHandle {
         let mut options = OpenOptions::new();
         options.append(true).create(true).mode(0o600);
         let log = options.open(directory.join(LOG_FILE))?;
-        let ShimProcess { wire, child, .. } = loop {
+        let ShimProcess { connection: wire, child, .. } = loop {
             let process = standby_shims.take_or_spawn(id)?;
-            match assign_standby(process.wire.fd(), &directory, &lock, &log) {
+            match assign_standby(process.connection.fd(), &directory, &lock, &log) {
                 Ok(()) => break process,
                 // The standby shim has just exited; take another.
                 Err(error) if process.was_standby => {
@@ -111,7 +111,7 @@ impl ShimHandle {
                 Err(error) => return Err(error),
             }
         };
-        Ok(ShimHandle { wire: Some(wire), child: Some(child), ..ShimHandle::new(directory) })
+        Ok(ShimHandle { connection: Some(wire), child: Some(child), ..ShimHandle::new(directory) })
     }
 
     /// A shim that an earlier agent started. It is not connected yet.
@@ -134,13 +134,13 @@ impl ShimHandle {
         let Some(placeholder) = placeholder else { return };
         // Tasks that were removed from the chain meanwhile have been returned to the scheduler, and
         // must not start.
-        let start_task_count = placeholder.start_len.map(|start_task_count| {
+        let start_task_count = placeholder.start_task_count.map(|start_task_count| {
             placeholder
-                .truncated_len
+                .truncated_chain_len
                 .map_or(start_task_count, |truncated_len| start_task_count.min(truncated_len))
         });
-        self.start_len = start_task_count;
-        self.truncated_len = placeholder.truncated_len;
+        self.start_task_count = start_task_count;
+        self.truncated_chain_len = placeholder.truncated_chain_len;
         self.permit = placeholder.permit;
         self.is_stop_requested = placeholder.is_stop_requested;
         self.is_kill_requested = placeholder.is_kill_requested;
@@ -153,15 +153,15 @@ impl ShimHandle {
         &self.directory
     }
 
-    pub(super) fn wire(&self) -> Option<&FramedConnection> {
-        self.wire.as_ref()
+    pub(super) fn connection(&self) -> Option<&FramedConnection> {
+        self.connection.as_ref()
     }
 
     /// The shim's pid, if it is known.
     pub(super) fn pid(&self) -> Option<i32> {
         // The first connection is a socket pair, whose peer credentials are the agent's own. On
         // later connections, they are those of the listening shim.
-        let peer_credentials = || getsockopt(&self.wire.as_ref()?.fd(), PeerCredentials).ok();
+        let peer_credentials = || getsockopt(&self.connection.as_ref()?.fd(), PeerCredentials).ok();
         match &self.child {
             Some(child) => i32::try_from(child.id()).ok(),
             None => peer_credentials().map(|credentials| credentials.pid()).filter(|pid| *pid > 0),
@@ -171,12 +171,12 @@ impl ShimHandle {
     /// Returns the processes that the agent must kill now, if the shim has not completed a
     /// requested kill.
     pub(super) fn poll_kill(&mut self, now_ms: u64) -> Option<KillTarget> {
-        self.kill_progress.as_mut().filter(|_| !self.is_dead)?.poll(now_ms)
+        self.pending_kill.as_mut().filter(|_| !self.is_dead)?.poll(now_ms)
     }
 
     /// When [`Self::poll_kill`] is next due.
     pub(super) fn kill_check_at_ms(&self) -> Option<u64> {
-        self.kill_progress.as_ref().filter(|_| !self.is_dead).map(KillProgress::due_at_ms)
+        self.pending_kill.as_ref().filter(|_| !self.is_dead).map(PendingKill::due_at_ms)
     }
 
     /// Whether no process holds the shim's lock, which means that the shim is not running.
@@ -195,7 +195,7 @@ impl ShimHandle {
     pub(super) fn connect(&mut self) -> io::Result<()> {
         let directory = File::open(&self.directory)?;
         let stream = UnixStream::connect(short_socket_path(&directory, AGENT_SOCKET))?;
-        self.wire = Some(FramedConnection::new(stream)?);
+        self.connection = Some(FramedConnection::new(stream)?);
         self.is_disconnected = false;
         self.resend_commands();
         Ok(())
@@ -203,7 +203,7 @@ impl ShimHandle {
 
     /// Returns the pending messages. An error or EOF marks the shim as disconnected.
     pub(super) fn receive(&mut self) -> Vec<FromShim> {
-        let Some(wire) = &mut self.wire else { return Vec::new() };
+        let Some(wire) = &mut self.connection else { return Vec::new() };
         let result: Result<Vec<FromShim>, WireError> = wire.flush().and_then(|()| wire.receive());
         let Ok(messages) = result else {
             self.disconnect();
@@ -211,9 +211,9 @@ impl ShimHandle {
         };
         if messages.iter().any(reports_reaped) {
             self.is_reaped = true;
-            self.kill_progress = None;
+            self.pending_kill = None;
         }
-        if let Some(pending_kill) = self.kill_progress.as_mut().filter(|_| !messages.is_empty()) {
+        if let Some(pending_kill) = self.pending_kill.as_mut().filter(|_| !messages.is_empty()) {
             let reports_stuck = |message: &FromShim| matches!(message, FromShim::Stuck(_));
             pending_kill.on_message(messages.iter().any(reports_stuck), boot_ms());
         }
@@ -221,12 +221,12 @@ impl ShimHandle {
     }
 
     fn disconnect(&mut self) {
-        self.wire = None;
+        self.connection = None;
         self.is_disconnected = true;
     }
 
     fn send(&mut self, message: &ToShim) {
-        if let Some(wire) = &mut self.wire
+        if let Some(wire) = &mut self.connection
             && wire.send(message).is_err()
         {
             self.disconnect();
@@ -234,13 +234,14 @@ impl ShimHandle {
     }
 
     pub(super) fn send_start(&mut self, task_count: u32) {
-        self.start_len = Some(task_count);
+        self.start_task_count = Some(task_count);
         self.send(&ToShim::Start(task_count));
     }
 
     pub(super) fn send_truncate(&mut self, chain_len: u32) {
-        self.truncated_len = Some(
-            self.truncated_len.map_or(chain_len, |old_chain_len| old_chain_len.min(chain_len)),
+        self.truncated_chain_len = Some(
+            self.truncated_chain_len
+                .map_or(chain_len, |old_chain_len| old_chain_len.min(chain_len)),
         );
         self.send(&ToShim::TruncateChain(chain_len));
     }
@@ -267,7 +268,7 @@ impl ShimHandle {
     /// it.
     fn track_kill(&mut self) {
         if !self.is_reaped {
-            self.kill_progress.get_or_insert_with(|| KillProgress::new(boot_ms()));
+            self.pending_kill.get_or_insert_with(|| PendingKill::new(boot_ms()));
         }
     }
 
@@ -293,7 +294,7 @@ impl ShimHandle {
     }
 
     pub(super) fn send_published_checkpoint(&mut self, number: u64) {
-        if self.published_checkpoint.replace(number) != Some(number) {
+        if self.published_checkpoint_number.replace(number) != Some(number) {
             self.send(&ToShim::CheckpointPublished(number));
         }
     }
@@ -318,11 +319,11 @@ impl ShimHandle {
     /// Resends the commands that may have been lost with a connection. All are idempotent.
     fn resend_commands(&mut self) {
         let commands = [
-            self.start_len.map(ToShim::Start),
-            self.truncated_len.map(ToShim::TruncateChain),
+            self.start_task_count.map(ToShim::Start),
+            self.truncated_chain_len.map(ToShim::TruncateChain),
             self.checkpoint_before_stop
                 .map(|(cause, signal_at_ms)| ToShim::CheckpointBeforeStop(cause, signal_at_ms)),
-            self.published_checkpoint.map(ToShim::CheckpointPublished),
+            self.published_checkpoint_number.map(ToShim::CheckpointPublished),
             self.permit.clone().map(ToShim::Permit),
             self.is_stop_requested.then_some(ToShim::SignalStop),
             self.is_kill_requested.then_some(ToShim::Kill),
@@ -376,7 +377,7 @@ mod tests {
     fn no_kill_is_tracked_after_all_processes_are_reaped() {
         let (agent_socket, shim_socket) = UnixStream::pair().unwrap();
         let mut shim = ShimHandle {
-            wire: Some(FramedConnection::new(agent_socket).unwrap()),
+            connection: Some(FramedConnection::new(agent_socket).unwrap()),
             ..ShimHandle::new("/none".into())
         };
         shim.send_quota_exceeded();

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
-use yard_agent_base::task_files::open_stream;
+use yard_agent_base::task_files::open_for_appending;
 use yard_agent_shim::launch::{Assignment, ShimInput};
 use yard_common::cause::{Fault, PrepareStep};
 use yard_core::agent::{AssignmentId, DesiredPhase, Input, ShimEvent};
@@ -69,7 +69,7 @@ impl StagingState {
     }
 
     /// Stops waiting for the assignment's fetch. Returns whether one was in progress.
-    pub(super) fn cancel_wait(&mut self, id: AssignmentId) -> bool {
+    pub(super) fn stop_waiting_for_fetch(&mut self, id: AssignmentId) -> bool {
         let was_fetching = self.fetching.remove(&id);
         if was_fetching {
             self.unsaved.remove(&id);
@@ -241,7 +241,7 @@ impl EventLoop {
         {
             let log_directory = self.paths.attempt_logs(shim_input.assignment.job, task, attempt);
             // Show the losses in the logs of the last task.
-            let file = open_stream(&log_directory.join("prepare.err"));
+            let file = open_for_appending(&log_directory.join("prepare.err"));
             let _ = file.and_then(|mut file| writeln!(file, "{}", loss_messages.join("\n")));
         }
         if self.staging.saving.remove(&id).is_some() {

@@ -29,7 +29,7 @@ const CGROUP_PREFIX: &str = "ready-";
 /// A shim process, which may still be starting.
 #[derive(Debug)]
 pub(super) struct ShimProcess {
-    pub(super) wire: FramedConnection,
+    pub(super) connection: FramedConnection,
     pub(super) child: Child,
     /// Whether it was started as a standby shim.
     pub(super) was_standby: bool,
@@ -49,7 +49,7 @@ impl StandbyShim {
     /// has exited, even if it was ready.
     fn poll_readiness(&mut self) -> Result<(), WireError> {
         loop {
-            let messages = self.process.wire.receive::<FromShim>()?;
+            let messages = self.process.connection.receive::<FromShim>()?;
             if messages.is_empty() {
                 return Ok(());
             }
@@ -78,7 +78,7 @@ pub(super) struct StandbyShims {
 impl StandbyShims {
     /// Creates an empty set of standby shims, and removes the standby cgroups of earlier agents.
     pub(super) fn new(program: &Path, cgroups: &CgroupSupport) -> StandbyShims {
-        cgroups.remove_empty(|name| name.starts_with(CGROUP_PREFIX));
+        cgroups.remove_empty_cgroups(|name| name.starts_with(CGROUP_PREFIX));
         StandbyShims {
             program: program.to_path_buf(),
             cgroups: cgroups.clone(),
@@ -91,7 +91,7 @@ impl StandbyShims {
     }
 
     /// Whether any discarded shim must still be reaped.
-    pub(super) fn has_exiting_shims(&self) -> bool {
+    pub(super) fn has_unreaped_shims(&self) -> bool {
         !self.exiting_shims.is_empty()
     }
 
@@ -101,7 +101,7 @@ impl StandbyShims {
     }
 
     /// Reaps discarded shims, and starts a new standby shim if one is due.
-    pub(super) fn refill(&mut self) {
+    pub(super) fn reap_and_refill(&mut self) {
         let exited_shims = self
             .exiting_shims
             .extract_if(.., |(child, _)| matches!(child.try_wait(), Ok(Some(_)) | Err(_)));
@@ -225,5 +225,5 @@ fn spawn_shim<'a>(
         .stdin(Stdio::from(OwnedFd::from(shim_socket)))
         .stdout(Stdio::null())
         .spawn()?;
-    Ok(ShimProcess { wire: FramedConnection::new(agent_socket)?, child, was_standby })
+    Ok(ShimProcess { connection: FramedConnection::new(agent_socket)?, child, was_standby })
 }

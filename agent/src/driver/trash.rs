@@ -160,7 +160,7 @@ impl Supervisor {
         for name in self.names_with_suffix(QUARANTINE_SUFFIX) {
             self.quarantined_entries.insert(name, INTERRUPTED_REASON.into());
         }
-        self.mark_interrupted();
+        self.retry_first_interruptions();
         self.quarantine_in_progress(INTERRUPTED_REASON);
         loop {
             if self.sweep_process.is_none()
@@ -287,7 +287,7 @@ impl Supervisor {
         self.failed_entries = process.failed_entries;
         match process.child.wait() {
             Ok(status) if status.success() => {}
-            Ok(status) if was_terminated(status) => {
+            Ok(status) if was_stopped_by_request(status) => {
                 self.clear_in_progress_marks();
                 self.schedule_retry();
             }
@@ -327,7 +327,7 @@ impl Supervisor {
 
     /// Replaces the in-progress mark with the retry mark on entries whose removal was interrupted
     /// for the first time, so that they get one more try.
-    fn mark_interrupted(&self) {
+    fn retry_first_interruptions(&self) {
         for name in self.names_with_suffix(IN_PROGRESS_SUFFIX) {
             let unmarked_name = name.strip_suffix(IN_PROGRESS_SUFFIX).unwrap_or(&name);
             if !unmarked_name.ends_with(RETRY_SUFFIX) {
@@ -478,7 +478,7 @@ fn name_without_suffixes(name: &str) -> &str {
 
 /// Whether the process was terminated by SIGHUP, SIGINT or SIGTERM. Such an exit is not the fault
 /// of the entry that the process was removing.
-fn was_terminated(status: ExitStatus) -> bool {
+fn was_stopped_by_request(status: ExitStatus) -> bool {
     use nix::libc::{SIGHUP, SIGINT, SIGTERM};
     status.signal().is_some_and(|signal| [SIGHUP, SIGINT, SIGTERM].contains(&signal))
 }
@@ -523,9 +523,9 @@ done
     /// A file in an entry that has no special effect.
     const PLAIN_FILE: &str = "x";
     /// A file next to the trash that disables `CRASH_TRIGGER`.
-    const REPAIRED_FLAG: &str = "repaired";
+    const CRASH_DISABLED_FILE: &str = "repaired";
     /// A file next to the trash that shows that the sweep has reached `SIGTERM_TRIGGER`.
-    const TERMINATED_FLAG: &str = "terminated";
+    const SIGTERM_SENT_FILE: &str = "terminated";
 
     struct Fixture {
         root: tempfile::TempDir,
@@ -614,7 +614,7 @@ done
         wait_for_report(&mut status_rx, |reason| {
             reason.contains("trash/1.aside") && reason.contains(INTERRUPTED_REASON)
         });
-        fs::write(fixture.root.path().join(REPAIRED_FLAG), "").unwrap();
+        fs::write(fixture.root.path().join(CRASH_DISABLED_FILE), "").unwrap();
         sweeper.retry_all();
         fixture.wait_for_entries(&[]);
         wait_for_report(&mut status_rx, str::is_empty);
@@ -644,7 +644,7 @@ done
         fixture.add_entry("1", SIGTERM_TRIGGER);
         let (_sweeper, status_rx) = fixture.start_sweeper();
         let deadline = Instant::now() + Duration::from_secs(30);
-        while !fixture.root.path().join(TERMINATED_FLAG).exists() {
+        while !fixture.root.path().join(SIGTERM_SENT_FILE).exists() {
             assert!(Instant::now() < deadline, "the sweep has not started");
             std::thread::sleep(Duration::from_millis(2));
         }

@@ -23,7 +23,7 @@ const UNRESPONSIVE_AFTER_STUCK_TIMEOUT_MS: u64 = 60_000 + UNRESPONSIVE_TIMEOUT_M
 
 /// The agent's view of a kill that a shim has not completed yet. Times are by the boot clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct KillProgress {
+pub(super) struct PendingKill {
     /// The time of the kill request, or of the shim's last message since then.
     last_activity_at_ms: u64,
     /// Whether the shim has reported stuck processes. Only that message proves that the shim is
@@ -41,10 +41,10 @@ pub(super) enum KillTarget {
     RanksAndShim,
 }
 
-impl KillProgress {
+impl PendingKill {
     /// Starts tracking a kill that is requested at `now_ms`.
-    pub(super) fn new(now_ms: u64) -> KillProgress {
-        KillProgress {
+    pub(super) fn new(now_ms: u64) -> PendingKill {
+        PendingKill {
             last_activity_at_ms: now_ms,
             has_reported_stuck: false,
             next_check_at_ms: now_ms + KILL_GRACE_MS,
@@ -129,7 +129,7 @@ mod tests {
 
     /// The time at which `target` is first killed, if the kill is requested at time 0.
     fn first_kill_at_ms(target: KillTarget, messages: &[ShimMessage]) -> u64 {
-        let mut pending_kill = KillProgress::new(0);
+        let mut pending_kill = PendingKill::new(0);
         let mut messages = messages.iter().copied().peekable();
         loop {
             let now_ms = pending_kill.due_at_ms();
@@ -157,7 +157,7 @@ mod tests {
             1_000 + UNRESPONSIVE_TIMEOUT_MS
         );
         let requested_at_ms = 7;
-        let mut pending_kill = KillProgress::new(requested_at_ms);
+        let mut pending_kill = PendingKill::new(requested_at_ms);
         assert_eq!(
             pending_kill.poll(requested_at_ms + KILL_GRACE_MS - 1),
             None,

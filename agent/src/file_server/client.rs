@@ -40,7 +40,7 @@ const OP_LOOKUP: u32 = 15;
 const OP_GETATTR: u32 = 9;
 
 /// The length that encodes an empty XDR string or list.
-const EMPTY: u32 = 0;
+const EMPTY_LEN: u32 = 0;
 /// The attributes `space_avail` (42) and `space_total` (44), as bits of the second word of an
 /// attribute bitmap.
 const SPACE_ATTRIBUTES: u32 = 1 << (42 - 32) | 1 << (44 - 32);
@@ -155,13 +155,13 @@ impl XdrWriter {
 
 fn encode_request(xid: u32, export_name: &str) -> Vec<u8> {
     // `AUTH_SYS` credentials of root: timestamp 0, no host name, uid 0, gid 0 and no other groups.
-    let credentials = XdrWriter::default().append_words(&[0, EMPTY, 0, 0, EMPTY]).bytes;
+    let credentials = XdrWriter::default().append_words(&[0, EMPTY_LEN, 0, 0, EMPTY_LEN]).bytes;
     let mut writer = XdrWriter::default()
         .append_words(&[xid, RPC_CALL, RPC_VERSION, NFS_PROGRAM, NFS_VERSION, NFS_COMPOUND])
         .append_words(&[AUTH_SYS, u32::try_from(credentials.len()).unwrap_or(0)]);
     writer.bytes.extend(credentials);
-    let verifier = [AUTH_NONE, EMPTY];
-    let tag_len = EMPTY;
+    let verifier = [AUTH_NONE, EMPTY_LEN];
+    let tag_len = EMPTY_LEN;
     let operation_count = 3;
     let first_bitmap_word = 0;
     let bitmap_word_count = 2;
@@ -181,7 +181,7 @@ fn parse_reply(reply: &[u8]) -> Option<DiskSpace> {
     let mut next_word = || Some(u32::from_be_bytes(words.next()?.try_into().ok()?));
     let _xid = next_word()?;
     // The reply header, with an empty verifier, and then the status of the `COMPOUND`.
-    for expected in [RPC_REPLY, RPC_ACCEPTED, AUTH_NONE, EMPTY, RPC_SUCCESS, NFS_OK] {
+    for expected in [RPC_REPLY, RPC_ACCEPTED, AUTH_NONE, EMPTY_LEN, RPC_SUCCESS, NFS_OK] {
         if next_word()? != expected {
             return None;
         }
@@ -220,17 +220,18 @@ mod tests {
 
     #[test]
     fn a_reply_yields_the_disk_space_only_if_the_export_exists() {
-        let rpc_header = [XID, RPC_REPLY, RPC_ACCEPTED, AUTH_NONE, EMPTY, RPC_SUCCESS];
+        let rpc_header = [XID, RPC_REPLY, RPC_ACCEPTED, AUTH_NONE, EMPTY_LEN, RPC_SUCCESS];
         // The status, the tag, the number of results, and the results.
         let compound =
-            [NFS_OK, EMPTY, 3, OP_PUTROOTFH, NFS_OK, OP_LOOKUP, NFS_OK, OP_GETATTR, NFS_OK];
+            [NFS_OK, EMPTY_LEN, 3, OP_PUTROOTFH, NFS_OK, OP_LOOKUP, NFS_OK, OP_GETATTR, NFS_OK];
         // A bitmap of two words, and the values, each with its high word first.
         let attributes = [2, 0, SPACE_ATTRIBUTES, SPACE_VALUES_BYTES, 1, 5, 2, 9];
         let reply = encode(&[&rpc_header[..], &compound, &attributes].concat());
         let space = DiskSpace { total_bytes: 2 << 32 | 9, free_bytes: 1 << 32 | 5 };
         assert_eq!(parse_reply(&reply), Some(space));
         assert_eq!(parse_reply(&reply[..reply.len() - 4]), None, "truncated");
-        let failed_lookup = [NFS_NO_ENTRY, EMPTY, 2, OP_PUTROOTFH, NFS_OK, OP_LOOKUP, NFS_NO_ENTRY];
+        let failed_lookup =
+            [NFS_NO_ENTRY, EMPTY_LEN, 2, OP_PUTROOTFH, NFS_OK, OP_LOOKUP, NFS_NO_ENTRY];
         assert_eq!(parse_reply(&encode(&[&rpc_header[..], &failed_lookup].concat())), None);
         let bad_credentials_error = [1, 1];
         let denial = [&[XID, RPC_REPLY, RPC_DENIED][..], &bad_credentials_error].concat();

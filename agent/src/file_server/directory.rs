@@ -26,7 +26,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Directories that must not be served, including their subdirectories.
-const SYSTEM_TREES: [&str; 14] = [
+const FORBIDDEN_TREES: [&str; 14] = [
     "/bin",
     "/boot",
     "/dev",
@@ -43,7 +43,7 @@ const SYSTEM_TREES: [&str; 14] = [
     "/var/lib/yard",
 ];
 /// Directories that must not be served, although their subdirectories may be.
-const SYSTEM_DIRS: [&str; 7] =
+const FORBIDDEN_EXACT_DIRS: [&str; 7] =
     ["/tmp", "/var", "/var/cache", "/var/lib", "/var/log", "/var/spool", "/var/tmp"];
 
 /// Prepares a directory for serving. A missing directory is created with mode 1777, so that every
@@ -57,7 +57,7 @@ pub(crate) fn prepare_for_export(directory: &Path, data_dir: &Path) -> Result<()
         return Err("the agent must run as root to serve files".into());
     }
     check_not_system_directory(directory, data_dir)?;
-    check_ancestors(directory)?;
+    check_only_root_can_replace(directory)?;
     create_if_missing(directory).map_err(io_error_formatter("make", directory))?;
     let marker_path = directory.join(MARKER_FILE);
     // `create_new` follows no symlink. An existing entry of any type counts as the marker.
@@ -72,7 +72,7 @@ pub(crate) fn prepare_for_export(directory: &Path, data_dir: &Path) -> Result<()
 /// Checks that a directory is still the one that [`prepare_for_export`] prepared.
 pub(crate) fn check_prepared(directory: &Path, data_dir: &Path) -> Result<(), String> {
     check_not_system_directory(directory, data_dir)?;
-    check_ancestors(directory)?;
+    check_only_root_can_replace(directory)?;
     let display_path = directory.display();
     match fs::symlink_metadata(directory.join(MARKER_FILE)) {
         Ok(_) => Ok(()),
@@ -139,8 +139,8 @@ fn read_disk_space(directory: &Path) -> Result<DiskSpace, String> {
 fn check_not_system_directory(directory: &Path, data_dir: &Path) -> Result<(), String> {
     let overlaps = |path: &Path| path.starts_with(directory) || directory.starts_with(path);
     let is_system = directory.parent().is_none()
-        || SYSTEM_DIRS.iter().any(|path| directory == Path::new(path))
-        || SYSTEM_TREES.iter().any(|path| directory.starts_with(path));
+        || FORBIDDEN_EXACT_DIRS.iter().any(|path| directory == Path::new(path))
+        || FORBIDDEN_TREES.iter().any(|path| directory.starts_with(path));
     if is_system || overlaps(data_dir) {
         return Err(format!(
             "{} belongs to the system: serve a dedicated directory, such as /srv/data",
@@ -151,7 +151,7 @@ fn check_not_system_directory(directory: &Path, data_dir: &Path) -> Result<(), S
 }
 
 /// Checks that only root can replace the existing components of the path.
-fn check_ancestors(directory: &Path) -> Result<(), String> {
+fn check_only_root_can_replace(directory: &Path) -> Result<(), String> {
     let mut components: Vec<&Path> = directory.ancestors().collect();
     components.reverse();
     let mut is_parent_writable_by_others = false;

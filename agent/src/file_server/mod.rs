@@ -53,11 +53,11 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(3_600);
 /// How long the server may take to start before a problem is reported.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 /// The shortest delay before an exited server is restarted.
-const RESTART_DELAY_MS_MIN: u64 = 500;
+const SERVER_RESTART_DELAY_MS_MIN: u64 = 500;
 /// The longest delay before an exited server is restarted.
-const RESTART_DELAY_MS_MAX: u64 = 60_000;
+const SERVER_RESTART_DELAY_MS_MAX: u64 = 60_000;
 /// How often to retry an export that the server rejected: its disk may have been mounted since.
-const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
+const REJECTED_EXPORT_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// A disk with less free space than this is reported as full.
 const FREE_BYTES_MIN: u64 = 16 << 20;
 
@@ -186,7 +186,7 @@ pub(crate) struct Supervisor {
     /// The desired exports as of the last reconciliation.
     exports: Vec<Export>,
     /// When the exports last changed, or the server was last started.
-    changed_at: Instant,
+    changed_or_started_at: Instant,
     server_process: ServerProcess,
     /// Why the server last exited or failed to start.
     last_failure: Option<String>,
@@ -257,10 +257,10 @@ impl Supervisor {
             desired_rx,
             status_tx,
             exports: Vec::new(),
-            changed_at: now,
+            changed_or_started_at: now,
             server_process: ServerProcess::Stopped,
             last_failure: None,
-            restart_backoff: Backoff::new(RESTART_DELAY_MS_MIN, RESTART_DELAY_MS_MAX),
+            restart_backoff: Backoff::new(SERVER_RESTART_DELAY_MS_MIN, SERVER_RESTART_DELAY_MS_MAX),
             restart_at: now,
             reloaded_at: now,
             is_restart_pending: false,
@@ -352,7 +352,7 @@ impl Supervisor {
     async fn reconcile(&mut self, desired: &DesiredExports) -> bool {
         if self.exports != desired.exports {
             self.exports.clone_from(&desired.exports);
-            self.changed_at = Instant::now();
+            self.changed_or_started_at = Instant::now();
         }
         let pid = self.server.find_pid();
         if let (ServerProcess::Stopped, Some(pid)) = (&self.server_process, pid) {
@@ -443,7 +443,8 @@ impl Supervisor {
         let has_rejected_export = states
             .iter()
             .any(|state| matches!(state, ExportState::Pending(ProbeError::NoSuchExport)));
-        let is_reload_due = has_rejected_export && self.reloaded_at + RELOAD_INTERVAL < now;
+        let is_reload_due =
+            has_rejected_export && self.reloaded_at + REJECTED_EXPORT_RETRY_INTERVAL < now;
         match pid {
             Some(pid) if has_config_changed || is_reload_due => {
                 self.server.reload(pid);
@@ -455,7 +456,7 @@ impl Supervisor {
             {
                 self.server_process = ServerProcess::Child(self.server.start().await?);
                 self.last_failure = None;
-                self.changed_at = now;
+                self.changed_or_started_at = now;
                 self.reloaded_at = now;
                 self.restart_at = now;
                 tracing::info!(port = self.port, "file server started");
@@ -470,7 +471,7 @@ impl Supervisor {
     fn export_status(&self, export: &Export, state: &ExportState) -> v1::ServedDirectory {
         let is_starting = matches!(state, ExportState::Pending(_))
             && self.last_failure.is_none()
-            && self.changed_at.elapsed() < START_TIMEOUT;
+            && self.changed_or_started_at.elapsed() < START_TIMEOUT;
         let (problem, space) = match state {
             ExportState::Served(space)
                 if space.total_bytes > 0

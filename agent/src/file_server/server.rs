@@ -21,14 +21,14 @@ use yard_agent_base::search_path::candidate_paths;
 const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 const PROGRAM: &str = "ganesha.nfsd";
 /// The plugin that exports local file systems, relative to a library directory.
-const VFS_MODULE: &str = "ganesha/libfsalvfs.so";
+const VFS_PLUGIN_PATH: &str = "ganesha/libfsalvfs.so";
 const LIBRARY_DIRS: [&str; 5] =
     ["/usr/lib", "/usr/lib64", "/usr/lib/x86_64-linux-gnu", "/usr/lib/aarch64-linux-gnu", "/lib64"];
 /// The server's cgroup, which is outside the agent's systemd unit.
 const CGROUP_NAME: &str = "file-server";
 /// A shell script that waits for a line on stdin before it executes the server. Meanwhile the agent
 /// moves the shell into the server's cgroup.
-const GATE_SCRIPT: &str = "read -r _ && exec \"$@\" </dev/null";
+const WAIT_THEN_EXEC_SCRIPT: &str = "read -r _ && exec \"$@\" </dev/null";
 /// How long the server may take to exit after each signal.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often to check whether the server has exited after a signal.
@@ -40,8 +40,9 @@ const LOG_BYTES_MAX: u64 = 1 << 20;
 pub(super) fn find_program() -> Result<String, &'static str> {
     let program =
         candidate_paths(PROGRAM, SEARCH_PATH).into_iter().find(|path| Path::new(path).is_file());
-    let has_plugin =
-        LIBRARY_DIRS.iter().any(|library_dir| Path::new(library_dir).join(VFS_MODULE).is_file());
+    let has_plugin = LIBRARY_DIRS
+        .iter()
+        .any(|library_dir| Path::new(library_dir).join(VFS_PLUGIN_PATH).is_file());
     match program.filter(|_| has_plugin) {
         Some(program) => Ok(program),
         None => Err("install nfs-ganesha and nfs-ganesha-vfs"),
@@ -112,7 +113,7 @@ impl NfsServer {
         let _ = fs::rename(self.state_file("log"), self.state_file("log.old"));
         let mut command = Command::new("/bin/sh");
         // `-F` keeps the server in the foreground, and `-N` sets its log level.
-        command.args(["-c", GATE_SCRIPT, "sh", &program, "-F", "-N", "EVENT"]);
+        command.args(["-c", WAIT_THEN_EXEC_SCRIPT, "sh", &program, "-F", "-N", "EVENT"]);
         for (flag, file_name) in [("-f", "settings"), ("-L", "log"), ("-p", "pid")] {
             command.arg(flag).arg(self.state_file(file_name));
         }

@@ -91,7 +91,7 @@ impl TestNode {
 
     /// Waits until each export reports the corresponding entry of `problems`. `SERVED` means that
     /// the export has no problem, and is served.
-    async fn wait_for_problems(&mut self, problems: &[&str]) {
+    async fn wait_for_export_statuses(&mut self, problems: &[&str]) {
         let status_rx = &mut self.agent.as_mut().unwrap().status_rx;
         let matches_problems = |statuses: &Vec<v1::ServedDirectory>| {
             let has_problem = |(status, problem): (&v1::ServedDirectory, &&str)| match *problem {
@@ -123,14 +123,14 @@ async fn exports_survive_agent_restarts_and_server_crashes_as_root() {
     prepare_for_export(Path::new(&*data_export.directory), node.paths().root()).unwrap();
     node.start_agent();
     node.set_exports(vec![data_export.clone()], &["10.0.0.0/24"]);
-    node.wait_for_problems(&[SERVED]).await;
+    node.wait_for_export_statuses(&[SERVED]).await;
     let first_pid = node.server_pid().unwrap();
     // The second directory is missing, as on a replaced node. The agent must not create it.
     node.set_exports(vec![data_export.clone(), extra_export.clone()], &["10.0.0.0/24"]);
-    node.wait_for_problems(&[SERVED, "is its disk mounted"]).await;
+    node.wait_for_export_statuses(&[SERVED, "is its disk mounted"]).await;
     prepare_for_export(Path::new(&*extra_export.directory), node.paths().root()).unwrap();
     node.set_exports(vec![data_export.clone(), extra_export.clone()], &["10.0.0.0/24", "10.0.1.7"]);
-    node.wait_for_problems(&[SERVED, SERVED]).await;
+    node.wait_for_export_statuses(&[SERVED, SERVED]).await;
     assert_eq!(node.server_pid(), Some(first_pid), "the server keeps running");
     node.stop_agent().await;
     assert_eq!(node.server_pid(), Some(first_pid), "the server outlives the agent");
@@ -138,7 +138,7 @@ async fn exports_survive_agent_restarts_and_server_crashes_as_root() {
     // Let the new agent run without desired exports: it must leave the server alone.
     tokio::task::yield_now().await;
     node.set_exports(vec![data_export.clone(), extra_export], &["10.0.0.0/24"]);
-    node.wait_for_problems(&[SERVED, SERVED]).await;
+    node.wait_for_export_statuses(&[SERVED, SERVED]).await;
     assert_eq!(node.server_pid(), Some(first_pid));
     // Kill the server that the previous agent started.
     process::kill_all(&[first_pid]);
@@ -147,10 +147,10 @@ async fn exports_survive_agent_restarts_and_server_crashes_as_root() {
         .await
         .unwrap()
         .unwrap();
-    node.wait_for_problems(&[SERVED, SERVED]).await;
+    node.wait_for_export_statuses(&[SERVED, SERVED]).await;
     assert!(node.server_pid().is_some_and(|pid| pid != first_pid));
     node.set_exports(Vec::new(), &[]);
-    node.wait_for_problems(&[]).await;
+    node.wait_for_export_statuses(&[]).await;
     assert_eq!(node.server_pid(), None);
     assert!(Path::new(&*data_export.directory).exists(), "the directory is not deleted");
     node.stop_agent().await;
@@ -164,11 +164,12 @@ async fn a_port_conflict_is_reported_as_root() {
     let conflicting_listener = TcpListener::bind(("0.0.0.0", node.port)).unwrap();
     node.start_agent();
     node.set_exports(vec![data_export], &[]);
-    node.wait_for_problems(&[&format!("port {} is in use by another program", node.port)]).await;
+    node.wait_for_export_statuses(&[&format!("port {} is in use by another program", node.port)])
+        .await;
     let conditions: Vec<_> =
         health_conditions(&node.agent.as_ref().unwrap().status_rx.borrow()).collect();
     assert!(conditions[0].why.contains("is not served to other nodes: port"), "{conditions:?}");
     drop(conflicting_listener);
-    node.wait_for_problems(&[SERVED]).await;
+    node.wait_for_export_statuses(&[SERVED]).await;
     node.stop_agent().await;
 }

@@ -41,12 +41,12 @@ impl CustomCheck {
     ///
     /// # Errors
     /// Why the node is unhealthy: the last line of the check's stdout, or its exit status.
-    pub(crate) async fn run(&self) -> Result<(), String> {
+    pub(crate) async fn run_unless_cached(&self) -> Result<(), String> {
         let last_success_at = self.last_success_at.lock().await;
         if last_success_at.is_some_and(|succeeded_at| succeeded_at.elapsed() < SUCCESS_TTL) {
             return Ok(());
         }
-        self.run_locked(last_success_at).await
+        self.run_and_cache_success(last_success_at).await
     }
 
     /// Runs the check, ignoring a cached success.
@@ -54,10 +54,10 @@ impl CustomCheck {
     /// # Errors
     /// As for [`CustomCheck::run_unless_cached`].
     pub(crate) async fn run_uncached(&self) -> Result<(), String> {
-        self.run_locked(self.last_success_at.lock().await).await
+        self.run_and_cache_success(self.last_success_at.lock().await).await
     }
 
-    async fn run_locked(
+    async fn run_and_cache_success(
         &self,
         mut last_success_at: MutexGuard<'_, Option<Instant>>,
     ) -> Result<(), String> {
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     async fn run_once(argv: Vec<String>) -> Result<(), String> {
-        CustomCheck::new(argv).run().await
+        CustomCheck::new(argv).run_unless_cached().await
     }
 
     fn shell_argv(script: &str) -> Vec<String> {
@@ -146,15 +146,26 @@ mod tests {
             |code| shell_argv(&format!("printf x >> {}; exit {code}", runs_file.display()));
         let passing_check = CustomCheck::new(script_exiting_with(0));
         assert_eq!(
-            (passing_check.run().await, passing_check.run().await, run_count()),
+            (
+                passing_check.run_unless_cached().await,
+                passing_check.run_unless_cached().await,
+                run_count()
+            ),
             (Ok(()), Ok(()), 1)
         );
         assert_eq!(
-            (passing_check.run_uncached().await, passing_check.run().await, run_count()),
+            (
+                passing_check.run_uncached().await,
+                passing_check.run_unless_cached().await,
+                run_count()
+            ),
             (Ok(()), Ok(()), 2)
         );
         let failing_check = CustomCheck::new(script_exiting_with(1));
-        assert!(failing_check.run().await.is_err() && failing_check.run().await.is_err());
+        assert!(
+            failing_check.run_unless_cached().await.is_err()
+                && failing_check.run_unless_cached().await.is_err()
+        );
         assert_eq!(run_count(), 4);
     }
 

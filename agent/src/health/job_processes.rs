@@ -13,13 +13,17 @@ pub(crate) struct JobProcessMatcher {
     /// The name of the cgroup that contains all jobs of this agent; `None` if cgroups are disabled.
     cgroup_name: Option<String>,
     /// The `yard` executable. A shim's command line begins with `yard shim`.
-    program: PathBuf,
+    yard_executable: PathBuf,
     proc_dir: PathBuf,
 }
 
 impl JobProcessMatcher {
     pub(crate) fn new(cgroup_name: Option<String>, program: PathBuf) -> JobProcessMatcher {
-        JobProcessMatcher { cgroup_name, program, proc_dir: PathBuf::from("/proc") }
+        JobProcessMatcher {
+            cgroup_name,
+            yard_executable: program,
+            proc_dir: PathBuf::from("/proc"),
+        }
     }
 
     /// Whether a process is running and belongs to no job. A process that has exited or cannot be
@@ -32,12 +36,12 @@ impl JobProcessMatcher {
         {
             return false;
         }
-        process_dir.exists() && !self.has_shim_ancestor(pid)
+        process_dir.exists() && !self.may_descend_from_shim(pid)
     }
 
     /// Whether the process is a shim or descends from one. Orphaned descendants of ranks count too,
     /// since the shim is their subreaper. Also true if an ancestor exits during the walk.
-    fn has_shim_ancestor(&self, pid: u32) -> bool {
+    fn may_descend_from_shim(&self, pid: u32) -> bool {
         let mut pid = pid;
         for _ in 0..ANCESTORS_MAX {
             if self.is_shim(pid) {
@@ -58,7 +62,7 @@ impl JobProcessMatcher {
         let mut argv = cmdline.split(|byte| *byte == 0);
         let program = argv.next().map(|arg| Path::new(std::str::from_utf8(arg).unwrap_or("")));
         let is_yard =
-            program.is_some_and(|program| program.file_name() == self.program.file_name());
+            program.is_some_and(|program| program.file_name() == self.yard_executable.file_name());
         is_yard && argv.next() == Some(b"shim")
     }
 
@@ -91,7 +95,7 @@ mod tests {
         let proc_dir = temp_dir.path().to_path_buf();
         let matcher = JobProcessMatcher {
             cgroup_name: Some("yard-n1".into()),
-            program: "/usr/bin/yard".into(),
+            yard_executable: "/usr/bin/yard".into(),
             proc_dir,
         };
         (temp_dir, matcher)

@@ -4,7 +4,7 @@
 //! does not support are omitted.
 
 use super::job_processes::JobProcessMatcher;
-use super::probe::RoundProgress;
+use super::probe::StepTracker;
 use crate::inventory::gpu::{model_name, parse_mig_profile};
 use crate::limits::{GPU_PROCESSES_MAX, NODE_DEVICES_MAX};
 use nvml_wrapper::bitmasks::device::ThrottleReasons;
@@ -50,7 +50,7 @@ pub(crate) struct GpuScan {
 
 impl GpuScan {
     /// The NUMA nodes that represent GPU memory.
-    pub(crate) fn numa_nodes(&self) -> Vec<u32> {
+    pub(crate) fn gpu_numa_nodes(&self) -> Vec<u32> {
         let mut nodes: Vec<u32> = self.details.iter().filter_map(|gpu| gpu.numa_node).collect();
         nodes.sort_unstable();
         nodes.dedup();
@@ -82,7 +82,7 @@ pub(crate) struct GpuDetail {
     /// The NUMA node of the GPU's memory, on systems where the kernel manages that memory.
     pub(crate) numa_node: Option<u32>,
     pub(crate) is_ecc_enabled: Option<bool>,
-    pub(crate) corrected_ecc_errors: u64,
+    pub(crate) corrected_ecc_error_count: u64,
     pub(crate) temperature_c: u32,
     pub(crate) power_mw: u32,
     pub(crate) power_limit_mw: u32,
@@ -93,14 +93,14 @@ pub(crate) struct GpuDetail {
     /// The current clock throttle reasons, including harmless ones.
     pub(crate) throttle_reasons: String,
     /// The connections to the node's other GPUs.
-    pub(crate) connections: Vec<GpuConnection>,
+    pub(crate) connections: Vec<GpuPeerConnection>,
 }
 
 /// The connection from one GPU to another.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct GpuConnection {
+pub(crate) struct GpuPeerConnection {
     /// The UUID of the other GPU.
-    pub(crate) uuid: String,
+    pub(crate) peer_uuid: String,
     /// The closest common ancestor in the PCI topology.
     pub(crate) pci_ancestor: &'static str,
     /// The number of active NVLink connections to the other GPU, direct or through a switch.
@@ -113,7 +113,7 @@ pub(super) struct ScanCache {
     /// The UUID at each NVML index, from the last scan in which that GPU responded.
     uuids_by_index: BTreeMap<u32, String>,
     /// The topology, which can change only when the library is reloaded.
-    connections_by_uuid: BTreeMap<String, Vec<GpuConnection>>,
+    connections_by_uuid: BTreeMap<String, Vec<GpuPeerConnection>>,
 }
 
 impl ScanCache {
@@ -128,7 +128,7 @@ pub(super) fn scan_gpus(
     nvml: &Nvml,
     job_processes: &JobProcessMatcher,
     cache: &mut ScanCache,
-    step_tracker: &RoundProgress,
+    step_tracker: &StepTracker,
 ) -> Result<GpuScan, NvmlError> {
     let uuids_by_index = &mut cache.uuids_by_index;
     let mut scan = GpuScan { versions: read_versions(nvml), ..GpuScan::default() };
@@ -238,12 +238,12 @@ fn scan_gpu(
         // Errors, throttling and the PCIe link belong to the whole GPU.
         let gpu_reading = take_reading(device, &uuid, job_processes)?;
         instance_reading.uncorrected_error_count = gpu_reading.uncorrected_error_count;
-        instance_reading.is_repair_pending = gpu_reading.is_repair_pending;
-        instance_reading.has_repair_failed = gpu_reading.has_repair_failed;
+        instance_reading.is_memory_repair_pending = gpu_reading.is_memory_repair_pending;
+        instance_reading.has_memory_repair_failed = gpu_reading.has_memory_repair_failed;
         instance_reading.recovery_action = gpu_reading.recovery_action;
         instance_reading.link = gpu_reading.link;
         instance_reading.throttle_reason = gpu_reading.throttle_reason;
-        instance_reading.is_system_memory |= gpu_reading.is_system_memory;
+        instance_reading.uses_system_memory |= gpu_reading.uses_system_memory;
         scan.readings.push(instance_reading);
         scan.details.push(GpuDetail {
             uuid: instance_uuid.clone(),
@@ -310,7 +310,7 @@ fn take_reading(
     let mut reading = GpuReading::healthy(uuid, total_bytes);
     reading.used_bytes = used_bytes;
     // This query succeeds only where GPU memory is a NUMA node.
-    reading.is_system_memory = device.numa_node_id().is_ok();
+    reading.uses_system_memory = device.numa_node_id().is_ok();
     let uncorrected_count_result =
         device.total_ecc_errors(MemoryError::Uncorrected, EccCounter::Volatile);
     reading.uncorrected_error_count =
@@ -327,8 +327,8 @@ fn take_reading(
             NVML_FI_DEV_GET_GPU_RECOVERY_ACTION,
         ],
     )?;
-    reading.is_repair_pending = has_pending_retirement || pending_remap_count > 0;
-    reading.has_repair_failed = failed_remap_count > 0;
+    reading.is_memory_repair_pending = has_pending_retirement || pending_remap_count > 0;
+    reading.has_memory_repair_failed = failed_remap_count > 0;
     reading.recovery_action = RecoveryAction::from_nvml(recovery_action);
     let width = ignore_error_unless_lost(device.current_pcie_link_width())?;
     let width_max = ignore_error_unless_lost(device.max_pcie_link_width())?;
@@ -341,7 +341,8 @@ fn take_reading(
         });
     }
     let throttle_reasons = ignore_error_unless_lost(device.current_throttle_reasons())?;
-    reading.throttle_reason = throttle_reasons.map(describe_slowdown).unwrap_or_default();
+    reading.throttle_reason =
+        throttle_reasons.map(describe_abnormal_throttling).unwrap_or_default();
     let pids = read_pids(device)?;
     reading.can_list_processes = pids.is_some();
     let pids = pids.unwrap_or_default();
@@ -379,7 +380,7 @@ fn ignore_error_unless_lost<T>(result: Result<T, NvmlError>) -> Result<Option<T>
 }
 
 /// Describes abnormal throttling, if any. A power limit is the operator's choice, so it is ignored.
-fn describe_slowdown(reasons: ThrottleReasons) -> String {
+fn describe_abnormal_throttling(reasons: ThrottleReasons) -> String {
     let abnormal_reasons = [
         (ThrottleReasons::HW_THERMAL_SLOWDOWN, "heat"),
         (ThrottleReasons::SW_THERMAL_SLOWDOWN, "heat"),
@@ -407,7 +408,7 @@ fn read_detail(device: &Device<'_>, uuid: String, name: &str) -> GpuDetail {
         minor: device.minor_number().ok(),
         numa_node: device.numa_node_id().ok(),
         is_ecc_enabled: device.is_ecc_enabled().ok().map(|ecc| ecc.currently_enabled),
-        corrected_ecc_errors: corrected_count_result.unwrap_or(0),
+        corrected_ecc_error_count: corrected_count_result.unwrap_or(0),
         temperature_c: device.temperature(TemperatureSensor::Gpu).unwrap_or(0),
         power_mw: device.power_usage().unwrap_or(0),
         power_limit_mw: device.enforced_power_limit().unwrap_or(0),
@@ -427,7 +428,7 @@ fn read_detail(device: &Device<'_>, uuid: String, name: &str) -> GpuDetail {
 fn read_topology(
     nvml: &Nvml,
     gpus: &[(String, Device<'_>)],
-) -> BTreeMap<String, Vec<GpuConnection>> {
+) -> BTreeMap<String, Vec<GpuPeerConnection>> {
     let pci_address_of = |device: &Device<'_>| device.pci_info().map(|pci| pci.bus_id).ok();
     let gpu_addresses: Vec<Option<String>> =
         gpus.iter().map(|(_, gpu)| pci_address_of(gpu)).collect();
@@ -450,8 +451,8 @@ fn read_topology(
                 .count();
             let nvlink_count =
                 u32::try_from(direct_link_count + switch_link_count).unwrap_or(u32::MAX);
-            GpuConnection {
-                uuid: other_uuid.clone(),
+            GpuPeerConnection {
+                peer_uuid: other_uuid.clone(),
                 pci_ancestor: level.map_or("", topology_level_name),
                 nvlink_count,
             }

@@ -38,7 +38,7 @@ pub(crate) async fn run_checks(
             .map_err(to_failure)?;
     }
     let to_failure = |reason| StartFailure { step: PrepareStep::NodeCheck, reason };
-    custom_check.run().await.map_err(to_failure)
+    custom_check.run_unless_cached().await.map_err(to_failure)
 }
 
 async fn check_gpus(
@@ -48,7 +48,7 @@ async fn check_gpus(
 ) -> Result<(), String> {
     let deadline = Instant::now() + time_limit;
     loop {
-        let round = probe_client.fresh_round().await;
+        let round = probe_client.run_fresh_round().await;
         let problem = match round.detection {
             GpuDetection::Fake => None,
             GpuDetection::Nvml => match round.scan.unusable_reason.clone() {
@@ -114,8 +114,8 @@ mod tests {
     use yard_core::agent::AssignmentId;
     use yard_health::RecoveryAction;
 
-    fn shared_request(gpu_uuids: &[&str]) -> PreflightRequest {
-        let id = AssignmentId { allocation: AllocationId(7), group: 0 };
+    fn non_exclusive_request(gpu_uuids: &[&str]) -> PreflightRequest {
+        let id = AssignmentId { allocation: AllocationId(7), group_index: 0 };
         PreflightRequest {
             id,
             gpu_uuids: gpu_uuids.iter().map(|uuid| uuid.to_string()).collect(),
@@ -124,7 +124,7 @@ mod tests {
     }
 
     fn exclusive_request(gpu_uuids: &[&str]) -> PreflightRequest {
-        PreflightRequest { is_exclusive: true, ..shared_request(gpu_uuids) }
+        PreflightRequest { is_exclusive: true, ..non_exclusive_request(gpu_uuids) }
     }
 
     #[test]
@@ -143,7 +143,7 @@ mod tests {
         let recovery_action = RecoveryAction::DrainAndReset;
         let reset_readings = [GpuReading { recovery_action, ..GpuReading::healthy("a", 80 << 30) }];
         assert!(
-            first_problem(&reset_readings, &shared_request(&["a"]))
+            first_problem(&reset_readings, &non_exclusive_request(&["a"]))
                 .unwrap()
                 .reason
                 .contains("reset")
@@ -158,7 +158,7 @@ mod tests {
             first_problem(&[reading.clone()], &exclusive_request(&["a"])).unwrap().is_transient
         );
         assert_eq!(
-            first_problem(&[reading.clone()], &shared_request(&["a"])),
+            first_problem(&[reading.clone()], &non_exclusive_request(&["a"])),
             None,
             "a shared GPU may have memory in use"
         );
@@ -167,8 +167,8 @@ mod tests {
         assert!(
             first_problem(&[reading.clone()], &exclusive_request(&["a"])).unwrap().is_transient
         );
-        assert_eq!(first_problem(&[reading.clone()], &shared_request(&["a"])), None);
+        assert_eq!(first_problem(&[reading.clone()], &non_exclusive_request(&["a"])), None);
         reading.foreign_processes = vec![7];
-        assert!(first_problem(&[reading], &shared_request(&["a"])).unwrap().is_transient);
+        assert!(first_problem(&[reading], &non_exclusive_request(&["a"])).unwrap().is_transient);
     }
 }

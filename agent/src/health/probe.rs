@@ -35,7 +35,7 @@ pub(crate) struct ProbeResult {
 /// Tracks the current step of the running round, so that a hang can be detected. Holds `None`
 /// between rounds.
 #[derive(Debug, Default)]
-pub(crate) struct RoundProgress(Mutex<Option<Step>>);
+pub(crate) struct StepTracker(Mutex<Option<Step>>);
 
 #[derive(Clone, Debug)]
 struct Step {
@@ -44,7 +44,7 @@ struct Step {
     gpu_uuid: Option<String>,
 }
 
-impl RoundProgress {
+impl StepTracker {
     fn set(&self, step: Option<Step>) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = step;
     }
@@ -69,7 +69,7 @@ pub(crate) struct GpuProbe {
     result_rx: watch::Receiver<Arc<ProbeResult>>,
     /// Requests an immediate round. `None` for fake GPUs.
     request_tx: Option<SyncSender<()>>,
-    progress: Arc<RoundProgress>,
+    step_tracker: Arc<StepTracker>,
     hang_timeout: Duration,
     nvml_unload_flag: NvmlUnloadFlag,
     stop_flag: Arc<AtomicBool>,
@@ -91,7 +91,7 @@ impl GpuProbe {
         GpuProbe {
             result_rx,
             request_tx: None,
-            progress: step_tracker,
+            step_tracker,
             hang_timeout: Duration::MAX,
             nvml_unload_flag,
             stop_flag,
@@ -113,7 +113,7 @@ impl GpuProbe {
         };
         let (result_tx, result_rx) = watch::channel(Arc::new(initial_result));
         let (request_tx, request_rx) = mpsc::sync_channel(1);
-        let step_tracker = Arc::new(RoundProgress::default());
+        let step_tracker = Arc::new(StepTracker::default());
         let stop_flag = Arc::new(AtomicBool::new(false));
         let nvml_unload_flag = NvmlUnloadFlag::default();
         let thread_step_tracker = step_tracker.clone();
@@ -136,7 +136,7 @@ impl GpuProbe {
         Ok(GpuProbe {
             result_rx,
             request_tx: Some(request_tx),
-            progress: step_tracker,
+            step_tracker,
             hang_timeout,
             nvml_unload_flag,
             stop_flag,
@@ -146,9 +146,9 @@ impl GpuProbe {
     /// The result of the last round. If the running round hangs, the result shows that hang.
     pub(crate) fn latest_result(&self) -> Arc<ProbeResult> {
         let last_round = self.result_rx.borrow().clone();
-        match self.progress.hung_step(self.hang_timeout) {
+        match self.step_tracker.hung_step(self.hang_timeout) {
             None => last_round,
-            Some(hung_gpu) => Arc::new(with_hang(&last_round, hung_gpu.as_deref())),
+            Some(hung_gpu) => Arc::new(with_hang_marked(&last_round, hung_gpu.as_deref())),
         }
     }
 
@@ -173,14 +173,14 @@ impl GpuProbe {
     }
 
     /// Waits until a round finishes, or a hang begins or clears. Cancel-safe.
-    pub(crate) async fn changed(&mut self) {
-        let initial_hang = self.progress.hung_step(self.hang_timeout);
+    pub(crate) async fn wait_for_change(&mut self) {
+        let initial_hang = self.step_tracker.hung_step(self.hang_timeout);
         loop {
             match timeout(HANG_CHECK_INTERVAL, self.result_rx.changed()).await {
                 Ok(Ok(())) => return,
                 // The GPUs are fake, or the thread has crashed, so the result never changes again.
                 Ok(Err(_)) => return std::future::pending().await,
-                Err(_) if self.progress.hung_step(self.hang_timeout) != initial_hang => return,
+                Err(_) if self.step_tracker.hung_step(self.hang_timeout) != initial_hang => return,
                 Err(_) => {}
             }
         }
@@ -191,7 +191,7 @@ impl GpuProbe {
         ProbeClient {
             result_rx: self.result_rx.clone(),
             request_tx: self.request_tx.clone(),
-            progress: self.progress.clone(),
+            step_tracker: self.step_tracker.clone(),
             hang_timeout: self.hang_timeout,
         }
     }
@@ -209,14 +209,14 @@ impl Drop for GpuProbe {
 pub(crate) struct ProbeClient {
     result_rx: watch::Receiver<Arc<ProbeResult>>,
     request_tx: Option<SyncSender<()>>,
-    progress: Arc<RoundProgress>,
+    step_tracker: Arc<StepTracker>,
     hang_timeout: Duration,
 }
 
 impl ProbeClient {
     /// Requests a round and returns its result. The round starts after this call. If the probe
     /// hangs, returns the last round with that hang marked.
-    pub(crate) async fn fresh_round(&mut self) -> Arc<ProbeResult> {
+    pub(crate) async fn run_fresh_round(&mut self) -> Arc<ProbeResult> {
         let Some(request_tx) = &self.request_tx else { return self.result_rx.borrow().clone() };
         // A round that is already running started before this call, so the one after it is
         // required.
@@ -228,8 +228,8 @@ impl ProbeClient {
             if last_round.round_number >= required_round_number {
                 return last_round;
             }
-            if let Some(hung_gpu) = self.progress.hung_step(self.hang_timeout) {
-                return Arc::new(with_hang(&last_round, hung_gpu.as_deref()));
+            if let Some(hung_gpu) = self.step_tracker.hung_step(self.hang_timeout) {
+                return Arc::new(with_hang_marked(&last_round, hung_gpu.as_deref()));
             }
             if let Ok(Err(_)) = timeout(HANG_CHECK_INTERVAL, self.result_rx.changed()).await {
                 return last_round;
@@ -239,13 +239,13 @@ impl ProbeClient {
 
     fn is_round_running(&self) -> bool {
         // With a zero timeout, every running step counts as hung.
-        self.progress.hung_step(Duration::ZERO).is_some()
+        self.step_tracker.hung_step(Duration::ZERO).is_some()
     }
 }
 
 /// Returns the last round with `hung_gpu` marked as hung. If `hung_gpu` is `None`, NVML hangs
 /// outside the query of any GPU, and the whole round is marked as timed out.
-fn with_hang(last_round: &ProbeResult, hung_gpu: Option<&str>) -> ProbeResult {
+fn with_hang_marked(last_round: &ProbeResult, hung_gpu: Option<&str>) -> ProbeResult {
     let mut round = last_round.clone();
     match hung_gpu {
         Some(uuid) => {
@@ -272,7 +272,7 @@ struct LoadedLibrary {
 fn run_probe_loop(
     options: &Options,
     job_processes: &JobProcessMatcher,
-    step_tracker: &RoundProgress,
+    step_tracker: &StepTracker,
     request_rx: &mpsc::Receiver<()>,
     result_tx: &watch::Sender<Arc<ProbeResult>>,
     nvml_unload_flag: &NvmlUnloadFlag,
@@ -320,7 +320,7 @@ fn run_round(
     job_processes: &JobProcessMatcher,
     library: &mut Option<LoadedLibrary>,
     scan_cache: &mut ScanCache,
-    step_tracker: &RoundProgress,
+    step_tracker: &StepTracker,
 ) -> (GpuDetection, GpuScan) {
     if library.as_ref().is_some_and(|loaded| loaded.rounds_since_load >= ROUNDS_PER_LIBRARY_LOAD) {
         *library = None;
@@ -358,12 +358,12 @@ mod tests {
 
     #[test]
     fn a_hang_is_attributed_to_the_gpu_being_queried() {
-        let step_tracker = RoundProgress::default();
+        let step_tracker = StepTracker::default();
         assert_eq!(step_tracker.hung_step(Duration::ZERO), None);
         step_tracker.begin_step(Some(&"b".to_string()));
         assert_eq!(step_tracker.hung_step(Duration::ZERO), Some(Some("b".into())));
         assert_eq!(step_tracker.hung_step(Duration::from_secs(3_600)), None);
-        let round = with_hang(&round_with_healthy_gpus(&["a", "b"]), Some("b"));
+        let round = with_hang_marked(&round_with_healthy_gpus(&["a", "b"]), Some("b"));
         let responses: Vec<_> = round
             .scan
             .readings
@@ -376,7 +376,7 @@ mod tests {
 
     #[test]
     fn a_hang_outside_a_gpu_query_clears_all_readings() {
-        let round = with_hang(&round_with_healthy_gpus(&["a", "b"]), None);
+        let round = with_hang_marked(&round_with_healthy_gpus(&["a", "b"]), None);
         assert_eq!((round.detection, round.scan.readings.len()), (GpuDetection::TimedOut, 0));
     }
 }

@@ -34,7 +34,7 @@ const DUPLICATE_WINDOW: Duration = Duration::from_secs(5);
 
 /// An error that the driver reported for a GPU.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Xid {
+pub(crate) struct XidEvent {
     /// The UUID of the physical GPU, even in MIG mode.
     pub(crate) gpu_uuid: String,
     pub(crate) number: u32,
@@ -43,7 +43,7 @@ pub(crate) struct Xid {
 /// A stream of XID errors.
 #[derive(Debug)]
 pub(crate) struct XidStream {
-    xid_rx: mpsc::Receiver<Xid>,
+    xid_rx: mpsc::Receiver<XidEvent>,
     stop_flag: Arc<AtomicBool>,
 }
 
@@ -81,7 +81,7 @@ impl XidStream {
     }
 
     /// Waits for the next error, or forever if the stream is closed. Cancel-safe.
-    pub(crate) async fn next(&mut self) -> Xid {
+    pub(crate) async fn next(&mut self) -> XidEvent {
         match self.xid_rx.recv().await {
             Some(xid) => xid,
             None => std::future::pending().await,
@@ -102,7 +102,7 @@ struct XidListener {
     /// Where the kernel log position is saved.
     node_files: NodeFiles,
     boot_id: BootId,
-    xid_tx: mpsc::Sender<Xid>,
+    xid_tx: mpsc::Sender<XidEvent>,
     stop_flag: Arc<AtomicBool>,
 }
 
@@ -133,7 +133,7 @@ impl XidListener {
                 continue;
             }
             let result = match gpu::load_nvml(self.options.nvml_path.as_deref()) {
-                Ok(Some(nvml)) => self.listen(&nvml, &mut state),
+                Ok(Some(nvml)) => self.listen_for_nvml_events(&nvml, &mut state),
                 Ok(None) => Err(NvmlError::LibraryNotFound),
                 Err(error) => Err(error),
             };
@@ -173,7 +173,11 @@ impl XidListener {
     }
 
     /// Listens for NVML events until the library must be reloaded or unloaded.
-    fn listen(&self, nvml: &Nvml, state: &mut ListenerState) -> Result<(), NvmlError> {
+    fn listen_for_nvml_events(
+        &self,
+        nvml: &Nvml,
+        state: &mut ListenerState,
+    ) -> Result<(), NvmlError> {
         let deadline = Instant::now() + RELOAD_INTERVAL;
         state.uuids_by_address.extend(read_uuids_by_address(nvml)?);
         let Some(event_set) = register_for_xid_events(nvml)? else {
@@ -214,7 +218,7 @@ impl XidListener {
         };
         let gpu_uuid = event.device.uuid().ok().or_else(only_gpu_uuid);
         if let (Some(gpu_uuid), Some(number)) = (gpu_uuid, number) {
-            let xid = Xid { gpu_uuid, number };
+            let xid = XidEvent { gpu_uuid, number };
             if state.deduplicator.record_if_new(&xid, XidSource::Nvml, Instant::now()) {
                 self.report(xid);
             }
@@ -235,7 +239,7 @@ impl XidListener {
                 .iter()
                 .find(|(nvml_address, _)| is_same_device(&address, nvml_address));
             let Some((_, gpu_uuid)) = entry else { continue };
-            let xid = Xid { gpu_uuid: gpu_uuid.clone(), number };
+            let xid = XidEvent { gpu_uuid: gpu_uuid.clone(), number };
             if state.deduplicator.record_if_new(&xid, XidSource::KernelLog, Instant::now()) {
                 self.report(xid);
             }
@@ -259,7 +263,7 @@ impl XidListener {
         }
     }
 
-    fn report(&self, xid: Xid) {
+    fn report(&self, xid: XidEvent) {
         let gpu = xid.gpu_uuid.clone();
         let number = xid.number;
         tracing::warn!(gpu, xid = number, "the GPU driver reported an XID error");
@@ -283,34 +287,36 @@ struct Deduplicator(Vec<ReportedXid>);
 
 #[derive(Debug)]
 struct ReportedXid {
-    xid: Xid,
+    xid: XidEvent,
     reported_at: Instant,
     /// Whether the kernel log reported the error first, and NVML's duplicate is still expected.
-    awaits_nvml: bool,
+    is_nvml_duplicate_expected: bool,
 }
 
 impl Deduplicator {
     /// Records an error, unless it is a duplicate. Returns whether it is new.
-    fn record_if_new(&mut self, xid: &Xid, source: XidSource, now: Instant) -> bool {
+    fn record_if_new(&mut self, xid: &XidEvent, source: XidSource, now: Instant) -> bool {
         self.0.retain(|reported| {
             now.saturating_duration_since(reported.reported_at) < DUPLICATE_WINDOW
         });
         let mut duplicates = self.0.iter_mut().filter(|reported| reported.xid == *xid);
         let is_new = match source {
             XidSource::KernelLog => duplicates.next().is_none(),
-            XidSource::Nvml => match duplicates.find(|reported| reported.awaits_nvml) {
-                Some(reported) => {
-                    reported.awaits_nvml = false;
-                    false
+            XidSource::Nvml => {
+                match duplicates.find(|reported| reported.is_nvml_duplicate_expected) {
+                    Some(reported) => {
+                        reported.is_nvml_duplicate_expected = false;
+                        false
+                    }
+                    None => true,
                 }
-                None => true,
-            },
+            }
         };
         if is_new {
             self.0.push(ReportedXid {
                 xid: xid.clone(),
                 reported_at: now,
-                awaits_nvml: source == XidSource::KernelLog,
+                is_nvml_duplicate_expected: source == XidSource::KernelLog,
             });
         }
         is_new
@@ -364,7 +370,7 @@ mod tests {
         let started_at = Instant::now();
         let mut deduplicator = Deduplicator::default();
         let mut is_new = |number, source, after_ms| {
-            let xid = Xid { gpu_uuid: "a".into(), number };
+            let xid = XidEvent { gpu_uuid: "a".into(), number };
             deduplicator.record_if_new(&xid, source, started_at + Duration::from_millis(after_ms))
         };
         assert!(is_new(79, XidSource::KernelLog, 0));

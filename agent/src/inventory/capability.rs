@@ -24,7 +24,7 @@ use yard_core::launch::LAUNCHERS;
 
 /// The timeout for finding programs in `PATH`, whose directories may be on an unresponsive network
 /// share.
-const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
+const PROGRAM_SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Each program's name, and its path if it was found.
 type ProgramPaths = Vec<(&'static str, Option<String>)>;
@@ -50,8 +50,8 @@ pub(super) fn detect(
         details: "".into(),
         unavailable_reason: None,
     });
-    let program_paths =
-        search_with_timeout(SEARCH_TIMEOUT, job_search_path, find_programs).unwrap_or_default();
+    let program_paths = search_with_timeout(PROGRAM_SEARCH_TIMEOUT, job_search_path, find_programs)
+        .unwrap_or_default();
     let launcher_capabilities = launcher_programs().filter_map(|(launch, program)| {
         let (_, program_path) = program_paths.iter().find(|(name, _)| *name == program)?;
         let missing_message = format!("{program} not found in job_path of agent.toml: install it");

@@ -24,7 +24,7 @@ pub(crate) struct NetworkInterface {
     pub(crate) speed_mbit: u64,
     pub(crate) is_up: bool,
     /// The RDMA device and the state of its port; empty if there is none.
-    pub(crate) rdma: String,
+    pub(crate) rdma_description: String,
 }
 
 /// A file system on a disk.
@@ -113,7 +113,7 @@ fn read_interfaces(sysfs_root: &Path) -> Vec<NetworkInterface> {
             name: truncate_label(name),
             speed_mbit: speed_mbit.unwrap_or(0),
             is_up,
-            rdma: rdma_description,
+            rdma_description,
         })
     };
     let mut interfaces: Vec<NetworkInterface> =
@@ -121,10 +121,10 @@ fn read_interfaces(sysfs_root: &Path) -> Vec<NetworkInterface> {
     // Add the RDMA devices that have no network interface.
     for device in sorted_file_names(&sysfs_root.join("class/infiniband")) {
         let rdma_description = describe_rdma_device(sysfs_root, &device);
-        if !interfaces.iter().any(|interface| interface.rdma == rdma_description) {
+        if !interfaces.iter().any(|interface| interface.rdma_description == rdma_description) {
             interfaces.push(NetworkInterface {
                 name: truncate_label(&device),
-                rdma: rdma_description,
+                rdma_description,
                 ..NetworkInterface::default()
             });
         }
@@ -225,7 +225,12 @@ mod tests {
         let summary: Vec<_> = interfaces
             .iter()
             .map(|interface| {
-                (&*interface.name, interface.speed_mbit, interface.is_up, &*interface.rdma)
+                (
+                    &*interface.name,
+                    interface.speed_mbit,
+                    interface.is_up,
+                    &*interface.rdma_description,
+                )
             })
             .collect();
         assert_eq!(

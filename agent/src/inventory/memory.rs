@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn the_reserve_yields_to_memory_that_jobs_already_hold() {
+    fn the_reserve_shrinks_if_jobs_have_already_been_allocated_its_memory() {
         let memory = NodeMemory { total_bytes: 64 * GIB, reserved_bytes: 4 * GIB };
         assert_eq!(memory.bytes_for_jobs(0), 60 * GIB);
         assert_eq!(memory.bytes_for_jobs(20 * GIB), 60 * GIB);

@@ -20,7 +20,7 @@ use yard_agent_base::process;
 use yard_agent_images as images;
 use yard_common::gpu::GpuDevice;
 use yard_common::id::BootId;
-use yard_common::limits::{LABEL_BYTES_MAX, NODE_BYTES_MAX, NODE_CPU_MILLI_MAX};
+use yard_common::limits::{LABEL_BYTES_MAX, NODE_CAPACITY_BYTES_MAX, NODE_CPU_MILLI_MAX};
 use yard_common::{Amounts, Bytes, Cpus};
 use yard_core::command::Inventory;
 
@@ -138,8 +138,8 @@ pub fn collect(
         memory_bytes: overrides
             .memory
             .map_or(job_memory_bytes, |bytes| bytes.0)
-            .min(NODE_BYTES_MAX),
-        disk_bytes: disk_bytes(&options.data_dir)?.min(NODE_BYTES_MAX),
+            .min(NODE_CAPACITY_BYTES_MAX),
+        disk_bytes: disk_bytes(&options.data_dir)?.min(NODE_CAPACITY_BYTES_MAX),
     };
     let mut extra_capabilities = network::detect(options.address.as_deref());
     extra_capabilities.push(capability::gang_capability(&options.peer_port));
@@ -149,7 +149,7 @@ pub fn collect(
     extra_capabilities.extend(capability::mount_capabilities(&options.volume_programs));
     if let Some(yard_executable) = &options.yard_executable {
         extra_capabilities
-            .extend(images::root::image_capabilities(&options.data_dir, yard_executable));
+            .extend(images::root::probe_image_capabilities(&options.data_dir, yard_executable));
     }
     extra_capabilities.extend(options.shared_dir.as_deref().map(capability::shared_dir_capability));
     let inventory = Inventory {
@@ -160,7 +160,7 @@ pub fn collect(
         address: options.address.clone().unwrap_or_else(|| hostname.clone()),
         version: options.version.clone(),
         conditions: Vec::new(),
-        completed_health_check: 0,
+        completed_health_check_number: 0,
         setup: None,
         path_results: None,
         evacuation: None,

@@ -50,7 +50,7 @@ fn remaining_interfaces_capability(
     let is_reported =
         |name: &str| subnets.iter().any(|subnet| subnet.details.split(' ').nth(1) == Some(name));
     let unreported = addresses.iter().filter(|address| !is_reported(&address.interface_name));
-    list_capability(
+    capability_with_list(
         capability::EXTRA_INTERFACES,
         unreported.map(|address| format!("{}={}", address.interface_name, address.ip)),
     )
@@ -66,11 +66,11 @@ fn remaining_addresses_capability(
         subnets.iter().any(|subnet| subnet.details.split(' ').next() == Some(address.as_str()))
     };
     let unreported = ips.iter().map(IpAddr::to_string).filter(|address| !is_reported(address));
-    list_capability(capability::EXTRA_ADDRESSES, unreported)
+    capability_with_list(capability::EXTRA_ADDRESSES, unreported)
 }
 
 /// A capability that lists as many entries as fit into `LABEL_BYTES_MAX`; `None` if there are none.
-fn list_capability(name: &str, entries: impl Iterator<Item = String>) -> Option<Capability> {
+fn capability_with_list(name: &str, entries: impl Iterator<Item = String>) -> Option<Capability> {
     let mut list = String::new();
     for entry in entries {
         let separator = if list.is_empty() { "" } else { " " };
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_speed_tie_goes_to_the_agent_address_and_then_to_the_first_interface() {
+    fn equal_speeds_prefer_the_agent_address_and_then_the_first_interface() {
         let reported_interface = |agent_address: Option<&str>| {
             let addresses = [("ens5", "10.9.0.200"), ("ens6", "10.9.0.17"), ("ens7", "10.9.0.90")];
             let addresses = addresses.map(|(name, ip)| local_address(name, ip, 24));

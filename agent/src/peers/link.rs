@@ -17,7 +17,7 @@ use yard_agent_shim::launch::Assignment;
 use yard_agent_shim::shim::gang::ChannelMessage;
 use yard_common::id::AllocationId;
 use yard_common::limits::STREAM_QUEUE_LEN_MAX;
-use yard_convert::LinkCall;
+use yard_convert::GangLinkEnds;
 use yard_core::agent::AssignmentId;
 use yard_proto::internal::RelayPiece;
 use yard_proto::internal::peer_service_client::PeerServiceClient;
@@ -36,7 +36,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ParentNode {
     /// The request that opens the link.
-    pub(super) link_call: LinkCall,
+    pub(super) link_call: GangLinkEnds,
     /// The parent's index among the gang's nodes.
     pub(super) node_rank: u32,
     name: String,
@@ -54,14 +54,15 @@ impl ParentNode {
         let node_rank = parent_node_rank(assignment.node_rank)
             .filter(|_| assignment.needs_gang_link(are_all_nodes_local))?;
         let parent_node = assignment.nodes.get(node_rank as usize)?;
-        let parent_assignment_id = AssignmentId { allocation, group: parent_node.group_index };
+        let parent_assignment_id =
+            AssignmentId { allocation, group_index: parent_node.group_index };
         // Older coordinators send no agent address.
         let agent_address = Some(&parent_node.agent_address).filter(|address| !address.is_empty());
         Some(ParentNode {
-            link_call: LinkCall {
-                assignment: parent_assignment_id,
-                node: parent_node.node_id?,
-                node_rank: assignment.node_rank,
+            link_call: GangLinkEnds {
+                target_assignment: parent_assignment_id,
+                target_node: parent_node.node_id?,
+                caller_node_rank: assignment.node_rank,
             },
             node_rank,
             name: parent_node.name.clone(),
@@ -170,7 +171,7 @@ fn link_request(
 }
 
 /// Converts the result of a link request.
-fn into_streams(
+fn link_streams_from_response(
     result: Result<Result<Response<Streaming<RelayPiece>>, Status>, Elapsed>,
     outbound_tx: mpsc::Sender<Bytes>,
 ) -> Result<LinkStreams, LinkError> {
@@ -196,7 +197,7 @@ async fn call_through_coordinator(
         let mut coordinator_client =
             coordinator_client.map_err(|error| LinkError::Unreachable(error.to_string()))?;
         let (request, outbound_tx) = link_request(parent);
-        match into_streams(
+        match link_streams_from_response(
             // `reach` asks the coordinator to relay the link to the parent's agent.
             timeout(RESPONSE_TIMEOUT, coordinator_client.reach(request)).await,
             outbound_tx,
@@ -209,11 +210,11 @@ async fn call_through_coordinator(
 }
 
 async fn call_directly(links: &GangLinks, parent: &ParentNode) -> Result<LinkStreams, LinkError> {
-    let expected_server = ExpectedServer::Only(Principal::Node(parent.link_call.node));
+    let expected_server = ExpectedServer::Only(Principal::Node(parent.link_call.target_node));
     let channel = channel(&parent.address, &links.tls, expected_server);
     let channel = channel.map_err(|error| LinkError::Unreachable(error.to_string()))?;
     let (request, outbound_tx) = link_request(parent);
-    into_streams(
+    link_streams_from_response(
         timeout(RESPONSE_TIMEOUT, PeerServiceClient::new(channel).link(request)).await,
         outbound_tx,
     )

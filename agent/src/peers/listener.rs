@@ -30,7 +30,7 @@ use yard_agent_images::Images;
 use yard_agent_shim::shim::gang::ChannelMessage;
 use yard_agent_sys::wall_ms;
 use yard_common::id::{AllocationId, NodeId};
-use yard_convert::LinkCall;
+use yard_convert::GangLinkEnds;
 use yard_convert::wire::Payload;
 use yard_core::agent::AssignmentId;
 use yard_core::lease::VouchQuery;
@@ -46,7 +46,7 @@ use yard_runtime::tls::{
 };
 
 /// The interval and the timeout of HTTP/2 keepalive pings.
-const HTTP2_KEEPALIVE: Duration = Duration::from_secs(10);
+const HTTP2_KEEPALIVE_PERIOD: Duration = Duration::from_secs(10);
 
 /// The listener for other agents. Its port is bound, but not served until [`PeerListener::run`].
 #[derive(Debug)]
@@ -107,8 +107,8 @@ impl PeerListener {
             stop: stop.clone(),
         };
         let server = Server::builder()
-            .http2_keepalive_interval(Some(HTTP2_KEEPALIVE))
-            .http2_keepalive_timeout(Some(HTTP2_KEEPALIVE))
+            .http2_keepalive_interval(Some(HTTP2_KEEPALIVE_PERIOD))
+            .http2_keepalive_timeout(Some(HTTP2_KEEPALIVE_PERIOD))
             .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
             .add_service(PeerServiceServer::new(service))
             .serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned());
@@ -158,11 +158,18 @@ struct PeerServer {
 impl PeerServer {
     /// Authorizes the caller and connects to the shim. Waits briefly for the shim, since the caller
     /// may have received its assignment before this node.
-    async fn connect_to_shim(&self, call: &LinkCall, caller: &Peer) -> Result<UnixStream, Status> {
-        let shim_dir = self.paths.shim_dir(call.assignment);
+    async fn connect_to_shim(
+        &self,
+        call: &GangLinkEnds,
+        caller: &Peer,
+    ) -> Result<UnixStream, Status> {
+        let shim_dir = self.paths.shim_dir(call.target_assignment);
         let deadline = Instant::now() + SHIM_START_TIMEOUT;
         let not_running_error = || {
-            Status::not_found(format!("assignment {} is not running on this node", call.assignment))
+            Status::not_found(format!(
+                "assignment {} is not running on this node",
+                call.target_assignment
+            ))
         };
         let shim_input = loop {
             match read_shim_input(&shim_dir).await {
@@ -172,7 +179,7 @@ impl PeerServer {
             }
         };
         let authorization =
-            authorize_link(caller, wall_ms(), call.node_rank, &shim_input.assignment);
+            authorize_link(caller, wall_ms(), call.caller_node_rank, &shim_input.assignment);
         authorization.map_err(|error| Status::permission_denied(error.to_string()))?;
         connect_when_ready(&shim_dir).await.map_err(|_| not_running_error())
     }
@@ -231,8 +238,9 @@ impl PeerService for PeerServer {
         let caller = authenticate_request(&request)?;
         let FetchBlobRequest { allocation_id, group, key, offset } = request.into_inner();
         let group = u8::try_from(group).map_err(|_| Status::invalid_argument("no such group"))?;
-        let shim_dir =
-            self.paths.shim_dir(AssignmentId { allocation: AllocationId(allocation_id), group });
+        let shim_dir = self
+            .paths
+            .shim_dir(AssignmentId { allocation: AllocationId(allocation_id), group_index: group });
         let blob_request = BlobRequest {
             images: Arc::clone(&self.images),
             caller,
@@ -260,14 +268,14 @@ impl PeerService for PeerServer {
         request: Request<Streaming<RelayPiece>>,
     ) -> Result<Response<Self::LinkStream>, Status> {
         let caller = calling_node(&request)?;
-        let call = LinkCall::from_metadata(request.metadata());
+        let call = GangLinkEnds::from_metadata(request.metadata());
         let call = call.ok_or_else(|| {
             Status::invalid_argument("the request does not specify an assignment")
         })?;
         let mut shim_socket = self.connect_to_shim(&call, &caller).await?;
         let unavailable_error = |error: io::Error| Status::unavailable(error.to_string());
         // Report to the shim which child node is at the other end of the link.
-        send_to_shim(&mut shim_socket, &ChannelMessage::Neighbour(call.node_rank))
+        send_to_shim(&mut shim_socket, &ChannelMessage::Neighbour(call.caller_node_rank))
             .await
             .map_err(unavailable_error)?;
         let (outbound_tx, outbound_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);

@@ -30,7 +30,7 @@ use yard_common::id::{
     PrincipalId,
 };
 use yard_common::spec::JobSpec;
-use yard_convert::LinkCall;
+use yard_convert::GangLinkEnds;
 use yard_core::agent::{AssignmentId, Chain, Isolation};
 use yard_proto::internal::TreeSource;
 use yard_runtime::identity::{Authority, Identity, KeyRequest, Peer, Principal};
@@ -40,7 +40,7 @@ use yard_runtime::tls::ClientTls;
 const CERTIFICATE_LIFETIME_MS: u64 = 3_600_000;
 /// The secret name of the code bundle that `start_content_server` serves.
 const SECRET_NAME: [u8; 32] = [7; 32];
-const ASSIGNMENT_ID: AssignmentId = AssignmentId { allocation: AllocationId(7), group: 0 };
+const ASSIGNMENT_ID: AssignmentId = AssignmentId { allocation: AllocationId(7), group_index: 0 };
 
 fn issue_identity(authority: &Authority, principal: Principal) -> Identity {
     let key = KeyRequest::new().unwrap();
@@ -95,7 +95,7 @@ fn gang_assignment(node_rank: u32, ports: &[u16]) -> Assignment {
         gpu_parts: 0,
         feature_level: FeatureLevel(0),
         launch: None,
-        egress: None,
+        egress_policy_and_gang_addresses: None,
     }
 }
 
@@ -107,9 +107,9 @@ fn shim_input(assignment: Assignment, paths: &Paths) -> ShimInput {
         job_search_path: String::new(),
         yard_executable: String::new(),
         gang_dir: None,
-        cgroup_v2: None,
-        cgroup_controllers: Vec::new(),
-        cgroup_v1: Vec::new(),
+        cgroup_v2_root: None,
+        cgroup_v2_controllers: Vec::new(),
+        cgroup_v1_roots: Vec::new(),
         runs_jobs_as_agent: false,
         has_device_bpf: false,
         has_cpu_quota: false,
@@ -123,7 +123,7 @@ fn shim_input(assignment: Assignment, paths: &Paths) -> ShimInput {
         cache_bytes: None,
     };
     let task_index = 0;
-    let chain = Chain::one(task_index, AttemptNumber(1));
+    let chain = Chain::of_one_task(task_index, AttemptNumber(1));
     ShimInput {
         id: ASSIGNMENT_ID,
         chain,
@@ -178,7 +178,11 @@ fn a_node_is_linked_to_its_parent_if_the_gang_needs_it() {
     let parent = ParentNode::for_assignment(ASSIGNMENT_ID.allocation, &assignment).unwrap();
     assert_eq!(
         parent.link_call,
-        LinkCall { assignment: ASSIGNMENT_ID, node: NodeId(10), node_rank: 1 }
+        GangLinkEnds {
+            target_assignment: ASSIGNMENT_ID,
+            target_node: NodeId(10),
+            caller_node_rank: 1
+        }
     );
     assert_eq!(parent.address, "127.0.0.1:7101");
     assert_eq!(
@@ -360,7 +364,7 @@ async fn content_is_served_while_it_is_still_downloading() {
 }
 
 #[tokio::test]
-async fn content_is_served_only_to_nodes_that_know_its_name_up_to_the_reader_limit() {
+async fn serving_content_requires_a_node_certificate_the_secret_name_and_a_reader_permit() {
     let authority = create_authority();
     let stop = CancellationToken::new();
     let (source, _file, _progress_tx) = start_content_server(&authority, &stop).await;
@@ -383,5 +387,5 @@ async fn content_is_served_only_to_nodes_that_know_its_name_up_to_the_reader_lim
 }
 
 fn image_store(paths: &Paths) -> Arc<Images> {
-    Images::new(paths, "yard".into(), images::Settings::default(), CgroupSupport::none())
+    Images::new(paths, "yard".into(), images::ImageSettings::default(), CgroupSupport::none())
 }

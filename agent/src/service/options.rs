@@ -113,7 +113,7 @@ pub struct Options {
     /// The package index from which jobs get Python packages.
     pub packages: packages::PackageSettings,
     /// The settings for pulling images.
-    pub images: images::Settings,
+    pub images: images::ImageSettings,
     /// The HTTP proxy through which volumes reach their buckets.
     pub volume_proxy: Proxy,
 }
@@ -158,7 +158,7 @@ impl Options {
             setup: setup::SetupOptions::default(),
             cache_size: None,
             packages: packages::PackageSettings::default(),
-            images: images::Settings::default(),
+            images: images::ImageSettings::default(),
         }
     }
 
@@ -182,7 +182,7 @@ impl Options {
 
     /// Describes every setting that a configuration file can have.
     #[must_use]
-    pub fn settings() -> Vec<Setting> {
+    pub fn describe_settings() -> Vec<Setting> {
         config::settings(|root| Options::from_root_section(root, PathBuf::new()))
     }
 
@@ -211,7 +211,7 @@ impl Options {
         options.labels.sort();
         root.describe("Memory withheld from jobs; default: a sixteenth, from 256 MiB to 8 GiB");
         options.memory_reserve = root.optional("memory_reserve", "an amount such as \"8GiB\"");
-        options.fake_gpu_count = read_fake_gpus(root);
+        options.fake_gpu_count = read_fake_gpu_count(root);
         root.describe("PATH of jobs");
         options.job_search_path =
             root.value_or("job_path", options.job_search_path, "\"/usr/bin:/bin\"");
@@ -251,7 +251,7 @@ impl Options {
         options.setup = read_setup(root);
         options.health = root.section("health", super::health::read);
         options.packages = root.section("packages", read_packages);
-        options.images = root.section("images", images::Settings::read);
+        options.images = root.section("images", images::ImageSettings::read);
         options.volume_proxy = root.section("volumes", Proxy::read);
         options
     }
@@ -308,7 +308,7 @@ impl Options {
         // The job's account is created by a stage. So if this node creates accounts, every
         // assignment has stages.
         let needs_staging: fn(&Assignment) -> bool =
-            if self.accounts.creates_accounts { |_| true } else { staging::needs_staging };
+            if self.accounts.should_create_accounts { |_| true } else { staging::needs_staging };
         driver::DriverOptions {
             data_directory: self.data_dir.clone(),
             node_name: node_file.name.clone(),
@@ -323,7 +323,7 @@ impl Options {
             dropped_groups: self.effective_dropped_groups(node_file),
             is_managed: node_file.is_managed,
             gpu_device_files: GpuDeviceFiles::default(),
-            initial_state: (node_file.initial_fence(), Sequence(0)),
+            initial_fence_and_sequence: (node_file.initial_fence(), Sequence(0)),
             health_checks,
             staging: Some(driver::StagingOptions { has_stages: needs_staging, queue: stage_queue }),
             packages: self.packages.clone(),
@@ -425,7 +425,7 @@ fn read_volume_programs(root: &mut Section<'_>) -> Vec<(String, String)> {
     programs.sort();
     let names: Vec<&String> = programs.iter().map(|(name, _)| name).collect();
     if let Some([duplicate_name, _]) = names.windows(2).find(|pair| pair[0] == pair[1]) {
-        root.report_conflict(
+        root.report_invalid(
             "volume_programs",
             duplicate_name,
             "two programs have this name",
@@ -437,7 +437,7 @@ fn read_volume_programs(root: &mut Section<'_>) -> Vec<(String, String)> {
 
 /// Reads `gpus_fake` and `gpus`, and returns the number of fake GPUs. Returns `None` if the node
 /// should detect its GPUs, and `Some(0)` if it should report none.
-fn read_fake_gpus(root: &mut Section<'_>) -> Option<u16> {
+fn read_fake_gpu_count(root: &mut Section<'_>) -> Option<u16> {
     root.describe("Number of fake GPUs, for testing");
     let fake_count = root.number("gpus_fake", 0, 0..=NODE_DEVICES_MAX as u64);
     root.describe("Whether to detect GPUs");
@@ -456,7 +456,7 @@ fn read_resource_overrides(
     let cpus = root.optional::<yard_common::Cpus>("offered_cpus", "a number such as \"4\"");
     if let Some(cpus) = cpus.filter(|_| has_cpu_quota) {
         let message = "jobs cannot be pinned to CPUs that may not exist";
-        root.report_conflict("offered_cpus", &cpus.to_string(), message, "add cpus_bound = false");
+        root.report_invalid("offered_cpus", &cpus.to_string(), message, "add cpus_bound = false");
     }
     root.describe("Memory to offer to jobs instead of the detected amount");
     let memory = root.optional("offered_memory", "an amount such as \"8GiB\"");
@@ -749,7 +749,7 @@ mod tests {
 
     #[test]
     fn every_setting_has_a_description() {
-        let undocumented: Vec<_> = Options::settings()
+        let undocumented: Vec<_> = Options::describe_settings()
             .into_iter()
             .filter(|setting| setting.description.is_empty())
             .collect();

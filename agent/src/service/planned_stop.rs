@@ -3,11 +3,11 @@
 //! ranks. A stopping agent saves a *pending return* marker, which makes the next agent end the
 //! window.
 
-use super::{RunningAgent, ServiceError, TASK_STOP_TIMEOUT};
+use super::{RunningAgent, ServiceError, TOKIO_TASK_STOP_TIMEOUT};
 use crate::cloud;
 use crate::cluster::maintenance::{MaintenanceAction, request_maintenance};
 use crate::fatal::FatalError;
-use crate::session::Shared;
+use crate::session::SessionState;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -57,7 +57,7 @@ impl RunningAgent {
     /// If storage fails.
     pub async fn stop_for_shutdown(mut self, systemd: &ServiceManager) -> Result<(), ServiceError> {
         self.stop_maintenance_task().await;
-        self.shared.node_files.save_pending_return()?;
+        self.shared.node_files.save_pending_maintenance_return()?;
         if let Some(cloud_settings) = &self.shared.cloud {
             cloud::report_shutdown_notice(&self.shared.cluster, cloud_settings).await;
         }
@@ -98,7 +98,7 @@ impl RunningAgent {
                 return Ok(());
             }
             // Extend systemd's stop timeout: enough for the next poll, and then to stop the agent.
-            systemd.extend_timeout(TASK_STOP_TIMEOUT + POLL_INTERVAL * 10);
+            systemd.extend_timeout(TOKIO_TASK_STOP_TIMEOUT + POLL_INTERVAL * 10);
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -114,7 +114,7 @@ impl RunningAgent {
         let requested_at_ms = boot_ms();
         // First record that the next agent must end the window, because the window may be granted
         // even if the response is lost.
-        self.shared.node_files.save_pending_return()?;
+        self.shared.node_files.save_pending_maintenance_return()?;
         let action = MaintenanceAction::OpenWindow { window_ms: self.maintenance_window_ms };
         if let Err(error) =
             request_maintenance(&self.shared.cluster, action, WINDOW_REQUEST_TIMEOUT).await
@@ -141,10 +141,10 @@ impl RunningAgent {
 /// Ends the maintenance window of the last stop, and only then handles cloud notices. Otherwise a
 /// window that was granted for a notice, such as a pause of the VM, could be ended by mistake.
 pub(super) async fn manage_maintenance(
-    shared: Arc<Shared>,
+    shared: Arc<SessionState>,
     stop: CancellationToken,
 ) -> Result<(), FatalError> {
-    if shared.node_files.has_pending_return() {
+    if shared.node_files.has_pending_maintenance_return() {
         announce_return(&shared, &stop).await?;
     }
     if let Some(cloud_settings) = &shared.cloud {
@@ -164,7 +164,10 @@ pub(super) async fn manage_maintenance(
 /// Waits for a lease first: while the agent was down, the coordinators may have promised not to
 /// renew its lease. After the report the node gets jobs immediately, and without a lease the node
 /// would be marked `Lost`.
-async fn announce_return(shared: &Shared, stop: &CancellationToken) -> Result<(), FatalError> {
+async fn announce_return(
+    shared: &SessionState,
+    stop: &CancellationToken,
+) -> Result<(), FatalError> {
     let mut lease_rx = shared.lease.clone();
     tokio::select! {
         () = stop.cancelled() => return Ok(()),
@@ -192,5 +195,5 @@ async fn announce_return(shared: &Shared, stop: &CancellationToken) -> Result<()
             "cannot end maintenance; it continues until it expires"
         );
     }
-    Ok(shared.node_files.clear_pending_return()?)
+    Ok(shared.node_files.clear_pending_maintenance_return()?)
 }

@@ -5,7 +5,7 @@
 //! first-boot script sets. If a condition cannot be checked, the node stays on.
 
 use crate::limits::{POWER_COMMAND_ARGUMENTS_MAX, POWER_OFF_AFTER_MS_MAX};
-use crate::session::{Shared, output};
+use crate::session::{SessionState, output};
 use crate::setup;
 use std::sync::Arc;
 use std::time::Duration;
@@ -110,11 +110,11 @@ fn decide(outage_timeout_ms: u64, outage: Outage, unsaved_work: UnsavedWork) -> 
 }
 
 /// Monitors the node until `stop` is cancelled.
-pub(super) async fn run(shared: Arc<Shared>, options: Options, stop: CancellationToken) {
+pub(super) async fn run(shared: Arc<SessionState>, options: Options, stop: CancellationToken) {
     stop.run_until_cancelled(monitor(&shared, &options)).await;
 }
 
-async fn monitor(shared: &Shared, options: &Options) {
+async fn monitor(shared: &SessionState, options: &Options) {
     let stored_expiry_at_ms = stored_lease_expiry_at_ms(shared);
     // Unlike the boot clock, `Instant` does not advance while the VM is suspended.
     let mut observed_since = Instant::now();
@@ -167,7 +167,7 @@ async fn monitor(shared: &Shared, options: &Options) {
 }
 
 /// When the last lease of an earlier agent in this boot expired, by the boot clock; 0 if unknown.
-fn stored_lease_expiry_at_ms(shared: &Shared) -> u64 {
+fn stored_lease_expiry_at_ms(shared: &SessionState) -> u64 {
     let lease_file = process::boot_id()
         .and_then(|boot_id| LeaseFile::open_or_create(&shared.paths.lease_file(), boot_id));
     lease_file
@@ -176,7 +176,7 @@ fn stored_lease_expiry_at_ms(shared: &Shared) -> u64 {
         .map_or(0, |lease| lease.strict_until_ms)
 }
 
-async fn find_unsaved_work(shared: &Shared) -> UnsavedWork {
+async fn find_unsaved_work(shared: &SessionState) -> UnsavedWork {
     match shared.driver.statuses().await {
         Ok((_, statuses)) if statuses.is_empty() => UnsavedWork {
             assignment_count: 0,

@@ -8,7 +8,7 @@
 
 use super::{Options, ServiceError};
 use crate::kill_all::kill_all;
-use yard_agent_base::node_files::{BootFile, NodeFiles};
+use yard_agent_base::node_files::{NodeFiles, ReplacementBootFile};
 use yard_agent_base::paths::Paths;
 use yard_agent_base::process;
 use yard_agent_base::store::Store;
@@ -28,18 +28,18 @@ pub(super) async fn run(options: &Options, last_received: Sequence) -> Result<()
     );
     let reset = move || {
         let node_files = NodeFiles::new(&data_dir);
-        let Some(node_file) = node_files.read_node()? else {
+        let Some(node_file) = node_files.read_node_identity()? else {
             return Err(ServiceError::NotJoined(data_dir));
         };
         let killed_count = kill_all(&data_dir, &options.detect_all_cgroups(Some(&node_file.name)))?;
         let boot_id = process::boot_id().map_err(ServiceError::BootId)?;
-        node_files.save_replacement_boot(&BootFile {
+        node_files.save_replacement_boot(&ReplacementBootFile {
             kernel_boot: boot_id,
             reported_boot: boot_id.with_alias(rand::random()),
         })?;
         // The agent may have requested a maintenance window after the backup. The *pending return*
         // marker makes the next agent end that window.
-        node_files.save_pending_return()?;
+        node_files.save_pending_maintenance_return()?;
         let store_path = Paths::new(&data_dir).state_log();
         Store::replace(
             &store_path,

@@ -3,7 +3,7 @@
 
 use crate::driver::AssignmentStatus;
 use crate::session::metrics::SampleRound;
-use crate::session::{AssignmentDelays, Shared};
+use crate::session::{AssignmentDelays, SessionState};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -22,7 +22,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Samples all running assignments repeatedly until `stop` is cancelled, and sends each round of
 /// samples to `samples_tx` for upload.
 pub(super) async fn run(
-    shared: Arc<Shared>,
+    shared: Arc<SessionState>,
     samples_tx: mpsc::Sender<SampleRound>,
     stop: CancellationToken,
 ) {
@@ -40,7 +40,7 @@ pub(super) async fn run(
             is_running.then_some(RunningAssignment {
                 id: status.id,
                 // The running task's position in its chain is the number of tasks that have exited.
-                position: status.exited_count,
+                chain_position: status.exited_count,
                 is_reported_stalled: status.is_stalled,
             })
         };
@@ -48,7 +48,7 @@ pub(super) async fn run(
             statuses.iter().filter_map(to_running_assignment).collect();
         let gpu_usage = gpu_usage_by_uuid(&shared.node_details.borrow());
         let paths = shared.paths.clone();
-        let sampler = shared.samples.clone();
+        let sampler = shared.usage_sampler.clone();
         let sampling_task = tokio::task::spawn_blocking(move || {
             (
                 sampler.sample_all(&paths, &running_assignments, &gpu_usage),
@@ -93,9 +93,9 @@ pub(super) async fn run(
 }
 
 /// Publishes the stuck processes and slow prepare steps of assignments, if they have changed.
-fn publish_assignment_delays(shared: &Shared, statuses: &[AssignmentStatus]) {
+fn publish_assignment_delays(shared: &SessionState, statuses: &[AssignmentStatus]) {
     let job_allocation_group_and_node = |status: &AssignmentStatus| {
-        let AssignmentId { allocation, group } = status.id;
+        let AssignmentId { allocation, group_index: group } = status.id;
         (status.job.0, allocation.0, group.into(), shared.node_name.clone())
     };
     let stuck_processes_of = |status: &AssignmentStatus| {

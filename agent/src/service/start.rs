@@ -24,10 +24,12 @@ use crate::session::health::{
 use crate::session::lease::{LeaseRenewer, lease_times};
 use crate::session::metrics;
 use crate::session::node_details::{self, HostInfo};
-use crate::session::{AssignmentDelays, Shared, control, disk_space, inventory_report, output};
+use crate::session::{
+    AssignmentDelays, SessionState, control, disk_space, inventory_report, output,
+};
 use crate::setup::{self, SetupFile, SetupRequest, SetupStatus};
 use crate::staging;
-use crate::volume_health::{self, VolumeStatus, Volumes, Watcher};
+use crate::volume_health::{self, VolumeMounter, VolumeStatus, Watcher};
 use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -69,8 +71,9 @@ impl Service {
     #[expect(clippy::too_many_lines, reason = "it wires all parts together, in order")]
     pub async fn start(options: Options) -> Result<RunningAgent, ServiceError> {
         let node_files = NodeFiles::new(&options.data_dir);
-        let node_file =
-            node_files.read_node()?.ok_or(ServiceError::NotJoined(options.data_dir.clone()))?;
+        let node_file = node_files
+            .read_node_identity()?
+            .ok_or(ServiceError::NotJoined(options.data_dir.clone()))?;
         let data_dir_lock = DirectoryLock::try_acquire(node_files.directory())
             .map_err(ServiceError::DirectoryInUse)?;
         let identity = load_identity(&node_files, &node_file)?;
@@ -109,7 +112,7 @@ impl Service {
 
         // An operator can request a health check; the requests are numbered.
         let requested_check_number_tx =
-            watch::Sender::new(startup.node_files.read_requested_check()?);
+            watch::Sender::new(startup.node_files.read_requested_check_number()?);
         let setup_file = SetupFile::load(&startup.node_files)?;
         let status_channels = StatusChannels::default();
         let HealthMonitorParts { monitor, setup_status_tx } = startup
@@ -127,13 +130,13 @@ impl Service {
         }
         let code_cache = Arc::new(CodeCache::new(&paths));
         let (link_tx, link_rx) = mpsc::channel(LINK_QUEUE_LEN_MAX);
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(SessionState {
             node_name: startup.node_file.name.clone(),
             cluster,
             driver: startup.driver.clone(),
             paths,
             agent_executable: options.yard_executable.clone(),
-            samples: UsageSampler::default(),
+            usage_sampler: UsageSampler::default(),
             cache: Arc::new(options.create_cache_manager()),
             images: options.create_image_store(&startup.cgroups),
             accounts: AccountCreator::new(&options.accounts),
@@ -158,7 +161,10 @@ impl Service {
             lost_logs: output::LostLogs::default(),
             requested_check_number: requested_check_number_tx,
             path_checks: watch::Sender::new(None),
-            volumes: Arc::new(Volumes::new(status_channels.volumes, options.volume_proxy.clone())),
+            volumes: Arc::new(VolumeMounter::new(
+                status_channels.volumes,
+                options.volume_proxy.clone(),
+            )),
             file_server: Arc::new(FileServer {
                 desired_tx: watch::Sender::new(None),
                 status_rx: status_channels.served_directories.subscribe(),
@@ -195,8 +201,10 @@ impl Service {
         let mut maintenance_task = TokioTasks::default();
         let maintenance_manager =
             planned_stop::manage_maintenance(shared.clone(), maintenance_task.stop_token());
-        maintenance_task
-            .spawn("return", report_fatal(startup.fatal_tx.clone(), maintenance_manager));
+        maintenance_task.spawn(
+            "return",
+            run_and_report_fatal_error(startup.fatal_tx.clone(), maintenance_manager),
+        );
 
         Ok(RunningAgent {
             node_file: startup.node_file,
@@ -261,7 +269,7 @@ impl Startup {
         name: &'static str,
         task: impl Future<Output = Result<(), FatalError>> + Send + 'static,
     ) {
-        self.tasks.spawn(name, report_fatal(self.fatal_tx.clone(), task));
+        self.tasks.spawn(name, run_and_report_fatal_error(self.fatal_tx.clone(), task));
     }
 
     /// Spawns the Tokio tasks that renew the lease, and forward its deadlines to the driver.
@@ -326,8 +334,8 @@ impl Startup {
             options.job_process_matcher(&self.node_file),
         );
         let probe = probe.map_err(ServiceError::SpawnThread)?;
-        let round = probe.client().fresh_round().await;
-        let gpu_numa_nodes = round.scan.numa_nodes();
+        let round = probe.client().run_fresh_round().await;
+        let gpu_numa_nodes = round.scan.gpu_numa_nodes();
         let scan = inventory_report::scan_node(
             &inventory_options,
             &self.cgroups,
@@ -354,8 +362,9 @@ impl Startup {
         };
         let mut base_inventory = scan.inventory;
         let previous_inventory = self.node_files.read_inventory()?;
-        base_inventory.completed_health_check =
-            previous_inventory.as_ref().map_or(0, |inventory| inventory.completed_health_check);
+        base_inventory.completed_health_check_number = previous_inventory
+            .as_ref()
+            .map_or(0, |inventory| inventory.completed_health_check_number);
         // Results of path checks from this boot remain valid until the paths are checked again.
         let same_boot_inventory = previous_inventory
             .as_ref()
@@ -432,7 +441,7 @@ impl Startup {
     /// Spawns the Tokio task that serves directories of this node to other nodes.
     fn spawn_file_server(
         &mut self,
-        shared: &Shared,
+        shared: &SessionState,
         status_tx: watch::Sender<Vec<v1::ServedDirectory>>,
     ) {
         let cgroups = self.cgroups.clone();
@@ -446,7 +455,7 @@ impl Startup {
     /// Spawns the Tokio task that checks the paths that the pool and its jobs require.
     fn spawn_path_checks(
         &mut self,
-        shared: &Shared,
+        shared: &SessionState,
         options: &Options,
         results_tx: watch::Sender<Vec<PathResult>>,
     ) {
@@ -464,7 +473,7 @@ impl Startup {
     /// Spawns the Tokio task that runs the pool's setup script.
     fn spawn_setup(
         &mut self,
-        shared: &Shared,
+        shared: &SessionState,
         options: &Options,
         setup_file: SetupFile,
         status_tx: watch::Sender<SetupStatus>,
@@ -491,7 +500,7 @@ impl Startup {
     /// links of this node's shims.
     fn spawn_peers(
         &mut self,
-        shared: &Shared,
+        shared: &SessionState,
         code_cache: Arc<CodeCache>,
         link_rx: mpsc::Receiver<AssignmentId>,
     ) {
@@ -521,7 +530,7 @@ impl Startup {
 
     fn spawn_staging(
         &mut self,
-        shared: &Shared,
+        shared: &SessionState,
         code_cache: Arc<CodeCache>,
         stage_rx: mpsc::Receiver<StageRequest>,
     ) {
@@ -541,13 +550,13 @@ impl Startup {
         self.tasks.spawn("stages", staging::run(context, stage_rx, self.tasks.stop_token()));
     }
 
-    fn spawn_volume_watcher(&mut self, shared: &Shared) {
+    fn spawn_volume_watcher(&mut self, shared: &SessionState) {
         let watcher = Watcher::new(volume_health::WatcherContext {
             node_name: shared.node_name.clone(),
             paths: shared.paths.clone(),
             yard_executable: shared.agent_executable.clone(),
             driver: shared.driver.clone(),
-            volumes: shared.volumes.clone(),
+            mounter: shared.volumes.clone(),
             cluster: shared.cluster.clone(),
         });
         self.tasks.spawn("volumes", watcher.run(self.tasks.stop_token()));
@@ -556,7 +565,7 @@ impl Startup {
     /// Spawns the Tokio tasks that evict old cache entries, and preload the pool's images.
     fn spawn_cache_tasks(
         &mut self,
-        shared: &Shared,
+        shared: &SessionState,
         results_tx: watch::Sender<Vec<v1::PoolImageCheck>>,
     ) {
         let stop = self.tasks.stop_token();
@@ -595,7 +604,7 @@ async fn forward_lease_deadlines(
 }
 
 /// Runs a future, and sends its error to the [`RunningAgent`](super::RunningAgent).
-async fn report_fatal(
+async fn run_and_report_fatal_error(
     fatal_tx: mpsc::Sender<FatalError>,
     task: impl Future<Output = Result<(), FatalError>>,
 ) {

@@ -1,6 +1,6 @@
 //! Renews the node's certificate after two thirds of its lifetime, without a restart.
 
-use super::Shared;
+use super::SessionState;
 use crate::cluster::link;
 use crate::fatal::FatalError;
 use std::sync::Arc;
@@ -92,7 +92,7 @@ pub(crate) fn build_identity(
 /// The Tokio task that renews the node's certificate.
 #[derive(Debug)]
 pub(crate) struct CertificateRenewer {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<SessionState>,
     pub(crate) identity: Identity,
     /// Incremented with each new certificate, so that open connections are re-established with it.
     pub(crate) certificate_generation: watch::Sender<u64>,

@@ -1,7 +1,7 @@
 //! Finds the leader, keeps one control stream open to it, and reconnects when the stream ends. If
 //! the leader is unreachable, the coordinator that named it relays the stream.
 
-use super::Shared;
+use super::SessionState;
 use super::data::DataRequests;
 use super::stream::{self, StreamError};
 use crate::cluster::Cluster;
@@ -33,12 +33,12 @@ struct LeaderCandidates {
     leader_hint: Option<Route>,
     /// The coordinator that can relay a stream to the current candidate, if one is known.
     relay_address: Option<String>,
-    hints_followed: u32,
+    followed_hint_count: u32,
     /// The number of consecutive tries of supposedly reachable addresses that no coordinator has
     /// answered.
-    unanswered_tries: usize,
+    unanswered_try_count: usize,
     /// Counts the tries of unreachable addresses, so that each address gets its turn.
-    unreachable_tries: usize,
+    unreachable_try_count: usize,
 }
 
 /// Addresses that do not answer lease renewals. They are usually skipped, since each try would take
@@ -70,14 +70,14 @@ impl LeaderCandidates {
             // find the restored one.
             let skipped_addresses: Vec<&String> =
                 addresses.iter().filter(|address| unreachable.contains(*address)).collect();
-            if self.unanswered_tries >= addresses.len() && !skipped_addresses.is_empty() {
-                self.unanswered_tries = 0;
-                self.unreachable_tries = self.unreachable_tries.wrapping_add(1);
+            if self.unanswered_try_count >= addresses.len() && !skipped_addresses.is_empty() {
+                self.unanswered_try_count = 0;
+                self.unreachable_try_count = self.unreachable_try_count.wrapping_add(1);
                 return Some(Route::direct(
-                    skipped_addresses[self.unreachable_tries % skipped_addresses.len()].clone(),
+                    skipped_addresses[self.unreachable_try_count % skipped_addresses.len()].clone(),
                 ));
             }
-            self.unanswered_tries = self.unanswered_tries.saturating_add(1);
+            self.unanswered_try_count = self.unanswered_try_count.saturating_add(1);
         }
         let (index, address) = first_reachable.or_else(|| addresses_in_turn().next())?;
         self.next_index = index.wrapping_add(1) % addresses.len();
@@ -92,10 +92,10 @@ impl LeaderCandidates {
         hint_source: Route,
         unreachable: &UnreachableAddresses,
     ) -> bool {
-        self.hints_followed += 1;
-        if self.hints_followed > LEADER_HINTS_MAX || address.is_empty() {
+        self.followed_hint_count += 1;
+        if self.followed_hint_count > LEADER_HINTS_MAX || address.is_empty() {
             // Accept hints again after the backoff: one may be the only route to the leader.
-            self.hints_followed = 0;
+            self.followed_hint_count = 0;
             return false;
         }
         let is_reachable = !unreachable.contains(&address);
@@ -118,8 +118,8 @@ impl LeaderCandidates {
     /// Records that a leader accepted the stream. That leader is tried first on reconnection,
     /// unless `should_try_last` is set.
     fn on_welcome(&mut self, route: &Route, addresses: &[String], should_try_last: bool) {
-        self.hints_followed = 0;
-        self.unanswered_tries = 0;
+        self.followed_hint_count = 0;
+        self.unanswered_try_count = 0;
         if let Some(index) = addresses.iter().position(|address| *address == route.address) {
             self.next_index = index + usize::from(should_try_last);
         }
@@ -146,7 +146,10 @@ fn reset_backoff_if_stable(backoff: &mut Backoff, stream_duration: Duration) {
 ///
 /// # Errors
 /// If the agent must exit.
-pub(crate) async fn run(shared: Arc<Shared>, stop: CancellationToken) -> Result<(), FatalError> {
+pub(crate) async fn run(
+    shared: Arc<SessionState>,
+    stop: CancellationToken,
+) -> Result<(), FatalError> {
     let mut handler =
         AgentStreamHandler { data_requests: DataRequests::new(shared.clone()), shared: &shared };
     let result = tokio::select! {
@@ -168,7 +171,7 @@ pub(crate) trait StreamHandler {
 
 /// The agent daemon's handler of control streams.
 struct AgentStreamHandler<'a> {
-    shared: &'a Arc<Shared>,
+    shared: &'a Arc<SessionState>,
     data_requests: DataRequests,
 }
 
@@ -193,7 +196,7 @@ pub(crate) async fn maintain_stream(
     let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
     loop {
         let addresses = cluster.roster_store.addresses();
-        let next_route = candidates.next_route(&addresses, &pacing.unreachable.borrow());
+        let next_route = candidates.next_route(&addresses, &pacing.unreachable_addresses.borrow());
         let Some(route) = next_route else {
             sleep(backoff.next_delay(rand::random())).await;
             continue;
@@ -212,7 +215,7 @@ pub(crate) async fn maintain_stream(
         match error {
             StreamError::Fatal(fatal) => return fatal,
             StreamError::Goodbye(goodbye) => {
-                candidates.unanswered_tries = 0;
+                candidates.unanswered_try_count = 0;
                 tracing::info!(
                     address,
                     reason = goodbye.reason,
@@ -223,7 +226,7 @@ pub(crate) async fn maintain_stream(
                     let leader_address = roster_store.effective_address(&leader.address);
                     let wait_timeout = 2 * cluster.connections.heartbeat_interval();
                     pacing.resume_and_wait(&leader_address, wait_timeout).await;
-                    let unreachable = pacing.unreachable.borrow().clone();
+                    let unreachable = pacing.unreachable_addresses.borrow().clone();
                     if candidates.follow_hint(leader_address, route, &unreachable) {
                         if welcomed_at.is_some() {
                             sleep(cluster.connections.random_stagger_delay()).await;
@@ -325,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn unreachable_coordinators_are_tried_if_all_are_unreachable() {
+    fn unreachable_coordinators_are_skipped_unless_all_are_unreachable() {
         let addresses = three_addresses();
         let mut candidates = LeaderCandidates::default();
         let mut next_address = |unreachable: &[&str]| {
@@ -358,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unreachable_leader_is_relayed_by_the_coordinator_that_named_it() {
+    fn the_stream_to_an_unreachable_leader_is_relayed_by_the_hint_source() {
         let addresses = three_addresses();
         let none_unreachable = UnreachableAddresses::new();
         let mut candidates = LeaderCandidates::default();

@@ -4,7 +4,7 @@
 
 use thiserror::Error;
 use yard_agent_base::cgroup::GrantedGpu;
-use yard_agent_shim::launch::{Assignment, GangNode, TaskIndexRun, TaskParams};
+use yard_agent_shim::launch::{Assignment, DisplayIndexRange, GangNode, TaskParams};
 use yard_common::ExitCause;
 use yard_common::egress::Policy;
 use yard_common::gpu::GPU_PARTS;
@@ -57,7 +57,7 @@ type Result<T> = std::result::Result<T, DetailError>;
 pub(crate) fn assignment_id(detail: &Detail) -> Result<AssignmentId> {
     Ok(AssignmentId {
         allocation: AllocationId(detail.allocation_id),
-        group: parse_group(detail.group)?,
+        group_index: parse_group(detail.group)?,
     })
 }
 
@@ -79,7 +79,7 @@ pub(crate) fn to_assignment(detail: Detail, inventory: &Inventory) -> Result<Ass
     Ok(Assignment {
         job: JobId(detail.job_id),
         amounts: amounts.into(),
-        last_exit_cause: common_last_cause(&detail.tasks)?,
+        last_exit_cause: common_last_exit_cause(&detail.tasks)?,
         display_indexes: display_index_runs(&detail.tasks)?,
         params: parse_task_params(detail.tasks)?,
         gpus: resolve_gpus(detail.gpu_uuids, inventory)?,
@@ -88,7 +88,7 @@ pub(crate) fn to_assignment(detail: Detail, inventory: &Inventory) -> Result<Ass
         nodes,
         task_count: detail.task_count,
         time_limit_ms: detail.time_limit_ms,
-        egress: detail
+        egress_policy_and_gang_addresses: detail
             .egress
             .map(|egress| (Policy { allow: egress.allow, deny: egress.deny }, egress.gang)),
         gpu_parts: u16::try_from(detail.gpu_parts_each).unwrap_or(GPU_PARTS).min(GPU_PARTS),
@@ -189,7 +189,7 @@ fn resolve_gpus(uuids: Vec<String>, inventory: &Inventory) -> Result<Vec<Granted
 
 /// The exit cause of the tasks' previous attempts, if it is the same for all tasks. An assignment
 /// can pass only one cause to its ranks.
-fn common_last_cause(tasks: &[DetailTask]) -> Result<Option<ExitCause>> {
+fn common_last_exit_cause(tasks: &[DetailTask]) -> Result<Option<ExitCause>> {
     let parse_cause =
         |task: &DetailTask| task.last_cause.as_ref().map(ExitCause::try_from).transpose();
     let mut causes = Vec::new();
@@ -202,13 +202,16 @@ fn common_last_cause(tasks: &[DetailTask]) -> Result<Option<ExitCause>> {
 
 /// The ranges of tasks whose user-visible index differs from their position in the array. The
 /// difference is constant within a range.
-fn display_index_runs(tasks: &[DetailTask]) -> Result<Vec<TaskIndexRun>> {
+fn display_index_runs(tasks: &[DetailTask]) -> Result<Vec<DisplayIndexRange>> {
     let mut runs = Vec::new();
     for task in tasks {
         let range = parse_task_range(task)?;
         // `shown_first` is the user-visible index of the range's first task.
         if task.shown_first != range.first {
-            runs.push(TaskIndexRun { positions: range, first_display_index: task.shown_first });
+            runs.push(DisplayIndexRange {
+                positions: range,
+                first_display_index: task.shown_first,
+            });
         }
     }
     Ok(runs)
@@ -257,7 +260,7 @@ mod tests {
             address: "a".into(),
             version: "1".into(),
             conditions: Vec::new(),
-            completed_health_check: 0,
+            completed_health_check_number: 0,
             setup: None,
             path_results: None,
             evacuation: None,
@@ -316,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_packed_gang_equals_a_plain_one() {
+    fn a_separately_encoded_node_list_equals_a_plain_one() {
         let bytes =
             prost::Message::encode_to_vec(&wire::PackedGang { nodes: sample_detail().gang });
         let mut packed = Detail { gang: Vec::new(), packed_gang: bytes.into(), ..sample_detail() };

@@ -2,7 +2,7 @@
 //! jobs, oldest first. Outputs are never removed for this: if they fill the disk, the node stops
 //! accepting work.
 
-use super::{Shared, health};
+use super::{SessionState, health};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Checks free space until `stop` is cancelled.
-pub(crate) async fn run(shared: Arc<Shared>, stop: CancellationToken) {
+pub(crate) async fn run(shared: Arc<SessionState>, stop: CancellationToken) {
     let mut ticks = interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut last_cleanup = None;
@@ -71,9 +71,9 @@ fn reclaim_space(paths: &Paths, last_cleanup: &mut Option<Cleanup>) -> Option<St
     if last_cleanup.as_ref().is_none_or(|cleanup| cleanup.finished_at.elapsed() >= CLEANUP_INTERVAL)
     {
         let retention = Retention::new(paths);
-        match retention.remove_for_space() {
-            Ok(freed) if freed.attempts > 0 => {
-                let attempt_count = freed.attempts;
+        match retention.remove_oldest_if_low_on_space() {
+            Ok(freed) if freed.attempt_count > 0 => {
+                let attempt_count = freed.attempt_count;
                 let bytes = freed.bytes;
                 tracing::warn!(
                     attempts = attempt_count,
@@ -86,7 +86,7 @@ fn reclaim_space(paths: &Paths, last_cleanup: &mut Option<Cleanup>) -> Option<St
         }
         *last_cleanup = Some(Cleanup {
             finished_at: Instant::now(),
-            advice: cleanup_advice(&retention.jobs_with_outputs()),
+            advice: cleanup_advice(&retention.output_bytes_by_job()),
         });
     }
     let shortage = shortage(root)?;
@@ -126,7 +126,9 @@ mod tests {
     use yard_agent_base::disk::Shortage;
     use yard_agent_base::node_files::NodeFiles;
     use yard_common::id::AttemptNumber;
-    use yard_common::limits::{SETUP_BYTES_MAX, SETUP_VARIABLE_BYTES_MAX, SETUP_VARIABLES_MAX};
+    use yard_common::limits::{
+        SETUP_SCRIPT_BYTES_MAX, SETUP_VARIABLE_BYTES_MAX, SETUP_VARIABLES_MAX,
+    };
     use yard_core::command::Setup;
 
     /// A tmpfs with 32 MiB and 1,000 inodes, which is unmounted on drop.
@@ -216,26 +218,26 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let _disk = SmallDisk::mount(temp.path());
         let node_files = NodeFiles::create(&temp.path().join("agent")).unwrap();
-        node_files.save_requested_check(0).unwrap();
+        node_files.save_requested_check_number(0).unwrap();
         SetupFile::default().save(&node_files).unwrap();
         reserved_space::refill_spares(node_files.directory()).unwrap();
         let mut filler = File::create(temp.path().join("filler")).unwrap();
         while filler.write_all(&[0; 4_096]).is_ok() {}
         for check_number in 1..20 {
-            node_files.save_requested_check(check_number).unwrap();
+            node_files.save_requested_check_number(check_number).unwrap();
         }
         let variable_name = |index| format!("{index:0>9}");
         let value = "x".repeat(SETUP_VARIABLE_BYTES_MAX - 9);
         let variables =
             (0..SETUP_VARIABLES_MAX).map(|index| (variable_name(index), value.clone())).collect();
-        let script = "x".repeat(SETUP_BYTES_MAX);
+        let script = "x".repeat(SETUP_SCRIPT_BYTES_MAX);
         let mut setup_file = SetupFile::default();
         setup_file.desired.setup = Some(Setup { script, variables, timeout_ms: 1 });
         for run_number in 1..20 {
             setup_file.last_run_number = run_number;
             setup_file.save(&node_files).unwrap();
             assert_eq!(SetupFile::load(&node_files).unwrap(), setup_file);
-            node_files.save_requested_check(run_number).unwrap();
+            node_files.save_requested_check_number(run_number).unwrap();
         }
     }
 }

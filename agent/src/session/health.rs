@@ -13,7 +13,7 @@ use crate::file_server;
 use crate::health::custom_check::CustomCheck;
 use crate::health::preflight;
 use crate::health::probe::{GpuProbe, ProbeResult};
-use crate::health::xids::{Xid, XidStream};
+use crate::health::xids::{XidEvent, XidStream};
 use crate::inventory::{self, GpuDetection};
 use crate::limits::HEALTH_CHECK_TIMEOUT_MS;
 use crate::pool_images;
@@ -181,7 +181,7 @@ impl HealthMonitor {
                     }
                     Err(_) => return Ok(()),
                 },
-                () = self.probe.changed() => Ok(()),
+                () = self.probe.wait_for_change() => Ok(()),
                 _ = rescans.tick() => {
                     self.rescan().await;
                     Ok(())
@@ -194,13 +194,15 @@ impl HealthMonitor {
 
     /// Rescans the inventory other than GPUs, and retries the custom health check if it failed.
     async fn rescan(&mut self) {
-        let gpu_numa_nodes = self.probe.latest_result().scan.numa_nodes();
+        let gpu_numa_nodes = self.probe.latest_result().scan.gpu_numa_nodes();
         match scan_node(&self.inventory_options, &self.cgroups, Vec::new(), gpu_numa_nodes).await {
             Ok(node_scan) => {
-                let last_check_number = self.base_inventory.completed_health_check;
+                let last_check_number = self.base_inventory.completed_health_check_number;
                 let previous_disk_bytes = self.base_inventory.amounts.disk_bytes;
-                self.base_inventory =
-                    Inventory { completed_health_check: last_check_number, ..node_scan.inventory };
+                self.base_inventory = Inventory {
+                    completed_health_check_number: last_check_number,
+                    ..node_scan.inventory
+                };
                 let scanned_disk_bytes = &mut self.base_inventory.amounts.disk_bytes;
                 *scanned_disk_bytes =
                     inventory::disk_size_to_report(previous_disk_bytes, *scanned_disk_bytes);
@@ -211,7 +213,8 @@ impl HealthMonitor {
         }
         if self.health_problems.borrow().contains_key(&ConditionKind::CheckFailed) {
             let custom_check = self.custom_check.clone();
-            self.running_checks.spawn(async move { CheckResult::Retry(custom_check.run().await) });
+            self.running_checks
+                .spawn(async move { CheckResult::Retry(custom_check.run_unless_cached().await) });
         }
     }
 
@@ -226,7 +229,7 @@ impl HealthMonitor {
         }
         let mut probe_client = self.probe.client();
         self.running_checks.spawn(async move {
-            probe_client.fresh_round().await;
+            probe_client.run_fresh_round().await;
             CheckResult::ProbedAfterSetup(status)
         });
     }
@@ -234,16 +237,18 @@ impl HealthMonitor {
     /// Starts the last self-check that the leader requested, unless it has completed.
     fn start_requested_check(&mut self) {
         let check_number = *self.requested_check_number.borrow_and_update();
-        if check_number <= self.inventory.borrow().completed_health_check {
+        if check_number <= self.inventory.borrow().completed_health_check_number {
             return;
         }
         let mut probe_client = self.probe.client();
         let custom_check = self.custom_check.clone();
         self.running_checks.spawn(async move {
-            let probe_result = probe_client.fresh_round().await;
+            let probe_result = probe_client.run_fresh_round().await;
             let timeout_error =
                 || Err("the custom health check timed out waiting for another run".to_string());
-            let outcome = tokio::time::timeout(REQUESTED_CHECK_TIMEOUT, custom_check.run()).await;
+            let outcome =
+                tokio::time::timeout(REQUESTED_CHECK_TIMEOUT, custom_check.run_unless_cached())
+                    .await;
             CheckResult::Requested(
                 check_number,
                 probe_result,
@@ -282,7 +287,7 @@ impl HealthMonitor {
         let custom_check = self.custom_check.clone();
         self.running_checks.spawn(async move {
             if should_probe_gpus {
-                probe_client.fresh_round().await;
+                probe_client.run_fresh_round().await;
             }
             CheckResult::AfterFailure(id, custom_check.run_uncached().await)
         });
@@ -351,8 +356,8 @@ impl HealthMonitor {
                 {
                     tracing::info!("previously failed GPUs are healthy again");
                 }
-                self.base_inventory.completed_health_check =
-                    self.base_inventory.completed_health_check.max(check_number);
+                self.base_inventory.completed_health_check_number =
+                    self.base_inventory.completed_health_check_number.max(check_number);
                 // Publish the check first: retrying the deletion of quarantined job files may raise
                 // a condition that blocks the node again.
                 self.publish();
@@ -375,7 +380,7 @@ impl HealthMonitor {
     }
 
     /// Handles an Xid error from the GPU driver.
-    async fn on_xid(&mut self, xid: &Xid) -> Result<(), DriverError> {
+    async fn on_xid(&mut self, xid: &XidEvent) -> Result<(), DriverError> {
         let probe_result = self.probe.latest_result();
         let mig_uuids = probe_result
             .scan
@@ -426,7 +431,8 @@ impl HealthMonitor {
             .as_ref()
             .map(node_details::cleanup_failure_condition);
         let served_directories = self.served_directories.borrow().clone();
-        let conditions = cleanup_condition.into_iter().chain(volume_health::conditions(volumes));
+        let conditions =
+            cleanup_condition.into_iter().chain(volume_health::health_conditions(volumes));
         let pool_images = self.pool_images.borrow().clone();
         let conditions = conditions.chain(pool_images::health_conditions(&pool_images));
         let conditions =

@@ -94,7 +94,7 @@ mod tests {
             address: "a".into(),
             version: "1".into(),
             conditions: Vec::new(),
-            completed_health_check: 0,
+            completed_health_check_number: 0,
             setup: None,
             path_results: None,
             evacuation: None,

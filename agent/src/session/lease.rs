@@ -10,7 +10,7 @@
 //! is ignored if it names another one. Deadlines are published to the driver as soon as they
 //! change.
 
-use super::lease_connection::{LeaseConnection, MemberAddress};
+use super::lease_connection::{LeaseConnection, MemberAddresses};
 use crate::cluster::{Cluster, link};
 use crate::peers;
 use std::collections::BTreeMap;
@@ -34,7 +34,7 @@ use yard_runtime::shutdown::{CancellationToken, TokioTasks};
 const KILL_DURATION_MS: u64 = 200;
 /// How long a coordinator's limit on the lease duration is obeyed, before the longer duration is
 /// tried again.
-const TOO_LONG_RETRY_DELAY: Duration = Duration::from_secs(60);
+const LEASE_LIMIT_LIFETIME: Duration = Duration::from_secs(60);
 /// How long the per-coordinator Tokio tasks may take to stop.
 const STOP_GRACE: Duration = Duration::from_secs(1);
 
@@ -95,7 +95,7 @@ impl RenewalTask {
     fn on_response(&mut self, response: &RenewalResponse) {
         self.heartbeat_interval_ms = Some(response.heartbeat_interval_ms);
         if let Err(RenewalRefusal::TooLong { lease_ms_max }) = response.result {
-            let expires_at = Instant::now() + TOO_LONG_RETRY_DELAY;
+            let expires_at = Instant::now() + LEASE_LIMIT_LIFETIME;
             self.lease_limit = Some(LeaseLimit { lease_ms_max, expires_at });
         }
     }
@@ -254,7 +254,7 @@ impl LeaseRenewer {
             // Make the new task send the current renewal.
             renewals.mark_changed();
             let connection = {
-                let member_address = MemberAddress::new(address.clone(), seeds.clone());
+                let member_address = MemberAddresses::new(address.clone(), seeds.clone());
                 LeaseConnection::new(self, member, member_address, renewals, response_tx.clone())
             };
             tokio_tasks.spawn("lease renewal", connection.run(stop.clone()));

@@ -22,10 +22,10 @@ use yard_runtime::shutdown::CancellationToken;
 use yard_runtime::tls::ExpectedServer;
 
 /// The response timeout, in heartbeat intervals.
-const RESPONSE_TIMEOUT_INTERVALS: u32 = 2;
+const RESPONSE_TIMEOUT_HEARTBEATS: u32 = 2;
 /// A large fleet spreads its reconnections to a coordinator over up to this many heartbeat
 /// intervals.
-const RECONNECT_INTERVALS: u32 = 8;
+const RECONNECT_SPREAD_HEARTBEATS: u32 = 8;
 /// The retry delay for a coordinator that is in the middle of a membership change.
 const MEMBERSHIP_CHANGE_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// If a failure affects several coordinators, all of their connections detect it within this time.
@@ -44,27 +44,27 @@ const FAILURES_PER_SEED_TRY: usize = 4;
 
 /// The addresses at which a coordinator is tried.
 #[derive(Debug)]
-pub(super) struct MemberAddress {
+pub(super) struct MemberAddresses {
     /// The address in the roster of coordinators.
-    address: String,
+    roster_address: String,
     /// The addresses from the agent's configuration that are not in the roster.
     seeds: Vec<String>,
     /// Consecutive calls without a response.
     failure_count: usize,
 }
 
-impl MemberAddress {
-    pub(super) fn new(address: String, seeds: Vec<String>) -> MemberAddress {
-        MemberAddress { address, seeds, failure_count: 0 }
+impl MemberAddresses {
+    pub(super) fn new(address: String, seeds: Vec<String>) -> MemberAddresses {
+        MemberAddresses { roster_address: address, seeds, failure_count: 0 }
     }
 
     /// The address for the next connection.
-    fn current(&self) -> &String {
+    fn address_to_try(&self) -> &String {
         let is_seed_turn = self.failure_count.is_multiple_of(FAILURES_PER_SEED_TRY);
         let seed_try_count = self.failure_count / FAILURES_PER_SEED_TRY;
         match seed_try_count.checked_sub(1).filter(|_| is_seed_turn) {
             Some(index) if !self.seeds.is_empty() => &self.seeds[index % self.seeds.len()],
-            Some(_) | None => &self.address,
+            Some(_) | None => &self.roster_address,
         }
     }
 }
@@ -72,7 +72,7 @@ impl MemberAddress {
 /// The Tokio task that renews the lease with one coordinator.
 pub(super) struct LeaseConnection {
     member: MemberId,
-    member_address: MemberAddress,
+    addresses: MemberAddresses,
     connections: Arc<Connections>,
     renewals: watch::Receiver<Renewal>,
     certificate_generation: watch::Receiver<u64>,
@@ -156,13 +156,13 @@ impl LeaseConnection {
     pub(super) fn new(
         renewer: &LeaseRenewer,
         member: MemberId,
-        member_address: MemberAddress,
+        member_address: MemberAddresses,
         renewals: watch::Receiver<Renewal>,
         response_tx: mpsc::Sender<RenewalResponse>,
     ) -> LeaseConnection {
         LeaseConnection {
             member,
-            member_address,
+            addresses: member_address,
             connections: renewer.cluster.connections.clone(),
             renewals,
             certificate_generation: renewer.cluster.connections.certificate_generation.clone(),
@@ -203,8 +203,7 @@ impl LeaseConnection {
                 // Whatever the error was, use a new connection next time.
                 self.renewal_client = None;
                 self.connections.discard_client(self.member);
-                self.member_address.failure_count =
-                    self.member_address.failure_count.wrapping_add(1);
+                self.addresses.failure_count = self.addresses.failure_count.wrapping_add(1);
                 // Wait until any other coordinators behind the same network partition are marked as
                 // unreachable, so that none of them is chosen as the relay.
                 sleep(FAILURE_DETECTION_DELAY).await;
@@ -238,7 +237,7 @@ impl LeaseConnection {
     /// Delays the reconnection, so that a large fleet does not reconnect all at the same time.
     async fn delay_reconnect(&mut self, stop: &CancellationToken) {
         let pacing = &self.connections.pacing;
-        let address = &self.member_address.address;
+        let address = &self.addresses.roster_address;
         let member_addresses: Vec<String> = self
             .connections
             .roster
@@ -247,7 +246,7 @@ impl LeaseConnection {
             .iter()
             .map(|(_, address)| address.clone())
             .collect();
-        let delay = RECONNECT_INTERVALS * self.connections.random_stagger_delay();
+        let delay = RECONNECT_SPREAD_HEARTBEATS * self.connections.random_stagger_delay();
         stop.run_until_cancelled(pacing.pause(address, &member_addresses, delay)).await;
         pacing.end_pause(address);
     }
@@ -275,7 +274,7 @@ impl LeaseConnection {
             renewal: renewal.to_payload()?,
             interval_ms: interval.as_millis() as u64,
         };
-        let response_timeout = RESPONSE_TIMEOUT_INTERVALS * interval;
+        let response_timeout = RESPONSE_TIMEOUT_HEARTBEATS * interval;
         let should_reopen_stream = !self.connections.is_large_fleet();
         let result = timeout(
             response_timeout,
@@ -298,7 +297,7 @@ impl LeaseConnection {
     fn connect(&self) -> Result<link::Client, RenewError> {
         let connections = &self.connections;
         let member = self.member;
-        let address = self.member_address.current();
+        let address = self.addresses.address_to_try();
         let Some(relay_address) = &self.relay_address else {
             return Ok(connections.persistent_client(member, address)?);
         };
@@ -317,10 +316,10 @@ impl LeaseConnection {
     /// when the coordinator is directly reachable again.
     fn choose_route(&mut self) -> Option<Pin<Box<dyn Future<Output = ()> + Send>>> {
         let roster = self.connections.roster.borrow().clone();
-        let unreachable = self.connections.pacing.unreachable.borrow().clone();
+        let unreachable = self.connections.pacing.unreachable_addresses.borrow().clone();
         let addresses = roster.members.iter().map(|(_, address)| address);
         let reachable_others = addresses.filter(|address| {
-            **address != self.member_address.address && !unreachable.contains(*address)
+            **address != self.addresses.roster_address && !unreachable.contains(*address)
         });
         let reachable_others: Vec<&String> = reachable_others.collect();
         self.fallback.on_failure(
@@ -330,7 +329,7 @@ impl LeaseConnection {
             rand::random(),
         );
         let relay_address = Some(self.fallback.relay_address.clone()?);
-        let route = Route { address: self.member_address.address.clone(), relay_address };
+        let route = Route { address: self.addresses.roster_address.clone(), relay_address };
         let tls = self.connections.tls.clone();
         Some(Box::pin(async move { link::wait_for_direct_route(&route, &tls).await }))
     }
@@ -340,12 +339,12 @@ impl LeaseConnection {
         let has_answered = error.is_none();
         if self.relay_address.is_none() {
             let is_reachable =
-                has_answered && *self.member_address.current() == self.member_address.address;
-            self.connections.pacing.unreachable.send_if_modified(|unreachable| {
+                has_answered && *self.addresses.address_to_try() == self.addresses.roster_address;
+            self.connections.pacing.unreachable_addresses.send_if_modified(|unreachable| {
                 if is_reachable {
-                    unreachable.remove(&self.member_address.address)
+                    unreachable.remove(&self.addresses.roster_address)
                 } else {
-                    unreachable.insert(self.member_address.address.clone())
+                    unreachable.insert(self.addresses.roster_address.clone())
                 }
             });
         }
@@ -356,7 +355,7 @@ impl LeaseConnection {
             return;
         }
         let member = self.member;
-        let address = self.member_address.current();
+        let address = self.addresses.address_to_try();
         match error {
             None => {
                 tracing::info!(
@@ -427,10 +426,10 @@ mod tests {
     #[test]
     fn an_unresponsive_coordinator_is_tried_at_the_seed_addresses() {
         let mut member_address =
-            MemberAddress::new("old:1".into(), vec!["new:1".into(), "new:2".into()]);
+            MemberAddresses::new("old:1".into(), vec!["new:1".into(), "new:2".into()]);
         let mut called_addresses = Vec::new();
         for _ in 0..=12 {
-            called_addresses.push(member_address.current().clone());
+            called_addresses.push(member_address.address_to_try().clone());
             member_address.failure_count += 1;
         }
         let address_after = |failure_count: usize| called_addresses[failure_count].as_str();
@@ -441,9 +440,11 @@ mod tests {
         assert_eq!((address_after(8), address_after(12)), ("new:2", "new:1"));
         // The address stays the same while the failure count does.
         member_address.failure_count = 4;
-        assert_eq!(member_address.current(), "new:1");
-        let addresses_without_seeds =
-            MemberAddress { failure_count: 4, ..MemberAddress::new("old:1".into(), Vec::new()) };
-        assert_eq!(addresses_without_seeds.current(), "old:1");
+        assert_eq!(member_address.address_to_try(), "new:1");
+        let addresses_without_seeds = MemberAddresses {
+            failure_count: 4,
+            ..MemberAddresses::new("old:1".into(), Vec::new())
+        };
+        assert_eq!(addresses_without_seeds.address_to_try(), "old:1");
     }
 }

@@ -42,7 +42,7 @@ use crate::cluster::{Cluster, link};
 use crate::file_server::FileServer;
 use crate::peers::Arbiter;
 use crate::setup::SetupRequest;
-use crate::volume_health::Volumes;
+use crate::volume_health::VolumeMounter;
 use crate::{cloud, driver};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -68,7 +68,7 @@ pub(crate) struct AssignmentDelays {
 
 /// The state that the Tokio tasks of a session share.
 #[derive(Debug)]
-pub(crate) struct Shared {
+pub(crate) struct SessionState {
     pub(crate) node_name: String,
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) driver: Arc<driver::DriverHandle>,
@@ -76,7 +76,7 @@ pub(crate) struct Shared {
     /// The path of the agent's own executable.
     pub(crate) agent_executable: PathBuf,
     /// Samples the resource usage of assignments.
-    pub(crate) samples: UsageSampler,
+    pub(crate) usage_sampler: UsageSampler,
     /// The node's store of container images.
     pub(crate) images: Arc<Images>,
     /// The node's cache, which keeps an account's packages and inputs for its later jobs.
@@ -119,7 +119,7 @@ pub(crate) struct Shared {
     /// The paths to check; `None` until the leader has sent the list.
     pub(crate) path_checks: watch::Sender<Option<Vec<PathCheck>>>,
     /// The health of the volumes that are mounted for jobs.
-    pub(crate) volumes: Arc<Volumes>,
+    pub(crate) volumes: Arc<VolumeMounter>,
     /// Exports this node's directories to other nodes.
     pub(crate) file_server: Arc<FileServer>,
     /// The cloud whose notices the agent polls, if any.

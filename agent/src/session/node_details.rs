@@ -30,7 +30,7 @@ pub(crate) fn build_node_details(host: &HostInfo, probe_result: &ProbeResult) ->
         name: network.name.clone(),
         speed_mbit: network.speed_mbit,
         up: network.is_up,
-        rdma: network.rdma.clone(),
+        rdma: network.rdma_description.clone(),
     });
     let disks = hardware.disks.iter().map(|disk| v1::DiskFacts {
         mounted_at: disk.mount_point.clone(),
@@ -96,7 +96,7 @@ fn build_gpu_details(probed_gpu: &GpuDetail, probe_result: &ProbeResult) -> v1::
         minor: probed_gpu.minor,
         numa_node: probed_gpu.numa_node,
         ecc: probed_gpu.is_ecc_enabled,
-        ecc_corrected: probed_gpu.corrected_ecc_errors,
+        ecc_corrected: probed_gpu.corrected_ecc_error_count,
         temperature_c: probed_gpu.temperature_c,
         power_mw: probed_gpu.power_mw,
         power_limit_mw: probed_gpu.power_limit_mw,
@@ -109,7 +109,7 @@ fn build_gpu_details(probed_gpu: &GpuDetail, probe_result: &ProbeResult) -> v1::
             .connections
             .iter()
             .map(|peer| v1::GpuPeer {
-                uuid: peer.uuid.clone(),
+                uuid: peer.peer_uuid.clone(),
                 path: peer.pci_ancestor.to_string(),
                 links: peer.nvlink_count,
             })
@@ -117,12 +117,12 @@ fn build_gpu_details(probed_gpu: &GpuDetail, probe_result: &ProbeResult) -> v1::
         ..v1::GpuFacts::default()
     };
     match reading {
-        Some(reading) => with_reading(gpu_details, reading),
+        Some(reading) => add_reading(gpu_details, reading),
         None => gpu_details,
     }
 }
 
-fn with_reading(gpu_details: v1::GpuFacts, reading: &GpuReading) -> v1::GpuFacts {
+fn add_reading(gpu_details: v1::GpuFacts, reading: &GpuReading) -> v1::GpuFacts {
     let link = reading.link.unwrap_or_default();
     v1::GpuFacts {
         memory_used_bytes: reading.used_bytes,

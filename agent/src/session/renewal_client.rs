@@ -13,12 +13,12 @@ pub(super) struct RenewalClient {
     stream: Option<(mpsc::Sender<RenewRequest>, Streaming<RenewResponse>)>,
     /// Whether renewals are sent as unary calls, because the coordinator does not implement the
     /// stream.
-    is_unary: bool,
+    uses_unary_calls: bool,
 }
 
 impl RenewalClient {
     pub(super) fn new(client: Client) -> RenewalClient {
-        RenewalClient { client, stream: None, is_unary: false }
+        RenewalClient { client, stream: None, uses_unary_calls: false }
     }
 
     /// Sends one renewal. With `should_reopen`, a closed stream is reopened immediately, in case
@@ -37,9 +37,9 @@ impl RenewalClient {
         if self.stream.is_some() && !should_reopen {
             return Err(stream_closed_status());
         }
-        if !self.is_unary {
+        if !self.uses_unary_calls {
             match Box::pin(self.open_stream(request.clone())).await {
-                Err(status) if status.code() == Code::Unimplemented => self.is_unary = true,
+                Err(status) if status.code() == Code::Unimplemented => self.uses_unary_calls = true,
                 response => return response,
             }
         }

@@ -64,7 +64,7 @@ mod tests {
     use yard_common::id::{AllocationId, AttemptNumber, Sequence, TaskRange};
     use yard_core::agent::{AssignmentId, ChainLink, Exit};
 
-    fn exited(task_count: u32, cause: ExitCause) -> ReportKind {
+    fn exit_report(task_count: u32, cause: ExitCause) -> ReportKind {
         let link =
             ChainLink { tasks: TaskRange::between(0, task_count), attempt: AttemptNumber(1) };
         ReportKind::Exited(vec![Exit { link, cause, overridden_status: None, rank: None }])
@@ -75,16 +75,16 @@ mod tests {
         let (sender, receiver) = mpsc::channel(8);
         let mut queue = ReportQueue::new(receiver);
         let success = ExitCause::Exited(0);
-        let assignment = AssignmentId { allocation: AllocationId(1), group: 0 };
+        let assignment = AssignmentId { allocation: AllocationId(1), group_index: 0 };
         for (second_kind, expected_delay) in [
-            (exited(9, success), REPORT_DELAY_MAX),
-            (exited(1, success), REPORT_DELAY_MAX / 2),
-            (exited(9, ExitCause::Exited(1)), REPORT_DELAY_MAX / 2),
+            (exit_report(9, success), REPORT_DELAY_MAX),
+            (exit_report(1, success), REPORT_DELAY_MAX / 2),
+            (exit_report(9, ExitCause::Exited(1)), REPORT_DELAY_MAX / 2),
             (ReportKind::Reaped, REPORT_DELAY_MAX / 2),
         ] {
             let report = |kind| Report { sequence: Sequence(1), assignment, kind };
             let started_at = Instant::now();
-            let reports = [exited(5, success), second_kind].map(report);
+            let reports = [exit_report(5, success), second_kind].map(report);
             sender.try_send(reports[0].clone()).unwrap();
             timeout(REPORT_DELAY_MAX / 2, queue.next_batch()).await.unwrap_err();
             sender.try_send(reports[1].clone()).unwrap();

@@ -7,7 +7,7 @@
 
 use super::data::{self, DataRequests};
 use super::report_queue::ReportQueue;
-use super::{Shared, detail, health};
+use super::{SessionState, detail, health};
 use crate::accounts::default_login;
 use crate::cluster::Cluster;
 use crate::cluster::link::{self, LeaderRelay, Route};
@@ -146,7 +146,7 @@ type PendingApply = Pin<Box<dyn Future<Output = Result<(), StreamError>> + Send>
 
 /// The state of one control stream.
 struct ControlStream<'a> {
-    shared: &'a Arc<Shared>,
+    shared: &'a Arc<SessionState>,
     data_requests: &'a mut DataRequests,
     route: &'a Route,
     outbound_tx: mpsc::Sender<AgentMessage>,
@@ -162,7 +162,7 @@ struct ControlStream<'a> {
     /// When the node details were last sent.
     node_details_sent_at: Option<Instant>,
     /// The assignments whose details, such as the launch spec, arrived ahead of their desired set.
-    pending_details: BTreeMap<AssignmentId, Assignment>,
+    pending_assignments: BTreeMap<AssignmentId, Assignment>,
     /// The encoded size of the details in `pending_assignments`.
     pending_details_bytes: usize,
 }
@@ -170,7 +170,7 @@ struct ControlStream<'a> {
 /// Opens a stream to a coordinator and serves it until it closes. Sets `welcomed_at` to the time at
 /// which the leader accepted the stream.
 pub(super) async fn serve(
-    shared: &Arc<Shared>,
+    shared: &Arc<SessionState>,
     data_requests: &mut DataRequests,
     route: &Route,
     welcomed_at: &mut Option<Instant>,
@@ -187,7 +187,7 @@ pub(super) async fn serve(
         incarnation: Incarnation(0),
         feature_level: FeatureLevel(0),
         node_details_sent_at: None,
-        pending_details: BTreeMap::new(),
+        pending_assignments: BTreeMap::new(),
         pending_details_bytes: 0,
     };
     // Subscribe before sending the `Hello`, so that no later change is missed. Each change is
@@ -214,7 +214,7 @@ struct Subscriptions {
 }
 
 impl Subscriptions {
-    fn new(shared: &Shared) -> Subscriptions {
+    fn new(shared: &SessionState) -> Subscriptions {
         let mut inventory = shared.inventory.clone();
         let mut certificate_generation = shared.certificate_generation.clone();
         inventory.mark_unchanged();
@@ -542,8 +542,8 @@ impl ControlStream<'_> {
         }
         let Some(desired_set) = desired_set else { return Ok(None) };
         self.pending_details_bytes = 0;
-        let details = std::mem::take(&mut self.pending_details).into_iter().collect();
-        Ok(Some(Box::pin(apply_desired(self.shared.clone(), desired_set, details))))
+        let details = std::mem::take(&mut self.pending_assignments).into_iter().collect();
+        Ok(Some(Box::pin(apply_desired_set(self.shared.clone(), desired_set, details))))
     }
 
     /// Buffers the details of one assignment until its set arrives. Invalid details are dropped,
@@ -551,7 +551,7 @@ impl ControlStream<'_> {
     fn buffer_detail(&mut self, message: internal::Detail) -> Result<(), StreamError> {
         self.pending_details_bytes += prost::Message::encoded_len(&message);
         if self.pending_details_bytes > EARLY_DETAILS_BYTES_MAX
-            || self.pending_details.len() >= NODE_ASSIGNMENTS_MAX
+            || self.pending_assignments.len() >= NODE_ASSIGNMENTS_MAX
         {
             return Err(StreamError::TooManyPendingDetails(self.pending_details_bytes));
         }
@@ -565,7 +565,7 @@ impl ControlStream<'_> {
                 if self.shared.accounts.is_some() && assignment.login.is_none() {
                     assignment.login = Some(default_login(&assignment.owner));
                 }
-                self.pending_details
+                self.pending_assignments
                     .insert(id, Assignment { feature_level: self.feature_level, ..assignment });
             }
             Err(error) => {
@@ -669,8 +669,8 @@ async fn next_report_batch(
 }
 
 /// Passes a desired set to the driver, and switches to its lease if that is new.
-async fn apply_desired(
-    shared: Arc<Shared>,
+async fn apply_desired_set(
+    shared: Arc<SessionState>,
     desired_set: DesiredSet,
     details: Vec<(AssignmentId, Assignment)>,
 ) -> Result<(), StreamError> {
@@ -697,9 +697,10 @@ async fn apply_desired(
         // Save the health check request first: the leader does not resend a set that the agent has
         // applied.
         let node_files = shared.node_files.clone();
-        let save_result =
-            tokio::task::spawn_blocking(move || node_files.save_requested_check(check_number))
-                .await;
+        let save_result = tokio::task::spawn_blocking(move || {
+            node_files.save_requested_check_number(check_number)
+        })
+        .await;
         save_result.expect("writing a file does not panic").map_err(FatalError::from)?;
     }
     // A gang link is a connection between the shims of different nodes.

@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use yard_agent_base::paths::Paths;
 
 /// The size at which the log is rotated: half of the limit per run.
-const PART_BYTES_MAX: u64 = SETUP_LOG_BYTES_MAX / 2;
+const ROTATION_BYTES: u64 = SETUP_LOG_BYTES_MAX / 2;
 const READ_BUFFER_BYTES: usize = 16 * 1024;
 /// How many trailing bytes are kept in memory for failure reports.
 const TAIL_BYTES: usize = 1_024;
@@ -81,7 +81,7 @@ impl SetupLog {
         file.write_all(bytes).await?;
         file.flush().await?;
         self.file_bytes += bytes.len() as u64;
-        if self.file_bytes < PART_BYTES_MAX {
+        if self.file_bytes < ROTATION_BYTES {
             return Ok(());
         }
         let current_log = current_path(&self.directory, self.run_number);
@@ -149,7 +149,7 @@ pub(crate) fn read(paths: &Paths, runs_ago: u32) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     for path in [rotated_path(&directory, run_number), current_path(&directory, run_number)] {
         match File::open(path) {
-            Ok(file) => drop(file.take(2 * PART_BYTES_MAX).read_to_end(&mut bytes)?),
+            Ok(file) => drop(file.take(2 * ROTATION_BYTES).read_to_end(&mut bytes)?),
             // Either file may be missing: before the first rotation, or during one.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
@@ -185,7 +185,7 @@ mod tests {
         let retained_log = read(&paths, 0).unwrap();
         assert!(long_text.ends_with(&retained_log), "the end of the log is complete");
         let expected_bytes =
-            PART_BYTES_MAX as usize..=SETUP_LOG_BYTES_MAX as usize + 2 * READ_BUFFER_BYTES;
+            ROTATION_BYTES as usize..=SETUP_LOG_BYTES_MAX as usize + 2 * READ_BUFFER_BYTES;
         assert!(
             long_text.len() > SETUP_LOG_BYTES_MAX as usize
                 && expected_bytes.contains(&retained_log.len())

@@ -221,7 +221,7 @@ impl SetupRun<'_> {
     fn move_to_cgroup(&self, pid: u32) {
         // Reset the low OOM score that the process inherits from the agent.
         let _ = fs::write(format!("/proc/{pid}/oom_score_adj"), "0");
-        self.context.cgroups.remove_empty(|name| name.starts_with("setup-"));
+        self.context.cgroups.remove_empty_cgroups(|name| name.starts_with("setup-"));
         let cgroup = self.context.cgroups.cgroup_named(&cgroup_name(self.number));
         let Some(cgroup_dir) = cgroup.v2_directory().or(cgroup.v1_directories().next()) else {
             return;

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use yard_common::limits::SETUP_TIMEOUT_MS_DEFAULT;
 
 /// The timeout of every wait in these tests. It is long, so that only a hang exceeds it.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A node whose agent can be stopped and restarted.
 struct TestNode {
@@ -23,7 +23,7 @@ struct TestNode {
 
 /// A running setup runner, which stands for the agent.
 struct TestAgent {
-    task: JoinHandle<Result<(), FatalError>>,
+    tokio_task: JoinHandle<Result<(), FatalError>>,
     stop: CancellationToken,
     status_rx: watch::Receiver<SetupStatus>,
 }
@@ -77,13 +77,13 @@ impl TestNode {
         };
         let stop = CancellationToken::new();
         let tokio_task = tokio::spawn(runner.run(stop.clone()));
-        self.agent = Some(TestAgent { task: tokio_task, stop, status_rx });
+        self.agent = Some(TestAgent { tokio_task, stop, status_rx });
     }
 
     async fn stop_agent(&mut self) {
         let agent = self.agent.take().unwrap();
         agent.stop.cancel();
-        agent.task.await.unwrap().unwrap();
+        agent.tokio_task.await.unwrap().unwrap();
     }
 
     /// Sends the desired setup, as the coordinator would. An empty script removes the setup.
@@ -106,7 +106,7 @@ impl TestNode {
         predicate: impl FnMut(&SetupStatus) -> bool,
     ) -> SetupStatus {
         let status_rx = &mut self.agent.as_mut().unwrap().status_rx;
-        let result = tokio::time::timeout(TIMEOUT, status_rx.wait_for(predicate)).await;
+        let result = tokio::time::timeout(WAIT_TIMEOUT, status_rx.wait_for(predicate)).await;
         result.expect("the status is reported in time").unwrap().clone()
     }
 
@@ -124,13 +124,13 @@ impl TestNode {
         fs::read_to_string(self.path(name)).unwrap_or_default().lines().count()
     }
 
-    fn log(&self) -> String {
+    fn last_run_log(&self) -> String {
         String::from_utf8(output::read(&Paths::new(self.path("agent")), 0).unwrap()).unwrap()
     }
 }
 
 async fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while !condition() {
         assert!(Instant::now() < deadline, "timed out waiting until {description}");
         sleep(Duration::from_millis(5)).await;
@@ -156,7 +156,7 @@ async fn a_setup_runs_once_per_boot_and_revision() {
         &format!("{log_run}; echo $CUSTOM $YARD_NODE_NAME $YARD_POOL ${{CARGO_PKG_NAME-}}; cat"),
     );
     assert_eq!(node.wait_for_stage(1, SetupStage::Done).await, "");
-    assert_eq!((node.log().as_str(), node.line_count("count")), ("value n1 gpu\n", 1));
+    assert_eq!((node.last_run_log().as_str(), node.line_count("count")), ("value n1 gpu\n", 1));
     node.stop_agent().await;
     // A restarted agent reports the success, and does not run the script again.
     node.start_agent();
@@ -166,7 +166,7 @@ async fn a_setup_runs_once_per_boot_and_revision() {
         .send_replace(SetupRequest { desired: stored_setup.clone(), is_confirmed: true });
     node.set_setup(2, &format!("{log_run}; echo two"));
     node.wait_for_stage(2, SetupStage::Done).await;
-    assert_eq!((node.log().as_str(), node.line_count("count")), ("two\n", 2));
+    assert_eq!((node.last_run_log().as_str(), node.line_count("count")), ("two\n", 2));
     node.stop_agent().await;
     // After a reboot, nothing is reported or run until the coordinator confirms the setup.
     node.boot_number = 2;
@@ -283,8 +283,8 @@ async fn a_run_of_a_crashed_agent_is_killed_and_repeated() {
         )
         .spawn();
     let mut orphan = orphan.unwrap();
-    agent.task.abort();
-    let _ = agent.task.await;
+    agent.tokio_task.abort();
+    let _ = agent.tokio_task.await;
     node.start_agent();
     wait_until("the orphan is killed", || !is_alive(&orphan.id().to_string())).await;
     orphan.wait().unwrap();

@@ -43,7 +43,7 @@ pub(super) fn fake_inventory(name: &str) -> Inventory {
         address: format!("{name}.invalid"),
         version: env!("CARGO_PKG_VERSION").into(),
         conditions: Vec::new(),
-        completed_health_check: 0,
+        completed_health_check_number: 0,
         setup: None,
         path_results: None,
         evacuation: None,
@@ -90,7 +90,7 @@ impl SimulatedShim {
 /// The automaton and the simulated shims of one node.
 pub(super) struct SimulatedMachine {
     pub(super) inventory: Inventory,
-    pub(super) agent: Agent,
+    pub(super) automaton: Agent,
     pub(super) unsent_reports: Vec<Report>,
     /// Publishes the resource usage samples of the running tasks.
     pub(super) usage_tx: watch::Sender<Vec<UsageReport>>,
@@ -106,7 +106,7 @@ impl SimulatedMachine {
             Agent::restore(persistent_state, inventory.boot_id, Vec::new(), None, boot_ms());
         SimulatedMachine {
             inventory,
-            agent,
+            automaton: agent,
             unsent_reports: Vec::new(),
             usage_tx: watch::Sender::default(),
             shims: BTreeMap::new(),
@@ -181,7 +181,7 @@ impl SimulatedMachine {
     pub(super) fn step(&mut self, input: Input) {
         let mut inputs = VecDeque::from([input]);
         while let Some(input) = inputs.pop_front() {
-            for action in self.agent.step(input, boot_ms()) {
+            for action in self.automaton.step(input, boot_ms()) {
                 let Some((id, events)) = self.perform(action) else { continue };
                 inputs.extend(events.into_iter().map(|event| Input::Shim(id, event)));
             }

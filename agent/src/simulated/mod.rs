@@ -34,7 +34,7 @@ use yard_runtime::tls::{ClientTls, connect_pinned};
 
 /// How many times a join is retried. A busy coordinator refuses clients that have no certificate
 /// yet.
-const JOIN_RETRIES: u32 = 50;
+const JOIN_RETRIES_MAX: u32 = 50;
 const JOIN_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// How often running jobs are sampled.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -73,7 +73,7 @@ impl SimulatedAgent {
             name: name.into(),
             inventory: inventory.to_payload()?,
         };
-        let mut remaining_retries = 0..JOIN_RETRIES;
+        let mut remaining_retries = 0..JOIN_RETRIES_MAX;
         let (response, pinned_authority) = loop {
             let try_join = async {
                 let (channel, pinned_authority) =

@@ -128,7 +128,7 @@ impl SimulatedStreamHandler<'_> {
         Ok(Ping {
             held_lease_id,
             sent: sent_batch_count,
-            fence: self.machine.agent.persistent_state().fence.to_payload()?,
+            fence: self.machine.automaton.persistent_state().fence.to_payload()?,
         })
     }
 

@@ -20,7 +20,7 @@ use yard_proto::internal::{FetchTreeRequest, TreePiece, TreeSource};
 use yard_runtime::digest::Hash;
 
 /// How long a download may receive no new data, from any source.
-const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a coordinator may take to send a piece.
 const COORDINATOR_PIECE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long another node may take to send a piece; it sends a keepalive every second.
@@ -89,7 +89,7 @@ async fn download_and_link(
     }
     let context = Arc::clone(context);
     let destination = destination.to_path_buf();
-    let create_link = move || context.code_cache.link_to(bundle_hash, &destination);
+    let create_link = move || context.code_cache.link_and_evict(bundle_hash, &destination);
     let link_result =
         tokio::task::spawn_blocking(create_link).await.map_err(|error| error.to_string())?;
     Ok(link_result.map_err(|error| error.to_string())?)
@@ -104,7 +104,7 @@ async fn download_to_cache(
     context.code_cache.create_directory().map_err(|error| error.to_string())?;
     // Removing the bundles of earlier boots can be slow, so it runs in the background.
     let code_cache = Arc::clone(&context.code_cache);
-    tokio::task::spawn_blocking(move || code_cache.remove_earlier_boots());
+    tokio::task::spawn_blocking(move || code_cache.remove_caches_of_earlier_boots());
     let partial_bundle = PartialBundle::begin(&context.code_cache, bundle_hash)
         .map_err(|error| error.to_string())?;
     let may_use_peers = context.code_cache.may_use_peers();
@@ -117,7 +117,7 @@ async fn download_to_cache(
     };
     let mut download = Download { context, job, partial_bundle, secret_name, may_use_peers };
     let mut received_bytes_max = 0;
-    let mut deadline = Instant::now() + PROGRESS_TIMEOUT;
+    let mut deadline = Instant::now() + STALL_TIMEOUT;
     // Many nodes start together; spread them over the coordinators.
     let mut coordinator_index = rand::random::<u32>() as usize;
     let mut last_error = "no coordinator is known".to_string();
@@ -138,7 +138,7 @@ async fn download_to_cache(
             }
             if download.partial_bundle.received_bytes() > received_bytes_max {
                 received_bytes_max = download.partial_bundle.received_bytes();
-                deadline = Instant::now() + PROGRESS_TIMEOUT;
+                deadline = Instant::now() + STALL_TIMEOUT;
             }
         }
         sleep(RETRY_DELAY).await;
@@ -202,7 +202,7 @@ impl Download<'_> {
         coordinator: MemberId,
         address: &str,
     ) -> Result<(TreePiece, Streaming<TreePiece>), DownloadFailure> {
-        let relay = self.context.cluster.relay_for(address);
+        let relay = self.context.cluster.relay_address_for(address);
         let client = link::client_for_member(
             relay.as_deref(),
             coordinator,
@@ -247,7 +247,7 @@ impl Download<'_> {
             self.context.code_cache.avoid_peers();
         }
         let mut pieces = response.map_err(|error| error.to_string())?;
-        let mut deadline = Instant::now() + PROGRESS_TIMEOUT;
+        let mut deadline = Instant::now() + STALL_TIMEOUT;
         while !self.partial_bundle.is_complete() {
             let piece = tokio::select! {
                 piece = timeout(NODE_PIECE_TIMEOUT, pieces.message()) => piece,
@@ -258,7 +258,7 @@ impl Download<'_> {
             let piece = require_piece(piece.map_err(|_| "the download stalled")?)?;
             if !piece.data.is_empty() {
                 self.partial_bundle.append(piece).await?;
-                deadline = Instant::now() + PROGRESS_TIMEOUT;
+                deadline = Instant::now() + STALL_TIMEOUT;
             } else if Instant::now() > deadline {
                 return Err("the source node is not receiving any data".into());
             }

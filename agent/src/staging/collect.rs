@@ -79,14 +79,14 @@ async fn collect_outputs(staged: &StagedAssignment) {
         } else {
             let expiry_wall_ms =
                 record.guaranteed_until_wall_ms.min(wall_ms() + UNDECLARED_OUTPUT_RETENTION_MS);
-            record.undeclared = Some(UndeclaredFiles {
+            record.undeclared_files = Some(UndeclaredFiles {
                 name: collection_plan.undeclared_output_name,
                 collection_error: undeclared_warning,
-                expiry_wall_ms,
+                expires_at_wall_ms: expiry_wall_ms,
             });
         }
     }
-    if !record.outputs.is_empty() || record.undeclared.is_some() {
+    if !record.outputs.is_empty() || record.undeclared_files.is_some() {
         let paths = staged.context.paths.clone();
         let store_record = move || {
             let has_outputs = !record.outputs.is_empty();
@@ -106,8 +106,10 @@ async fn collect_outputs(staged: &StagedAssignment) {
 /// The same warning for each output and for the undeclared files, after the collector has failed.
 fn warnings_for_failure(collection_plan: &CollectionPlan, error: &io::Error) -> CollectionWarnings {
     let output_names = collection_plan.outputs.iter().map(|output| &output.name);
-    let undeclared_name =
-        collection_plan.search_root.as_ref().map(|_| &collection_plan.undeclared_output_name);
+    let undeclared_name = collection_plan
+        .undeclared_files_root
+        .as_ref()
+        .map(|_| &collection_plan.undeclared_output_name);
     let names = output_names.chain(undeclared_name);
     names.map(|name| (name.clone(), format!("cannot collect the files: {error}"))).collect()
 }
@@ -122,7 +124,7 @@ pub(super) fn new_record(staged: &StagedAssignment) -> OutputRecord {
         assignment: staged.shim_input.id,
         login: staged.shim_input.assignment.login.clone(),
         outputs: cluster_stored_outputs(&staged.launch).map(to_output).collect(),
-        undeclared: None,
+        undeclared_files: None,
     }
 }
 
@@ -133,11 +135,11 @@ fn merge_with_stored(mut record: OutputRecord, stored: Option<OutputRecord>) -> 
     let Some(stored) = stored else { return record };
     for output in record.outputs.iter_mut().filter(|output| output.collection_error.is_empty()) {
         output.collection_error = stored
-            .output(&output.name)
+            .find_output(&output.name)
             .map(|stored_output| stored_output.collection_error.clone())
             .unwrap_or_default();
     }
-    record.undeclared = record.undeclared.or(stored.undeclared);
+    record.undeclared_files = record.undeclared_files.or(stored.undeclared_files);
     record
 }
 

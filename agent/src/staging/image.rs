@@ -68,7 +68,7 @@ fn to_start_failure(
 ) -> StartFailure {
     let reason = format!("image {image_name}: {}", failure.message);
     if failure.blame != Blame::Credentials || !had_access {
-        return StartFailure { step: failure.step(), reason };
+        return StartFailure { step: failure.failed_prepare_step(), reason };
     }
     let reason = format!(
         "{reason}; the job had access before, so its credentials may have expired: renew them with \
@@ -147,7 +147,7 @@ async fn pull_image(
         }
     };
     let identity = account.identity.clone();
-    let peer = parent_peer(staged);
+    let peer = layer_source_peer(staged);
     let volume = match &reference {
         Reference::File(file) => mounts::volume_of(staged, &file.path),
         Reference::Registry(_) => None,
@@ -316,7 +316,7 @@ async fn fetch_job_credentials(
 
 /// The node from which this one downloads layers. A gang's nodes form a binary tree ordered by node
 /// id, not by rank, so no two nodes wait for each other even if they share several gangs.
-fn parent_peer(staged: &StagedAssignment) -> Option<PeerSource> {
+fn layer_source_peer(staged: &StagedAssignment) -> Option<PeerSource> {
     let assignment = &staged.shim_input.assignment;
     let own_id = assignment.this_node()?.node_id?;
     let mut nodes: Vec<_> = assignment.nodes.iter().filter(|node| node.agent_port > 0).collect();
@@ -328,7 +328,9 @@ fn parent_peer(staged: &StagedAssignment) -> Option<PeerSource> {
     let address = parent.agent_address.clone();
     let source =
         TreeSource { node_id, address, port: parent.agent_port.into(), ..TreeSource::default() };
-    let id =
-        AssignmentId { allocation: staged.shim_input.id.allocation, group: parent.group_index };
+    let id = AssignmentId {
+        allocation: staged.shim_input.id.allocation,
+        group_index: parent.group_index,
+    };
     Some(node_images::peer_blob_source(staged.context.cluster.tls.clone(), source, id))
 }

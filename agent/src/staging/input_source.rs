@@ -103,7 +103,7 @@ impl<'a> FailoverClient<'a> {
             coordinators.get(self.coordinator_index.get() % coordinators.len().max(1));
         let (id, address) =
             coordinator.ok_or_else(|| Status::unavailable("no coordinator is known"))?;
-        let relay = self.context.cluster.relay_for(address);
+        let relay = self.context.cluster.relay_address_for(address);
         let client =
             link::client_for_member(relay.as_deref(), *id, address, &self.context.cluster.tls);
         let client = client.map_err(|error| Status::unavailable(error.to_string()))?;

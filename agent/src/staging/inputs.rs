@@ -103,7 +103,7 @@ async fn download_inputs(
                 let _ = fs::remove_dir_all(&destination);
                 notes.push(format!("{label} is optional, and skipped: {reason}"));
             }
-            Err(InputProblem::Absent(reason) | InputProblem::Incomplete(reason)) => {
+            Err(InputProblem::Absent(reason) | InputProblem::Unusable(reason)) => {
                 let reason = format!("{label} cannot be used: {reason}");
                 // Reported as `Setup`, because a failure of that step counts as the job's fault.
                 return Err(StartFailure { step: PrepareStep::Setup, reason });
@@ -127,7 +127,7 @@ enum InputProblem {
     /// The input does not exist, or is empty.
     Absent(String),
     /// All or part of the input is lost, access is denied, or it has too many files.
-    Incomplete(String),
+    Unusable(String),
     /// The cluster or this node failed.
     Transient(String),
 }
@@ -138,7 +138,7 @@ impl From<DownloadError<CallError>> for InputProblem {
             DownloadError::Remote(error) => error.into(),
             DownloadError::NotFound(reason)
             | DownloadError::NotAllowed(reason)
-            | DownloadError::TooMany(reason) => InputProblem::Incomplete(reason),
+            | DownloadError::TooMany(reason) => InputProblem::Unusable(reason),
             DownloadError::NoSpace(reason) => InputProblem::Transient(reason),
             DownloadError::Local(path, error) => {
                 InputProblem::Transient(format!("cannot write {}: {error}", path.display()))
@@ -151,7 +151,7 @@ impl From<CallError> for InputProblem {
     fn from(error: CallError) -> InputProblem {
         match error.cause().to_string() {
             reason if error.is_unreachable() => InputProblem::Transient(reason),
-            reason => InputProblem::Incomplete(reason),
+            reason => InputProblem::Unusable(reason),
         }
     }
 }
@@ -203,9 +203,7 @@ impl OutputPath<'_> {
             let prefix_with_task = |reason: String| format!("task {task}: {reason}");
             let report = task_download.await.map_err(|problem| match problem {
                 InputProblem::Absent(reason) => InputProblem::Absent(prefix_with_task(reason)),
-                InputProblem::Incomplete(reason) => {
-                    InputProblem::Incomplete(prefix_with_task(reason))
-                }
+                InputProblem::Unusable(reason) => InputProblem::Unusable(prefix_with_task(reason)),
                 InputProblem::Transient(reason) => {
                     InputProblem::Transient(prefix_with_task(reason))
                 }
@@ -242,7 +240,7 @@ impl OutputPath<'_> {
         };
         let free_bytes = destination
             .parent()
-            .map(|parent| disk::free_above_reserve(parent, DISK_RESERVE_PERCENT));
+            .map(|parent| disk::free_bytes_above_reserve(parent, DISK_RESERVE_PERCENT));
         let options = DownloadOptions { is_job_input: true, free_bytes };
         if entry.kind != RemoteEntryKind::Directory {
             let mut destination = destination.to_path_buf();
@@ -262,7 +260,7 @@ impl OutputPath<'_> {
                 let missing_files =
                     report.missing[..missing_count.min(LISTED_ITEMS_MAX)].join("; ");
                 let suffix = if missing_count > LISTED_ITEMS_MAX { "; and more" } else { "" };
-                Err(InputProblem::Incomplete(format!(
+                Err(InputProblem::Unusable(format!(
                     "it is incomplete; missing: {missing_files}{suffix}"
                 )))
             }

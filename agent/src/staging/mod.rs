@@ -26,7 +26,7 @@ use crate::cluster::Cluster;
 use crate::code_cache::CodeCache;
 use crate::driver::{self, StartFailure};
 use crate::file_server::FileServer;
-use crate::volume_health::Volumes;
+use crate::volume_health::VolumeMounter;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -80,7 +80,7 @@ pub(crate) struct StageContext {
     /// The supplementary groups that are removed from the processes of jobs.
     pub(crate) dropped_groups: Vec<String>,
     pub(crate) images: Arc<Images>,
-    pub(crate) volumes: Arc<Volumes>,
+    pub(crate) volumes: Arc<VolumeMounter>,
     pub(crate) file_server: Arc<FileServer>,
 }
 

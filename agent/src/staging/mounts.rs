@@ -11,9 +11,9 @@ use yard_agent_base::paths::assignment_tag;
 use yard_agent_base::secret_files::Secrets;
 use yard_agent_images::ImageVolume;
 use yard_agent_volumes::mounts::{
-    BIND_LIST_FILE, Bind, BindList, BindSource, CLIENT_CGROUP, HelperRequest, JOB_MOUNT_ROOT_DIR,
-    MountFailure, MountRequest, Operation, client_errors, client_limitation, find_kind, flush,
-    mount_key, pending_files, release,
+    BIND_LIST_FILE, BindList, BindMount, BindSource, CLIENT_CGROUP, HelperRequest,
+    JOB_MOUNT_ROOT_DIR, MountFailure, MountRequest, VolumeOperation, client_errors,
+    client_known_defect, files_pending_upload, find_kind, flush, mount_key, release,
 };
 use yard_common::cause::PrepareStep;
 use yard_common::spec::JobSpec;
@@ -87,7 +87,7 @@ impl Stage for MountsStage {
                 let losses: Vec<_> =
                     losses.iter().map(|loss| format!("mounts: {target_path}: {loss}")).collect();
                 if let Some(job_log) = &job_log {
-                    if let Some(note) = client_limitation(&directory)
+                    if let Some(note) = client_known_defect(&directory)
                         && job_log.tail_contains("Input/output error")
                     {
                         job_log.append(&format!("mounts: {target_path}: note: {note}"));
@@ -119,7 +119,7 @@ impl Stage for MountsStage {
             // mounted.
             let Some(binds) = read_binds(&staged.shim_dir) else { return };
             let consumer = assignment_tag(staged.shim_input.id);
-            for bind in binds.mounts.iter().rev() {
+            for bind in binds.bind_mounts.iter().rev() {
                 if let BindSource::Volume(directory) = &bind.source {
                     let is_unresponsive = staged.context.volumes.is_unresponsive(directory);
                     release(
@@ -150,7 +150,7 @@ async fn flush_volume(staged: &StagedAssignment, directory: &str) -> Vec<String>
 
 /// A message that names the files of a volume that were not uploaded, if there are any.
 fn describe_lost_files(directory: &str) -> Option<String> {
-    let pending_names = pending_files(directory);
+    let pending_names = files_pending_upload(directory);
     let names =
         pending_names.iter().take(LISTED_FILES_MAX).map(|name| name.escape_debug().to_string());
     let names = names.collect::<Vec<String>>().join(", ");
@@ -160,8 +160,8 @@ fn describe_lost_files(directory: &str) -> Option<String> {
 }
 
 /// The assignment's bind mounts of node-wide volumes, each with its volume's directory.
-fn volume_binds(staged: &StagedAssignment) -> impl Iterator<Item = (Bind, String)> + use<> {
-    let binds = read_binds(&staged.shim_dir).into_iter().flat_map(|binds| binds.mounts);
+fn volume_binds(staged: &StagedAssignment) -> impl Iterator<Item = (BindMount, String)> + use<> {
+    let binds = read_binds(&staged.shim_dir).into_iter().flat_map(|binds| binds.bind_mounts);
     binds.filter_map(|bind| match &bind.source {
         BindSource::Volume(directory) => {
             let directory = directory.clone();
@@ -172,7 +172,7 @@ fn volume_binds(staged: &StagedAssignment) -> impl Iterator<Item = (Bind, String
 }
 
 /// The path of a mount as it appears in the job file.
-fn display_path(bind: &Bind) -> &str {
+fn display_path(bind: &BindMount) -> &str {
     let relative_path =
         bind.target.strip_prefix(JOB_MOUNT_ROOT_DIR).and_then(|rest| rest.strip_prefix('/'));
     relative_path.unwrap_or(&bind.target)
@@ -209,7 +209,7 @@ async fn mount_volumes(staged: &StagedAssignment, secrets: Secrets) -> Result<()
         owner,
         groups,
         scratch_dir: scratch.to_string_lossy().into(),
-        mounts: Vec::new(),
+        bind_mounts: Vec::new(),
     };
     for spec in &staged.launch.mounts {
         let with_target = |reason| format!("mounts: {}: {reason}", spec.target);
@@ -225,7 +225,7 @@ async fn mount_volumes(staged: &StagedAssignment, secrets: Secrets) -> Result<()
         }
         mount_requests.extend(request.map(|request| (&spec.target, request)));
         let is_required = requested_paths.contains(&&*spec.target);
-        binds.mounts.push(build_bind(spec, source, is_required));
+        binds.bind_mounts.push(build_bind(spec, source, is_required));
     }
     // Record the binds before mounting, so that `release` can find every mount.
     let bytes = minicbor::to_vec(&binds).expect("writing to memory does not fail");
@@ -280,12 +280,12 @@ fn source_and_request(
         spec,
         owner,
         credentials,
-        cgroups: client_cgroups,
+        cgroup_dirs: client_cgroups,
         cache_prefix,
         custom_program,
         proxy: None,
     };
-    let operation = Operation::Mount(Box::new(mount_request));
+    let operation = VolumeOperation::Mount(Box::new(mount_request));
     let request = HelperRequest {
         directory: directory.clone(),
         consumer: assignment_tag(staged.shim_input.id),
@@ -305,21 +305,21 @@ fn volume_credentials(
     text.map(Some).ok_or_else(|| format!("its secret {name} is missing or not valid UTF-8"))
 }
 
-fn build_bind(spec: &MountSpec, source: BindSource, is_required: bool) -> Bind {
+fn build_bind(spec: &MountSpec, source: BindSource, is_required: bool) -> BindMount {
     let target = if spec.target.starts_with('/') {
         spec.target.to_string()
     } else {
         format!("{JOB_MOUNT_ROOT_DIR}/{}", spec.target)
     };
     let subdirectory = spec.subdirectory.as_deref().map(str::to_string);
-    Bind { source, subdirectory, target, is_read_only: spec.read_only, is_required }
+    BindMount { source, subdirectory, target, is_read_only: spec.read_only, is_required }
 }
 
 /// The volume that contains `path`, which is a path in the job's mount namespace; `None` if the
 /// path is on no mount, or on a tmpfs.
 pub(super) fn volume_of(staged: &StagedAssignment, path: &str) -> Option<ImageVolume> {
-    let mut binds = read_binds(&staged.shim_dir)?.mounts.into_iter();
-    let Bind { source, subdirectory, target, .. } =
+    let mut binds = read_binds(&staged.shim_dir)?.bind_mounts.into_iter();
+    let BindMount { source, subdirectory, target, .. } =
         binds.rfind(|bind| Path::new(path).starts_with(&bind.target))?;
     let subdirectory = subdirectory.as_deref().unwrap_or(".");
     let (mount_point, path) = match source {

@@ -163,7 +163,7 @@ async fn copy_output(
     let header = OutputHead {
         assignment: Some(AssignmentRef {
             allocation_id: record.assignment.allocation.0,
-            group: u32::from(record.assignment.group),
+            group: u32::from(record.assignment.group_index),
             job_id: key.job.0,
             task_index: key.task,
             attempt: key.attempt.0,
@@ -272,7 +272,7 @@ async fn upload_archive(
     header: OutputHead,
     archive: &Arc<File>,
 ) -> Result<(), Status> {
-    let relay = context.cluster.relay_for(address);
+    let relay = context.cluster.relay_address_for(address);
     let client =
         link::client_for_member(relay.as_deref(), coordinator, address, &context.cluster.tls);
     let mut client = client.map_err(|error| Status::unavailable(error.to_string()))?;

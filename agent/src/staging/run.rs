@@ -41,7 +41,7 @@ pub(crate) async fn run(
     runner.tokio_tasks.spawn(async move {
         let secret_sweep_paths = paths.clone();
         let sweep_secrets = move || {
-            secret_files::sweep(secret_sweep_paths.root(), |id| {
+            secret_files::remove_all_except(secret_sweep_paths.root(), |id| {
                 secret_sweep_paths.shim_dir(id).exists()
             })
         };

@@ -69,11 +69,12 @@ pub(super) async fn fetch_all(
 ) -> Result<Secrets, StartFailure> {
     let id = staged.shim_input.id;
     let allocation_id = id.allocation.0;
-    let group = id.group.into();
+    let group = id.group_index.into();
     let request = SecretsRequest { allocation_id, group, volumes_only: false };
     let call = |mut client: link::Client| async move { client.secrets(request).await };
-    let response =
-        link::call_any_with_status(&staged.context.cluster, call).await.map_err(|status| {
+    let response = link::call_any_coordinator_with_status(&staged.context.cluster, call)
+        .await
+        .map_err(|status| {
             // Before the feature level `OPERATIONS`, agents cannot decode `SecretKey` in the
             // attempt's record, so keep `step`.
             let is_step_supported =

@@ -5,12 +5,12 @@
 //! secrets to the mounts, and `job_messages` reports faults and secret rotations in the logs of
 //! jobs.
 
-mod keys;
-mod notices;
+mod job_messages;
 mod report;
+mod secret_refresh;
 mod server;
 mod watcher;
 
-pub(crate) use notices::{JobLog, describe_error};
-pub(crate) use report::{VolumeStatus, conditions, with_unavailable_volumes};
-pub(crate) use watcher::{Volumes, Watcher, WatcherContext};
+pub(crate) use job_messages::{JobLog, describe_error};
+pub(crate) use report::{VolumeStatus, health_conditions, with_unavailable_volumes};
+pub(crate) use watcher::{VolumeMounter, Watcher, WatcherContext};

@@ -24,7 +24,7 @@ pub(crate) struct VolumeStatus {
     /// The volume's directory on this node, which identifies the mount.
     pub(super) directory: String,
     /// The name of the capability that the node lacks while the volume's server blocks jobs.
-    pub(super) capability: Option<Box<str>>,
+    pub(super) capability_name: Option<Box<str>>,
     pub(super) is_unresponsive: bool,
     /// Whether the server has been unresponsive for so long that jobs that need it must be placed
     /// on other nodes.
@@ -47,7 +47,7 @@ pub(super) fn build_mount_details(
     let to_mount_use = |(id, path): &(AssignmentId, String)| v1::MountUse {
         job_id: job_id_of(*id),
         allocation_id: id.allocation.0,
-        group: id.group.into(),
+        group: id.group_index.into(),
         path: path.clone(),
     };
     v1::MountFacts {
@@ -90,7 +90,9 @@ fn unavailable_reason(volume: &VolumeStatus) -> String {
 
 /// Returns a health condition for each volume with a problem. All users can read conditions, so
 /// they omit the volume's source.
-pub(crate) fn conditions(volumes: &[VolumeStatus]) -> impl Iterator<Item = v1::HealthCondition> {
+pub(crate) fn health_conditions(
+    volumes: &[VolumeStatus],
+) -> impl Iterator<Item = v1::HealthCondition> {
     let kind = ConditionKind::Volume;
     let unhealthy_volumes = volumes.iter().filter(|volume| !volume.details.problem.is_empty());
     unhealthy_volumes.map(move |volume| v1::HealthCondition {
@@ -110,7 +112,7 @@ pub(crate) fn with_unavailable_volumes(
 ) -> Option<Box<[Capability]>> {
     let mut capabilities = capabilities?.into_vec();
     let to_unavailable_capability = |volume: &VolumeStatus| {
-        let name = volume.capability.clone()?;
+        let name = volume.capability_name.clone()?;
         let reason = unavailable_reason(volume).into();
         Some(Capability { name, details: "".into(), unavailable_reason: Some(reason) })
     };
@@ -147,7 +149,7 @@ mod tests {
         VolumeStatus {
             details,
             directory: source.into(),
-            capability,
+            capability_name: capability,
             is_unresponsive: false,
             blocks_jobs: false,
         }
@@ -171,7 +173,7 @@ mod tests {
 
     #[test]
     fn mount_details_list_the_uses_and_the_problem() {
-        let id = AssignmentId { allocation: AllocationId(57), group: 0 };
+        let id = AssignmentId { allocation: AllocationId(57), group_index: 0 };
         let spec = MountSpec {
             kind: "nfs".into(),
             source: "nas:/a".into(),
@@ -201,12 +203,12 @@ mod tests {
     fn an_unresponsive_volume_raises_a_condition_and_removes_a_capability() {
         let healthy = healthy_volume("nas:/a", 1);
         let unresponsive = unresponsive_volume("nas:/b", 1);
-        assert_eq!(conditions(std::slice::from_ref(&healthy)).count(), 0);
+        assert_eq!(health_conditions(std::slice::from_ref(&healthy)).count(), 0);
         assert_eq!(
             with_unavailable_volumes(agent_capabilities(1), &[healthy]),
             agent_capabilities(1)
         );
-        let conditions: Vec<_> = conditions(std::slice::from_ref(&unresponsive)).collect();
+        let conditions: Vec<_> = health_conditions(std::slice::from_ref(&unresponsive)).collect();
         assert_eq!(conditions[0].why, "a volume of kind nfs does not answer");
         // Two mounts of one volume, such as those of two Unix users, count only once.
         let capabilities =

@@ -8,9 +8,9 @@
 //! watcher probes it by mounting and releasing it, so that the node accepts jobs with that volume
 //! again only once the server responds.
 
-use super::keys::{self, MountWithSecret};
-use super::notices::{self, VolumeNotices};
+use super::job_messages::{self, JobMessageTracker};
 use super::report::{VolumeStatus, VolumeUses, build_mount_details, truncate_report};
+use super::secret_refresh::{self, MountWithSecret};
 use super::server::{ProbeOutcome, VolumeServer};
 use crate::cluster::Cluster;
 use crate::driver::{self, AssignmentStatus};
@@ -25,8 +25,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use yard_agent_base::paths::{Paths, assignment_tag, parse_assignment_tag};
 use yard_agent_sys::wall_ms;
 use yard_agent_volumes::mounts::{
-    Capacity, HelperRequest, MOUNT_POINT_DIR, MOUNT_TIMEOUT, MountFailure, Operation,
-    PROBE_TIMEOUT, PROBLEM_UNRESPONSIVE, RotationOutcome, SPEC_FILE, USES_DIR, client_errors,
+    Capacity, HelperRequest, MOUNT_POINT_DIR, MOUNT_TIMEOUT, MountFailure, PROBE_TIMEOUT,
+    PROBLEM_UNRESPONSIVE, RotationOutcome, SPEC_FILE, USES_DIR, VolumeOperation, client_errors,
     mount, mount_table, release, run_helper_process,
 };
 use yard_agent_volumes::proxy::Proxy;
@@ -40,14 +40,14 @@ const HEALTHY_PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// The interval between probes of an unhealthy volume.
 const UNHEALTHY_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval between requests for the current secrets of mounted volumes.
-const KEY_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+const SECRET_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a volume with an unresponsive server is still probed after its last job has finished.
-const UNUSED_PROBE_PERIOD: Duration = Duration::from_secs(3_600);
+const RECOVERY_WATCH_DURATION_MAX: Duration = Duration::from_secs(3_600);
 /// The interval between scans of the volumes directory.
 const SCAN_INTERVAL: Duration = Duration::from_secs(2);
 /// Limits the load from many volumes: the interval between probes of one volume, and between secret
 /// refreshes, is at least this duration times the number of volumes.
-const INTERVAL_PER_VOLUME: Duration = Duration::from_millis(200);
+const INTERVAL_MIN_PER_VOLUME: Duration = Duration::from_millis(200);
 /// The limit on concurrent probes, not counting hung ones. It is also the limit on the hung probes
 /// of each server.
 const CONCURRENT_PROBES_MAX: usize = 8;
@@ -67,14 +67,14 @@ struct LastMount {
     request: HelperRequest,
     requested_at: Instant,
     /// Whether a mount of this volume has succeeded or timed out.
-    is_first_mount_over: bool,
+    has_first_mount_finished: bool,
     /// Whether the mount timed out, and the watcher has not processed that yet.
     has_unprocessed_timeout: bool,
 }
 
 /// Mounts volumes for the agent's Tokio tasks. It remembers their requests for the [`Watcher`], and
 /// holds the statuses that the watcher publishes.
-pub(crate) struct Volumes {
+pub(crate) struct VolumeMounter {
     /// Keyed by the volume's directory.
     last_mounts: Mutex<BTreeMap<String, LastMount>>,
     /// The published status of each volume.
@@ -82,16 +82,16 @@ pub(crate) struct Volumes {
     proxy: Proxy,
 }
 
-impl fmt::Debug for Volumes {
+impl fmt::Debug for VolumeMounter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("VolumeMounter").field("status_tx", &self.status_tx).finish_non_exhaustive()
     }
 }
 
-impl Volumes {
-    pub(crate) fn new(status_tx: watch::Sender<Vec<VolumeStatus>>, proxy: Proxy) -> Volumes {
+impl VolumeMounter {
+    pub(crate) fn new(status_tx: watch::Sender<Vec<VolumeStatus>>, proxy: Proxy) -> VolumeMounter {
         let proxy = proxy.or_environment(|name| std::env::var(name).ok());
-        Volumes { last_mounts: Mutex::default(), status_tx, proxy }
+        VolumeMounter { last_mounts: Mutex::default(), status_tx, proxy }
     }
 
     fn lock_last_mounts(&self) -> MutexGuard<'_, BTreeMap<String, LastMount>> {
@@ -109,7 +109,7 @@ impl Volumes {
         request: &HelperRequest,
     ) -> Result<(), MountFailure> {
         let mut request = request.clone();
-        if let Operation::Mount(mount_request) = &mut request.operation {
+        if let VolumeOperation::Mount(mount_request) = &mut request.operation {
             mount_request.proxy = Some(self.proxy.clone());
         }
         let requested_at = Instant::now();
@@ -119,7 +119,8 @@ impl Volumes {
             let last_mount = LastMount {
                 request: request.clone(),
                 requested_at,
-                is_first_mount_over: previous.is_some_and(|previous| previous.is_first_mount_over),
+                has_first_mount_finished: previous
+                    .is_some_and(|previous| previous.has_first_mount_finished),
                 has_unprocessed_timeout: previous
                     .is_some_and(|previous| previous.has_unprocessed_timeout),
             };
@@ -130,7 +131,7 @@ impl Volumes {
         if !matches!(mount_result, Some(Err(_)))
             && let Some(last_mount) = self.lock_last_mounts().get_mut(&request.directory)
         {
-            last_mount.is_first_mount_over = true;
+            last_mount.has_first_mount_finished = true;
             last_mount.has_unprocessed_timeout = mount_result.is_none();
         }
         let timeout_error = || {
@@ -156,11 +157,11 @@ struct WatchedVolume {
     /// When the volume's problem last started or cleared.
     problem_changed_wall_ms: u64,
     /// When the next probe is due; during a probe, when that probe times out.
-    probe_due_at: Instant,
+    next_action_at: Instant,
     is_probing: bool,
     /// Since when no assignment has used the volume.
     unused_since: Option<Instant>,
-    notices: VolumeNotices,
+    job_messages: JobMessageTracker,
 }
 
 /// The parts of the agent that the watcher uses.
@@ -169,7 +170,7 @@ pub(crate) struct WatcherContext {
     pub(crate) paths: Paths,
     pub(crate) yard_executable: PathBuf,
     pub(crate) driver: Arc<driver::DriverHandle>,
-    pub(crate) volumes: Arc<Volumes>,
+    pub(crate) mounter: Arc<VolumeMounter>,
     pub(crate) cluster: Arc<Cluster>,
 }
 
@@ -186,8 +187,8 @@ pub(crate) struct Watcher {
     abort_tasks: JoinSet<()>,
     /// The running secret refresh, if there is one. It returns the outcome for each volume's
     /// directory.
-    key_refresh_task: JoinSet<Vec<(String, RotationOutcome)>>,
-    key_refresh_due_at: Instant,
+    secret_refresh_task: JoinSet<Vec<(String, RotationOutcome)>>,
+    secret_refresh_due_at: Instant,
 }
 
 impl Watcher {
@@ -198,8 +199,8 @@ impl Watcher {
             probes: JoinSet::new(),
             aborted_mounts: BTreeSet::new(),
             abort_tasks: JoinSet::new(),
-            key_refresh_task: JoinSet::new(),
-            key_refresh_due_at: Instant::now(),
+            secret_refresh_task: JoinSet::new(),
+            secret_refresh_due_at: Instant::now(),
         }
     }
 
@@ -209,11 +210,11 @@ impl Watcher {
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                _ = scan_timer.tick() => self.scan(),
+                _ = scan_timer.tick() => self.scan_volumes_directory(),
                 Some(Ok(probe_result)) = self.probes.join_next(), if !self.probes.is_empty() => {
                     let (directory, outcome) = probe_result;
                     let volume_count = u32::try_from(self.volumes.len()).unwrap_or(u32::MAX);
-                    let interval_min = INTERVAL_PER_VOLUME.saturating_mul(volume_count);
+                    let interval_min = INTERVAL_MIN_PER_VOLUME.saturating_mul(volume_count);
                     let is_first_mount = self.is_first_mount_in_progress(&directory);
                     if let Some(volume) = self.volumes.get_mut(&directory) {
                         volume.uses = read_uses(Path::new(&directory));
@@ -221,15 +222,15 @@ impl Watcher {
                     }
                 }
                 Some(_) = self.abort_tasks.join_next(), if !self.abort_tasks.is_empty() => {}
-                Some(outcomes) = self.key_refresh_task.join_next(),
-                    if !self.key_refresh_task.is_empty() =>
+                Some(outcomes) = self.secret_refresh_task.join_next(),
+                    if !self.secret_refresh_task.is_empty() =>
                 {
-                    self.record_key_rotations(outcomes.unwrap_or_default());
+                    self.record_secret_rotations(outcomes.unwrap_or_default());
                 }
             }
-            self.start_due_probes();
-            self.start_key_refresh_if_due();
-            if self.volumes.is_empty() && self.context.volumes.status_tx.borrow().is_empty() {
+            self.start_or_time_out_probes();
+            self.start_secret_refresh_if_due();
+            if self.volumes.is_empty() && self.context.mounter.status_tx.borrow().is_empty() {
                 continue;
             }
             // The call fails if the driver has stopped, which the agent's supervisor reports.
@@ -244,22 +245,22 @@ impl Watcher {
     /// because [`VolumeMounter::mount`] reports its own timeout.
     fn is_first_mount_in_progress(&self, directory: &str) -> bool {
         self.context
-            .volumes
+            .mounter
             .lock_last_mounts()
             .get(directory)
-            .is_some_and(|last_mount| !last_mount.is_first_mount_over)
+            .is_some_and(|last_mount| !last_mount.has_first_mount_finished)
     }
 
     /// Updates the set of watched volumes from the volumes directory, and marks the server of each
     /// mount that has timed out as unresponsive.
-    fn scan(&mut self) {
+    fn scan_volumes_directory(&mut self) {
         let mut volumes_on_disk = read_volumes(&self.context.paths.volume_mounts());
-        let mut last_mounts = self.context.volumes.lock_last_mounts();
+        let mut last_mounts = self.context.mounter.lock_last_mounts();
         for (directory, last_mount) in
             last_mounts.iter_mut().filter(|(_, last_mount)| last_mount.has_unprocessed_timeout)
         {
             last_mount.has_unprocessed_timeout = false;
-            let Operation::Mount(request) = &last_mount.request.operation else { continue };
+            let VolumeOperation::Mount(request) = &last_mount.request.operation else { continue };
             let new_volume = || WatchedVolume::new(request.spec.clone(), Vec::new());
             let volume = self.volumes.entry(directory.clone()).or_insert_with(new_volume);
             volume.record_probe(ProbeOutcome::NoResponse, last_mount.requested_at);
@@ -275,7 +276,7 @@ impl Watcher {
             let is_awaiting_probe = volume.is_probing && volume.server.problem().is_none();
             let is_awaiting_recovery = volume.server.is_unresponsive()
                 && last_mounts.contains_key(directory)
-                && unused_since.elapsed() < UNUSED_PROBE_PERIOD;
+                && unused_since.elapsed() < RECOVERY_WATCH_DURATION_MAX;
             let should_keep = is_awaiting_probe || is_awaiting_recovery;
             if !should_keep {
                 last_mounts.remove(directory);
@@ -298,7 +299,7 @@ impl Watcher {
     }
 
     /// Starts the probes that are due, and handles those that have timed out.
-    fn start_due_probes(&mut self) {
+    fn start_or_time_out_probes(&mut self) {
         let now = Instant::now();
         let mut active_probe_count = 0;
         // The name of a volume's reachability capability serves as the identity of its server.
@@ -312,14 +313,14 @@ impl Watcher {
                 active_probe_count += 1;
             }
         }
-        let last_mounts = self.context.volumes.lock_last_mounts();
+        let last_mounts = self.context.mounter.lock_last_mounts();
         for (directory, volume) in
-            self.volumes.iter_mut().filter(|(_, volume)| volume.probe_due_at <= now)
+            self.volumes.iter_mut().filter(|(_, volume)| volume.next_action_at <= now)
         {
             let last_mount = last_mounts.get(directory);
             if volume.is_probing {
                 let is_first_mount =
-                    last_mount.is_some_and(|last_mount| !last_mount.is_first_mount_over);
+                    last_mount.is_some_and(|last_mount| !last_mount.has_first_mount_finished);
                 volume.on_probe_timeout(is_first_mount);
                 continue;
             }
@@ -331,7 +332,7 @@ impl Watcher {
             }
             active_probe_count += 1;
             volume.is_probing = true;
-            volume.probe_due_at = now + PROBE_TIMEOUT;
+            volume.next_action_at = now + PROBE_TIMEOUT;
             let yard_executable = self.context.yard_executable.clone();
             let directory = directory.clone();
             let request = last_mount.map(|last_mount| last_mount.request.clone());
@@ -349,9 +350,9 @@ impl Watcher {
     }
 
     /// Starts a refresh of the secrets of all mounts, if one is due.
-    fn start_key_refresh_if_due(&mut self) {
+    fn start_secret_refresh_if_due(&mut self) {
         let now = Instant::now();
-        if now < self.key_refresh_due_at || !self.key_refresh_task.is_empty() {
+        if now < self.secret_refresh_due_at || !self.secret_refresh_task.is_empty() {
             return;
         }
         let mounts_with_secret = self.volumes.iter().filter_map(|(directory, volume)| {
@@ -361,21 +362,22 @@ impl Watcher {
         });
         let mounts: Vec<MountWithSecret> = mounts_with_secret.collect();
         let interval_min =
-            INTERVAL_PER_VOLUME.saturating_mul(u32::try_from(mounts.len()).unwrap_or(u32::MAX));
-        self.key_refresh_due_at = now + KEY_REFRESH_INTERVAL.max(interval_min);
+            INTERVAL_MIN_PER_VOLUME.saturating_mul(u32::try_from(mounts.len()).unwrap_or(u32::MAX));
+        self.secret_refresh_due_at = now + SECRET_REFRESH_INTERVAL.max(interval_min);
         if !mounts.is_empty() {
             let cluster = self.context.cluster.clone();
             let yard_executable = self.context.yard_executable.clone();
-            self.key_refresh_task
-                .spawn(async move { keys::refresh(&cluster, &yard_executable, mounts).await });
+            self.secret_refresh_task.spawn(async move {
+                secret_refresh::refresh_secrets(&cluster, &yard_executable, mounts).await
+            });
         }
     }
 
-    fn record_key_rotations(&mut self, outcomes: Vec<(String, RotationOutcome)>) {
+    fn record_secret_rotations(&mut self, outcomes: Vec<(String, RotationOutcome)>) {
         for (directory, rotation) in outcomes {
             let Some(volume) = self.volumes.get_mut(&directory) else { continue };
             let assignments = volume.uses.iter().map(|(id, _)| *id).collect();
-            if volume.notices.record_rotation(rotation, assignments)
+            if volume.job_messages.record_rotation(rotation, assignments)
                 && volume.server.problem().is_none()
             {
                 volume.problem_changed_wall_ms = wall_ms();
@@ -386,7 +388,7 @@ impl Watcher {
     /// Writes new faults and secret rotations to the logs of the jobs that they affect.
     fn notify_jobs(&mut self, assignments: &[AssignmentStatus]) {
         for (directory, volume) in &mut self.volumes {
-            let WatchedVolume { spec, uses, server, notices: job_messages, .. } = volume;
+            let WatchedVolume { spec, uses, server, job_messages, .. } = volume;
             job_messages.retain_assignments(|id| uses.iter().any(|(using_id, _)| *using_id == id));
             // An unresponsive server is not reported as a fault: calls to it block, and may still
             // succeed.
@@ -404,7 +406,7 @@ impl Watcher {
                     client_errors(directory, &assignment_tag(*id))
                 };
                 for message in job_messages.take_new_messages(*id, fault, &logged_errors) {
-                    notices::append_to_job_log(
+                    job_messages::append_to_job_log(
                         &self.context.paths,
                         assignment,
                         mount_path,
@@ -464,7 +466,7 @@ impl Watcher {
         };
         let mut statuses: Vec<VolumeStatus> = self.volumes.iter().map(to_status).collect();
         truncate_report(&mut statuses);
-        self.context.volumes.status_tx.send_if_modified(|published| {
+        self.context.mounter.status_tx.send_if_modified(|published| {
             let has_changed = *published != statuses;
             *published = statuses;
             has_changed
@@ -479,10 +481,10 @@ impl WatchedVolume {
             uses,
             server: VolumeServer::new(),
             problem_changed_wall_ms: wall_ms(),
-            probe_due_at: Instant::now() + SCAN_INTERVAL,
+            next_action_at: Instant::now() + SCAN_INTERVAL,
             is_probing: false,
             unused_since: None,
-            notices: VolumeNotices::default(),
+            job_messages: JobMessageTracker::default(),
         }
     }
 
@@ -502,20 +504,20 @@ impl WatchedVolume {
         if !is_first_mount || is_healthy {
             self.record_probe(outcome, now);
         }
-        self.probe_due_at = now + probe_interval.max(interval_min);
+        self.next_action_at = now + probe_interval.max(interval_min);
     }
 
     /// Marks the server unresponsive because a probe timed out, except during the first mount.
     fn on_probe_timeout(&mut self, is_first_mount: bool) {
         let now = Instant::now();
         if is_first_mount {
-            self.probe_due_at = now + SCAN_INTERVAL;
+            self.next_action_at = now + SCAN_INTERVAL;
             return;
         }
         self.record_probe(ProbeOutcome::NoResponse, now);
         // The probe is still running. It is killed before this time, and its result then schedules
         // the next probe.
-        self.probe_due_at = now + 2 * PROBE_KILL_TIMEOUT;
+        self.next_action_at = now + 2 * PROBE_KILL_TIMEOUT;
     }
 
     fn record_probe(&mut self, outcome: ProbeOutcome, now: Instant) {
@@ -539,13 +541,15 @@ impl WatchedVolume {
             node_name,
             job_id_of,
         );
-        if let Some(problem) = self.notices.key_problem().filter(|_| details.problem.is_empty()) {
+        if let Some(problem) =
+            self.job_messages.secret_problem().filter(|_| details.problem.is_empty())
+        {
             details.problem = problem.into();
         }
         VolumeStatus {
             details,
             directory: directory.into(),
-            capability: self.spec.reachability_capability.clone(),
+            capability_name: self.spec.reachability_capability.clone(),
             is_unresponsive: self.server.is_unresponsive(),
             blocks_jobs: self.server.blocks_jobs(Instant::now()),
         }
@@ -606,7 +610,7 @@ async fn probe(yard_executable: &Path, directory: &str) -> ProbeOutcome {
     let request = HelperRequest {
         directory: directory.into(),
         consumer: String::new(),
-        operation: Operation::Probe,
+        operation: VolumeOperation::Probe,
     };
     let should_await_exit = true;
     match run_helper_process(yard_executable, &request, PROBE_KILL_TIMEOUT, should_await_exit).await
@@ -645,7 +649,7 @@ mod tests {
     use yard_common::id::{AllocationId, JobId};
     use yard_common::state::AssignmentState;
 
-    const ASSIGNMENT: AssignmentId = AssignmentId { allocation: AllocationId(57), group: 0 };
+    const ASSIGNMENT: AssignmentId = AssignmentId { allocation: AllocationId(57), group_index: 0 };
 
     fn nfs_volume() -> WatchedVolume {
         let spec = MountSpec {
@@ -663,15 +667,15 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_is_healthy_during_its_first_mount() {
+    fn failed_probes_are_ignored_during_the_first_mount() {
         let mut volume = nfs_volume();
         let is_first_mount = true;
-        volume.on_probe_result(ProbeOutcome::NotMounted, is_first_mount, INTERVAL_PER_VOLUME);
+        volume.on_probe_result(ProbeOutcome::NotMounted, is_first_mount, INTERVAL_MIN_PER_VOLUME);
         volume.on_probe_timeout(is_first_mount);
         let problem = ProbeOutcome::Problem("has lost its client".into());
-        volume.on_probe_result(problem, is_first_mount, INTERVAL_PER_VOLUME);
+        volume.on_probe_result(problem, is_first_mount, INTERVAL_MIN_PER_VOLUME);
         let is_first_mount = false;
-        volume.on_probe_result(ProbeOutcome::NotMounted, is_first_mount, INTERVAL_PER_VOLUME);
+        volume.on_probe_result(ProbeOutcome::NotMounted, is_first_mount, INTERVAL_MIN_PER_VOLUME);
         assert_eq!(volume.server.problem(), None);
         volume.on_probe_timeout(is_first_mount);
         assert_eq!(volume.server.problem(), Some(PROBLEM_UNRESPONSIVE));

@@ -2,7 +2,8 @@
 //! or sends without a connection. They stay attached for the lifetime of the cgroup.
 
 use crate::bpf::{
-    self, Hook, Instruction, R2, VERDICT_LEN, Verdict, exit_with, load_word, skip_unless,
+    self, EXIT_SEQUENCE_LEN, Hook, Instruction, R2, Verdict, exit_with, load_word,
+    skip_unless_equal,
 };
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
@@ -12,8 +13,8 @@ use std::os::fd::BorrowedFd;
 const DNS_PORT: u16 = 53;
 
 /// The byte offsets of the destination's fields in `struct bpf_sock_addr`.
-pub(crate) const V4_OFFSET: i16 = 4;
-pub(crate) const V6_OFFSET: i16 = 8;
+pub(crate) const V4_ADDRESS_OFFSET: i16 = 4;
+pub(crate) const V6_ADDRESS_OFFSET: i16 = 8;
 const PORT_OFFSET: i16 = 24;
 
 /// Splits an address into 32-bit words, keeping the network byte order.
@@ -29,16 +30,17 @@ fn blocklist_program(address_offset: i16, addresses: &[Vec<u32>]) -> Vec<Instruc
     /// The number of instructions that compare one word: a load and a conditional skip.
     const COMPARISON_LEN: i16 = 2;
     let dns_port = u32::from(DNS_PORT.to_be());
-    let mut code = vec![load_word(R2, PORT_OFFSET), skip_unless(R2, dns_port, VERDICT_LEN)];
+    let mut code =
+        vec![load_word(R2, PORT_OFFSET), skip_unless_equal(R2, dns_port, EXIT_SEQUENCE_LEN)];
     code.extend(exit_with(Verdict::Allow));
     for address in addresses {
         let word_count = address.len() as i16;
         for (index, word) in address.iter().enumerate() {
             let index = index as i16;
             // If the word differs, skip this address's remaining comparisons and its denial.
-            let skip_count = COMPARISON_LEN * (word_count - index - 1) + VERDICT_LEN;
+            let skip_count = COMPARISON_LEN * (word_count - index - 1) + EXIT_SEQUENCE_LEN;
             code.push(load_word(R2, address_offset + 4 * index));
-            code.push(skip_unless(R2, *word, skip_count));
+            code.push(skip_unless_equal(R2, *word, skip_count));
         }
         code.extend(exit_with(Verdict::Deny));
     }
@@ -60,10 +62,10 @@ fn programs_by_hook(addresses: &[IpAddr]) -> [(Hook, Vec<Instruction>); 4] {
         }
     };
     let v4_addresses: Vec<_> = addresses.iter().filter_map(v4_words).collect();
-    let v4_program = blocklist_program(V4_OFFSET, &v4_addresses);
+    let v4_program = blocklist_program(V4_ADDRESS_OFFSET, &v4_addresses);
     let v6_addresses: Vec<_> =
         addresses.iter().map(|address| to_words(&to_v6(address).octets())).collect();
-    let v6_program = blocklist_program(V6_OFFSET, &v6_addresses);
+    let v6_program = blocklist_program(V6_ADDRESS_OFFSET, &v6_addresses);
     [
         (Hook::Connect4, v4_program.clone()),
         (Hook::Connect6, v6_program.clone()),
@@ -93,10 +95,10 @@ mod tests {
         sock_addr[word_index(PORT_OFFSET)] = u32::from(port.to_be());
         let (offset, address_words, hooks) = match address {
             IpAddr::V4(address) => {
-                (V4_OFFSET, to_words(&address.octets()), [Hook::Connect4, Hook::Send4])
+                (V4_ADDRESS_OFFSET, to_words(&address.octets()), [Hook::Connect4, Hook::Send4])
             }
             IpAddr::V6(address) => {
-                (V6_OFFSET, to_words(&address.octets()), [Hook::Connect6, Hook::Send6])
+                (V6_ADDRESS_OFFSET, to_words(&address.octets()), [Hook::Connect6, Hook::Send6])
             }
         };
         sock_addr[word_index(offset)..][..address_words.len()].copy_from_slice(&address_words);

@@ -13,7 +13,7 @@ pub(crate) type Instruction = [u8; 8];
 const LOAD_WORD: u8 = 0x61;
 /// Compares 32 bits, since the 64-bit comparison would sign-extend the value.
 const SKIP_UNLESS_EQUAL: u8 = 0x56;
-const MOVE_VALUE: u8 = 0xb7;
+const MOVE_IMMEDIATE: u8 = 0xb7;
 const EXIT: u8 = 0x95;
 
 /// The register that holds the result of a call, and the program's verdict.
@@ -26,7 +26,7 @@ pub(crate) const R3: u8 = 3;
 pub(crate) const R4: u8 = 4;
 
 /// The number of instructions that [`exit_with`] returns.
-pub(crate) const VERDICT_LEN: i16 = 2;
+pub(crate) const EXIT_SEQUENCE_LEN: i16 = 2;
 
 /// The result of a program.
 #[derive(Clone, Copy, Debug)]
@@ -49,13 +49,13 @@ pub(crate) fn load_word(register: u8, offset: i16) -> Instruction {
 }
 
 /// Skips `count` instructions, unless the register holds `value`.
-pub(crate) fn skip_unless(register: u8, value: u32, count: i16) -> Instruction {
+pub(crate) fn skip_unless_equal(register: u8, value: u32, count: i16) -> Instruction {
     instruction(SKIP_UNLESS_EQUAL, register, count, value)
 }
 
 /// Exits the program with a verdict.
-pub(crate) fn exit_with(verdict: Verdict) -> [Instruction; VERDICT_LEN as usize] {
-    [instruction(MOVE_VALUE, R0, 0, verdict as u32), instruction(EXIT, 0, 0, 0)]
+pub(crate) fn exit_with(verdict: Verdict) -> [Instruction; EXIT_SEQUENCE_LEN as usize] {
+    [instruction(MOVE_IMMEDIATE, R0, 0, verdict as u32), instruction(EXIT, 0, 0, 0)]
 }
 
 /// The operation to which a program is attached, and which it allows or denies. All programs of a
@@ -214,7 +214,7 @@ fn attached_programs(cgroup: BorrowedFd<'_>, hook: Hook) -> io::Result<Vec<Owned
         attach_type: u32,
         flags: [u32; 2],
         ids_ptr: u64,
-        count: u32,
+        program_count: u32,
         /// Newer kernels write further fields, even if the call passes a smaller size.
         reserved: [u32; 9],
     }
@@ -223,7 +223,7 @@ fn attached_programs(cgroup: BorrowedFd<'_>, hook: Hook) -> io::Result<Vec<Owned
         cgroup_fd: cgroup.as_raw_fd() as u32,
         attach_type: hook.attach_type(),
         ids_ptr: ids.as_mut_ptr() as u64,
-        count: PROGRAMS_MAX as u32,
+        program_count: PROGRAMS_MAX as u32,
         ..QueryArgs::default()
     };
     // SAFETY: `ids` outlives the call, and has space for `program_count` entries.
@@ -232,7 +232,7 @@ fn attached_programs(cgroup: BorrowedFd<'_>, hook: Hook) -> io::Result<Vec<Owned
         // SAFETY: the argument contains no pointers, and the result is a new descriptor.
         unsafe { bpf(PROG_GET_FD_BY_ID, &mut id).map(|fd| OwnedFd::from_raw_fd(fd)) }
     };
-    ids.into_iter().take(query.count as usize).map(open_program).collect()
+    ids.into_iter().take(query.program_count as usize).map(open_program).collect()
 }
 
 /// Creates a longest-prefix map from IPv6 networks to booleans, which are stored as 32 bits. Each
@@ -287,7 +287,7 @@ pub(crate) fn interpret(code: &[Instruction], context: &[u32]) -> bool {
             LOAD_WORD => registers[register] = context[offset as usize / 4],
             SKIP_UNLESS_EQUAL if registers[register] != value => program_counter += offset as usize,
             SKIP_UNLESS_EQUAL => {}
-            MOVE_VALUE => registers[register] = value,
+            MOVE_IMMEDIATE => registers[register] = value,
             EXIT => return registers[usize::from(R0)] == Verdict::Allow as u32,
             opcode => panic!("{opcode:x}"),
         }

@@ -9,14 +9,14 @@ pub struct CpuShare {
     /// The index of this share, from 0.
     pub index: u32,
     /// The number of shares.
-    pub count: u32,
+    pub share_count: u32,
     /// Groups of CPU numbers, such as NUMA nodes. The process also gets the whole group that
     /// contains the first CPU of its share. If empty, it gets only its share.
-    pub groups: Vec<Vec<u32>>,
+    pub cpu_groups: Vec<Vec<u32>>,
 }
 
 /// Converts CPU numbers to the kernel's representation.
-pub(crate) fn cpu_set(numbers: &[u32]) -> libc::cpu_set_t {
+pub(crate) fn to_cpu_set(numbers: &[u32]) -> libc::cpu_set_t {
     // SAFETY: all zeros is an empty set.
     let mut set: libc::cpu_set_t = unsafe { std::mem::zeroed() };
     for cpu in numbers.iter().filter(|cpu| **cpu < libc::CPU_SETSIZE as u32) {
@@ -64,9 +64,9 @@ mod tests {
     #[test]
     fn shares_are_equal_and_extend_to_their_numa_node() {
         let allowed_cpus = [1, 2, 3, 4, 5, 6, 7, 8];
-        let numa_nodes = [cpu_set(&[0, 1, 2, 3, 4]), cpu_set(&[5, 6, 7, 8, 9])];
+        let numa_nodes = [to_cpu_set(&[0, 1, 2, 3, 4]), to_cpu_set(&[5, 6, 7, 8, 9])];
         let select = |share_index, share_count, groups: &[libc::cpu_set_t]| {
-            select_cpus(&cpu_set(&allowed_cpus), (share_index, share_count), groups)
+            select_cpus(&to_cpu_set(&allowed_cpus), (share_index, share_count), groups)
         };
         for (share_index, share_count, share_cpus, numa_node_cpus) in [
             (0, 2, &allowed_cpus[..4], &allowed_cpus[..4]),
@@ -76,16 +76,16 @@ mod tests {
         ] {
             assert_eq!(
                 select(share_index, share_count, &[]),
-                Some(cpu_set(share_cpus)),
+                Some(to_cpu_set(share_cpus)),
                 "{share_index} of {share_count}"
             );
             assert_eq!(
                 select(share_index, share_count, &numa_nodes),
-                Some(cpu_set(numa_node_cpus)),
+                Some(to_cpu_set(numa_node_cpus)),
                 "{share_index} of {share_count}"
             );
         }
         assert_eq!(select(15, 16, &[]), None);
-        assert_eq!(select(15, 16, &numa_nodes), Some(cpu_set(&allowed_cpus[4..])));
+        assert_eq!(select(15, 16, &numa_nodes), Some(to_cpu_set(&allowed_cpus[4..])));
     }
 }

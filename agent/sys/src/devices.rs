@@ -2,7 +2,8 @@
 //! opened. It stays attached for the lifetime of the cgroup.
 
 use crate::bpf::{
-    self, Hook, Instruction, R2, R3, VERDICT_LEN, Verdict, exit_with, load_word, skip_unless,
+    self, EXIT_SEQUENCE_LEN, Hook, Instruction, R2, R3, Verdict, exit_with, load_word,
+    skip_unless_equal,
 };
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -25,12 +26,12 @@ fn filter_program(rule: &DeviceRule) -> Vec<Instruction> {
     const MINOR_OFFSET: i16 = 8;
     // For a device with another major number, skip to the final `Allow` verdict: past the load of
     // the minor number, its comparisons, and the `Deny` verdict.
-    let comparisons_len = (1 + VERDICT_LEN) * rule.allowed_minors.len() as i16;
-    let skip_count = 1 + comparisons_len + VERDICT_LEN;
-    let mut code = vec![load_word(R2, MAJOR_OFFSET), skip_unless(R2, rule.major, skip_count)];
+    let comparisons_len = (1 + EXIT_SEQUENCE_LEN) * rule.allowed_minors.len() as i16;
+    let skip_count = 1 + comparisons_len + EXIT_SEQUENCE_LEN;
+    let mut code = vec![load_word(R2, MAJOR_OFFSET), skip_unless_equal(R2, rule.major, skip_count)];
     code.push(load_word(R3, MINOR_OFFSET));
     for minor in &rule.allowed_minors {
-        code.push(skip_unless(R3, *minor, VERDICT_LEN));
+        code.push(skip_unless_equal(R3, *minor, EXIT_SEQUENCE_LEN));
         code.extend(exit_with(Verdict::Allow));
     }
     code.extend(exit_with(Verdict::Deny));
@@ -45,7 +46,7 @@ pub fn can_filter_devices() -> bool {
 }
 
 /// Applies a rule to a v2 cgroup, in addition to its existing filters.
-pub fn filter_devices(cgroup: BorrowedFd<'_>, rule: &DeviceRule) -> io::Result<()> {
+pub fn attach_device_filter(cgroup: BorrowedFd<'_>, rule: &DeviceRule) -> io::Result<()> {
     let program = bpf::load(Hook::Device, &filter_program(rule))?;
     bpf::attach(cgroup, &program, Hook::Device)
 }

@@ -4,10 +4,10 @@
 //! more programs make `connect` fail immediately. All three look up the address in one
 //! longest-prefix map.
 
-use crate::addresses::{V4_OFFSET, V6_OFFSET};
+use crate::addresses::{V4_ADDRESS_OFFSET, V6_ADDRESS_OFFSET};
 use crate::bpf::{
-    self, Hook, Instruction, R0, R1, R2, R3, R4, VERDICT_LEN, Verdict, exit_with, instruction,
-    load_word, skip_unless,
+    self, EXIT_SEQUENCE_LEN, Hook, Instruction, R0, R1, R2, R3, R4, Verdict, exit_with,
+    instruction, load_word, skip_unless_equal,
 };
 use nix::libc;
 use std::io;
@@ -15,9 +15,9 @@ use std::net::Ipv6Addr;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
 // Opcodes.
-const STORE_VALUE: u8 = 0x62;
+const STORE_IMMEDIATE: u8 = 0x62;
 const STORE_REGISTER: u8 = 0x63;
-const MOVE_VALUE: u8 = 0xb7;
+const MOVE_IMMEDIATE: u8 = 0xb7;
 const MOVE_REGISTER: u8 = 0xbf;
 const ADD: u8 = 0x07;
 const LOAD_WIDE: u8 = 0x18;
@@ -39,7 +39,7 @@ fn init_key() -> Vec<Instruction> {
     (KEY_OFFSET..)
         .step_by(4)
         .zip(words)
-        .map(|(offset, word)| instruction(STORE_VALUE, FRAME_POINTER, offset, word))
+        .map(|(offset, word)| instruction(STORE_IMMEDIATE, FRAME_POINTER, offset, word))
         .collect()
 }
 
@@ -63,12 +63,12 @@ fn exit_with_map_verdict(map: &OwnedFd) -> Vec<Instruction> {
         instruction(CALL, 0, 0, MAP_LOOKUP_ELEM),
         // If no entry matches, skip to the `Deny` verdict, past the next three instructions and the
         // `Allow` verdict.
-        instruction(SKIP_IF_EQUAL, R0, 3 + VERDICT_LEN, 0),
+        instruction(SKIP_IF_EQUAL, R0, 3 + EXIT_SEQUENCE_LEN, 0),
         // Copy the pointer to the entry from `R0` to `R1`. Then load the entry, and skip to the
         // `Deny` verdict unless it is true.
         instruction(MOVE_REGISTER, R1, 0, 0),
         load_word(R2, 0),
-        skip_unless(R2, u32::from(true), VERDICT_LEN),
+        skip_unless_equal(R2, u32::from(true), EXIT_SEQUENCE_LEN),
     ]);
     code.extend([exit_with(Verdict::Allow), exit_with(Verdict::Deny)].concat());
     code
@@ -76,7 +76,7 @@ fn exit_with_map_verdict(map: &OwnedFd) -> Vec<Instruction> {
 
 /// Runs `body` if the word at `offset` of the program's context equals `value`.
 fn if_word_equals(offset: i16, value: u32, body: &[Instruction]) -> Vec<Instruction> {
-    [&[load_word(R2, offset), skip_unless(R2, value, body.len() as i16)], body].concat()
+    [&[load_word(R2, offset), skip_unless_equal(R2, value, body.len() as i16)], body].concat()
 }
 
 /// The program that checks a `connect` call. Its context is a `struct bpf_sock_addr`, in which the
@@ -112,13 +112,13 @@ fn packet_program(map: &OwnedFd) -> Vec<Instruction> {
     {
         // Copy the destination address into the key, and drop the packet if that fails.
         let mut body = vec![
-            instruction(MOVE_VALUE, R2, 0, destination_offset),
-            instruction(MOVE_VALUE, R4, 0, address_bytes),
+            instruction(MOVE_IMMEDIATE, R2, 0, destination_offset),
+            instruction(MOVE_IMMEDIATE, R4, 0, address_bytes),
         ];
         body.extend(point_to_stack(R3, -(address_bytes as i16)));
         body.extend([
             instruction(CALL, 0, 0, SKB_LOAD_BYTES),
-            instruction(SKIP_IF_EQUAL, R0, VERDICT_LEN, 0),
+            instruction(SKIP_IF_EQUAL, R0, EXIT_SEQUENCE_LEN, 0),
         ]);
         body.extend(exit_with(Verdict::Deny));
         body.extend(exit_with_map_verdict(map));
@@ -143,8 +143,8 @@ impl EgressFilter {
             |hook, code: Vec<Instruction>| bpf::load(hook, &code).map(|program| (hook, program));
         let programs = [
             load(Hook::Egress, packet_program(&map))?,
-            load(Hook::Connect4, connect_program(&map, V4_OFFSET, V4_ADDRESS_BYTES))?,
-            load(Hook::Connect6, connect_program(&map, V6_OFFSET, V6_ADDRESS_BYTES))?,
+            load(Hook::Connect4, connect_program(&map, V4_ADDRESS_OFFSET, V4_ADDRESS_BYTES))?,
+            load(Hook::Connect6, connect_program(&map, V6_ADDRESS_OFFSET, V6_ADDRESS_BYTES))?,
         ];
         Ok(EgressFilter { programs })
     }

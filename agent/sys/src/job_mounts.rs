@@ -11,17 +11,17 @@ use std::io;
 
 /// The job's mount namespace, which the shim passed to this process.
 #[derive(Debug)]
-pub struct JobMounts {
+pub struct JobMountNamespace {
     namespace: File,
 }
 
-impl JobMounts {
+impl JobMountNamespace {
     /// Takes ownership of the descriptor [`EXTRA_FD`], so that this process's children do not
     /// inherit it.
-    pub fn take_inherited() -> io::Result<JobMounts> {
+    pub fn take_inherited() -> io::Result<JobMountNamespace> {
         let namespace = File::open(format!("/proc/self/fd/{EXTRA_FD}"))?;
         nix::unistd::close(EXTRA_FD)?;
-        Ok(JobMounts { namespace })
+        Ok(JobMountNamespace { namespace })
     }
 
     /// Runs `work` in a thread that is in the namespace. The rest of the process stays outside.

@@ -23,13 +23,15 @@ mod start;
 pub use addresses::block_addresses;
 pub use command_lines::command_lines;
 pub use cpu_share::CpuShare;
-pub use devices::{DeviceRule, can_filter_devices, filter_devices};
+pub use devices::{DeviceRule, attach_device_filter, can_filter_devices};
 pub use egress::EgressFilter;
 pub use fs_identity::{FsIdentityGuard, open_as_root_or_owner};
-pub use job_mounts::JobMounts;
-pub use mounts::{make_read_only, map_ids};
+pub use job_mounts::JobMountNamespace;
+pub use mounts::{make_id_mapped, make_read_only};
 pub use nvml::{legacy_gpu_memory, nvlink_domain};
-pub use pmix::{Namespace, PmixError, PmixEvent, PmixLibraryServer, PmixReply, is_supported_pmix};
+pub use pmix::{
+    PmixError, PmixEvent, PmixLibraryServer, PmixNamespace, PmixReply, is_supported_pmix,
+};
 pub use start::{
     CgroupHandle, EXTRA_FD, Identity, ProcessLimit, Program, SessionKind, StartError, StartStep,
     start,
@@ -72,7 +74,7 @@ pub enum WaitResult {
     /// The child with this PID has terminated.
     Terminated(i32, WaitStatus),
     /// No child has terminated yet.
-    Running,
+    StillRunning,
     /// There is no such child.
     NoChild,
 }
@@ -95,14 +97,14 @@ pub fn poll_child(pid: Option<i32>, should_reap: bool) -> io::Result<WaitResult>
         let error = io::Error::last_os_error();
         return match error.raw_os_error() {
             Some(libc::ECHILD) => Ok(WaitResult::NoChild),
-            Some(libc::EINTR) => Ok(WaitResult::Running),
+            Some(libc::EINTR) => Ok(WaitResult::StillRunning),
             _ => Err(error),
         };
     }
     // SAFETY: waitid succeeded, so these fields are those of a child, or zero.
     let (pid, status) = unsafe { (info.si_pid(), info.si_status()) };
     Ok(match (pid, info.si_code) {
-        (0, _) => WaitResult::Running,
+        (0, _) => WaitResult::StillRunning,
         (pid, libc::CLD_EXITED) => WaitResult::Terminated(pid, WaitStatus::Exited(status)),
         (pid, _) => WaitResult::Terminated(pid, WaitStatus::Signaled(status)),
     })

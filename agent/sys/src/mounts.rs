@@ -11,7 +11,7 @@ pub fn make_read_only(mount: BorrowedFd<'_>) -> io::Result<()> {
 }
 
 /// Makes a mount ID-mapped: file ownership is translated through the user namespace.
-pub fn map_ids(mount: BorrowedFd<'_>, user_namespace: BorrowedFd<'_>) -> io::Result<()> {
+pub fn make_id_mapped(mount: BorrowedFd<'_>, user_namespace: BorrowedFd<'_>) -> io::Result<()> {
     mount_setattr(mount, libc::MOUNT_ATTR_IDMAP, user_namespace.as_raw_fd() as u64)
 }
 

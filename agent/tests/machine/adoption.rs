@@ -3,9 +3,10 @@
 //! is reported as lost.
 
 use crate::machine::harness::{
-    AgentProcess, DataDirectory, FIRST_TASK, JOB_ID, ONE_HOUR_MS, ReportLog, TEST_EXECUTABLE,
+    AgentProcess, DataDirectory, FIRST_TASK, JOB_ID, ONE_HOUR_MS, ReportLog, TEST_YARD_EXECUTABLE,
     TestNode, assignment_from_yaml, assignment_id, desired_entry, desired_set, driver_options,
-    eventually, is_alive, read_log, require_cgroups, shim_directory, single_task, test_cgroup_name,
+    eventually, is_alive, read_log, require_cgroups, shim_directory, single_task_chain,
+    test_cgroup_name,
 };
 use std::path::Path;
 use std::process::Command;
@@ -30,7 +31,7 @@ pub(crate) fn find_shim_pid(data_dir: &Path, allocation: u64) -> i32 {
         let cwd = std::fs::read_link(format!("/proc/{pid}/cwd"));
         let executable = std::fs::read_link(format!("/proc/{pid}/exe"));
         cwd.is_ok_and(|cwd| cwd == directory)
-            && executable.is_ok_and(|executable| executable == Path::new(TEST_EXECUTABLE))
+            && executable.is_ok_and(|executable| executable == Path::new(TEST_YARD_EXECUTABLE))
     };
     let mut shim_pid = None;
     eventually("the shim runs", || {
@@ -59,7 +60,7 @@ fn a_chain_continues_after_its_agent_is_killed_during_each_task() {
     let mut reports = ReportLog::default();
     let mut agent = AgentProcess::start(data_dir.path());
     agent.grant_lease(ONE_HOUR_MS);
-    agent.send_desired(&desired, &details);
+    agent.send_desired_set(&desired, &details);
     for task in 0..6u32 {
         agent.wait_until(&mut reports, |reports| {
             reports.started_count(assignment_id(1)) == task + 1
@@ -78,7 +79,7 @@ fn a_chain_continues_after_its_agent_is_killed_during_each_task() {
         agent = AgentProcess::start(data_dir.path());
         // Send the same state again, as a coordinator does after a reconnect.
         agent.grant_lease(ONE_HOUR_MS);
-        agent.send_desired(&desired, &details);
+        agent.send_desired_set(&desired, &details);
         if !exits_before_restart {
             assert!(is_alive(pid), "the rank did not outlive the adoption");
             std::fs::write(format!("{}.{task}", gate_prefix.display()), "").unwrap();
@@ -107,12 +108,12 @@ fn a_job_runs_exactly_once_if_its_agent_is_killed_during_the_start() {
         let yaml = format!("command: 'echo x >>{}; exit 3'", run_marker_file.display());
         let desired = desired_set(
             Generation(round),
-            vec![desired_entry(round, single_task(), DesiredPhase::Run)],
+            vec![desired_entry(round, single_task_chain(), DesiredPhase::Run)],
         );
         let details = [(assignment_id(round), assignment_from_yaml(&yaml))];
         let mut agent = AgentProcess::start(data_dir.path());
         agent.grant_lease(ONE_HOUR_MS);
-        agent.send_desired(&desired, &details);
+        agent.send_desired_set(&desired, &details);
         // Spin a little longer in each round, to vary the timing of the kill.
         for _ in 0..round * 2_000 {
             std::hint::spin_loop();
@@ -136,7 +137,7 @@ fn a_job_runs_exactly_once_if_its_agent_is_killed_during_the_start() {
         agent.kill();
         let mut agent = AgentProcess::start(data_dir.path());
         agent.grant_lease(ONE_HOUR_MS);
-        agent.send_desired(&desired, &details);
+        agent.send_desired_set(&desired, &details);
         agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(round)));
         assert_eq!(
             reports.exit_causes(assignment_id(round)),
@@ -157,8 +158,11 @@ fn an_interrupted_preparation_is_redone_in_a_clean_scratch_directory() {
     let mut agent = AgentProcess::start(data_dir.path());
     agent.grant_lease(ONE_HOUR_MS);
     let details = [(assignment_id(1), assignment_from_yaml("command: ls $YARD_JOB_TEMP"))];
-    agent.send_desired(
-        &desired_set(Generation(1), vec![desired_entry(1, single_task(), DesiredPhase::Prepare)]),
+    agent.send_desired_set(
+        &desired_set(
+            Generation(1),
+            vec![desired_entry(1, single_task_chain(), DesiredPhase::Prepare)],
+        ),
         &details,
     );
     agent.wait_until(&mut reports, |reports| reports.is_ready(assignment_id(1)));
@@ -178,8 +182,8 @@ fn an_interrupted_preparation_is_redone_in_a_clean_scratch_directory() {
     }
     let mut agent = AgentProcess::start(data_dir.path());
     agent.grant_lease(ONE_HOUR_MS);
-    agent.send_desired(
-        &desired_set(Generation(2), vec![desired_entry(1, single_task(), DesiredPhase::Run)]),
+    agent.send_desired_set(
+        &desired_set(Generation(2), vec![desired_entry(1, single_task_chain(), DesiredPhase::Run)]),
         &details,
     );
     agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(1)));
@@ -205,7 +209,7 @@ async fn ranks_survive_a_graceful_agent_shutdown() {
     driver.shutdown().await.unwrap();
     assert!(is_alive(pid));
     let mut agent = AgentProcess::start(data_dir.path());
-    agent.send_desired(&desired_set(Generation(2), Vec::new()), &[]);
+    agent.send_desired_set(&desired_set(Generation(2), Vec::new()), &[]);
     let mut reports = ReportLog::default();
     agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(1)));
     assert!(!is_alive(pid));
@@ -228,7 +232,7 @@ fn the_processes_of_a_killed_shim_are_killed_as_root() {
             vec![desired_entry(1, chain_of_length(3), DesiredPhase::Run)],
         );
         agent.grant_lease(ONE_HOUR_MS);
-        agent.send_desired(&desired, &[(assignment_id(1), assignment_from_yaml(yaml))]);
+        agent.send_desired_set(&desired, &[(assignment_id(1), assignment_from_yaml(yaml))]);
         let mut reports = ReportLog::default();
         agent.wait_until(&mut reports, |reports| reports.started_count(assignment_id(1)) == 1);
         let read_stdout =
@@ -250,9 +254,9 @@ fn a_shim_that_died_while_no_agent_ran_is_reported_as_lost() {
     let data_dir = DataDirectory::new();
     let mut agent = AgentProcess::start(data_dir.path());
     let desired =
-        desired_set(Generation(1), vec![desired_entry(1, single_task(), DesiredPhase::Run)]);
+        desired_set(Generation(1), vec![desired_entry(1, single_task_chain(), DesiredPhase::Run)]);
     agent.grant_lease(ONE_HOUR_MS);
-    agent.send_desired(
+    agent.send_desired_set(
         &desired,
         &[(
             assignment_id(1),
@@ -292,8 +296,11 @@ fn kill_all_finds_processes_that_the_data_directory_does_not_record_as_root() {
         );
         agent.grant_lease(ONE_HOUR_MS);
         let job_assignment = assignment_from_yaml(&format!("command: '{command}'"));
-        agent.send_desired(
-            &desired_set(Generation(1), vec![desired_entry(1, single_task(), DesiredPhase::Run)]),
+        agent.send_desired_set(
+            &desired_set(
+                Generation(1),
+                vec![desired_entry(1, single_task_chain(), DesiredPhase::Run)],
+            ),
             &[(assignment_id(1), job_assignment)],
         );
         let mut reports = ReportLog::default();
@@ -302,7 +309,7 @@ fn kill_all_finds_processes_that_the_data_directory_does_not_record_as_root() {
         let shim_pid = find_shim_pid(data_dir.path(), 1);
         let shim_record =
             RecordedState::read(&shim_directory(data_dir.path(), 1).join("record")).unwrap();
-        let rank_pid = shim_record.processes[0].pid;
+        let rank_pid = shim_record.main_processes[0].pid;
         std::fs::remove_dir_all(shim_directory(data_dir.path(), 1)).unwrap();
         // Start an unrelated process that claims to belong to an assignment.
         let assignment_marker = format!("{}/7-0", data_dir.path().display());
@@ -328,8 +335,8 @@ async fn an_unrecorded_running_job_marks_the_data_directory_as_stale_as_root() {
     let mut agent = AgentProcess::start_with_cgroup(data_dir.path(), &cgroup_name);
     agent.grant_lease(ONE_HOUR_MS);
     let job_assignment = assignment_from_yaml("command: sleep 1000");
-    agent.send_desired(
-        &desired_set(Generation(1), vec![desired_entry(1, single_task(), DesiredPhase::Run)]),
+    agent.send_desired_set(
+        &desired_set(Generation(1), vec![desired_entry(1, single_task_chain(), DesiredPhase::Run)]),
         &[(assignment_id(1), job_assignment)],
     );
     agent.wait_until(&mut ReportLog::default(), |reports| {
@@ -359,9 +366,9 @@ fn the_shim_record_lists_the_started_processes() {
     let data_dir = DataDirectory::new();
     let mut agent = AgentProcess::start(data_dir.path());
     let desired =
-        desired_set(Generation(1), vec![desired_entry(1, single_task(), DesiredPhase::Run)]);
+        desired_set(Generation(1), vec![desired_entry(1, single_task_chain(), DesiredPhase::Run)]);
     agent.grant_lease(ONE_HOUR_MS);
-    agent.send_desired(
+    agent.send_desired_set(
         &desired,
         &[(assignment_id(1), assignment_from_yaml("ranks_per_node: 2\ncommand: exec sleep 1000"))],
     );
@@ -371,12 +378,16 @@ fn the_shim_record_lists_the_started_processes() {
         RecordedState::read(&shim_directory(data_dir.path(), 1).join("record")).unwrap();
     // The chain has one task, which has started.
     assert_eq!(
-        (shim_record.starting_count, shim_record.started_count, shim_record.effective_len),
+        (
+            shim_record.started_or_starting_count,
+            shim_record.started_count,
+            shim_record.effective_len
+        ),
         (1, 1, 1)
     );
-    assert_eq!(shim_record.processes.len(), 2);
-    assert!(shim_record.processes.iter().all(|process| is_alive(process.pid)));
-    agent.send_desired(&desired_set(Generation(2), Vec::new()), &[]);
+    assert_eq!(shim_record.main_processes.len(), 2);
+    assert!(shim_record.main_processes.iter().all(|process| is_alive(process.pid)));
+    agent.send_desired_set(&desired_set(Generation(2), Vec::new()), &[]);
     agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(1)));
     agent.kill();
 }

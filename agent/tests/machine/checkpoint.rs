@@ -25,7 +25,7 @@ async fn each_task_of_a_chain_gets_a_checkpoint_request_before_its_time_limit() 
     job_assignment.time_limit_ms = Some(60_050);
     let chain =
         Chain(vec![ChainLink { tasks: TaskRange::between(0, 2), attempt: AttemptNumber(1) }]);
-    node.send_desired(
+    node.send_desired_set(
         vec![desired_entry(1, chain, DesiredPhase::Run)],
         vec![(assignment_id(1), job_assignment)],
     )

@@ -26,7 +26,7 @@ async fn an_agent_survives_a_very_deep_directory_tree() {
         node.run_to_exit(1, &format!("command: [python3, -c, {DEEP_TREE_SCRIPT:?}]")).await,
         ExitCause::Exited(0)
     );
-    node.send_desired(Vec::new(), Vec::new()).await;
+    node.send_desired_set(Vec::new(), Vec::new()).await;
     let jobs_dir = node.data_dir.path().join("jobs");
     // The files of a finished job are moved here, and then deleted in the background.
     let trash = node.data_dir.path().join("trash");

@@ -2,7 +2,7 @@
 
 use crate::machine::harness::{
     FIRST_TASK, ONE_HOUR_MS, TestNode, assignment_id, desired_entry, eventually, read_log,
-    single_task,
+    single_task_chain,
 };
 use std::os::unix::fs::PermissionsExt;
 use yard_agent_base::logs::{StreamKind, WriterId};
@@ -10,7 +10,7 @@ use yard_common::ExitCause;
 use yard_core::agent::DesiredPhase;
 
 /// Runs a job that must succeed, and returns the stdout of rank 0.
-async fn stdout_of(yaml: &str) -> String {
+async fn run_and_read_stdout(yaml: &str) -> String {
     let mut node = TestNode::start().await;
     let cause = node.run_to_exit(1, yaml).await;
     let stderr = node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stderr);
@@ -19,7 +19,7 @@ async fn stdout_of(yaml: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_parameter_value_is_never_executed() {
+async fn a_sweep_parameter_value_is_never_executed() {
     let sweep_yaml = "sweep: { name: ['$(echo X)\"; echo Y; \"'] }\n";
     let parameter_value = "$(echo X)\"; echo Y; \"\n";
     for command in [
@@ -31,20 +31,21 @@ async fn a_parameter_value_is_never_executed() {
         r#"[echo, '${YARD_PARAM_NAME}']"#,
     ] {
         assert_eq!(
-            stdout_of(&format!("{sweep_yaml}command: {command}")).await,
+            run_and_read_stdout(&format!("{sweep_yaml}command: {command}")).await,
             parameter_value,
             "{command}"
         );
     }
     let prepare_yaml = "prepare: [bash, -c, 'echo \"${YARD_PARAM_NAME}\" > $YARD_JOB_TEMP/p']\n";
     assert_eq!(
-        stdout_of(&format!("{sweep_yaml}{prepare_yaml}command: cat $YARD_JOB_TEMP/p")).await,
+        run_and_read_stdout(&format!("{sweep_yaml}{prepare_yaml}command: cat $YARD_JOB_TEMP/p"))
+            .await,
         parameter_value
     );
 }
 
 /// A script whose `multiprocessing` workers re-import it, and import a module from the workdir.
-const MULTIPROCESSING_JOB: &str = r#"shell: [/usr/bin/env, python3, -c]
+const MULTIPROCESSING_JOB_YAML: &str = r#"shell: [/usr/bin/env, python3, -c]
 command: |
   #!/usr/bin/env python3
   import multiprocessing, os, sys
@@ -63,8 +64,9 @@ async fn a_python_script_runs_from_a_file_and_imports_from_the_workdir() {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("beside.py"), "def twice(x):\n  return 2 * x\n").unwrap();
     let workdir = directory.path().display();
-    let yaml = format!("name: train\nworkdir: {workdir}\nargs: [--lr, '3']\n{MULTIPROCESSING_JOB}");
-    assert_eq!(stdout_of(&yaml).await, "[2, 4] train.py ['--lr', '3']\n");
+    let yaml =
+        format!("name: train\nworkdir: {workdir}\nargs: [--lr, '3']\n{MULTIPROCESSING_JOB_YAML}");
+    assert_eq!(run_and_read_stdout(&yaml).await, "[2, 4] train.py ['--lr', '3']\n");
 }
 
 #[tokio::test]
@@ -73,7 +75,7 @@ async fn a_job_named_prepare_does_not_collide_with_its_prepare_script() {
     let prepare_yaml = "prepare: |\n  import os\n  print('before')\n";
     let command_yaml = "command: |\n  import os\n  print(os.path.basename(__file__))\n";
     assert_eq!(
-        stdout_of(&format!("{python_yaml}{prepare_yaml}{command_yaml}")).await,
+        run_and_read_stdout(&format!("{python_yaml}{prepare_yaml}{command_yaml}")).await,
         "prepare.py\n"
     );
 }
@@ -82,7 +84,7 @@ async fn a_job_named_prepare_does_not_collide_with_its_prepare_script() {
 async fn only_the_job_user_can_read_a_script() {
     let yaml = "name: train\ncommand: |\n  #!/bin/bash\n  [ \"${BASH_SOURCE[0]}\" = \"$0\" ] && \
                 echo \"$0\"\n  stat -c '%a %u' \"$0\"\n  id -u\n";
-    let stdout = stdout_of(yaml).await;
+    let stdout = run_and_read_stdout(yaml).await;
     let lines: Vec<&str> = stdout.lines().collect();
     let [path, mode_and_owner, uid] = lines[..] else { panic!("{stdout}") };
     assert!(path.ends_with("/scripts/train.sh"), "{path}");
@@ -95,13 +97,13 @@ async fn a_script_may_exceed_the_size_limit_of_an_argument() {
     let filler = "  # what was tried before\n".repeat(7_000);
     for first_line in ["#!/bin/bash", ":"] {
         let yaml = format!("command: |\n  {first_line}\n{filler}  echo \"end $1\"\nargs: [x]");
-        assert_eq!(stdout_of(&yaml).await, "end x\n");
+        assert_eq!(run_and_read_stdout(&yaml).await, "end x\n");
     }
 }
 
 /// A job whose script waits for a long-running child. The child prints `on` once it is ready, and
 /// `saved` when it receives SIGTERM.
-const JOB_THAT_SAVES_ON_SIGTERM: &str = "command: |\n  #!/bin/bash\n  cd /\n  \
+const SAVE_ON_SIGTERM_JOB_YAML: &str = "command: |\n  #!/bin/bash\n  cd /\n  \
     /usr/bin/python3 -u -c '\n  \
     import signal\n  signals = [signal.SIGTERM]\n  \
     signal.pthread_sigmask(signal.SIG_BLOCK, signals)\n  print(\"on\")\n  \
@@ -113,13 +115,13 @@ const JOB_THAT_SAVES_ON_SIGTERM: &str = "command: |\n  #!/bin/bash\n  cd /\n  \
 #[tokio::test]
 async fn the_child_of_a_script_gets_the_grace_period() {
     let mut node = TestNode::start().await;
-    node.start_job(1, JOB_THAT_SAVES_ON_SIGTERM).await;
+    node.start_job(1, SAVE_ON_SIGTERM_JOB_YAML).await;
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
     let data_dir = node.data_dir.path().to_path_buf();
     let read_stdout = || read_log(&data_dir, FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout);
     eventually("the child runs", || read_stdout() == "on\n");
     let stop = DesiredPhase::Stop { cause: ExitCause::Preempted, grace_ms: ONE_HOUR_MS };
-    node.send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
+    node.send_desired_set(vec![desired_entry(1, single_task_chain(), stop)], Vec::new()).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     assert_eq!(read_stdout(), "on\nsaved\n");
 }
@@ -132,7 +134,7 @@ async fn windows_line_endings_are_normalized() {
         "workdir: {workdir}\nprepare: \"echo a > a.txt\\r\\n\"\n\
          command: \"\\uFEFF#!/bin/bash\\r\\necho b > b.txt\\r\\nls\\r\\n\""
     );
-    assert_eq!(stdout_of(&yaml).await, "a.txt\nb.txt\n");
+    assert_eq!(run_and_read_stdout(&yaml).await, "a.txt\nb.txt\n");
     let mode = std::fs::metadata(directory.path().join("a.txt")).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o644);
 }

@@ -3,7 +3,7 @@
 
 use crate::machine::harness::{
     AgentProcess, DataDirectory, ONE_HOUR_MS, ReportLog, assignment_from_yaml, assignment_id,
-    desired_entry, desired_set, eventually, is_alive, require_cgroups, single_task,
+    desired_entry, desired_set, eventually, is_alive, require_cgroups, single_task_chain,
 };
 use std::process::{Child, Command, Stdio};
 use yard_common::ExitCause;
@@ -25,12 +25,12 @@ const EXIT_CASES: [(&str, ExitCause); 6] = [
 const STANDBY_SHIM_COUNT: usize = 4;
 
 /// An `strace` process that sends SIGKILL right before a traced thread's nth use of a system call.
-struct Tracer {
+struct KillInjector {
     strace: Child,
 }
 
-impl Tracer {
-    fn attach(thread_ids: &[i32], syscall: &str, nth: u32) -> Tracer {
+impl KillInjector {
+    fn attach(thread_ids: &[i32], syscall: &str, nth: u32) -> KillInjector {
         let mut strace = Command::new("strace");
         strace.args(["-qq", "-o", "/dev/null", "-e", &format!("trace={syscall}"), "-e"]);
         strace.arg(format!("inject={syscall}:signal=SIGKILL:when={nth}"));
@@ -46,11 +46,11 @@ impl Tracer {
                 status.is_ok_and(|text| !text.contains("TracerPid:\t0\n")) || !is_alive(*thread_id)
             })
         });
-        Tracer { strace: child }
+        KillInjector { strace: child }
     }
 }
 
-impl Drop for Tracer {
+impl Drop for KillInjector {
     fn drop(&mut self) {
         let _ = self.strace.kill();
         let _ = self.strace.wait();
@@ -100,7 +100,7 @@ fn run_with_injected_kill(
         assignment_from_yaml(&format!("command: 'echo $$ >>{}; {command}'", pid_log.display()));
     job_assignment.amounts.memory_bytes = 32 << 20;
     let desired =
-        desired_set(Generation(1), vec![desired_entry(1, single_task(), DesiredPhase::Run)]);
+        desired_set(Generation(1), vec![desired_entry(1, single_task_chain(), DesiredPhase::Run)]);
     let details = [(assignment_id(1), job_assignment)];
     let mut reports = ReportLog::default();
     let mut agent = AgentProcess::start(data_dir.path());
@@ -111,16 +111,16 @@ fn run_with_injected_kill(
             && standby_shims.len() >= STANDBY_SHIM_COUNT
     });
     {
-        let _kill_injector = Tracer::attach(&traced_threads(&agent), syscall, nth);
+        let _kill_injector = KillInjector::attach(&traced_threads(&agent), syscall, nth);
         agent.grant_lease(ONE_HOUR_MS);
-        agent.send_desired(&desired, &details);
+        agent.send_desired_set(&desired, &details);
         if !agent
             .wait_until_or_agent_exit(&mut reports, |reports| reports.is_reaped(assignment_id(1)))
         {
             agent.kill();
             agent = AgentProcess::start(data_dir.path());
             agent.grant_lease(ONE_HOUR_MS);
-            agent.send_desired(&desired, &details);
+            agent.send_desired_set(&desired, &details);
             agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(1)));
         }
     }

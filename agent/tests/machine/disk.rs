@@ -2,7 +2,7 @@
 
 use crate::machine::harness::{
     DataDirectory, FIRST_TASK, JOB_ID, TestNode, assignment_from_yaml, assignment_id,
-    desired_entry, is_alive, single_task,
+    desired_entry, is_alive, single_task_chain,
 };
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use std::path::Path;
@@ -16,7 +16,7 @@ use yard_core::agent::DesiredPhase;
 #[tokio::test]
 async fn only_the_job_that_exceeds_its_disk_quota_is_killed() {
     let mut node = TestNode::start().await;
-    let run_entry = |allocation| desired_entry(allocation, single_task(), DesiredPhase::Run);
+    let run_entry = |allocation| desired_entry(allocation, single_task_chain(), DesiredPhase::Run);
     let mut over_quota_job =
         assignment_from_yaml("command: head -c 20000000 /dev/zero >$YARD_JOB_TEMP/x; sleep 1000");
     over_quota_job.amounts.disk_bytes = 10_000_000;
@@ -24,7 +24,7 @@ async fn only_the_job_that_exceeds_its_disk_quota_is_killed() {
         assignment_from_yaml("command: echo $$; head -c 5000000 /dev/zero >x; exec sleep 1000");
     within_quota_job.job = JobId(2);
     within_quota_job.amounts.disk_bytes = 10_000_000;
-    node.send_desired(
+    node.send_desired_set(
         vec![run_entry(1), run_entry(2)],
         vec![(assignment_id(1), over_quota_job), (assignment_id(2), within_quota_job)],
     )
@@ -35,7 +35,7 @@ async fn only_the_job_that_exceeds_its_disk_quota_is_killed() {
     let stdout = std::fs::read_to_string(node.data_dir.path().join("logs/2/0.1/0.out")).unwrap();
     assert!(is_alive(stdout.trim().parse().unwrap()), "the other job was killed too");
     assert_eq!(node.report_log.exit_causes(assignment_id(2)), []);
-    node.send_desired(Vec::new(), Vec::new()).await;
+    node.send_desired_set(Vec::new(), Vec::new()).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(2))).await;
 }
 
@@ -65,7 +65,7 @@ impl<'a> SmallDisk<'a> {
     }
 
     /// Mounts a file system that cannot punch holes in files.
-    fn mount_without_holes(path: &'a Path) -> SmallDisk<'a> {
+    fn mount_without_hole_punching(path: &'a Path) -> SmallDisk<'a> {
         SmallDisk::mount_with_options(path, "ramfs", "mode=755")
     }
 
@@ -116,10 +116,10 @@ async fn orphaned_scratch_directories_are_removed() {
 }
 
 #[tokio::test]
-async fn logs_are_limited_on_a_file_system_without_holes_as_root() {
+async fn logs_are_limited_on_a_file_system_that_cannot_punch_holes_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let mount_point = tempfile::tempdir().unwrap();
-    let _disk = SmallDisk::mount_without_holes(mount_point.path());
+    let _disk = SmallDisk::mount_without_hole_punching(mount_point.path());
     let mut node =
         TestNode::start_with(DataDirectory::new_in(mount_point.path()), "n1", |_| {}).await;
     // The 500,000 lines take 3.4 MB, which exceeds the limit.

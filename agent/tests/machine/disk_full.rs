@@ -4,7 +4,7 @@
 use crate::machine::disk::SmallDisk;
 use crate::machine::harness::{
     AgentProcess, DataDirectory, ONE_HOUR_MS, ReportLog, TestNode, assignment_from_yaml,
-    assignment_id, desired_entry, desired_set, single_task,
+    assignment_id, desired_entry, desired_set, single_task_chain,
 };
 use std::fs::File;
 use std::io::Write;
@@ -37,7 +37,7 @@ fn exhaust(directory: &Path, resource: DiskResource) {
 
 /// The assignment of a job that waits until its *gate file* exists, and then exits with its
 /// allocation number as the exit code.
-fn gated_job(
+fn gated_assignment(
     allocation: u64,
     gate_dir: &Path,
 ) -> (AssignmentId, yard_agent_shim::launch::Assignment) {
@@ -81,14 +81,14 @@ fn assert_running_jobs_survive_full_disk(resource: DiskResource) {
     let three_tasks =
         Chain(vec![ChainLink { tasks: TaskRange { first: 0, len: 3 }, attempt: AttemptNumber(1) }]);
     let mut entries = vec![
-        run_entry(1, single_task()),
-        run_entry(2, single_task()),
-        run_entry(3, single_task()),
+        run_entry(1, single_task_chain()),
+        run_entry(2, single_task_chain()),
+        run_entry(3, single_task_chain()),
         run_entry(4, three_tasks),
     ];
-    agent.send_desired(
+    agent.send_desired_set(
         &desired_set(Generation(1), entries.clone()),
-        &[1, 2, 3, 4].map(|allocation| gated_job(allocation, gate_dir)),
+        &[1, 2, 3, 4].map(|allocation| gated_assignment(allocation, gate_dir)),
     );
     agent.wait_until(&mut reports, |reports| {
         (1..=4).all(|allocation| reports.started_count(assignment_id(allocation)) == 1)
@@ -106,8 +106,11 @@ fn assert_running_jobs_survive_full_disk(resource: DiskResource) {
     // One desired set cancels job 2 and adds job 5.
     let job_2_entry = &mut entries[1];
     job_2_entry.phase = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 10_000 };
-    entries.push(run_entry(5, single_task()));
-    agent.send_desired(&desired_set(Generation(2), entries.clone()), &[gated_job(5, gate_dir)]);
+    entries.push(run_entry(5, single_task_chain()));
+    agent.send_desired_set(
+        &desired_set(Generation(2), entries.clone()),
+        &[gated_assignment(5, gate_dir)],
+    );
     agent.wait_until(&mut reports, |reports| {
         reports.is_reaped(assignment_id(2)) && reports.is_reaped(assignment_id(5))
     });
@@ -123,8 +126,8 @@ fn assert_running_jobs_survive_full_disk(resource: DiskResource) {
     assert_eq!(causes.len(), 3, "{resource:?}");
 
     std::fs::remove_dir_all(&filler).unwrap();
-    entries.push(run_entry(6, single_task()));
-    agent.send_desired(&desired_set(Generation(3), entries), &[gated_job(6, gate_dir)]);
+    entries.push(run_entry(6, single_task_chain()));
+    agent.send_desired_set(&desired_set(Generation(3), entries), &[gated_assignment(6, gate_dir)]);
     open_gate(gate_dir, 6);
     open_gate(gate_dir, 3);
     agent.wait_until(&mut reports, |reports| {
@@ -155,14 +158,14 @@ fn an_agent_survives_a_failed_write_of_its_lease_file() {
     std::os::unix::fs::symlink("/dev/full", data_dir.path().join("lease")).unwrap();
     let mut agent = AgentProcess::start(data_dir.path());
     agent.grant_lease(ONE_HOUR_MS);
-    let mut entry = run_entry(1, single_task());
-    agent.send_desired(
+    let mut entry = run_entry(1, single_task_chain());
+    agent.send_desired_set(
         &desired_set(Generation(1), vec![entry.clone()]),
         &[(assignment_id(1), assignment_from_yaml("command: 'true'"))],
     );
     agent.grant_lease(ONE_HOUR_MS);
     entry.phase = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 0 };
-    agent.send_desired(&desired_set(Generation(2), vec![entry]), &[]);
+    agent.send_desired_set(&desired_set(Generation(2), vec![entry]), &[]);
     let mut reports = ReportLog::default();
     agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(1)));
     assert_eq!(reports.started_count(assignment_id(1)), 0, "nothing starts without a lease");

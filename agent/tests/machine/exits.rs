@@ -55,7 +55,7 @@ async fn each_task_of_a_chain_has_its_own_index_attempt_and_exit_code() {
         "command: echo $YARD_TASK_INDEX $YARD_ATTEMPT; exit $((YARD_TASK_INDEX % 3))\n\
          array: 0-99",
     );
-    node.send_desired(
+    node.send_desired_set(
         vec![desired_entry(1, chain.clone(), DesiredPhase::Run)],
         vec![(assignment_id(1), job_assignment)],
     )
@@ -82,12 +82,15 @@ async fn recalled_tasks_of_a_chain_never_start() {
     let yaml =
         format!("command: while [ ! -e {} ]; do sleep 0.1; done\narray: 0-3", gate_file.display());
     let mut entry = desired_entry(1, chain, DesiredPhase::Run);
-    node.send_desired(vec![entry.clone()], vec![(assignment_id(1), assignment_from_yaml(&yaml))])
-        .await;
+    node.send_desired_set(
+        vec![entry.clone()],
+        vec![(assignment_id(1), assignment_from_yaml(&yaml))],
+    )
+    .await;
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
     // Recall (take back) the last two tasks of the chain, by allowing only two to start.
-    entry.startable_tasks = 2;
-    node.send_desired(vec![entry], Vec::new()).await;
+    entry.startable_task_count = 2;
+    node.send_desired_set(vec![entry], Vec::new()).await;
     node.wait_until(|reports| reports.recalled_count(assignment_id(1)) == 2).await;
     std::fs::write(&gate_file, "").unwrap();
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
@@ -148,7 +151,7 @@ async fn orphans_of_a_task_do_not_affect_the_next_task() {
         Chain(vec![ChainLink { tasks: TaskRange { first: 0, len: 4 }, attempt: AttemptNumber(1) }]);
     let job_assignment =
         assignment_from_yaml("command: setsid sleep 1000 & exit $YARD_TASK_INDEX\narray: 0-3");
-    node.send_desired(
+    node.send_desired_set(
         vec![desired_entry(1, chain, DesiredPhase::Run)],
         vec![(assignment_id(1), job_assignment)],
     )

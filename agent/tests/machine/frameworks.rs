@@ -3,7 +3,7 @@
 
 use crate::machine::harness::{
     DataDirectory, FIRST_TASK, TestNode, assignment_from_yaml, assignment_id, desired_entry,
-    eventually, single_task,
+    eventually, single_task_chain,
 };
 use std::os::unix::fs::PermissionsExt;
 use yard_agent::driver::DriverOptions;
@@ -22,7 +22,7 @@ const FAKE_FRAMEWORK_SCRIPT: &str = "#!/bin/sh\n\
 
 /// Runs a job as the second node of a gang, and returns its stdout and stderr. `TOOLS` in the job
 /// file stands for the directory of the fake programs.
-async fn logs_of(yaml: &str) -> String {
+async fn run_and_read_logs(yaml: &str) -> String {
     let tools_dir = tempfile::tempdir().unwrap();
     let tools_path = tools_dir.path().display().to_string();
     for name in ["accelerate", "deepspeed"] {
@@ -63,17 +63,17 @@ async fn accelerate_gets_the_gang_arguments_however_it_is_called() {
         "|\n  #!/bin/bash\n  . TOOLS/activate\n  accelerate launch --quiet train.py",
     ] {
         assert_eq!(
-            logs_of(&format!("launch: accelerate\ncommand: {command}")).await,
+            run_and_read_logs(&format!("launch: accelerate\ncommand: {command}")).await,
             expected,
             "{command}"
         );
     }
-    assert_eq!(logs_of("launch: accelerate\ncommand: accelerate env").await, "env \n");
+    assert_eq!(run_and_read_logs("launch: accelerate\ncommand: accelerate env").await, "env \n");
 }
 
 #[tokio::test]
 async fn deepspeed_finds_its_hosts_and_needs_no_ssh() {
-    let logs = logs_of("launch: deepspeed\ncommand: deepspeed train.py --epochs 3").await;
+    let logs = run_and_read_logs("launch: deepspeed\ncommand: deepspeed train.py --epochs 3").await;
     assert_eq!(
         logs,
         "--hostfile deepspeed.hosts --no_ssh --node_rank 1 --master_addr 10.0.0.1 \
@@ -83,13 +83,15 @@ async fn deepspeed_finds_its_hosts_and_needs_no_ssh() {
 
 #[tokio::test]
 async fn a_missing_framework_program_is_named() {
-    let logs = logs_of("launch: deepspeed\nenv: {PATH: /bin}\ncommand: deepspeed train.py").await;
+    let logs =
+        run_and_read_logs("launch: deepspeed\nenv: {PATH: /bin}\ncommand: deepspeed train.py")
+            .await;
     assert!(logs.starts_with("deepspeed: not found on n1: install it there"), "{logs}");
 }
 
 #[tokio::test]
 async fn jax_gets_its_coordinator_variables() {
-    let logs = logs_of("launch: jax\ncommand: env | grep ^JAX_ | sort").await;
+    let logs = run_and_read_logs("launch: jax\ncommand: env | grep ^JAX_ | sort").await;
     assert_eq!(
         logs,
         "JAX_COORDINATOR_ADDRESS=10.0.0.1:20001\nJAX_NUM_PROCESSES=2\nJAX_PROCESS_ID=1\n"
@@ -113,8 +115,8 @@ async fn the_shared_directory_is_removed_with_the_job() {
     let job_assignment =
         Assignment { launch: Some(launch), job_file_json: String::new(), ..job_assignment };
     let mut node = TestNode::start_with(DataDirectory::new(), "n1", |_| ()).await;
-    let entries = vec![desired_entry(1, single_task(), DesiredPhase::Run)];
-    node.send_desired_uncompiled(entries, vec![(assignment_id(1), job_assignment)]).await;
+    let entries = vec![desired_entry(1, single_task_chain(), DesiredPhase::Run)];
+    node.send_desired_set_verbatim(entries, vec![(assignment_id(1), job_assignment)]).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     assert_eq!(node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout), "a\n");
     eventually("the job's shared directory is removed", || {

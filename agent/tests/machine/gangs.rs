@@ -2,7 +2,7 @@
 
 use crate::machine::harness::{
     DataDirectory, FIRST_TASK, TestNode, assignment_from_yaml, assignment_id, desired_entry,
-    eventually, is_alive, parse_variables, single_task,
+    eventually, is_alive, parse_variables, single_task_chain,
 };
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -76,7 +76,7 @@ fn gang_assignment(yaml: &str, node_rank: u32, node_count: u32, ranks_per_node: 
 }
 
 /// The assignment of the first node in a gang of two, with one rank on each.
-fn first_of_two_nodes(yaml: &str) -> Assignment {
+fn first_node_assignment(yaml: &str) -> Assignment {
     let node_rank = 0;
     let node_count = 2;
     let ranks_per_node = 1;
@@ -88,8 +88,8 @@ pub(crate) async fn start_gang(nodes: &mut [TestNode], yaml: &str, ranks_per_nod
     let node_count = nodes.len() as u32;
     for (node_rank, node) in (0..).zip(nodes.iter_mut()) {
         let job_assignment = gang_assignment(yaml, node_rank, node_count, ranks_per_node);
-        node.send_desired(
-            vec![desired_entry(1, single_task(), DesiredPhase::Prepare)],
+        node.send_desired_set(
+            vec![desired_entry(1, single_task_chain(), DesiredPhase::Prepare)],
             vec![(assignment_id(1), job_assignment)],
         )
         .await;
@@ -98,8 +98,11 @@ pub(crate) async fn start_gang(nodes: &mut [TestNode], yaml: &str, ranks_per_nod
         node.wait_until(|reports| reports.is_ready(assignment_id(1))).await;
     }
     for node in nodes.iter_mut() {
-        node.send_desired(vec![desired_entry(1, single_task(), DesiredPhase::Start)], Vec::new())
-            .await;
+        node.send_desired_set(
+            vec![desired_entry(1, single_task_chain(), DesiredPhase::Start)],
+            Vec::new(),
+        )
+        .await;
     }
 }
 
@@ -158,10 +161,10 @@ async fn a_port_in_use_is_not_blamed_on_the_job() {
     // The nodes of a larger gang derive the port independently, so they cannot switch.
     let (_shared_dir, mut nodes) = start_nodes(2).await;
     let yaml = "nodes: 2\nlaunch: torch\ncommand: 'true'";
-    let job_assignment = first_of_two_nodes(yaml);
-    let entry = desired_entry(PORT_TEST_ALLOCATION, single_task(), DesiredPhase::Run);
+    let job_assignment = first_node_assignment(yaml);
+    let entry = desired_entry(PORT_TEST_ALLOCATION, single_task_chain(), DesiredPhase::Run);
     nodes[0]
-        .send_desired(vec![entry], vec![(assignment_id(PORT_TEST_ALLOCATION), job_assignment)])
+        .send_desired_set(vec![entry], vec![(assignment_id(PORT_TEST_ALLOCATION), job_assignment)])
         .await;
     nodes[0].wait_until(|reports| reports.is_reaped(assignment_id(PORT_TEST_ALLOCATION))).await;
     let cause = ExitCause::PrepareFailed(PrepareStep::Barrier);
@@ -218,7 +221,7 @@ async fn a_custom_launcher_runs_on_the_first_node_and_the_others_wait_to_be_stop
     assert_eq!(nodes[1].report_log.exit_causes(assignment_id(1)), []);
     let cause = ExitCause::Exited(0);
     let stop = DesiredPhase::Stop { cause, grace_ms: 1_000 };
-    nodes[1].send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
+    nodes[1].send_desired_set(vec![desired_entry(1, single_task_chain(), stop)], Vec::new()).await;
     nodes[1].wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     assert_eq!(nodes[1].report_log.exit_causes(assignment_id(1)), [ExitCause::Exited(0)]);
 }
@@ -311,9 +314,9 @@ async fn a_rank_is_released_from_a_barrier_even_if_its_shim_is_idle() {
 #[tokio::test]
 async fn mpi_fails_as_a_user_fault_if_shims_cannot_reach_each_other() {
     let mut node = TestNode::start().await;
-    let job_assignment = first_of_two_nodes("nodes: 2\nlaunch: mpi\ncommand: 'true'");
-    node.send_desired(
-        vec![desired_entry(1, single_task(), DesiredPhase::Prepare)],
+    let job_assignment = first_node_assignment("nodes: 2\nlaunch: mpi\ncommand: 'true'");
+    node.send_desired_set(
+        vec![desired_entry(1, single_task_chain(), DesiredPhase::Prepare)],
         vec![(assignment_id(1), job_assignment)],
     )
     .await;
@@ -326,7 +329,7 @@ async fn mpi_fails_as_a_user_fault_if_shims_cannot_reach_each_other() {
 }
 
 #[tokio::test]
-async fn the_exit_code_of_a_failing_mpi_rank_becomes_the_cause_of_the_gang() {
+async fn a_failing_mpi_rank_is_blamed_with_its_own_exit_code() {
     let (shared_dir, mut nodes) = start_nodes_with_mpirun(2).await;
     // Rank 0 creates this file once it runs, and rank 1 then fails.
     let gate_file = shared_dir.path().join("gate");
@@ -343,7 +346,7 @@ async fn the_exit_code_of_a_failing_mpi_rank_becomes_the_cause_of_the_gang() {
     assert_eq!((cause, blamed_local_rank), (ExitCause::Exited(7), Some(0)));
     // Stop the other node, as the coordinator would.
     let stop = DesiredPhase::Stop { cause, grace_ms: 1_000 };
-    nodes[0].send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
+    nodes[0].send_desired_set(vec![desired_entry(1, single_task_chain(), stop)], Vec::new()).await;
     nodes[0].wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     let pid = nodes[0]
         .read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout)

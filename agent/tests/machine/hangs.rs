@@ -5,7 +5,7 @@ use crate::machine::adoption::find_shim_pid;
 use crate::machine::harness::{
     AgentProcess, DataDirectory, ONE_HOUR_MS, ReportLog, TestNode, WAIT_TIMEOUT,
     assignment_from_yaml, assignment_id, desired_entry, desired_set, eventually, is_alive,
-    lease_valid_for, require_cgroups, shim_directory, single_task, test_cgroup_name,
+    lease_valid_for, require_cgroups, shim_directory, single_task_chain, test_cgroup_name,
 };
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -29,7 +29,7 @@ use yard_core::agent::{DesiredAssignment, DesiredPhase};
 
 /// How a process hangs when it accesses a [`HungFileSystem`].
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Hang {
+enum HangKind {
     /// The server never reads the request, so a signal can still kill the process.
     Killable,
     /// The server reads the request, so not even SIGKILL can kill the process.
@@ -41,12 +41,12 @@ struct HungFileSystem {
     mount_point: TempDir,
     should_stop: Arc<AtomicBool>,
     /// Set once the server has read a request that it will not answer.
-    has_request: Arc<AtomicBool>,
+    has_unanswered_request: Arc<AtomicBool>,
     server: Option<JoinHandle<()>>,
 }
 
 impl HungFileSystem {
-    fn mount(hang_kind: Hang) -> HungFileSystem {
+    fn mount(hang_kind: HangKind) -> HungFileSystem {
         assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
         let mut options = File::options();
         options.read(true).write(true).custom_flags(nix::libc::O_NONBLOCK);
@@ -69,15 +69,10 @@ impl HungFileSystem {
             let should_stop = should_stop.clone();
             let has_unanswered_request = has_unanswered_request.clone();
             std::thread::spawn(move || {
-                serve(device, hang_kind, &should_stop, &has_unanswered_request)
+                serve_fuse_requests(device, hang_kind, &should_stop, &has_unanswered_request)
             })
         };
-        HungFileSystem {
-            mount_point,
-            should_stop,
-            has_request: has_unanswered_request,
-            server: Some(server),
-        }
+        HungFileSystem { mount_point, should_stop, has_unanswered_request, server: Some(server) }
     }
 
     fn path(&self) -> &Path {
@@ -101,13 +96,13 @@ impl Drop for HungFileSystem {
 }
 
 /// Runs the FUSE server. Returning closes the device.
-fn serve(
+fn serve_fuse_requests(
     mut device: File,
-    hang_kind: Hang,
+    hang_kind: HangKind,
     should_stop: &AtomicBool,
     has_unanswered_request: &AtomicBool,
 ) {
-    const INIT: u32 = 26;
+    const INIT_OPCODE: u32 = 26;
     let mut request = vec![0; 256 * 1024];
     let mut poll_events = PollFlags::POLLIN;
     while !should_stop.load(Ordering::Relaxed) {
@@ -117,7 +112,7 @@ fn serve(
         }
         let Ok(request_bytes) = device.read(&mut request) else { continue };
         // A request starts with its length (4 bytes), its opcode (4) and its id (8).
-        if request_bytes < 16 || request[4..8] != INIT.to_ne_bytes() {
+        if request_bytes < 16 || request[4..8] != INIT_OPCODE.to_ne_bytes() {
             has_unanswered_request.store(true, Ordering::Relaxed);
             continue;
         }
@@ -132,7 +127,7 @@ fn serve(
         }
         reply.resize(80, 0);
         device.write_all(&reply).unwrap();
-        if hang_kind == Hang::Killable {
+        if hang_kind == HangKind::Killable {
             // Stop reading, so that later requests stay queued in the kernel.
             poll_events = PollFlags::empty();
         }
@@ -141,15 +136,15 @@ fn serve(
 
 #[tokio::test]
 async fn an_unkillable_process_is_reported_and_keeps_its_resources_as_root() {
-    let mut hung_fs = HungFileSystem::mount(Hang::Unkillable);
+    let mut hung_fs = HungFileSystem::mount(HangKind::Unkillable);
     let mut node = TestNode::start().await;
     let yaml = format!("command: [cat, {}/x]", hung_fs.path().display());
     node.start_job(1, &yaml).await;
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
     // Until the server has read its request, the process can still be killed.
-    eventually("the process hangs", || hung_fs.has_request.load(Ordering::Relaxed));
+    eventually("the process hangs", || hung_fs.has_unanswered_request.load(Ordering::Relaxed));
     let stop = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 100 };
-    node.send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
+    node.send_desired_set(vec![desired_entry(1, single_task_chain(), stop)], Vec::new()).await;
     let wait_for_stuck = async {
         loop {
             let (_, statuses) = node.driver.statuses().await.unwrap();
@@ -170,10 +165,10 @@ async fn an_unkillable_process_is_reported_and_keeps_its_resources_as_root() {
     let mut other_job = assignment_from_yaml("command: 'true'");
     other_job.job = JobId(2);
     let entries = vec![
-        desired_entry(1, single_task(), stop),
-        desired_entry(2, single_task(), DesiredPhase::Run),
+        desired_entry(1, single_task_chain(), stop),
+        desired_entry(2, single_task_chain(), DesiredPhase::Run),
     ];
-    node.send_desired(entries, vec![(assignment_id(2), other_job)]).await;
+    node.send_desired_set(entries, vec![(assignment_id(2), other_job)]).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(2))).await;
     assert!(
         !node.report_log.is_reaped(assignment_id(1)),
@@ -195,7 +190,7 @@ async fn ranks_of_a_frozen_shim_are_still_killed() {
         ALLOCATIONS
             .into_iter()
             .zip(phases)
-            .map(|(allocation, phase)| desired_entry(allocation, single_task(), phase))
+            .map(|(allocation, phase)| desired_entry(allocation, single_task_chain(), phase))
             .collect()
     };
     let details_of = |allocation| {
@@ -204,7 +199,7 @@ async fn ranks_of_a_frozen_shim_are_still_killed() {
         (assignment_id(allocation), job_assignment)
     };
     let run_phase = DesiredPhase::Run;
-    node.send_desired(entries_with_phases([run_phase; 3]), ALLOCATIONS.map(details_of).into())
+    node.send_desired_set(entries_with_phases([run_phase; 3]), ALLOCATIONS.map(details_of).into())
         .await;
     node.wait_until(|reports| {
         ALLOCATIONS.iter().all(|allocation| reports.started_count(assignment_id(*allocation)) == 1)
@@ -216,13 +211,17 @@ async fn ranks_of_a_frozen_shim_are_still_killed() {
         kill(Pid::from_raw(shim_pid), Signal::SIGSTOP).unwrap();
         let record_path = shim_directory(node.data_dir.path(), allocation).join("record");
         rank_pids.extend(
-            RecordedState::read(&record_path).unwrap().processes.iter().map(|process| process.pid),
+            RecordedState::read(&record_path)
+                .unwrap()
+                .main_processes
+                .iter()
+                .map(|process| process.pid),
         );
     }
     assert!(rank_pids.len() == 3 && rank_pids.iter().all(|pid| is_alive(*pid)));
     let stop = |cause| DesiredPhase::Stop { cause, grace_ms: 0 };
     let phases = [stop(ExitCause::Cancelled), stop(ExitCause::TimedOut), run_phase];
-    node.send_desired(entries_with_phases(phases), Vec::new()).await;
+    node.send_desired_set(entries_with_phases(phases), Vec::new()).await;
     let mut expired_lease = lease_valid_for(2 * ONE_HOUR_MS);
     expired_lease.fenced_until_ms = yard_agent_sys::boot_ms();
     node.driver.apply_lease(expired_lease).await.unwrap();
@@ -247,19 +246,19 @@ fn ranks_of_a_frozen_shim_of_an_earlier_agent_are_killed() {
     let mut agent = AgentProcess::start(data_dir.path());
     agent.grant_lease(ONE_HOUR_MS);
     let job_assignment = assignment_from_yaml("command: exec sleep 1000");
-    agent.send_desired(
-        &desired_set(Generation(1), vec![desired_entry(1, single_task(), DesiredPhase::Run)]),
+    agent.send_desired_set(
+        &desired_set(Generation(1), vec![desired_entry(1, single_task_chain(), DesiredPhase::Run)]),
         &[(assignment_id(1), job_assignment)],
     );
     agent.wait_until(&mut reports, |reports| reports.started_count(assignment_id(1)) == 1);
     let shim_pid = find_shim_pid(data_dir.path(), 1);
     let record_path = shim_directory(data_dir.path(), 1).join("record");
-    let rank_pid = RecordedState::read(&record_path).unwrap().processes[0].pid;
+    let rank_pid = RecordedState::read(&record_path).unwrap().main_processes[0].pid;
     kill(Pid::from_raw(shim_pid), Signal::SIGSTOP).unwrap();
     agent.kill();
     let mut agent = AgentProcess::start(data_dir.path());
     agent.grant_lease(ONE_HOUR_MS);
-    agent.send_desired(&desired_set(Generation(2), Vec::new()), &[]);
+    agent.send_desired_set(&desired_set(Generation(2), Vec::new()), &[]);
     agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(1)));
     assert!(!is_alive(rank_pid) && !is_alive(shim_pid));
     agent.kill();
@@ -268,13 +267,13 @@ fn ranks_of_a_frozen_shim_of_an_earlier_agent_are_killed() {
 /// The shim hangs when it checks the job's working directory.
 #[tokio::test]
 async fn a_hung_shim_is_killed_when_its_job_is_cancelled_as_root() {
-    let hung_fs = HungFileSystem::mount(Hang::Killable);
+    let hung_fs = HungFileSystem::mount(HangKind::Killable);
     let mut node = TestNode::start().await;
     let mut job_assignment = assignment_from_yaml("command: 'true'");
     job_assignment.submit_dir = Some(hung_fs.path().display().to_string());
     node.start_assignment(1, job_assignment).await;
     let stop = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 0 };
-    node.send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
+    node.send_desired_set(vec![desired_entry(1, single_task_chain(), stop)], Vec::new()).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     node.driver.shutdown().await.unwrap();
 }
@@ -282,16 +281,16 @@ async fn a_hung_shim_is_killed_when_its_job_is_cancelled_as_root() {
 /// The agent kills the rank while the shim is frozen. When the shim resumes, it must report the
 /// stop's cause, and not blame the rank.
 #[tokio::test]
-async fn a_rank_killed_while_its_shim_was_frozen_has_the_cause_of_the_stop() {
+async fn a_rank_killed_while_its_shim_was_frozen_is_reported_as_preempted() {
     let mut node = TestNode::start().await;
     node.start_job(1, "command: exec sleep 1000").await;
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
     let shim_pid = find_shim_pid(node.data_dir.path(), 1);
     let record_path = shim_directory(node.data_dir.path(), 1).join("record");
-    let rank_pid = RecordedState::read(&record_path).unwrap().processes[0].pid;
+    let rank_pid = RecordedState::read(&record_path).unwrap().main_processes[0].pid;
     kill(Pid::from_raw(shim_pid), Signal::SIGSTOP).unwrap();
     let stop = DesiredPhase::Stop { cause: ExitCause::Preempted, grace_ms: 0 };
-    node.send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
+    node.send_desired_set(vec![desired_entry(1, single_task_chain(), stop)], Vec::new()).await;
     eventually("the agent kills the rank", || !is_alive(rank_pid));
     kill(Pid::from_raw(shim_pid), Signal::SIGCONT).unwrap();
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
@@ -328,8 +327,8 @@ fn assert_cleanup_after_cgroup_change(data_dir: &DataDirectory, old_cgroup: &str
     agent.grant_lease(ONE_HOUR_MS);
     let mut job_assignment = assignment_from_yaml("command: sleep 1000 & echo $!; wait");
     job_assignment.job = JobId(1);
-    let run_entries = || vec![desired_entry(1, single_task(), DesiredPhase::Run)];
-    agent.send_desired(
+    let run_entries = || vec![desired_entry(1, single_task_chain(), DesiredPhase::Run)];
+    agent.send_desired_set(
         &desired_set(Generation(1), run_entries()),
         &[(assignment_id(1), job_assignment)],
     );
@@ -341,7 +340,7 @@ fn assert_cleanup_after_cgroup_change(data_dir: &DataDirectory, old_cgroup: &str
     agent.kill();
     let mut agent = AgentProcess::start(data_dir.path());
     agent.grant_lease(ONE_HOUR_MS);
-    agent.send_desired(&desired_set(Generation(2), run_entries()), &[]);
+    agent.send_desired_set(&desired_set(Generation(2), run_entries()), &[]);
     kill(Pid::from_raw(find_shim_pid(data_dir.path(), 1)), Signal::SIGKILL).unwrap();
     agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(1)));
     assert!(!is_alive(child_pid().unwrap()));

@@ -28,7 +28,7 @@ use yard_core::agent::{
 use yard_core::launch;
 
 /// The executable that runs as the shim, and as an agent that tests can kill.
-pub(crate) const TEST_EXECUTABLE: &str = env!("CARGO_BIN_EXE_yard-agent-host");
+pub(crate) const TEST_YARD_EXECUTABLE: &str = env!("CARGO_BIN_EXE_yard-agent-host");
 /// The timeout of every wait. It only detects hangs.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// A lease or grace period that outlasts every test.
@@ -40,7 +40,7 @@ pub(crate) const FIRST_TASK: u32 = 0;
 
 /// The id of an allocation's assignment in node group 0.
 pub(crate) fn assignment_id(allocation: u64) -> AssignmentId {
-    AssignmentId { allocation: AllocationId(allocation), group: 0 }
+    AssignmentId { allocation: AllocationId(allocation), group_index: 0 }
 }
 
 /// The assignment of a single-node job with this job file.
@@ -90,7 +90,7 @@ pub(crate) fn assignment_from_yaml(yaml: &str) -> Assignment {
         gpu_parts: 0,
         feature_level: yard_core::command::FEATURE_LEVEL_MAX,
         launch: None,
-        egress: None,
+        egress_policy_and_gang_addresses: None,
     }
 }
 
@@ -121,7 +121,7 @@ pub(crate) fn desired_entry(
     DesiredAssignment {
         id: assignment_id(allocation),
         job: JOB_ID,
-        startable_tasks: chain.len(),
+        startable_task_count: chain.len(),
         chain,
         phase,
         isolation: Isolation::Fenced,
@@ -133,8 +133,8 @@ pub(crate) fn desired_entry(
 }
 
 /// The chain of one task.
-pub(crate) fn single_task() -> Chain {
-    Chain::one(FIRST_TASK, AttemptNumber(1))
+pub(crate) fn single_task_chain() -> Chain {
+    Chain::of_one_task(FIRST_TASK, AttemptNumber(1))
 }
 
 /// A desired set of the given generation.
@@ -168,7 +168,7 @@ pub(crate) fn driver_options(
     DriverOptions {
         data_directory: data_dir.into(),
         node_name: node_name.into(),
-        yard_executable: TEST_EXECUTABLE.into(),
+        yard_executable: TEST_YARD_EXECUTABLE.into(),
         job_search_path: DriverOptions::DEFAULT_JOB_SEARCH_PATH.into(),
         volume_programs: Vec::new(),
         gang_dir: None,
@@ -180,7 +180,7 @@ pub(crate) fn driver_options(
         dropped_groups: Vec::new(),
         is_managed: false,
         gpu_device_files: GpuDeviceFiles::default(),
-        initial_state: (Fence::NONE, Sequence(0)),
+        initial_fence_and_sequence: (Fence::NONE, Sequence(0)),
         health_checks: None,
         staging: None,
         packages: Default::default(),
@@ -243,7 +243,7 @@ impl DataDirectory {
 
 impl Drop for DataDirectory {
     fn drop(&mut self) {
-        crate::leftovers::kill_below(self.path());
+        crate::leftovers::kill_processes_working_in(self.path());
         let support = detect_cgroups(self.path());
         let parent_cgroups =
             support.v2_root.iter().chain(support.v1_roots.iter().map(|(_, path)| path));
@@ -382,7 +382,7 @@ impl TestNode {
     }
 
     /// Sends the next desired set, with the details of its new assignments.
-    pub(crate) async fn send_desired(
+    pub(crate) async fn send_desired_set(
         &mut self,
         assignments: Vec<DesiredAssignment>,
         details: Vec<(AssignmentId, Assignment)>,
@@ -391,12 +391,12 @@ impl TestNode {
             .into_iter()
             .map(|(id, assignment)| (id, with_launch_spec(assignment)))
             .collect();
-        self.send_desired_uncompiled(assignments, details).await;
+        self.send_desired_set_verbatim(assignments, details).await;
     }
 
     /// Sends a desired set whose details stay as they are, without compiling their job files into
     /// launch specs.
-    pub(crate) async fn send_desired_uncompiled(
+    pub(crate) async fn send_desired_set_verbatim(
         &mut self,
         assignments: Vec<DesiredAssignment>,
         details: Vec<(AssignmentId, Assignment)>,
@@ -415,8 +415,8 @@ impl TestNode {
 
     /// Starts one task of an assignment, as the only assignment of the desired set.
     pub(crate) async fn start_assignment(&mut self, allocation: u64, assignment: Assignment) {
-        let entry = desired_entry(allocation, single_task(), DesiredPhase::Run);
-        self.send_desired(vec![entry], vec![(assignment_id(allocation), assignment)]).await;
+        let entry = desired_entry(allocation, single_task_chain(), DesiredPhase::Run);
+        self.send_desired_set(vec![entry], vec![(assignment_id(allocation), assignment)]).await;
     }
 
     /// Receives and acknowledges reports until the condition holds.
@@ -493,7 +493,9 @@ impl AgentProcess {
     }
 
     pub(crate) fn start_with_cgroup(data_dir: &Path, cgroup: &str) -> AgentProcess {
-        AgentProcess::spawn(Command::new(TEST_EXECUTABLE).arg("agent").arg(data_dir).arg(cgroup))
+        AgentProcess::spawn(
+            Command::new(TEST_YARD_EXECUTABLE).arg("agent").arg(data_dir).arg(cgroup),
+        )
     }
 
     /// Starts an agent with a command that runs it, directly or through `exec`.
@@ -535,7 +537,7 @@ impl AgentProcess {
         self.send_line(&format!("acknowledged {last_sequence}"));
     }
 
-    pub(crate) fn send_desired(
+    pub(crate) fn send_desired_set(
         &mut self,
         desired: &DesiredSet,
         details: &[(AssignmentId, Assignment)],

@@ -1,9 +1,9 @@
 //! Ranks inherit nothing from the agent's process, and are isolated from other attempts.
 
 use crate::machine::harness::{
-    AgentProcess, DataDirectory, FIRST_TASK, ONE_HOUR_MS, ReportLog, TEST_EXECUTABLE, TestNode,
-    assignment_from_yaml, assignment_id, desired_entry, desired_set, eventually, read_log,
-    single_task, test_cgroup_name,
+    AgentProcess, DataDirectory, FIRST_TASK, ONE_HOUR_MS, ReportLog, TEST_YARD_EXECUTABLE,
+    TestNode, assignment_from_yaml, assignment_id, desired_entry, desired_set, eventually,
+    read_log, single_task_chain, test_cgroup_name,
 };
 use std::process::Command;
 use yard_agent_base::logs::{StreamKind, WriterId};
@@ -32,7 +32,7 @@ fn a_rank_inherits_no_process_state_from_the_agent_as_root() {
     let cgroup_name = test_cgroup_name(data_dir.path());
     let mut command = Command::new("/bin/sh");
     command
-        .args(["-c", UNUSUAL_AGENT_SETUP_SCRIPT, "sh", TEST_EXECUTABLE, "agent"])
+        .args(["-c", UNUSUAL_AGENT_SETUP_SCRIPT, "sh", TEST_YARD_EXECUTABLE, "agent"])
         .arg(data_dir.path())
         .arg(cgroup_name);
     let mut agent = AgentProcess::spawn(&mut command);
@@ -42,8 +42,8 @@ fn a_rank_inherits_no_process_state_from_the_agent_as_root() {
     ));
     job_assignment.login = Some("nobody".into());
     agent.grant_lease(ONE_HOUR_MS);
-    agent.send_desired(
-        &desired_set(Generation(1), vec![desired_entry(1, single_task(), DesiredPhase::Run)]),
+    agent.send_desired_set(
+        &desired_set(Generation(1), vec![desired_entry(1, single_task_chain(), DesiredPhase::Run)]),
         &[(assignment_id(1), job_assignment)],
     );
     let mut reports = ReportLog::default();
@@ -121,7 +121,7 @@ async fn temporary_files_are_private_to_each_attempt_as_root() {
     // /tmp instead of a private one.
     let data_dir = DataDirectory::new_traversable();
     let program = data_dir.path().join("program");
-    std::fs::copy(TEST_EXECUTABLE, &program).unwrap();
+    std::fs::copy(TEST_YARD_EXECUTABLE, &program).unwrap();
     let mut node =
         TestNode::start_with(data_dir, "n1", |options| options.yard_executable = program).await;
     let file_name = format!("yard-private-{}", std::process::id());
@@ -152,7 +152,7 @@ async fn only_the_job_enters_its_mount_namespace_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let data_dir = DataDirectory::new_traversable();
     let program = data_dir.path().join("program");
-    std::fs::copy(TEST_EXECUTABLE, &program).unwrap();
+    std::fs::copy(TEST_YARD_EXECUTABLE, &program).unwrap();
     let mut node =
         TestNode::start_with(data_dir, "n1", |options| options.yard_executable = program).await;
     // The shim finds the environment that `prepare` creates in the attempt's private /tmp.
@@ -174,7 +174,7 @@ async fn only_the_job_enters_its_mount_namespace_as_root() {
     let (rank_pid, shim_pid) = pids.split_once(' ').unwrap();
     assert_eq!(mount_namespace(shim_pid), mount_namespace("self"));
     assert_ne!(mount_namespace(rank_pid), mount_namespace("self"));
-    node.send_desired(Vec::new(), Vec::new()).await;
+    node.send_desired_set(Vec::new(), Vec::new()).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     node.driver.shutdown().await.unwrap();
 }
@@ -221,7 +221,7 @@ async fn shared_memory_is_private_to_each_attempt_as_root() {
 }
 
 #[tokio::test]
-async fn a_job_with_the_root_login_fails_unless_the_node_allows_it_as_root() {
+async fn running_a_job_under_uid_0_fails_unless_the_node_allows_it_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let mut node =
         TestNode::start_with(DataDirectory::new(), "n1", |options| options.root_logins.clear())

@@ -2,7 +2,7 @@
 //! job's process tree.
 
 use crate::machine::harness::{
-    FIRST_TASK, ONE_HOUR_MS, TestNode, assignment_id, desired_entry, eventually, single_task,
+    FIRST_TASK, ONE_HOUR_MS, TestNode, assignment_id, desired_entry, eventually, single_task_chain,
 };
 use tempfile::TempDir;
 use yard_agent_base::logs::{StreamKind, WriterId};
@@ -163,7 +163,9 @@ async fn workers_receive_the_stop_signal_and_have_time_to_save() {
             job.read_log(StreamKind::Stdout) == startup_output
         });
         let stop = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: ONE_HOUR_MS };
-        job.node.send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
+        job.node
+            .send_desired_set(vec![desired_entry(1, single_task_chain(), stop)], Vec::new())
+            .await;
         assert_eq!(job.wait_for_exit().await, ExitCause::Cancelled, "{command}");
         assert_eq!(
             job.read_log(StreamKind::Stdout),

@@ -2,7 +2,7 @@
 
 use crate::machine::harness::{
     DataDirectory, FIRST_TASK, JOB_ID, TestNode, assignment_from_yaml, assignment_id,
-    desired_entry, eventually, require_cgroups, single_task,
+    desired_entry, eventually, require_cgroups, single_task_chain,
 };
 use std::net::{TcpListener, TcpStream, UdpSocket};
 use yard_agent_base::cgroup::{CgroupSupport, GpuDeviceFiles, GrantedGpu};
@@ -29,8 +29,8 @@ fn read_cgroup_file(
 }
 
 /// The desired set's entry that runs one task.
-fn running_entry(allocation: u64) -> DesiredAssignment {
-    desired_entry(allocation, single_task(), DesiredPhase::Run)
+fn run_entry(allocation: u64) -> DesiredAssignment {
+    desired_entry(allocation, single_task_chain(), DesiredPhase::Run)
 }
 
 fn assignment_with_cpus(yaml: &str, job_id: u64, cpu_milli: u64) -> Assignment {
@@ -52,7 +52,7 @@ async fn whole_cpus_are_exclusive_as_root() {
             (assignment_id(allocation), assignment_with_cpus(yaml, allocation, 1_000))
         })
         .collect();
-    node.send_desired(vec![running_entry(1), running_entry(2)], details).await;
+    node.send_desired_set(vec![run_entry(1), run_entry(2)], details).await;
     node.wait_until(|reports| {
         reports.started_count(assignment_id(1)) + reports.started_count(assignment_id(2)) == 2
     })
@@ -69,7 +69,7 @@ async fn whole_cpus_are_exclusive_as_root() {
         printed_cpu(1).is_some() && printed_cpu(2).is_some()
     });
     assert_ne!(printed_cpu(1), printed_cpu(2));
-    node.send_desired(Vec::new(), Vec::new()).await;
+    node.send_desired_set(Vec::new(), Vec::new()).await;
     node.wait_until(|reports| {
         reports.is_reaped(assignment_id(1)) && reports.is_reaped(assignment_id(2))
     })
@@ -80,7 +80,7 @@ async fn whole_cpus_are_exclusive_as_root() {
         3,
         cpu_count as u64 * 1_000,
     );
-    node.send_desired(vec![running_entry(3)], vec![(assignment_id(3), all_cpus_job)]).await;
+    node.send_desired_set(vec![run_entry(3)], vec![(assignment_id(3), all_cpus_job)]).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(3))).await;
     let stdout = std::fs::read_to_string(data_dir.join("logs/3/0.1/0.out")).unwrap();
     assert!(!stdout.trim().ends_with(&format!("\t{}", printed_cpu(1).unwrap_or(0))), "{stdout}");
@@ -93,11 +93,11 @@ async fn a_fraction_of_a_cpu_becomes_a_quota_as_root() {
     let JobId(job_id) = JOB_ID;
     let cpu_milli = 500;
     let job_assignment = assignment_with_cpus("command: sleep 1000", job_id, cpu_milli);
-    node.send_desired(vec![running_entry(1)], vec![(assignment_id(1), job_assignment)]).await;
+    node.send_desired_set(vec![run_entry(1)], vec![(assignment_id(1), job_assignment)]).await;
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
     let quota_us = read_cgroup_file(&cgroups, "cpu", "cpu.max", "cpu.cfs_quota_us");
     assert!(quota_us.starts_with("50000"), "{quota_us}");
-    node.send_desired(Vec::new(), Vec::new()).await;
+    node.send_desired_set(Vec::new(), Vec::new()).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
 }
 
@@ -107,7 +107,7 @@ async fn a_job_cannot_exceed_its_memory_limit_by_swapping_as_root() {
     let cgroups = require_cgroups(node.data_dir.path(), &["memory"]);
     let mut job_assignment = assignment_from_yaml("command: sleep 1000");
     job_assignment.amounts.memory_bytes = 64 << 20;
-    node.send_desired(vec![running_entry(1)], vec![(assignment_id(1), job_assignment)]).await;
+    node.send_desired_set(vec![run_entry(1)], vec![(assignment_id(1), job_assignment)]).await;
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
     let memory_limit = read_cgroup_file(&cgroups, "memory", "memory.max", "memory.limit_in_bytes");
     assert_eq!(memory_limit, (64 << 20).to_string());
@@ -120,7 +120,7 @@ async fn a_job_cannot_exceed_its_memory_limit_by_swapping_as_root() {
     // The limit of cgroup v1 covers memory plus swap; that of v2 covers only swap.
     let expected_swap_limit = if v1_root.is_some() { memory_limit } else { "0".into() };
     assert_eq!(swap_limit, expected_swap_limit);
-    node.send_desired(Vec::new(), Vec::new()).await;
+    node.send_desired_set(Vec::new(), Vec::new()).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
 }
 
@@ -130,7 +130,7 @@ async fn a_fork_bomb_is_limited_and_killed_with_its_job_as_root() {
     let cgroups = require_cgroups(node.data_dir.path(), &["pids"]);
     let yaml = "command: 'b() { b | b & }; echo on; b 2>/dev/null; while :; do sleep 1; done'\n\
                 limits: { pids: 64 }";
-    node.send_desired(vec![running_entry(1)], vec![(assignment_id(1), assignment_from_yaml(yaml))])
+    node.send_desired_set(vec![run_entry(1)], vec![(assignment_id(1), assignment_from_yaml(yaml))])
         .await;
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
     let process_count = || {
@@ -140,15 +140,15 @@ async fn a_fork_bomb_is_limited_and_killed_with_its_job_as_root() {
     // In cgroup v1, the shim counts as one more process than the job's limit of 64.
     assert!(process_count() <= 65);
     // Another job still starts.
-    node.send_desired(
-        vec![running_entry(1), running_entry(2)],
+    node.send_desired_set(
+        vec![run_entry(1), run_entry(2)],
         vec![(assignment_id(2), assignment_with_cpus("command: 'true'", 2, 0))],
     )
     .await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(2))).await;
     assert_eq!(node.report_log.exit_causes(assignment_id(2)), [ExitCause::Exited(0)]);
     let stop = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 100 };
-    node.send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
+    node.send_desired_set(vec![desired_entry(1, single_task_chain(), stop)], Vec::new()).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     assert_eq!(cgroups.cgroup_named("1-0").pids(), Vec::<i32>::new());
 }
@@ -185,8 +185,8 @@ async fn a_job_opens_its_own_gpus_and_no_others_as_root() {
         let gpus = granted_uuids.into_iter().zip(0..);
         job_assignment.gpus =
             gpus.map(|(uuid, index)| GrantedGpu { uuid: uuid.into(), index }).collect();
-        node.send_desired(
-            vec![running_entry(allocation)],
+        node.send_desired_set(
+            vec![run_entry(allocation)],
             vec![(assignment_id(allocation), job_assignment)],
         )
         .await;

@@ -7,7 +7,6 @@
 
 mod adoption;
 mod checkpoint;
-mod checks;
 mod cleanup;
 mod commands;
 mod crash_points;
@@ -19,6 +18,7 @@ mod frameworks;
 mod gangs;
 mod hangs;
 mod harness;
+mod health_checks;
 mod isolation;
 mod launcher_signals;
 mod limits;

@@ -2,7 +2,9 @@
 //! install side by side.
 
 use crate::machine::gangs::{start_gang, start_nodes};
-use crate::machine::harness::{FIRST_TASK, TestNode, assignment_id, desired_entry, single_task};
+use crate::machine::harness::{
+    FIRST_TASK, TestNode, assignment_id, desired_entry, single_task_chain,
+};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use yard_agent_base::logs::{StreamKind, WriterId};
@@ -90,7 +92,9 @@ async fn ranks_do_not_wait_for_a_node_whose_only_rank_has_exited() {
         if nodes[0].report_log.exit_causes(assignment_id(1)) == [ExitCause::Exited(1)] {
             // Stop the other node, as the coordinator would.
             let stop = DesiredPhase::Stop { cause: ExitCause::Exited(1), grace_ms: 1_000 };
-            nodes[1].send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
+            nodes[1]
+                .send_desired_set(vec![desired_entry(1, single_task_chain(), stop)], Vec::new())
+                .await;
         }
         // Without that stop, the other rank exits because it has noticed that its peer is gone.
         nodes[1].wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
@@ -137,7 +141,7 @@ async fn ranks_are_bound_to_cpus_as_requested() {
 }
 
 #[tokio::test]
-async fn a_program_linked_against_another_mpi_is_rejected() {
+async fn a_program_linked_against_a_different_mpi_than_configured_is_rejected() {
     let (cause, _, node) =
         run_three_ranks(&build_ring_program("mpich", "other"), "\nlaunch_options: {mpi: openmpi}")
             .await;

@@ -32,7 +32,7 @@ async fn run_preflight(fake_python_script: Option<&str>) -> String {
 }
 
 #[tokio::test]
-async fn the_all_reduce_runs_if_torch_exists_and_avoids_the_ports_of_allocations() {
+async fn the_all_reduce_runs_if_torch_is_installed_and_avoids_the_rendezvous_ports() {
     // The fake `python3` is called twice: with two arguments to check for PyTorch, and with more to
     // run the all-reduce, whose sixth argument is its port.
     let log = run_preflight(Some("[ $# = 2 ] || echo port $6")).await;

@@ -3,7 +3,7 @@
 use crate::machine::harness::{
     AgentProcess, DataDirectory, FIRST_TASK, JOB_ID, ONE_HOUR_MS, ReportLog, TestNode,
     WAIT_TIMEOUT, assignment_from_yaml, assignment_id, desired_entry, desired_set, eventually,
-    is_alive, require_cgroups, shim_directory, single_task,
+    is_alive, require_cgroups, shim_directory, single_task_chain,
 };
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use yard_agent_base::logs::{StreamKind, WriterId};
@@ -45,7 +45,7 @@ async fn prepare_runs_once_before_all_tasks_of_a_chain() {
                 prepare: 'echo made for ${YARD_RANK-nobody} in $PWD by $SEED | tee -a \
                           \"$YARD_JOB_TEMP/made\"'\nenv: {SEED: \"7\"}\narray: 0-2";
     let job_assignment = assignment_from_yaml(yaml);
-    node.send_desired(
+    node.send_desired_set(
         vec![desired_entry(1, chain, DesiredPhase::Run)],
         vec![(assignment_id(1), job_assignment)],
     )
@@ -76,8 +76,8 @@ async fn a_gang_is_ready_once_prepare_has_succeeded() {
         gate_file.display()
     );
     let job_assignment = assignment_from_yaml(&yaml);
-    node.send_desired(
-        vec![desired_entry(1, single_task(), DesiredPhase::Prepare)],
+    node.send_desired_set(
+        vec![desired_entry(1, single_task_chain(), DesiredPhase::Prepare)],
         vec![(assignment_id(1), job_assignment)],
     )
     .await;
@@ -87,7 +87,11 @@ async fn a_gang_is_ready_once_prepare_has_succeeded() {
     node.wait_until(|reports| reports.is_ready(assignment_id(1))).await;
     let pid: i32 = read_prepare_stdout(&node).trim().parse().unwrap();
     assert!(!is_alive(pid), "prepare has exited");
-    node.send_desired(vec![desired_entry(1, single_task(), DesiredPhase::Run)], Vec::new()).await;
+    node.send_desired_set(
+        vec![desired_entry(1, single_task_chain(), DesiredPhase::Run)],
+        Vec::new(),
+    )
+    .await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     assert_eq!(node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout), "ran\n");
 }
@@ -144,7 +148,7 @@ async fn a_job_can_be_stopped_during_prepare() {
     node.start_job(1, yaml).await;
     eventually("prepare has printed its pid", || read_prepare_stdout(&node).ends_with('\n'));
     let phase = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 600_000 };
-    node.send_desired(vec![desired_entry(1, single_task(), phase)], Vec::new()).await;
+    node.send_desired_set(vec![desired_entry(1, single_task_chain(), phase)], Vec::new()).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     assert_eq!(node.report_log.started_count(assignment_id(1)), 0);
     assert!(!is_alive(read_prepare_stdout(&node).trim().parse().unwrap()));
@@ -215,7 +219,7 @@ async fn a_slow_prepare_step_appears_in_the_status() {
     let mut node = TestNode::start().await;
     node.start_job(1, "command: 'true'\nprepare: sleep 1000").await;
     assert_eq!(wait_for_slow_step(&node).await, "prepare");
-    node.send_desired(Vec::new(), Vec::new()).await;
+    node.send_desired_set(Vec::new(), Vec::new()).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
 }
 
@@ -227,7 +231,7 @@ async fn a_readiness_timeout_logs_the_slow_step() {
     // The coordinator stops a gang with this cause if it is not ready in time.
     let cause = ExitCause::PrepareFailed(PrepareStep::Barrier);
     let phase = DesiredPhase::Stop { cause, grace_ms: 0 };
-    node.send_desired(vec![desired_entry(1, single_task(), phase)], Vec::new()).await;
+    node.send_desired_set(vec![desired_entry(1, single_task_chain(), phase)], Vec::new()).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     let prepare_log = node.read_log(FIRST_TASK, WriterId::Prepare, StreamKind::Stderr);
     assert!(prepare_log.starts_with("begun\nprepare: not ready after "), "{prepare_log}");
@@ -241,8 +245,8 @@ fn prepare_steps_are_cleaned_up_after_an_agent_restart_as_root() {
     agent.grant_lease(ONE_HOUR_MS);
     let job_assignment =
         assignment_from_yaml("command: 'true'\nprepare: touch $YARD_JOB_TEMP/begun; sleep 1000");
-    agent.send_desired(
-        &desired_set(Generation(1), vec![desired_entry(1, single_task(), DesiredPhase::Run)]),
+    agent.send_desired_set(
+        &desired_set(Generation(1), vec![desired_entry(1, single_task_chain(), DesiredPhase::Run)]),
         &[(assignment_id(1), job_assignment)],
     );
     let job_dir = data_dir.path().join(format!("jobs/{JOB_ID}"));
@@ -252,7 +256,7 @@ fn prepare_steps_are_cleaned_up_after_an_agent_restart_as_root() {
     agent.kill();
     let mut agent = AgentProcess::start(data_dir.path());
     agent.grant_lease(ONE_HOUR_MS);
-    agent.send_desired(&desired_set(Generation(2), Vec::new()), &[]);
+    agent.send_desired_set(&desired_set(Generation(2), Vec::new()), &[]);
     agent.wait_until(&mut ReportLog::default(), |reports| reports.is_reaped(assignment_id(1)));
     let cgroups = require_cgroups(data_dir.path(), &[]);
     let cgroup_roots = cgroups.v2_root.iter().chain(cgroups.v1_roots.iter().map(|(_, path)| path));

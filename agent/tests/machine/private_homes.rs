@@ -1,7 +1,7 @@
 //! Working directories below home directories that only their owners can access.
 
 use crate::machine::harness::{
-    DataDirectory, FIRST_TASK, TEST_EXECUTABLE, TestNode, assignment_from_yaml, assignment_id,
+    DataDirectory, FIRST_TASK, TEST_YARD_EXECUTABLE, TestNode, assignment_from_yaml, assignment_id,
     desired_entry,
 };
 use std::fs::{self, Permissions};
@@ -31,7 +31,7 @@ async fn a_job_runs_in_a_home_that_root_cannot_access_as_root() {
     let drop_capabilities = "setpriv --bounding-set=-dac_override,-dac_read_search";
     fs::write(
         &restricted_program,
-        format!("#!/bin/sh\nexec {drop_capabilities} {TEST_EXECUTABLE} \"$@\"\n"),
+        format!("#!/bin/sh\nexec {drop_capabilities} {TEST_YARD_EXECUTABLE} \"$@\"\n"),
     )
     .unwrap();
     fs::set_permissions(&restricted_program, Permissions::from_mode(0o755)).unwrap();
@@ -47,11 +47,11 @@ async fn a_job_runs_in_a_home_that_root_cannot_access_as_root() {
         (3, 0, "gone", ExitCause::PrepareFailed(PrepareStep::Workdir)),
         (4, 1, "gone", ExitCause::PrepareFailed(PrepareStep::Workdir)),
     ] {
-        let chain = Chain::one(task, AttemptNumber(1));
+        let chain = Chain::of_one_task(task, AttemptNumber(1));
         let mut job_assignment = assignment_from_yaml("command: pwd");
         job_assignment.login = Some("nobody".into());
         job_assignment.submit_dir = Some(home.join(submit_dir_name).display().to_string());
-        node.send_desired(
+        node.send_desired_set(
             vec![desired_entry(allocation, chain, DesiredPhase::Run)],
             vec![(assignment_id(allocation), job_assignment)],
         )

@@ -2,13 +2,13 @@
 
 use crate::machine::harness::{
     FIRST_TASK, TestNode, assignment_from_yaml, assignment_id, desired_entry, parse_variables,
-    single_task,
+    single_task_chain,
 };
 use std::fs::Permissions;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use yard_agent_base::cgroup::GrantedGpu;
 use yard_agent_base::logs::{StreamKind, WriterId};
-use yard_agent_shim::launch::TaskIndexRun;
+use yard_agent_shim::launch::DisplayIndexRange;
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_common::id::{AttemptNumber, TaskRange};
@@ -102,14 +102,14 @@ async fn a_task_of_an_array_with_gaps_receives_its_user_visible_index() {
     let mut node = TestNode::start().await;
     let command = "['/bin/sh', -c, 'echo $0 $YARD_TASK_INDEX', '${YARD_TASK_INDEX}']";
     let mut job_assignment = assignment_from_yaml(&format!("array: 5,10\ncommand: {command}"));
-    let index_mapping = |position, display_index| TaskIndexRun {
+    let index_mapping = |position, display_index| DisplayIndexRange {
         positions: TaskRange::one(position),
         first_display_index: display_index,
     };
     job_assignment.display_indexes = vec![index_mapping(0, 5), index_mapping(1, 10)];
     let tasks = TaskRange { first: 0, len: 2 };
     let chain = Chain(vec![ChainLink { tasks, attempt: AttemptNumber(1) }]);
-    node.send_desired(
+    node.send_desired_set(
         vec![desired_entry(1, chain, DesiredPhase::Run)],
         vec![(assignment_id(1), job_assignment)],
     )
@@ -191,15 +191,18 @@ async fn an_uncompiled_job_file_from_an_older_coordinator_runs() {
     let mut node = TestNode::start().await;
     let mut job_assignment = assignment_from_yaml("command: [echo, '${YARD_RANK}']");
     let entries_for =
-        |allocation| vec![desired_entry(allocation, single_task(), DesiredPhase::Run)];
-    node.send_desired_uncompiled(entries_for(1), vec![(assignment_id(1), job_assignment.clone())])
-        .await;
+        |allocation| vec![desired_entry(allocation, single_task_chain(), DesiredPhase::Run)];
+    node.send_desired_set_verbatim(
+        entries_for(1),
+        vec![(assignment_id(1), job_assignment.clone())],
+    )
+    .await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     assert_eq!(node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout), "0\n");
     // A job file with an unknown field, as from a newer version, fails without blaming the job.
     job_assignment.job_file_json =
         job_assignment.job_file_json.replacen('{', "{\"of_later\": 1,", 1);
-    node.send_desired_uncompiled(entries_for(2), vec![(assignment_id(2), job_assignment)]).await;
+    node.send_desired_set_verbatim(entries_for(2), vec![(assignment_id(2), job_assignment)]).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(2))).await;
     let cause = ExitCause::PrepareFailed(PrepareStep::Code);
     assert_eq!(node.report_log.exit_causes(assignment_id(2)), [cause]);

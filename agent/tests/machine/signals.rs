@@ -2,7 +2,7 @@
 
 use crate::machine::harness::{
     FIRST_TASK, ONE_HOUR_MS, TestNode, assignment_id, desired_entry, eventually, read_log,
-    single_task,
+    single_task_chain,
 };
 use yard_agent_base::logs::{StreamKind, WriterId};
 use yard_common::ExitCause;
@@ -44,7 +44,7 @@ const TWO_WORKERS_JOB_YAML: &str = r#"command: |
 /// Runs a job until `worker_count` workers have printed `on`, and then preempts it. Returns the
 /// exit status of its main process, and the sorted lines that the job printed after the stop
 /// signal.
-async fn run_and_stop(yaml: &str, worker_count: usize) -> (ExitCause, Vec<String>) {
+async fn run_and_preempt(yaml: &str, worker_count: usize) -> (ExitCause, Vec<String>) {
     let mut node = TestNode::start().await;
     node.start_job(1, yaml).await;
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
@@ -54,7 +54,7 @@ async fn run_and_stop(yaml: &str, worker_count: usize) -> (ExitCause, Vec<String
         read_stdout().lines().filter(|line| *line == "on").count() == worker_count
     });
     let stop = DesiredPhase::Stop { cause: ExitCause::Preempted, grace_ms: ONE_HOUR_MS };
-    node.send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
+    node.send_desired_set(vec![desired_entry(1, single_task_chain(), stop)], Vec::new()).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     let (cause, status, _) = node.report_log.exits(assignment_id(1))[0];
     assert_eq!(cause, ExitCause::Preempted);
@@ -66,7 +66,7 @@ async fn run_and_stop(yaml: &str, worker_count: usize) -> (ExitCause, Vec<String
 
 #[tokio::test]
 async fn the_stop_signal_terminates_a_shell_and_reaches_its_foreground_child() {
-    let (status, lines) = run_and_stop(SHELL_JOB_YAML, 1).await;
+    let (status, lines) = run_and_preempt(SHELL_JOB_YAML, 1).await;
     assert_eq!(
         (status, lines),
         (ExitCause::Signaled(nix::libc::SIGTERM), vec!["worker".to_string()])
@@ -76,7 +76,7 @@ async fn the_stop_signal_terminates_a_shell_and_reaches_its_foreground_child() {
 #[tokio::test]
 async fn signaling_all_processes_reaches_the_shell_and_its_child() {
     let yaml = format!("{SHELL_JOB_YAML}stop: {{ to: all }}\n");
-    let (status, lines) = run_and_stop(&yaml, 1).await;
+    let (status, lines) = run_and_preempt(&yaml, 1).await;
     // The shell exits immediately, and its child still gets the grace period.
     assert_eq!(
         (status, lines),
@@ -86,15 +86,15 @@ async fn signaling_all_processes_reaches_the_shell_and_its_child() {
 
 #[tokio::test]
 async fn a_program_has_time_to_stop_its_workers() {
-    let (status, lines) = run_and_stop(TWO_WORKERS_JOB_YAML, 2).await;
+    let (status, lines) = run_and_preempt(TWO_WORKERS_JOB_YAML, 2).await;
     assert_eq!(status, ExitCause::Exited(0));
     assert_eq!(lines, ["saved", "worker SIGUSR1", "worker SIGUSR1"]);
 }
 
 #[tokio::test]
-async fn signaling_all_processes_stops_workers_without_their_parent() {
+async fn signaling_all_processes_reaches_workers_directly() {
     let yaml = format!("{TWO_WORKERS_JOB_YAML}stop: {{ to: all }}\nenv: {{ ASKED: '1' }}\n");
-    let (status, lines) = run_and_stop(&yaml, 2).await;
+    let (status, lines) = run_and_preempt(&yaml, 2).await;
     assert_eq!(status, ExitCause::Exited(0));
     assert_eq!(lines, ["saved", "worker SIGTERM", "worker SIGTERM"]);
 }

@@ -3,7 +3,7 @@
 
 use crate::machine::harness::{
     DataDirectory, FIRST_TASK, TestNode, WAIT_TIMEOUT, assignment_from_yaml, assignment_id,
-    desired_entry, eventually, shim_directory, single_task,
+    desired_entry, eventually, shim_directory, single_task_chain,
 };
 use tokio::sync::mpsc::{self, Receiver};
 use tokio::time::timeout;
@@ -25,7 +25,7 @@ const SAVE_TIMEOUT_AFTER_STOP_MS: u64 = 120_000;
 
 /// Starts a node for which the test acts as the staging service, which fetches and saves data.
 /// Returns the node, and the receiver of the driver's staging requests.
-async fn start_staging_node(data_dir: DataDirectory) -> (TestNode, Receiver<StageRequest>) {
+async fn start_node_with_staging(data_dir: DataDirectory) -> (TestNode, Receiver<StageRequest>) {
     let (request_tx, requests) = mpsc::channel(16);
     let enable_staging = |options: &mut DriverOptions| {
         options.staging = Some(StagingOptions { has_stages: needs_staging, queue: request_tx })
@@ -51,7 +51,7 @@ async fn complete_save_request(node: &mut TestNode, requests: &mut Receiver<Stag
 
 #[tokio::test]
 async fn a_job_runs_after_staging_and_is_removed_after_its_data_is_released() {
-    let (mut old_node, mut requests) = start_staging_node(DataDirectory::new()).await;
+    let (mut old_node, mut requests) = start_node_with_staging(DataDirectory::new()).await;
     old_node.start_job(1, STAGED_JOB_YAML).await;
     assert_eq!(next_request(&mut requests).await, StageRequest::Fetch(assignment_id(1)));
     let shim_dir = shim_directory(old_node.data_dir.path(), 1);
@@ -68,7 +68,7 @@ async fn a_job_runs_after_staging_and_is_removed_after_its_data_is_released() {
     // If the agent stops before the release is confirmed, the next agent repeats the request.
     let TestNode { data_dir, driver, .. } = old_node;
     driver.shutdown().await.unwrap();
-    let (new_node, mut requests) = start_staging_node(data_dir).await;
+    let (new_node, mut requests) = start_node_with_staging(data_dir).await;
     assert_eq!(next_request(&mut requests).await, StageRequest::Release(assignment_id(1)));
     assert!(shim_dir.exists());
     new_node.driver.report_stages_released(assignment_id(1)).await.unwrap();
@@ -78,12 +78,12 @@ async fn a_job_runs_after_staging_and_is_removed_after_its_data_is_released() {
 
 #[tokio::test]
 async fn a_cancelled_job_does_not_wait_for_its_fetch() {
-    let (mut node, mut requests) = start_staging_node(DataDirectory::new()).await;
+    let (mut node, mut requests) = start_node_with_staging(DataDirectory::new()).await;
     node.start_job(1, STAGED_JOB_YAML).await;
     assert_eq!(next_request(&mut requests).await, StageRequest::Fetch(assignment_id(1)));
     // A long grace period must not delay the cancellation.
     let phase = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 600_000 };
-    node.send_desired(vec![desired_entry(1, single_task(), phase)], Vec::new()).await;
+    node.send_desired_set(vec![desired_entry(1, single_task_chain(), phase)], Vec::new()).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     assert_eq!(next_request(&mut requests).await, StageRequest::Release(assignment_id(1)));
     // A late staging result starts nothing.
@@ -103,7 +103,7 @@ async fn a_cancelled_job_does_not_wait_for_its_fetch() {
 
 #[tokio::test]
 async fn a_staging_failure_is_reported() {
-    let (mut node, mut requests) = start_staging_node(DataDirectory::new()).await;
+    let (mut node, mut requests) = start_node_with_staging(DataDirectory::new()).await;
     node.start_job(1, STAGED_JOB_YAML).await;
     assert_eq!(next_request(&mut requests).await, StageRequest::Fetch(assignment_id(1)));
     let failure = StartFailure { step: PrepareStep::Mount, reason: "no such share".into() };
@@ -125,7 +125,7 @@ async fn a_staging_failure_is_reported() {
 /// Saving resumes after an agent restart, and a cancellation shortens its deadline.
 #[tokio::test]
 async fn a_job_is_reaped_only_after_its_outputs_are_saved() {
-    let (mut old_node, mut requests) = start_staging_node(DataDirectory::new()).await;
+    let (mut old_node, mut requests) = start_node_with_staging(DataDirectory::new()).await;
     old_node.start_job(1, STAGED_JOB_YAML).await;
     assert_eq!(next_request(&mut requests).await, StageRequest::Fetch(assignment_id(1)));
     old_node.driver.report_fetch_result(assignment_id(1), Ok(())).await.unwrap();
@@ -135,11 +135,11 @@ async fn a_job_is_reaped_only_after_its_outputs_are_saved() {
         .wait_until(|reports| reports.exit_causes(assignment_id(1)) == [ExitCause::Exited(0)])
         .await;
     let phase = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 0 };
-    old_node.send_desired(vec![desired_entry(1, single_task(), phase)], Vec::new()).await;
+    old_node.send_desired_set(vec![desired_entry(1, single_task_chain(), phase)], Vec::new()).await;
     assert_eq!(next_request(&mut requests).await, save_request(SAVE_TIMEOUT_AFTER_STOP_MS));
     let TestNode { data_dir, driver, .. } = old_node;
     driver.shutdown().await.unwrap();
-    let (mut new_node, mut requests) = start_staging_node(data_dir).await;
+    let (mut new_node, mut requests) = start_node_with_staging(data_dir).await;
     assert!(matches!(next_request(&mut requests).await, StageRequest::Save { .. }));
     let (_, statuses) = new_node.driver.statuses().await.unwrap();
     assert_eq!(statuses[0].state, AssignmentState::Exited);
@@ -159,7 +159,7 @@ async fn a_job_is_reaped_only_after_its_outputs_are_saved() {
 /// While an agent shuts down, tasks may still exit after its staging service has stopped.
 #[tokio::test]
 async fn the_next_agent_saves_outputs_that_a_stopping_agent_could_not() {
-    let (mut old_node, mut requests) = start_staging_node(DataDirectory::new()).await;
+    let (mut old_node, mut requests) = start_node_with_staging(DataDirectory::new()).await;
     old_node.start_job(1, STAGED_JOB_YAML).await;
     assert_eq!(next_request(&mut requests).await, StageRequest::Fetch(assignment_id(1)));
     // Stop the staging service.
@@ -168,26 +168,26 @@ async fn the_next_agent_saves_outputs_that_a_stopping_agent_could_not() {
     old_node.wait_until(|reports| !reports.exit_causes(assignment_id(1)).is_empty()).await;
     let TestNode { data_dir, driver, .. } = old_node;
     driver.shutdown().await.unwrap();
-    let (new_node, mut requests) = start_staging_node(data_dir).await;
+    let (new_node, mut requests) = start_node_with_staging(data_dir).await;
     assert!(matches!(next_request(&mut requests).await, StageRequest::Save { .. }));
     new_node.driver.shutdown().await.unwrap();
 }
 
 #[tokio::test]
 async fn a_recalled_task_does_not_wait_for_staging() {
-    let (mut node, mut requests) = start_staging_node(DataDirectory::new()).await;
+    let (mut node, mut requests) = start_node_with_staging(DataDirectory::new()).await;
     let chain =
         Chain(vec![ChainLink { tasks: TaskRange { first: 0, len: 3 }, attempt: AttemptNumber(1) }]);
     let mut entry = desired_entry(1, chain, DesiredPhase::Run);
-    node.send_desired(
+    node.send_desired_set(
         vec![entry.clone()],
         vec![(assignment_id(1), assignment_from_yaml(STAGED_JOB_YAML))],
     )
     .await;
     assert_eq!(next_request(&mut requests).await, StageRequest::Fetch(assignment_id(1)));
     // Recall (take back) the last two tasks of the chain, by allowing only one to start.
-    entry.startable_tasks = 1;
-    node.send_desired(vec![entry], Vec::new()).await;
+    entry.startable_task_count = 1;
+    node.send_desired_set(vec![entry], Vec::new()).await;
     node.wait_until(|reports| reports.recalled_count(assignment_id(1)) == 2).await;
     node.driver.report_fetch_result(assignment_id(1), Ok(())).await.unwrap();
     complete_save_request(&mut node, &mut requests).await;
@@ -198,7 +198,7 @@ async fn a_recalled_task_does_not_wait_for_staging() {
 
 #[tokio::test]
 async fn a_readiness_timeout_logs_the_slow_stage() {
-    let (mut node, mut requests) = start_staging_node(DataDirectory::new()).await;
+    let (mut node, mut requests) = start_node_with_staging(DataDirectory::new()).await;
     node.start_job(1, STAGED_JOB_YAML).await;
     assert_eq!(next_request(&mut requests).await, StageRequest::Fetch(assignment_id(1)));
     let started_wall_ms = 5;
@@ -206,7 +206,7 @@ async fn a_readiness_timeout_logs_the_slow_stage() {
     // The coordinator stops a gang with this cause if it is not ready in time.
     let cause = ExitCause::PrepareFailed(PrepareStep::Barrier);
     let phase = DesiredPhase::Stop { cause, grace_ms: 0 };
-    node.send_desired(vec![desired_entry(1, single_task(), phase)], Vec::new()).await;
+    node.send_desired_set(vec![desired_entry(1, single_task_chain(), phase)], Vec::new()).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     let prepare_log = node.read_log(FIRST_TASK, WriterId::Prepare, StreamKind::Stderr);
     assert!(

@@ -4,7 +4,7 @@
 use crate::machine::harness::{
     AgentProcess, DataDirectory, ONE_HOUR_MS, ReportLog, assignment_from_yaml, assignment_id,
     desired_entry, desired_set, detect_cgroups, eventually, is_alive, require_cgroups,
-    shim_directory, single_task,
+    shim_directory, single_task_chain,
 };
 use std::path::{Path, PathBuf};
 use yard_agent::limits::standby_shim_count;
@@ -24,7 +24,7 @@ fn child_pids(pid: u32) -> Vec<i32> {
 }
 
 /// Waits until all standby shims run, and returns their pids.
-fn wait_for_standbys(agent: &AgentProcess) -> Vec<i32> {
+fn wait_for_standby_shims(agent: &AgentProcess) -> Vec<i32> {
     let mut pids = Vec::new();
     eventually("all standby shims are running", || {
         pids = child_pids(agent.pid());
@@ -51,9 +51,9 @@ fn run_job(
     // The job runs until this file exists, so that its shim can be found.
     let gate_file = data_dir.join(format!("gate-{allocation}"));
     let yaml = format!("command: 'while [ ! -e {} ]; do sleep 0.1; done'", gate_file.display());
-    let entry = desired_entry(allocation, single_task(), DesiredPhase::Run);
+    let entry = desired_entry(allocation, single_task_chain(), DesiredPhase::Run);
     let generation = Generation(allocation);
-    agent.send_desired(
+    agent.send_desired_set(
         &desired_set(generation, vec![entry]),
         &[(assignment_id(allocation), assignment_from_yaml(&yaml))],
     );
@@ -79,7 +79,7 @@ fn a_job_gets_a_standby_shim() {
     // Retry, since the agent does not wait for a standby shim that is still starting.
     eventually("a job gets a standby shim", || {
         allocation += 1;
-        let standby_pids = wait_for_standbys(&agent);
+        let standby_pids = wait_for_standby_shims(&agent);
         let shim_pid = run_job(&mut agent, &mut reports, data_dir.path(), allocation);
         standby_pids.contains(&shim_pid)
     });
@@ -93,14 +93,14 @@ fn jobs_run_after_the_standby_shims_were_killed() {
     agent.grant_lease(ONE_HOUR_MS);
     let mut reports = ReportLog::default();
     for allocation in 1..=3 {
-        for pid in wait_for_standbys(&agent) {
+        for pid in wait_for_standby_shims(&agent) {
             let standby_pid = nix::unistd::Pid::from_raw(pid);
             nix::sys::signal::kill(standby_pid, nix::sys::signal::Signal::SIGKILL).unwrap();
             eventually("the standby shim has exited", || !is_alive(pid));
         }
         run_job(&mut agent, &mut reports, data_dir.path(), allocation);
     }
-    wait_for_standbys(&agent);
+    wait_for_standby_shims(&agent);
     agent.kill();
 }
 
@@ -108,11 +108,11 @@ fn jobs_run_after_the_standby_shims_were_killed() {
 fn standby_shims_exit_with_their_agent_as_root() {
     let data_dir = DataDirectory::new();
     let agent = AgentProcess::start(data_dir.path());
-    let standby_pids = wait_for_standbys(&agent);
+    let standby_pids = wait_for_standby_shims(&agent);
     agent.kill();
     eventually("the standby shims have exited", || !standby_pids.iter().any(|pid| is_alive(*pid)));
     let agent = AgentProcess::start(data_dir.path());
-    wait_for_standbys(&agent);
+    wait_for_standby_shims(&agent);
     let hierarchy_count = require_cgroups(data_dir.path(), &[]).v1_roots.len();
     assert_eq!(
         count_standby_cgroups(data_dir.path()),
@@ -142,13 +142,13 @@ fn job_cgroups_are_removed_after_the_shim_exits_as_root() {
     let mut reports = ReportLog::default();
     let cgroups = require_cgroups(data_dir.path(), &[]);
     run_job(&mut agent, &mut reports, data_dir.path(), 1);
-    agent.send_desired(&desired_set(Generation(2), Vec::new()), &[]);
+    agent.send_desired_set(&desired_set(Generation(2), Vec::new()), &[]);
     eventually("the job cgroups are removed", || job_cgroups(data_dir.path()).is_empty());
     // The cgroups of a job that an earlier agent started are removed too.
     let gate_file = data_dir.path().join("gate");
     let yaml = format!("command: 'while [ ! -e {} ]; do sleep 0.1; done'", gate_file.display());
-    let entry = desired_entry(3, single_task(), DesiredPhase::Run);
-    agent.send_desired(
+    let entry = desired_entry(3, single_task_chain(), DesiredPhase::Run);
+    agent.send_desired_set(
         &desired_set(Generation(3), vec![entry]),
         &[(assignment_id(3), assignment_from_yaml(&yaml))],
     );
@@ -159,7 +159,7 @@ fn job_cgroups_are_removed_after_the_shim_exits_as_root() {
     let mut agent = AgentProcess::start(data_dir.path());
     std::fs::write(gate_file, "").unwrap();
     agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(3)));
-    agent.send_desired(&desired_set(Generation(4), Vec::new()), &[]);
+    agent.send_desired_set(&desired_set(Generation(4), Vec::new()), &[]);
     eventually("the job cgroups are removed", || job_cgroups(data_dir.path()).is_empty());
     agent.shutdown();
     // A cgroup that a dead agent left behind is removed too.

@@ -14,7 +14,7 @@ const REOPEN_STREAMS_SCRIPT: &str = "echo a; echo b > /dev/stdout; echo c | tee 
                      echo d > /proc/self/fd/2; sh -c 'echo e > /dev/stdout'; echo f";
 
 #[tokio::test]
-async fn reopened_streams_append_for_any_user_as_root() {
+async fn reopening_stdout_or_stderr_appends_to_the_log_for_any_user_as_root() {
     let mut node = TestNode::start().await;
     // Let other users traverse the directory.
     let mode = std::os::unix::fs::PermissionsExt::from_mode(0o711);
@@ -69,7 +69,7 @@ async fn a_shim_uses_one_inotify_instance_for_all_its_tasks() {
         assignment_from_yaml("command: 'grep -h ^inotify /proc/$PPID/fdinfo/*'\narray: 0-4");
     let tasks = TaskRange { first: 0, len: TASK_COUNT };
     let chain = Chain(vec![ChainLink { tasks, attempt: AttemptNumber(1) }]);
-    node.send_desired(
+    node.send_desired_set(
         vec![desired_entry(1, chain, DesiredPhase::Run)],
         vec![(assignment_id(1), job_assignment)],
     )

@@ -3,7 +3,7 @@
 use crate::machine::harness::{
     AgentProcess, DataDirectory, FIRST_TASK, ONE_HOUR_MS, ReportLog, TestNode,
     assignment_from_yaml, assignment_id, desired_entry, desired_set, eventually, is_alive,
-    lease_valid_for, single_task,
+    lease_valid_for, single_task_chain,
 };
 use yard_agent_base::logs::{StreamKind, WriterId};
 use yard_common::ExitCause;
@@ -27,8 +27,11 @@ async fn a_rank_that_exits_cleanly_on_the_stop_signal_is_reported_as_cancelled()
     eventually("the trap is set", || {
         node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout) == "on\n"
     });
-    node.send_desired(vec![desired_entry(1, single_task(), cancel_phase(ONE_HOUR_MS))], Vec::new())
-        .await;
+    node.send_desired_set(
+        vec![desired_entry(1, single_task_chain(), cancel_phase(ONE_HOUR_MS))],
+        Vec::new(),
+    )
+    .await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     let process_status = Some(ExitCause::Exited(0));
     let blamed_rank = None;
@@ -52,7 +55,11 @@ async fn a_rank_that_ignores_the_stop_signal_is_killed_with_its_children() {
     let read_stdout = || node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout);
     eventually("the daemon runs", || read_stdout().ends_with('\n'));
     let daemon_pid = read_stdout().trim().parse().unwrap();
-    node.send_desired(vec![desired_entry(1, single_task(), cancel_phase(100))], Vec::new()).await;
+    node.send_desired_set(
+        vec![desired_entry(1, single_task_chain(), cancel_phase(100))],
+        Vec::new(),
+    )
+    .await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     let process_status = Some(ExitCause::Signaled(nix::libc::SIGKILL));
     let blamed_rank = Some(0);
@@ -68,7 +75,7 @@ async fn an_assignment_that_leaves_the_desired_set_is_removed_completely() {
     let mut node = TestNode::start().await;
     node.start_job(1, "command: sleep 1000").await;
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
-    node.send_desired(Vec::new(), Vec::new()).await;
+    node.send_desired_set(Vec::new(), Vec::new()).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     let (_, statuses) = node.driver.statuses().await.unwrap();
     assert_eq!(statuses, []);
@@ -82,12 +89,12 @@ fn the_shim_kills_its_ranks_at_the_lease_deadline() {
     let data_dir = DataDirectory::new();
     let mut agent = AgentProcess::start(data_dir.path());
     let desired: DesiredSet =
-        desired_set(Generation(1), vec![desired_entry(1, single_task(), DesiredPhase::Run)]);
+        desired_set(Generation(1), vec![desired_entry(1, single_task_chain(), DesiredPhase::Run)]);
     // The first lease has a long fence time, as with a single coordinator. The second has a short
     // one, as with several coordinators, and so moves the kill deadline earlier.
     let lease_ms = 2_000;
     agent.grant_lease_with_fence_time(lease_ms, ONE_HOUR_MS);
-    agent.send_desired(
+    agent.send_desired_set(
         &desired,
         &[(assignment_id(1), assignment_from_yaml("command: echo $$; exec sleep 1000"))],
     );
@@ -97,10 +104,10 @@ fn the_shim_kills_its_ranks_at_the_lease_deadline() {
     agent.grant_lease(kill_delay_ms);
     // Once a second job has started, the agent has processed that lease.
     let entries = vec![
-        desired_entry(1, single_task(), DesiredPhase::Run),
-        desired_entry(2, single_task(), DesiredPhase::Run),
+        desired_entry(1, single_task_chain(), DesiredPhase::Run),
+        desired_entry(2, single_task_chain(), DesiredPhase::Run),
     ];
-    agent.send_desired(
+    agent.send_desired_set(
         &desired_set(Generation(2), entries),
         &[(assignment_id(2), assignment_from_yaml("command: 'true'"))],
     );
@@ -170,7 +177,7 @@ async fn no_rank_starts_without_a_lease() {
     let driver = yard_agent::driver::Driver::start(options).await.unwrap();
     let mut report_rx = driver.report_connected(Sequence(0)).await.unwrap();
     let desired =
-        desired_set(Generation(1), vec![desired_entry(1, single_task(), DesiredPhase::Run)]);
+        desired_set(Generation(1), vec![desired_entry(1, single_task_chain(), DesiredPhase::Run)]);
     driver
         .apply_desired_set(
             desired,
@@ -185,7 +192,10 @@ async fn no_rank_starts_without_a_lease() {
     };
     eventually("the shim is prepared", is_prepared);
     let shim_record = yard_agent_shim::shim::record::RecordedState::read(&record_path).unwrap();
-    assert!(!shim_record.has_received_start && shim_record.starting_count == 0, "{shim_record:?}");
+    assert!(
+        !shim_record.has_received_start && shim_record.started_or_starting_count == 0,
+        "{shim_record:?}"
+    );
     driver.apply_lease(crate::machine::harness::lease_valid_for(ONE_HOUR_MS)).await.unwrap();
     let mut reports = ReportLog::default();
     while !reports.is_reaped(assignment_id(1)) {
@@ -199,9 +209,9 @@ async fn run_past_time_limit(yaml: &str) -> ExitCause {
     let mut node = TestNode::start().await;
     let entry = DesiredAssignment {
         time_limit_ms: Some(1),
-        ..desired_entry(1, single_task(), DesiredPhase::Run)
+        ..desired_entry(1, single_task_chain(), DesiredPhase::Run)
     };
-    node.send_desired(vec![entry], vec![(assignment_id(1), assignment_from_yaml(yaml))]).await;
+    node.send_desired_set(vec![entry], vec![(assignment_id(1), assignment_from_yaml(yaml))]).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     node.report_log.exit_causes(assignment_id(1))[0]
 }
@@ -224,15 +234,15 @@ async fn an_extended_time_limit_applies_to_a_running_task() {
     let entries_with_limit = |limit_ms| {
         vec![DesiredAssignment {
             time_limit_ms: Some(limit_ms),
-            ..desired_entry(1, single_task(), DesiredPhase::Run)
+            ..desired_entry(1, single_task_chain(), DesiredPhase::Run)
         }]
     };
     // After the time limit, the node briefly waits for a coordinator to act. The job runs longer
     // than that wait, so it would be stopped without the extension.
     let details = vec![(assignment_id(1), assignment_from_yaml("command: sleep 3; exit 7"))];
-    node.send_desired(entries_with_limit(1), details).await;
+    node.send_desired_set(entries_with_limit(1), details).await;
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
-    node.send_desired(entries_with_limit(ONE_HOUR_MS), Vec::new()).await;
+    node.send_desired_set(entries_with_limit(ONE_HOUR_MS), Vec::new()).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     assert_eq!(node.report_log.exit_causes(assignment_id(1)), [ExitCause::Exited(7)]);
 }

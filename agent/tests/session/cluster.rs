@@ -32,10 +32,10 @@ pub(crate) fn now_wall_ms() -> u64 {
 
 /// The fake coordinators, and the events that they record.
 pub(crate) struct FakeCluster {
-    pub(crate) shared: Arc<Mutex<SharedState>>,
+    pub(crate) shared_state: Arc<Mutex<SharedState>>,
     /// The behavior of each coordinator, by its id.
     pub(crate) behaviors: BTreeMap<u64, Arc<Mutex<Behavior>>>,
-    pub(crate) events: mpsc::UnboundedReceiver<Event>,
+    pub(crate) event_rx: mpsc::UnboundedReceiver<Event>,
     _servers: JoinSet<()>,
 }
 
@@ -54,7 +54,7 @@ impl FakeCluster {
             join_replies_to_drop: 0,
             certificate_lifetime_ms: LONG_CERTIFICATE_LIFETIME_MS,
             clock_ahead_ms: 0,
-            coordinators_in_join_reply: usize::MAX,
+            coordinator_count_in_join_reply: usize::MAX,
         };
         let shared_state = Arc::new(Mutex::new(shared_state));
         let (events_tx, event_rx) = mpsc::unbounded_channel();
@@ -92,19 +92,19 @@ impl FakeCluster {
                 .serve_with_incoming(incoming);
             servers.spawn(async move { server.await.unwrap() });
         }
-        FakeCluster { shared: shared_state, behaviors, events: event_rx, _servers: servers }
+        FakeCluster { shared_state, behaviors, event_rx, _servers: servers }
     }
 
     /// Creates a single-use join token.
     pub(crate) fn create_join_token(&self) -> Token {
-        let mut shared = self.shared.lock().unwrap();
+        let mut shared = self.shared_state.lock().unwrap();
         let token = Token::mint(TokenKind::Join, shared.authority.trust().fingerprint());
         shared.unused_tokens.insert(token.id, token.secret.sha256());
         token
     }
 
     pub(crate) fn address(&self, coordinator_id: u64) -> String {
-        let shared = self.shared.lock().unwrap();
+        let shared = self.shared_state.lock().unwrap();
         let (_, address) =
             shared.coordinators.iter().find(|(id, _)| *id == coordinator_id).unwrap();
         address.clone()
@@ -117,7 +117,7 @@ impl FakeCluster {
     ) -> T {
         let first_match = async {
             loop {
-                if let Some(value) = extract(self.events.recv().await.unwrap()) {
+                if let Some(value) = extract(self.event_rx.recv().await.unwrap()) {
                     return value;
                 }
             }
@@ -142,14 +142,14 @@ impl FakeCluster {
     }
 
     /// Sends a message on a coordinator's current control stream.
-    pub(crate) async fn send(&self, coordinator_id: u64, message: ToAgent) {
+    pub(crate) async fn send_to_agent(&self, coordinator_id: u64, message: ToAgent) {
         let control_tx =
             self.behaviors[&coordinator_id].lock().unwrap().control_tx.clone().unwrap();
         control_tx.send(Ok(coordinator_message(message))).await.unwrap();
     }
 
     /// Breaks a coordinator's current control stream without a `Goodbye`.
-    pub(crate) async fn drop_stream(&self, coordinator_id: u64) {
+    pub(crate) async fn break_control_stream(&self, coordinator_id: u64) {
         let control_tx = self.behaviors[&coordinator_id].lock().unwrap().control_tx.take().unwrap();
         control_tx.send(Err(tonic::Status::unavailable("cut"))).await.unwrap();
     }
@@ -185,7 +185,7 @@ impl FakeCluster {
             let Sequence(sequence) = batch.last().unwrap().sequence;
             numbered_reports.extend(batch.into_iter().map(|report| (batch_number, report)));
             if should_acknowledge {
-                self.send(coordinator_id, ToAgent::Reported(Reported { sequence })).await;
+                self.send_to_agent(coordinator_id, ToAgent::Reported(Reported { sequence })).await;
             }
             if is_last_batch {
                 return numbered_reports;
@@ -229,7 +229,7 @@ impl FakeCluster {
             user_id: Some(user_id),
             is_small: false,
         };
-        self.send(coordinator_id, ToAgent::DataCall(call)).await;
+        self.send_to_agent(coordinator_id, ToAgent::DataCall(call)).await;
     }
 
     /// Collects the agent's next data messages, up to the end of the call.
@@ -239,7 +239,7 @@ impl FakeCluster {
             use yard_proto::internal::agent_data::What as DataResponse;
             let response = self
                 .wait_for_event(|event| match event {
-                    Event::Data(response) => Some(*response),
+                    Event::DataResponse(response) => Some(*response),
                     _ => None,
                 })
                 .await;

@@ -55,9 +55,9 @@ async fn a_desired_set_starts_a_process_and_its_exit_is_reported() {
         payload: Default::default(),
         details: vec![assignment_detail(ALLOCATION, "exit 3"), invalid_detail],
     };
-    cluster.send(leader_id, ToAgent::Desired(details_only)).await;
+    cluster.send_to_agent(leader_id, ToAgent::Desired(details_only)).await;
     let desired = desired_set(Generation(2), &[ALLOCATION, OTHER_ALLOCATION]);
-    cluster.send(leader_id, desired_message(&desired, Vec::new())).await;
+    cluster.send_to_agent(leader_id, desired_message(&desired, Vec::new())).await;
     let mut reaped_count = 0;
     let is_last = |report: &Report| {
         reaped_count += u32::from(report.kind == ReportKind::Reaped);
@@ -100,7 +100,7 @@ async fn unacknowledged_reports_are_resent_in_order() {
     let is_reaped = |report: &Report| report.kind == ReportKind::Reaped;
     let should_acknowledge = false;
     let unacknowledged_reports = cluster.receive_reports_until(should_acknowledge, is_reaped).await;
-    cluster.drop_stream(leader_id).await;
+    cluster.break_control_stream(leader_id).await;
     let (_, hello) = cluster.wait_for_hello().await;
     let sent_batch_count = hello.sent;
     assert_eq!(sent_batch_count, 0, "the new stream has had no batch yet");
@@ -119,16 +119,16 @@ async fn unacknowledged_reports_are_resent_in_order() {
     // Acknowledged reports are not resent: the next stream has only those of the next assignment.
     let desired = desired_set(Generation(3), &[OTHER_ALLOCATION]);
     cluster
-        .send(
+        .send_to_agent(
             leader_id,
             desired_message(&desired, vec![assignment_detail(OTHER_ALLOCATION, "exit 0")]),
         )
         .await;
-    cluster.drop_stream(leader_id).await;
+    cluster.break_control_stream(leader_id).await;
     cluster.wait_for_hello().await;
     let desired = desired_set(Generation(4), &[OTHER_ALLOCATION]);
     cluster
-        .send(
+        .send_to_agent(
             leader_id,
             desired_message(&desired, vec![assignment_detail(OTHER_ALLOCATION, "exit 0")]),
         )
@@ -155,13 +155,16 @@ async fn an_invalid_message_closes_the_stream_and_the_job_keeps_running() {
     cluster.acknowledge_reports_until(|report| matches!(report.kind, ReportKind::Started(_))).await;
     // This desired set is invalid: it lets more tasks start than its assignment has.
     let mut out_of_range_set = desired_set(Generation(3), &[ALLOCATION]);
-    out_of_range_set.assignments[0].startable_tasks = 9;
+    out_of_range_set.assignments[0].startable_task_count = 9;
     let out_of_range_set = minicbor::to_vec(&out_of_range_set).unwrap();
     let invalid_payloads = [b"\xff\xfe\xfd".to_vec(), vec![0x9f; 100_000], out_of_range_set];
     for payload in invalid_payloads {
         let payload = payload.into();
         cluster
-            .send(leader_id, ToAgent::Desired(internal::Desired { payload, details: vec![] }))
+            .send_to_agent(
+                leader_id,
+                ToAgent::Desired(internal::Desired { payload, details: vec![] }),
+            )
             .await;
         cluster.wait_for_event(match_stream_closed).await;
         let (_, hello) = cluster.wait_for_hello().await;
@@ -198,7 +201,7 @@ async fn the_agent_follows_redirects_to_the_leader() {
     let new_leader = internal::MemberAddress { member_id: 2, address: cluster.address(2) };
     let goodbye =
         Goodbye { leader: Some(new_leader), reason: "stepping down".into(), removed: false };
-    cluster.send(3, ToAgent::Goodbye(goodbye)).await;
+    cluster.send_to_agent(3, ToAgent::Goodbye(goodbye)).await;
     assert_eq!(cluster.wait_for_connection().await, 2);
     // The agent disconnects from an unresponsive leader, and tries the next coordinator.
     cluster.behaviors[&2].lock().unwrap().ignores_pings = true;
@@ -221,8 +224,8 @@ async fn a_coordinator_of_an_earlier_incarnation_is_rejected() {
     for (generation, old_incarnation) in [(1, 0), (2, 8)] {
         let mut restored_set = desired_set(Generation(generation), &[]);
         restored_set.fence.incarnation = Incarnation(incarnation);
-        cluster.send(2, desired_message(&restored_set, Vec::new())).await;
-        cluster.drop_stream(2).await;
+        cluster.send_to_agent(2, desired_message(&restored_set, Vec::new())).await;
+        cluster.break_control_stream(2).await;
         let (leader_id, hello) = cluster.wait_for_hello().await;
         let current_fence = Fence::from_payload(&hello.fence).unwrap();
         assert_eq!((leader_id, current_fence), (2, restored_set.fence));
@@ -230,7 +233,7 @@ async fn a_coordinator_of_an_earlier_incarnation_is_rejected() {
         // that the old coordinator does not report its incarnation at all.
         set_leader_and_incarnation(&cluster, 1, None, old_incarnation);
         set_leader_and_incarnation(&cluster, 2, Some(1), incarnation);
-        cluster.drop_stream(2).await;
+        cluster.break_control_stream(2).await;
         for _ in 0..2 {
             assert_eq!(
                 cluster.wait_for_connection().await,
@@ -253,17 +256,19 @@ async fn a_new_lease_id_from_a_desired_set_survives_an_agent_restart() {
     let leader_id = cluster.wait_for_connection().await;
     let mut newer_set = desired_set(Generation(2), &[]);
     newer_set.lease = LeaseId(4);
-    cluster.send(leader_id, desired_message(&newer_set, Vec::new())).await;
+    cluster.send_to_agent(leader_id, desired_message(&newer_set, Vec::new())).await;
     let match_new_lease = |event| match event {
         Event::LeaseRenewal { renewal, .. } => (renewal.lease == LeaseId(4)).then_some(()),
         _ => None,
     };
     cluster.wait_for_event(match_new_lease).await;
     // An older desired set does not restore the old lease.
-    cluster.send(leader_id, desired_message(&desired_set(Generation(1), &[]), Vec::new())).await;
+    cluster
+        .send_to_agent(leader_id, desired_message(&desired_set(Generation(1), &[]), Vec::new()))
+        .await;
     agent.stop().await.unwrap();
     // Discard the events of the first agent.
-    while cluster.events.try_recv().is_ok() {}
+    while cluster.event_rx.try_recv().is_ok() {}
     let agent = start_agent(&data_dir).await;
     let first_renewed_lease = cluster
         .wait_for_event(|event| match event {

@@ -5,7 +5,7 @@ use crate::session::cluster::FakeCluster;
 use crate::session::fake_coordinator::Event;
 use crate::session::node::{
     ALLOCATION, DataDirectory, JOB_ID, assignment_detail, assignment_ref, desired_message,
-    desired_set, join_cluster, release_job, start_agent, start_job,
+    desired_set, join_cluster, remove_job, start_agent, start_job,
 };
 use yard_agent::limits::{DATA_CALLS_USER_MAX, EXEC_CHUNK_BYTES_MAX, EXEC_WINDOW_BYTES};
 use yard_common::id::Generation;
@@ -71,7 +71,7 @@ async fn logs_are_followed_to_the_end_and_read_again_later() {
     let line_len = "line 1\n".len() as u64;
     assert!(log_end.complete && log_end.offset == 3 * line_len, "{log_end:?}");
     // After the assignment has left the desired set, its logs are still readable from any offset.
-    release_job(&cluster, leader_id).await;
+    remove_job(&cluster, leader_id).await;
     let shim_dir = data_dir.path().join("shims/57-0");
     while shim_dir.exists() {
         tokio::time::sleep(std::time::Duration::from_millis(2)).await;
@@ -114,7 +114,7 @@ async fn following_the_tail_includes_a_stderr_file_that_appears_later() {
     request.sources[0].stream = LogStream::Unspecified.into();
     cluster.start_data_call(leader_id, DataRequest::Log(request)).await;
     let match_log_chunk = |event| match event {
-        Event::Data(data) => matches!(data.what, Some(DataResponse::Log(_))).then_some(()),
+        Event::DataResponse(data) => matches!(data.what, Some(DataResponse::Log(_))).then_some(()),
         _ => None,
     };
     cluster.wait_for_event(match_log_chunk).await;
@@ -139,7 +139,7 @@ async fn two_assignments_of_a_gang_on_one_node_keep_their_ranks() {
     let agent = start_agent(&data_dir).await;
     let leader_id = cluster.wait_for_connection().await;
     let mut desired = desired_set(Generation(2), &[ALLOCATION, ALLOCATION]);
-    desired.assignments[1].id.group = 1;
+    desired.assignments[1].id.group_index = 1;
     let detail_for = |group: u32| {
         let mut group_detail = assignment_detail(ALLOCATION, "echo group $YARD_RANK");
         let node = group_detail.gang[0].clone();
@@ -148,7 +148,9 @@ async fn two_assignments_of_a_gang_on_one_node_keep_their_ranks() {
         group_detail.node_rank = group;
         group_detail
     };
-    cluster.send(leader_id, desired_message(&desired, vec![detail_for(0), detail_for(1)])).await;
+    cluster
+        .send_to_agent(leader_id, desired_message(&desired, vec![detail_for(0), detail_for(1)]))
+        .await;
     let mut reaped_count = 0;
     cluster
         .acknowledge_reports_until(|report| {
@@ -156,7 +158,7 @@ async fn two_assignments_of_a_gang_on_one_node_keep_their_ranks() {
             reaped_count == 2
         })
         .await;
-    release_job(&cluster, leader_id).await;
+    remove_job(&cluster, leader_id).await;
     while data_dir.path().join("shims/57-0").exists() || data_dir.path().join("shims/57-1").exists()
     {
         tokio::time::sleep(std::time::Duration::from_millis(2)).await;
@@ -181,7 +183,7 @@ async fn logs_of_a_short_job_are_replicated_to_two_coordinators() {
     start_job(&cluster, leader_id, "echo quick; echo bad >&2").await;
     cluster.acknowledge_reports_until(|report| report.kind == ReportKind::Reaped).await;
     // Remove the assignment from the desired set before the agent has replicated its logs.
-    release_job(&cluster, leader_id).await;
+    remove_job(&cluster, leader_id).await;
     // Expect stdout and stderr on each of two coordinators.
     let mut replicas = Vec::new();
     while replicas.len() < 4 {
@@ -229,7 +231,7 @@ fn read_request(path: &str, file_root: i32, offset: u64, len: u64) -> DataReques
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn files_are_read_and_no_path_escapes_their_root_as_root() {
+async fn job_files_are_readable_and_paths_cannot_escape_the_job_directory_as_root() {
     let data_dir = DataDirectory::new();
     let mut cluster = FakeCluster::start(1).await;
     join_cluster(&data_dir, &cluster).await;
@@ -334,7 +336,7 @@ async fn the_data_call_limit_applies_per_user() {
         // Wait for this call to connect, or it would receive the next call's request.
         let is_ticket = |data: &AgentData| matches!(data.what, Some(DataResponse::Ticket(_)));
         let match_ticket =
-            |event| matches!(event, Event::Data(data) if is_ticket(&data)).then_some(());
+            |event| matches!(event, Event::DataResponse(data) if is_ticket(&data)).then_some(());
         cluster.wait_for_event(match_ticket).await;
     }
     let responses = cluster.request_data(leader_id, follow_stdout_request()).await;

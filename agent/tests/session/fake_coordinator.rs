@@ -61,7 +61,7 @@ pub(crate) enum Event {
         batch: Vec<Report>,
     },
     ControlStreamClosed,
-    Data(Box<AgentData>),
+    DataResponse(Box<AgentData>),
     CertificateRenewed,
     LogReplicas(Vec<LogCopy>),
 }
@@ -95,7 +95,7 @@ pub(crate) struct SharedState {
     /// How far the clock that signs certificates is ahead of the real time.
     pub(crate) clock_ahead_ms: u64,
     /// How many coordinators a join reply lists. The leader announces the others.
-    pub(crate) coordinators_in_join_reply: usize,
+    pub(crate) coordinator_count_in_join_reply: usize,
 }
 
 /// The behavior of one coordinator, which the test sets.
@@ -308,7 +308,7 @@ impl AgentService for FakeCoordinator {
                 return Err(Status::unavailable("the answer got lost"));
             }
         }
-        let coordinator_count = self.shared.lock().unwrap().coordinators_in_join_reply;
+        let coordinator_count = self.shared.lock().unwrap().coordinator_count_in_join_reply;
         let cluster_id = self.shared.lock().unwrap().authority.trust().cluster();
         let membership_log_index = 1;
         Ok(Response::new(JoinResponse {
@@ -459,7 +459,7 @@ impl AgentService for FakeCoordinator {
             };
             let forward_responses = async {
                 while let Some(Ok(data)) = inbound.next().await {
-                    coordinator.emit(Event::Data(Box::new(data)));
+                    coordinator.emit(Event::DataResponse(Box::new(data)));
                 }
             };
             tokio::join!(send_requests, forward_responses);

@@ -15,9 +15,9 @@ use yard_proto::internal::Hello;
 use yard_runtime::identity::{Identity, Principal, Token, TokenKind};
 
 /// Removes and returns the events that have arrived so far, which are all join requests.
-fn drain_join_requests(cluster: &mut FakeCluster) -> Vec<Event> {
+fn take_join_requests(cluster: &mut FakeCluster) -> Vec<Event> {
     let mut events = Vec::new();
-    while let Ok(event) = cluster.events.try_recv() {
+    while let Ok(event) = cluster.event_rx.try_recv() {
         events.push(event);
     }
     events
@@ -39,30 +39,30 @@ async fn a_valid_token_creates_a_node() {
     assert_eq!((file_mode("identity.pem"), file_mode("node")), (0o600, 0o600));
     assert!(!identity_dir.join("join").exists());
     // Joining again with the same token sends no request.
-    assert_eq!(drain_join_requests(&mut cluster).len(), 1);
+    assert_eq!(take_join_requests(&mut cluster).len(), 1);
     assert_eq!(join(options).await.unwrap(), joined_node);
-    assert!(drain_join_requests(&mut cluster).is_empty());
+    assert!(take_join_requests(&mut cluster).is_empty());
 }
 
 #[tokio::test]
-async fn a_retry_repeats_the_same_join_request() {
+async fn a_retried_join_repeats_the_same_request_id_and_key() {
     let data_dir = DataDirectory::new();
     let mut cluster = FakeCluster::start(1).await;
     let mut options =
         join_options(&data_dir, cluster.create_join_token(), vec![cluster.address(1)]);
     // The first `join` times out, because the reply to its successful request is lost.
-    cluster.shared.lock().unwrap().join_replies_to_drop = 1;
+    cluster.shared_state.lock().unwrap().join_replies_to_drop = 1;
     options.retry_timeout = Duration::ZERO;
     let error = join(options.clone()).await.unwrap_err();
     assert!(matches!(error, JoinError::TimedOut { .. }), "{error}");
     // The second `join` loses one more reply, and succeeds on its retry. It asks for another node
     // name, but repeats the original request, so the name stays `n1`.
-    cluster.shared.lock().unwrap().join_replies_to_drop = 1;
+    cluster.shared_state.lock().unwrap().join_replies_to_drop = 1;
     options.retry_timeout = Duration::from_secs(30);
     options.node_name = "other".into();
     let joined_node = join(options).await.unwrap();
     assert_eq!((joined_node.node, &*joined_node.name), (NodeId(FIRST_NODE_ID), "n1"));
-    let request_ids_and_keys: Vec<_> = drain_join_requests(&mut cluster)
+    let request_ids_and_keys: Vec<_> = take_join_requests(&mut cluster)
         .into_iter()
         .map(|event| match event {
             Event::Join { request_id, key_sha256 } => (request_id, key_sha256),
@@ -102,18 +102,23 @@ async fn a_used_token_is_refused_and_leaves_no_node() {
 }
 
 #[tokio::test]
-async fn a_foreign_cluster_never_receives_the_secret() {
+async fn a_foreign_cluster_never_receives_the_token_secret() {
     let data_dir = DataDirectory::new();
     let cluster = FakeCluster::start(1).await;
     let mut foreign_cluster = FakeCluster::start(1).await;
     let token = cluster.create_join_token();
     // The foreign cluster would accept the token: only the CAs differ.
-    foreign_cluster.shared.lock().unwrap().unused_tokens.insert(token.id, token.secret.sha256());
+    foreign_cluster
+        .shared_state
+        .lock()
+        .unwrap()
+        .unused_tokens
+        .insert(token.id, token.secret.sha256());
     let options = join_options(&data_dir, token, vec![foreign_cluster.address(1)]);
     let error = join(options).await.unwrap_err();
-    assert!(matches!(error, JoinError::ForeignCluster { .. }), "{error}");
+    assert!(matches!(error, JoinError::WrongCluster { .. }), "{error}");
     assert!(error.to_string().contains("the secret was not sent"), "{error}");
-    assert!(drain_join_requests(&mut foreign_cluster).is_empty());
+    assert!(take_join_requests(&mut foreign_cluster).is_empty());
     assert!(!data_dir.path().join("identity/node").exists());
 }
 

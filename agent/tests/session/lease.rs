@@ -3,8 +3,8 @@
 use crate::session::cluster::{FakeCluster, WAIT_TIMEOUT};
 use crate::session::fake_coordinator::{Event, FIRST_NODE_ID, LEASE_MS, MaintenanceCall};
 use crate::session::node::{
-    ALLOCATION, DataDirectory, agent_options, assignment_id, join_cluster, release_job,
-    start_agent, start_job,
+    ALLOCATION, DataDirectory, agent_options, assignment_id, join_cluster, remove_job, start_agent,
+    start_job,
 };
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -49,7 +49,7 @@ async fn renewals_reach_every_coordinator_and_a_stuck_one_delays_no_other() {
     let data_dir = DataDirectory::new();
     let mut cluster = FakeCluster::start(3).await;
     // The join reply names one coordinator, and the leader announces the others.
-    cluster.shared.lock().unwrap().coordinators_in_join_reply = 1;
+    cluster.shared_state.lock().unwrap().coordinator_count_in_join_reply = 1;
     cluster.behaviors[&2].lock().unwrap().ignores_renewals = true;
     join_cluster(&data_dir, &cluster).await;
     let agent = start_agent(&data_dir).await;
@@ -112,11 +112,11 @@ async fn a_minority_of_coordinators_grants_no_lease() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_certificate_is_replaced_in_place() {
+async fn a_running_agent_renews_its_certificate_and_reconnects_with_it() {
     let data_dir = DataDirectory::new();
     let mut cluster = FakeCluster::start(1).await;
     // The certificate's validity starts an hour in the past, so it is already due for renewal.
-    cluster.shared.lock().unwrap().certificate_lifetime_ms = 10 * 60_000;
+    cluster.shared_state.lock().unwrap().certificate_lifetime_ms = 10 * 60_000;
     join_cluster(&data_dir, &cluster).await;
     let identity_dir = data_dir.path().join("identity");
     let old_serial = Identity::load(&identity_dir).unwrap().peer().serial.clone();
@@ -142,12 +142,12 @@ async fn a_certificate_is_replaced_in_place() {
 async fn a_certificate_that_is_not_yet_valid_is_discarded() {
     let data_dir = DataDirectory::new();
     let mut cluster = FakeCluster::start(1).await;
-    cluster.shared.lock().unwrap().certificate_lifetime_ms = 10 * 60_000;
+    cluster.shared_state.lock().unwrap().certificate_lifetime_ms = 10 * 60_000;
     join_cluster(&data_dir, &cluster).await;
     let stored_serial =
         || Identity::load(&data_dir.path().join("identity")).unwrap().peer().serial.clone();
     let old_serial = stored_serial();
-    cluster.shared.lock().unwrap().clock_ahead_ms = 10 * 24 * 3_600_000;
+    cluster.shared_state.lock().unwrap().clock_ahead_ms = 10 * 24 * 3_600_000;
     let agent = start_agent(&data_dir).await;
     let match_certificate_renewal =
         |event| matches!(event, Event::CertificateRenewed).then_some(());
@@ -155,7 +155,7 @@ async fn a_certificate_that_is_not_yet_valid_is_discarded() {
     // A second request shows that the agent discarded the first certificate.
     cluster.wait_for_event(match_certificate_renewal).await;
     assert_eq!(stored_serial(), old_serial);
-    cluster.shared.lock().unwrap().clock_ahead_ms = 0;
+    cluster.shared_state.lock().unwrap().clock_ahead_ms = 0;
     let match_new_serial = |event| match event {
         Event::Hello { certificate_serial, .. } if certificate_serial != old_serial => {
             Some(certificate_serial)
@@ -170,7 +170,7 @@ async fn a_certificate_that_is_not_yet_valid_is_discarded() {
 async fn wait_for_maintenance_call(cluster: &FakeCluster, index: usize) -> MaintenanceCall {
     let poll_for_call = async {
         loop {
-            if let Some(call) = cluster.shared.lock().unwrap().maintenance_calls.get(index) {
+            if let Some(call) = cluster.shared_state.lock().unwrap().maintenance_calls.get(index) {
                 return *call;
             }
             sleep(Duration::from_millis(5)).await;
@@ -215,7 +215,7 @@ async fn jobs_keep_running_during_a_planned_agent_restart() {
     // Ranks rely on the granted window, so the agent keeps the window open, and only reports that
     // it is running again.
     assert_eq!(wait_for_maintenance_call(&cluster, 1).await, KEEP_WINDOW);
-    release_job(&cluster, leader_id).await;
+    remove_job(&cluster, leader_id).await;
     // The window is kept even without a job: shims that start from now on also read its deadline
     // from the lease file.
     agent.stop_for_maintenance().await.unwrap();
@@ -232,7 +232,7 @@ async fn jobs_keep_running_during_a_planned_agent_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_return_from_maintenance_that_is_interrupted_is_sent_again() {
+async fn an_interrupted_request_to_end_maintenance_is_sent_again() {
     let data_dir = DataDirectory::new();
     let cluster = FakeCluster::start(1).await;
     join_cluster(&data_dir, &cluster).await;
@@ -256,7 +256,7 @@ async fn a_running_agent_adopts_a_changed_lease_duration() {
     let agent = start_agent(&data_dir).await;
     let leader_id = cluster.wait_for_connection().await;
     for lease_ms in [30_000, 2_000] {
-        cluster.send(leader_id, ToAgent::Pong(Pong { lease_ms })).await;
+        cluster.send_to_agent(leader_id, ToAgent::Pong(Pong { lease_ms })).await;
         cluster
             .wait_for_event(|event| {
                 extract_renewal(event).filter(|(_, renewal)| renewal.lease_ms == lease_ms)

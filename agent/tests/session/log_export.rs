@@ -60,7 +60,7 @@ async fn the_exporter_runs_as_the_user_without_privileges_as_root() {
     detail.spec = JobSpec::from_yaml(&yaml).unwrap().to_json();
     detail.unix_login = "nobody".into();
     let desired = desired_set(Generation(2), &[ALLOCATION]);
-    cluster.send(leader_id, desired_message(&desired, vec![detail])).await;
+    cluster.send_to_agent(leader_id, desired_message(&desired, vec![detail])).await;
     cluster.acknowledge_reports_until(|report| matches!(report.kind, ReportKind::Started(_))).await;
     let exported_log = export_dir.path().join(format!("{JOB_ID}/attempt-1/0.out"));
     let wait_for_export = async {

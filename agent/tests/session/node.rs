@@ -20,7 +20,7 @@ use yard_proto::v1;
 use yard_runtime::identity::Token;
 
 /// The executable that runs as the shim.
-const TEST_EXECUTABLE: &str = env!("CARGO_BIN_EXE_yard-agent-host");
+const TEST_YARD_EXECUTABLE: &str = env!("CARGO_BIN_EXE_yard-agent-host");
 pub(crate) const NODE_NAME: &str = "n1";
 pub(crate) const JOB_ID: u64 = 812;
 /// The allocation number of a test's first job. It also serves as that job's task index. So the
@@ -51,7 +51,7 @@ impl DataDirectory {
 
 impl Drop for DataDirectory {
     fn drop(&mut self) {
-        crate::leftovers::kill_below(self.path());
+        crate::leftovers::kill_processes_working_in(self.path());
     }
 }
 
@@ -81,7 +81,7 @@ pub(crate) async fn join_cluster(data_dir: &DataDirectory, cluster: &FakeCluster
 }
 
 pub(crate) fn agent_options(data_dir: &DataDirectory) -> Options {
-    let mut options = Options::new(data_dir.path().into(), TEST_EXECUTABLE.into());
+    let mut options = Options::new(data_dir.path().into(), TEST_YARD_EXECUTABLE.into());
     options.fake_gpu_count = Some(2);
     options.address = Some("127.0.0.1".into());
     options.cgroup_name_override = Some("none".into());
@@ -96,7 +96,7 @@ pub(crate) async fn start_agent(data_dir: &DataDirectory) -> RunningAgent {
 }
 
 pub(crate) fn assignment_id(allocation: u64) -> AssignmentId {
-    AssignmentId { allocation: AllocationId(allocation), group: 0 }
+    AssignmentId { allocation: AllocationId(allocation), group_index: 0 }
 }
 
 /// A desired set of running assignments, each with one task.
@@ -106,8 +106,8 @@ pub(crate) fn desired_set(generation: Generation, allocations: &[u64]) -> Desire
         id: assignment_id(*allocation),
         job: JobId(JOB_ID),
         // Use a different task for each allocation, since only a task's highest attempt runs.
-        chain: Chain::one(*allocation as u32, AttemptNumber(1)),
-        startable_tasks: 1,
+        chain: Chain::of_one_task(*allocation as u32, AttemptNumber(1)),
+        startable_task_count: 1,
         phase: DesiredPhase::Run,
         isolation: Isolation::Fenced,
         time_limit_ms: None,
@@ -166,13 +166,18 @@ pub(crate) fn desired_message(desired: &DesiredSet, details: Vec<Detail>) -> ToA
 pub(crate) async fn start_job(cluster: &FakeCluster, leader_id: u64, command: &str) {
     let desired = desired_set(Generation(2), &[ALLOCATION]);
     cluster
-        .send(leader_id, desired_message(&desired, vec![assignment_detail(ALLOCATION, command)]))
+        .send_to_agent(
+            leader_id,
+            desired_message(&desired, vec![assignment_detail(ALLOCATION, command)]),
+        )
         .await;
 }
 
 /// Removes the job that [`start_job`] started, by sending an empty desired set.
-pub(crate) async fn release_job(cluster: &FakeCluster, leader_id: u64) {
-    cluster.send(leader_id, desired_message(&desired_set(Generation(3), &[]), Vec::new())).await;
+pub(crate) async fn remove_job(cluster: &FakeCluster, leader_id: u64) {
+    cluster
+        .send_to_agent(leader_id, desired_message(&desired_set(Generation(3), &[]), Vec::new()))
+        .await;
 }
 
 /// A reference to the only task of an assignment.

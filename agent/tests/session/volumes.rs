@@ -66,7 +66,7 @@ async fn run_job(
 ) -> (ExitCause, String, String) {
     let allocation = detail.allocation_id;
     let desired = desired_set(generation, &[allocation]);
-    cluster.send(leader_id, desired_message(&desired, vec![detail])).await;
+    cluster.send_to_agent(leader_id, desired_message(&desired, vec![detail])).await;
     let is_about_job = |report: &Report| report.assignment == assignment_id(allocation);
     let is_last = |report: &Report| is_about_job(report) && report.kind == ReportKind::Reaped;
     let reports = cluster.acknowledge_reports_until(is_last).await;

@@ -110,7 +110,7 @@ fn driver_options(data_dir: &str, cgroup_name: &str) -> DriverOptions {
         dropped_groups: Vec::new(),
         is_managed: false,
         gpu_device_files: GpuDeviceFiles::default(),
-        initial_state: (Fence::NONE, Sequence(0)),
+        initial_fence_and_sequence: (Fence::NONE, Sequence(0)),
         health_checks: None,
         staging: None,
         packages: Default::default(),

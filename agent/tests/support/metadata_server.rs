@@ -20,7 +20,7 @@ pub(crate) const NEVER_RESPOND: &str = "hangs";
 #[derive(Default)]
 struct ServerState {
     /// The response body for each path.
-    items: BTreeMap<String, String>,
+    responses: BTreeMap<String, String>,
     /// Method, path and body of each request.
     requests: Vec<String>,
     /// The connections that get no response. They are held so that they stay open.
@@ -40,7 +40,7 @@ impl MetadataServer {
         let address = listener.local_addr().expect("the listener is bound");
         let server = MetadataServer { address, state: Arc::default() };
         for (path, text) in responses {
-            server.set_item(path, text);
+            server.set_response(path, text);
         }
         let state = server.state.clone();
         std::thread::spawn(move || {
@@ -52,8 +52,12 @@ impl MetadataServer {
         server
     }
 
-    pub(crate) fn set_item(&self, path: &str, text: &str) {
-        self.state.lock().expect("the lock is not poisoned").items.insert(path.into(), text.into());
+    pub(crate) fn set_response(&self, path: &str, text: &str) {
+        self.state
+            .lock()
+            .expect("the lock is not poisoned")
+            .responses
+            .insert(path.into(), text.into());
     }
 
     /// The requests so far that start with `prefix`. Each has the form `METHOD PATH BODY`.
@@ -92,11 +96,11 @@ fn serve_request(mut stream: TcpStream, state: &Mutex<ServerState>) -> std::io::
         }
         _ => (
             find_header("X-aws-ec2-metadata-token")
-                == state.items.get(EC2_TOKEN_PATH).map(|token| &**token),
+                == state.responses.get(EC2_TOKEN_PATH).map(|token| &**token),
             401,
         ),
     };
-    let (status, response_body) = match state.items.get(path).cloned() {
+    let (status, response_body) = match state.responses.get(path).cloned() {
         _ if !is_allowed => (refusal_status, String::new()),
         Some(response_body) if response_body == NEVER_RESPOND => {
             state.unanswered_streams.push(stream);

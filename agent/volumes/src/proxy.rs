@@ -37,7 +37,7 @@ impl Proxy {
         if url.as_deref().is_some_and(|url| !url.is_empty() && !is_http_url(url)) {
             let fix = "write a URL such as \"http://proxy.example:3128\"";
             // Mask the value in the error, since it may contain a password.
-            section.report_conflict("proxy", "***", "this is not an HTTP or HTTPS URL", fix);
+            section.report_invalid("proxy", "***", "this is not an HTTP or HTTPS URL", fix);
         }
         section.describe("Hosts that bypass the proxy; defaults to the agent's NO_PROXY");
         let bypass_hosts = section.optional("no_proxy", "hosts such as \"minio,.example.org\"");

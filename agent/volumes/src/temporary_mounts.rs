@@ -1,7 +1,9 @@
 //! Temporary mounts, through which a user accesses a volume without running a job on this node. A
 //! temporary mount reuses a job's mount if the settings allow that.
 
-use crate::mounts::{CLIENT_CGROUP, HelperRequest, MountRequest, Operation, find_kind, mount_key};
+use crate::mounts::{
+    CLIENT_CGROUP, HelperRequest, MountRequest, VolumeOperation, find_kind, mount_key,
+};
 use yard_agent_base::cgroup::{CgroupLimits, CgroupSupport};
 use yard_agent_base::paths::Paths;
 use yard_core::launch::MountSpec;
@@ -61,11 +63,11 @@ pub fn resolve_volume(
         spec: spec.clone(),
         owner,
         credentials,
-        cgroups: cgroup_dirs.map(|path| path.to_string_lossy().into_owned()).collect(),
+        cgroup_dirs: cgroup_dirs.map(|path| path.to_string_lossy().into_owned()).collect(),
         cache_prefix,
         custom_program,
         proxy: None,
     };
-    let operation = Operation::Mount(Box::new(request));
+    let operation = VolumeOperation::Mount(Box::new(request));
     Ok(VolumeSource::NeedsMount(HelperRequest { directory, consumer: String::new(), operation }))
 }

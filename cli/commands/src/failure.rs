@@ -40,7 +40,7 @@ pub struct Failure {
     /// The suggested fix; empty if there is none.
     pub hint: String,
     /// The stable error code, such as `Y2003`.
-    pub code: Option<String>,
+    pub error_code: Option<String>,
     /// For an invalid job, each problem with its field.
     pub problems: Vec<Problem>,
 }
@@ -52,7 +52,7 @@ impl Failure {
             exit_code,
             message: message.into(),
             hint: hint.into(),
-            code: None,
+            error_code: None,
             problems: Vec::new(),
         }
     }
@@ -76,7 +76,7 @@ impl Failure {
             message,
             fix,
         };
-        let Failure { code, message, hint, problems, .. } = self.clone();
+        let Failure { error_code: code, message, hint, problems, .. } = self.clone();
         let problems = problems.into_iter().map(to_json_problem).collect();
         let yard_error = JsonError { code, message, fix: hint, problems };
         format!("{}\n", to_value(ErrorLine { yard_error }))
@@ -85,14 +85,14 @@ impl Failure {
     /// Formats the failure for standard error.
     pub fn render(&self) -> String {
         let mut text = String::from("error");
-        if let Some(code) = &self.code {
+        if let Some(code) = &self.error_code {
             let _ = write!(text, "[{code}]");
         }
         let _ = write!(text, ": {}", sanitize(self.message.trim_end()));
         if !self.hint.is_empty() {
             let _ = write!(text, "\n  fix: {}", sanitize(&self.hint));
         }
-        if let Some(code) = &self.code {
+        if let Some(code) = &self.error_code {
             let _ = write!(text, "\n  more: yard explain {code}");
         }
         text.push('\n');
@@ -116,7 +116,7 @@ impl From<Error> for Failure {
             exit_code,
             message: error.message,
             hint: error.fix,
-            code: error.code,
+            error_code: error.code,
             problems: error.problems,
         }
     }

@@ -13,7 +13,7 @@ use zeroize::Zeroizing;
 /// The minimum length of a new passphrase.
 const PASSPHRASE_BYTES_MIN: usize = 8;
 /// A change to more jobs than this needs confirmation.
-pub(crate) const UNCONFIRMED_JOBS_MAX: usize = 10;
+pub(crate) const JOBS_WITHOUT_CONFIRMATION_MAX: usize = 10;
 
 /// Reads all of standard input, and decodes it like a text file.
 ///
@@ -103,7 +103,7 @@ pub(crate) fn confirm_if_many_jobs(
     job_count: usize,
     skip_confirmation: bool,
 ) -> Result<(), Failure> {
-    if skip_confirmation || job_count <= UNCONFIRMED_JOBS_MAX {
+    if skip_confirmation || job_count <= JOBS_WITHOUT_CONFIRMATION_MAX {
         return Ok(());
     }
     confirm(&format!("{verb} {job_count} jobs?"), skip_confirmation)

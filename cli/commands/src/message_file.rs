@@ -13,13 +13,13 @@ use yard_present::text::sanitize;
 const PATH_VARIABLE: &str = "YARD_MESSAGE_FILE";
 
 /// Whether the environment names a message file.
-pub(crate) fn is_set() -> bool {
+pub(crate) fn is_enabled() -> bool {
     std::env::var_os(PATH_VARIABLE).is_some_and(|path| !path.is_empty())
 }
 
 /// Appends the messages in `text` to the file. Returns false if the caller must print them instead.
 pub(crate) fn append_messages(text: &str) -> bool {
-    if !is_set() {
+    if !is_enabled() {
         return false;
     }
     let to_json_line = |yard_message| format!("{}\n", to_value(MessageLine { yard_message }));

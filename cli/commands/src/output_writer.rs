@@ -21,7 +21,7 @@ const WOULD_BLOCK_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// Standard output or standard error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Pipe {
+pub(crate) enum StdStream {
     /// Standard output.
     Out,
     /// Standard error.
@@ -42,9 +42,9 @@ struct WriteProgress {
 /// Queues bytes for the writer thread.
 #[derive(Debug)]
 pub(crate) struct OutputWriter {
-    queue: mpsc::Sender<(Pipe, Bytes)>,
+    queue: mpsc::Sender<(StdStream, Bytes)>,
     /// The total number of bytes queued so far.
-    pushed_bytes: u64,
+    queued_bytes_total: u64,
     progress_rx: watch::Receiver<WriteProgress>,
 }
 
@@ -68,14 +68,14 @@ impl OutputWriter {
         std::thread::Builder::new()
             .name("outlet".into())
             .spawn(move || run_writer_thread(&files, &queue_rx, &progress_tx))?;
-        Ok(OutputWriter { queue, pushed_bytes: 0, progress_rx })
+        Ok(OutputWriter { queue, queued_bytes_total: 0, progress_rx })
     }
 
     /// Queues bytes without blocking. Call [`OutputWriter::ready`] to limit the queue's size.
-    pub(crate) fn push(&mut self, stream: Pipe, bytes: impl Into<Bytes>) {
+    pub(crate) fn push(&mut self, stream: StdStream, bytes: impl Into<Bytes>) {
         let bytes = bytes.into();
         if !bytes.is_empty() {
-            self.pushed_bytes += bytes.len() as u64;
+            self.queued_bytes_total += bytes.len() as u64;
             // Sending cannot fail: the thread runs until this sender is dropped.
             let _ = self.queue.send((stream, bytes));
         }
@@ -83,7 +83,7 @@ impl OutputWriter {
 
     /// Waits until the queue has space for more bytes. Cancel-safe.
     pub(crate) async fn ready(&mut self) {
-        let queued_bytes_total = self.pushed_bytes;
+        let queued_bytes_total = self.queued_bytes_total;
         let has_space = |progress: &WriteProgress| {
             queued_bytes_total - progress.processed_bytes < QUEUE_BYTES_MAX
         };
@@ -95,7 +95,7 @@ impl OutputWriter {
     /// # Errors
     /// If a write has failed.
     pub(crate) async fn flush(&mut self) -> Result<(), Failure> {
-        let queued_bytes_total = self.pushed_bytes;
+        let queued_bytes_total = self.queued_bytes_total;
         let _ = self
             .progress_rx
             .wait_for(|progress| progress.processed_bytes == queued_bytes_total)
@@ -112,7 +112,7 @@ impl OutputWriter {
     }
 
     /// Whether a stream's reader has exited, or a write to it has failed.
-    pub(crate) fn is_closed(&self, stream: Pipe) -> bool {
+    pub(crate) fn is_closed(&self, stream: StdStream) -> bool {
         self.progress_rx.borrow().is_closed[stream as usize]
     }
 }
@@ -120,7 +120,7 @@ impl OutputWriter {
 /// The writer thread: writes queued bytes until the [`OutputWriter`] is dropped.
 fn run_writer_thread(
     files: &[File; 2],
-    queue_rx: &mpsc::Receiver<(Pipe, Bytes)>,
+    queue_rx: &mpsc::Receiver<(StdStream, Bytes)>,
     progress_tx: &watch::Sender<WriteProgress>,
 ) {
     for (stream, bytes) in queue_rx {
@@ -173,8 +173,8 @@ mod tests {
         let (mut stderr_reader, stderr_file) = pipe();
         let mut writer = OutputWriter::with_files([stdout_file, stderr_file]).unwrap();
         let large_payload = vec![7; 3 << 20];
-        writer.push(Pipe::Err, "first");
-        writer.push(Pipe::Out, large_payload.clone());
+        writer.push(StdStream::Err, "first");
+        writer.push(StdStream::Out, large_payload.clone());
         // The pipe is not read yet, so `ready` stays pending without blocking the runtime.
         let ready_result = timeout(Duration::from_millis(50), writer.ready()).await;
         assert!(ready_result.is_err(), "the queue must be full");
@@ -197,10 +197,10 @@ mod tests {
         let full_device = File::options().write(true).open("/dev/full").unwrap();
         drop(stdout_reader);
         let mut writer = OutputWriter::with_files([stdout_file, full_device]).unwrap();
-        writer.push(Pipe::Out, "x");
+        writer.push(StdStream::Out, "x");
         writer.flush().await.unwrap();
-        assert!(writer.is_closed(Pipe::Out) && !writer.is_closed(Pipe::Err));
-        writer.push(Pipe::Err, "x");
+        assert!(writer.is_closed(StdStream::Out) && !writer.is_closed(StdStream::Err));
+        writer.push(StdStream::Err, "x");
         let failure = writer.flush().await.unwrap_err();
         assert!(failure.message.contains("space"), "{failure:?}");
     }

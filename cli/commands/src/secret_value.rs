@@ -18,7 +18,7 @@ pub(crate) struct CleanedValue {
 /// final newline.
 pub(crate) fn clean(bytes: Vec<u8>) -> CleanedValue {
     let mut notes = Vec::new();
-    let text = match (std::str::from_utf8(&bytes), decode::text(&bytes)) {
+    let text = match (std::str::from_utf8(&bytes), decode::to_text(&bytes)) {
         (Ok(text), _) => text.to_string(),
         // Random bytes can start like UTF-16, so convert only if the result is ASCII.
         (Err(_), Ok(text)) if text.is_ascii() && !text.is_empty() => {

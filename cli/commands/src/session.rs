@@ -8,7 +8,7 @@ use std::io::IsTerminal;
 use std::ops::Deref;
 use std::sync::Arc;
 use yard_client::ClientError;
-use yard_present::output::{Format, Item, Listing, Row, render_one};
+use yard_present::output::{Format, Item, Listing, Row, render_object};
 use yard_proto::v1;
 use yard_sdk::pages::{self, Rows};
 use yard_sdk::{Cluster, ConnectOptions, Error, Notice};
@@ -57,7 +57,7 @@ impl Session {
         row: &Row,
         text: &str,
     ) -> Result<(), Failure> {
-        print_to_stdout(&render_one(kind, row, text, self.format))
+        print_to_stdout(&render_object(kind, row, text, self.format))
     }
 }
 
@@ -66,7 +66,7 @@ pub(crate) async fn connect(global: &GlobalArgs) -> Result<Cluster, Error> {
     let options = ConnectOptions {
         context: global.context.clone(),
         address: global.address.clone(),
-        on_notice: Arc::new(print_notice),
+        on_notice: Arc::new(print_sdk_message),
         on_wait: note_coordinator_wait,
         // This callback reads the list of jobs for the selector `-`.
         job_list: read_stdin_text,
@@ -76,7 +76,7 @@ pub(crate) async fn connect(global: &GlobalArgs) -> Result<Cluster, Error> {
 
 /// Prints a [`Notice`], the SDK's message for the user, on standard error. Omits the message about
 /// a small upload.
-pub(crate) fn print_notice(message: Notice) {
+pub(crate) fn print_sdk_message(message: Notice) {
     if !matches!(message, Notice::Uploading { bytes, .. } if bytes < UPLOAD_NOTE_BYTES_MIN) {
         print_message(&message.to_string());
     }
@@ -102,5 +102,5 @@ pub(crate) async fn fetch_all_pages<T, F>(
 where
     F: Future<Output = Result<(Vec<T>, Option<v1::PageInfo>), ClientError>>,
 {
-    Ok(pages::all_pages(print_notice, fetch_page).await?)
+    Ok(pages::all_pages(print_sdk_message, fetch_page).await?)
 }

@@ -27,7 +27,7 @@ pub fn start(
             {
                 return report_failure(&failure);
             }
-            if error.use_stderr() && (is_json_error_format() || message_file::is_set()) {
+            if error.use_stderr() && (is_json_error_format() || message_file::is_enabled()) {
                 let text = error.to_string();
                 let message = text.split("\n\nUsage:").next().unwrap_or_default();
                 return report_failure(&Failure::usage(message.trim_start_matches("error: "), ""));

@@ -71,7 +71,7 @@ struct AbsentData {
 
 impl Backup {
     pub(super) fn new(head: &BackupHead, report: &Report) -> Backup {
-        let coordinators = head.members.iter().cloned();
+        let coordinators = head.coordinators.iter().cloned();
         Backup {
             cluster_id: head.cluster.to_string(),
             incarnation: head.incarnation.0,

@@ -5,7 +5,7 @@ pub(crate) mod progress;
 mod save;
 pub(crate) mod view;
 
-use progress::Progress;
+use progress::ProgressLine;
 use std::fs::File;
 use std::path::Path;
 use yard_cli::args::{GlobalArgs, SnapshotCommand};
@@ -40,7 +40,7 @@ async fn show(global: &GlobalArgs, path: &Path) -> Result<u8, Failure> {
         |error| unusable_backup_failure(&BackupError::Io(path.into(), "open", error));
     let file = File::open(path).map_err(open_failure)?;
     let size_bytes = file.metadata().map_or(0, |metadata| metadata.len());
-    let mut progress = Progress::start();
+    let mut progress = ProgressLine::start();
     let mut on_read = |read_bytes| progress.show_bytes_read("verifying", read_bytes, size_bytes);
     let result = backup::verify((file, path), Build::CURRENT.feature_level_max, &mut on_read).await;
     drop(progress);
@@ -71,5 +71,5 @@ pub(crate) fn unusable_backup_failure(error: &BackupError) -> Failure {
         "use another backup; nothing was changed"
     };
     let failure = Failure::new(exit::REFUSED, format_error_chain(error), hint);
-    Failure { code: error.code().map(|code| code.to_string()), ..failure }
+    Failure { error_code: error.code().map(|code| code.to_string()), ..failure }
 }

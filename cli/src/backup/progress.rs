@@ -7,22 +7,22 @@ use yard_cli::output::print_message;
 /// The time between updates on a terminal, where each replaces the previous one.
 const TERMINAL_UPDATE_INTERVAL: Duration = Duration::from_millis(200);
 /// The time between updates without a terminal, where each adds a line.
-const LOG_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
+const NON_TERMINAL_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 /// The escape sequence that erases the terminal's current line.
 const CLEAR_LINE: &str = "\r\x1b[K";
 
 /// A progress line, which first appears after one update interval. Dropping it erases the line from
 /// a terminal.
-pub(crate) struct Progress {
+pub(crate) struct ProgressLine {
     is_terminal: bool,
     /// Whether the terminal currently shows the line.
     is_drawn: bool,
     last_update_at: Instant,
 }
 
-impl Progress {
-    pub(crate) fn start() -> Progress {
-        Progress {
+impl ProgressLine {
+    pub(crate) fn start() -> ProgressLine {
+        ProgressLine {
             is_terminal: stderr().is_terminal(),
             is_drawn: false,
             last_update_at: Instant::now(),
@@ -32,7 +32,7 @@ impl Progress {
     /// Shows the text from `make_text`, unless the update interval has not passed yet.
     pub(crate) fn update(&mut self, make_text: impl FnOnce() -> String) {
         let interval =
-            if self.is_terminal { TERMINAL_UPDATE_INTERVAL } else { LOG_UPDATE_INTERVAL };
+            if self.is_terminal { TERMINAL_UPDATE_INTERVAL } else { NON_TERMINAL_UPDATE_INTERVAL };
         if self.last_update_at.elapsed() < interval {
             return;
         }
@@ -56,7 +56,7 @@ impl Progress {
     }
 }
 
-impl Drop for Progress {
+impl Drop for ProgressLine {
     fn drop(&mut self) {
         if self.is_drawn {
             let _ = write!(stderr(), "{CLEAR_LINE}");

@@ -2,7 +2,7 @@
 //!
 //! **Invariant.** The file gets its final name only after it was flushed, read back and verified.
 
-use super::progress::Progress;
+use super::progress::ProgressLine;
 use super::view;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt};
@@ -141,7 +141,7 @@ async fn download_and_verify(
         Failure::new(exit::REFUSED, message, hint)
     };
     let mut chunks = open_backup_stream(session, request).await?;
-    let mut progress = Progress::start();
+    let mut progress = ProgressLine::start();
     let mut size_bytes = 0;
     while let Some(chunk) = chunks.try_next().await.map_err(stream_failure)? {
         let v1::BackupPiece { data, items_done, items_total } = chunk;
@@ -187,6 +187,6 @@ async fn open_backup_stream(
 /// The failure for an error in the middle of the backup stream.
 fn stream_failure(error: ClientError) -> Failure {
     let failure = Failure::from(error);
-    let is_incomplete = failure.code == Some(ErrorCode::IncompleteBackup.to_string());
+    let is_incomplete = failure.error_code == Some(ErrorCode::IncompleteBackup.to_string());
     Failure { hint: if is_incomplete { INCOMPLETE_HINT } else { RETRY_HINT }.into(), ..failure }
 }

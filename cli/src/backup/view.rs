@@ -27,7 +27,7 @@ pub(crate) fn format_header(head: &BackupHead, secret_count: u64) -> String {
 
 fn header_rows(head: &BackupHead, secret_count: u64) -> Vec<(&'static str, String)> {
     let coordinators: Vec<String> =
-        head.members.iter().map(|(id, address)| format!("{id} at {address}")).collect();
+        head.coordinators.iter().map(|(id, address)| format!("{id} at {address}")).collect();
     let secrets = match (head.has_sealing_keys, secret_count) {
         (true, _) => "with their keys, encrypted with a passphrase".into(),
         (false, 0) => String::new(),
@@ -99,5 +99,5 @@ pub(crate) fn with_missing_data(sentence: &str, report: &Report) -> String {
 /// The failure for an incomplete backup: `sentence`, followed by the list of missing data.
 pub(crate) fn incomplete_failure(sentence: &str, report: &Report, hint: &str) -> Failure {
     let failure = Failure::new(exit::REFUSED, with_missing_data(sentence, report), hint);
-    Failure { code: Some(ErrorCode::IncompleteBackup.to_string()), ..failure }
+    Failure { error_code: Some(ErrorCode::IncompleteBackup.to_string()), ..failure }
 }

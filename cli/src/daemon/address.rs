@@ -1,7 +1,7 @@
 //! `yard coordinator address`: records new coordinator addresses offline, for when the coordinators
 //! have moved and can no longer reach each other.
 
-use super::coordinator::{UNIT, load_options};
+use super::coordinator::{UNIT_NAME, load_options};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -14,7 +14,10 @@ use yard_coordinator::{Build, OfflineError};
 use yard_sdk::error::format_error_chain;
 
 /// Records the new addresses in `args`, if any, and prints the addresses of all coordinators.
-pub(crate) async fn address(args: &CoordinatorAddressArgs, build: Build) -> Result<u8, Failure> {
+pub(crate) async fn show_or_set_addresses(
+    args: &CoordinatorAddressArgs,
+    build: Build,
+) -> Result<u8, Failure> {
     let options = load_options(&args.settings)?;
     let new_addresses =
         args.addresses.iter().map(|(id, address)| (id.map(MemberId), address.clone()));
@@ -22,9 +25,13 @@ pub(crate) async fn address(args: &CoordinatorAddressArgs, build: Build) -> Resu
     if new_addresses.len() != args.addresses.len() {
         return Err(Failure::usage("a coordinator is listed twice", "list each coordinator once"));
     }
-    let result =
-        yard_coordinator::readdress(&options.data_dir, &new_addresses, Arc::new(SystemEnv), build)
-            .await;
+    let result = yard_coordinator::set_coordinator_addresses(
+        &options.data_dir,
+        &new_addresses,
+        Arc::new(SystemEnv),
+        build,
+    )
+    .await;
     let address_table = result.map_err(|error| {
         let hint = match &error {
             OfflineError::Running => {
@@ -36,7 +43,7 @@ pub(crate) async fn address(args: &CoordinatorAddressArgs, build: Build) -> Resu
         };
         Failure::new(exit::REFUSED, format_error_chain(&error), hint)
     })?;
-    for (id, address) in &address_table.logged_addresses {
+    for (id, address) in &address_table.raft_log_addresses {
         let marker = if *id == address_table.own_id { " (this one)" } else { "" };
         match address_table.overrides.get(id) {
             Some(new_address) => print_message(&format!(
@@ -55,7 +62,7 @@ pub(crate) async fn address(args: &CoordinatorAddressArgs, build: Build) -> Resu
         ));
     }
     if !new_addresses.is_empty() {
-        let start_command = super::command_to_start(UNIT, "yard coordinator run");
+        let start_command = super::command_to_start(UNIT_NAME, "yard coordinator run");
         print_message(&format!(
             "next: {start_command}, and start the other coordinators; the cluster then adopts \
              the new addresses"

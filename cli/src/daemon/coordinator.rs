@@ -27,7 +27,7 @@ use yard_sdk::error::format_error_chain;
 /// The default path of the configuration file.
 pub(crate) const DEFAULT_CONFIG_PATH: &str = "/etc/yard/coordinator.toml";
 /// The name of the coordinator's systemd unit.
-pub(super) const UNIT: &str = "yard-coordinator";
+pub(super) const UNIT_NAME: &str = "yard-coordinator";
 
 /// Loads the coordinator's configuration, and applies the flag that overrides its data directory.
 pub(super) fn load_options(args: &CoordinatorPathArgs) -> Result<Options, Failure> {
@@ -94,7 +94,7 @@ pub(crate) async fn init(args: &CoordinatorInitArgs) -> Result<u8, Failure> {
              LOGIN`"
         ));
     }
-    let start_command = super::command_to_start(UNIT, "yard coordinator run");
+    let start_command = super::command_to_start(UNIT_NAME, "yard coordinator run");
     print_message(&format!("next: {start_command}; then `yard node invite` for each machine"));
     Ok(0)
 }
@@ -110,8 +110,8 @@ pub(crate) async fn create_cluster(
     let options = InitOptions {
         data_dir: data_dir.to_path_buf(),
         address: address.to_string(),
-        admin: admin.to_string(),
-        admin_unix: unix_login,
+        admin_name: admin.to_string(),
+        admin_unix_login: unix_login,
         build: Build::CURRENT,
     };
     create_parent_directory(data_dir)?;
@@ -144,7 +144,7 @@ pub(crate) async fn join(args: &CoordinatorJoinArgs, build: Build) -> Result<u8,
     print_message(&format!(
         "this machine is coordinator {coordinator_id} of cluster {cluster}, at {address}"
     ));
-    let start_command = super::command_to_start(UNIT, "yard coordinator run");
+    let start_command = super::command_to_start(UNIT_NAME, "yard coordinator run");
     print_message(&format!(
         "next: {start_command}; it becomes a voter once it has caught up, if the number of \
          voters is then odd"
@@ -171,7 +171,7 @@ pub(crate) async fn join_cluster(
     let options = JoinOptions {
         data_dir,
         token,
-        members: coordinator_addresses,
+        coordinator_addresses,
         address,
         timeout: retry_timeout,
         build,
@@ -190,7 +190,7 @@ pub(crate) async fn join_cluster(
                 (exit::DENIED, "then join again; the token is still valid")
             }
             JoinError::Refused(_) => (exit::DENIED, new_token_hint),
-            JoinError::Foreign(_) => (
+            JoinError::WrongCluster(_) => (
                 exit::DENIED,
                 "check the address: a token is valid only for the cluster that issued it",
             ),
@@ -279,12 +279,12 @@ pub(super) fn chown_keys(keys_dir: &Path, owner: Option<Account>) -> Result<(), 
     let Some(account) = owner.filter(|_| keys_dir.exists()) else { return Ok(()) };
     chown_directory(keys_dir, owner)?;
     let hint = format!("run: chown {}:{} {}/*.key", account.uid, account.gid, keys_dir.display());
-    account::chown_files(keys_dir, account).map_err(|error| Failure::local(&error, hint))
+    account::chown_files_in(keys_dir, account).map_err(|error| Failure::local(&error, hint))
 }
 
 /// Refuses to run under any account except the configured one, because the service could not read
 /// the files that another account writes.
-fn check_account(user: Option<&str>) -> Result<(), Failure> {
+fn check_running_account(user: Option<&str>) -> Result<(), Failure> {
     let Some(name) = user else { return Ok(()) };
     let own_uid = rustix::process::geteuid().as_raw();
     match account::find(name) {
@@ -292,7 +292,8 @@ fn check_account(user: Option<&str>) -> Result<(), Failure> {
             if configured_account.is_none_or(|account| account.uid != own_uid) =>
         {
             let message = format!("the coordinator is configured to run as {name}");
-            let hint = format!("systemctl start {UNIT}; or sudo -u {name} yard coordinator run");
+            let hint =
+                format!("systemctl start {UNIT_NAME}; or sudo -u {name} yard coordinator run");
             Err(Failure::new(exit::REFUSED, message, hint))
         }
         // A failed account lookup must not keep the coordinator from starting.
@@ -319,7 +320,7 @@ pub(crate) fn save_admin_context(
     cluster: &yard_coordinator::NewCluster,
 ) -> Result<(), Failure> {
     let identity_path = contexts.add(config_dir, name, vec![cluster.address.clone()]);
-    cluster.admin.save(&identity_path).map_err(|error| Failure::local(&error, ""))?;
+    cluster.admin_identity.save(&identity_path).map_err(|error| Failure::local(&error, ""))?;
     Ok(contexts.save(config_dir)?)
 }
 
@@ -332,12 +333,12 @@ pub(crate) async fn run(args: &CoordinatorRunArgs, build: Build) -> Result<u8, F
         options.listen = listen;
     }
     options.build = build;
-    check_account(options.user.as_deref())?;
+    check_running_account(options.user.as_deref())?;
     let service_manager = ServiceManager::from_environment();
     let mut signals = Signals::install().map_err(|error| Failure::local(&error, ""))?;
     let service = match Service::start(options, Arc::new(SystemEnv)).await {
         Ok(service) => service,
-        Err(error) => return Err(serve_failure(&error)),
+        Err(error) => return Err(fatal_error_to_failure(&error)),
     };
     let handle = service.handle();
     let service_exit = service.wait();
@@ -349,7 +350,7 @@ pub(crate) async fn run(args: &CoordinatorRunArgs, build: Build) -> Result<u8, F
     loop {
         tokio::select! {
             outcome = &mut service_exit => {
-                return outcome.map(|()| 0).map_err(|error| serve_failure(&error));
+                return outcome.map(|()| 0).map_err(|error| fatal_error_to_failure(&error));
             }
             () = watchdog.tick() => service_manager.ping_watchdog(),
             signal = signals.next() => match signal {
@@ -368,7 +369,7 @@ pub(crate) async fn run(args: &CoordinatorRunArgs, build: Build) -> Result<u8, F
 }
 
 /// Converts a fatal error to a failure, with the exit code that the systemd unit relies on.
-fn serve_failure(error: &ServeError) -> Failure {
+fn fatal_error_to_failure(error: &ServeError) -> Failure {
     let exit_code = match error {
         _ if error.is_bad_data_dir() => EXIT_BAD_DATA_DIR,
         _ if error.is_version_too_old() => EXIT_VERSION_TOO_OLD,
@@ -395,6 +396,6 @@ fn serve_failure(error: &ServeError) -> Failure {
         _ => "",
     };
     let mut failure = Failure::new(exit_code, format_error_chain(error), hint);
-    failure.code = error.code().map(|code| code.to_string());
+    failure.error_code = error.code().map(|code| code.to_string());
     failure
 }

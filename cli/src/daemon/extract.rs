@@ -17,13 +17,15 @@ pub(crate) fn extract(args: &CoordinatorExtractArgs) -> Result<u8, Failure> {
         let hint = "give a directory such as /var/lib/yard/coordinator, and run as its owner";
         return Err(Failure::new(exit::REFUSED, message, hint));
     }
-    let stored_files = yard_coordinator::stored_files(&args.directory);
+    let stored_files = yard_coordinator::scan_stored_files(&args.directory);
     let stored_jobs = stored_files.jobs();
     let missing_jobs = args.job.iter().copied().map(JobId).filter(|job| !stored_jobs.contains(job));
     let missing_jobs: std::collections::BTreeSet<JobId> = missing_jobs.collect();
-    if !missing_jobs.is_empty() || (stored_jobs.is_empty() && stored_files.unreadable.is_empty()) {
+    if !missing_jobs.is_empty()
+        || (stored_jobs.is_empty() && stored_files.unreadable_descriptions.is_empty())
+    {
         stored_files
-            .unreadable
+            .unreadable_descriptions
             .iter()
             .for_each(|reason| print_message(&format!("warning: {reason}")));
         let jobs_text =
@@ -40,7 +42,10 @@ pub(crate) fn extract(args: &CoordinatorExtractArgs) -> Result<u8, Failure> {
     let is_selected = |job: JobId| args.job.is_empty() || args.job.contains(&job.0);
     let ExtractionReport { jobs: extracted_jobs, missing: mut losses } =
         stored_files.extract(&args.to, is_selected);
-    stored_files.unreadable.iter().for_each(|reason| losses.add(DataKind::Unknown, reason, []));
+    stored_files
+        .unreadable_descriptions
+        .iter()
+        .for_each(|reason| losses.add(DataKind::Other, reason, []));
     if !extracted_jobs.is_empty() {
         print_message(&format!(
             "extracted the files of {} to {destination}",

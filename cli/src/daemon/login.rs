@@ -21,7 +21,7 @@ use yard_sdk::error::format_error_chain;
 /// How many user ids are tried. Administrators are usually among the first users.
 const USER_IDS_TRIED_MAX: u32 = 256;
 /// The `valid_from_wall_ms` for a certificate that is valid from the current time.
-const VALID_FROM_NOW: u64 = 0;
+const VALID_FROM_NOW_WALL_MS: u64 = 0;
 
 /// Logs in as an administrator, with a certificate signed by the CA key of the local coordinator.
 pub(crate) async fn login(args: &CoordinatorLoginArgs) -> Result<u8, Failure> {
@@ -39,7 +39,9 @@ pub(crate) async fn login(args: &CoordinatorLoginArgs) -> Result<u8, Failure> {
                 return Err(Failure::new(exit::UNREACHABLE, message, hint));
             }
             // Without a leader, roles cannot be looked up. Use user 0, who created the cluster.
-            None => (issue_identity(&options.data_dir, PrincipalId(0), VALID_FROM_NOW)?, None),
+            None => {
+                (issue_identity(&options.data_dir, PrincipalId(0), VALID_FROM_NOW_WALL_MS)?, None)
+            }
         };
     let identity_path = contexts.add(&config_dir, &args.name, vec![address.clone()]);
     identity.save(&identity_path).map_err(|error| Failure::local(&error, ""))?;
@@ -68,7 +70,7 @@ fn issue_identity(
 ) -> Result<Identity, Failure> {
     let hint = "run this command as root, on a machine whose coordinator has created or joined the \
          cluster";
-    yard_coordinator::user_identity(data_dir, user, valid_from_wall_ms, &SystemEnv)
+    yard_coordinator::issue_user_identity(data_dir, user, valid_from_wall_ms, &SystemEnv)
         .map_err(|error| Failure::new(exit::DENIED, format_error_chain(&error), hint))
 }
 
@@ -80,7 +82,7 @@ async fn find_administrator(
     name: Option<&str>,
 ) -> Result<Option<(Identity, String)>, Failure> {
     for user_id in (0..USER_IDS_TRIED_MAX).map(PrincipalId) {
-        let mut identity = issue_identity(data_dir, user_id, VALID_FROM_NOW)?;
+        let mut identity = issue_identity(data_dir, user_id, VALID_FROM_NOW_WALL_MS)?;
         let mut result = call_who_am_i(address, &identity).await;
         // If the user's certificates were revoked while a clock was ahead, the revocation is dated
         // in the future, and so also covers new certificates. Issue one that is dated after the

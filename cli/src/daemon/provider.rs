@@ -67,7 +67,7 @@ pub(crate) async fn run_conformance_test(args: &ProviderTestArgs) -> Result<u8, 
     test.run_preflight().await.map_err(|error| refused_failure(&error.message))?;
     let mut signals =
         Signals::install().map_err(|error| refused_failure(&format_error_chain(&error)))?;
-    let result = run_until_signal(&mut signals, test.run()).await;
+    let result = run_until_signal(&mut signals, test.run_vm_steps()).await;
     if let Err(error) = &result {
         print_message(&format!("error: {}\ncleaning up", error.message));
     }
@@ -86,7 +86,7 @@ async fn run_until_signal(
 ) -> Result<(), ProviderError> {
     tokio::select! {
         result = steps => result,
-        _ = signals.next() => Err(yard_provider::error::invalid("interrupted")),
+        _ = signals.next() => Err(yard_provider::error::invalid_error("interrupted")),
     }
 }
 

@@ -3,7 +3,7 @@
 use super::coordinator::{
     chown_directory, chown_keys, create_parent_directory, options_and_address, owner_for_new_files,
 };
-use crate::backup::progress::Progress;
+use crate::backup::progress::ProgressLine;
 use crate::backup::{unusable_backup_failure, view};
 use std::path::Path;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use yard_cli::input::{confirm_by_typing, read_passphrase};
 use yard_cli::output::print_message;
 use yard_coordinator::backup::{self, RestoreContents, format_job_list, unreadable_secrets};
 use yard_coordinator::env::SystemEnv;
-use yard_coordinator::{Build, RestoreError, RestoreOptions, Restored};
+use yard_coordinator::{Build, RestoreError, RestoreOptions, RestoreOutcome};
 use yard_present::text;
 use yard_runtime::seal::SealingKey;
 use yard_sdk::error::format_error_chain;
@@ -47,11 +47,11 @@ pub(crate) async fn restore(args: &CoordinatorRestoreArgs, build: Build) -> Resu
         data_dir: data_dir.clone(),
         address: address.clone(),
         build,
-        copies_from: args.copies_from.clone(),
+        copy_source_dirs: args.copies_from.clone(),
         allows_truncated: args.allow_truncated,
     };
     let size_bytes = args.file.metadata().map_or(0, |metadata| metadata.len());
-    let mut progress = Progress::start();
+    let mut progress = ProgressLine::start();
     let mut on_read = |read_bytes| progress.show_bytes_read("restoring", read_bytes, size_bytes);
     let restore_future =
         yard_coordinator::restore(options, backup, Arc::new(SystemEnv), &mut on_read);
@@ -78,8 +78,12 @@ pub(crate) async fn restore(args: &CoordinatorRestoreArgs, build: Build) -> Resu
 }
 
 /// Reports the outcome. If data is missing, the cluster is usable, but the command fails.
-fn report_outcome(restored: &Restored, data_dir: &Path, address: &str) -> Result<u8, Failure> {
-    let Restored { member: coordinator_id, incarnation, report, newer_jobs, .. } = restored;
+fn report_outcome(
+    restored: &RestoreOutcome,
+    data_dir: &Path,
+    address: &str,
+) -> Result<u8, Failure> {
+    let RestoreOutcome { member: coordinator_id, incarnation, report, newer_jobs, .. } = restored;
     let directory = data_dir.display();
     view::omission_warnings(report).iter().for_each(|line| print_message(line));
     if !newer_jobs.is_empty() {
@@ -192,13 +196,13 @@ fn print_consequences(backup: &RestoreContents, args: &CoordinatorRestoreArgs, a
     // Each item is stored on two coordinators, so warn only if two or more data directories are
     // missing.
     let given_directory_count = 1 + args.copies_from.len();
-    if args.file.is_dir() && head.members.len() > given_directory_count + 1 {
+    if args.file.is_dir() && head.coordinators.len() > given_directory_count + 1 {
         print_message(
             "warning: each coordinator has only some of the code, output copies and logs. If \
              other data directories have survived, add --copies-from DIR for each",
         );
     }
-    if !head.members.iter().any(|(_, previous_address)| previous_address == address) {
+    if !head.coordinators.iter().any(|(_, previous_address)| previous_address == address) {
         print_message(&format!(
             "note: no previous coordinator was at {address}; agents connect only to the \
              previous addresses"

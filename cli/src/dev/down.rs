@@ -12,12 +12,12 @@ use yard_runtime::files::DirectoryLock;
 use yard_sdk::context::{Contexts, Environment};
 
 /// How long a process may take to exit after each signal.
-const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+const EXIT_TIMEOUT_PER_SIGNAL: Duration = Duration::from_secs(10);
 
 /// Stops every process: first providers and their machines, then agents and their jobs, and last
 /// the coordinators.
 pub(super) async fn stop(layout: &Layout) -> Result<(), Failure> {
-    let machine_count = providers::stop(layout, STOP_TIMEOUT).await?;
+    let machine_count = providers::stop(layout, EXIT_TIMEOUT_PER_SIGNAL).await?;
     if machine_count > 0 {
         let noun = if machine_count == 1 { "machine" } else { "machines" };
         print_message(&format!("stopped {machine_count} {noun} of managed pools"));
@@ -25,8 +25,9 @@ pub(super) async fn stop(layout: &Layout) -> Result<(), Failure> {
     let mut killed_attempt_count = 0;
     let nodes = layout.nodes();
     // Stop the agents while the coordinators still run, because an agent contacts them on shutdown.
-    let agents = nodes.iter().filter_map(|node| process::find(&layout.pid_file(node)));
-    try_join_all(agents.map(|daemon| async move { daemon.stop(STOP_TIMEOUT).await })).await?;
+    let agents = nodes.iter().filter_map(|node| process::find_running(&layout.pid_file(node)));
+    try_join_all(agents.map(|daemon| async move { daemon.stop(EXIT_TIMEOUT_PER_SIGNAL).await }))
+        .await?;
     for node in &nodes {
         let directory = layout.data_dir(node);
         let node_cgroups = cgroups_of_node(layout, node);
@@ -37,9 +38,13 @@ pub(super) async fn stop(layout: &Layout) -> Result<(), Failure> {
     }
     // Stop the coordinators concurrently. None remains, so no leadership transfer is needed.
     let coordinator_names = layout.coordinators();
-    let coordinators =
-        coordinator_names.iter().filter_map(|component| process::find(&layout.pid_file(component)));
-    try_join_all(coordinators.map(|daemon| async move { daemon.stop(STOP_TIMEOUT).await })).await?;
+    let coordinators = coordinator_names
+        .iter()
+        .filter_map(|component| process::find_running(&layout.pid_file(component)));
+    try_join_all(
+        coordinators.map(|daemon| async move { daemon.stop(EXIT_TIMEOUT_PER_SIGNAL).await }),
+    )
+    .await?;
     if killed_attempt_count > 0 {
         let attempts = yard_present::text::count(killed_attempt_count as u64, "running attempt");
         print_message(&format!("stopped {attempts}; interrupted jobs remain queued"));

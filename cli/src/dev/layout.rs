@@ -102,7 +102,7 @@ impl Layout {
     }
 
     /// The listen address of a coordinator. It must not change, since the Raft log records it.
-    pub(super) fn address(&self, component: &str) -> Result<String, Failure> {
+    pub(super) fn coordinator_address(&self, component: &str) -> Result<String, Failure> {
         Ok(self.coordinator_options(component)?.listen.to_string())
     }
 
@@ -117,8 +117,8 @@ impl Layout {
     }
 
     /// The listen addresses of all coordinators.
-    pub(super) fn addresses(&self) -> Result<Vec<String>, Failure> {
-        self.coordinators().iter().map(|component| self.address(component)).collect()
+    pub(super) fn coordinator_addresses(&self) -> Result<Vec<String>, Failure> {
+        self.coordinators().iter().map(|component| self.coordinator_address(component)).collect()
     }
 
     /// The last `line_count` lines of a component's log, indented.

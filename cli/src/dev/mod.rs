@@ -118,7 +118,7 @@ fn report_exited_daemons(layout: &Layout, exited_components: &mut Vec<String>) {
 fn list_components(layout: &Layout) -> Vec<(String, Option<process::DaemonProcess>)> {
     let names = layout.coordinators().into_iter().chain(layout.nodes()).chain(layout.providers());
     let components = names.map(|name| {
-        let daemon = process::find(&layout.pid_file(&name));
+        let daemon = process::find_running(&layout.pid_file(&name));
         (name, daemon)
     });
     components.collect()
@@ -152,7 +152,7 @@ fn status(layout: &Layout, global: &GlobalArgs) -> Result<u8, Failure> {
         let log_path = layout.log_file(name).display().to_string();
         // Only coordinators have an address. An unreadable configuration must not hide the process.
         let address = if name.starts_with(FIRST_COORDINATOR) {
-            layout.address(name).unwrap_or_default()
+            layout.coordinator_address(name).unwrap_or_default()
         } else {
             String::new()
         };

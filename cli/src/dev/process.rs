@@ -69,7 +69,7 @@ pub(super) fn start(
 }
 
 /// The process that a PID file names, if it is still running.
-pub(super) fn find(pid_file: &Path) -> Option<DaemonProcess> {
+pub(super) fn find_running(pid_file: &Path) -> Option<DaemonProcess> {
     let text = files::read_text(pid_file, PID_FILE_BYTES_MAX).ok()?;
     let fields: Vec<&str> = text.split_whitespace().collect();
     let [pid, start_ticks, recorded_boot_id] = fields.as_slice() else { return None };
@@ -164,16 +164,16 @@ mod tests {
     fn pid_file_must_match_start_time_and_boot_id() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("x.pid");
-        assert_eq!(find(&path), None);
+        assert_eq!(find_running(&path), None);
         let own_pid = std::process::id() as i32;
         let start_ticks = stat(own_pid).unwrap().start_ticks;
         let current_boot_id = boot_id().unwrap();
         std::fs::write(&path, format!("{own_pid} {start_ticks} {current_boot_id}\n")).unwrap();
-        assert_eq!(find(&path), Some(DaemonProcess { pid: own_pid, start_ticks }));
+        assert_eq!(find_running(&path), Some(DaemonProcess { pid: own_pid, start_ticks }));
         std::fs::write(&path, format!("{own_pid} {} {current_boot_id}\n", start_ticks + 1))
             .unwrap();
-        assert_eq!(find(&path), None, "the PID was reused");
+        assert_eq!(find_running(&path), None, "the PID was reused");
         std::fs::write(&path, format!("{own_pid} {start_ticks} 0\n")).unwrap();
-        assert_eq!(find(&path), None, "the file is from another boot");
+        assert_eq!(find_running(&path), None, "the file is from another boot");
     }
 }

@@ -64,7 +64,7 @@ pub(crate) async fn start_for_pool(global: &GlobalArgs, name: &str) -> Result<()
     };
     if selected.name != CONTEXT_NAME
         || !layout.exists()
-        || !layout.addresses().is_ok_and(is_dev_cluster_selected)
+        || !layout.coordinator_addresses().is_ok_and(is_dev_cluster_selected)
     {
         return Ok(());
     }
@@ -85,7 +85,7 @@ pub(crate) async fn start_for_pool(global: &GlobalArgs, name: &str) -> Result<()
 pub(super) async fn resume(layout: &Layout, client: &Client) -> Result<(), Failure> {
     for name in PROVIDER_NAMES {
         let pid_file = layout.pid_file(&component_name(name));
-        if !pid_file.exists() || process::find(&pid_file).is_some() {
+        if !pid_file.exists() || process::find_running(&pid_file).is_some() {
             continue;
         }
         if find_service(client, name).await?.is_some() {
@@ -104,7 +104,7 @@ pub(super) async fn resume(layout: &Layout, client: &Client) -> Result<(), Failu
 pub(super) async fn stop(layout: &Layout, timeout: Duration) -> Result<usize, Failure> {
     let mut stopped_count = 0;
     for name in PROVIDER_NAMES {
-        if let Some(daemon) = process::find(&layout.pid_file(&component_name(name))) {
+        if let Some(daemon) = process::find_running(&layout.pid_file(&component_name(name))) {
             daemon.stop(timeout).await?;
         }
         let Some((vm_store, keys)) = open_vm_store(layout, name)? else { continue };
@@ -143,7 +143,7 @@ async fn start(
     if !config_path.exists() {
         let local = (name == "local").then(|| LocalDriverConfig { gang_dir: layout.gang_dir() });
         let directory = directory.clone();
-        let coordinators = layout.addresses()?;
+        let coordinators = layout.coordinator_addresses()?;
         write_config(
             &config_path,
             &ProviderConfig { driver: name, directory, coordinators, local },
@@ -160,14 +160,14 @@ async fn start(
     let driver = config.driver_settings.open(&provider::driver_context(&directory)?);
     let driver = driver.map_err(|error| provider_failure(&error.message))?;
     if should_register {
-        if let Some(stale_daemon) = process::find(&layout.pid_file(&component)) {
+        if let Some(stale_daemon) = process::find_running(&layout.pid_file(&component)) {
             stale_daemon.stop(START_TIMEOUT).await?;
         }
         let kind = v1::ServiceKind::Provider.into();
         let request = v1::AddServiceRequest { service: name.into(), kind, ..Default::default() };
         client.add_service(request).await?;
     }
-    if process::find(&layout.pid_file(&component)).is_none() {
+    if process::find_running(&layout.pid_file(&component)).is_none() {
         if should_register || !has_identity(&directory) {
             write_token(client, name, &directory).await?;
         }
@@ -186,7 +186,7 @@ async fn start(
         process::start(
             layout,
             &component,
-            &["provider", "--server", &layout.addresses()?.join(",")],
+            &["provider", "--server", &layout.coordinator_addresses()?.join(",")],
         )?;
     }
     while find_service(client, name).await?.is_none_or(|service| service.active.is_none()) {
@@ -219,7 +219,8 @@ async fn write_token(client: &Client, name: &str, directory: &Path) -> Result<()
 fn open_vm_store(layout: &Layout, name: &str) -> Result<Option<(VmStore, Vec<VmKey>)>, Failure> {
     let directory = layout.data_dir(&component_name(name));
     let open = || {
-        VmStore::open(&directory).and_then(|vm_store| vm_store.keys().map(|keys| (vm_store, keys)))
+        VmStore::open(&directory)
+            .and_then(|vm_store| vm_store.all_vm_keys().map(|keys| (vm_store, keys)))
     };
     directory.exists().then(open).transpose().map_err(|error| provider_failure(&error.message))
 }

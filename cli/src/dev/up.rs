@@ -93,7 +93,7 @@ pub(super) async fn start(layout: &Layout, args: &DevArgs, build: Build) -> Resu
     let client = Client::connect(&client_options)?;
     wait_for_leader(layout, &client).await?;
     add_coordinators(layout, args.coordinators.unwrap_or(1), &client, build).await?;
-    let addresses = layout.addresses()?;
+    let addresses = layout.coordinator_addresses()?;
     if addresses != context.addresses {
         if let Some(stored_context) = contexts.contexts.get_mut(CONTEXT_NAME) {
             stored_context.addresses.clone_from(&addresses);
@@ -108,7 +108,7 @@ pub(super) async fn start(layout: &Layout, args: &DevArgs, build: Build) -> Resu
         requested_nodes.filter(|name| !existing_nodes.contains(name)).collect();
     let mut already_running_count = 0;
     for node in existing_nodes.iter().chain(&new_nodes) {
-        let is_running = process::find(&layout.pid_file(node)).is_some();
+        let is_running = process::find_running(&layout.pid_file(node)).is_some();
         if is_running {
             already_running_count += 1;
         } else {
@@ -158,9 +158,9 @@ async fn add_coordinators(
     {
         let listen_address = if layout.config_file(&component).exists() {
             // An earlier start was interrupted after it wrote the configuration.
-            layout.address(&component)?
+            layout.coordinator_address(&component)?
         } else {
-            reserve_free_port(layout.root_hash(), &layout.addresses()?)?.to_string()
+            reserve_free_port(layout.root_hash(), &layout.coordinator_addresses()?)?.to_string()
         };
         remove_incomplete_joins(client, &listen_address).await?;
         let request =
@@ -180,7 +180,7 @@ async fn add_coordinators(
         coordinator::join_cluster(
             &data_dir,
             &token,
-            layout.addresses()?,
+            layout.coordinator_addresses()?,
             &listen_address,
             START_TIMEOUT,
             build,
@@ -190,7 +190,7 @@ async fn add_coordinators(
     }
     let deadline = Instant::now() + START_TIMEOUT;
     for component in layout.coordinators() {
-        let address = layout.address(&component)?;
+        let address = layout.coordinator_address(&component)?;
         while !is_voter(client, &address).await? {
             fail_if_exited_or_timed_out(layout, &component, deadline)?;
             sleep(POLL_INTERVAL).await;
@@ -248,7 +248,7 @@ async fn create_cluster(layout: &Layout, config_dir: &Path) -> Result<(), Failur
 
 /// Starts a component's daemon, unless it is running.
 fn ensure_running(layout: &Layout, component: &str, arguments: &[&str]) -> Result<(), Failure> {
-    if process::find(&layout.pid_file(component)).is_none() {
+    if process::find_running(&layout.pid_file(component)).is_none() {
         process::start(layout, component, arguments)?;
     }
     Ok(())
@@ -358,7 +358,7 @@ pub(super) fn fail_if_exited_or_timed_out(
     component: &str,
     deadline: Instant,
 ) -> Result<(), Failure> {
-    let has_exited = process::find(&layout.pid_file(component)).is_none();
+    let has_exited = process::find_running(&layout.pid_file(component)).is_none();
     if !has_exited && Instant::now() < deadline {
         return Ok(());
     }

@@ -105,7 +105,7 @@ pub(crate) fn chown_private_directory(directory: &Path, owner: Account) -> io::R
 /// The account can change the directory concurrently. So each file is checked and changed through
 /// its open descriptor. A file with a second hard link is skipped: it could be any file that root
 /// owns.
-pub(crate) fn chown_files(directory: &Path, owner: Account) -> io::Result<()> {
+pub(crate) fn chown_files_in(directory: &Path, owner: Account) -> io::Result<()> {
     for entry in std::fs::read_dir(directory)? {
         let mut options = OpenOptions::new();
         let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits();
@@ -182,7 +182,7 @@ mod tests {
         std::fs::rename(path_of("key"), keys_dir.join("key")).unwrap();
         std::fs::hard_link(path_of("outside"), keys_dir.join("hard-link")).unwrap();
         std::os::unix::fs::symlink(path_of("outside"), keys_dir.join("symlink")).unwrap();
-        chown_files(&keys_dir, Account { uid: 1, gid: 1 }).unwrap();
+        chown_files_in(&keys_dir, Account { uid: 1, gid: 1 }).unwrap();
         let owner_uid = |path: &Path| std::fs::metadata(path).unwrap().uid();
         assert_eq!(owner_uid(&keys_dir.join("key")), 1);
         assert_eq!(owner_uid(&path_of("outside")), 0);

@@ -34,7 +34,7 @@ pub(super) fn is_installed(root: &Path) -> bool {
 
 /// The steps that install the rule. `endpoint_host` is the host of the configured metadata
 /// endpoint, and `user` is the provider's account.
-pub(super) fn steps(
+pub(super) fn rule_install_steps(
     args: &InstallArgs,
     endpoint_host: Option<&str>,
     user: &str,
@@ -45,13 +45,13 @@ pub(super) fn steps(
     }
     let unit_path = Path::new(UNITS_DIR).join(UNIT_NAME);
     Ok(vec![
-        Step::File {
+        Step::WriteFile {
             path: RULES_PATH.into(),
             text: rules_text(endpoint_host, user),
             keep_existing: false,
         },
-        Step::File { path: unit_path.clone(), text: unit_text(), keep_existing: false },
-        Step::Link {
+        Step::WriteFile { path: unit_path.clone(), text: unit_text(), keep_existing: false },
+        Step::CreateSymlink {
             path: Path::new(UNITS_DIR).join(WANTS_DIR_NAME).join(UNIT_NAME),
             target: unit_path,
         },

@@ -75,7 +75,7 @@ impl Daemon {
     }
 
     /// The command that gives the daemon its identity in a cluster, without which it cannot start.
-    fn join_command(self) -> &'static str {
+    fn enrollment_command(self) -> &'static str {
         match self {
             Daemon::Agent => "yard agent join HOST:PORT -",
             Daemon::Coordinator => "yard coordinator init HOST:PORT, or yard coordinator join",
@@ -128,17 +128,17 @@ pub(crate) fn install_agent(args: &InstallArgs) -> Result<u8, Failure> {
     };
     let header = "Agent configuration. Each setting is shown with its default. To change one, \
          uncomment it and run: systemctl restart yard-agent";
-    let config_text = template(header, &yard_agent::service::Options::settings(), &[]);
+    let config_text = template(header, &yard_agent::service::Options::describe_settings(), &[]);
     let steps = vec![
-        Step::Program(program.into()),
-        Step::File { path: config_path.clone(), text: config_text, keep_existing: true },
-        Step::Directory { path: options.data_dir.clone(), mode: 0o711 },
-        Step::File {
+        Step::CopyExecutable(program.into()),
+        Step::WriteFile { path: config_path.clone(), text: config_text, keep_existing: true },
+        Step::CreateDirectory { path: options.data_dir.clone(), mode: 0o711 },
+        Step::WriteFile {
             path: LOGIND_CONFIG_PATH.into(),
             text: unit::LOGIND_CONFIG.into(),
             keep_existing: true,
         },
-        Step::File {
+        Step::WriteFile {
             path: Daemon::Agent.unit_file(),
             text: unit::agent_unit(paths),
             keep_existing: false,
@@ -176,18 +176,22 @@ pub(crate) fn install_coordinator(args: &InstallArgs, user: Option<&str>) -> Res
     let header = "Coordinator configuration. Each setting is shown with its default. To change \
                   one, uncomment it and run: systemctl restart yard-coordinator";
     let overrides = [("user", user.as_str())];
-    let config_text = template(header, &yard_coordinator::Options::settings(), &overrides);
+    let config_text = template(header, &yard_coordinator::Options::describe_settings(), &overrides);
     let parent_dir = options.data_dir.parent().unwrap_or(Path::new("/")).to_path_buf();
     let unit_text = unit::coordinator_unit(paths, &user, options.listen.port());
     let steps = vec![
-        Step::Account { name: user.clone(), home: options.data_dir.clone() },
-        Step::Program(program.into()),
-        Step::File { path: config_path.clone(), text: config_text, keep_existing: true },
-        Step::Directory { path: parent_dir, mode: 0o755 },
-        Step::Chown { path: options.data_dir.clone(), name: user.clone() },
-        Step::Directory { path: options.keys_dir.clone(), mode: 0o700 },
-        Step::Chown { path: options.keys_dir.clone(), name: user.clone() },
-        Step::File { path: Daemon::Coordinator.unit_file(), text: unit_text, keep_existing: false },
+        Step::CreateAccount { name: user.clone(), home: options.data_dir.clone() },
+        Step::CopyExecutable(program.into()),
+        Step::WriteFile { path: config_path.clone(), text: config_text, keep_existing: true },
+        Step::CreateDirectory { path: parent_dir, mode: 0o755 },
+        Step::Chown { path: options.data_dir.clone(), owner: user.clone() },
+        Step::CreateDirectory { path: options.keys_dir.clone(), mode: 0o700 },
+        Step::Chown { path: options.keys_dir.clone(), owner: user.clone() },
+        Step::WriteFile {
+            path: Daemon::Coordinator.unit_file(),
+            text: unit_text,
+            keep_existing: false,
+        },
         enable_step(Daemon::Coordinator),
     ];
     let has_identity = options.data_dir.join("data").exists();
@@ -204,7 +208,7 @@ pub(crate) fn install_coordinator(args: &InstallArgs, user: Option<&str>) -> Res
 
 /// The step that enables a daemon's unit, so that it starts at boot.
 fn enable_step(daemon: Daemon) -> Step {
-    Step::Link { path: daemon.enable_link_path(), target: daemon.unit_file() }
+    Step::CreateSymlink { path: daemon.enable_link_path(), target: daemon.unit_file() }
 }
 
 /// Applies the steps, or only prints them in a dry run. Returns whether they changed this machine;
@@ -248,7 +252,7 @@ fn install(
     if !has_identity {
         print_message(&format!(
             "next: {}; then systemctl start {unit_name}",
-            daemon.join_command()
+            daemon.enrollment_command()
         ));
         return Ok(0);
     }
@@ -371,12 +375,12 @@ mod tests {
     fn configuration_templates_can_be_parsed() {
         let root = tempfile::tempdir().unwrap();
         let path = root.path().join("x.toml");
-        let settings = yard_agent::service::Options::settings();
+        let settings = yard_agent::service::Options::describe_settings();
         fs::write(&path, template("x", &settings, &[])).unwrap();
         let agent_options = yard_agent::service::Options::read(&path, "p".into()).unwrap();
         let defaults = yard_agent::service::Options::new("/var/lib/yard/agent".into(), "p".into());
         assert_eq!(agent_options, defaults);
-        let settings = yard_coordinator::Options::settings();
+        let settings = yard_coordinator::Options::describe_settings();
         fs::write(&path, template("x", &settings, &[("user", "yard")])).unwrap();
         let coordinator_options = yard_coordinator::Options::read(&path).unwrap();
         assert_eq!(coordinator_options.user.as_deref(), Some("yard"));

@@ -23,14 +23,14 @@ const CHUNK_BYTES: usize = 64 * 1024;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     /// Creates a system account for a daemon.
-    Account {
+    CreateAccount {
         /// The account's name.
         name: String,
         /// The account's home directory, which this step does not create.
         home: PathBuf,
     },
     /// Creates a directory.
-    Directory {
+    CreateDirectory {
         /// The directory's path.
         path: PathBuf,
         /// The permission bits. An existing directory keeps its own.
@@ -41,12 +41,12 @@ pub(super) enum Step {
         /// The directory's path.
         path: PathBuf,
         /// The name of the new owner's account.
-        name: String,
+        owner: String,
     },
     /// Copies the running executable to this path.
-    Program(PathBuf),
+    CopyExecutable(PathBuf),
     /// Writes a file.
-    File {
+    WriteFile {
         /// The file's path.
         path: PathBuf,
         /// The file's contents.
@@ -55,7 +55,7 @@ pub(super) enum Step {
         keep_existing: bool,
     },
     /// Adds a setting to an existing file, which keeps its owner and mode.
-    Setting {
+    AddSetting {
         /// The file's path.
         path: PathBuf,
         /// The added line, for display only.
@@ -64,7 +64,7 @@ pub(super) enum Step {
         text: String,
     },
     /// Writes a file that only one account can read. Its text is never printed.
-    Secret {
+    WriteSecret {
         /// The file's path, in a directory of that account.
         path: PathBuf,
         /// The file's contents.
@@ -73,7 +73,7 @@ pub(super) enum Step {
         owner: String,
     },
     /// Creates a symlink, such as the one that enables a unit.
-    Link {
+    CreateSymlink {
         /// The symlink's path.
         path: PathBuf,
         /// The symlink's target.
@@ -111,28 +111,28 @@ impl InstallPlan {
         for step in &self.steps {
             // Writing to a `String` cannot fail.
             let _ = match step {
-                Step::Account { name, home } => {
+                Step::CreateAccount { name, home } => {
                     writeln!(text, "system account {name}, with home {}", home.display())
                 }
-                Step::Directory { path, mode } => {
+                Step::CreateDirectory { path, mode } => {
                     writeln!(text, "directory {}, mode {mode:04o}", path.display())
                 }
-                Step::Chown { path, name } => {
+                Step::Chown { path, owner: name } => {
                     writeln!(text, "owner of {}, if it exists: {name}", path.display())
                 }
-                Step::Program(path) => {
+                Step::CopyExecutable(path) => {
                     writeln!(text, "program {}: a copy of this one", path.display())
                 }
-                Step::Secret { path, owner, .. } => {
+                Step::WriteSecret { path, owner, .. } => {
                     writeln!(text, "file {}, readable only by {owner}", path.display())
                 }
-                Step::Setting { path, line, .. } => {
+                Step::AddSetting { path, line, .. } => {
                     writeln!(text, "file {}: already exists, and gets {line}", path.display())
                 }
-                Step::Link { path, target } => {
+                Step::CreateSymlink { path, target } => {
                     writeln!(text, "link {} to {}", path.display(), target.display())
                 }
-                Step::File { path, text: contents, keep_existing } => {
+                Step::WriteFile { path, text: contents, keep_existing } => {
                     let is_kept = *keep_existing && self.local_path(path).exists();
                     let suffix = if is_kept { ": already exists, and is kept" } else { "" };
                     let _ = writeln!(text, "file {}{suffix}", path.display());
@@ -151,29 +151,29 @@ impl InstallPlan {
 
     fn apply_step(&self, step: &Step) -> Result<StepOutcome, Failure> {
         let (outcome, description) = match step {
-            Step::Account { name, home } => {
+            Step::CreateAccount { name, home } => {
                 (account::create(&self.root, name, home)?, format!("account {name}"))
             }
-            Step::Directory { path, mode } => {
+            Step::CreateDirectory { path, mode } => {
                 (ensure_directory(&self.local_path(path), *mode)?, path.display().to_string())
             }
-            Step::Chown { path, name } => {
+            Step::Chown { path, owner: name } => {
                 (self.ensure_owner(path, name)?, format!("owner of {}", path.display()))
             }
-            Step::Program(path) => {
+            Step::CopyExecutable(path) => {
                 (install_executable(&self.local_path(path))?, path.display().to_string())
             }
-            Step::File { path, text, keep_existing } => (
+            Step::WriteFile { path, text, keep_existing } => (
                 ensure_file(&self.local_path(path), text, *keep_existing)?,
                 path.display().to_string(),
             ),
-            Step::Secret { path, text, owner } => {
+            Step::WriteSecret { path, text, owner } => {
                 (write_secret(&self.local_path(path), text, owner)?, path.display().to_string())
             }
-            Step::Setting { path, line, text } => {
+            Step::AddSetting { path, line, text } => {
                 (rewrite_file(&self.local_path(path), text)?, format!("{}: {line}", path.display()))
             }
-            Step::Link { path, target } => {
+            Step::CreateSymlink { path, target } => {
                 (ensure_symlink(&self.local_path(path), target)?, path.display().to_string())
             }
         };
@@ -262,7 +262,7 @@ fn write_secret(path: &Path, text: &str, owner: &str) -> Result<StepOutcome, Fai
     let write_result = files::write_durably(path, text.as_bytes(), files::PRIVATE_MODE);
     write_result.map_err(|error| Failure::local(&error, ""))?;
     if let (Some(directory), Some(owner)) = (path.parent(), account::find(owner)?) {
-        let chown_result = account::chown_files(directory, owner);
+        let chown_result = account::chown_files_in(directory, owner);
         chown_result.map_err(|error| io_failure("change the owner of", path, &error))?;
     }
     Ok(StepOutcome::Changed)

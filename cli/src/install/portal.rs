@@ -39,7 +39,7 @@ pub(crate) fn install_portal(args: &PortalInstallArgs) -> Result<u8, Failure> {
         config_path,
         new_config_text,
         coordinators,
-        is_configured: true,
+        is_config_complete: true,
         runs_machines: false,
         directory,
     };

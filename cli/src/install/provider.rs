@@ -25,7 +25,7 @@ pub(crate) fn install_provider(args: &ProviderInstallArgs) -> Result<u8, Failure
         }
         (None, Some(config))
     } else {
-        let text = new_configuration(args)?;
+        let text = render_new_config(args)?;
         // Parsing fails if the driver has required settings, which the template leaves unset.
         let config = Config::parse(&text, DEFAULT_CONFIG_PATH).ok();
         (Some(text), config)
@@ -38,7 +38,7 @@ pub(crate) fn install_provider(args: &ProviderInstallArgs) -> Result<u8, Failure
     let mut firewall_steps = Vec::new();
     if should_restrict_metadata {
         let user = service::account_name(&args.service, Daemon::Provider)?;
-        firewall_steps = metadata::steps(install_args, metadata_host, &user)?;
+        firewall_steps = metadata::rule_install_steps(install_args, metadata_host, &user)?;
     } else if metadata_host.is_some() {
         print_message(metadata::UNRESTRICTED_WARNING);
     }
@@ -47,7 +47,7 @@ pub(crate) fn install_provider(args: &ProviderInstallArgs) -> Result<u8, Failure
         config_path,
         new_config_text,
         coordinators: config.as_ref().map_or(Vec::new(), |config| config.coordinators.clone()),
-        is_configured: config.is_some(),
+        is_config_complete: config.is_some(),
         runs_machines: config
             .as_ref()
             .is_some_and(|config| config.driver_settings.runs_machines_on_this_host()),
@@ -61,7 +61,7 @@ pub(crate) fn install_provider(args: &ProviderInstallArgs) -> Result<u8, Failure
 }
 
 /// The text of a new configuration file for the driver that `--driver` names.
-fn new_configuration(args: &ProviderInstallArgs) -> Result<String, Failure> {
+fn render_new_config(args: &ProviderInstallArgs) -> Result<String, Failure> {
     let driver_names: Vec<&str> = driver_names().collect();
     let Some(driver) = args.driver.as_deref().filter(|driver| driver_names.contains(driver)) else {
         let message = match &args.driver {
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn unit_sandbox_depends_on_the_driver() {
+    fn install_follows_the_driver_and_rejects_a_missing_or_conflicting_one() {
         let root = tempfile::tempdir().unwrap();
         let root = root.path();
         let config_path = root.join("etc/yard/provider.toml");

@@ -46,7 +46,7 @@ pub(crate) fn uninstall_agent(args: &UninstallArgs, force: bool) -> Result<u8, F
     if running_count > 0 {
         print_message(&format!("{running_count} running assignments will be killed"));
     }
-    print_purge_notice(
+    print_data_deletion_summary(
         args,
         &config_path,
         data_dir,
@@ -73,7 +73,7 @@ pub(crate) fn uninstall_agent(args: &UninstallArgs, force: bool) -> Result<u8, F
     cgroups.remove_roots();
     remove_unit(Daemon::Agent)?;
     remove_file_if_exists(Path::new(super::LOGIND_CONFIG_PATH))?;
-    finish_uninstall(args, &config_path, data_dir)
+    purge_if_requested_and_report(args, &config_path, data_dir)
 }
 
 /// Removes a coordinator from this machine.
@@ -101,7 +101,7 @@ pub(crate) fn uninstall_coordinator(args: &UninstallArgs) -> Result<u8, Failure>
     let contents = format!(
         "the coordinator's certificate, Raft log, CA keys and secret encryption keys ({keys_dir})"
     );
-    print_purge_notice(args, &config_path, data_dir, &contents);
+    print_data_deletion_summary(args, &config_path, data_dir, &contents);
     confirm("Continue?", args.yes)?;
     stop_and_disable(Daemon::Coordinator)?;
     remove_unit(Daemon::Coordinator)?;
@@ -111,7 +111,7 @@ pub(crate) fn uninstall_coordinator(args: &UninstallArgs) -> Result<u8, Failure>
             Failure::local(&error, "if you are sure, remove the directory manually")
         })?;
     }
-    finish_uninstall(args, &config_path, data_dir)
+    purge_if_requested_and_report(args, &config_path, data_dir)
 }
 
 /// Removes a service from this machine. `consequence` describes the features that stop working.
@@ -126,16 +126,21 @@ pub(super) fn uninstall_service(
         "{} will be stopped and removed; {consequence}",
         daemon.unit_file().display()
     ));
-    print_purge_notice(args, config_path, data_dir, "the service's certificate");
+    print_data_deletion_summary(args, config_path, data_dir, "the service's certificate");
     confirm("Continue?", args.yes)?;
     stop_and_disable(daemon)?;
     remove_unit(daemon)?;
-    finish_uninstall(args, config_path, data_dir)
+    purge_if_requested_and_report(args, config_path, data_dir)
 }
 
 /// Prints whether the configuration and the data directory will be deleted or kept. `contents`
 /// describes the important data in them.
-fn print_purge_notice(args: &UninstallArgs, config_path: &Path, data_dir: &Path, contents: &str) {
+fn print_data_deletion_summary(
+    args: &UninstallArgs,
+    config_path: &Path,
+    data_dir: &Path,
+    contents: &str,
+) {
     let config_path = config_path.display();
     let data_dir = data_dir.display();
     if args.purge {
@@ -150,7 +155,7 @@ fn print_purge_notice(args: &UninstallArgs, config_path: &Path, data_dir: &Path,
 }
 
 /// Deletes the data directory and the configuration if `--purge` is given, and reports success.
-fn finish_uninstall(
+fn purge_if_requested_and_report(
     args: &UninstallArgs,
     config_path: &Path,
     data_dir: &Path,

@@ -27,7 +27,7 @@ pub(super) struct ServiceDescription {
     /// The coordinator addresses in the configuration.
     pub(super) coordinators: Vec<String>,
     /// Whether the configuration is complete, so that the service can start.
-    pub(super) is_configured: bool,
+    pub(super) is_config_complete: bool,
     /// The service's data directory.
     pub(super) directory: PathBuf,
     /// Whether the service runs machines as child processes, which must outlive it.
@@ -53,8 +53,14 @@ pub(super) fn install(
     extra_steps: Vec<Step>,
 ) -> Result<u8, Failure> {
     let config_step = configuration_step(args, &service)?;
-    let ServiceDescription { daemon, config_path, is_configured, directory, runs_machines, .. } =
-        service;
+    let ServiceDescription {
+        daemon,
+        config_path,
+        is_config_complete: is_configured,
+        directory,
+        runs_machines,
+        ..
+    } = service;
     let user = account_name(args, daemon)?;
     let has_no_coordinators = args.server.is_empty() && service.coordinators.is_empty();
     if has_no_coordinators && args.token_file.is_some() && !has_identity(&directory) {
@@ -71,21 +77,24 @@ pub(super) fn install(
         UnitPaths { program, config_path: &config_path, directory: &directory, keys_dir: None };
     let unit = unit::service_unit(paths, daemon.unit_name(), &user, runs_machines);
     let mut steps = vec![
-        Step::Account { name: user.clone(), home: directory.clone() },
-        Step::Program(program.into()),
+        Step::CreateAccount { name: user.clone(), home: directory.clone() },
+        Step::CopyExecutable(program.into()),
         config_step,
-        Step::Directory { path: directory.parent().unwrap_or(&directory).into(), mode: 0o755 },
-        Step::Directory { path: directory.clone(), mode: 0o700 },
-        Step::Chown { path: directory.clone(), name: user.clone() },
+        Step::CreateDirectory {
+            path: directory.parent().unwrap_or(&directory).into(),
+            mode: 0o755,
+        },
+        Step::CreateDirectory { path: directory.clone(), mode: 0o700 },
+        Step::Chown { path: directory.clone(), owner: user.clone() },
     ];
     let token_path = directory.join(TOKEN_FILE);
     let can_log_in = args.token_file.is_some() || token_path.exists() || has_identity(&directory);
     if let Some(token_file) = &args.token_file {
         let token_text = read_token(&args.install, token_file)?;
-        steps.push(Step::Secret { path: token_path, text: token_text, owner: user });
+        steps.push(Step::WriteSecret { path: token_path, text: token_text, owner: user });
     }
     steps.extend([
-        Step::File { path: daemon.unit_file(), text: unit, keep_existing: false },
+        Step::WriteFile { path: daemon.unit_file(), text: unit, keep_existing: false },
         enable_step(daemon),
     ]);
     steps.extend(extra_steps);
@@ -109,7 +118,7 @@ fn configuration_step(
         tls::endpoint(server).map_err(|error| Failure::usage(format_error_chain(&error), ""))?;
     }
     if let Some(new_config_text) = &service.new_config_text {
-        return Ok(Step::File {
+        return Ok(Step::WriteFile {
             path,
             text: with_coordinators(new_config_text, servers),
             keep_existing: true,
@@ -117,10 +126,10 @@ fn configuration_step(
     }
     let local_path = super::install_paths(&args.install.root, Some(&path), "").local;
     let bytes = std::fs::read(local_path).map_err(|error| Failure::local(&error, ""))?;
-    let text = yard_common::decode::text(&bytes)
+    let text = yard_common::decode::to_text(&bytes)
         .map_err(|error| Failure::usage(format!("{}: {}", path.display(), error.message), ""))?;
     if servers.iter().all(|server| service.coordinators.contains(server)) {
-        return Ok(Step::File { path, text: text.into(), keep_existing: true });
+        return Ok(Step::WriteFile { path, text: text.into(), keep_existing: true });
     }
     if !service.coordinators.is_empty() {
         let listed_coordinators = service.coordinators.join(",");
@@ -133,7 +142,7 @@ fn configuration_step(
             "omit --server, or change `coordinators` in that file",
         ));
     }
-    Ok(Step::Setting {
+    Ok(Step::AddSetting {
         path,
         line: coordinators_line(servers),
         text: with_coordinators(&text, servers),

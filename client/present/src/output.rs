@@ -278,12 +278,12 @@ impl Item {
 
     /// Renders the object.
     pub fn render(&self, format: Format) -> String {
-        render_one(self.kind, &self.row, &self.text, format)
+        render_object(self.kind, &self.row, &self.text, format)
     }
 }
 
 /// Renders one object; the table formats print `text`.
-pub fn render_one(kind: &'static str, row: &Row, text: &str, format: Format) -> String {
+pub fn render_object(kind: &'static str, row: &Row, text: &str, format: Format) -> String {
     match format {
         Format::Table | Format::Wide => text.to_string(),
         Format::Json => pretty_json(&with_version_and_kind(kind, &row.value)),
@@ -381,7 +381,7 @@ pub(crate) fn strip_colors(text: &str) -> String {
 
 // Former names, which released programs use.
 #[doc(hidden)]
-pub use self::render_yaml as yaml;
+pub use self::{render_object as render_one, render_yaml as yaml};
 
 #[cfg(test)]
 mod tests {
@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn formats_for_programs_have_all_fields_and_json_has_a_version() {
+    fn machine_readable_formats_have_all_fields_and_json_has_a_version() {
         let document: Value = serde_json::from_str(&sample_listing().render(Format::Json)).unwrap();
         assert_eq!(document["api_version"], "yard/v1");
         assert_eq!(document["kind"], "JobList");
@@ -474,7 +474,7 @@ mod tests {
             render_yaml(&value),
             "a: \"no\"\nb:\n  - 1\n  - c: null\n    d: []\n  - - 2\n    - 3\ne: {}\n"
         );
-        let job_yaml = render_one("Job", &sample_listing().rows[0], "", Format::Yaml);
+        let job_yaml = render_object("Job", &sample_listing().rows[0], "", Format::Yaml);
         assert!(
             job_yaml.starts_with("api_version: \"yard/v1\"\nid: 8\nkind: \"Job\"\n"),
             "{job_yaml}"

@@ -59,7 +59,7 @@ pub fn from_parser(problems: &Problems) -> Vec<Problem> {
 /// Converts the problems that a coordinator found. Their line numbers are dropped, because they
 /// refer to the canonical spec that was sent, not to the user's file. The field's path locates each
 /// problem instead.
-pub fn from_server(problem_list: &v1::ProblemList) -> Vec<Problem> {
+pub fn from_coordinator(problem_list: &v1::ProblemList) -> Vec<Problem> {
     let none_if_empty = |text: &str| (!text.is_empty()).then(|| text.to_string());
     let convert = |problem: &v1::Problem| Problem {
         code: problem.code.clone(),
@@ -137,6 +137,10 @@ fn write_line_with_caret(out: &mut String, problem: &Problem, line: &str) {
     }
 }
 
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::from_coordinator as from_server;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -176,7 +180,7 @@ mod tests {
         };
         let list = v1::ProblemList { problems: vec![problem], left_out: 0 };
         assert_eq!(
-            render(&from_server(&list), None, None),
+            render(&from_coordinator(&list), None, None),
             "image  [Y1014]\n  images are not in this version\n  fix: remove it\n"
         );
     }

@@ -242,7 +242,7 @@ pub fn cause_code(cause: &v1::ExitCause) -> String {
 }
 
 /// Describes who is responsible for an exit cause. The text follows the label `whose fault:`.
-pub fn whose_fault(cause: &v1::ExitCause) -> &'static str {
+pub fn describe_responsible_party(cause: &v1::ExitCause) -> &'static str {
     if cause.kind == v1::ExitKind::DependencyFailed as i32 {
         return "a dependency's";
     }
@@ -282,8 +282,8 @@ pub fn whose_fault(cause: &v1::ExitCause) -> &'static str {
 // Former names, which released programs use.
 #[doc(hidden)]
 pub use self::{
-    enum_value_name as word, precise_duration as span, sanitize as harmless, shell_quote as quoted,
-    timestamp as moment,
+    describe_responsible_party as whose_fault, enum_value_name as word, precise_duration as span,
+    sanitize as harmless, shell_quote as quoted, timestamp as moment,
 };
 
 #[cfg(test)]
@@ -348,7 +348,7 @@ mod tests {
             let signaled = v1::ExitCause { kind, number, ..Default::default() };
             assert_eq!(cause(&signaled), format!("Signaled({expected_name})"));
             let expected_code = format!("Signaled({number})");
-            assert_eq!(crate::view::cause(Some(&signaled))["text"], expected_code);
+            assert_eq!(crate::view::exit_cause_json(Some(&signaled))["text"], expected_code);
         }
     }
 

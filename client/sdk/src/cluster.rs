@@ -3,7 +3,7 @@
 use crate::context::{Context, Contexts, Environment, SelectedContext};
 use crate::error::{Error, ErrorKind};
 use crate::notice::Notice;
-use crate::{credential, members};
+use crate::{coordinator_cache, credential};
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -172,7 +172,7 @@ impl Cluster {
         else {
             return;
         };
-        if let Err(error) = members::save(directory, &coordinators) {
+        if let Err(error) = coordinator_cache::save(directory, &coordinators) {
             self.note(format!("cannot cache the coordinator addresses: {}", error.message));
         }
     }
@@ -211,7 +211,7 @@ impl CertificateRenewer {
             self.context.load_identity().ok().filter(|saved_identity| !is_due(saved_identity));
         let replacement = match (saved_identity, self.context.identity.parent()) {
             (Some(saved_identity), _) => saved_identity,
-            (None, Some(directory)) => self.renew(directory).await?,
+            (None, Some(directory)) => self.request_and_save_certificate(directory).await?,
             (None, None) => return Ok(()),
         };
         self.client.replace_identity(&replacement)?;
@@ -221,7 +221,7 @@ impl CertificateRenewer {
 
     /// Requests a certificate for a new key, and saves both in `directory` in place of the old
     /// ones.
-    async fn renew(&self, directory: &Path) -> Result<Identity, Error> {
+    async fn request_and_save_certificate(&self, directory: &Path) -> Result<Identity, Error> {
         let local_error = |error: &dyn std::error::Error| Error::local(error, "");
         let key_request = KeyRequest::new().map_err(|error| local_error(&error))?;
         let request = v1::RenewCertificateRequest { csr_der: key_request.der().to_vec().into() };

@@ -86,13 +86,13 @@ impl Context {
     /// `on_wait`, see [`Options::on_wait`].
     pub fn options(&self, identity: Identity, addresses_only: bool, on_wait: fn(&str)) -> Options {
         // The roster is the cached list of the cluster's coordinators.
-        let roster = self.identity.parent().and_then(crate::members::load);
+        let roster = self.identity.parent().and_then(crate::coordinator_cache::load);
         // The cached incarnation applies even with `addresses_only`, because an address that the
         // user gave may belong to a coordinator that is left over from before a restore.
         let incarnation = roster.as_ref().map_or(0, |roster| roster.life);
         let members_index = roster.as_ref().map_or(0, |roster| roster.index);
         let roster = roster.filter(|_| !addresses_only);
-        let addresses = crate::members::merge_addresses(roster.as_ref(), &self.addresses);
+        let addresses = crate::coordinator_cache::merge_addresses(roster.as_ref(), &self.addresses);
         Options { members_index, life: incarnation, on_wait, ..Options::new(addresses, identity) }
     }
 }
@@ -199,7 +199,7 @@ impl Contexts {
     /// addresses. Returns the context's directory, in which the caller must store the identity.
     pub fn add(&mut self, config_directory: &Path, name: &str, addresses: Vec<String>) -> PathBuf {
         let context_directory = config_directory.join("contexts").join(name);
-        crate::members::delete(&context_directory);
+        crate::coordinator_cache::delete(&context_directory);
         let ca = context_directory.join(TRUST_FILE);
         let identity = context_directory.join(IDENTITY_FILE);
         self.contexts.insert(name.to_string(), Context { addresses, ca, identity });

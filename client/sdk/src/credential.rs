@@ -11,7 +11,7 @@ use yard_present::text;
 use yard_runtime::identity::{Credential, Peer};
 
 /// The environment variable that holds a credential.
-const TEXT_VARIABLE: &str = "YARD_CREDENTIAL";
+const CREDENTIAL_VARIABLE: &str = "YARD_CREDENTIAL";
 /// The environment variable that holds the path of a credential file.
 const FILE_VARIABLE: &str = "YARD_CREDENTIAL_FILE";
 /// The fix for a credential that has expired or expires soon.
@@ -31,7 +31,7 @@ const EXPIRY_NOTE_PERIOD_MAX_MS: u64 = 14 * 24 * 3_600_000;
 /// If both variables are set, or the credential is empty, unreadable, damaged or expired.
 pub fn options(address: Option<&str>, on_wait: fn(&str)) -> Result<Option<Options>, Error> {
     let Some(credential) =
-        load_credential(std::env::var_os(TEXT_VARIABLE), std::env::var_os(FILE_VARIABLE))?
+        load_credential(std::env::var_os(CREDENTIAL_VARIABLE), std::env::var_os(FILE_VARIABLE))?
     else {
         return Ok(None);
     };
@@ -47,7 +47,9 @@ pub fn options(address: Option<&str>, on_wait: fn(&str)) -> Result<Option<Option
 
 /// Whether the environment has a credential.
 pub(crate) fn is_set() -> bool {
-    [TEXT_VARIABLE, FILE_VARIABLE].into_iter().any(|variable| std::env::var_os(variable).is_some())
+    [CREDENTIAL_VARIABLE, FILE_VARIABLE]
+        .into_iter()
+        .any(|variable| std::env::var_os(variable).is_some())
 }
 
 /// A note about the upcoming expiry, if the credential is both in the last quarter of its lifetime
@@ -67,11 +69,11 @@ fn load_credential(
 ) -> Result<Option<Credential>, Error> {
     let (variable, value) = match (text, file) {
         (None, None) => return Ok(None),
-        (Some(text), None) => (TEXT_VARIABLE, text),
+        (Some(text), None) => (CREDENTIAL_VARIABLE, text),
         (None, Some(file)) => (FILE_VARIABLE, file),
         (Some(_), Some(_)) => {
             return Err(Error::invalid(
-                format!("both {TEXT_VARIABLE} and {FILE_VARIABLE} are set"),
+                format!("both {CREDENTIAL_VARIABLE} and {FILE_VARIABLE} are set"),
                 "unset one",
             ));
         }
@@ -85,18 +87,18 @@ fn load_credential(
     let has_credential_prefix =
         value.as_encoded_bytes().trim_ascii_start().starts_with(b"yard-credential-");
     let credential = match variable {
-        TEXT_VARIABLE => Credential::parse(&value.to_string_lossy()),
+        CREDENTIAL_VARIABLE => Credential::parse(&value.to_string_lossy()),
         // A value with this prefix that is too long for a file name is a credential, not a path. Do
         // not try to open it: the error would print its private key.
         _ if has_credential_prefix && value.len() > usize::from(u8::MAX) => {
             let message = format!("{FILE_VARIABLE} contains a credential instead of a path");
-            return Err(Error::invalid(message, format!("set {TEXT_VARIABLE} instead")));
+            return Err(Error::invalid(message, format!("set {CREDENTIAL_VARIABLE} instead")));
         }
         _ => Credential::load(Path::new(&value)),
     };
     credential.map(Some).map_err(|error| {
         let fix = format!(
-            "{TEXT_VARIABLE} takes the whole credential, and {FILE_VARIABLE} the path of its file"
+            "{CREDENTIAL_VARIABLE} takes the whole credential, and {FILE_VARIABLE} the path of its file"
         );
         Error::invalid(format!("cannot use {variable}: {}", format_error_chain(&error)), fix)
     })

@@ -9,7 +9,7 @@ use crate::code::GeneratedFiles;
 use crate::error::Error;
 use crate::input;
 use crate::submit_context::SubmitContext;
-use flags::{apply_flags, split_assignment};
+use flags::{apply_flags, split_name_and_value};
 use inherit::InheritedVariables;
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};
@@ -141,14 +141,14 @@ pub fn read_with(
     load: impl Fn(&Path) -> Result<Vec<u8>, Error>,
 ) -> Result<UncheckedJob, Error> {
     let content = source.file.as_deref().map(&load).transpose()?;
-    assemble(source, content.as_deref(), load)?
+    build_unchecked_job(source, content.as_deref(), load)?
         .attach(&source.attach)?
-        .with_submit_context(SubmitContext::of_process())
+        .apply_submit_context(SubmitContext::of_process())
 }
 
 /// Builds the job without direct file access. `content` is the content of the job file, and
 /// `load_rows` reads the parameter file.
-fn assemble(
+fn build_unchecked_job(
     source: &JobSource,
     content: Option<&[u8]>,
     load_rows: impl Fn(&Path) -> Result<Vec<u8>, Error>,
@@ -157,7 +157,7 @@ fn assemble(
     let display_name = display_file_name(&file_name);
     // Convert the content to UTF-8. Bytes that are not text are passed on unchanged, so that the
     // parser reports the position of the first invalid one.
-    let decoded = content.map(|bytes| match decode::text(bytes) {
+    let decoded = content.map(|bytes| match decode::to_text(bytes) {
         Ok(text) => Cow::Owned(text.into_owned().into_bytes()),
         Err(_) => Cow::Borrowed(bytes),
     });
@@ -181,7 +181,7 @@ fn assemble(
         draft.set_array(array, "--array");
     }
     for setting in &source.set {
-        let (path, value) = split_assignment(setting, "--set")?;
+        let (path, value) = split_name_and_value(setting, "--set")?;
         draft.set(path, value, "--set");
     }
     if let Some(path) = parameter_file_path(source, &draft)? {
@@ -244,7 +244,7 @@ fn parameter_file_path(source: &JobSource, draft: &Draft) -> Result<Option<PathB
 impl UncheckedJob {
     /// Applies the context of the submission: makes the job's relative paths absolute, and records
     /// the directory in which the job starts.
-    fn with_submit_context(mut self, context: SubmitContext) -> Result<UncheckedJob, Error> {
+    fn apply_submit_context(mut self, context: SubmitContext) -> Result<UncheckedJob, Error> {
         // With `code`, `workdir` is relative to the root of the code, so it stays as it is.
         let path_fields = if self.draft.has("code") {
             &["checkpoint.dir", "logs.dir", "batch.output"][..]
@@ -291,7 +291,7 @@ impl UncheckedJob {
         let workdir = spec.workdir.as_ref().map_or("", |workdir| workdir.as_str());
         let path = code_root.unwrap_or(Path::new(&self.submit_dir)).join(workdir).join(path);
         let bytes = path.is_file().then(|| input::read(&path, JOB_FILE_BYTES_MAX).ok())??;
-        decode::text(&bytes).ok().map(Cow::into_owned)
+        decode::to_text(&bytes).ok().map(Cow::into_owned)
     }
 
     /// The absolute path of the directory that is uploaded as the job's code. A relative path in a
@@ -469,7 +469,7 @@ impl UncheckedJob {
 
     /// The selectors of the jobs that this job depends on, for the caller to resolve in place. See
     /// [`Draft::jobs_before`].
-    pub(crate) fn jobs_before(&mut self) -> Vec<&mut String> {
+    pub(crate) fn dependency_selectors_mut(&mut self) -> Vec<&mut String> {
         self.draft.jobs_before()
     }
 

@@ -134,7 +134,7 @@ impl From<ClientError> for Error {
                 Error { code: refusal.code, ..Error::new(kind, message, fix) }
             }
             ClientError::Problems { message, problems } => {
-                let problem_list = problems::from_server(&problems);
+                let problem_list = problems::from_coordinator(&problems);
                 let mut text = problems::render(&problem_list, None, None);
                 let omitted_count = problems.left_out;
                 if omitted_count > 0 {

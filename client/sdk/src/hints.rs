@@ -13,7 +13,7 @@ use yard_present::text::shell_quote;
 use yard_proto::v1;
 
 /// The number of lines at the end of standard error that are examined.
-const SEARCHED_LINES_MAX: usize = 10;
+const ERROR_LINES_MAX: usize = 10;
 /// Phrases with which programs report a missing file, in lower case.
 const MISSING_FILE_PHRASES: [&str; 7] = [
     "no such file",
@@ -103,7 +103,7 @@ pub fn edit_command(job_id: u64) -> String {
     format!("yard files put FILE {job_id}:scratch/code/")
 }
 
-fn some_hint(cause: impl Into<String>, fix: impl Into<String>) -> Option<Hint> {
+fn new_hint(cause: impl Into<String>, fix: impl Into<String>) -> Option<Hint> {
     Some(Hint { cause: cause.into(), fix: fix.into() })
 }
 
@@ -116,7 +116,7 @@ impl<'a> FailedJob<'a> {
         FailedJob {
             spec,
             upload,
-            error_lines: error_text.lines().rev().take(SEARCHED_LINES_MAX).collect(),
+            error_lines: error_text.lines().rev().take(ERROR_LINES_MAX).collect(),
         }
     }
 
@@ -143,16 +143,16 @@ impl<'a> FailedJob<'a> {
         }
         let cause = format!("the Python module {module} is not installed for the job");
         if module == "yardwork" {
-            return some_hint(
+            return new_hint(
                 cause,
                 "agents provide it from 0.7.0 on, unless the command replaces $PYTHONPATH",
             );
         }
         if self.spec.python.is_some() {
-            return some_hint(cause, "add its package to the file that --python or `python` names");
+            return new_hint(cause, "add its package to the file that --python or `python` names");
         }
         if self.spec.container().is_some() {
-            return some_hint(
+            return new_hint(
                 cause,
                 "use an image that has it, or add prepare: pip install --user NAME",
             );
@@ -163,7 +163,7 @@ impl<'a> FailedJob<'a> {
         let package_list =
             PACKAGE_LISTS.into_iter().find(exists_locally).unwrap_or(PACKAGE_LISTS[0]);
         let code_flag = if has_uploaded_code(self.spec) { "" } else { "--code . " };
-        some_hint(
+        new_hint(
             cause,
             format!(
                 "add {code_flag}--python {package_list}, or python: {package_list} in the job file"
@@ -187,7 +187,7 @@ impl<'a> FailedJob<'a> {
             Some(_) => paths.find_map(|path| self.excluded_path_hint(&path)),
             None => paths.find(|path| path.extension().is_some()).and_then(|path| {
                 let cause = format!("an ignore file may have excluded {}", path.display());
-                some_hint(
+                new_hint(
                     cause,
                     "submit with --dry-run, which lists the uploaded and excluded files",
                 )
@@ -206,7 +206,7 @@ impl<'a> FailedJob<'a> {
             let path = path.display();
             let reason = &exclusion.reason;
             let cause = format!("{path} was not uploaded: {reason} excludes {}", exclusion.path);
-            some_hint(cause, format!("add the line !/{path} to .yardignore, and submit again"))
+            new_hint(cause, format!("add the line !/{path} to .yardignore, and submit again"))
         })
     }
 }
@@ -234,7 +234,7 @@ fn interactive_input_hint(line: &str) -> Option<Hint> {
     let waited_for_input =
         line.ends_with("BdbQuit") || line.starts_with("EOFError: EOF when reading a line");
     let cause = "the program waited for input at a breakpoint or prompt, and it has no terminal";
-    some_hint(cause, "run it on your terminal: yard run --pty SCRIPT").filter(|_| waited_for_input)
+    new_hint(cause, "run it on your terminal: yard run --pty SCRIPT").filter(|_| waited_for_input)
 }
 
 /// The hint for a program that was not found, as the coordinator, a shell or `env` reports it.
@@ -243,13 +243,13 @@ fn missing_program_hint(line: &str) -> Option<Hint> {
     let line_start = endings.iter().find_map(|ending| line.strip_suffix(ending))?;
     let name = line_start.rsplit(' ').next()?.trim_matches(['\'', '‘', '’']);
     match name {
-        "python" => some_hint("the node has no program named python", "write python3 instead"),
+        "python" => new_hint("the node has no program named python", "write python3 instead"),
         "pip" => {
-            some_hint("the node has no program named pip", "write python3 -m pip, or use --python")
+            new_hint("the node has no program named pip", "write python3 -m pip, or use --python")
         }
         _ if name.contains('=') && line.starts_with("the program ") => {
             let fix = format!("set the variable with --env {}", shell_quote(name));
-            some_hint("an argument list cannot begin with a variable assignment", fix)
+            new_hint("an argument list cannot begin with a variable assignment", fix)
         }
         _ => None,
     }
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn common_first_errors_get_their_fix() {
+    fn common_beginner_errors_get_a_fix() {
         let missing_module_error = "ModuleNotFoundError: No module named 'six'";
         for (yaml, stderr, part) in [
             ("", missing_module_error, "--code . --python requirements.txt"),

@@ -30,7 +30,7 @@ pub fn decode_text(bytes: &[u8], name: &str) -> Result<String, Error> {
         let position = if line == 0 { String::new() } else { format!(":{line}:{column}") };
         Error::invalid(format!("{name}{position}: {message}"), fix)
     };
-    decode::text(bytes).map(Cow::into_owned).map_err(invalid_text_error)
+    decode::to_text(bytes).map(Cow::into_owned).map_err(invalid_text_error)
 }
 
 // Former names, which released programs use.

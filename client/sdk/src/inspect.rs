@@ -23,9 +23,15 @@ const COLLECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// # Errors
 /// If the job is unknown, or no coordinator answers.
 pub async fn details(cluster: &Cluster, job_id: u64) -> Result<Item, Error> {
-    let JobData { job_response, latest_attempts, outputs, task_metrics, warnings, series } =
-        read_job(cluster, job_id).await?;
-    let mut item = view::job_details::item(
+    let JobData {
+        job_response,
+        latest_attempts,
+        outputs,
+        task_metrics,
+        warnings,
+        resource_series: series,
+    } = read_job(cluster, job_id).await?;
+    let mut item = view::job_details::details_item(
         job_response,
         &latest_attempts,
         &outputs,
@@ -43,8 +49,14 @@ pub async fn details(cluster: &Cluster, job_id: u64) -> Result<Item, Error> {
 /// # Errors
 /// If the job is unknown, or no coordinator answers.
 pub async fn typed_details(cluster: &Cluster, job_id: u64) -> Result<JobDetails, Error> {
-    let JobData { job_response, latest_attempts, outputs, task_metrics, warnings, series } =
-        read_job(cluster, job_id).await?;
+    let JobData {
+        job_response,
+        latest_attempts,
+        outputs,
+        task_metrics,
+        warnings,
+        resource_series: series,
+    } = read_job(cluster, job_id).await?;
     let measure_utilization = |attempt| view::utilization::compare_with_request(attempt, &series);
     Ok(JobDetails {
         utilization: last_attempt(&latest_attempts).and_then(measure_utilization),
@@ -66,7 +78,7 @@ struct JobData {
     task_metrics: Option<v1::TaskMetrics>,
     warnings: Vec<String>,
     /// The resource metrics of the last attempt, such as its CPU and memory use.
-    series: Vec<v1::MetricSeries>,
+    resource_series: Vec<v1::MetricSeries>,
 }
 
 fn last_attempt(latest_attempts: &v1::AttemptsResponse) -> Option<&v1::Attempt> {
@@ -115,7 +127,14 @@ async fn read_job(cluster: &Cluster, job_id: u64) -> Result<JobData, Error> {
         // Coordinators before 0.6.0 record no metrics.
         series = cluster.client.metrics(request).await.unwrap_or_default().series;
     }
-    Ok(JobData { job_response, latest_attempts, outputs, task_metrics, warnings, series })
+    Ok(JobData {
+        job_response,
+        latest_attempts,
+        outputs,
+        task_metrics,
+        warnings,
+        resource_series: series,
+    })
 }
 
 /// Parses the name of a job state, ignoring case. Returns its `v1::JobState` number.

@@ -20,7 +20,7 @@ pub struct MetricReader {
     first_response_of_pass: Option<v1::ReadMetricsResponse>,
     /// For each series, the index of the last point that was returned.
     last_returned_index: BTreeMap<SeriesId, u64>,
-    is_finished: bool,
+    has_job_finished: bool,
     /// Explanations of values that are missing.
     pub warnings: BTreeSet<String>,
 }
@@ -54,7 +54,7 @@ impl MetricReader {
             request,
             first_response_of_pass: None,
             last_returned_index: BTreeMap::new(),
-            is_finished: false,
+            has_job_finished: false,
             warnings: BTreeSet::new(),
         }
     }
@@ -68,7 +68,7 @@ impl MetricReader {
         let was_last_page = self.request.page.is_none();
         if let Some(first_response) = self.first_response_of_pass.take_if(|_| was_last_page) {
             self.request.cursor = first_response.cursor;
-            self.is_finished = first_response.job_finished;
+            self.has_job_finished = first_response.job_finished;
             return Ok(None);
         }
         let mut response = self.cluster.client.metrics(self.request.clone()).await?;
@@ -92,7 +92,7 @@ impl MetricReader {
     /// Whether the job had finished before the last complete pass began.
     #[must_use]
     pub fn is_finished(&self) -> bool {
-        self.is_finished
+        self.has_job_finished
     }
 }
 

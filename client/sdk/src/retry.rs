@@ -241,7 +241,7 @@ async fn submit_retry(
     let response = code::submit(cluster, request, new_bundle).await?;
     crate::submit::report_prices(|notice| cluster.notify(notice), &response);
     for warning in &response.warnings {
-        cluster.warn(view::submission::warning(warning));
+        cluster.warn(view::submission::format_warning(warning));
     }
     let tasks_suffix = match tasks {
         [] => String::new(),

@@ -39,8 +39,11 @@ where
     let is_id_list = |selector: &str| {
         selector.bytes().all(|byte| byte.is_ascii_digit() || b", ".contains(&byte))
     };
-    let selectors: Vec<_> =
-        job.jobs_before().into_iter().filter(|selector| !is_id_list(selector)).collect();
+    let selectors: Vec<_> = job
+        .dependency_selectors_mut()
+        .into_iter()
+        .filter(|selector| !is_id_list(selector))
+        .collect();
     if !selectors.is_empty() {
         resolve_dependencies(&connect().await?, selectors).await?;
     }
@@ -240,8 +243,9 @@ pub fn report_warnings(
 ) -> Result<(), Error> {
     let local_warnings =
         prepared.warnings.iter().chain(bundle.into_iter().flat_map(|bundle| &bundle.warnings));
-    let all_warnings =
-        local_warnings.cloned().chain(coordinator_warnings.iter().map(view::submission::warning));
+    let all_warnings = local_warnings
+        .cloned()
+        .chain(coordinator_warnings.iter().map(view::submission::format_warning));
     let warnings: Vec<String> = all_warnings.collect();
     let count = warnings.len();
     warnings.into_iter().map(Notice::Warning).for_each(notify);

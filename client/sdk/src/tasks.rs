@@ -43,7 +43,11 @@ pub async fn selected_tasks(
     .await?;
     // A "run" is a range of consecutive tasks with the same state and attempt.
     let tasks = task_runs.iter().flat_map(|run| {
-        indices(run.tasks).map(|index| Task { index, attempt: run.attempt, state: run.state() })
+        task_indices(run.tasks).map(|index| Task {
+            index,
+            attempt: run.attempt,
+            state: run.state(),
+        })
     });
     let is_selected = |task: &Task| {
         selected_job.tasks.is_empty()
@@ -106,14 +110,14 @@ pub(crate) async fn attempt_nodes(
             }
         }
         // Attempts are listed newest first. If two have the same key, keep the newest.
-        for index in indices(attempt.tasks) {
+        for index in task_indices(attempt.tasks) {
             nodes_by_attempt.entry((index, attempt.attempt)).or_insert_with(|| nodes.clone());
         }
     }
     Ok(nodes_by_attempt)
 }
 
-fn indices(range: Option<v1::TaskRange>) -> std::ops::Range<u32> {
+fn task_indices(range: Option<v1::TaskRange>) -> std::ops::Range<u32> {
     let range = range.unwrap_or_default();
     range.first..range.first.saturating_add(range.len)
 }

@@ -20,8 +20,8 @@ pub async fn until_finished(
 ) -> Result<Vec<v1::Job>, Error> {
     let mut finished_jobs: BTreeMap<u64, v1::Job> = BTreeMap::new();
     loop {
-        let from_index = collect_finished(cluster, job_ids, &mut finished_jobs).await?;
-        if is_done(job_ids, &finished_jobs, return_on_any) {
+        let from_index = collect_finished_jobs(cluster, job_ids, &mut finished_jobs).await?;
+        if is_wait_over(job_ids, &finished_jobs, return_on_any) {
             return Ok(job_ids
                 .iter()
                 .filter_map(|job_id| finished_jobs.get(job_id).cloned())
@@ -62,7 +62,7 @@ fn may_have_finished(item: &WatchItem) -> bool {
 
 /// Reads the jobs that are not in `finished_jobs` yet, and adds those that have finished. Returns
 /// the Raft log index to watch from.
-async fn collect_finished(
+async fn collect_finished_jobs(
     cluster: &Cluster,
     job_ids: &[u64],
     finished_jobs: &mut BTreeMap<u64, v1::Job>,
@@ -83,7 +83,11 @@ async fn collect_finished(
     Ok(from_index)
 }
 
-fn is_done(job_ids: &[u64], finished_jobs: &BTreeMap<u64, v1::Job>, return_on_any: bool) -> bool {
+fn is_wait_over(
+    job_ids: &[u64],
+    finished_jobs: &BTreeMap<u64, v1::Job>,
+    return_on_any: bool,
+) -> bool {
     let is_finished = |job_id: &u64| finished_jobs.contains_key(job_id);
     if return_on_any { job_ids.iter().any(is_finished) } else { job_ids.iter().all(is_finished) }
 }
@@ -101,11 +105,11 @@ mod tests {
         let finished_jobs = BTreeMap::from([1, 3].map(|id| (id, v1::Job::default())));
         let are_all_finished = |job_ids: &[u64]| {
             let return_on_any = false;
-            is_done(job_ids, &finished_jobs, return_on_any)
+            is_wait_over(job_ids, &finished_jobs, return_on_any)
         };
         let is_any_finished = |job_ids: &[u64]| {
             let return_on_any = true;
-            is_done(job_ids, &finished_jobs, return_on_any)
+            is_wait_over(job_ids, &finished_jobs, return_on_any)
         };
         assert!(are_all_finished(&[3, 1]));
         assert!(!are_all_finished(&[3, 4]));

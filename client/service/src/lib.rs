@@ -114,7 +114,7 @@ impl ActiveWork {
     /// Whether both values came from the same stream. If not, the instance was disconnected in
     /// between.
     #[must_use]
-    pub fn is_same_session(&self, other: &ActiveWork) -> bool {
+    pub fn is_same_stream(&self, other: &ActiveWork) -> bool {
         self.sender.same_channel(&other.sender)
     }
 
@@ -139,7 +139,7 @@ pub struct Query {
 impl Query {
     /// Sends the answer, which may be lost.
     pub fn answer(&self, payload: Bytes) {
-        session::send(
+        session::send_or_drop(
             &self.sender,
             instance_message::What::Answer(InstanceQuery { id: self.id, payload }),
         );
@@ -151,7 +151,7 @@ impl Query {
 pub struct Service {
     options: Options,
     _lock: DirectoryLock,
-    queries: broadcast::Sender<Query>,
+    query_tx: broadcast::Sender<Query>,
 }
 
 impl Service {
@@ -168,14 +168,14 @@ impl Service {
         Ok(Service {
             _lock: DirectoryLock::try_acquire(&options.directory)?,
             options,
-            queries: broadcast::Sender::new(QUERIES_MAX),
+            query_tx: broadcast::Sender::new(QUERIES_MAX),
         })
     }
 
     /// Subscribes to the leader's queries.
     #[must_use]
     pub fn subscribe_to_queries(&self) -> broadcast::Receiver<Query> {
-        self.queries.subscribe()
+        self.query_tx.subscribe()
     }
 
     /// Runs until SIGTERM or SIGINT, and publishes the leader's work on `active_work_tx`. `hello`
@@ -229,10 +229,10 @@ impl Service {
                 hello: hello.clone(),
                 roster: &roster,
                 active_work_tx,
-                query_tx: &self.queries,
+                query_tx: &self.query_tx,
             };
             identity = tokio::select! {
-                error = follow_leader(&session) => return Err(error),
+                error = stay_connected_to_leader(&session) => return Err(error),
                 renewed = identity::renew_when_due(&identity, &directory, &roster) => renewed?,
             };
             // The dropped stream used the old certificate. Withdraw its work until a new stream is
@@ -250,7 +250,7 @@ pub fn has_identity(directory: &std::path::Path) -> bool {
 
 /// Keeps a stream to the leader open, trying one coordinator after another. Returns only if the
 /// cluster refuses this instance, or on another fatal error.
-async fn follow_leader(session: &SessionContext<'_>) -> ServiceError {
+async fn stay_connected_to_leader(session: &SessionContext<'_>) -> ServiceError {
     let mut backoff = RECONNECT_BACKOFF;
     let mut tries_in_round = 0;
     let mut leader_hint = None;

@@ -26,10 +26,10 @@ struct RosterState {
     incarnation: u32,
     /// The Raft log index at which `reported_addresses` was current, in that incarnation.
     #[serde(rename = "index")]
-    members_index: u64,
+    list_log_index: u64,
     /// The coordinator addresses that the cluster has reported.
     #[serde(rename = "members")]
-    member_addresses: Vec<String>,
+    reported_addresses: Vec<String>,
     /// The addresses that the operator has most recently configured. They may be the only ones that
     /// are reachable from this host.
     #[serde(rename = "given")]
@@ -55,7 +55,7 @@ impl Roster {
         if !configured_addresses.is_empty() {
             current.configured_addresses = configured_addresses.to_vec();
         }
-        if current.configured_addresses.is_empty() && current.member_addresses.is_empty() {
+        if current.configured_addresses.is_empty() && current.reported_addresses.is_empty() {
             let message = "no coordinator is known; pass --server HOST:PORT, or set `coordinators`";
             return Err(ServiceError::Refused(message.into()));
         }
@@ -64,8 +64,7 @@ impl Roster {
 
     /// The addresses to try: first those that the cluster has reported, then the configured ones.
     pub(super) fn addresses(&self) -> Vec<String> {
-        let RosterState { member_addresses: reported_addresses, configured_addresses, .. } =
-            &self.current;
+        let RosterState { reported_addresses, configured_addresses, .. } = &self.current;
         let unlisted_addresses =
             configured_addresses.iter().filter(|address| !reported_addresses.contains(address));
         reported_addresses.iter().chain(unlisted_addresses).cloned().collect()
@@ -95,17 +94,17 @@ impl Roster {
         if incarnation > state.incarnation {
             // Log indexes of different incarnations cannot be compared.
             state.incarnation = incarnation;
-            state.members_index = 0;
+            state.list_log_index = 0;
         }
         let is_up_to_date = |coordinator_list: &Members| {
             incarnation == state.incarnation
-                && coordinator_list.index >= state.members_index
+                && coordinator_list.index >= state.list_log_index
                 && !coordinator_list.members.is_empty()
         };
         if let Some(coordinator_list) = coordinator_list.filter(is_up_to_date) {
             let addresses = coordinator_list.members.into_iter().map(|member| member.address);
-            state.members_index = coordinator_list.index;
-            state.member_addresses = addresses.take(MEMBERS_MAX).collect();
+            state.list_log_index = coordinator_list.index;
+            state.reported_addresses = addresses.take(MEMBERS_MAX).collect();
         }
         self.save()
     }
@@ -126,7 +125,7 @@ mod tests {
     use super::*;
     use yard_proto::internal::MemberAddress;
 
-    fn single_member_list(index: u64, address: &str) -> Option<Members> {
+    fn single_coordinator_list(index: u64, address: &str) -> Option<Members> {
         let members = vec![MemberAddress { member_id: 1, address: address.into() }];
         Some(Members { members, index })
     }
@@ -142,7 +141,7 @@ mod tests {
             (2, 3, "restored:1", "restored:1"),
             (1, 90, "before-the-restore:1", "restored:1"),
         ] {
-            roster.update(incarnation, single_member_list(index, address)).unwrap();
+            roster.update(incarnation, single_coordinator_list(index, address)).unwrap();
             let restarted = Roster::load(directory.path(), &[]).unwrap();
             assert_eq!(restarted.addresses(), [expected, "given:1"]);
         }

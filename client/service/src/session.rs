@@ -22,7 +22,7 @@ use yard_runtime::identity::PrincipalKind;
 use yard_runtime::tls::{self, ClientTls, ExpectedServer};
 
 /// The capacity of the send queue. While it is full, further messages are dropped.
-const QUEUE_LEN_MAX: usize = 1_024;
+const SEND_QUEUE_LEN_MAX: usize = 1_024;
 
 /// Why a stream closed.
 pub(super) enum CloseReason {
@@ -56,10 +56,10 @@ impl SessionContext<'_> {
             };
         let mut client =
             InstanceServiceClient::new(channel).max_decoding_message_size(INTERNAL_FRAME_BYTES_MAX);
-        let (sender, receiver) = mpsc::channel(QUEUE_LEN_MAX);
+        let (sender, receiver) = mpsc::channel(SEND_QUEUE_LEN_MAX);
         let incarnation = self.roster.borrow().incarnation();
         let hello = InstanceHello { payload: self.hello.clone(), incarnation };
-        send(&sender, instance_message::What::Hello(hello));
+        send_or_drop(&sender, instance_message::What::Hello(hello));
         let replies = match timeout(TIMEOUT, client.attach(ReceiverStream::new(receiver))).await {
             Ok(Ok(response)) => response.into_inner(),
             Ok(Err(status)) => return close_reason_for(&status),
@@ -150,11 +150,14 @@ async fn send_heartbeats(sender: &mpsc::Sender<InstanceMessage>) -> Infallible {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        send(sender, instance_message::What::Heartbeat(Heartbeat {}));
+        send_or_drop(sender, instance_message::What::Heartbeat(Heartbeat {}));
     }
 }
 
-pub(super) fn send(sender: &mpsc::Sender<InstanceMessage>, payload: instance_message::What) {
+pub(super) fn send_or_drop(
+    sender: &mpsc::Sender<InstanceMessage>,
+    payload: instance_message::What,
+) {
     // Ignore errors: if the queue is closed or stays full, the coordinator receives no heartbeats
     // and closes the stream.
     let _ = sender.try_send(InstanceMessage { what: Some(payload) });

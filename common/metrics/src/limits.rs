@@ -23,7 +23,7 @@ pub const BATCH_RANGES_MAX: usize = 1_024;
 /// Python packages that are recorded per job. Further packages are not compared by `yard diff`.
 pub const PACKAGE_NAMES_MAX: usize = 1_000;
 /// Size of a TensorBoard event. A larger event, such as an image or a graph, is skipped.
-pub const EVENT_BYTES_MAX: u64 = 4 << 20;
+pub const TENSORBOARD_EVENT_BYTES_MAX: u64 = 4 << 20;
 /// Log lines of the Hugging Face Trainer that wait to be paired with a progress bar update. Above
 /// this limit, the oldest lines are reported unpaired.
 pub const UNPAIRED_LINES_MAX: usize = 65_536;

@@ -60,13 +60,13 @@ pub struct HuggingFaceParser {
     /// Evaluations before the first step.
     initial_evaluations: Vec<Report>,
     /// The bar's last position. It is set once the Trainer has printed its end-of-training summary.
-    final_progress: Option<Progress>,
+    final_position: Option<BarPosition>,
     /// Metrics lines that wait for the step of their redrawn bar, oldest first.
     unpaired_reports: VecDeque<Report>,
     /// Redrawn bars that wait for their metrics line, oldest first.
-    redrawn_bars: VecDeque<Progress>,
+    redrawn_bars: VecDeque<BarPosition>,
     /// The position of the most recently drawn bar.
-    latest_progress: Option<Progress>,
+    latest_position: Option<BarPosition>,
     /// Whether the bar has been blanked, so that the next bar is a redraw.
     is_bar_blanked: bool,
     /// How many of `unpaired_reports` were already waiting at the end of the previous read round.
@@ -75,7 +75,7 @@ pub struct HuggingFaceParser {
 
 /// The position that a progress bar shows.
 #[derive(Clone, Copy, Debug)]
-struct Progress {
+struct BarPosition {
     step: u64,
     total_steps: u64,
 }
@@ -102,7 +102,7 @@ impl HuggingFaceParser {
     /// leaves the bar's line open until the next step.
     pub fn push_progress_bar(&mut self, line: &str) {
         let Some(position) = parse_training_bar(line) else { return };
-        self.latest_progress = Some(position);
+        self.latest_position = Some(position);
         if std::mem::take(&mut self.is_bar_blanked)
             && position.step > 0
             && self.redrawn_bars.len() < UNPAIRED_LINES_MAX
@@ -127,12 +127,12 @@ impl HuggingFaceParser {
             let paired_bar = self.redrawn_bars.pop_front();
             if paired_bar.is_some() {
                 let is_summary = report.values.iter().any(|(name, _)| name == "train_runtime");
-                self.final_progress = paired_bar.filter(|_| is_summary);
+                self.final_position = paired_bar.filter(|_| is_summary);
             }
-            let exact_position = paired_bar.or(self.final_progress);
+            let exact_position = paired_bar.or(self.final_position);
             if exact_position.is_none() && report.step.is_none() {
                 report.problems.push(
-                    if self.latest_progress.is_some() {
+                    if self.latest_position.is_some() {
                         UNPAIRED_LINE_WARNING
                     } else {
                         NO_BAR_WARNING
@@ -140,7 +140,7 @@ impl HuggingFaceParser {
                     .into(),
                 );
             }
-            if let Some(position) = exact_position.or(self.latest_progress) {
+            if let Some(position) = exact_position.or(self.latest_position) {
                 report.step = report.step.or(Some(position.step));
                 report.total_steps = Some(position.total_steps);
             }
@@ -172,13 +172,13 @@ const NO_BAR_WARNING: &str = "the Trainer shows no progress bar, so its log line
 /// Parses the training bar, such as ` 10%|#   | 10/100 [00:01<00:09, 9.9it/s]`. Returns `None` for
 /// other bars: those that start with a description, and nested bars, which end with a cursor
 /// movement.
-fn parse_training_bar(line: &str) -> Option<Progress> {
+fn parse_training_bar(line: &str) -> Option<BarPosition> {
     let (percent, rest) = line.trim().strip_suffix(']')?.split_once("%|")?;
     percent.parse::<u8>().ok()?;
     let (_bar, after_bar) = rest.split_once("| ")?;
     let (counter, _timing) = after_bar.split_once(" [")?;
     let (step, total) = counter.split_once('/')?;
-    Some(Progress { step: step.parse().ok()?, total_steps: total.parse().ok()? })
+    Some(BarPosition { step: step.parse().ok()?, total_steps: total.parse().ok()? })
 }
 
 #[cfg(test)]
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn printed_evaluations_get_the_first_and_the_last_step() {
+    fn evaluations_before_and_after_training_get_the_first_and_last_step() {
         let mut parser = HuggingFaceParser::default();
         let blank = " ".repeat(20);
         let [halfway_bar, final_bar, evaluation_bar] =

@@ -82,7 +82,7 @@ impl Recording {
         } else {
             self.total_steps.or(other.total_steps)
         };
-        self.add_batches(other.batches);
+        self.add_batch_numbers(other.batches);
         for (key, series) in other.series {
             let is_within_series_limit =
                 self.series.len() < SERIES_MAX || self.series.contains_key(&key);
@@ -99,7 +99,7 @@ impl Recording {
 
     /// Marks these batch numbers as included. Beyond `BATCH_RANGES_MAX` ranges, the oldest ranges
     /// are joined.
-    pub fn add_batches(&mut self, ranges: impl IntoIterator<Item = Range<u64>>) {
+    pub fn add_batch_numbers(&mut self, ranges: impl IntoIterator<Item = Range<u64>>) {
         self.batches.extend(ranges);
         self.batches.sort_by_key(|range| range.start);
         let mut excess_range_count = self.batches.len().saturating_sub(BATCH_RANGES_MAX);
@@ -155,7 +155,7 @@ pub struct Recorder {
     batch: Recording,
     batch_number: u64,
     /// Points added to `batch` since it was started or last downsampled.
-    batch_points: usize,
+    batch_point_count: usize,
     has_changes: bool,
 }
 
@@ -192,11 +192,11 @@ impl Recorder {
             let point = Point { index, step: report.step.unwrap_or(next_step), wall_ms, value };
             self.last_points.insert(key.clone(), point);
             self.batch.series.entry(key).or_default().points.push(point);
-            self.batch_points += 1;
+            self.batch_point_count += 1;
         }
-        if self.batch_points > RECORDING_POINTS_MAX {
+        if self.batch_point_count > RECORDING_POINTS_MAX {
             self.batch.downsample(SERIES_POINTS_MAX);
-            self.batch_points = 0;
+            self.batch_point_count = 0;
         }
         problems
     }
@@ -228,7 +228,7 @@ impl Recorder {
         batch.downsample(SERIES_POINTS_MAX);
         batch.batches.push(self.batch_number..self.batch_number + 1);
         self.batch_number += 1;
-        self.batch_points = 0;
+        self.batch_point_count = 0;
         self.has_changes = false;
         batch
     }

@@ -127,7 +127,7 @@ impl Report {
 /// more than the limit, so that [`Report::parse`] rejects it.
 #[derive(Debug, Default)]
 pub struct LineSplitter {
-    unfinished: Vec<u8>,
+    unfinished_line: Vec<u8>,
 }
 
 impl LineSplitter {
@@ -136,20 +136,20 @@ impl LineSplitter {
     pub fn push(&mut self, bytes: &[u8]) -> Vec<String> {
         let mut lines = Vec::new();
         for (part_index, part) in bytes.split(|byte| matches!(byte, b'\n' | b'\r')).enumerate() {
-            if part_index > 0 && !self.unfinished.is_empty() {
-                lines.push(String::from_utf8_lossy(&self.unfinished).into_owned());
-                self.unfinished.clear();
+            if part_index > 0 && !self.unfinished_line.is_empty() {
+                lines.push(String::from_utf8_lossy(&self.unfinished_line).into_owned());
+                self.unfinished_line.clear();
             }
-            let free_bytes = REPORT_BYTES_MAX + 1 - self.unfinished.len();
-            self.unfinished.extend_from_slice(&part[..part.len().min(free_bytes)]);
+            let free_bytes = REPORT_BYTES_MAX + 1 - self.unfinished_line.len();
+            self.unfinished_line.extend_from_slice(&part[..part.len().min(free_bytes)]);
         }
         lines
     }
 
     /// The bytes after the last line terminator.
     #[must_use]
-    pub fn unfinished(&self) -> &[u8] {
-        &self.unfinished
+    pub fn unfinished_line(&self) -> &[u8] {
+        &self.unfinished_line
     }
 }
 
@@ -243,13 +243,13 @@ mod tests {
     }
 
     #[test]
-    fn an_oversized_line_does_not_affect_the_next() {
+    fn an_oversized_line_does_not_affect_the_next_line() {
         let mut splitter = LineSplitter::default();
         (0..3).for_each(|_| assert!(splitter.push(&[b'x'; REPORT_BYTES_MAX]).is_empty()));
         let [oversized_line, next_line] = &splitter.push(b"\r\n{\"a\":1}\n{")[..] else {
             panic!("two lines")
         };
         assert!(Report::parse(oversized_line).problems[0].contains("exceeds"));
-        assert_eq!((&**next_line, splitter.unfinished()), ("{\"a\":1}", &b"{"[..]));
+        assert_eq!((&**next_line, splitter.unfinished_line()), ("{\"a\":1}", &b"{"[..]));
     }
 }

@@ -4,7 +4,7 @@
 //! event's checksum. The messages below have only the fields of TensorFlow's `event.proto`,
 //! `summary.proto` and `tensor.proto` that this module needs.
 
-use crate::limits::{EVENT_BYTES_MAX, SERIES_MAX};
+use crate::limits::{SERIES_MAX, TENSORBOARD_EVENT_BYTES_MAX};
 use crate::report::Report;
 use prost::Message;
 use std::collections::BTreeSet;
@@ -88,7 +88,7 @@ pub struct EventReader {
     buffer: Vec<u8>,
     /// How many of the next input bytes to discard: the rest of a record that was already parsed,
     /// or that is too large to parse.
-    skip_bytes: u64,
+    bytes_to_skip: u64,
     /// The tags (TensorBoard's metric names) that are known to be scalars. They are remembered
     /// because a writer may name the `scalars` plugin only in the first value of a tag.
     scalar_tags: BTreeSet<String>,
@@ -103,9 +103,9 @@ impl EventReader {
         buffer.extend_from_slice(bytes);
         let mut rest = &buffer[..];
         while !self.is_damaged {
-            let skipped_bytes = self.skip_bytes.min(rest.len() as u64);
+            let skipped_bytes = self.bytes_to_skip.min(rest.len() as u64);
             rest = &rest[skipped_bytes as usize..];
-            self.skip_bytes -= skipped_bytes;
+            self.bytes_to_skip -= skipped_bytes;
             let Some((header, body)) = rest.split_at_checked(HEADER_BYTES) else { break };
             let Some(len_field) =
                 verify_checksum(header).and_then(|len_field| len_field.try_into().ok())
@@ -116,7 +116,7 @@ impl EventReader {
                 break;
             };
             let body_len = u64::from_le_bytes(len_field).saturating_add(CHECKSUM_BYTES as u64);
-            if body_len <= EVENT_BYTES_MAX {
+            if body_len <= TENSORBOARD_EVENT_BYTES_MAX {
                 let Some(event_with_checksum) = body.get(..body_len as usize) else { break };
                 let event =
                     verify_checksum(event_with_checksum).and_then(|data| Event::decode(data).ok());
@@ -126,7 +126,7 @@ impl EventReader {
                 ));
             }
             rest = body;
-            self.skip_bytes = body_len;
+            self.bytes_to_skip = body_len;
         }
         if !self.is_damaged {
             self.buffer = rest.to_vec();
@@ -246,7 +246,8 @@ mod tests {
 
     #[test]
     fn a_large_event_is_skipped() {
-        let large_record = scalar_record(&"x".repeat(EVENT_BYTES_MAX as usize), 1, 0, 1.0);
+        let large_record =
+            scalar_record(&"x".repeat(TENSORBOARD_EVENT_BYTES_MAX as usize), 1, 0, 1.0);
         assert_eq!(
             read_in_chunks(&[large_record, record_at_step(2, 2.0)].concat(), 1 << 20),
             (vec![2.0], 0)

@@ -37,7 +37,7 @@ impl Indices {
 
 impl Scalar for Indices {
     const EXPECTED: &'static str = "indices such as 0-199";
-    const IS_LIST: bool = true;
+    const ACCEPTS_LIST: bool = true;
 
     /// Parses `0-199`, `3`, `0-9,20-29` or `0-90:10`, and also a sweep's notation `0..199`.
     fn parse(text: &str) -> Result<Indices, Issue> {
@@ -228,7 +228,7 @@ impl ParamValues {
 
 /// The bounds of a text that looks like an ascending integer range in any notation, such as `0-9`,
 /// `0:9` or `0...9`.
-fn range_like_bounds(text: &str) -> Option<(&str, &str)> {
+fn parse_range_like_text(text: &str) -> Option<(&str, &str)> {
     let is_number =
         |text: &&str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     let (first, last) = ["...", "..", "-", ":"]
@@ -242,7 +242,7 @@ impl ParamValues {
     /// Reads a single value. A text that could also mean several values is rejected with a fix.
     fn read_single(node: &Node, text: &str, walk: &mut Walk<'_>) -> Option<ParamValues> {
         let range_fix =
-            range_like_bounds(text).map(|(first, last)| format!("write {first}..{last}"));
+            parse_range_like_text(text).map(|(first, last)| format!("write {first}..{last}"));
         // Python's `range(10)` excludes its upper bound.
         let python_arguments = text.strip_prefix("range(").and_then(|rest| rest.strip_suffix(')'));
         let python_bounds: Option<Vec<u32>> = python_arguments.and_then(|arguments| {
@@ -286,7 +286,7 @@ impl SpecValue for ParamValues {
                 return None;
             }
             if let [Node { value: Value::Scalar(text, Style::Plain), at }] = items.as_slice()
-                && let Some((first, last)) = range_like_bounds(text)
+                && let Some((first, last)) = parse_range_like_text(text)
             {
                 let message = format!("this is one value, the text {text}");
                 let fix = format!("write {first}..{last} without brackets for a range");

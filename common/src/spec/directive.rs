@@ -8,7 +8,7 @@ use std::borrow::Cow;
 
 /// The meaning of one line of a script.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Line<'a> {
+pub(super) enum ScriptLine<'a> {
     /// A valid directive, with the path of the field that it sets, and the value.
     Set(String, Cow<'a, str>),
     /// A line that starts with `#YARD`, but is not a valid directive.
@@ -30,26 +30,27 @@ pub(super) fn is_free_text_field(path: &str) -> bool {
     path.starts_with("env.") || path.starts_with("labels.")
 }
 
-pub(super) fn classify_line(line: &str) -> Line<'_> {
+pub(super) fn classify_line(line: &str) -> ScriptLine<'_> {
     if let Some(rest) = line.strip_prefix("#YARD") {
         return match parse_assignment(rest) {
-            Ok((path, value)) => Line::Set(path, value),
-            Err(issue) => Line::Invalid(issue),
+            Ok((path, value)) => ScriptLine::Set(path, value),
+            Err(issue) => ScriptLine::Invalid(issue),
         };
     }
     if let Some(foreign_prefix) = FOREIGN_PREFIXES.iter().find(|prefix| line.starts_with(**prefix))
     {
-        return Line::Foreign(foreign_prefix.trim_end_matches([' ', '-', ':']));
+        return ScriptLine::Foreign(foreign_prefix.trim_end_matches([' ', '-', ':']));
     }
     let comment = line.trim_start().strip_prefix('#').map(str::trim_start).unwrap_or_default();
     let keyword = "yard";
     let starts_with_yard =
         comment.get(..keyword.len()).is_some_and(|word| word.eq_ignore_ascii_case(keyword));
     match starts_with_yard.then(|| parse_assignment(&comment[keyword.len()..])) {
-        Some(Ok((path, value))) => {
-            Line::SuspectedDirective(format!("write #YARD {path}={}", escaped_excerpt(&value)))
-        }
-        Some(Err(_)) | None => Line::Other,
+        Some(Ok((path, value))) => ScriptLine::SuspectedDirective(format!(
+            "write #YARD {path}={}",
+            escaped_excerpt(&value)
+        )),
+        Some(Err(_)) | None => ScriptLine::Other,
     }
 }
 
@@ -155,7 +156,7 @@ mod tests {
     /// The path and value that a line sets, separated by a space.
     fn path_and_value(line: &str) -> Option<String> {
         match classify_line(line) {
-            Line::Set(path, value) => Some(format!("{path} {value}")),
+            ScriptLine::Set(path, value) => Some(format!("{path} {value}")),
             _ => None,
         }
     }
@@ -192,23 +193,23 @@ mod tests {
     #[test]
     fn lines_that_resemble_directives_are_classified() {
         for line in ["#YARDnodes=4", "#YARD nodes 2", "#YARD", "#YARD nodes=2 resources.cpus=4"] {
-            assert!(matches!(classify_line(line), Line::Invalid(_)), "{line}");
+            assert!(matches!(classify_line(line), ScriptLine::Invalid(_)), "{line}");
         }
         for line in ["# YARD nodes=2", "#yard nodes=2", "  #YARD nodes=2", "# yard: nodes=2"] {
             assert_eq!(
                 classify_line(line),
-                Line::SuspectedDirective("write #YARD nodes=2".into()),
+                ScriptLine::SuspectedDirective("write #YARD nodes=2".into()),
                 "{line}"
             );
         }
         for (line, prefix) in
             [("#PBS -l x", "#PBS"), ("#$ -l gpu=1", "#$"), ("#BSUB -n 4", "#BSUB")]
         {
-            assert_eq!(classify_line(line), Line::Foreign(prefix));
+            assert_eq!(classify_line(line), ScriptLine::Foreign(prefix));
         }
         for line in ["", "# a yard is long", "##YARD nodes=2", "#$HOME", "echo #YARD", "# yards=3"]
         {
-            assert_eq!(classify_line(line), Line::Other, "{line}");
+            assert_eq!(classify_line(line), ScriptLine::Other, "{line}");
         }
     }
 }

@@ -5,7 +5,7 @@
 
 mod flags;
 
-use super::directive::{self, Line};
+use super::directive::{self, ScriptLine};
 use super::each;
 use super::job::JobFields;
 use super::json::{parse_json, parse_lenient_json, skip_leading_comments};
@@ -109,17 +109,17 @@ impl Draft {
             is_in_header &= line.trim().is_empty() || line.trim_start().starts_with('#');
             let at = Location { line: index as u32 + 1, column: 1, origin: Origin::Directive };
             let issue = match directive::classify_line(line) {
-                Line::Set(path, value) if is_in_header => {
+                ScriptLine::Set(path, value) if is_in_header => {
                     draft.set_with_location(&path, &value, at);
                     continue;
                 }
-                Line::Set(..) => {
+                ScriptLine::Set(..) => {
                     let message = "this line comes after the first command, and sets nothing";
                     let fix = "move #YARD lines to the top of the script";
                     Issue::new(ErrorCode::Syntax, message, fix)
                 }
-                Line::Invalid(issue) => issue,
-                Line::SuspectedDirective(fix) => {
+                ScriptLine::Invalid(issue) => issue,
+                ScriptLine::SuspectedDirective(fix) => {
                     let field = String::new();
                     let message = "this line is a comment, and sets nothing";
                     draft.directive_warnings.push(Warning {
@@ -130,7 +130,7 @@ impl Draft {
                     });
                     continue;
                 }
-                Line::Foreign(prefix) => {
+                ScriptLine::Foreign(prefix) => {
                     match foreign_directives
                         .iter_mut()
                         .find(|(known_prefix, ..)| *known_prefix == prefix)
@@ -140,7 +140,7 @@ impl Draft {
                     }
                     continue;
                 }
-                Line::Other => continue,
+                ScriptLine::Other => continue,
             };
             draft.problems.push(issue_to_problem(issue, at, String::new(), escaped_excerpt(line)));
         }
@@ -427,13 +427,13 @@ impl Draft {
         };
         let name_from_command = || match fields.command.as_ref()? {
             Command::Shell(line) => {
-                name_from_path(script_or_program(&mut line.as_str().split_whitespace())?)
+                name_from_path(find_script_or_program(&mut line.as_str().split_whitespace())?)
             }
             // Split each argument too, because in `bash -c 'LINE'` the real program is inside an
             // argument.
             Command::Exec(words) => {
                 let mut words = words.iter().flat_map(|word| word.as_str().split_whitespace());
-                name_from_path(script_or_program(&mut words)?)
+                name_from_path(find_script_or_program(&mut words)?)
             }
         };
         let name = self.file.as_deref().and_then(name_from_path).or_else(name_from_command);
@@ -494,7 +494,7 @@ fn parse_job_file(text: &str, problems: &mut Problems) -> Option<Node> {
 
 /// The most descriptive word of a command: the script if the program is an interpreter, and
 /// otherwise the program.
-fn script_or_program<'a>(words: &mut dyn Iterator<Item = &'a str>) -> Option<&'a str> {
+fn find_script_or_program<'a>(words: &mut dyn Iterator<Item = &'a str>) -> Option<&'a str> {
     let is_assignment = |word: &str| word.contains('=') && !word.starts_with('/');
     let mut words = words.skip_while(|word| is_assignment(word));
     let program = words.next()?;

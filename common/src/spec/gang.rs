@@ -11,7 +11,7 @@ use super::text::{LabelKey, LabelValue, Name, NodeName};
 use super::tree::Node;
 use super::walk::{Detail, FieldOutline, MapView, Scalar, SpecValue, Walk};
 use crate::gpu::{GpuCount, GpuRequest, MigProfile};
-use crate::limits::{GANG_NODES_MAX, GROUPS_MAX, NODE_DEVICES_MAX, RANKS_PER_NODE_MAX};
+use crate::limits::{GANG_NODES_MAX, NODE_DEVICES_MAX, NODE_GROUPS_MAX, RANKS_PER_NODE_MAX};
 use crate::{Bytes, Cpus, ErrorCode};
 use std::collections::BTreeMap;
 
@@ -248,7 +248,7 @@ record! {
 }
 
 impl SpecValue for Alternative {
-    const LIST_MAX: usize = GROUPS_MAX;
+    const LIST_MAX: usize = NODE_GROUPS_MAX;
 
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Alternative> {
         Alternative::read_record(node, walk)
@@ -283,7 +283,7 @@ record! {
 }
 
 impl SpecValue for Role {
-    const LIST_MAX: usize = GROUPS_MAX;
+    const LIST_MAX: usize = NODE_GROUPS_MAX;
 
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Role> {
         Role::read_record(node, walk)

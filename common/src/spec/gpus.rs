@@ -199,8 +199,7 @@ fn short_form_items(node: &Node) -> Option<Vec<(String, &Node)>> {
         Value::List(_) => None,
         Value::Map(entries) => {
             // Do not mistake a misspelled field for a model.
-            let is_model =
-                |key: &str| Model::parse(key).is_ok_and(|model| is_certainly_a_gpu(&model));
+            let is_model = |key: &str| Model::parse(key).is_ok_and(|model| is_gpu_word(&model));
             let to_item = |(key, count): &(Key, Node)| match &count.value {
                 Value::Scalar(count, _) if is_model(&key.text) => {
                     Some((format!("{}:{count}", key.text), node))
@@ -306,7 +305,7 @@ fn parse_short_form_item(text: &str) -> Result<(Option<Model>, Option<GpuCount>)
             Err(issue.with_nearest(Some(nearest)))
         }
         (_, Some(count)) => Ok((model, Some(GpuCount::parse(count)?))),
-        (Some(name), None) if !is_certainly_a_gpu(name) => {
+        (Some(name), None) if !is_gpu_word(name) => {
             let fix = "write for example 8 or h100:8";
             Err(Issue::new(ErrorCode::WrongType, "this is not a number of GPUs", fix))
         }
@@ -316,7 +315,7 @@ fn parse_short_form_item(text: &str) -> Result<(Option<Model>, Option<GpuCount>)
 
 /// Whether a word without a count is certainly a GPU model, or a generic word such as `gpu`. Any
 /// other word is rejected, so that a typo does not request a GPU.
-fn is_certainly_a_gpu(model: &Model) -> bool {
+fn is_gpu_word(model: &Model) -> bool {
     normalize_model(model.clone()).is_none_or(|(Model(name), _memory)| {
         !name.contains('-') && name.bytes().any(|byte| byte.is_ascii_digit())
     })

@@ -32,9 +32,9 @@ enum CodePosition {
     OperandAfterOption,
     /// In the value of a code option, after which no more options are parsed. Python works this
     /// way.
-    LastOption,
+    FinalOptionValue,
     /// In the value of a code option, which may be repeated.
-    RepeatableOption,
+    RepeatableOptionValue,
     /// In the value of a code option, which may also follow non-option arguments: `su ann -c CODE`.
     OptionAnywhere,
     /// In the first non-option argument, unless an option names a program file. `awk` works this
@@ -42,11 +42,12 @@ enum CodePosition {
     FirstOperand,
     /// In all arguments after the host name, which are joined and run by a shell on that host.
     /// `ssh` works this way.
-    Remote,
+    AfterRemoteHost,
 }
 
 use CodePosition::{
-    FirstOperand, LastOption, OperandAfterOption, OptionAnywhere, Remote, RepeatableOption,
+    AfterRemoteHost, FinalOptionValue, FirstOperand, OperandAfterOption, OptionAnywhere,
+    RepeatableOptionValue,
 };
 
 macro_rules! interpreters {
@@ -79,32 +80,32 @@ const INTERPRETERS: &[Interpreter] = interpreters! {
     "csh": OperandAfterOption, "c", "", "", "csh";
     "tcsh": OperandAfterOption, "c", "", "", "csh";
     "fish": OperandAfterOption, "c", "C", "", "fish";
-    "python": LastOption, "c", "WX", "", "py";
-    "pypy": LastOption, "c", "WX", "", "py";
-    "ipython": LastOption, "c", "", "", "py";
-    "perl": RepeatableOption, "eE", "I", "MmFxCiDdV0", "pl";
-    "ruby": RepeatableOption, "e", "rICEF", "ixKWT0", "rb";
-    "node": RepeatableOption, "ep", "r", "", "js";
-    "nodejs": RepeatableOption, "ep", "r", "", "js";
-    "julia": RepeatableOption, "eE", "LJptCH", "Og", "jl";
-    "Rscript": RepeatableOption, "e", "", "", "R";
-    "R": RepeatableOption, "e", "fgd", "", "R";
-    "php": RepeatableOption, "rBRE", "dcfz", "", "php";
-    "lua": RepeatableOption, "e", "l", "", "lua";
-    "luajit": RepeatableOption, "e", "lj", "", "lua";
+    "python": FinalOptionValue, "c", "WX", "", "py";
+    "pypy": FinalOptionValue, "c", "WX", "", "py";
+    "ipython": FinalOptionValue, "c", "", "", "py";
+    "perl": RepeatableOptionValue, "eE", "I", "MmFxCiDdV0", "pl";
+    "ruby": RepeatableOptionValue, "e", "rICEF", "ixKWT0", "rb";
+    "node": RepeatableOptionValue, "ep", "r", "", "js";
+    "nodejs": RepeatableOptionValue, "ep", "r", "", "js";
+    "julia": RepeatableOptionValue, "eE", "LJptCH", "Og", "jl";
+    "Rscript": RepeatableOptionValue, "e", "", "", "R";
+    "R": RepeatableOptionValue, "e", "fgd", "", "R";
+    "php": RepeatableOptionValue, "rBRE", "dcfz", "", "php";
+    "lua": RepeatableOptionValue, "e", "l", "", "lua";
+    "luajit": RepeatableOptionValue, "e", "lj", "", "lua";
     "awk": FirstOperand, "e", "vF", "", "";
     "gawk": FirstOperand, "e", "vFil", "", "";
     "mawk": FirstOperand, "e", "vFW", "", "";
     "nawk": FirstOperand, "e", "vF", "", "";
-    "env": RepeatableOption, "S", "uC", "", "";
+    "env": RepeatableOptionValue, "S", "uC", "", "";
     "su": OptionAnywhere, "c", "sgGw", "", "";
     "runuser": OptionAnywhere, "c", "sgGwu", "", "";
     "script": OptionAnywhere, "c", "OIBTEom", "", "";
     "flock": OptionAnywhere, "c", "wE", "", "";
-    "ssh": Remote, "", "bcDEeFIiJLlmOopQRSWwB", "", "";
-    "slogin": Remote, "", "bcDEeFIiJLlmOopQRSWwB", "", "";
-    "autossh": Remote, "", "MbcDEeFIiJLlmOopQRSWwB", "", "";
-    "rsh": Remote, "", "l", "", "";
+    "ssh": AfterRemoteHost, "", "bcDEeFIiJLlmOopQRSWwB", "", "";
+    "slogin": AfterRemoteHost, "", "bcDEeFIiJLlmOopQRSWwB", "", "";
+    "autossh": AfterRemoteHost, "", "MbcDEeFIiJLlmOopQRSWwB", "", "";
+    "rsh": AfterRemoteHost, "", "l", "", "";
 };
 
 /// Long options that introduce inline code, for any interpreter.
@@ -181,7 +182,7 @@ impl Interpreter {
     /// does not.
     #[must_use]
     pub fn has_environment(&self) -> bool {
-        self.code_position != Remote
+        self.code_position != AfterRemoteHost
     }
 
     /// Scans this interpreter's arguments, which start at `first_index`, and appends those that are
@@ -206,10 +207,10 @@ impl Interpreter {
                     OperandAfterOption | FirstOperand if operand_is_code => {
                         mark_as_code(word_index)
                     }
-                    Remote if has_seen_operand => {
+                    AfterRemoteHost if has_seen_operand => {
                         (word_index..words.len()).for_each(&mut mark_as_code)
                     }
-                    Remote | OptionAnywhere => {
+                    AfterRemoteHost | OptionAnywhere => {
                         has_seen_operand = true;
                         continue;
                     }
@@ -237,37 +238,37 @@ impl Interpreter {
                 continue;
             }
             match self.classify_options(letters) {
-                OptionGroup::CodeFollows if self.code_position == OperandAfterOption => {
+                OptionEffect::CodeFollows if self.code_position == OperandAfterOption => {
                     operand_is_code = true
                 }
-                OptionGroup::ValueThenCodeFollow => {
+                OptionEffect::ValueThenCodeFollow => {
                     operand_is_code = true;
                     next_index += 1;
                 }
-                OptionGroup::CodeFollows => {
+                OptionEffect::CodeFollows => {
                     mark_as_code(next_index);
                     operand_is_code = false;
                     next_index += 1;
-                    if self.code_position == LastOption {
+                    if self.code_position == FinalOptionValue {
                         return false;
                     }
                 }
-                OptionGroup::CodeAttached => {
+                OptionEffect::CodeAttached => {
                     mark_as_code(word_index);
-                    if self.code_position == LastOption {
+                    if self.code_position == FinalOptionValue {
                         return false;
                     }
                 }
-                OptionGroup::ValueFollows => next_index += 1,
-                OptionGroup::RunsFile => return true,
-                OptionGroup::Irrelevant => {}
+                OptionEffect::ValueFollows => next_index += 1,
+                OptionEffect::RunsFile => return true,
+                OptionEffect::Irrelevant => {}
             }
         }
         false
     }
 
     /// Classifies a group of short options: the letters after one `-`.
-    fn classify_options(&self, letters: &str) -> OptionGroup {
+    fn classify_options(&self, letters: &str) -> OptionEffect {
         let mut has_code_option = false;
         for (offset, letter) in letters.char_indices() {
             let rest = &letters[offset + letter.len_utf8()..];
@@ -275,36 +276,36 @@ impl Interpreter {
             if self.code_options.contains(letter) {
                 match self.code_position {
                     OperandAfterOption => has_code_option = true,
-                    _ if is_last => return OptionGroup::CodeFollows,
+                    _ if is_last => return OptionEffect::CodeFollows,
                     // Several code options in one group: `node -pe CODE`.
                     _ if rest.chars().all(|c| self.code_options.contains(c)) => {
-                        return OptionGroup::CodeFollows;
+                        return OptionEffect::CodeFollows;
                     }
-                    _ => return OptionGroup::CodeAttached,
+                    _ => return OptionEffect::CodeAttached,
                 }
             } else if self.value_options.contains(letter) {
                 return match (is_last, has_code_option) {
-                    (true, true) => OptionGroup::ValueThenCodeFollow,
-                    (true, false) => OptionGroup::ValueFollows,
-                    (false, true) => OptionGroup::CodeFollows,
-                    (false, false) => OptionGroup::Irrelevant,
+                    (true, true) => OptionEffect::ValueThenCodeFollow,
+                    (true, false) => OptionEffect::ValueFollows,
+                    (false, true) => OptionEffect::CodeFollows,
+                    (false, false) => OptionEffect::Irrelevant,
                 };
             } else if self.attached_value_options.contains(letter) {
-                return OptionGroup::Irrelevant;
-            } else if letter == 'm' && self.code_position == LastOption
+                return OptionEffect::Irrelevant;
+            } else if letter == 'm' && self.code_position == FinalOptionValue
                 || letter == 'f' && self.code_position == FirstOperand
             {
                 // `python -m MODULE` or `awk -f FILE`.
-                return OptionGroup::RunsFile;
+                return OptionEffect::RunsFile;
             }
         }
-        if has_code_option { OptionGroup::CodeFollows } else { OptionGroup::Irrelevant }
+        if has_code_option { OptionEffect::CodeFollows } else { OptionEffect::Irrelevant }
     }
 }
 
 /// What a group of short options implies about the following arguments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum OptionGroup {
+enum OptionEffect {
     /// The options do not affect where code is.
     Irrelevant,
     /// The next argument is an option's value.
@@ -349,7 +350,7 @@ pub fn script_file_command(command_prefix: &[&str]) -> Option<(&'static Interpre
     let interpreter = Interpreter::of(leading_words.get(program_index)?)
         .filter(|interpreter| !interpreter.extension.is_empty())?;
     let letters = last_word.strip_prefix('-').filter(|letters| !letters.starts_with('-'))?;
-    let code_follows = interpreter.classify_options(letters) == OptionGroup::CodeFollows;
+    let code_follows = interpreter.classify_options(letters) == OptionEffect::CodeFollows;
     let code_option_count =
         letters.chars().filter(|letter| interpreter.code_options.contains(*letter)).count();
     if !code_follows || code_option_count != 1 {
@@ -450,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_run_with_the_same_options() {
+    fn a_script_file_command_keeps_the_other_options() {
         for (inline_prefix, expected_prefix) in [
             ("/bin/bash -c", Some("/bin/bash")),
             ("/bin/bash -lc", Some("/bin/bash -l")),

@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn ordinary_jobs_get_no_spurious_warnings() {
+    fn harmless_special_characters_get_no_warning() {
         for yaml in [
             "command: python3 train.py --name \"it’s – mine\"",
             "command: |\n  set -e\n  make \\\n    all\n  echo “done”x # –x",

@@ -12,7 +12,7 @@ use regex_lite::RegexBuilder;
 
 /// The maximum size of a compiled pattern. This limits the time to validate a job, and to match a
 /// line.
-const COMPILED_BYTES_MAX: usize = 32 * 1024;
+const COMPILED_PATTERN_BYTES_MAX: usize = 32 * 1024;
 
 record! {
     /// Sources of metrics, for programs that do not report any themselves.
@@ -66,7 +66,7 @@ impl Scalar for LogPattern {
     const EXPECTED: &'static str = "a regular expression";
 
     fn parse(text: &str) -> Result<LogPattern, Issue> {
-        let message = match RegexBuilder::new(text).size_limit(COMPILED_BYTES_MAX).build() {
+        let message = match RegexBuilder::new(text).size_limit(COMPILED_PATTERN_BYTES_MAX).build() {
             Ok(regex) if regex.capture_names().flatten().next().is_some() => {
                 return Ok(LogPattern(text.into()));
             }

@@ -271,7 +271,7 @@ mod tests {
     const EIGHT_GPUS: &str = "resources: {gpus: 8}";
 
     #[test]
-    fn a_launcher_program_per_gpu_is_rejected_with_a_fix() {
+    fn starting_a_launcher_program_once_per_gpu_is_rejected_with_a_fix() {
         for (launch, command, fix) in [
             ("torch", "torchrun train.py", "write launch: torchrun, which"),
             ("torch", "|\n  A=4 torchrun \\\n    train.py", "write launch: torchrun, which"),

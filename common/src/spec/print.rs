@@ -15,7 +15,7 @@ const COMMENT_COLUMN: usize = 44;
 /// The width at which the schema's comments are wrapped.
 const LINE_CHARS_MAX: usize = 100;
 /// A list whose one-line form is longer than this is printed with one line per item.
-const FLOW_CHARS_MAX: usize = 70;
+const ONE_LINE_LIST_CHARS_MAX: usize = 70;
 
 /// Prints every field of `spec`, each with a comment that says where its value came from. `source`
 /// is the tree from which `spec` was read.
@@ -38,7 +38,9 @@ fn print_fields(fields: &[(String, Json)], source: Option<&Node>, indent: usize,
                 out.push('\n');
                 print_fields(subfields, source_node, indent + 2, out);
             }
-            (Json::List(items), Some(_)) if to_flow_style(value).len() > FLOW_CHARS_MAX => {
+            (Json::List(items), Some(_))
+                if to_flow_style(value).len() > ONE_LINE_LIST_CHARS_MAX =>
+            {
                 write_commented_line(out, &key_prefix, &origin_comment(source_node));
                 for item in items {
                     // Writing to a `String` cannot fail.

@@ -92,7 +92,7 @@ pub struct Problems {
     file: Option<String>,
     list: Vec<Problem>,
     /// The number of problems that did not fit in `list`.
-    left_out: usize,
+    omitted_count: usize,
 }
 
 impl Problems {
@@ -105,7 +105,7 @@ impl Problems {
     /// The number of further problems, which were only counted.
     #[must_use]
     pub fn left_out(&self) -> usize {
-        self.left_out
+        self.omitted_count
     }
 
     /// Whether there are no problems.
@@ -116,7 +116,7 @@ impl Problems {
 
     pub(crate) fn push(&mut self, problem: Problem) {
         if self.is_full() {
-            self.increment_left_out();
+            self.increment_omitted_count();
         } else {
             self.list.push(problem);
         }
@@ -124,13 +124,13 @@ impl Problems {
 
     /// The numbers of listed and of omitted problems so far, to pass to [`Problems::rewind`].
     pub(crate) fn savepoint(&self) -> (usize, usize) {
-        (self.list.len(), self.left_out)
+        (self.list.len(), self.omitted_count)
     }
 
     /// Discards the problems that were added since the savepoint.
     pub(crate) fn rewind(&mut self, (list_len, omitted_count): (usize, usize)) {
         self.list.truncate(list_len);
-        self.left_out = omitted_count;
+        self.omitted_count = omitted_count;
     }
 
     /// Whether a further problem would only be counted.
@@ -139,8 +139,8 @@ impl Problems {
     }
 
     /// Counts one problem without listing it.
-    pub(crate) fn increment_left_out(&mut self) {
-        self.left_out += 1;
+    pub(crate) fn increment_omitted_count(&mut self) {
+        self.omitted_count += 1;
     }
 
     /// Sorts the problems by location, and records the file name for display.
@@ -171,7 +171,7 @@ impl fmt::Display for Problem {
 
 impl fmt::Display for Problems {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let count = self.list.len() + self.left_out;
+        let count = self.list.len() + self.omitted_count;
         let noun = if count == 1 { "problem" } else { "problems" };
         write!(f, "{count} {noun}")?;
         if let Some(file) = &self.file {
@@ -187,8 +187,8 @@ impl fmt::Display for Problems {
                 _ => writeln!(f, "{problem}")?,
             }
         }
-        if self.left_out > 0 {
-            writeln!(f, "\nand {} more, not shown", self.left_out)?;
+        if self.omitted_count > 0 {
+            writeln!(f, "\nand {} more, not shown", self.omitted_count)?;
         }
         Ok(())
     }

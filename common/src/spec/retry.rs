@@ -185,7 +185,7 @@ pub struct RetryRule {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RetryRules(Vec<RetryRule>);
 
-type Retries = Count<0, { RETRIES_MAX as u32 }>;
+type RetryCount = Count<0, { RETRIES_MAX as u32 }>;
 
 impl RetryRules {
     /// The rules in order of precedence: the first match applies.
@@ -214,7 +214,7 @@ impl RetryRules {
                 let number = parse_integer(&key.text, min.into(), max.into());
                 let number =
                     number.map_err(|issue| walk.report(&key.at, key.text.clone(), issue)).ok();
-                let retries = Retries::read(node, walk);
+                let retries = RetryCount::read(node, walk);
                 if let (Some(number), Some(retries)) = (number, retries) {
                     let cause = cause.with_number(number as u32);
                     self.0.push(RetryRule { cause, retries: retries.get() as u16 });
@@ -246,7 +246,7 @@ impl SpecValue for RetryRules {
                         rules.read_numbered_rules(cause, bounds, value, walk)
                     }
                     _ => {
-                        if let Some(retries) = Retries::read(value, walk) {
+                        if let Some(retries) = RetryCount::read(value, walk) {
                             rules.0.push(RetryRule { cause, retries: retries.get() as u16 });
                         }
                     }
@@ -287,9 +287,9 @@ record! {
     /// The `retry` field. `none` in place of the mapping disables all retries.
     pub struct Retry manual {
         /// Retries after node and cluster failures.
-        infra: Retries = Retries::constant(20),
+        infra: RetryCount = RetryCount::constant(20),
         /// Retries after failures of the job itself.
-        user: Retries = Retries::constant(0),
+        user: RetryCount = RetryCount::constant(0),
         /// Retries after the cluster reclaimed the resources, for example in a drain.
         preempted: Budget = Budget::Unlimited,
         /// Delay before a retry, which doubles from the first value up to the second. There is no
@@ -311,8 +311,8 @@ impl Retry {
     #[must_use]
     pub fn defaults() -> Retry {
         Retry {
-            infra: Retries::constant(20),
-            user: Retries::constant(0),
+            infra: RetryCount::constant(20),
+            user: RetryCount::constant(0),
             preempted: Budget::Unlimited,
             backoff: Retry::DEFAULT_BACKOFF,
             healthy: DurationMs::minutes(60),
@@ -323,7 +323,7 @@ impl Retry {
     /// The settings for `retry: none`, which disable all retries.
     #[must_use]
     pub fn never() -> Retry {
-        let no_retries = Retries::constant(0);
+        let no_retries = RetryCount::constant(0);
         Retry { infra: no_retries, preempted: Budget::Times(0), ..Retry::defaults() }
     }
 }

@@ -36,7 +36,7 @@ pub(crate) fn read_rows(bytes: &[u8], file: &str, problems: &mut Problems) -> Ro
         let Location { line, column, .. } = file_problem.at;
         problems.push(Problem { at: rows.location(line, column), ..file_problem.clone() });
     }
-    (0..file_problems.left_out()).for_each(|_| problems.increment_left_out());
+    (0..file_problems.left_out()).for_each(|_| problems.increment_omitted_count());
     rows
 }
 
@@ -95,7 +95,7 @@ impl Rows {
             };
             for item in items {
                 let line_offset = 0;
-                let row = self.relocate(item, line_offset);
+                let row = self.with_file_locations(item, line_offset);
                 if !self.push_row(row) {
                     break;
                 }
@@ -113,7 +113,7 @@ impl Rows {
                 problems.push(Problem { at, ..line_problem.clone() });
             }
             if let Some(node) = node {
-                let row = self.relocate(node, line_offset);
+                let row = self.with_file_locations(node, line_offset);
                 if !self.push_row(row) {
                     break;
                 }
@@ -136,13 +136,13 @@ impl Rows {
 
     /// Rewrites the locations of `node` and its entries to refer to this parameter file, and adds
     /// `line_offset` to their line numbers.
-    fn relocate(&self, node: Node, line_offset: u32) -> Node {
+    fn with_file_locations(&self, node: Node, line_offset: u32) -> Node {
         let at = self.location(node.at.line + line_offset, node.at.column);
         let value = match node.value {
             Value::Map(entries) => {
                 let relocate_entry = |(key, value): (Key, Node)| {
                     let at = self.location(key.at.line + line_offset, key.at.column);
-                    (Key { text: key.text, at }, self.relocate(value, line_offset))
+                    (Key { text: key.text, at }, self.with_file_locations(value, line_offset))
                 };
                 Value::Map(entries.into_iter().map(relocate_entry).collect())
             }

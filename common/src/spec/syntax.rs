@@ -65,11 +65,14 @@ pub(super) fn diagnose(text: &str, error_line: usize, error_column: usize) -> Di
         }
     }
     let fields = find_field_lines(&lines);
-    let suspect_fields =
-        fields.iter().rev().filter(|field| field.line <= error_line).take(SUSPECT_FIELDS_MAX);
+    let suspect_fields = fields
+        .iter()
+        .rev()
+        .filter(|field| field.line_number <= error_line)
+        .take(SUSPECT_FIELDS_MAX);
     for field in suspect_fields {
         if let Some((message, fix)) = field.find_mistake() {
-            return Diagnosis { line: field.line, column: field.column, message, fix };
+            return Diagnosis { line: field.line_number, column: field.value_column, message, fix };
         }
     }
     let fix =
@@ -155,9 +158,9 @@ fn find_invalid_whitespace(line: &str) -> Option<(usize, char)> {
 /// A line that looks like `key: value`, found without a YAML parser.
 struct FieldLine<'a> {
     /// The line number, counted from 1.
-    line: usize,
+    line_number: usize,
     /// The column at which the value begins, counted from 1.
-    column: usize,
+    value_column: usize,
     key: &'a str,
     value: &'a str,
 }
@@ -185,7 +188,7 @@ fn find_field_lines<'a>(lines: &[&'a str]) -> Vec<FieldLine<'a>> {
             continue;
         }
         let column = line.trim_end().chars().count() - value.chars().count() + 1;
-        fields.push(FieldLine { line: index + 1, column, key, value });
+        fields.push(FieldLine { line_number: index + 1, value_column: column, key, value });
     }
     fields
 }
@@ -200,7 +203,7 @@ impl FieldLine<'_> {
                 format!("a string that begins with {first_char} needs quotes")
             }
             '"' | '\'' => match scan_quoted_string(value) {
-                QuoteEnd::InvalidEscape(c) => {
+                QuoteScanResult::InvalidEscape(c) => {
                     // The user meant `\$` as a shell escape, so drop its backslash. Keep a
                     // backslash before a letter or digit, as in `C:\data`.
                     let quoted_text = value.trim_matches('"');
@@ -210,14 +213,14 @@ impl FieldLine<'_> {
                     let message = format!("\\{c} is not a valid escape in double quotes");
                     return Some((message, self.quoting_fix(&unescaped)));
                 }
-                QuoteEnd::TrailingText => "unexpected text after the closing quote".into(),
-                QuoteEnd::Unclosed => {
+                QuoteScanResult::TrailingText => "unexpected text after the closing quote".into(),
+                QuoteScanResult::Unclosed => {
                     return Some((
                         "the quote is not closed".into(),
                         format!("close it with {first_char}"),
                     ));
                 }
-                QuoteEnd::Closed => return None,
+                QuoteScanResult::Closed => return None,
             },
             '[' | '{' => {
                 let closing_bracket = if first_char == '[' { ']' } else { '}' };
@@ -251,7 +254,7 @@ impl FieldLine<'_> {
 }
 
 /// The result of scanning a quoted string for its closing quote.
-enum QuoteEnd {
+enum QuoteScanResult {
     /// The quote is closed, and at most a comment follows.
     Closed,
     Unclosed,
@@ -261,14 +264,14 @@ enum QuoteEnd {
     InvalidEscape(char),
 }
 
-fn scan_quoted_string(value: &str) -> QuoteEnd {
+fn scan_quoted_string(value: &str) -> QuoteScanResult {
     let mut chars = value.chars();
     let quote = chars.next();
     while let Some(c) = chars.next() {
         if c == '\\' && quote == Some('"') {
             match chars.next() {
                 Some(escape) if !"0abtnvfre \"/\\N_LPxuU\t".contains(escape) => {
-                    return QuoteEnd::InvalidEscape(escape);
+                    return QuoteScanResult::InvalidEscape(escape);
                 }
                 _ => continue,
             }
@@ -281,10 +284,14 @@ fn scan_quoted_string(value: &str) -> QuoteEnd {
                 continue;
             }
             let is_value_complete = rest.is_empty() || rest.trim_start().starts_with('#');
-            return if is_value_complete { QuoteEnd::Closed } else { QuoteEnd::TrailingText };
+            return if is_value_complete {
+                QuoteScanResult::Closed
+            } else {
+                QuoteScanResult::TrailingText
+            };
         }
     }
-    QuoteEnd::Unclosed
+    QuoteScanResult::Unclosed
 }
 
 #[cfg(test)]

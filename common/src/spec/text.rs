@@ -182,7 +182,7 @@ impl UserKey for LabelKey {
     }
 }
 
-fn bad_name(message: impl Into<String>, fix: impl Into<String>) -> Issue {
+fn bad_name_issue(message: impl Into<String>, fix: impl Into<String>) -> Issue {
     Issue::new(ErrorCode::BadName, message, fix)
 }
 
@@ -197,7 +197,7 @@ fn check_name(text: &str) -> Result<(), Issue> {
         Some(name) => format!("write {name}"),
         None => "write a name of lower-case letters and digits".into(),
     };
-    Err(bad_name(message, fix).with_nearest(suggestion))
+    Err(bad_name_issue(message, fix).with_nearest(suggestion))
 }
 
 fn check_text(text: &str) -> Result<(), Issue> {
@@ -228,7 +228,7 @@ fn is_identifier(text: &str) -> bool {
 fn check_variable(text: &str) -> Result<(), Issue> {
     if !is_identifier(text) || text.len() > VARIABLE_BYTES_MAX {
         let message = "a variable name has letters, digits and _, and does not start with a digit";
-        return Err(bad_name(message, "rename it"));
+        return Err(bad_name_issue(message, "rename it"));
     }
     if let Some(prefix) = ["YARD_", "AZ_BATCHAI_"].iter().find(|prefix| text.starts_with(*prefix)) {
         let message = format!("variables that start with {prefix} are set by Trainyard");
@@ -249,7 +249,7 @@ fn check_ident(text: &str) -> Result<(), Issue> {
     let suggestion = text.replace(['-', '.', ' '], "_");
     let suggestion =
         (is_identifier(&suggestion) && suggestion.len() <= NAME_BYTES_MAX).then_some(suggestion);
-    Err(bad_name(message, "rename it").with_nearest(suggestion))
+    Err(bad_name_issue(message, "rename it").with_nearest(suggestion))
 }
 
 fn check_label_key(text: &str) -> Result<(), Issue> {
@@ -263,7 +263,7 @@ fn check_label_key(text: &str) -> Result<(), Issue> {
         return Ok(());
     }
     let message = "a label key has 1 to 63 of a-z, 0-9, -, _, . and /";
-    Err(bad_name(message, "rename it"))
+    Err(bad_name_issue(message, "rename it"))
 }
 
 fn check_label_value(text: &str) -> Result<(), Issue> {
@@ -287,7 +287,7 @@ fn check_node_name(text: &str) -> Result<(), Issue> {
     let suggestion =
         (lowercase != text && check_node_name(&lowercase).is_ok()).then_some(lowercase);
     let message = "a node name has only a-z, 0-9, - and .";
-    Err(bad_name(message, "write it as `yard node ls` shows it").with_nearest(suggestion))
+    Err(bad_name_issue(message, "write it as `yard node ls` shows it").with_nearest(suggestion))
 }
 
 /// Splits a line into arguments, as in `args: --epochs 10`. On failure, returns a suggested fix.
@@ -346,7 +346,7 @@ fn expand_node_list(text: &str) -> Result<Vec<String>, String> {
     Ok(names)
 }
 
-fn bad_path(message: impl Into<String>, fix: impl Into<String>) -> Issue {
+fn bad_path_issue(message: impl Into<String>, fix: impl Into<String>) -> Issue {
     Issue::new(ErrorCode::BadPath, message, fix)
 }
 
@@ -355,14 +355,14 @@ fn bad_path(message: impl Into<String>, fix: impl Into<String>) -> Issue {
 fn check_path_text(text: &str) -> Result<(), Issue> {
     if text.is_empty() || text.len() > PATH_BYTES_MAX {
         let message = format!("a path has 1 to {PATH_BYTES_MAX} bytes");
-        return Err(bad_path(message, "write a path"));
+        return Err(bad_path_issue(message, "write a path"));
     }
     if text.chars().any(|c| c.is_control()) {
-        return Err(bad_path("a path cannot contain control characters", "remove them"));
+        return Err(bad_path_issue("a path cannot contain control characters", "remove them"));
     }
     if text.starts_with('~') || text.starts_with('$') {
         let message = "~ and variables are not replaced in paths";
-        return Err(bad_path(message, "write the path itself"));
+        return Err(bad_path_issue(message, "write the path itself"));
     }
     Ok(())
 }
@@ -371,7 +371,7 @@ fn check_path_without_dot_dot(text: &str) -> Result<(), Issue> {
     check_path_text(text)?;
     if text.split('/').any(|part| part == "..") {
         let message = "the path cannot have a .. component";
-        return Err(bad_path(message, "write the path without .."));
+        return Err(bad_path_issue(message, "write the path without .."));
     }
     Ok(())
 }
@@ -382,7 +382,8 @@ fn check_absolute_path(text: &str) -> Result<(), Issue> {
         return Ok(());
     }
     let suggestion = format!("/{}", text.trim_start_matches("./"));
-    Err(bad_path("the path must be absolute", "start it with /").with_nearest(Some(suggestion)))
+    Err(bad_path_issue("the path must be absolute", "start it with /")
+        .with_nearest(Some(suggestion)))
 }
 
 fn check_relative_path(text: &str) -> Result<(), Issue> {
@@ -392,11 +393,12 @@ fn check_relative_path(text: &str) -> Result<(), Issue> {
         return Ok(());
     }
     let suggestion = (!relative.is_empty()).then(|| relative.to_string());
-    Err(bad_path("the path must be relative", "remove the / at its start").with_nearest(suggestion))
+    Err(bad_path_issue("the path must be relative", "remove the / at its start")
+        .with_nearest(suggestion))
 }
 
 fn check_image(text: &str) -> Result<(), Issue> {
-    text.parse::<Reference>().map(drop).map_err(|error| bad_name(error.message, &error.fix))
+    text.parse::<Reference>().map(drop).map_err(|error| bad_name_issue(error.message, &error.fix))
 }
 
 fn check_interface(text: &str) -> Result<(), Issue> {
@@ -405,7 +407,7 @@ fn check_interface(text: &str) -> Result<(), Issue> {
     if (1..=15).contains(&text.len()) && text.bytes().all(is_valid_byte) {
         return Ok(());
     }
-    Err(bad_name("this is not a network interface name", "write it as `ip link` shows it"))
+    Err(bad_name_issue("this is not a network interface name", "write it as `ip link` shows it"))
 }
 
 /// The permission bits that are cleared on new files. A job file usually quotes them: `"0022"`.

@@ -156,13 +156,13 @@ impl Scalar for DurationMs {
                 .all(|part| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit()))
         };
         let ms = if text.starts_with(['P', 'p']) {
-            parse_iso(text)
+            parse_iso_duration(text)
         } else if text.contains(':') {
-            parse_clock(text)
+            parse_clock_duration(text)
         } else if text.split_once('-').is_some_and(is_days_and_hours) {
-            parse_clock(&format!("{text}:00"))
+            parse_clock_duration(&format!("{text}:00"))
         } else {
-            parse_units(text)
+            parse_duration_with_units(text)
         }?;
         DurationMs::new(ms).ok_or_else(too_long_issue)
     }
@@ -242,7 +242,7 @@ fn unknown_unit_issue(number: &str, unit: &str) -> Issue {
 }
 
 /// Parses numbers with units, such as `1h30m`, into milliseconds. The units must decrease.
-fn parse_units(text: &str) -> Result<u64, Issue> {
+fn parse_duration_with_units(text: &str) -> Result<u64, Issue> {
     if text == "0" {
         return Ok(0);
     }
@@ -289,7 +289,7 @@ fn parse_units(text: &str) -> Result<u64, Issue> {
 
 /// Parses `D-HH:MM:SS`, `D-HH:MM` or `HH:MM:SS` into milliseconds. Two numbers without days are
 /// rejected, because they could be minutes and seconds, or hours and minutes.
-fn parse_clock(text: &str) -> Result<u64, Issue> {
+fn parse_clock_duration(text: &str) -> Result<u64, Issue> {
     // Python prints a `timedelta` as `1 day, 2:00:00`.
     let python_form = text.split_once(", ").and_then(|(days, clock)| {
         Some((days.strip_suffix(" days").or_else(|| days.strip_suffix(" day"))?, clock))
@@ -330,7 +330,7 @@ fn parse_clock(text: &str) -> Result<u64, Issue> {
 
 /// Parses an ISO 8601 duration into milliseconds. Years and months are rejected, because their
 /// length varies.
-fn parse_iso(text: &str) -> Result<u64, Issue> {
+fn parse_iso_duration(text: &str) -> Result<u64, Issue> {
     let body = &text[1..];
     let (date, time) = match body.split_once(['T', 't']) {
         Some((_, "")) => return Err(not_a_duration_issue()),

@@ -95,7 +95,7 @@ fn timestamps_are_parsed_exactly_or_rejected() {
 }
 
 #[test]
-fn the_direction_decides_the_meaning_of_ambiguous_times() {
+fn ambiguous_times_are_read_as_past_or_future_as_requested() {
     let noon = Time::OfDay { day: Day::Next, clock_ms: 12 * HOUR_MS };
     for (text, expected_for_past, expected_for_future) in [
         ("2h", Time::Ago(2 * HOUR_MS), Time::After(DurationMs(2 * HOUR_MS))),

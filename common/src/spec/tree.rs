@@ -217,7 +217,7 @@ pub(crate) fn decode_text<'a>(bytes: &'a [u8], problems: &mut Problems) -> Optio
         report(ErrorCode::FileTooLarge, (0, 0), message, "move the data into separate files");
         return None;
     }
-    let text = match crate::decode::text(bytes) {
+    let text = match crate::decode::to_text(bytes) {
         Ok(text) => text,
         Err(TextDecodeError { line, column, message, fix }) => {
             report(ErrorCode::Syntax, (line, column), message, fix);

@@ -104,7 +104,7 @@ pub(crate) trait Scalar: Sized + Clone + PartialEq {
     /// How the text is checked and normalized before [`Scalar::parse`] receives it.
     const READ_MODE: ReadMode = ReadMode::Structured;
     /// Whether a YAML list is also accepted, and parsed as its items joined by commas.
-    const IS_LIST: bool = false;
+    const ACCEPTS_LIST: bool = false;
 
     fn parse(text: &str) -> Result<Self, Issue>;
 
@@ -119,7 +119,7 @@ pub(crate) trait Scalar: Sized + Clone + PartialEq {
 
     /// See [`SpecValue::schema`].
     fn scalar_schema() -> Schema {
-        if Self::IS_LIST { Schema::scalar().or_list() } else { Schema::scalar() }
+        if Self::ACCEPTS_LIST { Schema::scalar().or_list() } else { Schema::scalar() }
     }
 
     /// See [`SpecValue::split`]. The default splits at commas, which names and structured values do
@@ -143,7 +143,7 @@ impl<T: Scalar> SpecValue for T {
     const LIST_MAX: usize = <T as Scalar>::LIST_MAX;
 
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<T> {
-        let comma_joined_items = if T::IS_LIST { node.joined() } else { None };
+        let comma_joined_items = if T::ACCEPTS_LIST { node.joined() } else { None };
         let text = match comma_joined_items {
             Some(text) => text.into(),
             None => walk.read_text(node, T::EXPECTED, T::READ_MODE)?,
@@ -471,7 +471,7 @@ impl<'n> MapView<'n> {
             // Once the problem list is full, only count the key. Finding a suggestion is slow, and
             // a file can have a million unknown keys.
             if walk.problems.is_full() {
-                walk.problems.increment_left_out();
+                walk.problems.increment_omitted_count();
                 continue;
             }
             let issue = self.unknown_key_issue(key_text, node, is_top_level);

@@ -73,7 +73,7 @@ fn job_file_for(feature: Feature) -> String {
 }
 
 #[test]
-fn field_without_its_feature_is_rejected() {
+fn field_is_rejected_if_its_feature_is_missing() {
     for feature in Feature::ALL.iter().copied() {
         let text = job_file_for(feature);
         let draft = Draft::read(text.as_bytes(), None);
@@ -87,7 +87,7 @@ fn field_without_its_feature_is_rejected() {
 }
 
 #[test]
-fn invalid_field_without_its_feature_has_only_one_problem() {
+fn invalid_field_reports_only_the_missing_feature() {
     for (text, field) in [
         ("code: ~/src", "code"),
         ("code: ~/src\nworkdir: src", "code"),
@@ -131,7 +131,7 @@ fn the_default_of_a_field_needs_no_feature() {
 }
 
 #[test]
-fn placeholder_without_its_feature_is_rejected() {
+fn placeholder_is_rejected_if_its_feature_is_missing() {
     for name in ["YARD_MOUNT_ROOT", "YARD_JOB_MOUNT_ROOT"] {
         let text = format!("command: [a, '${{{name}}}/x']");
         let draft = Draft::read(text.as_bytes(), None);

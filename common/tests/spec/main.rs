@@ -96,7 +96,7 @@ fn spelling_out_every_default_gives_the_minimal_job() {
 }
 
 #[test]
-fn schema_is_a_valid_job_and_describes_every_field() {
+fn schema_text_is_a_valid_job_and_lists_subfields() {
     let schema = schema(&Features::all().without(Feature::Code));
     assert_eq!(parse_valid(&schema), parse_valid("command: python3 train.py"));
     // The subfields of unset mappings appear in comments.
@@ -226,7 +226,7 @@ fn flags_override_the_file_and_errors_name_the_flag() {
 }
 
 #[test]
-fn directives_must_be_at_the_top_of_a_script() {
+fn yard_directives_must_be_at_the_top_of_a_script() {
     let script = "#!/bin/bash\n#YARD nodes=4\n#YARD resources.gpus = h100:8\n# talk\n\necho\n";
     let mut draft = Draft::read_script(script.as_bytes(), Some("train.sh"));
     draft.set("command", "./train.sh", "script");

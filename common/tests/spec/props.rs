@@ -191,7 +191,7 @@ proptest! {
     }
 
     #[test]
-    fn suggested_fields_exist(key in "[a-z_]{1,14}", is_nested in any::<bool>()) {
+    fn fields_suggested_for_unknown_keys_exist(key in "[a-z_]{1,14}", is_nested in any::<bool>()) {
         let text = if is_nested {
             format!("{{command: a, resources: {{{key}: 1}}}}")
         } else {

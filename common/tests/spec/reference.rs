@@ -54,7 +54,7 @@ fn find_variable_names(source: &str) -> Vec<&str> {
 }
 
 fn is_documented(name: &str) -> bool {
-    let groups = environment::JOB_VARIABLES.iter().chain(environment::TOOL_VARIABLES);
+    let groups = environment::JOB_VARIABLES.iter().chain(environment::CLI_AND_OPERATOR_VARIABLES);
     // A name that ends in `_` is a prefix, to which the code appends an id.
     let mut documented_names = groups.flat_map(environment::VariableGroup::names);
     documented_names.any(|documented_name| {

@@ -27,7 +27,7 @@ fn formatted_rows(file_name: &str, bytes: &[u8]) -> Vec<String> {
 
 /// Parses a parameter file that must have exactly one problem. Returns the problem's location, and
 /// a string that joins its message, suggestion and fix.
-fn only_problem(text: &str) -> (String, String) {
+fn expect_one_problem(text: &str) -> (String, String) {
     let problems =
         read_parameter_file("p.csv", text.as_bytes()).map(|(spec, _)| spec.to_json()).unwrap_err();
     assert_eq!(problems.len(), 1, "{text:?}: {problems:?}");
@@ -87,7 +87,7 @@ fn json_lists_and_json_lines_give_the_same_rows() {
         ("[{\"l r\":1},\n{\"l r\":2}]", "p.csv:1:3", "l_r"),
         ("[{\"a\":1},\n{\"a\":[2]}]", "p.csv:2:6", "write a single value"),
     ] {
-        let (location, message) = only_problem(text);
+        let (location, message) = expect_one_problem(text);
         assert!(
             location == expected_location && message.contains(expected_text),
             "{text}: {location} {message}"
@@ -119,7 +119,7 @@ fn decimal_commas_become_points_unless_ambiguous() {
         ("lr;n\n1.234,5;12\n", "p.csv:2:1"),
         ("lr;n\n1\u{a0}234,5;12\n", "p.csv:2:1"),
     ] {
-        let (location, message) = only_problem(text);
+        let (location, message) = expect_one_problem(text);
         assert!(
             location == expected_location && message.contains("decimal point"),
             "{text}: {location} {message}"
@@ -145,7 +145,7 @@ fn table_errors_are_reported_once_with_their_location() {
         ("PK\u{3}\u{4}xl/workbook.xml", "p.csv", "workbook"),
         ("", "p.csv", "no row"),
     ] {
-        let (location, message) = only_problem(text);
+        let (location, message) = expect_one_problem(text);
         assert!(
             location == expected_location && message.contains(expected_text),
             "{text}: {location} {message}"

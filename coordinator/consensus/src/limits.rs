@@ -1,9 +1,9 @@
 //! Limits of the replicated log.
 
 /// Commands queued for proposal. Further callers get an `Overloaded` error.
-pub const PROPOSALS_MAX: usize = 4_096;
+pub const QUEUED_PROPOSALS_MAX: usize = 4_096;
 /// Total size of the queued commands, in KiB. Further callers get an `Overloaded` error.
-pub const PROPOSALS_KIB_MAX: u32 = 64 * 1024;
+pub const QUEUED_PROPOSALS_KIB_MAX: u32 = 64 * 1024;
 /// Size of one command in the log. A larger command is refused.
 pub const COMMAND_BYTES_MAX: usize = 4 << 20;
 /// Commands per log entry. Further commands go into the next entry.
@@ -20,11 +20,11 @@ pub const READS_WAITING_MAX: usize = 65_536;
 /// the member accepts no more entries.
 pub const LOG_RESERVE_BYTES: u64 = 16 << 20;
 /// Log growth that triggers a snapshot. If the last snapshot is larger, its size is the threshold.
-pub const LOG_SNAPSHOT_BYTES: u64 = 64 << 20;
+pub const SNAPSHOT_TRIGGER_LOG_BYTES: u64 = 64 << 20;
 /// How much the log may grow while its compaction waits for the history recorder, which derives the
 /// job history from log entries. Beyond this limit, the log is compacted anyway, which leaves a gap
 /// in the history.
-pub const LOG_GROWTH_DURING_HOLD_BYTES_MAX: u64 = 256 << 20;
+pub const COMPACTION_DELAY_LOG_BYTES_MAX: u64 = 256 << 20;
 /// Entries that stay in the log although a snapshot covers them, so that a slightly lagging member
 /// can catch up without the snapshot.
 pub const LOG_RETAINED_ENTRIES: u64 = 1_000;

@@ -21,7 +21,7 @@ impl Timeouts {
     }
 
     /// The duration of `round_trip_count` round trips, but at least `minimum_ms`.
-    fn scaled(self, minimum_ms: u64, round_trip_count: u64) -> Duration {
+    fn round_trips_with_minimum(self, minimum_ms: u64, round_trip_count: u64) -> Duration {
         Duration::from_millis(minimum_ms.max(round_trip_count * self.round_trip_ms))
     }
 
@@ -33,25 +33,25 @@ impl Timeouts {
     /// The timeout for a request that is cheap to handle. It allows for opening a connection first,
     /// which together with the request takes three round trips.
     pub fn quick_request(self) -> Duration {
-        self.scaled(400, 4)
+        self.round_trips_with_minimum(400, 4)
     }
 
     /// How long a connection may leave all requests unanswered before the next request opens a new
     /// one.
     pub fn unresponsive_connection(self) -> Duration {
-        self.scaled(1_000, 8)
+        self.round_trips_with_minimum(1_000, 8)
     }
 
     /// How long to try to reach a leader and get its reply; also used for other slow requests
     /// between members. It is longer than a failover takes. When it expires, the request fails, so
     /// that the client can try another member, which may reach the leader.
-    pub fn leader_search(self) -> Duration {
-        self.scaled(2_000, 25)
+    pub fn leader_request(self) -> Duration {
+        self.round_trips_with_minimum(2_000, 25)
     }
 
     /// How long another member may take to become the leader after a transfer was requested.
     pub fn leadership_transfer(self) -> Duration {
-        self.scaled(1_000, 6)
+        self.round_trips_with_minimum(1_000, 6)
     }
 }
 
@@ -67,7 +67,7 @@ mod tests {
                 timeouts.quick_request(),
                 timeouts.unresponsive_connection(),
                 timeouts.leadership_transfer(),
-                timeouts.leader_search(),
+                timeouts.leader_request(),
             ];
             durations.map(|duration| duration.as_millis())
         };
@@ -82,7 +82,7 @@ mod tests {
             // candidate waits at most eight more, and then needs a pre-vote and a vote.
             let failover_ms = 16 * timeouts.heartbeat_interval_ms() + 2 * round_trip_ms;
             assert!(
-                to_ms(timeouts.leader_search()) > failover_ms,
+                to_ms(timeouts.leader_request()) > failover_ms,
                 "{round_trip_ms}: {failover_ms}"
             );
         }

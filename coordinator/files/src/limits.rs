@@ -100,7 +100,7 @@ pub const EVACUATED_PAGE_BYTES: usize = 1 << 20;
 pub const EVACUATED_WRITERS_MAX: usize = 2;
 /// Size of an attempt's output listing, which has the name and size of each output. A longer
 /// listing is refused.
-pub const LISTING_BYTES_MAX: usize = 256 << 10;
+pub const OUTPUT_LISTING_BYTES_MAX: usize = 256 << 10;
 /// Number of file trees whose parsed file list or stream layout is cached in memory. The oldest
 /// entry is dropped first.
 pub const CACHED_TREES_MAX: usize = 8;

@@ -45,7 +45,7 @@ impl DamagedRows {
 impl Reader<'_> {
     /// Verifies one batch of the records after `after_seq`. Returns the sequence number after which
     /// to continue, or `None` at the end.
-    pub fn scrub(&self, after_seq: i64) -> Result<Option<i64>> {
+    pub fn scrub_batch(&self, after_seq: i64) -> Result<Option<i64>> {
         let sql =
             "SELECT body, seq, key, octet_length(body) FROM records WHERE seq > ? ORDER BY seq";
         let mut query = self.connection.prepare_cached(sql)?;
@@ -67,7 +67,7 @@ impl Reader<'_> {
 
     /// Stops tracking the damaged rows that have since been replaced or deleted. Returns the
     /// request that fetches the remaining ones from another coordinator.
-    pub fn repair_request(&self) -> Result<FetchHistoryRequest> {
+    pub fn prune_damaged_and_build_fetch_request(&self) -> Result<FetchHistoryRequest> {
         let mut request = FetchHistoryRequest::default();
         for seq in self.damaged_rows.to_set() {
             let sql = "SELECT body, seq, key FROM records WHERE seq = ?";
@@ -88,7 +88,10 @@ impl Reader<'_> {
 
     /// Returns intact copies of the records that another coordinator requests, up to the size of a
     /// page.
-    pub fn fetch(&self, request: &FetchHistoryRequest) -> Result<Vec<HistoryRecord>> {
+    pub fn read_requested_records(
+        &self,
+        request: &FetchHistoryRequest,
+    ) -> Result<Vec<HistoryRecord>> {
         let keyed_records = request.keys.iter().map(|key| self.record(key));
         let recordings = request.recordings.iter().map(|identity| self.merged_recording(identity));
         let mut records = Vec::new();
@@ -172,9 +175,9 @@ impl Reader<'_> {
 impl Writer<'_> {
     /// Replaces damaged records with the copies from another coordinator's
     /// [`Reader::read_requested_records`].
-    pub fn repair(&self, copies: &[HistoryRecord]) -> Result<()> {
+    pub fn replace_damaged(&self, copies: &[HistoryRecord]) -> Result<()> {
         copies.iter().try_for_each(|record| match &record.what {
-            Some(What::Metrics(batch)) => self.repair_recording(record, batch),
+            Some(What::Metrics(batch)) => self.replace_damaged_batches(record, batch),
             _ => self.put_one(record),
         })
     }
@@ -203,7 +206,7 @@ impl Writer<'_> {
                 self.update_usage_sums(record, -1)
             }
             Some(What::Usage(record)) => {
-                self.update_usage_sums(&usage::at_version(record, damaged_version), -1)
+                self.update_usage_sums(&usage::record_at_version(record, damaged_version), -1)
             }
             _ => Ok(()),
         }

@@ -60,8 +60,8 @@ pub struct Database {
     /// The file that readers open. `None` if the database is in memory or read-only; the writer's
     /// connection then also serves reads.
     path: Option<PathBuf>,
-    writer: Mutex<Connection>,
-    idle_readers: Mutex<Vec<Connection>>,
+    writer_connection: Mutex<Connection>,
+    idle_read_connections: Mutex<Vec<Connection>>,
     quotas: Quotas,
     damaged_rows: DamagedRows,
 }
@@ -106,7 +106,7 @@ impl Database {
         )?;
         let database = Database::new(path, writer, quotas);
         // Write only if needed, so that a database locked by another process can still be opened.
-        if !database.reader(&lock(&database.writer)).is_schema_current()? {
+        if !database.reader(&lock(&database.writer_connection)).is_schema_current()? {
             database.write(|transaction| transaction.migrate(database_id))?;
         }
         Ok(database)
@@ -132,7 +132,7 @@ impl Database {
     /// Runs `work` in a write transaction, which is durable when this returns. Rolls it back if
     /// `work` fails.
     pub fn write<T>(&self, work: impl FnOnce(&Writer<'_>) -> Result<T>) -> Result<T> {
-        let mut connection = lock(&self.writer);
+        let mut connection = lock(&self.writer_connection);
         let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
         let value = work(&Writer { reader: self.reader(&transaction), quotas: self.quotas })?;
         transaction.commit()?;
@@ -141,12 +141,14 @@ impl Database {
 
     /// Runs `work` in a read transaction.
     pub fn read<T>(&self, work: impl FnOnce(&Reader<'_>) -> Result<T>) -> Result<T> {
-        let Some(path) = &self.path else { return work(&self.reader(&lock(&self.writer))) };
-        let idle_connection = lock(&self.idle_readers).pop();
+        let Some(path) = &self.path else {
+            return work(&self.reader(&lock(&self.writer_connection)));
+        };
+        let idle_connection = lock(&self.idle_read_connections).pop();
         let mut connection =
             idle_connection.map_or_else(|| connect(path, OpenFlags::default()), Ok)?;
         let value = work(&self.reader(&*connection.transaction()?))?;
-        let mut idle_readers = lock(&self.idle_readers);
+        let mut idle_readers = lock(&self.idle_read_connections);
         if idle_readers.len() < IDLE_READERS_MAX {
             idle_readers.push(connection);
         }
@@ -157,8 +159,8 @@ impl Database {
         let damaged_rows = DamagedRows::default();
         Database {
             path,
-            writer: writer.into(),
-            idle_readers: Mutex::default(),
+            writer_connection: writer.into(),
+            idle_read_connections: Mutex::default(),
             quotas,
             damaged_rows,
         }

@@ -7,7 +7,7 @@
 //! size limit is too low does not destroy the other coordinators' copies.
 
 use crate::database::{Reader, Result, Writer, saturating_i64};
-use crate::jobs::{self, Scopes};
+use crate::jobs::{self, WorkspaceScopes};
 use crate::limits::EVICTIONS_MAX;
 use rusqlite::{Row, params};
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use yard_proto::internal::{EvictedJob, HistoryRecord};
 
 /// Job records and metrics are not evicted while they use at most the size limit divided by this
 /// number. Otherwise a long audit log would leave no space for the metrics of running jobs.
-const GUARANTEED_SHARE_DIVISOR: u64 = 4;
+const GUARANTEED_SPACE_DIVISOR: u64 = 4;
 
 /// A subquery with two rows per owner: the bytes of their job records, and the bytes of their
 /// metrics. The column `quotas.holder` contains both job ids and owner names; `>= ''` selects the
@@ -30,9 +30,9 @@ const EVICTABLE_BYTES_SQL: &str = "(SELECT owner, bytes FROM job_bytes
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EvictionCounts {
     /// The number of evicted job records.
-    pub jobs: u64,
+    pub job_record_count: u64,
     /// The number of jobs whose metrics were evicted.
-    pub metrics: u64,
+    pub job_metrics_count: u64,
 }
 
 /// The evictions over the lifetime of a database.
@@ -66,13 +66,14 @@ impl Reader<'_> {
         }
         let evictable_bytes =
             self.query_value(&format!("SELECT sum(bytes) FROM {EVICTABLE_BYTES_SQL}"), [])?;
-        Ok(evictable_bytes > Some(saturating_i64(bytes_max / GUARANTEED_SHARE_DIVISOR)))
+        Ok(evictable_bytes > Some(saturating_i64(bytes_max / GUARANTEED_SPACE_DIVISOR)))
     }
 
     /// The evictions over the lifetime of this database.
     pub fn eviction_totals(&self) -> Result<EvictionTotals> {
         let parse_row = |row: &Row<'_>| {
-            let counts = EvictionCounts { jobs: row.get(0)?, metrics: row.get(1)? };
+            let counts =
+                EvictionCounts { job_record_count: row.get(0)?, job_metrics_count: row.get(1)? };
             Ok(EvictionTotals { counts, last_eviction_at_ms: row.get(2)?, bytes_max: row.get(3)? })
         };
         Ok(self.query_rows("SELECT * FROM evictions", [], parse_row)?.pop().unwrap_or_default())
@@ -82,7 +83,7 @@ impl Reader<'_> {
     /// these filters might have matched. An empty `owner` matches all owners.
     pub fn last_evicted_job_end_wall_ms(
         &self,
-        scopes: &Scopes,
+        scopes: &WorkspaceScopes,
         owner: &str,
         ended_wall_ms_range: Range<u64>,
     ) -> Result<Option<u64>> {
@@ -108,7 +109,7 @@ impl Reader<'_> {
     }
 
     /// Whether `record` is the record of a job that was evicted at or after the record's time.
-    pub(crate) fn is_evicted_job(&self, record: &HistoryRecord) -> Result<bool> {
+    pub(crate) fn is_evicted_job_record(&self, record: &HistoryRecord) -> Result<bool> {
         let Some(What::Job(job)) = &record.what else { return Ok(false) };
         let Some(job) = jobs::summary(job) else { return Ok(false) };
         Ok(self.record_version(&job_tombstone_key(JobId(job.id)))?
@@ -155,12 +156,17 @@ impl Writer<'_> {
             self.execute(
                 "UPDATE evictions
                  SET jobs = jobs + ?, metrics = metrics + ?, cluster_ms = ?, bytes_max = ?",
-                [evicted_counts.jobs, evicted_counts.metrics, now_ms, bytes_max]
-                    .map(saturating_i64),
+                [
+                    evicted_counts.job_record_count,
+                    evicted_counts.job_metrics_count,
+                    now_ms,
+                    bytes_max,
+                ]
+                .map(saturating_i64),
             )?;
             let owner_counts = counts_by_owner.entry(owner).or_default();
-            owner_counts.jobs += evicted_counts.jobs;
-            owner_counts.metrics += evicted_counts.metrics;
+            owner_counts.job_record_count += evicted_counts.job_record_count;
+            owner_counts.job_metrics_count += evicted_counts.job_metrics_count;
         }
         Ok(counts_by_owner)
     }
@@ -187,7 +193,7 @@ impl Writer<'_> {
                 payload,
                 now_ms.max(recorded_at_ms),
             ))?;
-            return Ok(Some(EvictionCounts { jobs: 0, metrics: 1 }));
+            return Ok(Some(EvictionCounts { job_record_count: 0, job_metrics_count: 1 }));
         }
         let sql = "SELECT scope, ended_ms, cluster_ms, seq FROM jobs JOIN records USING (seq)
                    WHERE id = ?";
@@ -205,7 +211,7 @@ impl Writer<'_> {
             What::EvictedJob(evicted_job),
             now_ms.max(ended_cluster_ms),
         ))?;
-        Ok(Some(EvictionCounts { jobs: 1, metrics: 0 }))
+        Ok(Some(EvictionCounts { job_record_count: 1, job_metrics_count: 0 }))
     }
 
     /// Extends the owner's range of finish times of evicted jobs to include this job, unless this

@@ -20,9 +20,9 @@ pub(crate) const REMOVAL_VERSION: i64 = i64::MAX;
 /// The workspaces that a query covers, each identified by its [`workspace_scope`]. `None` covers
 /// all workspaces, even deleted ones.
 #[derive(Clone, Debug, Default)]
-pub struct Scopes(pub Option<BTreeSet<String>>);
+pub struct WorkspaceScopes(pub Option<BTreeSet<String>>);
 
-impl Scopes {
+impl WorkspaceScopes {
     /// Whether the query covers this workspace.
     #[must_use]
     pub fn contains(&self, scope: &str) -> bool {
@@ -32,13 +32,13 @@ impl Scopes {
 
 /// A query for finished jobs.
 #[derive(Clone, Debug)]
-pub struct JobSearch {
+pub struct JobQuery {
     /// The filters. `workspace`, `mine` and `ended_within_ms` are ignored here.
     pub request: v1::ListJobsRequest,
     /// The workspaces to include.
-    pub scopes: Scopes,
+    pub scopes: WorkspaceScopes,
     /// The range of job ids to include.
-    pub ids: Range<u64>,
+    pub id_range: Range<u64>,
     /// The maximum number of results.
     pub rows_max: usize,
 }
@@ -77,7 +77,7 @@ pub fn record_key(job: JobId) -> String {
 /// Builds the history record of a finished job. Its version is the finish time, so if a restore
 /// makes the job run again, the later record replaces the earlier one.
 #[must_use]
-pub fn finished_record(job_record: JobRecord) -> HistoryRecord {
+pub fn finished_job_record(job_record: JobRecord) -> HistoryRecord {
     let (id, ended_at) =
         summary(&job_record).map(|job| (job.id, job.ended.unwrap_or_default())).unwrap_or_default();
     HistoryRecord {
@@ -135,14 +135,18 @@ impl Writer<'_> {
 
 impl Reader<'_> {
     /// The record of a job, if it is in one of these workspaces.
-    pub fn job(&self, id: JobId, scopes: &Scopes) -> Result<Option<JobRecord>> {
+    pub fn job(&self, id: JobId, scopes: &WorkspaceScopes) -> Result<Option<JobRecord>> {
         let job_record = self.record(&record_key(id))?.and_then(into_job_record);
         Ok(job_record.filter(|job_record| scopes.contains(&job_record.scope)))
     }
 
     /// Why [`Reader::job`] found no record. Returns `None` if the job is unknown, was removed, or
     /// is in another workspace.
-    pub fn absence_reason(&self, id: JobId, scopes: &Scopes) -> Result<Option<AbsenceReason>> {
+    pub fn absence_reason(
+        &self,
+        id: JobId,
+        scopes: &WorkspaceScopes,
+    ) -> Result<Option<AbsenceReason>> {
         let scope: Option<String> =
             self.query_value("SELECT scope FROM jobs WHERE id = ?", [saturating_i64(id.0)])?;
         if let Some(scope) = scope {
@@ -159,7 +163,7 @@ impl Reader<'_> {
 
     /// Whether a finished job that is still in the cluster's state must be recorded again: its
     /// record is damaged, or is missing although it was not evicted.
-    pub fn lacks_job(&self, id: JobId) -> Result<bool> {
+    pub fn lacks_intact_job_record(&self, id: JobId) -> Result<bool> {
         match self.query_value("SELECT seq FROM records WHERE key = ?", [record_key(id)])? {
             Some(seq) => Ok(self.damaged_rows.contains(seq)),
             None => Ok(self.job_tombstone(id)?.is_none()),
@@ -167,8 +171,8 @@ impl Reader<'_> {
     }
 
     /// Returns one page of the jobs that match a query.
-    pub fn search_jobs(&self, query: &JobSearch) -> Result<Vec<v1::Job>> {
-        let JobSearch { request, ids: id_range, rows_max, .. } = query;
+    pub fn query_jobs(&self, query: &JobQuery) -> Result<Vec<v1::Job>> {
+        let JobQuery { request, id_range, rows_max, .. } = query;
         let since_wall_ms = request.ended_since_wall_ms;
         let until_wall_ms = request.ended_until_wall_ms.unwrap_or(u64::MAX);
         // Narrow the id range to the jobs that finished on the days of the requested period.
@@ -179,7 +183,7 @@ impl Reader<'_> {
         let bounds =
             [first_id.max(id_range.start), end_id.min(id_range.end), since_wall_ms, until_wall_ms];
         let mut values = bounds.map(|number| Value::from(saturating_i64(number))).to_vec();
-        let sql = search_sql(query, &mut values);
+        let sql = build_query_sql(query, &mut values);
         let records = self.query_records(&sql, params_from_iter(values), *rows_max)?;
         Ok(records.into_iter().filter_map(|record| into_job_record(record)?.details?.job).collect())
     }
@@ -189,7 +193,7 @@ impl Reader<'_> {
     /// page.
     pub fn experiments(
         &self,
-        scopes: &Scopes,
+        scopes: &WorkspaceScopes,
         after_name: &str,
         rows_max: usize,
     ) -> Result<Experiments> {
@@ -223,7 +227,7 @@ impl Reader<'_> {
 /// The query uses the database index of the first filter that has a single value. So `filters`
 /// lists the filters that are usually most selective first. Each index is ordered by job id within
 /// a value, so a page needs no sorting.
-fn search_sql(JobSearch { request, scopes, .. }: &JobSearch, values: &mut Vec<Value>) -> String {
+fn build_query_sql(JobQuery { request, scopes, .. }: &JobQuery, values: &mut Vec<Value>) -> String {
     let text_filter = |text: &String| (!text.is_empty()).then(|| vec![Value::from(text.clone())]);
     let states: BTreeSet<i32> = request.states.iter().copied().collect();
     let filters = [

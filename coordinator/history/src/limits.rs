@@ -8,19 +8,19 @@ pub const HISTORY_BYTES_MAX: u64 = 64 << 30;
 pub const HISTORY_EVICT_BELOW_FREE_BYTES: u64 = 256 << 20;
 /// The size to which the history database may grow even when free disk space is below
 /// [`HISTORY_EVICT_BELOW_FREE_BYTES`].
-pub const HISTORY_LOW_DISK_BYTES: u64 = 16 << 20;
+pub const HISTORY_GUARANTEED_BYTES: u64 = 16 << 20;
 /// Free disk space below which the history database refuses to grow. The cluster refuses new work
 /// at a higher threshold, so each accepted change still gets its audit record.
-pub const HISTORY_FLOOR_BYTES: u64 = 32 << 20;
+pub const HISTORY_FREE_BYTES_MIN: u64 = 32 << 20;
 /// Bytes of records in one batch. The recorder, which derives records from the Raft log, stores a
 /// full batch before it derives more.
 pub const HISTORY_BATCH_BYTES_MAX: usize = 4 << 20;
 /// Log entries whose records form one batch.
 pub const HISTORY_BATCH_ENTRIES_MAX: usize = 2_000;
 /// Bytes of attempt details in the record of one job. The oldest attempts are left out.
-pub const HISTORY_JOB_BYTES_MAX: usize = 256 << 10;
+pub const HISTORY_JOB_ATTEMPTS_BYTES_MAX: usize = 256 << 10;
 /// Ranges of consecutive tasks with the same result that the history keeps per job.
-pub const HISTORY_TASK_RUNS_MAX: usize = 100_000;
+pub const HISTORY_TASK_RANGES_MAX: usize = 100_000;
 /// Bytes of one job's metrics. Above this, the job's oldest series are downsampled further.
 pub const JOB_METRIC_BYTES_MAX: u64 = 256 << 20;
 /// The default quota for the metrics of all jobs of one user, in bytes.
@@ -29,7 +29,7 @@ pub const USER_METRIC_BYTES_MAX: u64 = 4 << 30;
 /// last record may exceed this.
 pub const CHANGE_PAGE_BYTES_MAX: usize = 512 << 10;
 /// Expired records that one transaction deletes.
-pub const EXPIRED_RECORDS_MAX: usize = 500;
+pub const EXPIRED_RECORDS_PER_TRANSACTION_MAX: usize = 500;
 /// Points in one page of metric series. A single task with more points is downsampled to this.
 pub const PAGE_POINTS_MAX: usize = 100_000;
 /// Values in one page of latest metric values. The last task of a page may exceed this.

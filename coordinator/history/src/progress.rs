@@ -51,7 +51,7 @@ impl Reader<'_> {
     pub fn recorded_ranges(&self, incarnation: Incarnation) -> Result<Vec<LogRange>> {
         // A damaged record cannot be traced to its log entry, so no range is known to be complete.
         let is_from_log = |key: &String| key.starts_with("audit/") || key.starts_with("usage/");
-        if self.repair_request()?.keys.iter().any(is_from_log) {
+        if self.prune_damaged_and_build_fetch_request()?.keys.iter().any(is_from_log) {
             return Ok(Vec::new());
         }
         let processed = LogRange { after: 0, through: self.checkpoint(incarnation)?.0 };

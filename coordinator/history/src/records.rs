@@ -4,7 +4,7 @@
 //! coordinators that copy each other's changes converge and stop sending.
 
 use crate::database::{Reader, Result, Writer, saturating_i64};
-use crate::limits::{CHANGE_PAGE_BYTES_MAX, EXPIRED_RECORDS_MAX};
+use crate::limits::{CHANGE_PAGE_BYTES_MAX, EXPIRED_RECORDS_PER_TRANSACTION_MAX};
 use prost::Message;
 use rusqlite::{Params, Row, params};
 use yard_common::id::{JobId, MemberId};
@@ -145,7 +145,7 @@ impl Writer<'_> {
             }
             Some(_) if self.record(key)?.is_some() => self.delete_record(key)?,
             Some((seq, stored_version)) => self.delete_damaged(seq, stored_version, record)?,
-            None if self.is_evicted_job(record)? => return Ok(()),
+            None if self.is_evicted_job_record(record)? => return Ok(()),
             None => {}
         }
         let sql = "INSERT INTO records (key, version, cluster_ms, body) VALUES (?, ?, ?, ?)";
@@ -162,7 +162,7 @@ impl Writer<'_> {
         match payload {
             RecordPayload::Job(job) => self.index_job(seq, job),
             RecordPayload::RemovedJobId(job_id) => self.delete_metrics(JobId(*job_id)),
-            RecordPayload::Audit(audit) => self.index_audit(seq, key, audit),
+            RecordPayload::Audit(audit) => self.index_audit_record(seq, key, audit),
             RecordPayload::Usage(usage) => self.update_usage_sums(usage, 1),
             RecordPayload::EvictedJob(job) => self.index_evicted_job(job, *cluster_ms),
             RecordPayload::Metrics(_) | RecordPayload::EvictedMetricsJobId(_) => Ok(()),
@@ -185,7 +185,8 @@ impl Writer<'_> {
         cutoff_at_ms: u64,
         is_in_state: impl Fn(JobId) -> bool,
     ) -> Result<bool> {
-        let cutoff_and_limit = params![saturating_i64(cutoff_at_ms), EXPIRED_RECORDS_MAX];
+        let cutoff_and_limit =
+            params![saturating_i64(cutoff_at_ms), EXPIRED_RECORDS_PER_TRANSACTION_MAX];
         let expired_keys: Vec<String> = self.query_rows(
             "SELECT key FROM records WHERE cluster_ms < ? LIMIT ?",
             cutoff_and_limit,
@@ -198,7 +199,7 @@ impl Writer<'_> {
             self.query_rows(sql, [saturating_i64(cutoff_at_ms)], |row| Ok(JobId(row.get(0)?)))?;
         // Filter before the limit, or jobs that stay in the state could fill every batch.
         expired_jobs.retain(|job| !is_in_state(*job));
-        expired_jobs.truncate(EXPIRED_RECORDS_MAX);
+        expired_jobs.truncate(EXPIRED_RECORDS_PER_TRANSACTION_MAX);
         expired_jobs.iter().try_for_each(|job| self.delete_metrics(*job))?;
         self.execute("DELETE FROM gaps WHERE cluster_ms < ?", [saturating_i64(cutoff_at_ms)])?;
         self.execute(

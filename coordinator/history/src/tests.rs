@@ -4,8 +4,8 @@ mod damage;
 mod eviction;
 mod progress;
 
-use crate::jobs::{self, JobSearch, Scopes};
-use crate::limits::EXPIRED_RECORDS_MAX;
+use crate::jobs::{self, JobQuery, WorkspaceScopes};
+use crate::limits::EXPIRED_RECORDS_PER_TRANSACTION_MAX;
 use crate::{DAY_MS, Database, HistoryError, Quotas};
 use yard_common::id::{JobId, MemberId};
 use yard_metrics::recording::Recorder;
@@ -15,7 +15,7 @@ use yard_proto::internal::{HistoryRecord, JobRecord, MetricBatch, UsageLine, Usa
 use yard_proto::v1::{self, JobState};
 
 /// Covers every workspace.
-const ALL_SCOPES: Scopes = Scopes(None);
+const ALL_SCOPES: WorkspaceScopes = WorkspaceScopes(None);
 
 fn database_with(database_id: u64, records: &[HistoryRecord]) -> Database {
     let database = Database::open(None, database_id, Quotas::default()).unwrap();
@@ -35,7 +35,7 @@ fn job_record(id: u64) -> HistoryRecord {
         ended: Some(v1::Stamp { cluster_ms: id, wall_ms: (id ^ 9) * DAY_MS / 4 }),
         ..v1::Job::default()
     };
-    jobs::finished_record(JobRecord {
+    jobs::finished_job_record(JobRecord {
         scope: format!("{}/w", id % 11),
         labels: vec![format!("a={}", id % 7), format!("b={}", id % 4)],
         details: Some(v1::GetJobResponse { job: Some(job), ..Default::default() }.into()),
@@ -124,7 +124,7 @@ fn every_combination_of_filters_matches_a_full_scan() {
             newest_first: has_bit(7),
             ..Default::default()
         };
-        let scopes = Scopes(has_bit(6).then(|| ["2/w".into(), "3/w".into()].into()));
+        let scopes = WorkspaceScopes(has_bit(6).then(|| ["2/w".into(), "3/w".into()].into()));
         let passes_filters = |id: &u64| {
             // Whether the job matches each filter, in the order of the bits.
             let divisor_matches = [2, 3, 5, 7, 4].map(|divisor| id.is_multiple_of(divisor));
@@ -139,7 +139,7 @@ fn every_combination_of_filters_matches_a_full_scan() {
         }
         expected.truncate(9);
         let matching_jobs = database
-            .read(|db| db.search_jobs(&JobSearch { request, scopes, ids: 3..490, rows_max: 9 }));
+            .read(|db| db.query_jobs(&JobQuery { request, scopes, id_range: 3..490, rows_max: 9 }));
         assert_eq!(
             matching_jobs.unwrap().iter().map(|job| job.id).collect::<Vec<_>>(),
             expected,
@@ -237,7 +237,7 @@ fn metrics_expire_with_their_job() {
 
 #[test]
 fn jobs_in_the_state_do_not_delay_the_expiry_of_other_metrics() {
-    let expired_job = EXPIRED_RECORDS_MAX as u64 + 1;
+    let expired_job = EXPIRED_RECORDS_PER_TRANSACTION_MAX as u64 + 1;
     let metrics: Vec<_> = (1..=expired_job).flat_map(|job| metric_batches(job, 0, 1)).collect();
     let database = database_with(1, &metrics);
     let cutoff_at_ms = 5;

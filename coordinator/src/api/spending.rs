@@ -59,7 +59,7 @@ impl Api {
         {
             view.workspace(workspace)?;
         }
-        let report = yard_convert::cost_report(&view.state, view.stamp(), &request, is_visible);
+        let report = yard_convert::cost_report(&view.state, view.now_stamp(), &request, is_visible);
         Ok(v1::GetCostsResponse { partial: sees_only_own_workspaces, ..report })
     }
 
@@ -73,7 +73,8 @@ impl Api {
             BudgetScope::Pool(_) => true,
             BudgetScope::Workspace(id) => view.can_see_workspace(id),
         };
-        let budgets = yard_convert::budgets_with_spending(&view.state, view.stamp(), is_visible);
+        let budgets =
+            yard_convert::budgets_with_spending(&view.state, view.now_stamp(), is_visible);
         Ok(v1::ListBudgetsResponse { budgets, now: view.now_proto() })
     }
 

@@ -6,7 +6,7 @@ mod plan;
 mod tests;
 
 use crate::secrets::SealingKeys;
-pub(crate) use plan::{BackupScope, fetch, plan};
+pub(crate) use plan::{BackupScope, fetch_chunk, plan_backup};
 use std::path::Path;
 pub use yard_coordinator_files::backup::*;
 use yard_runtime::seal::SealingKey;

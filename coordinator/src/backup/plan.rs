@@ -3,7 +3,7 @@
 
 use super::{BackupPlan, code_bundles_by_priority, undecryptable_secrets};
 use crate::member::Member;
-use crate::member::attempts::Page;
+use crate::member::attempts::AttemptPage;
 use crate::replication::{
     self, Chunk, EVACUATED_VERSION, Item, PinCache, ReplicationError, Row, Survey,
 };
@@ -39,13 +39,13 @@ pub(crate) struct BackupScope {
 
 /// Plans a backup of `state`: finds the coordinators that store each item, and brings the local
 /// history up to date.
-pub(crate) async fn plan(
+pub(crate) async fn plan_backup(
     member: &Arc<Member>,
     state: &State,
     scope: &BackupScope,
 ) -> Result<BackupPlan, ReplicationError> {
     let survey = replication::survey(member).await?;
-    let unreachable_coordinators = survey.unreachable().map(|(id, _)| id).collect();
+    let unreachable_coordinators = survey.unreachable_coordinators().map(|(id, _)| id).collect();
     let mut coordinators: Vec<MemberId> = member.raft.peers().into_keys().collect();
     // Put this coordinator first.
     coordinators.sort_by_key(|id| *id != member.id);
@@ -74,7 +74,7 @@ pub(crate) async fn plan(
         let secret_names = undecryptable_secrets(state, |id| key_ids.contains(&id));
         if !secret_names.is_empty() {
             let reason = format!("no coordinator has the key of {}", secret_names.join(", "));
-            plan.summary.missing.add(DataKind::Keys, &reason, []);
+            plan.summary.missing.add(DataKind::SealingKeys, &reason, []);
         }
     }
     for id in coordinators
@@ -90,15 +90,18 @@ pub(crate) async fn plan(
             tracing::debug!(%id, error, "cannot fetch the job history for a backup");
         }
     }
-    plan.history = attempt_pages(member, state);
+    plan.attempt_pages = attempt_pages(member, state);
     let backlog_warning = member.history.flush().await;
-    plan.database = Some(crate::history::backup::pages(&member.history));
+    plan.history_database_pages = Some(crate::history::backup::pages(&member.history));
     let health = member.history.health();
     // Report the history's gaps from all time.
     let since_wall_ms = 0;
-    for reason in health.failures().chain(health.gap_warning(since_wall_ms)).chain(backlog_warning)
+    for reason in health
+        .concern_descriptions()
+        .chain(health.gap_warning(since_wall_ms))
+        .chain(backlog_warning)
     {
-        plan.summary.omitted.add(DataKind::Unknown, &reason, []);
+        plan.summary.omitted.add(DataKind::Other, &reason, []);
     }
     if scope.includes_copies {
         add_copies(&mut plan, member, state, &survey).await?
@@ -112,9 +115,9 @@ pub(crate) async fn plan(
             "no coordinator has one. Unless they are empty, the outputs are lost, or only on \
                  nodes that cannot be queried"
         };
-        uncopied_group.outputs.retain(|job| state.jobs.contains(*job));
-        if !uncopied_group.outputs.is_empty() {
-            plan.summary.omitted.add(DataKind::Outputs, reason, uncopied_group.outputs);
+        uncopied_group.jobs_with_outputs.retain(|job| state.jobs.contains(*job));
+        if !uncopied_group.jobs_with_outputs.is_empty() {
+            plan.summary.omitted.add(DataKind::Outputs, reason, uncopied_group.jobs_with_outputs);
         }
     }
     Ok(plan)
@@ -156,18 +159,19 @@ fn code_items(
 /// The coordinators to read an item from, `own_id` first. Unreachable ones are listed only if no
 /// reachable one has the item.
 fn sources_of(row: &Row, own_id: MemberId) -> Vec<MemberId> {
-    let mut sources = if row.holders.is_empty() { &row.unreachable } else { &row.holders }.clone();
+    let mut sources =
+        if row.holders.is_empty() { &row.unreachable_holders } else { &row.holders }.clone();
     sources.sort_by_key(|id| *id != own_id);
     sources
 }
 
 /// The pages of the attempt journal, without the records that are newer than `state` or whose job
 /// is not in `state`.
-fn attempt_pages(member: &Member, state: &State) -> Vec<Page> {
+fn attempt_pages(member: &Member, state: &State) -> Vec<AttemptPage> {
     let mut pages = Vec::new();
     let mut next_id = AllocationId(0);
     loop {
-        let Page { entries: mut records, has_more } = member.attempts.page(next_id);
+        let AttemptPage { entries: mut records, has_more } = member.attempts.page_from(next_id);
         let last_id = records.last().map(|(id, _)| *id).filter(|_| has_more);
         records.retain(|(id, record)| {
             *id < state.allocations.next_id() && state.jobs.contains(record.job)
@@ -176,7 +180,7 @@ fn attempt_pages(member: &Member, state: &State) -> Vec<Page> {
             record.ends.retain(|end| end.ended_at.cluster_ms <= state.clock.cluster_ms);
         }
         if !records.is_empty() {
-            pages.push(Page { entries: records, has_more });
+            pages.push(AttemptPage { entries: records, has_more });
         }
         let Some(last_id) = last_id else { return pages };
         next_id = AllocationId(last_id.0 + 1);
@@ -193,7 +197,7 @@ fn backup_key(item: &Item) -> Option<ItemKey> {
 
 /// Whether the row is an output that its node can no longer serve: it was evacuated, or the node is
 /// not up.
-fn is_only_copy(row: &Row, state: &State) -> bool {
+fn is_only_on_coordinators(row: &Row, state: &State) -> bool {
     let Item::Output(label) = &row.item else { return false };
     let node = state.nodes.get(label.node);
     row.version == EVACUATED_VERSION
@@ -217,7 +221,7 @@ async fn add_copies(
         };
         let sources = sources_of(row, member.id);
         let mut pin = None;
-        if let Some(damaged_on) = row.damaged.first().filter(|_| sources.is_empty()) {
+        if let Some(damaged_on) = row.damaged_holders.first().filter(|_| sources.is_empty()) {
             plan.summary.missing.add(
                 key.data_kind(),
                 &format!("damaged on coordinator {damaged_on}"),
@@ -236,12 +240,12 @@ async fn add_copies(
             }
         }
         let owner = job.owner;
-        let is_required = is_only_copy(row, state);
+        let is_required = is_only_on_coordinators(row, state);
         plan.copies.push(PlannedItem { key, owner, pin, jobs: vec![id], sources, is_required });
     }
     for row in &survey.excess_logs {
         let reason = "the oldest ones exceed the limits of one coordinator";
-        plan.summary.omitted.add(DataKind::Logs, reason, row.requirement.jobs.iter().copied());
+        plan.summary.omitted.add(DataKind::Logs, reason, row.usage.jobs.iter().copied());
     }
     // Put the items that have no other copy first, and then those of the latest jobs, in case a
     // restore runs out of space.
@@ -254,19 +258,20 @@ async fn add_copies(
         [only_id] if !plan.unreachable_coordinators.contains(&member.id) => {
             let reason =
                 format!("those that only the unreachable coordinator {only_id} has, if any");
-            plan.summary.omitted.add(DataKind::Unknown, &reason, []);
+            plan.summary.omitted.add(DataKind::Other, &reason, []);
         }
         _ => {
-            let causes = survey.unreachable().map(|(id, reason)| format!("{id} ({reason})"));
+            let causes =
+                survey.unreachable_coordinators().map(|(id, reason)| format!("{id} ({reason})"));
             let causes = causes.collect::<Vec<String>>().join(", ");
             let reason = format!("those of the coordinators that cannot list them: {causes}");
-            plan.summary.missing.add(DataKind::Unknown, &reason, []);
+            plan.summary.missing.add(DataKind::Other, &reason, []);
         }
     }
     for id in survey.legacy_coordinators() {
         let reason = format!("coordinator {id} is too old to list its ordinary copies; upgrade it");
-        plan.summary.omitted.add(DataKind::Unknown, &reason, []);
-        plan.summary.is_partly_listed = true;
+        plan.summary.omitted.add(DataKind::Other, &reason, []);
+        plan.summary.has_incomplete_inventory = true;
     }
     Ok(())
 }
@@ -275,9 +280,9 @@ async fn add_copies(
 fn record_omitted_copies(summary: &mut Summary, state: &State, rows: &[Row]) {
     let reason =
         "--no-copies leaves out outputs and logs. After a restore, only the nodes have them";
-    summary.omitted.add(DataKind::Unknown, reason, []);
+    summary.omitted.add(DataKind::Other, reason, []);
     let reason = "left out with --no-copies. Their nodes are gone, so a restore LOSES these files";
-    let irreplaceable_rows = rows.iter().filter(|row| is_only_copy(row, state));
+    let irreplaceable_rows = rows.iter().filter(|row| is_only_on_coordinators(row, state));
     for key in irreplaceable_rows.filter_map(|row| backup_key(&row.item)) {
         summary.omitted.add(key.data_kind(), reason, key.job());
     }
@@ -285,7 +290,7 @@ fn record_omitted_copies(summary: &mut Summary, state: &State, rows: &[Row]) {
 
 /// Reads a chunk of an item from one coordinator. A coordinator that fails repeatedly is added to
 /// `unreachable`, and is not tried again.
-pub(crate) async fn fetch(
+pub(crate) async fn fetch_chunk(
     member: &Member,
     key: &ItemKey,
     source: MemberId,

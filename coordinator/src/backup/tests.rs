@@ -1,4 +1,4 @@
-use super::{Backup, BackupError, BackupHead, BackupPlan, SealedKeys, open, verify};
+use super::{Backup, BackupError, BackupHead, BackupPlan, EncryptedSealingKeys, open, verify};
 use crate::storage::Position;
 use futures_util::FutureExt;
 use std::path::{Path, PathBuf};
@@ -9,20 +9,20 @@ use yard_runtime::identity::Authority;
 use yard_runtime::passphrase::KdfParams;
 use yard_runtime::seal::SealingKey;
 
-fn cluster() -> ClusterId {
+fn cluster_id() -> ClusterId {
     ClusterId::from_u128(11)
 }
 
-fn head() -> BackupHead {
+fn sample_head() -> BackupHead {
     let leader = LeaderId { term: 3, member: MemberId(1) };
     BackupHead {
-        cluster: cluster(),
+        cluster: cluster_id(),
         incarnation: Incarnation(1),
         last_applied: Position { leader, index: LogIndex(77) },
         created_wall_ms: 1_795_000_000_000,
         version: "0.1.0".into(),
         feature_level: FeatureLevel(1),
-        members: vec![(MemberId(1), "a:7100".into())],
+        coordinators: vec![(MemberId(1), "a:7100".into())],
         job_count: 0,
         unfinished_job_count: 0,
         node_count: 0,
@@ -32,8 +32,8 @@ fn head() -> BackupHead {
 
 /// A state with the given number of cluster settings, each of 1,000 bytes.
 fn state_with_settings(setting_count: usize) -> State {
-    let mut state = State { cluster: Some(cluster()), ..State::default() };
-    state.feature_level = head().feature_level;
+    let mut state = State { cluster: Some(cluster_id()), ..State::default() };
+    state.feature_level = sample_head().feature_level;
     for index in 0..setting_count {
         state.settings.insert(format!("key-{index:06}").into(), "x".repeat(1_000).into());
     }
@@ -48,13 +48,13 @@ fn encode_backup_in_format(
     format: u8,
     head: &BackupHead,
     state: &State,
-    sealed_keys: Option<&SealedKeys>,
+    sealed_keys: Option<&EncryptedSealingKeys>,
 ) -> Vec<u8> {
-    let authority = &Authority::create(cluster(), 1_795_000_000_000).unwrap();
+    let authority = &Authority::create(cluster_id(), 1_795_000_000_000).unwrap();
     let backup = Backup {
         head,
         authority,
-        sealed_keys,
+        encrypted_sealing_keys: sealed_keys,
         state,
         plan: BackupPlan { format, ..BackupPlan::default() },
     };
@@ -94,13 +94,13 @@ fn open_from_file(bytes: &[u8]) -> Result<super::RestoreContents, BackupError> {
 #[test]
 fn state_of_several_parts_round_trips() {
     let state = state_with_settings(2_500);
-    let bytes = encode_backup(&head(), &state);
+    let bytes = encode_backup(&sample_head(), &state);
     assert!(bytes.len() > 2 << 20, "the state has several parts of 1 MiB");
-    assert_eq!(verify_checksums(&bytes).unwrap(), head());
+    assert_eq!(verify_checksums(&bytes).unwrap(), sample_head());
     let contents = open_from_file(&bytes).unwrap();
     assert_eq!(contents.state.to_bytes(), state.to_bytes());
     assert_eq!(contents.state_bytes, state.to_bytes());
-    assert_eq!(contents.authority.trust().cluster(), cluster());
+    assert_eq!(contents.authority.trust().cluster(), cluster_id());
     let mut damaged = bytes;
     let offset_in_second_part = 3 << 19;
     damaged[offset_in_second_part] ^= 1;
@@ -117,10 +117,11 @@ fn sealing_keys_are_readable_only_with_the_passphrase() {
         kdf_params.parse::<KdfParams>().unwrap().derive_key(b"correct horse").unwrap();
     let keys = [SealingKey::generate(), SealingKey::generate()];
     let keys_text: String = keys.iter().map(|key| format!("{}\n", *key.to_text())).collect();
-    let sealed_keys = SealedKeys::seal(&passphrase_key, &kdf_params, cluster(), &keys_text);
+    let sealed_keys =
+        EncryptedSealingKeys::encrypt(&passphrase_key, &kdf_params, cluster_id(), &keys_text);
     let bytes = encode_backup_in_format(
         FORMAT_WITH_KEYS,
-        &head(),
+        &sample_head(),
         &state_with_settings(1),
         Some(&sealed_keys),
     );
@@ -133,13 +134,13 @@ fn sealing_keys_are_readable_only_with_the_passphrase() {
     let wrong_passphrase_result = contents.decrypt_sealing_keys(b"correct house");
     assert!(matches!(wrong_passphrase_result, Err(BackupError::WrongPassphrase)));
     let backup_without_keys =
-        open_from_file(&encode_backup(&head(), &state_with_settings(1))).unwrap();
+        open_from_file(&encode_backup(&sample_head(), &state_with_settings(1))).unwrap();
     assert!(backup_without_keys.decrypt_sealing_keys(b"any").unwrap().is_empty());
 }
 
 #[test]
 fn truncation_at_any_offset_is_detected() {
-    let bytes = encode_backup(&head(), &state_with_settings(3));
+    let bytes = encode_backup(&sample_head(), &state_with_settings(3));
     for len in 0..bytes.len() {
         match verify_checksums(&bytes[..len]) {
             Err(BackupError::Truncated { .. }) => {}
@@ -154,7 +155,7 @@ fn truncation_at_any_offset_is_detected() {
 fn corruption_of_any_byte_is_detected() {
     let mut damaged_parts = std::collections::BTreeSet::new();
     for format in [FORMAT_PLAIN, FORMAT_CURRENT] {
-        let bytes = encode_backup_in_format(format, &head(), &state_with_settings(0), None);
+        let bytes = encode_backup_in_format(format, &sample_head(), &state_with_settings(0), None);
         for (offset, bit_mask) in (0..bytes.len()).flat_map(|offset| [(offset, 1), (offset, 0x80)])
         {
             let mut damaged = bytes.clone();
@@ -177,8 +178,8 @@ fn corruption_of_any_byte_is_detected() {
 
 #[test]
 fn spliced_backups_and_trailing_data_are_detected() {
-    let first = encode_backup(&head(), &state_with_settings(3));
-    let second = encode_backup(&head(), &state_with_settings(4));
+    let first = encode_backup(&sample_head(), &state_with_settings(3));
+    let second = encode_backup(&sample_head(), &state_with_settings(4));
     for offset in (0..first.len().min(second.len())).step_by(7) {
         let spliced = [&first[..offset], &second[offset..]].concat();
         assert!(
@@ -195,7 +196,7 @@ fn spliced_backups_and_trailing_data_are_detected() {
 fn foreign_newer_and_inconsistent_backups_are_refused() {
     assert!(matches!(open_from_file(b"#!/bin/sh\n"), Err(BackupError::NotABackup)));
     assert!(matches!(open_from_file(b""), Err(BackupError::Truncated { .. })));
-    let mut newer_format = encode_backup(&head(), &state_with_settings(0));
+    let mut newer_format = encode_backup(&sample_head(), &state_with_settings(0));
     newer_format[MAGIC.len()] = FORMAT_CURRENT + 1;
     assert!(matches!(
         open_from_file(&newer_format),
@@ -203,7 +204,7 @@ fn foreign_newer_and_inconsistent_backups_are_refused() {
     ));
     let level = FeatureLevel(1_000);
     let newer_state = State { feature_level: level, ..state_with_settings(0) };
-    let bytes = encode_backup(&BackupHead { feature_level: level, ..head() }, &newer_state);
+    let bytes = encode_backup(&BackupHead { feature_level: level, ..sample_head() }, &newer_state);
     let result = open_from_file(&bytes);
     assert!(matches!(
         result,
@@ -211,6 +212,6 @@ fn foreign_newer_and_inconsistent_backups_are_refused() {
     ));
     let other_cluster_state =
         State { cluster: Some(ClusterId::from_u128(12)), ..state_with_settings(0) };
-    let result = open_from_file(&encode_backup(&head(), &other_cluster_state));
+    let result = open_from_file(&encode_backup(&sample_head(), &other_cluster_state));
     assert!(matches!(result, Err(BackupError::ClusterMismatch)));
 }

@@ -27,7 +27,7 @@ const PAUSE_FACTOR: u32 = 4;
 /// The shortest pause between two rounds.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 /// Delays before a decision that had no effect is proposed again: from 200 ms to 30 s.
-const RETRY_BACKOFF: Backoff = Backoff::new(200, 30_000);
+const REPEATED_DECISION_BACKOFF: Backoff = Backoff::new(200, 30_000);
 /// Delays before the next round after a panic of the autoscaler: from a second to a minute.
 const PANIC_BACKOFF: Backoff = Backoff::new(1_000, 60_000);
 
@@ -97,7 +97,7 @@ async fn autoscale(member: &Member) {
         let next_round_at = decisions
             .wake_at_ms
             .and_then(|next_at_ms| started_at.checked_add(time_until(next_at_ms)));
-        propose_all(member, &state, decisions, &mut delays).await;
+        propose_ready_decisions(member, &state, decisions, &mut delays).await;
         let wake_at = next_round_at.into_iter().chain(delays.earliest_expiry()).min();
         sleep_until(started_at + run_time + PAUSE_MIN.max(run_time * PAUSE_FACTOR)).await;
         tokio::select! {
@@ -109,16 +109,23 @@ async fn autoscale(member: &Member) {
     }
 }
 
-async fn propose_all(member: &Member, state: &State, decisions: Decisions, delays: &mut Delays) {
+async fn propose_ready_decisions(
+    member: &Member,
+    state: &State,
+    decisions: Decisions,
+    delays: &mut Delays,
+) {
     let commands = decisions.commands.into_iter().map(Decision::Command);
     let all_decisions =
-        commands.chain(decisions.requests.into_iter().map(Decision::Request)).collect();
+        commands.chain(decisions.order_requests.into_iter().map(Decision::Request)).collect();
     let mut proposals = Vec::new();
     let mut requests = Vec::new();
     // Decisions beyond `BATCH_COMMANDS_MAX` are dropped; the autoscaler makes them again in the
     // next round.
-    for decision in
-        delays.select_ready(all_decisions, Instant::now()).into_iter().take(BATCH_COMMANDS_MAX)
+    for decision in delays
+        .prune_and_select_ready(all_decisions, Instant::now())
+        .into_iter()
+        .take(BATCH_COMMANDS_MAX)
     {
         match &decision {
             Decision::Request(request) => requests.push(request.clone()),
@@ -174,7 +181,11 @@ async fn propose(member: &Member, command: ProvisionCommand) -> bool {
 impl Delays {
     /// Returns the decisions that may be proposed now. Drops the delays of decisions that the
     /// autoscaler no longer makes.
-    fn select_ready(&mut self, mut decisions: Vec<Decision>, now: Instant) -> Vec<Decision> {
+    fn prune_and_select_ready(
+        &mut self,
+        mut decisions: Vec<Decision>,
+        now: Instant,
+    ) -> Vec<Decision> {
         self.entries.retain(|delay| decisions.contains(&delay.decision));
         decisions.retain(|decision| {
             !self.entries.iter().any(|delay| delay.expires_at > now && delay.decision == *decision)
@@ -185,8 +196,8 @@ impl Delays {
     /// Starts or lengthens the delay of a decision.
     fn postpone(&mut self, decision: Decision, now: Instant, random: u64) {
         let existing_index = self.entries.iter().position(|delay| delay.decision == decision);
-        let mut backoff =
-            existing_index.map_or(RETRY_BACKOFF, |index| self.entries.swap_remove(index).backoff);
+        let mut backoff = existing_index
+            .map_or(REPEATED_DECISION_BACKOFF, |index| self.entries.swap_remove(index).backoff);
         let expires_at = now + backoff.next_delay(random);
         self.entries.push(Delay { decision, backoff, expires_at });
     }
@@ -202,23 +213,27 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_decision_without_effect_is_delayed_and_delays_no_other() {
+    async fn repeated_decision_backs_off_without_delaying_other_decisions() {
         let cancel_drain = |id| Decision::Command(ProvisionCommand::CancelDrain(MachineId(id)));
         let mut delays = Delays::default();
         let mut now = Instant::now();
         let longest_jitter = u64::MAX;
         for delay_ms in [200, 400, 800] {
-            assert_eq!(delays.select_ready(vec![cancel_drain(1)], now), [cancel_drain(1)]);
+            assert_eq!(
+                delays.prune_and_select_ready(vec![cancel_drain(1)], now),
+                [cancel_drain(1)]
+            );
             delays.postpone(cancel_drain(1), now, longest_jitter);
             assert_eq!(
-                delays.select_ready(vec![cancel_drain(1), cancel_drain(2)], now),
+                delays.prune_and_select_ready(vec![cancel_drain(1), cancel_drain(2)], now),
                 [cancel_drain(2)]
             );
             now += Duration::from_millis(delay_ms);
             assert_eq!(delays.earliest_expiry(), Some(now));
         }
         assert!(
-            delays.select_ready(Vec::new(), now).is_empty() && delays.earliest_expiry().is_none()
+            delays.prune_and_select_ready(Vec::new(), now).is_empty()
+                && delays.earliest_expiry().is_none()
         );
     }
 }

@@ -60,7 +60,7 @@ impl Sweeper {
         let (_, state) = self.member.raft.state();
         self.detector.sync_with_state(&state);
         for response in self.collect_responses(&state).await {
-            let now_ms = self.member.env.boot_ms();
+            let now_ms = self.member.env.monotonic_ms();
             self.detector.record_reply(
                 response.member,
                 &response.heartbeat_ages_ms,
@@ -76,14 +76,17 @@ impl Sweeper {
             self.detector.on_terms_ack(arbiter_id, ack);
         }
         let (_, state) = member.raft.state();
-        let verdict =
-            self.detector.evaluate(&state, |node| sessions.held_lease(node), member.env.boot_ms());
+        let verdict = self.detector.evaluate(
+            &state,
+            |node| sessions.held_lease(node),
+            member.env.monotonic_ms(),
+        );
         let DetectorVerdict {
             commands,
-            deferred_by_eviction_limit,
-            awaiting_arbiters,
+            nodes_deferred_by_eviction_limit: deferred_by_eviction_limit,
+            nodes_awaiting_arbiters: awaiting_arbiters,
             arbiter_requests,
-            next_arbiter_set,
+            next_arbiter_set_command: next_arbiter_set,
             is_loss_imminent,
         } = verdict;
         for arbiter in sessions.arbiters.set_requested_promises(arbiter_requests) {
@@ -138,7 +141,7 @@ impl Sweeper {
         let remote_calls = peers.iter().filter(|(id, _)| **id != member.id).map(|(id, peer)| {
             let request = request_for(*id);
             Either::Left(async move {
-                let response = member.peers.sweep(*id, &peer.address, &request).await;
+                let response = member.peers.send_lease_sweep(*id, &peer.address, &request).await;
                 let log_failure =
                     |error| tracing::debug!(member = %id, %error, "no response to a lease sweep");
                 response.map_err(log_failure).ok()
@@ -173,8 +176,10 @@ impl Sweeper {
 /// Logs a committed verdict of the failure detector.
 fn log_committed(state: &State, command: &Command) {
     let (id, event) = match command {
-        Command::Node(NodeCommand::Suspect { node, .. }) => (*node, "node is missing heartbeats"),
-        Command::Node(NodeCommand::ReachableAgain { node, .. }) => {
+        Command::Node(NodeCommand::MarkSuspect { node, .. }) => {
+            (*node, "node is missing heartbeats")
+        }
+        Command::Node(NodeCommand::MarkReachable { node, .. }) => {
             (*node, "node is reachable again")
         }
         Command::Node(NodeCommand::Lost(lost)) => (lost.node, "node is unreachable; marked Lost"),

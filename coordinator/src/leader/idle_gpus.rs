@@ -2,7 +2,7 @@
 //! stops are committed, not samples. An attempt whose utilization is unknown counts as busy.
 
 use super::Ticker;
-use crate::api::samples::gpu_utilization;
+use crate::api::samples::fetch_gpu_utilization;
 use crate::member::Member;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -66,11 +66,11 @@ async fn poll_utilization(
         let has_policy_or_warning = policy_of(attempt).effective_warn_timeout_ms().is_some()
             || attempt.gpus_idle_since_ms.is_some();
         let is_running =
-            attempt.stop_cause.is_none() && attempt.started_tasks > attempt.ended_tasks;
+            attempt.stop_cause.is_none() && attempt.started_task_count > attempt.ended_task_count;
         has_policy_or_warning && is_running
     });
     let monitored_ids: Vec<AllocationId> = monitored_attempts.map(|(id, _)| id).collect();
-    let utilization_percent = gpu_utilization(member, state, &monitored_ids).await;
+    let utilization_percent = fetch_gpu_utilization(member, state, &monitored_ids).await;
     let previous_idle_since = std::mem::take(idle_since_by_attempt);
     for id in monitored_ids {
         let attempt = &state.allocations[id];

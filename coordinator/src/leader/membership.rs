@@ -31,7 +31,7 @@ pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
 
 /// Deletes the record of a coordinator that has left the Raft membership.
 async fn commit_member_left(member: &Member, id: MemberId) -> Result<(), MembershipError> {
-    let command = Command::Cluster(ClusterCommand::MemberLeft(id));
+    let command = Command::Cluster(ClusterCommand::CoordinatorLeft(id));
     match member.raft.propose(Actor::Leader, None, &command).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(rejection)) => Err(MembershipError::Refused(rejection.to_string())),
@@ -54,7 +54,7 @@ async fn execute_next_step(member: &Arc<Member>, promotion_checks: &mut Promotio
         }
         // These learners do not yet have the stored items that jobs need to start (sealing keys and
         // job code). Promote only the other learners.
-        membership.caught_up.retain(|id| !unready_learners.contains(id));
+        membership.caught_up_members.retain(|id| !unready_learners.contains(id));
         next_step = membership.next_step(&state.members);
     }
     if next_step != MembershipStep::NoChange {

@@ -51,7 +51,7 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
 /// Runs the leader's Tokio tasks for as long as this coordinator leads under `leader_id`.
 async fn lead(member: &Arc<Member>, leader_id: LeaderId, stop: &CancellationToken) {
     let mut leadership_rx = member.raft.watch_leadership();
-    member.sessions.open(leader_id);
+    member.sessions.start_accepting(leader_id);
     member.instances.set_accepting(true);
     loop {
         let stop_token = stop.child_token();
@@ -95,7 +95,7 @@ async fn lead(member: &Arc<Member>, leader_id: LeaderId, stop: &CancellationToke
         }
         // Close the streams first, so that agents find the new leader immediately, however long the
         // Tokio tasks take to stop.
-        member.sessions.close();
+        member.sessions.close_all();
         member.instances.set_accepting(false);
         return stop_tasks.await;
     }

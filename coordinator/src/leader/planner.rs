@@ -36,9 +36,9 @@ enum RoundOutcome {
     /// There is nothing to do until the state changes, or until this much time has passed.
     Idle(Option<Duration>),
     /// A plan was committed, and another round may place more.
-    Progress,
+    PlanCommitted,
     /// The round could not run, or had no confirmed effect. It is repeated after a delay.
-    NoProgress,
+    RetryLater,
     /// The scheduler panicked.
     Panicked,
     /// The coordinator has stopped.
@@ -62,7 +62,7 @@ pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
         let mut idle_timeout = None;
         let retry_delay = match outcome {
             RoundOutcome::Stopped => return,
-            RoundOutcome::Progress => {
+            RoundOutcome::PlanCommitted => {
                 panic_backoff.reset();
                 continue;
             }
@@ -71,7 +71,7 @@ pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
                 panic_backoff.reset();
                 None
             }
-            RoundOutcome::NoProgress => Some(RETRY_DELAY),
+            RoundOutcome::RetryLater => Some(RETRY_DELAY),
             RoundOutcome::Panicked => Some(panic_backoff.next_delay(member.env.random())),
         };
         if let Some(retry_delay) = retry_delay {
@@ -102,11 +102,11 @@ async fn run_round(member: &Member, cache: &mut Cache, cursor: &mut Cursor) -> R
     if !state.has_scheduling_work(state.now_ms()) {
         return RoundOutcome::Idle(None);
     }
-    let Some(now_ms) = member.raft.leader_cluster_ms() else { return RoundOutcome::NoProgress };
+    let Some(now_ms) = member.raft.leader_cluster_ms() else { return RoundOutcome::RetryLater };
     if !member.raft.has_space_for_new_work() {
         // Start nothing while disk space is low: an attempt causes log writes for as long as it
         // runs.
-        return RoundOutcome::NoProgress;
+        return RoundOutcome::RetryLater;
     }
     let now_ms = now_ms.max(state.now_ms());
     let started_at = Instant::now();
@@ -131,7 +131,7 @@ async fn run_round(member: &Member, cache: &mut Cache, cursor: &mut Cursor) -> R
         return if is_complete {
             RoundOutcome::Idle(Some(idle_timeout))
         } else {
-            RoundOutcome::NoProgress
+            RoundOutcome::RetryLater
         };
     }
     // A plan that contains only holds needs no immediate next round, since every round renews the
@@ -139,29 +139,29 @@ async fn run_round(member: &Member, cache: &mut Cache, cursor: &mut Cursor) -> R
     let changes_attempts = !plan.placements.is_empty() || !plan.stops.is_empty();
     let has_unconfirmed_parts = plan.node_additions.is_some() || plan.policy_decisions.is_some();
     match member.raft.propose(Actor::Leader, None, &Command::Plan(plan)).await {
-        Ok(Ok(Reply::Planned { placements })) => {
+        Ok(Ok(Reply::PlanApplied { placements })) => {
             // If apply disagrees with the scheduler, do not retry in a tight loop.
             let are_all_rejected = !placements.is_empty() && placements.iter().all(Result::is_err);
             if are_all_rejected {
-                RoundOutcome::NoProgress
+                RoundOutcome::RetryLater
             } else if changes_attempts {
-                RoundOutcome::Progress
+                RoundOutcome::PlanCommitted
             } else if has_unconfirmed_parts {
                 // The reply does not show whether these parts were applied.
-                RoundOutcome::NoProgress
+                RoundOutcome::RetryLater
             } else {
                 RoundOutcome::Idle(Some(idle_timeout))
             }
         }
-        Ok(Ok(_)) => RoundOutcome::Progress,
+        Ok(Ok(_)) => RoundOutcome::PlanCommitted,
         Ok(Err(rejection)) => {
             tracing::warn!(%rejection, "scheduling plan rejected");
-            RoundOutcome::NoProgress
+            RoundOutcome::RetryLater
         }
         Err(ProposeError::Stopped) => RoundOutcome::Stopped,
         Err(error) => {
             tracing::debug!(%error, "scheduling plan not committed");
-            RoundOutcome::NoProgress
+            RoundOutcome::RetryLater
         }
     }
 }

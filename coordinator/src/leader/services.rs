@@ -4,7 +4,7 @@
 //! A new leader's first entry clears all active instances, so an instance that does not reconnect
 //! is no longer active.
 
-use crate::instances::{Candidate, CloseReason};
+use crate::instances::{CloseReason, OldestInstance};
 use crate::member::Member;
 use crate::proposer::ProposeError;
 use crate::provisioning::provider::check_cloud_account;
@@ -52,7 +52,7 @@ async fn reconcile_active_instance(
     service: &Service,
 ) -> Result<(), ProposeError> {
     let name = &*state.principals[id].name;
-    let Some(Candidate { serial, instance, activated }) = member.instances.oldest(id) else {
+    let Some(OldestInstance { serial, instance, activated }) = member.instances.oldest(id) else {
         // The command is rejected only if the service was removed meanwhile.
         if service.active_instance.is_some()
             && commit_active_instance(member, id, None).await?.is_ok()
@@ -93,7 +93,9 @@ async fn commit_active_instance(
     match member.raft.propose(Actor::Leader, None, &command).await? {
         // The instance is not at fault, so report a retryable error instead of a rejection, which
         // would refuse the instance. The next leader will accept it.
-        Err(rejection) if rejection.code() == ErrorCode::StaleLeader => Err(ProposeError::Unknown),
+        Err(rejection) if rejection.code() == ErrorCode::StaleLeader => {
+            Err(ProposeError::OutcomeUnknown)
+        }
         outcome => Ok(outcome.map(drop)),
     }
 }

@@ -53,7 +53,7 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
 async fn probe_and_commit(member: &Member) {
     let changes = member.peers.address_changes();
     let peers = member.raft.peers();
-    let pending_changes = changes.refresh_pending(&peers);
+    let pending_changes = changes.prune_and_list_pending(&peers);
     if pending_changes.is_empty() {
         return changes.remove_file();
     }
@@ -84,8 +84,10 @@ async fn probe_and_commit(member: &Member) {
     if !member.is_leader() {
         return;
     }
-    let verified_peers =
-        changes.refresh_pending(&peers).into_iter().filter(|(_, tracked)| tracked.is_verified);
+    let verified_peers = changes
+        .prune_and_list_pending(&peers)
+        .into_iter()
+        .filter(|(_, tracked)| tracked.is_verified);
     let verified_peers: Peers =
         verified_peers.map(|(id, tracked)| (id, Peer { address: tracked.change.to })).collect();
     if verified_peers.is_empty() {

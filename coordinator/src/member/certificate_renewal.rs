@@ -17,9 +17,9 @@ pub(crate) enum RenewalOutcome {
     /// The certificate was replaced.
     Renewed,
     /// This coordinator does not have the CA keys.
-    NoAuthority,
+    NoCaKeys,
     /// This coordinator was removed from the cluster, so no peer would accept its certificate.
-    Removed,
+    CoordinatorRemoved,
 }
 
 /// Renews the certificate whenever that is due, until `stop` is cancelled.
@@ -32,13 +32,13 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
         if certificate.is_renewal_due(member.env.wall_ms(), jitter) {
             match renew(&member) {
                 Ok(RenewalOutcome::Renewed) => tracing::info!("coordinator certificate renewed"),
-                Ok(RenewalOutcome::NoAuthority) => {
+                Ok(RenewalOutcome::NoCaKeys) => {
                     tracing::warn!(
                         "the coordinator certificate expires soon, and cannot be renewed \
                          without the certificate authority's keys"
                     );
                 }
-                Ok(RenewalOutcome::Removed) => {
+                Ok(RenewalOutcome::CoordinatorRemoved) => {
                     tracing::warn!("certificate not renewed: this coordinator was removed");
                 }
                 Err(error) => {
@@ -59,9 +59,9 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
 pub(crate) fn renew(member: &Member) -> Result<RenewalOutcome, ReplaceError> {
     let (_, state) = member.raft.state();
     if state.has_left(member.id) {
-        return Ok(RenewalOutcome::Removed);
+        return Ok(RenewalOutcome::CoordinatorRemoved);
     }
-    let Some(authority) = &member.authority else { return Ok(RenewalOutcome::NoAuthority) };
+    let Some(authority) = &member.authority else { return Ok(RenewalOutcome::NoCaKeys) };
     let principal = yard_runtime::identity::Principal::Member(member.id);
     let identity =
         issue_identity(authority, principal, &member.own_address(), member.env.wall_ms())?;

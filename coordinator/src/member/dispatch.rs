@@ -13,7 +13,7 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 use yard_common::id::{MachineId, NodeId};
 use yard_core::command::{ClusterCommand, Command, JobCommand, NodeCommand, Object, Reply, Stamp};
-use yard_core::event::{Applied, Event};
+use yard_core::event::{ApplyResult, Event};
 use yard_core::state::State;
 
 /// Dispatches entries until `stop` is cancelled or Raft has stopped.
@@ -26,7 +26,7 @@ pub(crate) async fn run(member: Arc<Member>, mut updates: Subscription, stop: Ca
         match update {
             Ok(Update::Entry(entry)) => dispatch_entry(&member, &entry),
             // A snapshot has replaced the state.
-            Ok(Update::Replaced(_)) => reload_from_state(&member),
+            Ok(Update::SnapshotInstalled(_)) => reload_from_state(&member),
             Err(SubscriptionError::Lagged(missed)) => {
                 tracing::warn!(missed, "missed applied log entries; reloading the state");
                 reload_from_state(&member);
@@ -74,7 +74,7 @@ fn dispatch_entry(member: &Member, entry: &AppliedEntry) {
         entry_events.stamp = envelope.stamp;
         entry_events
             .events
-            .extend(applied.events.iter().filter(|event| is_for_watches(event)).cloned());
+            .extend(applied.events.iter().filter(|event| is_sent_to_watches(event)).cloned());
         member.attempts.record_applied(envelope, command, applied);
         effects.add_command(command, applied);
         if let Command::Job(job_command) = command
@@ -96,12 +96,16 @@ fn dispatch_entry(member: &Member, entry: &AppliedEntry) {
         if effects.affects_all_leases {
             member.leases.update_from_state(&state, state.nodes.iter().map(|(id, _)| id))
         } else {
-            member.leases.update_from_state(&state, effects.changed_leases.iter().copied())
+            member
+                .leases
+                .update_from_state(&state, effects.nodes_with_changed_lease.iter().copied())
         }
         // Delete the record of which lease each removed node holds. Managed pools remove nodes all
         // the time, so these records would accumulate.
-        let removed_nodes =
-            effects.changed_leases.iter().filter(|node| state.nodes.get(**node).is_none());
+        let removed_nodes = effects
+            .nodes_with_changed_lease
+            .iter()
+            .filter(|node| state.nodes.get(**node).is_none());
         let unused_now_ms = 0;
         removed_nodes.for_each(|node| member.sessions.set_held_lease(*node, None, unused_now_ms));
     }
@@ -134,10 +138,12 @@ fn dispatch_entry(member: &Member, entry: &AppliedEntry) {
 /// Whether watches receive the event. They do not receive three kinds: a change of spares; a change
 /// of a desired set, which concerns only its node; and a lost assignment, which is reported when
 /// its attempt finishes.
-fn is_for_watches(event: &Event) -> bool {
+fn is_sent_to_watches(event: &Event) -> bool {
     !matches!(
         event,
-        Event::DesiredSetChanged { .. } | Event::AssignmentsLost { .. } | Event::Spares { .. }
+        Event::DesiredSetChanged { .. }
+            | Event::AssignmentsLost { .. }
+            | Event::SparesAllocated { .. }
     )
 }
 
@@ -145,7 +151,7 @@ fn is_for_watches(event: &Event) -> bool {
 #[derive(Debug, Default, PartialEq, Eq)]
 struct EntryEffects {
     /// Nodes whose lease may have changed.
-    changed_leases: BTreeSet<NodeId>,
+    nodes_with_changed_lease: BTreeSet<NodeId>,
     /// Whether the membership, or the leases of all nodes, may have changed.
     affects_all_leases: bool,
     /// Nodes whose control stream may have a message to send.
@@ -166,10 +172,10 @@ struct EntryEffects {
 
 impl EntryEffects {
     fn affects_leases(&self) -> bool {
-        self.affects_all_leases || !self.changed_leases.is_empty()
+        self.affects_all_leases || !self.nodes_with_changed_lease.is_empty()
     }
 
-    fn add_command(&mut self, command: &Command, applied: &Applied) {
+    fn add_command(&mut self, command: &Command, applied: &ApplyResult) {
         if let Ok(reply) = &applied.reply {
             match command {
                 Command::Cluster(
@@ -181,7 +187,7 @@ impl EntryEffects {
                     self.wakes_all_nodes = true
                 }
                 Command::Node(command) => {
-                    self.changed_leases.extend(node_of(command, reply));
+                    self.nodes_with_changed_lease.extend(node_of(command, reply));
                     self.affects_exports |=
                         matches!(command, NodeCommand::Join { .. } | NodeCommand::Remove(_));
                     self.affects_node_addresses |=
@@ -191,7 +197,7 @@ impl EntryEffects {
                 Command::Provision(_) => {
                     for event in &applied.events {
                         if let Event::Node { node, .. } = event {
-                            self.changed_leases.insert(*node);
+                            self.nodes_with_changed_lease.insert(*node);
                             self.affects_exports = true;
                         }
                     }
@@ -212,23 +218,25 @@ impl EntryEffects {
                     self.nodes_to_wake.insert(*node);
                 }
                 // After a change of a pool, its nodes may have to run a new setup.
-                Event::Changed(Object::Cluster | Object::ConfigEntry | Object::Pool(_)) => {
+                Event::ObjectChanged(Object::Cluster | Object::ConfigEntry | Object::Pool(_)) => {
                     self.wakes_all_nodes = true;
                 }
-                Event::Changed(Object::Volume(_)) => self.affects_exports = true,
-                Event::Changed(Object::Machine(id)) => drop(self.changed_machines.insert(*id)),
-                Event::JobEvicted(_) => self.removes_jobs = true,
-                Event::Changed(_)
+                Event::ObjectChanged(Object::Volume(_)) => self.affects_exports = true,
+                Event::ObjectChanged(Object::Machine(id)) => {
+                    drop(self.changed_machines.insert(*id))
+                }
+                Event::JobArchived(_) => self.removes_jobs = true,
+                Event::ObjectChanged(_)
                 | Event::Job { .. }
                 | Event::Tasks { .. }
                 | Event::Granted { .. }
                 | Event::AttemptEnded { .. }
                 | Event::AllocationReleased(_)
-                | Event::Checkpoint { .. }
+                | Event::CheckpointRecorded { .. }
                 | Event::StallChanged { .. }
                 | Event::AssignmentsLost { .. }
-                | Event::Spares { .. }
-                | Event::Budget(_) => {}
+                | Event::SparesAllocated { .. }
+                | Event::BudgetLevelChanged(_) => {}
             }
         }
     }
@@ -242,13 +250,13 @@ fn node_of(command: &NodeCommand, reply: &Reply) -> Option<NodeId> {
             _ => None,
         },
         NodeCommand::UpdateInventory { node, .. }
-        | NodeCommand::Suspect { node, .. }
-        | NodeCommand::ReachableAgain { node, .. }
-        | NodeCommand::Maintenance { node, .. }
+        | NodeCommand::MarkSuspect { node, .. }
+        | NodeCommand::MarkReachable { node, .. }
+        | NodeCommand::SetMaintenance { node, .. }
         | NodeCommand::ShuttingDown { node, .. }
         | NodeCommand::SetNotice { node, .. }
         | NodeCommand::Drain { node, .. }
-        | NodeCommand::AgentBack(node)
+        | NodeCommand::AgentReconnected(node)
         | NodeCommand::DrainGpu { node, .. }
         | NodeCommand::UndrainGpu { node, .. }
         | NodeCommand::RequestHealthCheck(node)

@@ -18,7 +18,7 @@ impl Member {
     /// index is chosen.
     pub(crate) async fn choose_successor(&self) -> Option<MemberId> {
         // The candidates are sorted by the length of their logs, longest first.
-        let candidates = self.raft.successors();
+        let candidates = self.raft.successor_candidates();
         if candidates.len() < 2 {
             return candidates.first().copied();
         }
@@ -31,6 +31,8 @@ impl Member {
             });
         let best_candidate = join_all(status_calls).await.into_iter().flatten().max();
         // If no candidate responds, fall back to the one with the longest log.
-        best_candidate.map(|(_, _, id)| id).or_else(|| self.raft.successors().first().copied())
+        best_candidate
+            .map(|(_, _, id)| id)
+            .or_else(|| self.raft.successor_candidates().first().copied())
     }
 }

@@ -35,7 +35,7 @@ const DISK_FULL_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The lease grantor of this coordinator, and the queue through which its promises are persisted.
 pub(crate) struct Leases {
-    member: MemberId,
+    member_id: MemberId,
     longest_lease: LeaseTimes,
     env: Arc<dyn Env>,
     grantor: Arc<Mutex<LeaseGrantor>>,
@@ -66,13 +66,13 @@ impl Leases {
         state: &State,
     ) -> (Leases, PromiseWriter) {
         let mut grantor =
-            LeaseGrantor::new(member, state.membership.clone(), longest_lease, env.boot_ms());
-        grantor.load_promises(raft.promises().records());
+            LeaseGrantor::new(member, state.membership.clone(), longest_lease, env.monotonic_ms());
+        grantor.load_promises(raft.lease_promises().records());
         let grantor = Arc::new(Mutex::new(grantor));
         let (write_tx, queue) = mpsc::channel(PROMISE_BATCHES_MAX);
         let promise_writer =
             PromiseWriter { grantor: Arc::clone(&grantor), raft: raft.clone(), queue };
-        let leases = Leases { member, longest_lease, env, grantor, write_tx };
+        let leases = Leases { member_id: member, longest_lease, env, grantor, write_tx };
         leases.update_from_state(state, state.nodes.iter().map(|(id, _)| id));
         (leases, promise_writer)
     }
@@ -92,7 +92,7 @@ impl Leases {
         let mut grantor = self.lock();
         // Read the clock under the lock, so that the grantor never gets a time that is earlier than
         // that of a promise which another caller has just decided.
-        let now_ms = self.env.boot_ms();
+        let now_ms = self.env.monotonic_ms();
         grantor.record_liveness(now_ms);
         (grantor, now_ms)
     }
@@ -111,7 +111,7 @@ impl Leases {
                 None => grantor.forget_node(id),
             }
         }
-        grantor.on_membership_applied(state.membership.clone(), self.env.boot_ms());
+        grantor.on_membership_applied(state.membership.clone(), self.env.monotonic_ms());
     }
 
     /// Answers a node's lease renewal, which has announced the node's heartbeat interval. Also
@@ -138,7 +138,7 @@ impl Leases {
     pub(crate) async fn answer_sweep(&self, state: &State, sweep: &LeaseSweep) -> LeaseSweepReply {
         let mut response = LeaseSweepReply {
             leader: sweep.leader,
-            member: self.member,
+            member: self.member_id,
             heartbeat_ages_ms: Vec::new(),
             votes: Vec::new(),
         };
@@ -217,7 +217,7 @@ impl PromiseWriter {
             let records: Vec<PromiseRecord> =
                 pending_promises.iter().map(PendingPromise::record).collect();
             // On a full disk, keep retrying: a promise does not count as made until it is durable.
-            while let Err(error) = self.raft.promises().persist(records.clone()).await {
+            while let Err(error) = self.raft.lease_promises().persist(records.clone()).await {
                 if !error.is_disk_full() {
                     return self.raft.stop_with_error(FatalError::Storage(error));
                 }
@@ -257,12 +257,18 @@ mod tests {
         let env = Arc::new(TestEnv::new(MemoryDisk::default(), seed, start_wall_ms));
         let state = State::default();
         let membership = state.membership.clone();
-        let mut grantor = LeaseGrantor::new(MEMBER, membership, LeaseTimes::DEFAULT, env.boot_ms());
+        let mut grantor =
+            LeaseGrantor::new(MEMBER, membership, LeaseTimes::DEFAULT, env.monotonic_ms());
         grantor.on_lease_applied(NODE, LEASE);
         let (write_tx, mut queue) = mpsc::channel(1);
         let grantor = Arc::new(Mutex::new(grantor));
-        let leases =
-            Leases { member: MEMBER, longest_lease: LeaseTimes::DEFAULT, env, grantor, write_tx };
+        let leases = Leases {
+            member_id: MEMBER,
+            longest_lease: LeaseTimes::DEFAULT,
+            env,
+            grantor,
+            write_tx,
+        };
         // Let the node's lease expire, so that the grantor is willing to promise.
         tokio::time::advance(Duration::from_secs(3_600)).await;
         let leader = LeaderId { term: 1, member: MEMBER };

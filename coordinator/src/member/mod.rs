@@ -24,7 +24,7 @@ use self::read_index::ReadIndexHandle;
 use self::recent_events::RecentEvents;
 use self::user_limits::UserLimits;
 use crate::bundles::BundleStore;
-use crate::certificate::Certificate;
+use crate::certificate::CertificateManager;
 use crate::counters::Counters;
 use crate::env::Env;
 use crate::executable::ServedExecutable;
@@ -35,7 +35,7 @@ use crate::peers::Peers;
 use crate::proposer::{Handle, Leadership};
 use crate::replication::Replication;
 use crate::secrets::SealingKeys;
-use crate::sessions::{Relays, Sessions, Tickets};
+use crate::sessions::{RelayLimiter, Sessions, Tickets};
 use crate::timeouts::Timeouts;
 use crate::version::Build;
 use crate::volumes::AllowedServers;
@@ -60,7 +60,7 @@ pub(crate) struct Member {
     /// The job-file features that this coordinator accepts.
     pub(crate) features: Features,
     /// Servers from which jobs may mount volumes that are defined inline in the job file.
-    pub(crate) inline_mounts: Vec<AllowedServers>,
+    pub(crate) inline_mount_servers: Vec<AllowedServers>,
     /// The version and feature level of this program.
     pub(crate) build: Build,
     /// Clocks, randomness, files and sockets.
@@ -100,7 +100,7 @@ pub(crate) struct Member {
     /// agent will present.
     pub(crate) tickets: Tickets,
     /// Counts the control streams that this coordinator relays between agents and the leader.
-    pub(crate) relays: Relays,
+    pub(crate) relays: RelayLimiter,
     /// Replicas of the logs of ranks.
     pub(crate) log_replicas: LogReplicas,
     /// The keys that encrypt secrets.
@@ -118,7 +118,7 @@ pub(crate) struct Member {
     /// The keys that sign certificates, if this coordinator has them.
     pub(crate) authority: Option<Authority>,
     /// This coordinator's TLS certificate, which can be replaced while it runs.
-    pub(crate) certificate: Arc<Certificate>,
+    pub(crate) certificate: Arc<CertificateManager>,
     /// The counters for `/metrics`.
     pub(crate) counters: Counters,
     /// Cancelled when the coordinator must stop.

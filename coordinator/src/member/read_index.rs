@@ -52,7 +52,7 @@ impl ReadIndexHandle {
         timeouts: Timeouts,
     ) -> (ReadIndexHandle, ReadIndexFetcher) {
         let (queue_tx, queue) = mpsc::channel(READS_WAITING_MAX);
-        let leader_timeout = timeouts.leader_search();
+        let leader_timeout = timeouts.leader_request();
         (ReadIndexHandle(queue_tx), ReadIndexFetcher { queue, raft, peers, env, leader_timeout })
     }
 
@@ -114,7 +114,7 @@ impl ReadIndexFetcher {
                 // Stop waiting for the old leader as soon as there is a new one.
                 Leadership::Follower { leader: Some(leader) } => tokio::select! {
                     read_index = self.request_from_leader(leader) => read_index,
-                    _ = leader_change_rx.wait_for(|current| current.has_replaced(leader)) => None,
+                    _ = leader_change_rx.wait_for(|current| current.is_deposed(leader)) => None,
                 },
                 Leadership::Follower { leader: None } => None,
             };
@@ -130,7 +130,7 @@ impl ReadIndexFetcher {
     async fn request_from_leader(&self, leader: MemberId) -> Option<LogIndex> {
         let peers = self.raft.peers();
         let address = &peers.get(&leader)?.address;
-        match self.peers.read_index(leader, address).await {
+        match self.peers.fetch_read_index(leader, address).await {
             Ok(LeaderReply::Answer(index)) => Some(index),
             Ok(LeaderReply::NotLeader) => None,
             Err(error) => {

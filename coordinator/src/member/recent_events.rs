@@ -126,7 +126,7 @@ mod tests {
     }
 
     /// The log indices of a page's entries, and the index from which to continue.
-    fn indices(page: Page) -> (Vec<u64>, u64) {
+    fn entry_indices_and_next(page: Page) -> (Vec<u64>, u64) {
         match page {
             Page::Entries(entries, next_index) => {
                 (entries.iter().map(|entry| entry.index.0).collect(), next_index)
@@ -143,11 +143,11 @@ mod tests {
             let event_count = usize::from(index != 6);
             recent.push(entry_events(index, event_count));
         }
-        assert_eq!(indices(recent.read_from(5, 100)), (vec![5, 7, 8], 9));
-        assert_eq!(indices(recent.read_from(5, 1)), (vec![5], 7));
-        assert_eq!(indices(recent.read_from(7, 1)), (vec![7], 8));
-        assert_eq!(indices(recent.read_from(9, 1)), (vec![], 9));
-        assert_eq!(indices(recent.read_from(50, 1)), (vec![], 50));
+        assert_eq!(entry_indices_and_next(recent.read_from(5, 100)), (vec![5, 7, 8], 9));
+        assert_eq!(entry_indices_and_next(recent.read_from(5, 1)), (vec![5], 7));
+        assert_eq!(entry_indices_and_next(recent.read_from(7, 1)), (vec![7], 8));
+        assert_eq!(entry_indices_and_next(recent.read_from(9, 1)), (vec![], 9));
+        assert_eq!(entry_indices_and_next(recent.read_from(50, 1)), (vec![], 50));
         assert_eq!(recent.read_from(4, 1), Page::Compacted(5));
     }
 
@@ -158,9 +158,9 @@ mod tests {
         recent.push(entry_events(1, over_half_capacity));
         recent.push(entry_events(2, over_half_capacity));
         assert_eq!(recent.read_from(1, 1), Page::Compacted(2));
-        assert_eq!(indices(recent.read_from(2, 1)), (vec![2], 3));
+        assert_eq!(entry_indices_and_next(recent.read_from(2, 1)), (vec![2], 3));
         recent.reset(LogIndex(9));
         assert_eq!(recent.read_from(9, 1), Page::Compacted(10));
-        assert_eq!(indices(recent.read_from(10, 1)), (vec![], 10));
+        assert_eq!(entry_indices_and_next(recent.read_from(10, 1)), (vec![], 10));
     }
 }

@@ -92,24 +92,24 @@ impl Format {
 mod tests {
     use super::*;
 
-    const COUNTER: &str = "# HELP yard_plan_microseconds Time.\n\
+    const COUNTER_FAMILY: &str = "# HELP yard_plan_microseconds Time.\n\
                            # TYPE yard_plan_microseconds counter\n\
                            yard_plan_microseconds_total 1500\n";
-    const GAUGE: &str =
+    const GAUGE_FAMILY: &str =
         "# HELP yard_nodes Nodes.\n# TYPE yard_nodes gauge\nyard_nodes{state=\"up\"} 0\n";
 
     fn render(uri: &str, accept: &str) -> String {
         let request = http::Request::get(uri).header("accept", accept).body(()).unwrap();
-        Format::from_request(&request).render(&format!("{COUNTER}{GAUGE}# EOF\n"))
+        Format::from_request(&request).render(&format!("{COUNTER_FAMILY}{GAUGE_FAMILY}# EOF\n"))
     }
 
     #[test]
-    fn open_metrics_keeps_the_released_names() {
+    fn open_metrics_has_both_the_conforming_and_the_released_name() {
         let family_in_seconds =
-            COUNTER.replace("microseconds", "seconds").replace("1500", "0.0015");
+            COUNTER_FAMILY.replace("microseconds", "seconds").replace("1500", "0.0015");
         assert_eq!(
             render("/metrics", "application/openmetrics-text;version=1.0.0,*/*;q=0.1"),
-            format!("{family_in_seconds}{COUNTER}{GAUGE}# EOF\n")
+            format!("{family_in_seconds}{COUNTER_FAMILY}{GAUGE_FAMILY}# EOF\n")
         );
     }
 
@@ -120,7 +120,7 @@ mod tests {
                        yard_plan_seconds_total 0.0015\n";
         assert_eq!(
             render("/metrics?deprecated=false", "*/*"),
-            format!("{family_in_seconds}{GAUGE}# EOF\n")
+            format!("{family_in_seconds}{GAUGE_FAMILY}# EOF\n")
         );
     }
 }

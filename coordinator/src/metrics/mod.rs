@@ -5,7 +5,7 @@
 
 mod format;
 
-use crate::counters::{Label, register_counters};
+use crate::counters::{SingleLabel, register_counters};
 use crate::member::Member;
 pub(crate) use format::Format;
 use prometheus_client::encoding::text::encode;
@@ -46,7 +46,7 @@ pub(crate) fn render(member: &Member, format: Format) -> String {
     );
     add_gauge("disk_free_bytes", "Free disk space in bytes", free_bytes);
     // The consistency check compares the state in parts, which it calls slices.
-    let (match_count, mismatch_count) = member.raft.consistency_counts();
+    let (match_count, mismatch_count) = member.raft.consistency_match_and_difference_counts();
     add_gauge("slices_equal", "State slices that matched another coordinator's", match_count);
     add_gauge("members_differ", "Differences from other coordinators", mismatch_count);
     for (name, help, value) in member.history.health().gauges() {
@@ -89,8 +89,8 @@ pub(crate) fn render(member: &Member, format: Format) -> String {
 fn zeroed_gauges(
     label: &'static str,
     values: impl IntoIterator<Item = &'static str>,
-) -> Family<Label, Gauge> {
-    let gauges: Family<Label, Gauge> = Family::default();
+) -> Family<SingleLabel, Gauge> {
+    let gauges: Family<SingleLabel, Gauge> = Family::default();
     for value in values {
         gauges.get_or_create(&[(label, value)]).set(0);
     }
@@ -122,7 +122,7 @@ fn register_health_gauges(member: &Member, state: &State, registry: &mut Registr
         }
         cordoned_count += i64::from(node.is_cordoned);
         unhealthy_count += i64::from(node.is_unhealthy);
-        setup_incomplete_count += i64::from(node.is_setup_due);
+        setup_incomplete_count += i64::from(node.is_setup_incomplete);
     }
     registry.register("conditions", "Health conditions of nodes and GPUs", conditions);
     registry.register("gpus", "GPUs and MIG instances by their state", gpus);

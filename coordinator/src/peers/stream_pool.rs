@@ -57,7 +57,7 @@ impl<Req: Message + Clone, Resp> StreamPool<Req, Resp> {
         let idle_stream = self.lock().idle.pop();
         if let Some(stream) = idle_stream
             && stream.requests.try_send(request.clone()).is_ok()
-            && let Ok(response) = self.receive(stream).await
+            && let Ok(response) = self.receive_and_return_to_pool(stream).await
         {
             return Some(Ok(Response::new(response)));
         }
@@ -66,7 +66,7 @@ impl<Req: Message + Clone, Resp> StreamPool<Req, Resp> {
         match open(Requests::new(receiver)).await.map(Response::into_parts) {
             Ok((headers, responses, extensions)) => {
                 let stream = OpenStream { requests, responses: responses.boxed() };
-                let response = self.receive(stream).await;
+                let response = self.receive_and_return_to_pool(stream).await;
                 Some(response.map(|message| Response::from_parts(headers, message, extensions)))
             }
             Err(status) if status.code() == Code::Unimplemented => {
@@ -77,7 +77,10 @@ impl<Req: Message + Clone, Resp> StreamPool<Req, Resp> {
         }
     }
 
-    async fn receive(&self, mut stream: OpenStream<Req, Resp>) -> Result<Resp, Status> {
+    async fn receive_and_return_to_pool(
+        &self,
+        mut stream: OpenStream<Req, Resp>,
+    ) -> Result<Resp, Status> {
         let closed_error = || Status::unavailable("the coordinator is stopping");
         let response = stream.responses.next().await.ok_or_else(closed_error)??;
         let mut pool = self.lock();

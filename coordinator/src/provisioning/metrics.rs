@@ -1,6 +1,6 @@
 //! The metrics and alarms of managed pools and services.
 
-use super::provider::live_machines;
+use super::provider::undeleted_machines;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
@@ -12,7 +12,7 @@ use yard_core::state::State;
 use yard_proto::v1;
 
 /// All phases of a machine before its deletion is confirmed, each with its label value.
-const PHASES: [(MachinePhase, &str); 5] = [
+const PHASE_LABELS: [(MachinePhase, &str); 5] = [
     (MachinePhase::Requested, "requested"),
     (MachinePhase::Booting, "booting"),
     (MachinePhase::Joined, "joined"),
@@ -32,7 +32,7 @@ pub(crate) fn register_gauges(state: &State, registry: &mut Registry) {
     let unknown_vm_gauges = Gauges::default();
     for (id, pool) in state.managed_pools.iter() {
         let pool_label = ("pool", state.pools[*id].name.to_string());
-        for (phase, label) in PHASES {
+        for (phase, label) in PHASE_LABELS {
             let count =
                 state.machines_of(*id).filter(|(_, machine)| machine.phase == phase).count();
             machines_by_phase
@@ -104,7 +104,7 @@ pub(crate) fn alarms(state: &State) -> Vec<v1::Alarm> {
         };
         let is_needed = || {
             !pool_names_of_provider(state, *id).is_empty()
-                || live_machines(state, *id).next().is_some()
+                || undeleted_machines(state, *id).next().is_some()
         };
         if service.active_instance.is_none() && is_needed() {
             let effect = "so its machines are neither created nor deleted; start `yard provider`";

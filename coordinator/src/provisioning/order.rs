@@ -6,7 +6,7 @@ use std::io;
 use thiserror::Error;
 use yard_autoscaler::OrderRequest;
 use yard_common::id::MachineId;
-use yard_core::provision::{Bootstrap, NewMachine, Order, generate_machine_name};
+use yard_core::provision::{FirstBootInputs, NewMachine, Order, generate_machine_name};
 use yard_core::state::State;
 use yard_runtime::identity::{Authority, Token, TokenKind};
 
@@ -14,7 +14,7 @@ use yard_runtime::identity::{Authority, Token, TokenKind};
 #[derive(Debug, Error)]
 pub(crate) enum OrderError {
     #[error("this coordinator does not have the certificate authority's keys")]
-    NoAuthority,
+    NoCaKeys,
     #[error("cannot read this coordinator's program: {0}")]
     Executable(#[from] io::Error),
     #[error("the pool is not managed")]
@@ -37,7 +37,7 @@ pub(crate) async fn build_order(
     request: &OrderRequest,
     last_machine_id: MachineId,
 ) -> Result<Order, OrderError> {
-    let authority = member.authority.as_ref().ok_or(OrderError::NoAuthority)?;
+    let authority = member.authority.as_ref().ok_or(OrderError::NoCaKeys)?;
     let program_sha256 = member.executable.open(&*member.env).await?.sha256;
     let settings =
         &state.managed_pools.get(&request.pool).ok_or(OrderError::UnmanagedPool)?.settings;
@@ -50,7 +50,7 @@ pub(crate) async fn build_order(
     // serves this executable.
     let mut coordinators = member.member_addresses().members;
     coordinators.sort_by_key(|coordinator| coordinator.member_id != member.id.0);
-    let bootstrap = Bootstrap {
+    let bootstrap = FirstBootInputs {
         coordinator_addresses: coordinators
             .into_iter()
             .map(|coordinator| coordinator.address.into())

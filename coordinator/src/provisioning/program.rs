@@ -76,7 +76,7 @@ async fn admit_download(
     if !member.catch_up.is_done() {
         return Err(unavailable("this coordinator has not caught up yet"));
     }
-    let (machine, expected_sha256) = booting_machine(&member, path)
+    let (machine, expected_sha256) = find_booting_machine(&member, path)
         .ok_or((StatusCode::NOT_FOUND, "no such machine is expected to boot"))?;
     let executable = member.executable.open(&*member.env).await.cloned().map_err(|error| {
         tracing::error!(%error, "cannot read this coordinator's program");
@@ -97,7 +97,7 @@ async fn admit_download(
 /// The machine that a URL path identifies, and the SHA-256 digest that the machine expects the
 /// executable to have. Returns `None` if there is no such machine, the token id is wrong, or the
 /// machine has already joined.
-fn booting_machine(member: &Member, path: &str) -> Option<(MachineId, Hash)> {
+fn find_booting_machine(member: &Member, path: &str) -> Option<(MachineId, Hash)> {
     let (name, token_id) =
         path.strip_prefix(PATH_PREFIX)?.strip_suffix("/yard")?.split_once('/')?;
     let token_id = token_id.parse::<TokenId>().ok()?;

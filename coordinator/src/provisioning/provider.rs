@@ -21,9 +21,12 @@ pub(crate) fn decode_hello(hello: &[u8]) -> Result<ServiceInstance, CloseReason>
 }
 
 /// The machines of a service that are not deleted.
-pub(crate) fn live_machines(state: &State, service: PrincipalId) -> impl Iterator<Item = &Machine> {
+pub(crate) fn undeleted_machines(
+    state: &State,
+    service: PrincipalId,
+) -> impl Iterator<Item = &Machine> {
     let machines_of_all_services =
-        state.machine_index.live.iter().filter_map(|((_, id), ())| state.machines.get(id));
+        state.machine_index.not_deleted.iter().filter_map(|((_, id), ())| state.machines.get(id));
     machines_of_all_services.filter(move |machine| machine.provider == service)
 }
 
@@ -40,7 +43,7 @@ pub(crate) fn check_cloud_account(
     else {
         return Ok(());
     };
-    let resource_kind = if live_machines(state, service).next().is_some() {
+    let resource_kind = if undeleted_machines(state, service).next().is_some() {
         "machines"
     } else if !record.unknown_vms.is_empty() {
         "unknown VMs"
@@ -80,7 +83,7 @@ pub(crate) async fn commit_observations(
     let observations =
         Vec::<Observation>::from_payload(report).map_err(refuse_unreadable_message)?;
     for chunk in observations.chunks(OBSERVATIONS_MAX) {
-        let command = Command::Provision(ProvisionCommand::Observe(chunk.to_vec()));
+        let command = Command::Provision(ProvisionCommand::RecordObservations(chunk.to_vec()));
         let failure_reason = match member.raft.propose(Actor::User(service), None, &command).await {
             Ok(Ok(_)) => {
                 chunk.iter().for_each(|observation| {

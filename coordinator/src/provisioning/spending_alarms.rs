@@ -30,7 +30,11 @@ pub(crate) fn alarms(state: &State, now: Stamp, user: Option<PrincipalId>) -> Ve
         let name = &state.pools[*id].name;
         let message_prefix = format!("pool {name}: ");
         add_alarms(ErrorCode::PoolFailing, &message_prefix, pool_waste::findings(name, &pool));
-        add_alarms(ErrorCode::MissingGpus, &message_prefix, pool_waste::image_faults(name, &pool));
+        add_alarms(
+            ErrorCode::MissingGpus,
+            &message_prefix,
+            pool_waste::faulty_image_findings(name, &pool),
+        );
     }
     let user = user.and_then(|id| state.principals.get(id));
     let is_visible = |scope| match scope {

@@ -1,7 +1,7 @@
 //! Lists the stored items of one coordinator (its *inventory*), and exchanges inventories between
 //! coordinators.
 
-use super::item::{self, EVACUATED_VERSION, Item, Requirement};
+use super::item::{self, EVACUATED_VERSION, Item, ItemUsage};
 use super::source::coordinator_address;
 use super::survey::Scope;
 use super::{ReplicationError, legacy, lock};
@@ -41,7 +41,7 @@ pub(super) struct InventoryEntry {
     #[n(1)]
     pub(super) version: u64,
     #[n(2)]
-    pub(super) bytes: u64,
+    pub(super) size_bytes: u64,
     #[n(3)]
     pub(super) last_used_wall_ms: u64,
     #[n(4)]
@@ -67,14 +67,14 @@ pub(super) struct Inventory {
 }
 
 /// The parameters with which a survey requests each coordinator's inventory.
-pub(super) struct Query<'a> {
+pub(super) struct InventoryQuery<'a> {
     /// The log index of the survey's state.
     pub(super) applied_index: LogIndex,
     pub(super) scope: Scope,
     /// How long the coordinator may take to begin its answer.
     pub(super) response_timeout: Duration,
     /// The keys and code that the survey's state references.
-    pub(super) referenced_items: &'a BTreeMap<Item, Requirement>,
+    pub(super) referenced_items: &'a BTreeMap<Item, ItemUsage>,
 }
 
 impl InventoryEntry {
@@ -83,7 +83,7 @@ impl InventoryEntry {
         InventoryEntry {
             item,
             version: 0,
-            bytes: 0,
+            size_bytes: 0,
             last_used_wall_ms: 0,
             expires_wall_ms: u64::MAX,
             is_damaged: false,
@@ -130,10 +130,10 @@ impl LogExtent {
 }
 
 /// Fetches the inventory of coordinator `id`, which may be this one.
-pub(super) async fn fetch(
+pub(super) async fn fetch_inventory(
     member: &Arc<Member>,
     id: MemberId,
-    query: &Query<'_>,
+    query: &InventoryQuery<'_>,
 ) -> Result<Inventory, ReplicationError> {
     if id == member.id {
         return list_local(member, query.referenced_items.keys().cloned().collect(), query.scope)
@@ -150,7 +150,7 @@ pub(super) async fn fetch(
             .await
             .unwrap_or(Err(PeerError::Timeout)),
         Err(error) if error.is_unimplemented() => {
-            return legacy::inventory(member, id, query).await;
+            return legacy::assemble_inventory(member, id, query).await;
         }
         Err(error) => Err(error),
     };
@@ -166,7 +166,7 @@ async fn receive_pages(
         inventory
             .problems
             .extend(page.problems.into_iter().map(|problem| (problem.kind, problem.message)));
-        let entries = run_blocking(&*member.env, move || decode(&page.entries)).await;
+        let entries = run_blocking(&*member.env, move || decode_entries(&page.entries)).await;
         inventory.entries.extend(entries.map_err(|_| PeerError::UnknownResponse)?);
         if inventory.entries.len() > INVENTORY_ITEMS_MAX {
             return Err(PeerError::UnknownResponse);
@@ -203,11 +203,15 @@ async fn build_pages(
     let Inventory { entries, problems, .. } =
         list_local(member, referenced_items.into_keys().collect(), scope).await?;
     let problems = problems.into_iter().map(|(kind, message)| RepairProblem { kind, message });
-    let first_page = InventoryPage { entries: encode(&[])?.into(), problems: problems.collect() };
+    let first_page =
+        InventoryPage { entries: encode_entries(&[])?.into(), problems: problems.collect() };
     let paginate = move || {
         let mut pages = vec![first_page];
         for entries in entries.chunks(INVENTORY_PAGE_ITEMS) {
-            pages.push(InventoryPage { entries: encode(entries)?.into(), problems: Vec::new() });
+            pages.push(InventoryPage {
+                entries: encode_entries(entries)?.into(),
+                problems: Vec::new(),
+            });
         }
         Ok::<_, io::Error>(pages)
     };
@@ -219,9 +223,9 @@ pub(super) async fn wait_for_applied_index(
     member: &Member,
     index: LogIndex,
 ) -> Result<(), ReplicationError> {
-    match timeout(member.timeouts.leader_search(), member.wait_until_applied(index)).await {
+    match timeout(member.timeouts.leader_request(), member.wait_until_applied(index)).await {
         Ok(true) => Ok(()),
-        Ok(false) | Err(_) => Err(ReplicationError::Behind(member.id)),
+        Ok(false) | Err(_) => Err(ReplicationError::NotCaughtUp(member.id)),
     }
 }
 
@@ -267,7 +271,7 @@ async fn list_local(
         ));
         entries.extend(outputs.into_iter().map(|copy| InventoryEntry {
             version: if copy.is_evacuated { EVACUATED_VERSION } else { 0 },
-            bytes: copy.bytes,
+            size_bytes: copy.disk_bytes,
             last_used_wall_ms: copy.stored_wall_ms,
             expires_wall_ms: copy.expires_wall_ms,
             ..InventoryEntry::new(Item::Output(copy.label))
@@ -278,7 +282,7 @@ async fn list_local(
         entries.extend(logs.into_iter().filter(|log| log.end_offset > 0).map(|log| {
             InventoryEntry {
                 version: LogExtent { head_len: log.head_len, end_offset: log.end_offset }.version(),
-                bytes: log.disk_bytes,
+                size_bytes: log.disk_bytes,
                 last_used_wall_ms: log.written_wall_ms,
                 expires_wall_ms: log.written_wall_ms.saturating_add(LOG_REPLICAS_RETENTION_MS),
                 ..InventoryEntry::new(Item::Log(log.stream))
@@ -288,7 +292,7 @@ async fn list_local(
         Ok::<_, io::Error>(entries)
     };
     let entries = run_blocking(&*member.env, build_entries).await?;
-    let problems = lock(&member.replication.problems).clone();
+    let problems = lock(&member.replication.repair_errors).clone();
     let problems = problems.into_iter().map(|(kind, message)| (kind.name().to_string(), message));
     let history_problems =
         member.history.health().problems(member.raft.local_cluster_ms()).into_iter();
@@ -303,14 +307,14 @@ async fn list_local(
 }
 
 /// Encodes each entry separately, so that an older version can skip entries of unknown kinds.
-fn encode(entries: &[InventoryEntry]) -> io::Result<Vec<u8>> {
+fn encode_entries(entries: &[InventoryEntry]) -> io::Result<Vec<u8>> {
     let encoded_entries = entries.iter().map(|entry| minicbor::to_vec(entry).map(ByteVec::from));
     let encoded_entries: Vec<ByteVec> =
         encoded_entries.collect::<Result<_, _>>().map_err(io::Error::other)?;
     minicbor::to_vec(encoded_entries).map_err(io::Error::other)
 }
 
-fn decode(bytes: &[u8]) -> io::Result<Vec<InventoryEntry>> {
+fn decode_entries(bytes: &[u8]) -> io::Result<Vec<InventoryEntry>> {
     let encoded_entries: Vec<ByteVec> = minicbor::decode(bytes).map_err(io::Error::other)?;
     Ok(encoded_entries
         .iter()
@@ -326,11 +330,11 @@ mod tests {
     fn entries_of_an_unknown_kind_are_skipped() {
         let entries = [InventoryEntry::new(Item::Key(1)), InventoryEntry::new(Item::Key(2))];
         let mut encoded_entries: Vec<ByteVec> =
-            minicbor::decode(&encode(&entries).unwrap()).unwrap();
+            minicbor::decode(&encode_entries(&entries).unwrap()).unwrap();
         // The item's variant number, 99, does not exist.
         let unknown_entry = minicbor::to_vec(((99, [7]), 0, 0, 0, 0, false)).unwrap();
         encoded_entries.insert(1, unknown_entry.into());
-        assert_eq!(decode(&minicbor::to_vec(encoded_entries).unwrap()).unwrap(), entries);
+        assert_eq!(decode_entries(&minicbor::to_vec(encoded_entries).unwrap()).unwrap(), entries);
     }
 
     #[test]

@@ -91,7 +91,7 @@ impl Item {
 
 /// How the state uses an item: for whom, and whether jobs depend on it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Requirement {
+pub(crate) struct ItemUsage {
     /// The user whose quota the item counts toward. Keys and attempt records have none.
     pub(crate) owner: Option<PrincipalId>,
     /// The jobs that the item belongs to, in id order.
@@ -104,11 +104,11 @@ pub(crate) struct Requirement {
     /// Whether the item's attempt is still running, so that its copies may differ briefly.
     pub(crate) is_changing: bool,
     /// The item's size; 0 if the state does not record it.
-    pub(crate) bytes: u64,
+    pub(crate) size_bytes: u64,
 }
 
 /// How many coordinators should have an item; `None` means all of them.
-pub(super) fn required_copies(kind: ItemKind, usage: &Requirement) -> Option<usize> {
+pub(super) fn target_copy_count(kind: ItemKind, usage: &ItemUsage) -> Option<usize> {
     match kind {
         ItemKind::Key | ItemKind::Attempt => None,
         ItemKind::Code if usage.is_required => None,
@@ -122,7 +122,7 @@ pub(super) async fn scan_referenced_items(
     member: &Member,
     state: Arc<State>,
     scope: Scope,
-) -> io::Result<BTreeMap<Item, Requirement>> {
+) -> io::Result<BTreeMap<Item, ItemUsage>> {
     let scan_state = move || {
         let mut items = referenced_items(&state);
         items.retain(|_, usage| scope == Scope::All || usage.is_required);
@@ -131,8 +131,8 @@ pub(super) async fn scan_referenced_items(
     run_blocking(&*member.env, scan_state).await
 }
 
-fn referenced_items(state: &State) -> BTreeMap<Item, Requirement> {
-    let mut items: BTreeMap<Item, Requirement> = BTreeMap::new();
+fn referenced_items(state: &State) -> BTreeMap<Item, ItemUsage> {
+    let mut items: BTreeMap<Item, ItemUsage> = BTreeMap::new();
     for (name, secret) in state.secrets.iter() {
         let Ok(id) = sealing_key_id_of(&secret.ciphertext) else { continue };
         let usage = items.entry(Item::Key(id)).or_default();
@@ -145,14 +145,14 @@ fn referenced_items(state: &State) -> BTreeMap<Item, Requirement> {
         usage.owner = Some(job.owner);
         usage.jobs.push(id);
         usage.is_required |= !job.state.is_terminal();
-        usage.bytes = code.total_bytes;
+        usage.size_bytes = code.total_bytes;
     }
     items
 }
 
 /// The usage of an item that [`scan_referenced_items`] does not list, derived from the item's job.
 /// Returns `None` if the state has no use for the item.
-pub(super) fn derive_requirement(state: &State, item: &Item) -> Option<Requirement> {
+pub(super) fn derive_usage(state: &State, item: &Item) -> Option<ItemUsage> {
     let (job, is_changing) = match item {
         Item::Key(_) | Item::Code(..) => return None,
         Item::Attempt(job, id) => {
@@ -166,7 +166,7 @@ pub(super) fn derive_requirement(state: &State, item: &Item) -> Option<Requireme
         }
     };
     let owner = Some(state.jobs.get(job)?.owner).filter(|_| item.kind() != ItemKind::Attempt);
-    Some(Requirement { owner, jobs: vec![job], is_changing, ..Requirement::default() })
+    Some(ItemUsage { owner, jobs: vec![job], is_changing, ..ItemUsage::default() })
 }
 
 fn is_running(state: &State, job: JobId, task: TaskIndex, attempt: AttemptNumber) -> bool {

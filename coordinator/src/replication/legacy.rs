@@ -2,7 +2,7 @@
 //! Its other RPCs reveal which keys, attempt records, evacuated copies and code of unfinished jobs
 //! it stores.
 
-use super::inventory::{Inventory, InventoryEntry, Query};
+use super::inventory::{Inventory, InventoryEntry, InventoryQuery};
 use super::item::{EVACUATED_VERSION, Item};
 use super::source::{coordinator_address, fetch_evacuated_page};
 use super::survey::Scope;
@@ -13,10 +13,10 @@ use yard_proto::internal::SealingKeyRequest;
 use zeroize::Zeroizing;
 
 /// Lists those items of coordinator `id` that its RPCs reveal.
-pub(super) async fn inventory(
+pub(super) async fn assemble_inventory(
     member: &Member,
     id: MemberId,
-    query: &Query<'_>,
+    query: &InventoryQuery<'_>,
 ) -> Result<Inventory, ReplicationError> {
     let mut entries = Vec::new();
     for (item, usage) in query.referenced_items {
@@ -67,7 +67,7 @@ async fn has_item(member: &Member, id: MemberId, item: &Item) -> Result<bool, Re
             Ok(key.map(|key| Zeroizing::new(key.text)).is_some())
         }
         Item::Code(owner, manifest_hash) => {
-            quorum::holds_code(member, id, (*owner, *manifest_hash)).await
+            quorum::has_complete_code(member, id, (*owner, *manifest_hash)).await
         }
         Item::Attempt(..) | Item::Output(_) | Item::Log(_) => Ok(false),
     }

@@ -46,7 +46,7 @@ pub(crate) use pull::merge_attempts;
 pub(crate) use quorum::{QuorumOutcome, replicate_code, replicate_key};
 pub(crate) use removal::{DrainOutcome, DrainStatus};
 pub(crate) use repair::{run, serve_repair};
-pub(crate) use report::{affected_jobs, status};
+pub(crate) use report::{affected_jobs, replication_status};
 pub(crate) use source::{Chunk, PinCache, read_chunk};
 pub(crate) use survey::{Row, Survey, survey};
 pub(crate) use uncopied::{uncopied_on_node, uncopied_outputs};
@@ -84,7 +84,7 @@ pub(crate) enum ReplicationError {
     Removed(MemberId),
     /// The coordinator's state is too old to determine which items are needed.
     #[error("coordinator {0} has not caught up with the log")]
-    Behind(MemberId),
+    NotCaughtUp(MemberId),
     /// The coordinators that may have a required item cannot be queried.
     #[error("a majority of the voting coordinators is unreachable")]
     NoQuorum,
@@ -103,7 +103,7 @@ pub(crate) struct Replication {
     /// One lock per item kind, held while an item of that kind is pulled.
     pull_locks: [tokio::sync::Mutex<()>; ItemKind::ALL.len()],
     /// For each item kind whose last repair failed on this coordinator, the error message.
-    problems: Mutex<BTreeMap<ItemKind, String>>,
+    repair_errors: Mutex<BTreeMap<ItemKind, String>>,
     survey_cache: Mutex<survey::SurveyCache>,
     push_locks: quorum::PushLocks,
     status_cache: report::StatusCache,

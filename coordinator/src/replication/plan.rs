@@ -2,7 +2,7 @@
 //! replication plan from the same survey, so they need no further agreement. A `Site` is a
 //! coordinator as a store of copies.
 
-use super::item::{ItemKind, required_copies};
+use super::item::{ItemKind, target_copy_count};
 use super::survey::{InventoryStatus, Row, Site, Sites};
 use std::collections::BTreeSet;
 use yard_common::id::{JobId, MemberId};
@@ -10,7 +10,7 @@ use yard_core::agent::coordinators_by_log_replica_preference;
 
 /// How well an item is replicated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Health {
+pub(super) enum ReplicationHealth {
     Replicated,
     /// The item can be read, but has too few copies.
     UnderReplicated,
@@ -34,27 +34,27 @@ pub(super) fn pull_targets(row: &Row, sites: &Sites, leaving: Option<MemberId>) 
     // An outdated log replica of a running attempt needs no repair: the node is still sending data
     // to that replica.
     let is_being_written =
-        row.item.kind() == ItemKind::Log && row.requirement.is_changing && leaving.is_none();
-    if row.holders.is_empty() || (is_being_written && !row.outdated.is_empty()) {
+        row.item.kind() == ItemKind::Log && row.usage.is_changing && leaving.is_none();
+    if row.holders.is_empty() || (is_being_written && !row.outdated_holders.is_empty()) {
         return Vec::new();
     }
     let is_staying =
         |id: &MemberId| Some(*id) != leaving && sites.get(id).is_some_and(|site| !site.is_leaving);
     let kind = row.item.kind();
-    let target_count = required_copies(kind, &row.requirement).unwrap_or(usize::MAX);
+    let target_count = target_copy_count(kind, &row.usage).unwrap_or(usize::MAX);
     let mut missing_count =
         target_count.saturating_sub(row.holders.iter().filter(|id| is_staying(id)).count());
     if missing_count == 0 {
         return Vec::new();
     }
     let candidates = sites.keys().copied().filter(|id| is_staying(id) && !row.holders.contains(id));
-    let job = row.requirement.jobs.first().copied().unwrap_or(JobId(0));
+    let job = row.usage.jobs.first().copied().unwrap_or(JobId(0));
     let mut targets = Vec::new();
     for id in coordinators_by_log_replica_preference(job, candidates) {
         let Some(site) = sites.get(&id).filter(|_| missing_count > 0) else { break };
         let (should_pull, counts_as_copy) = match site.inventory_status {
             InventoryStatus::Listed => (true, !site.problems.contains_key(kind.name())),
-            InventoryStatus::Legacy => (row.requirement.is_required, leaving.is_none()),
+            InventoryStatus::Legacy => (row.usage.is_required, leaving.is_none()),
             InventoryStatus::Unreachable { is_overdue, .. } => {
                 (false, leaving.is_none() && !is_overdue)
             }
@@ -70,19 +70,22 @@ pub(super) fn pull_targets(row: &Row, sites: &Sites, leaving: Option<MemberId>) 
 }
 
 /// How well an item is replicated on the reachable coordinators.
-pub(super) fn health(row: &Row, sites: &Sites) -> Health {
+pub(super) fn replication_health(row: &Row, sites: &Sites) -> ReplicationHealth {
     if row.holders.is_empty() {
         let are_all_reachable = sites.values().all(Site::is_reachable);
-        return if are_all_reachable { Health::Lost } else { Health::Unavailable };
+        return if are_all_reachable {
+            ReplicationHealth::Lost
+        } else {
+            ReplicationHealth::Unavailable
+        };
     }
     let is_staying = |id: &&MemberId| sites.get(*id).is_some_and(|site| !site.is_leaving);
-    let target_count = required_copies(row.item.kind(), &row.requirement).unwrap_or(usize::MAX);
+    let target_count = target_copy_count(row.item.kind(), &row.usage).unwrap_or(usize::MAX);
     let target_count = target_count.min(sites.keys().filter(is_staying).count());
-    if row.requirement.is_changing || row.holders.iter().filter(is_staying).count() >= target_count
-    {
-        Health::Replicated
+    if row.usage.is_changing || row.holders.iter().filter(is_staying).count() >= target_count {
+        ReplicationHealth::Replicated
     } else {
-        Health::UnderReplicated
+        ReplicationHealth::UnderReplicated
     }
 }
 
@@ -91,26 +94,26 @@ pub(super) struct Departure {
     pub(super) id: MemberId,
     /// Whether it is an unreachable voter. Such a coordinator must be assumed to have every
     /// required item.
-    pub(super) may_have_required: bool,
+    pub(super) may_have_required_items: bool,
     /// The remaining coordinators whose copies count as safe, for example because they have
     /// verified them.
-    pub(super) trusted: BTreeSet<MemberId>,
+    pub(super) trusted_holders: BTreeSet<MemberId>,
 }
 
 /// Whether removing the departing coordinator would lose the last copy of an item.
 pub(super) fn is_last_copy(row: &Row, departure: &Departure) -> bool {
     let may_have_copy = row.holders.contains(&departure.id)
-        || row.unreachable.contains(&departure.id)
-        || (departure.may_have_required && row.requirement.is_required);
+        || row.unreachable_holders.contains(&departure.id)
+        || (departure.may_have_required_items && row.usage.is_required);
     // A damaged copy counts if there is no other, because parts of it are readable.
-    let has_only_damaged_copy = row.holders.is_empty() && row.damaged == [departure.id];
+    let has_only_damaged_copy = row.holders.is_empty() && row.damaged_holders == [departure.id];
     (may_have_copy || has_only_damaged_copy)
-        && !row.holders.iter().any(|id| departure.trusted.contains(id))
+        && !row.holders.iter().any(|id| departure.trusted_holders.contains(id))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::item::{Item, Requirement};
+    use super::super::item::{Item, ItemUsage};
     use super::*;
     use yard_common::id::PrincipalId;
 
@@ -124,13 +127,13 @@ mod tests {
 
     /// The code of a finished job, which needs two copies.
     fn code_row(job: u64, holders: &[u64]) -> Row {
-        let usage = Requirement { jobs: vec![JobId(job)], ..Requirement::default() };
+        let usage = ItemUsage { jobs: vec![JobId(job)], ..ItemUsage::default() };
         Row { holders: ids(holders), ..Row::new(Item::Code(PrincipalId(0), [0; 32]), usage) }
     }
 
     /// A sealing key, which every coordinator needs.
     fn key_row(holders: &[u64]) -> Row {
-        let usage = Requirement { is_required: true, ..Requirement::default() };
+        let usage = ItemUsage { is_required: true, ..ItemUsage::default() };
         Row { holders: ids(holders), ..Row::new(Item::Key(7), usage) }
     }
 
@@ -148,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn one_round_gives_every_item_its_copies_and_no_more() {
+    fn one_repair_round_creates_exactly_the_missing_copies() {
         let member_ids = [1, 3, 4, 6, 7];
         let sites = sites(&member_ids);
         for (job, holder_mask) in
@@ -171,7 +174,7 @@ mod tests {
                 assert!(targets.iter().all(|id| Some(*id) != leaving && !row.holders.contains(id)));
                 row.holders.extend(targets);
                 assert_eq!(pull_targets(&row, &sites, leaving), []);
-                assert_eq!(health(&row, &sites), Health::Replicated);
+                assert_eq!(replication_health(&row, &sites), ReplicationHealth::Replicated);
             }
         }
     }
@@ -225,30 +228,52 @@ mod tests {
     #[test]
     fn health_counts_only_reachable_coordinators_that_stay() {
         let mut sites = sites(&[1, 2, 3]);
-        assert_eq!(health(&code_row(1, &[1]), &self::sites(&[1])), Health::Replicated);
-        assert_eq!(health(&code_row(1, &[1]), &sites), Health::UnderReplicated);
-        assert_eq!(health(&key_row(&[1, 2]), &sites), Health::UnderReplicated);
-        assert_eq!(health(&key_row(&[]), &sites), Health::Lost);
+        assert_eq!(
+            replication_health(&code_row(1, &[1]), &self::sites(&[1])),
+            ReplicationHealth::Replicated
+        );
+        assert_eq!(
+            replication_health(&code_row(1, &[1]), &sites),
+            ReplicationHealth::UnderReplicated
+        );
+        assert_eq!(
+            replication_health(&key_row(&[1, 2]), &sites),
+            ReplicationHealth::UnderReplicated
+        );
+        assert_eq!(replication_health(&key_row(&[]), &sites), ReplicationHealth::Lost);
         sites.insert(MemberId(3), Site { is_leaving: true, ..Site::default() });
-        assert_eq!(health(&key_row(&[1, 2]), &sites), Health::Replicated);
-        assert_eq!(health(&code_row(1, &[1, 3]), &sites), Health::UnderReplicated);
+        assert_eq!(replication_health(&key_row(&[1, 2]), &sites), ReplicationHealth::Replicated);
+        assert_eq!(
+            replication_health(&code_row(1, &[1, 3]), &sites),
+            ReplicationHealth::UnderReplicated
+        );
         sites.insert(MemberId(3), unreachable_site(WITHIN_GRACE));
-        assert_eq!(health(&key_row(&[]), &sites), Health::Unavailable);
+        assert_eq!(replication_health(&key_row(&[]), &sites), ReplicationHealth::Unavailable);
     }
 
     #[test]
-    fn a_copy_is_the_last_one_unless_a_trusted_coordinator_has_its_version() {
+    fn a_copy_is_the_last_one_unless_a_trusted_coordinator_has_the_newest_version() {
         let trusted = [MemberId(2)].into();
-        let mut departure = Departure { id: MemberId(1), may_have_required: false, trusted };
+        let mut departure =
+            Departure { id: MemberId(1), may_have_required_items: false, trusted_holders: trusted };
         assert!(is_last_copy(&code_row(1, &[1]), &departure));
         assert!(is_last_copy(&code_row(1, &[1, 3]), &departure), "3 has not verified its copy");
-        assert!(is_last_copy(&Row { outdated: ids(&[2]), ..code_row(1, &[1]) }, &departure));
-        assert!(is_last_copy(&Row { unreachable: ids(&[1]), ..code_row(1, &[]) }, &departure));
-        assert!(is_last_copy(&Row { damaged: ids(&[1]), ..code_row(1, &[]) }, &departure));
-        assert!(!is_last_copy(&Row { damaged: ids(&[1]), ..code_row(1, &[2]) }, &departure));
+        assert!(is_last_copy(
+            &Row { outdated_holders: ids(&[2]), ..code_row(1, &[1]) },
+            &departure
+        ));
+        assert!(is_last_copy(
+            &Row { unreachable_holders: ids(&[1]), ..code_row(1, &[]) },
+            &departure
+        ));
+        assert!(is_last_copy(&Row { damaged_holders: ids(&[1]), ..code_row(1, &[]) }, &departure));
+        assert!(!is_last_copy(
+            &Row { damaged_holders: ids(&[1]), ..code_row(1, &[2]) },
+            &departure
+        ));
         assert!(!is_last_copy(&code_row(1, &[1, 2]), &departure));
         assert!(!is_last_copy(&key_row(&[]), &departure), "it is lost already");
-        departure.may_have_required = true;
+        departure.may_have_required_items = true;
         assert!(is_last_copy(&key_row(&[]), &departure));
         assert!(!is_last_copy(&key_row(&[2]), &departure));
     }

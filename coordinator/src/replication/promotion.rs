@@ -73,8 +73,9 @@ impl PromotionChecks {
         let cancel = CancellationToken::new();
         let (result_tx, result_rx) = oneshot::channel();
         tokio::spawn(cancel.clone().run_until_cancelled_owned(async move {
-            let result =
-                repair_required_items(&member, id).await.map_err(|error| error.to_string());
+            let result = make_learner_pull_required_items(&member, id)
+                .await
+                .map_err(|error| error.to_string());
             let _ = result_tx.send((result, Instant::now()));
         }));
         self.checks.insert(id, Check::Running { result_rx, _cancel: cancel.drop_guard() });
@@ -82,7 +83,10 @@ impl PromotionChecks {
     }
 }
 
-async fn repair_required_items(member: &Arc<Member>, id: MemberId) -> Result<(), ReplicationError> {
+async fn make_learner_pull_required_items(
+    member: &Arc<Member>,
+    id: MemberId,
+) -> Result<(), ReplicationError> {
     let request = RepairRequest { required_only: true, ..RepairRequest::default() };
     let problem = request_repair(member, id, request).await?.problem;
     if problem.is_empty() { Ok(()) } else { Err(ReplicationError::Message(problem)) }

@@ -10,8 +10,8 @@ use super::item::{EVACUATED_VERSION, Item, ItemKind};
 use super::source::{self, ArchiveHeader, ArchiveReader, PinCache, coordinator_address};
 use super::survey::{InventoryStatus, Row, Survey};
 use crate::bundles::{CopyLabel, TreeId};
-use crate::limits::REPAIR_CALL_FAILURES_MAX;
-use crate::log_replicas::{Piece, StreamId};
+use crate::limits::REPLICATION_CALL_FAILURES_MAX;
+use crate::log_replicas::{ReplicaPiece, StreamId};
 use crate::member::Member;
 use crate::member::attempts::AllocationEntry;
 use crate::peers::PeerError;
@@ -22,7 +22,7 @@ use yard_common::id::{AllocationId, MemberId};
 
 /// The coordinators that one repair pulls from: their failures, and data fetched from them.
 #[derive(Default)]
-pub(super) struct SourceState {
+pub(super) struct PullSources {
     /// The records that protect the sources' evacuated copies from eviction.
     pins: PinCache,
     /// The coordinators whose attempt records were merged.
@@ -32,9 +32,11 @@ pub(super) struct SourceState {
     consecutive_failures: BTreeMap<MemberId, usize>,
 }
 
-impl SourceState {
+impl PullSources {
     fn is_down(&self, id: MemberId) -> bool {
-        self.consecutive_failures.get(&id).is_some_and(|count| *count >= REPAIR_CALL_FAILURES_MAX)
+        self.consecutive_failures
+            .get(&id)
+            .is_some_and(|count| *count >= REPLICATION_CALL_FAILURES_MAX)
     }
 
     fn record_outcome(&mut self, id: MemberId, outcome: &Result<(), ReplicationError>) {
@@ -48,7 +50,7 @@ pub(super) async fn pull_item(
     member: &Member,
     survey: &Survey,
     row: &Row,
-    sources: &mut SourceState,
+    sources: &mut PullSources,
 ) -> Result<(), ReplicationError> {
     let _pull_lock = member.replication.pull_locks[row.item.kind() as usize].lock().await;
     let mut outcome = Ok(());
@@ -63,8 +65,7 @@ pub(super) async fn pull_item(
             }
             Item::Attempt(_, id) => pull_attempt(member, holder, (*id, row.version), sources).await,
             Item::Code(owner, manifest_hash) => {
-                let last_used_wall_ms =
-                    (!row.requirement.is_required).then_some(row.last_used_wall_ms);
+                let last_used_wall_ms = (!row.usage.is_required).then_some(row.last_used_wall_ms);
                 pull_code(member, holder, (*owner, *manifest_hash), last_used_wall_ms).await
             }
             Item::Output(label) => {
@@ -202,7 +203,7 @@ async fn pull_log(
             return Err(ReplicationError::NoCopy(from));
         }
         offset = chunk.offset.saturating_add(chunk.data.len() as u64);
-        let piece = Piece { stream, offset: chunk.offset, data: chunk.data };
+        let piece = ReplicaPiece { stream, offset: chunk.offset, data: chunk.data };
         if !member.log_replicas.store_from_peer(piece, row.last_used_wall_ms).await {
             return Err(io::Error::other("the disk for log copies is full or has failed").into());
         }
@@ -220,7 +221,7 @@ async fn pull_attempt(
     member: &Member,
     from: MemberId,
     (id, version): (AllocationId, u64),
-    sources: &mut SourceState,
+    sources: &mut PullSources,
 ) -> Result<(), ReplicationError> {
     let local_version = member
         .attempts
@@ -291,16 +292,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_consecutive_failed_calls_rule_out_a_source() {
-        let mut sources = SourceState::default();
+    fn source_is_down_only_after_consecutive_failed_calls() {
+        let mut sources = PullSources::default();
         let id = MemberId(2);
         let timed_out = Err(ReplicationError::Peer(id, PeerError::Timeout));
         for outcome in [Ok(()), Err(ReplicationError::NoCopy(id))] {
-            (1..REPAIR_CALL_FAILURES_MAX).for_each(|_| sources.record_outcome(id, &timed_out));
+            (1..REPLICATION_CALL_FAILURES_MAX).for_each(|_| sources.record_outcome(id, &timed_out));
             sources.record_outcome(id, &outcome);
             assert!(!sources.is_down(id));
         }
-        (0..REPAIR_CALL_FAILURES_MAX).for_each(|_| sources.record_outcome(id, &timed_out));
+        (0..REPLICATION_CALL_FAILURES_MAX).for_each(|_| sources.record_outcome(id, &timed_out));
         assert!(sources.is_down(id) && !sources.is_down(MemberId(3)));
     }
 }

@@ -47,7 +47,7 @@ impl PushLocks {
 }
 
 /// The outcome of pushes that did not reach a majority.
-struct Minority {
+struct MajorityNotReached {
     holders: BTreeSet<MemberId>,
     last_error: String,
 }
@@ -59,8 +59,9 @@ pub(crate) async fn replicate_code(
 ) -> Result<QuorumOutcome, BundleError> {
     let (owner, manifest_hash) = tree_id;
     let item = Item::Code(owner, manifest_hash);
-    let is_stored_locally = member.code_bundles.touch_and_read_list(tree_id).await?.is_some();
-    let Err(Minority { holders, last_error }) = push_to_all(member, &item, is_stored_locally).await
+    let is_stored_locally = member.code_bundles.touch_and_read_file_list(tree_id).await?.is_some();
+    let Err(MajorityNotReached { holders, last_error }) =
+        push_to_all(member, &item, is_stored_locally).await
     else {
         return Ok(QuorumOutcome::OnMajority);
     };
@@ -97,7 +98,7 @@ async fn push_to_all(
     member: &Arc<Member>,
     item: &Item,
     is_stored_locally: bool,
-) -> Result<(), Minority> {
+) -> Result<(), MajorityNotReached> {
     let (_, state) = member.raft.state();
     let mut holders: BTreeSet<MemberId> =
         is_stored_locally.then_some(member.id).into_iter().collect();
@@ -114,7 +115,7 @@ async fn push_to_all(
             Some((id, Ok(true))) => drop(holders.insert(id)),
             Some((_, Ok(false))) => {}
             Some((_, Err(error))) => last_error = error.to_string(),
-            None => return Err(Minority { holders, last_error }),
+            None => return Err(MajorityNotReached { holders, last_error }),
         }
     }
     // Do not wait for the remaining pushes. If one fails, a later repair (replication pass) adds
@@ -149,13 +150,13 @@ pub(super) async fn push(
 
 /// Whether coordinator `id` has all files of a code bundle. If so, the call also protects them from
 /// eviction there for at least an hour.
-pub(super) async fn holds_code(
+pub(super) async fn has_complete_code(
     member: &Member,
     id: MemberId,
     tree_id: TreeId,
 ) -> Result<bool, ReplicationError> {
     let no_file_list = Bytes::new();
-    let request = hold_request(tree_id, no_file_list);
+    let request = missing_files_request(tree_id, no_file_list);
     let response =
         member.peers.query_missing_code(id, &coordinator_address(member, id)?, request).await;
     Ok(response.map_err(|error| ReplicationError::Peer(id, error))?.is_whole)
@@ -163,7 +164,7 @@ pub(super) async fn holds_code(
 
 /// A request for the positions of the files in `file_list` that a coordinator lacks. With an empty
 /// list, the response only says whether the coordinator has the whole bundle.
-fn hold_request((owner, manifest_hash): TreeId, file_list: Bytes) -> HoldTreeRequest {
+fn missing_files_request((owner, manifest_hash): TreeId, file_list: Bytes) -> HoldTreeRequest {
     HoldTreeRequest { owner_id: owner.0, tree: manifest_hash.to_vec().into(), list: file_list }
 }
 
@@ -173,20 +174,20 @@ async fn push_code(
     tree_id: TreeId,
 ) -> Result<bool, ReplicationError> {
     // Check before taking the lock, so that pushes to an unreachable coordinator do not queue up.
-    if holds_code(member, to, tree_id).await? {
+    if has_complete_code(member, to, tree_id).await? {
         return Ok(true);
     }
     let (owner, _) = tree_id;
     let push_lock = member.replication.push_locks.get_or_create(to, owner);
     let _guard = push_lock.lock().await;
-    let Some(file_list) = member.code_bundles.touch_and_read_list(tree_id).await? else {
+    let Some(file_list) = member.code_bundles.touch_and_read_file_list(tree_id).await? else {
         return Ok(false);
     };
     let address = coordinator_address(member, to)?;
     let peer_error = |error| ReplicationError::Peer(to, error);
     let response = member
         .peers
-        .query_missing_code(to, &address, hold_request(tree_id, file_list.clone()))
+        .query_missing_code(to, &address, missing_files_request(tree_id, file_list.clone()))
         .await;
     let response = response.map_err(peer_error)?;
     if response.is_whole {

@@ -82,8 +82,8 @@ async fn request_copies(
     }
     let survey = survey(member).await?;
     // If the survey is incomplete, a coordinator may have the copies that seem to be missing.
-    let is_survey_complete =
-        survey.unreachable().next().is_none() && survey.legacy_coordinators().next().is_none();
+    let is_survey_complete = survey.unreachable_coordinators().next().is_none()
+        && survey.legacy_coordinators().next().is_none();
     let scope =
         UncopiedScope { node: None, includes_logs: !nodes_unqueried_since_restore.is_empty() };
     let mut uncopied_by_node = find_candidates(member, &survey, scope).await?;

@@ -5,7 +5,7 @@
 use super::item::ItemKind;
 use super::plan::{Departure, is_last_copy, pull_targets};
 use super::repair::{SURVEY_PAUSE_FACTOR, request_repair};
-use super::report::affected_by_rows;
+use super::report::affected_data_of_rows;
 use super::survey::{Row, Survey, survey};
 use super::{ReplicationError, lock};
 use crate::member::Member;
@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::DropGuard;
 use yard_common::id::MemberId;
 use yard_present::text::count;
-use yard_present::view::replication::affected_text;
+use yard_present::view::replication::describe_affected_secrets_and_jobs;
 use yard_proto::internal::RepairRequest;
 
 /// The maximum number of rounds in one drain. In each round, all remaining coordinators pull their
@@ -46,7 +46,7 @@ pub(crate) struct Removal {
 struct Drain {
     leaving: MemberId,
     last_polled_at: Instant,
-    progress: Arc<Mutex<Progress>>,
+    remaining_copies: Arc<Mutex<RemainingCopies>>,
     /// Receives the outcome, and the time at which the drain finished.
     outcome_rx: oneshot::Receiver<(Result<DrainOutcome, ReplicationError>, Instant)>,
     _cancel: DropGuard,
@@ -54,8 +54,8 @@ struct Drain {
 
 /// The copies that the remaining coordinators have yet to pull.
 #[derive(Clone, Copy, Default)]
-struct Progress {
-    items: u64,
+struct RemainingCopies {
+    item_count: u64,
     bytes: u64,
 }
 
@@ -63,9 +63,9 @@ struct Progress {
 pub(crate) enum DrainStatus {
     /// The drain is in progress. The fields are the number and total size of the copies that remain
     /// to be made.
-    Moving { items: u64, bytes: u64 },
+    InProgress { items: u64, bytes: u64 },
     /// Another coordinator is being drained.
-    Busy(MemberId),
+    OtherDrainInProgress(MemberId),
     /// The drain has finished: every item that can be moved was moved.
     Done(DrainOutcome),
 }
@@ -88,7 +88,7 @@ impl Removal {
     ) -> Result<DrainStatus, ReplicationError> {
         if let Some(other_drain) = self.drain.as_ref().filter(|drain| drain.leaving != leaving) {
             if other_drain.last_polled_at.elapsed() < STALE_AFTER {
-                return Ok(DrainStatus::Busy(other_drain.leaving));
+                return Ok(DrainStatus::OtherDrainInProgress(other_drain.leaving));
             }
             self.drain = None;
         }
@@ -96,8 +96,8 @@ impl Removal {
             let drain = self.drain.get_or_insert_with(|| Drain::start(member, leaving));
             let Ok(outcome) = timeout(PROGRESS_INTERVAL, &mut drain.outcome_rx).await else {
                 drain.last_polled_at = Instant::now();
-                let Progress { items, bytes } = *lock(&drain.progress);
-                return Ok(DrainStatus::Moving { items, bytes });
+                let RemainingCopies { item_count: items, bytes } = *lock(&drain.remaining_copies);
+                return Ok(DrainStatus::InProgress { items, bytes });
             };
             self.drain = None;
             match outcome {
@@ -118,7 +118,7 @@ impl Removal {
 impl Drain {
     fn start(member: &Arc<Member>, leaving: MemberId) -> Drain {
         let cancel = member.stop.child_token();
-        let remaining = Arc::<Mutex<Progress>>::default();
+        let remaining = Arc::<Mutex<RemainingCopies>>::default();
         let (outcome_tx, outcome_rx) = oneshot::channel();
         let member = Arc::clone(member);
         let shared_remaining = Arc::clone(&remaining);
@@ -129,7 +129,7 @@ impl Drain {
         Drain {
             leaving,
             last_polled_at: Instant::now(),
-            progress: remaining,
+            remaining_copies: remaining,
             outcome_rx,
             _cancel: cancel.drop_guard(),
         }
@@ -139,14 +139,17 @@ impl Drain {
 async fn run_drain(
     member: &Arc<Member>,
     leaving: MemberId,
-    remaining: &Mutex<Progress>,
+    remaining: &Mutex<RemainingCopies>,
 ) -> Result<DrainOutcome, ReplicationError> {
     let mut current_survey = survey_including_leaving(member, leaving).await?;
-    if !is_reachable(&current_survey, leaving) {
+    if !has_answered_survey(&current_survey, leaving) {
         // Nothing can be moved from an unreachable coordinator, so skip the rounds: they would only
         // delay its replacement.
-        let departure =
-            departure(&current_survey, leaving, remaining_coordinators(&current_survey, leaving));
+        let departure = describe_departure(
+            &current_survey,
+            leaving,
+            remaining_coordinators(&current_survey, leaving),
+        );
         let lost_rows: Vec<&Row> =
             current_survey.rows.iter().filter(|row| is_last_copy(row, &departure)).collect();
         return Ok(build_outcome(member, &current_survey, leaving, &lost_rows, BTreeMap::new()));
@@ -158,7 +161,7 @@ async fn run_drain(
         let repairs = repair_all(member, &current_survey, leaving, &mut verified_coordinators);
         let problems = tokio::select! {
             problems = repairs => problems,
-            () = track_progress(member, leaving, remaining) => BTreeMap::new(),
+            () = track_remaining_copies(member, leaving, remaining) => BTreeMap::new(),
         };
         let previous_survey = std::mem::replace(
             &mut current_survey,
@@ -168,18 +171,19 @@ async fn run_drain(
             .intersection(&verified_coordinators)
             .copied()
             .collect();
-        let departure = departure(&current_survey, leaving, trusted_holders);
+        let departure = describe_departure(&current_survey, leaving, trusted_holders);
         let mut lost_rows: Vec<&Row> =
             current_survey.rows.iter().filter(|row| is_last_copy(row, &departure)).collect();
         if round == ROUNDS_MAX
-            || (lost_rows.is_empty() && remaining_copies(&current_survey, leaving).items == 0)
+            || (lost_rows.is_empty() && remaining_copies(&current_survey, leaving).item_count == 0)
         {
             // An item that appeared or grew during this round does not count as lost: its node is
             // still sending it to a second coordinator.
             lost_rows.retain(|row| {
                 let previous_row = previous_survey.row(&row.item);
                 previous_row.is_some_and(|previous_row| {
-                    previous_row.version >= row.version || !previous_row.unreachable.is_empty()
+                    previous_row.version >= row.version
+                        || !previous_row.unreachable_holders.is_empty()
                 })
             });
             return Ok(build_outcome(member, &current_survey, leaving, &lost_rows, problems));
@@ -197,8 +201,8 @@ async fn survey_including_leaving(
     let deadline = Instant::now() + INVENTORY_TIMEOUT;
     loop {
         let survey = survey(member).await?;
-        if is_reachable(&survey, leaving)
-            || !is_alive(member, leaving)
+        if has_answered_survey(&survey, leaving)
+            || !answers_heartbeats(member, leaving)
             || Instant::now() >= deadline
         {
             return Ok(survey);
@@ -238,7 +242,11 @@ async fn repair_all(
 }
 
 /// Updates `remaining` periodically. Never returns; drop the future to stop it.
-async fn track_progress(member: &Arc<Member>, leaving: MemberId, remaining: &Mutex<Progress>) {
+async fn track_remaining_copies(
+    member: &Arc<Member>,
+    leaving: MemberId,
+    remaining: &Mutex<RemainingCopies>,
+) {
     let mut delay = PROGRESS_INTERVAL;
     loop {
         sleep(delay).await;
@@ -250,23 +258,23 @@ async fn track_progress(member: &Arc<Member>, leaving: MemberId, remaining: &Mut
     }
 }
 
-fn remaining_copies(survey: &Survey, leaving: MemberId) -> Progress {
-    let mut remaining = Progress::default();
-    for row in survey.rows.iter().filter(|row| !row.requirement.is_changing) {
+fn remaining_copies(survey: &Survey, leaving: MemberId) -> RemainingCopies {
+    let mut remaining = RemainingCopies::default();
+    for row in survey.rows.iter().filter(|row| !row.usage.is_changing) {
         let copy_count = pull_targets(row, &survey.sites, Some(leaving)).len() as u64;
-        remaining.items += copy_count;
-        remaining.bytes = remaining.bytes.saturating_add(row.bytes.saturating_mul(copy_count));
+        remaining.item_count += copy_count;
+        remaining.bytes = remaining.bytes.saturating_add(row.size_bytes.saturating_mul(copy_count));
     }
     remaining
 }
 
 /// Whether a coordinator answers the leader's heartbeats.
-fn is_alive(member: &Member, id: MemberId) -> bool {
-    member.raft.leader_view().is_some_and(|view| view.membership.responsive.contains(&id))
+fn answers_heartbeats(member: &Member, id: MemberId) -> bool {
+    member.raft.leader_view().is_some_and(|view| view.membership.responsive_members.contains(&id))
 }
 
 /// Whether a coordinator has responded to the survey.
-fn is_reachable(survey: &Survey, id: MemberId) -> bool {
+fn has_answered_survey(survey: &Survey, id: MemberId) -> bool {
     survey.sites.get(&id).is_some_and(|site| site.is_reachable())
 }
 
@@ -276,9 +284,10 @@ fn remaining_coordinators(survey: &Survey, leaving: MemberId) -> BTreeSet<Member
     others.filter(|(_, site)| site.is_reachable() && !site.is_leaving).map(|(id, _)| *id).collect()
 }
 
-fn departure(survey: &Survey, id: MemberId, trusted: BTreeSet<MemberId>) -> Departure {
-    let may_have_required = !is_reachable(survey, id) && survey.state.membership.is_voter(id);
-    Departure { id, may_have_required, trusted }
+fn describe_departure(survey: &Survey, id: MemberId, trusted: BTreeSet<MemberId>) -> Departure {
+    let may_have_required =
+        !has_answered_survey(survey, id) && survey.state.membership.is_voter(id);
+    Departure { id, may_have_required_items: may_have_required, trusted_holders: trusted }
 }
 
 fn build_outcome(
@@ -294,10 +303,10 @@ fn build_outcome(
             lost_rows.iter().copied().filter(|row| row.item.kind() == kind).collect();
         if !rows.is_empty() {
             let item_count_text = count(rows.len() as u64, kind.noun());
-            let affected_data = affected_by_rows(&rows);
+            let affected_data = affected_data_of_rows(&rows);
             outcome.losses.push(format!(
                 "the last copy of {item_count_text} ({})",
-                affected_text(&affected_data)
+                describe_affected_secrets_and_jobs(&affected_data)
             ));
         }
     }
@@ -305,7 +314,8 @@ fn build_outcome(
     let excess_logs: Vec<&Row> =
         survey.excess_logs.iter().filter(|row| row.holders == [leaving]).collect();
     if !excess_logs.is_empty() {
-        let affected_names = affected_text(&affected_by_rows(&excess_logs));
+        let affected_names =
+            describe_affected_secrets_and_jobs(&affected_data_of_rows(&excess_logs));
         warnings.push(format!(
             "the oldest log copies exceed the limits, and are not moved ({affected_names})"
         ));
@@ -323,10 +333,10 @@ fn build_outcome(
             ));
         }
     }
-    for (id, reason) in survey.unreachable() {
+    for (id, reason) in survey.unreachable_coordinators() {
         if id != leaving {
             warnings.push(format!("coordinator {id} is unreachable"));
-        } else if is_alive(member, id) {
+        } else if answers_heartbeats(member, id) {
             outcome.losses.push(format!("any data that only coordinator {id} has: {reason}"));
         } else {
             warnings.push(format!(

@@ -4,12 +4,12 @@
 use super::inventory::wait_for_applied_index;
 use super::item::{Item, ItemKind, code_of_unfinished_jobs, scan_referenced_items, serving_nodes};
 use super::plan::pull_targets;
-use super::pull::SourceState;
+use super::pull::PullSources;
 use super::source::coordinator_address;
-use super::survey::{Row, Scope, Survey, survey, survey_within};
+use super::survey::{Row, Scope, Survey, survey, survey_with_timeout};
 use super::{ReplicationError, lock, pull, quorum, recopy};
 use crate::env::run_blocking;
-use crate::limits::REPAIR_FAILURES_MAX;
+use crate::limits::REPLICATION_ITEM_FAILURES_MAX;
 use crate::member::Member;
 use futures_util::future::{join, join_all, join3};
 use std::collections::{BTreeMap, BTreeSet};
@@ -78,7 +78,7 @@ async fn repair_on_changes(member: &Arc<Member>) {
     let mut should_wake_others = true;
     loop {
         let membership_index = member.raft.membership_index();
-        let is_complete = repair_in_background(member, should_wake_others).await;
+        let is_complete = run_background_repair(member, should_wake_others).await;
         let delay = if is_complete {
             backoff = RETRY_BACKOFF;
             Duration::from_millis(REPAIR_INTERVAL_MS)
@@ -111,9 +111,9 @@ async fn repair_on_changes(member: &Arc<Member>) {
 
 /// Runs one survey and repair. Returns false if the repair failed or a coordinator was unreachable,
 /// so that it should soon be repeated.
-async fn repair_in_background(member: &Arc<Member>, should_wake_others: bool) -> bool {
+async fn run_background_repair(member: &Arc<Member>, should_wake_others: bool) -> bool {
     if member.raft.peers().len() < 2 {
-        lock(&member.replication.problems).clear();
+        lock(&member.replication.repair_errors).clear();
         return true;
     }
     let started_at = Instant::now();
@@ -133,7 +133,7 @@ async fn repair_in_background(member: &Arc<Member>, should_wake_others: bool) ->
     let leaving = None;
     let (pull_result, ()) =
         join(pull_assigned_items(member, &survey, leaving), wake_if_requested).await;
-    let is_complete = pull_result.is_ok() && survey.unreachable().next().is_none();
+    let is_complete = pull_result.is_ok() && survey.unreachable_coordinators().next().is_none();
     drop(survey);
     sleep(pause.min(Duration::from_millis(REPAIR_INTERVAL_MS))).await;
     is_complete
@@ -142,7 +142,7 @@ async fn repair_in_background(member: &Arc<Member>, should_wake_others: bool) ->
 /// Starts a repair on each other coordinator that has copies to pull.
 async fn wake_others(member: &Arc<Member>, survey: &Survey) {
     let mut target_ids = BTreeSet::new();
-    for row in survey.rows.iter().filter(|row| !row.requirement.is_changing) {
+    for row in survey.rows.iter().filter(|row| !row.usage.is_changing) {
         target_ids.extend(pull_targets(row, &survey.sites, None));
     }
     target_ids.remove(&member.id);
@@ -161,12 +161,13 @@ async fn pull_assigned_items(
     survey: &Survey,
     leaving: Option<MemberId>,
 ) -> Result<(), ReplicationError> {
-    let pulls_by_kind = ItemKind::ALL.map(|kind| pull_kind(member, survey, leaving, kind));
+    let pulls_by_kind =
+        ItemKind::ALL.map(|kind| pull_assigned_items_of_kind(member, survey, leaving, kind));
     let (results, ()) = join(join_all(pulls_by_kind), pull::pull_node_names(member, survey)).await;
     results.into_iter().collect()
 }
 
-async fn pull_kind(
+async fn pull_assigned_items_of_kind(
     member: &Member,
     survey: &Survey,
     leaving: Option<MemberId>,
@@ -183,16 +184,16 @@ async fn pull_kind(
     // only the leaving coordinator has.
     assigned_rows.sort_by_key(|row| {
         let has_other_copy = row.holders.iter().any(|id| Some(*id) != leaving);
-        (!row.requirement.is_required, has_other_copy)
+        (!row.usage.is_required, has_other_copy)
     });
-    let mut sources = SourceState::default();
+    let mut sources = PullSources::default();
     let mut pulled_count = 0;
     let mut first_error = None;
     // Count failures per owner, so that one user's full quota does not block the items of others.
     let mut failures_by_owner: BTreeMap<_, usize> = BTreeMap::new();
     for row in assigned_rows {
-        let consecutive_failures = failures_by_owner.entry(row.requirement.owner).or_default();
-        if *consecutive_failures >= REPAIR_FAILURES_MAX {
+        let consecutive_failures = failures_by_owner.entry(row.usage.owner).or_default();
+        if *consecutive_failures >= REPLICATION_ITEM_FAILURES_MAX {
             continue;
         }
         match pull::pull_item(member, survey, row, &mut sources).await {
@@ -209,7 +210,7 @@ async fn pull_kind(
     if pulled_count > 0 {
         tracing::info!(kind = kind.name(), items = pulled_count, "replicated stored data");
     }
-    let mut problems = lock(&member.replication.problems);
+    let mut problems = lock(&member.replication.repair_errors);
     let Some(error) = first_error else {
         problems.remove(&kind);
         return Ok(());
@@ -232,7 +233,11 @@ pub(super) async fn request_repair(
     if id == member.id {
         return Ok(serve_repair(member, request).await);
     }
-    match member.peers.request_repair(id, &coordinator_address(member, id)?, request).await {
+    match member
+        .peers
+        .request_pull_of_missing_items(id, &coordinator_address(member, id)?, request)
+        .await
+    {
         Err(error) if error.is_unimplemented() => {
             let problem =
                 push_required_items(member, id).await.err().map(|error| error.to_string());
@@ -257,7 +262,9 @@ pub(crate) async fn serve_repair(member: &Arc<Member>, request: RepairRequest) -
     let mut response = RepairResponse::default();
     if request.in_background {
         member.replication.repair_requested.notify_one();
-    } else if let Err(error) = repair(member, &request, &mut response.is_verified).await {
+    } else if let Err(error) =
+        run_requested_repair(member, &request, &mut response.is_verified).await
+    {
         response.problem = error.to_string();
     }
     response
@@ -265,7 +272,7 @@ pub(crate) async fn serve_repair(member: &Arc<Member>, request: RepairRequest) -
 
 /// Runs a requested repair. Sets `is_verified` once the local copies are verified, even if a later
 /// step fails.
-async fn repair(
+async fn run_requested_repair(
     member: &Arc<Member>,
     request: &RepairRequest,
     is_verified: &mut bool,
@@ -273,18 +280,18 @@ async fn repair(
     wait_for_applied_index(member, LogIndex(request.applied_index)).await?;
     let leaving = (request.leaving_member_id != 0).then_some(MemberId(request.leaving_member_id));
     let scope = if request.required_only { Scope::Required } else { Scope::All };
-    let mut survey = survey_within(member, scope, member.timeouts.leader_search()).await?;
+    let mut survey = survey_with_timeout(member, scope, member.timeouts.leader_request()).await?;
     if let Some(leaving) = leaving.filter(|_| request.verify) {
         crate::history::pull(member.as_ref(), leaving).await.map_err(ReplicationError::Message)?;
         let is_intact = verify_shared_copies(member, &survey, leaving).await?;
         *is_verified = true;
         if !is_intact {
-            survey = survey_within(member, scope, member.timeouts.leader_search()).await?;
+            survey = survey_with_timeout(member, scope, member.timeouts.leader_request()).await?;
         }
     }
     // Fail if the local inventory could not be listed. The plan would then assign nothing to this
     // coordinator, although it may lack every item.
-    if let Some((_, reason)) = survey.unreachable().find(|(id, _)| *id == member.id) {
+    if let Some((_, reason)) = survey.unreachable_coordinators().find(|(id, _)| *id == member.id) {
         return Err(ReplicationError::Message(reason.into()));
     }
     pull_assigned_items(member, &survey, leaving).await?;
@@ -292,7 +299,7 @@ async fn repair(
     // majority has responded without it.
     let has_responded = |id| survey.sites.get(&id).is_some_and(|site| site.is_reachable());
     let is_required_item_missing =
-        survey.rows.iter().any(|row| row.requirement.is_required && row.holders.is_empty());
+        survey.rows.iter().any(|row| row.usage.is_required && row.holders.is_empty());
     if is_required_item_missing && !survey.state.membership.is_majority(has_responded) {
         Err(ReplicationError::NoQuorum)
     } else {

@@ -3,9 +3,9 @@
 
 use super::inventory::HISTORY_PROBLEM_PREFIX;
 use super::item::ItemKind;
-use super::plan::{Health, health};
+use super::plan::{ReplicationHealth, replication_health};
 use super::repair::SURVEY_PAUSE_FACTOR;
-use super::survey::{InventoryStatus, Row, Scope, Site, Survey, survey_within};
+use super::survey::{InventoryStatus, Row, Scope, Site, Survey, survey_with_timeout};
 use super::{ReplicationError, uncopied};
 use crate::env::run_blocking;
 use crate::limits::AFFECTED_NAMES_MAX;
@@ -29,7 +29,7 @@ const CACHE_LIFETIME_MAX: Duration = Duration::from_secs(30);
 pub(super) struct StatusCache(tokio::sync::Mutex<Option<(Instant, v1::ReplicationStatusResponse)>>);
 
 /// Reports how well the stored data is replicated.
-pub(crate) async fn status(
+pub(crate) async fn replication_status(
     member: &Arc<Member>,
 ) -> Result<v1::ReplicationStatusResponse, ReplicationError> {
     let requested_at = Instant::now();
@@ -38,10 +38,10 @@ pub(crate) async fn status(
         return Ok(status.clone());
     }
     let started_at = Instant::now();
-    let survey = survey_within(member, Scope::All, member.timeouts.quick_request()).await?;
+    let survey = survey_with_timeout(member, Scope::All, member.timeouts.quick_request()).await?;
     let is_large = survey.rows.len() >= CACHED_ROWS_MIN;
     let uncopied_jobs = uncopied::jobs_likely_uncopied(member, &survey).await?;
-    let summarize = move || Ok::<_, ReplicationError>(summary(&survey, &uncopied_jobs));
+    let summarize = move || Ok::<_, ReplicationError>(summarize_survey(&survey, &uncopied_jobs));
     let status = run_blocking(&*member.env, summarize).await?;
     let cache_lifetime =
         if is_large { started_at.elapsed() * SURVEY_PAUSE_FACTOR } else { Duration::ZERO };
@@ -49,7 +49,10 @@ pub(crate) async fn status(
     Ok(status)
 }
 
-fn summary(survey: &Survey, uncopied_jobs: &BTreeSet<JobId>) -> v1::ReplicationStatusResponse {
+fn summarize_survey(
+    survey: &Survey,
+    uncopied_jobs: &BTreeSet<JobId>,
+) -> v1::ReplicationStatusResponse {
     let summarize_kind = |kind: ItemKind| {
         let mut item_count = 0;
         let mut under_replicated_rows = vec![];
@@ -57,20 +60,20 @@ fn summary(survey: &Survey, uncopied_jobs: &BTreeSet<JobId>) -> v1::ReplicationS
         let mut lost_rows = vec![];
         for row in survey.rows.iter().filter(|row| row.item.kind() == kind) {
             item_count += 1;
-            match health(row, &survey.sites) {
-                Health::Replicated => {}
-                Health::UnderReplicated => under_replicated_rows.push(row),
-                Health::Unavailable => unavailable_rows.push(row),
-                Health::Lost => lost_rows.push(row),
+            match replication_health(row, &survey.sites) {
+                ReplicationHealth::Replicated => {}
+                ReplicationHealth::UnderReplicated => under_replicated_rows.push(row),
+                ReplicationHealth::Unavailable => unavailable_rows.push(row),
+                ReplicationHealth::Lost => lost_rows.push(row),
             }
         }
         v1::StoredKind {
             name: kind.name().into(),
             noun: kind.noun().into(),
             items: item_count,
-            under_replicated: Some(affected_by_rows(&under_replicated_rows)),
-            unavailable: Some(affected_by_rows(&unavailable_rows)),
-            lost: Some(affected_by_rows(&lost_rows)),
+            under_replicated: Some(affected_data_of_rows(&under_replicated_rows)),
+            unavailable: Some(affected_data_of_rows(&unavailable_rows)),
+            lost: Some(affected_data_of_rows(&lost_rows)),
         }
     };
     let members = survey.sites.iter().map(|(id, site)| coordinator_summary(survey, *id, site));
@@ -84,7 +87,7 @@ fn summary(survey: &Survey, uncopied_jobs: &BTreeSet<JobId>) -> v1::ReplicationS
 
 fn coordinator_summary(survey: &Survey, id: MemberId, site: &Site) -> v1::MemberStorage {
     let is_missing = |row: &&Row| {
-        let is_required_and_available = row.requirement.is_required && !row.holders.is_empty();
+        let is_required_and_available = row.usage.is_required && !row.holders.is_empty();
         is_required_and_available && site.is_reachable() && !row.holders.contains(&id)
     };
     let missing_rows: Vec<&Row> = survey.rows.iter().filter(is_missing).collect();
@@ -97,7 +100,7 @@ fn coordinator_summary(survey: &Survey, id: MemberId, site: &Site) -> v1::Member
             InventoryStatus::Listed | InventoryStatus::Legacy => String::new(),
         },
         is_partly_listed: site.inventory_status == InventoryStatus::Legacy,
-        lacks_required: Some(affected_by_rows(&missing_rows)),
+        lacks_required: Some(affected_data_of_rows(&missing_rows)),
         problems: site.problems.values().cloned().collect(),
         history_problems: history_problems.map(|(_, problem)| problem.clone()).collect(),
     }
@@ -114,10 +117,9 @@ pub(crate) fn affected_jobs(jobs: &BTreeSet<JobId>) -> v1::AffectedData {
 
 /// Counts the items in `rows`, and the jobs and secrets that depend on them. Lists the first
 /// [`AFFECTED_NAMES_MAX`] jobs and secrets.
-pub(super) fn affected_by_rows(rows: &[&Row]) -> v1::AffectedData {
-    let jobs: BTreeSet<u64> =
-        rows.iter().flat_map(|row| &row.requirement.jobs).map(|id| id.0).collect();
-    let secrets: BTreeSet<&String> = rows.iter().flat_map(|row| &row.requirement.secrets).collect();
+pub(super) fn affected_data_of_rows(rows: &[&Row]) -> v1::AffectedData {
+    let jobs: BTreeSet<u64> = rows.iter().flat_map(|row| &row.usage.jobs).map(|id| id.0).collect();
+    let secrets: BTreeSet<&String> = rows.iter().flat_map(|row| &row.usage.secrets).collect();
     v1::AffectedData {
         items: rows.len() as u64,
         jobs: jobs.len() as u64,

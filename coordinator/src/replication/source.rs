@@ -160,7 +160,7 @@ impl<'a> ArchiveReader<'a> {
                 Some(range) if range.end <= bytes.len() => break range,
                 Some(_) | None => {}
             }
-            let data = self.read_prefix(bytes.len() as u64..u64::MAX).await?;
+            let data = self.read_start_of_range(bytes.len() as u64..u64::MAX).await?;
             bytes.extend_from_slice(&data);
         };
         let mut offset = range.end as u64;
@@ -190,7 +190,7 @@ impl<'a> ArchiveReader<'a> {
     ) -> Result<(), ReplicationError> {
         for mut range in join_adjacent(ranges) {
             while !range.is_empty() {
-                let data = self.read_prefix(range.clone()).await?;
+                let data = self.read_start_of_range(range.clone()).await?;
                 range.start += data.len() as u64;
                 upload.write(data).await?;
             }
@@ -199,7 +199,7 @@ impl<'a> ArchiveReader<'a> {
     }
 
     /// Reads the first bytes of a range: at least one, and at most one chunk.
-    async fn read_prefix(&mut self, range: Range<u64>) -> Result<Bytes, ReplicationError> {
+    async fn read_start_of_range(&mut self, range: Range<u64>) -> Result<Bytes, ReplicationError> {
         let buffered_range = self.buffered_chunk.offset
             ..self.buffered_chunk.offset + self.buffered_chunk.data.len() as u64;
         if !buffered_range.contains(&range.start) {

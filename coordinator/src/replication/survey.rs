@@ -1,7 +1,7 @@
 //! Combines the inventories of all coordinators into one table.
 
 use super::inventory::{self, Inventory, InventoryEntry};
-use super::item::{self, Item, ItemKind, Requirement};
+use super::item::{self, Item, ItemKind, ItemUsage};
 use super::{ReplicationError, lock};
 use crate::env::run_blocking;
 use crate::limits::{
@@ -36,20 +36,20 @@ pub(crate) struct Survey {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Row {
     pub(crate) item: Item,
-    pub(crate) requirement: Requirement,
+    pub(crate) usage: ItemUsage,
     /// The newest version on a reachable coordinator; see [`InventoryEntry::version`].
     pub(crate) version: u64,
-    pub(crate) bytes: u64,
+    pub(crate) size_bytes: u64,
     /// When the item was last written or used.
     pub(crate) last_used_wall_ms: u64,
     /// The reachable coordinators that have the newest version.
     pub(crate) holders: Vec<MemberId>,
     /// The reachable coordinators that have an older version.
-    pub(crate) outdated: Vec<MemberId>,
+    pub(crate) outdated_holders: Vec<MemberId>,
     /// The unreachable coordinators that had the item when they last responded.
-    pub(crate) unreachable: Vec<MemberId>,
+    pub(crate) unreachable_holders: Vec<MemberId>,
     /// The coordinators that keep a damaged copy, because parts of it are readable.
-    pub(crate) damaged: Vec<MemberId>,
+    pub(crate) damaged_holders: Vec<MemberId>,
 }
 
 pub(super) type Sites = BTreeMap<MemberId, Site>;
@@ -105,7 +105,7 @@ pub(super) struct SurveyCache {
 
 impl Survey {
     /// The coordinators that have not responded, each with the reason.
-    pub(crate) fn unreachable(&self) -> impl Iterator<Item = (MemberId, &str)> {
+    pub(crate) fn unreachable_coordinators(&self) -> impl Iterator<Item = (MemberId, &str)> {
         self.sites.iter().filter_map(|(id, site)| match &site.inventory_status {
             InventoryStatus::Unreachable { reason, .. } => Some((*id, reason.as_str())),
             InventoryStatus::Listed | InventoryStatus::Legacy => None,
@@ -133,35 +133,35 @@ impl Survey {
 }
 
 impl Row {
-    pub(super) fn new(item: Item, usage: Requirement) -> Row {
-        let bytes = usage.bytes;
+    pub(super) fn new(item: Item, usage: ItemUsage) -> Row {
+        let bytes = usage.size_bytes;
         Row {
             item,
-            requirement: usage,
+            usage,
             version: 0,
-            bytes,
+            size_bytes: bytes,
             last_used_wall_ms: 0,
             holders: Vec::new(),
-            outdated: Vec::new(),
-            unreachable: Vec::new(),
-            damaged: Vec::new(),
+            outdated_holders: Vec::new(),
+            unreachable_holders: Vec::new(),
+            damaged_holders: Vec::new(),
         }
     }
 
     fn add_copy(&mut self, id: MemberId, is_reachable: bool, entry: &InventoryEntry) {
-        self.bytes = self.bytes.max(entry.bytes);
+        self.size_bytes = self.size_bytes.max(entry.size_bytes);
         self.last_used_wall_ms = self.last_used_wall_ms.max(entry.last_used_wall_ms);
         if entry.is_damaged {
-            return self.damaged.push(id);
+            return self.damaged_holders.push(id);
         }
         if !is_reachable {
-            return self.unreachable.push(id);
+            return self.unreachable_holders.push(id);
         }
         match entry.version.cmp(&self.version) {
-            Ordering::Less => self.outdated.push(id),
+            Ordering::Less => self.outdated_holders.push(id),
             Ordering::Equal => self.holders.push(id),
             Ordering::Greater => {
-                self.outdated.append(&mut self.holders);
+                self.outdated_holders.append(&mut self.holders);
                 self.holders.push(id);
                 self.version = entry.version;
             }
@@ -172,13 +172,13 @@ impl Row {
 /// Surveys all items on all coordinators.
 pub(crate) async fn survey(member: &Arc<Member>) -> Result<Survey, ReplicationError> {
     // No leader is needed here; this is also the timeout for slow calls between coordinators.
-    let response_timeout = member.timeouts.leader_search();
-    survey_within(member, Scope::All, response_timeout).await
+    let response_timeout = member.timeouts.leader_request();
+    survey_with_timeout(member, Scope::All, response_timeout).await
 }
 
 /// Surveys the items in `scope`. A coordinator that does not begin to respond within
 /// `response_timeout` counts as unreachable.
-pub(super) async fn survey_within(
+pub(super) async fn survey_with_timeout(
     member: &Arc<Member>,
     scope: Scope,
     response_timeout: Duration,
@@ -186,15 +186,16 @@ pub(super) async fn survey_within(
     let (applied_index, state) = member.raft.state();
     let referenced_items = item::scan_referenced_items(member, state.clone(), scope).await?;
     let ids: Vec<MemberId> = member.raft.peers().into_keys().collect();
-    let query = inventory::Query {
+    let query = inventory::InventoryQuery {
         applied_index,
         scope,
         response_timeout,
         referenced_items: &referenced_items,
     };
-    let inventories = join_all(ids.iter().map(|id| inventory::fetch(member, *id, &query))).await;
+    let inventories =
+        join_all(ids.iter().map(|id| inventory::fetch_inventory(member, *id, &query))).await;
     let inventories = ids.into_iter().zip(inventories).collect();
-    let monotonic_now_ms = member.env.boot_ms();
+    let monotonic_now_ms = member.env.monotonic_ms();
     let (mut sites, entries) =
         lock(&member.replication.survey_cache).update(inventories, scope, monotonic_now_ms);
     for (id, site) in &mut sites {
@@ -205,7 +206,7 @@ pub(super) async fn survey_within(
     let combine = move || {
         let mut rows = build_rows(
             referenced_items,
-            |item| item::derive_requirement(&state, item),
+            |item| item::derive_usage(&state, item),
             &sites,
             &entries,
             wall_ms,
@@ -271,13 +272,13 @@ impl SurveyCache {
 
 /// Builds the survey's rows. Omits expired items, and those that the state has no use for.
 fn build_rows(
-    referenced_items: BTreeMap<Item, Requirement>,
-    derive_usage: impl Fn(&Item) -> Option<Requirement>,
+    referenced_items: BTreeMap<Item, ItemUsage>,
+    derive_usage: impl Fn(&Item) -> Option<ItemUsage>,
     sites: &Sites,
     entries: &EntriesByCoordinator,
     wall_ms: u64,
 ) -> Vec<Row> {
-    let keyed_row = |(item, usage): (Item, Requirement)| (item.clone(), Row::new(item, usage));
+    let keyed_row = |(item, usage): (Item, ItemUsage)| (item.clone(), Row::new(item, usage));
     let mut rows: BTreeMap<Item, Row> = referenced_items.into_iter().map(keyed_row).collect();
     for (id, entries) in entries {
         let is_reachable = sites.get(id).is_some_and(Site::is_reachable);
@@ -288,15 +289,16 @@ fn build_rows(
                 );
             }
             if let Some(row) = rows.get_mut(&entry.item)
-                && (row.requirement.is_required || entry.expires_wall_ms >= wall_ms)
+                && (row.usage.is_required || entry.expires_wall_ms >= wall_ms)
             {
                 row.add_copy(*id, is_reachable, entry);
             }
         }
     }
-    let has_any_copy =
-        |row: &Row| row.holders.len() + row.unreachable.len() + row.damaged.len() > 0;
-    rows.into_values().filter(|row| row.requirement.is_required || has_any_copy(row)).collect()
+    let has_any_copy = |row: &Row| {
+        row.holders.len() + row.unreachable_holders.len() + row.damaged_holders.len() > 0
+    };
+    rows.into_values().filter(|row| row.usage.is_required || has_any_copy(row)).collect()
 }
 
 /// Removes and returns the rows of a kind that a store with these limits would evict as soon as it
@@ -313,9 +315,9 @@ fn remove_excess_rows(
     let mut totals_by_owner = BTreeMap::<_, (u128, u128)>::new();
     let mut indices_by_load = Vec::new();
     for index in newest_first {
-        let (count, bytes) = totals_by_owner.entry(rows[index].requirement.owner).or_default();
+        let (count, bytes) = totals_by_owner.entry(rows[index].usage.owner).or_default();
         *count += 1;
-        *bytes += u128::from(rows[index].bytes);
+        *bytes += u128::from(rows[index].size_bytes);
         // The owner's load with this row and its newer ones: the larger of `count / count_max` and
         // `bytes / bytes_max`, multiplied by both limits to avoid division.
         let load = (*count * u128::from(bytes_max)).max(*bytes * count_max as u128);
@@ -325,7 +327,7 @@ fn remove_excess_rows(
     let mut total_bytes = 0u64;
     let mut excess_indices = BTreeSet::new();
     for (position, (_, index)) in indices_by_load.into_iter().enumerate() {
-        total_bytes = total_bytes.saturating_add(rows[index].bytes);
+        total_bytes = total_bytes.saturating_add(rows[index].size_bytes);
         if position >= count_max || total_bytes > bytes_max {
             excess_indices.insert(index);
         }
@@ -361,9 +363,9 @@ mod tests {
 
     #[test]
     fn rows_cover_required_items_and_unexpired_needed_copies() {
-        let required_usage = Requirement { is_required: true, ..Requirement::default() };
+        let required_usage = ItemUsage { is_required: true, ..ItemUsage::default() };
         let referenced_items =
-            [(Item::Key(1), required_usage), (Item::Key(2), Requirement::default())].into();
+            [(Item::Key(1), required_usage), (Item::Key(2), ItemUsage::default())].into();
         let expired = InventoryEntry { expires_wall_ms: 99, ..InventoryEntry::new(attempt(2)) };
         let (sites, entries) = SurveyCache::default().update(
             inventories(vec![
@@ -374,13 +376,13 @@ mod tests {
             Scope::All,
             0,
         );
-        let derive_usage = |item: &Item| (*item != attempt(9)).then(Requirement::default);
+        let derive_usage = |item: &Item| (*item != attempt(9)).then(ItemUsage::default);
         let rows = build_rows(referenced_items, derive_usage, &sites, &entries, 100);
         let items: Vec<Item> = rows.iter().map(|row| row.item.clone()).collect();
         assert_eq!(items, [Item::Key(1), attempt(1)]);
         assert!(rows[0].holders.is_empty());
         assert_eq!((rows[1].version, &rows[1].holders), (5, &vec![MemberId(2)]));
-        assert_eq!(rows[1].outdated, [MemberId(1), MemberId(3)]);
+        assert_eq!(rows[1].outdated_holders, [MemberId(1), MemberId(3)]);
     }
 
     #[test]
@@ -394,8 +396,11 @@ mod tests {
             let expected_status = InventoryStatus::Unreachable { reason, is_overdue };
             assert_eq!(sites[&MemberId(1)].inventory_status, expected_status);
             let rows =
-                build_rows(BTreeMap::new(), |_| Some(Requirement::default()), &sites, &entries, 0);
-            assert_eq!((rows[0].holders.len(), &rows[0].unreachable), (0, &vec![MemberId(1)]));
+                build_rows(BTreeMap::new(), |_| Some(ItemUsage::default()), &sites, &entries, 0);
+            assert_eq!(
+                (rows[0].holders.len(), &rows[0].unreachable_holders),
+                (0, &vec![MemberId(1)])
+            );
         }
     }
 
@@ -403,10 +408,10 @@ mod tests {
     fn items_beyond_the_limits_of_a_store_are_not_replicated() {
         let row = |(id, last_used_wall_ms)| Row {
             last_used_wall_ms,
-            bytes: 10,
-            ..Row::new(attempt(id), Requirement::default())
+            size_bytes: 10,
+            ..Row::new(attempt(id), ItemUsage::default())
         };
-        let key_row = Row::new(Item::Key(1), Requirement::default());
+        let key_row = Row::new(Item::Key(1), ItemUsage::default());
         let all_rows = [vec![key_row], [(1, 30), (2, 10), (3, 20)].map(row).into()].concat();
         for (count_max, bytes_max) in [(2, u64::MAX), (9, 29)] {
             let mut rows = all_rows.clone();
@@ -417,13 +422,11 @@ mod tests {
     }
 
     #[test]
-    fn one_users_array_does_not_displace_the_older_items_of_another() {
+    fn many_new_items_of_one_user_do_not_displace_older_items_of_another() {
         let row = |id: u64| {
-            let usage = Requirement {
-                owner: Some(PrincipalId(u32::from(id > 1))),
-                ..Requirement::default()
-            };
-            Row { last_used_wall_ms: id, bytes: 10, ..Row::new(attempt(id), usage) }
+            let usage =
+                ItemUsage { owner: Some(PrincipalId(u32::from(id > 1))), ..ItemUsage::default() };
+            Row { last_used_wall_ms: id, size_bytes: 10, ..Row::new(attempt(id), usage) }
         };
         for (count_max, bytes_max) in [(3, u64::MAX), (9, 30)] {
             let mut rows: Vec<Row> = (1..=5).map(row).collect();
@@ -438,8 +441,7 @@ mod tests {
         let damaged = InventoryEntry { is_damaged: true, ..entry(attempt(1), 1) };
         let results = inventories(vec![Some(Vec::new()), Some(vec![damaged])]);
         let (sites, entries) = SurveyCache::default().update(results, Scope::All, 0);
-        let rows =
-            build_rows(BTreeMap::new(), |_| Some(Requirement::default()), &sites, &entries, 0);
-        assert_eq!((rows[0].holders.len(), &rows[0].damaged), (0, &vec![MemberId(2)]));
+        let rows = build_rows(BTreeMap::new(), |_| Some(ItemUsage::default()), &sites, &entries, 0);
+        assert_eq!((rows[0].holders.len(), &rows[0].damaged_holders), (0, &vec![MemberId(2)]));
     }
 }

@@ -7,7 +7,7 @@ use super::survey::{Survey, survey};
 use crate::env::run_blocking;
 use crate::limits::{SAMPLE_NODES_MAX, UNCOPIED_REQUEST_ITEMS_MAX};
 use crate::member::Member;
-use crate::member::attempts::{Copies, UncopiedData, UncopiedScope};
+use crate::member::attempts::{CopyInventory, UncopiedData, UncopiedScope};
 use crate::sessions::call_agent;
 use futures_util::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,8 +24,8 @@ const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// For one node, the jobs that have files there of which no coordinator has a copy.
 #[derive(Default)]
 pub(crate) struct UncopiedJobs {
-    pub(crate) outputs: BTreeSet<JobId>,
-    pub(crate) logs: BTreeSet<JobId>,
+    pub(crate) jobs_with_outputs: BTreeSet<JobId>,
+    pub(crate) jobs_with_logs: BTreeSet<JobId>,
     /// Whether the node has confirmed the files. If not, some of them may not exist.
     pub(crate) is_confirmed: bool,
 }
@@ -82,9 +82,9 @@ pub(super) async fn find_candidates(
     survey: &Survey,
     scope: UncopiedScope,
 ) -> Result<BTreeMap<NodeId, Vec<UncopiedData>>, ReplicationError> {
-    let mut copies = Copies::default();
+    let mut copies = CopyInventory::default();
     for row in survey.rows.iter().chain(&survey.excess_logs) {
-        let is_damaged = row.holders.is_empty() && row.unreachable.is_empty();
+        let is_damaged = row.holders.is_empty() && row.unreachable_holders.is_empty();
         match &row.item {
             Item::Output(label) if is_damaged => copies.damaged.insert(label.clone()),
             Item::Output(label) => copies.intact.insert(label.clone()),
@@ -123,7 +123,11 @@ async fn confirm_with_node(
             None => fallback_filter(item),
         };
         if is_on_node {
-            let jobs = if item.is_logs() { &mut uncopied.logs } else { &mut uncopied.outputs };
+            let jobs = if item.is_logs() {
+                &mut uncopied.jobs_with_logs
+            } else {
+                &mut uncopied.jobs_with_outputs
+            };
             jobs.insert(item.label.job);
         }
     }
@@ -149,8 +153,10 @@ pub(super) async fn query_node(
     let mut present_positions = BTreeSet::new();
     for batch_start in (0..items.len()).step_by(UNCOPIED_REQUEST_ITEMS_MAX) {
         let batch = items[batch_start..].iter().take(UNCOPIED_REQUEST_ITEMS_MAX);
-        let request =
-            UncopiedWant { items: batch.map(to_wire).collect(), copy_again: should_copy_again };
+        let request = UncopiedWant {
+            items: batch.map(uncopied_item_to_proto).collect(),
+            copy_again: should_copy_again,
+        };
         let call = async {
             let result = call_agent(member, node, None, member_data::What::Uncopied(request)).await;
             let mut response = result.ok()?;
@@ -167,7 +173,7 @@ pub(super) async fn query_node(
     Some(present_positions)
 }
 
-fn to_wire(UncopiedData { label, .. }: &UncopiedData) -> UncopiedItem {
+fn uncopied_item_to_proto(UncopiedData { label, .. }: &UncopiedData) -> UncopiedItem {
     let job_id = label.job.0;
     let task_index = label.task;
     let attempt = label.attempt.0;

@@ -12,7 +12,7 @@
 
 mod stored;
 
-pub use stored::stored_files;
+pub use stored::scan_stored_files;
 
 use crate::atomic_dir::{AtomicDir, AtomicDirError};
 use crate::backup::{BackupError, BackupHead, Report, RestoreContents, RestoreSource};
@@ -22,7 +22,7 @@ use crate::member::removed_jobs::LostJobs;
 use crate::peers::Peers;
 use crate::proposer::{self, DiskOptions, StartError};
 use crate::raft::{FatalError, MembershipError};
-use crate::storage::{self, Members, Peer, Position, StorageError};
+use crate::storage::{self, MembershipConfig, Peer, Position, StorageError};
 use crate::timeouts::Timeouts;
 use crate::version::Build;
 use std::collections::{BTreeMap, BTreeSet};
@@ -50,14 +50,14 @@ pub struct RestoreOptions {
     /// The version and feature level of this program.
     pub build: Build,
     /// Data directories of previous coordinators, whose stored files supplement the backup.
-    pub copies_from: Vec<PathBuf>,
+    pub copy_source_dirs: Vec<PathBuf>,
     /// Whether a truncated backup is accepted.
     pub allows_truncated: bool,
 }
 
 /// The result of a restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Restored {
+pub struct RestoreOutcome {
     /// The id of the cluster.
     pub cluster: ClusterId,
     /// The new incarnation.
@@ -162,7 +162,7 @@ fn choose_params(
     if head.last_applied.index.0 >= first_index {
         return Err(RestoreError::ClockTooFarAhead);
     }
-    let used_ids = head.members.iter().map(|(id, _)| id.0);
+    let used_ids = head.coordinators.iter().map(|(id, _)| id.0);
     let voters = state.membership.voters.iter().chain(state.membership.new_voters.iter().flatten());
     let used_ids = used_ids.chain(voters.map(|id| id.0)).chain([state.last_member_id]);
     let highest_id = used_ids.max().unwrap_or(0);
@@ -183,11 +183,11 @@ pub async fn restore(
     backup: RestoreContents,
     env: Arc<dyn Env>,
     on_progress: &mut dyn FnMut(u64),
-) -> Result<Restored, RestoreError> {
+) -> Result<RestoreOutcome, RestoreError> {
     tls::endpoint(&options.address).map_err(RestoreError::Address)?;
     let params = choose_params(&backup.head, &backup.state, env.wall_ms())?;
     let cluster = backup.head.cluster;
-    for source_dir in &options.copies_from {
+    for source_dir in &options.copy_source_dirs {
         let identity = Identity::load(&DataDir::new(source_dir).identity);
         // A damaged certificate is no reason to reject the directory's files.
         let is_of_this_cluster = identity
@@ -198,7 +198,7 @@ pub async fn restore(
     }
     let atomic_dir = AtomicDir::new(&options.data_dir, "restore")?;
     atomic_dir.check_target()?;
-    let _lock = atomic_dir.begin_empty()?;
+    let _lock = atomic_dir.lock_empty_staging_dir()?;
     let result =
         populate_data_dir(atomic_dir.staging_dir(), &options, params, backup, &env, on_progress)
             .await;
@@ -211,7 +211,8 @@ pub async fn restore(
 /// Whether a directory has any of the subdirectories in which a coordinator stores files.
 #[must_use]
 pub fn is_data_directory(directory: &Path) -> bool {
-    let DataDir { data, bundles, outputs, log_replicas, attempts, .. } = DataDir::new(directory);
+    let DataDir { raft_storage: data, bundles, outputs, log_replicas, attempts, .. } =
+        DataDir::new(directory);
     [data, bundles, outputs, log_replicas, attempts].iter().any(|path| path.is_dir())
 }
 
@@ -223,20 +224,21 @@ async fn populate_data_dir(
     backup: RestoreContents,
     env: &Arc<dyn Env>,
     on_progress: &mut dyn FnMut(u64),
-) -> Result<Restored, RestoreError> {
+) -> Result<RestoreOutcome, RestoreError> {
     let RestoreContents { head, authority, state, state_bytes, source, .. } = backup;
     let dir = &DataDir::new(staging_dir);
     let cluster = head.cluster;
     let next_job_id = bootstrap(dir, options, params, (&authority, state_bytes), env).await?;
     let source_dir =
         if let RestoreSource::Directory(source_dir) = &source { Some(source_dir) } else { None };
-    let sources = source_dir.into_iter().chain(&options.copies_from);
+    let sources = source_dir.into_iter().chain(&options.copy_source_dirs);
     let lost_jobs = LostJobs::after_restore(state.jobs.next_id()..next_job_id, sources);
     lost_jobs.write(staging_dir)?;
     // Restore the stored files last, so that they cannot take the disk space that the log needs.
     let target = stored::Target { dir, env, state: &state, lost_jobs: &lost_jobs };
-    let (report, newer_jobs) = stored::restore(&target, source, options, on_progress).await?;
-    Ok(Restored {
+    let (report, newer_jobs) =
+        stored::restore_stored_data(&target, source, options, on_progress).await?;
+    Ok(RestoreOutcome {
         cluster,
         incarnation: params.incarnation,
         member: params.member,
@@ -261,19 +263,25 @@ async fn bootstrap(
     write_incarnation(dir, incarnation)?;
     let storage_identity =
         storage::Identity { cluster: authority.trust().cluster(), incarnation, member };
-    let members = Members {
+    let members = MembershipConfig {
         voters: BTreeSet::from([member]),
         new_voters: None,
         peers: BTreeMap::from([(member, Peer { address: address.clone() })]),
     };
-    storage::seed(env, &dir.data, storage_identity, (snapshot_position, state_bytes), members)
-        .await?;
+    storage::initialize_from_state(
+        env,
+        &dir.raft_storage,
+        storage_identity,
+        (snapshot_position, state_bytes),
+        members,
+    )
+    .await?;
     let tls = ClientTls::new(&identity)?;
     let timeouts = Timeouts::new(proposer::DEFAULT_ROUND_TRIP_MS);
     let peers = Arc::new(Peers::new(tls, Arc::clone(env), incarnation, timeouts));
     // The disk space limits are settings of the daemon, and do not apply to this short run.
-    let disk = DiskOptions { floor_bytes: 0, reserve_bytes: 0, ..DiskOptions::DEFAULT };
-    let raft_dir = dir.data.clone();
+    let disk = DiskOptions { free_bytes_min: 0, reserve_bytes: 0, ..DiskOptions::DEFAULT };
+    let raft_dir = dir.raft_storage.clone();
     let round_trip_ms = proposer::DEFAULT_ROUND_TRIP_MS;
     let raft_options = proposer::Options {
         identity: storage_identity,
@@ -304,7 +312,7 @@ mod tests {
 
     const NOW_MS: u64 = 1_795_000_000_000;
 
-    fn head(created_wall_ms: u64) -> BackupHead {
+    fn backup_head(created_wall_ms: u64) -> BackupHead {
         let leader = LeaderId { term: 7, member: MemberId(3) };
         BackupHead {
             cluster: ClusterId::from_u128(5),
@@ -313,7 +321,7 @@ mod tests {
             created_wall_ms,
             version: "0.1.0".into(),
             feature_level: feature::INITIAL,
-            members: vec![(MemberId(1), "a:1".into()), (MemberId(4), "b:1".into())],
+            coordinators: vec![(MemberId(1), "a:1".into()), (MemberId(4), "b:1".into())],
             job_count: 0,
             unfinished_job_count: 0,
             node_count: 0,
@@ -323,7 +331,7 @@ mod tests {
 
     #[test]
     fn restoring_one_backup_twice_gives_incarnations_that_share_no_ids() {
-        let head = head(NOW_MS - 3_600_000);
+        let head = backup_head(NOW_MS - 3_600_000);
         let state = State::default();
         let first_restore = choose_params(&head, &state, NOW_MS).unwrap();
         assert_eq!(
@@ -361,14 +369,14 @@ mod tests {
     fn wrong_clock_is_refused() {
         let state = State::default();
         let clock_behind =
-            choose_params(&head(NOW_MS), &state, NOW_MS - CLOCK_BEHIND_MS_MAX - 1_000);
+            choose_params(&backup_head(NOW_MS), &state, NOW_MS - CLOCK_BEHIND_MS_MAX - 1_000);
         assert!(matches!(clock_behind, Err(RestoreError::ClockBehind { behind_s: 601 })));
-        assert!(choose_params(&head(NOW_MS), &state, NOW_MS - CLOCK_BEHIND_MS_MAX).is_ok());
-        let clock_ahead = choose_params(&head(NOW_MS), &state, u64::MAX);
+        assert!(choose_params(&backup_head(NOW_MS), &state, NOW_MS - CLOCK_BEHIND_MS_MAX).is_ok());
+        let clock_ahead = choose_params(&backup_head(NOW_MS), &state, u64::MAX);
         assert!(matches!(clock_ahead, Err(RestoreError::ClockTooFarAhead)));
-        let last_applied = Position { index: LogIndex(u64::MAX), ..head(0).last_applied };
+        let last_applied = Position { index: LogIndex(u64::MAX), ..backup_head(0).last_applied };
         let clock_ahead =
-            choose_params(&BackupHead { last_applied, ..head(NOW_MS) }, &state, NOW_MS);
+            choose_params(&BackupHead { last_applied, ..backup_head(NOW_MS) }, &state, NOW_MS);
         assert!(matches!(clock_ahead, Err(RestoreError::ClockTooFarAhead)));
     }
 }

@@ -4,7 +4,7 @@
 
 use super::RestoreOptions;
 use crate::backup::{
-    BackupError, DataKind, Report, RestoreSource, ScannedDirectory, SourceFindings,
+    BackupError, DataKind, Report, RestoreSource, ScannedDirectory, SourceReadResult,
     code_bundles_by_priority,
 };
 use crate::bundles::{self, BundleStore};
@@ -23,7 +23,7 @@ use yard_core::state::State;
 
 /// Scans the stored files in a coordinator's data directory. Performs blocking I/O.
 #[must_use]
-pub fn stored_files(data_dir: &Path) -> ScannedDirectory {
+pub fn scan_stored_files(data_dir: &Path) -> ScannedDirectory {
     let DataDir { bundles, outputs, log_replicas, .. } = DataDir::new(data_dir);
     ScannedDirectory::scan(&bundles, &outputs, &log_replicas)
 }
@@ -40,7 +40,7 @@ pub(super) struct Target<'a> {
 
 /// Fills the stores from `source`, and then from the directories in `options.copy_source_dirs`.
 /// Returns the report, and the jobs that are newer than the backup and whose copies were recovered.
-pub(super) async fn restore(
+pub(super) async fn restore_stored_data(
     target: &Target<'_>,
     source: RestoreSource,
     options: &RestoreOptions,
@@ -50,32 +50,32 @@ pub(super) async fn restore(
     let open_store =
         |path: &PathBuf, limits| BundleStore::new(path.clone(), Arc::clone(env), limits);
     let mut receiver = ItemReceiver::with_stores(Stores {
-        code: open_store(&dir.bundles, bundles::CODE_LIMITS),
+        code: open_store(&dir.bundles, bundles::CODE_STORE_SETTINGS),
         // Evacuated outputs exist nowhere else, so restore them without a quota, as far as the disk
         // allows.
         outputs: open_store(
             &dir.outputs,
-            bundles::OUTPUT_LIMITS.with_evacuated_bytes_max(u64::MAX),
+            bundles::OUTPUT_STORE_SETTINGS.with_evacuated_bytes_max(u64::MAX),
         ),
         logs: LogReplicas::new(dir.log_replicas.clone(), Arc::clone(env)),
         restored_wall_ms: env.wall_ms(),
     });
     receiver.database_sink = Some(sink(dir.history.clone(), &**env));
-    let mut source_dirs = options.copies_from.clone();
+    let mut source_dirs = options.copy_source_dirs.clone();
     let source_contents = match source {
         RestoreSource::File(items) => {
             items.read_into(&mut receiver, options.allows_truncated, on_progress).await?
         }
         RestoreSource::Directory(source_dir) => {
             source_dirs.insert(0, source_dir);
-            SourceFindings::default()
+            SourceReadResult::default()
         }
     };
     let code_trees: Vec<_> =
         code_bundles_by_priority(state).into_iter().map(|(tree, _)| tree).collect();
     let mut read_errors = Vec::new();
     for source_dir in &source_dirs {
-        let scanned_files = stored_files(source_dir);
+        let scanned_files = scan_stored_files(source_dir);
         scanned_files.send_code(&mut receiver, &code_trees).await;
         let should_restore_job = |job| state.jobs.contains(job) || lost_jobs.contains(job);
         scanned_files.send_copies(&mut receiver, should_restore_job).await;
@@ -83,22 +83,24 @@ pub(super) async fn restore(
             .for_each(|page| receiver.receive_database_page(page));
         let path = DataDir::new(source_dir).attempts;
         match journal::read_offline(&path) {
-            Ok(records) => source_contents.history.merge_entries(records),
+            Ok(records) => source_contents.attempt_history.merge_entries(records),
             Err(error) => read_errors.push(format!("cannot read {}: {error}", path.display())),
         }
     }
-    let mut attempt_records = source_contents.history.all_entries();
+    let mut attempt_records = source_contents.attempt_history.all_entries();
     attempt_records.retain(|(id, record)| {
         *id < state.allocations.next_id() && state.jobs.contains(record.job)
     });
     let mut report = Report::new(Some(state), &source_contents, &receiver.outcomes);
-    read_errors.iter().for_each(|message| report.missing.add(DataKind::History, message, []));
+    read_errors
+        .iter()
+        .for_each(|message| report.missing.add(DataKind::AttemptHistory, message, []));
     if let Err(error) =
         AttemptJournal::create(dir.attempts.clone(), Arc::clone(env), &attempt_records)
     {
         let message = format!("cannot write to the data directory: {error}");
         report.missing.add(
-            DataKind::History,
+            DataKind::AttemptHistory,
             &message,
             attempt_records.iter().map(|(_, record)| record.job),
         );

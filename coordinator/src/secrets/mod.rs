@@ -92,19 +92,19 @@ pub(crate) fn remove_keys(keys_dir: &Path) -> io::Result<()> {
 pub(crate) struct SealingKeys {
     directory: PathBuf,
     /// The keys in memory, by id.
-    loaded: Mutex<BTreeMap<u64, Arc<SealingKey>>>,
+    loaded_keys: Mutex<BTreeMap<u64, Arc<SealingKey>>>,
 }
 
 impl SealingKeys {
     /// Loads the keys from `directory`.
     pub(crate) fn new(directory: PathBuf) -> SealingKeys {
         let loaded_keys = Mutex::new(read_all_keys(&directory));
-        SealingKeys { directory, loaded: loaded_keys }
+        SealingKeys { directory, loaded_keys }
     }
 
     /// The loaded key with this id. For [`ANY_KEY_ID`], the one with the lowest id.
     pub(crate) fn get(&self, id: u64) -> Option<Arc<SealingKey>> {
-        let loaded_keys = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+        let loaded_keys = self.loaded_keys.lock().unwrap_or_else(PoisonError::into_inner);
         if id == ANY_KEY_ID {
             loaded_keys.values().next().cloned()
         } else {
@@ -144,7 +144,7 @@ pub(crate) async fn find_local_key(member: &Member, id: u64) -> Option<Arc<Seali
     let directory = keys.directory.clone();
     let read_directory = move || Ok::<_, io::Error>(read_all_keys(&directory));
     let keys_on_disk = run_blocking(&*member.env, read_directory).await.ok()?;
-    keys.loaded.lock().unwrap_or_else(PoisonError::into_inner).extend(keys_on_disk);
+    keys.loaded_keys.lock().unwrap_or_else(PoisonError::into_inner).extend(keys_on_disk);
     keys.get(id)
 }
 
@@ -173,7 +173,8 @@ pub(crate) async fn store_key(member: &Member, text: &str) -> Result<Arc<Sealing
     };
     let write_result = run_blocking(&*member.env, write_unless_intact).await;
     write_result.map_err(|error| SecretError::Store(member.id, error))?;
-    let mut loaded_keys = member.sealing_keys.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut loaded_keys =
+        member.sealing_keys.loaded_keys.lock().unwrap_or_else(PoisonError::into_inner);
     loaded_keys.insert(key.id(), Arc::clone(&key));
     Ok(key)
 }
@@ -256,7 +257,8 @@ pub(crate) async fn export_keys(
             }
         }
     }
-    let loaded_keys = member.sealing_keys.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+    let loaded_keys =
+        member.sealing_keys.loaded_keys.lock().unwrap_or_else(PoisonError::into_inner);
     let mut lines = Zeroizing::new(String::with_capacity(loaded_keys.len() * KEY_LINE_BYTES));
     for key in loaded_keys.values() {
         lines.push_str(&key.to_text());

@@ -24,7 +24,7 @@ use yard_common::id::{BootId, FeatureLevel, LeaseId, MemberId, NodeId};
 use yard_convert::detail::desired_set_messages;
 use yard_convert::wire::Payload;
 use yard_convert::{
-    FromProto, ToProto, image_to_check, node_details_bytes, setup_message_for_agent,
+    FromProto, ToProto, image_to_check, node_details_encoded_len, setup_message_for_agent,
 };
 use yard_core::agent::{AssignmentId, Fence, Report};
 use yard_core::command::{
@@ -69,21 +69,21 @@ pub(crate) fn serve_control_stream(
         peer,
         handle,
         inbound,
-        outbox: VecDeque::new(),
+        send_queue: VecDeque::new(),
         agent_boot_id: None,
         is_confirmed: false,
         reported_inventory: None,
-        reads_packed_gang: false,
+        supports_packed_gang_layout: false,
         inventory_level: feature::INITIAL,
         pending_inventory: None,
         inventory_update: None,
         highest_fence: Fence::NONE,
         sent_assignments: BTreeSet::new(),
         sent_membership: None,
-        setup_id: SetupId::default(),
-        path_checks: Vec::new(),
-        default_image: String::new(),
-        preload_images: None,
+        agent_setup_id: SetupId::default(),
+        sent_path_checks: Vec::new(),
+        sent_default_image: String::new(),
+        sent_preload_images: None,
         file_server: FileServerSync::default(),
         sent_terms: None,
         sent_evacuation: SentEvacuation::default(),
@@ -112,20 +112,20 @@ fn other_leader_address(member: &Member) -> Option<MemberAddress> {
 type CloseReason = String;
 
 /// The result of proposing a node's inventory.
-type UpdateResult = Result<Result<Reply, Rejection>, ProposeError>;
+type InventoryUpdateResult = Result<Result<Reply, Rejection>, ProposeError>;
 
 /// The file server configuration that a stream has sent, and the timing of its next update.
 #[derive(Default)]
 struct FileServerSync {
     /// Whether the agent can act as a file server.
     is_supported: bool,
-    sent: Option<FileServer>,
+    sent_config: Option<FileServer>,
     /// The revision of the exports from which the configuration was last computed.
     revision: u64,
     /// The earliest time at which the rate limit allows the next update.
-    not_before: Option<Instant>,
+    next_update_allowed_at: Option<Instant>,
     /// When to make an update that the rate limit has postponed, if any.
-    due_at: Option<Instant>,
+    postponed_update_at: Option<Instant>,
 }
 
 /// Sleeps until `deadline`, or forever if there is none.
@@ -143,7 +143,7 @@ struct ControlStream {
     peer: Arc<Peer>,
     handle: StreamHandle,
     inbound: Streaming<AgentMessage>,
-    outbox: VecDeque<CoordinatorMessage>,
+    send_queue: VecDeque<CoordinatorMessage>,
     /// The boot id that the agent has reported; `None` before its hello (its first message).
     agent_boot_id: Option<BootId>,
     /// Whether the agent has sent any message after its first hello. That proves that the agent is
@@ -152,27 +152,27 @@ struct ControlStream {
     /// The inventory in the agent's latest hello.
     reported_inventory: Option<Inventory>,
     /// Whether the agent understands the compact encoding of a gang's layout.
-    reads_packed_gang: bool,
+    supports_packed_gang_layout: bool,
     /// The feature level for which `reported_inventory` was proposed. Lower levels omit newer
     /// fields.
     inventory_level: FeatureLevel,
     /// An inventory that waits for `inventory_update` to finish before it is proposed.
     pending_inventory: Option<Inventory>,
     /// The proposal of an inventory that is in progress.
-    inventory_update: Option<BoxFuture<'static, UpdateResult>>,
+    inventory_update: Option<BoxFuture<'static, InventoryUpdateResult>>,
     /// The highest fence of a desired set that was sent, or that the agent has reported.
     highest_fence: Fence,
     /// The assignments of the last desired set, whose details were sent on this stream.
     sent_assignments: BTreeSet<AssignmentId>,
     sent_membership: Option<MembershipId>,
     /// The pool setup that the agent has, as far as this stream knows.
-    setup_id: SetupId,
+    agent_setup_id: SetupId,
     /// The path checks that the agent was asked to run.
-    path_checks: Vec<PathCheck>,
+    sent_path_checks: Vec<PathCheck>,
     /// The default image that the agent was asked to check.
-    default_image: String,
+    sent_default_image: String,
     /// The images that the agent was asked to preload; `None` if it does not support images.
-    preload_images: Option<Vec<String>>,
+    sent_preload_images: Option<Vec<String>>,
     file_server: FileServerSync,
     /// The arbiter terms that were sent last; `None` if the agent does not support arbiters.
     sent_terms: Option<SentTerms>,
@@ -187,18 +187,18 @@ impl ControlStream {
     /// The next message to the agent; `None` once the stream is closed.
     async fn next_message(&mut self) -> Option<Result<CoordinatorMessage, Status>> {
         loop {
-            if let Some(message) = self.outbox.pop_front() {
+            if let Some(message) = self.send_queue.pop_front() {
                 return Some(Ok(message));
             }
             if self.is_closed {
                 return None;
             }
-            if let Err(reason) = self.step().await {
+            if let Err(reason) = self.handle_next_event().await {
                 tracing::debug!(node = %self.node, reason, "control stream closed");
                 let leader = other_leader_address(&self.member);
                 let (_, state) = self.member.raft.state();
                 let is_node_removed = state.nodes.get(self.node).is_none();
-                self.outbox.push_back(wrap_message(What::Goodbye(Goodbye {
+                self.send_queue.push_back(wrap_message(What::Goodbye(Goodbye {
                     leader,
                     reason,
                     removed: is_node_removed,
@@ -209,7 +209,7 @@ impl ControlStream {
     }
 
     /// Waits for one event, and handles it.
-    async fn step(&mut self) -> Result<(), CloseReason> {
+    async fn handle_next_event(&mut self) -> Result<(), CloseReason> {
         let idle_deadline =
             self.last_received_at + Duration::from_millis(CONTROL_STREAM_IDLE_TIMEOUT_MS);
         let has_batch_in_flight = self.report_batcher.has_in_flight();
@@ -242,7 +242,7 @@ impl ControlStream {
                 self.on_inventory_updated(outcome)
             }
             () = self.handle.wake.notified() => self.on_wake(),
-            Some(call) = self.handle.calls.recv() => {
+            Some(call) = self.handle.data_calls_rx.recv() => {
                 self.enqueue(What::DataCall(call));
                 Ok(())
             }
@@ -254,8 +254,8 @@ impl ControlStream {
                     Err(status) => Err(format!("the stream was interrupted: {}", status.message())),
                 }
             }
-            () = sleep_until_optional(self.file_server.due_at) => {
-                self.send_file_server();
+            () = sleep_until_optional(self.file_server.postponed_update_at) => {
+                self.send_file_server_config();
                 Ok(())
             }
             () = sleep_until(idle_deadline) => {
@@ -272,7 +272,7 @@ impl ControlStream {
     }
 
     fn enqueue(&mut self, body: What) {
-        self.outbox.push_back(wrap_message(body));
+        self.send_queue.push_back(wrap_message(body));
     }
 
     /// Marks the stream as confirmed. If the first hello had a new boot id, commits that reboot
@@ -319,7 +319,7 @@ impl ControlStream {
                 let (_, state) = self.member.raft.state();
                 self.enqueue(What::Pong(Pong { lease_ms: self.lease_ms(&state) }));
                 self.send_evacuation(&state);
-                self.send_terms(&state)
+                self.send_arbiter_terms(&state)
             }
             Some(AgentBody::Receipt(encoded)) => {
                 let ack = TermsAck::from_payload(&encoded.payload);
@@ -330,7 +330,7 @@ impl ControlStream {
             Some(AgentBody::Facts(report)) => {
                 let details = report.facts.unwrap_or_default();
                 // Node details are informational, so oversized ones are ignored rather than fatal.
-                if node_details_bytes(&details) <= NODE_DETAILS_BYTES_MAX {
+                if node_details_encoded_len(&details) <= NODE_DETAILS_BYTES_MAX {
                     self.member.sessions.set_node_details(self.node, details);
                 }
                 Ok(())
@@ -387,19 +387,19 @@ impl ControlStream {
                 wall_ms: self.member.env.wall_ms(),
                 feature_level: state.feature_level.0,
             }));
-            self.setup_id = hello.setup.map(SetupId::from_proto).unwrap_or_default();
+            self.agent_setup_id = hello.setup.map(SetupId::from_proto).unwrap_or_default();
             let check_results = inventory.path_results.iter().flatten();
-            self.path_checks = check_results.map(|result| result.check.clone()).collect();
-            self.preload_images = inventory.has_capability(capability::IMAGE).then(Vec::new);
+            self.sent_path_checks = check_results.map(|result| result.check.clone()).collect();
+            self.sent_preload_images = inventory.has_capability(capability::IMAGE).then(Vec::new);
             let is_first_setup = true;
             self.send_setup(&state, node, is_first_setup)?;
             self.file_server.is_supported = inventory.capability(capability::SERVE).is_some();
-            self.send_file_server();
+            self.send_file_server_config();
             self.sent_terms =
                 inventory.has_capability(capability::FENCING).then(SentTerms::default);
         }
         self.agent_boot_id = Some(inventory.boot_id);
-        self.reads_packed_gang = hello.reads_packed_gang;
+        self.supports_packed_gang_layout = hello.reads_packed_gang;
         self.reported_inventory = Some(inventory);
         self.sync_inventory(&state, node);
         self.send_desired_set()
@@ -418,7 +418,7 @@ impl ControlStream {
                 self.batches_received
             ));
         }
-        let now_ms = self.member.env.boot_ms();
+        let now_ms = self.member.env.monotonic_ms();
         self.member.sessions.set_held_lease(self.node, held_lease.map(LeaseId), now_ms);
         if !self.peer.is_unexpired(self.member.env.wall_ms()) {
             return Err("the certificate of this stream has expired".into());
@@ -462,7 +462,7 @@ impl ControlStream {
         self.inventory_update = Some(propose.boxed());
     }
 
-    fn on_inventory_updated(&mut self, outcome: UpdateResult) -> Result<(), CloseReason> {
+    fn on_inventory_updated(&mut self, outcome: InventoryUpdateResult) -> Result<(), CloseReason> {
         match outcome {
             Ok(Ok(_)) => {
                 self.propose_inventory();
@@ -489,7 +489,7 @@ impl ControlStream {
         if let Some(node) = state.nodes.get(self.node) {
             let is_first_setup = false;
             self.send_setup(&state, node, is_first_setup)?;
-            self.send_file_server();
+            self.send_file_server_config();
             if self.inventory_level < state.feature_level {
                 self.sync_inventory(&state, node);
             }
@@ -507,22 +507,23 @@ impl ControlStream {
         is_first_setup: bool,
     ) -> Result<(), CloseReason> {
         let pool = &state.pools[node.pool];
-        let agent_setup_id = self.setup_id;
+        let agent_setup_id = self.agent_setup_id;
         let pool_setup_id = pool.setup_id;
         let path_checks = state.path_checks(self.node);
         let default_image = image_to_check(pool);
         let has_changed = agent_setup_id != pool_setup_id
-            || path_checks != self.path_checks
-            || default_image != self.default_image;
+            || path_checks != self.sent_path_checks
+            || default_image != self.sent_default_image;
         // An agent with image support may still be checking an image from its previous stream.
-        let needs_initial_message =
-            pool_setup_id.has_setup() || !path_checks.is_empty() || self.preload_images.is_some();
+        let needs_initial_message = pool_setup_id.has_setup()
+            || !path_checks.is_empty()
+            || self.sent_preload_images.is_some();
         // This message also carries the feature level. The agent needs a raised level, because only
         // from a certain level on may it report expired registry credentials.
         let has_level_risen =
-            self.preload_images.is_some() && self.inventory_level < state.feature_level;
+            self.sent_preload_images.is_some() && self.inventory_level < state.feature_level;
         if has_changed || has_level_risen || is_first_setup && needs_initial_message {
-            self.default_image = default_image.into();
+            self.sent_default_image = default_image.into();
             let encoded_path_checks =
                 path_checks.to_payload().map_err(|error| error.to_string())?;
             let feature_level = state.feature_level.0;
@@ -533,15 +534,15 @@ impl ControlStream {
             };
             self.enqueue(What::Setup(setup));
         }
-        self.setup_id = pool_setup_id;
-        self.path_checks = path_checks;
+        self.agent_setup_id = pool_setup_id;
+        self.sent_path_checks = path_checks;
         let image_references = pool.settings.preload_images.as_deref().unwrap_or_default();
         if self
-            .preload_images
+            .sent_preload_images
             .as_ref()
             .is_some_and(|sent_images| is_first_setup || sent_images != image_references)
         {
-            self.preload_images = Some(image_references.to_vec());
+            self.sent_preload_images = Some(image_references.to_vec());
             self.enqueue(What::Preload(PoolImages { references: image_references.to_vec() }));
         }
         Ok(())
@@ -549,14 +550,19 @@ impl ControlStream {
 
     /// Sends the exports and the clients of a file server, if they have changed. Updates are
     /// rate-limited, because many nodes may join in a short time.
-    fn send_file_server(&mut self) {
+    fn send_file_server_config(&mut self) {
         if !self.file_server.is_supported {
             return;
         }
         let file_servers = &self.member.sessions.file_servers;
         let (_, state) = self.member.raft.state();
         let (revision, exports) = file_servers.exports_of(self.node, &state);
-        let FileServerSync { revision: sent_revision, not_before, sent, .. } = &self.file_server;
+        let FileServerSync {
+            revision: sent_revision,
+            next_update_allowed_at: not_before,
+            sent_config: sent,
+            ..
+        } = &self.file_server;
         let is_first_update = sent.is_none();
         if !is_first_update && *sent_revision == revision {
             return;
@@ -564,7 +570,7 @@ impl ControlStream {
         if let Some(not_before) =
             not_before.filter(|not_before| *not_before > Instant::now() && !exports.is_empty())
         {
-            self.file_server.due_at = Some(not_before);
+            self.file_server.postponed_update_at = Some(not_before);
             return;
         }
         // Read the state again, after the revision was read. A node that joins after this read then
@@ -574,10 +580,10 @@ impl ControlStream {
         let config =
             FileServer { exports: exports.iter().map(ToProto::to_proto).collect(), clients };
         self.file_server.revision = revision;
-        self.file_server.due_at = None;
-        self.file_server.not_before = Some(Instant::now() + CLIENT_LIST_INTERVAL);
-        if self.file_server.sent.as_ref() != Some(&config) {
-            self.file_server.sent = Some(config.clone());
+        self.file_server.postponed_update_at = None;
+        self.file_server.next_update_allowed_at = Some(Instant::now() + CLIENT_LIST_INTERVAL);
+        if self.file_server.sent_config.as_ref() != Some(&config) {
+            self.file_server.sent_config = Some(config.clone());
             self.enqueue(What::FileServer(config));
         }
     }
@@ -585,7 +591,7 @@ impl ControlStream {
     /// Sends the node's arbiter terms if they are due. They list the arbiters that the node polls
     /// when it has no lease, and the leases of other nodes that it must no longer vouch for (see
     /// [`super::arbiters`]).
-    fn send_terms(&mut self, state: &State) -> Result<(), CloseReason> {
+    fn send_arbiter_terms(&mut self, state: &State) -> Result<(), CloseReason> {
         let arbiters = &self.member.sessions.arbiters;
         if let Some(terms) =
             self.sent_terms.as_mut().and_then(|sent| sent.take_if_due(state, self.node, arbiters))
@@ -610,7 +616,7 @@ impl ControlStream {
         let (_, state) = self.member.raft.state();
         // Send the arbiter terms first: a node that was lost must not run jobs under an obsolete
         // arbiter set.
-        self.send_terms(&state)?;
+        self.send_arbiter_terms(&state)?;
         // Update the evacuation request before sending any new job, since a new job makes the
         // result of an earlier evacuation obsolete.
         self.send_evacuation(&state);
@@ -625,7 +631,7 @@ impl ControlStream {
         let new_ids = ids.difference(&self.sent_assignments);
         let details = new_ids.filter_map(|id| self.assignment_detail(&state, *id)).collect();
         let parts = desired_set_messages(&desired, details).map_err(|error| error.to_string())?;
-        self.outbox.extend(parts.into_iter().map(|part| wrap_message(What::Desired(part))));
+        self.send_queue.extend(parts.into_iter().map(|part| wrap_message(What::Desired(part))));
         self.sent_assignments = ids;
         self.highest_fence = fence;
         Ok(())
@@ -633,13 +639,13 @@ impl ControlStream {
 
     /// The data that the agent needs to run an assignment, such as its launch spec.
     fn assignment_detail(&self, state: &State, id: AssignmentId) -> Option<Detail> {
-        let now_ms = self.member.env.boot_ms();
+        let now_ms = self.member.env.monotonic_ms();
         self.member.sessions.details.build_detail(
             state,
             self.node,
             id,
             now_ms,
-            self.reads_packed_gang,
+            self.supports_packed_gang_layout,
         )
     }
 }

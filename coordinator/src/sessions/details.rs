@@ -39,10 +39,10 @@ impl DetailCache {
     ) -> Option<Detail> {
         let allocation = state.allocations.get(id.allocation)?;
         let job = state.jobs.get(allocation.job)?;
-        let parsed_spec = self.parsed_specs.entry((allocation.job, job.revision));
+        let parsed_spec = self.parsed_specs.get_or_insert_cell((allocation.job, job.revision));
         let parsed_spec = parsed_spec.get_or_init(|| ParsedSpec::parse(job));
         let layout = if allocation.assignments.len() >= CACHED_GANG_NODES_MIN {
-            self.layouts.entry((id.allocation, now_ms / LAYOUT_LIFETIME_MS))
+            self.layouts.get_or_insert_cell((id.allocation, now_ms / LAYOUT_LIFETIME_MS))
         } else {
             Arc::default()
         };
@@ -66,7 +66,7 @@ impl<K, V> Default for FifoCache<K, V> {
 }
 
 impl<K: PartialEq, V> FifoCache<K, V> {
-    fn entry(&self, key: K) -> Arc<OnceLock<V>> {
+    fn get_or_insert_cell(&self, key: K) -> Arc<OnceLock<V>> {
         let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((_, entry)) = entries.iter().find(|(entry_key, _)| *entry_key == key) {
             return Arc::clone(entry);

@@ -11,7 +11,7 @@ use futures_util::{StreamExt, stream};
 use thiserror::Error;
 use tonic::{Status, Streaming};
 use yard_common::id::NodeId;
-use yard_convert::LinkCall;
+use yard_convert::GangLinkEnds;
 use yard_core::state::State;
 use yard_proto::internal::agent_data::What;
 use yard_proto::internal::{DataErrorKind, GangWant, MemberData, RelayPiece, member_data};
@@ -38,10 +38,11 @@ pub(crate) enum GangRelayError {
 
 /// Whether `node` runs the assignment that requests the link, and the called node runs one of the
 /// same allocation.
-fn is_within_gang(state: &State, node: NodeId, call: &LinkCall) -> bool {
-    state.allocations.get(call.assignment.allocation).is_some_and(|allocation| {
-        let caller_assignment = allocation.assignments.get(call.node_rank as usize);
-        let called_assignment_index = allocation.assignment_index(call.node, call.assignment.group);
+fn is_within_gang(state: &State, node: NodeId, call: &GangLinkEnds) -> bool {
+    state.allocations.get(call.target_assignment.allocation).is_some_and(|allocation| {
+        let caller_assignment = allocation.assignments.get(call.caller_node_rank as usize);
+        let called_assignment_index =
+            allocation.assignment_index(call.target_node, call.target_assignment.group_index);
         caller_assignment.is_some_and(|assignment| assignment.node == node)
             && called_assignment_index.is_some()
     })
@@ -51,7 +52,7 @@ fn is_within_gang(state: &State, node: NodeId, call: &LinkCall) -> bool {
 pub(crate) async fn relay_gang_link(
     member: &Member,
     node: NodeId,
-    call: &LinkCall,
+    call: &GangLinkEnds,
     inbound: Streaming<RelayPiece>,
 ) -> Result<ResponseStream<RelayPiece>, GangRelayError> {
     let is_allowed = {
@@ -63,9 +64,9 @@ pub(crate) async fn relay_gang_link(
     }
     let permit = member.relays.try_acquire(node).ok_or(RelayError::TooMany)?;
     let gang_request = GangWant {
-        allocation_id: call.assignment.allocation.0,
-        group: call.assignment.group.into(),
-        node_rank: call.node_rank,
+        allocation_id: call.target_assignment.allocation.0,
+        group: call.target_assignment.group_index.into(),
+        node_rank: call.caller_node_rank,
     };
     let to_request_body = |piece: RelayPiece| member_data::What::GangPiece(piece.data);
     let relayed_messages = inbound
@@ -73,7 +74,8 @@ pub(crate) async fn relay_gang_link(
     let request = member_data::What::Gang(gang_request);
     let user = None;
     let mut response =
-        call_agent_streaming(member, call.node, user, request, Box::pin(relayed_messages)).await?;
+        call_agent_streaming(member, call.target_node, user, request, Box::pin(relayed_messages))
+            .await?;
     // The first message has no data, and confirms that the called node runs the shim.
     match response.next().await {
         Ok(Some(What::GangPiece(_))) => {}

@@ -17,10 +17,10 @@ mod ticket;
 
 pub(crate) use control::serve_control_stream;
 pub(crate) use gang_relay::{GangRelayError, relay_gang_link};
-pub(crate) use relay::{RelayError, Relays, relay};
+pub(crate) use relay::{RelayError, RelayLimiter, relay_connection};
 pub(crate) use ticket::{
-    AgentRequestError, AgentResponse, Tickets, call_agent, call_agent_small, call_agent_streaming,
-    serve_data_stream,
+    AgentRequestError, AgentResponse, Tickets, call_agent, call_agent_for_small_response,
+    call_agent_streaming, serve_data_stream,
 };
 
 use arbiters::ArbiterExchange;
@@ -35,7 +35,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use yard_common::id::{LeaderId, LeaseId, MemberId, NodeId};
 use yard_common::limits::DATA_CALLS_MAX;
-use yard_core::locality::{CacheEntry, Locality};
+use yard_core::locality::{CacheEntry, LocalityIndex};
 use yard_proto::internal::DataCall;
 use yard_proto::v1::{HealthCondition, NodeFacts};
 
@@ -70,15 +70,15 @@ struct StreamRegistry {
     /// The latest details that each connected node has reported, such as GPU readings.
     node_details: BTreeMap<NodeId, NodeFacts>,
     /// The data that connected nodes have cached, and that jobs would otherwise copy there.
-    locality: Locality,
+    locality: LocalityIndex,
 }
 
 struct StreamEntry {
     serial: u64,
     /// The coordinator that relays the stream, according to the agent.
-    relay: Option<MemberId>,
+    relaying_coordinator: Option<MemberId>,
     wake: Arc<Notify>,
-    calls: mpsc::Sender<DataCall>,
+    data_calls_tx: mpsc::Sender<DataCall>,
     closed: CancellationToken,
 }
 
@@ -92,7 +92,7 @@ pub(crate) struct StreamHandle {
     /// Notified when the stream may have a message to send.
     pub(crate) wake: Arc<Notify>,
     /// *Data calls*: requests from a coordinator that the agent open a data stream to it.
-    pub(crate) calls: mpsc::Receiver<DataCall>,
+    pub(crate) data_calls_rx: mpsc::Receiver<DataCall>,
     /// Cancelled when the stream must close.
     pub(crate) closed: CancellationToken,
 }
@@ -103,7 +103,7 @@ fn lock(registry: &Mutex<StreamRegistry>) -> MutexGuard<'_, StreamRegistry> {
 
 impl Sessions {
     /// Starts accepting control streams, because this coordinator has become the leader.
-    pub(crate) fn open(&self, leader: LeaderId) {
+    pub(crate) fn start_accepting(&self, leader: LeaderId) {
         let mut registry = lock(&self.registry);
         registry.leader = Some(leader);
         registry.held_leases.clear();
@@ -112,11 +112,11 @@ impl Sessions {
     }
 
     /// Closes all control streams, because this coordinator is no longer the leader.
-    pub(crate) fn close(&self) {
+    pub(crate) fn close_all(&self) {
         let mut registry = lock(&self.registry);
         registry.leader = None;
         registry.node_details.clear();
-        registry.locality = Locality::default();
+        registry.locality = LocalityIndex::default();
         for entry in std::mem::take(&mut registry.streams).into_values() {
             entry.closed.cancel();
         }
@@ -135,9 +135,9 @@ impl Sessions {
         let entry_wake = Arc::clone(&wake);
         let entry = StreamEntry {
             serial,
-            relay: None,
+            relaying_coordinator: None,
             wake: entry_wake,
-            calls: calls_tx,
+            data_calls_tx: calls_tx,
             closed: closed.clone(),
         };
         if let Some(previous) = registry.streams.insert(node, entry) {
@@ -150,7 +150,7 @@ impl Sessions {
             serial,
             leader,
             wake,
-            calls: calls_rx,
+            data_calls_rx: calls_rx,
             closed,
         })
     }
@@ -171,7 +171,7 @@ impl Sessions {
     /// full.
     pub(crate) fn try_send_data_call(&self, node: NodeId, call: DataCall) -> bool {
         let registry = lock(&self.registry);
-        registry.streams.get(&node).is_some_and(|entry| entry.calls.try_send(call).is_ok())
+        registry.streams.get(&node).is_some_and(|entry| entry.data_calls_tx.try_send(call).is_ok())
     }
 
     /// Records the lease that an agent reports holding. `None` deletes the record.
@@ -191,13 +191,13 @@ impl Sessions {
     /// Records which coordinator relays a node's stream, if any.
     pub(crate) fn set_relay(&self, node: NodeId, relay: Option<MemberId>) {
         if let Some(entry) = lock(&self.registry).streams.get_mut(&node) {
-            entry.relay = relay;
+            entry.relaying_coordinator = relay;
         }
     }
 
     /// The coordinator that relays a node's stream, if any.
     pub(crate) fn relay_of(&self, node: NodeId) -> Option<MemberId> {
-        lock(&self.registry).streams.get(&node)?.relay
+        lock(&self.registry).streams.get(&node)?.relaying_coordinator
     }
 
     /// Records the details that a node has reported, if it has a stream.
@@ -217,7 +217,7 @@ impl Sessions {
     }
 
     /// The cached data of all nodes, for the scheduler.
-    pub(crate) fn locality(&self) -> Locality {
+    pub(crate) fn locality(&self) -> LocalityIndex {
         lock(&self.registry).locality.clone()
     }
 
@@ -272,7 +272,7 @@ mod tests {
     fn newer_stream_replaces_the_older_one_and_survives_its_drop() {
         let sessions = Sessions::default();
         assert!(sessions.register(NODE).is_none(), "this coordinator is not the leader");
-        sessions.open(LEADER);
+        sessions.start_accepting(LEADER);
         let older_stream = sessions.register(NODE).unwrap();
         let newer_stream = sessions.register(NODE).unwrap();
         assert!(older_stream.closed.is_cancelled() && !newer_stream.closed.is_cancelled());
@@ -288,20 +288,20 @@ mod tests {
     #[test]
     fn all_streams_end_with_the_leadership() {
         let sessions = Sessions::default();
-        sessions.open(LEADER);
+        sessions.start_accepting(LEADER);
         let stream = sessions.register(NODE).unwrap();
         sessions.set_held_lease(NODE, Some(LeaseId(2)), 77);
         assert_eq!(sessions.held_lease(NODE), Some((LeaseId(2), 77)));
-        sessions.close();
+        sessions.close_all();
         assert!(stream.closed.is_cancelled() && sessions.register(NODE).is_none());
-        sessions.open(LEADER);
+        sessions.start_accepting(LEADER);
         assert_eq!(sessions.held_lease(NODE), None, "reports from an earlier term are discarded");
     }
 
     #[test]
     fn cached_data_counts_only_while_the_node_has_a_stream() {
         let sessions = Sessions::default();
-        sessions.open(LEADER);
+        sessions.start_accepting(LEADER);
         let cache_entries = || vec![CacheEntry { key: LocalityKey(7), bytes: 1 }];
         sessions.set_cached_data(NODE, cache_entries());
         assert!(sessions.locality().is_empty(), "there is no stream");
@@ -317,7 +317,7 @@ mod tests {
     #[test]
     fn queued_data_calls_are_limited() {
         let sessions = Sessions::default();
-        sessions.open(LEADER);
+        sessions.start_accepting(LEADER);
         let stream = sessions.register(NODE).unwrap();
         for _ in 0..DATA_CALLS_MAX {
             assert!(sessions.try_send_data_call(NODE, DataCall::default()));

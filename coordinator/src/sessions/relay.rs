@@ -31,15 +31,15 @@ use yard_runtime::tls::Tunnel;
 /// several times within it.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(CONTROL_STREAM_IDLE_TIMEOUT_MS);
 /// The maximum number of bytes that are read at a time.
-const PIECE_BYTES: usize = 16 * 1024;
+const READ_BUFFER_BYTES: usize = 16 * 1024;
 
 /// Counts the relayed connections of each node, to enforce the limits.
 #[derive(Clone, Default)]
-pub(crate) struct Relays(Arc<Mutex<BTreeMap<NodeId, usize>>>);
+pub(crate) struct RelayLimiter(Arc<Mutex<BTreeMap<NodeId, usize>>>);
 
 /// Counts one connection toward the limits until it is dropped.
 pub(super) struct RelayPermit {
-    relays: Relays,
+    relays: RelayLimiter,
     node: NodeId,
 }
 
@@ -63,7 +63,7 @@ pub(crate) enum RelayError {
     Unreachable(io::Error),
 }
 
-impl Relays {
+impl RelayLimiter {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, usize>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -101,7 +101,7 @@ fn target_address(member: &Member, target: Option<MemberId>) -> Result<(String, 
 }
 
 /// Opens a connection to another coordinator for a node's agent, and relays it until it closes.
-pub(crate) async fn relay(
+pub(crate) async fn relay_connection(
     member: &Arc<Member>,
     node: NodeId,
     target: Option<MemberId>,
@@ -156,7 +156,7 @@ async fn copy_one_way(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
 ) -> io::Result<()> {
-    let mut buffer = vec![0; PIECE_BYTES];
+    let mut buffer = vec![0; READ_BUFFER_BYTES];
     loop {
         let len = timeout(IDLE_TIMEOUT, from.read(&mut buffer)).await??;
         if len == 0 {
@@ -174,7 +174,7 @@ mod tests {
 
     #[test]
     fn permits_are_limited_per_node_and_in_total() {
-        let relays = Relays::default();
+        let relays = RelayLimiter::default();
         let acquire = |node| relays.try_acquire(NodeId(node));
         let mut permits: Vec<_> = (0..RELAYS_PER_NODE_MAX).map(|_| acquire(1).unwrap()).collect();
         assert!(acquire(1).is_none() && acquire(2).is_some());

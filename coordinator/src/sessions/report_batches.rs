@@ -11,7 +11,7 @@ use futures_util::{FutureExt, StreamExt};
 use std::task::Poll;
 use yard_common::id::{NodeId, Sequence};
 use yard_core::agent::Report;
-use yard_core::command::{Actor, Command, NodeReport, Rejection, Reply};
+use yard_core::command::{Actor, Command, NodeReportBatch, Rejection, Reply};
 
 type ProposalResult = Result<Result<Reply, Rejection>, ProposeError>;
 
@@ -77,7 +77,7 @@ impl ReportBatcher {
         };
         self.in_flight_sizes.remove(0);
         let result = match outcome {
-            Ok(Ok(Reply::Reported(sequence))) => Ok(Some(sequence)),
+            Ok(Ok(Reply::ReportsApplied(sequence))) => Ok(Some(sequence)),
             Ok(Ok(_)) => Ok(None),
             Ok(Err(rejection)) => Err(BatchError::Rejected(rejection)),
             Err(error) => Err(BatchError::NotCommitted(error)),
@@ -96,7 +96,7 @@ impl ReportBatcher {
             self.in_flight_sizes.push(reports.len());
             let raft = self.raft.clone();
             let proposal = async move {
-                let command = Command::Report(NodeReport { node, reports });
+                let command = Command::Report(NodeReportBatch { node, reports });
                 raft.propose(Actor::Node(node), None, &command).await
             };
             let mut proposal = proposal.boxed();
@@ -132,7 +132,7 @@ mod tests {
     fn report_with_ranges(range_count: usize) -> Report {
         let link = ChainLink { tasks: TaskRange::one(0), attempt: AttemptNumber(1) };
         let exit = Exit { link, cause: ExitCause::Exited(1), overridden_status: None, rank: None };
-        let assignment = AssignmentId { allocation: AllocationId(1), group: 0 };
+        let assignment = AssignmentId { allocation: AllocationId(1), group_index: 0 };
         let kind = ReportKind::Exited(vec![exit; range_count]);
         Report { sequence: Sequence(1), assignment, kind }
     }

@@ -55,8 +55,8 @@ pub(crate) struct AgentResponse {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub(crate) enum AgentRequestError {
     /// The node's agent has no control stream at present.
-    #[error("node {name} {condition}: its agent is not connected")]
-    NotConnected { name: String, condition: &'static str },
+    #[error("node {name} {state_description}: its agent is not connected")]
+    NotConnected { name: String, state_description: &'static str },
     /// The ticket was sent to the agent of the named node, but the agent opened no data stream.
     #[error("the agent of node {0} did not open a data stream; can it reach this coordinator?")]
     NoDataStream(String),
@@ -80,7 +80,7 @@ impl AgentRequestError {
             NodeState::Lost => "is lost",
             NodeState::Removed => "was removed",
         };
-        AgentRequestError::NotConnected { name, condition }
+        AgentRequestError::NotConnected { name, state_description: condition }
     }
 }
 
@@ -101,7 +101,7 @@ impl Tickets {
         follow_up: ResponseStream<MemberData>,
     ) -> Result<(Ticket, oneshot::Receiver<AgentResponse>), AgentRequestError> {
         let mut pending_requests = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let now_ms = member.env.boot_ms();
+        let now_ms = member.env.monotonic_ms();
         pending_requests.retain(|_, pending| {
             pending.expires_at_ms > now_ms && !pending.response_tx.is_closed()
         });
@@ -159,22 +159,23 @@ pub(crate) async fn call_agent_streaming(
     follow_up: ResponseStream<MemberData>,
 ) -> Result<AgentResponse, AgentRequestError> {
     let is_response_small = false;
-    open_data_stream(member, node, user, body, follow_up, is_response_small).await
+    request_data_stream(member, node, user, body, follow_up, is_response_small).await
 }
 
 /// Like [`call_agent`], for a short response that the caller reads immediately. The agent may then
 /// reuse a connection, which saves a TLS handshake.
-pub(crate) async fn call_agent_small(
+pub(crate) async fn call_agent_for_small_response(
     member: &Member,
     node: NodeId,
     user: Option<PrincipalId>,
     body: member_data::What,
 ) -> Result<AgentResponse, AgentRequestError> {
     let is_response_small = true;
-    open_data_stream(member, node, user, body, Box::pin(stream::pending()), is_response_small).await
+    request_data_stream(member, node, user, body, Box::pin(stream::pending()), is_response_small)
+        .await
 }
 
-async fn open_data_stream(
+async fn request_data_stream(
     member: &Member,
     node: NodeId,
     user: Option<PrincipalId>,
@@ -253,7 +254,7 @@ pub(crate) async fn serve_data_stream(
     let Some(What::Ticket(presented_ticket)) = first_message.and_then(|data| data.what) else {
         return Err(Status::invalid_argument("the ticket must be the first message"));
     };
-    let now_ms = member.env.boot_ms();
+    let now_ms = member.env.monotonic_ms();
     let pending_request =
         member.tickets.redeem(&presented_ticket, node, now_ms).ok_or_else(invalid_ticket_error)?;
     let cancelled = CancellationToken::new();

@@ -87,7 +87,7 @@ impl AtomicDir {
                 }
             }
             Err(rustix::io::Errno::NOENT) => return Ok(()),
-            Err(error) => return Err(io_error(&self.target, "inspect")(error.into())),
+            Err(error) => return Err(io_error_mapper(&self.target, "inspect")(error.into())),
         }
         match std::fs::read_dir(&self.target) {
             Ok(mut entries) => match entries.next() {
@@ -95,7 +95,7 @@ impl AtomicDir {
                 Some(_) => Err(AtomicDirError::NotEmpty(self.target.clone())),
             },
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            Err(error) => Err(io_error(&self.target, "read")(error)),
+            Err(error) => Err(io_error_mapper(&self.target, "read")(error)),
         }
     }
 
@@ -104,14 +104,14 @@ impl AtomicDir {
         match std::fs::remove_dir_all(&self.staging_dir) {
             Ok(()) => Ok(()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            Err(error) => Err(io_error(&self.staging_dir, "remove")(error)),
+            Err(error) => Err(io_error_mapper(&self.staging_dir, "remove")(error)),
         }
     }
 
     /// Creates the staging directory with access for its owner only, and locks it. An existing
     /// staging directory keeps its contents. Then checks the target again, since the previous
     /// holder of the lock may have created it.
-    pub fn begin(&self) -> Result<DirectoryLock, AtomicDirError> {
+    pub fn lock_staging_dir(&self) -> Result<DirectoryLock, AtomicDirError> {
         files::ensure_private_directory(&self.staging_dir)?;
         let lock = DirectoryLock::try_acquire(&self.staging_dir).map_err(|error| match error {
             FileError::Locked(..) => AtomicDirError::Busy(self.target.clone(), error),
@@ -123,18 +123,18 @@ impl AtomicDir {
 
     /// Like [`AtomicDir::lock_staging_dir`], but deletes the files that an earlier try left in the
     /// staging directory.
-    pub fn begin_empty(&self) -> Result<DirectoryLock, AtomicDirError> {
-        let lock = self.begin()?;
-        let entries =
-            std::fs::read_dir(&self.staging_dir).map_err(io_error(&self.staging_dir, "read"))?;
+    pub fn lock_empty_staging_dir(&self) -> Result<DirectoryLock, AtomicDirError> {
+        let lock = self.lock_staging_dir()?;
+        let entries = std::fs::read_dir(&self.staging_dir)
+            .map_err(io_error_mapper(&self.staging_dir, "read"))?;
         for entry in entries {
-            let entry = entry.map_err(io_error(&self.staging_dir, "read"))?;
+            let entry = entry.map_err(io_error_mapper(&self.staging_dir, "read"))?;
             let path = entry.path();
-            let file_type = entry.file_type().map_err(io_error(&path, "inspect"))?;
+            let file_type = entry.file_type().map_err(io_error_mapper(&path, "inspect"))?;
             if file_type.is_dir() {
-                std::fs::remove_dir_all(&path).map_err(io_error(&path, "remove"))?;
+                std::fs::remove_dir_all(&path).map_err(io_error_mapper(&path, "remove"))?;
             } else if entry.file_name() != files::LOCK_FILE {
-                std::fs::remove_file(&path).map_err(io_error(&path, "remove"))?;
+                std::fs::remove_file(&path).map_err(io_error_mapper(&path, "remove"))?;
             }
         }
         Ok(lock)
@@ -143,13 +143,13 @@ impl AtomicDir {
     /// Durably renames the staging directory to the target, replacing an empty target directory.
     pub fn commit(self) -> Result<(), AtomicDirError> {
         let rename_result = std::fs::rename(&self.staging_dir, &self.target);
-        rename_result.map_err(io_error(&self.target, "rename the new directory to"))?;
+        rename_result.map_err(io_error_mapper(&self.target, "rename the new directory to"))?;
         Ok(files::flush_directory(&self.parent)?)
     }
 }
 
 /// Returns a function that wraps the I/O error of `step` on `path`, for `map_err`.
-fn io_error(path: &Path, step: &'static str) -> impl FnOnce(io::Error) -> AtomicDirError {
+fn io_error_mapper(path: &Path, step: &'static str) -> impl FnOnce(io::Error) -> AtomicDirError {
     let path = path.to_path_buf();
     move |source| AtomicDirError::Io { path, step, source }
 }
@@ -193,9 +193,9 @@ mod tests {
     fn only_one_process_at_a_time_creates_the_directory() {
         let root = tempfile::tempdir().unwrap();
         let new_atomic_dir = || AtomicDir::new(&root.path().join("member"), "new").unwrap();
-        let lock = new_atomic_dir().begin_empty().unwrap();
+        let lock = new_atomic_dir().lock_empty_staging_dir().unwrap();
         std::fs::write(new_atomic_dir().staging_dir().join("half"), "").unwrap();
-        let second_result = new_atomic_dir().begin_empty();
+        let second_result = new_atomic_dir().lock_empty_staging_dir();
         assert!(matches!(second_result, Err(AtomicDirError::Busy(..))), "{second_result:?}");
         assert!(
             new_atomic_dir().staging_dir().join("half").exists(),
@@ -204,7 +204,7 @@ mod tests {
         drop(lock);
         // Files that a crashed process left behind are deleted.
         std::fs::create_dir(new_atomic_dir().staging_dir().join("folder")).unwrap();
-        let lock = new_atomic_dir().begin_empty().unwrap();
+        let lock = new_atomic_dir().lock_empty_staging_dir().unwrap();
         assert_eq!(
             std::fs::read_dir(new_atomic_dir().staging_dir()).unwrap().count(),
             1,
@@ -213,6 +213,9 @@ mod tests {
         std::fs::write(new_atomic_dir().staging_dir().join("whole"), "").unwrap();
         new_atomic_dir().commit().unwrap();
         drop(lock);
-        assert!(matches!(new_atomic_dir().begin_empty(), Err(AtomicDirError::NotEmpty(_))));
+        assert!(matches!(
+            new_atomic_dir().lock_empty_staging_dir(),
+            Err(AtomicDirError::NotEmpty(_))
+        ));
     }
 }

@@ -2,7 +2,7 @@
 //! before the disk is full.
 
 use crate::limits::LOG_VOTE_HEADROOM_BYTES;
-use crate::storage::{LogView, Reserve, StorageError};
+use crate::storage::{LogView, ReserveFile, StorageError};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -12,7 +12,7 @@ pub struct DiskSpace(Arc<Inner>);
 
 struct Inner {
     log: LogView,
-    reserve: Reserve,
+    reserve: ReserveFile,
     /// Space is low if fewer bytes than this would remain after writing a snapshot.
     floor_bytes: u64,
     /// The intended size of the *reserve file*, which holds space for essential writes when the
@@ -25,7 +25,12 @@ struct Inner {
 impl DiskSpace {
     /// Space counts as low when less than `floor_bytes` plus the size of a snapshot is free.
     /// `reserve_bytes` is the intended size of the reserve file.
-    pub fn new(log: LogView, reserve: Reserve, floor_bytes: u64, reserve_bytes: u64) -> DiskSpace {
+    pub fn new(
+        log: LogView,
+        reserve: ReserveFile,
+        floor_bytes: u64,
+        reserve_bytes: u64,
+    ) -> DiskSpace {
         let free_bytes = AtomicU64::new(u64::MAX);
         let is_low = AtomicBool::new(false);
         DiskSpace(Arc::new(Inner { log, reserve, floor_bytes, reserve_bytes, free_bytes, is_low }))

@@ -5,7 +5,7 @@ pub const LOG_VOTE_HEADROOM_BYTES: u64 = 256 << 10;
 /// The size at which the log rolls over to a new segment file.
 pub const LOG_SEGMENT_BYTES: u64 = 16 << 20;
 /// Bytes that a segment file preallocates at a time.
-pub const LOG_GROW_BYTES: u64 = 1 << 20;
+pub const LOG_PREALLOCATION_STEP_BYTES: u64 = 1 << 20;
 /// The size limit of a batch of log writes that share one flush. Further writes wait for the next
 /// flush.
 pub const LOG_FLUSH_BYTES_MAX: usize = 8 << 20;

@@ -6,7 +6,7 @@
 use crate::OrderRequest;
 use std::collections::BTreeSet;
 use yard_common::id::MachineId;
-use yard_common::limits::RETRY_CLAIM_MS;
+use yard_common::limits::RETRY_CLAIM_LEAD_TIME_MS;
 use yard_core::state::{State, Timer};
 use yard_scheduler::{NewMachines, forecast};
 
@@ -15,7 +15,7 @@ use yard_scheduler::{NewMachines, forecast};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Demand {
     /// The machines to order, most urgent first. Together they stay within each pool's maximum.
-    pub requests: Vec<OrderRequest>,
+    pub order_requests: Vec<OrderRequest>,
     /// Machines that waiting jobs rely on, including those in `drains_to_cancel`. None of them may
     /// be removed as idle.
     pub needed_machines: BTreeSet<MachineId>,
@@ -46,15 +46,15 @@ pub fn demand(state: &State, now_ms: u64) -> Demand {
             state.machines_of(*id).filter_map(|(_, machine)| machine.reboot_requested_at_ms);
         reboot_times_ms.map(|at_ms| at_ms.saturating_add(pool.settings.boot_timeout_ms))
     });
-    // A gang that is in back-off joins the forecast `RETRY_CLAIM_MS` before its retry.
+    // A gang that is in back-off joins the forecast `RETRY_CLAIM_LEAD_TIME_MS` before its retry.
     let backoff_timers =
         state.timers.iter().filter(|(_, timer)| matches!(timer, Timer::Backoff(..)));
     let forecast_entry_times_ms =
-        backoff_timers.map(|(at_ms, _)| at_ms.saturating_sub(RETRY_CLAIM_MS));
+        backoff_timers.map(|(at_ms, _)| at_ms.saturating_sub(RETRY_CLAIM_LEAD_TIME_MS));
     let change_times_ms =
         pause_end_times_ms.chain(reboot_deadlines_ms).chain(forecast_entry_times_ms);
     Demand {
-        requests: forecast.orders.into_iter().map(to_request).collect(),
+        order_requests: forecast.orders.into_iter().map(to_request).collect(),
         needed_machines: forecast.needed_machines,
         drains_to_cancel: forecast.machines_to_undrain,
         recheck_at_ms: change_times_ms.filter(|at_ms| *at_ms > now_ms).min(),

@@ -43,7 +43,7 @@ pub struct Decisions {
     /// Drains, cancelled drains, reboots and deletions. They are proposed before the orders.
     pub commands: Vec<ProvisionCommand>,
     /// The machines to order, most urgent first.
-    pub requests: Vec<OrderRequest>,
+    pub order_requests: Vec<OrderRequest>,
     /// When to decide again if the state does not change, in cluster time.
     pub wake_at_ms: Option<u64>,
 }

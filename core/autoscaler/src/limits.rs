@@ -6,7 +6,7 @@ pub(crate) const CONCURRENT_CALLS_MAX: u32 = 16;
 /// limit.
 pub(crate) const POLL_INTERVAL_MS: u64 = 5_000;
 /// The most `get` calls for one VM in a burst that ignores [`POLL_INTERVAL_MS`]. Azure allows 36.
-pub(crate) const POLL_BURST: u64 = 24;
+pub(crate) const POLL_BURST_MAX: u64 = 24;
 /// The longest delay before a failed call is retried.
 pub(crate) const CALL_RETRY_DELAY_MS_MAX: u64 = 30_000;
 /// The longest delay before an observation is sent again.

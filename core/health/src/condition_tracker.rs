@@ -500,11 +500,11 @@ mod tests {
     fn recovery_conditions_last_as_long_as_the_driver_reports_them() {
         for (faulty_reading, expected) in [
             (
-                GpuReading { is_repair_pending: true, ..GpuReading::healthy("a", GIB) },
+                GpuReading { is_memory_repair_pending: true, ..GpuReading::healthy("a", GIB) },
                 "GpuResetDue@0|",
             ),
             (
-                GpuReading { has_repair_failed: true, ..GpuReading::healthy("a", GIB) },
+                GpuReading { has_memory_repair_failed: true, ..GpuReading::healthy("a", GIB) },
                 "GpuFault@0|0",
             ),
             (reading_with_recovery_action(1), "GpuFault@0|0"),
@@ -600,7 +600,7 @@ mod tests {
         let half_used_gpu =
             GpuReading { used_bytes: 40 * GIB, ..GpuReading::healthy("a", 80 * GIB) };
         assert!(half_used_gpu.is_dirty());
-        assert!(!GpuReading { is_system_memory: true, ..half_used_gpu.clone() }.is_dirty());
+        assert!(!GpuReading { uses_system_memory: true, ..half_used_gpu.clone() }.is_dirty());
         assert!(!GpuReading { can_list_processes: false, ..half_used_gpu.clone() }.is_dirty());
         assert!(!GpuReading { processes: vec![7], ..half_used_gpu }.is_dirty());
     }

@@ -41,16 +41,16 @@ pub struct GpuReading {
     pub used_bytes: u64,
     /// Whether the kernel manages the GPU's memory like system memory, as on NVIDIA Grace. The
     /// kernel then keeps pages cached after their processes have exited.
-    pub is_system_memory: bool,
+    pub uses_system_memory: bool,
     /// The GPU's utilization. Also 0 if the driver does not report it.
     pub busy_percent: u32,
     /// The number of uncorrectable memory errors since the driver was loaded.
     pub uncorrected_error_count: u64,
     /// Whether a repair of the GPU's memory (row remapping or page retirement) is pending. It takes
     /// effect only after the GPU is reset.
-    pub is_repair_pending: bool,
+    pub is_memory_repair_pending: bool,
     /// Whether a repair of the GPU's memory has failed.
-    pub has_repair_failed: bool,
+    pub has_memory_repair_failed: bool,
     /// The recovery action that the driver recommends.
     pub recovery_action: RecoveryAction,
     /// The GPU's PCI link, if the driver reports it.
@@ -74,11 +74,11 @@ impl GpuReading {
             response: DriverResponse::Success,
             memory_bytes,
             used_bytes: 0,
-            is_system_memory: false,
+            uses_system_memory: false,
             busy_percent: 0,
             uncorrected_error_count: 0,
-            is_repair_pending: false,
-            has_repair_failed: false,
+            is_memory_repair_pending: false,
+            has_memory_repair_failed: false,
             recovery_action: RecoveryAction::None,
             link: None,
             throttle_reason: String::new(),
@@ -93,7 +93,7 @@ impl GpuReading {
     pub fn is_dirty(&self) -> bool {
         // The driver itself may use this much memory, plus 2% of the GPU's total.
         const DRIVER_RESERVE_BYTES: u64 = 1 << 30;
-        let is_usage_attributable = self.can_list_processes && !self.is_system_memory;
+        let is_usage_attributable = self.can_list_processes && !self.uses_system_memory;
         let exceeds_reserve = self.used_bytes > DRIVER_RESERVE_BYTES + self.memory_bytes / 50;
         is_usage_attributable && self.processes.is_empty() && exceeds_reserve
     }

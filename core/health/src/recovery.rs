@@ -51,8 +51,9 @@ impl RecoveryAction {
 /// its memory, each with its reason.
 pub(super) fn recovery_conditions(reading: &GpuReading) -> Vec<(ConditionKind, String)> {
     let pending_reason = "a memory repair is pending until the GPU is reset";
-    let pending_repair =
-        reading.is_repair_pending.then(|| (ConditionKind::GpuResetDue, pending_reason.to_string()));
+    let pending_repair = reading
+        .is_memory_repair_pending
+        .then(|| (ConditionKind::GpuResetDue, pending_reason.to_string()));
     let fault = driver_reported_fault(reading).map(|reason| (ConditionKind::GpuFault, reason));
     pending_repair.into_iter().chain(fault).collect()
 }
@@ -62,7 +63,7 @@ pub(super) fn recovery_conditions(reading: &GpuReading) -> Vec<(ConditionKind, S
 /// reset.
 #[must_use]
 pub fn driver_reported_fault(reading: &GpuReading) -> Option<String> {
-    if reading.has_repair_failed {
+    if reading.has_memory_repair_failed {
         return Some("a memory repair failed: replace the GPU".to_string());
     }
     let action = match reading.recovery_action {

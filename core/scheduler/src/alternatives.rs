@@ -13,7 +13,7 @@ enum StartProspect {
     OnNewMachines,
     AfterPreemption,
     /// At this cluster time, in milliseconds; `u64::MAX` if the time is unknown.
-    At(u64),
+    AtTime(u64),
     Never,
 }
 
@@ -22,7 +22,7 @@ impl Round<'_> {
     /// for the job. The job's order of preference breaks ties.
     pub(crate) fn choose_alternative(&mut self, job_id: JobId) {
         let compiled = &self.view.jobs[job_id].compiled;
-        if !self.view.may_switch_shape(job_id) || self.job_progress.contains_key(&job_id) {
+        if !self.view.may_switch_shape(job_id) || self.job_decisions.contains_key(&job_id) {
             return;
         }
         let mut best_prospect = StartProspect::Never;
@@ -38,7 +38,7 @@ impl Round<'_> {
         }
         let current_index = compiled.shape_index.unwrap_or(0);
         let new_shape_index = (best_index != current_index).then_some(best_index);
-        self.job_progress.entry(job_id).or_default().new_shape_index = new_shape_index;
+        self.job_decisions.entry(job_id).or_default().new_shape_index = new_shape_index;
     }
 
     fn start_prospect(&mut self, job_id: JobId, shape: &TaskShape) -> StartProspect {
@@ -69,6 +69,6 @@ impl Round<'_> {
             let fit = if may_get_hold { self.earliest_fit(job_id, &request, option) } else { None };
             Some(fit.map_or(u64::MAX, |fit| fit.moment.at_ms))
         });
-        start_times_ms.min().map_or(StartProspect::Never, StartProspect::At)
+        start_times_ms.min().map_or(StartProspect::Never, StartProspect::AtTime)
     }
 }

@@ -150,7 +150,7 @@ impl Round<'_> {
     ) {
         *self.hold_counts_by_pool.entry((option.pool, option.gpu_model.clone())).or_default() += 1;
         *self.hold_counts_by_queue.entry(request.quota_subjects.queue).or_default() += 1;
-        self.job_progress.entry(job_id).or_default().held_count += 1;
+        self.job_decisions.entry(job_id).or_default().held_task_count += 1;
         self.claim_task_quota(job_id, &request.quota_subjects, &option.min_usage);
     }
 
@@ -175,7 +175,7 @@ impl Round<'_> {
             return None;
         }
         let held_nodes = hold.nodes().collect::<BTreeSet<NodeId>>();
-        let group_index = request.hardest_group();
+        let group_index = request.hardest_group_index();
         let is_unheld = |(_, node_id): &(Moment, NodeId)| !held_nodes.contains(node_id);
         let nodes: Vec<_> = match starts_at_ms {
             None => self
@@ -210,7 +210,7 @@ impl Round<'_> {
         start_moment: Moment,
         node_count: usize,
     ) -> Vec<(Moment, NodeId)> {
-        let group_index = request.hardest_group();
+        let group_index = request.hardest_group_index();
         let nodes_min = request.shape.groups[group_index].nodes_min as usize;
         let kind_indexes: Vec<usize> = self.suitable_kinds(request, option, group_index).collect();
         let unknown_end_nodes =
@@ -219,7 +219,7 @@ impl Round<'_> {
                     .node_index
                     .get(node_id)
                     .filter(|index_entry| kind_indexes.contains(&index_entry.kind_index))?;
-                self.spend_budget(1);
+                self.spend_work_budget(1);
                 let moment =
                     self.first_fitting_moment(request, option, group_index, node_id, Moment::NOW)?;
                 (moment.at_ms == UNKNOWN_TIME_MS).then_some((moment, node_id))
@@ -279,7 +279,7 @@ impl Round<'_> {
             });
         let mut assignments: Vec<HeldAssignment> = whole_nodes.collect();
         assignments.sort_unstable_by_key(|assignment| assignment.node);
-        self.spend_budget(assignments.len() as u64);
+        self.spend_work_budget(assignments.len() as u64);
         self.ledger.add_hold(Hold::new(job_id, HoldKind::Extension, assignments));
     }
 
@@ -293,7 +293,7 @@ impl Round<'_> {
         options: &[PoolOption<'_>],
     ) -> HoldOutcome {
         let nodes_min = request.shape.nodes_min() as usize;
-        let group_index = request.hardest_group();
+        let group_index = request.hardest_group_index();
         let growable_options = options.iter().filter(|option| {
             self.could_start_after_growth(request, option)
                 && self

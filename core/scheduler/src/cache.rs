@@ -34,7 +34,9 @@ impl Cache {
     pub(crate) fn refresh(&mut self, view: &State, now_ms: u64) {
         let mut changed_nodes = std::mem::take(&mut self.time_dependent_nodes);
         match self.indexed_view.take().filter(|old_view| has_same_settings(old_view, view)) {
-            Some(old_view) => self.update_jobs_and_attempts(&old_view, view, &mut changed_nodes),
+            Some(old_view) => {
+                self.update_job_and_attempt_indexes(&old_view, view, &mut changed_nodes)
+            }
             None => {
                 *self = Cache { job_classes: JobClasses::from_view(view), ..Cache::default() };
                 if has_preempting_queue(view) {
@@ -70,7 +72,7 @@ impl Cache {
 
     /// Updates the indexes of jobs and attempts. Adds to `changed_nodes` the nodes that must be
     /// indexed again.
-    fn update_jobs_and_attempts(
+    fn update_job_and_attempt_indexes(
         &mut self,
         old_view: &State,
         view: &State,

@@ -76,7 +76,7 @@ pub(crate) fn build_chains(
 
 /// The first `count` queued tasks, each as a chain of one task. Skips `tasks_in_repair`, which must
 /// be sorted.
-pub(crate) fn single_tasks_except(
+pub(crate) fn single_task_chains(
     job: &Job,
     tasks_in_repair: &[TaskIndex],
     count: usize,

@@ -55,7 +55,7 @@ impl Explanation {
     pub fn reason(&self) -> Option<PendingReason> {
         match self.outlook {
             Outlook::Waits(reason) => Some(reason),
-            Outlook::NotPending | Outlook::Starts => None,
+            Outlook::NotPending | Outlook::StartsNextRound => None,
         }
     }
 }
@@ -66,7 +66,7 @@ pub enum Outlook {
     /// The task runs or has finished.
     NotPending,
     /// The next scheduling round starts the task.
-    Starts,
+    StartsNextRound,
     /// The task waits, for the reason of the first check that fails.
     Waits(PendingReason),
 }
@@ -102,17 +102,17 @@ pub enum Constraint {
     /// nodes. The number is 0 for a job that has instead claimed quota that the task needs.
     JobsAhead(Vec<(JobId, u32)>),
     /// The jobs that use resources of eligible nodes, or get them in the next round, largest first.
-    UsedBy(Vec<OccupyingJob>),
+    OccupyingJobs(Vec<OccupyingJob>),
     /// Eligible nodes whose state is uncertain.
-    InDoubt {
+    NodesInDoubt {
         /// The number of nodes that are `Suspect` or `Lost`.
-        unreachable: u32,
+        unreachable_count: u32,
         /// The number of nodes that have not confirmed that the processes of finished attempts have
         /// exited.
-        unreaped: u32,
+        unreaped_count: u32,
     },
     /// Eligible nodes that are cordoned because attempts failed there.
-    Cordoned(Vec<NodeId>),
+    CordonedNodes(Vec<NodeId>),
     /// Nodes that would be eligible, but lack a required capability.
     MissingCapabilities(Vec<IncapableNodes>),
     /// Nodes that lack a required path which other nodes have.
@@ -122,11 +122,11 @@ pub enum Constraint {
     /// The task lost nodes, and waits for replacements.
     Repair(RepairStatus),
     /// The machines of managed pools that the task waits for, or why the pools order none.
-    Machines(Vec<PoolWait>),
+    ManagedPoolWaits(Vec<PoolWait>),
     /// The reservations of other workspaces, each as its name and its number of eligible nodes.
-    Reserved(Vec<(Box<str>, u32)>),
+    Reservations(Vec<(Box<str>, u32)>),
     /// The task's position in its queue.
-    Position {
+    QueuePosition {
         /// The queue.
         queue: QueueId,
         /// The number of jobs ahead that have queued tasks.
@@ -153,37 +153,37 @@ pub struct GroupNodeCounts {
     /// The group's name.
     pub name: Box<str>,
     /// The minimum number of nodes.
-    pub nodes_needed: u32,
+    pub needed_node_count: u32,
     /// The per-node request, in the first pool that the job may use.
     pub amounts: Amounts,
     /// The per-node GPU request.
     pub gpus: GpuCount,
     /// The number of nodes in the cluster.
-    pub nodes_total: u32,
+    pub total_node_count: u32,
     /// The number of nodes that could run an assignment of the group if they were empty.
-    pub nodes_capable: u32,
+    pub capable_node_count: u32,
     /// The number of nodes on which an assignment fits now, and that are neither held nor reserved
     /// for other jobs.
-    pub nodes_free: u32,
+    pub free_node_count: u32,
     /// The number of unsuitable nodes, by the first check that they fail.
     pub unfit_counts: BTreeMap<Unfit, u32>,
     /// The largest free amounts of CPU, memory and disk on any capable node; each may come from a
     /// different node. If no node is capable, the nodes that are merely too small are used instead.
-    pub most_free: Option<Amounts>,
+    pub max_free_amounts: Option<Amounts>,
     /// The largest number of free whole GPUs that the group accepts, over the same nodes as
     /// `max_free_amounts`.
-    pub most_free_gpus: u32,
+    pub max_free_gpu_count: u32,
     /// For a job with `place.within`: the largest number of free nodes in one topology domain.
-    pub nodes_free_in_one_domain: Option<u32>,
+    pub free_node_count_in_one_domain: Option<u32>,
     /// The number of nodes that have a GPU of any model.
-    pub nodes_with_gpus: u32,
+    pub gpu_node_count: u32,
 }
 
 impl GroupNodeCounts {
     /// Whether the group requests GPUs, and no node has any.
     #[must_use]
     pub fn lacks_gpus(&self) -> bool {
-        self.gpus != GpuCount::None && self.nodes_total > 0 && self.nodes_with_gpus == 0
+        self.gpus != GpuCount::None && self.total_node_count > 0 && self.gpu_node_count == 0
     }
 }
 
@@ -252,7 +252,7 @@ pub fn explain(
             .as_ref()
             .and_then(|estimate| what_if::with_alternative(&dry_run, estimate.shape_index));
         let dry_run = DryRun { view: view_with_chosen_shape.as_ref().unwrap_or(view), ..dry_run };
-        if outlook != Outlook::Starts {
+        if outlook != Outlook::StartsNextRound {
             constraints = dry_run.resource_constraints(&result, outlook);
             suggestions = dry_run.suggest_changes(&result);
             machines::add_pool_waits(view, now_ms, job_id, &mut outlook, &mut constraints);
@@ -303,7 +303,7 @@ fn non_resource_constraints(
     constraints.extend(blockers.hold_reason.clone().map(Constraint::Held));
     constraints.extend(blockers.suspend_reason.clone().map(Constraint::Suspended));
     let dependency_ids = unfinished_dependencies(view, job, task_index);
-    if blockers.unfinished_dependencies > 0 || !dependency_ids.is_empty() {
+    if blockers.unfinished_dependency_count > 0 || !dependency_ids.is_empty() {
         constraints.push(Constraint::Dependency(dependency_ids));
     }
     if blockers.earliest_start_at_ms > 0 {
@@ -317,7 +317,7 @@ fn non_resource_constraints(
     }
     // A hyperparameter search that blocks a trial is reported as an array's concurrency limit.
     if constraints.is_empty() && job.is_blocked_by_search(task_index) {
-        let running_count = job.tasks.counts().active();
+        let running_count = job.tasks.counts().active_count();
         let running_max = job.compiled.array.as_ref().and_then(|array| array.running_max);
         constraints.push(Constraint::Throttle {
             running: running_count,
@@ -354,17 +354,17 @@ impl Constraint {
             Constraint::Throttle { .. } => PendingReason::ArrayThrottle,
             Constraint::QuotaExceeded(excess) => excess.reason,
             Constraint::JobsAhead(_) => PendingReason::Priority,
-            Constraint::InDoubt { .. } => PendingReason::NodesInDoubt,
+            Constraint::NodesInDoubt { .. } => PendingReason::NodesInDoubt,
             Constraint::TooFewNodes(_)
-            | Constraint::UsedBy(_)
-            | Constraint::Cordoned(_)
+            | Constraint::OccupyingJobs(_)
+            | Constraint::CordonedNodes(_)
             | Constraint::MissingCapabilities(_)
             | Constraint::MissingPaths(_)
             | Constraint::AvoidedNodes(_)
             | Constraint::Repair(_)
-            | Constraint::Machines(_)
-            | Constraint::Reserved(_)
-            | Constraint::Position { .. } => PendingReason::Resources,
+            | Constraint::ManagedPoolWaits(_)
+            | Constraint::Reservations(_)
+            | Constraint::QueuePosition { .. } => PendingReason::Resources,
         }
     }
 }
@@ -392,7 +392,7 @@ struct DryRunResult {
     /// The assignments that the round placed for jobs ahead.
     placed_ahead: Vec<PlacedAssignment>,
     /// The nodes that the task lacks, if its gang lost nodes and is in a repair.
-    shortage: Option<RepairShortage>,
+    repair_shortage: Option<RepairShortage>,
     start_estimate: Option<StartEstimate>,
     /// The start times of the holds ahead of the task.
     hold_start_times_ms: Vec<u64>,
@@ -434,10 +434,10 @@ impl DryRunResult {
     /// Whether the task starts, or else its pending reason.
     fn outlook(&self, dry_run: &DryRun<'_>) -> Outlook {
         if self.would_start {
-            return Outlook::Starts;
+            return Outlook::StartsNextRound;
         }
         Outlook::Waits(match &self.wait_reason {
-            Some(WaitReason::Throttle) => PendingReason::ArrayThrottle,
+            Some(WaitReason::ArrayThrottle) => PendingReason::ArrayThrottle,
             Some(WaitReason::QuotaExceeded(excess)) => excess.reason,
             Some(WaitReason::QuotaClaimedBy(_)) if what_if::could_ever_start(dry_run) => {
                 PendingReason::Priority
@@ -473,7 +473,7 @@ impl DryRun<'_> {
     fn resource_constraints(&self, result: &DryRunResult, outlook: Outlook) -> Vec<Constraint> {
         let job = self.job();
         let mut constraints = match result.wait_reason {
-            Some(WaitReason::Throttle) => {
+            Some(WaitReason::ArrayThrottle) => {
                 let running_max = job.compiled.array.as_ref().and_then(|array| array.running_max);
                 let running_count = job.allocation_count.saturating_add(result.placement_count);
                 // Tasks that wait in a repair count toward the array's limit too, but have no
@@ -495,15 +495,17 @@ impl DryRun<'_> {
             | None => self.node_constraints(result, outlook),
         };
         if let Some(repair) =
-            result.shortage.as_ref().and_then(|shortage| self.repair_status(shortage))
+            result.repair_shortage.as_ref().and_then(|shortage| self.repair_status(shortage))
         {
             // A task in a repair has no queue position. The other constraints describe its missing
             // nodes.
             constraints.insert(0, Constraint::Repair(repair));
             return constraints;
         }
-        constraints
-            .push(Constraint::Position { queue: job.queue, jobs_ahead: self.count_jobs_ahead() });
+        constraints.push(Constraint::QueuePosition {
+            queue: job.queue,
+            jobs_ahead: self.count_jobs_ahead(),
+        });
         constraints
     }
 
@@ -518,7 +520,7 @@ impl DryRun<'_> {
             (!held_counts_by_job.is_empty()).then_some(Constraint::JobsAhead(held_counts_by_job));
         let occupying_jobs = self.occupying_jobs(result);
         let occupying_jobs_constraint =
-            (!occupying_jobs.is_empty()).then_some(Constraint::UsedBy(occupying_jobs));
+            (!occupying_jobs.is_empty()).then_some(Constraint::OccupyingJobs(occupying_jobs));
         let mut constraints: Vec<_> = [
             self.in_doubt_constraint(),
             jobs_ahead,

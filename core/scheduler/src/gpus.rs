@@ -78,7 +78,11 @@ impl NodeAvailability<'_> {
 
     /// Estimates how many assignments with this demand fit on the node. The estimate may be too
     /// high, because the free GPU parts are summed over all devices.
-    pub(crate) fn count_slots(&self, demand: &Demand<'_>, model: Option<&str>) -> u32 {
+    pub(crate) fn estimate_fitting_assignments(
+        &self,
+        demand: &Demand<'_>,
+        model: Option<&str>,
+    ) -> u32 {
         if self.choose_gpus(demand, model).is_none() {
             return 0;
         }
@@ -93,7 +97,7 @@ impl NodeAvailability<'_> {
             .filter(|(_, device)| demand.gpus.accepts(device))
             .map(|(device_index, _)| u64::from(self.free_parts(device_index)))
             .sum();
-        count_slots_in(&free_amounts, free_gpu_parts, demand)
+        count_assignments_fitting_in(&free_amounts, free_gpu_parts, demand)
     }
 
     /// Chooses the GPUs of a non-exclusive assignment; `None` if too few are free.
@@ -122,7 +126,7 @@ impl NodeAvailability<'_> {
 }
 
 /// How many assignments fit into the given free CPU, memory, disk and GPU parts.
-pub(crate) fn count_slots_in(
+pub(crate) fn count_assignments_fitting_in(
     free_amounts: &Amounts,
     free_gpu_parts: u64,
     demand: &Demand<'_>,

@@ -19,7 +19,7 @@ pub struct Hold {
     /// The task's expected end, in cluster time; `u64::MAX` if it is unknown.
     pub ends_at_ms: u64,
     /// How many placements of the plan were decided before this hold.
-    pub placements_before: usize,
+    pub earlier_placement_count: usize,
 }
 
 /// Why resources are held.
@@ -61,7 +61,7 @@ impl Hold {
             assignments,
             starts_at_ms: None,
             ends_at_ms: u64::MAX,
-            placements_before: 0,
+            earlier_placement_count: 0,
         }
     }
 

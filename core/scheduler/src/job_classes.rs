@@ -28,7 +28,7 @@ pub(crate) struct LaneKey {
 /// The properties that the jobs of one class share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ClassKey {
-    pub(crate) shape: ShapeId,
+    pub(crate) task_shape_id: ShapeId,
     pub(crate) lane: LaneKey,
     /// A hash of the job's alternative task shapes; 0 without any. A job that has run and has
     /// spares or alternatives gets a unique value, and so a class of its own, since its next task
@@ -60,9 +60,9 @@ impl ClassKey {
         let compiled = &job.compiled;
         let has_run = || job.tasks.iter().any(|(_, status)| status.attempt.0 > 0);
         let needs_separate_class =
-            (compiled.sizing().spares > 0 || !compiled.other_shapes.is_empty()) && has_run();
+            (compiled.sizing().spare_count > 0 || !compiled.other_shapes.is_empty()) && has_run();
         ClassKey {
-            shape: job.request_shape,
+            task_shape_id: job.task_shape_id,
             lane: LaneKey { queue, workspace, owner: job.owner, uses_gpus },
             alternatives_key: if needs_separate_class {
                 // Inverting the job id keeps the value away from 0, which means "no alternatives".
@@ -73,7 +73,7 @@ impl ClassKey {
             priority,
             preemptible: compiled.preemptible,
             duration: JobDuration {
-                occupancy_ms: compiled.occupancy_ms().unwrap_or(u64::MAX),
+                occupancy_ms: compiled.occupancy_ms_max().unwrap_or(u64::MAX),
                 time_limit_ms: compiled.time_limit_ms.unwrap_or(u64::MAX),
             },
         }
@@ -144,7 +144,7 @@ pub(crate) struct JobClasses {
     /// Each key has a zero duration; see [`ClassKey::family_key`].
     families: BTreeMap<ClassKey, Family>,
     /// The first job of each family, lane by lane.
-    pub(crate) lanes: BTreeMap<LaneKey, BTreeMap<LanePosition, FamilyHead>>,
+    pub(crate) family_heads_by_lane: BTreeMap<LaneKey, BTreeMap<LanePosition, FamilyHead>>,
 }
 
 impl JobClasses {
@@ -206,7 +206,7 @@ impl JobClasses {
     /// Applies `change` to the jobs of a class, and updates the heads of its family and its lane.
     fn change_class(&mut self, key: ClassKey, change: impl FnOnce(&mut BTreeSet<JobId>)) {
         let Family { classes, heads } = self.families.entry(key.family_key()).or_default();
-        let lane_heads = self.lanes.entry(key.lane).or_default();
+        let lane_heads = self.family_heads_by_lane.entry(key.lane).or_default();
         if let Some((first_job, _)) = heads.first_key_value() {
             lane_heads.remove(&key.lane_position(*first_job));
         }
@@ -229,7 +229,7 @@ impl JobClasses {
             self.families.remove(&key.family_key());
         }
         if lane_heads.is_empty() {
-            self.lanes.remove(&key.lane);
+            self.family_heads_by_lane.remove(&key.lane);
         }
     }
 }

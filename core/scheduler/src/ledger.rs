@@ -29,7 +29,7 @@ pub(crate) struct NodeEntry {
     /// The resources that are free now, including held ones.
     pub(crate) free_resources: FreeResources,
     /// How many more allocations the node accepts.
-    pub(crate) allocations_left: usize,
+    pub(crate) remaining_allocation_count: usize,
     /// When this round's placements release their resources, earliest first.
     placement_releases: Vec<Release>,
     holds: Vec<NodeHold>,
@@ -116,7 +116,7 @@ impl<'a> Ledger<'a> {
     pub(crate) fn is_open(&self, node_id: NodeId) -> bool {
         let Some(indexed) = self.cache.node_index.get(node_id) else { return false };
         match self.get(node_id) {
-            Some(entry) => entry.allocations_left > 0,
+            Some(entry) => entry.remaining_allocation_count > 0,
             None => self.kinds[indexed.kind_index].open_nodes.contains(&indexed.free_key),
         }
     }
@@ -170,7 +170,7 @@ impl<'a> Ledger<'a> {
         let (hold_starts_at_ms, _) = entry.available_past_holds.last()?;
         let is_gap = *hold_starts_at_ms > self.now_ms
             && entry.unheld_key != entry.free_key
-            && entry.allocations_left > 0;
+            && entry.remaining_allocation_count > 0;
         is_gap.then_some(*hold_starts_at_ms)
     }
 
@@ -183,7 +183,7 @@ impl<'a> Ledger<'a> {
     }
 
     /// When a node's free resources reach `minimum_free`, ignoring its holds.
-    pub(crate) fn moment_of_reaching(&self, node_id: NodeId, minimum_free: MinimumFree) -> Moment {
+    pub(crate) fn moment_when_free(&self, node_id: NodeId, minimum_free: MinimumFree) -> Moment {
         let Some((_, mut free_key)) = self.kind_and_free_key(node_id) else { return Moment::LAST };
         let mut running_releases = self.cache.timelines.releases(node_id).iter().peekable();
         let mut placement_releases =
@@ -277,7 +277,7 @@ impl<'a> Ledger<'a> {
         let view = self.view;
         let cache = self.cache;
         let allocation = AllocationId(view.allocations.next_id().0 + self.placement_count as u64);
-        let moment = Moment::allocation_end(ends_at_ms, allocation);
+        let moment = Moment::of_allocation_end(ends_at_ms, allocation);
         self.placement_count += 1;
         for &AssignmentChoice { node: node_id, group_index, gpus } in assignments {
             let node = &view.nodes[node_id];
@@ -295,7 +295,7 @@ impl<'a> Ledger<'a> {
                     .last()
                     .is_none_or(|last| last.allocation != allocation)
                 {
-                    entry.allocations_left -= allocation_count;
+                    entry.remaining_allocation_count -= allocation_count;
                 }
                 entry.placement_releases.insert(
                     index,
@@ -324,12 +324,12 @@ impl<'a> Ledger<'a> {
                 entry.holds.push(NodeHold { hold_id, starts_at_ms, ends_at_ms, assignment });
             });
         }
-        self.holds.push(Hold { placements_before: self.placement_count, ..hold });
+        self.holds.push(Hold { earlier_placement_count: self.placement_count, ..hold });
         hold_id
     }
 
     /// Removes a hold, and returns its assignments.
-    pub(crate) fn roll_back(&mut self, hold_id: HoldId) -> Vec<HeldAssignment> {
+    pub(crate) fn remove_hold(&mut self, hold_id: HoldId) -> Vec<HeldAssignment> {
         let assignments = std::mem::take(&mut self.holds[hold_id].assignments);
         for assignment in &assignments {
             self.change_entry(assignment.node, |entry| {
@@ -363,7 +363,8 @@ impl<'a> Ledger<'a> {
             .last()
             .map_or(entry.free_key, |(_, available)| FreeKey::from_resources(node_id, available));
         entry.available_past_holds = available_past_holds;
-        if entry.allocations_left > 0 && (entry.holds.is_empty() || entry.unheld_key.cpu_milli > 0)
+        if entry.remaining_allocation_count > 0
+            && (entry.holds.is_empty() || entry.unheld_key.cpu_milli > 0)
         {
             self.kinds[indexed.kind_index].open_nodes.insert(entry.unheld_key, ());
         }
@@ -383,7 +384,7 @@ impl<'a> Ledger<'a> {
         self.entry_indexes.set(free_key.node, Some(index));
         self.entries.push(NodeEntry {
             free_resources: FreeResources::current(node),
-            allocations_left: allocations_max
+            remaining_allocation_count: allocations_max
                 .saturating_sub(node.allocations.len() + node.leftovers.len()),
             placement_releases: Vec::new(),
             holds: Vec::new(),

@@ -79,7 +79,7 @@ use round::Round;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::JobId;
 use yard_core::command::Plan;
-use yard_core::locality::Locality;
+use yard_core::locality::LocalityIndex;
 use yard_core::state::{QuotaKey, State};
 
 #[cfg(test)]
@@ -95,12 +95,12 @@ pub struct SchedulerInputs {
     /// Where the previous round stopped, if it exhausted its [`WorkBudget`].
     pub cursor: Cursor,
     /// Which nodes have cached data that would otherwise be copied to them for a job.
-    pub locality: Locality,
+    pub locality: LocalityIndex,
 }
 
 impl Default for SchedulerInputs {
     fn default() -> Self {
-        let locality = Locality::default();
+        let locality = LocalityIndex::default();
         SchedulerInputs {
             chain_len_max: CHAIN_TASKS_MAX,
             victim_choice: VictimChoice::LeastLostWork,

@@ -16,7 +16,7 @@ pub(crate) const PACKING_CANDIDATES_MAX: usize = 16;
 pub(crate) const VICTIM_SAMPLE_EXTRA_NODES: usize = 64;
 /// How many nodes one round may examine for preemption victims. After that, tasks get holds instead
 /// of preempting.
-pub(crate) const VICTIM_NODES_MAX: usize = 50_000;
+pub(crate) const VICTIM_EXAMINED_NODES_MAX: usize = 50_000;
 /// The time that a preempted attempt is assumed to lose to its restart, in addition to its unsaved
 /// work.
 pub(crate) const RESTART_COST_MS: u64 = 60_000;
@@ -25,7 +25,7 @@ pub(crate) const RESTART_COST_MS: u64 = 60_000;
 
 /// Copying at least this much data takes minutes. To avoid such a copy, a job may occupy an idle
 /// node.
-pub(crate) const LOCALITY_LARGE_BYTES: u64 = 16 << 30;
+pub(crate) const SLOW_COPY_BYTES_MIN: u64 = 16 << 30;
 /// How many nodes with a cached item are examined for a job that needs it. If more nodes have the
 /// item, different jobs examine different nodes.
 pub(crate) const LOCALITY_CANDIDATES_MAX: usize = 64;

@@ -182,7 +182,7 @@ struct Linter<'a> {
     /// Each job's position in the order of precedence.
     positions: BTreeMap<JobId, usize>,
     /// The nodes that checked placements use.
-    used_nodes: BTreeMap<NodeId, NodeUsage>,
+    usage_by_node: BTreeMap<NodeId, NodeUsage>,
     /// The quotas, with the usage of the checked placements.
     quotas: QuotaTable,
     jobs_with_holds: Vec<JobWithHold>,
@@ -204,7 +204,7 @@ struct JobWithHold {
     job: JobId,
     /// The quota usage of one task, for each [`PlacementDomain`](waiting::PlacementDomain) in which
     /// quotas let the task start.
-    quota_needed: Vec<QuotaUsage>,
+    min_usage_by_domain: Vec<QuotaUsage>,
 }
 
 impl<'a> Linter<'a> {
@@ -221,7 +221,7 @@ impl<'a> Linter<'a> {
             withheld: &result.withheld,
             placements: &result.plan.placements,
             positions: BTreeMap::new(),
-            used_nodes: BTreeMap::new(),
+            usage_by_node: BTreeMap::new(),
             quotas: view.quota_table.clone(),
             jobs_with_holds: Vec::new(),
             active_holds: Vec::new(),
@@ -264,8 +264,8 @@ impl<'a> Linter<'a> {
         self.positions.get(&first) < self.positions.get(&second)
     }
 
-    fn shape(&self, job: &Job) -> &'a TaskShape {
-        self.view.request_shapes.get(job.request_shape)
+    fn task_shape(&self, job: &Job) -> &'a TaskShape {
+        self.view.task_shapes.get(job.task_shape_id)
     }
 
     fn demand(&self, shape: &'a TaskShape, group_index: usize, pool: PoolId) -> Demand<'a> {
@@ -273,7 +273,7 @@ impl<'a> Linter<'a> {
     }
 
     fn node_usage(&self, node_id: NodeId, node: &Node) -> NodeUsage {
-        self.used_nodes.get(&node_id).cloned().unwrap_or_else(|| NodeUsage {
+        self.usage_by_node.get(&node_id).cloned().unwrap_or_else(|| NodeUsage {
             free: FreeResources::current(node),
             new_allocation_count: 0,
             placement_releases: Vec::new(),
@@ -305,7 +305,7 @@ impl<'a> Linter<'a> {
         placed_tasks: &mut BTreeSet<TaskIndex>,
     ) {
         let job_id = placement.job;
-        let shape = self.shape(job);
+        let shape = self.task_shape(job);
         if self.is_throttled(job, earlier_gang_count) {
             self.report(job_id, ViolationKind::ThrottleExceeded(job.allocation_count));
         }
@@ -315,7 +315,7 @@ impl<'a> Linter<'a> {
             self.check_locality(job, placement);
             self.check_capacity_order(job, placement);
         }
-        let mut usage = QuotaUsage { tasks: 1, ..QuotaUsage::default() };
+        let mut usage = QuotaUsage { task_count: 1, ..QuotaUsage::default() };
         let mut gang_nodes = BTreeSet::new();
         for assignment in &placement.assignments {
             let is_first_on_node = gang_nodes.insert(assignment.node);
@@ -338,7 +338,7 @@ impl<'a> Linter<'a> {
         let Some(node) = self.view.nodes.get(assignment.node) else {
             return self.report(job_id, ViolationKind::Unfit(assignment.node, Unfit::NotUp));
         };
-        let shape = self.shape(job);
+        let shape = self.task_shape(job);
         let demand = self.demand(shape, usize::from(assignment.group_index), node.pool);
         let pools = &self.view.queues[job.queue].settings.pools;
         if let Some(job_ahead) = self.holding_job(assignment.node)
@@ -374,7 +374,7 @@ impl<'a> Linter<'a> {
         }
         node_usage.new_allocation_count += usize::from(is_first_on_node);
         let allocation = self.view.allocations.next_id();
-        let moment = Moment::allocation_end(self.release_at_ms(job), allocation);
+        let moment = Moment::of_allocation_end(self.release_at_ms(job), allocation);
         let amounts = demand.amounts_on(node);
         node_usage.placement_releases.push(Release {
             moment,
@@ -383,7 +383,7 @@ impl<'a> Linter<'a> {
             amounts,
             gpus: assignment.gpus,
         });
-        self.used_nodes.insert(assignment.node, node_usage);
+        self.usage_by_node.insert(assignment.node, node_usage);
         let sum = usage.amounts.checked_add(&demand.amounts_on(node));
         usage.amounts = sum.unwrap_or(Amounts::ZERO);
         usage.gpu_parts += assignment.gpus.total_parts();
@@ -435,7 +435,7 @@ impl<'a> Linter<'a> {
             let nodes: Vec<NodeId> = group_assignments.map(|assignment| assignment.node).collect();
             let distinct_nodes: BTreeSet<_> = nodes.iter().collect();
             let node_count = nodes.len() as u32;
-            let spare_count = self.view.jobs[placement.job].compiled.spares_of(group_index);
+            let spare_count = self.view.jobs[placement.job].compiled.spare_count_of(group_index);
             let status = placement
                 .tasks
                 .first()
@@ -460,10 +460,10 @@ impl<'a> Linter<'a> {
             placement.assignments.iter().filter_map(with_node)
         };
         let pools: BTreeSet<_> = assignments().map(|(node, _)| node.pool).collect();
-        let model_of = |(node, gpus): (&'a Node, GpuGrant)| fit::model_of(node, &gpus);
+        let model_of = |(node, gpus): (&'a Node, GpuGrant)| fit::granted_gpu_model(node, &gpus);
         let models: BTreeSet<_> = assignments().filter_map(model_of).collect();
         let required_level = shape.selector.required_topology_level.as_deref();
-        let domain_of = |(node, _)| required_level.and_then(|level| fit::label_of(node, level));
+        let domain_of = |(node, _)| required_level.and_then(|level| fit::label_value(node, level));
         let domains: BTreeSet<_> = assignments().map(domain_of).collect();
         let zones: BTreeSet<_> = assignments().map(|(node, _)| zone_of(view, node)).collect();
         let spans_zones =

@@ -10,7 +10,7 @@
 //! An *option* is a pool, zone and GPU model that a gang could use. A node *kind* is a set of nodes
 //! with the same pool, zone and GPUs.
 
-use crate::limits::{LOCALITY_CANDIDATES_MAX, LOCALITY_LARGE_BYTES};
+use crate::limits::{LOCALITY_CANDIDATES_MAX, SLOW_COPY_BYTES_MIN};
 use crate::node_index::FreeKey;
 use crate::placement_request::{PlacementRequest, PoolOption, PoolOptions};
 use crate::round::Round;
@@ -18,7 +18,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use yard_common::gpu::GpuGrant;
 use yard_common::id::{JobId, NodeId};
-use yard_core::locality::{Locality, LocalityKey};
+use yard_core::locality::{LocalityIndex, LocalityKey};
 use yard_core::mutant;
 use yard_core::state::Job;
 
@@ -45,7 +45,7 @@ impl LocalitySavings {
     }
 
     /// The bytes that need not be copied to a node.
-    fn saved_bytes_on(&self, node_id: NodeId, locality: &Locality) -> u64 {
+    fn saved_bytes_on(&self, node_id: NodeId, locality: &LocalityIndex) -> u64 {
         let items_on_node =
             self.cached_items.iter().filter(|(key, _)| locality.is_cached_on(*key, node_id));
         items_on_node.fold(0, |sum: u64, (_, bytes)| sum.saturating_add(*bytes))
@@ -83,7 +83,7 @@ impl Round<'_> {
             }
             savings.cached_items.push((key, bytes_max));
         }
-        self.spend_budget(examined_count);
+        self.spend_work_budget(examined_count);
         nodes.retain(|node_id| self.fits_any_group(*node_id, request, &options.allowed));
         let ranked_nodes = nodes.into_iter().filter_map(|node_id| {
             let (_, free_key) = self.ledger.kind_and_free_key(node_id)?;
@@ -173,7 +173,7 @@ impl Round<'_> {
             || kinds[kind_index].open_nodes.range(FreeKey { node: NodeId(0), ..free_key }..);
         // At least one equally free node must remain after this one and the gang's other nodes are
         // taken.
-        saved_bytes >= LOCALITY_LARGE_BYTES
+        saved_bytes >= SLOW_COPY_BYTES_MIN
             && (!wastes_idle_node || equally_free_nodes().nth(gang_size + 1).is_some())
     }
 

@@ -42,7 +42,7 @@ impl Round<'_> {
         let group_index = self.view.jobs[allocation.job].compiled.sizing().group_index;
         let mut assignments = allocation.assignments.iter();
         let model = assignments.find_map(|assignment| {
-            fit::model_of(self.view.nodes.get(assignment.node)?, &assignment.gpus)
+            fit::granted_gpu_model(self.view.nodes.get(assignment.node)?, &assignment.gpus)
         });
         if model.is_some() && model != option.gpu_model.as_deref() {
             return false;
@@ -75,14 +75,11 @@ impl Round<'_> {
         }
         // The new nodes must be in the topology domain that the attempt already uses.
         if let Some(level) = additional_shape.selector.required_topology_level.take() {
-            let domain = fit::label_of(&view.nodes[allocation.assignments[0].node], &level);
+            let domain = fit::label_value(&view.nodes[allocation.assignments[0].node], &level);
             additional_shape.selector.labels.push((level, domain.unwrap_or_default().into()));
         }
-        let base_request = PlacementRequest::new(view, job, self.now_ms).with_paths_and_failures(
-            view,
-            self.now_ms,
-            job,
-        );
+        let base_request = PlacementRequest::new(view, job, self.now_ms)
+            .with_required_paths_and_avoided_nodes(view, self.now_ms, job);
         let current_nodes = allocation
             .assignments
             .iter()
@@ -94,7 +91,7 @@ impl Round<'_> {
         let request = PlacementRequest {
             shape: &additional_shape,
             excluded_nodes,
-            group_order,
+            groups_hardest_first: group_order,
             quota_task_count: 0,
             ..base_request
         };

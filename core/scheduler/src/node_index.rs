@@ -59,7 +59,7 @@ pub(crate) struct NodeKind {
     /// The healthy GPUs, without their UUIDs.
     pub(crate) gpus: Vec<GpuDevice>,
     /// `gpus`, run-length encoded: each sequence of equal devices, with its length.
-    pub(crate) gpu_counts: Vec<(GpuDevice, usize)>,
+    pub(crate) gpus_by_type: Vec<(GpuDevice, usize)>,
     /// The **schedulable** nodes: those that accept tasks now, or are expected to within minutes.
     pub(crate) schedulable_nodes: OrderedMap<NodeId, ()>,
     /// The **open** nodes: those that accept tasks now. Sorted by their free resources; the
@@ -82,13 +82,13 @@ impl NodeKind {
         let is_accepted = |(device, _): &(&GpuDevice, usize)| {
             demand.gpus.accepts(device) && model.is_none_or(|model| model == device.model)
         };
-        self.iter_gpu_counts().filter(is_accepted).map(|(_, count)| count).sum::<usize>()
+        self.gpu_types_with_counts().filter(is_accepted).map(|(_, count)| count).sum::<usize>()
             >= requested_count
     }
 
     /// Each sequence of equal GPUs, with its length.
-    pub(crate) fn iter_gpu_counts(&self) -> impl Iterator<Item = (&GpuDevice, usize)> {
-        self.gpu_counts.iter().map(|(device, count)| (device, *count))
+    pub(crate) fn gpu_types_with_counts(&self) -> impl Iterator<Item = (&GpuDevice, usize)> {
+        self.gpus_by_type.iter().map(|(device, count)| (device, *count))
     }
 
     /// Whether no drain begins before `ends_at_ms`. `None` stands for an attempt without a time
@@ -193,7 +193,7 @@ impl NodeIndex {
             zone,
             drain_at_ms: node.drain_at_ms(),
             reservation_windows,
-            gpu_counts: gpus
+            gpus_by_type: gpus
                 .chunk_by(is_same_gpu_type)
                 .map(|equal_gpus| (equal_gpus[0].clone(), equal_gpus.len()))
                 .collect(),
@@ -232,6 +232,6 @@ pub(crate) fn is_schedulable_soon(node: &Node, now_ms: u64) -> bool {
         NodeState::Lost | NodeState::Removed => false,
     };
     let is_in_service =
-        may_be_reachable && !node.is_cordoned && !node.is_unhealthy && !node.is_setup_due;
+        may_be_reachable && !node.is_cordoned && !node.is_unhealthy && !node.is_setup_incomplete;
     is_in_service && node.drain_at_ms().is_none_or(|drain_at_ms| drain_at_ms > now_ms)
 }

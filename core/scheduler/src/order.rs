@@ -79,24 +79,24 @@ struct Lane<'a> {
     later_families: btree_map::Iter<'a, LanePosition, FamilyHead>,
     /// Turns that were added during the round: for the next class of a family, for the next job of
     /// a class, or for the same job again.
-    requeued: BTreeMap<LanePosition, FamilyHead>,
+    added_turns: BTreeMap<LanePosition, FamilyHead>,
 }
 
 impl Lane<'_> {
     /// The lane's next turn: the earlier of `next_family` and the first added turn.
-    fn first(&self) -> Option<(&LanePosition, &FamilyHead)> {
+    fn peek(&self) -> Option<(&LanePosition, &FamilyHead)> {
         self.next_family
             .into_iter()
-            .chain(self.requeued.first_key_value())
+            .chain(self.added_turns.first_key_value())
             .min_by_key(|(position, _)| **position)
     }
 
     fn pop(&mut self) -> Option<FamilyHead> {
-        let (&position, &family_head) = self.first()?;
+        let (&position, &family_head) = self.peek()?;
         if self.next_family.is_some_and(|(next_position, _)| *next_position == position) {
             self.next_family = self.later_families.next();
         }
-        self.requeued.remove(&position);
+        self.added_turns.remove(&position);
         Some(family_head)
     }
 }
@@ -135,9 +135,9 @@ pub(crate) struct TurnOrder<'a> {
     /// class, and the classes of the family that follow it.
     extra_turns: BTreeMap<Precedence, (ClassKey, Option<FamilyRemainder>)>,
     /// The remaining classes of the last turn's family.
-    remainder: Option<FamilyRemainder>,
+    family_remainder: Option<FamilyRemainder>,
     /// The users who have had their one promotion of this round.
-    used_promotions: BTreeSet<AccountKey>,
+    promoted_users: BTreeSet<AccountKey>,
     /// The fair-share usage of workspaces and users, including this round's placements.
     fair_share_usage: BTreeMap<AccountKey, u64>,
     /// The usage of workspaces that have a guarantee, including this round's placements.
@@ -168,21 +168,21 @@ impl<'a> TurnOrder<'a> {
             ranking: BinaryHeap::new(),
             current_lane: None,
             extra_turns: BTreeMap::new(),
-            remainder: None,
-            used_promotions: BTreeSet::new(),
+            family_remainder: None,
+            promoted_users: BTreeSet::new(),
             fair_share_usage: BTreeMap::new(),
             guarantee_usage: guaranteed_keys.map(|key| (key, view.quota_table.get(key))).collect(),
             next_promotion_at_ms: None,
         };
         let explained_job = explained_job.map(|id| (id, ClassKey::for_job(id, &view.jobs[id])));
-        for (key, heads) in &classes.lanes {
+        for (key, heads) in &classes.family_heads_by_lane {
             let queue = &view.queues[key.queue].settings;
             if !queue.starts_tasks {
                 continue;
             }
             let uses_fair_share =
                 fair_share_priorities.contains(&queue.priority) && !mutant!("usage_ignored");
-            for account in accounts(key).into_iter().filter(|_| uses_fair_share) {
+            for account in fair_share_accounts(key).into_iter().filter(|_| uses_fair_share) {
                 turn_order
                     .fair_share_usage
                     .entry(account)
@@ -200,7 +200,7 @@ impl<'a> TurnOrder<'a> {
                 uses_fair_share,
                 next_family,
                 later_families,
-                requeued: added_turns,
+                added_turns,
             });
             turn_order.add_to_ranking(turn_order.lanes.len() - 1);
             turn_order.queue_promotions(key, heads, now_ms);
@@ -268,7 +268,7 @@ impl<'a> TurnOrder<'a> {
 
     /// Queues the next class of the last turn's family. Returns `None` if there is no such class.
     fn continue_family(&mut self) -> Option<()> {
-        let remainder = self.remainder.take()?;
+        let remainder = self.family_remainder.take()?;
         let Some(lane_index) = self.current_lane else {
             return self
                 .defer_family(remainder, Bound::Excluded(remainder.previous_class.duration));
@@ -280,7 +280,7 @@ impl<'a> TurnOrder<'a> {
             .find(|head| remainder.includes(*head))?;
         let class = ClassKey { duration, ..remainder.previous_class };
         self.lanes[lane_index]
-            .requeued
+            .added_turns
             .insert(class.lane_position(job_id), FamilyHead { class, has_more_classes: true });
         Some(())
     }
@@ -309,7 +309,7 @@ impl<'a> TurnOrder<'a> {
 
     /// Skips the classes of the last turn's family that have at least this duration.
     pub(crate) fn skip_classes_from(&mut self, duration: JobDuration) {
-        self.remainder = self.remainder.map(|remainder| FamilyRemainder {
+        self.family_remainder = self.family_remainder.map(|remainder| FamilyRemainder {
             skipped_from_duration: Some(duration),
             ..remainder
         });
@@ -317,7 +317,7 @@ impl<'a> TurnOrder<'a> {
 
     /// The current precedence of a lane's first job; `None` if the lane is empty.
     fn lane_precedence(&self, lane_index: usize) -> Option<Precedence> {
-        let (&(priority, job_id), _) = self.lanes[lane_index].first()?;
+        let (&(priority, job_id), _) = self.lanes[lane_index].peek()?;
         let Lane { key, uses_fair_share, .. } = self.lanes[lane_index];
         let entitlement = self.view.sharing.entitlement(key.workspace);
         // The tier is `Guaranteed` if any of the guarantee is unused, that is, if it covers the
@@ -328,7 +328,7 @@ impl<'a> TurnOrder<'a> {
         let is_guaranteed = usage.is_some_and(|usage| {
             entitlement.covers(&usage.plus_resources(&smallest_usage), key.uses_gpus)
         });
-        let [workspace_usage, user_usage] = accounts(&key)
+        let [workspace_usage, user_usage] = fair_share_accounts(&key)
             .map(|account| if uses_fair_share { self.fair_share_usage[&account] } else { 0 });
         Some(Precedence {
             queue_priority: Reverse(self.view.queues[key.queue].settings.priority),
@@ -360,9 +360,9 @@ impl<'a> TurnOrder<'a> {
                 extra_turn.filter(|entry| first_ranked.is_none_or(|ranked| *entry.key() < ranked))
             {
                 let (Precedence { job, tier, .. }, (class, remainder)) = extra_turn.remove_entry();
-                self.remainder = remainder;
+                self.family_remainder = remainder;
                 let is_for_one_gang = tier == Tier::Promoted;
-                if is_for_one_gang && self.used_promotions.contains(&user_account(&class.lane)) {
+                if is_for_one_gang && self.promoted_users.contains(&user_account(&class.lane)) {
                     continue;
                 }
                 return Some(Turn { job, class, tier, is_for_one_gang });
@@ -379,7 +379,7 @@ impl<'a> TurnOrder<'a> {
             let lane = &mut self.lanes[lane_index];
             let Precedence { job, tier, .. } = precedence;
             let FamilyHead { class, has_more_classes } = lane.pop()?;
-            self.remainder = has_more_classes.then_some(FamilyRemainder {
+            self.family_remainder = has_more_classes.then_some(FamilyRemainder {
                 previous_class: class,
                 after_job: job,
                 skipped_from_duration: None,
@@ -395,7 +395,7 @@ impl<'a> TurnOrder<'a> {
         match (self.current_lane, turn.tier) {
             (Some(lane_index), _) => {
                 let head = FamilyHead { class: turn.class, has_more_classes: false };
-                self.lanes[lane_index].requeued.insert(turn.class.lane_position(turn.job), head);
+                self.lanes[lane_index].added_turns.insert(turn.class.lane_position(turn.job), head);
             }
             // The promoted job still has its regular turn ahead.
             (None, Tier::Promoted) => {}
@@ -419,18 +419,18 @@ impl<'a> TurnOrder<'a> {
             Tier::Deferred(turn.class.duration.occupancy_ms),
             None,
         );
-        if let Some(remainder) = self.remainder.take() {
+        if let Some(remainder) = self.family_remainder.take() {
             self.defer_family(remainder, Bound::Unbounded);
         }
     }
 
     /// Records that the owner of a turn's job has had this round's one promotion.
-    pub(crate) fn end_promotion(&mut self, turn: Turn) {
-        self.used_promotions.insert(user_account(&turn.class.lane));
+    pub(crate) fn use_up_promotion(&mut self, turn: Turn) {
+        self.promoted_users.insert(user_account(&turn.class.lane));
     }
 
     /// Adds a placement's usage to the accounts of its workspace and its user.
-    pub(crate) fn charge(&mut self, subjects: &QuotaSubjects, usage: &QuotaUsage) {
+    pub(crate) fn charge_usage(&mut self, subjects: &QuotaSubjects, usage: &QuotaUsage) {
         for account in [(subjects.workspace, None), (subjects.workspace, Some(subjects.owner))] {
             self.fair_share_usage
                 .entry(account)
@@ -442,7 +442,7 @@ impl<'a> TurnOrder<'a> {
 }
 
 /// The fair-share accounts of a lane's workspace and of its user.
-fn accounts(lane: &LaneKey) -> [AccountKey; 2] {
+fn fair_share_accounts(lane: &LaneKey) -> [AccountKey; 2] {
     [(lane.workspace, None), user_account(lane)]
 }
 

@@ -44,8 +44,8 @@ pub(crate) struct PlacementRequest<'a> {
     pub(crate) release_at_ms: u64,
     pub(crate) now_ms: u64,
     /// How far ahead a node must be free of other workspaces' reservations; see
-    /// [`State::clearance_ms`].
-    pub(crate) clearance_ms: u64,
+    /// [`State::required_free_time_ms`].
+    pub(crate) reservation_clearance_ms: u64,
     /// How many tasks the request counts as in quotas: 1, or 0 for additional nodes of a running
     /// attempt.
     pub(crate) quota_task_count: u64,
@@ -56,7 +56,7 @@ pub(crate) struct PlacementRequest<'a> {
     /// Whether labels, names or capabilities of nodes matter.
     pub(crate) has_node_selector: bool,
     /// The indexes of the groups, the hardest to place first: most GPUs, then most CPUs.
-    pub(crate) group_order: Vec<usize>,
+    pub(crate) groups_hardest_first: Vec<usize>,
     /// Nodes that are avoided as long as others are free, since attempts of the job failed there.
     pub(crate) avoided_nodes: Vec<NodeId>,
     /// The name of the one node on which the job's tasks keep failing, if there is such a node. It
@@ -108,7 +108,7 @@ pub(crate) struct OverQuota {
 
 impl<'a> PlacementRequest<'a> {
     pub(crate) fn new(view: &'a State, job: &Job, now_ms: u64) -> PlacementRequest<'a> {
-        PlacementRequest::for_shape(view, job, view.request_shapes.get(job.request_shape), now_ms)
+        PlacementRequest::for_shape(view, job, view.task_shapes.get(job.task_shape_id), now_ms)
     }
 
     /// The request of a job in one of its task shapes.
@@ -136,9 +136,9 @@ impl<'a> PlacementRequest<'a> {
                 .time_limit_ms
                 .and_then(|limit_ms| now_ms.checked_add(limit_ms)),
             release_at_ms: now_ms
-                .saturating_add(job.compiled.occupancy_ms().unwrap_or(u64::MAX).max(1)),
+                .saturating_add(job.compiled.occupancy_ms_max().unwrap_or(u64::MAX).max(1)),
             now_ms,
-            clearance_ms: view.clearance_ms(job),
+            reservation_clearance_ms: view.required_free_time_ms(job),
             quota_task_count: 1,
             excluded_nodes: BTreeSet::new(),
             quota_subjects: State::quota_subjects(job),
@@ -148,7 +148,7 @@ impl<'a> PlacementRequest<'a> {
                 && selector.required_topology_level.is_none()
                 && selector.required_capabilities.is_none()
                 && selector.spot.is_none()),
-            group_order,
+            groups_hardest_first: group_order,
             avoided_nodes: Vec::new(),
             failing_node_name: None,
             nodes_lacking_paths: Vec::new(),
@@ -162,7 +162,7 @@ impl<'a> PlacementRequest<'a> {
 
     /// Like [`PlacementRequest::with_required_paths`], and also avoids the nodes on which the job
     /// has failed.
-    pub(crate) fn with_paths_and_failures(
+    pub(crate) fn with_required_paths_and_avoided_nodes(
         self,
         view: &'a State,
         now_ms: u64,
@@ -216,14 +216,18 @@ impl<'a> PlacementRequest<'a> {
             .selector
             .required_topology_level
             .as_ref()
-            .and_then(|level| fit::label_of(node, level))
+            .and_then(|level| fit::label_value(node, level))
     }
 
     /// Whether nodes of a kind belong to an option, and are neither drained nor reserved for others
     /// while the attempt may run.
     pub(crate) fn may_use_kind(&self, kind: &NodeKind, option: &PoolOption<'_>) -> bool {
         let excludes_job = |window: &ReservationWindow| {
-            window.excludes(self.quota_subjects.workspace, self.now_ms, self.clearance_ms)
+            window.excludes(
+                self.quota_subjects.workspace,
+                self.now_ms,
+                self.reservation_clearance_ms,
+            )
         };
         option.includes(kind)
             && kind.is_undrained_until(self.time_limit_at_ms)
@@ -242,12 +246,12 @@ impl<'a> PlacementRequest<'a> {
     }
 
     /// The index of the group that is hardest to place.
-    pub(crate) fn hardest_group(&self) -> usize {
-        self.group_order[0]
+    pub(crate) fn hardest_group_index(&self) -> usize {
+        self.groups_hardest_first[0]
     }
 
     /// Whether the job names no GPU models, and so prefers none to another.
-    pub(crate) fn accepts_any_model(&self) -> bool {
+    pub(crate) fn accepts_any_gpu_model(&self) -> bool {
         self.shape.groups.iter().all(|group| group.gpus.models.is_empty())
     }
 
@@ -265,7 +269,7 @@ impl<'a> PlacementRequest<'a> {
             .filter(|pool| required_pool.is_none_or(|required_pool| required_pool == *pool))
             .collect();
         if !view.managed_pools.is_empty() {
-            pools.sort_by_key(|pool| capacity_rank(view, self.capacity_order, *pool));
+            pools.sort_by_key(|pool| capacity_preference_index(view, self.capacity_order, *pool));
         }
         pools
     }
@@ -288,7 +292,7 @@ impl<'a> PlacementRequest<'a> {
         }
         let present_kinds = kinds.iter().filter(|kind| !kind.schedulable_nodes.is_empty());
         let present_models = present_kinds
-            .flat_map(|kind| kind.iter_gpu_counts().map(|(device, _)| device.model.as_str()));
+            .flat_map(|kind| kind.gpu_types_with_counts().map(|(device, _)| device.model.as_str()));
         let machine_resources =
             self.view.managed_pools.iter().flat_map(|(_, pool)| pool.known_resources());
         let orderable_models = machine_resources
@@ -363,9 +367,9 @@ impl<'a> PlacementRequest<'a> {
             options.allowed.extend(options_without_model.iter().map(with_model));
         }
         if !view.managed_pools.is_empty() {
-            options
-                .allowed
-                .sort_by_key(|option| capacity_rank(view, self.capacity_order, option.pool));
+            options.allowed.sort_by_key(|option| {
+                capacity_preference_index(view, self.capacity_order, option.pool)
+            });
         }
         options
     }
@@ -393,7 +397,7 @@ impl PoolOptions<'_> {
 }
 
 /// The position of a pool in a queue's capacity order; lower is used first.
-pub(crate) fn capacity_rank(view: &State, order: CapacityOrder, pool: PoolId) -> u8 {
+pub(crate) fn capacity_preference_index(view: &State, order: CapacityOrder, pool: PoolId) -> u8 {
     match (view.capacity_type_of_pool(pool), order) {
         (Capacity::Spot, CapacityOrder::SpotFirst) => 0,
         (Capacity::Reserved, _) => 1,
@@ -417,7 +421,7 @@ fn recently_missed_a_path(job: &Job) -> bool {
 
 /// The minimum quota usage of the smallest gang. Exclusive nodes may count for more.
 fn min_quota_usage(shape: &TaskShape, demands: &[Demand<'_>]) -> QuotaUsage {
-    let mut usage = QuotaUsage { tasks: 1, ..QuotaUsage::default() };
+    let mut usage = QuotaUsage { task_count: 1, ..QuotaUsage::default() };
     for (group, demand) in shape.groups.iter().zip(demands) {
         let node_count = u64::from(group.nodes_min);
         let on_all_nodes = |amount: u64| amount.saturating_mul(node_count);

@@ -21,7 +21,7 @@ use yard_core::state::{QuotaKey, QuotaUsage, State};
 
 /// The unit for fractions of a machine: a whole machine has this many parts. The number is
 /// divisible by every number up to 16, so that common fractions are exact.
-const MACHINE_PARTS: usize = 720_720;
+const PARTS_PER_MACHINE: usize = 720_720;
 
 /// The running attempts of preemptible jobs. Part of the cache.
 #[derive(Clone, Debug, Default)]
@@ -29,23 +29,23 @@ pub(crate) struct VictimIndex {
     /// The attempts with each preemption profile, as `(unsaved_since_ms, allocation,
     /// started_at_ms)`. The first value is the time since which the attempt has saved no
     /// checkpoint.
-    running: BTreeMap<PreemptionProfile, BTreeSet<(u64, AllocationId, u64)>>,
+    preemptible_by_profile: BTreeMap<PreemptionProfile, BTreeSet<(u64, AllocationId, u64)>>,
     /// The attempts that are being stopped, whether preemptible or not.
-    stopping: BTreeSet<AllocationId>,
+    stopping_attempts: BTreeSet<AllocationId>,
 }
 
 impl VictimIndex {
     pub(crate) fn is_empty(&self) -> bool {
-        self.running.is_empty()
+        self.preemptible_by_profile.is_empty()
     }
 
     pub(crate) fn insert(&mut self, view: &State, allocation_id: AllocationId) {
         let Some(allocation) = view.allocations.get(allocation_id) else { return };
         let job = &view.jobs[allocation.job];
         if allocation.stop_cause.is_some() {
-            self.stopping.insert(allocation_id);
+            self.stopping_attempts.insert(allocation_id);
         } else if view.is_preemptible(job) {
-            let attempts = self.running.entry(job.preemption_profile()).or_default();
+            let attempts = self.preemptible_by_profile.entry(job.preemption_profile()).or_default();
             attempts.insert((
                 allocation.unsaved_since_ms(),
                 allocation_id,
@@ -57,15 +57,15 @@ impl VictimIndex {
     pub(crate) fn remove(&mut self, view: &State, allocation_id: AllocationId) {
         let Some(allocation) = view.allocations.get(allocation_id) else { return };
         let profile = view.jobs[allocation.job].preemption_profile();
-        self.stopping.remove(&allocation_id);
-        let Some(attempts) = self.running.get_mut(&profile) else { return };
+        self.stopping_attempts.remove(&allocation_id);
+        let Some(attempts) = self.preemptible_by_profile.get_mut(&profile) else { return };
         attempts.remove(&(
             allocation.unsaved_since_ms(),
             allocation_id,
             allocation.started_at_ms(),
         ));
         if attempts.is_empty() {
-            self.running.remove(&profile);
+            self.preemptible_by_profile.remove(&profile);
         }
     }
 }
@@ -113,7 +113,7 @@ impl Round<'_> {
         let view = self.view;
         self.cache
             .victim_index
-            .stopping
+            .stopping_attempts
             .iter()
             .for_each(|allocation_id| self.preemptions.add_stopping_usage(view, *allocation_id));
         let stored_preemptions =
@@ -126,7 +126,7 @@ impl Round<'_> {
         for (preemption, hold_id) in stored_preemptions().zip(hold_ids) {
             let job_id = preemption.job;
             let job = &view.jobs[preemption.job];
-            let assignments = self.ledger.roll_back(hold_id);
+            let assignments = self.ledger.remove_hold(hold_id);
             if self.backlog(job_id).startable_count() == 0 {
                 continue;
             }
@@ -178,7 +178,7 @@ impl Round<'_> {
     ) {
         self.claim_task_quota(job_id, &request.quota_subjects, &quota_usage_of(&assignments));
         self.ledger.add_hold(Hold::new(job_id, HoldKind::Preemption, assignments));
-        self.job_progress.entry(job_id).or_default().held_count += 1;
+        self.job_decisions.entry(job_id).or_default().held_task_count += 1;
     }
 
     /// Chooses victims for one task of a job. Returns whether the task now has a hold.
@@ -204,7 +204,7 @@ impl Round<'_> {
                 gpus,
             };
             let switches_shape = self
-                .job_progress
+                .job_decisions
                 .get(&job_id)
                 .is_some_and(|progress| progress.new_shape_index.is_some());
             // A switch to another task shape increments the job's revision before the preemption is
@@ -249,7 +249,7 @@ impl Round<'_> {
             if rights_for_chosen_nodes != rights {
                 victim_set = self.cheapest_victim_set(request, option, rights_for_chosen_nodes)?;
             }
-            if self.could_cycle(job_id, profile, &victim_set) {
+            if self.could_start_preemption_cycle(job_id, profile, &victim_set) {
                 let restricted_rights =
                     PreemptionRights { exempts_own_workspace: true, ..rights_for_chosen_nodes };
                 victim_set = self.cheapest_victim_set(request, option, restricted_rights)?;
@@ -267,7 +267,7 @@ impl Round<'_> {
     /// 1. This job replaces guaranteed work of its own workspace, which then exceeds its guarantee.
     /// 2. A waiting job of another workspace may therefore preempt this job.
     /// 3. The first victim reclaims the guarantee by preempting that other job.
-    fn could_cycle(
+    fn could_start_preemption_cycle(
         &self,
         job_id: JobId,
         profile: PreemptionProfile,
@@ -291,7 +291,7 @@ impl Round<'_> {
         let usage_after =
             usage_without_victims.plus_resources(&quota_usage_of(&victim_set.assignments));
         let entitlement = view.sharing.entitlement(profile.workspace);
-        let lanes = self.cache.job_classes.lanes.values();
+        let lanes = self.cache.job_classes.family_heads_by_lane.values();
         let waiting_profiles =
             lanes.filter_map(|heads| Some(heads.values().next()?.class.preemption_profile()));
         view.is_preemptible(&view.jobs[job_id])
@@ -318,7 +318,7 @@ impl Round<'_> {
         task_count: u32,
     ) -> u32 {
         let mut unserved_task_count = task_count as usize;
-        let hardest_group = request.hardest_group();
+        let hardest_group = request.hardest_group_index();
         for option in options {
             if unserved_task_count == 0 || !self.could_start_after_growth(request, option) {
                 continue;
@@ -333,19 +333,20 @@ impl Round<'_> {
                 .map_or(1, |(_, node)| {
                     let available = FreeResources::when_empty(node);
                     NodeAvailability { node, available: Some(&available) }
-                        .count_slots_for_group(option, hardest_group)
+                        .count_fitting_assignments(option, hardest_group)
                         .max(1) as usize
                 });
             let missing_node_count =
                 (request.shape.nodes_min() as usize).saturating_sub(free_node_count).max(1);
-            let future_parts = self.future_machine_count(option.pool) * MACHINE_PARTS;
+            let future_parts = self.future_machine_count(option.pool) * PARTS_PER_MACHINE;
             let awaited_parts =
                 self.preemptions.awaited_machine_parts.entry(option.pool).or_default();
             let unclaimed_parts = future_parts.saturating_sub(*awaited_parts);
-            if unclaimed_parts.div_ceil(MACHINE_PARTS) < missing_node_count {
+            if unclaimed_parts.div_ceil(PARTS_PER_MACHINE) < missing_node_count {
                 continue;
             }
-            let parts_per_task = missing_node_count * (MACHINE_PARTS / tasks_per_machine).max(1);
+            let parts_per_task =
+                missing_node_count * (PARTS_PER_MACHINE / tasks_per_machine).max(1);
             let served_task_count = unserved_task_count.min(unclaimed_parts / parts_per_task);
             *awaited_parts += served_task_count * parts_per_task;
             unserved_task_count -= served_task_count;
@@ -452,7 +453,7 @@ impl Round<'_> {
         &self,
         rights: PreemptionRights,
     ) -> impl Iterator<Item = (PreemptionProfile, impl Iterator<Item = (u64, AllocationId)>)> {
-        let by_profile = self.cache.victim_index.running.iter();
+        let by_profile = self.cache.victim_index.preemptible_by_profile.iter();
         let by_profile = by_profile.filter(move |(victim_profile, _)| {
             self.may_preempt(rights, **victim_profile, &QuotaUsage::default())
         });
@@ -477,11 +478,14 @@ impl Round<'_> {
 
 /// The quota usage of one task with these assignments.
 fn quota_usage_of(assignments: &[HeldAssignment]) -> QuotaUsage {
-    assignments.iter().fold(QuotaUsage { tasks: 1, ..QuotaUsage::default() }, |sum, assignment| {
-        sum.plus_resources(&QuotaUsage {
-            amounts: assignment.amounts,
-            gpu_parts: assignment.gpus.total_parts(),
-            ..sum
-        })
-    })
+    assignments.iter().fold(
+        QuotaUsage { task_count: 1, ..QuotaUsage::default() },
+        |sum, assignment| {
+            sum.plus_resources(&QuotaUsage {
+                amounts: assignment.amounts,
+                gpu_parts: assignment.gpus.total_parts(),
+                ..sum
+            })
+        },
+    )
 }

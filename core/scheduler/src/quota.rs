@@ -12,12 +12,15 @@ use yard_core::state::{QuotaKey, QuotaSubjects, QuotaUsage};
 impl Round<'_> {
     /// Whether any quota applies to a job.
     pub(crate) fn has_quota(&self, subjects: &QuotaSubjects) -> bool {
-        subjects.keys().iter().any(|(_, scope, _)| self.quota_used.quota(*scope).is_some())
+        subjects
+            .keys_with_scopes()
+            .iter()
+            .any(|(_, scope, _)| self.quota_used.quota(*scope).is_some())
     }
 
     /// Whether a quota applies to a job, and no job ahead has claimed it.
     pub(crate) fn has_unclaimed_quota(&self, subjects: &QuotaSubjects) -> bool {
-        subjects.keys().iter().any(|(key, scope, _)| {
+        subjects.keys_with_scopes().iter().any(|(key, scope, _)| {
             self.quota_used.quota(*scope).is_some() && !self.quota_claims.contains_key(key)
         })
     }
@@ -31,7 +34,7 @@ impl Round<'_> {
         min_usage: &QuotaUsage,
     ) {
         self.quota_projected.add(subjects, min_usage);
-        let keys = subjects.keys().into_iter();
+        let keys = subjects.keys_with_scopes().into_iter();
         let keys_with_quota =
             keys.filter(|(_, scope, _)| self.quota_used_or_claimed.quota(*scope).is_some());
         self.claim_quota(job_id, keys_with_quota.map(|(key, ..)| key).collect(), min_usage);
@@ -55,7 +58,7 @@ impl Round<'_> {
     /// Returns why quotas block a job: a quota is exceeded, or an earlier job has claimed it. In
     /// the first case the job claims the quota, and so gets it as it is freed, unless the job could
     /// never start anyway.
-    pub(crate) fn wait_for_quota(
+    pub(crate) fn claim_blocking_quota(
         &mut self,
         job_id: JobId,
         request: &PlacementRequest<'_>,
@@ -96,7 +99,7 @@ impl Round<'_> {
         if options.allowed.is_empty()
             && let Some(over_quota) = options.over_quota
         {
-            self.wait_for_quota(job_id, &request, &over_quota);
+            self.claim_blocking_quota(job_id, &request, &over_quota);
         }
     }
 

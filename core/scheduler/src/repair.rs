@@ -26,7 +26,7 @@ use yard_core::state::{Job, QuotaTable, Repair, State, TaskPhase};
 
 /// `Repair::surviving_nodes` takes the group index to report for spares. Callers that ignore group
 /// indexes pass this placeholder.
-const IGNORED_GROUP: u8 = 0;
+const PLACEHOLDER_GROUP_INDEX: u8 = 0;
 
 /// Why a repair has to wait, and which nodes it has and needs.
 #[derive(Clone, Debug)]
@@ -116,7 +116,7 @@ impl Round<'_> {
             view.repairs.iter().filter(|(task, _)| is_queue_open(task)).collect();
         repairs.sort_by_key(|(task, _)| repair_precedence(view, **task));
         let survivors =
-            repairs.iter().flat_map(|(_, repair)| repair.surviving_nodes(IGNORED_GROUP));
+            repairs.iter().flat_map(|(_, repair)| repair.surviving_nodes(PLACEHOLDER_GROUP_INDEX));
         let repair_survivors: BTreeSet<NodeId> = survivors.map(|(node_id, _)| node_id).collect();
         for (task, repair) in &repairs {
             match self.take_repair_turn(**task, repair, &repair_survivors) {
@@ -152,11 +152,12 @@ impl Round<'_> {
         repair: &Repair,
         repair_survivors: &BTreeSet<NodeId>,
     ) -> Option<RepairShortage> {
-        self.spend_budget(repair.assignments.len() as u64);
+        self.spend_work_budget(repair.assignments.len() as u64);
         let view = self.view;
         let job = &self.view.jobs[task.job];
         let base_request = PlacementRequest::new(view, job, self.now_ms);
-        let base_request = base_request.with_paths_and_failures(view, self.now_ms, job);
+        let base_request =
+            base_request.with_required_paths_and_avoided_nodes(view, self.now_ms, job);
         let base_request =
             PlacementRequest { failing_node_name: None, is_repair: true, ..base_request };
         let (mut shortage, needed_shape) = self.assess_repair(job, repair, &base_request);
@@ -164,7 +165,7 @@ impl Round<'_> {
             job.allocation_count.saturating_add(self.job_repairs(task.job, job).placed_count);
         let running_max = job.compiled.array.as_ref().and_then(|array| array.running_max);
         if running_max.is_some_and(|max| running_count >= max) {
-            return Some(RepairShortage { reason: WaitReason::Throttle, ..shortage });
+            return Some(RepairShortage { reason: WaitReason::ArrayThrottle, ..shortage });
         }
         let preferred_nodes = shortage.usable_survivors.clone();
         let mut request = PlacementRequest {
@@ -205,7 +206,7 @@ impl Round<'_> {
                     Some(SurvivorLocation { pool: option.pool, zone, gpu_model });
             }
             (None, Some(over_quota)) => {
-                shortage.reason = self.wait_for_quota(task.job, &request, &over_quota);
+                shortage.reason = self.claim_blocking_quota(task.job, &request, &over_quota);
             }
             (None, None) => {}
         }
@@ -235,7 +236,9 @@ impl Round<'_> {
                 && shortage.full_survivors.iter().any(|(full_id, _)| *full_id == node_id)
         };
         let is_reaping = shortage.reaping_count > 0
-            || repair.surviving_nodes(IGNORED_GROUP).any(|(node_id, _)| is_full_and_held(node_id));
+            || repair
+                .surviving_nodes(PLACEHOLDER_GROUP_INDEX)
+                .any(|(node_id, _)| is_full_and_held(node_id));
         is_reaping && self.now_ms < repair.reap_wait_until_ms()
     }
 
@@ -408,7 +411,7 @@ impl Round<'_> {
         options: &[PoolOption<'_>],
     ) {
         // Add one hold per group, since groups may share a node.
-        for &group_index in &request.group_order {
+        for &group_index in &request.groups_hardest_first {
             let nodes = shortage
                 .held_nodes()
                 .filter(|(_, node_group)| usize::from(*node_group) == group_index);

@@ -28,7 +28,7 @@ use yard_core::state::{QuotaExcess, QuotaKey, QuotaTable, QuotaUsage, State};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WaitReason {
     /// The array has reached its limit of concurrent tasks.
-    Throttle,
+    ArrayThrottle,
     /// The task would exceed a quota in every pool.
     QuotaExceeded(QuotaExcess),
     /// The given earlier job has claimed the remainder of a quota.
@@ -43,12 +43,12 @@ pub(crate) enum WaitReason {
 
 /// A round's decisions for one job so far.
 #[derive(Default)]
-pub(crate) struct JobProgress {
+pub(crate) struct JobDecisions {
     pub(crate) placed_gangs: Vec<PlacedGang>,
     /// The number of tasks that have a hold.
-    pub(crate) held_count: u32,
+    pub(crate) held_task_count: u32,
     /// How many more tasks would have fit if the round had not stopped early.
-    pub(crate) unreached_count: u32,
+    pub(crate) free_slots_at_stop: u32,
     /// The index of the alternative task shape that the job switches to.
     pub(crate) new_shape_index: Option<u8>,
 }
@@ -64,7 +64,7 @@ pub(crate) struct PlacedGang {
 /// Jobs with the same key and time limit are eligible for the same nodes.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct EligibilityKey {
-    shape: ShapeId,
+    task_shape_id: ShapeId,
     /// See [`ClassKey::alternatives_key`].
     alternatives_key: u64,
     queue: QueueId,
@@ -93,7 +93,7 @@ pub(crate) struct Round<'a> {
     pub(crate) quota_claims: BTreeMap<QuotaKey, JobId>,
     pub(crate) placements: Vec<Placement>,
     pub(crate) node_additions: Vec<NodeAddition>,
-    pub(crate) job_progress: BTreeMap<JobId, JobProgress>,
+    pub(crate) job_decisions: BTreeMap<JobId, JobDecisions>,
     pub(crate) preemptions: RoundPreemptions,
     /// Repairs that were placed.
     pub(crate) placed_repairs: Vec<TaskId>,
@@ -107,7 +107,7 @@ pub(crate) struct Round<'a> {
     explained_job: Option<JobId>,
     /// The jobs that start because aging promoted them.
     promoted_jobs: Vec<JobId>,
-    remaining_budget: Cell<u64>,
+    remaining_work_budget: Cell<u64>,
     /// The job classes whose turn decided nothing. If the work budget is exhausted, the next round
     /// skips them.
     classes_without_decision: Vec<ClassKey>,
@@ -139,7 +139,7 @@ impl<'a> Round<'a> {
             quota_claims: BTreeMap::new(),
             placements: Vec::new(),
             node_additions: Vec::new(),
-            job_progress: BTreeMap::new(),
+            job_decisions: BTreeMap::new(),
             preemptions: RoundPreemptions::default(),
             placed_repairs: Vec::new(),
             repair_shortages: BTreeMap::new(),
@@ -147,7 +147,7 @@ impl<'a> Round<'a> {
             hold_counts_by_queue: BTreeMap::new(),
             explained_job,
             promoted_jobs: Vec::new(),
-            remaining_budget: Cell::new(budget.0),
+            remaining_work_budget: Cell::new(budget.0),
             classes_without_decision: Vec::new(),
             blocked_durations: BTreeMap::new(),
         }
@@ -169,7 +169,7 @@ impl<'a> Round<'a> {
                 self.take_promoted_turn(turn);
                 continue;
             }
-            if self.skip_or_defer(turn) {
+            if self.try_skip_or_defer(turn) {
                 continue;
             }
             let counts_before = self.decision_counts();
@@ -177,7 +177,7 @@ impl<'a> Round<'a> {
                 TurnEnd::Yielded => self.turn_order.repeat_turn(turn),
                 turn_end if self.explained_job == Some(turn.job) => return turn_end,
                 TurnEnd::Done
-                | TurnEnd::Waiting(WaitReason::Throttle | WaitReason::NoFreeResources) => {
+                | TurnEnd::Waiting(WaitReason::ArrayThrottle | WaitReason::NoFreeResources) => {
                     self.turn_order.continue_class(turn)
                 }
                 // The same cause would stop the rest of the class.
@@ -211,17 +211,17 @@ impl<'a> Round<'a> {
         if self.placements.len() > placement_count_before {
             self.promoted_jobs.push(turn.job);
         } else if let TurnEnd::Waiting(
-            WaitReason::Throttle | WaitReason::NeverFits | WaitReason::QuotaExceeded(_),
+            WaitReason::ArrayThrottle | WaitReason::NeverFits | WaitReason::QuotaExceeded(_),
         ) = turn_end
         {
             // The promotion cannot help this job, so leave it unused for its owner's next job.
             return;
         }
-        self.turn_order.end_promotion(turn);
+        self.turn_order.use_up_promotion(turn);
     }
 
     /// Skips or defers a turn, and returns whether it did.
-    fn skip_or_defer(&mut self, turn: Turn) -> bool {
+    fn try_skip_or_defer(&mut self, turn: Turn) -> bool {
         let class = &turn.class;
         let queue = turn.class.lane.queue;
         let policy = self.view.queues[queue].settings.policy();
@@ -277,7 +277,7 @@ impl<'a> Round<'a> {
         class: &ClassKey,
         nodes_lacking_paths: Vec<NodeId>,
     ) -> EligibilityKey {
-        let ClassKey { shape, alternatives_key, lane, preemptible, .. } = *class;
+        let ClassKey { task_shape_id: shape, alternatives_key, lane, preemptible, .. } = *class;
         let mut reservations = self.view.sharing.reservations.iter();
         let has_reservation =
             reservations.any(|(_, reservation)| reservation.window.workspace == lane.workspace);
@@ -286,7 +286,7 @@ impl<'a> Round<'a> {
             budgets.any(|(key, _)| key.scope == BudgetScope::Workspace(lane.workspace));
         let workspace = (has_reservation || has_budget).then_some(lane.workspace);
         EligibilityKey {
-            shape,
+            task_shape_id: shape,
             alternatives_key,
             queue: lane.queue,
             workspace,
@@ -317,8 +317,8 @@ impl<'a> Round<'a> {
     }
 
     /// Subtracts from the round's work budget.
-    pub(crate) fn spend_budget(&self, units: u64) {
-        self.remaining_budget.set(self.remaining_budget.get().saturating_sub(units));
+    pub(crate) fn spend_work_budget(&self, units: u64) {
+        self.remaining_work_budget.set(self.remaining_work_budget.get().saturating_sub(units));
     }
 
     /// Whether the plan is full, or the work budget is exhausted. The budget stops a round only
@@ -327,7 +327,7 @@ impl<'a> Round<'a> {
     pub(crate) fn must_stop(&self) -> bool {
         let has_advanced = !self.placements.is_empty() || !self.classes_without_decision.is_empty();
         self.placements.len() >= PLAN_PLACEMENTS_MAX
-            || self.remaining_budget.get() == 0 && has_advanced
+            || self.remaining_work_budget.get() == 0 && has_advanced
     }
 
     /// The options that the remaining quotas allow a task.
@@ -345,8 +345,8 @@ impl<'a> Round<'a> {
         self.quota_used_or_claimed.add(&request.quota_subjects, &gang.quota_usage);
         self.quota_used.add(&request.quota_subjects, &gang.quota_usage);
         self.quota_projected.add(&request.quota_subjects, &gang.quota_usage);
-        self.turn_order.charge(&request.quota_subjects, &gang.quota_usage);
-        let allocation_count = gang.quota_usage.tasks.max(1) as usize;
+        self.turn_order.charge_usage(&request.quota_subjects, &gang.quota_usage);
+        let allocation_count = gang.quota_usage.task_count.max(1) as usize;
         self.ledger.add_placement(
             demands,
             &gang.assignments,
@@ -358,7 +358,7 @@ impl<'a> Round<'a> {
     pub(crate) fn finish(mut self, is_complete: bool) -> RoundResult {
         self.select_tasks();
         let preemptions = self.preemptions.new_preemptions;
-        let shape_switches = self.job_progress.iter().filter_map(|(job_id, job_decisions)| {
+        let shape_switches = self.job_decisions.iter().filter_map(|(job_id, job_decisions)| {
             let shape_index = job_decisions.new_shape_index?;
             let is_used = !job_decisions.placed_gangs.is_empty()
                 || preemptions.iter().any(|preemption| preemption.job == *job_id);
@@ -375,7 +375,7 @@ impl<'a> Round<'a> {
             ..Plan::default()
         };
         let mut cursor = Cursor::default();
-        if !is_complete && self.remaining_budget.get() == 0 {
+        if !is_complete && self.remaining_work_budget.get() == 0 {
             let previously_skipped_classes = self.inputs.cursor.skipped_classes.iter();
             cursor
                 .skipped_classes

@@ -3,9 +3,9 @@
 //! An *option* is a pool, zone and GPU model that a gang could use.
 
 use crate::chains;
-use crate::gpus::count_slots_in;
+use crate::gpus::count_assignments_fitting_in;
 use crate::placement_request::{FIRST_GROUP, PlacementRequest, PoolOption, PoolOptions};
-use crate::round::{JobProgress, Round};
+use crate::round::{JobDecisions, Round};
 use yard_common::gpu::GpuCount;
 use yard_common::id::{JobId, NodeId, TaskRange};
 use yard_common::state::TaskState;
@@ -15,7 +15,7 @@ impl Round<'_> {
     /// Fills in the tasks of all placements. This comes last, since the length of a chain depends
     /// on the number of the job's placements.
     pub(crate) fn select_tasks(&mut self) {
-        for (job_id, decisions) in &self.job_progress {
+        for (job_id, decisions) in &self.job_decisions {
             for (gang, tasks) in
                 decisions.placed_gangs.iter().zip(self.build_job_chains(*job_id, decisions))
             {
@@ -25,12 +25,12 @@ impl Round<'_> {
     }
 
     /// The tasks for each of the job's placed gangs, in the order of the placements.
-    fn build_job_chains(&self, job_id: JobId, decisions: &JobProgress) -> Vec<Vec<TaskRange>> {
+    fn build_job_chains(&self, job_id: JobId, decisions: &JobDecisions) -> Vec<Vec<TaskRange>> {
         let job = &self.view.jobs[job_id];
         let tasks_in_repair = self.job_repairs(job_id, job).queued_tasks;
         let gang_count = decisions.placed_gangs.len();
         if !tasks_in_repair.is_empty() {
-            return chains::single_tasks_except(job, &tasks_in_repair, gang_count);
+            return chains::single_task_chains(job, &tasks_in_repair, gang_count);
         }
         let queued_count = job.tasks.counts().in_state(TaskState::Queued);
         let gang_count = gang_count as u32;
@@ -44,7 +44,7 @@ impl Round<'_> {
             let slot_count = job
                 .allocation_count
                 .saturating_add(gang_count)
-                .saturating_add(decisions.unreached_count);
+                .saturating_add(decisions.free_slots_at_stop);
             chains::chain_len(
                 queued_count,
                 slot_count,
@@ -67,7 +67,8 @@ impl Round<'_> {
         kind.drain_at_ms.is_none()
             && kind.reservation_windows.iter().all(|window| window.workspace == job.workspace)
             && !self.ledger.is_held(node_id)
-            && !failures.any(|failure| failure.consecutive_failures > 0 && failure.node == node_id)
+            && !failures
+                .any(|failure| failure.consecutive_failure_count > 0 && failure.node == node_id)
             && !self.view.pools[kind.pool].has_writable_volumes()
     }
 
@@ -109,12 +110,12 @@ impl Round<'_> {
             && let Some(indexed) = self.cache.node_index.get(node_id)
         {
             let gpu_parts = 0;
-            return count_slots_in(&indexed.free_amounts, gpu_parts, demand);
+            return count_assignments_fitting_in(&indexed.free_amounts, gpu_parts, demand);
         }
         let node = &self.view.nodes[node_id];
         if request.allows_node(node) {
             self.availability(request, node_id, node, None)
-                .count_slots_for_group(option, FIRST_GROUP)
+                .count_fitting_assignments(option, FIRST_GROUP)
         } else {
             0
         }

@@ -2,7 +2,7 @@
 
 use crate::candidates::{Candidates, MinimumFree};
 use crate::chains::{build_chains, chain_len};
-use crate::gpus::{NodeAvailability, count_slots_in};
+use crate::gpus::{NodeAvailability, count_assignments_fitting_in};
 use crate::node_index::{FreeKey, NodeIndex, NodeKind};
 use proptest::collection::btree_set;
 use proptest::prelude::*;
@@ -14,7 +14,8 @@ use yard_core::command::Inventory;
 use yard_core::command::Stamp;
 use yard_core::fit::Demand;
 use yard_core::job::{
-    CompiledJob, Dependencies, Isolation, IsolationClass, NodeSelector, SuccessRule, TaskShape,
+    CompiledJob, Dependencies, IsolationClass, IsolationPolicy, NodeSelector, SuccessRule,
+    TaskShape,
 };
 use yard_core::retry::{RetryCounts, RetryPolicy};
 use yard_core::state::{Job, JobBlockers, Node, State, TaskPhase, TaskStatus, Tasks};
@@ -26,18 +27,18 @@ fn node_kind(gpus_per_node: usize, open_nodes: impl IntoIterator<Item = FreeKey>
         open_node_map.insert(free_key, ());
     }
     NodeKind {
-        gpu_counts: Vec::new(),
+        gpus_by_type: Vec::new(),
         pool: PoolId(0),
         zone: None,
         drain_at_ms: None,
         reservation_windows: Vec::new(),
-        gpus: vec![device("h100"); gpus_per_node],
+        gpus: vec![gpu_of_model("h100"); gpus_per_node],
         schedulable_nodes: OrderedMap::default(),
         open_nodes: open_node_map,
     }
 }
 
-fn device(model: &str) -> GpuDevice {
+fn gpu_of_model(model: &str) -> GpuDevice {
     let model = model.to_string();
     GpuDevice { uuid: String::new(), model, memory: Bytes(80 << 30), mig: None, healthy: true }
 }
@@ -48,12 +49,12 @@ fn node_with_gpus(models: &[&str], used_parts: &[u16]) -> Node {
     let inventory = Inventory {
         boot_id: BootId::from_u128(1),
         amounts,
-        devices: models.iter().map(|model| device(model)).collect(),
+        devices: models.iter().map(|model| gpu_of_model(model)).collect(),
         labels: Vec::new(),
         address: String::new(),
         version: String::new(),
         conditions: Vec::new(),
-        completed_health_check: 0,
+        completed_health_check_number: 0,
         setup: None,
         path_results: None,
         evacuation: None,
@@ -67,24 +68,24 @@ fn node_with_gpus(models: &[&str], used_parts: &[u16]) -> Node {
         lease: LeaseId(1),
         generation: Generation(1),
         last_report_sequence: Sequence(0),
-        used: Amounts::ZERO,
+        used_amounts: Amounts::ZERO,
         used_device_parts: Shared::from(used_parts.to_vec()),
         allocations: OrderedMap::default(),
         leftovers: OrderedMap::default(),
         drain: None,
         is_cordoned: false,
         maintenance_until_ms: 0,
-        is_agent_back: false,
+        has_returned_from_maintenance: false,
         may_skip_reports: false,
         recent_faults: Vec::new(),
         drained_gpus: Vec::new(),
         cordon_details: None,
         cordon_count: 0,
-        requested_health_check: 0,
+        requested_health_check_number: 0,
         is_unhealthy: false,
-        is_setup_due: false,
-        failure_streak_at_ms: None,
-        lost_at_ms: None,
+        is_setup_incomplete: false,
+        failure_streak_times_ms: None,
+        loss_times_ms: None,
         previous_boot: None,
         notice: None,
         spare_of: None,
@@ -117,7 +118,7 @@ fn gpu_fraction_uses_the_fullest_gpu_that_fits() {
 }
 
 #[test]
-fn chain_length_is_half_the_queued_tasks_per_slot() {
+fn chain_length_is_half_the_queued_tasks_per_concurrent_gang() {
     for (queued_count, slot_count, len_max, expected_len) in [
         (1_000, 10, 256, 50),
         (1_000_000, 10, 256, 256),
@@ -152,7 +153,7 @@ fn job_with_tasks(tasks: Tasks) -> Job {
         retry: RetryPolicy::default(),
         grace_ms: 0,
         prepare_timeout_ms: 0,
-        isolation: Isolation { class: IsolationClass::Fenced, lease_ms: None },
+        isolation: IsolationPolicy { class: IsolationClass::Fenced, lease_ms: None },
         success_rule: SuccessRule::EveryRank,
         array: None,
         other_shapes: Vec::new(),
@@ -173,7 +174,7 @@ fn job_with_tasks(tasks: Tasks) -> Job {
         queue: QueueId(0),
         experiment: None,
         compiled: compiled.into(),
-        request_shape: ShapeId(0),
+        task_shape_id: ShapeId(0),
         spec: Shared::from(Box::from("")),
         request_id: RequestId::from_u128(1),
         revision: 0,
@@ -231,7 +232,7 @@ proptest! {
         (cpu_milli, memory_gib) in (0..=9_000u64, 0..=65u64),
     ) {
         let mut node = node_with_gpus(&["h100"], &[0]);
-        node.used =
+        node.used_amounts =
             Amounts { cpu_milli: used_cpu_milli, memory_bytes: used_gib << 30, disk_bytes: 0 };
         let amounts = Amounts { cpu_milli, memory_bytes: memory_gib << 30, disk_bytes: 0 };
         let demand = Demand { amounts, gpus: &GpuRequest::NONE, is_exclusive: false };
@@ -242,9 +243,9 @@ proptest! {
         node_index.update(&view, node_id, now_ms);
         let indexed = node_index.get(node_id).unwrap();
         let availability = NodeAvailability { node: &node, available: None };
-        let from_record = availability.count_slots(&demand, None);
+        let from_record = availability.estimate_fitting_assignments(&demand, None);
         let gpu_parts = 0;
-        prop_assert_eq!(count_slots_in(&indexed.free_amounts, gpu_parts, &demand), from_record);
+        prop_assert_eq!(count_assignments_fitting_in(&indexed.free_amounts, gpu_parts, &demand), from_record);
     }
 
     /// The expected order comes from filtering and sorting all nodes.

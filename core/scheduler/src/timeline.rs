@@ -55,7 +55,7 @@ impl Moment {
 
     /// The moment at which an allocation ends; `at_ms` is at least [`UNKNOWN_TIME_MS`] if that is
     /// unknown.
-    pub(crate) fn allocation_end(at_ms: u64, allocation_id: AllocationId) -> Moment {
+    pub(crate) fn of_allocation_end(at_ms: u64, allocation_id: AllocationId) -> Moment {
         let tie_breaker =
             if mutant!("claim_wanders") { u64::MAX - allocation_id.0 } else { allocation_id.0 };
         if at_ms < UNKNOWN_TIME_MS {
@@ -86,9 +86,9 @@ pub(crate) fn expected_release_at_ms(job: &Job, allocation: &Allocation) -> u64 
             Some((started_at_ms, time_limit_ms)) => started_at_ms
                 .saturating_add(time_limit_ms)
                 .saturating_add(compiled.stop_duration_ms()),
-            None => {
-                allocation.granted_at_ms.saturating_add(compiled.occupancy_ms().unwrap_or(u64::MAX))
-            }
+            None => allocation
+                .granted_at_ms
+                .saturating_add(compiled.occupancy_ms_max().unwrap_or(u64::MAX)),
         },
     }
 }
@@ -98,7 +98,7 @@ pub(crate) fn releases_of(view: &State, node_id: NodeId) -> Vec<Release> {
     let node = &view.nodes[node_id];
     let to_release = |allocation_id: AllocationId, amounts, gpus| {
         let allocation = &view.allocations[allocation_id];
-        let moment = Moment::allocation_end(
+        let moment = Moment::of_allocation_end(
             expected_release_at_ms(&view.jobs[allocation.job], allocation),
             allocation_id,
         );
@@ -128,9 +128,9 @@ pub(crate) fn releases_of(view: &State, node_id: NodeId) -> Vec<Release> {
     // Leftovers are the assignments of finished attempts that are not reaped yet. One is in doubt
     // if its node was marked `Lost`, so that its processes may still run.
     releases.extend(node.leftovers.iter().map(|(assignment_id, leftover)| Release {
-        moment: if leftover.is_in_doubt { Moment::LAST } else { Moment::SOON },
+        moment: if leftover.may_still_run { Moment::LAST } else { Moment::SOON },
         allocation: assignment_id.allocation,
-        is_stopping: !leftover.is_in_doubt,
+        is_stopping: !leftover.may_still_run,
         amounts: leftover.amounts,
         gpus: leftover.gpus,
     }));
@@ -141,7 +141,7 @@ pub(crate) fn releases_of(view: &State, node_id: NodeId) -> Vec<Release> {
 /// A node's current free resources and its expected releases.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Timeline {
-    node: IndexedNode,
+    index_entry: IndexedNode,
     releases: Vec<Release>,
 }
 
@@ -150,7 +150,7 @@ type ThresholdKey = (usize, Moment, NodeId);
 
 impl Timeline {
     fn threshold_key(&self, threshold_index: usize) -> ThresholdKey {
-        let mut free_key = self.node.free_key;
+        let mut free_key = self.index_entry.free_key;
         let mut moment = Moment::NOW;
         for release in &self.releases {
             let is_reached = match threshold_index {
@@ -172,7 +172,7 @@ impl Timeline {
             free_key.cpu_milli += release.amounts.cpu_milli;
             moment = release.moment;
         }
-        (self.node.kind_index, moment, free_key.node)
+        (self.index_entry.kind_index, moment, free_key.node)
     }
 }
 
@@ -192,7 +192,7 @@ fn threshold_index_of(demand: &Demand<'_>) -> usize {
 /// The timelines of all schedulable nodes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Timelines {
-    nodes: NodeMap<Timeline>,
+    timelines_by_node: NodeMap<Timeline>,
     /// For each threshold, the nodes by when they reach it. Built on first use.
     nodes_by_threshold: [OnceCell<BTreeSet<ThresholdKey>>; 2 * THRESHOLDS_PER_RESOURCE],
     /// The nodes on which an attempt is stopping.
@@ -204,9 +204,9 @@ pub(crate) struct Timelines {
 impl Timelines {
     /// Updates a node's timeline, or removes it if the node is not in the node index.
     pub(crate) fn update(&mut self, view: &State, node_id: NodeId, indexed: Option<IndexedNode>) {
-        let new_timeline =
-            indexed.map(|indexed| Timeline { node: indexed, releases: releases_of(view, node_id) });
-        let old_timeline = self.nodes.get(node_id);
+        let new_timeline = indexed
+            .map(|indexed| Timeline { index_entry: indexed, releases: releases_of(view, node_id) });
+        let old_timeline = self.timelines_by_node.get(node_id);
         if old_timeline == new_timeline.as_ref() {
             return;
         }
@@ -235,22 +235,25 @@ impl Timelines {
                 nodes.remove(&node_id);
             }
         }
-        self.nodes.set(node_id, new_timeline);
+        self.timelines_by_node.set(node_id, new_timeline);
     }
 
     pub(crate) fn releases(&self, node_id: NodeId) -> &[Release] {
-        self.nodes.get(node_id).map_or(&[], |timeline| &timeline.releases)
+        self.timelines_by_node.get(node_id).map_or(&[], |timeline| &timeline.releases)
     }
 
     /// The nodes of a kind, each with a lower bound of when a demand fits there, earliest first.
-    pub(crate) fn soonest_nodes<'t>(
+    pub(crate) fn nodes_by_earliest_fit<'t>(
         &'t self,
         kind_index: usize,
         demand: &Demand<'_>,
     ) -> impl Iterator<Item = (Moment, NodeId)> + use<'t> {
         let threshold_index = threshold_index_of(demand);
         let sorted_nodes = self.nodes_by_threshold[threshold_index].get_or_init(|| {
-            self.nodes.values().map(|timeline| timeline.threshold_key(threshold_index)).collect()
+            self.timelines_by_node
+                .values()
+                .map(|timeline| timeline.threshold_key(threshold_index))
+                .collect()
         });
         let first_key_of = |kind_index| (kind_index, Moment::NOW, NodeId(0));
         sorted_nodes

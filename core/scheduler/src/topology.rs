@@ -78,7 +78,7 @@ impl Topology {
         let mut new_indexes = DomainIndexes::default();
         for (level_index, label) in view.sharing.settings.topology_labels.iter().enumerate() {
             let Some(entry) = new_entry else { break };
-            let Some(name) = fit::label_of(&view.nodes[node_id], label) else { continue };
+            let Some(name) = fit::label_value(&view.nodes[node_id], label) else { continue };
             let domain_index =
                 self.indexes_by_name[level_index].get(name).copied().unwrap_or(self.domains.len());
             if domain_index == self.domains.len() {

@@ -12,7 +12,7 @@ use crate::round::{PlacedGang, Round, WaitReason};
 use crate::select::Gang;
 use std::borrow::Cow;
 use yard_common::id::{JobId, TaskId};
-use yard_common::limits::RETRY_CLAIM_MS;
+use yard_common::limits::RETRY_CLAIM_LEAD_TIME_MS;
 use yard_common::state::TaskState;
 use yard_core::command::Placement;
 use yard_core::job::TaskShape;
@@ -36,18 +36,18 @@ pub(crate) struct Backlog {
     /// Multi-node tasks whose backoff ends soon.
     retrying_count: u32,
     /// How many more tasks the array's limit of concurrent tasks allows.
-    allowed_by_throttle: u32,
+    throttle_headroom: u32,
 }
 
 impl Backlog {
     /// How many tasks may be placed now.
     pub(crate) fn startable_count(&self) -> u32 {
-        self.queued_count.min(self.allowed_by_throttle)
+        self.queued_count.min(self.throttle_headroom)
     }
 
     /// How many tasks may get a hold.
     pub(crate) fn waiting_count(&self) -> u32 {
-        self.queued_count.saturating_add(self.retrying_count).min(self.allowed_by_throttle)
+        self.queued_count.saturating_add(self.retrying_count).min(self.throttle_headroom)
     }
 }
 
@@ -56,11 +56,11 @@ impl<'a> Round<'a> {
         let view = self.view;
         let job_id = turn.job;
         let job = &self.view.jobs[turn.job];
-        self.spend_budget(1);
+        self.spend_work_budget(1);
         self.choose_alternative(job_id);
         let shape = self.next_task_shape(job_id);
         let mut request = PlacementRequest::for_shape(view, job, &shape, self.now_ms)
-            .with_paths_and_failures(view, self.now_ms, job);
+            .with_required_paths_and_avoided_nodes(view, self.now_ms, job);
         request.avoided_nodes.extend(&self.cache.at_risk_nodes);
         let mut options = self.pool_options(&request);
         // The node on which the job keeps failing is allowed again if the job cannot start without
@@ -87,18 +87,20 @@ impl<'a> Round<'a> {
             startable_count -= 1;
             if startable_count > 0 && self.must_stop() {
                 let free_slot_count = self.count_free_slots(&request, &options, startable_count);
-                self.job_progress.entry(job_id).or_default().unreached_count = free_slot_count;
+                self.job_decisions.entry(job_id).or_default().free_slots_at_stop = free_slot_count;
                 return TurnEnd::Yielded;
             }
             // A job with spares gets a new turn for each task, since the task shape may differ
             // between its tasks (see `next_task_shape`).
-            if startable_count > 0 && (turn.is_for_one_gang || job.compiled.sizing().spares > 0) {
+            if startable_count > 0
+                && (turn.is_for_one_gang || job.compiled.sizing().spare_count > 0)
+            {
                 return TurnEnd::Yielded;
             }
         }
         let backlog = self.backlog(job_id);
         if backlog.queued_count > 0 {
-            return TurnEnd::Waiting(WaitReason::Throttle);
+            return TurnEnd::Waiting(WaitReason::ArrayThrottle);
         }
         self.hold_for_tasks(job_id, &request, &options.allowed, backlog.waiting_count());
         TurnEnd::Done
@@ -117,7 +119,7 @@ impl<'a> Round<'a> {
             job.compiled.array.is_some() && self.may_chain_on(job, gang.assignments[0].node);
         self.allocate(request, &option.demands, &gang);
         let placed_gang = PlacedGang { placement_index: self.placements.len(), may_chain };
-        self.job_progress.entry(job_id).or_default().placed_gangs.push(placed_gang);
+        self.job_decisions.entry(job_id).or_default().placed_gangs.push(placed_gang);
         self.placements.push(Placement {
             job: job_id,
             tasks: Vec::new(),
@@ -143,11 +145,11 @@ impl<'a> Round<'a> {
             waiting_count -=
                 (awaiting_machines_count..startable_count).take_while(try_preempt).count() as u32;
         }
-        self.hold_after_no_fit(turn.job, waiting_count, &turn.class, request, options)
+        self.hold_or_claim_quota(turn.job, waiting_count, &turn.class, request, options)
     }
 
     /// Holds resources or quota for tasks that do not fit, and returns why they wait.
-    pub(crate) fn hold_after_no_fit(
+    pub(crate) fn hold_or_claim_quota(
         &mut self,
         job_id: JobId,
         task_count: u32,
@@ -159,7 +161,7 @@ impl<'a> Round<'a> {
         match (outcome, options.over_quota) {
             (HoldOutcome::AllHeld, _) => return WaitReason::NoFreeResources,
             (HoldOutcome::NeverFits, Some(over_quota)) => {
-                return self.wait_for_quota(job_id, request, &over_quota);
+                return self.claim_blocking_quota(job_id, request, &over_quota);
             }
             // Let the round skip similar jobs, unless they might fit. That is possible if this job
             // excludes a node on which it keeps failing, or if they have alternative task shapes
@@ -187,9 +189,9 @@ impl<'a> Round<'a> {
         let job = &self.view.jobs[job_id];
         let repairs = self.job_repairs(job_id, job);
         let placed_or_held_count = self
-            .job_progress
+            .job_decisions
             .get(&job_id)
-            .map_or(0, |decisions| decisions.placed_gangs.len() as u32 + decisions.held_count);
+            .map_or(0, |decisions| decisions.placed_gangs.len() as u32 + decisions.held_task_count);
         let placed_or_held_count = placed_or_held_count + repairs.queued_tasks.len() as u32;
         let queued_count = job.tasks.counts().in_state(TaskState::Queued);
         let retrying_count =
@@ -203,7 +205,7 @@ impl<'a> Round<'a> {
             queued_count: queued_count.saturating_sub(placed_or_held_count),
             retrying_count: retrying_count
                 .saturating_sub(placed_or_held_count.saturating_sub(queued_count)),
-            allowed_by_throttle: running_max.unwrap_or(u32::MAX).saturating_sub(active_count),
+            throttle_headroom: running_max.unwrap_or(u32::MAX).saturating_sub(active_count),
         }
     }
 
@@ -212,7 +214,7 @@ impl<'a> Round<'a> {
         if !job.compiled.is_multi_node() || job.tasks.counts().in_state(TaskState::Backoff) == 0 {
             return 0;
         }
-        let horizon_at_ms = self.now_ms.saturating_add(RETRY_CLAIM_MS);
+        let horizon_at_ms = self.now_ms.saturating_add(RETRY_CLAIM_LEAD_TIME_MS);
         let is_due_soon =
             |phase| matches!(phase, TaskPhase::Backoff(at_ms) if at_ms <= horizon_at_ms);
         let ranges = job.tasks.iter().filter(|(_, status)| is_due_soon(status.phase));
@@ -224,14 +226,13 @@ impl<'a> Round<'a> {
     pub(crate) fn next_task_shape(&self, job_id: JobId) -> Cow<'a, TaskShape> {
         let view = self.view;
         let job = &self.view.jobs[job_id];
-        let decisions = self.job_progress.get(&job_id);
+        let decisions = self.job_decisions.get(&job_id);
         let new_shape = decisions.and_then(|decisions| {
             job.compiled.alternatives().nth(decisions.new_shape_index?.into())
         });
-        let mut shape =
-            Cow::Borrowed(new_shape.unwrap_or(view.request_shapes.get(job.request_shape)));
+        let mut shape = Cow::Borrowed(new_shape.unwrap_or(view.task_shapes.get(job.task_shape_id)));
         let sizing = job.compiled.sizing();
-        if sizing.spares > 0 && view.feature_level >= feature::SHARING {
+        if sizing.spare_count > 0 && view.feature_level >= feature::SHARING {
             let queued_tasks = job.tasks.queued().flat_map(|(range, _)| range.indices());
             let mut queued_tasks = queued_tasks
                 .filter(|&index| !view.repairs.contains(&TaskId { job: job_id, index }));
@@ -240,7 +241,8 @@ impl<'a> Round<'a> {
             let next_status = next_task.and_then(|index| job.tasks.get(index));
             let is_retry = next_status.is_none_or(|status| status.attempt.0 > 0);
             if is_retry {
-                shape.to_mut().groups[usize::from(sizing.group_index)].nodes_min -= sizing.spares;
+                shape.to_mut().groups[usize::from(sizing.group_index)].nodes_min -=
+                    sizing.spare_count;
             }
         }
         shape

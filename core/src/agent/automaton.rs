@@ -26,7 +26,7 @@ pub struct Agent {
     /// Whether a leader has confirmed, since the agent started, that it has received no reports
     /// beyond those in the persistent state. Until then nothing is prepared or started: the
     /// persistent state may be stale, and list work that finished long ago.
-    is_confirmed: bool,
+    is_state_confirmed: bool,
     /// The sequence number of the last report that was sent on this connection.
     last_sent_sequence: Sequence,
     /// When the last requested timer is due. `None` once it has fired.
@@ -60,7 +60,7 @@ impl Agent {
         Agent {
             persistent,
             lease,
-            is_confirmed: false,
+            is_state_confirmed: false,
             last_sent_sequence,
             timer_at_ms: None,
             now_ms,
@@ -126,7 +126,7 @@ impl Agent {
                 None => StateChange::RecordDeleted(id),
             });
         }
-        if !self.is_confirmed {
+        if !self.is_state_confirmed {
             // Prepare nothing yet. `on_connected` issues these actions again once the state is
             // confirmed.
             effects.actions.retain(|action| !matches!(action, Action::Prepare(_)));
@@ -149,23 +149,23 @@ impl Agent {
         let may_start = self.may_start();
         let awaits_older_incarnation = self.waits_for_older_incarnation(id);
         let has_report_capacity = self.persistent.outbox.len() < AGENT_REPORT_BACKLOG_MAX;
-        let is_state_confirmed = self.is_confirmed;
+        let is_state_confirmed = self.is_state_confirmed;
         let now_ms = self.now_ms;
         let lease = self.lease;
         let Some(record) = self.persistent.records.get_mut(&id) else { return };
-        if record.is_live()
+        if record.is_unfinished()
             && record.instruction < ShimInstruction::Start
-            && record.assignment.startable_tasks < record.effective_len
+            && record.assignment.startable_task_count < record.effective_len
         {
             // Before the start instruction, tasks are recalled (returned to the queue unstarted)
             // without involving the shim. After a disk rollback, the record may count started tasks
             // that left no trace on the node; those are not recalled.
-            let recall_report =
-                record.recall_from(record.assignment.startable_tasks.max(record.started_count));
+            let recall_report = record
+                .recall_from(record.assignment.startable_task_count.max(record.started_count));
             self.queue_reports(id, recall_report, effects);
         }
         let Some(record) = self.persistent.records.get_mut(&id) else { return };
-        if record.is_live() && record.exited_count == record.effective_len {
+        if record.is_unfinished() && record.exited_count == record.effective_len {
             record.on_chain_finished();
             effects.dirty_records.insert(id);
         }
@@ -190,7 +190,7 @@ impl Agent {
                 // A shim that is created after its lease deadline would be killed immediately,
                 // which would cost a retry.
                 let is_before_deadline = lease
-                    .is_none_or(|lease| now_ms < record.assignment.deadline_ms(&lease))
+                    .is_none_or(|lease| now_ms < record.assignment.lease_kill_at_ms(&lease))
                     || mutant!("made_to_be_killed");
                 let may_prepare = has_report_capacity && is_before_deadline;
                 if record.instruction == ShimInstruction::Nothing
@@ -237,7 +237,7 @@ impl Agent {
         let is_valid = |lease: LeaseDeadlines| {
             lease.id == self.persistent.lease && self.now_ms < lease.strict_until_ms
         };
-        self.is_confirmed && self.lease.is_some_and(is_valid)
+        self.is_state_confirmed && self.lease.is_some_and(is_valid)
     }
 
     /// Stops the assignments whose lease deadline has passed.
@@ -245,7 +245,7 @@ impl Agent {
         let Some(lease) = self.lease else { return };
         let now_ms = self.now_ms;
         for (id, record) in &mut self.persistent.records {
-            if record.has_unkilled_shim() && now_ms >= record.assignment.deadline_ms(&lease) {
+            if record.has_unkilled_shim() && now_ms >= record.assignment.lease_kill_at_ms(&lease) {
                 record.stop_immediately(ExitCause::Lost(LostReason::LeaseExpired), now_ms);
                 effects.dirty_records.insert(*id);
             }
@@ -267,7 +267,7 @@ impl Agent {
             return;
         }
         effects.dirty_records.insert(id);
-        let is_live = record.is_live();
+        let is_live = record.is_unfinished();
         let reports: Vec<ReportKind> = match event {
             ShimEvent::Prepared => {
                 let ready_report = record.on_prepared();
@@ -311,7 +311,7 @@ impl Agent {
     fn on_gpu_fault(&mut self, id: AssignmentId, xid: u32, is_fatal: bool, effects: &mut Effects) {
         let now_ms = self.now_ms;
         let Some(record) = self.persistent.records.get_mut(&id) else { return };
-        if !record.is_live() || record.instruction == ShimInstruction::Nothing {
+        if !record.is_unfinished() || record.instruction == ShimInstruction::Nothing {
             return;
         }
         // Later faults are consequences of the first one.
@@ -381,7 +381,7 @@ impl Agent {
         if self.persistent.last_sequence_before_start.is_some()
             || last_received > self.last_acknowledged_sequence()
         {
-            let checkpoints_to_resend = self.checkpoints_up_to(last_received);
+            let checkpoints_to_resend = self.checkpoints_to_resend(last_received);
             effects.apply_change(&mut self.persistent, StateChange::Acknowledged(last_received));
             checkpoints_to_resend
                 .iter()
@@ -391,8 +391,8 @@ impl Agent {
             effects.must_flush = true;
         }
         self.last_sent_sequence = self.last_acknowledged_sequence();
-        if !self.is_confirmed {
-            self.is_confirmed = true;
+        if !self.is_state_confirmed {
+            self.is_state_confirmed = true;
             let records_awaiting_start =
                 self.persistent.records.values().filter(|record| record.is_awaiting_start());
             effects
@@ -412,14 +412,14 @@ impl Agent {
     fn on_acknowledged(&mut self, up_to: Sequence, effects: &mut Effects) {
         // Until a leader has confirmed the state, an acknowledgment refers to reports of an earlier
         // agent process, so it is ignored.
-        if self.is_confirmed && up_to > self.last_acknowledged_sequence() {
+        if self.is_state_confirmed && up_to > self.last_acknowledged_sequence() {
             effects.apply_change(&mut self.persistent, StateChange::Acknowledged(up_to));
         }
     }
 
     /// Sends unsent reports in order, up to the limit of reports that may await an acknowledgment.
     fn send_pending_reports(&mut self, actions: &mut Vec<Action>) {
-        if !self.is_confirmed {
+        if !self.is_state_confirmed {
             return;
         }
         let last_sendable_sequence = Sequence(
@@ -441,7 +441,8 @@ impl Agent {
             self.persistent.records.values().filter(|record| record.has_unkilled_shim());
         let deadlines_ms = active_records.filter_map(|record| {
             let stop_kill_at_ms = record.stop.map(|stop| stop.kill_at_ms);
-            let lease_kill_at_ms = self.lease.map(|lease| record.assignment.deadline_ms(&lease));
+            let lease_kill_at_ms =
+                self.lease.map(|lease| record.assignment.lease_kill_at_ms(&lease));
             stop_kill_at_ms.into_iter().chain(lease_kill_at_ms).chain(record.signal_at_ms).min()
         });
         let Some(next_deadline_at_ms) = deadlines_ms.min() else { return };

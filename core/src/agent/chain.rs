@@ -27,7 +27,7 @@ pub struct Chain(#[n(0)] pub Vec<ChainLink>);
 impl Chain {
     /// The chain of one task.
     #[must_use]
-    pub fn one(task: TaskIndex, attempt: AttemptNumber) -> Chain {
+    pub fn of_one_task(task: TaskIndex, attempt: AttemptNumber) -> Chain {
         Chain(vec![ChainLink { tasks: TaskRange::one(task), attempt }])
     }
 
@@ -102,7 +102,7 @@ mod tests {
 
     #[test]
     fn chains_display_tasks_and_attempts() {
-        let mut chain = Chain::one(3, AttemptNumber(1));
+        let mut chain = Chain::of_one_task(3, AttemptNumber(1));
         chain.0.push(ChainLink { tasks: TaskRange::between(7, 10), attempt: AttemptNumber(2) });
         assert_eq!(chain.to_string(), "3#1,7-9#2");
         assert_eq!(chain.len(), 4);

@@ -53,7 +53,7 @@ impl Agent {
     /// number up to `last_received`. The agent must report these checkpoints again: a new control
     /// stream acknowledges their reports before it delivers a desired set, so the agent cannot know
     /// whether the cluster accepted them.
-    pub(super) fn checkpoints_up_to(
+    pub(super) fn checkpoints_to_resend(
         &self,
         last_received: Sequence,
     ) -> Vec<(AssignmentId, CheckpointReport)> {
@@ -77,7 +77,7 @@ impl Agent {
     ) {
         let sequence = self.persistent.next_sequence();
         let Some(record) = self.persistent.records.get_mut(&id) else { return };
-        if record.is_live() && !record.is_abandoned_by_cluster() {
+        if record.is_unfinished() && !record.is_abandoned_by_cluster() {
             record.last_checkpoint = Some((report.number, sequence));
             self.queue_reports(id, [ReportKind::Checkpoint(report.clone())], effects);
         }
@@ -88,7 +88,7 @@ impl Agent {
     pub(super) fn on_checkpoint_progress(&mut self, id: AssignmentId, effects: &mut Effects) {
         let has_report_capacity = self.persistent.outbox.len() < AGENT_REPORT_BACKLOG_MAX / 2;
         if has_report_capacity
-            && self.persistent.records.get(&id).is_some_and(AssignmentRecord::is_live)
+            && self.persistent.records.get(&id).is_some_and(AssignmentRecord::is_unfinished)
         {
             self.queue_reports(id, [ReportKind::CheckpointProgress], effects);
         }

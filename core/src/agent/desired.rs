@@ -69,12 +69,12 @@ pub struct AssignmentId {
     pub allocation: AllocationId,
     /// The index of the group in the job.
     #[n(1)]
-    pub group: u8,
+    pub group_index: u8,
 }
 
 impl fmt::Display for AssignmentId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.group {
+        match self.group_index {
             0 => self.allocation.fmt(f),
             group => write!(f, "{}/{group}", self.allocation),
         }
@@ -97,7 +97,7 @@ pub struct DesiredAssignment {
     /// it, which *recalls* the unstarted tasks beyond it: they return to the queue. A recall is
     /// final.
     #[n(3)]
-    pub startable_tasks: u32,
+    pub startable_task_count: u32,
     /// The phase that the assignment must reach.
     #[n(4)]
     pub phase: DesiredPhase,
@@ -243,8 +243,8 @@ impl DesiredAssignment {
     /// The time on the boot clock by which the assignment's processes must be dead if the lease is
     /// not renewed.
     #[must_use]
-    pub fn deadline_ms(&self, lease: &LeaseDeadlines) -> u64 {
-        lease.deadline_ms(self.isolation, self.lease_extra_ms.unwrap_or(0))
+    pub fn lease_kill_at_ms(&self, lease: &LeaseDeadlines) -> u64 {
+        lease.kill_at_ms(self.isolation, self.lease_extra_ms.unwrap_or(0))
     }
 
     fn validate(&self) -> Result<(), DesiredSetError> {
@@ -256,10 +256,10 @@ impl DesiredAssignment {
         {
             return Err(DesiredSetError::ChainLength { id, task_count: chain_len });
         }
-        if self.startable_tasks > chain_len {
+        if self.startable_task_count > chain_len {
             return Err(DesiredSetError::TooManyStartableTasks {
                 id,
-                startable_tasks: self.startable_tasks,
+                startable_tasks: self.startable_task_count,
                 chain_len,
             });
         }
@@ -295,10 +295,10 @@ mod tests {
 
     fn desired_set(assignment_count: u64) -> DesiredSet {
         let assignment = |allocation_number| DesiredAssignment {
-            id: AssignmentId { allocation: AllocationId(allocation_number), group: 0 },
+            id: AssignmentId { allocation: AllocationId(allocation_number), group_index: 0 },
             job: JobId(1),
-            chain: Chain::one(0, AttemptNumber(1)),
-            startable_tasks: 1,
+            chain: Chain::of_one_task(0, AttemptNumber(1)),
+            startable_task_count: 1,
             phase: DesiredPhase::Run,
             isolation: Isolation::Fenced,
             time_limit_ms: None,
@@ -336,13 +336,13 @@ mod tests {
         empty_link.assignments[0].chain.0[0].tasks = TaskRange { first: 0, len: 0 };
         assert!(empty_link.validate().is_err());
         let mut too_many_startable = desired_set(1);
-        too_many_startable.assignments[0].startable_tasks = 2;
+        too_many_startable.assignments[0].startable_task_count = 2;
         assert_eq!(
             error_text(&too_many_startable),
             "keep: 2 for assignment 0; give at most the length of its chain, 1"
         );
         let mut long_grace = desired_set(1);
-        long_grace.assignments[0].id.group = 2;
+        long_grace.assignments[0].id.group_index = 2;
         long_grace.assignments[0].phase =
             DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: u64::MAX };
         assert!(

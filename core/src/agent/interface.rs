@@ -115,7 +115,7 @@ impl LeaseDeadlines {
     /// When processes with this isolation must be dead. `extra_ms` is how much longer their job's
     /// lease is than the node's.
     #[must_use]
-    pub fn deadline_ms(&self, isolation: Isolation, extra_ms: u64) -> u64 {
+    pub fn kill_at_ms(&self, isolation: Isolation, extra_ms: u64) -> u64 {
         let base_deadline_ms = match isolation {
             Isolation::Strict => self.strict_until_ms,
             Isolation::Fenced => self.fenced_until_ms,
@@ -133,7 +133,7 @@ impl LeaseDeadlines {
             Isolation::Strict => self.grace_ms_max.min(extra_ms / 4),
             Isolation::Fenced | Isolation::Tolerant => self.grace_ms_max,
         };
-        let deadline_ms = self.deadline_ms(isolation, extra_ms);
+        let deadline_ms = self.kill_at_ms(isolation, extra_ms);
         deadline_ms.saturating_sub(grace_ms.min(grace_limit_ms)).max(self.strict_until_ms)
     }
 }

@@ -148,8 +148,8 @@ mod tests {
 
     /// After a disk rollback, new reports reuse sequence numbers that the leader has received.
     #[test]
-    fn unsent_reports_do_not_hide_a_stale_disk() {
-        let assignment = AssignmentId { allocation: AllocationId(1), group: 0 };
+    fn stale_state_is_detected_despite_new_unsent_reports() {
+        let assignment = AssignmentId { allocation: AllocationId(1), group_index: 0 };
         let mut persistent = PersistentState::new(BootId::from_u128(1), Fence::NONE, Sequence(10));
         // The agent starts twice without reaching a leader, and creates five reports each time.
         for _ in 0..2 {

@@ -43,7 +43,7 @@ impl Agent {
         progress: Progress,
         effects: &mut Effects,
     ) {
-        if self.persistent.records.get(&id).is_some_and(AssignmentRecord::is_live) {
+        if self.persistent.records.get(&id).is_some_and(AssignmentRecord::is_unfinished) {
             self.queue_reports(id, [ReportKind::Progress(progress)], effects);
         }
     }

@@ -71,7 +71,7 @@ impl Agent {
             .persistent
             .records
             .values()
-            .filter(|record| record.is_live() && record.stop.is_none());
+            .filter(|record| record.is_unfinished() && record.stop.is_none());
         let mut links: Vec<(JobId, TaskRange, AttemptNumber, AssignmentId)> = active_records
             .flat_map(|record| {
                 let Chain(remaining_links) = record.remaining_tasks();
@@ -111,9 +111,9 @@ fn update_record(
         // The id now names different work, so stop the work that runs under it.
         return stop_undesired(record, now_ms, effects);
     }
-    let startable_tasks = assignment.startable_tasks;
+    let startable_tasks = assignment.startable_task_count;
     if startable_tasks < record.effective_len
-        && startable_tasks < record.assignment.startable_tasks
+        && startable_tasks < record.assignment.startable_task_count
         && record.instruction == ShimInstruction::Start
     {
         effects
@@ -151,7 +151,7 @@ fn stop_with_grace(
     now_ms: u64,
     effects: &mut Effects,
 ) {
-    if !record.is_live() {
+    if !record.is_unfinished() {
         return;
     }
     let grace_ms = if record.instruction == ShimInstruction::Start { grace_ms } else { 0 };

@@ -143,7 +143,7 @@ impl AssignmentRecord {
 
     /// Whether the chain has not finished yet.
     #[must_use]
-    pub fn is_live(&self) -> bool {
+    pub fn is_unfinished(&self) -> bool {
         match self.state {
             AssignmentState::Preparing | AssignmentState::Ready | AssignmentState::Running => true,
             AssignmentState::Exited | AssignmentState::Gone | AssignmentState::Reaped => false,
@@ -153,7 +153,9 @@ impl AssignmentRecord {
     /// Whether the assignment has a shim that may need to be killed: the chain is unfinished, a
     /// shim was requested, and no kill was requested yet.
     pub(super) fn has_unkilled_shim(&self) -> bool {
-        self.is_live() && self.instruction > ShimInstruction::Nothing && !self.is_kill_requested
+        self.is_unfinished()
+            && self.instruction > ShimInstruction::Nothing
+            && !self.is_kill_requested
     }
 
     /// Whether the shim was instructed to prepare, and the assignment has neither started nor been
@@ -169,7 +171,7 @@ impl AssignmentRecord {
     pub fn remaining_tasks(&self) -> Chain {
         self.assignment
             .chain
-            .slice(self.exited_count, self.effective_len.min(self.assignment.startable_tasks))
+            .slice(self.exited_count, self.effective_len.min(self.assignment.startable_task_count))
     }
 
     /// Moves to `next_state`.
@@ -366,7 +368,7 @@ impl AssignmentRecord {
             let details =
                 std::iter::repeat_n(ExitDetails::without_status(cause), unaccounted_count);
             reports.push(ReportKind::Exited(self.record_exits(details)));
-        } else if !is_requested && self.is_live() {
+        } else if !is_requested && self.is_unfinished() {
             reports.extend(self.on_failed(cause));
         }
         reports.extend(self.recall_from(self.exited_count));

@@ -88,15 +88,15 @@ impl Agent {
         record.is_kill_requested = false;
         match observed_shim {
             Some(shim) if is_shim_alive => repeat_instructions(record, &shim, now_ms, effects),
-            _ if has_rebooted => mark_lost(record, LostReason::Reboot, now_ms),
-            Some(_) => mark_lost(record, LostReason::Shim, now_ms),
+            _ if has_rebooted => stop_as_lost(record, LostReason::Reboot, now_ms),
+            Some(_) => stop_as_lost(record, LostReason::Shim, now_ms),
             None => match record.instruction {
                 ShimInstruction::Nothing => {}
-                ShimInstruction::Prepare if record.is_live() && record.stop.is_none() => {
+                ShimInstruction::Prepare if record.is_unfinished() && record.stop.is_none() => {
                     effects.actions.push(Action::Prepare(id));
                 }
                 ShimInstruction::Prepare => {}
-                ShimInstruction::Start => mark_lost(record, LostReason::Shim, now_ms),
+                ShimInstruction::Start => stop_as_lost(record, LostReason::Shim, now_ms),
             },
         }
         self.queue_reports(id, reports, effects);
@@ -113,7 +113,7 @@ fn update_record_from_shim(
     is_shim_alive: bool,
 ) -> Vec<ReportKind> {
     let mut reports = Vec::new();
-    if !record.is_live() {
+    if !record.is_unfinished() {
         // Every task is accounted for.
         return reports;
     }
@@ -150,7 +150,7 @@ fn repeat_instructions(
     effects: &mut Effects,
 ) {
     let id = record.id();
-    if !record.is_live() {
+    if !record.is_unfinished() {
         return;
     }
     match (record.instruction, record.stop) {
@@ -167,7 +167,7 @@ fn repeat_instructions(
             }
         }
         (ShimInstruction::Start, None) => {
-            let startable_tasks = record.assignment.startable_tasks;
+            let startable_tasks = record.assignment.startable_task_count;
             if startable_tasks < record.effective_len {
                 effects.actions.push(Action::Truncate { id, len: startable_tasks });
             }
@@ -176,8 +176,8 @@ fn repeat_instructions(
 }
 
 /// Stops an assignment that has no live shim. Its tasks without a recorded exit are lost.
-fn mark_lost(record: &mut AssignmentRecord, reason: LostReason, now_ms: u64) {
-    if record.is_live() {
+fn stop_as_lost(record: &mut AssignmentRecord, reason: LostReason, now_ms: u64) {
+    if record.is_unfinished() {
         record.stop_immediately(ExitCause::Lost(reason), now_ms);
     }
 }

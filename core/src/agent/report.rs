@@ -76,7 +76,7 @@ impl Report {
             && let ReportKind::Exited(exits) = &mut self.kind
         {
             let downgrade = |cause: &mut ExitCause| {
-                if level < level_introducing(*cause) {
+                if level < feature_level_of_cause(*cause) {
                     *cause = substitute_cause(*cause);
                 }
             };
@@ -95,7 +95,7 @@ impl Report {
             ReportKind::Exited(exits) => {
                 let causes =
                     exits.iter().flat_map(|exit| [Some(exit.cause), exit.overridden_status]);
-                causes.flatten().map(level_introducing).max().unwrap_or(feature::INITIAL)
+                causes.flatten().map(feature_level_of_cause).max().unwrap_or(feature::INITIAL)
             }
             ReportKind::Ready
             | ReportKind::Started(_)
@@ -127,7 +127,7 @@ impl Report {
 }
 
 /// The feature level that introduced a cause.
-fn level_introducing(cause: ExitCause) -> FeatureLevel {
+fn feature_level_of_cause(cause: ExitCause) -> FeatureLevel {
     match cause {
         ExitCause::NodeOutOfMemory => feature::NODE_FAULTS,
         ExitCause::InputMissing(_) => feature::POOL_VOLUMES,
@@ -177,7 +177,7 @@ mod tests {
         let exit = |cause, status| Exit { link, cause, overridden_status: status, rank: None };
         let report = |exit| Report {
             sequence: Sequence(1),
-            assignment: AssignmentId { allocation: AllocationId(1), group: 0 },
+            assignment: AssignmentId { allocation: AllocationId(1), group_index: 0 },
             kind: ReportKind::Exited(vec![exit]),
         };
         let node_oom = report(exit(ExitCause::NodeOutOfMemory, None));

@@ -8,7 +8,7 @@ use super::validation::{
     check_capacity, check_duration_range, check_legacy_name, check_max_bytes, check_name,
     check_range,
 };
-use crate::command::{AccessCommand, Actor, Grant, Object, Rejection, Reply, Role, TokenScope};
+use crate::command::{AccessCommand, Actor, Object, Rejection, Reply, Role, RoleGrant, TokenScope};
 use crate::detail;
 use crate::feature;
 use crate::limits;
@@ -58,7 +58,7 @@ impl State {
             AccessCommand::RedeemLogin { token, secret_sha256 } => {
                 self.redeem_login(context, *token, secret_sha256)
             }
-            AccessCommand::Revoke { serial, reason, expires_wall_ms } => {
+            AccessCommand::RevokeCertificate { serial, reason, expires_wall_ms } => {
                 self.revoke_certificate(context, serial, reason, *expires_wall_ms)
             }
             AccessCommand::PutSecret { workspace, name, ciphertext, version } => {
@@ -83,7 +83,7 @@ impl State {
             }
             AccessCommand::JoinMember { token, secret_sha256, key_sha256, address, level_max } => {
                 let join_proof = (*token, secret_sha256, key_sha256);
-                self.join_member(context, join_proof, address, *level_max)
+                self.join_coordinator(context, join_proof, address, *level_max)
             }
         }
     }
@@ -96,7 +96,7 @@ impl State {
         level: FeatureLevel,
         name: &str,
         unix_login: Option<&str>,
-        grants: &[Grant],
+        grants: &[RoleGrant],
     ) -> Result<Reply, Rejection> {
         check_user_name(level, name)?;
         check_unix_login(level, unix_login)?;
@@ -111,7 +111,7 @@ impl State {
         &mut self,
         name: &str,
         unix_login: Option<&str>,
-        grants: Vec<Grant>,
+        grants: Vec<RoleGrant>,
     ) -> Result<PrincipalId, Rejection> {
         if let Some(existing_id) = self.principals.find(name) {
             return Err(Rejection::AlreadyExists(Object::User(existing_id)));
@@ -120,7 +120,7 @@ impl State {
         let principal = Principal {
             name: name.into(),
             unix_login: unix_login.map(Box::from),
-            grants,
+            role_grants: grants,
             is_disabled: false,
             valid_from_wall_ms: None,
             sso: None,
@@ -134,13 +134,16 @@ impl State {
         context: &mut Context,
         id: PrincipalId,
         unix_login: Option<&str>,
-        grants: &[Grant],
+        grants: &[RoleGrant],
     ) -> Result<Reply, Rejection> {
         let old_user = self.user(id)?;
         check_unix_login(self.feature_level, unix_login)?;
         let grants = self.validated_grants(grants)?;
-        let new_user =
-            Principal { unix_login: unix_login.map(Box::from), grants, ..old_user.clone() };
+        let new_user = Principal {
+            unix_login: unix_login.map(Box::from),
+            role_grants: grants,
+            ..old_user.clone()
+        };
         self.replace_user(context, id, new_user)
     }
 
@@ -227,7 +230,8 @@ impl State {
     fn hold_unauthorized_jobs(&mut self, context: &mut Context, owner: PrincipalId) {
         let user = &self.principals[owner];
         // Skip the scan if the user may submit to every workspace, or has no unfinished jobs.
-        if user.has_role(Role::User, None) || self.quota_table.get(QuotaKey::Owner(owner)).jobs == 0
+        if user.has_role(Role::User, None)
+            || self.quota_table.get(QuotaKey::Owner(owner)).job_count == 0
         {
             return;
         }
@@ -258,8 +262,11 @@ impl State {
     }
 
     /// Validates and sorts grants. A user has at most one role per workspace.
-    pub(super) fn validated_grants(&self, grants: &[Grant]) -> Result<Vec<Grant>, Rejection> {
-        check_range("grants", grants.len(), 0, limits::GRANTS_MAX)?;
+    pub(super) fn validated_grants(
+        &self,
+        grants: &[RoleGrant],
+    ) -> Result<Vec<RoleGrant>, Rejection> {
+        check_range("grants", grants.len(), 0, limits::ROLE_GRANTS_MAX)?;
         let mut grants = grants.to_vec();
         grants.sort_unstable();
         if grants.windows(2).any(|pair| pair[0].workspace == pair[1].workspace) {
@@ -289,7 +296,7 @@ impl State {
             return Err(Rejection::AlreadyExists(Object::Token(id)));
         }
         check_capacity(detail::too_many_tokens, self.tokens.len(), limits::TOKENS_MAX)?;
-        if let TokenScope::Sso { user, .. } = scope {
+        if let TokenScope::SsoLink { user, .. } = scope {
             self.drop_sso_tokens(context, user);
         }
         let expires_at_ms = context.now_ms.saturating_add(lifetime_ms);
@@ -309,24 +316,28 @@ impl State {
     /// a token.
     fn check_token_scope(&self, scope: TokenScope) -> Result<(), Rejection> {
         let (exists, object) = match scope {
-            TokenScope::Join(pool) if self.managed_pools.contains(&pool) => {
+            TokenScope::JoinPool(pool) if self.managed_pools.contains(&pool) => {
                 let problem = detail::pool_is_managed(&self.pools[pool].name);
                 return Err(Rejection::WrongState(Object::Pool(pool), problem));
             }
-            TokenScope::Join(pool) => (self.pools.get(pool).is_some(), Object::Pool(pool)),
-            TokenScope::Renew(node) => (self.nodes.get(node).is_some(), Object::Node(node)),
-            TokenScope::Member => (true, Object::Cluster),
+            TokenScope::JoinPool(pool) => (self.pools.get(pool).is_some(), Object::Pool(pool)),
+            TokenScope::RenewNodeCertificate(node) => {
+                (self.nodes.get(node).is_some(), Object::Node(node))
+            }
+            TokenScope::JoinAsCoordinator => (true, Object::Cluster),
             TokenScope::Login(user)
             | TokenScope::Session { user, .. }
-            | TokenScope::Sso { user, .. }
+            | TokenScope::SsoLink { user, .. }
                 if self.user(user)?.is_disabled =>
             {
                 return Err(Rejection::Revoked(Object::User(user)));
             }
-            TokenScope::Sso { user, .. } if self.services.contains(&user) => {
+            TokenScope::SsoLink { user, .. } if self.services.contains(&user) => {
                 return Err(Rejection::WrongState(Object::Service(user), detail::not_a_user()));
             }
-            TokenScope::Login(user) | TokenScope::Sso { user, .. } => (true, Object::User(user)),
+            TokenScope::Login(user) | TokenScope::SsoLink { user, .. } => {
+                (true, Object::User(user))
+            }
             TokenScope::Session { user, .. } => {
                 let session_tokens =
                     self.tokens.iter().filter(|(_, token)| token.scope.is_session_of(user));
@@ -383,12 +394,14 @@ impl State {
         let is_login_scope =
             |scope: &TokenScope| matches!(scope, TokenScope::Login(_) | TokenScope::Session { .. });
         match self.redeem_token(context, id, secret_sha256, is_login_scope)? {
-            TokenScope::Login(user) => Ok(Reply::Login(user)),
-            TokenScope::Session { user, lifetime_ms } => Ok(Reply::Session { user, lifetime_ms }),
-            TokenScope::Join(_)
-            | TokenScope::Member
-            | TokenScope::Renew(_)
-            | TokenScope::Sso { .. } => Err(Rejection::BadToken),
+            TokenScope::Login(user) => Ok(Reply::LoggedIn(user)),
+            TokenScope::Session { user, lifetime_ms } => {
+                Ok(Reply::SessionRedeemed { user, lifetime_ms })
+            }
+            TokenScope::JoinPool(_)
+            | TokenScope::JoinAsCoordinator
+            | TokenScope::RenewNodeCertificate(_)
+            | TokenScope::SsoLink { .. } => Err(Rejection::BadToken),
         }
     }
 
@@ -426,7 +439,7 @@ impl State {
         reason: &str,
         expires_wall_ms: u64,
     ) -> Result<Reply, Rejection> {
-        check_range("serial", serial.len(), 1, limits::SERIAL_BYTES_MAX)?;
+        check_range("serial", serial.len(), 1, limits::CERTIFICATE_SERIAL_BYTES_MAX)?;
         check_max_bytes("reason", reason.as_bytes(), limits::REASON_BYTES_MAX)?;
         let serial = serial.to_vec();
         if self.revocations.contains(&serial) {
@@ -476,7 +489,11 @@ impl State {
             return Err(Rejection::Changed(Object::ConfigEntry));
         }
         if old_version.is_none() {
-            check_capacity(detail::too_many_secrets, self.secrets.len(), limits::DEFINITIONS_MAX)?;
+            check_capacity(
+                detail::too_many_secrets,
+                self.secrets.len(),
+                limits::CONFIG_ENTRIES_MAX,
+            )?;
             if key.workspace != SecretName::CLUSTER_WORKSPACE {
                 self.workspaces[key.workspace].object_count += 1;
             }

@@ -8,11 +8,11 @@ use super::Context;
 use super::recall::RecallScope;
 use crate::event::Event;
 use crate::feature;
-use crate::fit::model_of;
+use crate::fit::granted_gpu_model;
 use crate::limits::CHAIN_DURATION_MS;
 use crate::mutant;
 use crate::retry::{
-    RetryCounts, RetryVerdict, TaskOutcome, decide, relocate, reset_after_long_run,
+    RetryCounts, RetryVerdict, TaskOutcome, decide, relocation_verdict, reset_after_long_run,
 };
 use crate::state::{
     Allocation, Assignment, BilledResources, Leftover, Node, QuotaUsage, State, TaskPhase,
@@ -119,9 +119,9 @@ impl State {
         self.begin_checkpoint_wait(context, id, cause);
         let allocation = &mut self.allocations[id];
         // No task of the chain may start after the current one.
-        allocation.startable_tasks = allocation
-            .startable_tasks
-            .min(allocation.started_tasks.max(allocation.ended_tasks + 1));
+        allocation.startable_task_count = allocation
+            .startable_task_count
+            .min(allocation.started_task_count.max(allocation.ended_task_count + 1));
         let job_id = allocation.job;
         let current_task = allocation.remaining_chain().tasks().next();
         let deadline_at_ms = allocation.deadline_at_ms.take();
@@ -153,7 +153,7 @@ impl State {
     }
 
     /// Ends one attempt of each task in `tasks`, and applies the retry rules to those tasks.
-    pub(super) fn conclude_attempts(
+    pub(super) fn end_attempts_and_decide_retries(
         &mut self,
         context: &mut Context,
         job_id: JobId,
@@ -193,8 +193,9 @@ impl State {
             );
             // `relocations` counts consecutive retries after a missing path, which are limited. Any
             // other outcome resets that count.
-            let counts_without_relocations = RetryCounts { relocations: None, ..retry_counts };
-            let verdict = match relocation_timing.and_then(|timing| relocate(timing, retry_counts))
+            let counts_without_relocations = RetryCounts { relocation_count: None, ..retry_counts };
+            let verdict = match relocation_timing
+                .and_then(|timing| relocation_verdict(timing, retry_counts))
             {
                 Some(verdict) => verdict,
                 None if self.has_failed_on_added_node(allocation_id, cause, runtime_ms)
@@ -268,11 +269,12 @@ impl State {
         let allocation = &self.allocations[id];
         let job_id = allocation.job;
         let remaining_chain = allocation.remaining_chain();
-        let reported_start_count = allocation.started_tasks.saturating_sub(allocation.ended_tasks);
+        let reported_start_count =
+            allocation.started_task_count.saturating_sub(allocation.ended_task_count);
         // A stopped attempt may have started without reporting it, unless it is a gang that was
         // recalled before its nodes were instructed to start.
         let was_recalled_before_start =
-            allocation.assignments.len() > 1 && allocation.startable_tasks == 0;
+            allocation.assignments.len() > 1 && allocation.startable_task_count == 0;
         let may_have_started = allocation.stop_cause.is_some() && !was_recalled_before_start;
         // An attempt that died before reporting its start reports only its exit. Below the feature
         // level `NODE_FAULTS`, that does not count as a start.
@@ -287,7 +289,14 @@ impl State {
             remaining_chain.slice(started_count.min(remaining_chain.len()), remaining_chain.len());
         for (index, attempt) in remaining_chain.slice(0, started_count).tasks() {
             let cause = self.allocations[id].task_exit_cause(index, final_cause);
-            self.conclude_attempts(context, job_id, TaskRange::one(index), attempt, cause, id);
+            self.end_attempts_and_decide_retries(
+                context,
+                job_id,
+                TaskRange::one(index),
+                attempt,
+                cause,
+                id,
+            );
         }
         // If the attempt was neither stopped nor has an exit, the remaining tasks are those that
         // their nodes returned after a recall, which proves that they never started.
@@ -325,7 +334,7 @@ impl State {
         if !(mutant!("usage_forgotten") && allocation.stop_cause == Some(ExitCause::NodeLost)) {
             self.record_usage(context, &allocation, &allocation.assignments);
         }
-        self.request_shapes.release(allocation.request_shape);
+        self.task_shapes.release(allocation.task_shape_id);
         context.events.push(Event::AllocationReleased(id));
     }
 
@@ -358,7 +367,7 @@ impl State {
             let gpus = assignment.gpus;
             let job = allocation.job;
             let chain = allocation.chain.clone();
-            let leftover = Leftover { amounts, gpus, is_in_doubt, job, chain };
+            let leftover = Leftover { amounts, gpus, may_still_run: is_in_doubt, job, chain };
             node.leftovers.insert(assignment_id, leftover);
         }
         context.bump_generation(assignment.node, node);
@@ -378,7 +387,8 @@ impl State {
         let mut totals_by_model: Vec<(&str, Amounts, u64)> = Vec::new();
         for assignment in assignments {
             let node = self.nodes.get(assignment.node);
-            let model = node.and_then(|node| model_of(node, &assignment.gpus)).unwrap_or_default();
+            let model =
+                node.and_then(|node| granted_gpu_model(node, &assignment.gpus)).unwrap_or_default();
             let assignment_gpu_parts = assignment.gpus.total_parts();
             match totals_by_model.iter_mut().find(|(entry_model, ..)| *entry_model == model) {
                 Some((_, total_amounts, gpu_parts)) => {
@@ -422,7 +432,7 @@ impl State {
 
     /// Ends the assignments of a node that was powered off or rebooted, and frees all of its
     /// resources: none of its earlier processes can still be running.
-    pub(super) fn free_node_resources(&mut self, context: &mut Context, id: NodeId) {
+    pub(super) fn end_work_of_dead_node(&mut self, context: &mut Context, id: NodeId) {
         self.release_spares_on(context, id);
         for allocation_id in self.allocations_on(id) {
             self.end_lost_assignments(context, allocation_id, id, AssignmentState::Reaped);

@@ -18,7 +18,7 @@ impl State {
         required_actor: RequiredActor,
     ) -> Result<(), Rejection> {
         let required_actor = if let RequiredActor::TokenCreator(token) = required_actor {
-            self.permission_to_revoke_token(token)
+            self.required_actor_for_revocation(token)
         } else {
             required_actor
         };
@@ -57,14 +57,14 @@ impl State {
             RequiredActor::OwnerOrOperator(job) => detail::needs_owner_or_operator(job),
             RequiredActor::OwnerOrAdmin(job) => detail::needs_owner_or_admin(job),
             RequiredActor::TokenCreator(token) => {
-                self.describe_required_permission(self.permission_to_revoke_token(token))
+                self.describe_required_permission(self.required_actor_for_revocation(token))
             }
         }
     }
 
     /// The actor that may revoke a token: any that could have created it. An unknown token needs a
     /// cluster admin; otherwise the reply would reveal whether the token exists.
-    fn permission_to_revoke_token(&self, token: TokenId) -> RequiredActor {
+    fn required_actor_for_revocation(&self, token: TokenId) -> RequiredActor {
         let scope = self.tokens.get(&token).map(|token| token.scope);
         scope.map_or(RequiredActor::ClusterRole(Role::Admin), RequiredActor::for_token_creation)
     }
@@ -99,7 +99,7 @@ impl State {
             RequiredActor::OwnerOrOperator(id) => self.may_manage_job(actor, id, Role::Operator),
             RequiredActor::OwnerOrAdmin(id) => self.may_manage_job(actor, id, Role::Admin),
             RequiredActor::TokenCreator(id) => {
-                self.has_permission(actor, self.permission_to_revoke_token(id))
+                self.has_permission(actor, self.required_actor_for_revocation(id))
             }
         }
     }

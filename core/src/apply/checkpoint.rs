@@ -112,7 +112,7 @@ impl State {
             .and(checkpoints.get(&task))
             .and_then(|last_checkpoint| last_checkpoint.fallback_for(&uri, step));
         checkpoints.insert(task, Checkpoint { uri, step, attempt, committed_at, node, fallback });
-        context.events.push(Event::Checkpoint { job, task, attempt, step });
+        context.events.push(Event::CheckpointRecorded { job, task, attempt, step });
         if let Some(allocation_id) =
             self.jobs[job].tasks.get(task).and_then(|status| status.phase.allocation())
         {

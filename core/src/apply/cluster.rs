@@ -3,8 +3,8 @@
 use super::Context;
 use super::validation::check_range;
 use crate::command::{
-    ClusterCommand, FEATURE_LEVEL_MAX, FeatureLevelRaise, Grant, Object, PoolConfig, QueueConfig,
-    Rejection, Reply, Role,
+    ClusterCommand, FEATURE_LEVEL_MAX, FeatureLevelRaise, Object, PoolConfig, QueueConfig,
+    Rejection, Reply, Role, RoleGrant,
 };
 use crate::detail;
 use crate::feature;
@@ -53,9 +53,15 @@ impl State {
             ClusterCommand::SetVoters { voters, next_voters } => {
                 self.set_membership(context, voters, next_voters.as_ref())
             }
-            ClusterCommand::AddMember(member) => self.request_voter_promotion(context, *member),
-            ClusterCommand::RemoveMember(member) => self.mark_member_leaving(context, *member),
-            ClusterCommand::MemberLeft(member) => self.finish_member_removal(context, *member),
+            ClusterCommand::PromoteToVoter(member) => {
+                self.request_voter_promotion(context, *member)
+            }
+            ClusterCommand::RemoveCoordinator(member) => {
+                self.mark_coordinator_leaving(context, *member)
+            }
+            ClusterCommand::CoordinatorLeft(member) => {
+                self.finish_coordinator_removal(context, *member)
+            }
             ClusterCommand::RotateArbiters { persisted_set_number } => {
                 self.rotate_arbiters(context, *persisted_set_number)
             }
@@ -97,7 +103,7 @@ impl State {
         if self.cluster.is_some() {
             return Err(Rejection::WrongState(Object::Cluster, detail::already_initialized()));
         }
-        let grant = Grant { workspace: None, role: Role::Admin };
+        let grant = RoleGrant { workspace: None, role: Role::Admin };
         // The state is empty, so only the validation of the names can fail. Validate them at the
         // highest feature level: a new cluster has no other coordinator, so it is about to be
         // raised to that level.
@@ -153,7 +159,7 @@ impl State {
         }
         self.abandon_all_attempts(context);
         context.emit_changed(Object::Cluster);
-        Ok(Reply::Incarnation(self.incarnation))
+        Ok(Reply::NewIncarnation(self.incarnation))
     }
 
     /// Skips the ids that may have been issued after the backup. Agents identify assignments by id,
@@ -214,7 +220,7 @@ impl State {
         }
         check_range("version", version.len(), 1, LABEL_BYTES_MAX)?;
         // A coordinator that joined after the proposal has not confirmed the level.
-        if let Some(id) = self.feature_level_members().difference(supported_by).next() {
+        if let Some(id) = self.coordinators_required_for_level().difference(supported_by).next() {
             let problem = detail::level_unconfirmed(level);
             return Err(Rejection::WrongState(Object::Member(*id), problem));
         }

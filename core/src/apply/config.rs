@@ -18,7 +18,7 @@ use crate::feature;
 use crate::launch::{MountSpec, parse_stored_volume, paths_overlap};
 use crate::lease::{LEASE_MS_MAX, LEASE_MS_MIN};
 use crate::limits::{
-    DEFINITION_BYTES_MAX, DEFINITIONS_MAX, DURATION_MS_MAX, FENCE_MS_MAX, FENCE_MS_MIN,
+    CONFIG_ENTRIES_MAX, DEFINITION_BYTES_MAX, DURATION_MS_MAX, FENCE_MS_MAX, FENCE_MS_MIN,
     PRIORITY_ABS_MAX, QUOTA_SCOPES_MAX, REASON_BYTES_MAX,
 };
 use crate::provision::BudgetScope;
@@ -44,7 +44,7 @@ impl State {
             }
             ConfigCommand::RemoveQueue(id) => self.remove_queue(context, *id),
             ConfigCommand::SetQuota(scope, quota) => self.set_quota(context, *scope, *quota),
-            ConfigCommand::SetSetting(name, value) => {
+            ConfigCommand::SetClusterSetting(name, value) => {
                 self.set_cluster_setting(context, name, value.as_deref())
             }
             ConfigCommand::AddVolume { workspace, name, definition } => {
@@ -52,7 +52,9 @@ impl State {
             }
             ConfigCommand::SetVolume(id, definition) => self.set_volume(context, *id, definition),
             ConfigCommand::RemoveVolume(id) => self.remove_volume(context, *id),
-            ConfigCommand::SetSetup(id, setup) => self.set_pool_setup(context, *id, setup.as_ref()),
+            ConfigCommand::SetPoolSetup(id, setup) => {
+                self.set_pool_setup(context, *id, setup.as_ref())
+            }
         }
     }
 
@@ -85,16 +87,16 @@ impl State {
         }
         self.check_unreserved(object)?;
         self.workspaces.remove(id, &name);
-        self.close_accounts(id);
+        self.remove_fair_share_records(id);
         self.remove_budgets(BudgetScope::Workspace(id));
         self.quota_table.set_quota(QuotaScope::Workspace(id), None);
         let users_with_role = self
             .principals
             .iter()
-            .filter(|(_, user)| user.grants.iter().any(|grant| grant.workspace == Some(id)));
+            .filter(|(_, user)| user.role_grants.iter().any(|grant| grant.workspace == Some(id)));
         let user_ids: Vec<_> = users_with_role.map(|(user_id, _)| user_id).collect();
         for user_id in user_ids {
-            self.principals[user_id].grants.retain(|grant| grant.workspace != Some(id));
+            self.principals[user_id].role_grants.retain(|grant| grant.workspace != Some(id));
             context.emit_changed(Object::User(user_id));
         }
         context.emit_changed(object);
@@ -308,12 +310,13 @@ impl State {
         let pool_nodes = self.nodes.iter().filter(|(_, node)| node.pool == id);
         let setup_changes: Vec<_> = pool_nodes
             .filter_map(|(node_id, node)| {
-                let is_setup_due = pool.is_setup_due(&node.inventory, node.machine.is_some());
-                (is_setup_due != node.is_setup_due).then_some((node_id, is_setup_due))
+                let is_setup_due =
+                    pool.is_setup_incomplete(&node.inventory, node.machine.is_some());
+                (is_setup_due != node.is_setup_incomplete).then_some((node_id, is_setup_due))
             })
             .collect();
         for (node_id, is_setup_due) in setup_changes {
-            self.nodes[node_id].is_setup_due = is_setup_due;
+            self.nodes[node_id].is_setup_incomplete = is_setup_due;
             context.emit_changed(Object::Node(node_id));
             if is_setup_due {
                 self.recall_node_tasks(context, node_id);
@@ -345,7 +348,7 @@ impl State {
         self.pools.remove(id, &name);
         self.managed_pools.remove(&id);
         self.remove_budgets(BudgetScope::Pool(id));
-        self.drop_tokens(context, |token| token.scope == TokenScope::Join(id));
+        self.drop_tokens(context, |token| token.scope == TokenScope::JoinPool(id));
         context.emit_changed(object);
         Ok(Reply::Done)
     }
@@ -472,7 +475,7 @@ impl State {
                     check_capacity(
                         detail::too_many_settings,
                         self.settings.len(),
-                        DEFINITIONS_MAX,
+                        CONFIG_ENTRIES_MAX,
                     )?;
                 }
                 self.settings.insert(name, value.into());
@@ -499,7 +502,7 @@ impl State {
         if let Some(existing_id) = self.volume_names.get(&key) {
             return Err(Rejection::AlreadyExists(Object::Volume(*existing_id)));
         }
-        check_capacity(detail::too_many_volumes, self.volumes.len(), DEFINITIONS_MAX)?;
+        check_capacity(detail::too_many_volumes, self.volumes.len(), CONFIG_ENTRIES_MAX)?;
         let volume = VolumeRecord { workspace, name: name.into(), definition: definition.into() };
         let id = self.volumes.push(volume);
         self.volume_names.insert(key, id);

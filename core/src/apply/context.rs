@@ -59,7 +59,7 @@ impl Context {
 
     /// Notifies watchers that an object was created, changed or removed.
     pub(crate) fn emit_changed(&mut self, object: Object) {
-        self.events.push(Event::Changed(object));
+        self.events.push(Event::ObjectChanged(object));
     }
 
     /// Marks a job's state for an update at the end of the command.

@@ -84,7 +84,7 @@ impl State {
     /// Makes a node run a health check, by raising the check number in its desired set.
     fn request_health_check(&mut self, context: &mut Context, id: NodeId) {
         let node = &mut self.nodes[id];
-        node.requested_health_check = node.requested_health_check.saturating_add(1);
+        node.requested_health_check_number = node.requested_health_check_number.saturating_add(1);
         context.bump_generation(id, node);
         context.emit_changed(Object::Node(id));
     }
@@ -108,9 +108,9 @@ impl State {
     ) {
         let node = &mut self.nodes[id];
         node.is_unhealthy = self.pools[node.pool].is_unhealthy(&node.inventory);
-        node.is_setup_due =
-            self.pools[node.pool].is_setup_due(&node.inventory, node.machine.is_some());
-        if node.is_unhealthy || node.is_setup_due {
+        node.is_setup_incomplete =
+            self.pools[node.pool].is_setup_incomplete(&node.inventory, node.machine.is_some());
+        if node.is_unhealthy || node.is_setup_incomplete {
             self.recall_node_tasks(context, id);
         }
         let node = &mut self.nodes[id];
@@ -120,9 +120,9 @@ impl State {
         // A check counts only if it is the latest one requested, was due, and has just completed.
         // Checks are identified by their sequence numbers.
         let is_due = cordon.check_at_ms <= context.now_ms;
-        let has_just_completed = node.inventory.completed_health_check
-            == node.requested_health_check
-            && node.inventory.completed_health_check != previous_check_number;
+        let has_just_completed = node.inventory.completed_health_check_number
+            == node.requested_health_check_number
+            && node.inventory.completed_health_check_number != previous_check_number;
         if !is_due || !has_just_completed {
             return;
         }
@@ -139,7 +139,7 @@ impl State {
         let node = &mut self.nodes[id];
         node.is_cordoned = false;
         node.recent_faults.clear();
-        node.lost_at_ms = None;
+        node.loss_times_ms = None;
         if let Some(cordon) = node.cordon_details.take() {
             self.timers.cancel(cordon.check_at_ms, Timer::HealthCheck(id));
         }

@@ -91,7 +91,7 @@ impl State {
             self.change_time_limit(context, id, limit_ms);
         }
         if adjustment.running_max.is_some() {
-            self.recall_tasks_over_throttle(context, id);
+            self.recall_tasks_over_max_running(context, id);
         }
         context.emit_changed(Object::Job(id));
         context.mark_job_for_update(id);
@@ -150,7 +150,7 @@ impl State {
             self.jobs[id].record_cancellation(CancelRecord { tasks: range, cancelled_by, reason });
         }
         context.emit_changed(Object::Job(id));
-        Ok(Reply::Tasks(affected_count))
+        Ok(Reply::AffectedTaskCount(affected_count))
     }
 
     /// Puts a job on hold: its pending tasks are blocked, and those that are placed but have not
@@ -166,10 +166,10 @@ impl State {
         self.jobs[id].blockers.hold_reason = Some(reason.into());
         context.emit_changed(Object::Job(id));
         if mutant!("hold_ignored") {
-            return Ok(Reply::Tasks(0));
+            return Ok(Reply::AffectedTaskCount(0));
         }
         self.recall_job_tasks(context, id);
-        Ok(Reply::Tasks(self.block_tasks(context, id)))
+        Ok(Reply::AffectedTaskCount(self.block_tasks(context, id)))
     }
 
     /// Releases a job from its hold.
@@ -181,7 +181,7 @@ impl State {
         self.jobs[id].blockers.hold_reason = None;
         context.emit_changed(Object::Job(id));
         let range = self.jobs[id].tasks.range();
-        Ok(Reply::Tasks(self.unblock_tasks(context, id, range)))
+        Ok(Reply::AffectedTaskCount(self.unblock_tasks(context, id, range)))
     }
 
     fn suspend_job(
@@ -197,7 +197,7 @@ impl State {
         let range = self.jobs[id].tasks.range();
         let stopped_count = self.stop_tasks(context, id, range, ExitCause::Suspended);
         context.emit_changed(Object::Job(id));
-        Ok(Reply::Tasks(blocked_count + stopped_count))
+        Ok(Reply::AffectedTaskCount(blocked_count + stopped_count))
     }
 
     fn resume_job(&mut self, context: &mut Context, id: JobId) -> Result<Reply, Rejection> {
@@ -208,7 +208,7 @@ impl State {
         self.jobs[id].blockers.suspend_reason = None;
         context.emit_changed(Object::Job(id));
         let range = self.jobs[id].tasks.range();
-        Ok(Reply::Tasks(self.unblock_tasks(context, id, range)))
+        Ok(Reply::AffectedTaskCount(self.unblock_tasks(context, id, range)))
     }
 
     /// Checks that a job is unfinished and has this task, before a user execs into the task,
@@ -246,7 +246,9 @@ impl State {
         let dependencies = job.compiled.dependencies.whole_jobs();
         // Whether each dependency is satisfied; `None` while its job is unfinished.
         let satisfied_flags: Vec<_> = dependencies
-            .map(|(other_job, required_outcome)| self.has_outcome(other_job, required_outcome))
+            .map(|(other_job, required_outcome)| {
+                self.has_finished_with(other_job, required_outcome)
+            })
             .collect();
         let range = job.tasks.range();
         if satisfied_flags.contains(&Some(false)) {
@@ -258,8 +260,8 @@ impl State {
         let unfinished_count =
             satisfied_flags.iter().filter(|is_satisfied| is_satisfied.is_none()).count();
         let unfinished_count = u32::try_from(unfinished_count).unwrap_or(u32::MAX);
-        if self.jobs[id].blockers.unfinished_dependencies != unfinished_count {
-            self.jobs[id].blockers.unfinished_dependencies = unfinished_count;
+        if self.jobs[id].blockers.unfinished_dependency_count != unfinished_count {
+            self.jobs[id].blockers.unfinished_dependency_count = unfinished_count;
         }
         if unfinished_count == 0 {
             self.unblock_tasks(context, id, range);

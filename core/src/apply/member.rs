@@ -19,17 +19,17 @@ type JoinProof<'a> = (TokenId, &'a [u8; 32], &'a [u8; 32]);
 
 impl State {
     /// Admits a new coordinator, which does not vote yet. A repeated request gets the same id.
-    pub(super) fn join_member(
+    pub(super) fn join_coordinator(
         &mut self,
         context: &mut Context,
         (token, secret_sha256, key_sha256): JoinProof<'_>,
         address: &str,
         level_max: FeatureLevel,
     ) -> Result<Reply, Rejection> {
-        if let Some(id) = self.member_joined_with(token, secret_sha256, key_sha256) {
-            return Ok(Reply::Member(id));
+        if let Some(id) = self.coordinator_joined_with(token, secret_sha256, key_sha256) {
+            return Ok(Reply::CoordinatorJoined(id));
         }
-        let is_member_scope = |scope: &TokenScope| *scope == TokenScope::Member;
+        let is_member_scope = |scope: &TokenScope| *scope == TokenScope::JoinAsCoordinator;
         self.check_token(context, token, secret_sha256, is_member_scope)?;
         check_range("address", address.len(), 1, LABEL_BYTES_MAX)?;
         if level_max < self.feature_level {
@@ -68,13 +68,13 @@ impl State {
         };
         self.members.insert(id, member);
         context.emit_changed(Object::Member(id));
-        Ok(Reply::Member(id))
+        Ok(Reply::CoordinatorJoined(id))
     }
 
     /// The coordinator that joined with this token and key. `None` once the token's lifetime is
     /// over, or if that coordinator is leaving.
     #[must_use]
-    pub fn member_joined_with(
+    pub fn coordinator_joined_with(
         &self,
         token: TokenId,
         secret_sha256: &[u8; 32],
@@ -98,7 +98,7 @@ impl State {
     /// the voters, and those that have joined. Excludes those that are leaving, which may be
     /// permanently down.
     #[must_use]
-    pub fn feature_level_members(&self) -> BTreeSet<MemberId> {
+    pub fn coordinators_required_for_level(&self) -> BTreeSet<MemberId> {
         let Membership { voters, new_voters, .. } = &self.membership;
         let ids = voters
             .iter()
@@ -136,7 +136,7 @@ impl State {
     }
 
     /// Marks a coordinator as leaving, unless it is the last voter.
-    pub(super) fn mark_member_leaving(
+    pub(super) fn mark_coordinator_leaving(
         &mut self,
         context: &mut Context,
         id: MemberId,
@@ -176,7 +176,7 @@ impl State {
     }
 
     /// Drops the record of a leaving coordinator, once it is no longer a voter.
-    pub(super) fn finish_member_removal(
+    pub(super) fn finish_coordinator_removal(
         &mut self,
         context: &mut Context,
         id: MemberId,

@@ -7,7 +7,7 @@ use crate::limits::{
     MISSING_PATH_CHECK_NODES, MISSING_PATH_CHECK_TIMEOUT_MS, MISSING_PATH_RETENTION_MS,
     MISSING_PATH_WAITERS_MAX, PARTLY_MISSING_PATH_RETENTION_MS,
 };
-use crate::retry::{Relocation, RetryCounts, decide};
+use crate::retry::{RelocationTiming, RetryCounts, decide};
 use crate::state::{Allocation, PathBlame, PathStatus, State, TaskPhase, TaskStatus, Timer};
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, JobId, NodeId, TaskRange};
@@ -23,7 +23,7 @@ impl State {
         tasks: TaskRange,
         allocation_id: AllocationId,
         cause: ExitCause,
-    ) -> Option<Relocation> {
+    ) -> Option<RelocationTiming> {
         // Below the feature level `REQUIRED_PATHS`, a missing path is always the job's fault.
         let job =
             self.jobs.get(job_id).filter(|_| self.feature_level >= feature::REQUIRED_PATHS)?;
@@ -48,14 +48,14 @@ impl State {
             self.request_path_checks(context, job_id, node, path_index);
         }
         match self.missing_path_blame(path_index, job_id, context.now_ms) {
-            PathBlame::Node => Some(Relocation::Now),
+            PathBlame::Node => Some(RelocationTiming::Now),
             PathBlame::Job => None,
             PathBlame::Undecided => {
                 let waiting_tasks = &mut self.missing_paths[path_index].waiting_tasks;
                 if waiting_tasks.len() < MISSING_PATH_WAITERS_MAX {
                     waiting_tasks.push((job_id, tasks));
                 }
-                Some(Relocation::AfterPathCheck(MISSING_PATH_CHECK_TIMEOUT_MS))
+                Some(RelocationTiming::AfterPathCheck(MISSING_PATH_CHECK_TIMEOUT_MS))
             }
         }
     }
@@ -219,7 +219,7 @@ impl State {
                 continue;
             }
             let counts_without_relocations =
-                RetryCounts { relocations: None, ..status.retry_counts };
+                RetryCounts { relocation_count: None, ..status.retry_counts };
             let policy = &self.jobs[job_id].compiled.retry;
             let verdict = decide(self.feature_level, cause, policy, counts_without_relocations);
             self.apply_verdict(context, job_id, subrange, status, cause, verdict);

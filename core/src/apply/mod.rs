@@ -48,7 +48,7 @@ use crate::command::{
 };
 use crate::detail;
 use crate::encoding::chained_hash;
-use crate::event::{Applied, Audit};
+use crate::event::{ApplyResult, Audit};
 use crate::mutant;
 use crate::state::{RequestOutcome, RequestRecord, State};
 use yard_common::id::LogIndex;
@@ -63,7 +63,12 @@ impl State {
     /// # Panics
     /// If the index decreases, or if the command breaks an invariant of the state. The state is
     /// then unusable; see [`State::apply_or_refuse`].
-    pub fn apply(&mut self, index: LogIndex, envelope: &Envelope, command: &Command) -> Applied {
+    pub fn apply(
+        &mut self,
+        index: LogIndex,
+        envelope: &Envelope,
+        command: &Command,
+    ) -> ApplyResult {
         assert!(index >= self.applied_index, "index {index} applied after {}", self.applied_index);
         self.applied_index = index;
         let mut context = Context::new(index, envelope);
@@ -152,7 +157,7 @@ impl State {
             let (first_reply, object) = match &request_record.outcome {
                 RequestOutcome::Job(job) => (Reply::Job(*job), Object::Job(*job)),
                 // No object stands for a request, so a rejection names the generic `ConfigEntry`.
-                RequestOutcome::Other(_, reply) => (reply.clone(), Object::ConfigEntry),
+                RequestOutcome::NoJob(_, reply) => (reply.clone(), Object::ConfigEntry),
             };
             return if request_record.command_hash == command_hash {
                 Ok(first_reply)
@@ -167,7 +172,7 @@ impl State {
             Reply::Job(job) if self.jobs[*job].request_id == request_id => {
                 RequestOutcome::Job(*job)
             }
-            other_reply => RequestOutcome::Other(context.now_ms, other_reply.clone()),
+            other_reply => RequestOutcome::NoJob(context.now_ms, other_reply.clone()),
         };
         if !mutant!("dedup_forgets") {
             self.dedup.insert(context.actor, request_id, RequestRecord { command_hash, outcome });
@@ -213,9 +218,9 @@ impl State {
     fn process_consequences(&mut self, context: &mut Context) {
         self.propagate_task_changes(context);
         self.fire_timers(context);
-        self.review_spares(context);
+        self.release_unusable_spares(context);
         self.sync_machines(context);
-        self.review_reserved_nodes(context);
+        self.review_reservations_if_nodes_changed(context);
         self.review_preemptions(context);
         self.queue_notifications(context);
         self.dedup.evict_due(context.now_ms);
@@ -229,7 +234,7 @@ fn with_audit_record(
     envelope: &Envelope,
     command: &Command,
     reply: Result<Reply, Rejection>,
-) -> Applied {
+) -> ApplyResult {
     let audit = Audit {
         index: context.log_index,
         actor: envelope.actor,
@@ -238,7 +243,7 @@ fn with_audit_record(
         category: command.audit_category().into(),
         outcome: reply.clone(),
     };
-    Applied { reply, events: context.events, audit }
+    ApplyResult { reply, events: context.events, audit }
 }
 
 /// Extends the running hash of all replies and events, which the coordinators compare. A rejection

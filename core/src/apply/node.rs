@@ -34,17 +34,17 @@ impl State {
             NodeCommand::UpdateInventory { node, inventory } => {
                 self.update_inventory(context, *node, inventory)
             }
-            NodeCommand::Suspect { node, lease } => {
+            NodeCommand::MarkSuspect { node, lease } => {
                 self.check_reachability_change(context, *node, *lease)?;
                 self.transition_node(context, *node, NodeState::Suspect)
             }
             NodeCommand::Lost(loss) => self.mark_lost(context, loss),
-            NodeCommand::ReachableAgain { node, lease } => {
+            NodeCommand::MarkReachable { node, lease } => {
                 self.check_reachability_change(context, *node, *lease)?;
                 self.transition_node(context, *node, NodeState::Up)
             }
             NodeCommand::LiftLeasePromises(lift) => self.lift_lease_promises(context, lift),
-            NodeCommand::Maintenance { node, duration_ms } => {
+            NodeCommand::SetMaintenance { node, duration_ms } => {
                 self.set_maintenance(context, *node, *duration_ms)
             }
             NodeCommand::ShuttingDown { node, duration_ms } => {
@@ -56,7 +56,7 @@ impl State {
             NodeCommand::PinImage { node, allocation, digest } => {
                 self.pin_image(context, *node, *allocation, *digest)
             }
-            NodeCommand::AgentBack(node) => self.mark_agent_back(context, *node),
+            NodeCommand::AgentReconnected(node) => self.mark_agent_reconnected(context, *node),
             NodeCommand::Drain { node, schedule } => self.drain_node(context, *node, schedule),
             NodeCommand::Undrain(node) => self.undrain_node(context, *node),
             NodeCommand::ConfirmDead(node) => self.confirm_dead(context, *node),
@@ -88,7 +88,7 @@ impl State {
         inventory: &Inventory,
     ) -> Result<Reply, Rejection> {
         let machine = self.machine_to_join(name, token, secret_sha256);
-        let is_join_scope = |scope: &TokenScope| matches!(scope, TokenScope::Join(_));
+        let is_join_scope = |scope: &TokenScope| matches!(scope, TokenScope::JoinPool(_));
         if machine.is_none() {
             // Check the token first: a caller without one must not learn which names are taken.
             self.check_token(context, token, secret_sha256, is_join_scope)?;
@@ -109,12 +109,12 @@ impl State {
         let pool = match machine {
             Some(id) => self.machines[id].pool,
             None => match self.redeem_token(context, token, secret_sha256, is_join_scope)? {
-                TokenScope::Join(pool) => pool,
+                TokenScope::JoinPool(pool) => pool,
                 TokenScope::Login(_)
                 | TokenScope::Session { .. }
-                | TokenScope::Sso { .. }
-                | TokenScope::Member
-                | TokenScope::Renew(_) => {
+                | TokenScope::SsoLink { .. }
+                | TokenScope::JoinAsCoordinator
+                | TokenScope::RenewNodeCertificate(_) => {
                     return Err(Rejection::BadToken);
                 }
             },
@@ -134,7 +134,7 @@ impl State {
         let generation = Generation(1);
         let used_device_parts = Shared::from(vec![0; inventory.devices.len()]);
         let is_unhealthy = self.pools[pool].is_unhealthy(inventory);
-        let is_setup_due = self.pools[pool].is_setup_due(inventory, machine.is_some());
+        let is_setup_due = self.pools[pool].is_setup_incomplete(inventory, machine.is_some());
         let node = Node {
             name: name.into(),
             pool,
@@ -143,24 +143,24 @@ impl State {
             lease,
             generation,
             last_report_sequence: Sequence(0),
-            used: Amounts::ZERO,
+            used_amounts: Amounts::ZERO,
             used_device_parts,
             allocations: OrderedMap::default(),
             leftovers: OrderedMap::default(),
             drain: None,
             is_cordoned: false,
             maintenance_until_ms: 0,
-            is_agent_back: false,
+            has_returned_from_maintenance: false,
             may_skip_reports: false,
             recent_faults: Vec::new(),
             drained_gpus: Vec::new(),
             cordon_details: None,
             cordon_count: 0,
-            requested_health_check: 0,
+            requested_health_check_number: 0,
             is_unhealthy,
-            is_setup_due,
-            failure_streak_at_ms: None,
-            lost_at_ms: None,
+            is_setup_incomplete: is_setup_due,
+            failure_streak_times_ms: None,
+            loss_times_ms: None,
             previous_boot: None,
             notice: None,
             spare_of: None,
@@ -203,10 +203,10 @@ impl State {
         if has_rebooted {
             self.record_node_loss(context, id, |_, _| true);
             self.record_boot(context, id, inventory);
-            self.free_node_resources(context, id);
+            self.end_work_of_dead_node(context, id);
         }
         let node = &mut self.nodes[id];
-        let previous_check_number = node.inventory.completed_health_check;
+        let previous_check_number = node.inventory.completed_health_check_number;
         let is_resized = node.inventory.amounts != inventory.amounts
             || node.inventory.devices != inventory.devices;
         node.used_device_parts.make_mut().resize(inventory.devices.len(), 0);
@@ -382,7 +382,7 @@ impl State {
         // Only the node's agent may end the window, since only the agent knows whether ranks still
         // rely on the window.
         if duration_ms == 0 && context.actor != Actor::Node(id) {
-            return self.mark_agent_back(context, id);
+            return self.mark_agent_reconnected(context, id);
         }
         let old_until_ms = node.maintenance_until_ms;
         self.timers.cancel(old_until_ms, Timer::Maintenance(id));
@@ -391,7 +391,7 @@ impl State {
             if duration_ms == 0 { 0 } else { old_until_ms.max(context.now_plus_ms(duration_ms)) };
         let node = &mut self.nodes[id];
         node.maintenance_until_ms = until_ms;
-        node.is_agent_back = false;
+        node.has_returned_from_maintenance = false;
         if until_ms > 0 {
             self.timers.set(until_ms, Timer::Maintenance(id));
         }
@@ -425,9 +425,13 @@ impl State {
 
     /// Records that a node's agent has reconnected during its maintenance window. Does nothing
     /// outside such a window.
-    fn mark_agent_back(&mut self, context: &mut Context, id: NodeId) -> Result<Reply, Rejection> {
+    fn mark_agent_reconnected(
+        &mut self,
+        context: &mut Context,
+        id: NodeId,
+    ) -> Result<Reply, Rejection> {
         if self.node(id)?.is_in_maintenance(context.now_ms) {
-            self.nodes[id].is_agent_back = true;
+            self.nodes[id].has_returned_from_maintenance = true;
             context.emit_changed(Object::Node(id));
         }
         Ok(Reply::Done)
@@ -541,7 +545,7 @@ impl State {
                 self.nodes[id].lease.0 += 1;
             }
         }
-        self.free_node_resources(context, id);
+        self.end_work_of_dead_node(context, id);
     }
 
     fn remove_node(&mut self, context: &mut Context, id: NodeId) -> Result<Reply, Rejection> {
@@ -579,7 +583,7 @@ impl State {
         self.nodes.remove(id, &name);
         self.pools[pool].node_count -= 1;
         self.recompute_pool_sizes(pool);
-        self.drop_tokens(context, |token| token.scope == TokenScope::Renew(id));
+        self.drop_tokens(context, |token| token.scope == TokenScope::RenewNodeCertificate(id));
         // These promises are the scheduler's holds, not the promises about leases.
         self.drop_promises_of_node(id);
         self.forget_path_results(context, id);
@@ -616,7 +620,7 @@ fn check_inventory(inventory: &Inventory) -> Result<(), Rejection> {
         let problem = detail::invalid_cpus(amounts.cpu_milli);
         return Err(Rejection::invalid("cpus", problem));
     }
-    if amounts.memory_bytes.max(amounts.disk_bytes) > limits::NODE_BYTES_MAX {
+    if amounts.memory_bytes.max(amounts.disk_bytes) > limits::NODE_CAPACITY_BYTES_MAX {
         return Err(Rejection::invalid("memory", detail::invalid_capacity()));
     }
     // `looked` is the former name of this field. Rejections are hashed, so it must stay.

@@ -18,7 +18,7 @@ use yard_common::id::{FeatureLevel, JobId, NodeId, TaskRange};
 
 /// The time that a node has to report a full disk, counted from the first attempt that failed
 /// there.
-const DISK_REPORT_DELAY_MS: u64 = 10_000;
+const DISK_REPORT_TIMEOUT_MS: u64 = 10_000;
 
 impl State {
     /// Records how an attempt exited on a node, and cordons the node if it is faulty. `link` names
@@ -33,13 +33,14 @@ impl State {
     ) {
         if self.feature_level >= feature::NODE_FAULTS {
             if cause.is_success() {
-                self.nodes[node].failure_streak_at_ms = None;
+                self.nodes[node].failure_streak_times_ms = None;
                 self.record_job_success(context, node, job, link);
             } else if is_local_failure(cause) {
-                let failure_streak = self.nodes[node].failure_streak_at_ms;
+                let failure_streak = self.nodes[node].failure_streak_times_ms;
                 let first_failure_at_ms =
                     failure_streak.map_or(context.now_ms, |(first_at_ms, _)| first_at_ms);
-                self.nodes[node].failure_streak_at_ms = Some((first_failure_at_ms, context.now_ms));
+                self.nodes[node].failure_streak_times_ms =
+                    Some((first_failure_at_ms, context.now_ms));
                 self.record_job_failure(context.now_ms, node, job, link, cause);
             }
         }
@@ -64,7 +65,7 @@ impl State {
             attempt,
             cause,
             failed_at_ms,
-            consecutive_failures,
+            consecutive_failure_count: consecutive_failures,
             has_succeeded_elsewhere: false,
             is_blamed_on_node: false,
         };
@@ -109,8 +110,9 @@ impl State {
     /// - Few other nodes fail: a network share that hangs briefly makes jobs fail on all nodes.
     fn count_against_node(&mut self, context: &mut Context, job: JobId, failure: &FailureOnNode) {
         let Some(node) = self.nodes.get(failure.node) else { return };
-        let is_still_failing =
-            node.failure_streak_at_ms.is_some_and(|(since_ms, _)| since_ms <= failure.failed_at_ms);
+        let is_still_failing = node
+            .failure_streak_times_ms
+            .is_some_and(|(since_ms, _)| since_ms <= failure.failed_at_ms);
         // A missing path does not count against the node: only the jobs that need that path avoid
         // it.
         let required_paths = self.jobs[job].compiled.required_paths.as_ref();
@@ -136,7 +138,8 @@ impl State {
         self.nodes[failure.node].recent_faults = recent_faults;
         let has_failed_recently =
             |(_, last_failure_at_ms)| is_recent(last_failure_at_ms, context.now_ms);
-        let is_failing = |node: &Node| node.failure_streak_at_ms.is_some_and(has_failed_recently);
+        let is_failing =
+            |node: &Node| node.failure_streak_times_ms.is_some_and(has_failed_recently);
         if has_enough_failures && !self.is_widespread(failure.node, is_failing) {
             let reason = cordon::jobs_failed_only_here_key(&jobs, failure.cause);
             self.cordon_node(context, failure.node, reason);
@@ -175,13 +178,13 @@ impl State {
         for (job, link) in &lost_attempts {
             self.record_job_failure(now_ms, id, *job, link, ExitCause::NodeLost);
         }
-        let loss_times_ms = self.nodes[id].lost_at_ms.get_or_insert_default();
+        let loss_times_ms = self.nodes[id].loss_times_ms.get_or_insert_default();
         loss_times_ms.retain(|at_ms| is_recent(*at_ms, now_ms));
         loss_times_ms.push(now_ms);
         let loss_count = loss_times_ms.len();
         // Many simultaneous losses indicate a network or power failure.
         let was_lost_recently = |node: &Node| {
-            let last_loss_at_ms = node.lost_at_ms.iter().flatten().last();
+            let last_loss_at_ms = node.loss_times_ms.iter().flatten().last();
             last_loss_at_ms.is_some_and(|at_ms| is_recent(*at_ms, now_ms))
         };
         if loss_count >= NODE_LOSSES_MAX && !self.is_widespread(id, was_lost_recently) {
@@ -263,7 +266,7 @@ impl State {
             cause.blames_machine()
         };
         let is_self_reported = is_reported_by_node(self.feature_level, cause)
-            && self.nodes[id].may_report_disk_pressure(now_ms);
+            && self.nodes[id].has_reported_or_may_report_disk_pressure(now_ms);
         // Mutant: a misspelled program name counts against the nodes that were to run it.
         if (!blames_node || is_self_reported) && !mutant!("typo_blames_machine") {
             return;
@@ -306,14 +309,14 @@ impl Node {
     /// Whether the node reports disk pressure, or still has time to report it. If attempts run out
     /// of space there and neither is true, the node cannot detect the cause, such as a disk quota.
     /// Without a cordon, it would keep receiving work.
-    fn may_report_disk_pressure(&self, now_ms: u64) -> bool {
+    fn has_reported_or_may_report_disk_pressure(&self, now_ms: u64) -> bool {
         let is_disk_pressure =
             |condition: &Condition| condition.kind == ConditionKind::DiskPressure;
         let failing_since_ms = self
-            .failure_streak_at_ms
+            .failure_streak_times_ms
             .map_or(now_ms, |(first_failure_at_ms, _)| first_failure_at_ms);
         self.inventory.conditions.iter().any(is_disk_pressure)
-            || now_ms < failing_since_ms + DISK_REPORT_DELAY_MS
+            || now_ms < failing_since_ms + DISK_REPORT_TIMEOUT_MS
     }
 }
 

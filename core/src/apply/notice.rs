@@ -120,7 +120,7 @@ impl State {
     pub(super) fn free_node_if_reclaimed(&mut self, context: &mut Context, id: NodeId) {
         let node = &self.nodes[id];
         if node.state == NodeState::Lost && node.is_reclaimed(context.now_ms) {
-            self.free_node_resources(context, id);
+            self.end_work_of_dead_node(context, id);
         }
     }
 }

@@ -6,7 +6,7 @@
 //! scheduler: nodes that it keeps for a waiting task.
 
 use super::Context;
-use super::spares::split_spares;
+use super::spares::split_off_spares;
 use crate::agent::{Chain, ChainLink};
 use crate::command::{
     AssignmentChoice, Object, Placement, Plan, Rejection, Reply, ResourcePromise,
@@ -27,7 +27,7 @@ use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, PoolId, TaskId
 use yard_common::state::{AssignmentState, AttemptState};
 
 /// A placement that has passed validation, and is ready to be applied.
-struct CheckedPlacement {
+struct ValidatedPlacement {
     /// The tasks, with their new attempt numbers.
     chain: Chain,
     assignments: Vec<Assignment>,
@@ -89,13 +89,13 @@ impl State {
         }
         for addition in node_additions {
             // Nodes that no longer fit are skipped; the next round tries again.
-            let _ = self.add_nodes(context, addition);
+            let _ = self.add_spare_nodes(context, addition);
         }
         self.resource_promises = Default::default();
         for promise in &plan.promises {
             self.record_promise(promise);
         }
-        Ok(Reply::Planned { placements: placement_results })
+        Ok(Reply::PlanApplied { placements: placement_results })
     }
 
     /// Records the nodes that the scheduler has promised to a waiting task, if the task is still
@@ -115,11 +115,11 @@ impl State {
         context: &mut Context,
         placement: &Placement,
     ) -> Result<AllocationId, Rejection> {
-        let validated_placement = self.checked_placement(context.now_ms, placement)?;
+        let validated_placement = self.validated_placement(context.now_ms, placement)?;
         let id = self.allocations.next_id();
         let job = &self.jobs[placement.job];
         let quota_subjects = State::quota_subjects(job);
-        let request_shape = job.request_shape;
+        let request_shape = job.task_shape_id;
         let prepare_timeout_ms =
             job.compiled.prepare_timeout_ms.saturating_add(READY_TIMEOUT_SLACK_MS);
         // An attempt that saves results must not end before they are saved, which the node confirms
@@ -137,7 +137,7 @@ impl State {
         }
         self.charge_resources(&quota_subjects, &validated_placement.quota_usage);
         self.consume_preemption_hold(placement);
-        self.request_shapes.add_reference(request_shape);
+        self.task_shapes.add_reference(request_shape);
         self.jobs[placement.job].allocation_count += 1;
         self.grant_allocation(context, id, placement.job, &validated_placement.chain);
         // A single-node attempt has no peers to wait for: it starts as soon as it is prepared.
@@ -147,12 +147,12 @@ impl State {
         self.timers.set(deadline_at_ms, Timer::Deadline(id));
         self.allocations.push(Allocation {
             job: placement.job,
-            request_shape,
+            task_shape_id: request_shape,
             chain_len: validated_placement.chain.len(),
-            startable_tasks: validated_placement.chain.len(),
+            startable_task_count: validated_placement.chain.len(),
             chain: validated_placement.chain,
-            started_tasks: 0,
-            ended_tasks: 0,
+            started_task_count: 0,
+            ended_task_count: 0,
             assignments: validated_placement.assignments,
             state,
             stop_cause: None,
@@ -205,19 +205,19 @@ impl State {
     }
 
     /// Validates a placement against the current state, and returns the records to create for it.
-    fn checked_placement(
+    fn validated_placement(
         &self,
         now_ms: u64,
         placement: &Placement,
-    ) -> Result<CheckedPlacement, Rejection> {
+    ) -> Result<ValidatedPlacement, Rejection> {
         let object = Object::Job(placement.job);
         let job = self.jobs.get(placement.job).ok_or(Rejection::NotFound(object))?;
         let is_blocked = job.blockers.is_blocking() && !mutant!("hold_ignored");
         if is_blocked || !self.queues[job.queue].settings.starts_tasks {
             return Err(Rejection::DoesNotFit(detail::job_not_startable()));
         }
-        let shape = self.request_shapes.get(job.request_shape);
-        let chain = checked_chain(job, &placement.tasks)?;
+        let shape = self.task_shapes.get(job.task_shape_id);
+        let chain = validated_chain(job, &placement.tasks)?;
         let running_max = job.compiled.array.as_ref().and_then(|array| array.running_max);
         let is_throttled =
             running_max.is_some_and(|running_max| job.allocation_count >= running_max);
@@ -232,7 +232,7 @@ impl State {
         let is_later_attempt = repair.is_some() || has_run;
         check_groups(&job.compiled, is_later_attempt, &placement.assignments)?;
         let mut assignments =
-            self.checked_assignments(now_ms, job, shape, &placement.assignments)?;
+            self.validated_assignments(now_ms, job, shape, &placement.assignments)?;
         if chain.len() > 1
             && self.pools[self.nodes[assignments[0].node].pool].has_writable_volumes()
         {
@@ -241,21 +241,21 @@ impl State {
         }
         // A chain counts as one task, since its tasks run in turn.
         let task_count = 1;
-        let mut quota_usage = self.checked_quota_usage(job, &assignments, task_count)?;
-        let spares = split_spares(&job.compiled, repair, &mut assignments);
+        let mut quota_usage = self.validated_quota_usage(job, &assignments, task_count)?;
+        let spares = split_off_spares(&job.compiled, repair, &mut assignments);
         // The gang with its spares had to fit the quotas, but the spares are charged separately.
         if !spares.is_empty() {
-            quota_usage = self.checked_quota_usage(job, &assignments, task_count)?;
+            quota_usage = self.validated_quota_usage(job, &assignments, task_count)?;
         }
         let repair_outcome = repair
             .filter(|_| has_sharing_level)
             .map(|repair| repair.outcome_for_attempt(&assignments).into());
-        Ok(CheckedPlacement { chain, assignments, spares, quota_usage, repair_outcome })
+        Ok(ValidatedPlacement { chain, assignments, spares, quota_usage, repair_outcome })
     }
 
     /// The quota usage of these assignments and `task_count` tasks. Fails if it would exceed one of
     /// the quotas that apply to the job.
-    pub(super) fn checked_quota_usage(
+    pub(super) fn validated_quota_usage(
         &self,
         job: &Job,
         assignments: &[Assignment],
@@ -270,7 +270,7 @@ impl State {
         let quota_usage = QuotaUsage {
             amounts,
             gpu_parts: assignments.iter().map(|assignment| assignment.gpus.total_parts()).sum(),
-            tasks: task_count,
+            task_count,
             ..QuotaUsage::default()
         };
         if let Some(excess) =
@@ -290,7 +290,7 @@ impl State {
 
     /// Checks that the chosen assignments are compatible with each other, and that each fits its
     /// node. Returns their records.
-    pub(super) fn checked_assignments(
+    pub(super) fn validated_assignments(
         &self,
         now_ms: u64,
         job: &Job,
@@ -302,7 +302,7 @@ impl State {
             first_node.ok_or_else(|| Rejection::DoesNotFit(detail::first_node_missing()))?;
         let pool = &self.pools[first_node.pool];
         let topology_level = shape.selector.required_topology_level.as_deref();
-        let topology_label = topology_level.and_then(|level| fit::label_of(first_node, level));
+        let topology_label = topology_level.and_then(|level| fit::label_value(first_node, level));
         let queue_pools = &self.queues[job.queue].settings.pools;
         // A node can be chosen twice only for different groups. Only then must its free resources
         // be tracked from one choice to the next.
@@ -315,7 +315,7 @@ impl State {
             let node = node.ok_or_else(|| Rejection::DoesNotFit(detail::node_missing()))?;
             let node_name = &node.name;
             check_same_pool(first_node.pool, node.pool)?;
-            if topology_level.is_some_and(|level| fit::label_of(node, level) != topology_label) {
+            if topology_level.is_some_and(|level| fit::label_value(node, level) != topology_label) {
                 return Err(unfit_rejection(node_name, Unfit::Label));
             }
             self.check_node_allowed(shape, queue_pools, node)
@@ -336,7 +336,7 @@ impl State {
             free_resources
                 .try_subtract(&demand, node, &choice.gpus)
                 .map_err(|reason| unfit_rejection(node_name, reason))?;
-            let gpu_model = fit::model_of(node, &choice.gpus);
+            let gpu_model = fit::granted_gpu_model(node, &choice.gpus);
             if gpu_model.is_some() && *gang_gpu_model.get_or_insert(gpu_model) != gpu_model {
                 return Err(unfit_rejection(node_name, Unfit::GpuKind));
             }
@@ -366,7 +366,7 @@ fn check_same_pool(first_pool: PoolId, pool: PoolId) -> Result<(), Rejection> {
 }
 
 /// Checks that all tasks are queued, and returns them as a chain with their next attempt numbers.
-fn checked_chain(job: &Job, tasks: &[TaskRange]) -> Result<Chain, Rejection> {
+fn validated_chain(job: &Job, tasks: &[TaskRange]) -> Result<Chain, Rejection> {
     let mut chain = Chain::default();
     let mut previous_end = None;
     for range in tasks {

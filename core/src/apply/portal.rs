@@ -4,7 +4,7 @@ use super::Context;
 use super::validation::{check_max_bytes, check_name, check_range};
 use crate::command::{Rejection, Reply};
 use crate::event::Event;
-use crate::limits::{GRANTS_MAX, REASON_BYTES_MAX, WEBHOOKS_MAX};
+use crate::limits::{REASON_BYTES_MAX, ROLE_GRANTS_MAX, WEBHOOKS_MAX};
 use crate::portal::{Notification, NotificationId, NotificationTrigger, PortalCommand, Webhook};
 use crate::provision::{Service, ServiceKind};
 use crate::state::State;
@@ -48,7 +48,7 @@ impl State {
         check_range("webhooks", webhooks.len(), 0, WEBHOOKS_MAX)?;
         let mut webhooks_by_name = OrderedMap::default();
         for webhook in webhooks {
-            check_range("workspaces", webhook.workspaces.len(), 0, GRANTS_MAX)?;
+            check_range("workspaces", webhook.workspaces.len(), 0, ROLE_GRANTS_MAX)?;
             for name in webhook.workspaces.iter().chain([&webhook.name]) {
                 check_name(self.feature_level, "webhooks", name)?;
             }
@@ -65,7 +65,7 @@ impl State {
                 self.outbox.started_jobs.insert(job, ());
                 self.queue_notification(context, job, NotificationTrigger::Started);
             }
-            if let Some((job, trigger)) = self.trigger_of(event) {
+            if let Some((job, trigger)) = self.job_and_trigger_of(event) {
                 self.queue_notification(context, job, trigger);
             }
         }
@@ -107,7 +107,7 @@ impl State {
 
     /// The job that an event concerns, and the notification trigger that the event matches.
     /// `newly_started_job` handles the trigger `Started`.
-    fn trigger_of(&self, event: &Event) -> Option<(JobId, NotificationTrigger)> {
+    fn job_and_trigger_of(&self, event: &Event) -> Option<(JobId, NotificationTrigger)> {
         if let Event::StallChanged { job, stalled_since_ms: Some(_), .. } = event {
             return Some((*job, NotificationTrigger::Stalled));
         }

@@ -61,7 +61,7 @@ impl State {
 impl Job {
     /// Updates the trials and the work queue after tasks have moved to `state`. Does nothing while
     /// the tasks hold resources.
-    pub(super) fn update_progress(&mut self, tasks: TaskRange, state: TaskState) {
+    pub(super) fn update_trials_and_workers(&mut self, tasks: TaskRange, state: TaskState) {
         if !self.compiled.reports_progress() || state.is_active() {
             return;
         }

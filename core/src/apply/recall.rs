@@ -51,14 +51,14 @@ impl State {
             RecallScope::AllUnstarted
                 if !is_below_node_faults_level && !is_too_late_to_recall(allocation) =>
             {
-                allocation.started_tasks
+                allocation.started_task_count
             }
             RecallScope::AllUnstarted | RecallScope::BehindCurrent => {
-                allocation.started_tasks.max(allocation.ended_tasks + 1)
+                allocation.started_task_count.max(allocation.ended_task_count + 1)
             }
         };
-        if startable_count < allocation.startable_tasks {
-            allocation.startable_tasks = startable_count;
+        if startable_count < allocation.startable_task_count {
+            allocation.startable_task_count = startable_count;
             self.bump_generations(context, id);
         }
     }
@@ -128,11 +128,12 @@ impl State {
         let allocations = self.allocations.iter().map(|(id, allocation)| {
             let quota_subjects = State::quota_subjects(&self.jobs[allocation.job]);
             let quota_usage = allocation.quota_usage();
-            let has_started = allocation.started_tasks > 0 || is_too_late_to_recall(allocation);
+            let has_started =
+                allocation.started_task_count > 0 || is_too_late_to_recall(allocation);
             (id, quota_subjects, quota_usage, has_started)
         });
         let allocations = allocations.filter(|(_, quota_subjects, ..)| {
-            quota_subjects.keys().iter().any(|(_, key_scope, _)| *key_scope == scope)
+            quota_subjects.keys_with_scopes().iter().any(|(_, key_scope, _)| *key_scope == scope)
         });
         let (started_allocations, unstarted_allocations): (Vec<_>, Vec<_>) =
             allocations.partition(|(.., has_started)| *has_started);
@@ -163,7 +164,7 @@ impl State {
     /// Applies a change of an array's `max_running`. Tasks that wait behind others in a chain are
     /// recalled, to be placed again. If the array has more allocations than the limit, the excess
     /// ones that have not started are recalled entirely.
-    pub(super) fn recall_tasks_over_throttle(&mut self, context: &mut Context, id: JobId) {
+    pub(super) fn recall_tasks_over_max_running(&mut self, context: &mut Context, id: JobId) {
         if mutant!("throttle_keeps_granted") {
             return;
         }
@@ -176,7 +177,7 @@ impl State {
         let counts_unreported_starts = self.feature_level >= feature::REQUIRED_PATHS;
         let has_started = |id: &AllocationId| {
             let allocation = &self.allocations[*id];
-            allocation.started_tasks > 0
+            allocation.started_task_count > 0
                 || counts_unreported_starts && is_too_late_to_recall(allocation)
         };
         let (started_ids, unstarted_ids): (Vec<_>, Vec<_>) =
@@ -251,7 +252,7 @@ impl State {
         let Some(allocation) = self.allocations.get(id) else { return };
         let since_ms = allocation.chain_front_since_ms.filter(|_| allocation.has_waiting_tasks());
         if since_ms.is_some_and(|since_ms| since_ms + CHAIN_DURATION_MS <= context.now_ms) {
-            if allocation.started_tasks > allocation.ended_tasks {
+            if allocation.started_task_count > allocation.ended_task_count {
                 let job = allocation.job;
                 let task_count = 1;
                 self.jobs[job]
@@ -288,7 +289,7 @@ impl State {
             for index in link.tasks.indices() {
                 let task = TaskRange::one(index);
                 if cancelled_ranges.iter().any(|range| range.contains(index)) {
-                    self.conclude_attempts(
+                    self.end_attempts_and_decide_retries(
                         context,
                         job,
                         task,

@@ -3,7 +3,7 @@
 
 use super::Context;
 use crate::feature;
-use crate::limits::{GROWTH_FREE_RETRY_WINDOW_MS, REPAIRS_MAX, RETRY_CLAIM_MS};
+use crate::limits::{GROWTH_FREE_RETRY_WINDOW_MS, REPAIRS_MAX, RETRY_CLAIM_LEAD_TIME_MS};
 use crate::mutant;
 use crate::state::{
     Allocation, Assignment, FailuresByNode, Repair, RepairOutcome, State, TaskPhase, Timer,
@@ -71,8 +71,8 @@ impl State {
         job.failures = Some(failures).filter(|failures| !failures.records().is_empty());
         for failure in cleared_failures {
             if let Some(node) = self.nodes.get_mut(failure.node) {
-                node.failure_streak_at_ms = node
-                    .failure_streak_at_ms
+                node.failure_streak_times_ms = node
+                    .failure_streak_times_ms
                     .filter(|(first_failure_at_ms, _)| *first_failure_at_ms < failure.failed_at_ms);
             }
         }
@@ -107,10 +107,12 @@ impl State {
         {
             return;
         }
-        // A task whose back-off ends more than `RETRY_CLAIM_MS` from now keeps no nodes.
+        // A task whose back-off ends more than `RETRY_CLAIM_LEAD_TIME_MS` from now keeps no nodes.
         let earliest_start_at_ms = match job.tasks.get(task_index).map(|status| status.phase) {
             Some(TaskPhase::Queued) => now_ms,
-            Some(TaskPhase::Backoff(at_ms)) if at_ms <= now_ms.saturating_add(RETRY_CLAIM_MS) => {
+            Some(TaskPhase::Backoff(at_ms))
+                if at_ms <= now_ms.saturating_add(RETRY_CLAIM_LEAD_TIME_MS) =>
+            {
                 at_ms
             }
             Some(_) | None => return,
@@ -120,7 +122,8 @@ impl State {
         let size_range = job.compiled.running_node_range(sizing.group_index.into());
         let spares: Vec<NodeId> = allocation.spares().iter().map(|spare| spare.node).collect();
         // The gang grows by the spares that it holds beyond the requested number.
-        let growth = u32::try_from(spares.len()).unwrap_or(u32::MAX).saturating_sub(sizing.spares);
+        let growth =
+            u32::try_from(spares.len()).unwrap_or(u32::MAX).saturating_sub(sizing.spare_count);
         let target_size =
             allocation.group_size(sizing.group_index).saturating_add(growth).min(*size_range.end());
         let waits_for_full_size = target_size > *size_range.start() && cause != ExitCause::Resized;

@@ -6,7 +6,7 @@
 use super::Context;
 use super::repair::is_node_failure;
 use crate::agent::{Chain, Exit, Report, ReportKind};
-use crate::command::{NodeReport, Object, Rejection, Reply};
+use crate::command::{NodeReportBatch, Object, Rejection, Reply};
 use crate::detail;
 use crate::feature;
 use crate::mutant;
@@ -21,7 +21,7 @@ impl State {
     pub(super) fn apply_node_reports(
         &mut self,
         context: &mut Context,
-        node_report: &NodeReport,
+        node_report: &NodeReportBatch,
     ) -> Result<Reply, Rejection> {
         let object = Object::Node(node_report.node);
         let node = self.nodes.get(node_report.node).ok_or(Rejection::NotFound(object))?;
@@ -48,7 +48,7 @@ impl State {
                 self.apply_report(context, node_report.node, report);
             }
         }
-        Ok(Reply::Reported(self.nodes[node_report.node].last_report_sequence))
+        Ok(Reply::ReportsApplied(self.nodes[node_report.node].last_report_sequence))
     }
 
     /// Applies one report. If its attempt has ended, the report can only free a leftover: the
@@ -56,8 +56,9 @@ impl State {
     fn apply_report(&mut self, context: &mut Context, node: NodeId, report: &Report) {
         let id = report.assignment.allocation;
         let allocation = self.allocations.get(id);
-        let assignment_index = allocation
-            .and_then(|allocation| allocation.assignment_index(node, report.assignment.group));
+        let assignment_index = allocation.and_then(|allocation| {
+            allocation.assignment_index(node, report.assignment.group_index)
+        });
         let Some(assignment_index) = assignment_index else {
             if report.kind == ReportKind::Reaped {
                 self.reap_leftover(context, node, report);
@@ -133,7 +134,7 @@ impl State {
             .all(|assignment| assignment.state == AssignmentState::Ready);
         // A gang that was recalled in the meantime starts on no node.
         if is_gang_ready
-            && allocation.startable_tasks > 0
+            && allocation.startable_task_count > 0
             && allocation.state == AttemptState::Preparing
         {
             allocation.state = AttemptState::Running;
@@ -156,7 +157,7 @@ impl State {
             // permanently cancel the deadline by which the rest of the gang must be ready.
             return;
         }
-        let chain_position = if is_single_node { allocation.started_tasks } else { 0 };
+        let chain_position = if is_single_node { allocation.started_task_count } else { 0 };
         if started_chain.is_empty() || !allocation.matches_links(chain_position, &started_chain.0) {
             return;
         }
@@ -168,7 +169,7 @@ impl State {
             return;
         }
         let starts_current_task =
-            self.allocations[id].started_tasks == self.allocations[id].ended_tasks;
+            self.allocations[id].started_task_count == self.allocations[id].ended_task_count;
         self.record_started_tasks(id, chain_position + started_chain.len());
         let job = self.allocations[id].job;
         for link in &started_chain.0 {
@@ -186,9 +187,10 @@ impl State {
     fn record_started_tasks(&mut self, id: AllocationId, started_count: u32) {
         let keeps_started_tasks = self.feature_level >= feature::NODE_FAULTS;
         let allocation = &mut self.allocations[id];
-        allocation.started_tasks = allocation.started_tasks.max(started_count);
+        allocation.started_task_count = allocation.started_task_count.max(started_count);
         if keeps_started_tasks {
-            allocation.startable_tasks = allocation.startable_tasks.max(allocation.started_tasks);
+            allocation.startable_task_count =
+                allocation.startable_task_count.max(allocation.started_task_count);
         }
     }
 
@@ -279,11 +281,11 @@ impl State {
     fn on_chain_tasks_exited(&mut self, context: &mut Context, id: AllocationId, exit: &Exit) {
         let allocation = &mut self.allocations[id];
         let job = allocation.job;
-        if !allocation.matches_links(allocation.ended_tasks, &[exit.link]) {
+        if !allocation.matches_links(allocation.ended_task_count, &[exit.link]) {
             return;
         }
-        allocation.ended_tasks += exit.link.tasks.len;
-        let ended_count = allocation.ended_tasks;
+        allocation.ended_task_count += exit.link.tasks.len;
+        let ended_count = allocation.ended_task_count;
         self.record_started_tasks(id, ended_count);
         self.clear_stall(id);
         self.record_chain_task_durations(context.now_ms, id, exit.link.tasks.len);
@@ -297,12 +299,12 @@ impl State {
         let cause =
             if is_stopping { allocation.final_cause(self.feature_level) } else { exit.cause };
         if allocation.cancelled_tasks.is_empty() {
-            self.conclude_chain_tasks(context, id, job, exit.link.tasks, exit, cause);
+            self.end_chain_attempts(context, id, job, exit.link.tasks, exit, cause);
         } else {
             for (subrange, cause) in
                 split_cancelled(exit.link.tasks, &allocation.cancelled_tasks, cause)
             {
-                self.conclude_chain_tasks(context, id, job, subrange, exit, cause);
+                self.end_chain_attempts(context, id, job, subrange, exit, cause);
             }
         }
         self.record_exit_on_node(context, node, job, &exit.link, cause);
@@ -310,7 +312,7 @@ impl State {
 
     /// Ends the attempts of some tasks of a chain. Tasks whose start was not reported pass through
     /// `Running` first, unless they failed before starting or were stopped by request.
-    fn conclude_chain_tasks(
+    fn end_chain_attempts(
         &mut self,
         context: &mut Context,
         id: AllocationId,
@@ -328,14 +330,14 @@ impl State {
         if has_started {
             self.move_tasks(context, job, tasks, is_preparing, TaskPhase::Running(id), None);
         }
-        self.conclude_attempts(context, job, tasks, exit.link.attempt, cause, id);
+        self.end_attempts_and_decide_retries(context, job, tasks, exit.link.attempt, cause, id);
     }
 
     /// Ends the allocation of a chain that has no task left, and returns whether it did. Otherwise
     /// passes a pending stop on to the next task.
     fn advance_or_end_chain(&mut self, context: &mut Context, id: AllocationId) -> bool {
         let allocation = &self.allocations[id];
-        if allocation.ended_tasks == allocation.chain_len {
+        if allocation.ended_task_count == allocation.chain_len {
             // A chain has only one assignment.
             let assignment_index = 0;
             self.transition_assignment(id, assignment_index, AssignmentState::Exited);
@@ -349,7 +351,7 @@ impl State {
             let job = allocation.job;
             if let Some((index, _)) = current_task
                 && cause != ExitCause::NodeLost
-                && allocation.started_tasks > allocation.ended_tasks
+                && allocation.started_task_count > allocation.ended_task_count
             {
                 let is_running = |phase| phase == TaskPhase::Running(id);
                 let task = TaskRange::one(index);
@@ -376,7 +378,7 @@ impl State {
         let recalled_count = recalled_tasks.len();
         let new_len = chain_len.saturating_sub(recalled_count);
         if recalled_count == 0
-            || new_len < allocation.started_tasks
+            || new_len < allocation.started_task_count
             || allocation.chain.slice(new_len, chain_len) != *recalled_tasks
         {
             return;
@@ -396,20 +398,27 @@ impl State {
         // had already been recalled was not going to start.
         let is_below_node_faults_level = self.feature_level < feature::NODE_FAULTS;
         let stop_cause = stop_cause.filter(|_| {
-            new_len == allocation.ended_tasks
-                && (is_below_node_faults_level || new_len < allocation.startable_tasks)
+            new_len == allocation.ended_task_count
+                && (is_below_node_faults_level || new_len < allocation.startable_task_count)
         });
         let ended_count = u32::from(stop_cause.is_some());
         if let (Some(cause), Some((index, attempt))) = (stop_cause, recalled_tasks.tasks().next()) {
             let cause = self.allocations[id].task_exit_cause(index, cause);
-            self.conclude_attempts(context, job, TaskRange::one(index), attempt, cause, id);
+            self.end_attempts_and_decide_retries(
+                context,
+                job,
+                TaskRange::one(index),
+                attempt,
+                cause,
+                id,
+            );
         }
         let never_started = true;
         let returned_tasks = recalled_tasks.slice(ended_count, recalled_count);
         self.return_unstarted_tasks(context, id, &returned_tasks, never_started);
         let allocation = &mut self.allocations[id];
         allocation.chain_len = new_len;
-        allocation.startable_tasks = allocation.startable_tasks.min(new_len);
+        allocation.startable_task_count = allocation.startable_task_count.min(new_len);
         let has_chain_ended = self.advance_or_end_chain(context, id);
         // Below the feature level `TASK_DEADLINES`, the time limit restarts here, even if that
         // replaces the deadline by which the task must be prepared.

@@ -6,7 +6,7 @@
 
 use super::{Context, extend_history_hash, with_audit_record};
 use crate::command::{Command, Envelope, Rejection};
-use crate::event::Applied;
+use crate::event::ApplyResult;
 use crate::state::State;
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -25,7 +25,7 @@ impl State {
         index: LogIndex,
         envelope: &Envelope,
         command: &Command,
-    ) -> (Applied, Option<String>) {
+    ) -> (ApplyResult, Option<String>) {
         let violation = match self.try_change(|state| state.apply(index, envelope, command)) {
             Ok(applied) => return (applied, None),
             Err(violation) => violation,
@@ -43,8 +43,8 @@ impl State {
     /// Runs `change` on a copy, and keeps the copy unless `change` panics.
     fn try_change(
         &mut self,
-        change: impl FnOnce(&mut State) -> Applied,
-    ) -> Result<Applied, String> {
+        change: impl FnOnce(&mut State) -> ApplyResult,
+    ) -> Result<ApplyResult, String> {
         let mut copy = self.clone();
         let result = catch_unwind(AssertUnwindSafe(|| change(&mut copy)));
         let applied = result.map_err(|panic| panic_message(&*panic))?;
@@ -68,7 +68,7 @@ impl State {
         index: LogIndex,
         envelope: &Envelope,
         command: &Command,
-    ) -> Applied {
+    ) -> ApplyResult {
         let reply = Err(Rejection::BreaksInvariant);
         let context = Context::new(index, envelope);
         self.applied_index = index;

@@ -27,7 +27,7 @@ impl State {
         let (Some(policy), Some(array)) = (&mut compiled.search, &mut compiled.array) else {
             return Ok(());
         };
-        if let Some(id) = policy.extends {
+        if let Some(id) = policy.extended_search {
             let earlier_job = self.jobs.get(id).filter(|job| job.workspace == workspace);
             let earlier_job = earlier_job.ok_or(Rejection::NotFound(Object::Job(id)))?;
             let compatible_earlier_policy =
@@ -49,8 +49,11 @@ impl State {
 
     /// The initial state of a job's search.
     pub(super) fn new_search(&self, compiled: &CompiledJob) -> Option<Box<Search>> {
-        let earlier_search =
-            compiled.search.as_ref()?.extends.and_then(|id| self.jobs.get(id)?.search.as_ref());
+        let earlier_search = compiled
+            .search
+            .as_ref()?
+            .extended_search
+            .and_then(|id| self.jobs.get(id)?.search.as_ref());
         let trials = earlier_search.map(|search| search.trials.clone()).unwrap_or_default();
         Some(Box::new(Search { trials, ..Search::default() }))
     }
@@ -83,7 +86,7 @@ impl State {
             queued_count += self.queue_trials(context, id, TaskRange::one(parameters.task));
         }
         context.mark_job_for_update(id);
-        Ok(Reply::Tasks(queued_count))
+        Ok(Reply::AffectedTaskCount(queued_count))
     }
 
     /// Queues the trials in `range` that are `Blocked` but may now run. Returns their number.
@@ -153,8 +156,8 @@ impl State {
         let paused_count = search.count_with_status(TrialStatus::Paused);
         let counts = job.tasks.counts();
         let is_exhausted = paused_count > 0
-            && counts.active() == 0
-            && paused_count + counts.finished() == range.len;
+            && counts.active_count() == 0
+            && paused_count + counts.finished_count() == range.len;
         if abort_reason.is_some() || is_exhausted {
             if let Some(search) = &mut self.jobs[id].search {
                 search.abort_reason = search.abort_reason.or(abort_reason);

@@ -11,7 +11,7 @@ use crate::detail;
 use crate::event::Event;
 use crate::fit::{self, Unfit};
 use crate::job::CompiledJob;
-use crate::limits::GROW_WINDOW_MS;
+use crate::limits::GROWTH_AFTER_CHECKPOINT_WINDOW_MS;
 use crate::mutant;
 use crate::state::{Assignment, BilledResources, QuotaUsage, Repair, Spare, State, UsageKey};
 use yard_common::ExitCause;
@@ -21,20 +21,21 @@ use yard_common::state::NodeState;
 /// Removes the spares from a placement's assignments, and returns them. The spares are the last
 /// assignments of their group (the nodes of one role). During a repair, the gang uses up its spares
 /// before it shrinks.
-pub(super) fn split_spares(
+pub(super) fn split_off_spares(
     compiled: &CompiledJob,
     repair: Option<&Repair>,
     assignments: &mut Vec<Assignment>,
 ) -> Vec<Assignment> {
     let sizing = compiled.sizing();
-    if sizing.spares == 0 {
+    if sizing.spare_count == 0 {
         return Vec::new();
     }
     let group_start =
         assignments.partition_point(|assignment| assignment.group_index < sizing.group_index);
     let group_end =
         assignments.partition_point(|assignment| assignment.group_index <= sizing.group_index);
-    let size_excluding_spares = (group_end - group_start).saturating_sub(sizing.spares as usize);
+    let size_excluding_spares =
+        (group_end - group_start).saturating_sub(sizing.spare_count as usize);
     let size_min = *compiled.running_node_range(sizing.group_index.into()).start();
     let required_size = repair.map_or(size_min, |repair| repair.target_size) as usize;
     let running_size = size_excluding_spares.max(required_size);
@@ -56,7 +57,7 @@ impl State {
         if !spares.is_empty() {
             self.allocate_spares(context, id, spares);
             let nodes = spares.iter().map(|spare| spare.node).collect();
-            context.events.push(Event::Spares {
+            context.events.push(Event::SparesAllocated {
                 allocation: id,
                 group_index: sizing.group_index,
                 nodes,
@@ -66,7 +67,7 @@ impl State {
 
     /// Adds spare nodes to an attempt, if it still needs them and they are still free. If the
     /// attempt then has more spares than its job requested, stops it so that the gang can grow.
-    pub(super) fn add_nodes(
+    pub(super) fn add_spare_nodes(
         &mut self,
         context: &mut Context,
         addition: &NodeAddition,
@@ -89,11 +90,11 @@ impl State {
             return Err(Rejection::DoesNotFit(detail::nodes_not_wanted()));
         }
         let new_spares =
-            self.checked_assignments(context.now_ms, job, &job.compiled.shape, choices)?;
+            self.validated_assignments(context.now_ms, job, &job.compiled.shape, choices)?;
         let added_task_count = 0;
-        self.checked_quota_usage(job, &new_spares, added_task_count)?;
+        self.validated_quota_usage(job, &new_spares, added_task_count)?;
         self.allocate_spares(context, id, &new_spares);
-        if self.allocations[id].spares().len() > sizing.spares as usize {
+        if self.allocations[id].spares().len() > sizing.spare_count as usize {
             self.begin_stop(context, id, ExitCause::Resized);
             // A gang grows only right after a checkpoint, so do not wait for another one.
             self.end_checkpoint_wait(context, id);
@@ -126,7 +127,8 @@ impl State {
             && (has_run_long_enough || mutant!("grows_at_once"))
             && allocation.assignments.iter().all(stays_available)
         {
-            self.allocations[id].may_grow_until_ms = Some(now_ms.saturating_add(GROW_WINDOW_MS));
+            self.allocations[id].may_grow_until_ms =
+                Some(now_ms.saturating_add(GROWTH_AFTER_CHECKPOINT_WINDOW_MS));
         }
     }
 
@@ -170,12 +172,12 @@ impl State {
 
     /// Releases the spares that have become unusable on the nodes that this command changed. The
     /// scheduler finds replacements.
-    pub(super) fn review_spares(&mut self, context: &mut Context) {
+    pub(super) fn release_unusable_spares(&mut self, context: &mut Context) {
         if self.expandable_allocations.is_empty() {
             return;
         }
         let changed_nodes = context.events.iter().filter_map(|event| match event {
-            Event::Changed(Object::Node(node)) | Event::Node { node, .. } => Some(*node),
+            Event::ObjectChanged(Object::Node(node)) | Event::Node { node, .. } => Some(*node),
             _ => None,
         });
         for node in changed_nodes.collect::<Vec<NodeId>>() {
@@ -215,7 +217,7 @@ impl State {
         let quota_usage = quota_usage_of(&spare);
         let quota_subjects = State::quota_subjects(job);
         // Bill the spare: no other job could use it.
-        let gpu_model = fit::model_of(node, &spare.gpus).unwrap_or_default().into();
+        let gpu_model = fit::granted_gpu_model(node, &spare.gpus).unwrap_or_default().into();
         // `day` is a placeholder: the usage table splits the duration into days.
         let usage_key = UsageKey { day: 0, owner: job.owner, queue: job.queue, gpu_model };
         let billed_resources = BilledResources {

@@ -10,7 +10,7 @@
 
 use super::Context;
 use super::validation::check_range;
-use crate::command::{Grant, Object, Rejection, Reply, Role, TokenScope};
+use crate::command::{Object, Rejection, Reply, Role, RoleGrant, TokenScope};
 use crate::limits::SUBJECT_BYTES_MAX;
 use crate::portal::{RoleSource, SignIn, SsoIdentity, split_subject};
 use crate::state::{Principal, State};
@@ -78,7 +78,7 @@ impl State {
     ) -> Result<Reply, Rejection> {
         let SignIn { subject, name, unix_login, grants, link_token } = sign_in;
         check_range("subject", subject.len(), 1, SUBJECT_BYTES_MAX)?;
-        if grants.contains(&Grant { workspace: None, role: Role::Admin }) {
+        if grants.contains(&RoleGrant { workspace: None, role: Role::Admin }) {
             return Err(Rejection::invalid("grants", detail::sso_cluster_admin()));
         }
         if let Some(link_token) = link_token {
@@ -89,7 +89,7 @@ impl State {
                 &link_token.secret_sha256,
                 accepts_any_scope,
             )?;
-            let TokenScope::Sso { user, role_source } = scope else {
+            let TokenScope::SsoLink { user, role_source } = scope else {
                 return Err(Rejection::BadToken);
             };
             self.check_subject_is_free(subject, user)?;
@@ -109,7 +109,7 @@ impl State {
             self.add_user(context, self.feature_level, name, unix_login.as_deref(), grants)?;
             let id = self.principals.find(name).expect("the user was just added");
             self.principals[id].sso = Some(sso_identity(subject, RoleSource::Groups));
-            return Ok(Reply::Login(id));
+            return Ok(Reply::LoggedIn(id));
         };
         // A user who matches by name only is accepted if an admin enabled single sign-on for them
         // without a subject. That happens only below `BUDGETS`, where the log can contain such
@@ -140,7 +140,7 @@ impl State {
             self.set_user(context, id, unix_login.as_deref(), &sign_in.grants)?;
         }
         self.principals[id].sso = Some(sso_identity(&sign_in.subject, role_source));
-        Ok(Reply::Login(id))
+        Ok(Reply::LoggedIn(id))
     }
 
     /// Enables single sign-on for a user, and keeps any linked subject. A `role_source` of `None`
@@ -198,12 +198,12 @@ impl State {
     pub(super) fn check_role_source(
         &self,
         id: PrincipalId,
-        grants: &[Grant],
+        grants: &[RoleGrant],
     ) -> Result<(), Rejection> {
         let user = self.user(id)?;
         let has_roles_from_groups =
             user.sso.as_ref().is_some_and(|sso| sso.role_source == RoleSource::Groups);
-        if has_roles_from_groups && self.validated_grants(grants)? != user.grants {
+        if has_roles_from_groups && self.validated_grants(grants)? != user.role_grants {
             return Err(Rejection::WrongState(Object::User(id), detail::sso_roles(&user.name)));
         }
         Ok(())

@@ -17,7 +17,7 @@ use yard_common::state::AssignmentState;
 
 /// If a job reports checkpoints, its grace period is at most the time until the kill deadline
 /// divided by this number. The rest of that time is left for the checkpoint.
-const GRACE_DIVISOR: u64 = 4;
+const GRACE_FRACTION_DIVISOR: u64 = 4;
 
 /// Whether a stop is planned: the ranks are healthy, and the work resumes later.
 fn is_planned_stop(cause: ExitCause) -> bool {
@@ -50,7 +50,8 @@ impl State {
         // may last until the deadline.
         let reports_checkpoints = self.allocations[id].has_checkpoint_reports.is_some()
             || capabilities.any(|name| **name == *capability::CHECKPOINT);
-        let grace_max_ms = if reports_checkpoints { within_ms / GRACE_DIVISOR } else { within_ms };
+        let grace_max_ms =
+            if reports_checkpoints { within_ms / GRACE_FRACTION_DIVISOR } else { within_ms };
         let signal_at_ms = kill_at_ms.saturating_sub(compiled.grace_ms.min(grace_max_ms));
         let wait = old_times.and_then(|times| times.checkpoint_wait).map(|wait| CheckpointWait {
             expires_at_ms: wait.expires_at_ms.min(signal_at_ms),

@@ -41,13 +41,13 @@ impl State {
             QuotaSubjects { queue: submission.queue, workspace: submission.workspace, owner };
         let job_bytes = self.quota_bytes_of(submission);
         let quota_usage =
-            QuotaUsage { jobs: 1, job_bytes: job_bytes.unwrap_or(0), ..QuotaUsage::default() };
+            QuotaUsage { job_count: 1, job_bytes: job_bytes.unwrap_or(0), ..QuotaUsage::default() };
         self.check_quota(None, &quota_subjects, &quota_usage)?;
         let experiment = self.join_experiment(context, submission)?;
         self.quota_table.add(&quota_subjects, &quota_usage);
         self.workspaces[submission.workspace].job_count += 1;
         self.queues[submission.queue].job_count += 1;
-        let shape_id = self.request_shapes.acquire(&compiled.shape);
+        let shape_id = self.task_shapes.acquire(&compiled.shape);
         let blockers = self.initial_blockers(context, id, &compiled);
         let phase = initial_phase(&compiled, &blockers);
         let task_range = compiled.tasks();
@@ -59,7 +59,7 @@ impl State {
             queue: submission.queue,
             experiment,
             compiled: Shared::from(compiled),
-            request_shape: shape_id,
+            task_shape_id: shape_id,
             spec: Shared::from(submission.spec.clone()),
             request_id,
             revision: 0,
@@ -124,7 +124,7 @@ impl State {
         self.unregister_blockers(id);
         let job = &self.jobs[id];
         let old_pending_key = job.pending_key(id);
-        let old_shape_id = job.request_shape;
+        let old_shape_id = job.task_shape_id;
         let old_experiment = job.experiment;
         self.pending_jobs.remove(&old_pending_key);
         self.quota_table.subtract(&old_quota_subjects, &old_quota_usage);
@@ -132,8 +132,8 @@ impl State {
         self.queues[old_quota_subjects.queue].job_count -= 1;
         self.queues[replacement.queue].job_count += 1;
         self.leave_experiment(context, old_experiment);
-        let shape_id = self.request_shapes.acquire(&compiled.shape);
-        self.request_shapes.release(old_shape_id);
+        let shape_id = self.task_shapes.acquire(&compiled.shape);
+        self.task_shapes.release(old_shape_id);
         let blockers = self.initial_blockers(context, id, &compiled);
         let phase = initial_phase(&compiled, &blockers);
         self.jobs[id].search = self.new_search(&compiled);
@@ -142,7 +142,7 @@ impl State {
         job.tasks = Tasks::new(compiled.tasks(), phase);
         job.queue = replacement.queue;
         job.experiment = experiment;
-        job.request_shape = shape_id;
+        job.task_shape_id = shape_id;
         job.blockers = blockers;
         job.compiled = Shared::from(compiled);
         job.spec = Shared::from(replacement.spec.clone());
@@ -182,7 +182,7 @@ impl State {
             } else {
                 0
             },
-            unfinished_dependencies: u32::try_from(unfinished_dependencies.count())
+            unfinished_dependency_count: u32::try_from(unfinished_dependencies.count())
                 .unwrap_or(u32::MAX),
         }
     }
@@ -225,7 +225,11 @@ impl State {
     }
 
     /// Whether a job finished with the required outcome. `None` if it is unfinished or unknown.
-    pub(super) fn has_outcome(&self, id: JobId, required_outcome: RequiredOutcome) -> Option<bool> {
+    pub(super) fn has_finished_with(
+        &self,
+        id: JobId,
+        required_outcome: RequiredOutcome,
+    ) -> Option<bool> {
         let state = self.jobs.get(id)?.state;
         state.is_terminal().then(|| match required_outcome {
             RequiredOutcome::Any => true,
@@ -346,7 +350,7 @@ impl State {
             self.pools.get(pool).ok_or(Rejection::NotFound(Object::Pool(pool)))?;
         }
         let selector = &shape.selector;
-        check_range("roles", shape.groups.len() as u64, 1, limits::GROUPS_MAX as u64)?;
+        check_range("roles", shape.groups.len() as u64, 1, limits::NODE_GROUPS_MAX as u64)?;
         check_range("nodes", shape.nodes_min(), 1, limits::GANG_NODES_MAX)?;
         check_range("place.labels", selector.labels.len() as u64, 0, limits::LABELS_MAX as u64)?;
         let longest_node_list_len =
@@ -457,7 +461,7 @@ fn check_field_limits(level: FeatureLevel, submission: &JobSubmission) -> Result
         .map_or(Ok(()), |name| check_name(level, "experiment", name))?;
     check_range("spec", submission.spec.len() as u64, 0, limits::SPEC_BYTES_MAX as u64)?;
     let compiled = &submission.compiled;
-    check_range("any_of", compiled.other_shapes.len() as u64, 0, limits::GROUPS_MAX as u64)?;
+    check_range("any_of", compiled.other_shapes.len() as u64, 0, limits::NODE_GROUPS_MAX as u64)?;
     check_range("retry.on", compiled.retry.rules.len() as u64, 0, limits::RETRY_RULES_MAX as u64)?;
     let retry_limits =
         [compiled.retry.infra, compiled.retry.user, compiled.retry.preempted.unwrap_or(0)];
@@ -466,7 +470,7 @@ fn check_field_limits(level: FeatureLevel, submission: &JobSubmission) -> Result
     if let Some(sizing) = compiled.sizing {
         let group = compiled.shape.groups.get(usize::from(sizing.group_index));
         let group = group.ok_or_else(|| Rejection::invalid("spares", detail::no_such_role()))?;
-        check_range("spares", sizing.spares, 0, group.nodes_min.saturating_sub(1))?;
+        check_range("spares", sizing.spare_count, 0, group.nodes_min.saturating_sub(1))?;
         check_duration_range(
             "regrow_after",
             sizing.regrow_after_ms,

@@ -10,7 +10,7 @@ use yard_common::state::TaskState;
 
 /// The status of the per-index dependencies (`after.each`) of a range of tasks.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum IndexDependencies {
+enum IndexDependencyStatus {
     /// All dependencies succeeded.
     Satisfied,
     /// Some dependencies have not finished.
@@ -33,7 +33,7 @@ impl State {
         let old_state = job.tasks.get(tasks.first).map(|status| status.phase.state());
         job.tasks.set(tasks, new_status);
         let new_state = new_status.phase.state();
-        job.update_progress(tasks, new_state);
+        job.update_trials_and_workers(tasks, new_state);
         if old_state != Some(new_state) {
             context.events.push(Event::Tasks {
                 job: id,
@@ -116,14 +116,14 @@ impl State {
         for (subrange, dependency_status) in self.split_by_dependencies(job, range) {
             let is_blocked = |phase| phase == TaskPhase::Blocked;
             moved_count += match dependency_status {
-                IndexDependencies::Satisfied if may_start => {
+                IndexDependencyStatus::Satisfied if may_start => {
                     self.move_tasks(context, id, subrange, is_blocked, TaskPhase::Queued, None)
                 }
-                IndexDependencies::Failed => {
+                IndexDependencyStatus::Failed => {
                     let cause = Some(ExitCause::DependencyFailed);
                     self.move_tasks(context, id, subrange, is_blocked, TaskPhase::Failed, cause)
                 }
-                IndexDependencies::Satisfied | IndexDependencies::Unfinished => 0,
+                IndexDependencyStatus::Satisfied | IndexDependencyStatus::Unfinished => 0,
             };
         }
         moved_count
@@ -134,8 +134,8 @@ impl State {
         &self,
         job: &Job,
         range: TaskRange,
-    ) -> Vec<(TaskRange, IndexDependencies)> {
-        let mut subranges = vec![(range, IndexDependencies::Satisfied)];
+    ) -> Vec<(TaskRange, IndexDependencyStatus)> {
+        let mut subranges = vec![(range, IndexDependencyStatus::Satisfied)];
         for dependency_id in &job.compiled.dependencies.per_index {
             let Some(dependency) = self.jobs.get(*dependency_id) else { continue };
             let mut refined_subranges = Vec::with_capacity(subranges.len());
@@ -143,16 +143,17 @@ impl State {
                 for (tasks, task_status) in dependency.tasks.within(subrange) {
                     let combined_status = match task_status.phase.state() {
                         TaskState::Succeeded => status_so_far,
-                        TaskState::Failed | TaskState::Cancelled => IndexDependencies::Failed,
+                        TaskState::Failed | TaskState::Cancelled => IndexDependencyStatus::Failed,
                         TaskState::Blocked
                         | TaskState::Queued
                         | TaskState::Backoff
                         | TaskState::Preparing
                         | TaskState::Running
                         | TaskState::Stopping => match status_so_far {
-                            IndexDependencies::Failed => IndexDependencies::Failed,
-                            IndexDependencies::Satisfied | IndexDependencies::Unfinished => {
-                                IndexDependencies::Unfinished
+                            IndexDependencyStatus::Failed => IndexDependencyStatus::Failed,
+                            IndexDependencyStatus::Satisfied
+                            | IndexDependencyStatus::Unfinished => {
+                                IndexDependencyStatus::Unfinished
                             }
                         },
                     };

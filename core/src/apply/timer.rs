@@ -131,8 +131,8 @@ impl State {
             // The ranks exited in time, and their results are being saved.
             return;
         }
-        let has_task_started = allocation.started_tasks > allocation.ended_tasks;
-        let is_between_chained_tasks = !has_task_started && allocation.ended_tasks > 0;
+        let has_task_started = allocation.started_task_count > allocation.ended_task_count;
+        let is_between_chained_tasks = !has_task_started && allocation.ended_task_count > 0;
         if is_between_chained_tasks && self.feature_level >= feature::CAPABILITIES {
             // Ignore the previous task's deadline: the next task's start has not been reported yet.
             // Below the feature level `CAPABILITIES`, that deadline also stops the next task.
@@ -193,7 +193,7 @@ impl State {
         let Some(node) = self.nodes.get_mut(id) else { return };
         if node.maintenance_until_ms <= context.now_ms {
             node.maintenance_until_ms = 0;
-            node.is_agent_back = false;
+            node.has_returned_from_maintenance = false;
             context.emit_changed(crate::command::Object::Node(id));
         }
     }

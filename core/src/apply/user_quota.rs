@@ -34,10 +34,13 @@ impl State {
             .dependencies
             .job_ids()
             .filter_map(|dependency| self.jobs.get(dependency));
-        let extended_search =
-            submission.compiled.search.as_ref().and_then(|search| self.jobs.get(search.extends?));
-        let trial_bytes = submission.compiled.trial_bytes()
-            + extended_search.map_or(0, |job| job.compiled.trial_bytes());
+        let extended_search = submission
+            .compiled
+            .search
+            .as_ref()
+            .and_then(|search| self.jobs.get(search.extended_search?));
+        let trial_bytes = submission.compiled.search_memory_bytes()
+            + extended_search.map_or(0, |job| job.compiled.search_memory_bytes());
         let bytes = job_memory_bytes(&submission.spec)
             + trial_bytes
             + dependencies.map(Job::memory_bytes).sum::<u64>();
@@ -59,7 +62,7 @@ impl State {
         self.check_quota(
             None,
             &quota_subjects,
-            &QuotaUsage { jobs: 1, job_bytes, ..QuotaUsage::default() },
+            &QuotaUsage { job_count: 1, job_bytes, ..QuotaUsage::default() },
         )
     }
 
@@ -80,7 +83,8 @@ impl State {
                 |excess: QuotaExcess| Err(limit_reached(detail::unfinished_jobs(), excess.limit));
             return excess.map_or(Ok(()), reject);
         }
-        let replaced_job_keys = replaced_job.map(|job| State::quota_subjects(job).keys());
+        let replaced_job_keys =
+            replaced_job.map(|job| State::quota_subjects(job).keys_with_scopes());
         // A job that was submitted below `USER_QUOTAS` has no recorded size, but still uses memory.
         let replaced_bytes =
             replaced_job.map_or(0, |job| job.quota_bytes.unwrap_or_else(|| job.memory_bytes()));
@@ -89,7 +93,7 @@ impl State {
         let usage_to_add = |is_already_charged: bool| {
             if is_already_charged { &usage_increase } else { requested_usage }
         };
-        let mut keys = quota_subjects.keys().into_iter();
+        let mut keys = quota_subjects.keys_with_scopes().into_iter();
         let excess = keys.find_map(|key| {
             let is_already_charged = replaced_job_keys
                 .as_ref()
@@ -189,7 +193,7 @@ impl State {
     ///
     /// # Errors
     /// If the job is unknown or unfinished, or another job depends on it.
-    pub fn check_job_removal(&self, id: JobId) -> Result<u64, Rejection> {
+    pub fn finish_time_if_removable(&self, id: JobId) -> Result<u64, Rejection> {
         let job = self.jobs.get(id).ok_or(Rejection::NotFound(Object::Job(id)))?;
         let Some(finished_at) = job.finished_at else {
             return Err(Rejection::WrongState(Object::Job(id), detail::job_unfinished(job.state)));
@@ -206,7 +210,7 @@ impl State {
         context: &mut Context,
         id: JobId,
     ) -> Result<Reply, Rejection> {
-        let finished_at_ms = self.check_job_removal(id)?;
+        let finished_at_ms = self.finish_time_if_removable(id)?;
         self.evict_job(context, finished_at_ms, id);
         Ok(Reply::Done)
     }
@@ -220,8 +224,8 @@ impl State {
         self.workspaces[job.workspace].job_count -= 1;
         self.queues[job.queue].job_count -= 1;
         self.leave_experiment(context, job.experiment);
-        self.request_shapes.release(job.request_shape);
+        self.task_shapes.release(job.task_shape_id);
         self.forget_notifications(id);
-        context.events.push(crate::event::Event::JobEvicted(id));
+        context.events.push(crate::event::Event::JobArchived(id));
     }
 }

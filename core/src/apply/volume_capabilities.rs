@@ -39,10 +39,10 @@ impl State {
             let has_added_options_capability = volume.has_tuning_options()
                 && compiled.require_capability(capability::BUCKET_OPTIONS);
             if has_added_mount_capability || has_added_options_capability {
-                let shape_id = self.request_shapes.acquire(&compiled.shape);
+                let shape_id = self.task_shapes.acquire(&compiled.shape);
                 let job = &mut self.jobs[id];
                 job.compiled = Shared::from(compiled);
-                self.request_shapes.release(std::mem::replace(&mut job.request_shape, shape_id));
+                self.task_shapes.release(std::mem::replace(&mut job.task_shape_id, shape_id));
                 context.emit_changed(Object::Job(id));
                 changed_jobs.insert(id);
             }
@@ -57,9 +57,9 @@ impl State {
             affected_allocations.map(|(id, _)| id).collect();
         for id in affected_allocations {
             let allocation = &mut self.allocations[id];
-            let shape_id = self.jobs[allocation.job].request_shape;
-            self.request_shapes.add_reference(shape_id);
-            self.request_shapes.release(std::mem::replace(&mut allocation.request_shape, shape_id));
+            let shape_id = self.jobs[allocation.job].task_shape_id;
+            self.task_shapes.add_reference(shape_id);
+            self.task_shapes.release(std::mem::replace(&mut allocation.task_shape_id, shape_id));
         }
     }
 }

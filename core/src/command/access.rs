@@ -18,7 +18,7 @@ pub enum AccessCommand {
         unix_login: Option<String>,
         /// The user's roles.
         #[n(2)]
-        grants: Vec<Grant>,
+        grants: Vec<RoleGrant>,
     },
     /// Replaces a user's roles and Unix login. From the feature level `OPERATIONS` on, this puts
     /// the user's jobs on hold in workspaces to which the user can no longer submit.
@@ -32,7 +32,7 @@ pub enum AccessCommand {
         unix_login: Option<String>,
         /// The user's roles.
         #[n(2)]
-        grants: Vec<Grant>,
+        grants: Vec<RoleGrant>,
     },
     /// Disables or enables a user. From the feature level `USER_QUOTAS` on, a disabled user's
     /// certificates stay invalid even if the user is enabled again. From `OPERATIONS` on, disabling
@@ -78,7 +78,7 @@ pub enum AccessCommand {
     },
     /// Revokes a certificate by its serial number.
     #[n(6)]
-    Revoke {
+    RevokeCertificate {
         /// Serial number of the certificate.
         #[n(0)]
         serial: Vec<u8>,
@@ -180,7 +180,7 @@ impl std::fmt::Debug for AccessCommand {
             AccessCommand::DropToken(token) => write!(f, "DropToken({token})"),
             AccessCommand::RevokeUser(user) => write!(f, "RevokeUser({user})"),
             AccessCommand::RedeemLogin { token, .. } => write!(f, "RedeemLogin({token})"),
-            AccessCommand::Revoke { serial, reason, .. } => {
+            AccessCommand::RevokeCertificate { serial, reason, .. } => {
                 write!(f, "Revoke({serial:02x?}, {reason})")
             }
             AccessCommand::PutSecret { workspace, name, ciphertext, version } => {
@@ -209,16 +209,16 @@ impl std::fmt::Debug for AccessCommand {
 pub enum TokenScope {
     /// One node joins this pool.
     #[n(0)]
-    Join(#[n(0)] PoolId),
+    JoinPool(#[n(0)] PoolId),
     /// This user logs in once.
     #[n(1)]
     Login(#[n(0)] PrincipalId),
     /// One coordinator joins the cluster.
     #[n(2)]
-    Member,
+    JoinAsCoordinator,
     /// This node renews its expired certificate.
     #[n(3)]
-    Renew(#[n(0)] NodeId),
+    RenewNodeCertificate(#[n(0)] NodeId),
     /// This user gets one certificate that cannot be renewed.
     #[n(4)]
     Session {
@@ -231,7 +231,7 @@ pub enum TokenScope {
     },
     /// One account of the identity provider is linked to this user.
     #[n(5)]
-    Sso {
+    SsoLink {
         /// The user.
         #[n(0)]
         user: PrincipalId,
@@ -243,7 +243,7 @@ pub enum TokenScope {
 
 /// A role in a workspace, or in the whole cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
-pub struct Grant {
+pub struct RoleGrant {
     /// The workspace in which the role applies; `None` for the whole cluster.
     #[n(0)]
     pub workspace: Option<WorkspaceId>,
@@ -276,6 +276,6 @@ impl TokenScope {
     }
 
     pub(crate) fn is_sso_link_of(self, id: PrincipalId) -> bool {
-        matches!(self, TokenScope::Sso { user, .. } if user == id)
+        matches!(self, TokenScope::SsoLink { user, .. } if user == id)
     }
 }

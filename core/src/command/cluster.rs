@@ -57,14 +57,14 @@ pub enum ClusterCommand {
     /// Requests that a coordinator that has joined becomes a voter, even if the number of voters is
     /// then even.
     #[n(6)]
-    AddMember(#[n(0)] MemberId),
+    PromoteToVoter(#[n(0)] MemberId),
     /// Marks a coordinator for permanent removal, which the leader carries out. The last voter
     /// cannot be removed.
     #[n(7)]
-    RemoveMember(#[n(0)] MemberId),
+    RemoveCoordinator(#[n(0)] MemberId),
     /// A coordinator that was marked for removal has left the Raft membership.
     #[n(8)]
-    MemberLeft(#[n(0)] MemberId),
+    CoordinatorLeft(#[n(0)] MemberId),
     /// Replaces the arbiter set with one that is chosen from the current nodes.
     #[n(9)]
     RotateArbiters {

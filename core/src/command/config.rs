@@ -40,7 +40,7 @@ pub enum ConfigCommand {
     SetQuota(#[n(0)] QuotaScope, #[n(1)] Option<QuotaLimits>),
     /// Sets the cluster-wide setting with this name; `None` removes it.
     #[n(9)]
-    SetSetting(#[n(0)] String, #[n(1)] Option<String>),
+    SetClusterSetting(#[n(0)] String, #[n(1)] Option<String>),
     /// Defines a volume in a workspace. The API has already validated the definition, which
     /// contains no secret.
     #[n(10)]
@@ -63,7 +63,7 @@ pub enum ConfigCommand {
     RemoveVolume(#[n(0)] MountId),
     /// Sets the script that a pool's nodes run before they accept jobs; `None` removes it.
     #[n(13)]
-    SetSetup(#[n(0)] PoolId, #[n(1)] Option<Setup>),
+    SetPoolSetup(#[n(0)] PoolId, #[n(1)] Option<Setup>),
 }
 
 /// The settings of a pool, both in the state and in a command that replaces them. Older clients do

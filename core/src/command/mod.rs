@@ -19,7 +19,7 @@ mod setup;
 
 pub use crate::detail::Detail;
 pub use crate::feature::FEATURE_LEVEL_MAX;
-pub use access::{AccessCommand, Grant, Role, TokenScope};
+pub use access::{AccessCommand, Role, RoleGrant, TokenScope};
 pub use capability::{Capability, MissingCapabilityReason, check_capabilities};
 pub use cluster::{ClusterCommand, FeatureLevelRaise};
 pub use config::{ConfigCommand, PoolConfig, PoolMount, QueueConfig, QuotaLimits, QuotaScope};
@@ -114,7 +114,7 @@ pub enum Command {
     Plan(#[n(0)] Plan),
     /// An agent's reports about its assignments.
     #[n(6)]
-    Report(#[n(0)] NodeReport),
+    Report(#[n(0)] NodeReportBatch),
     /// Services, managed pools and machines.
     #[n(7)]
     Provision(#[n(0)] ProvisionCommand),
@@ -153,7 +153,7 @@ impl Command {
                 | ProvisionCommand::RemoveService(_)
                 | ProvisionCommand::SetInstance(..),
             ) => "service",
-            Command::Provision(ProvisionCommand::Configure { .. }) => "holder",
+            Command::Provision(ProvisionCommand::ConfigurePool { .. }) => "holder",
             Command::Provision(_) => "machine",
             Command::Portal(_) => "portal",
             Command::Sharing(_) => "scheduling",
@@ -163,7 +163,7 @@ impl Command {
 
 /// Reports of one node, ordered by sequence number.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct NodeReport {
+pub struct NodeReportBatch {
     /// The reporting node, which must be the actor.
     #[n(0)]
     pub node: NodeId,

@@ -45,7 +45,7 @@ pub enum NodeCommand {
     /// Marks a node `Suspect`, because a majority of the coordinators has had no heartbeat from it
     /// for a while. Nothing new is placed on the node.
     #[n(2)]
-    Suspect {
+    MarkSuspect {
         /// The node.
         #[n(0)]
         node: NodeId,
@@ -59,7 +59,7 @@ pub enum NodeCommand {
     Lost(#[n(0)] MarkLost),
     /// The node sends heartbeats again, under its current lease.
     #[n(4)]
-    ReachableAgain {
+    MarkReachable {
         /// The node.
         #[n(0)]
         node: NodeId,
@@ -74,7 +74,7 @@ pub enum NodeCommand {
     /// Starts a maintenance window: a planned stop of the agent, during which missed heartbeats are
     /// ignored.
     #[n(5)]
-    Maintenance {
+    SetMaintenance {
         /// The node. The actor is its agent or an operator.
         #[n(0)]
         node: NodeId,
@@ -87,7 +87,7 @@ pub enum NodeCommand {
     /// node again. Its ranks may rely on the granted window, so the node is not marked `Lost`
     /// before the window ends.
     #[n(11)]
-    AgentBack(#[n(0)] NodeId),
+    AgentReconnected(#[n(0)] NodeId),
     /// The node is about to shut down deliberately. Nothing new is placed on it, and its attempts
     /// are stopped so that they restart elsewhere.
     #[n(15)]
@@ -215,7 +215,7 @@ pub struct Inventory {
     /// The sequence number of the last requested health check that the agent has completed.
     #[n(7)]
     #[cbor(default)]
-    pub completed_health_check: u32,
+    pub completed_health_check_number: u32,
     /// How far the pool's setup script has run since this boot; `None` if the agent has received no
     /// script.
     #[n(8)]

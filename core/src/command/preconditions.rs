@@ -75,11 +75,11 @@ impl Preconditions {
         Preconditions { required_actor, required_level: feature::INITIAL, is_new_work: false }
     }
 
-    const fn since_level(self, level: FeatureLevel) -> Preconditions {
+    const fn with_required_level(self, level: FeatureLevel) -> Preconditions {
         Preconditions { required_level: level, ..self }
     }
 
-    const fn adding_work(self) -> Preconditions {
+    const fn marked_as_new_work(self) -> Preconditions {
         Preconditions { is_new_work: true, ..self }
     }
 }
@@ -95,57 +95,59 @@ pub fn required_level(command: &Command) -> FeatureLevel {
 pub fn preconditions(command: &Command) -> Preconditions {
     match command {
         Command::Sharing(SharingCommand::MarkIdle(..) | SharingCommand::StopIdle(_)) => {
-            BY_LEADER.since_level(feature::SHARING)
+            BY_LEADER.with_required_level(feature::SHARING)
         }
-        Command::Sharing(_) => BY_OPERATOR.since_level(feature::SHARING),
+        Command::Sharing(_) => BY_OPERATOR.with_required_level(feature::SHARING),
         Command::Plan(plan) if plan.policy_decisions.is_some() => {
-            BY_LEADER.adding_work().since_level(feature::SHARING)
+            BY_LEADER.marked_as_new_work().with_required_level(feature::SHARING)
         }
         Command::Plan(plan) if plan.node_additions.is_some() => {
-            BY_LEADER.adding_work().since_level(feature::RECOVERY)
+            BY_LEADER.marked_as_new_work().with_required_level(feature::RECOVERY)
         }
-        Command::Plan(_) => BY_LEADER.adding_work(),
+        Command::Plan(_) => BY_LEADER.marked_as_new_work(),
         Command::Report(report) => {
             let levels = report.reports.iter().map(Report::required_feature_level);
             Preconditions::issued_by(RequiredActor::Agent(report.node))
-                .since_level(levels.max().unwrap_or(feature::INITIAL))
+                .with_required_level(levels.max().unwrap_or(feature::INITIAL))
         }
         Command::Cluster(command) => cluster_preconditions(command),
         Command::Access(command) => access_preconditions(command),
         Command::Config(command) => config_preconditions(command),
         Command::Node(command) => node_preconditions(command),
         Command::Job(command) => job_preconditions(command),
-        Command::Portal(PortalCommand::SetSso(..)) => BY_ADMIN.since_level(feature::PORTAL),
-        Command::Portal(PortalCommand::LinkSubject(..)) => BY_ADMIN.since_level(feature::BUDGETS),
+        Command::Portal(PortalCommand::SetSso(..)) => BY_ADMIN.with_required_level(feature::PORTAL),
+        Command::Portal(PortalCommand::LinkSubject(..)) => {
+            BY_ADMIN.with_required_level(feature::BUDGETS)
+        }
         Command::Portal(PortalCommand::SignIn(sign_in)) if sign_in.link_token.is_some() => {
             Preconditions::issued_by(RequiredActor::Service(ServiceKind::Portal))
-                .since_level(feature::BUDGETS)
+                .with_required_level(feature::BUDGETS)
         }
         Command::Portal(_) => Preconditions::issued_by(RequiredActor::Service(ServiceKind::Portal))
-            .since_level(feature::PORTAL),
+            .with_required_level(feature::PORTAL),
         Command::Provision(ProvisionCommand::AddService { kind: ServiceKind::Portal, .. }) => {
-            BY_ADMIN.adding_work().since_level(feature::PORTAL)
+            BY_ADMIN.marked_as_new_work().with_required_level(feature::PORTAL)
         }
         Command::Provision(command) if needs_budgets_level(command) => {
-            provision_preconditions(command).since_level(feature::BUDGETS)
+            provision_preconditions(command).with_required_level(feature::BUDGETS)
         }
         Command::Provision(
-            command @ ProvisionCommand::Configure { new_pool_settings, settings, .. },
+            command @ ProvisionCommand::ConfigurePool { new_pool_settings, settings, .. },
         ) if settings.fallback_capacity_type.is_some()
             || settings.shapes.iter().any(|shape| shape.fallback_price_micros.is_some())
             || new_pool_settings.as_ref().is_some_and(|pool| pool.networks.is_some()) =>
         {
-            provision_preconditions(command).since_level(feature::PORTAL)
+            provision_preconditions(command).with_required_level(feature::PORTAL)
         }
         Command::Provision(command) => {
-            provision_preconditions(command).since_level(feature::PROVISIONING)
+            provision_preconditions(command).with_required_level(feature::PROVISIONING)
         }
     }
 }
 
 /// Whether a command, or a field that it sets, was introduced with the feature level `BUDGETS`.
 fn needs_budgets_level(command: &ProvisionCommand) -> bool {
-    if let ProvisionCommand::Configure { settings, should_remeasure, .. } = command {
+    if let ProvisionCommand::ConfigurePool { settings, should_remeasure, .. } = command {
         return should_remeasure.is_some() || settings.unsaved_data_timeout_ms.is_some();
     }
     if let ProvisionCommand::Order(order) = command {
@@ -163,25 +165,27 @@ fn needs_budgets_level(command: &ProvisionCommand) -> bool {
 
 fn provision_preconditions(command: &ProvisionCommand) -> Preconditions {
     match command {
-        ProvisionCommand::AddService { .. } => BY_ADMIN.adding_work(),
+        ProvisionCommand::AddService { .. } => BY_ADMIN.marked_as_new_work(),
         ProvisionCommand::RemoveService(_) => BY_ADMIN,
-        ProvisionCommand::Configure { new_pool_settings: Some(_), .. } => BY_OPERATOR.adding_work(),
+        ProvisionCommand::ConfigurePool { new_pool_settings: Some(_), .. } => {
+            BY_OPERATOR.marked_as_new_work()
+        }
         // Not new work: scaling in must be possible even if a coordinator's disk is nearly full.
-        ProvisionCommand::Configure { new_pool_settings: None, .. } => BY_OPERATOR,
+        ProvisionCommand::ConfigurePool { new_pool_settings: None, .. } => BY_OPERATOR,
         ProvisionCommand::ConfirmDeleted(_)
         | ProvisionCommand::DeleteUnknownVm(..)
         | ProvisionCommand::SetBudget(..) => BY_OPERATOR,
         ProvisionCommand::AcknowledgeAlert(..) => {
             Preconditions::issued_by(RequiredActor::Service(ServiceKind::Portal))
         }
-        ProvisionCommand::Order(_) => BY_LEADER.adding_work(),
+        ProvisionCommand::Order(_) => BY_LEADER.marked_as_new_work(),
         ProvisionCommand::SetInstance(..)
         | ProvisionCommand::CancelDrain(_)
         | ProvisionCommand::Reboot(..) => BY_LEADER,
         ProvisionCommand::Drain { .. } | ProvisionCommand::Delete { .. } => {
             Preconditions::issued_by(RequiredActor::LeaderOrOperator)
         }
-        ProvisionCommand::Observe(_) => {
+        ProvisionCommand::RecordObservations(_) => {
             Preconditions::issued_by(RequiredActor::Service(ServiceKind::Provider))
         }
     }
@@ -189,38 +193,38 @@ fn provision_preconditions(command: &ProvisionCommand) -> Preconditions {
 
 fn cluster_preconditions(command: &ClusterCommand) -> Preconditions {
     match command {
-        ClusterCommand::Initialize { .. } => BY_LEADER.adding_work(),
+        ClusterCommand::Initialize { .. } => BY_LEADER.marked_as_new_work(),
         // Levels are raised one at a time, because each step may migrate the state.
         ClusterCommand::RaiseFeatureLevel(raise) => {
             let previous_level = FeatureLevel(raise.level.0.saturating_sub(1));
-            BY_LEADER.since_level(previous_level)
+            BY_LEADER.with_required_level(previous_level)
         }
         ClusterCommand::LeaderStarted
         | ClusterCommand::Tick
         | ClusterCommand::Restored { .. }
         | ClusterCommand::SetVoters { .. }
-        | ClusterCommand::MemberLeft(_) => BY_LEADER,
-        ClusterCommand::RotateArbiters { .. } => BY_LEADER.since_level(feature::RECOVERY),
-        ClusterCommand::AddMember(_) | ClusterCommand::RemoveMember(_) => BY_ADMIN,
+        | ClusterCommand::CoordinatorLeft(_) => BY_LEADER,
+        ClusterCommand::RotateArbiters { .. } => BY_LEADER.with_required_level(feature::RECOVERY),
+        ClusterCommand::PromoteToVoter(_) | ClusterCommand::RemoveCoordinator(_) => BY_ADMIN,
     }
 }
 
 fn access_preconditions(command: &AccessCommand) -> Preconditions {
     match command {
-        AccessCommand::AddUser { .. } => BY_ADMIN.adding_work(),
+        AccessCommand::AddUser { .. } => BY_ADMIN.marked_as_new_work(),
         AccessCommand::SetUser { .. }
         | AccessCommand::DisableUser { .. }
-        | AccessCommand::Revoke { .. } => BY_ADMIN,
-        AccessCommand::RevokeUser(_) => BY_ADMIN.since_level(feature::USER_QUOTAS),
+        | AccessCommand::RevokeCertificate { .. } => BY_ADMIN,
+        AccessCommand::RevokeUser(_) => BY_ADMIN.with_required_level(feature::USER_QUOTAS),
         AccessCommand::AddToken { scope: TokenScope::Session { user, .. }, .. } => {
             Preconditions::issued_by(RequiredActor::UserOrPortal(*user))
-                .since_level(feature::PORTAL)
+                .with_required_level(feature::PORTAL)
         }
-        AccessCommand::AddToken { scope: TokenScope::Sso { .. }, .. } => {
-            BY_ADMIN.adding_work().since_level(feature::BUDGETS)
+        AccessCommand::AddToken { scope: TokenScope::SsoLink { .. }, .. } => {
+            BY_ADMIN.marked_as_new_work().with_required_level(feature::BUDGETS)
         }
         AccessCommand::AddToken { scope, .. } => {
-            Preconditions::issued_by(RequiredActor::for_token_creation(*scope)).adding_work()
+            Preconditions::issued_by(RequiredActor::for_token_creation(*scope)).marked_as_new_work()
         }
         AccessCommand::DropToken(token) => {
             Preconditions::issued_by(RequiredActor::TokenCreator(*token))
@@ -229,15 +233,15 @@ fn access_preconditions(command: &AccessCommand) -> Preconditions {
         AccessCommand::RedeemLogin { .. } | AccessCommand::JoinMember { .. } => BY_TOKEN_BEARER,
         AccessCommand::PutSecret { workspace, .. } => {
             Preconditions::issued_by(RequiredActor::WorkspaceRole(Role::Admin, *workspace))
-                .adding_work()
+                .marked_as_new_work()
         }
         AccessCommand::DropSecret { workspace, .. } => {
             Preconditions::issued_by(RequiredActor::WorkspaceRole(Role::Admin, *workspace))
         }
         AccessCommand::PutRegistryLogin { .. } => {
-            BY_OPERATOR.adding_work().since_level(feature::IMAGES)
+            BY_OPERATOR.marked_as_new_work().with_required_level(feature::IMAGES)
         }
-        AccessCommand::DropRegistryLogin(_) => BY_OPERATOR.since_level(feature::IMAGES),
+        AccessCommand::DropRegistryLogin(_) => BY_OPERATOR.with_required_level(feature::IMAGES),
     }
 }
 
@@ -245,49 +249,51 @@ impl RequiredActor {
     /// The actors that may create a token with this scope.
     pub(crate) fn for_token_creation(scope: TokenScope) -> RequiredActor {
         match scope {
-            TokenScope::Join(_) | TokenScope::Renew(_) => {
+            TokenScope::JoinPool(_) | TokenScope::RenewNodeCertificate(_) => {
                 RequiredActor::ClusterRole(Role::Operator)
             }
             TokenScope::Login(_)
             | TokenScope::Session { .. }
-            | TokenScope::Sso { .. }
-            | TokenScope::Member => RequiredActor::ClusterRole(Role::Admin),
+            | TokenScope::SsoLink { .. }
+            | TokenScope::JoinAsCoordinator => RequiredActor::ClusterRole(Role::Admin),
         }
     }
 }
 
 fn config_preconditions(command: &ConfigCommand) -> Preconditions {
     match command {
-        ConfigCommand::AddWorkspace(_) => BY_ADMIN.adding_work(),
-        ConfigCommand::RemoveWorkspace(_) | ConfigCommand::SetSetting(..) => BY_ADMIN,
+        ConfigCommand::AddWorkspace(_) => BY_ADMIN.marked_as_new_work(),
+        ConfigCommand::RemoveWorkspace(_) | ConfigCommand::SetClusterSetting(..) => BY_ADMIN,
         // Needs an admin, because the setup script runs as root on nodes whose agents run as root.
-        ConfigCommand::SetSetup(_, Some(_)) => BY_ADMIN.adding_work(),
-        ConfigCommand::SetSetup(_, None) => BY_ADMIN,
+        ConfigCommand::SetPoolSetup(_, Some(_)) => BY_ADMIN.marked_as_new_work(),
+        ConfigCommand::SetPoolSetup(_, None) => BY_ADMIN,
         ConfigCommand::AddPool(_, config) => {
-            BY_OPERATOR.adding_work().since_level(required_level_of_pool(config))
+            BY_OPERATOR.marked_as_new_work().with_required_level(required_level_of_pool(config))
         }
         ConfigCommand::SetPool(_, config) => {
-            BY_OPERATOR.since_level(required_level_of_pool(config))
+            BY_OPERATOR.with_required_level(required_level_of_pool(config))
         }
         // A volume can expose any path of a node, so a workspace role is not enough.
         ConfigCommand::AddVolume { definition, .. } | ConfigCommand::SetVolume(_, definition) => {
-            BY_OPERATOR.adding_work().since_level(required_level_of_volume(definition))
+            BY_OPERATOR
+                .marked_as_new_work()
+                .with_required_level(required_level_of_volume(definition))
         }
         ConfigCommand::AddQueue(_, config) if config.policy.is_some() => {
-            BY_OPERATOR.adding_work().since_level(feature::SHARING)
+            BY_OPERATOR.marked_as_new_work().with_required_level(feature::SHARING)
         }
         ConfigCommand::SetQueue(_, config) if config.policy.is_some() => {
-            BY_OPERATOR.since_level(feature::SHARING)
+            BY_OPERATOR.with_required_level(feature::SHARING)
         }
         ConfigCommand::AddQueue(_, config) if config.capacity_order.is_some() => {
-            BY_OPERATOR.adding_work().since_level(feature::PROVISIONING)
+            BY_OPERATOR.marked_as_new_work().with_required_level(feature::PROVISIONING)
         }
         ConfigCommand::SetQueue(_, config) if config.capacity_order.is_some() => {
-            BY_OPERATOR.since_level(feature::PROVISIONING)
+            BY_OPERATOR.with_required_level(feature::PROVISIONING)
         }
-        ConfigCommand::AddQueue(..) => BY_OPERATOR.adding_work(),
+        ConfigCommand::AddQueue(..) => BY_OPERATOR.marked_as_new_work(),
         ConfigCommand::SetQuota(_, Some(quota)) if quota.job_bytes.is_some() => {
-            BY_OPERATOR.since_level(feature::USER_QUOTAS)
+            BY_OPERATOR.with_required_level(feature::USER_QUOTAS)
         }
         ConfigCommand::SetQuota(..)
         | ConfigCommand::RemovePool(_)
@@ -334,30 +340,29 @@ fn required_level_of_pool(config: &PoolConfig) -> FeatureLevel {
 
 fn node_preconditions(command: &NodeCommand) -> Preconditions {
     match command {
-        NodeCommand::Join { inventory, .. } => {
-            BY_TOKEN_BEARER.adding_work().since_level(required_level_of_inventory(inventory))
-        }
+        NodeCommand::Join { inventory, .. } => BY_TOKEN_BEARER
+            .marked_as_new_work()
+            .with_required_level(required_level_of_inventory(inventory)),
         NodeCommand::UpdateInventory { node, inventory } => {
             Preconditions::issued_by(RequiredActor::Agent(*node))
-                .since_level(required_level_of_inventory(inventory))
+                .with_required_level(required_level_of_inventory(inventory))
         }
-        NodeCommand::Maintenance { node, .. } | NodeCommand::AgentBack(node) => {
+        NodeCommand::SetMaintenance { node, .. } | NodeCommand::AgentReconnected(node) => {
             Preconditions::issued_by(RequiredActor::AgentOrOperator(*node))
         }
         NodeCommand::ShuttingDown { node, .. } => {
             Preconditions::issued_by(RequiredActor::AgentOrOperator(*node))
-                .since_level(feature::NODE_FAULTS)
+                .with_required_level(feature::NODE_FAULTS)
         }
         NodeCommand::SetNotice { node, .. } => {
             Preconditions::issued_by(RequiredActor::AgentOrOperator(*node))
-                .since_level(feature::RECOVERY)
+                .with_required_level(feature::RECOVERY)
         }
-        NodeCommand::PinImage { node, .. } => {
-            Preconditions::issued_by(RequiredActor::Agent(*node)).since_level(feature::IMAGES)
-        }
-        NodeCommand::Suspect { .. }
+        NodeCommand::PinImage { node, .. } => Preconditions::issued_by(RequiredActor::Agent(*node))
+            .with_required_level(feature::IMAGES),
+        NodeCommand::MarkSuspect { .. }
         | NodeCommand::Lost(_)
-        | NodeCommand::ReachableAgain { .. }
+        | NodeCommand::MarkReachable { .. }
         | NodeCommand::LiftLeasePromises(_) => BY_LEADER,
         NodeCommand::Drain { .. }
         | NodeCommand::Undrain(_)
@@ -385,16 +390,16 @@ fn job_preconditions(command: &JobCommand) -> Preconditions {
         JobCommand::Submit(submission) => {
             let required_actor = RequiredActor::WorkspaceRole(Role::User, submission.workspace);
             Preconditions::issued_by(required_actor)
-                .adding_work()
-                .since_level(required_level_of_job(&submission.compiled))
+                .marked_as_new_work()
+                .with_required_level(required_level_of_job(&submission.compiled))
         }
         JobCommand::Replace { job, replacement, .. } => {
             Preconditions::issued_by(RequiredActor::OwnerOrOperator(*job))
-                .adding_work()
-                .since_level(required_level_of_job(&replacement.compiled))
+                .marked_as_new_work()
+                .with_required_level(required_level_of_job(&replacement.compiled))
         }
         JobCommand::Requeue { job, .. } | JobCommand::Resume(job) => {
-            Preconditions::issued_by(RequiredActor::OwnerOrOperator(*job)).adding_work()
+            Preconditions::issued_by(RequiredActor::OwnerOrOperator(*job)).marked_as_new_work()
         }
         JobCommand::Adjust { job, .. }
         | JobCommand::Cancel { job, .. }
@@ -405,12 +410,12 @@ fn job_preconditions(command: &JobCommand) -> Preconditions {
         }
         JobCommand::AdvanceSearch { trial_parameters, .. } => Preconditions {
             is_new_work: !trial_parameters.is_empty(),
-            ..BY_LEADER.since_level(feature::SEARCH)
+            ..BY_LEADER.with_required_level(feature::SEARCH)
         },
         JobCommand::Remove(job) => Preconditions::issued_by(RequiredActor::OwnerOrOperator(*job))
-            .since_level(feature::POOL_VOLUMES),
+            .with_required_level(feature::POOL_VOLUMES),
         JobCommand::Interact { job, .. } => {
-            Preconditions::issued_by(RequiredActor::OwnerOrAdmin(*job)).adding_work()
+            Preconditions::issued_by(RequiredActor::OwnerOrAdmin(*job)).marked_as_new_work()
         }
     }
 }

@@ -37,32 +37,32 @@ pub enum Reply {
     },
     /// The number of tasks that the command affected.
     #[n(4)]
-    Tasks(#[n(0)] u32),
+    AffectedTaskCount(#[n(0)] u32),
     /// The outcome of a plan.
     #[n(5)]
-    Planned {
+    PlanApplied {
         /// For each placement, its allocation or the reason why it was skipped.
         #[n(0)]
         placements: Vec<Result<AllocationId, Rejection>>,
     },
     /// All reports of the node up to this sequence number are applied.
     #[n(6)]
-    Reported(#[n(0)] Sequence),
+    ReportsApplied(#[n(0)] Sequence),
     /// The number of timers that fired.
     #[n(7)]
     TimersFired(#[n(0)] u32),
     /// The cluster's new incarnation.
     #[n(8)]
-    Incarnation(#[n(0)] Incarnation),
+    NewIncarnation(#[n(0)] Incarnation),
     /// The user whose login token was redeemed.
     #[n(9)]
-    Login(#[n(0)] PrincipalId),
+    LoggedIn(#[n(0)] PrincipalId),
     /// The id of a coordinator that joined.
     #[n(10)]
-    Member(#[n(0)] MemberId),
+    CoordinatorJoined(#[n(0)] MemberId),
     /// A session token was redeemed.
     #[n(11)]
-    Session {
+    SessionRedeemed {
         /// The user.
         #[n(0)]
         user: PrincipalId,

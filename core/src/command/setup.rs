@@ -4,7 +4,7 @@
 use crate::detail::{self, Detail};
 use crate::encoding::chained_hash;
 use crate::limits::{
-    SETUP_BYTES_MAX, SETUP_TIMEOUT_MS_MAX, SETUP_TIMEOUT_MS_MIN, SETUP_VARIABLE_BYTES_MAX,
+    SETUP_SCRIPT_BYTES_MAX, SETUP_TIMEOUT_MS_MAX, SETUP_TIMEOUT_MS_MIN, SETUP_VARIABLE_BYTES_MAX,
     SETUP_VARIABLES_MAX,
 };
 use minicbor::{Decode, Encode};
@@ -100,8 +100,8 @@ impl Setup {
     /// The name of the invalid field, and its problem.
     pub fn check(&self) -> Result<(), (&'static str, Detail)> {
         let script = &self.script;
-        if script.len() > SETUP_BYTES_MAX {
-            let problem = detail::too_long(script.len(), SETUP_BYTES_MAX);
+        if script.len() > SETUP_SCRIPT_BYTES_MAX {
+            let problem = detail::too_long(script.len(), SETUP_SCRIPT_BYTES_MAX);
             return Err(("setup.command", problem));
         }
         if script.trim().is_empty() || script.contains('\0') {
@@ -170,13 +170,13 @@ mod tests {
     fn validation_enforces_each_limit() {
         let variable_named = |name: &str| vec![(name.to_string(), "x".to_string())];
         assert_eq!(invalid_field(|_| ()), None);
-        assert_eq!(invalid_field(|setup| setup.script = "x".repeat(SETUP_BYTES_MAX)), None);
+        assert_eq!(invalid_field(|setup| setup.script = "x".repeat(SETUP_SCRIPT_BYTES_MAX)), None);
         assert_eq!(invalid_field(|setup| setup.timeout_ms = SETUP_TIMEOUT_MS_MAX), None);
         assert_eq!(invalid_field(|setup| setup.variables = variable_named("_A1")), None);
         let command_field = Some("setup.command");
         let timeout_field = Some("setup.timeout_ms");
         assert_eq!(
-            invalid_field(|setup| setup.script = "x".repeat(SETUP_BYTES_MAX + 1)),
+            invalid_field(|setup| setup.script = "x".repeat(SETUP_SCRIPT_BYTES_MAX + 1)),
             command_field
         );
         assert_eq!(invalid_field(|setup| setup.script = " \n".into()), command_field);

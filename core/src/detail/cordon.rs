@@ -10,27 +10,28 @@ use yard_common::id::JobId;
 /// The fixed text of a key: before, between and after its two values.
 type KeyFormat = [&'static str; 3];
 
-const JOBS_FAILED: KeyFormat = ["attempts of jobs ", " failed here, at last: ", ""];
-const JOBS_FAILED_ONLY_HERE: KeyFormat =
+const JOBS_FAILED_FORMAT: KeyFormat = ["attempts of jobs ", " failed here, at last: ", ""];
+const JOBS_FAILED_ONLY_HERE_FORMAT: KeyFormat =
     ["attempts of jobs ", " failed here and succeeded elsewhere, at last: ", ""];
-const LOST_REPEATEDLY: KeyFormat = ["lost ", " times within ", " minutes, with what ran here"];
-const CLONED_IDENTITY: KeyFormat =
+const LOST_REPEATEDLY_FORMAT: KeyFormat =
+    ["lost ", " times within ", " minutes, with what ran here"];
+const CLONED_IDENTITY_FORMAT: KeyFormat =
     ["two machines take turns as this node, one is a copy of the other: ", " and ", ""];
 
 /// The message for a stored key. A key of an unknown format is shown unchanged.
 pub(crate) fn message(key: &str) -> String {
-    if let Some((jobs, cause)) = decode(JOBS_FAILED, key) {
+    if let Some((jobs, cause)) = decode(JOBS_FAILED_FORMAT, key) {
         let cause = with_signal_name(cause);
         format!("attempts of jobs {jobs} failed on this node; last cause: {cause}")
-    } else if let Some((jobs, cause)) = decode(JOBS_FAILED_ONLY_HERE, key) {
+    } else if let Some((jobs, cause)) = decode(JOBS_FAILED_ONLY_HERE_FORMAT, key) {
         let cause = with_signal_name(cause);
         format!(
             "attempts of jobs {jobs} failed on this node and succeeded elsewhere; last cause: \
              {cause}"
         )
-    } else if let Some((count, minutes)) = decode(LOST_REPEATEDLY, key) {
+    } else if let Some((count, minutes)) = decode(LOST_REPEATEDLY_FORMAT, key) {
         format!("lost {count} times within {minutes} minutes while running jobs")
-    } else if let Some((first_address, second_address)) = decode(CLONED_IDENTITY, key) {
+    } else if let Some((first_address, second_address)) = decode(CLONED_IDENTITY_FORMAT, key) {
         format!(
             "two machines use this node's identity, one is a copy of the other: {first_address} \
              and {second_address}"
@@ -51,22 +52,22 @@ fn with_signal_name(cause: &str) -> String {
 
 /// The key for attempts of several jobs that failed through the node's fault.
 pub(crate) fn jobs_failed_key(jobs: &[JobId], last_cause: ExitCause) -> String {
-    encode(JOBS_FAILED, &job_list(jobs), &cause_key(last_cause))
+    encode(JOBS_FAILED_FORMAT, &job_list(jobs), &cause_key(last_cause))
 }
 
 /// The key for attempts of several jobs that failed on the node, and succeeded on others.
 pub(crate) fn jobs_failed_only_here_key(jobs: &[JobId], last_cause: ExitCause) -> String {
-    encode(JOBS_FAILED_ONLY_HERE, &job_list(jobs), &cause_key(last_cause))
+    encode(JOBS_FAILED_ONLY_HERE_FORMAT, &job_list(jobs), &cause_key(last_cause))
 }
 
 /// The key for a node that was lost repeatedly while it ran jobs.
 pub(crate) fn lost_repeatedly_key(count: usize, minutes: u64) -> String {
-    encode(LOST_REPEATEDLY, &count.to_string(), &minutes.to_string())
+    encode(LOST_REPEATEDLY_FORMAT, &count.to_string(), &minutes.to_string())
 }
 
 /// The key for two machines that share one node identity.
 pub(crate) fn cloned_identity_key(first_address: &str, second_address: &str) -> String {
-    encode(CLONED_IDENTITY, first_address, second_address)
+    encode(CLONED_IDENTITY_FORMAT, first_address, second_address)
 }
 
 fn encode([prefix, separator, suffix]: KeyFormat, first: &str, second: &str) -> String {

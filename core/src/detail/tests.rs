@@ -94,7 +94,7 @@ fn rejections_are_encoded_as_released() {
 #[test]
 fn rewording_does_not_change_the_hash() {
     let hashes_of = |rejection: &Rejection| {
-        let plan_reply = Reply::Planned { placements: vec![Err(rejection.clone())] };
+        let plan_reply = Reply::PlanApplied { placements: vec![Err(rejection.clone())] };
         (chained_hash(0, rejection), chained_hash(0, &plan_reply))
     };
     for (rejection, _) in sample_rejections() {
@@ -165,7 +165,7 @@ fn released_keys_are_unchanged() {
 }
 
 #[test]
-fn image_keys_are_unchanged() {
+fn keys_of_image_reference_errors_are_unchanged() {
     for line in include_str!("released_image_keys.txt").lines() {
         let (reference, key) = line.split_once('|').unwrap();
         assert_eq!(reference.parse::<Reference>().unwrap_err().key, key);

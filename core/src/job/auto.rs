@@ -211,7 +211,7 @@ mod tests {
         Amounts { cpu_milli: cpus * 1_000, memory_bytes: memory_gib * GIB, disk_bytes: 0 }
     }
 
-    fn size(gpu_count: u32, model: &str, cpus: u64, memory_gib: u64) -> NodeSize {
+    fn node_size(gpu_count: u32, model: &str, cpus: u64, memory_gib: u64) -> NodeSize {
         let gpu = GpuDevice {
             uuid: String::new(),
             model: model.into(),
@@ -245,7 +245,7 @@ mod tests {
 
     #[test]
     fn auto_is_proportional_to_gpus_and_leaves_headroom() {
-        let sizes = [size(8, "h100", 96, 960)];
+        let sizes = [node_size(8, "h100", 96, 960)];
         let amounts_for = |gpus| auto_group(gpus).auto_amounts(&sizes);
         assert_eq!(amounts_for(GpuCount::Whole(2)), amounts(22, 225));
         // A one-CPU job fits next to a job that takes every GPU.
@@ -253,16 +253,16 @@ mod tests {
         let half_gpu_amounts = Amounts { memory_bytes: 56 * GIB + GIB / 4, ..amounts(5, 0) };
         assert_eq!(amounts_for(GpuCount::Part(5_000)), half_gpu_amounts);
         // Less than one CPU is not rounded.
-        let few_cpus = [size(8, "t4", 4, 64)];
+        let few_cpus = [node_size(8, "t4", 4, 64)];
         assert_eq!(auto_group(GpuCount::Whole(1)).auto_amounts(&few_cpus).cpu_milli, 468);
     }
 
     #[test]
     fn nodes_that_cannot_run_the_group_are_ignored() {
-        let cpu_only = size(0, "", 4, 8);
-        let workstation = size(1, "h100", 8, 64);
-        let h100_server = size(8, "h100", 192, 2_048);
-        let a100_server = size(8, "a100", 96, 1_024);
+        let cpu_only = node_size(0, "", 4, 8);
+        let workstation = node_size(1, "h100", 8, 64);
+        let h100_server = node_size(8, "h100", 192, 2_048);
+        let a100_server = node_size(8, "a100", 96, 1_024);
         let sizes = [cpu_only, workstation, a100_server, h100_server];
         assert_eq!(auto_group(GpuCount::Whole(8)).auto_amounts(&sizes), amounts(90, 960));
         let mut h100_only = auto_group(GpuCount::Whole(4));
@@ -280,7 +280,7 @@ mod tests {
 
     #[test]
     fn auto_without_gpus_is_one_cpu_per_rank() {
-        let sizes = [size(8, "h100", 96, 1_024)];
+        let sizes = [node_size(8, "h100", 96, 1_024)];
         assert_eq!(auto_group(GpuCount::None).auto_amounts(&sizes), amounts(2, 20));
         assert_eq!(auto_group(GpuCount::None).auto_amounts(&[]).cpu_milli, 2_000);
     }
@@ -291,7 +291,7 @@ mod tests {
         for memory_gib in [64, 63, 65] {
             NodeSize::add_node(&mut sizes, &amounts(8, memory_gib), &[]);
         }
-        assert_eq!(sizes, [size(0, "", 8, 63)]);
+        assert_eq!(sizes, [node_size(0, "", 8, 63)]);
     }
 
     #[test]

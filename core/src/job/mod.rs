@@ -62,7 +62,7 @@ pub struct CompiledJob {
     pub prepare_timeout_ms: u64,
     /// What happens to the ranks when a node becomes unreachable.
     #[n(11)]
-    pub isolation: Isolation,
+    pub isolation: IsolationPolicy,
     /// Which ranks' exits decide the outcome of an attempt.
     #[n(12)]
     pub success_rule: SuccessRule,
@@ -222,7 +222,7 @@ impl CompiledJob {
     /// The coordinator memory of all trials of a search, in bytes; 0 for other jobs. It counts
     /// toward the owner's quota.
     #[must_use]
-    pub fn trial_bytes(&self) -> u64 {
+    pub fn search_memory_bytes(&self) -> u64 {
         self.search.as_ref().map_or(0, |search| search.memory_bytes)
     }
 
@@ -447,7 +447,7 @@ pub struct NodeSelector {
 
 /// What happens when a node of an attempt becomes unreachable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Isolation {
+pub struct IsolationPolicy {
     /// The isolation class.
     #[n(0)]
     pub class: IsolationClass,

@@ -60,7 +60,7 @@ impl CompiledJob {
     /// How long an attempt that reaches its time limit occupies its nodes, in milliseconds; `None`
     /// for a job without a time limit.
     #[must_use]
-    pub fn occupancy_ms(&self) -> Option<u64> {
+    pub fn occupancy_ms_max(&self) -> Option<u64> {
         let has_data_to_stage = self.locality.is_some();
         let staging_ms = if has_data_to_stage { TRANSFER_ALLOWANCE_MS } else { 0 };
         Some(self.time_limit_ms?.saturating_add(staging_ms).saturating_add(self.stop_duration_ms()))

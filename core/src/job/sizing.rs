@@ -15,7 +15,7 @@ pub struct Sizing {
     pub group_index: u8,
     /// The number of nodes in that group that run nothing until another node is lost.
     #[n(1)]
-    pub spares: u32,
+    pub spare_count: u32,
     /// The job file's `regrow_after`, in milliseconds. It has two uses: the gang waits this long
     /// for a replacement node before it continues with fewer nodes, and an attempt runs this long
     /// before it may be stopped to grow.
@@ -32,9 +32,9 @@ impl CompiledJob {
 
     /// The number of spare nodes in a group.
     #[must_use]
-    pub fn spares_of(&self, group_index: usize) -> u32 {
+    pub fn spare_count_of(&self, group_index: usize) -> u32 {
         let sizing = self.sizing();
-        if usize::from(sizing.group_index) == group_index { sizing.spares } else { 0 }
+        if usize::from(sizing.group_index) == group_index { sizing.spare_count } else { 0 }
     }
 
     /// The minimum and maximum number of a group's nodes that run ranks, that is, without the
@@ -44,7 +44,7 @@ impl CompiledJob {
     /// If there is no such group.
     #[must_use]
     pub fn running_node_range(&self, group_index: usize) -> RangeInclusive<u32> {
-        let spares = self.spares_of(group_index);
+        let spares = self.spare_count_of(group_index);
         let group = &self.shape.groups[group_index];
         group.nodes_min.saturating_sub(spares)..=group.nodes_max.saturating_sub(spares)
     }
@@ -52,6 +52,6 @@ impl CompiledJob {
     /// The minimum number of nodes that run ranks, over all groups.
     #[must_use]
     pub fn running_nodes_min(&self) -> u32 {
-        self.shape.nodes_min().saturating_sub(self.sizing().spares)
+        self.shape.nodes_min().saturating_sub(self.sizing().spare_count)
     }
 }

@@ -202,7 +202,7 @@ fn compile_checkpoint_settings(checkpoint: &policy::Checkpoint) -> CheckpointSet
         previous_checkpoint: None,
         reporting_node: None,
         has_task_directories: false,
-        should_check_sharing: false,
+        should_check_dir_is_shared: false,
         is_after_restore: false,
     }
 }
@@ -218,7 +218,7 @@ fn compile_log_settings(spec: &JobSpec) -> LogSettings {
         rank_bytes_max: logs.max_per_rank.0,
         retention_ms: logs.keep.ms(),
         export_dir: logs.dir.as_ref().map(|dir| dir.as_str().into()),
-        exports_per_task: spec.is_array(),
+        has_export_dir_per_task: spec.is_array(),
     }
 }
 
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_launcher_compiles_only_if_this_version_has_it() {
+    fn a_job_compiles_only_if_this_version_has_its_launcher() {
         for launch in Launch::ALL.iter().copied() {
             let result = compile_yaml(&format!("command: a\nlaunch: {launch}"), 0);
             let is_supported = LAUNCHERS.iter().any(|launcher| launcher.launch == launch);

@@ -56,7 +56,7 @@ pub struct InputSpec {
     pub path: Box<str>,
     /// Whether the node copies the input to its own disk.
     #[n(2)]
-    pub is_cached: bool,
+    pub should_cache: bool,
     /// Whether the job runs even if the input is missing.
     #[n(3)]
     pub is_optional: bool,
@@ -192,7 +192,7 @@ pub(super) fn compile_inputs(spec: &JobSpec) -> Vec<InputSpec> {
     let inputs = spec.inputs.iter().map(|(id, input)| InputSpec {
         id: id.as_str().into(),
         path: input.path.as_str().into(),
-        is_cached: input.cache,
+        should_cache: input.cache,
         is_optional: input.optional,
         producer_job: input.job.as_ref().and_then(|producer| producer.id()),
     });

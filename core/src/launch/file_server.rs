@@ -16,7 +16,7 @@ use yard_common::spec::volume::Volume;
 /// The name of the mount option whose value is the volume's export name.
 pub(super) const EXPORT_OPTION: &str = "export";
 /// The NFS port to use if the server reports none, for example because its agent is down.
-const DEFAULT_PORT: &str = "7102";
+const DEFAULT_NFS_PORT: &str = "7102";
 /// The start of the definition of every volume of the kind `node`.
 const DEFINITION_PREFIX: &str = r#"{"kind":"node","#;
 
@@ -105,7 +105,7 @@ pub fn resolve_mount_on_node(state: &State, volume: MountSpec, node: NodeId) -> 
     let serve_capability = server_node.and_then(|server| server.inventory.capability(SERVE));
     // The server reports its NFS port as the details of that capability.
     let port = serve_capability.map_or("", |capability| &capability.details);
-    let port = if port.is_empty() { DEFAULT_PORT } else { port };
+    let port = if port.is_empty() { DEFAULT_NFS_PORT } else { port };
     MountSpec {
         kind: "nfs".into(),
         source: format!("{address}:/{export}").into(),

@@ -17,7 +17,7 @@ impl Finding {
     /// A request for a node's prepare log returns the findings file instead if it names this local
     /// rank. An older agent ignores the rank, and answers with the prepare log, which has no
     /// findings.
-    pub const LOG_LOCAL_RANK: u32 = 1;
+    pub const FINDINGS_FILE_LOCAL_RANK: u32 = 1;
 
     /// A checkpoint signal is withheld: no process handles it, so it would terminate all of them.
     pub const UNHANDLED_SIGNAL: Finding = Finding {
@@ -26,7 +26,7 @@ impl Finding {
     };
 
     /// The node has seen no connection between the nodes of the job.
-    pub const UNCONNECTED: Finding = Finding {
+    pub const NODES_NOT_CONNECTED: Finding = Finding {
         raised_prefix: "this node has seen no connection between the job's nodes",
         cleared_prefix: "the job's nodes have connected",
     };
@@ -49,7 +49,7 @@ mod tests {
 
     #[test]
     fn the_last_line_of_a_finding_decides_whether_it_is_active() {
-        let finding @ Finding { raised_prefix, cleared_prefix } = Finding::UNCONNECTED;
+        let finding @ Finding { raised_prefix, cleared_prefix } = Finding::NODES_NOT_CONNECTED;
         assert_eq!(
             finding.active_line_in(&format!("a\n{raised_prefix}\nb\n")),
             Some(raised_prefix)

@@ -14,10 +14,10 @@ pub struct MetricSources {
     pub patterns: Vec<String>,
     /// A JSON Lines file. The path may contain variables.
     #[n(2)]
-    pub file: Option<String>,
+    pub jsonl_file: Option<String>,
     /// A directory of TensorBoard event files. The path may contain variables.
     #[n(3)]
-    pub tensorboard: Option<String>,
+    pub tensorboard_dir: Option<String>,
     /// The rank that writes these logs and files.
     #[n(4)]
     pub rank: u32,
@@ -28,8 +28,8 @@ impl From<&metrics::Metrics> for MetricSources {
         MetricSources {
             has_huggingface_logs: spec.format == Some(LogFormat::HuggingFace),
             patterns: spec.patterns.iter().map(|pattern| pattern.as_str().into()).collect(),
-            file: spec.file.as_ref().map(|path| path.as_str().into()),
-            tensorboard: spec.tensorboard.as_ref().map(|path| path.as_str().into()),
+            jsonl_file: spec.file.as_ref().map(|path| path.as_str().into()),
+            tensorboard_dir: spec.tensorboard.as_ref().map(|path| path.as_str().into()),
             rank: spec.rank.get(),
         }
     }

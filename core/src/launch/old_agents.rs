@@ -12,7 +12,7 @@ use yard_common::spec::JobSpec;
 use yard_common::spec::run::{Command, Launch};
 
 /// Names, or prefixes of names, of the environment variables that the agents of 0.1.0 do not set.
-const NEWER_VARIABLES: [&str; 6] = [
+const VARIABLES_UNKNOWN_TO_OLD_AGENTS: [&str; 6] = [
     "YARD_MASTER_PORT",
     "YARD_ROLE_RANK",
     "YARD_RSH",
@@ -43,7 +43,7 @@ pub(crate) fn required_capabilities(spec: &JobSpec, level: FeatureLevel) -> Vec<
         (has_variable("VIRTUAL_ENV") || has_variable("CONDA_PREFIX")) && !has_variable("PATH");
     let needs_launch_spec = is_multi_node && spec.launch == Launch::Custom
         || activates_python
-        || NEWER_VARIABLES.into_iter().any(mentions)
+        || VARIABLES_UNKNOWN_TO_OLD_AGENTS.into_iter().any(mentions)
         || commands().any(|command| is_run_differently(spec, command));
     let has_checkpoints = spec.checkpoint.is_some();
     // Each rule has a condition, the feature level from which it applies, and a capability.

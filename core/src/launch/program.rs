@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn args_are_appended_to_a_single_line_and_are_positional_for_several() {
+    fn args_are_appended_to_one_line_commands_and_are_positional_in_multiline_ones() {
         let single_line = argv("command: |\n  echo one\nargs: [two]");
         assert_eq!(single_line, ["/bin/bash", "-c", "echo one \"$@\"", "yard", "two"]);
         let several_lines = argv("command: |\n  echo \"$1\"\n  date\nargs: [two]");

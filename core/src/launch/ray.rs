@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn every_node_gets_the_memory_of_the_job() {
+    fn head_and_workers_are_limited_to_the_jobs_memory() {
         const GB: u64 = 1_000_000_000;
         let half_proportion = "RAY_DEFAULT_OBJECT_STORE_MEMORY_PROPORTION: '0.5'";
         let capped_at_1_gb = "RAY_DEFAULT_OBJECT_STORE_MAX_MEMORY_BYTES: '1000000000'";

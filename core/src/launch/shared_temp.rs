@@ -55,7 +55,7 @@ mod tests {
     use yard_common::Amounts;
 
     #[test]
-    fn a_mention_sets_the_variable_and_a_list_placeholder_requires_it() {
+    fn any_use_sets_the_variable_but_only_argument_lists_require_a_shared_directory() {
         let nodes = [GangNode { group_index: 0, address: "a", rank_count: 1 }];
         let gang = Gang { shared_directory: Some("/share"), ..Gang::new(&nodes, 0, Amounts::ZERO) };
         for (yaml, is_set, is_required) in [

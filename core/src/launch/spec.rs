@@ -431,7 +431,7 @@ pub struct CheckpointSettings {
     /// several nodes, and all of them support the check.
     #[n(12)]
     #[cbor(default)]
-    pub should_check_sharing: bool,
+    pub should_check_dir_is_shared: bool,
     /// Whether the cluster was restored from a backup, and the task has published no checkpoint
     /// since. `dir` may then hold a newer checkpoint than `last_checkpoint`.
     #[n(13)]
@@ -453,7 +453,7 @@ pub struct LogSettings {
     pub export_dir: Option<Box<str>>,
     /// Whether the export has a directory per task, because the job is an array.
     #[n(3)]
-    pub exports_per_task: bool,
+    pub has_export_dir_per_task: bool,
 }
 
 /// How ranks see their GPUs.

@@ -21,9 +21,9 @@ pub(super) const TENSORFLOW: Launcher = Launcher {
 };
 
 /// The task types that lead the training. Scripts for Azure Batch AI count them as workers.
-const CHIEF_TYPES: [&str; 2] = ["chief", "master"];
+const CHIEF_TASK_TYPES: [&str; 2] = ["chief", "master"];
 /// All task types that train.
-const TRAINING_TYPES: [&str; 3] = ["chief", "master", "worker"];
+const TRAINING_TASK_TYPES: [&str; 3] = ["chief", "master", "worker"];
 /// The distance between the ports of ranks at one address. A small distance would collide with the
 /// ports of other jobs: consecutive allocations have consecutive ports, and often run on the same
 /// node.
@@ -89,7 +89,7 @@ fn build_wiring(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
         .with_optional_variable("TF_CONFIG", config.as_deref())
         // For scripts that were written for Azure Batch AI.
         .with_variable("AZ_BATCHAI_PS_HOSTS", &host_list(&["ps"]))
-        .with_variable("AZ_BATCHAI_WORKER_HOSTS", &host_list(&TRAINING_TYPES))
+        .with_variable("AZ_BATCHAI_WORKER_HOSTS", &host_list(&TRAINING_TASK_TYPES))
         .with_variable(
             "AZ_BATCHAI_TASK_INDEX",
             &batch_ai_task_index(&tasks, local_task_type, gang.node_index),
@@ -104,12 +104,12 @@ fn batch_ai_task_index(
     local_node_index: usize,
 ) -> String {
     let follows_chief = local_task_type == "worker"
-        && tasks.iter().any(|task| CHIEF_TYPES.contains(&task.task_type));
+        && tasks.iter().any(|task| CHIEF_TASK_TYPES.contains(&task.task_type));
     if !follows_chief {
         return "${YARD_ROLE_RANK}".into();
     }
     let earlier_tasks = tasks.iter().take_while(|task| task.node_index != local_node_index);
-    earlier_tasks.filter(|task| TRAINING_TYPES.contains(&task.task_type)).count().to_string()
+    earlier_tasks.filter(|task| TRAINING_TASK_TYPES.contains(&task.task_type)).count().to_string()
 }
 
 /// The text of `TF_CONFIG`. TensorFlow does not count an evaluator as part of the cluster.

@@ -43,12 +43,12 @@ pub struct ArbiterSets {
     /// The nodes in either set whose VMs are deleted, sorted; `None` instead of an empty list. They
     /// can never vouch again, so they count as having promised not to.
     #[n(3)]
-    pub deleted: Option<Vec<NodeId>>,
+    pub deleted_nodes: Option<Vec<NodeId>>,
 }
 
 impl ArbiterSets {
     /// The lists of arbiters that a node may be polling: one for each set that includes the node.
-    pub fn arbiters_of(&self, node: NodeId) -> impl Iterator<Item = Vec<NodeId>> {
+    pub fn arbiter_lists_of(&self, node: NodeId) -> impl Iterator<Item = Vec<NodeId>> {
         let sets = [&self.current, &self.previous].into_iter();
         sets.map(move |set| choose_arbiters(set, node)).filter(|arbiters| !arbiters.is_empty())
     }
@@ -57,16 +57,16 @@ impl ArbiterSets {
     pub(crate) fn followed_by(&self, next_set: Vec<NodeId>) -> ArbiterSets {
         let current = next_set.into();
         let previous = self.current.clone();
-        let sets = ArbiterSets { number: self.number + 1, current, previous, deleted: None };
-        let deleted = self.deleted.iter().flatten().copied();
+        let sets = ArbiterSets { number: self.number + 1, current, previous, deleted_nodes: None };
+        let deleted = self.deleted_nodes.iter().flatten().copied();
         let deleted: Vec<NodeId> = deleted.filter(|node| sets.includes(*node)).collect();
-        ArbiterSets { deleted: (!deleted.is_empty()).then_some(deleted), ..sets }
+        ArbiterSets { deleted_nodes: (!deleted.is_empty()).then_some(deleted), ..sets }
     }
 
     /// Records that the provider has confirmed the deletion of a node's VM.
     pub(crate) fn record_deletion(&mut self, node: NodeId) {
         if self.includes(node) {
-            let deleted = self.deleted.get_or_insert_default();
+            let deleted = self.deleted_nodes.get_or_insert_default();
             deleted.insert(deleted.partition_point(|other| *other < node), node);
         }
     }
@@ -81,8 +81,8 @@ impl ArbiterSets {
     /// `refuses_to_vouch` vote against it.
     #[must_use]
     pub fn is_outvoted(&self, node: NodeId, refuses_to_vouch: impl Fn(NodeId) -> bool) -> bool {
-        let deleted = self.deleted.as_deref().unwrap_or_default();
-        self.arbiters_of(node).all(|arbiters| {
+        let deleted = self.deleted_nodes.as_deref().unwrap_or_default();
+        self.arbiter_lists_of(node).all(|arbiters| {
             let exists = |arbiter: &&NodeId| deleted.binary_search(arbiter).is_err();
             let possible_vouchers =
                 arbiters.iter().filter(exists).filter(|arbiter| !refuses_to_vouch(**arbiter));
@@ -153,7 +153,7 @@ impl State {
     /// Whether a node is expected to become unreachable. It is then no sign of a network failure,
     /// and does not count toward the eviction limit.
     #[must_use]
-    pub fn is_leaving(&self, node: &Node) -> bool {
+    pub fn is_expected_to_disconnect(&self, node: &Node) -> bool {
         self.is_out_of_service(node)
             || self.machine_of(node).is_some_and(|machine| {
                 machine.phase >= MachinePhase::Deleting || node.is_reclaimed(self.now_ms())
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_contiguous_two_fifths_of_a_fleet_lose_their_polls_and_the_rest_win() {
+    fn a_partitioned_minority_with_consecutive_ids_loses_its_polls_and_the_rest_win() {
         let set = arbiter_set(1_000);
         let is_partitioned = |node: &NodeId| (300..700).contains(&(node.0 / 3));
         for node in &set {

@@ -43,7 +43,7 @@ impl ArbiterTracker {
         requests: &mut BTreeMap<NodeId, Vec<NodeLease>>,
     ) {
         let (node, _) = lease;
-        for arbiter in state.arbiter_sets.arbiters_of(node).flatten() {
+        for arbiter in state.arbiter_sets.arbiter_lists_of(node).flatten() {
             let requested_leases = requests.entry(arbiter).or_default();
             if !requested_leases.contains(&lease) && requested_leases.len() < ARBITER_PROMISES_MAX {
                 requested_leases.push(lease);
@@ -62,7 +62,7 @@ impl ArbiterTracker {
 
     /// The command that starts the next arbiter set, if one is due. Replacing a set completely
     /// takes two such commands, since after the first it is still in use as the previous set.
-    pub(crate) fn propose_next_set(
+    pub(crate) fn poll_next_set_command(
         &mut self,
         state: &State,
         now_ms: u64,

@@ -73,15 +73,15 @@ pub struct DetectorVerdict {
     /// The commands to propose.
     pub commands: Vec<NodeCommand>,
     /// Nodes that would be marked `Lost`, but that the eviction limit holds back.
-    pub deferred_by_eviction_limit: Vec<NodeId>,
+    pub nodes_deferred_by_eviction_limit: Vec<NodeId>,
     /// Nodes that may still run jobs behind a partition, since too few of their arbiters are
     /// reachable.
-    pub awaiting_arbiters: Vec<NodeId>,
+    pub nodes_awaiting_arbiters: Vec<NodeId>,
     /// For each arbiter, the leases that it must promise not to vouch for. This replaces earlier
     /// requests.
     pub arbiter_requests: BTreeMap<NodeId, Vec<NodeLease>>,
     /// The command that starts the next arbiter set, which must be proposed too.
-    pub next_arbiter_set: Option<ClusterCommand>,
+    pub next_arbiter_set_command: Option<ClusterCommand>,
     /// Whether a node with jobs is about to be lost. The caller should then evaluate again soon,
     /// since the recovery of those jobs starts only with an evaluation.
     pub is_loss_imminent: bool,
@@ -177,8 +177,11 @@ impl FailureDetector {
         reported_lease: impl Fn(NodeId) -> Option<(LeaseId, u64)>,
         now_ms: u64,
     ) -> DetectorVerdict {
-        let next_arbiter_set = self.arbiter_tracker.propose_next_set(state, now_ms);
-        let mut verdict = DetectorVerdict { next_arbiter_set, ..DetectorVerdict::default() };
+        let next_arbiter_set = self.arbiter_tracker.poll_next_set_command(state, now_ms);
+        let mut verdict = DetectorVerdict {
+            next_arbiter_set_command: next_arbiter_set,
+            ..DetectorVerdict::default()
+        };
         let unresponsive_voters = self.update_unresponsive_voters(&state.membership, now_ms);
         for (id, node) in monitored_nodes(state) {
             let lease = node.lease;
@@ -214,13 +217,13 @@ impl FailureDetector {
             let commands = &mut verdict.commands;
             match node.state {
                 NodeState::Up if should_suspect && !is_in_maintenance => {
-                    commands.push(NodeCommand::Suspect { node: id, lease });
+                    commands.push(NodeCommand::MarkSuspect { node: id, lease });
                 }
                 NodeState::Suspect if !is_unreachable && !is_in_maintenance => {
-                    commands.push(NodeCommand::ReachableAgain { node: id, lease });
+                    commands.push(NodeCommand::MarkReachable { node: id, lease });
                 }
                 NodeState::Lost if holds_lease => {
-                    commands.push(NodeCommand::ReachableAgain { node: id, lease });
+                    commands.push(NodeCommand::MarkReachable { node: id, lease });
                 }
                 NodeState::Up | NodeState::Suspect | NodeState::Lost | NodeState::Removed => {}
             }
@@ -283,7 +286,7 @@ impl FailureDetector {
         // unreachable ones may keep its ranks running, so the leader must wait.
         if needs_arbiters && !state.arbiter_sets.is_outvoted(id, is_reachable) {
             expired_lease.arbiters_unreachable_at_ms = Some(now_ms);
-            verdict.awaiting_arbiters.push(id);
+            verdict.nodes_awaiting_arbiters.push(id);
             return;
         }
         let is_in_reconnect_grace = expired_lease
@@ -310,7 +313,7 @@ impl FailureDetector {
         let is_rate_limited =
             state.is_subject_to_eviction_limit(node) && now_ms < fence_started_at_ms + fence_ms;
         if is_rate_limited && !self.try_admit_eviction(state, id, now_ms) {
-            verdict.deferred_by_eviction_limit.push(id);
+            verdict.nodes_deferred_by_eviction_limit.push(id);
         } else {
             verdict.commands.push(NodeCommand::Lost(mark_lost));
         }
@@ -357,8 +360,9 @@ impl FailureDetector {
     /// applies and allows it, the eviction is recorded.
     fn try_admit_eviction(&mut self, state: &State, id: NodeId, now_ms: u64) -> bool {
         let unreachable_since_ms = self.unreachable_since_ms.get(&id).copied().unwrap_or(now_ms);
-        let is_unexpected =
-            |id: NodeId| !state.nodes.get(id).is_some_and(|node| state.is_leaving(node));
+        let is_unexpected = |id: NodeId| {
+            !state.nodes.get(id).is_some_and(|node| state.is_expected_to_disconnect(node))
+        };
         let unexpected_failures =
             self.unreachable_since_ms.iter().filter(|(id, _)| is_unexpected(**id));
         let mut failure_times_ms: Vec<u64> =

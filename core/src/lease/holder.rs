@@ -171,7 +171,7 @@ impl LeaseHolder {
             fenced_until_ms: deadline_ms(DeadlineKind::Fenced),
             tolerant_until_ms: deadline_ms(DeadlineKind::Tolerant),
             maintenance_until_ms: 0,
-            grace_ms_max: self.times().grace_ms(),
+            grace_ms_max: self.times().grace_ms_max(),
         }
     }
 

@@ -2,7 +2,7 @@
 //! renewal of a partitioned node.
 
 use super::times::{DRIFT_PPM, LEASE_MS_MIN};
-use crate::job::{CompiledJob, Isolation, IsolationClass};
+use crate::job::{CompiledJob, IsolationClass, IsolationPolicy};
 use crate::limits::{FENCE_MS_DEFAULT, SINGLE_VOTER_FENCE_MS, TOLERANT_ISOLATION_GRACE_MS};
 use crate::state::{Node, State};
 use yard_common::id::{PoolId, QueueId};
@@ -12,7 +12,7 @@ use yard_common::id::{PoolId, QueueId};
 /// once before its ranks get their stop signal.
 const LEASES_PER_FENCE_MIN: u64 = 3;
 
-impl Isolation {
+impl IsolationPolicy {
     /// The amount by which the job's own lease exceeds the pool's lease. The job's kill deadline is
     /// later by that much.
     #[must_use]
@@ -75,7 +75,7 @@ impl State {
     }
 
     /// The isolation of each job that has an allocation on a node.
-    pub(super) fn isolations_on(&self, node: &Node) -> impl Iterator<Item = Isolation> {
+    pub(super) fn isolations_on(&self, node: &Node) -> impl Iterator<Item = IsolationPolicy> {
         let jobs =
             node.allocations.iter().map(|(allocation, ())| self.allocations[*allocation].job);
         jobs.map(|job| self.jobs[job].compiled.isolation)
@@ -91,7 +91,7 @@ impl State {
     /// and no `strict` job, which is killed when the lease expires.
     #[must_use]
     pub fn is_subject_to_eviction_limit(&self, node: &Node) -> bool {
-        let is_strict = |isolation: Isolation| isolation.class == IsolationClass::Strict;
+        let is_strict = |isolation: IsolationPolicy| isolation.class == IsolationClass::Strict;
         !node.allocations.is_empty() && !self.isolations_on(node).any(is_strict)
     }
 

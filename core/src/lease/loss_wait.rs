@@ -52,7 +52,7 @@ impl State {
         let job_lease_ms =
             self.isolations_on(node).filter_map(|isolation| isolation.lease_ms).max();
         let unexpectedly_unreachable =
-            self.unreachable_nodes().filter(|(_, node)| !self.is_leaving(node));
+            self.unreachable_nodes().filter(|(_, node)| !self.is_expected_to_disconnect(node));
         let arbiter_sets = &self.arbiter_sets;
         let may_still_run_jobs = self.has_ranks_that_outlive_lease(node)
             && !arbiter_sets.is_outvoted(node_id, is_reachable);

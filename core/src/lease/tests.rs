@@ -194,7 +194,7 @@ fn renewals_are_refused_before_the_promise_is_durable() {
 }
 
 #[test]
-fn a_committed_lease_lifts_a_promise() {
+fn a_promise_does_not_cover_the_next_committed_lease() {
     let mut grantor = grantor();
     let pending_promise = expect_pending_promise(grantor.on_promise_request(NODE, LEASE, 10_000));
     let _ = grantor.confirm_durable(pending_promise);
@@ -234,7 +234,7 @@ fn a_restart_keeps_promises_and_repeats_the_wait() {
 }
 
 #[test]
-fn a_promise_loaded_from_disk_waits_for_its_node_to_be_applied() {
+fn a_promise_loaded_from_disk_is_reported_only_after_the_nodes_lease_is_applied() {
     let mut grantor = LeaseGrantor::new(MemberId(1), membership(1, &[1]), LeaseTimes::DEFAULT, 0);
     grantor.load_promises([PromiseRecord { node: NODE, lease: LEASE }]);
     assert_eq!(grantor.on_renewal(&renewal(1), 1), Err(RenewalRefusal::UnknownNode));

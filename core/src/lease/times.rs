@@ -202,7 +202,7 @@ impl LeaseTimes {
 
     /// The longest grace period between the ranks' stop signal and their self-kill.
     #[must_use]
-    pub fn grace_ms(&self) -> u64 {
+    pub fn grace_ms_max(&self) -> u64 {
         (self.fence_ms / 4).min(FENCE_GRACE_MS_MAX)
     }
 

@@ -1,8 +1,8 @@
 //! Commands about services, managed pools and machines.
 
 use super::{
-    Bootstrap, BudgetKey, BudgetSettings, MachineResources, Offering, PhaseReason, ProviderError,
-    ProvisioningSettings, RunningJobs, ServiceInstance, ServiceKind,
+    BudgetKey, BudgetSettings, FirstBootInputs, MachineResources, Offering, PhaseReason,
+    ProviderError, ProvisioningSettings, RunningJobs, ServiceInstance, ServiceKind,
 };
 use minicbor::{Decode, Encode};
 use yard_common::id::{JobId, MachineId, PoolId, PrincipalId, TokenId, WorkspaceId};
@@ -30,7 +30,7 @@ pub enum ProvisionCommand {
     /// An operator makes a pool managed, or changes its settings. This also clears the pool's
     /// backoffs and closes its circuit breaker.
     #[n(3)]
-    Configure {
+    ConfigurePool {
         /// The name of the pool.
         #[n(0)]
         pool: String,
@@ -89,7 +89,7 @@ pub enum ProvisionCommand {
     /// A provider service reports on its own machines and shapes. Repeated and outdated
     /// observations change nothing.
     #[n(9)]
-    Observe(#[n(0)] Vec<Observation>),
+    RecordObservations(#[n(0)] Vec<Observation>),
     /// An operator states that the VM of a `Deleting` machine is gone, because its provider cannot
     /// confirm that. It is rejected while the machine's node is up.
     #[n(10)]
@@ -122,7 +122,7 @@ pub struct Order {
     pub gang_job: Option<JobId>,
     /// The inputs of their first-boot data.
     #[n(3)]
-    pub bootstrap: Bootstrap,
+    pub bootstrap: FirstBootInputs,
     /// The machines.
     #[n(4)]
     pub machines: Vec<NewMachine>,

@@ -37,7 +37,7 @@ pub struct Machine {
     pub hourly_price_micros: Option<u64>,
     /// The inputs of its create call, fixed so that a repeated call is identical.
     #[n(8)]
-    pub bootstrap: Bootstrap,
+    pub bootstrap: FirstBootInputs,
     /// The public part of its join token.
     #[n(9)]
     pub token_id: TokenId,
@@ -122,7 +122,7 @@ pub struct Machine {
 impl Machine {
     /// Whether it may exist: the provider has not confirmed its deletion.
     #[must_use]
-    pub fn is_live(&self) -> bool {
+    pub fn may_exist(&self) -> bool {
         self.phase != MachinePhase::Deleted
     }
 
@@ -141,7 +141,7 @@ impl Machine {
             Some(PhaseReason::CreateFailed(_) | PhaseReason::Reclaimed | PhaseReason::Stopped)
         );
         let is_exempt = is_vm_down || mutant!("deleting_not_counted");
-        self.is_live() && !(self.phase == MachinePhase::Deleting && is_exempt)
+        self.may_exist() && !(self.phase == MachinePhase::Deleting && is_exempt)
     }
 
     /// Whether its provider refuses to delete it, or has not done so in time. The pool then shows
@@ -159,7 +159,7 @@ impl Machine {
 
     /// Whether it never held a job, and so has no results.
     #[must_use]
-    pub fn is_unused(&self) -> bool {
+    pub fn has_never_run_jobs(&self) -> bool {
         self.past_busy_ms == 0 && self.busy_since_ms.is_none()
     }
 
@@ -171,7 +171,7 @@ impl Machine {
             return meter.time;
         }
         let Some(created_at_ms) = self.created_at_ms else { return MachineTime::default() };
-        let ends_at_ms = if self.is_live() { now_ms } else { self.phase_since_ms };
+        let ends_at_ms = if self.may_exist() { now_ms } else { self.phase_since_ms };
         let total_ms = ends_at_ms.saturating_sub(created_at_ms);
         let current_busy_ms =
             self.busy_since_ms.map_or(0, |since_ms| ends_at_ms.saturating_sub(since_ms));
@@ -221,7 +221,7 @@ pub enum MachinePhase {
 /// The inputs of a machine's first-boot data. Their sources can change at any time, so they are
 /// stored with the order: a retried create call must be identical.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Bootstrap {
+pub struct FirstBootInputs {
     /// The coordinators, as `HOST:PORT`.
     #[n(0)]
     pub coordinator_addresses: Vec<Box<str>>,

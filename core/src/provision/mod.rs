@@ -37,7 +37,8 @@ pub use command::{NewMachine, Observation, Order, ProvisionCommand};
 pub(crate) use cost::split_by_day;
 pub use cost::{Cost, CostKey, Costs, DAY_MS, MachineActivity, Meter, Payer, UNDATED_DAY, day_of};
 pub use machine::{
-    Bootstrap, Evacuation, Machine, MachinePhase, OrderId, PhaseReason, RunningJobs, UnsavedData,
+    Evacuation, FirstBootInputs, Machine, MachinePhase, OrderId, PhaseReason, RunningJobs,
+    UnsavedData,
 };
 pub use name::{generate_machine_name, is_generated_name, is_valid_machine_name};
 pub use pool::{

@@ -3,9 +3,9 @@
 use yard_common::limits::NAME_BYTES_MAX;
 
 /// Crockford's base 32, which has no letters that are mistaken for digits.
-const DIGITS: &[u8; 32] = b"0123456789abcdefghjkmnpqrstvwxyz";
+const BASE32_DIGITS: &[u8; 32] = b"0123456789abcdefghjkmnpqrstvwxyz";
 /// The number of base-32 digits that hold 64 bits.
-const RANDOM_DIGITS: usize = 13;
+const RANDOM_DIGIT_COUNT: usize = 13;
 
 /// A name for a new machine of a pool, such as `gpu-3f9k2m0c7tq1x`. It holds all bits of
 /// `random_bits`, and satisfies [`is_valid_machine_name`] whatever the pool is called.
@@ -17,10 +17,10 @@ pub fn generate_machine_name(pool_name: &str, random_bits: u64) -> Box<str> {
     if !prefix.starts_with(|c: char| c.is_ascii_lowercase()) {
         prefix.insert_str(0, "vm-");
     }
-    prefix.truncate(NAME_BYTES_MAX - RANDOM_DIGITS - 1);
+    prefix.truncate(NAME_BYTES_MAX - RANDOM_DIGIT_COUNT - 1);
     let digit_at =
-        |position: usize| char::from(DIGITS[(random_bits >> (5 * position)) as usize % 32]);
-    let suffix: String = (0..RANDOM_DIGITS).rev().map(digit_at).collect();
+        |position: usize| char::from(BASE32_DIGITS[(random_bits >> (5 * position)) as usize % 32]);
+    let suffix: String = (0..RANDOM_DIGIT_COUNT).rev().map(digit_at).collect();
     format!("{}-{suffix}", prefix.trim_end_matches('-')).into()
 }
 
@@ -38,8 +38,8 @@ pub fn is_valid_machine_name(text: &str) -> bool {
 pub fn is_generated_name(text: &str) -> bool {
     let Some((_, suffix)) = text.rsplit_once('-') else { return false };
     is_valid_machine_name(text)
-        && suffix.len() == RANDOM_DIGITS
-        && suffix.bytes().all(|digit| DIGITS.contains(&digit))
+        && suffix.len() == RANDOM_DIGIT_COUNT
+        && suffix.bytes().all(|digit| BASE32_DIGITS.contains(&digit))
 }
 
 #[cfg(test)]

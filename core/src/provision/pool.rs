@@ -368,7 +368,7 @@ pub struct OfferingBackoff {
     /// The last order that was placed before the backoff began. Failures of orders up to this one
     /// do not lengthen the backoff.
     #[n(4)]
-    pub last_earlier_order: OrderId,
+    pub last_order_before_backoff: OrderId,
 }
 
 /// A failed call to a provider.

@@ -4,7 +4,7 @@
 //! receives a complete [`ProviderWork`] after each change, and answers with
 //! [`Observation`](super::Observation)s.
 
-use super::{Bootstrap, Capacity, Offering, ProvisioningSettings, ServiceInstance};
+use super::{Capacity, FirstBootInputs, Offering, ProvisioningSettings, ServiceInstance};
 use minicbor::{Decode, Encode};
 use yard_common::id::ClusterId;
 
@@ -98,7 +98,7 @@ pub enum DesiredAction {
     Create {
         /// The inputs of its first-boot data.
         #[n(0)]
-        bootstrap: Bootstrap,
+        bootstrap: FirstBootInputs,
         /// Its join token, as `yard agent` reads it. A secret.
         #[n(1)]
         join_token: Box<str>,

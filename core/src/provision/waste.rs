@@ -8,7 +8,8 @@
 
 use super::{ManagedPool, Offering, OrderId, PhaseReason, ProvisioningSettings};
 use crate::limits::{
-    BREAKER_FAILURES, BREAKER_PAUSES_MAX, EARLY_LOSSES_MAX, GANG_BOOT_TIMEOUTS_MAX, PROBATION_MS,
+    BREAKER_PAUSES_MAX, EARLY_LOSSES_MAX, FAILURES_TO_OPEN_BREAKER, GANG_BOOT_TIMEOUTS_MAX,
+    PROBATION_MS,
 };
 use crate::mutant;
 use minicbor::{Decode, Encode};
@@ -144,8 +145,8 @@ impl ManagedPool {
 
     /// Whether the circuit breaker is open or half-open. Both raise an alarm.
     #[must_use]
-    pub fn is_failing(&self) -> bool {
-        self.consecutive_failures >= BREAKER_FAILURES
+    pub fn has_breaker_alarm(&self) -> bool {
+        self.consecutive_failures >= FAILURES_TO_OPEN_BREAKER
             || self.waste.as_ref().is_some_and(|waste| waste.alarm.is_some())
     }
 
@@ -178,7 +179,7 @@ impl ProvisioningSettings {
     #[must_use]
     pub fn early_losses_max(&self) -> u32 {
         let offering_count = u32::try_from(self.offerings().count()).unwrap_or(u32::MAX);
-        offering_count.saturating_add(BREAKER_FAILURES - 1).min(EARLY_LOSSES_MAX)
+        offering_count.saturating_add(FAILURES_TO_OPEN_BREAKER - 1).min(EARLY_LOSSES_MAX)
     }
 
     /// How long the healthy machines of a gang wait for replacements, counted from when they were

@@ -5,41 +5,41 @@ use proptest::prelude::*;
 use yard_common::cause::{LostReason, PrepareStep};
 
 /// One cause of every kind, with its expected effect on the task and its budgets.
-const CAUSES: &[(ExitCause, Charge)] = &[
-    (ExitCause::Exited(0), Charge::Finish(TaskOutcome::Succeeded)),
-    (ExitCause::Exited(1), Charge::User),
-    (ExitCause::Exited(137), Charge::User),
-    (ExitCause::Signaled(11), Charge::User),
-    (ExitCause::OutOfMemory, Charge::User),
-    (ExitCause::TimedOut, Charge::User),
-    (ExitCause::Stalled, Charge::User),
-    (ExitCause::StartFailed(2), Charge::User),
-    (ExitCause::Preempted, Charge::Preempted),
-    (ExitCause::Drained, Charge::Preempted),
-    (ExitCause::PlannedEvent, Charge::Preempted),
-    (ExitCause::Resized, Charge::Nothing),
-    (ExitCause::Suspended, Charge::Nothing),
-    (ExitCause::Requeued, Charge::Nothing),
-    (ExitCause::Cancelled, Charge::Finish(TaskOutcome::Cancelled)),
-    (ExitCause::DependencyFailed, Charge::Finish(TaskOutcome::Failed)),
-    (ExitCause::NodeLost, Charge::Infra),
-    (ExitCause::GpuFault(79), Charge::Infra),
-    (ExitCause::DiskFull, Charge::User),
-    (ExitCause::StoppedWithGang, Charge::Infra),
-    (ExitCause::PrepareFailed(PrepareStep::Workdir), Charge::User),
-    (ExitCause::PrepareFailed(PrepareStep::Mount), Charge::Infra),
-    (ExitCause::Lost(LostReason::Reboot), Charge::Infra),
-    (ExitCause::Lost(LostReason::LeaseExpired), Charge::Infra),
+const CAUSES_WITH_EFFECTS: &[(ExitCause, Effect)] = &[
+    (ExitCause::Exited(0), Effect::Finish(TaskOutcome::Succeeded)),
+    (ExitCause::Exited(1), Effect::UserRetry),
+    (ExitCause::Exited(137), Effect::UserRetry),
+    (ExitCause::Signaled(11), Effect::UserRetry),
+    (ExitCause::OutOfMemory, Effect::UserRetry),
+    (ExitCause::TimedOut, Effect::UserRetry),
+    (ExitCause::Stalled, Effect::UserRetry),
+    (ExitCause::StartFailed(2), Effect::UserRetry),
+    (ExitCause::Preempted, Effect::PreemptedRetry),
+    (ExitCause::Drained, Effect::PreemptedRetry),
+    (ExitCause::PlannedEvent, Effect::PreemptedRetry),
+    (ExitCause::Resized, Effect::FreeRetry),
+    (ExitCause::Suspended, Effect::FreeRetry),
+    (ExitCause::Requeued, Effect::FreeRetry),
+    (ExitCause::Cancelled, Effect::Finish(TaskOutcome::Cancelled)),
+    (ExitCause::DependencyFailed, Effect::Finish(TaskOutcome::Failed)),
+    (ExitCause::NodeLost, Effect::InfraRetry),
+    (ExitCause::GpuFault(79), Effect::InfraRetry),
+    (ExitCause::DiskFull, Effect::UserRetry),
+    (ExitCause::StoppedWithGang, Effect::InfraRetry),
+    (ExitCause::PrepareFailed(PrepareStep::Workdir), Effect::UserRetry),
+    (ExitCause::PrepareFailed(PrepareStep::Mount), Effect::InfraRetry),
+    (ExitCause::Lost(LostReason::Reboot), Effect::InfraRetry),
+    (ExitCause::Lost(LostReason::LeaseExpired), Effect::InfraRetry),
 ];
 
 /// The expected effect of an exit cause: it finishes the task, or spends one budget or none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Charge {
+enum Effect {
     Finish(TaskOutcome),
-    Nothing,
-    User,
-    Infra,
-    Preempted,
+    FreeRetry,
+    UserRetry,
+    InfraRetry,
+    PreemptedRetry,
 }
 
 /// Decides at the highest feature level.
@@ -48,7 +48,7 @@ fn decide(cause: ExitCause, policy: &RetryPolicy, counts: RetryCounts) -> RetryV
 }
 
 /// A policy with these retry limits.
-fn policy(infra: u16, user: u16, preempted: Option<u16>) -> RetryPolicy {
+fn policy_with_limits(infra: u16, user: u16, preempted: Option<u16>) -> RetryPolicy {
     RetryPolicy { infra, user, preempted, ..RetryPolicy::default() }
 }
 
@@ -59,25 +59,26 @@ fn rule(pattern: CausePattern, limit: u16) -> RetryRule {
 #[test]
 fn every_cause_is_charged_to_its_own_budget() {
     let first_backoff_ms = RetryPolicy::default().backoff_min_ms;
-    for &(cause, effect) in CAUSES {
+    for &(cause, effect) in CAUSES_WITH_EFFECTS {
         for (infra, user, preempted) in
             [(0, 0, Some(0)), (1, 0, Some(0)), (0, 1, Some(0)), (0, 0, Some(1)), (1, 1, None)]
         {
-            let verdict = decide(cause, &policy(infra, user, preempted), RetryCounts::default());
+            let verdict =
+                decide(cause, &policy_with_limits(infra, user, preempted), RetryCounts::default());
             let (may_retry, delay_ms, counts) = match effect {
-                Charge::Finish(outcome) => {
+                Effect::Finish(outcome) => {
                     assert_eq!(verdict, RetryVerdict::Finish(outcome), "{cause}");
                     continue;
                 }
-                Charge::Nothing => (true, 0, RetryCounts::default()),
-                Charge::User => {
+                Effect::FreeRetry => (true, 0, RetryCounts::default()),
+                Effect::UserRetry => {
                     (user > 0, first_backoff_ms, RetryCounts { user: 1, ..RetryCounts::default() })
                 }
-                Charge::Infra => {
+                Effect::InfraRetry => {
                     let delay_ms = if cause == ExitCause::NodeLost { 0 } else { first_backoff_ms };
                     (infra > 0, delay_ms, RetryCounts { infra: 1, ..RetryCounts::default() })
                 }
-                Charge::Preempted => (
+                Effect::PreemptedRetry => (
                     preempted != Some(0),
                     0,
                     RetryCounts { preempted: 1, ..RetryCounts::default() },
@@ -111,7 +112,7 @@ fn the_defaults_are_those_of_the_job_file() {
 
 #[test]
 fn a_rule_replaces_the_class_budget() {
-    let mut policy = policy(20, 1, None);
+    let mut policy = policy_with_limits(20, 1, None);
     policy.rules = vec![
         rule(CausePattern::Kind(ExitCause::Exited(0)), 0),
         rule(CausePattern::Kind(ExitCause::OutOfMemory), 1),
@@ -164,7 +165,7 @@ fn a_lost_node_is_retried_without_backoff() {
 
 #[test]
 fn rules_do_not_apply_to_final_causes_or_requested_stops() {
-    let mut policy = policy(20, 20, None);
+    let mut policy = policy_with_limits(20, 20, None);
     let causes = [
         ExitCause::Exited(0),
         ExitCause::Cancelled,
@@ -199,7 +200,7 @@ fn a_million_preemptions_neither_fail_the_task_nor_overflow_its_counter() {
 
 #[test]
 #[should_panic(expected = "9 retry rules")]
-fn more_rules_than_counters_are_a_broken_invariant() {
+fn a_policy_with_more_rules_than_counters_panics() {
     let pattern = CausePattern::Kind(ExitCause::Stalled);
     let policy = RetryPolicy { rules: vec![rule(pattern, 1); 9], ..RetryPolicy::default() };
     let _ = decide(ExitCause::Stalled, &policy, RetryCounts::default());
@@ -249,8 +250,8 @@ fn retry_counts_are_small_in_memory_and_in_snapshots() {
 }
 
 fn any_cause() -> impl Strategy<Value = ExitCause> {
-    (0..CAUSES.len()).prop_map(|index| {
-        let (cause, _) = CAUSES[index];
+    (0..CAUSES_WITH_EFFECTS.len()).prop_map(|index| {
+        let (cause, _) = CAUSES_WITH_EFFECTS[index];
         cause
     })
 }

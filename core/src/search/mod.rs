@@ -22,7 +22,7 @@ use yard_common::id::{JobId, TaskIndex};
 use yard_common::spec::search::{self, Goal};
 
 /// One GPU-hour in the unit of GPU time: milliseconds times parts of a GPU ([`GPU_PARTS`]).
-pub const GPU_HOUR: u64 = GPU_PARTS as u64 * 3_600_000;
+pub const GPU_TIME_PER_GPU_HOUR: u64 = GPU_PARTS as u64 * 3_600_000;
 
 /// The settings of a search, compiled from the job file for use in decisions.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -38,7 +38,7 @@ pub struct SearchPolicy {
     pub gpu_time_max: Option<u64>,
     /// The finished search that this one extends, and whose trials it inherits.
     #[n(3)]
-    pub extends: Option<JobId>,
+    pub extended_search: Option<JobId>,
     /// The memory that the trials occupy on each coordinator, which counts toward the owner's
     /// quota.
     #[n(4)]
@@ -145,8 +145,10 @@ impl From<&search::Search> for SearchPolicy {
         SearchPolicy {
             parameter_names: spec.params.iter().map(|param| param.name.as_str().into()).collect(),
             objective: Objective { metric, maximizes, halving },
-            gpu_time_max: spec.max_gpu_hours.map(|hours| (hours.get() * GPU_HOUR as f64) as u64),
-            extends: spec.extends,
+            gpu_time_max: spec
+                .max_gpu_hours
+                .map(|hours| (hours.get() * GPU_TIME_PER_GPU_HOUR as f64) as u64),
+            extended_search: spec.extends,
             memory_bytes: spec.bytes(),
         }
     }
@@ -275,7 +277,7 @@ impl State {
     /// Why a search must cancel its unfinished trials now; `None` if it continues.
     #[must_use]
     pub fn due_abort_reason(&self, job: &Job, now_ms: u64) -> Option<AbortReason> {
-        let is_unfinished = job.tasks.counts().finished() < job.tasks.range().len;
+        let is_unfinished = job.tasks.counts().finished_count() < job.tasks.range().len;
         let (policy, search) =
             job.as_search().filter(|(_, search)| is_unfinished && search.abort_reason.is_none())?;
         if policy

@@ -86,8 +86,8 @@ impl State {
     /// How long a node must stay free of other workspaces' reservations for the job to start on it.
     /// This is the job's longest possible duration, or less if the job can be preempted sooner.
     #[must_use]
-    pub fn clearance_ms(&self, job: &Job) -> u64 {
-        let duration_ms_max = job.compiled.occupancy_ms().unwrap_or(ASSUMED_JOB_DURATION_MS);
+    pub fn required_free_time_ms(&self, job: &Job) -> u64 {
+        let duration_ms_max = job.compiled.occupancy_ms_max().unwrap_or(ASSUMED_JOB_DURATION_MS);
         if self.is_preemptible(job) {
             duration_ms_max.min(self.queues[job.queue].settings.policy().min_run_ms)
         } else {
@@ -110,7 +110,7 @@ impl State {
         now_ms: u64,
     ) -> Option<&Reservation> {
         self.reservations_of(node).find(|reservation| {
-            reservation.window.excludes(job.workspace, now_ms, self.clearance_ms(job))
+            reservation.window.excludes(job.workspace, now_ms, self.required_free_time_ms(job))
         })
     }
 }

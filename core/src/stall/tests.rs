@@ -3,7 +3,7 @@
 use super::*;
 use proptest::prelude::*;
 
-const ONE_RANK: NoiseScale = NoiseScale { rank_count: 1, stall_threshold_ms: 600_000 };
+const ONE_RANK_SCALE: NoiseScale = NoiseScale { rank_count: 1, stall_threshold_ms: 600_000 };
 
 /// A timer that has recorded these samples: pairs of a time and the counters at that time.
 fn timer_after(samples: &[(u64, ActivityCounters)], scale: NoiseScale) -> IdleTimer {
@@ -27,7 +27,7 @@ fn samples_every_5_s(
 #[test]
 fn idle_time_accumulates_and_any_activity_resets_it() {
     let idle_samples = samples_every_5_s(9, |_| ActivityCounters::default());
-    assert_eq!(timer_after(&idle_samples, ONE_RANK).idle_ms(), 40_000);
+    assert_eq!(timer_after(&idle_samples, ONE_RANK_SCALE).idle_ms(), 40_000);
     let activities = [
         ActivityCounters { log_bytes: 1, ..ActivityCounters::default() },
         ActivityCounters { cpu_us: 600_000, ..ActivityCounters::default() },
@@ -36,16 +36,20 @@ fn idle_time_accumulates_and_any_activity_resets_it() {
         ActivityCounters { is_gpu_busy: true, ..ActivityCounters::default() },
     ];
     for activity in activities {
-        let mut timer = timer_after(&idle_samples, ONE_RANK);
-        timer.record_sample(45_000, activity, ONE_RANK);
+        let mut timer = timer_after(&idle_samples, ONE_RANK_SCALE);
+        timer.record_sample(45_000, activity, ONE_RANK_SCALE);
         assert_eq!((timer.idle_ms(), timer.was_active()), (0, true), "{activity:?}");
-        timer.record_sample(50_000, ActivityCounters { is_gpu_busy: false, ..activity }, ONE_RANK);
+        timer.record_sample(
+            50_000,
+            ActivityCounters { is_gpu_busy: false, ..activity },
+            ONE_RANK_SCALE,
+        );
         assert_eq!((timer.idle_ms(), timer.was_active()), (5_000, false), "{activity:?}");
     }
 }
 
 #[test]
-fn heartbeats_count_as_noise_and_slow_work_as_activity() {
+fn polling_counts_as_noise_and_slow_work_as_activity() {
     // A polling thread uses 40 ms of CPU and 4 KiB every 5 s.
     let polling = |sample_index| ActivityCounters {
         cpu_us: sample_index * 40_000,
@@ -53,31 +57,31 @@ fn heartbeats_count_as_noise_and_slow_work_as_activity() {
         net_bytes: sample_index * 4_096,
         ..ActivityCounters::default()
     };
-    assert_eq!(timer_after(&samples_every_5_s(200, polling), ONE_RANK).idle_ms(), 995_000);
+    assert_eq!(timer_after(&samples_every_5_s(200, polling), ONE_RANK_SCALE).idle_ms(), 995_000);
     // Twice the noise allowance counts as activity.
     let slow_work = |sample_index| ActivityCounters {
         cpu_us: sample_index * 100_000,
         ..ActivityCounters::default()
     };
-    assert!(timer_after(&samples_every_5_s(200, slow_work), ONE_RANK).idle_ms() < 60_000);
+    assert!(timer_after(&samples_every_5_s(200, slow_work), ONE_RANK_SCALE).idle_ms() < 60_000);
     // The noise allowance scales with the number of ranks.
-    let eight_ranks = NoiseScale { rank_count: 8, ..ONE_RANK };
+    let eight_ranks = NoiseScale { rank_count: 8, ..ONE_RANK_SCALE };
     assert_eq!(timer_after(&samples_every_5_s(50, slow_work), eight_ranks).idle_ms(), 245_000);
 }
 
 #[test]
 fn a_gap_between_samples_adds_limited_idle_time() {
     let mut timer = IdleTimer::new(0, ActivityCounters::default());
-    timer.record_sample(5_000, ActivityCounters::default(), ONE_RANK);
+    timer.record_sample(5_000, ActivityCounters::default(), ONE_RANK_SCALE);
     // The node was suspended overnight.
-    timer.record_sample(36_000_000, ActivityCounters::default(), ONE_RANK);
+    timer.record_sample(36_000_000, ActivityCounters::default(), ONE_RANK_SCALE);
     assert_eq!(timer.idle_ms(), 5_000 + STALL_SAMPLE_GAP_MS_MAX);
     // A stopped clock is accepted.
-    timer.record_sample(36_000_000, ActivityCounters::default(), ONE_RANK);
+    timer.record_sample(36_000_000, ActivityCounters::default(), ONE_RANK_SCALE);
     // A counter reset is not activity.
     let mut timer =
         IdleTimer::new(0, ActivityCounters { cpu_us: 9_000_000, ..ActivityCounters::default() });
-    timer.record_sample(5_000, ActivityCounters::default(), ONE_RANK);
+    timer.record_sample(5_000, ActivityCounters::default(), ONE_RANK_SCALE);
     assert_eq!(timer.idle_ms(), 5_000);
 }
 
@@ -90,7 +94,7 @@ fn a_stall_and_its_end_are_each_reported_once() {
     let mut now_ms = 0;
     let mut take_sample = |activity: ActivityCounters, is_reported_stalled: &mut bool| {
         now_ms += 5_000;
-        timer.record_sample(now_ms, activity, ONE_RANK);
+        timer.record_sample(now_ms, activity, ONE_RANK_SCALE);
         if let Some(report) =
             reporter.take_due_report(&timer, now_ms, Some(20_000), *is_reported_stalled)
         {
@@ -127,13 +131,13 @@ fn a_restarted_agent_reports_the_end_of_a_stall_only_after_activity() {
     timer.record_sample(
         5_000,
         ActivityCounters { log_bytes: 7, ..ActivityCounters::default() },
-        ONE_RANK,
+        ONE_RANK_SCALE,
     );
     assert_eq!(reporter.take_due_report(&timer, 5_000, Some(20_000), is_reported_stalled), None);
     timer.record_sample(
         10_000,
         ActivityCounters { log_bytes: 8, ..ActivityCounters::default() },
-        ONE_RANK,
+        ONE_RANK_SCALE,
     );
     assert_eq!(
         reporter.take_due_report(&timer, 10_000, Some(20_000), is_reported_stalled),

@@ -1,6 +1,6 @@
 //! Users, tokens, revocations and secrets.
 
-use crate::command::{Actor, Grant, Role, TokenScope};
+use crate::command::{Actor, Role, RoleGrant, TokenScope};
 use crate::portal::SsoIdentity;
 use crate::table::Shared;
 use minicbor::{Decode, Encode};
@@ -17,7 +17,7 @@ pub struct Principal {
     pub unix_login: Option<Box<str>>,
     /// The user's roles, each in one workspace or in the whole cluster.
     #[n(2)]
-    pub grants: Vec<Grant>,
+    pub role_grants: Vec<RoleGrant>,
     /// Whether the user is disabled, which suspends all roles.
     #[n(3)]
     pub is_disabled: bool,
@@ -48,7 +48,7 @@ impl Principal {
     #[must_use]
     pub fn has_role(&self, role: Role, workspace: Option<WorkspaceId>) -> bool {
         !self.is_disabled
-            && self.grants.iter().any(|grant| {
+            && self.role_grants.iter().any(|grant| {
                 grant.role >= role && (grant.workspace.is_none() || grant.workspace == workspace)
             })
     }

@@ -21,7 +21,7 @@ pub struct Allocation {
     pub job: JobId,
     /// The id of the task's interned resource request (`TaskShape`).
     #[n(1)]
-    pub request_shape: ShapeId,
+    pub task_shape_id: ShapeId,
     /// The attempts in the order in which they run.
     #[n(2)]
     pub chain: Chain,
@@ -30,14 +30,14 @@ pub struct Allocation {
     pub chain_len: u32,
     /// How many tasks of the chain are known to have started.
     #[n(3)]
-    pub started_tasks: u32,
+    pub started_task_count: u32,
     /// How many tasks of the chain are known to have ended.
     #[n(4)]
-    pub ended_tasks: u32,
+    pub ended_task_count: u32,
     /// How many tasks of the chain the node may start, including those that it has started. The
     /// rest are being recalled.
     #[n(5)]
-    pub startable_tasks: u32,
+    pub startable_task_count: u32,
     /// One assignment per node and group, in gang order. A *group* is a role of the job.
     #[n(6)]
     #[cbor(decode_with = "crate::encoding::decode_list_with_exact_capacity")]
@@ -160,7 +160,7 @@ impl Allocation {
         let assignments =
             self.assignments.iter().map(|assignment| (&assignment.amounts, &assignment.gpus));
         let spares = self.spares().iter().map(|spare| (&spare.amounts, &spare.gpus));
-        let mut total = QuotaUsage { tasks: 1, ..QuotaUsage::default() };
+        let mut total = QuotaUsage { task_count: 1, ..QuotaUsage::default() };
         for (amounts, gpus) in assignments.chain(spares) {
             total.amounts =
                 total.amounts.checked_add(amounts).expect("assignments fit their nodes");
@@ -224,13 +224,13 @@ impl Allocation {
     /// The id by which the node's agent identifies `assignment`. `id` is that of its allocation.
     #[must_use]
     pub fn assignment_id(id: AllocationId, assignment: &Assignment) -> AssignmentId {
-        AssignmentId { allocation: id, group: assignment.group_index }
+        AssignmentId { allocation: id, group_index: assignment.group_index }
     }
 
     /// Whether further tasks wait behind the current one, and may still start.
     #[must_use]
     pub fn has_waiting_tasks(&self) -> bool {
-        self.startable_tasks > self.started_tasks.max(self.ended_tasks + 1)
+        self.startable_task_count > self.started_task_count.max(self.ended_task_count + 1)
     }
 
     /// Whether `links`, which are task ranges with their attempt numbers, match the chain from
@@ -246,6 +246,6 @@ impl Allocation {
     /// The part of the chain that has neither ended nor been recalled.
     #[must_use]
     pub fn remaining_chain(&self) -> Chain {
-        self.chain.slice(self.ended_tasks, self.chain_len)
+        self.chain.slice(self.ended_task_count, self.chain_len)
     }
 }

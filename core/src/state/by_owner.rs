@@ -9,7 +9,7 @@ use minicbor::{Decode, Encode};
 
 /// Weighted entries of type `T`, ordered by owner `O` and age.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct ByOwner<O: Ord + Clone, T: Ord + Clone> {
+pub struct OwnerIndex<O: Ord + Clone, T: Ord + Clone> {
     /// The weight of each entry, keyed by owner, creation time and entry.
     #[n(0)]
     entry_weights: OrderedMap<(O, u64, T), u64>,
@@ -24,9 +24,9 @@ pub struct ByOwner<O: Ord + Clone, T: Ord + Clone> {
     total_weight: u64,
 }
 
-impl<O: Ord + Clone, T: Ord + Clone> Default for ByOwner<O, T> {
+impl<O: Ord + Clone, T: Ord + Clone> Default for OwnerIndex<O, T> {
     fn default() -> Self {
-        ByOwner {
+        OwnerIndex {
             entry_weights: OrderedMap::default(),
             owner_weights: OrderedMap::default(),
             owners_by_weight: OrderedMap::default(),
@@ -35,7 +35,7 @@ impl<O: Ord + Clone, T: Ord + Clone> Default for ByOwner<O, T> {
     }
 }
 
-impl<O: Ord + Clone, T: Ord + Clone> ByOwner<O, T> {
+impl<O: Ord + Clone, T: Ord + Clone> OwnerIndex<O, T> {
     /// The number of entries.
     #[must_use]
     pub fn len(&self) -> usize {
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     /// Evicts entries until the total weight is at most `weight_max`, and returns them.
-    fn evict_down_to(index: &mut ByOwner<char, u32>, weight_max: u64) -> Vec<(char, u32)> {
+    fn evict_down_to(index: &mut OwnerIndex<char, u32>, weight_max: u64) -> Vec<(char, u32)> {
         let mut evicted_entries = Vec::new();
         while index.total_weight() > weight_max {
             let (owner, created_at_ms, entry) = *index.next_to_evict().unwrap();
@@ -126,7 +126,7 @@ mod tests {
 
     #[test]
     fn the_heaviest_owner_loses_its_oldest_entry() {
-        let mut index = ByOwner::default();
+        let mut index = OwnerIndex::default();
         index.insert('b', 1, 1, 1);
         for entry in 2..7 {
             index.insert('a', u64::from(entry), entry, 1);
@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     fn eviction_depends_on_weight_and_not_on_entry_count() {
-        let mut index = ByOwner::default();
+        let mut index = OwnerIndex::default();
         for entry in 0..300 {
             index.insert('a', u64::from(entry), entry, 1);
         }

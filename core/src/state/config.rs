@@ -75,7 +75,7 @@ impl Pool {
     /// The CPU, memory and disk that a group (role) of a job gets per node in this pool, with its
     /// automatic amounts resolved. Does not apply to a job that takes whole nodes.
     #[must_use]
-    pub fn amounts_of(&self, group: &Group) -> Amounts {
+    pub fn per_node_amounts(&self, group: &Group) -> Amounts {
         match &self.node_sizes {
             Some(sizes) => group.auto_amounts(sizes),
             None => group.legacy_auto_amounts(&self.smallest_node.unwrap_or_default()),
@@ -86,7 +86,7 @@ impl Pool {
     /// pool (`is_managed`), setup includes the first connection of its agent: a job that was placed
     /// before that might never start.
     #[must_use]
-    pub fn is_setup_due(&self, inventory: &Inventory, is_managed: bool) -> bool {
+    pub fn is_setup_incomplete(&self, inventory: &Inventory, is_managed: bool) -> bool {
         let completion_report = inventory
             .setup
             .filter(|report| report.id == self.setup_id && report.stage == SetupStage::Done);

@@ -5,7 +5,7 @@
 //! most requests loses its oldest one. So a flood of requests from one actor cannot make another
 //! actor's retry take effect twice.
 
-use super::by_owner::ByOwner;
+use super::by_owner::OwnerIndex;
 use crate::command::{Actor, Reply};
 use crate::limits::{DEDUP_ENTRIES_MAX, DEDUP_RETENTION_MS};
 use crate::table::OrderedMap;
@@ -13,7 +13,7 @@ use minicbor::{Decode, Encode};
 use yard_common::id::{JobId, RequestId};
 
 /// Limits the work that eviction adds to one command.
-const EVICTIONS_PER_CALL: usize = 8;
+const EVICTIONS_PER_CALL_MAX: usize = 8;
 
 /// The deduplication table: the outcomes of earlier requests.
 #[derive(Clone, Debug, Default, Encode, Decode)]
@@ -26,7 +26,7 @@ pub struct DedupTable {
     by_age: OrderedMap<(u64, Actor, RequestId), ()>,
     /// The same requests by actor, each with a weight of 1; `None` below `feature::USER_QUOTAS`.
     #[n(2)]
-    by_actor: Option<ByOwner<Actor, RequestId>>,
+    by_actor: Option<OwnerIndex<Actor, RequestId>>,
 }
 
 /// The record of a request that was applied.
@@ -49,7 +49,7 @@ pub enum RequestOutcome {
     /// The request created no job. The fields are the cluster time at which it was applied, and its
     /// reply.
     #[n(1)]
-    Other(#[n(0)] u64, #[n(1)] Reply),
+    NoJob(#[n(0)] u64, #[n(1)] Reply),
 }
 
 impl DedupTable {
@@ -82,13 +82,13 @@ impl DedupTable {
     }
 
     /// The requests that created no job, by actor.
-    pub(super) fn by_actor(&self) -> Option<&ByOwner<Actor, RequestId>> {
+    pub(super) fn by_actor(&self) -> Option<&OwnerIndex<Actor, RequestId>> {
         self.by_actor.as_ref()
     }
 
     /// Builds the index by actor, and maintains it from now on.
     pub(crate) fn enable_actor_index(&mut self) {
-        let mut by_actor = ByOwner::default();
+        let mut by_actor = OwnerIndex::default();
         for (at_ms, actor, request) in self.by_age() {
             by_actor.insert(*actor, *at_ms, *request, 1);
         }
@@ -97,7 +97,7 @@ impl DedupTable {
 
     /// Stores the record of a request.
     pub(crate) fn insert(&mut self, actor: Actor, request: RequestId, record: RequestRecord) {
-        if let RequestOutcome::Other(at_ms, _) = record.outcome {
+        if let RequestOutcome::NoJob(at_ms, _) = record.outcome {
             self.by_age.insert((at_ms, actor, request), ());
             if let Some(by_actor) = &mut self.by_actor {
                 by_actor.insert(actor, at_ms, request, 1);
@@ -113,7 +113,7 @@ impl DedupTable {
 
     /// Evicts requests that have expired or exceed the limit, at most `EVICTIONS_PER_CALL_MAX`.
     pub(crate) fn evict_due(&mut self, now_ms: u64) {
-        for _ in 0..EVICTIONS_PER_CALL {
+        for _ in 0..EVICTIONS_PER_CALL_MAX {
             let Some((at_ms, actor, request)) = self.next_to_evict(now_ms) else { return };
             self.by_age.remove(&(at_ms, actor, request));
             self.records.remove(&(actor, request));
@@ -133,7 +133,7 @@ impl DedupTable {
         if self.by_age.len() <= DEDUP_ENTRIES_MAX {
             return None;
         }
-        let oldest_of_busiest_actor = self.by_actor.as_ref().and_then(ByOwner::next_to_evict);
+        let oldest_of_busiest_actor = self.by_actor.as_ref().and_then(OwnerIndex::next_to_evict);
         oldest_of_busiest_actor.map_or(Some(*oldest_request), |(actor, at_ms, request)| {
             Some((*at_ms, *actor, *request))
         })
@@ -155,7 +155,7 @@ mod tests {
                 dedup.enable_actor_index();
             }
             let mut record_request = |actor, request_number: usize| {
-                let outcome = RequestOutcome::Other(request_number as u64, Reply::Done);
+                let outcome = RequestOutcome::NoJob(request_number as u64, Reply::Done);
                 let request = RequestId::from_u128(request_number as u128);
                 dedup.insert(actor, request, RequestRecord { command_hash: 0, outcome });
                 dedup.evict_due(request_number as u64);

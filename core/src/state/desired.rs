@@ -32,7 +32,7 @@ impl State {
             fence,
             lease: node.lease,
             assignments,
-            health_check_number: node.requested_health_check,
+            health_check_number: node.requested_health_check_number,
         })
     }
 
@@ -78,7 +78,7 @@ impl State {
             id: Allocation::assignment_id(id, assignment),
             job: allocation.job,
             chain: allocation.chain.clone(),
-            startable_tasks: allocation.startable_tasks,
+            startable_task_count: allocation.startable_task_count,
             phase,
             isolation: compiled.isolation.class,
             // Below `feature::NODE_FAULTS`, the limit is not sent: a change of it produces no new
@@ -111,7 +111,7 @@ impl State {
             id,
             job: leftover.job,
             chain: leftover.chain.clone(),
-            startable_tasks: leftover.chain.len(),
+            startable_task_count: leftover.chain.len(),
             phase: DesiredPhase::Stop { cause: ExitCause::StoppedWithGang, grace_ms: 0 },
             isolation: isolation.unwrap_or(IsolationClass::Strict),
             time_limit_ms: None,

@@ -23,7 +23,7 @@ pub struct RollingDigest {
     pub hash: u64,
     /// The number of complete scans.
     #[n(1)]
-    pub completed_scans: u64,
+    pub completed_scan_count: u64,
     /// The index of the table that is being scanned; see `hash_next_records`.
     #[n(2)]
     table_index: u8,
@@ -114,7 +114,7 @@ impl RollingDigest {
                 self.table_index = (self.table_index + 1) % TABLE_COUNT;
                 self.record_index = 0;
                 self.task_index = 0;
-                self.completed_scans += u64::from(self.table_index == 0);
+                self.completed_scan_count += u64::from(self.table_index == 0);
             }
         }
         self

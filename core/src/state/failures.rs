@@ -37,7 +37,7 @@ pub struct FailureOnNode {
     pub failed_at_ms: u64,
     /// The number of consecutive tasks that failed on the node.
     #[n(5)]
-    pub consecutive_failures: u32,
+    pub consecutive_failure_count: u32,
     /// Whether tasks of the job have succeeded elsewhere since the first of these failures.
     #[n(6)]
     pub has_succeeded_elsewhere: bool,
@@ -64,7 +64,7 @@ impl FailuresByNode {
     /// then the job is at fault.
     fn sole_failing_node(&self, now_ms: u64) -> Option<&FailureOnNode> {
         let fails_repeatedly = |record: &&FailureOnNode| {
-            record.consecutive_failures >= CONSECUTIVE_FAILURES_TO_AVOID_NODE
+            record.consecutive_failure_count >= CONSECUTIVE_FAILURES_TO_AVOID_NODE
                 && record.is_recent(now_ms)
         };
         let mut failing_records = self.0.iter().filter(fails_repeatedly);
@@ -90,9 +90,9 @@ impl FailuresByNode {
             self.0.remove(0);
         }
         self.0.push(FailureOnNode {
-            consecutive_failures: previous_record
-                .map_or(0, |record| record.consecutive_failures)
-                .saturating_add(failure.consecutive_failures),
+            consecutive_failure_count: previous_record
+                .map_or(0, |record| record.consecutive_failure_count)
+                .saturating_add(failure.consecutive_failure_count),
             has_succeeded_elsewhere: previous_record
                 .is_some_and(|record| record.has_succeeded_elsewhere),
             is_blamed_on_node: previous_record.is_some_and(|record| record.is_blamed_on_node),
@@ -133,7 +133,7 @@ impl FailuresByNode {
         let mut blamed_failures = Vec::new();
         for record in &mut self.0 {
             if record.node == node {
-                record.consecutive_failures = 0;
+                record.consecutive_failure_count = 0;
                 continue;
             }
             record.has_succeeded_elsewhere = true;

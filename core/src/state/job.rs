@@ -5,7 +5,7 @@ use super::failures::FailuresByNode;
 use super::image::ImagePins;
 use super::quota_usage::QuotaUsage;
 use super::task::Tasks;
-use super::task_duration::TaskDuration;
+use super::task_duration::AverageTaskDuration;
 use crate::batch::WorkQueue;
 use crate::command::{Actor, Stamp};
 use crate::job::CompiledJob;
@@ -40,7 +40,7 @@ pub struct Job {
     pub compiled: Shared<CompiledJob>,
     /// The id of the job's interned resource request (`TaskShape`).
     #[n(5)]
-    pub request_shape: ShapeId,
+    pub task_shape_id: ShapeId,
     /// The canonical text of the job spec.
     #[n(6)]
     pub spec: Shared<Box<str>>,
@@ -74,7 +74,7 @@ pub struct Job {
     pub cancellations: Vec<CancelRecord>,
     /// The average duration of an array's tasks, once some have finished.
     #[n(16)]
-    pub task_duration: Option<TaskDuration>,
+    pub task_duration: Option<AverageTaskDuration>,
     /// The nodes on which attempts have failed.
     #[n(17)]
     pub failures: Option<FailuresByNode>,
@@ -138,7 +138,7 @@ pub struct JobBlockers {
     /// The number of unfinished jobs that this job depends on as a whole. Dependencies between the
     /// tasks of two arrays, index by index, are not counted.
     #[n(3)]
-    pub unfinished_dependencies: u32,
+    pub unfinished_dependency_count: u32,
 }
 
 impl JobBlockers {
@@ -148,7 +148,7 @@ impl JobBlockers {
         self.hold_reason.is_some()
             || self.suspend_reason.is_some()
             || self.earliest_start_at_ms > 0
-            || self.unfinished_dependencies > 0
+            || self.unfinished_dependency_count > 0
     }
 }
 
@@ -157,13 +157,17 @@ impl Job {
     /// the resources of the job's tasks.
     #[must_use]
     pub fn quota_usage(&self) -> QuotaUsage {
-        QuotaUsage { jobs: 1, job_bytes: self.quota_bytes.unwrap_or(0), ..QuotaUsage::default() }
+        QuotaUsage {
+            job_count: 1,
+            job_bytes: self.quota_bytes.unwrap_or(0),
+            ..QuotaUsage::default()
+        }
     }
 
     /// The memory that the job occupies on each coordinator, in bytes.
     #[must_use]
     pub fn memory_bytes(&self) -> u64 {
-        job_memory_bytes(&self.spec) + self.compiled.trial_bytes()
+        job_memory_bytes(&self.spec) + self.compiled.search_memory_bytes()
     }
 
     /// The weight of the finished job, in bytes, which decides whose finished jobs are evicted
@@ -196,7 +200,7 @@ impl Job {
     pub fn derived_state(&self) -> JobState {
         let counts = self.tasks.counts();
         let has_task_in = |state| counts.in_state(state) > 0;
-        if counts.finished() == self.tasks.range().len {
+        if counts.finished_count() == self.tasks.range().len {
             return if self.compiled.reports_progress() {
                 self.state_by_result()
             } else if has_task_in(TaskState::Failed) {

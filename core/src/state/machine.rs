@@ -20,7 +20,7 @@ pub struct MachineIndex {
     pub by_name: OrderedMap<Box<str>, MachineId>,
     /// The machines that are not deleted, by pool.
     #[n(1)]
-    pub live: OrderedMap<(PoolId, MachineId), ()>,
+    pub not_deleted: OrderedMap<(PoolId, MachineId), ()>,
     /// The deleted machines, by the cluster time of their deletion.
     #[n(2)]
     pub deleted: OrderedMap<(u64, MachineId), ()>,
@@ -29,7 +29,10 @@ pub struct MachineIndex {
 impl State {
     /// The machines of a pool that are not deleted, oldest first.
     pub fn machines_of(&self, pool: PoolId) -> impl Iterator<Item = (MachineId, &Machine)> {
-        let ids = self.machine_index.live.range((pool, MachineId(0))..=(pool, MachineId(u64::MAX)));
+        let ids = self
+            .machine_index
+            .not_deleted
+            .range((pool, MachineId(0))..=(pool, MachineId(u64::MAX)));
         ids.filter_map(|((_, id), ())| Some((*id, self.machines.get(id)?)))
     }
 
@@ -85,7 +88,8 @@ impl State {
             count_toward_max += u32::from(machine.counts_toward_max());
             not_deleted_count += 1;
         }
-        let cluster_headroom = MACHINES_MAX.saturating_sub(self.machine_index.live.len()) as u32;
+        let cluster_headroom =
+            MACHINES_MAX.saturating_sub(self.machine_index.not_deleted.len()) as u32;
         machines_max
             .saturating_sub(count_toward_max)
             .min((2 * machines_max).saturating_sub(not_deleted_count))
@@ -151,7 +155,9 @@ impl State {
             expected_gpu_count > 0
                 && *machine.offering.shape == *shape
                 && machine.ready_at_ms.is_some()
-                && node.is_some_and(|node| !node.is_setup_due && node.inventory.devices.is_empty())
+                && node.is_some_and(|node| {
+                    !node.is_setup_incomplete && node.inventory.devices.is_empty()
+                })
         })?;
         Some(MissingGpus {
             machine: machine.name.clone(),

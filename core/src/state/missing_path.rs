@@ -232,7 +232,7 @@ impl State {
         let has_path = |(id, status): &(NodeId, PathStatus)| {
             *status == PathStatus::Present && self.job_allows_node(job, *id)
         };
-        let required_node_count = self.request_shapes.get(job.request_shape).nodes_min() as usize;
+        let required_node_count = self.task_shapes.get(job.task_shape_id).nodes_min() as usize;
         let may_have_path = |id: &NodeId| {
             !matches!(record.status(*id), Some(PathStatus::Missing(..)))
                 && self.job_allows_node(job, *id)
@@ -277,7 +277,7 @@ impl State {
     /// Whether a job's pools and node selector allow it to use a node.
     pub(crate) fn job_allows_node(&self, job: &Job, id: NodeId) -> bool {
         let pools = &self.queues[job.queue].settings.pools;
-        let request = self.request_shapes.get(job.request_shape);
+        let request = self.task_shapes.get(job.task_shape_id);
         self.nodes.get(id).is_some_and(|node| self.check_node_allowed(request, pools, node).is_ok())
     }
 

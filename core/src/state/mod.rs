@@ -33,7 +33,7 @@ mod usage;
 
 pub use access::{Principal, Revocation, Secret, SecretName, Token};
 pub use allocation::{Allocation, Assignment};
-pub use by_owner::ByOwner;
+pub use by_owner::OwnerIndex;
 pub use check::{Rule, Violation};
 pub use checkpoint::{Checkpoint, CheckpointWait, StopTimes};
 pub use config::{Experiment, Pool, Queue, VolumeRecord, Workspace};
@@ -51,12 +51,12 @@ pub use missing_path::{MissingPathRecord, PathStatus};
 pub use node::{Cordon, Drain, DrainedGpu, Leftover, Node, Notice};
 pub use quota_usage::{QuotaExcess, QuotaKey, QuotaSubjects, QuotaTable, QuotaUsage};
 pub use repair::{Repair, RepairOutcome, Spare};
-pub use shape::ShapeTable;
+pub use shape::TaskShapeTable;
 pub use slices::{HashSchema, slice_name};
 pub use task::{TaskCounts, TaskPhase, TaskStatus, Tasks};
-pub use task_duration::TaskDuration;
+pub use task_duration::AverageTaskDuration;
 pub use timer::{Timer, Timers};
-pub use usage::{BilledResources, Integral, Usage, UsageKey, UsageTable};
+pub use usage::{BilledResources, ResourceTime, Usage, UsageKey, UsageTable};
 
 use crate::command::{ResourcePromise, Stamp};
 use crate::encoding::encode_to_vec;
@@ -166,7 +166,7 @@ pub struct State {
     pub finished_jobs: OrderedMap<(u64, JobId), ()>,
     /// The interned resource requests (`TaskShape`s) of jobs and allocations.
     #[n(28)]
-    pub request_shapes: ShapeTable,
+    pub task_shapes: TaskShapeTable,
     /// The resources that attempts hold.
     #[n(29)]
     pub allocations: Table<AllocationId, Allocation>,
@@ -203,7 +203,7 @@ pub struct State {
     /// state. Maintained from `feature::USER_QUOTAS` on.
     #[n(38)]
     #[cbor(default)]
-    pub evictable_jobs: ByOwner<PrincipalId, JobId>,
+    pub evictable_jobs: OwnerIndex<PrincipalId, JobId>,
     /// The current and the previous arbiter set.
     #[n(39)]
     #[cbor(default)]
@@ -281,7 +281,7 @@ impl Default for State {
             pending_jobs: PendingIndex::default(),
             dependents: OrderedMap::default(),
             finished_jobs: OrderedMap::default(),
-            request_shapes: ShapeTable::default(),
+            task_shapes: TaskShapeTable::default(),
             allocations: Table::default(),
             resource_promises: OrderedMap::default(),
             dedup: DedupTable::default(),
@@ -291,7 +291,7 @@ impl Default for State {
             last_member_id: 0,
             level_version: "".into(),
             missing_paths: Vec::new(),
-            evictable_jobs: ByOwner::default(),
+            evictable_jobs: OwnerIndex::default(),
             arbiter_sets: ArbiterSets::default(),
             repairs: OrderedMap::default(),
             expandable_allocations: OrderedMap::default(),

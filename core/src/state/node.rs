@@ -41,7 +41,7 @@ pub struct Node {
     pub last_report_sequence: Sequence,
     /// The CPU, memory and disk held by assignments, spares and [`Leftover`]s.
     #[n(7)]
-    pub used: Amounts,
+    pub used_amounts: Amounts,
     /// For each GPU, the parts that are held by assignments, spares and leftovers. A whole GPU has
     /// `GPU_PARTS` parts.
     #[n(8)]
@@ -66,7 +66,7 @@ pub struct Node {
     /// Whether the agent has reconnected before the end of the maintenance window. The window stays
     /// in force, because running ranks may rely on its full length.
     #[n(16)]
-    pub is_agent_back: bool,
+    pub has_returned_from_maintenance: bool,
     /// Whether the next report may skip sequence numbers. Set after a restore from a backup,
     /// because the node has already discarded reports that the restored state lacks.
     #[n(15)]
@@ -91,7 +91,7 @@ pub struct Node {
     /// The sequence number of the last health check that was requested.
     #[n(20)]
     #[cbor(default)]
-    pub requested_health_check: u32,
+    pub requested_health_check_number: u32,
     /// Whether the node gets no new work, because of a health condition or because it lacks a mount
     /// or capability that its pool requires.
     #[n(21)]
@@ -100,14 +100,14 @@ pub struct Node {
     /// Whether the node has yet to complete its pool's setup. Until then it gets no new work.
     #[n(22)]
     #[cbor(default)]
-    pub is_setup_due: bool,
+    pub is_setup_incomplete: bool,
     /// The cluster times of the first and the last failure in the current streak of failures. A
     /// success ends the streak. Only failures that originate on this node count.
     #[n(23)]
-    pub failure_streak_at_ms: Option<(u64, u64)>,
+    pub failure_streak_times_ms: Option<(u64, u64)>,
     /// The cluster times at which the node was recently lost while it ran jobs.
     #[n(24)]
-    pub lost_at_ms: Option<Vec<u64>>,
+    pub loss_times_ms: Option<Vec<u64>>,
     /// The id of the previous boot, and the node's address at that time.
     #[n(25)]
     pub previous_boot: Option<(BootId, Box<str>)>,
@@ -175,7 +175,7 @@ pub struct Leftover {
     /// Whether the node was marked `Lost` while it held the assignment, so that its processes may
     /// still run.
     #[n(2)]
-    pub is_in_doubt: bool,
+    pub may_still_run: bool,
     /// The job.
     #[n(3)]
     pub job: JobId,
@@ -254,10 +254,10 @@ impl Node {
             return self
                 .inventory
                 .amounts
-                .checked_sub(&self.used)
+                .checked_sub(&self.used_amounts)
                 .unwrap_or(self.inventory.amounts);
         }
-        self.inventory.amounts.saturating_sub(&self.used)
+        self.inventory.amounts.saturating_sub(&self.used_amounts)
     }
 
     /// The devices that may be granted and are completely free.
@@ -296,7 +296,7 @@ impl Node {
     /// Whether the agent is away for maintenance at `now_ms`.
     #[must_use]
     pub fn is_in_maintenance(&self, now_ms: u64) -> bool {
-        self.maintenance_until_ms > now_ms && !self.is_agent_back
+        self.maintenance_until_ms > now_ms && !self.has_returned_from_maintenance
     }
 
     /// Whether the node accepts new work at `now_ms`, regardless of its free resources.
@@ -305,7 +305,7 @@ impl Node {
         self.state == NodeState::Up
             && !self.is_cordoned
             && !self.is_unhealthy
-            && !self.is_setup_due
+            && !self.is_setup_incomplete
             && !self.is_in_maintenance(now_ms)
             && self.drain_at_ms().is_none_or(|at_ms| at_ms > now_ms)
     }
@@ -325,10 +325,10 @@ impl Node {
         // A node may report less capacity than is already held, for example if its disk shrank. It
         // can then still take an assignment that needs none of that resource.
         let new_used =
-            self.used.checked_add(amounts).filter(|_| amounts.fits(&self.free_amounts()));
+            self.used_amounts.checked_add(amounts).filter(|_| amounts.fits(&self.free_amounts()));
         let new_used = new_used
             .filter(|sum| sum.fits(&self.inventory.amounts) || !mutant!("shrunk_is_broken"));
-        self.used = new_used.unwrap_or_else(|| panic!("node {} overcommitted", self.name));
+        self.used_amounts = new_used.unwrap_or_else(|| panic!("node {} overcommitted", self.name));
         if gpus.devices.is_empty() {
             return;
         }
@@ -348,8 +348,9 @@ impl Node {
     /// # Panics
     /// If they were not held.
     pub fn release(&mut self, amounts: &Amounts, gpus: &GpuGrant) {
-        let new_used = self.used.checked_sub(amounts);
-        self.used = new_used.unwrap_or_else(|| panic!("node {} freed more than held", self.name));
+        let new_used = self.used_amounts.checked_sub(amounts);
+        self.used_amounts =
+            new_used.unwrap_or_else(|| panic!("node {} freed more than held", self.name));
         if gpus.devices.is_empty() {
             return;
         }

@@ -18,10 +18,10 @@ pub struct QuotaUsage {
     pub gpu_parts: u64,
     /// The number of allocations, each of which runs one task at a time.
     #[n(2)]
-    pub tasks: u64,
+    pub task_count: u64,
     /// The number of unfinished jobs.
     #[n(3)]
-    pub jobs: u64,
+    pub job_count: u64,
     /// The memory that unfinished jobs occupy on each coordinator, in bytes. Counted from
     /// `feature::USER_QUOTAS` on. A value of 0 is not encoded, so that the encoding at earlier
     /// feature levels is unchanged.
@@ -57,8 +57,8 @@ impl QuotaUsage {
         Some(QuotaUsage {
             amounts: self.amounts.checked_sub(&removed.amounts)?,
             gpu_parts: self.gpu_parts.checked_sub(removed.gpu_parts)?,
-            tasks: self.tasks.checked_sub(removed.tasks)?,
-            jobs: self.jobs.checked_sub(removed.jobs)?,
+            task_count: self.task_count.checked_sub(removed.task_count)?,
+            job_count: self.job_count.checked_sub(removed.job_count)?,
             job_bytes: self.job_bytes.checked_sub(removed.job_bytes)?,
         })
     }
@@ -96,7 +96,7 @@ impl QuotaSubjects {
     /// The totals that the job counts against. Each item is the key of a total, the scope of its
     /// quota, and the pending reason that users see if that quota blocks the job.
     #[must_use]
-    pub fn keys(&self) -> [(QuotaKey, QuotaScope, PendingReason); 4] {
+    pub fn keys_with_scopes(&self) -> [(QuotaKey, QuotaScope, PendingReason); 4] {
         let QuotaSubjects { queue, workspace, owner } = *self;
         [
             (QuotaKey::Queue(queue), QuotaScope::Queue(queue), PendingReason::QueueLimit),
@@ -178,7 +178,10 @@ impl QuotaTable {
         if self.quotas.is_empty() {
             return None;
         }
-        subjects.keys().into_iter().find_map(|scoped_key| self.excess_of(scoped_key, requested))
+        subjects
+            .keys_with_scopes()
+            .into_iter()
+            .find_map(|scoped_key| self.excess_of(scoped_key, requested))
     }
 
     /// Like [`QuotaTable::first_excess`], for a single item of [`QuotaSubjects::keys_with_scopes`].
@@ -210,8 +213,8 @@ impl QuotaTable {
                 requested.amounts.disk_bytes,
             ),
             ("gpus", quota.gpu_parts, held.gpu_parts, requested.gpu_parts),
-            ("tasks", quota.tasks, held.tasks, requested.tasks),
-            ("jobs", quota.jobs, held.jobs, requested.jobs),
+            ("tasks", quota.tasks, held.task_count, requested.task_count),
+            ("jobs", quota.jobs, held.job_count, requested.job_count),
             ("job_bytes", quota.job_bytes, held.job_bytes, requested.job_bytes),
         ];
         checks.into_iter().find_map(|(resource, limit, held, requested_amount)| {
@@ -234,7 +237,7 @@ impl QuotaTable {
         let configured_quota = self.quotas.get(&scope).copied().unwrap_or_default();
         let held = self.get(QuotaKey::Owner(owner));
         let checks = [
-            ("jobs", configured_quota.jobs, OWNER_JOBS_MAX, held.jobs, requested.jobs),
+            ("jobs", configured_quota.jobs, OWNER_JOBS_MAX, held.job_count, requested.job_count),
             (
                 "job_bytes",
                 configured_quota.job_bytes,
@@ -273,7 +276,7 @@ impl QuotaTable {
         subjects: &QuotaSubjects,
         requested: &QuotaUsage,
     ) -> Vec<QuotaKey> {
-        let [queue, owner_in_queue, owner, workspace] = subjects.keys();
+        let [queue, owner_in_queue, owner, workspace] = subjects.keys_with_scopes();
         let mut keys = Vec::new();
         for scoped_key @ (key, _, _) in [owner_in_queue, owner, workspace, queue] {
             keys.push(key);
@@ -309,7 +312,7 @@ impl QuotaTable {
     /// amounts so large that their sum over a thousand nodes overflows.
     #[must_use]
     pub fn can_add(&self, subjects: &QuotaSubjects, added: &QuotaUsage) -> bool {
-        subjects.keys().iter().all(|(key, _, _)| {
+        subjects.keys_with_scopes().iter().all(|(key, _, _)| {
             self.totals
                 .get(key)
                 .is_none_or(|held| held.amounts.checked_add(&added.amounts).is_some())
@@ -321,7 +324,7 @@ impl QuotaTable {
     /// # Panics
     /// If a total overflows; check with [`QuotaTable::can_add`] first.
     pub fn add(&mut self, subjects: &QuotaSubjects, added: &QuotaUsage) {
-        for (key, _, _) in subjects.keys() {
+        for (key, _, _) in subjects.keys_with_scopes() {
             self.add_to(key, added);
         }
     }
@@ -338,8 +341,8 @@ impl QuotaTable {
         let amounts = held.amounts.checked_add(&added.amounts);
         held.amounts = amounts.expect("the caller has checked `can_add`");
         held.gpu_parts += added.gpu_parts;
-        held.tasks += added.tasks;
-        held.jobs += added.jobs;
+        held.task_count += added.task_count;
+        held.job_count += added.job_count;
         held.job_bytes += added.job_bytes;
     }
 
@@ -348,7 +351,7 @@ impl QuotaTable {
     /// # Panics
     /// If more is subtracted than was added.
     pub(crate) fn subtract(&mut self, subjects: &QuotaSubjects, removed: &QuotaUsage) {
-        for (key, _, _) in subjects.keys() {
+        for (key, _, _) in subjects.keys_with_scopes() {
             let held = self.totals.get_mut(&key);
             let remaining_usage = held.as_deref().copied().unwrap_or_default().checked_sub(removed);
             let remaining_usage =
@@ -370,7 +373,8 @@ mod tests {
     fn every_user_has_a_default_quota_until_an_operator_sets_another() {
         let ann = PrincipalId(1);
         let mut table = QuotaTable::default();
-        let usage = |jobs, job_bytes| QuotaUsage { jobs, job_bytes, ..QuotaUsage::default() };
+        let usage =
+            |jobs, job_bytes| QuotaUsage { job_count: jobs, job_bytes, ..QuotaUsage::default() };
         table.add_to(QuotaKey::Owner(ann), &usage(OWNER_JOBS_MAX - 1, 0));
         assert_eq!(table.default_quota_excess(ann, &usage(1, OWNER_JOB_BYTES_MAX)), None);
         let excess = table.default_quota_excess(ann, &usage(2, 0)).unwrap();
@@ -390,7 +394,7 @@ mod tests {
 
     #[test]
     fn totals_without_job_bytes_keep_the_earlier_encoding() {
-        let without_bytes = QuotaUsage { jobs: 1, ..QuotaUsage::default() };
+        let without_bytes = QuotaUsage { job_count: 1, ..QuotaUsage::default() };
         let with_bytes = QuotaUsage { job_bytes: 5, ..without_bytes };
         let encode = |usage: &QuotaUsage| crate::encoding::encode_to_vec(usage);
         assert_eq!(encode(&without_bytes)[0], 0x84, "a CBOR array of four items");

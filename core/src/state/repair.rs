@@ -7,7 +7,7 @@
 
 use super::{Allocation, Node, State};
 use crate::fit;
-use crate::limits::{REPAIR_GRACE_MS, REPAIR_HOLD_MS, REPAIR_REAP_TIMEOUT_MS};
+use crate::limits::{REPAIR_GRACE_MS, REPAIR_REAP_TIMEOUT_MS, REPAIR_RESERVATION_MS};
 use minicbor::{Decode, Encode};
 use yard_common::cause::Fault;
 use yard_common::gpu::GpuGrant;
@@ -52,7 +52,7 @@ impl Repair {
     /// When the repair expires, and the task returns to its queue.
     #[must_use]
     pub fn expires_at_ms(&self) -> u64 {
-        self.may_shrink_at_ms.saturating_add(REPAIR_HOLD_MS)
+        self.may_shrink_at_ms.saturating_add(REPAIR_RESERVATION_MS)
     }
 
     /// The times at which the scheduler's decision may change, even if nothing else has.
@@ -164,7 +164,7 @@ impl State {
     pub fn usable_extra_node_count(&self, allocation: &Allocation, now_ms: u64) -> u32 {
         let job = &self.jobs[allocation.job];
         let may_start = !job.blockers.is_blocking() && self.queues[job.queue].settings.starts_tasks;
-        if allocation.stop_cause.is_some() || allocation.startable_tasks == 0 || !may_start {
+        if allocation.stop_cause.is_some() || allocation.startable_task_count == 0 || !may_start {
             return 0;
         }
         let sizing = job.compiled.sizing();
@@ -173,7 +173,7 @@ impl State {
         let growth_node_count =
             if may_grow { size_max - allocation.group_size(sizing.group_index) } else { 0 };
         let spare_count = u32::try_from(allocation.spares().len()).unwrap_or(u32::MAX);
-        (sizing.spares + growth_node_count).saturating_sub(spare_count)
+        (sizing.spare_count + growth_node_count).saturating_sub(spare_count)
     }
 
     /// Whether the scheduler has work: a task is queued, or an attempt can use more nodes.
@@ -199,12 +199,15 @@ impl State {
         let group_index = compiled.sizing().group_index;
         let topology_label = compiled.shape.selector.required_topology_level.as_deref();
         let mut gang_models = allocation.assignments.iter().filter_map(|assignment| {
-            self.nodes.get(assignment.node).and_then(|node| fit::model_of(node, &assignment.gpus))
+            self.nodes
+                .get(assignment.node)
+                .and_then(|node| fit::granted_gpu_model(node, &assignment.gpus))
         });
         node.pool == gang_node.pool
-            && topology_label
-                .is_none_or(|label| fit::label_of(node, label) == fit::label_of(gang_node, label))
-            && fit::model_of(node, gpus)
+            && topology_label.is_none_or(|label| {
+                fit::label_value(node, label) == fit::label_value(gang_node, label)
+            })
+            && fit::granted_gpu_model(node, gpus)
                 .zip(gang_models.next())
                 .is_none_or(|(node_model, gang_model)| node_model == gang_model)
             && allocation.assignment_index(id, group_index).is_none()

@@ -10,7 +10,7 @@ use yard_common::id::ShapeId;
 
 /// The resource requests of all jobs and allocations in the state.
 #[derive(Clone, Debug, Default, Encode, Decode)]
-pub struct ShapeTable {
+pub struct TaskShapeTable {
     #[n(0)]
     records: Table<ShapeId, InternedShape>,
     #[n(1)]
@@ -26,7 +26,7 @@ struct InternedShape {
     reference_count: u64,
 }
 
-impl ShapeTable {
+impl TaskShapeTable {
     /// The shape with this id.
     ///
     /// # Panics

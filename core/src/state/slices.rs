@@ -17,7 +17,7 @@ use minicbor::{Decode, Encode};
 use yard_common::id::{DenseId, FeatureLevel};
 
 /// Jobs make up most of the state, so they are split by id into this many slices.
-const JOB_SLICES: u16 = 64;
+const JOB_SLICE_COUNT: u16 = 64;
 
 /// Defines one slice for each listed field of the state, as `field => "label"`. The label is the
 /// slice's name in the reports of the consistency check and in the recorded hashes of each schema.
@@ -72,7 +72,7 @@ fields! {
     pending_jobs => "pending",
     dependents => "dependents",
     finished_jobs => "ended",
-    request_shapes => "shapes",
+    task_shapes => "shapes",
     allocations => "allocations",
     resource_promises => "reservations",
     dedup => "dedup",
@@ -141,15 +141,15 @@ impl HashSchema {
             .enumerate()
             .last()
             .map_or((0, 0), |(index, (_, field_count))| (index as u16 + 1, *field_count));
-        HashSchema { number, slice_count: JOB_SLICES + field_count }
+        HashSchema { number, slice_count: JOB_SLICE_COUNT + field_count }
     }
 }
 
 /// The name of a slice in reports: the label of its field, or its number among the job slices.
 #[must_use]
 pub fn slice_name(slice_index: u16) -> String {
-    match slice_index.checked_sub(JOB_SLICES) {
-        None => format!("jobs, part {} of {JOB_SLICES}", slice_index + 1),
+    match slice_index.checked_sub(JOB_SLICE_COUNT) {
+        None => format!("jobs, part {} of {JOB_SLICE_COUNT}", slice_index + 1),
         Some(field_index) => {
             FIELD_LABELS.get(usize::from(field_index)).map_or("nothing", |label| label).to_string()
         }
@@ -169,7 +169,7 @@ impl State {
     /// If the slice does not exist. [`State::schema`] gives the number of slices.
     #[must_use]
     pub fn slice_hash(&self, slice_index: u16) -> u64 {
-        match slice_index.checked_sub(JOB_SLICES) {
+        match slice_index.checked_sub(JOB_SLICE_COUNT) {
             None => self.hash_of_job_slice(u64::from(slice_index)),
             Some(field_index) => hash_of_field(self, field_index),
         }
@@ -178,7 +178,7 @@ impl State {
     fn hash_of_job_slice(&self, slice: u64) -> u64 {
         let next_id = self.jobs.next_id().0;
         let first_id_of = |slice: u64| {
-            let scaled_id = u128::from(next_id) * u128::from(slice) / u128::from(JOB_SLICES);
+            let scaled_id = u128::from(next_id) * u128::from(slice) / u128::from(JOB_SLICE_COUNT);
             u64::try_from(scaled_id).unwrap_or(next_id)
         };
         let start_id = first_id_of(slice);

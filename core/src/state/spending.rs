@@ -16,7 +16,7 @@ impl State {
     #[must_use]
     pub fn costs_at(&self, now: Stamp) -> Costs {
         let mut costs = self.spending.costs.clone();
-        for ((_, id), ()) in self.machine_index.live.iter() {
+        for ((_, id), ()) in self.machine_index.not_deleted.iter() {
             let machine = &self.machines[*id];
             let Some(mut meter) = machine.meter.clone() else { continue };
             let unmetered_ms = now.cluster_ms.saturating_sub(meter.read_at_ms);

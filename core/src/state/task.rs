@@ -106,13 +106,13 @@ impl TaskCounts {
 
     /// The number of tasks that hold resources.
     #[must_use]
-    pub fn active(&self) -> u32 {
+    pub fn active_count(&self) -> u32 {
         self.count_where(TaskState::is_active)
     }
 
     /// The number of tasks in a terminal state.
     #[must_use]
-    pub fn finished(&self) -> u32 {
+    pub fn finished_count(&self) -> u32 {
         self.count_where(TaskState::is_terminal)
     }
 
@@ -134,7 +134,7 @@ pub struct Tasks {
     counts: TaskCounts,
     /// No task before this index is queued, so the scan for queued tasks starts here.
     #[n(2)]
-    queued_search_start: TaskIndex,
+    queued_scan_start: TaskIndex,
 }
 
 impl Tasks {
@@ -149,11 +149,7 @@ impl Tasks {
         };
         let mut counts = TaskCounts::default();
         counts.by_state[phase.state() as usize] = range.len;
-        Tasks {
-            statuses: RunLengthMap::new(range, status),
-            counts,
-            queued_search_start: range.first,
-        }
+        Tasks { statuses: RunLengthMap::new(range, status), counts, queued_scan_start: range.first }
     }
 
     /// The range of task indices.
@@ -206,9 +202,9 @@ impl Tasks {
     /// The ranges of queued tasks, in order.
     pub fn queued(&self) -> impl Iterator<Item = (TaskRange, &TaskStatus)> {
         let range = self.range();
-        let scan_range = (self.queued_search_start < range.end()
+        let scan_range = (self.queued_scan_start < range.end()
             && self.counts.in_state(TaskState::Queued) > 0)
-            .then(|| TaskRange::between(self.queued_search_start, range.end()));
+            .then(|| TaskRange::between(self.queued_scan_start, range.end()));
         scan_range
             .into_iter()
             .flat_map(|scan_range| self.statuses.within(scan_range))
@@ -238,9 +234,9 @@ impl Tasks {
         self.counts.by_state[old_state as usize] -= range.len;
         self.counts.by_state[new_state as usize] += range.len;
         if new_state == TaskState::Queued {
-            self.queued_search_start = self.queued_search_start.min(range.first);
-        } else if self.queued_search_start == range.first {
-            self.queued_search_start = range.end();
+            self.queued_scan_start = self.queued_scan_start.min(range.first);
+        } else if self.queued_scan_start == range.first {
+            self.queued_scan_start = range.end();
         }
         self.statuses.set(range, new_status);
     }

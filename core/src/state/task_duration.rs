@@ -5,11 +5,11 @@ use minicbor::{Decode, Encode};
 
 /// Once the average covers more than this many tasks, the weight of the earlier ones is halved,
 /// because an array's tasks may become faster or slower.
-const WINDOW_TASKS: u32 = 64;
+const WINDOW_TASK_COUNT: u32 = 64;
 
 /// The average duration of an array's recently finished tasks, as a count and a sum.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct TaskDuration {
+pub struct AverageTaskDuration {
     /// The number of tasks.
     #[n(0)]
     task_count: u32,
@@ -18,10 +18,10 @@ pub struct TaskDuration {
     total_duration_ms: u64,
 }
 
-impl TaskDuration {
+impl AverageTaskDuration {
     /// Records that `task_count` tasks ran one after another, and took `duration_ms` in total.
     pub(crate) fn record(&mut self, task_count: u32, duration_ms: u64) {
-        if self.task_count.saturating_add(task_count) > WINDOW_TASKS {
+        if self.task_count.saturating_add(task_count) > WINDOW_TASK_COUNT {
             self.task_count /= 2;
             self.total_duration_ms /= 2;
         }
@@ -46,7 +46,7 @@ mod tests {
     /// The maximum chain length after these samples, each a task count and a total duration in
     /// milliseconds.
     fn chain_len_max_after(samples: &[(u32, u64)]) -> u32 {
-        let mut task_duration = TaskDuration::default();
+        let mut task_duration = AverageTaskDuration::default();
         for (task_count, duration_ms) in samples {
             task_duration.record(*task_count, *duration_ms);
         }

@@ -32,14 +32,14 @@ pub struct UsageKey {
 
 /// An exact sum of amounts times milliseconds: a 128-bit integer, stored as its two halves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
-pub struct Integral {
+pub struct ResourceTime {
     #[n(0)]
     high: u64,
     #[n(1)]
     low: u64,
 }
 
-impl Integral {
+impl ResourceTime {
     /// The sum.
     #[must_use]
     pub fn get(self) -> u128 {
@@ -48,7 +48,7 @@ impl Integral {
 
     fn add(&mut self, amount: u64, duration_ms: u64) {
         let sum = self.get().saturating_add(u128::from(amount) * u128::from(duration_ms));
-        *self = Integral { high: (sum >> 64) as u64, low: sum as u64 };
+        *self = ResourceTime { high: (sum >> 64) as u64, low: sum as u64 };
     }
 }
 
@@ -57,16 +57,16 @@ impl Integral {
 pub struct Usage {
     /// Thousandths of a CPU times milliseconds.
     #[n(0)]
-    pub cpu_milli_ms: Integral,
+    pub cpu_milli_ms: ResourceTime,
     /// Bytes of memory times milliseconds.
     #[n(1)]
-    pub memory_byte_ms: Integral,
+    pub memory_byte_ms: ResourceTime,
     /// Ten-thousandths of a GPU times milliseconds.
     #[n(2)]
-    pub gpu_part_ms: Integral,
+    pub gpu_part_ms: ResourceTime,
     /// The part of the GPU time that was held by attempts that ended in an infrastructure fault.
     #[n(3)]
-    pub gpu_part_ms_lost: Integral,
+    pub lost_gpu_part_ms: ResourceTime,
 }
 
 /// The resources to charge for a period.
@@ -134,7 +134,7 @@ impl UsageTable {
         row.memory_byte_ms.add(resources.amounts.memory_bytes, duration_ms);
         row.gpu_part_ms.add(resources.gpu_parts, duration_ms);
         if resources.is_infra_fault {
-            row.gpu_part_ms_lost.add(resources.gpu_parts, duration_ms);
+            row.lost_gpu_part_ms.add(resources.gpu_parts, duration_ms);
         }
     }
 }

@@ -43,7 +43,7 @@ pub struct Table<K, T> {
     next_index: usize,
     /// The number of records that are present.
     len: usize,
-    key: PhantomData<K>,
+    key_type: PhantomData<K>,
 }
 
 /// The position of a record: its branch number, the index of its leaf in that branch, and the index
@@ -56,7 +56,7 @@ impl<K, T> Default for Table<K, T> {
     fn default() -> Self {
         let root = Arc::default();
         let holes = Arc::from([]);
-        Table { root, holes, next_index: 0, len: 0, key: PhantomData }
+        Table { root, holes, next_index: 0, len: 0, key_type: PhantomData }
     }
 }
 

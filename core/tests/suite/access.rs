@@ -14,8 +14,8 @@ use yard_core::state::{SecretName, State};
 const SECRET_SHA256: [u8; 32] = [3; 32];
 
 /// The grants of a user who has `role` in the whole cluster.
-fn cluster_wide(role: Role) -> Vec<Grant> {
-    vec![Grant { workspace: None, role }]
+fn cluster_wide_grants(role: Role) -> Vec<RoleGrant> {
+    vec![RoleGrant { workspace: None, role }]
 }
 
 fn principal_id(actor: Actor) -> PrincipalId {
@@ -37,13 +37,13 @@ fn rejection_code(cluster: &mut TestCluster, command: AccessCommand) -> ErrorCod
 }
 
 /// A command that adds the token with this id, valid for one minute.
-fn add_token(token_id: u128, scope: TokenScope) -> AccessCommand {
+fn add_token_command(token_id: u128, scope: TokenScope) -> AccessCommand {
     let token = TokenId::from_u128(token_id);
     AccessCommand::AddToken { token, secret_sha256: SECRET_SHA256, scope, lifetime_ms: 60_000 }
 }
 
 /// A command that redeems the login token with this id.
-fn redeem_login(token_id: u128, secret_sha256: [u8; 32]) -> Command {
+fn redeem_login_command(token_id: u128, secret_sha256: [u8; 32]) -> Command {
     Command::Access(AccessCommand::RedeemLogin {
         token: TokenId::from_u128(token_id),
         secret_sha256,
@@ -58,7 +58,7 @@ fn a_new_cluster_has_an_admin_and_default_objects() {
     assert_eq!(state.pools.find("default"), Some(cluster.pool));
     assert_eq!(state.queues.find("default"), Some(cluster.queue));
     let admin = &state.principals[cluster.admin];
-    assert_eq!(admin.grants, cluster_wide(Role::Admin));
+    assert_eq!(admin.role_grants, cluster_wide_grants(Role::Admin));
     assert_eq!(admin.unix_login.as_deref(), Some("ada"));
 }
 
@@ -160,17 +160,17 @@ fn a_restore_invalidates_allocations_leases_and_tokens() {
     let node_b = cluster.join_node("b", 4, &[]);
     let job = cluster.submit(gang_of(2, 2));
     let allocation = cluster.place(job, TaskRange::one(0), &[node_a, node_b]);
-    apply_as_admin(&mut cluster, add_token(9, TokenScope::Member));
+    apply_as_admin(&mut cluster, add_token_command(9, TokenScope::JoinAsCoordinator));
     let old_fence = cluster.state.desired_set(node_a).unwrap().fence;
     let old_lease = cluster.state.nodes[node_a].lease;
     let reply = cluster.apply_ok(Actor::Leader, restore_command(9, 0));
-    assert_eq!(reply, Reply::Incarnation(Incarnation(9)));
+    assert_eq!(reply, Reply::NewIncarnation(Incarnation(9)));
     assert!(!cluster.state.allocations.contains(allocation));
     assert_eq!(cluster.state.jobs[job].state, JobState::Queued);
     assert!(cluster.state.tokens.is_empty(), "tokens may have been used after the backup");
     let node = &cluster.state.nodes[node_a];
     assert!(node.lease > old_lease && node.lease.0 == Incarnation(9).first_number());
-    assert!(node.leftovers.iter().all(|(_, leftover)| leftover.is_in_doubt) && !node.is_idle());
+    assert!(node.leftovers.iter().all(|(_, leftover)| leftover.may_still_run) && !node.is_idle());
     assert!(cluster.state.desired_set(node_a).unwrap().fence > old_fence);
     assert_eq!(node.state, NodeState::Up);
     let decoded = State::from_bytes(&cluster.state.to_bytes()).unwrap();
@@ -272,7 +272,7 @@ fn users_have_valid_and_unique_names() {
 }
 
 #[test]
-fn domain_accounts_are_accepted_and_the_initial_level_keeps_its_rejection_keys() {
+fn domain_accounts_are_accepted_except_at_the_initial_feature_level() {
     let valid_user_names = ["ann.smith", "ann@corp", "ann.smith@corp.example.com"];
     let valid_only_as_logins = ["CORP\\ann", "Ann.Smith"];
     let add_user = |name: &str, unix_login: &str| AccessCommand::AddUser {
@@ -330,7 +330,7 @@ fn a_user_has_at_most_one_role_per_existing_workspace() {
     let mut cluster = TestCluster::new();
     let workspace_scope = Some(cluster.workspace);
     let add_user = |grants| AccessCommand::AddUser { name: "bob".into(), unix_login: None, grants };
-    let grant = |workspace, role| Grant { workspace, role };
+    let grant = |workspace, role| RoleGrant { workspace, role };
     let two_roles_in_workspace =
         vec![grant(workspace_scope, Role::User), grant(workspace_scope, Role::Admin)];
     assert_eq!(
@@ -340,7 +340,7 @@ fn a_user_has_at_most_one_role_per_existing_workspace() {
     let unknown_workspace = vec![grant(Some(WorkspaceId(404)), Role::User)];
     assert_eq!(rejection_code(&mut cluster, add_user(unknown_workspace)), ErrorCode::NotFound);
     let too_many_grants =
-        (0..=limits::GRANTS_MAX as u32).map(|id| grant(Some(WorkspaceId(id)), Role::User));
+        (0..=limits::ROLE_GRANTS_MAX as u32).map(|id| grant(Some(WorkspaceId(id)), Role::User));
     assert_eq!(
         rejection_code(&mut cluster, add_user(too_many_grants.collect())),
         ErrorCode::InvalidArgument
@@ -360,9 +360,9 @@ fn the_last_admin_cannot_be_demoted_or_disabled() {
     assert_eq!(rejection_code(&mut cluster, demote(first_admin)), ErrorCode::WrongState);
     assert_eq!(rejection_code(&mut cluster, disable(first_admin)), ErrorCode::WrongState);
     let workspace_admin_grants =
-        vec![Grant { workspace: Some(cluster.workspace), role: Role::Admin }];
+        vec![RoleGrant { workspace: Some(cluster.workspace), role: Role::Admin }];
     cluster.add_user("of-a-workspace", workspace_admin_grants);
-    let second_admin = principal_id(cluster.add_user("second", cluster_wide(Role::Admin)));
+    let second_admin = principal_id(cluster.add_user("second", cluster_wide_grants(Role::Admin)));
     apply_as_admin(&mut cluster, disable(second_admin));
     assert_eq!(
         rejection_code(&mut cluster, demote(first_admin)),
@@ -383,12 +383,16 @@ fn the_last_admin_cannot_be_demoted_or_disabled() {
 fn a_token_works_once() {
     let mut cluster = TestCluster::new();
     let bob = principal_id(cluster.add_user("bob", Vec::new()));
-    apply_as_admin(&mut cluster, add_token(1, TokenScope::Login(bob)));
-    let wrong_secret_rejection = cluster.apply_refused(Actor::Bearer, redeem_login(1, [4; 32]));
+    apply_as_admin(&mut cluster, add_token_command(1, TokenScope::Login(bob)));
+    let wrong_secret_rejection =
+        cluster.apply_refused(Actor::Bearer, redeem_login_command(1, [4; 32]));
     assert_eq!(wrong_secret_rejection, Rejection::BadToken);
-    assert_eq!(cluster.apply_ok(Actor::Bearer, redeem_login(1, SECRET_SHA256)), Reply::Login(bob));
     assert_eq!(
-        cluster.apply_refused(Actor::Bearer, redeem_login(1, SECRET_SHA256)),
+        cluster.apply_ok(Actor::Bearer, redeem_login_command(1, SECRET_SHA256)),
+        Reply::LoggedIn(bob)
+    );
+    assert_eq!(
+        cluster.apply_refused(Actor::Bearer, redeem_login_command(1, SECRET_SHA256)),
         Rejection::BadToken
     );
     assert!(cluster.state.timers.is_empty());
@@ -399,11 +403,11 @@ fn all_invalid_tokens_get_the_same_rejection() {
     let mut cluster = TestCluster::new();
     let bob = principal_id(cluster.add_user("bob", Vec::new()));
     let node = cluster.join_node("a", 1, &[]);
-    apply_as_admin(&mut cluster, add_token(1, TokenScope::Login(bob)));
+    apply_as_admin(&mut cluster, add_token_command(1, TokenScope::Login(bob)));
     let pool = cluster.pool;
-    apply_as_admin(&mut cluster, add_token(2, TokenScope::Join(pool)));
-    apply_as_admin(&mut cluster, add_token(3, TokenScope::Member));
-    apply_as_admin(&mut cluster, add_token(4, TokenScope::Renew(node)));
+    apply_as_admin(&mut cluster, add_token_command(2, TokenScope::JoinPool(pool)));
+    apply_as_admin(&mut cluster, add_token_command(3, TokenScope::JoinAsCoordinator));
+    apply_as_admin(&mut cluster, add_token_command(4, TokenScope::RenewNodeCertificate(node)));
     for (token_id, secret_sha256) in [
         (404, SECRET_SHA256),
         (1, [0; 32]),
@@ -411,7 +415,8 @@ fn all_invalid_tokens_get_the_same_rejection() {
         (3, SECRET_SHA256),
         (4, SECRET_SHA256),
     ] {
-        let rejection = cluster.apply_refused(Actor::Bearer, redeem_login(token_id, secret_sha256));
+        let rejection =
+            cluster.apply_refused(Actor::Bearer, redeem_login_command(token_id, secret_sha256));
         assert_eq!(rejection, Rejection::BadToken, "token {token_id}");
     }
     let join = |token_id| {
@@ -426,7 +431,7 @@ fn all_invalid_tokens_get_the_same_rejection() {
     cluster.now_ms += 59_999;
     cluster.apply_ok(Actor::Bearer, join(2));
     cluster.now_ms += 1;
-    let rejection = cluster.apply_refused(Actor::Bearer, redeem_login(1, SECRET_SHA256));
+    let rejection = cluster.apply_refused(Actor::Bearer, redeem_login_command(1, SECRET_SHA256));
     assert_eq!(rejection, Rejection::BadToken, "the token has expired");
     assert!(cluster.state.tokens.is_empty(), "the expiry timer has fired");
 }
@@ -448,12 +453,12 @@ fn a_join_with_an_unknown_token_reveals_no_node_names() {
 fn a_token_needs_an_existing_scope_and_a_limited_lifetime() {
     let mut cluster = TestCluster::new();
     for scope in [
-        TokenScope::Join(PoolId(404)),
-        TokenScope::Renew(NodeId(404)),
+        TokenScope::JoinPool(PoolId(404)),
+        TokenScope::RenewNodeCertificate(NodeId(404)),
         TokenScope::Login(PrincipalId(404)),
     ] {
         assert_eq!(
-            rejection_code(&mut cluster, add_token(1, scope)),
+            rejection_code(&mut cluster, add_token_command(1, scope)),
             ErrorCode::NotFound,
             "{scope:?}"
         );
@@ -463,7 +468,7 @@ fn a_token_needs_an_existing_scope_and_a_limited_lifetime() {
         let command = AccessCommand::AddToken {
             token,
             secret_sha256: SECRET_SHA256,
-            scope: TokenScope::Member,
+            scope: TokenScope::JoinAsCoordinator,
             lifetime_ms,
         };
         assert_eq!(
@@ -472,9 +477,9 @@ fn a_token_needs_an_existing_scope_and_a_limited_lifetime() {
             "{lifetime_ms}"
         );
     }
-    apply_as_admin(&mut cluster, add_token(1, TokenScope::Member));
+    apply_as_admin(&mut cluster, add_token_command(1, TokenScope::JoinAsCoordinator));
     assert_eq!(
-        rejection_code(&mut cluster, add_token(1, TokenScope::Member)),
+        rejection_code(&mut cluster, add_token_command(1, TokenScope::JoinAsCoordinator)),
         ErrorCode::AlreadyExists
     );
     let drop_token = AccessCommand::DropToken(TokenId::from_u128(1));
@@ -485,17 +490,17 @@ fn a_token_needs_an_existing_scope_and_a_limited_lifetime() {
 #[test]
 fn disabling_a_user_removes_their_tokens() {
     let mut cluster = TestCluster::new();
-    let eve = cluster.add_user("eve", cluster_wide(Role::Admin));
+    let eve = cluster.add_user("eve", cluster_wide_grants(Role::Admin));
     let bob = principal_id(cluster.add_user("bob", Vec::new()));
-    apply_as_admin(&mut cluster, add_token(1, TokenScope::Login(principal_id(eve))));
-    apply_as_admin(&mut cluster, add_token(2, TokenScope::Login(bob)));
-    cluster.apply_ok(eve, Command::Access(add_token(3, TokenScope::Login(bob))));
+    apply_as_admin(&mut cluster, add_token_command(1, TokenScope::Login(principal_id(eve))));
+    apply_as_admin(&mut cluster, add_token_command(2, TokenScope::Login(bob)));
+    cluster.apply_ok(eve, Command::Access(add_token_command(3, TokenScope::Login(bob))));
     let eve_id = principal_id(eve);
     apply_as_admin(&mut cluster, AccessCommand::DisableUser { user: eve_id, is_disabled: true });
     let remaining_tokens: Vec<_> = cluster.state.tokens.iter().map(|(id, _)| *id).collect();
     assert_eq!(remaining_tokens, [TokenId::from_u128(2)]);
     assert_eq!(
-        rejection_code(&mut cluster, add_token(4, TokenScope::Login(eve_id))),
+        rejection_code(&mut cluster, add_token_command(4, TokenScope::Login(eve_id))),
         ErrorCode::Revoked
     );
 }
@@ -515,7 +520,7 @@ fn submit_array_as(cluster: &mut TestCluster, user: Actor, task_count: u32) -> J
 fn no_attempt_of_a_disabled_user_starts() {
     let mut cluster = TestCluster::new();
     let node = cluster.join_node("a", 4, &[]);
-    let ben = cluster.add_user("ben", cluster_wide(Role::User));
+    let ben = cluster.add_user("ben", cluster_wide_grants(Role::User));
     let [queued_job, running_array, held_job] =
         [1, 4, 1].map(|task_count| submit_array_as(&mut cluster, ben, task_count));
     let admin_job = cluster.submit(array_of(1));
@@ -564,10 +569,10 @@ fn jobs_are_held_when_their_owner_can_no_longer_submit_them() {
         [(feature::OPERATIONS, "0:Blocked"), (feature::PROVISIONING, "0:Queued")]
     {
         let mut cluster = TestCluster::at_level(level);
-        let ben = cluster.add_user("ben", cluster_wide(Role::User));
+        let ben = cluster.add_user("ben", cluster_wide_grants(Role::User));
         let job = submit_array_as(&mut cluster, ben, 1);
         for (role, expected) in [(Role::User, "0:Queued"), (Role::Viewer, states_after_demotion)] {
-            let grants = vec![Grant { workspace: Some(cluster.workspace), role }];
+            let grants = vec![RoleGrant { workspace: Some(cluster.workspace), role }];
             apply_as_admin(
                 &mut cluster,
                 AccessCommand::SetUser { user: principal_id(ben), unix_login: None, grants },
@@ -583,7 +588,7 @@ const START_WALL_MS: u64 = 1_800_000_001_000;
 #[test]
 fn certificates_issued_before_a_revocation_are_invalid() {
     let mut cluster = TestCluster::new();
-    let ann = cluster.add_user("ann", cluster_wide(Role::Admin));
+    let ann = cluster.add_user("ann", cluster_wide_grants(Role::Admin));
     let bob = cluster.add_user("bob", vec![]);
     let ann = principal_id(ann);
     let bob = principal_id(bob);
@@ -591,7 +596,7 @@ fn certificates_issued_before_a_revocation_are_invalid() {
         |cluster: &TestCluster, user| cluster.state.principals[user].valid_from_wall_ms;
     apply_as_admin(&mut cluster, AccessCommand::DisableUser { user: bob, is_disabled: false });
     assert_eq!(valid_from_wall_ms(&cluster, bob), None, "enabling an enabled user revokes nothing");
-    apply_as_admin(&mut cluster, add_token(1, TokenScope::Login(bob)));
+    apply_as_admin(&mut cluster, add_token_command(1, TokenScope::Login(bob)));
     apply_as_admin(&mut cluster, AccessCommand::RevokeUser(bob));
     assert_eq!(valid_from_wall_ms(&cluster, bob), Some(START_WALL_MS + 1_000));
     let user = &cluster.state.principals[bob];
@@ -624,7 +629,7 @@ fn certificates_issued_before_a_revocation_are_invalid() {
 }
 
 #[test]
-fn certificates_stay_valid_below_the_feature_level_of_user_revocation() {
+fn certificates_stay_valid_below_the_feature_level_that_added_user_revocation() {
     let mut cluster = TestCluster::at_level(feature::REQUIRED_PATHS);
     let user = principal_id(cluster.add_user("bob", vec![]));
     for is_disabled in [true, false] {
@@ -640,7 +645,7 @@ fn certificates_stay_valid_below_the_feature_level_of_user_revocation() {
 #[test]
 fn revocations_are_dropped_after_their_certificates_expire() {
     let mut cluster = TestCluster::new();
-    let revoke = |serial: &[u8], expires_wall_ms| AccessCommand::Revoke {
+    let revoke = |serial: &[u8], expires_wall_ms| AccessCommand::RevokeCertificate {
         serial: serial.to_vec(),
         reason: "laptop lost".into(),
         expires_wall_ms,
@@ -655,12 +660,13 @@ fn revocations_are_dropped_after_their_certificates_expire() {
     let remaining_serials: Vec<_> =
         cluster.state.revocations.iter().map(|(serial, _)| serial[0]).collect();
     assert_eq!(remaining_serials, [2, 3]);
-    for serial in [&[][..], &[0; limits::SERIAL_BYTES_MAX + 1]] {
+    for serial in [&[][..], &[0; limits::CERTIFICATE_SERIAL_BYTES_MAX + 1]] {
         let code = rejection_code(&mut cluster, revoke(serial, u64::MAX));
         assert_eq!(code, ErrorCode::InvalidArgument, "{} bytes", serial.len());
     }
     let reason = "x".repeat(limits::REASON_BYTES_MAX + 1);
-    let long_reason = AccessCommand::Revoke { serial: vec![9], reason, expires_wall_ms: u64::MAX };
+    let long_reason =
+        AccessCommand::RevokeCertificate { serial: vec![9], reason, expires_wall_ms: u64::MAX };
     assert_eq!(rejection_code(&mut cluster, long_reason), ErrorCode::InvalidArgument);
 }
 
@@ -716,7 +722,7 @@ fn debug_output_shows_no_secret() {
     let secret_sha256 = [0xab; 32];
     let token = TokenId::from_u128(1);
     let workspace = WorkspaceId(0);
-    let scope = TokenScope::Member;
+    let scope = TokenScope::JoinAsCoordinator;
     let name = "s".to_string();
     let ciphertext = vec![0xab; 16];
     for command in [

@@ -291,7 +291,7 @@ fn a_chain_runs_in_order_and_its_unstarted_tasks_can_be_recalled() {
     cluster.report_started(node, allocation, 1);
     assert_eq!(cluster.task_states(job), "0:Succeeded 1:Failed 2:Running 3-5:Preparing 6-9:Queued");
     cluster.cancel(job, Some(TaskRange { first: 4, len: 3 }));
-    assert_eq!(cluster.state.desired_set(node).unwrap().assignments[0].startable_tasks, 3);
+    assert_eq!(cluster.state.desired_set(node).unwrap().assignments[0].startable_task_count, 3);
     let unstarted_tasks = cluster.state.allocations[allocation].chain.slice(3, 6);
     cluster.report(node, allocation, ReportKind::Recalled(unstarted_tasks));
     let expected_states =
@@ -321,11 +321,11 @@ fn an_array_starts_no_more_tasks_after_too_many_failures() {
     }
     // Running tasks continue. The chain's next task also continues if its node has already started
     // it.
-    assert_eq!(cluster.state.desired_set(node).unwrap().assignments[1].startable_tasks, 2);
+    assert_eq!(cluster.state.desired_set(node).unwrap().assignments[1].startable_task_count, 2);
     let expected_states = "0-1:Failed 2-5:Preparing 6-9:Cancelled 10:Running 11-99:Cancelled";
     assert_eq!(cluster.task_states(job), expected_states);
     cluster.report_started(node, chain_allocation, 1);
-    assert_eq!(cluster.state.desired_set(node).unwrap().assignments[1].startable_tasks, 3);
+    assert_eq!(cluster.state.desired_set(node).unwrap().assignments[1].startable_task_count, 3);
     let unstarted_tasks = cluster.state.allocations[chain_allocation].chain.slice(3, 6);
     cluster.report(node, chain_allocation, ReportKind::Recalled(unstarted_tasks));
     assert_eq!(
@@ -552,7 +552,7 @@ fn a_report_is_ignored_until_an_earlier_refused_report_is_resent() {
     cluster.mark_lost(node);
     cluster.apply_refused(Actor::Node(node), exit_report.clone());
     cluster.mark_reachable(node);
-    let ack_of_start_report_only = Reply::Reported(yard_common::id::Sequence(1));
+    let ack_of_start_report_only = Reply::ReportsApplied(yard_common::id::Sequence(1));
     assert_eq!(cluster.apply_ok(Actor::Node(node), reap_report.clone()), ack_of_start_report_only);
     cluster.apply_ok(Actor::Node(node), exit_report);
     cluster.apply_ok(Actor::Node(node), reap_report);
@@ -609,7 +609,7 @@ fn cancelling_some_tasks_in_backoff_keeps_the_timer_of_the_others() {
 }
 
 #[test]
-fn promised_resources_are_released_when_their_task_or_node_is_removed() {
+fn a_scheduler_hold_is_released_when_its_task_or_node_is_removed() {
     let mut cluster = TestCluster::new();
     let node_a = cluster.join_node("a", 4, &[]);
     let node_b = cluster.join_node("b", 4, &[]);
@@ -641,9 +641,12 @@ fn a_report_that_skips_a_sequence_number_is_ignored() {
     let last_sequence = cluster.state.nodes[node].last_report_sequence;
     assert_eq!(
         cluster.apply_ok(Actor::Node(node), reap_report),
-        Reply::Reported(last_sequence),
+        Reply::ReportsApplied(last_sequence),
         "the report is ignored"
     );
     assert!(cluster.state.allocations.contains(allocation));
-    assert_ne!(cluster.apply_ok(Actor::Node(node), start_report), Reply::Reported(last_sequence));
+    assert_ne!(
+        cluster.apply_ok(Actor::Node(node), start_report),
+        Reply::ReportsApplied(last_sequence)
+    );
 }

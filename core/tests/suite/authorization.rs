@@ -52,7 +52,7 @@ fn find_actor(actors: &[(ActorKey, Actor)], key: ActorKey) -> Actor {
     *actor
 }
 
-fn fixture() -> Fixture {
+fn new_fixture() -> Fixture {
     let mut cluster = TestCluster::new();
     let node = cluster.join_node("a", 4, &[]);
     let other_node = cluster.join_node("b", 4, &[]);
@@ -83,7 +83,7 @@ fn fixture() -> Fixture {
     ] {
         let name = format!("user-{}{key}", if key.is_uppercase() { "cluster-" } else { "" });
         let name = name.to_lowercase();
-        let grants = vec![Grant { workspace, role }];
+        let grants = vec![RoleGrant { workspace, role }];
         actors.push((key, cluster.add_user(&name, grants)));
     }
     actors.push((PROVIDER, Actor::User(cluster.add_provider("cloud"))));
@@ -125,8 +125,10 @@ fn allowed_actors(command: &Command) -> &'static [ActorKey] {
             | ClusterCommand::RaiseFeatureLevel(_)
             | ClusterCommand::SetVoters { .. }
             | ClusterCommand::RotateArbiters { .. }
-            | ClusterCommand::MemberLeft(_) => &[LEADER],
-            ClusterCommand::AddMember(_) | ClusterCommand::RemoveMember(_) => &[CLUSTER_ADMIN],
+            | ClusterCommand::CoordinatorLeft(_) => &[LEADER],
+            ClusterCommand::PromoteToVoter(_) | ClusterCommand::RemoveCoordinator(_) => {
+                &[CLUSTER_ADMIN]
+            }
         },
         Command::Access(command) => match command {
             AccessCommand::AddUser { .. }
@@ -134,12 +136,14 @@ fn allowed_actors(command: &Command) -> &'static [ActorKey] {
             | AccessCommand::DisableUser { .. }
             | AccessCommand::RevokeUser(_)
             | AccessCommand::DropToken(_)
-            | AccessCommand::Revoke { .. } => &[CLUSTER_ADMIN],
+            | AccessCommand::RevokeCertificate { .. } => &[CLUSTER_ADMIN],
             AccessCommand::AddToken {
-                scope: TokenScope::Join(_) | TokenScope::Renew(_), ..
+                scope: TokenScope::JoinPool(_) | TokenScope::RenewNodeCertificate(_),
+                ..
             } => &[CLUSTER_ADMIN, CLUSTER_OPERATOR],
             AccessCommand::AddToken {
-                scope: TokenScope::Login(_) | TokenScope::Member | TokenScope::Sso { .. },
+                scope:
+                    TokenScope::Login(_) | TokenScope::JoinAsCoordinator | TokenScope::SsoLink { .. },
                 ..
             } => &[CLUSTER_ADMIN],
             AccessCommand::AddToken { scope: TokenScope::Session { .. }, .. } => &[],
@@ -154,8 +158,8 @@ fn allowed_actors(command: &Command) -> &'static [ActorKey] {
         Command::Config(command) => match command {
             ConfigCommand::AddWorkspace(_)
             | ConfigCommand::RemoveWorkspace(_)
-            | ConfigCommand::SetSetup(..)
-            | ConfigCommand::SetSetting(..) => &[CLUSTER_ADMIN],
+            | ConfigCommand::SetPoolSetup(..)
+            | ConfigCommand::SetClusterSetting(..) => &[CLUSTER_ADMIN],
             ConfigCommand::AddPool(..)
             | ConfigCommand::SetPool(..)
             | ConfigCommand::RemovePool(_)
@@ -203,7 +207,7 @@ fn allowed_provision_actors(command: &ProvisionCommand) -> &'static [ActorKey] {
         ProvisionCommand::AddService { .. } | ProvisionCommand::RemoveService(_) => {
             &[CLUSTER_ADMIN]
         }
-        ProvisionCommand::Configure { .. }
+        ProvisionCommand::ConfigurePool { .. }
         | ProvisionCommand::ConfirmDeleted(_)
         | ProvisionCommand::DeleteUnknownVm(..)
         | ProvisionCommand::SetBudget(..) => &[CLUSTER_ADMIN, CLUSTER_OPERATOR],
@@ -216,7 +220,7 @@ fn allowed_provision_actors(command: &ProvisionCommand) -> &'static [ActorKey] {
         ProvisionCommand::Drain { .. } | ProvisionCommand::Delete { .. } => {
             &[LEADER, CLUSTER_ADMIN, CLUSTER_OPERATOR]
         }
-        ProvisionCommand::Observe(_) => &[PROVIDER],
+        ProvisionCommand::RecordObservations(_) => &[PROVIDER],
     }
 }
 
@@ -224,7 +228,8 @@ fn provision_commands() -> Vec<Command> {
     let mut scratch_cluster = TestCluster::new();
     let service = scratch_cluster.add_provider("cloud");
     let machine = MachineId(1);
-    let pool = scratch_cluster.add_managed_pool("gpu", machines::default_provisioning(service));
+    let pool =
+        scratch_cluster.add_managed_pool("gpu", machines::default_provisioning_settings(service));
     let commands = [
         ProvisionCommand::AddService { name: "new".into(), kind: ServiceKind::Provider },
         ProvisionCommand::RemoveService(service),
@@ -238,7 +243,7 @@ fn provision_commands() -> Vec<Command> {
         ProvisionCommand::CancelDrain(machine),
         ProvisionCommand::Delete { machine, reason: PhaseReason::Idle, force: true },
         ProvisionCommand::Reboot(machine, PhaseReason::Unhealthy),
-        ProvisionCommand::Observe(Vec::new()),
+        ProvisionCommand::RecordObservations(Vec::new()),
         ProvisionCommand::ConfirmDeleted(machine),
         ProvisionCommand::SetBudget(
             BudgetKey { scope: BudgetScope::Pool(pool), period: BudgetPeriod::Day },
@@ -251,7 +256,7 @@ fn provision_commands() -> Vec<Command> {
         machines::configure_pool_command(
             "gpu",
             should_create,
-            machines::default_provisioning(service),
+            machines::default_provisioning_settings(service),
             0,
         )
     };
@@ -264,13 +269,13 @@ fn allowed_node_actors(command: &NodeCommand) -> &'static [ActorKey] {
     match command {
         NodeCommand::Join { .. } => &[TOKEN_BEARER],
         NodeCommand::UpdateInventory { .. } | NodeCommand::PinImage { .. } => &[NODE_AGENT],
-        NodeCommand::Maintenance { .. }
+        NodeCommand::SetMaintenance { .. }
         | NodeCommand::ShuttingDown { .. }
         | NodeCommand::SetNotice { .. }
-        | NodeCommand::AgentBack(_) => &[NODE_AGENT, CLUSTER_ADMIN, CLUSTER_OPERATOR],
-        NodeCommand::Suspect { .. }
+        | NodeCommand::AgentReconnected(_) => &[NODE_AGENT, CLUSTER_ADMIN, CLUSTER_OPERATOR],
+        NodeCommand::MarkSuspect { .. }
         | NodeCommand::Lost(_)
-        | NodeCommand::ReachableAgain { .. }
+        | NodeCommand::MarkReachable { .. }
         | NodeCommand::LiftLeasePromises(_) => &[LEADER],
         NodeCommand::Drain { .. }
         | NodeCommand::Undrain(_)
@@ -294,14 +299,18 @@ fn access_commands(fixture: &Fixture) -> Vec<Command> {
         AccessCommand::SetUser { user, unix_login: None, grants: Vec::new() },
         AccessCommand::DisableUser { user, is_disabled: true },
         AccessCommand::RevokeUser(user),
-        add_token(TokenScope::Join(fixture.cluster.pool)),
-        add_token(TokenScope::Renew(fixture.node)),
+        add_token(TokenScope::JoinPool(fixture.cluster.pool)),
+        add_token(TokenScope::RenewNodeCertificate(fixture.node)),
         add_token(TokenScope::Login(user)),
-        add_token(TokenScope::Member),
+        add_token(TokenScope::JoinAsCoordinator),
         AccessCommand::DropToken(fixture.login_token),
         AccessCommand::DropToken(TokenId::from_u128(404)),
         AccessCommand::RedeemLogin { token: fixture.login_token, secret_sha256: SECRET_SHA256 },
-        AccessCommand::Revoke { serial: vec![1], reason: "lost".into(), expires_wall_ms: u64::MAX },
+        AccessCommand::RevokeCertificate {
+            serial: vec![1],
+            reason: "lost".into(),
+            expires_wall_ms: u64::MAX,
+        },
         AccessCommand::PutSecret { workspace, name: "s".into(), ciphertext: vec![1], version: 1 },
         AccessCommand::DropSecret { workspace, name: "s".into() },
         AccessCommand::PutRegistryLogin { host: "r.io".into(), ciphertext: vec![1], version: 1 },
@@ -334,11 +343,11 @@ fn config_commands(fixture: &Fixture) -> Vec<Command> {
         ConfigCommand::SetQueue(queue, QueueConfig::default()),
         ConfigCommand::RemoveQueue(queue),
         ConfigCommand::SetQuota(QuotaScope::Queue(queue), None),
-        ConfigCommand::SetSetting("key".into(), None),
+        ConfigCommand::SetClusterSetting("key".into(), None),
         ConfigCommand::AddVolume { workspace, name, definition },
         ConfigCommand::SetVolume(volume, String::new()),
         ConfigCommand::RemoveVolume(volume),
-        ConfigCommand::SetSetup(pool, None),
+        ConfigCommand::SetPoolSetup(pool, None),
     ];
     commands.into_iter().map(Command::Config).collect()
 }
@@ -355,13 +364,13 @@ fn node_commands(fixture: &Fixture) -> Vec<Command> {
     let commands = vec![
         NodeCommand::Join { token, secret_sha256, name, inventory: inventory.clone() },
         NodeCommand::UpdateInventory { node, inventory },
-        NodeCommand::Maintenance { node, duration_ms: 1_000 },
+        NodeCommand::SetMaintenance { node, duration_ms: 1_000 },
         NodeCommand::ShuttingDown { node, duration_ms: 1_000 },
         NodeCommand::SetNotice { node, notice: None },
-        NodeCommand::AgentBack(node),
-        NodeCommand::Suspect { node, lease },
+        NodeCommand::AgentReconnected(node),
+        NodeCommand::MarkSuspect { node, lease },
         NodeCommand::Lost(MarkLost { node, lease, membership }),
-        NodeCommand::ReachableAgain { node, lease },
+        NodeCommand::MarkReachable { node, lease },
         NodeCommand::LiftLeasePromises(LiftPromises { node, lease }),
         NodeCommand::Drain { node, schedule },
         NodeCommand::Undrain(node),
@@ -401,7 +410,7 @@ fn all_commands(fixture: &Fixture) -> Vec<Command> {
     let node = fixture.node;
     let mut commands = vec![
         Command::Plan(Plan::default()),
-        Command::Report(NodeReport { node, reports: Vec::new() }),
+        Command::Report(NodeReportBatch { node, reports: Vec::new() }),
         Command::Cluster(ClusterCommand::Initialize {
             cluster: cluster_id,
             admin_name,
@@ -417,10 +426,10 @@ fn all_commands(fixture: &Fixture) -> Vec<Command> {
             FEATURE_LEVEL_MAX.0 + 1,
         ))),
         Command::Cluster(ClusterCommand::SetVoters { voters, next_voters: None }),
-        Command::Cluster(ClusterCommand::MemberLeft(MemberId(1))),
+        Command::Cluster(ClusterCommand::CoordinatorLeft(MemberId(1))),
         Command::Cluster(ClusterCommand::RotateArbiters { persisted_set_number: 0 }),
-        Command::Cluster(ClusterCommand::AddMember(MemberId(1))),
-        Command::Cluster(ClusterCommand::RemoveMember(MemberId(1))),
+        Command::Cluster(ClusterCommand::PromoteToVoter(MemberId(1))),
+        Command::Cluster(ClusterCommand::RemoveCoordinator(MemberId(1))),
         Command::Job(JobCommand::Submit(Box::new(fixture.cluster.submission(single_task_job())))),
     ];
     commands.extend(access_commands(fixture));
@@ -433,7 +442,7 @@ fn all_commands(fixture: &Fixture) -> Vec<Command> {
 
 #[test]
 fn every_command_is_allowed_for_exactly_the_listed_actors() {
-    let mut fixture = fixture();
+    let mut fixture = new_fixture();
     let initial_state = fixture.cluster.state.clone();
     for command in all_commands(&fixture) {
         for (key, actor) in fixture.actors.clone() {
@@ -451,7 +460,7 @@ fn every_command_is_allowed_for_exactly_the_listed_actors() {
 
 #[test]
 fn a_job_of_another_workspace_is_reported_as_not_found() {
-    let mut fixture = fixture();
+    let mut fixture = new_fixture();
     let unknown_job = JobId(404);
     for key in [USER_WITHOUT_ROLES, OTHER_WORKSPACE_ADMIN] {
         let actor = find_actor(&fixture.actors, key);
@@ -473,7 +482,7 @@ fn a_job_of_another_workspace_is_reported_as_not_found() {
 
 #[test]
 fn an_unauthorized_token_removal_does_not_reveal_whether_the_token_exists() {
-    let mut fixture = fixture();
+    let mut fixture = new_fixture();
     let operator = find_actor(&fixture.actors, CLUSTER_OPERATOR);
     let mut reject_removal = |token| {
         fixture.cluster.apply_refused(operator, Command::Access(AccessCommand::DropToken(token)))
@@ -483,10 +492,10 @@ fn an_unauthorized_token_removal_does_not_reveal_whether_the_token_exists() {
 
 #[test]
 fn an_owner_with_the_viewer_role_may_not_change_the_job() {
-    let mut fixture = fixture();
+    let mut fixture = new_fixture();
     let owner = find_actor(&fixture.actors, JOB_OWNER);
     let Actor::User(user) = owner else { panic!("the owner is a user") };
-    let grants = vec![Grant { workspace: Some(fixture.job_workspace), role: Role::Viewer }];
+    let grants = vec![RoleGrant { workspace: Some(fixture.job_workspace), role: Role::Viewer }];
     fixture.cluster.apply_ok(
         fixture.cluster.admin_actor(),
         Command::Access(AccessCommand::SetUser { user, unix_login: None, grants }),
@@ -502,7 +511,7 @@ fn an_owner_with_the_viewer_role_may_not_change_the_job() {
 
 #[test]
 fn disabled_users_and_unknown_actors_are_rejected() {
-    let mut fixture = fixture();
+    let mut fixture = new_fixture();
     let admin = find_actor(&fixture.actors, CLUSTER_ADMIN);
     let Actor::User(user) = admin else { panic!("the admin is a user") };
     let set_disabled =

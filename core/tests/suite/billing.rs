@@ -23,7 +23,7 @@ fn an_attempt_on_a_rebooted_node_is_billed_until_the_reboot() {
     );
     let rows = || cluster.state.usage.iter().map(|(_, row)| row);
     let gpu_part_ms: u128 = rows().map(|row| row.gpu_part_ms.get()).sum();
-    let lost_gpu_part_ms: u128 = rows().map(|row| row.gpu_part_ms_lost.get()).sum();
+    let lost_gpu_part_ms: u128 = rows().map(|row| row.lost_gpu_part_ms.get()).sum();
     // One GPU of 10,000 parts was held for 10 s, and all of that time was lost to the reboot.
     assert_eq!((gpu_part_ms, lost_gpu_part_ms), (100_000_000, 100_000_000));
 }

@@ -54,7 +54,7 @@ fn requested_checkpoint(step: u64) -> ReportKind {
 }
 
 /// Gives a job the checkpoint policy of these tests.
-fn with_checkpoints(compiled: CompiledJob) -> CompiledJob {
+fn with_checkpoint_policy(compiled: CompiledJob) -> CompiledJob {
     let policy =
         CheckpointPolicy { wait_ms: POLICY_WAIT_MS, total_wait_ms_max: POLICY_TOTAL_WAIT_MS_MAX };
     CompiledJob { checkpoint: Some(policy), ..compiled }
@@ -76,7 +76,7 @@ struct RunningGang {
 
 impl RunningGang {
     fn new() -> RunningGang {
-        RunningGang::in_cluster(TestCluster::new(), with_checkpoints(gang_of(2, 1)))
+        RunningGang::in_cluster(TestCluster::new(), with_checkpoint_policy(gang_of(2, 1)))
     }
 
     fn in_cluster(mut cluster: TestCluster, compiled: CompiledJob) -> RunningGang {
@@ -169,8 +169,8 @@ impl RunningGang {
 
 #[test]
 fn every_planned_stop_waits_for_a_checkpoint_and_keeps_queue_position_and_retries() {
-    type StartStop = fn(&mut RunningGang);
-    let stops: [(ExitCause, StartStop); 6] = [
+    type BeginStop = fn(&mut RunningGang);
+    let stops: [(ExitCause, BeginStop); 6] = [
         (ExitCause::Drained, RunningGang::drain),
         (ExitCause::PlannedEvent, |gang| gang.announce_shutdown(MAINTENANCE_MS_MAX)),
         (ExitCause::Preempted, |gang| gang.stop_by_scheduler(ExitCause::Preempted)),
@@ -217,7 +217,7 @@ fn every_planned_stop_waits_for_a_checkpoint_and_keeps_queue_position_and_retrie
 }
 
 #[test]
-fn progress_extends_the_checkpoint_wait_up_to_the_maximum() {
+fn checkpoint_progress_reports_extend_the_wait_up_to_the_maximum() {
     let mut gang_without_reports = RunningGang::new();
     gang_without_reports.drain();
     gang_without_reports.cluster.advance_time(POLICY_WAIT_MS - 1);
@@ -308,7 +308,7 @@ fn at_the_time_limit_only_an_attempt_with_checkpoint_reports_gets_more_time() {
         reports.into_iter().zip([SIGNALS_IMMEDIATELY, WAITS_FOR_CHECKPOINT, WAITS_FOR_CHECKPOINT])
     {
         let compiled =
-            CompiledJob { time_limit_ms: Some(500_000), ..with_checkpoints(gang_of(2, 1)) };
+            CompiledJob { time_limit_ms: Some(500_000), ..with_checkpoint_policy(gang_of(2, 1)) };
         let mut gang = RunningGang::in_cluster(TestCluster::new(), compiled);
         report.into_iter().for_each(|report| gang.report(0, report));
         gang.cluster.advance_time(500_000);
@@ -385,7 +385,8 @@ fn checkpoints_of_a_replaced_attempt_are_ignored() {
     assert_eq!(gang.last_checkpoint(), Some((1, 10)));
     gang.report(0, periodic_checkpoint(3));
     assert_eq!(gang.last_checkpoint(), Some((2, 3)), "a new attempt may report a lower step");
-    let event = Event::Checkpoint { job: gang.job, task: 0, attempt: AttemptNumber(2), step: 3 };
+    let event =
+        Event::CheckpointRecorded { job: gang.job, task: 0, attempt: AttemptNumber(2), step: 3 };
     assert_eq!(gang.cluster.last_events(), [event]);
     // A report whose location is too long is ignored.
     for (uri_len, expected_step) in
@@ -399,11 +400,11 @@ fn checkpoints_of_a_replaced_attempt_are_ignored() {
 }
 
 #[test]
-fn each_array_task_has_a_checkpoint_and_finished_tasks_keep_a_limited_number() {
+fn each_array_task_has_a_checkpoint_and_only_some_are_kept_after_the_tasks_finish() {
     let mut cluster = TestCluster::new();
     let node = join_with_checkpoint_support(&mut cluster, "a");
     let task_count = FINISHED_TASK_CHECKPOINTS_MAX as u32 + 2;
-    let job = cluster.submit(with_checkpoints(array_of(task_count)));
+    let job = cluster.submit(with_checkpoint_policy(array_of(task_count)));
     assert!(!cluster.state.jobs[job].compiled.can_chain());
     let allocations: Vec<_> =
         (0..task_count).map(|task| cluster.place(job, TaskRange::one(task), &[node])).collect();
@@ -425,9 +426,9 @@ fn each_array_task_has_a_checkpoint_and_finished_tasks_keep_a_limited_number() {
 }
 
 #[test]
-fn below_the_recovery_level_checkpoints_are_dropped_from_a_job_or_refused() {
+fn checkpoint_policies_and_reports_require_the_recovery_feature_level() {
     let level = FeatureLevel(feature::RECOVERY.0 - 1);
-    let mut compiled = with_checkpoints(single_task_job());
+    let mut compiled = with_checkpoint_policy(single_task_job());
     assert_eq!(compiled.clone().restricted_to_level(level), single_task_job());
     compiled.shape.selector.required_capabilities = Some(vec![capability::CHECKPOINT.into()]);
     let mut cluster = TestCluster::at_level(level);
@@ -441,8 +442,10 @@ fn below_the_recovery_level_checkpoints_are_dropped_from_a_job_or_refused() {
 #[test]
 fn the_fallback_checkpoint_and_the_node_are_recorded_from_the_results_level() {
     for level in [feature::IMAGES, feature::RESULTS] {
-        let mut gang =
-            RunningGang::in_cluster(TestCluster::at_level(level), with_checkpoints(gang_of(2, 1)));
+        let mut gang = RunningGang::in_cluster(
+            TestCluster::at_level(level),
+            with_checkpoint_policy(gang_of(2, 1)),
+        );
         for step in [3, 5, 5] {
             gang.cluster.report(gang.nodes[1], gang.allocation, periodic_checkpoint(step));
         }
@@ -470,9 +473,11 @@ fn attempt_numbers_skip_ahead_at_a_restore() {
     for (level, expected_attempts) in
         [(feature::PROVISIONING, [2, 1]), (feature::OPERATIONS, [1_062, 1_061])]
     {
-        let RunningGang { mut cluster, job, .. } =
-            RunningGang::in_cluster(TestCluster::at_level(level), with_checkpoints(gang_of(2, 1)));
-        let queued_job = cluster.submit(with_checkpoints(gang_of(2, 1)));
+        let RunningGang { mut cluster, job, .. } = RunningGang::in_cluster(
+            TestCluster::at_level(level),
+            with_checkpoint_policy(gang_of(2, 1)),
+        );
+        let queued_job = cluster.submit(with_checkpoint_policy(gang_of(2, 1)));
         let restore =
             ClusterCommand::Restored { incarnation: Incarnation(2), backup_age_ms: 60_000 };
         cluster.apply_ok(Actor::Leader, Command::Cluster(restore));

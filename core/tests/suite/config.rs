@@ -20,7 +20,7 @@ fn apply_as_admin(cluster: &mut TestCluster, command: ConfigCommand) -> Reply {
 
 /// Applies a command as the admin, and returns its expected rejection.
 #[track_caller]
-fn reject_as_admin(cluster: &mut TestCluster, command: ConfigCommand) -> Rejection {
+fn apply_refused_as_admin(cluster: &mut TestCluster, command: ConfigCommand) -> Rejection {
     cluster.apply_refused(cluster.admin_actor(), Command::Config(command))
 }
 
@@ -63,9 +63,10 @@ fn names_must_be_valid_and_unique() {
     ];
     for add_command in add_commands {
         apply_as_admin(&mut cluster, add_command("mine".into()));
-        let duplicate_rejection = reject_as_admin(&mut cluster, add_command("mine".into()));
+        let duplicate_rejection = apply_refused_as_admin(&mut cluster, add_command("mine".into()));
         assert_eq!(duplicate_rejection.code(), ErrorCode::AlreadyExists);
-        let invalid_name_rejection = reject_as_admin(&mut cluster, add_command("Not Legal".into()));
+        let invalid_name_rejection =
+            apply_refused_as_admin(&mut cluster, add_command("Not Legal".into()));
         assert_eq!(invalid_name_rejection.code(), ErrorCode::InvalidArgument);
         assert!(
             !invalid_name_rejection.to_string().contains("Not Legal"),
@@ -82,7 +83,7 @@ fn default_objects_cannot_be_removed() {
         ConfigCommand::RemovePool(cluster.pool),
         ConfigCommand::RemoveQueue(cluster.queue),
     ] {
-        assert_eq!(reject_as_admin(&mut cluster, remove_command).code(), ErrorCode::InUse);
+        assert_eq!(apply_refused_as_admin(&mut cluster, remove_command).code(), ErrorCode::InUse);
     }
 }
 
@@ -105,12 +106,12 @@ fn commands_on_missing_objects_return_not_found() {
         ConfigCommand::SetQuota(QuotaScope::EachOwner(queue), None),
         ConfigCommand::SetQuota(QuotaScope::Owner(PrincipalId(404)), None),
         ConfigCommand::SetQuota(QuotaScope::Workspace(WorkspaceId(404)), None),
-        ConfigCommand::SetSetting("absent".into(), None),
+        ConfigCommand::SetClusterSetting("absent".into(), None),
         ConfigCommand::SetVolume(MountId(404), String::new()),
         ConfigCommand::RemoveVolume(MountId(404)),
-        ConfigCommand::SetSetup(pool, None),
+        ConfigCommand::SetPoolSetup(pool, None),
     ] {
-        let rejection = reject_as_admin(&mut cluster, command.clone());
+        let rejection = apply_refused_as_admin(&mut cluster, command.clone());
         assert_eq!(rejection.code(), ErrorCode::NotFound, "{command:?}");
     }
 }
@@ -119,7 +120,7 @@ fn commands_on_missing_objects_return_not_found() {
 fn a_workspace_with_volumes_or_jobs_cannot_be_removed() {
     let mut cluster = TestCluster::new();
     let workspace = add_workspace(&mut cluster, "vision");
-    let grants = vec![Grant { workspace: Some(workspace), role: Role::User }];
+    let grants = vec![RoleGrant { workspace: Some(workspace), role: Role::User }];
     let bob = cluster.add_user("bob", grants);
     apply_as_admin(
         &mut cluster,
@@ -130,16 +131,22 @@ fn a_workspace_with_volumes_or_jobs_cannot_be_removed() {
     let definition = "nfs".to_string();
     let volume =
         create_object(&mut cluster, ConfigCommand::AddVolume { workspace, name, definition });
-    assert_eq!(reject_as_admin(&mut cluster, remove_command.clone()).code(), ErrorCode::InUse);
+    assert_eq!(
+        apply_refused_as_admin(&mut cluster, remove_command.clone()).code(),
+        ErrorCode::InUse
+    );
     let Object::Volume(volume) = volume else { panic!("{volume:?}") };
     apply_as_admin(&mut cluster, ConfigCommand::RemoveVolume(volume));
     let default_workspace = std::mem::replace(&mut cluster.workspace, workspace);
     let job = cluster.submit_as(bob, single_task_job());
     cluster.workspace = default_workspace;
-    assert_eq!(reject_as_admin(&mut cluster, remove_command.clone()).code(), ErrorCode::InUse);
+    assert_eq!(
+        apply_refused_as_admin(&mut cluster, remove_command.clone()).code(),
+        ErrorCode::InUse
+    );
     cluster.cancel(job, None);
     assert_eq!(
-        reject_as_admin(&mut cluster, remove_command.clone()).code(),
+        apply_refused_as_admin(&mut cluster, remove_command.clone()).code(),
         ErrorCode::InUse,
         "the finished job is still retained"
     );
@@ -147,7 +154,7 @@ fn a_workspace_with_volumes_or_jobs_cannot_be_removed() {
     apply_as_admin(&mut cluster, remove_command);
     assert_eq!(cluster.state.quota_table.quotas().count(), 0, "its quota is removed too");
     let Actor::User(bob) = bob else { panic!("bob is a user") };
-    assert!(cluster.state.principals[bob].grants.is_empty(), "its roles are removed too");
+    assert!(cluster.state.principals[bob].role_grants.is_empty(), "its roles are removed too");
 }
 
 #[test]
@@ -158,7 +165,11 @@ fn a_referenced_pool_cannot_be_removed() {
     let default_pool = std::mem::replace(&mut cluster.pool, pool);
     let node = cluster.join_node("a", 4, &[]);
     cluster.pool = default_pool;
-    assert!(reject_as_admin(&mut cluster, remove_command.clone()).to_string().contains("nodes: 1"));
+    assert!(
+        apply_refused_as_admin(&mut cluster, remove_command.clone())
+            .to_string()
+            .contains("nodes: 1")
+    );
     let schedule = DrainSchedule { delay_ms: 0, grace_ms: None, reason: String::new() };
     cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::Drain { node, schedule }));
     cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::Remove(node)));
@@ -166,7 +177,7 @@ fn a_referenced_pool_cannot_be_removed() {
     let restricted_to_pool = QueueConfig { pools: vec![pool], ..QueueConfig::default() };
     apply_as_admin(&mut cluster, ConfigCommand::SetQueue(queue, restricted_to_pool));
     assert!(
-        reject_as_admin(&mut cluster, remove_command.clone())
+        apply_refused_as_admin(&mut cluster, remove_command.clone())
             .to_string()
             .contains("queue default refers")
     );
@@ -176,10 +187,12 @@ fn a_referenced_pool_cannot_be_removed() {
     compiled.other_shapes[0].pool = Some(pool);
     let job = cluster.submit(compiled);
     assert!(
-        reject_as_admin(&mut cluster, remove_command.clone()).to_string().contains("job 0 refers")
+        apply_refused_as_admin(&mut cluster, remove_command.clone())
+            .to_string()
+            .contains("job 0 refers")
     );
     cluster.cancel(job, None);
-    let scope = TokenScope::Join(pool);
+    let scope = TokenScope::JoinPool(pool);
     let lifetime_ms = 60_000;
     let token = TokenId::from_u128(99);
     let secret_sha256 = [0; 32];
@@ -200,7 +213,7 @@ fn a_queue_with_jobs_cannot_be_removed() {
     let job = cluster.submit(single_task_job());
     cluster.queue = default_queue;
     assert_eq!(
-        reject_as_admin(&mut cluster, ConfigCommand::RemoveQueue(queue)).code(),
+        apply_refused_as_admin(&mut cluster, ConfigCommand::RemoveQueue(queue)).code(),
         ErrorCode::InUse
     );
     cluster.cancel(job, None);
@@ -233,7 +246,7 @@ fn queue_settings_are_validated() {
             ConfigCommand::SetQueue(queue, invalid_settings.clone()),
             ConfigCommand::AddQueue("new".into(), invalid_settings.clone()),
         ] {
-            let rejection = reject_as_admin(&mut cluster, command);
+            let rejection = apply_refused_as_admin(&mut cluster, command);
             assert_eq!(rejection.code(), ErrorCode::InvalidArgument, "{invalid_settings:?}");
         }
     }
@@ -256,7 +269,7 @@ fn the_lease_and_description_of_a_pool_are_validated() {
         |lease_ms| PoolConfig { description: "rack 1".into(), lease_ms, ..PoolConfig::default() };
     let pool = cluster.pool;
     for invalid_lease_ms in [1, 999, 60_001, u64::MAX] {
-        let rejection = reject_as_admin(
+        let rejection = apply_refused_as_admin(
             &mut cluster,
             ConfigCommand::SetPool(pool, with_lease(invalid_lease_ms)),
         );
@@ -270,7 +283,8 @@ fn the_lease_and_description_of_a_pool_are_validated() {
         description: "x".repeat(limits::REASON_BYTES_MAX + 1),
         ..PoolConfig::default()
     };
-    let rejection = reject_as_admin(&mut cluster, ConfigCommand::SetPool(pool, long_description));
+    let rejection =
+        apply_refused_as_admin(&mut cluster, ConfigCommand::SetPool(pool, long_description));
     assert_eq!(rejection.code(), ErrorCode::InvalidArgument);
 }
 
@@ -295,9 +309,10 @@ fn settings_and_volume_definitions_have_a_size_limit() {
     let mut cluster = TestCluster::new();
     let workspace = cluster.workspace;
     let too_long_text = "x".repeat(limits::DEFINITION_BYTES_MAX + 1);
-    let set_motd = |value: &str| ConfigCommand::SetSetting("motd".into(), Some(value.into()));
+    let set_motd =
+        |value: &str| ConfigCommand::SetClusterSetting("motd".into(), Some(value.into()));
     assert_eq!(
-        reject_as_admin(&mut cluster, set_motd(&too_long_text)).code(),
+        apply_refused_as_admin(&mut cluster, set_motd(&too_long_text)).code(),
         ErrorCode::InvalidArgument
     );
     apply_as_admin(&mut cluster, set_motd("hello"));
@@ -306,7 +321,7 @@ fn settings_and_volume_definitions_have_a_size_limit() {
         cluster.state.settings.get(&"motd".into()).map(|value| &**value),
         Some("hello again")
     );
-    apply_as_admin(&mut cluster, ConfigCommand::SetSetting("motd".into(), None));
+    apply_as_admin(&mut cluster, ConfigCommand::SetClusterSetting("motd".into(), None));
     assert!(cluster.state.settings.is_empty());
     let add_volume = |definition: &str| {
         let name = "data".to_string();
@@ -314,14 +329,14 @@ fn settings_and_volume_definitions_have_a_size_limit() {
         ConfigCommand::AddVolume { workspace, name, definition }
     };
     assert_eq!(
-        reject_as_admin(&mut cluster, add_volume(&too_long_text)).code(),
+        apply_refused_as_admin(&mut cluster, add_volume(&too_long_text)).code(),
         ErrorCode::InvalidArgument
     );
     let Object::Volume(id) = create_object(&mut cluster, add_volume("nfs")) else {
         panic!("a volume")
     };
     assert_eq!(
-        reject_as_admin(&mut cluster, add_volume("smb")),
+        apply_refused_as_admin(&mut cluster, add_volume("smb")),
         Rejection::AlreadyExists(Object::Volume(id))
     );
     apply_as_admin(&mut cluster, ConfigCommand::SetVolume(id, "smb".into()));
@@ -367,7 +382,7 @@ fn nodes_take_work_only_if_they_can_mount_the_pool_volumes() {
         ConfigCommand::SetPool(pool, PoolConfig { volumes: Some(volumes), ..PoolConfig::default() })
     };
     assert!(
-        reject_as_admin(&mut cluster, set_volumes(vec![pool_mount("sets", "/data")]))
+        apply_refused_as_admin(&mut cluster, set_volumes(vec![pool_mount("sets", "/data")]))
             .to_string()
             .contains("sets")
     );
@@ -375,8 +390,8 @@ fn nodes_take_work_only_if_they_can_mount_the_pool_volumes() {
         panic!("no volume")
     };
     // A mount point must be absolute and unique.
-    reject_as_admin(&mut cluster, set_volumes(vec![pool_mount("sets", "data")]));
-    reject_as_admin(
+    apply_refused_as_admin(&mut cluster, set_volumes(vec![pool_mount("sets", "data")]));
+    apply_refused_as_admin(
         &mut cluster,
         set_volumes(vec![pool_mount("sets", "/a"), pool_mount("sets", "/a")]),
     );
@@ -402,7 +417,7 @@ fn nodes_take_work_only_if_they_can_mount_the_pool_volumes() {
     assert_eq!(cluster.state.check(), []);
     // A client that predates pool volumes omits them from its change, which keeps them.
     apply_as_admin(&mut cluster, ConfigCommand::SetPool(pool, PoolConfig::default()));
-    let rejection = reject_as_admin(&mut cluster, ConfigCommand::RemoveVolume(volume));
+    let rejection = apply_refused_as_admin(&mut cluster, ConfigCommand::RemoveVolume(volume));
     assert!(matches!(rejection, Rejection::InUse(..)), "{rejection}");
     apply_as_admin(&mut cluster, set_volumes(Vec::new()));
     apply_as_admin(&mut cluster, ConfigCommand::RemoveVolume(volume));
@@ -418,7 +433,7 @@ fn nodes_take_work_only_if_they_can_mount_the_pool_volumes() {
     let volumes = Some(vec![PoolMount { workspace, name: "sets".into(), path: "/data".into() }]);
     let set_pool = ConfigCommand::SetPool(pool, PoolConfig { volumes, ..PoolConfig::default() });
     assert!(matches!(
-        reject_as_admin(&mut old_cluster, set_pool),
+        apply_refused_as_admin(&mut old_cluster, set_pool),
         Rejection::FeatureLevelTooLow { .. }
     ));
 }
@@ -447,7 +462,7 @@ fn the_secret_of_a_pool_volume_cannot_be_removed() {
         ConfigCommand::SetPool(pool, PoolConfig { volumes: Some(volumes), ..PoolConfig::default() })
     };
     assert!(
-        reject_as_admin(&mut cluster, set_volumes(vec![pool_mount("/data")]))
+        apply_refused_as_admin(&mut cluster, set_volumes(vec![pool_mount("/data")]))
             .to_string()
             .contains("no secret key")
     );
@@ -457,13 +472,16 @@ fn the_secret_of_a_pool_volume_cannot_be_removed() {
         AccessCommand::PutSecret { workspace, name: name.clone(), ciphertext, version: 1 };
     cluster.apply_ok(admin, Command::Access(put_secret));
     // Mount points must not be nested.
-    reject_as_admin(&mut cluster, set_volumes(vec![pool_mount("/data"), pool_mount("/data/own")]));
+    apply_refused_as_admin(
+        &mut cluster,
+        set_volumes(vec![pool_mount("/data"), pool_mount("/data/own")]),
+    );
     apply_as_admin(&mut cluster, set_volumes(vec![pool_mount("/data"), pool_mount("/data2")]));
     let drop_secret =
         || Command::Access(AccessCommand::DropSecret { workspace, name: name.clone() });
     assert!(matches!(cluster.apply_refused(admin, drop_secret()), Rejection::InUse(..)));
     let definition_with_missing_secret = SSH_VOLUME.replace("\"key\"", "\"none\"");
-    reject_as_admin(
+    apply_refused_as_admin(
         &mut cluster,
         ConfigCommand::SetVolume(volume, definition_with_missing_secret.clone()),
     );
@@ -558,12 +576,12 @@ fn new_volume_kinds_require_their_feature_level() {
         ConfigCommand::SetVolume(id, gcs_volume.into()),
         add_volume("port", nfs_with_port),
     ] {
-        let rejection = reject_as_admin(&mut cluster, command);
+        let rejection = apply_refused_as_admin(&mut cluster, command);
         assert_eq!(rejection.code(), ErrorCode::FeatureLevelTooLow, "{rejection:?}");
     }
     let mut newer_cluster = TestCluster::at_level(feature::POOL_VOLUMES);
     create_object(&mut newer_cluster, add_volume("new", gcs_volume));
-    let rejection = reject_as_admin(
+    let rejection = apply_refused_as_admin(
         &mut newer_cluster,
         add_volume("own", r#"{"kind":"node","source":"n1:/srv/data"}"#),
     );
@@ -581,7 +599,7 @@ fn bucket_options_require_their_feature_level_and_an_agent_capability() {
         r#"{"kind":"s3","source":"sets","options":{"part_size":"64MiB"}}"#;
     let mut old_cluster = TestCluster::at_level(feature::PROVISIONING);
     assert_eq!(
-        reject_as_admin(&mut old_cluster, add_volume(definition_with_bucket_options)).code(),
+        apply_refused_as_admin(&mut old_cluster, add_volume(definition_with_bucket_options)).code(),
         ErrorCode::FeatureLevelTooLow
     );
     let custom_volume =

@@ -3,7 +3,7 @@
 
 use crate::support::*;
 use yard_common::id::*;
-use yard_common::limits::NODE_BYTES_MAX;
+use yard_common::limits::NODE_CAPACITY_BYTES_MAX;
 use yard_common::{Bytes, ExitCause};
 use yard_core::agent::{ChainLink, Exit, ReportKind};
 use yard_core::command::*;
@@ -104,7 +104,7 @@ fn a_placement_that_would_overflow_the_disk_total_is_refused() {
     let nodes: Vec<_> = names.map(|name| cluster.join_node(&name, 1, &[])).collect();
     for node in &nodes {
         update_inventory(&mut cluster, *node, |inventory| {
-            inventory.amounts.disk_bytes = NODE_BYTES_MAX
+            inventory.amounts.disk_bytes = NODE_CAPACITY_BYTES_MAX
         });
     }
     let mut compiled = gang_of(600, 1);

@@ -79,7 +79,7 @@ fn a_drained_gpu_is_not_granted_but_the_other_gpu_is() {
     assert!(place_gpu_job(&mut cluster, node, 1).is_err());
     cluster.apply_ok(admin, Command::Node(NodeCommand::UndrainGpu { node, gpu_uuid }));
     assert_eq!(
-        cluster.state.nodes[node].requested_health_check, 1,
+        cluster.state.nodes[node].requested_health_check_number, 1,
         "the undrain requests a health check"
     );
     place_gpu_job(&mut cluster, node, 1).unwrap();
@@ -203,7 +203,7 @@ fn cordon_by_failures(cluster: &mut TestCluster, node: NodeId) -> Vec<String> {
 }
 
 #[test]
-fn a_passed_check_lifts_a_cordon_and_each_cordon_lasts_longer() {
+fn a_passed_health_check_ends_a_cordon_and_each_cordon_lasts_longer() {
     let mut cluster = TestCluster::new();
     let node = cluster.join_node("a", 4, &[]);
     let job_ids = cordon_by_failures(&mut cluster, node).join(", ");
@@ -215,22 +215,23 @@ fn a_passed_check_lifts_a_cordon_and_each_cordon_lasts_longer() {
     );
     // A health check that an operator requests does not end the cordon early.
     cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::RequestHealthCheck(node)));
-    update_inventory(&mut cluster, node, |inventory| inventory.completed_health_check = 1).unwrap();
+    update_inventory(&mut cluster, node, |inventory| inventory.completed_health_check_number = 1)
+        .unwrap();
     assert!(cluster.state.nodes[node].is_cordoned);
     cluster.advance_time(CORDON_DURATION_MS);
-    assert_eq!(cluster.state.nodes[node].requested_health_check, 2, "a check is requested");
+    assert_eq!(cluster.state.nodes[node].requested_health_check_number, 2, "a check is requested");
     assert_eq!(cluster.state.desired_set(node).unwrap().health_check_number, 2);
     // The check fails, so it is requested again later.
     update_inventory(&mut cluster, node, |inventory| {
-        inventory.completed_health_check = 2;
+        inventory.completed_health_check_number = 2;
         inventory.conditions = vec![condition(ConditionKind::CheckFailed, None)];
     })
     .unwrap();
     assert!(cluster.state.nodes[node].is_cordoned);
     cluster.advance_time(CORDON_DURATION_MS);
-    assert_eq!(cluster.state.nodes[node].requested_health_check, 3);
+    assert_eq!(cluster.state.nodes[node].requested_health_check_number, 3);
     update_inventory(&mut cluster, node, |inventory| {
-        inventory.completed_health_check = 3;
+        inventory.completed_health_check_number = 3;
         inventory.conditions.clear();
     })
     .unwrap();
@@ -240,12 +241,13 @@ fn a_passed_check_lifts_a_cordon_and_each_cordon_lasts_longer() {
     cordon_by_failures(&mut cluster, node);
     cluster.advance_time(CORDON_DURATION_MS);
     assert_eq!(
-        cluster.state.nodes[node].requested_health_check, 3,
+        cluster.state.nodes[node].requested_health_check_number, 3,
         "the second cordon lasts twice as long"
     );
     cluster.advance_time(CORDON_DURATION_MS);
-    assert_eq!(cluster.state.nodes[node].requested_health_check, 4);
-    update_inventory(&mut cluster, node, |inventory| inventory.completed_health_check = 4).unwrap();
+    assert_eq!(cluster.state.nodes[node].requested_health_check_number, 4);
+    update_inventory(&mut cluster, node, |inventory| inventory.completed_health_check_number = 4)
+        .unwrap();
     // A successful job resets the count of cordons.
     let job = cluster.submit(single_task_job());
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);

@@ -65,7 +65,7 @@ fn tasks_of_an_array_resolve_the_tag_once_and_form_no_chains() {
 }
 
 #[test]
-fn each_attempt_has_its_own_pin_and_the_last_digests_are_kept() {
+fn each_attempt_has_its_own_pin_and_only_the_latest_digests_are_kept() {
     let mut cluster = TestCluster::new();
     let node = join_with_image_support(&mut cluster, "a");
     let job = cluster.submit(with_image(single_task_job()));

@@ -7,15 +7,15 @@ use yard_common::id::*;
 use yard_common::state::NodeState;
 use yard_core::command::*;
 use yard_core::feature;
-use yard_core::job::{CompiledJob, Isolation, IsolationClass};
+use yard_core::job::{CompiledJob, IsolationClass, IsolationPolicy};
 use yard_core::lease::{DetectorVerdict, FailureDetector};
 use yard_core::lease::{LeaseVote, LossWait, Promise};
 use yard_core::limits::{FENCE_MS_MAX, FENCE_MS_MIN, TOLERANT_ISOLATION_GRACE_MS};
 use yard_core::notice::{NoticeKind, NoticeReport};
 use yard_core::provision::{Capacity, Observation, ProvisioningSettings};
 
-const FENCED: Isolation = Isolation { class: IsolationClass::Fenced, lease_ms: None };
-const STRICT: Isolation = Isolation { class: IsolationClass::Strict, lease_ms: None };
+const FENCED: IsolationPolicy = IsolationPolicy { class: IsolationClass::Fenced, lease_ms: None };
+const STRICT: IsolationPolicy = IsolationPolicy { class: IsolationClass::Strict, lease_ms: None };
 
 /// A cluster with three coordinators, nodes that are each other's arbiters, and a failure detector
 /// that runs twice a second.
@@ -73,7 +73,7 @@ impl Fleet {
         let provider = self.cluster.add_provider("cloud");
         let settings = ProvisioningSettings {
             capacity_type: Capacity::Spot,
-            ..machines::default_provisioning(provider)
+            ..machines::default_provisioning_settings(provider)
         };
         let pool = self.cluster.add_managed_pool("spot", settings);
         let machine_ids = self.cluster.order_machines(pool, count);
@@ -98,7 +98,7 @@ impl Fleet {
     }
 
     /// Starts a job on each of the nodes, and makes them unreachable.
-    fn partition_with_jobs(&mut self, nodes: &[u32], isolation: Isolation) {
+    fn partition_with_jobs(&mut self, nodes: &[u32], isolation: IsolationPolicy) {
         for node in nodes.iter().copied().map(NodeId) {
             let job = self.cluster.submit(CompiledJob { isolation, ..single_task_job() });
             let allocation = self.cluster.place(job, TaskRange::one(0), &[node]);
@@ -113,8 +113,12 @@ impl Fleet {
     fn run_for(&mut self, duration_ms: u64) {
         for _ in 0..duration_ms / 500 {
             self.cluster.advance_time(500);
-            let DetectorVerdict { commands, arbiter_requests, next_arbiter_set, .. } =
-                self.run_failure_detector();
+            let DetectorVerdict {
+                commands,
+                arbiter_requests,
+                next_arbiter_set_command: next_arbiter_set,
+                ..
+            } = self.run_failure_detector();
             let commands = commands.into_iter().map(Command::Node);
             for command in commands.chain(next_arbiter_set.map(Command::Cluster)) {
                 self.cluster.apply_ok(Actor::Leader, command);
@@ -272,7 +276,7 @@ fn nodes_are_not_marked_lost_immediately_when_the_first_one_returns_from_a_parti
 #[test]
 fn a_longer_job_lease_is_sent_to_the_node_and_delays_its_loss() {
     let mut fleet = Fleet::with_nodes(3);
-    fleet.partition_with_jobs(&[0], Isolation { lease_ms: Some(30_000), ..STRICT });
+    fleet.partition_with_jobs(&[0], IsolationPolicy { lease_ms: Some(30_000), ..STRICT });
     let desired_set = fleet.cluster.state.desired_set(NodeId(0)).unwrap();
     assert_eq!(desired_set.assignments[0].lease_extra_ms, Some(27_000));
     fleet.run_for(29_000);
@@ -287,7 +291,10 @@ fn a_longer_job_lease_is_sent_to_the_node_and_delays_its_loss() {
 #[test]
 fn the_tolerance_period_restarts_at_each_loss() {
     let mut fleet = Fleet::with_nodes(3);
-    fleet.partition_with_jobs(&[0], Isolation { class: IsolationClass::Tolerant, lease_ms: None });
+    fleet.partition_with_jobs(
+        &[0],
+        IsolationPolicy { class: IsolationClass::Tolerant, lease_ms: None },
+    );
     let cluster = &mut fleet.cluster;
     let node = NodeId(0);
     cluster.mark_lost(node);
@@ -422,15 +429,16 @@ fn a_failed_node_needs_no_confirmation_once_the_reclaimed_majority_is_deleted() 
         (vec![], Some(LossWait::PowerOffConfirmation))
     );
     for machine_id in machine_ids {
-        fleet
-            .cluster
-            .observe(machine_id, |machine| Observation::Stopped { machine, was_reclaimed: true });
-        fleet.cluster.observe(machine_id, Observation::Deleted);
+        fleet.cluster.report_observation(machine_id, |machine| Observation::Stopped {
+            machine,
+            was_reclaimed: true,
+        });
+        fleet.cluster.report_observation(machine_id, Observation::Deleted);
     }
     assert_eq!(fleet.cluster.task_states(JobId(5)), "0:Queued");
     fleet.unreachable_nodes = [NodeId(0)].into();
     fleet.run_for(11_000);
     assert_eq!(fleet.lost_nodes(), [0]);
     fleet.run_for(2_000);
-    assert_eq!(fleet.cluster.state.arbiter_sets.deleted, None);
+    assert_eq!(fleet.cluster.state.arbiter_sets.deleted_nodes, None);
 }

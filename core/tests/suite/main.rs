@@ -8,7 +8,6 @@ mod support;
 
 mod access;
 mod attempts;
-mod audit;
 mod authorization;
 mod billing;
 mod chain_loss;
@@ -39,5 +38,6 @@ mod schema;
 mod setup;
 mod sharing;
 mod stall;
+mod state_check;
 mod success;
 mod user_quota;

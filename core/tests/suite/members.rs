@@ -42,7 +42,7 @@ fn add_join_token(cluster: &mut TestCluster, token_number: u128) -> TokenId {
     let add_token = AccessCommand::AddToken {
         token,
         secret_sha256: SECRET_SHA256,
-        scope: TokenScope::Member,
+        scope: TokenScope::JoinAsCoordinator,
         lifetime_ms: TOKEN_LIFETIME_MS,
     };
     cluster.apply_ok(cluster.admin_actor(), Command::Access(add_token));
@@ -74,7 +74,7 @@ fn join_new_member(cluster: &mut TestCluster, seed: u128) -> MemberId {
     let token = add_join_token(cluster, seed);
     let address = format!("m{seed}:7100");
     match cluster.apply_ok(Actor::Bearer, join_command(token, [seed as u8; 32], &address)) {
-        Reply::Member(id) => id,
+        Reply::CoordinatorJoined(id) => id,
         other => panic!("{other:?}"),
     }
 }
@@ -91,9 +91,9 @@ fn a_new_member_gets_an_id_that_was_never_used() {
     // Member 3 leaves before it ever votes.
     cluster.apply_ok(
         cluster.admin_actor(),
-        cluster_command(ClusterCommand::RemoveMember(MemberId(3))),
+        cluster_command(ClusterCommand::RemoveCoordinator(MemberId(3))),
     );
-    cluster.apply_ok(Actor::Leader, cluster_command(ClusterCommand::MemberLeft(MemberId(3))));
+    cluster.apply_ok(Actor::Leader, cluster_command(ClusterCommand::CoordinatorLeft(MemberId(3))));
     assert!(cluster.state.members.get(&MemberId(3)).is_none());
     assert_eq!(join_new_member(&mut cluster, 3), MemberId(4));
     // Any id that appears in a Raft membership counts as used.
@@ -142,7 +142,7 @@ fn a_leaving_member_cannot_rejoin_with_its_token() {
     cluster.apply_ok(Actor::Bearer, join_command(token, KEY_SHA256, "b:7100"));
     cluster.apply_ok(
         cluster.admin_actor(),
-        cluster_command(ClusterCommand::RemoveMember(MemberId(2))),
+        cluster_command(ClusterCommand::RemoveCoordinator(MemberId(2))),
     );
     assert_eq!(
         cluster.apply_refused(Actor::Bearer, join_command(token, KEY_SHA256, "b:7100")),
@@ -218,36 +218,40 @@ fn the_number_of_members_is_limited() {
 fn members_are_promoted_and_removed_on_request_but_the_last_voter_stays() {
     let mut cluster = cluster_with_one_voter();
     let second_member = join_new_member(&mut cluster, 1);
-    cluster
-        .apply_ok(cluster.admin_actor(), cluster_command(ClusterCommand::AddMember(second_member)));
+    cluster.apply_ok(
+        cluster.admin_actor(),
+        cluster_command(ClusterCommand::PromoteToVoter(second_member)),
+    );
     assert!(cluster.state.members.get(&second_member).unwrap().is_promotion_requested);
-    cluster
-        .apply_ok(cluster.admin_actor(), cluster_command(ClusterCommand::AddMember(MemberId(1))));
+    cluster.apply_ok(
+        cluster.admin_actor(),
+        cluster_command(ClusterCommand::PromoteToVoter(MemberId(1))),
+    );
     let unknown_member_rejection = cluster.apply_refused(
         cluster.admin_actor(),
-        cluster_command(ClusterCommand::AddMember(MemberId(9))),
+        cluster_command(ClusterCommand::PromoteToVoter(MemberId(9))),
     );
     assert_eq!(unknown_member_rejection, Rejection::NotFound(Object::Member(MemberId(9))));
     // The second member is still a learner, so the first is the last voter.
     let last_voter_rejection = cluster.apply_refused(
         cluster.admin_actor(),
-        cluster_command(ClusterCommand::RemoveMember(MemberId(1))),
+        cluster_command(ClusterCommand::RemoveCoordinator(MemberId(1))),
     );
     assert_eq!(last_voter_rejection.code(), ErrorCode::WrongState);
     commit_membership(&mut cluster, &[1], Some(&[1, 2]));
     commit_membership(&mut cluster, &[1, 2], None);
     cluster.apply_ok(
         cluster.admin_actor(),
-        cluster_command(ClusterCommand::RemoveMember(MemberId(1))),
+        cluster_command(ClusterCommand::RemoveCoordinator(MemberId(1))),
     );
     // Repeating the removal is accepted.
     cluster.apply_ok(
         cluster.admin_actor(),
-        cluster_command(ClusterCommand::RemoveMember(MemberId(1))),
+        cluster_command(ClusterCommand::RemoveCoordinator(MemberId(1))),
     );
     let last_voter_rejection = cluster.apply_refused(
         cluster.admin_actor(),
-        cluster_command(ClusterCommand::RemoveMember(second_member)),
+        cluster_command(ClusterCommand::RemoveCoordinator(second_member)),
     );
     assert_eq!(
         last_voter_rejection.code(),
@@ -256,24 +260,28 @@ fn members_are_promoted_and_removed_on_request_but_the_last_voter_stays() {
     );
     let leaving_member_rejection = cluster.apply_refused(
         cluster.admin_actor(),
-        cluster_command(ClusterCommand::AddMember(MemberId(1))),
+        cluster_command(ClusterCommand::PromoteToVoter(MemberId(1))),
     );
     assert_eq!(leaving_member_rejection, Rejection::NotFound(Object::Member(MemberId(1))));
     // A leaving member keeps its record until the membership change is complete.
     commit_membership(&mut cluster, &[1, 2], Some(&[2]));
-    let early_rejection = cluster
-        .apply_refused(Actor::Leader, cluster_command(ClusterCommand::MemberLeft(MemberId(1))));
+    let early_rejection = cluster.apply_refused(
+        Actor::Leader,
+        cluster_command(ClusterCommand::CoordinatorLeft(MemberId(1))),
+    );
     assert_eq!(early_rejection.code(), ErrorCode::WrongState);
     commit_membership(&mut cluster, &[2], None);
     assert!(cluster.state.members.get(&MemberId(1)).unwrap().is_leaving);
-    cluster.apply_ok(Actor::Leader, cluster_command(ClusterCommand::MemberLeft(MemberId(1))));
+    cluster.apply_ok(Actor::Leader, cluster_command(ClusterCommand::CoordinatorLeft(MemberId(1))));
     assert!(cluster.state.members.get(&MemberId(1)).is_none());
-    let not_leaving_rejection = cluster
-        .apply_refused(Actor::Leader, cluster_command(ClusterCommand::MemberLeft(second_member)));
+    let not_leaving_rejection = cluster.apply_refused(
+        Actor::Leader,
+        cluster_command(ClusterCommand::CoordinatorLeft(second_member)),
+    );
     assert_eq!(not_leaving_rejection.code(), ErrorCode::WrongState);
     let removed_member_rejection = cluster.apply_refused(
         cluster.admin_actor(),
-        cluster_command(ClusterCommand::RemoveMember(MemberId(1))),
+        cluster_command(ClusterCommand::RemoveCoordinator(MemberId(1))),
     );
     assert_eq!(removed_member_rejection, Rejection::NotFound(Object::Member(MemberId(1))));
 }
@@ -321,7 +329,7 @@ fn a_leaving_member_does_not_block_a_feature_level() {
     );
     cluster.apply_ok(
         cluster.admin_actor(),
-        Command::Cluster(ClusterCommand::RemoveMember(MemberId(2))),
+        Command::Cluster(ClusterCommand::RemoveCoordinator(MemberId(2))),
     );
-    assert_eq!(cluster.state.feature_level_members(), [MemberId(1)].into());
+    assert_eq!(cluster.state.coordinators_required_for_level(), [MemberId(1)].into());
 }

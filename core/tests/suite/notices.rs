@@ -15,7 +15,7 @@ use yard_core::notice::{NOTICE_RETENTION_MS, NoticeKind, NoticeReport};
 /// How long before an announced event the node is drained.
 const DRAIN_LEAD_MS: u64 = 60_000;
 
-fn notice_of(kind: NoticeKind, starts_in_ms: u64) -> NoticeReport {
+fn new_notice(kind: NoticeKind, starts_in_ms: u64) -> NoticeReport {
     NoticeReport { kind, name: "a notice".into(), starts_in_ms, drain_lead_ms: DRAIN_LEAD_MS }
 }
 
@@ -50,7 +50,7 @@ fn check_accepts_job(
 #[test]
 fn a_node_accepts_only_jobs_that_finish_before_an_announced_event_and_is_drained_in_time() {
     let (mut cluster, node, job, allocation) = node_with_running_job();
-    report_notice(&mut cluster, node, Some(notice_of(NoticeKind::Down, 100_000 + DRAIN_LEAD_MS)));
+    report_notice(&mut cluster, node, Some(new_notice(NoticeKind::Down, 100_000 + DRAIN_LEAD_MS)));
     assert_eq!(check_accepts_job(&cluster, node, Some(90_000)), Ok(()));
     assert_eq!(check_accepts_job(&cluster, node, Some(100_001)), Err(Unfit::PlannedDrain));
     cluster.advance_time(90_000);
@@ -74,11 +74,11 @@ fn a_node_accepts_only_jobs_that_finish_before_an_announced_event_and_is_drained
 #[test]
 fn notices_of_a_risk_or_a_freeze_and_withdrawn_notices_stop_no_job() {
     let (mut cluster, node, job, _) = node_with_running_job();
-    report_notice(&mut cluster, node, Some(notice_of(NoticeKind::AtRisk, 0)));
+    report_notice(&mut cluster, node, Some(new_notice(NoticeKind::AtRisk, 0)));
     assert_eq!(check_accepts_job(&cluster, node, Some(1)), Err(Unfit::Draining));
-    report_notice(&mut cluster, node, Some(notice_of(NoticeKind::Freeze, 0)));
+    report_notice(&mut cluster, node, Some(new_notice(NoticeKind::Freeze, 0)));
     assert_eq!(check_accepts_job(&cluster, node, None), Ok(()));
-    report_notice(&mut cluster, node, Some(notice_of(NoticeKind::Gone, 2 * DRAIN_LEAD_MS)));
+    report_notice(&mut cluster, node, Some(new_notice(NoticeKind::Gone, 2 * DRAIN_LEAD_MS)));
     report_notice(&mut cluster, node, None);
     cluster.advance_time(3 * DRAIN_LEAD_MS);
     assert_eq!(cluster.task_states(job), "0:Running");
@@ -90,7 +90,7 @@ fn a_drain_and_a_notice_are_cleared_independently() {
     let schedule = DrainSchedule { delay_ms: 0, grace_ms: None, reason: String::new() };
     let drain = Command::Node(NodeCommand::Drain { node, schedule });
     cluster.apply_ok(cluster.admin_actor(), drain.clone());
-    report_notice(&mut cluster, node, Some(notice_of(NoticeKind::AtRisk, 0)));
+    report_notice(&mut cluster, node, Some(new_notice(NoticeKind::AtRisk, 0)));
     cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::Undrain(node)));
     assert_eq!(check_accepts_job(&cluster, node, None), Err(Unfit::Draining));
     cluster.apply_ok(cluster.admin_actor(), drain);
@@ -105,13 +105,13 @@ fn a_lost_node_counts_as_dead_after_its_announced_reclaim() {
         [(NoticeKind::Gone, true), (NoticeKind::Gone, false), (NoticeKind::Down, true)]
     {
         let (mut cluster, node, job, _) = node_with_running_job();
-        report_notice(&mut cluster, node, Some(notice_of(kind, 30_000)));
+        report_notice(&mut cluster, node, Some(new_notice(kind, 30_000)));
         if is_lost_before_event {
             cluster.mark_lost(node);
         }
         cluster.advance_time(20_000);
         // A restarted agent reports the notice again, relative to the current time.
-        report_notice(&mut cluster, node, Some(notice_of(kind, 30_000)));
+        report_notice(&mut cluster, node, Some(new_notice(kind, 30_000)));
         assert_eq!(cluster.task_states(job), "0:Stopping", "the job may still be running");
         cluster.advance_time(10_000);
         if !is_lost_before_event {
@@ -132,8 +132,8 @@ fn a_lost_node_counts_as_dead_after_its_announced_reclaim() {
 #[test]
 fn a_reclaim_can_be_postponed_and_an_operator_can_withdraw_it() {
     let (mut cluster, node, ..) = node_with_running_job();
-    report_notice(&mut cluster, node, Some(notice_of(NoticeKind::Gone, 10_000)));
-    report_notice(&mut cluster, node, Some(notice_of(NoticeKind::Gone, DRAIN_LEAD_MS)));
+    report_notice(&mut cluster, node, Some(new_notice(NoticeKind::Gone, 10_000)));
+    report_notice(&mut cluster, node, Some(new_notice(NoticeKind::Gone, DRAIN_LEAD_MS)));
     cluster.advance_time(20_000);
     assert!(!cluster.state.nodes[node].is_reclaimed(cluster.now_ms));
     cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::Undrain(node)));
@@ -144,7 +144,7 @@ fn a_reclaim_can_be_postponed_and_an_operator_can_withdraw_it() {
 fn a_notice_has_limits_and_needs_its_feature_level() {
     let (mut cluster, node, ..) = node_with_running_job();
     let name = "x".repeat(NOTICE_NAME_BYTES_MAX);
-    let largest_notice = NoticeReport { name, ..notice_of(NoticeKind::Down, DURATION_MS_MAX) };
+    let largest_notice = NoticeReport { name, ..new_notice(NoticeKind::Down, DURATION_MS_MAX) };
     report_notice(&mut cluster, node, Some(largest_notice.clone()));
     let overlong_name_notice =
         NoticeReport { name: largest_notice.name.clone() + "x", ..largest_notice.clone() };

@@ -5,8 +5,8 @@ use yard_common::id::{JobId, PrincipalId, TaskRange, TokenId};
 use yard_common::spec::JobSpec;
 use yard_common::{ErrorCode, ExitCause};
 use yard_core::command::{
-    AccessCommand, Actor, ClusterCommand, Command, Grant, JobCommand, Object, Rejection, Reply,
-    Role, TokenScope, required_level,
+    AccessCommand, Actor, ClusterCommand, Command, JobCommand, Object, Rejection, Reply, Role,
+    RoleGrant, TokenScope, required_level,
 };
 use yard_core::feature;
 use yard_core::portal::{
@@ -40,8 +40,8 @@ fn cluster_with_portal() -> (TestCluster, Actor) {
 }
 
 /// A cluster-wide grant of `role`, or no grants.
-fn cluster_grants(role: Option<Role>) -> Vec<Grant> {
-    role.map(|role| Grant { workspace: None, role }).into_iter().collect()
+fn cluster_grants(role: Option<Role>) -> Vec<RoleGrant> {
+    role.map(|role| RoleGrant { workspace: None, role }).into_iter().collect()
 }
 
 /// A sign-in of the account `subject` at the identity provider, which grants it `role`. A subject
@@ -85,7 +85,7 @@ fn add_link_token_command(token_number: u128, user: PrincipalId) -> Command {
     Command::Access(AccessCommand::AddToken {
         token: TokenId::from_u128(token_number),
         secret_sha256: SECRET_SHA256,
-        scope: TokenScope::Sso { user, role_source: RoleSource::Local },
+        scope: TokenScope::SsoLink { user, role_source: RoleSource::Local },
         lifetime_ms: TOKEN_LIFETIME_MS,
     })
 }
@@ -108,7 +108,7 @@ pub(crate) fn add_sample_records(cluster: &mut TestCluster) {
     else {
         panic!()
     };
-    let Reply::Login(user) =
+    let Reply::LoggedIn(user) =
         cluster.apply_ok(Actor::User(portal_id), sign_in_command("1", "sso", Some(Role::User)))
     else {
         panic!()
@@ -139,7 +139,8 @@ fn the_subject_identifies_a_user_and_each_sign_in_sets_their_roles() {
     // A new user needs a role, and the portal cannot create an administrator.
     cluster.apply_refused(portal, sign_in_command("1", "cy", None));
     cluster.apply_refused(portal, sign_in_command("1", "cy", Some(Role::Admin)));
-    let Reply::Login(user) = cluster.apply_ok(portal, sign_in_command("1", "cy", Some(Role::User)))
+    let Reply::LoggedIn(user) =
+        cluster.apply_ok(portal, sign_in_command("1", "cy", Some(Role::User)))
     else {
         panic!()
     };
@@ -151,9 +152,12 @@ fn the_subject_identifies_a_user_and_each_sign_in_sets_their_roles() {
         cluster.admin_actor(),
         Command::Access(AccessCommand::SetUser { user, unix_login: None, grants: Vec::new() }),
     );
-    assert_eq!(cluster.apply_ok(portal, sign_in_command("1", "renamed", None)), Reply::Login(user));
+    assert_eq!(
+        cluster.apply_ok(portal, sign_in_command("1", "renamed", None)),
+        Reply::LoggedIn(user)
+    );
     assert!(
-        cluster.state.principals[user].grants.is_empty()
+        cluster.state.principals[user].role_grants.is_empty()
             && cluster.state.jobs[job].blockers.hold_reason.is_some()
     );
     cluster.apply_ok(
@@ -189,7 +193,7 @@ fn the_portal_acts_as_an_existing_user_only_after_an_admin_has_linked_them() {
     }
     cluster.apply_ok(portal, sign_in_command("1", "bo", None));
     cluster.apply_ok(portal, add_session_token_command(1, user));
-    assert_eq!(cluster.state.principals[user].grants, cluster_grants(Some(Role::Operator)));
+    assert_eq!(cluster.state.principals[user].role_grants, cluster_grants(Some(Role::Operator)));
     let unlink = Command::Portal(PortalCommand::SetSso(user, None));
     cluster.apply_ok(cluster.admin_actor(), unlink);
     cluster.apply_refused(portal, add_session_token_command(2, user));
@@ -200,7 +204,7 @@ fn the_portal_acts_as_an_existing_user_only_after_an_admin_has_linked_them() {
 }
 
 #[test]
-fn a_sign_in_matches_a_user_by_name_only_below_the_budgets_level() {
+fn sign_ins_match_by_name_only_before_links_by_subject_exist() {
     // The last level before `BUDGETS`, which introduced links by subject.
     let mut cluster = TestCluster::at_level(feature::TASK_DEADLINES);
     let Reply::Created(Object::Service(portal_id)) =
@@ -224,7 +228,7 @@ fn a_sign_in_matches_a_user_by_name_only_below_the_budgets_level() {
         panic!()
     };
     assert!(cluster.state.check_sign_in_name(sign_in_request).is_err());
-    assert_eq!(cluster.apply_ok(portal, sign_in_by_name.clone()), Reply::Login(early_user));
+    assert_eq!(cluster.apply_ok(portal, sign_in_by_name.clone()), Reply::LoggedIn(early_user));
     assert_eq!(cluster.state.check_sign_in_name(sign_in_request), Ok(()));
     let link_commands = [
         link_subject_command(late_user, "i 2"),
@@ -241,7 +245,7 @@ fn a_sign_in_matches_a_user_by_name_only_below_the_budgets_level() {
     );
     assert_eq!(
         cluster.apply_ok(portal, sign_in_command("i 1", "late", None)),
-        Reply::Login(early_user)
+        Reply::LoggedIn(early_user)
     );
 }
 
@@ -254,7 +258,7 @@ fn a_subject_belongs_to_one_issuer_and_one_user() {
     // A trailing slash does not make it another issuer.
     assert_eq!(
         cluster.apply_ok(portal, sign_in_command("https://a/ 1", "other", None)),
-        Reply::Login(user)
+        Reply::LoggedIn(user)
     );
     cluster
         .apply_refused(cluster.admin_actor(), link_subject_command(cluster.admin, "https://a 1"));
@@ -298,10 +302,13 @@ fn a_link_token_works_once_unless_it_expires_or_is_withdrawn() {
     cluster.apply_refused(portal, link_sign_in_command("i 1", 3, WRONG_SECRET_SHA256));
     assert_eq!(
         cluster.apply_ok(portal, link_sign_in_command("i 1", 3, SECRET_SHA256)),
-        Reply::Login(user)
+        Reply::LoggedIn(user)
     );
     cluster.apply_refused(portal, link_sign_in_command("i 2", 3, SECRET_SHA256));
-    assert_eq!(cluster.apply_ok(portal, sign_in_command("i 1", "other", None)), Reply::Login(user));
+    assert_eq!(
+        cluster.apply_ok(portal, sign_in_command("i 1", "other", None)),
+        Reply::LoggedIn(user)
+    );
 }
 
 #[test]
@@ -316,7 +323,7 @@ fn session_tokens_are_created_only_by_their_user_and_are_limited_and_revocable()
     cluster.apply_refused(user_actor, add_session_token_command(17, user));
     assert_eq!(
         cluster.apply_ok(Actor::Bearer, redeem_token_command(1)),
-        Reply::Session { user, lifetime_ms: TOKEN_LIFETIME_MS }
+        Reply::SessionRedeemed { user, lifetime_ms: TOKEN_LIFETIME_MS }
     );
     cluster.apply_refused(Actor::Bearer, redeem_token_command(1));
     cluster.apply_ok(cluster.admin_actor(), Command::Access(AccessCommand::RevokeUser(user)));

@@ -12,7 +12,7 @@ use proptest::prelude::*;
 use yard_common::cause::{LostReason, PrepareStep};
 use yard_common::gpu::{DeviceSet, GpuCount, GpuDevice, GpuGrant, GpuRequest};
 use yard_common::id::*;
-use yard_common::limits::{NODE_BYTES_MAX, NODE_CPU_MILLI_MAX};
+use yard_common::limits::{NODE_CAPACITY_BYTES_MAX, NODE_CPU_MILLI_MAX};
 use yard_common::{Bytes, ExitCause};
 use yard_core::agent::{AssignmentId, Chain, ChainLink, Exit, Report, ReportKind};
 use yard_core::command::*;
@@ -93,7 +93,7 @@ impl Scenario {
         if selector >= 208 && self.cluster.state.feature_level >= feature::PROVISIONING {
             let (actor, command) =
                 arbitrary::provisioning_command(&self.cluster, first_seeds(seeds));
-            return self.try_apply(actor, command);
+            return self.apply_ignoring_rejection(actor, command);
         }
         let [variant_seed, time_seed, .., actor_seed] = seeds;
         let command = match selector % 32 {
@@ -104,7 +104,7 @@ impl Scenario {
             24..=26 => self.node_command(first_seeds(seeds)),
             31 if variant_seed.is_multiple_of(2) => return self.recover_nodes(),
             27 | 28 => return self.change_inventory(first_seeds(seeds)),
-            29 => self.replace_command(first_seeds(seeds)),
+            29 => self.replace_job_command(first_seeds(seeds)),
             30 if variant_seed == 0 => {
                 let incarnation = Incarnation(self.cluster.state.incarnation.0 + 1);
                 Command::Cluster(ClusterCommand::Restored {
@@ -122,29 +122,29 @@ impl Scenario {
         let actor = match &command {
             Command::Job(_) => self.cluster.admin_actor(),
             Command::Node(NodeCommand::ShuttingDown { node, .. })
-            | Command::Node(NodeCommand::Maintenance { node, .. })
+            | Command::Node(NodeCommand::SetMaintenance { node, .. })
                 if actor_seed % 2 == 0 =>
             {
                 Actor::Node(*node)
             }
             Command::Node(
-                NodeCommand::Suspect { .. }
+                NodeCommand::MarkSuspect { .. }
                 | NodeCommand::Lost(_)
-                | NodeCommand::ReachableAgain { .. }
+                | NodeCommand::MarkReachable { .. }
                 | NodeCommand::LiftLeasePromises(_),
             )
             | Command::Plan(_)
             | Command::Cluster(_) => Actor::Leader,
             _ => self.cluster.admin_actor(),
         };
-        self.try_apply(actor, command);
+        self.apply_ignoring_rejection(actor, command);
     }
 
-    fn try_apply(&mut self, actor: Actor, command: Command) {
+    fn apply_ignoring_rejection(&mut self, actor: Actor, command: Command) {
         let _ = self.cluster.apply(actor, None, command);
     }
 
-    fn replace_command(&self, [job_seed, kind_seed, size_seed]: [u8; 3]) -> Command {
+    fn replace_job_command(&self, [job_seed, kind_seed, size_seed]: [u8; 3]) -> Command {
         let job = self.pick_job(job_seed);
         let compiled = compiled_job_from(kind_seed, size_seed);
         let revision = self.cluster.state.jobs.get(job).map_or(0, |record| record.revision);
@@ -249,8 +249,8 @@ impl Scenario {
         // Most reports continue from the position in the chain that the state has recorded. The
         // rest name any part of the chain, or tasks outside it.
         let first_position = match start_seed % 4 {
-            0 | 1 => allocation_record.ended_tasks,
-            2 => allocation_record.started_tasks,
+            0 | 1 => allocation_record.ended_task_count,
+            2 => allocation_record.started_task_count,
             _ => u32::from(start_seed) % (allocation_record.chain.len() + 2),
         };
         let len = if len_seed.is_multiple_of(2) {
@@ -295,10 +295,10 @@ impl Scenario {
             _ => ReportKind::Active,
         };
         let sequence = self.cluster.state.nodes[node].last_report_sequence.0 + 1;
-        let assignment = AssignmentId { allocation, group: group_index };
+        let assignment = AssignmentId { allocation, group_index };
         let reports = vec![Report { sequence: Sequence(sequence), assignment, kind }];
-        let command = Command::Report(NodeReport { node, reports });
-        self.try_apply(Actor::Node(node), command);
+        let command = Command::Report(NodeReportBatch { node, reports });
+        self.apply_ignoring_rejection(Actor::Node(node), command);
     }
 
     fn job_command(&mut self, seeds: [u8; 4]) -> Command {
@@ -353,17 +353,17 @@ impl Scenario {
         Command::Node(match kind_seed % 18 {
             16 => NodeCommand::SetNotice { node, notice: Some(notice) },
             17 => NodeCommand::SetNotice { node, notice: None },
-            0 => NodeCommand::Suspect { node, lease },
+            0 => NodeCommand::MarkSuspect { node, lease },
             1 | 2 => NodeCommand::Lost(MarkLost { node, lease, membership }),
-            3..=5 => NodeCommand::ReachableAgain { node, lease },
+            3..=5 => NodeCommand::MarkReachable { node, lease },
             6 => NodeCommand::LiftLeasePromises(LiftPromises { node, lease }),
             7 => NodeCommand::Drain { node, schedule },
             8 | 9 => NodeCommand::Undrain(node),
             10 => NodeCommand::ConfirmDead(node),
             11 if time_seed == 0 => NodeCommand::Remove(node),
             12 => NodeCommand::ShuttingDown { node, duration_ms: ordinary_or_extreme(time_seed) },
-            13 => NodeCommand::Maintenance { node, duration_ms: ordinary_or_extreme(time_seed) },
-            14 => NodeCommand::AgentBack(node),
+            13 => NodeCommand::SetMaintenance { node, duration_ms: ordinary_or_extreme(time_seed) },
+            14 => NodeCommand::AgentReconnected(node),
             _ => NodeCommand::RequestHealthCheck(node),
         })
     }
@@ -373,13 +373,13 @@ impl Scenario {
         let nodes: Vec<_> =
             self.cluster.state.nodes.iter().map(|(id, node)| (id, node.lease)).collect();
         for (node, lease) in nodes {
-            let reachable_again = NodeCommand::ReachableAgain { node, lease };
-            self.try_apply(Actor::Leader, Command::Node(reachable_again));
+            let reachable_again = NodeCommand::MarkReachable { node, lease };
+            self.apply_ignoring_rejection(Actor::Leader, Command::Node(reachable_again));
             let withdraw_notice = NodeCommand::SetNotice { node, notice: None };
             for command in
-                [NodeCommand::Undrain(node), NodeCommand::AgentBack(node), withdraw_notice]
+                [NodeCommand::Undrain(node), NodeCommand::AgentReconnected(node), withdraw_notice]
             {
-                self.try_apply(self.cluster.admin_actor(), Command::Node(command));
+                self.apply_ignoring_rejection(self.cluster.admin_actor(), Command::Node(command));
             }
         }
     }
@@ -400,8 +400,10 @@ impl Scenario {
         };
         inventory.amounts.cpu_milli =
             amount_from(cpu_seed, 8_000).min(NODE_CPU_MILLI_MAX).max(u64::from(node_seed % 9));
-        inventory.amounts.memory_bytes = amount_from(memory_seed, 32 * GIB).min(NODE_BYTES_MAX);
-        inventory.amounts.disk_bytes = amount_from(disk_seed, 200 * GIB).min(NODE_BYTES_MAX);
+        inventory.amounts.memory_bytes =
+            amount_from(memory_seed, 32 * GIB).min(NODE_CAPACITY_BYTES_MAX);
+        inventory.amounts.disk_bytes =
+            amount_from(disk_seed, 200 * GIB).min(NODE_CAPACITY_BYTES_MAX);
         if cpu_seed.is_multiple_of(3) {
             self.last_boot_number += 1;
             inventory.boot_id = BootId::from_u128(self.last_boot_number);
@@ -423,7 +425,7 @@ impl Scenario {
             }
         }
         let command = Command::Node(NodeCommand::UpdateInventory { node, inventory });
-        self.try_apply(Actor::Node(node), command);
+        self.apply_ignoring_rejection(Actor::Node(node), command);
     }
 }
 
@@ -459,7 +461,7 @@ fn compiled_job_from(kind_seed: u8, size_seed: u8) -> CompiledJob {
         let spares = u32::from(size_seed % 3);
         yard_core::job::Sizing {
             group_index,
-            spares,
+            spare_count: spares,
             regrow_after_ms: ordinary_or_extreme(size_seed / 2),
         }
     });

@@ -25,8 +25,8 @@ enum Operation {
         first_task: u32,
         len: u32,
     },
-    Hold,
-    Release,
+    HoldJobs,
+    ReleaseJobs,
     Wait {
         seconds: u16,
     },
@@ -40,8 +40,8 @@ fn any_operation() -> impl Strategy<Value = Operation> {
         2 => (0..TASK_COUNT, 1..4u32).prop_map(|(first_task, len)| {
             Operation::Cancel { first_task, len }
         }),
-        1 => Just(Operation::Hold),
-        1 => Just(Operation::Release),
+        1 => Just(Operation::HoldJobs),
+        1 => Just(Operation::ReleaseJobs),
         2 => (0..400u16).prop_map(|seconds| Operation::Wait { seconds }),
     ]
 }
@@ -87,7 +87,7 @@ impl Side {
         side
     }
 
-    fn status(&self, index: u32) -> TaskStatus {
+    fn task_status(&self, index: u32) -> TaskStatus {
         let (job, task) = self.locate_task(index);
         *self.cluster.state.jobs[job].tasks.get(task).unwrap()
     }
@@ -165,7 +165,7 @@ fn an_array_behaves_like_separate_jobs(
             match operation {
                 Operation::Run { first_task, cause_seeds } => {
                     let is_queued = |index: &u32| {
-                        *index < TASK_COUNT && array_side.status(*index).phase == TaskPhase::Queued
+                        *index < TASK_COUNT && array_side.task_status(*index).phase == TaskPhase::Queued
                     };
                     let tasks = (first_task..).take(cause_seeds.len());
                     let queued_count = tasks.take_while(is_queued).count();
@@ -180,12 +180,12 @@ fn an_array_behaves_like_separate_jobs(
                     array_side.apply_to_tasks(range, cancel);
                     separate_side.apply_to_tasks(range, cancel);
                 }
-                Operation::Hold => {
+                Operation::HoldJobs => {
                     let hold_job = |job, _| JobCommand::Hold { job, reason: "".into() };
                     array_side.apply_to_tasks(ALL_TASKS, hold_job);
                     separate_side.apply_to_tasks(ALL_TASKS, hold_job);
                 }
-                Operation::Release => {
+                Operation::ReleaseJobs => {
                     array_side.apply_to_tasks(ALL_TASKS, |job, _| JobCommand::Release(job));
                     separate_side.apply_to_tasks(ALL_TASKS, |job, _| JobCommand::Release(job));
                 }
@@ -195,8 +195,8 @@ fn an_array_behaves_like_separate_jobs(
                 }
             }
             for index in 0..TASK_COUNT {
-                let array_status = array_side.status(index);
-                prop_assert_eq!(array_status, separate_side.status(index), "task {}", index);
+                let array_status = array_side.task_status(index);
+                prop_assert_eq!(array_status, separate_side.task_status(index), "task {}", index);
             }
         }
     }

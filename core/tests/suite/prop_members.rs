@@ -103,10 +103,10 @@ impl RaftModel {
         MembershipView {
             leader: self.leader,
             voters: self.next_voters.clone().unwrap_or_else(|| self.voters.clone()),
-            is_changing: self.next_voters.is_some(),
+            is_changing_voters: self.next_voters.is_some(),
             learners: self.learners.clone(),
-            responsive: self.members().into_iter().filter(is_alive).collect(),
-            caught_up: self
+            responsive_members: self.members().into_iter().filter(is_alive).collect(),
+            caught_up_members: self
                 .members()
                 .into_iter()
                 .filter(|id| !self.lagging_members.contains(id))
@@ -166,7 +166,7 @@ impl RaftModel {
             MembershipStep::DeleteRecord(id) => {
                 assert!(!self.members().contains(&id), "{id} is still in the Raft membership");
                 self.cluster
-                    .apply_ok(Actor::Leader, Command::Cluster(ClusterCommand::MemberLeft(id)));
+                    .apply_ok(Actor::Leader, Command::Cluster(ClusterCommand::CoordinatorLeft(id)));
             }
             MembershipStep::TransferLeadership(successor) => {
                 let is_voter = self.cluster.state.membership.is_voter(successor);
@@ -209,13 +209,13 @@ impl RaftModel {
         true
     }
 
-    fn apply(&mut self, operation: &Operation) {
+    fn apply_operation(&mut self, operation: &Operation) {
         match *operation {
             Operation::Join => {
                 self.join_count += 1;
                 let token = TokenId::from_u128(self.join_count);
                 let secret_sha256 = SECRET_SHA256;
-                let scope = TokenScope::Member;
+                let scope = TokenScope::JoinAsCoordinator;
                 let lifetime_ms = 60_000;
                 let add_token =
                     AccessCommand::AddToken { token, secret_sha256, scope, lifetime_ms };
@@ -235,13 +235,14 @@ impl RaftModel {
                 if let Ok(reply) = reply {
                     assert_eq!(
                         reply,
-                        Reply::Member(MemberId(highest_id_before + 1)),
+                        Reply::CoordinatorJoined(MemberId(highest_id_before + 1)),
                         "a new member gets an unused id"
                     );
                 }
             }
             Operation::Promote(seed) => {
-                let promote = Command::Cluster(ClusterCommand::AddMember(self.pick_member(seed)));
+                let promote =
+                    Command::Cluster(ClusterCommand::PromoteToVoter(self.pick_member(seed)));
                 let promotion_reply =
                     self.cluster.apply(self.cluster.admin_actor(), None, promote).reply;
                 self.was_promotion_requested |= promotion_reply.is_ok();
@@ -252,7 +253,7 @@ impl RaftModel {
                 let view = self.membership_view();
                 let remaining_voters = view.voters_without(id, &self.cluster.state.members);
                 if !view.voters.contains(&id) || view.has_quorum(&remaining_voters) {
-                    let remove = Command::Cluster(ClusterCommand::RemoveMember(id));
+                    let remove = Command::Cluster(ClusterCommand::RemoveCoordinator(id));
                     let _ = self.cluster.apply(self.cluster.admin_actor(), None, remove);
                 }
             }
@@ -291,7 +292,7 @@ proptest! {
     ) {
         let mut model = RaftModel::new();
         for operation in &operations {
-            model.apply(operation);
+            model.apply_operation(operation);
             prop_assert!(model.has_quorum());
         }
         // Once all members are healthy, the membership must converge in a limited number of steps.

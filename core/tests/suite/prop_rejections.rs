@@ -25,7 +25,7 @@ fn any_unix_login() -> impl Strategy<Value = Option<String>> {
     option::of(prop_oneof![Just("ada"), Just("root"), Just("0"), Just("a b")].prop_map(Into::into))
 }
 
-fn any_grants() -> impl Strategy<Value = Vec<Grant>> {
+fn any_grants() -> impl Strategy<Value = Vec<RoleGrant>> {
     let role = prop_oneof![
         1 => Just(Role::Viewer),
         1 => Just(Role::User),
@@ -33,7 +33,7 @@ fn any_grants() -> impl Strategy<Value = Vec<Grant>> {
         2 => Just(Role::Admin),
     ];
     let grant = (option::of(any_id().prop_map(WorkspaceId)), role)
-        .prop_map(|(workspace, role)| Grant { workspace, role });
+        .prop_map(|(workspace, role)| RoleGrant { workspace, role });
     vec(grant, 0..3)
 }
 
@@ -47,10 +47,10 @@ fn any_secret_sha256() -> impl Strategy<Value = [u8; 32]> {
 
 fn any_token_scope() -> impl Strategy<Value = TokenScope> {
     prop_oneof![
-        any_id().prop_map(|id| TokenScope::Join(PoolId(id))),
+        any_id().prop_map(|id| TokenScope::JoinPool(PoolId(id))),
         any_id().prop_map(|id| TokenScope::Login(PrincipalId(id))),
-        Just(TokenScope::Member),
-        any_id().prop_map(|id| TokenScope::Renew(NodeId(id))),
+        Just(TokenScope::JoinAsCoordinator),
+        any_id().prop_map(|id| TokenScope::RenewNodeCertificate(NodeId(id))),
     ]
 }
 
@@ -77,7 +77,7 @@ fn any_access_command() -> impl Strategy<Value = Command> {
         2 => (any_token(), any_secret_sha256())
             .prop_map(|(token, secret_sha256)| AccessCommand::RedeemLogin { token, secret_sha256 }),
         1 => (vec(0..3u8, 0..2), any::<u64>()).prop_map(|(serial, expires_wall_ms)| {
-            AccessCommand::Revoke { serial, reason: "lost".into(), expires_wall_ms }
+            AccessCommand::RevokeCertificate { serial, reason: "lost".into(), expires_wall_ms }
         }),
         2 => (workspace(), any_name(), vec(any::<u8>(), 0..3), 0..4u32).prop_map(
             |(workspace, name, ciphertext, version)| {
@@ -170,7 +170,7 @@ fn any_config_command() -> impl Strategy<Value = Command> {
         queue().prop_map(ConfigCommand::RemoveQueue),
         any_quota().prop_map(|(scope, limits)| ConfigCommand::SetQuota(scope, limits)),
         (any_name(), option::of(definition_text()))
-            .prop_map(|(name, value)| ConfigCommand::SetSetting(name, value)),
+            .prop_map(|(name, value)| ConfigCommand::SetClusterSetting(name, value)),
         (workspace(), any_name(), definition_text()).prop_map(|(workspace, name, definition)| {
             ConfigCommand::AddVolume { workspace, name, definition }
         }),
@@ -178,7 +178,7 @@ fn any_config_command() -> impl Strategy<Value = Command> {
             .prop_map(|(id, definition)| ConfigCommand::SetVolume(id, definition)),
         volume_id().prop_map(ConfigCommand::RemoveVolume),
         (pool(), option::of(any_setup()))
-            .prop_map(|(id, setup)| ConfigCommand::SetSetup(id, setup)),
+            .prop_map(|(id, setup)| ConfigCommand::SetPoolSetup(id, setup)),
     ]
     .prop_map(Command::Config)
 }
@@ -202,12 +202,12 @@ fn any_cluster_command() -> impl Strategy<Value = Command> {
         }),
         (members(), option::of(members()))
             .prop_map(|(voters, next_voters)| ClusterCommand::SetVoters { voters, next_voters }),
-        (0..12u64).prop_map(|id| ClusterCommand::MemberLeft(MemberId(id))),
+        (0..12u64).prop_map(|id| ClusterCommand::CoordinatorLeft(MemberId(id))),
         (0..2u64).prop_map(|persisted_set_number| {
             ClusterCommand::RotateArbiters { persisted_set_number }
         }),
-        (0..12u64).prop_map(|id| ClusterCommand::AddMember(MemberId(id))),
-        (0..12u64).prop_map(|id| ClusterCommand::RemoveMember(MemberId(id))),
+        (0..12u64).prop_map(|id| ClusterCommand::PromoteToVoter(MemberId(id))),
+        (0..12u64).prop_map(|id| ClusterCommand::RemoveCoordinator(MemberId(id))),
     ]
     .prop_map(Command::Cluster)
 }
@@ -230,10 +230,10 @@ fn any_node_command() -> impl Strategy<Value = Command> {
         1 => node().prop_map(NodeCommand::ConfirmDead),
         1 => node().prop_map(NodeCommand::Remove),
         1 => (node(), 0..900_000u64)
-            .prop_map(|(node, duration_ms)| NodeCommand::Maintenance { node, duration_ms }),
+            .prop_map(|(node, duration_ms)| NodeCommand::SetMaintenance { node, duration_ms }),
         1 => (node(), 0..900_000u64)
             .prop_map(|(node, duration_ms)| NodeCommand::ShuttingDown { node, duration_ms }),
-        1 => node().prop_map(NodeCommand::AgentBack),
+        1 => node().prop_map(NodeCommand::AgentReconnected),
     ]
     .prop_map(Command::Node)
 }
@@ -285,7 +285,9 @@ fn any_actor() -> impl Strategy<Value = Option<Actor>> {
 fn authorized_actor(command: &Command) -> Actor {
     let admin = Actor::User(PrincipalId(0));
     match command {
-        Command::Cluster(ClusterCommand::AddMember(_) | ClusterCommand::RemoveMember(_)) => admin,
+        Command::Cluster(
+            ClusterCommand::PromoteToVoter(_) | ClusterCommand::RemoveCoordinator(_),
+        ) => admin,
         Command::Cluster(_) => Actor::Leader,
         Command::Access(AccessCommand::RedeemLogin { .. } | AccessCommand::JoinMember { .. }) => {
             Actor::Bearer

@@ -74,7 +74,7 @@ fn compiled_job_from(seed: u8) -> CompiledJob {
     if seed % 6 == 4 && seed > 100 {
         compiled.sizing = Some(yard_core::job::Sizing {
             group_index: 0,
-            spares: u32::from(seed / 6 % 3),
+            spare_count: u32::from(seed / 6 % 3),
             regrow_after_ms: 0,
         });
     }
@@ -142,7 +142,7 @@ impl Scenario {
             }
             Operation::Provision(seeds) => {
                 let (actor, command) = arbitrary::provisioning_command(&self.cluster, seeds);
-                self.try_apply(actor, command);
+                self.apply_and_check_rejection(actor, command);
             }
             Operation::Wait { seconds } => self.cluster.advance_time(u64::from(seconds) * 1_000),
             Operation::Restore { backup_age_s } => {
@@ -248,13 +248,14 @@ impl Scenario {
         };
         match seed / 11 % 8 {
             0 => drop(self.cluster.report(node, allocation, ReportKind::Ready)),
-            1 if record.started_tasks < record.startable_tasks || !is_single_node => {
+            1 if record.started_task_count < record.startable_task_count || !is_single_node => {
                 self.cluster.report_started(node, allocation, ONE_TASK)
             }
-            4 if is_single_node && record.startable_tasks < record.chain_len => {
-                let recalled_tasks = record
-                    .chain
-                    .slice(record.startable_tasks.max(record.started_tasks), record.chain_len);
+            4 if is_single_node && record.startable_task_count < record.chain_len => {
+                let recalled_tasks = record.chain.slice(
+                    record.startable_task_count.max(record.started_task_count),
+                    record.chain_len,
+                );
                 self.cluster.report(node, allocation, ReportKind::Recalled(recalled_tasks));
             }
             5 => self.cluster.report_reaped(node, allocation),
@@ -299,7 +300,7 @@ impl Scenario {
             _ => JobCommand::Adjust { job, adjustment },
         };
         let admin = self.cluster.admin_actor();
-        self.try_apply(admin, Command::Job(command));
+        self.apply_and_check_rejection(admin, Command::Job(command));
     }
 
     fn change_node(&mut self, node_seed: u8, variant_seed: u8) {
@@ -321,9 +322,9 @@ impl Scenario {
         let command = match variant_seed % 17 {
             15 => NodeCommand::SetNotice { node, notice: Some(notice) },
             16 => NodeCommand::SetNotice { node, notice: None },
-            0 => NodeCommand::Suspect { node, lease },
+            0 => NodeCommand::MarkSuspect { node, lease },
             1 | 2 => NodeCommand::Lost(yard_core::lease::MarkLost { node, lease, membership }),
-            3 | 4 => NodeCommand::ReachableAgain { node, lease },
+            3 | 4 => NodeCommand::MarkReachable { node, lease },
             5 => NodeCommand::LiftLeasePromises(yard_core::lease::LiftPromises { node, lease }),
             6 => NodeCommand::Drain { node, schedule },
             7 => NodeCommand::Undrain(node),
@@ -351,7 +352,7 @@ impl Scenario {
             | NodeCommand::RequestHealthCheck(_) => self.cluster.admin_actor(),
             _ => Actor::Leader,
         };
-        self.try_apply(actor, Command::Node(command));
+        self.apply_and_check_rejection(actor, Command::Node(command));
     }
 
     /// Changes or removes the pool's setup script.
@@ -362,8 +363,8 @@ impl Scenario {
             timeout_ms: 1_000,
         };
         let setup = Some(setup).filter(|_| !variant_seed.is_multiple_of(5));
-        let command = Command::Config(ConfigCommand::SetSetup(self.cluster.pool, setup));
-        self.try_apply(self.cluster.admin_actor(), command);
+        let command = Command::Config(ConfigCommand::SetPoolSetup(self.cluster.pool, setup));
+        self.apply_and_check_rejection(self.cluster.admin_actor(), command);
     }
 
     /// Reports, as the node's agent, that the requested health check is done. The seed selects the
@@ -371,7 +372,7 @@ impl Scenario {
     fn report_health_check(&mut self, node: NodeId, variant_seed: u8) {
         let Some(record) = self.cluster.state.nodes.get(node) else { return };
         let mut inventory = (*record.inventory).clone();
-        inventory.completed_health_check = record.requested_health_check;
+        inventory.completed_health_check_number = record.requested_health_check_number;
         let setup_id = self.cluster.state.pools[record.pool].setup_id;
         let stages = [SetupStage::Running, SetupStage::Failed, SetupStage::Done];
         let stage = stages[usize::from(variant_seed) % stages.len()];
@@ -398,11 +399,11 @@ impl Scenario {
             |check| PathResult { check, absent_path: absent_path.clone(), since_wall_ms: 1 };
         inventory.path_results = Some(path_checks.map(to_result).collect());
         let command = Command::Node(NodeCommand::UpdateInventory { node, inventory });
-        self.try_apply(Actor::Node(node), command);
+        self.apply_and_check_rejection(Actor::Node(node), command);
     }
 
     /// Applies a command, and asserts that a rejection leaves the tables unchanged.
-    fn try_apply(&mut self, actor: Actor, command: Command) {
+    fn apply_and_check_rejection(&mut self, actor: Actor, command: Command) {
         let tables_before = encoded_tables(&self.cluster.state);
         if self.cluster.apply(actor, None, command).reply.is_err() {
             assert_eq!(

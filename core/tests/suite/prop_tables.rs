@@ -13,14 +13,14 @@ use yard_core::table::{OrderedMap, RunLengthMap, Table};
 enum Operation {
     Put(u16, u8),
     Remove(u16),
-    Clone,
+    SaveClone,
 }
 
 fn any_operations() -> impl Strategy<Value = Vec<Operation>> {
     let operation = prop_oneof![
         4 => (0..600u16, any::<u8>()).prop_map(|(key, value)| Operation::Put(key, value)),
         3 => (0..600u16).prop_map(Operation::Remove),
-        1 => Just(Operation::Clone),
+        1 => Just(Operation::SaveClone),
     ];
     vec(operation, 0..1500)
 }
@@ -43,7 +43,7 @@ proptest! {
                     prop_assert_eq!(map.insert(key, value), reference.insert(key, value));
                 }
                 Operation::Remove(key) => prop_assert_eq!(map.remove(&key), reference.remove(&key)),
-                Operation::Clone => clones.push((map.clone(), reference.clone())),
+                Operation::SaveClone => clones.push((map.clone(), reference.clone())),
             }
             prop_assert_eq!(map.len(), reference.len());
         }
@@ -84,7 +84,7 @@ proptest! {
                     prop_assert_eq!(table.get(id), reference.get(&id));
                     prop_assert_eq!(table.remove(id), reference.remove(&id));
                 }
-                Operation::Clone => clones.push((table.clone(), reference.clone())),
+                Operation::SaveClone => clones.push((table.clone(), reference.clone())),
             }
         }
         for (old_table, old_reference) in &clones {

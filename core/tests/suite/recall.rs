@@ -26,12 +26,12 @@ fn start_chain_of_six(cluster: &mut TestCluster) -> (NodeId, JobId, AllocationId
 }
 
 /// How many tasks of its chain the node may run, according to its desired set.
-fn startable_tasks(cluster: &TestCluster, node: NodeId) -> u32 {
-    cluster.state.desired_set(node).unwrap().assignments[0].startable_tasks
+fn startable_task_count(cluster: &TestCluster, node: NodeId) -> u32 {
+    cluster.state.desired_set(node).unwrap().assignments[0].startable_task_count
 }
 
 /// Reports that the node will not start the chain's task at `first_position`, nor any later one.
-fn report_recall(
+fn report_recall_from(
     cluster: &mut TestCluster,
     node: NodeId,
     allocation: AllocationId,
@@ -60,8 +60,8 @@ fn holding_a_job_recalls_the_waiting_tasks_of_its_chain() {
     let mut cluster = TestCluster::new();
     let (node, job, allocation) = start_chain_of_six(&mut cluster);
     hold_job(&mut cluster, job);
-    assert_eq!(startable_tasks(&cluster, node), 1, "the running task continues");
-    report_recall(&mut cluster, node, allocation, 1);
+    assert_eq!(startable_task_count(&cluster, node), 1, "the running task continues");
+    report_recall_from(&mut cluster, node, allocation, 1);
     assert_eq!(cluster.task_states(job), "0:Running 1-9:Blocked");
     assert_eq!(task_status(&cluster, job, 3).attempt, AttemptNumber(0), "the task never started");
     assert_eq!(task_status(&cluster, job, 3).retry_counts, Default::default());
@@ -79,8 +79,8 @@ fn a_task_that_starts_during_a_recall_keeps_running() {
     hold_job(&mut cluster, job);
     cluster.report_exited(node, allocation, ExitCause::Exited(0));
     cluster.report_started(node, allocation, ONE_TASK);
-    assert_eq!(startable_tasks(&cluster, node), 2);
-    report_recall(&mut cluster, node, allocation, 2);
+    assert_eq!(startable_task_count(&cluster, node), 2);
+    report_recall_from(&mut cluster, node, allocation, 2);
     assert_eq!(cluster.task_states(job), "0:Succeeded 1:Running 2-9:Blocked");
     cluster.report_exited(node, allocation, ExitCause::Exited(0));
     assert_eq!(cluster.state.allocations.iter().count(), 0);
@@ -113,10 +113,10 @@ fn holding_a_job_recalls_a_task_that_is_being_prepared() {
         let job = cluster.submit(compiled);
         let allocation = cluster.place(job, TaskRange::one(0), &[node]);
         hold_job(&mut cluster, job);
-        assert_eq!(startable_tasks(&cluster, node), 0);
+        assert_eq!(startable_task_count(&cluster, node), 0);
         // The node is partitioned for longer than the prepare timeout.
         cluster.advance_time(2_000_000);
-        report_recall(&mut cluster, node, allocation, 0);
+        report_recall_from(&mut cluster, node, allocation, 0);
         cluster.report_reaped(node, allocation);
         assert_eq!(cluster.task_states(job), "0:Blocked");
         assert!(cluster.state.nodes[node].is_idle());
@@ -136,8 +136,8 @@ fn a_gang_is_recalled_or_started_as_a_whole() {
     let desired_phase =
         |cluster: &TestCluster, node| cluster.state.desired_set(node).unwrap().assignments[0].phase;
     assert_eq!(desired_phase(&cluster, node_a), DesiredPhase::Prepare, "no node may start");
-    report_recall(&mut cluster, node_a, first_allocation, 0);
-    report_recall(&mut cluster, node_b, first_allocation, 0);
+    report_recall_from(&mut cluster, node_a, first_allocation, 0);
+    report_recall_from(&mut cluster, node_b, first_allocation, 0);
     assert_eq!(cluster.task_states(job), "0:Blocked");
     assert_eq!(
         task_status(&cluster, job, 0),
@@ -151,7 +151,7 @@ fn a_gang_is_recalled_or_started_as_a_whole() {
     cluster.report(node_b, second_allocation, ReportKind::Ready);
     hold_job(&mut cluster, job);
     assert_eq!(
-        (startable_tasks(&cluster, node_a), startable_tasks(&cluster, node_b)),
+        (startable_task_count(&cluster, node_a), startable_task_count(&cluster, node_b)),
         (1, 1),
         "a node may have started"
     );
@@ -165,7 +165,7 @@ fn a_recalled_gang_uses_no_retry_when_its_node_is_lost() {
     let job = cluster.submit(gang_of(2, 1));
     let allocation = cluster.place(job, TaskRange::one(0), &[node_a, node_b]);
     drain_node(&mut cluster, node_a, 0);
-    report_recall(&mut cluster, node_a, allocation, 0);
+    report_recall_from(&mut cluster, node_a, allocation, 0);
     cluster.mark_lost(node_b);
     assert_eq!(cluster.task_states(job), "0:Queued");
     assert_eq!(task_status(&cluster, job, 0).retry_counts, Default::default());
@@ -176,10 +176,10 @@ fn a_drain_recalls_tasks_when_it_begins() {
     let mut cluster = TestCluster::new();
     let (node, job, allocation) = start_chain_of_six(&mut cluster);
     drain_node(&mut cluster, node, CHAIN_DURATION_MS / 2);
-    assert_eq!(startable_tasks(&cluster, node), 6);
+    assert_eq!(startable_task_count(&cluster, node), 6);
     cluster.advance_time(CHAIN_DURATION_MS / 2);
-    assert_eq!(startable_tasks(&cluster, node), 1);
-    report_recall(&mut cluster, node, allocation, 1);
+    assert_eq!(startable_task_count(&cluster, node), 1);
+    report_recall_from(&mut cluster, node, allocation, 1);
     assert_eq!(cluster.task_states(job), "0:Running 1-9:Queued");
 }
 
@@ -194,7 +194,7 @@ fn a_cordon_recalls_the_waiting_tasks_of_a_chain() {
         cluster.report_exited(node, allocation, cause);
     }
     assert!(cluster.state.nodes[node].is_cordoned);
-    assert_eq!(startable_tasks(&cluster, node), 1);
+    assert_eq!(startable_task_count(&cluster, node), 1);
 }
 
 #[test]
@@ -207,11 +207,11 @@ fn stopping_a_queue_recalls_its_unstarted_tasks() {
         cluster.admin_actor(),
         Command::Config(ConfigCommand::SetQueue(cluster.queue, stopped_config)),
     );
-    assert_eq!(startable_tasks(&cluster, node), 1);
+    assert_eq!(startable_task_count(&cluster, node), 1);
 }
 
 #[test]
-fn removing_a_pool_from_a_queue_recalls_its_unstarted_tasks_there() {
+fn removing_a_pool_from_a_queue_recalls_the_queues_unstarted_tasks_in_that_pool() {
     let mut cluster = TestCluster::new();
     let (node, ..) = start_chain_of_six(&mut cluster);
     cluster.apply_ok(
@@ -228,12 +228,12 @@ fn removing_a_pool_from_a_queue_recalls_its_unstarted_tasks_there() {
         cluster.admin_actor(),
         Command::Config(ConfigCommand::SetQueue(cluster.queue, default_pool_config)),
     );
-    assert_eq!(startable_tasks(&cluster, node), 6);
+    assert_eq!(startable_task_count(&cluster, node), 6);
     cluster.apply_ok(
         cluster.admin_actor(),
         Command::Config(ConfigCommand::SetQueue(cluster.queue, other_pool_config)),
     );
-    assert_eq!(startable_tasks(&cluster, node), 1);
+    assert_eq!(startable_task_count(&cluster, node), 1);
 }
 
 /// Places an array as four chains of ten tasks on one node, and starts the second chain.
@@ -250,7 +250,7 @@ fn place_four_chains(cluster: &mut TestCluster) -> (JobId, Vec<AllocationId>) {
 
 /// How many tasks of each allocation its node may start.
 fn startable_counts(cluster: &TestCluster, allocations: &[AllocationId]) -> Vec<u32> {
-    allocations.iter().map(|id| cluster.state.allocations[*id].startable_tasks).collect()
+    allocations.iter().map(|id| cluster.state.allocations[*id].startable_task_count).collect()
 }
 
 #[test]
@@ -315,7 +315,7 @@ fn canceling_one_task_of_a_chain_keeps_the_attempt_numbers_of_the_others() {
     let mut cluster = TestCluster::new();
     let (node, job, allocation) = start_chain_of_six(&mut cluster);
     cluster.cancel(job, Some(TaskRange::one(3)));
-    report_recall(&mut cluster, node, allocation, 1);
+    report_recall_from(&mut cluster, node, allocation, 1);
     assert_eq!(cluster.task_states(job), "0:Running 1-2:Queued 3:Cancelled 4-9:Queued");
     cluster.report_exited(node, allocation, ExitCause::Exited(0));
     let allocation = cluster.place(job, TaskRange { first: 1, len: 2 }, &[node]);
@@ -330,10 +330,10 @@ fn tasks_that_wait_too_long_in_a_chain_are_recalled() {
     let job = cluster.submit(array_of(10));
     let allocation = cluster.place(job, FIRST_SIX_TASKS, &[node]);
     cluster.advance_time(CHAIN_DURATION_MS - 1);
-    assert_eq!(startable_tasks(&cluster, node), 6);
+    assert_eq!(startable_task_count(&cluster, node), 6);
     cluster.advance_time(1);
-    assert_eq!(startable_tasks(&cluster, node), 1, "the first task is still being prepared");
-    report_recall(&mut cluster, node, allocation, 1);
+    assert_eq!(startable_task_count(&cluster, node), 1, "the first task is still being prepared");
+    report_recall_from(&mut cluster, node, allocation, 1);
     assert_eq!(cluster.task_states(job), "0:Preparing 1-9:Queued");
 }
 
@@ -346,9 +346,9 @@ fn the_recall_timer_restarts_with_each_task_of_a_chain() {
         cluster.report_exited(node, allocation, ExitCause::Exited(0));
         cluster.report_started(node, allocation, ONE_TASK);
     }
-    assert_eq!(startable_tasks(&cluster, node), 6);
+    assert_eq!(startable_task_count(&cluster, node), 6);
     cluster.advance_time(CHAIN_DURATION_MS);
-    assert_eq!(startable_tasks(&cluster, node), 4);
+    assert_eq!(startable_task_count(&cluster, node), 4);
 }
 
 /// The agent reports starts and exits in batches, and a broken connection delays them. So a task's
@@ -393,7 +393,7 @@ fn stop_cause_after_recall(
         cluster.report_started(node, allocation, ONE_TASK);
     }
     cluster.advance_time(CHAIN_DURATION_MS);
-    report_recall(&mut cluster, node, allocation, 1);
+    report_recall_from(&mut cluster, node, allocation, 1);
     cluster.advance_time(wait_ms);
     cluster.state.allocations[allocation].stop_cause
 }
@@ -431,9 +431,9 @@ fn the_initial_feature_level_recalls_nothing() {
     hold_job(&mut cluster, job);
     drain_node(&mut cluster, node, 0);
     cluster.advance_time(2 * CHAIN_DURATION_MS);
-    assert_eq!(startable_tasks(&cluster, node), 6);
+    assert_eq!(startable_task_count(&cluster, node), 6);
     cluster.cancel(job, Some(TaskRange::one(3)));
-    report_recall(&mut cluster, node, allocation, 1);
+    report_recall_from(&mut cluster, node, allocation, 1);
     assert_eq!(task_status(&cluster, job, 2).attempt, AttemptNumber(1));
     assert_eq!(cluster.state.jobs[job].tasks.counts().in_state(TaskState::Cancelled), 1);
 }
@@ -446,5 +446,5 @@ fn quotas_recall_nothing_below_their_feature_level() {
     let quota = QuotaLimits { tasks: Some(0), ..QuotaLimits::default() };
     let set_quota = ConfigCommand::SetQuota(QuotaScope::Queue(cluster.queue), Some(quota));
     cluster.apply_ok(cluster.admin_actor(), Command::Config(set_quota));
-    assert_eq!(startable_tasks(&cluster, node), 6);
+    assert_eq!(startable_task_count(&cluster, node), 6);
 }

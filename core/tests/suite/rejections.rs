@@ -40,7 +40,7 @@ fn rejection_cases() -> Vec<(Rejection, &'static str)> {
     let message = "queue 0 is in use: the cluster always keeps the workspace, pool and queue named \
                 'default'";
     cases.push((reject_config(&mut cluster, remove_default), message));
-    let set_invalid_name = ConfigCommand::SetSetting("A".into(), None);
+    let set_invalid_name = ConfigCommand::SetClusterSetting("A".into(), None);
     let message = "name: not a valid name; use 1 to 63 lowercase letters, digits, '-' and single \
                 '_', starting with a letter or digit";
     cases.push((reject_config(&mut cluster, set_invalid_name), message));
@@ -51,7 +51,7 @@ fn rejection_cases() -> Vec<(Rejection, &'static str)> {
         reject_job(&mut cluster, replace),
         "job 0 was modified by another request; read it again and retry",
     ));
-    let stale_command = NodeCommand::ReachableAgain { node, lease: LeaseId(404) };
+    let stale_command = NodeCommand::MarkReachable { node, lease: LeaseId(404) };
     let stale_rejection = cluster.apply_refused(Actor::Leader, Command::Node(stale_command));
     cases.push((
         stale_rejection,
@@ -84,11 +84,11 @@ fn rejection_cases() -> Vec<(Rejection, &'static str)> {
     let message = "limit of 1 reached: queue default has the maximum number of unfinished jobs; \
                 wait until some finish, or ask an operator to raise the quota: yard queue set \
                 default --jobs-max";
-    cases.push((submit_refused(&mut cluster), message));
+    cases.push((submit_expecting_rejection(&mut cluster), message));
     let closed_config = QueueConfig { accepts_jobs: false, ..QueueConfig::default() };
     cluster.apply_ok(admin, Command::Config(ConfigCommand::SetQueue(queue, closed_config)));
     cases.push((
-        submit_refused(&mut cluster),
+        submit_expecting_rejection(&mut cluster),
         "queue 0 is closed to new jobs; use another queue, or ask an operator to open it",
     ));
     let bob_actor = cluster.add_user("bob", Vec::new());
@@ -104,7 +104,7 @@ fn rejection_cases() -> Vec<(Rejection, &'static str)> {
 }
 
 /// Submits a job that must be refused.
-fn submit_refused(cluster: &mut TestCluster) -> Rejection {
+fn submit_expecting_rejection(cluster: &mut TestCluster) -> Rejection {
     let request_id = cluster.next_request_id();
     let submit = Command::Job(JobCommand::Submit(Box::new(cluster.submission(single_task_job()))));
     cluster
@@ -148,7 +148,7 @@ fn messages_show_names_instead_of_ids() {
 }
 
 #[test]
-fn each_error_code_of_the_state_has_a_test_case() {
+fn each_error_code_of_the_state_machine_has_a_test_case() {
     let tested_codes: BTreeSet<ErrorCode> =
         rejection_cases().iter().map(|(rejection, _)| rejection.code()).collect();
     // Codes 2000 to 2999 are the errors of the state machine.
@@ -194,7 +194,7 @@ fn a_request_id_is_deduplicated_and_bound_to_one_command() {
     );
     let other_command_reply = cluster.apply(admin, request_id, add_workspace("speech")).reply;
     assert_eq!(other_command_reply, Err(Rejection::AlreadyExists(Object::ConfigEntry)));
-    let bob = cluster.add_user("bob", vec![Grant { workspace: None, role: Role::Admin }]);
+    let bob = cluster.add_user("bob", vec![RoleGrant { workspace: None, role: Role::Admin }]);
     assert!(
         cluster.apply(bob, request_id, add_workspace("speech")).reply.is_ok(),
         "request ids are per actor"
@@ -209,7 +209,7 @@ fn a_request_id_is_deduplicated_and_bound_to_one_command() {
 }
 
 #[test]
-fn deduplicated_replies_expire_with_their_job() {
+fn replies_stored_for_deduplication_are_removed_with_their_job() {
     let mut cluster = TestCluster::new();
     let job = cluster.submit(single_task_job());
     let request_id = cluster.next_request_id();
@@ -226,7 +226,7 @@ fn deduplicated_replies_expire_with_their_job() {
 }
 
 #[test]
-fn an_array_keeps_its_indices_while_another_array_depends_on_them() {
+fn an_arrays_indices_cannot_change_while_another_array_depends_on_them() {
     let mut cluster = TestCluster::new();
     let dependency = cluster.submit(array_of(3));
     let dependencies =

@@ -5,7 +5,7 @@ use crate::support::*;
 use yard_common::Amounts;
 use yard_common::id::*;
 use yard_core::command::*;
-use yard_core::event::Applied;
+use yard_core::event::ApplyResult;
 use yard_core::state::State;
 
 /// A cluster with a corrupted state: finishing the task on node `a` would free more resources than
@@ -16,7 +16,7 @@ fn corrupted_cluster() -> (TestCluster, NodeId, AllocationId) {
     let job = cluster.submit(single_task_job());
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);
     cluster.report_started(node, allocation, ONE_TASK);
-    cluster.state.nodes[node].used = Amounts::ZERO;
+    cluster.state.nodes[node].used_amounts = Amounts::ZERO;
     cluster.should_audit = false;
     (cluster, node, allocation)
 }
@@ -28,7 +28,7 @@ fn apply_with_rollback(
     cluster: &TestCluster,
     actor: Actor,
     command: &Command,
-) -> (Applied, Option<String>) {
+) -> (ApplyResult, Option<String>) {
     let stamp = Stamp { cluster_ms: cluster.now_ms, wall_ms: 1_800_000_000_000 };
     let envelope = Envelope { actor, leader: cluster.leader, stamp, request_id: None };
     state.apply_or_refuse(LogIndex(state.applied_index.0 + 1), &envelope, command)

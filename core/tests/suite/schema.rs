@@ -106,7 +106,7 @@ fn add_managed_pools(cluster: &mut TestCluster) {
     let settings = ProvisioningSettings {
         capacity_type: Capacity::Spot,
         fallback_capacity_type,
-        ..machines::default_provisioning(provider)
+        ..machines::default_provisioning_settings(provider)
     };
     let pool = cluster.add_managed_pool("spot", settings);
     let capacity_order = Some(CapacityOrder::SpotFirst);
@@ -132,17 +132,19 @@ fn add_managed_pools(cluster: &mut TestCluster) {
         machine_ids[0],
         Some(UnsavedData { bytes: 9, jobs: vec![JobId(0)], reason: "full".into() }),
     );
-    cluster.observe(machine_ids[0], |name| Observation::BootLog(name, "panic".into()));
+    cluster.report_observation(machine_ids[0], |name| Observation::BootLog(name, "panic".into()));
     let holds = current_holds(cluster);
     let job = cluster.submit(single_task_job());
     cluster.place(job, TaskRange::one(0), &[nodes[1]]);
     cluster.apply_ok(Actor::Leader, Command::Plan(Plan { promises: holds, ..Plan::default() }));
     cluster.mark_lost(nodes[1]);
-    cluster
-        .observe(machine_ids[2], |machine| Observation::Stopped { machine, was_reclaimed: true });
-    cluster.observe(machine_ids[2], Observation::Deleted);
+    cluster.report_observation(machine_ids[2], |machine| Observation::Stopped {
+        machine,
+        was_reclaimed: true,
+    });
+    cluster.report_observation(machine_ids[2], Observation::Deleted);
     let error = ProviderError { kind: ProviderFailureKind::Capacity, message: "none".into() };
-    cluster.observe(machine_ids[3], |name| Observation::CreateFailed(name, error));
+    cluster.report_observation(machine_ids[3], |name| Observation::CreateFailed(name, error));
     if cluster.state.feature_level >= feature::BUDGETS {
         cluster.advance_time(10);
         let key = BudgetKey { scope: BudgetScope::Pool(pool), period: BudgetPeriod::Month };
@@ -167,7 +169,7 @@ fn current_holds(cluster: &TestCluster) -> Vec<ResourcePromise> {
 /// repair.
 fn add_repairs(cluster: &mut TestCluster) {
     let nodes = ["r0", "r1", "r2"].map(|name| cluster.join_node(name, NODE_CPU_COUNT, NO_GPUS));
-    let sizing = Some(Sizing { group_index: 0, spares: 1, regrow_after_ms: 9 });
+    let sizing = Some(Sizing { group_index: 0, spare_count: 1, regrow_after_ms: 9 });
     let holds = current_holds(cluster);
     let [first_allocation, _] = [0, 1].map(|_| {
         let job = cluster.submit(CompiledJob { sizing, ..gang_of(3, 1) });
@@ -278,7 +280,7 @@ fn add_arbiters(cluster: &mut TestCluster) {
 fn add_users_and_tokens(cluster: &mut TestCluster) {
     let admin = cluster.admin_actor();
     let workspace = cluster.workspace;
-    let grant = Grant { workspace: Some(workspace), role: Role::User };
+    let grant = RoleGrant { workspace: Some(workspace), role: Role::User };
     cluster.add_user("ann", vec![grant]);
     let secret_sha256 = [5; 32];
     let lifetime_ms = 60_000;
@@ -287,7 +289,7 @@ fn add_users_and_tokens(cluster: &mut TestCluster) {
         Command::Access(AccessCommand::AddToken { token, secret_sha256, scope, lifetime_ms })
     };
     cluster.apply_ok(admin, add_token(90, TokenScope::Login(PrincipalId(1))));
-    cluster.apply_ok(admin, add_token(91, TokenScope::Member));
+    cluster.apply_ok(admin, add_token(91, TokenScope::JoinAsCoordinator));
     let join = AccessCommand::JoinMember {
         token: TokenId::from_u128(91),
         secret_sha256,
@@ -297,7 +299,7 @@ fn add_users_and_tokens(cluster: &mut TestCluster) {
     };
     cluster.apply_ok(Actor::Bearer, Command::Access(join));
     for command in [
-        AccessCommand::Revoke {
+        AccessCommand::RevokeCertificate {
             serial: vec![1, 2],
             reason: "lost".into(),
             expires_wall_ms: u64::MAX,
@@ -322,14 +324,14 @@ fn add_pools_and_queues(cluster: &mut TestCluster) {
     for command in [
         ConfigCommand::AddPool("h100".into(), PoolConfig::default()),
         ConfigCommand::AddQueue("night".into(), QueueConfig::default()),
-        ConfigCommand::SetSetting("a".into(), Some("b".into())),
+        ConfigCommand::SetClusterSetting("a".into(), Some("b".into())),
         ConfigCommand::SetQuota(QuotaScope::Queue(queue), Some(quota)),
         ConfigCommand::AddVolume {
             workspace: cluster.workspace,
             name: "data".into(),
             definition: "{}".into(),
         },
-        ConfigCommand::SetSetup(PoolId(cluster.pool.0 + 1), Some(setup)),
+        ConfigCommand::SetPoolSetup(PoolId(cluster.pool.0 + 1), Some(setup)),
     ] {
         cluster.apply_ok(admin, Command::Config(command));
     }

@@ -14,7 +14,8 @@ fn setup_with_script(script: &str) -> Option<Setup> {
 /// Sets or removes the setup of the default pool, and returns the new setup id.
 fn set_setup(cluster: &mut TestCluster, setup: Option<Setup>) -> SetupId {
     let pool = cluster.pool;
-    cluster.apply_ok(cluster.admin_actor(), Command::Config(ConfigCommand::SetSetup(pool, setup)));
+    cluster
+        .apply_ok(cluster.admin_actor(), Command::Config(ConfigCommand::SetPoolSetup(pool, setup)));
     cluster.state.pools[pool].setup_id
 }
 
@@ -118,7 +119,7 @@ fn a_new_node_needs_the_setup_of_its_own_pool_only() {
     };
     cluster.apply_ok(
         cluster.admin_actor(),
-        Command::Config(ConfigCommand::SetSetup(other_pool, setup_with_script("one"))),
+        Command::Config(ConfigCommand::SetPoolSetup(other_pool, setup_with_script("one"))),
     );
     assert!(try_running_job(&mut cluster, node_a));
     set_setup(&mut cluster, setup_with_script("two"));
@@ -127,7 +128,7 @@ fn a_new_node_needs_the_setup_of_its_own_pool_only() {
 }
 
 #[test]
-fn a_setup_condition_alone_does_not_block_a_node() {
+fn a_health_condition_of_the_kind_setup_does_not_block_a_node() {
     let mut cluster = TestCluster::new();
     let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
     update_inventory(&mut cluster, node, |inventory| {
@@ -152,7 +153,7 @@ fn a_blank_setup_script_is_refused() {
     let pool = cluster.pool;
     let rejection = cluster.apply_refused(
         admin,
-        Command::Config(ConfigCommand::SetSetup(pool, setup_with_script(" "))),
+        Command::Config(ConfigCommand::SetPoolSetup(pool, setup_with_script(" "))),
     );
     assert!(rejection.to_string().contains("setup.command"), "{rejection}");
     assert_eq!(cluster.state.pools[pool].setup_id, SetupId::default());

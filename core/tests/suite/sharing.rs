@@ -107,7 +107,7 @@ fn a_preemption_needs_a_preemptible_victim_of_lower_priority() {
 }
 
 #[test]
-fn an_unused_hold_expires_after_the_last_victim_has_stopped() {
+fn the_hold_for_a_preemptor_starts_to_expire_when_its_last_victim_has_stopped() {
     let mut cluster = TestCluster::new();
     let preemptor_priority = 1;
     let (node, victim_allocation) =
@@ -120,7 +120,7 @@ fn an_unused_hold_expires_after_the_last_victim_has_stopped() {
 }
 
 #[test]
-fn reservations_do_not_overlap_and_replace_lost_nodes() {
+fn overlapping_reservations_share_no_node_and_lost_nodes_are_replaced() {
     let mut cluster = TestCluster::new();
     let [node_a, node_b, node_c] = ["a", "b", "c"].map(|name| cluster.join_node(name, 1, &[]));
     let [first_request, overlapping_request] =
@@ -151,7 +151,7 @@ fn reservations_do_not_overlap_and_replace_lost_nodes() {
 fn users_cannot_change_entitlements_scheduler_settings_or_reservations() {
     let mut cluster = TestCluster::new();
     let user = cluster.state.principals.next_id();
-    let grants = vec![Grant { workspace: None, role: Role::User }];
+    let grants = vec![RoleGrant { workspace: None, role: Role::User }];
     cluster.apply_ok(
         cluster.admin_actor(),
         Command::Access(AccessCommand::AddUser { name: "ann".into(), unix_login: None, grants }),

@@ -23,7 +23,7 @@ fn stalled_since_ms(cluster: &TestCluster, allocation: AllocationId) -> Option<u
 
 /// The time at which the stall began, from each `StallChanged` event of the last command. `None`
 /// means that the stall is over.
-fn stall_events(cluster: &TestCluster) -> Vec<Option<u64>> {
+fn stall_event_times_ms(cluster: &TestCluster) -> Vec<Option<u64>> {
     let events = cluster.last_events().iter().filter_map(|event| match event {
         Event::StallChanged { stalled_since_ms, .. } => Some(*stalled_since_ms),
         _ => None,
@@ -52,14 +52,14 @@ fn with_stall_timeout(compiled: CompiledJob, timeout_ms: u64) -> CompiledJob {
 }
 
 #[test]
-fn a_gang_is_stalled_only_when_all_its_nodes_are() {
+fn a_gang_is_stalled_only_when_all_its_nodes_are_stalled() {
     let mut cluster = TestCluster::new();
     let (job, allocation, [node_a, node_b]) = start_gang(&mut cluster, gang_of(2, 2));
     cluster.advance_time(700_000);
     let first_report_at_ms = cluster.state.now_ms();
     cluster.report(node_a, allocation, stall_report(600_000));
     assert_eq!(
-        (stalled_since_ms(&cluster, allocation), stall_events(&cluster)),
+        (stalled_since_ms(&cluster, allocation), stall_event_times_ms(&cluster)),
         (None, vec![]),
         "the other node is active"
     );
@@ -68,16 +68,16 @@ fn a_gang_is_stalled_only_when_all_its_nodes_are() {
     // The gang's stall begins when the last of its nodes stalls.
     let expected_since_ms = Some(first_report_at_ms + 60_000 - 600_000);
     assert_eq!(
-        (stalled_since_ms(&cluster, allocation), stall_events(&cluster)),
+        (stalled_since_ms(&cluster, allocation), stall_event_times_ms(&cluster)),
         (expected_since_ms, vec![expected_since_ms])
     );
     cluster.report(node_a, allocation, ReportKind::Active);
     assert_eq!(
-        (stalled_since_ms(&cluster, allocation), stall_events(&cluster)),
+        (stalled_since_ms(&cluster, allocation), stall_event_times_ms(&cluster)),
         (None, vec![None])
     );
     cluster.report(node_b, allocation, ReportKind::Active);
-    assert_eq!(stall_events(&cluster), vec![]);
+    assert_eq!(stall_event_times_ms(&cluster), vec![]);
     assert_eq!(cluster.state.jobs[job].state, JobState::Running, "the job has no stall timeout");
     // A stall cannot begin before the attempt was placed.
     cluster.report(node_a, allocation, stall_report(u64::MAX));
@@ -89,16 +89,19 @@ fn a_gang_is_stalled_only_when_all_its_nodes_are() {
 }
 
 #[test]
-fn a_gang_is_stalled_when_all_nodes_that_have_not_exited_are() {
+fn nodes_whose_ranks_have_exited_do_not_prevent_a_stall() {
     let mut cluster = TestCluster::new();
     let (_, allocation, [node_a, node_b]) = start_gang(&mut cluster, gang_of(2, 2));
     cluster.advance_time(700_000);
     cluster.report(node_a, allocation, stall_report(1_000));
     cluster.report_exited(node_b, allocation, ExitCause::Exited(0));
-    assert_eq!(stall_events(&cluster), [Some(cluster.state.now_ms() - 1_000)]);
+    assert_eq!(stall_event_times_ms(&cluster), [Some(cluster.state.now_ms() - 1_000)]);
     // A stopping attempt is no longer stalled, and no event reports the change.
     cluster.cancel(JobId(0), None);
-    assert_eq!((stalled_since_ms(&cluster, allocation), stall_events(&cluster)), (None, vec![]));
+    assert_eq!(
+        (stalled_since_ms(&cluster, allocation), stall_event_times_ms(&cluster)),
+        (None, vec![])
+    );
     cluster.report(node_a, allocation, stall_report(1_000));
     assert_eq!(stalled_since_ms(&cluster, allocation), None);
 }
@@ -141,7 +144,7 @@ fn the_stall_timeout_is_deferred_while_the_agent_is_in_maintenance() {
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
     cluster.report_started(node, allocation, ONE_TASK);
     cluster.report(node, allocation, stall_report(0));
-    let maintenance = NodeCommand::Maintenance { node, duration_ms: 90_000 };
+    let maintenance = NodeCommand::SetMaintenance { node, duration_ms: 90_000 };
     cluster.apply_ok(Actor::Node(node), Command::Node(maintenance));
     cluster.advance_time(61_000);
     assert_eq!(cluster.state.jobs[job].state, JobState::Running, "the agent is in maintenance");
@@ -160,7 +163,10 @@ fn the_stall_timer_restarts_with_the_next_task_of_a_chain() {
     cluster.report(node, allocation, stall_report(10_000));
     assert!(cluster.state.allocations[allocation].stall_stop_at_ms.is_some());
     cluster.report_exited(node, allocation, ExitCause::Exited(0));
-    assert_eq!((stalled_since_ms(&cluster, allocation), stall_events(&cluster)), (None, vec![]));
+    assert_eq!(
+        (stalled_since_ms(&cluster, allocation), stall_event_times_ms(&cluster)),
+        (None, vec![])
+    );
     cluster.report_started(node, allocation, ONE_TASK);
     cluster.advance_time(70_000);
     assert_eq!(cluster.state.jobs[job].state, JobState::Running);

@@ -24,7 +24,7 @@ fn user_id(actor: Actor) -> PrincipalId {
 }
 
 fn add_cluster_user(cluster: &mut TestCluster, name: &str) -> Actor {
-    cluster.add_user(name, vec![Grant { workspace: None, role: Role::User }])
+    cluster.add_user(name, vec![RoleGrant { workspace: None, role: Role::User }])
 }
 
 fn set_quota(cluster: &mut TestCluster, scope: QuotaScope, quota: QuotaLimits) {
@@ -144,7 +144,7 @@ fn replacing_a_job_counts_only_the_added_bytes() {
     assert_eq!(replace(1, 201).unwrap_err().code(), ErrorCode::LimitReached);
     assert!(replace(1, 50).is_ok());
     let usage = cluster.state.quota_table.get(QuotaKey::Queue(cluster.queue));
-    assert_eq!((usage.jobs, usage.job_bytes), (1, JOB_RECORD_BYTES + 50));
+    assert_eq!((usage.job_count, usage.job_bytes), (1, JOB_RECORD_BYTES + 50));
 }
 
 #[test]
@@ -268,7 +268,7 @@ fn jobs_accepted_before_quotas_existed_stay_even_if_they_exceed_a_quota() {
     );
     let owner_usage =
         |cluster: &TestCluster| cluster.state.quota_table.get(QuotaKey::Owner(cluster.admin));
-    assert_eq!((owner_usage(&cluster).jobs, owner_usage(&cluster).job_bytes), (3, 0));
+    assert_eq!((owner_usage(&cluster).job_count, owner_usage(&cluster).job_bytes), (3, 0));
     let tight_quota =
         QuotaLimits { jobs: Some(1), job_bytes: Some(2_000), ..QuotaLimits::default() };
     set_quota(&mut cluster, owner_scope, tight_quota);
@@ -287,7 +287,7 @@ fn jobs_accepted_before_quotas_existed_stay_even_if_they_exceed_a_quota() {
     }
     assert_eq!(
         (
-            owner_usage(&cluster).jobs,
+            owner_usage(&cluster).job_count,
             owner_usage(&cluster).job_bytes,
             cluster.state.evictable_jobs.len()
         ),

@@ -14,7 +14,7 @@ const CPU_COUNT: u64 = 4;
 const FIRST_BOOT_NUMBER: u128 = 1;
 
 /// Settings for up to 8 dedicated machines of the shape `small`: 4 CPUs, 16 GiB and 2 GPUs.
-pub fn default_provisioning(provider: PrincipalId) -> ProvisioningSettings {
+pub fn default_provisioning_settings(provider: PrincipalId) -> ProvisioningSettings {
     let resources = MachineResources {
         amounts: Amounts { cpu_milli: 4_000, memory_bytes: 16 * GIB, disk_bytes: 0 },
         gpu_count: 2,
@@ -56,7 +56,7 @@ pub fn configure_pool_command(
 ) -> Command {
     let new_pool_settings = should_create.then(Box::default);
     let settings = Box::new(settings);
-    Command::Provision(ProvisionCommand::Configure {
+    Command::Provision(ProvisionCommand::ConfigurePool {
         pool: pool_name.into(),
         new_pool_settings,
         settings,
@@ -132,7 +132,7 @@ impl TestCluster {
                 .unwrap(),
             gang_job: None,
             workspace: None,
-            bootstrap: Bootstrap::default(),
+            bootstrap: FirstBootInputs::default(),
             machines: (last_id + 1..=last_id + count).map(new_machine).collect(),
             last_machine_id: MachineId(last_id),
         }
@@ -151,13 +151,14 @@ impl TestCluster {
     /// Reports an observation as the machine's provider. `make_observation` receives the machine's
     /// name.
     #[track_caller]
-    pub fn observe(
+    pub fn report_observation(
         &mut self,
         id: MachineId,
         make_observation: impl FnOnce(Box<str>) -> Observation,
     ) {
         let machine = &self.state.machines[id];
-        let observe = ProvisionCommand::Observe(vec![make_observation(machine.name.clone())]);
+        let observe =
+            ProvisionCommand::RecordObservations(vec![make_observation(machine.name.clone())]);
         self.apply_ok(Actor::User(machine.provider), Command::Provision(observe));
     }
 
@@ -175,7 +176,7 @@ impl TestCluster {
     /// Reports a machine as created, joins it, and reports its inventory with `gpu_count` GPUs.
     #[track_caller]
     pub fn boot_machine(&mut self, id: MachineId, gpu_count: usize) -> NodeId {
-        self.observe(id, Observation::Created);
+        self.report_observation(id, Observation::Created);
         self.apply_ok(Actor::Bearer, self.join_command(id));
         let machine = &self.state.machines[id];
         let node = machine.node.unwrap();

@@ -13,7 +13,7 @@ use yard_common::id::*;
 use yard_common::{Bytes, gpu::GPU_PARTS};
 use yard_core::agent::{AssignmentId, ChainLink, CheckpointReport, Exit, Report, ReportKind};
 use yard_core::command::*;
-use yard_core::event::{Applied, Event};
+use yard_core::event::{ApplyResult, Event};
 use yard_core::job::*;
 use yard_core::retry::RetryPolicy;
 use yard_core::state::State;
@@ -52,14 +52,14 @@ pub struct TestCluster {
     /// The leader that the next command is stamped with.
     pub leader: LeaderId,
     /// The result of the last command.
-    pub last_applied: Option<Applied>,
+    pub last_result: Option<ApplyResult>,
     /// Whether the whole state is audited after each command.
     pub should_audit: bool,
     /// If `Some`, each applied command is appended to it.
     pub command_log: Option<Vec<(LogIndex, Envelope, Command)>>,
-    last_request_id: u128,
+    last_request_number: u128,
     /// The sequence number of each node's last report.
-    last_sequences: BTreeMap<NodeId, u64>,
+    last_report_sequences: BTreeMap<NodeId, u64>,
 }
 
 impl TestCluster {
@@ -79,11 +79,11 @@ impl TestCluster {
             queue: QueueId(0),
             workspace: WorkspaceId(0),
             leader: LeaderId { term: 1, member: MemberId(1) },
-            last_applied: None,
+            last_result: None,
             should_audit: true,
             command_log: None,
-            last_request_id: 1,
-            last_sequences: BTreeMap::new(),
+            last_request_number: 1,
+            last_report_sequences: BTreeMap::new(),
         };
         test_cluster.apply_ok(Actor::Leader, Command::Cluster(ClusterCommand::LeaderStarted));
         let cluster = ClusterId::from_u128(7);
@@ -117,12 +117,12 @@ impl TestCluster {
             queue,
             workspace,
             leader,
-            last_applied: None,
+            last_result: None,
             should_audit: true,
             command_log: None,
             // Start far above the request ids that the state may already have recorded.
-            last_request_id: 1 << 64,
-            last_sequences: BTreeMap::new(),
+            last_request_number: 1 << 64,
+            last_report_sequences: BTreeMap::new(),
         }
     }
 
@@ -132,9 +132,9 @@ impl TestCluster {
         actor: Actor,
         request_id: Option<RequestId>,
         command: Command,
-    ) -> Applied {
+    ) -> ApplyResult {
         let _ = self.apply_to_state(actor, request_id, &command);
-        self.last_applied.clone().expect("a command was applied")
+        self.last_result.clone().expect("a command was applied")
     }
 
     /// Stamps, applies and logs a command, audits the state, and stores the result.
@@ -156,7 +156,7 @@ impl TestCluster {
             assert!(violations.is_empty(), "after {command:?}:\n{violations:#?}");
         }
         let reply = applied.reply.clone();
-        self.last_applied = Some(applied);
+        self.last_result = Some(applied);
         reply
     }
 
@@ -193,7 +193,7 @@ impl TestCluster {
     pub fn join_node(&mut self, name: &str, cpu_count: u64, gpu_models: &[&str]) -> NodeId {
         let secret_sha256 = [7; 32];
         let token = TokenId::from_u128(self.state.nodes.records().next_id().0 as u128 + 1);
-        let scope = TokenScope::Join(self.pool);
+        let scope = TokenScope::JoinPool(self.pool);
         let add_token =
             AccessCommand::AddToken { token, secret_sha256, scope, lifetime_ms: 60_000 };
         self.apply_ok(self.admin_actor(), Command::Access(add_token));
@@ -221,8 +221,8 @@ impl TestCluster {
 
     /// A new request id.
     pub fn next_request_id(&mut self) -> RequestId {
-        self.last_request_id += 1;
-        RequestId::from_u128(self.last_request_id)
+        self.last_request_number += 1;
+        RequestId::from_u128(self.last_request_number)
     }
 
     /// Submits a job that must be accepted.
@@ -250,7 +250,7 @@ impl TestCluster {
 
     /// Adds a user with these roles.
     #[track_caller]
-    pub fn add_user(&mut self, name: &str, grants: Vec<Grant>) -> Actor {
+    pub fn add_user(&mut self, name: &str, grants: Vec<RoleGrant>) -> Actor {
         let add_user = AccessCommand::AddUser { name: name.into(), unix_login: None, grants };
         match self.apply_ok(self.admin_actor(), Command::Access(add_user)) {
             Reply::Created(Object::User(user)) => Actor::User(user),
@@ -291,7 +291,7 @@ impl TestCluster {
     pub fn try_place(&mut self, placement: Placement) -> Result<AllocationId, Rejection> {
         let plan = Plan { placements: vec![placement], ..Plan::default() };
         match self.apply_ok(Actor::Leader, Command::Plan(plan)) {
-            Reply::Planned { placements } => placements[0].clone(),
+            Reply::PlanApplied { placements } => placements[0].clone(),
             other => panic!("{other:?}"),
         }
     }
@@ -310,15 +310,15 @@ impl TestCluster {
         allocation: AllocationId,
         kind: ReportKind,
     ) -> Command {
-        let sequence = self.next_sequence(node);
-        let assignment = AssignmentId { allocation, group: 0 };
+        let sequence = self.next_report_sequence(node);
+        let assignment = AssignmentId { allocation, group_index: 0 };
         let reports = vec![Report { sequence, assignment, kind }];
-        Command::Report(NodeReport { node, reports })
+        Command::Report(NodeReportBatch { node, reports })
     }
 
     /// Allocates the sequence number for the node's next report.
-    pub fn next_sequence(&mut self, node: NodeId) -> Sequence {
-        let sequence = self.last_sequences.entry(node).or_insert(0);
+    pub fn next_report_sequence(&mut self, node: NodeId) -> Sequence {
+        let sequence = self.last_report_sequences.entry(node).or_insert(0);
         *sequence += 1;
         Sequence(*sequence)
     }
@@ -329,7 +329,7 @@ impl TestCluster {
     pub fn report_started(&mut self, node: NodeId, allocation: AllocationId, task_count: u32) {
         let record = &self.state.allocations[allocation];
         let is_single_node = record.assignments.len() == 1;
-        let first_position = if is_single_node { record.started_tasks } else { 0 };
+        let first_position = if is_single_node { record.started_task_count } else { 0 };
         let started_tasks = record.chain.slice(first_position, first_position + task_count);
         self.report(node, allocation, ReportKind::Started(started_tasks));
     }
@@ -370,12 +370,12 @@ impl TestCluster {
     /// Commits that an unreachable node is reachable again.
     pub fn mark_reachable(&mut self, node: NodeId) {
         let lease = self.state.nodes[node].lease;
-        self.apply_ok(Actor::Leader, Command::Node(NodeCommand::ReachableAgain { node, lease }));
+        self.apply_ok(Actor::Leader, Command::Node(NodeCommand::MarkReachable { node, lease }));
     }
 
     /// The events that the last command produced.
     pub fn last_events(&self) -> &[Event] {
-        self.last_applied.as_ref().map_or(&[], |applied| &applied.events)
+        self.last_result.as_ref().map_or(&[], |applied| &applied.events)
     }
 
     /// The states of a job's tasks by index range, such as `0:Running 1-3:Queued`.
@@ -415,7 +415,7 @@ pub fn node_inventory(
         address: name.into(),
         version: "0.1.0".into(),
         conditions: Vec::new(),
-        completed_health_check: 0,
+        completed_health_check_number: 0,
         setup: None,
         path_results: None,
         evacuation: None,
@@ -449,7 +449,7 @@ pub fn single_task_job() -> CompiledJob {
         retry: RetryPolicy::default(),
         grace_ms: 30_000,
         prepare_timeout_ms: 900_000,
-        isolation: Isolation { class: IsolationClass::Fenced, lease_ms: None },
+        isolation: IsolationPolicy { class: IsolationClass::Fenced, lease_ms: None },
         success_rule: SuccessRule::EveryRank,
         array: None,
         other_shapes: Vec::new(),

@@ -63,7 +63,7 @@ impl Drop for AgentsProcess {
 }
 
 /// The main function of the child process.
-pub(crate) fn serve(address: &str, directory: &Path) {
+pub(crate) fn run_agents(address: &str, directory: &Path) {
     yard_runtime::fd_limit::raise_soft_limit();
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();

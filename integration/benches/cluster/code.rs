@@ -29,14 +29,14 @@ pub(crate) fn run() {
     // The client always rereads files that were modified in the last two seconds, so let them age.
     std::thread::sleep(std::time::Duration::from_secs(3));
     cluster.yard(&run_args);
-    print_ms("run_unchanged", median_ms(|_| drop(cluster.yard(&run_args))));
+    print_ms("run_unchanged", median_time_ms(|_| drop(cluster.yard(&run_args))));
     let run_after_change = |round: usize| {
         std::fs::write(code_dir.join("d1/f1"), format!("round {round}"))
             .expect("the disk has free space");
         cluster.yard(&run_args);
     };
-    print_ms("run_one_changed", median_ms(run_after_change));
-    print_ms("run_without_code", median_ms(|_| drop(cluster.yard(&["run", "--", "true"]))));
+    print_ms("run_one_changed", median_time_ms(run_after_change));
+    print_ms("run_without_code", median_time_ms(|_| drop(cluster.yard(&["run", "--", "true"]))));
     let rsync_target = cluster.scratch_dir().join("copy").display().to_string();
     let rsync = || {
         let rsync_args = ["-a", &format!("{code_arg}/"), &rsync_target];
@@ -44,7 +44,7 @@ pub(crate) fn run() {
         assert!(status.is_ok_and(|status| status.success()), "the comparison needs rsync");
     };
     print_ms("rsync_first", time_ms(rsync));
-    print_ms("rsync_unchanged", median_ms(|_| rsync()));
+    print_ms("rsync_unchanged", median_time_ms(|_| rsync()));
     measure_packages(&cluster);
     measure_cached_input(&cluster);
 }
@@ -60,7 +60,7 @@ fn measure_packages(cluster: &BenchCluster) {
     let python_args = ["--set", "python=requirements.txt", "--", "python", "-c", ""];
     let run_job = || drop(cluster.yard(&[&run_args[..], &python_args].concat()));
     print_ms("packages_first", time_ms(run_job));
-    print_ms("packages_again", median_ms(|_| run_job()));
+    print_ms("packages_again", median_time_ms(|_| run_job()));
 }
 
 /// Times jobs that read the same cached input.
@@ -76,7 +76,7 @@ fn measure_cached_input(cluster: &BenchCluster) {
     let job_file = job_file.display().to_string();
     let run_job = || drop(cluster.yard(&["run", &job_file]));
     print_ms("input_first", time_ms(run_job));
-    print_ms("input_again", median_ms(|_| run_job()));
+    print_ms("input_again", median_time_ms(|_| run_job()));
 }
 
 /// Writes pseudo-random files, which neither compress nor match a cache from an earlier run.
@@ -103,7 +103,7 @@ fn time_ms(action: impl FnOnce()) -> f64 {
 }
 
 /// Runs `action` `ROUNDS` times, passing it the round's index, and returns the median duration.
-fn median_ms(mut action: impl FnMut(usize)) -> f64 {
+fn median_time_ms(mut action: impl FnMut(usize)) -> f64 {
     let mut times_ms: Vec<f64> = (0..ROUNDS).map(|round| time_ms(|| action(round))).collect();
     times_ms.sort_by(f64::total_cmp);
     times_ms[ROUNDS / 2]

@@ -27,7 +27,7 @@ const DAY_MS: u64 = 86_400_000;
 /// A running etcd cluster. Dropping it kills the members and deletes their data.
 pub(crate) struct Etcd {
     processes: Vec<Child>,
-    _root: TempDir,
+    _root_dir: TempDir,
     tls: Arc<ClientTls>,
     addresses: Vec<String>,
 }
@@ -78,7 +78,7 @@ impl Etcd {
         });
         let processes = spawn_results.collect::<io::Result<Vec<Child>>>()?;
         let addresses = client_ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
-        let etcd = Etcd { processes, _root: root_dir, tls, addresses };
+        let etcd = Etcd { processes, _root_dir: root_dir, tls, addresses };
         etcd.await_ready().await?;
         Ok(etcd)
     }

@@ -33,7 +33,7 @@ struct Fleet {
     cluster: BenchCluster,
     client: Client,
     node_count: usize,
-    lease: Duration,
+    lease_duration: Duration,
 }
 
 pub(crate) fn run(node_count: usize) {
@@ -63,7 +63,7 @@ pub(crate) fn run(node_count: usize) {
 
 /// The number of nodes in the gang, and the number that the `grow` scenario adds. The `lost`
 /// scenario pauses half as many.
-fn scenario_size(node_count: usize) -> usize {
+fn scenario_node_count(node_count: usize) -> usize {
     (node_count / 4).min(1_000)
 }
 
@@ -90,9 +90,9 @@ impl Fleet {
         cluster.start_stopped_daemons();
         cluster.yard(&["pool", "set", "default", "--lease", &format!("{lease_ms}ms")]);
         let started_at = Instant::now();
-        let initial_count = node_count - scenario_size(node_count);
+        let initial_count = node_count - scenario_node_count(node_count);
         // The nodes that the `lost` scenario pauses have a process of their own.
-        let pausable_count = scenario_size(node_count) / 2;
+        let pausable_count = scenario_node_count(node_count) / 2;
         let mut agent_processes = vec![AgentsProcess::start(&cluster, 0..pausable_count).await];
         for first_node in (pausable_count..initial_count).step_by(AGENTS_PER_PROCESS) {
             let node_numbers = first_node..initial_count.min(first_node + AGENTS_PER_PROCESS);
@@ -104,7 +104,7 @@ impl Fleet {
             client: cluster.client(),
             cluster,
             node_count,
-            lease: Duration::from_millis(lease_ms),
+            lease_duration: Duration::from_millis(lease_ms),
         };
         println!("start_falsely_lost {} nodes", fleet.count_in_logs(LOST_MESSAGE));
         fleet
@@ -117,7 +117,8 @@ impl Fleet {
         let started_at = Instant::now();
         match name {
             "grow" => {
-                let added_nodes = self.node_count - scenario_size(self.node_count)..self.node_count;
+                let added_nodes =
+                    self.node_count - scenario_node_count(self.node_count)..self.node_count;
                 self.agent_processes.push(AgentsProcess::start(&self.cluster, added_nodes).await);
                 print_elapsed(name, started_at);
             }
@@ -140,7 +141,7 @@ impl Fleet {
                 self.restart_after_exit(leader_pid).await;
             }
             "restart" => self.restart_coordinator(self.follower_pid(leader_pid)).await,
-            "lost" => return self.lose_nodes().await,
+            "lost" => return self.measure_node_loss().await,
             "upgrade" => {
                 self.cluster.replace_program();
                 for coordinator in self.cluster.coordinator_names() {
@@ -154,7 +155,7 @@ impl Fleet {
         // scenario that caused it.
         match name {
             "idle" | "gang" | "mixed" => {}
-            "grow" => sleep(self.lease + Duration::from_secs(2)).await,
+            "grow" => sleep(self.lease_duration + Duration::from_secs(2)).await,
             _ => sleep(self.settling_time()).await,
         }
         0
@@ -162,7 +163,7 @@ impl Fleet {
 
     /// Within this time, all nodes have reconnected, or their leases have expired.
     fn settling_time(&self) -> Duration {
-        2 * self.lease + Duration::from_secs(2)
+        2 * self.lease_duration + Duration::from_secs(2)
     }
 
     fn follower_pid(&self, leader_pid: u32) -> u32 {
@@ -238,7 +239,7 @@ impl Fleet {
     /// Runs a gang whose ranks exit immediately. A simulated agent takes the run time in
     /// milliseconds from the suffix of the job's name.
     async fn run_gang(&self, name: &str, started_at: Instant) {
-        let node_count = scenario_size(self.node_count);
+        let node_count = scenario_node_count(self.node_count);
         let spec = json!({"name": "gang-0", "nodes": node_count, "launch": "torch"});
         let job_id = self.submit(spec).await;
         let job_state = async || {
@@ -276,8 +277,8 @@ impl Fleet {
 
     /// Pauses the first agent process until its nodes are marked `Lost`, and then resumes it.
     /// Returns the number of those nodes.
-    async fn lose_nodes(&self) -> usize {
-        let paused_node_count = scenario_size(self.node_count) / 2;
+    async fn measure_node_loss(&self) -> usize {
+        let paused_node_count = scenario_node_count(self.node_count) / 2;
         for (signal, message, name) in
             [("STOP", LOST_MESSAGE, "lost_detected"), ("CONT", REACHABLE_MESSAGE, "lost_back")]
         {

@@ -16,7 +16,7 @@ use yard_client::{Client, LogItem};
 use yard_proto::v1;
 
 /// The number of ranks of the job that writes the logs.
-const RANKS: usize = 4;
+const RANK_COUNT: usize = 4;
 /// How long each rank writes.
 const WRITE_DURATION: Duration = Duration::from_secs(10);
 /// The size of one write. With `BLOCKS_PER_SECOND`, it gives 50 MB/s.
@@ -50,7 +50,7 @@ pub(crate) fn run() {
         print_rank_results(name, &directory);
         if should_follow {
             println!("follow_bytes {:.1} MB", stats.received_bytes as f64 / 1e6);
-            println!("follow_missing {:.1} MB", stats.missing_bytes as f64 / 1e6);
+            println!("follow_missing {:.1} MB", stats.discarded_bytes as f64 / 1e6);
             println!("follow_lag {:.0} ms", stats.lag.as_secs_f64() * 1e3);
         }
     }
@@ -109,11 +109,11 @@ fn run_without_cluster(directory: &Path) {
         command.arg("flood").arg(directory).env("YARD_RANK", rank.to_string());
         command.stdout(Stdio::from(file)).spawn().expect("the process starts")
     };
-    let ranks: Vec<_> = (0..RANKS).map(spawn_rank).collect();
+    let ranks: Vec<_> = (0..RANK_COUNT).map(spawn_rank).collect();
     for mut rank in ranks {
         assert!(rank.wait().is_ok_and(|status| status.success()));
     }
-    for rank in 0..RANKS {
+    for rank in 0..RANK_COUNT {
         let _ = std::fs::remove_file(directory.join(format!("out{rank}")));
     }
 }
@@ -122,7 +122,7 @@ fn run_without_cluster(directory: &Path) {
 #[derive(Default)]
 struct FollowStats {
     received_bytes: u64,
-    missing_bytes: u64,
+    discarded_bytes: u64,
     /// The time from the last rank's final write until the client has received the whole stream.
     lag: Duration,
 }
@@ -133,7 +133,7 @@ async fn run_flood_job(client: &Client, directory: &Path, should_follow: bool) -
     let this_program = this_program.display();
     let directory_arg = directory.display();
     let spec = format!(
-        r#"{{"command":["{this_program}","flood","{directory_arg}"],"ranks_per_node":{RANKS},
+        r#"{{"command":["{this_program}","flood","{directory_arg}"],"ranks_per_node":{RANK_COUNT},
             "resources":{{"cpus":1,"memory":"64MiB"}},
             "logs":{{"max_per_rank":"{LOG_SIZE_LIMIT}"}}}}"#
     );
@@ -154,7 +154,7 @@ async fn run_flood_job(client: &Client, directory: &Path, should_follow: bool) -
             while let Some(item) = logs.next().await.expect("the logs can be read") {
                 match item {
                     LogItem::Chunk(chunk) => stats.received_bytes += chunk.data.len() as u64,
-                    LogItem::Gap(gap) => stats.missing_bytes += gap.len,
+                    LogItem::Gap(gap) => stats.discarded_bytes += gap.len,
                     LogItem::Head(_) | LogItem::End(_) => {}
                 }
             }
@@ -167,7 +167,7 @@ async fn run_flood_job(client: &Client, directory: &Path, should_follow: bool) -
         metadata.and_then(|metadata| metadata.modified()).expect("the rank wrote its results")
     };
     if let (Some(stream_ended_at), Some(last_finished_at)) =
-        (stream_ended_at, (0..RANKS).map(rank_finished_at).max())
+        (stream_ended_at, (0..RANK_COUNT).map(rank_finished_at).max())
     {
         stats.lag = stream_ended_at.duration_since(last_finished_at).unwrap_or_default();
     }
@@ -176,7 +176,7 @@ async fn run_flood_job(client: &Client, directory: &Path, should_follow: bool) -
 
 /// The program of each rank. It writes blocks to stdout at a fixed rate, and then saves its
 /// achieved rate and its longest write in `directory`.
-pub(crate) fn flood(directory: &Path) {
+pub(crate) fn flood_stdout(directory: &Path) {
     let rank = std::env::var("YARD_RANK").expect("ranks have a number");
     let block = vec![b'x'; BLOCK_BYTES];
     let mut stdout = std::io::stdout().lock();
@@ -200,7 +200,7 @@ pub(crate) fn flood(directory: &Path) {
 fn print_rank_results(name: &str, directory: &Path) {
     let mut lowest_block_rate = f64::MAX;
     let mut longest_write_seconds = 0.0f64;
-    for rank in 0..RANKS {
+    for rank in 0..RANK_COUNT {
         let mut text = String::new();
         let file = std::fs::File::open(directory.join(rank.to_string()));
         file.and_then(|mut file| file.read_to_string(&mut text))

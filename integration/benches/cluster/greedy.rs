@@ -17,14 +17,14 @@ use yard_client::{Client, ClientError, LogItem, Options, login};
 use yard_proto::v1;
 
 /// The number of jobs that are timed in each phase: without and with the greedy user.
-const TIMED_JOBS: usize = 200;
+const TIMED_JOB_COUNT: usize = 200;
 /// The greedy user's total number of submits.
 const SUBMITS_MAX: usize = 100_000;
 // The greedy user's concurrent calls of each kind.
-const SUBMITTERS: usize = 256;
-const WATCHERS: usize = 2_000;
-const FOLLOWERS: usize = 200;
-const BAD_FILE_SENDERS: usize = 64;
+const SUBMITTER_COUNT: usize = 256;
+const WATCHER_COUNT: usize = 2_000;
+const LOG_FOLLOWER_COUNT: usize = 200;
+const BAD_FILE_SENDER_COUNT: usize = 64;
 /// How many concurrent calls share the connections of one client.
 const CALLS_PER_CLIENT: usize = 100;
 /// The number of arguments of a large job. Together they nearly reach the size limit of a job file.
@@ -101,7 +101,7 @@ fn print_memory(cluster: &BenchCluster, phase: &str) {
 /// Submits jobs one at a time, and times each from its submit to the end of its logs.
 async fn time_jobs(client: &Client, scratch_dir: &Path) -> Vec<Duration> {
     let mut latencies = Vec::new();
-    for _ in 0..TIMED_JOBS {
+    for _ in 0..TIMED_JOB_COUNT {
         let spec = r#"{"command":["echo","done"]}"#.to_string();
         let started_at = Instant::now();
         let job_id = client
@@ -109,7 +109,7 @@ async fn time_jobs(client: &Client, scratch_dir: &Path) -> Vec<Duration> {
             .await
             .expect("the job is accepted")
             .job_id;
-        let log_bytes = count_log_bytes(client, job_id).await;
+        let log_bytes = follow_and_count_log_bytes(client, job_id).await;
         latencies.push(started_at.elapsed());
         assert_eq!(log_bytes, "done\n".len(), "job {job_id}");
     }
@@ -117,7 +117,7 @@ async fn time_jobs(client: &Client, scratch_dir: &Path) -> Vec<Duration> {
 }
 
 /// Follows a job's logs to their end, and returns their size in bytes.
-async fn count_log_bytes(client: &Client, job_id: u64) -> usize {
+async fn follow_and_count_log_bytes(client: &Client, job_id: u64) -> usize {
     let mut log_bytes = 0;
     loop {
         let request = v1::LogsRequest { job_id, follow: true, ..v1::LogsRequest::default() };
@@ -143,7 +143,7 @@ struct GreedyUser {
     clients: Vec<Client>,
     /// The id of a job that writes logs until it is cancelled.
     logging_job_id: u64,
-    admin: Client,
+    admin_client: Client,
     large_request: v1::SubmitRequest,
     state: Arc<LoadState>,
     load_tasks: JoinSet<()>,
@@ -163,7 +163,9 @@ impl GreedyUser {
             .expect("the token is unused")
             .identity;
         let client_count =
-            (WATCHERS + FOLLOWERS + SUBMITTERS + BAD_FILE_SENDERS) / CALLS_PER_CLIENT + 1;
+            (WATCHER_COUNT + LOG_FOLLOWER_COUNT + SUBMITTER_COUNT + BAD_FILE_SENDER_COUNT)
+                / CALLS_PER_CLIENT
+                + 1;
         let connect = |client_index: usize| {
             let mut addresses = cluster.addresses().to_vec();
             addresses.rotate_left(client_index % cluster.addresses().len());
@@ -190,7 +192,7 @@ impl GreedyUser {
         GreedyUser {
             clients,
             logging_job_id,
-            admin: admin_client.clone(),
+            admin_client: admin_client.clone(),
             large_request: submit_request(large_spec, scratch_dir),
             state: Arc::default(),
             load_tasks: JoinSet::new(),
@@ -203,22 +205,22 @@ impl GreedyUser {
             |call_index: usize| self.clients[call_index / CALLS_PER_CLIENT].clone();
         let mut call_indexes = 0..;
         let mut next_client = || client_for_call(call_indexes.next().unwrap_or_default());
-        for _ in 0..SUBMITTERS {
+        for _ in 0..SUBMITTER_COUNT {
             self.load_tasks.spawn_on(
                 submit_repeatedly(next_client(), self.large_request.clone(), Arc::clone(state)),
                 runtime,
             );
         }
-        for _ in 0..WATCHERS {
+        for _ in 0..WATCHER_COUNT {
             self.load_tasks.spawn_on(watch_repeatedly(next_client(), Arc::clone(state)), runtime);
         }
-        for _ in 0..FOLLOWERS {
+        for _ in 0..LOG_FOLLOWER_COUNT {
             self.load_tasks.spawn_on(
                 follow_repeatedly(next_client(), self.logging_job_id, Arc::clone(state)),
                 runtime,
             );
         }
-        for _ in 0..BAD_FILE_SENDERS {
+        for _ in 0..BAD_FILE_SENDER_COUNT {
             self.load_tasks.spawn_on(send_bad_files(next_client(), Arc::clone(state)), runtime);
         }
     }
@@ -244,8 +246,8 @@ impl GreedyUser {
         print_count("followed", followed_bytes, "bytes");
         print_count("bad_files", bad_files_sent, "count");
         let cancel = v1::CancelRequest { job_id: self.logging_job_id, ..Default::default() };
-        self.admin.cancel(cancel).await.expect("the job is running");
-        while !is_finished(job_state(&self.admin, self.logging_job_id).await) {
+        self.admin_client.cancel(cancel).await.expect("the job is running");
+        while !is_finished(job_state(&self.admin_client, self.logging_job_id).await) {
             sleep(RETRY_DELAY).await;
         }
     }

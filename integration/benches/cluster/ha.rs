@@ -27,7 +27,7 @@ const CONCURRENCY_LEVELS: [usize; 4] = [1, 16, 64, 256];
 /// How many measurement periods (turns) Trainyard and etcd each get. They alternate, because the
 /// machine's speed drifts. Each turn connects to the next server, so that no result depends on
 /// which server is the leader.
-const TURNS: usize = 6;
+const TURN_COUNT: usize = 6;
 const TURN_DURATION: Duration = Duration::from_secs(2);
 /// Lets the background work of one system finish before the other's turn.
 const SETTLING_TIME: Duration = Duration::from_millis(300);
@@ -48,7 +48,7 @@ const HANDOVER_INTERVAL: Duration = Duration::from_secs(3);
 /// The minimum time until a stopped coordinator is restarted.
 const DOWNTIME: Duration = Duration::from_secs(1);
 /// The number of graceful stops, and also of leadership transfers.
-const HANDOVERS: usize = 20;
+const HANDOVER_COUNT: usize = 20;
 
 /// Runs the benchmark and prints its results. `YARD_HA_KILLS` sets the number of leader kills.
 pub(crate) fn run() {
@@ -76,7 +76,7 @@ async fn measure_writes() {
     for concurrency in CONCURRENCY_LEVELS {
         let mut submit_samples = Samples::default();
         let mut put_samples = Samples::default();
-        for turn in 0..TURNS {
+        for turn in 0..TURN_COUNT {
             let clients =
                 open_connections(concurrency, |index| cluster.client_preferring(turn + index));
             let submit_turn = run_turn(&mut submit_samples, concurrency, |index| {
@@ -222,8 +222,9 @@ async fn run_failovers(
     let mut stop_times = Vec::new();
     let mut transfer_times = Vec::new();
     if should_include_handovers {
-        stop_times = signal_leaders(&cluster, &client, "TERM", HANDOVERS, HANDOVER_INTERVAL).await;
-        for _ in 0..HANDOVERS {
+        stop_times =
+            signal_leaders(&cluster, &client, "TERM", HANDOVER_COUNT, HANDOVER_INTERVAL).await;
+        for _ in 0..HANDOVER_COUNT {
             transfer_times.push(Instant::now());
             // With member id 0, the leader chooses its successor.
             let transfer = client.transfer_leader(v1::TransferLeaderRequest { member_id: 0 });
@@ -243,7 +244,7 @@ async fn run_failovers(
     results.kill_outages.extend(outages(kill_times));
     results.stop_outages.extend(outages(stop_times));
     results.transfer_outages.extend(outages(transfer_times));
-    count_lost_and_duplicated(&client, &acked_submits, results).await;
+    record_lost_and_duplicated_jobs(&client, &acked_submits, results).await;
     results.ranks_started += 1;
     results.ranks_survived +=
         usize::from(std::path::Path::new(&format!("/proc/{rank_pid}")).exists());
@@ -386,7 +387,7 @@ fn outage_after(ack_times: &[Instant], fault_at: Instant) -> Duration {
 
 /// Adds to `results` the number of acknowledged jobs that the cluster has lost, and of those that
 /// it has more than once.
-async fn count_lost_and_duplicated(
+async fn record_lost_and_duplicated_jobs(
     client: &Client,
     acked_submits: &[AckedSubmit],
     results: &mut FailoverResults,

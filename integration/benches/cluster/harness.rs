@@ -12,7 +12,7 @@ use yard_runtime::identity::Identity;
 
 /// A running cluster. Dropping it stops the processes and deletes their files.
 pub(crate) struct BenchCluster {
-    root: TempDir,
+    root_dir: TempDir,
     /// The `yard` program to measure.
     original_program: PathBuf,
     /// The copy of that program that the cluster runs.
@@ -42,7 +42,7 @@ impl BenchCluster {
         // The cluster runs a copy, so that benchmarks can replace the file.
         let running_program = root.path().join("yard");
         let mut cluster = BenchCluster {
-            root,
+            root_dir: root,
             original_program: program,
             running_program,
             addresses: Vec::new(),
@@ -72,7 +72,7 @@ impl BenchCluster {
     /// Replaces the program with a new copy, as an upgrade does. Running processes keep the old
     /// file.
     pub(crate) fn replace_program(&self) {
-        let new_copy = self.root.path().join("yard.new");
+        let new_copy = self.root_dir.path().join("yard.new");
         std::fs::copy(&self.original_program, &new_copy).expect("the disk has free space");
         std::fs::rename(new_copy, &self.running_program).expect("the disk has free space");
     }
@@ -92,7 +92,7 @@ impl BenchCluster {
     /// Adds a coordinator to the cluster, and starts it.
     pub(crate) fn add_coordinator(&self) -> AddedCoordinator {
         let token = self.yard(&["cluster", "token"]);
-        let directory = self.root.path().join("joined").display().to_string();
+        let directory = self.root_dir.path().join("joined").display().to_string();
         let free_address = TcpListener::bind("127.0.0.1:0").and_then(|socket| socket.local_addr());
         let new_address = free_address.expect("there is a free port").to_string();
         let cluster_address = self.addresses[0].as_str();
@@ -122,8 +122,8 @@ impl BenchCluster {
         let mut command = Command::new(&self.running_program);
         command
             .args(args)
-            .env("XDG_CONFIG_HOME", self.root.path().join("config"))
-            .env("XDG_DATA_HOME", self.root.path().join("data"));
+            .env("XDG_CONFIG_HOME", self.root_dir.path().join("config"))
+            .env("XDG_DATA_HOME", self.root_dir.path().join("data"));
         command
     }
 
@@ -154,12 +154,12 @@ impl BenchCluster {
 
     /// The directory in which `yard dev` keeps the cluster's files.
     pub(crate) fn dev_dir(&self) -> PathBuf {
-        self.root.path().join("data/yard/dev")
+        self.root_dir.path().join("data/yard/dev")
     }
 
     /// A directory for the files that jobs write.
     pub(crate) fn scratch_dir(&self) -> PathBuf {
-        let scratch = self.root.path().join("scratch");
+        let scratch = self.root_dir.path().join("scratch");
         std::fs::create_dir_all(&scratch).expect("the disk has free space");
         scratch
     }
@@ -192,7 +192,7 @@ impl BenchCluster {
     }
 
     fn client_as(&self, context: &str, coordinator_index: usize) -> Client {
-        let directory = self.root.path().join("config/yard/contexts").join(context);
+        let directory = self.root_dir.path().join("config/yard/contexts").join(context);
         let identity = Identity::load(&directory).expect("`yard dev` created the administrator");
         let mut addresses = self.addresses.clone();
         addresses.rotate_left(coordinator_index % self.addresses.len());
@@ -304,15 +304,15 @@ pub(crate) fn cpu_seconds(pid: u32) -> f64 {
 
 /// The resident memory of a process, in KiB.
 pub(crate) fn resident_kib(pid: u32) -> u64 {
-    status_kib(pid, "VmRSS:")
+    proc_status_kib(pid, "VmRSS:")
 }
 
 /// The peak resident memory of a process, in KiB.
-pub(crate) fn peak_kib(pid: u32) -> u64 {
-    status_kib(pid, "VmHWM:")
+pub(crate) fn peak_resident_kib(pid: u32) -> u64 {
+    proc_status_kib(pid, "VmHWM:")
 }
 
-fn status_kib(pid: u32, field: &str) -> u64 {
+fn proc_status_kib(pid: u32, field: &str) -> u64 {
     let text = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the process exists");
     let line = text.lines().find_map(|line| line.strip_prefix(field));
     let kib = line.and_then(|line| line.split_whitespace().next());

@@ -7,7 +7,7 @@ use yard_proto::internal::history_record::What;
 use yard_proto::internal::{HistoryRecord, JobRecord, UsageLine, UsageRecord};
 use yard_proto::v1;
 
-const JOBS: u64 = 1_000_000;
+const JOB_COUNT: u64 = 1_000_000;
 const JOBS_PER_TRANSACTION: u64 = 10_000;
 
 /// Each measurement's name and command line. The first command does not read the history, so it
@@ -34,13 +34,13 @@ pub(crate) fn run() {
         Database::open(Some(&directory), 1, Quotas::default()).expect("the database opens");
     let started_at = Instant::now();
     let now_wall_ms = yard_sdk::now_wall_ms();
-    for first_id in (0..JOBS).step_by(JOBS_PER_TRANSACTION as usize) {
+    for first_id in (0..JOB_COUNT).step_by(JOBS_PER_TRANSACTION as usize) {
         let batch: Vec<_> = (first_id..first_id + JOBS_PER_TRANSACTION)
             .flat_map(|id| job_and_usage_records(id, now_wall_ms))
             .collect();
         database.write(|db| db.put(&batch)).expect("the disk has space");
     }
-    println!("insert {:.0} jobs/s", harness::rate_since(JOBS as usize, started_at));
+    println!("insert {:.0} jobs/s", harness::rate_since(JOB_COUNT as usize, started_at));
     println!(
         "database {} MiB",
         database.read(|db| db.used_bytes()).expect("the database is open") >> 20
@@ -64,7 +64,7 @@ pub(crate) fn run() {
 /// The job record and the usage record of one generated job. All jobs together have 199 owners, 3
 /// GPU models, 5 pools, 23 values of a label, and 10,000 experiments.
 fn job_and_usage_records(id: u64, now_wall_ms: u64) -> [HistoryRecord; 2] {
-    let ended_wall_ms = now_wall_ms - (JOBS - id) * 365 * DAY_MS / JOBS;
+    let ended_wall_ms = now_wall_ms - (JOB_COUNT - id) * 365 * DAY_MS / JOB_COUNT;
     let workspace_scope = String::from("0/default");
     let owner = format!("u{}", id % 199);
     let queue = String::from("default");
@@ -101,7 +101,7 @@ fn job_and_usage_records(id: u64, now_wall_ms: u64) -> [HistoryRecord; 2] {
         lines: vec![usage_line],
     }));
     [
-        jobs::finished_record(job_record),
+        jobs::finished_job_record(job_record),
         HistoryRecord { key: format!("usage/{id}"), what: usage, ..Default::default() },
     ]
 }

@@ -3,7 +3,8 @@
 
 use crate::fleet::wait_until;
 use crate::harness::{
-    BenchCluster, new_runtime, peak_kib, print_elapsed, rate_since, resident_kib, submit_request,
+    BenchCluster, new_runtime, peak_resident_kib, print_elapsed, rate_since, resident_kib,
+    submit_request,
 };
 use futures_util::{StreamExt, stream};
 use std::process::Stdio;
@@ -47,7 +48,10 @@ fn measure_follow(name: &str, node_count: u16, arguments: &str, expected_bytes: 
         received_bytes.expect("the pipe works")
     );
     for daemon in ["coordinator", "n1"] {
-        println!("{name}_{daemon}_peak_memory {} MiB", peak_kib(cluster.pid(daemon)) >> 10);
+        println!(
+            "{name}_{daemon}_peak_memory {} MiB",
+            peak_resident_kib(cluster.pid(daemon)) >> 10
+        );
     }
 }
 
@@ -108,7 +112,7 @@ async fn measure_many_jobs(job_count: usize) {
     })
     .await;
     print_timings("jobs_new_coordinator", started_at).await;
-    println!("jobs_peak_memory {} MiB", peak_kib(cluster.pid("coordinator")) >> 10);
+    println!("jobs_peak_memory {} MiB", peak_resident_kib(cluster.pid("coordinator")) >> 10);
     assert!(!probe_task.is_finished(), "a submission has failed");
     probe_task.abort();
 }

@@ -19,9 +19,9 @@ use yard_proto::v1::event::What;
 /// The number of samples in each measurement.
 const SAMPLE_COUNT: usize = 200;
 /// Keeps the cleanup of one job from being attributed to the next.
-const PAUSE: Duration = Duration::from_millis(50);
+const PAUSE_BETWEEN_JOBS: Duration = Duration::from_millis(50);
 /// The number of jobs whose flushes are counted.
-const TRACED_JOBS: usize = 50;
+const TRACED_JOB_COUNT: usize = 50;
 
 /// The program of each job: writes the time at which its `main` started to a file in `directory`.
 pub(crate) fn write_start_time(start_time: Duration, directory: &Path) {
@@ -65,7 +65,8 @@ async fn measure(cluster: &BenchCluster) {
     for _ in 0..5 {
         run_job(&client, &mut event_watch, &scratch_dir).await;
     }
-    for (name, pause) in [("submit", Duration::ZERO), ("after_a_pause_submit", PAUSE)] {
+    for (name, pause) in [("submit", Duration::ZERO), ("after_a_pause_submit", PAUSE_BETWEEN_JOBS)]
+    {
         let mut timelines = Vec::new();
         for _ in 0..SAMPLE_COUNT {
             tokio::time::sleep(pause).await;
@@ -192,9 +193,9 @@ async fn count_flushes_per_job(
 ) -> std::io::Result<(f64, f64)> {
     let tracer = FlushTracer::start(&[cluster.pid("coordinator"), cluster.pid("n1")])?;
     let mut timelines = Vec::new();
-    for _ in 0..TRACED_JOBS {
+    for _ in 0..TRACED_JOB_COUNT {
         timelines.push(run_job(client, event_watch, scratch_dir).await);
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(PAUSE_BETWEEN_JOBS).await;
     }
     let flush_times = tracer.into_flush_times()?;
     let mean_flushes_until = |milestone: fn(&JobTimeline) -> Duration| {

@@ -46,10 +46,10 @@ fn main() {
         ["fleet", node_count] => fleet::run(node_count.parse().expect("the number of nodes")),
         ["compare", old, new] => compare::run([old.as_ref(), new.as_ref()]),
         ["large", job_count] => large::run(job_count.parse().expect("the number of jobs")),
-        ["agents", address, directory] => agents::serve(address, directory.as_ref()),
+        ["agents", address, directory] => agents::run_agents(address, directory.as_ref()),
         // The jobs of `latency`, `follow` and `metrics` run this same program.
         ["stamp", directory] => latency::write_start_time(start_time, directory.as_ref()),
-        ["flood", directory] => follow::flood(directory.as_ref()),
+        ["flood", directory] => follow::flood_stdout(directory.as_ref()),
         ["report"] => metrics::report_forever(),
         // A plain `cargo bench` on the workspace must not start clusters.
         _ => {

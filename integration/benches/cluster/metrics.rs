@@ -76,8 +76,8 @@ pub(crate) fn report_forever() {
 }
 
 /// How far the reporting job and the Raft log have advanced.
-struct Progress {
-    reporting_tasks: usize,
+struct LoadSnapshot {
+    reporting_task_count: usize,
     /// The sum of the latest steps of all tasks.
     total_steps: u64,
     applied_index: u64,
@@ -92,14 +92,14 @@ fn measure_load() {
         let request = v1::LatestMetricsRequest { job_ids: vec![job_id], page: None };
         let response =
             runtime.block_on(client.latest_metrics(request)).expect("the coordinator responds");
-        Progress {
-            reporting_tasks: response.tasks.len(),
+        LoadSnapshot {
+            reporting_task_count: response.tasks.len(),
             total_steps: response.tasks.iter().map(|task| task.step).sum(),
             applied_index: response.page.unwrap_or_default().applied_index,
         }
     };
     let submitted_at = Instant::now();
-    while take_snapshot().reporting_tasks < TASK_COUNT as usize {
+    while take_snapshot().reporting_task_count < TASK_COUNT as usize {
         assert!(submitted_at.elapsed() < Duration::from_secs(120), "not all tasks report");
         sleep(Duration::from_secs(1));
     }

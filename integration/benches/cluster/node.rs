@@ -22,16 +22,16 @@ use yard_client::Client;
 use yard_proto::v1;
 
 /// How many times the agent is killed.
-const KILLS: u64 = 100;
+const KILL_COUNT: u64 = 100;
 /// The number of ranks that run throughout all the kills.
-const LONG_RUNNING_RANKS: u64 = 10;
+const LONG_RUNNING_RANK_COUNT: u64 = 10;
 /// How long the idle agent's CPU use is measured.
 const IDLE_PERIOD: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
-const ARRAY_TASKS: u32 = 100_000;
+const ARRAY_TASK_COUNT: u32 = 100_000;
 /// The ways in which ranks exit: the shell command, and the expected kind and code or signal.
-const EXITS: [(&str, v1::ExitKind, i64); 5] = [
+const EXIT_CASES: [(&str, v1::ExitKind, i64); 5] = [
     ("exit 0", v1::ExitKind::Exited, 0),
     ("exit 1", v1::ExitKind::Exited, 1),
     ("exit 255", v1::ExitKind::Exited, 255),
@@ -52,7 +52,8 @@ pub(crate) fn run() {
     runtime.block_on(measure_idle_jobs());
     let best_process_rate = measure_best_process_rate();
     let cluster = BenchCluster::start(1);
-    let (tasks_per_second, _cpu_seconds) = runtime.block_on(measure_array(&cluster, ARRAY_TASKS));
+    let (tasks_per_second, _cpu_seconds) =
+        runtime.block_on(measure_array(&cluster, ARRAY_TASK_COUNT));
     println!("array_tasks {tasks_per_second:.0} per_second");
     println!(
         "array_share {:.1} percent_of_machine_processes",
@@ -63,10 +64,10 @@ pub(crate) fn run() {
 /// Times the startup of a standby shim. Its socket to the agent is closed, so it exits as soon as
 /// it is ready.
 fn measure_shim_start() {
-    const RUNS: u32 = 20;
+    const RUN_COUNT: u32 = 20;
     let yard = std::env::var_os("YARD_BIN").expect("YARD_BIN names the program to measure");
     let started_at = Instant::now();
-    for _ in 0..RUNS {
+    for _ in 0..RUN_COUNT {
         let (agent_socket, shim_socket) =
             std::os::unix::net::UnixStream::pair().expect("a socket pair can be created");
         drop(agent_socket);
@@ -74,11 +75,14 @@ fn measure_shim_start() {
         let status = Command::new(&yard).arg("shim").stdin(stdin).stderr(Stdio::null()).status();
         status.expect("the program can be run");
     }
-    println!("shim_start {:.2} ms", started_at.elapsed().as_secs_f64() * 1e3 / f64::from(RUNS));
+    println!(
+        "shim_start {:.2} ms",
+        started_at.elapsed().as_secs_f64() * 1e3 / f64::from(RUN_COUNT)
+    );
 }
 
 /// A request for a job that runs a shell command with minimal resources.
-fn shell_job(command: &str, rank_count: usize, directory: &Path) -> v1::SubmitRequest {
+fn shell_job_request(command: &str, rank_count: usize, directory: &Path) -> v1::SubmitRequest {
     let command = serde_json::to_string(command).expect("a string can be serialized");
     let memory_mib = 64 + 4 * rank_count;
     let resources = format!(r#"{{"cpus":0.001,"memory":"{memory_mib}MiB"}}"#);
@@ -134,11 +138,11 @@ async fn measure_agent_kills(name: &str, should_replace_binary: bool) {
     let directory = cluster.scratch_dir();
     let gate_file = directory.join("gate");
     let mut tracked_jobs = Vec::new();
-    for job_index in 0..KILLS + LONG_RUNNING_RANKS {
-        if job_index >= LONG_RUNNING_RANKS {
+    for job_index in 0..KILL_COUNT + LONG_RUNNING_RANK_COUNT {
+        if job_index >= LONG_RUNNING_RANK_COUNT {
             // The delay grows with each kill, so that the kills hit every phase of the previous
             // job, from its start to its exit.
-            sleep(Duration::from_micros((job_index - LONG_RUNNING_RANKS) * 400)).await;
+            sleep(Duration::from_micros((job_index - LONG_RUNNING_RANK_COUNT) * 400)).await;
             cluster.signal(cluster.pid("n1"), "KILL");
             let agent_pid = cluster.pid("n1");
             wait_until("the agent is dead", || {
@@ -150,7 +154,7 @@ async fn measure_agent_kills(name: &str, should_replace_binary: bool) {
             }
             cluster.start_stopped_daemons();
         }
-        let (exit_command, kind, code) = EXITS[job_index as usize % EXITS.len()];
+        let (exit_command, kind, code) = EXIT_CASES[job_index as usize % EXIT_CASES.len()];
         let pid_file = directory.join(format!("starts.{job_index}"));
         // The long-running ranks print a counter until the gate file exists. The others exit
         // immediately.
@@ -158,10 +162,10 @@ async fn measure_agent_kills(name: &str, should_replace_binary: bool) {
             "i=0; while [ ! -e {} ]; do echo $i; i=$((i+1)); sleep 0.01; done;",
             gate_file.display()
         );
-        let wait_loop = if job_index < LONG_RUNNING_RANKS { wait_loop.as_str() } else { "" };
+        let wait_loop = if job_index < LONG_RUNNING_RANK_COUNT { wait_loop.as_str() } else { "" };
         let command = format!("echo $$ >>{}; {wait_loop} {exit_command}", pid_file.display());
-        let job_id = submit_job(&client, shell_job(&command, 1, &directory)).await;
-        if job_index < LONG_RUNNING_RANKS {
+        let job_id = submit_job(&client, shell_job_request(&command, 1, &directory)).await;
+        if job_index < LONG_RUNNING_RANK_COUNT {
             wait_until("the rank runs", || read_lines(&pid_file).len() == 1).await;
         }
         tracked_jobs.push(TrackedJob { job_id, pid_file, expected_exit: (kind, code) });
@@ -171,7 +175,7 @@ async fn measure_agent_kills(name: &str, should_replace_binary: bool) {
     let is_alive =
         |tracked: &&TrackedJob| Path::new(&format!("/proc/{}", first_pid(tracked))).exists();
     let survivor_count =
-        tracked_jobs.iter().take(LONG_RUNNING_RANKS as usize).filter(is_alive).count();
+        tracked_jobs.iter().take(LONG_RUNNING_RANK_COUNT as usize).filter(is_alive).count();
     std::fs::write(&gate_file, "").expect("the disk has free space");
     let finished_jobs = await_all_finished(&client).await;
     let not_started_once_count =
@@ -184,20 +188,20 @@ async fn measure_agent_kills(name: &str, should_replace_binary: bool) {
     let wrong_exit_count =
         tracked_jobs.len() - tracked_jobs.iter().filter(has_expected_exit).count();
     let jobs_with_log_gaps =
-        tracked_jobs.iter().take(LONG_RUNNING_RANKS as usize).filter(|tracked| {
+        tracked_jobs.iter().take(LONG_RUNNING_RANK_COUNT as usize).filter(|tracked| {
             let log_file = cluster.dev_dir().join(format!("n1/logs/{}/0.1/0.out", tracked.job_id));
             let log_lines = read_lines(&log_file);
             log_lines.is_empty()
                 || log_lines.iter().enumerate().any(|(index, line)| *line != index.to_string())
         });
-    println!("{name} {KILLS} times");
+    println!("{name} {KILL_COUNT} times");
     println!(
-        "{name}_ranks_that_ended {} of_{LONG_RUNNING_RANKS}",
-        LONG_RUNNING_RANKS as usize - survivor_count
+        "{name}_ranks_that_ended {} of_{LONG_RUNNING_RANK_COUNT}",
+        LONG_RUNNING_RANK_COUNT as usize - survivor_count
     );
     println!("{name}_not_started_once {not_started_once_count} of_{}", tracked_jobs.len());
     println!("{name}_exits_not_exact {wrong_exit_count} of_{}", tracked_jobs.len());
-    println!("{name}_output_not_exact {} of_{LONG_RUNNING_RANKS}", jobs_with_log_gaps.count());
+    println!("{name}_output_not_exact {} of_{LONG_RUNNING_RANK_COUNT}", jobs_with_log_gaps.count());
 }
 
 /// Runs one job with `rank_count` ranks. Prints the time until all run, and the memory use at that
@@ -208,7 +212,7 @@ async fn measure_many_ranks(rank_count: usize) {
     let directory = cluster.scratch_dir();
     let started_at = Instant::now();
     let command = r#"echo >"$YARD_JOB_TEMP/$YARD_RANK"; exec sleep 1000"#;
-    let job_id = submit_job(&client, shell_job(command, rank_count, &directory)).await;
+    let job_id = submit_job(&client, shell_job_request(command, rank_count, &directory)).await;
     let job_dir = cluster.dev_dir().join(format!("n1/jobs/{job_id}"));
     let all_ranks_run = || {
         let attempt_dir = std::fs::read_dir(&job_dir).into_iter().flatten().flatten().next();
@@ -255,16 +259,18 @@ fn private_kib(pid: u32) -> Option<u64> {
 
 /// Prints the agent's CPU and memory use while 100 jobs sleep.
 async fn measure_idle_jobs() {
-    const JOBS: usize = 100;
+    const JOB_COUNT: usize = 100;
     let cluster = BenchCluster::start(1);
     let client = cluster.client();
     let directory = cluster.scratch_dir();
-    for _ in 0..JOBS {
-        submit_job(&client, shell_job("exec sleep 1000", 1, &directory)).await;
+    for _ in 0..JOB_COUNT {
+        submit_job(&client, shell_job_request("exec sleep 1000", 1, &directory)).await;
     }
     let running_state: i32 = v1::JobState::Running.into();
     let deadline = Instant::now() + WAIT_TIMEOUT;
-    while list_jobs(&client).await.iter().filter(|job| job.state == running_state).count() < JOBS {
+    while list_jobs(&client).await.iter().filter(|job| job.state == running_state).count()
+        < JOB_COUNT
+    {
         assert!(Instant::now() < deadline, "not all jobs are running");
         sleep(POLL_INTERVAL).await;
     }
@@ -273,6 +279,6 @@ async fn measure_idle_jobs() {
     sleep(IDLE_PERIOD).await;
     let cpu_percent =
         100.0 * (cpu_seconds(agent_pid) - cpu_seconds_before) / IDLE_PERIOD.as_secs_f64();
-    println!("jobs_{JOBS}_idle_cpu_agent {cpu_percent:.2} percent_of_a_core");
-    print_memory(&cluster, &format!("jobs_{JOBS}"));
+    println!("jobs_{JOB_COUNT}_idle_cpu_agent {cpu_percent:.2} percent_of_a_core");
+    print_memory(&cluster, &format!("jobs_{JOB_COUNT}"));
 }

@@ -17,11 +17,11 @@ use tokio::time::sleep;
 use yard_proto::v1;
 
 /// The number of jobs in the state when the coordinators restart or a new one joins.
-const JOBS: usize = 100_000;
+const JOB_COUNT: usize = 100_000;
 /// Enough jobs for the Raft log to trigger several snapshots.
-const JOBS_FOR_SNAPSHOTS: usize = 500_000;
+const SNAPSHOT_RUN_JOB_COUNT: usize = 500_000;
 /// The number of arrays in the state when a new coordinator joins.
-const ARRAYS: usize = 10;
+const ARRAY_COUNT: usize = 10;
 const TASKS_PER_ARRAY: usize = 100_000;
 const CONCURRENT_SUBMITS: usize = 64;
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -66,7 +66,7 @@ async fn submit_many(cluster: &Arc<BenchCluster>, count: usize) -> Vec<Instant> 
 
 async fn measure_cold_start(coordinator_count: u16) {
     let cluster = Arc::new(BenchCluster::start_with_coordinators(1, coordinator_count));
-    submit_many(&cluster, JOBS).await;
+    submit_many(&cluster, JOB_COUNT).await;
     let pids: Vec<u32> = cluster.coordinator_names().iter().map(|name| cluster.pid(name)).collect();
     for pid in &pids {
         cluster.signal(*pid, "KILL");
@@ -82,7 +82,7 @@ async fn measure_cold_start(coordinator_count: u16) {
         assert!(started_at.elapsed() < START_TIMEOUT, "no submit is accepted");
     }
     println!(
-        "cold_start_{JOBS}_jobs_{coordinator_count}_members {:.2} s",
+        "cold_start_{JOB_COUNT}_jobs_{coordinator_count}_members {:.2} s",
         started_at.elapsed().as_secs_f64()
     );
     restart.await.expect("the coordinators restart");
@@ -97,7 +97,7 @@ async fn measure_snapshot_stalls() {
     let poller_should_poll = Arc::clone(&should_poll);
     let dev_dir = cluster.dev_dir();
     let poller = std::thread::spawn(move || poll_snapshot_periods(&dev_dir, &poller_should_poll));
-    let ack_times = submit_many(&cluster, JOBS_FOR_SNAPSHOTS).await;
+    let ack_times = submit_many(&cluster, SNAPSHOT_RUN_JOB_COUNT).await;
     should_poll.store(false, Ordering::Relaxed);
     print_stalls(&ack_times, &poller.join().expect("the poller does not panic"));
 }
@@ -165,10 +165,10 @@ fn print_stalls(ack_times: &[Instant], snapshot_periods: &[(Instant, Instant)]) 
 
 async fn measure_catch_up() {
     let cluster = Arc::new(BenchCluster::start_with_coordinators(1, 3));
-    submit_many(&cluster, JOBS).await;
+    submit_many(&cluster, JOB_COUNT).await;
     let client = cluster.client();
     let array_field = format!(r#","array":"0-{}""#, TASKS_PER_ARRAY - 1);
-    for _ in 0..ARRAYS {
+    for _ in 0..ARRAY_COUNT {
         client.submit(held_job_request(&cluster, &array_field)).await.expect("the job is accepted");
     }
     let should_stop = Arc::new(AtomicBool::new(false));
@@ -200,7 +200,10 @@ async fn measure_catch_up() {
         sleep(Duration::from_millis(20)).await;
     }
     let seconds = started_at.elapsed().as_secs_f64();
-    println!("newcomer_caught_up_on_{}_tasks {seconds:.2} s", ARRAYS * TASKS_PER_ARRAY + JOBS);
+    println!(
+        "newcomer_caught_up_on_{}_tasks {seconds:.2} s",
+        ARRAY_COUNT * TASKS_PER_ARRAY + JOB_COUNT
+    );
     should_stop.store(true, Ordering::Relaxed);
     let latencies = load_task.await.expect("the load does not panic");
     print_percentiles("submit_meanwhile", &latencies);

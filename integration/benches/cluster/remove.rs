@@ -7,12 +7,12 @@ use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 use yard_common::id::{AttemptNumber, JobId, NodeId, PrincipalId};
 use yard_coordinator::env::{MemoryDisk, TestEnv};
-use yard_coordinator_files::bundles::{BundleStore, CopyLabel, OUTPUT_LIMITS};
+use yard_coordinator_files::bundles::{BundleStore, CopyLabel, OUTPUT_STORE_SETTINGS};
 use yard_runtime::archive::{ContentId, Entry, EntryKind, Manifest};
 
 const FILES_PER_OUTPUT: u32 = 10;
 /// The owner of the copies. A different user runs the jobs that are timed.
-const OWNER: PrincipalId = PrincipalId(1_000);
+const COPY_OWNER: PrincipalId = PrincipalId(1_000);
 /// A job whose output must be copied to the coordinator before it finishes.
 const TIMED_JOB_ARGS: [&str; 5] =
     ["run", "--set", "outputs=[m]", "--", "echo w > $YARD_OUTPUT_M/w"];
@@ -110,17 +110,17 @@ async fn encode_output_copy(job: JobId, task: u32) -> Vec<u8> {
     let store = BundleStore::new(
         "/".into(),
         Arc::new(TestEnv::new(disk.clone(), 1, wall_ms)),
-        OUTPUT_LIMITS,
+        OUTPUT_STORE_SETTINGS,
     );
     let label =
         CopyLabel { job, task, attempt: AttemptNumber(1), node: NodeId(0), name: "m".into() };
     let store_copy = async {
         let mut upload = store
-            .begin_upload(OWNER, manifest.to_bytes().into(), manifest.contents(), Some(label))
+            .begin_upload(COPY_OWNER, manifest.to_bytes().into(), manifest.contents(), Some(label))
             .await?;
         upload.write(contents.concat().into()).await?;
         upload.finish().await
     };
     store_copy.await.expect("the copy is valid");
-    disk.read(&disk.names()[0]).expect("the copy was written")
+    disk.read_file(&disk.file_names()[0]).expect("the copy was written")
 }

@@ -33,13 +33,13 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use world::network::Network;
-use world::process::processes_with_path;
+use world::process::processes_mentioning_path;
 
 /// The number of measured runs of each launcher. They follow `WARM_UP_COUNT` unmeasured runs.
-const RUNS: usize = 50;
-const WARM_UPS: usize = 2;
+const RUN_COUNT: usize = 50;
+const WARM_UP_COUNT: usize = 2;
 /// The number of runs in which a rank is killed.
-const KILL_RUNS: usize = 20;
+const KILL_RUN_COUNT: usize = 20;
 /// The number of hosts. Each runs one rank.
 const HOST_COUNT: u8 = 4;
 
@@ -59,11 +59,11 @@ fn main() {
         ("srun_pmix_openmpi", "openmpi", |bench, program| bench.srun_command("pmix", program)),
     ];
     let mut times_by_launcher = launchers.map(|_| Vec::new());
-    for run_index in 0..WARM_UPS + RUNS {
+    for run_index in 0..WARM_UP_COUNT + RUN_COUNT {
         for ((name, library, launch_command), times) in launchers.iter().zip(&mut times_by_launcher)
         {
             let launch_time = bench.time_launch(name, &bench.path(library), *launch_command);
-            if run_index >= WARM_UPS {
+            if run_index >= WARM_UP_COUNT {
                 times.push(launch_time);
             }
         }
@@ -75,7 +75,7 @@ fn main() {
         println!("{name}_p99 {:.1} ms", percentile_ms(99));
     }
     for library in ["mpich", "openmpi"] {
-        let longest = (0..KILL_RUNS).map(|_| bench.time_exit_after_kill(library)).max();
+        let longest = (0..KILL_RUN_COUNT).map(|_| bench.time_exit_after_kill(library)).max();
         println!(
             "yard_{library}_killed_longest {:.0} ms",
             longest.expect("there are runs").as_secs_f64() * 1e3
@@ -147,7 +147,7 @@ impl Bench {
                 None => thread::sleep(Duration::from_millis(1)),
             }
         };
-        while !processes_with_path(&program).is_empty() {
+        while !processes_mentioning_path(&program).is_empty() {
             thread::sleep(Duration::from_millis(1));
         }
         let exit_delay = wall_time().saturating_sub(killed_at);

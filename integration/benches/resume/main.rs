@@ -30,7 +30,7 @@ mod world;
 
 use seeded_rng::SeededRng;
 use std::time::Duration;
-use trials::fault::{ExtraFailure, Fault, FaultTrial, OldAttemptFate, Outcome};
+use trials::fault::{ExtraFailure, Fault, FaultTrial, OldAttemptFate, TrialOutcome};
 use trials::stop::{StopReason, measure_lost_steps};
 use trials::{Fleet, SHORT_FENCE_S, resilience};
 
@@ -53,7 +53,7 @@ const PARTITION_FAULTS: [Fault; 4] = [
 /// The number of hosts that are partitioned together, each with its own job. They must be a
 /// minority of the fleet, and too few to trigger the eviction limit, which would delay the new
 /// attempts until the old ones have exited.
-const PARTITIONED_HOSTS: usize = 2;
+const PARTITIONED_HOST_COUNT: usize = 2;
 const FLEET_SIZE: u8 = 5;
 
 fn main() {
@@ -78,15 +78,16 @@ fn main() {
 fn run_trials(
     fleet: &mut Fleet,
     trials: impl Iterator<Item = FaultTrial>,
-) -> Vec<(FaultTrial, Outcome)> {
+) -> Vec<(FaultTrial, TrialOutcome)> {
     let mut rng = SeededRng::new(1, "phase");
     let mut results = Vec::new();
     for trial in trials {
         let trial = FaultTrial { fault_delay_ms: rng.in_range(0, 500), ..trial };
         for outcome in trial.run(fleet) {
             let FaultTrial { fault, extra_failure, old_attempt_fate, .. } = trial;
-            let Outcome { resume_delay_ms, old_attempt_linger_ms, overlap_ms, violations, .. } =
-                &outcome;
+            let TrialOutcome {
+                resume_delay_ms, old_attempt_linger_ms, overlap_ms, violations, ..
+            } = &outcome;
             eprintln!(
                 "{fault:?} {extra_failure:?} {old_attempt_fate:?}: resumed {resume_delay_ms:.0} \
                  ms, lingered {old_attempt_linger_ms:.0} ms, overlap {overlap_ms:.0} ms {}",
@@ -107,8 +108,8 @@ fn print_min_median_max(name: &str, times_ms: impl Iterator<Item = f64>) {
 }
 
 /// Prints the measurements that all fault scenarios share.
-fn print_summary(name: &str, results: &[(FaultTrial, Outcome)]) {
-    let count_outcomes = |predicate: fn(&Outcome) -> bool| {
+fn print_summary(name: &str, results: &[(FaultTrial, TrialOutcome)]) {
+    let count_outcomes = |predicate: fn(&TrialOutcome) -> bool| {
         results.iter().filter(|(_, outcome)| predicate(outcome)).count()
     };
     println!("{name}_runs {} runs", results.len());
@@ -185,12 +186,12 @@ fn measure_strict_isolation() {
     let trials = PARTITION_FAULTS.into_iter().cycle().zip(extra_failures.into_iter().cycle());
     let to_trial = |(fault, extra_failure)| FaultTrial {
         isolation: "strict",
-        job_count: PARTITIONED_HOSTS,
+        job_count: PARTITIONED_HOST_COUNT,
         ..FaultTrial::new(fault, extra_failure)
     };
     let results = run_trials(
         &mut Fleet::start(FLEET_SIZE),
-        trials.map(to_trial).take(200 / PARTITIONED_HOSTS),
+        trials.map(to_trial).take(200 / PARTITIONED_HOST_COUNT),
     );
     print_summary("strict", &results);
     print_min_median_max(
@@ -213,11 +214,11 @@ fn measure_fenced_isolation() {
     let trials = PARTITION_FAULTS.into_iter().cycle().zip(old_attempt_fates.into_iter().cycle());
     let to_trial = |(fault, old_attempt_fate)| FaultTrial {
         old_attempt_fate,
-        job_count: PARTITIONED_HOSTS,
+        job_count: PARTITIONED_HOST_COUNT,
         ..FaultTrial::new(fault, ExtraFailure::Nothing)
     };
     let mut fleet = Fleet::start_with_short_fence(FLEET_SIZE);
-    let results = run_trials(&mut fleet, trials.map(to_trial).take(100 / PARTITIONED_HOSTS));
+    let results = run_trials(&mut fleet, trials.map(to_trial).take(100 / PARTITIONED_HOST_COUNT));
     print_summary("fenced", &results);
     // The outcomes of the runs in which the old attempt kept running until it was fenced.
     let fenced_outcomes = || {

@@ -54,7 +54,9 @@ fn has_next_version_mark() -> io::Result<bool> {
 /// The value that `command` sets, if it is the new command.
 fn new_setting_value(command: &Command) -> Option<&str> {
     match command {
-        Command::Config(ConfigCommand::SetSetting(name, Some(value))) if name == NEW_SETTING => {
+        Command::Config(ConfigCommand::SetClusterSetting(name, Some(value)))
+            if name == NEW_SETTING =>
+        {
             Some(value)
         }
         _ => None,
@@ -103,5 +105,5 @@ fn decode_command(decoder: &mut Decoder<'_>) -> Result<Command, Error> {
     decoder.skip()?;
     decoder.array()?;
     let value = decoder.str()?.to_string();
-    Ok(Command::Config(ConfigCommand::SetSetting(NEW_SETTING.into(), Some(value))))
+    Ok(Command::Config(ConfigCommand::SetClusterSetting(NEW_SETTING.into(), Some(value))))
 }

@@ -3,14 +3,16 @@
 use proptest::prelude::*;
 use std::cell::Cell;
 use yard_integration::history::{Answer, Call, JobStatus, Phase, Refusal};
-use yard_integration::linearizability::{self, CheckError, Interval, SearchLimits, SequentialSpec};
+use yard_integration::linearizability::{
+    self, CallInterval, CheckError, SearchLimits, SequentialSpec,
+};
 use yard_integration::objects::{GpuObject, GpuStep, JobObject, JobStep};
 
 /// Whether some order of all ended calls, plus any subset of the others, explains the answers.
 /// In a valid order, no call precedes one that ended before it started.
 fn is_linearizable_by_brute_force<O: SequentialSpec>(
     object: &O,
-    calls: &[Interval<O::Step>],
+    calls: &[CallInterval<O::Step>],
 ) -> bool {
     can_complete_order(object, calls, &mut Vec::new(), &object.initial_state())
 }
@@ -19,18 +21,19 @@ fn is_linearizable_by_brute_force<O: SequentialSpec>(
 /// of the calls.
 fn can_complete_order<O: SequentialSpec>(
     object: &O,
-    calls: &[Interval<O::Step>],
+    calls: &[CallInterval<O::Step>],
     ordered_indexes: &mut Vec<usize>,
     state: &O::State,
 ) -> bool {
     let remaining_indexes: Vec<usize> =
         (0..calls.len()).filter(|index| !ordered_indexes.contains(index)).collect();
-    if remaining_indexes.iter().all(|index| calls[*index].end.is_none()) {
+    if remaining_indexes.iter().all(|index| calls[*index].end_sequence.is_none()) {
         return true;
     }
     for candidate in &remaining_indexes {
-        let must_come_first =
-            |other: &usize| calls[*other].end.is_some_and(|end| end < calls[*candidate].start);
+        let must_come_first = |other: &usize| {
+            calls[*other].end_sequence.is_some_and(|end| end < calls[*candidate].start_sequence)
+        };
         if remaining_indexes.iter().any(must_come_first) {
             continue;
         }
@@ -48,9 +51,9 @@ fn can_complete_order<O: SequentialSpec>(
 
 /// Generates up to seven calls whose starts and ends have distinct sequence numbers. Some calls
 /// never end.
-fn intervals<S: std::fmt::Debug>(
+fn call_intervals<S: std::fmt::Debug>(
     steps: impl Strategy<Value = S> + Clone,
-) -> impl Strategy<Value = Vec<Interval<S>>> {
+) -> impl Strategy<Value = Vec<CallInterval<S>>> {
     let call = (steps, 0u64..12, 1u64..8, prop::bool::weighted(0.85));
     prop::collection::vec(call, 1..8).prop_map(|calls| {
         // Each event is a time, a call's index, and whether this is the call's end.
@@ -70,7 +73,7 @@ fn intervals<S: std::fmt::Debug>(
         let end_of = |call_index: usize| sequence_of(call_index, true);
         let to_interval = |(call_index, (step, _, _, has_end))| {
             let end = Some(end_of(call_index)).filter(|_| has_end);
-            Interval { step, start: start_of(call_index), end }
+            CallInterval { step, start_sequence: start_of(call_index), end_sequence: end }
         };
         calls.into_iter().enumerate().map(to_interval).collect()
     })
@@ -99,7 +102,7 @@ fn job_steps() -> impl Strategy<Value = JobStep> + Clone {
 
 fn gpu_steps() -> impl Strategy<Value = GpuStep> + Clone {
     (any::<bool>(), 0u64..2).prop_map(|(is_grant, attempt_key)| {
-        if is_grant { GpuStep::Granted(attempt_key) } else { GpuStep::Freed(attempt_key) }
+        if is_grant { GpuStep::Allocated(attempt_key) } else { GpuStep::Freed(attempt_key) }
     })
 }
 
@@ -113,7 +116,7 @@ struct CaseCounts {
 /// Asserts that both searches agree, and counts the case.
 fn check_searches_agree<O: SequentialSpec>(
     object: &O,
-    calls: &[Interval<O::Step>],
+    calls: &[CallInterval<O::Step>],
     counts: &CaseCounts,
 ) -> Result<(), TestCaseError> {
     let is_linearizable = is_linearizable_by_brute_force(object, calls);
@@ -131,7 +134,7 @@ fn check_searches_agree<O: SequentialSpec>(
 fn run_property<S: std::fmt::Debug>(
     steps: impl Strategy<Value = S> + Clone,
     case_count: u32,
-    property: impl Fn(&[Interval<S>], &CaseCounts) -> Result<(), TestCaseError>,
+    property: impl Fn(&[CallInterval<S>], &CaseCounts) -> Result<(), TestCaseError>,
 ) {
     let counts = CaseCounts::default();
     let config =
@@ -140,7 +143,7 @@ fn run_property<S: std::fmt::Debug>(
         config,
         proptest::test_runner::TestRng::deterministic_rng(Default::default()),
     );
-    runner.run(&intervals(steps), |calls| property(&calls, &counts)).unwrap();
+    runner.run(&call_intervals(steps), |calls| property(&calls, &counts)).unwrap();
     let linearizable_count = counts.linearizable.get();
     let not_linearizable_count = counts.not_linearizable.get();
     assert!(

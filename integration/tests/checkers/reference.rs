@@ -147,9 +147,9 @@ impl ReferenceCluster {
                 let attempt_key = attempt_key as u64;
                 self.append_to_log(
                     rng,
-                    LogEvent::Granted { job, attempt_key, gpus: vec![gpu(free_device)] },
+                    LogEvent::GpusAllocated { job, attempt_key, gpus: vec![gpu(free_device)] },
                 );
-                Some((gpu(free_device), GpuStep::Granted(attempt_key)))
+                Some((gpu(free_device), GpuStep::Allocated(attempt_key)))
             }
             (Phase::Active | Phase::Stopping, Some(attempt_key)) => {
                 let result =
@@ -204,8 +204,8 @@ pub(crate) fn generate_trace(seed: u64, step_count: u64, are_jobs_schedulable: b
             observations.extend(gpu_event.map(|(gpu, gpu_step)| GpuObservation {
                 gpu,
                 step: gpu_step,
-                start,
-                end: Some(start + 1),
+                start_sequence: start,
+                end_sequence: Some(start + 1),
             }));
         }
         let client_index = rng.below(clients.len() as u64) as usize;
@@ -228,7 +228,7 @@ pub(crate) fn generate_trace(seed: u64, step_count: u64, are_jobs_schedulable: b
                         let index = has_index.then_some(cluster.last_index);
                         ClientState::AnswerInFlight {
                             pending,
-                            outcome: Outcome::Answered { answer, index },
+                            outcome: Outcome::Answered { answer, log_index: index },
                         }
                     }
                 }

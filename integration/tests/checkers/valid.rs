@@ -5,7 +5,8 @@ use yard_integration::linearizability::SearchLimits;
 use yard_integration::replay::{self, HistoryRequirements};
 use yard_integration::{history::History, objects};
 
-const REQUIREMENTS: HistoryRequirements = HistoryRequirements { answered_min: 60, unknown_max: 30 };
+const REQUIREMENTS: HistoryRequirements =
+    HistoryRequirements { answered_calls_min: 60, unknown_calls_max: 30 };
 
 #[test]
 fn valid_histories_pass_both_checkers() {
@@ -25,8 +26,8 @@ fn valid_histories_pass_both_checkers() {
             SearchLimits::default(),
         );
         let counts = counts.unwrap_or_else(|failure| panic!("seed {seed}: {failure}"));
-        job_count += counts.jobs;
-        gpu_count += counts.gpus;
+        job_count += counts.job_count;
+        gpu_count += counts.gpu_count;
         unknown_call_count += trace.history.unknown_count();
         retry_count += count_retries(&trace.history);
     }
@@ -41,7 +42,7 @@ fn valid_histories_pass_both_checkers() {
 /// How many calls retry an earlier request.
 fn count_retries(history: &History) -> usize {
     let requests: Vec<_> =
-        history.operations.iter().filter_map(|operation| operation.request).collect();
+        history.operations.iter().filter_map(|operation| operation.request_id).collect();
     let distinct_requests: std::collections::BTreeSet<_> = requests.iter().collect();
     requests.len() - distinct_requests.len()
 }

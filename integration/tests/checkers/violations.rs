@@ -5,13 +5,13 @@ use yard_integration::history::{
     Answer, Call, History, JobStatus, Moment, Operation, Outcome, Phase, Recorder, Refusal,
 };
 use yard_integration::linearizability;
-use yard_integration::linearizability::{CheckError, Interval, SearchLimits};
+use yard_integration::linearizability::{CallInterval, CheckError, SearchLimits};
 use yard_integration::model::{AttemptResult, Gpu, LogEvent, LogRecord};
 use yard_integration::objects::{self, GpuObservation, GpuStep, JobObject, JobStep};
 use yard_integration::replay::{self, HistoryRequirements, ReplayError};
 
 const NO_REQUIREMENTS: HistoryRequirements =
-    HistoryRequirements { answered_min: 0, unknown_max: usize::MAX };
+    HistoryRequirements { answered_calls_min: 0, unknown_calls_max: usize::MAX };
 
 /// A scripted history and its log. Calls do not overlap unless a test uses `recorder` directly.
 #[derive(Default)]
@@ -35,7 +35,7 @@ impl Scenario {
         let at_ms = 0;
         let pending = self.recorder.begin(client, request, call, at_ms);
         let index = (!matches!(answer, Answer::Refused(_))).then_some(index);
-        self.recorder.end(pending, Outcome::Answered { answer, index }, at_ms);
+        self.recorder.end(pending, Outcome::Answered { answer, log_index: index }, at_ms);
         self
     }
 
@@ -84,7 +84,7 @@ fn lost_acknowledged_cancel_is_detected() {
     let scenario = scenario_with_submitted_job();
     scenario.record_call(8, Call::Cancel(0), Answer::TasksAffected(1), 2);
     scenario.record_call(0, Call::Show(0), status_answer(Phase::Waiting, false), 2);
-    assert!(matches!(scenario.check_by_replay(), Err(ReplayError::ClientOutcome { .. })));
+    assert!(matches!(scenario.check_by_replay(), Err(ReplayError::WrongClientOutcome { .. })));
     assert!(!scenario.is_linearizable());
 }
 
@@ -103,7 +103,7 @@ fn stale_read_is_detected_whether_its_index_is_correct_or_wrong() {
         scenario.record_call(8, Call::Cancel(0), Answer::TasksAffected(1), 2);
         scenario.record_call(0, Call::Show(0), status_answer(Phase::Waiting, false), index);
         assert!(
-            matches!(scenario.check_by_replay(), Err(ReplayError::ClientOutcome { .. })),
+            matches!(scenario.check_by_replay(), Err(ReplayError::WrongClientOutcome { .. })),
             "index {index}"
         );
         assert!(!scenario.is_linearizable());
@@ -124,7 +124,7 @@ fn request_that_creates_two_jobs_is_detected() {
     let mut scenario = scenario_with_submitted_job();
     scenario.append_to_log(2, 7, Call::Submit(1), Answer::Job(1));
     assert!(
-        matches!(scenario.check_by_replay(), Err(ReplayError::Log { index: 2, .. })),
+        matches!(scenario.check_by_replay(), Err(ReplayError::InvalidLog { index: 2, .. })),
         "the log alone reveals it"
     );
     assert!(scenario.is_linearizable(), "clients cannot see it yet");
@@ -148,7 +148,7 @@ fn undone_cancel_is_detected() {
     scenario.record_call(0, Call::Show(0), status_answer(Phase::Cancelled, false), 2);
     scenario.append_to_log(3, 9, Call::Hold(0), Answer::TasksAffected(1));
     scenario.record_call(9, Call::Hold(0), Answer::TasksAffected(1), 3);
-    assert!(matches!(scenario.check_by_replay(), Err(ReplayError::Log { index: 3, .. })));
+    assert!(matches!(scenario.check_by_replay(), Err(ReplayError::InvalidLog { index: 3, .. })));
     assert!(!scenario.is_linearizable());
 }
 
@@ -160,7 +160,7 @@ fn log_order_that_contradicts_real_time_is_detected() {
     scenario.append_to_log(3, 8, Call::Hold(0), Answer::TasksAffected(1));
     scenario.record_call(8, Call::Hold(0), Answer::TasksAffected(1), 3);
     scenario.record_call(9, Call::Release(0), WRONG_STATE, 3);
-    assert!(matches!(scenario.check_by_replay(), Err(ReplayError::ClientOutcome { .. })));
+    assert!(matches!(scenario.check_by_replay(), Err(ReplayError::WrongClientOutcome { .. })));
     assert!(!scenario.is_linearizable());
 }
 
@@ -168,10 +168,10 @@ fn log_order_that_contradicts_real_time_is_detected() {
 fn effect_of_an_unsent_or_failed_request_is_detected() {
     let mut scenario = scenario_with_submitted_job();
     scenario.append_to_log(2, 8, Call::Hold(0), Answer::TasksAffected(1));
-    assert!(matches!(scenario.check_by_replay(), Err(ReplayError::Log { index: 2, .. })));
+    assert!(matches!(scenario.check_by_replay(), Err(ReplayError::InvalidLog { index: 2, .. })));
     let pending = scenario.recorder.begin(1, Some(8), Call::Hold(0), 0);
     scenario.recorder.end(pending, Outcome::Failed, 0);
-    assert!(matches!(scenario.check_by_replay(), Err(ReplayError::ClientOutcome { .. })));
+    assert!(matches!(scenario.check_by_replay(), Err(ReplayError::WrongClientOutcome { .. })));
     scenario.record_call(0, Call::Show(0), status_answer(Phase::Waiting, true), 2);
     assert!(!scenario.is_linearizable());
 }
@@ -199,10 +199,10 @@ fn call_with_an_unknown_outcome_may_or_may_not_take_effect() {
 }
 
 #[test]
-fn gpu_that_is_granted_twice_is_detected() {
+fn gpu_that_is_allocated_twice_is_detected() {
     let gpu = Gpu { node: 1, device: 3 };
     let allocation_record = |index, job, attempt_key| {
-        let event = LogEvent::Granted { job, attempt_key, gpus: vec![gpu] };
+        let event = LogEvent::GpusAllocated { job, attempt_key, gpus: vec![gpu] };
         LogRecord { index, event }
     };
     let record = |index, event| LogRecord { index, event };
@@ -219,9 +219,14 @@ fn gpu_that_is_granted_twice_is_detected() {
         }
         scenario.log.push(allocation_record(6, 1, 2));
         assert_eq!(scenario.check_by_replay().is_ok(), is_reaped);
-        let observation = |start, step| GpuObservation { gpu, step, start, end: Some(start + 1) };
+        let observation = |start, step| GpuObservation {
+            gpu,
+            step,
+            start_sequence: start,
+            end_sequence: Some(start + 1),
+        };
         let mut observations =
-            vec![observation(10, GpuStep::Granted(1)), observation(30, GpuStep::Granted(2))];
+            vec![observation(10, GpuStep::Allocated(1)), observation(30, GpuStep::Allocated(2))];
         if is_reaped {
             observations.push(observation(20, GpuStep::Freed(1)));
         }
@@ -236,15 +241,15 @@ fn history_below_the_requirements_is_rejected() {
     let scenario = scenario_with_submitted_job();
     let _ = scenario.recorder.begin(2, Some(8), Call::Hold(0), 0);
     let history = scenario.recorder.history();
-    let met_requirements = HistoryRequirements { answered_min: 1, unknown_max: 1 };
+    let met_requirements = HistoryRequirements { answered_calls_min: 1, unknown_calls_max: 1 };
     assert!(replay::check(&history, &scenario.log, met_requirements).is_ok());
     for unmet_requirements in [
-        HistoryRequirements { answered_min: 2, ..met_requirements },
-        HistoryRequirements { unknown_max: 0, ..met_requirements },
+        HistoryRequirements { answered_calls_min: 2, ..met_requirements },
+        HistoryRequirements { unknown_calls_max: 0, ..met_requirements },
     ] {
         assert!(matches!(
             replay::check(&history, &scenario.log, unmet_requirements),
-            Err(ReplayError::History(_))
+            Err(ReplayError::UnusableHistory(_))
         ));
     }
 }
@@ -263,7 +268,7 @@ fn malformed_history_is_rejected() {
             .is_err()
     );
     assert!(validate_after(|operation| operation.ended_at = None).is_err());
-    assert!(validate_after(|operation| operation.request = None).is_err());
+    assert!(validate_after(|operation| operation.request_id = None).is_err());
     assert!(validate_after(|operation| operation.outcome = Outcome::Unknown).is_err());
     // The same client starts a second call before its first has ended.
     let mut second_call = valid_operation;
@@ -280,13 +285,25 @@ fn search_that_exceeds_its_limits_does_not_pass() {
     // The history has holds and releases that may take effect at any time, and then an impossible
     // answer. The search has to try every combination of them.
     let step = |call, answer| JobStep { request: None, call, answer };
-    let mut calls = vec![Interval { step: step(Call::Submit(0), None), start: 0, end: Some(1) }];
+    let mut calls = vec![CallInterval {
+        step: step(Call::Submit(0), None),
+        start_sequence: 0,
+        end_sequence: Some(1),
+    }];
     for index in 0..12 {
         let call = if index % 2 == 0 { Call::Hold(0) } else { Call::Release(0) };
-        calls.push(Interval { step: step(call, None), start: 2 + index, end: None });
+        calls.push(CallInterval {
+            step: step(call, None),
+            start_sequence: 2 + index,
+            end_sequence: None,
+        });
     }
     let answer = Some(status_answer(Phase::Active, false));
-    calls.push(Interval { step: step(Call::Show(0), answer), start: 50, end: Some(51) });
+    calls.push(CallInterval {
+        step: step(Call::Show(0), answer),
+        start_sequence: 50,
+        end_sequence: Some(51),
+    });
     let job = JobObject { is_schedulable: false };
     let limits = |steps_max, configurations_max| SearchLimits { steps_max, configurations_max };
     assert!(matches!(
@@ -299,8 +316,10 @@ fn search_that_exceeds_its_limits_does_not_pass() {
     ));
     let result = linearizability::check(&job, &calls, SearchLimits::default());
     assert!(matches!(result, Err(CheckError::Violation { call_index: 13, .. })), "{result:?}");
-    let open_call = Interval { step: step(Call::Hold(0), None), start: 0, end: None };
-    let open_calls: Vec<_> = (0..65).map(|start| Interval { start, ..open_call.clone() }).collect();
+    let open_call =
+        CallInterval { step: step(Call::Hold(0), None), start_sequence: 0, end_sequence: None };
+    let open_calls: Vec<_> =
+        (0..65).map(|start| CallInterval { start_sequence: start, ..open_call.clone() }).collect();
     let result = linearizability::check(&job, &open_calls, SearchLimits::default());
     assert!(matches!(result, Err(CheckError::LimitExceeded(_))), "65 calls are open");
 }
@@ -343,7 +362,7 @@ const INJECTORS: [(&str, Injector); 4] = [
             matches!(operation.answer_and_index(), Some((Answer::TasksAffected(_), _)))
         };
         let Some(position) = pick_operation(trace, rng, is_accepted_update) else { return false };
-        let lost_request = trace.history.operations[position].request;
+        let lost_request = trace.history.operations[position].request_id;
         trace.log.retain(|record| match &record.event {
             LogEvent::Request { request, .. } => Some(*request) != lost_request,
             _ => true,
@@ -355,7 +374,7 @@ const INJECTORS: [(&str, Injector); 4] = [
             matches!(operation.answer_and_index(), Some((Answer::Job(_), _)))
         };
         let Some(position) = pick_operation(trace, rng, is_accepted_submit) else { return false };
-        let Operation { request: Some(request), call, .. } = trace.history.operations[position]
+        let Operation { request_id: Some(request), call, .. } = trace.history.operations[position]
         else {
             return false;
         };
@@ -365,13 +384,13 @@ const INJECTORS: [(&str, Injector); 4] = [
         true
     }),
     ("a GPU that is granted again before it is free", |trace, _| {
-        let is_grant = |record: &LogRecord| matches!(record.event, LogEvent::Granted { .. });
+        let is_grant = |record: &LogRecord| matches!(record.event, LogEvent::GpusAllocated { .. });
         let Some(position) = trace.log.iter().position(is_grant) else { return false };
-        let LogEvent::Granted { gpus, .. } = trace.log[position].event.clone() else {
+        let LogEvent::GpusAllocated { gpus, .. } = trace.log[position].event.clone() else {
             return false;
         };
         let index = trace.log[position].index;
-        let event = LogEvent::Granted { job: 0, attempt_key: 9_999, gpus };
+        let event = LogEvent::GpusAllocated { job: 0, attempt_key: 9_999, gpus };
         trace.log.insert(position + 1, LogRecord { index, event });
         true
     }),

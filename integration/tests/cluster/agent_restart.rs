@@ -48,8 +48,8 @@ fn first_job_after_a_graceful_restart_is_not_lost() {
 }
 
 /// Puts a fake `systemctl` first on `PATH`, which reports that the machine is powering off.
-pub(crate) fn install_power_off_systemctl(cluster: &Cluster) {
-    let directory = cluster.home.programs_dir();
+pub(crate) fn fake_power_off_in_progress(cluster: &Cluster) {
+    let directory = cluster.home.override_programs_dir();
     fs::create_dir_all(&directory).expect("a directory can be created");
     let systemd_jobs = "20 shutdown.target start waiting\n17 poweroff.target start waiting";
     let file = directory.join("systemctl");
@@ -66,7 +66,7 @@ fn gang_moves_immediately_when_its_node_powers_off() {
     gate.await_starts(0, 1);
     gate.await_starts(1, 1);
     let node = cluster.job(job)["nodes_held"][0].as_str().expect("a node").to_string();
-    install_power_off_systemctl(&cluster);
+    fake_power_off_in_progress(&cluster);
     terminate_agent(&cluster, &node);
     // The agent has exited only after its ranks. The whole gang restarts without that node.
     gate.await_starts(0, 2);
@@ -77,7 +77,7 @@ fn gang_moves_immediately_when_its_node_powers_off() {
     assert_eq!(cluster.wait(job), 0);
     assert_eq!(attempt_cause_kinds(&cluster, job), ["PlannedEvent", "Exited"]);
     // After the next boot, the node accepts jobs again.
-    fs::remove_dir_all(cluster.home.programs_dir()).expect("a directory can be removed");
+    fs::remove_dir_all(cluster.home.override_programs_dir()).expect("a directory can be removed");
     cluster.restart_stopped();
     let node_flags = only_on_node_flags(&node);
     let job = cluster.submit(&[&node_flags[0], &node_flags[1], "--", "true"]);

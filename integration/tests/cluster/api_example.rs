@@ -18,7 +18,7 @@ fn shell_script_of_page(page: &str) -> String {
 
 /// A command that runs `script` in Bash, with the environment of the cluster's administrator, and
 /// `yard` as a shell function.
-fn bash(cluster: &Cluster, script: &str) -> YardCommand {
+fn bash_command(cluster: &Cluster, script: &str) -> YardCommand {
     let script = format!("yard() {{ \"$0\" \"$@\"; }}\n{script}");
     cluster
         .yard::<&str>(&[])
@@ -27,10 +27,10 @@ fn bash(cluster: &Cluster, script: &str) -> YardCommand {
 }
 
 #[test]
-fn the_python_client_submits_watches_pages_and_reads_logs() {
+fn python_example_submits_watches_paginates_and_reads_logs() {
     let cluster = Cluster::start(1);
     let script = shell_script_of_page("docs/api.md");
-    let result = bash(&cluster, &script).directory(repository_root()).run_ok();
+    let result = bash_command(&cluster, &script).current_dir(repository_root()).run_ok();
     assert!(
         result.stdout.ends_with("job 0 is SUCCEEDED\nhello\n0\tapi-example\tSUCCEEDED\n"),
         "{result}"
@@ -40,13 +40,13 @@ fn the_python_client_submits_watches_pages_and_reads_logs() {
     // one job per page, the listing needs two pages.
     let failing_script =
         script.replace("echo hello", "--page-size 1 sh -c 'sleep 1; echo oops; exit 3'");
-    let result = bash(&cluster, &failing_script).directory(repository_root()).exits(1);
+    let result = bash_command(&cluster, &failing_script).current_dir(repository_root()).exits(1);
     let expected_end = "job 1 is FAILED\noops\n0\tapi-example\tSUCCEEDED\n1\tapi-example\tFAILED\n";
     assert!(result.stdout.ends_with(expected_end), "{result}");
 
     let script_without_command = script.replace("echo hello", "");
-    bash(&cluster, &script_without_command)
-        .directory(repository_root())
+    bash_command(&cluster, &script_without_command)
+        .current_dir(repository_root())
         .exits(2)
         .assert_stderr_has(&["INVALID_ARGUMENT"]);
 }
@@ -54,7 +54,7 @@ fn the_python_client_submits_watches_pages_and_reads_logs() {
 #[test]
 fn the_commands_for_queues_and_quotas_work() {
     let cluster = Cluster::start(1);
-    bash(&cluster, &shell_script_of_page("docs/operating/queues.md")).run_ok();
+    bash_command(&cluster, &shell_script_of_page("docs/operating/queues.md")).run_ok();
     assert_eq!(cluster.job(0)["workspace"], "vision");
     assert_eq!(cluster.job(1)["queue"], "spare");
 

@@ -61,7 +61,7 @@ impl Runbook<'_> {
         replacements.extend(
             example_addresses.map(String::from).into_iter().zip(ports.iter().map(Port::address)),
         );
-        let programs_dir = cluster.home.programs_dir();
+        let programs_dir = cluster.home.override_programs_dir();
         fs::create_dir_all(&programs_dir).expect("a directory can be created");
         let systemctl = programs_dir.join("systemctl");
         fs::write(&systemctl, FAKE_SYSTEMCTL).expect("a file can be written");
@@ -71,7 +71,7 @@ impl Runbook<'_> {
     }
 
     /// The code blocks in the section with this heading.
-    fn blocks(&self, heading: &str) -> Vec<String> {
+    fn code_blocks(&self, heading: &str) -> Vec<String> {
         let (_, section) = self.text.split_once(&format!("\n## {heading}\n")).expect(heading);
         let section = section.split("\n## ").next().unwrap_or_default();
         let blocks: Vec<String> =
@@ -97,7 +97,8 @@ impl Runbook<'_> {
         let yard_dir =
             program().parent().expect("the program has a parent directory").to_path_buf();
         let path = std::env::var("PATH").unwrap_or_default();
-        let path = format!("{}:{}:{path}", home.programs_dir().display(), yard_dir.display());
+        let path =
+            format!("{}:{}:{path}", home.override_programs_dir().display(), yard_dir.display());
         let result = Command::new("bash")
             .args(["-euc", &script])
             .current_dir(home.work_dir())
@@ -132,7 +133,7 @@ fn runbook_commands_work() {
     // The only administrator loses their credentials.
     fs::remove_dir_all(cluster.home.path("config/yard")).expect("the directory exists");
     cluster.yard(&["ls"]).exits(exit_code::UNREACHABLE);
-    let output_text = runbook.run_block(&runbook.blocks("No administrator can log in")[0]);
+    let output_text = runbook.run_block(&runbook.code_blocks("No administrator can log in")[0]);
     assert!(output_text.contains("yard-login-"), "{output_text}");
 
     // All coordinators get new addresses. Coordinator 1 keeps running until the runbook restarts
@@ -157,7 +158,7 @@ fn runbook_commands_work() {
     fs::write(cluster.dev_path("n1.toml"), text.replace("coordinators = []\n", ""))
         .expect("the file is writable");
     let [coordinator_block, agent_block, user_block] =
-        &runbook.blocks("The coordinators have new addresses")[..]
+        &runbook.code_blocks("The coordinators have new addresses")[..]
     else {
         panic!("expected blocks for coordinators, agents and users");
     };
@@ -188,12 +189,12 @@ fn runbook_commands_work() {
     );
     let status = cluster.json(&["cluster", "status"]);
     assert!(status["leader"].is_null() && status["alarms"][0]["code"] == "Y3013", "{status}");
-    runbook.run_block(&runbook.blocks("Quorum is permanently lost")[0]);
+    runbook.run_block(&runbook.code_blocks("Quorum is permanently lost")[0]);
     gate.await_starts(0, 2);
     gate.open(0);
     assert_eq!(cluster.wait(job), 0);
     assert!(cluster.yard(&["user", "ls", "-o", "name"]).run_ok().stdout.contains("ann"));
 
-    runbook.run_block(&runbook.blocks("A clock was wrong")[0]);
-    runbook.run_block(&runbook.blocks("A disk is full")[0]);
+    runbook.run_block(&runbook.code_blocks("A clock was wrong")[0]);
+    runbook.run_block(&runbook.code_blocks("A disk is full")[0]);
 }

@@ -68,7 +68,7 @@ fn bad_items_are_listed_and_results_are_never_overwritten() {
 }
 
 #[test]
-fn a_broken_program_fails_the_job_and_blames_no_item() {
+fn broken_program_fails_the_job_and_marks_no_item_as_failed() {
     let cluster = Cluster::start(1);
     let job = submit_doubling_job(&cluster, "size: 10", "import missing");
     cluster.yard(&["wait", &job]).exits(1);

@@ -6,13 +6,13 @@ use std::fs;
 
 /// A two-line shell script. Its first command handles the signal and exits; the outer shell must
 /// survive to run the second.
-const SHELL_SCRIPT: &str = "sh -c 'trap \"echo worker; exit\" USR1; echo $$ > $SHARED_DIR/bash; \
+const NESTED_SHELL_SCRIPT: &str = "sh -c 'trap \"echo worker; exit\" USR1; echo $$ > $SHARED_DIR/bash; \
                      while :; do sleep 0.05; done'\n\
                      echo after";
 
 /// A program that forks two child processes, which the signal would kill. On each of two requests,
 /// it saves the request file's contents.
-const PYTHON_WITH_WORKERS: &str = r#"
+const PYTHON_SCRIPT_WITH_CHILDREN: &str = r#"
 import os, signal, sys
 shared_dir, request = os.environ["SHARED_DIR"], os.environ["YARD_CHECKPOINT_REQUEST"]
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
@@ -45,8 +45,8 @@ fn checkpoint_request_writes_the_file_and_signals_only_processes_that_handle_it(
         let checkpoint_flags = ["--set", "checkpoint.dir=/c", "--set", "checkpoint.signal=USR1"];
         cluster.submit(&[&checkpoint_flags, &["--env", &shared_dir_env, "--"][..], args].concat())
     };
-    let shell_job = submit(&["bash", "-c", SHELL_SCRIPT]);
-    let python_job = submit(&["python3", "-c", PYTHON_WITH_WORKERS]);
+    let shell_job = submit(&["bash", "-c", NESTED_SHELL_SCRIPT]);
+    let python_job = submit(&["python3", "-c", PYTHON_SCRIPT_WITH_CHILDREN]);
     await_pids(&shared_dir.join("bash"), 1);
     await_pids(&shared_dir.join("python"), 1);
     for saved_file in ["saved0", "saved1"] {

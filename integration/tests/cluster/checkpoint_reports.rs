@@ -11,7 +11,7 @@ use std::path::PathBuf;
 
 /// Creates, unless it exists, the directory for the jobs' checkpoints and for the files that they
 /// exchange with the test. Scripts get it as `$SHARED_DIR`.
-fn create_shared_dir(cluster: &Cluster) -> PathBuf {
+fn ensure_shared_dir(cluster: &Cluster) -> PathBuf {
     let shared_dir = cluster.home.path("at");
     fs::create_dir_all(&shared_dir).expect("the disk has free space");
     shared_dir
@@ -19,7 +19,7 @@ fn create_shared_dir(cluster: &Cluster) -> PathBuf {
 
 /// Submits the job file `job_file`, with each of `overrides` as a `--set` flag.
 fn submit(cluster: &Cluster, job_file: &str, overrides: &[&str]) -> u64 {
-    let shared_dir = create_shared_dir(cluster);
+    let shared_dir = ensure_shared_dir(cluster);
     fs::write(cluster.home.work_dir().join("job.yaml"), job_file).expect("the disk has free space");
     let checkpoint_dir_field = format!("checkpoint.dir={}", shared_dir.display());
     let shared_dir_env = format!("SHARED_DIR={}", shared_dir.display());
@@ -31,7 +31,7 @@ fn submit(cluster: &Cluster, job_file: &str, overrides: &[&str]) -> u64 {
 }
 
 /// A job file that runs this shell script, with `checkpoint.mode: published`.
-fn published_job_file(script: &str) -> String {
+fn published_mode_job_file(script: &str) -> String {
     let script: String = script.lines().map(|line| format!("  {}\n", line.trim())).collect();
     format!("checkpoint: {{ dir: /c, mode: published }}\ncommand: |\n{script}")
 }
@@ -84,7 +84,7 @@ fn why_json(cluster: &Cluster, job: u64) -> Value {
 }
 
 #[test]
-fn jobs_that_are_drained_or_reach_their_limit_lose_no_step() {
+fn jobs_that_are_drained_or_reach_their_time_limit_lose_no_step() {
     let cluster = Cluster::start(1);
     let time_limit_fields = [
         "time_limit=5s",
@@ -143,10 +143,10 @@ fn gang_is_terminated_only_after_a_slow_checkpoint_is_reported() {
     let cluster = Cluster::start(2);
     let job = submit(
         &cluster,
-        &published_job_file(SLOW_SAVE_SCRIPT),
+        &published_mode_job_file(SLOW_SAVE_SCRIPT),
         &["nodes=2", "checkpoint.notice=3s"],
     );
-    let shared_dir = create_shared_dir(&cluster);
+    let shared_dir = ensure_shared_dir(&cluster);
     await_pids(&shared_dir.join("ranks"), 2);
     await_true("the attempt and both assignments are running", || {
         let attempts =
@@ -175,8 +175,8 @@ fn gang_is_terminated_only_after_a_slow_checkpoint_is_reported() {
 fn exit_on_request_requeues_the_job_and_cancel_waits_for_no_checkpoint() {
     let cluster = Cluster::start(1);
     let exiting_job_file =
-        published_job_file("until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.1; done");
-    let [exiting_job, sleeping_job] = [exiting_job_file, published_job_file("sleep 1000")]
+        published_mode_job_file("until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.1; done");
+    let [exiting_job, sleeping_job] = [exiting_job_file, published_mode_job_file("sleep 1000")]
         .map(|job_file| submit(&cluster, &job_file, &["checkpoint.notice=1h"]));
     for job in [exiting_job, sleeping_job] {
         await_true("the job runs", || cluster.job(job)["state"] == "Running");
@@ -203,10 +203,10 @@ fn reports_outlive_agent_and_coordinator() {
     let cluster = Cluster::start(1);
     let job = submit(
         &cluster,
-        &published_job_file(OFFLINE_REPORTS_SCRIPT),
+        &published_mode_job_file(OFFLINE_REPORTS_SCRIPT),
         &["retry.user=1", "retry.backoff=0s..0s"],
     );
-    let shared_dir = create_shared_dir(&cluster);
+    let shared_dir = ensure_shared_dir(&cluster);
     let rank =
         Process::find(await_pids(&shared_dir.join("ranks"), 1)[0]).expect("the rank is running");
     [COORDINATOR, "n1"].iter().for_each(|daemon| cluster.kill(daemon));
@@ -237,7 +237,7 @@ const ARRAY_TASK_SCRIPT: &str = r#"
 fn each_task_resumes_from_its_own_checkpoint_and_invalid_reports_are_rejected() {
     let cluster = Cluster::start(1);
     let overrides = ["array=3,8", "checkpoint.every=1s", "retry.user=1", "retry.backoff=0s..0s"];
-    let job = submit(&cluster, &published_job_file(ARRAY_TASK_SCRIPT), &overrides);
+    let job = submit(&cluster, &published_mode_job_file(ARRAY_TASK_SCRIPT), &overrides);
     assert_eq!(cluster.wait(job), 0);
     for index in [3, 8] {
         let task = format!("{job}[{index}]");
@@ -289,8 +289,8 @@ const STALE_ATTEMPT_SCRIPT: &str = r#"
 #[test]
 fn replaced_attempt_cannot_publish_a_checkpoint() {
     let cluster = Cluster::start_with_short_lease(3);
-    let job = submit(&cluster, &published_job_file(STALE_ATTEMPT_SCRIPT), &[]);
-    let shared_dir = create_shared_dir(&cluster);
+    let job = submit(&cluster, &published_mode_job_file(STALE_ATTEMPT_SCRIPT), &[]);
+    let shared_dir = ensure_shared_dir(&cluster);
     let old_rank =
         Process::find(await_pids(&shared_dir.join("ranks"), 1)[0]).expect("the rank is running");
     let node = await_complete_file(&shared_dir.join("node")).trim().to_string();
@@ -326,8 +326,8 @@ fn a_report_outlives_its_shim() {
         until [ -e $SHARED_DIR/go ]; do sleep 0.1; done
         yard report --checkpoint s3://b/5 --step 5
         echo $? > $SHARED_DIR/report-status; sleep 1000";
-    let job = submit(&cluster, &published_job_file(shell_script), &["retry.backoff=0s..0s"]);
-    let shared_dir = create_shared_dir(&cluster);
+    let job = submit(&cluster, &published_mode_job_file(shell_script), &["retry.backoff=0s..0s"]);
+    let shared_dir = ensure_shared_dir(&cluster);
     let shim = Process::find(await_pids(&shared_dir.join("ranks"), 1)[0])
         .expect("the rank is running")
         .shim();

@@ -84,7 +84,7 @@ fn a_retry_gets_the_previous_checkpoint_or_the_reason_why_it_has_none() {
 }
 
 #[test]
-fn tasks_of_a_sweep_share_a_directory_only_on_request() {
+fn sweep_tasks_share_a_checkpoint_directory_only_if_per_task_is_false() {
     let cluster = Cluster::start(1);
     let script = "mkdir -p $YARD_CHECKPOINT_DIR\ntouch $YARD_CHECKPOINT_DIR/lr$YARD_PARAM_LR";
     for (name, checkpoint_fields, expected_files) in [
@@ -100,18 +100,18 @@ fn tasks_of_a_sweep_share_a_directory_only_on_request() {
 }
 
 #[test]
-fn a_directory_that_nodes_do_not_share_is_detected_at_the_first_start_as_root() {
+fn node_local_checkpoint_directory_is_detected_at_the_first_start_as_root() {
     let mut hosts = Hosts::start_with_short_lease(2);
     // Each host has its own `/dev/shm`.
     let dir = Path::new("/dev/shm/ck");
     let expected_error = "/dev/shm/ck is not shared: node n";
     let refused_run =
-        hosts.yard_run(&job_file(dir, "format: huggingface", "nodes: 2", "sleep 1000"));
+        hosts.yard_run_command(&job_file(dir, "format: huggingface", "nodes: 2", "sleep 1000"));
     refused_run
         .exits(exit_code::NO_STATUS)
         .assert_stderr_has(&[expected_error, "PrepareFailed(Setup)"]);
     hosts
-        .yard_run(&job_file(dir, "mode: published", "nodes: 2", "true"))
+        .yard_run_command(&job_file(dir, "mode: published", "nodes: 2", "true"))
         .run_ok()
         .assert_stderr_has(&[expected_error]);
 
@@ -125,7 +125,7 @@ fn a_directory_that_nodes_do_not_share_is_detected_at_the_first_start_as_root() 
     let is_on_n1 =
         job_json(&hosts)["checkpoint"]["uri"].as_str().is_some_and(|uri| uri.ends_with("n1"));
     let (saving_host, other_host) = if is_on_n1 { (1, 2) } else { (2, 1) };
-    hosts.switch_off(saving_host);
+    hosts.switch_host_off(saving_host);
     await_true("the job has failed", || job_json(&hosts)["state"] == "Failed");
     let why = hosts.yard(&["why", &job]).run_ok().stdout;
     let expected_error =

@@ -13,11 +13,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 /// How many times the coordinator is killed.
-const KILLS: u8 = 6;
+const KILL_COUNT: u8 = 6;
 /// The maximum delay from an acknowledged submission to the next kill.
 const KILL_DELAY_MAX_US: u64 = 200_000;
 /// The job that exits during outage `n` uses this exit code plus `n`.
-const FIRST_GATE_EXIT_CODE: u8 = 40;
+const OUTAGE_EXIT_CODE_BASE: u8 = 40;
 
 /// The seed of the kill delays. Set `YARD_TEST_SEED` to repeat a run.
 fn seed() -> u64 {
@@ -115,7 +115,7 @@ fn no_acknowledged_job_is_lost_when_the_coordinator_is_killed() {
     let long_job = long_gate.submit(&cluster, &["--name", "long", "--nodes", "2"]);
     let long_ranks = [0, 1].map(|rank| long_gate.await_sole_process(rank));
     // Each of these jobs exits while the coordinator is down.
-    let outage_gates: Vec<(Gate, u64)> = (0..KILLS)
+    let outage_gates: Vec<(Gate, u64)> = (0..KILL_COUNT)
         .map(|kill_index| {
             let gate = Gate::new(&cluster, &kill_index.to_string());
             let job = gate.submit(&cluster, &["--name", &format!("gate-{kill_index}")]);
@@ -141,14 +141,14 @@ fn no_acknowledged_job_is_lost_when_the_coordinator_is_killed() {
                 next_random(&mut rng_state) % KILL_DELAY_MAX_US,
             ));
             cluster.kill(COORDINATOR);
-            gate.open(FIRST_GATE_EXIT_CODE + kill_index as u8);
+            gate.open(OUTAGE_EXIT_CODE_BASE + kill_index as u8);
             ranks[kill_index].await_exit();
             cluster.restart_stopped();
         }
     });
 
     let acked_jobs = acked_jobs.into_inner().expect("the lock is not poisoned");
-    assert!(acked_jobs.len() >= usize::from(KILLS), "{acked_jobs:?}");
+    assert!(acked_jobs.len() >= usize::from(KILL_COUNT), "{acked_jobs:?}");
     let jobs = await_some("all jobs but the long one have finished", || {
         let jobs = jobs_by_name(&cluster);
         let other_jobs = jobs.iter().filter(|(name, _)| *name != "long");
@@ -166,7 +166,7 @@ fn no_acknowledged_job_is_lost_when_the_coordinator_is_killed() {
         assert_eq!(gate.await_starts(0, 1).len(), 1, "job {job} must not restart");
         assert_eq!(
             cluster.wait(*job),
-            i32::from(FIRST_GATE_EXIT_CODE) + kill_index as i32,
+            i32::from(OUTAGE_EXIT_CODE_BASE) + kill_index as i32,
             "an exit during the outage must be preserved"
         );
     }

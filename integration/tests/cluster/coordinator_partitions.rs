@@ -59,7 +59,7 @@ impl PartitionedCluster {
     }
 
     /// Submits jobs until one is acknowledged, and returns how long that took.
-    fn await_ack(&mut self, situation: &str) -> Duration {
+    fn submit_until_acked(&mut self, situation: &str) -> Duration {
         let started_at = Instant::now();
         let (name, job_id) = await_some(&format!("a submit is acknowledged {situation}"), || {
             let (name, submit_process) = self.spawn_submit();
@@ -88,7 +88,7 @@ fn bit_position(link: (u8, u8)) -> usize {
 }
 
 /// Whether at least one pair of coordinators is connected in both directions.
-fn has_majority(partition: Partition) -> bool {
+fn has_connected_majority(partition: Partition) -> bool {
     let is_blocked = |link: (u8, u8)| partition >> bit_position(link) & 1 == 1;
     [(1, 2), (1, 3), (2, 3)].into_iter().any(|(a, b)| !is_blocked((a, b)) && !is_blocked((b, a)))
 }
@@ -114,8 +114,8 @@ fn distinct_partitions() -> Vec<Partition> {
 #[test]
 fn there_are_sixteen_distinct_partitions() {
     assert_eq!(distinct_partitions().len(), 16);
-    assert!(has_majority(0) && !has_majority(63));
-    assert_eq!((0..64).filter(|partition| !has_majority(*partition)).count(), 27);
+    assert!(has_connected_majority(0) && !has_connected_majority(63));
+    assert_eq!((0..64).filter(|partition| !has_connected_majority(*partition)).count(), 27);
 }
 
 /// `YARD_ALL_CUTS=1` tests all 64 partitions instead of the 16 distinct ones.
@@ -133,8 +133,8 @@ fn only_a_connected_majority_accepts_writes_in_every_partition_as_root() {
             blocked_links.map(|(_, (from, to))| format!("{from}>{to}")).collect();
         let situation = format!("with {} blocked, and leader {leader}", blocked_links.join(" "));
         cluster.set_partition(partition);
-        if has_majority(partition) {
-            let elapsed = cluster.await_ack(&situation);
+        if has_connected_majority(partition) {
+            let elapsed = cluster.submit_until_acked(&situation);
             println!("{situation}: {elapsed:?}");
             longest_wait_with_majority = longest_wait_with_majority.max(elapsed);
         } else {
@@ -142,7 +142,7 @@ fn only_a_connected_majority_accepts_writes_in_every_partition_as_root() {
         }
         cluster.set_partition(0);
         longest_wait_after_healing = longest_wait_after_healing
-            .max(cluster.await_ack(&format!("after it healed, {situation}")));
+            .max(cluster.submit_until_acked(&format!("after it healed, {situation}")));
         cluster.coordinators.await_caught_up();
     }
     println!(

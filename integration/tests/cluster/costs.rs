@@ -11,7 +11,7 @@ use yard_agent_base::process::descendants;
 
 /// Trace lines that do not count as system calls: calls that repeat with each wakeup, and strace's
 /// second line for an interrupted call.
-const UNCOUNTED_CALLS: [&str; 6] =
+const UNCOUNTED_LINE_PATTERNS: [&str; 6] =
     ["poll(", "read(", "recvfrom(", "sendto(", "waitid(", "resumed>"];
 
 /// A running `strace` of the agent and its shims.
@@ -60,8 +60,8 @@ fn return_value(call: &str) -> Option<usize> {
 /// The overhead of one task in its shim. Costs are ordered by their fields, from first to last.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct TaskCost {
-    flushes: usize,
-    system_calls: usize,
+    flush_count: usize,
+    system_call_count: usize,
     journal_bytes: usize,
 }
 
@@ -81,10 +81,11 @@ fn cheapest_task(trace: &str) -> Option<TaskCost> {
         let calls_by_task: Vec<&[&str]> = shim_calls.split(|call| is_task_start(call)).collect();
         costs.extend(calls_by_task[1..calls_by_task.len() - 1].iter().map(|task_calls| {
             let calls_matching = |name| task_calls.iter().filter(move |call| call.contains(name));
-            let is_counted = |call: &str| !UNCOUNTED_CALLS.iter().any(|name| call.contains(name));
+            let is_counted =
+                |call: &str| !UNCOUNTED_LINE_PATTERNS.iter().any(|name| call.contains(name));
             TaskCost {
-                flushes: calls_matching("sync(").count(),
-                system_calls: task_calls.iter().filter(|call| is_counted(call)).count(),
+                flush_count: calls_matching("sync(").count(),
+                system_call_count: task_calls.iter().filter(|call| is_counted(call)).count(),
                 journal_bytes: calls_matching("pwrite64")
                     .filter_map(|call| return_value(call))
                     .sum(),
@@ -105,14 +106,14 @@ fn a_task_of_an_array_costs_its_shim_few_system_calls_and_no_flush() {
         assert_eq!(cluster.wait(cluster.submit(&["--array", &task_range, "--", "/bin/true"])), 0);
         matches!(
             cheapest_task(&trace.text()),
-            Some(TaskCost { flushes: 0, system_calls: ..=66, journal_bytes: ..=100 })
+            Some(TaskCost { flush_count: 0, system_call_count: ..=66, journal_bytes: ..=100 })
         )
     });
     assert!(is_cheap, "the cheapest task: {:?}", cheapest_task(&trace.text()));
 }
 
 #[test]
-fn waiting_for_a_job_costs_its_node_no_connection() {
+fn submit_with_wait_makes_the_node_open_no_connection() {
     let cluster = Cluster::start(1);
     let trace = Trace::start(&cluster, &["-e", "trace=writev,connect"]);
     await_true("a job causes no connection", || {

@@ -16,16 +16,16 @@ fn daemon_states(home: &Home, expected_exit_code: i32) -> Vec<(String, bool)> {
         .collect()
 }
 
-fn uniform_states(is_running: bool) -> Vec<(String, bool)> {
+fn all_daemons_with_state(is_running: bool) -> Vec<(String, bool)> {
     [COORDINATOR, "n1", "n2"].map(|name| (name.to_string(), is_running)).into()
 }
 
 fn all_running() -> Vec<(String, bool)> {
-    uniform_states(true)
+    all_daemons_with_state(true)
 }
 
 fn all_stopped() -> Vec<(String, bool)> {
-    uniform_states(false)
+    all_daemons_with_state(false)
 }
 
 #[test]
@@ -48,7 +48,7 @@ fn first_start_creates_a_cluster_and_reset_removes_it() {
     home.yard(&["dev", "reset", "--yes"]).run_ok();
     assert!(!home.path("data/yard/dev").exists());
     home.yard(&["dev", "status"]).exits(exit_code::NOT_FOUND);
-    assert_eq!(process::processes_with_path(&home.path("data")), [], "no process may remain");
+    assert_eq!(process::processes_mentioning_path(&home.path("data")), [], "no process may remain");
     home.yard(&["ls"]).exits(exit_code::UNREACHABLE);
 }
 
@@ -66,7 +66,7 @@ fn stop_leaves_no_process_and_the_next_start_retries_the_job() {
     assert!(ranks.iter().all(|rank| !rank.is_alive()), "`yard dev stop` must kill the ranks");
     // The gates and all of the cluster's files are under the home directory.
     let home = cluster.home.path("");
-    assert_eq!(process::processes_with_path(&home), [], "no process may remain");
+    assert_eq!(process::processes_mentioning_path(&home), [], "no process may remain");
     assert_eq!(daemon_states(&cluster.home, 1), all_stopped());
 
     cluster.restart_stopped();

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 const JOB_FILE_MARKER: &str = "# job";
 /// The fewest job files that the test must find, so that broken extraction cannot pass by finding
 /// none.
-const JOB_FILES_MIN: usize = 12;
+const JOB_FILE_COUNT_MIN: usize = 12;
 
 /// The root of the repository.
 pub(crate) fn repository_root() -> &'static Path {
@@ -77,7 +77,7 @@ fn every_job_file_in_the_documentation_is_valid() {
         }
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));
-    assert!(job_file_count >= JOB_FILES_MIN, "only {job_file_count} job files were found");
+    assert!(job_file_count >= JOB_FILE_COUNT_MIN, "only {job_file_count} job files were found");
 }
 
 #[test]

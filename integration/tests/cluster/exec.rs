@@ -4,7 +4,7 @@
 use crate::exit_code;
 use crate::user::{User, invite};
 use crate::world::gate::Gate;
-use crate::world::process::{Process, await_pids, processes_with_path};
+use crate::world::process::{Process, await_pids, processes_mentioning_path};
 use crate::world::{Cluster, SMALL_JOB, await_some, await_true};
 use std::fs;
 use std::io::{Read, Write};
@@ -152,7 +152,7 @@ const OVERSIZED_INPUT_BYTES: usize = 64 << 20;
 const MEMORY_GROWTH_MAX_BYTES: u64 = 32 << 20;
 
 #[test]
-fn unread_input_is_limited_and_does_not_block_a_disconnect() {
+fn unread_input_uses_limited_memory_and_does_not_block_a_disconnect() {
     let cluster = Cluster::start(1);
     let (gate, job, rank) = start_gated_job(&cluster, "never-reads");
     // Warm-up: the first exec session makes allocations that are never freed.
@@ -259,7 +259,7 @@ fn forward_reaches_only_the_ports_of_the_job() {
         .for_each(|connection| connection.join().expect("the payload is echoed"));
     assert_eq!(client.try_exit_code(), None);
     // A connection whose server does not read must not block other sessions.
-    let server = processes_with_path(&port_file)[0];
+    let server = processes_mentioning_path(&port_file)[0];
     server.freeze();
     let mut stalled_connection =
         TcpStream::connect(("127.0.0.1", local_port.number)).expect("the port is open");
@@ -289,7 +289,7 @@ fn forward_reaches_only_the_ports_of_the_job() {
     cluster.yard(&["cancel", &job]).run_ok();
     assert_eq!(cluster.wait(job_id), exit_code::NO_STATUS);
     drop(client);
-    assert!(processes_with_path(&port_file).is_empty(), "the server must have exited");
+    assert!(processes_mentioning_path(&port_file).is_empty(), "the server must have exited");
 }
 
 #[test]
@@ -356,7 +356,7 @@ fn run_with_pty_exits_with_the_status_of_its_command() {
         let program = crate::world::yard::program();
         let command_line =
             format!("{} run --pty {flags} {extra_flags} -- {command}", program.display());
-        cluster.yard::<&str>(&[]).replaced_by(&["script", "-qec", &command_line, "/dev/null"])
+        cluster.yard::<&str>(&[]).with_argv(&["script", "-qec", &command_line, "/dev/null"])
     };
     let run_pty = |command: &str| run_pty_with_flags("", command);
     let result = run_pty("sh -c 'tty; exit 5'").exits(5);
@@ -393,7 +393,7 @@ fn a_script_runs_on_a_terminal_with_or_without_uploaded_code() {
         let command_line =
             format!("{} run --pty {flags} {code_flag} dbg.py -- a", program.display());
         let result =
-            cluster.yard::<&str>(&[]).replaced_by(&["script", "-qec", &command_line, "/dev/null"]);
+            cluster.yard::<&str>(&[]).with_argv(&["script", "-qec", &command_line, "/dev/null"]);
         let result = result.exits(5);
         assert!(
             result.stdout.contains("True ['a']") && !result.stdout.contains("warning"),
@@ -403,7 +403,7 @@ fn a_script_runs_on_a_terminal_with_or_without_uploaded_code() {
 }
 
 #[test]
-fn forward_waits_for_the_requested_port_without_using_up_its_first_connection() {
+fn forward_waits_for_the_requested_port_without_connecting_to_it() {
     let cluster = Cluster::start(1);
     let start_file = cluster.home.path("go");
     let stderr_file = cluster.home.path("notes");

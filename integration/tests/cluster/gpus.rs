@@ -21,7 +21,7 @@ const HEALTH_CONFIG: &str = "\n[health]\nevery_ms = 200\ntimeout_ms = 5000\n";
 struct GpuCluster {
     cluster: Cluster,
     /// Controls what the fake library reports.
-    nvml: Script,
+    fake_nvml: Script,
     library_dir: PathBuf,
 }
 
@@ -36,11 +36,11 @@ fn fake_nvml_path() -> PathBuf {
 
 impl GpuCluster {
     fn new(gpu_count: u32, health_settings: &str) -> GpuCluster {
-        GpuCluster::with_gpus(gpu_count, health_settings, |_| {})
+        GpuCluster::with_modified_gpus(gpu_count, health_settings, |_| {})
     }
 
     /// Like `new`, but `configure` modifies the GPUs before the agent first probes them.
-    fn with_gpus(
+    fn with_modified_gpus(
         gpu_count: u32,
         health_settings: &str,
         configure: impl FnOnce(&mut Vec<Gpu>),
@@ -48,9 +48,9 @@ impl GpuCluster {
         let device_count_of = |gpu: &Gpu| gpu.mig_profiles.len().max(1);
         let fixture =
             GpuCluster::with_nvml(gpu_count, health_settings, |script| configure(&mut script.gpus));
-        let device_count: usize = fixture.nvml.gpus.iter().map(device_count_of).sum();
+        let device_count: usize = fixture.fake_nvml.gpus.iter().map(device_count_of).sum();
         await_true("the node has its GPUs", || fixture.gpus().len() == device_count);
-        await_true("the agent listens for GPU errors", || fixture.nvml.has_had_xid_listener());
+        await_true("the agent listens for GPU errors", || fixture.fake_nvml.has_had_xid_listener());
         fixture
     }
 
@@ -75,7 +75,7 @@ impl GpuCluster {
         text.push_str(HEALTH_CONFIG);
         text.push_str(health_settings);
         fs::write(&config_file, text).expect("a file can be written");
-        let fixture = GpuCluster { cluster, nvml: script, library_dir };
+        let fixture = GpuCluster { cluster, fake_nvml: script, library_dir };
         fixture.restart_agent();
         fixture
     }
@@ -84,7 +84,7 @@ impl GpuCluster {
     fn downgrade_library(&self, functions: &[&str]) {
         let library_path = self.library_dir.join("libnvidia-ml.so.1");
         fs::remove_file(&library_path).expect("the library exists");
-        yard_fake_nvml::copy_library_without(&fake_nvml_path(), functions, &library_path)
+        yard_fake_nvml::copy_library_without_functions(&fake_nvml_path(), functions, &library_path)
             .expect("the file can be copied");
         self.restart_agent();
     }
@@ -116,7 +116,7 @@ impl GpuCluster {
     }
 
     fn update_gpus(&mut self, change: impl FnOnce(&mut Vec<Gpu>)) {
-        self.nvml.change_gpus(change).expect("a file can be written");
+        self.fake_nvml.change_gpus(change).expect("a file can be written");
     }
 
     /// The node's health conditions: each one's kind, and the index of its GPU, if any.
@@ -201,7 +201,7 @@ fn a_job_sees_its_gpus_and_no_others() {
 fn mig_instances_are_listed_and_allocated() {
     let enable_mig =
         |gpus: &mut Vec<Gpu>| gpus[1].mig_profiles = vec!["1g.10gb".into(), "2g.20gb".into()];
-    let fixture = GpuCluster::with_gpus(2, "", enable_mig);
+    let fixture = GpuCluster::with_modified_gpus(2, "", enable_mig);
     let profile_and_memory =
         |gpu: &Value| (json_string(&gpu["mig_profile"]), gpu["memory_bytes"].as_u64().unwrap_or(0));
     let listed_gpus: Vec<_> = fixture.gpus().iter().map(profile_and_memory).collect();
@@ -247,8 +247,8 @@ fn gpu_that_falls_off_the_bus_fails_only_the_attempt_that_uses_it() {
     let neighbor_rank = neighbor_gate.await_sole_process(0);
     // XID 13 is an application error, and has no effect. XID 79 means that the GPU fell off the
     // bus.
-    fixture.nvml.raise_xid(0, 13).expect("a file can be written");
-    fixture.nvml.raise_xid(0, 79).expect("a file can be written");
+    fixture.fake_nvml.raise_xid(0, 13).expect("a file can be written");
+    fixture.fake_nvml.raise_xid(0, 79).expect("a file can be written");
     affected_rank.await_exit();
     fixture.await_condition("GpuFault", Some(0));
     assert!(neighbor_rank.is_alive(), "the job on the other GPU must keep running");
@@ -277,13 +277,13 @@ fn gpu_that_falls_off_the_bus_fails_only_the_attempt_that_uses_it() {
 }
 
 #[test]
-fn contained_error_is_blamed_on_the_node_and_undrain_clears_a_fault() {
+fn contained_ecc_error_is_blamed_on_the_node_and_undrain_clears_a_fault() {
     let mut fixture = GpuCluster::new(1, "");
     let gate = Gate::new(&fixture.cluster, "gate");
     let job = gate.submit(&fixture.cluster, &["--gpus", "1", "--set", "retry.infra=0"]);
     gate.await_sole_process(0);
     // XID 94 is a contained ECC error.
-    fixture.nvml.raise_xid(0, 94).expect("a file can be written");
+    fixture.fake_nvml.raise_xid(0, 94).expect("a file can be written");
     fixture.await_condition("GpuResetDue", Some(0));
     gate.open(7);
     fixture.cluster.wait(job);
@@ -292,7 +292,7 @@ fn contained_error_is_blamed_on_the_node_and_undrain_clears_a_fault() {
     assert_eq!(fixture.gpus()[0]["healthy"], true, "the GPU must stay usable until its reset");
 
     // XID 119 is a timeout of the GPU's firmware.
-    fixture.nvml.raise_xid(0, 119).expect("a file can be written");
+    fixture.fake_nvml.raise_xid(0, 119).expect("a file can be written");
     fixture.await_condition("GpuFault", Some(0));
     fixture.cluster.yard(&["node", "undrain", "n1", "--gpu", &gpu_uuid(0)]).run_ok();
     fixture.await_healthy();
@@ -324,7 +324,7 @@ fn recovery_actions_requested_by_the_driver_are_reported_until_done() {
 #[test]
 fn gpu_that_needs_a_reset_can_be_reset_while_the_agent_runs() {
     let mut fixture = GpuCluster::new(2, "");
-    let reset_error = fixture.nvml.reset_gpu(0).expect_err("the agent has the GPU open");
+    let reset_error = fixture.fake_nvml.reset_gpu(0).expect_err("the agent has the GPU open");
     assert!(reset_error.to_string().contains("in use"), "{reset_error}");
     // Recovery action 4 is "drain and reset": the GPU gets no new jobs.
     fixture.update_gpus(|gpus| gpus[0].recovery_action = 4);
@@ -333,11 +333,11 @@ fn gpu_that_needs_a_reset_can_be_reset_while_the_agent_runs() {
         fixture.run_job(&["--gpus", "1"], "echo $CUDA_VISIBLE_DEVICES"),
         format!("{}\n", gpu_uuid(1))
     );
-    await_true("the GPU can be reset", || fixture.nvml.reset_gpu(0).is_ok());
+    await_true("the GPU can be reset", || fixture.fake_nvml.reset_gpu(0).is_ok());
     fixture.cluster.yard(&["node", "check", "n1"]).run_ok();
     fixture.await_healthy();
     fixture.run_job(&["--gpus", "2"], "true");
-    await_true("the agent has reopened the GPU", || fixture.nvml.reset_gpu(0).is_err());
+    await_true("the agent has reopened the GPU", || fixture.fake_nvml.reset_gpu(0).is_err());
 }
 
 #[test]
@@ -352,7 +352,7 @@ fn xids_are_also_read_from_the_kernel_log_and_counted_once() {
     fs::remove_file(fixture.library_dir.join("gpus.listening"))
         .expect("the previous agent was listening");
     fixture.restart_agent();
-    await_true("the agent listens for GPU errors", || fixture.nvml.has_had_xid_listener());
+    await_true("the agent listens for GPU errors", || fixture.fake_nvml.has_had_xid_listener());
     let log_kernel_xid = |pci_bus: u32, xid: u32| {
         let line = format!("4,2,1,-;NVRM: Xid (PCI:0000:{pci_bus}:00): {xid}, pid=1, name=a, b\n");
         let file = fs::OpenOptions::new().append(true).open(&kmsg);
@@ -362,8 +362,8 @@ fn xids_are_also_read_from_the_kernel_log_and_counted_once() {
     // The kernel log and NVML report the same XID 74. Counting it twice within a day would disable
     // the GPU. GPU 0 is on PCI bus 10, and GPU 1 on bus 11.
     log_kernel_xid(10, 74);
-    fixture.nvml.raise_xid(0, 74).expect("a file can be written");
-    fixture.nvml.raise_xid(0, 94).expect("a file can be written");
+    fixture.fake_nvml.raise_xid(0, 74).expect("a file can be written");
+    fixture.fake_nvml.raise_xid(0, 94).expect("a file can be written");
     fixture.await_condition("GpuResetDue", Some(0));
     assert_eq!(fixture.conditions(), [("GpuResetDue".to_string(), Some(0))].into());
     // NVML stops delivering events when a GPU is lost, so only the kernel log has its last error.
@@ -439,7 +439,7 @@ fn gpu_jobs_wait_until_the_agent_has_created_the_unified_memory_device() {
 }
 
 #[test]
-fn a_library_without_a_driver_makes_a_node_without_gpus() {
+fn node_with_nvml_but_no_driver_has_no_gpus() {
     let fixture = GpuCluster::with_nvml(0, "", |script| script.has_driver = false);
     let expected_gpu_source = "NVML without a driver: no GPUs";
     await_true("the agent has probed for GPUs", || {
@@ -451,7 +451,7 @@ fn a_library_without_a_driver_makes_a_node_without_gpus() {
 
 #[test]
 fn used_memory_is_ignored_on_a_gpu_whose_memory_the_kernel_manages() {
-    let fixture = GpuCluster::with_gpus(2, "", |gpus| {
+    let fixture = GpuCluster::with_modified_gpus(2, "", |gpus| {
         // GPU 0's memory is a NUMA node, as on Grace, so it can stay in use after a process exits.
         // GPU 1 is an ordinary GPU.
         (gpus[0].numa_node, gpus[0].used_bytes, gpus[1].used_bytes) =
@@ -474,7 +474,7 @@ fn agent_tracks_gpus_that_hang_disappear_return_or_are_added() {
     assert_eq!(fixture.run_job(&[], "echo here"), "here\n");
     fixture.update_gpus(|gpus| gpus[1].is_hung = false);
     fixture.await_healthy();
-    let removed_gpu = fixture.nvml.gpus[1].clone();
+    let removed_gpu = fixture.fake_nvml.gpus[1].clone();
     fixture.update_gpus(|gpus| drop(gpus.pop()));
     fixture.await_condition("GpuGone", Some(1));
     assert_eq!(
@@ -692,7 +692,7 @@ fn the_hardware_check_reports_what_passes_fails_and_is_skipped() {
 }
 
 #[test]
-fn idle_gpus_show_in_the_series_and_in_the_usage() {
+fn idle_gpus_appear_in_system_metrics_and_usage() {
     let GpuCluster { cluster, .. } = &GpuCluster::new(2, "");
     // A short stall warning makes the agent sample every second.
     let job = cluster.submit(&["--gpus=2", "--set=stall.warn=9s", "--", "sleep", "1000"]);
@@ -738,7 +738,7 @@ fn a_job_with_idle_gpus_is_warned_and_then_held() {
 }
 
 #[test]
-fn a_job_runs_with_the_alternative_that_fits_its_nvlink_domain() {
+fn job_uses_the_any_of_alternative_that_fits_an_nvlink_domain() {
     let fixture = GpuCluster::new(2, "");
     let job_file = "resources: {gpus: 8}\n\
                     any_of: [{resources: {gpus: 2, cpus: 0.1, memory: 32MiB}}]\n\

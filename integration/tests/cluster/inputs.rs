@@ -146,7 +146,7 @@ fn cached_input_from_a_public_volume_is_shared_by_all_accounts_as_root() {
              command: id -u; cat $YARD_INPUT_SETS/one; stat -c %i $YARD_INPUT_SETS; \
              echo $YARD_INPUT_SETS\n"
         );
-        let stdout = hosts.yard_run(&job_yaml).run_ok().stdout;
+        let stdout = hosts.yard_run_command(&job_yaml).run_ok().stdout;
         let lines: Vec<String> = stdout.lines().map(str::to_string).collect();
         let [uid, content, inode, path] = <[String; 4]>::try_from(lines).expect(&stdout);
         (uid, InputCopy { content, inode, path })
@@ -173,9 +173,11 @@ fn cached_input_from_a_public_volume_is_shared_by_all_accounts_as_root() {
     // An account other than root reads the output of another job, which root has downloaded.
     let small_job_fields = "resources: {cpus: 0.1, memory: 64MiB}\nretry: none\nworkdir: /\n";
     hosts
-        .yard_run(&format!("{small_job_fields}outputs: [m]\ncommand: echo 3 > $YARD_OUTPUT_M/w\n"))
+        .yard_run_command(&format!(
+            "{small_job_fields}outputs: [m]\ncommand: echo 3 > $YARD_OUTPUT_M/w\n"
+        ))
         .run_ok();
     let consumer_yaml =
         format!("{small_job_fields}inputs: {{m: 'last:m'}}\ncommand: cat $YARD_INPUT_M/w\n");
-    assert_eq!(hosts.yard_run(&consumer_yaml).run_ok().stdout, "3\n");
+    assert_eq!(hosts.yard_run_command(&consumer_yaml).run_ok().stdout, "3\n");
 }

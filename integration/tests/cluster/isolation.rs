@@ -69,8 +69,8 @@ fn job_on_an_unreachable_majority_of_nodes_is_requeued_only_after_confirm_dead_a
         hosts.yard(&["show", "last", "-o", "json"]).run_ok().json()["state"].clone()
     };
     await_true("the job runs", || job_state(&hosts) == "Running");
-    hosts.switch_off(2);
-    hosts.switch_off(3);
+    hosts.switch_host_off(2);
+    hosts.switch_host_off(3);
     let unreachable_nodes = await_some("both nodes are reported as unreachable", || {
         let why = hosts.yard(&["why", "last", "-o", "json"]).run_ok().json();
         // `progress.unheard` describes the job's unreachable nodes.

@@ -84,35 +84,35 @@ fn read_page(page: &str) -> String {
 }
 
 /// A user who follows a page on a local cluster.
-struct Reader {
+struct ManualUser {
     cluster: Cluster,
     /// The Python environment that is active in the user's shell.
     python_environment: Option<PathBuf>,
 }
 
-impl Reader {
-    fn new(cluster: Cluster) -> Reader {
+impl ManualUser {
+    fn new(cluster: Cluster) -> ManualUser {
         let home = &cluster.home;
-        fs::create_dir_all(home.programs_dir()).expect("a directory can be created");
-        symlink(yard::program(), home.programs_dir().join("yard"))
+        fs::create_dir_all(home.override_programs_dir()).expect("a directory can be created");
+        symlink(yard::program(), home.override_programs_dir().join("yard"))
             .expect("a symlink can be created");
         // Pages name the default location of the development cluster.
         fs::create_dir_all(home.path(".local")).expect("a directory can be created");
         symlink(home.path("data"), home.path(".local/share")).expect("a symlink can be created");
-        Reader { cluster, python_environment: None }
+        ManualUser { cluster, python_environment: None }
     }
 
     /// Starts two nodes with a long lease, so that a busy machine does not cause a second attempt.
-    fn with_two_nodes() -> Reader {
-        Reader::new(Cluster::start(2))
+    fn with_two_nodes() -> ManualUser {
+        ManualUser::new(Cluster::start(2))
     }
 
-    fn with_python_environment(self, environment: &Path) -> Reader {
-        Reader { python_environment: Some(environment.to_path_buf()), ..self }
+    fn with_python_environment(self, environment: &Path) -> ManualUser {
+        ManualUser { python_environment: Some(environment.to_path_buf()), ..self }
     }
 
     /// Copies `examples/`, for pages whose commands start in the root of the repository.
-    fn with_examples(self) -> Reader {
+    fn with_examples(self) -> ManualUser {
         let mut copy = Command::new("cp");
         copy.arg("-r").arg(repository_root().join("examples")).arg(self.cluster.home.work_dir());
         assert!(copy.status().expect("cp is installed").success());
@@ -127,21 +127,21 @@ impl Reader {
     /// Like [`Self::follow_page`], for the Markdown `text`. `page` only labels failure messages.
     fn follow_markdown(&self, page: &str, text: &str) {
         let steps = page::parse_steps(text);
-        assert!(steps.iter().any(|step| matches!(step, Step::Run(_))), "{page} runs nothing");
+        assert!(steps.iter().any(|step| matches!(step, Step::RunScript(_))), "{page} runs nothing");
         for step in steps {
             match step {
-                Step::Write { name, text } => {
+                Step::WriteFile { name, text } => {
                     let path = self.cluster.home.work_dir().join(name);
                     fs::write(path, text).expect("a file can be written");
                 }
-                Step::Run(script) => self.run_script(page, &script),
+                Step::RunScript(script) => self.run_script(page, &script),
             }
         }
     }
 
     fn run_script(&self, page: &str, script: &Script) {
         let home = &self.cluster.home;
-        let mut search_path = format!("{}:{SYSTEM_PATH}", home.programs_dir().display());
+        let mut search_path = format!("{}:{SYSTEM_PATH}", home.override_programs_dir().display());
         let mut prelude = String::from("set -euo pipefail\nunset VIRTUAL_ENV CONDA_PREFIX\n");
         if let Some(environment) = &self.python_environment {
             search_path = format!("{}/bin:{search_path}", environment.display());
@@ -155,9 +155,9 @@ impl Reader {
         let shell = home.yard::<&str>(&[]).env("PATH", Path::new(&search_path));
         let shell = match &script.terminal_input {
             Some(line) => shell
-                .replaced_by(&["script", "-qec", &format!("bash '{script_file}'"), "/dev/null"])
+                .with_argv(&["script", "-qec", &format!("bash '{script_file}'"), "/dev/null"])
                 .input(&format!("{line}\n")),
-            None => shell.replaced_by(&["bash", &script_file]),
+            None => shell.with_argv(&["bash", &script_file]),
         };
         let location = format!("{page}:{}", script.line_number);
         // Names the block in advance, because a timeout panics without naming it.
@@ -182,13 +182,13 @@ fn usage_error(home: &Home, arguments: &[String]) -> Option<String> {
 #[test]
 fn readme() {
     require_python_modules(&["mpi4py", "numpy", "sklearn"]);
-    Reader::new(Cluster::start_with_short_lease(4)).with_examples().follow_page("README.md");
+    ManualUser::new(Cluster::start_with_short_lease(4)).with_examples().follow_page("README.md");
 }
 
 #[test]
 fn tutorial() {
     require_python_modules(&["torch"]);
-    let user = Reader::new(Cluster::start_with_short_lease(2));
+    let user = ManualUser::new(Cluster::start_with_short_lease(2));
     user.follow_page("docs/tutorial.md");
     let attempts = user.cluster.yard(&["show", "adder", "--attempts"]).run_ok();
     assert!(attempts.stdout.contains("NodeLost"), "{attempts}");
@@ -197,7 +197,7 @@ fn tutorial() {
 #[test]
 fn pytorch() {
     require_python_modules(&["torch"]);
-    Reader::with_two_nodes().with_examples().follow_page("docs/pytorch.md");
+    ManualUser::with_two_nodes().with_examples().follow_page("docs/pytorch.md");
 }
 
 #[test]
@@ -206,20 +206,20 @@ fn huggingface_and_lightning() {
     let configured_environment = std::env::var_os("YARD_TRAINING");
     let environment =
         configured_environment.map_or_else(|| installed_path("training"), PathBuf::from);
-    let user = Reader::with_two_nodes().with_examples().with_python_environment(&environment);
+    let user = ManualUser::with_two_nodes().with_examples().with_python_environment(&environment);
     user.follow_page("docs/huggingface-lightning.md");
 }
 
 #[test]
 #[ignore = "slow: needs JAX"]
 fn jax() {
-    Reader::with_two_nodes()
+    ManualUser::with_two_nodes()
         .with_python_environment(&installed_path("frameworks/today"))
         .follow_page("docs/jax.md");
 }
 
 fn follow_guide(page: &str) {
-    Reader::with_two_nodes().follow_page(page);
+    ManualUser::with_two_nodes().follow_page(page);
 }
 
 /// Defines a test for each page that needs nothing but two nodes.
@@ -291,12 +291,13 @@ fn the_argument_parser_rejects_a_wrong_command() {
 #[test]
 #[should_panic(expected = "page:1 failed")]
 fn a_failing_command_fails_its_page() {
-    Reader::new(Cluster::start(1)).follow_markdown("page", "```sh\nyard run -- false\ntrue\n```\n");
+    ManualUser::new(Cluster::start(1))
+        .follow_markdown("page", "```sh\nyard run -- false\ntrue\n```\n");
 }
 
 #[test]
 #[should_panic(expected = "page:1 did not print \"b\"")]
 fn missing_output_fails_its_page() {
     let text = "```sh\necho a\n```\n<!-- expect -->\n```text\na\nb\n```\n";
-    Reader::new(Cluster::start(1)).follow_markdown("page", text);
+    ManualUser::new(Cluster::start(1)).follow_markdown("page", text);
 }

@@ -23,13 +23,13 @@ impl ReplicatedCluster {
 
     /// Adds two coordinators to `cluster`, with the extra configuration lines in `settings`.
     pub(crate) fn from_cluster(cluster: Cluster, settings: &str) -> ReplicatedCluster {
-        let replicated = ReplicatedCluster::prepare(cluster, settings);
+        let replicated = ReplicatedCluster::configure_without_starting(cluster, settings);
         replicated.cluster.yard(&["dev", "--coordinators", "3", "--detach"]).run_ok();
         replicated
     }
 
     /// Writes the configuration files of coordinators 2 and 3, without starting them.
-    fn prepare(cluster: Cluster, settings: &str) -> ReplicatedCluster {
+    fn configure_without_starting(cluster: Cluster, settings: &str) -> ReplicatedCluster {
         let ports = [Port::reserve(), Port::reserve()];
         for (port, process_name) in ports.iter().zip(["coordinator-2", "coordinator-3"]) {
             let data_directory = cluster.dev_path(process_name);
@@ -225,7 +225,8 @@ fn coordinators_are_discovered_and_a_removed_leader_hands_over() {
 
 #[test]
 fn interrupted_join_does_not_block_a_development_cluster() {
-    let replicated = ReplicatedCluster::prepare(Cluster::start_with_short_lease(1), "");
+    let replicated =
+        ReplicatedCluster::configure_without_starting(Cluster::start_with_short_lease(1), "");
     let cluster = &replicated.cluster;
     // Simulate a coordinator that was admitted, and killed before it stored its identity.
     let first_address = cluster.port.address();

@@ -15,7 +15,7 @@ const PASSTHROUGH_SCRIPT: &str = r#"exec "$0" "$@""#;
 /// share.
 struct ShareFixture {
     cluster: Cluster,
-    share: PathBuf,
+    share_dir: PathBuf,
 }
 
 impl ShareFixture {
@@ -33,20 +33,20 @@ impl ShareFixture {
             .env("SHARE", &share)
             .wrapped_in(&unshare_wrapper)
             .run_ok();
-        ShareFixture { cluster, share }
+        ShareFixture { cluster, share_dir: share }
     }
 
     /// Runs a command in the mount namespace of `n1`, with the share's path as its last argument.
     fn run_on_n1_with_share(&self, args: &[&str]) {
         let agent_pid = self.cluster.daemon("n1").pid.to_string();
         let mut command = Command::new("nsenter");
-        command.args(["--mount", "--target", &agent_pid]).args(args).arg(&self.share);
+        command.args(["--mount", "--target", &agent_pid]).args(args).arg(&self.share_dir);
         assert!(command.status().expect("nsenter can be started").success(), "{args:?}");
     }
 
     /// Submits a job whose working directory is a subdirectory of the share.
     fn submit(&self, subdirectory: &str, flags: &[&str]) -> u64 {
-        let workdir = self.share.join(subdirectory).display().to_string();
+        let workdir = self.share_dir.join(subdirectory).display().to_string();
         self.cluster.submit(&[&["--workdir", &workdir], flags, &["--", "true"]].concat())
     }
 
@@ -73,7 +73,7 @@ fn node_without_the_share_is_avoided_until_the_share_appears_as_root() {
     // Only the jobs that were placed on n1 before the other nodes answered the path check are
     // retried.
     assert!((1..=8).contains(&retry_count), "{retry_count} attempts on a node without the share");
-    let expected_problem = format!("{} is empty, and others have it", fixture.share.display());
+    let expected_problem = format!("{} is empty, and others have it", fixture.share_dir.display());
     await_true("n1 reports the missing path", || fixture.show_n1().contains(&expected_problem));
     let node_list = cluster.yard(&["node", "ls"]).run_ok().stdout;
     assert!(node_list.contains("Missing"), "{node_list}");
@@ -97,7 +97,7 @@ fn job_is_retried_on_a_node_that_has_its_input_as_root() {
     let fixture = ShareFixture::new(2, HIDE_SHARE_SCRIPT);
     let cluster = &fixture.cluster;
     let submit = |subdirectory: &str, node_selector: &str| {
-        let input = format!("inputs.sets={}/{subdirectory}", fixture.share.display());
+        let input = format!("inputs.sets={}/{subdirectory}", fixture.share_dir.display());
         cluster.submit(&["--set", &input, "--set", node_selector, "--", "true"])
     };
     let jobs: Vec<u64> = (0..6).map(|_| submit("ann", "place.only_nodes=[]")).collect();
@@ -143,7 +143,7 @@ fn job_in_an_image_is_retried_on_a_node_that_has_its_workdir_as_root() {
 fn node_accepts_jobs_once_the_required_path_of_its_pool_is_mounted_as_root() {
     let fixture = ShareFixture::new(1, PASSTHROUGH_SCRIPT);
     let cluster = &fixture.cluster;
-    let share = fixture.share.display().to_string();
+    let share = fixture.share_dir.display().to_string();
     cluster.yard(&["pool", "set", "default", "--needs", &share]).run_ok();
     let expected_problem =
         format!("{share} has nothing mounted, and the pool needs it, accepts no new jobs");

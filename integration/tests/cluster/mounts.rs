@@ -4,7 +4,7 @@
 use crate::exit_code;
 use crate::seeded_rng::SeededRng;
 use crate::world::gate::Gate;
-use crate::world::process::{Process, processes_with_path};
+use crate::world::process::{Process, processes_mentioning_path};
 use crate::world::ssh_server::SshServer;
 use crate::world::{Cluster, await_some, await_true};
 use std::fs;
@@ -14,13 +14,13 @@ use yard_agent_base::paths::Paths;
 
 /// The size of the test that kills processes at random.
 struct Workload {
-    tasks: u32,
-    kills: u32,
+    task_count: u32,
+    kill_count: u32,
 }
 
-const DEFAULT_WORKLOAD: Workload = Workload { tasks: 24, kills: 12 };
+const DEFAULT_WORKLOAD: Workload = Workload { task_count: 24, kill_count: 12 };
 /// Used if `YARD_ALL_MOMENTS` is set.
-const LARGE_WORKLOAD: Workload = Workload { tasks: 200, kills: 120 };
+const LARGE_WORKLOAD: Workload = Workload { task_count: 200, kill_count: 120 };
 /// The time within which all tasks must finish.
 const WORKLOAD_TIMEOUT: Duration = Duration::from_secs(1_200);
 const KILL_INTERVAL_MS_MIN: u64 = 100;
@@ -65,7 +65,7 @@ impl Node<'_> {
             |line: &&str| node_paths.iter().any(|path| line.contains(path.as_str()));
         let mut leftovers: Vec<String> =
             mount_table.lines().filter(is_node_mount).map(String::from).collect();
-        let clients = processes_with_path(&self.volumes_root).into_iter();
+        let clients = processes_mentioning_path(&self.volumes_root).into_iter();
         leftovers
             .extend(clients.map(|client| format!("{}: {}", client.pid, client.command_line())));
         leftovers
@@ -113,7 +113,7 @@ impl Node<'_> {
                 "a shim"
             }
             3 => {
-                let clients = processes_with_path(&self.volumes_root);
+                let clients = processes_mentioning_path(&self.volumes_root);
                 rng.choose(&clients).into_iter().for_each(Process::kill);
                 "the client of a volume"
             }
@@ -133,7 +133,7 @@ fn is_marker_file(path: &Path) -> bool {
 #[test]
 fn volumes_are_cleaned_up_despite_random_kills_as_root() {
     let is_large = std::env::var_os("YARD_ALL_MOMENTS").is_some();
-    let Workload { tasks: task_count, kills: kill_count_max } =
+    let Workload { task_count, kill_count: kill_count_max } =
         if is_large { LARGE_WORKLOAD } else { DEFAULT_WORKLOAD };
     let seed = std::env::var("YARD_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
     let mut rng = SeededRng::new(seed, "kills of volumes");
@@ -282,7 +282,7 @@ fn every_job_gets_the_volumes_of_its_pool_as_root() {
     let neighbor_gate = Gate::new(&cluster, "neighbour");
     let neighbor_job = neighbor_gate.submit(&cluster, &[]);
     neighbor_gate.await_sole_process(0);
-    processes_with_path(&node.volumes_root).into_iter().for_each(Process::kill);
+    processes_mentioning_path(&node.volumes_root).into_iter().for_each(Process::kill);
     await_true("the node reports the lost client", || {
         let node_details = cluster.json(&["node", "show", "n1"]);
         node_details["facts"]["mounts"][0]["problem"] == "has lost its client"

@@ -68,7 +68,7 @@ struct SmallDiskCluster {
 }
 
 /// Runs a command, and returns whether it succeeded.
-fn try_run(args: &[&str]) -> bool {
+fn run_and_check_success(args: &[&str]) -> bool {
     let output = Command::new(args[0]).args(&args[1..]).output();
     output.is_ok_and(|output| output.status.success())
 }
@@ -104,9 +104,10 @@ impl SmallDiskCluster {
         File::create(&image)
             .and_then(|file| file.set_len(64 << 20))
             .expect("the image file can be created");
-        let is_formatted = try_run(&["mkfs.ext4", "-q", "-m", "0", "-N", "2000", &image]);
+        let is_formatted =
+            run_and_check_success(&["mkfs.ext4", "-q", "-m", "0", "-N", "2000", &image]);
         assert!(is_formatted, "this test needs mkfs.ext4: apt-get install e2fsprogs");
-        let is_mounted = try_run(&["mount", "-o", "loop", &image, &disk]);
+        let is_mounted = run_and_check_success(&["mount", "-o", "loop", &image, &disk]);
         assert!(is_mounted, "this test needs a loop device: modprobe loop");
     }
 
@@ -134,7 +135,7 @@ impl SmallDiskCluster {
     /// Stops the agent with SIGTERM, as a service manager does, and asserts that it exits cleanly.
     fn terminate_agent(&mut self) {
         let Some(agent) = self.agent.take() else { return };
-        assert!(try_run(&["kill", &agent.pid().to_string()]));
+        assert!(run_and_check_success(&["kill", &agent.pid().to_string()]));
         let result = agent.wait();
         assert_eq!(result.exit_code, 0, "{result}");
     }
@@ -192,7 +193,7 @@ impl SmallDiskCluster {
 impl Drop for SmallDiskCluster {
     fn drop(&mut self) {
         self.kill_agent();
-        try_run(&["umount", "-l", &self.mount_point().display().to_string()]);
+        run_and_check_success(&["umount", "-l", &self.mount_point().display().to_string()]);
     }
 }
 

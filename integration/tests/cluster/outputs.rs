@@ -110,13 +110,13 @@ fn undeclared_files_and_empty_outputs_are_reported() {
         format!("{} run --pty --code . {flags} -- cp job.yaml notes", program.display());
     let result = cluster
         .yard::<&str>(&[])
-        .replaced_by(&["script", "-qec", &command_line, "/dev/null"])
+        .with_argv(&["script", "-qec", &command_line, "/dev/null"])
         .run_ok();
     assert!(result.stdout.contains("in notes, which is not an output"), "{result}");
 }
 
 #[test]
-fn each_task_and_each_node_has_its_own_path_output() {
+fn output_declared_by_path_is_separate_per_task_and_per_node() {
     let cluster = Cluster::start(2);
     let fields = "code: .\noutputs: {model: {path: w}}\narray: {indices: '3,5,8'}";
     let script = "if [ $YARD_TASK_INDEX = 5 ]; then echo x > v; else echo $YARD_TASK_INDEX > w; fi";
@@ -145,7 +145,7 @@ fn each_task_and_each_node_has_its_own_path_output() {
 }
 
 #[test]
-fn files_in_the_working_directory_of_an_image_are_kept_as_root() {
+fn files_in_the_working_directory_of_an_image_are_collected_as_root() {
     let cluster = Cluster::start(1);
     let image = Image::busybox().with_config(json!({"WorkingDir": "/workspace"}));
     let image_field = format!("image: '{}'", image.write_layout(&cluster.home.path("layout")));
@@ -230,8 +230,8 @@ fn files_in_the_working_directory_survive_a_reboot_of_the_node_as_root() {
     fs::write(hosts.home.work_dir().join("train.py"), "").expect("a file can be written");
     hosts.yard(&[&flags[..], &SMALL_JOB, &["--", "sh", "-c", &script]].concat()).run_ok();
     gate.await_starts(0, 1);
-    hosts.switch_off(1);
-    hosts.switch_on(1);
+    hosts.switch_host_off(1);
+    hosts.switch_host_on(1);
     for (path, text) in [("0:model/w", "w\n"), ("0:workdir/log", "l\n")] {
         let cat_args = ["files", "cat", path, "--attempt", "1"];
         await_true("the file is collected", || hosts.yard(&cat_args).run().stdout == text);

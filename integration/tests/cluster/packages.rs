@@ -163,7 +163,7 @@ fn lock_file_is_installed_once_and_rejected_if_outdated_as_root() {
     fs::write(workdir.join("own.py"), "import greet; greet.main()\n").expect("the disk has space");
     let job_yaml = "python: uv.lock\ncode: .\nresources: {cpus: 1, memory: 1GiB}\n\
                     command: python own.py && echo $VIRTUAL_ENV\n";
-    let run_job = || hosts.yard_run(job_yaml).run_ok().stdout;
+    let run_job = || hosts.yard_run_command(job_yaml).run_ok().stdout;
     let first_stdout = run_job();
     assert!(
         first_stdout.starts_with("greet 1.0\n/") && first_stdout.contains("/cache/packages/"),
@@ -174,7 +174,7 @@ fn lock_file_is_installed_once_and_rejected_if_outdated_as_root() {
         PYPROJECT_TOML.replace("[\"greet\"]", "[\"greet\", \"six\"]");
     fs::write(workdir.join("pyproject.toml"), pyproject_with_new_dependency)
         .expect("the disk has space");
-    hosts.yard_run(job_yaml).exits(exit_code::NO_STATUS);
+    hosts.yard_run_command(job_yaml).exits(exit_code::NO_STATUS);
     let why = hosts.yard(&["why", "last"]).run_ok().stdout;
     assert!(why.contains("it has no six; run: uv lock"), "{why}");
 }

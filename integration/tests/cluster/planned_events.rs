@@ -4,7 +4,7 @@
 #[path = "../../../agent/tests/support/metadata_server.rs"]
 mod server;
 
-use crate::agent_restart::{attempt_cause_kinds, install_power_off_systemctl, terminate_agent};
+use crate::agent_restart::{attempt_cause_kinds, fake_power_off_in_progress, terminate_agent};
 use crate::exit_code;
 use crate::world::gate::Gate;
 use crate::world::{Cluster, await_true};
@@ -213,7 +213,7 @@ fn notice_that_arrives_with_the_shutdown_is_still_reported() {
         MetadataServer::start(&[(GCP_PREEMPTED_PATH, "FALSE"), (GCP_MAINTENANCE_PATH, "NONE")]);
     let cluster = Cluster::start(1);
     restart_agent_with_metadata(&cluster, &server, "cloud = \"gcp\"");
-    install_power_off_systemctl(&cluster);
+    fake_power_off_in_progress(&cluster);
     await_polls(&server, 1);
     server.set_item(GCP_PREEMPTED_PATH, "TRUE");
     terminate_agent(&cluster, "n1");

@@ -19,7 +19,7 @@ use yard_runtime::identity::Identity;
 /// seconds.
 const RESTORED_INCARNATION_MIN: u64 = 1_700_000_000;
 /// A restore skips at least this many job ids and log indexes, so that none is reused.
-const RESTORE_GAP: u64 = 1_000_000;
+const RESTORE_SKIPPED_IDS_MIN: u64 = 1_000_000;
 /// The exit code for a backup or a restore that lacks some files.
 const EXIT_INCOMPLETE: i32 = 74;
 
@@ -55,7 +55,7 @@ fn cluster_is_restored_from_its_backup() {
     cluster.kill(COORDINATOR);
     fs::rename(cluster.dev_path(COORDINATOR), cluster.dev_path("former"))
         .expect("a directory can be renamed");
-    restore_and_check_errors(&cluster, &backup);
+    check_refusals_and_restore(&cluster, &backup);
     cluster.restart_stopped();
 
     let status = cluster.json(&["cluster", "status"]);
@@ -64,7 +64,7 @@ fn cluster_is_restored_from_its_backup() {
     assert_eq!(status["members"][0]["id"], incarnation, "{status}");
     assert!(
         status["applied_index"].as_u64()
-            > index_at_backup.as_u64().map(|index| index + RESTORE_GAP)
+            > index_at_backup.as_u64().map(|index| index + RESTORE_SKIPPED_IDS_MIN)
     );
     // A client that resumes at a log position from before the restore gets an error.
     let next_index = index_at_backup.as_u64().map_or(1, |index| index + 1).to_string();
@@ -86,7 +86,7 @@ fn cluster_is_restored_from_its_backup() {
     let new_job = cluster.submit(&["--", "true"]);
     assert_eq!(cluster.wait(new_job), 0);
     assert!(
-        new_job >= RESTORE_GAP && new_job > job_after_backup,
+        new_job >= RESTORE_SKIPPED_IDS_MIN && new_job > job_after_backup,
         "{new_job} may have been assigned before"
     );
 
@@ -144,7 +144,7 @@ fn check_interrupted_save_leaves_no_file(cluster: &Cluster) {
     assert!(leftovers.is_empty(), "{leftovers:?}");
 }
 
-fn restore_and_check_errors(cluster: &Cluster, backup: &str) {
+fn check_refusals_and_restore(cluster: &Cluster, backup: &str) {
     let address = cluster.port.address();
     let data_directory = cluster.dev_path(COORDINATOR);
     let data_directory = data_directory.display().to_string();

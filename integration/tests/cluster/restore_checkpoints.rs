@@ -5,7 +5,7 @@ use std::fs;
 
 /// A job that saves a checkpoint whenever the test changes the file `step` in the control directory
 /// `$AT`, and keeps only the newest. A checkpoint's file name does not reveal its step.
-const TRAINING_JOB: &str = r#"
+const TRAINING_JOB_YAML: &str = r#"
 resources: { cpus: 0.1, memory: 64MiB }
 stop: { grace: 0s }
 command: |
@@ -32,7 +32,7 @@ fn tasks_resume_from_checkpoints_that_the_backup_lacks() {
     let control_directory = cluster.home.path("at");
     fs::create_dir(&control_directory).unwrap();
     fs::write(control_directory.join("step"), "0\n").unwrap();
-    fs::write(cluster.home.work_dir().join("job.yaml"), TRAINING_JOB).unwrap();
+    fs::write(cluster.home.work_dir().join("job.yaml"), TRAINING_JOB_YAML).unwrap();
     let submit = |mode: &str, flags: &[&str]| {
         let checkpoint_field = format!(
             "checkpoint={{dir: {}, mode: {mode}, notice: 0s}}",

@@ -83,14 +83,14 @@ const RESUMABLE_SCRIPT: &str = "for step in $(seq $((YARD_RESUME_STEP + 1)) 3); 
       touch $YARD_CHECKPOINT_DIR/$step; yard report --checkpoint $step --step $step
     done";
 const CHECKPOINT_FIELD: &str = "checkpoint: {dir: saved, mode: published}";
-const PAUSING_EARLY_STOP: &str = "early_stop: {min_steps: 2, factor: 2, pause: true}";
+const EARLY_STOP_WITH_PAUSE_FIELD: &str = "early_stop: {min_steps: 2, factor: 2, pause: true}";
 
 #[test]
 fn a_promoted_trial_repeats_no_step() {
     let cluster = Cluster::start(1);
     let job = submit_search(
         &cluster,
-        &format!("x: 1..4, max_running: 1, {PAUSING_EARLY_STOP}"),
+        &format!("x: 1..4, max_running: 1, {EARLY_STOP_WITH_PAUSE_FIELD}"),
         CHECKPOINT_FIELD,
         RESUMABLE_SCRIPT,
     );
@@ -105,7 +105,7 @@ fn a_promoted_trial_repeats_no_step() {
     let checkpoint_without_request = "checkpoint: {dir: saved, notice: 0s}";
     let job = submit_search(
         &cluster,
-        &format!("x: 1..2, max_running: 1, {PAUSING_EARLY_STOP}"),
+        &format!("x: 1..2, max_running: 1, {EARLY_STOP_WITH_PAUSE_FIELD}"),
         checkpoint_without_request,
         "yard report loss=$X --step 2",
     );
@@ -116,14 +116,19 @@ fn a_promoted_trial_repeats_no_step() {
 }
 
 #[test]
-fn a_paused_trial_takes_the_place_of_a_failed_one() {
+fn paused_trial_is_promoted_when_the_better_one_fails() {
     let cluster = Cluster::start(1);
     let script = format!(
         "[ $X = 1 ] || until grep -qs '1 3' trial-0; do sleep 0.02; done\n{RESUMABLE_SCRIPT}
          [ $X = 2 ] || {{ until [ -e fail ]; do sleep 0.02; done; exit 3; }}"
     );
     let fields = format!("{CHECKPOINT_FIELD}\nresources: {{cpus: 0.1}}");
-    let job = submit_search(&cluster, &format!("x: 1..2, {PAUSING_EARLY_STOP}"), &fields, &script);
+    let job = submit_search(
+        &cluster,
+        &format!("x: 1..2, {EARLY_STOP_WITH_PAUSE_FIELD}"),
+        &fields,
+        &script,
+    );
     await_true("the worse trial is paused", || ranking(&cluster, &job).contains("2:Paused"));
     fs::write(cluster.home.work_dir().join("fail"), "").unwrap();
     cluster.yard(&["wait", &job]).run_ok();
@@ -167,7 +172,7 @@ fn csv_columns_have_distinct_names() {
 }
 
 #[test]
-fn added_trials_continue_the_sequence_and_compete_with_the_earlier_ones() {
+fn added_trials_continue_the_sample_sequence_and_are_ranked_with_earlier_trials() {
     let cluster = Cluster::start(1);
     let [five_trial_search, extended_search] = [5, 3].map(|samples| {
         let job = submit_search(
@@ -227,7 +232,7 @@ fn a_misspelled_metric_or_a_spent_budget_ends_the_search() {
 /// trials' files that each step ran exactly once.
 fn run_search_with_kills(cluster: &Cluster, seed: usize) {
     let search_fields =
-        format!("x: 0.0..1, samples: 16, method: tpe, seed: {seed}, {PAUSING_EARLY_STOP}");
+        format!("x: 0.0..1, samples: 16, method: tpe, seed: {seed}, {EARLY_STOP_WITH_PAUSE_FIELD}");
     let job = submit_search(
         cluster,
         &search_fields,

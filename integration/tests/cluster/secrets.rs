@@ -135,7 +135,7 @@ fn job_gets_its_secrets_and_no_file_response_or_command_line_reveals_them() {
         assert!(!response.stdout.contains(&canary), "{response}");
     }
     assert_eq!(files_containing(&cluster.home.path(""), &encodings), Vec::<String>::new());
-    for process in process::processes_with_path(&cluster.home.path("")) {
+    for process in process::processes_mentioning_path(&cluster.home.path("")) {
         assert!(!process.command_line().contains(&canary));
     }
     gate.open(0);
@@ -153,7 +153,7 @@ fn job_gets_its_secrets_and_no_file_response_or_command_line_reveals_them() {
 }
 
 #[test]
-fn a_secret_that_a_job_prints_is_masked_in_why_and_on_request_in_logs() {
+fn printed_secret_is_always_masked_in_why_and_optionally_in_logs() {
     let cluster = Cluster::start(1);
     let set_result =
         cluster.yard(&["secret", "set", "hub"]).input("\u{feff}canary-value \r\n").run_ok();

@@ -46,7 +46,7 @@ impl StallControl {
 
 /// Returns the activity of a job's ranks, which the JSON of `yard why` calls `progress`. Its keys
 /// use `silent` for inactive.
-fn progress(cluster: &Cluster, job: u64) -> Value {
+fn job_activity(cluster: &Cluster, job: u64) -> Value {
     cluster.json(&["why", &job.to_string()])["progress"].clone()
 }
 
@@ -89,13 +89,13 @@ fn stalled_gang_is_flagged_and_its_outlier_rank_is_named() {
     // One inactive rank of two does not make the job stalled. The JSON field `contrast` describes
     // the ranks that differ from the others.
     let outliers = await_some("the outlier rank is named", || {
-        let outliers = progress(&cluster, job)["contrast"].clone();
+        let outliers = job_activity(&cluster, job)["contrast"].clone();
         (outliers["kind"] == "Silent").then_some(outliers)
     });
     assert_eq!((&outliers["ranks"][0]["rank"], &outliers["ranks_known"]), (&1.into(), &2.into()));
     assert_eq!(outliers["ranks"][0]["node"], "n2", "{outliers}");
     await_true("the rank's node is reported as stalled", || {
-        progress(&cluster, job)["silent_nodes"] == serde_json::json!(["n2"])
+        job_activity(&cluster, job)["silent_nodes"] == serde_json::json!(["n2"])
     });
     assert_eq!(cluster.job(job)["silent_attempts"], 0);
 
@@ -114,7 +114,7 @@ fn stalled_gang_is_flagged_and_its_outlier_rank_is_named() {
         cluster.kill(process_name);
         cluster.restart_stopped();
     }
-    await_true("both nodes report", || progress(&cluster, job)["silent_ms"].is_number());
+    await_true("both nodes report", || job_activity(&cluster, job)["silent_ms"].is_number());
     assert_eq!(cluster.job(job)["silent_attempts"], 1);
 
     control.wake(0);
@@ -140,7 +140,7 @@ fn stall_kill_stops_a_stalled_job_and_stall_warnings_can_be_disabled() {
     );
     let job = submit(&cluster, &job_yaml);
     await_true("`yard why` shows when the job will be killed", || {
-        progress(&cluster, job)["stall_cluster_ms"].is_number()
+        job_activity(&cluster, job)["stall_cluster_ms"].is_number()
     });
     assert_eq!(cluster.wait(job), 0);
     let attempts = cluster.json(&["show", &job.to_string(), "--attempts"]);

@@ -6,7 +6,7 @@ use yard_common::ExitCause;
 use yard_common::id::{AllocationId, NodeId};
 use yard_core::agent::ReportKind;
 use yard_core::command::{Actor, Command, Envelope, JobCommand, Rejection, Reply};
-use yard_core::event::{Applied, Event};
+use yard_core::event::{ApplyResult, Event};
 use yard_integration::history::{Answer, Call, Refusal};
 use yard_integration::model::{AttemptResult, Gpu, LogEvent, LogRecord};
 
@@ -27,7 +27,7 @@ impl LogConverter {
         index: u64,
         envelope: &Envelope,
         command: &Command,
-        applied: &Applied,
+        applied: &ApplyResult,
     ) {
         self.record_client_call(index, envelope, command, applied);
         self.record_attempt_events(index, command, applied);
@@ -47,7 +47,7 @@ impl LogConverter {
         index: u64,
         envelope: &Envelope,
         command: &Command,
-        applied: &Applied,
+        applied: &ApplyResult,
     ) {
         let (Actor::User(_), Some(request_id)) = (envelope.actor, envelope.request_id) else {
             return;
@@ -63,8 +63,9 @@ impl LogConverter {
 
     /// Records the attempts that a command places, ends or cleans up. The model derives the use of
     /// GPUs from these records.
-    fn record_attempt_events(&mut self, index: u64, command: &Command, applied: &Applied) {
-        if let (Command::Plan(plan), Ok(Reply::Planned { placements })) = (command, &applied.reply)
+    fn record_attempt_events(&mut self, index: u64, command: &Command, applied: &ApplyResult) {
+        if let (Command::Plan(plan), Ok(Reply::PlanApplied { placements })) =
+            (command, &applied.reply)
         {
             for (placement, placement_result) in plan.placements.iter().zip(placements) {
                 let Ok(allocation) = placement_result else { continue };
@@ -77,7 +78,7 @@ impl LogConverter {
                 let attempt_key = allocation.0;
                 self.push_record(
                     index,
-                    LogEvent::Granted { job, attempt_key, gpus: gpus.collect() },
+                    LogEvent::GpusAllocated { job, attempt_key, gpus: gpus.collect() },
                 );
             }
         }
@@ -155,7 +156,7 @@ fn call_of(command: &Command) -> Option<Call> {
 fn answer_of(reply: &Result<Reply, Rejection>) -> Option<Answer> {
     match reply {
         Ok(Reply::Job(job)) => Some(Answer::Job(job.0)),
-        Ok(Reply::Tasks(task_count)) => Some(Answer::TasksAffected(*task_count)),
+        Ok(Reply::AffectedTaskCount(task_count)) => Some(Answer::TasksAffected(*task_count)),
         Err(Rejection::NotFound(_)) => Some(Answer::Refused(Refusal::NotFound)),
         Err(Rejection::AlreadyExists(_)) => Some(Answer::Refused(Refusal::RequestIdReused)),
         Err(Rejection::WrongState(..)) => Some(Answer::Refused(Refusal::WrongState)),

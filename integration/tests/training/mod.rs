@@ -41,7 +41,7 @@ struct Example {
 #[test]
 #[ignore = "slow: needs PyTorch 2 and transformers"]
 fn huggingface_final_weights_are_unaffected_by_a_host_failure() {
-    run_trials(&Example {
+    compare_disturbed_runs(&Example {
         name: "huggingface",
         resume_flag: "--resume_from_checkpoint",
         steps_per_save: 10,
@@ -59,7 +59,7 @@ fn huggingface_final_weights_are_unaffected_by_a_host_failure() {
 #[test]
 #[ignore = "slow: needs PyTorch 2 and Lightning"]
 fn lightning_final_weights_are_unaffected_by_a_host_failure() {
-    run_trials(&Example {
+    compare_disturbed_runs(&Example {
         name: "lightning",
         resume_flag: "--ckpt_path",
         steps_per_save: 50,
@@ -95,7 +95,7 @@ fn wait_until(description: &str, poll_interval_ms: u64, mut condition: impl FnMu
 
 /// Runs the example once undisturbed and several times with a power loss, and compares the final
 /// weights.
-fn run_trials(example: &Example) {
+fn compare_disturbed_runs(example: &Example) {
     let unix_seconds = || SystemTime::UNIX_EPOCH.elapsed().expect("the clock is set").as_secs();
     let seed = env_number("YARD_SEED").unwrap_or_else(unix_seconds);
     eprintln!("{}: YARD_SEED={seed}", example.name);
@@ -109,7 +109,7 @@ fn run_trials(example: &Example) {
     let undisturbed_run = TrainingRun::submit(&hosts, example, "undisturbed", &[]);
     let mut downloads = vec![undisturbed_run.await_success_and_download(&hosts)];
     for run_number in 0..env_number("YARD_TRIALS").unwrap_or(10) {
-        downloads.push(run_trial(&mut hosts, example, run_number, &mut rng));
+        downloads.push(run_with_power_loss(&mut hosts, example, run_number, &mut rng));
     }
     let mut compare_command = Command::new(python_bin_dir().join("python3"));
     compare_command
@@ -123,7 +123,7 @@ fn run_trials(example: &Example) {
 
 /// Powers a host off during one run: inside a save if `run_number` is even, and shortly after the
 /// start of a save if it is odd. Returns the path of the downloaded final checkpoint.
-fn run_trial(
+fn run_with_power_loss(
     hosts: &mut Hosts,
     example: &Example,
     run_number: u64,
@@ -172,10 +172,10 @@ fn run_trial(
         // Host 1 or 2.
         rng.in_range(1, 3) as u8
     };
-    hosts.switch_off(host);
+    hosts.switch_host_off(host);
     let poll_interval_ms = 200;
     wait_until("the host is lost", poll_interval_ms, || !hosts.is_up(host));
-    hosts.switch_on(host);
+    hosts.switch_host_on(host);
     // A node that is lost repeatedly is cordoned when it rejoins.
     let node = format!("n{host}");
     wait_until("the host accepts jobs", poll_interval_ms, || {

@@ -2,7 +2,9 @@
 //! when ranks would have started and exited, and records which attempt uses each GPU.
 
 use super::client::now_ms;
-use super::initial_cluster::{MEMBER_COUNT, PORT, coordinator_address, coordinator_host};
+use super::initial_cluster::{
+    COORDINATOR_PORT, MEMBER_COUNT, coordinator_address, coordinator_host,
+};
 use super::net::{self, Connections};
 use super::shared_state::SharedState;
 use crate::seeded_rng::SeededRng;
@@ -61,7 +63,7 @@ pub(crate) fn inventory(node: u32) -> Inventory {
         address: format!("n{node}.lan"),
         version: "0.1.0".into(),
         conditions: Vec::new(),
-        completed_health_check: 0,
+        completed_health_check_number: 0,
         setup: None,
         path_results: None,
         evacuation: None,
@@ -92,7 +94,7 @@ pub(crate) struct FakeAgent {
     gpu_uuids: BTreeMap<(u64, u32), Vec<String>>,
     /// The reports that no leader has acknowledged yet.
     unacked_reports: Vec<Report>,
-    last_sequence: u64,
+    last_report_sequence: u64,
 }
 
 /// Opens connections to coordinators.
@@ -136,7 +138,7 @@ impl FakeAgent {
             assignments: BTreeMap::new(),
             gpu_uuids: BTreeMap::new(),
             unacked_reports: Vec::new(),
-            last_sequence: 0,
+            last_report_sequence: 0,
         }
     }
 
@@ -159,8 +161,9 @@ impl FakeAgent {
                 Ok(Ok(stream)) => self.serve_stream(stream).await,
                 Ok(Err(_)) | Err(_) => None,
             };
-            let leader_id = (1..=MEMBER_COUNT)
-                .find(|id| leader_address == Some(format!("{}:{PORT}", coordinator_host(*id))));
+            let leader_id = (1..=MEMBER_COUNT).find(|id| {
+                leader_address == Some(format!("{}:{COORDINATOR_PORT}", coordinator_host(*id)))
+            });
             member = leader_id.unwrap_or(member % MEMBER_COUNT + 1);
             sleep(Duration::from_millis(self.rng.in_range(20, 150))).await;
             self.finish_due_assignments();
@@ -251,9 +254,9 @@ impl FakeAgent {
     }
 
     fn queue_report(&mut self, assignment: AssignmentId, kind: ReportKind) {
-        self.last_sequence += 1;
+        self.last_report_sequence += 1;
         self.unacked_reports.push(Report {
-            sequence: Sequence(self.last_sequence),
+            sequence: Sequence(self.last_report_sequence),
             assignment,
             kind,
         });
@@ -291,7 +294,7 @@ impl FakeAgent {
         match (self.assignments.get(&id), assignment.phase) {
             (None, DesiredPhase::Run) => {
                 let gpus = self.gpus_of(id);
-                self.record_gpu_events(&gpus, GpuStep::Granted(id.allocation.0));
+                self.record_gpu_events(&gpus, GpuStep::Allocated(id.allocation.0));
                 self.queue_report(id, ReportKind::Started(chain.clone()));
                 let exit_at = Instant::now() + Duration::from_millis(self.rng.in_range(20, 600));
                 self.assignments.insert(id, AssignmentState::Running { chain, gpus, exit_at });
@@ -312,7 +315,7 @@ impl FakeAgent {
     }
 
     fn gpus_of(&self, id: AssignmentId) -> Vec<Gpu> {
-        let uuids = self.gpu_uuids.get(&(id.allocation.0, u32::from(id.group)));
+        let uuids = self.gpu_uuids.get(&(id.allocation.0, u32::from(id.group_index)));
         let device_index = |uuid: &String| uuid.rsplit('-').next().unwrap().parse().unwrap();
         let to_gpu = |uuid| Gpu { node: self.node, device: device_index(uuid) };
         uuids.expect("details come with the desired set").iter().map(to_gpu).collect()

@@ -27,7 +27,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Replaces [`CALL_TIMEOUT`] for one call in four, so that histories contain unknown outcomes.
 const SHORT_CALL_TIMEOUT: Duration = Duration::from_millis(300);
 /// The number of answers that each client must get after the last fault.
-const ANSWERS_AFTER_FAULTS: usize = 5;
+const REQUIRED_ANSWERS_AFTER_FAULTS: usize = 5;
 /// The number of most recent jobs that a client chooses from when it changes or reads a job.
 const RECENT_JOB_COUNT: usize = 3;
 
@@ -72,7 +72,7 @@ impl Client {
             sleep(Duration::from_millis(10)).await;
         }
         let mut answer_count_after_faults = 0;
-        while answer_count_after_faults < ANSWERS_AFTER_FAULTS {
+        while answer_count_after_faults < REQUIRED_ANSWERS_AFTER_FAULTS {
             sleep(Duration::from_millis(self.rng.in_range(1, 100))).await;
             let is_healed = self.shared.healed_at_ms().is_some();
             let is_answered = self.make_random_call().await;
@@ -105,7 +105,7 @@ impl Client {
                     if let Answer::Job(job) = answer {
                         self.shared.add_job(job);
                     }
-                    let outcome = Outcome::Answered { answer, index };
+                    let outcome = Outcome::Answered { answer, log_index: index };
                     self.shared.recorder.end(pending_call, outcome, now_ms());
                     return true;
                 }
@@ -145,7 +145,7 @@ impl Client {
     }
 
     /// The gRPC client for the current coordinator, which is created on first use.
-    fn job_client(&mut self) -> JobClient {
+    fn get_or_connect_job_client(&mut self) -> JobClient {
         let index = self.coordinator_index;
         let tls = &self.tls;
         let connections = &self.connections;
@@ -165,7 +165,7 @@ impl Client {
         call: Call,
         request_id: Option<u128>,
     ) -> Result<(Answer, Option<u64>), Status> {
-        let mut client = self.job_client();
+        let mut client = self.get_or_connect_job_client();
         let id_bytes = || bytes::Bytes::from(request_id.unwrap_or(0).to_be_bytes().to_vec());
         let result = match call {
             Call::Submit(file_number) => {

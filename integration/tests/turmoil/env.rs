@@ -47,8 +47,8 @@ impl SimEnv {
 }
 
 impl Env for SimEnv {
-    fn boot_ms(&self) -> u64 {
-        self.base_env.boot_ms()
+    fn monotonic_ms(&self) -> u64 {
+        self.base_env.monotonic_ms()
     }
 
     fn wall_ms(&self) -> u64 {

@@ -18,9 +18,9 @@ pub(crate) enum Fault {
     /// Makes a coordinator's disk fail permanently, after the given number of further operations.
     FailDisk(u64, u64),
     /// Holds back the messages between two coordinators.
-    Hold(u64, u64),
+    HoldMessages(u64, u64),
     /// Ends a `HoldMessages`, and delivers the held messages.
-    Release(u64, u64),
+    ReleaseMessages(u64, u64),
     /// Drops the messages between two coordinators.
     Partition(u64, u64),
     /// Drops the messages from the first coordinator to the second.
@@ -36,13 +36,13 @@ pub(crate) enum Fault {
     /// Ends a `DisconnectNode`.
     ReconnectNode(u32),
     /// Sets the maximum latency of all messages, in milliseconds.
-    SetLatency(u64),
+    SetMaxLatency(u64),
     /// Makes a coordinator's wall clock jump by the given milliseconds.
     JumpClock(u64, i64),
     /// Asks the leader to transfer its leadership to this coordinator.
     TransferLeadership(u64),
     /// Makes a coordinator write a snapshot.
-    Snapshot(u64),
+    WriteSnapshot(u64),
 }
 
 /// The length of the period in which faults occur.
@@ -86,7 +86,7 @@ pub(crate) fn random_schedule(seed: u64) -> Vec<(u64, Fault)> {
                 member_free_at_ms[member as usize] = end_at_ms + 1;
             }
             3 | 4 if is_link_healthy => {
-                add_outage(Fault::Hold(member, peer), Fault::Release(member, peer))
+                add_outage(Fault::HoldMessages(member, peer), Fault::ReleaseMessages(member, peer))
             }
             5 if is_link_healthy => {
                 add_outage(Fault::Partition(member, peer), Fault::Heal(member, peer))
@@ -100,15 +100,15 @@ pub(crate) fn random_schedule(seed: u64) -> Vec<(u64, Fault)> {
                     [[end_at_ms + 1; MEMBER_COUNT as usize + 1]; MEMBER_COUNT as usize + 1];
             }
             8 => add_outage(
-                Fault::SetLatency(rng.in_range(10, 60)),
-                Fault::SetLatency(NORMAL_LATENCY_MAX_MS),
+                Fault::SetMaxLatency(rng.in_range(10, 60)),
+                Fault::SetMaxLatency(NORMAL_LATENCY_MAX_MS),
             ),
             9 => {
                 let jump_ms = rng.in_range(0, 7_200_000) as i64 - 3_600_000;
                 schedule.push((at_ms, Fault::JumpClock(member, jump_ms)));
             }
             10 => schedule.push((at_ms, Fault::TransferLeadership(member))),
-            11 => schedule.push((at_ms, Fault::Snapshot(member))),
+            11 => schedule.push((at_ms, Fault::WriteSnapshot(member))),
             12 => schedule.extend(random_node_outage(&mut rng, at_ms, &mut node_free_at_ms)),
             13 if member_free_at_ms[member as usize] <= at_ms => {
                 schedule.push((at_ms, Fault::FailDisk(member, rng.in_range(1, 40))));
@@ -119,7 +119,7 @@ pub(crate) fn random_schedule(seed: u64) -> Vec<(u64, Fault)> {
             }
             _ => continue,
         }
-        if matches!(schedule.last(), Some((_, Fault::Release(..) | Fault::Heal(..)))) {
+        if matches!(schedule.last(), Some((_, Fault::ReleaseMessages(..) | Fault::Heal(..)))) {
             link_free_at_ms[lower_id][higher_id] = end_at_ms + 1;
         }
     }

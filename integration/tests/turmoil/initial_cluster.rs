@@ -25,7 +25,7 @@ pub(crate) const MEMBER_COUNT: u64 = 3;
 /// The number of nodes. Their ids start at 0.
 pub(crate) const NODE_COUNT: u32 = 2;
 /// The port on which the coordinators listen.
-pub(crate) const PORT: u16 = 7100;
+pub(crate) const COORDINATOR_PORT: u16 = 7100;
 /// The lifetime of all certificates: 15 years. TLS checks them against the real clock, not the
 /// simulated one, so they must still be valid in whichever year this test runs.
 const CERTIFICATE_LIFETIME_MS: u64 = 15 * 365 * 24 * 3_600 * 1_000;
@@ -42,7 +42,7 @@ pub(crate) fn node_host(node: u32) -> String {
 
 /// A coordinator's address, as `HOST:PORT`.
 pub(crate) fn coordinator_address(member: u64) -> String {
-    format!("{}:{PORT}", coordinator_host(member))
+    format!("{}:{COORDINATOR_PORT}", coordinator_host(member))
 }
 
 /// The identities and disks with which a run starts.
@@ -108,7 +108,7 @@ struct NoPeers;
 
 impl Transport for NoPeers {
     fn send_rpc(&self, message: OutboundRpc) -> BoxFuture<'static, Result<Bytes, TransportError>> {
-        let error = TransportError::Unreachable(message.to, "it does not run yet".into());
+        let error = TransportError::Unreachable(message.recipient, "it does not run yet".into());
         std::future::ready(Err(error)).boxed()
     }
 }
@@ -137,7 +137,7 @@ async fn write_initial_log(cluster: ClusterId, disk: MemoryDisk, seed: u64) {
     for node in 0..NODE_COUNT {
         let token = TokenId::from_u128(u128::from(node));
         let secret_sha256 = [7; 32];
-        let scope = TokenScope::Join(PoolId(0));
+        let scope = TokenScope::JoinPool(PoolId(0));
         let add_token =
             AccessCommand::AddToken { token, secret_sha256, scope, lifetime_ms: 60_000 };
         let inventory = inventory(node);

@@ -1,7 +1,7 @@
 //! Runs a real coordinator on a turmoil host.
 
 use super::env::{ClockSkew, SimEnv};
-use super::initial_cluster::{DISK_OPTIONS, MEMBER_COUNT, PORT, coordinator_address};
+use super::initial_cluster::{COORDINATOR_PORT, DISK_OPTIONS, MEMBER_COUNT, coordinator_address};
 use super::net::Connections;
 use super::shared_state::SharedState;
 use std::collections::BTreeSet;
@@ -34,7 +34,7 @@ impl Member {
         let _close_guard = connections.close_guard();
         shared.register_connections(id, connections.clone());
         let env = Arc::new(SimEnv::new(disk, seed, clock_skew, connections));
-        let listen_address = SocketAddr::from((Ipv4Addr::UNSPECIFIED, PORT));
+        let listen_address = SocketAddr::from((Ipv4Addr::UNSPECIFIED, COORDINATOR_PORT));
         let options = Options { disk: DISK_OPTIONS, ..Options::new(data_dir, listen_address) };
         let service = match Service::start(options, env).await {
             Ok(service) => service,
@@ -86,7 +86,7 @@ async fn record_applied_entries(shared: &SharedState, id: u64, mut updates: Subs
     while let Ok(update) = updates.next().await {
         match update {
             Update::Entry(entry) => shared.record_applied(id, &entry),
-            Update::Replaced(_) => (),
+            Update::SnapshotInstalled(_) => (),
         }
     }
 }

@@ -101,7 +101,7 @@ impl Connections {
         drop(state);
         Ok(Box::new(TracedStream {
             stream: Some(stream),
-            open_order,
+            connection_number: open_order,
             connections: self.clone(),
             local_address,
             peer_address,
@@ -114,7 +114,7 @@ struct TracedStream {
     /// `None` only during the drop.
     stream: Option<TcpStream>,
     /// The connection's number within its process, counted in the order of opening.
-    open_order: u64,
+    connection_number: u64,
     connections: Connections,
     local_address: SocketAddr,
     peer_address: SocketAddr,
@@ -132,7 +132,7 @@ impl Drop for TracedStream {
         if state.is_dying
             && let Some(stream) = self.stream.take()
         {
-            state.deferred_streams.insert(self.open_order, stream);
+            state.deferred_streams.insert(self.connection_number, stream);
         }
     }
 }

@@ -37,7 +37,7 @@ const CONVERGENCE_TIMEOUT_MS: u64 = 5_000;
 /// A history needs enough answered calls, and few enough unknown outcomes, for its check to be
 /// meaningful.
 const HISTORY_REQUIREMENTS: HistoryRequirements =
-    HistoryRequirements { answered_min: 100, unknown_max: 60 };
+    HistoryRequirements { answered_calls_min: 100, unknown_calls_max: 60 };
 
 /// Everything that a run has recorded.
 #[derive(Debug, PartialEq, Eq)]
@@ -181,7 +181,7 @@ fn check_history(result: &RunResult) {
     let summary =
         objects::check(&result.history, &result.gpu_events, can_start, SearchLimits::default())
             .unwrap_or_else(|error| panic!("{error}\nthe history:{}", format_history()));
-    assert!(summary.jobs >= 10 && result.gpu_events.len() >= 10, "{summary:?}");
+    assert!(summary.job_count >= 10 && result.gpu_events.len() >= 10, "{summary:?}");
 }
 
 impl Simulation<'_> {
@@ -249,10 +249,10 @@ impl Simulation<'_> {
                 self.shared.allow_exit(member);
             }
             Fault::Restart(member) => self.sim.bounce(coordinator_host(member)),
-            Fault::Hold(member, peer) => {
+            Fault::HoldMessages(member, peer) => {
                 self.sim.hold(coordinator_host(member), coordinator_host(peer))
             }
-            Fault::Release(member, peer) => {
+            Fault::ReleaseMessages(member, peer) => {
                 self.sim.release(coordinator_host(member), coordinator_host(peer))
             }
             Fault::Partition(member, peer) => {
@@ -278,7 +278,7 @@ impl Simulation<'_> {
             Fault::ReconnectNode(node) => (1..=MEMBER_COUNT).for_each(|member| {
                 self.sim.repair(node_host(node), coordinator_host(member));
             }),
-            Fault::SetLatency(latency_ms) => {
+            Fault::SetMaxLatency(latency_ms) => {
                 self.sim.set_max_message_latency(Duration::from_millis(latency_ms))
             }
             Fault::JumpClock(member, jump_ms) => {
@@ -290,7 +290,7 @@ impl Simulation<'_> {
                     let _ = leader.raft().transfer_leadership(MemberId(member)).now_or_never();
                 }
             }
-            Fault::Snapshot(member) => {
+            Fault::WriteSnapshot(member) => {
                 if let Some(handle) = self.shared.running_coordinators().get(&member) {
                     let _ = handle.raft().trigger_snapshot().now_or_never();
                 }

@@ -118,10 +118,14 @@ impl SharedState {
     pub(crate) fn record_gpu_event(&self, gpu: Gpu, step: GpuStep, at_ms: u64) {
         // The checker treats an observation as an operation with a start and an end, so it gets two
         // consecutive moments.
-        let start = self.recorder.next_moment(at_ms);
-        let end = self.recorder.next_moment(at_ms);
-        let observation =
-            GpuObservation { gpu, step, start: start.sequence, end: Some(end.sequence) };
+        let start = self.recorder.allocate_moment(at_ms);
+        let end = self.recorder.allocate_moment(at_ms);
+        let observation = GpuObservation {
+            gpu,
+            step,
+            start_sequence: start.sequence,
+            end_sequence: Some(end.sequence),
+        };
         self.lock().gpu_events.push(observation);
     }
 

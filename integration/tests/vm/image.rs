@@ -9,12 +9,12 @@ use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 
 /// The Debian release. Its libraries must be no older than those that `yard` was linked with.
-const SUITE: &str = "bookworm";
+const DEBIAN_SUITE: &str = "bookworm";
 const PACKAGES: &str = "linux-image-cloud-amd64,systemd,systemd-sysv,dbus,kmod,iproute2,procps,\
                         passwd,nftables,python3,strace,nfs-kernel-server,rpcbind,cifs-utils,\
                         samba,nfs-ganesha,nfs-ganesha-vfs";
 /// The kernel modules that are needed to access the root disk.
-const DRIVERS: [&str; 2] = ["virtio_pci", "virtio_blk"];
+const ROOT_DISK_DRIVERS: [&str; 2] = ["virtio_pci", "virtio_blk"];
 /// Units that are slow to start, and that no test needs at boot.
 const MASKED_UNITS: [&str; 26] = [
     "apt-daily.timer",
@@ -102,7 +102,8 @@ impl Image {
 /// A hash of the image's inputs, so that changing one of them causes a rebuild.
 fn recipe_hash() -> u64 {
     let mut hasher = DefaultHasher::new();
-    (SUITE, PACKAGES, DRIVERS, MASKED_UNITS, INIT_SCRIPT, TEST_SCRIPT_UNIT).hash(&mut hasher);
+    (DEBIAN_SUITE, PACKAGES, ROOT_DISK_DRIVERS, MASKED_UNITS, INIT_SCRIPT, TEST_SCRIPT_UNIT)
+        .hash(&mut hasher);
     hasher.finish()
 }
 
@@ -119,7 +120,7 @@ fn build_image(image_dir: &Path) {
             .arg("--essential-hook=mkdir -p $1/etc/initramfs-tools/conf.d")
             .arg("--essential-hook=echo MODULES=list >$1/etc/initramfs-tools/conf.d/story")
             .arg("--customize-hook=rm -rf $1/var/cache/apt $1/var/lib/apt/lists $1/usr/share/doc")
-            .arg(SUITE)
+            .arg(DEBIAN_SUITE)
             .arg(&rootfs),
     );
     let staging_dir = work_dir.path().join("made");
@@ -162,7 +163,7 @@ fn build_initrd(rootfs: &Path, version: &str, work_dir: &Path, destination: &Pat
     let mode = fs::Permissions::from_mode(0o755);
     fs::set_permissions(initrd_dir.join("init"), mode).expect("the work directory is writable");
     let mut load_order = Vec::new();
-    for driver in DRIVERS {
+    for driver in ROOT_DISK_DRIVERS {
         let dependencies = run_program(Command::new("modprobe").arg("-d").arg(rootfs).args([
             "-S",
             version,

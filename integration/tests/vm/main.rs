@@ -124,7 +124,7 @@ fn cluster_setup_script() -> String {
 }
 
 #[test]
-fn log_export_to_a_share_survives_server_failures() {
+fn log_export_to_a_network_share_survives_server_failures() {
     let script_parts = [&*cluster_setup_script(), include_str!("scenes/share.sh")];
     let mut guest = Guest::new(Image::get_or_build());
     guest.add_program(Path::new(YARD), Path::new("/story/yard"));

@@ -31,7 +31,7 @@ pub(crate) fn json_response(value: &impl Serialize) -> Response {
 }
 
 pub(crate) fn routes() -> Router<Arc<App>> {
-    let Api { router, openapi } = register_operations();
+    let ApiBuilder { router, openapi } = register_operations();
     let document = Arc::new(openapi.finish());
     let serve_document = move |State(app): State<Arc<App>>| {
         let mut document = (*document).clone();
@@ -42,23 +42,27 @@ pub(crate) fn routes() -> Router<Arc<App>> {
     router.route(&format!("{PATH_PREFIX}/openapi.json"), get(serve_document))
 }
 
-fn register_operations() -> Api {
-    let mut api = Api { router: Router::new(), openapi: OpenApiBuilder::new() };
+fn register_operations() -> ApiBuilder {
+    let mut api = ApiBuilder { router: Router::new(), openapi: OpenApiBuilder::new() };
     reads::register(&mut api);
-    api.get_file("/jobs/{id}/logs", "Download the log of a rank", logs::download);
-    api.get_file("/jobs/{id}/download", "Download an output file or directory", files::download);
-    api.post("/jobs", "Submit a job", |viewer, (), job| async move {
+    api.register_download("/jobs/{id}/logs", "Download the log of a rank", logs::download);
+    api.register_download(
+        "/jobs/{id}/download",
+        "Download an output file or directory",
+        files::download,
+    );
+    api.register_post("/jobs", "Submit a job", |viewer, (), job| async move {
         submit::submit(&viewer, job).await
     });
-    api.post_with_form("/jobs/{id}/cancel", "Cancel a job", actions::cancel);
-    api.post_with_form("/jobs/{id}/hold", "Hold a job", actions::hold);
-    api.post_with_form("/jobs/{id}/release", "Release a job", actions::release);
-    api.post_with_form("/jobs/{id}/suspend", "Suspend a job", actions::suspend);
-    api.post_with_form("/jobs/{id}/resume", "Resume a job", actions::resume);
-    api.post_with_form("/jobs/{id}/rerun", "Rerun a job", actions::rerun);
-    api.post_with_form("/nodes/{name}/drain", "Drain a node", actions::drain);
-    api.post_with_form("/nodes/{name}/undrain", "Undrain a node", actions::undrain);
-    api.post_with_form("/pools/{name}/resize", "Resize a pool", actions::resize);
+    api.register_post_and_form("/jobs/{id}/cancel", "Cancel a job", actions::cancel_job);
+    api.register_post_and_form("/jobs/{id}/hold", "Hold a job", actions::hold_job);
+    api.register_post_and_form("/jobs/{id}/release", "Release a job", actions::release_job);
+    api.register_post_and_form("/jobs/{id}/suspend", "Suspend a job", actions::suspend_job);
+    api.register_post_and_form("/jobs/{id}/resume", "Resume a job", actions::resume_job);
+    api.register_post_and_form("/jobs/{id}/rerun", "Rerun a job", actions::rerun_job);
+    api.register_post_and_form("/nodes/{name}/drain", "Drain a node", actions::drain_node);
+    api.register_post_and_form("/nodes/{name}/undrain", "Undrain a node", actions::undrain_node);
+    api.register_post_and_form("/pools/{name}/resize", "Resize a pool", actions::resize_pool);
     api
 }
 
@@ -67,15 +71,15 @@ trait RequestPart: DeserializeOwned + JsonSchema + Send + 'static {}
 impl<T: DeserializeOwned + JsonSchema + Send + 'static> RequestPart for T {}
 
 /// The routes and the OpenAPI description of the operations that were registered so far.
-struct Api {
+struct ApiBuilder {
     router: Router<Arc<App>>,
     openapi: OpenApiBuilder,
 }
 
-impl Api {
+impl ApiBuilder {
     /// Registers a GET that returns JSON. `P` is its path parameter, `Q` its query and `R` its
     /// response.
-    fn get<P: RequestPart, Q: RequestPart, R, F>(
+    fn register_get<P: RequestPart, Q: RequestPart, R, F>(
         &mut self,
         path: &str,
         summary: &str,
@@ -93,7 +97,7 @@ impl Api {
     }
 
     /// Registers a GET that returns a file.
-    fn get_file<P: RequestPart, Q: RequestPart, F>(
+    fn register_download<P: RequestPart, Q: RequestPart, F>(
         &mut self,
         path: &str,
         summary: &str,
@@ -107,7 +111,7 @@ impl Api {
     }
 
     /// Registers a POST with the JSON body `B`.
-    fn post<P: RequestPart, B: RequestPart, F>(
+    fn register_post<P: RequestPart, B: RequestPart, F>(
         &mut self,
         path: &str,
         summary: &str,
@@ -129,7 +133,7 @@ impl Api {
     /// Registers a POST of the REST API, and a second route for HTML forms, which has the same path
     /// without `/api/v1`. After a form is posted, the browser is redirected to the page of the job,
     /// node or pool in the path, or to the page of the job that the action has submitted.
-    fn post_with_form<P: RequestPart, B: RequestPart, F>(
+    fn register_post_and_form<P: RequestPart, B: RequestPart, F>(
         &mut self,
         path: &str,
         summary: &str,
@@ -137,7 +141,7 @@ impl Api {
     ) where
         F: Future<Output = Result<Outcome>> + Send + 'static,
     {
-        self.post(path, summary, operation);
+        self.register_post(path, summary, operation);
         let handler = move |viewer: Viewer, Path(id), body: Bytes| async move {
             let app = Arc::clone(&viewer.app);
             let session = Arc::clone(&viewer.session);

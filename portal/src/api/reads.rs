@@ -4,7 +4,7 @@
 //! Each handler takes the authenticated user (`Viewer`), the path parameter or `()` if there is
 //! none, and the query.
 
-use super::Api;
+use super::ApiBuilder;
 use crate::actions::NoParameters;
 use crate::app::Viewer;
 use crate::error::Result;
@@ -20,24 +20,24 @@ use yard_sdk::inspect;
 /// The default number of points to which a metric series is downsampled.
 const DEFAULT_POINTS_MAX: u32 = 1_000;
 
-pub(super) fn register(api: &mut Api) {
-    api.get("/user", "Get the current user", user);
-    api.get("/jobs", "List jobs", jobs);
-    api.get("/jobs/{id}", "Get a job", job);
-    api.get("/jobs/{id}/why", "Explain a job", why);
-    api.get("/jobs/{id}/tasks", "List tasks", tasks);
-    api.get("/jobs/{id}/attempts", "List attempts", attempts);
-    api.get("/jobs/{id}/trials", "List trials", trials);
-    api.get("/jobs/{id}/metrics", "List metric values", metrics);
-    api.get("/jobs/{id}/files", "List output files", outputs);
-    api.get("/experiments", "List experiments", experiments);
-    api.get("/nodes", "List nodes", nodes);
-    api.get("/nodes/{name}", "Get a node", node);
-    api.get("/pools", "List pools", pools);
-    api.get("/machines", "List machines", machines);
-    api.get("/queues", "List queues", queues);
-    api.get("/workspaces", "List workspaces", workspaces);
-    api.get("/usage", "Get usage", usage);
+pub(super) fn register(api: &mut ApiBuilder) {
+    api.register_get("/user", "Get the current user", user);
+    api.register_get("/jobs", "List jobs", jobs);
+    api.register_get("/jobs/{id}", "Get a job", job);
+    api.register_get("/jobs/{id}/why", "Explain a job", explain_job);
+    api.register_get("/jobs/{id}/tasks", "List tasks", tasks);
+    api.register_get("/jobs/{id}/attempts", "List attempts", attempts);
+    api.register_get("/jobs/{id}/trials", "List trials", trials);
+    api.register_get("/jobs/{id}/metrics", "List metric values", metrics);
+    api.register_get("/jobs/{id}/files", "List output files", output_files);
+    api.register_get("/experiments", "List experiments", experiments);
+    api.register_get("/nodes", "List nodes", nodes);
+    api.register_get("/nodes/{name}", "Get a node", node);
+    api.register_get("/pools", "List pools", pools);
+    api.register_get("/machines", "List machines", machines);
+    api.register_get("/queues", "List queues", queues);
+    api.register_get("/workspaces", "List workspaces", workspaces);
+    api.register_get("/usage", "Get usage", usage);
 }
 
 /// A page of a list.
@@ -69,7 +69,7 @@ async fn user(viewer: Viewer, (): (), _: NoParameters) -> Result<Object<json::Us
 }
 
 async fn jobs(viewer: Viewer, (): (), filter: JobFilter) -> Result<Page<json::Job>> {
-    let job_page = queries::jobs(&viewer, filter.into_request()?).await?;
+    let job_page = queries::first_nonempty_job_page(&viewer, filter.into_request()?).await?;
     Ok(Page { next: job_page.next_key, ..Page::new(&viewer, "Job", convert_all(&job_page.jobs)) })
 }
 
@@ -86,7 +86,7 @@ struct TaskQuery {
     task: Option<u32>,
 }
 
-async fn why(
+async fn explain_job(
     viewer: Viewer,
     job_id: u64,
     TaskQuery { task }: TaskQuery,
@@ -177,7 +177,7 @@ async fn metrics(
     Ok(Page::new(&viewer, "MetricPoint", points.collect()).with_next_key(response.page))
 }
 
-async fn outputs(viewer: Viewer, job_id: u64, query: FileQuery) -> Result<Page<json::File>> {
+async fn output_files(viewer: Viewer, job_id: u64, query: FileQuery) -> Result<Page<json::File>> {
     let response = files::list(&viewer, job_id, &query).await?;
     Ok(Page::new(&viewer, "File", convert_all(&response.entries)).with_next_key(response.page))
 }

@@ -14,7 +14,7 @@ pub(crate) struct Chart {
     pub(crate) title: String,
     /// Whether x is a time in seconds since 1970. Otherwise it is a training step.
     #[serde(rename = "is_time")]
-    pub(crate) is_time: bool,
+    pub(crate) has_time_axis: bool,
     /// Whether y is a size in bytes.
     pub(crate) is_bytes: bool,
     /// Whether the curve is a step function: each value lasts until the next point.
@@ -64,7 +64,7 @@ impl Chart {
             let later_attempts = attempts.iter().filter(|series| series.attempt > 1);
             Chart {
                 title: title.into(),
-                is_time: name.starts_with("system/"),
+                has_time_axis: name.starts_with("system/"),
                 is_bytes: name.ends_with("_bytes"),
                 is_stepped: false,
                 series: vec![Series::from_attempts(title.into(), attempts)],
@@ -132,7 +132,7 @@ impl maud::Render for Chart {
                 details {
                     summary { "Values" }
                     (table(&self.title, &["Series", ">First", ">Last", ">Min", ">Max"], rows))
-                    @for (step, label) in self.marks.iter().filter(|_| !self.is_time) {
+                    @for (step, label) in self.marks.iter().filter(|_| !self.has_time_axis) {
                         p { "Restart: " (label) " begins at step " (step) }
                     }
                 }

@@ -1,6 +1,6 @@
 //! The layout that all pages share, and the response when an open page polls for an update.
 
-use super::{banner, prose};
+use super::{banner, with_inline_code};
 use crate::app::{PAGE_VERSION_HEADER, Viewer};
 use crate::assets;
 use crate::error::WebError;
@@ -12,7 +12,7 @@ use maud::{DOCTYPE, Markup, html};
 use yard_present::output::Tone;
 
 /// The navigation links, each as its relative URL, its label, and the SVG path of its icon.
-const SECTIONS: [[&str; 3]; 6] = [
+const NAVIGATION_LINKS: [[&str; 3]; 6] = [
     ["", "Overview", "M3 3h6v8H3zM12 3h5v4h-5zM12 10h5v7h-5zM3 14h6v3H3z"],
     ["jobs", "Jobs", "M7 5h10M7 10h10M7 15h10M3 5h.5M3 10h.5M3 15h.5"],
     ["experiments", "Experiments", "M7 3h6M8 3v5l-4.5 9h13L12 8V3M6 13h8"],
@@ -39,7 +39,7 @@ pub(crate) struct Page {
     /// The buttons next to the title.
     pub(crate) actions: Markup,
     pub(crate) body: Markup,
-    pub(crate) refresh: RefreshInterval,
+    pub(crate) refresh_interval: RefreshInterval,
 }
 
 impl Page {
@@ -51,7 +51,7 @@ impl Page {
     /// that can change, or with 204 if the page already shows that content.
     pub(crate) fn respond(self, viewer: &Viewer) -> Response {
         let content = html! {
-            div #live data-refresh=(self.refresh as u32) {
+            div #live data-refresh=(self.refresh_interval as u32) {
                 header #title { h1 { (self.title) } (self.subtitle) div.row { (self.actions) } }
                 div #warnings { @for text in viewer.warnings() { (banner(Tone::Plain, &text)) } }
                 (self.body)
@@ -88,7 +88,7 @@ fn navigation(viewer: &Viewer) -> Markup {
         aside {
             a.brand href="./" { img src=(assets::versioned_url("icon.svg")) alt=""; "Trainyard" }
             nav aria-label="Main" {
-                @for [url, name, icon] in SECTIONS {
+                @for [url, name, icon] in NAVIGATION_LINKS {
                     @let aria_current = (current_section == Some(url)).then_some("page");
                     a href={ "./" (url) } aria-current=[aria_current] {
                         svg viewBox="0 0 20 20" aria-hidden="true" { path d=(icon) {} }
@@ -102,7 +102,7 @@ fn navigation(viewer: &Viewer) -> Markup {
     }
 }
 
-pub(crate) fn bare_page(site: &Site, title: &str, body: Markup) -> Response {
+pub(crate) fn page_without_navigation(site: &Site, title: &str, body: Markup) -> Response {
     let body = html! {
         main.bare.card.stack {
             img src=(assets::versioned_url("icon.svg")) alt="";
@@ -116,10 +116,10 @@ pub(crate) fn bare_page(site: &Site, title: &str, body: Markup) -> Response {
 pub(crate) fn error_page(site: &Site, error: &WebError) -> Response {
     let body = html! {
         (banner(Tone::Bad, &error.message))
-        @if !error.fix.is_empty() { p { (prose(&error.fix)) } }
+        @if !error.fix.is_empty() { p { (with_inline_code(&error.fix)) } }
         a.button href="./" { "Go to the overview" }
     };
-    bare_page(site, error.status.canonical_reason().unwrap_or("Error"), body)
+    page_without_navigation(site, error.status.canonical_reason().unwrap_or("Error"), body)
 }
 
 fn document(site: &Site, title: &str, body: Markup) -> Response {

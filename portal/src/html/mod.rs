@@ -5,7 +5,7 @@
 pub(crate) mod ansi;
 pub(crate) mod chart;
 pub(crate) mod layout;
-pub(crate) mod parallel;
+pub(crate) mod parallel_coordinates;
 
 use crate::input::{encode_segment, with_query};
 use maud::{Markup, PreEscaped, Render, html};
@@ -19,7 +19,7 @@ pub(crate) fn color_class(index: usize) -> String {
     format!("c{}", index % COLOR_COUNT)
 }
 
-pub(crate) fn percent(fraction: f64) -> String {
+pub(crate) fn format_percent(fraction: f64) -> String {
     format!("{:.1}%", if fraction.is_nan() { 0.0 } else { 100.0 * fraction.clamp(0.0, 1.0) })
 }
 
@@ -40,7 +40,7 @@ pub(crate) fn badge(state: &str) -> Markup {
 }
 
 /// Renders a message in the CLI's style: text in backticks becomes `<code>`.
-pub(crate) fn prose(text: &str) -> Markup {
+pub(crate) fn with_inline_code(text: &str) -> Markup {
     html! {
         @for (index, part) in text::sanitize(text).split('`').enumerate() {
             @if index % 2 == 1 { code { (part) } } @else { (part) }
@@ -55,7 +55,7 @@ pub(crate) fn banner(tone: Tone, text: &str) -> Markup {
         Tone::Bad => "bad",
         Tone::Plain | Tone::Busy | Tone::Dim => "warn",
     };
-    html! { p.banner.(class) { (prose(text)) } }
+    html! { p.banner.(class) { (with_inline_code(text)) } }
 }
 
 pub(crate) fn card(title: &str, body: impl Render) -> Markup {
@@ -64,7 +64,7 @@ pub(crate) fn card(title: &str, body: impl Render) -> Markup {
 
 /// A message that is shown in place of missing content.
 pub(crate) fn empty_state(text: &str) -> Markup {
-    html! { p.empty { (prose(text)) } }
+    html! { p.empty { (with_inline_code(text)) } }
 }
 
 /// A card with one prominent number, its label and a line of detail.
@@ -75,7 +75,7 @@ pub(crate) fn stat_card(label: &str, value: impl Render, detail: impl Render) ->
 /// A bar that is filled to `fraction`. Screen readers skip it.
 pub(crate) fn meter(fraction: f64) -> Markup {
     html! {
-        svg.meter aria-hidden="true" { rect width=(percent(fraction)) height="100%" {} }
+        svg.meter aria-hidden="true" { rect width=(format_percent(fraction)) height="100%" {} }
     }
 }
 

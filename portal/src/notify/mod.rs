@@ -65,7 +65,7 @@ impl Notifier {
             let new_work = active_rx.borrow_and_update().clone();
             let is_same_stream = current_work
                 .zip(new_work.as_ref())
-                .is_some_and(|(old_work, new_work)| old_work.is_same_session(new_work));
+                .is_some_and(|(old_work, new_work)| old_work.is_same_stream(new_work));
             if !is_same_stream {
                 // The stream to the leader has changed. Another instance may have taken over in
                 // between, and reports may have been lost, so start again from the outbox.

@@ -8,11 +8,11 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use yard_proto::v1;
 
-const EMAIL: &str = "email";
-const EMAIL_VERIFIED: &str = "email_verified";
+const EMAIL_CLAIM: &str = "email";
+const EMAIL_VERIFIED_CLAIM: &str = "email_verified";
 /// Standard claims that many providers let their users edit.
 const USER_EDITABLE_CLAIMS: [&str; 6] =
-    ["preferred_username", "name", "nickname", "given_name", "family_name", EMAIL];
+    ["preferred_username", "name", "nickname", "given_name", "family_name", EMAIL_CLAIM];
 
 pub(crate) const UNVERIFIED_EMAIL_MESSAGE: &str = "the identity provider has not confirmed that \
     your email address is verified; if it never sends email_verified and users cannot choose their \
@@ -20,7 +20,7 @@ pub(crate) const UNVERIFIED_EMAIL_MESSAGE: &str = "the identity provider has not
 
 /// Whether the sources have all configured claims, and any required verification of the email
 /// address. If not, the UserInfo endpoint may supply the rest.
-pub(super) fn are_complete(config: &OidcConfig, sources: &[Value]) -> bool {
+pub(super) fn has_all_required_claims(config: &OidcConfig, sources: &[Value]) -> bool {
     configured_claims(config).all(|name| find_claim(sources, name).is_some())
         && !lacks_email_verification(config, sources)
 }
@@ -32,7 +32,7 @@ pub(super) fn settings_with_editable_claims(
 ) -> impl Iterator<Item = (&'static str, &str)> {
     let unix_setting = config.unix_claim.as_deref().map(|name| ("oidc.unix_claim", name));
     let groups_setting =
-        Some(("oidc.groups_claim", &*config.groups_claim)).filter(|(_, name)| *name != EMAIL);
+        Some(("oidc.groups_claim", &*config.groups_claim)).filter(|(_, name)| *name != EMAIL_CLAIM);
     unix_setting
         .into_iter()
         .chain(groups_setting)
@@ -56,15 +56,16 @@ pub(super) fn to_sign_in_request(
     if string_claim(&config.name_claim)?.is_empty() {
         return Err(format!("the claim {} is empty", config.name_claim));
     }
-    let reports_unverified_email = |source: &Value| equals_bool(&source[EMAIL_VERIFIED], false);
-    if configured_claims(config).any(|name| name == EMAIL)
+    let reports_unverified_email =
+        |source: &Value| equals_bool(&source[EMAIL_VERIFIED_CLAIM], false);
+    if configured_claims(config).any(|name| name == EMAIL_CLAIM)
         && sources.iter().any(reports_unverified_email)
     {
         return Err("your email address is not verified".into());
     }
     let is_unverified = lacks_email_verification(config, sources);
     if is_unverified
-        && (config.groups_claim == EMAIL || config.unix_claim.as_deref() == Some(EMAIL))
+        && (config.groups_claim == EMAIL_CLAIM || config.unix_claim.as_deref() == Some(EMAIL_CLAIM))
     {
         return Err(UNVERIFIED_EMAIL_MESSAGE.into());
     }
@@ -115,11 +116,11 @@ fn configured_claims(config: &OidcConfig) -> impl Iterator<Item = &String> {
 /// reports that this same address is verified.
 fn lacks_email_verification(config: &OidcConfig, sources: &[Value]) -> bool {
     let confirms_email = |source: &Value| {
-        source.get(EMAIL) == find_claim(sources, EMAIL)
-            && equals_bool(&source[EMAIL_VERIFIED], true)
+        source.get(EMAIL_CLAIM) == find_claim(sources, EMAIL_CLAIM)
+            && equals_bool(&source[EMAIL_VERIFIED_CLAIM], true)
     };
     config.require_verified_email
-        && configured_claims(config).any(|name| name == EMAIL)
+        && configured_claims(config).any(|name| name == EMAIL_CLAIM)
         && !sources.iter().any(confirms_email)
 }
 
@@ -146,7 +147,7 @@ mod tests {
         let text = "url = 'https://a'\n[oidc]\nissuer = 'https://i'\nclient_id = 'c'\n\
                     name_claim = 'email'\ngroups_claim = 'realm.roles'\n[oidc.groups]\n\
                     a.roles = ['x:operator']\nb.roles = ['x:user']\nc.roles = ['*:viewer']";
-        let config = yard_runtime::config::parse(text, "", Config::build).unwrap().oidc.unwrap();
+        let config = yard_runtime::config::parse(text, "", Config::parse).unwrap().oidc.unwrap();
         let token =
             json!({"iss": "i", "sub": "s", "email": "Ann@example.com", "email_verified": true});
         let request =
@@ -165,7 +166,7 @@ mod tests {
             let text = format!(
                 "url = 'https://a'\n[oidc]\nissuer = 'https://i'\nclient_id = 'c'\n{settings}"
             );
-            yard_runtime::config::parse(&text, "", Config::build).unwrap().oidc.unwrap()
+            yard_runtime::config::parse(&text, "", Config::parse).unwrap().oidc.unwrap()
         };
         let token = json!({
             "iss": "i", "sub": "s", "email": "a@x", "preferred_username": "a", "groups": [],
@@ -177,7 +178,7 @@ mod tests {
         };
         let by_email = "name_claim = 'email'";
         let by_unverified_email = "name_claim = 'email'\nrequire_verified_email = false";
-        assert!(!are_complete(&config(by_email), std::slice::from_ref(&token)));
+        assert!(!has_all_required_claims(&config(by_email), std::slice::from_ref(&token)));
         // An expected name of `None` means that the sign-in is refused.
         for (settings, user_info, expected_name) in [
             (by_email, json!({"email": "a@x", "email_verified": "true"}), Some("a@x")),

@@ -5,7 +5,7 @@ use ring::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey, Verificat
 use serde_json::Value;
 
 /// How much the clocks of the portal and the identity provider may differ.
-const LEEWAY_S: f64 = 60.0;
+const CLOCK_SKEW_MAX_S: f64 = 60.0;
 
 /// The values that a token's claims are checked against.
 pub(super) struct ExpectedClaims<'a> {
@@ -62,13 +62,13 @@ pub(super) fn verify(
         (
             claims["exp"]
                 .as_f64()
-                .is_some_and(|expires_wall_s| now_wall_s < expires_wall_s + LEEWAY_S),
+                .is_some_and(|expires_wall_s| now_wall_s < expires_wall_s + CLOCK_SKEW_MAX_S),
             "has expired; check the clocks",
         ),
         (
             claims["nbf"]
                 .as_f64()
-                .is_none_or(|not_before_wall_s| not_before_wall_s < now_wall_s + LEEWAY_S),
+                .is_none_or(|not_before_wall_s| not_before_wall_s < now_wall_s + CLOCK_SKEW_MAX_S),
             "is not valid yet; check the clocks",
         ),
         (expected.nonce.is_none_or(|nonce| claims["nonce"] == nonce), "belongs to another sign-in"),

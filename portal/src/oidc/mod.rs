@@ -30,13 +30,13 @@ pub(crate) struct OidcClient {
     redirect_uri: String,
     http: reqwest::Client,
     /// Fetched at the first sign-in, so that the portal can start even if the provider is down.
-    endpoints: OnceCell<Endpoints>,
+    endpoints: OnceCell<DiscoveryDocument>,
     request_permits: Semaphore,
 }
 
 /// The fields of the provider's discovery document that the portal uses.
 #[derive(Deserialize)]
-struct Endpoints {
+struct DiscoveryDocument {
     issuer: String,
     authorization_endpoint: String,
     token_endpoint: String,
@@ -112,7 +112,7 @@ impl OidcClient {
     }
 
     pub(crate) async fn authorization_url(&self, flow: &FlowSecrets) -> Result<String> {
-        let mut url = parse_endpoint_url(&self.endpoints().await?.authorization_endpoint)?;
+        let mut url = parse_endpoint_url(&self.discover_endpoints().await?.authorization_endpoint)?;
         url.query_pairs_mut().extend_pairs([
             ("response_type", "code"),
             ("client_id", &self.config.client_id),
@@ -139,13 +139,15 @@ impl OidcClient {
             ("redirect_uri", &self.redirect_uri),
             ("code_verifier", &flow.verifier),
         ];
-        let tokens =
-            self.post_form(&self.endpoints().await?.token_endpoint, &form).await?.into_result()?;
+        let tokens = self
+            .post_form(&self.discover_endpoints().await?.token_endpoint, &form)
+            .await?
+            .into_result()?;
         self.identify_user(tokens, Some(&flow.nonce)).await
     }
 
     pub(crate) async fn start_device_flow(&self) -> Result<Prompt> {
-        let url = self.endpoints().await?.device_authorization_endpoint.as_ref();
+        let url = self.discover_endpoints().await?.device_authorization_endpoint.as_ref();
         let url = url.ok_or_else(|| WebError {
             fix: "an operator must enable it for this client".into(),
             ..provider_error("the device flow is not enabled".into())
@@ -161,7 +163,7 @@ impl OidcClient {
             ("grant_type", "urn:ietf:params:oauth:grant-type:device_code"),
             ("device_code", device_code),
         ];
-        self.post_form(&self.endpoints().await?.token_endpoint, &form).await
+        self.post_form(&self.discover_endpoints().await?.token_endpoint, &form).await
     }
 
     /// Verifies the tokens, and returns the sign-in request for the user that their claims
@@ -171,13 +173,13 @@ impl OidcClient {
         tokens: Tokens,
         nonce: Option<&str>,
     ) -> Result<v1::SignInRequest> {
-        let endpoints = self.endpoints().await?;
+        let endpoints = self.discover_endpoints().await?;
         let encoded_id_token = tokens
             .id_token
             .ok_or_else(|| provider_error("no ID token; add openid to oidc.scopes".into()))?;
         // The keys are fetched every time: sign-ins are rare, and a rotated or withdrawn key then
         // needs no cache invalidation.
-        let keys = self.send(self.http.get(parse_endpoint_url(&endpoints.jwks_uri)?)).await?;
+        let keys = self.fetch_json(self.http.get(parse_endpoint_url(&endpoints.jwks_uri)?)).await?;
         let expected = id_token::ExpectedClaims {
             issuer: &endpoints.issuer,
             client_id: &self.config.client_id,
@@ -190,10 +192,12 @@ impl OidcClient {
         if let Some(url) = endpoints
             .userinfo_endpoint
             .as_ref()
-            .filter(|_| !claims::are_complete(&self.config, &claim_sources))
+            .filter(|_| !claims::has_all_required_claims(&self.config, &claim_sources))
         {
             let user_info: Value = self
-                .send(self.http.get(parse_endpoint_url(url)?).bearer_auth(&tokens.access_token))
+                .fetch_json(
+                    self.http.get(parse_endpoint_url(url)?).bearer_auth(&tokens.access_token),
+                )
                 .await?;
             if user_info["sub"] != claim_sources[0]["sub"] {
                 return Err(provider_error(
@@ -206,11 +210,11 @@ impl OidcClient {
     }
 
     /// The provider's discovery document, which is fetched on first use.
-    async fn endpoints(&self) -> Result<&Endpoints> {
+    async fn discover_endpoints(&self) -> Result<&DiscoveryDocument> {
         let discover = || async {
             let issuer = self.config.issuer.trim_end_matches('/');
             let url = format!("{issuer}/.well-known/openid-configuration");
-            let endpoints: Endpoints = self.send(self.http.get(url)).await?;
+            let endpoints: DiscoveryDocument = self.fetch_json(self.http.get(url)).await?;
             if endpoints.issuer.trim_end_matches('/') == issuer {
                 Ok(endpoints)
             } else {
@@ -226,7 +230,8 @@ impl OidcClient {
         url: &str,
         form: &[(&str, &str)],
     ) -> Result<ProviderResponse<T>> {
-        let auth_methods = self.endpoints().await?.token_endpoint_auth_methods_supported.as_ref();
+        let auth_methods =
+            self.discover_endpoints().await?.token_endpoint_auth_methods_supported.as_ref();
         let supports_basic_auth = auth_methods
             .is_none_or(|methods| methods.iter().any(|method| method == "client_secret_basic"));
         let mut request = self.http.post(parse_endpoint_url(url)?);
@@ -240,10 +245,10 @@ impl OidcClient {
             Some(secret) => form.extend([("client_id", &**client_id), ("client_secret", secret)]),
             None => form.push(("client_id", client_id)),
         }
-        self.send(request.form(&form)).await
+        self.fetch_json(request.form(&form)).await
     }
 
-    async fn send<T: DeserializeOwned>(&self, request: reqwest::RequestBuilder) -> Result<T> {
+    async fn fetch_json<T: DeserializeOwned>(&self, request: reqwest::RequestBuilder) -> Result<T> {
         let _permit = self.request_permits.acquire().await;
         outbound::fetch_json(request).await.map_err(provider_error)
     }

@@ -14,11 +14,11 @@ use maud::html;
 use yard_present::output::Row;
 use yard_present::view;
 
-const JOBS_MAX: u32 = 1_000;
+const JOBS_PER_EXPERIMENT_MAX: u32 = 1_000;
 
 pub(super) async fn list_page(viewer: Viewer, Query(paging): Query<Paging>) -> Result<Response> {
     let response = queries::experiments(&viewer, paging).await?;
-    let listing = view::history::experiments(&response.experiments);
+    let listing = view::history::experiment_listing(&response.experiments);
     let link_to_experiment = |row: &Row| {
         let name = &row.cells[0];
         let workspace = &row.cells[1];
@@ -46,10 +46,10 @@ pub(super) async fn detail_page(
     let filter = JobFilter {
         experiment: name.clone(),
         workspace: query.workspace.clone(),
-        limit: Some(JOBS_MAX),
+        limit: Some(JOBS_PER_EXPERIMENT_MAX),
         ..Default::default()
     };
-    let job_page = queries::jobs(&viewer, filter.into_request()?).await?;
+    let job_page = queries::first_nonempty_job_page(&viewer, filter.into_request()?).await?;
     if job_page.jobs.is_empty() {
         return Err(WebError::new(
             StatusCode::NOT_FOUND,

@@ -44,7 +44,7 @@ pub(super) async fn summary_page(
         div #summary .split { (card("Status", status)) (card("Details", render_details(&frame))) }
         (content?)
     };
-    Ok(frame.page(&viewer, "", body).respond(&viewer))
+    Ok(frame.wrap_in_page(&viewer, "", body).respond(&viewer))
 }
 
 pub(super) async fn spec_page(
@@ -59,7 +59,7 @@ pub(super) async fn spec_page(
         "Fields that differ from their defaults",
         html! { pre { (output::render_yaml(&spec)) } },
     );
-    Ok(frame.page(&viewer, "/spec", body).respond(&viewer))
+    Ok(frame.wrap_in_page(&viewer, "/spec", body).respond(&viewer))
 }
 
 /// The content of the Status card: the explanation that `yard why` prints and, for a whole array, a
@@ -70,7 +70,7 @@ async fn render_status(viewer: &Viewer, JobFrame { job, details, task }: &JobFra
     let array_summary = (job.is_array && task.is_none()).then(|| {
         view::progress::summary(details).unwrap_or_else(|| view::job::describe_task_counts(job))
     });
-    let report = fetch_report(viewer, job, *task).await;
+    let report = fetch_explanation(viewer, job, *task).await;
     viewer.add_warnings(report.blocks.iter().filter_map(|block| match block {
         Block::Warning(text) => Some(text.clone()),
         _ => None,
@@ -91,7 +91,7 @@ async fn render_status(viewer: &Viewer, JobFrame { job, details, task }: &JobFra
     }
 }
 
-async fn fetch_report(viewer: &Viewer, job: &v1::Job, task: Option<u32>) -> Report {
+async fn fetch_explanation(viewer: &Viewer, job: &v1::Job, task: Option<u32>) -> Report {
     let simple_report = |headline, blocks| Report { headline, blocks, has_start_estimate: false };
     if job.archived {
         let expiry_note = Block::Statement("Its logs, outputs and code have expired.".into());
@@ -105,13 +105,13 @@ async fn fetch_report(viewer: &Viewer, job: &v1::Job, task: Option<u32>) -> Repo
 
 fn explanation_block(block: &Block) -> Markup {
     match block {
-        Block::Statement(text) => html! { p { (html::prose(text)) } },
+        Block::Statement(text) => html! { p { (html::with_inline_code(text)) } },
         Block::Detail(text) | Block::Subdetail(text) => html! {
-            p.detail { (html::prose(text)) }
+            p.detail { (html::with_inline_code(text)) }
         },
         Block::Item(text) => html! {
             @for (index, line) in text.lines().enumerate() {
-                p.item[index == 0].detail[index > 0] { (html::prose(line.trim())) }
+                p.item[index == 0].detail[index > 0] { (html::with_inline_code(line.trim())) }
             }
         },
         Block::Log(text) => html! { pre { " " (text) } },
@@ -169,7 +169,7 @@ async fn render_task(viewer: &Viewer, frame: &JobFrame, metric_prefix: &str) -> 
     let (resource_charts, metric_charts): (Vec<_>, Vec<_>) =
         Chart::for_task_metrics(&series.unwrap_or_default())
             .into_iter()
-            .partition(|chart| chart.is_time);
+            .partition(|chart| chart.has_time_axis);
     let attempts = attempts?.attempts;
     let shown_metrics_text = format!(
         "{} of {}",

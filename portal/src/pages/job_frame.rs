@@ -78,7 +78,7 @@ impl JobFrame {
     }
 
     /// Wraps the content of one tab in the frame.
-    pub(super) fn page(&self, viewer: &Viewer, current_tab: &str, content: Markup) -> Page {
+    pub(super) fn wrap_in_page(&self, viewer: &Viewer, current_tab: &str, content: Markup) -> Page {
         let JobFrame { job, task, .. } = self;
         let subtitle = html! {
             span.muted { "#" (job.id) }
@@ -106,7 +106,7 @@ impl JobFrame {
             subtitle,
             actions: self.action_buttons(viewer),
             body,
-            refresh,
+            refresh_interval: refresh,
         }
     }
 

@@ -6,7 +6,7 @@ use crate::html::layout::Page;
 use crate::html::{self, badge, input, select};
 use crate::input::Query;
 use crate::queries::{self, JobFilter};
-use crate::reasons::WaitReason;
+use crate::wait_reasons::WaitReason;
 use axum::response::Response;
 use maud::{Markup, html};
 use yard_present::{text, view};
@@ -26,7 +26,7 @@ const METRICS_SHOWN_MAX: usize = 2;
 
 pub(super) async fn page(viewer: Viewer, Query(filter): Query<JobFilter>) -> Result<Response> {
     let (mut job_page, workspaces, queues) = tokio::try_join!(
-        queries::jobs(&viewer, filter.clone().into_request()?),
+        queries::first_nonempty_job_page(&viewer, filter.clone().into_request()?),
         queries::workspaces(&viewer),
         queries::queues(&viewer)
     )?;

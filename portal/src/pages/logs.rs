@@ -41,9 +41,9 @@ pub(super) async fn page(
         }
         (content)
     };
-    let mut page = frame.page(&viewer, "/logs", body);
+    let mut page = frame.wrap_in_page(&viewer, "/logs", body);
     if !query.is_tail() {
-        page.refresh = RefreshInterval::Never;
+        page.refresh_interval = RefreshInterval::Never;
     }
     Ok(page.respond(&viewer))
 }
@@ -120,7 +120,7 @@ fn render_window(viewer: &Viewer, job_id: u64, query: &LogQuery, window: &Window
                     }
                     // The CSS class `a6` is the ANSI color cyan.
                     @if shows_several_ranks { span.a6 { "[" (line.source.rank) "] " } }
-                    (ansi::render_line(&line.text, window.search.as_ref()))
+                    (ansi::render_line(&line.text, window.matcher.as_ref()))
                 }
             }
         }

@@ -177,7 +177,7 @@ fn gpu_class(node: &v1::Node, gpu: &v1::GpuDevice) -> String {
 }
 
 /// A node's tile in the overview: a square per GPU in the color of its job, or else a CPU meter.
-pub(super) fn tile(node: &v1::Node, jobs: &[v1::Job]) -> Markup {
+pub(super) fn overview_tile(node: &v1::Node, jobs: &[v1::Job]) -> Markup {
     let used = node.used.unwrap_or_default();
     let capacity = node.amounts.unwrap_or_default();
     html! {

@@ -38,7 +38,7 @@ pub(super) async fn page(
         }
         (content.unwrap_or_else(|error| html::empty_state(&error.message_with_fix())))
     };
-    Ok(frame.page(&viewer, "/outputs", body).respond(&viewer))
+    Ok(frame.wrap_in_page(&viewer, "/outputs", body).respond(&viewer))
 }
 
 /// Adds warnings about the empty or lost outputs and the undeclared files of a finished job.
@@ -58,12 +58,12 @@ pub(super) async fn add_output_warnings(viewer: &Viewer, JobFrame { job, details
 }
 
 /// The relative URLs that browse and download one path in an output.
-struct PathUrls {
+struct OutputUrls {
     browse: String,
     download: String,
 }
 
-fn path_urls(job_id: u64, query: &FileQuery, node: &str, path: &str) -> PathUrls {
+fn output_urls(job_id: u64, query: &FileQuery, node: &str, path: &str) -> OutputUrls {
     let attempt = if query.attempt == 0 { String::new() } else { query.attempt.to_string() };
     let url_with_suffix = |suffix| {
         with_query(
@@ -71,7 +71,7 @@ fn path_urls(job_id: u64, query: &FileQuery, node: &str, path: &str) -> PathUrls
             &[("attempt", &attempt), ("node", node), ("path", path)],
         )
     };
-    PathUrls {
+    OutputUrls {
         browse: url_with_suffix("/outputs"),
         download: format!("api/v1/{}", url_with_suffix("/download")),
     }
@@ -92,7 +92,7 @@ async fn render_outputs(
     let all_outputs = || response.outputs.iter().chain(&response.undeclared);
     let rows = html! {
         @for output in all_outputs() {
-            @let urls = path_urls(job.id, query, &output.node, &output.name);
+            @let urls = output_urls(job.id, query, &output.node, &output.name);
             @let expires_wall_ms = output.node_until_wall_ms.max(output.copies_until_wall_ms);
             // A row without a name stands for a node whose outputs are unknown.
             @let is_known = !output.name.is_empty();
@@ -139,7 +139,7 @@ async fn render_outputs(
 
 async fn render_directory(viewer: &Viewer, job_id: u64, query: &FileQuery) -> Result<Markup> {
     let response = files::list(viewer, job_id, query).await?;
-    let urls_of = |path: &str| path_urls(job_id, query, &query.node, path);
+    let urls_of = |path: &str| output_urls(job_id, query, &query.node, path);
     let rows = html! {
         @for entry in &response.entries {
             @let urls = urls_of(&format!("{}/{}", query.path, entry.name));

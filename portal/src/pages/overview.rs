@@ -4,7 +4,7 @@ use super::{jobs, nodes};
 use crate::app::Viewer;
 use crate::error::Result;
 use crate::html::layout::Page;
-use crate::html::{self, card, empty_state, link, prose, stat_card};
+use crate::html::{self, card, empty_state, link, stat_card, with_inline_code};
 use crate::queries::{self, DAY_MS, JobPage};
 use axum::response::Response;
 use maud::{Markup, html};
@@ -37,12 +37,12 @@ pub(super) async fn page(viewer: Viewer) -> Result<Response> {
     let (nodes, pools, running_jobs, queued_jobs, failed_jobs, status) = tokio::try_join!(
         queries::nodes(&viewer),
         queries::pools(&viewer),
-        queries::jobs(
+        queries::first_nonempty_job_page(
             &viewer,
             queries::jobs_in_states_request(jobs::ACTIVE_STATES, JOBS_COUNTED_MAX)?
         ),
-        queries::jobs(&viewer, queued_request),
-        queries::jobs(&viewer, failed_request),
+        queries::first_nonempty_job_page(&viewer, queued_request),
+        queries::first_nonempty_job_page(&viewer, failed_request),
         async { Ok(viewer.client.status(v1::StatusRequest { brief: true }).await?) },
     )?;
     // Assignments (`shares` in the API) are fetched only for the nodes that get a tile.
@@ -123,7 +123,7 @@ fn render_node_tiles(nodes: &[v1::Node], node_count: usize, running_jobs: &[v1::
     let gpu_jobs = running_jobs.iter().filter(|job| job.gpu_parts > 0);
     html! {
         @if nodes.is_empty() { (empty_state("No nodes yet. Add one with `yard node invite`.")) }
-        div.map { @for node in nodes { (nodes::tile(node, running_jobs)) } }
+        div.map { @for node in nodes { (nodes::overview_tile(node, running_jobs)) } }
         div.legend {
             @for job in gpu_jobs.take(html::COLOR_COUNT) {
                 span.(html::color_class(job.id as usize)) { (job.name) }
@@ -146,7 +146,7 @@ async fn render_job_list(viewer: &Viewer, job_page: &JobPage, states: &str) -> M
 }
 
 fn problem_item(state: &str, subject: Markup, detail: &str) -> Markup {
-    html! { li { div { (subject) p.muted { (prose(detail)) } } (html::badge(state)) } }
+    html! { li { div { (subject) p.muted { (with_inline_code(detail)) } } (html::badge(state)) } }
 }
 
 fn cluster_problems(
@@ -155,11 +155,14 @@ fn cluster_problems(
     pools: &[v1::Pool],
 ) -> Vec<Markup> {
     let alarms = status.alarms.iter().map(doctor::finding_from_alarm);
-    let mut problems: Vec<_> =
-        alarms.map(|alarm| problem_item("Alarm", prose(&alarm.problem), &alarm.fix)).collect();
+    let mut problems: Vec<_> = alarms
+        .map(|alarm| problem_item("Alarm", with_inline_code(&alarm.problem), &alarm.fix))
+        .collect();
     for pool in pools {
-        let scaling_problems =
-            pool.managed.iter().flat_map(|managed| managed_pool::obstacles(&pool.name, managed));
+        let scaling_problems = pool
+            .managed
+            .iter()
+            .flat_map(|managed| managed_pool::problems_with_fixes(&pool.name, managed));
         for (cause, _fix) in scaling_problems {
             problems.push(problem_item("Pool", super::pools::pool_link(&pool.name), &cause));
         }

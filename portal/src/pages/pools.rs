@@ -130,7 +130,7 @@ fn render_summary(pool: &v1::Pool, machines: &Rows<v1::Machine>) -> Markup {
     };
     let chart = Chart {
         title: "VMs in the last 24 hours".into(),
-        is_time: true,
+        has_time_axis: true,
         is_stepped: true,
         series: vec![
             size_series("ordered", |machine| Some(machine.ordered_wall_ms)),
@@ -141,7 +141,7 @@ fn render_summary(pool: &v1::Pool, machines: &Rows<v1::Machine>) -> Markup {
     let errors =
         html! { @for error in &managed.errors { pre { (managed_pool::describe_error(error)) } } };
     html! {
-        @for (problem, fix) in managed_pool::obstacles(&pool.name, managed) {
+        @for (problem, fix) in managed_pool::problems_with_fixes(&pool.name, managed) {
             (banner(Tone::Plain, &format!("{problem}; {fix}")))
         }
         div.stats {

@@ -5,7 +5,7 @@ use super::job_frame::{JobFrame, job_url, selector};
 use crate::app::Viewer;
 use crate::error::Result;
 use crate::html::chart::{Chart, Series};
-use crate::html::parallel::{self, Axis};
+use crate::html::parallel_coordinates::{self, Axis};
 use crate::html::{self, COLOR_COUNT, card, select};
 use crate::queries::{self, DEFAULT_PAGE_SIZE};
 use futures_util::future::try_join_all;
@@ -19,8 +19,8 @@ use yard_proto::v1;
 const RUNS_MAX: usize = 2_000;
 /// The number of points to which each curve is downsampled.
 const POINTS_MAX: u32 = 500;
-const METRICS_SHOWN_MAX: usize = 4;
-const AXES_MAX: usize = 8;
+const METRIC_COLUMNS_MAX: usize = 4;
+const PARAMETER_AXES_MAX: usize = 8;
 /// By default, a metric whose name contains one of these is ranked highest first.
 const HIGHER_IS_BETTER_KEYWORDS: [&str; 7] =
     ["acc", "auc", "bleu", "f1", "recall", "reward", "score"];
@@ -216,7 +216,7 @@ async fn render_runs(
     // The ranking metric gets the first column.
     let mut shown_metrics: Vec<&str> = metric_names.iter().map(String::as_str).collect();
     shown_metrics.sort_by_key(|name| *name != metric);
-    shown_metrics.truncate(METRICS_SHOWN_MAX);
+    shown_metrics.truncate(METRIC_COLUMNS_MAX);
     let page_end = query.offset.saturating_add(DEFAULT_PAGE_SIZE as usize);
     let next_key = if page_end < runs.len() { page_end.to_string() } else { String::new() };
     Ok(html! {
@@ -283,17 +283,17 @@ fn parallel_coordinates_card(scored_runs: &[&Run], metric: &str) -> Markup {
     };
     let mut axes: Vec<_> = parameter_names
         .iter()
-        .take(AXES_MAX)
+        .take(PARAMETER_AXES_MAX)
         .map(|name| new_axis(name, &|run| run.parameters.get(*name).cloned()))
         .collect();
     axes.push(new_axis(metric, &|run| run.finite_value(metric).map(|value| value.to_string())));
-    let title = if parameter_names.len() > AXES_MAX {
-        format!("{AXES_MAX} of {} parameters", parameter_names.len())
+    let title = if parameter_names.len() > PARAMETER_AXES_MAX {
+        format!("{PARAMETER_AXES_MAX} of {} parameters", parameter_names.len())
     } else {
         "Parameters".into()
     };
     html! {
-        @if !parameter_names.is_empty() { (card(&title, parallel::render(&axes))) }
+        @if !parameter_names.is_empty() { (card(&title, parallel_coordinates::render(&axes))) }
     }
 }
 

@@ -4,7 +4,7 @@ use crate::actions::Outcome;
 use crate::app::Viewer;
 use crate::error::{Problem, Result, WebError};
 use crate::html::layout::{Page, RefreshInterval};
-use crate::html::{banner, prose};
+use crate::html::{banner, with_inline_code};
 use crate::input::{self, Query};
 use crate::queries;
 use crate::sessions::new_secret;
@@ -47,24 +47,24 @@ pub(super) struct Form(BTreeMap<String, String>);
 impl Form {
     /// The value of an input, or an empty string. Converts the browser's CRLF line breaks, which
     /// would break a script.
-    fn get(&self, name: &str) -> String {
+    fn input_value(&self, name: &str) -> String {
         self.0.get(name).map_or(String::new(), |value| value.replace("\r\n", "\n"))
     }
 
     fn is_yaml(&self) -> bool {
-        self.get("mode") == "yaml"
+        self.input_value("mode") == "yaml"
     }
 
     /// The job file: the editor's YAML text, or JSON that is built from the form's inputs.
     fn spec(&self) -> Result<String> {
         if self.is_yaml() {
-            return Ok(self.get("spec"));
+            return Ok(self.input_value("spec"));
         }
         let mut draft = Draft::empty();
         for [path, label, _] in FIELDS.into_iter().filter(|[path, ..]| self.0.contains_key(*path)) {
             match path {
-                "command" => draft.set_text(path, &self.get(path), label),
-                _ => draft.set(path, self.get(path).trim(), label),
+                "command" => draft.set_text(path, &self.input_value(path), label),
+                _ => draft.set(path, self.input_value(path).trim(), label),
             }
         }
         Ok(submit::validate(&draft)?.to_json())
@@ -72,11 +72,11 @@ impl Form {
 
     async fn submit_job(&self, viewer: &Viewer) -> Result<Outcome> {
         let spec = self.spec()?;
-        let workspace = self.get("workspace").trim().to_string();
+        let workspace = self.input_value("workspace").trim().to_string();
         // The request id includes the form's content, so a double click submits only one job, but
         // an edited form submits another.
         let request_id = self.0.get("request").map(|id| format!("{id} {workspace} {spec}"));
-        let dry_run = self.get("action") == "check";
+        let dry_run = self.input_value("action") == "check";
         submit::submit(
             viewer,
             Submission { spec: Spec::Text(spec), workspace, dry_run, request_id },
@@ -99,14 +99,16 @@ impl Form {
 
 pub(super) async fn page(viewer: Viewer, Query(form): Query<Form>) -> Response {
     // Only the mode is taken from the query: a link must not be able to fill in a command.
-    let form =
-        Form([("mode".into(), form.get("mode")), ("spec".into(), EXAMPLE_JOB_FILE.into())].into());
+    let form = Form(
+        [("mode".into(), form.input_value("mode")), ("spec".into(), EXAMPLE_JOB_FILE.into())]
+            .into(),
+    );
     render(&viewer, &form, Ok(Outcome::default())).await
 }
 
 pub(super) async fn handle_post(viewer: Viewer, body: Bytes) -> Result<Response> {
     let mut form: Form = input::parse_form(&body)?;
-    let should_convert = form.get("action") == "yaml" && !form.is_yaml();
+    let should_convert = form.input_value("action") == "yaml" && !form.is_yaml();
     let result =
         if should_convert { form.convert_to_yaml() } else { form.submit_job(&viewer).await };
     Ok(match result {
@@ -146,8 +148,8 @@ async fn render(viewer: &Viewer, form: &Form, result: Result<Outcome>) -> Respon
         }
         form.card.stack method="post" action="submit" {
             input type="hidden" name="request" value=(new_secret());
-            input type="hidden" name="mode" value=(form.get("mode"));
-            @if form.is_yaml() { (render_editor(&form.get("spec"), problems)) }
+            input type="hidden" name="mode" value=(form.input_value("mode"));
+            @if form.is_yaml() { (render_editor(&form.input_value("spec"), problems)) }
             @else { (render_fields(form, problems)) }
             div.row {
                 button.primary { "Submit job" }
@@ -159,14 +161,14 @@ async fn render(viewer: &Viewer, form: &Form, result: Result<Outcome>) -> Respon
             datalist id={ "list-" (path) } { @for name in names { option value=(name) {} } }
         }
     };
-    Page { refresh: RefreshInterval::Never, ..Page::new("New job", body) }.respond(viewer)
+    Page { refresh_interval: RefreshInterval::Never, ..Page::new("New job", body) }.respond(viewer)
 }
 
 fn render_problem(Problem { field, message, fix, .. }: &Problem) -> Markup {
     html! {
         p.problem {
-            code { (field) } ": " (prose(message))
-            span { (prose(fix)) }
+            code { (field) } ": " (with_inline_code(message))
+            span { (with_inline_code(fix)) }
         }
     }
 }
@@ -196,9 +198,9 @@ fn render_fields(form: &Form, problems: &[Problem]) -> Markup {
                             textarea name=(path) rows="3" placeholder=(placeholder)
                                 spellcheck="false" aria-invalid=(is_invalid)
                                 aria-describedby=(problems_id)
-                                autofocus[has_focus] { (form.get(path)) }
+                                autofocus[has_focus] { (form.input_value(path)) }
                         } @else {
-                            input name=(path) value=(form.get(path))
+                            input name=(path) value=(form.input_value(path))
                                 placeholder=(placeholder)
                                 aria-invalid=(is_invalid) aria-describedby=(problems_id)
                                 autofocus[has_focus] list={ "list-" (path) };

@@ -1,7 +1,7 @@
 //! The attempts of a task on a time axis, and the ranks of one attempt.
 
 use super::job_frame::{JobFrame, job_url};
-use crate::html::{self, percent};
+use crate::html::{self, format_percent};
 use crate::input::with_query;
 use maud::{Markup, html};
 use yard_present::text;
@@ -32,7 +32,8 @@ pub(super) fn render(frame: &JobFrame, attempts: &[v1::Attempt]) -> Markup {
     let [axis_start_at_ms, ..] = bounds_by_attempt[0];
     let [.., axis_end_at_ms] = bounds_by_attempt[bounds_by_attempt.len() - 1];
     let axis_duration_ms = axis_end_at_ms.saturating_sub(axis_start_at_ms);
-    let axis_percent = |duration_ms: u64| percent(duration_ms as f64 / axis_duration_ms as f64);
+    let axis_percent =
+        |duration_ms: u64| format_percent(duration_ms as f64 / axis_duration_ms as f64);
     let logs_url = job_url(frame.job.id, "/logs", frame.task);
     let rows = html! {
         @for (attempt, bounds) in attempts.iter().rev().zip(&bounds_by_attempt) {

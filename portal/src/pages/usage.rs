@@ -34,7 +34,7 @@ pub(super) async fn page(viewer: Viewer, Query(filter): Query<UsageFilter>) -> R
         0.0 => ("cpu_hours", sum_rows(|usage| usage.cpu_hours)),
         gpu_hours => ("gpu_hours", gpu_hours),
     };
-    let mut listing = history::usage(&filter.group_by, &report.rows, Format::Table);
+    let mut listing = history::usage_listing(&filter.group_by, &report.rows, Format::Table);
     if listing.rows.len() > ROWS_SHOWN_MAX {
         viewer.add_warnings([format!("only the {ROWS_SHOWN_MAX} largest rows are shown")]);
     }
@@ -64,9 +64,10 @@ pub(super) async fn page(viewer: Viewer, Query(filter): Query<UsageFilter>) -> R
             @if listing.rows.is_empty() { (html::empty_state("No usage in this period.")) }
             @else { (table) }
             @for note in history::usage_notes(&report) {
-                p.muted { (html::prose(&note)) }
+                p.muted { (html::with_inline_code(&note)) }
             }
         }
     };
-    Ok(Page { refresh: RefreshInterval::Slow, ..Page::new("Usage", body) }.respond(&viewer))
+    Ok(Page { refresh_interval: RefreshInterval::Slow, ..Page::new("Usage", body) }
+        .respond(&viewer))
 }

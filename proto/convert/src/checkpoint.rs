@@ -3,7 +3,7 @@
 use crate::ToProto;
 use crate::task::TaskIndices;
 use yard_common::id::TaskIndex;
-use yard_common::limits::SUMMARY_RUNS_MAX;
+use yard_common::limits::SUMMARY_TASK_RUNS_MAX;
 use yard_core::command::capability;
 use yard_core::launch::LaunchSpec;
 use yard_core::state::{Allocation, Assignment, Job, State};
@@ -22,9 +22,9 @@ pub fn task_checkpoint(job: &Job, task: TaskIndex) -> Option<v1::Checkpoint> {
 }
 
 /// Returns the most recent checkpoint of a job. To limit the cost, considers only the first
-/// `SUMMARY_RUNS_MAX` tasks that have a checkpoint.
+/// `SUMMARY_TASK_RUNS_MAX` tasks that have a checkpoint.
 pub(super) fn latest_checkpoint(job: &Job) -> Option<v1::Checkpoint> {
-    let checkpoints = job.checkpoints.as_ref()?.iter().take(SUMMARY_RUNS_MAX);
+    let checkpoints = job.checkpoints.as_ref()?.iter().take(SUMMARY_TASK_RUNS_MAX);
     let (task, _) = checkpoints.max_by_key(|(_, checkpoint)| checkpoint.committed_at.cluster_ms)?;
     task_checkpoint(job, *task)
 }
@@ -53,7 +53,7 @@ pub(super) fn with_checkpoint_and_tracker(
         let node = state.nodes.get(assignment.node);
         node.is_some_and(|node| node.inventory.has_capability(capability::CHECKPOINT_RESUME))
     };
-    settings.should_check_sharing = allocation.assignments.len() > 1
+    settings.should_check_dir_is_shared = allocation.assignments.len() > 1
         && allocation.assignments.iter().all(can_check_shared_storage);
     // Tasks that report checkpoints are never chained, so the chain's first task is its only one.
     let last_checkpoint =

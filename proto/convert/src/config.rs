@@ -15,7 +15,7 @@ use yard_core::state::{
 use yard_proto::convert::ConvertError;
 use yard_proto::v1::{self, limit_scope::What as ScopeKind};
 
-const MIB_BYTES: u128 = 1 << 20;
+const BYTES_PER_MIB: u128 = 1 << 20;
 
 /// Converts a queue, with its current usage (`held`) and its quotas (`limit`, `limit_each_owner`).
 #[must_use]
@@ -235,8 +235,8 @@ impl ToProto for QuotaUsage {
         v1::Holding {
             amounts: Some((&self.amounts).into()),
             gpu_parts: self.gpu_parts,
-            tasks: self.tasks,
-            jobs: self.jobs,
+            tasks: self.task_count,
+            jobs: self.job_count,
             job_bytes: self.job_bytes,
         }
     }
@@ -310,9 +310,9 @@ pub fn usage_row_to_proto(state: &State, key: &UsageKey, usage: &Usage) -> v1::U
         gpu_model: key.gpu_model.to_string(),
         // There are 1,000 milli-CPUs in a CPU.
         cpu_core_ms: to_whole_units(usage.cpu_milli_ms.get(), 1_000),
-        memory_mib_ms: to_whole_units(usage.memory_byte_ms.get(), MIB_BYTES),
+        memory_mib_ms: to_whole_units(usage.memory_byte_ms.get(), BYTES_PER_MIB),
         gpu_ms: to_whole_units(usage.gpu_part_ms.get(), parts_per_gpu),
-        gpu_lost_ms: to_whole_units(usage.gpu_part_ms_lost.get(), parts_per_gpu),
+        gpu_lost_ms: to_whole_units(usage.lost_gpu_part_ms.get(), parts_per_gpu),
     }
 }
 

@@ -59,7 +59,7 @@ impl GangLayout {
     /// Computes the layout of a running attempt.
     #[must_use]
     pub fn new(state: &State, allocation: &Allocation, parsed_spec: &ParsedSpec) -> GangLayout {
-        let task_shape: &TaskShape = state.request_shapes.get(allocation.request_shape);
+        let task_shape: &TaskShape = state.task_shapes.get(allocation.task_shape_id);
         let rank_ranges = rank_ranges(Some(task_shape), &allocation.assignments);
         let node_ids: Vec<NodeId> =
             allocation.assignments.iter().map(|assignment| assignment.node).collect();
@@ -101,8 +101,8 @@ pub fn build_detail(
 ) -> Option<Detail> {
     let allocation = state.allocations.get(id.allocation)?;
     let job = state.jobs.get(allocation.job)?;
-    let task_shape: &TaskShape = state.request_shapes.try_get(allocation.request_shape)?;
-    let node_rank = allocation.assignment_index(node, id.group)?;
+    let task_shape: &TaskShape = state.task_shapes.try_get(allocation.task_shape_id)?;
+    let node_rank = allocation.assignment_index(node, id.group_index)?;
     let assignment = &allocation.assignments[node_rank];
     let owner = state.principals.get(job.owner);
     let or_empty = |name: Option<&str>| name.unwrap_or_default().to_string();
@@ -126,7 +126,7 @@ pub fn build_detail(
         .map(|(workspace, volume)| (workspace, adapt_to_node(volume)));
     Some(Detail {
         allocation_id: id.allocation.0,
-        group: id.group.into(),
+        group: id.group_index.into(),
         job_id: allocation.job.0,
         job_name: job.compiled.name.to_string(),
         workspace: or_empty(state.workspaces.get(job.workspace).map(|workspace| &*workspace.name)),
@@ -292,8 +292,8 @@ fn gang_node(
         peer_port: inventory.and_then(|inventory| inventory.peer_port()).map_or(0, u32::from),
         agent_address: inventory.map_or(String::new(), |inventory| inventory.address.clone()),
         // In the message, `ranks` and `gpus` are counts.
-        ranks: rank_range.count,
-        first_rank: rank_range.first,
+        ranks: rank_range.rank_count,
+        first_rank: rank_range.first_rank,
         gpus: u32::try_from(assignment.gpus.devices.positions().count()).unwrap_or(u32::MAX),
     }
 }

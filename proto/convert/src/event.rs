@@ -22,7 +22,7 @@ pub fn event_to_proto(state: &State, event: &Event) -> Vec<EventBody> {
         user_ranges(state, *job, TaskRange::one(*position)).pop().map(Into::into)
     };
     let body = match event {
-        Event::Changed(object) => EventBody::Changed(object_changed(state, *object)),
+        Event::ObjectChanged(object) => EventBody::Changed(object_changed(state, *object)),
         Event::Job { job, state: job_state } => job_state_changed(*job, *job_state),
         Event::Tasks { job, tasks, state: task_state, cause } => {
             let to_body = |tasks| task_state_changed(*job, tasks, *task_state, *cause);
@@ -63,13 +63,17 @@ pub fn event_to_proto(state: &State, event: &Event) -> Vec<EventBody> {
         Event::Node { node, state: node_state } => node_state_changed(state, *node, *node_state),
         // These events are internal. API clients see lost assignments through the `AttemptEnded`
         // event.
-        Event::DesiredSetChanged { .. } | Event::AssignmentsLost { .. } | Event::Spares { .. } => {
+        Event::DesiredSetChanged { .. }
+        | Event::AssignmentsLost { .. }
+        | Event::SparesAllocated { .. } => {
             return Vec::new();
         }
-        Event::Budget(change) => EventBody::Budget(crate::budget_change_to_proto(state, change)),
+        Event::BudgetLevelChanged(change) => {
+            EventBody::Budget(crate::budget_change_to_proto(state, change))
+        }
         // The API calls a job that has left the state "forgotten".
-        Event::JobEvicted(job) => EventBody::Forgotten(v1::JobForgotten { job_id: job.0 }),
-        Event::Checkpoint { job, task, attempt, step } => {
+        Event::JobArchived(job) => EventBody::Forgotten(v1::JobForgotten { job_id: job.0 }),
+        Event::CheckpointRecorded { job, task, attempt, step } => {
             EventBody::Checkpoint(v1::CheckpointReported {
                 job_id: job.0,
                 tasks: single_task_range(job, task),

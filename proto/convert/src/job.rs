@@ -1,7 +1,7 @@
 //! Converts jobs to API messages.
 
 use crate::ToProto;
-use crate::limits::{SUMMARY_NODES_MAX, SUMMARY_RUNS_MAX};
+use crate::limits::{SUMMARY_NODES_MAX, SUMMARY_TASK_RUNS_MAX};
 use crate::task::allocation_ids;
 use std::collections::BTreeSet;
 use yard_common::gpu::{GpuCount, GpuRequest};
@@ -13,7 +13,7 @@ use yard_core::state::{Job, State, TaskCounts, TaskPhase, TaskStatus};
 use yard_proto::v1;
 
 /// Converts a job. The fields that summarize its tasks (cause, attempt, nodes) consider only the
-/// first `SUMMARY_RUNS_MAX` runs: ranges of consecutive tasks with the same status.
+/// first `SUMMARY_TASK_RUNS_MAX` runs: ranges of consecutive tasks with the same status.
 #[must_use]
 pub fn job_to_proto(state: &State, id: JobId, job: &Job) -> v1::Job {
     let compiled = &job.compiled;
@@ -33,7 +33,7 @@ pub fn job_to_proto(state: &State, id: JobId, job: &Job) -> v1::Job {
         pool: or_empty(
             compiled.shape.pool.and_then(|id| state.pools.get(id)).map(|pool| &*pool.name),
         ),
-        cause: summary.cause.map(Into::into),
+        cause: summary.exit_cause.map(Into::into),
         priority: compiled.priority,
         time_limit_ms: compiled.time_limit_ms,
         preemptible: compiled.preemptible,
@@ -43,9 +43,9 @@ pub fn job_to_proto(state: &State, id: JobId, job: &Job) -> v1::Job {
         // Here `nodes` is a count: the minimum number of nodes on which a task runs.
         nodes: compiled.running_nodes_min(),
         gpu_parts: gpu_parts_min(compiled),
-        spares: compiled.sizing().spares,
-        spares_held: first_node_names(state, &summary.spares),
-        spares_held_count: u32::try_from(summary.spares.len()).unwrap_or(u32::MAX),
+        spares: compiled.sizing().spare_count,
+        spares_held: first_node_names(state, &summary.spare_nodes),
+        spares_held_count: u32::try_from(summary.spare_nodes.len()).unwrap_or(u32::MAX),
         is_array: compiled.array.is_some(),
         task_count: job.tasks.range().len,
         counts: Some(job.tasks.counts().to_proto()),
@@ -60,15 +60,15 @@ pub fn job_to_proto(state: &State, id: JobId, job: &Job) -> v1::Job {
         suspended: job.blockers.suspend_reason.as_deref().map(str::to_string),
         not_before_cluster_ms: (job.blockers.earliest_start_at_ms > 0)
             .then_some(job.blockers.earliest_start_at_ms),
-        waits_for_jobs: job.blockers.unfinished_dependencies,
+        waits_for_jobs: job.blockers.unfinished_dependency_count,
         deadline_cluster_ms: summary.deadline_at_ms,
         granted_cluster_ms: summary.granted_at_ms,
         // The nodes that the job's attempts occupy.
         nodes_held: first_node_names(state, &summary.nodes),
         nodes_held_count: u32::try_from(summary.nodes.len()).unwrap_or(u32::MAX),
         // The API calls a stalled attempt "silent".
-        silent_attempts: u32::try_from(summary.stalled_since_ms.len()).unwrap_or(u32::MAX),
-        silent_cluster_ms: summary.stalled_since_ms.iter().min().copied(),
+        silent_attempts: u32::try_from(summary.stall_start_times_ms.len()).unwrap_or(u32::MAX),
+        silent_cluster_ms: summary.stall_start_times_ms.iter().min().copied(),
         cancelled_by: cancellation
             .map_or(String::new(), |cancellation| state.name_of_actor(cancellation.cancelled_by)),
         cancel_reason: cancellation
@@ -81,7 +81,7 @@ pub fn job_to_proto(state: &State, id: JobId, job: &Job) -> v1::Job {
     };
     message.set_state(job.state.into());
     message.set_isolation(compiled.isolation.class.to_proto());
-    if let Some(reason) = summary.reason {
+    if let Some(reason) = summary.pending_reason {
         message.set_reason(reason.into());
     }
     message
@@ -123,8 +123,8 @@ fn first_node_names(state: &State, nodes: &BTreeSet<NodeId>) -> Vec<String> {
 
 /// The parts of a job's status that are derived from its tasks.
 struct TaskSummary {
-    cause: Option<ExitCause>,
-    reason: Option<PendingReason>,
+    exit_cause: Option<ExitCause>,
+    pending_reason: Option<PendingReason>,
     /// The highest attempt number of any task.
     highest_attempt: u32,
     /// When the oldest current allocation was granted, in cluster time.
@@ -132,22 +132,22 @@ struct TaskSummary {
     /// The earliest deadline of the current allocations, in cluster time.
     deadline_at_ms: Option<u64>,
     nodes: BTreeSet<NodeId>,
-    spares: BTreeSet<NodeId>,
+    spare_nodes: BTreeSet<NodeId>,
     /// For each stalled attempt, the cluster time at which it stalled.
-    stalled_since_ms: Vec<u64>,
+    stall_start_times_ms: Vec<u64>,
 }
 
 impl TaskSummary {
     fn new(state: &State, job: &Job) -> TaskSummary {
-        let statuses = || job.tasks.iter().take(SUMMARY_RUNS_MAX).map(|(_, status)| status);
-        let allocation_ids = allocation_ids(job, SUMMARY_RUNS_MAX);
+        let statuses = || job.tasks.iter().take(SUMMARY_TASK_RUNS_MAX).map(|(_, status)| status);
+        let allocation_ids = allocation_ids(job, SUMMARY_TASK_RUNS_MAX);
         let allocations: Vec<_> =
             allocation_ids.into_iter().filter_map(|id| state.allocations.get(id)).collect();
         let assignments = allocations.iter().flat_map(|allocation| &allocation.assignments);
         let spares = allocations.iter().flat_map(|allocation| allocation.spares());
         TaskSummary {
-            cause: exit_cause(job, statuses()),
-            reason: pending_reason(state, job, statuses()),
+            exit_cause: exit_cause(job, statuses()),
+            pending_reason: pending_reason(state, job, statuses()),
             highest_attempt: statuses().map(|status| status.attempt.0).max().unwrap_or(0),
             granted_at_ms: allocations.iter().map(|allocation| allocation.granted_at_ms).min(),
             deadline_at_ms: allocations
@@ -155,8 +155,8 @@ impl TaskSummary {
                 .filter_map(|allocation| allocation.deadline_at_ms)
                 .min(),
             nodes: assignments.map(|assignment| assignment.node).collect(),
-            spares: spares.map(|spare| spare.node).collect(),
-            stalled_since_ms: allocations
+            spare_nodes: spares.map(|spare| spare.node).collect(),
+            stall_start_times_ms: allocations
                 .iter()
                 .filter_map(|allocation| allocation.stalled_since_ms())
                 .collect(),
@@ -203,7 +203,7 @@ fn pending_reason<'a>(
         Some(PendingReason::Held)
     } else if blockers.suspend_reason.is_some() {
         Some(PendingReason::Suspended)
-    } else if blockers.unfinished_dependencies > 0 {
+    } else if blockers.unfinished_dependency_count > 0 {
         Some(PendingReason::Dependency)
     } else if blockers.earliest_start_at_ms > 0 {
         Some(PendingReason::NotBefore)

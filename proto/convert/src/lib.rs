@@ -52,11 +52,11 @@ pub use config::{
 pub use event::{event_message, event_to_proto};
 pub use file_server::file_server_from_proto;
 pub use job::{job_to_proto, mig_profile};
-pub use link_call::LinkCall;
+pub use link_call::GangLinkEnds;
 pub use machine::{machine_error_to_proto, machine_to_proto};
 pub use managed_pool::{managed_pool_to_proto, provisioning_from_proto};
 pub use names::{job_id, node_id, pool_id, queue_id, user_id, workspace_id};
-pub use node::{node_details_bytes, node_name, node_summary_to_proto, node_to_proto};
+pub use node::{node_details_encoded_len, node_name, node_summary_to_proto, node_to_proto};
 pub use page::page_info;
 pub use progress::{batch_status, search_status};
 pub use setup::{

@@ -10,20 +10,21 @@ const METADATA_KEYS: [&str; 4] = ["yard-allocation", "yard-group", "yard-node", 
 
 /// Identifies both ends of a gang link, in the call that opens it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LinkCall {
+pub struct GangLinkEnds {
     /// The assignment at the receiving end of the link.
-    pub assignment: AssignmentId,
+    pub target_assignment: AssignmentId,
     /// The node of that assignment.
-    pub node: NodeId,
+    pub target_node: NodeId,
     /// The position of the caller in the gang.
-    pub node_rank: u32,
+    pub caller_node_rank: u32,
 }
 
-impl LinkCall {
+impl GangLinkEnds {
     /// Writes the fields to the metadata of a call.
     pub fn write_metadata(&self, metadata: &mut MetadataMap) {
-        let AssignmentId { allocation, group } = self.assignment;
-        let values = [allocation.0, group.into(), self.node.0.into(), self.node_rank.into()];
+        let AssignmentId { allocation, group_index: group } = self.target_assignment;
+        let values =
+            [allocation.0, group.into(), self.target_node.0.into(), self.caller_node_rank.into()];
         for (key, value) in METADATA_KEYS.into_iter().zip(values) {
             metadata.insert(key, value.into());
         }
@@ -31,16 +32,16 @@ impl LinkCall {
 
     /// Reads the fields from the metadata of a call. Returns `None` if one is missing or invalid.
     #[must_use]
-    pub fn from_metadata(metadata: &MetadataMap) -> Option<LinkCall> {
+    pub fn from_metadata(metadata: &MetadataMap) -> Option<GangLinkEnds> {
         let parse_number =
             |key: &'static str| metadata.get(key)?.to_str().ok()?.parse::<u64>().ok();
         let [allocation, group, node, node_rank] = METADATA_KEYS.map(parse_number);
         let allocation = AllocationId(allocation?);
         let group = u8::try_from(group?).ok()?;
-        Some(LinkCall {
-            assignment: AssignmentId { allocation, group },
-            node: NodeId(u32::try_from(node?).ok()?),
-            node_rank: u32::try_from(node_rank?).ok()?,
+        Some(GangLinkEnds {
+            target_assignment: AssignmentId { allocation, group_index: group },
+            target_node: NodeId(u32::try_from(node?).ok()?),
+            caller_node_rank: u32::try_from(node_rank?).ok()?,
         })
     }
 }
@@ -51,12 +52,13 @@ mod tests {
 
     #[test]
     fn metadata_round_trips_and_an_out_of_range_group_is_rejected() {
-        let id = AssignmentId { allocation: AllocationId(u64::MAX), group: 3 };
-        let link_ends = LinkCall { assignment: id, node: NodeId(7), node_rank: 9_999 };
+        let id = AssignmentId { allocation: AllocationId(u64::MAX), group_index: 3 };
+        let link_ends =
+            GangLinkEnds { target_assignment: id, target_node: NodeId(7), caller_node_rank: 9_999 };
         let mut metadata = MetadataMap::new();
         link_ends.write_metadata(&mut metadata);
-        assert_eq!(LinkCall::from_metadata(&metadata), Some(link_ends));
+        assert_eq!(GangLinkEnds::from_metadata(&metadata), Some(link_ends));
         metadata.insert("yard-group", 256u64.into());
-        assert_eq!(LinkCall::from_metadata(&metadata), None);
+        assert_eq!(GangLinkEnds::from_metadata(&metadata), None);
     }
 }

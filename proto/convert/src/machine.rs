@@ -55,7 +55,7 @@ pub fn machine_to_proto(
         ordered_wall_ms: wall_ms(machine.ordered_at_ms, now),
         created_wall_ms: machine.created_at_ms.map(|cluster_ms| wall_ms(cluster_ms, now)),
         ready_wall_ms: machine.ready_at_ms.map(|cluster_ms| wall_ms(cluster_ms, now)),
-        deleted_wall_ms: (!machine.is_live()).then(|| wall_ms(machine.phase_since_ms, now)),
+        deleted_wall_ms: (!machine.may_exist()).then(|| wall_ms(machine.phase_since_ms, now)),
         ..Meter::default()
     });
     v1::Machine {
@@ -123,10 +123,12 @@ fn joined_machine_state(state: &State, node: &Node) -> MachineState {
         Some(report.id) == current_setup_id
             && matches!(report.stage, SetupStage::Failed | SetupStage::Refused)
     });
-    if node.state == NodeState::Lost || node.is_cordoned || (node.is_setup_due && has_failed_setup)
+    if node.state == NodeState::Lost
+        || node.is_cordoned
+        || (node.is_setup_incomplete && has_failed_setup)
     {
         MachineState::Unhealthy
-    } else if node.is_setup_due {
+    } else if node.is_setup_incomplete {
         MachineState::Setup
     } else if node.is_unhealthy {
         MachineState::Unhealthy

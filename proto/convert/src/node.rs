@@ -66,7 +66,7 @@ pub fn node_to_proto(
         .leftovers
         .iter()
         .map(|(assignment, leftover)| {
-            leftover_to_proto(node, assignment.allocation, assignment.group, leftover)
+            leftover_to_proto(node, assignment.allocation, assignment.group_index, leftover)
         })
         .collect();
     let capability_to_proto = |capability: &Capability| v1::NodeCapability {
@@ -108,7 +108,7 @@ pub fn node_summary_to_proto(
         name: node.name.to_string(),
         pool: state.pools.get(node.pool).map(|pool| pool.name.to_string()).unwrap_or_default(),
         amounts: Some((&inventory.amounts).into()),
-        used: Some((&node.used).into()),
+        used: Some((&node.used_amounts).into()),
         gpus: gpus_to_proto(node),
         gpus_free: to_u32(node.free_devices().positions().count()),
         gpus_bad: to_u32(inventory.devices.len() - node.grantable_devices().count()),
@@ -137,8 +137,8 @@ pub fn node_summary_to_proto(
         // The API calls drained GPUs "held back".
         held_back: node.drained_gpus.iter().map(drained_gpu_to_proto).collect(),
         // The sequence numbers of the last requested and the last completed health check.
-        check_asked: node.requested_health_check,
-        check_done: inventory.completed_health_check,
+        check_asked: node.requested_health_check_number,
+        check_done: inventory.completed_health_check_number,
         setup: crate::setup::node_setup_to_proto(state, node),
         ..v1::Node::default()
     };
@@ -208,7 +208,7 @@ fn missing_requirement_conditions(state: &State, id: NodeId, node: &Node) -> Vec
 
 /// The encoded size of a node's detailed hardware and software report, in bytes.
 #[must_use]
-pub fn node_details_bytes(details: &v1::NodeFacts) -> usize {
+pub fn node_details_encoded_len(details: &v1::NodeFacts) -> usize {
     prost::Message::encoded_len(details)
 }
 
@@ -232,7 +232,7 @@ fn scheduling_conditions(node: &Node, now_ms: u64) -> Vec<NodeCondition> {
     if node.notice.as_ref().is_some_and(|notice| notice.drain_at_ms.is_some()) {
         conditions.push(NodeCondition::Notice);
     }
-    if node.is_setup_due {
+    if node.is_setup_incomplete {
         conditions.push(NodeCondition::Setup);
     }
     if node.is_unhealthy {
@@ -324,7 +324,7 @@ fn leftover_to_proto(
         group: group_index.into(),
         amounts: Some((&leftover.amounts).into()),
         gpu_uuids: granted_gpu_uuids(node, &leftover.gpus),
-        in_doubt: leftover.is_in_doubt,
+        in_doubt: leftover.may_still_run,
     }
 }
 

@@ -1,6 +1,6 @@
 //! Converts the progress of hyperparameter searches and batch scoring jobs.
 
-use yard_core::search::{AbortReason, GPU_HOUR, TrialStatus};
+use yard_core::search::{AbortReason, GPU_TIME_PER_GPU_HOUR, TrialStatus};
 use yard_core::state::{Job, State};
 use yard_proto::v1;
 
@@ -39,7 +39,7 @@ pub fn search_status(state: &State, job: &Job, now_ms: u64) -> Option<v1::Search
         parameters: policy.parameter_names.iter().map(ToString::to_string).collect(),
         trials: trials.collect(),
         has_best: ranking.first().is_some_and(|(_, trial)| trial.has_result()),
-        gpu_hours: state.search_gpu_time(job, now_ms) as f64 / GPU_HOUR as f64,
+        gpu_hours: state.search_gpu_time(job, now_ms) as f64 / GPU_TIME_PER_GPU_HOUR as f64,
         over_budget: search.abort_reason == Some(AbortReason::GpuTimeExhausted),
     })
 }
@@ -54,8 +54,8 @@ pub fn batch_status(job: &Job, now_ms: u64) -> Option<v1::BatchStatus> {
     let (recent_item_count, elapsed_ms) = work_queue.recent_rate(rate_window_end_at_ms);
     Some(v1::BatchStatus {
         items: work_queue.item_count,
-        done: work_queue.finished_items,
-        failed: work_queue.failed_items,
+        done: work_queue.finished_item_count,
+        failed: work_queue.failed_item_count,
         items_per_second: f64::from(recent_item_count) * 1_000.0 / elapsed_ms.max(1) as f64,
         merged: work_queue.is_merged,
     })

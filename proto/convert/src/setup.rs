@@ -13,11 +13,11 @@ use yard_proto::{internal, v1};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SetupCounts {
     /// The number of nodes that have completed the setup.
-    pub done: u32,
+    pub done_count: u32,
     /// The number of nodes on which the setup failed or is not allowed.
-    pub failed: u32,
+    pub failed_count: u32,
     /// The number of nodes that have not started the setup, or are running it.
-    pub pending: u32,
+    pub pending_count: u32,
 }
 
 /// Counts the nodes by setup stage, for each pool that has a setup script.
@@ -35,9 +35,9 @@ pub fn setup_counts(state: &State) -> BTreeMap<PoolId, SetupCounts> {
         let stage =
             node.inventory.setup.filter(|report| report.id == setup_id).map(|report| report.stage);
         match stage {
-            Some(SetupStage::Done) => pool_counts.done += 1,
-            Some(SetupStage::Failed | SetupStage::Refused) => pool_counts.failed += 1,
-            Some(SetupStage::Running) | None => pool_counts.pending += 1,
+            Some(SetupStage::Done) => pool_counts.done_count += 1,
+            Some(SetupStage::Failed | SetupStage::Refused) => pool_counts.failed_count += 1,
+            Some(SetupStage::Running) | None => pool_counts.pending_count += 1,
         }
     }
     counts
@@ -55,9 +55,9 @@ pub fn pool_setup_to_proto(
     Some(v1::PoolSetup {
         revision: pool.setup_id.revision,
         setup: should_include_script.then(|| setup.to_proto()),
-        nodes_done: counts.done,
-        nodes_failed: counts.failed,
-        nodes_due: counts.pending,
+        nodes_done: counts.done_count,
+        nodes_failed: counts.failed_count,
+        nodes_due: counts.pending_count,
     })
 }
 
@@ -66,7 +66,7 @@ pub(super) fn node_setup_to_proto(state: &State, node: &Node) -> Option<v1::Node
     let pool = state.pools.get(node.pool).filter(|pool| pool.setup.is_some())?;
     let mut message = v1::NodeSetup {
         revision: pool.setup_id.revision,
-        due: node.is_setup_due,
+        due: node.is_setup_incomplete,
         ..v1::NodeSetup::default()
     };
     if let Some(report) = node.inventory.setup.filter(|report| report.id.has_setup()) {

@@ -114,18 +114,18 @@ pub fn cost_report(
     let costs = state.costs_at(now);
     // Old daily costs are merged into one sum, whose day is `UNDATED_DAY`.
     let mut undated_time = MachineTime::default();
-    let mut sums: BTreeMap<RowKey<'_>, Cost> = BTreeMap::new();
+    let mut sums: BTreeMap<CostRowKey<'_>, Cost> = BTreeMap::new();
     for (key, cost) in
         costs.rows_since(UNDATED_DAY).filter(|(key, _)| matches_request(key) && is_visible(key))
     {
         if key.day == UNDATED_DAY {
             undated_time = undated_time.plus(cost.time);
         } else if (first_day..=last_day).contains(&key.day) {
-            let sum = sums.entry(RowKey::new(key, request)).or_default();
+            let sum = sums.entry(CostRowKey::new(key, request)).or_default();
             *sum = sum.plus(*cost);
         }
     }
-    let to_row = |(key, cost): (RowKey<'_>, Cost)| v1::CostRow {
+    let to_row = |(key, cost): (CostRowKey<'_>, Cost)| v1::CostRow {
         period_wall_ms: key.first_day.map(|day| u64::from(day) * DAY_MS),
         pool: key.pool.into(),
         workspace: key.workspace.into(),
@@ -143,19 +143,19 @@ pub fn cost_report(
 
 /// The key by which a report groups costs. Fields that the request does not group by are empty.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct RowKey<'a> {
+struct CostRowKey<'a> {
     /// The day, or the first day of the month, in days since 1970.
     first_day: Option<u32>,
     pool: &'a str,
     workspace: &'a str,
 }
 
-impl<'a> RowKey<'a> {
-    fn new(key: &'a CostKey, request: &v1::GetCostsRequest) -> RowKey<'a> {
+impl<'a> CostRowKey<'a> {
+    fn new(key: &'a CostKey, request: &v1::GetCostsRequest) -> CostRowKey<'a> {
         let is_grouped_by = |group: v1::CostGroup| request.groups.contains(&group.into());
         let first_day_of_month =
             || is_grouped_by(v1::CostGroup::Month).then(|| BudgetPeriod::Month.days(key.day).start);
-        RowKey {
+        CostRowKey {
             first_day: is_grouped_by(v1::CostGroup::Day)
                 .then_some(key.day)
                 .or_else(first_day_of_month),

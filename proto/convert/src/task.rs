@@ -205,15 +205,17 @@ pub fn current_attempts(
     let job = state.jobs.get(allocation.job);
     let indices = job.map(|job| TaskIndices::for_job(&job.compiled)).unwrap_or_default();
     let task_shape =
-        state.request_shapes.try_get(allocation.request_shape).map(|task_shape| &**task_shape);
+        state.task_shapes.try_get(allocation.task_shape_id).map(|task_shape| &**task_shape);
     let rank_ranges = rank_ranges(task_shape, &allocation.assignments);
     let assignments: Vec<_> =
         rank_ranges.iter().map(|range| assignment_to_proto(state, task_shape, range)).collect();
     // The tasks of a chain run in turn. Those that wait for their turn are shown as preparing.
-    let started_tasks = allocation.chain.slice(allocation.ended_tasks, allocation.started_tasks);
-    let waiting_tasks = allocation
-        .chain
-        .slice(allocation.started_tasks.max(allocation.ended_tasks), allocation.chain_len);
+    let started_tasks =
+        allocation.chain.slice(allocation.ended_task_count, allocation.started_task_count);
+    let waiting_tasks = allocation.chain.slice(
+        allocation.started_task_count.max(allocation.ended_task_count),
+        allocation.chain_len,
+    );
     let waiting_state = match allocation.state {
         AttemptState::Preparing | AttemptState::Running => AttemptState::Preparing,
         AttemptState::Stopping | AttemptState::Ended => allocation.state,
@@ -258,8 +260,8 @@ pub fn current_attempts(
 /// An assignment, and the range of the attempt's ranks that it runs.
 pub(super) struct RankRange<'a> {
     pub(super) assignment: &'a Assignment,
-    pub(super) first: u32,
-    pub(super) count: u32,
+    pub(super) first_rank: u32,
+    pub(super) rank_count: u32,
 }
 
 /// Numbers the ranks of a gang consecutively, in the order of its assignments.
@@ -272,7 +274,7 @@ pub(super) fn rank_ranges<'a>(
         let group = task_shape
             .and_then(|task_shape| task_shape.groups.get(usize::from(assignment.group_index)));
         let count = group.map_or(0, |group| group.ranks_per_node);
-        let rank_range = RankRange { assignment, first: next_rank, count };
+        let rank_range = RankRange { assignment, first_rank: next_rank, rank_count: count };
         next_rank = next_rank.saturating_add(count);
         rank_range
     };
@@ -295,8 +297,8 @@ fn assignment_to_proto(
         gpu_uuids: crate::node::gpu_uuids(state, assignment.node, &assignment.gpus),
         gpu_parts_each: assignment.gpus.parts.into(),
         exit: assignment.exit_cause.map(Into::into),
-        ranks: rank_range.count,
-        first_rank: rank_range.first,
+        ranks: rank_range.rank_count,
+        first_rank: rank_range.first_rank,
         silent_cluster_ms: assignment.stalled_since_ms,
         ..v1::AttemptShare::default()
     };

@@ -2,7 +2,7 @@
 
 use crate::{FromProtoEnum, ToProto};
 use yard_common::id::PrincipalId;
-use yard_core::command::{Grant, QuotaScope, Role};
+use yard_core::command::{QuotaScope, Role, RoleGrant};
 use yard_core::portal::RoleSource;
 use yard_core::state::{Principal, QuotaKey, State};
 use yard_proto::convert::ConvertError;
@@ -15,7 +15,7 @@ pub fn user_to_proto(state: &State, id: PrincipalId, user: &Principal) -> v1::Us
         id: id.0,
         name: user.name.to_string(),
         unix_login: user.unix_login.as_deref().unwrap_or_default().to_string(),
-        grants: user.grants.iter().map(|grant| grant_to_proto(state, grant)).collect(),
+        grants: user.role_grants.iter().map(|grant| grant_to_proto(state, grant)).collect(),
         disabled: user.is_disabled,
         sso: match user.sso.as_ref().map(|sso| sso.role_source) {
             None => v1::Sso::Unspecified,
@@ -33,7 +33,7 @@ pub fn user_to_proto(state: &State, id: PrincipalId, user: &Principal) -> v1::Us
     }
 }
 
-fn grant_to_proto(state: &State, grant: &Grant) -> v1::Grant {
+fn grant_to_proto(state: &State, grant: &RoleGrant) -> v1::Grant {
     let workspace = grant.workspace.map(|id| match state.workspaces.get(id) {
         Some(workspace) => workspace.name.to_string(),
         // An empty name would mean all workspaces, so a removed workspace is shown as its id.
@@ -48,13 +48,16 @@ fn grant_to_proto(state: &State, grant: &Grant) -> v1::Grant {
 ///
 /// # Errors
 /// If a workspace does not exist, or a role is not known.
-pub fn grants_from_proto(state: &State, grants: &[v1::Grant]) -> Result<Vec<Grant>, ConvertError> {
+pub fn grants_from_proto(
+    state: &State,
+    grants: &[v1::Grant],
+) -> Result<Vec<RoleGrant>, ConvertError> {
     let grant_from_proto = |grant: &v1::Grant| {
         let workspace = match grant.workspace.as_str() {
             "" => None,
             name => Some(crate::names::workspace_id(state, name)?),
         };
-        Ok(Grant { workspace, role: Role::from_number("role", grant.role)? })
+        Ok(RoleGrant { workspace, role: Role::from_number("role", grant.role)? })
     };
     grants.iter().map(grant_from_proto).collect()
 }

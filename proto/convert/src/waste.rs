@@ -18,7 +18,7 @@ pub fn pool_waste_to_proto(pool: &ManagedPool, now_ms: u64) -> v1::PoolWaste {
         Some(WasteCause::NoJobs) => (BreakerCause::NoJobs, None),
         // Below feature level 18, no cause is recorded, so take the reason from the pool's last
         // error.
-        None if pool.is_failing() => {
+        None if pool.has_breaker_alarm() => {
             (BreakerCause::Failures, pool.errors.last().map(|error| &error.reason))
         }
         None => (BreakerCause::Unspecified, None),

@@ -6,7 +6,7 @@ use super::{AwsDriver, PostRequest};
 use crate::check::{CheckReport, Quota};
 use crate::cloud::JsonExt;
 use crate::driver::NewVm;
-use crate::error::invalid;
+use crate::error::invalid_error;
 use serde_json::{Value, json};
 use yard_core::provision::{Capacity, PoolCheck, ProviderError};
 
@@ -20,18 +20,18 @@ impl AwsDriver {
         let settings = self.settings.vm_settings.for_pool(&pool.name);
         self.settings.vm_settings.check_pool_names(&pool.provider_pools, report);
         settings.common.check_reservation(&vms[0], report);
-        let image = report.value_or_fail("image", self.fetch_image(&vms[0]).await);
-        image.iter().for_each(|image| report.pass("image", &image.name));
+        let image = report.value_or_add_failure("image", self.fetch_image(&vms[0]).await);
+        image.iter().for_each(|image| report.add_pass("image", &image.name));
         for vm in vms {
             let shape = &vm.offering.shape;
             let Some(instance_type) =
-                report.value_or_fail("shape", self.fetch_instance_type(shape).await)
+                report.value_or_add_failure("shape", self.fetch_instance_type(shape).await)
             else {
                 continue;
             };
             if instance_type.network_info.efa_info.maximum_efa_interfaces > 0 && !settings.uses_efa
             {
-                report.warn(
+                report.add_warning(
                     "placement",
                     format!("{shape} has EFA, which gangs use only with efa = true"),
                 );
@@ -39,8 +39,8 @@ impl AwsDriver {
             if settings.common.reservation(vm).is_none() {
                 match self.fetch_quota(vm).await {
                     Ok(quota) => {
-                        let name = quota["QuotaName"].text();
-                        let limit = quota["Value"].number();
+                        let name = quota["QuotaName"].str_or_empty();
+                        let limit = quota["Value"].number_or_zero();
                         let vcpus_per_vm = instance_type.v_cpu_info.default_v_cpus as f64;
                         report.check_quota(
                             pool,
@@ -48,17 +48,20 @@ impl AwsDriver {
                             Quota { name, limit, used: None, per_vm: vcpus_per_vm },
                         );
                     }
-                    Err(error) => report.warn("quota", format!("not checked: {}", error.message)),
+                    Err(error) => {
+                        report.add_warning("quota", format!("not checked: {}", error.message))
+                    }
                 }
             }
-            let Some(subnet) = report.value_or_fail("subnet", self.find_subnet(vm).await) else {
+            let Some(subnet) = report.value_or_add_failure("subnet", self.find_subnet(vm).await)
+            else {
                 continue;
             };
             self.check_subnet(pool, shape, &subnet, report).await;
             let Some(image) = &image else { continue };
             let form = request::run_instances_form(vm, settings, image, &subnet, &instance_type);
-            if let Some(form) = report.value_or_fail("settings", form) {
-                report.pass_or_fail("permissions", self.dry_run_launch(form).await);
+            if let Some(form) = report.value_or_add_failure("settings", form) {
+                report.add_result("permissions", self.dry_run_launch(form).await);
             }
         }
     }
@@ -94,12 +97,12 @@ impl AwsDriver {
         );
         if free_address_count.saturating_add(pool.joined_machine_count) < pool.settings.machines_max
         {
-            report.warn(
+            report.add_warning(
                 "subnet",
                 format!("{summary}; the pool's maximum is {}", pool.settings.machines_max),
             )
         } else {
-            report.pass("subnet", summary)
+            report.add_pass("subnet", summary)
         }
         let form = Form::from_pairs(&[
             ("LocationType", "availability-zone"),
@@ -107,10 +110,10 @@ impl AwsDriver {
             ("Filter.1.Value.1", shape),
         ]);
         let result = self.call("DescribeInstanceTypeOfferings", form).await;
-        let Some(offerings) = report.value_or_fail("shape", result) else { return };
+        let Some(offerings) = report.value_or_add_failure("shape", result) else { return };
         let offerings = &offerings.instance_type_offering_set.item;
         if offerings.iter().all(|offering| offering.location != *zone) {
-            report.fail("shape", format!("{shape} is not offered in {zone}"));
+            report.add_failure("shape", format!("{shape} is not offered in {zone}"));
         }
     }
 
@@ -120,7 +123,7 @@ impl AwsDriver {
             .settings
             .quotas_endpoint
             .as_ref()
-            .ok_or_else(|| invalid("set aws.quotas_endpoint"))?;
+            .ok_or_else(|| invalid_error("set aws.quotas_endpoint"))?;
         let shape = &vm.offering.shape;
         let family = shape.split(|c: char| !c.is_alphabetic()).next();
         let (on_demand_code, spot_code) = match family {
@@ -129,7 +132,9 @@ impl AwsDriver {
             Some("a" | "c" | "d" | "h" | "i" | "m" | "r" | "t" | "z") => {
                 ("L-1216C47A", "L-34B43A08")
             }
-            _ => return Err(invalid(format!("see Service Quotas for the family of {shape}"))),
+            _ => {
+                return Err(invalid_error(format!("see Service Quotas for the family of {shape}")));
+            }
         };
         let quota_code = if vm.capacity == Capacity::Spot { spot_code } else { on_demand_code };
         let request = PostRequest {
@@ -147,7 +152,7 @@ impl AwsDriver {
         match (body.get("Quota"), body["__type"].as_str()) {
             (Some(quota), _) => Ok(quota.clone()),
             (None, Some(error_code)) => {
-                Err(invalid(format!("{error_code}: {}", body["Message"].text())))
+                Err(invalid_error(format!("{error_code}: {}", body["Message"].str_or_empty())))
             }
             (None, None) => Err(response.unexpected_error("GetServiceQuota")),
         }

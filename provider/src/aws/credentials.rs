@@ -3,7 +3,7 @@
 use crate::cloud::http::HttpClient;
 use crate::cloud::settings::{self, MetadataEndpoint};
 use crate::cloud::{JsonExt, read_secret, sha256_hex};
-use crate::error::invalid;
+use crate::error::invalid_error;
 use reqsign_aws_v4::{Credential, RequestSigner};
 use reqsign_core::{Context, SignRequest};
 use reqwest::header::HeaderMap;
@@ -68,7 +68,7 @@ pub(super) fn read_key_file(file: &Path, profile: &str) -> Result<Credential, Pr
     let get_value = |key: &str| {
         let value = ini_file.get_from(Some(profile), key).map(String::from);
         value.ok_or_else(|| {
-            invalid(format!("{} has no line `{key} = ...` below [{profile}]", file.display()))
+            invalid_error(format!("{} has no line `{key} = ...` below [{profile}]", file.display()))
         })
     };
     Ok(Credential {
@@ -105,16 +105,16 @@ async fn fetch_role_credential(
     let role = send(role_credentials_request("")).await?.body;
     let body = send(role_credentials_request(role.trim())).await?.json();
     if body["Code"] != "Success" {
-        return Err(invalid(format!(
+        return Err(invalid_error(format!(
             "{OPERATION}: {}: {}",
-            body["Code"].text(),
-            body["Message"].text()
+            body["Code"].str_or_empty(),
+            body["Message"].str_or_empty()
         )));
     }
     Ok(Credential {
-        access_key_id: body["AccessKeyId"].text().into(),
-        secret_access_key: body["SecretAccessKey"].text().into(),
-        session_token: Some(body["Token"].text().into()),
+        access_key_id: body["AccessKeyId"].str_or_empty().into(),
+        secret_access_key: body["SecretAccessKey"].str_or_empty().into(),
+        session_token: Some(body["Token"].str_or_empty().into()),
         expires_in: None,
     })
 }
@@ -128,7 +128,7 @@ pub(super) async fn signed_headers(
     body: &str,
 ) -> Result<HeaderMap, ProviderError> {
     let signing_error =
-        |error: &dyn std::error::Error| invalid(format!("cannot sign a request: {error}"));
+        |error: &dyn std::error::Error| invalid_error(format!("cannot sign a request: {error}"));
     // Without this header, the signer leaves the body unsigned, which only S3 accepts.
     let request =
         http::Request::post(url.as_str()).header("x-amz-content-sha256", sha256_hex(body));

@@ -21,7 +21,7 @@ use crate::cloud::http::{HttpClient, Response};
 use crate::cloud::settings::{Endpoint, missing_setting};
 use crate::cloud::{self, CLUSTER_TAG, MACHINE_TAG, PAGES_MAX};
 use crate::driver::{Driver, DriverContext, DriverSettings, ListedVm, NewVm, VmKey, VmState};
-use crate::error::{invalid, transient};
+use crate::error::{invalid_error, transient_error};
 use credentials::CredentialSource;
 use reqsign_aws_v4::{Credential, RequestSigner};
 use request::Form;
@@ -108,7 +108,7 @@ impl AwsDriver {
             if groups.iter().any(|group| group.owner_id == self.settings.account) {
                 Ok((credential, lifetime))
             } else {
-                Err(invalid(format!(
+                Err(invalid_error(format!(
                     "the credentials do not belong to account {}, or it has no VPC in {}",
                     self.settings.account, self.settings.region
                 )))
@@ -191,7 +191,7 @@ impl AwsDriver {
             }
             form.set("NextToken", page.next_token);
         }
-        Err(transient(format!("DescribeInstances: more than {PAGES_MAX} pages")))
+        Err(transient_error(format!("DescribeInstances: more than {PAGES_MAX} pages")))
     }
 
     /// The instances of a machine, terminated ones last. EC2 deduplicates create calls only within
@@ -221,7 +221,7 @@ impl AwsDriver {
             .instance_type_set
             .item
             .pop()
-            .ok_or_else(|| invalid(format!("no instance type {name}")))
+            .ok_or_else(|| invalid_error(format!("no instance type {name}")))
     }
 
     async fn fetch_image(&self, vm: &NewVm) -> Result<Image, ProviderError> {
@@ -232,7 +232,7 @@ impl AwsDriver {
             .images_set
             .item
             .pop()
-            .ok_or_else(|| invalid(format!("{} has no image {id}", self.settings.region)))
+            .ok_or_else(|| invalid_error(format!("{} has no image {id}", self.settings.region)))
     }
 
     /// The first of the pool's subnets in the VM's zone.
@@ -253,7 +253,9 @@ impl AwsDriver {
             ["", &subnet.availability_zone, &subnet.availability_zone_id].contains(&zone)
         };
         let subnet = subnets.into_iter().find(is_in_zone);
-        subnet.ok_or_else(|| invalid(format!("`subnets` has none in zone {zone}, only in {zones}")))
+        subnet.ok_or_else(|| {
+            invalid_error(format!("`subnets` has none in zone {zone}, only in {zones}"))
+        })
     }
 }
 
@@ -346,8 +348,8 @@ impl Driver for AwsDriver {
         };
         base64_output.retain(|c| !c.is_whitespace());
         let bytes = data_encoding::BASE64.decode(base64_output.as_bytes());
-        let bytes =
-            bytes.map_err(|error| invalid(format!("the console output is not base64: {error}")))?;
+        let bytes = bytes
+            .map_err(|error| invalid_error(format!("the console output is not base64: {error}")))?;
         Ok(String::from_utf8_lossy(&bytes).into())
     }
 

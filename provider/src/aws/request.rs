@@ -5,7 +5,7 @@ use super::settings::VmSettings;
 use crate::cloud;
 use crate::cloud::settings::KeyValue;
 use crate::driver::NewVm;
-use crate::error::invalid;
+use crate::error::invalid_error;
 use std::collections::BTreeMap;
 use yard_core::provision::{Capacity, ProviderError};
 
@@ -88,7 +88,7 @@ pub(super) fn run_instances_form(
         form.set(format!("LaunchTemplate.LaunchTemplate{key_suffix}"), name);
         form.set("LaunchTemplate.Version", version);
     }
-    for KeyValue(key, value) in &settings.parameters {
+    for KeyValue(key, value) in &settings.extra_parameters {
         form.set(key, value);
         // A volume that the operator adds is deleted with the VM by default.
         if let Some((device, _)) = key.split_once(".Ebs.") {
@@ -112,7 +112,7 @@ fn check_image(
     }
     let shape = &vm.offering.shape;
     let architectures = supported_architectures.join(" or ");
-    Err(invalid(format!(
+    Err(invalid_error(format!(
         "{shape} needs a Linux image for {architectures}, which {} is not",
         image.name
     )))
@@ -131,7 +131,7 @@ fn add_volumes(form: &mut Form, settings: &VmSettings, image: &Image) -> Result<
         form.set(key("Ebs.DeleteOnTermination"), true);
         if *device_name == image.root_device_name {
             if image_volume_gib > common.disk_gib() {
-                return Err(invalid(format!(
+                return Err(invalid_error(format!(
                     "{} needs a `disk` of at least {image_volume_gib}GiB",
                     image.name
                 )));
@@ -155,8 +155,10 @@ fn interface_types(
     let efa_count = usize::from(network.efa_info.maximum_efa_interfaces);
     match efa_count {
         _ if !settings.uses_efa => Ok(vec!["interface"]),
-        0 => Err(invalid(format!("{shape} has no EFA; set efa = false for pool {}", vm.pool))),
-        2.. if settings.common.has_public_address => Err(invalid(format!(
+        0 => {
+            Err(invalid_error(format!("{shape} has no EFA; set efa = false for pool {}", vm.pool)))
+        }
+        2.. if settings.common.has_public_address => Err(invalid_error(format!(
             "EC2 gives no public address to {shape} with {efa_count} EFAs; use a NAT gateway"
         ))),
         // If an instance type has more cards than EFAs, its first card does not support EFA.

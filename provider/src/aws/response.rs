@@ -176,7 +176,7 @@ impl InstanceType {
         let gpu = self.gpu_info.gpus.item.first().unwrap_or(&no_gpu);
         MachineResources {
             gpu_memory: Bytes(gpu.memory_info.size_in_mi_b << 20),
-            ..cloud::resources(
+            ..cloud::machine_resources(
                 self.v_cpu_info.default_v_cpus,
                 self.memory_info.size_in_mi_b,
                 gpu.count,
@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn terminated_instance_reports_reclaim_or_launch_error() {
+    fn terminated_instance_reports_spot_eviction_or_launch_error() {
         for (code, expected) in [
             ("Server.SpotInstanceTermination", (true, None)),
             ("Client.InstanceInitiatedShutdown", (false, None)),

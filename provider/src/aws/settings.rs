@@ -25,7 +25,7 @@ const PROTECTED_PARAMETERS: &[&str] = &[
 ];
 /// How long a new instance may take to appear in EC2's lists, unless the configuration sets another
 /// time.
-const DEFAULT_VISIBILITY_MS: u64 = 120_000;
+const DEFAULT_VISIBILITY_DELAY_MS: u64 = 120_000;
 
 /// The settings of the `aws` driver.
 #[derive(Clone, Debug)]
@@ -52,7 +52,7 @@ pub(super) struct VmSettings {
     pub(super) is_capacity_block: bool,
     pub(super) launch_template: Option<String>,
     /// The operator's additional parameters for `RunInstances`.
-    pub(super) parameters: Vec<KeyValue>,
+    pub(super) extra_parameters: Vec<KeyValue>,
 }
 
 impl Settings {
@@ -65,7 +65,7 @@ impl Settings {
         let region =
             section.describe("Region of the VMs").required::<String>("region", "\"us-east-1\"");
         if let Some(name) = region.as_ref().filter(|name| !name.ends_with(char::is_numeric)) {
-            section.report_conflict(
+            section.report_invalid(
                 "region",
                 name,
                 "this is not a region",
@@ -77,7 +77,7 @@ impl Settings {
             .required::<String>("account", "\"123456789012\"");
         let credentials = CredentialSource::read(section);
         Some(Settings {
-            polling: settings::read_polling(section, DEFAULT_VISIBILITY_MS),
+            polling: settings::read_polling(section, DEFAULT_VISIBILITY_DELAY_MS),
             vm_settings: PerPool::read(section, VmSettings::override_from),
             endpoint: endpoint?,
             quotas_endpoint,
@@ -99,7 +99,7 @@ impl VmSettings {
         self.security_groups =
             section.list_or("security_groups", self.security_groups.clone(), 16, "\"sg-...\"");
         for group in self.security_groups.extract_if(.., |group| !group.starts_with("sg-")) {
-            section.report_conflict("security_groups", &group, "this is not an ID", "write sg-...");
+            section.report_invalid("security_groups", &group, "this is not an ID", "write sg-...");
         }
         override_optional(
             section.describe("Cluster placement group"),
@@ -123,14 +123,14 @@ impl VmSettings {
         for parameter in section.list::<KeyValue>("parameters", 256, "\"KeyName=mine\"") {
             let KeyValue(key, _) = &parameter;
             if PROTECTED_PARAMETERS.iter().any(|prefix| key.starts_with(prefix)) {
-                section.report_conflict(
+                section.report_invalid(
                     "parameters",
                     key,
                     "the provider sets this parameter",
                     "remove it",
                 );
             }
-            self.parameters.push(parameter);
+            self.extra_parameters.push(parameter);
         }
     }
 }

@@ -6,7 +6,7 @@ use super::{AzureDriver, COMPUTE_API_VERSION, NETWORK_API_VERSION, request};
 use crate::check::{CheckReport, Quota};
 use crate::cloud::{JsonExt, base_name};
 use crate::driver::NewVm;
-use crate::error::invalid;
+use crate::error::invalid_error;
 use serde_json::Value;
 use yard_core::provision::{Capacity, PoolCheck, ProviderError};
 
@@ -46,16 +46,16 @@ impl AzureDriver {
         settings.common.check_reservation(&vms[0], report);
         self.check_permissions(settings, &vms[0], report).await;
         let image_result = self.check_image(settings, &vms[0], report).await;
-        report.value_or_fail("image", image_result);
+        report.value_or_add_failure("image", image_result);
         if let Some(subnet) = &settings.subnet {
-            report.pass_or_fail("subnet", self.check_subnet(&subnet.id).await);
+            report.add_result("subnet", self.check_subnet(&subnet.id).await);
         }
         let placement_groups =
             [&settings.availability_set, &settings.scale_set, &settings.proximity_placement_group];
         let placement_groups = placement_groups.into_iter().flatten().map(|group| &*group.id);
         for id in placement_groups.chain(settings.common.reservation(&vms[0])) {
             let result = self.get_in_region(id, COMPUTE_API_VERSION).await;
-            report.pass_or_fail("placement", result.map(|_| base_name(id).into()));
+            report.add_result("placement", result.map(|_| base_name(id).into()));
         }
         let url = self.url(
             &format!("{}/locations/{location}/usages", self.compute_path),
@@ -63,28 +63,33 @@ impl AzureDriver {
             &[],
         );
         let usages = report
-            .value_or_fail("quota", self.list_all_pages("listing quotas", url).await)
+            .value_or_add_failure("quota", self.list_all_pages("listing quotas", url).await)
             .unwrap_or_default();
         for vm in vms {
-            let Some(size) = report.value_or_fail("shape", self.vm_size(&vm.offering.shape).await)
+            let Some(size) =
+                report.value_or_add_failure("shape", self.fetch_vm_size(&vm.offering.shape).await)
             else {
                 continue;
             };
-            report
-                .value_or_fail("settings", request::create_vm_body(vm, settings, location, &size));
+            report.value_or_add_failure(
+                "settings",
+                request::create_vm_body(vm, settings, location, &size),
+            );
             check_size(vm, &size, settings, report);
             let quota_names: &[&str] = match vm.capacity {
                 Capacity::Spot => &["lowPriorityCores"],
                 // A reservation already counts against the quota, so its VMs need no more.
                 Capacity::Reserved if settings.common.reservation(vm).is_some() => &[],
-                Capacity::Reserved | Capacity::Dedicated => &["cores", size["family"].text()],
+                Capacity::Reserved | Capacity::Dedicated => {
+                    &["cores", size["family"].str_or_empty()]
+                }
             };
             for usage in &usages {
-                let name = usage["name"]["value"].text();
+                let name = usage["name"]["value"].str_or_empty();
                 if quota_names.iter().any(|quota_name| quota_name.eq_ignore_ascii_case(name)) {
-                    let limit = usage["limit"].number();
-                    let used = Some(usage["currentValue"].number());
-                    let vcpus_per_vm = size_capability(&size, "vCPUs").number();
+                    let limit = usage["limit"].number_or_zero();
+                    let used = Some(usage["currentValue"].number_or_zero());
+                    let vcpus_per_vm = size_capability(&size, "vCPUs").number_or_zero();
                     report.check_quota(pool, vm, Quota { name, limit, used, per_vm: vcpus_per_vm });
                 }
             }
@@ -120,9 +125,10 @@ impl AzureDriver {
                 "2022-04-01",
                 &[],
             );
-            if let Some(roles) = report
-                .value_or_fail("permissions", self.list_all_pages("listing permissions", url).await)
-            {
+            if let Some(roles) = report.value_or_add_failure(
+                "permissions",
+                self.list_all_pages("listing permissions", url).await,
+            ) {
                 report.check_permissions(base_name(scope), required_actions, |action| {
                     roles.iter().any(|role| role_allows(role, action))
                 });
@@ -140,7 +146,7 @@ impl AzureDriver {
         let image = request::image_reference(image_name)?;
         let region_path = format!("{}/locations/{}", self.compute_path, self.settings.location);
         let [publisher, offer, sku, version] =
-            ["publisher", "offer", "sku", "version"].map(|key| image[key].text());
+            ["publisher", "offer", "sku", "version"].map(|key| image[key].str_or_empty());
         // An image without a publisher was given as a resource ID or a gallery image ID.
         if publisher.is_empty() {
             let path = if image["id"].is_string() {
@@ -163,28 +169,29 @@ impl AzureDriver {
             let versions =
                 self.api.get("listing images", self.url(&path, COMPUTE_API_VERSION, &[])).await?;
             if !versions
-                .items()
+                .array_items()
                 .any(|listed_version| version == "latest" || listed_version["name"] == version)
             {
-                return Err(invalid(format!(
+                return Err(invalid_error(format!(
                     "no image {image_name}; list them with: az vm image list --all -p {publisher}"
                 )));
             }
         }
-        report.pass("image", image_name);
+        report.add_pass("image", image_name);
         Ok(())
     }
 
     /// Checks that the subnet exists in the configured region, and returns its description.
     async fn check_subnet(&self, id: &str) -> Result<String, ProviderError> {
-        let no_such_subnet = || invalid(format!("there is no subnet {id}"));
+        let no_such_subnet = || invalid_error(format!("there is no subnet {id}"));
         let (network_id, name) = id.rsplit_once("/subnets/").ok_or_else(no_such_subnet)?;
         let network = self.get_in_region(network_id, NETWORK_API_VERSION).await?;
-        let mut subnets = network["properties"]["subnets"].items();
-        let subnet = subnets.find(|subnet| subnet["name"].text().eq_ignore_ascii_case(name));
+        let mut subnets = network["properties"]["subnets"].array_items();
+        let subnet =
+            subnets.find(|subnet| subnet["name"].str_or_empty().eq_ignore_ascii_case(name));
         let subnet = &subnet.ok_or_else(no_such_subnet)?["properties"];
         let address_range =
-            subnet["addressPrefix"].as_str().unwrap_or(subnet["addressPrefixes"][0].text());
+            subnet["addressPrefix"].as_str().unwrap_or(subnet["addressPrefixes"][0].str_or_empty());
         let with_or_without = if subnet["natGateway"].is_object() { "with" } else { "without" };
         Ok(format!("{name}: {address_range}, {with_or_without} a NAT gateway"))
     }
@@ -192,12 +199,12 @@ impl AzureDriver {
     /// Gets a resource, and fails unless it is in the configured region.
     async fn get_in_region(&self, id: &str, api_version: &str) -> Result<Value, ProviderError> {
         let resource = self.api.get("getting a resource", self.url(id, api_version, &[])).await?;
-        let resource_region = resource["location"].text();
+        let resource_region = resource["location"].str_or_empty();
         let configured_region = &self.settings.location;
         if resource_region.eq_ignore_ascii_case(configured_region) {
             Ok(resource)
         } else {
-            Err(invalid(format!(
+            Err(invalid_error(format!(
                 "{} is in {resource_region}, but `location` is {configured_region}",
                 base_name(id)
             )))
@@ -211,49 +218,56 @@ fn check_size(vm: &NewVm, size: &Value, settings: &VmSettings, report: &mut Chec
     let shape = &vm.offering.shape;
     let zone = vm.key.zone.as_deref();
     let has_zone =
-        |info: &Value| info["zones"].items().any(|listed_zone| listed_zone.as_str() == zone);
+        |info: &Value| info["zones"].array_items().any(|listed_zone| listed_zone.as_str() == zone);
     let location = zone.map_or("this region".into(), |zone| format!("zone {zone}"));
     let applies_to_vm = |restriction: &&Value| {
         restriction["type"] == "Location" || has_zone(&restriction["restrictionInfo"])
     };
-    if let Some(restriction) = size["restrictions"].items().find(applies_to_vm) {
-        report.fail(
+    if let Some(restriction) = size["restrictions"].array_items().find(applies_to_vm) {
+        report.add_failure(
             "shape",
-            format!("{shape} is restricted in {location}: {}", restriction["reasonCode"].text()),
+            format!(
+                "{shape} is restricted in {location}: {}",
+                restriction["reasonCode"].str_or_empty()
+            ),
         );
-    } else if zone.is_some() && !size["locationInfo"].items().any(has_zone) {
+    } else if zone.is_some() && !size["locationInfo"].array_items().any(has_zone) {
         let zones = &size["locationInfo"][0]["zones"];
-        report
-            .fail("shape", format!("{shape} is not offered in {location}; its zones are {zones}"));
+        report.add_failure(
+            "shape",
+            format!("{shape} is not offered in {location}; its zones are {zones}"),
+        );
     }
     if vm.capacity == Capacity::Spot && size_capability(size, "LowPriorityCapable") == "False" {
-        report.fail("shape", format!("{shape} is not available as a spot VM"));
+        report.add_failure("shape", format!("{shape} is not available as a spot VM"));
     }
     if size_capability(size, "RdmaEnabled") == "True"
         && settings.availability_set.is_none()
         && settings.scale_set.is_none()
     {
         let problem = "InfiniBand connects only the VMs of one `availability_set` or `scale_set`";
-        report.warn("placement", format!("{shape}: {problem}; set one"));
+        report.add_warning("placement", format!("{shape}: {problem}; set one"));
     }
 }
 
 fn role_allows(role: &Value, action: &str) -> bool {
     let action = action.to_lowercase();
     // A pattern has at most one wildcard.
-    let matches_action = |pattern: &Value| match pattern.text().to_lowercase().split_once('*') {
-        Some((prefix, suffix)) => {
-            action.strip_prefix(prefix).is_some_and(|rest| rest.ends_with(suffix))
-        }
-        None => pattern.text().eq_ignore_ascii_case(&action),
-    };
-    role["actions"].items().any(matches_action) && !role["notActions"].items().any(matches_action)
+    let matches_action =
+        |pattern: &Value| match pattern.str_or_empty().to_lowercase().split_once('*') {
+            Some((prefix, suffix)) => {
+                action.strip_prefix(prefix).is_some_and(|rest| rest.ends_with(suffix))
+            }
+            None => pattern.str_or_empty().eq_ignore_ascii_case(&action),
+        };
+    role["actions"].array_items().any(matches_action)
+        && !role["notActions"].array_items().any(matches_action)
 }
 
 #[cfg(test)]
 mod tests {
     #[test]
-    fn roles_have_wildcards_and_exceptions() {
+    fn role_matching_honors_wildcards_and_not_actions() {
         let role = serde_json::json!({"actions": ["*/read", "A/*"], "notActions": ["a/*/delete"]});
         let is_allowed_by_action = ["b/x/read", "a/x/write", "a/x/Delete", "b/x/write"]
             .map(|action| super::role_allows(&role, action));

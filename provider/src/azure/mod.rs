@@ -17,7 +17,7 @@ use crate::cloud::cache::Cache;
 use crate::cloud::rest::RestClient;
 use crate::cloud::{self, CLUSTER_TAG, JsonExt, PAGES_MAX};
 use crate::driver::{Driver, DriverContext, DriverSettings, ListedVm, NewVm, VmKey, VmState};
-use crate::error::{invalid, transient};
+use crate::error::{invalid_error, transient_error};
 use reqwest::{Method, Url};
 use serde_json::Value;
 use settings::Settings;
@@ -125,20 +125,24 @@ impl AzureDriver {
         let mut entries = Vec::new();
         for _ in 0..PAGES_MAX {
             let page = self.api.get(operation, url).await?;
-            entries.extend(page["value"].items().cloned());
-            if page["nextLink"].text().is_empty() {
+            entries.extend(page["value"].array_items().cloned());
+            if page["nextLink"].str_or_empty().is_empty() {
                 return Ok(entries);
             }
-            let next_url = Url::parse(page["nextLink"].text()).ok();
+            let next_url = Url::parse(page["nextLink"].str_or_empty()).ok();
             url = next_url.filter(|url| self.settings.endpoint.has_same_origin(url)).ok_or_else(
-                || invalid(format!("{operation}: the next page is not at the configured endpoint")),
+                || {
+                    invalid_error(format!(
+                        "{operation}: the next page is not at the configured endpoint"
+                    ))
+                },
             )?;
         }
-        Err(transient(format!("{operation}: more than {PAGES_MAX} pages")))
+        Err(transient_error(format!("{operation}: more than {PAGES_MAX} pages")))
     }
 
     /// The catalog entry of a VM size, which is Azure's word for a shape.
-    async fn vm_size(&self, name: &str) -> Result<Value, ProviderError> {
+    async fn fetch_vm_size(&self, name: &str) -> Result<Value, ProviderError> {
         let location = &self.settings.location;
         let fetch = async {
             let filter = format!("location eq '{location}'");
@@ -152,9 +156,9 @@ impl AzureDriver {
             Ok((Arc::new(sizes), SIZE_CACHE_LIFETIME))
         };
         let sizes = self.size_cache.get_or_fetch(fetch).await?;
-        let size = sizes.iter().find(|size| size["name"].text().eq_ignore_ascii_case(name));
+        let size = sizes.iter().find(|size| size["name"].str_or_empty().eq_ignore_ascii_case(name));
         size.cloned().ok_or_else(|| {
-            invalid(format!("{location} has no VM size {name}; see `az vm list-skus`"))
+            invalid_error(format!("{location} has no VM size {name}; see `az vm list-skus`"))
         })
     }
 
@@ -178,7 +182,7 @@ impl AzureDriver {
     ) -> Result<Value, ProviderError> {
         let vm = self.find_cluster_vm(key).await?.ok_or_else(|| cloud::no_such_vm(key))?;
         if action == "restart" && vm["properties"]["provisioningState"] == "Creating" {
-            return Err(transient("the VM is still being created"));
+            return Err(transient_error("the VM is still being created"));
         }
         self.api
             .call(action, Method::POST, self.vm_url(&format!("{}/{action}", key.name), &[]), None)
@@ -196,14 +200,18 @@ impl AzureDriver {
         );
         let resources = self.list_all_pages("listing the parts of a VM", url).await?;
         for (part_type, api_version) in VM_PART_TYPES {
-            for part in
-                resources.iter().filter(|part| part["type"].text().eq_ignore_ascii_case(part_type))
+            for part in resources
+                .iter()
+                .filter(|part| part["type"].str_or_empty().eq_ignore_ascii_case(part_type))
             {
-                let url = self.url(part["id"].text(), api_version, &[]);
-                if part["name"].text().starts_with(prefix)
+                let url = self.url(part["id"].str_or_empty(), api_version, &[]);
+                if part["name"].str_or_empty().starts_with(prefix)
                     && self.api.delete(part_type, url).await?
                 {
-                    tracing::info!(id = part["id"].text(), "deleting a part of a deleted VM");
+                    tracing::info!(
+                        id = part["id"].str_or_empty(),
+                        "deleting a part of a deleted VM"
+                    );
                     return Ok(true);
                 }
             }
@@ -213,7 +221,7 @@ impl AzureDriver {
 }
 
 fn belongs_to_cluster(vm: &Value, cluster: ClusterId) -> bool {
-    vm["tags"][CLUSTER_TAG].text() == cluster.to_string()
+    vm["tags"][CLUSTER_TAG].str_or_empty() == cluster.to_string()
 }
 
 #[tonic::async_trait]
@@ -224,7 +232,7 @@ impl Driver for AzureDriver {
     }
 
     async fn describe(&self, shape: &str) -> Result<MachineResources, ProviderError> {
-        Ok(response::resources(&self.vm_size(shape).await?))
+        Ok(response::resources(&self.fetch_vm_size(shape).await?))
     }
 
     async fn create(&self, vm: &NewVm) -> Result<(), ProviderError> {
@@ -233,7 +241,7 @@ impl Driver for AzureDriver {
                 .then_some(())
                 .ok_or_else(|| cloud::name_in_use(&vm.key));
         }
-        let size = self.vm_size(&vm.offering.shape).await?;
+        let size = self.fetch_vm_size(&vm.offering.shape).await?;
         let body = request::create_vm_body(
             vm,
             self.settings.vm_settings.for_pool(&vm.pool),
@@ -265,7 +273,7 @@ impl Driver for AzureDriver {
         let all_vms = self.list_all_pages("listing VMs", self.vm_url("", &[])).await?;
         let listed_vms =
             all_vms.iter().filter(|vm| belongs_to_cluster(vm, cluster)).map(|vm| ListedVm {
-                name: vm["name"].text().into(),
+                name: vm["name"].str_or_empty().into(),
                 zone: vm["zones"][0].as_str().map(Into::into),
                 state: response::vm_state(vm),
             });
@@ -289,7 +297,7 @@ impl Driver for AzureDriver {
     async fn boot_log(&self, key: &VmKey) -> Result<String, ProviderError> {
         const OPERATION: &str = "downloading a boot log";
         let links = self.post_vm_action(key, "retrieveBootDiagnosticsData").await?;
-        let Ok(url) = Url::parse(links["serialConsoleLogBlobUri"].text()) else {
+        let Ok(url) = Url::parse(links["serialConsoleLogBlobUri"].str_or_empty()) else {
             return Ok(String::new());
         };
         let host = url.host_str().unwrap_or_default();
@@ -305,7 +313,7 @@ impl Driver for AzureDriver {
             // The log is a page blob, which is padded with zeros.
             Ok(response.body.replace('\0', ""))
         } else {
-            Err(transient(response.unexpected_error(OPERATION).message))
+            Err(transient_error(response.unexpected_error(OPERATION).message))
         }
     }
 

@@ -5,7 +5,7 @@ use super::settings::VmSettings;
 use crate::cloud::patch::{objects_at, remove_nulls, set_default};
 use crate::cloud::settings::missing_setting;
 use crate::driver::{NewVm, VmKey};
-use crate::error::invalid;
+use crate::error::invalid_error;
 use crate::{cloud, text};
 use serde_json::{Value, json};
 use yard_core::provision::{Capacity, ProviderError};
@@ -44,7 +44,7 @@ pub(super) fn image_reference(name: &str) -> Result<Value, ProviderError> {
             json!({"publisher": publisher, "offer": offer, "sku": sku, "version": version})
         }
         _ => {
-            return Err(invalid(format!(
+            return Err(invalid_error(format!(
                 "the image {name:?} is neither PUBLISHER:OFFER:SKU:VERSION nor a resource ID"
             )));
         }
@@ -63,7 +63,7 @@ pub(super) fn create_vm_body(
     if settings.availability_set.is_some()
         && (is_spot || vm.key.zone.is_some() || settings.scale_set.is_some())
     {
-        return Err(invalid(
+        return Err(invalid_error(
             "`availability_set` cannot be combined with --spot, --zone or `scale_set`; set only \
              `scale_set` for this pool",
         ));

@@ -9,8 +9,8 @@ use yard_core::provision::{MachineResources, ProviderError, ProviderFailureKind}
 pub(super) fn classify_error(error: &Value, default_kind: ProviderFailureKind) -> ProviderError {
     // In a VM's `instanceView`, the code is `ProvisioningState/failed/CODE`, so take the last
     // segment.
-    let code = cloud::base_name(error["code"].text());
-    let message = error["message"].text();
+    let code = cloud::base_name(error["code"].str_or_empty());
+    let message = error["message"].str_or_empty();
     let kind = match code {
         _ if default_kind == ProviderFailureKind::Throttled => default_kind,
         "AllocationFailed"
@@ -44,12 +44,12 @@ pub(super) fn classify_error(error: &Value, default_kind: ProviderFailureKind) -
 pub(super) fn vm_state(vm: &Value) -> VmState {
     let properties = &vm["properties"];
     let find_status = |code_prefix| {
-        let mut statuses = properties["instanceView"]["statuses"].items();
-        statuses.find(|status| status["code"].text().starts_with(code_prefix))
+        let mut statuses = properties["instanceView"]["statuses"].array_items();
+        statuses.find(|status| status["code"].str_or_empty().starts_with(code_prefix))
     };
-    let power_state =
-        find_status("PowerState/").map_or("", |status| cloud::base_name(status["code"].text()));
-    match (properties["provisioningState"].text(), power_state) {
+    let power_state = find_status("PowerState/")
+        .map_or("", |status| cloud::base_name(status["code"].str_or_empty()));
+    match (properties["provisioningState"].str_or_empty(), power_state) {
         ("Deleting", _) => VmState::Deleting,
         // Both count as running: Azure briefly shows a new VM as stopped, and a VM keeps running
         // after a failed update.
@@ -67,21 +67,26 @@ pub(super) fn vm_state(vm: &Value) -> VmState {
 /// The value of a capability in a VM size's catalog entry; null if it is absent.
 pub(super) fn size_capability<'a>(size: &'a Value, name: &str) -> &'a Value {
     size["capabilities"]
-        .items()
+        .array_items()
         .find(|entry| entry["name"] == name)
         .map_or(&Value::Null, |entry| &entry["value"])
 }
 
 /// The resources of a VM size (Azure's word for a shape), from its catalog entry.
 pub(super) fn resources(size: &Value) -> MachineResources {
-    let capability_number = |name| size_capability(size, name).number();
+    let capability_number = |name| size_capability(size, name).number_or_zero();
     // In a constrained-vCPU size, only `vCPUsAvailable` of the `vCPUs` are usable.
     let available_cpu_count = capability_number("vCPUsAvailable");
     let cpu_count =
         if available_cpu_count > 0.0 { available_cpu_count } else { capability_number("vCPUs") };
     let memory_mib = (capability_number("MemoryGB") * 1024.0) as u64;
     let gpu_count = capability_number("GPUs") as u64;
-    cloud::resources(cpu_count as u64, memory_mib, gpu_count, gpu_model(size["name"].text()))
+    cloud::machine_resources(
+        cpu_count as u64,
+        memory_mib,
+        gpu_count,
+        gpu_model(size["name"].str_or_empty()),
+    )
 }
 
 /// The GPU model of a VM size. Azure's catalog has no GPU models, but the names of all recent sizes
@@ -102,7 +107,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn only_a_vm_without_power_is_stopped() {
+    fn only_a_provisioned_vm_that_is_powered_off_counts_as_stopped() {
         for (provisioning_state, power_state, expected) in [
             ("Creating", "stopped", VmState::Running),
             ("Failed", "running", VmState::Running),

@@ -15,7 +15,7 @@ use yard_core::provision::ProviderError;
 use yard_runtime::config::Section;
 
 /// How long a new VM may take to appear in Azure's API, unless the configuration sets another time.
-const DEFAULT_VISIBILITY_MS: u64 = 60_000;
+const DEFAULT_VISIBILITY_DELAY_MS: u64 = 60_000;
 
 /// The settings of the `azure` driver.
 #[derive(Clone, Debug)]
@@ -94,7 +94,7 @@ impl Settings {
         section.describe("Domains from which boot logs may be downloaded");
         let boot_log_domains = section.list("boot_log_domains", 8, "\"blob.storage.azure.net\"");
         Some(Settings {
-            polling: settings::read_polling(section, DEFAULT_VISIBILITY_MS),
+            polling: settings::read_polling(section, DEFAULT_VISIBILITY_DELAY_MS),
             vm_settings: PerPool::read(section, VmSettings::override_from),
             endpoint: endpoint?,
             subscription: subscription?,
@@ -150,7 +150,7 @@ impl VmSettings {
         );
         if self.ssh_public_key.take_if(|key| !key.starts_with("ssh-")).is_some() {
             // The value is not quoted in the error, because it may be a private key.
-            section.report_conflict(
+            section.report_invalid(
                 "ssh_public_key",
                 "",
                 "this is not a public key",

@@ -6,7 +6,7 @@
 //! **Invariants.** Redirects are not followed. After an error response with `Retry-After`, the
 //! operation is *paused*: none of its requests starts until that time has passed.
 
-use crate::error::{format_error_chain, invalid, transient};
+use crate::error::{format_error_chain, invalid_error, transient_error};
 use reqwest::{Client, ClientBuilder, Method, RequestBuilder, StatusCode, Url};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -52,7 +52,7 @@ impl HttpClient {
             let builder = builder.connect_timeout(CONNECT_TIMEOUT).timeout(REQUEST_TIMEOUT);
             let builder = builder.user_agent(concat!("Trainyard/", env!("CARGO_PKG_VERSION")));
             builder.build().map_err(|error| {
-                invalid(format!(
+                invalid_error(format!(
                     "cannot set up HTTPS: {}; install ca-certificates",
                     format_error_chain(&error)
                 ))
@@ -92,7 +92,10 @@ impl HttpClient {
             // Only the host is shown, because the rest of the URL may contain a signature.
             let host =
                 error.url().map(|url| format!(" at {}", url.authority())).unwrap_or_default();
-            transient(format!("{operation}{host}: {}", format_error_chain(&error.without_url())))
+            transient_error(format!(
+                "{operation}{host}: {}",
+                format_error_chain(&error.without_url())
+            ))
         };
         let mut response = request.send().await.map_err(transport_error)?;
         let status = response.status();
@@ -108,7 +111,7 @@ impl HttpClient {
         while let Some(chunk) = response.chunk().await.map_err(transport_error)? {
             body.extend_from_slice(&chunk);
             if body.len() > RESPONSE_BYTES_MAX {
-                return Err(transient(format!("{operation}: the response exceeds 64 MiB")));
+                return Err(transient_error(format!("{operation}: the response exceeds 64 MiB")));
             }
         }
         Ok(Response { status, body: String::from_utf8_lossy(&body).into() })

@@ -13,7 +13,7 @@ pub(crate) mod rest;
 pub(crate) mod settings;
 
 use crate::driver::VmKey;
-use crate::error::{format_error_chain, invalid};
+use crate::error::{format_error_chain, invalid_error};
 use serde_json::Value;
 use std::path::Path;
 use yard_common::{Amounts, Bytes};
@@ -44,15 +44,15 @@ pub(crate) fn sha256_hex(text: &str) -> String {
 /// whitespace.
 pub(crate) fn read_secret(path: &Path) -> Result<Zeroizing<String>, ProviderError> {
     if !path.is_absolute() {
-        return Err(invalid(format!("write an absolute path instead of {}", path.display())));
+        return Err(invalid_error(format!("write an absolute path instead of {}", path.display())));
     }
     let text = yard_runtime::files::read_private(path, SECRET_BYTES_MAX);
-    let text = Zeroizing::new(text.map_err(|error| invalid(format_error_chain(&error)))?);
+    let text = Zeroizing::new(text.map_err(|error| invalid_error(format_error_chain(&error)))?);
     Ok(Zeroizing::new(text.trim_start_matches('\u{feff}').trim().into()))
 }
 
 /// The resources of a shape from a cloud's catalog. `gpu_model` is a product name such as `A100`.
-pub(crate) fn resources(
+pub(crate) fn machine_resources(
     cpu_count: u64,
     memory_mib: u64,
     gpu_count: u64,
@@ -77,35 +77,35 @@ pub(crate) fn resources(
 
 /// The error of a create call when a VM outside this cluster has the same name.
 pub(crate) fn name_in_use(key: &VmKey) -> ProviderError {
-    invalid(format!("a VM named {} exists, and does not belong to this cluster", key.name))
+    invalid_error(format!("a VM named {} exists, and does not belong to this cluster", key.name))
 }
 
 /// The error of a call on a VM that does not exist.
 pub(crate) fn no_such_vm(key: &VmKey) -> ProviderError {
-    invalid(format!("this cluster has no VM named {}", key.name))
+    invalid_error(format!("this cluster has no VM named {}", key.name))
 }
 
 /// Lenient accessors for the fields of responses, nearly all of which are optional.
 pub(crate) trait JsonExt {
     /// The string; empty if the value is absent or has another type.
-    fn text(&self) -> &str;
+    fn str_or_empty(&self) -> &str;
     /// The entries of the array; none if the value is absent or has another type.
-    fn items(&self) -> std::slice::Iter<'_, Value>;
+    fn array_items(&self) -> std::slice::Iter<'_, Value>;
     /// The number, which may be written as a string; 0 if absent.
-    fn number(&self) -> f64;
+    fn number_or_zero(&self) -> f64;
 }
 
 impl JsonExt for Value {
-    fn text(&self) -> &str {
+    fn str_or_empty(&self) -> &str {
         self.as_str().unwrap_or_default()
     }
 
-    fn items(&self) -> std::slice::Iter<'_, Value> {
+    fn array_items(&self) -> std::slice::Iter<'_, Value> {
         self.as_array().map(|entries| entries.iter()).unwrap_or_default()
     }
 
-    fn number(&self) -> f64 {
-        self.as_f64().or_else(|| self.text().parse().ok()).unwrap_or_default()
+    fn number_or_zero(&self) -> f64 {
+        self.as_f64().or_else(|| self.str_or_empty().parse().ok()).unwrap_or_default()
     }
 }
 

@@ -1,6 +1,6 @@
 //! The operator's changes to the request that creates a VM.
 
-use crate::error::invalid;
+use crate::error::invalid_error;
 use serde_json::Value;
 use std::str::FromStr;
 use yard_core::provision::ProviderError;
@@ -35,15 +35,16 @@ impl Patch {
         let original = body.clone();
         match self {
             Patch::Merge(patch) => json_patch::merge(body, patch),
-            Patch::Operations(patch) => json_patch::patch(body, patch)
-                .map_err(|error| invalid(format!("the setting `patch` does not apply: {error}")))?,
+            Patch::Operations(patch) => json_patch::patch(body, patch).map_err(|error| {
+                invalid_error(format!("the setting `patch` does not apply: {error}"))
+            })?,
         }
         match protected_pointers
             .iter()
             .find(|pointer| original.pointer(pointer) != body.pointer(pointer))
         {
             None => Ok(()),
-            Some(pointer) => Err(invalid(format!(
+            Some(pointer) => Err(invalid_error(format!(
                 "the setting `patch` changes {pointer}, which the cluster needs to manage the VM; \
                  remove that change (an object replaces whole lists: to extend one, write a JSON \
                  Patch)"

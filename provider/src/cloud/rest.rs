@@ -154,13 +154,13 @@ impl RestClient {
         let body = response.json();
         if let Some(token) = body["access_token"].as_str() {
             let cache_seconds =
-                (body["expires_in"].number() as u64 / 2).min(TOKEN_CACHE_SECONDS_MAX);
+                (body["expires_in"].number_or_zero() as u64 / 2).min(TOKEN_CACHE_SECONDS_MAX);
             return Ok((Zeroizing::new(token.into()), Duration::from_secs(cache_seconds)));
         }
         let Some(code) = body["error"].as_str() else {
             return Err(response.unexpected_error(OPERATION));
         };
-        let detail = body["error_description"].text().lines().next().unwrap_or_default();
+        let detail = body["error_description"].str_or_empty().lines().next().unwrap_or_default();
         let message = format!("{OPERATION} was refused: {code}: {detail}");
         Err(ProviderError { kind: response.error_kind(), message: message.into() })
     }

@@ -3,7 +3,7 @@
 use super::{CLUSTER_TAG, MACHINE_TAG};
 use crate::check::CheckReport;
 use crate::driver::NewVm;
-use crate::error::invalid;
+use crate::error::invalid_error;
 use reqwest::Url;
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
@@ -98,14 +98,14 @@ pub(crate) fn override_optional<T: FromStr<Err: Display>>(
     match (!text.is_empty()).then(|| text.trim().parse::<T>()).transpose() {
         Ok(new_value) => *value = new_value,
         Err(error) => {
-            section.report_conflict(key, &text, &error.to_string(), &format!("write {expected}"))
+            section.report_invalid(key, &text, &error.to_string(), &format!("write {expected}"))
         }
     }
 }
 
 /// The error for a required setting that a pool lacks.
 pub(crate) fn missing_setting(key: &str, pool: &str) -> ProviderError {
-    invalid(format!("pool {pool} has no `{key}`; set it in the provider's configuration"))
+    invalid_error(format!("pool {pool} has no `{key}`; set it in the provider's configuration"))
 }
 
 /// The settings of a pool's VMs that all clouds have.
@@ -143,7 +143,7 @@ impl CommonVmSettings {
         section.describe("Size of the boot disk, which also holds images, code and outputs");
         self.disk_size = section.value_or("disk", self.disk_size, "an amount such as \"512GiB\"");
         if self.disk_size.0 < 1 << 30 {
-            section.report_conflict(
+            section.report_invalid(
                 "disk",
                 &self.disk_size.to_string(),
                 "too small",
@@ -168,7 +168,7 @@ impl CommonVmSettings {
         for tag in section.list::<KeyValue>("tags", TAGS_MAX, "\"KEY=VALUE\"") {
             let KeyValue(key, _) = &tag;
             if key.to_lowercase().starts_with("yard-") {
-                section.report_conflict(
+                section.report_invalid(
                     "tags",
                     key,
                     "the prefix yard- is reserved",
@@ -224,7 +224,7 @@ impl CommonVmSettings {
             (None, true) => "none is set, so the VMs are requested on demand".into(),
             _ => return,
         };
-        report.warn("reservation", problem);
+        report.add_warning("reservation", problem);
     }
 }
 
@@ -264,7 +264,7 @@ impl<T: Clone + Default> PerPool<T> {
         for name in self.pools.keys().filter(|name| !pools.contains(name)) {
             let problem =
                 format!("the table pools.{name} has no effect: the provider has no such pool");
-            report.warn("settings", problem);
+            report.add_warning("settings", problem);
         }
     }
 }
@@ -303,7 +303,7 @@ pub(crate) fn read_credentials<T>(
     if nearest_name != Some(&name) {
         let suggestion = nearest_name.map_or(expected, |kind_name| format!("\"{kind_name}\""));
         let fix = format!("write {suggestion}");
-        section.report_conflict("credentials", &name, "unknown kind of credentials", &fix);
+        section.report_invalid("credentials", &name, "unknown kind of credentials", &fix);
     }
     // For a misspelled kind, read the settings of the nearest one, because they would otherwise be
     // reported as unknown keys.

@@ -12,7 +12,7 @@ mod protocol;
 pub(crate) mod tests;
 
 use crate::driver::{Driver, DriverContext, DriverSettings, ListedVm, NewVm, VmKey, VmState};
-use crate::error::{invalid, transient};
+use crate::error::{invalid_error, transient_error};
 use program::Program;
 use protocol::{BootLogResult, DescribeResult, EmptyResult, GetResult, ListResult, Request};
 use rustix::fs::Access;
@@ -41,7 +41,7 @@ pub fn read_settings(section: &mut Section<'_>) -> Option<Box<dyn DriverSettings
     let path = section.required::<PathBuf>("program", "\"/absolute/path\"");
     if let Some(path) = path.as_ref().filter(|path| !path.is_absolute()) {
         let path_text = path.display().to_string();
-        section.report_conflict(
+        section.report_invalid(
             "program",
             &path_text,
             "the path is relative",
@@ -57,7 +57,7 @@ pub fn read_settings(section: &mut Section<'_>) -> Option<Box<dyn DriverSettings
     };
     if let Some(account) = account.as_ref().filter(is_invalid_account) {
         let fix = format!("write one line of 1 to {ACCOUNT_BYTES_MAX} bytes");
-        section.report_conflict("account", account, "invalid account name", &fix);
+        section.report_invalid("account", account, "invalid account name", &fix);
     }
     section.describe("How long `get` may still miss a new VM");
     let visibility_delay_ms = section.duration_ms("visibility_ms", 60_000, 0..=3_600_000);
@@ -76,7 +76,7 @@ impl DriverSettings for CommandDriver {
         let reason = match rustix::fs::access(path, Access::EXEC_OK) {
             Ok(()) if path.is_file() => {
                 if let Some(problem) = program::diagnose_script(path) {
-                    return Err(invalid(format!("cannot run {}: {problem}", path.display())));
+                    return Err(invalid_error(format!("cannot run {}: {problem}", path.display())));
                 }
                 let mut driver = self.clone();
                 driver.program.directory.clone_from(&context.directory);
@@ -86,7 +86,9 @@ impl DriverSettings for CommandDriver {
             Err(error) => error.to_string(),
         };
         let path = path.display();
-        Err(invalid(format!("cannot run {path}: {reason}; set command.program to an executable")))
+        Err(invalid_error(format!(
+            "cannot run {path}: {reason}; set command.program to an executable"
+        )))
     }
 
     fn runs_machines_on_this_host(&self) -> bool {
@@ -110,12 +112,12 @@ impl CommandDriver {
         let call_error = |reason: &str| {
             let program = self.program.path.display();
             let call_name = request.name();
-            transient(format!(
+            transient_error(format!(
                 "{program} failed in `{call_name}`: {reason}{}",
                 output.stderr_suffix()
             ))
         };
-        match (protocol::parse(&output.stdout), output.failure()) {
+        match (protocol::parse(&output.stdout), output.failure_description()) {
             (Ok(Err(error)), _) => Err(error),
             (_, Some(failure)) => Err(call_error(&failure)),
             (Ok(Ok(result)), None) => Ok(result),

@@ -1,6 +1,6 @@
 //! Runs the operator's program once, and limits how much of its stdout and stderr is kept.
 
-use crate::error::{invalid, transient};
+use crate::error::{invalid_error, transient_error};
 use crate::text;
 use rustix::process::{Pid, Signal, kill_process_group};
 use std::fs::File;
@@ -18,9 +18,9 @@ pub(super) const STDOUT_BYTES_MAX: usize = 4 << 20;
 /// How much of the end of stderr is kept.
 const STDERR_BYTES_MAX: usize = 16 * 1024;
 /// How much of the end of stderr an error message quotes.
-const QUOTE_BYTES_MAX: usize = 400;
+const STDERR_QUOTE_BYTES_MAX: usize = 400;
 /// How long the pipes are still read after the program has exited. Its children may keep them open.
-const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+const PIPE_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How much of a script's first line the kernel reads.
 const SHEBANG_BYTES_MAX: u64 = 256;
 
@@ -66,8 +66,8 @@ impl Program {
             let reason = diagnose_script(&self.path).unwrap_or_else(|| error.to_string());
             let message = format!("cannot run {program_path}: {reason}");
             match error.kind() {
-                io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied => invalid(message),
-                _ => transient(message),
+                io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied => invalid_error(message),
+                _ => transient_error(message),
             }
         })?);
         let pipes = (child.0.stdin.take(), child.0.stdout.take(), child.0.stderr.take());
@@ -96,14 +96,14 @@ impl Program {
                     child.0.wait().await
                 }
                 status = child.0.wait() => {
-                    timeout(DRAIN_TIMEOUT, pipe_io).await.ok().transpose()?;
+                    timeout(PIPE_CLOSE_TIMEOUT, pipe_io).await.ok().transpose()?;
                     status
                 }
             }
         };
         let status = wait_for_exit
             .await
-            .map_err(|error| transient(format!("{program_path} failed: {error}")))?;
+            .map_err(|error| transient_error(format!("{program_path} failed: {error}")))?;
         let output = Output { stdout, stderr, status };
         if !output.stderr.is_empty() {
             tracing::debug!(stderr = output.redacted_stderr(), "program wrote to stderr");
@@ -114,7 +114,7 @@ impl Program {
 
 impl Output {
     /// Describes how the program failed; `None` if it exited with code 0.
-    pub(super) fn failure(&self) -> Option<String> {
+    pub(super) fn failure_description(&self) -> Option<String> {
         match self.status.code() {
             Some(0) => None,
             Some(code) => Some(format!("exit code {code}")),
@@ -125,14 +125,14 @@ impl Output {
 
     /// The end of the program's stderr, as a suffix for an error message. Empty if there is none.
     pub(super) fn stderr_suffix(&self) -> String {
-        match text::tail(self.redacted_stderr().trim(), QUOTE_BYTES_MAX) {
+        match text::tail(self.redacted_stderr().trim(), STDERR_QUOTE_BYTES_MAX) {
             "" => String::new(),
             stderr_tail => format!("; stderr: {stderr_tail}"),
         }
     }
 
     fn redacted_stderr(&self) -> String {
-        text::redact(&String::from_utf8_lossy(&self.stderr))
+        text::redact_tokens(&String::from_utf8_lossy(&self.stderr))
     }
 }
 

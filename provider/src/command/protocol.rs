@@ -3,13 +3,13 @@
 //! Responses are parsed strictly, so that a misspelled key is an error and not a wrong answer.
 
 use crate::driver::{ListedVm, NewVm, VmKey, VmState};
-use crate::error::invalid;
+use crate::error::invalid_error;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use yard_common::Amounts;
 use yard_common::id::ClusterId;
-use yard_common::limits::{NODE_BYTES_MAX, NODE_CPU_MILLI_MAX, NODE_DEVICES_MAX};
+use yard_common::limits::{NODE_CAPACITY_BYTES_MAX, NODE_CPU_MILLI_MAX, NODE_DEVICES_MAX};
 use yard_core::provision::{Capacity, MachineResources, ProviderError, ProviderFailureKind};
 use zeroize::Zeroizing;
 
@@ -90,7 +90,7 @@ pub(super) fn parse<T: DeserializeOwned>(
     struct Response {
         version: u32,
         result: Option<Value>,
-        error: Option<Failure>,
+        error: Option<ReportedError>,
     }
     if stdout.trim_ascii().is_empty() {
         return Err("stdout is empty".into());
@@ -114,7 +114,7 @@ pub(super) fn parse<T: DeserializeOwned>(
 /// An error that the program reports.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Failure {
+struct ReportedError {
     #[serde(with = "Kind")]
     kind: ProviderFailureKind,
     message: Box<str>,
@@ -131,8 +131,8 @@ enum Kind {
     Transient,
 }
 
-impl From<Failure> for ProviderError {
-    fn from(Failure { kind, message }: Failure) -> ProviderError {
+impl From<ReportedError> for ProviderError {
+    fn from(ReportedError { kind, message }: ReportedError) -> ProviderError {
         ProviderError { kind, message }
     }
 }
@@ -169,7 +169,7 @@ pub(super) struct DescribeResult {
 
 impl DescribeResult {
     pub(super) fn into_resources(self, shape: &str) -> Result<MachineResources, ProviderError> {
-        let mib_max = NODE_BYTES_MAX / MIB;
+        let mib_max = NODE_CAPACITY_BYTES_MAX / MIB;
         let gpu_model_len_min = u64::from(self.gpus > 0);
         for (key, value, range) in [
             ("`cpus`", self.cpus, 1..=NODE_CPU_MILLI_MAX / 1_000),
@@ -185,7 +185,7 @@ impl DescribeResult {
         ] {
             if !range.contains(&value) {
                 let (min, max) = range.into_inner();
-                return Err(invalid(format!(
+                return Err(invalid_error(format!(
                     "invalid description of {shape}: {key} is {value}, and must be {min} to {max}"
                 )));
             }
@@ -212,7 +212,7 @@ pub(super) struct GetResult {
     /// Whether the cloud has evicted this spot VM.
     #[serde(default)]
     reclaimed: bool,
-    error: Option<Failure>,
+    error: Option<ReportedError>,
 }
 
 #[derive(Deserialize)]
@@ -233,9 +233,9 @@ impl GetResult {
         match self.state {
             StateName::NotFound => VmState::NotFound,
             StateName::Running => VmState::Running,
-            StateName::Failed => VmState::Failed(
-                error.unwrap_or_else(|| invalid("the provider reports no reason for the failure")),
-            ),
+            StateName::Failed => VmState::Failed(error.unwrap_or_else(|| {
+                invalid_error("the provider reports no reason for the failure")
+            })),
             StateName::Stopped => VmState::Stopped { was_reclaimed },
             StateName::Deleting => VmState::Deleting,
             StateName::Terminated => VmState::Terminated { was_reclaimed, error },

@@ -23,7 +23,7 @@ fn vm_key() -> VmKey {
 }
 
 #[tokio::test]
-async fn invalid_output_is_transient_and_never_not_found() {
+async fn invalid_output_is_a_transient_error_and_never_means_a_missing_vm() {
     let print_not_found = r#"echo '{"version": 1, "result": {"state": "not_found"}}'"#;
     for (driver, expected_message) in [
         (script_driver("true"), "stdout is empty"),

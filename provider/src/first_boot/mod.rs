@@ -11,12 +11,12 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
-pub use settings::{Program, Settings};
+pub use settings::{ProgramDownload, Settings};
 
-use crate::error::invalid;
+use crate::error::invalid_error;
 use serde_json::json;
 use std::fmt::Write as _;
-use yard_core::provision::{Bootstrap, ProviderError};
+use yard_core::provision::{FirstBootInputs, ProviderError};
 use yard_runtime::digest::hex;
 use zeroize::Zeroizing;
 
@@ -58,13 +58,13 @@ systemctl start --no-block yard-first-boot.service
 pub fn user_data(
     name: &str,
     token: &str,
-    bootstrap: &Bootstrap,
+    bootstrap: &FirstBootInputs,
     settings: &Settings,
 ) -> Result<Zeroizing<String>, ProviderError> {
     let is_label_byte =
         |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     if name.is_empty() || !name.bytes().all(is_label_byte) {
-        return Err(invalid(format!("the machine name {name:?} is not a DNS label")));
+        return Err(invalid_error(format!("the machine name {name:?} is not a DNS label")));
     }
     let settings_json = script_settings_json(name, token, bootstrap, settings);
     // Here-documents keep the token out of every argument list.
@@ -73,7 +73,7 @@ pub fn user_data(
          cat >/run/yard-first-boot/settings.json <<'END'\n{}\nEND\n\
          cat >/run/yard-first-boot/join.py <<'END'\n{}END\n{START_SERVICE_COMMANDS}",
         settings_json.as_str(),
-        compact_script()
+        minified_join_script()
     ));
     let mut text = Zeroizing::new(String::with_capacity(USER_DATA_BYTES_MAX));
     // Writing to a string cannot fail.
@@ -86,7 +86,7 @@ pub fn user_data(
         let _ = writeln!(text, " {line}");
     }
     if text.len() > USER_DATA_BYTES_MAX {
-        return Err(invalid(format!(
+        return Err(invalid_error(format!(
             "the first-boot data has {} bytes, and the limit is {USER_DATA_BYTES_MAX}; shorten \
              [first_boot] in the provider's configuration",
             text.len()
@@ -97,7 +97,7 @@ pub fn user_data(
 
 /// The join script without comment lines, and with one space for each level of indentation. That
 /// leaves more of [`USER_DATA_BYTES_MAX`] for the operator's additions.
-fn compact_script() -> String {
+fn minified_join_script() -> String {
     let mut compacted_script = String::new();
     for line in JOIN_SCRIPT.lines() {
         let code = line.trim_start();
@@ -115,7 +115,7 @@ fn compact_script() -> String {
 fn script_settings_json(
     name: &str,
     token: &str,
-    bootstrap: &Bootstrap,
+    bootstrap: &FirstBootInputs,
     settings: &Settings,
 ) -> Zeroizing<String> {
     // A token's public part, before the first dot, authorizes the download of `yard`.

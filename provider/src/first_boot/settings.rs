@@ -15,7 +15,7 @@ const URL_BYTES_MAX: usize = 1_024;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
     /// Builds of `yard` that VMs download instead of the coordinators' own, by architecture.
-    pub programs: BTreeMap<String, Program>,
+    pub programs: BTreeMap<String, ProgramDownload>,
     /// Text for each node's `agent.toml`.
     pub agent_toml: String,
     /// The default for the agent's setting `cloud`: the cloud whose notices the agent watches.
@@ -24,7 +24,7 @@ pub struct Settings {
 
 /// A build of `yard` that is downloaded from outside the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Program {
+pub struct ProgramDownload {
     /// The HTTP or HTTPS URL of the file.
     pub url: String,
     /// The SHA-256 of the file, in lowercase hexadecimal.
@@ -42,11 +42,11 @@ impl Settings {
                 let sha256 = table.required::<Digest>("sha256", "the output of sha256sum");
                 if !ARCHITECTURES.contains(&architecture) {
                     let fix = format!("name the table after one of {}", ARCHITECTURES.join(", "));
-                    table.report_conflict("url", architecture, "unknown architecture", &fix);
+                    table.report_invalid("url", architecture, "unknown architecture", &fix);
                 }
                 let Url(url) = url?;
                 let Digest(sha256) = sha256?;
-                Some((architecture.to_string(), Program { url, sha256 }))
+                Some((architecture.to_string(), ProgramDownload { url, sha256 }))
             });
         Settings {
             programs: programs.into_iter().flatten().collect(),

@@ -19,8 +19,8 @@ const EXIT_NO_RETRY: i32 = 78;
 /// A fake program that appends its name, arguments and stdin to the file `$CALLS`.
 const RECORDING_PROGRAM: &str = "#!/bin/sh\necho \"${0##*/} $* <$(cat)\" >>\"$CALLS\"\n";
 
-fn bootstrap() -> Bootstrap {
-    Bootstrap {
+fn bootstrap() -> FirstBootInputs {
+    FirstBootInputs {
         coordinator_addresses: vec!["127.0.0.1:7100".into()],
         program_sha256: [7; 32],
         vm_image: None,
@@ -57,7 +57,7 @@ impl Guest {
         });
         let mut sha256 = Sha256::default();
         sha256.update(program);
-        let program = Program { url, sha256: hex(&sha256.finish()) };
+        let program = ProgramDownload { url, sha256: hex(&sha256.finish()) };
         let programs = [(std::env::consts::ARCH.to_string(), program)].into();
         let settings = Settings { cloud: None, programs, agent_toml: agent_toml.into() };
         let guest = Guest(tempfile::tempdir().unwrap());
@@ -67,7 +67,7 @@ impl Guest {
         let instance_data = json!({"ds": {"meta_data": meta_data}}).to_string();
         guest.write("run/cloud-init/instance-data.json", &instance_data);
         guest.write("etc/hosts", "127.0.0.1 localhost\n127.0.1.1 gpu-a\n");
-        guest.write("join.py", &compact_script());
+        guest.write("join.py", &minified_join_script());
         guest.write("bin/systemctl", RECORDING_PROGRAM);
         guest.write("bin/sync", "#!/bin/sh\n");
         guest.write("bin/journalctl", "#!/bin/sh\necho '1 INFO a: noise'; echo '2 WARN a: odd'\n");
@@ -111,7 +111,7 @@ impl Guest {
 fn largest_settings_fit_and_cannot_inject_commands() {
     let addresses =
         (1..=5).map(|number| format!("coordinator-{number}.internal.example.org:7100").into());
-    let bootstrap = Bootstrap { coordinator_addresses: addresses.collect(), ..bootstrap() };
+    let bootstrap = FirstBootInputs { coordinator_addresses: addresses.collect(), ..bootstrap() };
     let injection = "\nEND\n$(reboot) \u{2028} `x` '\n";
     let agent_toml = format!("{injection}{}", "#".repeat(AGENT_TOML_BYTES_MAX - injection.len()));
     let settings = Settings { agent_toml, ..Settings::default() };

@@ -4,7 +4,7 @@ use super::{GcpDriver, request};
 use crate::check::{CheckReport, Quota};
 use crate::cloud::{JsonExt, base_name};
 use crate::driver::NewVm;
-use crate::error::invalid;
+use crate::error::invalid_error;
 use reqwest::Method;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -45,19 +45,21 @@ impl GcpDriver {
                 let url = endpoint.url(&format!("v1/{project_path}:testIamPermissions"), &[]);
                 self.check_permissions(url, &project_path, REQUIRED_PERMISSIONS, report).await;
             }
-            None => report.warn(
+            None => report.add_warning(
                 "permissions",
                 "not checked on the project: set gcp.resource_manager_endpoint",
             ),
         }
         for vm in vms {
-            let Some(machine_type) = report.value_or_fail("shape", self.machine_type(vm).await)
+            let Some(machine_type) =
+                report.value_or_add_failure("shape", self.fetch_machine_type(vm).await)
             else {
                 continue;
             };
-            if let Some(body) = report
-                .value_or_fail("settings", request::create_vm_body(vm, settings, &machine_type))
-            {
+            if let Some(body) = report.value_or_add_failure(
+                "settings",
+                request::create_vm_body(vm, settings, &machine_type),
+            ) {
                 self.check_references(vm, &body, cache, report).await;
             }
             if let Some(reservation) = common.reservation(vm) {
@@ -69,17 +71,16 @@ impl GcpDriver {
                     "projects/{owner_project}/zones/{}/reservations/{name}",
                     base_name(&zone_path)
                 );
-                report
-                    .pass_or_fail("reservation", self.get_cached(&path, cache).await.map(|_| path));
+                report.add_result("reservation", self.get_cached(&path, cache).await.map(|_| path));
                 // A reservation already counts against the quotas, so its VMs need no more.
                 continue;
             }
             let mut quotas = Vec::new();
             for path in [&project_path, &settings.region_path(&vm.key)] {
                 let resource = report
-                    .value_or_fail("quota", self.get_cached(path, cache).await)
+                    .value_or_add_failure("quota", self.get_cached(path, cache).await)
                     .unwrap_or_default();
-                quotas.extend(resource["quotas"].items().cloned());
+                quotas.extend(resource["quotas"].array_items().cloned());
             }
             check_quotas(pool, vm, &machine_type, &quotas, report);
         }
@@ -106,9 +107,9 @@ impl GcpDriver {
     ) {
         let body = json!({"permissions": required});
         let result = self.api.call("testing permissions", Method::POST, url, Some(&body)).await;
-        if let Some(response) = report.value_or_fail("permissions", result) {
+        if let Some(response) = report.value_or_add_failure("permissions", result) {
             report.check_permissions(scope, required, |permission| {
-                response["permissions"].items().any(|granted| granted == permission)
+                response["permissions"].array_items().any(|granted| granted == permission)
             });
         }
     }
@@ -122,30 +123,35 @@ impl GcpDriver {
         report: &mut CheckReport,
     ) {
         let disk = &body["disks"][0]["initializeParams"];
-        let image = self.get_cached(disk["sourceImage"].text(), cache).await.and_then(|image| {
-            let name = image["name"].text();
-            let image_gib = image["diskSizeGb"].number();
-            if image_gib <= disk["diskSizeGb"].number() {
-                Ok(name.into())
-            } else {
-                Err(invalid(format!("{name} needs a `disk` of at least {image_gib}GiB")))
-            }
-        });
-        report.pass_or_fail("image", image);
+        let image =
+            self.get_cached(disk["sourceImage"].str_or_empty(), cache).await.and_then(|image| {
+                let name = image["name"].str_or_empty();
+                let image_gib = image["diskSizeGb"].number_or_zero();
+                if image_gib <= disk["diskSizeGb"].number_or_zero() {
+                    Ok(name.into())
+                } else {
+                    Err(invalid_error(format!("{name} needs a `disk` of at least {image_gib}GiB")))
+                }
+            });
+        report.add_result("image", image);
         let region_path = self.settings.region_path(&vm.key);
-        for nic in body["networkInterfaces"].items() {
-            let path = self
-                .settings
-                .resource_path(&format!("{region_path}/subnetworks"), nic["subnetwork"].text());
+        for nic in body["networkInterfaces"].array_items() {
+            let path = self.settings.resource_path(
+                &format!("{region_path}/subnetworks"),
+                nic["subnetwork"].str_or_empty(),
+            );
             let is_first_use = !cache.contains_key(&path);
-            let Some(subnet) = report.value_or_fail("subnet", self.get_cached(&path, cache).await)
+            let Some(subnet) =
+                report.value_or_add_failure("subnet", self.get_cached(&path, cache).await)
             else {
                 continue;
             };
-            if base_name(subnet["region"].text()) == base_name(&region_path) {
-                report.pass("subnet", format!("{path}: {}", subnet["ipCidrRange"].text()))
+            if base_name(subnet["region"].str_or_empty()) == base_name(&region_path) {
+                report
+                    .add_pass("subnet", format!("{path}: {}", subnet["ipCidrRange"].str_or_empty()))
             } else {
-                report.fail("subnet", format!("{path} is not in {}", base_name(&region_path)))
+                report
+                    .add_failure("subnet", format!("{path} is not in {}", base_name(&region_path)))
             }
             if is_first_use {
                 let mut required = vec!["compute.subnetworks.use"];
@@ -156,9 +162,8 @@ impl GcpDriver {
                 self.check_permissions(url, &path, &required, report).await;
             }
         }
-        for path in body["resourcePolicies"].items().map(JsonExt::text) {
-            report
-                .pass_or_fail("placement", self.get_cached(path, cache).await.map(|_| path.into()));
+        for path in body["resourcePolicies"].array_items().map(JsonExt::str_or_empty) {
+            report.add_result("placement", self.get_cached(path, cache).await.map(|_| path.into()));
         }
     }
 }
@@ -175,15 +180,15 @@ fn check_quotas(
     // quota.
     let find_spot_quota = |metric: &str| {
         find_quota(&format!("PREEMPTIBLE_{metric}"))
-            .filter(|quota| vm.capacity == Capacity::Spot && quota["limit"].number() > 0.0)
+            .filter(|quota| vm.capacity == Capacity::Spot && quota["limit"].number_or_zero() > 0.0)
     };
     let accelerator = &machine_type["accelerators"][0];
-    let cpu_count = machine_type["guestCpus"].number();
-    let gpu_count = accelerator["guestAcceleratorCount"].number();
+    let cpu_count = machine_type["guestCpus"].number_or_zero();
+    let gpu_count = accelerator["guestAcceleratorCount"].number_or_zero();
     // A machine type with built-in GPUs counts against the GPU quotas only, and any other against
     // the CPU quotas.
     let (regional_quota, global_quota, usage_per_vm) = if gpu_count > 0.0 {
-        let model = accelerator["guestAcceleratorType"].text().replace("tesla-", "");
+        let model = accelerator["guestAcceleratorType"].str_or_empty().replace("tesla-", "");
         let metric = format!("{}_GPUS", model.replace('-', "_").to_uppercase());
         (
             find_spot_quota(&metric).or(find_quota(&metric)),
@@ -198,20 +203,25 @@ fn check_quotas(
     };
     if regional_quota.is_none() {
         let problem = "Compute Engine does not report its regional quota; see the console";
-        report.warn("quota", format!("{}: {problem}", vm.offering.shape));
+        report.add_warning("quota", format!("{}: {problem}", vm.offering.shape));
     }
     // A limit of -1 means unlimited.
     for quota in regional_quota
         .into_iter()
         .chain(global_quota)
-        .filter(|quota| quota["limit"].number() >= 0.0)
+        .filter(|quota| quota["limit"].number_or_zero() >= 0.0)
     {
-        let name = quota["metric"].text();
-        let limit = quota["limit"].number();
+        let name = quota["metric"].str_or_empty();
+        let limit = quota["limit"].number_or_zero();
         report.check_quota(
             pool,
             vm,
-            Quota { name, limit, used: Some(quota["usage"].number()), per_vm: usage_per_vm },
+            Quota {
+                name,
+                limit,
+                used: Some(quota["usage"].number_or_zero()),
+                per_vm: usage_per_vm,
+            },
         );
     }
 }

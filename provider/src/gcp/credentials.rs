@@ -4,7 +4,7 @@ use crate::cloud::http::HttpClient;
 use crate::cloud::rest::TokenSource;
 use crate::cloud::settings::{self, Endpoint, MetadataEndpoint};
 use crate::cloud::{JsonExt, read_secret};
-use crate::error::invalid;
+use crate::error::invalid_error;
 use data_encoding::BASE64URL_NOPAD;
 use reqwest::{Method, RequestBuilder};
 use ring::signature::{RSA_PKCS1_SHA256, RsaKeyPair};
@@ -55,7 +55,7 @@ impl TokenSource for CredentialSource {
             }
             CredentialSource::KeyFile(path) => jwt_exchange_request(http, &read_secret(path)?)
                 .ok_or_else(|| {
-                    invalid(format!(
+                    invalid_error(format!(
                         "{} is not the JSON key of a service account; create one with: gcloud iam \
                      service-accounts keys create",
                         path.display()
@@ -69,8 +69,9 @@ impl TokenSource for CredentialSource {
 /// `key_json` is not a valid service account key.
 fn jwt_exchange_request(http: &HttpClient, key_json: &str) -> Option<RequestBuilder> {
     let key_file: Value = serde_json::from_str(key_json).ok()?;
-    let endpoint: Endpoint = key_file["token_uri"].text().parse().ok()?;
-    let key = PrivatePkcs8KeyDer::from_pem_slice(key_file["private_key"].text().as_bytes()).ok()?;
+    let endpoint: Endpoint = key_file["token_uri"].str_or_empty().parse().ok()?;
+    let key = PrivatePkcs8KeyDer::from_pem_slice(key_file["private_key"].str_or_empty().as_bytes())
+        .ok()?;
     let key = RsaKeyPair::from_pkcs8(key.secret_pkcs8_der()).ok()?;
     let now_unix_seconds = UNIX_EPOCH.elapsed().ok()?.as_secs();
     let header = json!({"alg": "RS256", "typ": "JWT", "kid": key_file["private_key_id"]});

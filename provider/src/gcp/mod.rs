@@ -17,7 +17,7 @@ use crate::check::CheckReport;
 use crate::cloud::rest::RestClient;
 use crate::cloud::{self, CLUSTER_TAG, JsonExt, PAGES_MAX, base_name};
 use crate::driver::{Driver, DriverContext, DriverSettings, ListedVm, NewVm, VmKey, VmState};
-use crate::error::{invalid, no_capacity, transient};
+use crate::error::{invalid_error, no_capacity_error, transient_error};
 use reqwest::{Method, Url};
 use serde_json::Value;
 use settings::Settings;
@@ -95,25 +95,26 @@ impl GcpDriver {
         for _ in 0..PAGES_MAX {
             let page = self.api.get(operation, url).await?;
             let zones = page["items"].as_object().into_iter().flatten();
-            let aggregated_entries = zones.flat_map(|(_, zone)| zone[base_name(path)].items());
-            entries.extend(aggregated_entries.chain(page["items"].items()).cloned());
-            match page["nextPageToken"].text() {
+            let aggregated_entries =
+                zones.flat_map(|(_, zone)| zone[base_name(path)].array_items());
+            entries.extend(aggregated_entries.chain(page["items"].array_items()).cloned());
+            match page["nextPageToken"].str_or_empty() {
                 "" => return Ok(entries),
                 page_token => {
                     url = self.url(path, &[("filter", filter), ("pageToken", page_token)])
                 }
             }
         }
-        Err(transient(format!("{operation}: more than {PAGES_MAX} pages")))
+        Err(transient_error(format!("{operation}: more than {PAGES_MAX} pages")))
     }
 
-    async fn machine_type(&self, vm: &NewVm) -> Result<Value, ProviderError> {
+    async fn fetch_machine_type(&self, vm: &NewVm) -> Result<Value, ProviderError> {
         let zone_path = self.settings.zone_path(&vm.key);
         let shape = &vm.offering.shape;
         let url = self.url(&format!("{zone_path}/machineTypes/{shape}"), &[]);
         let machine_type = self.api.get_optional("getting a machine type", url).await?;
         machine_type.ok_or_else(|| {
-            no_capacity(format!("{shape} is not offered in {}", base_name(&zone_path)))
+            no_capacity_error(format!("{shape} is not offered in {}", base_name(&zone_path)))
         })
     }
 
@@ -138,7 +139,7 @@ fn is_unknown_zone(error: &ProviderError) -> bool {
 }
 
 fn belongs_to_cluster(vm: &Value, cluster: ClusterId) -> bool {
-    vm["labels"][CLUSTER_TAG].text() == cluster.to_string()
+    vm["labels"][CLUSTER_TAG].str_or_empty() == cluster.to_string()
 }
 
 #[tonic::async_trait]
@@ -163,7 +164,7 @@ impl Driver for GcpDriver {
                 .pop();
         }
         machine_type.as_ref().map(response::resources).ok_or_else(|| {
-            invalid(format!(
+            invalid_error(format!(
                 "no machine type {shape}; list them with: gcloud compute machine-types list"
             ))
         })
@@ -175,7 +176,8 @@ impl Driver for GcpDriver {
                 .then_some(())
                 .ok_or_else(|| cloud::name_in_use(&vm.key));
         }
-        let body = request::create_vm_body(vm, &self.settings, &self.machine_type(vm).await?)?;
+        let body =
+            request::create_vm_body(vm, &self.settings, &self.fetch_machine_type(vm).await?)?;
         let path = format!("{}/instances", self.settings.zone_path(&vm.key));
         let url = self.url(&path, &[("requestId", &request::request_id(&vm.key))]);
         self.api.call("creating an instance", Method::POST, url, Some(&body)).await.map(drop)
@@ -216,8 +218,8 @@ impl Driver for GcpDriver {
             .await?;
         let listed_vms =
             instances.iter().filter(|vm| belongs_to_cluster(vm, cluster)).map(|vm| ListedVm {
-                name: vm["name"].text().into(),
-                zone: Some(base_name(vm["zone"].text()).into()),
+                name: vm["name"].str_or_empty().into(),
+                zone: Some(base_name(vm["zone"].str_or_empty()).into()),
                 state: response::vm_state(vm),
             });
         Ok(listed_vms.collect())
@@ -247,7 +249,7 @@ impl Driver for GcpDriver {
         // redacted.
         let url =
             self.vm_url(key, "serialPort", &[("start", &format!("-{}", 2 * BOOT_LOG_BYTES_MAX))]);
-        Ok(self.api.get("reading a serial port", url).await?["contents"].text().into())
+        Ok(self.api.get("reading a serial port", url).await?["contents"].str_or_empty().into())
     }
 
     async fn check(&self, pool: &PoolCheck, vms: &[NewVm], report: &mut CheckReport) {

@@ -85,8 +85,8 @@ pub(super) fn create_vm_body(
     // Spot VMs, and VMs with accelerators or a placement policy, cannot be live-migrated, so they
     // must terminate for host maintenance. Other VMs keep Google's default, since some machine
     // types require migration.
-    let accelerator_count =
-        machine_type["accelerators"].items().len() + body["guestAccelerators"].items().len();
+    let accelerator_count = machine_type["accelerators"].array_items().len()
+        + body["guestAccelerators"].array_items().len();
     if is_spot || accelerator_count > 0 || vm_settings.placement_policy.is_some() {
         set_default(&mut body, "/scheduling", "onHostMaintenance", "TERMINATE");
     }

@@ -12,7 +12,7 @@ pub(super) fn classify_error(error: &Value, default_kind: ProviderFailureKind) -
     let code = first_error["reason"]
         .as_str()
         .or(first_error["code"].as_str())
-        .unwrap_or(error["status"].text());
+        .unwrap_or(error["status"].str_or_empty());
     let kind = match code {
         _ if code.contains("RESOURCE_POOL_EXHAUSTED") || code.starts_with("IP_SPACE_EXHAUSTED") => {
             ProviderFailureKind::Capacity
@@ -29,12 +29,12 @@ pub(super) fn classify_error(error: &Value, default_kind: ProviderFailureKind) -
         }
         _ => default_kind,
     };
-    let message = first_error["message"].as_str().unwrap_or(error["message"].text());
+    let message = first_error["message"].as_str().unwrap_or(error["message"].str_or_empty());
     ProviderError { kind, message: format!("{code}: {message}").into() }
 }
 
 pub(super) fn vm_state(instance: &Value) -> VmState {
-    match instance["status"].text() {
+    match instance["status"].str_or_empty() {
         // `TERMINATED` means stopped: the instance and its disks exist.
         "TERMINATED" | "STOPPED" => VmState::Stopped {
             was_reclaimed: instance["scheduling"]["provisioningModel"] == "SPOT",
@@ -63,11 +63,11 @@ pub(super) fn refine_with_operation(state: VmState, operation: &Value) -> VmStat
 
 pub(super) fn resources(machine_type: &Value) -> MachineResources {
     let accelerator = &machine_type["accelerators"][0];
-    let cpu_count = machine_type["guestCpus"].number() as u64;
-    let memory_mib = machine_type["memoryMb"].number() as u64;
-    let accelerator_count = accelerator["guestAcceleratorCount"].number() as u64;
-    let model = accelerator["guestAcceleratorType"].text();
+    let cpu_count = machine_type["guestCpus"].number_or_zero() as u64;
+    let memory_mib = machine_type["memoryMb"].number_or_zero() as u64;
+    let accelerator_count = accelerator["guestAcceleratorCount"].number_or_zero() as u64;
+    let model = accelerator["guestAcceleratorType"].str_or_empty();
     // Count only NVIDIA accelerators: the others are TPUs.
     let gpu_count = if model.starts_with("nvidia") { accelerator_count } else { 0 };
-    cloud::resources(cpu_count, memory_mib, gpu_count, &model.replace('-', " "))
+    cloud::machine_resources(cpu_count, memory_mib, gpu_count, &model.replace('-', " "))
 }

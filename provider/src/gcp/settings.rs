@@ -11,7 +11,7 @@ use yard_runtime::config::Section;
 
 /// How long a new VM may take to appear in Google's API, unless the configuration sets another
 /// time.
-const DEFAULT_VISIBILITY_MS: u64 = 60_000;
+const DEFAULT_VISIBILITY_DELAY_MS: u64 = 60_000;
 
 /// The settings of the `gcp` driver.
 #[derive(Clone, Debug)]
@@ -54,7 +54,7 @@ impl Settings {
             .describe("Zone of pools without --zone")
             .required::<String>("zone", "\"us-central1-a\"");
         if let Some(name) = zone.as_ref().filter(|name| name.split('-').count() < 3) {
-            section.report_conflict(
+            section.report_invalid(
                 "zone",
                 name,
                 "this is not a zone",
@@ -63,7 +63,7 @@ impl Settings {
         }
         let credentials = CredentialSource::read(section);
         Some(Settings {
-            polling: settings::read_polling(section, DEFAULT_VISIBILITY_MS),
+            polling: settings::read_polling(section, DEFAULT_VISIBILITY_DELAY_MS),
             vm_settings: PerPool::read(section, VmSettings::override_from),
             endpoint: endpoint?,
             resource_manager_endpoint,
@@ -113,7 +113,7 @@ impl VmSettings {
             key.contains(is_invalid_char) || value.contains(is_invalid_char)
         };
         for tag in self.common.tags.extract_if(.., is_invalid_label) {
-            section.report_conflict(
+            section.report_invalid(
                 "tags",
                 &tag.to_string(),
                 "this is not a valid label",

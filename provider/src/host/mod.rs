@@ -29,7 +29,7 @@ mod tests;
 pub use process::Process;
 
 use crate::driver::{ListedVm, VmKey, VmState};
-use crate::error::{file_error, format_error_chain, invalid, transient};
+use crate::error::{file_error, format_error_chain, invalid_error, transient_error};
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -72,7 +72,9 @@ pub struct LockedVm {
 /// # Errors
 /// If a directory cannot be read.
 pub fn count_machines(data_directory: &Path) -> Result<usize, ProviderError> {
-    Ok(VmStore { root: data_directory.join(VMS_DIRECTORY), account: String::new() }.keys()?.len())
+    Ok(VmStore { root: data_directory.join(VMS_DIRECTORY), account: String::new() }
+        .all_vm_keys()?
+        .len())
 }
 
 impl VmStore {
@@ -83,11 +85,11 @@ impl VmStore {
     pub fn open(data_directory: &Path) -> Result<VmStore, ProviderError> {
         let root = data_directory.join(VMS_DIRECTORY);
         files::ensure_private_directory(&root)
-            .map_err(|error| invalid(format_error_chain(&error)))?;
+            .map_err(|error| invalid_error(format_error_chain(&error)))?;
         let path = root.join("account");
         if !exists(&path)? {
             let _lock = DirectoryLock::try_acquire(&root)
-                .map_err(|error| transient(format_error_chain(&error)))?;
+                .map_err(|error| transient_error(format_error_chain(&error)))?;
             if !exists(&path)? {
                 write_private_file(
                     &path,
@@ -95,8 +97,8 @@ impl VmStore {
                 )?;
             }
         }
-        let account =
-            files::read_text(&path, 64).map_err(|error| invalid(format_error_chain(&error)))?;
+        let account = files::read_text(&path, 64)
+            .map_err(|error| invalid_error(format_error_chain(&error)))?;
         Ok(VmStore { root, account })
     }
 
@@ -113,7 +115,7 @@ impl VmStore {
     pub async fn lock(&self, key: &VmKey) -> Result<LockedVm, ProviderError> {
         let name = &*key.name;
         if !is_dns_label(name) {
-            return Err(invalid(format!("invalid machine name {name:?}: not a DNS label")));
+            return Err(invalid_error(format!("invalid machine name {name:?}: not a DNS label")));
         }
         let cluster_directory = self.root.join(key.cluster.to_string());
         create_directory(&cluster_directory)?;
@@ -153,7 +155,7 @@ impl VmStore {
     ///
     /// # Errors
     /// If a directory cannot be read.
-    pub fn keys(&self) -> Result<Vec<VmKey>, ProviderError> {
+    pub fn all_vm_keys(&self) -> Result<Vec<VmKey>, ProviderError> {
         let mut keys = Vec::new();
         for cluster_text in subdirectories(&self.root)? {
             let Ok(cluster) = cluster_text.parse() else { continue };
@@ -199,11 +201,11 @@ impl LockedVm {
     /// If this is a spot machine, writes the marker that makes the exit of its process count as a
     /// spot eviction.
     pub fn record_capacity_type(&self, capacity: Capacity) -> Result<(), ProviderError> {
-        if capacity == Capacity::Spot { self.write(SPOT_MARKER, b"") } else { Ok(()) }
+        if capacity == Capacity::Spot { self.write_file(SPOT_MARKER, b"") } else { Ok(()) }
     }
 
     /// Writes a private file in the machine's directory, atomically and durably.
-    pub fn write(&self, name: &str, content: &[u8]) -> Result<(), ProviderError> {
+    pub fn write_file(&self, name: &str, content: &[u8]) -> Result<(), ProviderError> {
         write_private_file(&self.directory.join(name), content)
     }
 
@@ -219,7 +221,7 @@ impl LockedVm {
         let log = log.map_err(|error| file_error("open", &path, &error))?;
         let record_path = self.directory.join(PROCESS_FILE);
         let process = Process::start(command, &self.directory, log, &record_path).await?;
-        self.write(CREATED_MARKER, b"")?;
+        self.write_file(CREATED_MARKER, b"")?;
         Ok(process)
     }
 
@@ -228,7 +230,7 @@ impl LockedVm {
         if self.has_file(CREATED_MARKER)? && !self.has_file(DELETING_MARKER)? {
             Ok(())
         } else {
-            Err(invalid(format!("there is no machine in {}", self.directory.display())))
+            Err(invalid_error(format!("there is no machine in {}", self.directory.display())))
         }
     }
 
@@ -271,7 +273,7 @@ impl LockedVm {
         work: impl FnOnce(&LockedVm) -> Result<(), ProviderError> + Send + 'static,
     ) -> Result<LockedVm, ProviderError> {
         let join_handle = tokio::task::spawn_blocking(move || work(&self).map(|()| self));
-        join_handle.await.map_err(|error| transient(error.to_string()))?
+        join_handle.await.map_err(|error| transient_error(error.to_string()))?
     }
 
     /// The end of the stdout and stderr of the machine's process.
@@ -315,7 +317,7 @@ fn read_state(directory: &Path) -> Result<VmState, ProviderError> {
     } else if exists(&directory.join(DELETING_MARKER))? {
         VmState::Deleting
     } else if !exists(&directory.join(CREATED_MARKER))? {
-        VmState::Failed(transient("the creation of the machine was interrupted"))
+        VmState::Failed(transient_error("the creation of the machine was interrupted"))
     } else if Process::find(&directory.join(PROCESS_FILE))?.is_some() {
         VmState::Running
     } else {
@@ -374,9 +376,9 @@ fn exists(path: &Path) -> Result<bool, ProviderError> {
 fn write_private_file(path: &Path, content: &[u8]) -> Result<(), ProviderError> {
     files::write_durably(path, content, files::PRIVATE_MODE).map_err(|error| {
         if error.is_disk_full() {
-            crate::error::no_capacity(format_error_chain(&error))
+            crate::error::no_capacity_error(format_error_chain(&error))
         } else {
-            transient(format_error_chain(&error))
+            transient_error(format_error_chain(&error))
         }
     })
 }

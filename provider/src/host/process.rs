@@ -3,7 +3,7 @@
 //! **Invariant.** The program runs only after the process has been recorded on disk, so a crash of
 //! the parent never leaves an untracked process.
 
-use crate::error::{file_error, transient};
+use crate::error::{file_error, transient_error};
 use rustix::process::{Pid, Signal, kill_process_group};
 use std::ffi::OsString;
 use std::fs::File;
@@ -57,7 +57,7 @@ impl Process {
             .env_remove("WATCHDOG_PID");
         gate_command.stdin(Stdio::piped()).stdout(log.try_clone().map_err(run_error)?).stderr(log);
         let mut child = gate_command.spawn().map_err(run_error)?;
-        let exited_error = || transient("the machine's process exited immediately");
+        let exited_error = || transient_error("the machine's process exited immediately");
         let pid = child.id().and_then(|pid| i32::try_from(pid).ok()).ok_or_else(exited_error)?;
         let start_ticks = read_stat(pid)?.ok_or_else(exited_error)?.start_ticks;
         super::write_private_file(
@@ -78,7 +78,7 @@ impl Process {
             Err(error) => return Err(file_error("read", record_path, &error)),
         };
         let damaged_error =
-            || transient(format!("{} does not identify a process", record_path.display()));
+            || transient_error(format!("{} does not identify a process", record_path.display()));
         let fields: Vec<&str> = text.split_whitespace().collect();
         let [pid, start_ticks, recorded_boot_id] = fields.as_slice() else {
             return Err(damaged_error());
@@ -106,12 +106,12 @@ impl Process {
         let deadline = Instant::now() + EXIT_TIMEOUT;
         while self.is_running()? {
             if Instant::now() > deadline {
-                return Err(transient(format!("process {pid} did not exit after SIGKILL")));
+                return Err(transient_error(format!("process {pid} did not exit after SIGKILL")));
             }
             match Pid::from_raw(pid).map(|group| kill_process_group(group, Signal::KILL)) {
                 None | Some(Ok(()) | Err(rustix::io::Errno::SRCH)) => {}
                 Some(Err(error)) => {
-                    return Err(transient(format!("cannot kill process {pid}: {error}")));
+                    return Err(transient_error(format!("cannot kill process {pid}: {error}")));
                 }
             }
             sleep(POLL_INTERVAL).await;
@@ -154,7 +154,7 @@ fn read_stat(pid: i32) -> Result<Option<Stat>, ProviderError> {
             start_ticks: fields.get(START_TICKS_INDEX)?.parse().ok()?,
         })
     };
-    parse().map(Some).ok_or_else(|| transient(format!("cannot parse {path}")))
+    parse().map(Some).ok_or_else(|| transient_error(format!("cannot parse {path}")))
 }
 
 fn boot_id() -> Result<String, ProviderError> {

@@ -7,7 +7,7 @@ fn vm_key(cluster: u128, name: &str) -> VmKey {
 }
 
 /// Creates a machine as a driver would, and returns its process, if one is running.
-async fn create(vms: &VmStore, key: &VmKey) -> Option<Process> {
+async fn create_vm(vms: &VmStore, key: &VmKey) -> Option<Process> {
     let vm = vms.lock(key).await.unwrap();
     if vm.begin_create().await.unwrap() {
         vm.start(&["sleep".into(), "60".into()]).await.unwrap();
@@ -15,7 +15,7 @@ async fn create(vms: &VmStore, key: &VmKey) -> Option<Process> {
     vm.process().unwrap()
 }
 
-async fn delete(vms: &VmStore, key: &VmKey) {
+async fn delete_vm(vms: &VmStore, key: &VmKey) {
     let vm = vms.lock(key).await.unwrap();
     if vm.begin_delete().await.unwrap() {
         vm.remove().await.unwrap();
@@ -27,25 +27,25 @@ async fn state_of(vms: &VmStore, key: &VmKey) -> VmState {
 }
 
 #[tokio::test]
-async fn calls_can_be_repeated_by_another_instance() {
+async fn calls_can_be_repeated_by_another_provider_instance() {
     let directory = tempfile::tempdir().unwrap();
     let first_store = VmStore::open(directory.path()).unwrap();
     let second_store = VmStore::open(directory.path()).unwrap();
     let machine_key = vm_key(1, "a");
     assert_eq!(first_store.account(), second_store.account());
     let (first_process, second_process) =
-        tokio::join!(create(&first_store, &machine_key), create(&second_store, &machine_key));
+        tokio::join!(create_vm(&first_store, &machine_key), create_vm(&second_store, &machine_key));
     assert!(first_process.is_some() && first_process == second_process);
-    assert_eq!(first_store.keys().unwrap(), std::slice::from_ref(&machine_key));
+    assert_eq!(first_store.all_vm_keys().unwrap(), std::slice::from_ref(&machine_key));
 
     let foreign_key = vm_key(2, "a");
     assert_eq!(first_store.list(foreign_key.cluster).unwrap(), []);
-    delete(&first_store, &foreign_key).await;
+    delete_vm(&first_store, &foreign_key).await;
     assert_eq!(state_of(&first_store, &machine_key).await, VmState::Running);
 
     first_store.lock(&machine_key).await.unwrap().kill().await.unwrap();
     assert_eq!(
-        create(&second_store, &machine_key).await,
+        create_vm(&second_store, &machine_key).await,
         None,
         "a stopped machine is not started again"
     );
@@ -54,7 +54,7 @@ async fn calls_can_be_repeated_by_another_instance() {
         VmState::Stopped { was_reclaimed: false }
     );
     for _ in 0..2 {
-        delete(&second_store, &machine_key).await;
+        delete_vm(&second_store, &machine_key).await;
         assert_eq!(state_of(&first_store, &machine_key).await, VmState::NotFound);
     }
     assert_eq!(
@@ -68,17 +68,17 @@ async fn interrupted_calls_leave_no_second_process() {
     let directory = tempfile::tempdir().unwrap();
     let vms = VmStore::open(directory.path()).unwrap();
     let machine_key = vm_key(1, "a");
-    let first_process = create(&vms, &machine_key).await.unwrap();
+    let first_process = create_vm(&vms, &machine_key).await.unwrap();
     // Imitate a create call that was interrupted before it wrote the `created` marker.
     fs::remove_file(vms.lock(&machine_key).await.unwrap().directory().join(CREATED_MARKER))
         .unwrap();
     assert!(matches!(state_of(&vms, &machine_key).await, VmState::Failed(_)));
-    let second_process = create(&vms, &machine_key).await.unwrap();
+    let second_process = create_vm(&vms, &machine_key).await.unwrap();
     assert!(!first_process.is_running().unwrap() && second_process.is_running().unwrap());
 
     assert!(vms.lock(&machine_key).await.unwrap().begin_delete().await.unwrap());
     assert_eq!(state_of(&vms, &machine_key).await, VmState::Deleting);
-    assert_eq!(create(&vms, &machine_key).await, None);
+    assert_eq!(create_vm(&vms, &machine_key).await, None);
 }
 
 #[tokio::test]
@@ -87,7 +87,7 @@ async fn a_reused_process_id_is_not_killed() {
     let vms = VmStore::open(directory.path()).unwrap();
     let machine_key = vm_key(1, "a");
     let other_key = vm_key(1, "b");
-    let other_process = create(&vms, &other_key).await.unwrap();
+    let other_process = create_vm(&vms, &other_key).await.unwrap();
     let record = vms.lock(&other_key).await.unwrap().read_tail(PROCESS_FILE).unwrap();
     let [pid, start_ticks, boot_id] = record.split_whitespace().collect::<Vec<_>>()[..] else {
         panic!("{record}")
@@ -97,12 +97,12 @@ async fn a_reused_process_id_is_not_killed() {
     {
         let locked_vm = vms.lock(&machine_key).await.unwrap();
         locked_vm.begin_create().await.unwrap();
-        locked_vm.write(PROCESS_FILE, stale_record.as_bytes()).unwrap();
+        locked_vm.write_file(PROCESS_FILE, stale_record.as_bytes()).unwrap();
         drop(locked_vm);
-        delete(&vms, &machine_key).await;
+        delete_vm(&vms, &machine_key).await;
         assert!(other_process.is_running().unwrap());
     }
-    delete(&vms, &other_key).await;
+    delete_vm(&vms, &other_key).await;
     assert!(!other_process.is_running().unwrap());
 }
 

@@ -1,6 +1,6 @@
 //! The copy-on-write disk of a VM.
 
-use crate::error::{invalid, transient};
+use crate::error::{invalid_error, transient_error};
 use serde::Deserialize;
 use std::path::Path;
 use std::process::Stdio;
@@ -26,7 +26,7 @@ pub(super) async fn create(
     size_bytes: u64,
 ) -> Result<(), ProviderError> {
     let unusable_image_error = |reason: String| {
-        invalid(format!(
+        invalid_error(format!(
             "cannot use the VM image {} on the provider's host: {reason}",
             image_path.display()
         ))
@@ -51,9 +51,9 @@ pub(super) async fn create(
         .arg(disk_path);
     let result =
         run_qemu_img(command.arg(size_bytes.max(info.virtual_size_bytes).to_string())).await;
-    result
-        .map(drop)
-        .map_err(|reason| transient(format!("cannot create {}: {reason}", disk_path.display())))
+    result.map(drop).map_err(|reason| {
+        transient_error(format!("cannot create {}: {reason}", disk_path.display()))
+    })
 }
 
 /// Runs `qemu-img`. Returns its stdout, or an error message.

@@ -21,7 +21,7 @@ mod settings;
 mod tests;
 
 use crate::driver::{Driver, DriverContext, DriverSettings, ListedVm, NewVm, VmKey, VmState};
-use crate::error::{file_error, invalid, no_capacity};
+use crate::error::{file_error, invalid_error, no_capacity_error};
 use crate::host::{LockedVm, VmStore};
 use crate::shape::Shape;
 use network::Network;
@@ -61,14 +61,14 @@ pub fn read_settings(section: &mut Section<'_>) -> Option<Box<dyn DriverSettings
 impl DriverSettings for Settings {
     fn open(&self, context: &DriverContext) -> Result<Arc<dyn Driver>, ProviderError> {
         if std::env::consts::ARCH != "x86_64" {
-            return Err(invalid("the qemu provider needs an x86-64 host"));
+            return Err(invalid_error("the qemu provider needs an x86-64 host"));
         }
         let search_path = std::env::var_os("PATH").unwrap_or_default();
         for program in [QEMU_PROGRAM, disk::QEMU_IMG] {
             if !std::env::split_paths(&search_path)
                 .any(|directory| directory.join(program).is_file())
             {
-                return Err(invalid(format!(
+                return Err(invalid_error(format!(
                     "the qemu provider needs {program}; on Debian and Ubuntu, run: apt-get \
                      install qemu-system-x86 qemu-utils"
                 )));
@@ -118,7 +118,9 @@ impl Driver for QemuDriver {
         let image = new_vm.bootstrap.vm_image.as_deref().map(Path::new);
         let image = image.or(self.settings.image.as_deref()).ok_or_else(|| {
             let pool = &new_vm.pool;
-            invalid(format!("no VM image; run: yard pool set {pool} --vm-image /path/of/image"))
+            invalid_error(format!(
+                "no VM image; run: yard pool set {pool} --vm-image /path/of/image"
+            ))
         })?;
         let vm = self.vms.lock(&new_vm.key).await?;
         if !vm.begin_create().await? {
@@ -133,17 +135,17 @@ impl Driver for QemuDriver {
             .map_err(|error| file_error("create", &seed_directory, &error))?;
         let meta_data = network.meta_data(name);
         let network_config = network.network_config(name);
-        vm.write(&format!("{SEED_DIRECTORY}/meta-data"), meta_data.to_string().as_bytes())?;
-        vm.write(
+        vm.write_file(&format!("{SEED_DIRECTORY}/meta-data"), meta_data.to_string().as_bytes())?;
+        vm.write_file(
             &format!("{SEED_DIRECTORY}/network-config"),
             network_config.to_string().as_bytes(),
         )?;
-        vm.write(&format!("{SEED_DIRECTORY}/user-data"), new_vm.user_data.as_bytes())?;
-        vm.write(
+        vm.write_file(&format!("{SEED_DIRECTORY}/user-data"), new_vm.user_data.as_bytes())?;
+        vm.write_file(
             COMMAND_FILE,
             qemu_command_line(name, shape, self.uses_kvm, &network).join("\n").as_bytes(),
         )?;
-        start(&vm).await
+        start_qemu(&vm).await
     }
 
     async fn get(&self, key: &VmKey) -> Result<VmState, ProviderError> {
@@ -167,7 +169,7 @@ impl Driver for QemuDriver {
         let vm = self.vms.lock(key).await?;
         vm.check_created()?;
         vm.kill().await?;
-        start(&vm).await
+        start_qemu(&vm).await
     }
 
     async fn boot_log(&self, key: &VmKey) -> Result<String, ProviderError> {
@@ -192,7 +194,7 @@ impl QemuDriver {
             };
             let coordinator_addresses = &new_vm.bootstrap.coordinator_addresses;
             return match coordinator_addresses.iter().find(|address| is_loopback(address)) {
-                Some(address) => Err(invalid(format!(
+                Some(address) => Err(invalid_error(format!(
                     "VMs on the bridge {bridge} cannot reach the coordinator at {address}; remove \
                      qemu.bridge from the provider's configuration"
                 ))),
@@ -206,9 +208,10 @@ impl QemuDriver {
             let address_text = vm.read_tail(&format!("../{}/{ADDRESS_FILE}", other_vm.name))?;
             taken_addresses.extend(address_text.parse::<Ipv4Addr>());
         }
-        let address = network::free_address(name, &taken_addresses);
-        let address = address.ok_or_else(|| no_capacity("the VMs' network has no free address"))?;
-        vm.write(ADDRESS_FILE, address.to_string().as_bytes())?;
+        let address = network::find_free_address(name, &taken_addresses);
+        let address =
+            address.ok_or_else(|| no_capacity_error("the VMs' network has no free address"))?;
+        vm.write_file(ADDRESS_FILE, address.to_string().as_bytes())?;
         let group = network::multicast_group(&format!("{}/{cluster}", self.vms.account()));
         Ok(Network::Private { group, address })
     }
@@ -216,8 +219,10 @@ impl QemuDriver {
 
 fn parse_shape(name: &str) -> Result<Shape, ProviderError> {
     match Shape::parse(name)? {
-        shape if shape.gpus == 0 => Ok(shape),
-        _ => Err(invalid(format!("invalid shape {name:?}: VMs of the qemu provider have no GPUs"))),
+        shape if shape.gpu_count == 0 => Ok(shape),
+        _ => Err(invalid_error(format!(
+            "invalid shape {name:?}: VMs of the qemu provider have no GPUs"
+        ))),
     }
 }
 
@@ -240,7 +245,7 @@ fn qemu_command_line(name: &str, shape: Shape, uses_kvm: bool, network: &Network
     // Emulate an old CPU (x86-64-v2), because the five-level paging and AVX of newer ones are
     // costly to emulate.
     let (accelerator, cpu) = if uses_kvm { ("kvm", "host") } else { ("tcg", "Westmere") };
-    let cpu_count = shape.cpus;
+    let cpu_count = shape.cpu_count;
     let memory_mib = shape.memory_bytes >> 20;
     // `cache=unsafe` ignores the guest's flushes. That is safe because a VM does not outlive a
     // crash of this host.
@@ -260,18 +265,18 @@ fn qemu_command_line(name: &str, shape: Shape, uses_kvm: bool, network: &Network
         Network::Bridge(_) => "",
     };
     let arguments = common_arguments.split_whitespace().chain(seccomp_arguments.split_whitespace());
-    arguments.map(String::from).chain(network.arguments(name)).collect()
+    arguments.map(String::from).chain(network.qemu_arguments(name)).collect()
 }
 
 /// Starts QEMU with the recorded command.
-async fn start(vm: &LockedVm) -> Result<(), ProviderError> {
+async fn start_qemu(vm: &LockedVm) -> Result<(), ProviderError> {
     let command: Vec<OsString> = vm.read_tail(COMMAND_FILE)?.lines().map(OsString::from).collect();
     let process = vm.start(&command).await?;
     tokio::time::sleep(STARTUP_WAIT).await;
     if process.is_running()? {
         Ok(())
     } else {
-        Err(invalid(format!("QEMU exited at startup: {}", vm.process_log()?.trim())))
+        Err(invalid_error(format!("QEMU exited at startup: {}", vm.process_log()?.trim())))
     }
 }
 

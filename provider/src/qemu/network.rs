@@ -31,7 +31,7 @@ pub(super) enum Network {
 
 impl Network {
     /// QEMU's arguments for the VM `name`.
-    pub(super) fn arguments(&self, name: &str) -> Vec<String> {
+    pub(super) fn qemu_arguments(&self, name: &str) -> Vec<String> {
         let interface = |id: &str, backend: String, mac: &str| {
             let device = format!("virtio-net-pci,netdev={id},mac={mac},romfile=");
             ["-netdev".into(), format!("{backend},id={id}"), "-device".into(), device]
@@ -99,7 +99,10 @@ pub(super) fn multicast_group(vm_set_id: &str) -> SocketAddrV4 {
 
 /// An address that is not taken. The search starts at a hash of the name, so that a replacement VM
 /// does not get its predecessor's address, which peers still have in their ARP caches.
-pub(super) fn free_address(name: &str, taken_addresses: &BTreeSet<Ipv4Addr>) -> Option<Ipv4Addr> {
+pub(super) fn find_free_address(
+    name: &str,
+    taken_addresses: &BTreeSet<Ipv4Addr>,
+) -> Option<Ipv4Addr> {
     let [high_byte, low_byte, ..] = hash(name);
     let first_host_number = u16::from_be_bytes([high_byte, low_byte]);
     let host_numbers = (0..=u16::MAX).map(|step| first_host_number.wrapping_add(step));

@@ -39,7 +39,7 @@ impl Settings {
         let image = section.optional::<PathBuf>("image", "an absolute path");
         if let Some(path) = image.as_ref().filter(|path| !path.is_absolute()) {
             let path_text = path.display().to_string();
-            section.report_conflict(
+            section.report_invalid(
                 "image",
                 &path_text,
                 "the path is relative",

@@ -1,7 +1,7 @@
 //! Tests of the `qemu` driver that boot no VM. `scripts/demo-pool` boots real ones.
 
 use super::*;
-use yard_core::provision::{Bootstrap, Capacity, Offering, ProviderFailureKind};
+use yard_core::provision::{Capacity, FirstBootInputs, Offering, ProviderFailureKind};
 use yard_runtime::config;
 
 fn parse_settings(text: &str) -> Result<Settings, config::ConfigError> {
@@ -26,7 +26,11 @@ fn new_vm(name: &str, shape: &str, image: Option<&str>) -> NewVm {
         pool: "gpu".into(),
         offering: Offering { shape: shape.into(), zone: None, fallback_capacity_type: None },
         capacity: Capacity::Dedicated,
-        bootstrap: Bootstrap { coordinator_addresses, vm_image, ..Bootstrap::default() },
+        bootstrap: FirstBootInputs {
+            coordinator_addresses,
+            vm_image,
+            ..FirstBootInputs::default()
+        },
         token: String::new().into(),
         user_data: String::new().into(),
     }
@@ -42,7 +46,7 @@ fn invalid_settings_are_refused() {
 }
 
 #[tokio::test]
-async fn invalid_create_names_the_fix_and_the_vm_can_be_deleted() {
+async fn invalid_create_call_explains_the_problem_and_leaves_a_deletable_vm() {
     let directory = tempfile::tempdir().unwrap();
     for (settings_text, shape, image, expected_message) in [
         ("", "1cpu-1gb", None, "yard pool set gpu --vm-image"),
@@ -71,10 +75,10 @@ async fn vm_address_is_stable_and_unique() {
     let first_vm = new_vm("gpu-a", "", None);
     let second_vm = new_vm("gpu-b", "", None);
     // Give the first VM the address that the second would prefer.
-    let preferred_address = network::free_address("gpu-b", &BTreeSet::new()).unwrap();
+    let preferred_address = network::find_free_address("gpu-b", &BTreeSet::new()).unwrap();
     let locked_first_vm = qemu.vms.lock(&first_vm.key).await.unwrap();
     locked_first_vm.begin_create().await.unwrap();
-    locked_first_vm.write(ADDRESS_FILE, preferred_address.to_string().as_bytes()).unwrap();
+    locked_first_vm.write_file(ADDRESS_FILE, preferred_address.to_string().as_bytes()).unwrap();
     let locked_second_vm = qemu.vms.lock(&second_vm.key).await.unwrap();
     locked_second_vm.begin_create().await.unwrap();
     let network = qemu.assign_network(&locked_second_vm, &second_vm).await.unwrap();

@@ -6,7 +6,7 @@ mod vm_list;
 use crate::check::{self, CheckReport};
 use crate::config::Config;
 use crate::driver::{Driver, DriverContext, NewVm, VmKey, VmState};
-use crate::error::transient;
+use crate::error::transient_error;
 use crate::{first_boot, text};
 use prost::Message;
 use std::sync::Arc;
@@ -89,7 +89,7 @@ async fn answer_queries(service: &Service, caller: &Arc<DriverCaller>, list_requ
         tokio::spawn(async move {
             let mut report = CheckReport::default();
             if timeout(QUERY_TIMEOUT, check::run(&*driver, &pool, &mut report)).await.is_err() {
-                report.fail(
+                report.add_failure(
                     "timeout",
                     "the cloud responds too slowly, so the remaining checks did not run",
                 );
@@ -123,7 +123,7 @@ async fn reconcile(
         if session_rx.has_changed().unwrap_or(false) {
             let latest_session = session_rx.borrow_and_update().clone();
             let is_same_session = match (&session, &latest_session) {
-                (Some(previous), Some(latest)) => previous.is_same_session(latest),
+                (Some(previous), Some(latest)) => previous.is_same_stream(latest),
                 _ => false,
             };
             if !is_same_session {
@@ -131,7 +131,7 @@ async fn reconcile(
             }
             if let Some(latest) = &latest_session {
                 let work = ProviderWork::from_payload(&latest.work).map_err(payload_error)?;
-                reconciler.set_work(work, now_ms());
+                reconciler.set_intents(work, now_ms());
             }
             session = latest_session;
         }
@@ -185,7 +185,9 @@ impl DriverCaller {
         }
         let result = timeout(self.call_timeout, self.dispatch(call)).await.unwrap_or_else(|_| {
             let timeout_text = format_duration(self.call_timeout.as_millis());
-            Err(transient(format!("{action} timed out after {timeout_text} (call_timeout_ms)")))
+            Err(transient_error(format!(
+                "{action} timed out after {timeout_text} (call_timeout_ms)"
+            )))
         });
         let result = result.map_err(sanitize_error);
         let elapsed_ms = started_at.elapsed().as_millis();
@@ -211,10 +213,10 @@ impl DriverCaller {
         let cluster = call.cluster;
         let key_of = |vm: &VmRef| VmKey { cluster, name: vm.name.clone(), zone: vm.zone.clone() };
         match &call.action {
-            Action::Describe(shape) => driver.describe(shape).await.map(Reply::Described),
+            Action::Describe(shape) => driver.describe(shape).await.map(Reply::ShapeResources),
             Action::Create(create) => {
                 let name = &create.vm.name;
-                let token = &create.token;
+                let token = &create.join_token;
                 let bootstrap = &create.bootstrap;
                 let vm = NewVm {
                     key: key_of(&create.vm),
@@ -225,7 +227,7 @@ impl DriverCaller {
                     token: Zeroizing::new(token.to_string()),
                     user_data: first_boot::user_data(name, token, bootstrap, &self.first_boot)?,
                 };
-                driver.create(&vm).await.map(|()| Reply::Done)
+                driver.create(&vm).await.map(|()| Reply::Accepted)
             }
             Action::Get(vm) => Ok(Reply::State(match driver.get(&key_of(vm)).await? {
                 VmState::Failed(error) => VmState::Failed(sanitize_error(error)),
@@ -234,11 +236,11 @@ impl DriverCaller {
                 }
                 state => state,
             })),
-            Action::List => driver.list(cluster).await.map(Reply::Listed),
-            Action::Delete(vm) => driver.delete(&key_of(vm)).await.map(|()| Reply::Done),
-            Action::Reboot(vm) => driver.reboot(&key_of(vm)).await.map(|()| Reply::Done),
+            Action::List => driver.list(cluster).await.map(Reply::VmList),
+            Action::Delete(vm) => driver.delete(&key_of(vm)).await.map(|()| Reply::Accepted),
+            Action::Reboot(vm) => driver.reboot(&key_of(vm)).await.map(|()| Reply::Accepted),
             Action::BootLog(vm) => {
-                let log = text::redact(&driver.boot_log(&key_of(vm)).await?);
+                let log = text::redact_tokens(&driver.boot_log(&key_of(vm)).await?);
                 Ok(Reply::BootLog(text::tail(&log, BOOT_LOG_BYTES_MAX).into()))
             }
         }
@@ -248,7 +250,8 @@ impl DriverCaller {
 /// Redacts and truncates an error's message. Redaction is needed because clouds quote the request
 /// in their errors, including the first-boot data with its join token.
 fn sanitize_error(error: ProviderError) -> ProviderError {
-    let message = text::head(&text::redact(&error.message), PROVIDER_MESSAGE_BYTES_MAX).into();
+    let message =
+        text::head(&text::redact_tokens(&error.message), PROVIDER_MESSAGE_BYTES_MAX).into();
     ProviderError { kind: error.kind, message }
 }
 

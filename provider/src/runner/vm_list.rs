@@ -2,7 +2,7 @@
 
 use super::{DriverCaller, sanitize_error};
 use crate::driver::{ListedVm, VmState};
-use crate::error::transient;
+use crate::error::transient_error;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::time::timeout;
@@ -41,7 +41,7 @@ impl DeleteErrors {
 /// Lists the VMs that exist, including stopped ones, which may still cost money.
 pub(super) async fn list(caller: &DriverCaller, cluster: ClusterId) -> v1::ProviderVms {
     let result = timeout(QUERY_TIMEOUT, caller.driver.list(cluster)).await;
-    match result.unwrap_or_else(|_| Err(transient("the call timed out"))) {
+    match result.unwrap_or_else(|_| Err(transient_error("the call timed out"))) {
         Ok(listed_vms) => build_answer(listed_vms, &caller.delete_errors),
         Err(error) => {
             let error = format!("its list call failed: {}", sanitize_error(error).message);
@@ -82,7 +82,7 @@ mod tests {
         listed_vms.push(vm(VMS_MAX, VmState::Terminated { was_reclaimed: false, error: None }));
         let errors = DeleteErrors::default();
         for number in 0..=DELETE_ERRORS_MAX {
-            errors.record(&number.to_string(), Some(&transient("locked")));
+            errors.record(&number.to_string(), Some(&transient_error("locked")));
         }
         errors.record("2", None);
         let complete_answer = build_answer(listed_vms.clone(), &errors);

@@ -19,7 +19,7 @@ pub struct Setting {
 }
 
 /// Formats `text` as a TOML string.
-pub(super) fn quoted(text: &str) -> String {
+pub(super) fn to_toml_string(text: &str) -> String {
     toml::Value::from(text).to_string()
 }
 
@@ -39,7 +39,7 @@ pub fn template(header: &str, settings: &[Setting], overrides: &[(&str, &str)]) 
             overrides.iter().find(|(key, _)| *key == setting.key).map(|(_, value)| value);
         // Writing to a `String` cannot fail.
         let _ = match (override_value, &setting.default) {
-            (Some(value), _) => writeln!(text, "{} = {}", setting.key, quoted(value)),
+            (Some(value), _) => writeln!(text, "{} = {}", setting.key, to_toml_string(value)),
             (None, Some(default)) => writeln!(text, "#{} = {default}", setting.key),
             (None, None) => writeln!(text, "#{} =", setting.key),
         };
@@ -75,9 +75,9 @@ mod tests {
 
     /// The values of the settings `name`, `path`, `number`, `flag`, `none` (which has no default)
     /// and `part.size`.
-    type Values = (String, PathBuf, u64, bool, Option<String>, u64);
+    type SettingValues = (String, PathBuf, u64, bool, Option<String>, u64);
 
-    fn read_values(root: &mut Section<'_>) -> Option<Values> {
+    fn read_values(root: &mut Section<'_>) -> Option<SettingValues> {
         let name = root.describe("Its name").value_or("name", "a \"b\"".to_string(), "a word");
         let path = root.describe("The location").path("path", Path::new("/var/x"));
         let number = root.describe("How many").number("number", 7, 1..=9);

@@ -19,8 +19,8 @@ pub(super) fn resolve_target(
         return None;
     }
     let (link_directory, _) = split_parent(link_path);
-    let mut resolved_components: Vec<&str> = components(link_directory).collect();
-    for component in components(target) {
+    let mut resolved_components: Vec<&str> = path_components(link_directory).collect();
+    for component in path_components(target) {
         if component != ".." {
             resolved_components.push(component);
         } else if is_link(&resolved_components.join("/")) || resolved_components.pop().is_none() {
@@ -34,7 +34,7 @@ pub(super) fn resolve_target(
 /// `original_target` if it has `..` only at its start and resolves to that path, and otherwise the
 /// shortest relative path.
 pub(super) fn safe_target(link_path: &str, resolved_path: &str, original_target: &str) -> String {
-    let has_inner_dot_dot = components(original_target)
+    let has_inner_dot_dot = path_components(original_target)
         .skip_while(|component| *component == "..")
         .any(|component| component == "..");
     if !has_inner_dot_dot
@@ -66,7 +66,7 @@ fn path_between(directory: &Path, target: &Path) -> PathBuf {
 }
 
 /// The components of a path, without empty ones and `.`.
-pub(super) fn components(path: &str) -> impl DoubleEndedIterator<Item = &str> {
+pub(super) fn path_components(path: &str) -> impl DoubleEndedIterator<Item = &str> {
     path.split('/').filter(|component| !matches!(*component, "" | "."))
 }
 

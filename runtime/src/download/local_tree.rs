@@ -72,7 +72,7 @@ impl LocalTree {
     ) -> Result<LocalTree, DownloadError<E>> {
         let local_tree = LocalTree { root: root.into(), options };
         fs::create_dir_all(root)
-            .and_then(|()| local_tree.make_readable_for_job(root))
+            .and_then(|()| local_tree.make_readable_if_job_input(root))
             .map_err(local_error(root))?;
         Ok(local_tree)
     }
@@ -89,7 +89,7 @@ impl LocalTree {
             if !local_path.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()) {
                 remove_if_symlink(&local_path)
                     .and_then(|()| fs::create_dir(&local_path))
-                    .and_then(|()| self.make_readable_for_job(&local_path))
+                    .and_then(|()| self.make_readable_if_job_input(&local_path))
                     .map_err(local_error(&local_path))?;
             }
         }
@@ -135,7 +135,7 @@ impl LocalTree {
     }
 
     /// Makes a directory world-readable if the download is a job's input.
-    fn make_readable_for_job(&self, directory: &Path) -> io::Result<()> {
+    fn make_readable_if_job_input(&self, directory: &Path) -> io::Result<()> {
         if self.options.is_job_input {
             fs::set_permissions(directory, Permissions::from_mode(0o755))
         } else {

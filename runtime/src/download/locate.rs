@@ -1,14 +1,14 @@
 //! Finds a path on the nodes. Agents never follow a job's symlinks, so this module resolves them,
 //! one component at a time.
 
-use super::links::components;
+use super::links::path_components;
 use super::{
     DownloadError, RemoteDirectory, RemoteEntryKind, RemoteError, join_relative, split_parent,
 };
 use futures_util::{StreamExt, stream};
 
 /// The most symlinks that are followed for one path, as in Linux.
-const LINKS_MAX: usize = 40;
+const LINKS_FOLLOWED_MAX: usize = 40;
 /// The most nodes that are queried concurrently.
 pub(super) const CONCURRENT_NODES_MAX: usize = 16;
 /// The most entries that one listing call returns.
@@ -36,13 +36,14 @@ pub async fn locate<R: RemoteDirectory>(
     remote: &R,
     path: &str,
 ) -> Result<Located, DownloadError<R::Error>> {
-    if components(path).any(|component| component == "..") {
+    if path_components(path).any(|component| component == "..") {
         return Err(DownloadError::NotAllowed("the path points outside its directory".into()));
     }
     let mut lookup =
-        PathSearch { remote, responsive_nodes: Vec::new(), failure_messages: Vec::new() };
+        PathLookup { remote, responsive_nodes: Vec::new(), failure_messages: Vec::new() };
     lookup.probe_nodes().await?;
-    let mut remaining_components: Vec<String> = components(path).rev().map(String::from).collect();
+    let mut remaining_components: Vec<String> =
+        path_components(path).rev().map(String::from).collect();
     let mut resolved_path = String::new();
     let mut links_followed = 0;
     let not_allowed =
@@ -65,12 +66,12 @@ pub async fn locate<R: RemoteDirectory>(
             RemoteEntryKind::Link(target) if target.starts_with('/') => {
                 return Err(not_allowed(&format!("a symlink points outside, to {target}")));
             }
-            RemoteEntryKind::Link(_) if links_followed >= LINKS_MAX => {
+            RemoteEntryKind::Link(_) if links_followed >= LINKS_FOLLOWED_MAX => {
                 return Err(not_allowed("too many symlinks"));
             }
             RemoteEntryKind::Link(target) => {
                 links_followed += 1;
-                remaining_components.extend(components(&target).rev().map(String::from));
+                remaining_components.extend(path_components(&target).rev().map(String::from));
             }
             RemoteEntryKind::Directory | RemoteEntryKind::File { .. } => {
                 resolved_path = join_relative(&resolved_path, &name)
@@ -106,7 +107,7 @@ pub(super) const TARGET_UNKNOWN_MESSAGE: &str =
     "the agent or coordinator is too old to report symlink targets; upgrade it";
 
 /// The state of one call of [`locate`].
-struct PathSearch<'a, R> {
+struct PathLookup<'a, R> {
     remote: &'a R,
     /// The indexes of the nodes that have answered every call so far.
     responsive_nodes: Vec<usize>,
@@ -114,7 +115,7 @@ struct PathSearch<'a, R> {
     failure_messages: Vec<String>,
 }
 
-impl<R: RemoteDirectory> PathSearch<'_, R> {
+impl<R: RemoteDirectory> PathLookup<'_, R> {
     /// Lists the root directory on every node, to find the nodes that answer.
     async fn probe_nodes(&mut self) -> Result<(), DownloadError<R::Error>> {
         let remote = self.remote;
@@ -122,7 +123,7 @@ impl<R: RemoteDirectory> PathSearch<'_, R> {
         let results = stream::iter(0..remote.node_names().len())
             .map(list_root)
             .buffered(CONCURRENT_NODES_MAX);
-        let answers = self.record_failures(results.collect().await)?;
+        let answers = self.record_failures_and_keep_answers(results.collect().await)?;
         self.responsive_nodes = answers.into_iter().map(|(node, _)| node).collect();
         Ok(())
     }
@@ -133,11 +134,11 @@ impl<R: RemoteDirectory> PathSearch<'_, R> {
         path: &str,
     ) -> Result<Vec<(usize, RemoteEntryKind)>, DownloadError<R::Error>> {
         let remote = self.remote;
-        let query_kind = |node| async move { (node, entry_kind(remote, node, path).await) };
+        let query_kind = |node| async move { (node, query_entry_kind(remote, node, path).await) };
         let results = stream::iter(self.responsive_nodes.clone())
             .map(query_kind)
             .buffered(CONCURRENT_NODES_MAX);
-        let answers = self.record_failures(results.collect().await)?;
+        let answers = self.record_failures_and_keep_answers(results.collect().await)?;
         self.responsive_nodes = answers.iter().map(|(node, _)| *node).collect();
         let kinds_by_node: Vec<_> =
             answers.into_iter().filter_map(|(node, kind)| Some((node, kind?))).collect();
@@ -152,7 +153,7 @@ impl<R: RemoteDirectory> PathSearch<'_, R> {
 
     /// Records the nodes that failed, and returns the answers of the others. Fails if all nodes
     /// failed.
-    fn record_failures<T>(
+    fn record_failures_and_keep_answers<T>(
         &mut self,
         results: Vec<(usize, Result<T, R::Error>)>,
     ) -> Result<Vec<(usize, T)>, DownloadError<R::Error>> {
@@ -178,7 +179,7 @@ impl<R: RemoteDirectory> PathSearch<'_, R> {
 
 /// Returns the type of `path` on one node, from the listing of its parent directory, or `None` if
 /// the path does not exist.
-pub(super) async fn entry_kind<R: RemoteDirectory>(
+pub(super) async fn query_entry_kind<R: RemoteDirectory>(
     remote: &R,
     node: usize,
     path: &str,

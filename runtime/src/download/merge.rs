@@ -82,7 +82,7 @@ fn select_first_versions(versions: &VersionsByPath) -> BTreeMap<String, Download
 
 /// The name of the directory for a node's own versions: the node's name, with underscores appended
 /// if the job has a file or directory of that name.
-fn node_directory(node_name: &str, versions: &VersionsByPath) -> String {
+fn node_directory_name(node_name: &str, versions: &VersionsByPath) -> String {
     let mut name = node_name.replace(['/', '\0'], "_");
     while matches!(name.as_str(), "" | "." | "..") || versions.contains_key(&name) {
         name.push('_');
@@ -196,7 +196,7 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
     ) -> Result<(), DownloadError<R::Error>> {
         let remote = self.remote;
         let path_in_node_directory = |node: usize, path: &str| {
-            join_relative(&node_directory(&remote.node_names()[node], versions), path)
+            join_relative(&node_directory_name(&remote.node_names()[node], versions), path)
         };
         let colliding_versions = colliding_paths.iter().flat_map(|path| {
             versions[*path].iter().map(move |(node, item)| ((*node, path.as_str()), item))

@@ -77,7 +77,7 @@ pub(super) async fn scan<R: RemoteDirectory>(
             }
             RemoteEntryKind::Link(target) => match resolve_target(&full_path, target, is_link) {
                 Some(resolved_path) => {
-                    link_item(remote, node, base_directory, &resolved_path, target).await
+                    resolve_link_item(remote, node, base_directory, &resolved_path, target).await
                 }
                 None => {
                     let reason = format!("it is a symlink that points outside, to {target}");
@@ -110,7 +110,7 @@ fn file_item(node: usize, path: String, len: u64, executable: Option<bool>) -> D
 /// root. If that path is outside the downloaded directory, the item is the target file instead of
 /// the link. For example, a Hugging Face snapshot links to blobs outside itself. The error is the
 /// reason why the link cannot be downloaded.
-async fn link_item<R: RemoteDirectory>(
+async fn resolve_link_item<R: RemoteDirectory>(
     remote: &R,
     node: usize,
     base_directory: &str,
@@ -126,7 +126,7 @@ async fn link_item<R: RemoteDirectory>(
     let reason = match locate(remote, resolved_path).await {
         Ok(located) => {
             let source_node = if located.nodes.contains(&node) { node } else { located.nodes[0] };
-            match super::locate::entry_kind(remote, source_node, &located.path).await {
+            match super::locate::query_entry_kind(remote, source_node, &located.path).await {
                 Ok(Some(RemoteEntryKind::File { len, executable })) => {
                     return Ok(file_item(source_node, located.path, len, executable));
                 }

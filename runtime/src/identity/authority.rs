@@ -33,7 +33,7 @@ pub(super) const BACKDATING_MS: u64 = 3_600 * 1_000;
 /// usable once the clock is corrected.
 const AUTHORITY_BACKDATING_MS: u64 = 365 * DAY_MS;
 /// The last second of the year 9999, which is the latest time that X.509 can represent.
-const WALL_MS_MAX: u64 = 253_402_300_799_000;
+const X509_WALL_MS_MAX: u64 = 253_402_300_799_000;
 /// The length of a serial number: long enough that it is never guessed or repeated.
 const SERIAL_BYTES: usize = 16;
 /// The length of the serial number of a [`super::Credential`]. It differs from `SERIAL_BYTES`, and
@@ -291,7 +291,7 @@ pub(super) fn generate_key() -> Result<KeyPair, IdentityError> {
 fn set_validity(params: &mut CertificateParams, issued_wall_ms: u64, lifetime_ms: u64) {
     let to_date_time = |wall_ms: u64| {
         // X.509 cannot represent a year after 9999, whatever the clock reports.
-        rcgen::date_time_ymd(1970, 1, 1) + Duration::from_millis(wall_ms.min(WALL_MS_MAX))
+        rcgen::date_time_ymd(1970, 1, 1) + Duration::from_millis(wall_ms.min(X509_WALL_MS_MAX))
     };
     params.not_before = to_date_time(issued_wall_ms.saturating_sub(BACKDATING_MS));
     params.not_after = to_date_time(issued_wall_ms.saturating_add(lifetime_ms));

@@ -13,7 +13,7 @@ use zeroize::Zeroizing;
 /// The lifetimes that a credential may have, in milliseconds: from one minute to 365 days.
 pub const CREDENTIAL_LIFETIME_RANGE_MS: RangeInclusive<u64> = 60_000..=365 * 24 * 3_600_000;
 /// The prefix of every credential, by which secret scanners can recognize one.
-const PREFIX: &str = "yard-credential-";
+const CREDENTIAL_PREFIX: &str = "yard-credential-";
 
 /// Everything that a client needs to call a cluster as one user.
 #[derive(Clone, Debug)]
@@ -34,7 +34,7 @@ impl Credential {
         let key = self.identity.key();
         let ca_certificates = self.identity.trust().certificates().iter().map(|der| &der[..]);
         let certificate_and_key = [&self.identity.certificate()[..], key.secret_der()];
-        let mut text = Zeroizing::new(PREFIX.to_string());
+        let mut text = Zeroizing::new(CREDENTIAL_PREFIX.to_string());
         BASE64URL_NOPAD.encode_append(addresses.as_bytes(), &mut text);
         for part in ca_certificates.chain(certificate_and_key) {
             text.push('.');
@@ -50,7 +50,8 @@ impl Credential {
     pub fn parse(text: &str) -> Result<Credential, IdentityError> {
         // Some editors begin a file with a byte order mark.
         let text = text.trim_start_matches('\u{feff}').trim();
-        let text = text.strip_prefix(PREFIX).filter(|text| text.len() <= PEM_FILE_BYTES_MAX);
+        let text =
+            text.strip_prefix(CREDENTIAL_PREFIX).filter(|text| text.len() <= PEM_FILE_BYTES_MAX);
         let parts = text.ok_or(IdentityError::BadCredential)?.split('.');
         let parts: Result<Vec<Vec<u8>>, _> =
             parts.map(|part| BASE64URL_NOPAD.decode(part.as_bytes())).collect();
@@ -122,7 +123,7 @@ mod tests {
         let text_with_other_key = format!("{text_without_key}.{other_key}");
         for damaged_text in [
             "",
-            PREFIX,
+            CREDENTIAL_PREFIX,
             &text[1..],
             &text[..text.len() - 4],
             text_without_key,

@@ -5,7 +5,7 @@ use std::fmt;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 use yard_common::id::{ClusterId, MemberId, NodeId, PrincipalId};
-use yard_common::limits::SERIAL_BYTES_MAX;
+use yard_common::limits::CERTIFICATE_SERIAL_BYTES_MAX;
 
 /// The prefix of the URIs that name principals.
 pub(super) const URI_PREFIX: &str = "yard://";
@@ -167,7 +167,7 @@ impl Peer {
         let uri = only_uri(&certificate).ok_or(PeerError::NoPrincipal)?;
         let (cluster, principal) = Principal::from_uri(uri).ok_or(PeerError::NoPrincipal)?;
         let serial = certificate.tbs_certificate.serial.to_bytes_be();
-        if serial.len() > SERIAL_BYTES_MAX {
+        if serial.len() > CERTIFICATE_SERIAL_BYTES_MAX {
             return Err(PeerError::SerialTooLong);
         }
         let validity = certificate.validity();

@@ -172,7 +172,7 @@ fn saved_authorities_load_and_are_never_overwritten() {
 }
 
 #[test]
-fn a_ca_bundle_is_three_cas_of_one_cluster() {
+fn a_ca_bundle_must_have_three_cas_of_one_cluster() {
     let own_authority = new_authority();
     let foreign_authority = Authority::create(cluster_id(2), NOW_WALL_MS).unwrap();
     let trust = own_authority.trust();
@@ -249,7 +249,7 @@ fn extreme_clock_values_do_not_break_issuing() {
 }
 
 #[test]
-fn the_token_of_a_request_is_always_the_same() {
+fn derived_token_depends_only_on_authority_kind_and_request() {
     let original_authority = new_authority();
     let directory = tempfile::tempdir().unwrap();
     let directory = directory.path().join("authority");

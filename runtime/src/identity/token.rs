@@ -19,7 +19,7 @@ const SECRET_BYTES: usize = 32;
 /// The length of a token's id.
 const ID_BYTES: usize = 16;
 /// The length of a secret or a fingerprint in hexadecimal digits.
-const HEX_CHARS: usize = 2 * SECRET_BYTES;
+const HEX_DIGIT_COUNT: usize = 2 * SECRET_BYTES;
 
 /// The purpose of a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -249,7 +249,7 @@ pub(super) fn fill_random(bytes: &mut [u8]) {
 
 /// Decodes 64 lowercase hexadecimal digits.
 pub(super) fn decode_hex(text: &str) -> Option<[u8; SECRET_BYTES]> {
-    if text.len() != HEX_CHARS {
+    if text.len() != HEX_DIGIT_COUNT {
         return None;
     }
     let bytes = Zeroizing::new(HEXLOWER.decode(text.as_bytes()).ok()?);

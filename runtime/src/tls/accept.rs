@@ -213,7 +213,7 @@ where
             self.handshakes_by_age.retain(|(_, handshake)| !handshake.is_finished());
             let source_addresses: Vec<IpAddr> =
                 self.handshakes_by_age.iter().map(|(source, _)| *source).collect();
-            if let Some((source, oldest_handshake)) = handshake_to_abort(&source_addresses)
+            if let Some((source, oldest_handshake)) = index_of_handshake_to_abort(&source_addresses)
                 .and_then(|index| self.handshakes_by_age.remove(index))
             {
                 debug!(
@@ -232,7 +232,7 @@ where
 
 /// Returns the index of the oldest handshake from the address that has the most handshakes.
 /// `source_addresses` has the address of each handshake, oldest first.
-fn handshake_to_abort(source_addresses: &[IpAddr]) -> Option<usize> {
+fn index_of_handshake_to_abort(source_addresses: &[IpAddr]) -> Option<usize> {
     let mut count_by_address: BTreeMap<IpAddr, usize> = BTreeMap::new();
     for address in source_addresses {
         *count_by_address.entry(*address).or_default() += 1;
@@ -382,8 +382,12 @@ mod tests {
         let addresses = |last_octets: &[u8]| {
             last_octets.iter().map(|octet| [10, 0, 0, *octet].into()).collect::<Vec<IpAddr>>()
         };
-        assert_eq!(handshake_to_abort(&addresses(&[1, 2, 3, 2])), Some(1));
-        assert_eq!(handshake_to_abort(&addresses(&[3, 2, 1])), Some(0), "the oldest of all");
-        assert_eq!(handshake_to_abort(&[]), None);
+        assert_eq!(index_of_handshake_to_abort(&addresses(&[1, 2, 3, 2])), Some(1));
+        assert_eq!(
+            index_of_handshake_to_abort(&addresses(&[3, 2, 1])),
+            Some(0),
+            "the oldest of all"
+        );
+        assert_eq!(index_of_handshake_to_abort(&[]), None);
     }
 }

@@ -68,7 +68,7 @@ fn classify_error(address: &str, error: &tonic::transport::Error) -> BootstrapEr
             };
             if is_untrusted {
                 let address = address.to_string();
-                let source = Box::new(clone_error(connect_error));
+                let source = Box::new(clone_untrusted_server_error(connect_error));
                 return BootstrapError::WrongCluster { address, source };
             }
         }
@@ -82,7 +82,7 @@ fn classify_error(address: &str, error: &tonic::transport::Error) -> BootstrapEr
 /// Copies an error, since tonic exposes its cause only by reference and `ConnectError` is not
 /// `Clone`. Only the variants for an untrusted server are copied faithfully; any other becomes an
 /// `InvalidAddress` with the original message.
-fn clone_error(error: &ConnectError) -> ConnectError {
+fn clone_untrusted_server_error(error: &ConnectError) -> ConnectError {
     match error {
         ConnectError::UnexpectedServer { address, found, expected } => {
             ConnectError::UnexpectedServer {

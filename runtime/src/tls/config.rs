@@ -100,7 +100,7 @@ impl ClientTls {
         let pinned_trust = Arc::new(OnceLock::new());
         let verifier = PinnedServerVerifier { fingerprint, pinned_trust: pinned_trust.clone() };
         let config = client_config_builder(Arc::new(verifier)).with_no_client_auth();
-        let config = ArcSwap::from(finish_client_config(config));
+        let config = ArcSwap::from(apply_common_client_settings(config));
         Arc::new(ClientTls { config, pinned_trust })
     }
 
@@ -171,7 +171,7 @@ fn client_config(identity: &Identity) -> Result<Arc<ClientConfig>, TlsError> {
     let chain = vec![identity.certificate().clone()];
     let config =
         client_config_builder(Arc::new(verifier)).with_client_auth_cert(chain, identity.key());
-    Ok(finish_client_config(config.map_err(TlsError::Unusable)?))
+    Ok(apply_common_client_settings(config.map_err(TlsError::Unusable)?))
 }
 
 fn client_config_builder(
@@ -184,7 +184,7 @@ fn client_config_builder(
         .with_custom_certificate_verifier(verifier)
 }
 
-fn finish_client_config(mut config: ClientConfig) -> Arc<ClientConfig> {
+fn apply_common_client_settings(mut config: ClientConfig) -> Arc<ClientConfig> {
     config.alpn_protocols = vec![ALPN_HTTP2.to_vec()];
     config.resumption = Resumption::disabled();
     // SNI would reveal the target coordinator to an observer, and no server uses it.

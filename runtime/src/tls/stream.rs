@@ -41,7 +41,7 @@ impl Caller {
 /// A connection after its handshake.
 #[derive(Debug)]
 pub struct AcceptedConnection<IO> {
-    inner: TlsStream<IO>,
+    tls_stream: TlsStream<IO>,
     caller: Caller,
     /// The timer that closes a connection without a certificate.
     expiry_timer: Option<Pin<Box<Sleep>>>,
@@ -56,7 +56,7 @@ impl<IO> AcceptedConnection<IO> {
         expiry_timer: Option<Pin<Box<Sleep>>>,
         permit: ConnectionPermit,
     ) -> AcceptedConnection<IO> {
-        AcceptedConnection { inner: tls_stream, caller, expiry_timer, _permit: permit }
+        AcceptedConnection { tls_stream, caller, expiry_timer, _permit: permit }
     }
 
     /// The client of this connection.
@@ -67,7 +67,7 @@ impl<IO> AcceptedConnection<IO> {
 
     /// Fails if the connection's time limit, including any extension, has expired. Otherwise
     /// arranges for the Tokio task to be woken at the deadline.
-    fn check_deadline(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+    fn poll_deadline(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         let Some(expiry_timer) = &mut self.expiry_timer else { return Ok(()) };
         while expiry_timer.as_mut().poll(cx).is_ready() {
             let extended_deadline =
@@ -100,8 +100,8 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncRead for AcceptedConnection<IO> {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.check_deadline(cx)?;
-        Pin::new(&mut self.inner).poll_read(cx, buffer)
+        self.poll_deadline(cx)?;
+        Pin::new(&mut self.tls_stream).poll_read(cx, buffer)
     }
 }
 
@@ -111,8 +111,8 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncWrite for AcceptedConnection<IO> {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.check_deadline(cx)?;
-        Pin::new(&mut self.inner).poll_write(cx, bytes)
+        self.poll_deadline(cx)?;
+        Pin::new(&mut self.tls_stream).poll_write(cx, bytes)
     }
 
     fn poll_write_vectored(
@@ -120,19 +120,19 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncWrite for AcceptedConnection<IO> {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.check_deadline(cx)?;
-        Pin::new(&mut self.inner).poll_write_vectored(cx, slices)
+        self.poll_deadline(cx)?;
+        Pin::new(&mut self.tls_stream).poll_write_vectored(cx, slices)
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.inner.is_write_vectored()
+        self.tls_stream.is_write_vectored()
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.inner).poll_flush(cx)
+        Pin::new(&mut self.tls_stream).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.inner).poll_shutdown(cx)
+        Pin::new(&mut self.tls_stream).poll_shutdown(cx)
     }
 }

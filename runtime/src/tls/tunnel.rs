@@ -17,16 +17,20 @@ const CHUNK_BYTES_MAX: usize = 16 * 1024;
 /// One end of a tunnel. It reads from a stream of chunks, and writes chunks to a channel. Reads
 /// return EOF when the stream finishes, and writes fail when the channel closes.
 pub struct Tunnel<S> {
-    incoming: S,
+    incoming_chunks: S,
     /// The unread part of the last chunk.
-    unread: Bytes,
-    outgoing: PollSender<Bytes>,
+    unread_bytes: Bytes,
+    outgoing_tx: PollSender<Bytes>,
 }
 
 impl<S> Tunnel<S> {
     /// Creates an end of a tunnel that reads from `incoming` and writes to `outgoing`.
     pub fn new(incoming: S, outgoing: mpsc::Sender<Bytes>) -> Tunnel<S> {
-        Tunnel { incoming, unread: Bytes::new(), outgoing: PollSender::new(outgoing) }
+        Tunnel {
+            incoming_chunks: incoming,
+            unread_bytes: Bytes::new(),
+            outgoing_tx: PollSender::new(outgoing),
+        }
     }
 }
 
@@ -40,15 +44,15 @@ where
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        while self.unread.is_empty() {
-            match ready!(Pin::new(&mut self.incoming).poll_next(cx)) {
-                Some(chunk) => self.unread = chunk.map_err(io::Error::other)?,
+        while self.unread_bytes.is_empty() {
+            match ready!(Pin::new(&mut self.incoming_chunks).poll_next(cx)) {
+                Some(chunk) => self.unread_bytes = chunk.map_err(io::Error::other)?,
                 None => return Poll::Ready(Ok(())),
             }
         }
-        let len = self.unread.len().min(buffer.remaining());
-        buffer.put_slice(&self.unread[..len]);
-        self.unread.advance(len);
+        let len = self.unread_bytes.len().min(buffer.remaining());
+        buffer.put_slice(&self.unread_bytes[..len]);
+        self.unread_bytes.advance(len);
         Poll::Ready(Ok(()))
     }
 }
@@ -60,9 +64,9 @@ impl<S: Unpin> AsyncWrite for Tunnel<S> {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let broken_pipe = || io::Error::from(io::ErrorKind::BrokenPipe);
-        ready!(self.outgoing.poll_reserve(cx)).map_err(|_| broken_pipe())?;
+        ready!(self.outgoing_tx.poll_reserve(cx)).map_err(|_| broken_pipe())?;
         let chunk = &bytes[..bytes.len().min(CHUNK_BYTES_MAX)];
-        self.outgoing.send_item(Bytes::copy_from_slice(chunk)).map_err(|_| broken_pipe())?;
+        self.outgoing_tx.send_item(Bytes::copy_from_slice(chunk)).map_err(|_| broken_pipe())?;
         Poll::Ready(Ok(chunk.len()))
     }
 
@@ -73,7 +77,7 @@ impl<S: Unpin> AsyncWrite for Tunnel<S> {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.outgoing.close();
+        self.outgoing_tx.close();
         Poll::Ready(Ok(()))
     }
 }

@@ -32,7 +32,7 @@ impl Invariant for CheckpointsFenced {
                         self.current_attempts.remove(&(*job, task));
                     }
                 }
-                Event::Checkpoint { job, task, attempt, step: checkpoint_step } => {
+                Event::CheckpointRecorded { job, task, attempt, step: checkpoint_step } => {
                     let current_attempt = self.current_attempts.get(&(*job, *task));
                     if current_attempt != Some(attempt) {
                         return Err(format!(

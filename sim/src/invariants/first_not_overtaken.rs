@@ -39,7 +39,7 @@ impl NodeStatus {
             in_doubt_assignment_count: node
                 .leftovers
                 .iter()
-                .filter(|(_, leftover)| leftover.is_in_doubt)
+                .filter(|(_, leftover)| leftover.may_still_run)
                 .count(),
         }
     }
@@ -134,7 +134,7 @@ impl Invariant for FirstNotOvertaken {
         if queued_count(job) == 0 {
             return Ok(());
         }
-        let needed_count = nodes_needed(state, job) as usize;
+        let needed_count = needed_node_count(state, job) as usize;
         let node_counts = count_nodes_by_pool_and_model(state, job, first_new_allocation);
         if node_counts.iter().any(|(_, available_count)| *available_count >= needed_count)
             || node_counts.iter().all(|(eligible_count, _)| *eligible_count < needed_count)
@@ -149,17 +149,17 @@ impl Invariant for FirstNotOvertaken {
 
 /// The number of nodes that a job's next task waits for. From the feature level `SHARING` on, only
 /// a first attempt needs its spares.
-fn nodes_needed(state: &State, job: &Job) -> u32 {
+fn needed_node_count(state: &State, job: &Job) -> u32 {
     let has_run = job.tasks.queued().next().is_some_and(|(_, status)| status.attempt.0 > 0);
     let skips_spares = has_run && state.feature_level >= feature::SHARING;
     job.compiled.shape.groups[0].nodes_min
-        - if skips_spares { job.compiled.spares_of(0) } else { 0 }
+        - if skips_spares { job.compiled.spare_count_of(0) } else { 0 }
 }
 
 /// Whether a node could run an assignment of a job's only group, if the node were empty and in
 /// service.
 fn is_eligible(state: &State, job: &Job, node: &Node) -> bool {
-    let shape = state.request_shapes.get(job.request_shape);
+    let shape = state.task_shapes.get(job.task_shape_id);
     let demand = Demand::for_group(shape, &shape.groups[0], &state.pools[node.pool]);
     fit::check_selector(shape, &state.queues[job.queue].settings.pools, node).is_ok()
         && fit::check_fits_when_empty(&demand, None, node).is_ok()
@@ -170,7 +170,7 @@ fn is_eligible(state: &State, job: &Job, node: &Node) -> bool {
 fn is_in_service(node: &Node) -> bool {
     matches!(node.state, NodeState::Up | NodeState::Suspect)
         && node.drain_at_ms().is_none()
-        && !(node.is_cordoned || node.is_unhealthy || node.is_setup_due)
+        && !(node.is_cordoned || node.is_unhealthy || node.is_setup_incomplete)
 }
 
 /// Whether a job is exempt from the check: an array throttle or a quota may block it, or it has
@@ -178,10 +178,13 @@ fn is_in_service(node: &Node) -> bool {
 fn is_exempt(state: &State, job: &Job) -> bool {
     let has_limit = |scope| state.quota_table.quota(scope).is_some();
     let is_throttled = job.compiled.array.as_ref().is_some_and(|array| array.running_max.is_some());
-    let shape = state.request_shapes.get(job.request_shape);
+    let shape = state.task_shapes.get(job.task_shape_id);
     is_throttled
         || shape.groups.len() > 1
-        || State::quota_subjects(job).keys().iter().any(|(_, scope, _)| has_limit(*scope))
+        || State::quota_subjects(job)
+            .keys_with_scopes()
+            .iter()
+            .any(|(_, scope, _)| has_limit(*scope))
 }
 
 /// Two node counts for each combination of pool and GPU model: the nodes that are eligible for the
@@ -192,7 +195,7 @@ fn count_nodes_by_pool_and_model(
     job: &Job,
     first_new_allocation: AllocationId,
 ) -> Vec<(usize, usize)> {
-    let shape = state.request_shapes.get(job.request_shape);
+    let shape = state.task_shapes.get(job.task_shape_id);
     let group = &shape.groups[0];
     let nodes = || state.nodes.iter().map(|(_, node)| node);
     let devices = nodes().flat_map(|node| node.grantable_devices().map(|(_, device)| device));

@@ -20,7 +20,7 @@ fn check_allocation(state: &State, id: AllocationId) -> Result<(), String> {
             None => Ok(()),
         };
     };
-    let shape = state.request_shapes.get(allocation.request_shape);
+    let shape = state.task_shapes.get(allocation.task_shape_id);
     for (group_index, group) in shape.groups.iter().enumerate() {
         let assignments = allocation
             .assignments

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use yard_common::ExitCause;
 use yard_common::gpu::GPU_PARTS;
 use yard_common::id::{AllocationId, JobId, NodeId, TaskId, TaskRange};
-use yard_common::limits::REPAIR_HOLD_MS;
+use yard_common::limits::REPAIR_RESERVATION_MS;
 use yard_common::state::TaskState;
 use yard_core::agent::ReportKind;
 use yard_core::command::{Command, Placement, Plan};
@@ -60,7 +60,7 @@ impl Invariant for GangsRepaired {
             Observation::Planned { state, round_result, now_ms, .. } => {
                 for (task, pending_repair) in &self.pending_repairs {
                     let is_reservation_active = pending_repair.log_index <= state.applied_index.0
-                        && *now_ms < pending_repair.ended_at_ms + REPAIR_HOLD_MS;
+                        && *now_ms < pending_repair.ended_at_ms + REPAIR_RESERVATION_MS;
                     if is_reservation_active {
                         check_survivors_are_reserved(
                             state,
@@ -165,7 +165,7 @@ fn check_survivors_are_reserved(
     let Some(job) = state.jobs.get(task.job) else { return Ok(()) };
     let shape = &job.compiled.shape;
     let queue = &state.queues[job.queue].settings;
-    let quota_keys = State::quota_subjects(job).keys();
+    let quota_keys = State::quota_subjects(job).keys_with_scopes();
     let is_blocked = !queue.starts_tasks
         || job.tasks.get(task.index).is_none_or(|status| status.phase != TaskPhase::Queued)
         || job.compiled.array.as_ref().is_some_and(|array| array.running_max.is_some())

@@ -26,8 +26,11 @@ impl Invariant for GpuOneHolder {
                 let mut used_parts_by_gpu = BTreeMap::new();
                 for running_execution in truth.running_executions_on(execution.machine_index) {
                     let id = running_execution.assignment;
-                    let grant =
-                        truth.gpu_grants.get(&(id.allocation, id.group, execution.machine_index));
+                    let grant = truth.gpu_grants.get(&(
+                        id.allocation,
+                        id.group_index,
+                        execution.machine_index,
+                    ));
                     let Some(grant) = grant else { continue };
                     for position in grant.devices.positions() {
                         let used_parts = used_parts_by_gpu.entry(position).or_insert(0);

@@ -51,8 +51,9 @@ impl Invariant for LeaveIsNoSilence {
         }
         let now_ms = step.envelope.stamp.cluster_ms;
         match command {
-            // A window of length 0, like `AgentBack`, reports the agent's return.
-            NodeCommand::Maintenance { node, duration_ms: 0 } | NodeCommand::AgentBack(node) => {
+            // A window of length 0, like `AgentReconnected`, reports the agent's return.
+            NodeCommand::SetMaintenance { node, duration_ms: 0 }
+            | NodeCommand::AgentReconnected(node) => {
                 let open_window = self
                     .maintenance_windows
                     .remove(node)
@@ -65,7 +66,7 @@ impl Invariant for LeaveIsNoSilence {
                         .insert(*node, (truth.now_us, step.envelope.leader));
                 }
             }
-            NodeCommand::Maintenance { node, duration_ms }
+            NodeCommand::SetMaintenance { node, duration_ms }
             | NodeCommand::ShuttingDown { node, duration_ms } => {
                 let empty_window = (now_ms, truth.now_us);
                 let (ends_at_ms, started_at_us) =

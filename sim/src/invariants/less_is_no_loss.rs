@@ -51,7 +51,7 @@ fn check_capacity(state: &State, id: AllocationId) -> Result<(), String> {
     for assignment in &allocation.assignments {
         let Some(node) = state.nodes.get(assignment.node) else { continue };
         let capacity = &node.inventory.amounts;
-        let used = &node.used;
+        let used = &node.used_amounts;
         let granted = &assignment.amounts;
         let resources = [
             ("CPUs", capacity.cpu_milli, used.cpu_milli, granted.cpu_milli),

@@ -20,10 +20,12 @@ fn sum_usage(state: &State, key: QuotaKey, filter: impl Fn(&Allocation) -> bool)
     let mut usage = QuotaUsage::default();
     for (_, allocation) in state.allocations.iter().filter(|(_, allocation)| filter(allocation)) {
         let Some(job) = state.jobs.get(allocation.job) else { continue };
-        let counts_against_key =
-            State::quota_subjects(job).keys().iter().any(|(quota_key, _, _)| *quota_key == key);
+        let counts_against_key = State::quota_subjects(job)
+            .keys_with_scopes()
+            .iter()
+            .any(|(quota_key, _, _)| *quota_key == key);
         if counts_against_key {
-            usage.tasks += 1;
+            usage.task_count += 1;
             usage.gpu_parts += allocation
                 .assignments
                 .iter()
@@ -38,7 +40,7 @@ fn sum_usage(state: &State, key: QuotaKey, filter: impl Fn(&Allocation) -> bool)
 
 /// Whether an allocation's nodes may still start another of its tasks.
 fn may_start(allocation: &Allocation) -> bool {
-    allocation.startable_tasks > allocation.started_tasks
+    allocation.startable_task_count > allocation.started_task_count
         && allocation.stop_cause.is_none()
         && !is_started_gang(allocation)
 }
@@ -58,8 +60,8 @@ fn check_limit(state: &State, scope: QuotaScope) -> Result<(), String> {
     for key in usage_keys_in_scope(state, scope) {
         let total_usage = sum_usage(state, key, is_started_or_startable);
         let startable_usage = sum_usage(state, key, may_start);
-        let exceeds_tasks =
-            startable_usage.tasks > 0 && limit.tasks.is_some_and(|max| total_usage.tasks > max);
+        let exceeds_tasks = startable_usage.task_count > 0
+            && limit.tasks.is_some_and(|max| total_usage.task_count > max);
         let exceeds_gpus = startable_usage.gpu_parts > 0
             && limit.gpu_parts.is_some_and(|max| total_usage.gpu_parts > max);
         if exceeds_tasks || exceeds_gpus {
@@ -116,10 +118,10 @@ impl Invariant for LimitsKept {
                     "{running_count} tasks of array {id} run, but its throttle is {running_max:?}"
                 ));
             }
-            for (key, scope, _) in State::quota_subjects(job).keys() {
+            for (key, scope, _) in State::quota_subjects(job).keys_with_scopes() {
                 let Some(limit) = state.quota_table.quota(scope) else { continue };
                 let usage = sum_usage(state, key, |_| true);
-                let exceeds_tasks = limit.tasks.is_some_and(|max| usage.tasks > max);
+                let exceeds_tasks = limit.tasks.is_some_and(|max| usage.task_count > max);
                 let exceeds_gpus = limit.gpu_parts.is_some_and(|max| {
                     let job_allocations =
                         state.allocations.iter().filter(|(_, allocation)| allocation.job == *id);

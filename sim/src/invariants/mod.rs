@@ -75,7 +75,7 @@ use std::collections::BTreeMap;
 use yard_common::id::RequestId;
 use yard_core::agent::Fence;
 use yard_core::command::{Actor, Command, Envelope, Rejection, Reply};
-use yard_core::event::Applied;
+use yard_core::event::ApplyResult;
 use yard_core::state::State;
 use yard_scheduler::{RoundResult, SchedulerInputs};
 
@@ -99,7 +99,7 @@ pub struct ApplyStep<'a> {
     pub envelope: &'a Envelope,
     pub command: &'a Command,
     /// The command's reply and events.
-    pub applied: &'a Applied,
+    pub applied: &'a ApplyResult,
     /// The state after the command.
     pub state: &'a State,
 }

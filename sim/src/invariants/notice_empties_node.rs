@@ -21,8 +21,8 @@ impl Invariant for NoticeEmptiesNode {
         let Observation::CommandApplied(step) = observation else { return Ok(()) };
         let state = step.state;
         for event in &step.applied.events {
-            let (Event::Changed(Object::Node(id)) | Event::DesiredSetChanged { node: id, .. }) =
-                event
+            let (Event::ObjectChanged(Object::Node(id))
+            | Event::DesiredSetChanged { node: id, .. }) = event
             else {
                 continue;
             };

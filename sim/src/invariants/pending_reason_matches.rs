@@ -20,7 +20,7 @@ use yard_core::state::{Job, State, TaskPhase};
 use yard_scheduler::{Cache, Outlook, RoundResult, SchedulerInputs, WorkBudget, explain, plan};
 
 mod limits;
-mod machines;
+mod nodes;
 
 /// Only one in this many audits (periodic inspections of the state) is checked, because an
 /// explanation costs as much as several plans.
@@ -114,7 +114,7 @@ impl PendingReasonMatches {
             let explanation = explain(state, now_ms, scheduler_inputs, job, task);
             let explanation =
                 explanation.ok_or_else(|| format!("{job}[{task}] has no explanation"))?;
-            let shape = required_shape(state, plan, TaskId { job, index: task });
+            let shape = required_task_shape(state, plan, TaskId { job, index: task });
             let oracle = Oracle { state, now_ms, plan, shape };
             oracle.check_outlook(job, task, explanation.outlook).map_err(|contradiction| {
                 format!(
@@ -166,7 +166,7 @@ impl Oracle<'_> {
         let places_task =
             |placement: &Placement| placement.tasks.iter().any(|range| range.contains(task));
         if self.placements(id).any(places_task) {
-            return expect_outlook(claimed, Outlook::Starts);
+            return expect_outlook(claimed, Outlook::StartsNextRound);
         }
         let Outlook::Waits(reason) = claimed else { return Err("it is not in the plan".into()) };
         let allocation_count =
@@ -220,7 +220,8 @@ impl Oracle<'_> {
             Some(Reason::Held)
         } else if blockers.suspend_reason.is_some() {
             Some(Reason::Suspended)
-        } else if blockers.unfinished_dependencies > 0 || self.has_unfinished_dependency(job, task)
+        } else if blockers.unfinished_dependency_count > 0
+            || self.has_unfinished_dependency(job, task)
         {
             Some(Reason::Dependency)
         } else if blockers.earliest_start_at_ms > 0 {
@@ -285,7 +286,7 @@ impl Oracle<'_> {
         // Free resources may be under a hold for a job ahead. The oracle cannot tell without trying
         // that job's placements.
         if (reason == Reason::Resources || !is_other_job_ahead)
-            && self.certainly_fits(job, machines::Assumption::Actual)
+            && self.certainly_fits(job, nodes::Assumption::Actual)
         {
             return Err("it fits now".into());
         }
@@ -294,9 +295,9 @@ impl Oracle<'_> {
         {
             return Ok(());
         }
-        let expected = if self.certainly_fits(job, machines::Assumption::NoNodesInDoubt) {
+        let expected = if self.certainly_fits(job, nodes::Assumption::NoNodesInDoubt) {
             Reason::NodesInDoubt
-        } else if self.certainly_fits(job, machines::Assumption::NoPlannedDrains) {
+        } else if self.certainly_fits(job, nodes::Assumption::NoPlannedDrains) {
             Reason::PlannedDrain
         } else {
             Reason::Resources
@@ -330,7 +331,7 @@ fn precedence(state: &State, id: JobId) -> (Reverse<i32>, Reverse<i32>, JobId) {
 /// The nodes and resources that a task waits for. Repairs and retries do not wait for their spares.
 /// Except for repairs, the tasks of a job start by ascending index, so a task counts as a retry if
 /// the job's first unplaced task is one.
-fn required_shape(state: &State, plan: &Plan, task: TaskId) -> TaskShape {
+fn required_task_shape(state: &State, plan: &Plan, task: TaskId) -> TaskShape {
     let job = &state.jobs[task.job];
     let is_repair = |index| state.repairs.contains(&TaskId { job: task.job, index });
     let is_placed = |index| {
@@ -341,10 +342,10 @@ fn required_shape(state: &State, plan: &Plan, task: TaskId) -> TaskShape {
     let first_unplaced_range = queued_ranges
         .find(|(range, _)| range.indices().any(|index| !is_repair(index) && !is_placed(index)));
     let is_retry = first_unplaced_range.is_some_and(|(_, status)| status.attempt.0 > 0);
-    let mut shape = TaskShape::clone(state.request_shapes.get(job.request_shape));
+    let mut shape = TaskShape::clone(state.task_shapes.get(job.task_shape_id));
     if is_repair(task.index) || (is_retry && state.feature_level >= feature::SHARING) {
         let sizing = job.compiled.sizing();
-        shape.groups[usize::from(sizing.group_index)].nodes_min -= sizing.spares;
+        shape.groups[usize::from(sizing.group_index)].nodes_min -= sizing.spare_count;
     }
     shape
 }

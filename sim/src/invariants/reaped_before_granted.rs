@@ -33,7 +33,7 @@ impl Invariant for ReapedBeforeGranted {
                 {
                     let grant = truth.gpu_grants.get(&(
                         other_assignment.allocation,
-                        other_assignment.group,
+                        other_assignment.group_index,
                         machine_index,
                     ));
                     let Some(grant) = grant else { continue };

@@ -19,10 +19,10 @@ use yard_core::event::Event;
 /// How the attempts of one task have ended.
 #[derive(Debug, Default)]
 struct TaskHistory {
-    user_faults: u32,
+    user_fault_count: u32,
     /// How many of the user faults occurred on a node onto which the gang had just grown.
-    growth_faults: u32,
-    infra_faults: u32,
+    growth_fault_count: u32,
+    infra_fault_count: u32,
     last_fault: Option<Fault>,
     /// The allocation of the last attempt, if that was stopped so that the gang could grow.
     allocation_before_growth: Option<AllocationId>,
@@ -104,10 +104,10 @@ impl RetriesWithinBudget {
             });
         match cause.fault() {
             Fault::User => {
-                history.user_faults += 1;
-                history.growth_faults += u32::from(failed_on_new_node);
+                history.user_fault_count += 1;
+                history.growth_fault_count += u32::from(failed_on_new_node);
             }
-            Fault::Infra => history.infra_faults += 1,
+            Fault::Infra => history.infra_fault_count += 1,
             Fault::None | Fault::Reclaim | Fault::Request => {}
         }
         history.last_fault = Some(cause.fault());
@@ -125,7 +125,13 @@ impl RetriesWithinBudget {
     ) -> Result<(), String> {
         let Some(job) = step.state.jobs.get(task.job) else { return Ok(()) };
         let Some(history) = self.histories.get(&task) else { return Ok(()) };
-        let TaskHistory { user_faults, growth_faults, infra_faults, last_fault, .. } = *history;
+        let TaskHistory {
+            user_fault_count: user_faults,
+            growth_fault_count: growth_faults,
+            infra_fault_count: infra_faults,
+            last_fault,
+            ..
+        } = *history;
         let (fault_count, excusable_count, budget) = match last_fault {
             Some(Fault::User) => (user_faults, growth_faults, job.compiled.retry.user),
             Some(Fault::Infra) => (infra_faults, 0, job.compiled.retry.infra),

@@ -77,7 +77,7 @@ impl WaitsRespected {
             node.is_cordoned || node.is_unhealthy || is_drained
         };
         let changed_nodes = step.applied.events.iter().filter_map(|event| match event {
-            Event::Changed(Object::Node(id)) if state.nodes.get(*id).is_some() => Some(*id),
+            Event::ObjectChanged(Object::Node(id)) if state.nodes.get(*id).is_some() => Some(*id),
             _ => None,
         });
         let out_of_service_nodes: BTreeSet<NodeId> =
@@ -109,7 +109,8 @@ impl WaitsRespected {
             state.allocations.iter().filter(|(_, allocation)| !is_started_gang(allocation))
         {
             let is_recalled = held_or_suspended_job == Some(allocation.job)
-                || changes_limit && allocation.startable_tasks <= allocation.started_tasks
+                || changes_limit
+                    && allocation.startable_task_count <= allocation.started_task_count
                 || closed_queue == Some(state.jobs[allocation.job].queue)
                 || allocation
                     .assignments

@@ -14,7 +14,8 @@ use yard_common::state::{AssignmentState, NodeState};
 use yard_common::{Bytes, ExitCause};
 use yard_core::agent::{AssignmentId, DesiredAssignment, DesiredPhase, Exit, Report, ReportKind};
 use yard_core::command::{
-    Actor, Command, Condition, Inventory, NodeCommand, NodeReport, Reply, SetupReport, SetupStage,
+    Actor, Command, Condition, Inventory, NodeCommand, NodeReportBatch, Reply, SetupReport,
+    SetupStage,
 };
 use yard_core::lease::MarkLost;
 use yard_core::notice::{NoticeKind, NoticeReport};
@@ -38,7 +39,7 @@ pub(super) struct Guest {
     pub(super) node: Option<NodeId>,
     pub(super) defect: Option<Defect>,
     /// Whether the VM holds the only copy of a job's outputs.
-    pub(super) has_only_copy: bool,
+    pub(super) has_unsaved_outputs: bool,
     /// When the cloud will reclaim the VM, if it has sent a notice.
     pub(super) reclaim_at_ms: Option<u64>,
     pub(super) has_gpus: bool,
@@ -89,7 +90,7 @@ impl World {
             return;
         }
         for vm_index in 0..self.cloud.vms.len() {
-            let is_reachable = self.poll_reachable(vm_index);
+            let is_reachable = self.is_reachable_or_wake_later(vm_index);
             match self.cloud.vms[vm_index].guest.node {
                 None if is_reachable => self.try_join(vm_index),
                 Some(node) if self.state.nodes.get(node).is_some() => {
@@ -120,7 +121,7 @@ impl World {
     }
 
     /// Returns whether `at_ms` has been reached. If not, schedules a step of the agents for then.
-    fn poll_deadline(&mut self, at_ms: u64) -> bool {
+    fn has_reached_or_wake_at(&mut self, at_ms: u64) -> bool {
         if self.now_ms < at_ms && at_ms != u64::MAX {
             self.wake_agents(at_ms - self.now_ms);
         }
@@ -129,12 +130,12 @@ impl World {
 
     /// Returns whether the VM's agent can reach the leader now. If the agent is still booting or
     /// partitioned, schedules a step of the agents for when it becomes reachable.
-    fn poll_reachable(&mut self, vm_index: usize) -> bool {
+    fn is_reachable_or_wake_later(&mut self, vm_index: usize) -> bool {
         let vm = &self.cloud.vms[vm_index];
         let reachable_at_ms = vm.guest.agent_starts_at_ms.max(self.partition_ends_at_ms);
         vm.is_running()
             && vm.guest.defect != Some(Defect::Hangs)
-            && self.poll_deadline(reachable_at_ms)
+            && self.has_reached_or_wake_at(reachable_at_ms)
     }
 
     fn try_join(&mut self, vm_index: usize) {
@@ -166,7 +167,7 @@ impl World {
         if node_state == NodeState::Up {
             self.must_apply(
                 Actor::Leader,
-                &Command::Node(NodeCommand::Suspect { node: node_id, lease }),
+                &Command::Node(NodeCommand::MarkSuspect { node: node_id, lease }),
             );
             // The arbiters and the eviction limit can delay marking the node `Lost` for a long
             // time.
@@ -174,7 +175,8 @@ impl World {
                 self.rng.pick(&[2 * SECOND_MS, 2 * SECOND_MS, MINUTE_MS, 120 * MINUTE_MS]);
             self.cloud.vms[vm_index].guest.mark_lost_at_ms = Some(self.now_ms + delay_ms);
         } else if node_state == NodeState::Suspect
-            && self.poll_deadline(self.cloud.vms[vm_index].guest.mark_lost_at_ms.unwrap_or(0))
+            && self
+                .has_reached_or_wake_at(self.cloud.vms[vm_index].guest.mark_lost_at_ms.unwrap_or(0))
         {
             let mark_lost = MarkLost { node: node_id, lease, membership: self.state.membership.id };
             self.must_apply(Actor::Leader, &Command::Node(NodeCommand::Lost(mark_lost)));
@@ -187,7 +189,7 @@ impl World {
         let node = &self.state.nodes[node_id];
         let machine = self.state.machine_of(node);
         if node.state != NodeState::Up {
-            let reachable_again = NodeCommand::ReachableAgain { node: node_id, lease: node.lease };
+            let reachable_again = NodeCommand::MarkReachable { node: node_id, lease: node.lease };
             // The state may refuse the node of a machine that is being deleted.
             if machine.is_some_and(|machine| machine.phase < MachinePhase::Deleting) {
                 self.must_apply(Actor::Leader, &Command::Node(reachable_again));
@@ -245,7 +247,7 @@ impl World {
         if !reports.is_empty() {
             self.must_apply(
                 Actor::Node(node_id),
-                &Command::Report(NodeReport { node: node_id, reports }),
+                &Command::Report(NodeReportBatch { node: node_id, reports }),
             );
         }
     }
@@ -270,17 +272,17 @@ impl World {
             Some(_) | None => self.now_ms + self.rng.log_uniform(100, 3 * MINUTE_MS),
         };
         guest.pending_evacuation = Some((evacuation_number, done_at_ms));
-        if self.poll_deadline(done_at_ms) {
+        if self.has_reached_or_wake_at(done_at_ms) {
             let guest = &mut self.cloud.vms[vm_index].guest;
             // The evacuation fails only while the coordinators' disks are full.
-            guest.has_only_copy &= self.now_ms < self.disk_full_ends_at_ms;
+            guest.has_unsaved_outputs &= self.now_ms < self.disk_full_ends_at_ms;
             let unsaved = || UnsavedData { bytes: 1, jobs: Vec::new(), reason: "no space".into() };
             guest.finished_evacuation = Some(Evacuation {
                 number: evacuation_number,
-                unsaved_data: guest.has_only_copy.then(unsaved),
+                unsaved_data: guest.has_unsaved_outputs.then(unsaved),
             });
             guest.pending_evacuation = None;
-            if guest.has_only_copy {
+            if guest.has_unsaved_outputs {
                 self.count_coverage("results_unsaved");
             }
         }
@@ -315,13 +317,13 @@ impl World {
             }
             (AssignmentState::Running, _) => {
                 let exit_at_ms = *guest.exits_at_ms.get(&desired.id)?;
-                self.poll_deadline(exit_at_ms).then(|| {
+                self.has_reached_or_wake_at(exit_at_ms).then(|| {
                     self.record_task_finished(vm_index);
                     exit_report(ExitCause::Exited(0))
                 })
             }
             (_, DesiredPhase::Stop { .. }) => Some(ReportKind::Recalled(desired.chain.clone())),
-            (_, _) if desired.startable_tasks == 0 => {
+            (_, _) if desired.startable_task_count == 0 => {
                 Some(ReportKind::Recalled(desired.chain.clone()))
             }
             (AssignmentState::Preparing, DesiredPhase::Prepare) => Some(ReportKind::Ready),
@@ -330,7 +332,7 @@ impl World {
                 let run_duration_ms =
                     5 * SECOND_MS + hash_words(&[self.seed, desired.job.0]) % (10 * MINUTE_MS);
                 guest.exits_at_ms.insert(desired.id, self.now_ms + run_duration_ms);
-                guest.has_only_copy = true;
+                guest.has_unsaved_outputs = true;
                 guest.pending_evacuation = None;
                 guest.finished_evacuation = None;
                 Some(ReportKind::Started(desired.chain.clone()))
@@ -370,10 +372,10 @@ impl World {
             address: name.to_string(),
             version: "1".into(),
             conditions: is_unhealthy.then(failed_check).into_iter().collect(),
-            completed_health_check: guest
+            completed_health_check_number: guest
                 .node
                 .and_then(|id| self.state.nodes.get(id))
-                .map_or(0, |node| node.requested_health_check),
+                .map_or(0, |node| node.requested_health_check_number),
             setup: setup_id.map(|id| SetupReport { id, stage, since_wall_ms: 0 }),
             path_results: None,
             capabilities: Some(Box::default()),

@@ -11,7 +11,7 @@ use yard_core::provision::{BudgetScope, MachinePhase, MachineTime, Order, UNDATE
 /// job. The cluster checks only periodically, so it can miss short idle periods.
 const DETECTION_SLACK_MS: u64 = 30 * MINUTE_MS;
 /// A pool must stop creating VMs once it has finished no task for this long.
-const NO_PROGRESS_TIMEOUT_MS: u64 = 24 * 60 * MINUTE_MS;
+const NO_FINISHED_TASK_TIMEOUT_MS: u64 = 24 * 60 * MINUTE_MS;
 
 /// The machine time that each pool has wasted since it last finished a task.
 #[derive(Default)]
@@ -27,7 +27,7 @@ pub(super) struct WasteTracker {
 #[derive(Clone, Copy, Default)]
 struct PoolWaste {
     /// When the pool last finished a task.
-    last_progress_at_ms: u64,
+    last_task_finished_at_ms: u64,
     /// The machine time of the VMs above the pool's minimum size, while the pool ran no job.
     wasted_ms: u64,
     /// The largest number of those idle VMs at one time.
@@ -76,8 +76,8 @@ impl World {
         self.waste.last_vm_created_at_ms = self.now_ms;
         let pool_index = pool_index_of(vm_name);
         if self.now_ms
-            > self.waste.pools[pool_index].last_progress_at_ms.max(FAULTS_END_AT_MS)
-                + NO_PROGRESS_TIMEOUT_MS
+            > self.waste.pools[pool_index].last_task_finished_at_ms.max(FAULTS_END_AT_MS)
+                + NO_FINISHED_TASK_TIMEOUT_MS
         {
             self.record_violation(
                 "waste_bounded",
@@ -90,7 +90,7 @@ impl World {
     pub(super) fn record_task_finished(&mut self, vm_index: usize) {
         let pool_index = pool_index_of(&self.cloud.vms[vm_index].key.name);
         self.waste.pools[pool_index] =
-            PoolWaste { last_progress_at_ms: self.now_ms, ..PoolWaste::default() };
+            PoolWaste { last_task_finished_at_ms: self.now_ms, ..PoolWaste::default() };
     }
 
     /// Checks that an accepted order was within all budgets. A budget may be exceeded by the cost
@@ -98,7 +98,7 @@ impl World {
     pub(super) fn check_budgets(&mut self, order: &Order) {
         let state = &self.state;
         // The margin of 16 allows for machines that were billed recently, but are already deleted.
-        let machines_with_margin = state.machine_index.live.len() as u64 + 16;
+        let machines_with_margin = state.machine_index.not_deleted.len() as u64 + 16;
         let slack_micros = machines_with_margin * HOURLY_PRICE_MICROS * BUDGET_REVIEW_INTERVAL_MS
             / (60 * MINUTE_MS);
         let spent_by_budget =
@@ -176,7 +176,7 @@ impl World {
         let state = &self.state;
         let pool = &state.managed_pools[pool_id];
         let mut shapes = pool.settings.shapes.iter();
-        pool.is_failing()
+        pool.has_breaker_alarm()
             || state.waiting_failed_gangs(pool_id).any(|gang| gang.pause_count > 0)
             || state
                 .machines_of(pool_id)

@@ -146,12 +146,12 @@ impl World {
                     gpu_model,
                     ..MachineResources::default()
                 };
-                Ok(Reply::Described(resources))
+                Ok(Reply::ShapeResources(resources))
             }
-            (Action::List, _) => Ok(Reply::Listed(self.list_vms(call.cluster))),
+            (Action::List, _) => Ok(Reply::VmList(self.list_vms(call.cluster))),
             (Action::Create(_), Some(_)) => {
                 self.count_coverage("repeated_create");
-                Ok(Reply::Done)
+                Ok(Reply::Accepted)
             }
             (Action::Create(create), None) => self.create_vm(call.cluster, create),
             (Action::Get(_), Some(vm_index)) => Ok(Reply::State(self.reported_state(vm_index))),
@@ -162,14 +162,14 @@ impl World {
                 if !is_ignored && !self.has_persistent_fault(PersistentFault::DeletionIgnored) {
                     self.start_deletion(vm_index);
                 }
-                Ok(Reply::Done)
+                Ok(Reply::Accepted)
             }
-            (Action::Delete(_), None) => Ok(Reply::Done),
+            (Action::Delete(_), None) => Ok(Reply::Accepted),
             (Action::Reboot(_), Some(vm_index))
                 if self.reported_state(vm_index) == VmState::Running =>
             {
                 self.reboot_guest(vm_index);
-                Ok(Reply::Done)
+                Ok(Reply::Accepted)
             }
             (Action::BootLog(_), Some(_)) => Ok(Reply::BootLog("console".into())),
             (Action::Reboot(_) | Action::BootLog(_), _) => {
@@ -207,7 +207,7 @@ impl World {
     }
 
     /// Reclaims a spot VM. A real cloud either deletes or stops the VM, depending on its settings.
-    pub(super) fn reclaim(&mut self, vm_index: usize) {
+    pub(super) fn reclaim_vm(&mut self, vm_index: usize) {
         let state = if self.rng.chance_permille(500) {
             VmState::Terminated { was_reclaimed: true, error: None }
         } else {
@@ -336,12 +336,12 @@ impl World {
             } else {
                 self.rng.log_uniform(SECOND_MS, MINUTE_MS)
             };
-            self.schedule_after(delay_ms, Event::CreateFails(vm_index));
+            self.schedule_after(delay_ms, Event::VmCreationFailed(vm_index));
         }
         if should_fail_immediately {
             Err(simulated_error(ProviderFailureKind::Capacity))
         } else {
-            Ok(Reply::Done)
+            Ok(Reply::Accepted)
         }
     }
 }

@@ -95,7 +95,7 @@ impl World {
 
     /// Restores a pool's original settings, if they were changed. After the last fault, this also
     /// removes the budget.
-    pub(super) fn reset_pool_settings(&mut self, pool_index: usize) {
+    pub(super) fn reset_pool_settings_and_budget(&mut self, pool_index: usize) {
         let budget = self.state.spending.budgets.first().map(|(key, budget)| (*key, budget.level));
         if let Some((key, level)) = budget.filter(|_| self.now_ms > FAULTS_END_AT_MS + MINUTE_MS) {
             if level == BudgetLevel::Exhausted {
@@ -186,7 +186,7 @@ impl World {
     ) {
         let pool = format!("pool{pool_index}");
         let settings = Box::new(settings);
-        let configure = ProvisionCommand::Configure {
+        let configure = ProvisionCommand::ConfigurePool {
             pool,
             new_pool_settings: None,
             settings,

@@ -81,7 +81,7 @@ impl World {
         let lost_names = names.filter(|name| backup.machine_named(name).is_none());
         self.history.lost_in_restore.extend(lost_names.cloned());
         self.history.faulted_jobs.extend(backup.jobs.iter().map(|(id, _)| id));
-        self.cloud.vms.iter_mut().for_each(|vm| vm.guest.has_only_copy = false);
+        self.cloud.vms.iter_mut().for_each(|vm| vm.guest.has_unsaved_outputs = false);
     }
 
     /// Checks an API call that a provider instance is about to send, and records the first create
@@ -112,7 +112,7 @@ impl World {
         if self.vms_named(&key.name).any(|vm| vm.cluster == cluster && vm.exists()) {
             self.record_violation("vm_unique", format!("a second VM is called {}", key.name));
         }
-        if self.state.machine_named(&key.name).is_some_and(|(_, machine)| !machine.is_live()) {
+        if self.state.machine_named(&key.name).is_some_and(|(_, machine)| !machine.may_exist()) {
             self.count_coverage("create_after_delete");
         }
     }
@@ -126,7 +126,7 @@ impl World {
                 self.check_deletion(*machine);
             }
         }
-        if !decisions.commands.is_empty() || !decisions.requests.is_empty() {
+        if !decisions.commands.is_empty() || !decisions.order_requests.is_empty() {
             return;
         }
         for pool in self.pool_ids.clone() {
@@ -145,7 +145,7 @@ impl World {
             );
         } else if self.rng.chance_permille(200) {
             let early_decisions = decide(&self.state, wake_at_ms - 1);
-            if !early_decisions.commands.is_empty() || !early_decisions.requests.is_empty() {
+            if !early_decisions.commands.is_empty() || !early_decisions.order_requests.is_empty() {
                 self.record_violation(
                     "wakes_on_time",
                     format!("before {wake_at_ms}: {early_decisions:?}"),
@@ -155,7 +155,11 @@ impl World {
     }
 
     /// Checks a command that was just accepted, and records its deletions and coverage points.
-    pub(super) fn check_command(&mut self, previous_state: &State, command: &ProvisionCommand) {
+    pub(super) fn record_and_check_command(
+        &mut self,
+        previous_state: &State,
+        command: &ProvisionCommand,
+    ) {
         match command {
             ProvisionCommand::Order(order) => {
                 if order.gang_job.is_some() {
@@ -169,10 +173,10 @@ impl World {
             }
             ProvisionCommand::Reboot(..) => self.count_coverage("reboot"),
             ProvisionCommand::CancelDrain(_) => self.count_coverage("drain_cancelled"),
-            ProvisionCommand::Observe(observations) => {
-                observations
-                    .iter()
-                    .for_each(|observation| self.check_observation(previous_state, observation));
+            ProvisionCommand::RecordObservations(observations) => {
+                observations.iter().for_each(|observation| {
+                    self.record_and_check_observation(previous_state, observation)
+                });
             }
             _ => (),
         }
@@ -233,7 +237,7 @@ impl World {
         let cluster_vms =
             self.cloud.vms.iter().filter(|vm| vm.cluster == self.cluster_id && vm.exists());
         let has_live_machine =
-            |name| self.state.machine_named(name).is_some_and(|(_, machine)| machine.is_live());
+            |name| self.state.machine_named(name).is_some_and(|(_, machine)| machine.may_exist());
         let stray_names: BTreeSet<_> =
             cluster_vms.map(|vm| &vm.key.name).filter(|name| !has_live_machine(name)).collect();
         let reported_names = &self.state.services.get(&self.provider_service)?.unknown_vms;
@@ -327,7 +331,7 @@ impl World {
         };
         let is_unreachable = self.state.nodes[node].state != NodeState::Up;
         let is_unreachable_after_reboot = is_unreachable && machine.reboots_requested > 0;
-        let loses_outputs = guest.has_only_copy && !is_unreachable_after_reboot;
+        let loses_outputs = guest.has_unsaved_outputs && !is_unreachable_after_reboot;
         let unreachable_machines = self.state.machines_of(machine.pool).filter(|(_, other)| {
             other.phase < MachinePhase::Deleting
                 && other.node.is_some_and(|node| self.state.nodes[node].state != NodeState::Up)
@@ -348,7 +352,7 @@ impl World {
 
     /// Records that a provider has reported a VM's creation. For a reported stop or deletion,
     /// checks that the VM no longer runs.
-    fn check_observation(&mut self, previous_state: &State, observation: &Observation) {
+    fn record_and_check_observation(&mut self, previous_state: &State, observation: &Observation) {
         if let Observation::Created(name) = observation {
             let was_requested = previous_state
                 .machine_named(name)

@@ -7,7 +7,9 @@ use crate::rng::hash_words;
 use yard_autoscaler::{Decisions, OrderRequest, decide};
 use yard_common::id::{Incarnation, LogIndex, MachineId, TokenId};
 use yard_core::command::{Actor, ClusterCommand, Command};
-use yard_core::provision::{Bootstrap, NewMachine, Order, ProvisionCommand, generate_machine_name};
+use yard_core::provision::{
+    FirstBootInputs, NewMachine, Order, ProvisionCommand, generate_machine_name,
+};
 use yard_core::state::State;
 use yard_scheduler::{Cache, SchedulerInputs, WorkBudget, plan};
 
@@ -58,7 +60,8 @@ impl World {
         }
         let decisions = decide(&self.state, now_ms);
         self.check_decisions(&decisions);
-        let Decisions { commands, requests, wake_at_ms: next_decision_at_ms } = decisions;
+        let Decisions { commands, order_requests: requests, wake_at_ms: next_decision_at_ms } =
+            decisions;
         let mut last_machine_id = self.state.last_machine_id;
         let orders =
             requests.into_iter().map(|request| self.build_order(request, &mut last_machine_id));
@@ -163,7 +166,7 @@ impl World {
         // The address differs for each leader, to check that a repeated create call still has the
         // same arguments.
         let coordinator_addresses = vec![format!("leader{}:7100", self.leader.term).into()];
-        let bootstrap = Bootstrap { coordinator_addresses, ..Bootstrap::default() };
+        let bootstrap = FirstBootInputs { coordinator_addresses, ..FirstBootInputs::default() };
         let order = Order {
             pool,
             offering,

@@ -35,18 +35,18 @@ pub(super) struct ProviderInstance {
 /// An event of one provider instance.
 pub(super) enum ProviderEvent {
     Start,
-    Wake,
+    WakeUp,
     /// The instance detects that the connection with this number is broken.
-    Disconnect(u32),
+    DisconnectDetected(u32),
     /// Work arrives on the connection with this number.
-    Work(u32, ProviderWork),
+    WorkArrived(u32, ProviderWork),
     /// The instance's observations arrive at the leader of this term.
-    Observe(u64, Vec<Observation>),
+    ObservationsArrived(u64, Vec<Observation>),
     /// A call arrives at the cloud. The number is that of the process that gets the reply, or
     /// `None` if the reply is lost or comes after the caller's timeout.
-    Request(Option<u32>, Call),
+    CallArrived(Option<u32>, Call),
     /// A call's result arrives for the process with this number.
-    Reply(u32, CallId, Result<Reply, ProviderError>),
+    ReplyArrived(u32, CallId, Result<Reply, ProviderError>),
 }
 
 impl ProviderInstance {
@@ -79,32 +79,33 @@ impl World {
                 provider.is_running = true;
                 return self.connect_providers();
             }
-            ProviderEvent::Disconnect(connection_number)
+            ProviderEvent::DisconnectDetected(connection_number)
                 if connection_number == provider.connection_number =>
             {
                 provider.is_connected = false;
                 provider.reconciler.disconnect();
                 return self.connect_providers();
             }
-            ProviderEvent::Observe(term, observations) if term == self.leader.term => {
+            ProviderEvent::ObservationsArrived(term, observations) if term == self.leader.term => {
                 if self.leader.is_up {
-                    let command = Command::Provision(ProvisionCommand::Observe(observations));
+                    let command =
+                        Command::Provision(ProvisionCommand::RecordObservations(observations));
                     self.must_apply(Actor::User(self.provider_service), &command);
                 }
                 return;
             }
-            ProviderEvent::Request(process_number, call) => {
+            ProviderEvent::CallArrived(process_number, call) => {
                 return self.serve_call(instance_index, process_number, &call);
             }
-            ProviderEvent::Wake if provider.wake_at_ms == Some(now_ms) => {
+            ProviderEvent::WakeUp if provider.wake_at_ms == Some(now_ms) => {
                 provider.wake_at_ms = None
             }
-            ProviderEvent::Work(connection_number, work)
+            ProviderEvent::WorkArrived(connection_number, work)
                 if connection_number == provider.connection_number && provider.is_connected =>
             {
-                provider.reconciler.set_work(work, now_ms);
+                provider.reconciler.set_intents(work, now_ms);
             }
-            ProviderEvent::Reply(process_number, call_id, result)
+            ProviderEvent::ReplyArrived(process_number, call_id, result)
                 if process_number == provider.process_number =>
             {
                 provider.reconciler.finish_call(call_id, result, now_ms);
@@ -158,7 +159,7 @@ impl World {
         let provider = &mut self.providers[instance_index];
         let was_active = std::mem::take(&mut provider.is_active);
         if was_active {
-            let event = ProviderEvent::Disconnect(provider.connection_number);
+            let event = ProviderEvent::DisconnectDetected(provider.connection_number);
             self.schedule_after(detection_delay_ms, Event::Provider(instance_index, event));
             self.connect_providers();
         }
@@ -197,7 +198,7 @@ impl World {
                 let provider = &mut self.providers[instance_index];
                 provider.last_sent_work = Some(work.clone());
                 provider.work_arrives_at_ms = provider.work_arrives_at_ms.max(arrives_at_ms);
-                let event = ProviderEvent::Work(provider.connection_number, work);
+                let event = ProviderEvent::WorkArrived(provider.connection_number, work);
                 let delay_ms = provider.work_arrives_at_ms - self.now_ms;
                 self.schedule_after(delay_ms, Event::Provider(instance_index, event));
             }
@@ -219,7 +220,7 @@ impl World {
             provider.wake_at_ms = Some(wake_at_ms);
             self.schedule_after(
                 wake_at_ms - self.now_ms,
-                Event::Provider(instance_index, ProviderEvent::Wake),
+                Event::Provider(instance_index, ProviderEvent::WakeUp),
             );
         }
         if is_active
@@ -231,7 +232,7 @@ impl World {
             provider.observations_arrive_at_ms =
                 provider.observations_arrive_at_ms.max(arrives_at_ms);
             let delay_ms = provider.observations_arrive_at_ms - self.now_ms;
-            let event = ProviderEvent::Observe(self.leader.term, step.observations);
+            let event = ProviderEvent::ObservationsArrived(self.leader.term, step.observations);
             self.schedule_after(delay_ms, Event::Provider(instance_index, event));
         }
         let has_mutating_call = step.calls.iter().any(|call| {
@@ -257,7 +258,7 @@ impl World {
         let call_id = call.id;
         let delay_ms = self.rng.log_uniform(10, 2 * SECOND_MS);
         let request_event = |process_number, call| {
-            Event::Provider(instance_index, ProviderEvent::Request(process_number, call))
+            Event::Provider(instance_index, ProviderEvent::CallArrived(process_number, call))
         };
         if matches!(call.action, Action::Create(_))
             && self.draw_fault("delayed_create", fault_permille)
@@ -269,7 +270,7 @@ impl World {
         } else if !self.draw_fault("lost_request", fault_permille) {
             return self.schedule_after(delay_ms, request_event(Some(process_number), call));
         }
-        let timeout = ProviderEvent::Reply(
+        let timeout = ProviderEvent::ReplyArrived(
             process_number,
             call_id,
             Err(simulated_error(ProviderFailureKind::Transient)),
@@ -285,7 +286,7 @@ impl World {
         self.write_trace(format_args!("instance {instance_index}: {} -> {result:?}", call.action));
         if let Some(process_number) = process_number {
             let delay_ms = self.rng.log_uniform(10, 2 * SECOND_MS);
-            let reply = ProviderEvent::Reply(process_number, call.id, result);
+            let reply = ProviderEvent::ReplyArrived(process_number, call.id, result);
             self.schedule_after(delay_ms, Event::Provider(instance_index, reply));
         }
     }

@@ -7,7 +7,7 @@ use crate::workload::node_group;
 use yard_common::Amounts;
 use yard_common::id::{PoolId, PrincipalId, TaskRange};
 use yard_core::job::{
-    Array, CompiledJob, Dependencies, Isolation, IsolationClass, NodeSelector, SuccessRule,
+    Array, CompiledJob, Dependencies, IsolationClass, IsolationPolicy, NodeSelector, SuccessRule,
     TaskShape,
 };
 use yard_core::provision::{Capacity, ProvisioningSettings, RunningJobs, ShapeChoice};
@@ -115,7 +115,7 @@ pub(super) fn random_job(rng: &mut Rng, pool: PoolId) -> CompiledJob {
         retry: RetryPolicy { infra: 1_000, ..RetryPolicy::default() },
         grace_ms: 5 * SECOND_MS,
         prepare_timeout_ms: 60 * MINUTE_MS,
-        isolation: Isolation { class: isolation_class, lease_ms: None },
+        isolation: IsolationPolicy { class: isolation_class, lease_ms: None },
         success_rule: SuccessRule::EveryRank,
         array: (node_count == 1 && rng.chance_permille(400)).then_some(array),
         other_shapes: Vec::new(),

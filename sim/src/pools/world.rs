@@ -39,7 +39,7 @@ pub(super) enum Event {
     /// An event of the provider instance with this index.
     Provider(usize, ProviderEvent),
     /// The creation of a VM fails after the call has succeeded.
-    CreateFails(usize),
+    VmCreationFailed(usize),
     VmDeleted(usize),
     ReclaimVm(usize),
     StopVm(usize),
@@ -133,15 +133,17 @@ impl World {
                 Event::Provider(instance_index, event) => {
                     self.on_provider_event(instance_index, event)
                 }
-                Event::CreateFails(vm_index) => self.fail_creation(vm_index),
+                Event::VmCreationFailed(vm_index) => self.fail_creation(vm_index),
                 Event::VmDeleted(vm_index) => self.finish_deletion(vm_index),
-                Event::ReclaimVm(vm_index) => self.reclaim(vm_index),
+                Event::ReclaimVm(vm_index) => self.reclaim_vm(vm_index),
                 Event::SubmitJob => self.submit_random_job(),
                 Event::StopVm(vm_index) => self.stop_vm(vm_index),
                 Event::SubmitAffectedJob => self.submit_affected_job(),
                 Event::FixPersistentFault => self.fix_persistent_fault(),
                 Event::InjectFault => self.inject_fault(),
-                Event::ResetPoolSettings(pool_index) => self.reset_pool_settings(pool_index),
+                Event::ResetPoolSettings(pool_index) => {
+                    self.reset_pool_settings_and_budget(pool_index)
+                }
                 Event::CheckSettled(deadline_at_ms) => match self.first_unsettled_invariant() {
                     None => return self.check_final_state(),
                     Some((rule, message)) if self.now_ms >= deadline_at_ms => {
@@ -229,7 +231,7 @@ impl World {
         if let (Command::Provision(command), Some(previous_state), Ok(_)) =
             (command, previous_state, &reply)
         {
-            self.check_command(&previous_state, command);
+            self.record_and_check_command(&previous_state, command);
         }
         if matches!(command, Command::Plan(_)) {
             // Record the new attempts now: a node's reboot may end one before the leader's next
@@ -310,7 +312,7 @@ impl World {
         let pool_name = format!("pool{pool_index}");
         let settings = self.scenario.pools[pool_index].clone().into();
         let initial_count = self.rng.pick(&[0, 0, 3]);
-        let configure = ProvisionCommand::Configure {
+        let configure = ProvisionCommand::ConfigurePool {
             pool: pool_name.clone(),
             new_pool_settings: Some(Box::default()),
             settings,
@@ -322,7 +324,10 @@ impl World {
         self.pool_ids.push(pool_id);
         if self.rng.chance_permille(500) {
             let setup = Setup { script: "true".into(), variables: vec![], timeout_ms: MINUTE_MS };
-            self.must_apply(ADMIN, &Command::Config(ConfigCommand::SetSetup(pool_id, Some(setup))));
+            self.must_apply(
+                ADMIN,
+                &Command::Config(ConfigCommand::SetPoolSetup(pool_id, Some(setup))),
+            );
         }
         self.schedule_after(FAULTS_END_AT_MS + MINUTE_MS, Event::ResetPoolSettings(pool_index));
     }

@@ -14,7 +14,7 @@ use yard_core::command::{Actor, Command, Inventory, NodeCommand, Object, Reply};
 use yard_core::compile::{CompileContext, compile};
 use yard_core::job::{Array, CompiledJob};
 use yard_core::provision::{
-    Bootstrap, Capacity, Evacuation, MachineResources, NewMachine, Observation, Order,
+    Capacity, Evacuation, FirstBootInputs, MachineResources, NewMachine, Observation, Order,
     ProvisionCommand, ProvisioningSettings, RunningJobs, ServiceInstance, ServiceKind, ShapeChoice,
     generate_machine_name,
 };
@@ -26,8 +26,8 @@ const POOL_NAME: &str = "gpu";
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Event {
-    Exit(AllocationId),
-    Boot(MachineId),
+    AttemptExited(AllocationId),
+    MachineBooted(MachineId),
 }
 
 /// The replicated state, with minimal models of the provider, the agents and the leader.
@@ -94,7 +94,7 @@ impl ReplayCluster {
         cluster.pool = cluster.instant_cluster.state.pools.next_id();
         let new_pool_settings = Some(Box::default());
         let settings = Box::new(settings);
-        let configure = ProvisionCommand::Configure {
+        let configure = ProvisionCommand::ConfigurePool {
             pool: POOL_NAME.into(),
             new_pool_settings,
             settings,
@@ -136,10 +136,10 @@ impl ReplayCluster {
             self.instant_cluster.now_ms = next_at_ms;
             while self.events.first().is_some_and(|(at_ms, _)| *at_ms <= next_at_ms) {
                 match self.events.pop_first() {
-                    Some((_, Event::Exit(allocation))) => {
+                    Some((_, Event::AttemptExited(allocation))) => {
                         self.instant_cluster.report_exit(allocation)
                     }
-                    Some((_, Event::Boot(machine))) => self.join_machine(machine),
+                    Some((_, Event::MachineBooted(machine))) => self.join_machine(machine),
                     None => {}
                 }
             }
@@ -187,13 +187,14 @@ impl ReplayCluster {
                     .for_each(|id| self.on_attempt_started(id));
             }
             let decisions = decide(&self.instant_cluster.state, self.instant_cluster.now_ms);
-            if decisions.commands.is_empty() && decisions.requests.is_empty() {
+            if decisions.commands.is_empty() && decisions.order_requests.is_empty() {
                 return decisions.wake_at_ms;
             }
             decisions.commands.into_iter().for_each(|command| self.execute_command(command));
-            decisions.requests.into_iter().for_each(|request| self.order_machines(request));
-            self.machines_peak =
-                self.machines_peak.max(self.instant_cluster.state.machine_index.live.len() as u32);
+            decisions.order_requests.into_iter().for_each(|request| self.order_machines(request));
+            self.machines_peak = self
+                .machines_peak
+                .max(self.instant_cluster.state.machine_index.not_deleted.len() as u32);
         }
     }
 
@@ -231,7 +232,7 @@ impl ReplayCluster {
             token_id: TokenId::from_u128(id.into()),
             secret_sha256: SECRET_SHA256,
         };
-        let bootstrap = Bootstrap::default();
+        let bootstrap = FirstBootInputs::default();
         let machines = ids.clone().map(new_machine).collect();
         let order = Box::new(Order {
             pool,
@@ -248,13 +249,13 @@ impl ReplayCluster {
             self.report_observation(Observation::Created(generate_machine_name(POOL_NAME, id)));
             self.events.insert((
                 self.instant_cluster.now_ms + self.boot_duration_ms,
-                Event::Boot(MachineId(id)),
+                Event::MachineBooted(MachineId(id)),
             ));
         }
     }
 
     fn report_observation(&mut self, observation: Observation) {
-        let observe = Command::Provision(ProvisionCommand::Observe(vec![observation]));
+        let observe = Command::Provision(ProvisionCommand::RecordObservations(vec![observation]));
         self.instant_cluster.apply(Actor::User(self.provider), &observe);
     }
 
@@ -284,8 +285,10 @@ impl ReplayCluster {
             self.instant_cluster.now_ms
                 - self.instant_cluster.state.jobs[job].submitted_at.cluster_ms,
         );
-        self.events
-            .insert((self.instant_cluster.now_ms + self.job_durations_ms[&job], Event::Exit(id)));
+        self.events.insert((
+            self.instant_cluster.now_ms + self.job_durations_ms[&job],
+            Event::AttemptExited(id),
+        ));
     }
 }
 

@@ -23,7 +23,7 @@ const CHECKPOINT_INTERVAL_MS: u64 = 30 * 60_000;
 const LARGE_GPU_PARTS: u64 = 32 * PARTS_PER_GPU;
 
 /// A submitted job, and how much of its work remains.
-struct JobProgress {
+struct SubmittedJob {
     job: TraceJob,
     /// The run time that the job still needs, counted from its last checkpoint.
     remaining_ms: u64,
@@ -41,7 +41,7 @@ struct Replay {
     job_template: CompiledJob,
     tenants: BTreeMap<String, Tenant>,
     /// Indexed by job id.
-    submitted_jobs: Vec<JobProgress>,
+    submitted_jobs: Vec<SubmittedJob>,
     /// When each attempt next checkpoints or exits.
     events: BTreeSet<(u64, AllocationId)>,
     wake_at_ms: Option<u64>,
@@ -148,7 +148,7 @@ impl Replay {
             CompiledJob { time_limit_ms: job.time_limit_ms, ..self.job_template.clone() };
         compiled.shape.groups = vec![job.group.clone()];
         self.cluster.submit(self.tenants[&job.user], QueueId(0), compiled);
-        self.submitted_jobs.push(JobProgress {
+        self.submitted_jobs.push(SubmittedJob {
             remaining_ms: job.duration_ms.unwrap_or(0),
             job,
             finished_at_ms: None,
@@ -296,16 +296,17 @@ impl Replay {
             finished_jobs().filter_map(|submitted_job| submitted_job.finished_at_ms).max()?;
         let makespan_s = (last_finish_at_ms - first_submit_at_ms) as f64 / 1e3;
         let run_time_s =
-            |submitted_job: &JobProgress| submitted_job.job.duration_ms.unwrap_or(0) as f64 / 1e3;
-        let jct_s = |submitted_job: &JobProgress| {
+            |submitted_job: &SubmittedJob| submitted_job.job.duration_ms.unwrap_or(0) as f64 / 1e3;
+        let jct_s = |submitted_job: &SubmittedJob| {
             (submitted_job.finished_at_ms.unwrap_or(0) - submitted_job.job.submit_at_ms) as f64
                 / 1e3
         };
-        let wait_s = |submitted_job: &JobProgress| jct_s(submitted_job) - run_time_s(submitted_job);
-        let bounded_slowdown = |submitted_job: &JobProgress| {
+        let wait_s =
+            |submitted_job: &SubmittedJob| jct_s(submitted_job) - run_time_s(submitted_job);
+        let bounded_slowdown = |submitted_job: &SubmittedJob| {
             (jct_s(submitted_job) / run_time_s(submitted_job).max(10.0)).max(1.0)
         };
-        let mean = |value_of: &dyn Fn(&JobProgress) -> f64| {
+        let mean = |value_of: &dyn Fn(&SubmittedJob) -> f64| {
             finished_jobs().map(value_of).sum::<f64>() / finished_jobs().count() as f64
         };
         let utilization_of = |amount_of: fn(&TraceJob) -> u64, capacity: u64| {

@@ -6,7 +6,7 @@ use super::request::keys_in_use;
 use super::{DIGEST_HEX_LEN, is_key, locality};
 use crate::disk;
 use crate::limits::{
-    CACHE_DISK_PERCENT, CACHE_FREE_DISK_PERCENT_MIN, DISK_DEPTH_MAX, DISK_ENTRY_BYTES_MIN,
+    CACHE_DISK_PERCENT_DEFAULT, CACHE_FREE_DISK_PERCENT_MIN, DISK_DEPTH_MAX, DISK_ENTRY_BYTES_MIN,
     LOCALITY_BYTES_MIN, LOCALITY_KEYS_MAX,
 };
 use crate::paths::Paths;
@@ -36,7 +36,7 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub struct CacheManager {
     paths: Paths,
-    /// The size limit of the cache; `None` means `CACHE_DISK_PERCENT` of the disk.
+    /// The size limit of the cache; `None` means `CACHE_DISK_PERCENT_DEFAULT` of the disk.
     budget_bytes: Option<u64>,
     scan_state: Mutex<ScanState>,
     /// The locality keys and sizes of the cached data, as reported to the leader.
@@ -58,7 +58,7 @@ struct ScanState {
 struct MeasuredSize {
     /// The entry's inode and the time of its last use, which is 0 for an immutable entry. The entry
     /// is measured again when either changes.
-    version: (u64, i64),
+    inode_and_last_use: (u64, i64),
     bytes: u64,
 }
 
@@ -146,7 +146,8 @@ impl CacheManager {
         if entries.is_empty() {
             return;
         }
-        let default_budget = || disk::percent_of_capacity(&cache_dir, CACHE_DISK_PERCENT);
+        let default_budget =
+            || disk::capacity_percent_to_bytes(&cache_dir, CACHE_DISK_PERCENT_DEFAULT);
         let budget_bytes = self.budget_bytes.unwrap_or_else(default_budget);
         let protected_paths = protected_paths();
         let (protected_entries, evictable_entries): (Vec<_>, _) =
@@ -163,8 +164,12 @@ impl CacheManager {
         let complete_entries = entries.iter().filter(|entry| entry.last_used_at_s > 0);
         let bytes_by_path = complete_entries.map(|entry| (&*entry.path, entry.bytes)).collect();
         let limits = (LOCALITY_BYTES_MIN, LOCALITY_KEYS_MAX);
-        let mut contents =
-            locality::retain_largest_entries(&self.paths, recorded_keys, &bytes_by_path, limits);
+        let mut contents = locality::retain_keys_of_largest_entries(
+            &self.paths,
+            recorded_keys,
+            &bytes_by_path,
+            limits,
+        );
         // Code bundles are stored in one directory per boot.
         let boot_dirs = list_directory(&self.paths.code_bundles());
         let bundle_paths = boot_dirs.into_iter().flat_map(|boot_dir| list_directory(&boot_dir));
@@ -202,7 +207,7 @@ impl CacheManager {
             if !should_continue() || !must_evict(remaining_bytes) {
                 return;
             }
-            match self.evict(&entry.path, should_continue) {
+            match self.evict_if_unused(&entry.path, should_continue) {
                 Ok(true) => {
                     remaining_bytes -= entry.bytes;
                     tracing::info!(
@@ -226,7 +231,11 @@ impl CacheManager {
     }
 
     /// Removes an entry, unless it is locked or in use. Returns whether the entry was evicted.
-    pub fn evict(&self, path: &Path, should_continue: &dyn Fn() -> bool) -> io::Result<bool> {
+    pub fn evict_if_unused(
+        &self,
+        path: &Path,
+        should_continue: &dyn Fn() -> bool,
+    ) -> io::Result<bool> {
         let entry_fd = open_entry(path)?;
         if flock(&entry_fd, FlockOperation::NonBlockingLockExclusive).is_err() {
             return Ok(false);
@@ -282,10 +291,10 @@ impl ScanState {
         let known_size = self
             .sizes
             .get(&path)
-            .filter(|measured| measured.version == inode_and_last_use && is_complete);
+            .filter(|measured| measured.inode_and_last_use == inode_and_last_use && is_complete);
         let bytes = known_size.map_or_else(|| disk_usage(entry_fd), |measured| measured.bytes);
         if is_complete {
-            self.sizes.insert(path.clone(), MeasuredSize { version: inode_and_last_use, bytes });
+            self.sizes.insert(path.clone(), MeasuredSize { inode_and_last_use, bytes });
         }
         Some(ScannedEntry { last_used_at_s, path, bytes })
     }
@@ -438,9 +447,9 @@ mod tests {
         // A directory can be opened, but reading it as a file fails.
         fs::create_dir_all(paths.shim_dir(assignment_id(57)).join(CacheKind::Packages.name()))
             .unwrap();
-        assert!(manager.evict(&path, ALWAYS_CONTINUE).is_err() && path.exists());
+        assert!(manager.evict_if_unused(&path, ALWAYS_CONTINUE).is_err() && path.exists());
         fs::remove_dir_all(paths.shim_dirs_root()).unwrap();
-        assert!(manager.evict(&path, ALWAYS_CONTINUE).unwrap() && !path.exists());
+        assert!(manager.evict_if_unused(&path, ALWAYS_CONTINUE).unwrap() && !path.exists());
     }
 
     #[test]
@@ -457,7 +466,7 @@ mod tests {
         drop(LockedEntry::lock(&account_dir, &key, || {}).unwrap());
         let path = account_dir.join(&key);
         assert!(
-            CacheManager::new(&paths, None).evict(&path, ALWAYS_CONTINUE).unwrap()
+            CacheManager::new(&paths, None).evict_if_unused(&path, ALWAYS_CONTINUE).unwrap()
                 && !path.exists()
         );
         assert_eq!(fs::read_dir(cache_disk.path().join("trash/0")).unwrap().count(), 0);
@@ -465,6 +474,6 @@ mod tests {
 
     fn assignment_id(allocation: u64) -> yard_core::agent::AssignmentId {
         let allocation = yard_common::id::AllocationId(allocation);
-        yard_core::agent::AssignmentId { allocation, group: 0 }
+        yard_core::agent::AssignmentId { allocation, group_index: 0 }
     }
 }

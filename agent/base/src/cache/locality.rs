@@ -62,7 +62,7 @@ pub(super) fn read_recorded_keys(paths: &Paths) -> RecordedKeys {
 /// Keeps the locality keys of the `keys_max` largest entries with at least `bytes_min` bytes, and
 /// returns them for the report. Deletes all other keys. `bytes_by_path` has the sizes of the
 /// complete entries.
-pub(super) fn retain_largest_entries(
+pub(super) fn retain_keys_of_largest_entries(
     paths: &Paths,
     recorded_keys: RecordedKeys,
     bytes_by_path: &BTreeMap<&Path, u64>,
@@ -101,7 +101,7 @@ mod tests {
             existing_paths.iter().map(PathBuf::as_path).zip([300, 100, 200, 7]).collect();
         let report_largest = |keys_max: usize| {
             let bytes_min = 10;
-            let entries = retain_largest_entries(
+            let entries = retain_keys_of_largest_entries(
                 &paths,
                 read_recorded_keys(&paths),
                 &bytes_by_path,

@@ -133,7 +133,7 @@ impl CpuTopology {
 
     /// Selects `count` CPUs that are not in `taken_cpus`; `None` if too few are free or `count` is
     /// 0.
-    pub fn choose(&self, taken_cpus: &CpuList, count: usize) -> Option<CpuList> {
+    pub fn choose_cpus(&self, taken_cpus: &CpuList, count: usize) -> Option<CpuList> {
         let free_cpus_of = |numa_node: &CpuList| -> BTreeSet<u32> { &numa_node.0 - &taken_cpus.0 };
         let free_cpus_by_numa_node: Vec<BTreeSet<u32>> =
             self.numa_nodes.iter().map(free_cpus_of).collect();
@@ -212,7 +212,7 @@ mod tests {
             ("0-15", 1, "none"),
             ("1-15", 2, "none"),
         ] {
-            let chosen = two_numa_node_topology().choose(&cpu_list(taken), count);
+            let chosen = two_numa_node_topology().choose_cpus(&cpu_list(taken), count);
             let expected = (expected != "none").then(|| cpu_list(expected));
             assert_eq!(chosen, expected, "{count} CPUs, with {taken:?} taken");
         }
@@ -227,8 +227,8 @@ mod tests {
             (cpu_count(&topology.numa_nodes), cpu_count(&topology.cores)),
             (usable_cpus.len(), usable_cpus.len())
         );
-        assert_eq!(topology.choose(&CpuList::default(), usable_cpus.len()), Some(usable_cpus));
+        assert_eq!(topology.choose_cpus(&CpuList::default(), usable_cpus.len()), Some(usable_cpus));
         let fallback = CpuTopology::read(Path::new("/nowhere"), &cpu_list("2-3"));
-        assert_eq!(fallback.choose(&cpu_list("2"), 1), Some(cpu_list("3")));
+        assert_eq!(fallback.choose_cpus(&cpu_list("2"), 1), Some(cpu_list("3")));
     }
 }

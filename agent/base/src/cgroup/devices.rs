@@ -5,7 +5,7 @@ use minicbor::{Decode, Encode};
 use std::fs;
 use std::os::fd::AsFd;
 use std::path::Path;
-use yard_agent_sys::{DeviceRule, filter_devices};
+use yard_agent_sys::{DeviceRule, attach_device_filter};
 use yard_common::limits::NODE_DEVICES_MAX;
 
 /// Where to find the GPU driver's mapping from GPUs to device files.
@@ -91,7 +91,7 @@ impl Cgroup {
                 source,
             };
             let cgroup_dir = fs::File::open(path).map_err(attach_error)?;
-            return filter_devices(cgroup_dir.as_fd(), rule).map_err(attach_error);
+            return attach_device_filter(cgroup_dir.as_fd(), rule).map_err(attach_error);
         }
         let Some(directory) = self.v1_directory("devices") else { return Ok(()) };
         let path = directory.join("devices.deny");

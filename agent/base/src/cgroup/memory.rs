@@ -3,15 +3,15 @@
 use super::{Cgroup, CgroupSupport, parse_field};
 use std::fs;
 use std::path::PathBuf;
-use yard_common::limits::NODE_BYTES_MAX;
+use yard_common::limits::NODE_CAPACITY_BYTES_MAX;
 
 /// The OOM counters of a cgroup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OomCounters {
     /// The number of processes that the OOM killer has killed, for any reason.
-    pub kills: u64,
+    pub kill_count: u64,
     /// How often the cgroup reached its own limit and could not reclaim memory.
-    pub limit_hits: u64,
+    pub limit_hit_count: u64,
 }
 
 /// The cause of an OOM kill.
@@ -27,9 +27,12 @@ impl OomCounters {
     /// The cause of the OOM kills since the `earlier` reading; `None` if there were none.
     #[must_use]
     pub fn oom_cause_since(self, earlier: OomCounters) -> Option<OomCause> {
-        let cause =
-            if self.limit_hits > earlier.limit_hits { OomCause::Limit } else { OomCause::Node };
-        (self.kills > earlier.kills).then_some(cause)
+        let cause = if self.limit_hit_count > earlier.limit_hit_count {
+            OomCause::Limit
+        } else {
+            OomCause::Node
+        };
+        (self.kill_count > earlier.kill_count).then_some(cause)
     }
 }
 
@@ -49,7 +52,8 @@ impl CgroupSupport {
                 fs::read_to_string(cgroup.path().join(limit_file)).ok()?.trim().parse().ok()
             };
             // Cgroup v1 represents "no limit" as a huge number.
-            let limits = cgroups.filter_map(read_limit).filter(|bytes| *bytes <= NODE_BYTES_MAX);
+            let limits =
+                cgroups.filter_map(read_limit).filter(|bytes| *bytes <= NODE_CAPACITY_BYTES_MAX);
             limits.fold(0, u64::saturating_add)
         });
         sums_by_hierarchy.max().unwrap_or(0)
@@ -65,7 +69,7 @@ impl Cgroup {
         if let Some(events_path) = v2_events_path.filter(|path| path.exists()) {
             let events = read(events_path);
             let count = |name: &str| parse_field(&events, name).unwrap_or(0);
-            return OomCounters { kills: count("oom_kill "), limit_hits: count("oom ") };
+            return OomCounters { kill_count: count("oom_kill "), limit_hit_count: count("oom ") };
         }
         let Some(path) = self.v1_directory("memory") else { return OomCounters::default() };
         let kill_count =
@@ -83,7 +87,7 @@ impl Cgroup {
         let limit_bytes = read_bytes("memory.limit_in_bytes");
         let was_at_limit = peak_bytes.saturating_add(limit_bytes / 64) >= limit_bytes;
         let limit_hit_count = if was_at_limit { kill_count } else { 0 };
-        OomCounters { kills: kill_count, limit_hits: limit_hit_count }
+        OomCounters { kill_count, limit_hit_count }
     }
 }
 
@@ -93,7 +97,7 @@ mod tests {
 
     #[test]
     fn an_oom_kill_below_the_limit_is_blamed_on_the_node() {
-        let earlier = OomCounters { kills: 1, limit_hits: 4 };
+        let earlier = OomCounters { kill_count: 1, limit_hit_count: 4 };
         for (kill_count, limit_hit_count, cause) in [
             (1, 4, None),
             // The cgroup reached its limit, but no process was killed.
@@ -101,11 +105,7 @@ mod tests {
             (2, 5, Some(OomCause::Limit)),
             (2, 4, Some(OomCause::Node)),
         ] {
-            assert_eq!(
-                OomCounters { kills: kill_count, limit_hits: limit_hit_count }
-                    .oom_cause_since(earlier),
-                cause
-            );
+            assert_eq!(OomCounters { kill_count, limit_hit_count }.oom_cause_since(earlier), cause);
         }
     }
 
@@ -144,7 +144,7 @@ mod tests {
             fs::write(cgroup.join("memory.max"), limit).unwrap();
         }
         let counters = support.cgroup_named("57-0").oom_counters();
-        assert_eq!(counters, OomCounters { kills: 2, limit_hits: 3 });
+        assert_eq!(counters, OomCounters { kill_count: 2, limit_hit_count: 3 });
         std::os::unix::fs::symlink("57-0", directory.path().join("no-directory")).unwrap();
         assert_eq!(support.granted_memory_bytes(), 5_096);
     }

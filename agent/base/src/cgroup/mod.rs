@@ -183,10 +183,10 @@ impl CgroupSupport {
     pub fn describe(&self) -> String {
         let gpu_note = if self.isolates_gpus() { "" } else { "; GPUs not isolated" };
         let address_note = if self.blocks_addresses { "" } else { "; no addresses blocked" };
-        format!("{}{gpu_note}{address_note}", self.describe_limits())
+        format!("{}{gpu_note}{address_note}", self.describe_controllers())
     }
 
-    fn describe_limits(&self) -> String {
+    fn describe_controllers(&self) -> String {
         let v1_controllers: Vec<&str> =
             self.v1_roots.iter().map(|(name, _)| name.as_str()).collect();
         match (&self.v2_root, v1_controllers.is_empty()) {
@@ -205,7 +205,7 @@ impl CgroupSupport {
     /// Removes this agent's empty cgroups and their parents, when the node leaves its cluster.
     pub fn remove_roots(&self) {
         let any_name = |_: &str| true;
-        self.remove_empty(any_name);
+        self.remove_empty_cgroups(any_name);
         for root in self.roots() {
             let _ = fs::remove_dir(root);
         }
@@ -257,7 +257,7 @@ impl CgroupSupport {
     }
 
     /// Removes the empty cgroups whose names match.
-    pub fn remove_empty(&self, name_matches: impl Fn(&str) -> bool) {
+    pub fn remove_empty_cgroups(&self, name_matches: impl Fn(&str) -> bool) {
         for root in self.roots() {
             let entries = fs::read_dir(root).into_iter().flatten().filter_map(Result::ok);
             let matching_entries =

@@ -228,7 +228,7 @@ fn decode_reply(mut bytes: &[u8]) -> Option<(u8, Option<String>)> {
 
 /// Sends a request to the socket at `path`, and returns the reply's exit code and error message.
 fn send_request(path: &Path, request: &[u8]) -> io::Result<(u8, Option<String>)> {
-    exchange(connect(path)?, request)
+    send_and_read_reply(connect(path)?, request)
 }
 
 /// Connects to a socket of the shim.
@@ -244,7 +244,10 @@ pub fn connect(path: &Path) -> io::Result<UnixStream> {
 }
 
 /// Sends a request with its length prefix, and returns the reply's exit code and error message.
-pub(crate) fn exchange(mut stream: UnixStream, request: &[u8]) -> io::Result<(u8, Option<String>)> {
+pub(crate) fn send_and_read_reply(
+    mut stream: UnixStream,
+    request: &[u8],
+) -> io::Result<(u8, Option<String>)> {
     let request_len = u32::try_from(request.len()).unwrap_or(u32::MAX);
     let send_result = stream.write_all(&[&request_len.to_le_bytes(), request].concat());
     // A shim may reject a request and close the socket before it has read everything. So read the

@@ -16,7 +16,9 @@ pub const EXECUTABLE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/helper")
 
 #[cfg(test)]
 mod tests {
-    use super::call::{Report, ReportError, encode_dial_request, encode_report_request, exchange};
+    use super::call::{
+        Report, ReportError, encode_dial_request, encode_report_request, send_and_read_reply,
+    };
     use crate::helper::message::{JobReport, JobSocketReply, JobSocketRequest};
     use crate::wire;
     use std::io::{Read, Write};
@@ -67,7 +69,10 @@ mod tests {
                 shim.write_all(&reply).unwrap();
             });
             let exit_code = u8::try_from(exit_code).unwrap_or(255);
-            assert_eq!(exchange(client, &vec![0; 4 << 20]).unwrap(), (exit_code, error_message));
+            assert_eq!(
+                send_and_read_reply(client, &vec![0; 4 << 20]).unwrap(),
+                (exit_code, error_message)
+            );
             shim_thread.join().unwrap();
         }
     }

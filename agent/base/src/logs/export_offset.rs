@@ -22,7 +22,7 @@ pub struct ExportOffset {
     pub exported_file_offset: u64,
     /// The marker line that precedes the range in the exported file.
     #[n(2)]
-    pub marker: String,
+    pub gap_marker: String,
 }
 
 impl ExportOffset {
@@ -70,7 +70,7 @@ mod tests {
         let offset = ExportOffset {
             stream_offset: 1_000,
             exported_file_offset: 30,
-            marker: "some are missing".into(),
+            gap_marker: "some are missing".into(),
         };
         offset.save(&stream_path).unwrap();
         assert_eq!(ExportOffset::read(&stream_path), Some(offset.clone()));

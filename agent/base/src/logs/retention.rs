@@ -51,11 +51,11 @@ const JOB_DIR_IDLE_TIMEOUT: Duration = Duration::from_secs(3_600);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RemovalTotals {
     /// The number of attempts whose directories were removed.
-    pub attempts: u64,
+    pub attempt_count: u64,
     /// The disk space that was freed, in bytes.
     pub bytes: u64,
     /// The number of removed files and directories, each of which frees an inode.
-    pub inodes: u64,
+    pub inode_count: u64,
 }
 
 /// Removes the logs and outputs of jobs that have no assignment on this node.
@@ -70,7 +70,7 @@ struct FinishedAttempt {
     last_write_at: SystemTime,
     path: PathBuf,
     bytes: u64,
-    inodes: u64,
+    inode_count: u64,
 }
 
 impl Retention {
@@ -110,13 +110,13 @@ impl Retention {
                 let guarantee_end_wall_ms = guaranteed_until_wall_ms(&attempt_dir, record.as_ref());
                 if guarantee_end_wall_ms.saturating_add(extra_retention_ms) < wall_ms(now) {
                     self.remove_attempt(&scan_attempt(attempt_dir), &mut freed);
-                } else if let Some(undeclared) = record.and_then(|record| record.undeclared)
-                    && undeclared.expiry_wall_ms < wall_ms(now)
+                } else if let Some(undeclared) = record.and_then(|record| record.undeclared_files)
+                    && undeclared.expires_at_wall_ms < wall_ms(now)
                 {
                     self.remove_via_trash(&attempt_dir.join(OUTPUTS_DIR).join(undeclared.name));
                 }
             }
-            self.remove_empty_job(&job_dir, now);
+            self.remove_job_dir_if_unused(&job_dir, now);
         }
         Ok(freed)
     }
@@ -127,10 +127,9 @@ impl Retention {
     ///
     /// # Errors
     /// If the disk cannot be queried, or the log directory cannot be listed.
-    pub fn remove_for_space(&self) -> io::Result<RemovalTotals> {
+    pub fn remove_oldest_if_low_on_space(&self) -> io::Result<RemovalTotals> {
         let needs_cleanup = |log_bytes, log_inodes| {
-            DiskCapacity::read(self.paths.root())
-                .map(|disk| disk.needs_cleanup(log_bytes, log_inodes))
+            DiskSpace::read(self.paths.root()).map(|disk| disk.needs_cleanup(log_bytes, log_inodes))
         };
         // Skip the scan if the disk would need no cleanup even with logs of any size.
         if !needs_cleanup(u64::MAX, u64::MAX)? {
@@ -142,11 +141,11 @@ impl Retention {
             self.finished_job_dirs()?.iter().flat_map(|job_dir| removable_attempts(job_dir))
         {
             log_bytes = log_bytes.saturating_add(attempt.bytes);
-            log_inodes = log_inodes.saturating_add(attempt.inodes);
+            log_inodes = log_inodes.saturating_add(attempt.inode_count);
         }
         self.remove_oldest_until(|freed| {
             let remaining_bytes = log_bytes.saturating_sub(freed.bytes);
-            let remaining_inodes = log_inodes.saturating_sub(freed.inodes);
+            let remaining_inodes = log_inodes.saturating_sub(freed.inode_count);
             Ok(!needs_cleanup(remaining_bytes, remaining_inodes)?)
         })
     }
@@ -266,7 +265,7 @@ impl Retention {
     }
 
     /// The finished jobs that have outputs here, with their total size in bytes, largest first.
-    pub fn jobs_with_outputs(&self) -> Vec<(JobId, u64)> {
+    pub fn output_bytes_by_job(&self) -> Vec<(JobId, u64)> {
         let job_with_output_bytes = |job_dir: &PathBuf| {
             let output_paths =
                 attempt_dirs_of(job_dir).flat_map(|attempt_dir| output_dirs_of(&attempt_dir));
@@ -314,9 +313,9 @@ impl Retention {
         if !self.remove_via_trash(&attempt.path) {
             return;
         }
-        freed.attempts += 1;
+        freed.attempt_count += 1;
         freed.bytes = freed.bytes.saturating_add(attempt.bytes);
-        freed.inodes = freed.inodes.saturating_add(attempt.inodes);
+        freed.inode_count = freed.inode_count.saturating_add(attempt.inode_count);
         // The job's directory uses an inode too, so remove it with its last attempt.
         let Some(job_dir) = attempt.path.parent() else { return };
         if attempt_dirs_of(job_dir).next().is_none()
@@ -329,7 +328,7 @@ impl Retention {
 
     /// Removes a job's directory, including its metadata files, if it has no attempts left and has
     /// been unchanged for `JOB_DIR_IDLE_TIMEOUT`.
-    fn remove_empty_job(&self, job_dir: &Path, now: SystemTime) {
+    fn remove_job_dir_if_unused(&self, job_dir: &Path, now: SystemTime) {
         let is_idle = |path: &Path| {
             let modified = path.metadata().and_then(|metadata| metadata.modified());
             modified.is_ok_and(|modified_at| {
@@ -386,7 +385,7 @@ fn scan_attempt(path: PathBuf) -> FinishedAttempt {
         // The totals are the result even if the walk stops early.
         let _ = walk(directory, SCAN_DEPTH_MAX, &mut count_entry);
     }
-    FinishedAttempt { last_write_at, path, bytes, inodes: inode_count }
+    FinishedAttempt { last_write_at, path, bytes, inode_count }
 }
 
 /// Whether an attempt has outputs or undeclared files.
@@ -439,21 +438,21 @@ fn read_retention_ms(job_dir: &Path) -> u64 {
 /// The total and free space of the disk that holds the logs. File systems without a fixed number of
 /// inodes report 0 `total_inodes`.
 #[derive(Clone, Copy, Debug)]
-struct DiskCapacity {
+struct DiskSpace {
     total_bytes: u64,
     free_bytes: u64,
     total_inodes: u64,
     free_inodes: u64,
 }
 
-impl DiskCapacity {
-    fn read(path: &Path) -> io::Result<DiskCapacity> {
+impl DiskSpace {
+    fn read(path: &Path) -> io::Result<DiskSpace> {
         let stat = statvfs(path)?;
         let block_bytes = stat.fragment_size();
         let to_bytes = |blocks: u64| blocks.saturating_mul(block_bytes);
         let total_bytes = to_bytes(stat.blocks());
         let free_bytes = to_bytes(stat.blocks_available());
-        Ok(DiskCapacity {
+        Ok(DiskSpace {
             total_bytes,
             free_bytes,
             total_inodes: stat.files(),
@@ -515,7 +514,7 @@ mod tests {
 
         /// Creates a scratch directory, so that the job counts as having an assignment.
         fn create_scratch(&self, job: u64) -> PathBuf {
-            let id = AssignmentId { allocation: AllocationId(7), group: 0 };
+            let id = AssignmentId { allocation: AllocationId(7), group_index: 0 };
             let path = self.paths.scratch(JobId(job), id);
             fs::create_dir_all(&path).unwrap();
             path
@@ -529,7 +528,7 @@ mod tests {
         let unexpired_dir = node.create_logs(8, 2, 13 * DAY);
         let freed = node.retention.remove_expired(node.now).unwrap();
         assert_eq!(
-            (freed.attempts, expired_dir.exists(), unexpired_dir.exists()),
+            (freed.attempt_count, expired_dir.exists(), unexpired_dir.exists()),
             (1, false, true)
         );
         assert!(freed.bytes >= 8_192, "{freed:?}");
@@ -574,7 +573,7 @@ mod tests {
         );
         assert!(path.exists());
         fs::remove_dir(scratch).unwrap();
-        assert_eq!(node.retention.remove_oldest_until(never_enough).unwrap().attempts, 1);
+        assert_eq!(node.retention.remove_oldest_until(never_enough).unwrap().attempt_count, 1);
     }
 
     #[test]
@@ -588,7 +587,7 @@ mod tests {
         fs::create_dir_all(with_empty_output.join("outputs/model")).unwrap();
         node.retention.remove_oldest_until(never_enough).unwrap();
         assert_eq!((with_output.exists(), with_empty_output.exists()), (true, false));
-        assert_eq!(node.retention.jobs_with_outputs(), [(JobId(8), 5_000)]);
+        assert_eq!(node.retention.output_bytes_by_job(), [(JobId(8), 5_000)]);
     }
 
     #[test]
@@ -600,13 +599,13 @@ mod tests {
         let in_days = |days: u32| node.now + days * DAY;
         let record = OutputRecord {
             guaranteed_until_wall_ms: wall_ms(in_days(20)),
-            assignment: AssignmentId { allocation: AllocationId(7), group: 0 },
+            assignment: AssignmentId { allocation: AllocationId(7), group_index: 0 },
             login: None,
             outputs: Vec::new(),
-            undeclared: Some(UndeclaredFiles {
+            undeclared_files: Some(UndeclaredFiles {
                 name: "workdir".into(),
                 collection_error: String::new(),
-                expiry_wall_ms: wall_ms(in_days(3)),
+                expires_at_wall_ms: wall_ms(in_days(3)),
             }),
         };
         OutputRecord::update(&path, |_| record).unwrap();
@@ -649,7 +648,7 @@ mod tests {
         let attempts: Vec<PathBuf> = [(8, 3), (9, 5), (10, 1), (11, 4)]
             .map(|(job, age_days)| node.create_logs(job, 1, age_days * DAY))
             .into();
-        node.retention.remove_oldest_until(|freed| Ok(freed.attempts == 2)).unwrap();
+        node.retention.remove_oldest_until(|freed| Ok(freed.attempt_count == 2)).unwrap();
         let still_exist: Vec<bool> = attempts.iter().map(|path| path.exists()).collect();
         assert_eq!(still_exist, [true, false, true, false]);
     }
@@ -659,7 +658,7 @@ mod tests {
         let node = test_node();
         let path = node.create_logs(8, 1, DAY);
         // A few kilobytes are below `LOG_GUARANTEED_DISK_PERCENT`, however full this disk is.
-        node.retention.remove_for_space().unwrap();
+        node.retention.remove_oldest_if_low_on_space().unwrap();
         assert!(path.exists());
     }
 

@@ -6,7 +6,7 @@
 
 use super::LogPiece;
 use crate::limits::{LOG_LIMIT_BYTES_MIN, LOG_READ_BYTES_MAX};
-use crate::task_files::open_owned_stream;
+use crate::task_files::open_for_appending_with_owner;
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
@@ -29,7 +29,7 @@ pub struct SegmentWriter {
     /// The size limit of the head, and of each tail segment.
     segment_bytes_max: u64,
     /// The bytes written so far, including dropped ones.
-    len: u64,
+    stream_len: u64,
     /// The file that is being written, and the stream offset at which it is full. `None` after a
     /// failure.
     current_file: Option<(File, u64)>,
@@ -42,12 +42,13 @@ impl SegmentWriter {
     /// `bytes_max`.
     pub fn new(stream_path: &Path, bytes_max: u64, owner: (u32, u32)) -> io::Result<SegmentWriter> {
         let segment_bytes_max = bytes_max.max(LOG_LIMIT_BYTES_MIN) / 4;
-        let current_file = Some((open_owned_stream(stream_path, owner)?, segment_bytes_max));
+        let current_file =
+            Some((open_for_appending_with_owner(stream_path, owner)?, segment_bytes_max));
         Ok(SegmentWriter {
             stream_path: stream_path.into(),
             owner,
             segment_bytes_max,
-            len: 0,
+            stream_len: 0,
             current_file,
             segment_starts: Vec::new(),
         })
@@ -56,30 +57,35 @@ impl SegmentWriter {
     /// The bytes written so far, including dropped ones.
     #[expect(clippy::len_without_is_empty, reason = "a file length, as in `Metadata::len`")]
     pub fn len(&self) -> u64 {
-        self.len
+        self.stream_len
     }
 
     /// Appends bytes, or drops them if they cannot be written.
     pub fn write(&mut self, mut data: &[u8]) {
         while !data.is_empty() {
-            if self.current_file.as_ref().is_none_or(|(_, end_offset)| *end_offset <= self.len) {
+            if self
+                .current_file
+                .as_ref()
+                .is_none_or(|(_, end_offset)| *end_offset <= self.stream_len)
+            {
                 self.current_file = self.start_segment().ok();
             }
             let Some((file, end_offset)) = &mut self.current_file else {
-                self.len += data.len() as u64;
+                self.stream_len += data.len() as u64;
                 return;
             };
-            let remaining_bytes = usize::try_from(*end_offset - self.len).unwrap_or(usize::MAX);
+            let remaining_bytes =
+                usize::try_from(*end_offset - self.stream_len).unwrap_or(usize::MAX);
             match file.write(&data[..data.len().min(remaining_bytes)]) {
                 Ok(count) if count > 0 => {
-                    self.len += count as u64;
+                    self.stream_len += count as u64;
                     data = &data[count..];
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Ok(_) | Err(_) => {
                     // The next write starts a new segment after the gap.
                     self.current_file = None;
-                    self.len += data.len() as u64;
+                    self.stream_len += data.len() as u64;
                     return;
                 }
             }
@@ -95,9 +101,12 @@ impl SegmentWriter {
             // If this fails, the segment is removed later with the attempt's logs.
             let _ = fs::remove_file(directory.join(segment_file_name(oldest_start)));
         }
-        let file = open_owned_stream(&directory.join(segment_file_name(self.len)), self.owner)?;
-        self.segment_starts.push(self.len);
-        Ok((file, self.len + self.segment_bytes_max))
+        let file = open_for_appending_with_owner(
+            &directory.join(segment_file_name(self.stream_len)),
+            self.owner,
+        )?;
+        self.segment_starts.push(self.stream_len);
+        Ok((file, self.stream_len + self.segment_bytes_max))
     }
 }
 
@@ -136,7 +145,7 @@ pub(super) fn read_piece(
 
 /// The end offset of a segmented stream, and the metadata of its last segment; `None` if the stream
 /// has no segments.
-pub(super) fn stream_end(stream_path: &Path) -> Option<(u64, Metadata)> {
+pub(super) fn end_offset_and_last_metadata(stream_path: &Path) -> Option<(u64, Metadata)> {
     let segments = list_segments(stream_path).ok()?;
     let (start, path) = segments.last()?;
     let metadata = path.metadata().ok()?;

@@ -21,7 +21,7 @@ const ALL_EXPORTED: u64 = u64::MAX;
 /// If a file operation fails; `Unsupported` if the file system has no holes. The file is then
 /// unchanged.
 pub fn enforce_size_limit(stream_path: &Path, bytes_max: u64) -> io::Result<bool> {
-    punch_hole(stream_path, bytes_max, ALL_EXPORTED)
+    punch_hole_if_over_limit(stream_path, bytes_max, ALL_EXPORTED)
 }
 
 /// Like [`enforce_size_limit`], but keeps the bytes after `exported_offset` in the stream, unless
@@ -29,18 +29,22 @@ pub fn enforce_size_limit(stream_path: &Path, bytes_max: u64) -> io::Result<bool
 ///
 /// # Errors
 /// As for [`enforce_size_limit`].
-pub fn enforce_size_limit_after_export(
+pub fn enforce_size_limit_sparing_unexported(
     stream_path: &Path,
     bytes_max: u64,
     exported_offset: u64,
 ) -> io::Result<bool> {
-    let has_punched = punch_hole(stream_path, bytes_max, exported_offset)?;
+    let has_punched = punch_hole_if_over_limit(stream_path, bytes_max, exported_offset)?;
     let hard_limit_bytes =
         bytes_max.max(LOG_LIMIT_BYTES_MIN).saturating_add(LOG_EXPORT_LAG_BYTES_MAX);
-    Ok(punch_hole(stream_path, hard_limit_bytes, ALL_EXPORTED)? || has_punched)
+    Ok(punch_hole_if_over_limit(stream_path, hard_limit_bytes, ALL_EXPORTED)? || has_punched)
 }
 
-fn punch_hole(stream_path: &Path, bytes_max: u64, exported_offset: u64) -> io::Result<bool> {
+fn punch_hole_if_over_limit(
+    stream_path: &Path,
+    bytes_max: u64,
+    exported_offset: u64,
+) -> io::Result<bool> {
     let file = open_regular_file(stream_path, OpenOptions::new().read(true).write(true))?;
     let size = file.metadata()?.len();
     let layout = StreamLayout::read(stream_path)?;
@@ -161,10 +165,10 @@ mod tests {
         let stream_path = directory.path().join("0.out");
         let file = std::fs::File::create(&stream_path).unwrap();
         file.set_len(LIMIT_BYTES + LOG_EXPORT_LAG_BYTES_MAX).unwrap();
-        assert!(!enforce_size_limit_after_export(&stream_path, LIMIT_BYTES, 0).unwrap());
+        assert!(!enforce_size_limit_sparing_unexported(&stream_path, LIMIT_BYTES, 0).unwrap());
         file.set_len(LIMIT_BYTES + LOG_EXPORT_LAG_BYTES_MAX + 1).unwrap();
         assert!(
-            enforce_size_limit_after_export(&stream_path, LIMIT_BYTES, 0).unwrap(),
+            enforce_size_limit_sparing_unexported(&stream_path, LIMIT_BYTES, 0).unwrap(),
             "the export lag exceeds its limit"
         );
     }

@@ -51,19 +51,24 @@ impl StreamTimestamps {
     }
 
     /// Refines the marks with the write order of all streams of the attempt.
-    pub(super) fn refined(
+    pub(super) fn refined_by_write_order(
         self,
         write_order: &WriteOrder,
         stream: (WriterId, StreamKind),
     ) -> StreamTimestamps {
-        StreamTimestamps(write_order.refine(stream, self.0))
+        StreamTimestamps(write_order.refine_marks(stream, self.0))
     }
 
     /// Records the stream's current length, if it has grown.
     ///
     /// # Errors
     /// If a file operation fails.
-    pub fn record(&mut self, stream_path: &Path, stream_len: u64, wall_ms: u64) -> io::Result<()> {
+    pub fn record_stream_len(
+        &mut self,
+        stream_path: &Path,
+        stream_len: u64,
+        wall_ms: u64,
+    ) -> io::Result<()> {
         let last_mark = self.0.last();
         if stream_len <= last_mark.map_or(0, |last_mark| last_mark.stream_len) {
             return Ok(());
@@ -108,7 +113,7 @@ impl StreamTimestamps {
 
     /// The offset of the first byte that may have been written at or after `wall_ms`; `None` if
     /// there are no marks.
-    pub fn offset_since(&self, wall_ms: u64) -> Option<u64> {
+    pub fn first_offset_written_since(&self, wall_ms: u64) -> Option<u64> {
         let earlier_count = self.0.partition_point(|mark| mark.wall_ms < wall_ms);
         match earlier_count {
             0 if self.0.is_empty() => None,
@@ -118,14 +123,14 @@ impl StreamTimestamps {
     }
 
     /// The offset up to which the stream had been written at `wall_ms`, but at least `offset`.
-    pub fn end_written_by(&self, offset: u64, wall_ms: u64) -> u64 {
+    pub fn end_offset_written_until(&self, offset: u64, wall_ms: u64) -> u64 {
         let first_index = self.0.partition_point(|mark| mark.stream_len <= offset);
         let marks = self.0.iter().skip(first_index).take_while(|mark| mark.wall_ms <= wall_ms);
         marks.last().map_or(offset, |mark| mark.stream_len)
     }
 
     /// The mark that covers the byte at `offset`.
-    pub fn mark_at(&self, offset: u64) -> Option<Mark> {
+    pub fn mark_covering(&self, offset: u64) -> Option<Mark> {
         self.0.get(self.0.partition_point(|mark| mark.stream_len <= offset)).copied()
     }
 }
@@ -154,20 +159,23 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let stream_path = directory.path().join("0.out");
         let mut timestamps = StreamTimestamps::read(&stream_path);
-        assert_eq!((timestamps.offset_since(5), timestamps.mark_at(0)), (None, None));
+        assert_eq!(
+            (timestamps.first_offset_written_since(5), timestamps.mark_covering(0)),
+            (None, None)
+        );
         // No mark is added if the stream has not grown, and times never decrease.
         for (stream_len, wall_ms) in [(10, 1_000), (10, 2_000), (30, 3_000), (40, 2_500)] {
-            timestamps.record(&stream_path, stream_len, wall_ms).unwrap();
+            timestamps.record_stream_len(&stream_path, stream_len, wall_ms).unwrap();
         }
         assert_eq!(StreamTimestamps::read(&stream_path), timestamps);
         for (wall_ms, offset) in [(0, 0), (1_000, 0), (1_001, 10), (3_000, 10), (3_001, 40)] {
-            assert_eq!(timestamps.offset_since(wall_ms), Some(offset), "{wall_ms}");
+            assert_eq!(timestamps.first_offset_written_since(wall_ms), Some(offset), "{wall_ms}");
         }
         for (offset, expected_mark) in
             [(0, Some((10, 1_000))), (10, Some((30, 3_000))), (39, Some((40, 3_000))), (40, None)]
         {
             assert_eq!(
-                timestamps.mark_at(offset).map(|mark| (mark.stream_len, mark.wall_ms)),
+                timestamps.mark_covering(offset).map(|mark| (mark.stream_len, mark.wall_ms)),
                 expected_mark,
                 "{offset}"
             );
@@ -181,7 +189,7 @@ mod tests {
         let count = 3 * LOG_MARKS_MAX as u64;
         let mut timestamps = StreamTimestamps::default();
         for stream_len in 1..=count {
-            timestamps.record(&stream_path, stream_len, 1_000 * stream_len).unwrap();
+            timestamps.record_stream_len(&stream_path, stream_len, 1_000 * stream_len).unwrap();
             assert!(timestamps.0.len() <= LOG_MARKS_MAX);
         }
         assert_eq!(StreamTimestamps::read(&stream_path), timestamps);
@@ -190,7 +198,7 @@ mod tests {
         let expected_lens = (0..newest_lens.len() as u64).map(|age_index| count - age_index);
         assert!(newest_lens.into_iter().eq(expected_lens), "none of the newest marks is dropped");
         assert!(
-            timestamps.mark_at(0).is_some_and(|mark| mark.stream_len < count / 2),
+            timestamps.mark_covering(0).is_some_and(|mark| mark.stream_len < count / 2),
             "old bytes have a mark too"
         );
     }
@@ -200,13 +208,13 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let stream_path = directory.path().join("0.out");
         let mut timestamps = StreamTimestamps::default();
-        timestamps.record(&stream_path, 10, 1_000).unwrap();
+        timestamps.record_stream_len(&stream_path, 10, 1_000).unwrap();
         let mut bytes = std::fs::read(sidecar_path(&stream_path)).unwrap();
         bytes.extend_from_slice(&[1; 7]);
         std::fs::write(sidecar_path(&stream_path), bytes).unwrap();
         assert_eq!(StreamTimestamps::read(&stream_path), timestamps);
         // The partial mark must not misalign the next one.
-        timestamps.record(&stream_path, 20, 2_000).unwrap();
+        timestamps.record_stream_len(&stream_path, 20, 2_000).unwrap();
         assert_eq!(StreamTimestamps::read(&stream_path), timestamps);
     }
 }

@@ -21,7 +21,7 @@ const FILE_NAME: &str = "turns";
 const TURN_BYTES: usize = 24;
 /// The number that encodes `WriterId::Launcher`; the next one encodes `WriterId::Prepare`. Both are
 /// above all rank numbers.
-const LAUNCHER_NUMBER: u64 = 1 << 32;
+const LAUNCHER_WRITER_NUMBER: u64 = 1 << 32;
 
 /// A run of consecutive writes to one stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,8 +39,8 @@ impl WriteTurn {
         let (writer, kind) = self.stream;
         let writer_number = match writer {
             WriterId::Rank(rank) => rank.into(),
-            WriterId::Launcher => LAUNCHER_NUMBER,
-            WriterId::Prepare => LAUNCHER_NUMBER + 1,
+            WriterId::Launcher => LAUNCHER_WRITER_NUMBER,
+            WriterId::Prepare => LAUNCHER_WRITER_NUMBER + 1,
         };
         let stream_number = 2 * writer_number + u64::from(kind == StreamKind::Stderr);
         let mut bytes = [0; TURN_BYTES];
@@ -61,7 +61,7 @@ impl WriteTurn {
         let writer_number = stream_number / 2;
         let writer = match u32::try_from(writer_number) {
             Ok(rank) => WriterId::Rank(rank),
-            Err(_) if writer_number == LAUNCHER_NUMBER => WriterId::Launcher,
+            Err(_) if writer_number == LAUNCHER_WRITER_NUMBER => WriterId::Launcher,
             Err(_) => WriterId::Prepare,
         };
         let kind = if stream_number % 2 == 1 { StreamKind::Stderr } else { StreamKind::Stdout };
@@ -129,7 +129,11 @@ impl WriteOrder {
     }
 
     /// Merges a stream's turns with its coarser `marks`, and returns the combined timestamps.
-    pub(super) fn refine(&self, stream: (WriterId, StreamKind), marks: Vec<Mark>) -> Vec<Mark> {
+    pub(super) fn refine_marks(
+        &self,
+        stream: (WriterId, StreamKind),
+        marks: Vec<Mark>,
+    ) -> Vec<Mark> {
         // Processes that a launcher starts itself bypass the shim, so their streams have no turns.
         if self.0.iter().all(|turn| turn.stream != stream) {
             return marks;
@@ -217,9 +221,12 @@ mod tests {
         // The second mark includes bytes written after the stderr turn, but has an earlier time.
         let marks = vec![mark(10, 105), mark(20, 106), mark(30, 250), mark(40, 190)];
         let expected = [mark(10, 100), mark(20, 111), mark(30, 200), mark(40, 201)];
-        assert_eq!(write_order.refine(RANK_STDOUT, marks), expected);
-        assert_eq!(write_order.refine(RANK_STDERR, Vec::new()), [mark(5, 110)]);
+        assert_eq!(write_order.refine_marks(RANK_STDOUT, marks), expected);
+        assert_eq!(write_order.refine_marks(RANK_STDERR, Vec::new()), [mark(5, 110)]);
         let coarse_marks = vec![mark(10, 105)];
-        assert_eq!(WriteOrder::default().refine(RANK_STDOUT, coarse_marks.clone()), coarse_marks);
+        assert_eq!(
+            WriteOrder::default().refine_marks(RANK_STDOUT, coarse_marks.clone()),
+            coarse_marks
+        );
     }
 }

@@ -34,7 +34,7 @@ pub fn simulate_hang(pid: i32, is_hanging: bool) {
 }
 
 /// Calls `read` for each process. Processes whose read times out are omitted from the result.
-pub(super) fn read_each<T: Send + 'static>(
+pub(super) fn read_each_with_timeout<T: Send + 'static>(
     pids: &[i32],
     read: impl Fn(i32) -> T + Clone + Send + 'static,
 ) -> Vec<(i32, T)> {
@@ -109,9 +109,9 @@ mod tests {
             }
         };
         let pids_of = |results: Vec<(i32, i32)>| results.into_iter().map(|(pid, _)| pid);
-        let first_results = read_each(&PIDS, read.clone());
+        let first_results = read_each_with_timeout(&PIDS, read.clone());
         assert!(pids_of(first_results).eq(RESPONSIVE_PIDS));
-        let second_results = read_each(&PIDS, read.clone());
+        let second_results = read_each_with_timeout(&PIDS, read.clone());
         assert!(pids_of(second_results).eq(RESPONSIVE_PIDS));
         let blocked_read_count =
             attempted_pids.lock().unwrap().iter().filter(|pid| **pid == BLOCKED_PID).count();
@@ -120,6 +120,6 @@ mod tests {
         while with_hanging_pids(|hanging_pids| hanging_pids.contains(&BLOCKED_PID)) {
             std::thread::sleep(Duration::from_millis(2));
         }
-        assert!(pids_of(read_each(&PIDS, read)).eq(PIDS));
+        assert!(pids_of(read_each_with_timeout(&PIDS, read)).eq(PIDS));
     }
 }

@@ -12,7 +12,9 @@ mod sweep;
 mod tests;
 
 pub use remove::{RemoveError, RemoveOutcome, remove, remove_data_directory};
-pub use sweep::{IN_PROGRESS_SUFFIX, QUARANTINE_SUFFIX, RETRY_SUFFIX, is_pending_removal, main};
+pub use sweep::{
+    IN_PROGRESS_SUFFIX, QUARANTINE_SUFFIX, RETRY_SUFFIX, is_pending_removal, sweeper_main,
+};
 
 use rustix::fs::{
     AtFlags, CWD, Dir, FileType, Mode, OFlags, ResolveFlags, Statx, StatxFlags, openat, openat2,

@@ -30,7 +30,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs the sweeper with the arguments after the subcommand.
 #[must_use]
-pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
+pub fn sweeper_main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let (Some(trash), None) = (arguments.next().map(PathBuf::from), arguments.next()) else {
         eprintln!("usage: sweep DIRECTORY");
         return ExitCode::from(crate::EXIT_USAGE);

@@ -101,7 +101,7 @@ fn copy_and_respond(
     deadline: Instant,
     response: &mut ResponseWriter,
 ) -> io::Result<()> {
-    if !input.spec.is_cached {
+    if !input.spec.should_cache {
         return response.write_line(RESPONSE_PRESENT);
     }
     // The entry stays locked until the response has recorded its use.
@@ -164,7 +164,7 @@ pub(super) fn find_or_create_copy(
         *locked_entry = Some(entry);
         return Ok(key);
     }
-    let free_bytes = disk::free_above_reserve(cache_directory, CACHE_FREE_DISK_PERCENT_MIN);
+    let free_bytes = disk::free_bytes_above_reserve(cache_directory, CACHE_FREE_DISK_PERCENT_MIN);
     let available_bytes = request.copy_bytes_max.min(free_bytes);
     if total_bytes > available_bytes {
         let reason = format!(
@@ -176,7 +176,7 @@ pub(super) fn find_or_create_copy(
     }
     entry.clear()?;
     let target = entry.path().join(cached_file_name(source));
-    let progress = Progress::new(id, &target, total_bytes, deadline);
+    let progress = CopyProgress::new(id, &target, total_bytes, deadline);
     let copy_result = copy_tree(source, &target, &progress).and_then(|hash_after_copy| {
         // A source that changed during the copy no longer matches the key.
         if hash_after_copy != hash_before_copy {
@@ -202,7 +202,7 @@ fn is_world_readable(metadata: &Metadata) -> bool {
 
 /// Copies a tree. Returns the hash of the source's [`Fingerprint`], to which each file is added
 /// after it was copied.
-fn copy_tree(source: &Path, target: &Path, progress: &Progress<'_>) -> io::Result<[u8; 16]> {
+fn copy_tree(source: &Path, target: &Path, progress: &CopyProgress<'_>) -> io::Result<[u8; 16]> {
     let fingerprint = Fingerprint::default();
     let visit: &VisitFn<'_> = &|path, metadata| {
         // Joining an empty path would append a slash, which names a directory.
@@ -235,20 +235,20 @@ fn copy_file(
     from: &Path,
     to: &Path,
     metadata: &Metadata,
-    progress: &Progress<'_>,
+    progress: &CopyProgress<'_>,
 ) -> io::Result<Metadata> {
     let mut source = File::open(from)?;
     let mode = (metadata.mode() & 0o555) | 0o400;
     let mut target = OpenOptions::new().write(true).create_new(true).mode(mode).open(to)?;
     while let bytes @ 1.. = io::copy(&mut source.by_ref().take(CHUNK_BYTES), &mut target)? {
-        progress.add(bytes)?;
+        progress.add_copied_bytes(bytes)?;
     }
     target.set_modified(metadata.modified()?)?;
     source.metadata()
 }
 
 /// The progress of a copy.
-struct Progress<'a> {
+struct CopyProgress<'a> {
     input_id: &'a str,
     target: &'a Path,
     total_bytes: u64,
@@ -259,18 +259,18 @@ struct Progress<'a> {
     has_timed_out: AtomicBool,
 }
 
-impl<'a> Progress<'a> {
+impl<'a> CopyProgress<'a> {
     fn new(
         input_id: &'a str,
         target: &'a Path,
         total_bytes: u64,
         deadline: Instant,
-    ) -> Progress<'a> {
+    ) -> CopyProgress<'a> {
         let started_at = Instant::now();
         let copied_bytes = AtomicU64::new(0);
         let last_report_at = Mutex::new(started_at);
         let has_timed_out = AtomicBool::new(false);
-        Progress {
+        CopyProgress {
             input_id,
             target,
             total_bytes,
@@ -284,7 +284,7 @@ impl<'a> Progress<'a> {
 
     /// Counts copied bytes. Periodically reports the progress, and fails if the disk is nearly full
     /// or the copy would miss its deadline.
-    fn add(&self, bytes: u64) -> io::Result<()> {
+    fn add_copied_bytes(&self, bytes: u64) -> io::Result<()> {
         let copied_bytes = self.copied_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
         let mut last_report_at = self.last_report_at.lock().unwrap_or_else(PoisonError::into_inner);
         if last_report_at.elapsed() < PROGRESS_INTERVAL {
@@ -406,7 +406,7 @@ mod tests {
         let spec = InputSpec {
             id: "sets".into(),
             path: (&*path).into(),
-            is_cached: true,
+            should_cache: true,
             is_optional: false,
             producer_job: None,
         };

@@ -13,7 +13,7 @@ use yard_agent_base::prepare_error::EXIT_JOB_ERROR;
 use yard_common::spec::nearest;
 
 /// How many entries of a directory are compared with a missing name, to suggest a similar one.
-const SEARCHED_NAMES_MAX: usize = 10_000;
+const COMPARED_NAMES_MAX: usize = 10_000;
 /// How many entries of a directory an error message lists.
 const LISTED_NAMES_MAX: usize = 3;
 
@@ -149,7 +149,7 @@ fn missing_path_hint(path: &Path) -> String {
 
 /// Suggests an entry of `parent` that is similar to `name`, or lists the first entries.
 fn directory_hint(parent: &Path, name: &str) -> String {
-    let entries = fs::read_dir(parent).into_iter().flatten().flatten().take(SEARCHED_NAMES_MAX);
+    let entries = fs::read_dir(parent).into_iter().flatten().flatten().take(COMPARED_NAMES_MAX);
     let mut names: Vec<String> =
         entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
     names.sort_unstable();
@@ -185,7 +185,7 @@ mod tests {
         let spec = InputSpec {
             id: "sets".into(),
             path: (&*path).into(),
-            is_cached: false,
+            should_cache: false,
             is_optional: false,
             producer_job: None,
         };

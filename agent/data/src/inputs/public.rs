@@ -52,7 +52,7 @@ fn copy_and_respond(
     deadline: Instant,
     response: &mut ResponseWriter,
 ) -> io::Result<()> {
-    let Some(volume_path) = input.public_path.as_ref().filter(|_| input.spec.is_cached) else {
+    let Some(volume_path) = input.public_path.as_ref().filter(|_| input.spec.should_cache) else {
         return response.write_line(RESPONSE_PRIVATE);
     };
     // Use a separate thread, whose root directory and file system ids disappear when it exits.
@@ -162,7 +162,7 @@ mod tests {
                 spec: InputSpec {
                     id: "sets".into(),
                     path: path.into(),
-                    is_cached: true,
+                    should_cache: true,
                     is_optional: false,
                     producer_job: None,
                 },

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Condvar, Mutex, PoisonError};
 
 /// The number of threads that walk the tree.
-const WORKER_COUNT: usize = 8;
+const THREAD_COUNT: usize = 8;
 /// How many paths a thread takes in one batch.
 const BATCH_LEN: usize = 256;
 
@@ -16,7 +16,7 @@ const BATCH_LEN: usize = 256;
 struct WorkQueue {
     items: Vec<WorkItem>,
     /// The number of threads that are processing a work item, and so may add more.
-    busy_workers: usize,
+    busy_thread_count: usize,
     first_error: Option<io::Error>,
 }
 
@@ -42,15 +42,15 @@ pub(super) fn walk_tree(root: &Path, visit: &VisitFn<'_>) -> io::Result<()> {
     let queue = Mutex::new(WorkQueue { items, ..WorkQueue::default() });
     let queue_changed = Condvar::new();
     std::thread::scope(|scope| {
-        for _ in 0..WORKER_COUNT {
-            scope.spawn(|| run_worker(root, visit, &queue, &queue_changed));
+        for _ in 0..THREAD_COUNT {
+            scope.spawn(|| process_queue(root, visit, &queue, &queue_changed));
         }
     });
     let queue = queue.into_inner().unwrap_or_else(PoisonError::into_inner);
     queue.first_error.map_or(Ok(()), Err)
 }
 
-fn run_worker(
+fn process_queue(
     root: &Path,
     visit: &VisitFn<'_>,
     shared_queue: &Mutex<WorkQueue>,
@@ -59,18 +59,18 @@ fn run_worker(
     let mut queue = shared_queue.lock().unwrap_or_else(PoisonError::into_inner);
     loop {
         let Some(item) = queue.items.pop().filter(|_| queue.first_error.is_none()) else {
-            if queue.busy_workers == 0 || queue.first_error.is_some() {
+            if queue.busy_thread_count == 0 || queue.first_error.is_some() {
                 queue_changed.notify_all();
                 return;
             }
             queue = queue_changed.wait(queue).unwrap_or_else(PoisonError::into_inner);
             continue;
         };
-        queue.busy_workers += 1;
+        queue.busy_thread_count += 1;
         drop(queue);
         let outcome = process_item(root, item, visit);
         queue = shared_queue.lock().unwrap_or_else(PoisonError::into_inner);
-        queue.busy_workers -= 1;
+        queue.busy_thread_count -= 1;
         match outcome {
             Ok(items) => queue.items.extend(items),
             Err(error) => drop(queue.first_error.get_or_insert(error)),

@@ -41,7 +41,8 @@ pub fn has_files_to_collect(plan: &CollectionPlan, shim_dir: &Path) -> bool {
     };
     let has_undeclared_files =
         |undeclared_files_root| has_new_files(undeclared_files_root).unwrap_or(false);
-    !plan.outputs.is_empty() || plan.search_root.as_ref().is_some_and(has_undeclared_files)
+    !plan.outputs.is_empty()
+        || plan.undeclared_files_root.as_ref().is_some_and(has_undeclared_files)
 }
 
 /// Runs `yard collect-outputs` with the arguments that follow the subcommand.
@@ -127,8 +128,8 @@ impl Collector {
             .outputs
             .iter()
             .for_each(|output| self.remove_output_symlink(output, &resolved_paths));
-        if let Some(undeclared_files_root) = &self.plan.search_root
-            && let Err(cause) = self.collect_undeclared(undeclared_files_root)
+        if let Some(undeclared_files_root) = &self.plan.undeclared_files_root
+            && let Err(cause) = self.collect_undeclared_files(undeclared_files_root)
         {
             let warning = format!("cannot collect some files: {cause}");
             warnings.insert(self.plan.undeclared_output_name.clone(), warning);
@@ -250,7 +251,7 @@ impl Collector {
     /// Whether the job created or changed any file of an output.
     fn has_new_files(&self, resolved_path: &ResolvedPath<'_>) -> io::Result<bool> {
         let undeclared_files_root =
-            self.plan.search_root.as_ref().map(|root| Path::new(".").join(&root.path));
+            self.plan.undeclared_files_root.as_ref().map(|root| Path::new(".").join(&root.path));
         let prefix =
             undeclared_files_root.and_then(|root| resolved_path.path.strip_prefix(root).ok());
         let prefix = prefix.unwrap_or(&resolved_path.path);
@@ -267,7 +268,7 @@ impl Collector {
 
     /// Moves the remaining new files to the output for undeclared files, and keeps their relative
     /// paths.
-    fn collect_undeclared(&self, undeclared_files_root: &PathInBase) -> Result<(), String> {
+    fn collect_undeclared_files(&self, undeclared_files_root: &PathInBase) -> Result<(), String> {
         let directory = self
             .change_directory(undeclared_files_root.base)
             .and_then(|base| undeclared_files_root.open_below(base.try_clone()?));

@@ -40,7 +40,7 @@ const SYSTEM_DIRECTORIES: [&str; 10] =
 /// The state of the working directory before the ranks started.
 pub(super) struct Baseline {
     /// When the collection plan was written, by the file system's clock: seconds and nanoseconds.
-    plan_ctime: (i64, i64),
+    collection_plan_ctime: (i64, i64),
     /// The job's code bundle, if it has one.
     code_bundle: Option<File>,
     /// The bundle's entries by path, read when the first file needs a comparison.
@@ -54,7 +54,7 @@ impl Baseline {
         let collection_plan_ctime = (plan_metadata.ctime(), plan_metadata.ctime_nsec());
         let code_bundle = File::open(shim_dir.join(CODE_BUNDLE));
         Ok(Baseline {
-            plan_ctime: collection_plan_ctime,
+            collection_plan_ctime,
             code_bundle: code_bundle.ok(),
             uploaded_entries: OnceCell::new(),
         })
@@ -109,12 +109,15 @@ impl Baseline {
         let Ok(stat) = stat_at(entry.parent, entry.name, fields) else { return false };
         let kind = FileType::from_raw_mode(stat.stx_mode.into());
         let ctime = (stat.stx_ctime.tv_sec, i64::from(stat.stx_ctime.tv_nsec));
-        if ctime < self.plan_ctime || !matches!(kind, FileType::RegularFile | FileType::Symlink) {
+        if ctime < self.collection_plan_ctime
+            || !matches!(kind, FileType::RegularFile | FileType::Symlink)
+        {
             return false;
         }
         match self.uploaded_entries().get(path.as_os_str().as_bytes()) {
             Some(EntryKind::File { content, .. }) => {
-                stat.stx_size != content.len || !has_content(entry, content).unwrap_or(false)
+                stat.stx_size != content.len
+                    || !starts_with_content(entry, content).unwrap_or(false)
             }
             Some(EntryKind::Link(target)) => !readlinkat(entry.parent, entry.name, Vec::new())
                 .is_ok_and(|actual_target| actual_target.as_bytes() == target),
@@ -154,7 +157,7 @@ fn is_generated_directory(entry: TreeEntry<'_>) -> bool {
 }
 
 /// Whether a file starts with the content that `content` describes by its length and hash.
-fn has_content(entry: TreeEntry<'_>, content: &ContentId) -> io::Result<bool> {
+fn starts_with_content(entry: TreeEntry<'_>, content: &ContentId) -> io::Result<bool> {
     let flags =
         OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     let mut file =

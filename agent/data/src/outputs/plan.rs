@@ -29,7 +29,7 @@ pub struct CollectionPlan {
     pub identity: Option<(u32, u32, Vec<u32>)>,
     /// The assignment's scratch directory.
     #[n(1)]
-    pub scratch: String,
+    pub scratch_directory: String,
     /// The attempt's directory of outputs, which has one subdirectory per output.
     #[n(2)]
     pub destination: String,
@@ -39,7 +39,7 @@ pub struct CollectionPlan {
     /// The directory to scan for undeclared files; `None` if the working directory outlives the
     /// job.
     #[n(4)]
-    pub search_root: Option<PathInBase>,
+    pub undeclared_files_root: Option<PathInBase>,
     /// The name of the output that receives the undeclared files.
     #[n(5)]
     pub undeclared_output_name: String,
@@ -124,7 +124,7 @@ impl CollectionPlan {
             BaseDirectory::Scratch if retained_scratch.symlink_metadata().is_ok() => {
                 retained_scratch
             }
-            BaseDirectory::Scratch => PathBuf::from(&self.scratch),
+            BaseDirectory::Scratch => PathBuf::from(&self.scratch_directory),
             BaseDirectory::WritableLayer => shim_dir.join(WRITABLE_LAYER).join("upper"),
         };
         Ok(WalkRoot::open(&path)?.entry().open_directory()?)

@@ -96,7 +96,7 @@ impl CondaFile {
     }
 
     /// The environment file to pass to conda, without the `pip:` list.
-    pub(super) fn without_pip_list(&self) -> String {
+    pub(super) fn to_yaml_without_pip_list(&self) -> String {
         let json_list = |items: &[String]| serde_json::Value::from(items);
         let channels = if self.channels.is_empty() {
             String::new()
@@ -174,7 +174,7 @@ mod tests {
         let expected_text =
             "channels: [\"conda-forge\"]\ndependencies: [\"python=3.10\",\"pip\"]\n";
         assert_eq!(
-            (&*file.without_pip_list(), &*file.pip_lines),
+            (&*file.to_yaml_without_pip_list(), &*file.pip_lines),
             (expected_text, &["-e .".to_string()][..])
         );
     }

@@ -11,7 +11,7 @@ const MESSAGE_CHARS_MAX: usize = 400;
 const UV_ERROR_LINES_MAX: usize = 4;
 
 /// Phrases that indicate that an index or a server did not respond, so that a retry may succeed.
-const NETWORK_ERRORS: [&str; 19] = [
+const NETWORK_ERROR_PHRASES: [&str; 19] = [
     "condahttperror: http 000",
     "could not resolve host",
     "couldn't resolve host",
@@ -34,7 +34,7 @@ const NETWORK_ERRORS: [&str; 19] = [
 ];
 
 /// Phrases that indicate a full disk or an exceeded quota.
-const DISK_FULL_ERRORS: [&str; 2] = ["no space left on device", "disk quota exceeded"];
+const DISK_FULL_PHRASES: [&str; 2] = ["no space left on device", "disk quota exceeded"];
 
 /// The phrase in a failure's message that marks an unreachable index.
 const INDEX_UNAVAILABLE_PHRASE: &str = "is unavailable";
@@ -61,7 +61,7 @@ pub(super) fn diagnose(packages: &RequestedPackages, output: &str) -> PackageFai
     let lines = rejoin_wrapped_lines(output);
     let lines: Vec<&str> = lines.iter().map(String::as_str).collect();
     let is_disk_full =
-        |line: &&&str| DISK_FULL_ERRORS.iter().any(|phrase| line.to_lowercase().contains(phrase));
+        |line: &&&str| DISK_FULL_PHRASES.iter().any(|phrase| line.to_lowercase().contains(phrase));
     if let Some(line) = lines.iter().rev().find(is_disk_full) {
         return PackageFailure::node_error(sanitize_for_display(&format!(
             "not enough disk space for packages: {}",
@@ -72,7 +72,7 @@ pub(super) fn diagnose(packages: &RequestedPackages, output: &str) -> PackageFai
         let line = line.to_lowercase();
         // pip reports every retry. Only the failure of the last one is final.
         let will_retry = line.contains("retry(total=") && !line.contains("retry(total=0");
-        !will_retry && NETWORK_ERRORS.iter().any(|phrase| line.contains(phrase))
+        !will_retry && NETWORK_ERROR_PHRASES.iter().any(|phrase| line.contains(phrase))
     };
     if let Some(line) = lines.iter().rev().find(is_network_error) {
         let prefixes = ["Failed to fetch: ", "Looking in indexes: "];
@@ -89,7 +89,7 @@ pub(super) fn diagnose(packages: &RequestedPackages, output: &str) -> PackageFai
     }
     let cause = sanitize_for_display(&extract_cause(&lines));
     let fix = suggest_fix(packages, &cause, &lines).map_or(String::new(), |fix| format!("; {fix}"));
-    PackageFailure::job_error(format!("{}: {cause}{fix}", packages.file))
+    PackageFailure::job_error(format!("{}: {cause}{fix}", packages.package_file))
 }
 
 /// Whether [`diagnose`] attributed a failure to an unreachable package index.
@@ -336,7 +336,7 @@ mod tests {
 
     fn diagnose_file(file: &str, output: &str) -> PackageFailure {
         super::diagnose(
-            &RequestedPackages { file: file.into(), ..RequestedPackages::default() },
+            &RequestedPackages { package_file: file.into(), ..RequestedPackages::default() },
             output,
         )
     }

@@ -71,7 +71,7 @@ impl EnvironmentBuilder<'_> {
         let cache = Path::new(&self.request.cache_directory);
         let overlay = Overlay::for_code_directory(&self.main_installer.packages.code_directory);
         let mut state = BuildState { overlay, cache, snapshot: None, warnings: Vec::new() };
-        let mut cache_key = self.first_key();
+        let mut cache_key = self.first_cache_key();
         let mut try_count = 0;
         loop {
             try_count += 1;
@@ -91,7 +91,7 @@ impl EnvironmentBuilder<'_> {
                     self.fill_overlay(&mut state, &entry_path, &record.projects)?;
                 (record, job_requirements)
             } else {
-                let record = self.create(&mut state, &entry)?;
+                let record = self.create_in_entry(&mut state, &entry)?;
                 let job_requirements = record.requirements.clone();
                 (record, job_requirements)
             };
@@ -112,11 +112,11 @@ impl EnvironmentBuilder<'_> {
         }
     }
 
-    fn first_key(&self) -> String {
-        let preinstall_key_parts = self.preinstaller.iter().flat_map(Installer::key_parts);
+    fn first_cache_key(&self) -> String {
+        let preinstall_key_parts = self.preinstaller.iter().flat_map(Installer::cache_key_parts);
         let options = format!("{:?}", self.request.options);
         let key_parts: Vec<String> =
-            self.main_installer.key_parts().into_iter().chain(preinstall_key_parts).collect();
+            self.main_installer.cache_key_parts().into_iter().chain(preinstall_key_parts).collect();
         // Preinstalled projects are copied into the environment, so the key must then cover the
         // job's code.
         let has_copied_projects =
@@ -128,7 +128,7 @@ impl EnvironmentBuilder<'_> {
     /// Creates an environment in `entry`. Installs everything as the installer normally would, so
     /// that extras, sources and conflicts behave as usual. Then moves the local projects to the
     /// overlay.
-    fn create(
+    fn create_in_entry(
         &self,
         state: &mut BuildState<'_>,
         entry: &LockedEntry,

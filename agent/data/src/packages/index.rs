@@ -20,10 +20,10 @@ const EQUIVALENT_SETTINGS: [(&str, &str, &str); 5] = [
     ("cert", "PIP_CERT", "SSL_CERT_FILE"),
 ];
 /// Variables by which a job replaces the node's index.
-const INDEX_OVERRIDES: [&str; 4] =
-    ["PIP_INDEX_URL", PIP_NO_INDEX, UV_INDEX_OVERRIDES[0], UV_INDEX_OVERRIDES[1]];
+const INDEX_OVERRIDE_VARIABLES: [&str; 4] =
+    ["PIP_INDEX_URL", PIP_NO_INDEX, UV_INDEX_OVERRIDE_VARIABLES[0], UV_INDEX_OVERRIDE_VARIABLES[1]];
 /// The variables by which a job replaces the index of uv.
-const UV_INDEX_OVERRIDES: [&str; 2] = ["UV_INDEX_URL", "UV_DEFAULT_INDEX"];
+const UV_INDEX_OVERRIDE_VARIABLES: [&str; 2] = ["UV_INDEX_URL", "UV_DEFAULT_INDEX"];
 const PIP_NO_INDEX: &str = "PIP_NO_INDEX";
 /// Variables that make uv trust the system's certificates instead of its bundled ones. Older
 /// versions of uv read the second.
@@ -47,7 +47,7 @@ pub(super) fn apply_node_settings(
         set_default("PIP_CERT", ca_file);
         set_default("SSL_CERT_FILE", ca_file);
     }
-    let has_job_index = INDEX_OVERRIDES.iter().any(|name| variables.contains_key(*name));
+    let has_job_index = INDEX_OVERRIDE_VARIABLES.iter().any(|name| variables.contains_key(*name));
     let Some(index) = settings.index.as_ref().filter(|_| !has_job_index) else { return false };
     if !index.starts_with('/') {
         variables.insert("PIP_INDEX_URL".into(), index.clone());
@@ -72,7 +72,7 @@ pub(super) fn apply_node_settings(
 /// Translates the job's uv index variables into pip's, and lets pip use the node's index even if it
 /// has no TLS.
 pub(super) fn configure_pip(settings: &PackageSettings, variables: &mut Variables) {
-    let equivalents = UV_INDEX_OVERRIDES
+    let equivalents = UV_INDEX_OVERRIDE_VARIABLES
         .map(|uv_variable| ("PIP_INDEX_URL", uv_variable))
         .into_iter()
         .chain([("PIP_EXTRA_INDEX_URL", "UV_EXTRA_INDEX_URL")]);
@@ -115,7 +115,8 @@ pub(super) fn configure_uv(
     pip_config: &Variables,
     variables: &mut Variables,
 ) -> bool {
-    let has_job_index = UV_INDEX_OVERRIDES.iter().any(|name| variables.contains_key(*name));
+    let has_job_index =
+        UV_INDEX_OVERRIDE_VARIABLES.iter().any(|name| variables.contains_key(*name));
     for (config_key, pip_variable, uv_variable) in EQUIVALENT_SETTINGS {
         let is_index_setting = config_key.ends_with("index-url");
         // If the package file sets the index, pip prefers that to its variables. uv prefers its
@@ -234,7 +235,7 @@ mod tests {
             ("SSL_CERT_FILE", "/ca"),
         ];
         assert_eq!(without_overrides, variables(&expected));
-        for name in INDEX_OVERRIDES {
+        for name in INDEX_OVERRIDE_VARIABLES {
             let mut job_variables = variables(&[
                 (name, "https://job/simple"),
                 ("PIP_CERT", "/job"),

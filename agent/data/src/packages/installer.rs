@@ -32,7 +32,7 @@ const BUILD_VARIABLES: [&str; 9] = [
 /// The prefixes of other variables that affect package builds.
 const BUILD_VARIABLE_PREFIXES: [&str; 3] = ["HOROVOD_", "DS_BUILD_", "FLASH_ATTENTION_"];
 /// Variables that name files whose contents affect what is installed.
-const FILE_VARIABLES: [&str; 7] = [
+const FILE_PATH_VARIABLES: [&str; 7] = [
     "PIP_CONSTRAINT",
     "PIP_BUILD_CONSTRAINT",
     "PIP_CONFIG_FILE",
@@ -56,7 +56,7 @@ const REMOVED_VARIABLES: [&str; 8] = [
     "PIP_ROOT",
 ];
 /// The prefixes of the installers' own variables.
-const SETTING_PREFIXES: [&str; 6] =
+const INSTALLER_VARIABLE_PREFIXES: [&str; 6] =
     ["PIP_", "UV_", "CONDA_CHANNEL", "CONDA_OVERRIDE_", "CONDA_SUBDIR", "MAMBA_CHANNEL"];
 
 /// The tool that creates environments on this node.
@@ -117,9 +117,10 @@ impl<'a> Installer<'a> {
     }
 
     /// The inputs of the environment's cache key: everything that the environment depends on.
-    pub(super) fn key_parts(&self) -> Vec<String> {
+    pub(super) fn cache_key_parts(&self) -> Vec<String> {
         let affects_key = |name: &str| {
-            let is_setting = SETTING_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
+            let is_setting =
+                INSTALLER_VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
             let is_credential = CREDENTIAL_SUFFIXES.iter().any(|suffix| name.ends_with(suffix));
             (is_setting && !is_credential && !diagnosis::is_version_variable(name))
                 || is_build_variable(name)
@@ -127,7 +128,7 @@ impl<'a> Installer<'a> {
         let variables = self.variables.iter().filter(|(name, _)| affects_key(name));
         let variables = variables.map(|(name, value)| format!("{name}={value}"));
         let home = home_directory(&self.variables);
-        let path_lists = FILE_VARIABLES.iter().filter_map(|name| self.variables.get(*name));
+        let path_lists = FILE_PATH_VARIABLES.iter().filter_map(|name| self.variables.get(*name));
         let listed_paths = path_lists.flat_map(|path_list| path_list.split_whitespace());
         let mut files: Vec<PathBuf> =
             listed_paths.map(|path| self.packages.working_directory.join(path)).collect();
@@ -178,8 +179,11 @@ impl<'a> Installer<'a> {
             }
             Tool::Conda(conda) => {
                 let file = dirs.cache_entry.join("environment.yml");
-                let text =
-                    self.packages.conda.as_ref().map(|conda_file| conda_file.without_pip_list());
+                let text = self
+                    .packages
+                    .conda
+                    .as_ref()
+                    .map(|conda_file| conda_file.to_yaml_without_pip_list());
                 fs::write(&file, text.unwrap_or_default())
                     .map_err(PackageFailure::write_error_at(&file))?;
                 let mut command = self.base_command(conda, dirs, &[]);
@@ -217,7 +221,7 @@ impl<'a> Installer<'a> {
         match extras.find(|extra| diagnosis::reports_unknown_extra(&output, extra)) {
             Some(extra) => Err(PackageFailure::job_error(format!(
                 "{} has no extra {extra}",
-                self.packages.file
+                self.packages.package_file
             ))),
             None => Ok(warning),
         }
@@ -287,7 +291,7 @@ impl<'a> Installer<'a> {
             _ => self.pip_command("install", dirs, installed_packages),
         };
         match packages.format {
-            DependencyFormat::Requirements => command.args(["-r", &packages.file]),
+            DependencyFormat::Requirements => command.args(["-r", &packages.package_file]),
             DependencyFormat::Preinstall => {
                 command.args(["-r", REQUIREMENTS_FILE, "-c", CONSTRAINTS_FILE])
             }
@@ -426,7 +430,7 @@ impl<'a> Installer<'a> {
 
     /// Runs a command, and returns its output.
     fn run(&self, command: Command, dirs: InstallDirs<'_>) -> Result<String, PackageFailure> {
-        let ProcessOutput { status, output } =
+        let ProcessOutput { status, output_tail: output } =
             process::run(command, dirs.cache_entry, &self.request.node)?;
         if status.success() {
             return Ok(output);

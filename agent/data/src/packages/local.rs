@@ -62,7 +62,7 @@ pub(super) fn hash_file(path: &Path) -> String {
 
 /// The names and hashes of the packages at a `--find-links` path, which is a directory or an HTML
 /// page. For a page, the result covers the page and the archives next to it.
-pub(super) fn find_links_fingerprint(path: &Path) -> String {
+pub(super) fn fingerprint_of_find_links_path(path: &Path) -> String {
     let directory = if path.is_file() { path.parent().unwrap_or(path) } else { path };
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let files =

@@ -122,7 +122,7 @@ impl PackageFailure {
 
 /// Runs `yard python-packages`.
 #[must_use]
-pub fn main() -> ExitCode {
+pub fn python_packages_main() -> ExitCode {
     let result = read_request()
         .map_err(|error| PackageFailure::node_error(error.to_string()))
         .and_then(|(request, mut response): (EnvironmentRequest, ResponseWriter)| {
@@ -211,7 +211,7 @@ fn select_tool(
     let version_request = python::VersionRequest::read(packages, variables)?;
     let (python, warning) =
         python::find_interpreter(&version_request, search_path, uv.as_deref(), node)?;
-    match (uv, packages.requires_uv) {
+    match (uv, packages.uv_required_by) {
         (Some(uv), _) => Ok((Tool::Uv(uv, python), warning)),
         (None, None) => Ok((Tool::Pip(python), warning)),
         (None, Some(feature)) => Err(PackageFailure::job_error(format!(

@@ -27,7 +27,7 @@ pub(super) struct LocalProject {
     /// The line of the job's requirements file that names the project; `None` if the project comes
     /// from a project file or was discovered by the installer.
     #[n(1)]
-    pub(super) line: Option<String>,
+    pub(super) listed_line: Option<String>,
     #[n(2)]
     pub(super) is_editable: bool,
 }
@@ -45,7 +45,7 @@ impl LocalProject {
     pub(super) fn requirement_line(&self, code_directory: &Path) -> String {
         let flag = if self.is_editable { "-e " } else { "" };
         let from_path = || format!("{flag}{}", local::file_url(&code_directory.join(&self.path)));
-        self.line.clone().unwrap_or_else(from_path)
+        self.listed_line.clone().unwrap_or_else(from_path)
     }
 }
 
@@ -75,7 +75,7 @@ impl Overlay {
     /// Makes projects importable that pip installed with `setup.py develop`. With `--prefix`,
     /// setuptools writes an `.egg-link` file for each, but no `.pth` file.
     pub(super) fn write_pth_files_for_egg_links(&self) -> io::Result<()> {
-        for link in site_entries(&self.prefix, "egg-link") {
+        for link in site_packages_entries(&self.prefix, "egg-link") {
             fs::write(link.with_extension("yard.pth"), read_first_line(&link) + "\n")?;
         }
         Ok(())
@@ -104,11 +104,9 @@ impl Overlay {
                 headers.filter(|line| REQUIREMENT_FIELDS.iter().any(|name| line.starts_with(name)));
             lines.extend(requirements.map(String::from).chain([egg_requirements]));
         }
-        lines.extend(
-            projects
-                .iter()
-                .map(|project| pyproject::fingerprint(&self.code_directory.join(&project.path))),
-        );
+        lines.extend(projects.iter().map(|project| {
+            pyproject::dependency_fingerprint(&self.code_directory.join(&project.path))
+        }));
         lines.join("\n").replace(&*self.code_directory.to_string_lossy(), "")
     }
 
@@ -116,7 +114,7 @@ impl Overlay {
     fn read_metadata(&self) -> Vec<(String, String)> {
         let read_text =
             |path: PathBuf| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into();
-        let links = site_entries(&self.prefix, "egg-link").into_iter();
+        let links = site_packages_entries(&self.prefix, "egg-link").into_iter();
         let linked_eggs = links.flat_map(|link| {
             let name = link.file_stem().unwrap_or_default().to_string_lossy();
             let name = pyproject::normalize_name(&name);
@@ -127,10 +125,10 @@ impl Overlay {
                     == name
             })
         });
-        let eggs = site_entries(&self.prefix, "egg-info").into_iter().chain(linked_eggs);
+        let eggs = site_packages_entries(&self.prefix, "egg-info").into_iter().chain(linked_eggs);
         let eggs =
             eggs.map(|egg| (read_text(egg.join("PKG-INFO")), read_text(egg.join("requires.txt"))));
-        let wheels = site_entries(&self.prefix, "dist-info").into_iter();
+        let wheels = site_packages_entries(&self.prefix, "dist-info").into_iter();
         wheels
             .map(|dist_info| (read_text(dist_info.join("METADATA")), String::new()))
             .chain(eggs)
@@ -194,9 +192,9 @@ pub(super) fn projects_installed_from(
         let path =
             requirements::normalize_path(Path::new(&path).strip_prefix(code_directory).ok()?)?;
         let path = path.to_str()?.into();
-        Some(LocalProject { path, line: None, is_editable })
+        Some(LocalProject { path, listed_line: None, is_editable })
     };
-    site_entries(environment, "dist-info").into_iter().filter_map(read_project).collect()
+    site_packages_entries(environment, "dist-info").into_iter().filter_map(read_project).collect()
 }
 
 /// The projects that the job's package file names, followed by any other projects that the
@@ -212,7 +210,7 @@ pub(super) fn merge_projects(
 
 /// The distributions that are installed in an environment, as `name-version`.
 pub(super) fn installed_distributions(environment: &Path) -> Vec<String> {
-    let dist_infos = site_entries(environment, "dist-info").into_iter();
+    let dist_infos = site_packages_entries(environment, "dist-info").into_iter();
     dist_infos.filter_map(|dist_info| Some(dist_info.file_stem()?.to_str()?.into())).collect()
 }
 
@@ -229,7 +227,7 @@ pub(super) fn site_packages_directories(prefix: &Path) -> Vec<PathBuf> {
 }
 
 /// The entries with this extension in the `site-packages` directories of a prefix.
-fn site_entries(prefix: &Path, extension: &str) -> Vec<PathBuf> {
+fn site_packages_entries(prefix: &Path, extension: &str) -> Vec<PathBuf> {
     site_packages_directories(prefix)
         .iter()
         .flat_map(|site_packages| entries_with_extension(site_packages, extension))

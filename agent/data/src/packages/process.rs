@@ -11,7 +11,7 @@ use yard_agent_base::disk;
 use yard_common::limits::DISK_RESERVE_PERCENT;
 
 /// How much of the output is kept to find the cause of a failure.
-const OUTPUT_BYTES_MAX: usize = 64 * 1024;
+const OUTPUT_TAIL_BYTES_MAX: usize = 64 * 1024;
 /// The length limit of an output line. Longer lines are split.
 const LINE_BYTES_MAX: u64 = 8 * 1024;
 /// The time between two checks of the process and the disk.
@@ -25,7 +25,7 @@ const DISK_LOW_TIMEOUT: Duration = Duration::from_secs(15);
 /// How a program exited, and the tail of its output.
 pub(super) struct ProcessOutput {
     pub(super) status: ExitStatus,
-    pub(super) output: String,
+    pub(super) output_tail: String,
 }
 
 /// Runs a program until it exits. Kills it if the disk of `directory` stays nearly full.
@@ -54,7 +54,7 @@ pub(super) fn run(
                 // Ignore write errors: the job's log may no longer have a reader.
                 let _ = io::stdout().write_all(line.as_bytes());
                 output_tail.extend_from_slice(line.as_bytes());
-                output_tail.drain(..output_tail.len().saturating_sub(OUTPUT_BYTES_MAX));
+                output_tail.drain(..output_tail.len().saturating_sub(OUTPUT_TAIL_BYTES_MAX));
             }
             Err(RecvTimeoutError::Disconnected) => break,
             Err(RecvTimeoutError::Timeout) => {}
@@ -83,7 +83,7 @@ pub(super) fn run(
         }
     }
     let status = child.wait().map_err(io_failure)?;
-    Ok(ProcessOutput { status, output: String::from_utf8_lossy(&output_tail).into_owned() })
+    Ok(ProcessOutput { status, output_tail: String::from_utf8_lossy(&output_tail).into_owned() })
 }
 
 /// Reads a pipe line by line on a new thread, and redacts the credentials in URLs.
@@ -114,6 +114,6 @@ mod tests {
         let mut shell = Command::new("/bin/sh");
         shell.args(["-c", "echo Using Python; (sleep 1.2; echo error: the cause) & exit 1"]);
         let process_output = run(shell, &std::env::temp_dir(), "n1").unwrap();
-        assert_eq!(process_output.output, "Using Python\nerror: the cause\n");
+        assert_eq!(process_output.output_tail, "Using Python\nerror: the cause\n");
     }
 }

@@ -1,7 +1,7 @@
 //! Parses `pyproject.toml` and `uv.lock` for a project's dependencies, extras and dependency
 //! groups.
 
-use super::request::read_as_utf8;
+use super::request::read_and_convert_to_utf8;
 use super::{PackageFailure, local};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -38,7 +38,7 @@ pub(super) struct Pyproject {
 
 impl Pyproject {
     pub(super) fn read(code_directory: &Path, file: &str) -> Result<Pyproject, PackageFailure> {
-        let document = parse_toml(file, &read_as_utf8(code_directory, file)?)?;
+        let document = parse_toml(file, &read_and_convert_to_utf8(code_directory, file)?)?;
         let package_setting =
             value_at(&document, &["tool", "uv", "package"]).and_then(Value::as_bool);
         let has_setup_py = || code_directory.join(file).with_file_name("setup.py").exists();
@@ -169,7 +169,7 @@ impl UvLock {
 
     /// The name of the first of these requirements that is not in the lock file. uv would silently
     /// omit such a requirement.
-    pub(super) fn first_missing(&self, requirements: &[String]) -> Option<String> {
+    pub(super) fn first_unlocked_requirement(&self, requirements: &[String]) -> Option<String> {
         let locked_names: BTreeSet<String> =
             self.packages.iter().filter_map(locked_package_name).collect();
         // A requirement with an environment marker (after `;`) may apply only to other platforms.
@@ -182,7 +182,7 @@ impl UvLock {
 
     /// `name==version` for each package that comes from an index and is locked at exactly one
     /// version.
-    pub(super) fn pins(&self) -> Vec<String> {
+    pub(super) fn exact_version_constraints(&self) -> Vec<String> {
         let mut versions: BTreeMap<String, Vec<&str>> = BTreeMap::new();
         for package in self
             .packages
@@ -239,7 +239,7 @@ pub(super) fn read_uv_indexes(directory: &Path) -> UvIndexes {
 }
 
 /// The files and directories that `[tool.uv.sources]` of the project in a directory names.
-pub(super) fn source_paths(directory: &Path) -> Vec<PathBuf> {
+pub(super) fn uv_source_paths(directory: &Path) -> Vec<PathBuf> {
     let project = read_optional_toml(&directory.join(PYPROJECT_FILE));
     let sources = value_at(&project, &["tool", "uv", "sources"]).and_then(Value::as_table);
     // A package may have one source for each platform.
@@ -252,10 +252,10 @@ pub(super) fn source_paths(directory: &Path) -> Vec<PathBuf> {
 
 /// A fingerprint of the settings that determine the dependencies of the project in a directory. A
 /// new version number, a comment or the settings of another tool leave it unchanged.
-pub(super) fn fingerprint(directory: &Path) -> String {
+pub(super) fn dependency_fingerprint(directory: &Path) -> String {
     let project = read_optional_toml(&directory.join(PYPROJECT_FILE));
     let settings = DEPENDENCY_KEYS.map(|key_path| value_at(&project, key_path));
-    let files = source_paths(directory).into_iter().map(|path| directory.join(path));
+    let files = uv_source_paths(directory).into_iter().map(|path| directory.join(path));
     let file_hashes: Vec<String> =
         files.filter(|file| file.is_file()).map(|file| local::hash_file(&file)).collect();
     format!("{settings:?} {file_hashes:?} {:?}", read_optional_toml(&directory.join("uv.toml")))
@@ -285,7 +285,7 @@ fn parse_toml(file: &str, text: &str) -> Result<Table, PackageFailure> {
 /// syntax errors.
 fn read_optional_toml(path: &Path) -> Table {
     let bytes = std::fs::read(path).unwrap_or_default();
-    decode::text(&bytes).ok().and_then(|text| text.parse().ok()).unwrap_or_default()
+    decode::to_text(&bytes).ok().and_then(|text| text.parse().ok()).unwrap_or_default()
 }
 
 /// The value at a path of keys, such as `["tool", "uv"]`.

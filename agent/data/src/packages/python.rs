@@ -2,7 +2,7 @@
 //! `python3` on the job's `PATH`, with a warning.
 
 use super::index::Variables;
-use super::request::{RequestedPackages, read_as_utf8};
+use super::request::{RequestedPackages, read_and_convert_to_utf8};
 use super::{PackageFailure, find_program};
 use std::cmp::Ordering;
 use std::ops::RangeInclusive;
@@ -26,7 +26,7 @@ pub(super) struct Python {
 #[derive(Debug, Default)]
 pub(super) struct VersionRequest {
     /// A pinned version or path, and the name of the variable or file that pins it.
-    pin: Option<(String, &'static str)>,
+    pin_and_source: Option<(String, &'static str)>,
     /// The range of versions that the job's project allows.
     requires_python: Option<String>,
 }
@@ -48,17 +48,14 @@ impl VersionRequest {
             .as_ref()
             .and_then(|file| file.strip_prefix(&packages.code_directory).ok()?.to_str());
         if let Some(file) = relative_version_file.filter(|_| pin_and_source.is_none()) {
-            let text = read_as_utf8(&packages.code_directory, file)?;
+            let text = read_and_convert_to_utf8(&packages.code_directory, file)?;
             let mut lines = text.lines().map(str::trim);
             let first_line = lines.find(|line| !line.is_empty() && !line.starts_with('#'));
             // `system` is pyenv's name for the default interpreter, so it pins nothing.
             pin_and_source =
                 first_line.filter(|pin| *pin != "system").map(|pin| (pin.into(), VERSION_FILE));
         }
-        Ok(VersionRequest {
-            pin: pin_and_source,
-            requires_python: packages.requires_python.clone(),
-        })
+        Ok(VersionRequest { pin_and_source, requires_python: packages.requires_python.clone() })
     }
 }
 
@@ -76,15 +73,17 @@ pub(super) fn find_interpreter(
     uv: Option<&Path>,
     node: &str,
 ) -> Result<(Python, Option<String>), PackageFailure> {
-    let pinned_path = request.pin.as_ref().and_then(|(pin, _)| find_pinned(pin, search_path, uv));
+    let pinned_path =
+        request.pin_and_source.as_ref().and_then(|(pin, _)| find_pinned(pin, search_path, uv));
     let no_python_message =
         || format!("node {node} has no python3 in {search_path}; install Python, or set env.PATH");
     let chosen_path = pinned_path.clone().or_else(|| find_program("python3", search_path));
-    let mut python =
-        query_version(chosen_path.ok_or_else(|| PackageFailure::job_error(no_python_message()))?)
-            .map_err(|reason| {
-            PackageFailure::node_error(format!("cannot run Python on node {node}: {reason}"))
-        })?;
+    let mut python = probe_interpreter(
+        chosen_path.ok_or_else(|| PackageFailure::job_error(no_python_message()))?,
+    )
+    .map_err(|reason| {
+        PackageFailure::node_error(format!("cannot run Python on node {node}: {reason}"))
+    })?;
     let range = request.requires_python.as_deref().unwrap_or_default();
     if pinned_path.is_none() && !range_allows(range, python.version_number()) {
         let versioned_paths = MINOR_VERSIONS
@@ -92,13 +91,13 @@ pub(super) fn find_interpreter(
             .filter_map(|minor| find_program(&format!("python3.{minor}"), search_path));
         let candidates =
             versioned_paths.chain(std::iter::once_with(|| find_with_uv(uv?, range)).flatten());
-        let mut candidates = candidates.filter_map(|path| query_version(path).ok());
+        let mut candidates = candidates.filter_map(|path| probe_interpreter(path).ok());
         python = candidates
             .find(|candidate| range_allows(range, candidate.version_number()))
             .unwrap_or(python);
     }
     let actual_version = version_components(python.version_number());
-    let unmet_pin = request.pin.clone().filter(|(pin, _)| {
+    let unmet_pin = request.pin_and_source.clone().filter(|(pin, _)| {
         let pinned_version = version_components(
             pin.trim_start_matches(|character: char| !character.is_ascii_digit()),
         );
@@ -189,7 +188,7 @@ fn find_with_uv(uv: &Path, request: &str) -> Option<PathBuf> {
 }
 
 /// Runs an interpreter, and returns it with the version that it reports.
-fn query_version(path: PathBuf) -> Result<Python, String> {
+fn probe_interpreter(path: PathBuf) -> Result<Python, String> {
     let mut command = Command::new(&path);
     command.args(["-I", "-S", "-c", "import sys; print(sys.version, sys.base_prefix)"]);
     let failure_message = |reason: &dyn std::fmt::Display| format!("{}: {reason}", path.display());
@@ -258,7 +257,7 @@ mod tests {
         ] {
             let pin_and_source = pin.map(|pin| (pin.to_string(), VERSION_FILE));
             let request =
-                VersionRequest { pin: pin_and_source, requires_python: range.map(String::from) };
+                VersionRequest { pin_and_source, requires_python: range.map(String::from) };
             let (python, actual_warning) =
                 find_interpreter(&request, &search_path, None, "n1").unwrap();
             let actual_warning = actual_warning.unwrap_or_default();

@@ -23,7 +23,7 @@ pub(super) struct RequestedPackages {
     /// The job's code directory.
     pub(super) code_directory: PathBuf,
     /// The package file, relative to `code_directory`.
-    pub(super) file: String,
+    pub(super) package_file: String,
     /// The directory in which the installer runs. Relative paths start there.
     pub(super) working_directory: PathBuf,
     /// The requirements for pip; empty if the installer reads them from a requirements file or a
@@ -44,7 +44,7 @@ pub(super) struct RequestedPackages {
     /// The files on the node, outside the job's code, that are installed.
     pub(super) node_files: Vec<PathBuf>,
     /// The file or section that requires uv; `None` if pip works too.
-    pub(super) requires_uv: Option<&'static str>,
+    pub(super) uv_required_by: Option<&'static str>,
     /// The project's `requires-python` version range.
     pub(super) requires_python: Option<String>,
     /// The parsed package file, if it is a conda environment file.
@@ -90,7 +90,7 @@ impl RequestedPackages {
             RequirementsReader { code_directory, working_directory: relative_directory, variables };
         let empty_request = || RequestedPackages {
             code_directory: code_directory.into(),
-            file: file.into(),
+            package_file: file.into(),
             working_directory: working_directory.clone(),
             ..RequestedPackages::default()
         };
@@ -102,11 +102,14 @@ impl RequestedPackages {
             }
             PackageFile::Conda => {
                 let needs_pip = !options.preinstall.is_empty();
-                let conda =
-                    CondaFile::parse(file, &read_as_utf8(code_directory, file)?, needs_pip)?;
+                let conda = CondaFile::parse(
+                    file,
+                    &read_and_convert_to_utf8(code_directory, file)?,
+                    needs_pip,
+                )?;
                 packages
                     .set_requirements(reader.read_list(&format!("{file}: pip"), &conda.pip_lines)?);
-                packages.cache_key_parts.push(conda.without_pip_list());
+                packages.cache_key_parts.push(conda.to_yaml_without_pip_list());
                 packages.format = DependencyFormat::CondaPipList;
                 packages.requirement_lines = conda.pip_lines.clone();
                 packages.conda = Some(conda);
@@ -116,7 +119,7 @@ impl RequestedPackages {
         if !options.preinstall.is_empty() {
             let mut preinstall = RequestedPackages {
                 format: DependencyFormat::Preinstall,
-                file: PREINSTALL_NAME.into(),
+                package_file: PREINSTALL_NAME.into(),
                 ..empty_request()
             };
             preinstall.set_requirements(reader.read_list(PREINSTALL_NAME, &options.preinstall)?);
@@ -140,32 +143,33 @@ impl RequestedPackages {
         file_kind: PackageFile,
         options: &PythonOptions,
     ) -> Result<(), PackageFailure> {
-        let pyproject_path = Path::new(&self.file).with_file_name(pyproject::PYPROJECT_FILE);
+        let pyproject_path =
+            Path::new(&self.package_file).with_file_name(pyproject::PYPROJECT_FILE);
         let pyproject_name = pyproject_path.to_string_lossy();
         let project = Pyproject::read(&self.code_directory, &pyproject_name)?;
         let group_requirements = project.group_requirements(&options.groups)?;
         let dependencies =
             [project.dependencies(&options.extras)?, group_requirements.clone()].concat();
         self.requires_python = project.requires_python();
-        let mut local_paths = pyproject::source_paths(&self.working_directory);
+        let mut local_paths = pyproject::uv_source_paths(&self.working_directory);
         if file_kind == PackageFile::Lock {
-            let text = read_as_utf8(&self.code_directory, &self.file)?;
-            let lock = UvLock::parse(&self.file, &text)?;
-            if let Some(missing_package) = lock.first_missing(&dependencies) {
+            let text = read_and_convert_to_utf8(&self.code_directory, &self.package_file)?;
+            let lock = UvLock::parse(&self.package_file, &text)?;
+            if let Some(missing_package) = lock.first_unlocked_requirement(&dependencies) {
                 let reason = format!(
                     "{} is out of date with {pyproject_name}: it has no {missing_package}",
-                    self.file
+                    self.package_file
                 );
                 return Err(PackageFailure::job_error(format!("{reason}; run: uv lock")));
             }
             self.format = DependencyFormat::UvLock;
-            self.requires_uv = Some("uv.lock");
-            self.pins = lock.pins();
+            self.uv_required_by = Some("uv.lock");
+            self.pins = lock.exact_version_constraints();
             local_paths = lock.local_paths();
             self.cache_key_parts.push(text);
         } else {
             project.ensure_not_empty(options)?;
-            self.requires_uv = project.has_uv_sources().then_some("[tool.uv] in pyproject.toml");
+            self.uv_required_by = project.has_uv_sources().then_some("[tool.uv] in pyproject.toml");
             self.pins =
                 dependencies.iter().filter_map(|line| requirements::to_constraint(line)).collect();
             self.format = DependencyFormat::ProjectDependencies;
@@ -178,9 +182,9 @@ impl RequestedPackages {
             let path =
                 requirements::normalize_path(pyproject_path.parent().unwrap_or(Path::new("")));
             let path = path.unwrap_or_default().to_string_lossy().into_owned();
-            self.projects.push(LocalProject { path, line: None, is_editable: true });
+            self.projects.push(LocalProject { path, listed_line: None, is_editable: true });
         }
-        self.cache_key_parts.push(format!("{} {}", self.file, project.is_package));
+        self.cache_key_parts.push(format!("{} {}", self.package_file, project.is_package));
         self.node_files.extend(local_paths.into_iter().filter(|path| path.is_absolute()));
         Ok(())
     }
@@ -193,7 +197,7 @@ impl RequestedPackages {
             || index_lines().any(|line| requirements::replaces_index(line));
         self.names_index =
             uv_indexes.names_any_index || index_lines().any(|line| requirements::names_index(line));
-        self.cache_key_parts.push(pyproject::fingerprint(&self.working_directory));
+        self.cache_key_parts.push(pyproject::dependency_fingerprint(&self.working_directory));
         self.cache_key_parts.extend(self.node_files.iter().map(|path| local::fingerprint(path)));
     }
 
@@ -209,7 +213,7 @@ impl RequestedPackages {
             let reason = format!("{PREINSTALL_NAME} cannot contain the editable install {line}");
             return Err(PackageFailure::job_error(format!(
                 "{reason}; move it to {}",
-                main_request.file
+                main_request.package_file
             )));
         }
         let replaces_index = |line: &String| requirements::replaces_index(line);
@@ -232,7 +236,10 @@ pub(super) fn project_requirement(extras: &[String]) -> String {
 
 /// Reads a text file of the job in any common encoding. Installers accept fewer encodings, so the
 /// job's copy is rewritten as plain UTF-8 with the same line numbers.
-pub(super) fn read_as_utf8(code_directory: &Path, file: &str) -> Result<String, PackageFailure> {
+pub(super) fn read_and_convert_to_utf8(
+    code_directory: &Path,
+    file: &str,
+) -> Result<String, PackageFailure> {
     let path = code_directory.join(file);
     if let Some(metadata) =
         path.metadata().ok().filter(|metadata| metadata.len() > PACKAGE_FILE_BYTES_MAX)
@@ -246,7 +253,7 @@ pub(super) fn read_as_utf8(code_directory: &Path, file: &str) -> Result<String, 
             "{reason}; check that `yard submit --dry-run` uploads it"
         ))
     })?;
-    let text = decode::text(&bytes).map_err(|error| {
+    let text = decode::to_text(&bytes).map_err(|error| {
         let line = if error.line > 0 { format!(" line {}", error.line) } else { String::new() };
         PackageFailure::job_error(format!("{file}{line}: {}; {}", error.message, error.fix))
     })?;

@@ -5,7 +5,7 @@
 
 use super::index::{Variables, expand_variables};
 use super::overlay::LocalProject;
-use super::request::{read_as_utf8, replace_file};
+use super::request::{read_and_convert_to_utf8, replace_file};
 use super::{PackageFailure, local};
 use crate::limits::PACKAGE_FILES_MAX;
 use std::path::{Component, Path, PathBuf};
@@ -80,7 +80,7 @@ impl RequirementsReader<'_> {
     /// of a remote package is removed, both from the returned text and from the job's copy of the
     /// file.
     fn load_and_rewrite(&self, file: &str) -> Result<String, PackageFailure> {
-        let text = read_as_utf8(self.code_directory, file)?;
+        let text = read_and_convert_to_utf8(self.code_directory, file)?;
         let is_editable = true;
         let is_remote = |target: &&str| local_path(target, is_editable).is_none();
         let rewritten = text.split('\n').map(|line| {
@@ -110,7 +110,7 @@ impl RequirementsReader<'_> {
             let text = root_text.take().map_or_else(|| self.load_and_rewrite(&source.name), Ok)?;
             for (line_number, line) in logical_lines(&text) {
                 let included_source =
-                    self.read_line(&source, &line, &mut requirements).map_err(|reason| {
+                    self.record_line(&source, &line, &mut requirements).map_err(|reason| {
                         PackageFailure::job_error(format!(
                             "{} line {line_number}: {reason}",
                             source.name
@@ -130,7 +130,7 @@ impl RequirementsReader<'_> {
 
     /// Records one line in `requirements`, and returns the file that it includes, if any.
     /// `raw_line` still has its `${NAME}` references.
-    fn read_line(
+    fn record_line(
         &self,
         source: &RequirementsSource,
         raw_line: &str,
@@ -159,7 +159,7 @@ impl RequirementsReader<'_> {
             let links_path = path_in_code.map(|path| self.code_directory.join(path));
             requirements
                 .cache_key_parts
-                .extend(links_path.as_deref().map(local::find_links_fingerprint));
+                .extend(links_path.as_deref().map(local::fingerprint_of_find_links_path));
             let absolute_option =
                 links_path.map(|path| format!("--find-links {}", local::file_url(&path)));
             requirements.index_lines.push(absolute_option.unwrap_or_else(|| raw_line.into()));
@@ -202,7 +202,7 @@ impl RequirementsReader<'_> {
             Some(path) => {
                 requirements.projects.push(LocalProject {
                     path,
-                    line: Some(raw_line.into()),
+                    listed_line: Some(raw_line.into()),
                     is_editable,
                 });
             }
@@ -427,8 +427,11 @@ mod tests {
         ] {
             let text = format!("{line}\t# ours");
             let code = code_with_files(&[("a/r.txt", text.as_bytes()), ("mylib/setup.py", b"")]);
-            let expected =
-                LocalProject { path: "mylib".into(), line: Some(line.into()), is_editable: true };
+            let expected = LocalProject {
+                path: "mylib".into(),
+                listed_line: Some(line.into()),
+                is_editable: true,
+            };
             assert_eq!(read_requirements(&code, "a/r.txt").unwrap().projects, [expected]);
         }
         let code = code_with_files(&[("r.txt", b"mylib"), ("mylib/setup.py", b"")]);
@@ -440,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn included_files_and_wheels_affect_the_key_and_other_files_do_not() {
+    fn only_included_files_and_wheels_affect_the_cache_key() {
         let code = code_with_files(&[
             ("envs/all.txt", b"-r base.txt\n--constraint=../pins.txt\n-r https://a/b.txt\n-f .\n"),
             ("envs/base.txt", b"a[x]==1 \\\n  --hash=sha256:00\n-r all.txt\n./c-1.whl"),
@@ -490,7 +493,7 @@ mod tests {
 
     /// `pip freeze` writes such lines, which work on a node if the home directory is shared.
     #[test]
-    fn a_library_on_the_node_is_tracked_by_its_files() {
+    fn a_library_outside_the_code_is_recorded_as_node_files() {
         let home = tempfile::tempdir().unwrap();
         let library = home.path().display();
         let code = code_with_files(&[(

@@ -13,11 +13,11 @@ use std::path::{Path, PathBuf};
 use yard_agent_base::elf;
 
 /// The directory in a cache entry that holds the saved files.
-const SAVED_FILES_DIRECTORY: &str = "files";
+const SAVED_FILES_SUBDIRECTORY: &str = "files";
 /// The file in a cache entry that records the original scratch directory.
-const ORIGIN_FILE: &str = "origin";
+const ORIGINAL_SCRATCH_PATH_FILE: &str = "origin";
 /// The size limit of files in which the scratch directory's path is replaced.
-const TEXT_BYTES_MAX: u64 = 8 << 20;
+const RELOCATED_FILE_BYTES_MAX: u64 = 8 << 20;
 
 /// The sizes and modification times of a code directory's files before any build.
 pub(super) struct CodeSnapshot {
@@ -29,7 +29,7 @@ pub(super) struct CodeSnapshot {
 #[derive(PartialEq, Eq)]
 struct FileStamp {
     len: u64,
-    mtime: i64,
+    mtime_s: i64,
     mtime_nsec: i64,
 }
 
@@ -64,16 +64,19 @@ impl CodeSnapshot {
         if built_files.iter().any(has_scratch_run_path) {
             return Ok(false);
         }
-        copy_files(&built_files, scratch, &cache_entry.join(SAVED_FILES_DIRECTORY), None)?;
-        fs::write(cache_entry.join(ORIGIN_FILE), scratch.as_os_str().as_encoded_bytes())?;
+        copy_files(&built_files, scratch, &cache_entry.join(SAVED_FILES_SUBDIRECTORY), None)?;
+        fs::write(
+            cache_entry.join(ORIGINAL_SCRATCH_PATH_FILE),
+            scratch.as_os_str().as_encoded_bytes(),
+        )?;
         Ok(true)
     }
 
     /// Copies the saved files into the scratch directory of another job with the same code.
     pub(super) fn restore_build(cache_entry: &Path, code_directory: &Path) -> io::Result<()> {
         let scratch = scratch_directory(code_directory);
-        let saved_directory = cache_entry.join(SAVED_FILES_DIRECTORY);
-        let old_prefix = fs::read_to_string(cache_entry.join(ORIGIN_FILE))? + "/";
+        let saved_directory = cache_entry.join(SAVED_FILES_SUBDIRECTORY);
+        let old_prefix = fs::read_to_string(cache_entry.join(ORIGINAL_SCRATCH_PATH_FILE))? + "/";
         let new_prefix = format!("{}/", scratch.display());
         copy_files(
             &list_files(&saved_directory),
@@ -89,7 +92,7 @@ fn scratch_directory(code_directory: &Path) -> &Path {
 }
 
 fn file_stamp(metadata: &Metadata) -> FileStamp {
-    FileStamp { len: metadata.len(), mtime: metadata.mtime(), mtime_nsec: metadata.mtime_nsec() }
+    FileStamp { len: metadata.len(), mtime_s: metadata.mtime(), mtime_nsec: metadata.mtime_nsec() }
 }
 
 /// The files and symlinks below a directory, without bytecode and without mounted volumes.
@@ -131,7 +134,8 @@ fn copy_files(
             symlink(relocate(&fs::read_link(path)?.to_string_lossy()), &target)?;
             continue;
         }
-        let may_need_relocation = relocation.is_some() && metadata.len() <= TEXT_BYTES_MAX;
+        let may_need_relocation =
+            relocation.is_some() && metadata.len() <= RELOCATED_FILE_BYTES_MAX;
         let text = may_need_relocation.then(|| fs::read_to_string(path).ok()).flatten();
         match text.filter(|text| !text.contains('\0')) {
             Some(text) => {

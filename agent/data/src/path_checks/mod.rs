@@ -9,8 +9,8 @@ mod program;
 pub use program::main;
 
 use crate::limits::{
-    PATH_CHECK_PATH_BYTES_MAX, PATH_CHECK_TIMEOUT_MS, PATH_CHECKS_MAX, PATH_MISSING_INTERVAL_MS,
-    PATH_PRESENT_INTERVAL_MS,
+    MISSING_PATH_CHECK_INTERVAL_MS, PATH_CHECK_PATH_BYTES_MAX, PATH_CHECK_TIMEOUT_MS,
+    PATH_CHECKS_MAX, PRESENT_PATH_CHECK_INTERVAL_MS,
 };
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -76,7 +76,7 @@ impl PathChecker {
                         .entry(check.clone())
                         .or_insert_with(|| CheckState::new(check, &previous_results));
                 }
-                self.start_due_checks(&mut states, &mut processes);
+                self.start_or_time_out_due_checks(&mut states, &mut processes);
                 self.publish(&states);
             }
             let wake_at = states.values().map(|state| state.due_at).min();
@@ -89,7 +89,7 @@ impl PathChecker {
                 }
                 Some(Ok((check, result))) = processes.join_next(), if !processes.is_empty() => {
                     if let Some(state) = states.get_mut(&check) {
-                        state.finish(result);
+                        state.record_process_exit(result);
                     }
                 }
                 () = sleep_until(wake_at.unwrap_or_else(Instant::now)), if wake_at.is_some() => {}
@@ -98,7 +98,7 @@ impl PathChecker {
     }
 
     /// Starts the checks that are due, and marks paths whose check has timed out as missing.
-    fn start_due_checks(
+    fn start_or_time_out_due_checks(
         &self,
         states: &mut BTreeMap<PathCheck, CheckState>,
         processes: &mut JoinSet<CheckOutcome>,
@@ -121,7 +121,7 @@ impl PathChecker {
                 processes.spawn(run_check(command, check.clone()));
             } else {
                 // Too many check processes are running, so postpone this check.
-                state.due_at = now + Duration::from_millis(PATH_MISSING_INTERVAL_MS);
+                state.due_at = now + Duration::from_millis(MISSING_PATH_CHECK_INTERVAL_MS);
             }
         }
     }
@@ -166,15 +166,15 @@ impl CheckState {
 
     /// Records the result of a check process that has exited (see [`CheckOutcome`]), and schedules
     /// the next check.
-    fn finish(&mut self, result: Option<Option<AbsentPath>>) {
+    fn record_process_exit(&mut self, result: Option<Option<AbsentPath>>) {
         self.is_running = false;
         if let Some(result) = result {
             self.set_result(result);
         }
         let interval_ms = if self.result == Some(None) {
-            PATH_PRESENT_INTERVAL_MS
+            PRESENT_PATH_CHECK_INTERVAL_MS
         } else {
-            PATH_MISSING_INTERVAL_MS
+            MISSING_PATH_CHECK_INTERVAL_MS
         };
         self.due_at = Instant::now() + Duration::from_millis(interval_ms);
     }

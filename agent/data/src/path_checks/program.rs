@@ -20,7 +20,7 @@ use yard_core::command::{AbsentPath, PathCheck};
 /// The exit code for invalid arguments: `EX_USAGE` of sysexits.h.
 const EXIT_USAGE: u8 = 64;
 /// The index of the mount point among the fields of a line of `mountinfo`.
-const MOUNT_POINT_FIELD: usize = 4;
+const MOUNT_POINT_FIELD_INDEX: usize = 4;
 
 /// The command-line arguments of the process for a check.
 pub(super) fn command_arguments(
@@ -113,7 +113,7 @@ fn is_empty_directory(directory: &Path) -> bool {
 fn check_mount(mountinfo: &str, path: &str) -> Option<AbsentPath> {
     if !mountinfo
         .lines()
-        .filter_map(|line| line.split(' ').nth(MOUNT_POINT_FIELD))
+        .filter_map(|line| line.split(' ').nth(MOUNT_POINT_FIELD_INDEX))
         .any(|mount_point| unescape(mount_point) == path)
     {
         return Some(absent_at(path, "has nothing mounted"));
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mount_must_exist_and_respond() {
+    fn a_mount_check_fails_if_the_mount_is_missing_or_unreadable() {
         let mountinfo = "22 1 0:5 / / rw - ext4 /dev/sda rw\n30 22 0:9 / /tmp rw - tmpfs a rw\n\
                       31 22 0:9 / /my\\040data rw - tmpfs a rw\n";
         assert_eq!(check_mount(mountinfo, "/tmp"), None);
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_is_searched_in_the_ranks_path() {
+    fn a_program_is_looked_up_in_the_search_path() {
         assert_eq!(check_program("/nowhere:/bin", "sh"), None);
         assert_eq!(
             check_program("/nowhere", "sh").map(|absent| absent.path).as_deref(),

@@ -41,7 +41,7 @@ mod tests {
     use rustls::pki_types::{ServerName, UnixTime};
 
     #[test]
-    fn images_ca_is_suggested_only_where_it_helps() {
+    fn adding_a_ca_is_suggested_only_for_an_unknown_issuer() {
         let advice_for = |error| {
             rejection_advice(
                 "r.example:5000",

@@ -22,7 +22,7 @@ use yard_runtime::digest::Sha256;
 /// The search path for `unsquashfs`.
 const UNSQUASHFS_SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// How many links are followed within an archive. `docker save` stores a repeated layer as a link.
-const LINKS_MAX: usize = 4;
+const ARCHIVE_LINKS_MAX: usize = 4;
 /// The interval between keepalive messages.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -34,7 +34,7 @@ pub(crate) fn find_unsquashfs() -> Option<String> {
 }
 
 /// A volume that holds an image file.
-pub(super) struct Volume {
+pub(super) struct OpenVolume {
     /// Where the job sees the volume.
     job_path: String,
     /// The path by which this process reaches the volume. It replaces `job_path` in requests.
@@ -43,18 +43,18 @@ pub(super) struct Volume {
     _mount_fd: Option<OwnedFd>,
 }
 
-impl Volume {
+impl OpenVolume {
     /// Opens the volume, before the reader drops its privileges. `unsquashfs` inherits the
     /// descriptor.
     pub(super) fn open(
         ImageVolume { job_path, mount_point, source_path }: ImageVolume,
-    ) -> io::Result<Volume> {
+    ) -> io::Result<OpenVolume> {
         let open_mount_point = |mount_point| {
             rustix::fs::open(mount_point, OFlags::PATH | OFlags::DIRECTORY, Mode::empty())
         };
         let mount_fd = mount_point.map(open_mount_point).transpose()?;
         let prefix = mount_fd.as_ref().map(|fd| format!("/proc/self/fd/{}/", fd.as_raw_fd()));
-        Ok(Volume {
+        Ok(OpenVolume {
             job_path,
             reader_path: prefix.unwrap_or_default() + &source_path,
             _mount_fd: mount_fd,
@@ -93,11 +93,12 @@ pub(super) fn handle_request(
             send_file(&Path::new(path).join(confine_path(Path::new(name))), replies)
         }
         ReaderRequest::ReadFile(path, Some(name)) => {
-            send_member(Path::new(path), Path::new(name), replies)
+            send_archive_member(Path::new(path), Path::new(name), replies)
         }
         ReaderRequest::ReadFileStamp(path) => {
             let path = image_or_index_file(Path::new(path));
-            let metadata = open_regular_file(&path)?.metadata().map_err(read_failure(&path))?;
+            let metadata =
+                open_regular_file(&path)?.metadata().map_err(read_error_converter(&path))?;
             let size = metadata.len();
             let inode = (metadata.dev(), metadata.ino());
             let times =
@@ -110,7 +111,7 @@ pub(super) fn handle_request(
                 // On an NFS share with `root_squash`, a job's user may have access that the agent
                 // lacks.
                 Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
-                metadata => metadata.map(drop).map_err(read_failure(&path)),
+                metadata => metadata.map(drop).map_err(read_error_converter(&path)),
             }
         }
         ReaderRequest::HashFile(path) => {
@@ -144,7 +145,7 @@ fn image_or_index_file(path: &Path) -> PathBuf {
 
 /// Returns a function that converts a read error into a failure. Only an error of the storage
 /// counts as a failure of the source, which is retried.
-fn read_failure(path: &Path) -> impl Fn(io::Error) -> ImageFailure {
+fn read_error_converter(path: &Path) -> impl Fn(io::Error) -> ImageFailure {
     move |error| {
         let path = path.display();
         match error.raw_os_error() {
@@ -163,8 +164,8 @@ fn read_failure(path: &Path) -> impl Fn(io::Error) -> ImageFailure {
 fn open_regular_file(path: &Path) -> Result<File, ImageFailure> {
     // Opening a FIFO would otherwise block until it has a writer.
     let open_result = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path);
-    let file = open_result.map_err(read_failure(path))?;
-    if file.metadata().map_err(read_failure(path))?.is_file() {
+    let file = open_result.map_err(read_error_converter(path))?;
+    if file.metadata().map_err(read_error_converter(path))?.is_file() {
         Ok(file)
     } else {
         Err(ImageFailure::job_error(format!("{} is not a regular file", path.display())))
@@ -178,7 +179,7 @@ fn for_each_piece(
 ) -> Result<(), ImageFailure> {
     let mut piece = vec![0; PIECE_BYTES];
     loop {
-        match reader.read(&mut piece).map_err(read_failure(path))? {
+        match reader.read(&mut piece).map_err(read_error_converter(path))? {
             0 => return Ok(()),
             count => on_piece(&piece[..count])?,
         }
@@ -187,18 +188,22 @@ fn for_each_piece(
 
 fn send_file(path: &Path, replies: &mut ReplyWriter) -> Result<(), ImageFailure> {
     let file = open_regular_file(path)?;
-    replies.send_size(file.metadata().map_err(read_failure(path))?.len())?;
+    replies.send_size(file.metadata().map_err(read_error_converter(path))?.len())?;
     for_each_piece(file, path, |piece| replies.send_data(piece))
 }
 
 /// Sends one member of an archive. A compressed archive allows no seeking, so it is read up to that
 /// member.
-fn send_member(path: &Path, name: &Path, replies: &mut ReplyWriter) -> Result<(), ImageFailure> {
+fn send_archive_member(
+    path: &Path,
+    name: &Path,
+    replies: &mut ReplyWriter,
+) -> Result<(), ImageFailure> {
     let mut name = confine_path(name);
-    for _ in 0..LINKS_MAX {
+    for _ in 0..ARCHIVE_LINKS_MAX {
         let mut file = BufReader::new(open_regular_file(path)?);
-        let link_target = if is_compressed(file.fill_buf().map_err(read_failure(path))?) {
-            let stream = decompressing_reader(file).map_err(read_failure(path))?;
+        let link_target = if is_compressed(file.fill_buf().map_err(read_error_converter(path))?) {
+            let stream = decompressing_reader(file).map_err(read_error_converter(path))?;
             let stream = KeepaliveReader {
                 inner: stream,
                 replies: replies.try_clone()?,
@@ -212,7 +217,7 @@ fn send_member(path: &Path, name: &Path, replies: &mut ReplyWriter) -> Result<()
         let Some(target) = link_target else { return Ok(()) };
         name = confine_path(&target);
     }
-    Err(read_failure(path)(io::ErrorKind::InvalidData.into()))
+    Err(read_error_converter(path)(io::ErrorKind::InvalidData.into()))
 }
 
 /// A reader that sends keepalives while unneeded archive members are skipped.
@@ -240,12 +245,12 @@ fn send_entry<R: Read>(
     name: &Path,
     replies: &mut ReplyWriter,
 ) -> Result<Option<PathBuf>, ImageFailure> {
-    for entry in entries.map_err(read_failure(path))? {
-        let entry = entry.map_err(read_failure(path))?;
-        if confine_path(&entry.path().map_err(read_failure(path))?) != name {
+    for entry in entries.map_err(read_error_converter(path))? {
+        let entry = entry.map_err(read_error_converter(path))?;
+        if confine_path(&entry.path().map_err(read_error_converter(path))?) != name {
             continue;
         }
-        if let Some(target) = entry.link_name().map_err(read_failure(path))? {
+        if let Some(target) = entry.link_name().map_err(read_error_converter(path))? {
             let link_directory = name.parent().filter(|_| entry.header().entry_type().is_symlink());
             return Ok(Some(link_directory.unwrap_or(Path::new("")).join(target)));
         }

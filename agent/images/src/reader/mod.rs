@@ -203,7 +203,7 @@ pub(crate) struct ReplyStream {
     pub(crate) total_bytes: Option<u64>,
 }
 
-fn connection_lost(error: io::Error) -> ImageFailure {
+fn connection_lost_failure(error: io::Error) -> ImageFailure {
     ImageFailure::source_error(format!("lost the connection to the image reader process: {error}"))
 }
 
@@ -250,7 +250,7 @@ impl ReaderPool {
             ImageFailure::node_error(format!("cannot start the image reader process: {error}"))
         })?;
         let messages = [encode_frame(setup), encode_frame(request)].concat();
-        reader.socket.write_all(&messages).await.map_err(connection_lost)?;
+        reader.socket.write_all(&messages).await.map_err(connection_lost_failure)?;
         Ok(ReplyStream { reader: Some(reader), pool: None, total_bytes: None })
     }
 
@@ -300,7 +300,7 @@ impl ReplyStream {
             match timeout(READ_TIMEOUT, reader.read_reply())
                 .await
                 .map_err(to_timeout_failure)?
-                .map_err(connection_lost)?
+                .map_err(connection_lost_failure)?
             {
                 Reply::Size(size) => self.total_bytes = Some(size),
                 Reply::Data(data) => return Ok(Some(data.into())),

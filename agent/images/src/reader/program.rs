@@ -75,7 +75,7 @@ fn serve(mut cgroup_paths: impl Iterator<Item = String>) -> io::Result<()> {
     if registry.is_some() {
         setrlimit(Resource::RLIMIT_DATA, MEMORY_BYTES_MAX, MEMORY_BYTES_MAX)?;
     }
-    let volume = volume.map(files::Volume::open).transpose()?;
+    let volume = volume.map(files::OpenVolume::open).transpose()?;
     if let Some((uid, gid, groups)) = identity {
         sys::become_user(&Identity { uid, gid, groups })?;
     }

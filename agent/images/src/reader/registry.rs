@@ -31,7 +31,7 @@ const MANIFEST_MEDIA_TYPES: [&str; 4] = [
     OCI_IMAGE_INDEX_MEDIA_TYPE,
 ];
 /// How many blobs are checked concurrently.
-const CONCURRENT_BLOB_CHECKS: usize = 8;
+const CONCURRENT_BLOB_CHECKS_MAX: usize = 8;
 /// How long a blob's bytes are buffered before they are sent to the agent, in milliseconds.
 const BATCH_INTERVAL_MS: u128 = 100;
 /// The length limit of an error's cause when it is quoted to the user.
@@ -138,8 +138,9 @@ impl Registry {
                 self.send_blob(image, digest, *offset, replies).await
             }
             ReaderRequest::CheckBlobs(_, _, digests) => {
-                let checks = stream::iter(digests).map(|digest| self.check_blob(image, digest));
-                let mut checks = checks.buffer_unordered(CONCURRENT_BLOB_CHECKS);
+                let checks =
+                    stream::iter(digests).map(|digest| self.check_blob_exists(image, digest));
+                let mut checks = checks.buffer_unordered(CONCURRENT_BLOB_CHECKS_MAX);
                 while let Some(check_result) = checks.next().await {
                     check_result.map_err(to_failure).and_then(|()| replies.send_keepalive())?;
                 }
@@ -159,7 +160,7 @@ impl Registry {
         }
     }
 
-    async fn check_blob(
+    async fn check_blob_exists(
         &self,
         image: &Reference,
         digest: &str,
@@ -190,7 +191,7 @@ impl Registry {
                 // Fall back to plain HTTP, as Docker does: loopback traffic cannot be intercepted.
                 Err(error)
                     if root_cause(&error).contains(NO_TLS_ERROR)
-                        && may_use_plain_http(&self.access) =>
+                        && may_fall_back_to_plain_http(&self.access) =>
                 {
                     self.access.is_plain_http = true;
                     self.client = build_client(&self.access)?;
@@ -251,7 +252,7 @@ impl Registry {
 }
 
 /// Whether a registry is on the loopback interface, and has not yet been tried without TLS.
-fn may_use_plain_http(access: &RegistryAccess) -> bool {
+fn may_fall_back_to_plain_http(access: &RegistryAccess) -> bool {
     let name = access.host.split(':').next().unwrap_or_default();
     let is_loopback = name.parse::<std::net::Ipv4Addr>().is_ok_and(|address| address.is_loopback());
     !access.is_plain_http && (name == "localhost" || is_loopback)

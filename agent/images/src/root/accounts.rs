@@ -35,7 +35,7 @@ pub(super) fn write_etc_files(
     let (user_name, (uid, gid), group_ids) = if request.runs_as_root {
         ("root", (0, 0), &[0][..])
     } else {
-        (&*user.name, user.ids, &*user.groups)
+        (&*user.name, user.uid_and_gid, &*user.groups)
     };
     let passwd_line =
         format!("{user_name}:x:{uid}:{gid}::{}:{}", home_directory(request), info.shell);

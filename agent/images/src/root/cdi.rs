@@ -90,7 +90,7 @@ pub(super) struct FileMount {
 /// The files, variables and hooks to add to a container. They are merged from the
 /// [`ContainerEdits`] of a spec or, if the node has no spec, located by the `gpus` module.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Edits {
+pub(super) struct MergedEdits {
     pub(super) files: Vec<FileMount>,
     pub(super) env: Vec<(String, String)>,
     pub(super) hooks: Vec<Hook>,
@@ -166,7 +166,7 @@ impl Spec {
     /// The edits for exactly these GPUs, or `None` if the spec lacks one of them. Each GPU is given
     /// as its UUID and the minor number of its device file, and is matched by either. Specs also
     /// name GPUs by index, but indexes change with the PCI bus order, so they are never matched.
-    pub(super) fn edits_for(&self, gpus: &[(&str, Option<u32>)]) -> Option<Edits> {
+    pub(super) fn edits_for(&self, gpus: &[(&str, Option<u32>)]) -> Option<MergedEdits> {
         let find_device = |(uuid, minor): &(&str, Option<u32>)| {
             let by_uuid = self.devices.iter().find(|device| device.name == *uuid);
             by_uuid.or_else(|| {
@@ -175,7 +175,7 @@ impl Spec {
             })
         };
         let devices = gpus.iter().map(find_device).collect::<Option<Vec<_>>>()?;
-        let mut edits = Edits::default();
+        let mut edits = MergedEdits::default();
         edits.merge(&self.container_edits);
         devices.iter().for_each(|device| edits.merge(&device.container_edits));
         Some(edits)
@@ -192,7 +192,7 @@ impl Device {
     }
 }
 
-impl Edits {
+impl MergedEdits {
     /// Adds the edits of a spec or of one of its devices. The first mount for each target wins.
     fn merge(&mut self, spec_edits: &ContainerEdits) {
         let devices =

@@ -1,7 +1,7 @@
 //! GPU access for containers: the device files, and the node's driver libraries, which images do
 //! not include.
 
-use super::cdi::{self, Edits, FileMount};
+use super::cdi::{self, FileMount, MergedEdits};
 use super::compat::{self, LibcudaChoice};
 use super::tree::ImageTree;
 use super::{ImageFailure, RootInfo};
@@ -50,7 +50,7 @@ const CDI_GENERATE_COMMAND: &str = "nvidia-ctk cdi generate --output=/etc/cdi/nv
 
 /// The GPUs of an assignment.
 #[derive(Clone, Debug, Encode, Decode)]
-pub struct Gpus {
+pub struct ContainerGpus {
     /// The UUIDs of the granted GPUs.
     #[n(0)]
     pub uuids: Vec<String>,
@@ -62,14 +62,14 @@ pub struct Gpus {
     pub cdi_dirs: Vec<String>,
 }
 
-impl Gpus {
+impl ContainerGpus {
     /// Returns the edits (CDI's term for mounts, variables and hooks) that give a container these
     /// GPUs. Also stores in `info` which `libcuda` ranks use, and any notes for the user.
     pub(super) fn container_edits(
         &self,
         tree: &ImageTree,
         info: &mut RootInfo,
-    ) -> Result<Edits, ImageFailure> {
+    ) -> Result<MergedEdits, ImageFailure> {
         self.choose_libcuda(tree, info);
         let mut edits = self.driver_edits(tree, info)?;
         adapt_to_existing_devices(&mut edits, &Path::exists, &mut info.notes)?;
@@ -97,7 +97,11 @@ impl Gpus {
 
     /// The edits for the devices and the driver's files: from a CDI spec if one lists the GPUs, and
     /// otherwise from a search for the files by name.
-    fn driver_edits(&self, tree: &ImageTree, info: &mut RootInfo) -> Result<Edits, ImageFailure> {
+    fn driver_edits(
+        &self,
+        tree: &ImageTree,
+        info: &mut RootInfo,
+    ) -> Result<MergedEdits, ImageFailure> {
         let node_gpus = self.device_files.list_gpus();
         let minor_of =
             |uuid: &str| node_gpus.iter().find(|gpu| gpu.uuid == uuid).map(|gpu| gpu.minor);
@@ -116,7 +120,7 @@ impl Gpus {
                 "image: {no_spec_reason}, and no GPU driver was found, so the container has no GPU \
                  devices"
             ));
-            return Ok(Edits::default());
+            return Ok(MergedEdits::default());
         }
         // A MIG instance has no minor number of its own.
         let minors = uuids_and_minors.iter().map(|(_, minor)| *minor).collect::<Option<Vec<u32>>>();
@@ -134,7 +138,7 @@ impl Gpus {
 }
 
 /// Adds the devices of `images.devices`, and the node's files that their libraries read.
-pub(super) fn add_devices(edits: &mut Edits, devices: &[String]) {
+pub(super) fn add_devices(edits: &mut MergedEdits, devices: &[String]) {
     devices.iter().for_each(|path| add_node_file(edits, path));
     if devices.iter().any(|path| path.starts_with("/dev/nvidia-fs")) {
         GPUDIRECT_STORAGE_FILES
@@ -146,7 +150,7 @@ pub(super) fn add_devices(edits: &mut Edits, devices: &[String]) {
 
 /// Mounts a file of the node at the same path, unless the edits already have a mount there. Only
 /// devices are writable.
-fn add_node_file(edits: &mut Edits, path: &str) {
+fn add_node_file(edits: &mut MergedEdits, path: &str) {
     if edits.files.iter().all(|file| file.target != Path::new(path)) {
         let is_read_only = !path.starts_with("/dev/");
         edits.files.push(FileMount { source: path.into(), target: path.into(), is_read_only });
@@ -157,7 +161,7 @@ fn add_node_file(edits: &mut Edits, path: &str) {
 /// devices. The driver creates devices on demand, so a CDI spec lists those that happened to exist
 /// when it was generated.
 fn adapt_to_existing_devices(
-    edits: &mut Edits,
+    edits: &mut MergedEdits,
     exists: &dyn Fn(&Path) -> bool,
     notes: &mut Vec<String>,
 ) -> Result<(), ImageFailure> {
@@ -185,7 +189,7 @@ fn adapt_to_existing_devices(
 
 /// The fallback without CDI: mounts the devices, and puts the libraries into a directory that the
 /// image's loader searches by default.
-fn edits_without_cdi(minors: &[u32], tree: &ImageTree) -> Edits {
+fn edits_without_cdi(minors: &[u32], tree: &ImageTree) -> MergedEdits {
     let debian_directory = format!("/usr/lib/{ARCH}-linux-gnu");
     let directory = [&*debian_directory, "/usr/lib64"]
         .into_iter()
@@ -212,7 +216,7 @@ fn edits_without_cdi(minors: &[u32], tree: &ImageTree) -> Edits {
     // Triton, and therefore `torch.compile`, searches the loader's cache for `libcuda`. No hook has
     // updated that cache, so name the directory explicitly.
     let env = vec![("TRITON_LIBCUDA_PATH".into(), directory.into())];
-    Edits { files, env, ..Edits::default() }
+    MergedEdits { files, env, ..MergedEdits::default() }
 }
 
 /// The driver's libraries in the output of `ldconfig -p`: each name, and its path on the node.
@@ -251,7 +255,7 @@ mod tests {
             is_read_only: false,
         };
         let files = spec_paths.iter().map(to_mount).collect();
-        let mut edits = Edits { files, ..Edits::default() };
+        let mut edits = MergedEdits { files, ..MergedEdits::default() };
         let mut notes = Vec::new();
         let exists = |path: &Path| node_paths.iter().any(|existing| path == Path::new(existing));
         adapt_to_existing_devices(&mut edits, &exists, &mut notes)?;

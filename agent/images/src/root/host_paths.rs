@@ -51,20 +51,22 @@ impl HostPaths {
                     path.display()
                 ))));
             }
-            let path_binds = Bind::open_as_user(path, request.user.ids);
+            let path_binds = Bind::open_as_user(path, request.user.uid_and_gid);
             binds.extend(path_binds.map_err(|error| host_path_error(request, path, &error))?);
         }
         let workdir_path = Path::new(&request.workdir);
         // A home directory is mounted only on request, or as the directory in which ranks start.
         let starts_in_image_workdir =
-            matches!(request.default_workdir, Some(ImageWorkdir(Some(_))));
+            matches!(request.image_workdir_if_default, Some(ImageWorkdir(Some(_))));
         let is_skipped = belongs_to_image(workdir_path)
             || starts_in_image_workdir && Path::new(&request.user.home).starts_with(workdir_path);
         let workdir = if is_skipped {
             WorkdirMount::Skipped
         } else {
-            match Bind::open_as_user(workdir_path, request.user.ids) {
-                Err(error) => WorkdirMount::from_open_error(workdir_path, request.user.ids, error),
+            match Bind::open_as_user(workdir_path, request.user.uid_and_gid) {
+                Err(error) => {
+                    WorkdirMount::from_open_error(workdir_path, request.user.uid_and_gid, error)
+                }
                 Ok(workdir_binds) => {
                     binds.extend(workdir_binds);
                     WorkdirMount::Mounted
@@ -106,7 +108,7 @@ impl WorkdirMount {
     ) -> Result<String, SetupError> {
         let workdir = &request.workdir;
         let is_in_workdir = |bind: &Bind| bind.target.starts_with(workdir);
-        match (&request.default_workdir, self) {
+        match (&request.image_workdir_if_default, self) {
             (Some(ImageWorkdir(Some(image_workdir))), _) => {
                 tree.make_directory(Path::new(image_workdir))?;
                 match self {
@@ -236,7 +238,7 @@ fn would_hide_image_directory(path: &Path) -> bool {
 mod tests {
     use super::*;
     use crate::Blame;
-    use crate::root::User;
+    use crate::root::JobAccount;
     use std::fs::{self, Permissions};
     use std::os::unix::fs::{PermissionsExt, symlink};
 
@@ -263,7 +265,7 @@ mod tests {
 
     #[test]
     fn a_host_path_error_blames_the_job_only_if_no_node_could_open_the_path() {
-        let user = User { home: "/home/ann".into(), ..User::default() };
+        let user = JobAccount { home: "/home/ann".into(), ..JobAccount::default() };
         // `None` stands for a working directory error, whose blame the coordinator decides.
         let blame = |workdir: &str, path: &str, errno: Errno| {
             let request = RootRequest {

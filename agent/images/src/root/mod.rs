@@ -24,8 +24,8 @@ mod owners;
 mod probe;
 mod tree;
 
-pub use gpus::Gpus;
-pub use probe::image_capabilities;
+pub use gpus::ContainerGpus;
+pub use probe::probe_image_capabilities;
 
 use crate::store::{self, LAYER_ROOT_DIRECTORY};
 use crate::{Blame, ImageFailure, PulledImage};
@@ -42,7 +42,7 @@ use std::process::ExitCode;
 use yard_agent_base::paths::Paths;
 use yard_agent_base::prepare_error::EXIT_JOB_ERROR;
 use yard_agent_sys as sys;
-use yard_agent_sys::JobMounts;
+use yard_agent_sys::JobMountNamespace;
 
 /// The size limit of the [`RootInfo`] message to the shim.
 const ROOT_INFO_BYTES_MAX: usize = 128 * 1024;
@@ -89,10 +89,10 @@ pub struct RootRequest {
     pub is_squashfs: bool,
     /// The directory to create for the writable layer.
     #[n(3)]
-    pub writable_layer: String,
+    pub writable_layer_directory: String,
     /// The user that ranks run as.
     #[n(4)]
-    pub user: User,
+    pub user: JobAccount,
     /// Whether the user is root in the container.
     #[n(5)]
     pub runs_as_root: bool,
@@ -111,10 +111,10 @@ pub struct RootRequest {
     /// `Some` if the job did not set its working directory explicitly. Ranks then start in the
     /// image's `WORKDIR`, if it has one.
     #[n(10)]
-    pub default_workdir: Option<ImageWorkdir>,
+    pub image_workdir_if_default: Option<ImageWorkdir>,
     /// The GPUs of the assignment, if it has any.
     #[n(11)]
-    pub gpus: Option<Gpus>,
+    pub gpus: Option<ContainerGpus>,
     /// Whether the container gets the InfiniBand devices.
     #[n(12)]
     pub has_rdma: bool,
@@ -136,7 +136,7 @@ pub struct ImageWorkdir(#[n(0)] pub Option<String>);
 
 /// The account of the job.
 #[derive(Clone, Debug, Default, Encode, Decode)]
-pub struct User {
+pub struct JobAccount {
     /// The user name.
     #[n(0)]
     pub name: String,
@@ -145,7 +145,7 @@ pub struct User {
     pub home: String,
     /// The uid and the primary gid.
     #[n(2)]
-    pub ids: (u32, u32),
+    pub uid_and_gid: (u32, u32),
     /// The ids of the user's groups.
     #[n(3)]
     pub groups: Vec<u32>,
@@ -245,7 +245,7 @@ impl ContainerRoot {
 /// the process only creates a user namespace, and keeps it alive until its parent has opened it.
 #[must_use]
 pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
-    let Some(path) = arguments.next() else { return namespaces::hold_user_namespace() };
+    let Some(path) = arguments.next() else { return namespaces::run_user_namespace_child() };
     // The job's own umask applies only to the files that its ranks create.
     umask(Mode::from_bits_truncate(0o022));
     let request =
@@ -292,7 +292,7 @@ fn build_root(request: &RootRequest) -> Result<ContainerRoot, SetupError> {
         let groups: Vec<Gid> = request.user.groups.iter().copied().map(Gid::from_raw).collect();
         setgroups(&groups).map_err(node_failure("set the user's supplementary groups"))?;
     }
-    let job_mounts = request.has_job_mounts.then(JobMounts::take_inherited).transpose();
+    let job_mounts = request.has_job_mounts.then(JobMountNamespace::take_inherited).transpose();
     let job_mounts = job_mounts.map_err(node_failure("open the job's mount namespace"))?;
     let image_user = ImageUser::look_up(request);
     let (mount_namespace, user_namespace) = namespaces::enter_new_namespaces(request)?;
@@ -342,9 +342,9 @@ fn build_root(request: &RootRequest) -> Result<ContainerRoot, SetupError> {
     }
     // Hooks run as root and follow the image's symlinks. Mount `/proc` only afterwards, since links
     // through it would lead to the node.
-    hooks
-        .iter()
-        .try_for_each(|hook| hook.run(Path::new(&request.writable_layer), tree.mount_point()))?;
+    hooks.iter().try_for_each(|hook| {
+        hook.run(Path::new(&request.writable_layer_directory), tree.mount_point())
+    })?;
     tree::attach_binds(proc_binds)?;
     tree::attach_binds(job_binds)?;
     Ok(ContainerRoot { info, directory: tree.pivot_into()?, mount_namespace, user_namespace })

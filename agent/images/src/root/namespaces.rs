@@ -19,7 +19,7 @@ use std::process::{Command, ExitCode, Stdio};
 pub(super) fn enter_new_namespaces(
     request: &RootRequest,
 ) -> Result<(OwnedFd, Option<OwnedFd>), ImageFailure> {
-    let (uid, gid) = request.user.ids;
+    let (uid, gid) = request.user.uid_and_gid;
     let (container_uid, container_gid) = if request.runs_as_root { (0, 0) } else { (uid, gid) };
     let user_namespace = if !geteuid().is_root() {
         let id_maps = (id_map_line(container_uid, uid), id_map_line(container_gid, gid));
@@ -124,7 +124,7 @@ fn create_user_namespace(id_maps: (String, String)) -> io::Result<OwnedFd> {
 
 /// The child process of [`create_user_namespace`]: creates a user namespace, signals that on
 /// standard output, and exits when its standard input closes.
-pub(super) fn hold_user_namespace() -> ExitCode {
+pub(super) fn run_user_namespace_child() -> ExitCode {
     let unshare_result = unshare(CloneFlags::CLONE_NEWUSER).map_err(io::Error::from);
     let signal_result = unshare_result.and_then(|()| io::stdout().write_all(b"\n"));
     match signal_result.and_then(|()| io::stdin().read(&mut [0])) {

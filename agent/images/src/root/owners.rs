@@ -19,7 +19,7 @@ const HOME_COLUMN: usize = 5;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct ImageUser {
     /// The uid and the primary gid.
-    ids: (u32, u32),
+    uid_and_gid: (u32, u32),
     home: Option<PathBuf>,
 }
 
@@ -51,7 +51,7 @@ impl ImageUser {
             }
         };
         let home = passwd_fields.get(HOME_COLUMN).map(PathBuf::from);
-        Some(ImageUser { ids: (uid, gid.unwrap_or(0)), home })
+        Some(ImageUser { uid_and_gid: (uid, gid.unwrap_or(0)), home })
     }
 }
 
@@ -62,7 +62,7 @@ pub(super) fn mount_image(
     is_rootless: bool,
     notes: &mut Vec<String>,
 ) -> Result<ImageTree, ImageFailure> {
-    let job_ids = request.user.ids;
+    let job_ids = request.user.uid_and_gid;
     let (job_uid, _) = job_ids;
     let mount_unmapped = || ImageTree::mount(request, None, is_rootless);
     let mount_swapped = |image_ids: (u32, u32)| -> Result<ImageTree, ImageFailure> {
@@ -83,7 +83,7 @@ pub(super) fn mount_image(
         _ if request.runs_as_root => {
             let tree = if job_uid == 0 { mount_unmapped()? } else { mount_swapped((0, 0))? };
             if let Some(image_user) = image_user {
-                let (image_uid, _) = image_user.ids;
+                let (image_uid, _) = image_user.uid_and_gid;
                 // The swap above exchanges root with the job's uid, which may also be the uid of
                 // `USER`.
                 let mapped_image_uid = if image_uid == job_uid { 0 } else { image_uid };
@@ -91,25 +91,27 @@ pub(super) fn mount_image(
             }
             (tree, "")
         }
-        Some(image_user) if image_user.ids != job_ids => match mount_swapped(image_user.ids) {
-            Ok(tree) => {
-                if job_uid == 0 {
-                    // After the swap, root's directories appear to belong to the image's user.
-                    let (image_uid, _) = image_user.ids;
-                    chown_home_and_work_directories(&tree, request, image_user, image_uid)?;
+        Some(image_user) if image_user.uid_and_gid != job_ids => {
+            match mount_swapped(image_user.uid_and_gid) {
+                Ok(tree) => {
+                    if job_uid == 0 {
+                        // After the swap, root's directories appear to belong to the image's user.
+                        let (image_uid, _) = image_user.uid_and_gid;
+                        chown_home_and_work_directories(&tree, request, image_user, image_uid)?;
+                    }
+                    (tree, " and own that user's files in the image")
                 }
-                (tree, " and own that user's files in the image")
-            }
-            // Continue without the ID map: most images work without access to that user's files.
-            Err(ImageFailure { message: reason, .. }) => {
-                let tree = mount_unmapped()?;
-                add_note(&format!(
-                    " and cannot access that user's private files, which requires Linux 5.19 \
+                // Continue without the ID map: most images work without access to that user's files.
+                Err(ImageFailure { message: reason, .. }) => {
+                    let tree = mount_unmapped()?;
+                    add_note(&format!(
+                        " and cannot access that user's private files, which requires Linux 5.19 \
                      ({reason})"
-                ));
-                return Ok(tree);
+                    ));
+                    return Ok(tree);
+                }
             }
-        },
+        }
         Some(_) | None => (mount_unmapped()?, ""),
     };
     if image_names_other_user {
@@ -129,7 +131,7 @@ fn chown_home_and_work_directories(
     image_user: &ImageUser,
     owner_uid: u32,
 ) -> Result<(), ImageFailure> {
-    let workdir = match &request.default_workdir {
+    let workdir = match &request.image_workdir_if_default {
         Some(ImageWorkdir(Some(image_workdir))) => image_workdir,
         Some(ImageWorkdir(None)) | None => &request.workdir,
     };
@@ -164,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn user_is_resolved_by_name_or_number() {
+    fn the_images_user_is_resolved_by_name_or_number() {
         let passwd = "toor:x:0:0::/root:/bin/sh\nbroken\napp:x:1234:100::/srv/app:/bin/sh\n";
         let parse = |text| ImageUser::parse(text, passwd, "conda:x:77:app\n");
         for (text, ids) in [
@@ -178,7 +180,7 @@ mod tests {
             ("unknown", None),
             ("4294967295", None),
         ] {
-            assert_eq!(parse(text).map(|user| user.ids), ids, "{text}");
+            assert_eq!(parse(text).map(|user| user.uid_and_gid), ids, "{text}");
         }
         assert_eq!(parse("1234").unwrap().home.unwrap(), Path::new("/srv/app"));
     }

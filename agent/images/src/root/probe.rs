@@ -1,7 +1,7 @@
 //! Probes whether this node can run ranks in images, by building the root file system of an empty
 //! image.
 
-use super::{RootRequest, User};
+use super::{JobAccount, RootRequest};
 use crate::lock;
 use crate::reader::find_unsquashfs;
 use nix::unistd::{getegid, geteuid};
@@ -22,7 +22,7 @@ use yard_common::limits::LABEL_BYTES_MAX;
 use yard_core::command::{Capability, capability};
 
 /// How long a failed probe is cached. Its cause, such as a full disk, may be temporary.
-const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+const FAILED_PROBE_TTL: Duration = Duration::from_secs(60);
 /// The user and group that the probe uses if the agent is root.
 const NOBODY_IDS: (u32, u32) = (65_534, 65_534);
 /// Why images are unavailable if this binary does not embed the standalone helper, the static
@@ -44,7 +44,7 @@ impl ProbeResult {
     /// Whether the result can be reused. A success never expires.
     fn is_fresh(&self) -> bool {
         let has_succeeded = self.image_error.is_none() && self.as_root_error.is_none();
-        has_succeeded || self.probed_at.elapsed() < RETRY_INTERVAL
+        has_succeeded || self.probed_at.elapsed() < FAILED_PROBE_TTL
     }
 }
 
@@ -53,7 +53,7 @@ static PROBE_RESULTS: Mutex<BTreeMap<PathBuf, ProbeResult>> = Mutex::new(BTreeMa
 
 /// The image capabilities of the node whose agent has this data directory and executable. Probes
 /// the node, unless a fresh result is cached.
-pub fn image_capabilities(data_directory: &Path, program: &Path) -> [Capability; 3] {
+pub fn probe_image_capabilities(data_directory: &Path, program: &Path) -> [Capability; 3] {
     let cached_result = lock(&PROBE_RESULTS).get(data_directory).cloned();
     let result = cached_result.filter(ProbeResult::is_fresh).unwrap_or_else(|| {
         let result = probe_node(data_directory, program);
@@ -110,9 +110,14 @@ fn run_probe(data_directory: &Path, program: &Path, as_root: bool) -> io::Result
     let request = RootRequest {
         store_directory: path_of("store"),
         layers: vec!["layer".into()],
-        writable_layer: path_of("top"),
+        writable_layer_directory: path_of("top"),
         tmp_directory: path_of("tmp"),
-        user: User { name: "nobody".into(), home: "/".into(), ids, groups: Vec::new() },
+        user: JobAccount {
+            name: "nobody".into(),
+            home: "/".into(),
+            uid_and_gid: ids,
+            groups: Vec::new(),
+        },
         workdir: "/".into(),
         runs_as_root: as_root,
         ..RootRequest::default()

@@ -55,7 +55,7 @@ pub(super) struct ImageTree {
     root_fd: OwnedFd,
     /// The uid and gid to give to files that are created in the image. If `None`, this process owns
     /// them.
-    owner: Option<(u32, u32)>,
+    new_file_owner: Option<(u32, u32)>,
 }
 
 /// A detached bind mount of a node's path, and its target in the container.
@@ -140,9 +140,9 @@ fn open_layers(
         let to_failure =
             node_failure("create an ID-mapped mount of the image (requires Linux 5.19)");
         store = clone_mount(&store).map_err(&to_failure)?;
-        sys::map_ids(store.as_fd(), idmap_namespace.as_fd()).map_err(&to_failure)?;
+        sys::make_id_mapped(store.as_fd(), idmap_namespace.as_fd()).map_err(&to_failure)?;
         // overlayfs accepts only mounts that are attached.
-        let mount_point = Path::new(&request.writable_layer).join("layers");
+        let mount_point = Path::new(&request.writable_layer_directory).join("layers");
         let move_result =
             move_mount(&store, "", CWD, mount_point, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH);
         move_result.map_err(|errno| to_failure(errno.into()))?;
@@ -160,7 +160,7 @@ impl ImageTree {
         ImageTree {
             mount_point: path.into(),
             root_fd: open(path, DIRECTORY_FLAGS, Mode::empty()).unwrap(),
-            owner: None,
+            new_file_owner: None,
         }
     }
 
@@ -173,7 +173,7 @@ impl ImageTree {
         idmap_namespace: Option<&OwnedFd>,
         is_rootless: bool,
     ) -> Result<ImageTree, ImageFailure> {
-        let writable_layer = Path::new(&request.writable_layer);
+        let writable_layer = Path::new(&request.writable_layer_directory);
         // A failed mount leaves a marker in `work` that would make the next mount fail.
         let _ = fs::remove_dir_all(writable_layer.join("work"));
         let mut builder = DirBuilder::new();
@@ -184,7 +184,7 @@ impl ImageTree {
                     .try_for_each(|name| fs::create_dir_all(writable_layer.join(name)))
             });
         create_result.map_err(node_failure("create the writable layer"))?;
-        let owner = Some(request.user.ids).filter(|_| !is_rootless);
+        let owner = Some(request.user.uid_and_gid).filter(|_| !is_rootless);
         if request.runs_as_root || request.is_squashfs {
             let (uid, gid) = owner.unzip();
             std::os::unix::fs::chown(writable_layer.join("upper"), uid, gid)
@@ -215,7 +215,7 @@ impl ImageTree {
         Ok(ImageTree {
             root_fd: open_subdirectory("root").map_err(node_failure("open the overlay"))?,
             mount_point: path,
-            owner,
+            new_file_owner: owner,
         })
     }
 
@@ -272,7 +272,7 @@ impl ImageTree {
     }
 
     fn chown_to_user(&self, parent: &OwnedFd, name: &OsStr) -> Result<(), Errno> {
-        let Some((uid, gid)) = self.owner else { return Ok(()) };
+        let Some((uid, gid)) = self.new_file_owner else { return Ok(()) };
         let uid = Some(Uid::from_raw(uid));
         let gid = Some(Gid::from_raw(gid));
         chownat(parent, name, uid, gid, AtFlags::SYMLINK_NOFOLLOW)
@@ -312,7 +312,7 @@ impl ImageTree {
     /// Lets the user traverse the ancestors of a path. The image's permissions may forbid that: for
     /// example, the home directory in Ubuntu's image is accessible to only one uid.
     fn allow_traversal(&self, path: &Path) -> Result<(), ImageFailure> {
-        let Some((uid, _)) = self.owner else { return Ok(()) };
+        let Some((uid, _)) = self.new_file_owner else { return Ok(()) };
         path.ancestors().skip(1).try_for_each(|ancestor| {
             let directory = open_in_root(&self.root_fd, ancestor, DIRECTORY_FLAGS)
                 .map_err(creation_failure(ancestor))?;

@@ -16,7 +16,7 @@ const GAPS_FILE: &str = "gaps";
 
 /// The gaps of one layer. All paths are relative to the layer's root.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Gaps {
+pub(super) struct LayerGaps {
     /// Directories that have no entry in the archive, and exist only as parents of other entries.
     pub(super) implicit_directories: BTreeSet<PathBuf>,
     /// Directories that contain whiteouts.
@@ -25,7 +25,7 @@ pub(super) struct Gaps {
     pub(super) hard_links: BTreeMap<PathBuf, PathBuf>,
 }
 
-impl Gaps {
+impl LayerGaps {
     pub(super) fn is_empty(&self) -> bool {
         self.implicit_directories.is_empty()
             && self.whiteout_directories.is_empty()
@@ -51,8 +51,8 @@ impl Gaps {
     }
 
     /// Loads the gaps of the layer in the directory `layer`.
-    pub(super) fn load(layer: &Path) -> io::Result<Gaps> {
-        let mut gaps = Gaps::default();
+    pub(super) fn load(layer: &Path) -> io::Result<LayerGaps> {
+        let mut gaps = LayerGaps::default();
         let bytes = match fs::read(layer.with_file_name(GAPS_FILE)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(gaps),
             bytes => bytes?,

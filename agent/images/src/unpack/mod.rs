@@ -18,14 +18,14 @@ pub(crate) use stack::LayerStack;
 
 use crate::ImageFailure;
 use crate::limits::IMAGE_HEADER_BYTES_MAX;
-use gaps::Gaps;
+use gaps::LayerGaps;
 use rustix::fs::{
     AtFlags, FileType, Gid, Mode, OFlags, ResolveFlags, Timespec, Timestamps, Uid, XattrFlags,
     chmodat, chownat, fchmod, fchown, fsetxattr, futimens, linkat, mkdirat, mknodat, open, openat,
     openat2, readlinkat, statat, symlinkat, unlinkat, utimensat,
 };
 use rustix::io::Errno;
-use stack::{make_opaque, resolve};
+use stack::{make_opaque, resolve_symlinks_with};
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -70,7 +70,7 @@ struct Attributes {
 }
 
 /// The state of unpacking one layer.
-struct Layer<'a> {
+struct LayerUnpacker<'a> {
     path: &'a Path,
     root_fd: OwnedFd,
     /// Whether the agent is root, and so can give files the owners that the archive names.
@@ -82,7 +82,7 @@ struct Layer<'a> {
     /// The mode and the mtime, in seconds, of each directory. They are applied last, after the
     /// directory's contents are written.
     deferred_attributes: BTreeMap<PathBuf, (u32, i64)>,
-    gaps: Gaps,
+    gaps: LayerGaps,
     /// The memory that the paths in `deferred_attributes` and `gaps` take.
     path_memory_bytes: usize,
     /// Bytes written since the last check of the free disk space.
@@ -137,13 +137,13 @@ impl<R: Read> Read for LimitedReader<'_, R> {
 pub(crate) fn unpack(archive: impl Read, destination: &Path) -> Result<(), ImageFailure> {
     let corrupt_layer =
         |error| ImageFailure::job_error(format!("a layer is corrupt ({error}); rebuild the image"));
-    let mut layer = Layer {
+    let mut layer = LayerUnpacker {
         path: destination,
         root_fd: open(destination, DIRECTORY_FLAGS, Mode::empty()).map_err(io::Error::from)?,
         is_agent_root: rustix::process::geteuid().is_root(),
         last_parent: None,
         deferred_attributes: BTreeMap::from([(PathBuf::new(), (0o755, 0))]),
-        gaps: Gaps::default(),
+        gaps: LayerGaps::default(),
         path_memory_bytes: 0,
         bytes_since_disk_check: 0,
         buffer: vec![0; BUFFER_BYTES],
@@ -246,7 +246,7 @@ fn timestamps_from_mtime(mtime_s: i64) -> Timestamps {
     Timestamps { last_access: time, last_modification: time }
 }
 
-impl Layer<'_> {
+impl LayerUnpacker<'_> {
     fn extract_entry<R: Read>(
         &mut self,
         path: &Path,
@@ -319,7 +319,7 @@ impl Layer<'_> {
     /// Resolves the layer's own symlinks in `path`, even if the result exists only in a lower
     /// layer.
     fn resolve_symlinks(&self, path: &Path) -> io::Result<PathBuf> {
-        resolve(path, |prefix| match readlinkat(&self.root_fd, prefix, Vec::new()) {
+        resolve_symlinks_with(path, |prefix| match readlinkat(&self.root_fd, prefix, Vec::new()) {
             Ok(target) => Ok(Some(OsStr::from_bytes(target.as_bytes()).into())),
             Err(Errno::INVAL | Errno::NOENT | Errno::NOTDIR) => Ok(None),
             Err(errno) => Err(errno.into()),

@@ -8,7 +8,7 @@
 //! **Invariant:** a path in the patch is used only after `Patch::ensure_directory` has made each of
 //! its parents a real directory, so no symlink of an image can redirect a write outside.
 
-use super::gaps::Gaps;
+use super::gaps::LayerGaps;
 use super::stack::{LayerStack, VisibleFile, is_opaque, make_opaque};
 use super::{extraction_failure, is_preserved_xattr, remove_tree, timestamps_from_mtime};
 use crate::ImageFailure;
@@ -23,9 +23,9 @@ use yard_common::image::Digest;
 use yard_runtime::digest::Sha256;
 
 /// The maximum number of lower directories that overlayfs accepts.
-const STACK_LAYERS_MAX: usize = 500;
+const OVERLAYFS_LAYERS_MAX: usize = 500;
 /// Linux's size limit for the value of an extended attribute, and for the list of their names.
-const ATTRIBUTE_BYTES_MAX: usize = 64 * 1024;
+const XATTR_BYTES_MAX: usize = 64 * 1024;
 
 /// The cache key of each layer's patch, whether or not the layer needs one. `layer_keys` lists the
 /// lowest layer first.
@@ -58,7 +58,7 @@ pub(crate) fn create_patches(
         }
         let lower = LayerStack(mount_keys.iter().map(layer_directory).collect());
         mount_keys.push(layer_key.clone());
-        let gaps = Gaps::load(&layer)?;
+        let gaps = LayerGaps::load(&layer)?;
         if gaps.is_empty() {
             continue;
         }
@@ -77,9 +77,9 @@ pub(crate) fn create_patches(
         }
         mount_keys.push(patch_key);
     }
-    if mount_keys.len() > STACK_LAYERS_MAX {
+    if mount_keys.len() > OVERLAYFS_LAYERS_MAX {
         return Err(ImageFailure::job_error(format!(
-            "the image needs {} overlayfs layers, and the limit is {STACK_LAYERS_MAX}; rebuild \
+            "the image needs {} overlayfs layers, and the limit is {OVERLAYFS_LAYERS_MAX}; rebuild \
              it with fewer layers",
             mount_keys.len()
         )));
@@ -91,7 +91,7 @@ pub(crate) fn create_patches(
 fn write_patch(
     lower: &LayerStack,
     layer: &Path,
-    gaps: &Gaps,
+    gaps: &LayerGaps,
     patch_directory: &Path,
 ) -> Result<bool, ImageFailure> {
     let LayerStack(lower_directories) = lower;
@@ -139,7 +139,7 @@ struct Patch<'a> {
     lower_layers: &'a LayerStack,
     /// The directory of the layer that is being patched.
     layer_directory: &'a Path,
-    gaps: &'a Gaps,
+    gaps: &'a LayerGaps,
     /// The stack of the lower layers, the patched layer, and this patch.
     merged_layers: LayerStack,
     /// For each directory of the patch, the path on the node from which it gets its attributes;
@@ -167,8 +167,10 @@ impl Patch<'_> {
             }
             return Ok(false);
         }
-        let target =
-            self.lower_layers.resolve(path).and_then(|resolved| self.lower_layers.find(&resolved));
+        let target = self
+            .lower_layers
+            .resolve_symlinks(path)
+            .and_then(|resolved| self.lower_layers.find(&resolved));
         if !matches!(target, Ok(Some(file)) if file.metadata.is_dir()) {
             return Ok(false);
         }
@@ -182,8 +184,11 @@ impl Patch<'_> {
         while let Some((layer_path, target_path)) = pending_directories.pop() {
             let source = self.layer_directory.join(&layer_path);
             let is_implicit = self.gaps.implicit_directories.contains(&layer_path);
-            let target_path =
-                if is_implicit { self.merged_layers.resolve(&target_path)? } else { target_path };
+            let target_path = if is_implicit {
+                self.merged_layers.resolve_symlinks(&target_path)?
+            } else {
+                target_path
+            };
             let directory = self.ensure_directory(&target_path)?;
             if is_opaque(&source) {
                 make_opaque(File::open(directory)?)?;
@@ -263,10 +268,10 @@ fn has_same_attributes(first: &VisibleFile, second: &VisibleFile) -> bool {
 /// The extended attributes of `path` for which `is_preserved_xattr` holds; empty on a file system
 /// that has none.
 fn extended_attributes(path: &Path) -> BTreeMap<Vec<u8>, Vec<u8>> {
-    let mut names = vec![0u8; ATTRIBUTE_BYTES_MAX];
+    let mut names = vec![0u8; XATTR_BYTES_MAX];
     let len = llistxattr(path, &mut names[..]).unwrap_or(0);
     let with_value = |name: &[u8]| {
-        let mut value = vec![0u8; ATTRIBUTE_BYTES_MAX];
+        let mut value = vec![0u8; XATTR_BYTES_MAX];
         let len = lgetxattr(path, name, &mut value[..]).ok()?;
         Some((name.to_vec(), value[..len].to_vec()))
     };

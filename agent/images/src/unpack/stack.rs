@@ -69,8 +69,8 @@ impl LayerStack {
     }
 
     /// Resolves the symlinks in `path`, and returns a relative path. The result need not exist.
-    pub(super) fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
-        resolve(path, |prefix| {
+    pub(super) fn resolve_symlinks(&self, path: &Path) -> io::Result<PathBuf> {
+        resolve_symlinks_with(path, |prefix| {
             let link = self.find(prefix)?.filter(|file| file.metadata.is_symlink());
             link.map(|file| fs::read_link(file.path)).transpose()
         })
@@ -79,12 +79,12 @@ impl LayerStack {
     /// Resolves the symlinks in the parent of `path`. The last component is not followed.
     pub(super) fn resolve_parent(&self, path: &Path) -> io::Result<PathBuf> {
         let (parent, name) = path.parent().zip(path.file_name()).ok_or(Errno::INVAL)?;
-        Ok(self.resolve(parent)?.join(name))
+        Ok(self.resolve_symlinks(parent)?.join(name))
     }
 
     /// Reads at most `bytes_max` bytes of a regular file. Returns `None` if there is no such file.
     pub(crate) fn read_text(&self, path: &Path, bytes_max: u64) -> Option<String> {
-        let visible = self.find(&self.resolve(path).ok()?).ok()?;
+        let visible = self.find(&self.resolve_symlinks(path).ok()?).ok()?;
         let regular_file = visible.filter(|visible| visible.metadata.is_file())?;
         let file = File::open(regular_file.path).ok()?;
         let mut bytes = Vec::new();
@@ -95,7 +95,7 @@ impl LayerStack {
 
 /// Follows the symlinks of a path, with `..` and `/` confined to the root. `read_link` receives
 /// relative paths whose parents are not symlinks, and returns `None` if the path is not a symlink.
-pub(super) fn resolve(
+pub(super) fn resolve_symlinks_with(
     path: &Path,
     read_link: impl Fn(&Path) -> io::Result<Option<PathBuf>>,
 ) -> io::Result<PathBuf> {

@@ -102,21 +102,21 @@ fn is_complete_json(file: &File, len: u64) -> io::Result<bool> {
 }
 
 /// The start of the pickle in a file that `torch.save` wrote. It is searched, never executed.
-pub(super) struct Pickle {
+pub(super) struct PicklePrefix {
     bytes: Vec<u8>,
     /// Whether `bytes` holds the whole pickle.
     is_whole: bool,
 }
 
-impl Pickle {
+impl PicklePrefix {
     /// Reads the start of the pickle, which is the first entry of the archive and is not
     /// compressed.
-    pub(super) fn read(path: &Path) -> io::Result<Pickle> {
+    pub(super) fn read(path: &Path) -> io::Result<PicklePrefix> {
         let mut bytes = Vec::new();
         open_nonblocking(path)?.take(PICKLE_BYTES_MAX).read_to_end(&mut bytes)?;
         let second_entry_offset = occurrence_offsets(&bytes, ZIP_ENTRY_SIGNATURE).nth(1);
         bytes.truncate(second_entry_offset.unwrap_or(bytes.len()));
-        Ok(Pickle { bytes, is_whole: second_entry_offset.is_some() })
+        Ok(PicklePrefix { bytes, is_whole: second_entry_offset.is_some() })
     }
 
     /// Whether it is certain that no dictionary in the pickle has this key. Returns false if only a

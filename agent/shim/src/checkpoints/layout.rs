@@ -1,7 +1,7 @@
 //! Finds the checkpoints of a given `checkpoint.format` in a directory, and decides which of them
 //! are complete.
 
-use super::integrity::{self, Pickle};
+use super::integrity::{self, PicklePrefix};
 use crate::limits::{CHECKPOINT_DEPTH_MAX, CHECKPOINT_ENTRIES_MAX};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -36,12 +36,12 @@ pub(super) struct CompleteCheckpoint {
 
 /// The newest checkpoints of a directory.
 #[derive(Debug, Default)]
-pub(super) struct Scan {
+pub(super) struct ScanResult {
     /// The complete checkpoints, best first, as [`CompleteCheckpoint::preference_key`] ranks them.
-    pub(super) complete: Vec<CompleteCheckpoint>,
+    pub(super) complete_checkpoints: Vec<CompleteCheckpoint>,
     /// Incomplete checkpoints that a program might load instead of the best one, with their
     /// defects.
-    pub(super) incomplete: Vec<(PathBuf, String)>,
+    pub(super) incomplete_checkpoints: Vec<(PathBuf, String)>,
 }
 
 impl CompleteCheckpoint {
@@ -61,20 +61,20 @@ pub(super) fn file_name(path: &Path) -> &str {
 
 /// Examines checkpoints, newest first, until two complete ones are found. Candidates without a step
 /// in their name are all examined, since their order is unknown.
-pub(super) fn scan(format: &CheckpointFormat, directory: &Path) -> io::Result<Scan> {
-    let mut scan = Scan::default();
+pub(super) fn scan(format: &CheckpointFormat, directory: &Path) -> io::Result<ScanResult> {
+    let mut scan = ScanResult::default();
     for candidate in list_candidates(format, directory)? {
-        let is_older_than_best = candidate.step.is_some() && !scan.complete.is_empty();
-        if is_older_than_best && scan.complete.len() > 1 {
+        let is_older_than_best = candidate.step.is_some() && !scan.complete_checkpoints.is_empty();
+        if is_older_than_best && scan.complete_checkpoints.len() > 1 {
             break;
         }
         match examine_candidate(format, &candidate) {
-            Ok(checkpoint) => scan.complete.extend(checkpoint),
+            Ok(checkpoint) => scan.complete_checkpoints.extend(checkpoint),
             Err(_) if is_older_than_best => {}
-            Err(defect) => scan.incomplete.push((candidate.path, defect)),
+            Err(defect) => scan.incomplete_checkpoints.push((candidate.path, defect)),
         }
     }
-    scan.complete.sort_by_key(|checkpoint| Reverse(checkpoint.preference_key()));
+    scan.complete_checkpoints.sort_by_key(|checkpoint| Reverse(checkpoint.preference_key()));
     Ok(scan)
 }
 
@@ -210,12 +210,12 @@ fn lightning_step(path: &Path) -> Result<Option<u64>, String> {
         rest.split(|character: char| !character.is_ascii_digit()).next()?.parse().ok()
     };
     if path.is_dir() {
-        let pickle = Pickle::read(&path.join("meta.pt")).ok();
+        let pickle = PicklePrefix::read(&path.join("meta.pt")).ok();
         let stored_step = pickle.and_then(|pickle| pickle.find_integer("global_step"));
         return Ok(Some(stored_step.or_else(step_in_name).unwrap_or(0)));
     }
     let pickle =
-        Pickle::read(path).map_err(|error| format!("cannot read the checkpoint: {error}"))?;
+        PicklePrefix::read(path).map_err(|error| format!("cannot read the checkpoint: {error}"))?;
     let step = pickle.find_integer("global_step").or_else(step_in_name);
     let step = step.ok_or("global_step is missing")?;
     Ok((!pickle.lacks_key("optimizer_states")).then_some(step))
@@ -271,7 +271,7 @@ fn check_trainer_files(checkpoint: &Path) -> Result<(), String> {
     }
     // Expect one RNG file per rank of the run that saved the checkpoint. This attempt's world size
     // may differ: the job may have been resized, and a launcher may start any number of workers.
-    let training_arguments = Pickle::read(&checkpoint.join("training_args.bin")).ok();
+    let training_arguments = PicklePrefix::read(&checkpoint.join("training_args.bin")).ok();
     let world_size = training_arguments.and_then(|pickle| pickle.find_integer("num_processes"));
     let rng_file_count = names.iter().filter(|name| name.starts_with("rng_state_")).count() as u64;
     // A single rank would have written `rng_state.pth`, so there are at least two.

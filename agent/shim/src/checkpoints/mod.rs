@@ -61,7 +61,7 @@ pub(crate) struct CheckpointFilesInput {
     pub(crate) node_rank: usize,
     /// Whether all nodes write a marker file, to check that they share the directory.
     #[n(8)]
-    pub(crate) checks_sharing: bool,
+    pub(crate) should_check_dir_is_shared: bool,
     /// The task's last checkpoint that the cluster has a record of. For the `watch` subcommand,
     /// this is instead the checkpoint that `resume` chose.
     #[n(9)]
@@ -71,7 +71,7 @@ pub(crate) struct CheckpointFilesInput {
     pub(crate) previous_checkpoint: Option<CheckpointLocation>,
     /// The node that reported the last checkpoint.
     #[n(11)]
-    pub(crate) reported_by: Option<Box<str>>,
+    pub(crate) reporting_node: Option<Box<str>>,
     /// Whether the cluster was restored from a backup after `last_checkpoint` was reported, so that
     /// a newer checkpoint may exist.
     #[n(12)]
@@ -84,7 +84,7 @@ pub(crate) struct CheckpointFilesInput {
     /// The id of the attempt's allocation.
     #[n(14)]
     #[cbor(default)]
-    pub(crate) allocation: u64,
+    pub(crate) allocation_id: u64,
 }
 
 /// The result of the `resume` subcommand.
@@ -95,7 +95,7 @@ pub(crate) struct ResumeChoice {
     pub(crate) resume_from: Option<CheckpointLocation>,
     /// The checkpoint before that, `$YARD_RESUME_PREVIOUS`.
     #[serde(rename = "previous")]
-    pub(crate) previous: Option<CheckpointLocation>,
+    pub(crate) previous_checkpoint: Option<CheckpointLocation>,
     /// Notes for the user.
     pub(crate) notes: Vec<String>,
 }

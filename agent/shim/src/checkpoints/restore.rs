@@ -9,7 +9,7 @@ use yard_agent_base::helper::record::{self, CheckpointRecord};
 
 /// The checkpoint to resume from, if the storage has one that is at least as new as the last
 /// checkpoint in the cluster's state.
-pub(super) fn newer_checkpoint(input: &CheckpointFilesInput) -> Option<ResumeChoice> {
+pub(super) fn choose_after_restore(input: &CheckpointFilesInput) -> Option<ResumeChoice> {
     let records_directory =
         record::records_directory(input.directory(), &input.attempt.to_string());
     let known_checkpoint = input.last_checkpoint.clone().filter(may_exist);
@@ -30,7 +30,7 @@ pub(super) fn newer_checkpoint(input: &CheckpointFilesInput) -> Option<ResumeCho
         "the cluster was restored from a backup; attempt {} resumes from {} (step {})",
         input.attempt, path, step
     );
-    Some(ResumeChoice { resume_from: Some(last), previous, notes: vec![note] })
+    Some(ResumeChoice { resume_from: Some(last), previous_checkpoint: previous, notes: vec![note] })
 }
 
 /// The entries of a directory whose names are a number between a prefix and a suffix, with their
@@ -111,8 +111,8 @@ fn agree_with_gang(
         return local_choice;
     }
     let path =
-        directory.join(format!(".yard-resume-{}-{}", input.display_task_id, input.allocation));
-    let writer_id = format!("{}-{}", input.allocation, input.node_rank);
+        directory.join(format!(".yard-resume-{}-{}", input.display_task_id, input.allocation_id));
+    let writer_id = format!("{}-{}", input.allocation_id, input.node_rank);
     // Linking fails if the file exists, so the first writer wins. Buckets have no hard links, so on
     // a bucket each node keeps its own choice.
     let _ = local_choice.write(&path, &writer_id, |source, target| fs::hard_link(source, target));
@@ -143,7 +143,7 @@ mod tests {
                 is_published_mode: true,
                 display_task_id: "7.3".into(),
                 attempt: 1_002,
-                allocation: 9_000,
+                allocation_id: 9_000,
                 is_cluster_restored: true,
                 node_names: vec!["n1".into()],
                 last_checkpoint: Some(task.save_and_report(1, 10)),
@@ -187,7 +187,7 @@ mod tests {
 
         /// The steps of the checkpoint to resume from, and of the one before it.
         fn chosen_steps(&self) -> [Option<u64>; 2] {
-            let ResumeChoice { resume_from, previous, .. } =
+            let ResumeChoice { resume_from, previous_checkpoint: previous, .. } =
                 choose_and_prepare(&self.input).unwrap();
             [resume_from, previous].map(|location| location.map(|(_, step)| step))
         }
@@ -263,7 +263,7 @@ mod tests {
         task.save_and_report(1, 30);
         task.input.node_rank = 1;
         assert_eq!(task.resume_step(), Some(20));
-        task.input.allocation += 1;
+        task.input.allocation_id += 1;
         assert_eq!(task.resume_step(), Some(30));
     }
 }

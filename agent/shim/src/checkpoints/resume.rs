@@ -3,7 +3,7 @@
 //! Every node chooses by the same rules. The first node also cleans up the directory, so that a
 //! program that searches the directory itself finds the same checkpoint. No other node moves files.
 
-use super::layout::{self, CompleteCheckpoint, LAST_CKPT, Scan, file_name};
+use super::layout::{self, CompleteCheckpoint, LAST_CKPT, ScanResult, file_name};
 use super::{CheckpointFilesInput, CheckpointLocation, ResumeChoice, may_exist, restore, sharing};
 use crate::limits::CHECKPOINT_NOTES_MAX;
 use std::fs;
@@ -17,7 +17,7 @@ const SET_ASIDE_DIRECTORY: &str = ".set-aside";
 /// How long a FUSE client may show a file that another node has moved.
 const STALE_LISTING_TIMEOUT: Duration = Duration::from_secs(15);
 /// How often the other nodes check whether the first node has moved the files.
-const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const CLEANUP_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Chooses the checkpoint to resume from, and prepares the checkpoint directory.
 pub(super) fn choose_and_prepare(
@@ -57,14 +57,18 @@ fn shared_files_note(input: &CheckpointFilesInput) -> Option<String> {
 /// Chooses the checkpoint for a job that reports its checkpoints itself.
 fn choose_from_reports(input: &CheckpointFilesInput) -> Result<ResumeChoice, MountFailure> {
     if input.is_cluster_restored
-        && let Some(choice) = restore::newer_checkpoint(input)
+        && let Some(choice) = restore::choose_after_restore(input)
     {
         return Ok(choice);
     }
     let previous = input.previous_checkpoint.clone().filter(may_exist);
     let Some(missing_last) = input.last_checkpoint.as_ref().filter(|last| !may_exist(last)) else {
         let notes = unreported_checkpoints_note(input).into_iter().collect();
-        return Ok(ResumeChoice { resume_from: input.last_checkpoint.clone(), previous, notes });
+        return Ok(ResumeChoice {
+            resume_from: input.last_checkpoint.clone(),
+            previous_checkpoint: previous,
+            notes,
+        });
     };
     let problem = format!(
         "{} does not exist on node {}",
@@ -73,19 +77,19 @@ fn choose_from_reports(input: &CheckpointFilesInput) -> Result<ResumeChoice, Mou
     );
     let Some((path, step)) = &previous else { return Err(cannot_resume_failure(input, &problem)) };
     let notes = vec![format!("{problem}; resuming from the previous one, {path} (step {step})")];
-    Ok(ResumeChoice { resume_from: previous, previous: None, notes })
+    Ok(ResumeChoice { resume_from: previous, previous_checkpoint: None, notes })
 }
 
 fn describe_last_checkpoint(
     input: &CheckpointFilesInput,
     (path, step): &CheckpointLocation,
 ) -> String {
-    let node_text = input.reported_by.as_ref().map(|node| format!(", saved on node {node}"));
+    let node_text = input.reporting_node.as_ref().map(|node| format!(", saved on node {node}"));
     format!("the last checkpoint, {path} (step {step}{}),", node_text.unwrap_or_default())
 }
 
 fn cannot_resume_failure(input: &CheckpointFilesInput, problem: &str) -> MountFailure {
-    let fix = if input.reported_by.as_deref() == Some(input.node_name()) {
+    let fix = if input.reporting_node.as_deref() == Some(input.node_name()) {
         "Restore it from a backup, or submit the job again to start from the beginning"
     } else {
         "Put checkpoint.dir on storage that all nodes share, and submit the job again"
@@ -101,7 +105,10 @@ fn unreported_checkpoints_note(input: &CheckpointFilesInput) -> Option<String> {
     }
     if !input.is_published_mode {
         let scan = layout::scan(&CheckpointFormat::HuggingFace, input.directory()).ok()?;
-        let (path, defect) = scan.incomplete.first().filter(|_| !scan.complete.is_empty())?;
+        let (path, defect) = scan
+            .incomplete_checkpoints
+            .first()
+            .filter(|_| !scan.complete_checkpoints.is_empty())?;
         return Some(format!(
             "{} is incomplete ({defect}), and the program may fail to load it; set \
              checkpoint.format: huggingface to resume from the last complete checkpoint",
@@ -140,11 +147,11 @@ fn choose_from_directory(
     let scan = layout::scan(format, input.directory());
     let scan = scan.map_err(|error| format!("cannot list {}: {error}", input.directory))?;
     if let Some(last_checkpoint) =
-        input.last_checkpoint.as_ref().filter(|_| scan.complete.is_empty())
+        input.last_checkpoint.as_ref().filter(|_| scan.complete_checkpoints.is_empty())
     {
         let (last_path, _) = last_checkpoint;
         let incomplete_last =
-            scan.incomplete.iter().find(|(path, _)| path == Path::new(&**last_path));
+            scan.incomplete_checkpoints.iter().find(|(path, _)| path == Path::new(&**last_path));
         let state = incomplete_last
             .map_or("does not exist".into(), |(_, defect)| format!("is corrupt ({defect})"));
         let description = describe_last_checkpoint(input, last_checkpoint);
@@ -155,12 +162,12 @@ fn choose_from_directory(
     let stale_last_ckpt_path = stale_last_ckpt(format, &scan);
     let mut notes = Vec::new();
     if input.node_rank == 0 {
-        notes = repair_directory(input, &scan, stale_last_ckpt_path.as_deref())?;
+        notes = clean_up_directory(input, &scan, stale_last_ckpt_path.as_deref())?;
     } else if sharing::is_on_fuse(input.directory()) {
-        wait_for_directory_repair(&scan);
+        wait_for_directory_cleanup(&scan);
     }
     let to_location = |path: &Path, step| (path.to_string_lossy().into(), step);
-    let best = scan.complete.first();
+    let best = scan.complete_checkpoints.first();
     let resume_from = best
         .map(|best| to_location(stale_last_ckpt_path.as_deref().unwrap_or(&best.path), best.step));
     let is_older = |checkpoint: &&CompleteCheckpoint| {
@@ -168,14 +175,14 @@ fn choose_from_directory(
             && stale_last_ckpt_path.as_ref() != Some(&checkpoint.path)
     };
     let previous = scan
-        .complete
+        .complete_checkpoints
         .iter()
         .find(is_older)
         .map(|checkpoint| to_location(&checkpoint.path, checkpoint.step));
     if input.node_rank == 0 {
         notes.splice(0..0, start_note(input, format, resume_from.as_ref()));
     }
-    Ok(ResumeChoice { resume_from, previous, notes })
+    Ok(ResumeChoice { resume_from, previous_checkpoint: previous, notes })
 }
 
 /// A note for the user on where the attempt starts; `None` for a first attempt that starts from the
@@ -211,12 +218,13 @@ fn start_note(
 /// The path of the `last.ckpt` next to the best checkpoint, if that file is incomplete or older
 /// than the best. Training scripts load `last.ckpt` by name, so it has to become a copy of the best
 /// checkpoint.
-fn stale_last_ckpt(format: &CheckpointFormat, scan: &Scan) -> Option<PathBuf> {
-    let best = scan.complete.first().filter(|_| *format == CheckpointFormat::Lightning)?;
+fn stale_last_ckpt(format: &CheckpointFormat, scan: &ScanResult) -> Option<PathBuf> {
+    let best =
+        scan.complete_checkpoints.first().filter(|_| *format == CheckpointFormat::Lightning)?;
     let last_ckpt = best.path.with_file_name(LAST_CKPT);
-    let is_incomplete = scan.incomplete.iter().any(|(path, _)| *path == last_ckpt);
+    let is_incomplete = scan.incomplete_checkpoints.iter().any(|(path, _)| *path == last_ckpt);
     let is_older = scan
-        .complete
+        .complete_checkpoints
         .iter()
         .any(|checkpoint| checkpoint.path == last_ckpt && checkpoint.step < best.step);
     ((is_incomplete || is_older) && best.path.is_file()).then_some(last_ckpt)
@@ -224,13 +232,13 @@ fn stale_last_ckpt(format: &CheckpointFormat, scan: &Scan) -> Option<PathBuf> {
 
 /// Moves incomplete checkpoints to [`SET_ASIDE_DIRECTORY`], and replaces a stale `last.ckpt`.
 /// Returns notes for the user.
-fn repair_directory(
+fn clean_up_directory(
     input: &CheckpointFilesInput,
-    scan: &Scan,
+    scan: &ScanResult,
     stale_last_ckpt_path: Option<&Path>,
 ) -> Result<Vec<String>, String> {
     let mut notes = Vec::new();
-    if let Some((last_ckpt, best)) = stale_last_ckpt_path.zip(scan.complete.first()) {
+    if let Some((last_ckpt, best)) = stale_last_ckpt_path.zip(scan.complete_checkpoints.first()) {
         // Copy rather than link: Lightning overwrites `last.ckpt` in place when `$TMPDIR` is on
         // another file system. Copy before moving the old file, so that after a crash during the
         // copy the next attempt still finds the stale `last.ckpt`, and replaces it.
@@ -248,7 +256,7 @@ fn repair_directory(
         ));
     }
     for (path, defect) in
-        scan.incomplete.iter().filter(|(path, _)| Some(&**path) != stale_last_ckpt_path)
+        scan.incomplete_checkpoints.iter().filter(|(path, _)| Some(&**path) != stale_last_ckpt_path)
     {
         let set_aside_path = set_aside(input, path)?;
         let name = file_name(path);
@@ -272,9 +280,11 @@ fn set_aside(input: &CheckpointFilesInput, path: &Path) -> Result<PathBuf, Strin
 }
 
 /// Waits until this node's cached listing shows that the first node has moved the checkpoints.
-fn wait_for_directory_repair(scan: &Scan) {
+fn wait_for_directory_cleanup(scan: &ScanResult) {
     let deadline = Instant::now() + STALE_LISTING_TIMEOUT;
-    while Instant::now() < deadline && scan.incomplete.iter().any(|(path, _)| path.exists()) {
-        std::thread::sleep(REPAIR_POLL_INTERVAL);
+    while Instant::now() < deadline
+        && scan.incomplete_checkpoints.iter().any(|(path, _)| path.exists())
+    {
+        std::thread::sleep(CLEANUP_POLL_INTERVAL);
     }
 }

@@ -47,7 +47,7 @@ fn marker_content(resume_from: &Option<CheckpointLocation>) -> String {
 /// later, so the marker is written to the directory's nearest existing ancestor. A node that cannot
 /// write its marker is reported as not sharing the directory.
 pub(super) fn write_marker(input: &CheckpointFilesInput, resume_from: &Option<CheckpointLocation>) {
-    if !input.checks_sharing {
+    if !input.should_check_dir_is_shared {
         return;
     }
     let directory = Path::new(&input.root_directory).ancestors().find(|path| path.is_dir());
@@ -76,7 +76,8 @@ fn take_marker(input: &CheckpointFilesInput, node_rank: usize) -> Option<String>
 /// Checks and removes the markers of all nodes. Runs on the first node.
 pub(super) fn check_markers(input: &CheckpointFilesInput) -> Option<SharingProblem> {
     // If this node wrote no marker, for example on FUSE, it cannot expect markers from the others.
-    let first_node_marker = input.checks_sharing.then(|| take_marker(input, 0)).flatten()?;
+    let first_node_marker =
+        input.should_check_dir_is_shared.then(|| take_marker(input, 0)).flatten()?;
     let mut missing_nodes: Vec<usize> = (1..input.node_names.len()).collect();
     let mut differing_nodes = vec![];
     let deadline = Instant::now() + VISIBILITY_TIMEOUT;

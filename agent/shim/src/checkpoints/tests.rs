@@ -131,7 +131,8 @@ fn a_trainer_checkpoint_with_any_file_missing_or_truncated_is_set_aside() {
         })
         .unwrap();
         assert!(fixture.path_of("checkpoint-100").exists(), "only the first node moves it");
-        let ResumeChoice { resume_from, previous, notes } = fixture.choose_checkpoint();
+        let ResumeChoice { resume_from, previous_checkpoint: previous, notes } =
+            fixture.choose_checkpoint();
         assert_eq!(resume_from, fixture.location("checkpoint-10", 10), "{name}");
         assert_eq!(
             (second_node_choice.resume_from, previous),
@@ -192,12 +193,12 @@ fn a_truncated_or_outdated_last_ckpt_becomes_a_copy_of_the_newest_checkpoint() {
 }
 
 #[test]
-fn a_lost_checkpoint_falls_back_to_the_previous_one_or_fails_naming_its_node() {
+fn a_missing_checkpoint_falls_back_to_the_previous_one_or_the_error_names_its_node() {
     for format in [None, Some("s*")] {
         let mut fixture = Fixture::new(format);
         fixture.input.last_checkpoint = fixture.location("s2", 2);
         fixture.input.previous_checkpoint = fixture.location("s1", 1);
-        fixture.input.reported_by = Some("n7".into());
+        fixture.input.reporting_node = Some("n7".into());
         let failure = resume::choose_and_prepare(&fixture.input).unwrap_err();
         let expected_phrases = ["saved on node n7", "does not exist on node n1", "all nodes share"];
         assert!(
@@ -217,7 +218,7 @@ fn a_lost_checkpoint_falls_back_to_the_previous_one_or_fails_naming_its_node() {
 fn markers_reveal_an_unshared_directory_or_a_different_step_and_are_removed() {
     let mut fixture = Fixture::new(None);
     let unshared_fixture = Fixture::new(None);
-    fixture.input.checks_sharing = true;
+    fixture.input.should_check_dir_is_shared = true;
     let check_with_second_node = |root: &str, step| {
         sharing::write_marker(&fixture.input, &fixture.location("s", 1));
         let second_node_input = CheckpointFilesInput {

@@ -15,13 +15,15 @@ const TORCH_PROBE_SCRIPT: &str = "import importlib.util as u, sys; s = u.find_sp
 const MESSAGE_NODES_MAX: usize = 8;
 
 impl Sandbox {
-    fn has_preflight(&self) -> bool {
+    fn has_multi_node_preflight(&self) -> bool {
         self.launch.has_preflight_check && self.input.assignment.nodes.len() > 1
     }
 
     /// The process that checks whether `python3` has PyTorch; `None` without a preflight.
     pub(crate) fn torch_probe_process(&self) -> Result<Option<Process>, PrepareError> {
-        self.has_preflight().then(|| self.python_process(&["-c", TORCH_PROBE_SCRIPT])).transpose()
+        self.has_multi_node_preflight()
+            .then(|| self.python_process(&["-c", TORCH_PROBE_SCRIPT]))
+            .transpose()
     }
 
     /// A note for the first node's log that names the nodes without PyTorch. Returns `None` on
@@ -35,7 +37,7 @@ impl Sandbox {
             .filter(|(_, offer)| !offer.can_all_reduce);
         let names: Vec<&str> = nodes_without_torch.map(|(node, _)| node.name.as_str()).collect();
         let suffix = if names.len() > MESSAGE_NODES_MAX { " and others" } else { "" };
-        (self.has_preflight() && assignment.node_rank == 0 && !names.is_empty()).then(|| {
+        (self.has_multi_node_preflight() && assignment.node_rank == 0 && !names.is_empty()).then(|| {
             format!(
                 "the preflight skipped the all-reduce: the job's PATH has no python3 with PyTorch \
                  on {}{suffix}",

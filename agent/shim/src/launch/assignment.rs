@@ -73,7 +73,7 @@ pub struct Assignment {
     /// whose index equals their position are omitted.
     #[n(19)]
     #[cbor(default)]
-    pub display_indexes: Vec<TaskIndexRun>,
+    pub display_indexes: Vec<DisplayIndexRange>,
     /// The attempt's time limit, from the job or its queue; `None` if unlimited.
     #[n(20)]
     pub time_limit_ms: Option<u64>,
@@ -94,7 +94,7 @@ pub struct Assignment {
     /// The pool's restrictions on outgoing connections, paired with the gang's IP addresses, which
     /// are exempt from them.
     #[n(24)]
-    pub egress: Option<(Policy, Vec<String>)>,
+    pub egress_policy_and_gang_addresses: Option<(Policy, Vec<String>)>,
 }
 
 /// One node of a gang.
@@ -139,7 +139,7 @@ pub struct TaskParams {
 
 /// A range of tasks with consecutive user-visible indexes, in an array whose indexes have gaps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct TaskIndexRun {
+pub struct DisplayIndexRange {
     /// The tasks' positions within the job.
     #[n(0)]
     pub positions: TaskRange,

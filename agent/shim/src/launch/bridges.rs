@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn mpiexec_gets_the_devices_of_all_nodes_in_a_shared_subnet() {
+    fn ucx_gets_the_devices_of_all_nodes_when_mpiexec_starts_the_ranks() {
         let job_variables = ["HYDRA_LAUNCHER", "OMPI_MCA_btl_tcp_if_include"];
         let mut env: Variables = job_variables.map(|name| (name.to_string(), String::new())).into();
         let bridges = ["docker0".to_string()].into();

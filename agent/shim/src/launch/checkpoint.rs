@@ -59,7 +59,7 @@ impl Sandbox {
         let is_needed = |settings: &&CheckpointSettings| {
             settings.format.is_some()
                 || settings.has_task_directories
-                || settings.should_check_sharing
+                || settings.should_check_dir_is_shared
                 || settings.are_reports_accepted && (attempt > 1 || settings.is_after_restore)
         };
         let checkpoint = self.launch.checkpoint.as_ref().filter(is_needed);
@@ -79,7 +79,7 @@ impl Sandbox {
         let result = result.and_then(|text| Ok(serde_json::from_str::<ResumeChoice>(&text)?));
         let choice = result.map_err(|source| PrepareError::CreatePath { path, source })?;
         checkpoint.last_checkpoint = choice.resume_from;
-        checkpoint.previous_checkpoint = choice.previous;
+        checkpoint.previous_checkpoint = choice.previous_checkpoint;
         let notes = choice.notes.iter().map(|note| format!("{CHECKPOINT_NOTE_PREFIX}{note}"));
         self.notes.extend(notes);
         Ok(())
@@ -89,7 +89,7 @@ impl Sandbox {
     pub(crate) fn checkpoint_watcher_process(&self) -> Result<Option<Process>, PrepareError> {
         let is_first_node = self.input.assignment.node_rank == 0;
         let is_needed = |settings: &&CheckpointSettings| {
-            is_first_node && (settings.format.is_some() || settings.should_check_sharing)
+            is_first_node && (settings.format.is_some() || settings.should_check_dir_is_shared)
         };
         let checkpoint = self.launch.checkpoint.as_ref().filter(is_needed);
         checkpoint.map(|settings| self.checkpoint_files_process(settings, "watch")).transpose()
@@ -115,13 +115,13 @@ impl Sandbox {
             attempt: attempt.0,
             node_names: assignment.nodes.iter().map(|node| node.name.clone()).collect(),
             node_rank: assignment.node_rank as usize,
-            checks_sharing: checkpoint_settings.should_check_sharing,
+            should_check_dir_is_shared: checkpoint_settings.should_check_dir_is_shared,
             last_checkpoint: checkpoint_settings.last_checkpoint.clone(),
             previous_checkpoint: checkpoint_settings.previous_checkpoint.clone(),
-            reported_by: checkpoint_settings.reporting_node.clone(),
+            reporting_node: checkpoint_settings.reporting_node.clone(),
             is_cluster_restored: checkpoint_settings.is_after_restore,
             display_task_id: format!("{}.{}", assignment.job, assignment.display_index(task)),
-            allocation: self.input.id.allocation.0,
+            allocation_id: self.input.id.allocation.0,
         };
         let bytes = minicbor::to_vec(&program_input).expect("writing to memory does not fail");
         let path = self.shim_dir.join(subcommand);

@@ -10,7 +10,7 @@ const SYSFS_TOPOLOGY_DIRECTORY: &str = "/sys/devices/system";
 
 /// The CPUs to which the rank `local_rank` is bound, on a node with `rank_count` ranks; `None` if
 /// the rank may use all CPUs.
-pub(super) fn rank_cpu_share(
+pub(super) fn rank_cpu_binding(
     mpi: &MpiOptions,
     local_rank: u32,
     rank_count: u32,
@@ -31,7 +31,7 @@ pub(super) fn rank_cpu_share(
         (None, false) => return None,
     };
     let groups = groups.iter().map(|group| group.numbers().collect()).collect();
-    Some(CpuShare { index: local_rank, count: rank_count, groups })
+    Some(CpuShare { index: local_rank, share_count: rank_count, cpu_groups: groups })
 }
 
 /// The CPUs of each socket, or of each NUMA node.

@@ -31,7 +31,7 @@ impl Sandbox {
     /// The variables of one rank or, if `local_rank` is `None`, of a process that is not a rank.
     pub(super) fn environment(&self, context: &TaskContext, local_rank: Option<u32>) -> Variables {
         let mut env = Variables::new();
-        self.set_account_variables(&mut env);
+        self.set_account_and_default_variables(&mut env);
         self.set_image_variables(&mut env);
         self.set_job_variables(context, &mut env);
         self.set_tracker_variables(context.task, &mut env);
@@ -80,7 +80,7 @@ impl Sandbox {
             env.insert("PATH".into(), path);
         }
         let yard_package_path =
-            python_package::search_path(&self.yard_program_directory()).display().to_string();
+            python_package::python_path_entry(&self.yard_program_directory()).display().to_string();
         let job_python_path = env.remove("PYTHONPATH").filter(|path| !path.is_empty());
         let module_directory = self.script_module_directory().map(str::to_string);
         let python_paths = [module_directory, job_python_path, Some(yard_package_path)];
@@ -98,7 +98,7 @@ impl Sandbox {
         env
     }
 
-    fn set_account_variables(&self, env: &mut Variables) {
+    fn set_account_and_default_variables(&self, env: &mut Variables) {
         let account = &self.account;
         let assignment = &self.input.assignment;
         set_variable(env, "HOME", &account.home);

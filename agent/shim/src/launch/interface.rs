@@ -18,7 +18,7 @@ const SUGGESTIONS_MAX: usize = 8;
 
 /// An address of an interface that is up.
 pub(crate) struct InterfaceAddress {
-    interface: String,
+    interface_name: String,
     pub(crate) ip: IpAddr,
 }
 
@@ -27,7 +27,7 @@ pub(crate) struct InterfaceAddress {
 struct InterfaceRequirement<'a> {
     name: &'a str,
     /// Whether the job may use MPI, which needs the exact name. NCCL also accepts a prefix.
-    is_mpi: bool,
+    may_use_mpi: bool,
     /// Whether the gang has a node on another host.
     is_distributed: bool,
     /// This node's address in the gang.
@@ -51,7 +51,7 @@ impl Sandbox {
         let is_distributed = assignment.nodes.iter().any(|node| node.address != gang_address);
         let requirement = InterfaceRequirement {
             name,
-            is_mpi: may_use_mpi,
+            may_use_mpi,
             is_distributed,
             gang_address: gang_address.parse().ok(),
         };
@@ -75,7 +75,7 @@ pub(crate) fn list_interface_addresses() -> Option<Vec<InterfaceAddress>> {
         let address = entry.address?;
         let v4 = address.as_sockaddr_in().map(|address| IpAddr::from(address.ip()));
         let v6 = address.as_sockaddr_in6().map(|address| IpAddr::from(address.ip()));
-        Some(InterfaceAddress { interface: entry.interface_name, ip: v4.or(v6)? })
+        Some(InterfaceAddress { interface_name: entry.interface_name, ip: v4.or(v6)? })
     });
     Some(interface_addresses.collect())
 }
@@ -87,12 +87,12 @@ fn unusable_reason(
     addresses: &[InterfaceAddress],
 ) -> Option<String> {
     let matches_name = |entry: &InterfaceAddress| {
-        entry.interface == requirement.name
-            || !requirement.is_mpi && entry.interface.starts_with(requirement.name)
+        entry.interface_name == requirement.name
+            || !requirement.may_use_mpi && entry.interface_name.starts_with(requirement.name)
     };
     let is_usable = |entry: &InterfaceAddress| {
         let is_host_only = entry.ip.is_loopback()
-            || HOST_ONLY_PREFIXES.iter().any(|prefix| entry.interface.starts_with(prefix));
+            || HOST_ONLY_PREFIXES.iter().any(|prefix| entry.interface_name.starts_with(prefix));
         !requirement.is_distributed || !is_host_only || Some(entry.ip) == requirement.gang_address
     };
     if addresses.iter().any(|entry| matches_name(entry) && is_usable(entry)) {
@@ -103,8 +103,10 @@ fn unusable_reason(
     } else {
         "that interface does not exist, is down or has no IP address"
     };
-    let suggestions =
-        addresses.iter().filter(|entry| is_usable(entry)).map(|entry| entry.interface.as_str());
+    let suggestions = addresses
+        .iter()
+        .filter(|entry| is_usable(entry))
+        .map(|entry| entry.interface_name.as_str());
     let suggestions: BTreeSet<&str> =
         suggestions.filter(|name| !is_local_interface(name)).collect();
     let suggestions: Vec<&str> = suggestions.into_iter().take(SUGGESTIONS_MAX).collect();
@@ -121,12 +123,13 @@ mod tests {
 
     #[test]
     fn a_missing_or_host_only_interface_is_rejected() {
-        let addresses = [("lo", "127.0.0.1"), ("eth0", "10.0.0.1"), ("docker0", "172.17.0.1")]
-            .map(|(name, ip)| InterfaceAddress { interface: name.into(), ip: ip.parse().unwrap() });
+        let addresses = [("lo", "127.0.0.1"), ("eth0", "10.0.0.1"), ("docker0", "172.17.0.1")].map(
+            |(name, ip)| InterfaceAddress { interface_name: name.into(), ip: ip.parse().unwrap() },
+        );
         let gang_address = "10.0.0.1".parse().ok();
         let mpi_requirement = |name: &'static str| InterfaceRequirement {
             name,
-            is_mpi: true,
+            may_use_mpi: true,
             is_distributed: true,
             gang_address,
         };
@@ -139,7 +142,7 @@ mod tests {
         );
         assert!(reason_for(mpi_requirement("eth")).contains("does not exist"));
         assert_eq!(
-            reason_for(InterfaceRequirement { is_mpi: false, ..mpi_requirement("eth") }),
+            reason_for(InterfaceRequirement { may_use_mpi: false, ..mpi_requirement("eth") }),
             ""
         );
         for name in ["docker0", "lo"] {

@@ -21,7 +21,7 @@ impl Sandbox {
     /// The job's metric sources, if the rank that they are read from runs on this node. If the job
     /// names a rank that the gang lacks, the sources go to the last node, whose reader reports the
     /// problem.
-    fn metric_sources(&self) -> Option<&MetricSources> {
+    fn local_metric_sources(&self) -> Option<&MetricSources> {
         let assignment = &self.input.assignment;
         let sources = self.launch.metrics.as_deref()?;
         let rank = sources.rank.min(assignment.world_size().saturating_sub(1));
@@ -31,12 +31,12 @@ impl Sandbox {
 
     /// Writes the metric reader's input file, if this node runs a reader.
     pub(crate) fn write_metric_reader_config(&self) -> Result<(), PrepareError> {
-        let Some(mut sources) = self.metric_sources().cloned() else { return Ok(()) };
+        let Some(mut sources) = self.local_metric_sources().cloned() else { return Ok(()) };
         let context = self.first_task_context()?;
         let assignment = &self.input.assignment;
         let variables = self.environment(&context, Some(sources.rank - assignment.first_rank()));
         let mut problems = Vec::new();
-        for path in sources.file.iter_mut().chain(&mut sources.tensorboard) {
+        for path in sources.jsonl_file.iter_mut().chain(&mut sources.tensorboard_dir) {
             let has_private_workdir = self.launch.code.is_some() || self.launch.image.is_some();
             if assignment.task_count > 1
                 && !path.contains('$')
@@ -84,7 +84,7 @@ impl Sandbox {
         &self,
         subcommand: &str,
     ) -> Result<Option<Process>, PrepareError> {
-        if self.metric_sources().is_none() {
+        if self.local_metric_sources().is_none() {
             return Ok(None);
         }
         let path = self.shim_dir.join(READER_CONFIG_FILE);

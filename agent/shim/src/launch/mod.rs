@@ -30,7 +30,7 @@ mod tracker;
 mod virtual_env;
 mod worker;
 
-pub use assignment::{Assignment, GangNode, TaskIndexRun, TaskParams};
+pub use assignment::{Assignment, DisplayIndexRange, GangNode, TaskParams};
 pub(crate) use checkpoint::CheckpointRequester;
 pub(crate) use container::Container;
 pub use environment::{assignment_marker, assignment_marker_prefix};
@@ -38,4 +38,4 @@ pub(crate) use mpi::MpiBootstrapProtocol;
 pub(crate) use offer::GangOffer;
 pub(crate) use sandbox::Sandbox;
 pub use shim_input::{NodeSettings, ShimInput};
-pub(crate) use task::{LogPipe, NodeRole, Process, TaskPlan, c_string};
+pub(crate) use task::{LogPipe, NodeRole, Process, TaskLaunch, c_string};

@@ -6,7 +6,7 @@
 use super::bridges::NetworkDevices;
 use super::cpus;
 use super::environment::Variables;
-use super::mpi_kind::{self, DetectedMpi, SearchContext};
+use super::mpi_kind::{self, DetectedMpi, PathLookupContext};
 use super::sandbox::Sandbox;
 use super::task::{Process, TaskContext, yard_process};
 use std::ffi::OsStr;
@@ -14,7 +14,7 @@ use std::fs::File;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use yard_agent_base::prepare_error::PrepareError;
-use yard_agent_sys::{CpuShare, EXTRA_FD, FsIdentityGuard, Namespace};
+use yard_agent_sys::{CpuShare, EXTRA_FD, FsIdentityGuard, PmixNamespace};
 use yard_common::id::{AttemptNumber, TaskIndex};
 use yard_core::launch::{MpiKind, MpiOptions, StartMode};
 
@@ -70,7 +70,7 @@ impl Sandbox {
         let detected = mpi_kind::detect(
             required_kind,
             &arguments,
-            SearchContext { search_path, library_path, workdir, to_shim_path },
+            PathLookupContext { search_path, library_path, workdir, to_shim_path },
         )?;
         drop(fs_identity);
         // A single rank works with any MPI, so a wrong guess is harmless and counts as certain.
@@ -133,7 +133,7 @@ impl Sandbox {
         &self,
         (task, attempt): (TaskIndex, AttemptNumber),
         socket: File,
-    ) -> Result<(Process, Namespace), PrepareError> {
+    ) -> Result<(Process, PmixNamespace), PrepareError> {
         let Some(PmixSetup { library, namespace: namespace_name }) = &self.pmix_setup else {
             return Err(self.input.assignment.inconsistency_error());
         };
@@ -157,7 +157,7 @@ impl Sandbox {
         let node_index = assignment.node_rank;
         let tmp_directory = job_env.get("TMPDIR").map_or("/tmp", String::as_str);
         let nodes = assignment.nodes.iter().map(|node| (node.name.clone(), node.rank_count));
-        let namespace = Namespace {
+        let namespace = PmixNamespace {
             name: namespace_name.clone(),
             nodes: nodes.collect(),
             node_index,
@@ -182,9 +182,9 @@ impl Sandbox {
     }
 
     /// The CPUs that a rank is bound to; `None` if it may use all.
-    pub(super) fn rank_cpu_share(&self, local_rank: u32) -> Option<CpuShare> {
+    pub(super) fn rank_cpu_binding(&self, local_rank: u32) -> Option<CpuShare> {
         let rank_count = self.input.assignment.this_node().map_or(1, |node| node.rank_count);
-        cpus::rank_cpu_share(self.mpi_settings()?, local_rank, rank_count)
+        cpus::rank_cpu_binding(self.mpi_settings()?, local_rank, rank_count)
     }
 
     /// Sets the variables that a rank's MPI library reads for the protocol.

@@ -16,7 +16,7 @@ use yard_core::launch::MpiKind;
 const PROGRAM_CANDIDATES_MAX: usize = 64;
 
 /// The error for a program that is linked against one kind of MPI, but is launched as the other.
-pub(crate) fn family_mismatch_error(
+pub(crate) fn kind_mismatch_error(
     program: PathBuf,
     library: String,
     linked_kind: MpiKind,
@@ -44,7 +44,7 @@ pub(crate) struct DetectedMpi {
 
 /// The environment in which a job's programs and libraries are resolved.
 #[derive(Clone, Copy)]
-pub(super) struct SearchContext<'a> {
+pub(super) struct PathLookupContext<'a> {
     /// The job's `PATH`.
     pub(super) search_path: &'a str,
     /// The job's `LD_LIBRARY_PATH`.
@@ -62,19 +62,19 @@ pub(super) struct SearchContext<'a> {
 pub(super) fn detect(
     required_kind: Option<MpiKind>,
     arguments: &[String],
-    context: SearchContext<'_>,
+    context: PathLookupContext<'_>,
 ) -> Result<DetectedMpi, MpiError> {
-    let linked_program = named_files(arguments, context).find_map(|program| {
+    let linked_program = files_named_in_command(arguments, context).find_map(|program| {
         let mut libraries = elf::needed_libraries(&(context.to_shim_path)(&program)?).into_iter();
         let (library, kind) = libraries.find_map(|library| {
-            let kind = family_of_library(&library)?;
+            let kind = kind_of_library(&library)?;
             Some((library, kind))
         })?;
         Some((program, library, kind))
     });
     let (kind, program) = match (required_kind, linked_program) {
         (Some(required_kind), Some((program, library, kind))) if kind != required_kind => {
-            return Err(family_mismatch_error(program, library, kind, required_kind));
+            return Err(kind_mismatch_error(program, library, kind, required_kind));
         }
         (_, Some((program, _, kind))) => (kind, Some(program)),
         // Default to Open MPI. If it is not installed, the launch then reports that `mpirun` is
@@ -84,14 +84,14 @@ pub(super) fn detect(
         }
     };
     let servable_open_mpi = match kind {
-        MpiKind::Openmpi => open_mpi::find_servable(program.as_deref(), context),
+        MpiKind::Openmpi => open_mpi::find_servable_open_mpi(program.as_deref(), context),
         MpiKind::Mpich => None,
     };
     Ok(DetectedMpi { kind, is_certain: program.is_some(), servable_open_mpi })
 }
 
 /// The kind of an MPI library, by its soname version. All MPICH derivatives share one version.
-pub(crate) fn family_of_library(name: &str) -> Option<MpiKind> {
+pub(crate) fn kind_of_library(name: &str) -> Option<MpiKind> {
     // Also matches the Fortran and C++ libraries, such as `libmpi_mpifh`.
     let (_, version) = name.strip_prefix("libmpi")?.split_once(".so.")?;
     match version.split('.').next()? {
@@ -110,7 +110,7 @@ fn display_name(kind: MpiKind) -> &'static str {
 }
 
 /// Parses the name of a kind of MPI, as job files spell it.
-pub(crate) fn parse_family(text: &str) -> Option<MpiKind> {
+pub(crate) fn parse_kind(text: &str) -> Option<MpiKind> {
     [MpiKind::Openmpi, MpiKind::Mpich].into_iter().find(|kind| name_in_job_files(*kind) == text)
 }
 
@@ -124,9 +124,9 @@ pub(super) fn name_in_job_files(kind: MpiKind) -> &'static str {
 
 /// The files that a command names, in order. The MPI program is one of them: it may follow a
 /// wrapper such as `env`, or be part of a shell command line.
-fn named_files<'a>(
+fn files_named_in_command<'a>(
     arguments: &'a [String],
-    context: SearchContext<'a>,
+    context: PathLookupContext<'a>,
 ) -> impl Iterator<Item = PathBuf> + 'a {
     let is_separator =
         |character: char| character.is_whitespace() || ";&|()'\"".contains(character);
@@ -143,7 +143,7 @@ fn named_files<'a>(
 }
 
 /// The kind of the `mpirun` or `mpiexec` on the job's `PATH`.
-fn mpirun_kind(context: SearchContext<'_>) -> Option<MpiKind> {
+fn mpirun_kind(context: PathLookupContext<'_>) -> Option<MpiKind> {
     let mut files = ["mpirun", "mpiexec"]
         .into_iter()
         .flat_map(|name| candidate_paths(name, context.search_path));
@@ -174,7 +174,7 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     #[test]
-    fn families_are_detected_by_library_version() {
+    fn the_mpi_kind_is_detected_by_library_version() {
         let open_mpi = Some(MpiKind::Openmpi);
         let mpich = Some(MpiKind::Mpich);
         for (library, kind) in [
@@ -189,7 +189,7 @@ mod tests {
             ("libmpi.so", None),
             ("libmpfr.so.6", None),
         ] {
-            assert_eq!(family_of_library(library), kind, "{library}");
+            assert_eq!(kind_of_library(library), kind, "{library}");
         }
     }
 
@@ -204,13 +204,13 @@ mod tests {
                 line.split('/').map(|argument| argument.replace('%', "/")).collect();
             let search_path = directory.path().display().to_string();
             let to_shim_path = &|path: &Path| Some(path.to_path_buf());
-            let context = SearchContext {
+            let context = PathLookupContext {
                 search_path: &search_path,
                 library_path: "",
                 workdir: directory.path(),
                 to_shim_path,
             };
-            named_files(&arguments, context).collect::<Vec<_>>() == [train.clone()]
+            files_named_in_command(&arguments, context).collect::<Vec<_>>() == [train.clone()]
         };
         for line in ["train/-x", ".%train", "bash/-c/cd x && train --rank 1 > out", "env/A=1/train"]
         {
@@ -222,13 +222,13 @@ mod tests {
     }
 
     #[test]
-    fn an_unlinked_program_gets_the_family_of_the_mpirun_on_the_path() {
+    fn a_program_without_an_mpi_library_gets_the_kind_of_the_mpirun_on_the_path() {
         let directory = tempfile::tempdir().unwrap();
         let path_of = |name: &str| directory.path().join(name);
         let search_path = directory.path().display().to_string();
         let detect_kind = |required_kind| {
             let to_shim_path = &|path: &Path| Some(path.to_path_buf());
-            let context = SearchContext {
+            let context = PathLookupContext {
                 search_path: &search_path,
                 library_path: "",
                 workdir: Path::new("/"),

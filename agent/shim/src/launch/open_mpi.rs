@@ -6,7 +6,7 @@
 //! components). Other builds must use `mpirun`, or each rank would assume a world size of 1 and
 //! train alone.
 
-use super::mpi_kind::SearchContext;
+use super::mpi_kind::PathLookupContext;
 use std::env::consts::ARCH;
 use std::path::{Path, PathBuf};
 use yard_agent_base::elf;
@@ -34,9 +34,9 @@ pub(crate) struct ServableOpenMpi {
 ///
 /// Returns `None` if the installation needs `mpirun`. Also returns `None` if the lookup reaches a
 /// directory on a volume, which only the job can see.
-pub(super) fn find_servable(
+pub(super) fn find_servable_open_mpi(
     program: Option<&Path>,
-    context: SearchContext<'_>,
+    context: PathLookupContext<'_>,
 ) -> Option<ServableOpenMpi> {
     let to_shim_path = context.to_shim_path;
     let is_file = |path: &Path| to_shim_path(path).is_some_and(|file| file.is_file());
@@ -73,7 +73,7 @@ pub(super) fn find_servable(
 }
 
 /// The installation prefix of the first `mpirun` on the job's `PATH`, or `/usr` without one.
-fn installation_prefix(context: SearchContext<'_>) -> Option<PathBuf> {
+fn installation_prefix(context: PathLookupContext<'_>) -> Option<PathBuf> {
     for path in candidate_paths("mpirun", context.search_path) {
         let file = (context.to_shim_path)(Path::new(&path))?;
         if file.is_file() {
@@ -98,7 +98,7 @@ mod tests {
     use std::fs;
 
     /// Creates an installation that consists of these empty files.
-    fn install(root: &Path, files: &[&str]) {
+    fn create_empty_files(root: &Path, files: &[&str]) {
         for file in files {
             let path = root.join(file);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -110,13 +110,13 @@ mod tests {
         let path = root.join("bin").display().to_string();
         let to_shim_path =
             &|path: &Path| (!path.starts_with("/volume")).then(|| path.to_path_buf());
-        let context = SearchContext {
+        let context = PathLookupContext {
             search_path: &path,
             library_path,
             workdir: Path::new("/"),
             to_shim_path,
         };
-        let library = find_servable(None, context)?.pmix_library;
+        let library = find_servable_open_mpi(None, context)?.pmix_library;
         Some(library.strip_prefix(root).unwrap_or(&library).display().to_string())
     }
 
@@ -124,13 +124,16 @@ mod tests {
     fn only_open_mpi_built_for_an_external_pmix_is_servable() {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path();
-        install(root, &["bin/mpirun"]);
+        create_empty_files(root, &["bin/mpirun"]);
         assert_eq!(find_pmix_library(root, ""), None, "the mpirun is not Open MPI's");
-        install(root, &["lib/libmpi.so.40", "lib/libpmix.so.2", "lib/openmpi/mca_pmix_pmix3x.so"]);
+        create_empty_files(
+            root,
+            &["lib/libmpi.so.40", "lib/libpmix.so.2", "lib/openmpi/mca_pmix_pmix3x.so"],
+        );
         assert_eq!(find_pmix_library(root, ""), None, "it has an embedded PMIx");
-        install(root, &["lib/openmpi/mca_pmix_ext3x.so"]);
+        create_empty_files(root, &["lib/openmpi/mca_pmix_ext3x.so"]);
         assert_eq!(find_pmix_library(root, ""), None, "4.0 works only under mpirun");
-        install(root, &["lib/openmpi/mca_schizo_jsm.so"]);
+        create_empty_files(root, &["lib/openmpi/mca_schizo_jsm.so"]);
         for (text, is_supported_version) in [
             ("", false),
             ("O OpenPMIx 4.0.0 (PMIx Standard)", false),
@@ -142,7 +145,7 @@ mod tests {
         }
         assert_eq!(find_pmix_library(root, "").unwrap(), "lib/libpmix.so.2");
         let other_installation = tempfile::tempdir().unwrap();
-        install(other_installation.path(), &["libmpi.so.40"]);
+        create_empty_files(other_installation.path(), &["libmpi.so.40"]);
         assert_eq!(
             find_pmix_library(root, &other_installation.path().display().to_string()),
             None,
@@ -196,10 +199,10 @@ mod tests {
     }
 
     #[test]
-    fn the_run_path_of_a_program_selects_its_installation() {
+    fn the_runpath_of_a_program_selects_its_installation() {
         const DT_RUNPATH: u64 = 29;
         let directory = tempfile::tempdir().unwrap();
-        install(directory.path(), &["own/libmpi.so.40", "bin/mpirun"]);
+        create_empty_files(directory.path(), &["own/libmpi.so.40", "bin/mpirun"]);
         let program = directory.path().join("bin/solve");
         fs::write(&program, elf_file(&[(DT_RUNPATH, "/nowhere:$ORIGIN/../own")])).unwrap();
         let run_path_directory = directory.path().join("bin/../own");
@@ -209,11 +212,19 @@ mod tests {
         );
         let search_path = "/usr/bin";
         let to_shim_path = &|path: &Path| Some(path.to_path_buf());
-        let context =
-            SearchContext { search_path, library_path: "", workdir: Path::new("/"), to_shim_path };
-        assert_eq!(find_servable(Some(&program), context), None, "its MPI lacks the components");
+        let context = PathLookupContext {
+            search_path,
+            library_path: "",
+            workdir: Path::new("/"),
+            to_shim_path,
+        };
+        assert_eq!(
+            find_servable_open_mpi(Some(&program), context),
+            None,
+            "its MPI lacks the components"
+        );
         assert!(
-            find_servable(None, context).is_some(),
+            find_servable_open_mpi(None, context).is_some(),
             "Debian's Open MPI has the components; install it with apt-get install openmpi-bin"
         );
     }

@@ -20,18 +20,18 @@ const RESERVE_TRIES_MAX: usize = 64;
 /// A port that the kernel does not assign to other programs while this value exists. A program that
 /// sets `SO_REUSEADDR`, as servers do, can still listen on it.
 #[derive(Debug)]
-pub(super) struct SparePort {
+pub(super) struct ReservedPort {
     pub(super) number: u16,
     _socket: TcpSocket,
 }
 
-impl SparePort {
+impl ReservedPort {
     /// Reserves a port; `None` if the node has no free port.
-    pub(super) fn reserve() -> Option<SparePort> {
+    pub(super) fn reserve() -> Option<ReservedPort> {
         let try_reserve = |_| {
             let socket =
                 wildcard_addresses(0).into_iter().find_map(|address| bind(address).ok())?;
-            Some(SparePort { number: socket.local_addr().ok()?.port(), _socket: socket })
+            Some(ReservedPort { number: socket.local_addr().ok()?.port(), _socket: socket })
         };
         (0..RESERVE_TRIES_MAX)
             .filter_map(try_reserve)
@@ -82,8 +82,8 @@ mod tests {
     }
 
     #[test]
-    fn spare_ports_are_distinct_and_outside_the_rendezvous_range() {
-        let ports: Vec<SparePort> = (0..200).map(|_| SparePort::reserve().unwrap()).collect();
+    fn reserved_ports_are_distinct_and_outside_the_rendezvous_range() {
+        let ports: Vec<ReservedPort> = (0..200).map(|_| ReservedPort::reserve().unwrap()).collect();
         let numbers: std::collections::BTreeSet<u16> =
             ports.iter().map(|port| port.number).collect();
         assert_eq!(numbers.len(), ports.len());

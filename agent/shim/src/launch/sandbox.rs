@@ -7,7 +7,7 @@ use super::container::Container;
 use super::environment::Variables;
 use super::mpi::PmixSetup;
 use super::open_mpi::ServableOpenMpi;
-use super::port::SparePort;
+use super::port::ReservedPort;
 use super::shim_input::ShimInput;
 use std::ffi::{CString, OsString};
 use std::os::fd::OwnedFd;
@@ -90,7 +90,7 @@ pub(crate) struct Sandbox {
     /// Whether the job's `python3` has PyTorch. Checked only for a preflight.
     pub(crate) has_torch: bool,
     /// The port that is reserved for the preflight.
-    preflight_port: Option<SparePort>,
+    preflight_port: Option<ReservedPort>,
     /// When the sandbox was created, in milliseconds on the boot clock.
     created_at_ms: u64,
 }
@@ -234,7 +234,7 @@ impl Sandbox {
     /// Reserves the preflight port, detects the job's MPI, and builds the offer that this node
     /// sends to the rest of its gang before the start.
     pub(crate) fn build_offer(&mut self) -> GangOffer {
-        self.preflight_port = self.launch.has_preflight_check.then(SparePort::reserve).flatten();
+        self.preflight_port = self.launch.has_preflight_check.then(ReservedPort::reserve).flatten();
         let (mpi_kind, servable_open_mpi) = self
             .detect_mpi_for_offer()
             .map(|detected| (detected.kind, detected.servable_open_mpi))
@@ -333,7 +333,7 @@ impl Sandbox {
     pub(super) fn attempt_subdirectory(&self, task: TaskIndex, attempt: AttemptNumber) -> String {
         let assignment = &self.input.assignment;
         let job = assignment.job;
-        if self.launch.logs.exports_per_task {
+        if self.launch.logs.has_export_dir_per_task {
             format!("{job}/task-{}/attempt-{attempt}", assignment.display_index(task))
         } else {
             format!("{job}/attempt-{attempt}")

@@ -57,13 +57,13 @@ pub struct NodeSettings {
     pub gang_dir: Option<String>,
     /// The parent directory of the jobs' v2 cgroups.
     #[n(6)]
-    pub cgroup_v2: Option<String>,
+    pub cgroup_v2_root: Option<String>,
     /// The controllers that are available in that directory.
     #[n(7)]
-    pub cgroup_controllers: Vec<String>,
+    pub cgroup_v2_controllers: Vec<String>,
     /// The parent directories of the jobs' v1 cgroups, by controller.
     #[n(8)]
-    pub cgroup_v1: Vec<(String, String)>,
+    pub cgroup_v1_roots: Vec<(String, String)>,
     /// Whether jobs whose owner has no Unix account run as the agent's own account, even if that is
     /// root.
     #[n(9)]
@@ -114,9 +114,9 @@ impl NodeSettings {
     #[must_use]
     pub fn with_cgroups(mut self, support: &CgroupSupport) -> NodeSettings {
         let to_text = |path: &PathBuf| path.to_string_lossy().into_owned();
-        self.cgroup_v2 = support.v2_root.as_ref().map(to_text);
-        self.cgroup_controllers = support.v2_controllers.clone();
-        self.cgroup_v1 = support
+        self.cgroup_v2_root = support.v2_root.as_ref().map(to_text);
+        self.cgroup_v2_controllers = support.v2_controllers.clone();
+        self.cgroup_v1_roots = support
             .v1_roots
             .iter()
             .map(|(controller, path)| (controller.clone(), to_text(path)))
@@ -129,10 +129,10 @@ impl NodeSettings {
     #[must_use]
     pub fn cgroups(&self) -> CgroupSupport {
         CgroupSupport {
-            v2_root: self.cgroup_v2.as_ref().map(PathBuf::from),
-            v2_controllers: self.cgroup_controllers.clone(),
+            v2_root: self.cgroup_v2_root.as_ref().map(PathBuf::from),
+            v2_controllers: self.cgroup_v2_controllers.clone(),
             v1_roots: self
-                .cgroup_v1
+                .cgroup_v1_roots
                 .iter()
                 .map(|(controller, path)| (controller.clone(), path.into()))
                 .collect(),

@@ -46,7 +46,7 @@ pub(crate) struct Process {
     /// The log files for stdout and stderr.
     pub(crate) log_files: [PathBuf; 2],
     /// The CPUs that it is bound to; `None` if it may use all.
-    pub(crate) cpu_share: Option<CpuShare>,
+    pub(crate) cpu_binding: Option<CpuShare>,
     /// Text to write at the start of its stderr, such as a warning about a missing virtual
     /// environment.
     pub(crate) stderr_preamble: Option<String>,
@@ -84,7 +84,7 @@ pub(super) struct TaskContext {
 
 /// The processes, pipes and MPI setup of one task on this node.
 #[derive(Debug)]
-pub(crate) struct TaskPlan {
+pub(crate) struct TaskLaunch {
     /// This node's role.
     pub(crate) role: NodeRole,
     /// The processes to start immediately.
@@ -117,7 +117,7 @@ impl Sandbox {
             target,
             subdirectory,
             node: settings.node_name.clone(),
-            bytes_max: log_settings.rank_bytes_max,
+            local_copy_bytes_max: log_settings.rank_bytes_max,
         })
     }
 
@@ -127,7 +127,10 @@ impl Sandbox {
         task: TaskIndex,
         attempt: AttemptNumber,
     ) -> Result<TaskLogFiles, PrepareError> {
-        let files = task_files::create_task_logs(self.log_directory(task, attempt), &self.account)?;
+        let files = task_files::create_task_log_directory(
+            self.log_directory(task, attempt),
+            &self.account,
+        )?;
         if let Some(export) = self.log_export(task, attempt) {
             export.save(&files.directory).map_err(|source| PrepareError::CreatePath {
                 path: files.directory.clone(),
@@ -163,7 +166,7 @@ impl Sandbox {
         let is_single_node = self.input.assignment.nodes.len() == 1;
         let may_use_other_port = is_single_node && self.fixed_port().is_none();
         let other_port = may_use_other_port
-            .then(port::SparePort::reserve)
+            .then(port::ReservedPort::reserve)
             .flatten()
             .map(|reserved_port| reserved_port.number);
         other_port.ok_or_else(|| PrepareError::PortInUse {
@@ -183,13 +186,13 @@ impl Sandbox {
     }
 
     /// Builds this node's processes for a task of the chain, and creates the task's log directory.
-    pub(crate) fn plan_task(
+    pub(crate) fn prepare_task_launch(
         &self,
         task: TaskIndex,
         attempt: AttemptNumber,
-    ) -> Result<TaskPlan, PrepareError> {
+    ) -> Result<TaskLaunch, PrepareError> {
         let assignment = &self.input.assignment;
-        let context = self.start_context(task, attempt)?;
+        let context = self.prepare_start_context(task, attempt)?;
         let mpi = self.detect_mpi(&context)?;
         let protocol = self.bootstrap_protocol(mpi.as_ref());
         let role = self.node_role(protocol);
@@ -237,12 +240,12 @@ impl Sandbox {
             let argv = self.rank_command_line(&variables);
             let log_files = context.log_files.stream_paths(&self.log_file_stem(local_rank));
             let process = new_process(Some(local_rank), &argv, &variables, log_files)?;
-            processes.push(Process { cpu_share: self.rank_cpu_share(local_rank), ..process });
+            processes.push(Process { cpu_binding: self.rank_cpu_binding(local_rank), ..process });
         }
         if let Some(first_process) = processes.first_mut() {
             first_process.stderr_preamble = self.stderr_preamble();
         }
-        Ok(TaskPlan {
+        Ok(TaskLaunch {
             role,
             processes,
             mpi,
@@ -257,7 +260,7 @@ impl Sandbox {
 
     /// The context of a task that is about to start. Creates its log directory, writes the notes
     /// for the user there, and chooses the rendezvous port.
-    fn start_context(
+    fn prepare_start_context(
         &self,
         task: TaskIndex,
         attempt: AttemptNumber,
@@ -494,7 +497,7 @@ impl Sandbox {
     }
 }
 
-impl TaskPlan {
+impl TaskLaunch {
     /// The port on which the first rank listens, if the job's launcher uses a rendezvous.
     pub(crate) fn rendezvous_port(&self) -> u16 {
         self.context.rendezvous_port
@@ -503,7 +506,7 @@ impl TaskPlan {
     /// Appends a line to the file of this task's findings; see [`yard_core::launch::Finding`].
     pub(crate) fn log_finding(&self, line: &str) {
         // Ignore errors: a full disk must not fail the task.
-        let file = task_files::open_stream(
+        let file = task_files::open_for_appending(
             &self.context.log_files.directory.join(yard_agent_base::logs::FINDINGS_FILE),
         );
         let _ = file.and_then(|mut file| file.write_all(format!("{line}\n").as_bytes()));
@@ -654,7 +657,7 @@ pub(super) fn new_process(
         argv: to_c_strings(argv.to_vec())?,
         variables: variables.iter().map(to_env_entry).collect::<Result<_, _>>()?,
         log_files,
-        cpu_share: None,
+        cpu_binding: None,
         stderr_preamble: None,
         stdin: None,
         workdir: None,

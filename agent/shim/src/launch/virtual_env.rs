@@ -8,7 +8,7 @@ use yard_agent_data::packages::Activation;
 use yard_core::launch::Variable;
 
 /// The variables that name a virtual environment, in order of precedence on `PATH`.
-const ENVIRONMENT_VARIABLE_NAMES: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
+const VIRTUAL_ENV_VARIABLE_NAMES: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
 
 /// Activates the virtual environments that were active at submission: prepends their `bin`
 /// directories to `PATH`, unless the job sets `PATH` itself. `to_shim_path` maps a path of the job
@@ -33,7 +33,7 @@ pub(super) fn activate_submitted(
 pub(super) fn activate_prepared(activation: &Activation, variables: &mut Variables) {
     // Remove the variables of other Python installations, whose modules would keep this one from
     // starting.
-    for name in ENVIRONMENT_VARIABLE_NAMES.into_iter().chain(["PYTHONHOME"]) {
+    for name in VIRTUAL_ENV_VARIABLE_NAMES.into_iter().chain(["PYTHONHOME"]) {
         variables.remove(name);
     }
     variables.extend(activation.variables.iter().cloned());
@@ -74,7 +74,7 @@ fn submitted_environments(
         let variable = job_env.iter().find(|variable| &*variable.name == name);
         variable.map(|variable| &*variable.value)
     };
-    let names = ENVIRONMENT_VARIABLE_NAMES.into_iter().filter(move |_| value_of("PATH").is_none());
+    let names = VIRTUAL_ENV_VARIABLE_NAMES.into_iter().filter(move |_| value_of("PATH").is_none());
     let environments = names.filter_map(move |name| Some((name, value_of(name)?)));
     environments.filter(|(_, directory)| directory.starts_with('/'))
 }

@@ -17,7 +17,7 @@ pub enum WriterRequest {
         /// The file length that the writer has acknowledged so far, if known. If the file is
         /// longer, it is truncated to this length.
         #[n(1)]
-        len_max: Option<u64>,
+        acknowledged_len: Option<u64>,
     },
     /// Appends bytes to a file, and flushes them.
     #[n(1)]

@@ -64,7 +64,7 @@ pub struct LogExport {
     pub node: String,
     /// The size limit for the copy of a rank's logs that stays on the node after they are exported.
     #[n(3)]
-    pub bytes_max: u64,
+    pub local_copy_bytes_max: u64,
 }
 
 impl LogExport {
@@ -131,7 +131,7 @@ mod tests {
         let target = ExportTarget::new("/share".into(), Some(&identity), 0o022);
         let subdirectory = "8/attempt-1".into();
         let node = "n1".into();
-        let export = LogExport { target, subdirectory, node, bytes_max: 1 << 20 };
+        let export = LogExport { target, subdirectory, node, local_copy_bytes_max: 1 << 20 };
         export.save(logs_dir).unwrap();
         let other_export = LogExport { node: "n2".into(), ..export.clone() };
         other_export.save(logs_dir).unwrap();
@@ -145,7 +145,7 @@ mod tests {
         let target = ExportTarget::new("/share".into(), None, 0);
         let subdirectory = "8/attempt-1".into();
         let node = "n1".into();
-        let export = LogExport { target, subdirectory, node, bytes_max: 1 << 20 };
+        let export = LogExport { target, subdirectory, node, local_copy_bytes_max: 1 << 20 };
         for (writer, kind, path) in [
             (WriterId::Rank(12), StreamKind::Stdout, "8/attempt-1/12.out"),
             (WriterId::Launcher, StreamKind::Stderr, "8/attempt-1/launcher-n1.err"),

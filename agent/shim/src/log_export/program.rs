@@ -81,7 +81,7 @@ fn serve() -> io::Result<()> {
         directory_path: target.dir,
         directory: None,
         open_files: BTreeMap::new(),
-        use_count: 0,
+        access_clock: 0,
     };
     while let Some(request) = read_frame::<WriterRequest>(&mut input)? {
         let reply = files.handle_request(&request).unwrap_or_else(|error| {
@@ -112,7 +112,7 @@ fn truncate_file(file: &File, len: u64, agent_pid: Pid) -> io::Result<()> {
 struct OpenFile {
     file: File,
     /// The value of `ExportFiles::access_clock` at the file's last access.
-    last_use_count: u64,
+    last_access_tick: u64,
 }
 
 /// The files being written. The most recently used ones stay open.
@@ -125,13 +125,13 @@ struct ExportFiles {
     /// Open files by path.
     open_files: BTreeMap<String, OpenFile>,
     /// A logical clock that ticks at each file access, to find the least recently used file.
-    use_count: u64,
+    access_clock: u64,
 }
 
 impl ExportFiles {
     fn handle_request(&mut self, request: &WriterRequest) -> io::Result<WriterReply> {
         match request {
-            WriterRequest::Open { path, len_max } => {
+            WriterRequest::Open { path, acknowledged_len: len_max } => {
                 self.open_files.remove(path);
                 let agent_pid = self.agent_pid;
                 let file = self.ensure_file_open(path)?;
@@ -174,17 +174,17 @@ impl ExportFiles {
     }
 
     fn ensure_file_open(&mut self, path: &str) -> io::Result<&File> {
-        self.use_count += 1;
+        self.access_clock += 1;
         if !self.open_files.contains_key(path) {
             let file = self.ensure_directory_open()?.open_file(path)?;
-            self.open_files.insert(path.to_string(), OpenFile { file, last_use_count: 0 });
+            self.open_files.insert(path.to_string(), OpenFile { file, last_access_tick: 0 });
         }
         if let Some(open_file) = self.open_files.get_mut(path) {
-            open_file.last_use_count = self.use_count;
+            open_file.last_access_tick = self.access_clock;
         }
         while self.open_files.len() > LOG_EXPORT_FILES_MAX {
             let oldest =
-                self.open_files.iter().min_by_key(|(_, open_file)| open_file.last_use_count);
+                self.open_files.iter().min_by_key(|(_, open_file)| open_file.last_access_tick);
             let Some(oldest_path) = oldest.map(|(path, _)| path.clone()) else { break };
             self.open_files.remove(&oldest_path);
         }
@@ -204,7 +204,7 @@ mod tests {
             directory_path,
             directory: None,
             open_files: BTreeMap::new(),
-            use_count: 0,
+            access_clock: 0,
         }
     }
 
@@ -213,7 +213,7 @@ mod tests {
     }
 
     fn open_request(len_max: Option<u64>) -> WriterRequest {
-        WriterRequest::Open { path: "8/0.out".into(), len_max }
+        WriterRequest::Open { path: "8/0.out".into(), acknowledged_len: len_max }
     }
 
     #[test]

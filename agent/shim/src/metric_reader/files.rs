@@ -29,7 +29,7 @@ pub(crate) struct ReadPosition {
     /// The modification time of a file that existed before the ranks started. `None` for other
     /// files, and once the job has written to the file.
     #[n(2)]
-    modified_at_ns: Option<i64>,
+    baseline_modified_at_ns: Option<i64>,
 }
 
 /// Reads the metric files of one attempt as they grow.
@@ -58,7 +58,7 @@ struct FollowedFile {
 struct MetricFile {
     path: String,
     /// For an event file, the prefix of its metric names. `None` for a JSON Lines file.
-    event_prefix: Option<String>,
+    metric_name_prefix: Option<String>,
 }
 
 /// Returns the current end position of every metric file, by path.
@@ -69,7 +69,10 @@ pub(super) fn end_positions(config: &MetricReaderConfig) -> BTreeMap<String, Rea
         let offset = metadata.len();
         let modified_at_ns = Some(modification_time_ns(&metadata));
         let tail_checksum = tail_checksum(&file, offset).ok()?;
-        Some((metric_file.path, ReadPosition { offset, tail_checksum, modified_at_ns }))
+        Some((
+            metric_file.path,
+            ReadPosition { offset, tail_checksum, baseline_modified_at_ns: modified_at_ns },
+        ))
     };
     let mut ignored_problems = Vec::new();
     list_metric_files(config, &mut ignored_problems).into_iter().filter_map(end_position).collect()
@@ -80,7 +83,7 @@ impl MetricFileFollower<'_> {
         let follow_from_baseline = |(path, position): (&String, &ReadPosition)| {
             // A TensorBoard writer always starts a new file, so this attempt never appends to an
             // event file that existed before it.
-            let is_event_file = config.sources.file.as_ref() != Some(path);
+            let is_event_file = config.sources.jsonl_file.as_ref() != Some(path);
             let other_writer = is_event_file.then_some("another job or an earlier attempt");
             (
                 path.clone(),
@@ -103,7 +106,7 @@ impl MetricFileFollower<'_> {
     ) -> io::Result<()> {
         let mut problems = Vec::new();
         for metric_file in list_metric_files(self.config, &mut problems) {
-            let MetricFile { path, event_prefix } = &metric_file;
+            let MetricFile { path, metric_name_prefix: event_prefix } = &metric_file;
             let field = if event_prefix.is_some() { "tensorboard" } else { "file" };
             let mut send = |mut report: Report| {
                 for (name, _) in &mut report.values {
@@ -140,7 +143,9 @@ impl MetricFileFollower<'_> {
             }
         }
         let sources = &self.config.sources;
-        for (field, path) in [("file", &sources.file), ("tensorboard", &sources.tensorboard)] {
+        for (field, path) in
+            [("file", &sources.jsonl_file), ("tensorboard", &sources.tensorboard_dir)]
+        {
             if let Some(path) = path
                 && is_last_read
                 && !self.fields_with_values.contains(field)
@@ -172,7 +177,7 @@ impl FollowedFile {
         // A job that runs again may rewrite the file with identical bytes.
         let is_rewritten_with_same_length = metadata.len() == previous_position.offset
             && previous_position
-                .modified_at_ns
+                .baseline_modified_at_ns
                 .is_some_and(|baseline_ns| baseline_ns != modification_time_ns(&metadata));
         if is_rewritten_with_same_length
             || tail_checksum(file, previous_position.offset).ok()
@@ -188,9 +193,9 @@ impl FollowedFile {
             self.position = ReadPosition {
                 offset,
                 tail_checksum: tail_checksum(file, offset)?,
-                modified_at_ns: None,
+                baseline_modified_at_ns: None,
             };
-            match metric_file.event_prefix {
+            match metric_file.metric_name_prefix {
                 Some(_) => self.event_reader.push(&bytes).into_iter().try_for_each(&mut *sink)?,
                 None => self
                     .line_splitter
@@ -227,11 +232,11 @@ fn record_step_and_detect_overlap(
 fn list_metric_files(config: &MetricReaderConfig, problems: &mut Vec<String>) -> Vec<MetricFile> {
     let json_lines_file = config
         .sources
-        .file
+        .jsonl_file
         .iter()
-        .map(|path| MetricFile { path: path.clone(), event_prefix: None });
+        .map(|path| MetricFile { path: path.clone(), metric_name_prefix: None });
     let mut metric_files: Vec<MetricFile> = json_lines_file.collect();
-    let Some(tensorboard_dir) = &config.sources.tensorboard else { return metric_files };
+    let Some(tensorboard_dir) = &config.sources.tensorboard_dir else { return metric_files };
     let mut pending_subdirectories = VecDeque::from([String::new()]);
     let mut remaining_entry_count = METRIC_DIRECTORY_ENTRIES_MAX;
     while let Some(subdirectory) =
@@ -247,7 +252,7 @@ fn list_metric_files(config: &MetricReaderConfig, problems: &mut Vec<String>) ->
             } else if name.contains("tfevents") {
                 metric_files.push(MetricFile {
                     path: format!("{tensorboard_dir}{subdirectory}/{name}"),
-                    event_prefix: Some(name_prefix(&subdirectory)),
+                    metric_name_prefix: Some(name_prefix(&subdirectory)),
                 });
             }
         }

@@ -123,7 +123,7 @@ impl LogFollower {
             lines.iter().filter_map(|line| self.pattern_parser.parse(line)).collect();
         if let Some(parser) = &mut self.hugging_face_parser {
             lines.iter().for_each(|line| parser.push_line(line));
-            let unfinished_line = self.streams[stream_index].line_splitter.unfinished();
+            let unfinished_line = self.streams[stream_index].line_splitter.unfinished_line();
             parser.push_progress_bar(&String::from_utf8_lossy(unfinished_line));
             let is_round_over = false;
             reports.extend(parser.take_reports(is_round_over));

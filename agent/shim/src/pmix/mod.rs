@@ -24,7 +24,7 @@ pub(crate) use ranks::{PmixAction, RankTracker};
 
 use minicbor::bytes::ByteVec;
 use minicbor::{Decode, Encode};
-use yard_agent_sys::Namespace;
+use yard_agent_sys::PmixNamespace;
 
 /// The environment variables with which a rank finds the server.
 pub(crate) type RankVariables = Vec<(String, String)>;
@@ -35,7 +35,7 @@ pub(crate) type RankVariables = Vec<(String, String)>;
 pub(crate) enum ToServer {
     /// The first message. A PMIx namespace describes the gang's nodes and ranks.
     #[n(0)]
-    DescribeJob(#[n(0)] Namespace),
+    DescribeJob(#[n(0)] PmixNamespace),
     /// Completes the oldest pending fence with the data of all nodes.
     #[n(1)]
     FenceComplete(#[n(0)] Option<ByteVec>),
@@ -84,7 +84,7 @@ mod tests {
     fn global_ranks_map_to_their_nodes() {
         let nodes =
             [("a", 2), ("b", 0), ("c", 1)].map(|(name, rank_count)| (name.into(), rank_count));
-        let namespace = Namespace {
+        let namespace = PmixNamespace {
             name: "x".into(),
             nodes: nodes.into(),
             node_index: 2,

@@ -15,7 +15,7 @@ use std::process::ExitCode;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use yard_agent_base::wire;
 use yard_agent_sys as sys;
-use yard_agent_sys::{Namespace, PmixError, PmixEvent, PmixLibraryServer, PmixReply};
+use yard_agent_sys::{PmixError, PmixEvent, PmixLibraryServer, PmixNamespace, PmixReply};
 
 /// Signals that are meant for the ranks. The server ignores them, since the ranks need it until
 /// they exit.
@@ -97,7 +97,7 @@ fn run(library_path: &Path) -> io::Result<()> {
 /// Starts the library's server, and sends each rank's environment variables to the shim.
 fn start_server(
     library_path: &Path,
-    namespace: &Namespace,
+    namespace: &PmixNamespace,
     shim: &Arc<ShimConnection>,
 ) -> Result<PmixLibraryServer, PmixError> {
     let ranks = namespace.local_ranks();
@@ -152,7 +152,7 @@ impl ShimConnection {
             PmixEvent::Aborted(rank, exit_code) => {
                 FromServer::Aborted(to_local_rank(rank), exit_code)
             }
-            PmixEvent::Fence(data, reply) => {
+            PmixEvent::FenceEntered(data, reply) => {
                 self.lock_pending_requests().fences.push_back(reply);
                 FromServer::Fence(data.into())
             }

@@ -8,7 +8,10 @@ use yard_agent_sys::EgressFilter;
 /// Attaches the pool's egress filter, if it has one. The addresses of the gang's nodes and of this
 /// node stay reachable.
 pub(super) fn restrict_egress(sandbox: &mut Sandbox) -> io::Result<()> {
-    let Some((policy, gang_addresses)) = &sandbox.input.assignment.egress else { return Ok(()) };
+    let Some((policy, gang_addresses)) = &sandbox.input.assignment.egress_policy_and_gang_addresses
+    else {
+        return Ok(());
+    };
     let interfaces = interface::list_interface_addresses()
         .ok_or_else(|| io::Error::other("cannot list interfaces"))?;
     let local_ips = interfaces.iter().map(|address| address.ip);

@@ -15,7 +15,9 @@ use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::python_package;
 use yard_agent_base::secret_files::SecretDirectory;
 use yard_agent_base::shim_dir::{STAGED_IMAGE, WRITABLE_LAYER};
-use yard_agent_images::root::{ContainerRoot, Gpus, ImageWorkdir, RootRequest, StagedImage, User};
+use yard_agent_images::root::{
+    ContainerGpus, ContainerRoot, ImageWorkdir, JobAccount, RootRequest, StagedImage,
+};
 use yard_common::cause::PrepareStep;
 use yard_common::format_duration;
 use yard_core::launch::{ImageSpec, SHARED_TEMP_VARIABLE};
@@ -132,8 +134,8 @@ fn build_root_request(
     let cdi_dirs = staged_image.cdi_dirs;
     let memory_bytes = Some(assignment.amounts.memory_bytes).filter(|bytes| *bytes > 0);
     Ok(RootRequest {
-        writable_layer: path_to_string(&sandbox.shim_dir.join(WRITABLE_LAYER)),
-        user: User { name, home, ids: sandbox.owner_ids(), groups },
+        writable_layer_directory: path_to_string(&sandbox.shim_dir.join(WRITABLE_LAYER)),
+        user: JobAccount { name, home, uid_and_gid: sandbox.owner_ids(), groups },
         runs_as_root: image.runs_as_root,
         tmp_directory: path_to_string(&scratch::tmp_directory(&sandbox.scratch_dir)),
         shm_bytes: image.shm_bytes.or(memory_bytes),
@@ -143,12 +145,12 @@ fn build_root_request(
             .collect(),
         has_job_mounts: sandbox.mount_namespace.is_some(),
         workdir: sandbox.workdir.to_string_lossy().into(),
-        default_workdir: image
+        image_workdir_if_default: image
             .uses_image_workdir
             .then(|| ImageWorkdir(staged_image.image.config.workdir.clone())),
         devices: staged_image.devices,
         has_rdma: !gpu_uuids.is_empty() || assignment.nodes.len() > 1,
-        gpus: (!gpu_uuids.is_empty()).then_some(Gpus {
+        gpus: (!gpu_uuids.is_empty()).then_some(ContainerGpus {
             uuids: gpu_uuids,
             device_files: gpu_device_files,
             cdi_dirs,

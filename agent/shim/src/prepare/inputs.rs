@@ -23,7 +23,7 @@ use yard_agent_data::inputs::{
 use yard_agent_volumes::mounts::{BIND_LIST_FILE, BindList, BindSource, JOB_MOUNT_ROOT_DIR};
 use yard_common::cause::PrepareStep;
 use yard_common::format_duration;
-use yard_common::limits::CACHE_DISK_PERCENT;
+use yard_common::limits::CACHE_DISK_PERCENT_DEFAULT;
 use yard_core::launch::{InputSpec, MountSpec};
 use yard_core::locality::LocalityKey;
 
@@ -98,7 +98,8 @@ impl Step for CopyToSharedCache {
     }
 
     fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
-        let needs_shared_copy = |input: &Input| input.spec.is_cached && input.public_path.is_some();
+        let needs_shared_copy =
+            |input: &Input| input.spec.should_cache && input.public_path.is_some();
         if !resolve_inputs(sandbox).iter().any(needs_shared_copy) {
             return Ok(None);
         }
@@ -122,10 +123,10 @@ impl Step for CopyToAccountCache {
         // Copy only the inputs that the previous step has marked as private to the account.
         let responses = cache::read_response(&sandbox.shim_dir, CacheKind::PublicInputs);
         for (input, response) in inputs.iter_mut().zip(responses) {
-            input.spec.is_cached &= response == RESPONSE_PRIVATE;
+            input.spec.should_cache &= response == RESPONSE_PRIVATE;
         }
         inputs.iter_mut().for_each(|input| input.public_path = None);
-        if !inputs.iter().any(|input| input.spec.is_cached) {
+        if !inputs.iter().any(|input| input.spec.should_cache) {
             return Ok(None);
         }
         let request_file = write_request_file(sandbox, CacheKind::Inputs, inputs)?;
@@ -144,7 +145,7 @@ impl Step for UseCachedCopies {
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         let inputs = resolve_inputs(sandbox);
-        if !inputs.iter().any(|input| input.spec.is_cached) {
+        if !inputs.iter().any(|input| input.spec.should_cache) {
             return Ok(());
         }
         for cache_kind in [CacheKind::PublicInputs, CacheKind::Inputs] {
@@ -178,7 +179,7 @@ impl Step for UseCachedCopies {
 
 /// The locality key of a cached input.
 fn locality_key(sandbox: &Sandbox, input_id: &str) -> Option<LocalityKey> {
-    let mut cached_inputs = sandbox.launch.inputs.iter().filter(|input| input.is_cached);
+    let mut cached_inputs = sandbox.launch.inputs.iter().filter(|input| input.should_cache);
     let index = cached_inputs.position(|input| *input.id == *input_id)?;
     sandbox.launch.locality.as_ref()?.inputs.get(index).copied()
 }
@@ -207,7 +208,8 @@ fn write_request_file(
 ) -> Result<File, PrepareError> {
     let settings = &sandbox.input.settings;
     let cache_directory = ensure_cache_directory(sandbox, cache_kind)?;
-    let default_cache_bytes = || disk::percent_of_capacity(&cache_directory, CACHE_DISK_PERCENT);
+    let default_cache_bytes =
+        || disk::capacity_percent_to_bytes(&cache_directory, CACHE_DISK_PERCENT_DEFAULT);
     let request = InputsRequest {
         node: settings.node_name.clone(),
         inputs,
@@ -279,12 +281,12 @@ fn resolve_input(sandbox: &Sandbox, spec: &InputSpec) -> Input {
     };
     // The job's code and other jobs' outputs are already on the node's disk, so they are not
     // cached.
-    let is_cached = spec.is_cached && location != Location::InStagedFiles;
+    let is_cached = spec.should_cache && location != Location::InStagedFiles;
     let public_path = (location == Location::OnVolume && is_cached)
         .then(|| public_volume_path(sandbox, &path))
         .flatten();
     Input {
-        spec: InputSpec { is_cached, ..spec.clone() },
+        spec: InputSpec { should_cache: is_cached, ..spec.clone() },
         path: path.to_string_lossy().into_owned(),
         location,
         public_path,
@@ -327,7 +329,7 @@ fn public_volume_path(sandbox: &Sandbox, path: &Path) -> Option<PublicVolumePath
     // order.
     let bind_list_bytes = std::fs::read(sandbox.shim_dir.join(BIND_LIST_FILE)).ok()?;
     let bind_list: BindList = minicbor::decode(&bind_list_bytes).ok()?;
-    match &bind_list.mounts.get(mount_index)?.source {
+    match &bind_list.bind_mounts.get(mount_index)?.source {
         BindSource::Volume(directory) => Some(PublicVolumePath {
             volume_directory: directory.clone(),
             path: path_in_volume.to_string_lossy().into_owned(),

@@ -29,7 +29,7 @@ impl Step for ApplyLimits {
         let (limits, notes) = process_limits(&sandbox.launch.limits);
         sandbox.process_limits = limits;
         sandbox.notes.extend(notes);
-        super::egress::restrict_egress(sandbox).map_err(PrepareError::Egress)
+        super::egress::restrict_egress(sandbox).map_err(PrepareError::NetworkRestrictions)
     }
 }
 

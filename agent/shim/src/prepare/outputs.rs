@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_path_is_a_job_error_unless_a_share_may_be_missing() {
+    fn a_refused_path_is_a_job_error_unless_a_mount_may_be_missing() {
         let root = tempfile::tempdir().unwrap();
         let path_of = |path: &str| root.path().join(path);
         assert_eq!(run_script("", &path_of("empty"), "node"), (Some(0), String::new()));

@@ -92,10 +92,10 @@ fn build_collection_plan(sandbox: &Sandbox) -> Result<CollectionPlan, PrepareErr
     let identity = sandbox.account.identity.clone();
     Ok(CollectionPlan {
         identity: identity.map(|identity| (identity.uid, identity.gid, identity.groups)),
-        scratch: path_to_string(&sandbox.scratch_dir),
+        scratch_directory: path_to_string(&sandbox.scratch_dir),
         destination: path_to_string(&sandbox.stored_outputs_directory(task, attempt)),
         outputs,
-        search_root,
+        undeclared_files_root: search_root,
         undeclared_output_name: undeclared_name,
     })
 }

@@ -91,5 +91,5 @@ fn secret_directory(sandbox: &Sandbox) -> Result<SecretDirectory, PrepareError> 
 }
 
 fn secret_error(error: io::Error) -> PrepareError {
-    PrepareError::Secret(error)
+    PrepareError::PassSecrets(error)
 }

@@ -5,7 +5,7 @@ use super::*;
 fn fake_sample(taken_at_ms: u64, chain_position: u32, cpu_us: u64, log_bytes: u64) -> Sample {
     let usage = CgroupUsage { cpu_us, read_bytes: Some(10 * cpu_us), ..CgroupUsage::default() };
     let activity = ActivityCounters { cpu_us, log_bytes, ..ActivityCounters::default() };
-    Sample { taken_at_ms, position: chain_position, usage, activity, ..Sample::default() }
+    Sample { taken_at_ms, chain_position, usage, activity, ..Sample::default() }
 }
 
 /// An assignment with eight ranks and two exclusive GPUs, whose chain consists of the tasks 3 to 5.
@@ -150,8 +150,10 @@ fn a_usage_query_enables_traffic_sampling_temporarily() {
     let sampler = UsageSampler::default();
     assert!(!sampler.was_queried_recently(1), "there was no query yet");
     assert_eq!(
-        sampler
-            .query_usage(AssignmentId { allocation: yard_common::id::AllocationId(1), group: 0 }),
+        sampler.query_usage(AssignmentId {
+            allocation: yard_common::id::AllocationId(1),
+            group_index: 0
+        }),
         None
     );
     assert!(sampler.was_queried_recently(boot_ms()));

@@ -62,7 +62,7 @@ impl Shim {
                 Ok(())
             }
             ToShim::CheckpointPublished(checkpoint_number) => {
-                self.reports.published_number = *checkpoint_number;
+                self.checkpoint_reports.published_number = *checkpoint_number;
                 Ok(())
             }
             ToShim::Permit(permit) => {
@@ -86,7 +86,7 @@ impl Shim {
     fn truncate_chain(&mut self, requested_len: u32) -> Result<(), ShimError> {
         let truncated_len = requested_len
             .max(self.journal.recorded_state.started_count)
-            .max(self.journal.recorded_state.starting_count);
+            .max(self.journal.recorded_state.started_or_starting_count);
         if self.journal.recorded_state.has_received_start
             && truncated_len < self.journal.recorded_state.effective_len
         {
@@ -128,7 +128,7 @@ impl Shim {
     fn cancel_pending_start(&mut self) -> Result<(), ShimError> {
         if self.is_waiting_for_lease && self.running_task.is_none() {
             self.is_waiting_for_lease = false;
-            if self.journal.recorded_state.starting_count
+            if self.journal.recorded_state.started_or_starting_count
                 > self.journal.recorded_state.started_count
             {
                 self.journal

@@ -7,7 +7,7 @@ use crate::launch::{NodeRole, Sandbox};
 use crate::limits::CHECKPOINT_INTERVAL_MS_MIN;
 use std::io::Write;
 use yard_agent_base::shim_dir::log;
-use yard_agent_base::task_files::open_owned_stream;
+use yard_agent_base::task_files::open_for_appending_with_owner;
 use yard_agent_sys as sys;
 use yard_common::ExitCause;
 use yard_common::id::TaskRange;
@@ -205,7 +205,7 @@ impl Shim {
 impl RunningTask {
     /// Warns if the checkpoint signal was never delivered, or if it terminated the job. Called
     /// after the task has exited.
-    pub(super) fn explain_checkpoint_signal(&mut self, sandbox: &Sandbox) {
+    pub(super) fn warn_of_checkpoint_signal_problem(&mut self, sandbox: &Sandbox) {
         let (cause, rank) = self.failure.unwrap_or((ExitCause::Exited(0), None));
         let signal = sandbox.checkpoint_requester().and_then(|requester| requester.signal);
         if let Some(warning) =
@@ -234,7 +234,7 @@ impl RunningTask {
         if let Some(process) = process {
             let [_, stderr_path] = &process.log_files;
             // A full disk is no reason to fail the task.
-            let stderr = open_owned_stream(stderr_path, sandbox.owner_ids());
+            let stderr = open_for_appending_with_owner(stderr_path, sandbox.owner_ids());
             let _ =
                 stderr.and_then(|mut file| file.write_all(format!("yard: {text}\n").as_bytes()));
         }
@@ -247,27 +247,27 @@ mod tests {
 
     #[test]
     fn periodic_requests_stay_aligned_and_a_new_time_limit_triggers_a_request() {
-        const NOTICE_MS: u64 = 500;
+        const LEAD_MS: u64 = 500;
         let mut timed_requests = TimedRequests::default();
-        assert_eq!(timed_requests.next_request(None, None, NOTICE_MS), None);
+        assert_eq!(timed_requests.next_request(None, None, LEAD_MS), None);
         assert_eq!(
-            timed_requests.next_request(Some(1), None, NOTICE_MS),
+            timed_requests.next_request(Some(1), None, LEAD_MS),
             Some((CHECKPOINT_INTERVAL_MS_MIN, Trigger::Periodic))
         );
         // A node that was frozen for two periods makes only one request.
         timed_requests.last_periodic_run_time_ms = 6_100;
         assert_eq!(
-            timed_requests.next_request(Some(2_000), Some(9_000), NOTICE_MS),
+            timed_requests.next_request(Some(2_000), Some(9_000), LEAD_MS),
             Some((8_000, Trigger::Periodic))
         );
         assert_eq!(
-            timed_requests.next_request(Some(2_000), Some(8_000), NOTICE_MS),
+            timed_requests.next_request(Some(2_000), Some(8_000), LEAD_MS),
             Some((7_500, Trigger::TimeLimit(8_000)))
         );
         timed_requests.handled_time_limit_ms = Some(8_000);
-        assert_eq!(timed_requests.next_request(None, Some(8_000), NOTICE_MS), None);
+        assert_eq!(timed_requests.next_request(None, Some(8_000), LEAD_MS), None);
         assert_eq!(
-            timed_requests.next_request(None, Some(9_000), NOTICE_MS),
+            timed_requests.next_request(None, Some(9_000), LEAD_MS),
             Some((8_500, Trigger::TimeLimit(9_000)))
         );
     }

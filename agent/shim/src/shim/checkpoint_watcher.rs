@@ -12,7 +12,7 @@ use std::os::fd::AsFd;
 use yard_agent_base::prepare_error::EXIT_JOB_ERROR;
 use yard_agent_base::process;
 use yard_agent_base::shim_dir::log;
-use yard_agent_base::task_files::open_owned_stream;
+use yard_agent_base::task_files::open_for_appending_with_owner;
 use yard_agent_sys as sys;
 use yard_agent_sys::{SessionKind, WaitStatus};
 use yard_common::ExitCause;
@@ -69,7 +69,7 @@ impl Shim {
         let (Some(sandbox), Some(running_task)) = (&self.sandbox, &self.running_task) else {
             return;
         };
-        if self.reports.checkpoint_watcher != WatcherState::NotStarted {
+        if self.checkpoint_reports.checkpoint_watcher != WatcherState::NotStarted {
             return;
         }
         let pid = start_watcher_process(sandbox, running_task.plan.processes.first())
@@ -77,16 +77,17 @@ impl Shim {
                 log(format_args!("cannot start the checkpoint watcher: {error}"));
                 None
             });
-        self.reports.checkpoint_watcher = pid.map_or(WatcherState::Done, WatcherState::Running);
+        self.checkpoint_reports.checkpoint_watcher =
+            pid.map_or(WatcherState::Done, WatcherState::Running);
     }
 
     /// Handles a reaped process. Returns whether it is the watcher, whose exit code may fail the
     /// attempt.
     pub(super) fn handle_checkpoint_watcher_exit(&mut self, pid: i32, status: WaitStatus) -> bool {
-        if !self.reports.checkpoint_watcher.has_pid(pid) {
+        if !self.checkpoint_reports.checkpoint_watcher.has_pid(pid) {
             return false;
         }
-        self.reports.checkpoint_watcher = WatcherState::Done;
+        self.checkpoint_reports.checkpoint_watcher = WatcherState::Done;
         let fatal_exit_codes =
             [(EXIT_JOB_ERROR, PrepareStep::Setup), (EXIT_NODES_DISAGREE, PrepareStep::Mount)];
         for (exit_code, step) in fatal_exit_codes {
@@ -107,13 +108,13 @@ fn start_watcher_process(
         return Ok(None);
     };
     let [_, watcher_log_path] = &watcher.log_files;
-    let watcher_log = open_owned_stream(watcher_log_path, sandbox.owner_ids())?;
+    let watcher_log = open_for_appending_with_owner(watcher_log_path, sandbox.owner_ids())?;
     // The watcher's warnings go to the first rank's stderr. Without hole punching, they are
     // discarded: the log is then split into segment files, which allow only one writer.
     let warnings_file =
         match first_rank_process.filter(|_| !sandbox.input.settings.lacks_hole_punching) {
             Some(Process { log_files: [_, stderr_path], .. }) => {
-                open_owned_stream(stderr_path, sandbox.owner_ids())?
+                open_for_appending_with_owner(stderr_path, sandbox.owner_ids())?
             }
             None => File::options().write(true).open("/dev/null")?,
         };

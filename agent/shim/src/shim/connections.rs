@@ -3,11 +3,11 @@
 //!
 //! The first two nodes sample the kernel's TCP table until they see a connection. A connection that
 //! closes between two samples stays in the table for a minute (`TIME_WAIT`), but only on the node
-//! that closed it first. So each node reports [`Finding::UNCONNECTED`] for itself, and a
+//! that closed it first. So each node reports [`Finding::NODES_NOT_CONNECTED`] for itself, and a
 //! coordinator warns if both do.
 
 use super::run::Shim;
-use crate::launch::{Sandbox, TaskPlan};
+use crate::launch::{Sandbox, TaskLaunch};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
@@ -37,7 +37,7 @@ pub(super) struct ConnectionWatch {
     started_at_ms: u64,
     /// When the next sample is taken.
     pub(super) next_sample_at_ms: u64,
-    /// Whether [`Finding::UNCONNECTED`] has been reported.
+    /// Whether [`Finding::NODES_NOT_CONNECTED`] has been reported.
     is_finding_raised: bool,
 }
 
@@ -48,7 +48,7 @@ struct Peers {
     rendezvous_port: Option<u16>,
     addresses: Vec<IpAddr>,
     /// Whether another node runs on this host, as in `yard dev`.
-    shares_host: bool,
+    has_peer_on_same_host: bool,
 }
 
 /// One end of a TCP connection.
@@ -60,7 +60,7 @@ struct Connection {
 
 impl ConnectionWatch {
     /// Creates the watch for a task that is about to start; `None` if this node does not watch it.
-    pub(super) fn new(plan: &TaskPlan, sandbox: &Sandbox) -> Option<ConnectionWatch> {
+    pub(super) fn new(plan: &TaskLaunch, sandbox: &Sandbox) -> Option<ConnectionWatch> {
         let assignment = &sandbox.input.assignment;
         let rendezvous_port = sandbox.launch.rendezvous_port.map(|_| plan.rendezvous_port());
         let should_watch = match sandbox.launch.start_mode {
@@ -78,7 +78,7 @@ impl ConnectionWatch {
             other_hosts.iter().filter_map(|host| host.parse().ok()).collect();
         let has_peer_on_same_host = other_hosts.contains(&own_node.address.as_str())
             || addresses.iter().any(IpAddr::is_loopback);
-        let peers = Peers { rendezvous_port, addresses, shares_host: has_peer_on_same_host };
+        let peers = Peers { rendezvous_port, addresses, has_peer_on_same_host };
         let connections = read_tcp_table()?.into_iter().map(|(connection, _)| connection);
         let stale_connections =
             connections.filter(|connection| peers.is_rendezvous(connection)).collect();
@@ -107,7 +107,9 @@ impl Peers {
     fn is_rendezvous(&self, Connection { local, remote }: &Connection) -> bool {
         let has_port =
             self.rendezvous_port.is_some_and(|port| local.port() == port || remote.port() == port);
-        has_port && (self.shares_host || local.ip() != remote.ip() && !remote.ip().is_loopback())
+        has_port
+            && (self.has_peer_on_same_host
+                || local.ip() != remote.ip() && !remote.ip().is_loopback())
     }
 
     /// Whether one of the job's sockets, given by inode, is connected to another node. That covers
@@ -142,15 +144,15 @@ impl Shim {
         let finding_line = if self.remote_exec.has_used_other_nodes || watch.has_connected() {
             let was_finding_raised = watch.is_finding_raised;
             running_task.connection_watch = None;
-            was_finding_raised.then_some(Finding::UNCONNECTED.cleared_prefix)
+            was_finding_raised.then_some(Finding::NODES_NOT_CONNECTED.cleared_prefix)
         } else if !watch.is_finding_raised && age_ms >= REPORT_DELAY_MS {
             watch.is_finding_raised = true;
-            Some(Finding::UNCONNECTED.raised_prefix)
+            Some(Finding::NODES_NOT_CONNECTED.raised_prefix)
         } else {
             // A task that failed or was stopped early may not have had the time to connect.
             let has_succeeded = running_task.failure.is_none() && !self.journal.is_stopping();
             (has_task_exited && has_succeeded && !watch.is_finding_raised)
-                .then_some(Finding::UNCONNECTED.raised_prefix)
+                .then_some(Finding::NODES_NOT_CONNECTED.raised_prefix)
         };
         if let Some(finding_line) = finding_line {
             running_task.plan.log_finding(finding_line);
@@ -218,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_has_closed_connections_but_no_listeners() {
+    fn the_tcp_table_lists_closed_connections_but_no_listeners() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let remote = listener.local_addr().unwrap();
         let client = TcpStream::connect(remote).unwrap();
@@ -235,7 +237,8 @@ mod tests {
     #[test]
     fn only_connections_that_leave_the_node_count() {
         let addresses = vec!["10.0.0.2".parse().unwrap()];
-        let peers = Peers { rendezvous_port: Some(20_001), addresses, shares_host: false };
+        let peers =
+            Peers { rendezvous_port: Some(20_001), addresses, has_peer_on_same_host: false };
         assert!(peers.is_rendezvous(&connection("10.0.0.1:20001", "10.0.0.2:40000")));
         assert!(!peers.is_rendezvous(&connection("10.0.0.1:20001", "10.0.0.1:40000")));
         let custom_port_connection = connection("10.0.0.1:29500", "10.0.0.2:40000");

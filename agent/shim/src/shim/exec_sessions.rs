@@ -68,7 +68,7 @@ impl ExecSessions {
                 ExecSession::AwaitingRequest(wire, _)
                 | ExecSession::Running(wire, _)
                 | ExecSession::Done(wire) => {
-                    let has_pending_output = wire.has_pending_output();
+                    let has_pending_output = wire.has_unsent_bytes();
                     let write_flags =
                         if has_pending_output { PollFlags::POLLOUT } else { PollFlags::empty() };
                     add_fd(wire.fd(), PollFlags::POLLIN | write_flags);
@@ -266,7 +266,7 @@ impl Shim {
         let live_session_ids: BTreeSet<i32> = self
             .live_children()
             .into_iter()
-            .filter_map(|pid| Some(process::stat(pid)?.session))
+            .filter_map(|pid| Some(process::stat(pid)?.session_id))
             .collect();
         self.exec_sessions
             .unix_session_ids

@@ -46,7 +46,7 @@ impl Shim {
             Some(lease) => {
                 let isolation = sandbox.input.isolation;
                 let lease_extra_ms = sandbox.input.lease_extra_ms;
-                deadlines.deadline_at_ms = lease.deadline_ms(isolation, lease_extra_ms);
+                deadlines.deadline_at_ms = lease.kill_at_ms(isolation, lease_extra_ms);
                 deadlines.signal_at_ms =
                     lease.signal_at_ms(isolation, lease_extra_ms, sandbox.launch.stop.grace_ms);
             }

@@ -14,7 +14,7 @@ use yard_agent_sys as sys;
 use yard_core::agent::{CheckpointReport, Progress};
 
 /// How often a flush that has failed because of a full disk is retried.
-const DISK_FULL_RETRY_MS: u64 = 500;
+const DISK_FULL_RETRY_INTERVAL_MS: u64 = 500;
 
 /// A shim's record, and its connection to the agent.
 pub(super) struct Journal {
@@ -95,7 +95,7 @@ impl Journal {
     /// receives the whole state when it reconnects.
     fn send_to_agent(&mut self, mut messages: impl Iterator<Item = FromShim>) {
         let Some(agent) = &mut self.agent_wire else { return };
-        let queue_result = messages.try_for_each(|message| agent.queue(&message));
+        let queue_result = messages.try_for_each(|message| agent.enqueue(&message));
         if queue_result.and_then(|()| agent.flush()).is_err() {
             self.agent_wire = None;
         }
@@ -141,7 +141,7 @@ impl Journal {
                     self.durable_exit_count = exit_count;
                 } else {
                     // The disk is full. The agent has reserved space, and may save the exits first.
-                    self.flush_at_ms = Some(now_ms + DISK_FULL_RETRY_MS);
+                    self.flush_at_ms = Some(now_ms + DISK_FULL_RETRY_INTERVAL_MS);
                 }
             }
         }

@@ -40,7 +40,7 @@ impl KillTimer {
     }
 
     /// Makes the next poll repeat the report, for a new agent.
-    pub(super) fn report_again(&mut self) {
+    pub(super) fn reset_stuck_report(&mut self) {
         self.reported_at_ms = None;
     }
 
@@ -72,11 +72,11 @@ mod tests {
         }
         assert_eq!(report_times_s, [5, 65, 125, 185]);
         assert!(poll_count < 1_000, "{poll_count}");
-        kill_timer.report_again();
+        kill_timer.reset_stuck_report();
         assert!(kill_timer.take_due_report(now_ms) && !kill_timer.take_due_report(now_ms + 1));
         kill_timer.reset();
         assert_eq!(kill_timer.poll_interval_ms(now_ms), POLL_INTERVAL_MS_MIN);
-        kill_timer.report_again();
+        kill_timer.reset_stuck_report();
         assert!(!kill_timer.take_due_report(now_ms), "the new kill is not stuck yet");
     }
 }

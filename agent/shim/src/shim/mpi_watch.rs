@@ -11,7 +11,7 @@
 use super::rank_server::RankServer;
 use super::run::Shim;
 use super::task::start_with_log_files;
-use crate::launch::{TaskPlan, mpi_kind};
+use crate::launch::{TaskLaunch, mpi_kind};
 use nix::libc;
 use nix::unistd::getppid;
 use std::path::{Path, PathBuf};
@@ -52,7 +52,7 @@ pub(super) struct MpiWatch {
 
 impl MpiWatch {
     /// Schedules the watcher for ranks that start now, if they need one.
-    pub(super) fn new(plan: &TaskPlan) -> MpiWatch {
+    pub(super) fn new(plan: &TaskLaunch) -> MpiWatch {
         let start_at_ms = plan.may_load_other_mpi().then(|| sys::boot_ms() + START_DELAY_MS);
         MpiWatch { start_at_ms, pid: None }
     }
@@ -119,7 +119,7 @@ impl Shim {
 /// Runs the watcher with the arguments after the subcommand's name.
 #[must_use]
 pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
-    let Some(expected_kind) = arguments.next().as_deref().and_then(mpi_kind::parse_family) else {
+    let Some(expected_kind) = arguments.next().as_deref().and_then(mpi_kind::parse_kind) else {
         eprintln!("usage: mpi-watch openmpi|mpich [LIBRARY]");
         return ExitCode::from(EXIT_USAGE);
     };
@@ -135,7 +135,7 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
                 library.file_name().unwrap_or_default().to_string_lossy().into_owned();
             eprintln!(
                 "{}",
-                mpi_kind::family_mismatch_error(program, library_name, kind, expected_kind)
+                mpi_kind::kind_mismatch_error(program, library_name, kind, expected_kind)
             );
             return ExitCode::from(EXIT_MISMATCH);
         }
@@ -205,7 +205,7 @@ fn loaded_library(maps: &str) -> Option<(PathBuf, MpiKind)> {
         .lines()
         .filter_map(|line| line.find('/').map(|path_start| Path::new(&line[path_start..])));
     let mut libraries = files.filter_map(|path| {
-        Some((path.to_path_buf(), mpi_kind::family_of_library(path.file_name()?.to_str()?)?))
+        Some((path.to_path_buf(), mpi_kind::kind_of_library(path.file_name()?.to_str()?)?))
     });
     // Prefer the main library to the Fortran and C++ bindings, which are loaded with it.
     let is_main_library = |(path, _): &(PathBuf, MpiKind)| {

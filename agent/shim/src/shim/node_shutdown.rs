@@ -56,7 +56,7 @@ impl Shim {
     /// Returns the cause to report for a task or prepare step that exited with `cause` without
     /// being stopped: `Lost` if the node is shutting down, and otherwise `cause`. After an exit by
     /// SIGTERM, this method sleeps briefly, since the shim's own SIGTERM may still arrive.
-    pub(super) fn cause_unless_shut_down(&mut self, cause: ExitCause) -> ExitCause {
+    pub(super) fn override_cause_if_shutting_down(&mut self, cause: ExitCause) -> ExitCause {
         let sigterm_causes = [ExitCause::Signaled(SIGTERM), ExitCause::Exited(128 + SIGTERM)];
         if self.shutdown_detector.sigterm_at_ms.is_none() && sigterm_causes.contains(&cause) {
             std::thread::sleep(SIGNAL_DELAY_MAX);

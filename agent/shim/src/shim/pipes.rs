@@ -20,7 +20,7 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use yard_agent_base::logs::{SegmentWriter, StreamKind, WriterId, parse_stream_path};
-use yard_agent_base::task_files::open_owned_stream;
+use yard_agent_base::task_files::open_for_appending_with_owner;
 use yard_agent_sys as sys;
 use yard_runtime::mask::MaskedStream;
 
@@ -109,14 +109,16 @@ impl SingleFile {
             matches!(parse_stream_path(path), Some((_, (WriterId::Rank(_), StreamKind::Stdout))));
         let should_create_now = is_rank_stdout || sandbox.launch.logs.export_dir.is_some();
         let owner_ids = sandbox.owner_ids();
-        let file = should_create_now.then(|| open_owned_stream(path, owner_ids)).transpose()?;
+        let file = should_create_now
+            .then(|| open_for_appending_with_owner(path, owner_ids))
+            .transpose()?;
         Ok(SingleFile { path: path.into(), owner_ids, file, lost_bytes: 0 })
     }
 
     fn ensure_file(&mut self) -> io::Result<&mut File> {
         match &mut self.file {
             Some(file) => Ok(file),
-            slot => Ok(slot.insert(open_owned_stream(&self.path, self.owner_ids)?)),
+            slot => Ok(slot.insert(open_for_appending_with_owner(&self.path, self.owner_ids)?)),
         }
     }
 

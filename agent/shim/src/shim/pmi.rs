@@ -34,7 +34,7 @@ pub(super) struct PmiService {
     /// Whether the ranks of all nodes have exited.
     have_all_ranks_exited: bool,
     /// When the ranks that wait in a barrier are released.
-    release_at_ms: Option<u64>,
+    barrier_release_at_ms: Option<u64>,
     /// Actions for the shim to perform.
     pub(super) pending_actions: VecDeque<ShimAction>,
 }
@@ -73,7 +73,7 @@ impl PmiService {
             is_single_node: rank_counts.len() == 1,
             next_round: 1,
             have_all_ranks_exited: false,
-            release_at_ms: None,
+            barrier_release_at_ms: None,
             pending_actions: VecDeque::new(),
         }
     }
@@ -103,12 +103,12 @@ impl PmiService {
 
     /// When the barrier times out.
     pub(super) fn due_at_ms(&self) -> Option<u64> {
-        self.release_at_ms
+        self.barrier_release_at_ms
     }
 
     /// Releases the ranks whose barrier has timed out.
     pub(super) fn release_expired_barrier(&mut self) {
-        if self.release_at_ms.is_some_and(|release_at_ms| sys::boot_ms() >= release_at_ms) {
+        if self.barrier_release_at_ms.is_some_and(|release_at_ms| sys::boot_ms() >= release_at_ms) {
             let actions = self.server.release_barrier_early();
             self.perform_actions(actions);
         }
@@ -196,8 +196,8 @@ impl PmiService {
             }
         }
         let has_waiters = !self.is_single_node && self.server.has_barrier_waiters();
-        self.release_at_ms = if has_waiters {
-            self.release_at_ms.or_else(|| Some(sys::boot_ms() + BARRIER_TIMEOUT_MS))
+        self.barrier_release_at_ms = if has_waiters {
+            self.barrier_release_at_ms.or_else(|| Some(sys::boot_ms() + BARRIER_TIMEOUT_MS))
         } else {
             None
         };

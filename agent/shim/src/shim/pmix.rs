@@ -19,7 +19,7 @@ use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::process;
 use yard_agent_base::wire::{FramedConnection, WireError};
 use yard_agent_sys as sys;
-use yard_agent_sys::{Namespace, StartError, StartStep, WaitStatus};
+use yard_agent_sys::{PmixNamespace, StartError, StartStep, WaitStatus};
 use yard_common::format_duration;
 
 /// How long the server may take to become ready. Its library may be on a slow network file system.
@@ -42,7 +42,7 @@ pub(super) struct PmixServer {
     pid: Option<i32>,
     /// `None` once the connection is closed.
     wire: Option<FramedConnection>,
-    namespace: Namespace,
+    namespace: PmixNamespace,
     state: ServerState,
     /// When the server is killed for not becoming ready or not exiting. `None` if no timeout
     /// applies, or if it has been killed.
@@ -78,7 +78,7 @@ enum ServerState {
 }
 
 impl PmixServer {
-    fn new(pid: i32, wire: FramedConnection, namespace: Namespace) -> PmixServer {
+    fn new(pid: i32, wire: FramedConnection, namespace: PmixNamespace) -> PmixServer {
         PmixServer {
             pid: Some(pid),
             wire: Some(wire),
@@ -98,7 +98,7 @@ impl PmixServer {
 
     /// Takes the environment variables with which the ranks find the server, and changes the state
     /// to `Serving`.
-    pub(super) fn take_variables(&mut self) -> Vec<RankVariables> {
+    pub(super) fn take_variables_and_start_serving(&mut self) -> Vec<RankVariables> {
         match std::mem::replace(&mut self.state, ServerState::Serving) {
             ServerState::Ready(variables) => variables,
             ServerState::Starting | ServerState::Failed(_) | ServerState::Serving => Vec::new(),
@@ -108,7 +108,7 @@ impl PmixServer {
     pub(super) fn add_poll_fds<'a>(&'a self, fds: &mut Vec<PollFd<'a>>) {
         if let Some(wire) = &self.wire {
             let write_flags =
-                if wire.has_pending_output() { PollFlags::POLLOUT } else { PollFlags::empty() };
+                if wire.has_unsent_bytes() { PollFlags::POLLOUT } else { PollFlags::empty() };
             fds.push(PollFd::new(wire.fd(), PollFlags::POLLIN | write_flags));
         }
     }
@@ -302,7 +302,7 @@ fn reply_action((node_rank, request_id): (u32, u64), data: Option<ByteVec>) -> S
 impl Shim {
     /// Starts the server for the first task, before the agent commands that task's start. An error
     /// is ignored here, and reported when the task starts.
-    pub(super) fn start_pmix_ahead(&mut self) {
+    pub(super) fn prestart_pmix_server(&mut self) {
         let lease_expires_at_ms = self
             .lease_file
             .as_ref()
@@ -446,7 +446,7 @@ fn start_server_process(
 ) -> Result<PmixServer, StartFailure> {
     let setup_error = |error: std::io::Error| {
         let errno = error.raw_os_error().unwrap_or(libc::EIO);
-        StartFailure::Process(StartError { step: StartStep::Setup, errno })
+        StartFailure::Process(StartError { step: StartStep::DescriptorSetup, errno })
     };
     let (shim_socket, server_socket) = UnixStream::pair().map_err(setup_error)?;
     let task = sandbox.input.chain.tasks().nth(position as usize);

@@ -15,7 +15,7 @@ use yard_agent_base::cgroup::{OomCause, OomCounters};
 use yard_agent_base::lease_file::LeaseFile;
 use yard_agent_base::prepare_error::{EXIT_JOB_ERROR, PrepareError};
 use yard_agent_base::shim_dir::log;
-use yard_agent_base::task_files::{open_owned_stream, write_prepare_error};
+use yard_agent_base::task_files::{open_for_appending_with_owner, write_prepare_error};
 use yard_agent_images::root::EXIT_NO_WORKDIR;
 use yard_agent_sys as sys;
 use yard_agent_sys::{StartError, StartStep, WaitResult, WaitStatus};
@@ -89,7 +89,7 @@ impl StepExecution {
     }
 
     /// Makes the shim report a slow step again, for a new agent.
-    pub(super) fn report_again(&mut self) {
+    pub(super) fn reset_slow_report(&mut self) {
         self.is_reported_slow = false;
     }
 
@@ -97,7 +97,7 @@ impl StepExecution {
     fn write_to_stderr(&self, text: &str) {
         let [_, stderr_path] = &self.program.process.log_files;
         // The cause is reported to the agent even if this write fails.
-        let stderr = open_owned_stream(stderr_path, self.owner_ids);
+        let stderr = open_for_appending_with_owner(stderr_path, self.owner_ids);
         let _ = stderr.and_then(|mut file| writeln!(file, "{text}"));
     }
 }
@@ -127,7 +127,7 @@ impl Shim {
         if let Some(sandbox) = &mut self.sandbox {
             sandbox.choose_mpi_launcher();
         }
-        self.start_pmix_ahead();
+        self.prestart_pmix_server();
         Ok(())
     }
 
@@ -148,7 +148,7 @@ impl Shim {
     /// Fails the preparation: no task will run.
     pub(super) fn fail_preparation(&mut self, error: &PrepareError) -> Result<(), ShimError> {
         log(format_args!("{error}"));
-        self.fail_preparation_with_cause(error.cause())
+        self.fail_preparation_with_cause(error.exit_cause())
     }
 
     /// Reaps the step's program if it has exited.
@@ -330,7 +330,7 @@ impl Shim {
     fn fail_preparation_with_cause(&mut self, cause: ExitCause) -> Result<(), ShimError> {
         self.step_execution = None;
         self.is_waiting_for_lease = false;
-        let cause = self.cause_unless_shut_down(cause);
+        let cause = self.override_cause_if_shutting_down(cause);
         self.on_prepare_failed(cause)
     }
 }

@@ -6,7 +6,7 @@
 
 use super::pipes::create_named_pipe;
 use super::run::Shim;
-use crate::launch::{Sandbox, TaskPlan};
+use crate::launch::{Sandbox, TaskLaunch};
 use nix::poll::{PollFd, PollFlags};
 use std::fs::File;
 use std::io::Read;
@@ -23,7 +23,7 @@ pub(super) struct RankExitPipes {
 impl RankExitPipes {
     /// Creates the exit code pipes that are listed in `plan`, the description of the task's
     /// processes.
-    pub(super) fn new(plan: &TaskPlan, sandbox: &Sandbox) -> RankExitPipes {
+    pub(super) fn new(plan: &TaskLaunch, sandbox: &Sandbox) -> RankExitPipes {
         let pipes = plan.exit_pipes.iter().filter_map(|(rank, path)| {
             let pipe = create_named_pipe(path, sandbox);
             // Without the pipe, only the launcher's exit code is known.

@@ -9,12 +9,12 @@ use super::gang::FRAME_BYTES_MAX;
 use super::pmi::PmiService;
 use super::pmix::PmixServer;
 use super::run::Shim;
-use crate::launch::{MpiBootstrapProtocol, Sandbox, TaskPlan};
+use crate::launch::{MpiBootstrapProtocol, Sandbox, TaskLaunch};
 use nix::poll::PollFd;
 use std::io::Write;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::shim_dir::log;
-use yard_agent_base::task_files::open_owned_stream;
+use yard_agent_base::task_files::open_for_appending_with_owner;
 use yard_agent_sys as sys;
 use yard_common::ExitCause;
 
@@ -54,16 +54,16 @@ impl RankServer {
     /// `plan` describes the task's processes, and is returned with the environment variables by
     /// which the ranks find the server.
     pub(super) fn install(
-        mut plan: TaskPlan,
+        mut plan: TaskLaunch,
         server_slot: &mut Option<RankServer>,
         sandbox: &Sandbox,
-    ) -> Result<TaskPlan, PrepareError> {
+    ) -> Result<TaskLaunch, PrepareError> {
         *server_slot = match (plan.protocol, server_slot.take()) {
             (Some(MpiBootstrapProtocol::Pmi), _) => {
                 Some(RankServer::Pmi(PmiService::for_task(sandbox)))
             }
             (Some(MpiBootstrapProtocol::Pmix), Some(RankServer::Pmix(mut server))) => {
-                plan.add_rank_variables(&server.take_variables())?;
+                plan.add_rank_variables(&server.take_variables_and_start_serving())?;
                 Some(RankServer::Pmix(server))
             }
             (Some(MpiBootstrapProtocol::Pmix) | None, _) => None,
@@ -273,7 +273,7 @@ impl Shim {
             return;
         };
         let [_, stderr_path] = &process.log_files;
-        let stderr = open_owned_stream(stderr_path, sandbox.owner_ids());
+        let stderr = open_for_appending_with_owner(stderr_path, sandbox.owner_ids());
         let write_result = stderr.and_then(|mut file| writeln!(file, "yard: {message}"));
         if let Err(error) = write_result {
             log(format_args!(

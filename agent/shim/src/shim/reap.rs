@@ -153,10 +153,10 @@ impl Shim {
         let is_rank_server = self.rank_server.as_ref().is_some_and(|server| server.has_pid(pid));
         is_mpi_watcher
             || is_rank_server
-            || self.reports.checkpoint_watcher.has_pid(pid)
+            || self.checkpoint_reports.checkpoint_watcher.has_pid(pid)
             || self.metrics.reader.has_pid(pid)
             || process::stat(pid)
-                .is_some_and(|stat| self.exec_sessions.owns_unix_session(stat.session))
+                .is_some_and(|stat| self.exec_sessions.owns_unix_session(stat.session_id))
     }
 
     /// Finishes the task once its main processes, and then their leftover processes, have exited.
@@ -186,8 +186,10 @@ impl Shim {
         }
         running_task.mpi_watch.kill();
         if !self.is_killing {
-            let waits_for_watcher =
-                self.reports.checkpoint_watcher.request_last_scan(WATCHER_FINISH_TIMEOUT_MS);
+            let waits_for_watcher = self
+                .checkpoint_reports
+                .checkpoint_watcher
+                .request_last_scan(WATCHER_FINISH_TIMEOUT_MS);
             let waits_for_reader = self.metrics.finish_reader(&mut self.log_pipes);
             if waits_for_watcher || waits_for_reader {
                 return Ok(());
@@ -208,7 +210,7 @@ impl Shim {
         }
         // Leftover processes that got the stop signal have the grace period. They are killed
         // afterwards, at the agent's command or when the task's `kill_at_ms` expires.
-        let have_all_received_stop_signal = running_task.has_signalled_all
+        let have_all_received_stop_signal = running_task.has_signalled_all_processes
             && (self.journal.recorded_state.has_sent_stop_signal || running_task.is_fenced);
         let is_in_grace_period = (have_all_received_stop_signal
             || running_task.graceful_stop.is_waiting())

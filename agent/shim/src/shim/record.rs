@@ -15,7 +15,7 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use thiserror::Error;
-use yard_agent_base::frames::{self, ChecksumChain, FileEnd};
+use yard_agent_base::frames::{self, ChecksumChain, FileIntegrity};
 use yard_common::ExitCause;
 use yard_common::id::{BootId, JobId};
 use yard_core::agent::{AssignmentId, ObservedExit, ObservedShim};
@@ -265,7 +265,7 @@ pub struct RecordedState {
     /// The effective length of the chain: the number of tasks that have started or may still start.
     pub effective_len: u32,
     /// The number of tasks that have started or are about to start.
-    pub starting_count: u32,
+    pub started_or_starting_count: u32,
     /// The number of tasks whose processes have started.
     pub started_count: u32,
     /// How each finished task exited, in chain order.
@@ -277,7 +277,7 @@ pub struct RecordedState {
     /// Whether all processes of the assignment have been reaped.
     pub is_reaped: bool,
     /// Main processes of the last task that started.
-    pub processes: Vec<MainProcess>,
+    pub main_processes: Vec<MainProcess>,
     /// Whether a part of the file cannot be read.
     pub is_damaged: bool,
 }
@@ -294,12 +294,12 @@ impl RecordedState {
                 self.effective_len = *task_count;
             }
             Entry::Starting(position) => {
-                self.starting_count = self.starting_count.max(position + 1)
+                self.started_or_starting_count = self.started_or_starting_count.max(position + 1)
             }
-            Entry::StartCancelled(position) => self.starting_count = *position,
+            Entry::StartCancelled(position) => self.started_or_starting_count = *position,
             Entry::Started { position, processes } => {
                 self.started_count = self.started_count.max(position + 1);
-                self.processes.clone_from(processes);
+                self.main_processes.clone_from(processes);
             }
             Entry::TaskExited { position, status, was_stopped, failed_rank } => {
                 if *position as usize == self.exits.len() {
@@ -333,7 +333,7 @@ impl RecordedState {
         let bytes = std::fs::read(path)?;
         let parsed_file = frames::parse_file(&bytes, MAGIC, FORMAT_VERSION)?;
         let mut state = RecordedState {
-            is_damaged: parsed_file.end == FileEnd::Damaged,
+            is_damaged: parsed_file.integrity == FileIntegrity::Damaged,
             ..RecordedState::default()
         };
         for (kind, body_range) in parsed_file.frames {
@@ -370,7 +370,7 @@ impl RecordedState {
             started_count: if is_alive {
                 self.started_count
             } else {
-                self.starting_count.max(self.started_count)
+                self.started_or_starting_count.max(self.started_count)
             },
             effective_len: self.effective_len,
             exits: self.exits.clone(),
@@ -406,7 +406,7 @@ mod tests {
     use super::*;
     use yard_common::id::AllocationId;
 
-    const ASSIGNMENT: AssignmentId = AssignmentId { allocation: AllocationId(57), group: 0 };
+    const ASSIGNMENT: AssignmentId = AssignmentId { allocation: AllocationId(57), group_index: 0 };
     const CHAIN_LEN: u32 = 40;
 
     fn boot_id(number: u128) -> BootId {
@@ -452,10 +452,10 @@ mod tests {
         write_record(&path, &sample_entries());
         let state = RecordedState::read(&path).unwrap();
         assert_eq!(
-            (state.starting_count, state.started_count, state.effective_len),
+            (state.started_or_starting_count, state.started_count, state.effective_len),
             (2, 1, CHAIN_LEN)
         );
-        assert_eq!(state.processes[0].pid, 77);
+        assert_eq!(state.main_processes[0].pid, 77);
         let observe = |is_alive| {
             state.to_observed_shim(ASSIGNMENT, is_alive, boot_id(1), CHAIN_LEN, Some(CHAIN_LEN), 0)
         };

@@ -89,11 +89,13 @@ impl RemoteExec {
         if let Some(listener) = &self.listener {
             fds.push(PollFd::new(listener.as_fd(), PollFlags::POLLIN));
         }
-        let is_buffer_full = self.buffered_count() >= REMOTE_COMMANDS_BUFFERED_MAX;
-        for client in self.clients.iter().filter(|client| !is_buffer_full || !client.is_unread()) {
+        let is_buffer_full = self.buffered_request_count() >= REMOTE_COMMANDS_BUFFERED_MAX;
+        for client in
+            self.clients.iter().filter(|client| !is_buffer_full || !client.is_request_unread())
+        {
             let Requester::Process(wire) = &client.requester else { continue };
             let write_flags =
-                if wire.has_pending_output() { PollFlags::POLLOUT } else { PollFlags::empty() };
+                if wire.has_unsent_bytes() { PollFlags::POLLOUT } else { PollFlags::empty() };
             fds.push(PollFd::new(wire.fd(), PollFlags::POLLIN | write_flags));
         }
     }
@@ -128,20 +130,20 @@ impl RemoteExec {
     }
 
     /// The number of requests that occupy the shim's memory.
-    fn buffered_count(&self) -> usize {
-        self.clients.iter().filter(|client| client.is_buffered()).count()
+    fn buffered_request_count(&self) -> usize {
+        self.clients.iter().filter(|client| client.is_request_buffered()).count()
     }
 
     /// Reads the requests of local processes, up to the limit on buffered requests.
     fn receive_requests(&mut self) {
-        let mut buffered_count = self.buffered_count();
+        let mut buffered_count = self.buffered_request_count();
         self.clients.retain_mut(|client| {
-            if client.is_unread() && buffered_count >= REMOTE_COMMANDS_BUFFERED_MAX {
+            if client.is_request_unread() && buffered_count >= REMOTE_COMMANDS_BUFFERED_MAX {
                 return true;
             }
-            let was_buffered = client.is_buffered();
+            let was_buffered = client.is_request_buffered();
             let is_open = client.receive_request();
-            buffered_count += usize::from(is_open && !was_buffered && client.is_buffered());
+            buffered_count += usize::from(is_open && !was_buffered && client.is_request_buffered());
             is_open
         });
     }
@@ -193,12 +195,12 @@ impl RemoteExec {
 
 impl Client {
     /// Whether the client has connected, but no byte of its request has been read.
-    fn is_unread(&self) -> bool {
+    fn is_request_unread(&self) -> bool {
         matches!(self.state, ClientState::Reading) && !self.has_partial_message()
     }
 
     /// Whether the request, or a part of it, occupies the shim's memory.
-    fn is_buffered(&self) -> bool {
+    fn is_request_buffered(&self) -> bool {
         matches!(self.state, ClientState::Queued(_)) || self.has_partial_message()
     }
 
@@ -275,7 +277,7 @@ impl Shim {
             }
             // A request from another node is refused rather than left in a socket, since it is
             // already in memory.
-            Ok(_) if self.remote_exec.buffered_count() >= QUEUED_NODE_REQUESTS_MAX => {
+            Ok(_) if self.remote_exec.buffered_request_count() >= QUEUED_NODE_REQUESTS_MAX => {
                 format!(
                     "too many remote commands are waiting for the task to start on this \
                      node; the limit is {QUEUED_NODE_REQUESTS_MAX}"
@@ -433,7 +435,7 @@ mod tests {
             .collect();
         for (mut client_socket, second_half) in senders {
             remote_exec.receive_requests();
-            assert!(remote_exec.buffered_count() <= REMOTE_COMMANDS_BUFFERED_MAX);
+            assert!(remote_exec.buffered_request_count() <= REMOTE_COMMANDS_BUFFERED_MAX);
             client_socket.write_all(&second_half).unwrap();
             remote_exec.receive_requests();
             let is_queued = |client: &&mut Client| matches!(client.state, ClientState::Queued(_));

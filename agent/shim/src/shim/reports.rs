@@ -32,14 +32,14 @@ use yard_core::agent::CheckpointReport;
 /// the job's `checkpoint.notice`. That is often enough to keep the stop's wait from expiring.
 const PROGRESS_REPORTS_PER_NOTICE: u64 = 4;
 /// How often pending uploads are checked.
-const UPLOAD_POLL_MS: u64 = 100;
+const UPLOAD_POLL_INTERVAL_MS: u64 = 100;
 
 /// The state of a job's checkpoint reports, on their way to the agent.
 #[derive(Debug, Default)]
 pub(super) struct CheckpointReports {
     /// The number of the last checkpoint that was sent to the agent, and when it was sent, in
     /// milliseconds of the boot clock.
-    last_sent: Option<(u64, u64)>,
+    last_sent_number_and_time: Option<(u64, u64)>,
     /// Whether that checkpoint answered a stop's checkpoint request.
     is_stop_answered: bool,
     /// The number of the last published checkpoint.
@@ -81,7 +81,9 @@ struct Waiter {
 impl CheckpointReports {
     /// When to send the latest checkpoint; `None` if it was sent, or the previous one is in flight.
     fn checkpoint_due_at_ms(&self, latest_checkpoint: &CheckpointReport) -> Option<u64> {
-        let Some((sent_number, sent_at_ms)) = self.last_sent else { return Some(0) };
+        let Some((sent_number, sent_at_ms)) = self.last_sent_number_and_time else {
+            return Some(0);
+        };
         let is_urgent = latest_checkpoint.answers_stop && !self.is_stop_answered;
         if sent_number >= latest_checkpoint.number {
             None
@@ -164,7 +166,7 @@ impl Shim {
         let is_still_waiting = |wire: &mut FramedConnection| {
             wire.receive::<()>().is_ok() && !wire.has_partial_message()
         };
-        self.reports.waiters.retain_mut(|waiter| is_still_waiting(&mut waiter.wire));
+        self.checkpoint_reports.waiters.retain_mut(|waiter| is_still_waiting(&mut waiter.wire));
         let checkpoint_path = report.checkpoint.as_ref().map(|(uri, _)| Path::new(&**uri));
         let needs_upload = checkpoint_path.map_or(report.wait_for_publish, Path::is_absolute);
         let sandbox = self.sandbox.as_ref().filter(|_| needs_upload);
@@ -175,7 +177,7 @@ impl Shim {
         if uploads.poll_done() {
             return self.accept_report(Some(wire), report);
         }
-        if self.reports.reports_awaiting_upload.len() >= CHECKPOINT_WAITERS_MAX {
+        if self.checkpoint_reports.reports_awaiting_upload.len() >= CHECKPOINT_WAITERS_MAX {
             let max = CHECKPOINT_WAITERS_MAX;
             return refuse_report(
                 Some(wire),
@@ -197,7 +199,7 @@ impl Shim {
         };
         let report = report.clone();
         let timeout_at_ms = sys::boot_ms() + CHECKPOINT_WAIT_MS_MAX;
-        self.reports.reports_awaiting_upload.push(ReportAwaitingUpload {
+        self.checkpoint_reports.reports_awaiting_upload.push(ReportAwaitingUpload {
             wire,
             report,
             uploads,
@@ -210,7 +212,11 @@ impl Shim {
             (Ok(Some(checkpoint)), Some(wire)) => {
                 let awaited_number = if report.wait_for_publish { checkpoint.number } else { 0 };
                 let is_awaiting_stop_signal = checkpoint.answers_stop;
-                self.reports.waiters.push(Waiter { wire, awaited_number, is_awaiting_stop_signal });
+                self.checkpoint_reports.waiters.push(Waiter {
+                    wire,
+                    awaited_number,
+                    is_awaiting_stop_signal,
+                });
             }
             (Ok(_), wire) => wire.into_iter().for_each(|wire| send_reply(wire, None)),
             (Err(reason), wire) => refuse_report(wire, reason),
@@ -220,7 +226,9 @@ impl Shim {
     /// Accepts the reports whose files have been uploaded, and refuses those whose uploads have
     /// timed out.
     fn poll_uploads(&mut self, now_ms: u64) {
-        for mut pending_report in std::mem::take(&mut self.reports.reports_awaiting_upload) {
+        for mut pending_report in
+            std::mem::take(&mut self.checkpoint_reports.reports_awaiting_upload)
+        {
             if self.running_task.is_none() || pending_report.uploads.poll_done() {
                 self.accept_report(pending_report.wire, &pending_report.report);
             } else if now_ms >= pending_report.timeout_at_ms {
@@ -231,8 +239,8 @@ impl Shim {
             } else {
                 // An upload counts as progress, so that a stop waits for the upload as it does for
                 // the writing of the checkpoint.
-                self.reports.has_unsent_progress = true;
-                self.reports.reports_awaiting_upload.push(pending_report);
+                self.checkpoint_reports.has_unsent_progress = true;
+                self.checkpoint_reports.reports_awaiting_upload.push(pending_report);
             }
         }
     }
@@ -263,7 +271,7 @@ impl Shim {
                 "this attempt has been stopped; the task may have restarted on another node".into(),
             );
         }
-        self.reports.has_unsent_progress |= report.is_making_progress;
+        self.checkpoint_reports.has_unsent_progress |= report.is_making_progress;
         let Some((uri, step)) = report.checkpoint.clone() else { return Ok(None) };
         let task = sandbox.input.chain.tasks().nth(running_task.position as usize);
         let attempt_directory =
@@ -283,7 +291,7 @@ impl Shim {
                 previous_checkpoint.step
             ));
         }
-        if self.reports.waiters.len() >= CHECKPOINT_WAITERS_MAX {
+        if self.checkpoint_reports.waiters.len() >= CHECKPOINT_WAITERS_MAX {
             let max = CHECKPOINT_WAITERS_MAX;
             return Err(format!(
                 "{max} reports are already pending on this node; report from one rank only"
@@ -306,7 +314,7 @@ impl Shim {
     }
 
     fn checkpoint_report_due_at_ms(&self) -> Option<u64> {
-        self.reports.checkpoint_due_at_ms(self.journal.last_checkpoint.as_ref()?)
+        self.checkpoint_reports.checkpoint_due_at_ms(self.journal.last_checkpoint.as_ref()?)
     }
 
     fn progress_report_due_at_ms(&self) -> Option<u64> {
@@ -315,13 +323,16 @@ impl Shim {
         // Progress is not part of the state that is sent to a new agent, so it stays unsent until
         // an agent is connected.
         self.journal.agent_wire.as_ref()?;
-        self.reports.progress_due_at_ms(notice_ms, is_stop_waiting)
+        self.checkpoint_reports.progress_due_at_ms(notice_ms, is_stop_waiting)
     }
 
     /// When the next report, upload check or watcher signal is due.
     pub(super) fn reports_due_at_ms(&self) -> Option<u64> {
-        let upload_poll_at_ms =
-            self.reports.reports_awaiting_upload.first().map(|_| sys::boot_ms() + UPLOAD_POLL_MS);
+        let upload_poll_at_ms = self
+            .checkpoint_reports
+            .reports_awaiting_upload
+            .first()
+            .map(|_| sys::boot_ms() + UPLOAD_POLL_INTERVAL_MS);
         let due_times_ms = [
             self.checkpoint_report_due_at_ms(),
             self.progress_report_due_at_ms(),
@@ -329,7 +340,7 @@ impl Shim {
         ];
         due_times_ms
             .into_iter()
-            .chain([self.reports.checkpoint_watcher.due_at_ms()])
+            .chain([self.checkpoint_reports.checkpoint_watcher.due_at_ms()])
             .flatten()
             .min()
     }
@@ -340,38 +351,40 @@ impl Shim {
         let now_ms = sys::boot_ms();
         self.poll_uploads(now_ms);
         if self.checkpoint_report_due_at_ms().is_some_and(|due_at_ms| now_ms >= due_at_ms) {
-            self.report_checkpoint();
+            self.send_unsent_checkpoint();
         }
         if self.progress_report_due_at_ms().is_some_and(|due_at_ms| now_ms >= due_at_ms) {
-            self.reports.has_unsent_progress = false;
-            self.reports.progress_sent_at_ms = Some(now_ms);
+            self.checkpoint_reports.has_unsent_progress = false;
+            self.checkpoint_reports.progress_sent_at_ms = Some(now_ms);
             self.journal.report(FromShim::CheckpointProgress);
         }
         let is_running_without_failure =
             self.running_task.as_ref().is_some_and(|running_task| running_task.failure.is_none());
         let is_stop_signal_pending = is_running_without_failure && !self.journal.is_stopping();
-        let published_number = self.reports.published_number;
+        let published_number = self.checkpoint_reports.published_number;
         let can_reply = |waiter: &mut Waiter| {
             waiter.awaited_number <= published_number
                 && !(waiter.is_awaiting_stop_signal && is_stop_signal_pending)
         };
-        self.reports
+        self.checkpoint_reports
             .waiters
             .extract_if(.., can_reply)
             .for_each(|waiter| send_reply(waiter.wire, None));
     }
 
     /// Sends the latest checkpoint to the agent, unless it has been sent.
-    pub(super) fn report_checkpoint(&mut self) {
-        let last_sent_number = self.reports.last_sent.map_or(0, |(number, _)| number);
+    pub(super) fn send_unsent_checkpoint(&mut self) {
+        let last_sent_number =
+            self.checkpoint_reports.last_sent_number_and_time.map_or(0, |(number, _)| number);
         if let Some(latest_checkpoint) = self
             .journal
             .last_checkpoint
             .clone()
             .filter(|latest_checkpoint| latest_checkpoint.number > last_sent_number)
         {
-            self.reports.last_sent = Some((latest_checkpoint.number, sys::boot_ms()));
-            self.reports.is_stop_answered = latest_checkpoint.answers_stop;
+            self.checkpoint_reports.last_sent_number_and_time =
+                Some((latest_checkpoint.number, sys::boot_ms()));
+            self.checkpoint_reports.is_stop_answered = latest_checkpoint.answers_stop;
             self.journal.report(FromShim::Checkpoint(latest_checkpoint));
         }
     }
@@ -393,7 +406,7 @@ mod tests {
     fn only_the_answer_to_a_stop_is_sent_while_a_checkpoint_is_in_flight() {
         let mut reports = CheckpointReports::default();
         assert_eq!(reports.checkpoint_due_at_ms(&checkpoint_report(1)), Some(0));
-        reports.last_sent = Some((1, 50));
+        reports.last_sent_number_and_time = Some((1, 50));
         assert_eq!(reports.checkpoint_due_at_ms(&checkpoint_report(900)), None);
         assert_eq!(reports.checkpoint_due_at_ms(&stop_answer(900)), Some(0));
         reports.published_number = 1;
@@ -402,7 +415,7 @@ mod tests {
             reports.checkpoint_due_at_ms(&checkpoint_report(900)),
             Some(50 + CHECKPOINT_INTERVAL_MS_MIN)
         );
-        reports.last_sent = Some((900, 60));
+        reports.last_sent_number_and_time = Some((900, 60));
         reports.is_stop_answered = true;
         assert_eq!(
             reports.checkpoint_due_at_ms(&stop_answer(901)),
@@ -429,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn a_published_path_must_be_in_its_attempts_directory() {
+    fn a_reported_path_must_be_in_the_directory_of_its_attempt() {
         let attempt_directory = Some(Path::new("/c/7/attempt-1"));
         let longest_uri = "x".repeat(CHECKPOINT_URI_BYTES_MAX);
         for valid_uri in ["/c/7/attempt-1", "/c/7/attempt-1/a/b", "s3://bucket/a", &longest_uri] {

@@ -37,7 +37,7 @@ use yard_common::ExitCause;
 use yard_core::agent::Permit;
 
 /// How often the lease is checked while a start waits for it.
-const LEASE_POLL_MS: u64 = 100;
+const LEASE_POLL_INTERVAL_MS: u64 = 100;
 /// The longest single `poll` while a timer is pending.
 const POLL_TIMEOUT_MS_MAX: u64 = 60_000;
 
@@ -68,7 +68,7 @@ pub(super) struct Shim {
     /// ranks, because ranks on other nodes may still request their data.
     pub(super) rank_server: Option<RankServer>,
     /// The cgroup's out-of-memory counters when the last task finished.
-    pub(super) oom_counters: Option<OomCounters>,
+    pub(super) oom_counters_after_last_task: Option<OomCounters>,
     /// Main processes (ranks or launchers) that have exited but are not yet reaped. Each pair is
     /// the task's chain position and the process id.
     pub(super) zombies: Vec<(u32, i32)>,
@@ -80,7 +80,7 @@ pub(super) struct Shim {
     pub(super) time_limit_ms: Option<u64>,
     /// When the stop signal is sent at the latest. Set once a stop has requested a checkpoint.
     pub(super) stop_signal_at_ms: Option<u64>,
-    pub(super) reports: CheckpointReports,
+    pub(super) checkpoint_reports: CheckpointReports,
     pub(super) metrics: MetricsCollector,
     pub(super) trial: Trial,
     pub(super) work_socket: WorkSocket,
@@ -121,14 +121,14 @@ impl Shim {
             exec_sessions: ExecSessions::default(),
             running_task: None,
             rank_server: None,
-            oom_counters: None,
+            oom_counters_after_last_task: None,
             zombies: Vec::new(),
             log_check_at_ms: None,
             fencing_deadlines: FencingDeadlines::default(),
             shutdown_detector: ShutdownDetector::default(),
             time_limit_ms: None,
             stop_signal_at_ms: None,
-            reports: CheckpointReports::default(),
+            checkpoint_reports: CheckpointReports::default(),
             metrics: MetricsCollector::default(),
             trial: Trial::default(),
             work_socket: WorkSocket::default(),
@@ -282,7 +282,7 @@ impl Shim {
         ];
         if let Some(agent) = &self.journal.agent_wire {
             let write_flags =
-                if agent.has_pending_output() { PollFlags::POLLOUT } else { PollFlags::empty() };
+                if agent.has_unsent_bytes() { PollFlags::POLLOUT } else { PollFlags::empty() };
             fds.push(PollFd::new(agent.fd(), PollFlags::POLLIN | write_flags));
         }
         self.work_socket.add_poll_fds(&mut fds);
@@ -318,8 +318,8 @@ impl Shim {
             self.journal.recorded_state.has_received_start || self.step_execution.is_some();
         let is_deadline_unknown =
             self.fencing_deadlines.check_at_ms == 0 && has_begun_work && self.is_fencing_armed();
-        let lease_poll_at_ms =
-            (self.is_waiting_for_lease || is_deadline_unknown).then(|| now_ms + LEASE_POLL_MS);
+        let lease_poll_at_ms = (self.is_waiting_for_lease || is_deadline_unknown)
+            .then(|| now_ms + LEASE_POLL_INTERVAL_MS);
         let kill_poll_at_ms =
             self.is_killing.then(|| now_ms + self.kill_timer.poll_interval_ms(now_ms));
         let task = self.running_task.as_ref();
@@ -376,9 +376,9 @@ impl Shim {
             self.shutdown_detector.on_agent_connected();
             // The state that the new agent receives does not include stuck processes and slow
             // steps, so report them again.
-            self.kill_timer.report_again();
-            self.step_execution.iter_mut().for_each(StepExecution::report_again);
-            self.barrier.iter_mut().for_each(Barrier::report_again);
+            self.kill_timer.reset_stuck_report();
+            self.step_execution.iter_mut().for_each(StepExecution::reset_slow_report);
+            self.barrier.iter_mut().for_each(Barrier::reset_slow_report);
             self.gang.iter_mut().for_each(GangNetwork::reset_parent_unreachable);
         }
         Ok(())

@@ -26,7 +26,7 @@ pub(super) struct StandbyShim {
     /// The cgroups to enter, from the shim's arguments.
     pub(super) cgroups: Vec<PathBuf>,
     /// The result of entering those cgroups.
-    pub(super) enter_result: Result<(), CgroupError>,
+    pub(super) cgroup_entry_result: Result<(), CgroupError>,
 }
 
 /// The assignment that the agent hands over to a standby shim.
@@ -41,11 +41,7 @@ impl StandbyShim {
     /// Enters the cgroups. A failure is reported once the shim has an assignment.
     pub(super) fn new(agent_stream: OwnedFd, cgroups: Vec<PathBuf>) -> StandbyShim {
         let cgroup_entry_result = cgroups.iter().try_for_each(|path| cgroup::enter(path));
-        StandbyShim {
-            agent_stream: UnixStream::from(agent_stream),
-            cgroups,
-            enter_result: cgroup_entry_result,
-        }
+        StandbyShim { agent_stream: UnixStream::from(agent_stream), cgroups, cgroup_entry_result }
     }
 
     /// Waits for an assignment. Returns `None` if the agent has exited.

@@ -122,7 +122,7 @@ fn create_shim(startup: Startup) -> Result<Shim, ShimError> {
         .transpose()
         .map_err(io_error("open the lease file"))?;
     let resources = input.and_then(|input| {
-        create_resources_or_log_error(input, directory, &directory_fd, standby.enter_result)
+        create_resources_or_log_error(input, directory, &directory_fd, standby.cgroup_entry_result)
     });
     let agent_wire = FramedConnection::new(standby.agent_stream)
         .map_err(io_error("set up the agent connection"))?;

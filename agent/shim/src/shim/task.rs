@@ -12,7 +12,7 @@ use super::rank_server::RankServer;
 use super::record::{Entry, KillReason, MainProcess};
 use super::run::Shim;
 use super::signals::{CheckpointSignal, GracefulStop};
-use crate::launch::{CheckpointRequester, NodeRole, Process, Sandbox, TaskPlan};
+use crate::launch::{CheckpointRequester, NodeRole, Process, Sandbox, TaskLaunch};
 use crate::limits::{SHIM_STARTS_AHEAD_MAX, SIBLING_RANK_GRACE_MS};
 use nix::libc;
 use std::collections::BTreeSet;
@@ -25,7 +25,7 @@ use yard_agent_base::lease_file::LeaseFile;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::process;
 use yard_agent_base::shim_dir::log;
-use yard_agent_base::task_files::{open_owned_stream, write_prepare_error};
+use yard_agent_base::task_files::{open_for_appending_with_owner, write_prepare_error};
 use yard_agent_sys as sys;
 use yard_agent_sys::{Program, SessionKind, StartError, StartStep, WaitStatus};
 use yard_common::ExitCause;
@@ -50,7 +50,7 @@ pub(super) struct RunningTask {
     /// The task's position in the chain.
     pub(super) position: u32,
     /// The task's processes on this node, and how to start them. Unrelated to the scheduler's plan.
-    pub(super) plan: TaskPlan,
+    pub(super) plan: TaskLaunch,
     pub(super) main_processes: Vec<TaskProcess>,
     /// When the task started, by the boot clock.
     pub(super) started_at_ms: u64,
@@ -61,7 +61,7 @@ pub(super) struct RunningTask {
     /// Whether a remote command was run for the gang's launcher.
     pub(super) has_run_remote_command: bool,
     /// Whether every process got the stop signal (`stop.to: all`).
-    pub(super) has_signalled_all: bool,
+    pub(super) has_signalled_all_processes: bool,
     /// Tracks the descendants of the main processes that got the stop signal.
     pub(super) graceful_stop: GracefulStop,
     /// Whether the task was stopped because the node lost its lease. It is killed at the fencing
@@ -101,7 +101,7 @@ impl RunningTask {
     /// `oom_counters` are the cgroup's current counters.
     fn new(
         position: u32,
-        plan: TaskPlan,
+        plan: TaskLaunch,
         sandbox: &Sandbox,
         oom_counters: OomCounters,
     ) -> RunningTask {
@@ -119,7 +119,7 @@ impl RunningTask {
             kill_at_ms: None,
             is_fenced: false,
             has_run_remote_command: false,
-            has_signalled_all: false,
+            has_signalled_all_processes: false,
             background_processes: None,
             daemon_pids: BTreeSet::new(),
             unfinalized_rank: None,
@@ -147,7 +147,7 @@ impl RunningTask {
 
     /// Sends the stop signal.
     pub(super) fn send_stop_signal(&mut self, sandbox: &Sandbox) {
-        self.has_signalled_all |= sandbox.launch.stop.signals_all_processes;
+        self.has_signalled_all_processes |= sandbox.launch.stop.signals_all_processes;
         self.graceful_stop.begin(sandbox, self.plan.role, &self.live_main_pids());
     }
 
@@ -157,7 +157,8 @@ impl RunningTask {
         let (Some(warning), Some(first_process)) = (warning, self.plan.processes.first()) else {
             return;
         };
-        let stderr = open_owned_stream(&first_process.log_files[STDERR], sandbox.owner_ids());
+        let stderr =
+            open_for_appending_with_owner(&first_process.log_files[STDERR], sandbox.owner_ids());
         // A log that cannot be written is no reason to fail the task.
         let _ = stderr.and_then(|mut file| file.write_all(warning.as_bytes()));
     }
@@ -213,7 +214,7 @@ impl Shim {
         if matches!(server_readiness, Ok(false)) {
             return Ok(true);
         }
-        if self.journal.recorded_state.starting_count <= position {
+        if self.journal.recorded_state.started_or_starting_count <= position {
             self.journal.write(&Entry::Starting(position))?;
         }
         let Some(sandbox) = &self.sandbox else { return Ok(true) };
@@ -222,7 +223,7 @@ impl Shim {
         };
         let plan_result = server_readiness
             .and_then(|_| self.check_record_is_written())
-            .and_then(|()| sandbox.plan_task(task, attempt))
+            .and_then(|()| sandbox.prepare_task_launch(task, attempt))
             .and_then(|plan| RankServer::install(plan, &mut self.rank_server, sandbox));
         let plan = match plan_result {
             Ok(plan) => plan,
@@ -235,7 +236,8 @@ impl Shim {
         };
         // No process of the job runs between two tasks, so the counters from the previous task's
         // end are still current.
-        let oom_counters = self.oom_counters.unwrap_or_else(|| sandbox.cgroup.oom_counters());
+        let oom_counters =
+            self.oom_counters_after_last_task.unwrap_or_else(|| sandbox.cgroup.oom_counters());
         let mut running_task = RunningTask::new(position, plan, sandbox, oom_counters);
         let pmi = self.rank_server.as_mut().and_then(RankServer::as_pmi_mut);
         let (first_error, failed_rank) = start_all_processes(
@@ -327,8 +329,10 @@ impl Shim {
         let Some(mut running_task) = self.running_task.take() else { return Ok(()) };
         // The logs must be complete before the exit is reported.
         self.log_pipes.finish();
-        self.sandbox.iter().for_each(|sandbox| running_task.explain_checkpoint_signal(sandbox));
-        self.report_checkpoint();
+        self.sandbox
+            .iter()
+            .for_each(|sandbox| running_task.warn_of_checkpoint_signal_problem(sandbox));
+        self.send_unsent_checkpoint();
         self.report_trial();
         // A task that saves its state for a stop, and exits with 0, has not finished its work.
         let was_stopped = self.journal.is_stopping() || self.stop_signal_at_ms.is_some();
@@ -344,7 +348,7 @@ impl Shim {
         }
         let oom_counters = self.sandbox.as_ref().map(|sandbox| sandbox.cgroup.oom_counters());
         let oom_counters = oom_counters.unwrap_or_default();
-        self.oom_counters = Some(oom_counters);
+        self.oom_counters_after_last_task = Some(oom_counters);
         let (mut exit_cause, mut failed_rank) =
             running_task.failure.unwrap_or((ExitCause::Exited(0), None));
         // Programs report an OOM-killed worker in different ways, such as exit code 137 or 1. So
@@ -377,7 +381,7 @@ impl Shim {
             | None => {}
         }
         if !was_stopped {
-            exit_cause = self.cause_unless_shut_down(exit_cause);
+            exit_cause = self.override_cause_if_shutting_down(exit_cause);
         }
         if let Some(sandbox) =
             self.sandbox.as_ref().filter(|_| !exit_cause.is_success() && !was_stopped)
@@ -457,7 +461,7 @@ fn repeat_stderr_preamble(
     if failed_process.local_rank != first_process.local_rank
         || stderr_bytes > preamble.len() as u64 + STDERR_TAIL_BYTES
     {
-        let _ = open_owned_stream(stderr_path, owner_ids)
+        let _ = open_for_appending_with_owner(stderr_path, owner_ids)
             .and_then(|mut file| file.write_all(preamble.as_bytes()));
     }
 }
@@ -482,7 +486,7 @@ fn start_all_processes(
     for process in &running_task.plan.processes {
         let pmi_socket = pmi.as_mut().map(|pmi| pmi.create_rank_socket()).transpose();
         let start_result =
-            pmi_socket.map_err(start_error_at(StartStep::Setup)).and_then(|pmi_socket| {
+            pmi_socket.map_err(start_error_at(StartStep::DescriptorSetup)).and_then(|pmi_socket| {
                 let pmi_fd = pmi_socket.as_ref().map(AsFd::as_fd);
                 start_piped(sandbox, process, pmi_fd, lease_expires_at_ms, pipes)
             });
@@ -513,7 +517,7 @@ fn explain_start_error(sandbox: &Sandbox, process: &Process, error: StartError) 
     let stderr_path = &process.log_files[STDERR];
     let (path, text) = match error.step {
         StartStep::Deadline => return,
-        StartStep::Directory => {
+        StartStep::WorkingDirectory => {
             let directory = sandbox.workdir.to_string_lossy();
             let text = match error.errno {
                 libc::ENOENT | libc::ENOTDIR => {
@@ -523,12 +527,12 @@ fn explain_start_error(sandbox: &Sandbox, process: &Process, error: StartError) 
             };
             (stderr_path.with_file_name("prepare.err"), text)
         }
-        StartStep::Identity | StartStep::Cgroup | StartStep::Mounts => {
+        StartStep::Identity | StartStep::Cgroup | StartStep::MountNamespace => {
             let text =
                 format!("cannot set up the process ({}): {}", step_name(error.step), os_error());
             (stderr_path.with_file_name("prepare.err"), text)
         }
-        StartStep::Fork | StartStep::Setup | StartStep::Exec => {
+        StartStep::Fork | StartStep::DescriptorSetup | StartStep::Exec => {
             let program = process.argv.first().map(|word| word.to_string_lossy());
             let program = program.unwrap_or_default();
             let reason = start_error_text(error.errno).map_or_else(os_error, str::to_string);
@@ -537,8 +541,8 @@ fn explain_start_error(sandbox: &Sandbox, process: &Process, error: StartError) 
         }
     };
     // The cause is reported to the agent even if this write fails.
-    let _ =
-        open_owned_stream(&path, sandbox.owner_ids()).and_then(|mut file| writeln!(file, "{text}"));
+    let _ = open_for_appending_with_owner(&path, sandbox.owner_ids())
+        .and_then(|mut file| writeln!(file, "{text}"));
 }
 
 /// Starts a process whose stdout and stderr are pipes. It also inherits the descriptor `extra_fd`.
@@ -549,12 +553,13 @@ pub(super) fn start_piped(
     lease_expires_at_ms: u64,
     pipes: &mut LogPipes,
 ) -> Result<i32, StartError> {
-    let dev_null = File::open("/dev/null").map_err(start_error_at(StartStep::Setup))?;
+    let dev_null = File::open("/dev/null").map_err(start_error_at(StartStep::DescriptorSetup))?;
     let stderr_preamble = process.stderr_preamble.as_deref().unwrap_or_default();
     let mut open_pipe =
         |index: usize, preamble: &str| pipes.open(&process.log_files[index], sandbox, preamble);
-    let stdout = open_pipe(STDOUT, "").map_err(start_error_at(StartStep::Setup))?;
-    let stderr = open_pipe(STDERR, stderr_preamble).map_err(start_error_at(StartStep::Setup))?;
+    let stdout = open_pipe(STDOUT, "").map_err(start_error_at(StartStep::DescriptorSetup))?;
+    let stderr =
+        open_pipe(STDERR, stderr_preamble).map_err(start_error_at(StartStep::DescriptorSetup))?;
     let stdin = process.stdin.as_ref().unwrap_or(&dev_null);
     let stdio = [stdin.as_fd(), stdout.as_fd(), stderr.as_fd()];
     let pid = start_with_stdio(
@@ -578,10 +583,12 @@ pub(super) fn start_with_log_files(
     process: &Process,
     lease_expires_at_ms: u64,
 ) -> Result<i32, StartError> {
-    let dev_null = File::open("/dev/null").map_err(start_error_at(StartStep::Setup))?;
-    let open_log = |index: usize| open_owned_stream(&process.log_files[index], sandbox.owner_ids());
-    let stdout = open_log(STDOUT).map_err(start_error_at(StartStep::Setup))?;
-    let stderr = open_log(STDERR).map_err(start_error_at(StartStep::Setup))?;
+    let dev_null = File::open("/dev/null").map_err(start_error_at(StartStep::DescriptorSetup))?;
+    let open_log = |index: usize| {
+        open_for_appending_with_owner(&process.log_files[index], sandbox.owner_ids())
+    };
+    let stdout = open_log(STDOUT).map_err(start_error_at(StartStep::DescriptorSetup))?;
+    let stderr = open_log(STDERR).map_err(start_error_at(StartStep::DescriptorSetup))?;
     let stdin = process.stdin.as_ref().unwrap_or(&dev_null);
     let stdio = [stdin.as_fd(), stdout.as_fd(), stderr.as_fd()];
     start_with_stdio(
@@ -618,7 +625,7 @@ pub(super) fn start_with_stdio(
     let container_to_pass = sandbox.container.as_ref().filter(|_| process.gets_image_root);
     let extra_fd = container_to_pass.map(|container| container.root.directory.as_fd()).or(extra_fd);
     // Privileged processes start outside of the job's mounts, and get the namespace as a descriptor
-    // instead: see `sys::JobMounts`.
+    // instead: see `sys::JobMountNamespace`.
     let (mount_namespace, extra_fd) =
         if process.is_privileged { (None, mount_namespace) } else { (mount_namespace, extra_fd) };
     sys::start(&Program {
@@ -628,7 +635,7 @@ pub(super) fn start_with_stdio(
         directory: process.workdir.as_deref().unwrap_or(directory),
         stdio,
         extra_fd,
-        cpu_share: process.cpu_share.as_ref(),
+        cpu_share: process.cpu_binding.as_ref(),
         session_kind,
         cgroup: sandbox.cgroup_handle.as_ref(),
         mount_namespace,
@@ -655,12 +662,16 @@ pub(super) fn exit_cause_of_start_error(error: StartError) -> ExitCause {
     let is_disk_full = matches!(error.errno, libc::ENOSPC | libc::EDQUOT);
     match error.step {
         // The process's log files cannot be created.
-        StartStep::Setup if is_disk_full => ExitCause::PrepareFailed(PrepareStep::Disk),
-        StartStep::Directory => ExitCause::PrepareFailed(PrepareStep::Workdir),
+        StartStep::DescriptorSetup if is_disk_full => ExitCause::PrepareFailed(PrepareStep::Disk),
+        StartStep::WorkingDirectory => ExitCause::PrepareFailed(PrepareStep::Workdir),
         StartStep::Identity => ExitCause::PrepareFailed(PrepareStep::Account),
-        StartStep::Cgroup | StartStep::Mounts => ExitCause::PrepareFailed(PrepareStep::Limits),
+        StartStep::Cgroup | StartStep::MountNamespace => {
+            ExitCause::PrepareFailed(PrepareStep::Limits)
+        }
         StartStep::Deadline => ExitCause::Lost(LostReason::LeaseExpired),
-        StartStep::Fork | StartStep::Setup | StartStep::Exec => ExitCause::StartFailed(error.errno),
+        StartStep::Fork | StartStep::DescriptorSetup | StartStep::Exec => {
+            ExitCause::StartFailed(error.errno)
+        }
     }
 }
 
@@ -678,11 +689,11 @@ fn explain_prepare_error(
 pub(super) fn step_name(step: StartStep) -> &'static str {
     match step {
         StartStep::Fork => "fork",
-        StartStep::Setup => "process setup",
+        StartStep::DescriptorSetup => "process setup",
         StartStep::Cgroup => "joining the cgroup",
-        StartStep::Mounts => "entering the mount namespace",
+        StartStep::MountNamespace => "entering the mount namespace",
         StartStep::Identity => "switching to the job's user",
-        StartStep::Directory => "entering the working directory",
+        StartStep::WorkingDirectory => "entering the working directory",
         StartStep::Deadline => "start deadline passed",
         StartStep::Exec => "exec",
     }

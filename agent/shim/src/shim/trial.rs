@@ -53,7 +53,7 @@ impl Shim {
 
     /// When processes in `yard report` stop waiting for the decision at a rung; `None` if they do
     /// not wait.
-    pub(super) fn decision_due_at_ms(&self) -> Option<u64> {
+    pub(super) fn trial_decision_deadline_at_ms(&self) -> Option<u64> {
         let Some(Permit::Rungs(passed_rung_count)) = self.permit else { return None };
         let is_stopping = self.journal.is_stopping() || self.stop_signal_at_ms.is_some();
         let is_awaiting_decision =

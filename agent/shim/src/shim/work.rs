@@ -47,9 +47,9 @@ impl WorkSocket {
         };
         let (listed_items, failed_items) = line.split_once(' ')?;
         let report = WorkReport {
-            completed_units: self.sent_unit_count,
-            listed_items: listed_items.parse().ok()?,
-            failed_items: failed_items.parse().ok()?,
+            completed_unit_count: self.sent_unit_count,
+            listed_item_count: listed_items.parse().ok()?,
+            failed_item_count: failed_items.parse().ok()?,
         };
         let was_waiting = std::mem::replace(&mut self.is_worker_waiting, true);
         (!was_waiting).then_some(report)
@@ -60,7 +60,7 @@ impl WorkSocket {
         let Some(mut stream) = self.stream.as_ref().filter(|_| self.is_worker_waiting) else {
             return;
         };
-        let next_index = self.sent_unit_count.checked_sub(grant.completed_units);
+        let next_index = self.sent_unit_count.checked_sub(grant.completed_unit_count);
         let next_unit = next_index.and_then(|index| grant.units.get(index as usize));
         let command = match next_unit {
             Some(WorkUnit::List) => "list".into(),
@@ -68,12 +68,12 @@ impl WorkSocket {
             Some(WorkUnit::Merge) => "merge".into(),
             // The worker is commanded to exit only once all its work is committed, so that its exit
             // cannot be reported before its final result.
-            None if grant.is_last && grant.units.is_empty() => "exit".into(),
+            None if grant.is_final_grant && grant.units.is_empty() => "exit".into(),
             None => return,
         };
         self.sent_unit_count += 1;
         self.is_worker_waiting = false;
-        if stream.write_all(format!("{} {command}\n", grant.list_writer).as_bytes()).is_err()
+        if stream.write_all(format!("{} {command}\n", grant.list_allocation_id).as_bytes()).is_err()
             || command == "exit"
         {
             self.stream = None;

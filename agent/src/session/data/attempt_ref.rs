@@ -2,7 +2,7 @@
 //! exited.
 
 use super::DataError;
-use crate::session::Shared;
+use crate::session::SessionState;
 use std::fs::{DirBuilder, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
@@ -27,7 +27,7 @@ const FIRST_RANK_BYTES_MAX: usize = 32;
 /// One attempt of a task, in one assignment of this node.
 #[derive(Clone, Debug)]
 pub(super) struct AttemptRef {
-    shared: Arc<Shared>,
+    shared: Arc<SessionState>,
     pub(super) assignment_id: AssignmentId,
     pub(super) job: JobId,
     pub(super) task: TaskIndex,
@@ -49,7 +49,7 @@ pub(super) enum AttemptPhase {
 
 impl AttemptRef {
     pub(super) fn new(
-        shared: &Arc<Shared>,
+        shared: &Arc<SessionState>,
         reference: Option<AssignmentRef>,
     ) -> Result<AttemptRef, DataError> {
         let reference = reference
@@ -60,7 +60,7 @@ impl AttemptRef {
         let allocation = AllocationId(reference.allocation_id);
         Ok(AttemptRef {
             shared: shared.clone(),
-            assignment_id: AssignmentId { allocation, group },
+            assignment_id: AssignmentId { allocation, group_index: group },
             job: JobId(reference.job_id),
             task: reference.task_index,
             attempt: AttemptNumber(reference.attempt),

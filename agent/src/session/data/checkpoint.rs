@@ -2,11 +2,11 @@
 
 use super::attempt_ref::AttemptRef;
 use super::{DataError, ReplySender, ServeError, run_blocking};
-use crate::session::Shared;
+use crate::session::SessionState;
 use std::sync::Arc;
 use yard_agent_shim::exec_client::{self, ExecClient, ExecError};
 use yard_agent_shim::shim::message::{ExecReply, ExecRequest};
-use yard_common::limits::SAMPLES_MAX;
+use yard_common::limits::ASSIGNMENTS_PER_REQUEST_MAX;
 use yard_proto::convert;
 use yard_proto::internal::agent_data::What as Reply;
 use yard_proto::internal::{AssignmentRef, CheckpointAsked, CheckpointWant};
@@ -14,14 +14,14 @@ use yard_proto::internal::{AssignmentRef, CheckpointAsked, CheckpointWant};
 /// Requests a checkpoint from each assignment, and skips those that no longer run. An error does
 /// not stop the remaining requests; the reply reports only the first one.
 pub(super) async fn handle_request(
-    shared: &Arc<Shared>,
+    shared: &Arc<SessionState>,
     request: CheckpointWant,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
     let task_range = convert::range(request.tasks.as_ref());
     let task_range = task_range.map_err(|_| DataError::not_found("invalid task range"))?;
     let mut summary = CheckpointAsked::default();
-    for reference in request.assignments.into_iter().take(SAMPLES_MAX) {
+    for reference in request.assignments.into_iter().take(ASSIGNMENTS_PER_REQUEST_MAX) {
         match request_checkpoint(shared, reference, ExecRequest::Checkpoint(task_range)).await {
             Ok(rank_count) => summary.ranks += rank_count,
             Err(problem) if summary.problem.is_empty() => summary.problem = problem,
@@ -35,7 +35,7 @@ pub(super) async fn handle_request(
 /// Sends the request to the shim of one assignment. Returns the number of ranks that received it; 0
 /// if the shim has exited.
 async fn request_checkpoint(
-    shared: &Arc<Shared>,
+    shared: &Arc<SessionState>,
     reference: AssignmentRef,
     request: ExecRequest,
 ) -> Result<u32, String> {

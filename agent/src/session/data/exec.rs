@@ -3,7 +3,7 @@
 use super::attempt_ref::AttemptRef;
 use super::flow_control::{self, ClientInput, Sink};
 use super::{DataError, Disconnected, ReplySender, ServeError, run_blocking};
-use crate::session::Shared;
+use crate::session::SessionState;
 use bytes::Bytes;
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
@@ -29,7 +29,7 @@ use yard_runtime::shutdown::CancellationToken;
 
 /// The limit on bytes read from an output stream after the program has exited, since its background
 /// processes may keep writing forever. The limit is larger than the buffer of a pipe or a terminal.
-const DRAIN_BYTES_MAX: usize = 1 << 20;
+const AFTER_EXIT_BYTES_MAX: usize = 1 << 20;
 
 /// The agent's ends of a program's standard streams.
 #[derive(Debug)]
@@ -53,7 +53,7 @@ struct StdioFds {
 
 /// Runs a program until it exits or the client disconnects.
 pub(super) async fn handle_request(
-    shared: &Arc<Shared>,
+    shared: &Arc<SessionState>,
     request: ExecWant,
     replies: &ReplySender,
     inputs: &mut Streaming<MemberData>,
@@ -135,7 +135,7 @@ async fn relay_stdio(
         send_result?;
         Ok(exit_code.map_err(DataError::from)?)
     };
-    let classify = |message| classify_input(message, terminal_master.as_ref());
+    let classify = |message| classify_input_or_resize(message, terminal_master.as_ref());
     let sink = Sink::Program(stdin);
     tokio::select! {
         exit_code = run_to_completion => exit_code,
@@ -154,7 +154,7 @@ async fn send_output(
     replies: &ReplySender,
 ) -> Result<(), Disconnected> {
     let mut buffer = vec![0; EXEC_CHUNK_BYTES_MAX];
-    let mut bytes_allowed_after_exit = DRAIN_BYTES_MAX;
+    let mut bytes_allowed_after_exit = AFTER_EXIT_BYTES_MAX;
     loop {
         let read_result = if exit_token.is_cancelled() {
             stream.get_ref().read(&mut buffer)
@@ -193,7 +193,7 @@ async fn send_output(
 
 /// Classifies a message from the client. A resize is applied to the terminal here, and needs no
 /// further handling.
-fn classify_input(message: MemberData, terminal: Option<&File>) -> ClientInput {
+fn classify_input_or_resize(message: MemberData, terminal: Option<&File>) -> ClientInput {
     // An input type that only a newer version knows decodes as `None`.
     let Some(Request::ExecInput(ExecInput { what: Some(input) })) = message.what else {
         return ClientInput::Ignored;

@@ -274,7 +274,7 @@ fn send_file(
             last_sent_at = Instant::now();
         }
         std::thread::sleep(POLL_INTERVAL);
-        reader.reopen_if_replaced()?;
+        reader.reopen_if_replaced_or_truncated()?;
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::{DataError, ReplySender, ServeError, run_blocking};
 use crate::file_server::{check_prepared, prepare_for_export};
-use crate::session::Shared;
+use crate::session::SessionState;
 use std::path::Path;
 use std::sync::Arc;
 use yard_proto::internal::agent_data::What as Reply;
@@ -11,7 +11,7 @@ use yard_proto::internal::{ServeWant, ServedList};
 /// Reports the status of the exports. If the request names a directory, first prepares that
 /// directory for export.
 pub(super) async fn handle_request(
-    shared: &Arc<Shared>,
+    shared: &Arc<SessionState>,
     request: ServeWant,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {

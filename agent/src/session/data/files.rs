@@ -6,7 +6,7 @@ use super::safe_open::{Creator, SafeRoot, proc_fd_path};
 use super::temporary_mounts::{run_helper, run_on_volume};
 use super::{DataError, Reply, ReplySender, ServeError, run_blocking};
 use crate::limits::{FILE_ENTRIES_MAX, FILE_ENTRIES_SCAN_MAX, LOG_READ_BYTES_MAX};
-use crate::session::Shared;
+use crate::session::SessionState;
 use rustix::fs::{FileType, StatxFlags, readlinkat};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -77,7 +77,7 @@ fn resolve_root(
 
 /// Lists a directory, sorted by name.
 pub(super) async fn handle_list(
-    shared: &Arc<Shared>,
+    shared: &Arc<SessionState>,
     request: FileListWant,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
@@ -209,7 +209,7 @@ impl FileReader {
     }
 
     /// Reopens the file and restarts at offset 0, if it was truncated or replaced by another one.
-    pub(super) fn reopen_if_replaced(&mut self) -> Result<(), DataError> {
+    pub(super) fn reopen_if_replaced_or_truncated(&mut self) -> Result<(), DataError> {
         // A missing file may be about to be replaced.
         let Ok(current_file) = self.root.open_file(&self.path) else { return Ok(()) };
         let read_error =
@@ -228,7 +228,7 @@ impl FileReader {
 
 /// Sends the bytes of a file. With `follow`, also sends appended data until the attempt finishes.
 pub(super) async fn handle_read(
-    shared: &Arc<Shared>,
+    shared: &Arc<SessionState>,
     request: FileWant,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
@@ -273,14 +273,14 @@ pub(super) async fn handle_read(
         if !has_attempt_finished {
             sleep(POLL_INTERVAL).await;
         }
-        let reopen = move || reader.reopen_if_replaced().map(|()| reader);
+        let reopen = move || reader.reopen_if_replaced_or_truncated().map(|()| reader);
         reader = run_blocking(reopen).await?;
     }
 }
 
 /// Receives files for a running attempt or a volume.
 pub(super) async fn handle_write(
-    shared: &Arc<Shared>,
+    shared: &Arc<SessionState>,
     request: FileWriteWant,
     replies: &ReplySender,
     inputs: &mut Streaming<MemberData>,
@@ -344,7 +344,7 @@ mod tests {
         let mut reader =
             FileReader::open(SafeRoot::open(&root, Creator::Job).unwrap(), "a".into(), 1).unwrap();
         let read_next = |reader: &mut FileReader| {
-            reader.reopen_if_replaced().unwrap();
+            reader.reopen_if_replaced_or_truncated().unwrap();
             let offset = reader.offset;
             let (bytes, _) = reader.read_chunk(9).unwrap();
             (offset, String::from_utf8(bytes).unwrap())

@@ -6,7 +6,7 @@
 use super::attempt_ref::AttemptRef;
 use super::flow_control::{self, ClientInput, Sink};
 use super::{DataError, Disconnected, ReplySender, ServeError, run_blocking};
-use crate::session::Shared;
+use crate::session::SessionState;
 use bytes::Bytes;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -37,7 +37,7 @@ const LISTED_PORTS_MAX: usize = 16;
 /// Connects to the port, and relays data until the process closes the connection or the client
 /// disconnects.
 pub(super) async fn handle_request(
-    shared: &Arc<Shared>,
+    shared: &Arc<SessionState>,
     request: ForwardWant,
     replies: &ReplySender,
     inputs: &mut Streaming<MemberData>,
@@ -78,7 +78,7 @@ pub(super) async fn handle_request(
 /// Waits until a process of the assignment listens on a port. Returns the address of the listening
 /// socket.
 async fn wait_for_listener(
-    shared: &Arc<Shared>,
+    shared: &Arc<SessionState>,
     attempt_ref: &AttemptRef,
     port: u16,
     time_limit: Duration,

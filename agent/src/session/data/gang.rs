@@ -3,7 +3,7 @@
 
 use super::{DataError, Disconnected, ReplySender, ServeError};
 use crate::peers;
-use crate::session::Shared;
+use crate::session::SessionState;
 use bytes::Bytes;
 use std::sync::Arc;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -18,14 +18,15 @@ use yard_proto::internal::{GangWant, MemberData};
 /// Relays data between an assignment's shim and that of another node, until either disconnects. The
 /// coordinator has authenticated the other node.
 pub(super) async fn handle_request(
-    shared: &Arc<Shared>,
+    shared: &Arc<SessionState>,
     request: GangWant,
     replies: &ReplySender,
     inputs: &mut Streaming<MemberData>,
 ) -> Result<(), ServeError> {
     let not_running_error = || DataError::not_found("the gang is not running on this node");
     let group = u8::try_from(request.group).map_err(|_| not_running_error())?;
-    let assignment_id = AssignmentId { allocation: AllocationId(request.allocation_id), group };
+    let assignment_id =
+        AssignmentId { allocation: AllocationId(request.allocation_id), group_index: group };
     let shim_connection =
         peers::connect_relayed_link(&shared.paths, assignment_id, request.node_rank)
             .await

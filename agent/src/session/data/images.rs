@@ -2,7 +2,7 @@
 
 use super::{DataError, ReplySender, ServeError};
 use crate::node_images;
-use crate::session::Shared;
+use crate::session::SessionState;
 use std::sync::Arc;
 use yard_agent_images as images;
 use yard_agent_images::{ImageFailure, ImageInfo};
@@ -12,7 +12,7 @@ use yard_proto::internal::{AgentData, ImageWant};
 use yard_proto::v1;
 
 pub(super) async fn handle_request(
-    shared: &Arc<Shared>,
+    shared: &Arc<SessionState>,
     request: ImageWant,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {

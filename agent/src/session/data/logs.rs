@@ -8,7 +8,7 @@ use super::attempt_ref::{AttemptPhase, AttemptRef};
 use super::log_merge::{LogCursor, NextPiece, read_next_piece};
 use super::{DataError, Reply, ReplySender, ServeError, run_blocking};
 use crate::limits::{LOG_READ_BYTES_MAX, LOG_STREAMS_MAX, TAIL_BYTES_MAX};
-use crate::session::Shared;
+use crate::session::SessionState;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -28,7 +28,7 @@ const UNKNOWN_ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves a request for logs.
 pub(super) async fn handle_request(
-    shared: &Arc<Shared>,
+    shared: &Arc<SessionState>,
     request: LogWant,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
@@ -206,7 +206,7 @@ impl LogFollower {
         let has_opened_existing_files = self.has_opened_existing_files;
         let open_reader = run_blocking(move || {
             let requested_log = match first_rank {
-                _ if is_prepare_log && local_rank == Finding::LOG_LOCAL_RANK => {
+                _ if is_prepare_log && local_rank == Finding::FINDINGS_FILE_LOCAL_RANK => {
                     logs.open_findings()
                 }
                 _ if is_prepare_log => open_if_exists(&logs, WriterId::Prepare, kind)?,
@@ -303,7 +303,7 @@ fn since_offset(reader: &LogStreamReader, wall_ms: u64) -> Result<u64, DataError
     if reader.modified_wall_ms().is_some_and(|modified_wall_ms| modified_wall_ms < wall_ms) {
         return reader.size().map_err(log_error_to_data_error);
     }
-    Ok(reader.timestamps().offset_since(wall_ms).unwrap_or(0))
+    Ok(reader.timestamps().first_offset_written_since(wall_ms).unwrap_or(0))
 }
 
 fn stream_to_proto(kind: StreamKind) -> i32 {
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tail_search_spans_several_reads() {
+    fn a_tail_may_span_several_reads() {
         let long_line = "x".repeat(LOG_READ_BYTES_MAX);
         let text = format!("a\n{long_line}\nb\n");
         let (_directory, logs) = create_logs(&[("0.out", &text)]);
@@ -455,8 +455,8 @@ mod tests {
             "without timestamps nothing is skipped"
         );
         let mut timestamps = StreamTimestamps::default();
-        timestamps.record(&path, 4, modified_wall_ms - 9_000).unwrap();
-        timestamps.record(&path, 7, modified_wall_ms).unwrap();
+        timestamps.record_stream_len(&path, 4, modified_wall_ms - 9_000).unwrap();
+        timestamps.record_stream_len(&path, 7, modified_wall_ms).unwrap();
         assert_eq!(start_offset(0, modified_wall_ms - 5_000), 4);
         assert_eq!(start_offset(0, modified_wall_ms + 1), 7);
     }

@@ -30,9 +30,9 @@ pub(crate) use file_access::main as file_access_main;
 pub(super) use output_listing::list_for_attempt as list_outputs;
 pub(crate) use temporary_mounts::TemporaryMounts;
 
-use super::Shared;
+use super::SessionState;
 use crate::cluster::link;
-use request_limits::{LimitReached, Quota, RequestLimits, RequestPermit, Requester};
+use request_limits::{LimitReached, Quota, RequestLimiter, RequestPermit, Requester};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -148,22 +148,22 @@ impl From<Disconnected> for ServeError {
 /// The data requests in progress. They outlive the control stream that announced them.
 #[derive(Debug)]
 pub(super) struct DataRequests {
-    shared: Arc<Shared>,
-    request_limits: RequestLimits,
+    shared: Arc<SessionState>,
+    request_limits: RequestLimiter,
     /// Limits how many rejections of excess requests are being sent at the same time.
-    rejection_limits: RequestLimits,
+    rejection_limits: RequestLimiter,
     /// Limits `exec` and `forward` sessions, which also count as requests.
-    session_limits: RequestLimits,
+    interactive_limits: RequestLimiter,
     handlers: JoinSet<()>,
 }
 
 impl DataRequests {
-    pub(super) fn new(shared: Arc<Shared>) -> DataRequests {
+    pub(super) fn new(shared: Arc<SessionState>) -> DataRequests {
         DataRequests {
             shared,
-            request_limits: RequestLimits::new(Quota::REQUESTS),
-            rejection_limits: RequestLimits::new(Quota::REJECTIONS),
-            session_limits: RequestLimits::new(Quota::SESSIONS),
+            request_limits: RequestLimiter::new(Quota::REQUESTS),
+            rejection_limits: RequestLimiter::new(Quota::REJECTIONS),
+            interactive_limits: RequestLimiter::new(Quota::INTERACTIVE_SESSIONS),
             handlers: JoinSet::new(),
         }
     }
@@ -188,7 +188,7 @@ impl DataRequests {
             },
         };
         let shared = self.shared.clone();
-        let interactive_limits = self.session_limits.clone();
+        let interactive_limits = self.interactive_limits.clone();
         self.handlers.spawn(async move {
             let member = call.member_id;
             if let Err(error) =
@@ -219,10 +219,10 @@ fn log_panic(result: Result<(), tokio::task::JoinError>) {
 /// Connects to the coordinator and serves its request. If `reached_limit` is set, sends a rejection
 /// instead.
 async fn connect_and_serve(
-    shared: &Arc<Shared>,
+    shared: &Arc<SessionState>,
     call: DataCall,
     (permit, reached_limit): (RequestPermit, Option<LimitReached>),
-    interactive_limits: &RequestLimits,
+    interactive_limits: &RequestLimiter,
 ) -> Result<(), String> {
     let mut client = client_for(shared, &call)?;
     let (reply_tx, reply_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
@@ -248,12 +248,12 @@ async fn connect_and_serve(
     let handle_request = async {
         if let Some(reached_limit) = reached_limit {
             sleep(LIMIT_ERROR_DELAY).await;
-            return Err(limit_error(node_name, "questions", reached_limit));
+            return Err(limit_reached_error(node_name, "questions", reached_limit));
         }
         let acquire_interactive_permit = |requester: Requester| {
             interactive_limits
                 .try_acquire(requester)
-                .map_err(|limit| limit_error(node_name, "sessions", limit))
+                .map_err(|limit| limit_reached_error(node_name, "sessions", limit))
         };
         match request {
             Request::Exec(request) => {
@@ -300,10 +300,10 @@ async fn connect_and_serve(
 }
 
 /// A client for the coordinator that is waiting for the replies to a request.
-fn client_for(shared: &Shared, call: &DataCall) -> Result<link::Client, String> {
+fn client_for(shared: &SessionState, call: &DataCall) -> Result<link::Client, String> {
     let address = shared.cluster.roster_store.effective_address(&call.address);
     let member = MemberId(call.member_id);
-    let relay_address = shared.cluster.relay_for(&address);
+    let relay_address = shared.cluster.relay_address_for(&address);
     let connections = &shared.cluster.connections;
     let client = if call.is_small && connections.reachable_member_at(&address) == Some(member) {
         connections.persistent_client(member, &address)
@@ -313,7 +313,11 @@ fn client_for(shared: &Shared, call: &DataCall) -> Result<link::Client, String> 
     client.map_err(|error| error.to_string())
 }
 
-fn limit_error(node_name: &str, request_kind: &str, reached_limit: LimitReached) -> ServeError {
+fn limit_reached_error(
+    node_name: &str,
+    request_kind: &str,
+    reached_limit: LimitReached,
+) -> ServeError {
     DataError::busy(format!(
         "node {node_name} cannot accept more {request_kind} from you now: {reached_limit}"
     ))
@@ -328,7 +332,7 @@ async fn wait_for_cancel(inputs: &mut Streaming<MemberData>) {
 
 /// Serves a request that needs no further input from the client.
 async fn dispatch_without_input(
-    shared: &Arc<Shared>,
+    shared: &Arc<SessionState>,
     request: Request,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {

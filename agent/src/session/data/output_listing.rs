@@ -11,7 +11,7 @@ use yard_agent_base::output_size::{
 };
 use yard_agent_base::paths::Paths;
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
-use yard_common::limits::{OUTPUT_ROWS_MAX, UNDECLARED_NAMES_MAX};
+use yard_common::limits::{OUTPUT_ROWS_MAX, UNDECLARED_OUTPUT_NAMES_MAX};
 use yard_proto::internal::{OutputSize, OutputSizes};
 use yard_proto::v1::{FileEntry, FileKind};
 
@@ -88,18 +88,18 @@ fn build_rows(
         }
     };
     let mut listing = OutputSizes::default();
-    let undeclared = record.and_then(|record| record.undeclared.as_ref());
+    let undeclared = record.and_then(|record| record.undeclared_files.as_ref());
     if let Some(undeclared) = undeclared {
         names.retain(|name| *name != undeclared.name);
         listing.undeclared.push(OutputSize {
-            until_wall_ms: undeclared.expiry_wall_ms,
+            until_wall_ms: undeclared.expires_at_wall_ms,
             largest: largest_entries(&outputs_dir.join(&undeclared.name)),
             ..build_row(&undeclared.name, &undeclared.collection_error)
         });
     }
     for name in names {
         let output_record =
-            record.and_then(|record| record.output(&name)).cloned().unwrap_or_default();
+            record.and_then(|record| record.find_output(&name)).cloned().unwrap_or_default();
         if filter == RowFilter::All
             || !output_record.collection_error.is_empty()
             || has_no_files(&outputs_dir.join(&name))
@@ -120,7 +120,7 @@ fn largest_entries(path: &Path) -> Vec<FileEntry> {
         if let Some(name) = top_level_name {
             let kind = match kind {
                 EntryKind::Directory => FileKind::Directory,
-                EntryKind::File => FileKind::File,
+                EntryKind::NonDirectory => FileKind::File,
             };
             entries.push(FileEntry { name, kind: kind.into(), size_bytes, ..FileEntry::default() });
         } else if let Some(top_level_entry) = entries.last_mut() {
@@ -131,7 +131,7 @@ fn largest_entries(path: &Path) -> Vec<FileEntry> {
     entries.sort_by(|left, right| {
         (Reverse(left.size_bytes), &left.name).cmp(&(Reverse(right.size_bytes), &right.name))
     });
-    entries.truncate(UNDECLARED_NAMES_MAX);
+    entries.truncate(UNDECLARED_OUTPUT_NAMES_MAX);
     entries
 }
 

@@ -17,7 +17,7 @@ pub(super) struct Quota {
     per_user_max: usize,
     /// The number of permits that only users with fewer than `light_user_threshold` open requests
     /// may acquire.
-    reserved_permits: usize,
+    reserved_permit_count: usize,
     light_user_threshold: usize,
 }
 
@@ -26,15 +26,15 @@ impl Quota {
     pub(super) const REQUESTS: Quota = Quota {
         total_max: DATA_CALLS_MAX,
         per_user_max: DATA_CALLS_USER_MAX,
-        reserved_permits: DATA_CALLS_RESERVED,
+        reserved_permit_count: DATA_CALLS_RESERVED,
         light_user_threshold: DATA_CALLS_LIGHT_USER_THRESHOLD,
     };
     /// For `exec` and `forward`, which may last for days and must leave capacity for other
     /// requests.
-    pub(super) const SESSIONS: Quota = Quota {
+    pub(super) const INTERACTIVE_SESSIONS: Quota = Quota {
         total_max: DATA_CALLS_MAX / 2,
         per_user_max: DATA_CALLS_USER_MAX / 2,
-        reserved_permits: DATA_CALLS_RESERVED / 2,
+        reserved_permit_count: DATA_CALLS_RESERVED / 2,
         light_user_threshold: DATA_CALLS_LIGHT_USER_THRESHOLD / 2,
     };
     /// For sending the rejections of requests that exceed `REQUESTS`. Beyond this quota, requests
@@ -42,7 +42,7 @@ impl Quota {
     pub(super) const REJECTIONS: Quota = Quota {
         total_max: DATA_REFUSALS_MAX,
         per_user_max: DATA_REFUSALS_MAX / 8,
-        reserved_permits: DATA_REFUSALS_MAX / 2,
+        reserved_permit_count: DATA_REFUSALS_MAX / 2,
         light_user_threshold: DATA_CALLS_LIGHT_USER_THRESHOLD,
     };
 }
@@ -68,7 +68,7 @@ pub(super) type Requester = Option<u32>;
 
 /// Enforces a quota by counting the open requests of each user.
 #[derive(Clone, Debug)]
-pub(super) struct RequestLimits {
+pub(super) struct RequestLimiter {
     quota: Quota,
     open_counts: Arc<Mutex<BTreeMap<Requester, usize>>>,
 }
@@ -77,13 +77,13 @@ pub(super) struct RequestLimits {
 #[derive(Debug)]
 #[must_use]
 pub(super) struct RequestPermit {
-    limits: RequestLimits,
+    limiter: RequestLimiter,
     requester: Requester,
 }
 
-impl RequestLimits {
-    pub(super) fn new(quota: Quota) -> RequestLimits {
-        RequestLimits { quota, open_counts: Arc::default() }
+impl RequestLimiter {
+    pub(super) fn new(quota: Quota) -> RequestLimiter {
+        RequestLimiter { quota, open_counts: Arc::default() }
     }
 
     /// Acquires a permit, unless a limit is reached.
@@ -94,7 +94,7 @@ impl RequestLimits {
         let is_user = requester.is_some();
         self.quota.check(total_open_count, requester_open_count, is_user)?;
         counts.insert(requester, requester_open_count + 1);
-        Ok(RequestPermit { limits: self.clone(), requester })
+        Ok(RequestPermit { limiter: self.clone(), requester })
     }
 
     fn lock_counts(&self) -> MutexGuard<'_, BTreeMap<Requester, usize>> {
@@ -118,7 +118,7 @@ impl Quota {
         let unavailable_permit_count = if requester_open_count < self.light_user_threshold {
             0
         } else {
-            self.reserved_permits
+            self.reserved_permit_count
         };
         if total_open_count + unavailable_permit_count >= self.total_max {
             return Err(LimitReached::Total(total_open_count, self.light_user_threshold));
@@ -129,7 +129,7 @@ impl Quota {
 
 impl Drop for RequestPermit {
     fn drop(&mut self) {
-        let mut counts = self.limits.lock_counts();
+        let mut counts = self.limiter.lock_counts();
         if let Some(count) = counts.get_mut(&self.requester) {
             *count -= 1;
             if *count == 0 {
@@ -144,11 +144,11 @@ mod tests {
     use super::*;
 
     const SMALL_QUOTA: Quota =
-        Quota { total_max: 10, per_user_max: 5, reserved_permits: 4, light_user_threshold: 2 };
+        Quota { total_max: 10, per_user_max: 5, reserved_permit_count: 4, light_user_threshold: 2 };
 
     /// Acquires permits until a limit is reached.
     fn acquire_until_limit(
-        limiter: &RequestLimits,
+        limiter: &RequestLimiter,
         requester: Requester,
     ) -> (Vec<RequestPermit>, LimitReached) {
         let mut permits = Vec::new();
@@ -162,7 +162,7 @@ mod tests {
 
     #[test]
     fn a_greedy_user_leaves_permits_for_others() {
-        let limiter = RequestLimits::new(SMALL_QUOTA);
+        let limiter = RequestLimiter::new(SMALL_QUOTA);
         let (first_user_permits, limit) = acquire_until_limit(&limiter, Some(1));
         assert_eq!((first_user_permits.len(), limit), (5, LimitReached::User(5)));
         let (second_user_permits, limit) = acquire_until_limit(&limiter, Some(2));
@@ -181,7 +181,7 @@ mod tests {
 
     #[test]
     fn anonymous_requests_have_no_user_limit_but_leave_the_reserve() {
-        let limiter = RequestLimits::new(SMALL_QUOTA);
+        let limiter = RequestLimiter::new(SMALL_QUOTA);
         let (anonymous_permits, limit) = acquire_until_limit(&limiter, None);
         assert_eq!((anonymous_permits.len(), limit), (6, LimitReached::Total(6, 2)));
         drop((limiter.try_acquire(Some(1)).unwrap(), anonymous_permits));

@@ -3,7 +3,7 @@
 
 use super::attempt_ref::AttemptRef;
 use super::{DataError, Reply, ReplySender, ServeError, output_listing, run_blocking};
-use crate::session::Shared;
+use crate::session::SessionState;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,7 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Removes a job's logs and outputs. They are moved to the trash before the reply, and deleted in
 /// the background.
 pub(super) async fn handle_remove(
-    shared: &Arc<Shared>,
+    shared: &Arc<SessionState>,
     request: OutputRemoveWant,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
@@ -59,7 +59,7 @@ pub(super) async fn handle_remove(
 
 /// Lists the outputs and undeclared files of an attempt or a job, and until when they are kept.
 pub(super) async fn handle_list_sizes(
-    shared: &Arc<Shared>,
+    shared: &Arc<SessionState>,
     request: OutputSizesWant,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {

@@ -2,22 +2,22 @@
 
 use super::attempt_ref::AttemptRef;
 use super::{ReplySender, ServeError};
-use crate::session::Shared;
+use crate::session::SessionState;
 use std::sync::Arc;
-use yard_common::limits::SAMPLES_MAX;
+use yard_common::limits::ASSIGNMENTS_PER_REQUEST_MAX;
 use yard_proto::internal::agent_data::What as Reply;
 use yard_proto::internal::{AssignmentRef, AssignmentSample, RankSample, SampleList, SamplesWant};
 
 /// Sends the latest sample of each running assignment, and skips the others.
 pub(super) async fn handle_request(
-    shared: &Arc<Shared>,
+    shared: &Arc<SessionState>,
     request: SamplesWant,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
     let mut samples = Vec::new();
-    for assignment_ref in request.assignments.into_iter().take(SAMPLES_MAX) {
+    for assignment_ref in request.assignments.into_iter().take(ASSIGNMENTS_PER_REQUEST_MAX) {
         let attempt_ref = AttemptRef::new(shared, Some(assignment_ref))?;
-        let Some(usage_report) = shared.samples.query_usage(attempt_ref.assignment_id) else {
+        let Some(usage_report) = shared.usage_sampler.query_usage(attempt_ref.assignment_id) else {
             continue;
         };
         let rates = usage_report.rates;

@@ -1,7 +1,7 @@
 //! Serves the log of the pool's setup script.
 
 use super::{DataError, ReplySender, ServeError, run_blocking};
-use crate::session::Shared;
+use crate::session::SessionState;
 use crate::setup::output;
 use std::io;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use yard_proto::internal::{SetupLog, SetupLogWant};
 
 /// Sends the log of one run of the script.
 pub(super) async fn handle_request(
-    shared: &Arc<Shared>,
+    shared: &Arc<SessionState>,
     request: SetupLogWant,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {

@@ -7,7 +7,7 @@
 
 use super::file_access::{BaseDir, FileRequest, Operation, encode_frame};
 use super::{DataError, Reply, ReplySender, ServeError, run_blocking};
-use crate::session::Shared;
+use crate::session::SessionState;
 use prost::Message;
 use std::collections::BTreeMap;
 use std::io;
@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Streaming;
 use yard_agent_base::account::{Account, AccountPolicy, resolve_account};
 use yard_agent_base::cgroup::CgroupSupport;
-use yard_agent_volumes::mounts::{failed_uploads, find_kind, flush, release};
+use yard_agent_volumes::mounts::{failed_upload_messages, find_kind, flush, release};
 use yard_agent_volumes::temporary_mounts::{VolumeSource, resolve_volume};
 use yard_common::format_duration;
 use yard_common::limits::INTERNAL_FRAME_BYTES_MAX;
@@ -65,7 +65,7 @@ struct TemporaryMount {
 
 /// Keeps a volume mounted during one request. Dropping it schedules the release.
 struct MountGuard {
-    shared: Arc<Shared>,
+    shared: Arc<SessionState>,
     directory: String,
 }
 
@@ -128,7 +128,7 @@ impl Drop for MountGuard {
 /// Mounts a volume for a user, and runs a file operation on it. `volume` has the mount spec, the
 /// user's login and the credentials.
 pub(super) async fn run_on_volume(
-    shared: &Arc<Shared>,
+    shared: &Arc<SessionState>,
     volume: VolumeVisit,
     operation: Operation,
     replies: &ReplySender,
@@ -197,11 +197,13 @@ pub(super) async fn run_on_volume(
 
 /// Waits until a volume's server has stored all writes. Unflushed data is lost on unmount.
 async fn flush_to_server(agent_executable: &Path, directory: &str) -> Result<(), DataError> {
-    let earlier_failure_count = failed_uploads(directory).len();
+    let earlier_failure_count = failed_upload_messages(directory).len();
     let next_upload_failure = async {
         loop {
             sleep(POLL_INTERVAL).await;
-            if let Some(reason) = failed_uploads(directory).into_iter().nth(earlier_failure_count) {
+            if let Some(reason) =
+                failed_upload_messages(directory).into_iter().nth(earlier_failure_count)
+            {
                 break reason;
             }
         }

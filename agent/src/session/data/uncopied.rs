@@ -2,7 +2,7 @@
 //! them exist on this node, and sends them again on request.
 
 use super::{Reply, ReplySender, ServeError, run_blocking};
-use crate::session::Shared;
+use crate::session::SessionState;
 use crate::staging::requeue_output;
 use std::sync::Arc;
 use yard_agent_base::logs::{AttemptLogs, WriterId};
@@ -13,7 +13,7 @@ use yard_proto::EVACUATED_LOGS;
 use yard_proto::internal::{UncopiedItem, UncopiedPresent, UncopiedWant};
 
 pub(super) async fn handle_request(
-    shared: &Arc<Shared>,
+    shared: &Arc<SessionState>,
     request: UncopiedWant,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
@@ -30,7 +30,7 @@ pub(super) async fn handle_request(
 
 /// Returns whether an item has files on this node. If it has, and `should_copy` is set, also queues
 /// it for copying. Performs blocking I/O.
-fn find_and_requeue(shared: &Shared, item: &UncopiedItem, should_copy: bool) -> bool {
+fn find_and_requeue(shared: &SessionState, item: &UncopiedItem, should_copy: bool) -> bool {
     let job = JobId(item.job_id);
     let task = item.task_index;
     let attempt = AttemptNumber(item.attempt);
@@ -50,7 +50,7 @@ fn find_and_requeue(shared: &Shared, item: &UncopiedItem, should_copy: bool) -> 
     let Some(record) = OutputRecord::read(&paths.attempt_logs(job, task, attempt)) else {
         return false;
     };
-    let has_files = record.output(&item.name).is_some()
+    let has_files = record.find_output(&item.name).is_some()
         && !has_no_files(&paths.outputs(job, task, attempt).join(&item.name));
     if has_files
         && should_copy

@@ -7,7 +7,7 @@
 pub(crate) mod system;
 pub(crate) mod upload;
 
-use super::Shared;
+use super::SessionState;
 use crate::cluster::Cluster;
 use crate::limits::{METRIC_UPLOAD_BYTES_MAX, METRIC_UPLOAD_FILES_MAX};
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
@@ -35,10 +35,10 @@ use yard_runtime::shutdown::CancellationToken;
 const BATCH_DELAY: Duration = Duration::from_millis(200);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The interval between checks of the spool while there is nothing to upload.
-const IDLE_INTERVAL: Duration = Duration::from_secs(60);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a refused file is retried. A coordinator that lags behind the Raft log may not know the
 /// file's attempt yet.
-const REFUSED_AGE_MAX: Duration = Duration::from_secs(60);
+const REFUSED_FILE_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// One round of resource usage samples.
 pub(crate) struct SampleRound {
@@ -62,7 +62,7 @@ pub(crate) fn set_up_job_metrics(paths: &Paths, agent_executable: &Path) -> io::
 
 /// Uploads metrics until `stop` is cancelled.
 pub(crate) async fn run(
-    shared: Arc<Shared>,
+    shared: Arc<SessionState>,
     mut samples: mpsc::Receiver<SampleRound>,
     stop: CancellationToken,
 ) {
@@ -77,7 +77,7 @@ pub(crate) async fn run(
                 Some(round) = samples.recv() => {
                     system_series.add_samples(&round.reports, round.sampled_wall_ms);
                     let is_idle = round.reports.is_empty();
-                    if is_idle { IDLE_INTERVAL } else { sample_upload_delay(&shared.cluster) }
+                    if is_idle { IDLE_POLL_INTERVAL } else { sample_upload_delay(&shared.cluster) }
                 }
                 delay = wait_for_spool_file(spool_watch.as_ref()), if last_error.is_none() => delay,
                 () = sleep_until(next_upload_at) => {
@@ -85,7 +85,7 @@ pub(crate) async fn run(
                     if let Some(error) = outcome.as_ref().err().filter(|_| last_error.is_none()) {
                         tracing::warn!(error, "cannot upload metrics; retrying");
                     }
-                    next_upload_at = Instant::now() + IDLE_INTERVAL;
+                    next_upload_at = Instant::now() + IDLE_POLL_INTERVAL;
                     last_error = outcome.clone().err();
                     outcome.unwrap_or(RETRY_DELAY)
                 }
@@ -129,7 +129,7 @@ async fn wait_for_spool_file(spool_watch: Option<&AsyncFd<fs::File>>) -> Duratio
 
 /// Sends one upload request. Returns the time until the next upload is due.
 async fn upload_once(
-    shared: &Shared,
+    shared: &SessionState,
     uploader: &mut Uploader,
     system_series: &mut SystemSeries,
 ) -> Result<Duration, String> {
@@ -140,7 +140,7 @@ async fn upload_once(
         read_result.map_err(|error| format!("cannot read the spool: {error}"))?;
     system_series.add_unsent_to(&mut request);
     if request.batches.is_empty() {
-        return Ok(IDLE_INTERVAL);
+        return Ok(IDLE_POLL_INTERVAL);
     }
     let refused_positions = uploader.send(&shared.cluster, &request).await?;
     system_series.mark_sent();
@@ -149,7 +149,7 @@ async fn upload_once(
     } else if has_more {
         Duration::ZERO
     } else {
-        IDLE_INTERVAL
+        IDLE_POLL_INTERVAL
     };
     let delete_files = move || {
         for (position, path) in (0..).zip(files) {
@@ -158,7 +158,7 @@ async fn upload_once(
                     .and_then(|metadata| metadata.modified())
                     .ok()
                     .and_then(|modified_at| modified_at.elapsed().ok());
-                if age.is_some_and(|age| age < REFUSED_AGE_MAX) {
+                if age.is_some_and(|age| age < REFUSED_FILE_AGE_MAX) {
                     continue;
                 }
                 tracing::warn!(file = %path.display(), "dropping metrics of an unknown attempt");

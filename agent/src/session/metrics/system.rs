@@ -1,7 +1,7 @@
 //! Turns the agent's resource usage samples into the `system/` metric series, and into idle GPU
 //! time.
 
-use crate::limits::{SYSTEM_POINTS_UNSENT_MAX, SYSTEM_RECORDINGS_MAX};
+use crate::limits::{USAGE_POINTS_UNSENT_MAX, USAGE_RECORDINGS_UNSENT_MAX};
 use std::collections::BTreeMap;
 use yard_agent_shim::samples::UsageReport;
 use yard_metrics::SYSTEM_PREFIX;
@@ -12,7 +12,7 @@ use yard_proto::internal::{GpuIdleTime, MetricBatch, PutMetricsRequest};
 const DAY_MS: u64 = 86_400_000;
 /// The most idle time that one sample adds per GPU. A longer time between two samples means that
 /// the node was paused, or that its clock was changed.
-const SAMPLE_GAP_MS_MAX: u64 = 60_000;
+const IDLE_MS_PER_SAMPLE_MAX: u64 = 60_000;
 
 /// Identifies the recording of one attempt on this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,7 +20,7 @@ struct RecordingKey {
     job_id: u64,
     task: u32,
     attempt: u32,
-    rank: u32,
+    first_rank: u32,
 }
 
 /// The samples that no coordinator has stored yet.
@@ -49,33 +49,33 @@ impl SystemSeries {
                 job_id: sample.job.0,
                 task: sample.task,
                 attempt: sample.attempt.0,
-                rank: sample.first_rank,
+                first_rank: sample.first_rank,
             };
-            let has_capacity = self.unsent_recordings.len() < SYSTEM_RECORDINGS_MAX
+            let has_capacity = self.unsent_recordings.len() < USAGE_RECORDINGS_UNSENT_MAX
                 || self.unsent_recordings.contains_key(&key);
             let previous_sample = previous_round.remove(&key).filter(|last_sample| {
                 has_capacity && last_sample.sampled_wall_ms < sampled_wall_ms
             });
             let idle_time_today = previous_sample.and_then(|previous_sample| {
-                self.record(key, sample, previous_sample, sampled_wall_ms)
+                self.record_sample(key, sample, previous_sample, sampled_wall_ms)
             });
             self.last_samples.insert(key, LastSample { sampled_wall_ms, idle_time_today });
         }
     }
 
     /// Records one sample. Returns the task's idle GPU time of the current day.
-    fn record(
+    fn record_sample(
         &mut self,
         key: RecordingKey,
         sample: &UsageReport,
         previous_sample: LastSample,
         wall_ms: u64,
     ) -> Option<GpuIdleTime> {
-        let RecordingKey { job_id, task, attempt, rank } = key;
+        let RecordingKey { job_id, task, attempt, first_rank: rank } = key;
         let recording = self.unsent_recordings.entry(key).or_default();
         // A batch of the recording is identified by its time range, since sequence numbers would
         // restart with the agent.
-        recording.add_batches(Some(previous_sample.sampled_wall_ms..wall_ms));
+        recording.add_batch_numbers(Some(previous_sample.sampled_wall_ms..wall_ms));
         for (name, value) in [
             ("cpus", sample.rates.map(|rates| rates.cpu_milli as f64 / 1e3)),
             ("memory_bytes", sample.usage.memory_bytes.map(|bytes| bytes as f64)),
@@ -92,7 +92,7 @@ impl SystemSeries {
                 value,
             });
         }
-        recording.downsample(SYSTEM_POINTS_UNSENT_MAX);
+        recording.downsample(USAGE_POINTS_UNSENT_MAX);
 
         let idle_time_today = previous_sample
             .idle_time_today
@@ -107,7 +107,8 @@ impl SystemSeries {
             idle_ms: 0,
             gpu_uuid,
         });
-        idle_time.idle_ms += (wall_ms - previous_sample.sampled_wall_ms).min(SAMPLE_GAP_MS_MAX)
+        idle_time.idle_ms += (wall_ms - previous_sample.sampled_wall_ms)
+            .min(IDLE_MS_PER_SAMPLE_MAX)
             * sample.idle_gpus.len() as u64;
         self.unsent_idle_times.insert((key, idle_time.since_wall_ms), idle_time.clone());
         Some(idle_time)
@@ -115,7 +116,9 @@ impl SystemSeries {
 
     /// Adds all unsent samples and idle times to a request.
     pub(crate) fn add_unsent_to(&self, request: &mut PutMetricsRequest) {
-        for (&RecordingKey { job_id, task, attempt, rank }, recording) in &self.unsent_recordings {
+        for (&RecordingKey { job_id, task, attempt, first_rank: rank }, recording) in
+            &self.unsent_recordings
+        {
             let recording = recording.to_bytes().into();
             request.batches.push(MetricBatch {
                 job_id,

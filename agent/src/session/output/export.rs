@@ -4,9 +4,9 @@
 //! A pending export is recorded next to the logs until it completes, so that a restarted agent
 //! resumes it.
 
-use super::WorkResult;
-use super::export_progress::ExportProgress;
+use super::MaintenanceResult;
 use super::export_worker::{ExportItem, ExportRoundResult, ExportWorker};
+use super::exported_offsets::ExportedOffsets;
 use super::monitor::Attempt;
 use crate::limits::{LOG_EXPORT_FINISHED_MAX, LOG_EXPORT_STALL_TIMEOUT_MS};
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use yard_agent_base::logs::{AttemptLogs, Retention, StreamKind, WriterId};
 use yard_agent_base::paths::Paths;
-use yard_agent_base::task_files::open_stream;
+use yard_agent_base::task_files::open_for_appending;
 use yard_agent_shim::log_export::{ExportTarget, LogExport};
 
 /// The delay before a worker's next round after a failure.
@@ -27,10 +27,10 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 pub(super) struct LogExporter {
     paths: Paths,
     agent_executable: PathBuf,
-    progress: ExportProgress,
+    exported_offsets: ExportedOffsets,
     workers: BTreeMap<ExportTarget, WorkerSlot>,
     /// The pending exports of attempts that have finished.
-    finished_exports: BTreeMap<Attempt, LogExport>,
+    exports_of_finished_attempts: BTreeMap<Attempt, LogExport>,
     /// Whether attempts were left out of `exports_of_finished_attempts` because it was full.
     has_overflowed: bool,
     /// Attempts whose logs already have a warning about their export.
@@ -52,14 +52,14 @@ impl LogExporter {
     pub(super) fn new(
         paths: &Paths,
         agent_executable: PathBuf,
-        exported_offsets: ExportProgress,
+        exported_offsets: ExportedOffsets,
     ) -> LogExporter {
         LogExporter {
             paths: paths.clone(),
             agent_executable,
-            progress: exported_offsets,
+            exported_offsets,
             workers: BTreeMap::new(),
-            finished_exports: BTreeMap::new(),
+            exports_of_finished_attempts: BTreeMap::new(),
             has_overflowed: false,
             warned_attempts: BTreeSet::new(),
             problems: BTreeMap::new(),
@@ -75,13 +75,13 @@ impl LogExporter {
     /// `exports_of_finished_attempts`.
     pub(super) fn resume(&mut self, pending_exports: Vec<(Attempt, LogExport)>) {
         for (attempt, export) in pending_exports {
-            self.add_finished_export(attempt, export);
+            self.add_export_of_finished_attempt(attempt, export);
         }
     }
 
-    fn add_finished_export(&mut self, attempt: Attempt, export: LogExport) {
-        if self.finished_exports.len() < LOG_EXPORT_FINISHED_MAX {
-            self.finished_exports.insert(attempt, export);
+    fn add_export_of_finished_attempt(&mut self, attempt: Attempt, export: LogExport) {
+        if self.exports_of_finished_attempts.len() < LOG_EXPORT_FINISHED_MAX {
+            self.exports_of_finished_attempts.insert(attempt, export);
         } else {
             self.has_overflowed = true;
         }
@@ -90,8 +90,8 @@ impl LogExporter {
     /// Returns `true` once after an overflow, when there is capacity again. The caller must then
     /// scan the disk for the exports that were left out.
     pub(super) fn take_rescan_request(&mut self) -> bool {
-        let should_rescan =
-            self.has_overflowed && self.finished_exports.len() < LOG_EXPORT_FINISHED_MAX / 2;
+        let should_rescan = self.has_overflowed
+            && self.exports_of_finished_attempts.len() < LOG_EXPORT_FINISHED_MAX / 2;
         self.has_overflowed &= !should_rescan;
         should_rescan
     }
@@ -100,7 +100,7 @@ impl LogExporter {
     pub(super) fn start_rounds(
         &mut self,
         scanned_items: Vec<ExportItem>,
-        tokio_tasks: &mut JoinSet<WorkResult>,
+        tokio_tasks: &mut JoinSet<MaintenanceResult>,
     ) -> Vec<(Attempt, String)> {
         let now = Instant::now();
         let mut items_by_target: BTreeMap<ExportTarget, Vec<ExportItem>> = BTreeMap::new();
@@ -109,17 +109,17 @@ impl LogExporter {
         };
         for item in scanned_items {
             if item.is_finished {
-                self.add_finished_export(item.attempt, item.export);
+                self.add_export_of_finished_attempt(item.attempt, item.export);
             } else {
                 add_item(item);
             }
         }
-        for (attempt, export) in &self.finished_exports {
+        for (attempt, export) in &self.exports_of_finished_attempts {
             add_item(ExportItem { attempt: *attempt, export: export.clone(), is_finished: true });
         }
         let exporting_attempts: BTreeSet<Attempt> =
             items_by_target.values().flatten().map(|item| item.attempt).collect();
-        let problems = self.stalled_attempts(&items_by_target);
+        let problems = self.stall_problems(&items_by_target);
         // Dropping a worker without work stops its process.
         self.workers
             .retain(|target, slot| slot.worker.is_none() || items_by_target.contains_key(target));
@@ -129,7 +129,7 @@ impl LogExporter {
                     target,
                     self.agent_executable.clone(),
                     &self.paths,
-                    &self.progress,
+                    &self.exported_offsets,
                 )),
                 round_started_at: now,
                 next_round_at: now,
@@ -140,7 +140,7 @@ impl LogExporter {
             if let Some(worker) = slot.worker.take() {
                 slot.round_started_at = now;
                 tokio_tasks.spawn(async move {
-                    WorkResult::Exported(Box::new(worker.run_round(items).await))
+                    MaintenanceResult::Exported(Box::new(worker.run_round(items).await))
                 });
             }
         }
@@ -151,7 +151,7 @@ impl LogExporter {
 
     /// A problem for each attempt whose worker is stalled, including attempts that were added after
     /// the worker's round began.
-    fn stalled_attempts(
+    fn stall_problems(
         &self,
         items: &BTreeMap<ExportTarget, Vec<ExportItem>>,
     ) -> Vec<(Attempt, String)> {
@@ -170,17 +170,12 @@ impl LogExporter {
 
     /// Takes back a worker after its round. Returns the new problems to warn about.
     pub(super) fn on_round_finished(&mut self, round: ExportRoundResult) -> Vec<(Attempt, String)> {
-        let ExportRoundResult {
-            worker,
-            error_free: error_free_attempts,
-            completed: completed_attempts,
-            failed: failures,
-        } = round;
+        let ExportRoundResult { worker, error_free_attempts, completed_attempts, failures } = round;
         for attempt in error_free_attempts {
             self.problems.remove(&attempt);
         }
         for attempt in completed_attempts {
-            self.finished_exports.remove(&attempt);
+            self.exports_of_finished_attempts.remove(&attempt);
             self.warned_attempts.remove(&attempt);
         }
         self.problems.extend(failures.iter().cloned());
@@ -195,7 +190,7 @@ impl LogExporter {
 
     /// Forgets all workers that are running a round. Call this after a Tokio task was interrupted,
     /// since it may have owned any of them. The next scan re-creates them.
-    pub(super) fn drop_interrupted_workers(&mut self) {
+    pub(super) fn forget_busy_workers(&mut self) {
         self.workers.retain(|_, slot| slot.worker.is_some());
     }
 
@@ -226,7 +221,7 @@ pub(super) fn write_warnings(paths: &Paths, problems: Vec<(Attempt, String)>) {
         let Attempt { job, task, .. } = attempt;
         tracing::warn!(%job, task, why = reason, "cannot write logs to the job's logs.dir");
         let logs = AttemptLogs::new(paths, attempt.job, attempt.task, attempt.attempt);
-        let file = open_stream(&logs.path(WriterId::Prepare, StreamKind::Stderr));
+        let file = open_for_appending(&logs.path(WriterId::Prepare, StreamKind::Stderr));
         let text = format!(
             "logs.dir: cannot write logs to {reason}; they stay on the node, and are copied \
              when the directory is writable\n"

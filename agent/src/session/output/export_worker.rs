@@ -6,7 +6,7 @@
 //! stands for any data that the node no longer has. A round may hang for as long as the file system
 //! does; no other Tokio task waits for it.
 
-use super::export_progress::{ExportProgress, StreamId};
+use super::exported_offsets::{ExportedOffsets, StreamId};
 use super::monitor::Attempt;
 use nix::errno::Errno;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,7 +30,7 @@ use yard_common::limits::{
 };
 
 /// How long a round continues while there is more data.
-const ROUND_DURATION: Duration = Duration::from_secs(2);
+const ROUND_DURATION_MAX: Duration = Duration::from_secs(2);
 /// The number of consecutive pieces of one stream before the next stream's turn.
 const PIECES_PER_TURN: usize = 4;
 /// The size of the length that precedes each message from the writer process.
@@ -51,7 +51,7 @@ pub(super) struct ExportWorker {
     /// The path of the agent's own executable.
     agent_executable: PathBuf,
     paths: Paths,
-    progress: ExportProgress,
+    exported_offsets: ExportedOffsets,
     writer: Option<WriterProcess>,
     /// The streams whose position in the destination is known.
     positions: BTreeMap<StreamId, StreamPosition>,
@@ -73,11 +73,11 @@ struct StreamPosition {
 pub(super) struct ExportRoundResult {
     pub(super) worker: ExportWorker,
     /// Attempts that had no error in this round.
-    pub(super) error_free: Vec<Attempt>,
+    pub(super) error_free_attempts: Vec<Attempt>,
     /// Finished attempts whose logs are completely exported.
-    pub(super) completed: Vec<Attempt>,
+    pub(super) completed_attempts: Vec<Attempt>,
     /// Attempts whose export failed, with the reason.
-    pub(super) failed: Vec<(Attempt, String)>,
+    pub(super) failures: Vec<(Attempt, String)>,
 }
 
 /// Why a piece could not be exported.
@@ -99,13 +99,13 @@ impl ExportWorker {
         target: &ExportTarget,
         agent_executable: PathBuf,
         paths: &Paths,
-        exported_offsets: &ExportProgress,
+        exported_offsets: &ExportedOffsets,
     ) -> ExportWorker {
         ExportWorker {
             target: target.clone(),
             agent_executable,
             paths: paths.clone(),
-            progress: exported_offsets.clone(),
+            exported_offsets: exported_offsets.clone(),
             writer: None,
             positions: BTreeMap::new(),
         }
@@ -118,7 +118,7 @@ impl ExportWorker {
 
     /// Exports new data until none remains or `ROUND_DURATION_MAX` has passed.
     pub(super) async fn run_round(mut self, items: Vec<ExportItem>) -> ExportRoundResult {
-        let deadline = Instant::now() + ROUND_DURATION;
+        let deadline = Instant::now() + ROUND_DURATION_MAX;
         let mut failures: BTreeMap<Attempt, String> = BTreeMap::new();
         let mut attempts_with_more_data: BTreeSet<Attempt> =
             items.iter().map(|item| item.attempt).collect();
@@ -159,9 +159,9 @@ impl ExportWorker {
             error_free_attempts.filter(|attempt| !failures.contains_key(attempt)).collect();
         ExportRoundResult {
             worker: self,
-            error_free: error_free_attempts,
-            completed: completed_attempts,
-            failed: failures.into_iter().collect(),
+            error_free_attempts,
+            completed_attempts,
+            failures: failures.into_iter().collect(),
         }
     }
 
@@ -215,7 +215,7 @@ impl ExportWorker {
         else {
             return Ok(false);
         };
-        self.progress.set_exported_offset(stream_id, stream_offset);
+        self.exported_offsets.set_exported_offset(stream_id, stream_offset);
         if stream_offset >= stream.size {
             return Ok(false);
         }
@@ -231,7 +231,7 @@ impl ExportWorker {
                 let new_export_offset = ExportOffset {
                     stream_offset: resume_offset,
                     exported_file_offset: file_offset + marker.len() as u64,
-                    marker: marker.clone(),
+                    gap_marker: marker.clone(),
                 };
                 // Record the offset first, so that a restarted agent can account for the marker.
                 let offset_to_save = new_export_offset.clone();
@@ -254,7 +254,7 @@ impl ExportWorker {
                 if let Some(next_stream_offset) =
                     position.export_offset.next_stream_offset(position.file_len)
                 {
-                    self.progress.set_exported_offset(stream_id, next_stream_offset);
+                    self.exported_offsets.set_exported_offset(stream_id, next_stream_offset);
                 }
                 Ok(true)
             }
@@ -273,7 +273,7 @@ impl ExportWorker {
         len_max: Option<u64>,
         local_path: PathBuf,
     ) -> Result<StreamPosition, ExportError> {
-        let open_request = WriterRequest::Open { path: path.clone(), len_max };
+        let open_request = WriterRequest::Open { path: path.clone(), acknowledged_len: len_max };
         let WriterReply::Size(file_len) = self.request_from_writer(&open_request).await? else {
             return Err(ExportError::Destination(Errno::EPROTO, path));
         };
@@ -285,10 +285,10 @@ impl ExportWorker {
                 return Ok(StreamPosition { path, export_offset, file_len, needs_reopen });
             }
             let marker_start = export_offset.exported_file_offset
-                - (export_offset.marker.len() as u64).min(export_offset.exported_file_offset);
-            if file_len >= marker_start && !export_offset.marker.is_empty() {
+                - (export_offset.gap_marker.len() as u64).min(export_offset.exported_file_offset);
+            if file_len >= marker_start && !export_offset.gap_marker.is_empty() {
                 // The marker line was written only in part.
-                let data = export_offset.marker.clone().into_bytes();
+                let data = export_offset.gap_marker.clone().into_bytes();
                 let offset = marker_start;
                 self.request_from_writer(&WriterRequest::Write {
                     path: path.clone(),
@@ -309,7 +309,7 @@ impl ExportWorker {
         let export_offset = ExportOffset {
             stream_offset: 0,
             exported_file_offset: file_len,
-            marker: String::new(),
+            gap_marker: String::new(),
         };
         let offset_to_save = export_offset.clone();
         run_blocking(move || offset_to_save.save(&local_path)).await?;
@@ -330,9 +330,9 @@ impl ExportWorker {
             self.request_from_writer(&WriterRequest::Close(path)).await?;
         }
         self.positions.retain(|id, _| !belongs_to_attempt(id));
-        self.progress.remove_attempt(item.attempt);
+        self.exported_offsets.remove_attempt(item.attempt);
         let attempt = item.attempt;
-        let bytes_max = item.export.bytes_max;
+        let bytes_max = item.export.local_copy_bytes_max;
         let directory = attempt.directory(&self.paths);
         let logs = AttemptLogs::new(&self.paths, attempt.job, attempt.task, attempt.attempt);
         let mark_finished = move || {

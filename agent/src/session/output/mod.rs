@@ -7,8 +7,8 @@
 
 mod evacuate;
 mod export;
-mod export_progress;
 mod export_worker;
+mod exported_offsets;
 mod lost_logs;
 mod monitor;
 mod replicate;
@@ -16,12 +16,12 @@ mod replicate;
 pub(crate) use evacuate::{EvacuationState, describe_uncopied_data};
 pub(crate) use lost_logs::LostLogs;
 
-use super::Shared;
+use super::SessionState;
 use crate::fatal::FatalError;
 use crate::limits::{LOG_REPLICA_FINISHED_MAX, REPORTED_DELAYED_EXPORTS_MAX};
 use export::LogExporter;
-use export_progress::ExportProgress;
 use export_worker::ExportRoundResult;
+use exported_offsets::ExportedOffsets;
 use monitor::{Attempt, LogMonitor, LogScan};
 use replicate::LogReplicator;
 use std::collections::BTreeSet;
@@ -40,7 +40,7 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// How often replicas are sent.
 const REPLICATION_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a stopping agent may take to replicate the logs of the last attempts.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+const FINAL_REPLICATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often old logs are removed.
 const RETENTION_INTERVAL: Duration = Duration::from_secs(600);
 
@@ -48,11 +48,14 @@ const RETENTION_INTERVAL: Duration = Duration::from_secs(600);
 ///
 /// # Errors
 /// If the driver has exited.
-pub(crate) async fn run(shared: Arc<Shared>, stop: CancellationToken) -> Result<(), FatalError> {
+pub(crate) async fn run(
+    shared: Arc<SessionState>,
+    stop: CancellationToken,
+) -> Result<(), FatalError> {
     let mut tokio_tasks = JoinSet::new();
     let stop_deadline = async {
         stop.cancelled().await;
-        sleep(FLUSH_TIMEOUT).await;
+        sleep(FINAL_REPLICATION_TIMEOUT).await;
     };
     let result = tokio::select! {
         () = stop_deadline => Ok(()),
@@ -65,7 +68,7 @@ pub(crate) async fn run(shared: Arc<Shared>, stop: CancellationToken) -> Result<
 }
 
 /// The result of a Tokio task that runs concurrently with the scans.
-enum WorkResult {
+enum MaintenanceResult {
     Replicated(LogReplicator),
     Exported(Box<ExportRoundResult>),
     /// Old logs were removed. Holds the pending exports of the logs that remain.
@@ -74,11 +77,11 @@ enum WorkResult {
 }
 
 async fn maintain_logs(
-    shared: &Arc<Shared>,
-    tokio_tasks: &mut JoinSet<WorkResult>,
+    shared: &Arc<SessionState>,
+    tokio_tasks: &mut JoinSet<MaintenanceResult>,
     stop: &CancellationToken,
 ) -> Result<(), FatalError> {
-    let exported_offsets = ExportProgress::default();
+    let exported_offsets = ExportedOffsets::default();
     let mut monitor = LogMonitor::new(&shared.paths, exported_offsets.clone());
     let mut exporter =
         LogExporter::new(&shared.paths, shared.agent_executable.clone(), exported_offsets);
@@ -96,9 +99,9 @@ async fn maintain_logs(
             _ = scan_ticks.tick() => {
                 let log_scan;
                 (monitor, log_scan) = scan_logs(shared, monitor).await?;
-                running_attempts = log_scan.running;
+                running_attempts = log_scan.running_attempts;
                 let capacity = LOG_REPLICA_FINISHED_MAX.saturating_sub(finished_attempts.len());
-                finished_attempts.extend(log_scan.finished.into_iter().take(capacity));
+                finished_attempts.extend(log_scan.finished_attempts.into_iter().take(capacity));
                 let problems = exporter.start_rounds(log_scan.pending_exports, tokio_tasks);
                 warn_users(shared, problems, tokio_tasks);
                 publish_export_problems(shared, &exporter);
@@ -114,7 +117,7 @@ async fn maintain_logs(
                     let running_attempts = running_attempts.clone();
                     let finished_attempts = std::mem::take(&mut finished_attempts);
                     let round = replicator.run_round(running_attempts, finished_attempts);
-                    tokio_tasks.spawn(async move { WorkResult::Replicated(round.await) });
+                    tokio_tasks.spawn(async move { MaintenanceResult::Replicated(round.await) });
                 }
             }
             _ = removal_ticks.tick(), if !is_removal_running => {
@@ -122,21 +125,21 @@ async fn maintain_logs(
                 spawn_old_log_removal(shared, tokio_tasks);
             }
             Some(result) = tokio_tasks.join_next(), if !tokio_tasks.is_empty() => match result {
-                Ok(WorkResult::Replicated(idle_replicator)) => replicator = Some(idle_replicator),
-                Ok(WorkResult::Exported(round)) => {
+                Ok(MaintenanceResult::Replicated(idle_replicator)) => replicator = Some(idle_replicator),
+                Ok(MaintenanceResult::Exported(round)) => {
                     let problems = exporter.on_round_finished(*round);
                     warn_users(shared, problems, tokio_tasks);
                     publish_export_problems(shared, &exporter);
                 }
-                Ok(WorkResult::OldLogsRemoved(pending_exports)) => {
+                Ok(MaintenanceResult::OldLogsRemoved(pending_exports)) => {
                     is_removal_running = false;
                     exporter.resume(pending_exports);
                 }
-                Ok(WorkResult::WarningsWritten) => {}
+                Ok(MaintenanceResult::WarningsWritten) => {}
                 Err(error) => {
                     tracing::error!(%error, "a log maintenance task was interrupted");
                     replicator.get_or_insert_with(|| LogReplicator::new(shared));
-                    exporter.drop_interrupted_workers();
+                    exporter.forget_busy_workers();
                     is_removal_running = false;
                 }
             },
@@ -144,7 +147,7 @@ async fn maintain_logs(
     }
     // Replicate one last time: a drained node may be removed before its agent starts again.
     let (_monitor, last_scan) = scan_logs(shared, monitor).await?;
-    finished_attempts.extend(last_scan.finished);
+    finished_attempts.extend(last_scan.finished_attempts);
     if replicator.is_none() {
         replicator = wait_for_replication_round(tokio_tasks).await;
     }
@@ -155,7 +158,7 @@ async fn maintain_logs(
 
 /// Checks the logs of the current assignments, and of those released since the last scan.
 async fn scan_logs(
-    shared: &Shared,
+    shared: &SessionState,
     mut monitor: LogMonitor,
 ) -> Result<(LogMonitor, LogScan), FatalError> {
     let (_fence, statuses) =
@@ -171,10 +174,10 @@ async fn scan_logs(
 
 /// Waits for the round of replication that is in progress.
 async fn wait_for_replication_round(
-    tokio_tasks: &mut JoinSet<WorkResult>,
+    tokio_tasks: &mut JoinSet<MaintenanceResult>,
 ) -> Option<LogReplicator> {
     loop {
-        if let WorkResult::Replicated(replicator) = tokio_tasks.join_next().await?.ok()? {
+        if let MaintenanceResult::Replicated(replicator) = tokio_tasks.join_next().await?.ok()? {
             return Some(replicator);
         }
     }
@@ -182,7 +185,7 @@ async fn wait_for_replication_round(
 
 /// Spawns a Tokio task that removes old logs, and finds the pending exports of the logs that
 /// remain.
-fn spawn_old_log_removal(shared: &Arc<Shared>, tokio_tasks: &mut JoinSet<WorkResult>) {
+fn spawn_old_log_removal(shared: &Arc<SessionState>, tokio_tasks: &mut JoinSet<MaintenanceResult>) {
     let paths = shared.paths.clone();
     tokio_tasks.spawn(async move {
         // A failed removal is retried at the next interval.
@@ -190,28 +193,28 @@ fn spawn_old_log_removal(shared: &Arc<Shared>, tokio_tasks: &mut JoinSet<WorkRes
             remove_old_logs(&Retention::new(&paths));
             export::find_pending(&paths)
         });
-        WorkResult::OldLogsRemoved(pending_exports.await.unwrap_or_default())
+        MaintenanceResult::OldLogsRemoved(pending_exports.await.unwrap_or_default())
     });
 }
 
 /// Writes warnings about failing exports into the logs of their attempts.
 fn warn_users(
-    shared: &Arc<Shared>,
+    shared: &Arc<SessionState>,
     problems: Vec<(Attempt, String)>,
-    tokio_tasks: &mut JoinSet<WorkResult>,
+    tokio_tasks: &mut JoinSet<MaintenanceResult>,
 ) {
     if !problems.is_empty() {
         let paths = shared.paths.clone();
         tokio_tasks.spawn(async move {
             // Ignore a failure: the warning is only informational.
             let _ = spawn_blocking(move || export::write_warnings(&paths, problems)).await;
-            WorkResult::WarningsWritten
+            MaintenanceResult::WarningsWritten
         });
     }
 }
 
 /// Publishes the stalled and failing exports, which are shown with the node and with the job.
-fn publish_export_problems(shared: &Shared, exporter: &LogExporter) {
+fn publish_export_problems(shared: &SessionState, exporter: &LogExporter) {
     let to_proto = |(attempt, reason): (&Attempt, &String)| v1::LateOutput {
         job_id: attempt.job.0,
         task_index: attempt.task,
@@ -229,10 +232,12 @@ fn publish_export_problems(shared: &Shared, exporter: &LogExporter) {
 }
 
 fn remove_old_logs(retention: &Retention) {
-    for freed in [retention.remove_expired(SystemTime::now()), retention.remove_for_space()] {
+    for freed in
+        [retention.remove_expired(SystemTime::now()), retention.remove_oldest_if_low_on_space()]
+    {
         match freed {
-            Ok(freed) if freed.attempts > 0 => {
-                let attempt_count = freed.attempts;
+            Ok(freed) if freed.attempt_count > 0 => {
+                let attempt_count = freed.attempt_count;
                 let bytes = freed.bytes;
                 tracing::info!(
                     attempts = attempt_count,

@@ -1,13 +1,13 @@
 //! Enforces the size limits on the logs of running attempts, and records their timestamps.
 
-use super::export_progress::ExportProgress;
 use super::export_worker::ExportItem;
+use super::exported_offsets::ExportedOffsets;
 use crate::driver::{AssignmentStatus, ReleasedAssignment};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use yard_agent_base::logs::{
     AttemptLogs, Retention, StreamInfo, StreamKind, StreamTimestamps, WriterId, enforce_size_limit,
-    enforce_size_limit_after_export, stream_size_limit,
+    enforce_size_limit_sparing_unexported, stream_size_limit,
 };
 use yard_agent_base::paths::Paths;
 use yard_agent_base::shim_dir::SHIM_INPUT_FILE;
@@ -47,9 +47,9 @@ impl Attempt {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct LogScan {
     /// Attempts that are running.
-    pub(super) running: Vec<Attempt>,
+    pub(super) running_attempts: Vec<Attempt>,
     /// Attempts that have finished since the last scan.
-    pub(super) finished: Vec<Attempt>,
+    pub(super) finished_attempts: Vec<Attempt>,
     /// The running and finished attempts that have a pending export.
     pub(super) pending_exports: Vec<ExportItem>,
 }
@@ -65,7 +65,7 @@ pub(super) struct LogMonitor {
     /// Set if the file system does not support hole punching. A warning is logged once.
     cannot_punch_holes: bool,
     /// How far each stream has been exported.
-    export_progress: ExportProgress,
+    exported_offsets: ExportedOffsets,
 }
 
 /// The log settings of an assignment on this node, and how many of its tasks have finished.
@@ -89,14 +89,14 @@ struct StreamState {
 }
 
 impl LogMonitor {
-    pub(super) fn new(paths: &Paths, exported_offsets: ExportProgress) -> LogMonitor {
+    pub(super) fn new(paths: &Paths, exported_offsets: ExportedOffsets) -> LogMonitor {
         LogMonitor {
             paths: paths.clone(),
             retention: Retention::new(paths),
             assignments: BTreeMap::new(),
             streams: BTreeMap::new(),
             cannot_punch_holes: false,
-            export_progress: exported_offsets,
+            exported_offsets,
         }
     }
 
@@ -129,7 +129,7 @@ impl LogMonitor {
                 if is_finished {
                     self.mark_finished(attempt, &mut scan);
                 } else {
-                    scan.running.push(attempt);
+                    scan.running_attempts.push(attempt);
                 }
             }
         }
@@ -166,7 +166,7 @@ impl LogMonitor {
 
     fn mark_finished(&mut self, attempt: Attempt, scan: &mut LogScan) {
         self.streams.retain(|(stream_attempt, ..), _| *stream_attempt != attempt);
-        scan.finished.push(attempt);
+        scan.finished_attempts.push(attempt);
     }
 
     /// The state of an assignment, loaded on first use; `None` if its shim's input cannot be read.
@@ -264,8 +264,8 @@ impl LogMonitor {
         let path = logs.path(stream.writer, stream.kind);
         if has_pending_export {
             let exported_bytes =
-                self.export_progress.exported_offset((attempt, stream.writer, stream.kind));
-            enforce_size_limit_after_export(&path, bytes_max, exported_bytes).map(drop)
+                self.exported_offsets.exported_offset((attempt, stream.writer, stream.kind));
+            enforce_size_limit_sparing_unexported(&path, bytes_max, exported_bytes).map(drop)
         } else {
             enforce_size_limit(&path, bytes_max).map(drop)
         }
@@ -294,7 +294,7 @@ impl LogMonitor {
             return Ok(());
         }
         state.size = stream.size;
-        state.timestamps.record(&path, stream.size, wall_ms)
+        state.timestamps.record_stream_len(&path, stream.size, wall_ms)
     }
 }
 
@@ -314,7 +314,7 @@ mod tests {
     }
 
     fn assignment_id() -> AssignmentId {
-        AssignmentId { allocation: AllocationId(7), group: 0 }
+        AssignmentId { allocation: AllocationId(7), group_index: 0 }
     }
 
     fn attempt_of_task(task: TaskIndex) -> Attempt {
@@ -335,8 +335,8 @@ mod tests {
     fn node_with_chain() -> TestNode {
         let directory = tempfile::tempdir().unwrap();
         let paths = Paths::new(directory.path());
-        let mut monitor = LogMonitor::new(&paths, ExportProgress::default());
-        let entries = (0..3).flat_map(|task| Chain::one(task, AttemptNumber(1)).0);
+        let mut monitor = LogMonitor::new(&paths, ExportedOffsets::default());
+        let entries = (0..3).flat_map(|task| Chain::of_one_task(task, AttemptNumber(1)).0);
         let chain = Chain(entries.collect());
         monitor.assignments.insert(assignment_id(), assignment_state(chain));
         TestNode { _directory: directory, paths, monitor }
@@ -380,11 +380,11 @@ mod tests {
         let mut node = node_with_chain();
         assert_eq!(node.scan(0, 0, 1), LogScan::default());
         let only_running =
-            |task| LogScan { running: vec![attempt_of_task(task)], ..LogScan::default() };
+            |task| LogScan { running_attempts: vec![attempt_of_task(task)], ..LogScan::default() };
         assert_eq!(node.scan(1, 0, 2), only_running(0));
         let second_running_first_finished = LogScan {
-            running: vec![attempt_of_task(1)],
-            finished: vec![attempt_of_task(0)],
+            running_attempts: vec![attempt_of_task(1)],
+            finished_attempts: vec![attempt_of_task(0)],
             ..LogScan::default()
         };
         assert_eq!(node.scan(2, 1, 3), second_running_first_finished);
@@ -394,10 +394,13 @@ mod tests {
         let released_assignment = ReleasedAssignment { id: assignment_id(), job: JOB, chain };
         let scan = node.monitor.scan(&[], vec![released_assignment.clone()], 5);
         let finished = vec![attempt_of_task(1), attempt_of_task(2)];
-        assert_eq!(scan, LogScan { finished, ..LogScan::default() });
+        assert_eq!(scan, LogScan { finished_attempts: finished, ..LogScan::default() });
         // An assignment that was never scanned.
         let scan = node.monitor.scan(&[], vec![released_assignment], 6);
-        assert_eq!(scan.finished, [attempt_of_task(0), attempt_of_task(1), attempt_of_task(2)]);
+        assert_eq!(
+            scan.finished_attempts,
+            [attempt_of_task(0), attempt_of_task(1), attempt_of_task(2)]
+        );
         assert!(node.monitor.streams.is_empty());
     }
 
@@ -411,8 +414,8 @@ mod tests {
         node.scan(1, 0, 3_000);
         let reader = node.logs(0).open(WriterId::Rank(0), StreamKind::Stdout).unwrap();
         let timestamps = reader.timestamps();
-        assert_eq!(timestamps.mark_at(2).map(|mark| mark.wall_ms), Some(1_000));
-        assert_eq!(timestamps.mark_at(3).map(|mark| mark.wall_ms), Some(3_000));
+        assert_eq!(timestamps.mark_covering(2).map(|mark| mark.wall_ms), Some(1_000));
+        assert_eq!(timestamps.mark_covering(3).map(|mark| mark.wall_ms), Some(3_000));
     }
 
     #[test]
@@ -446,7 +449,7 @@ mod tests {
             target: yard_agent_shim::log_export::ExportTarget::new("/share".into(), None, 0),
             subdirectory: "8/attempt-1".into(),
             node: "n1".into(),
-            bytes_max: LOG_BYTES_MAX,
+            local_copy_bytes_max: LOG_BYTES_MAX,
         };
         node.append_log(0, "0.out", &vec![b'x'; 4 * LOG_BYTES_MAX as usize]);
         let log_dir = node.paths.attempt_logs(JOB, 0, AttemptNumber(1));
@@ -457,7 +460,7 @@ mod tests {
         let disk_bytes = || std::fs::metadata(log_dir.join("0.out")).unwrap().blocks() * 512;
         assert!(disk_bytes() >= 4 * LOG_BYTES_MAX);
         let stream = (attempt_of_task(0), WriterId::Rank(0), StreamKind::Stdout);
-        node.monitor.export_progress.set_exported_offset(stream, 4 * LOG_BYTES_MAX);
+        node.monitor.exported_offsets.set_exported_offset(stream, 4 * LOG_BYTES_MAX);
         node.scan(1, 0, 2_000);
         assert!(disk_bytes() <= LOG_BYTES_MAX, "{}", disk_bytes());
         // The scan also lists the pending export of an attempt that has just finished.

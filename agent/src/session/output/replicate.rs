@@ -8,10 +8,11 @@
 use super::monitor::Attempt;
 use crate::cluster::link;
 use crate::limits::{
-    LOG_READ_BYTES_MAX, LOG_REPLICA_BYTES_MAX, LOG_REPLICA_CHUNKS_MAX, LOG_REPLICA_FINISHED_MAX,
-    LOG_REPLICA_HEAD_BYTES, LOG_REPLICA_ROUND_BYTES_MAX, LOG_REPLICA_TAIL_BYTES, REPLICA_COUNT,
+    LOG_READ_BYTES_MAX, LOG_REPLICA_CHUNKS_MAX, LOG_REPLICA_FINISHED_MAX, LOG_REPLICA_HEAD_BYTES,
+    LOG_REPLICA_MESSAGE_BYTES_MAX, LOG_REPLICA_ROUND_BYTES_MAX, LOG_REPLICA_TAIL_BYTES,
+    REPLICA_COUNT,
 };
-use crate::session::Shared;
+use crate::session::SessionState;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,14 +33,14 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const FINAL_RETRY_PERIOD: Duration = Duration::from_secs(60);
 /// If the round's remaining byte budget is below this, a stream is sent only if all its new data
 /// fits.
-const PIECE_BYTES_MIN: u64 = 64 * 1024;
+const PARTIAL_SEND_BYTES_MIN: u64 = 64 * 1024;
 
 /// A stream of a rank: the attempt, the rank, and stdout or stderr.
 type RankStreamId = (Attempt, u32, StreamKind);
 
 /// Sends log replicas in rounds.
 pub(super) struct LogReplicator {
-    shared: Arc<Shared>,
+    shared: Arc<SessionState>,
     /// The replication state of each coordinator.
     replicas: BTreeMap<MemberId, ReplicaState>,
     /// The finished attempts that may not be completely replicated, each with the deadline for
@@ -66,11 +67,11 @@ struct Transfer {
     /// Attempts whose logs no longer grow.
     finished_attempts: BTreeSet<Attempt>,
     /// The result: attempts for which the coordinator has accepted all new data.
-    up_to_date: BTreeSet<Attempt>,
+    up_to_date_attempts: BTreeSet<Attempt>,
 }
 
 impl LogReplicator {
-    pub(super) fn new(shared: &Arc<Shared>) -> LogReplicator {
+    pub(super) fn new(shared: &Arc<SessionState>) -> LogReplicator {
         LogReplicator {
             shared: shared.clone(),
             replicas: BTreeMap::new(),
@@ -124,7 +125,7 @@ impl LogReplicator {
         while let Some(result) = tokio_tasks.join_next().await {
             // An interrupted transfer loses its offsets, and restarts in the next round.
             let Ok(transfer) = result else { continue };
-            for attempt in &transfer.up_to_date {
+            for attempt in &transfer.up_to_date_attempts {
                 if let Some(count) = missing_replica_counts.get_mut(attempt) {
                     *count -= 1;
                 }
@@ -178,7 +179,7 @@ impl LogReplicator {
                     replica,
                     attempts,
                     finished_attempts,
-                    up_to_date: up_to_date_attempts,
+                    up_to_date_attempts,
                 });
             }
         }
@@ -230,8 +231,8 @@ impl Transfer {
         }
         let unsent_pieces = messages.flatten().map(|piece| stream_and_end(&piece));
         incomplete_attempts.extend(unsent_pieces.map(|((attempt, ..), _)| attempt));
-        self.up_to_date =
-            unsent_logs.up_to_date.difference(&incomplete_attempts).copied().collect();
+        self.up_to_date_attempts =
+            unsent_logs.up_to_date_attempts.difference(&incomplete_attempts).copied().collect();
         self
     }
 
@@ -265,7 +266,7 @@ impl Transfer {
 struct UnsentLogs {
     messages: Vec<Vec<LogCopy>>,
     /// Attempts that are up to date once these messages are accepted.
-    up_to_date: BTreeSet<Attempt>,
+    up_to_date_attempts: BTreeSet<Attempt>,
 }
 
 impl UnsentLogs {
@@ -273,7 +274,7 @@ impl UnsentLogs {
         let fits = self.messages.last().is_some_and(|message| {
             let bytes: usize = message.iter().map(|piece| piece.data.len()).sum();
             message.len() < LOG_REPLICA_CHUNKS_MAX
-                && bytes + piece.data.len() <= LOG_REPLICA_BYTES_MAX
+                && bytes + piece.data.len() <= LOG_REPLICA_MESSAGE_BYTES_MAX
         });
         if !fits {
             self.messages.push(Vec::new());
@@ -307,7 +308,7 @@ fn read_unsent(
             if stream.size <= sent_offset {
                 continue;
             }
-            if budget_bytes < PIECE_BYTES_MIN && budget_bytes < stream.size - sent_offset {
+            if budget_bytes < PARTIAL_SEND_BYTES_MIN && budget_bytes < stream.size - sent_offset {
                 is_up_to_date = false;
                 continue;
             }
@@ -319,7 +320,7 @@ fn read_unsent(
             }
         }
         if is_up_to_date {
-            unsent_logs.up_to_date.insert(*attempt);
+            unsent_logs.up_to_date_attempts.insert(*attempt);
         }
         if is_up_to_date && finished_attempts.contains(attempt) {
             end_markers(&stream_sizes).for_each(|marker| unsent_logs.push(marker));
@@ -467,15 +468,17 @@ mod tests {
             bytes as u64 <= BUDGET_BYTES && bytes as u64 > BUDGET_BYTES - TAIL_BYTES,
             "{bytes}"
         );
-        assert_eq!(unsent_logs.up_to_date, [attempt(1), attempt(2)].into());
+        assert_eq!(unsent_logs.up_to_date_attempts, [attempt(1), attempt(2)].into());
         for message in &unsent_logs.messages {
             let bytes: usize = message.iter().map(|piece| piece.data.len()).sum();
-            assert!(bytes <= LOG_REPLICA_BYTES_MAX && message.len() <= LOG_REPLICA_CHUNKS_MAX);
+            assert!(
+                bytes <= LOG_REPLICA_MESSAGE_BYTES_MAX && message.len() <= LOG_REPLICA_CHUNKS_MAX
+            );
         }
         sent_offsets.extend(unsent_logs.messages.iter().flatten().map(stream_and_end));
         // The next round sends the rest.
         let unsent_logs = read_unsent(&paths, &sent_offsets, &attempts, &BTreeSet::new());
-        assert_eq!(unsent_logs.up_to_date.len(), 3);
+        assert_eq!(unsent_logs.up_to_date_attempts.len(), 3);
         sent_offsets.extend(unsent_logs.messages.iter().flatten().map(stream_and_end));
         assert!(
             read_unsent(&paths, &sent_offsets, &attempts, &BTreeSet::new()).messages.is_empty()

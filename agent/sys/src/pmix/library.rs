@@ -17,11 +17,11 @@ const SUPPORTED_VERSIONS: std::ops::RangeInclusive<(u32, u32)> = (4, 1)..=(5, u3
 
 /// How many bytes at the start of a library file are scanned for its version text. Its code and
 /// constants take about 2 MiB, and only debug information follows them.
-const SEARCHED_BYTES_MAX: u64 = 16 << 20;
+const VERSION_SCAN_BYTES_MAX: u64 = 16 << 20;
 /// How many bytes of the library are read at a time.
 const CHUNK_BYTES: u64 = 64 * 1024;
 /// How many bytes of the version text are parsed.
-const VERSION_BYTES: usize = 64;
+const VERSION_TEXT_BYTES_MAX: usize = 64;
 
 /// A PMIx status code.
 pub(crate) type Status = c_int;
@@ -248,18 +248,19 @@ pub fn is_supported_pmix(path: &Path) -> bool {
 
 /// The major and minor version that follow the first `OpenPMIx ` near the start of a library file.
 fn find_version(library: impl Read) -> Option<(u32, u32)> {
-    let mut library = library.take(SEARCHED_BYTES_MAX);
+    let mut library = library.take(VERSION_SCAN_BYTES_MAX);
     let mut chunk = Vec::new();
     loop {
         let is_eof = library.by_ref().take(CHUNK_BYTES).read_to_end(&mut chunk).ok()? == 0;
         // A version text that starts in the last bytes may continue in the next chunk.
-        let scan_end = if is_eof { chunk.len() } else { chunk.len().saturating_sub(VERSION_BYTES) };
+        let scan_end =
+            if is_eof { chunk.len() } else { chunk.len().saturating_sub(VERSION_TEXT_BYTES_MAX) };
         let mut unscanned = &chunk[..scan_end];
         while unscanned.skip_until(b'O').ok()? > 0 {
             let text = &chunk[scan_end - unscanned.len() - 1..];
             if text.starts_with(b"OpenPMIx ") {
                 return parse_version(&String::from_utf8_lossy(
-                    &text[..text.len().min(VERSION_BYTES)],
+                    &text[..text.len().min(VERSION_TEXT_BYTES_MAX)],
                 ));
             }
         }
@@ -321,14 +322,16 @@ mod tests {
     }
 
     #[test]
-    fn only_the_start_of_a_library_is_searched_for_its_version() {
+    fn only_the_start_of_a_library_is_scanned_for_its_version() {
         let version_after_padding = |padding_bytes: u64| {
             find_version(std::io::repeat(0).take(padding_bytes).chain(&b"OpenPMIx 5.10.1\0"[..]))
         };
-        for padding_bytes in (CHUNK_BYTES - 80..=CHUNK_BYTES).chain([0, SEARCHED_BYTES_MAX - 16]) {
+        for padding_bytes in
+            (CHUNK_BYTES - 80..=CHUNK_BYTES).chain([0, VERSION_SCAN_BYTES_MAX - 16])
+        {
             assert_eq!(version_after_padding(padding_bytes), Some((5, 10)), "{padding_bytes}");
         }
-        assert_eq!(version_after_padding(SEARCHED_BYTES_MAX), None);
+        assert_eq!(version_after_padding(VERSION_SCAN_BYTES_MAX), None);
         assert!(!is_supported_pmix(Path::new("/dev/zero")));
     }
 

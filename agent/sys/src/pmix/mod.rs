@@ -7,7 +7,7 @@ mod library;
 mod namespace;
 
 pub use library::{PmixError, is_supported_pmix};
-pub use namespace::Namespace;
+pub use namespace::PmixNamespace;
 
 use library::{
     AttributeArray, DoneCallback, ERROR, Library, NOT_SUPPORTED, OPERATION_SUCCEEDED,
@@ -31,7 +31,7 @@ pub enum PmixEvent {
     Aborted(u32, i32),
     /// All ranks of this node have entered a PMIx fence (a barrier), with this data for the other
     /// nodes.
-    Fence(Vec<u8>, PmixReply),
+    FenceEntered(Vec<u8>, PmixReply),
     /// A local rank requests the data that the given rank, on another node, has published.
     DataRequested(u32, PmixReply),
     /// The result of [`PmixLibraryServer::request_data`]: the request's id, and the data unless the
@@ -104,7 +104,7 @@ impl PmixLibraryServer {
     /// process exits.
     pub fn start(
         library_path: &Path,
-        namespace: &Namespace,
+        namespace: &PmixNamespace,
         on_event: impl Fn(PmixEvent) + Send + Sync + 'static,
     ) -> Result<PmixLibraryServer, PmixError> {
         let library = library::load(library_path)?;
@@ -129,7 +129,7 @@ impl PmixLibraryServer {
     }
 
     /// Registers the job's nodes and this node's ranks with the library.
-    fn register(&self, namespace: &Namespace) -> Result<(), PmixError> {
+    fn register(&self, namespace: &PmixNamespace) -> Result<(), PmixError> {
         let Library {
             map_nodes: encode_node_map,
             map_ranks: encode_rank_map,
@@ -299,7 +299,7 @@ impl Library {
 }
 
 /// Lists the ranks of each node, as in `0,1;2,3`.
-fn format_ranks_by_node(namespace: &Namespace) -> String {
+fn format_ranks_by_node(namespace: &PmixNamespace) -> String {
     let mut first_rank: u32 = 0;
     let format_ranks = |(_, rank_count): &(String, u32)| {
         let ranks: Vec<_> =
@@ -420,7 +420,7 @@ extern "C" fn on_fence(
     }
     // SAFETY: the library keeps `len` bytes valid at `data` until this function returns.
     let bytes = unsafe { copy_bytes(data, len) };
-    emit(PmixEvent::Fence(bytes, PmixReply { callback, context }));
+    emit(PmixEvent::FenceEntered(bytes, PmixReply { callback, context }));
     SUCCESS
 }
 
@@ -458,7 +458,7 @@ mod tests {
     fn ranks_are_listed_by_node() {
         let nodes = vec![("a".into(), 2), ("b".into(), 1), ("c".into(), 3)];
         let namespace =
-            Namespace { name: "x".into(), nodes, node_index: 1, directory: "/tmp".into() };
+            PmixNamespace { name: "x".into(), nodes, node_index: 1, directory: "/tmp".into() };
         assert_eq!(format_ranks_by_node(&namespace), "0,1;2;3,4,5");
         assert_eq!(namespace.local_ranks(), 2..3);
     }

@@ -4,7 +4,7 @@ use minicbor::{Decode, Encode};
 
 /// A PMIx namespace: the nodes and ranks of one gang.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Namespace {
+pub struct PmixNamespace {
     /// The namespace's name, which is the same on all nodes and unique to the gang.
     #[n(0)]
     pub name: String,
@@ -20,7 +20,7 @@ pub struct Namespace {
     pub directory: String,
 }
 
-impl Namespace {
+impl PmixNamespace {
     /// The global numbers of the ranks that run on this node.
     pub fn local_ranks(&self) -> std::ops::Range<u32> {
         let rank_count_of = |(_, rank_count): &(String, u32)| *rank_count;

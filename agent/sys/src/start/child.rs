@@ -57,17 +57,17 @@ unsafe fn set_up_and_exec(args: &ChildArgs) -> (StartStep, i32) {
         // resolve in a job's image.
         reset_priority();
         if !enter_mount_namespace(args) {
-            return (StartStep::Mounts, errno());
+            return (StartStep::MountNamespace, errno());
         }
         for (target_fd, fd) in args.stdio.iter().enumerate() {
             if libc::dup2(*fd, target_fd as RawFd) < 0 {
-                return (StartStep::Setup, errno());
+                return (StartStep::DescriptorSetup, errno());
             }
         }
         if args.session_kind == SessionKind::Terminal
             && libc::ioctl(libc::STDIN_FILENO, libc::TIOCSCTTY, 0) != 0
         {
-            return (StartStep::Setup, errno());
+            return (StartStep::DescriptorSetup, errno());
         }
         for limit in &args.limits {
             set_limit(limit);
@@ -79,10 +79,10 @@ unsafe fn set_up_and_exec(args: &ChildArgs) -> (StartStep, i32) {
         // Set the parent-death signal again, since a change of identity clears it.
         libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL, 0, 0, 0);
         if libc::getppid() != args.parent_pid {
-            return (StartStep::Setup, libc::ESRCH);
+            return (StartStep::DescriptorSetup, libc::ESRCH);
         }
         if libc::chdir(args.directory) != 0 {
-            return (StartStep::Directory, errno());
+            return (StartStep::WorkingDirectory, errno());
         }
         // Mark all other descriptors close-on-exec, in case a library opened one without it.
         // Kernels before 5.11 lack this flag, so such a descriptor leaks there.
@@ -93,7 +93,7 @@ unsafe fn set_up_and_exec(args: &ChildArgs) -> (StartStep, i32) {
             libc::CLOSE_RANGE_CLOEXEC as libc::c_int,
         );
         if !inherit_descriptor(args.extra_fd) {
-            return (StartStep::Setup, errno());
+            return (StartStep::DescriptorSetup, errno());
         }
         if let Some((share_index, share_count)) = args.cpu_share {
             bind_cpus(share_index as usize, share_count as usize, &args.cpu_groups);

@@ -6,7 +6,7 @@
 
 pub(crate) mod child;
 
-use crate::cpu_share::{CpuShare, cpu_set};
+use crate::cpu_share::{CpuShare, to_cpu_set};
 use crate::spawn::{self, Stack};
 use child::{ChildFailure, child_main};
 use nix::errno::Errno;
@@ -103,15 +103,15 @@ pub enum StartStep {
     /// Creating the process.
     Fork,
     /// Setting up the descriptors or the terminal. This step also fails if the shim has died.
-    Setup,
+    DescriptorSetup,
     /// Entering the cgroup.
     Cgroup,
     /// Entering the mount namespace.
-    Mounts,
+    MountNamespace,
     /// Switching to the user.
     Identity,
     /// Entering the working directory.
-    Directory,
+    WorkingDirectory,
     /// Checking that [`Program::deadline_at_ms`] has not passed.
     Deadline,
     /// Running the program.
@@ -175,12 +175,12 @@ pub fn start(program: &Program<'_>) -> Result<i32, StartError> {
         directory: program.directory.as_ptr(),
         stdio: program.stdio.map(|fd| fd.as_raw_fd()),
         extra_fd: program.extra_fd.map(|fd| fd.as_raw_fd()),
-        cpu_share: program.cpu_share.map(|share| (share.index, share.count)),
+        cpu_share: program.cpu_share.map(|share| (share.index, share.share_count)),
         cpu_groups: program
             .cpu_share
             .iter()
-            .flat_map(|share| &share.groups)
-            .map(|group| cpu_set(group))
+            .flat_map(|share| &share.cpu_groups)
+            .map(|group| to_cpu_set(group))
             .collect(),
         session_kind: program.session_kind,
         cgroup_procs_fd: None,

@@ -20,7 +20,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
 use std::process::ExitCode;
 use yard_agent_base::prepare_error::EXIT_JOB_ERROR;
-use yard_agent_sys::{FsIdentityGuard, JobMounts};
+use yard_agent_sys::{FsIdentityGuard, JobMountNamespace};
 
 /// The flags that open a directory without following a symlink in the last path component.
 pub(super) const DIRECTORY_OPEN_FLAGS: OFlag =
@@ -40,12 +40,12 @@ pub struct BindList {
     pub scratch_dir: String,
     /// The mounts, each before the mounts that are nested in it.
     #[n(3)]
-    pub mounts: Vec<Bind>,
+    pub bind_mounts: Vec<BindMount>,
 }
 
 /// One directory that is mounted into a job's namespace.
 #[derive(Debug, PartialEq, Encode, Decode)]
-pub struct Bind {
+pub struct BindMount {
     /// The volume, directory or tmpfs to mount.
     #[n(0)]
     pub source: BindSource,
@@ -134,7 +134,7 @@ impl BindList {
     fn mount_in_job_namespace(&self) -> Result<(), MountFailure> {
         let groups: Vec<Gid> = self.groups.iter().copied().map(Gid::from_raw).collect();
         setgroups(&groups).map_err(|errno| format!("cannot set the user's groups: {errno}"))?;
-        let result = JobMounts::take_inherited()
+        let result = JobMountNamespace::take_inherited()
             .and_then(|job_namespace| job_namespace.run_inside(|| self.mount_all()));
         result.map_err(|error| format!("mounts: cannot enter the job's namespace: {error}"))?
     }
@@ -143,10 +143,11 @@ impl BindList {
         // Open the scratch directory first: a mount that the user controls may later cover its
         // path.
         let scratch_dir = open_trusted_dir(&self.scratch_dir)?;
-        self.mounts.iter().enumerate().try_for_each(|(index, bind)| {
-            let contains_target =
-                |earlier_bind: &Bind| Path::new(&bind.target).starts_with(&earlier_bind.target);
-            let is_nested = self.mounts[..index].iter().any(contains_target);
+        self.bind_mounts.iter().enumerate().try_for_each(|(index, bind)| {
+            let contains_target = |earlier_bind: &BindMount| {
+                Path::new(&bind.target).starts_with(&earlier_bind.target)
+            };
+            let is_nested = self.bind_mounts[..index].iter().any(contains_target);
             let prefix_with_target = |failure: MountFailure| {
                 let reason = format!("mounts: {}: {}", bind.target, failure.reason);
                 MountFailure { reason, ..failure }
@@ -159,7 +160,7 @@ impl BindList {
         })
     }
 
-    fn apply_bind(&self, bind: &Bind, mount_point: &MountPoint) -> Result<(), MountFailure> {
+    fn apply_bind(&self, bind: &BindMount, mount_point: &MountPoint) -> Result<(), MountFailure> {
         let to_failure = |errno: Errno| MountFailure::from(errno.desc().to_string());
         let mut flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
         if bind.is_read_only {
@@ -217,7 +218,7 @@ impl BindList {
     /// Fails if the job's user cannot enter a required volume; for an optional volume, only prints
     /// a note. A directory that can be entered but not listed is usable, as is common for the
     /// parent of home directories.
-    fn check_access(&self, bind: &Bind, source: &OwnedFd) -> Result<(), MountFailure> {
+    fn check_access(&self, bind: &BindMount, source: &OwnedFd) -> Result<(), MountFailure> {
         let _identity_guard = FsIdentityGuard::switch_to(self.owner);
         let is_denied = |flags: OFlag| {
             let open_result = openat(source, ".", flags | OFlag::O_CLOEXEC, Mode::empty());
@@ -315,8 +316,8 @@ mod tests {
 
     /// Bind-mounts directories of the node, given as (source, target), for the user [`JOB_UID`].
     /// Returns the reason of a failure, which must be the job's fault.
-    fn mount_all(mounts: &[(&str, &str)], is_required: bool) -> Result<(), String> {
-        let to_bind = |(source, target): &(&str, &str)| Bind {
+    fn bind_directories(mounts: &[(&str, &str)], is_required: bool) -> Result<(), String> {
+        let to_bind = |(source, target): &(&str, &str)| BindMount {
             source: BindSource::Local(source.to_string()),
             subdirectory: None,
             target: target.to_string(),
@@ -325,9 +326,13 @@ mod tests {
         };
         let binds = mounts.iter().map(to_bind).collect();
         let scratch_dir = "/mnt".into();
-        let result =
-            BindList { owner: (JOB_UID, JOB_UID), groups: Vec::new(), scratch_dir, mounts: binds }
-                .mount_all();
+        let result = BindList {
+            owner: (JOB_UID, JOB_UID),
+            groups: Vec::new(),
+            scratch_dir,
+            bind_mounts: binds,
+        }
+        .mount_all();
         result.map_err(|failure| {
             assert!(failure.is_job_fault, "{}", failure.reason);
             failure.reason
@@ -342,7 +347,7 @@ mod tests {
             create_directory("/mnt/private/there", OTHER_UID, 0o755);
             create_directory("/mnt/open", OTHER_UID, 0o755);
             create_directory("/mnt/shared", ROOT_UID, 0o1777);
-            let mount_at = |target: &str| mount_all(&[("/mnt/source", target)], REQUIRED);
+            let mount_at = |target: &str| bind_directories(&[("/mnt/source", target)], REQUIRED);
             for private_target in ["/mnt/private/new", "/mnt/private/there"] {
                 assert!(
                     mount_at(private_target)
@@ -352,7 +357,11 @@ mod tests {
             }
             assert!(mount_at("/mnt/open/new").unwrap_err().contains("cannot create new"));
             let nested_mounts = [("/mnt/source", "/mnt/outer"), ("/mnt/source", "/mnt/outer/new")];
-            assert!(mount_all(&nested_mounts, REQUIRED).unwrap_err().contains("cannot create new"));
+            assert!(
+                bind_directories(&nested_mounts, REQUIRED)
+                    .unwrap_err()
+                    .contains("cannot create new")
+            );
             for parent in ["private", "open", "source"] {
                 assert!(!Path::new("/mnt").join(parent).join("new").exists(), "{parent}");
             }
@@ -364,14 +373,14 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_that_the_user_cannot_enter_fails_before_the_start_as_root() {
+    fn an_inaccessible_volume_fails_only_if_it_is_required_as_root() {
         with_empty_mnt(|| {
             create_directory("/mnt/closed", OTHER_UID, 0o700);
             create_directory("/mnt/homes", OTHER_UID, 0o711);
-            let error = mount_all(&[("/mnt/closed", "/mnt/a")], REQUIRED).unwrap_err();
+            let error = bind_directories(&[("/mnt/closed", "/mnt/a")], REQUIRED).unwrap_err();
             assert!(error.contains("/mnt/a: the volume is not accessible"), "{error}");
-            mount_all(&[("/mnt/closed", "/mnt/of-pool")], OPTIONAL).unwrap();
-            mount_all(&[("/mnt/homes", "/mnt/b")], REQUIRED).unwrap();
+            bind_directories(&[("/mnt/closed", "/mnt/of-pool")], OPTIONAL).unwrap();
+            bind_directories(&[("/mnt/homes", "/mnt/b")], REQUIRED).unwrap();
         });
     }
 }

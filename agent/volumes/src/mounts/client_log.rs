@@ -74,7 +74,7 @@ pub fn client_errors(directory: &str, consumer: &str) -> Vec<ClientError> {
 
 /// rclone's messages about files whose upload keeps failing, oldest first.
 #[must_use]
-pub fn failed_uploads(directory: &str) -> Vec<String> {
+pub fn failed_upload_messages(directory: &str) -> Vec<String> {
     let log = read_from_offset(Path::new(directory), 0);
     log.lines()
         .filter(|line| line.contains(RCLONE_UPLOAD_FAILED_PATTERN))
@@ -89,7 +89,7 @@ pub(super) fn start_offset_file(directory: &Path, consumer: &str) -> PathBuf {
 
 /// Frees the memory of all but the end of the log, by punching a hole. The offsets of later lines
 /// do not change.
-pub(super) fn trim(directory: &Path) {
+pub(super) fn trim_log(directory: &Path) {
     let Ok(file) = OpenOptions::new().write(true).open(directory.join(CLIENT_LOG_FILE)) else {
         return;
     };
@@ -206,7 +206,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let old_text = "x".repeat(4 * usize::try_from(LOG_BYTES_MAX).unwrap());
         fs::write(directory.path().join(CLIENT_LOG_FILE), format!("{old_text}new")).unwrap();
-        trim(directory.path());
+        trim_log(directory.path());
         assert_eq!(fs::read(directory.path().join(CLIENT_LOG_FILE)).unwrap()[0], 0);
         assert_eq!(read_from_offset(directory.path(), 4 * LOG_BYTES_MAX), "new");
         assert_eq!(read_from_offset(directory.path(), 5 * LOG_BYTES_MAX), "");

@@ -27,13 +27,13 @@ pub(super) struct ClientRecord {
     pub(super) pid: u32,
     /// The arguments with which the client checks the server without using the mount.
     #[n(3)]
-    pub(super) check_args: Option<Vec<String>>,
+    pub(super) server_check_args: Option<Vec<String>>,
     /// The client's environment.
     #[n(4)]
     pub(super) variables: Vec<(String, String)>,
     /// A known defect of the client; see [`client_known_defect`].
     #[n(5)]
-    pub(super) limitation: Option<String>,
+    pub(super) known_defect: Option<String>,
 }
 
 impl ClientRecord {
@@ -50,6 +50,6 @@ impl ClientRecord {
 /// The known defect, if any, of the client of the volume in `directory`. Such a defect causes I/O
 /// errors in jobs. The result is a message for the user, which includes the fix.
 #[must_use]
-pub fn client_limitation(directory: &str) -> Option<String> {
-    ClientRecord::read(Path::new(directory))?.limitation
+pub fn client_known_defect(directory: &str) -> Option<String> {
+    ClientRecord::read(Path::new(directory))?.known_defect
 }

@@ -33,15 +33,15 @@ mod rotation;
 mod uploads;
 mod volume;
 
-pub use bind::{Bind, BindList, BindSource, MountFailure, main as bind_main};
-pub use client_log::{ClientError, client_errors, failed_uploads};
-pub use client_record::client_limitation;
+pub use bind::{BindList, BindMount, BindSource, MountFailure, main as bind_main};
+pub use client_log::{ClientError, client_errors, failed_upload_messages};
+pub use client_record::client_known_defect;
 pub use kind::{KINDS, find_kind};
 pub use rotation::{RotationOutcome, rotate_secret};
-pub use uploads::{PendingUploads, pending_files};
+pub use uploads::{PendingUploads, files_pending_upload};
 pub use volume::{
-    Capacity, HelperRequest, MOUNT_POINT_DIR, MountRequest, Operation, PROBLEM_UNRESPONSIVE,
-    SPEC_FILE, USES_DIR, main as volume_main,
+    Capacity, HelperRequest, MOUNT_POINT_DIR, MountRequest, PROBLEM_UNRESPONSIVE, SPEC_FILE,
+    USES_DIR, VolumeOperation, main as volume_main,
 };
 
 use std::path::Path;
@@ -110,19 +110,19 @@ pub async fn flush(yard_executable: &Path, directory: &str) -> Result<(), String
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
     loop {
         let probe_outcome =
-            run_helper(yard_executable, &request_for(Operation::Probe), PROBE_TIMEOUT).await;
+            run_helper(yard_executable, &request_for(VolumeOperation::Probe), PROBE_TIMEOUT).await;
         let reason = match probe_outcome {
             Some(Ok(_)) => break,
             Some(Err(failure)) => format!("the volume {}", failure.reason),
             None => "the volume's server does not respond".to_string(),
         };
-        if Instant::now() > deadline || pending_files(directory).is_empty() {
+        if Instant::now() > deadline || files_pending_upload(directory).is_empty() {
             return Err(reason);
         }
         sleep(RECOVERY_POLL_INTERVAL).await;
     }
     let flush_result =
-        run_helper(yard_executable, &request_for(Operation::Flush), FLUSH_TIMEOUT).await;
+        run_helper(yard_executable, &request_for(VolumeOperation::Flush), FLUSH_TIMEOUT).await;
     let flush_result = flush_result.unwrap_or_else(|| {
         Err("timed out flushing writes to the volume's server".to_string().into())
     });
@@ -145,12 +145,12 @@ pub async fn release(
     let graceful_outcome = if is_unresponsive {
         None
     } else {
-        let request = request_for(Operation::Release { is_forced: false });
+        let request = request_for(VolumeOperation::Release { is_forced: false });
         run_helper(yard_executable, &request, UNMOUNT_TIMEOUT).await
     };
     let outcome = match graceful_outcome {
         None => {
-            let request = request_for(Operation::Release { is_forced: true });
+            let request = request_for(VolumeOperation::Release { is_forced: true });
             run_helper(yard_executable, &request, UNMOUNT_TIMEOUT).await
         }
         outcome => outcome,
@@ -203,7 +203,7 @@ pub fn unmount_all(paths: &Paths) {
         let request = HelperRequest {
             directory,
             consumer,
-            operation: Operation::Release { is_forced: true },
+            operation: VolumeOperation::Release { is_forced: true },
         };
         if let Err(MountFailure { reason, .. }) = request.execute() {
             tracing::warn!(
@@ -218,7 +218,7 @@ pub fn unmount_all(paths: &Paths) {
 
 /// The result of a helper process; `None` if it timed out or was killed. Only a probe returns a
 /// capacity.
-pub type HelperOutcome = Option<Result<Option<Capacity>, MountFailure>>;
+pub type HelperResult = Option<Result<Option<Capacity>, MountFailure>>;
 
 /// Executes a request in a helper process, which is killed after `time_limit`. Does not wait for a
 /// killed helper to exit.
@@ -226,7 +226,7 @@ async fn run_helper(
     yard_executable: &Path,
     request: &HelperRequest,
     time_limit: Duration,
-) -> HelperOutcome {
+) -> HelperResult {
     let should_await_exit = false;
     run_helper_process(yard_executable, request, time_limit, should_await_exit).await
 }
@@ -239,7 +239,7 @@ pub async fn run_helper_process(
     request: &HelperRequest,
     time_limit: Duration,
     should_await_exit: bool,
-) -> HelperOutcome {
+) -> HelperResult {
     let mut command = Command::new(yard_executable);
     command.arg("mount-volume").arg((time_limit + SELF_KILL_MARGIN).as_secs().to_string());
     command.env_clear().current_dir("/").process_group(0).kill_on_drop(true);

@@ -2,7 +2,7 @@
 
 use super::client_record::ClientRecord;
 use super::kind::find_reload_method;
-use super::{HelperRequest, Operation, run_helper};
+use super::{HelperRequest, VolumeOperation, run_helper};
 use std::path::Path;
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ pub enum RotationOutcome {
     /// The mount already has this value, or there is no record of its client.
     Unchanged,
     /// The client received the new value. The message explains when that value takes effect.
-    Switched(&'static str),
+    Applied(&'static str),
     /// The mount keeps the previous value, for this reason.
     NotApplied(String),
 }
@@ -45,10 +45,10 @@ pub async fn rotate_secret(
     let Some(reload_method) = find_reload_method(&record, secret) else {
         return RotationOutcome::NotApplied(format!("{} cannot reload it", record.program));
     };
-    let operation = Operation::ReloadSecret(secret.into());
+    let operation = VolumeOperation::ReloadSecret(secret.into());
     let request = HelperRequest { directory: directory.into(), consumer: String::new(), operation };
     match run_helper(yard_executable, &request, RELOAD_TIMEOUT).await {
-        Some(Ok(_)) => RotationOutcome::Switched(reload_method.effect_message),
+        Some(Ok(_)) => RotationOutcome::Applied(reload_method.effect_message),
         Some(Err(failure)) => {
             RotationOutcome::NotApplied(format!("cannot use the new value: {}", failure.reason))
         }

@@ -1,6 +1,8 @@
 //! Mounts volumes from servers that the tests start. These tests need root.
 
-use super::{HelperRequest, MOUNT_POINT_DIR, MountRequest, Operation, force_unmount, mount_table};
+use super::{
+    HelperRequest, MOUNT_POINT_DIR, MountRequest, VolumeOperation, force_unmount, mount_table,
+};
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -88,7 +90,12 @@ impl FakeNode {
         self.directory.path().join("volumes")
     }
 
-    fn execute(&self, volume: &str, consumer: &str, operation: Operation) -> Result<(), String> {
+    fn execute(
+        &self,
+        volume: &str,
+        consumer: &str,
+        operation: VolumeOperation,
+    ) -> Result<(), String> {
         let directory = self.volumes_dir().join(volume).to_string_lossy().into_owned();
         let result = HelperRequest { directory, consumer: consumer.into(), operation }.execute();
         result.map(drop).map_err(|failure| failure.reason)
@@ -99,7 +106,7 @@ impl FakeNode {
     }
 }
 
-fn mount_operation(sshd: &Sshd, path: &Path, host_key: &str) -> Operation {
+fn mount_operation(sshd: &Sshd, path: &Path, host_key: &str) -> VolumeOperation {
     let options = [("host_key", host_key), ("port", &sshd.port.to_string())]
         .map(|(name, value)| (name.into(), value.into()))
         .into();
@@ -119,18 +126,18 @@ fn mount_operation(sshd: &Sshd, path: &Path, host_key: &str) -> Operation {
         spec,
         owner: (NOBODY_ID, NOBODY_ID),
         credentials,
-        cgroups: Vec::new(),
+        cgroup_dirs: Vec::new(),
         cache_prefix: String::new(),
         custom_program: None,
         proxy: None,
     };
-    Operation::Mount(Box::new(request))
+    VolumeOperation::Mount(Box::new(request))
 }
 
-const RELEASE: Operation = Operation::Release { is_forced: false };
+const GRACEFUL_RELEASE: VolumeOperation = VolumeOperation::Release { is_forced: false };
 
 #[test]
-fn a_share_is_mounted_once_and_unmounted_with_its_last_consumer_as_root() {
+fn a_volume_is_mounted_once_and_unmounted_with_its_last_consumer_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let sshd = Sshd::start();
     let remote_dir = tempfile::tempdir().unwrap();
@@ -145,15 +152,15 @@ fn a_share_is_mounted_once_and_unmounted_with_its_last_consumer_as_root() {
     }
     fs::write(node.mount_point("a").join("made"), "x").unwrap();
     let no_consumer = "";
-    node.execute("a", no_consumer, Operation::Probe).unwrap();
-    node.execute("a", no_consumer, Operation::Flush).unwrap();
+    node.execute("a", no_consumer, VolumeOperation::Probe).unwrap();
+    node.execute("a", no_consumer, VolumeOperation::Flush).unwrap();
     assert_eq!(fs::read_to_string(remote_dir.path().join("made")).unwrap(), "x");
     assert_eq!(node.mount_point("a").join("made").metadata().unwrap().uid(), NOBODY_ID);
     let entry = mount_table::find(&node.mount_point("a")).unwrap().unwrap();
     assert!(entry.options.contains(&"nosuid".into()) && entry.options.contains(&"nodev".into()));
     let permissions = fs::metadata(node.volumes_dir()).unwrap().permissions();
     assert_eq!(permissions, Permissions::from_mode(0o40_700), "only root has access");
-    node.execute("a", "57-0", RELEASE).unwrap();
+    node.execute("a", "57-0", GRACEFUL_RELEASE).unwrap();
     assert!(node.mount_point("a").join("made").exists(), "the volume has another consumer");
     // A failed mount reports its cause, and leaves no files.
     let wrong_key = sshd.read_file("user.pub").split(' ').take(2).collect::<Vec<_>>().join(" ");
@@ -162,15 +169,15 @@ fn a_share_is_mounted_once_and_unmounted_with_its_last_consumer_as_root() {
     let error = mount("c", "59-0", &remote_dir.path().join("none"), &host_key).unwrap_err();
     assert!(error.contains("the server has no such directory"), "{error}");
     assert!(!node.volumes_dir().join("b").exists() && !node.volumes_dir().join("c").exists());
-    node.execute("a", "58-0", RELEASE).unwrap();
+    node.execute("a", "58-0", GRACEFUL_RELEASE).unwrap();
     assert!(!node.volumes_dir().exists());
     // Releasing again is harmless.
-    node.execute("a", "58-0", RELEASE).unwrap();
+    node.execute("a", "58-0", GRACEFUL_RELEASE).unwrap();
 }
 
 /// `fail_pending_io` can be called repeatedly while a job has the volume in its mount namespace.
 #[test]
-fn failing_pending_io_keeps_the_mount_as_root() {
+fn a_volume_stays_mounted_when_its_pending_io_is_made_to_fail_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let directory = tempfile::tempdir().unwrap();
     let [mount_point, job_path] = ["at", "place"].map(|name| directory.path().join(name));
@@ -211,7 +218,7 @@ fn failing_pending_io_keeps_the_mount_as_root() {
 
 /// A hung server blocks readers, but not a forced unmount.
 #[test]
-fn a_hung_share_can_be_force_unmounted_as_root() {
+fn a_hung_volume_can_be_force_unmounted_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let sshd = Sshd::start();
     let remote_dir = tempfile::tempdir().unwrap();
@@ -222,7 +229,7 @@ fn a_hung_share_can_be_force_unmounted_as_root() {
     // List a file, not the directory: the empty mount point briefly exists after the unmount.
     let file = node.mount_point("a").join("file");
     let mut blocked_reader = Command::new("ls").arg(file).stderr(Stdio::null()).spawn().unwrap();
-    node.execute("a", "57-0", Operation::Release { is_forced: true }).unwrap();
+    node.execute("a", "57-0", VolumeOperation::Release { is_forced: true }).unwrap();
     assert!(!blocked_reader.wait().unwrap().success());
     assert!(!node.volumes_dir().exists());
 }

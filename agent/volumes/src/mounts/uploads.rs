@@ -43,7 +43,7 @@ impl PendingUploads {
             return PendingUploads::default();
         };
         let mut dirty_files = Vec::new();
-        for bind in bind_list.mounts.iter().filter(|bind| !bind.is_read_only) {
+        for bind in bind_list.bind_mounts.iter().filter(|bind| !bind.is_read_only) {
             let BindSource::Volume(directory) = &bind.source else { continue };
             let mount_path = Path::new(&bind_list.scratch_dir).join(&bind.target);
             let states_dir = kind::upload_states_dir(Path::new(directory));
@@ -113,7 +113,7 @@ impl PendingUploads {
 /// The files of the volume in `directory` that are not uploaded yet, as a sorted list of paths of
 /// the form `BUCKET/PATH`.
 #[must_use]
-pub fn pending_files(directory: &str) -> Vec<String> {
+pub fn files_pending_upload(directory: &str) -> Vec<String> {
     let states_dir = kind::upload_states_dir(Path::new(directory));
     let to_bucket_path = |file: DirtyFile| {
         // The first component is the name of rclone's remote.

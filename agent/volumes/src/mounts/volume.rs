@@ -55,12 +55,12 @@ pub struct HelperRequest {
     pub consumer: String,
     /// What to do with the volume.
     #[n(2)]
-    pub operation: Operation,
+    pub operation: VolumeOperation,
 }
 
 /// An operation on a volume.
 #[derive(Clone, Encode, Decode)]
-pub enum Operation {
+pub enum VolumeOperation {
     /// Records the consumer, and mounts the volume if it is not mounted yet.
     #[n(0)]
     Mount(#[n(0)] Box<MountRequest>),
@@ -117,7 +117,7 @@ pub struct MountRequest {
     /// The directories of the cgroups for the client. They are outside the agent's systemd unit, so
     /// that the client outlives the agent.
     #[n(3)]
-    pub cgroups: Vec<String>,
+    pub cgroup_dirs: Vec<String>,
     /// The path prefix of the client's write-back cache, on the agent's disk.
     #[n(4)]
     #[cbor(default)]
@@ -170,7 +170,7 @@ impl HelperRequest {
     pub(super) fn execute(&self) -> Result<Option<Capacity>, MountFailure> {
         let volume = VolumeDirectory { directory: Path::new(&self.directory) };
         match &self.operation {
-            Operation::Mount(request) => {
+            VolumeOperation::Mount(request) => {
                 let mount_result = volume.mount(&self.consumer, request);
                 if mount_result.is_err() {
                     // Clean up the partial mount, unless the volume has other consumers.
@@ -179,16 +179,16 @@ impl HelperRequest {
                 }
                 mount_result.map(|()| None)
             }
-            Operation::Release { is_forced } => {
+            VolumeOperation::Release { is_forced } => {
                 volume.release(&self.consumer, *is_forced)?;
                 Ok(None)
             }
-            Operation::Probe => Ok(volume.probe()?),
-            Operation::Flush => {
+            VolumeOperation::Probe => Ok(volume.probe()?),
+            VolumeOperation::Flush => {
                 volume.flush()?;
                 Ok(None)
             }
-            Operation::ReloadSecret(secret) => volume.reload_secret(secret).map(|()| None),
+            VolumeOperation::ReloadSecret(secret) => volume.reload_secret(secret).map(|()| None),
         }
     }
 }
@@ -244,7 +244,7 @@ impl<'a> VolumeDirectory<'a> {
     }
 
     fn mount(self, consumer: &str, request: &MountRequest) -> Result<(), MountFailure> {
-        for cgroup_path in &request.cgroups {
+        for cgroup_path in &request.cgroup_dirs {
             drop(cgroup::enter(Path::new(cgroup_path)));
         }
         let is_new_consumer = !self.file_path(&format!("{USES_DIR}/{consumer}")).exists();
@@ -397,7 +397,7 @@ impl<'a> VolumeDirectory<'a> {
         // Another helper may have recorded a consumer meanwhile, and be waiting for the volume's
         // lock.
         if !self.has_consumers() && !self.is_mounted()? {
-            self.remove().map_err(io_error_formatter("remove", self.directory))?;
+            self.remove_directory().map_err(io_error_formatter("remove", self.directory))?;
         }
         Ok(())
     }
@@ -412,7 +412,7 @@ impl<'a> VolumeDirectory<'a> {
     /// not mounted.
     fn probe(self) -> Result<Option<Capacity>, String> {
         let Some(entry) = self.find_mount()? else { return Ok(None) };
-        client_log::trim(self.directory);
+        client_log::trim_log(self.directory);
         match self.query_server(&entry) {
             // The volume was unmounted meanwhile.
             Err(_) if !self.is_mounted()? => Ok(None),
@@ -425,7 +425,7 @@ impl<'a> VolumeDirectory<'a> {
         let stats = stats.map_err(|errno| describe_problem(errno.into(), entry))?;
         // Many clients answer `statvfs` without contacting their server, so send a real request
         // too.
-        match self.client_record().filter(|record| record.check_args.is_some()) {
+        match self.client_record().filter(|record| record.server_check_args.is_some()) {
             Some(record) => kind::probe_server(&record)?,
             None => self.look_up_uncached_name(entry)?,
         }
@@ -483,7 +483,7 @@ impl<'a> VolumeDirectory<'a> {
     }
 
     /// Deletes the volume's files one by one, so that nothing is ever deleted inside a mount.
-    fn remove(self) -> io::Result<()> {
+    fn remove_directory(self) -> io::Result<()> {
         kind::remove_cache(self)?;
         fs::remove_dir(self.mount_point())?;
         fs::remove_dir(self.directory.join(USES_DIR))?;

@@ -264,7 +264,7 @@ pub struct QueueArgs {
     #[arg(long, value_name = "CAPACITY", value_parser = ["dedicated", "spot"])]
     pub prefer: Option<String>,
     #[command(flatten)]
-    pub policy: super::PolicyArgs,
+    pub policy: super::QueuePolicyArgs,
 }
 
 /// Quotas of a user, queue or workspace.
@@ -313,7 +313,7 @@ pub enum WorkspaceCommand {
 }
 
 #[derive(Debug, Subcommand)]
-pub enum MountCommand {
+pub enum VolumeCommand {
     /// List a workspace's volumes
     Ls {
         /// Workspace whose volumes to list [default: default, or your only workspace]
@@ -329,9 +329,9 @@ pub enum MountCommand {
         workspace: Option<String>,
     },
     /// Define a volume that jobs can mount by name
-    Create(MountArgs),
+    Create(VolumeArgs),
     /// Replace a volume's whole definition, for attempts that start from now on
-    Set(MountArgs),
+    Set(VolumeArgs),
     /// Delete volume definitions; the data is kept
     Rm {
         /// Volume names
@@ -344,7 +344,7 @@ pub enum MountCommand {
 }
 
 #[derive(Debug, Args)]
-pub struct MountArgs {
+pub struct VolumeArgs {
     /// Volume name
     pub volume: String,
     /// Storage type, e.g. nfs, s3, azure-blob or ssh

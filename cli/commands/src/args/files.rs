@@ -102,7 +102,7 @@ pub struct FileScopeArgs {
 
 impl FileScopeArgs {
     /// Converts the flags to the SDK's [`FileScope`].
-    pub(crate) fn scope(&self) -> FileScope {
+    pub(crate) fn to_file_scope(&self) -> FileScope {
         FileScope {
             attempt: self.attempt,
             node: self.node.clone(),

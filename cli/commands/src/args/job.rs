@@ -12,7 +12,7 @@ use yard_common::spec::time::DurationMs;
 /// The source of a job, and the flags that override its fields.
 #[derive(Clone, Debug, Default, Args)]
 #[command(group = ArgGroup::new("what").args(["file", "words"]).required(true).multiple(true))]
-pub struct SubmissionArgs {
+pub struct JobSourceArgs {
     /// Job file (YAML or JSON), script with optional `#YARD key=value` lines, or `-` for stdin
     pub file: Option<PathBuf>,
     /// Command to run, or extra arguments for FILE's command. Runs without a shell, unless it is a
@@ -125,10 +125,10 @@ pub struct FieldFlags {
     pub preemptible: bool,
 }
 
-impl SubmissionArgs {
+impl JobSourceArgs {
     /// Converts the arguments to the SDK's description of a job to submit.
     pub(crate) fn to_job_source(&self) -> yard_sdk::JobSource {
-        let SubmissionArgs {
+        let JobSourceArgs {
             file,
             words: command,
             set: mut field_overrides,
@@ -187,7 +187,7 @@ impl SubmissionArgs {
 #[derive(Debug, Args)]
 pub struct RunArgs {
     #[command(flatten)]
-    pub submit: SubmissionArgs,
+    pub submit: JobSourceArgs,
     /// Run the job interactively on this terminal, e.g. for a shell or debugger
     #[arg(long, conflicts_with_all = ["array", "each", "dry_run"])]
     pub pty: bool,
@@ -303,7 +303,7 @@ impl FromStr for PortPair {
 #[derive(Debug, Args)]
 pub struct SubmitArgs {
     #[command(flatten)]
-    pub submit: SubmissionArgs,
+    pub submit: JobSourceArgs,
     /// Wait for the job to finish, and exit with its exit code
     #[arg(long)]
     pub wait: bool,
@@ -416,7 +416,7 @@ pub struct LogsArgs {
 }
 
 #[derive(Debug, Args)]
-pub struct JobsArgs {
+pub struct JobSelectionArgs {
     /// Job ids, names, `last` or `@N`; `-` reads a list from stdin
     #[arg(value_name = "JOB", required = true)]
     pub jobs: Vec<String>,
@@ -455,16 +455,16 @@ pub struct ReportArgs {
 #[derive(Debug, Args)]
 pub struct CancelArgs {
     #[command(flatten)]
-    pub jobs: JobsArgs,
+    pub jobs: JobSelectionArgs,
     /// Reason to record, which the job's owner can see
     #[arg(long, default_value = "", hide_default_value = true)]
     pub reason: String,
 }
 
 #[derive(Debug, Args)]
-pub struct HoldArgs {
+pub struct HoldOrSuspendArgs {
     #[command(flatten)]
-    pub jobs: JobsArgs,
+    pub jobs: JobSelectionArgs,
     /// Reason to record, which the job's owner can see
     #[arg(long, default_value = "", hide_default_value = true)]
     pub reason: String,

@@ -113,7 +113,7 @@ pub enum Command {
     /// Submit a job and print its id
     Submit(SubmitArgs),
     /// Show where and when a job would start, and what it would preempt
-    Plan(SubmissionArgs),
+    Plan(JobSourceArgs),
     /// List your queued, running and recently finished jobs
     Ls(LsArgs),
     /// Show a job's state, placement, timeline and spec
@@ -136,21 +136,21 @@ pub enum Command {
     /// Connect ssh, scp, rsync or VS Code to a running job, as an OpenSSH ProxyCommand
     Ssh(SshArgs),
     /// Ask running jobs to save a checkpoint
-    Checkpoint(JobsArgs),
+    Checkpoint(JobSelectionArgs),
     /// Report metrics or a checkpoint from inside a job
     Report(ReportArgs),
     /// Cancel jobs or array tasks
     Cancel(CancelArgs),
     /// Keep jobs from starting until they are released; running tasks continue
-    Hold(HoldArgs),
+    Hold(HoldOrSuspendArgs),
     /// Allow held jobs to start
-    Release(JobsArgs),
+    Release(JobSelectionArgs),
     /// Checkpoint and stop jobs, and keep them queued until they are resumed
-    Suspend(HoldArgs),
+    Suspend(HoldOrSuspendArgs),
     /// Allow suspended jobs to start again
-    Resume(JobsArgs),
+    Resume(JobSelectionArgs),
     /// Checkpoint and stop running jobs, and queue them again at the same position
-    Requeue(JobsArgs),
+    Requeue(JobSelectionArgs),
     /// Change the time limit, priority or concurrency of an unfinished job
     Set(SetArgs),
     /// Wait for jobs to finish, and exit with their exit code
@@ -180,7 +180,7 @@ pub enum Command {
     /// Show who changed what in the cluster
     Audit(AuditArgs),
     /// Delete finished jobs, with their logs, outputs and metrics
-    Rm(JobsArgs),
+    Rm(JobSelectionArgs),
     /// List, inspect, drain, invite and remove nodes
     #[command(subcommand)]
     Node(NodeCommand),
@@ -195,7 +195,7 @@ pub enum Command {
     Queue(QueueCommand),
     /// Show fair-share usage, and set the weights and guaranteed quotas of workspaces
     #[command(subcommand)]
-    Share(ShareCommand),
+    Share(FairShareCommand),
     /// Reserve nodes for a workspace for a period
     Reserve(ReserveArgs),
     /// List and remove reservations
@@ -209,7 +209,7 @@ pub enum Command {
     Workspace(WorkspaceCommand),
     /// Manage the named volumes that jobs can mount
     #[command(subcommand, visible_alias = "volume")]
-    Mount(MountCommand),
+    Mount(VolumeCommand),
     /// Export a node's directory to all nodes as a volume
     #[command(subcommand)]
     Fileserver(FileserverCommand),
@@ -366,7 +366,7 @@ mod tests {
     #[test]
     fn volume_is_an_alias_of_mount() {
         let command = parse("yard volume ls").unwrap().command;
-        assert!(matches!(command, Command::Mount(MountCommand::Ls { .. })), "{command:?}");
+        assert!(matches!(command, Command::Mount(VolumeCommand::Ls { .. })), "{command:?}");
     }
 
     #[test]

@@ -4,7 +4,7 @@ use clap::{Args, Subcommand, value_parser};
 use yard_common::spec::time::{DurationMs, Time};
 
 #[derive(Debug, Args)]
-pub struct PolicyArgs {
+pub struct QueuePolicyArgs {
     /// Which jobs may overtake a waiting one that they do not delay [default: easy]
     #[arg(long, value_name = "MODE", value_parser = ["easy", "shortest-first", "off"])]
     pub backfill: Option<String>,
@@ -38,7 +38,7 @@ pub struct PolicyArgs {
 }
 
 #[derive(Debug, Subcommand)]
-pub enum ShareCommand {
+pub enum FairShareCommand {
     /// List the usage of workspaces and users, in GPUs; 16 CPUs count as one GPU
     Ls,
     /// Set a workspace's weight and guaranteed quota

@@ -1,7 +1,7 @@
 //! Detects common mistakes on the command line: typographic dashes, flags of other programs, and a
 //! job's command without the preceding `--`. Each error suggests a correction.
 
-use super::{SubmissionArgs, command};
+use super::{JobSourceArgs, command};
 use crate::failure::Failure;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, Command};
@@ -365,7 +365,7 @@ fn looks_like_program(argument: &str) -> bool {
 
 /// Returns the hint for a job file that does not exist. The user may have meant the argument as a
 /// command, or as the value of a flag.
-pub(crate) fn missing_job_file_hint(args: &SubmissionArgs, failure: &Failure) -> String {
+pub(crate) fn missing_job_file_hint(args: &JobSourceArgs, failure: &Failure) -> String {
     let file = args.file.as_ref().map(|path| path.display().to_string()).unwrap_or_default();
     // The failure concerns another file, such as the parameter file of `--each`.
     if file.is_empty() || !failure.message.contains(&file) {
@@ -459,10 +459,10 @@ mod tests {
     fn the_hint_for_a_missing_file_depends_on_its_name() {
         let hint = |file: &str, command: &[&str]| {
             let command = command.iter().map(|word| (*word).to_string()).collect();
-            let args = SubmissionArgs {
+            let args = JobSourceArgs {
                 file: Some(file.into()),
                 words: command,
-                ..SubmissionArgs::default()
+                ..JobSourceArgs::default()
             };
             missing_job_file_hint(&args, &Failure::usage(format!("cannot open {file}"), ""))
         };

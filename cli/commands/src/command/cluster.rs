@@ -61,7 +61,7 @@ async fn show_status(session: &Session) -> Result<(), Failure> {
                 None
             }
         };
-    session.print_item(&view::cluster::cluster_with_data(&status, replication.as_ref()))
+    session.print_item(&view::cluster::status_item_with_replication(&status, replication.as_ref()))
 }
 
 /// Moves a coordinator's data to the others, and removes it.

@@ -26,7 +26,7 @@ pub(crate) async fn config(
                 Ok((response.settings, response.page))
             })
             .await?;
-            session.print_list(&view::admin::settings(&settings))?;
+            session.print_list(&view::admin::setting_listing(&settings))?;
             print_message(&format!("warning: {NO_EFFECT_MESSAGE}"));
         }
         ConfigCommand::Set { name, value } => {

@@ -38,7 +38,7 @@ pub(crate) async fn diff(session: &Session, args: &DiffArgs) -> Result<u8, Failu
     let is_table = matches!(session.format, Format::Table | Format::Wide);
     session.print_list(&diff::listing(&sides, &differences, is_table))?;
     if is_table {
-        print_to_stdout(&diff::patches(&differences))?;
+        print_to_stdout(&diff::render_patches(&differences))?;
     }
     if differences.is_empty() {
         print_message("no differences");

@@ -22,13 +22,13 @@ pub(super) async fn get(session: &Session, args: &FilesGetArgs) -> Result<u8, Fa
             ));
         }
     };
-    let scope = args.spot.scope();
+    let scope = args.spot.to_file_scope();
     let summary = download::get(session, &remote_path, &scope, destination, args.per_node).await?;
     Ok(exit_code(&summary))
 }
 
 /// Rejects `--fetch` if the job declares no outputs, or if the download could overwrite files.
-pub(super) fn check_fetch(prepared: &PreparedJob, destination: &Path) -> Result<(), Failure> {
+pub(super) fn check_fetch_flag(prepared: &PreparedJob, destination: &Path) -> Result<(), Failure> {
     let Outputs(outputs) = &prepared.spec.outputs;
     if outputs.is_empty() {
         let hint = "add outputs: [model] to the job file, and have the job write into \
@@ -50,7 +50,7 @@ pub(super) fn check_fetch(prepared: &PreparedJob, destination: &Path) -> Result<
 }
 
 /// Downloads the outputs of a job for `--fetch`.
-pub(super) async fn fetch(
+pub(super) async fn fetch_outputs(
     session: &Session,
     job: &str,
     destination: &Path,

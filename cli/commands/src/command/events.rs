@@ -31,7 +31,7 @@ pub(crate) async fn events(session: &Session, args: &EventsArgs) -> Result<u8, F
         match item {
             WatchItem::Event(event) if event.index > last_index => return Ok(0),
             WatchItem::Event(event) => {
-                print_to_stdout(&view::event::item(&event).render(format))?;
+                print_to_stdout(&view::event::to_item(&event).render(format))?;
             }
             // All events up to this log index have been delivered.
             WatchItem::Progress(index) if index >= last_index => return Ok(0),

@@ -1,10 +1,10 @@
 //! Interactive access to a running job: `exec`, `forward`, and `run --pty`.
 
 use super::exec_pipes;
-use crate::args::{ExecArgs, ForwardArgs, GlobalArgs, SubmissionArgs};
+use crate::args::{ExecArgs, ForwardArgs, GlobalArgs, JobSourceArgs};
 use crate::failure::{Failure, exit};
 use crate::output::print_message;
-use crate::output_writer::{OutputWriter, Pipe};
+use crate::output_writer::{OutputWriter, StdStream};
 use crate::session::Session;
 use crate::terminal::{self, RawModeGuard, SignalListener, TerminalSignal};
 use std::time::Duration;
@@ -17,7 +17,7 @@ use yard_sdk::draft::PreparedJob;
 use yard_sdk::select::resolve_one;
 
 /// The most connections that are forwarded concurrently per port. Further ones wait to be accepted.
-const CONNECTIONS_MAX: usize = 24;
+const CONNECTIONS_PER_PORT_MAX: usize = 24;
 /// The most bytes that one message forwards to the job's port.
 const CHUNK_BYTES: usize = 32 * 1024;
 /// The number of the signal that a process receives when it writes to a closed pipe.
@@ -154,8 +154,8 @@ async fn receive_output(
                 // for the local shell.
                 *stdin_forwarder = Some(StdinForwarder::new(exec, uses_pty));
             }
-            exec_output::What::Stdout(bytes) => writer.push(Pipe::Out, bytes),
-            exec_output::What::Stderr(bytes) => writer.push(Pipe::Err, bytes),
+            exec_output::What::Stdout(bytes) => writer.push(StdStream::Out, bytes),
+            exec_output::What::Stderr(bytes) => writer.push(StdStream::Err, bytes),
             exec_output::What::Ended(ended) => {
                 return Ok(u8::try_from(ended.code).unwrap_or(u8::MAX));
             }
@@ -163,7 +163,7 @@ async fn receive_output(
             exec_output::What::Grant(_) => {}
         }
         // Exit as if the program itself had written to the closed pipe.
-        if writer.is_closed(Pipe::Out) {
+        if writer.is_closed(StdStream::Out) {
             return Ok(SIGNAL_EXIT_BASE + SIGPIPE);
         }
     }
@@ -229,7 +229,7 @@ async fn forward_stdin(inputs: Inputs<v1::ExecInput>, is_raw_mode: bool) {
 /// terminal.
 pub(crate) async fn run_on_terminal(
     global: &GlobalArgs,
-    args: &SubmissionArgs,
+    args: &JobSourceArgs,
 ) -> Result<u8, Failure> {
     if !terminal::is_interactive() {
         let hint = "omit --pty: `yard run` streams the logs without it";
@@ -242,7 +242,7 @@ pub(crate) async fn run_on_terminal(
     print_message(&format!("job {job_id} ({}) is submitted", prepared.spec.name()));
     let mut interrupts = super::run::listen_for_interrupts()?;
     let start_result = tokio::select! {
-        result = wait_until_running(&session, job_id) => result,
+        result = wait_until_running_or_finished(&session, job_id) => result,
         _ = interrupts.recv() => Ok(false),
     };
     let has_started = matches!(start_result, Ok(true));
@@ -268,7 +268,7 @@ pub(crate) async fn run_on_terminal(
     session.remember_members();
     let program_exit_code = exec_result?;
     let job_exit_code = wait_for_job_end(&session, job_id).await?;
-    super::output_report::print_warnings(&session, job_id).await?;
+    super::output_warnings::print_warnings(&session, job_id).await?;
     Ok(if job_exit_code == exit::TIMED_OUT { program_exit_code } else { job_exit_code })
 }
 
@@ -281,7 +281,7 @@ async fn wait_for_job_end(session: &Session, job_id: u64) -> Result<u8, Failure>
 /// Returns the placeholder job of `run --pty`, and the user's command to run on the terminal.
 async fn prepare_placeholder_job(
     global: &GlobalArgs,
-    args: &SubmissionArgs,
+    args: &JobSourceArgs,
 ) -> Result<(PreparedJob, Vec<String>), Failure> {
     let placeholder_command = ["/bin/sh", "-c", PLACEHOLDER_SCRIPT];
     let mut placeholder_args = args.clone();
@@ -322,7 +322,10 @@ fn job_name_from_program(program: &str) -> Option<String> {
 
 /// Waits until a job is running, and prints each change of its status. Returns false if the job has
 /// finished instead.
-pub(super) async fn wait_until_running(session: &Session, job_id: u64) -> Result<bool, Failure> {
+pub(super) async fn wait_until_running_or_finished(
+    session: &Session,
+    job_id: u64,
+) -> Result<bool, Failure> {
     let mut last_status = String::new();
     loop {
         let response = session.client.job(v1::GetJobRequest { job_id }).await?;
@@ -350,7 +353,7 @@ pub(super) async fn wait_until_running(session: &Session, job_id: u64) -> Result
 pub(crate) async fn forward(session: &Session, args: &ForwardArgs) -> Result<u8, Failure> {
     let target = resolve_rank(session, &args.job, args.rank, args.attempt).await?;
     // If the job has finished instead, continue: the forward request then fails with the reason.
-    wait_until_running(session, target.job_id).await?;
+    wait_until_running_or_finished(session, target.job_id).await?;
     let mut listeners = Vec::new();
     for port_pair in &args.ports {
         let listener =
@@ -459,7 +462,7 @@ pub(super) async fn serve_connections(
 ) -> Failure {
     let mut connections: JoinSet<Result<(), Failure>> = JoinSet::new();
     loop {
-        let is_at_limit = connections.len() >= CONNECTIONS_MAX;
+        let is_at_limit = connections.len() >= CONNECTIONS_PER_PORT_MAX;
         tokio::select! {
             Some(join_result) = connections.join_next() => {
                 if let Ok(Err(failure)) = join_result {

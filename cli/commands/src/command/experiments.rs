@@ -3,7 +3,7 @@
 
 use super::history::{self, PageResponse};
 use super::{metrics, remove};
-use crate::args::{ExperimentArgs, ExperimentCommand, JobsArgs, SortArgs};
+use crate::args::{ExperimentArgs, ExperimentCommand, JobSelectionArgs, SortArgs};
 use crate::failure::{Failure, exit};
 use crate::input::confirm;
 use crate::session::Session;
@@ -40,7 +40,7 @@ pub(crate) async fn experiment(
                 })
             };
             let experiments = history::collect_pages(EXPERIMENTS_MAX, fetch_page).await?.rows;
-            session.print_list(&view::history::experiments(&experiments)).map(|()| 0)
+            session.print_list(&view::history::experiment_listing(&experiments)).map(|()| 0)
         }
         ExperimentCommand::Show { experiment, sort } => show(session, experiment, sort).await,
         ExperimentCommand::Rm { experiment, yes } => rm(session, experiment, *yes).await,
@@ -113,7 +113,7 @@ async fn show(
     let task_key = |run: &Run<'_>| (run.job.id, run.task.map_or(0, |(task_index, _)| task_index));
     let row_metrics: Vec<_> =
         runs.iter().map(|run| metrics_by_task.get(&task_key(run)).copied()).collect();
-    let listing = view::history::runs(&runs);
+    let listing = view::history::run_listing(&runs);
     let insert_index = listing.columns.len();
     metrics::print_with_metric_columns(session, listing, insert_index, &row_metrics, sort, None)
         .map(|()| 0)
@@ -142,8 +142,9 @@ async fn rm(
     let mut exit_code = 0;
     for batch in jobs.chunks(REMOVAL_BATCH_LEN) {
         let selectors = batch.iter().map(|job| job.id.to_string()).collect();
-        exit_code =
-            remove::rm(session, &JobsArgs { jobs: selectors, yes: true }).await?.max(exit_code);
+        exit_code = remove::rm(session, &JobSelectionArgs { jobs: selectors, yes: true })
+            .await?
+            .max(exit_code);
     }
     Ok(exit_code)
 }

@@ -4,7 +4,7 @@ use super::{download, follow_file, upload};
 use crate::args::{FilesCatArgs, FilesCommand, FilesLsArgs};
 use crate::failure::{Failure, exit};
 use crate::output::print_message;
-use crate::output_writer::{OutputWriter, Pipe};
+use crate::output_writer::{OutputWriter, StdStream};
 use crate::session::{Session, fetch_all_pages, note_stream_wait};
 use std::collections::BTreeMap;
 use yard_present::{text, view};
@@ -33,7 +33,7 @@ async fn ls(session: &Session, args: &FilesLsArgs) -> Result<u8, Failure> {
         return ls_top_level(session, job, args).await;
     }
     let all_tasks_by_default = false;
-    let scope = args.spot.scope();
+    let scope = args.spot.to_file_scope();
     let tasks = remote_path.tasks(session, &scope, all_tasks_by_default).await?;
     let mut all_entries = Vec::new();
     let mut missing_notes = Vec::new();
@@ -62,7 +62,7 @@ async fn ls_top_level(session: &Session, job: &str, args: &FilesLsArgs) -> Resul
     // Every task that has run has the path `logs`, so resolving it yields the task's nodes.
     let logs_path = Place::Job { job: job.into(), path: "logs".into() };
     let all_tasks_by_default = false;
-    let scope = args.spot.scope();
+    let scope = args.spot.to_file_scope();
     let tasks = logs_path.tasks(session, &scope, all_tasks_by_default).await?;
     let mut directories = BTreeMap::new();
     // A task that has not run has no outputs.
@@ -77,7 +77,7 @@ async fn ls_top_level(session: &Session, job: &str, args: &FilesLsArgs) -> Resul
     }
     let job_id = resolve_one(session, job).await?.job;
     if session.client.job(v1::GetJobRequest { job_id }).await?.code.is_some() {
-        let name = yard_sdk::files::CODE.to_string();
+        let name = yard_sdk::files::CODE_DIRECTORY_NAME.to_string();
         let kind = v1::FileKind::Directory.into();
         directories.entry(name.clone()).or_insert(v1::FileEntry {
             name,
@@ -129,13 +129,13 @@ async fn cat(session: &Session, args: &FilesCatArgs) -> Result<u8, Failure> {
     }
     let remote_path = Place::read_all(&args.place)?;
     let all_tasks_by_default = false;
-    let scope = args.spot.scope();
+    let scope = args.spot.to_file_scope();
     let tasks = remote_path.tasks(session, &scope, all_tasks_by_default).await?;
     let mut writer = OutputWriter::open()?;
     let mut missing_notes = Vec::new();
     for TaskFiles { index: task_index, files, .. } in &tasks {
         let result = match files {
-            _ if writer.is_closed(Pipe::Out) => break,
+            _ if writer.is_closed(StdStream::Out) => break,
             Ok(files) => print_file(session, files, args, &mut writer).await,
             Err(error) => Err(error.clone().into()),
         };
@@ -168,11 +168,11 @@ async fn print_file(
     let request = v1::ReadFileRequest { place: remote_file, offset, len, follow: false };
     let mut file = session.client.read_file(request).on_wait(note_stream_wait);
     // Stop early if the reader of stdout closes the pipe.
-    while !writer.is_closed(Pipe::Out) {
+    while !writer.is_closed(StdStream::Out) {
         writer.ready().await;
         writer.check_write_errors()?;
         let Some(chunk) = file.next().await? else { break };
-        writer.push(Pipe::Out, chunk.data);
+        writer.push(StdStream::Out, chunk.data);
     }
     Ok(())
 }

@@ -4,7 +4,7 @@
 use crate::args::FilesFollowArgs;
 use crate::failure::{Failure, exit};
 use crate::output::print_message;
-use crate::output_writer::{OutputWriter, Pipe};
+use crate::output_writer::{OutputWriter, StdStream};
 use crate::session::Session;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -21,10 +21,10 @@ const ALL_LINES: usize = usize::MAX;
 
 /// Follows a job's file until its task finishes, or a volume's file until the user interrupts.
 pub(super) async fn follow(session: &Session, args: &FilesFollowArgs) -> Result<u8, Failure> {
-    let scope = args.spot.scope();
+    let scope = args.spot.to_file_scope();
     let remote_file = Place::read_all(&args.place)?.find(session, &scope).await?;
     let mut follower =
-        FileFollower { session, writer: OutputWriter::open()?, has_reported_missing_file: false };
+        FileFollower { session, writer: OutputWriter::open()?, has_noted_missing_file: false };
     let is_job_file = remote_file.volume.is_empty();
     let result = if is_job_file {
         follower.follow_across_attempts(remote_file, args.tail).await
@@ -48,7 +48,7 @@ struct FileFollower<'a> {
     session: &'a Session,
     writer: OutputWriter,
     /// Whether the note about waiting for a missing file has been printed.
-    has_reported_missing_file: bool,
+    has_noted_missing_file: bool,
 }
 
 impl FileFollower<'_> {
@@ -108,7 +108,7 @@ impl FileFollower<'_> {
                     // file just before it finished.
                     should_retry = self.may_still_be_created(remote_file).await?;
                     if should_retry {
-                        if !std::mem::replace(&mut self.has_reported_missing_file, true) {
+                        if !std::mem::replace(&mut self.has_noted_missing_file, true) {
                             print_message(&format!(
                                 "note: waiting for the file: {}",
                                 failure.message
@@ -151,7 +151,7 @@ impl FileFollower<'_> {
             v1::ReadFileRequest { place: Some(remote_file.clone()), offset, len: 0, follow: true };
         let mut file = self.session.client.read_file(request);
         let mut expected_offset = offset;
-        while !self.writer.is_closed(Pipe::Out) {
+        while !self.writer.is_closed(StdStream::Out) {
             self.writer.ready().await;
             self.writer.check_write_errors()?;
             let Some(chunk) = file.next().await? else { return Ok(FollowOutcome::EndOfFile) };
@@ -161,7 +161,7 @@ impl FileFollower<'_> {
                 );
             }
             expected_offset = chunk.offset + chunk.data.len() as u64;
-            self.writer.push(Pipe::Out, chunk.data);
+            self.writer.push(StdStream::Out, chunk.data);
         }
         Ok(FollowOutcome::StdoutClosed)
     }

@@ -42,7 +42,7 @@ pub(crate) async fn usage(session: &Session, args: &UsageArgs) -> Result<u8, Fai
         .client
         .usage_report(v1::UsageReportRequest { group, since_wall_ms, until_wall_ms, workspace })
         .await?;
-    session.print_list(&view::history::usage(&args.by, &report.rows, session.format))?;
+    session.print_list(&view::history::usage_listing(&args.by, &report.rows, session.format))?;
     view::history::usage_notes(&report).iter().for_each(|note| print_message(note));
     print_warnings(&report.warnings);
     Ok(0)
@@ -73,7 +73,7 @@ pub(crate) async fn audit(session: &Session, args: &AuditArgs) -> Result<u8, Fai
             "note: no records match; `yard audit` without filters shows the users and objects",
         );
     }
-    session.print_list(&view::history::audit(&records)).map(|()| 0)
+    session.print_list(&view::history::audit_listing(&records)).map(|()| 0)
 }
 
 /// Returns the newest `limit` jobs that match `request`, oldest first.

@@ -85,7 +85,7 @@ pub(crate) async fn image(
         }
         ImageCommand::Logins => {
             let response = session.client.registry_logins(v1::ListRegistryLoginsRequest {}).await?;
-            session.print_list(&view::admin::secrets(&response.secrets))?;
+            session.print_list(&view::admin::secret_listing(&response.secrets))?;
         }
     }
     Ok(0)

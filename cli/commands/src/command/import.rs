@@ -40,7 +40,7 @@ fn read_json(path: &Path) -> Result<Value, Failure> {
         |problem: String, fix| Failure::usage(format!("{}: {problem}", path.display()), fix);
     let bytes = yard_runtime::files::read(path, FILE_BYTES_MAX);
     let bytes = bytes.map_err(|error| Failure::new(exit::USAGE, format_error_chain(&error), ""))?;
-    let text = yard_common::decode::text(&bytes)
+    let text = yard_common::decode::to_text(&bytes)
         .map_err(|problem| invalid_file_failure(problem.message, problem.fix))?;
     serde_json::from_str(&text)
         .map_err(|error| invalid_file_failure(error.to_string(), "correct the JSON"))

@@ -93,13 +93,16 @@ pub(crate) async fn show(session: &Session, args: &ShowArgs) -> Result<u8, Failu
     if args.attempts {
         let response = session.client.job(v1::GetJobRequest { job_id }).await?;
         let attempts = attempts(session, job_id).await?.rows;
-        session.print_list(&view::job::attempts(&attempts, &response.now.unwrap_or_default()))?;
+        session.print_list(&view::job::attempt_listing(
+            &attempts,
+            &response.now.unwrap_or_default(),
+        ))?;
         return Ok(0);
     }
     if args.tasks {
         let states = if args.failed { vec![v1::TaskState::Failed.into()] } else { Vec::new() };
         let tasks = task_runs(session, job_id, &states).await?;
-        session.print_list(&view::job::tasks(&tasks))?;
+        session.print_list(&view::job::task_listing(&tasks))?;
         return Ok(0);
     }
     session.print_item(&inspect::details(session, job_id).await?)?;
@@ -116,7 +119,7 @@ pub(crate) async fn why(session: &Session, args: &WhyArgs) -> Result<u8, Failure
     // about the files that the job uses.
     let files_note =
         yard_sdk::hints::add_failure_hint(session, &mut response).await.map(|line| line + "\n");
-    let value = view::explain::value(&response);
+    let value = view::explain::json_value(&response);
     let row = Row { value, name: selected.to_string(), ..Row::default() };
     let text = view::explain::render(&response) + &files_note.unwrap_or_default();
     session.print_row("Explanation", &row, &text)?;

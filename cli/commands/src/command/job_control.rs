@@ -1,7 +1,7 @@
 //! The commands that change submitted jobs: `cancel`, `hold`, `release`, `suspend`, `resume`,
 //! `requeue`, `set` and `checkpoint`.
 
-use crate::args::{CancelArgs, HoldArgs, JobsArgs, SetArgs};
+use crate::args::{CancelArgs, HoldOrSuspendArgs, JobSelectionArgs, SetArgs};
 use crate::failure::{Failure, exit};
 use crate::input::confirm_if_many_jobs;
 use crate::output::print_message;
@@ -15,7 +15,7 @@ use yard_sdk::select::{SelectedJob, resolve, resolve_one};
 /// Resolves the job selectors. If they select many jobs, asks the user to confirm `action`.
 async fn select_jobs(
     session: &Session,
-    args: &JobsArgs,
+    args: &JobSelectionArgs,
     action: &str,
 ) -> Result<Vec<SelectedJob>, Failure> {
     let jobs = resolve(session, &args.jobs).await?;
@@ -62,7 +62,7 @@ async fn for_each_job(
 }
 
 /// Requests a checkpoint from the selected jobs, without waiting until it is written.
-pub(crate) async fn checkpoint(session: &Session, args: &JobsArgs) -> Result<u8, Failure> {
+pub(crate) async fn checkpoint(session: &Session, args: &JobSelectionArgs) -> Result<u8, Failure> {
     for_each_job(select_jobs(session, args, "checkpoint").await?, async |selected| {
         let mut rank_count = 0;
         let mut node_count = 0;
@@ -133,7 +133,7 @@ fn describe_task_count(task_count: u32) -> String {
 }
 
 /// Holds the selected jobs, which keeps their pending tasks from starting.
-pub(crate) async fn hold(session: &Session, args: &HoldArgs) -> Result<u8, Failure> {
+pub(crate) async fn hold(session: &Session, args: &HoldOrSuspendArgs) -> Result<u8, Failure> {
     for_each_job(select_jobs(session, &args.jobs, "hold").await?, async |selected| {
         let request = v1::HoldRequest {
             job_id: selected.whole("hold")?,
@@ -148,7 +148,7 @@ pub(crate) async fn hold(session: &Session, args: &HoldArgs) -> Result<u8, Failu
 }
 
 /// Lets held jobs start.
-pub(crate) async fn release(session: &Session, args: &JobsArgs) -> Result<u8, Failure> {
+pub(crate) async fn release(session: &Session, args: &JobSelectionArgs) -> Result<u8, Failure> {
     for_each_job(select_jobs(session, args, "release").await?, async |selected| {
         let job_id = selected.whole("release")?;
         let request = v1::ReleaseRequest { job_id, ..v1::ReleaseRequest::default() };
@@ -160,7 +160,7 @@ pub(crate) async fn release(session: &Session, args: &JobsArgs) -> Result<u8, Fa
 }
 
 /// Stops the running tasks of the selected jobs, and keeps all their tasks from starting.
-pub(crate) async fn suspend(session: &Session, args: &HoldArgs) -> Result<u8, Failure> {
+pub(crate) async fn suspend(session: &Session, args: &HoldOrSuspendArgs) -> Result<u8, Failure> {
     for_each_job(select_jobs(session, &args.jobs, "suspend").await?, async |selected| {
         let request = v1::SuspendRequest {
             job_id: selected.whole("suspend")?,
@@ -170,7 +170,7 @@ pub(crate) async fn suspend(session: &Session, args: &HoldArgs) -> Result<u8, Fa
         let response = session.client.suspend(request).await?;
         print_message(&format!("{selected}: suspended; resume it with `yard resume {selected}`"));
         for warning in &response.warnings {
-            print_message(&format!("warning: {}", view::submission::warning(warning)));
+            print_message(&format!("warning: {}", view::submission::format_warning(warning)));
         }
         Ok(0)
     })
@@ -178,7 +178,7 @@ pub(crate) async fn suspend(session: &Session, args: &HoldArgs) -> Result<u8, Fa
 }
 
 /// Lets suspended jobs start again.
-pub(crate) async fn resume(session: &Session, args: &JobsArgs) -> Result<u8, Failure> {
+pub(crate) async fn resume(session: &Session, args: &JobSelectionArgs) -> Result<u8, Failure> {
     for_each_job(select_jobs(session, args, "resume").await?, async |selected| {
         let job_id = selected.whole("resume")?;
         let request = v1::ResumeRequest { job_id, ..v1::ResumeRequest::default() };
@@ -190,7 +190,7 @@ pub(crate) async fn resume(session: &Session, args: &JobsArgs) -> Result<u8, Fai
 }
 
 /// Stops the selected tasks that are running, and queues them again.
-pub(crate) async fn requeue(session: &Session, args: &JobsArgs) -> Result<u8, Failure> {
+pub(crate) async fn requeue(session: &Session, args: &JobSelectionArgs) -> Result<u8, Failure> {
     for_each_job(select_jobs(session, args, "requeue").await?, async |selected| {
         let mut task_count = 0;
         for range in task_ranges(selected) {
@@ -214,7 +214,7 @@ pub(crate) async fn requeue(session: &Session, args: &JobsArgs) -> Result<u8, Fa
 /// Suggests `yard retry` if the job has finished. Slurm users expect `requeue` to restart a
 /// finished job.
 fn with_retry_hint(mut failure: Failure, selected: &SelectedJob) -> Failure {
-    if failure.code == Some(ErrorCode::WrongState.to_string()) {
+    if failure.error_code == Some(ErrorCode::WrongState.to_string()) {
         failure.hint =
             format!("the job has finished; to submit it again: yard retry {}", selected.job);
     }

@@ -1,7 +1,7 @@
 //! The warnings that `yard wait` prints about finished jobs: lost writes to volumes, and problems
 //! with outputs.
 
-use super::output_report;
+use super::output_warnings;
 use crate::output::print_message;
 use crate::session::Session;
 use futures_util::{StreamExt, stream};
@@ -49,7 +49,7 @@ async fn fetch_warnings(session: &Session, job_id: u64) -> Vec<String> {
     let request = v1::ExplainRequest { job_id, task_index: None };
     let (explain_result, output_warnings) = tokio::join!(
         session.client.explain(request),
-        output_report::fetch_warnings(session, job_id)
+        output_warnings::fetch_warnings(session, job_id)
     );
     let explanation = explain_result.ok().and_then(|response| response.explanation);
     let mut lines = explanation.as_ref().map(extract_warnings).unwrap_or_default();

@@ -36,7 +36,7 @@ pub(crate) async fn login(args: &LoginArgs) -> Result<u8, Failure> {
     let host = authority.rsplit_once(':').map_or(authority, |(host, _)| host);
     let name = match &args.name {
         Some(name) => name.clone(),
-        None => context_name(host),
+        None => context_name_from_host(host),
     };
     check_name(&name)?;
     let approval_from_token =
@@ -66,7 +66,7 @@ pub(crate) async fn login(args: &LoginArgs) -> Result<u8, Failure> {
 }
 
 /// Derives a context name from a host name: `10.0.0.1` becomes `10-0-0-1`.
-fn context_name(host: &str) -> String {
+fn context_name_from_host(host: &str) -> String {
     let to_name_char =
         |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' };
     let name: String = host.chars().map(to_name_char).collect();
@@ -93,7 +93,9 @@ pub(crate) fn list_contexts(global: &GlobalArgs) -> Result<u8, Failure> {
         addresses: &context.addresses,
     });
     let summaries: Vec<_> = summaries.collect();
-    print_to_stdout(&view::admin::contexts(&summaries).render(global.output.unwrap_or_default()))?;
+    print_to_stdout(
+        &view::admin::context_listing(&summaries).render(global.output.unwrap_or_default()),
+    )?;
     Ok(0)
 }
 
@@ -146,7 +148,7 @@ pub(crate) fn completion(shell: clap_complete::Shell) -> Result<u8, Failure> {
 pub(crate) async fn doctor(global: &GlobalArgs) -> Result<u8, Failure> {
     let mut findings = Vec::new();
     // An error stops the checks, and is reported as the last finding.
-    if let Err(failure) = run_checks(global, &mut findings).await {
+    if let Err(failure) = run_doctor_checks(global, &mut findings).await {
         findings.push(finding(failure.message, failure.hint));
         print_message("note: the remaining checks did not run");
     }
@@ -176,7 +178,10 @@ pub(super) fn client_options(
 }
 
 /// Runs the checks of `yard doctor`, and appends each problem to `findings`.
-async fn run_checks(global: &GlobalArgs, findings: &mut Vec<Finding>) -> Result<(), Failure> {
+async fn run_doctor_checks(
+    global: &GlobalArgs,
+    findings: &mut Vec<Finding>,
+) -> Result<(), Failure> {
     let environment = Environment::of_process();
     let (login_source, options) = client_options(global, &environment)?;
     let identity = options.identity.clone();
@@ -335,8 +340,8 @@ mod tests {
             ("[::1]", "1"),
             ("::", "default"),
         ] {
-            assert_eq!(context_name(host), name);
-            assert!(check_name(&context_name(host)).is_ok());
+            assert_eq!(context_name_from_host(host), name);
+            assert!(check_name(&context_name_from_host(host)).is_ok());
         }
     }
 

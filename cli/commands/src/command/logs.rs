@@ -5,7 +5,7 @@ use super::printer::{LogPrinter, PrintOptions};
 use crate::args::{LogsArgs, PastTime};
 use crate::failure::{Failure, exit};
 use crate::output::print_message;
-use crate::output_writer::Pipe;
+use crate::output_writer::StdStream;
 use crate::session::{Session, note_stream_wait};
 use yard_client::LogItem;
 use yard_proto::v1;
@@ -15,7 +15,7 @@ use yard_sdk::select::{SelectedJob, resolve_one};
 use yard_sdk::tasks::{self, Task};
 
 /// Without `--rank`, the logs of all ranks are shown only if the gang has at most this many.
-const SHOW_ALL_RANKS_MAX: u32 = 8;
+const RANKS_SHOWN_BY_DEFAULT_MAX: u32 = 8;
 /// The most ranks that `--rank` may list.
 const RANK_LIST_LEN_MAX: usize = 1_024;
 
@@ -222,7 +222,8 @@ async fn print_attempt(
     retries: Retries,
 ) -> Result<Option<u32>, Failure> {
     let mut attempt = request.attempt;
-    let main_stream = if request.stream() == v1::LogStream::Stderr { Pipe::Err } else { Pipe::Out };
+    let main_stream =
+        if request.stream() == v1::LogStream::Stderr { StdStream::Err } else { StdStream::Out };
     let mut logs = session.client.logs(request).on_wait(note_stream_wait);
     if retries == Retries::Disabled {
         logs = logs.without_retries();
@@ -275,7 +276,7 @@ pub(super) async fn choose_default_ranks(
     let rank_count = attempts
         .first()
         .map_or(0, |attempt| attempt.shares.iter().map(|assignment| assignment.ranks).sum::<u32>());
-    if rank_count <= SHOW_ALL_RANKS_MAX {
+    if rank_count <= RANKS_SHOWN_BY_DEFAULT_MAX {
         return Ok(DefaultRanks::default());
     }
     let ranks = ranks_for_large_gang(first_failed_rank(session, job_id, task_index).await?);

@@ -2,7 +2,7 @@
 
 use super::pools::get_pool;
 use super::provisioning;
-use super::scale::{self, WaitProgress};
+use super::scale::{self, WaitStatusPrinter};
 use super::unknown_vms::{self, UnknownVm};
 use crate::args::{MachineCommand, MachineRmArgs};
 use crate::failure::{Failure, exit};
@@ -74,7 +74,7 @@ async fn resolve_removal_targets(
 async fn remove(session: &Session, args: &MachineRmArgs) -> Result<(), Failure> {
     let (machines, unknown_vm_list) = resolve_removal_targets(session, args).await?;
     if args.forget {
-        return forget(session, &machines, args.yes).await;
+        return record_as_deleted(session, &machines, args.yes).await;
     }
     let mut loss_warnings: Vec<String> =
         machines.iter().filter(|_| args.force).filter_map(describe_forced_removal).collect();
@@ -114,11 +114,11 @@ async fn remove(session: &Session, args: &MachineRmArgs) -> Result<(), Failure> 
     let pools: std::collections::BTreeSet<&str> =
         machines.iter().map(|machine| &*machine.pool).collect();
     for pool in pools {
-        note_replacements(session, pool).await?;
+        note_replacements_and_missing_provider(session, pool).await?;
     }
     let should_wait = args.wait.wait;
     if should_wait {
-        let mut wait_status = WaitProgress::new(&args.wait);
+        let mut wait_status = WaitStatusPrinter::new(&args.wait);
         for machine in &machines {
             wait_until_deleted(session, &machine.name, &mut wait_status).await?;
         }
@@ -130,7 +130,7 @@ async fn remove(session: &Session, args: &MachineRmArgs) -> Result<(), Failure> 
 }
 
 /// Records machines as deleted without their provider's confirmation.
-async fn forget(
+async fn record_as_deleted(
     session: &Session,
     machines: &[v1::Machine],
     skip_confirmation: bool,
@@ -167,7 +167,10 @@ pub(super) fn describe_forced_removal(machine: &v1::Machine) -> Option<String> {
 
 /// Prints a note if the pool will replace the removed machines, and a warning if no provider is
 /// available to delete them.
-async fn note_replacements(session: &Session, pool_name: &str) -> Result<(), Failure> {
+async fn note_replacements_and_missing_provider(
+    session: &Session,
+    pool_name: &str,
+) -> Result<(), Failure> {
     let pool = get_pool(session, pool_name).await?.managed.unwrap_or_default();
     let size_min = pool.settings.as_ref().map_or(0, |settings| settings.min);
     if size_min > 0 && scale::count_staying_machines(&pool) <= size_min {
@@ -185,7 +188,7 @@ async fn note_replacements(session: &Session, pool_name: &str) -> Result<(), Fai
 async fn wait_until_deleted(
     session: &Session,
     name: &str,
-    wait_status: &mut WaitProgress,
+    wait_status: &mut WaitStatusPrinter,
 ) -> Result<(), Failure> {
     loop {
         let machine = get_machine(session, name).await?;
@@ -200,7 +203,7 @@ async fn wait_until_deleted(
             });
             return Err(Failure::new(exit::REFUSED, problem, fix));
         }
-        let error = machine.retrying.as_ref().map(vm::provider_error);
+        let error = machine.retrying.as_ref().map(vm::describe_provider_error);
         let retry_suffix = error.map(|error| format!("; retrying: {error}")).unwrap_or_default();
         let state = text::machine_state(machine.state).to_lowercase();
         wait_status

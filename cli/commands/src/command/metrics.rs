@@ -3,7 +3,7 @@
 use crate::args::{MetricsArgs, SortArgs};
 use crate::failure::{Failure, exit};
 use crate::output::{print_message, print_to_stdout, print_warnings};
-use crate::output_writer::{OutputWriter, Pipe};
+use crate::output_writer::{OutputWriter, StdStream};
 use crate::session::Session;
 use crate::terminal;
 use std::collections::BTreeSet;
@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const REDRAW_INTERVAL: Duration = Duration::from_secs(1);
 /// The most points that are requested for a chart: enough for each terminal column to show its
 /// minimum and maximum.
-const CHART_POINTS: u32 = 2_000;
+const CHART_POINTS_MAX: u32 = 2_000;
 /// The most points in a JSON or YAML document, which is built in memory.
 const DOCUMENT_POINTS_MAX: usize = 1_000_000;
 /// The terminal rows that are reserved per chart for text and spacing.
@@ -93,20 +93,20 @@ async fn draw_charts(
     filter: v1::ReadMetricsRequest,
     should_follow: bool,
 ) -> Result<BTreeSet<String>, Failure> {
-    let filter = v1::ReadMetricsRequest { points_max: CHART_POINTS, ..filter };
+    let filter = v1::ReadMetricsRequest { points_max: CHART_POINTS_MAX, ..filter };
     loop {
         let current_job = session.client.job(v1::GetJobRequest { job_id: job.job }).await?.job;
         let mut reader = MetricReader::new(session, job.clone(), filter.clone());
         let mut all_series = Vec::new();
         let mut task_indices = BTreeSet::new();
         // Each task needs its own color, so stop reading once there are more tasks than colors.
-        while task_indices.len() <= chart::COLORS.len()
+        while task_indices.len() <= chart::CURVE_COLORS.len()
             && let Some(page) = reader.next_page().await?
         {
             task_indices.extend(page.iter().map(|series| series.task));
             all_series.extend(page);
         }
-        let first_hidden_task = task_indices.into_iter().nth(chart::COLORS.len());
+        let first_hidden_task = task_indices.into_iter().nth(chart::CURVE_COLORS.len());
         all_series
             .retain(|series| first_hidden_task.is_none_or(|hidden_task| series.task < hidden_task));
         let names: BTreeSet<String> = all_series.iter().map(|series| series.name.clone()).collect();
@@ -116,7 +116,7 @@ async fn draw_charts(
             rows_per_metric.saturating_sub(CHART_MARGIN_ROWS).clamp(CHART_ROWS_MIN, CHART_ROWS_MAX);
         let charts = chart::render(
             &all_series,
-            chart::Size { columns: terminal_size.columns as usize, rows: chart_rows },
+            chart::ChartSize { columns: terminal_size.columns as usize, rows: chart_rows },
         );
         print_to_stdout(&format!(
             "{}{charts}",
@@ -145,12 +145,12 @@ async fn print_points(
     let is_document = matches!(format, Format::Json | Format::Yaml);
     let format = if is_document && should_follow { Format::Jsonl } else { format };
     let mut writer = OutputWriter::open()?;
-    let mut document = view::metrics::points(&[]);
+    let mut document = view::metrics::point_listing(&[]);
     let csv_header = if format == Format::Csv { document.render(format) } else { String::new() };
-    writer.push(Pipe::Out, csv_header.clone());
+    writer.push(StdStream::Out, csv_header.clone());
     let mut names = BTreeSet::new();
     let mut is_downsampled = false;
-    while !writer.is_closed(Pipe::Out) {
+    while !writer.is_closed(StdStream::Out) {
         let Some(page) = reader.next_page().await? else {
             if !should_follow || reader.is_finished() {
                 break;
@@ -162,12 +162,14 @@ async fn print_points(
         let new_series = page.iter().filter(|series| names.insert(series.name.clone()));
         let new_names: Vec<String> = new_series.map(|series| series.name.clone()).collect();
         match format {
-            Format::Name => writer.push(Pipe::Out, view::sanitized_lines(&new_names)),
-            Format::Json | Format::Yaml => document.rows.extend(view::metrics::points(&page).rows),
+            Format::Name => writer.push(StdStream::Out, view::sanitized_lines(&new_names)),
+            Format::Json | Format::Yaml => {
+                document.rows.extend(view::metrics::point_listing(&page).rows)
+            }
             // Each rendered CSV page starts with the header, which was already printed.
             _ => writer.push(
-                Pipe::Out,
-                view::metrics::points(&page).render(format).split_off(csv_header.len()),
+                StdStream::Out,
+                view::metrics::point_listing(&page).render(format).split_off(csv_header.len()),
             ),
         }
         if document.rows.len() > DOCUMENT_POINTS_MAX {
@@ -227,7 +229,7 @@ pub(super) fn print_with_metric_columns(
         session.format,
     );
     if let Some(name) = sort_metric {
-        view::metrics::sort(&mut listing, row_metrics, name, sort_args.desc);
+        view::metrics::sort_by_metric(&mut listing, row_metrics, name, sort_args.desc);
     }
     session.print_list(&listing)?;
     if let Some(format) = wider_format.filter(|_| names.len() > column_count_max) {

@@ -19,19 +19,18 @@ mod import;
 mod inspect;
 mod job_control;
 mod job_warnings;
-mod lease;
 mod local;
 mod local_time;
 mod logs;
 mod machines;
 mod metrics;
 mod money;
-mod mounts;
 mod nodes;
 mod notebook;
 mod notebook_idle;
-mod output_report;
+mod output_warnings;
 mod owned_jobs;
+mod pool_lease;
 mod pool_networks;
 mod pools;
 mod portal;
@@ -60,6 +59,7 @@ mod top;
 mod unknown_vms;
 mod upload;
 mod users;
+mod volumes;
 mod wait;
 
 use crate::args::{Cli, ClusterCommand, Command, GlobalArgs, PortalCommand, RunArgs, SubmitArgs};
@@ -94,7 +94,7 @@ pub async fn run(cli: Cli, hooks: ProgramHooks) -> Result<u8, Failure> {
         | Command::Provider(_)
         | Command::Cluster(ClusterCommand::Snapshot(_))
         | Command::Schema { .. }
-        | Command::Report(_) => return Err(needs_full_program_failure()),
+        | Command::Report(_) => return Err(client_only_program_failure()),
         Command::Exec(args) if exec_pipes::needs_child_process(args) => {
             return exec_pipes::run_in_child_process();
         }
@@ -161,7 +161,7 @@ async fn run_on_cluster(
             Some(PortalCommand::Token { life: lifetime }) => {
                 portal::token(session, global, *lifetime).await
             }
-            _ => Err(needs_full_program_failure()),
+            _ => Err(client_only_program_failure()),
         },
         Command::Experiment(command) => experiments::experiment(session, command).await,
         Command::Usage(args) => history::usage(session, args).await,
@@ -190,7 +190,7 @@ async fn run_on_cluster(
         Command::Node(command) => nodes::node(session, command).await,
         Command::Pool(command) => pools::pool(session, command).await,
         Command::Machine(command) => machines::machine(session, command).await,
-        Command::Share(command) => scheduling::share(session, command).await,
+        Command::Share(command) => scheduling::fair_share(session, command).await,
         Command::Reserve(args) => scheduling::reserve(session, args).await,
         Command::Reservation(command) => scheduling::reservation(session, command).await,
         Command::Scheduler(command) => scheduling::scheduler(session, command).await,
@@ -198,7 +198,7 @@ async fn run_on_cluster(
         Command::Queue(command) => queues_and_workspaces::queue(session, command).await,
         Command::Config(command) => config::config(session, command, hooks.setting_names).await,
         Command::Workspace(command) => queues_and_workspaces::workspace(session, command).await,
-        Command::Mount(command) => mounts::mount(session, command).await,
+        Command::Mount(command) => volumes::volume(session, command).await,
         Command::Fileserver(command) => file_servers::file_server(session, command).await,
         Command::Image(command) => images::image(session, command, hooks).await,
         Command::Secret(command) => secrets::secret(session, command).await,
@@ -225,6 +225,6 @@ async fn run_on_cluster(
 
 /// Returns the error for a command that this crate does not implement: it needs a daemon's code,
 /// which only the package `yard` links.
-fn needs_full_program_failure() -> Failure {
+fn client_only_program_failure() -> Failure {
     Failure::usage("this program has only the client commands", "run this command on Linux")
 }

@@ -3,10 +3,10 @@
 //! **Invariant:** Jupyter's access token is created on the node, and appears in no job spec, log or
 //! argument list.
 
-use super::exec::{resolve_rank, serve_connections, wait_for_port, wait_until_running};
+use super::exec::{resolve_rank, serve_connections, wait_for_port, wait_until_running_or_finished};
 use super::notebook_idle::{self, IdlePolicy};
 use super::{pools, run, submit};
-use crate::args::{GlobalArgs, NotebookArgs, SubmissionArgs};
+use crate::args::{GlobalArgs, JobSourceArgs, NotebookArgs};
 use crate::failure::{Failure, exit};
 use crate::output::{print_message, print_to_stdout};
 use crate::session::Session;
@@ -83,7 +83,7 @@ pub(super) async fn notebook(
                     "JupyterLab was shut down or reached its idle limit; see yard logs {job_id}"
                 ));
             }
-            super::output_report::print_warnings(session, job_id).await?;
+            super::output_warnings::print_warnings(session, job_id).await?;
             return Ok(crate::outcome::exit_code(&finished_job));
         }
     };
@@ -115,7 +115,7 @@ async fn submit_notebook_job(
     }
     let prepared = submit::prepare(
         global,
-        &SubmissionArgs { words: command, set: field_overrides, fields, ..Default::default() },
+        &JobSourceArgs { words: command, set: field_overrides, fields, ..Default::default() },
     )
     .await?;
     let is_strict = false;
@@ -147,7 +147,7 @@ async fn forward_to_jupyter(
     listener: TcpListener,
     should_open_browser: bool,
 ) -> Result<u8, Failure> {
-    wait_until_running(session, target.job_id).await?;
+    wait_until_running_or_finished(session, target.job_id).await?;
     let server_info = read_server_info(session, target).await?;
     let token = server_info["token"]
         .as_str()

@@ -2,7 +2,7 @@
 //! reports them.
 
 use crate::failure::{Failure, exit};
-use crate::input::UNCONFIRMED_JOBS_MAX;
+use crate::input::JOBS_WITHOUT_CONFIRMATION_MAX;
 use crate::output::print_message;
 use crate::session::{Session, fetch_all_pages};
 use std::collections::BTreeSet;
@@ -41,7 +41,7 @@ pub(super) async fn hold_and_report(
             ));
         }
     }
-    report_lines(owner, &jobs).iter().for_each(|line| print_message(line));
+    describe_held_jobs(owner, &jobs).iter().for_each(|line| print_message(line));
     Ok(())
 }
 
@@ -83,7 +83,7 @@ async fn list_unfinished_jobs(session: &Session, owner: &str) -> Result<Vec<v1::
 }
 
 /// Returns lines that list the queued and the running jobs, each with a command to cancel them.
-fn report_lines(owner: &str, jobs: &[v1::Job]) -> Vec<String> {
+fn describe_held_jobs(owner: &str, jobs: &[v1::Job]) -> Vec<String> {
     let (running_jobs, queued_jobs): (Vec<&v1::Job>, Vec<&v1::Job>) =
         jobs.iter().partition(|job| ACTIVE_STATES.contains(&job.state()));
     let mut lines = Vec::new();
@@ -111,7 +111,7 @@ fn summarize_jobs(jobs: &[&v1::Job]) -> String {
 /// Returns a command line that cancels `jobs`. If they are few, it lists their ids. Otherwise it
 /// selects them by owner, workspace and `states`, a comma-separated list of their states.
 fn cancel_command(owner: &str, jobs: &[&v1::Job], states: &str) -> String {
-    if jobs.len() <= UNCONFIRMED_JOBS_MAX {
+    if jobs.len() <= JOBS_WITHOUT_CONFIRMATION_MAX {
         let ids: Vec<String> = jobs.iter().map(|job| job.id.to_string()).collect();
         return format!("yard cancel {}", ids.join(" "));
     }
@@ -138,10 +138,10 @@ mod tests {
             workspace: "speech".into(),
             ..v1::Job::default()
         };
-        assert!(report_lines("ben", &[]).is_empty());
+        assert!(describe_held_jobs("ben", &[]).is_empty());
         let mut jobs: Vec<v1::Job> = (0..12).map(|id| job(id, JobState::Queued)).collect();
         jobs.extend([job(12, JobState::Running), job(13, JobState::Preparing)]);
-        let lines = report_lines("ben", &jobs);
+        let lines = describe_held_jobs("ben", &jobs);
         let [queued_line, cancel_line, _running_line, stop_line] = &lines[..] else {
             panic!("{lines:?}")
         };

@@ -1,6 +1,6 @@
 //! `yard pool`: lists, creates, changes, checks and removes pools.
 
-use super::{lease, pool_networks, provisioning, scale, setup, stop_pools, unknown_vms};
+use super::{pool_lease, pool_networks, provisioning, scale, setup, stop_pools, unknown_vms};
 use crate::args::{PoolArgs, PoolCommand};
 use crate::failure::{Failure, exit};
 use crate::output::print_message;
@@ -38,33 +38,33 @@ pub(crate) async fn pool(session: &Session, command: &PoolCommand) -> Result<u8,
     match command {
         PoolCommand::Ls => {
             let pools = list_pools(&session.client).await?;
-            session.print_list(&view::admin::pools(&pools))?;
+            session.print_list(&view::admin::pool_listing(&pools))?;
             pools.iter().for_each(print_image_warnings);
         }
         PoolCommand::Show { pool } => show(session, pool).await?,
         PoolCommand::Create(args) => {
             create(session, args).await?;
-            note_shared_volumes(args);
-            lease::warn_if_lease_not_allowed(session, args).await;
+            note_volume_access(args);
+            pool_lease::warn_if_lease_not_allowed(session, args).await;
             verify_on_demand_fallback(session, args).await?;
             pool_networks::report_restrictions(session, args).await?;
         }
         PoolCommand::Set(args) => {
             set(session, args).await?;
-            note_shared_volumes(args);
-            lease::warn_if_lease_not_allowed(session, args).await;
+            note_volume_access(args);
+            pool_lease::warn_if_lease_not_allowed(session, args).await;
             verify_on_demand_fallback(session, args).await?;
             pool_networks::report_restrictions(session, args).await?;
             wait_for_image_check(session, args).await?;
         }
-        PoolCommand::Check { pool } => return check(session, pool).await,
+        PoolCommand::Check { pool } => return check_pool(session, pool).await,
         PoolCommand::Scale(args) => scale::scale(session, args).await?,
         PoolCommand::Stop(args) => return stop_pools::stop(session, args).await,
         PoolCommand::Rm { pool } => {
             let managed_details = get_pool(session, pool).await?.managed;
-            let had_budget = super::spending::has_budget(session, pool).await;
-            if let Err(failure) = remove(session, pool).await {
-                return Err(with_emptying_hint(session, pool, failure).await);
+            let had_budget = super::spending::pool_has_budget(session, pool).await;
+            if let Err(failure) = remove_pool(session, pool).await {
+                return Err(with_hint_to_delete_machines(session, pool, failure).await);
             }
             print_message(&format!("pool {pool} removed"));
             if let Some(note) = super::spending::removed_budget_note(had_budget) {
@@ -104,11 +104,11 @@ pub(super) async fn set_provisioning(
 
 async fn show(session: &Session, name: &str) -> Result<(), Failure> {
     let mut pool = get_pool(session, name).await?;
-    let row = view::admin::pools(std::slice::from_ref(&pool)).rows.pop().unwrap_or_default();
+    let row = view::admin::pool_listing(std::slice::from_ref(&pool)).rows.pop().unwrap_or_default();
     // For a managed pool, the text has detailed lines below the table instead of the provisioning
     // columns. So take `managed` out of the pool before the table is built.
     let managed_lines = pool.managed.take().map(|managed| managed_pool::describe(name, &managed));
-    let listing = view::admin::pools(std::slice::from_ref(&pool));
+    let listing = view::admin::pool_listing(std::slice::from_ref(&pool));
     let text = listing.render(Format::Wide)
         + &managed_lines.unwrap_or_default()
         + &view::isolation::pool_lines(&pool)
@@ -119,7 +119,7 @@ async fn show(session: &Session, name: &str) -> Result<(), Failure> {
 }
 
 /// Runs `yard pool check`. The exit code is 1 if a check has failed.
-async fn check(session: &Session, pool: &str) -> Result<u8, Failure> {
+async fn check_pool(session: &Session, pool: &str) -> Result<u8, Failure> {
     session.client.prefer_leader().await?;
     let findings =
         session.client.check_pool(v1::CheckPoolRequest { pool: pool.into() }).await?.findings;
@@ -222,7 +222,7 @@ async fn create(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
             set_provisioning(session, pool, &new_provisioning, initial_count).await
         };
         if let Err(failure) = finish_setup.await {
-            if remove(session, pool).await.is_err() {
+            if remove_pool(session, pool).await.is_err() {
                 print_message(&format!(
                     "note: pool {pool} was created with --max 0; use `yard pool set`"
                 ));
@@ -392,7 +392,7 @@ async fn wait_for_shape_descriptions(
     }
 }
 
-async fn remove(session: &Session, pool: &str) -> Result<(), Failure> {
+async fn remove_pool(session: &Session, pool: &str) -> Result<(), Failure> {
     let request = v1::RemovePoolRequest { pool: pool.into(), ..Default::default() };
     session.client.remove_pool(request).await?;
     Ok(())
@@ -400,7 +400,7 @@ async fn remove(session: &Session, pool: &str) -> Result<(), Failure> {
 
 /// If `failure` is the refusal to remove a pool that still has machines, replaces its message and
 /// hint by ones that explain how to empty the pool.
-async fn with_emptying_hint(session: &Session, name: &str, failure: Failure) -> Failure {
+async fn with_hint_to_delete_machines(session: &Session, name: &str, failure: Failure) -> Failure {
     let pool = match failure.exit_code {
         exit::REFUSED => get_pool(session, name).await.ok().and_then(|pool| pool.managed),
         _ => None,
@@ -453,7 +453,7 @@ fn apply_pool_flags(
 }
 
 /// Prints a note that the volumes of `--mount` are no longer private to their workspaces.
-fn note_shared_volumes(args: &PoolArgs) {
+fn note_volume_access(args: &PoolArgs) {
     for mount in args.mount.iter().flatten().filter_map(|text| parse_pool_mount(text).ok()) {
         print_message(&format!(
             "note: jobs of all workspaces in pool {} can access volume {} of workspace {}",

@@ -86,7 +86,7 @@ pub(super) async fn token(
         return Err(Failure::usage(message, "omit --life"));
     };
     let expires_wall_ms = identity.peer().not_after_wall_ms;
-    session.print_item(&view::admin::token(
+    session.print_item(&view::admin::invitation_token_item(
         &Credential { addresses: options.addresses, identity }.reveal(),
         expires_wall_ms,
     ))?;

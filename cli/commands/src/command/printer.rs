@@ -6,20 +6,20 @@
 
 use crate::failure::Failure;
 use crate::message_file;
-use crate::output_writer::{OutputWriter, Pipe};
+use crate::output_writer::{OutputWriter, StdStream};
 use crate::terminal;
 use std::collections::BTreeSet;
 use std::io::{self, IsTerminal};
 use yard_client::LogItem;
 use yard_present::text;
 use yard_present::view::escapes::EscapeFilter;
-use yard_present::view::lines::{LineMerger, Style};
+use yard_present::view::lines::{LineMerger, LineStyle};
 use yard_proto::v1;
 
 /// Moves the cursor to the start of its line, and clears the line.
 const CLEAR_LINE: &str = "\r\x1b[K";
 const CURSOR_UP: &str = "\x1b[A";
-const BOTH_PIPES: [Pipe; 2] = [Pipe::Out, Pipe::Err];
+const BOTH_STREAMS: [StdStream; 2] = [StdStream::Out, StdStream::Err];
 
 /// How logs are printed.
 #[derive(Clone, Copy, Debug, Default)]
@@ -43,7 +43,7 @@ pub(crate) struct LogPrinter {
     progress_text: String,
     /// The texts of `print_message_once` and the phases of `show_progress` that have been printed,
     /// and must not be printed again.
-    printed_keys: BTreeSet<String>,
+    printed_messages_and_phases: BTreeSet<String>,
     /// Whether bytes of stdout are missing from the logs of the latest attempt.
     has_stdout_gap: bool,
     /// Whether the note about a split line has been printed.
@@ -75,7 +75,7 @@ enum StreamFormat {
 #[derive(Clone, Copy, Debug, Default)]
 struct CursorState {
     /// The stream whose last line is unfinished, if any.
-    mid_line_pipe: Option<Pipe>,
+    mid_line_stream: Option<StdStream>,
     /// For each [`StdStream`]: whether a newline was inserted to end its line, so that other text
     /// could be printed.
     has_inserted_newline: [bool; 2],
@@ -87,7 +87,7 @@ impl LogPrinter {
     /// # Errors
     /// If a file descriptor cannot be duplicated, or a thread cannot be started.
     pub(crate) fn new(options: PrintOptions) -> Result<LogPrinter, Failure> {
-        let formats = BOTH_PIPES.map(|_| StreamFormat::Exact { is_mid_line: false });
+        let formats = BOTH_STREAMS.map(|_| StreamFormat::Exact { is_mid_line: false });
         let writer = OutputWriter::open()?;
         let cursor = CursorState::default();
         let progress_text = String::new();
@@ -98,7 +98,7 @@ impl LogPrinter {
             formats,
             cursor,
             progress_text,
-            printed_keys,
+            printed_messages_and_phases: printed_keys,
             has_stdout_gap: false,
             has_noted_long_line: false,
             reported_interruptions: BTreeSet::new(),
@@ -111,13 +111,13 @@ impl LogPrinter {
             LogItem::Head(head) => {
                 self.has_stdout_gap = false;
                 self.reported_interruptions.clear();
-                self.formats = BOTH_PIPES.map(|stream| self.choose_format(stream, head.ranks));
+                self.formats = BOTH_STREAMS.map(|stream| self.choose_format(stream, head.ranks));
             }
             LogItem::Chunk(chunk) => self.print_chunk(chunk),
             LogItem::Gap(gap) => self.report_gap(gap),
             LogItem::End(end) => {
-                let stream = pipe_for_stream(end.stream);
-                self.has_stdout_gap |= stream == Pipe::Out && !end.complete;
+                let stream = to_std_stream(end.stream);
+                self.has_stdout_gap |= stream == StdStream::Out && !end.complete;
                 self.write_formatted(stream, |format, buffer| {
                     if let StreamFormat::Lines(lines) = format {
                         lines.end(Some(end.rank), buffer);
@@ -128,13 +128,13 @@ impl LogPrinter {
     }
 
     /// Chooses the format of one stream, for an attempt with `rank_count` ranks.
-    fn choose_format(&self, stream: Pipe, rank_count: u32) -> StreamFormat {
+    fn choose_format(&self, stream: StdStream, rank_count: u32) -> StreamFormat {
         let PrintOptions { is_raw, shows_timestamps, is_single_rank } = self.options;
         let is_on_terminal = is_terminal(stream);
         // On stderr and on a terminal, the logs mix with messages from `yard`, so even a single
         // selected rank keeps its prefix.
         let is_rank_implied =
-            rank_count <= 1 || (is_single_rank && stream == Pipe::Out && !is_on_terminal);
+            rank_count <= 1 || (is_single_rank && stream == StdStream::Out && !is_on_terminal);
         if is_raw {
             StreamFormat::Exact { is_mid_line: false }
         } else if is_rank_implied && !shows_timestamps {
@@ -145,7 +145,7 @@ impl LogPrinter {
             }
         } else {
             let columns = if is_on_terminal { terminal::size().columns as usize } else { 0 };
-            StreamFormat::Lines(LineMerger::new(Style {
+            StreamFormat::Lines(LineMerger::new(LineStyle {
                 tags: !is_rank_implied,
                 times: shows_timestamps,
                 columns,
@@ -155,7 +155,7 @@ impl LogPrinter {
 
     fn print_chunk(&mut self, chunk: &v1::LogChunk) {
         let v1::LogChunk { rank, data, written_wall_ms, .. } = chunk;
-        let stream = pipe_for_stream(chunk.stream);
+        let stream = to_std_stream(chunk.stream);
         let mut is_line_split = false;
         match &mut self.formats[stream as usize] {
             StreamFormat::Exact { is_mid_line } => {
@@ -181,7 +181,7 @@ impl LogPrinter {
     }
 
     fn report_gap(&mut self, gap: &v1::LogGap) {
-        let stream = pipe_for_stream(gap.stream);
+        let stream = to_std_stream(gap.stream);
         let is_raw = self.options.is_raw;
         let rank = gap.rank;
         let missing_bytes = gap.len;
@@ -189,7 +189,7 @@ impl LogPrinter {
         if missing_bytes == 0 {
             // The gap's length is unknown. Both streams of a rank are interrupted together, so skip
             // the note if it was printed for the other stream.
-            let is_stderr = stream == Pipe::Err;
+            let is_stderr = stream == StdStream::Err;
             let other_stream_interruption =
                 Interruption { rank, is_stderr: !is_stderr, reason: reason.clone() };
             if !self.reported_interruptions.contains(&other_stream_interruption) {
@@ -200,7 +200,7 @@ impl LogPrinter {
             }
             return;
         }
-        self.has_stdout_gap |= stream == Pipe::Out;
+        self.has_stdout_gap |= stream == StdStream::Out;
         // End the current line, because the bytes before and after a gap do not form one line.
         self.write_formatted(stream, |format, buffer| match format {
             StreamFormat::Exact { is_mid_line } if *is_mid_line && !is_raw => {
@@ -220,10 +220,10 @@ impl LogPrinter {
     /// afterwards.
     fn write_formatted(
         &mut self,
-        stream: Pipe,
+        stream: StdStream,
         render: impl FnOnce(&mut StreamFormat, &mut Vec<u8>),
     ) {
-        let other_stream = if stream == Pipe::Out { Pipe::Err } else { Pipe::Out };
+        let other_stream = if stream == StdStream::Out { StdStream::Err } else { StdStream::Out };
         self.hide_unfinished_line(other_stream);
         let mut buffer = Vec::new();
         render(&mut self.formats[stream as usize], &mut buffer);
@@ -231,7 +231,7 @@ impl LogPrinter {
         self.restore_unfinished_line(other_stream);
     }
 
-    fn hide_unfinished_line(&mut self, stream: Pipe) {
+    fn hide_unfinished_line(&mut self, stream: StdStream) {
         if let StreamFormat::Lines(lines) = &self.formats[stream as usize] {
             let mut buffer = Vec::new();
             lines.hide(&mut buffer);
@@ -239,7 +239,7 @@ impl LogPrinter {
         }
     }
 
-    fn restore_unfinished_line(&mut self, stream: Pipe) {
+    fn restore_unfinished_line(&mut self, stream: StdStream) {
         if let StreamFormat::Lines(lines) = &mut self.formats[stream as usize] {
             let mut buffer = Vec::new();
             lines.show(&mut buffer);
@@ -252,20 +252,20 @@ impl LogPrinter {
         if message_file::append_messages(text) {
             return;
         }
-        BOTH_PIPES.into_iter().for_each(|stream| self.hide_unfinished_line(stream));
-        if is_terminal(Pipe::Err) {
+        BOTH_STREAMS.into_iter().for_each(|stream| self.hide_unfinished_line(stream));
+        if is_terminal(StdStream::Err) {
             let line_end = self.cursor.end_line();
-            self.writer.push(Pipe::Err, line_end);
+            self.writer.push(StdStream::Err, line_end);
         }
         self.erase_progress();
-        self.writer.push(Pipe::Err, text::sanitize(text) + "\n");
-        self.writer.push(Pipe::Err, self.progress_text.clone());
-        BOTH_PIPES.into_iter().for_each(|stream| self.restore_unfinished_line(stream));
+        self.writer.push(StdStream::Err, text::sanitize(text) + "\n");
+        self.writer.push(StdStream::Err, self.progress_text.clone());
+        BOTH_STREAMS.into_iter().for_each(|stream| self.restore_unfinished_line(stream));
     }
 
     /// Prints a message, unless this method has printed the same text before.
     pub(crate) fn print_message_once(&mut self, text: &str) {
-        if self.printed_keys.insert(text.into()) {
+        if self.printed_messages_and_phases.insert(text.into()) {
             self.print_message(text);
         }
     }
@@ -273,7 +273,7 @@ impl LogPrinter {
     /// Shows a progress text. On a terminal, it replaces the previous one. Otherwise it is printed
     /// only the first time that this `phase` is passed.
     pub(crate) fn show_progress(&mut self, text: &str, phase: &str) {
-        if is_terminal(Pipe::Err) {
+        if is_terminal(StdStream::Err) {
             // Text that wraps or scrolls would be erased only in part.
             let size = terminal::size();
             let text = text::sanitize(text);
@@ -283,8 +283,8 @@ impl LogPrinter {
                 text.lines().take(size.rows.max(1) as usize).map(clip).collect();
             self.erase_progress();
             self.progress_text = lines.join("\n");
-            self.writer.push(Pipe::Err, format!("{CLEAR_LINE}{}", self.progress_text));
-        } else if self.printed_keys.insert(phase.into()) {
+            self.writer.push(StdStream::Err, format!("{CLEAR_LINE}{}", self.progress_text));
+        } else if self.printed_messages_and_phases.insert(phase.into()) {
             self.print_message(text);
         }
     }
@@ -292,7 +292,7 @@ impl LogPrinter {
     fn erase_progress(&mut self) {
         if !self.progress_text.is_empty() {
             self.writer.push(
-                Pipe::Err,
+                StdStream::Err,
                 vec![CLEAR_LINE; self.progress_text.lines().count()].join(CURSOR_UP),
             );
         }
@@ -300,7 +300,7 @@ impl LogPrinter {
 
     /// Finishes an attempt's logs: writes all unfinished lines, and erases the progress text.
     pub(crate) fn finish(&mut self) {
-        for stream in BOTH_PIPES {
+        for stream in BOTH_STREAMS {
             self.write_formatted(stream, |format, buffer| {
                 if let StreamFormat::Lines(lines) = format {
                     lines.end(None, buffer);
@@ -309,7 +309,7 @@ impl LogPrinter {
         }
         self.erase_progress();
         self.progress_text.clear();
-        if let Some(stream) = self.cursor.mid_line_pipe {
+        if let Some(stream) = self.cursor.mid_line_stream {
             // End the line, so that later output on the terminal starts on a new one.
             let line_end = self.cursor.end_line();
             self.writer.push(stream, line_end);
@@ -334,25 +334,25 @@ impl LogPrinter {
     }
 
     /// Returns whether the reader of `stream` has closed it.
-    pub(crate) fn is_closed(&self, stream: Pipe) -> bool {
+    pub(crate) fn is_closed(&self, stream: StdStream) -> bool {
         self.writer.is_closed(stream)
     }
 
     /// Returns whether stdout is redirected to a file or an open pipe, and is missing bytes of the
     /// latest attempt.
     pub(crate) fn is_redirected_stdout_incomplete(&self) -> bool {
-        self.has_stdout_gap && !is_terminal(Pipe::Out) && !self.is_closed(Pipe::Out)
+        self.has_stdout_gap && !is_terminal(StdStream::Out) && !self.is_closed(StdStream::Out)
     }
 }
 
 impl CursorState {
     /// Returns the bytes to write for `text` on `stream`, preceded by a newline if the other
     /// stream's line is unfinished.
-    fn render_text(&mut self, stream: Pipe, text: &[u8]) -> Vec<u8> {
+    fn render_text(&mut self, stream: StdStream, text: &[u8]) -> Vec<u8> {
         if text.is_empty() {
             return Vec::new();
         }
-        let mut rendered = match self.mid_line_pipe {
+        let mut rendered = match self.mid_line_stream {
             Some(other_stream) if other_stream != stream => self.end_line(),
             Some(_) | None => Vec::new(),
         };
@@ -365,27 +365,27 @@ impl CursorState {
         };
         rendered.extend_from_slice(text);
         if let Some(last_byte) = rendered.last() {
-            self.mid_line_pipe = (*last_byte != b'\n').then_some(stream);
+            self.mid_line_stream = (*last_byte != b'\n').then_some(stream);
         }
         rendered
     }
 
     /// Returns a newline if a stream's line is unfinished, and records that it was inserted.
     fn end_line(&mut self) -> Vec<u8> {
-        let Some(stream) = self.mid_line_pipe.take() else { return Vec::new() };
+        let Some(stream) = self.mid_line_stream.take() else { return Vec::new() };
         self.has_inserted_newline[stream as usize] = true;
         b"\n".to_vec()
     }
 }
 
-fn pipe_for_stream(log_stream: i32) -> Pipe {
-    if log_stream == i32::from(v1::LogStream::Stderr) { Pipe::Err } else { Pipe::Out }
+fn to_std_stream(log_stream: i32) -> StdStream {
+    if log_stream == i32::from(v1::LogStream::Stderr) { StdStream::Err } else { StdStream::Out }
 }
 
-fn is_terminal(stream: Pipe) -> bool {
+fn is_terminal(stream: StdStream) -> bool {
     match stream {
-        Pipe::Out => io::stdout().is_terminal(),
-        Pipe::Err => io::stderr().is_terminal(),
+        StdStream::Out => io::stdout().is_terminal(),
+        StdStream::Err => io::stderr().is_terminal(),
     }
 }
 
@@ -398,19 +398,19 @@ mod tests {
         let mut cursor = CursorState::default();
         let mut rendered = Vec::new();
         for (stream, text) in [
-            (Pipe::Out, "epoch 1"),
-            (Pipe::Err, "warning\n"),
+            (StdStream::Out, "epoch 1"),
+            (StdStream::Err, "warning\n"),
             // The newline that ends "epoch 1" arrives after the warning.
-            (Pipe::Out, "\nepoch 2\n"),
-            (Pipe::Err, "\r10%"),
-            (Pipe::Out, "epoch 3\n"),
-            (Pipe::Err, "\r20%\n"),
+            (StdStream::Out, "\nepoch 2\n"),
+            (StdStream::Err, "\r10%"),
+            (StdStream::Out, "epoch 3\n"),
+            (StdStream::Err, "\r20%\n"),
         ] {
             rendered.extend(cursor.render_text(stream, text.as_bytes()));
         }
         let rendered = String::from_utf8(rendered).unwrap();
         assert_eq!(rendered, "epoch 1\nwarning\nepoch 2\n\r10%\nepoch 3\n\r20%\n");
-        cursor.render_text(Pipe::Out, b"last");
+        cursor.render_text(StdStream::Out, b"last");
         assert_eq!((cursor.end_line(), cursor.end_line()), (b"\n".to_vec(), Vec::new()));
     }
 }

@@ -79,7 +79,7 @@ pub(super) fn apply_provisioning_flags(
         let message = format!("--fallback-price has no effect: pool {pool} has no fallback");
         return Err(Failure::usage(message, "add --on-demand-fallback"));
     }
-    check_sizes(&settings, args)?;
+    check_machine_counts(&settings, args)?;
     if let Some(timeout) =
         args.boot_timeout.filter(|timeout| !BOOT_TIMEOUT_MS_RANGE.contains(&timeout.ms()))
     {
@@ -196,7 +196,10 @@ fn default_settings(
     })
 }
 
-fn check_sizes(settings: &v1::Provisioning, args: &ProvisioningArgs) -> Result<(), Failure> {
+fn check_machine_counts(
+    settings: &v1::Provisioning,
+    args: &ProvisioningArgs,
+) -> Result<(), Failure> {
     let min = settings.min;
     let max = settings.max;
     let max_description = match args.max {

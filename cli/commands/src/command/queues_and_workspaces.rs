@@ -34,18 +34,18 @@ pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Result<u
                 Ok((response.queues, response.page))
             })
             .await?;
-            session.print_list(&view::admin::queues(&queues))?;
+            session.print_list(&view::admin::queue_listing(&queues))?;
         }
         QueueCommand::Show { queue } => {
             let details = get_queue(session, queue).await?;
             let per_user_line =
-                view::quota::line("per-user quota", details.limit_each_owner.as_ref());
+                view::quota::quota_line("per-user quota", details.limit_each_owner.as_ref());
             let usage = details.held.as_ref();
-            let detail_lines = view::quota::details(details.limit.as_ref(), usage)
+            let detail_lines = view::quota::quota_and_usage_lines(details.limit.as_ref(), usage)
                 + &per_user_line
-                + view::admin::capacity_line(&details)
+                + view::admin::capacity_order_line(&details)
                 + &view::scheduling::policy_lines(&details);
-            print_single_row(session, view::admin::queues(&[details]), &detail_lines)?;
+            print_single_row(session, view::admin::queue_listing(&[details]), &detail_lines)?;
         }
         QueueCommand::Create(args) => {
             let request = v1::CreateQueueRequest {
@@ -54,7 +54,7 @@ pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Result<u
                 ..v1::CreateQueueRequest::default()
             };
             session.client.create_queue(request).await?;
-            set_capacity_order(session, args).await?;
+            set_capacity_preference(session, args).await?;
             if let Err(failure) = super::scheduling::set_policy(session, args).await {
                 // Undo the creation, so that no queue remains without the requested policy.
                 let request =
@@ -80,7 +80,7 @@ pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Result<u
                 let request = v1::SetQueueRequest { queue, settings, ..Default::default() };
                 session.client.set_queue(request).await?;
             }
-            set_capacity_order(session, args).await?;
+            set_capacity_preference(session, args).await?;
             let (scope, current_quota) = if *each_user {
                 (QuotaScope::EachOwnerInQueue(name), queue.limit_each_owner)
             } else {
@@ -149,14 +149,14 @@ pub(crate) async fn workspace(
                 Ok((response.workspaces, response.page))
             })
             .await?;
-            session.print_list(&view::admin::workspaces(&workspaces))?;
+            session.print_list(&view::admin::workspace_listing(&workspaces))?;
         }
         WorkspaceCommand::Show { workspace } => {
             let workspace = session.workspace(workspace.as_deref()).await?;
             let details = get_workspace(session, &workspace).await?;
             let usage = details.held.as_ref();
-            let quota_lines = view::quota::details(details.limit.as_ref(), usage);
-            print_single_row(session, view::admin::workspaces(&[details]), &quota_lines)?;
+            let quota_lines = view::quota::quota_and_usage_lines(details.limit.as_ref(), usage);
+            print_single_row(session, view::admin::workspace_listing(&[details]), &quota_lines)?;
         }
         WorkspaceCommand::Create { workspace } => {
             let name = workspace.clone();
@@ -167,7 +167,7 @@ pub(crate) async fn workspace(
                  {workspace} --role user"
             ));
             let users = super::users::list_users(&session.client).await.unwrap_or_default();
-            if let Some(note) = view::access::cluster_wide_note(workspace, &users) {
+            if let Some(note) = view::access::cluster_wide_access_note(workspace, &users) {
                 print_message(&format!("note: {note}"));
             }
         }
@@ -188,7 +188,7 @@ pub(crate) async fn workspace(
 }
 
 /// Applies `--prefer`, if it is given: whether the queue's jobs use spot or dedicated pools first.
-async fn set_capacity_order(session: &Session, args: &QueueArgs) -> Result<(), Failure> {
+async fn set_capacity_preference(session: &Session, args: &QueueArgs) -> Result<(), Failure> {
     let order = match args.prefer.as_deref() {
         None => return Ok(()),
         Some("spot") => v1::CapacityOrder::SpotFirst,

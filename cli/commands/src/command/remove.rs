@@ -1,8 +1,8 @@
 //! `yard rm`: removes finished jobs, with the logs and outputs that the cluster stores for them.
 
-use crate::args::JobsArgs;
+use crate::args::JobSelectionArgs;
 use crate::failure::{Failure, exit};
-use crate::input::{UNCONFIRMED_JOBS_MAX, confirm};
+use crate::input::{JOBS_WITHOUT_CONFIRMATION_MAX, confirm};
 use crate::output::print_message;
 use crate::session::Session;
 use yard_common::spec::JobSpec;
@@ -54,7 +54,7 @@ fn confirmation_question(jobs: &[JobToRemove]) -> Option<String> {
     let jobs_with_outputs: Vec<&JobToRemove> =
         jobs.iter().filter(|job| !job.stored_outputs.is_empty()).collect();
     match (jobs, jobs_with_outputs.as_slice()) {
-        (_, []) if jobs.len() <= UNCONFIRMED_JOBS_MAX => None,
+        (_, []) if jobs.len() <= JOBS_WITHOUT_CONFIRMATION_MAX => None,
         (_, []) => Some(format!("remove {} jobs with their logs?", jobs.len())),
         ([job], _) => {
             let JobToRemove { id, name, stored_outputs, .. } = job;
@@ -81,7 +81,7 @@ fn confirmation_question(jobs: &[JobToRemove]) -> Option<String> {
 
 /// Runs `yard rm`. If several jobs are selected, an error for one of them is printed, and the
 /// others are still removed.
-pub(crate) async fn rm(session: &Session, args: &JobsArgs) -> Result<u8, Failure> {
+pub(crate) async fn rm(session: &Session, args: &JobSelectionArgs) -> Result<u8, Failure> {
     let selected_jobs = resolve(session, &args.jobs).await?;
     let has_several_jobs = selected_jobs.len() > 1;
     let mut jobs = Vec::new();
@@ -184,7 +184,7 @@ mod tests {
                 .starts_with("remove 2 jobs, including the outputs of 2")
         );
         let many_jobs: Vec<JobToRemove> =
-            (0..=UNCONFIRMED_JOBS_MAX as u64).map(without_outputs).collect();
+            (0..=JOBS_WITHOUT_CONFIRMATION_MAX as u64).map(without_outputs).collect();
         assert_eq!(question_for(&many_jobs), "remove 11 jobs with their logs?");
     }
 

@@ -20,8 +20,8 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Result<u8, Fai
     let on_submitted = |submitted_retry: SubmittedRetry| {
         print_message(&submitted_retry.summary);
         let original_job_id = submitted_retry.of;
-        print_result =
-            session.print_item(&submission::retried(&submitted_retry.response, original_job_id));
+        print_result = session
+            .print_item(&submission::resubmitted_item(&submitted_retry.response, original_job_id));
     };
     retry::retry(session, &options, on_submitted).await?;
     print_result.map(|()| 0)

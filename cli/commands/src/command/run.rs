@@ -15,7 +15,7 @@ use crate::args::RunArgs;
 use crate::failure::{Failure, exit};
 use crate::outcome::exit_code;
 use crate::output::print_message;
-use crate::output_writer::Pipe;
+use crate::output_writer::StdStream;
 use crate::session::Session;
 use std::io::{self, BufRead, IsTerminal};
 use std::time::Duration;
@@ -38,7 +38,7 @@ const LOG_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// directory as they are when it starts. It is printed if the job is not placed after this time.
 const LIVE_FILES_NOTE_DELAY: Duration = Duration::from_secs(2);
 /// How long a job may be `Preparing` before its current prepare step is shown.
-const STEP_REPORT_DELAY: Duration = Duration::from_secs(3);
+const PREPARE_STEP_DISPLAY_DELAY: Duration = Duration::from_secs(3);
 /// The time between updates of the prepare step, or of the reason for a wait in a managed pool.
 const STATUS_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause before a retry when no coordinator is reachable.
@@ -57,7 +57,7 @@ pub(crate) async fn run(
     prepared: &PreparedJob,
 ) -> Result<u8, Failure> {
     if let Some(fetch_directory) = &args.fetch {
-        download::check_fetch(prepared, fetch_directory)?;
+        download::check_fetch_flag(prepared, fetch_directory)?;
     }
     let response = send(session, prepared, args.submit.strict).await?;
     let mut follower = JobFollower::new(session, response.job_id, response.applied_index)?;
@@ -80,10 +80,10 @@ pub(crate) async fn run(
                 }
             }
             follower.finish_printing().await?;
-            super::output_report::print_warnings(session, response.job_id).await?;
+            super::output_warnings::print_warnings(session, response.job_id).await?;
             let Some(fetch_directory) = &args.fetch else { return Ok(job_exit_code) };
             let selector_suffix = if prepared.spec.search.is_some() { ":best" } else { "" };
-            let fetch_exit_code = download::fetch(
+            let fetch_exit_code = download::fetch_outputs(
                 session,
                 &format!("{}{selector_suffix}", response.job_id),
                 fetch_directory,
@@ -129,7 +129,7 @@ struct JobFollower<'a> {
     /// When to print the live files note ([`LIVE_FILES_NOTE_DELAY`]); `None` after that time.
     live_files_note_at: Option<Instant>,
     /// When to show the current prepare step next; `None` unless the job is `Preparing`.
-    step_report_at: Option<Instant>,
+    show_prepare_step_at: Option<Instant>,
     /// When to fetch the reason for the job's wait in a managed pool again; `None` if it is not
     /// waiting in one.
     pool_wait_refresh_at: Option<Instant>,
@@ -201,7 +201,7 @@ impl<'a> JobFollower<'a> {
             is_disconnected: false,
             live_files_directory: String::new(),
             live_files_note_at: Some(Instant::now() + LIVE_FILES_NOTE_DELAY),
-            step_report_at: None,
+            show_prepare_step_at: None,
             pool_wait_refresh_at: None,
             saving_note_at: None,
             progress: LiveProgress::default(),
@@ -272,7 +272,7 @@ impl<'a> JobFollower<'a> {
     /// Otherwise this prints an error, so that a script does not mistake a partial file for a
     /// complete one.
     fn report_incomplete_logs(&mut self) -> u8 {
-        if io::stdout().is_terminal() || self.printer.is_closed(Pipe::Out) {
+        if io::stdout().is_terminal() || self.printer.is_closed(StdStream::Out) {
             return 0;
         }
         let text = format!(
@@ -323,7 +323,7 @@ impl<'a> JobFollower<'a> {
     async fn next_input(&mut self) -> Result<FollowerInput, StopReason> {
         loop {
             let live_files_note_at = self.live_files_note_at;
-            let show_prepare_step_at = self.step_report_at;
+            let show_prepare_step_at = self.show_prepare_step_at;
             let saving_note_at = self.saving_note_at;
             let refresh_at = self.progress.refresh_at.or(self.pool_wait_refresh_at);
             let next_log_item = async {
@@ -357,7 +357,7 @@ impl<'a> JobFollower<'a> {
                     continue;
                 }
                 () = sleep_until_or_forever(show_prepare_step_at) => {
-                    self.report_step().await?;
+                    self.show_prepare_step().await?;
                     continue;
                 }
                 () = sleep_until_or_forever(refresh_at) => {
@@ -390,8 +390,8 @@ impl<'a> JobFollower<'a> {
     }
 
     /// Shows the prepare step that is in progress, such as the installation of packages.
-    async fn report_step(&mut self) -> Result<(), StopReason> {
-        self.step_report_at = Some(Instant::now() + STATUS_REFRESH_INTERVAL);
+    async fn show_prepare_step(&mut self) -> Result<(), StopReason> {
+        self.show_prepare_step_at = Some(Instant::now() + STATUS_REFRESH_INTERVAL);
         let request = v1::ExplainRequest { job_id: self.job_id, task_index: None };
         let response =
             self.retry_call(async |session| Ok(session.client.explain(request).await?)).await?;
@@ -472,17 +472,19 @@ impl<'a> JobFollower<'a> {
             job.pool_wait.as_ref().map(|_| Instant::now() + STATUS_REFRESH_INTERVAL);
         // Skip this for an array, whose progress line shows the counts of its tasks instead.
         if let Some(pool_wait) = job.pool_wait.as_ref().filter(|_| !self.is_array) {
-            let text =
-                view::pool_wait::cause(pool_wait, response.now.unwrap_or_default().cluster_ms);
+            let text = view::pool_wait::describe_cause(
+                pool_wait,
+                response.now.unwrap_or_default().cluster_ms,
+            );
             self.printer.show_progress(
                 &text,
                 &format!("{} {} {}", pool_wait.pool, pool_wait.kind, pool_wait.error),
             );
         }
         let is_preparing = v1::JobState::try_from(job.state) == Ok(v1::JobState::Preparing);
-        let first_display_at = || Instant::now() + STEP_REPORT_DELAY;
-        self.step_report_at = (is_preparing && !self.is_array)
-            .then(|| self.step_report_at.unwrap_or_else(first_display_at));
+        let first_display_at = || Instant::now() + PREPARE_STEP_DISPLAY_DELAY;
+        self.show_prepare_step_at = (is_preparing && !self.is_array)
+            .then(|| self.show_prepare_step_at.unwrap_or_else(first_display_at));
         let is_running = v1::JobState::try_from(job.state) == Ok(v1::JobState::Running);
         if is_running {
             self.open_logs(job.attempt).await?;
@@ -511,7 +513,7 @@ impl<'a> JobFollower<'a> {
             .await?;
         selection.note.iter().for_each(|note| self.printer.print_message(note));
         self.shown_ranks = selection.ranks;
-        self.follow_ranks(self.shown_ranks.clone());
+        self.open_logs_of_ranks(self.shown_ranks.clone());
         Ok(())
     }
 
@@ -551,7 +553,7 @@ impl<'a> JobFollower<'a> {
         }
     }
 
-    fn follow_ranks(&mut self, ranks: Vec<u32>) {
+    fn open_logs_of_ranks(&mut self, ranks: Vec<u32>) {
         let request = v1::LogsRequest {
             job_id: self.job_id,
             attempt: self.last_logs_attempt,
@@ -573,7 +575,7 @@ impl<'a> JobFollower<'a> {
         self.has_shown_image_notes |=
             matches!(item, LogItem::Chunk(chunk) if !image_notes(chunk).is_empty());
         self.printer.print(item);
-        if self.printer.is_closed(Pipe::Out) {
+        if self.printer.is_closed(StdStream::Out) {
             // The reader of standard output has exited. Keep following the job for its exit code.
             self.logs = None;
         }
@@ -594,7 +596,7 @@ impl<'a> JobFollower<'a> {
                 self.printer
                     .print_message(&format!("note: logs of rank {rank}, which failed first:"));
                 self.shown_ranks.push(rank);
-                self.follow_ranks(vec![rank]);
+                self.open_logs_of_ranks(vec![rank]);
                 self.drain_logs().await?;
             }
         }
@@ -673,7 +675,7 @@ impl<'a> JobFollower<'a> {
         let text = if self.is_array {
             view::explain::render(&response)
         } else {
-            view::explain::details(&response)
+            view::explain::render_without_headline(&response)
         };
         self.printer.print_message(text.trim_end());
         Ok(())

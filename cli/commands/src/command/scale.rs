@@ -204,7 +204,7 @@ async fn wait_for_size(
 ) -> Result<(), Failure> {
     let name = &args.pool;
     let count = args.count;
-    let mut wait_status = WaitProgress::new(&args.wait);
+    let mut wait_status = WaitStatusPrinter::new(&args.wait);
     let mut known_errors = pool_before.errors.clone();
     let mut last_unstuck_at = Instant::now();
     loop {
@@ -243,8 +243,9 @@ async fn wait_for_size(
         let suffix =
             managed_pool::no_provider_problem(&pool).map(|(problem, _)| format!("; {problem}"));
         let retried_error = pool.stuck.iter().find_map(|machine| machine.retrying.as_ref());
-        let suffix =
-            suffix.or_else(|| Some(format!("; retrying: {}", vm::provider_error(retried_error?))));
+        let suffix = suffix.or_else(|| {
+            Some(format!("; retrying: {}", vm::describe_provider_error(retried_error?)))
+        });
         let summary = managed_pool::describe_machines(&pool) + &suffix.unwrap_or_default();
         wait_status.print_and_sleep(format!("pool {name}: {summary}")).await?;
     }
@@ -282,23 +283,29 @@ fn blocking_problem(name: &str, pool: &v1::ManagedPool, count: u32) -> Option<(S
     let rejections = shape_rejections.collect::<Option<Vec<_>>>();
     let first_rejection = rejections.and_then(|errors| errors.first().copied());
     let rejection_problem = first_rejection.map(|error| {
-        (format!("the provider rejects the pool's settings: {}", vm::provider_error(error)), fix)
+        (
+            format!(
+                "the provider rejects the pool's settings: {}",
+                vm::describe_provider_error(error)
+            ),
+            fix,
+        )
     });
     managed_pool::pause_problem(name, pool).or(rejection_problem)
 }
 
 /// Prints the status line of a wait whenever it changes, and enforces `--timeout`.
-pub(super) struct WaitProgress {
+pub(super) struct WaitStatusPrinter {
     deadline: Option<Instant>,
     last_line: String,
 }
 
-impl WaitProgress {
+impl WaitStatusPrinter {
     /// Starts the timer of `--timeout`.
-    pub(super) fn new(args: &MachineWaitArgs) -> WaitProgress {
+    pub(super) fn new(args: &MachineWaitArgs) -> WaitStatusPrinter {
         let deadline =
             args.timeout.map(|timeout| Instant::now() + Duration::from_millis(timeout.ms()));
-        WaitProgress { deadline, last_line: String::new() }
+        WaitStatusPrinter { deadline, last_line: String::new() }
     }
 
     /// Prints `line` if it changed, and sleeps until the next poll. Fails once `--timeout` expires.

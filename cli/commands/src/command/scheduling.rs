@@ -1,7 +1,7 @@
 //! The commands for queue policies, fair share, reservations and scheduler settings.
 
 use super::local_time;
-use crate::args::{QueueArgs, ReservationCommand, ReserveArgs, SchedulerCommand, ShareCommand};
+use crate::args::{FairShareCommand, QueueArgs, ReservationCommand, ReserveArgs, SchedulerCommand};
 use crate::failure::Failure;
 use crate::output::print_message;
 use crate::session::Session;
@@ -54,8 +54,11 @@ pub(super) async fn set_policy(session: &Session, queue_args: &QueueArgs) -> Res
 }
 
 /// Runs a subcommand of `yard share`, which manages fair share.
-pub(super) async fn share(session: &Session, command: &ShareCommand) -> Result<u8, Failure> {
-    if let ShareCommand::Set { workspace, weight, gpus, cpus } = command {
+pub(super) async fn fair_share(
+    session: &Session,
+    command: &FairShareCommand,
+) -> Result<u8, Failure> {
+    if let FairShareCommand::Set { workspace, weight, gpus, cpus } = command {
         let request = v1::SetShareRequest {
             workspace: workspace.clone(),
             weight: *weight,
@@ -67,8 +70,8 @@ pub(super) async fn share(session: &Session, command: &ShareCommand) -> Result<u
         print_message(&format!("share of workspace {workspace} updated"));
     }
     let scheduling = get_scheduling(session).await?;
-    if let ShareCommand::Ls = command {
-        session.print_list(&view::shares(&scheduling.shares))?;
+    if let FairShareCommand::Ls = command {
+        session.print_list(&view::fair_share_listing(&scheduling.shares))?;
         let is_truncated = scheduling.more;
         print_warnings(is_truncated.then(|| "the list of users is truncated".into()));
     }
@@ -99,7 +102,7 @@ pub(super) async fn reserve(session: &Session, args: &ReserveArgs) -> Result<u8,
     session.client.create_reservation(request).await?;
     let mut reservations = get_scheduling(session).await?.reservations;
     reservations.retain(|reservation| reservation.name == name);
-    let listing = view::reservations(&reservations, local_time::format_wall_ms);
+    let listing = view::reservation_listing(&reservations, local_time::format_wall_ms);
     let extra_text = "";
     super::queues_and_workspaces::print_single_row(session, listing, extra_text)?;
     print_warnings(reservations.iter().flat_map(view::reservation_warnings));
@@ -115,7 +118,10 @@ pub(super) async fn reservation(
         ReservationCommand::Ls => {
             let mut reservations = get_scheduling(session).await?.reservations;
             reservations.sort_by_key(|reservation| reservation.from_wall_ms);
-            session.print_list(&view::reservations(&reservations, local_time::format_wall_ms))?;
+            session.print_list(&view::reservation_listing(
+                &reservations,
+                local_time::format_wall_ms,
+            ))?;
             print_warnings(reservations.iter().flat_map(view::reservation_warnings));
         }
         ReservationCommand::Rm { name } => {
@@ -142,7 +148,7 @@ pub(super) async fn scheduler(
         session.client.set_scheduler(request).await?;
     }
     let scheduling = get_scheduling(session).await?;
-    session.print_item(&view::settings(&scheduling))?;
+    session.print_item(&view::settings_item(&scheduling))?;
     if let SchedulerCommand::Set { topology: Some(_), .. } = command {
         let levels_without_nodes = scheduling.topology.iter().filter(|level| level.nodes == 0);
         print_warnings(

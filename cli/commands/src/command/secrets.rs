@@ -30,7 +30,7 @@ pub(crate) async fn secret(session: &Session, command: &SecretCommand) -> Result
                 Ok((response.secrets, response.page))
             })
             .await?;
-            session.print_list(&view::admin::secrets(&secrets))?;
+            session.print_list(&view::admin::secret_listing(&secrets))?;
         }
         SecretCommand::Set { secret, raw, .. } => {
             let description = format!("the value of {secret}");
@@ -52,7 +52,7 @@ pub(crate) async fn secret(session: &Session, command: &SecretCommand) -> Result
                  secrets: {{VARIABLE: {{secret: {secret}, as: env}}}}\n  \
                  the path of a file with the value: secrets: {{VARIABLE_FILE: {secret}}}"
             ));
-            super::mounts::note_secret_rotation(session, workspace, secret).await;
+            super::volumes::note_secret_rotation(session, workspace, secret).await;
         }
         SecretCommand::Rm { secrets, .. } => {
             for name in secrets {

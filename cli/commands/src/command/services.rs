@@ -77,7 +77,7 @@ async fn create_token(session: &Session, args: &ServiceTokenArgs) -> Result<(), 
             (file, Some(token.as_str()), instruction)
         }
     };
-    session.print_item(&view::service::token(
+    session.print_item(&view::service::token_item(
         &args.service,
         printed_token,
         response.expires_wall_ms,

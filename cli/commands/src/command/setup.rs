@@ -6,7 +6,7 @@ use crate::failure::Failure;
 use crate::output::print_message;
 use crate::session::Session;
 use std::io::{self, Read, Write};
-use yard_common::limits::SETUP_BYTES_MAX;
+use yard_common::limits::SETUP_SCRIPT_BYTES_MAX;
 use yard_common::spec::interpreter::normalize_script;
 use yard_proto::v1;
 
@@ -100,7 +100,7 @@ fn read_script(path: &std::path::Path) -> Result<String, Failure> {
     let reader = std::fs::File::open(path).map_err(to_failure)?;
     let mut bytes = Vec::new();
     // Read one byte past the limit, so that the coordinator rejects a script that is too large.
-    reader.take(SETUP_BYTES_MAX as u64 + 1).read_to_end(&mut bytes).map_err(to_failure)?;
+    reader.take(SETUP_SCRIPT_BYTES_MAX as u64 + 1).read_to_end(&mut bytes).map_err(to_failure)?;
     let script = yard_sdk::input::decode_text(&bytes, &path.display().to_string())?;
     Ok(normalize_script(&script).into_owned())
 }

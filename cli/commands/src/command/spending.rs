@@ -89,7 +89,7 @@ async fn set_budget(session: &Session, args: &BudgetSetArgs) -> Result<(), Failu
     if let Some(new_budget) = response.budgets.iter().find(has_key) {
         print_message(&format!(
             "budget set: {} has spent {}",
-            budget::scope(&key),
+            budget::describe_scope(&key),
             budget::summary(new_budget)
         ));
     }
@@ -117,8 +117,8 @@ async fn remove_budgets(
         period.map_or(vec![BudgetPeriod::Day, BudgetPeriod::Month], |period| vec![period]);
     let mut keys: Vec<_> = periods.into_iter().map(|period| budget_key(scope, period)).collect();
     let not_found_message = match keys.as_slice() {
-        [key] => format!("{} does not exist", budget::name(key)),
-        both_keys => format!("{} has no budget", budget::scope(&both_keys[0])),
+        [key] => format!("{} does not exist", budget::describe_budget(key)),
+        both_keys => format!("{} has no budget", budget::describe_scope(&both_keys[0])),
     };
     let existing_budgets = list_budgets(session).await?.budgets;
     keys.retain(|key| existing_budgets.iter().any(|existing| existing.key.as_ref() == Some(key)));
@@ -131,7 +131,7 @@ async fn remove_budgets(
     }
     for key in &keys {
         write_budget(session, key, None).await?;
-        print_message(&format!("removed {}", budget::name(key)));
+        print_message(&format!("removed {}", budget::describe_budget(key)));
     }
     Ok(())
 }
@@ -141,7 +141,7 @@ async fn list_budgets(session: &Session) -> Result<v1::ListBudgetsResponse, Fail
 }
 
 /// Whether a pool has a budget. Returns false if the coordinators are too old to support budgets.
-pub(super) async fn has_budget(session: &Session, pool: &str) -> Result<bool, Failure> {
+pub(super) async fn pool_has_budget(session: &Session, pool: &str) -> Result<bool, Failure> {
     let budgets = match session.client.budgets(v1::ListBudgetsRequest {}).await {
         Ok(response) => response.budgets,
         Err(ClientError::Refused(refusal)) if refusal.status == UNIMPLEMENTED => Vec::new(),

@@ -1,7 +1,7 @@
 //! `yard ssh`: an OpenSSH `ProxyCommand`. It runs `sshd` in inetd mode as an exec session, so no
 //! port is opened, and mutual TLS has authenticated both ends before SSH begins.
 
-use super::exec::{resolve_rank, run_exec_session, wait_until_running};
+use super::exec::{resolve_rank, run_exec_session, wait_until_running_or_finished};
 use crate::args::{GlobalArgs, SshArgs};
 use crate::failure::Failure;
 use crate::output::print_to_stdout;
@@ -36,7 +36,7 @@ pub(super) async fn ssh(
         return Err(Failure::usage(message, "create one: ssh-keygen -t ed25519"));
     }
     let target = resolve_rank(session, job, args.rank, /* attempt */ None).await?;
-    wait_until_running(session, target.job_id).await?;
+    wait_until_running_or_finished(session, target.job_id).await?;
     let login = args.login.as_deref().unwrap_or_default();
     let arguments = ["/bin/sh", "-c", SSHD_SCRIPT, "yard-ssh", login];
     let command = arguments.map(String::from).into_iter().chain(keys).collect();

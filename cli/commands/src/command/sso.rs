@@ -12,7 +12,7 @@ use yard_proto::v1;
 pub(super) async fn run(session: &Session, args: &SsoArgs) -> Result<(), Failure> {
     let name = &args.user;
     if args.off {
-        set_sso_mode(session, name, v1::Sso::Unspecified).await?;
+        set_role_source(session, name, v1::Sso::Unspecified).await?;
         print_message(&format!(
             "{name} is unlinked; to end current sign-ins: yard user revoke {name}"
         ));
@@ -40,7 +40,7 @@ pub(super) async fn run(session: &Session, args: &SsoArgs) -> Result<(), Failure
                 && args.subject.is_none()
                 && old_user.sso() != v1::Sso::Unspecified =>
         {
-            set_sso_mode(session, name, role_source).await?;
+            set_role_source(session, name, role_source).await?;
             print_message(&format!("{name} has single sign-on, and {roles_note}"));
             print_message(
                 "warning: these coordinators let a name claim a user who has not signed in yet; \
@@ -51,7 +51,7 @@ pub(super) async fn run(session: &Session, args: &SsoArgs) -> Result<(), Failure
         result => result?,
     };
     if response.token.is_some() {
-        session.print_item(&view::sso::link(&response))?;
+        session.print_item(&view::sso::link_item(&response))?;
         print_message(&format!(
             "send this privately to {name}: the account that signs in with it becomes {name}, and \
              {roles_note}\nnote: it works once, until {}",
@@ -60,7 +60,7 @@ pub(super) async fn run(session: &Session, args: &SsoArgs) -> Result<(), Failure
     } else {
         print_message(&format!(
             "{name} is linked to {}; {roles_note}",
-            view::sso::account(&response.sso_subject)
+            view::sso::describe_account(&response.sso_subject)
         ));
         if args.subject.is_none() {
             print_message(&format!(
@@ -69,7 +69,7 @@ pub(super) async fn run(session: &Session, args: &SsoArgs) -> Result<(), Failure
         } else if !old_user.sso_subject.is_empty() && old_user.sso_subject != response.sso_subject {
             print_message(&format!(
                 "note: this replaces {}; to end its sign-ins: yard user revoke {name}",
-                view::sso::account(&old_user.sso_subject)
+                view::sso::describe_account(&old_user.sso_subject)
             ));
         }
     }
@@ -80,7 +80,11 @@ pub(super) async fn run(session: &Session, args: &SsoArgs) -> Result<(), Failure
 }
 
 /// Sets where a user's roles come from at a sign-in. `Unspecified` turns single sign-on off.
-async fn set_sso_mode(session: &Session, name: &str, role_source: v1::Sso) -> Result<(), Failure> {
+async fn set_role_source(
+    session: &Session,
+    name: &str,
+    role_source: v1::Sso,
+) -> Result<(), Failure> {
     let request =
         v1::SetSsoRequest { user: name.into(), sso: role_source.into(), ..Default::default() };
     session.client.set_sso(request).await?;

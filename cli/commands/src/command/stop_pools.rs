@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use yard_present::text;
-use yard_present::view::teardown::{Outlook, PreviousSize, Survey};
+use yard_present::view::teardown::{Outlook, PreviousSize, TeardownObstacles};
 use yard_present::view::{managed_pool, vm};
 use yard_proto::v1::{self, MachineState};
 
@@ -111,7 +111,7 @@ fn print_planned_changes(
     } else {
         // A machine is kept if it has the only copy of some data.
         let (kept_machines, machines_to_delete): (Vec<_>, Vec<_>) =
-            machines.iter().partition(|machine| vm::is_kept(machine));
+            machines.iter().partition(|machine| vm::is_kept_for_unsaved_data(machine));
         for v1::Machine { name, .. } in kept_machines {
             print_message(&format!(
                 "warning: machine {name} is kept for its data, and runs jobs until it has saved it"
@@ -168,11 +168,11 @@ async fn scale_to_zero(
 }
 
 /// Waits until no VM remains, the deletion stalls, or `--timeout` expires. Returns the last
-/// [`Survey`], which lists the remaining VMs and other obstacles, and the exit code.
+/// [`TeardownObstacles`], which lists the remaining VMs and other obstacles, and the exit code.
 async fn wait_until_empty(
     session: &Session,
     args: &StopPoolsArgs,
-) -> Result<(Survey, u8), Failure> {
+) -> Result<(TeardownObstacles, u8), Failure> {
     let started_at = Instant::now();
     let timeout = Duration::from_millis(args.timeout.ms());
     let mut last_progress_at = started_at;
@@ -185,7 +185,7 @@ async fn wait_until_empty(
             force_delete_machines(session, args).await?;
         }
         let (pools, machines) = fetch_selected_pools(session, args).await?;
-        let mut survey = Survey::of_pools(&pools, &machines);
+        let mut survey = TeardownObstacles::of_pools(&pools, &machines);
         // Query the clouds only at the timeout, or when the cluster has no deletion in progress.
         if is_timed_out || survey.outlook() != Some(Outlook::InProgress) {
             // With `--all`, the list of providers stays empty, which selects all of them.

@@ -1,10 +1,10 @@
 //! `yard submit`, and the steps that `yard run` shares with it.
 
-use crate::args::{GlobalArgs, SubmissionArgs, SubmitArgs, typos};
+use crate::args::{GlobalArgs, JobSourceArgs, SubmitArgs, typos};
 use crate::failure::{Failure, exit};
 use crate::input;
 use crate::output::{print_message, print_to_stdout};
-use crate::session::{Session, connect, print_notice};
+use crate::session::{Session, connect, print_sdk_message};
 use std::io::IsTerminal;
 use yard_common::limits::JOB_FILE_BYTES_MAX;
 use yard_common::spec::JobSpec;
@@ -19,7 +19,7 @@ use yard_sdk::{Error, ErrorKind};
 /// Builds a job from its file and flags, and validates it.
 pub(crate) async fn prepare(
     global: &GlobalArgs,
-    args: &SubmissionArgs,
+    args: &JobSourceArgs,
 ) -> Result<PreparedJob, Failure> {
     let prepared = validate_job(global, read_job(args)?).await?;
     let flags = &args.fields;
@@ -33,7 +33,7 @@ pub(crate) async fn prepare(
 }
 
 /// Builds a job from its file and flags, without validating it.
-pub(super) fn read_job(args: &SubmissionArgs) -> Result<UncheckedJob, Failure> {
+pub(super) fn read_job(args: &JobSourceArgs) -> Result<UncheckedJob, Failure> {
     let job = draft::read_with(&args.to_job_source(), |path| {
         input::read_file_or_stdin(path, JOB_FILE_BYTES_MAX)
     });
@@ -57,7 +57,7 @@ pub(super) async fn validate_job(
 
 /// Prints the job with all defaults filled in. If a coordinator is reachable, it validates the job
 /// too.
-pub(crate) async fn dry_run(global: &GlobalArgs, args: &SubmissionArgs) -> Result<u8, Failure> {
+pub(crate) async fn dry_run(global: &GlobalArgs, args: &JobSourceArgs) -> Result<u8, Failure> {
     let mut prepared = prepare(global, args).await?;
     let bundle_result = yard_sdk::submit::scan(&prepared);
     let remote_check = async {
@@ -69,7 +69,7 @@ pub(crate) async fn dry_run(global: &GlobalArgs, args: &SubmissionArgs) -> Resul
     let warnings = match result {
         Ok(response) => {
             print_isolation(&response);
-            report_prices(print_notice, &response);
+            report_prices(print_sdk_message, &response);
             let spec = JobSpec::from_json(&response.canonical_spec).ok();
             if let Some(spec) =
                 spec.as_ref().filter(|spec| spec.workspace != prepared.spec.workspace)
@@ -101,7 +101,7 @@ pub(crate) async fn dry_run(global: &GlobalArgs, args: &SubmissionArgs) -> Resul
         Err(error) => return Err(error.into()),
     };
     let bundle = bundle_result.ok().flatten();
-    report_warnings(print_notice, &prepared, bundle.as_deref(), &warnings, args.strict)?;
+    report_warnings(print_sdk_message, &prepared, bundle.as_deref(), &warnings, args.strict)?;
     // The text form is already YAML, with comments on the origin of each value. The generic YAML
     // renderer would lose those comments.
     let format = match global.output.unwrap_or_default() {
@@ -110,8 +110,11 @@ pub(crate) async fn dry_run(global: &GlobalArgs, args: &SubmissionArgs) -> Resul
     };
     let listing = bundle.as_deref().map(CodeBundle::listing).unwrap_or_default();
     let text = format!("{}{listing}", prepared.resolved);
-    let item =
-        view::submission::dry_run(&prepared.spec, bundle.as_deref().map(CodeBundle::value), text);
+    let item = view::submission::dry_run_item(
+        &prepared.spec,
+        bundle.as_deref().map(CodeBundle::value),
+        text,
+    );
     print_to_stdout(&item.render(format))?;
     Ok(0)
 }
@@ -120,17 +123,23 @@ pub(crate) async fn dry_run(global: &GlobalArgs, args: &SubmissionArgs) -> Resul
 pub(crate) async fn plan(
     session: &Session,
     global: &GlobalArgs,
-    args: &SubmissionArgs,
+    args: &JobSourceArgs,
 ) -> Result<u8, Failure> {
     let prepared = prepare(global, args).await?;
     let bundle = yard_sdk::submit::scan(&prepared)?;
     let is_dry_run = true;
     let response = send_request(session, &prepared, bundle.as_ref(), is_dry_run).await?;
-    report_prices(print_notice, &response);
-    report_warnings(print_notice, &prepared, bundle.as_deref(), &response.warnings, args.strict)?;
+    report_prices(print_sdk_message, &response);
+    report_warnings(
+        print_sdk_message,
+        &prepared,
+        bundle.as_deref(),
+        &response.warnings,
+        args.strict,
+    )?;
     let old_coordinators_error =
         || Error::invalid("the coordinators cannot plan a job", "upgrade them to 0.9.0 or later");
-    session.print_item(&view::start::plan(
+    session.print_item(&view::start::plan_command_item(
         prepared.spec.name(),
         response.plan.ok_or_else(old_coordinators_error)?,
     ))?;
@@ -150,7 +159,7 @@ pub(crate) async fn submit(
 ) -> Result<u8, Failure> {
     let response = send(session, prepared, args.submit.strict).await?;
     print_isolation(&response);
-    session.print_item(&view::submission::submitted(&response))?;
+    session.print_item(&view::submission::submitted_item(&response))?;
     if args.wait {
         let wait_for_any = false;
         return super::wait::wait_and_warn(session, &[response.job_id], wait_for_any, None).await;

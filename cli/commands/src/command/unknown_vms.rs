@@ -1,6 +1,6 @@
 //! Lists and deletes unknown VMs: those that have the cluster's tag, but no record in its state.
 
-use super::scale::WaitProgress;
+use super::scale::WaitStatusPrinter;
 use crate::failure::{Failure, exit};
 use crate::output::print_message;
 use crate::session::Session;
@@ -8,11 +8,11 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use yard_client::ClientError;
 use yard_present::view::doctor::Finding;
-use yard_present::view::teardown::Survey;
+use yard_present::view::teardown::TeardownObstacles;
 use yard_proto::v1;
 
 /// How long a provider may take to report a VM from its cloud's list to the cluster as unknown.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(15);
+const UNKNOWN_VM_REPORT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The time between two polls of the unknown VMs that providers have reported to the cluster.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The time between two requests that make a provider query its cloud.
@@ -73,7 +73,7 @@ pub(super) async fn find_leftover_vms(
         sleep(CLOUD_POLL_INTERVAL).await;
         vm_lists = list_vms(session, vec![provider.into()]).await?;
     }
-    let mut survey = Survey::default();
+    let mut survey = TeardownObstacles::default();
     survey.add_listed(&vm_lists, |vm| vm.pool.is_empty());
     let has_vms = vm_lists.iter().flat_map(|vm_list| &vm_list.vms).any(|vm| vm.pool.is_empty());
     Ok(LeftoverVms { has_vms, findings: survey.findings() })
@@ -120,7 +120,9 @@ pub(super) async fn find(session: &Session, name: &str) -> Result<Option<Unknown
         ));
     }
     let started_at = Instant::now();
-    while !is_reported(session, name).await? && started_at.elapsed() < REPORT_TIMEOUT {
+    while !is_reported_as_unknown(session, name).await?
+        && started_at.elapsed() < UNKNOWN_VM_REPORT_TIMEOUT
+    {
         sleep(POLL_INTERVAL).await;
     }
     Ok(Some(UnknownVm { name: name.into(), provider: provider.clone() }))
@@ -146,14 +148,14 @@ pub(super) async fn delete(session: &Session, vm: &UnknownVm) -> Result<(), Fail
 pub(super) async fn wait_until_deleted(
     session: &Session,
     vm: &UnknownVm,
-    wait_status: &mut WaitProgress,
+    wait_status: &mut WaitStatusPrinter,
 ) -> Result<(), Failure> {
     let name = &vm.name;
     let mut status_line = format!("{name}: waiting while it is deleting");
     let mut last_cloud_poll_at = Instant::now();
-    while is_reported(session, name).await? {
+    while is_reported_as_unknown(session, name).await? {
         if last_cloud_poll_at.elapsed() >= CLOUD_POLL_INTERVAL {
-            let mut survey = Survey::default();
+            let mut survey = TeardownObstacles::default();
             let vm_lists = list_vms(session, vec![vm.provider.clone()]).await?;
             survey.add_listed(&vm_lists, |listed_vm| listed_vm.name == *name);
             status_line = survey.findings().pop().map_or(status_line, |finding| finding.problem);
@@ -166,7 +168,7 @@ pub(super) async fn wait_until_deleted(
 }
 
 /// Whether any provider currently reports an unknown VM with this name.
-async fn is_reported(session: &Session, name: &str) -> Result<bool, Failure> {
+async fn is_reported_as_unknown(session: &Session, name: &str) -> Result<bool, Failure> {
     let services = session.client.services(v1::ListServicesRequest {}).await?.services;
     Ok(services.iter().flat_map(|service| &service.unknown_machines).any(|vm| vm == name))
 }

@@ -40,7 +40,7 @@ pub(super) async fn put(session: &Session, args: &FilesPutArgs) -> Result<u8, Fa
     // only once it is resolved.
     let source_name = args.from.file_name().or(source.file_name()).unwrap_or_default();
     let source_name = source_name.to_string_lossy().into_owned();
-    let scope = args.spot.scope();
+    let scope = args.spot.to_file_scope();
     let destination = remote_path.find(session, &scope).await?;
     let has_trailing_slash = args.to.ends_with('/') || args.to.ends_with("/.");
     let (directory, name) = if has_trailing_slash
@@ -175,7 +175,7 @@ fn upload_failure(error: WriteError, source: &Path) -> Failure {
     match error {
         WriteError::Client(error) => {
             let mut failure = Failure::from(error);
-            if failure.code.as_deref() == Some(WRONG_STATE_CODE) && failure.hint.is_empty() {
+            if failure.error_code.as_deref() == Some(WRONG_STATE_CODE) && failure.hint.is_empty() {
                 failure.hint = "upload to a running job, or to a volume".into();
             }
             failure

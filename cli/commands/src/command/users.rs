@@ -56,7 +56,7 @@ pub(super) fn print_token(
     expires_wall_ms: u64,
 ) -> Result<(), Failure> {
     let token_text = token.unwrap_or_default().text;
-    session.print_item(&view::admin::token(&token_text, expires_wall_ms))?;
+    session.print_item(&view::admin::invitation_token_item(&token_text, expires_wall_ms))?;
     let expiry = text::timestamp(expires_wall_ms);
     print_message(&format!(
         "note: the token can be used once, expires at {expiry}, and cannot be shown again"
@@ -75,7 +75,7 @@ pub(super) async fn list_users(client: &Client) -> Result<Vec<v1::User>, Failure
 }
 
 async fn ls(session: &Session) -> Result<(), Failure> {
-    session.print_list(&view::admin::users(&list_users(&session.client).await?))
+    session.print_list(&view::admin::user_listing(&list_users(&session.client).await?))
 }
 
 /// Fetches a user by name.
@@ -98,9 +98,9 @@ async fn show(session: &Session, name: Option<&str>) -> Result<(), Failure> {
         None => session.client.who_am_i(v1::WhoAmIRequest {}).await?.user.unwrap_or_default(),
     };
     let usage = user.held.as_ref();
-    let quota_lines = view::quota::details(user.limit.as_ref(), usage);
-    let details = view::sso::details(&user) + &quota_lines;
-    print_single_row(session, view::admin::users(std::slice::from_ref(&user)), &details)
+    let quota_lines = view::quota::quota_and_usage_lines(user.limit.as_ref(), usage);
+    let details = view::sso::user_lines(&user) + &quota_lines;
+    print_single_row(session, view::admin::user_listing(std::slice::from_ref(&user)), &details)
 }
 
 async fn add(session: &Session, args: &UserArgs) -> Result<(), Failure> {

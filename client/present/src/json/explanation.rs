@@ -44,7 +44,7 @@ impl From<&v1::ExplainResponse> for Explanation {
     fn from(response: &v1::ExplainResponse) -> Self {
         let explanation = response.explanation.clone().unwrap_or_default();
         let now_cluster_ms = response.now.unwrap_or_default().cluster_ms;
-        let describe = |constraint| view::constraint::text(constraint, now_cluster_ms);
+        let describe = |constraint| view::constraint::display_text(constraint, now_cluster_ms);
         Self {
             job_id: explanation.job_id,
             task_index: explanation.task_index,

@@ -151,7 +151,7 @@ pub fn shared_account_warning(user: &User, all_users: &[User]) -> Option<String>
 
 /// A note that lists the non-admin users whose cluster-wide role gives them access to a new
 /// workspace.
-pub fn cluster_wide_note(workspace: &str, users: &[User]) -> Option<String> {
+pub fn cluster_wide_access_note(workspace: &str, users: &[User]) -> Option<String> {
     let has_access = |user: &&User| {
         !user.disabled && !matches!(role_in(&user.grants, ""), Role::Unspecified | Role::Admin)
     };
@@ -182,7 +182,7 @@ fn role_name(role: Role) -> String {
 #[doc(hidden)]
 pub use self::{
     abbreviated_list as listed, choose_workspace_hint as choose_workspace,
-    role_change_warnings as warnings,
+    cluster_wide_access_note as cluster_wide_note, role_change_warnings as warnings,
 };
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ fn time_limit_cell(time_limit_ms: Option<u64>) -> String {
 }
 
 /// The listing of queues.
-pub fn queues(queues: &[v1::Queue]) -> Listing {
+pub fn queue_listing(queues: &[v1::Queue]) -> Listing {
     const STARTS_COLUMN: usize = 3;
     let columns = vec![
         column("NAME"),
@@ -60,7 +60,7 @@ pub fn queues(queues: &[v1::Queue]) -> Listing {
 }
 
 /// The line of `yard queue show` for a queue that prefers spot pools; otherwise empty.
-pub fn capacity_line(queue: &v1::Queue) -> &'static str {
+pub fn capacity_order_line(queue: &v1::Queue) -> &'static str {
     match queue.capacity_order() {
         v1::CapacityOrder::SpotFirst => "prefers spot pools, then reserved, then dedicated\n",
         v1::CapacityOrder::DedicatedFirst | v1::CapacityOrder::Unspecified => "",
@@ -68,7 +68,7 @@ pub fn capacity_line(queue: &v1::Queue) -> &'static str {
 }
 
 /// The listing of workspaces.
-pub fn workspaces(workspaces: &[v1::Workspace]) -> Listing {
+pub fn workspace_listing(workspaces: &[v1::Workspace]) -> Listing {
     let columns = vec![
         column("NAME"),
         column("JOBS").right(),
@@ -95,7 +95,7 @@ pub fn workspaces(workspaces: &[v1::Workspace]) -> Listing {
 }
 
 /// The listing of pools. It has additional columns if any pool is managed.
-pub fn pools(pools: &[v1::Pool]) -> Listing {
+pub fn pool_listing(pools: &[v1::Pool]) -> Listing {
     let mut columns = vec![
         column("NAME"),
         column("NODES").right(),
@@ -143,7 +143,7 @@ pub fn pools(pools: &[v1::Pool]) -> Listing {
 }
 
 /// The listing of volumes.
-pub fn volumes(volumes: &[v1::Volume]) -> Listing {
+pub fn volume_listing(volumes: &[v1::Volume]) -> Listing {
     let to_row = |volume: &v1::Volume| {
         let definition: Value = serde_json::from_str(&volume.definition).unwrap_or_default();
         let string_field = |key: &str| definition[key].as_str().unwrap_or(NONE).to_string();
@@ -177,7 +177,7 @@ pub fn volumes(volumes: &[v1::Volume]) -> Listing {
 }
 
 /// The listing of secrets. The API never returns their values.
-pub fn secrets(secrets: &[v1::SecretInfo]) -> Listing {
+pub fn secret_listing(secrets: &[v1::SecretInfo]) -> Listing {
     let to_row = |secret: &v1::SecretInfo| Row {
         cells: vec![secret.name.clone(), secret.version.to_string(), secret.set_by.clone()],
         value: to_value(json::Secret::from(secret)),
@@ -189,7 +189,7 @@ pub fn secrets(secrets: &[v1::SecretInfo]) -> Listing {
 }
 
 /// The listing of users.
-pub fn users(users: &[v1::User]) -> Listing {
+pub fn user_listing(users: &[v1::User]) -> Listing {
     const STATE_COLUMN: usize = 3;
     let columns = vec![
         column("NAME"),
@@ -234,7 +234,7 @@ fn format_grant(grant: &v1::Grant) -> String {
 }
 
 /// The listing of the cluster's settings.
-pub fn settings(settings: &[v1::Setting]) -> Listing {
+pub fn setting_listing(settings: &[v1::Setting]) -> Listing {
     let to_row = |setting: &v1::Setting| Row {
         cells: vec![setting.name.clone(), setting.value.clone()],
         value: to_value(json::Setting::from(setting)),
@@ -257,7 +257,7 @@ pub struct ContextSummary<'a> {
 }
 
 /// The listing of a user's contexts. A `*` marks the current one.
-pub fn contexts(contexts: &[ContextSummary<'_>]) -> Listing {
+pub fn context_listing(contexts: &[ContextSummary<'_>]) -> Listing {
     let rows = contexts.iter().map(|&ContextSummary { name, current, addresses }| Row {
         cells: vec![if current { "*" } else { "" }.into(), name.into(), addresses.join(",")],
         value: to_value(json::Context {
@@ -273,10 +273,19 @@ pub fn contexts(contexts: &[ContextSummary<'_>]) -> Listing {
 }
 
 /// The output of a command that creates an invitation token.
-pub fn token(token: &str, expires_wall_ms: u64) -> Item {
+pub fn invitation_token_item(token: &str, expires_wall_ms: u64) -> Item {
     let value = to_value(json::Invitation { token: token.into(), expires_wall_ms });
     Item::new("Token", token.into(), value, format!("{token}\n"))
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{
+    capacity_order_line as capacity_line, context_listing as contexts,
+    invitation_token_item as token, pool_listing as pools, queue_listing as queues,
+    secret_listing as secrets, setting_listing as settings, user_listing as users,
+    volume_listing as volumes, workspace_listing as workspaces,
+};
 
 #[cfg(test)]
 mod tests {
@@ -298,7 +307,7 @@ mod tests {
             held: Some(v1::Holding { gpu_parts: 15_000, tasks: 2, ..v1::Holding::default() }),
             ..v1::Queue::default()
         };
-        let text = queues(&[queue]).render(Format::Csv);
+        let text = queue_listing(&[queue]).render(Format::Csv);
         assert_eq!(text.lines().nth(1), Some("gpu,3,yes,no,4,2,1.5,1d,any,-,-"));
     }
 
@@ -314,7 +323,7 @@ mod tests {
             disabled: true,
             ..v1::User::default()
         };
-        let text = users(&[user]).render(Format::Csv);
+        let text = user_listing(&[user]).render(Format::Csv);
         assert_eq!(text.lines().nth(1), Some("ann,user admin@team,-,disabled,0,0,0,-"));
     }
 }

@@ -1,7 +1,7 @@
 //! Budgets, as rows, alarms and messages.
 
-use super::bar;
 use super::doctor::{Finding, finding};
+use super::proportional_bar;
 use crate::json::{self, to_value};
 use crate::output::{Format, Listing, Row, Tone, column};
 use crate::text::{self, NONE};
@@ -29,7 +29,7 @@ pub fn listing(budgets: &[v1::Budget], format: Format) -> Listing {
         let spent_micros = spent_micros(budget);
         let webhook = if settings.webhook.is_empty() { NONE } else { &settings.webhook };
         let mut cells = vec![
-            scope(&key),
+            describe_scope(&key),
             period_name(key.period()).into(),
             text::price(settings.limit_micros),
             text::cost(spent_micros),
@@ -40,7 +40,7 @@ pub fn listing(budgets: &[v1::Budget], format: Format) -> Listing {
             webhook.into(),
             text::timestamp(budget.period_end_wall_ms),
         ];
-        cells.extend(has_bar.then(|| bar(spent_micros, settings.limit_micros)));
+        cells.extend(has_bar.then(|| proportional_bar(spent_micros, settings.limit_micros)));
         let tone = match budget.level() {
             BudgetLevel::Ok | BudgetLevel::Unspecified => Tone::Good,
             BudgetLevel::Warning => Tone::Busy,
@@ -48,8 +48,8 @@ pub fn listing(budgets: &[v1::Budget], format: Format) -> Listing {
         };
         Row {
             cells,
-            value: value(budget),
-            name: scope(&key),
+            value: json_value(budget),
+            name: describe_scope(&key),
             tones: vec![(STATE_COLUMN, tone), (BAR_COLUMN, tone)],
         }
     };
@@ -57,7 +57,7 @@ pub fn listing(budgets: &[v1::Budget], format: Format) -> Listing {
 }
 
 /// A budget as JSON.
-pub fn value(budget: &v1::Budget) -> Value {
+pub fn json_value(budget: &v1::Budget) -> Value {
     to_value(json::Budget::from(budget))
 }
 
@@ -82,14 +82,14 @@ pub fn findings(budget: &v1::Budget, now_wall_ms: u64) -> Vec<Finding> {
     match budget.level() {
         BudgetLevel::Ok | BudgetLevel::Unspecified => {}
         BudgetLevel::Warning => findings.push(finding(
-            format!("{} has spent {}", scope(&key), summary(budget)),
+            format!("{} has spent {}", describe_scope(&key), summary(budget)),
             format!(
                 "it gets no more VMs at 100%; to raise the limit, run `{}`",
                 raise_limit_command(&key)
             ),
         )),
         BudgetLevel::Exhausted => {
-            findings.push(finding(exhausted_message(budget), raise_hint(&key)))
+            findings.push(finding(exhausted_message(budget), raise_limit_hint(&key)))
         }
     }
     let v1::MachineTime { unpriced_ms, total_ms, .. } = budget.spent.unwrap_or_default();
@@ -99,7 +99,11 @@ pub fn findings(budget: &v1::Budget, now_wall_ms: u64) -> Vec<Finding> {
         unpriced_ms > UNPRICED_WARNING_THRESHOLD_MS.max(total_ms / 100);
     if has_significant_unpriced_time && !key.pool.is_empty() {
         findings.push(finding(
-            format!("{} omits {} of VMs without a price", name(&key), text::duration(unpriced_ms)),
+            format!(
+                "{} omits {} of VMs without a price",
+                describe_budget(&key),
+                text::duration(unpriced_ms)
+            ),
             format!(
                 "a VM keeps the price of its order, so give pool {} all its prices, and replace \
                  older VMs with `yard machine rm`; this warning ends with the budget's period",
@@ -113,7 +117,7 @@ pub fn findings(budget: &v1::Budget, now_wall_ms: u64) -> Vec<Finding> {
     if is_overdue || !budget.delivery_failure.is_empty() {
         let reason = if is_overdue { "it is still waiting" } else { &budget.delivery_failure };
         findings.push(finding(
-            format!("an alert about {} was not delivered: {reason}", name(&key)),
+            format!("an alert about {} was not delivered: {reason}", describe_budget(&key)),
             "check that `yard portal` runs and is up to date, and see its log",
         ));
     }
@@ -124,14 +128,14 @@ pub fn findings(budget: &v1::Budget, now_wall_ms: u64) -> Vec<Finding> {
 pub fn exhausted_message(budget: &v1::Budget) -> String {
     format!(
         "{} ({}) is exhausted, so no VM is ordered and no job starts on a paid VM until {}",
-        name(&budget.key.clone().unwrap_or_default()),
+        describe_budget(&budget.key.clone().unwrap_or_default()),
         text::price(limit_micros(budget)),
         text::timestamp(budget.period_end_wall_ms)
     )
 }
 
 /// The hint on how to raise the limit of an exhausted budget.
-pub fn raise_hint(key: &v1::BudgetKey) -> String {
+pub fn raise_limit_hint(key: &v1::BudgetKey) -> String {
     format!("an operator can raise the limit with `{}`", raise_limit_command(key))
 }
 
@@ -144,7 +148,7 @@ pub fn describe_change(change: &v1::BudgetChanged) -> String {
     };
     format!(
         "{} {state}: {} of {} spent",
-        name(&change.key.clone().unwrap_or_default()),
+        describe_budget(&change.key.clone().unwrap_or_default()),
         text::cost(change.spent_micros),
         text::price(change.limit_micros)
     )
@@ -156,13 +160,13 @@ pub fn change_value(change: &v1::BudgetChanged) -> Value {
 }
 
 /// Names a budget: `the daily budget of pool gpu`.
-pub fn name(key: &v1::BudgetKey) -> String {
+pub fn describe_budget(key: &v1::BudgetKey) -> String {
     let adjective = if key.period() == BudgetPeriod::Day { "daily" } else { "monthly" };
-    format!("the {adjective} budget of {}", scope(key))
+    format!("the {adjective} budget of {}", describe_scope(key))
 }
 
 /// Names the scope of a budget: `pool gpu`, or `workspace vision`.
-pub fn scope(key: &v1::BudgetKey) -> String {
+pub fn describe_scope(key: &v1::BudgetKey) -> String {
     if key.pool.is_empty() {
         format!("workspace {}", key.workspace)
     } else {
@@ -171,7 +175,7 @@ pub fn scope(key: &v1::BudgetKey) -> String {
 }
 
 fn raise_limit_command(key: &v1::BudgetKey) -> String {
-    format!("yard budget set --{} AMOUNT/{}", scope(key), period_name(key.period()))
+    format!("yard budget set --{} AMOUNT/{}", describe_scope(key), period_name(key.period()))
 }
 
 pub(crate) fn period_name(period: BudgetPeriod) -> &'static str {
@@ -194,4 +198,7 @@ fn spent_percent(spent_micros: u64, limit_micros: u64) -> u128 {
 
 // Former names, which released programs use.
 #[doc(hidden)]
-pub use self::{describe_change as change, exhausted_message as exhausted};
+pub use self::{
+    describe_budget as name, describe_change as change, describe_scope as scope,
+    exhausted_message as exhausted, json_value as value, raise_limit_hint as raise_hint,
+};

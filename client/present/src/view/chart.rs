@@ -7,7 +7,7 @@ use std::fmt::Write;
 use yard_proto::v1::{MetricPoint, MetricSeries};
 
 /// The ANSI color codes of the tasks' curves. A chart shows at most one task per color.
-pub const COLORS: [u8; 6] = [36, 33, 35, 32, 34, 31];
+pub const CURVE_COLORS: [u8; 6] = [36, 33, 35, 32, 34, 31];
 /// The width of the y-axis labels, in characters.
 const LABEL_WIDTH: usize = 10;
 /// The width of the y-axis and the margins, in characters.
@@ -26,7 +26,7 @@ const DOT_BITS: [[u8; DOT_ROWS_PER_CELL]; DOT_COLUMNS_PER_CELL] =
 
 /// The size of one chart, in characters.
 #[derive(Clone, Copy, Debug)]
-pub struct Size {
+pub struct ChartSize {
     /// The width, including the y-axis labels.
     pub columns: usize,
     /// The height, without the title and the x-axis.
@@ -38,7 +38,7 @@ type Curves = BTreeMap<u32, Vec<MetricPoint>>;
 
 /// Renders a chart per metric, with a curve per task.
 #[must_use]
-pub fn render(all_series: &[MetricSeries], size: Size) -> String {
+pub fn render(all_series: &[MetricSeries], size: ChartSize) -> String {
     let mut curves_by_metric: BTreeMap<&str, Curves> = BTreeMap::new();
     for series in all_series {
         let curves = curves_by_metric.entry(&series.name).or_default();
@@ -49,7 +49,7 @@ pub fn render(all_series: &[MetricSeries], size: Size) -> String {
 }
 
 /// Renders one metric. Without a finite value or two distinct steps, only the title is rendered.
-fn render_chart(name: &str, curves: &Curves, size: Size) -> String {
+fn render_chart(name: &str, curves: &Curves, size: ChartSize) -> String {
     let mut out = title_line(name, curves);
     let all_points = || curves.values().flatten();
     let finite_values = || all_points().map(|point| point.value).filter(|value| value.is_finite());
@@ -78,7 +78,7 @@ fn render_chart(name: &str, curves: &Curves, size: Size) -> String {
         point.value.is_finite().then_some([x_fraction * dot_x_max, y_fraction * dot_y_max])
     };
     let mut cells = vec![vec![Cell::default(); plot_columns]; plot_rows];
-    for (points, color) in curves.values().zip(COLORS) {
+    for (points, color) in curves.values().zip(CURVE_COLORS) {
         draw_curve(&mut cells, points.iter().map(dot_position), color);
     }
     // If the value range is so narrow that the top and bottom labels would be equal, they need more
@@ -114,7 +114,7 @@ fn render_chart(name: &str, curves: &Curves, size: Size) -> String {
 /// The metric's name, followed by each task's last value and its first non-finite value, if any.
 fn title_line(name: &str, curves: &Curves) -> String {
     let mut out = format!("\x1b[1m{}\x1b[0m", sanitize(name));
-    for ((task, points), color) in curves.iter().zip(COLORS) {
+    for ((task, points), color) in curves.iter().zip(CURVE_COLORS) {
         let Some(last_point) = points.last() else { continue };
         let legend = if curves.len() > 1 { format!("[{task}]") } else { "last".into() };
         let _ =
@@ -183,6 +183,10 @@ fn draw_curve(cells: &mut [Vec<Cell>], dots: impl Iterator<Item = Option<[f64; 2
     }
 }
 
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{CURVE_COLORS as COLORS, ChartSize as Size};
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -196,7 +200,7 @@ mod tests {
             points: (0..).zip(values).map(point).collect(),
             ..Default::default()
         };
-        let text = render(&[series], Size { columns: 0, rows: 2 });
+        let text = render(&[series], ChartSize { columns: 0, rows: 2 });
         text.split('\x1b').filter_map(|part| Some(part.split_once('m')?.1)).collect()
     }
 

@@ -15,7 +15,7 @@ pub fn quorum_alarm(status: &v1::StatusResponse) -> Option<&v1::Alarm> {
 }
 
 /// The cluster's status. Its text includes the table of coordinators, the alarms and notes.
-pub fn cluster(status: &v1::StatusResponse) -> Item {
+pub fn status_item(status: &v1::StatusResponse) -> Item {
     let id = cluster_id_hex(status);
     let has_quorum = quorum_alarm(status).is_none();
     let stale_suffix = if has_quorum { "" } else { " (last known)" };
@@ -37,7 +37,7 @@ pub fn cluster(status: &v1::StatusResponse) -> Item {
     ]);
     out.push('\n');
     let now_wall_ms = status.now.as_ref().map_or(0, |now| now.wall_ms);
-    let member_listing = members(&status.members, now_wall_ms);
+    let member_listing = coordinator_listing(&status.members, now_wall_ms);
     out.push_str(&member_listing.render(Format::Table));
     for alarm in &status.alarms {
         let code = &alarm.code;
@@ -57,11 +57,11 @@ pub fn cluster(status: &v1::StatusResponse) -> Item {
 
 /// Like [`status_item`], and adds the replication of stored data. `replication_status` is `None` if
 /// it is unknown.
-pub fn cluster_with_data(
+pub fn status_item_with_replication(
     status: &v1::StatusResponse,
     replication_status: Option<&v1::ReplicationStatusResponse>,
 ) -> Item {
-    let mut item = cluster(status);
+    let mut item = status_item(status);
     item.row.value = to_value(json::ClusterWithReplication {
         cluster: status.into(),
         replication: replication_status
@@ -98,7 +98,7 @@ fn member_columns() -> Vec<Column> {
 }
 
 /// The listing of coordinators. `now_wall_ms` is used for their certificates' remaining lifetime.
-pub fn members(members: &[v1::Member], now_wall_ms: u64) -> Listing {
+pub fn coordinator_listing(members: &[v1::Member], now_wall_ms: u64) -> Listing {
     let rows = members.iter().map(|member| member_row(member, now_wall_ms));
     Listing { kind: "Member", columns: member_columns(), rows: rows.collect() }
 }
@@ -229,7 +229,10 @@ pub(crate) fn cluster_id_hex(status: &v1::StatusResponse) -> String {
 
 // Former names, which released programs use.
 #[doc(hidden)]
-pub use self::highest_common_level as highest_level;
+pub use self::{
+    coordinator_listing as members, highest_common_level as highest_level, status_item as cluster,
+    status_item_with_replication as cluster_with_data,
+};
 
 #[cfg(test)]
 mod tests {
@@ -249,7 +252,7 @@ mod tests {
             members: vec![member],
             ..v1::StatusResponse::default()
         };
-        let Item { row, text, .. } = cluster(&status);
+        let Item { row, text, .. } = status_item(&status);
         assert!(text.contains("leader   none: an election is in progress"), "{text}");
         assert!(text.contains("Follower  10.0.0.1:7100"), "{text}");
         assert!(!text.contains("LOG"), "the table has no LOG column: {text}");
@@ -280,7 +283,7 @@ mod tests {
             flush_p99_us: None,
             ..v1::Member::default()
         };
-        let listing = members(&[healthy_member.clone(), unreachable_member.clone()], 0);
+        let listing = coordinator_listing(&[healthy_member.clone(), unreachable_member.clone()], 0);
         let text = listing.render(Format::Csv);
         assert_eq!(text.lines().nth(1), Some("1,Leader,a:7100,0,2.3 ms,1d,0.1.0,0"));
         assert_eq!(text.lines().nth(2), Some("2,Follower (away),b:7100,12,-,-,,-"));
@@ -288,7 +291,7 @@ mod tests {
             members: vec![healthy_member, unreachable_member],
             ..Default::default()
         };
-        let Item { row, text, .. } = cluster(&status);
+        let Item { row, text, .. } = status_item(&status);
         assert_eq!(row.value["members"][1]["reachable"], false);
         assert!(text.contains("note: coordinator 2 is unreachable: refused"), "{text}");
         assert!(text.contains("2 voters tolerate the loss of 0, the same as 1"), "{text}");

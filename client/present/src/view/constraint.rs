@@ -18,7 +18,7 @@ const NODE_NAMES_MAX: usize = 16;
 /// The coordinator's text is preferred, because it may include details that the structured fields
 /// lack. Node counts and queue positions need no such details, so the client words them itself, and
 /// their text does not depend on the coordinator's version.
-pub fn text(constraint: &v1::Constraint, now_cluster_ms: u64) -> String {
+pub fn display_text(constraint: &v1::Constraint, now_cluster_ms: u64) -> String {
     match &constraint.what {
         Some(kind @ What::Nodes(group_list)) if !group_list.groups.is_empty() => {
             describe(kind, now_cluster_ms)
@@ -233,12 +233,12 @@ fn describe_exceeded_limit(limit: &v1::LimitPassed) -> String {
     if limit.asked <= limit.limit {
         return line;
     }
-    let fix = quota_fix(limit);
+    let fix = raise_quota_hint(limit);
     format!("{line}\nthe request alone exceeds the quota, so it can never start under it\n{fix}")
 }
 
 /// The warning about a new job whose request alone exceeds a quota, as a message and a fix.
-pub fn exceeds_whole_quota(limit: &v1::LimitPassed) -> (String, String) {
+pub fn request_exceeds_quota_warning(limit: &v1::LimitPassed) -> (String, String) {
     let resource = &limit.what;
     let requested = format_quantity(resource, limit.asked);
     let allowed = format_quantity(resource, limit.limit);
@@ -247,7 +247,7 @@ pub fn exceeds_whole_quota(limit: &v1::LimitPassed) -> (String, String) {
         "the job can never start: the quota on {resource}{scope} is {allowed}, and the job alone \
          needs {requested}"
     );
-    (message, quota_fix(limit))
+    (message, raise_quota_hint(limit))
 }
 
 fn quota_scope_suffix(limit: &v1::LimitPassed) -> String {
@@ -261,7 +261,7 @@ fn quota_scope_suffix(limit: &v1::LimitPassed) -> String {
     }
 }
 
-fn quota_fix(limit: &v1::LimitPassed) -> String {
+fn raise_quota_hint(limit: &v1::LimitPassed) -> String {
     let command_suffix =
         quota_command(limit).map(|command| format!(": {command}")).unwrap_or_default();
     format!("request less, or ask an administrator to raise the quota{command_suffix}")
@@ -464,7 +464,8 @@ fn unfit_reason(unfit_count: &v1::UnfitCount) -> &'static str {
 pub use self::{
     describe_avoided_nodes as avoided, describe_change as change,
     describe_missing_capability as missing_capability, describe_missing_paths as missing,
-    describe_repair as repair,
+    describe_repair as repair, display_text as text,
+    request_exceeds_quota_warning as exceeds_whole_quota,
 };
 
 #[cfg(test)]

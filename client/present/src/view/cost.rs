@@ -1,7 +1,7 @@
 //! The table of `yard cost`.
 
 use super::managed_pool::format_hours;
-use super::{bar, vm};
+use super::{proportional_bar, vm};
 use crate::json::{self, to_value};
 use crate::output::{Format, Listing, Row, Tone, column};
 use crate::text::{self, NONE};
@@ -27,12 +27,12 @@ pub fn listing(groups: &[CostGroup], rows: &[v1::CostRow], format: Format) -> Li
         if is_csv {
             // Spreadsheets sum the rows, and rounding errors would add up. So CSV keeps six
             // decimals.
-            cells.extend(durations_ms.map(precise_hours));
+            cells.extend(durations_ms.map(format_precise_hours));
             cells.push(text::price(time.cost_micros));
         } else {
             cells.extend(durations_ms.map(format_hours));
             cells.push(text::cost(time.cost_micros));
-            cells.push(bar(time.cost_micros, largest_cost_micros));
+            cells.push(proportional_bar(time.cost_micros, largest_cost_micros));
         }
         let to_json_entry = |(group, label): (&CostGroup, &String)| {
             (group_title(*group).to_lowercase(), (!label.is_empty()).then(|| label.clone()))
@@ -90,7 +90,7 @@ pub fn notes(report: &v1::GetCostsResponse) -> Vec<String> {
 }
 
 /// Formats a duration as hours with six decimal places.
-fn precise_hours(duration_ms: u64) -> String {
+fn format_precise_hours(duration_ms: u64) -> String {
     let microhours = u128::from(duration_ms) * 1_000_000 / 3_600_000;
     format!("{}.{:06}", microhours / 1_000_000, microhours % 1_000_000)
 }

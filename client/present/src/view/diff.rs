@@ -67,7 +67,7 @@ pub fn compare(sides: &[ComparisonSide; 2]) -> Vec<Difference> {
             if left_value != right_value {
                 let values = [left_value.cloned(), right_value.cloned()];
                 let texts = [patch_input(left_value), patch_input(right_value)];
-                let needs_patch = values.iter().flatten().any(|value| exceeds_cell(value));
+                let needs_patch = values.iter().flatten().any(|value| is_too_long_for_cell(value));
                 let patch = needs_patch.then(|| unified_diff(field, &texts));
                 differences.push(Difference { field: field.clone(), values, patch });
             }
@@ -82,18 +82,18 @@ fn patch_input(value: Option<&String>) -> String {
 }
 
 /// Formatted values, by field path.
-type Fields = BTreeMap<String, String>;
+type FieldValues = BTreeMap<String, String>;
 
 /// The fields of one side, in display order: spec, parameters, code and image, packages, result,
 /// and metrics.
-fn field_sections(side: &ComparisonSide) -> [Fields; 6] {
+fn field_sections(side: &ComparisonSide) -> [FieldValues; 6] {
     let job = side.details.job.clone().unwrap_or_default();
     let mut spec_value = serde_json::from_str(&side.details.spec).unwrap_or_default();
     job::hide_confidential(&mut spec_value);
-    let mut spec_fields = Fields::new();
+    let mut spec_fields = FieldValues::new();
     flatten("spec", &spec_value, &mut spec_fields);
 
-    let mut parameter_fields = Fields::new();
+    let mut parameter_fields = FieldValues::new();
     if let Some(task_range) = side.task.as_ref().and_then(|task| task.tasks)
         && let Ok(spec) = JobSpec::from_json(&side.details.spec)
     {
@@ -104,7 +104,7 @@ fn field_sections(side: &ComparisonSide) -> [Fields; 6] {
         );
     }
 
-    let mut code_and_image_fields = Fields::new();
+    let mut code_and_image_fields = FieldValues::new();
     if let Some(code) = &side.details.code {
         code_and_image_fields.insert("code".into(), job::describe_code(code));
     }
@@ -112,7 +112,7 @@ fn field_sections(side: &ComparisonSide) -> [Fields; 6] {
         code_and_image_fields.insert("image".into(), image.digest.clone());
     }
 
-    let package_fields: Fields = side
+    let package_fields: FieldValues = side
         .packages
         .iter()
         .filter_map(|package| package.split_once('-'))
@@ -128,12 +128,12 @@ fn field_sections(side: &ComparisonSide) -> [Fields; 6] {
         ("cause", cause.as_ref().map(text::cause)),
         ("attempt", Some(attempt.to_string())),
     ];
-    let result_fields: Fields = result_values
+    let result_fields: FieldValues = result_values
         .into_iter()
         .filter_map(|(name, value)| Some((format!("result.{name}"), value?)))
         .collect();
 
-    let metric_fields: Fields = side
+    let metric_fields: FieldValues = side
         .values
         .iter()
         .map(|metric| (format!("metrics.{}", metric.name), format!("{:?}", metric.value)))
@@ -150,7 +150,7 @@ fn field_sections(side: &ComparisonSide) -> [Fields; 6] {
 }
 
 /// Adds each leaf of a JSON value to `fields`, under its dotted path. An array is one leaf.
-fn flatten(path: &str, value: &Value, fields: &mut Fields) {
+fn flatten(path: &str, value: &Value, fields: &mut FieldValues) {
     match value {
         Value::Object(children) => {
             for (key, child) in children {
@@ -164,7 +164,7 @@ fn flatten(path: &str, value: &Value, fields: &mut Fields) {
     }
 }
 
-fn exceeds_cell(value: &str) -> bool {
+fn is_too_long_for_cell(value: &str) -> bool {
     value.chars().count() > CELL_CHARS_MAX || value.contains('\n')
 }
 
@@ -179,7 +179,7 @@ fn unified_diff(name: &str, [left_text, right_text]: &[String; 2]) -> String {
 #[must_use]
 pub fn listing(sides: &[ComparisonSide; 2], differences: &[Difference], is_table: bool) -> Listing {
     let to_cell = |value: &Option<String>| match value {
-        Some(value) if is_table && exceeds_cell(value) => "(see below)".into(),
+        Some(value) if is_table && is_too_long_for_cell(value) => "(see below)".into(),
         // In CSV, a leading apostrophe keeps a spreadsheet from evaluating the value as a formula.
         Some(value)
             if !is_table
@@ -211,7 +211,7 @@ pub fn listing(sides: &[ComparisonSide; 2], differences: &[Difference], is_table
 
 /// Renders the patches of all differences, each after an empty line.
 #[must_use]
-pub fn patches(differences: &[Difference]) -> String {
+pub fn render_patches(differences: &[Difference]) -> String {
     differences
         .iter()
         .filter_map(|difference| Some(format!("\n{}", sanitize(difference.patch.as_ref()?))))
@@ -220,4 +220,4 @@ pub fn patches(differences: &[Difference]) -> String {
 
 // Former names, which released programs use.
 #[doc(hidden)]
-pub use self::ComparisonSide as Side;
+pub use self::{ComparisonSide as Side, render_patches as patches};

@@ -157,7 +157,7 @@ pub fn cordon_findings(nodes: &[v1::Node]) -> Vec<Finding> {
 /// Findings for nodes that now have fewer resources than are allocated to their jobs.
 pub fn shortage_findings(nodes: &[v1::Node]) -> Vec<Finding> {
     let shortages =
-        nodes.iter().filter_map(|node| Some((&node.name, super::node::shortage(node)?)));
+        nodes.iter().filter_map(|node| Some((&node.name, super::node::describe_shortage(node)?)));
     let to_finding = |(name, shortage): (&String, String)| {
         let fix = format!(
             "restore the node's resources, or wait for its jobs to finish: yard node \

@@ -93,7 +93,7 @@ fn cause_suffix(cause: Option<&ExitCause>) -> String {
 }
 
 /// Converts an event to a line of text and a JSON object.
-pub fn item(event: &Event) -> Item {
+pub fn to_item(event: &Event) -> Item {
     let (kind, description) = kind_and_description(event);
     let timestamp = event.at.as_ref().map_or(String::new(), |stamp| text::timestamp(stamp.wall_ms));
     let displayed_description = text::with_signal_name(&description);
@@ -108,6 +108,10 @@ pub fn item(event: &Event) -> Item {
     let name = format!("{}.{}", event.index, event.position);
     Item::new("Event", name, value, line)
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::to_item as item;
 
 #[cfg(test)]
 mod tests {
@@ -127,7 +131,7 @@ mod tests {
             Some(ExitCause { kind: v1::ExitKind::OutOfMemory.into(), ..Default::default() });
         let attempt_ended =
             v1::AttemptEnded { job_id: 8, tasks, attempt: 2, cause, allocation_id: 1 };
-        let Item { row, text: line, .. } = item(&event(What::AttemptEnded(attempt_ended)));
+        let Item { row, text: line, .. } = to_item(&event(What::AttemptEnded(attempt_ended)));
         assert_eq!(
             line,
             "2027-01-15T08:00:00Z        41  ended      8[3-4] attempt 2: OutOfMemory\n"
@@ -137,14 +141,14 @@ mod tests {
         let stall_line = |since_cluster_ms| {
             let stall_change =
                 v1::SilenceChanged { job_id: 8, tasks, attempt: 2, since_cluster_ms };
-            item(&event(What::Silence(stall_change))).text
+            to_item(&event(What::Silence(stall_change))).text
         };
         assert!(stall_line(Some(5)).ends_with("8[3-4] attempt 2 has done nothing for 0s\n"));
         assert!(stall_line(None).ends_with("silence    8[3-4] attempt 2 does something again\n"));
         let node_transition =
             v1::NodeMoved { node_id: 7, state: v1::NodeState::Lost.into(), ..Default::default() };
         assert!(
-            item(&event(What::Node(node_transition)))
+            to_item(&event(What::Node(node_transition)))
                 .text
                 .ends_with("node       removed-node-7 is Lost\n")
         );

@@ -73,7 +73,7 @@ fn task_label(job: &v1::Job, explanation: &v1::Explanation) -> String {
 }
 
 /// The explanation without its headline, for callers that have just printed the task's state.
-pub fn details(response: &v1::ExplainResponse) -> String {
+pub fn render_without_headline(response: &v1::ExplainResponse) -> String {
     report::render(&build_blocks(response))
 }
 
@@ -105,7 +105,7 @@ fn build_blocks(response: &v1::ExplainResponse) -> Vec<Block> {
         }
     }
     if let Some(progress) = &explanation.progress {
-        push_progress(&mut blocks, progress, now);
+        push_attempt_status(&mut blocks, progress, now);
         push_size_and_spares(&mut blocks, &job, progress);
     }
     if let Some(checkpoint) = &explanation.checkpoint {
@@ -127,7 +127,7 @@ fn push_pending_reason(
 ) {
     blocks.push(Block::Statement(format!("pending reason: {}", text::reason(explanation.reason))));
     for constraint in &explanation.constraints {
-        blocks.push(sanitized_item(&constraint::text(constraint, now.cluster_ms)));
+        blocks.push(sanitized_item(&constraint::display_text(constraint, now.cluster_ms)));
     }
     let constraint_kinds =
         || explanation.constraints.iter().flat_map(|constraint| &constraint.what);
@@ -152,7 +152,7 @@ pub(crate) fn change_text(change: &v1::Change) -> String {
     }
 }
 
-fn push_progress(blocks: &mut Vec<Block>, progress: &v1::ProgressReport, now: v1::Stamp) {
+fn push_attempt_status(blocks: &mut Vec<Block>, progress: &v1::ProgressReport, now: v1::Stamp) {
     let state = text::attempt_state(progress.state).to_lowercase();
     let age_ms = progress
         .granted_cluster_ms
@@ -195,7 +195,7 @@ fn push_progress(blocks: &mut Vec<Block>, progress: &v1::ProgressReport, now: v1
     for preparing_step in &progress.preparing {
         blocks.push(Block::Detail(describe_slow_step(preparing_step, now)));
     }
-    blocks.extend(super::mounts::unavailable_details(&progress.mounts, now.wall_ms));
+    blocks.extend(super::mounts::unavailable_volume_blocks(&progress.mounts, now.wall_ms));
     push_stall_details(blocks, progress, now);
     for stuck_processes in &progress.stuck {
         let description = text::sanitize(&stuck_processes.text);
@@ -312,7 +312,8 @@ fn push_failure(
         line += &format!(", {age} ago");
     }
     blocks.push(Block::Statement(line));
-    blocks.push(Block::Detail(format!("whose fault: {}", text::whose_fault(&cause))));
+    blocks
+        .push(Block::Detail(format!("whose fault: {}", text::describe_responsible_party(&cause))));
     for fact in &failure.facts {
         blocks.push(Block::Detail(text::sanitize(fact)));
     }
@@ -363,13 +364,15 @@ fn push_failure(
 }
 
 /// The explanation as JSON.
-pub fn value(response: &v1::ExplainResponse) -> Value {
+pub fn json_value(response: &v1::ExplainResponse) -> Value {
     to_value(json::Explanation::from(response))
 }
 
 // Former names, which released programs use.
 #[doc(hidden)]
-pub use self::describe_slow_step as step;
+pub use self::{
+    describe_slow_step as step, json_value as value, render_without_headline as details,
+};
 
 #[cfg(test)]
 mod tests {

@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use yard_proto::v1;
 
 /// The width of the longest bar of a usage report, in characters.
-const BAR_WIDTH: f64 = 20.0;
+const BAR_WIDTH_MAX: f64 = 20.0;
 
 /// The listing of audit records.
 #[must_use]
-pub fn audit(records: &[v1::AuditRecord]) -> Listing {
+pub fn audit_listing(records: &[v1::AuditRecord]) -> Listing {
     const RESULT_COLUMN: usize = 5;
     let to_row = |record: &v1::AuditRecord| {
         let v1::AuditRecord { wall_ms, user, action, object, detail, error } = record;
@@ -49,7 +49,7 @@ pub fn sort_largest_first(rows: &[v1::UsageReportRow]) -> Vec<&v1::UsageReportRo
 /// The listing of a usage report, with the largest rows first. `group_title` is the title of the
 /// first column. Except in CSV, the last column is a bar that compares the rows.
 #[must_use]
-pub fn usage(group_title: &str, rows: &[v1::UsageReportRow], format: Format) -> Listing {
+pub fn usage_listing(group_title: &str, rows: &[v1::UsageReportRow], format: Format) -> Listing {
     const BAR_COLUMN_INDEX: usize = 7;
     let sorted_rows = sort_largest_first(rows);
     let largest_amounts = sorted_rows.first().and_then(|row| row.amounts).unwrap_or_default();
@@ -88,7 +88,7 @@ pub fn usage(group_title: &str, rows: &[v1::UsageReportRow], format: Format) -> 
         ];
         let bar_fraction =
             fraction_of(bar_hours(amounts), bar_hours(largest_amounts)).unwrap_or(0.0);
-        let bar_length = (bar_fraction * BAR_WIDTH).round() as usize;
+        let bar_length = (bar_fraction * BAR_WIDTH_MAX).round() as usize;
         cells.extend((!is_csv).then(|| "█".repeat(bar_length)));
         let value = to_value(json::Usage::from(row));
         Row { cells, value, name: row.name.clone(), tones: vec![(BAR_COLUMN_INDEX, Tone::Busy)] }
@@ -119,7 +119,7 @@ pub fn usage_notes(report: &v1::UsageReportResponse) -> Vec<String> {
 
 /// The listing of experiments.
 #[must_use]
-pub fn experiments(experiments: &[v1::ExperimentSummary]) -> Listing {
+pub fn experiment_listing(experiments: &[v1::ExperimentSummary]) -> Listing {
     let to_row = |experiment: &v1::ExperimentSummary| {
         let number_cells = [
             experiment.jobs,
@@ -156,7 +156,7 @@ pub struct Run<'a> {
 
 /// The listing of an experiment's runs, with a column per parameter.
 #[must_use]
-pub fn runs(runs: &[Run<'_>]) -> Listing {
+pub fn run_listing(runs: &[Run<'_>]) -> Listing {
     let parameter_names: BTreeSet<&String> =
         runs.iter().flat_map(|run| run.parameters.keys()).collect();
     let to_row = |Run { job, task, parameters }: &Run<'_>| {
@@ -192,4 +192,7 @@ pub fn runs(runs: &[Run<'_>]) -> Listing {
 
 // Former names, which released programs use.
 #[doc(hidden)]
-pub use self::sort_largest_first as largest_first;
+pub use self::{
+    audit_listing as audit, experiment_listing as experiments, run_listing as runs,
+    sort_largest_first as largest_first, usage_listing as usage,
+};

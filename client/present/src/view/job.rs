@@ -67,7 +67,7 @@ pub fn row(job: &v1::Job, now: &v1::Stamp) -> Row {
     if is_stalled(job) {
         tones.push((REASON_COLUMN, Tone::Bad));
     }
-    Row { cells, value: value(job), name: job.id.to_string(), tones }
+    Row { cells, value: json_value(job), name: job.id.to_string(), tones }
 }
 
 /// The color of a job state.
@@ -215,7 +215,7 @@ pub(super) fn describe_spares(job: &v1::Job) -> String {
 }
 
 /// A job as JSON.
-pub fn value(job: &v1::Job) -> Value {
+pub fn json_value(job: &v1::Job) -> Value {
     to_value(json::Job::from(job))
 }
 
@@ -262,7 +262,7 @@ pub fn describe(
             "isolation",
             super::isolation::describe_class(job.isolation, job.cut_off_ms).unwrap_or_default(),
         ),
-        ("progress", metrics.map(super::metrics::progress).unwrap_or_default()),
+        ("progress", metrics.map(super::metrics::describe_step_progress).unwrap_or_default()),
         ("metrics", metrics_line.unwrap_or_default()),
         ("checkpoint", checkpoint_line.unwrap_or_default()),
         ("held", reason_or_yes(&job.held)),
@@ -351,7 +351,7 @@ fn task_range_cell(range: Option<&v1::TaskRange>) -> String {
 }
 
 /// The listing of tasks, with a row for each range of consecutive tasks in the same state.
-pub fn tasks(task_runs: &[v1::TaskRun]) -> Listing {
+pub fn task_listing(task_runs: &[v1::TaskRun]) -> Listing {
     let columns = vec![
         column("TASKS").right(),
         column("STATE"),
@@ -385,7 +385,7 @@ pub fn tasks(task_runs: &[v1::TaskRun]) -> Listing {
 }
 
 /// The listing of attempts, which the caller passes newest first.
-pub fn attempts(attempts: &[v1::Attempt], now: &v1::Stamp) -> Listing {
+pub fn attempt_listing(attempts: &[v1::Attempt], now: &v1::Stamp) -> Listing {
     let mut columns = vec![
         column("TASKS").right(),
         column("TRY").right(),
@@ -437,6 +437,14 @@ pub fn attempts(attempts: &[v1::Attempt], now: &v1::Stamp) -> Listing {
 pub fn attempt_value(attempt: &v1::Attempt) -> Value {
     to_value(json::Attempt::from(attempt))
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{
+    attempt_listing as attempts, attempt_value as attempt, describe_code as code,
+    describe_task_counts as counts, json_value as value, nodes_cell as on, reason_cell as why,
+    state_with_reason as explained, task_listing as tasks, time_left as left,
+};
 
 #[cfg(test)]
 pub(crate) mod tests {
@@ -519,7 +527,7 @@ pub(crate) mod tests {
 
     #[test]
     fn job_json_has_typed_values_and_nulls() {
-        let value = value(&sample_job());
+        let value = json_value(&sample_job());
         assert_eq!(value["id"], 812);
         assert_eq!(value["state"], "Running");
         assert_eq!(value["gpus"], "32");
@@ -573,7 +581,7 @@ pub(crate) mod tests {
             ..v1::TaskRun::default()
         };
         let without_parameters = v1::TaskRun { parameters: Vec::new(), ..task_run.clone() };
-        let text = tasks(&[task_run, without_parameters]).render(Format::Csv);
+        let text = task_listing(&[task_run, without_parameters]).render(Format::Csv);
         let rows = "3-7,Succeeded,1,-,-,lr=1e-4\n3-7,Succeeded,1,-,-,-\n";
         assert_eq!(text, format!("tasks,state,try,cause,on,parameters\n{rows}"));
         let attempt = v1::Attempt {
@@ -584,14 +592,7 @@ pub(crate) mod tests {
             shares: vec![v1::AttemptShare { node: "n1".into(), ranks: 8, ..Default::default() }],
             ..v1::Attempt::default()
         };
-        let text = attempts(&[attempt], &sample_now()).render(Format::Csv);
+        let text = attempt_listing(&[attempt], &sample_now()).render(Format::Csv);
         assert_eq!(text, "tasks,try,state,cause,since,ranks,on\n0,2,Running,-,1m,8,n1\n");
     }
 }
-
-// Former names, which released programs use.
-#[doc(hidden)]
-pub use self::{
-    attempt_value as attempt, describe_code as code, describe_task_counts as counts,
-    nodes_cell as on, reason_cell as why, state_with_reason as explained, time_left as left,
-};

@@ -8,7 +8,7 @@ use yard_common::spec::JobSpec;
 use yard_proto::v1;
 
 /// A job as `yard show` prints it. `latest_attempts` is the first page of its attempts.
-pub fn item(
+pub fn details_item(
     response: v1::GetJobResponse,
     latest_attempts: &v1::AttemptsResponse,
     output_list: &v1::ListOutputsResponse,
@@ -50,4 +50,4 @@ pub fn adjusted_job_item(job_id: u64, old_job: &v1::Job, new_job: &v1::Job, text
 
 // Former names, which released programs use.
 #[doc(hidden)]
-pub use self::adjusted_job_item as adjusted;
+pub use self::{adjusted_job_item as adjusted, details_item as item};

@@ -16,7 +16,7 @@ const CLEAR_LINE: &[u8] = b"\r\x1b[K";
 
 /// How lines are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Style {
+pub struct LineStyle {
     /// Whether each line begins with its rank, as `[r3] `.
     pub tags: bool,
     /// Whether each line begins with the time at which it was written.
@@ -28,7 +28,7 @@ pub struct Style {
 /// Merges one stream of all ranks, either stdout or stderr. It buffers each rank's unfinished line.
 #[derive(Debug)]
 pub struct LineMerger {
-    style: Style,
+    style: LineStyle,
     ranks: BTreeMap<u32, RankBuffer>,
     /// The total size of the ranks' unfinished lines.
     buffered_bytes: usize,
@@ -50,7 +50,7 @@ struct RankBuffer {
 
 impl LineMerger {
     /// Creates a merger with empty buffers.
-    pub fn new(style: Style) -> LineMerger {
+    pub fn new(style: LineStyle) -> LineMerger {
         LineMerger { style, ranks: BTreeMap::new(), buffered_bytes: 0, progress_bar_rank: None }
     }
 
@@ -191,17 +191,17 @@ fn drop_overwritten_text(line: &mut Vec<u8>) {
 
 // Former names, which released programs use.
 #[doc(hidden)]
-pub use self::LineMerger as Lines;
+pub use self::{LineMerger as Lines, LineStyle as Style};
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const TAGGED: Style = Style { tags: true, times: false, columns: 0 };
-    const TERMINAL: Style = Style { columns: 80, ..TAGGED };
+    const TAGGED_PIPE_STYLE: LineStyle = LineStyle { tags: true, times: false, columns: 0 };
+    const TERMINAL_STYLE: LineStyle = LineStyle { columns: 80, ..TAGGED_PIPE_STYLE };
 
     /// The bytes that `LineMerger` writes for these chunks, each of which is a rank and its text.
-    fn merge_chunks(style: Style, chunks: &[(u32, &str)]) -> String {
+    fn merge_chunks(style: LineStyle, chunks: &[(u32, &str)]) -> String {
         let mut merger = LineMerger::new(style);
         let mut out = Vec::new();
         for (rank, text) in chunks {
@@ -212,7 +212,7 @@ mod tests {
     }
 
     /// The text that a terminal shows after it has received `text`.
-    fn screen(text: &str) -> String {
+    fn render_screen(text: &str) -> String {
         let mut lines = vec![String::new()];
         for part in text.replace("\x1b[K", "").split_inclusive(['\n', '\r']) {
             let last_line = lines.last_mut().unwrap();
@@ -233,17 +233,20 @@ mod tests {
     #[test]
     fn lines_of_ranks_do_not_mix() {
         let chunks = [(0, "a"), (1, "x\ny"), (0, "b\n"), (1, "z\n"), (0, "end")];
-        assert_eq!(merge_chunks(TAGGED, &chunks), "[r1] x\n[r0] ab\n[r1] yz\n[r0] end\n");
+        assert_eq!(
+            merge_chunks(TAGGED_PIPE_STYLE, &chunks),
+            "[r1] x\n[r0] ab\n[r1] yz\n[r0] end\n"
+        );
     }
 
     #[test]
     fn line_in_a_pipe_keeps_all_its_bytes() {
         let chunks = [(0, "a,b\r\n10%\r"), (1, "\x1b[31mred\n"), (0, "20%\n\0\x07")];
         let expected = "[r0] a,b\r\n[r1] \x1b[31mred\n[r0] 10%\r20%\n[r0] \0\x07\n";
-        assert_eq!(merge_chunks(TAGGED, &chunks), expected);
+        assert_eq!(merge_chunks(TAGGED_PIPE_STYLE, &chunks), expected);
         // Even a very long line is not split.
         let long_line = "x".repeat(1 << 20);
-        let merged = merge_chunks(TAGGED, &[(0, &long_line), (1, "y\n"), (0, "z\n")]);
+        let merged = merge_chunks(TAGGED_PIPE_STYLE, &[(0, &long_line), (1, "y\n"), (0, "z\n")]);
         assert_eq!(merged.len(), long_line.len() + "[r1] y\n[r0] z\n".len());
     }
 
@@ -253,14 +256,14 @@ mod tests {
         for chunks in
             [[(0, "10%\r20%\r"), (0, "100%\r\nnext\n")], [(0, "\r10%"), (0, "\r100%\nnext\n")]]
         {
-            let text = merge_chunks(TERMINAL, &chunks);
-            assert_eq!(screen(&text), "[r0] 100%\n[r0] next\n", "{text:?}");
+            let text = merge_chunks(TERMINAL_STYLE, &chunks);
+            assert_eq!(render_screen(&text), "[r0] 100%\n[r0] next\n", "{text:?}");
         }
     }
 
     #[test]
     fn progress_bar_updates_do_not_grow_the_buffer() {
-        let mut merger = LineMerger::new(TERMINAL);
+        let mut merger = LineMerger::new(TERMINAL_STYLE);
         let mut out = Vec::new();
         for step in 0..100_000 {
             out.clear();
@@ -272,12 +275,12 @@ mod tests {
         );
         out.clear();
         merger.end(None, &mut out);
-        assert_eq!(screen(std::str::from_utf8(&out).unwrap()), "[r0] step 99999\n");
+        assert_eq!(render_screen(std::str::from_utf8(&out).unwrap()), "[r0] step 99999\n");
     }
 
     #[test]
     fn terminal_shows_the_newest_progress_bar_below_complete_lines() {
-        let mut merger = LineMerger::new(TERMINAL);
+        let mut merger = LineMerger::new(TERMINAL_STYLE);
         let mut out = Vec::new();
         for (rank, text, expected_screen) in [
             (0, "start\n", "[r0] start\n"),
@@ -289,23 +292,30 @@ mod tests {
             (1, "\rok\n", "[r0] start\n[r1] hello\n[r0] 100%\n[r1] ok\n"),
         ] {
             merger.take(rank, 0, text.as_bytes(), &mut out);
-            assert_eq!(screen(std::str::from_utf8(&out).unwrap()), expected_screen, "{text:?}");
+            assert_eq!(
+                render_screen(std::str::from_utf8(&out).unwrap()),
+                expected_screen,
+                "{text:?}"
+            );
         }
         // A long progress bar is truncated, so that it does not wrap.
         out.clear();
         merger.take(0, 0, format!("\r{}", "x".repeat(500)).as_bytes(), &mut out);
-        assert_eq!(screen(std::str::from_utf8(&out).unwrap()).len(), TERMINAL.columns - 1);
+        assert_eq!(
+            render_screen(std::str::from_utf8(&out).unwrap()).len(),
+            TERMINAL_STYLE.columns - 1
+        );
     }
 
     #[test]
     fn escape_sequences_are_removed_on_a_terminal() {
         let chunks = [(0, "\x1b[2Jcl"), (0, "ean\x1b[0m\n")];
-        assert_eq!(merge_chunks(TERMINAL, &chunks), "[r0] clean\n");
+        assert_eq!(merge_chunks(TERMINAL_STYLE, &chunks), "[r0] clean\n");
     }
 
     #[test]
     fn line_is_prefixed_with_the_time_of_its_first_byte() {
-        let mut merger = LineMerger::new(Style { times: true, ..TAGGED });
+        let mut merger = LineMerger::new(LineStyle { times: true, ..TAGGED_PIPE_STYLE });
         let mut out = Vec::new();
         merger.take(3, 1_000, b"ab", &mut out);
         merger.take(3, 9_000, b"c\nd\n", &mut out);
@@ -317,7 +327,7 @@ mod tests {
 
     #[test]
     fn unfinished_lines_are_buffered_up_to_the_limit() {
-        let mut merger = LineMerger::new(TAGGED);
+        let mut merger = LineMerger::new(TAGGED_PIPE_STYLE);
         let mut out = Vec::new();
         let half_of_limit = vec![b'x'; BUFFERED_BYTES_MAX / 2];
         assert!(

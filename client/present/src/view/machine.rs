@@ -14,7 +14,7 @@ use yard_proto::v1;
 const TOPOLOGY_GPUS_MAX: usize = 16;
 
 /// A node's inventory, as JSON.
-pub fn value(inventory: &v1::NodeFacts) -> Value {
+pub fn json_value(inventory: &v1::NodeFacts) -> Value {
     to_value(json::NodeFacts::from(inventory))
 }
 
@@ -183,8 +183,8 @@ fn gpu_line(gpu: &v1::GpuFacts) -> String {
 // Former names, which released programs use.
 #[doc(hidden)]
 pub use self::{
-    delayed_export_value as late_value, preparing_step_value as preparing_value,
-    stuck_processes_value as stuck_value,
+    delayed_export_value as late_value, json_value as value,
+    preparing_step_value as preparing_value, stuck_processes_value as stuck_value,
 };
 
 #[cfg(test)]
@@ -274,7 +274,7 @@ mod tests {
 
     #[test]
     fn json_includes_gpu_peers_and_rdma_devices() {
-        let value = value(&sample_inventory());
+        let value = json_value(&sample_inventory());
         assert_eq!(value["gpus"][0]["peers"][0]["links"], 18);
         assert_eq!(value["networks"][1]["rdma"], "mlx5_0");
     }

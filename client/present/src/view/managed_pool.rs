@@ -1,7 +1,7 @@
 //! The settings and status of a managed pool, as text.
 
 use super::doctor::{Finding, finding};
-use super::vm::{self, one_line};
+use super::vm::{self, sanitize_to_one_line};
 use super::{budget, format_fields, pool_waste};
 use crate::text::{self, NONE};
 use yard_proto::v1;
@@ -82,12 +82,13 @@ pub fn shape_lines(pool: &v1::ManagedPool) -> Vec<String> {
             (None, None, None) => "not described by the provider yet".into(),
         };
         let price = choice.price_micros.map(|micros| format!("; {}/h", text::price(micros)));
-        let error = status.error.as_ref().map(|error| format!("; {}", vm::provider_error(error)));
+        let error =
+            status.error.as_ref().map(|error| format!("; {}", vm::describe_provider_error(error)));
         let fallback_price = choice
             .fallback_price_micros
             .map(|micros| format!("; {}/h on demand", text::price(micros)));
         let suffixes: String = [price, fallback_price, error].into_iter().flatten().collect();
-        one_line(&format!("{}: {resources_text}{suffixes}", choice.name))
+        sanitize_to_one_line(&format!("{}: {resources_text}{suffixes}", choice.name))
     };
     choices.zip(&pool.shapes).map(shape_line).collect()
 }
@@ -159,7 +160,7 @@ pub fn describe(pool_name: &str, pool: &v1::ManagedPool) -> String {
     fields.extend(pool.budgets.iter().map(|pool_budget| ("budget", budget::summary(pool_budget))));
     fields.push(("avoiding", pool_waste::describe_avoided_offerings(pool)));
     let mut out = format_fields(&fields);
-    for (problem, fix) in obstacles(pool_name, pool) {
+    for (problem, fix) in problems_with_fixes(pool_name, pool) {
         out += &format!("{problem}\n  fix: {fix}\n");
     }
     out.extend(pool.stuck.iter().map(vm::problem_lines));
@@ -239,15 +240,15 @@ fn exhausted_budget_findings(pool: &v1::ManagedPool) -> impl Iterator<Item = Fin
     exhausted_budgets.map(|pool_budget| {
         finding(
             budget::exhausted_message(pool_budget),
-            budget::raise_hint(&pool_budget.key.clone().unwrap_or_default()),
+            budget::raise_limit_hint(&pool_budget.key.clone().unwrap_or_default()),
         )
     })
 }
 
 /// Every problem that prevents a pool from getting machines, each with its fix.
-pub fn obstacles(pool_name: &str, pool: &v1::ManagedPool) -> Vec<(String, String)> {
+pub fn problems_with_fixes(pool_name: &str, pool: &v1::ManagedPool) -> Vec<(String, String)> {
     let describe_backoff = |backoff: &v1::OfferingBackoff| {
-        let error = backoff.error.as_ref().map(vm::provider_error).unwrap_or_default();
+        let error = backoff.error.as_ref().map(vm::describe_provider_error).unwrap_or_default();
         let problem = format!(
             "backing off from {} for {} after {}: {error}",
             vm::describe_offering(&backoff.shape, &backoff.zone)
@@ -264,7 +265,7 @@ pub fn obstacles(pool_name: &str, pool: &v1::ManagedPool) -> Vec<(String, String
     };
     let findings = exhausted_budget_findings(pool)
         .chain(pool_waste::findings(pool_name, pool))
-        .chain(pool_waste::image_faults(pool_name, pool));
+        .chain(pool_waste::faulty_image_findings(pool_name, pool));
     let findings = findings.map(|Finding { problem, fix }| (problem, fix));
     let pool_problems = no_provider_problem(pool).into_iter().chain(findings);
     pool_problems.chain(pool.backoffs.iter().map(describe_backoff)).collect()
@@ -274,7 +275,8 @@ fn unknown_vms_warning(provider: &str, names: &[String]) -> String {
     if names.is_empty() {
         return String::new();
     }
-    let shown_names = one_line(&names[..names.len().min(ERRORS_AND_VMS_SHOWN_MAX)].join(" "));
+    let shown_names =
+        sanitize_to_one_line(&names[..names.len().min(ERRORS_AND_VMS_SHOWN_MAX)].join(" "));
     let ellipsis = if names.len() > ERRORS_AND_VMS_SHOWN_MAX { " ..." } else { "" };
     format!(
         "provider {provider} has {} with this cluster's tag, for example from before a restore: \
@@ -320,7 +322,7 @@ fn recent_error_lines(errors: &[v1::MachineError]) -> String {
 pub use self::{
     count_machines as count, describe_error as error, describe_machines as machines,
     describe_size as size, no_provider_problem as no_provider, pause_problem as pause,
-    shape_lines as shapes,
+    problems_with_fixes as obstacles, shape_lines as shapes,
 };
 
 #[cfg(test)]

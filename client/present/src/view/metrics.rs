@@ -13,7 +13,7 @@ pub const COLUMNS_SHOWN: usize = 6;
 /// The limit on the metric columns of any table. JSON has all values.
 pub const COLUMNS_MAX: usize = 1_000;
 /// The maximum number of distinct warnings that are shown.
-const WARNINGS_SHOWN: usize = 8;
+const WARNINGS_SHOWN_MAX: usize = 8;
 /// The number of metrics in the `METRICS` column of `ls -o wide`.
 const BRIEF_METRICS_SHOWN: usize = 3;
 
@@ -41,7 +41,7 @@ pub(crate) fn format_exact(value: f64) -> String {
 
 /// A table with a row for each point of each series.
 #[must_use]
-pub fn points(all_series: &[MetricSeries]) -> Listing {
+pub fn point_listing(all_series: &[MetricSeries]) -> Listing {
     let point_row = |series: &MetricSeries, point: &MetricPoint| Row {
         cells: vec![
             series.task.to_string(),
@@ -68,7 +68,7 @@ pub fn points(all_series: &[MetricSeries]) -> Listing {
 /// A task's training step, such as `400/1000 (40%)` or `step 400`; empty if it has reported no
 /// metrics.
 #[must_use]
-pub fn progress(task: &TaskMetrics) -> String {
+pub fn describe_step_progress(task: &TaskMetrics) -> String {
     match (task.step, task.total_steps.filter(|total| *total > 0)) {
         _ if task.values.is_empty() => String::new(),
         (step, Some(total)) => {
@@ -79,7 +79,7 @@ pub fn progress(task: &TaskMetrics) -> String {
 }
 
 /// A sort key that puts `loss` first, then other common quality metrics, then the rest.
-fn display_order(name: &str) -> (bool, bool) {
+fn display_sort_key(name: &str) -> (bool, bool) {
     let name = name.to_lowercase();
     let is_loss = name == "loss";
     let is_quality_metric =
@@ -92,7 +92,7 @@ fn display_order(name: &str) -> (bool, bool) {
 #[must_use]
 pub fn summarize_values(task: &TaskMetrics, shown_max: usize) -> String {
     let mut values: Vec<&MetricValue> = task.values.iter().collect();
-    values.sort_by_key(|metric| display_order(&metric.name));
+    values.sort_by_key(|metric| display_sort_key(&metric.name));
     let shown_values = values
         .iter()
         .take(shown_max)
@@ -103,7 +103,7 @@ pub fn summarize_values(task: &TaskMetrics, shown_max: usize) -> String {
 }
 
 /// Adds the keys `metrics` and `progress` to the JSON of a job or task.
-pub fn add_json(value: &mut Value, task: Option<&TaskMetrics>) {
+pub fn add_json_keys(value: &mut Value, task: Option<&TaskMetrics>) {
     json::add_fields(value, json::LatestMetrics::from(task));
 }
 
@@ -113,7 +113,9 @@ pub fn add_brief_columns(listing: &mut Listing, tasks: &[Option<&TaskMetrics>]) 
     for (row, task) in listing.rows.iter_mut().zip(tasks) {
         let task = task.filter(|task| !task.values.is_empty());
         row.cells.extend(match task {
-            Some(task) => [progress(task), summarize_values(task, BRIEF_METRICS_SHOWN)],
+            Some(task) => {
+                [describe_step_progress(task), summarize_values(task, BRIEF_METRICS_SHOWN)]
+            }
             None => [NONE; 2].map(String::from),
         });
     }
@@ -125,7 +127,7 @@ pub fn metric_names<'a>(tasks: &[Option<&'a TaskMetrics>]) -> Vec<&'a str> {
     let metrics = tasks.iter().flatten().flat_map(|task| &task.values);
     let distinct_names: BTreeSet<&str> = metrics.map(|metric| metric.name.as_str()).collect();
     let mut names = Vec::from_iter(distinct_names);
-    names.sort_by_key(|name| display_order(name));
+    names.sort_by_key(|name| display_sort_key(name));
     names
 }
 
@@ -160,13 +162,18 @@ pub fn add_columns(
             _ => latest_value(*task, name).map_or(NONE.into(), format_number),
         };
         row.cells.splice(column_index..column_index, names.iter().map(cell));
-        add_json(&mut row.value, *task);
+        add_json_keys(&mut row.value, *task);
     }
 }
 
 /// Sorts the rows by the metric `name`. Rows without a finite value come last, in either direction.
 /// `tasks` has an entry per row.
-pub fn sort(listing: &mut Listing, tasks: &[Option<&TaskMetrics>], name: &str, descending: bool) {
+pub fn sort_by_metric(
+    listing: &mut Listing,
+    tasks: &[Option<&TaskMetrics>],
+    name: &str,
+    descending: bool,
+) {
     let sort_key = |task: &Option<&TaskMetrics>| {
         let value = latest_value(*task, name).filter(|value| value.is_finite());
         value.map_or(f64::INFINITY, |value| if descending { -value } else { value })
@@ -199,12 +206,16 @@ pub fn warnings<'a>(tasks: impl IntoIterator<Item = &'a TaskMetrics>) -> Vec<Str
         };
         format!("{field_prefix}{}{scope}", crate::text::sanitize(warning))
     };
-    tasks_by_warning.into_iter().take(WARNINGS_SHOWN).map(warning_line).collect()
+    tasks_by_warning.into_iter().take(WARNINGS_SHOWN_MAX).map(warning_line).collect()
 }
 
 // Former names, which released programs use.
 #[doc(hidden)]
-pub use self::{format_number as number, metric_names as names, summarize_values as brief};
+pub use self::{
+    add_json_keys as add_json, describe_step_progress as progress, format_number as number,
+    metric_names as names, point_listing as points, sort_by_metric as sort,
+    summarize_values as brief,
+};
 
 #[cfg(test)]
 mod tests {

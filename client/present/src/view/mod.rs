@@ -74,22 +74,22 @@ use serde_json::Value;
 use yard_proto::v1;
 
 /// Resource amounts as JSON.
-pub fn amounts(amounts: Option<&v1::ResourceAmounts>) -> Value {
+pub fn amounts_json(amounts: Option<&v1::ResourceAmounts>) -> Value {
     to_value(amounts.map(json::Amounts::from))
 }
 
 /// An exit cause as JSON.
-pub fn cause(cause: Option<&v1::ExitCause>) -> Value {
+pub fn exit_cause_json(cause: Option<&v1::ExitCause>) -> Value {
     to_value(cause.map(json::Cause::from))
 }
 
 /// A point in time as JSON.
-pub fn stamp(stamp: Option<&v1::Stamp>) -> Value {
+pub fn timestamp_json(stamp: Option<&v1::Stamp>) -> Value {
     to_value(stamp.map(json::Stamp::from))
 }
 
 /// A horizontal bar whose length is proportional to `part / whole`, for the last column of a table.
-fn bar(part: u64, whole: u64) -> String {
+fn proportional_bar(part: u64, whole: u64) -> String {
     const BAR_WIDTH_MAX: u128 = 20;
     // Adding half of the divisor rounds to the nearest length.
     let length =
@@ -114,4 +114,7 @@ pub fn sanitized_lines(lines: &[String]) -> String {
 
 // Former names, which released programs use.
 #[doc(hidden)]
-pub use self::{format_fields as facts, sanitized_lines as lines_of};
+pub use self::{
+    amounts_json as amounts, exit_cause_json as cause, format_fields as facts,
+    sanitized_lines as lines_of, timestamp_json as stamp,
+};

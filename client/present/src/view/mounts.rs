@@ -32,7 +32,7 @@ pub(super) fn volume_lines(mounts: &[v1::MountFacts], now_wall_ms: u64) -> Strin
 
 /// A line for each unavailable volume that a job waits for, with its mount points, its problem and
 /// the duration of that problem.
-pub(super) fn unavailable_details(mounts: &[v1::MountFacts], now_wall_ms: u64) -> Vec<Block> {
+pub(super) fn unavailable_volume_blocks(mounts: &[v1::MountFacts], now_wall_ms: u64) -> Vec<Block> {
     let mut blocks = Vec::new();
     for mount in mounts {
         let paths: Vec<&str> = mount.uses.iter().map(|mount_use| mount_use.path.as_str()).collect();
@@ -78,7 +78,7 @@ mod tests {
         let expected = "volume  nfs nas:/sets, 1TiB of 4TiB free, 2 jobs\n\
                         volume  nfs nas:/sets does not answer, for 40s, not in use\n";
         assert_eq!(rendered, expected);
-        let rendered = crate::view::report::render(&unavailable_details(
+        let rendered = crate::view::report::render(&unavailable_volume_blocks(
             &[mount("does not answer", &[8])],
             50_000,
         ));

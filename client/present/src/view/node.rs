@@ -11,7 +11,7 @@ use serde_json::Value;
 use yard_proto::v1;
 
 /// The width of the capability list, so that a line with its label fits in 100 columns.
-const CAPABILITY_COLUMNS: usize = 90;
+const CAPABILITY_LINE_CHARS_MAX: usize = 90;
 /// The index of the `STATE` column in [`listing`].
 const STATE_COLUMN: usize = 1;
 
@@ -71,7 +71,12 @@ fn row(node: &v1::Node) -> Row {
         Ok(v1::NodeState::Lost) => Tone::Bad,
         Ok(v1::NodeState::Removed | v1::NodeState::Unspecified) | Err(_) => Tone::Dim,
     };
-    Row { cells, value: value(node), name: node.name.clone(), tones: vec![(STATE_COLUMN, tone)] }
+    Row {
+        cells,
+        value: json_value(node),
+        name: node.name.clone(),
+        tones: vec![(STATE_COLUMN, tone)],
+    }
 }
 
 /// The `REASON` cell: the node's conditions, followed by the most informative cause.
@@ -141,7 +146,7 @@ fn gpu_models(node: &v1::Node) -> String {
 }
 
 /// A node as JSON.
-pub fn value(node: &v1::Node) -> Value {
+pub fn json_value(node: &v1::Node) -> Value {
     to_value(json::Node::from(node))
 }
 
@@ -194,7 +199,7 @@ pub fn describe(node: &v1::Node) -> String {
             gpu.model, gpu.uuid
         ));
     }
-    if let Some(shortage) = shortage(node) {
+    if let Some(shortage) = describe_shortage(node) {
         out.push_str(&format!("{shortage}\n"));
     }
     out.push_str(&health_lines(node));
@@ -260,7 +265,9 @@ fn wrap(text: &str) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for word in text::sanitize(text).split_whitespace() {
         match lines.last_mut() {
-            Some(line) if line.chars().count() + word.chars().count() < CAPABILITY_COLUMNS => {
+            Some(line)
+                if line.chars().count() + word.chars().count() < CAPABILITY_LINE_CHARS_MAX =>
+            {
                 line.push(' ');
                 line.push_str(word);
             }
@@ -272,7 +279,7 @@ fn wrap(text: &str) -> Vec<String> {
 
 /// Describes each resource of which more is allocated than the node now has, for example because
 /// its disk shrank or memory was removed. `None` if there is no such resource.
-pub fn shortage(node: &v1::Node) -> Option<String> {
+pub fn describe_shortage(node: &v1::Node) -> Option<String> {
     let total = node.amounts.as_ref()?;
     let allocated = node.used.as_ref()?;
     let resources = [
@@ -342,6 +349,10 @@ pub fn details(response: v1::GetNodeResponse) -> Item {
     Item::new("Node", node.name, value, text)
 }
 
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{describe_shortage as shortage, json_value as value};
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -386,11 +397,11 @@ mod tests {
             row,
             "n7,Up,Draining: new disk,default,1/2/1,56/64,512GiB,2,0.1.0,1s ago,7,,2 h100,-"
         );
-        assert_eq!(value(&sample_node())["gpus"][1]["healthy"], false);
+        assert_eq!(json_value(&sample_node())["gpus"][1]["healthy"], false);
         let relayed_node = v1::Node { through_member_id: Some(2), ..sample_node() };
         let text = listing(std::slice::from_ref(&relayed_node)).render(Format::Csv);
         assert!(text.contains(",1s ago through m2,"), "{text}");
-        assert_eq!(value(&relayed_node)["through_member"], 2);
+        assert_eq!(json_value(&relayed_node)["through_member"], 2);
     }
 
     #[test]
@@ -409,7 +420,7 @@ mod tests {
         let expected =
             "can     launch; launch.mpi (/usr/bin/mpirun)\n        not mount.blob: install blob";
         assert!(describe(&node).contains(expected), "{}", describe(&node));
-        assert_eq!(value(&node)["capabilities"][1]["found"], "/usr/bin/mpirun");
+        assert_eq!(json_value(&node)["capabilities"][1]["found"], "/usr/bin/mpirun");
 
         let mut capabilities = vec![capability("mount.nfs", "", ""); 100];
         capabilities.push(capability("image", "", &"reason ".repeat(40)));
@@ -419,16 +430,16 @@ mod tests {
     }
 
     #[test]
-    fn node_with_less_than_its_jobs_hold_reports_the_shortage() {
+    fn node_with_less_than_is_allocated_reports_the_shortage() {
         let amounts = |memory_bytes, disk_bytes| {
             Some(v1::ResourceAmounts { cpu_milli: 8_000, memory_bytes, disk_bytes })
         };
         let node = |total, allocated| v1::Node { amounts: total, used: allocated, ..sample_node() };
-        assert_eq!(shortage(&node(amounts(8, 9), amounts(8, 9))), None);
+        assert_eq!(describe_shortage(&node(amounts(8, 9), amounts(8, 9))), None);
         let shrunk_node = node(amounts(8 << 30, 300 << 20), amounts(1 << 30, 600 << 20));
         let expected = "has 300MiB of the 600MiB disk that jobs hold: running jobs continue, but \
                          no new job that needs this resource starts";
-        assert_eq!(shortage(&shrunk_node).as_deref(), Some(expected));
+        assert_eq!(describe_shortage(&shrunk_node).as_deref(), Some(expected));
         assert!(describe(&shrunk_node).contains(expected));
     }
 
@@ -449,14 +460,14 @@ mod tests {
             condition(v1::ConditionKind::CheckFailed, v1::Bars::Node, ""),
         ];
         assert_eq!(reason_cell(&node), "Unwell: CheckFailed");
-        assert_eq!(value(&node)["health"][0]["kind"], "GpuSlow");
+        assert_eq!(json_value(&node)["health"][0]["kind"], "GpuSlow");
         let text = describe(&node);
         assert!(text.contains(": why  GPU-1\n"), "{text}");
         assert!(text.contains(": why, accepts no new jobs\n"), "{text}");
     }
 
     #[test]
-    fn a_description_lists_each_device() {
+    fn description_lists_each_gpu() {
         let text = describe(&sample_node());
         assert!(text.contains("gpu  h100, 80GiB, 0 used  GPU-1\n"), "{text}");
         assert!(text.contains("0 used, bad  GPU-2\n"), "{text}");

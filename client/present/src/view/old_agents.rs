@@ -3,7 +3,7 @@
 use super::doctor::{Finding, finding};
 use crate::text;
 use std::collections::BTreeMap;
-use yard_common::capability::{KNOWN_CAPABILITIES, version_numbers};
+use yard_common::capability::{KNOWN_CAPABILITIES, parse_version};
 use yard_proto::v1;
 
 /// The maximum number of nodes that one finding lists by name.
@@ -14,7 +14,7 @@ const NAMES_MAX: usize = 16;
 #[must_use]
 pub fn findings(nodes: &[v1::Node], coordinator_version: &str) -> Vec<Finding> {
     let major_minor =
-        |version: &str| version_numbers(version).map(|[major, minor, _]| (major, minor));
+        |version: &str| parse_version(version).map(|[major, minor, _]| (major, minor));
     let coordinator_release = major_minor(coordinator_version);
     // The key is an agent version, and the features that those agents lack.
     let mut node_names_by_version: BTreeMap<(&str, Vec<&str>), Vec<&str>> = BTreeMap::new();

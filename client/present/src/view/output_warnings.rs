@@ -12,7 +12,7 @@ use serde_json::Value;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use yard_common::limits::{OUTPUT_ROWS_MAX, UNDECLARED_NAMES_MAX};
+use yard_common::limits::{OUTPUT_ROWS_MAX, UNDECLARED_OUTPUT_NAMES_MAX};
 use yard_common::spec::JobSpec;
 use yard_common::spec::storage::Output;
 use yard_proto::v1;
@@ -222,7 +222,7 @@ fn summarize_files(rows: &[&v1::JobOutput]) -> (String, String) {
     }
     let mut sizes: Vec<_> = sizes.into_iter().collect();
     sizes.sort_by_key(|(_, size)| Reverse(*size));
-    sizes.truncate(UNDECLARED_NAMES_MAX);
+    sizes.truncate(UNDECLARED_OUTPUT_NAMES_MAX);
     let total_bytes = rows.iter().fold(0u64, |sum, row| sum.saturating_add(row.size_bytes));
     let other_bytes =
         sizes.iter().fold(total_bytes, |remaining, (_, size)| remaining.saturating_sub(*size));
@@ -242,9 +242,13 @@ fn summarize_files(rows: &[&v1::JobOutput]) -> (String, String) {
 }
 
 /// The undeclared files as JSON.
-pub fn value(response: &v1::ListOutputsResponse) -> Value {
+pub fn undeclared_files_json(response: &v1::ListOutputsResponse) -> Value {
     to_value(json::convert_all::<_, json::UndeclaredFiles>(&response.undeclared))
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::undeclared_files_json as value;
 
 #[cfg(test)]
 mod tests {
@@ -259,7 +263,11 @@ mod tests {
         v1::JobOutput { name, node, size_bytes, files, node_until_wall_ms, ..defaults }
     }
 
-    fn warnings(attempt: u32, outputs: &[v1::JobOutput], undeclared: &[v1::JobOutput]) -> String {
+    fn render_warnings(
+        attempt: u32,
+        outputs: &[v1::JobOutput],
+        undeclared: &[v1::JobOutput],
+    ) -> String {
         let job = v1::Job { id: 812, attempt, nodes: 2, ..v1::Job::default() };
         let spec = JobSpec::from_yaml("command: x\noutputs: {model: {path: out}}").unwrap();
         let outputs = outputs.to_vec();
@@ -270,7 +278,7 @@ mod tests {
     #[test]
     fn an_output_is_empty_only_if_it_is_known_to_be_empty_on_all_nodes() {
         let warnings_with =
-            |second_node_row| warnings(1, &[row("model", "n1", 0), second_node_row], &[]);
+            |second_node_row| render_warnings(1, &[row("model", "n1", 0), second_node_row], &[]);
         assert_eq!(
             warnings_with(row("model", "n2", 0)),
             "warning: output model: empty: the job wrote nothing to out in its working directory"
@@ -314,8 +322,8 @@ warning: attempt 1 wrote 5MiB in out/ and 9B in other files, which are not outpu
   kept on n2 until 2027-01-15T08:00:00Z
   to download: yard files get 812:workdir --attempt 1
   to keep such files, declare them: outputs: {results: {path: \"out\"}}";
-        assert_eq!(warnings(2, &[], &[undeclared_row]), expected);
-        let expired_warning = warnings(1, &[], &[row("workdir", "n2", 0)]);
+        assert_eq!(render_warnings(2, &[], &[undeclared_row]), expected);
+        let expired_warning = render_warnings(1, &[], &[row("workdir", "n2", 0)]);
         assert!(
             expired_warning.ends_with("they expired at 2027-01-15T08:00:00Z"),
             "{expired_warning}"

@@ -189,9 +189,13 @@ pub(super) fn no_copy_reason(row: &v1::JobOutput) -> String {
 }
 
 /// The outputs of the last attempt as JSON; empty for an array job.
-pub fn value(job: &v1::Job, spec_json: &str, response: &v1::ListOutputsResponse) -> Value {
+pub fn json_value(job: &v1::Job, spec_json: &str, response: &v1::ListOutputsResponse) -> Value {
     to_value(json::JobOutput::from_job(job, spec_json, response))
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::json_value as value;
 
 #[cfg(test)]
 mod tests {

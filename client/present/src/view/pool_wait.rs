@@ -14,9 +14,9 @@ use yard_proto::v1::PoolWaitKind as Kind;
 
 /// A line with the cause of each wait, followed by its fix if it has one.
 pub fn describe(waits: &v1::PoolWaits, now_cluster_ms: u64) -> String {
-    let lines = waits.waits.iter().map(|wait| match fix(wait) {
-        Some(fix) => format!("{}\n{fix}", cause(wait, now_cluster_ms)),
-        None => cause(wait, now_cluster_ms),
+    let lines = waits.waits.iter().map(|wait| match suggested_fix(wait) {
+        Some(fix) => format!("{}\n{fix}", describe_cause(wait, now_cluster_ms)),
+        None => describe_cause(wait, now_cluster_ms),
     });
     lines.collect::<Vec<_>>().join("\n")
 }
@@ -43,19 +43,20 @@ pub fn short_cause(wait: &v1::PoolWait) -> Option<String> {
 }
 
 /// The warning at submission for a job that neither the nodes nor the managed pools can run.
-pub fn warning(waits: &[v1::PoolWait]) -> Option<v1::Warning> {
+pub fn submission_warning(waits: &[v1::PoolWait]) -> Option<v1::Warning> {
     // The causes that apply at submission do not depend on the current time.
     let now_cluster_ms = 0;
-    let causes: Vec<String> = waits.iter().map(|wait| cause(wait, now_cluster_ms)).collect();
+    let causes: Vec<String> =
+        waits.iter().map(|wait| describe_cause(wait, now_cluster_ms)).collect();
     Some(v1::Warning {
         field: String::new(),
         message: format!("the job will stay queued: {}", causes.join("; ")),
-        fix: fix(waits.first()?).unwrap_or_default(),
+        fix: suggested_fix(waits.first()?).unwrap_or_default(),
     })
 }
 
 /// The cause of a wait in one line.
-pub fn cause(wait: &v1::PoolWait, now_cluster_ms: u64) -> String {
+pub fn describe_cause(wait: &v1::PoolWait, now_cluster_ms: u64) -> String {
     let v1::PoolWait { pool, shape, provider, error, machines, max, .. } = wait;
     let next_try = relative_time(wait.retry_cluster_ms.unwrap_or(0), now_cluster_ms);
     match wait.kind() {
@@ -99,7 +100,7 @@ pub fn cause(wait: &v1::PoolWait, now_cluster_ms: u64) -> String {
             let zone = zone.unwrap_or_default();
             format!("pool {pool} could not get shape {shape}{zone}: {error}; next try {next_try}")
         }
-        Kind::Paused => circuit_breaker_cause(wait, &next_try),
+        Kind::Paused => describe_open_circuit_breaker(wait, &next_try),
         Kind::FailedOrders => {
             let orders =
                 pool_waste::describe_failed_orders(&wait.failed_orders.clone().unwrap_or_default());
@@ -115,7 +116,7 @@ pub fn cause(wait: &v1::PoolWait, now_cluster_ms: u64) -> String {
         Kind::Undescribed => {
             format!("provider {provider} cannot describe shape {shape} of pool {pool}: {error}")
         }
-        Kind::Unfit => shape_misfit_cause(wait),
+        Kind::Unfit => describe_shape_misfit(wait),
         Kind::SpotOnly => format!("pool {pool} has only spot VMs, and the job has spot: false"),
         Kind::NotSpot => format!("pool {pool} has no spot VMs, and the job has spot: true"),
         Kind::MissingPath => format!(
@@ -126,9 +127,9 @@ pub fn cause(wait: &v1::PoolWait, now_cluster_ms: u64) -> String {
     }
 }
 
-fn circuit_breaker_cause(wait: &v1::PoolWait, next_try: &str) -> String {
+fn describe_open_circuit_breaker(wait: &v1::PoolWait, next_try: &str) -> String {
     let waste = wait.waste.clone().unwrap_or_default();
-    let cause = pool_waste::breaker_cause(&waste, wait.machines);
+    let cause = pool_waste::describe_breaker_cause(&waste, wait.machines);
     if waste.stopped {
         format!("pool {} orders no VM until an operator resets it: {cause}", wait.pool)
     } else {
@@ -136,7 +137,7 @@ fn circuit_breaker_cause(wait: &v1::PoolWait, next_try: &str) -> String {
     }
 }
 
-fn shape_misfit_cause(wait: &v1::PoolWait) -> String {
+fn describe_shape_misfit(wait: &v1::PoolWait) -> String {
     let v1::PoolWait { pool, shape, .. } = wait;
     let misfit = wait.misfit.clone().unwrap_or_default();
     if let Some(missing_gpus) = &misfit.missing_gpus {
@@ -164,7 +165,7 @@ fn format_vm_count(count: u32) -> String {
     text::count(count.into(), "VM")
 }
 
-fn fix(wait: &v1::PoolWait) -> Option<String> {
+fn suggested_fix(wait: &v1::PoolWait) -> Option<String> {
     let pool = &wait.pool;
     let misfit = wait.misfit.as_ref();
     Some(match wait.kind() {
@@ -179,7 +180,7 @@ fn fix(wait: &v1::PoolWait) -> Option<String> {
         Kind::Paused | Kind::FailedOrders => {
             format!("for the errors and boot logs, run: yard pool show {pool}")
         }
-        Kind::OverBudget => budget::raise_hint(wait.budget.as_ref()?.key.as_ref()?),
+        Kind::OverBudget => budget::raise_limit_hint(wait.budget.as_ref()?.key.as_ref()?),
         Kind::NoProvider => "an operator must start `yard provider`; see yard service ls".into(),
         Kind::Undescribed if !wait.error.is_empty() => {
             format!("an operator must correct the shape; see yard pool show {pool}")
@@ -242,7 +243,7 @@ fn compare_request_with_shape(misfit: &v1::ShapeMisfit) -> String {
 
 // Former names, which released programs use.
 #[doc(hidden)]
-pub use self::short_cause as brief;
+pub use self::{describe_cause as cause, short_cause as brief, submission_warning as warning};
 
 #[cfg(test)]
 mod tests {
@@ -284,10 +285,10 @@ mod tests {
             ..Default::default()
         });
         assert_eq!(
-            warning(&[v1::PoolWait { misfit, ..wait(Kind::Unfit) }]).unwrap().message,
+            submission_warning(&[v1::PoolWait { misfit, ..wait(Kind::Unfit) }]).unwrap().message,
             "the job will stay queued: the job does not fit shape p5 of pool gpu: it needs 8 CPUs \
              per node, and a VM has 2 CPUs"
         );
-        assert_eq!(warning(&[]), None);
+        assert_eq!(submission_warning(&[]), None);
     }
 }

@@ -36,7 +36,7 @@ pub fn circuit_breaker_finding(pool_name: &str, pool: &v1::ManagedPool) -> Optio
     if waste.cause() == BreakerCause::Unspecified && pool.paused_for_ms.is_none() {
         return None;
     }
-    let cause = breaker_cause(&waste, pool.failures);
+    let cause = describe_breaker_cause(&waste, pool.failures);
     let problem = match pool.paused_for_ms {
         _ if waste.stopped => {
             format!("no VM is ordered until an operator resets the pool: {cause}")
@@ -52,7 +52,7 @@ pub fn circuit_breaker_finding(pool_name: &str, pool: &v1::ManagedPool) -> Optio
 
 /// Why a circuit breaker has opened, and the cost of the waste. `consecutive_failures` is the
 /// number of machines that failed in a row.
-pub(super) fn breaker_cause(waste: &v1::PoolWaste, consecutive_failures: u32) -> String {
+pub(super) fn describe_breaker_cause(waste: &v1::PoolWaste, consecutive_failures: u32) -> String {
     let reason = vm::describe_reason(waste.reason, waste.error.as_ref());
     let last_reason = if reason.is_empty() { reason } else { format!(" (last: {reason})") };
     let cause = match waste.cause() {
@@ -105,7 +105,7 @@ pub(super) fn describe_failed_orders(gang: &v1::FailedOrders) -> String {
 
 /// A finding for each shape whose VMs have fewer GPUs than expected, which indicates a faulty
 /// image.
-pub fn image_faults(pool_name: &str, pool: &v1::ManagedPool) -> Vec<Finding> {
+pub fn faulty_image_findings(pool_name: &str, pool: &v1::ManagedPool) -> Vec<Finding> {
     let finding_for_shape = |shape: &v1::ShapeStatus| {
         let problem = describe_missing_gpus(&shape.name, shape.missing_gpus.as_ref()?);
         Some(finding(problem, image_fix(pool_name)))
@@ -121,7 +121,7 @@ pub(super) fn describe_missing_gpus(shape: &str, missing: &v1::MissingGpus) -> S
     };
     let detected = if missing.found == 0 { "none".into() } else { missing.found.to_string() };
     let expected = text::count(missing.expected.into(), "GPU");
-    vm::one_line(&format!(
+    vm::sanitize_to_one_line(&format!(
         "shape {shape} is described with {expected}, and {machine} has {detected}"
     ))
 }
@@ -167,4 +167,4 @@ fn format_vm_count(count: u32) -> String {
 
 // Former names, which released programs use.
 #[doc(hidden)]
-pub use self::circuit_breaker_finding as circuit_breaker;
+pub use self::{circuit_breaker_finding as circuit_breaker, faulty_image_findings as image_faults};

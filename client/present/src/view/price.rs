@@ -1,6 +1,6 @@
 //! The hourly prices of the VMs that a job may start.
 
-use super::vm::one_line;
+use super::vm::sanitize_to_one_line;
 use crate::text;
 use std::cmp::Reverse;
 use yard_proto::v1;
@@ -33,7 +33,7 @@ fn price_note(price: &v1::VmPrice) -> String {
     let mut note = format!(
         "the job may start {vms} in pool {} ({}, {capacity}): {}",
         price.pool,
-        one_line(&price.shape),
+        sanitize_to_one_line(&price.shape),
         hourly_price(price.price_micros, price.vms_max)
     );
     if price.fallback {
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn a_note_has_the_total_and_the_fallback() {
+    fn note_shows_the_total_price_and_the_on_demand_fallback() {
         let gang_price = v1::VmPrice { vms_max: 4, fallback: true, ..price("big", Some(920_000)) };
         assert_eq!(
             notes(&[gang_price, price("small", None)]),

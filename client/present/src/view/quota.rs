@@ -46,7 +46,7 @@ fn resource_quotas(limit: Option<&HolderLimit>, usage: Option<&Holding>) -> [Res
 }
 
 /// The quotas that are set, as a line such as `quota: unfinished jobs 5, GPUs 8`; empty if none.
-pub fn line(label: &str, limit: Option<&HolderLimit>) -> String {
+pub fn quota_line(label: &str, limit: Option<&HolderLimit>) -> String {
     let describe_quota =
         |resource: ResourceQuota| Some(format!("{} {}", resource.name, resource.quota?));
     let quotas: Vec<String> =
@@ -55,8 +55,8 @@ pub fn line(label: &str, limit: Option<&HolderLimit>) -> String {
 }
 
 /// The lines of a `show` command: the quotas, and the current use of every resource.
-pub fn details(limit: Option<&HolderLimit>, usage: Option<&Holding>) -> String {
-    let quotas = Some(line("quota", limit)).filter(|line| !line.is_empty());
+pub fn quota_and_usage_lines(limit: Option<&HolderLimit>, usage: Option<&Holding>) -> String {
+    let quotas = Some(quota_line("quota", limit)).filter(|line| !line.is_empty());
     let used = resource_quotas(limit, usage)
         .map(|resource| format!("{} {}", resource.name, resource.used));
     format!("{}in use: {}\n", quotas.as_deref().unwrap_or("quota: none\n"), used.join(", "))
@@ -74,6 +74,10 @@ pub fn cell(limit: Option<&HolderLimit>, usage: Option<&Holding>) -> String {
     if quotas.is_empty() { NONE.into() } else { quotas.join(",") }
 }
 
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{quota_and_usage_lines as details, quota_line as line};
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -89,9 +93,9 @@ mod tests {
             amounts: Some(ResourceAmounts { cpu_milli: 1_500, ..Default::default() }),
         };
         let expected = "quota: unfinished jobs 5, job specs 1GiB, GPUs 0, CPUs 1.5\n";
-        assert_eq!(line("quota", Some(&limit)), expected);
-        assert_eq!(line("quota", Some(&HolderLimit::default())), "");
-        assert_eq!(line("quota", None), "");
+        assert_eq!(quota_line("quota", Some(&limit)), expected);
+        assert_eq!(quota_line("quota", Some(&HolderLimit::default())), "");
+        assert_eq!(quota_line("quota", None), "");
     }
 
     #[test]
@@ -102,7 +106,8 @@ mod tests {
         assert_eq!(cell(Some(&limit), None), "jobs=5,gpus=8");
         assert_eq!(cell(None, Some(&usage)), "-");
         assert!(
-            details(None, Some(&usage)).starts_with("quota: none\nin use: unfinished jobs 2, ")
+            quota_and_usage_lines(None, Some(&usage))
+                .starts_with("quota: none\nin use: unfinished jobs 2, ")
         );
     }
 }

@@ -5,7 +5,7 @@ use crate::text::{self, count, sanitize};
 use yard_proto::v1;
 
 /// Lists the secrets and jobs that the affected items belong to, such as `secret a/b; jobs 4, 7`.
-pub fn affected_text(affected: &v1::AffectedData) -> String {
+pub fn describe_affected_secrets_and_jobs(affected: &v1::AffectedData) -> String {
     let job_ids: Vec<String> = affected.job_ids.iter().map(u64::to_string).collect();
     let lists = [
         sample_list("secret", affected.secrets, &affected.secret_names),
@@ -59,7 +59,7 @@ pub fn findings(status: &v1::ReplicationStatusResponse) -> Vec<Finding> {
         {
             if let Some(affected) = affected.as_ref().filter(|affected| affected.items > 0) {
                 let items = count(affected.items, &kind.noun);
-                let secrets_and_jobs = affected_text(affected);
+                let secrets_and_jobs = describe_affected_secrets_and_jobs(affected);
                 findings.push(finding(
                     sanitize(&format!("{state}: {items} ({secrets_and_jobs})")),
                     fix,
@@ -87,7 +87,7 @@ pub fn sole_copy_warning(node: &str, status: &v1::ReplicationStatusResponse) -> 
     let kinds = [("outputs", &status.uncopied), ("logs", &status.uncopied_logs)];
     let descriptions = kinds.into_iter().filter_map(|(kind, affected)| {
         let affected = affected.as_ref().filter(|affected| affected.jobs > 0)?;
-        Some(format!("{kind} of {}", affected_text(affected)))
+        Some(format!("{kind} of {}", describe_affected_secrets_and_jobs(affected)))
     });
     let files = descriptions.collect::<Vec<String>>().join(" and ");
     (!files.is_empty()).then(|| {
@@ -110,7 +110,7 @@ pub(super) fn status_lines(
         for (state, affected) in affected_data_by_state(kind) {
             if let Some(affected) = affected.filter(|affected| affected.items > 0) {
                 let items = count(affected.items, &kind.noun);
-                let secrets_and_jobs = affected_text(affected);
+                let secrets_and_jobs = describe_affected_secrets_and_jobs(affected);
                 lines.push(format!("{}: {items} ({secrets_and_jobs})", state.replace('_', "-")));
             }
         }
@@ -123,7 +123,7 @@ pub(super) fn status_lines(
         lines.push(format!(
             "note: no coordinator has a copy of some outputs of {}: they are too large, empty, \
              evicted or lost. See `yard show JOB`",
-            affected_text(uncopied_outputs)
+            describe_affected_secrets_and_jobs(uncopied_outputs)
         ));
     }
     for storage in &status.members {
@@ -132,7 +132,7 @@ pub(super) fn status_lines(
         if let Some(missing_data) = member.and_then(|member| data_blocking_vote(member, storage)) {
             lines.push(format!(
                 "note: coordinator {id} cannot vote until it has fetched the keys and code of: {}",
-                affected_text(missing_data)
+                describe_affected_secrets_and_jobs(missing_data)
             ));
         }
         for problem in &storage.history_problems {
@@ -187,7 +187,10 @@ pub(crate) fn data_blocking_vote<'a>(
 
 // Former names, which released programs use.
 #[doc(hidden)]
-pub use self::{removal_progress as progress, sole_copy_warning as only_on_node};
+pub use self::{
+    describe_affected_secrets_and_jobs as affected_text, removal_progress as progress,
+    sole_copy_warning as only_on_node,
+};
 
 #[cfg(test)]
 mod tests {
@@ -200,10 +203,13 @@ mod tests {
 
     #[test]
     fn jobs_are_named_or_counted() {
-        assert_eq!(affected_text(&affected_jobs(1, &[4])), "job 4");
-        assert_eq!(affected_text(&affected_jobs(2, &[4, 7])), "jobs 4, 7");
-        assert_eq!(affected_text(&affected_jobs(11, &[4, 7])), "jobs 4, 7 and 9 more");
-        assert_eq!(affected_text(&affected_jobs(11, &[])), "11 jobs");
+        assert_eq!(describe_affected_secrets_and_jobs(&affected_jobs(1, &[4])), "job 4");
+        assert_eq!(describe_affected_secrets_and_jobs(&affected_jobs(2, &[4, 7])), "jobs 4, 7");
+        assert_eq!(
+            describe_affected_secrets_and_jobs(&affected_jobs(11, &[4, 7])),
+            "jobs 4, 7 and 9 more"
+        );
+        assert_eq!(describe_affected_secrets_and_jobs(&affected_jobs(11, &[])), "11 jobs");
     }
 
     #[test]

@@ -31,7 +31,7 @@ pub fn listing(
         Format::Table | Format::Wide => text::shell_quote(&format!("{job_id}[{task}]")),
         _ => format!("{job_id}[{task}]"),
     };
-    let duration_by_attempt = durations(attempts);
+    let duration_by_attempt = durations_by_task_and_attempt(attempts);
     let tasks = || {
         task_runs.iter().flat_map(|task_run| {
             let range = task_run.tasks.unwrap_or_default();
@@ -82,7 +82,9 @@ pub fn parameters(
 }
 
 /// The durations of finished attempts, by task index and attempt number.
-fn durations(attempts: &[v1::Attempt]) -> BTreeMap<(u32, u32), AttemptDuration> {
+fn durations_by_task_and_attempt(
+    attempts: &[v1::Attempt],
+) -> BTreeMap<(u32, u32), AttemptDuration> {
     let mut durations = BTreeMap::new();
     for attempt in attempts {
         let (Some(started), Some(ended)) = (&attempt.started, &attempt.ended) else { continue };
@@ -188,7 +190,7 @@ task,lr,seed,state,exit,try,duration,output
     }
 
     #[test]
-    fn parameters_of_an_each_array_become_columns() {
+    fn array_each_parameters_become_columns() {
         let yaml = "command: x\narray: { each: [{a: 1, b: x}, {b: z, a: 2}] }\n";
         let spec = JobSpec::from_yaml(yaml).unwrap();
         let results =

@@ -56,7 +56,7 @@ pub fn policy_lines(queue: &v1::Queue) -> String {
 
 /// The cluster-wide scheduler settings.
 #[must_use]
-pub fn settings(response: &v1::GetSchedulingResponse) -> Item {
+pub fn settings_item(response: &v1::GetSchedulingResponse) -> Item {
     let mut out =
         format!("fair-share half-life: {}\n", text::precise_duration(response.half_life_ms));
     for v1::TopologyLevel { label, domains, nodes } in &response.topology {
@@ -70,7 +70,7 @@ pub fn settings(response: &v1::GetSchedulingResponse) -> Item {
 /// The fair-share table of workspaces and their users. The bar shows usage divided by weight; the
 /// workspace with the lowest value is scheduled first.
 #[must_use]
-pub fn shares(fair_shares: &[v1::FairShare]) -> Listing {
+pub fn fair_share_listing(fair_shares: &[v1::FairShare]) -> Listing {
     let columns = vec![
         column("WORKSPACE"),
         column("USER"),
@@ -121,7 +121,7 @@ pub fn shares(fair_shares: &[v1::FairShare]) -> Listing {
 
 /// The table of reservations. `format_time` formats a time in Unix milliseconds.
 #[must_use]
-pub fn reservations(
+pub fn reservation_listing(
     reservations: &[v1::Reservation],
     format_time: impl Fn(u64) -> String,
 ) -> Listing {
@@ -162,3 +162,9 @@ pub fn reservation_warnings(reservation: &v1::Reservation) -> impl Iterator<Item
     });
     shortage.into_iter().chain(preemption)
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{
+    fair_share_listing as shares, reservation_listing as reservations, settings_item as settings,
+};

@@ -38,7 +38,7 @@ pub fn unknown_machines_warning(service: &v1::Service) -> Option<String> {
 
 /// The result of creating a service's login token. `token` is `None` if the token was written to a
 /// file instead of being printed.
-pub fn token(service: &str, token: Option<&str>, expires_wall_ms: u64, server: &str) -> Item {
+pub fn token_item(service: &str, token: Option<&str>, expires_wall_ms: u64, server: &str) -> Item {
     let value = to_value(json::ServiceToken {
         service: service.into(),
         token: token.map(String::from),
@@ -85,7 +85,7 @@ pub(crate) fn state_and_tone(service: &v1::Service) -> (&'static str, Tone) {
 
 // Former names, which released programs use.
 #[doc(hidden)]
-pub use self::unknown_machines_warning as unknown_machines;
+pub use self::{token_item as token, unknown_machines_warning as unknown_machines};
 
 #[cfg(test)]
 mod tests {

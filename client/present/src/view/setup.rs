@@ -17,7 +17,7 @@ pub fn cell(pool: &v1::Pool) -> String {
 }
 
 /// A pool's setup, as JSON.
-pub fn value(pool: &v1::Pool) -> Value {
+pub fn json_value(pool: &v1::Pool) -> Value {
     to_value(pool.setup.as_ref().map(json::PoolSetup::from))
 }
 
@@ -47,7 +47,7 @@ pub fn describe(pool: &v1::Pool) -> String {
 }
 
 /// The progress of a node's setup, as JSON.
-pub fn node_value(node: &v1::Node) -> Value {
+pub fn node_json_value(node: &v1::Node) -> Value {
     to_value(node.setup.as_ref().map(json::NodeSetup::from))
 }
 
@@ -68,6 +68,10 @@ pub fn node_line(node: &v1::Node) -> String {
     };
     format!("revision {} {stage}, since {since}", setup.revision)
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{json_value as value, node_json_value as node_value};
 
 #[cfg(test)]
 mod tests {
@@ -99,7 +103,7 @@ mod tests {
             "\nsetup  revision 3\nnodes  2 done, 1 failed, 1 pending\n\
              time   at most 15m\nenv    A=1\n    set -e\n    apt-get install -y x\n"
         );
-        assert_eq!(value(&pool())["variables"]["A"], "1");
+        assert_eq!(json_value(&pool())["variables"]["A"], "1");
         assert_eq!(describe(&v1::Pool::default()), "");
     }
 

@@ -9,16 +9,16 @@ use crate::text::sanitize;
 use yard_proto::v1::{LinkSsoResponse, Sso, User};
 
 /// Describes a user's `sso_subject`, which has the form `ISSUER SUBJECT`.
-pub fn account(sso_subject: &str) -> String {
+pub fn describe_account(sso_subject: &str) -> String {
     let (issuer, subject) = sso_subject.split_once(' ').unwrap_or(("", sso_subject));
     format!("subject {} of {}", sanitize(subject), sanitize(issuer))
 }
 
 /// The lines of `yard user show` about single sign-on.
-pub fn details(user: &User) -> String {
+pub fn user_lines(user: &User) -> String {
     let mut text = String::new();
     if !user.sso_subject.is_empty() {
-        text += &format!("single sign-on: {}\n", account(&user.sso_subject));
+        text += &format!("single sign-on: {}\n", describe_account(&user.sso_subject));
     }
     if user.sso_needs_link {
         text += &format!(
@@ -30,7 +30,7 @@ pub fn details(user: &User) -> String {
 }
 
 /// The single-use URL that links an account. If no portal is connected, only its token is shown.
-pub fn link(response: &LinkSsoResponse) -> Item {
+pub fn link_item(response: &LinkSsoResponse) -> Item {
     let token = response.token.as_ref().map_or("", |token| &token.text);
     let url =
         (!response.portal_url.is_empty()).then(|| format!("{}login#{token}", response.portal_url));
@@ -89,3 +89,7 @@ fn relink_command(user_name: &str, role_source: Sso) -> String {
         if role_source == Sso::Groups { " --groups" } else { "" }
     )
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{describe_account as account, link_item as link, user_lines as details};

@@ -79,7 +79,7 @@ pub(super) fn estimate_blocks(start: &v1::StartEstimate) -> Vec<Block> {
 
 /// The result of `yard plan`: what would happen to the first task of a job that is submitted now.
 #[must_use]
-pub fn plan(job_name: &str, explanation: v1::Explanation) -> Item {
+pub fn plan_command_item(job_name: &str, explanation: v1::Explanation) -> Item {
     let immediate_start =
         explanation.start.as_ref().filter(|start| start.basis() == StartBasis::Free);
     let text = immediate_start.map(|start| report::render(&estimate_blocks(start)));
@@ -89,10 +89,10 @@ pub fn plan(job_name: &str, explanation: v1::Explanation) -> Item {
         "Plan",
         job_name.into(),
         value,
-        text.unwrap_or_else(|| super::explain::details(&response)),
+        text.unwrap_or_else(|| super::explain::render_without_headline(&response)),
     )
 }
 
 // Former names, which released programs use.
 #[doc(hidden)]
-pub use self::shorter_limit_advice as shorter_limit;
+pub use self::{plan_command_item as plan, shorter_limit_advice as shorter_limit};

@@ -7,14 +7,14 @@ use yard_common::spec::JobSpec;
 use yard_proto::v1;
 
 /// The result of submitting a job: its id.
-pub fn submitted(response: &v1::SubmitResponse) -> Item {
+pub fn submitted_item(response: &v1::SubmitResponse) -> Item {
     let id = response.job_id;
     let value = to_value(json::Submitted::from(response));
     Item::new("Submitted", id.to_string(), value, format!("{id}\n"))
 }
 
 /// The result of submitting a job again: the new job's id.
-pub fn retried(response: &v1::SubmitResponse, original_job_id: u64) -> Item {
+pub fn resubmitted_item(response: &v1::SubmitResponse, original_job_id: u64) -> Item {
     let id = response.job_id;
     let value = to_value(json::Resubmitted {
         id,
@@ -26,15 +26,22 @@ pub fn retried(response: &v1::SubmitResponse, original_job_id: u64) -> Item {
 
 /// The result of a dry run, which validates a job without submitting it. `code` is the JSON listing
 /// of the job's code bundle, if it has one, and `text` is the human-readable form.
-pub fn dry_run(spec: &JobSpec, code: Option<Value>, text: String) -> Item {
+pub fn dry_run_item(spec: &JobSpec, code: Option<Value>, text: String) -> Item {
     let fields: Value = serde_json::from_str(&spec.to_json()).unwrap_or_default();
     Item::new("JobSpec", spec.name().into(), to_value(json::DryRun { spec: fields, code }), text)
 }
 
 /// A coordinator's warning about a job, with its fix on a second line.
-pub fn warning(warning: &v1::Warning) -> String {
+pub fn format_warning(warning: &v1::Warning) -> String {
     let v1::Warning { field, message, fix } = warning;
     let field = if field.is_empty() { String::new() } else { format!("{field}: ") };
     let fix = if fix.is_empty() { String::new() } else { format!("\n  fix: {fix}") };
     format!("{field}{message}{fix}")
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{
+    dry_run_item as dry_run, format_warning as warning, resubmitted_item as retried,
+    submitted_item as submitted,
+};

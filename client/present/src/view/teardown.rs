@@ -1,7 +1,7 @@
 //! The obstacles to a teardown (stopping or removing pools): the VMs that still exist, and why.
 
 use super::doctor::{Finding, finding};
-use super::vm::{self, one_line};
+use super::vm::{self, sanitize_to_one_line};
 use crate::json::{self, to_value};
 use crate::output::Item;
 use crate::text;
@@ -57,16 +57,16 @@ struct RemainingVm {
 
 /// The obstacles to a complete teardown: remaining VMs, and reasons why there may be more.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Survey {
+pub struct TeardownObstacles {
     vms: Vec<RemainingVm>,
     /// Reasons why further VMs may exist, now or later.
     problems: Vec<(Outlook, Finding)>,
 }
 
-impl Survey {
+impl TeardownObstacles {
     /// The obstacles that the cluster's own records show for these pools and their machines.
-    pub fn of_pools(pools: &[v1::Pool], machines: &[v1::Machine]) -> Survey {
-        let mut obstacles = Survey::default();
+    pub fn of_pools(pools: &[v1::Pool], machines: &[v1::Machine]) -> TeardownObstacles {
+        let mut obstacles = TeardownObstacles::default();
         for v1::Pool { name, managed, .. } in pools {
             let Some(managed) = managed else { continue };
             let max = managed.settings.as_ref().map_or(0, |settings| settings.max);
@@ -78,7 +78,7 @@ impl Survey {
             }
             let pool_machines = machines.iter().filter(|machine| machine.pool == *name);
             obstacles.vms.extend(
-                pool_machines.map(|machine| remaining_machine(machine, managed.instance.is_some())),
+                pool_machines.map(|machine| classify_machine(machine, managed.instance.is_some())),
             );
         }
         obstacles
@@ -91,12 +91,12 @@ impl Survey {
         for list in lists {
             let new_vms =
                 list.vms.iter().filter(|vm| should_add(vm) && seen_names.insert(vm.name.clone()));
-            self.vms.extend(new_vms.map(|vm| remaining_listed_vm(vm, list)));
+            self.vms.extend(new_vms.map(|vm| classify_listed_vm(vm, list)));
             if !list.error.is_empty() {
                 let problem = format!(
                     "cannot check which VMs provider {} has: {}",
                     list.provider,
-                    one_line(&list.error)
+                    sanitize_to_one_line(&list.error)
                 );
                 let fix = "fix that cause, or search the cloud for VMs with the tag yard-cluster";
                 self.problems.push((Outlook::Doubtful, finding(problem, fix)));
@@ -178,7 +178,7 @@ impl Survey {
 }
 
 /// Classifies a machine that the cluster has a record of.
-fn remaining_machine(machine: &v1::Machine, is_provider_connected: bool) -> RemainingVm {
+fn classify_machine(machine: &v1::Machine, is_provider_connected: bool) -> RemainingVm {
     let v1::Machine { name, provider, .. } = machine;
     let state = machine.state();
     let (status, outlook, vm_finding) = if let Some((problem, fix)) =
@@ -198,11 +198,11 @@ fn remaining_machine(machine: &v1::Machine, is_provider_connected: bool) -> Rema
                    add --force";
         ("Running", Outlook::Doubtful, finding(problem, fix))
     } else if is_provider_connected {
-        let error = machine.retrying.as_ref().map(vm::provider_error).unwrap_or_default();
+        let error = machine.retrying.as_ref().map(vm::describe_provider_error).unwrap_or_default();
         let is_refused = machine.retrying.as_ref().map(v1::ProviderError::kind)
             == Some(v1::ProviderErrorKind::Invalid);
         let outlook = if is_refused { Outlook::Doubtful } else { Outlook::InProgress };
-        ("Deleting", outlook, pending_deletion(name, &error))
+        ("Deleting", outlook, pending_deletion_finding(name, &error))
     } else {
         let problem = format!("cannot delete VM {name}: provider {provider} is not connected");
         let fix = format!(
@@ -223,14 +223,18 @@ fn remaining_machine(machine: &v1::Machine, is_provider_connected: bool) -> Rema
 }
 
 /// Classifies a VM from a provider's list.
-fn remaining_listed_vm(listed_vm: &v1::Vm, list: &v1::ProviderVms) -> RemainingVm {
-    let name = one_line(&listed_vm.name);
+fn classify_listed_vm(listed_vm: &v1::Vm, list: &v1::ProviderVms) -> RemainingVm {
+    let name = sanitize_to_one_line(&listed_vm.name);
     let provider = &list.provider;
     let (status, outlook, vm_finding) = if listed_vm.deleting {
         let outlook = if list.error.is_empty() { Outlook::InProgress } else { Outlook::Doubtful };
-        ("Deleting", outlook, pending_deletion(&name, &one_line(&listed_vm.delete_error)))
+        (
+            "Deleting",
+            outlook,
+            pending_deletion_finding(&name, &sanitize_to_one_line(&listed_vm.delete_error)),
+        )
     } else if listed_vm.unknown {
-        let zone = one_line(&listed_vm.zone);
+        let zone = sanitize_to_one_line(&listed_vm.zone);
         let zone = if zone.is_empty() { zone } else { format!(" in zone {zone}") };
         let problem =
             format!("provider {provider} has the unknown VM {name}{zone}, with this cluster's tag");
@@ -262,7 +266,7 @@ fn remaining_listed_vm(listed_vm: &v1::Vm, list: &v1::ProviderVms) -> RemainingV
 
 /// The finding for a deletion that the provider has not confirmed. `error` is the error of the last
 /// call to delete the VM, or empty.
-fn pending_deletion(name: &str, error: &str) -> Finding {
+fn pending_deletion_finding(name: &str, error: &str) -> Finding {
     if error.is_empty() {
         let problem = format!("the deletion of VM {name} is not confirmed yet");
         return finding(problem, "wait; if `yard provider` is not running, start it");
@@ -270,6 +274,10 @@ fn pending_deletion(name: &str, error: &str) -> Finding {
     let fix = "the provider keeps retrying; fix the cause, or delete the VM with the cloud's tools";
     finding(format!("cannot delete VM {name}: {error}"), fix)
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::TeardownObstacles as Survey;
 
 #[cfg(test)]
 mod tests;

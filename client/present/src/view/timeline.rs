@@ -142,12 +142,12 @@ pub fn render(job: &v1::Job, attempts: &[v1::Attempt], has_earlier_attempts: boo
 }
 
 /// The timeline as JSON.
-pub fn value(job: &v1::Job, attempts: &[v1::Attempt]) -> Value {
+pub fn json_value(job: &v1::Job, attempts: &[v1::Attempt]) -> Value {
     to_value(json_entries(job, attempts))
 }
 
 /// The shown attempts as JSON, oldest first.
-pub fn attempts(attempts: &[v1::Attempt]) -> Value {
+pub fn shown_attempts_json(attempts: &[v1::Attempt]) -> Value {
     to_value(json::convert_all::<_, json::Attempt>(shown_attempts(attempts)))
 }
 
@@ -162,6 +162,10 @@ pub(crate) fn json_entries(job: &v1::Job, attempts: &[v1::Attempt]) -> Vec<json:
     };
     timeline_events(job, attempts).into_iter().map(to_entry).collect()
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{json_value as value, shown_attempts_json as attempts};
 
 #[cfg(test)]
 mod tests {
@@ -237,10 +241,10 @@ timeline
         let text = render(&sample_job(), &newest_first, NO_EARLIER_ATTEMPTS);
         assert!(!text.contains("attempt 2 ") && text.contains("attempt 3 placed"), "{text}");
         assert!(text.contains("yard show 812 --attempts"), "{text}");
-        let value = value(&sample_job(), &newest_first);
+        let value = json_value(&sample_job(), &newest_first);
         assert_eq!(value[1]["event"], "placed");
         assert_eq!(value[1]["since_submit_ms"], 300_000);
-        assert_eq!(attempts(&newest_first)[0]["attempt"], 3);
+        assert_eq!(shown_attempts_json(&newest_first)[0]["attempt"], 3);
     }
 
     #[test]

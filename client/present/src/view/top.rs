@@ -21,21 +21,21 @@ struct UsageTotal {
     /// The first sample, which identifies the job and the task.
     first_sample: Sample,
     nodes: Vec<String>,
-    ranks: u32,
+    rank_count: u32,
     cpu_milli: Option<u64>,
-    granted_cpu_milli: u64,
+    allocated_cpu_milli: u64,
     memory_bytes: Option<u64>,
     memory_peak_bytes: Option<u64>,
-    granted_memory_bytes: u64,
+    allocated_memory_bytes: u64,
     read_bytes_per_s: Option<u64>,
     write_bytes_per_s: Option<u64>,
     log_bytes_per_s: Option<u64>,
     net_bytes_per_s: Option<u64>,
-    gpus: u32,
+    gpu_count: u32,
     /// The sum of the utilization percentages of all GPUs.
     gpu_busy_percent_sum: Option<u64>,
     gpu_memory_bytes: Option<u64>,
-    processes: u32,
+    process_count: u32,
     /// The shortest time for which any of the nodes has been inactive.
     inactive_ms: u64,
 }
@@ -94,11 +94,12 @@ fn accumulate(total: &mut Option<u64>, value: Option<u64>) {
 impl UsageTotal {
     fn add(&mut self, sample: &Sample) {
         self.nodes.push(sample.node.clone());
-        self.ranks = self.ranks.saturating_add(sample.ranks);
-        self.processes = self.processes.saturating_add(sample.processes);
-        self.granted_cpu_milli = self.granted_cpu_milli.saturating_add(sample.granted_cpu_milli);
-        self.granted_memory_bytes =
-            self.granted_memory_bytes.saturating_add(sample.granted_memory_bytes);
+        self.rank_count = self.rank_count.saturating_add(sample.ranks);
+        self.process_count = self.process_count.saturating_add(sample.processes);
+        self.allocated_cpu_milli =
+            self.allocated_cpu_milli.saturating_add(sample.granted_cpu_milli);
+        self.allocated_memory_bytes =
+            self.allocated_memory_bytes.saturating_add(sample.granted_memory_bytes);
         accumulate(&mut self.cpu_milli, sample.cpu_milli);
         accumulate(&mut self.memory_bytes, sample.memory_bytes);
         accumulate(&mut self.memory_peak_bytes, sample.memory_peak_bytes);
@@ -113,13 +114,13 @@ impl UsageTotal {
             &mut self.gpu_busy_percent_sum,
             busy_percent.map(|percent| u64::from(percent) * gpu_count),
         );
-        self.gpus = self.gpus.saturating_add(sample.gpus);
+        self.gpu_count = self.gpu_count.saturating_add(sample.gpus);
         self.inactive_ms = self.inactive_ms.min(sample.silent_ms);
     }
 
     /// The average utilization of the GPUs.
     fn mean_gpu_busy_percent(&self) -> Option<u64> {
-        self.gpu_busy_percent_sum.map(|sum| sum / u64::from(self.gpus.max(1)))
+        self.gpu_busy_percent_sum.map(|sum| sum / u64::from(self.gpu_count.max(1)))
     }
 
     fn row(&self, by_node: bool) -> Row {
@@ -143,15 +144,15 @@ impl UsageTotal {
             sample.job_name.clone(),
             sample.owner.clone(),
             nodes,
-            self.ranks.to_string(),
+            self.rank_count.to_string(),
             used_of_allocated(
                 // The CPU use is rounded down to hundredths.
                 self.cpu_milli.map(|milli| text::cpus(milli / 10 * 10)),
-                text::cpus(self.granted_cpu_milli),
+                text::cpus(self.allocated_cpu_milli),
             ),
             used_of_allocated(
                 self.memory_bytes.map(text::bytes),
-                text::bytes(self.granted_memory_bytes),
+                text::bytes(self.allocated_memory_bytes),
             ),
             optional_bytes(self.memory_peak_bytes),
             self.mean_gpu_busy_percent().map_or(NONE.into(), |percent| format!("{percent}%")),
@@ -160,7 +161,7 @@ impl UsageTotal {
             optional_bytes(self.write_bytes_per_s),
             optional_bytes(self.net_bytes_per_s),
             optional_bytes(self.log_bytes_per_s),
-            self.processes.to_string(),
+            self.process_count.to_string(),
             if self.inactive_ms == 0 {
                 NONE.into()
             } else {
@@ -170,9 +171,9 @@ impl UsageTotal {
         let mut tones = Vec::new();
         let is_near_memory_limit = self.memory_bytes.is_some_and(|bytes| {
             bytes.saturating_mul(100)
-                >= self.granted_memory_bytes.saturating_mul(MEMORY_WARNING_PERCENT)
+                >= self.allocated_memory_bytes.saturating_mul(MEMORY_WARNING_PERCENT)
         });
-        if is_near_memory_limit && self.granted_memory_bytes > 0 {
+        if is_near_memory_limit && self.allocated_memory_bytes > 0 {
             tones.push((MEMORY_COLUMN, Tone::Bad));
         }
         if self.inactive_ms >= STALL_WARNING_MS {
@@ -191,19 +192,19 @@ impl UsageTotal {
             owner: sample.owner.clone(),
             nodes: self.nodes.clone(),
             gpu_busy_percent: self.mean_gpu_busy_percent(),
-            ranks: self.ranks,
+            ranks: self.rank_count,
             cpu_milli: self.cpu_milli,
-            granted_cpu_milli: self.granted_cpu_milli,
+            granted_cpu_milli: self.allocated_cpu_milli,
             memory_bytes: self.memory_bytes,
             memory_peak_bytes: self.memory_peak_bytes,
-            granted_memory_bytes: self.granted_memory_bytes,
+            granted_memory_bytes: self.allocated_memory_bytes,
             read_bytes_per_s: self.read_bytes_per_s,
             write_bytes_per_s: self.write_bytes_per_s,
             net_bytes_per_s: self.net_bytes_per_s,
-            gpus: self.gpus,
+            gpus: self.gpu_count,
             gpu_memory_bytes: self.gpu_memory_bytes,
             log_bytes_per_s: self.log_bytes_per_s,
-            processes: self.processes,
+            processes: self.process_count,
             silent_ms: self.inactive_ms,
             age_ms: sample.age_ms,
         }

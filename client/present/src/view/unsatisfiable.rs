@@ -9,7 +9,7 @@ const TOO_FEW_NODES_FIX: &str = "request fewer resources or nodes, or add nodes"
 /// The warning that too few nodes match a group (one role of a gang). `largest_amounts` has the
 /// most CPUs, memory and disk of any node that the job may use. `missing_capability` names a node
 /// that would match if it had that capability.
-pub fn too_few_nodes(
+pub fn too_few_nodes_warning(
     group: &v1::GroupNumbers,
     largest_amounts: Option<v1::ResourceAmounts>,
     missing_capability: Option<&MissingCapability<'_>>,
@@ -100,6 +100,10 @@ fn shortage_message(
     )
 }
 
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::too_few_nodes_warning as too_few_nodes;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -114,14 +118,14 @@ mod tests {
     }
 
     #[test]
-    fn a_request_is_compared_with_the_cluster() {
+    fn warning_compares_the_request_with_the_largest_node_or_the_node_count() {
         assert_eq!(
-            too_few_nodes(&group(1_000_000), Some(cpus(2_000)), None).message,
+            too_few_nodes_warning(&group(1_000_000), Some(cpus(2_000)), None).message,
             "the job will stay queued: it needs 1 node with 1000 CPUs, and the largest node has \
              2 CPUs"
         );
         let gang = v1::GroupNumbers { wanted: 3, ever: 2, ..group(1_000) };
-        let message = too_few_nodes(&gang, Some(cpus(2_000)), None).message;
+        let message = too_few_nodes_warning(&gang, Some(cpus(2_000)), None).message;
         assert!(message.ends_with("3 nodes with 1 CPU each, and only 2 nodes could ever run it"));
     }
 

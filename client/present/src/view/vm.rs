@@ -36,8 +36,10 @@ fn row(machine: &v1::Machine, now: &v1::Stamp) -> Row {
     let or_dash = |text: String| if text.is_empty() { NONE.into() } else { text };
     let cost = machine.price_micros.and(machine.time).map(|time| text::cost(time.cost_micros));
     let reason_cell = match (&machine.retrying, &machine.unsaved) {
-        (Some(error), _) => format!("retrying: {}", provider_error(error)),
-        (None, Some(_)) if is_kept(machine) => "kept: holds the only copy of data".into(),
+        (Some(error), _) => format!("retrying: {}", describe_provider_error(error)),
+        (None, Some(_)) if is_kept_for_unsaved_data(machine) => {
+            "kept: holds the only copy of data".into()
+        }
         (None, _) => state_reason(machine),
     };
     let cells = vec![
@@ -65,7 +67,7 @@ fn row(machine: &v1::Machine, now: &v1::Stamp) -> Row {
     };
     Row {
         cells,
-        value: value(machine),
+        value: json_value(machine),
         name: machine.name.clone(),
         tones: vec![(STATE_COLUMN, tone)],
     }
@@ -77,7 +79,7 @@ pub fn is_being_removed(state: MachineState) -> bool {
 }
 
 /// Whether a machine's removal was cancelled because it has the only copy of some data.
-pub fn is_kept(machine: &v1::Machine) -> bool {
+pub fn is_kept_for_unsaved_data(machine: &v1::Machine) -> bool {
     machine.unsaved.is_some() && !is_being_removed(machine.state())
 }
 
@@ -112,13 +114,15 @@ pub fn describe_reason(number: i32, error: Option<&v1::ProviderError>) -> String
         MachineReason::Stopped => "stopped or deleted from outside the cluster",
         MachineReason::KeptTooLong => "deleted with its unsaved data after --keep-at-most",
     };
-    error.map_or(description.into(), |error| format!("{description}: {}", provider_error(error)))
+    error.map_or(description.into(), |error| {
+        format!("{description}: {}", describe_provider_error(error))
+    })
 }
 
 /// A provider's error on one line, followed by its kind if that is lack of capacity, a quota or
 /// throttling.
-pub fn provider_error(error: &v1::ProviderError) -> String {
-    let message = one_line(&error.message);
+pub fn describe_provider_error(error: &v1::ProviderError) -> String {
+    let message = sanitize_to_one_line(&error.message);
     match error.kind() {
         ProviderErrorKind::Capacity => format!("{message} (no capacity)"),
         ProviderErrorKind::Quota => format!("{message} (cloud quota)"),
@@ -130,13 +134,17 @@ pub fn provider_error(error: &v1::ProviderError) -> String {
 }
 
 /// Replaces the control characters and line breaks of an untrusted text.
-pub(super) fn one_line(text: &str) -> String {
+pub(super) fn sanitize_to_one_line(text: &str) -> String {
     sanitize(text.trim()).replace('\n', " ")
 }
 
 /// `SHAPE in zone ZONE`, or the shape alone in the default zone.
 pub(super) fn describe_offering(shape: &str, zone: &str) -> String {
-    one_line(&if zone.is_empty() { shape.into() } else { format!("{shape} in zone {zone}") })
+    sanitize_to_one_line(&if zone.is_empty() {
+        shape.into()
+    } else {
+        format!("{shape} in zone {zone}")
+    })
 }
 
 /// `job 8`, `jobs 8 9`, or the number of jobs if there are many.
@@ -168,9 +176,9 @@ pub fn describe_unsaved_data(data: &v1::UnsavedData) -> String {
 /// The problem and the fix for a machine that [`is_kept_for_unsaved_data`]; `None` for any other
 /// machine.
 pub fn kept_machine_problem(machine: &v1::Machine) -> Option<(String, String)> {
-    let data = machine.unsaved.as_ref().filter(|_| is_kept(machine))?;
+    let data = machine.unsaved.as_ref().filter(|_| is_kept_for_unsaved_data(machine))?;
     let name = &machine.name;
-    let cause = one_line(&data.why);
+    let cause = sanitize_to_one_line(&data.why);
     let problem = format!(
         "machine {name} is kept, because it has the only copy of {}: {cause}",
         describe_unsaved_data(data)
@@ -194,7 +202,7 @@ pub(super) fn problem_lines(machine: &v1::Machine) -> String {
     let unsaved_data_lines =
         kept_machine_problem(machine).map(|(problem, fix)| format!("{problem}\n  fix: {fix}\n"));
     let retry_line = machine.retrying.as_ref().map(|error| {
-        let error = provider_error(error);
+        let error = describe_provider_error(error);
         format!("provider calls for machine {} fail and are retried: {error}\n", machine.name)
     });
     unsaved_data_lines.into_iter().chain(retry_line).collect()
@@ -298,7 +306,7 @@ pub(super) fn node_vm_lines(machine: &v1::Machine) -> String {
 }
 
 /// A machine as JSON.
-pub fn value(machine: &v1::Machine) -> Value {
+pub fn json_value(machine: &v1::Machine) -> Value {
     to_value(json::Machine::from(machine))
 }
 
@@ -310,8 +318,9 @@ pub(crate) fn idle_ms(time: &v1::MachineTime) -> u64 {
 // Former names, which released programs use.
 #[doc(hidden)]
 pub use self::{
-    describe_jobs as jobs, describe_reason as reason, describe_unsaved_data as unsaved,
-    is_being_removed as is_leaving, kept_machine_problem as kept,
+    describe_jobs as jobs, describe_provider_error as provider_error, describe_reason as reason,
+    describe_unsaved_data as unsaved, is_being_removed as is_leaving,
+    is_kept_for_unsaved_data as is_kept, json_value as value, kept_machine_problem as kept,
 };
 
 #[cfg(test)]

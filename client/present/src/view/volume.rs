@@ -4,7 +4,7 @@
 use crate::json::{self, to_value};
 use crate::output::{Format, Item};
 use serde_json::Value;
-use yard_common::capability::version_numbers;
+use yard_common::capability::parse_version;
 use yard_common::format_duration;
 use yard_common::spec::volume::kinds::Abilities;
 use yard_common::spec::volume::{VolumeKind, bucket};
@@ -19,10 +19,10 @@ const OLD_NODES_MAX: usize = 16;
 
 /// A volume as `yard mount show` prints it.
 pub fn details(volume: &v1::Volume) -> Item {
-    let listing = super::admin::volumes(std::slice::from_ref(volume));
+    let listing = super::admin::volume_listing(std::slice::from_ref(volume));
     let mut text = listing.render(Format::Wide);
     let mut row = listing.rows.into_iter().next().unwrap_or_default();
-    let abilities = abilities(&row.value);
+    let abilities = supported_operations(&row.value);
     text.extend(abilities.as_ref().map(describe_abilities));
     if let Some(mounted_by) = mounting_jobs_and_pools(volume) {
         text += &format!("mounted by       {mounted_by}\n");
@@ -46,25 +46,32 @@ pub fn details(volume: &v1::Volume) -> Item {
 
 /// The effect of a new value of `secret` on running jobs: a paragraph for each mounted volume that
 /// uses it.
-pub fn rotation_notes(volumes: &[v1::Volume], nodes: &[v1::Node], secret: &str) -> Vec<String> {
+pub fn secret_rotation_notes(
+    volumes: &[v1::Volume],
+    nodes: &[v1::Node],
+    secret: &str,
+) -> Vec<String> {
     let note_for_volume = |volume: &v1::Volume| {
         let definition: Value = serde_json::from_str(&volume.definition).ok()?;
         let mounted_by =
             mounting_jobs_and_pools(volume).filter(|_| definition["secret"] == secret)?;
-        let effect = match (definition["kind"].as_str()?, &definition["options"][bucket::CLIENT]) {
-            ("s3", client) if client == "rclone" => "Running mounts switch within 30 seconds",
-            ("s3", client) if client == "s3fs" => "Running mounts keep the old key",
-            ("s3", _) => {
-                "Mounts by rclone switch within 30 seconds, and by mount-s3 within 15 minutes; \
+        let effect =
+            match (definition["kind"].as_str()?, &definition["options"][bucket::CLIENT_OPTION]) {
+                ("s3", client) if client == "rclone" => "Running mounts switch within 30 seconds",
+                ("s3", client) if client == "s3fs" => "Running mounts keep the old key",
+                ("s3", _) => {
+                    "Mounts by rclone switch within 30 seconds, and by mount-s3 within 15 minutes; \
                  s3fs keeps the old key"
-            }
-            ("azure-blob", _) => {
-                "Only blobfuse2 switches, between SAS tokens; other mounts keep the old key"
-            }
-            ("ssh", _) => "Running mounts use the new key when they reconnect",
-            ("custom", _) => "Running mounts switch only if their program reads its secret again",
-            _ => "Running mounts keep the old key",
-        };
+                }
+                ("azure-blob", _) => {
+                    "Only blobfuse2 switches, between SAS tokens; other mounts keep the old key"
+                }
+                ("ssh", _) => "Running mounts use the new key when they reconnect",
+                ("custom", _) => {
+                    "Running mounts switch only if their program reads its secret again"
+                }
+                _ => "Running mounts keep the old key",
+            };
         let old_agents_note = jobs_on_old_agents(volume, nodes).map_or(String::new(), |list| {
             format!("Agents before 0.5.0 keep the old key, and do not report that: {list}.\n  ")
         });
@@ -97,7 +104,7 @@ fn jobs_on_old_agents(volume: &v1::Volume, nodes: &[v1::Node]) -> Option<String>
     let listed_job_ids = &volume.running_job_ids;
     let has_unlisted_jobs = u64::from(volume.running_jobs) > listed_job_ids.len() as u64;
     let describe_node_jobs = |node: &v1::Node| {
-        if version_numbers(&node.agent_version)? >= KEY_ROTATION_MIN_VERSION
+        if parse_version(&node.agent_version)? >= KEY_ROTATION_MIN_VERSION
             || node.job_ids.is_empty()
         {
             return None;
@@ -124,12 +131,12 @@ fn jobs_on_old_agents(volume: &v1::Volume, nodes: &[v1::Node]) -> Option<String>
 /// The file operations that a volume supports, given the volume as JSON. `None` if they are not
 /// known: for a local directory, a custom mount program, or a kind that is newer than this version
 /// of `yard`.
-fn abilities(volume: &Value) -> Option<Abilities> {
+fn supported_operations(volume: &Value) -> Option<Abilities> {
     let kind = volume["kind"].as_str()?;
     let abilities =
         VolumeKind::ALL.iter().find(|known_kind| known_kind.as_str() == kind)?.rules().abilities?;
     let configured_cache_time_s =
-        volume["options"][bucket::CACHE_TIME].as_str().and_then(bucket::cache_time_s);
+        volume["options"][bucket::CACHE_TIME_OPTION].as_str().and_then(bucket::parse_cache_time_s);
     let default_cache_time_s =
         (volume["read_only"] == true).then_some(bucket::READ_ONLY_CACHE_TIME_S);
     let cache_time_s =
@@ -162,7 +169,7 @@ fn describe_abilities(abilities: &Abilities) -> String {
 
 // Former names, which released programs use.
 #[doc(hidden)]
-pub use self::mounting_jobs_and_pools as users;
+pub use self::{mounting_jobs_and_pools as users, secret_rotation_notes as rotation_notes};
 
 #[cfg(test)]
 mod tests {
@@ -183,15 +190,15 @@ mod tests {
     fn rotation_note_names_the_running_jobs_of_volumes_with_that_secret() {
         let gcs = json!({"kind": "gcs", "secret": "key"});
         let volumes = [volume(gcs.clone(), 5), volume(gcs, 0)];
-        let notes = rotation_notes(&volumes, &[], "key");
+        let notes = secret_rotation_notes(&volumes, &[], "key");
         assert_eq!(notes.len(), 1);
         assert!(notes[0].contains("job 1, job 2, 3 other jobs.\n  Running mounts keep the old"));
-        assert_eq!(rotation_notes(&volumes, &[], "other"), [""; 0]);
+        assert_eq!(secret_rotation_notes(&volumes, &[], "other"), [""; 0]);
     }
 
     #[test]
     fn the_visibility_delay_includes_the_cache_time() {
-        let delay_s = |definition: Value| abilities(&definition).unwrap().seen_after_s;
+        let delay_s = |definition: Value| supported_operations(&definition).unwrap().seen_after_s;
         assert_eq!(delay_s(json!({"kind": "s3"})), Some(10));
         assert_eq!(delay_s(json!({"kind": "s3", "read_only": true})), Some(302));
         assert_eq!(delay_s(json!({"kind": "gcs", "options": {"cache_time": "1h"}})), Some(3_602));
@@ -209,7 +216,7 @@ mod tests {
         let nodes = [node("n1", "0.5.0", 1), node("n2", "0.4.0", 2), node("n3", "0.4.0", 9)];
         let note = |running_jobs: u32| {
             let volumes = [volume(json!({"kind": "s3", "secret": "key"}), running_jobs)];
-            rotation_notes(&volumes, &nodes, "key").remove(0)
+            secret_rotation_notes(&volumes, &nodes, "key").remove(0)
         };
         assert!(!note(1).contains("before 0.5.0"), "{}", note(1));
         assert!(note(2).contains("do not report that: job 2 on n2.\n"), "{}", note(2));

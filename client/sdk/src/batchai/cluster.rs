@@ -38,7 +38,7 @@ pub(super) fn translate(
     flags.push(size_flags(&cluster.get("scaleSettings"), import)?);
     flags.push("--create-accounts".into());
     let image = cluster.get("virtualMachineConfiguration.imageReference");
-    let has_image = image.mark_read();
+    let has_image = image.mark_read_and_check_exists();
     if has_image {
         let image_field = |key| image.get(key).read_required();
         let version = image_field("version").unwrap_or("latest".into());

@@ -3,7 +3,7 @@
 
 use super::cluster::ClusterProperties;
 use super::source::Field;
-use super::{Import, quote_with_expansion, toolkit, valid_name, volumes};
+use super::{Import, quote_with_expansion, to_valid_name, toolkit, volumes};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -23,10 +23,10 @@ pub(super) fn translate(
     cluster: &ClusterProperties,
     import: &mut Import,
 ) -> Result<(), String> {
-    import.set_field("name", job.get("name").read_text().map(|text| valid_name(&text)));
+    import.set_field("name", job.get("name").read_text().map(|text| to_valid_name(&text)));
     import.set_field(
         "experiment",
-        job.get("experimentName").read_text().map(|text| valid_name(&text)),
+        job.get("experimentName").read_text().map(|text| to_valid_name(&text)),
     );
     import.set_field("pool", pool);
     let priority = job
@@ -95,7 +95,7 @@ fn translate_image(job: &Field<'_>, import: &mut Import) -> Result<(), String> {
     let host = host_of(&reference).unwrap_or("docker.io".into());
     let login = registry
         .get("credentials")
-        .mark_read()
+        .mark_read_and_check_exists()
         .then(|| import.add_secret(&host, "USER:PASSWORD of the registry"));
     let shm_field = job.get("containerSettings.shmSize");
     let shm_size = shm_field
@@ -163,7 +163,7 @@ fn translate_directories(
                     continue;
                 }
                 (None, _) => {
-                    entry.get("pathSuffix").mark_read();
+                    entry.get("pathSuffix").mark_read_and_check_exists();
                     import.add_note(
                         &entry,
                         &format!(
@@ -247,7 +247,9 @@ fn translate_variables(job: &Field<'_>, import: &mut Import) -> Result<String, S
             env.insert(name, value.into());
         }
     }
-    for entry in job.get("secrets").items().iter().filter(|entry| entry.mark_read()) {
+    for entry in
+        job.get("secrets").items().iter().filter(|entry| entry.mark_read_and_check_exists())
+    {
         let name = entry.get("name").read_required()?;
         let secret = import.add_secret(&name, "the value of this secret variable");
         secrets.insert(name, json!({"secret": secret, "as": "env"}));

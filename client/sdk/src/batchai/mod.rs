@@ -72,7 +72,7 @@ pub fn import(job: Value, cluster: Option<Value>, provider: &str) -> Result<Impo
             .or(referenced_cluster_name.clone())
             .unwrap_or("batchai".into())
     });
-    let pool = cluster_name.or(referenced_cluster_name).map(|text| valid_name(&text));
+    let pool = cluster_name.or(referenced_cluster_name).map(|text| to_valid_name(&text));
     let mut cluster_properties = cluster::ClusterProperties::default();
     if let (Some(cluster), Some(pool)) = (&cluster, &pool) {
         cluster_properties = cluster::translate(cluster, pool, provider, &mut imported)?;
@@ -111,7 +111,7 @@ impl Import {
 
     /// For a setting that has no equivalent: marks it as read, and adds a note if it is present.
     fn note_unsupported(&mut self, field: &Field<'_>, text: &str) {
-        if field.mark_read() {
+        if field.mark_read_and_check_exists() {
             self.add_note(field, text);
         }
     }
@@ -119,7 +119,7 @@ impl Import {
     /// Adds the command that prompts for a secret, and returns the secret's name, which is derived
     /// from `raw_name`.
     fn add_secret(&mut self, raw_name: &str, description: &str) -> String {
-        let secret = valid_name(raw_name);
+        let secret = to_valid_name(raw_name);
         self.add_command(format!("yard secret set {secret}  # {description}"));
         secret
     }
@@ -164,7 +164,7 @@ impl Import {
 }
 
 /// Converts a text to a valid name for a job, pool, volume or secret.
-fn valid_name(text: &str) -> String {
+fn to_valid_name(text: &str) -> String {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
     let name = words.collect::<Vec<_>>().join("-").to_lowercase();
     // Truncate from the start, since long names tend to differ only at their end.

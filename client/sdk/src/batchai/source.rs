@@ -65,7 +65,7 @@ impl<'a> Field<'a> {
     }
 
     /// Marks the field and everything below it as read. Returns whether the field exists.
-    pub(super) fn mark_read(&self) -> bool {
+    pub(super) fn mark_read_and_check_exists(&self) -> bool {
         self.source.read_paths.borrow_mut().insert(self.path.clone());
         self.exists()
     }
@@ -78,7 +78,7 @@ impl<'a> Field<'a> {
             Value::Number(_) | Value::Bool(_) => self.value.to_string(),
             Value::Null | Value::Array(_) | Value::Object(_) => return None,
         };
-        (self.mark_read() && !text.is_empty()).then_some(text)
+        (self.mark_read_and_check_exists() && !text.is_empty()).then_some(text)
     }
 
     pub(super) fn read_required(&self) -> Result<String, String> {

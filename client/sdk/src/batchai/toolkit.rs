@@ -110,7 +110,7 @@ fn base_command(toolkit: &Field<'_>, launcher: &str) -> Result<String, String> {
     let has_config = toolkit.get("configFilePath").exists();
     // The script's language follows from which path is set, so `languageType` is ignored without a
     // note.
-    toolkit.get("languageType").mark_read();
+    toolkit.get("languageType").mark_read_and_check_exists();
     Ok(match launcher {
         "mpi" | "custom" => toolkit.get("commandLine").read_required()?,
         "cntk" if has_config => format!("cntk configFile={}", quoted_path("configFilePath")?),

@@ -1,7 +1,7 @@
 //! Translates the `mountVolumes` of a Batch AI job or cluster into `yard mount create` commands.
 
 use super::source::Field;
-use super::{Import, last_segment, quote_with_expansion, valid_name};
+use super::{Import, last_segment, quote_with_expansion, to_valid_name};
 use yard_present::text::shell_quote;
 
 /// A placeholder for the storage account's name. Azure's CLI replaced it with the environment
@@ -48,7 +48,7 @@ pub(super) fn translate(
 fn translate_file_share(entry: &Field<'_>, import: &mut Import) -> Result<String, String> {
     let url_field = entry.get("azureFileUrl");
     // The account is taken from the URL instead.
-    entry.get("accountName").mark_read();
+    entry.get("accountName").mark_read_and_check_exists();
     let url = url_field.read_required()?;
     let parse_url = || {
         // Drop the query, since it may be a SAS token.
@@ -83,12 +83,12 @@ fn add_storage_volume(
     options: &str,
     import: &mut Import,
 ) -> String {
-    entry.get("credentials").mark_read();
+    entry.get("credentials").mark_read_and_check_exists();
     let options = format!("{options}{}", read_only_flag(&entry.get("mountOptions"), import));
     let account_name = account.replace(ACCOUNT_PLACEHOLDER, "account");
     let secret =
         import.add_secret(&format!("{account_name}-key"), "the key of the storage account");
-    let volume = valid_name(&format!("{account_name}-{kind}-{share_or_container}"));
+    let volume = to_valid_name(&format!("{account_name}-{kind}-{share_or_container}"));
     let source = quote_with_account_variable(&format!("{account}/{share_or_container}"));
     import.add_command(format!(
         "yard mount create {volume} azure-{kind} {source}{options} --secret {secret}"
@@ -98,13 +98,13 @@ fn add_storage_volume(
 
 /// Adds the command for the NFS export of a Batch AI file server, and returns the volume's name.
 fn translate_file_server(entry: &Field<'_>, import: &mut Import) -> Result<String, String> {
-    let server = valid_name(last_segment(&entry.get("fileServer.id").read_required()?));
+    let server = to_valid_name(last_segment(&entry.get("fileServer.id").read_required()?));
     let subdirectory = entry
         .get("sourceDirectory")
         .read_text()
         .map(|directory| format!("/{}", directory.trim_matches('/')))
         .unwrap_or_default();
-    let volume = valid_name(&format!("{server}{subdirectory}"));
+    let volume = to_valid_name(&format!("{server}{subdirectory}"));
     let variable = format!("NFS_{}", server.replace('-', "_").to_uppercase());
     let flag = read_only_flag(&entry.get("mountOptions"), import);
     import.add_command(format!(
@@ -126,7 +126,7 @@ fn translate_mount_command(
     import: &mut Import,
 ) -> Result<String, String> {
     let command = command_field.read_required()?;
-    let volume = valid_name(path);
+    let volume = to_valid_name(path);
     let words: Vec<&str> = command.split_whitespace().collect();
     let is_nfs = words.windows(2).any(|pair| pair[0] == "-t" && pair[1].starts_with("nfs"));
     match words.iter().find(|word| is_nfs && word.contains(":/")) {

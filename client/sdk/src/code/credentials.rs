@@ -59,7 +59,7 @@ pub(super) fn warning(root: &Path, selected: &[SelectedEntry]) -> Option<String>
     let candidates = files.filter(|entry| is_candidate(&entry.path)).take(CANDIDATES_MAX);
     let contains_secret = |entry: &&SelectedEntry| {
         let bytes = std::fs::read(root.join(&entry.path)).unwrap_or_default();
-        has_secret(&decode::text(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes)))
+        has_secret(&decode::to_text(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes)))
     };
     let names: Vec<String> =
         candidates.filter(contains_secret).map(|entry| entry.path.display().to_string()).collect();
@@ -105,7 +105,7 @@ fn has_secret(text: &str) -> bool {
         || words.any(is_token)
         || lines
             .flat_map(|line| line.split(','))
-            .any(|part| has_password(part) || sets_secret(part))
+            .any(|part| has_password(part) || assigns_secret(part))
 }
 
 /// Whether a line has a URL with a password, or is a `.netrc` entry with one.
@@ -118,13 +118,15 @@ fn has_password(line: &str) -> bool {
     let mut words_after_password =
         line.split_whitespace().skip_while(|word| *word != "password").skip(1);
     let is_netrc = ["machine ", "password "].iter().any(|word| line.trim_start().starts_with(word));
-    user_and_password.is_some_and(|(_, password)| is_real_value(password))
+    user_and_password.is_some_and(|(_, password)| could_be_secret_value(password))
         || is_netrc
-            && words_after_password.next().is_some_and(|word| word != "=" && is_real_value(word))
+            && words_after_password
+                .next()
+                .is_some_and(|word| word != "=" && could_be_secret_value(word))
 }
 
 /// Whether a line is `NAME=value` or `"name": "value"`, with a name that is typical of secrets.
-fn sets_secret(line: &str) -> bool {
+fn assigns_secret(line: &str) -> bool {
     let Some((name, value)) = line.split_once(['=', ':']) else { return false };
     let is_delimiter = |c: char| c.is_whitespace() || "\"'{}".contains(c);
     let name = name.trim_matches(is_delimiter).trim_start_matches("export ").replace('-', "_");
@@ -132,12 +134,12 @@ fn sets_secret(line: &str) -> bool {
     // These names are also common in ordinary data, where their values are short.
     let is_long_generic_key =
         ["key", "auth"].contains(&name.as_str()) && value.len() >= TOKEN_LEN_MIN;
-    (is_confidential(&name) || name == "KEY" || is_long_generic_key) && is_real_value(value)
+    (is_confidential(&name) || name == "KEY" || is_long_generic_key) && could_be_secret_value(value)
 }
 
 /// Whether a value could be a real secret: it is not empty, a boolean, a placeholder or a reference
 /// to a variable.
-fn is_real_value(value: &str) -> bool {
+fn could_be_secret_value(value: &str) -> bool {
     let lower = value.to_lowercase();
     let is_placeholder = ["your", "xxx", "...", "changeme"].iter().any(|part| lower.contains(part));
     let is_trivial = ["", "null", "none", "true", "false"].contains(&lower.as_str());

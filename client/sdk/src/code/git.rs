@@ -113,18 +113,18 @@ impl Query {
 
 /// The running git queries that determine the revision of the uploaded files.
 pub(super) struct RevisionQuery {
-    commit: Query,
-    changes: Query,
-    tracked: Query,
+    commit_query: Query,
+    status_query: Query,
+    tracked_files_query: Query,
 }
 
 impl RevisionQuery {
     pub(super) fn start(root: &Path) -> Option<RevisionQuery> {
         Some(RevisionQuery {
-            commit: Query::start(root, &["rev-parse", "--verify", "HEAD"])?,
+            commit_query: Query::start(root, &["rev-parse", "--verify", "HEAD"])?,
             // Unlike `describe --dirty`, `status` obeys `GIT_OPTIONAL_LOCKS`.
-            changes: Query::start(root, &["status", "--porcelain", "--untracked-files=no"])?,
-            tracked: Query::start(root, &["ls-files", "-z", "--recurse-submodules"])?,
+            status_query: Query::start(root, &["status", "--porcelain", "--untracked-files=no"])?,
+            tracked_files_query: Query::start(root, &["ls-files", "-z", "--recurse-submodules"])?,
         })
     }
 
@@ -138,7 +138,7 @@ impl RevisionQuery {
         timeout: Duration,
     ) -> Option<String> {
         let deadline = Instant::now() + timeout;
-        let queries = [self.commit, self.changes, self.tracked];
+        let queries = [self.commit_query, self.status_query, self.tracked_files_query];
         let [commit, changes, tracked] = queries.map(|query| query.wait_for_stdout(deadline));
         let commit = String::from_utf8(commit?).ok()?;
         let changes = changes?;

@@ -38,7 +38,7 @@ struct CacheEntry {
     #[n(1)]
     fingerprint: Fingerprint,
     #[n(2)]
-    content: ContentId,
+    content_id: ContentId,
 }
 
 /// The cached hashes of the files below one directory.
@@ -82,11 +82,15 @@ impl HashCache {
         let fingerprint = fingerprint(metadata);
         let cached = self.loaded_entries.get(path).filter(|entry| entry.fingerprint == fingerprint);
         let content = match cached {
-            Some(entry) => entry.content,
+            Some(entry) => entry.content_id,
             None => hash_file()?,
         };
         if metadata.ctime().max(metadata.mtime()) < self.cutoff_wall_s {
-            self.new_entries.push(CacheEntry { path: path.to_vec(), fingerprint, content });
+            self.new_entries.push(CacheEntry {
+                path: path.to_vec(),
+                fingerprint,
+                content_id: content,
+            });
         }
         Ok(content)
     }

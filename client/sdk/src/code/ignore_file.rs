@@ -95,7 +95,7 @@ impl IgnoreFile {
             if included_path.is_none_or(|path| path.contains('/')) {
                 let _ = patterns_inside_excluded.add_line(Some(source.into()), &pattern);
             }
-            for parent in included_path.into_iter().flat_map(parents_of) {
+            for parent in included_path.into_iter().flat_map(parent_patterns) {
                 let _ = parents_of_included.add_line(None, &parent);
             }
         }
@@ -141,7 +141,7 @@ impl IgnoreFile {
     }
 
     /// Whether the file has `!` lines without a `/`, such as `!*.json`.
-    pub(super) fn has_includes_by_name(&self) -> bool {
+    pub(super) fn has_slashless_includes(&self) -> bool {
         self.all_patterns.num_whitelists() > self.patterns_inside_excluded.num_whitelists()
     }
 }
@@ -221,7 +221,7 @@ fn to_glob_syntax(line: &str) -> String {
 }
 
 /// Patterns for the parent directories of a pattern: `a/b/c` yields `/a/` and `/a/b/`.
-fn parents_of(pattern: &str) -> Vec<String> {
+fn parent_patterns(pattern: &str) -> Vec<String> {
     let pattern = pattern.trim_start_matches('/');
     let parents = pattern.match_indices('/').map(|(index, _)| format!("/{}/", &pattern[..index]));
     parents.chain(pattern.ends_with("/**").then(|| format!("/{pattern}/"))).collect()
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn ignore_files_are_decoded_as_editors_save_them() {
+    fn utf8_and_utf16_ignore_files_with_any_line_ending_are_decoded() {
         for bytes in [
             b"keys.env\ndata/\n".to_vec(),
             b"\xef\xbb\xbfkeys.env\r\ndata/\r\n".to_vec(),

@@ -10,7 +10,7 @@ use yard_proto::v1::CodeRef;
 
 /// The most records that are kept; the oldest are deleted.
 const RECORDS_MAX: usize = 200;
-const EXCLUDED_MAX: usize = 2_000;
+const EXCLUSIONS_PER_RECORD_MAX: usize = 2_000;
 
 /// The local directory of one upload, and the paths that were excluded from it.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -29,7 +29,7 @@ impl UploadRecord {
     /// hint is missing later.
     pub(crate) fn save(bundle: &CodeBundle) {
         let notable_exclusions = bundle.excluded.iter().filter(|exclusion| exclusion.is_notable());
-        let excluded = notable_exclusions.take(EXCLUDED_MAX).cloned().collect();
+        let excluded = notable_exclusions.take(EXCLUSIONS_PER_RECORD_MAX).cloned().collect();
         let record = UploadRecord { root: bundle.root.clone(), excluded };
         if let (Some(path), Ok(bytes)) = (record_path(&bundle.code), serde_json::to_vec(&record)) {
             hash_cache::replace_file(&path, &bytes);

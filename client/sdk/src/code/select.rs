@@ -19,7 +19,7 @@ use std::rc::Rc;
 pub(super) const ALWAYS_EXCLUDED: &str = "always excluded";
 /// The most entries of excluded directories that are examined to find `!` lines that have no
 /// effect. See `Walk::warn_of_ineffective_includes`.
-const SEARCHED_ENTRIES_MAX: usize = 2_000;
+const EXCLUDED_ENTRIES_EXAMINED_MAX: usize = 2_000;
 
 /// A file, directory or symlink that is uploaded.
 #[derive(Debug)]
@@ -55,7 +55,7 @@ pub(super) struct Selection {
 /// The rules that apply to the entries of one directory. In each list of ignore files, later files
 /// take precedence.
 #[derive(Clone, Default)]
-struct Scope {
+struct DirectoryRules {
     yardignore_files: Vec<Rc<IgnoreFile>>,
     gitignore_files: Vec<Rc<IgnoreFile>>,
     tracked: Rc<TrackedPaths>,
@@ -85,7 +85,7 @@ struct Walk<'a> {
     handled_includes: BTreeSet<String>,
     /// The excluded directories that `warn_of_ineffective_includes` examines, each with the
     /// `.yardignore` files that apply to it.
-    directories_to_search: VecDeque<(PathBuf, Vec<Rc<IgnoreFile>>)>,
+    directories_to_examine: VecDeque<(PathBuf, Vec<Rc<IgnoreFile>>)>,
 }
 
 /// Selects the files to upload from the directory `root`, which must be a canonical path.
@@ -97,9 +97,9 @@ pub(super) fn select(root: &Path) -> Result<Selection, Error> {
         selection: Selection::default(),
         unlisted_repositories: Vec::new(),
         handled_includes: BTreeSet::new(),
-        directories_to_search: VecDeque::new(),
+        directories_to_examine: VecDeque::new(),
     };
-    let mut scope = Scope::default();
+    let mut scope = DirectoryRules::default();
     match work_tree {
         Some(work_tree) => {
             walk.enter_repository(work_tree, root, &mut scope)?;
@@ -136,7 +136,7 @@ pub(super) fn unreadable_error(path: &Path, error: &dyn std::error::Error) -> Er
     Error::invalid(message, format!("make it readable, or exclude it in {YARDIGNORE}"))
 }
 
-impl Scope {
+impl DirectoryRules {
     fn yardignore_rule(&self, path: &Path, is_dir: bool) -> Option<Rule> {
         let is_inside_excluded = self.inherited_exclusion.is_some();
         self.yardignore_files
@@ -212,7 +212,7 @@ impl Walk<'_> {
         &mut self,
         work_tree: &Path,
         directory: &Path,
-        scope: &mut Scope,
+        scope: &mut DirectoryRules,
     ) -> Result<(), Error> {
         let Repository { tracked, exclude_files } = Repository::read(work_tree, directory);
         if tracked.is_none() {
@@ -228,7 +228,11 @@ impl Walk<'_> {
             .try_for_each(|path| self.load_ignore_file(path, work_tree, &mut scope.gitignore_files))
     }
 
-    fn visit_directory(&mut self, directory: &Path, mut scope: Scope) -> Result<(), Error> {
+    fn visit_directory(
+        &mut self,
+        directory: &Path,
+        mut scope: DirectoryRules,
+    ) -> Result<(), Error> {
         let entries = std::fs::read_dir(directory).and_then(Iterator::collect);
         let mut entries: Vec<DirEntry> =
             entries.map_err(|error| unreadable_error(directory, &error))?;
@@ -256,7 +260,7 @@ impl Walk<'_> {
         entries.iter().try_for_each(|entry| self.visit_entry(entry, &scope))
     }
 
-    fn visit_entry(&mut self, entry: &DirEntry, scope: &Scope) -> Result<(), Error> {
+    fn visit_entry(&mut self, entry: &DirEntry, scope: &DirectoryRules) -> Result<(), Error> {
         let path = entry.path();
         let kind = entry.file_type().map_err(|error| unreadable_error(&path, &error))?;
         let is_dir = kind.is_dir();
@@ -277,7 +281,10 @@ impl Walk<'_> {
         self.select_entry(entry, is_explicitly_included)?;
         self.handled_includes.extend(rule.map(|rule| rule.source));
         if is_dir {
-            self.visit_directory(&path, Scope { inherited_exclusion: None, ..scope.clone() })
+            self.visit_directory(
+                &path,
+                DirectoryRules { inherited_exclusion: None, ..scope.clone() },
+            )
         } else {
             Ok(())
         }
@@ -290,7 +297,7 @@ impl Walk<'_> {
         entry: &DirEntry,
         is_dir: bool,
         exclusion: Exclusion,
-        scope: &Scope,
+        scope: &DirectoryRules,
     ) -> Result<(), Error> {
         let path = entry.path();
         let has_tracked_files =
@@ -306,7 +313,7 @@ impl Walk<'_> {
         {
             self.visit_directory(
                 &path,
-                Scope { inherited_exclusion: Some(exclusion.clone()), ..scope.clone() },
+                DirectoryRules { inherited_exclusion: Some(exclusion.clone()), ..scope.clone() },
             )?;
         }
         let is_partial = self.selection.selected.len() > selected_start;
@@ -324,9 +331,9 @@ impl Walk<'_> {
         }
         if is_dir
             && !is_always_excluded
-            && scope.yardignore_files.iter().any(|file| file.has_includes_by_name())
+            && scope.yardignore_files.iter().any(|file| file.has_slashless_includes())
         {
-            self.directories_to_search.push_back((path.clone(), scope.yardignore_files.clone()));
+            self.directories_to_examine.push_back((path.clone(), scope.yardignore_files.clone()));
         }
         if !is_partial || !self.are_all_entries_recorded(selected_start, excluded_start) {
             let path = self.display_path_with_slash(&path, is_dir);
@@ -394,8 +401,8 @@ impl Walk<'_> {
 
     /// Warns about `!NAME` lines that match only inside excluded directories.
     fn warn_of_ineffective_includes(&mut self) {
-        let mut remaining_count = SEARCHED_ENTRIES_MAX;
-        while let Some((directory, yardignore_files)) = self.directories_to_search.pop_front() {
+        let mut remaining_count = EXCLUDED_ENTRIES_EXAMINED_MAX;
+        while let Some((directory, yardignore_files)) = self.directories_to_examine.pop_front() {
             let entries = std::fs::read_dir(&directory).into_iter().flatten().flatten();
             for entry in entries.take(remaining_count) {
                 remaining_count -= 1;
@@ -417,7 +424,7 @@ impl Walk<'_> {
                         self.handled_includes.insert(source);
                     }
                     _ if is_dir => {
-                        self.directories_to_search.push_back((path, yardignore_files.clone()));
+                        self.directories_to_examine.push_back((path, yardignore_files.clone()));
                     }
                     _ => {}
                 }

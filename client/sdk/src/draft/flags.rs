@@ -33,7 +33,7 @@ pub(super) fn apply_flags(draft: &mut Draft, flags: &JobFields) -> Result<(), Er
         draft.set("hold", "true", "--hold");
     }
     for name_and_value in &flags.env {
-        let (name, value) = split_assignment(name_and_value, "--env")?;
+        let (name, value) = split_name_and_value(name_and_value, "--env")?;
         draft.set(&format!("env.{name}"), value, "--env");
     }
     flags.outputs.iter().for_each(|output| draft.add_output(output, "--outputs"));
@@ -42,7 +42,7 @@ pub(super) fn apply_flags(draft: &mut Draft, flags: &JobFields) -> Result<(), Er
 }
 
 /// Splits the `NAME=VALUE` argument of `flag` into the name and the value.
-pub(super) fn split_assignment<'a>(
+pub(super) fn split_name_and_value<'a>(
     argument: &'a str,
     flag: &str,
 ) -> Result<(&'a str, &'a str), Error> {

@@ -68,7 +68,7 @@ pub(super) fn select_variables(
         let is_matched = patterns.iter().any(|pattern| matches_pattern(pattern, name));
         if patterns.contains(&name.as_str()) {
             variables.push(variable.clone());
-        } else if is_matched && is_inheritable(name, value) {
+        } else if is_matched && is_selectable_by_pattern(name, value) {
             let destination =
                 if may_be_secret(name, value) { &mut secrets } else { &mut variables };
             destination.push(variable.clone());
@@ -92,7 +92,7 @@ fn matches_pattern(pattern: &str, name: &str) -> bool {
 /// Whether `all` or a pattern may select this variable. Excluded are session variables, rank
 /// variables, and invalid names, such as those of shell functions and those that begin with
 /// `YARD_`.
-fn is_inheritable(name: &str, value: &str) -> bool {
+fn is_selectable_by_pattern(name: &str, value: &str) -> bool {
     let is_excluded = SESSION_VARIABLES.contains(&name)
         || RANK_VARIABLES.contains(&name)
         || SESSION_AND_RANK_PREFIXES.iter().any(|prefix| name.starts_with(prefix))

@@ -12,7 +12,7 @@ use yard_present::text::shell_quote;
 /// Shell code that writes the script text `$1` to a file named `$0` in the job's scratch directory,
 /// and stores that file's path in `$f`. The script runs from a file so that a debugger can list its
 /// source.
-const WRITE_SCRIPT_FILE: &str =
+const WRITE_SCRIPT_SHELL_CODE: &str =
     "f=\"$YARD_JOB_TEMP/$0\"; printf %s \"$1\" > \"$f\" || exit 1; shift; ";
 
 impl UncheckedJob {
@@ -33,7 +33,7 @@ impl UncheckedJob {
         spec: &JobSpec,
     ) -> Result<Vec<String>, Error> {
         let Some(keepalive_command) = &self.keepalive_command else { return Ok(Vec::new()) };
-        let original_command = exec_command(spec)?;
+        let original_command = exec_session_command(spec)?;
         draft.set_words(
             "command",
             &keepalive_command.iter().map(String::as_str).collect::<Vec<_>>(),
@@ -50,7 +50,7 @@ impl UncheckedJob {
 }
 
 /// The program and arguments that run the job's command as its first rank would.
-fn exec_command(spec: &JobSpec) -> Result<Vec<String>, Error> {
+fn exec_session_command(spec: &JobSpec) -> Result<Vec<String>, Error> {
     let is_single_task = !spec.is_array();
     let has_launcher = !matches!(spec.launch, Launch::Plain | Launch::Custom);
     let Some(command) = spec.command.as_ref().filter(|_| is_single_task && !has_launcher) else {
@@ -114,7 +114,7 @@ fn script_command(spec: &JobSpec, text: &str) -> Vec<String> {
     let python_path_prefix =
         if extension == "py" { "PYTHONPATH=\"${PYTHONPATH:+$PYTHONPATH:}$PWD\" " } else { "" };
     let line = format!(
-        "{WRITE_SCRIPT_FILE}{python_path_prefix}exec {} \"$f\" \"$@\"",
+        "{WRITE_SCRIPT_SHELL_CODE}{python_path_prefix}exec {} \"$f\" \"$@\"",
         interpreter_words.join(" ")
     );
     let file_name = format!("yard-script.{extension}").trim_end_matches('.').to_string();
@@ -132,7 +132,7 @@ mod tests {
 
     /// Runs the job's exec command locally, and returns its standard output.
     fn run_locally(yaml: &str) -> String {
-        let words = exec_command(&JobSpec::from_yaml(yaml).unwrap()).unwrap();
+        let words = exec_session_command(&JobSpec::from_yaml(yaml).unwrap()).unwrap();
         let scratch = tempfile::tempdir().unwrap();
         let mut command = std::process::Command::new(&words[0]);
         command.args(&words[1..]).env("YARD_JOB_TEMP", scratch.path()).env("YARD_RANK", "a  b");
@@ -149,6 +149,8 @@ mod tests {
         let python = "shell: [/usr/bin/env, python3, -c]\nargs: [x]\n\
                       command: import sys; print(sys.argv[1], __file__[-3:])";
         assert_eq!(run_locally(python), "x .py\n");
-        assert!(exec_command(&JobSpec::from_yaml("command: a\nlaunch: mpi").unwrap()).is_err());
+        assert!(
+            exec_session_command(&JobSpec::from_yaml("command: a\nlaunch: mpi").unwrap()).is_err()
+        );
     }
 }

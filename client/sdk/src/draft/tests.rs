@@ -26,7 +26,7 @@ fn try_prepare_with_rows(
     content: Option<&[u8]>,
     load_rows: impl Fn(&Path) -> Result<Vec<u8>, Error>,
 ) -> Result<PreparedJob, Error> {
-    assemble(source, content, load_rows)?.check(&Features::all())
+    build_unchecked_job(source, content, load_rows)?.check(&Features::all())
 }
 
 fn prepare_job(source: &JobSource, content: &str) -> PreparedJob {
@@ -88,7 +88,7 @@ fn all_problems_are_reported_with_their_source_lines() {
 #[test]
 fn unsupported_features_are_reported_with_the_other_problems() {
     let text = "ndoes: 4\nimage: debian:13\ncommand: x\n";
-    let unchecked = assemble(
+    let unchecked = build_unchecked_job(
         &job_source(Some("job.yaml"), &[]),
         Some(text.as_bytes()),
         panic_on_parameter_file,
@@ -253,9 +253,9 @@ fn relative_workdir_is_made_absolute_and_windows_paths_are_refused() {
     let prepare_with_workdir = |workdir: &str| {
         let mut source = job_source(None, &["a"]);
         source.fields.workdir = Some(workdir.into());
-        let unchecked = assemble(&source, None, panic_on_parameter_file).unwrap();
+        let unchecked = build_unchecked_job(&source, None, panic_on_parameter_file).unwrap();
         unchecked
-            .with_submit_context(SubmitContext::in_directory("/nowhere/ann"))
+            .apply_submit_context(SubmitContext::in_directory("/nowhere/ann"))
             .unwrap()
             .check(&Features::all())
     };
@@ -277,12 +277,18 @@ fn inherited_variables_are_sent_as_ordinary_env_entries() {
     context.variables = variables;
     context.virtual_envs = vec![("VIRTUAL_ENV", "/v".to_string())];
     let sent_env = |file: &str, text: &str| {
-        let unchecked =
-            assemble(&job_source(Some(file), &[]), Some(text.as_bytes()), panic_on_parameter_file)
-                .unwrap();
+        let unchecked = build_unchecked_job(
+            &job_source(Some(file), &[]),
+            Some(text.as_bytes()),
+            panic_on_parameter_file,
+        )
+        .unwrap();
         // Even a cluster without the `inherit_env` feature accepts the job.
-        let prepared =
-            unchecked.with_submit_context(context.clone()).unwrap().check(&Features::NONE).unwrap();
+        let prepared = unchecked
+            .apply_submit_context(context.clone())
+            .unwrap()
+            .check(&Features::NONE)
+            .unwrap();
         let env = prepared.spec.env.iter().map(|(name, value)| format!("{name}={value}"));
         assert!(!spec_json(&prepared).contains(r#""inherit_env":"#), "{}", spec_json(&prepared));
         env.collect::<Vec<_>>().join(" ")
@@ -308,9 +314,12 @@ fn python_script_inside_the_code_runs_from_its_uploaded_path() {
         let mut source = job_source(Some(file), &["--lr", "1"]);
         source.fields.code = Some(".".into());
         let unchecked =
-            assemble(&source, Some(b"print(__file__)\n"), panic_on_parameter_file).unwrap();
+            build_unchecked_job(&source, Some(b"print(__file__)\n"), panic_on_parameter_file)
+                .unwrap();
         let context = SubmitContext::in_directory("/nowhere/ann");
-        spec_json(&unchecked.with_submit_context(context).unwrap().check(&Features::all()).unwrap())
+        spec_json(
+            &unchecked.apply_submit_context(context).unwrap().check(&Features::all()).unwrap(),
+        )
     };
     let expected_command = r#""command":["/usr/bin/env","python3","${YARD_CODE_DIR}/src/a.py"]"#;
     assert!(
@@ -406,9 +415,10 @@ fn grouped_rows_become_one_file_for_each_task() {
     source.each = Some("p.csv".into());
     source.rows_per_task = 2.try_into().ok();
     let prepare_grouped = |source: &JobSource| {
-        let unchecked = assemble(source, None, |_| Ok(b"a,b\n1,x\n2,y\n3,z\n".to_vec()))?;
+        let unchecked =
+            build_unchecked_job(source, None, |_| Ok(b"a,b\n1,x\n2,y\n3,z\n".to_vec()))?;
         unchecked
-            .with_submit_context(SubmitContext::in_directory("/nowhere/ann"))?
+            .apply_submit_context(SubmitContext::in_directory("/nowhere/ann"))?
             .check(&Features::all())
     };
     let prepared = prepare_grouped(&source).unwrap();
@@ -431,8 +441,10 @@ fn a_script_that_hides_a_failure_gets_a_warning_however_it_is_run() {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("a.sh"), script).unwrap();
     let unchecked =
-        assemble(&job_source(None, &["bash", "a.sh"]), None, panic_on_parameter_file).unwrap();
+        build_unchecked_job(&job_source(None, &["bash", "a.sh"]), None, panic_on_parameter_file)
+            .unwrap();
     let context = SubmitContext::in_directory(directory.path().to_str().unwrap());
-    let prepared = unchecked.with_submit_context(context).unwrap().check(&Features::all()).unwrap();
+    let prepared =
+        unchecked.apply_submit_context(context).unwrap().check(&Features::all()).unwrap();
     assert!(prepared.warnings[0].contains("in a.sh fails"), "{:?}", prepared.warnings);
 }

@@ -1,7 +1,7 @@
 //! Downloads files from all nodes of all selected tasks. The result lists every file that could not
 //! be downloaded.
 
-use super::place::{FileScope, Place, stored_outputs};
+use super::location::{FileScope, Place, stored_outputs};
 use super::remote::{RemoteFiles, TaskFiles};
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind};
@@ -36,11 +36,11 @@ impl Summary {
 
 /// How a download is laid out on the local disk.
 #[derive(Clone, Copy, Debug, Default)]
-struct Layout {
+struct LocalLayout {
     /// Whether to create one directory for each node that has files, instead of a merged tree.
     per_node: bool,
     /// Whether to create no directory for an empty output.
-    skip_empty: bool,
+    skips_empty_outputs: bool,
 }
 
 /// Downloads a file, a directory, or all outputs of a job to the local path `to`, by default into
@@ -60,7 +60,7 @@ pub async fn get(
     {
         return outputs(cluster, job, scope, to.unwrap_or(Path::new(".")), per_node).await;
     }
-    let layout = Layout { per_node, skip_empty: false };
+    let layout = LocalLayout { per_node, skips_empty_outputs: false };
     let select_all_tasks_by_default = true;
     let tasks = location.tasks(cluster, scope, select_all_tasks_by_default).await?;
     let name = location.name();
@@ -88,7 +88,7 @@ pub async fn outputs(
     per_node: bool,
 ) -> Result<Summary, Error> {
     let selected_job = resolve_one(cluster, job).await?;
-    let layout = Layout { per_node, skip_empty: true };
+    let layout = LocalLayout { per_node, skips_empty_outputs: true };
     let mut total = Summary::default();
     for name in stored_outputs(cluster, selected_job.job).await? {
         let location = Place::Job { job: selected_job.to_string(), path: name.clone() };
@@ -104,7 +104,7 @@ fn destination(requested_path: Option<&Path>, name: &str, is_directory: bool) ->
     match requested_path {
         // Use the path itself even if it exists, since it may hold an interrupted download to
         // resume.
-        Some(requested_path) if is_directory && !names_parent_directory(requested_path) => {
+        Some(requested_path) if is_directory && !names_containing_directory(requested_path) => {
             requested_path.into()
         }
         Some(requested_path) if requested_path.is_dir() || is_directory => {
@@ -117,7 +117,7 @@ fn destination(requested_path: Option<&Path>, name: &str, is_directory: bool) ->
 
 /// Whether `path` names the directory to download into, as `copies/`, `.` and `..` do, instead of
 /// the name of the copy.
-fn names_parent_directory(path: &Path) -> bool {
+fn names_containing_directory(path: &Path) -> bool {
     let last_component = path.components().next_back();
     path.to_string_lossy().ends_with('/')
         || matches!(last_component, Some(Component::CurDir | Component::ParentDir))
@@ -130,7 +130,7 @@ async fn download_tasks(
     tasks: &[TaskFiles<'_>],
     name: &str,
     target: &Path,
-    layout: Layout,
+    layout: LocalLayout,
 ) -> Result<Summary, Error> {
     let mut total = Summary::default();
     let mut incomplete_tasks = Vec::new();
@@ -179,7 +179,7 @@ async fn download_path(
     files: &RemoteFiles<'_>,
     located: &Located,
     target: &Path,
-    layout: Layout,
+    layout: LocalLayout,
 ) -> Result<Summary, Error> {
     if located.kind != RemoteEntryKind::Directory {
         files.note_other_versions(located);
@@ -195,7 +195,7 @@ async fn download_path(
         return Ok(Summary { files: 1, bytes, missing: Vec::new() });
     }
     let mut nodes_with_files = located.nodes.clone();
-    if layout.per_node || layout.skip_empty {
+    if layout.per_node || layout.skips_empty_outputs {
         nodes_with_files.clear();
         for node in &located.nodes {
             let count_max = 1;
@@ -205,7 +205,7 @@ async fn download_path(
             }
         }
     }
-    if nodes_with_files.is_empty() && layout.skip_empty {
+    if nodes_with_files.is_empty() && layout.skips_empty_outputs {
         return Ok(notify_and_summarize(
             cluster,
             target,

@@ -1,8 +1,12 @@
 //! Names, finds and downloads the files of jobs and volumes.
 
 pub mod download;
-mod place;
+mod location;
 mod remote;
 
-pub use place::{CODE, FileScope, Place};
+pub use location::{CODE_DIRECTORY_NAME, FileScope, Place};
 pub use remote::{RemoteFiles, TaskFiles, is_directory};
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::CODE_DIRECTORY_NAME as CODE;

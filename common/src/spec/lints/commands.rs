@@ -12,7 +12,8 @@ use crate::spec::walk::Walk;
 
 /// Name suffixes of variables in which programs expect a secret's value rather than a path, in
 /// addition to the names that [`is_confidential`] recognizes.
-const VALUE_SUFFIXES: [&str; 6] = ["_KEY_ID", "_URL", "_URI", "_DSN", "_USERNAME", "_WEBHOOK"];
+const SECRET_VALUE_SUFFIXES: [&str; 6] =
+    ["_KEY_ID", "_URL", "_URI", "_DSN", "_USERNAME", "_WEBHOOK"];
 /// Variables whose names suggest a secret's value, but in which programs expect a path.
 const PATH_VARIABLES: [&str; 3] = ["GOOGLE_APPLICATION_CREDENTIALS", "SSH_KEY", "PGSSLKEY"];
 
@@ -123,7 +124,7 @@ fn lint_secrets(job: &JobFields, root: &Node, walk: &mut Walk<'_>) {
         };
         let expects_value = is_confidential(name)
             || uppercase_name == "KEY"
-            || VALUE_SUFFIXES.iter().any(|suffix| uppercase_name.ends_with(suffix));
+            || SECRET_VALUE_SUFFIXES.iter().any(|suffix| uppercase_name.ends_with(suffix));
         let is_file_by_default = secret.delivery == SecretAs::File && node.get("as").is_none();
         if expects_value && is_file_by_default && !PATH_VARIABLES.contains(&name) {
             let message = format!("{name} will hold the path of a file, not the secret's value");
@@ -224,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_variable_that_will_hold_a_path_gets_a_warning() {
+    fn a_token_variable_that_will_contain_a_path_gets_a_warning() {
         for name in ["HF_TOKEN", "WANDB_API_KEY", "AWS_ACCESS_KEY_ID", "PIP_INDEX_URL"] {
             let fix = format!("--secret {name}=hub");
             assert_one_warning(

@@ -60,7 +60,7 @@ const LAUNCHERS: [Launcher; 3] = [
 ];
 
 /// Programs that never start a launcher, in addition to [`SETUP_COMMANDS`].
-const UTILITIES: [&str; 10] =
+const NON_LAUNCHING_PROGRAMS: [&str; 10] =
     ["echo", "printf", "pip", "pip3", "ls", "cat", "tee", "cp", "date", "nvidia-smi"];
 
 /// Words that suggest that a script starts processes on other nodes.
@@ -161,7 +161,7 @@ impl Launcher {
             let is_invocation =
                 name == self.invocation || format!("{name} {next_word}") == self.invocation;
             let is_in_program_position = preceding_words.iter().all(|word| is_command_prefix(word))
-                || has_runner(preceding_words);
+                || has_environment_runner(preceding_words);
             let is_module = preceding_words.last().is_some_and(|word| word == "-m");
             is_invocation && is_in_program_position
                 || self.aliases.contains(&name) && (is_in_program_position || is_module)
@@ -194,7 +194,7 @@ impl Launcher {
         let skips_shell_function =
             words[..launcher_index].iter().any(|word| word != "time" && !is_assignment(word));
         let bypasses_wrapper = words[launcher_index] != self.program()
-            || has_runner(&words[..launcher_index])
+            || has_environment_runner(&words[..launcher_index])
             || is_env_activated && skips_shell_function;
         (self.is_wrapped && bypasses_wrapper && !sets_rank).then(|| {
             let message = format!(
@@ -235,7 +235,7 @@ fn runs_only_python(commands: &[Vec<String>]) -> bool {
         let is_python = Interpreter::of(program).is_some_and(Interpreter::is_python);
         if is_python && words.find(|word| *word != "-u").is_some_and(|word| word.ends_with(".py")) {
             has_script = true;
-        } else if !SETUP_COMMANDS.contains(&program) && !UTILITIES.contains(&program) {
+        } else if !SETUP_COMMANDS.contains(&program) && !NON_LAUNCHING_PROGRAMS.contains(&program) {
             return false;
         }
     }
@@ -280,7 +280,7 @@ fn is_command_prefix(word: &str) -> bool {
 
 /// Whether the words contain `uv run`, `conda run` or a similar command, which puts its environment
 /// first on `PATH`.
-fn has_runner(words: &[String]) -> bool {
+fn has_environment_runner(words: &[String]) -> bool {
     let runners = ["uv", "conda", "mamba", "micromamba", "poetry", "pixi", "pdm", "pipenv"];
     words.windows(2).any(|pair| runners.contains(&base_name(&pair[0])) && pair[1] == "run")
 }

@@ -10,7 +10,7 @@ const OPERATORS: [&str; 24] = [
     "&>", ";", "&", "|", "(", ")", "<", ">", "\n",
 ];
 /// Tokens that end a list of commands.
-const LIST_ENDS: [&str; 12] =
+const LIST_TERMINATORS: [&str; 12] =
     ["then", "elif", "else", "fi", "do", "done", "esac", "}", ")", ";;", ";&", ";;&"];
 
 /// A word or an operator.
@@ -240,7 +240,7 @@ impl<'a> Parser<'a> {
         let mut list = Vec::new();
         loop {
             while self.consume(&["\n", ";"]) {}
-            if self.rest.is_empty() || self.is_at(&LIST_ENDS) {
+            if self.rest.is_empty() || self.is_at(&LIST_TERMINATORS) {
                 return Some(list);
             }
             let is_fallback = false;
@@ -349,7 +349,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn quotes_substitutions_and_here_documents_hide_operators() {
+    fn operators_in_quotes_substitutions_and_here_documents_are_not_tokens() {
         let script = "a 'b;c' \"d|$(e \"f;\")\" g\\;h 2>&1 <<END # i; j\nk; l\nEND\nm=(n o)";
         let texts: Vec<String> =
             tokenize(script).unwrap().into_iter().map(|token| token.text).collect();

@@ -40,7 +40,7 @@ pub(in crate::spec) type ReadScript<'a> = &'a dyn Fn(&str) -> Option<String>;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct HiddenFailure {
     step: String,
-    cause: Cause,
+    cause: HidingConstruct,
     /// The script that contains the step; `None` if the step is in the job's command itself.
     file: Option<String>,
     supports_pipefail: bool,
@@ -48,7 +48,7 @@ pub(super) struct HiddenFailure {
 
 /// The construct that hides a step's failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Cause {
+enum HidingConstruct {
     NextCommand,
     /// `set -e` does not apply to the left side of `&&`.
     AndList,
@@ -60,10 +60,10 @@ impl HiddenFailure {
     pub(super) fn message(&self) -> String {
         let location = self.file.as_ref().map_or(String::new(), |file| format!(" in {file}"));
         let reason = match self.cause {
-            Cause::NextCommand => "the shell continues with the next command",
-            Cause::AndList => "set -e does not apply to a command before &&",
-            Cause::Pipe => "a pipeline has the exit code of its last command",
-            Cause::Wait => "`wait` without arguments exits with 0",
+            HidingConstruct::NextCommand => "the shell continues with the next command",
+            HidingConstruct::AndList => "set -e does not apply to a command before &&",
+            HidingConstruct::Pipe => "a pipeline has the exit code of its last command",
+            HidingConstruct::Wait => "`wait` without arguments exits with 0",
         };
         format!("the job can succeed even if `{}`{location} fails: {reason}", self.step)
     }
@@ -71,15 +71,17 @@ impl HiddenFailure {
     pub(super) fn fix(&self) -> String {
         let script = self.file.as_deref().unwrap_or("the command");
         match (self.cause, self.supports_pipefail) {
-            (Cause::NextCommand | Cause::Pipe, true) => format!(
+            (HidingConstruct::NextCommand | HidingConstruct::Pipe, true) => format!(
                 "begin {script} with `set -euo pipefail`; add `|| true` to a step that may fail"
             ),
-            (Cause::NextCommand, false) => {
+            (HidingConstruct::NextCommand, false) => {
                 format!("begin {script} with `set -eu`; add `|| true` to a step that may fail")
             }
-            (Cause::Pipe, false) => format!("run {script} with bash and `set -euo pipefail`"),
-            (Cause::AndList, _) => "replace the && with ; or a line break".into(),
-            (Cause::Wait, _) => "save each `pid=$!`, and run `wait $pid` for each".into(),
+            (HidingConstruct::Pipe, false) => {
+                format!("run {script} with bash and `set -euo pipefail`")
+            }
+            (HidingConstruct::AndList, _) => "replace the && with ; or a line break".into(),
+            (HidingConstruct::Wait, _) => "save each `pid=$!`, and run `wait $pid` for each".into(),
         }
     }
 }
@@ -91,7 +93,7 @@ pub(super) fn find_hidden_failure_in_arguments(
 ) -> Option<HiddenFailure> {
     let words: Vec<Token> = words.iter().map(|word| Token::literal(word)).collect();
     let mut finder =
-        FailureSearch { read_script, remaining_scripts: SCRIPTS_MAX, first_failure: None };
+        FailureFinder { read_script, remaining_script_count: SCRIPTS_MAX, first_failure: None };
     finder.analyze_called_script(&words, None);
     finder.first_failure
 }
@@ -104,7 +106,7 @@ pub(super) fn find_hidden_failure_in_shell_text(
     read_script: ReadScript<'_>,
 ) -> Option<HiddenFailure> {
     let mut finder =
-        FailureSearch { read_script, remaining_scripts: SCRIPTS_MAX, first_failure: None };
+        FailureFinder { read_script, remaining_script_count: SCRIPTS_MAX, first_failure: None };
     finder.analyze_script(&effective_shell(shell, &normalize_script(text)), text, None);
     finder.first_failure
 }
@@ -138,9 +140,9 @@ fn list_contains(list: &str, word: &str) -> bool {
 }
 
 /// Finds the first hidden failure in the scripts that a command runs.
-struct FailureSearch<'a> {
+struct FailureFinder<'a> {
     read_script: ReadScript<'a>,
-    remaining_scripts: usize,
+    remaining_script_count: usize,
     first_failure: Option<HiddenFailure>,
 }
 
@@ -179,14 +181,14 @@ struct Step {
     is_before_and: bool,
 }
 
-impl FailureSearch<'_> {
+impl FailureFinder<'_> {
     /// Analyzes the script `text`. `shell` is the program that runs it, followed by its options.
     fn analyze_script(&mut self, shell: &[String], text: &str, file: Option<&str>) {
         let Some((program, arguments)) = shell.split_first() else { return };
-        if self.remaining_scripts == 0 {
+        if self.remaining_script_count == 0 {
             return;
         }
-        self.remaining_scripts -= 1;
+        self.remaining_script_count -= 1;
         let Some(list) = shell::parse(&normalize_script(text)) else { return };
         let mut options = ShellOptions::default();
         options.apply(arguments.iter().map(String::as_str));
@@ -196,7 +198,7 @@ impl FailureSearch<'_> {
         }
         let supports_pipefail = !matches!(program.rsplit('/').next(), Some("sh" | "dash"));
         let mut state = ShellState {
-            search: self,
+            finder: self,
             file,
             supports_pipefail,
             options,
@@ -224,7 +226,8 @@ impl FailureSearch<'_> {
         } else {
             texts.iter().copied().skip_while(|word| !is_posix_shell(word)).find(is_script_name)
         };
-        let Some(path) = path.filter(|path| is_script_name(path) && self.remaining_scripts > 0)
+        let Some(path) =
+            path.filter(|path| is_script_name(path) && self.remaining_script_count > 0)
         else {
             return;
         };
@@ -245,7 +248,7 @@ fn is_script_name(word: &&str) -> bool {
 /// The state of one shell while its commands are analyzed. Each `visit_` method returns the step
 /// that determines the exit status of its construct, if there is one.
 struct ShellState<'a, 'r> {
-    search: &'a mut FailureSearch<'r>,
+    finder: &'a mut FailureFinder<'r>,
     file: Option<&'a str>,
     supports_pipefail: bool,
     options: ShellOptions,
@@ -258,10 +261,10 @@ struct ShellState<'a, 'r> {
 }
 
 impl ShellState<'_, '_> {
-    fn record_hidden_failure(&mut self, step: Step, cause: Cause) {
+    fn record_hidden_failure(&mut self, step: Step, cause: HidingConstruct) {
         let file = self.file.map(String::from);
         let supports_pipefail = self.supports_pipefail;
-        self.search.first_failure.get_or_insert(HiddenFailure {
+        self.finder.first_failure.get_or_insert(HiddenFailure {
             step: step.text,
             cause,
             file,
@@ -273,8 +276,10 @@ impl ShellState<'_, '_> {
     /// `errexit` covers the step or was explicitly disabled.
     fn on_status_overwritten(&mut self, step: Step) {
         match step.errexit {
-            None => self.record_hidden_failure(step, Cause::NextCommand),
-            Some(true) if step.is_before_and => self.record_hidden_failure(step, Cause::AndList),
+            None => self.record_hidden_failure(step, HidingConstruct::NextCommand),
+            Some(true) if step.is_before_and => {
+                self.record_hidden_failure(step, HidingConstruct::AndList)
+            }
             Some(_) => {}
         }
     }
@@ -282,7 +287,7 @@ impl ShellState<'_, '_> {
     fn visit_list(&mut self, list: &CommandList) -> Option<Step> {
         let mut last_step = None;
         for and_or_list in list {
-            if let Some(step) = last_step.filter(|_| !checks_status(and_or_list)) {
+            if let Some(step) = last_step.filter(|_| !uses_previous_status(and_or_list)) {
                 self.on_status_overwritten(step);
             }
             last_step = self.visit_and_or_list(and_or_list);
@@ -314,7 +319,7 @@ impl ShellState<'_, '_> {
             pipeline.statements.iter().map(|statement| self.visit_statement(statement)).collect();
         let last_step = steps.pop().flatten();
         match (steps.into_iter().flatten().next(), self.options.pipefail) {
-            (Some(step), None) => self.record_hidden_failure(step, Cause::Pipe),
+            (Some(step), None) => self.record_hidden_failure(step, HidingConstruct::Pipe),
             (Some(step), Some(true)) => return Some(step),
             (Some(_), Some(false)) | (None, _) => {}
         }
@@ -365,7 +370,8 @@ impl ShellState<'_, '_> {
             }
             "wait" if arguments.is_empty() => {
                 let step = self.background_step.take().filter(|step| step.errexit != Some(false));
-                step.into_iter().for_each(|step| self.record_hidden_failure(step, Cause::Wait));
+                step.into_iter()
+                    .for_each(|step| self.record_hidden_failure(step, HidingConstruct::Wait));
                 return None;
             }
             _ => {}
@@ -390,7 +396,7 @@ impl ShellState<'_, '_> {
         if is_harmless(name) || is_query || name.starts_with('-') {
             return None;
         }
-        self.search.analyze_called_script(words, self.file);
+        self.finder.analyze_called_script(words, self.file);
         let raw_words: Vec<&str> = words.iter().map(|word| word.raw.as_str()).collect();
         let errexit = self.options.errexit;
         Some(Step { text: escaped_excerpt(&raw_words.join(" ")), errexit, is_before_and: false })
@@ -416,7 +422,7 @@ fn first_program(pipeline: &Pipeline) -> Option<&str> {
 
 /// Whether a command uses the exit status of the previous command, or exits with a failure in any
 /// case.
-fn checks_status(and_or_list: &AndOrList) -> bool {
+fn uses_previous_status(and_or_list: &AndOrList) -> bool {
     let Some(pipeline) = and_or_list.pipelines.first() else { return false };
     let Some(Statement::Simple(words) | Statement::Branches(words, _)) =
         pipeline.statements.first()
@@ -436,7 +442,7 @@ fn checks_status(and_or_list: &AndOrList) -> bool {
 mod tests {
     use super::*;
 
-    fn hidden_failure(text: &str) -> Option<(String, Cause)> {
+    fn hidden_failure(text: &str) -> Option<(String, HidingConstruct)> {
         let read_script = |path: &str| match path {
             "./run.sh" => Some("#!/bin/bash\r\ntrain\r\necho done\r\n".to_string()),
             "./strict.sh" => Some("#!/bin/bash -e\ntrain\necho done\n".to_string()),
@@ -449,7 +455,7 @@ mod tests {
 
     #[test]
     fn steps_whose_failure_is_hidden_are_found() {
-        use Cause::{AndList, NextCommand, Pipe, Wait};
+        use HidingConstruct::{AndList, NextCommand, Pipe, Wait};
         for (text, step, cause) in [
             (
                 "python3 -c \"raise SystemExit(3)\"\necho a",

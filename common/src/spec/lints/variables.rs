@@ -31,10 +31,10 @@ struct VariableReference<'a> {
     name: &'a str,
     has_braces: bool,
     /// Whether the reference handles an empty value, as `${NAME:-default}` does.
-    is_guarded: bool,
+    handles_empty_value: bool,
 }
 
-fn find_references(word: &str) -> impl Iterator<Item = VariableReference<'_>> {
+fn find_yard_references(word: &str) -> impl Iterator<Item = VariableReference<'_>> {
     word.match_indices('$').filter_map(move |(dollar_offset, _)| {
         let rest =
             word[dollar_offset + 1..].strip_prefix('{').unwrap_or(&word[dollar_offset + 1..]);
@@ -44,7 +44,11 @@ fn find_references(word: &str) -> impl Iterator<Item = VariableReference<'_>> {
         let is_guarded =
             has_braces && after_name.trim_start_matches(':').starts_with(['-', '+', '=']);
         let is_yard_reference = name.starts_with("YARD_") && !word[..dollar_offset].ends_with('\\');
-        is_yard_reference.then_some(VariableReference { name, has_braces, is_guarded })
+        is_yard_reference.then_some(VariableReference {
+            name,
+            has_braces,
+            handles_empty_value: is_guarded,
+        })
     })
 }
 
@@ -54,7 +58,7 @@ pub(super) fn lint_script(job: &JobFields, script: &str) -> Option<LintWarning> 
     let tokens = shell::tokenize(script)?;
     let declared_names = declared_variables(job);
     let assigned_names: Vec<&str> = tokens.iter().filter_map(assigned_variable).collect();
-    let mut all_references = tokens.iter().flat_map(|token| find_references(&token.raw));
+    let mut all_references = tokens.iter().flat_map(|token| find_yard_references(&token.raw));
     let unset_warning = all_references.find_map(|reference| {
         lint_unset_variable(job, &declared_names, &reference)
             .filter(|_| !assigned_names.contains(&reference.name))
@@ -120,7 +124,7 @@ fn lint_unset_variable(
         let needs_checkpoint =
             ["YARD_CHECKPOINT_", "YARD_RESUME_"].iter().any(|prefix| name.starts_with(prefix));
         return match name {
-            _ if reference.is_guarded => None,
+            _ if reference.handles_empty_value => None,
             _ if needs_checkpoint && job.checkpoint.is_none() => empty_variable_warning(
                 "the job has no `checkpoint`",
                 "add checkpoint: {dir: /shared/path}".into(),
@@ -153,7 +157,7 @@ fn lint_unset_variable(
     };
     let fix = match (suggestion, prefix_match) {
         (Some(suggestion), _) => format!("write ${suggestion}"),
-        (None, _) if reference.is_guarded => return None,
+        (None, _) if reference.handles_empty_value => return None,
         (None, Some((id, _, &"output"))) => {
             format!("add --outputs {}", escaped_excerpt(id).to_lowercase())
         }
@@ -175,8 +179,8 @@ pub(super) fn lint_literal_argument(
     word: &str,
     replaces_placeholders: bool,
 ) -> Option<LintWarning> {
-    let reference =
-        find_references(word).find(|reference| !replaces_placeholders || !reference.has_braces)?;
+    let reference = find_yard_references(word)
+        .find(|reference| !replaces_placeholders || !reference.has_braces)?;
     let name = escaped_excerpt(reference.name);
     Some(if replaces_placeholders {
         (

@@ -2,7 +2,7 @@
 //! caller resolves it with its own clock and time zone.
 
 use super::{DurationMs, HOUR_MS, MINUTE_MS, SECOND_MS};
-use super::{parse_rfc3339, parse_units, rfc3339_to_wall_ms, too_long_issue};
+use super::{parse_duration_with_units, parse_rfc3339, rfc3339_to_wall_ms, too_long_issue};
 use crate::ErrorCode;
 use crate::spec::problem::Issue;
 use crate::spec::typography::normalize_typography;
@@ -101,7 +101,7 @@ impl Time {
         }
         match direction {
             Direction::Past => parse_age_ms(text).map(Time::Ago),
-            Direction::Future => parse_future_time(text),
+            Direction::Future => parse_delay_or_time_of_day(text),
         }
     }
 }
@@ -136,13 +136,13 @@ fn parse_age_ms(text: &str) -> Result<u64, Issue> {
 }
 
 /// Parses a delay without a sign, or a time of day.
-fn parse_future_time(text: &str) -> Result<Time, Issue> {
-    if let Ok(delay_ms) = parse_units(text)
+fn parse_delay_or_time_of_day(text: &str) -> Result<Time, Issue> {
+    if let Ok(delay_ms) = parse_duration_with_units(text)
         && text != "0"
     {
         return DurationMs::new(delay_ms).map(Time::After).ok_or_else(too_long_issue);
     }
-    match parse_day_and_clock(&text.to_lowercase()) {
+    match parse_day_and_time(&text.to_lowercase()) {
         Some(time) => Ok(time),
         None => parse_rfc3339(text).map(Time::At),
     }
@@ -150,9 +150,9 @@ fn parse_future_time(text: &str) -> Result<Time, Issue> {
 
 /// Parses a time of day that may be preceded by a day: `mon 9:30`, `tomorrow 9:30` or
 /// `2027-01-31t9:30`. `text` must be in lower case.
-fn parse_day_and_clock(text: &str) -> Option<Time> {
+fn parse_day_and_time(text: &str) -> Option<Time> {
     let (day, time_text) = text.rsplit_once([' ', 't']).unwrap_or(("", text));
-    let clock_ms = parse_clock_ms(time_text)?;
+    let clock_ms = parse_time_of_day_ms(time_text)?;
     let day = match day.trim() {
         "" => Day::Next,
         "today" => Day::Today,
@@ -169,7 +169,7 @@ fn parse_day_and_clock(text: &str) -> Option<Time> {
 }
 
 /// Parses `9:30` or `09:30:15` into milliseconds after 00:00.
-fn parse_clock_ms(text: &str) -> Option<u64> {
+fn parse_time_of_day_ms(text: &str) -> Option<u64> {
     let parse_component = |digits: &str| {
         let is_valid = digits.len() <= 2 && digits.bytes().all(|byte| byte.is_ascii_digit());
         digits.parse::<u64>().ok().filter(|_| is_valid)

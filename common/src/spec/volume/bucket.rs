@@ -8,11 +8,11 @@ use crate::spec::walk::Scalar;
 
 /// The name of the option that sets how long a client caches directory listings and file
 /// attributes.
-pub const CACHE_TIME: &str = "cache_time";
+pub const CACHE_TIME_OPTION: &str = "cache_time";
 /// The name of the option that selects the client program of an `s3` volume.
-pub const CLIENT: &str = "client";
+pub const CLIENT_OPTION: &str = "client";
 /// The name of the option that sets the part size of multipart uploads to S3.
-pub const PART_SIZE: &str = "part_size";
+pub const PART_SIZE_OPTION: &str = "part_size";
 
 /// How long rclone caches the directory listings of a read-only mount that does not set
 /// `cache_time`. rclone lists a whole directory to find one file, which takes many seconds in a
@@ -35,12 +35,12 @@ pub fn is_bucket(kind: &str) -> bool {
 /// own options.
 #[must_use]
 pub fn is_tuning_option(kind: &str, name: &str) -> bool {
-    is_bucket(kind) && [CACHE_TIME, CLIENT, PART_SIZE].contains(&name)
+    is_bucket(kind) && [CACHE_TIME_OPTION, CLIENT_OPTION, PART_SIZE_OPTION].contains(&name)
 }
 
 /// Parses a value of the option `cache_time`: whole seconds, from 1 second to 30 days.
 #[must_use]
-pub fn cache_time_s(text: &str) -> Option<u32> {
+pub fn parse_cache_time_s(text: &str) -> Option<u32> {
     let duration_ms = <DurationMs as Scalar>::parse(text).ok()?.ms();
     let is_valid =
         duration_ms % 1_000 == 0 && (1..=CACHE_TIME_S_MAX).contains(&(duration_ms / 1_000));
@@ -50,10 +50,17 @@ pub fn cache_time_s(text: &str) -> Option<u32> {
 /// Parses a value of the option `part_size`: whole MiB within S3's limits for a part, 5 MiB to 5
 /// GiB.
 #[must_use]
-pub fn part_size_mib(text: &str) -> Option<u64> {
+pub fn parse_part_size_mib(text: &str) -> Option<u64> {
     let Bytes(bytes) = <Bytes as Scalar>::parse(text).ok()?;
     Some(bytes / MIB).filter(|mib| bytes % MIB == 0 && (5..=5 * 1_024).contains(mib))
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{
+    CACHE_TIME_OPTION as CACHE_TIME, CLIENT_OPTION as CLIENT, PART_SIZE_OPTION as PART_SIZE,
+    parse_cache_time_s as cache_time_s, parse_part_size_mib as part_size_mib,
+};
 
 #[cfg(test)]
 mod tests {
@@ -61,11 +68,15 @@ mod tests {
 
     #[test]
     fn values_are_whole_units_within_their_limits() {
-        let cache_times_s = ["0s", "1s", "1500ms", "1h", "30d", "30d1s", "soon"].map(cache_time_s);
+        let cache_times_s =
+            ["0s", "1s", "1500ms", "1h", "30d", "30d1s", "soon"].map(parse_cache_time_s);
         assert_eq!(cache_times_s, [None, Some(1), None, Some(3_600), Some(2_592_000), None, None]);
         let part_sizes_mib =
-            ["4MiB", "5MiB", "5121KiB", "5GiB", "5121MiB", "large"].map(part_size_mib);
+            ["4MiB", "5MiB", "5121KiB", "5GiB", "5121MiB", "large"].map(parse_part_size_mib);
         assert_eq!(part_sizes_mib, [None, Some(5), None, Some(5_120), None, None]);
-        assert!(is_tuning_option("s3", PART_SIZE) && !is_tuning_option("custom", PART_SIZE));
+        assert!(
+            is_tuning_option("s3", PART_SIZE_OPTION)
+                && !is_tuning_option("custom", PART_SIZE_OPTION)
+        );
     }
 }

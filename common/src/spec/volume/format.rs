@@ -45,7 +45,7 @@ pub(super) static BUCKET: Format =
     });
 pub(super) static CACHE_TIME: Format =
     new_format("whole seconds from 1s to 30d, such as 1h", |text| {
-        bucket::cache_time_s(text).is_some()
+        bucket::parse_cache_time_s(text).is_some()
     });
 pub(super) static CEPH_PATH: Format = new_format("MONITOR:/DIRECTORY", |text| {
     text.split_once(":/").is_some_and(|(monitor, path)| {
@@ -53,7 +53,7 @@ pub(super) static CEPH_PATH: Format = new_format("MONITOR:/DIRECTORY", |text| {
     })
 });
 pub(super) static AZURE_CONTAINER: Format = new_format("ACCOUNT/CONTAINER", is_account_and_name);
-pub(super) static COUNT_UP_TO_16: Format = new_format("1 to 16", is_count::<16>);
+pub(super) static COUNT_UP_TO_16: Format = new_format("1 to 16", is_positive_integer_up_to::<16>);
 pub(super) static ABSOLUTE_DIRECTORY: Format =
     new_format("an absolute path without ..", |text| AbsPath::parse(text).is_ok());
 pub(super) static BOOLEAN: Format =
@@ -71,7 +71,7 @@ pub(super) static HOST: Format = new_format("a host name or an address", is_host
 pub(super) static HOST_KEY: Format =
     new_format("the two fields that `ssh-keyscan HOST` prints after the host name", |text| {
         text.split(' ').filter(|word| !word.is_empty()).count() == 2
-            && has_only_alphanumerics_or(text, " +/=-.@")
+            && has_only_alphanumerics_and(text, " +/=-.@")
     });
 pub(super) static SSH_PATH: Format = new_format("USER@HOST:/DIRECTORY", |text| {
     let parts = text.split_once('@').and_then(|(user, rest)| Some((user, rest.split_once(':')?)));
@@ -88,7 +88,7 @@ pub(super) static LUSTRE_PATH: Format =
             }) && is_relative_path(path)
         })
     });
-pub(super) static NAME: Format =
+pub(super) static SIMPLE_NAME: Format =
     new_format("a name of letters, digits, ., - and _", is_simple_name);
 pub(super) static NFS_EXPORT: Format =
     new_format("SERVER:/EXPORT", |text| NfsExport::parse(text).is_ok());
@@ -108,10 +108,10 @@ pub(super) static NODE_PATH: Format =
 pub(super) static NO_SOURCE: Format =
     new_format("no source: the volume is in memory", str::is_empty);
 pub(super) static PART_SIZE: Format =
-    new_format("whole MiB from 5MiB to 5GiB", |text| bucket::part_size_mib(text).is_some());
-pub(super) static PORT: Format = new_format("1 to 65535", is_count::<65_535>);
+    new_format("whole MiB from 5MiB to 5GiB", |text| bucket::parse_part_size_mib(text).is_some());
+pub(super) static PORT: Format = new_format("1 to 65535", is_positive_integer_up_to::<65_535>);
 pub(super) static REGION: Format = new_format("a region such as eu-west-1", |text| {
-    !text.is_empty() && has_only_alphanumerics_or(text, "-")
+    !text.is_empty() && has_only_alphanumerics_and(text, "-")
 });
 pub(super) static S3_CLIENT: Format =
     new_format("rclone or s3fs", |text| ["rclone", "s3fs"].contains(&text));
@@ -131,7 +131,7 @@ pub(super) static CUSTOM_TEXT: Format =
 pub(super) static URL: Format = new_format("https://HOST:PORT", |text| {
     let rest = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
     let is_valid = |rest: &str| {
-        rest.starts_with(can_start_url_host) && has_only_alphanumerics_or(rest, ".:/-[]")
+        rest.starts_with(can_start_url_host) && has_only_alphanumerics_and(rest, ".:/-[]")
     };
     rest.is_some_and(|rest| is_valid(rest) && !rest.contains(".."))
 });
@@ -142,24 +142,24 @@ fn can_start_url_host(c: char) -> bool {
 
 /// Whether `text` is an integer from 1 to `MAX`. Exponents are rejected, because mount programs
 /// receive the text unchanged and cannot parse them.
-fn is_count<const MAX: u32>(text: &str) -> bool {
+fn is_positive_integer_up_to<const MAX: u32>(text: &str) -> bool {
     !text.contains(['e', 'E']) && Count::<1, MAX>::parse(text).is_ok()
 }
 
-fn has_only_alphanumerics_or(text: &str, extra_chars: &str) -> bool {
+fn has_only_alphanumerics_and(text: &str, extra_chars: &str) -> bool {
     text.chars().all(|c| c.is_ascii_alphanumeric() || extra_chars.contains(c))
 }
 
 /// Whether `text` has the syntax of a host name. Buckets, Azure containers and file shares use the
 /// same syntax.
 fn is_host_like_name(text: &str) -> bool {
-    text.starts_with(|c: char| c.is_ascii_alphanumeric()) && has_only_alphanumerics_or(text, ".-")
+    text.starts_with(|c: char| c.is_ascii_alphanumeric()) && has_only_alphanumerics_and(text, ".-")
 }
 
 /// Whether `text` is a valid name of a user or of a Ceph file system.
 fn is_simple_name(text: &str) -> bool {
     text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '_')
-        && has_only_alphanumerics_or(text, ".-_")
+        && has_only_alphanumerics_and(text, ".-_")
 }
 
 /// Whether `text` is a host, with or without a port.
@@ -177,7 +177,7 @@ fn is_relative_path(text: &str) -> bool {
 /// Whether `text` is a relative path without `..` and without shell metacharacters. Some mount
 /// programs are shell scripts.
 fn is_shell_safe_path(text: &str) -> bool {
-    is_relative_path(text) && has_only_alphanumerics_or(text, "./-_")
+    is_relative_path(text) && has_only_alphanumerics_and(text, "./-_")
 }
 
 /// Whether `text` is valid after the leading slash of an absolute path.
@@ -189,6 +189,6 @@ fn is_empty_or_relative_path(text: &str) -> bool {
 fn is_account_and_name(text: &str) -> bool {
     let parts = text.split_once('/');
     parts.is_some_and(|(account, name)| {
-        !account.is_empty() && has_only_alphanumerics_or(account, "") && is_host_like_name(name)
+        !account.is_empty() && has_only_alphanumerics_and(account, "") && is_host_like_name(name)
     })
 }

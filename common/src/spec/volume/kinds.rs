@@ -4,9 +4,9 @@
 
 use super::format::{
     ABSOLUTE_DIRECTORY, AZURE_CONTAINER, AZURE_SHARE, BOOLEAN, BUCKET, CACHE_TIME, CEPH_PATH,
-    COUNT_UP_TO_16, CUSTOM_TEXT, Format, GLUSTER_VOLUME, HOST, HOST_KEY, LUSTRE_PATH, NAME,
-    NFS_EXPORT, NFS_VERSION, NO_SOURCE, NODE_PATH, PART_SIZE, PORT, REGION, S3_CLIENT,
-    SHELL_SAFE_FILE_PATH, SIZE, SMB_SHARE, SMB_VERSION, SSH_PATH, URL,
+    COUNT_UP_TO_16, CUSTOM_TEXT, Format, GLUSTER_VOLUME, HOST, HOST_KEY, LUSTRE_PATH, NFS_EXPORT,
+    NFS_VERSION, NO_SOURCE, NODE_PATH, PART_SIZE, PORT, REGION, S3_CLIENT, SHELL_SAFE_FILE_PATH,
+    SIMPLE_NAME, SIZE, SMB_SHARE, SMB_VERSION, SSH_PATH, URL,
 };
 use super::{VolumeKind, bucket};
 
@@ -15,11 +15,11 @@ use super::{VolumeKind, bucket};
 #[derive(Debug)]
 pub struct KindRules {
     /// The format of the volume's `source`.
-    pub(super) source: &'static Format,
+    pub(super) source_format: &'static Format,
     /// The valid options with their formats, sorted by name.
-    pub(super) options: &'static [(&'static str, &'static Format)],
+    pub(super) option_formats: &'static [(&'static str, &'static Format)],
     /// Whether a volume of this kind needs a secret.
-    pub(super) secret: SecretRequirement,
+    pub(super) secret_requirement: SecretRequirement,
     /// The supported file operations, or `None` if they depend on an underlying file system that
     /// only the nodes know.
     pub abilities: Option<Abilities>,
@@ -52,7 +52,7 @@ pub struct Abilities {
 }
 
 /// The abilities of a file system that is shared between nodes.
-const SHARED_FILE_SYSTEM: Abilities = Abilities {
+const SHARED_FILE_SYSTEM_ABILITIES: Abilities = Abilities {
     renames: true,
     appends: true,
     overwrites: true,
@@ -60,8 +60,12 @@ const SHARED_FILE_SYSTEM: Abilities = Abilities {
     seen_after_s: Some(0),
 };
 /// The abilities of an object store.
-const OBJECT_STORE: Abilities =
-    Abilities { renames: false, locks: false, seen_after_s: Some(10), ..SHARED_FILE_SYSTEM };
+const OBJECT_STORE_ABILITIES: Abilities = Abilities {
+    renames: false,
+    locks: false,
+    seen_after_s: Some(10),
+    ..SHARED_FILE_SYSTEM_ABILITIES
+};
 
 impl VolumeKind {
     /// The properties of this kind.
@@ -94,118 +98,126 @@ impl VolumeKind {
 }
 
 static AZURE_BLOB: KindRules = KindRules {
-    source: &AZURE_CONTAINER,
-    options: &[(bucket::CACHE_TIME, &CACHE_TIME), ("endpoint", &URL)],
-    secret: SecretRequirement::Required("the account key or a SAS token"),
-    abilities: Some(OBJECT_STORE),
+    source_format: &AZURE_CONTAINER,
+    option_formats: &[(bucket::CACHE_TIME_OPTION, &CACHE_TIME), ("endpoint", &URL)],
+    secret_requirement: SecretRequirement::Required("the account key or a SAS token"),
+    abilities: Some(OBJECT_STORE_ABILITIES),
 };
 
 static AZURE_FILES: KindRules = KindRules {
-    source: &AZURE_SHARE,
-    options: &[("host", &HOST), ("port", &PORT)],
-    secret: SecretRequirement::Required("the account key"),
-    abilities: Some(Abilities { seen_after_s: Some(1), ..SHARED_FILE_SYSTEM }),
+    source_format: &AZURE_SHARE,
+    option_formats: &[("host", &HOST), ("port", &PORT)],
+    secret_requirement: SecretRequirement::Required("the account key"),
+    abilities: Some(Abilities { seen_after_s: Some(1), ..SHARED_FILE_SYSTEM_ABILITIES }),
 };
 
 static BEEGFS: KindRules = KindRules {
-    source: &HOST,
-    options: &[("config", &SHELL_SAFE_FILE_PATH)],
-    secret: SecretRequirement::Forbidden,
+    source_format: &HOST,
+    option_formats: &[("config", &SHELL_SAFE_FILE_PATH)],
+    secret_requirement: SecretRequirement::Forbidden,
     // BeeGFS locks work across nodes only if the client's configuration enables that.
-    abilities: Some(Abilities { locks: false, seen_after_s: Some(1), ..SHARED_FILE_SYSTEM }),
+    abilities: Some(Abilities {
+        locks: false,
+        seen_after_s: Some(1),
+        ..SHARED_FILE_SYSTEM_ABILITIES
+    }),
 };
 
 static CEPHFS: KindRules = KindRules {
-    source: &CEPH_PATH,
-    options: &[("fs", &NAME), ("user", &NAME)],
-    secret: SecretRequirement::Optional,
-    abilities: Some(SHARED_FILE_SYSTEM),
+    source_format: &CEPH_PATH,
+    option_formats: &[("fs", &SIMPLE_NAME), ("user", &SIMPLE_NAME)],
+    secret_requirement: SecretRequirement::Optional,
+    abilities: Some(SHARED_FILE_SYSTEM_ABILITIES),
 };
 
 static CUSTOM: KindRules = KindRules {
-    source: &CUSTOM_TEXT,
-    options: &[],
-    secret: SecretRequirement::Optional,
+    source_format: &CUSTOM_TEXT,
+    option_formats: &[],
+    secret_requirement: SecretRequirement::Optional,
     abilities: None,
 };
 
 static GCS: KindRules = KindRules {
-    source: &BUCKET,
-    options: &[(bucket::CACHE_TIME, &CACHE_TIME), ("endpoint", &URL)],
-    secret: SecretRequirement::Optional,
-    abilities: Some(OBJECT_STORE),
+    source_format: &BUCKET,
+    option_formats: &[(bucket::CACHE_TIME_OPTION, &CACHE_TIME), ("endpoint", &URL)],
+    secret_requirement: SecretRequirement::Optional,
+    abilities: Some(OBJECT_STORE_ABILITIES),
 };
 
 static GLUSTERFS: KindRules = KindRules {
-    source: &GLUSTER_VOLUME,
-    options: &[("backup", &HOST)],
-    secret: SecretRequirement::Forbidden,
-    abilities: Some(Abilities { seen_after_s: Some(1), ..SHARED_FILE_SYSTEM }),
+    source_format: &GLUSTER_VOLUME,
+    option_formats: &[("backup", &HOST)],
+    secret_requirement: SecretRequirement::Forbidden,
+    abilities: Some(Abilities { seen_after_s: Some(1), ..SHARED_FILE_SYSTEM_ABILITIES }),
 };
 
 static LOCAL: KindRules = KindRules {
-    source: &ABSOLUTE_DIRECTORY,
-    options: &[],
-    secret: SecretRequirement::Forbidden,
+    source_format: &ABSOLUTE_DIRECTORY,
+    option_formats: &[],
+    secret_requirement: SecretRequirement::Forbidden,
     abilities: None,
 };
 
 static LUSTRE: KindRules = KindRules {
-    source: &LUSTRE_PATH,
-    options: &[("flock", &BOOLEAN)],
-    secret: SecretRequirement::Forbidden,
-    abilities: Some(SHARED_FILE_SYSTEM),
+    source_format: &LUSTRE_PATH,
+    option_formats: &[("flock", &BOOLEAN)],
+    secret_requirement: SecretRequirement::Forbidden,
+    abilities: Some(SHARED_FILE_SYSTEM_ABILITIES),
 };
 
 static NFS: KindRules = KindRules {
-    source: &NFS_EXPORT,
-    options: &[("nconnect", &COUNT_UP_TO_16), ("port", &PORT), ("version", &NFS_VERSION)],
-    secret: SecretRequirement::Forbidden,
+    source_format: &NFS_EXPORT,
+    option_formats: &[("nconnect", &COUNT_UP_TO_16), ("port", &PORT), ("version", &NFS_VERSION)],
+    secret_requirement: SecretRequirement::Forbidden,
     // An opened file is up to date, but a client's directory cache can hide a new file for 60
     // seconds.
-    abilities: Some(Abilities { seen_after_s: Some(60), ..SHARED_FILE_SYSTEM }),
+    abilities: Some(Abilities { seen_after_s: Some(60), ..SHARED_FILE_SYSTEM_ABILITIES }),
 };
 
 /// A file server: one node serves a directory to the others over NFS.
 static NODE: KindRules = KindRules {
-    source: &NODE_PATH,
-    options: &[],
-    secret: SecretRequirement::Forbidden,
+    source_format: &NODE_PATH,
+    option_formats: &[],
+    secret_requirement: SecretRequirement::Forbidden,
     abilities: NFS.abilities,
 };
 
 static S3: KindRules = KindRules {
-    source: &BUCKET,
-    options: &[
-        (bucket::CACHE_TIME, &CACHE_TIME),
-        (bucket::CLIENT, &S3_CLIENT),
+    source_format: &BUCKET,
+    option_formats: &[
+        (bucket::CACHE_TIME_OPTION, &CACHE_TIME),
+        (bucket::CLIENT_OPTION, &S3_CLIENT),
         ("endpoint", &URL),
-        (bucket::PART_SIZE, &PART_SIZE),
+        (bucket::PART_SIZE_OPTION, &PART_SIZE),
         ("region", &REGION),
     ],
-    secret: SecretRequirement::Optional,
-    abilities: Some(OBJECT_STORE),
+    secret_requirement: SecretRequirement::Optional,
+    abilities: Some(OBJECT_STORE_ABILITIES),
 };
 
 static SMB: KindRules = KindRules {
-    source: &SMB_SHARE,
-    options: &[("port", &PORT), ("seal", &BOOLEAN), ("version", &SMB_VERSION)],
-    secret: SecretRequirement::Optional,
-    abilities: Some(Abilities { seen_after_s: Some(1), ..SHARED_FILE_SYSTEM }),
+    source_format: &SMB_SHARE,
+    option_formats: &[("port", &PORT), ("seal", &BOOLEAN), ("version", &SMB_VERSION)],
+    secret_requirement: SecretRequirement::Optional,
+    abilities: Some(Abilities { seen_after_s: Some(1), ..SHARED_FILE_SYSTEM_ABILITIES }),
 };
 
 static SSH: KindRules = KindRules {
-    source: &SSH_PATH,
-    options: &[("host_key", &HOST_KEY), ("port", &PORT)],
-    secret: SecretRequirement::Required("a private key"),
-    abilities: Some(Abilities { locks: false, seen_after_s: Some(5), ..SHARED_FILE_SYSTEM }),
+    source_format: &SSH_PATH,
+    option_formats: &[("host_key", &HOST_KEY), ("port", &PORT)],
+    secret_requirement: SecretRequirement::Required("a private key"),
+    abilities: Some(Abilities {
+        locks: false,
+        seen_after_s: Some(5),
+        ..SHARED_FILE_SYSTEM_ABILITIES
+    }),
 };
 
 static TMPFS: KindRules = KindRules {
-    source: &NO_SOURCE,
-    options: &[("size", &SIZE)],
-    secret: SecretRequirement::Forbidden,
-    abilities: Some(Abilities { locks: false, seen_after_s: None, ..SHARED_FILE_SYSTEM }),
+    source_format: &NO_SOURCE,
+    option_formats: &[("size", &SIZE)],
+    secret_requirement: SecretRequirement::Forbidden,
+    abilities: Some(Abilities { locks: false, seen_after_s: None, ..SHARED_FILE_SYSTEM_ABILITIES }),
 };
 
 // A former name, kept for compatibility with programs that use it.

@@ -210,11 +210,11 @@ fn check_volume(volume: &Volume, map: &MapView<'_>, walk: &mut Walk<'_>) {
     let kind = volume.kind;
     let rules = volume.kind.rules();
     let source = volume.source.as_ref().map_or("", VolumeText::as_str);
-    if !(rules.source.matches)(source) {
+    if !(rules.source_format.matches)(source) {
         let issue = Issue::new(
             ErrorCode::BadPath,
             format!("this is not a valid source for {kind}"),
-            format!("write {}", rules.source.description),
+            format!("write {}", rules.source_format.description),
         );
         walk.within("source", |walk| walk.report(map.at, source.into(), issue));
     }
@@ -237,7 +237,7 @@ fn check_volume(volume: &Volume, map: &MapView<'_>, walk: &mut Walk<'_>) {
         walk.within("public", |walk| walk.report(map.at, "true".into(), issue));
     }
     let has_user_option = volume.options.keys().any(|name| name.as_str() == "user");
-    let issue = match (&volume.secret, &rules.secret) {
+    let issue = match (&volume.secret, &rules.secret_requirement) {
         (Some(_), _) if kind == VolumeKind::Cephfs && !has_user_option => {
             let fix = "name the user: user=NAME";
             Issue::new(ErrorCode::FieldMissing, "the user for the secret's key is missing", fix)
@@ -260,7 +260,7 @@ fn check_volume(volume: &Volume, map: &MapView<'_>, walk: &mut Walk<'_>) {
 
 impl VolumeKind {
     fn check_option(self, name: &str, value: &str) -> Result<(), Issue> {
-        let valid_options = self.rules().options;
+        let valid_options = self.rules().option_formats;
         if self == VolumeKind::Custom {
             // A custom volume may have any other options: its mount program defines them, and
             // receives each as an environment variable.

@@ -4,7 +4,7 @@ use super::kinds::Abilities;
 use super::*;
 
 #[test]
-fn valid_volumes_round_trip() {
+fn valid_volumes_round_trip_and_stored_ones_stay_readable() {
     for text in [
         "{kind: azure-blob, source: corpus/sets, secret: key}",
         "{kind: azure-blob, source: corpus/sets, secret: key, \
@@ -39,7 +39,7 @@ fn valid_volumes_round_trip() {
 }
 
 #[test]
-fn exponents_in_options_are_not_expanded() {
+fn exponents_are_rejected_in_numeric_options_and_kept_in_custom_ones() {
     for options in ["port: 2e3", "nconnect: 1E1"] {
         let text = format!("{{kind: nfs, source: 'a:/b', options: {{{options}}}}}");
         assert!(Volume::read(&text).is_err(), "{text}");

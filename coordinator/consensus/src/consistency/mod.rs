@@ -25,7 +25,7 @@ pub(crate) use wire::{MemberStatus, ScanRequest, StateHashes};
 
 use self::scan::{RecentScans, ScanRotation};
 use self::verdict::{Comparison, Verdict, judge};
-use self::wire::{CompareReply, CompareRpc, ObservedProgress, ScanResult, decode_message};
+use self::wire::{CompareReply, CompareRequest, ObservedDurableData, ScanResult, decode_message};
 use crate::disk_space::DiskSpace;
 use crate::env::Env;
 use crate::raft::{
@@ -78,7 +78,7 @@ struct Inner {
     difference_count: AtomicU64,
     /// A description of the latest difference, and the time at which it was found, in milliseconds
     /// of the boot clock.
-    last_difference: Mutex<Option<(String, u64)>>,
+    last_difference_with_time: Mutex<Option<(String, u64)>>,
     /// Whether the warning about a member with another hash schema has been logged.
     has_warned_of_schema: AtomicBool,
 }
@@ -95,7 +95,7 @@ struct ReceivedStatus {
 
 /// A key that orders votes as Raft does.
 fn vote_sort_key(vote: &Option<Vote>) -> Option<(yard_common::id::LeaderId, bool)> {
-    vote.map(|vote| (vote.leader, vote.committed))
+    vote.map(|vote| (vote.leader, vote.is_committed))
 }
 
 impl ConsistencyChecker {
@@ -106,13 +106,13 @@ impl ConsistencyChecker {
             received_statuses: Mutex::default(),
             equal_slice_count: AtomicU64::new(0),
             difference_count: AtomicU64::new(0),
-            last_difference: Mutex::default(),
+            last_difference_with_time: Mutex::default(),
             has_warned_of_schema: AtomicBool::new(false),
         }))
     }
 
     /// The number of slices that matched another member's, and the number of differences found.
-    pub(crate) fn comparison_counts(&self) -> (u64, u64) {
+    pub(crate) fn match_and_difference_counts(&self) -> (u64, u64) {
         (
             self.0.equal_slice_count.load(Ordering::Relaxed),
             self.0.difference_count.load(Ordering::Relaxed),
@@ -124,10 +124,11 @@ impl ConsistencyChecker {
     }
 
     /// A description of the latest difference, and its age in milliseconds.
-    pub(crate) fn last_difference(&self) -> Option<(String, u64)> {
-        let last_difference = self.0.last_difference.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(crate) fn last_difference_with_age(&self) -> Option<(String, u64)> {
+        let last_difference =
+            self.0.last_difference_with_time.lock().unwrap_or_else(PoisonError::into_inner);
         let (description, found_at_ms) = last_difference.clone()?;
-        Some((description, self.0.dependencies.env.boot_ms().saturating_sub(found_at_ms)))
+        Some((description, self.0.dependencies.env.monotonic_ms().saturating_sub(found_at_ms)))
     }
 
     /// The status that this member reports to the others.
@@ -135,7 +136,7 @@ impl ConsistencyChecker {
         let Dependencies { log, disk_space, shared_state, env, .. } = &self.0.dependencies;
         let vote = log.durable_vote();
         let last_position = log.last_position();
-        let cluster_ms = Some(shared_state.cluster_ms(env.boot_ms()));
+        let cluster_ms = Some(shared_state.cluster_ms(env.monotonic_ms()));
         MemberStatus {
             vote,
             last_position,
@@ -147,7 +148,7 @@ impl ConsistencyChecker {
 
     /// The latest status of each other member, and its age in milliseconds.
     pub(crate) fn peer_statuses(&self) -> BTreeMap<MemberId, (MemberStatus, u64)> {
-        let now_ms = self.0.dependencies.env.boot_ms();
+        let now_ms = self.0.dependencies.env.monotonic_ms();
         let status_with_age = |(id, received): (&MemberId, &ReceivedStatus)| {
             (*id, (received.status, now_ms.saturating_sub(received.received_at_ms)))
         };
@@ -155,7 +156,7 @@ impl ConsistencyChecker {
     }
 
     fn record_status(&self, member: MemberId, status: MemberStatus) {
-        let received_at_ms = self.0.dependencies.env.boot_ms();
+        let received_at_ms = self.0.dependencies.env.monotonic_ms();
         if let Some(cluster_ms) = status.cluster_ms {
             self.0.dependencies.shared_state.observe_peer_time(cluster_ms, received_at_ms);
         }
@@ -169,15 +170,15 @@ impl ConsistencyChecker {
         statuses.insert(member, ReceivedStatus { status, highest_vote, received_at_ms });
     }
 
-    fn observed_progress_of(&self, member: MemberId) -> ObservedProgress {
+    fn observed_durable_data_of(&self, member: MemberId) -> ObservedDurableData {
         let highest_vote =
             self.lock_received_statuses().get(&member).and_then(|received| received.highest_vote);
-        ObservedProgress { highest_vote, last_ack: self.0.dependencies.acks.get(member) }
+        ObservedDurableData { highest_vote, last_ack: self.0.dependencies.acks.get(member) }
     }
 
     /// Stops this member if it has lost a vote or log entries that, according to `observer`, it had
     /// made durable.
-    fn stop_if_rolled_back(&self, observer: MemberId, observed_data: &ObservedProgress) {
+    fn stop_if_rolled_back(&self, observer: MemberId, observed_data: &ObservedDurableData) {
         let status = self.own_status();
         let has_lost_vote =
             vote_sort_key(&observed_data.highest_vote) > vote_sort_key(&status.vote);
@@ -197,20 +198,23 @@ impl ConsistencyChecker {
         } else {
             return;
         };
-        self.0.dependencies.fatal_error.set(FatalError::RolledBack { observer, lost_data });
+        self.0
+            .dependencies
+            .fatal_error
+            .set_if_first(FatalError::RolledBack { observer, lost_data });
     }
 
     /// Handles another member's comparison request. The caller has authenticated the sender.
     pub(crate) fn handle_request(&self, body: &[u8]) -> Result<Bytes, InboundRpcError> {
         let unknown_format =
             || InboundRpcError::UnknownFormat("a consistency check request".into());
-        let request: CompareRpc = decode_message(body).ok_or_else(unknown_format)?;
+        let request: CompareRequest = decode_message(body).ok_or_else(unknown_format)?;
         let Dependencies { consensus, shared_state, .. } = &self.0.dependencies;
         // Read before the request's status is recorded, so that the reply has only earlier
         // observations.
-        let observed_durable_data = self.observed_progress_of(request.from);
+        let observed_durable_data = self.observed_durable_data_of(request.from);
         self.record_status(request.from, request.status);
-        self.stop_if_rolled_back(request.from, &request.observed_progress);
+        self.stop_if_rolled_back(request.from, &request.observed_durable_data);
         if let Some(scan_request) = request.scan_request.filter(ScanRequest::is_valid)
             && consensus.watch_role().current() == Role::Follower(Some(request.from))
         {
@@ -221,7 +225,7 @@ impl ConsistencyChecker {
             state_hashes,
             recent_scans: self.0.recent_scans.to_vec(),
             status: self.own_status(),
-            observed_progress: observed_durable_data,
+            observed_durable_data,
         };
         Ok(minicbor::to_vec(&reply).expect("writing to memory does not fail").into())
     }
@@ -230,14 +234,14 @@ impl ConsistencyChecker {
         &self,
         recipient: MemberId,
         peer: Peer,
-        rpc: CompareRpc,
+        rpc: CompareRequest,
     ) -> Option<(MemberId, CompareReply)> {
         let body = minicbor::to_vec(&rpc).expect("writing to memory does not fail").into();
         let request = OutboundRpc {
-            to: recipient,
+            recipient,
             peer,
             lane: Lane::Control,
-            kind: RpcKind::Compare,
+            kind: RpcKind::ConsistencyCheck,
             body,
             timeout: REPLY_TIMEOUT,
         };
@@ -248,7 +252,7 @@ impl ConsistencyChecker {
             .ok()?;
         let reply: CompareReply = decode_message(&reply_bytes).filter(CompareReply::is_valid)?;
         self.record_status(recipient, reply.status);
-        self.stop_if_rolled_back(recipient, &reply.observed_progress);
+        self.stop_if_rolled_back(recipient, &reply.observed_durable_data);
         Some((recipient, reply))
     }
 
@@ -265,18 +269,22 @@ impl ConsistencyChecker {
         let should_request_scan = leader == Some(*own_id) && !other_peers.is_empty();
         let scan_request = should_request_scan.then(|| {
             let (_, state) = shared_state.state();
-            rotation.next_request(applied_index, state.schema(), &self.0.recent_scans.to_vec())
+            rotation.advance_to_next_request(
+                applied_index,
+                state.schema(),
+                &self.0.recent_scans.to_vec(),
+            )
         });
         if let Some(scan_request) = scan_request {
             shared_state.request_scan(scan_request);
         }
         let pending_replies = other_peers.into_iter().map(|(id, peer)| {
-            let request = CompareRpc {
+            let request = CompareRequest {
                 from: *own_id,
                 index: applied_index,
                 scan_request,
                 status: self.own_status(),
-                observed_progress: self.observed_progress_of(id),
+                observed_durable_data: self.observed_durable_data_of(id),
             };
             self.send_request(id, peer, request)
         });
@@ -351,13 +359,13 @@ impl ConsistencyChecker {
         our_hashes: &StateHashes,
         their_hashes: &StateHashes,
     ) {
-        if our_hashes.schema != their_hashes.schema
+        if our_hashes.schema_number != their_hashes.schema_number
             && !self.0.has_warned_of_schema.swap(true, Ordering::Relaxed)
         {
             tracing::warn!(
                 %member,
-                ours = our_hashes.schema,
-                theirs = their_hashes.schema,
+                ours = our_hashes.schema_number,
+                theirs = their_hashes.schema_number,
                 "these coordinator versions cannot be compared"
             );
         }
@@ -408,9 +416,12 @@ impl ConsistencyChecker {
         let Dependencies { own_id, consensus, fatal_error, .. } = &self.0.dependencies;
         let verdict = judge(*own_id, leader, &consensus.voters(), comparisons);
         self.0.difference_count.fetch_add(1, Ordering::Relaxed);
-        let difference =
-            (format!("at log entry {index}: {description}"), self.0.dependencies.env.boot_ms());
-        *self.0.last_difference.lock().unwrap_or_else(PoisonError::into_inner) = Some(difference);
+        let difference = (
+            format!("at log entry {index}: {description}"),
+            self.0.dependencies.env.monotonic_ms(),
+        );
+        *self.0.last_difference_with_time.lock().unwrap_or_else(PoisonError::into_inner) =
+            Some(difference);
         tracing::error!(
             %index,
             what = description,
@@ -419,7 +430,7 @@ impl ConsistencyChecker {
             "the states of coordinators differ"
         );
         if verdict == Verdict::SelfDiverged {
-            fatal_error.set(FatalError::StateDiverged { index, difference: description });
+            fatal_error.set_if_first(FatalError::StateDiverged { index, difference: description });
         }
         verdict
     }
@@ -428,7 +439,7 @@ impl ConsistencyChecker {
 /// The leader according to the highest committed vote that any member reported. Each member's own
 /// view is not used: during a leader change, two members might each take the other for the leader.
 fn elected_leader(votes: impl Iterator<Item = Vote>) -> Option<MemberId> {
-    let elected_leaders = votes.filter(|vote| vote.committed).map(|vote| vote.leader);
+    let elected_leaders = votes.filter(|vote| vote.is_committed).map(|vote| vote.leader);
     elected_leaders.max().map(|leader| leader.member)
 }
 
@@ -463,7 +474,7 @@ pub(crate) async fn run(checker: ConsistencyChecker, stop: CancellationToken) {
             let Dependencies { shared_state, fatal_error, .. } = &checker.0.dependencies;
             let index = *shared_state.watch_applied_index().borrow();
             let description = "the leader disagrees, and no third coordinator is reachable".into();
-            fatal_error.set(FatalError::StateDiverged { index, difference: description });
+            fatal_error.set_if_first(FatalError::StateDiverged { index, difference: description });
         }
     }
 }
@@ -483,13 +494,13 @@ mod tests {
     fn two_members_agree_on_the_leader_during_a_leader_change() {
         let uncommitted_vote = |term, member| {
             let leader = LeaderId { term, member: MemberId(member) };
-            Vote { leader, committed: false }
+            Vote { leader, is_committed: false }
         };
         let leader_from_votes =
             |own_vote: Vote, peer_vote: Vote| elected_leader([own_vote, peer_vote].into_iter());
-        let old_leader_vote = Vote { committed: true, ..uncommitted_vote(4, 1) };
+        let old_leader_vote = Vote { is_committed: true, ..uncommitted_vote(4, 1) };
         let candidate_vote = uncommitted_vote(5, 2);
-        let new_leader_vote = Vote { committed: true, ..candidate_vote };
+        let new_leader_vote = Vote { is_committed: true, ..candidate_vote };
         for (first_vote, second_vote, leader) in [
             (old_leader_vote, old_leader_vote, Some(1)),
             // The candidate has not won yet. One member has seen its vote, or both have.

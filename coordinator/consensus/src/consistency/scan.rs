@@ -81,7 +81,7 @@ impl ScanRotation {
     ///
     /// While the log grows, the request names an index ahead of `applied_index`, so that other
     /// members can receive the request before they apply that entry.
-    pub(super) fn next_request(
+    pub(super) fn advance_to_next_request(
         &mut self,
         applied_index: LogIndex,
         schema: HashSchema,
@@ -105,7 +105,7 @@ impl ScanRotation {
             index: scan_index,
             first_slice: self.first_slice,
             end_slice,
-            schema: schema.number,
+            schema_number: schema.number,
         };
         self.previous_request = Some(request);
         request
@@ -123,16 +123,16 @@ mod tests {
         let mut scanned_slices = Vec::new();
         let mut scans = Vec::new();
         while scanned_slices.last() != Some(&98) {
-            let request = rotation.next_request(LogIndex(5), schema, &scans);
+            let request = rotation.advance_to_next_request(LogIndex(5), schema, &scans);
             assert!(request.is_valid_for(schema) && request.index == LogIndex(5), "{request:?}");
-            let repeated_request = rotation.next_request(LogIndex(5), schema, &[]);
+            let repeated_request = rotation.advance_to_next_request(LogIndex(5), schema, &[]);
             assert_eq!(repeated_request, request, "an incomplete scan is requested again");
             scanned_slices.extend(request.first_slice..request.end_slice);
             scans = vec![ScanResult { request, hashes: Vec::new() }];
         }
         assert_eq!(scanned_slices, (0..99).collect::<Vec<_>>());
         assert_eq!(
-            rotation.next_request(LogIndex(5), schema, &scans).first_slice,
+            rotation.advance_to_next_request(LogIndex(5), schema, &scans).first_slice,
             0,
             "the rotation wraps around"
         );
@@ -142,8 +142,9 @@ mod tests {
     fn growing_log_is_scanned_ahead_of_the_applied_index() {
         let mut rotation = ScanRotation::default();
         let schema = HashSchema { number: 1, slice_count: 99 };
-        let mut next_request =
-            |index, scans: &[ScanResult]| rotation.next_request(LogIndex(index), schema, scans);
+        let mut next_request = |index, scans: &[ScanResult]| {
+            rotation.advance_to_next_request(LogIndex(index), schema, scans)
+        };
         assert_eq!(next_request(100, &[]).index, LogIndex(100));
         assert_eq!(next_request(1_100, &[]).index, LogIndex(1_350));
         assert_eq!(next_request(1_100, &[]).index, LogIndex(1_100));

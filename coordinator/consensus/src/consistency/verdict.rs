@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn surviving_members_have_exactly_one_hash() {
+    fn surviving_members_all_have_the_same_hash() {
         // Each of five members is unreachable (0) or has one of three hashes (1 to 3).
         // `combination` encodes this as one base-4 digit per member.
         for combination in 0..4_u64.pow(5) {

@@ -24,13 +24,13 @@ pub(crate) struct StateHashes {
     pub(crate) digest: u64,
     /// The number of the hash schema, which changes only with the feature level.
     #[n(4)]
-    pub(crate) schema: u16,
+    pub(crate) schema_number: u16,
 }
 
 impl StateHashes {
     /// Whether both sets of hashes are for the same entry and use the same hash schema.
     pub(crate) fn is_comparable_with(&self, other: &StateHashes) -> bool {
-        self.index == other.index && self.schema == other.schema
+        self.index == other.index && self.schema_number == other.schema_number
     }
 
     /// The hashes of `state`, whose last applied entry is `index`.
@@ -39,7 +39,7 @@ impl StateHashes {
         let history_hash = state.history_hash;
         let digest = state.digest.hash;
         let schema = state.schema().number;
-        StateHashes { index, feature_level: level, history_hash, digest, schema }
+        StateHashes { index, feature_level: level, history_hash, digest, schema_number: schema }
     }
 }
 
@@ -57,7 +57,7 @@ pub(crate) struct ScanRequest {
     pub(crate) end_slice: u16,
     /// The number of the hash schema.
     #[n(3)]
-    pub(crate) schema: u16,
+    pub(crate) schema_number: u16,
 }
 
 impl ScanRequest {
@@ -69,7 +69,9 @@ impl ScanRequest {
 
     /// Whether the request is valid for a state with this hash schema.
     pub(crate) fn is_valid_for(&self, schema: HashSchema) -> bool {
-        self.is_valid() && self.schema == schema.number && self.end_slice <= schema.slice_count
+        self.is_valid()
+            && self.schema_number == schema.number
+            && self.end_slice <= schema.slice_count
     }
 }
 
@@ -86,7 +88,7 @@ pub(crate) struct ScanResult {
 /// The vote and the log entries that one member, the observer, knows another member to have made
 /// durable. If the observed member no longer has them, its data directory was rolled back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct ObservedProgress {
+pub(crate) struct ObservedDurableData {
     /// The highest vote that the observed member has ever reported.
     #[n(0)]
     pub(crate) highest_vote: Option<Vote>,
@@ -117,7 +119,7 @@ pub(crate) struct MemberStatus {
 
 /// A request for another member's hashes.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct CompareRpc {
+pub(crate) struct CompareRequest {
     /// The sender.
     #[n(0)]
     pub(crate) from: MemberId,
@@ -132,7 +134,7 @@ pub(crate) struct CompareRpc {
     pub(crate) status: MemberStatus,
     /// The recipient's durable data, as the sender has observed it.
     #[n(4)]
-    pub(crate) observed_progress: ObservedProgress,
+    pub(crate) observed_durable_data: ObservedDurableData,
 }
 
 /// The reply to a [`CompareRequest`].
@@ -150,7 +152,7 @@ pub(crate) struct CompareReply {
     pub(crate) status: MemberStatus,
     /// The requester's durable data, as the replying member has observed it.
     #[n(3)]
-    pub(crate) observed_progress: ObservedProgress,
+    pub(crate) observed_durable_data: ObservedDurableData,
 }
 
 impl CompareReply {
@@ -178,18 +180,25 @@ mod tests {
     #[test]
     fn hashes_and_scans_of_another_schema_are_not_compared() {
         let our_hashes = StateHashes::from_state(LogIndex(5), &State::default());
-        let their_hashes =
-            StateHashes { schema: our_hashes.schema + 1, history_hash: 7, ..our_hashes };
+        let their_hashes = StateHashes {
+            schema_number: our_hashes.schema_number + 1,
+            history_hash: 7,
+            ..our_hashes
+        };
         assert!(!our_hashes.is_comparable_with(&their_hashes), "the schemas differ");
         assert!(
             our_hashes.is_comparable_with(&StateHashes { history_hash: 7, ..our_hashes }),
             "only the hashes differ"
         );
         let schema = State::default().schema();
-        let request =
-            ScanRequest { index: LogIndex(5), first_slice: 0, end_slice: 4, schema: schema.number };
+        let request = ScanRequest {
+            index: LogIndex(5),
+            first_slice: 0,
+            end_slice: 4,
+            schema_number: schema.number,
+        };
         assert!(request.is_valid_for(schema));
-        assert!(!ScanRequest { schema: schema.number + 1, ..request }.is_valid_for(schema));
+        assert!(!ScanRequest { schema_number: schema.number + 1, ..request }.is_valid_for(schema));
         let slice_count = schema.slice_count;
         assert!(
             !ScanRequest { first_slice: slice_count - 1, end_slice: slice_count + 1, ..request }

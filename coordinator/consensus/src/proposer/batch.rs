@@ -17,14 +17,14 @@ pub(super) struct Proposal {
     pub(super) actor: Actor,
     pub(super) request_id: Option<RequestId>,
     /// The encoded command.
-    pub(super) command: Vec<u8>,
+    pub(super) encoded_command: Vec<u8>,
     pub(super) result_tx: oneshot::Sender<ProposalResult>,
     /// Counts the command's size against the queue's byte limit, until the permit is dropped.
-    pub(super) permit: Option<OwnedSemaphorePermit>,
+    pub(super) queue_bytes_permit: Option<OwnedSemaphorePermit>,
 }
 
 /// The result channels of an entry's commands, in the order of the commands.
-pub(super) type Waiters = Vec<oneshot::Sender<ProposalResult>>;
+pub(super) type ResultSenders = Vec<oneshot::Sender<ProposalResult>>;
 
 impl Proposal {
     /// Reports to the caller that the command was not proposed.
@@ -41,16 +41,16 @@ pub(super) fn collect_batch(
     queue: &mut mpsc::Receiver<Proposal>,
     carried_over: &mut Option<Proposal>,
 ) -> Vec<Proposal> {
-    let mut batch_bytes = first_proposal.command.len();
+    let mut batch_bytes = first_proposal.encoded_command.len();
     let mut batch = vec![first_proposal];
     while batch.len() < BATCH_COMMANDS_MAX
         && let Ok(proposal) = queue.try_recv()
     {
-        if batch_bytes + proposal.command.len() > BATCH_BYTES_MAX {
+        if batch_bytes + proposal.encoded_command.len() > BATCH_BYTES_MAX {
             *carried_over = Some(proposal);
             break;
         }
-        batch_bytes += proposal.command.len();
+        batch_bytes += proposal.encoded_command.len();
         batch.push(proposal);
     }
     batch
@@ -62,15 +62,22 @@ pub(super) fn encode_batch(
     batch: Vec<Proposal>,
     leader: LeaderId,
     stamp: Stamp,
-) -> (Bytes, Waiters) {
+) -> (Bytes, ResultSenders) {
     let envelope_bytes_estimate = 64;
     let capacity: usize =
-        batch.iter().map(|proposal| proposal.command.len() + envelope_bytes_estimate).sum();
+        batch.iter().map(|proposal| proposal.encoded_command.len() + envelope_bytes_estimate).sum();
     let mut bytes = Vec::with_capacity(capacity);
     let mut result_senders = Vec::with_capacity(batch.len());
     let infallible_reason = "writing to memory does not fail";
     Encoder::new(&mut bytes).array(batch.len() as u64).expect(infallible_reason);
-    for Proposal { actor, request_id, command, result_tx, permit } in batch {
+    for Proposal {
+        actor,
+        request_id,
+        encoded_command: command,
+        result_tx,
+        queue_bytes_permit: permit,
+    } in batch
+    {
         let envelope = Envelope { actor, leader, stamp, request_id };
         Encoder::new(&mut bytes).array(2).expect(infallible_reason);
         minicbor::encode(&envelope, &mut bytes).expect(infallible_reason);
@@ -90,7 +97,13 @@ mod tests {
     fn proposal(command: &Command) -> Proposal {
         let (result_tx, _) = oneshot::channel();
         let command = minicbor::to_vec(command).unwrap();
-        Proposal { actor: Actor::Leader, request_id: None, command, result_tx, permit: None }
+        Proposal {
+            actor: Actor::Leader,
+            request_id: None,
+            encoded_command: command,
+            result_tx,
+            queue_bytes_permit: None,
+        }
     }
 
     #[test]
@@ -127,7 +140,10 @@ mod tests {
         assert_eq!(collect_batch(first_proposal, &mut queue, &mut carried_over).len(), 3);
         let large_proposal = || {
             let command = vec![0; BATCH_BYTES_MAX / 2 + 1];
-            Proposal { command, ..proposal(&Command::Cluster(ClusterCommand::Tick)) }
+            Proposal {
+                encoded_command: command,
+                ..proposal(&Command::Cluster(ClusterCommand::Tick))
+            }
         };
         queue_tx.try_send(large_proposal()).ok().unwrap();
         assert_eq!(collect_batch(large_proposal(), &mut queue, &mut carried_over).len(), 1);

@@ -23,14 +23,14 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Another member's disk status is ignored once it is this old.
 const STATUS_AGE_MS_MAX: u64 = 3_000;
 /// The number of checks that a leader skips before it retries a leadership transfer.
-const TRANSFER_RETRY_CHECKS: u32 = 10;
+const CHECKS_BETWEEN_LEADERSHIP_TRANSFERS: u32 = 10;
 
 /// Checks the free space periodically. If this member is the leader and its disk is nearly full,
 /// transfers the leadership to another member.
 pub(super) struct DiskMonitor {
     pub(super) disk_space: DiskSpace,
     // Supplies the disk status of the other members.
-    pub(super) checker: ConsistencyChecker,
+    pub(super) consistency_checker: ConsistencyChecker,
     pub(super) consensus: Consensus,
     pub(super) env: Arc<dyn Env>,
     pub(super) fatal_error: FatalErrorSlot,
@@ -70,7 +70,7 @@ impl DiskMonitor {
                         );
                     }
                 }
-                Err(error) => return self.fatal_error.set(FatalError::Storage(error)),
+                Err(error) => return self.fatal_error.set_if_first(FatalError::Storage(error)),
             }
             checks_until_transfer = if self.disk_space.is_low() && checks_until_transfer == 0 {
                 self.try_transfer_leadership().await
@@ -86,7 +86,7 @@ impl DiskMonitor {
         if !matches!(self.consensus.watch_role().current(), Role::Leader(_)) {
             return 0;
         }
-        let peer_statuses = self.checker.peer_statuses();
+        let peer_statuses = self.consistency_checker.peer_statuses();
         let voters = self.consensus.voters();
         let has_free_space = |member: &MemberId| {
             peer_statuses
@@ -98,7 +98,8 @@ impl DiskMonitor {
         let Some(view) = self.consensus.leader_view() else { return 0 };
         let can_lead = |member: &MemberId| {
             let membership = &view.membership;
-            membership.caught_up.contains(member) && membership.responsive.contains(member)
+            membership.caught_up_members.contains(member)
+                && membership.responsive_members.contains(member)
         };
         let Some(successor) =
             voters.into_iter().find(|member| has_free_space(member) && can_lead(member))
@@ -108,7 +109,7 @@ impl DiskMonitor {
         tracing::warn!(to = %successor, "the disk is full; transferring leadership");
         // If the transfer fails, a later check retries it.
         let _ = self.consensus.transfer_leadership(successor).await;
-        TRANSFER_RETRY_CHECKS
+        CHECKS_BETWEEN_LEADERSHIP_TRANSFERS
     }
 }
 

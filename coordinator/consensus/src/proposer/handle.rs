@@ -36,16 +36,16 @@ pub enum ProposeError {
     #[error("this coordinator is not the leader")]
     NotLeader {
         /// The leader, if known.
-        hint: Option<MemberId>,
+        leader_hint: Option<MemberId>,
     },
     /// The proposal queue is full. The command had no effect.
     #[error("too many pending commands; try again")]
     Overloaded,
     /// The command is too large. It had no effect.
-    #[error("the command has {bytes} bytes; the limit is {COMMAND_BYTES_MAX}")]
+    #[error("the command has {size_bytes} bytes; the limit is {COMMAND_BYTES_MAX}")]
     TooLarge {
         /// The size of the encoded command.
-        bytes: usize,
+        size_bytes: usize,
     },
     /// The leader, or too many other members, lack disk space. The command had no effect.
     #[error("the disk is full: new work is rejected, but jobs can still finish or be cancelled")]
@@ -56,7 +56,7 @@ pub enum ProposeError {
     /// The command may have taken effect, or still may. A retry with the same request id is safe:
     /// the command takes effect only once.
     #[error("the command may or may not take effect; retry with the same request id")]
-    Unknown,
+    OutcomeUnknown,
 }
 
 /// Access to the replicated state. Clones are cheap, and refer to the same member.
@@ -68,15 +68,15 @@ pub(super) struct HandleInner {
     pub(super) consensus: Consensus,
     pub(super) shared_state: SharedState,
     pub(super) env: Arc<dyn Env>,
-    pub(super) promises: Promises,
-    pub(super) checker: ConsistencyChecker,
+    pub(super) lease_promises: Promises,
+    pub(super) consistency_checker: ConsistencyChecker,
     pub(super) disk_space: DiskSpace,
     pub(super) build: Build,
     pub(super) proposal_tx: mpsc::Sender<Proposal>,
     /// One permit for each KiB that is still free in the proposal queue.
     pub(super) queue_capacity_kib: Arc<Semaphore>,
     pub(super) read_tx: mpsc::Sender<ReadWaiter>,
-    pub(super) leadership: watch::Receiver<Leadership>,
+    pub(super) leadership_rx: watch::Receiver<Leadership>,
     pub(super) fatal_error: FatalErrorSlot,
     pub(super) stop: CancellationToken,
 }
@@ -152,9 +152,9 @@ impl Handle {
         let encoded_command = (self.0.build.codec.encode_command)(command);
         let command_bytes = encoded_command.len();
         if command_bytes > COMMAND_BYTES_MAX {
-            return Err(ProposeError::TooLarge { bytes: command_bytes });
+            return Err(ProposeError::TooLarge { size_bytes: command_bytes });
         }
-        if matches!(*self.0.leadership.borrow(), Leadership::Leader { .. })
+        if matches!(*self.0.leadership_rx.borrow(), Leadership::Leader { .. })
             && is_new_work
             && !self.has_space_for_new_work()
         {
@@ -165,14 +165,15 @@ impl Handle {
             Arc::clone(&self.0.queue_capacity_kib).try_acquire_many_owned(size_kib);
         let permit = Some(acquire_result.map_err(|_| ProposeError::Overloaded)?);
         let (result_tx, result_rx) = oneshot::channel();
-        let proposal = Proposal { actor, request_id, command: encoded_command, result_tx, permit };
+        let proposal =
+            Proposal { actor, request_id, encoded_command, result_tx, queue_bytes_permit: permit };
         self.0.proposal_tx.try_send(proposal).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => ProposeError::Overloaded,
             mpsc::error::TrySendError::Closed(_) => ProposeError::Stopped,
         })?;
         // `result_tx` is dropped if this member stops, or loses its quorum, while the entry is in
         // flight.
-        result_rx.await.unwrap_or(Err(ProposeError::Unknown))
+        result_rx.await.unwrap_or(Err(ProposeError::OutcomeUnknown))
     }
 
     /// Rejects a command that needs a higher feature level than the cluster's. Some member might be
@@ -200,22 +201,22 @@ impl Handle {
     /// Whether this member and a majority of the voters have disk space for new work.
     #[must_use]
     pub fn has_space_for_new_work(&self) -> bool {
-        let HandleInner { disk_space, checker, consensus, .. } = &*self.0;
+        let HandleInner { disk_space, consistency_checker: checker, consensus, .. } = &*self.0;
         !lacks_space_for_new_work(disk_space, checker, &consensus.voters())
     }
 
     /// The number of state slices that matched another member's in consistency checks, and the
     /// number of differences found.
     #[must_use]
-    pub fn consistency_counts(&self) -> (u64, u64) {
-        self.0.checker.comparison_counts()
+    pub fn consistency_match_and_difference_counts(&self) -> (u64, u64) {
+        self.0.consistency_checker.match_and_difference_counts()
     }
 
     /// Describes the latest difference that a consistency check found, if that was in the last
     /// minute.
     #[must_use]
-    pub fn recent_difference(&self) -> Option<String> {
-        let (description, age_ms) = self.0.checker.last_difference()?;
+    pub fn recent_consistency_difference(&self) -> Option<String> {
+        let (description, age_ms) = self.0.consistency_checker.last_difference_with_age()?;
         (age_ms < DIFFERENCE_AGE_MS_MAX).then_some(description)
     }
 
@@ -234,12 +235,13 @@ impl Handle {
             free_bytes: status.free_bytes,
         };
         let mut reports = BTreeMap::new();
-        for (member, (status, age_ms)) in self.0.checker.peer_statuses() {
+        for (member, (status, age_ms)) in self.0.consistency_checker.peer_statuses() {
             if age_ms < DISK_REPORT_AGE_MS_MAX {
                 reports.insert(member, to_report(&status));
             }
         }
-        reports.insert(self.0.consensus.own_id(), to_report(&self.0.checker.own_status()));
+        reports
+            .insert(self.0.consensus.own_id(), to_report(&self.0.consistency_checker.own_status()));
         reports
     }
 
@@ -301,20 +303,20 @@ impl Handle {
     /// Watches which member is the leader.
     #[must_use]
     pub fn watch_leadership(&self) -> watch::Receiver<Leadership> {
-        self.0.leadership.clone()
+        self.0.leadership_rx.clone()
     }
 
     /// This member's estimate of the current cluster time. It is never behind the time in the
     /// state.
     #[must_use]
     pub fn local_cluster_ms(&self) -> u64 {
-        self.0.shared_state.cluster_ms(self.0.env.boot_ms())
+        self.0.shared_state.cluster_ms(self.0.env.monotonic_ms())
     }
 
     /// The cluster time if this member is the leader, and `None` otherwise.
     #[must_use]
     pub fn leader_cluster_ms(&self) -> Option<u64> {
-        let is_leader = matches!(*self.0.leadership.borrow(), Leadership::Leader { .. });
+        let is_leader = matches!(*self.0.leadership_rx.borrow(), Leadership::Leader { .. });
         is_leader.then(|| self.local_cluster_ms())
     }
 
@@ -368,8 +370,10 @@ impl Handle {
             leadership_rx.wait_for(|leadership| matches!(leadership, Leadership::Leader { .. }));
         becomes_leader.await.map_err(|_| MembershipError::Stopped)?;
         self.propose(Actor::Leader, None, command).await.map_err(|error| match error {
-            ProposeError::NotLeader { hint } => MembershipError::NotLeader { hint },
-            ProposeError::Unknown => MembershipError::Unknown,
+            ProposeError::NotLeader { leader_hint: hint } => {
+                MembershipError::NotLeader { leader_hint: hint }
+            }
+            ProposeError::OutcomeUnknown => MembershipError::OutcomeUnknown,
             ProposeError::Stopped => MembershipError::Stopped,
             ProposeError::Overloaded | ProposeError::TooLarge { .. } | ProposeError::DiskFull => {
                 MembershipError::Refused(error.to_string())
@@ -452,8 +456,8 @@ impl Handle {
     /// The voters that could take over from this leader, the most up-to-date one first. Empty
     /// unless this member is the leader.
     #[must_use]
-    pub fn successors(&self) -> Vec<MemberId> {
-        self.0.consensus.successors()
+    pub fn successor_candidates(&self) -> Vec<MemberId> {
+        self.0.consensus.successor_candidates()
     }
 
     /// The addresses of all voters and learners, including this member.
@@ -478,8 +482,8 @@ impl Handle {
     /// If this member has stopped.
     pub async fn trigger_snapshot(&self) -> Result<(), ReadError> {
         self.0.consensus.trigger_snapshot().await.map_err(|error| match error {
-            OperationError::NotLeader(hint) => ReadError::NotLeader { hint },
-            OperationError::Unknown | OperationError::Stopped => ReadError::Stopped,
+            OperationError::NotLeader(hint) => ReadError::NotLeader { leader_hint: hint },
+            OperationError::OutcomeUnknown | OperationError::Stopped => ReadError::Stopped,
         })
     }
 
@@ -495,19 +499,19 @@ impl Handle {
     /// If the request is invalid, the disk is full, or this member has stopped.
     pub async fn handle_rpc(&self, kind: RpcKind, body: &[u8]) -> Result<Bytes, InboundRpcError> {
         match kind {
-            RpcKind::Compare => self.0.checker.handle_request(body),
+            RpcKind::ConsistencyCheck => self.0.consistency_checker.handle_request(body),
             RpcKind::Append
             | RpcKind::Vote
             | RpcKind::PreVote
             | RpcKind::Snapshot
-            | RpcKind::Transfer => self.0.consensus.handle_rpc(kind, body).await,
+            | RpcKind::LeadershipTransfer => self.0.consensus.handle_rpc(kind, body).await,
         }
     }
 
     /// This member's durable promises not to renew node leases.
     #[must_use]
-    pub fn promises(&self) -> &Promises {
-        &self.0.promises
+    pub fn lease_promises(&self) -> &Promises {
+        &self.0.lease_promises
     }
 
     /// The fatal error that stopped this member, if there was one.
@@ -518,7 +522,7 @@ impl Handle {
 
     /// Stops this member with a fatal error.
     pub fn stop_with_error(&self, error: FatalError) {
-        self.0.fatal_error.set(error);
+        self.0.fatal_error.set_if_first(error);
     }
 
     /// Asks the service to stop; `Service::wait` returns when it has.

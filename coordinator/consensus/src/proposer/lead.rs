@@ -4,7 +4,7 @@
 //! A new leader first commits a *barrier*, the command `LeaderStarted`. It proposes other commands
 //! only after the barrier is applied.
 
-use super::batch::{Proposal, ProposalResult, Waiters, collect_batch, encode_batch};
+use super::batch::{Proposal, ProposalResult, ResultSenders, collect_batch, encode_batch};
 use super::handle::ProposeError;
 use crate::disk_space::DiskSpace;
 use crate::env::Env;
@@ -52,7 +52,7 @@ impl Leadership {
     /// Whether `leader`, which is another member, is known to have lost the leadership. Requests
     /// that were sent to that member may then never be answered.
     #[must_use]
-    pub fn has_replaced(&self, leader: MemberId) -> bool {
+    pub fn is_deposed(&self, leader: MemberId) -> bool {
         match self {
             Leadership::Leader { .. } => true,
             Leadership::Follower { leader: Some(current_leader) } => *current_leader != leader,
@@ -73,7 +73,7 @@ struct FinishedEntry {
     leader: LeaderId,
     size_bytes: u64,
     /// The result channels of the entry's commands. `None` for the barrier, which has no callers.
-    waiters: Option<Waiters>,
+    result_senders: Option<ResultSenders>,
     outcome: Result<(LogIndex, CommandReplies), OperationError>,
 }
 
@@ -98,11 +98,11 @@ struct ProposerLoop {
     leader_hint: Option<MemberId>,
     /// A proposal that did not fit into the last entry.
     carried_over: Option<Proposal>,
-    in_flight: FuturesUnordered<BoxFuture<'static, FinishedEntry>>,
+    in_flight_entries: FuturesUnordered<BoxFuture<'static, FinishedEntry>>,
     /// The total size of the entries in flight. The log's disk usage may not include them yet.
     in_flight_bytes: u64,
     /// The number of consecutive checks at which no majority had responded.
-    failed_quorum_checks: u32,
+    failed_quorum_check_count: u32,
 }
 
 impl Proposer {
@@ -116,9 +116,9 @@ impl Proposer {
             own_leadership: None,
             leader_hint: None,
             carried_over: None,
-            in_flight: in_flight_entries,
+            in_flight_entries,
             in_flight_bytes: 0,
-            failed_quorum_checks: 0,
+            failed_quorum_check_count: 0,
         };
         proposer_loop.handle_role_change().await;
         proposer_loop.run_until_stopped().await;
@@ -137,10 +137,12 @@ impl ProposerLoop {
             let can_dequeue = match &self.own_leadership {
                 None => true,
                 Some(leadership) => {
-                    leadership.is_barrier_applied && self.in_flight.len() < BATCHES_IN_FLIGHT_MAX
+                    leadership.is_barrier_applied
+                        && self.in_flight_entries.len() < BATCHES_IN_FLIGHT_MAX
                 }
             };
-            let should_check_quorum = self.own_leadership.is_some() || !self.in_flight.is_empty();
+            let should_check_quorum =
+                self.own_leadership.is_some() || !self.in_flight_entries.is_empty();
             let queue = &mut self.proposer.queue;
             let carried_over = &mut self.carried_over;
             let next_proposal = async move {
@@ -152,16 +154,16 @@ impl ProposerLoop {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
-                is_raft_running = self.role_watcher.changed() => {
+                is_raft_running = self.role_watcher.wait_for_change() => {
                     if !is_raft_running {
                         return;
                     }
                     self.handle_role_change().await;
                 }
                 _ = check_timer.tick(), if should_check_quorum => {
-                    self.fail_callers_without_quorum(can_dequeue);
+                    self.fail_callers_if_quorum_lost(can_dequeue);
                 }
-                Some(entry) = self.in_flight.next() => self.handle_finished_entry(entry).await,
+                Some(entry) = self.in_flight_entries.next() => self.handle_finished_entry(entry).await,
                 proposal = next_proposal, if can_dequeue => match proposal {
                     Some(proposal) => self.propose_batch(proposal).await,
                     None => return,
@@ -178,7 +180,7 @@ impl ProposerLoop {
                 if self.own_leadership.as_ref().is_some_and(|current| current.id == id) => {}
             Role::Leader(id) => {
                 self.own_leadership = Some(OwnLeadership { id, is_barrier_applied: false });
-                self.failed_quorum_checks = 0;
+                self.failed_quorum_check_count = 0;
                 self.publish_leadership(Leadership::Follower { leader: None });
                 self.propose_barrier(id, Duration::ZERO);
             }
@@ -198,25 +200,25 @@ impl ProposerLoop {
     /// Queued proposals are refused as soon as they are blocked behind uncommitted entries. Callers
     /// whose commands are in flight are failed only after `FAILED_QUORUM_CHECKS_MAX` failed checks,
     /// and those commands may still take effect.
-    fn fail_callers_without_quorum(&mut self, can_dequeue: bool) {
+    fn fail_callers_if_quorum_lost(&mut self, can_dequeue: bool) {
         if self.proposer.consensus.holds_leader_lease() {
-            self.failed_quorum_checks = 0;
+            self.failed_quorum_check_count = 0;
             return;
         }
-        self.failed_quorum_checks += 1;
-        let is_partitioned = self.failed_quorum_checks >= FAILED_QUORUM_CHECKS_MAX;
+        self.failed_quorum_check_count += 1;
+        let is_partitioned = self.failed_quorum_check_count >= FAILED_QUORUM_CHECKS_MAX;
         if !can_dequeue || is_partitioned {
             let carried_over = self.carried_over.take();
             let queued_proposals = std::iter::from_fn(|| self.proposer.queue.try_recv().ok());
             for proposal in carried_over.into_iter().chain(queued_proposals) {
-                proposal.refuse(ProposeError::NotLeader { hint: None });
+                proposal.refuse(ProposeError::NotLeader { leader_hint: None });
             }
         }
         let awaits_barrier =
             self.own_leadership.as_ref().is_some_and(|leadership| !leadership.is_barrier_applied);
         if is_partitioned && !awaits_barrier {
             // Dropping the result channels gives their callers `ProposeError::OutcomeUnknown`.
-            self.in_flight.clear();
+            self.in_flight_entries.clear();
             self.in_flight_bytes = 0;
         }
     }
@@ -231,7 +233,7 @@ impl ProposerLoop {
 
     fn current_stamp(&self) -> Stamp {
         let Proposer { env, shared_state, .. } = &self.proposer;
-        Stamp { cluster_ms: shared_state.cluster_ms(env.boot_ms()), wall_ms: env.wall_ms() }
+        Stamp { cluster_ms: shared_state.cluster_ms(env.monotonic_ms()), wall_ms: env.wall_ms() }
     }
 
     /// Proposes this leader's barrier after `delay`.
@@ -239,8 +241,13 @@ impl ProposerLoop {
         let (result_tx, _) = oneshot::channel();
         let command = minicbor::to_vec(Command::Cluster(ClusterCommand::LeaderStarted));
         let command = command.expect("writing to memory does not fail");
-        let barrier =
-            Proposal { actor: Actor::Leader, request_id: None, command, result_tx, permit: None };
+        let barrier = Proposal {
+            actor: Actor::Leader,
+            request_id: None,
+            encoded_command: command,
+            result_tx,
+            queue_bytes_permit: None,
+        };
         let (bytes, _) = encode_batch(vec![barrier], leader, self.current_stamp());
         let consensus = self.proposer.consensus.clone();
         let completion = async move {
@@ -249,16 +256,17 @@ impl ProposerLoop {
                 Ok(pending_entry) => pending_entry.outcome().await,
                 Err(error) => Err(error),
             };
-            FinishedEntry { leader, size_bytes: 0, waiters: None, outcome }
+            FinishedEntry { leader, size_bytes: 0, result_senders: None, outcome }
         };
-        self.in_flight.push(completion.boxed());
+        self.in_flight_entries.push(completion.boxed());
     }
 
     /// Proposes `first_proposal` together with the proposals queued behind it. A follower refuses
     /// `first_proposal` instead.
     async fn propose_batch(&mut self, first_proposal: Proposal) {
         let Some(OwnLeadership { id, .. }) = &self.own_leadership else {
-            return first_proposal.refuse(ProposeError::NotLeader { hint: self.leader_hint });
+            return first_proposal
+                .refuse(ProposeError::NotLeader { leader_hint: self.leader_hint });
         };
         let leader = *id;
         let stamp = self.current_stamp();
@@ -272,25 +280,30 @@ impl ProposerLoop {
         let (bytes, result_senders) = encode_batch(batch, leader, stamp);
         let size_bytes = bytes.len() as u64;
         if !self.proposer.disk_space.log_has_space_for(self.in_flight_bytes + size_bytes) {
-            return fail_waiters(result_senders, ProposeError::DiskFull);
+            return send_error_to_all(result_senders, ProposeError::DiskFull);
         }
         match self.proposer.consensus.propose(leader, bytes).await {
             Ok(pending_entry) => {
                 let completion = async move {
                     let outcome = pending_entry.outcome().await;
-                    FinishedEntry { leader, size_bytes, waiters: Some(result_senders), outcome }
+                    FinishedEntry {
+                        leader,
+                        size_bytes,
+                        result_senders: Some(result_senders),
+                        outcome,
+                    }
                 };
                 self.in_flight_bytes += size_bytes;
-                self.in_flight.push(completion.boxed());
+                self.in_flight_entries.push(completion.boxed());
             }
-            Err(error) => fail_waiters(result_senders, to_propose_error(error, None)),
+            Err(error) => send_error_to_all(result_senders, to_propose_error(error, None)),
         }
     }
 
     /// Sends the outcome of an ordinary entry to its callers. Passes the outcome of the barrier to
     /// `handle_barrier_outcome`.
     async fn handle_finished_entry(&mut self, entry: FinishedEntry) {
-        let FinishedEntry { leader, size_bytes, waiters: result_senders, outcome } = entry;
+        let FinishedEntry { leader, size_bytes, result_senders, outcome } = entry;
         let leader_hint = self.leader_hint;
         self.in_flight_bytes = self.in_flight_bytes.saturating_sub(size_bytes);
         match (result_senders, outcome) {
@@ -302,7 +315,7 @@ impl ProposerLoop {
                 }
             }
             (Some(result_senders), Err(error)) => {
-                fail_waiters(result_senders, to_propose_error(error, leader_hint))
+                send_error_to_all(result_senders, to_propose_error(error, leader_hint))
             }
             (None, outcome) => self.handle_barrier_outcome(leader, outcome),
         }
@@ -333,7 +346,7 @@ impl ProposerLoop {
             Ok(_) | Err(OperationError::Stopped) => (),
             // Retry, since a majority may not have responded yet. If this member was deposed
             // instead, the role change ends the retries.
-            Err(OperationError::NotLeader(_) | OperationError::Unknown) => {
+            Err(OperationError::NotLeader(_) | OperationError::OutcomeUnknown) => {
                 self.propose_barrier(leader, BARRIER_RETRY_DELAY);
             }
         }
@@ -355,13 +368,15 @@ impl ProposerLoop {
 
 fn to_propose_error(error: OperationError, leader_hint: Option<MemberId>) -> ProposeError {
     match error {
-        OperationError::NotLeader(hint) => ProposeError::NotLeader { hint: hint.or(leader_hint) },
-        OperationError::Unknown => ProposeError::Unknown,
+        OperationError::NotLeader(hint) => {
+            ProposeError::NotLeader { leader_hint: hint.or(leader_hint) }
+        }
+        OperationError::OutcomeUnknown => ProposeError::OutcomeUnknown,
         OperationError::Stopped => ProposeError::Stopped,
     }
 }
 
-fn fail_waiters(result_senders: Waiters, error: ProposeError) {
+fn send_error_to_all(result_senders: ResultSenders, error: ProposeError) {
     for result_tx in result_senders {
         // The caller may have stopped waiting.
         let _ = result_tx.send(Err(error));
@@ -375,7 +390,7 @@ fn to_proposal_result(
 ) -> ProposalResult {
     match outcome {
         // The command was committed after another leader's barrier, so it had no effect.
-        Err(Rejection::StaleLeader) => Err(ProposeError::NotLeader { hint: leader_hint }),
+        Err(Rejection::StaleLeader) => Err(ProposeError::NotLeader { leader_hint }),
         outcome => Ok(outcome),
     }
 }
@@ -389,7 +404,7 @@ mod tests {
     fn stale_leader_rejection_becomes_a_not_leader_error() {
         let leader_hint = Some(MemberId(2));
         let stale_result = to_proposal_result(Err(Rejection::StaleLeader), leader_hint);
-        assert_eq!(stale_result, Err(ProposeError::NotLeader { hint: leader_hint }));
+        assert_eq!(stale_result, Err(ProposeError::NotLeader { leader_hint }));
         assert_eq!(
             to_proposal_result(Err(Rejection::BadToken), leader_hint),
             Ok(Err(Rejection::BadToken))

@@ -13,7 +13,7 @@ pub enum ReadError {
     #[error("this coordinator is not the leader")]
     NotLeader {
         /// The leader, if known.
-        hint: Option<MemberId>,
+        leader_hint: Option<MemberId>,
     },
     /// Too many reads are waiting.
     #[error("too many pending reads; try again")]
@@ -51,8 +51,10 @@ pub(super) async fn run(
         };
         let result = match confirmation {
             Ok(()) => Ok(*shared_state.watch_applied_index().borrow()),
-            Err(OperationError::NotLeader(hint)) => Err(ReadError::NotLeader { hint }),
-            Err(OperationError::Unknown | OperationError::Stopped) => Err(ReadError::Stopped),
+            Err(OperationError::NotLeader(hint)) => Err(ReadError::NotLeader { leader_hint: hint }),
+            Err(OperationError::OutcomeUnknown | OperationError::Stopped) => {
+                Err(ReadError::Stopped)
+            }
         };
         for waiter in waiters {
             // The caller may have stopped waiting.

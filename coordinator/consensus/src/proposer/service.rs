@@ -10,7 +10,9 @@ use super::watchdog::Watchdog;
 use crate::consistency::{self, ConsistencyChecker};
 use crate::disk_space::DiskSpace;
 use crate::env::{Env, FileLockGuard};
-use crate::limits::{LOG_RESERVE_BYTES, PROPOSALS_KIB_MAX, PROPOSALS_MAX, READS_WAITING_MAX};
+use crate::limits::{
+    LOG_RESERVE_BYTES, QUEUED_PROPOSALS_KIB_MAX, QUEUED_PROPOSALS_MAX, READS_WAITING_MAX,
+};
 use crate::raft::{self, Acks, Consensus, FatalError, FatalErrorSlot, SharedState, Transport};
 use crate::storage::{Identity, Log, StorageError, Store};
 use crate::version::Build;
@@ -51,7 +53,7 @@ pub struct DiskOptions {
     pub flush_timeout_ms: u64,
     /// New work, such as a job submission, is rejected when the free space is below this value plus
     /// the size of the latest snapshot.
-    pub floor_bytes: u64,
+    pub free_bytes_min: u64,
     /// The size of the file that reserves space for the log, so that jobs can still finish while
     /// the disk is full. 0 disables the reserve.
     pub reserve_bytes: u64,
@@ -61,7 +63,7 @@ impl DiskOptions {
     /// The defaults, which suit a dedicated disk.
     pub const DEFAULT: DiskOptions = DiskOptions {
         flush_timeout_ms: 500,
-        floor_bytes: 64 << 20,
+        free_bytes_min: 64 << 20,
         reserve_bytes: LOG_RESERVE_BYTES,
     };
 }
@@ -110,7 +112,7 @@ impl Service {
         transport: Arc<dyn Transport>,
     ) -> Result<(Service, Subscription), StartError> {
         let shared_state = SharedState::new();
-        shared_state.compaction_hold.engage();
+        shared_state.compaction_hold.block_all_entries();
         let (_, _, update_rx) = shared_state.subscribe();
         let subscription = Subscription(update_rx);
         Ok((Service::start_with_state(options, env, transport, shared_state).await?, subscription))
@@ -127,7 +129,8 @@ impl Service {
         let Store { log, snapshots, promises, reserve, writer_exit, lock_guard } = store;
         let fatal_error = FatalErrorSlot::new();
         let stop = CancellationToken::new();
-        let disk_space = DiskSpace::new(log.view(), reserve, disk.floor_bytes, disk.reserve_bytes);
+        let disk_space =
+            DiskSpace::new(log.view(), reserve, disk.free_bytes_min, disk.reserve_bytes);
         let acks = Acks::default();
         let dependencies = raft::Dependencies {
             own_id: identity.member,
@@ -145,7 +148,7 @@ impl Service {
         let consensus = Consensus::start(dependencies).await.map_err(|error| {
             // The slot keeps only the first error. If a component has already recorded one, that
             // error is returned, since it is more precise than openraft's message.
-            fatal_error.set(error);
+            fatal_error.set_if_first(error);
             StartError::Consensus(fatal_error.get().expect("it was just set"))
         })?;
         let checker = ConsistencyChecker::new(consistency::Dependencies {
@@ -159,22 +162,22 @@ impl Service {
             env: Arc::clone(&env),
             fatal_error: fatal_error.clone(),
         });
-        let (proposal_tx, proposal_rx) = mpsc::channel(PROPOSALS_MAX);
+        let (proposal_tx, proposal_rx) = mpsc::channel(QUEUED_PROPOSALS_MAX);
         let (read_tx, read_rx) = mpsc::channel(READS_WAITING_MAX);
         let (leadership_tx, leadership_rx) = watch::channel(Leadership::Follower { leader: None });
-        let queue_capacity_kib = Arc::new(Semaphore::new(PROPOSALS_KIB_MAX as usize));
+        let queue_capacity_kib = Arc::new(Semaphore::new(QUEUED_PROPOSALS_KIB_MAX as usize));
         let handle = Handle(Arc::new(HandleInner {
             consensus,
             shared_state,
             env,
-            promises,
-            checker,
+            lease_promises: promises,
+            consistency_checker: checker,
             disk_space,
             build,
             proposal_tx,
             queue_capacity_kib,
             read_tx,
-            leadership: leadership_rx,
+            leadership_rx,
             fatal_error,
             stop,
         }));
@@ -220,7 +223,7 @@ impl Service {
             // When one Tokio task exits, all others must stop too.
             self.handle.0.stop.cancel();
             if let Err(error) = join_result {
-                self.handle.0.fatal_error.set(FatalError::Consensus(error.to_string()));
+                self.handle.0.fatal_error.set_if_first(FatalError::Consensus(error.to_string()));
             }
         }
         self.handle.0.consensus.shutdown().await;
@@ -254,7 +257,14 @@ fn spawn_request_tasks(
 /// Spawns the Tokio tasks that monitor the member's disk, consistency and fatal errors.
 fn spawn_monitoring_tasks(tasks: &mut JoinSet<()>, handle: &Handle, log: Log, disk: DiskOptions) {
     let HandleInner {
-        consensus, shared_state, env, checker, disk_space, fatal_error, stop, ..
+        consensus,
+        shared_state,
+        env,
+        consistency_checker: checker,
+        disk_space,
+        fatal_error,
+        stop,
+        ..
     } = &*handle.0;
     let watchdog = Watchdog {
         consensus: consensus.clone(),
@@ -267,7 +277,7 @@ fn spawn_monitoring_tasks(tasks: &mut JoinSet<()>, handle: &Handle, log: Log, di
     };
     let disk_monitor = DiskMonitor {
         disk_space: disk_space.clone(),
-        checker: checker.clone(),
+        consistency_checker: checker.clone(),
         consensus: consensus.clone(),
         env: Arc::clone(env),
         fatal_error: fatal_error.clone(),
@@ -290,6 +300,6 @@ async fn stop_on_fatal_error(
     tokio::select! {
         () = stop.cancelled() => (),
         () = fatal_error.wait() => stop.cancel(),
-        reason = consensus.wait_for_exit() => fatal_error.set(FatalError::Consensus(reason)),
+        reason = consensus.wait_for_exit() => fatal_error.set_if_first(FatalError::Consensus(reason)),
     }
 }

@@ -2,7 +2,7 @@
 //! stuck disk transfer its leadership or exit.
 
 use crate::disk_space::DiskSpace;
-use crate::limits::{LOG_GROWTH_DURING_HOLD_BYTES_MAX, LOG_SNAPSHOT_BYTES};
+use crate::limits::{COMPACTION_DELAY_LOG_BYTES_MAX, SNAPSHOT_TRIGGER_LOG_BYTES};
 use crate::raft::{Consensus, FatalError, FatalErrorSlot, Role, SharedState};
 use crate::storage::Log;
 use std::time::Duration;
@@ -16,7 +16,7 @@ const CHECK_INTERVAL_MS: u64 = 100;
 /// Counts the consecutive checks at which the current flush had exceeded its timeout.
 #[derive(Debug, Default)]
 struct StuckFlushDetector {
-    stuck_checks: u64,
+    stuck_check_count: u64,
 }
 
 /// The condition of the current flush.
@@ -38,11 +38,11 @@ impl StuckFlushDetector {
     /// consecutive checks have observed it as stuck for `timeout_ms`.
     fn observe(&mut self, flush_elapsed_ms: u64, timeout_ms: u64) -> FlushHealth {
         if flush_elapsed_ms < timeout_ms {
-            self.stuck_checks = 0;
+            self.stuck_check_count = 0;
             return FlushHealth::Healthy;
         }
-        let observed_stuck_ms = self.stuck_checks * CHECK_INTERVAL_MS;
-        self.stuck_checks += 1;
+        let observed_stuck_ms = self.stuck_check_count * CHECK_INTERVAL_MS;
+        self.stuck_check_count += 1;
         if flush_elapsed_ms > 2 * timeout_ms && observed_stuck_ms >= timeout_ms {
             FlushHealth::Fatal
         } else {
@@ -84,7 +84,7 @@ impl Watchdog {
                 () = self.stop.cancelled() => return,
                 _ = ticks.tick() => (),
             }
-            appended_bytes_when_blocked = self.enforce_hold_limit(appended_bytes_when_blocked);
+            appended_bytes_when_blocked = self.limit_compaction_delay(appended_bytes_when_blocked);
             let snapshot_bytes = self.consensus.latest_snapshot().map_or(0, |(_, bytes)| bytes);
             let has_replayed_log = *applied_index_rx.borrow() >= startup_last_index;
             // On a nearly full disk, a snapshot that runs out of space can stop the member, whereas
@@ -92,7 +92,7 @@ impl Watchdog {
             if has_replayed_log
                 && !self.disk_space.is_low()
                 && self.log.appended_bytes() - appended_bytes_at_snapshot
-                    > LOG_SNAPSHOT_BYTES.max(snapshot_bytes)
+                    > SNAPSHOT_TRIGGER_LOG_BYTES.max(snapshot_bytes)
             {
                 appended_bytes_at_snapshot = self.log.appended_bytes();
                 if self.consensus.trigger_snapshot().await.is_err() {
@@ -112,9 +112,9 @@ impl Watchdog {
                 continue;
             }
             if health == FlushHealth::Fatal {
-                return self.fatal_error.set(FatalError::StuckDisk(flush_elapsed_ms));
+                return self.fatal_error.set_if_first(FatalError::StuckDisk(flush_elapsed_ms));
             }
-            let successor = self.consensus.successors().first().copied();
+            let successor = self.consensus.successor_candidates().first().copied();
             let successor = successor.filter(|_| !has_requested_transfer);
             if let Some(successor) = successor {
                 tracing::warn!(
@@ -134,12 +134,12 @@ impl Watchdog {
     /// `appended_bytes_when_blocked` is the log's count of appended bytes at the first check that
     /// found the compaction blocked. Returns that argument for the next check: `None` if the
     /// compaction is not blocked.
-    fn enforce_hold_limit(&self, appended_bytes_when_blocked: Option<u64>) -> Option<u64> {
+    fn limit_compaction_delay(&self, appended_bytes_when_blocked: Option<u64>) -> Option<u64> {
         let snapshot_index = self.shared_state.compaction_hold.blocked_snapshot_index()?;
         let appended_bytes = self.log.appended_bytes();
         let appended_bytes_when_blocked = appended_bytes_when_blocked.unwrap_or(appended_bytes);
         if !self.disk_space.is_low()
-            && appended_bytes - appended_bytes_when_blocked <= LOG_GROWTH_DURING_HOLD_BYTES_MAX
+            && appended_bytes - appended_bytes_when_blocked <= COMPACTION_DELAY_LOG_BYTES_MAX
         {
             return Some(appended_bytes_when_blocked);
         }

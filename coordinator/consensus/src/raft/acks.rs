@@ -63,9 +63,9 @@ mod tests {
     use yard_common::id::{LeaderId, LogIndex};
 
     #[test]
-    fn ack_only_rises_and_applies_to_one_leader() {
+    fn acked_position_only_rises_under_one_leader_and_resets_under_another() {
         let leader = |term| LeaderId { term, member: MemberId(1) };
-        let vote = |term| Vote { leader: leader(term), committed: true };
+        let vote = |term| Vote { leader: leader(term), is_committed: true };
         let position = |term, index| Position { leader: leader(term), index: LogIndex(index) };
         let acks = Acks::default();
         let member = MemberId(2);

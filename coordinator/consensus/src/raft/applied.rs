@@ -1,17 +1,17 @@
 //! The state to which this member applies the log, and its publication to readers and subscribers.
 
 use super::compaction::CompactionHold;
-use super::rollback::Rollback;
+use super::rollback::RollbackLog;
 use crate::consistency::{ScanRequest, StateHashes};
 use crate::limits::{RECENT_STATE_HASHES_MAX, SUBSCRIBER_LAG_ENTRIES_MAX};
-use crate::storage::{Entry, Members, Position, SnapshotMeta};
+use crate::storage::{Entry, MembershipConfig, Position, SnapshotMeta};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Notify, broadcast, watch};
 use yard_common::id::LogIndex;
 use yard_core::clock::ClusterClock;
 use yard_core::command::{Command, Envelope};
-use yard_core::event::Applied;
+use yard_core::event::ApplyResult;
 use yard_core::state::State;
 
 /// A change of the applied state, as subscribers receive it.
@@ -21,7 +21,7 @@ pub enum Update {
     Entry(Arc<AppliedEntry>),
     /// The state was replaced by a snapshot whose last entry has this index. Subscribers do not
     /// receive the entries that the snapshot skipped.
-    Replaced(LogIndex),
+    SnapshotInstalled(LogIndex),
 }
 
 /// A log entry that was applied.
@@ -31,16 +31,16 @@ pub struct AppliedEntry {
     /// commands.
     pub index: LogIndex,
     /// The entry's commands in order, each with its envelope and its result.
-    pub outcomes: Vec<(Envelope, Command, Applied)>,
+    pub outcomes: Vec<(Envelope, Command, ApplyResult)>,
     /// The states before and after the entry. `None` if the entry was published in a batch, during
     /// a replay of the log.
-    pub states: Option<Transition>,
+    pub states: Option<StateTransition>,
 }
 
 /// The states before and after an entry. They are copy-on-write clones: while they are alive,
 /// applying the next entry must copy each shared part of the state that it changes.
 #[derive(Debug)]
-pub struct Transition {
+pub struct StateTransition {
     /// The state before the entry.
     pub before: Arc<State>,
     /// The state after the entry.
@@ -58,7 +58,7 @@ impl AppliedEntry {
 pub(super) struct LockedState {
     pub(super) state: State,
     pub(super) last_applied: Option<Position>,
-    pub(super) members: Members,
+    pub(super) members: MembershipConfig,
     /// The entry that defined `members`.
     pub(super) members_position: Option<Position>,
     /// The state hashes after each of the latest entries, oldest first.
@@ -68,19 +68,23 @@ pub(super) struct LockedState {
     /// A consistency scan that is ready to run, with a clone of the state at its entry.
     ready_scan: Option<(ScanRequest, State)>,
     /// Rebuilds the state if an entry violates one of the state's invariants.
-    pub(super) rollback: Rollback,
+    pub(super) rollback: RollbackLog,
     /// The last entry that violated an invariant, and a description of that invariant.
     pub(super) last_rule_violation: Option<(LogIndex, String)>,
     /// Entries up to this one are published in batches, without their [`StateTransition`].
     batched_through: LogIndex,
     /// The current batch: entries that are applied, but not yet published.
-    batch: Vec<AppliedEntry>,
+    unpublished_entries: Vec<AppliedEntry>,
 }
 
 impl LockedState {
     /// Replaces the state with that of a snapshot.
     fn replace(&mut self, state: State, meta: SnapshotMeta) {
-        let SnapshotMeta { last_included, members, members_position } = meta;
+        let SnapshotMeta {
+            last_included,
+            membership: members,
+            membership_position: members_position,
+        } = meta;
         self.state = state;
         self.last_applied = Some(last_included);
         self.members = members;
@@ -134,15 +138,15 @@ impl SharedState {
         let locked_state = LockedState {
             state: State::default(),
             last_applied: None,
-            members: Members::default(),
+            members: MembershipConfig::default(),
             members_position: None,
             recent_hashes: VecDeque::new(),
             pending_scan: None,
             ready_scan: None,
-            rollback: Rollback::default(),
+            rollback: RollbackLog::default(),
             last_rule_violation: None,
             batched_through: LogIndex(0),
-            batch: Vec::new(),
+            unpublished_entries: Vec::new(),
         };
         SharedState {
             locked_state: Arc::new(Mutex::new(locked_state)),
@@ -260,7 +264,7 @@ impl SharedState {
         let mut locked_state = self.lock();
         let index = meta.last_included.index;
         locked_state.replace(state, meta);
-        self.publish(&locked_state, |_| Some(Update::Replaced(index)));
+        self.publish(&locked_state, |_| Some(Update::SnapshotInstalled(index)));
     }
 
     /// Sets the entry up to which later updates are published in batches, without their
@@ -277,7 +281,7 @@ impl SharedState {
             });
         }
         let is_end_of_batching = entry.index == locked_state.batched_through;
-        locked_state.batch.push(entry);
+        locked_state.unpublished_entries.push(entry);
         if is_end_of_batching {
             self.publish_batch(locked_state);
         }
@@ -285,7 +289,7 @@ impl SharedState {
 
     /// Publishes the entries of the current batch, if there are any.
     pub(super) fn publish_batch(&self, locked_state: &mut LockedState) {
-        let batch = std::mem::take(&mut locked_state.batch);
+        let batch = std::mem::take(&mut locked_state.unpublished_entries);
         if !batch.is_empty() {
             self.publish(locked_state, |_| batch.into_iter().filter_map(AppliedEntry::into_update));
         }
@@ -296,13 +300,13 @@ impl SharedState {
     fn publish<U: IntoIterator<Item = Update>>(
         &self,
         locked_state: &LockedState,
-        make_updates: impl FnOnce(Transition) -> U,
+        make_updates: impl FnOnce(StateTransition) -> U,
     ) {
         let index = locked_state.last_applied.map_or(LogIndex(0), |position| position.index);
         let state_after = Arc::new(locked_state.state.clone());
         let (_, state_before) =
             std::mem::replace(&mut *self.lock_published(), (index, Arc::clone(&state_after)));
-        for update in make_updates(Transition { before: state_before, after: state_after }) {
+        for update in make_updates(StateTransition { before: state_before, after: state_after }) {
             // Sending fails only if there are no subscribers.
             let _ = self.update_tx.send(update);
         }

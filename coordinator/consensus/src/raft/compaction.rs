@@ -19,24 +19,25 @@ struct HoldState {
     /// The entries up to this one may be compacted.
     released_through: LogIndex,
     /// The last entry of the newest snapshot that was started.
-    snapshot_index: LogIndex,
+    newest_snapshot_index: LogIndex,
 }
 
 impl HoldState {
     fn is_blocking(&self) -> bool {
-        self.snapshot_index > self.released_through
+        self.newest_snapshot_index > self.released_through
     }
 }
 
 impl CompactionHold {
     /// Creates a hold that blocks nothing until `block_all_entries` is called.
     pub(super) fn new() -> CompactionHold {
-        let hold = HoldState { released_through: LogIndex(u64::MAX), snapshot_index: LogIndex(0) };
+        let hold =
+            HoldState { released_through: LogIndex(u64::MAX), newest_snapshot_index: LogIndex(0) };
         CompactionHold(watch::Sender::new(hold))
     }
 
     /// Blocks the compaction of all entries, until they are released.
-    pub(crate) fn engage(&self) {
+    pub(crate) fn block_all_entries(&self) {
         self.0.send_modify(|hold| hold.released_through = LogIndex(0));
     }
 
@@ -49,7 +50,7 @@ impl CompactionHold {
     #[must_use]
     pub fn blocked_snapshot_index(&self) -> Option<LogIndex> {
         let hold = *self.0.borrow();
-        hold.is_blocking().then_some(hold.snapshot_index)
+        hold.is_blocking().then_some(hold.newest_snapshot_index)
     }
 
     /// Waits until the hold is blocking a snapshot.
@@ -60,19 +61,19 @@ impl CompactionHold {
 
     /// Registers a snapshot whose last entry is `index`, and requests permission to compact the log
     /// up to that entry.
-    pub(super) fn request_permit(&self, index: LogIndex) -> CompactionPermit {
-        self.0.send_modify(|hold| hold.snapshot_index = index);
-        CompactionPermit { hold_rx: self.0.subscribe(), snapshot_index: index }
+    pub(super) fn request_permit(&self, index: LogIndex) -> PendingCompactionPermit {
+        self.0.send_modify(|hold| hold.newest_snapshot_index = index);
+        PendingCompactionPermit { hold_rx: self.0.subscribe(), snapshot_index: index }
     }
 }
 
 /// The pending permission for one snapshot to replace the previous one.
-pub(super) struct CompactionPermit {
+pub(super) struct PendingCompactionPermit {
     hold_rx: watch::Receiver<HoldState>,
     snapshot_index: LogIndex,
 }
 
-impl CompactionPermit {
+impl PendingCompactionPermit {
     /// Waits for the permission. Returns false if the member stops first.
     pub(super) async fn wait_until_granted(&mut self) -> bool {
         let snapshot_index = self.snapshot_index;

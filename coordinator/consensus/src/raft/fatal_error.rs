@@ -199,7 +199,7 @@ impl FatalErrorSlot {
     }
 
     /// Stores and logs the error, unless the slot already has one.
-    pub(crate) fn set(&self, error: FatalError) {
+    pub(crate) fn set_if_first(&self, error: FatalError) {
         self.0.send_if_modified(|slot| {
             let is_first = slot.is_none();
             if is_first {

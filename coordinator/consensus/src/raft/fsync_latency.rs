@@ -9,7 +9,7 @@ use tokio::time::Instant;
 const BUCKET_COUNT: usize = 70;
 const FIRST_UPPER_BOUND_US: u64 = 16;
 /// The length of one counting window. The histogram covers the current window and the previous one.
-const WINDOW: Duration = Duration::from_secs(60);
+const WINDOW_DURATION: Duration = Duration::from_secs(60);
 
 /// The histogram. Clones share their counts.
 #[derive(Clone)]
@@ -73,11 +73,11 @@ impl FsyncLatency {
     fn lock_and_rotate(&self) -> std::sync::MutexGuard<'_, Windows> {
         let mut windows = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let window_age = windows.current_started_at.elapsed();
-        if window_age >= WINDOW {
+        if window_age >= WINDOW_DURATION {
             // If the current window began more than two window lengths ago, its counts are too old
             // to keep.
             windows.previous =
-                if window_age < 2 * WINDOW { windows.current } else { [0; BUCKET_COUNT] };
+                if window_age < 2 * WINDOW_DURATION { windows.current } else { [0; BUCKET_COUNT] };
             windows.current = [0; BUCKET_COUNT];
             windows.current_started_at = Instant::now();
         }
@@ -106,12 +106,12 @@ mod tests {
         }
         let p99_us = histogram.p99_us().unwrap();
         assert!((50_000..62_500).contains(&p99_us), "{p99_us}");
-        tokio::time::advance(WINDOW).await;
+        tokio::time::advance(WINDOW_DURATION).await;
         assert_eq!(histogram.p99_us(), Some(p99_us), "the previous window still counts");
         histogram.record(Duration::from_secs(3_600));
-        tokio::time::advance(WINDOW).await;
+        tokio::time::advance(WINDOW_DURATION).await;
         assert!(histogram.p99_us().unwrap() > 60_000_000, "outliers go into the last bucket");
-        tokio::time::advance(2 * WINDOW).await;
+        tokio::time::advance(2 * WINDOW_DURATION).await;
         assert_eq!(histogram.p99_us(), None);
     }
 }

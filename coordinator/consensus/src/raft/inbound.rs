@@ -6,8 +6,8 @@ use super::types::{
     vote_to_raft,
 };
 use super::wire::{
-    AppendReply, AppendRpc, SnapshotReply, SnapshotRpc, TransferReply, TransferRpc, VoteReply,
-    VoteRpc, encode_message,
+    AppendReply, AppendRpc, LeadershipTransferReply, LeadershipTransferRpc, SnapshotReply,
+    SnapshotRpc, VoteReply, VoteRpc, encode_message,
 };
 use super::{RaftNode, state_machine};
 use crate::disk_space::DiskSpace;
@@ -41,7 +41,7 @@ pub enum InboundRpcError {
     DiskFull,
     /// This member has stopped, or a disk operation failed.
     #[error("this coordinator cannot answer: {0}")]
-    Stopped(String),
+    Unavailable(String),
 }
 
 /// Receives the leader's snapshots, chunk by chunk.
@@ -65,8 +65,8 @@ fn unknown_format_error(error: impl Display) -> InboundRpcError {
     InboundRpcError::UnknownFormat(error.to_string())
 }
 
-fn stopped_error(error: impl Display) -> InboundRpcError {
-    InboundRpcError::Stopped(error.to_string())
+fn unavailable_error(error: impl Display) -> InboundRpcError {
+    InboundRpcError::Unavailable(error.to_string())
 }
 
 /// Decodes a request, unless it exceeds the size limit.
@@ -108,8 +108,10 @@ pub(super) async fn handle_rpc(
             handle_vote(raft, decode_request(body)?, is_pre_vote).await
         }
         RpcKind::Snapshot => snapshot_receiver.handle_chunk(raft, decode_request(body)?).await,
-        RpcKind::Transfer => handle_transfer(raft, decode_request(body)?).await,
-        RpcKind::Compare => Err(unknown_format_error("not a Raft message")),
+        RpcKind::LeadershipTransfer => {
+            handle_leadership_transfer(raft, decode_request(body)?).await
+        }
+        RpcKind::ConsistencyCheck => Err(unknown_format_error("not a Raft message")),
     }
 }
 
@@ -117,7 +119,7 @@ async fn handle_append(raft: &RaftNode, rpc: AppendRpc) -> Result<Bytes, Inbound
     check_positions(rpc.previous_position.iter().chain(&rpc.commit_position))?;
     check_positions(rpc.entries.iter().map(|entry| &entry.position))?;
     for entry in &rpc.entries {
-        if let Payload::Members(members) = &entry.payload
+        if let Payload::Membership(members) = &entry.payload
             && !is_valid_membership(members)
         {
             return Err(unknown_format_error("coordinators without an address"));
@@ -129,7 +131,7 @@ async fn handle_append(raft: &RaftNode, rpc: AppendRpc) -> Result<Bytes, Inbound
         entries: rpc.entries.into_iter().map(entry_to_raft).collect(),
         leader_commit: rpc.commit_position.map(position_to_raft),
     };
-    let reply = match raft.append_entries(request).await.map_err(stopped_error)? {
+    let reply = match raft.append_entries(request).await.map_err(unavailable_error)? {
         AppendEntriesResponse::Success => AppendReply::Success,
         AppendEntriesResponse::PartialSuccess(last_log_id) => {
             AppendReply::PartialSuccess(last_log_id.as_ref().map(position_to_ours))
@@ -151,7 +153,7 @@ async fn handle_vote(
     request.leadership_transfer = rpc.is_leadership_transfer;
     let response =
         if is_pre_vote { raft.pre_vote(request).await } else { raft.vote(request).await };
-    let response = response.map_err(stopped_error)?;
+    let response = response.map_err(unavailable_error)?;
     let reply = VoteReply {
         vote: vote_to_ours(&response.vote),
         is_granted: response.vote_granted,
@@ -160,7 +162,10 @@ async fn handle_vote(
     Ok(encode_message(&reply))
 }
 
-async fn handle_transfer(raft: &RaftNode, rpc: TransferRpc) -> Result<Bytes, InboundRpcError> {
+async fn handle_leadership_transfer(
+    raft: &RaftNode,
+    rpc: LeadershipTransferRpc,
+) -> Result<Bytes, InboundRpcError> {
     check_positions(&rpc.last_position)?;
     let last_log_id = rpc.last_position.map(position_to_raft);
     let request = TransferLeaderRequest::<Config>::new(
@@ -169,16 +174,20 @@ async fn handle_transfer(raft: &RaftNode, rpc: TransferRpc) -> Result<Bytes, Inb
         last_log_id,
     );
     let to_position = |log_id: Option<_>| log_id.as_ref().map(position_to_ours);
-    let reply = match raft.handle_transfer_leader(request).await.map_err(stopped_error)? {
-        Ok(()) => TransferReply::Accepted,
-        Err(TransferLeaderError::VoteChanged { expected, actual }) => TransferReply::VoteChanged {
-            expected: vote_to_ours(&expected),
-            actual: vote_to_ours(&actual),
-        },
-        Err(TransferLeaderError::LogNotFlushed { expected, actual }) => TransferReply::NotFlushed {
-            expected: to_position(expected),
-            actual: to_position(actual),
-        },
+    let reply = match raft.handle_transfer_leader(request).await.map_err(unavailable_error)? {
+        Ok(()) => LeadershipTransferReply::Accepted,
+        Err(TransferLeaderError::VoteChanged { expected, actual }) => {
+            LeadershipTransferReply::VoteChanged {
+                expected: vote_to_ours(&expected),
+                actual: vote_to_ours(&actual),
+            }
+        }
+        Err(TransferLeaderError::LogNotFlushed { expected, actual }) => {
+            LeadershipTransferReply::NotFlushed {
+                expected: to_position(expected),
+                actual: to_position(actual),
+            }
+        }
     };
     Ok(encode_message(&reply))
 }
@@ -194,8 +203,10 @@ impl SnapshotReceiver {
         raft: &RaftNode,
         rpc: SnapshotRpc,
     ) -> Result<Bytes, InboundRpcError> {
-        check_positions([&rpc.meta.last_included].into_iter().chain(&rpc.meta.members_position))?;
-        if !is_valid_membership(&rpc.meta.members) {
+        check_positions(
+            [&rpc.meta.last_included].into_iter().chain(&rpc.meta.membership_position),
+        )?;
+        if !is_valid_membership(&rpc.meta.membership) {
             return Err(unknown_format_error("coordinators without an address"));
         }
         let vote = rpc.vote;
@@ -229,18 +240,19 @@ impl SnapshotReceiver {
             Ok::<_, StorageError>(partial)
         };
         let partial =
-            run_blocking(&**self.snapshots.env(), write_chunk).await.map_err(stopped_error)?;
+            run_blocking(&**self.snapshots.env(), write_chunk).await.map_err(unavailable_error)?;
         if !is_last_chunk {
             *partial_slot = Some(partial);
             return Ok(encode_message(&SnapshotReply::SendNext));
         }
         let finish_writing = move || partial.writer.finish();
-        let snapshot =
-            run_blocking(&**self.snapshots.env(), finish_writing).await.map_err(stopped_error)?;
+        let snapshot = run_blocking(&**self.snapshots.env(), finish_writing)
+            .await
+            .map_err(unavailable_error)?;
         drop(partial_slot);
         let snapshot = state_machine::snapshot_to_raft(snapshot);
         let install_result = raft.install_full_snapshot(vote_to_raft(vote), snapshot).await;
-        let own_vote = vote_to_ours(&install_result.map_err(stopped_error)?.vote);
+        let own_vote = vote_to_ours(&install_result.map_err(unavailable_error)?.vote);
         Ok(encode_message(&SnapshotReply::Done(own_vote)))
     }
 }

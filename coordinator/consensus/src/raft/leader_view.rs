@@ -62,10 +62,10 @@ impl Consensus {
         let membership = MembershipView {
             leader: self.own_id,
             voters,
-            is_changing,
+            is_changing_voters: is_changing,
             learners,
-            responsive: self.responsive_members(&metrics),
-            caught_up,
+            responsive_members: self.responsive_members(&metrics),
+            caught_up_members: caught_up,
         };
         Some(LeaderView {
             term: metrics.current_term,
@@ -96,7 +96,7 @@ impl Consensus {
         successor: MemberId,
     ) -> Result<(), MembershipError> {
         if let Some(view) = self.leader_view()
-            && !view.membership.caught_up.contains(&successor)
+            && !view.membership.caught_up_members.contains(&successor)
         {
             let match_index = view.match_indexes.get(&successor).map_or(0, |index| index.0);
             let lag_entries = view.last_index.0.saturating_sub(match_index);
@@ -110,12 +110,13 @@ impl Consensus {
 
     /// The other voters that could take over, the most up-to-date one first. They must be
     /// responsive and have nearly all of the log.
-    pub(crate) fn successors(&self) -> Vec<MemberId> {
+    pub(crate) fn successor_candidates(&self) -> Vec<MemberId> {
         let Some(LeaderView { match_indexes, membership, .. }) = self.leader_view() else {
             return Vec::new();
         };
         let is_eligible = |id: &MemberId| {
-            let can_lead = membership.responsive.contains(id) && membership.caught_up.contains(id);
+            let can_lead = membership.responsive_members.contains(id)
+                && membership.caught_up_members.contains(id);
             *id != self.own_id && membership.voters.contains(id) && can_lead
         };
         let mut candidates: Vec<_> =

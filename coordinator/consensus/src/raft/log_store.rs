@@ -30,12 +30,12 @@ impl LogStore {
     /// Records a storage error as fatal, and returns its message as an error for openraft.
     fn record_fatal_error(&self, error: StorageError) -> io::Error {
         let message = error.to_string();
-        self.fatal_error.set(FatalError::Storage(error));
+        self.fatal_error.set_if_first(FatalError::Storage(error));
         io::Error::other(message)
     }
 
     /// Reads the entries `start..end`, given in openraft's numbering, up to about `bytes_max`.
-    async fn read(
+    async fn read_entries(
         &self,
         start: u64,
         end: u64,
@@ -71,7 +71,7 @@ impl RaftLogReader<Config> for LogStore {
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let (start, end) = half_open_bounds(&range);
-        self.read(start, end, usize::MAX).await
+        self.read_entries(start, end, usize::MAX).await
     }
 
     async fn limited_get_log_entries(
@@ -79,7 +79,7 @@ impl RaftLogReader<Config> for LogStore {
         start: u64,
         end: u64,
     ) -> Result<Vec<RaftEntry>, io::Error> {
-        self.read(start, end, ENTRIES_READ_BYTES_MAX).await
+        self.read_entries(start, end, ENTRIES_READ_BYTES_MAX).await
     }
 
     /// Reads in batches, because after a restart the whole log may have to be applied.
@@ -95,7 +95,7 @@ impl RaftLogReader<Config> for LogStore {
             if start >= end {
                 return None;
             }
-            let batch = store.read(start, end, ENTRIES_READ_BYTES_MAX).await;
+            let batch = store.read_entries(start, end, ENTRIES_READ_BYTES_MAX).await;
             // The first batch begins after `start` if entries were purged, so continue after the
             // last entry that was read.
             let next_start = match &batch {

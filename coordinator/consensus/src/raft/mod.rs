@@ -29,7 +29,7 @@ mod wire;
 #[cfg(test)]
 mod tests;
 
-pub use applied::{AppliedEntry, Transition, Update};
+pub use applied::{AppliedEntry, StateTransition, Update};
 pub use compaction::CompactionHold;
 pub use fatal_error::{FatalError, UpgradeAdvice};
 pub use inbound::InboundRpcError;
@@ -107,7 +107,7 @@ pub(crate) enum OperationError {
     /// id, if that is known.
     NotLeader(Option<MemberId>),
     /// The operation may or may not take effect.
-    Unknown,
+    OutcomeUnknown,
     /// This member has stopped, and the operation had no effect.
     Stopped,
 }
@@ -119,14 +119,14 @@ pub enum MembershipError {
     #[error("this coordinator is not the leader")]
     NotLeader {
         /// The leader, if known.
-        hint: Option<MemberId>,
+        leader_hint: Option<MemberId>,
     },
     /// The change is not possible now, for this reason.
     #[error("{0}")]
     Refused(String),
     /// Leadership was lost during the change, which may or may not take effect.
     #[error("leadership was lost; check `yard cluster status` to see whether the change was made")]
-    Unknown,
+    OutcomeUnknown,
     /// This member has stopped.
     #[error("this coordinator has stopped")]
     Stopped,
@@ -150,7 +150,7 @@ impl PendingEntry {
                 Err(OperationError::NotLeader(None))
             }
             // A new leader truncated the entry from this log, but it may survive on other members.
-            Ok(Err(_)) | Err(_) => Err(OperationError::Unknown),
+            Ok(Err(_)) | Err(_) => Err(OperationError::OutcomeUnknown),
         }
     }
 }
@@ -346,10 +346,10 @@ impl Consensus {
             Ok(()) => Ok(()),
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
                 let hint = forward.leader_id.map(MemberId).filter(|hint| *hint != self.own_id);
-                Err(MembershipError::NotLeader { hint })
+                Err(MembershipError::NotLeader { leader_hint: hint })
             }
             Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => {
-                Err(MembershipError::Unknown)
+                Err(MembershipError::OutcomeUnknown)
             }
             Err(RaftError::APIError(error)) => Err(MembershipError::Refused(error.to_string())),
             Err(RaftError::Fatal(_)) => Err(MembershipError::Stopped),
@@ -452,7 +452,7 @@ impl RoleWatcher {
     }
 
     /// Waits for a change of the role or the membership. Returns false once Raft has stopped.
-    pub(crate) async fn changed(&mut self) -> bool {
+    pub(crate) async fn wait_for_change(&mut self) -> bool {
         self.metrics.changed().await.is_ok()
     }
 }

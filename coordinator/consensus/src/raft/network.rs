@@ -7,8 +7,8 @@ use super::types::{
     Config, entry_to_ours, position_to_ours, position_to_raft, vote_to_ours, vote_to_raft,
 };
 use super::wire::{
-    AppendReply, AppendRpc, SnapshotReply, SnapshotRpc, TransferReply, TransferRpc, VoteReply,
-    VoteRpc, encode_message,
+    AppendReply, AppendRpc, LeadershipTransferReply, LeadershipTransferRpc, SnapshotReply,
+    SnapshotRpc, VoteReply, VoteRpc, encode_message,
 };
 use crate::env::{Env, run_blocking};
 use crate::storage::{Peer, Snapshot, StorageError};
@@ -93,15 +93,16 @@ impl Link {
         Reply: for<'b> Decode<'b, ()>,
     {
         let lane = match kind {
-            RpcKind::Vote | RpcKind::PreVote | RpcKind::Transfer | RpcKind::Compare => {
-                Lane::Control
-            }
+            RpcKind::Vote
+            | RpcKind::PreVote
+            | RpcKind::LeadershipTransfer
+            | RpcKind::ConsistencyCheck => Lane::Control,
             RpcKind::Append | RpcKind::Snapshot => self.lane,
         };
         let target = self.target;
         let peer = self.peer.clone();
         let body = encode_message(rpc);
-        let request = OutboundRpc { to: target, peer, lane, kind, body, timeout };
+        let request = OutboundRpc { recipient: target, peer, lane, kind, body, timeout };
         let pending_reply = self.network.transport.send_rpc(request);
         let reply_bytes = match tokio::time::timeout(timeout, pending_reply).await {
             Ok(result) => result.map_err(|error| self.to_rpc_error(error, kind, timeout))?,
@@ -115,7 +116,7 @@ impl Link {
             RpcKind::Append => RPCTypes::AppendEntries,
             RpcKind::Vote | RpcKind::PreVote => RPCTypes::Vote,
             RpcKind::Snapshot => RPCTypes::InstallSnapshot,
-            RpcKind::Transfer | RpcKind::Compare => RPCTypes::TransferLeader,
+            RpcKind::LeadershipTransfer | RpcKind::ConsistencyCheck => RPCTypes::TransferLeader,
         };
         let own_id = self.network.own_id.0;
         let target = self.target.0;
@@ -287,21 +288,21 @@ impl RaftNetworkV2<Config> for Link {
         request: TransferLeaderRequest<Config>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Config>, RPCError<Config>> {
-        let rpc = TransferRpc {
+        let rpc = LeadershipTransferRpc {
             leader_vote: vote_to_ours(request.from_leader()),
             successor: MemberId(*request.to_node_id()),
             last_position: request.last_log_id().map(position_to_ours),
         };
-        let reply = self.call(RpcKind::Transfer, &rpc, option.hard_ttl()).await?;
+        let reply = self.call(RpcKind::LeadershipTransfer, &rpc, option.hard_ttl()).await?;
         Ok(match reply {
-            TransferReply::Accepted => Ok(()),
-            TransferReply::VoteChanged { expected, actual } => {
+            LeadershipTransferReply::Accepted => Ok(()),
+            LeadershipTransferReply::VoteChanged { expected, actual } => {
                 Err(TransferLeaderError::VoteChanged {
                     expected: vote_to_raft(expected),
                     actual: vote_to_raft(actual),
                 })
             }
-            TransferReply::NotFlushed { expected, actual } => {
+            LeadershipTransferReply::NotFlushed { expected, actual } => {
                 Err(TransferLeaderError::LogNotFlushed {
                     expected: expected.map(position_to_raft),
                     actual: actual.map(position_to_raft),

@@ -6,7 +6,7 @@ use super::state_machine::{StateMachine, load_snapshot};
 use super::types::entry_to_raft;
 use crate::env::run_blocking;
 use crate::limits::ENTRIES_READ_BYTES_MAX;
-use crate::storage::{Log, Members, Position, SnapshotStore};
+use crate::storage::{Log, MembershipConfig, Position, SnapshotStore};
 use crate::version::Build;
 use std::sync::Arc;
 use yard_common::id::LogIndex;
@@ -19,7 +19,7 @@ pub struct OfflineState {
     /// The last entry. `None` if there is neither a snapshot nor an entry.
     pub last_applied: Option<Position>,
     /// The membership as of that entry.
-    pub members: Members,
+    pub members: MembershipConfig,
 }
 
 /// Loads the last snapshot, and applies all later log entries to it. The files do not record which

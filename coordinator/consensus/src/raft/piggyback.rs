@@ -42,13 +42,15 @@ mod tests {
 
     /// One append of the input stream.
     #[derive(Clone, Copy)]
-    struct Input {
+    struct TestAppend {
         commit_index: u64,
         delay_ms: u64,
         has_entry: bool,
     }
 
-    async fn delayed_append(Input { commit_index, delay_ms, has_entry }: Input) -> Append {
+    async fn delayed_append(
+        TestAppend { commit_index, delay_ms, has_entry }: TestAppend,
+    ) -> Append {
         if delay_ms > 0 {
             tokio::time::sleep(Duration::from_millis(delay_ms)).await;
         }
@@ -56,7 +58,7 @@ mod tests {
         let position = Position { leader, index: LogIndex(commit_index) };
         let entry = has_entry.then(|| entry_to_raft(Entry { position, payload: Payload::Blank }));
         Append {
-            vote: vote_to_raft(Vote { leader, committed: true }),
+            vote: vote_to_raft(Vote { leader, is_committed: true }),
             prev_log_id: None,
             entries: entry.into_iter().collect(),
             leader_commit: Some(position_to_raft(position)),
@@ -64,13 +66,13 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_commit_that_is_superseded_in_time_is_dropped() {
+    async fn empty_append_is_dropped_only_if_superseded_within_the_delay_and_not_urgent() {
         let test_appends = [
-            Input { commit_index: 1, delay_ms: 0, has_entry: true },
-            Input { commit_index: 2, delay_ms: 0, has_entry: false },
-            Input { commit_index: 3, delay_ms: 0, has_entry: true },
-            Input { commit_index: 4, delay_ms: 0, has_entry: false },
-            Input { commit_index: 5, delay_ms: 9, has_entry: false },
+            TestAppend { commit_index: 1, delay_ms: 0, has_entry: true },
+            TestAppend { commit_index: 2, delay_ms: 0, has_entry: false },
+            TestAppend { commit_index: 3, delay_ms: 0, has_entry: true },
+            TestAppend { commit_index: 4, delay_ms: 0, has_entry: false },
+            TestAppend { commit_index: 5, delay_ms: 9, has_entry: false },
         ];
         for (is_urgent, expected_commit_indexes) in
             [(false, vec![1, 3, 4, 5]), (true, vec![1, 2, 3, 4, 5])]

@@ -1,8 +1,8 @@
 //! Applies committed entries again to a private state, for a subscriber that has missed them.
 
-use super::applied::{AppliedEntry, Transition, Update};
+use super::applied::{AppliedEntry, StateTransition, Update};
 use super::fatal_error::FatalError;
-use super::state_machine::{apply_all, commands_to_apply, decode_commands, load_snapshot};
+use super::state_machine::{apply_commands, commands_to_apply, decode_commands, load_snapshot};
 use crate::limits::ENTRIES_READ_BYTES_MAX;
 use crate::storage::{Entry, LogView, Snapshot};
 use crate::version::Build;
@@ -19,7 +19,7 @@ pub struct Replay {
     index: LogIndex,
     state: Arc<State>,
     /// The entries after `index` that were read ahead.
-    entries: VecDeque<Entry>,
+    read_ahead_entries: VecDeque<Entry>,
 }
 
 impl Replay {
@@ -30,7 +30,14 @@ impl Replay {
         build: Build,
     ) -> Replay {
         let entries = VecDeque::new();
-        Replay { log, current_snapshot, build, index: LogIndex(0), state: Arc::default(), entries }
+        Replay {
+            log,
+            current_snapshot,
+            build,
+            index: LogIndex(0),
+            state: Arc::default(),
+            read_ahead_entries: entries,
+        }
     }
 
     /// The index of the last entry that the replay has applied.
@@ -49,7 +56,7 @@ impl Replay {
     pub fn seek(&mut self, index: LogIndex, state: Arc<State>) {
         self.index = index;
         self.state = state;
-        self.entries.clear();
+        self.read_ahead_entries.clear();
     }
 
     /// Applies the next entry, or loads the snapshot that has replaced it. Blocks.
@@ -60,7 +67,7 @@ impl Replay {
     /// # Errors
     /// If the log or the snapshot cannot be read.
     pub fn advance(&mut self, applied_index: LogIndex) -> Result<Update, FatalError> {
-        if self.entries.is_empty() {
+        if self.read_ahead_entries.is_empty() {
             let next_index = LogIndex(self.index.0 + 1);
             let read_result =
                 self.log.read(next_index, LogIndex(applied_index.0 + 1), ENTRIES_READ_BYTES_MAX);
@@ -74,25 +81,29 @@ impl Replay {
             {
                 let state = load_snapshot(&snapshot, &self.build)?;
                 self.seek(snapshot.meta().last_included.index, Arc::new(state));
-                return Ok(Update::Replaced(self.index));
+                return Ok(Update::SnapshotInstalled(self.index));
             }
-            self.entries = read_result.map_err(FatalError::Storage)?.into();
+            self.read_ahead_entries = read_result.map_err(FatalError::Storage)?.into();
         }
-        let entry = self.entries.front().expect("an applied entry is in the log or its snapshot");
+        let entry = self
+            .read_ahead_entries
+            .front()
+            .expect("an applied entry is in the log or its snapshot");
         let index = entry.position.index;
         assert_eq!(index.0, self.index.0 + 1, "the log must continue after its snapshot");
         let decode_result = decode_commands(&self.build, entry);
         let commands = commands_to_apply(&self.build, &self.state, entry, decode_result)?;
         let mut state = State::clone(&self.state);
         let should_record_outcomes = true;
-        let (_, outcomes) = apply_all(commands, should_record_outcomes, |envelope, command| {
-            let (applied, _) = state.apply_or_refuse(index, envelope, command);
-            applied
-        });
-        self.entries.pop_front();
+        let (_, outcomes) =
+            apply_commands(commands, should_record_outcomes, |envelope, command| {
+                let (applied, _) = state.apply_or_refuse(index, envelope, command);
+                applied
+            });
+        self.read_ahead_entries.pop_front();
         self.index = index;
         let state_before = std::mem::replace(&mut self.state, Arc::new(state));
-        let states = Some(Transition { before: state_before, after: Arc::clone(&self.state) });
+        let states = Some(StateTransition { before: state_before, after: Arc::clone(&self.state) });
         Ok(Update::Entry(Arc::new(AppliedEntry { index, outcomes, states })))
     }
 }

@@ -6,32 +6,34 @@ use yard_core::state::State;
 
 /// A new copy of the state is taken after this many entries. Taking one is cheap, but the state is
 /// copy-on-write, so later entries must copy each shared part that they change.
-const ENTRIES_MAX: usize = 256;
+const ENTRIES_PER_STATE_COPY_MAX: usize = 256;
 /// A new copy is also taken after this many bytes of commands.
-const BYTES_MAX: usize = 4 << 20;
+const COMMAND_BYTES_PER_STATE_COPY_MAX: usize = 4 << 20;
 
 /// A copy of the state, and the entries that were applied after it.
 #[derive(Default)]
-pub(super) struct Rollback {
+pub(super) struct RollbackLog {
     base_state: State,
     entries: Vec<Entry>,
     command_bytes: usize,
 }
 
-impl Rollback {
+impl RollbackLog {
     /// Makes `state` the base, and discards the recorded entries.
     pub(super) fn reset_to(&mut self, state: &State) {
-        *self = Rollback { base_state: state.clone(), entries: Vec::new(), command_bytes: 0 };
+        *self = RollbackLog { base_state: state.clone(), entries: Vec::new(), command_bytes: 0 };
     }
 
     /// Records an entry that was just applied, and that resulted in `state`.
     pub(super) fn record_applied(&mut self, entry: Entry, state: &State) {
         self.command_bytes += match &entry.payload {
             Payload::Commands(bytes) => bytes.len(),
-            Payload::Blank | Payload::Members(_) => 0,
+            Payload::Blank | Payload::Membership(_) => 0,
         };
         self.entries.push(entry);
-        if self.entries.len() >= ENTRIES_MAX || self.command_bytes >= BYTES_MAX {
+        if self.entries.len() >= ENTRIES_PER_STATE_COPY_MAX
+            || self.command_bytes >= COMMAND_BYTES_PER_STATE_COPY_MAX
+        {
             self.reset_to(state);
         }
     }

@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn random_numbers_depend_only_on_the_seed_in_all_tasks() {
+    async fn random_numbers_depend_only_on_the_seed_in_all_tokio_tasks() {
         assert_eq!(draw_timeouts(1).await, draw_timeouts(1).await);
         assert_ne!(draw_timeouts(1).await, draw_timeouts(2).await);
     }

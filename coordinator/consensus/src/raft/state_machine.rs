@@ -1,14 +1,14 @@
 //! Raft's state machine: applies committed entries, and builds and installs snapshots.
 
 use super::applied::{AppliedEntry, LockedState, SharedState};
-use super::compaction::CompactionPermit;
+use super::compaction::PendingCompactionPermit;
 use super::fatal_error::{FatalError, FatalErrorSlot, UpgradeAdvice};
 use super::types::{
     CommandReplies, Config, RaftEntry, entry_to_ours, position_to_raft, stored_membership_to_raft,
 };
 use crate::env::run_blocking;
 use crate::storage::{
-    Entry, Members, Payload, Position, Snapshot, SnapshotMeta, SnapshotStore, StorageError,
+    Entry, MembershipConfig, Payload, Position, Snapshot, SnapshotMeta, SnapshotStore, StorageError,
 };
 use crate::version::{Build, Commands};
 use futures_util::{Stream, TryStreamExt};
@@ -21,7 +21,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, PoisonError};
 use yard_common::id::{LeaderId, LogIndex, MemberId};
 use yard_core::command::{Actor, ClusterCommand, Command, Envelope, Stamp};
-use yard_core::event::Applied;
+use yard_core::event::ApplyResult;
 use yard_core::state::State;
 
 /// The state machine of this member.
@@ -38,7 +38,7 @@ pub(super) struct StateMachine {
 pub(super) struct SnapshotBuilder {
     state: State,
     meta: SnapshotMeta,
-    permit: CompactionPermit,
+    permit: PendingCompactionPermit,
     snapshots: SnapshotStore,
     current_snapshot: Arc<Mutex<Option<Snapshot>>>,
     fatal_error: FatalErrorSlot,
@@ -54,20 +54,20 @@ const LOG_START: Position =
 /// Records a fatal error, and returns its message as an error for openraft.
 fn record_fatal_error(slot: &FatalErrorSlot, error: FatalError) -> io::Error {
     let message = error.to_string();
-    slot.set(error);
+    slot.set_if_first(error);
     io::Error::other(message)
 }
 
 /// The results of an entry. The first element has the replies, for the callers that proposed the
 /// commands. The second has each command with its envelope and outcome, for subscribers.
-type EntryResults = (CommandReplies, Vec<(Envelope, Command, Applied)>);
+type EntryResults = (CommandReplies, Vec<(Envelope, Command, ApplyResult)>);
 
 /// Applies the commands of one entry. Without `should_record_outcomes`, only the replies are
 /// collected.
-pub(super) fn apply_all(
+pub(super) fn apply_commands(
     commands: Commands,
     should_record_outcomes: bool,
-    mut apply: impl FnMut(&Envelope, &Command) -> Applied,
+    mut apply: impl FnMut(&Envelope, &Command) -> ApplyResult,
 ) -> EntryResults {
     let mut replies = Vec::with_capacity(commands.len());
     let mut outcomes = Vec::new();
@@ -83,7 +83,11 @@ pub(super) fn apply_all(
 
 /// The command that represents a membership entry. Such an entry has no timestamp of its own, so
 /// the command gets the state's current time.
-fn members_command(state: &State, position: Position, members: &Members) -> (Envelope, Command) {
+fn set_voters_command(
+    state: &State,
+    position: Position,
+    members: &MembershipConfig,
+) -> (Envelope, Command) {
     let stamp = Stamp { cluster_ms: state.now_ms(), wall_ms: state.clock.wall_ms };
     let leader = position.leader;
     let envelope = Envelope { actor: Actor::Leader, leader, stamp, request_id: None };
@@ -124,7 +128,7 @@ pub(super) fn load_snapshot(snapshot: &Snapshot, build: &Build) -> Result<State,
 /// Decodes the commands in an entry's payload. Blank and membership entries have none.
 pub(super) fn decode_commands(build: &Build, entry: &Entry) -> Result<Commands, DecodeError> {
     match &entry.payload {
-        Payload::Blank | Payload::Members(_) => Ok(Vec::new()),
+        Payload::Blank | Payload::Membership(_) => Ok(Vec::new()),
         Payload::Commands(bytes) => (build.codec.decode_entry)(bytes),
     }
 }
@@ -144,8 +148,8 @@ pub(super) fn commands_to_apply(
         };
         FatalError::UnknownEntry { index: entry.position.index, advice, source }
     })?;
-    if let Payload::Members(members) = &entry.payload {
-        commands.push(members_command(state, entry.position, members));
+    if let Payload::Membership(members) = &entry.payload {
+        commands.push(set_voters_command(state, entry.position, members));
     }
     Ok(commands)
 }
@@ -165,7 +169,7 @@ impl StateMachine {
             let index = entry.position.index;
             // Subscribers have already received the outcomes of these entries.
             let should_record_earlier_outcomes = false;
-            apply_all(commands, should_record_earlier_outcomes, |envelope, command| {
+            apply_commands(commands, should_record_earlier_outcomes, |envelope, command| {
                 state.apply(index, envelope, command)
             });
             Ok::<_, FatalError>(state)
@@ -174,7 +178,7 @@ impl StateMachine {
         let index = entry.position.index;
         let decode_result = decode_commands(&self.build, entry);
         let commands = commands_to_apply(&self.build, &locked_state.state, entry, decode_result)?;
-        let results = apply_all(commands, should_record_outcomes, |envelope, command| {
+        let results = apply_commands(commands, should_record_outcomes, |envelope, command| {
             let (applied, violated_rule) =
                 locked_state.state.apply_or_refuse(index, envelope, command);
             if let Some(rule) = violated_rule {
@@ -199,13 +203,13 @@ impl StateMachine {
         let has_subscribers = self.shared_state.has_subscribers();
         let mut locked_state = self.shared_state.lock();
         let commands = commands_to_apply(&self.build, &locked_state.state, &entry, decode_result)?;
-        if let Payload::Members(members) = &entry.payload {
+        if let Payload::Membership(members) = &entry.payload {
             locked_state.members = members.clone();
             locked_state.members_position = Some(position);
         }
         let state = &mut locked_state.state;
         let apply = AssertUnwindSafe(|| {
-            apply_all(commands, has_subscribers, |envelope, command| {
+            apply_commands(commands, has_subscribers, |envelope, command| {
                 state.apply(index, envelope, command)
             })
         });
@@ -225,7 +229,7 @@ impl StateMachine {
         locked_state.last_applied = Some(position);
         locked_state.record_applied(entry);
         self.shared_state
-            .observe_applied_time(locked_state.state.now_ms(), self.snapshots.env().boot_ms());
+            .observe_applied_time(locked_state.state.now_ms(), self.snapshots.env().monotonic_ms());
         self.shared_state
             .publish_entry(&mut locked_state, AppliedEntry { index, outcomes, states: None });
         Ok(replies)
@@ -241,7 +245,7 @@ impl StateMachine {
                 .await?;
         let store_result = make_current(&self.snapshots, &self.current_snapshot, snapshot).await;
         store_result.map_err(FatalError::Storage)?;
-        self.shared_state.observe_applied_time(state.now_ms(), self.snapshots.env().boot_ms());
+        self.shared_state.observe_applied_time(state.now_ms(), self.snapshots.env().monotonic_ms());
         self.shared_state.install_snapshot(state, meta);
         Ok(())
     }
@@ -272,7 +276,7 @@ pub(super) fn snapshot_to_raft(snapshot: Snapshot) -> SnapshotOf<Config, Snapsho
     let meta = snapshot.meta();
     let meta = SnapshotMetaOf::<Config> {
         last_log_id: (meta.last_included > LOG_START).then(|| position_to_raft(meta.last_included)),
-        last_membership: stored_membership_to_raft(&meta.members, meta.members_position),
+        last_membership: stored_membership_to_raft(&meta.membership, meta.membership_position),
     };
     SnapshotOf::<Config, Snapshot> { meta, snapshot }
 }
@@ -317,8 +321,8 @@ impl RaftStateMachine<Config> for StateMachine {
         let locked_state = self.shared_state.lock();
         let meta = SnapshotMeta {
             last_included: locked_state.last_applied.unwrap_or(LOG_START),
-            members: locked_state.members.clone(),
-            members_position: locked_state.members_position,
+            membership: locked_state.members.clone(),
+            membership_position: locked_state.members_position,
         };
         SnapshotBuilder {
             state: locked_state.state.clone(),

@@ -3,7 +3,7 @@ use super::state_machine::StateMachine;
 use super::types::{self, Config};
 use super::*;
 use crate::env::{MemoryDisk, TestEnv};
-use crate::storage::{Entry, Identity, Members, Payload, Position, Store, Vote};
+use crate::storage::{Entry, Identity, MembershipConfig, Payload, Position, Store, Vote};
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 use std::path::Path;
@@ -74,11 +74,11 @@ fn conversions_to_openraft_types_round_trip() {
     let leader = LeaderId { term: 3, member: MemberId(2) };
     let position = Position { leader, index: LogIndex(1) };
     assert_eq!(types::position_to_raft(position).index, 0);
-    let vote = Vote { leader, committed: true };
+    let vote = Vote { leader, is_committed: true };
     assert_eq!(types::vote_to_ours(&types::vote_to_raft(vote)), vote);
     let peer = Peer { address: "a:1".into() };
     let member_ids = |ids: &[u64]| ids.iter().copied().map(MemberId).collect();
-    let joint_members = Members {
+    let joint_members = MembershipConfig {
         voters: member_ids(&[1, 2]),
         new_voters: Some(member_ids(&[2, 3])),
         peers: [1, 2, 3, 4].map(|id| (MemberId(id), peer.clone())).into(),
@@ -86,8 +86,8 @@ fn conversions_to_openraft_types_round_trip() {
     let payloads = [
         Payload::Blank,
         Payload::Commands(Bytes::from_static(b"abc")),
-        Payload::Members(joint_members.clone()),
-        Payload::Members(Members::default()),
+        Payload::Membership(joint_members.clone()),
+        Payload::Membership(MembershipConfig::default()),
     ];
     for payload in payloads {
         let entry = Entry { position, payload };
@@ -95,16 +95,16 @@ fn conversions_to_openraft_types_round_trip() {
     }
     assert!(
         types::is_valid_membership(&joint_members)
-            && types::is_valid_membership(&Members::default())
+            && types::is_valid_membership(&MembershipConfig::default())
     );
-    let without_addresses = Members { peers: BTreeMap::new(), ..joint_members.clone() };
+    let without_addresses = MembershipConfig { peers: BTreeMap::new(), ..joint_members.clone() };
     assert!(!types::is_valid_membership(&without_addresses));
-    let without_old_voters = Members { voters: member_ids(&[]), ..joint_members };
+    let without_old_voters = MembershipConfig { voters: member_ids(&[]), ..joint_members };
     assert!(!types::is_valid_membership(&without_old_voters));
 }
 
 /// An entry with these commands, stamped with `index` as its time.
-fn entry(index: u64, commands: Vec<(Actor, Command)>) -> types::RaftEntry {
+fn entry_with_commands(index: u64, commands: Vec<(Actor, Command)>) -> types::RaftEntry {
     let leader = LeaderId { term: 1, member: MemberId(0) };
     let envelope = |actor| {
         let stamp = Stamp { cluster_ms: index, wall_ms: index };
@@ -127,7 +127,7 @@ async fn rule_violation_rejects_only_the_offending_command() {
     let leader_command = |command| (Actor::Leader, Command::Cluster(command));
     let initialize =
         leader_command(ClusterCommand::Initialize { cluster, admin_name, unix_login: None });
-    let first_entry = entry(
+    let first_entry = entry_with_commands(
         1,
         vec![
             leader_command(ClusterCommand::LeaderStarted),
@@ -144,11 +144,14 @@ async fn rule_violation_rejects_only_the_offending_command() {
         let state = locked_state.state.clone();
         locked_state.rollback.reset_to(&state);
     }
-    state_machine.apply_entry(entry(2, vec![add_workspace("d")])).unwrap();
+    state_machine.apply_entry(entry_with_commands(2, vec![add_workspace("d")])).unwrap();
     let remove_workspace =
         |id| (user, Command::Config(ConfigCommand::RemoveWorkspace(WorkspaceId(id))));
     let replies = state_machine
-        .apply_entry(entry(3, vec![remove_workspace(1), remove_workspace(2), add_workspace("e")]))
+        .apply_entry(entry_with_commands(
+            3,
+            vec![remove_workspace(1), remove_workspace(2), add_workspace("e")],
+        ))
         .unwrap();
     assert_eq!(replies[0], Err(Rejection::BreaksInvariant));
     assert!(replies[1..].iter().all(Result::is_ok), "{replies:?}");
@@ -160,11 +163,11 @@ async fn rule_violation_rejects_only_the_offending_command() {
 }
 
 #[tokio::test]
-async fn batched_replay_delivers_all_entries_and_omits_only_batched_states() {
+async fn subscribers_receive_all_entries_but_no_states_for_batched_ones() {
     let (_lock, _, state_machine) = TestStoreBuilder.build().await.unwrap();
     let apply = |index| {
         let tick = (Actor::Leader, Command::Cluster(ClusterCommand::Tick));
-        state_machine.apply_entry(entry(index, vec![tick])).unwrap();
+        state_machine.apply_entry(entry_with_commands(index, vec![tick])).unwrap();
     };
     let (_, _, early_subscriber_rx) = state_machine.shared_state.subscribe();
     state_machine.shared_state.batch_updates_through(LogIndex(4));

@@ -19,9 +19,9 @@ pub enum RpcKind {
     /// One chunk of a snapshot.
     Snapshot,
     /// A leadership transfer.
-    Transfer,
+    LeadershipTransfer,
     /// A consistency check: requests the hashes of the receiver's state.
-    Compare,
+    ConsistencyCheck,
 }
 
 /// A class of traffic with a connection of its own. Lanes must not block each other: a heartbeat
@@ -40,7 +40,7 @@ pub enum Lane {
 #[derive(Clone, Debug)]
 pub struct OutboundRpc {
     /// The recipient.
-    pub to: MemberId,
+    pub recipient: MemberId,
     /// The recipient's address.
     pub peer: Peer,
     /// The lane to send it on.

@@ -4,7 +4,7 @@
 //! entry".
 
 use super::runtime::Runtime;
-use crate::storage::{Entry, Members, Payload, Peer, Position, Vote};
+use crate::storage::{Entry, MembershipConfig, Payload, Peer, Position, Vote};
 use bytes::Bytes;
 use openraft::impls::leader_id_adv::LeaderId as RaftLeader;
 use openraft::type_config::alias::{LogIdOf, StoredMembershipOf, VoteOf};
@@ -80,14 +80,14 @@ pub(super) fn position_to_raft(position: Position) -> LogIdOf<Config> {
 }
 
 pub(super) fn vote_to_ours(vote: &VoteOf<Config>) -> Vote {
-    Vote { leader: leader_to_ours(&vote.leader_id), committed: vote.committed }
+    Vote { leader: leader_to_ours(&vote.leader_id), is_committed: vote.committed }
 }
 
 pub(super) fn vote_to_raft(vote: Vote) -> VoteOf<Config> {
-    openraft::Vote { leader_id: leader_to_raft(vote.leader), committed: vote.committed }
+    openraft::Vote { leader_id: leader_to_raft(vote.leader), committed: vote.is_committed }
 }
 
-pub(super) fn members_to_ours(membership: &Membership<u64, Peer>) -> Members {
+pub(super) fn members_to_ours(membership: &Membership<u64, Peer>) -> MembershipConfig {
     let to_member_ids =
         |ids: &BTreeSet<u64>| ids.iter().copied().map(MemberId).collect::<BTreeSet<_>>();
     let mut voter_sets = membership.get_joint_config().iter().map(to_member_ids);
@@ -95,14 +95,14 @@ pub(super) fn members_to_ours(membership: &Membership<u64, Peer>) -> Members {
     let new_voters = voter_sets.next();
     assert!(voter_sets.next().is_none(), "a joint configuration has at most two voter sets");
     let peers = membership.nodes().map(|(id, peer)| (MemberId(*id), peer.clone())).collect();
-    Members { voters, new_voters, peers }
+    MembershipConfig { voters, new_voters, peers }
 }
 
 /// Converts our membership to openraft's.
 ///
 /// # Panics
 /// If a voter has no address. No member writes such an entry.
-pub(super) fn members_to_raft(members: &Members) -> Membership<u64, Peer> {
+pub(super) fn members_to_raft(members: &MembershipConfig) -> Membership<u64, Peer> {
     let to_raft_ids =
         |ids: &BTreeSet<MemberId>| ids.iter().map(|id| id.0).collect::<BTreeSet<u64>>();
     let mut voter_sets = Vec::new();
@@ -117,7 +117,7 @@ pub(super) fn members_to_raft(members: &Members) -> Membership<u64, Peer> {
 
 /// Whether [`members_to_raft`] accepts this membership. A membership from the network must pass
 /// this check before it is converted.
-pub(super) fn is_valid_membership(members: &Members) -> bool {
+pub(super) fn is_valid_membership(members: &MembershipConfig) -> bool {
     let all_have_addresses =
         |ids: &BTreeSet<MemberId>| ids.iter().all(|id| members.peers.contains_key(id));
     let are_new_voters_valid =
@@ -129,7 +129,7 @@ pub(super) fn is_valid_membership(members: &Members) -> bool {
 
 /// Converts a membership together with the position of the entry that defined it.
 pub(super) fn stored_membership_to_raft(
-    members: &Members,
+    members: &MembershipConfig,
     position: Option<Position>,
 ) -> StoredMembershipOf<Config> {
     openraft::StoredMembership::new(position.map(position_to_raft), members_to_raft(members))
@@ -139,7 +139,7 @@ pub(super) fn entry_to_ours(entry: RaftEntry) -> Entry {
     let payload = match entry.payload {
         EntryPayload::Blank => Payload::Blank,
         EntryPayload::Normal(commands) => Payload::Commands(commands.0),
-        EntryPayload::Membership(membership) => Payload::Members(members_to_ours(&membership)),
+        EntryPayload::Membership(membership) => Payload::Membership(members_to_ours(&membership)),
     };
     Entry { position: position_to_ours(&entry.log_id), payload }
 }
@@ -148,7 +148,7 @@ pub(super) fn entry_to_raft(entry: Entry) -> RaftEntry {
     let payload = match entry.payload {
         Payload::Blank => EntryPayload::Blank,
         Payload::Commands(bytes) => EntryPayload::Normal(EncodedCommands(bytes)),
-        Payload::Members(members) => EntryPayload::Membership(members_to_raft(&members)),
+        Payload::Membership(members) => EntryPayload::Membership(members_to_raft(&members)),
     };
     openraft::Entry { log_id: position_to_raft(entry.position), payload }
 }

@@ -98,7 +98,7 @@ pub(super) enum SnapshotReply {
 /// Announces a leadership transfer. The successor starts an election, and the other members may
 /// vote for it even though they still have a leader.
 #[derive(Debug, PartialEq, Eq, Encode, Decode)]
-pub(super) struct TransferRpc {
+pub(super) struct LeadershipTransferRpc {
     /// The vote of the leader that steps down.
     #[n(0)]
     pub(super) leader_vote: Vote,
@@ -111,7 +111,7 @@ pub(super) struct TransferRpc {
 
 /// The reply to a [`LeadershipTransferRpc`].
 #[derive(Debug, PartialEq, Eq, Encode, Decode)]
-pub(super) enum TransferReply {
+pub(super) enum LeadershipTransferReply {
     #[n(0)]
     Accepted,
     /// The receiver's vote is not that of the leader that steps down.

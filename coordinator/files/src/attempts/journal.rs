@@ -41,7 +41,7 @@ struct OpenFile {
     file: Arc<dyn File>,
     len_bytes: u64,
     /// The length at which the file is rewritten.
-    rewrite_at_len: u64,
+    rewrite_threshold_bytes: u64,
 }
 
 impl AttemptJournal {
@@ -96,7 +96,7 @@ impl AttemptJournal {
                 directory,
                 file,
                 len_bytes: len,
-                rewrite_at_len: rewrite_threshold(len / 2),
+                rewrite_threshold_bytes: rewrite_threshold_for(len / 2),
             });
         }
         Ok(records_by_id.into_iter().collect())
@@ -113,7 +113,7 @@ impl AttemptJournal {
         all_records: impl FnOnce() -> Vec<AllocationEntry>,
     ) -> io::Result<()> {
         let result = match &mut self.open_file {
-            Some(open_file) if open_file.len_bytes < open_file.rewrite_at_len => {
+            Some(open_file) if open_file.len_bytes < open_file.rewrite_threshold_bytes => {
                 open_file.append(changed_records)
             }
             Some(_) | None => self.rewrite(&all_records()),
@@ -156,7 +156,7 @@ impl AttemptJournal {
             directory,
             file,
             len_bytes: len,
-            rewrite_at_len: rewrite_threshold(len),
+            rewrite_threshold_bytes: rewrite_threshold_for(len),
         });
         Ok(())
     }
@@ -189,7 +189,7 @@ pub fn read_offline(directory: &Path) -> io::Result<Vec<AllocationEntry>> {
 }
 
 /// The length at which to rewrite a file in which `live_len` bytes are not superseded.
-fn rewrite_threshold(live_len: u64) -> u64 {
+fn rewrite_threshold_for(live_len: u64) -> u64 {
     REWRITE_BYTES_MIN.max(2 * live_len)
 }
 

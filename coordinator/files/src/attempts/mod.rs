@@ -11,7 +11,7 @@ mod uncopied;
 pub use self::record::{
     AllocationEntry, AllocationRecord, AssignmentFailure, AttemptEnd, AttemptStart, NodeNames,
 };
-pub use self::uncopied::{Copies, UncopiedData, UncopiedScope};
+pub use self::uncopied::{CopyInventory, UncopiedData, UncopiedScope};
 
 use crate::limits::{ATTEMPT_RECORDS_MAX, ATTEMPTS_PAGE_BYTES, CHAIN_TASKS_MAX, PAYLOAD_BYTES_MAX};
 use minicbor::{Decode, Encode};
@@ -21,8 +21,10 @@ use tokio::sync::watch;
 use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, TaskIndex};
 use yard_convert::wire::Payload;
 use yard_core::agent::{ChainLink, ReportKind};
-use yard_core::command::{AssignmentChoice, Command, Envelope, NodeReport, Plan, Reply, Stamp};
-use yard_core::event::{Applied, Event};
+use yard_core::command::{
+    AssignmentChoice, Command, Envelope, NodeReportBatch, Plan, Reply, Stamp,
+};
+use yard_core::event::{ApplyResult, Event};
 use yard_core::state::{Allocation, State};
 
 /// The attempt history of all jobs. A few Tokio tasks write it, and API calls read it.
@@ -52,7 +54,7 @@ struct HistoryTables {
 
 /// One page of a coordinator's attempt history.
 #[derive(Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Page {
+pub struct AttemptPage {
     /// The records, ordered by allocation id.
     #[n(0)]
     pub entries: Vec<AllocationEntry>,
@@ -61,7 +63,7 @@ pub struct Page {
     pub has_more: bool,
 }
 
-impl Payload for Page {
+impl Payload for AttemptPage {
     const NAME: &'static str = "attempt history";
     const BYTES_MAX: usize = PAYLOAD_BYTES_MAX;
 }
@@ -123,27 +125,28 @@ impl AttemptHistory {
     }
 
     /// A page of the records, starting at allocation `from`.
-    pub fn page(&self, from: AllocationId) -> Page {
+    pub fn page_from(&self, from: AllocationId) -> AttemptPage {
         let tables = self.lock();
         let mut entries = Vec::new();
         let mut page_bytes = 0;
         for (id, record) in tables.records.range(from..) {
             if page_bytes >= ATTEMPTS_PAGE_BYTES {
-                return Page { entries, has_more: true };
+                return AttemptPage { entries, has_more: true };
             }
             let entry = (*id, record.clone());
             page_bytes += minicbor::to_vec(&entry).map_or(0, |bytes| bytes.len());
             entries.push(entry);
         }
-        Page { entries, has_more: false }
+        AttemptPage { entries, has_more: false }
     }
 
     /// Updates the history from a command that was just applied.
-    pub fn record_applied(&self, envelope: &Envelope, command: &Command, applied: &Applied) {
+    pub fn record_applied(&self, envelope: &Envelope, command: &Command, applied: &ApplyResult) {
         let mut tables = self.lock();
-        if let (Command::Plan(plan), Ok(Reply::Planned { placements })) = (command, &applied.reply)
+        if let (Command::Plan(plan), Ok(Reply::PlanApplied { placements })) =
+            (command, &applied.reply)
         {
-            tables.record_grants(plan, placements, envelope.stamp);
+            tables.record_new_allocations(plan, placements, envelope.stamp);
         }
         if let (Command::Report(report), Ok(_)) = (command, &applied.reply) {
             tables.record_reports(report, envelope.stamp);
@@ -269,7 +272,7 @@ impl AttemptHistory {
 }
 
 impl HistoryTables {
-    fn record_grants<E>(
+    fn record_new_allocations<E>(
         &mut self,
         plan: &Plan,
         placements: &[Result<AllocationId, E>],
@@ -344,7 +347,7 @@ impl HistoryTables {
         }
     }
 
-    fn record_reports(&mut self, node_report: &NodeReport, reported_at: Stamp) {
+    fn record_reports(&mut self, node_report: &NodeReportBatch, reported_at: Stamp) {
         for report in &node_report.reports {
             let Some(record) = self.records.get_mut(&report.assignment.allocation) else {
                 continue;
@@ -369,7 +372,7 @@ impl HistoryTables {
                 let failure = AssignmentFailure {
                     link: exit.link,
                     node: node_report.node,
-                    group_index: report.assignment.group,
+                    group_index: report.assignment.group_index,
                     local_rank: exit.rank,
                     cause: exit.cause,
                 };
@@ -415,23 +418,23 @@ impl HistoryTables {
                     }
                 }
             }
-            Event::JobEvicted(job) => self.remove_job(*job),
-            Event::Changed(_)
+            Event::JobArchived(job) => self.remove_job(*job),
+            Event::ObjectChanged(_)
             | Event::Job { .. }
             | Event::Tasks { .. }
             | Event::AllocationReleased(_)
             | Event::Node { .. }
             | Event::DesiredSetChanged { .. }
-            | Event::Checkpoint { .. }
+            | Event::CheckpointRecorded { .. }
             | Event::StallChanged { .. }
-            | Event::Budget(_) => {}
+            | Event::BudgetLevelChanged(_) => {}
             Event::AssignmentsLost { allocation, node } => {
                 if let Some(record) = self.records.get_mut(allocation) {
                     record.record_node_loss(*node);
                     self.changed_ids.insert(*allocation);
                 }
             }
-            Event::Spares { allocation, group_index, nodes } => {
+            Event::SparesAllocated { allocation, group_index, nodes } => {
                 if let Some(record) = self.records.get_mut(allocation) {
                     record.assignments.retain(|(node, assignment_group)| {
                         assignment_group != group_index || !nodes.contains(node)
@@ -507,11 +510,15 @@ mod tests {
             category: command.audit_category().into(),
             outcome: Ok(reply.clone()),
         };
-        history.record_applied(&envelope, &command, &Applied { reply: Ok(reply), events, audit });
+        history.record_applied(
+            &envelope,
+            &command,
+            &ApplyResult { reply: Ok(reply), events, audit },
+        );
     }
 
     /// Allocates `id` to tasks 0 to 3 of `JOB`, in a plan whose placement of job 9 is refused.
-    fn grant(history: &AttemptHistory, id: u64, attempt: u32) {
+    fn allocate(history: &AttemptHistory, id: u64, attempt: u32) {
         let assignment = AssignmentChoice { node: NODE, group_index: 0, gpus: GpuGrant::NONE };
         let tasks = TaskRange { first: 0, len: 4 };
         let placement = Placement { job: JOB, tasks: vec![tasks], assignments: vec![assignment] };
@@ -521,7 +528,7 @@ mod tests {
         let allocation = AllocationId(id);
         let attempt = AttemptNumber(attempt);
         let rejection = Err(Rejection::DoesNotFit(Detail::from_key("full")));
-        let reply = Reply::Planned { placements: vec![rejection, Ok(allocation)] };
+        let reply = Reply::PlanApplied { placements: vec![rejection, Ok(allocation)] };
         let granted_event = Event::Granted { allocation, job: JOB, tasks, attempt };
         apply(history, Command::Plan(plan), reply, vec![granted_event]);
     }
@@ -529,7 +536,7 @@ mod tests {
     #[test]
     fn finished_attempt_records_its_first_failure() {
         let history = AttemptHistory::default();
-        grant(&history, 1, 1);
+        allocate(&history, 1, 1);
         let link = |task| ChainLink { tasks: TaskRange::one(task), attempt: AttemptNumber(1) };
         let exit = |task, code, rank| Exit {
             link: link(task),
@@ -539,7 +546,7 @@ mod tests {
         };
         let report = Report {
             sequence: Sequence(1),
-            assignment: AssignmentId { allocation: AllocationId(1), group: 0 },
+            assignment: AssignmentId { allocation: AllocationId(1), group_index: 0 },
             kind: ReportKind::Exited(vec![exit(0, 0, None), exit(1, 3, Some(2)), exit(1, 4, None)]),
         };
         let ended_event = Event::AttemptEnded {
@@ -549,11 +556,11 @@ mod tests {
             cause: ExitCause::Exited(3),
             allocation: AllocationId(1),
         };
-        let node_report = NodeReport { node: NODE, reports: vec![report] };
+        let node_report = NodeReportBatch { node: NODE, reports: vec![report] };
         apply(
             &history,
             Command::Report(node_report),
-            Reply::Reported(Sequence(1)),
+            Reply::ReportsApplied(Sequence(1)),
             vec![ended_event],
         );
         let (id, record) = history.find_attempt(JOB, 1, AttemptNumber(1)).unwrap();
@@ -578,7 +585,7 @@ mod tests {
     fn lost_node_is_the_root_failure_and_not_the_ranks_stopped_after_it() {
         let history = AttemptHistory::default();
         let tasks = TaskRange { first: 0, len: 4 };
-        grant(&history, 1, 1);
+        allocate(&history, 1, 1);
         history.lock().records.get_mut(&AllocationId(1)).unwrap().assignments.push((NodeId(8), 0));
         let allocation = AllocationId(1);
         let lost_event = Event::AssignmentsLost { allocation, node: NodeId(8) };
@@ -591,17 +598,17 @@ mod tests {
         };
         let report = Report {
             sequence: Sequence(1),
-            assignment: AssignmentId { allocation, group: 0 },
+            assignment: AssignmentId { allocation, group_index: 0 },
             kind: ReportKind::Exited(vec![exit]),
         };
         let attempt = AttemptNumber(1);
         let cause = ExitCause::NodeLost;
         let ended_event = Event::AttemptEnded { job: JOB, tasks, attempt, cause, allocation };
-        let node_report = NodeReport { node: NODE, reports: vec![report] };
+        let node_report = NodeReportBatch { node: NODE, reports: vec![report] };
         apply(
             &history,
             Command::Report(node_report),
-            Reply::Reported(Sequence(1)),
+            Reply::ReportsApplied(Sequence(1)),
             vec![ended_event],
         );
         let (_, record) = history.find_attempt(JOB, 1, attempt).unwrap();
@@ -615,18 +622,18 @@ mod tests {
     #[test]
     fn only_the_first_start_report_of_a_task_is_recorded() {
         let history = AttemptHistory::default();
-        grant(&history, 1, 1);
+        allocate(&history, 1, 1);
         let report_start = |cluster_ms, first_task, task_count, attempt| {
             let tasks = TaskRange { first: first_task, len: task_count };
             let link = ChainLink { tasks, attempt: AttemptNumber(attempt) };
             let report = Report {
                 sequence: Sequence(1),
-                assignment: AssignmentId { allocation: AllocationId(1), group: 0 },
+                assignment: AssignmentId { allocation: AllocationId(1), group_index: 0 },
                 kind: ReportKind::Started(Chain(vec![link])),
             };
-            let command = Command::Report(NodeReport { node: NODE, reports: vec![report] });
+            let command = Command::Report(NodeReportBatch { node: NODE, reports: vec![report] });
             let stamp = Stamp { cluster_ms, wall_ms: cluster_ms + 1 };
-            apply_at(&history, stamp, command, Reply::Reported(Sequence(1)), Vec::new());
+            apply_at(&history, stamp, command, Reply::ReportsApplied(Sequence(1)), Vec::new());
         };
         report_start(7, 0, 1, 1);
         report_start(7, 1, 1, 1);
@@ -646,7 +653,7 @@ mod tests {
     #[test]
     fn replayed_event_does_not_change_a_loaded_record() {
         let history = AttemptHistory::default();
-        grant(&history, 1, 1);
+        allocate(&history, 1, 1);
         let ended_event = Event::AttemptEnded {
             job: JOB,
             tasks: TaskRange::one(1),
@@ -666,12 +673,12 @@ mod tests {
             (restarted_history.all_entries(), restarted_history.take_changed()),
             (entries, Vec::new())
         );
-        grant(&restarted_history, 2, 2);
+        allocate(&restarted_history, 2, 2);
         apply(
             &restarted_history,
             Command::Plan(Plan::default()),
             Reply::Done,
-            vec![Event::JobEvicted(JOB)],
+            vec![Event::JobArchived(JOB)],
         );
         assert_eq!(
             (restarted_history.all_entries(), restarted_history.take_changed()),
@@ -680,16 +687,16 @@ mod tests {
     }
 
     #[test]
-    fn find_returns_the_latest_allocation_until_the_job_is_dropped() {
+    fn latest_allocation_of_an_attempt_is_found_until_the_job_is_evicted() {
         let history = AttemptHistory::default();
-        grant(&history, 1, 1);
-        grant(&history, 2, 2);
+        allocate(&history, 1, 1);
+        allocate(&history, 2, 2);
         let allocation_of = |attempt| history.find_attempt(JOB, 0, attempt).map(|(id, _)| id);
         let any_attempt = AttemptNumber(0);
         assert_eq!(allocation_of(any_attempt), Some(AllocationId(2)));
         assert_eq!(allocation_of(AttemptNumber(1)), Some(AllocationId(1)));
         assert_eq!(history.entries_of_job(JOB).len(), 2);
-        apply(&history, Command::Plan(Plan::default()), Reply::Done, vec![Event::JobEvicted(JOB)]);
+        apply(&history, Command::Plan(Plan::default()), Reply::Done, vec![Event::JobArchived(JOB)]);
         assert!(history.entries_of_job(JOB).is_empty());
     }
 
@@ -731,9 +738,9 @@ mod tests {
         let mut page_start = AllocationId(0);
         let mut page_count = 0;
         loop {
-            let bytes = history.page(page_start).to_payload().unwrap();
+            let bytes = history.page_from(page_start).to_payload().unwrap();
             assert!(bytes.len() < 2 * ATTEMPTS_PAGE_BYTES);
-            let page = Page::from_payload(&bytes).unwrap();
+            let page = AttemptPage::from_payload(&bytes).unwrap();
             let (last_id, _) = page.entries.last().unwrap();
             page_start = AllocationId(last_id.0 + 1);
             page_count += 1;

@@ -153,11 +153,11 @@ impl AllocationRecord {
         let groups = &state.jobs.get(self.job)?.compiled.shape.groups;
         let ranks_per_node = groups.get(usize::from(failure.group_index))?.ranks_per_node;
         let local_rank = failure.local_rank.filter(|local_rank| *local_rank < ranks_per_node)?;
-        self.first_rank(state, failure.node, failure.group_index)?.checked_add(local_rank)
+        self.first_global_rank(state, failure.node, failure.group_index)?.checked_add(local_rank)
     }
 
     /// The global rank of an assignment's first rank. `None` if the job has left the state.
-    pub fn first_rank(&self, state: &State, node: NodeId, group_index: u8) -> Option<u32> {
+    pub fn first_global_rank(&self, state: &State, node: NodeId, group_index: u8) -> Option<u32> {
         let shape = &state.jobs.get(self.job)?.compiled.shape;
         let mut first_global_rank = 0u32;
         for &(assignment_node, assignment_group_index) in &self.assignments {

@@ -11,7 +11,7 @@ use yard_proto::EVACUATED_LOGS;
 
 /// Which outputs and logs have copies, on all coordinators together.
 #[derive(Debug, Default)]
-pub struct Copies {
+pub struct CopyInventory {
     /// The outputs and evacuated logs that have an intact copy.
     pub intact: BTreeSet<CopyLabel>,
     /// The outputs and evacuated logs that have only damaged copies.
@@ -83,7 +83,7 @@ impl AttemptHistory {
     pub fn find_uncopied(
         &self,
         state: &State,
-        copies: &Copies,
+        copies: &CopyInventory,
         scope: UncopiedScope,
         now_wall_ms: u64,
     ) -> BTreeMap<NodeId, Vec<UncopiedData>> {
@@ -119,7 +119,7 @@ impl AttemptHistory {
 fn find_uncopied_among(
     candidates: impl Iterator<Item = Candidate>,
     retention_of: impl Fn(JobId) -> Option<JobRetention>,
-    copies: &Copies,
+    copies: &CopyInventory,
     scope: UncopiedScope,
     now_wall_ms: u64,
 ) -> BTreeMap<NodeId, Vec<UncopiedData>> {
@@ -225,7 +225,7 @@ mod tests {
     /// `likely_has_files`.
     fn uncopied_on_node_1(
         candidates: &[Candidate],
-        copies: &Copies,
+        copies: &CopyInventory,
         now_wall_ms: u64,
     ) -> Vec<(CopyLabel, bool, bool)> {
         let retention_of = |_| {
@@ -255,10 +255,10 @@ mod tests {
             .map(|(task, exit_code)| candidate(task, exit_code, predates_restore));
         let intact_copies =
             [label(0, 0, OUTPUT_NAME), label(0, 1, OUTPUT_NAME), label(1, 0, OUTPUT_NAME)].into();
-        let copies = Copies {
+        let copies = CopyInventory {
             intact: intact_copies,
             damaged: [label(4, 1, OUTPUT_NAME)].into(),
-            ..Copies::default()
+            ..CopyInventory::default()
         };
         let expected = [(1, true, false), (2, true, true), (3, false, false), (4, true, true)];
         let expected = expected.map(|(task, may_have_files, likely_has_files)| {
@@ -276,10 +276,10 @@ mod tests {
         let candidates = [(0, false), (1, true), (2, true)]
             .map(|(task, predates_restore)| candidate(task, 0, predates_restore));
         let intact_copies = (0..3).map(|task| label(task, 1, OUTPUT_NAME)).collect();
-        let copies = Copies {
+        let copies = CopyInventory {
             intact: intact_copies,
             attempts_with_log_replica: [(JobId(7), 2, ATTEMPT)].into(),
-            ..Copies::default()
+            ..CopyInventory::default()
         };
         let log_row =
             |task, expects_files| (label(task, 1, EVACUATED_LOGS), expects_files, expects_files);

@@ -3,7 +3,7 @@
 //! **Invariant.** The directory is only read, so it may be on a read-only disk or in use.
 
 use super::item::{BundleHeader, ItemKey};
-use super::receive::{DAMAGED, ItemReceiver};
+use super::receive::{HASH_MISMATCH_CAUSE, ItemReceiver};
 use crate::bundles::{BundleTable, CopyLabel, TreeId};
 use crate::env::File;
 use crate::limits::{BACKUP_FILE_LIST_BYTES_MAX, BUNDLE_READ_BYTES_MAX};
@@ -26,9 +26,9 @@ pub struct ScannedDirectory {
     /// Each output copy, with the path and the table of contents of its bundle file.
     pub(super) copies: Vec<(CopyLabel, PathBuf, BundleTable)>,
     /// Each log replica, with the path of its file.
-    pub(super) logs: Vec<(StreamId, PathBuf)>,
+    pub(super) log_replicas: Vec<(StreamId, PathBuf)>,
     /// A description of each file or directory that cannot be read or identified, with the cause.
-    pub unreadable: Vec<String>,
+    pub unreadable_descriptions: Vec<String>,
 }
 
 impl ScannedDirectory {
@@ -57,7 +57,7 @@ impl ScannedDirectory {
             .sort_by_key(|(label, _, table)| (table.pin.is_none(), std::cmp::Reverse(label.job.0)));
         for path in scanned.scan_files(logs_dir) {
             let stream = path.file_name().and_then(|name| name.to_str()?.parse().ok());
-            scanned.logs.extend(stream.map(|stream| (stream, path)));
+            scanned.log_replicas.extend(stream.map(|stream| (stream, path)));
         }
         scanned
     }
@@ -65,7 +65,7 @@ impl ScannedDirectory {
     /// The jobs that have output copies or logs here.
     #[must_use]
     pub fn jobs(&self) -> BTreeSet<JobId> {
-        let jobs_with_logs = self.logs.iter().map(|(stream, _)| stream.job);
+        let jobs_with_logs = self.log_replicas.iter().map(|(stream, _)| stream.job);
         self.copies.iter().map(|(label, ..)| label.job).chain(jobs_with_logs).collect()
     }
 
@@ -89,7 +89,7 @@ impl ScannedDirectory {
         receiver: &mut ItemReceiver,
         is_wanted: impl Fn(JobId) -> bool,
     ) {
-        receiver.outcomes.unidentified_losses.extend_from_slice(&self.unreadable);
+        receiver.outcomes.unidentified_losses.extend_from_slice(&self.unreadable_descriptions);
         for (label, path, table) in self.copies.iter().filter(|(label, ..)| is_wanted(label.job)) {
             let key = ItemKey::Copy(label.clone());
             // Skip a copy that the receiver has, unless this one is evacuated and the receiver's is
@@ -110,7 +110,7 @@ impl ScannedDirectory {
                 receiver.outcomes.failed_items.insert(key, error.to_string());
             }
         }
-        for (stream, path) in self.logs.iter().filter(|(stream, _)| is_wanted(stream.job)) {
+        for (stream, path) in self.log_replicas.iter().filter(|(stream, _)| is_wanted(stream.job)) {
             // Always send a log replica: the receiver's store merges it with the data that it
             // already has.
             match read_replica_file(path) {
@@ -156,8 +156,12 @@ impl ScannedDirectory {
             }
             match ReadOnlyFile::open(&path).and_then(|file| BundleTable::read(&file)) {
                 Ok(Some(table)) => bundles.push((path, table)),
-                Ok(None) => self.unreadable.push(format!("{} is damaged", path.display())),
-                Err(error) => self.unreadable.push(read_error_at(&path, &error).to_string()),
+                Ok(None) => {
+                    self.unreadable_descriptions.push(format!("{} is damaged", path.display()))
+                }
+                Err(error) => {
+                    self.unreadable_descriptions.push(read_error_at(&path, &error).to_string())
+                }
             }
         }
         bundles
@@ -177,7 +181,7 @@ impl ScannedDirectory {
         };
         list_files().unwrap_or_else(|error| {
             if error.kind() != io::ErrorKind::NotFound {
-                self.unreadable.push(read_error_at(directory, &error).to_string());
+                self.unreadable_descriptions.push(read_error_at(directory, &error).to_string());
             }
             Vec::new()
         })
@@ -195,7 +199,7 @@ async fn send_ranges(
         let to_read_error = |error| read_error_at(path, &error);
         let file = fs::File::open(path).map_err(to_read_error)?;
         let end_offset = offset.saturating_add(len);
-        while offset < end_offset && receiver.is_receiving() {
+        while offset < end_offset && receiver.is_receiving_bundle() {
             let batch_len = batch.len();
             let read_len = (end_offset - offset).min(BUNDLE_READ_BYTES_MAX as u64);
             batch.resize(batch_len + read_len as usize, 0);
@@ -213,14 +217,14 @@ async fn send_ranges(
 /// Reads the file list at `offset` of a bundle file, and verifies its hash.
 pub(super) fn read_file_list(path: &Path, offset: u64, content: ContentId) -> io::Result<Vec<u8>> {
     let len = usize::try_from(content.len).ok().filter(|len| *len <= BACKUP_FILE_LIST_BYTES_MAX);
-    let mut file_list = vec![0; len.ok_or_else(|| io::Error::other(DAMAGED))?];
+    let mut file_list = vec![0; len.ok_or_else(|| io::Error::other(HASH_MISMATCH_CAUSE))?];
     let read_result =
         fs::File::open(path).and_then(|file| file.read_exact_at(&mut file_list, offset));
     read_result.map_err(|error| read_error_at(path, &error))?;
     if Manifest::hash_of(&file_list) == content.sha256 {
         Ok(file_list)
     } else {
-        Err(io::Error::other(DAMAGED))
+        Err(io::Error::other(HASH_MISMATCH_CAUSE))
     }
 }
 

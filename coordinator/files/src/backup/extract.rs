@@ -58,7 +58,7 @@ impl ScannedDirectory {
             }
             record_outcome(label.job, ItemKey::Copy(label.clone()).data_kind(), outcome);
         }
-        for (stream, path) in self.logs.iter().filter(|(stream, _)| is_wanted(stream.job)) {
+        for (stream, path) in self.log_replicas.iter().filter(|(stream, _)| is_wanted(stream.job)) {
             record_outcome(
                 stream.job,
                 DataKind::Logs,

@@ -2,7 +2,7 @@
 //! and reads the parts. After damage, reading resumes at the next *mark*, a part that precedes each
 //! *item*: a code bundle, an output copy, a log replica or a page of history.
 
-use crate::limits::{EVACUATED_FILES_MAX, LISTING_BYTES_MAX};
+use crate::limits::{EVACUATED_FILES_MAX, OUTPUT_LISTING_BYTES_MAX};
 use minicbor::{Decode, Encode};
 use std::io::{self, Read};
 use yard_coordinator_storage::limits::SNAPSHOT_CHUNK_BYTES;
@@ -46,7 +46,7 @@ pub(super) enum PartKind {
     /// A chunk of the data of those files.
     BundleData = 7,
     /// The encrypted sealing keys.
-    SealedKeys = 8,
+    EncryptedSealingKeys = 8,
     /// Precedes each item. After damage, a reader resumes at the next mark.
     Mark = 9,
     /// The replica of one log stream.
@@ -67,7 +67,7 @@ impl PartKind {
             End,
             BundleHeader,
             BundleData,
-            SealedKeys,
+            EncryptedSealingKeys,
             Mark,
             Log,
             History,
@@ -78,11 +78,13 @@ impl PartKind {
 
     fn body_bytes_max(self) -> usize {
         match self {
-            PartKind::Head | PartKind::CaKeys | PartKind::End | PartKind::SealedKeys => 256 << 10,
+            PartKind::Head | PartKind::CaKeys | PartKind::End | PartKind::EncryptedSealingKeys => {
+                256 << 10
+            }
             PartKind::State | PartKind::BundleData => SNAPSHOT_CHUNK_BYTES,
             // An entry for each file takes at most 64 bytes, and 16 more entries allow for the
             // other fields. An evacuated copy may also have an output listing.
-            PartKind::BundleHeader => 64 * (EVACUATED_FILES_MAX + 16) + LISTING_BYTES_MAX,
+            PartKind::BundleHeader => 64 * (EVACUATED_FILES_MAX + 16) + OUTPUT_LISTING_BYTES_MAX,
             PartKind::Mark => MARK_BYTES - HEADER_BYTES,
             PartKind::Log | PartKind::History => 32 << 20,
             PartKind::Summary => 256 << 20,
@@ -159,7 +161,11 @@ impl<'a> Writer<'a> {
 
     /// Encodes `value` as one part, preceded by a mark if the format has marks. Each item begins
     /// with such a part.
-    pub(super) fn write_item(&mut self, kind: PartKind, value: &impl Encode<()>) -> io::Result<()> {
+    pub(super) fn write_marked_part(
+        &mut self,
+        kind: PartKind,
+        value: &impl Encode<()>,
+    ) -> io::Result<()> {
         self.flush_state()?;
         if self.format >= FORMAT_CURRENT {
             self.write_part_without_flush(PartKind::Mark, &self.offset.to_le_bytes())?;

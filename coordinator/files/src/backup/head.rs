@@ -37,7 +37,7 @@ pub struct BackupHead {
     pub feature_level: FeatureLevel,
     /// The coordinators and their addresses.
     #[n(6)]
-    pub members: Vec<(MemberId, String)>,
+    pub coordinators: Vec<(MemberId, String)>,
     /// The number of jobs in the state.
     #[n(7)]
     pub job_count: u64,
@@ -71,7 +71,7 @@ impl BackupHead {
             created_wall_ms,
             version: version.into(),
             feature_level: state.feature_level,
-            members: coordinators,
+            coordinators,
             job_count,
             unfinished_job_count: job_count.saturating_sub(state.finished_jobs.len() as u64),
             node_count: state.nodes.len() as u64,
@@ -94,7 +94,7 @@ pub(super) struct CaKeys {
 
 /// The cluster's sealing keys, encrypted with a key that is derived from a passphrase.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct SealedKeys {
+pub struct EncryptedSealingKeys {
     /// The key derivation parameters, as the text form of [`KdfParams`].
     #[n(0)]
     key_derivation: String,
@@ -102,21 +102,21 @@ pub struct SealedKeys {
     ciphertext: Vec<u8>,
 }
 
-impl SealedKeys {
+impl EncryptedSealingKeys {
     /// Encrypts `keys_text`, which has one sealing key per line. `passphrase_key` must have been
     /// derived with `key_derivation`.
-    pub fn seal(
+    pub fn encrypt(
         passphrase_key: &SealingKey,
         key_derivation: &str,
         cluster: ClusterId,
         keys_text: &str,
     ) -> Self {
         let ciphertext = passphrase_key.seal(keys_text.as_bytes(), &associated_data(cluster));
-        SealedKeys { key_derivation: key_derivation.into(), ciphertext }
+        EncryptedSealingKeys { key_derivation: key_derivation.into(), ciphertext }
     }
 
     /// Decrypts the sealing keys.
-    pub(super) fn open(
+    pub(super) fn decrypt(
         &self,
         cluster: ClusterId,
         passphrase: &[u8],

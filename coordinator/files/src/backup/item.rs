@@ -56,7 +56,7 @@ pub struct Summary {
     pub items: BTreeSet<ItemKey>,
     /// The number of pages of the attempt history.
     #[n(1)]
-    pub history_page_count: u32,
+    pub attempt_page_count: u32,
     /// Whether code was left out on request.
     #[n(2)]
     pub omits_code: bool,
@@ -73,7 +73,7 @@ pub struct Summary {
     /// absent.
     #[n(6)]
     #[cbor(default)]
-    pub is_partly_listed: bool,
+    pub has_incomplete_inventory: bool,
     /// The number of pages of the history database.
     #[n(7)]
     #[cbor(default)]
@@ -148,7 +148,7 @@ impl ContentVerifier {
         true
     }
 
-    pub(super) fn is_done(&self) -> bool {
+    pub(super) fn has_verified_all(&self) -> bool {
         self.pending_contents.is_empty()
     }
 }

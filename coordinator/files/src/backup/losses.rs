@@ -20,13 +20,13 @@ pub enum DataKind {
     Logs,
     /// The attempt history.
     #[n(3)]
-    History,
+    AttemptHistory,
     /// Sealing keys.
     #[n(4)]
-    Keys,
+    SealingKeys,
     /// Any other data: files that cannot be identified, and records of the history database.
     #[n(5)]
-    Unknown,
+    Other,
 }
 
 impl DataKind {
@@ -37,9 +37,9 @@ impl DataKind {
             DataKind::Code => "code",
             DataKind::Outputs => "outputs",
             DataKind::Logs => "logs",
-            DataKind::History => "attempt_history",
-            DataKind::Keys => "secret_keys",
-            DataKind::Unknown => "unknown",
+            DataKind::AttemptHistory => "attempt_history",
+            DataKind::SealingKeys => "secret_keys",
+            DataKind::Other => "unknown",
         }
     }
 
@@ -48,9 +48,9 @@ impl DataKind {
             DataKind::Code => "code",
             DataKind::Outputs => "output copies",
             DataKind::Logs => "log copies",
-            DataKind::History => "attempt history",
-            DataKind::Keys => "encryption keys of secrets",
-            DataKind::Unknown => "stored files",
+            DataKind::AttemptHistory => "attempt history",
+            DataKind::SealingKeys => "encryption keys of secrets",
+            DataKind::Other => "stored files",
         }
     }
 }

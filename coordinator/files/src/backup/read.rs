@@ -2,10 +2,10 @@
 //! its items (code, output copies, logs and history).
 
 use super::frame::{FORMAT_CURRENT, OpenError, PartKind, ReadOutcome, Reader};
-use super::head::{BackupError, BackupHead, CaKeys, SealedKeys};
+use super::head::{BackupError, BackupHead, CaKeys, EncryptedSealingKeys};
 use super::receive::ItemReceiver;
-use super::report::{Report, SourceFindings};
-use crate::attempts::{AllocationEntry, Page};
+use super::report::{Report, SourceReadResult};
+use crate::attempts::{AllocationEntry, AttemptPage};
 use minicbor::bytes::ByteVec;
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -29,7 +29,7 @@ pub struct RestoreContents {
     /// The state as it is encoded in the file.
     pub state_bytes: Vec<u8>,
     /// The encrypted sealing keys, if the backup has them.
-    pub sealed_keys: Option<SealedKeys>,
+    pub encrypted_sealing_keys: Option<EncryptedSealingKeys>,
     /// The source of the cluster's code, output copies and log replicas.
     pub source: RestoreSource,
 }
@@ -55,7 +55,7 @@ pub struct ItemReader<R> {
 struct Preamble {
     head: BackupHead,
     ca_keys: CaKeys,
-    sealed_keys: Option<SealedKeys>,
+    encrypted_sealing_keys: Option<EncryptedSealingKeys>,
     state_bytes: Vec<u8>,
     state_part_count: usize,
 }
@@ -67,9 +67,9 @@ impl RestoreContents {
     /// # Errors
     /// If the backup was made with another passphrase.
     pub fn decrypt_sealing_keys(&self, passphrase: &[u8]) -> Result<Vec<SealingKey>, BackupError> {
-        let encrypted_keys = self.sealed_keys.as_ref();
+        let encrypted_keys = self.encrypted_sealing_keys.as_ref();
         encrypted_keys.map_or(Ok(Vec::new()), |encrypted_keys| {
-            encrypted_keys.open(self.head.cluster, passphrase)
+            encrypted_keys.decrypt(self.head.cluster, passphrase)
         })
     }
 
@@ -118,9 +118,16 @@ pub fn open(path: &Path, level_max: FeatureLevel) -> Result<RestoreContents, Bac
         return Err(BackupError::UnsupportedLevel { level: backup_level, level_max });
     }
     let (authority, state) = preamble.decode(&item_reader.lookahead)?;
-    let Preamble { head, sealed_keys, state_bytes, .. } = preamble;
+    let Preamble { head, encrypted_sealing_keys: sealed_keys, state_bytes, .. } = preamble;
     let source = RestoreSource::File(Box::new(item_reader));
-    Ok(RestoreContents { head, authority, state, state_bytes, sealed_keys, source })
+    Ok(RestoreContents {
+        head,
+        authority,
+        state,
+        state_bytes,
+        encrypted_sealing_keys: sealed_keys,
+        source,
+    })
 }
 
 /// Reads a whole backup, and verifies every hash in it. `on_progress` receives the number of bytes
@@ -188,13 +195,14 @@ impl<R: Read> ItemReader<R> {
         let mut preamble = Preamble {
             head,
             ca_keys,
-            sealed_keys: None,
+            encrypted_sealing_keys: None,
             state_bytes: Vec::new(),
             state_part_count: 0,
         };
         let mut outcome = next_part()?;
-        if matches!(outcome, ReadOutcome::Part(PartKind::SealedKeys, _)) {
-            preamble.sealed_keys = Some(decode_part(outcome, PartKind::SealedKeys, "the keys")?);
+        if matches!(outcome, ReadOutcome::Part(PartKind::EncryptedSealingKeys, _)) {
+            preamble.encrypted_sealing_keys =
+                Some(decode_part(outcome, PartKind::EncryptedSealingKeys, "the keys")?);
             outcome = next_part()?;
         }
         while let ReadOutcome::Part(PartKind::State, body) = &outcome {
@@ -215,16 +223,16 @@ impl<R: Read> ItemReader<R> {
         receiver: &mut ItemReceiver,
         allows_truncated: bool,
         on_progress: &mut dyn FnMut(u64),
-    ) -> Result<SourceFindings, BackupError> {
+    ) -> Result<SourceReadResult, BackupError> {
         let ItemReader { path, mut reader, lookahead: mut outcome } = self;
         let mut source_read_result =
-            SourceFindings { format: Some(reader.format()), ..SourceFindings::default() };
+            SourceReadResult { format: Some(reader.format()), ..SourceReadResult::default() };
         let is_complete = loop {
             match outcome {
                 ReadOutcome::Part(PartKind::History, body) => {
                     // The part is a page of either the attempt history or the history database.
-                    if let Ok(page) = minicbor::decode::<Page>(&body) {
-                        source_read_result.add_history_page(page.entries);
+                    if let Ok(page) = minicbor::decode::<AttemptPage>(&body) {
+                        source_read_result.add_attempt_page(page.entries);
                     } else if let Ok(page) = minicbor::decode::<ByteVec>(&body) {
                         source_read_result.database_page_count += 1;
                         receiver.receive_database_page(super::DatabasePage::Records(page.into()));
@@ -267,10 +275,10 @@ impl<R: Read> ItemReader<R> {
 /// those parts.
 pub(super) const AFTER_STATE_PART_NAME: &str = "the data that follows the state";
 
-impl SourceFindings {
-    fn add_history_page(&mut self, entries: Vec<AllocationEntry>) {
-        self.history.merge_entries(entries);
-        self.history_page_count += 1;
+impl SourceReadResult {
+    fn add_attempt_page(&mut self, entries: Vec<AllocationEntry>) {
+        self.attempt_history.merge_entries(entries);
+        self.attempt_page_count += 1;
     }
 }
 

@@ -6,7 +6,7 @@ use super::frame::PartKind;
 use super::item::{BundleHeader, ContentVerifier, ItemKey, LogPart, Summary};
 use crate::bundles::{BundleError, BundleStore, CopyLabel, Upload};
 use crate::limits::BACKUP_FILE_LIST_BYTES_MAX;
-use crate::log_replicas::{LogReplicas, Piece, Replica, StreamId};
+use crate::log_replicas::{LogReplicas, Replica, ReplicaPiece, StreamId};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use yard_common::id::PrincipalId;
@@ -14,7 +14,7 @@ use yard_runtime::archive::{ContentId, Manifest};
 use yard_runtime::digest::Hash;
 
 /// The cause of a loss when a hash does not match.
-pub(super) const DAMAGED: &str = "damaged (the SHA-256 of a file does not match)";
+pub(super) const HASH_MISMATCH_CAUSE: &str = "damaged (the SHA-256 of a file does not match)";
 
 /// The stores of a restored coordinator.
 pub struct Stores {
@@ -121,7 +121,7 @@ impl ItemReceiver {
         self.current_bundle = None;
     }
 
-    pub(super) fn is_receiving(&self) -> bool {
+    pub(super) fn is_receiving_bundle(&self) -> bool {
         self.current_bundle.is_some()
     }
 
@@ -164,11 +164,11 @@ impl ItemReceiver {
                 .await
                 .map_err(|error| describe_store_error(&error))
         } else {
-            Err(DAMAGED.into())
+            Err(HASH_MISMATCH_CAUSE.into())
         };
         match outcome {
             Err(cause) => drop(self.outcomes.failed_items.insert(bundle.key, cause)),
-            Ok(()) if bundle.verifier.is_done() => self.finish_bundle(bundle),
+            Ok(()) if bundle.verifier.has_verified_all() => self.finish_bundle(bundle),
             Ok(()) => self.current_bundle = Some(bundle),
         }
     }
@@ -199,7 +199,7 @@ impl ItemReceiver {
             // No real stream is this long, and larger offsets could overflow.
             let valid_pieces = pieces.into_iter().filter(|(offset, _)| *offset <= u64::MAX / 2);
             let pieces =
-                valid_pieces.map(|(offset, data)| Piece { stream, offset, data }).collect();
+                valid_pieces.map(|(offset, data)| ReplicaPiece { stream, offset, data }).collect();
             let is_piece_stored = stores.logs.store_without_owners(pieces).await;
             if is_piece_stored.contains(&false) {
                 let cause = "cannot write to the data directory; its disk may be nearly full";
@@ -238,7 +238,7 @@ impl IncomingBundle {
             }
         };
         upload.write(data).await?;
-        if self.verifier.is_done() {
+        if self.verifier.has_verified_all() {
             return upload.finish().await;
         }
         self.upload = Some(upload);
@@ -255,6 +255,6 @@ fn describe_store_error(error: &BundleError) -> String {
             format!("less than {} MiB of the disk would be free", reserved_bytes >> 20)
         }
         BundleError::Full(_) => "beyond the storage limits of one coordinator".into(),
-        _ => DAMAGED.into(),
+        _ => HASH_MISMATCH_CAUSE.into(),
     }
 }

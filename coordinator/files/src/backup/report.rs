@@ -38,14 +38,14 @@ pub struct Report {
 
 /// The result of reading a backup or a data directory, apart from the outcomes of its items.
 #[derive(Default)]
-pub struct SourceFindings {
+pub struct SourceReadResult {
     /// `None` if the source is a data directory.
     pub(super) format: Option<u8>,
     pub(super) first_damage_offset: Option<u64>,
     pub(super) is_truncated: bool,
     /// The source's attempt history.
-    pub history: AttemptHistory,
-    pub(super) history_page_count: u32,
+    pub attempt_history: AttemptHistory,
+    pub(super) attempt_page_count: u32,
     pub(super) database_page_count: u32,
 }
 
@@ -75,7 +75,7 @@ pub fn code_bundles_by_priority(state: &State) -> Vec<(TreeId, JobsUsingCode)> {
 }
 
 /// The cause of a loss when the backup file itself is damaged.
-const DAMAGED_IN_FILE: &str = "damaged in the backup file";
+const DAMAGED_BACKUP_CAUSE: &str = "damaged in the backup file";
 
 impl Report {
     /// Whether nothing is missing or damaged.
@@ -94,7 +94,7 @@ impl Report {
     /// wrote it; code and history are then not checked.
     pub fn new(
         state: Option<&State>,
-        read_result: &SourceFindings,
+        read_result: &SourceReadResult,
         outcomes: &ItemOutcomes,
     ) -> Report {
         let empty_summary = Summary::default();
@@ -111,7 +111,7 @@ impl Report {
             first_damage_offset: read_result.first_damage_offset,
             missing: summary.missing.clone(),
             omitted: summary.omitted.clone(),
-            is_limited_by_version: summary.is_partly_listed,
+            is_limited_by_version: summary.has_incomplete_inventory,
         };
         if let Some(format) = read_result.format.filter(|format| *format < FORMAT_CURRENT)
             && state.is_none_or(|state| state.jobs.iter().any(|(_, job)| has_run(job)))
@@ -120,34 +120,35 @@ impl Report {
                 "backup format {format} has no outputs, logs or attempt history. Upgrade the \
                  coordinators and the client that saves backups"
             );
-            report.omitted.add(DataKind::Unknown, &cause, []);
+            report.omitted.add(DataKind::Other, &cause, []);
             report.is_limited_by_version = true;
         }
         report.remove_recovered_copies(summary, outcomes);
         for key in summary.items.iter().chain(outcomes.failed_items.keys()) {
             if let Some(job) = key.job().filter(|_| !outcomes.intact_items.contains(key)) {
-                let cause = outcomes.failed_items.get(key).map_or(DAMAGED_IN_FILE, String::as_str);
+                let cause =
+                    outcomes.failed_items.get(key).map_or(DAMAGED_BACKUP_CAUSE, String::as_str);
                 report.missing.add(key.data_kind(), cause, [job]);
             }
         }
         outcomes
             .unidentified_losses
             .iter()
-            .for_each(|cause| report.missing.add(DataKind::Unknown, cause, []));
+            .for_each(|cause| report.missing.add(DataKind::Other, cause, []));
         if read_result.database_page_count < summary.database_page_count {
             report.missing.add(
-                DataKind::Unknown,
-                &super::database::describe_loss(DAMAGED_IN_FILE),
+                DataKind::Other,
+                &super::database::describe_loss(DAMAGED_BACKUP_CAUSE),
                 [],
             );
         }
         if read_result.is_truncated {
             let cause = "the backup is truncated, so any job may lack outputs or logs";
-            report.missing.add(DataKind::Unknown, cause, []);
+            report.missing.add(DataKind::Other, cause, []);
         }
         if let Some(state) = state {
             report.add_code_losses(state, read_result, outcomes, summary);
-            report.add_history_losses(state, read_result, summary);
+            report.add_attempt_history_losses(state, read_result, summary);
         }
         report
     }
@@ -170,7 +171,7 @@ impl Report {
     fn add_code_losses(
         &mut self,
         state: &State,
-        read_result: &SourceFindings,
+        read_result: &SourceReadResult,
         outcomes: &ItemOutcomes,
         summary: &Summary,
     ) {
@@ -183,7 +184,7 @@ impl Report {
             _ => summary.omits_code,
         };
         let absence_cause = match read_result.format {
-            Some(_) if read_result.first_damage_offset.is_some() => DAMAGED_IN_FILE,
+            Some(_) if read_result.first_damage_offset.is_some() => DAMAGED_BACKUP_CAUSE,
             Some(_) => "not in the backup",
             None => "not in the data directory",
         };
@@ -198,7 +199,11 @@ impl Report {
                 jobs_with_code.extend(unfinished.into_iter().chain(finished));
             } else if failure_cause.is_some() || summary.items.contains(&key) {
                 let jobs = unfinished.into_iter().chain(finished);
-                self.missing.add(DataKind::Code, failure_cause.unwrap_or(DAMAGED_IN_FILE), jobs);
+                self.missing.add(
+                    DataKind::Code,
+                    failure_cause.unwrap_or(DAMAGED_BACKUP_CAUSE),
+                    jobs,
+                );
             } else if is_omitted && !unfinished.is_empty() {
                 self.omitted.add(DataKind::Code, "left out with --no-code", unfinished);
             } else if summary.omits_code {
@@ -211,23 +216,23 @@ impl Report {
         self.missing.remove_recovered(DataKind::Code, |job| jobs_with_code.contains(&job));
     }
 
-    fn add_history_losses(
+    fn add_attempt_history_losses(
         &mut self,
         state: &State,
-        read_result: &SourceFindings,
+        read_result: &SourceReadResult,
         summary: &Summary,
     ) {
         let finished_jobs =
             state.jobs.iter().filter(|(_, job)| job.state.is_terminal() && has_run(job));
         let unrecorded_jobs = finished_jobs
             .map(|(id, _)| id)
-            .filter(|id| read_result.history.entries_of_job(*id).is_empty());
+            .filter(|id| read_result.attempt_history.entries_of_job(*id).is_empty());
         let unrecorded_jobs: Vec<JobId> = unrecorded_jobs.collect();
         let consequence = "so their logs and outputs cannot be located";
-        if read_result.history_page_count < summary.history_page_count {
+        if read_result.attempt_page_count < summary.attempt_page_count {
             self.missing.add(
-                DataKind::History,
-                &format!("{DAMAGED_IN_FILE}, {consequence}"),
+                DataKind::AttemptHistory,
+                &format!("{DAMAGED_BACKUP_CAUSE}, {consequence}"),
                 unrecorded_jobs,
             );
             return;
@@ -239,7 +244,7 @@ impl Report {
             }
             Some(_) | None => format!("no longer on record, {consequence}"),
         };
-        self.omitted.add(DataKind::History, &cause, unrecorded_jobs);
+        self.omitted.add(DataKind::AttemptHistory, &cause, unrecorded_jobs);
     }
 }
 

@@ -17,7 +17,8 @@ use yard_runtime::archive::{ContentId, Manifest, manifest_byte_range};
 use yard_runtime::digest::Hash;
 
 /// The replica of a running rank grows while it is read, so reading stops after this many bytes.
-const LOG_BYTES_MAX: usize = 2 * (LOG_REPLICA_HEAD_BYTES + LOG_REPLICA_TAIL_BYTES) as usize;
+const FETCHED_REPLICA_BYTES_MAX: usize =
+    2 * (LOG_REPLICA_HEAD_BYTES + LOG_REPLICA_TAIL_BYTES) as usize;
 
 /// An item to include in a backup.
 #[derive(Clone, Debug)]
@@ -178,7 +179,7 @@ impl<'a> ItemWriter<'a> {
         // The first entry is the file list, which was checked when it was read.
         let mut verifier = ContentVerifier::new(&header.contents[1..]);
         if let Some(writer) = &mut writer {
-            writer.write_item(PartKind::BundleHeader, &header)?;
+            writer.write_marked_part(PartKind::BundleHeader, &header)?;
         }
         let mut write_data = |data: &[u8]| match &mut writer {
             Some(writer) => data
@@ -241,7 +242,7 @@ impl<'a> ItemWriter<'a> {
         };
         let pieces =
             pieces.into_iter().map(|(offset, data)| (offset, data.to_vec().into())).collect();
-        writer.write_item(PartKind::Log, &LogPart { stream: stream.into(), pieces, end })?;
+        writer.write_marked_part(PartKind::Log, &LogPart { stream: stream.into(), pieces, end })?;
         Ok(None)
     }
 
@@ -249,7 +250,7 @@ impl<'a> ItemWriter<'a> {
         let mut replica = Replica::default();
         let mut next_offset = 0;
         let mut total_bytes = 0;
-        while total_bytes < LOG_BYTES_MAX {
+        while total_bytes < FETCHED_REPLICA_BYTES_MAX {
             let FetchedChunk { offset, data, end } = (self.fetch)(key, source, next_offset)?;
             if data.is_empty() {
                 replica.end = end;

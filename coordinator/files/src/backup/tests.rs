@@ -3,7 +3,7 @@ use super::send::ItemWriter;
 use super::*;
 use crate::bundles::{self, BundleStore, CopyLabel, EvacuationPin};
 use crate::env::{Env, SystemEnv};
-use crate::log_replicas::{LogReplicas, Piece, StreamEnd, StreamId};
+use crate::log_replicas::{LogReplicas, ReplicaPiece, StreamEnd, StreamId};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -43,7 +43,7 @@ fn code_key(names: &[&str]) -> ItemKey {
     ItemKey::Code(OWNER, Manifest::hash_of(&file_list))
 }
 
-fn label(job: u64, name: &str) -> CopyLabel {
+fn copy_label(job: u64, name: &str) -> CopyLabel {
     CopyLabel {
         job: JobId(job),
         task: 0,
@@ -58,7 +58,7 @@ fn log_stream(job: u64) -> StreamId {
 }
 
 fn evacuation_pin() -> EvacuationPin {
-    EvacuationPin { expires_wall_ms: u64::MAX, version: [1; 32], listing: Vec::new() }
+    EvacuationPin { expires_wall_ms: u64::MAX, version: [1; 32], output_listing: Vec::new() }
 }
 
 /// Two coordinators that have the same four items. Items 0 and 1 are code bundles that share a
@@ -73,7 +73,7 @@ impl FakeCluster {
         let items = [
             (code_key(&["aa", "shared"]), archive_stream(&["aa", "shared"])),
             (code_key(&["bb", "shared"]), archive_stream(&["bb", "shared"])),
-            (ItemKey::Copy(label(2, "model")), archive_stream(&["weights"])),
+            (ItemKey::Copy(copy_label(2, "model")), archive_stream(&["weights"])),
             (ItemKey::Log(JobId(3), log_stream(3).to_string()), b"epoch 1\n".to_vec()),
         ];
         let on_both_coordinators = |(key, bytes): &(ItemKey, Vec<u8>)| {
@@ -84,7 +84,7 @@ impl FakeCluster {
     }
 
     /// Flips a bit in the file data of one coordinator's copy of an item.
-    fn damage(&mut self, item_index: usize, coordinator: MemberId) {
+    fn damage_copy(&mut self, item_index: usize, coordinator: MemberId) {
         let stream = self.streams.get_mut(&(self.keys[item_index].clone(), coordinator)).unwrap();
         // The stream of a bundle ends with its files, which take at least 700 bytes.
         let offset = stream.len() - 700;
@@ -92,7 +92,7 @@ impl FakeCluster {
     }
 
     /// Writes a backup of the first `item_count` items, and returns the file and its summary.
-    fn save(&self, format: u8, item_count: usize) -> (Vec<u8>, Summary) {
+    fn write_backup(&self, format: u8, item_count: usize) -> (Vec<u8>, Summary) {
         let mut fetch = |key: &ItemKey, coordinator, offset: u64| {
             let stream = self.streams.get(&(key.clone(), coordinator)).ok_or(FetchError::Absent)?;
             let rest = &stream[offset as usize..];
@@ -120,7 +120,7 @@ impl FakeCluster {
         }
         let summary = item_writer.summary;
         if format == FORMAT_CURRENT {
-            writer.write_item(PartKind::Summary, &summary).unwrap();
+            writer.write_marked_part(PartKind::Summary, &summary).unwrap();
         }
         writer.finish().unwrap();
         (bytes, summary)
@@ -147,16 +147,20 @@ async fn read_backup(bytes: &[u8], mut receiver: ItemReceiver) -> (ItemOutcomes,
 
 fn open_stores(directory: &Path) -> Stores {
     let env: Arc<dyn Env> = Arc::new(SystemEnv);
-    let limits = bundles::OUTPUT_LIMITS.with_evacuated_bytes_max(u64::MAX);
+    let limits = bundles::OUTPUT_STORE_SETTINGS.with_evacuated_bytes_max(u64::MAX);
     Stores {
-        code: BundleStore::new(directory.join("packs"), Arc::clone(&env), bundles::CODE_LIMITS),
+        code: BundleStore::new(
+            directory.join("packs"),
+            Arc::clone(&env),
+            bundles::CODE_STORE_SETTINGS,
+        ),
         outputs: BundleStore::new(directory.join("outputs"), Arc::clone(&env), limits),
         logs: LogReplicas::new(directory.join("copies"), Arc::clone(&env)),
         restored_wall_ms: env.wall_ms(),
     }
 }
 
-fn scan(directory: &Path) -> ScannedDirectory {
+fn scan_data_directory(directory: &Path) -> ScannedDirectory {
     ScannedDirectory::scan(
         &directory.join("packs"),
         &directory.join("outputs"),
@@ -175,17 +179,17 @@ fn count_occurrences(bytes: &[u8], text: &str) -> usize {
 #[tokio::test]
 async fn damaged_copy_is_read_from_another_coordinator() {
     let mut cluster = FakeCluster::new();
-    let (bytes, _) = cluster.save(FORMAT_CURRENT, ITEM_COUNT);
+    let (bytes, _) = cluster.write_backup(FORMAT_CURRENT, ITEM_COUNT);
     assert_eq!(
         count_occurrences(&bytes, &"shared".repeat(100)),
         1,
         "a shared file is written once"
     );
-    cluster.damage(0, COORDINATORS[0]);
-    cluster.damage(2, COORDINATORS[0]);
+    cluster.damage_copy(0, COORDINATORS[0]);
+    cluster.damage_copy(2, COORDINATORS[0]);
     cluster.streams.remove(&(cluster.keys[1].clone(), COORDINATORS[0]));
     for (format, item_count) in [(FORMAT_CURRENT, ITEM_COUNT), (FORMAT_WITH_CODE, 2)] {
-        let (bytes, summary) = cluster.save(format, item_count);
+        let (bytes, summary) = cluster.write_backup(format, item_count);
         assert!(summary.missing.is_empty() && summary.omitted.is_empty(), "{summary:?}");
         let (outcomes, is_damaged) = read_backup(&bytes, ItemReceiver::default()).await;
         assert_eq!(outcomes.intact_items, cluster.keys[..item_count].iter().cloned().collect());
@@ -209,9 +213,9 @@ async fn damaged_copy_is_read_from_another_coordinator() {
 #[tokio::test]
 async fn item_without_an_intact_copy_is_reported_with_its_jobs() {
     let mut cluster = FakeCluster::new();
-    COORDINATORS.into_iter().for_each(|coordinator| cluster.damage(0, coordinator));
+    COORDINATORS.into_iter().for_each(|coordinator| cluster.damage_copy(0, coordinator));
     cluster.streams.retain(|(key, _), _| matches!(key, ItemKey::Code(..)));
-    let (bytes, summary) = cluster.save(FORMAT_CURRENT, ITEM_COUNT);
+    let (bytes, summary) = cluster.write_backup(FORMAT_CURRENT, ITEM_COUNT);
     let expected_missing = [
         "code of job 0: damaged on coordinator 1, damaged on coordinator 2",
         "output copies of job 2: no reachable coordinator has an intact copy",
@@ -229,7 +233,7 @@ async fn item_without_an_intact_copy_is_reported_with_its_jobs() {
     );
     assert_eq!(outcomes.summary, Some(summary));
     let reported_missing = |outcomes: &ItemOutcomes| {
-        loss_lines(&Report::new(None, &SourceFindings::default(), outcomes).missing)
+        loss_lines(&Report::new(None, &SourceReadResult::default(), outcomes).missing)
     };
     assert_eq!(reported_missing(&outcomes), expected_missing);
     let intact_items = cluster.keys[1..3].iter().cloned().collect();
@@ -241,9 +245,9 @@ async fn item_without_an_intact_copy_is_reported_with_its_jobs() {
 }
 
 #[tokio::test]
-async fn damaged_byte_loses_only_one_item_and_those_that_share_its_files() {
+async fn damaged_byte_loses_at_most_one_item_and_the_items_that_share_its_files() {
     let cluster = FakeCluster::new();
-    let (bytes, summary) = cluster.save(FORMAT_CURRENT, ITEM_COUNT);
+    let (bytes, summary) = cluster.write_backup(FORMAT_CURRENT, ITEM_COUNT);
     let mut lost_item_sets = BTreeSet::new();
     for offset in (MAGIC.len() + 1..bytes.len()).step_by(3) {
         let mut damaged_bytes = bytes.clone();
@@ -268,11 +272,11 @@ async fn directory_is_restored_and_extracted_despite_damaged_files() {
     let cluster = FakeCluster::new();
     let old_dir = root.path().join("old");
     let new_dir = root.path().join("new");
-    let (backup, _) = cluster.save(FORMAT_CURRENT, ITEM_COUNT);
+    let (backup, _) = cluster.write_backup(FORMAT_CURRENT, ITEM_COUNT);
     let (outcomes, _) =
         read_backup(&backup, ItemReceiver::with_stores(open_stores(&old_dir))).await;
     assert_eq!(outcomes.intact_items.len(), ITEM_COUNT, "{outcomes:?}");
-    let tail = Piece { stream: log_stream(3), offset: 10 << 20, data: "end\n".into() };
+    let tail = ReplicaPiece { stream: log_stream(3), offset: 10 << 20, data: "end\n".into() };
     assert_eq!(open_stores(&old_dir).logs.store_without_owners(vec![tail]).await, [true]);
     let bundle_path = old_dir.join("packs/code-1.pack");
     let mut bytes = std::fs::read(&bundle_path).unwrap();
@@ -286,7 +290,7 @@ async fn directory_is_restored_and_extracted_despite_damaged_files() {
         let (file_list, _) = file_list_and_contents(&names);
         (OWNER, Manifest::hash_of(&file_list))
     });
-    let directory = scan(&old_dir);
+    let directory = scan_data_directory(&old_dir);
     let mut receiver = ItemReceiver::with_stores(open_stores(&new_dir));
     directory.send_code(&mut receiver, &trees).await;
     directory.send_copies(&mut receiver, |_| true).await;
@@ -295,14 +299,14 @@ async fn directory_is_restored_and_extracted_despite_damaged_files() {
     assert_eq!(failed_items.into_keys().collect::<Vec<_>>(), cluster.keys[..1]);
     assert_eq!(unidentified_losses.len(), 1);
     assert!(unidentified_losses[0].ends_with("output-9.pack is damaged"));
-    assert!(open_stores(&new_dir).code.touch_and_read_list(trees[1]).await.unwrap().is_some());
-    let copy = open_stores(&new_dir).outputs.describe_copy(label(2, "model")).await.unwrap();
+    assert!(open_stores(&new_dir).code.touch_and_read_file_list(trees[1]).await.unwrap().is_some());
+    let copy = open_stores(&new_dir).outputs.describe_copy(copy_label(2, "model")).await.unwrap();
     let (_, stored_pin, _) = copy.unwrap();
     assert_eq!(stored_pin, Some(evacuation_pin()));
     assert_eq!(std::fs::read(&bundle_path).unwrap(), bytes, "the source is only read");
 
     let target = root.path().join("files");
-    let report = scan(&new_dir).extract(&target, |_| true);
+    let report = scan_data_directory(&new_dir).extract(&target, |_| true);
     assert!(report.missing.is_empty(), "{report:?}");
     assert_eq!(format_job_list(&report.jobs), "jobs 2-3");
     let read_extracted = |path: &str| std::fs::read_to_string(target.join(path)).unwrap();
@@ -318,10 +322,10 @@ async fn log_end_survives_a_restore_from_a_file_or_a_directory() {
     let root = tempfile::tempdir().unwrap();
     let old_dir = root.path().join("old");
     let new_dir = root.path().join("new");
-    let (backup, _) = FakeCluster::new().save(FORMAT_CURRENT, ITEM_COUNT);
+    let (backup, _) = FakeCluster::new().write_backup(FORMAT_CURRENT, ITEM_COUNT);
     read_backup(&backup, ItemReceiver::with_stores(open_stores(&old_dir))).await;
     assert_eq!(open_stores(&old_dir).logs.stream_end(log_stream(3)).await, Some(LOG_END));
-    scan(&old_dir)
+    scan_data_directory(&old_dir)
         .send_copies(&mut ItemReceiver::with_stores(open_stores(&new_dir)), |_| true)
         .await;
     assert_eq!(open_stores(&new_dir).logs.stream_end(log_stream(3)).await, Some(LOG_END));
@@ -330,7 +334,7 @@ async fn log_end_survives_a_restore_from_a_file_or_a_directory() {
 #[test]
 fn backup_limited_by_an_older_version_is_intact_but_not_complete() {
     let report_for = |format, summary: Summary| {
-        let read_result = SourceFindings { format: Some(format), ..SourceFindings::default() };
+        let read_result = SourceReadResult { format: Some(format), ..SourceReadResult::default() };
         Report::new(
             None,
             &read_result,
@@ -338,8 +342,10 @@ fn backup_limited_by_an_older_version_is_intact_but_not_complete() {
         )
     };
     assert!(report_for(FORMAT_CURRENT, Summary::default()).is_complete());
-    let incomplete_inventory_report =
-        report_for(FORMAT_CURRENT, Summary { is_partly_listed: true, ..Summary::default() });
+    let incomplete_inventory_report = report_for(
+        FORMAT_CURRENT,
+        Summary { has_incomplete_inventory: true, ..Summary::default() },
+    );
     let older_format_report = report_for(FORMAT_WITH_CODE, Summary::default());
     for report in [&incomplete_inventory_report, &older_format_report] {
         assert!(report.is_intact() && !report.is_complete());

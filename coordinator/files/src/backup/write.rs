@@ -2,11 +2,11 @@
 
 use super::database::{self, DatabasePage, DatabasePages};
 use super::frame::{FORMAT_CURRENT, PartKind, Writer};
-use super::head::{BackupHead, CaKeys, SealedKeys};
+use super::head::{BackupHead, CaKeys, EncryptedSealingKeys};
 use super::item::Summary;
 use super::losses::{DataKind, Losses};
 use super::send::{FetchFn, ItemWriter, PlannedItem};
-use crate::attempts::Page;
+use crate::attempts::AttemptPage;
 use minicbor::bytes::ByteVec;
 use std::collections::BTreeSet;
 use std::io;
@@ -23,9 +23,9 @@ pub struct BackupPlan {
     /// Whether missing items are recorded, instead of failing the backup.
     pub allows_incomplete: bool,
     /// The pages of the attempt history.
-    pub history: Vec<Page>,
+    pub attempt_pages: Vec<AttemptPage>,
     /// The pages of the history database.
-    pub database: Option<DatabasePages>,
+    pub history_database_pages: Option<DatabasePages>,
     /// The code bundles.
     pub code: Vec<PlannedItem>,
     /// The output copies and logs.
@@ -43,7 +43,7 @@ pub struct Backup<'a> {
     /// The CAs.
     pub authority: &'a Authority,
     /// The encrypted sealing keys, if they were requested.
-    pub sealed_keys: Option<&'a SealedKeys>,
+    pub encrypted_sealing_keys: Option<&'a EncryptedSealingKeys>,
     /// The replicated state.
     pub state: &'a State,
     /// The options, and the data outside the state.
@@ -65,40 +65,40 @@ impl Backup<'_> {
         sink: &mut dyn FnMut(Vec<u8>) -> io::Result<()>,
         on_item_done: &dyn Fn(),
     ) -> io::Result<Result<(), Losses>> {
-        let Backup { head, authority, sealed_keys: encrypted_sealing_keys, state, plan } = self;
+        let Backup { head, authority, encrypted_sealing_keys, state, plan } = self;
         let mut writer = Writer::new(plan.format, sink)?;
         writer.write_part(PartKind::Head, &to_bytes(head))?;
         let trust_pem = authority.trust().to_pem();
         let ca_keys = CaKeys { trust_pem, keys_pem: authority.keys_pem().into() };
         writer.write_part(PartKind::CaKeys, &Zeroizing::new(to_bytes(&ca_keys)))?;
         if let Some(encrypted_sealing_keys) = encrypted_sealing_keys {
-            writer.write_part(PartKind::SealedKeys, &to_bytes(encrypted_sealing_keys))?;
+            writer.write_part(PartKind::EncryptedSealingKeys, &to_bytes(encrypted_sealing_keys))?;
         }
         if let Err(error) = minicbor::encode(state, &mut writer) {
             return Err(error.into_write().expect("encoding fails only on write errors"));
         }
         let mut item_writer = ItemWriter::new(fetch, plan.summary);
-        for page in &plan.history {
-            writer.write_item(PartKind::History, page)?;
-            item_writer.summary.history_page_count += 1;
+        for page in &plan.attempt_pages {
+            writer.write_marked_part(PartKind::History, page)?;
+            item_writer.summary.attempt_page_count += 1;
         }
         // Losses of the history database belong to no particular job, so their job lists are empty.
-        for page in plan.database.into_iter().flatten() {
+        for page in plan.history_database_pages.into_iter().flatten() {
             match page {
                 DatabasePage::Records(page) => {
-                    writer.write_item(PartKind::History, &ByteVec::from(page))?;
+                    writer.write_marked_part(PartKind::History, &ByteVec::from(page))?;
                     item_writer.summary.database_page_count += 1;
                 }
                 DatabasePage::Skipped(cause) => {
                     item_writer.summary.omitted.add(
-                        DataKind::Unknown,
+                        DataKind::Other,
                         &database::describe_loss(&cause),
                         [],
                     );
                 }
                 DatabasePage::Unreadable(cause) => {
                     item_writer.summary.missing.add(
-                        DataKind::Unknown,
+                        DataKind::Other,
                         &database::describe_loss(&cause),
                         [],
                     );
@@ -117,7 +117,7 @@ impl Backup<'_> {
             }
         }
         if plan.format >= FORMAT_CURRENT {
-            writer.write_item(PartKind::Summary, &item_writer.summary)?;
+            writer.write_marked_part(PartKind::Summary, &item_writer.summary)?;
         }
         writer.finish().map(Ok)
     }

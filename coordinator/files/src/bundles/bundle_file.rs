@@ -43,8 +43,8 @@ pub(super) struct BundleFile {
     pub(super) name: String,
     directory: Arc<dyn DirectoryHandle>,
     /// The file offset after the last content.
-    pub(super) data_end: u64,
-    pub(super) has_checksums: bool,
+    pub(super) data_end_offset: u64,
+    pub(super) has_block_checksums: bool,
     /// For a bundle without block checksums: the contents that have not been hashed yet, by their
     /// end offset. `None` until the table is read.
     unhashed_contents: Mutex<Option<BTreeMap<u64, (Hash, ByteRange)>>>,
@@ -58,7 +58,7 @@ struct VerificationCache {
     modified_at_ns: i128,
     created_wall_ms: u64,
     /// The file offset of each verified content.
-    offsets: BTreeSet<u64>,
+    verified_offsets: BTreeSet<u64>,
 }
 
 impl BundleFile {
@@ -73,8 +73,8 @@ impl BundleFile {
             number,
             name,
             directory,
-            data_end,
-            has_checksums,
+            data_end_offset: data_end,
+            has_block_checksums: has_checksums,
             unhashed_contents: Mutex::new(None),
             verification_cache: Mutex::default(),
         }
@@ -87,15 +87,15 @@ impl BundleFile {
     /// Reads and verifies a range of the data.
     pub(super) fn read(&self, range: ByteRange) -> Result<Bytes, ReadFault> {
         let file = self.open()?;
-        if self.has_checksums {
+        if self.has_block_checksums {
             return self.read_blocks(&*file, range);
         }
-        self.hash_overlapping_contents(&*file, range)?;
+        self.verify_overlapping_contents(&*file, range)?;
         read_exact(&*file, range)
     }
 
     /// Reads a file list, and checks it against its hash.
-    pub(super) fn read_list(&self, hash: Hash, range: ByteRange) -> Result<Bytes, ReadFault> {
+    pub(super) fn read_file_list(&self, hash: Hash, range: ByteRange) -> Result<Bytes, ReadFault> {
         let bytes = read_exact(&*self.open()?, range)?;
         let mut hasher = Sha256::default();
         hasher.update(&bytes);
@@ -106,7 +106,7 @@ impl BundleFile {
     pub(super) fn verify(&self, contents: &[(Hash, ByteRange)]) -> Result<(), ReadFault> {
         let file = self.open()?;
         format::read_table_bytes(&*file)?.ok_or_else(damaged_table_fault)?;
-        if !self.has_checksums {
+        if !self.has_block_checksums {
             return contents.iter().try_for_each(|(hash, range)| check_hash(&*file, *hash, *range));
         }
         let non_empty_contents = contents.iter().filter(|(_, range)| range.len > 0);
@@ -130,7 +130,7 @@ impl BundleFile {
         contents: &[(Hash, ByteRange)],
         now_wall_ms: u64,
     ) -> Result<(), ReadFault> {
-        let is_large = self.data_end - DATA_OFFSET > ALWAYS_VERIFIED_BYTES_MAX;
+        let is_large = self.data_end_offset - DATA_OFFSET > ALWAYS_VERIFIED_BYTES_MAX;
         let modified_at_ns = if is_large { self.open()?.modified_ns() } else { None };
         let Some(modified_at_ns) = modified_at_ns else { return self.verify(contents) };
         // Hold the lock during verification, so that concurrent submissions read the data only
@@ -142,15 +142,17 @@ impl BundleFile {
             *cache = VerificationCache {
                 modified_at_ns,
                 created_wall_ms: now_wall_ms,
-                offsets: BTreeSet::new(),
+                verified_offsets: BTreeSet::new(),
             };
         }
         let mut unverified_contents = contents.to_vec();
         unverified_contents
-            .retain(|(_, range)| range.len > 0 && !cache.offsets.contains(&range.offset));
+            .retain(|(_, range)| range.len > 0 && !cache.verified_offsets.contains(&range.offset));
         if !unverified_contents.is_empty() {
             self.verify(&unverified_contents)?;
-            cache.offsets.extend(unverified_contents.iter().map(|(_, range)| range.offset));
+            cache
+                .verified_offsets
+                .extend(unverified_contents.iter().map(|(_, range)| range.offset));
         }
         Ok(())
     }
@@ -159,11 +161,11 @@ impl BundleFile {
     fn read_blocks(&self, file: &dyn File, range: ByteRange) -> Result<Bytes, ReadFault> {
         let blocks = block_indexes(range);
         let blocks_start = DATA_OFFSET + blocks.start * BLOCK_BYTES;
-        let blocks_end = self.data_end.min(DATA_OFFSET + blocks.end * BLOCK_BYTES);
+        let blocks_end = self.data_end_offset.min(DATA_OFFSET + blocks.end * BLOCK_BYTES);
         let data =
             read_exact(file, ByteRange { offset: blocks_start, len: blocks_end - blocks_start })?;
         let checksum_range = ByteRange {
-            offset: self.data_end + blocks.start * CHECKSUM_BYTES,
+            offset: self.data_end_offset + blocks.start * CHECKSUM_BYTES,
             len: (blocks.end - blocks.start) * CHECKSUM_BYTES,
         };
         let checksums = read_exact(file, checksum_range)?;
@@ -183,7 +185,7 @@ impl BundleFile {
 
     /// Checks the hash of each content that overlaps a range, unless an earlier read has done so or
     /// the content is too large.
-    fn hash_overlapping_contents(
+    fn verify_overlapping_contents(
         &self,
         file: &dyn File,
         range: ByteRange,
@@ -215,7 +217,7 @@ impl BundleFile {
 }
 
 /// Verifies a whole bundle incrementally.
-pub(super) struct Scan {
+pub(super) struct BundleScan {
     bundle: Arc<BundleFile>,
     file: Arc<dyn File>,
     contents: Vec<ContentId>,
@@ -223,23 +225,29 @@ pub(super) struct Scan {
     next_offset: u64,
 }
 
-impl Scan {
+impl BundleScan {
     /// Verifies the table of contents, and starts a scan of the data.
-    pub(super) fn begin(bundle: Arc<BundleFile>) -> Result<Scan, ReadFault> {
+    pub(super) fn begin(bundle: Arc<BundleFile>) -> Result<BundleScan, ReadFault> {
         let file = bundle.open()?;
         let (table, _) =
             format::read_table_and_last_use(&*file)?.ok_or_else(damaged_table_fault)?;
         let verifier = Verifier::default();
-        Ok(Scan { bundle, file, contents: table.contents, verifier, next_offset: DATA_OFFSET })
+        Ok(BundleScan {
+            bundle,
+            file,
+            contents: table.contents,
+            verifier,
+            next_offset: DATA_OFFSET,
+        })
     }
 
     /// Verifies up to `bytes_max` more bytes, and returns whether the scan is complete.
-    pub(super) fn step(&mut self, bytes_max: u64) -> Result<bool, ReadFault> {
+    pub(super) fn verify_next(&mut self, bytes_max: u64) -> Result<bool, ReadFault> {
         let range = ByteRange {
             offset: self.next_offset,
-            len: bytes_max.min(self.bundle.data_end - self.next_offset),
+            len: bytes_max.min(self.bundle.data_end_offset - self.next_offset),
         };
-        let data = if self.bundle.has_checksums && range.len > 0 {
+        let data = if self.bundle.has_block_checksums && range.len > 0 {
             self.bundle.read_blocks(&*self.file, range)?
         } else {
             read_exact(&*self.file, range)?
@@ -252,7 +260,7 @@ impl Scan {
             }
         };
         self.verifier.update(&self.contents, &data).map_err(to_fault)?;
-        let is_done = self.next_offset == self.bundle.data_end;
+        let is_done = self.next_offset == self.bundle.data_end_offset;
         if is_done {
             self.verifier.finish(&self.contents).map_err(to_fault)?;
         }

@@ -7,7 +7,7 @@
 use super::bundle_file::{BundleFile, ReadFault};
 use super::format::ByteRange;
 use super::index::Index;
-use super::reader::{ContentReader, Layout};
+use super::reader::{ContentReader, StreamLayout};
 use super::{BundleError, BundleStore, TreeId};
 use crate::limits::CODE_LIST_BYTES_MAX;
 use bytes::Bytes;
@@ -63,7 +63,10 @@ impl BundleStore {
     }
 
     /// Marks a tree as used, and returns its file list if the tree is complete.
-    pub async fn touch_and_read_list(&self, tree: TreeId) -> Result<Option<Bytes>, BundleError> {
+    pub async fn touch_and_read_file_list(
+        &self,
+        tree: TreeId,
+    ) -> Result<Option<Bytes>, BundleError> {
         self.on_blocking_thread(move |store| Ok(store.touch_tree(tree)?)).await
     }
 
@@ -97,7 +100,7 @@ impl BundleStore {
     }
 
     /// Like [`BundleStore::verify_tree`], but skips large bundles that were verified recently.
-    pub async fn verify_for_job(&self, tree: TreeId) -> Result<bool, BundleError> {
+    pub async fn verify_tree_unless_recent(&self, tree: TreeId) -> Result<bool, BundleError> {
         self.verify_tree_with_mode(tree, VerifyMode::SkipRecentlyVerified).await
     }
 
@@ -108,7 +111,7 @@ impl BundleStore {
     ) -> Result<bool, BundleError> {
         self.on_blocking_thread(move |store| {
             let (owner, list_hash) = tree;
-            let Some((file_list, mut contents)) = store.read_tree_list(tree)? else {
+            let Some((file_list, mut contents)) = store.read_file_list_of_tree(tree)? else {
                 return Ok(false);
             };
             contents.push(ContentId { sha256: list_hash, len: file_list.len() as u64 });
@@ -125,7 +128,7 @@ impl BundleStore {
             let (owner, _) = tree;
             let mut stream_layout = store.with_index(|index, _| index.cached_layout(tree, None))?;
             if stream_layout.is_none()
-                && let Some((file_list, contents)) = store.read_tree_list(tree)?
+                && let Some((file_list, contents)) = store.read_file_list_of_tree(tree)?
             {
                 let prefix = Manifest::stream_prefix(&file_list);
                 stream_layout = store.with_index(|index, _| {
@@ -162,7 +165,7 @@ impl BundleStore {
     }
 
     /// Reads the file list of a tree, and returns it with the contents that it names. Blocks.
-    pub(super) fn read_tree_list(
+    pub(super) fn read_file_list_of_tree(
         &self,
         tree: TreeId,
     ) -> io::Result<Option<(Bytes, Vec<ContentId>)>> {
@@ -174,7 +177,7 @@ impl BundleStore {
             })?;
             let Some((bundle, range)) = location else { break };
             if let Some(file_list) =
-                self.discard_if_damaged(&bundle, bundle.read_list(list_hash, range))?
+                self.discard_if_damaged(&bundle, bundle.read_file_list(list_hash, range))?
             {
                 let contents =
                     Manifest::from_bytes(&file_list).ok().map(|manifest| manifest.contents());
@@ -188,7 +191,9 @@ impl BundleStore {
     /// complete. Blocks.
     pub(super) fn touch_tree(&self, tree: TreeId) -> io::Result<Option<Bytes>> {
         let (owner, list_hash) = tree;
-        let Some((file_list, mut contents)) = self.read_tree_list(tree)? else { return Ok(None) };
+        let Some((file_list, mut contents)) = self.read_file_list_of_tree(tree)? else {
+            return Ok(None);
+        };
         contents.push(ContentId { sha256: list_hash, len: file_list.len() as u64 });
         self.with_index(|index, _| {
             index.touch(owner, &contents, self.env.wall_ms());
@@ -227,7 +232,7 @@ impl BundleStore {
         if is_known_complete || used_at_ms.is_none() {
             return Ok(used_at_ms);
         }
-        let Some((_, contents)) = self.read_tree_list(tree)? else { return Ok(None) };
+        let Some((_, contents)) = self.read_file_list_of_tree(tree)? else { return Ok(None) };
         self.with_index(|index, _| {
             let bundle_numbers = bundles_of_tree(index, tree, &contents)?;
             index.complete_trees.insert(tree, bundle_numbers);
@@ -294,8 +299,8 @@ fn build_layout(
     owner: PrincipalId,
     prefix: Vec<u8>,
     contents: &[ContentId],
-) -> Option<Arc<Layout>> {
-    let mut layout = Layout::new(prefix);
+) -> Option<Arc<StreamLayout>> {
+    let mut layout = StreamLayout::new(prefix);
     for content in contents.iter().filter(|content| content.len > 0) {
         let (bundle, range) = index.find_content(owner, content)?;
         layout.push(bundle, range);

@@ -4,8 +4,8 @@
 use super::bundle_file::BundleFile;
 use super::format::{ByteRange, DATA_OFFSET};
 use super::index::{Bundle, CopyInfo, Index};
-use super::reader::{ContentReader, Layout};
-use super::space::{EvacuationShare, Usage};
+use super::reader::{ContentReader, StreamLayout};
+use super::space::{EvacuationQuota, SpaceUsage};
 use super::{BundleError, BundleStore, CopyLabel, EvacuatedCopy, EvacuationPin};
 use crate::limits::{BUNDLE_RETENTION_MS, EVACUATED_PAGE_BYTES, OUTPUT_ROWS_MAX};
 use bytes::Bytes;
@@ -21,7 +21,7 @@ use yard_runtime::archive::{ContentId, EntryKind, Manifest};
 use yard_runtime::digest::Hash;
 
 /// The number of copies that are listed or removed each time the index is locked.
-const SCAN_BATCH_LEN: usize = 256;
+const COPIES_PER_LOCK_MAX: usize = 256;
 
 /// Describes an intact output copy, for the coordinator's inventory.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -37,7 +37,7 @@ pub struct StoredCopy {
     pub list_hash: Hash,
     /// The copy's size on disk.
     #[n(3)]
-    pub bytes: u64,
+    pub disk_bytes: u64,
     /// When the copy was first stored, in milliseconds since 1970.
     #[n(4)]
     pub stored_wall_ms: u64,
@@ -91,24 +91,25 @@ impl BundleStore {
         self.on_blocking_thread(move |store| {
             let lookup = store.with_index(|index, _| {
                 let (bundle, copy) = index.find_copy(&label)?;
-                let tree = (bundle.owner, copy.list.sha256);
+                let tree = (bundle.owner, copy.file_list.sha256);
                 let cached_layout = index.cached_layout(tree, Some(bundle.file.number));
-                Some((Arc::clone(&bundle.file), tree, copy.list, cached_layout))
+                Some((Arc::clone(&bundle.file), tree, copy.file_list, cached_layout))
             })?;
             let Some((bundle, tree, list_content, cached_layout)) = lookup else { return Ok(None) };
             let layout = match cached_layout {
                 Some(layout) => layout,
                 None => {
-                    let Some(list_bytes) = store.read_copy_list(&bundle, list_content)? else {
+                    let Some(list_bytes) = store.read_file_list_of_copy(&bundle, list_content)?
+                    else {
                         return Ok(None);
                     };
-                    let mut layout = Layout::new(Manifest::stream_prefix(&list_bytes));
+                    let mut layout = StreamLayout::new(Manifest::stream_prefix(&list_bytes));
                     let contents_offset = DATA_OFFSET + list_content.len;
                     layout.push(
                         &bundle,
                         ByteRange {
                             offset: contents_offset,
-                            len: bundle.data_end - contents_offset,
+                            len: bundle.data_end_offset - contents_offset,
                         },
                     );
                     let layout = Arc::new(layout);
@@ -133,7 +134,7 @@ impl BundleStore {
         owner: PrincipalId,
         (label, version): (CopyLabel, Hash),
         copy_bytes: u64,
-        quota: EvacuationShare,
+        quota: EvacuationQuota,
     ) -> Result<bool, BundleError> {
         self.on_blocking_thread(move |store| {
             store.with_index(|index, directory| {
@@ -142,7 +143,8 @@ impl BundleStore {
                     return Ok(true);
                 }
                 index.remove_expired(store.env.wall_ms());
-                let required_usage = Usage { bundles: 1, contents: 1, bytes: copy_bytes };
+                let required_usage =
+                    SpaceUsage { bundle_count: 1, content_count: 1, bytes: copy_bytes };
                 index
                     .check_evacuated_fits(&**directory, owner, required_usage, quota)
                     .map(|()| false)
@@ -162,7 +164,7 @@ impl BundleStore {
                         index.copies_from(after_label.map_or(Bound::Unbounded, Bound::Excluded));
                     let intact_copies = copies.filter(|(_, copy)| !copy.is_damaged);
                     intact_copies
-                        .take(SCAN_BATCH_LEN)
+                        .take(COPIES_PER_LOCK_MAX)
                         .map(|(bundle, copy)| inventory_entry(bundle, copy))
                         .collect()
                 })?;
@@ -217,7 +219,7 @@ impl BundleStore {
             {
                 let Some(pin) = copy.pin.clone().filter(|_| !copy.is_damaged) else { continue };
                 let other_fields_bytes_max = 256;
-                page_bytes += other_fields_bytes_max + pin.listing.len();
+                page_bytes += other_fields_bytes_max + pin.output_listing.len();
                 page.push(EvacuatedCopy { label: copy.label.clone(), owner: bundle.owner, pin });
                 if page_bytes >= EVACUATED_PAGE_BYTES {
                     break;
@@ -249,8 +251,9 @@ impl BundleStore {
             let copies = copies.take_while(|copy| is_requested(&copy.label));
             let node_copies = copies.filter(|copy| copy.label.node == label.node);
             let pins = node_copies
-                .filter_map(|copy| copy.pin.as_ref().filter(|pin| !pin.listing.is_empty()));
-            let mut listings = pins.filter_map(|pin| OutputSizes::decode(&pin.listing[..]).ok());
+                .filter_map(|copy| copy.pin.as_ref().filter(|pin| !pin.output_listing.is_empty()));
+            let mut listings =
+                pins.filter_map(|pin| OutputSizes::decode(&pin.output_listing[..]).ok());
             if is_whole_job { collect_warnings(listings) } else { listings.next() }
         };
         self.on_blocking_thread(move |store| Ok(store.with_index(|index, _| find_listing(index))?))
@@ -268,13 +271,15 @@ impl BundleStore {
                     .outputs_of(&label)
                     .filter(|(_, copy)| !copy.is_damaged)
                     .map(|(bundle, copy)| {
-                        (bundle.file.clone(), copy.list, inventory_entry(bundle, copy))
+                        (bundle.file.clone(), copy.file_list, inventory_entry(bundle, copy))
                     })
                     .collect()
             })?;
             let mut copies = Vec::new();
             for (file, list_content, stored_copy) in intact_copies {
-                let Some(list_bytes) = store.read_copy_list(&file, list_content)? else { continue };
+                let Some(list_bytes) = store.read_file_list_of_copy(&file, list_content)? else {
+                    continue;
+                };
                 let Ok(manifest) = Manifest::from_bytes(&list_bytes) else { continue };
                 let files =
                     manifest.entries().iter().filter(|entry| entry.kind != EntryKind::Directory);
@@ -323,7 +328,7 @@ impl BundleStore {
                     let batch: Vec<_> = index
                         .copies_by_label
                         .range((start, Bound::Unbounded))
-                        .take(SCAN_BATCH_LEN)
+                        .take(COPIES_PER_LOCK_MAX)
                         .collect();
                     let last_label = batch.last().map(|(label, _)| (*label).clone());
                     let selected_copies =
@@ -340,14 +345,14 @@ impl BundleStore {
         .await
     }
 
-    fn read_copy_list(
+    fn read_file_list_of_copy(
         &self,
         bundle: &BundleFile,
         list_content: ContentId,
     ) -> io::Result<Option<Bytes>> {
         self.discard_if_damaged(
             bundle,
-            bundle.read_list(
+            bundle.read_file_list(
                 list_content.sha256,
                 ByteRange { offset: DATA_OFFSET, len: list_content.len },
             ),
@@ -360,8 +365,8 @@ fn inventory_entry(bundle: &Bundle, copy: &CopyInfo) -> StoredCopy {
     StoredCopy {
         label: copy.label.clone(),
         owner: bundle.owner,
-        list_hash: copy.list.sha256,
-        bytes: bundle.usage.bytes,
+        list_hash: copy.file_list.sha256,
+        disk_bytes: bundle.usage.bytes,
         stored_wall_ms: bundle.used_at_ms,
         is_evacuated: evacuated_expires_wall_ms.is_some(),
         expires_wall_ms: evacuated_expires_wall_ms

@@ -2,7 +2,7 @@
 //! damage is found. The record identifies the copy after a restart, even if the bundle is missing
 //! or its table of contents is damaged. All file access is blocking.
 
-use super::format::{DATA_OFFSET, Metadata, Table};
+use super::format::{DATA_OFFSET, Metadata, TableOfContents};
 use super::index::{Bundle, CopyInfo};
 use crate::env::DirectoryHandle;
 use std::io;
@@ -12,20 +12,20 @@ use yard_runtime::archive::ContentId;
 pub(super) const EXTENSION: &str = "damaged";
 
 /// The bundle's table of contents, the time of its last use, and whether it has block checksums.
-type Record = (Table, u64, bool);
+type DamageRecord = (TableOfContents, u64, bool);
 
 /// Encodes a record, followed by its CRC-32. The record's table has only two entries: the file
 /// list, and one placeholder that spans all files of the copy.
 pub(super) fn encode(bundle: &Bundle, copy: &CopyInfo) -> io::Result<Vec<u8>> {
-    let files_len = bundle.file.data_end.saturating_sub(DATA_OFFSET + copy.list.len);
-    let table = Table {
+    let files_len = bundle.file.data_end_offset.saturating_sub(DATA_OFFSET + copy.file_list.len);
+    let table = TableOfContents {
         owner: bundle.owner,
         // The placeholder's hash is never checked.
-        contents: vec![copy.list, ContentId { sha256: [0; 32], len: files_len }],
+        contents: vec![copy.file_list, ContentId { sha256: [0; 32], len: files_len }],
         label: Some(copy.label.clone()),
         pin: copy.pin.clone(),
     };
-    let record: Record = (table, bundle.used_at_ms, bundle.file.has_checksums);
+    let record: DamageRecord = (table, bundle.used_at_ms, bundle.file.has_block_checksums);
     let mut bytes = minicbor::to_vec(record).map_err(io::Error::other)?;
     let checksum = crc32fast::hash(&bytes);
     bytes.extend_from_slice(&checksum.to_le_bytes());
@@ -47,6 +47,11 @@ pub(super) fn read(directory: &dyn DirectoryHandle, name: &str) -> Option<Metada
     if crc32fast::hash(body).to_le_bytes() != *checksum {
         return None;
     }
-    let (table, used_at_ms, has_checksums) = minicbor::decode::<Record>(body).ok()?;
-    Some(Metadata { table, used_at_ms: Some(used_at_ms), has_checksums, is_marked_damaged: true })
+    let (table, used_at_ms, has_checksums) = minicbor::decode::<DamageRecord>(body).ok()?;
+    Some(Metadata {
+        table,
+        used_at_ms: Some(used_at_ms),
+        has_block_checksums: has_checksums,
+        is_marked_damaged: true,
+    })
 }

@@ -14,7 +14,7 @@ pub struct FileList {
     /// The paths and metadata of the files.
     pub manifest: Manifest,
     /// The stream offset of each file's data, by the hash of that data.
-    offsets: BTreeMap<Hash, u64>,
+    offsets_by_hash: BTreeMap<Hash, u64>,
 }
 
 impl FileList {
@@ -27,7 +27,7 @@ impl FileList {
             offsets.insert(content.sha256, offset);
             offset = offset.checked_add(content.len)?;
         }
-        Some(FileList { list_hash: Manifest::hash_of(bytes), manifest, offsets })
+        Some(FileList { list_hash: Manifest::hash_of(bytes), manifest, offsets_by_hash: offsets })
     }
 
     /// The byte range of a file's data in the stream. Returns `None` unless `path` is a regular
@@ -37,7 +37,7 @@ impl FileList {
         let entry_index =
             entries.binary_search_by(|entry| entry.path[..].cmp(path.as_bytes())).ok()?;
         let EntryKind::File { content, .. } = entries[entry_index].kind else { return None };
-        let start = *self.offsets.get(&content.sha256)?;
+        let start = *self.offsets_by_hash.get(&content.sha256)?;
         Some(start..start + content.len)
     }
 }

@@ -17,7 +17,7 @@
 
 use super::BundleError;
 use crate::env::{DirectoryHandle, File};
-use crate::limits::{BUNDLE_UNFLUSHED_BYTES_MAX, EVACUATED_FILES_MAX, LISTING_BYTES_MAX};
+use crate::limits::{BUNDLE_UNFLUSHED_BYTES_MAX, EVACUATED_FILES_MAX, OUTPUT_LISTING_BYTES_MAX};
 use minicbor::{Decode, Encode};
 use std::io;
 use std::sync::Arc;
@@ -44,11 +44,11 @@ const TRAILER_BYTES: usize = 16;
 pub(super) const TABLE_ENTRY_BYTES: u64 = 64;
 /// The size of the largest valid table, that of an evacuated copy: an entry per file, 16 more
 /// entries to allow for the other fields, and the output listing.
-const TABLE_BYTES_MAX: usize = 64 * (EVACUATED_FILES_MAX + 16) + LISTING_BYTES_MAX;
+const TABLE_BYTES_MAX: usize = 64 * (EVACUATED_FILES_MAX + 16) + OUTPUT_LISTING_BYTES_MAX;
 
 /// The table of contents of a bundle.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(super) struct Table {
+pub(super) struct TableOfContents {
     /// The user who owns the bundle.
     #[n(0)]
     pub(super) owner: PrincipalId,
@@ -76,7 +76,7 @@ pub struct EvacuationPin {
     /// For evacuated logs: the names and sizes of the attempt's outputs, as an encoded
     /// `OutputSizes`. Empty for an output.
     #[cbor(n(2), with = "minicbor::bytes")]
-    pub listing: Vec<u8>,
+    pub output_listing: Vec<u8>,
 }
 
 /// Identifies a copy. It covers one attempt on one node, and holds either one output or the
@@ -121,7 +121,7 @@ pub(super) struct ByteRange {
     pub(super) len: u64,
 }
 
-impl Table {
+impl TableOfContents {
     /// The hash of each content, with its byte range in the file.
     pub(super) fn content_ranges(&self) -> impl Iterator<Item = (Hash, ByteRange)> {
         self.contents.iter().scan(DATA_OFFSET, |offset, content| {
@@ -139,7 +139,7 @@ impl Table {
     /// The size that counts against limits: an upper bound on the file's size without its block
     /// checksums.
     pub(super) fn charged_bytes(&self) -> u64 {
-        let listing_bytes = self.pin.as_ref().map_or(0, |pin| pin.listing.len() as u64);
+        let listing_bytes = self.pin.as_ref().map_or(0, |pin| pin.output_listing.len() as u64);
         let table_bytes = TABLE_ENTRY_BYTES * (self.contents.len() as u64 + 1) + listing_bytes;
         self.data_bytes().saturating_add(DATA_OFFSET + table_bytes)
     }
@@ -161,16 +161,18 @@ pub(super) fn mark_damaged(file: &dyn File) -> io::Result<()> {
 
 /// The header and table of a bundle.
 pub(super) struct Metadata {
-    pub(super) table: Table,
+    pub(super) table: TableOfContents,
     /// The time of last use; `None` if that record is damaged.
     pub(super) used_at_ms: Option<u64>,
-    pub(super) has_checksums: bool,
+    pub(super) has_block_checksums: bool,
     pub(super) is_marked_damaged: bool,
 }
 
 /// Reads the table of a bundle and its time of last use. Returns `None` if the file is not a
 /// bundle, or its table is damaged.
-pub(super) fn read_table_and_last_use(file: &dyn File) -> io::Result<Option<(Table, Option<u64>)>> {
+pub(super) fn read_table_and_last_use(
+    file: &dyn File,
+) -> io::Result<Option<(TableOfContents, Option<u64>)>> {
     Ok(read_metadata(file)?.map(|metadata| (metadata.table, metadata.used_at_ms)))
 }
 
@@ -178,7 +180,7 @@ pub(super) fn read_table_and_last_use(file: &dyn File) -> io::Result<Option<(Tab
 /// table is damaged.
 pub(super) fn read_metadata(file: &dyn File) -> io::Result<Option<Metadata>> {
     let Some((table_offset, bytes)) = read_table_bytes(file)? else { return Ok(None) };
-    let Ok(table) = minicbor::decode::<Table>(&bytes) else { return Ok(None) };
+    let Ok(table) = minicbor::decode::<TableOfContents>(&bytes) else { return Ok(None) };
     let mut header = [0; DAMAGE_MARK_OFFSET as usize + DAMAGE_MARK.len()];
     file.read_at(0, &mut header)?;
     // The first two `u32` values are the magic number.
@@ -186,7 +188,7 @@ pub(super) fn read_metadata(file: &dyn File) -> io::Result<Option<Metadata>> {
     let is_last_use_intact = crc32fast::hash(&header[..LAST_USE_RECORD_BYTES - 4]) == checksum;
     Ok(Some(Metadata {
         used_at_ms: is_last_use_intact.then_some(u64::from(time_high) << 32 | u64::from(time_low)),
-        has_checksums: table_offset > DATA_OFFSET.saturating_add(table.data_bytes()),
+        has_block_checksums: table_offset > DATA_OFFSET.saturating_add(table.data_bytes()),
         is_marked_damaged: header.ends_with(&DAMAGE_MARK),
         table,
     }))
@@ -244,7 +246,7 @@ impl Verifier {
         mut data: &[u8],
     ) -> Result<(), BundleError> {
         while !data.is_empty() {
-            self.check_completed(contents)?;
+            self.check_and_skip_completed(contents)?;
             let content = contents.get(self.content_index).ok_or(BundleError::LengthMismatch)?;
             let remaining_len =
                 usize::try_from(content.len - self.hashed_bytes).unwrap_or(usize::MAX);
@@ -258,12 +260,12 @@ impl Verifier {
 
     /// Fails unless all contents were complete and intact.
     pub(super) fn finish(&mut self, contents: &[ContentId]) -> Result<(), BundleError> {
-        self.check_completed(contents)?;
+        self.check_and_skip_completed(contents)?;
         if self.content_index < contents.len() { Err(BundleError::LengthMismatch) } else { Ok(()) }
     }
 
     /// Checks the hash of each content that is complete, and advances past it.
-    fn check_completed(&mut self, contents: &[ContentId]) -> Result<(), BundleError> {
+    fn check_and_skip_completed(&mut self, contents: &[ContentId]) -> Result<(), BundleError> {
         while let Some(content) = contents.get(self.content_index)
             && content.len == self.hashed_bytes
         {
@@ -280,7 +282,7 @@ impl Verifier {
 /// Writes a new bundle.
 pub(super) struct Writer {
     file: Arc<dyn File>,
-    table: Table,
+    table: TableOfContents,
     verifier: Verifier,
     /// The checksums of the complete blocks.
     checksums: Vec<u8>,
@@ -293,7 +295,11 @@ pub(super) struct Writer {
 
 impl Writer {
     /// Begins a bundle in a new file.
-    pub(super) fn new(file: Arc<dyn File>, table: Table, used_at_ms: u64) -> io::Result<Writer> {
+    pub(super) fn new(
+        file: Arc<dyn File>,
+        table: TableOfContents,
+        used_at_ms: u64,
+    ) -> io::Result<Writer> {
         write_last_use(&*file, used_at_ms)?;
         Ok(Writer {
             file,
@@ -343,7 +349,7 @@ impl Writer {
         directory: &dyn DirectoryHandle,
         temporary_name: &str,
         final_name: &str,
-    ) -> Result<Table, BundleError> {
+    ) -> Result<TableOfContents, BundleError> {
         self.verifier.finish(&self.table.contents)?;
         if !self.written_bytes.is_multiple_of(BLOCK_BYTES) {
             self.finish_block();

@@ -5,10 +5,10 @@
 //! *tree* is a file list with the contents that it names.
 
 use super::bundle_file::{BundleFile, ReadFault};
-use super::format::{self, ByteRange, CopyLabel, EvacuationPin, Metadata, Table, Writer};
-use super::reader::Layout;
-use super::space::{EvacuationShare, Usage};
-use super::{BundleError, StoreLimits, TreeId, damage_record};
+use super::format::{self, ByteRange, CopyLabel, EvacuationPin, Metadata, TableOfContents, Writer};
+use super::reader::StreamLayout;
+use super::space::{EvacuationQuota, SpaceUsage};
+use super::{BundleError, StoreSettings, TreeId, damage_record};
 use crate::env::{DirectoryHandle, Env};
 use crate::limits::{CACHED_TREES_MAX, FINISHED_JOB_RETENTION_MS};
 use std::cmp::Reverse;
@@ -26,7 +26,7 @@ pub(super) const USE_PERSIST_INTERVAL_MS: u64 = 10 * 60 * 1_000;
 /// A completely written bundle.
 pub(super) struct Bundle {
     pub(super) owner: PrincipalId,
-    pub(super) usage: Usage,
+    pub(super) usage: SpaceUsage,
     /// The wall-clock time of the latest use of any of its contents.
     pub(super) used_at_ms: u64,
     /// The time of last use that is recorded in the file.
@@ -34,7 +34,7 @@ pub(super) struct Bundle {
     pub(super) file: Arc<BundleFile>,
     /// The content hashes of a code bundle. Empty for an output copy, whose contents are neither
     /// shared nor indexed.
-    pub(super) hashes: Vec<Hash>,
+    pub(super) content_hashes: Vec<Hash>,
     /// Present if the bundle is an output copy.
     pub(super) copy: Option<CopyInfo>,
 }
@@ -43,7 +43,7 @@ pub(super) struct Bundle {
 pub(super) struct CopyInfo {
     pub(super) label: CopyLabel,
     /// The hash and length of the file list, which is the first content in the bundle.
-    pub(super) list: ContentId,
+    pub(super) file_list: ContentId,
     /// Present for an evacuated copy, which must not be evicted.
     pub(super) pin: Option<EvacuationPin>,
     /// A damaged copy is not deleted, since it may be the last one. It no longer counts as stored,
@@ -60,11 +60,11 @@ pub(super) struct ContentEntry {
 
 /// The space usage of one owner, including bundles that are being written.
 #[derive(Default)]
-pub(super) struct Account {
+pub(super) struct OwnerAccount {
     /// The usage of all bundles except evacuated copies.
-    pub(super) usage: Usage,
+    pub(super) usage: SpaceUsage,
     /// The usage of evacuated copies, which have their own limits.
-    pub(super) evacuated_usage: Usage,
+    pub(super) evacuated_usage: SpaceUsage,
     /// The completely written bundles, except evacuated copies, in eviction order. Each element is
     /// the time of last use divided by `use_granularity_ms`, and the bundle number. On a tie, the
     /// newer bundle is evicted first, because its trees may depend on contents of the older one.
@@ -75,7 +75,7 @@ pub(super) struct Account {
 pub(super) struct Reservation {
     owner: PrincipalId,
     is_evacuated: bool,
-    pub(super) usage: Usage,
+    pub(super) usage: SpaceUsage,
 }
 
 /// The index of one store's directory, with the space accounting of its owners.
@@ -83,10 +83,10 @@ pub(super) struct Index {
     path: PathBuf,
     /// Opened on first use, so that a coordinator can start even if the directory is unusable.
     directory: Option<Arc<dyn DirectoryHandle>>,
-    pub(super) limits: StoreLimits,
+    pub(super) settings: StoreSettings,
     pub(super) bundles: BTreeMap<u64, Bundle>,
     pub(super) reservations: BTreeMap<u64, Reservation>,
-    pub(super) accounts: BTreeMap<PrincipalId, Account>,
+    pub(super) accounts: BTreeMap<PrincipalId, OwnerAccount>,
     /// The contents of code bundles, by (owner, content hash, bundle number).
     content_entries_by_key: BTreeMap<(PrincipalId, Hash, u64), ContentEntry>,
     /// The bundle number of each output copy.
@@ -98,10 +98,10 @@ pub(super) struct Index {
     pub(super) complete_trees: BTreeMap<TreeId, BTreeSet<u64>>,
     /// The stream layouts of recently read trees, each with the numbers of the bundles that it
     /// refers to. They are cached because a download requests each piece of a stream separately.
-    layouts: VecDeque<(TreeId, BTreeSet<u64>, Arc<Layout>)>,
+    cached_layouts: VecDeque<(TreeId, BTreeSet<u64>, Arc<StreamLayout>)>,
     next_bundle_number: u64,
     /// The files of removed bundles, which are deleted once the lock is released.
-    pub(super) trash: Vec<String>,
+    pub(super) files_to_delete: Vec<String>,
     /// The files of copies that are too damaged to be identified, each with its time of expiry.
     unidentified_copies: BTreeMap<String, u64>,
     /// The wall-clock time at which the directory was scanned.
@@ -122,18 +122,18 @@ impl Bundle {
     }
 }
 
-impl Account {
-    fn usage_mut(&mut self, is_evacuated: bool) -> &mut Usage {
+impl OwnerAccount {
+    fn usage_mut(&mut self, is_evacuated: bool) -> &mut SpaceUsage {
         if is_evacuated { &mut self.evacuated_usage } else { &mut self.usage }
     }
 }
 
 impl Index {
-    pub(super) fn new(path: PathBuf, settings: StoreLimits) -> Index {
+    pub(super) fn new(path: PathBuf, settings: StoreSettings) -> Index {
         Index {
             path,
             directory: None,
-            limits: settings,
+            settings,
             bundles: BTreeMap::new(),
             reservations: BTreeMap::new(),
             accounts: BTreeMap::new(),
@@ -141,9 +141,9 @@ impl Index {
             copies_by_label: BTreeMap::new(),
             expiry_queue: BTreeSet::new(),
             complete_trees: BTreeMap::new(),
-            layouts: VecDeque::new(),
+            cached_layouts: VecDeque::new(),
             next_bundle_number: 1,
-            trash: Vec::new(),
+            files_to_delete: Vec::new(),
             unidentified_copies: BTreeMap::new(),
             opened_at_ms: 0,
             needed_trees: BTreeSet::new(),
@@ -154,13 +154,13 @@ impl Index {
 
     /// The final and the temporary file name of a bundle.
     pub(super) fn file_names(&self, number: u64) -> [String; 2] {
-        let prefix = self.limits.file_prefix;
+        let prefix = self.settings.file_prefix;
         [format!("{prefix}-{number}.pack"), format!("{prefix}-{number}.new")]
     }
 
     /// The file name of a bundle's [`damage_record`].
     pub(super) fn damage_record_name(&self, number: u64) -> String {
-        format!("{}-{number}.{}", self.limits.file_prefix, damage_record::EXTENSION)
+        format!("{}-{number}.{}", self.settings.file_prefix, damage_record::EXTENSION)
     }
 
     /// Returns the directory. The first call scans it and builds the index.
@@ -169,7 +169,7 @@ impl Index {
             return Ok(Arc::clone(directory));
         }
         let directory = env.open_directory(&self.path)?;
-        let prefix = format!("{}-", self.limits.file_prefix);
+        let prefix = format!("{}-", self.settings.file_prefix);
         self.opened_at_ms = env.wall_ms();
         for name in directory.list()? {
             // Ignore files that do not belong to this store.
@@ -182,7 +182,7 @@ impl Index {
             self.next_bundle_number = self.next_bundle_number.max(number.saturating_add(1));
             if extension == "new" {
                 tracing::info!(name, "removing an incomplete upload");
-                self.trash.push(name);
+                self.files_to_delete.push(name);
                 continue;
             }
             // The bundle may already be loaded: through its damage record, or by an earlier scan
@@ -192,10 +192,10 @@ impl Index {
             }
             let copy = self.bundles.get(&number).and_then(|bundle| bundle.copy.as_ref());
             if extension == damage_record::EXTENSION && !copy.is_some_and(|copy| copy.is_damaged) {
-                self.trash.push(name);
+                self.files_to_delete.push(name);
             }
         }
-        delete_files(&*directory, std::mem::take(&mut self.trash));
+        delete_files(&*directory, std::mem::take(&mut self.files_to_delete));
         self.directory = Some(Arc::clone(&directory));
         Ok(directory)
     }
@@ -204,14 +204,14 @@ impl Index {
         let [name, _] = self.file_names(number);
         let read_result = directory.open(&name).and_then(|file| format::read_metadata(&*file));
         match read_result.map_err(ReadFault::from) {
-            Ok(Some(metadata)) => self.insert(directory, number, metadata),
-            Ok(None) | Err(ReadFault::Damaged(_)) if self.limits.is_code => {
+            Ok(Some(metadata)) => self.insert_bundle(directory, number, metadata),
+            Ok(None) | Err(ReadFault::Damaged(_)) if self.settings.is_code => {
                 tracing::error!(name, "discarding a damaged pack: its table cannot be read");
-                self.trash.push(name);
+                self.files_to_delete.push(name);
             }
             Ok(None) | Err(ReadFault::Damaged(_)) => {
                 match damage_record::read(&**directory, &self.damage_record_name(number)) {
-                    Some(metadata) => self.insert(directory, number, metadata),
+                    Some(metadata) => self.insert_bundle(directory, number, metadata),
                     None => self.retain_unidentified(&**directory, name),
                 }
             }
@@ -233,56 +233,56 @@ impl Index {
     }
 
     /// Begins to write a bundle if it fits without eviction. Returns its number and writer.
-    pub(super) fn create_if_fits(
+    pub(super) fn begin_bundle_if_fits(
         &mut self,
         directory: &dyn DirectoryHandle,
-        table: Table,
+        table: TableOfContents,
         used_at_ms: u64,
     ) -> Result<(u64, Writer), BundleError> {
-        let required_usage = Usage::from_table(&table);
+        let required_usage = SpaceUsage::from_table(&table);
         match table.pin {
             Some(_) => self.check_evacuated_fits(
                 directory,
                 table.owner,
                 required_usage,
-                EvacuationShare::All,
+                EvacuationQuota::All,
             )?,
             None => self.check_fits(directory, table.owner, required_usage)?,
         }
-        self.create(directory, table, used_at_ms)
+        self.begin_bundle(directory, table, used_at_ms)
     }
 
     /// Begins to write a bundle, regardless of the limits. Returns its number and writer.
-    pub(super) fn create(
+    pub(super) fn begin_bundle(
         &mut self,
         directory: &dyn DirectoryHandle,
-        table: Table,
+        table: TableOfContents,
         used_at_ms: u64,
     ) -> Result<(u64, Writer), BundleError> {
         let owner = table.owner;
         let is_evacuated = table.pin.is_some();
-        let usage = Usage::from_table(&table);
+        let usage = SpaceUsage::from_table(&table);
         let number = self.next_bundle_number;
         self.next_bundle_number += 1;
         let [_, name] = self.file_names(number);
         let writer = directory.create(&name).and_then(|file| Writer::new(file, table, used_at_ms));
-        let writer = writer.inspect_err(|_| self.trash.push(name))?;
+        let writer = writer.inspect_err(|_| self.files_to_delete.push(name))?;
         *self.accounts.entry(owner).or_default().usage_mut(is_evacuated) += usage;
         self.reservations.insert(number, Reservation { owner, is_evacuated, usage });
         Ok((number, writer))
     }
 
     /// Adds a bundle that was just written, in place of its reservation.
-    pub(super) fn commit(&mut self, number: u64, table: Table, used_at_ms: u64) {
+    pub(super) fn commit_bundle(&mut self, number: u64, table: TableOfContents, used_at_ms: u64) {
         self.release_reservation(number);
         let Some(directory) = self.directory.clone() else { return };
         let metadata = Metadata {
             table,
             used_at_ms: Some(used_at_ms),
-            has_checksums: true,
+            has_block_checksums: true,
             is_marked_damaged: false,
         };
-        self.insert(&directory, number, metadata);
+        self.insert_bundle(&directory, number, metadata);
     }
 
     /// Releases the reservation of a bundle that was being written. Returns whether there was one.
@@ -295,10 +295,16 @@ impl Index {
         true
     }
 
-    fn insert(&mut self, directory: &Arc<dyn DirectoryHandle>, number: u64, metadata: Metadata) {
-        let Metadata { table, used_at_ms, has_checksums, is_marked_damaged } = metadata;
+    fn insert_bundle(
+        &mut self,
+        directory: &Arc<dyn DirectoryHandle>,
+        number: u64,
+        metadata: Metadata,
+    ) {
+        let Metadata { table, used_at_ms, has_block_checksums: has_checksums, is_marked_damaged } =
+            metadata;
         let owner = table.owner;
-        let usage = Usage::from_table(&table);
+        let usage = SpaceUsage::from_table(&table);
         let used_at_ms = used_at_ms.unwrap_or(self.opened_at_ms);
         let [name, _] = self.file_names(number);
         let file = BundleFile::new(
@@ -317,7 +323,7 @@ impl Index {
         let copy = label_and_list.map(|(label, list)| CopyInfo {
             is_damaged: is_marked_damaged,
             label,
-            list,
+            file_list: list,
             pin: table.pin,
         });
         let label = copy.as_ref().map(|copy| copy.label.clone());
@@ -328,7 +334,7 @@ impl Index {
             used_at_ms,
             persisted_used_at_ms: used_at_ms,
             file,
-            hashes: content_hashes,
+            content_hashes,
             copy,
         };
         let account = self.accounts.entry(owner).or_default();
@@ -337,7 +343,7 @@ impl Index {
             Some(pin) => self.expiry_queue.insert((pin.expires_wall_ms, number)),
             None => account
                 .eviction_order
-                .insert((used_at_ms / self.limits.use_granularity_ms, Reverse(number))),
+                .insert((used_at_ms / self.settings.use_granularity_ms, Reverse(number))),
         };
         self.bundles.insert(number, bundle);
         if let Some(label) = label {
@@ -370,14 +376,14 @@ impl Index {
         if self.release_reservation(number) {
             // Delete both names: the file already has its final name if only the last flush failed.
             let names = self.file_names(number);
-            self.trash.extend(names);
+            self.files_to_delete.extend(names);
         }
         let Some(bundle) = self.bundles.remove(&number) else { return };
         let account = self.accounts.entry(bundle.owner).or_default();
         *account.usage_mut(bundle.pin().is_some()) -= bundle.usage;
         account
             .eviction_order
-            .remove(&(bundle.used_at_ms / self.limits.use_granularity_ms, Reverse(number)));
+            .remove(&(bundle.used_at_ms / self.settings.use_granularity_ms, Reverse(number)));
         if let Some(pin) = bundle.pin() {
             self.expiry_queue.remove(&(pin.expires_wall_ms, number));
         }
@@ -386,21 +392,21 @@ impl Index {
         {
             self.copies_by_label.remove(&copy.label);
         }
-        for hash in &bundle.hashes {
+        for hash in &bundle.content_hashes {
             self.content_entries_by_key.remove(&(bundle.owner, *hash, number));
             self.complete_trees.remove(&(bundle.owner, *hash));
         }
-        self.layouts.retain(|(_, bundle_numbers, _)| !bundle_numbers.contains(&number));
+        self.cached_layouts.retain(|(_, bundle_numbers, _)| !bundle_numbers.contains(&number));
         if bundle.copy.as_ref().is_some_and(|copy| copy.is_damaged) {
             let record_name = self.damage_record_name(number);
-            self.trash.push(record_name);
+            self.files_to_delete.push(record_name);
         }
-        self.trash.push(bundle.file.name.clone());
+        self.files_to_delete.push(bundle.file.name.clone());
     }
 
     /// Removes the evacuated and unidentified copies whose retention period is over.
     pub(super) fn remove_expired(&mut self, now_wall_ms: u64) {
-        let trash = &mut self.trash;
+        let trash = &mut self.files_to_delete;
         self.unidentified_copies.retain(|name, expires_at_ms| {
             if *expires_at_ms < now_wall_ms {
                 trash.push(name.clone());
@@ -456,7 +462,7 @@ impl Index {
             }
         }
         let eviction_order = &mut self.accounts.entry(owner).or_default().eviction_order;
-        let granularity_ms = self.limits.use_granularity_ms;
+        let granularity_ms = self.settings.use_granularity_ms;
         for number in used_bundles {
             let Some(bundle) = self.bundles.get_mut(&number) else { continue };
             eviction_order.remove(&(bundle.used_at_ms / granularity_ms, Reverse(number)));
@@ -477,11 +483,13 @@ impl Index {
         &self,
         tree: TreeId,
         bundle_number: Option<u64>,
-    ) -> Option<Arc<Layout>> {
-        let (_, _, layout) = self.layouts.iter().find(|(cached_tree, bundle_numbers, _)| {
-            *cached_tree == tree
-                && bundle_number.is_none_or(|bundle_number| bundle_numbers.contains(&bundle_number))
-        })?;
+    ) -> Option<Arc<StreamLayout>> {
+        let (_, _, layout) =
+            self.cached_layouts.iter().find(|(cached_tree, bundle_numbers, _)| {
+                *cached_tree == tree
+                    && bundle_number
+                        .is_none_or(|bundle_number| bundle_numbers.contains(&bundle_number))
+            })?;
         Some(Arc::clone(layout))
     }
 
@@ -491,10 +499,10 @@ impl Index {
         &mut self,
         tree: TreeId,
         bundle_numbers: BTreeSet<u64>,
-        layout: &Arc<Layout>,
+        layout: &Arc<StreamLayout>,
     ) {
-        self.layouts.push_front((tree, bundle_numbers, Arc::clone(layout)));
-        self.layouts.truncate(CACHED_TREES_MAX);
+        self.cached_layouts.push_front((tree, bundle_numbers, Arc::clone(layout)));
+        self.cached_layouts.truncate(CACHED_TREES_MAX);
     }
 }
 

@@ -46,8 +46,8 @@ pub use format::{CopyLabel, EvacuatedCopy, EvacuationPin};
 use index::Index;
 pub use reader::ContentReader;
 pub use sources::{DownloadCall, DownloadSources, RequestingNode};
-use space::Usage;
-pub use space::{EvacuationShare, Limit, Shortage};
+use space::SpaceUsage;
+pub use space::{EvacuationQuota, Limit, Shortage};
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -62,15 +62,15 @@ pub type TreeId = (PrincipalId, Hash);
 
 /// The settings and limits of a [`BundleStore`].
 #[derive(Clone, Copy, Debug)]
-pub struct StoreLimits {
+pub struct StoreSettings {
     /// The prefix of the store's file names.
     file_prefix: &'static str,
     /// Whether the store holds code, which a client can upload again, rather than output copies.
     is_code: bool,
     /// The limit for all owners together.
-    total_max: Usage,
+    total_max: SpaceUsage,
     /// The limit for each owner.
-    per_owner_max: Usage,
+    per_owner_max: SpaceUsage,
     /// How long data is protected from eviction after its last use.
     eviction_grace_ms: u64,
     /// The granularity of the eviction order: uses within one such interval count as simultaneous.
@@ -81,25 +81,25 @@ pub struct StoreLimits {
     evacuated_bytes_max: u64,
 }
 
-impl StoreLimits {
+impl StoreSettings {
     /// Returns these settings with the given limit on evacuated copies.
-    pub fn with_evacuated_bytes_max(self, evacuated_bytes_max: u64) -> StoreLimits {
-        StoreLimits { evacuated_bytes_max, ..self }
+    pub fn with_evacuated_bytes_max(self, evacuated_bytes_max: u64) -> StoreSettings {
+        StoreSettings { evacuated_bytes_max, ..self }
     }
 }
 
 /// The settings of the store for job code.
-pub const CODE_LIMITS: StoreLimits = StoreLimits {
+pub const CODE_STORE_SETTINGS: StoreSettings = StoreSettings {
     file_prefix: "code",
     is_code: true,
-    total_max: Usage {
-        bundles: BUNDLES_MAX,
-        contents: BUNDLED_FILES_MAX,
+    total_max: SpaceUsage {
+        bundle_count: BUNDLES_MAX,
+        content_count: BUNDLED_FILES_MAX,
         bytes: BUNDLES_BYTES_MAX,
     },
-    per_owner_max: Usage {
-        bundles: BUNDLES_PER_OWNER_MAX,
-        contents: BUNDLED_FILES_PER_OWNER_MAX,
+    per_owner_max: SpaceUsage {
+        bundle_count: BUNDLES_PER_OWNER_MAX,
+        content_count: BUNDLED_FILES_PER_OWNER_MAX,
         bytes: BUNDLES_PER_OWNER_BYTES_MAX,
     },
     eviction_grace_ms: BUNDLE_EVICTION_GRACE_MS,
@@ -110,12 +110,12 @@ pub const CODE_LIMITS: StoreLimits = StoreLimits {
 /// The settings of the store for output copies. Copies have no contents in common, so the oldest
 /// copy can be evicted to make space for a new one. A copy whose node no longer serves the output
 /// is not evicted.
-pub const OUTPUT_LIMITS: StoreLimits = StoreLimits {
+pub const OUTPUT_STORE_SETTINGS: StoreSettings = StoreSettings {
     file_prefix: "output",
     is_code: false,
     eviction_grace_ms: 0,
     use_granularity_ms: 1,
-    ..CODE_LIMITS
+    ..CODE_STORE_SETTINGS
 };
 
 /// Why an upload or another operation on the store failed.
@@ -150,9 +150,9 @@ pub struct BundleStore {
     damage_signal: Arc<Notify>,
     /// The parsed file lists of the trees that clients read recently, including trees that another
     /// coordinator stores.
-    pub file_lists: FileListCache,
+    pub file_list_cache: FileListCache,
     /// Decides where each node downloads from when many nodes need the same code concurrently.
-    pub sources: DownloadSources,
+    pub download_sources: DownloadSources,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -161,7 +161,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl BundleStore {
     /// Creates a store for the directory at `path`, which is opened or created on first use.
-    pub fn new(path: PathBuf, env: Arc<dyn Env>, settings: StoreLimits) -> BundleStore {
+    pub fn new(path: PathBuf, env: Arc<dyn Env>, settings: StoreSettings) -> BundleStore {
         BundleStore {
             env,
             index: Arc::new(Mutex::new(Index::new(path, settings))),
@@ -169,8 +169,8 @@ impl BundleStore {
             evacuation_write_permits: Arc::new(Semaphore::new(EVACUATED_WRITERS_MAX)),
             rewrite_lock: Arc::default(),
             damage_signal: Arc::default(),
-            file_lists: FileListCache::default(),
-            sources: DownloadSources::default(),
+            file_list_cache: FileListCache::default(),
+            download_sources: DownloadSources::default(),
         }
     }
 
@@ -202,7 +202,7 @@ impl BundleStore {
         let mut index = lock(&self.index);
         let directory = index.open(&*self.env)?;
         let result = work(&mut index, &directory);
-        let trash = std::mem::take(&mut index.trash);
+        let trash = std::mem::take(&mut index.files_to_delete);
         drop(index);
         index::delete_files(&*directory, trash);
         Ok(result)

@@ -12,28 +12,28 @@ use std::sync::Arc;
 /// Reads a stream from any offset, and verifies the data.
 pub struct ContentReader {
     pub(super) store: BundleStore,
-    pub(super) layout: Arc<Layout>,
+    pub(super) layout: Arc<StreamLayout>,
 }
 
 /// Maps a stream to storage. The stream is a prefix in memory, such as an archive header, followed
 /// by ranges of bundles.
-pub(super) struct Layout {
+pub(super) struct StreamLayout {
     prefix: Bytes,
-    parts: Vec<Part>,
+    parts: Vec<StreamPart>,
     len: u64,
 }
 
 /// A part of the stream that is contiguous in one bundle.
-struct Part {
+struct StreamPart {
     /// The offset of the part in the stream.
     stream_offset: u64,
     bundle: Arc<BundleFile>,
     range: ByteRange,
 }
 
-impl Layout {
-    pub(super) fn new(prefix: Vec<u8>) -> Layout {
-        Layout { len: prefix.len() as u64, prefix: prefix.into(), parts: Vec::new() }
+impl StreamLayout {
+    pub(super) fn new(prefix: Vec<u8>) -> StreamLayout {
+        StreamLayout { len: prefix.len() as u64, prefix: prefix.into(), parts: Vec::new() }
     }
 
     /// Appends a range of a bundle to the stream.
@@ -41,15 +41,17 @@ impl Layout {
         match self.parts.last_mut() {
             _ if range.len == 0 => {}
             // Merge adjacent ranges: most files are stored in the order in which they are read.
-            Some(Part { bundle: last_bundle, range: last_range, .. })
+            Some(StreamPart { bundle: last_bundle, range: last_range, .. })
                 if last_bundle.number == bundle.number
                     && last_range.offset + last_range.len == range.offset =>
             {
                 last_range.len += range.len;
             }
-            _ => {
-                self.parts.push(Part { stream_offset: self.len, bundle: Arc::clone(bundle), range })
-            }
+            _ => self.parts.push(StreamPart {
+                stream_offset: self.len,
+                bundle: Arc::clone(bundle),
+                range,
+            }),
         }
         self.len += range.len;
     }

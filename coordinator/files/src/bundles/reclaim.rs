@@ -4,9 +4,9 @@
 //! are copied to a new bundle, and the old one is removed.
 
 use super::bundle_file::{BundleFile, ReadFault, check_hash, read_exact, split_range};
-use super::format::{self, ByteRange, Table, Writer};
+use super::format::{self, ByteRange, TableOfContents, Writer};
 use super::index::{Index, USE_PERSIST_INTERVAL_MS};
-use super::space::{SpaceRequest, Usage};
+use super::space::{SpaceRequest, SpaceUsage};
 use super::{BundleError, BundleStore, TreeId, damage_record, lock};
 use crate::limits::{BUNDLE_RETENTION_MS, CODE_BYTES_MAX, CODE_FILES_MAX, FALLBACK_FREE_BYTES_MIN};
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +18,7 @@ use yard_runtime::digest::Hash;
 
 /// How many rounds of compaction one upload may cause. One round may not suffice, because
 /// concurrent uploads can take the freed space.
-const COMPACTIONS_MAX: usize = 4;
+const COMPACTION_ROUNDS_MAX: usize = 4;
 
 /// A code bundle that is being rewritten.
 struct RewriteSource {
@@ -80,7 +80,7 @@ impl BundleStore {
             let cutoff_wall_ms = index.protected_since_wall_ms(now_wall_ms);
             // Request no space, for no user: eviction then only restores the disk's free space.
             let no_user = PrincipalId(u32::MAX);
-            let request = index.space_request(&**directory, no_user, Usage::default())?;
+            let request = index.space_request(&**directory, no_user, SpaceUsage::default())?;
             let fallback_request =
                 SpaceRequest { free_bytes_min: FALLBACK_FREE_BYTES_MIN, ..request };
             let eviction_plan = index
@@ -94,11 +94,14 @@ impl BundleStore {
     }
 
     /// Evicts and compacts bundles until a new one fits, and begins to write it. Blocks.
-    pub(super) fn evict_and_create(&self, table: Table) -> Result<(u64, Writer), BundleError> {
+    pub(super) fn evict_and_begin_bundle(
+        &self,
+        table: TableOfContents,
+    ) -> Result<(u64, Writer), BundleError> {
         let owner = table.owner;
-        let required_usage = Usage::from_table(&table);
+        let required_usage = SpaceUsage::from_table(&table);
         let mut pending_table = Some(table);
-        for _ in 0..COMPACTIONS_MAX {
+        for _ in 0..COMPACTION_ROUNDS_MAX {
             let now_wall_ms = self.env.wall_ms();
             let (creation_result, to_compact, cutoff_wall_ms) =
                 self.with_index(|index, directory| {
@@ -111,7 +114,7 @@ impl BundleStore {
                     // space.
                     let table = pending_table.take_if(|_| eviction_plan.to_compact.is_empty());
                     let creation_result =
-                        table.map(|table| index.create(&**directory, table, now_wall_ms));
+                        table.map(|table| index.begin_bundle(&**directory, table, now_wall_ms));
                     Ok::<_, BundleError>((
                         creation_result,
                         eviction_plan.to_compact,
@@ -125,7 +128,9 @@ impl BundleStore {
         }
         let table = pending_table.ok_or(BundleError::LengthMismatch)?;
         let now_wall_ms = self.env.wall_ms();
-        self.with_index(|index, directory| index.create_if_fits(&**directory, table, now_wall_ms))?
+        self.with_index(|index, directory| {
+            index.begin_bundle_if_fits(&**directory, table, now_wall_ms)
+        })?
     }
 
     /// Replaces code bundles with new ones that have only the contents used since `cutoff_wall_ms`.
@@ -134,18 +139,19 @@ impl BundleStore {
             return Ok(());
         }
         let _rewrite_guard = lock(&self.rewrite_lock);
-        let mut batches: BTreeMap<PrincipalId, (Usage, Vec<RewriteSource>)> = BTreeMap::new();
+        let mut batches: BTreeMap<PrincipalId, (SpaceUsage, Vec<RewriteSource>)> = BTreeMap::new();
         for number in bundle_numbers {
             let owner_and_source =
                 self.with_index(|index, _| prepare_rewrite(index, *number, cutoff_wall_ms))?;
             let Some((owner, source)) = owner_and_source else { continue };
             let bytes = source.live_contents.iter().map(|(_, range)| range.len).sum();
-            let source_usage = Usage { bundles: 0, contents: source.live_contents.len(), bytes };
+            let source_usage =
+                SpaceUsage { bundle_count: 0, content_count: source.live_contents.len(), bytes };
             let (batch_usage, batch) = batches.entry(owner).or_default();
             let merged_usage = *batch_usage + source_usage;
-            if merged_usage.contents > CODE_FILES_MAX || merged_usage.bytes > CODE_BYTES_MAX {
+            if merged_usage.content_count > CODE_FILES_MAX || merged_usage.bytes > CODE_BYTES_MAX {
                 self.rewrite(owner, std::mem::take(batch), cutoff_wall_ms)?;
-                *batch_usage = Usage::default();
+                *batch_usage = SpaceUsage::default();
             }
             *batch_usage += source_usage;
             batch.push(source);
@@ -167,7 +173,7 @@ impl BundleStore {
         let handled_hashes: BTreeSet<Hash> = live_contents.map(|(hash, _)| *hash).collect();
         let mut damaged_count = 0;
         for source in &mut sources {
-            damaged_count += drop_damaged(source)?;
+            damaged_count += drop_damaged_contents(source)?;
         }
         let live_contents = sources.iter().flat_map(|source| &source.live_contents);
         let contents: Vec<ContentId> = live_contents
@@ -176,9 +182,10 @@ impl BundleStore {
         if !contents.is_empty() {
             let used_at_ms =
                 sources.iter().map(|source| source.used_at_ms).max().unwrap_or_default();
-            let table = Table { owner, contents, label: None, pin: None };
-            let (number, mut writer) =
-                self.with_index(|index, directory| index.create(&**directory, table, used_at_ms))??;
+            let table = TableOfContents { owner, contents, label: None, pin: None };
+            let (number, mut writer) = self.with_index(|index, directory| {
+                index.begin_bundle(&**directory, table, used_at_ms)
+            })??;
             if let Err(error) =
                 sources.iter().try_for_each(|source| copy_live_contents(source, &mut writer))
             {
@@ -229,7 +236,7 @@ impl BundleStore {
         let _rewrite_guard = lock(&self.rewrite_lock);
         let number = file.number;
         let name = &file.name;
-        if !self.with_index(|index, _| index.limits.is_code)? {
+        if !self.with_index(|index, _| index.settings.is_code)? {
             return self.mark_copy_damaged(file, cause);
         }
         // With this cutoff, all contents count as in use.
@@ -280,7 +287,7 @@ impl BundleStore {
         // stale.
         self.with_index(|index, _| {
             if !index.bundles.contains_key(&number) {
-                index.trash.push(record_name);
+                index.files_to_delete.push(record_name);
             }
         })?;
         self.damage_signal.notify_one();
@@ -302,7 +309,7 @@ fn prepare_rewrite(
 }
 
 /// Drops the live contents that do not match their hashes, and returns how many there were.
-fn drop_damaged(source: &mut RewriteSource) -> io::Result<usize> {
+fn drop_damaged_contents(source: &mut RewriteSource) -> io::Result<usize> {
     let candidates = std::mem::take(&mut source.live_contents);
     match source.file.open().map_err(ReadFault::from) {
         Ok(file) => {

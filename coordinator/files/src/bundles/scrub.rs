@@ -1,7 +1,7 @@
 //! The scrub: a slow background pass that verifies all stored bundles, so that damaged data is
 //! found, and can be replaced, before it is needed.
 
-use super::bundle_file::{BundleFile, ReadFault, Scan};
+use super::bundle_file::{BundleFile, BundleScan, ReadFault};
 use super::{BundleError, BundleStore};
 use crate::limits::SCRUB_BYTES_PER_SECOND;
 use std::sync::Arc;
@@ -57,14 +57,14 @@ impl BundleStore {
     fn scrub_step(
         &self,
         bundle_number: u64,
-        scan: Option<Scan>,
-    ) -> Result<Option<Scan>, BundleError> {
+        scan: Option<BundleScan>,
+    ) -> Result<Option<BundleScan>, BundleError> {
         let bundle =
             self.with_index(|index, _| Some(Arc::clone(&index.bundles.get(&bundle_number)?.file)))?;
         let Some(bundle) = bundle else { return Ok(None) };
-        let scan = scan.map_or_else(|| Scan::begin(Arc::clone(&bundle)), Ok);
+        let scan = scan.map_or_else(|| BundleScan::begin(Arc::clone(&bundle)), Ok);
         let step_result = scan.and_then(|mut scan| {
-            let is_complete = scan.step(STEP_BYTES)?;
+            let is_complete = scan.verify_next(STEP_BYTES)?;
             Ok((!is_complete).then_some(scan))
         });
         Ok(self.discard_if_damaged(&bundle, step_result)?.flatten())
@@ -73,7 +73,7 @@ impl BundleStore {
 
 /// Verifies a whole bundle without pauses. Blocks.
 pub(super) fn verify_bundle(bundle: &Arc<BundleFile>) -> Result<(), ReadFault> {
-    let mut scan = Scan::begin(Arc::clone(bundle))?;
-    while !scan.step(STEP_BYTES)? {}
+    let mut scan = BundleScan::begin(Arc::clone(bundle))?;
+    while !scan.verify_next(STEP_BYTES)? {}
     Ok(())
 }

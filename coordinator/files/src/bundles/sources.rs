@@ -42,7 +42,7 @@ pub struct RequestingNode {
 
 /// A node whose download is in progress or ended recently.
 #[derive(Debug)]
-struct Reader {
+struct DownloadingNode {
     node: NodeId,
     pool: PoolId,
     /// Identifies the gRPC call. If a node's old call ends after its next call has begun, the id
@@ -62,7 +62,7 @@ struct Reader {
 #[derive(Debug, Default)]
 struct DownloadTree {
     /// In the order of their requests.
-    readers: Vec<Reader>,
+    readers: Vec<DownloadingNode>,
     /// The number of nodes that currently read from this coordinator.
     direct_reader_count: usize,
     /// When a direct download last ended, by the boot clock.
@@ -95,7 +95,7 @@ impl DownloadTree {
             can_read_from_peers = false;
         }
         let is_coordinator_busy = self.direct_reader_count >= CODE_DIRECT_READERS_MAX;
-        let is_usable_source = |reader: &&mut Reader| {
+        let is_usable_source = |reader: &&mut DownloadingNode| {
             let can_serve = reader.peer_address.is_some() && reader.pool == pool;
             can_serve && reader.child_count < CODE_READERS_PER_NODE_MAX
         };
@@ -114,7 +114,7 @@ impl DownloadTree {
                 (None, None)
             }
         };
-        self.readers.push(Reader {
+        self.readers.push(DownloadingNode {
             node,
             pool,
             call_id,
@@ -176,7 +176,7 @@ impl DownloadTree {
         }
     }
 
-    fn reader_mut(&mut self, node: NodeId) -> Option<&mut Reader> {
+    fn reader_mut(&mut self, node: NodeId) -> Option<&mut DownloadingNode> {
         self.readers.iter_mut().find(|reader| reader.node == node)
     }
 
@@ -223,7 +223,7 @@ impl DownloadSources {
         requester: RequestingNode,
     ) -> DownloadCall {
         let env = Arc::clone(env);
-        let now_ms = env.boot_ms();
+        let now_ms = env.monotonic_ms();
         let mut downloads = self.lock();
         downloads.by_content.retain(|_, tree| tree.remove_expired(now_ms));
         downloads.last_call_id += 1;
@@ -242,7 +242,7 @@ impl DownloadCall {
     /// for another direct download for long enough. Returns whether it did.
     pub fn try_take_over(&self) -> bool {
         let mut downloads = self.sources.lock();
-        let now_ms = self.env.boot_ms();
+        let now_ms = self.env.monotonic_ms();
         let tree = downloads.by_content.get_mut(&self.content_hash);
         tree.is_some_and(|tree| tree.try_take_over(self.call_id, now_ms))
     }
@@ -250,7 +250,7 @@ impl DownloadCall {
 
 impl Drop for DownloadCall {
     fn drop(&mut self) {
-        let now_ms = self.env.boot_ms();
+        let now_ms = self.env.monotonic_ms();
         if let Some(tree) = self.sources.lock().by_content.get_mut(&self.content_hash) {
             tree.end_call(self.call_id, now_ms);
         }
@@ -282,7 +282,7 @@ mod tests {
 
     impl Fixture {
         /// Returns the id of the node's source; `None` means the coordinator.
-        fn request(&mut self, node: u32, ability: PeerAbility, now_ms: u64) -> Option<u32> {
+        fn request_source(&mut self, node: u32, ability: PeerAbility, now_ms: u64) -> Option<u32> {
             let address = TreeSource { node_id: node, port: 1, ..TreeSource::default() };
             let requester = RequestingNode {
                 node: NodeId(node),
@@ -294,15 +294,15 @@ mod tests {
         }
 
         /// Sends a request from each node in turn, and returns the source of each.
-        fn request_all(&mut self, nodes: std::ops::Range<u32>) -> Vec<Option<u32>> {
-            nodes.map(|node| self.request(node, SERVES_AND_READS, 0)).collect()
+        fn request_sources(&mut self, nodes: std::ops::Range<u32>) -> Vec<Option<u32>> {
+            nodes.map(|node| self.request_source(node, SERVES_AND_READS, 0)).collect()
         }
     }
 
     #[test]
     fn many_nodes_form_a_tree() {
         let mut fixture = Fixture::default();
-        let sources = fixture.request_all(0..64);
+        let sources = fixture.request_sources(0..64);
         assert_eq!(
             sources[..8],
             [None, None, Some(0), Some(0), Some(1), Some(1), Some(2), Some(2)]
@@ -319,15 +319,15 @@ mod tests {
     #[test]
     fn node_is_a_source_during_its_download_and_the_grace_period() {
         let mut fixture = Fixture::default();
-        fixture.request_all(0..2);
+        fixture.request_sources(0..2);
         fixture.tree.end_call(0, 10);
         assert_eq!(
-            fixture.request(2, SERVES_AND_READS, 10),
+            fixture.request_source(2, SERVES_AND_READS, 10),
             None,
             "the coordinator has a free slot"
         );
-        assert_eq!(fixture.request(3, SERVES_AND_READS, 9 + SOURCE_GRACE_MS), Some(0));
-        assert_eq!(fixture.request(4, SERVES_AND_READS, 10 + SOURCE_GRACE_MS), Some(1));
+        assert_eq!(fixture.request_source(3, SERVES_AND_READS, 9 + SOURCE_GRACE_MS), Some(0));
+        assert_eq!(fixture.request_source(4, SERVES_AND_READS, 10 + SOURCE_GRACE_MS), Some(1));
         // Ending a call is harmless even if its source, node 0, has already expired.
         fixture.tree.end_call(3, 10 + SOURCE_GRACE_MS);
         assert!(fixture.tree.readers.iter().all(|reader| reader.node != NodeId(0)));
@@ -336,30 +336,30 @@ mod tests {
     #[test]
     fn retrying_node_is_served_directly_and_its_failed_source_is_avoided() {
         let mut fixture = Fixture::default();
-        assert_eq!(fixture.request_all(0..4), [None, None, Some(0), Some(0)]);
-        assert_eq!(fixture.request(2, SERVES_ONLY, 5), None);
+        assert_eq!(fixture.request_sources(0..4), [None, None, Some(0), Some(0)]);
+        assert_eq!(fixture.request_source(2, SERVES_ONLY, 5), None);
         // Node 2 now reads directly, in addition to nodes 0 and 1.
         assert_eq!(fixture.tree.direct_reader_count, 3);
         assert_eq!(
-            fixture.request_all(4..7),
+            fixture.request_sources(4..7),
             [Some(1), Some(1), Some(3)],
             "node 0 has capacity, but has failed"
         );
-        assert_eq!(fixture.request_all(7..9), [Some(3), Some(2)]);
+        assert_eq!(fixture.request_sources(7..9), [Some(3), Some(2)]);
     }
 
     #[test]
     fn node_is_never_redirected_to_its_own_child() {
         let mut fixture = Fixture::default();
-        fixture.request_all(0..6);
+        fixture.request_sources(0..6);
         fixture.tree.end_call(0, 5);
         assert_eq!(
-            fixture.request(6, SERVES_AND_READS, 5),
+            fixture.request_source(6, SERVES_AND_READS, 5),
             None,
             "node 6 takes the slot of node 0"
         );
         assert_eq!(
-            fixture.request(0, SERVES_AND_READS, 5),
+            fixture.request_source(0, SERVES_AND_READS, 5),
             None,
             "node 2 has capacity, but reads from node 0"
         );
@@ -368,26 +368,30 @@ mod tests {
     #[test]
     fn pools_do_not_read_from_each_other() {
         let mut fixture = Fixture::default();
-        assert_eq!(fixture.request_all(0..3), [None, None, Some(0)]);
-        assert_eq!(fixture.request_all(100..104), [None, Some(100), Some(100), Some(101)]);
-        assert_eq!(fixture.request_all(3..4), [Some(0)]);
+        assert_eq!(fixture.request_sources(0..3), [None, None, Some(0)]);
+        assert_eq!(fixture.request_sources(100..104), [None, Some(100), Some(100), Some(101)]);
+        assert_eq!(fixture.request_sources(3..4), [Some(0)]);
     }
 
     #[test]
     fn nodes_without_a_peer_address_are_not_sources() {
         let mut fixture = Fixture::default();
-        assert_eq!(fixture.request(0, READS_ONLY, 0), None);
-        assert_eq!(fixture.request(1, NO_PEER_ACCESS, 0), None);
-        assert_eq!(fixture.request(2, SERVES_AND_READS, 0), None, "no node can serve yet");
-        assert_eq!(fixture.request(3, SERVES_AND_READS, 0), Some(2));
-        assert_eq!(fixture.request(4, SERVES_ONLY, 0), None, "node 4 cannot read from peers");
-        assert_eq!(fixture.request_all(5..9), [Some(2), Some(3), Some(3), Some(4)]);
+        assert_eq!(fixture.request_source(0, READS_ONLY, 0), None);
+        assert_eq!(fixture.request_source(1, NO_PEER_ACCESS, 0), None);
+        assert_eq!(fixture.request_source(2, SERVES_AND_READS, 0), None, "no node can serve yet");
+        assert_eq!(fixture.request_source(3, SERVES_AND_READS, 0), Some(2));
+        assert_eq!(
+            fixture.request_source(4, SERVES_ONLY, 0),
+            None,
+            "node 4 cannot read from peers"
+        );
+        assert_eq!(fixture.request_sources(5..9), [Some(2), Some(3), Some(3), Some(4)]);
     }
 
     #[test]
     fn redirected_downloads_are_taken_over_oldest_first() {
         let mut fixture = Fixture::default();
-        fixture.request_all(0..5);
+        fixture.request_sources(0..5);
         assert!(!fixture.tree.try_take_over(2, TAKEOVER_DELAY_MS), "both direct slots are in use");
         fixture.tree.end_call(0, 7);
         assert!(

@@ -1,9 +1,9 @@
 //! Decides whether a new bundle fits, and which bundles are evicted for it (docs/adr/0066). A
 //! *content* is the data of one file in a bundle.
 
-use super::format::{ByteRange, TABLE_ENTRY_BYTES, Table};
+use super::format::{ByteRange, TABLE_ENTRY_BYTES, TableOfContents};
 use super::index::{Bundle, Index};
-use super::{BundleError, StoreLimits};
+use super::{BundleError, StoreSettings};
 use crate::env::DirectoryHandle;
 use crate::limits::{EVACUATED_COPIES_MAX, EVACUATED_FREE_BYTES_MIN};
 use std::cmp::Reverse;
@@ -16,9 +16,9 @@ use yard_runtime::digest::Hash;
 
 /// The totals of a set of bundles, or the limits on such totals.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Usage {
-    pub(super) bundles: usize,
-    pub(super) contents: usize,
+pub(super) struct SpaceUsage {
+    pub(super) bundle_count: usize,
+    pub(super) content_count: usize,
     pub(super) bytes: u64,
 }
 
@@ -35,7 +35,7 @@ pub enum Limit {
 
 /// How much of the space for evacuated copies one user may take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum EvacuationShare {
+pub enum EvacuationQuota {
     /// The whole space.
     All,
     /// Half of the space.
@@ -71,7 +71,7 @@ pub enum Shortage {
     /// The number of evacuated copies, or of their files, would exceed its limit.
     EvacuatedFiles,
     /// The owner's evacuated copies would exceed one user's quota.
-    EvacuatedShare(Limit),
+    EvacuatedOwnerQuota(Limit),
 }
 
 /// The bundles to remove or compact in order to free space, by bundle number.
@@ -89,7 +89,7 @@ pub(super) struct EvictionPlan {
 #[derive(Clone, Copy)]
 pub(super) struct SpaceRequest {
     pub(super) owner: PrincipalId,
-    pub(super) required_usage: Usage,
+    pub(super) required_usage: SpaceUsage,
     /// The free space of the disk.
     pub(super) free_bytes: u64,
     /// The disk space that must stay free.
@@ -97,56 +97,61 @@ pub(super) struct SpaceRequest {
 }
 
 /// The number of a bundle that can be evicted, and the totals of its contents that are in use.
-type EvictionCandidate = (u64, Usage);
+type EvictionCandidate = (u64, SpaceUsage);
 
-impl Usage {
-    pub(super) fn from_table(table: &Table) -> Usage {
-        Usage { bundles: 1, contents: table.contents.len(), bytes: table.charged_bytes() }
+impl SpaceUsage {
+    pub(super) fn from_table(table: &TableOfContents) -> SpaceUsage {
+        SpaceUsage {
+            bundle_count: 1,
+            content_count: table.contents.len(),
+            bytes: table.charged_bytes(),
+        }
     }
 
     /// The first limit in `limits` that these totals exceed.
-    fn exceeded_limit(self, limits: Usage) -> Option<Limit> {
+    fn exceeded_limit(self, limits: SpaceUsage) -> Option<Limit> {
         if self.bytes > limits.bytes {
             Some(Limit::Bytes(limits.bytes))
-        } else if self.bundles > limits.bundles {
-            Some(Limit::Bundles(limits.bundles))
+        } else if self.bundle_count > limits.bundle_count {
+            Some(Limit::Bundles(limits.bundle_count))
         } else {
-            (self.contents > limits.contents).then_some(Limit::Files(limits.contents))
+            (self.content_count > limits.content_count)
+                .then_some(Limit::Files(limits.content_count))
         }
     }
 
     /// The total that is relevant to a shortage: bundles, files or bytes.
     fn relevant_total(self, shortage: Shortage) -> u64 {
         match shortage {
-            Shortage::Total { limit: Limit::Bundles(_), .. } => self.bundles as u64,
-            Shortage::Total { limit: Limit::Files(_), .. } => self.contents as u64,
+            Shortage::Total { limit: Limit::Bundles(_), .. } => self.bundle_count as u64,
+            Shortage::Total { limit: Limit::Files(_), .. } => self.content_count as u64,
             _ => self.bytes,
         }
     }
 }
 
-impl Add for Usage {
-    type Output = Usage;
+impl Add for SpaceUsage {
+    type Output = SpaceUsage;
 
-    fn add(self, other: Usage) -> Usage {
-        Usage {
-            bundles: self.bundles + other.bundles,
-            contents: self.contents + other.contents,
+    fn add(self, other: SpaceUsage) -> SpaceUsage {
+        SpaceUsage {
+            bundle_count: self.bundle_count + other.bundle_count,
+            content_count: self.content_count + other.content_count,
             bytes: self.bytes.saturating_add(other.bytes),
         }
     }
 }
 
-impl AddAssign for Usage {
-    fn add_assign(&mut self, other: Usage) {
+impl AddAssign for SpaceUsage {
+    fn add_assign(&mut self, other: SpaceUsage) {
         *self = *self + other;
     }
 }
 
-impl SubAssign for Usage {
-    fn sub_assign(&mut self, other: Usage) {
-        self.bundles = self.bundles.saturating_sub(other.bundles);
-        self.contents = self.contents.saturating_sub(other.contents);
+impl SubAssign for SpaceUsage {
+    fn sub_assign(&mut self, other: SpaceUsage) {
+        self.bundle_count = self.bundle_count.saturating_sub(other.bundle_count);
+        self.content_count = self.content_count.saturating_sub(other.content_count);
         self.bytes = self.bytes.saturating_sub(other.bytes);
     }
 }
@@ -157,7 +162,7 @@ impl Index {
         let reserved_usage = self
             .reservations
             .values()
-            .fold(Usage::default(), |sum, reservation| sum + reservation.usage);
+            .fold(SpaceUsage::default(), |sum, reservation| sum + reservation.usage);
         Ok(directory.free_bytes()?.saturating_sub(reserved_usage.bytes))
     }
 
@@ -165,10 +170,10 @@ impl Index {
         &self,
         directory: &dyn DirectoryHandle,
         owner: PrincipalId,
-        required_usage: Usage,
+        required_usage: SpaceUsage,
     ) -> io::Result<SpaceRequest> {
         let free_bytes = self.free_bytes(directory)?;
-        let free_bytes_min = self.limits.free_bytes_min;
+        let free_bytes_min = self.settings.free_bytes_min;
         Ok(SpaceRequest { owner, required_usage, free_bytes, free_bytes_min })
     }
 
@@ -177,10 +182,10 @@ impl Index {
         &self,
         directory: &dyn DirectoryHandle,
         owner: PrincipalId,
-        required_usage: Usage,
+        required_usage: SpaceUsage,
     ) -> Result<(), BundleError> {
         let request = self.space_request(directory, owner, required_usage)?;
-        let shortage = find_shortage(&self.limits, &self.usage_after(&request), &request);
+        let shortage = find_shortage(&self.settings, &self.usage_after(&request), &request);
         shortage.map_or(Ok(()), |shortage| Err(BundleError::Full(shortage)))
     }
 
@@ -189,27 +194,30 @@ impl Index {
         &self,
         directory: &dyn DirectoryHandle,
         owner: PrincipalId,
-        required_usage: Usage,
-        quota: EvacuationShare,
+        required_usage: SpaceUsage,
+        quota: EvacuationQuota,
     ) -> Result<(), BundleError> {
         let total_usage = self
             .accounts
             .values()
-            .fold(Usage::default(), |sum, account| sum + account.evacuated_usage);
+            .fold(SpaceUsage::default(), |sum, account| sum + account.evacuated_usage);
         let owner_usage =
             self.accounts.get(&owner).map(|account| account.evacuated_usage).unwrap_or_default();
-        let contents_max = self.limits.total_max.contents;
-        let total_bytes_max = self.limits.evacuated_bytes_max;
-        let usage_max =
-            Usage { bundles: EVACUATED_COPIES_MAX, contents: contents_max, bytes: total_bytes_max };
-        let half_usage_max = Usage {
-            bundles: usage_max.bundles / 2,
-            contents: contents_max / 2,
+        let contents_max = self.settings.total_max.content_count;
+        let total_bytes_max = self.settings.evacuated_bytes_max;
+        let usage_max = SpaceUsage {
+            bundle_count: EVACUATED_COPIES_MAX,
+            content_count: contents_max,
+            bytes: total_bytes_max,
+        };
+        let half_usage_max = SpaceUsage {
+            bundle_count: usage_max.bundle_count / 2,
+            content_count: contents_max / 2,
             bytes: total_bytes_max / 2,
         };
         let exceeded_owner_limit = (owner_usage + required_usage)
             .exceeded_limit(half_usage_max)
-            .filter(|_| quota == EvacuationShare::Half);
+            .filter(|_| quota == EvacuationQuota::Half);
         let shortage = match (
             (total_usage + required_usage).exceeded_limit(usage_max),
             exceeded_owner_limit,
@@ -218,7 +226,7 @@ impl Index {
                 Shortage::EvacuatedBytes { used_bytes: total_usage.bytes, bytes_max }
             }
             (Some(Limit::Bundles(_) | Limit::Files(_)), _) => Shortage::EvacuatedFiles,
-            (None, Some(limit)) => Shortage::EvacuatedShare(limit),
+            (None, Some(limit)) => Shortage::EvacuatedOwnerQuota(limit),
             (None, None) => {
                 if self.free_bytes(directory)?.saturating_sub(required_usage.bytes)
                     >= EVACUATED_FREE_BYTES_MIN
@@ -242,10 +250,10 @@ impl Index {
     ///   marked as used, so that this code is always protected.
     pub(super) fn protected_since_wall_ms(&self, now_wall_ms: u64) -> u64 {
         let cutoff_wall_ms = now_wall_ms
-            .saturating_sub(self.limits.eviction_grace_ms)
+            .saturating_sub(self.settings.eviction_grace_ms)
             .max(self.opened_at_ms)
             .min(now_wall_ms);
-        if self.limits.is_code {
+        if self.settings.is_code {
             cutoff_wall_ms.min(self.needed_trees_touched_at_ms)
         } else {
             cutoff_wall_ms
@@ -263,7 +271,7 @@ impl Index {
         let mut eviction_plan = EvictionPlan::default();
         let mut candidates_by_owner = BTreeMap::new();
         let mut compacting_owners = BTreeSet::new();
-        while let Some(shortage) = find_shortage(&self.limits, &usage_by_owner, &request) {
+        while let Some(shortage) = find_shortage(&self.settings, &usage_by_owner, &request) {
             let should_merge = matches!(
                 shortage,
                 Shortage::Owner { limit: Limit::Bundles(_), .. }
@@ -276,19 +284,19 @@ impl Index {
                 Some((owner, candidates.next()?))
             };
             let victim_owners =
-                eviction_victims(&self.limits, &usage_by_owner, request.owner, shortage);
+                eviction_victims(&self.settings, &usage_by_owner, request.owner, shortage);
             let (owner, (number, live_usage)) =
                 victim_owners.into_iter().find_map(next_candidate).ok_or(shortage)?;
             let mut freed_usage =
                 self.bundles.get(&number).map(|bundle| bundle.usage).unwrap_or_default();
             freed_usage -= live_usage;
-            if live_usage.contents == 0 {
+            if live_usage.content_count == 0 {
                 eviction_plan.to_remove.push(number);
             } else {
                 eviction_plan.to_compact.push(number);
                 // An owner's compacted contents all go into one new bundle, so the owner's first
                 // compaction frees no bundle.
-                freed_usage.bundles -= usize::from(compacting_owners.insert(owner));
+                freed_usage.bundle_count -= usize::from(compacting_owners.insert(owner));
             }
             *usage_by_owner.entry(owner).or_default() -= freed_usage;
             request.free_bytes = request.free_bytes.saturating_add(freed_usage.bytes);
@@ -297,9 +305,9 @@ impl Index {
     }
 
     /// The usage of each owner after the request is granted.
-    fn usage_after(&self, request: &SpaceRequest) -> BTreeMap<PrincipalId, Usage> {
+    fn usage_after(&self, request: &SpaceRequest) -> BTreeMap<PrincipalId, SpaceUsage> {
         let current_usages = self.accounts.iter().map(|(owner, account)| (*owner, account.usage));
-        let mut usage_by_owner: BTreeMap<PrincipalId, Usage> = current_usages.collect();
+        let mut usage_by_owner: BTreeMap<PrincipalId, SpaceUsage> = current_usages.collect();
         *usage_by_owner.entry(request.owner).or_default() += request.required_usage;
         usage_by_owner
     }
@@ -324,23 +332,24 @@ impl Index {
             }
             None => self.live_contents(bundle, cutoff_wall_ms).next().is_none(),
         };
-        let unused_candidates =
-            owner_bundles().filter(is_unused).map(|bundle| (bundle.file.number, Usage::default()));
+        let unused_candidates = owner_bundles()
+            .filter(is_unused)
+            .map(|bundle| (bundle.file.number, SpaceUsage::default()));
         let partly_used_candidates = move || {
             let mut candidates = Vec::new();
             for bundle in owner_bundles() {
                 let live_usage = self.live_contents(bundle, cutoff_wall_ms).fold(
-                    Usage::default(),
+                    SpaceUsage::default(),
                     |sum, (_, range)| {
-                        sum + Usage {
-                            bundles: 0,
-                            contents: 1,
+                        sum + SpaceUsage {
+                            bundle_count: 0,
+                            content_count: 1,
                             bytes: range.len + TABLE_ENTRY_BYTES,
                         }
                     },
                 );
-                if live_usage.contents > 0
-                    && (should_merge || live_usage.contents < bundle.usage.contents)
+                if live_usage.content_count > 0
+                    && (should_merge || live_usage.content_count < bundle.usage.content_count)
                 {
                     let live_per_mille =
                         live_usage.bytes.saturating_mul(1_000) / bundle.usage.bytes;
@@ -360,7 +369,7 @@ impl Index {
         bundle: &'a Bundle,
         cutoff_wall_ms: u64,
     ) -> impl Iterator<Item = (Hash, ByteRange)> {
-        bundle.hashes.iter().filter_map(move |hash| {
+        bundle.content_hashes.iter().filter_map(move |hash| {
             let mut entries = self.content_entries(bundle.owner, *hash);
             let (_, first_entry) =
                 entries.next().filter(|(number, _)| *number == bundle.file.number)?;
@@ -373,8 +382,8 @@ impl Index {
 
 /// The first limit that this usage exceeds.
 fn find_shortage(
-    settings: &StoreLimits,
-    usage_by_owner: &BTreeMap<PrincipalId, Usage>,
+    settings: &StoreSettings,
+    usage_by_owner: &BTreeMap<PrincipalId, SpaceUsage>,
     request: &SpaceRequest,
 ) -> Option<Shortage> {
     let is_code = settings.is_code;
@@ -385,7 +394,7 @@ fn find_shortage(
         return Some(Shortage::Owner { limit, is_code });
     }
     let total =
-        usage_by_owner.values().fold(Usage::default(), |sum, owner_usage| sum + *owner_usage);
+        usage_by_owner.values().fold(SpaceUsage::default(), |sum, owner_usage| sum + *owner_usage);
     if let Some(limit) = total.exceeded_limit(settings.total_max) {
         return Some(Shortage::Total { limit, is_code });
     }
@@ -396,8 +405,8 @@ fn find_shortage(
 
 /// The owners whose bundles may be evicted, starting with the one who stores the most.
 fn eviction_victims(
-    settings: &StoreLimits,
-    usage_by_owner: &BTreeMap<PrincipalId, Usage>,
+    settings: &StoreSettings,
+    usage_by_owner: &BTreeMap<PrincipalId, SpaceUsage>,
     requester: PrincipalId,
     shortage: Shortage,
 ) -> Vec<PrincipalId> {
@@ -460,12 +469,12 @@ impl fmt::Display for Shortage {
                 used_bytes >> 20
             ),
             Shortage::EvacuatedFiles => f.write_str("it holds the maximum number of files"),
-            Shortage::EvacuatedShare(limit @ Limit::Bytes(_)) => write!(
+            Shortage::EvacuatedOwnerQuota(limit @ Limit::Bytes(_)) => write!(
                 f,
                 "the job's owner would exceed {limit}, which is one user's half of evacuated_mib \
                  in coordinator.toml"
             ),
-            Shortage::EvacuatedShare(limit @ (Limit::Bundles(_) | Limit::Files(_))) => {
+            Shortage::EvacuatedOwnerQuota(limit @ (Limit::Bundles(_) | Limit::Files(_))) => {
                 write!(f, "the job's owner would exceed one user's share of {limit}")
             }
         }

@@ -20,7 +20,7 @@ fn open_code_store(disk: &MemoryDisk) -> BundleStore {
     BundleStore::new(
         "/packs".into(),
         Arc::new(TestEnv::new(disk.clone(), 1, START_WALL_MS)),
-        CODE_LIMITS,
+        CODE_STORE_SETTINGS,
     )
 }
 
@@ -94,11 +94,11 @@ async fn read_tree_stream(store: &BundleStore, tree: TreeId) -> Option<Vec<u8>> 
 
 /// Marks the tree of these files as used, and returns whether all of it is stored.
 async fn touch_and_is_complete(store: &BundleStore, owner: PrincipalId, names: &[&str]) -> bool {
-    store.touch_and_read_list(tree_id(owner, names)).await.unwrap().is_some()
+    store.touch_and_read_file_list(tree_id(owner, names)).await.unwrap().is_some()
 }
 
-fn change_limits(store: &BundleStore, change: impl FnOnce(&mut StoreLimits)) {
-    change(&mut lock(&store.index).limits);
+fn change_limits(store: &BundleStore, change: impl FnOnce(&mut StoreSettings)) {
+    change(&mut lock(&store.index).settings);
 }
 
 #[tokio::test]
@@ -152,7 +152,7 @@ async fn upload_that_does_not_match_its_list_is_refused_and_leaves_no_file() {
             }
         };
         assert_eq!(matches!(error, BundleError::Damaged(_)), is_damaged, "{data}: {error}");
-        assert_eq!(disk.names(), Vec::<String>::new());
+        assert_eq!(disk.file_names(), Vec::<String>::new());
     }
 }
 
@@ -191,7 +191,7 @@ async fn unused_code_is_evicted_unless_a_job_needs_it() {
         upload_files(&store, ANN, &[name]).await.unwrap();
         tokio::time::advance(Duration::from_secs(60)).await;
     }
-    change_limits(&store, |limits| limits.total_max.contents = 6);
+    change_limits(&store, |limits| limits.total_max.content_count = 6);
     let error = upload_files(&store, ANN, &["d"]).await.unwrap_err();
     assert!(
         matches!(error, BundleError::Full(Shortage::Total { .. })),
@@ -235,11 +235,11 @@ async fn uploads_respect_the_owner_quota_and_the_minimum_free_space() {
     let error = upload_files(&store, BEN, &["c"]).await.unwrap_err();
     assert!(matches!(error, BundleError::Full(Shortage::Disk(_))), "{error}");
     disk.set_capacity(None);
-    let file_name = disk.names().into_iter().next().unwrap();
-    let mut bytes = disk.read(&file_name).unwrap();
+    let file_name = disk.file_names().into_iter().next().unwrap();
+    let mut bytes = disk.read_file(&file_name).unwrap();
     let table_byte_index = bytes.len() - 20;
     bytes[table_byte_index] ^= 1;
-    disk.write(&file_name, &bytes);
+    disk.overwrite_file(&file_name, &bytes);
     assert!(
         !touch_and_is_complete(&open_code_store(&disk), ANN, &["a"]).await,
         "a bundle with a damaged table is discarded"
@@ -251,11 +251,11 @@ fn open_output_store(disk: &MemoryDisk, evacuated_bytes_max: u64) -> BundleStore
     BundleStore::new(
         "/packs".into(),
         env,
-        OUTPUT_LIMITS.with_evacuated_bytes_max(evacuated_bytes_max),
+        OUTPUT_STORE_SETTINGS.with_evacuated_bytes_max(evacuated_bytes_max),
     )
 }
 
-fn label(job: u64) -> CopyLabel {
+fn copy_label(job: u64) -> CopyLabel {
     let attempt = AttemptNumber(1);
     CopyLabel { job: JobId(job), task: 0, attempt, node: NodeId(2), name: "model".into() }
 }
@@ -274,15 +274,15 @@ async fn store_copy(
     let pin = expires_wall_ms.map(|expires_wall_ms| EvacuationPin {
         expires_wall_ms,
         version,
-        listing: Vec::new(),
+        output_listing: Vec::new(),
     });
     let mut upload = match pin {
         Some(pin) => {
             store
-                .begin_evacuated(ANN, list, contents, (label(job), pin), EvacuationShare::All)
+                .begin_evacuated(ANN, list, contents, (copy_label(job), pin), EvacuationQuota::All)
                 .await?
         }
-        None => store.begin_upload(ANN, list, contents, Some(label(job))).await?,
+        None => store.begin_upload(ANN, list, contents, Some(copy_label(job))).await?,
     };
     upload.write(name.to_string().into()).await?;
     upload.finish().await
@@ -301,7 +301,7 @@ async fn evacuated_copy_is_kept_until_it_expires_and_excess_copies_are_refused()
         "{error}"
     );
     // Ordinary copies have their own limits, and evict only each other.
-    change_limits(&store, |limits| limits.total_max.bundles = 1);
+    change_limits(&store, |limits| limits.total_max.bundle_count = 1);
     for (job, name) in [(3, "c"), (4, "d")] {
         tokio::time::advance(Duration::from_secs(60)).await;
         store_copy(&store, job, name, None).await.unwrap();
@@ -312,12 +312,17 @@ async fn evacuated_copy_is_kept_until_it_expires_and_excess_copies_are_refused()
     for store in [&store, &open_output_store(&disk, 0)] {
         assert!(
             store
-                .probe_evacuated(ANN, (label(1), content_of("a").sha256), 1, EvacuationShare::All)
+                .probe_evacuated(
+                    ANN,
+                    (copy_label(1), content_of("a").sha256),
+                    1,
+                    EvacuationQuota::All
+                )
                 .await
                 .unwrap()
         );
         assert_eq!(
-            store.list_output_copies(label(1)).await.unwrap()[0].until_wall_ms,
+            store.list_output_copies(copy_label(1)).await.unwrap()[0].until_wall_ms,
             expires_wall_ms
         );
     }
@@ -325,8 +330,12 @@ async fn evacuated_copy_is_kept_until_it_expires_and_excess_copies_are_refused()
     store_copy(&store, 2, "b", Some(u64::MAX)).await.unwrap();
     assert_eq!(jobs_with_copies(&store).await, [2]);
     store.remove_copies_of_jobs(|job| job == JobId(2)).await.unwrap();
-    let is_already_stored =
-        store.probe_evacuated(ANN, (label(5), content_of("e").sha256), 500, EvacuationShare::All);
+    let is_already_stored = store.probe_evacuated(
+        ANN,
+        (copy_label(5), content_of("e").sha256),
+        500,
+        EvacuationQuota::All,
+    );
     assert!(!is_already_stored.await.unwrap(), "the space is free again");
 }
 
@@ -339,9 +348,9 @@ async fn evacuated_copy_is_replaced_only_by_another_evacuated_copy() {
         steps.into_iter().chain([("d", Some(u64::MAX), "d")])
     {
         store_copy(&store, 1, name, expires_wall_ms).await.unwrap();
-        let (list_hash, _) = store.open_copy(label(1)).await.unwrap().unwrap();
+        let (list_hash, _) = store.open_copy(copy_label(1)).await.unwrap().unwrap();
         let (_, expected_hash) = tree_id(ANN, &[expected_name]);
-        assert_eq!((list_hash, disk.names().len()), (expected_hash, 1), "after {name}");
+        assert_eq!((list_hash, disk.file_names().len()), (expected_hash, 1), "after {name}");
     }
     disk.set_capacity(Some(EVACUATED_FREE_BYTES_MIN));
     let error = store_copy(&store, 2, "e", Some(u64::MAX)).await.unwrap_err();

@@ -1,8 +1,8 @@
 //! Writes uploads to new bundles. A bundle is one file with a file list and *contents*: the data of
 //! the listed files.
 
-use super::format::{Table, Writer};
-use super::space::{EvacuationShare, Usage};
+use super::format::{TableOfContents, Writer};
+use super::space::{EvacuationQuota, SpaceUsage};
 use super::{BundleError, BundleStore, CopyLabel, EvacuationPin};
 use crate::env::run_blocking;
 use bytes::Bytes;
@@ -26,7 +26,7 @@ pub struct Upload {
 enum Admission {
     /// New data. Other bundles are evicted for it, unless it is an evacuated copy. Such a copy
     /// evicts nothing, and must fit into this quota.
-    New(EvacuationShare),
+    New(EvacuationQuota),
     /// A replica of another coordinator's bundle, with that bundle's time of last use. Nothing is
     /// evicted.
     Replica(u64),
@@ -42,8 +42,8 @@ impl BundleStore {
         contents: Vec<ContentId>,
         label: Option<CopyLabel>,
     ) -> Result<Upload, BundleError> {
-        let table = Table { owner, contents, label, pin: None };
-        self.begin_with_admission(table, file_list, Admission::New(EvacuationShare::All)).await
+        let table = TableOfContents { owner, contents, label, pin: None };
+        self.begin_with_admission(table, file_list, Admission::New(EvacuationQuota::All)).await
     }
 
     /// Begins the upload of an evacuated copy, which must fit into its owner's quota.
@@ -53,9 +53,9 @@ impl BundleStore {
         file_list: Bytes,
         contents: Vec<ContentId>,
         (label, pin): (CopyLabel, EvacuationPin),
-        quota: EvacuationShare,
+        quota: EvacuationQuota,
     ) -> Result<Upload, BundleError> {
-        let table = Table { owner, contents, label: Some(label), pin: Some(pin) };
+        let table = TableOfContents { owner, contents, label: Some(label), pin: Some(pin) };
         self.begin_with_admission(table, file_list, Admission::New(quota)).await
     }
 
@@ -71,13 +71,13 @@ impl BundleStore {
         pin: Option<EvacuationPin>,
         used_at_ms: u64,
     ) -> Result<Upload, BundleError> {
-        let table = Table { owner, contents, label, pin };
+        let table = TableOfContents { owner, contents, label, pin };
         self.begin_with_admission(table, file_list, Admission::Replica(used_at_ms)).await
     }
 
     async fn begin_with_admission(
         &self,
-        mut table: Table,
+        mut table: TableOfContents,
         file_list: Bytes,
         admission: Admission,
     ) -> Result<Upload, BundleError> {
@@ -91,7 +91,7 @@ impl BundleStore {
             };
             table.contents.insert(0, list_content);
             let is_evacuated = table.pin.is_some();
-            let (number, writer) = store.reserve_space(table, admission)?;
+            let (number, writer) = store.reserve_space_and_begin_bundle(table, admission)?;
             let used_at_ms = match admission {
                 Admission::New(_) => None,
                 Admission::Replica(used_at_ms) => Some(used_at_ms),
@@ -110,26 +110,26 @@ impl BundleStore {
         Ok(upload)
     }
 
-    fn reserve_space(
+    fn reserve_space_and_begin_bundle(
         &self,
-        table: Table,
+        table: TableOfContents,
         admission: Admission,
     ) -> Result<(u64, Writer), BundleError> {
         let now_wall_ms = self.env.wall_ms();
         match admission {
-            Admission::New(_) if table.pin.is_none() => self.evict_and_create(table),
+            Admission::New(_) if table.pin.is_none() => self.evict_and_begin_bundle(table),
             Admission::New(quota) => self.with_index(|index, directory| {
                 index.remove_expired(now_wall_ms);
                 index.check_evacuated_fits(
                     &**directory,
                     table.owner,
-                    Usage::from_table(&table),
+                    SpaceUsage::from_table(&table),
                     quota,
                 )?;
-                index.create(&**directory, table, now_wall_ms)
+                index.begin_bundle(&**directory, table, now_wall_ms)
             })?,
             Admission::Replica(used_at_ms) => self.with_index(|index, directory| {
-                index.create_if_fits(&**directory, table, used_at_ms)
+                index.begin_bundle_if_fits(&**directory, table, used_at_ms)
             })?,
         }
     }
@@ -144,7 +144,9 @@ impl BundleStore {
         let (directory, [final_name, temporary_name]) =
             self.with_index(|index, directory| (directory.clone(), index.file_names(number)))?;
         match writer.finish(&*directory, &temporary_name, &final_name) {
-            Ok(table) => Ok(self.with_index(|index, _| index.commit(number, table, used_at_ms))?),
+            Ok(table) => {
+                Ok(self.with_index(|index, _| index.commit_bundle(number, table, used_at_ms))?)
+            }
             Err(error) => {
                 self.with_index(|index, _| index.remove_bundle(number))?;
                 Err(error)

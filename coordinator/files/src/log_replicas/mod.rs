@@ -83,7 +83,7 @@ impl FromStr for StreamId {
 
 /// A contiguous range of bytes of a log stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Piece {
+pub struct ReplicaPiece {
     /// The stream.
     pub stream: StreamId,
     /// The offset of `data` in the stream.
@@ -197,7 +197,7 @@ impl LogReplicas {
 
     /// Stores pieces without looking up the owners of their jobs, and returns whether each piece
     /// was stored.
-    pub(crate) async fn store_without_owners(&self, pieces: Vec<Piece>) -> Vec<bool> {
+    pub(crate) async fn store_without_owners(&self, pieces: Vec<ReplicaPiece>) -> Vec<bool> {
         self.store_pieces(pieces, self.env.wall_ms(), |_| {}).await
     }
 
@@ -205,7 +205,7 @@ impl LogReplicas {
     /// determines the eviction order.
     pub async fn store_with_owners(
         &self,
-        pieces: Vec<Piece>,
+        pieces: Vec<ReplicaPiece>,
         owner_of: impl Fn(JobId) -> Option<PrincipalId> + Send + 'static,
     ) -> Vec<bool> {
         self.store_pieces(pieces, self.env.wall_ms(), move |index| index.assign_owners(&owner_of))
@@ -214,13 +214,13 @@ impl LogReplicas {
 
     /// Stores a piece of another coordinator's replica, and preserves that replica's write time.
     /// Returns whether the piece was stored.
-    pub async fn store_from_peer(&self, piece: Piece, written_wall_ms: u64) -> bool {
+    pub async fn store_from_peer(&self, piece: ReplicaPiece, written_wall_ms: u64) -> bool {
         self.store_pieces(vec![piece], written_wall_ms, |_| {}).await == [true]
     }
 
     async fn store_pieces(
         &self,
-        pieces: Vec<Piece>,
+        pieces: Vec<ReplicaPiece>,
         written_wall_ms: u64,
         assign_owners: impl Fn(&mut ReplicaIndex) + Send + 'static,
     ) -> Vec<bool> {
@@ -229,8 +229,9 @@ impl LogReplicas {
         let pending_store = self.with_index(move |index, directory| {
             assign_owners(index);
             index.ensure_free_space(&**directory, now_wall_ms)?;
-            let store_piece =
-                |piece: &Piece| index.write_piece(&**directory, piece, written_wall_ms).is_ok();
+            let store_piece = |piece: &ReplicaPiece| {
+                index.write_piece(&**directory, piece, written_wall_ms).is_ok()
+            };
             let is_piece_stored: Vec<bool> = pieces.iter().map(store_piece).collect();
             assign_owners(index);
             index.enforce_limits(&**directory, now_wall_ms);
@@ -426,7 +427,7 @@ impl ReplicaIndex {
     fn write_piece(
         &mut self,
         directory: &dyn DirectoryHandle,
-        piece: &Piece,
+        piece: &ReplicaPiece,
         written_wall_ms: u64,
     ) -> io::Result<()> {
         let name = piece.stream.to_string();
@@ -457,7 +458,7 @@ impl ReplicaIndex {
 
     /// Removes the oldest replica of the owner with the largest `usage_metric`. Returns false if
     /// there is no replica.
-    fn evict_one(
+    fn evict_one_replica(
         &mut self,
         directory: &dyn DirectoryHandle,
         usage_metric: fn(&OwnerUsage) -> u64,
@@ -486,7 +487,9 @@ impl ReplicaIndex {
             .into_iter()
             .find(|target_free_bytes| *target_free_bytes <= reachable_free_bytes)
             .unwrap_or(0);
-        while free_bytes < target_free_bytes && self.evict_one(directory, |usage| usage.bytes) {
+        while free_bytes < target_free_bytes
+            && self.evict_one_replica(directory, |usage| usage.bytes)
+        {
             free_bytes = directory.free_bytes()?;
         }
         if free_bytes < free_bytes_min { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
@@ -504,10 +507,13 @@ impl ReplicaIndex {
             .flat_map(|usage| usage.streams_by_age.iter().take_while(is_expired));
         let expired_streams: Vec<StreamId> = expired_entries.map(|(_, stream)| *stream).collect();
         expired_streams.into_iter().for_each(|stream| self.remove_replica(directory, stream));
-        while self.total_bytes > bytes_max && self.evict_one(directory, |usage| usage.bytes) {}
+        while self.total_bytes > bytes_max && self.evict_one_replica(directory, |usage| usage.bytes)
+        {
+        }
         while self.streams.len() > streams_max
-            && self.evict_one(directory, |usage| usage.streams_by_age.len() as u64)
-        {}
+            && self.evict_one_replica(directory, |usage| usage.streams_by_age.len() as u64)
+        {
+        }
     }
 }
 

@@ -75,10 +75,10 @@ pub(super) struct Extent {
     /// The number of bytes stored from the beginning of the stream.
     pub(super) head_len: u64,
     /// The stream offset at which the stored tail begins.
-    pub(super) tail_start: u64,
+    pub(super) tail_start_offset: u64,
     /// The stream offset at which the stored tail ends. Equals `tail_start_offset` if there is no
     /// tail.
-    pub(super) tail_end: u64,
+    pub(super) tail_end_offset: u64,
     /// The time of the last write.
     pub(super) written_wall_ms: u64,
     /// Whether the file is in the old format, without checksums of its text.
@@ -108,8 +108,8 @@ impl Extent {
         let is_legacy_format = format_marker != checksum.map(|byte| !byte).as_slice();
         Ok(is_valid.then_some(Extent {
             head_len,
-            tail_start,
-            tail_end,
+            tail_start_offset: tail_start,
+            tail_end_offset: tail_end,
             written_wall_ms,
             is_legacy_format,
         }))
@@ -117,7 +117,13 @@ impl Extent {
 
     fn write(self, file: &dyn File) -> io::Result<()> {
         let mut bytes = [0; EXTENT_RECORD_BYTES + 4];
-        let fields = [MAGIC, self.head_len, self.tail_start, self.tail_end, self.written_wall_ms];
+        let fields = [
+            MAGIC,
+            self.head_len,
+            self.tail_start_offset,
+            self.tail_end_offset,
+            self.written_wall_ms,
+        ];
         for (slot, field) in bytes.chunks_exact_mut(8).zip(fields) {
             slot.copy_from_slice(&field.to_le_bytes());
         }
@@ -131,12 +137,14 @@ impl Extent {
 
     /// The stream offset after the last stored byte.
     pub(super) fn end_offset(self) -> u64 {
-        self.tail_end.max(self.head_len)
+        self.tail_end_offset.max(self.head_len)
     }
 
     /// An upper bound on the replica's size on disk.
     pub(super) fn disk_bytes(self) -> u64 {
-        HEAD_OFFSET + self.head_len + (self.tail_end - self.tail_start).min(LOG_REPLICA_TAIL_BYTES)
+        HEAD_OFFSET
+            + self.head_len
+            + (self.tail_end_offset - self.tail_start_offset).min(LOG_REPLICA_TAIL_BYTES)
     }
 
     /// Writes a piece of the stream, and returns the new extent. A piece that arrives late or twice
@@ -166,16 +174,17 @@ impl Extent {
             data = &data[overlap_len..];
         }
         if !data.is_empty() {
-            if offset != self.tail_end {
-                self.tail_start = offset;
-                self.tail_end = offset;
+            if offset != self.tail_end_offset {
+                self.tail_start_offset = offset;
+                self.tail_end_offset = offset;
             }
             // Skip the bytes that the rest of this piece would overwrite in the ring.
             let skipped_len = data.len().saturating_sub(LOG_REPLICA_TAIL_BYTES as usize);
-            self.write_ring(file, offset + skipped_len as u64, &data[skipped_len..])?;
-            self.tail_end = offset + data.len() as u64;
-            self.tail_start =
-                self.tail_start.max(self.tail_end.saturating_sub(LOG_REPLICA_TAIL_BYTES));
+            self.write_to_ring(file, offset + skipped_len as u64, &data[skipped_len..])?;
+            self.tail_end_offset = offset + data.len() as u64;
+            self.tail_start_offset = self
+                .tail_start_offset
+                .max(self.tail_end_offset.saturating_sub(LOG_REPLICA_TAIL_BYTES));
         }
         self.write(file)?;
         Ok(self)
@@ -193,10 +202,10 @@ impl Extent {
         let (offset, file_offset, end_offset) = if offset < self.head_len {
             (offset, HEAD_OFFSET + offset, self.head_len)
         } else {
-            let offset = offset.max(self.tail_start);
+            let offset = offset.max(self.tail_start_offset);
             let ring_offset = offset % LOG_REPLICA_TAIL_BYTES;
             let ring_wrap_offset = (offset - ring_offset).saturating_add(LOG_REPLICA_TAIL_BYTES);
-            (offset, RING_OFFSET + ring_offset, self.tail_end.min(ring_wrap_offset))
+            (offset, RING_OFFSET + ring_offset, self.tail_end_offset.min(ring_wrap_offset))
         };
         let len = usize::try_from(end_offset.saturating_sub(offset)).unwrap_or(usize::MAX);
         if !self.is_legacy_format {
@@ -216,7 +225,7 @@ impl Extent {
         }
     }
 
-    fn write_ring(self, file: &dyn File, mut offset: u64, mut data: &[u8]) -> io::Result<()> {
+    fn write_to_ring(self, file: &dyn File, mut offset: u64, mut data: &[u8]) -> io::Result<()> {
         while !data.is_empty() {
             let ring_offset = offset % LOG_REPLICA_TAIL_BYTES;
             let len = data.len().min((LOG_REPLICA_TAIL_BYTES - ring_offset) as usize);

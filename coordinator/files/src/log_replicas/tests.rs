@@ -7,8 +7,12 @@ fn stream_id(job: u64, rank: u32) -> StreamId {
     StreamId { job: JobId(job), task, attempt, rank, is_stderr: rank % 2 == 1 }
 }
 
-fn piece(job: u64, offset: u64, text: &str) -> Piece {
-    Piece { stream: stream_id(job, 0), offset, data: Bytes::copy_from_slice(text.as_bytes()) }
+fn piece(job: u64, offset: u64, text: &str) -> ReplicaPiece {
+    ReplicaPiece {
+        stream: stream_id(job, 0),
+        offset,
+        data: Bytes::copy_from_slice(text.as_bytes()),
+    }
 }
 
 fn test_env(disk: &MemoryDisk) -> Arc<dyn Env> {
@@ -117,7 +121,7 @@ async fn nearly_full_disk_refuses_replicas_and_evicts_only_if_that_frees_enough(
 }
 
 #[tokio::test(start_paused = true)]
-async fn user_with_the_most_replicas_is_evicted_first_even_after_a_restart() {
+async fn replicas_of_the_user_who_has_the_most_are_evicted_first_even_after_a_restart() {
     let env = test_env(&MemoryDisk::default());
     open_replicas(&env).store_without_owners(vec![piece(1, 0, "of the first user")]).await;
     let replicas = open_replicas(&env);
@@ -156,11 +160,11 @@ async fn scrub_discards_a_damaged_replica_and_signals_the_damage() {
     let replicas = open_replicas(&test_env(&disk));
     replicas.store_without_owners(vec![piece(5, 0, "abc"), piece(6, 0, "abc")]).await;
     let name = stream_id(5, 0).to_string();
-    let mut bytes = disk.read(&name).unwrap();
+    let mut bytes = disk.read_file(&name).unwrap();
     *bytes.last_mut().unwrap() ^= 1;
-    disk.write(&name, &bytes);
+    disk.overwrite_file(&name, &bytes);
     tokio::time::timeout(Duration::from_secs(120), replicas.scrub()).await.unwrap_err();
-    assert_eq!(disk.names(), [stream_id(6, 0).to_string()]);
+    assert_eq!(disk.file_names(), [stream_id(6, 0).to_string()]);
     assert!(!replicas.verify(stream_id(5, 0)).await && replicas.verify(stream_id(6, 0)).await);
     let damage_signal = replicas.damage_signal();
     tokio::time::timeout(Duration::from_secs(1), damage_signal.notified()).await.unwrap();

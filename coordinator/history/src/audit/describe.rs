@@ -5,8 +5,9 @@ use crate::limits::AUDIT_TEXT_BYTES_MAX;
 use yard_common::format_duration;
 use yard_common::id::{JobId, WorkspaceId};
 use yard_core::command::{
-    AccessCommand, Actor, ClusterCommand, Command, ConfigCommand, Envelope, Grant, Interaction,
-    JobAdjustment, JobCommand, NodeCommand, Object, QuotaScope, Rejection, Reply, Role, TokenScope,
+    AccessCommand, Actor, ClusterCommand, Command, ConfigCommand, Envelope, Interaction,
+    JobAdjustment, JobCommand, NodeCommand, Object, QuotaScope, Rejection, Reply, Role, RoleGrant,
+    TokenScope,
 };
 use yard_core::portal::{PortalCommand, RoleSource};
 use yard_core::provision::{BudgetPeriod, ProvisionCommand};
@@ -17,7 +18,7 @@ use yard_proto::v1::AuditRecord;
 /// Builds the audit record of a command, given the state before it was applied. Returns `None` for
 /// commands that the cluster issues on its own.
 #[must_use]
-pub fn describe(
+pub fn build_audit_record(
     state: &State,
     envelope: &Envelope,
     command: &Command,
@@ -28,7 +29,7 @@ pub fn describe(
         (Actor::User(_), _) => state.name_of_actor(envelope.actor),
         // A bearer is a caller that has only a token. If the token signed a user in, name that
         // user.
-        (Actor::Bearer, Ok(Reply::Login(user) | Reply::Session { user, .. })) => {
+        (Actor::Bearer, Ok(Reply::LoggedIn(user) | Reply::SessionRedeemed { user, .. })) => {
             state.name_of_actor(Actor::User(*user))
         }
         (Actor::Bearer, _) => "(token)".into(),
@@ -61,7 +62,7 @@ fn truncate_text(text: &str) -> String {
     text[..text.floor_char_boundary(AUDIT_TEXT_BYTES_MAX)].into()
 }
 
-fn new_record(action: &str, object: &str, detail: &str) -> AuditRecord {
+fn audit_record(action: &str, object: &str, detail: &str) -> AuditRecord {
     AuditRecord {
         action: action.into(),
         object: truncate_text(object),
@@ -80,13 +81,13 @@ fn workspace_detail(state: &State, workspace: WorkspaceId) -> String {
 
 fn describe_job_command(command: &JobCommand, reply: Option<&Reply>) -> AuditRecord {
     let job_record =
-        |action, job: &JobId, detail: &str| new_record(action, &format!("job {job}"), detail);
+        |action, job: &JobId, detail: &str| audit_record(action, &format!("job {job}"), detail);
     match command {
         JobCommand::Submit(submission) => {
             let detail = format!("name: {}", submission.compiled.name);
             match reply {
                 Some(Reply::Job(job)) => job_record("submit", job, &detail),
-                _ => new_record("submit", "job", &detail),
+                _ => audit_record("submit", "job", &detail),
             }
         }
         JobCommand::Replace { job, .. } => job_record("replace", job, ""),
@@ -122,8 +123,8 @@ fn describe_job_command(command: &JobCommand, reply: Option<&Reply>) -> AuditRec
     }
 }
 
-fn roles_detail(state: &State, grants: &[Grant], unix_login: Option<&str>) -> String {
-    let describe_grant = |grant: &Grant| {
+fn roles_detail(state: &State, grants: &[RoleGrant], unix_login: Option<&str>) -> String {
+    let describe_grant = |grant: &RoleGrant| {
         let role_name = match grant.role {
             Role::Viewer => "viewer",
             Role::User => "user",
@@ -157,14 +158,14 @@ fn describe_portal_command(
             // Prefer the user's name in the state: the name from the identity provider may be that
             // of another user of the cluster.
             let name = match reply {
-                Some(Reply::Login(id)) if state.principals.get(*id).is_some() => {
+                Some(Reply::LoggedIn(id)) if state.principals.get(*id).is_some() => {
                     &*state.principals[*id].name
                 }
                 _ => &user.name,
             };
             let link_suffix =
                 user.link_token.as_ref().map(|token| format!("; linked by token {}", token.id));
-            Some(new_record(
+            Some(audit_record(
                 "sign-in",
                 &format!("user {name}"),
                 &(detail + &link_suffix.unwrap_or_default()),
@@ -172,10 +173,10 @@ fn describe_portal_command(
         }
         PortalCommand::LinkSubject(user, subject, role_source) => {
             let detail = format!("{}, linked to {subject}", sso_detail(Some(*role_source)));
-            Some(new_record("set", &state.name_of(Object::User(*user)), &detail))
+            Some(audit_record("set", &state.name_of(Object::User(*user)), &detail))
         }
         PortalCommand::SetSso(user, role_source) => {
-            Some(new_record("set", &state.name_of(Object::User(*user)), sso_detail(*role_source)))
+            Some(audit_record("set", &state.name_of(Object::User(*user)), sso_detail(*role_source)))
         }
         PortalCommand::SetWebhooks(_) | PortalCommand::AcknowledgeNotification(..) => None,
     }
@@ -191,9 +192,9 @@ fn sso_detail(role_source: Option<RoleSource>) -> &'static str {
 
 fn describe_access_command(state: &State, command: &AccessCommand) -> AuditRecord {
     let object_record =
-        |action, object, detail: &str| new_record(action, &state.name_of(object), detail);
+        |action, object, detail: &str| audit_record(action, &state.name_of(object), detail);
     match command {
-        AccessCommand::AddUser { name, unix_login, grants } => new_record(
+        AccessCommand::AddUser { name, unix_login, grants } => audit_record(
             "create",
             &format!("user {name}"),
             &roles_detail(state, grants, unix_login.as_deref()),
@@ -209,12 +210,12 @@ fn describe_access_command(state: &State, command: &AccessCommand) -> AuditRecor
         AccessCommand::RevokeUser(user) => object_record("revoke", Object::User(*user), ""),
         AccessCommand::AddToken { token, scope, .. } => {
             let object = match *scope {
-                TokenScope::Join(pool) => Object::Pool(pool),
+                TokenScope::JoinPool(pool) => Object::Pool(pool),
                 TokenScope::Login(user)
                 | TokenScope::Session { user, .. }
-                | TokenScope::Sso { user, .. } => Object::User(user),
-                TokenScope::Member => Object::Cluster,
-                TokenScope::Renew(node) => Object::Node(node),
+                | TokenScope::SsoLink { user, .. } => Object::User(user),
+                TokenScope::JoinAsCoordinator => Object::Cluster,
+                TokenScope::RenewNodeCertificate(node) => Object::Node(node),
             };
             object_record("invite", object, &format!("token {token}"))
         }
@@ -222,38 +223,40 @@ fn describe_access_command(state: &State, command: &AccessCommand) -> AuditRecor
         AccessCommand::RedeemLogin { token, .. } => {
             object_record("login", Object::Token(*token), "")
         }
-        AccessCommand::Revoke { serial, reason, .. } => {
+        AccessCommand::RevokeCertificate { serial, reason, .. } => {
             let serial: String = serial.iter().map(|byte| format!("{byte:02x}")).collect();
-            new_record("revoke", &format!("certificate {serial}"), &reason_detail(reason))
+            audit_record("revoke", &format!("certificate {serial}"), &reason_detail(reason))
         }
         AccessCommand::PutSecret { workspace, name, .. } => {
-            new_record("set", &format!("secret {name}"), &workspace_detail(state, *workspace))
+            audit_record("set", &format!("secret {name}"), &workspace_detail(state, *workspace))
         }
         AccessCommand::DropSecret { workspace, name } => {
-            new_record("remove", &format!("secret {name}"), &workspace_detail(state, *workspace))
+            audit_record("remove", &format!("secret {name}"), &workspace_detail(state, *workspace))
         }
         AccessCommand::JoinMember { token, address, .. } => {
-            new_record("join", &format!("coordinator {address}"), &format!("token {token}"))
+            audit_record("join", &format!("coordinator {address}"), &format!("token {token}"))
         }
         AccessCommand::PutRegistryLogin { host, .. } => {
-            new_record("set", &format!("registry {host}"), "")
+            audit_record("set", &format!("registry {host}"), "")
         }
         AccessCommand::DropRegistryLogin(host) => {
-            new_record("remove", &format!("registry {host}"), "")
+            audit_record("remove", &format!("registry {host}"), "")
         }
     }
 }
 
 fn describe_config_command(state: &State, command: &ConfigCommand) -> AuditRecord {
-    let object_record = |action, object| new_record(action, &state.name_of(object), "");
+    let object_record = |action, object| audit_record(action, &state.name_of(object), "");
     match command {
-        ConfigCommand::AddWorkspace(name) => new_record("create", &format!("workspace {name}"), ""),
+        ConfigCommand::AddWorkspace(name) => {
+            audit_record("create", &format!("workspace {name}"), "")
+        }
         ConfigCommand::RemoveWorkspace(id) => object_record("remove", Object::Workspace(*id)),
-        ConfigCommand::AddPool(name, _) => new_record("create", &format!("pool {name}"), ""),
+        ConfigCommand::AddPool(name, _) => audit_record("create", &format!("pool {name}"), ""),
         ConfigCommand::SetPool(id, _) => object_record("set", Object::Pool(*id)),
-        ConfigCommand::SetSetup(id, _) => object_record("set-setup", Object::Pool(*id)),
+        ConfigCommand::SetPoolSetup(id, _) => object_record("set-setup", Object::Pool(*id)),
         ConfigCommand::RemovePool(id) => object_record("remove", Object::Pool(*id)),
-        ConfigCommand::AddQueue(name, _) => new_record("create", &format!("queue {name}"), ""),
+        ConfigCommand::AddQueue(name, _) => audit_record("create", &format!("queue {name}"), ""),
         ConfigCommand::SetQueue(id, _) => object_record("set", Object::Queue(*id)),
         ConfigCommand::RemoveQueue(id) => object_record("remove", Object::Queue(*id)),
         ConfigCommand::SetQuota(scope, _) => match *scope {
@@ -263,9 +266,11 @@ fn describe_config_command(state: &State, command: &ConfigCommand) -> AuditRecor
             QuotaScope::Workspace(id) => object_record("set-quota", Object::Workspace(id)),
             QuotaScope::Owner(id) => object_record("set-quota", Object::User(id)),
         },
-        ConfigCommand::SetSetting(name, _) => new_record("set", &format!("setting {name}"), ""),
+        ConfigCommand::SetClusterSetting(name, _) => {
+            audit_record("set", &format!("setting {name}"), "")
+        }
         ConfigCommand::AddVolume { workspace, name, .. } => {
-            new_record("create", &format!("volume {name}"), &workspace_detail(state, *workspace))
+            audit_record("create", &format!("volume {name}"), &workspace_detail(state, *workspace))
         }
         ConfigCommand::SetVolume(id, _) => object_record("set", Object::Volume(*id)),
         ConfigCommand::RemoveVolume(id) => object_record("remove", Object::Volume(*id)),
@@ -273,16 +278,17 @@ fn describe_config_command(state: &State, command: &ConfigCommand) -> AuditRecor
 }
 
 fn describe_node_command(state: &State, command: &NodeCommand) -> Option<AuditRecord> {
-    let node_record =
-        |action, node, detail: &str| new_record(action, &state.name_of(Object::Node(node)), detail);
+    let node_record = |action, node, detail: &str| {
+        audit_record(action, &state.name_of(Object::Node(node)), detail)
+    };
     Some(match command {
         NodeCommand::Join { token, name, .. } => {
-            new_record("join", &format!("node {name}"), &format!("token {token}"))
+            audit_record("join", &format!("node {name}"), &format!("token {token}"))
         }
-        NodeCommand::Maintenance { node, .. } | NodeCommand::ShuttingDown { node, .. } => {
+        NodeCommand::SetMaintenance { node, .. } | NodeCommand::ShuttingDown { node, .. } => {
             node_record("start-maintenance", *node, "")
         }
-        NodeCommand::AgentBack(node) => node_record("end-maintenance", *node, ""),
+        NodeCommand::AgentReconnected(node) => node_record("end-maintenance", *node, ""),
         NodeCommand::Drain { node, schedule } => {
             node_record("drain", *node, &reason_detail(&schedule.reason))
         }
@@ -298,9 +304,9 @@ fn describe_node_command(state: &State, command: &NodeCommand) -> Option<AuditRe
         NodeCommand::RequestHealthCheck(node) => node_record("check", *node, ""),
         NodeCommand::SetNotice { node, .. } => node_record("notice", *node, ""),
         NodeCommand::UpdateInventory { .. }
-        | NodeCommand::Suspect { .. }
+        | NodeCommand::MarkSuspect { .. }
         | NodeCommand::Lost(_)
-        | NodeCommand::ReachableAgain { .. }
+        | NodeCommand::MarkReachable { .. }
         | NodeCommand::LiftLeasePromises(_)
         | NodeCommand::PinImage { .. } => return None,
     })
@@ -308,33 +314,35 @@ fn describe_node_command(state: &State, command: &NodeCommand) -> Option<AuditRe
 
 fn describe_cluster_command(command: &ClusterCommand) -> Option<AuditRecord> {
     Some(match command {
-        ClusterCommand::RaiseFeatureLevel(raise) => new_record(
+        ClusterCommand::RaiseFeatureLevel(raise) => audit_record(
             "raise-level",
             &Object::Cluster.to_string(),
             &format!("level: {}", raise.level),
         ),
-        ClusterCommand::AddMember(id) => new_record("add", &format!("coordinator {id}"), ""),
-        ClusterCommand::RemoveMember(id) => new_record("remove", &format!("coordinator {id}"), ""),
+        ClusterCommand::PromoteToVoter(id) => audit_record("add", &format!("coordinator {id}"), ""),
+        ClusterCommand::RemoveCoordinator(id) => {
+            audit_record("remove", &format!("coordinator {id}"), "")
+        }
         ClusterCommand::Initialize { .. }
         | ClusterCommand::LeaderStarted
         | ClusterCommand::Tick
         | ClusterCommand::Restored { .. }
         | ClusterCommand::SetVoters { .. }
-        | ClusterCommand::MemberLeft(_)
+        | ClusterCommand::CoordinatorLeft(_)
         | ClusterCommand::RotateArbiters { .. } => return None,
     })
 }
 
 fn describe_provision_command(state: &State, command: &ProvisionCommand) -> Option<AuditRecord> {
-    let object_record = |action, object| new_record(action, &state.name_of(object), "");
+    let object_record = |action, object| audit_record(action, &state.name_of(object), "");
     Some(match command {
         ProvisionCommand::AddService { name, .. } => {
-            new_record("create", &format!("service {name}"), "")
+            audit_record("create", &format!("service {name}"), "")
         }
         ProvisionCommand::RemoveService(id) => object_record("remove", Object::Service(*id)),
-        ProvisionCommand::Configure { pool, new_pool_settings, settings, .. } => {
+        ProvisionCommand::ConfigurePool { pool, new_pool_settings, settings, .. } => {
             let action = if new_pool_settings.is_some() { "create" } else { "set" };
-            new_record(
+            audit_record(
                 action,
                 &format!("pool {pool}"),
                 &format!("machines: {} to {}", settings.machines_min, settings.machines_max),
@@ -362,28 +370,28 @@ fn describe_provision_command(state: &State, command: &ProvisionCommand) -> Opti
             match settings {
                 Some(settings) => {
                     let limit_amount = settings.limit_micros as f64 / 1e6;
-                    new_record("set-budget", &object, &format!("{limit_amount} per {period}"))
+                    audit_record("set-budget", &object, &format!("{limit_amount} per {period}"))
                 }
-                None => new_record("remove-budget", &object, &format!("per {period}")),
+                None => audit_record("remove-budget", &object, &format!("per {period}")),
             }
         }
         ProvisionCommand::DeleteUnknownVm(id, name) => {
             let detail = format!("unknown VM of {}", state.name_of(Object::Service(*id)));
-            new_record("remove", &format!("machine {name}"), &detail)
+            audit_record("remove", &format!("machine {name}"), &detail)
         }
         ProvisionCommand::SetInstance(..)
         | ProvisionCommand::AcknowledgeAlert(..)
         | ProvisionCommand::Order(_)
-        | ProvisionCommand::Observe(_) => return None,
+        | ProvisionCommand::RecordObservations(_) => return None,
     })
 }
 
 fn describe_sharing_command(state: &State, command: &SharingCommand) -> Option<AuditRecord> {
     Some(match command {
-        SharingCommand::Configure(_) => new_record("set", "scheduler", ""),
+        SharingCommand::Configure(_) => audit_record("set", "scheduler", ""),
         SharingCommand::SetEntitlement(id, entitlement) => {
             let detail = format!("weight: {}", entitlement.weight);
-            new_record("set-share", &state.name_of(Object::Workspace(*id)), &detail)
+            audit_record("set-share", &state.name_of(Object::Workspace(*id)), &detail)
         }
         SharingCommand::Reserve(reservation) => {
             let detail = format!(
@@ -391,9 +399,11 @@ fn describe_sharing_command(state: &State, command: &SharingCommand) -> Option<A
                 workspace_detail(state, reservation.workspace),
                 reservation.node_count
             );
-            new_record("create", &format!("reservation {}", reservation.name), &detail)
+            audit_record("create", &format!("reservation {}", reservation.name), &detail)
         }
-        SharingCommand::Unreserve(name) => new_record("remove", &format!("reservation {name}"), ""),
+        SharingCommand::Unreserve(name) => {
+            audit_record("remove", &format!("reservation {name}"), "")
+        }
         SharingCommand::MarkIdle(..) | SharingCommand::StopIdle(_) => return None,
     })
 }

@@ -2,7 +2,7 @@
 
 mod describe;
 
-pub use describe::describe;
+pub use describe::build_audit_record;
 
 use crate::database::{Reader, Result, Writer};
 use rusqlite::params;
@@ -19,7 +19,7 @@ pub(crate) fn page_key(wall_ms: u64, record_key: &str) -> String {
 impl Writer<'_> {
     /// Adds an audit record, which is stored with the sequence number `seq`, to the index table
     /// `audit`.
-    pub(crate) fn index_audit(
+    pub(crate) fn index_audit_record(
         &self,
         seq: i64,
         record_key: &str,

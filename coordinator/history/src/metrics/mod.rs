@@ -23,9 +23,9 @@ use yard_proto::internal::{HistoryRecord, MetricBatch};
 /// the oldest recordings is raised.
 const POINTS_MAX_BY_LEVEL: [usize; 3] = [SERIES_POINTS_MAX, 256, SERIES_POINTS_MIN];
 /// A tail of this many batches is compacted if it is at least a quarter of the recording's size.
-const COMPACTION_TAIL_BATCHES: u64 = 64;
+const COMPACTION_TRIGGER_TAIL_BATCHES: u64 = 64;
 /// A tail of this size is always compacted.
-const COMPACTION_TAIL_BYTES: u64 = 1 << 20;
+const COMPACTION_TRIGGER_TAIL_BYTES: u64 = 1 << 20;
 /// The bytes charged to a quota for the rows and index entries of a recording.
 const RECORDING_OVERHEAD_BYTES: usize = 256;
 /// How many recordings are downsampled per quota when one batch arrives. If the quota is still
@@ -131,8 +131,8 @@ impl Writer<'_> {
             append_checksum(latest_points.to_bytes()),
             body.len(),
             RECORDING_OVERHEAD_BYTES,
-            COMPACTION_TAIL_BYTES,
-            COMPACTION_TAIL_BATCHES
+            COMPACTION_TRIGGER_TAIL_BYTES,
+            COMPACTION_TRIGGER_TAIL_BATCHES
         ];
         let is_compaction_due = self.query_value(sql, values)? == Some(true);
         if is_compaction_due {

@@ -47,7 +47,7 @@ impl Writer<'_> {
     /// Replaces the damaged batches of a recording with `copy`, the metric batch that `record`
     /// contains. Does nothing if data would still be missing, that is, unless the copy and the
     /// intact batches together reach the recording's latest points.
-    pub(crate) fn repair_recording(
+    pub(crate) fn replace_damaged_batches(
         &self,
         record: &HistoryRecord,
         copy: &MetricBatch,

@@ -17,7 +17,7 @@ pub(super) enum Item {
     Entry(Arc<AppliedEntry>),
     Gap(Gap),
     /// The step produced neither an entry nor a gap. More items may follow.
-    Skipped,
+    Empty,
 }
 
 /// Where the next entry comes from.
@@ -73,7 +73,7 @@ impl Feed {
             Some(Ok(update)) => update,
             Some(Err(SubscriptionError::Lagged(_))) => {
                 self.source = Source::Overflowed;
-                return Some(Item::Skipped);
+                return Some(Item::Empty);
             }
             Some(Err(SubscriptionError::Stopped)) => return None,
             None => {
@@ -85,7 +85,7 @@ impl Feed {
         let is_subscription_intact = self.source == Source::Subscription;
         self.source = Source::Subscription;
         match update {
-            Update::Replaced(index) if index <= self.delivered_index => {}
+            Update::SnapshotInstalled(index) if index <= self.delivered_index => {}
             Update::Entry(entry) if entry.index <= self.delivered_index => {}
             Update::Entry(entry) if is_subscription_intact => {
                 self.delivered_index = entry.index;
@@ -95,9 +95,9 @@ impl Feed {
                 return Some(Item::Entry(entry));
             }
             Update::Entry(entry) => self.source = Source::Log(entry.index),
-            Update::Replaced(index) => self.source = Source::Log(index),
+            Update::SnapshotInstalled(index) => self.source = Source::Log(index),
         }
-        Some(Item::Skipped)
+        Some(Item::Empty)
     }
 
     fn replay_next(&mut self, last_index: LogIndex) -> Result<Item, FatalError> {
@@ -112,7 +112,7 @@ impl Feed {
             Update::Entry(entry) if entry.index > previous_index => Item::Entry(entry),
             // The log of a restored cluster starts with a snapshot of the previous incarnation,
             // which is not a gap.
-            Update::Replaced(index)
+            Update::SnapshotInstalled(index)
                 if index > previous_index && state.incarnation == self.incarnation =>
             {
                 Item::Gap(Gap {
@@ -123,7 +123,7 @@ impl Feed {
                     },
                 })
             }
-            Update::Entry(_) | Update::Replaced(_) => Item::Skipped,
+            Update::Entry(_) | Update::SnapshotInstalled(_) => Item::Empty,
         })
     }
 }

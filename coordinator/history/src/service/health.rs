@@ -23,7 +23,7 @@ pub(super) enum Concern {
 #[derive(Clone, Debug, Default)]
 pub struct Health {
     concerns: BTreeMap<Concern, String>,
-    pub(super) damaged_records: usize,
+    pub(super) damaged_record_count: usize,
     pub(super) gaps: Vec<Gap>,
     pub(super) evictions: EvictionTotals,
     /// The evictions that have not been logged as warnings yet, by job owner.
@@ -32,19 +32,19 @@ pub struct Health {
     /// Whether the database exceeds its size limit, and has no more records that it may evict.
     pub(super) is_oversized: bool,
     /// The configured size limit.
-    bytes_max: u64,
+    configured_bytes_max: u64,
     /// A second size limit, which applies only while the disk is nearly full.
     pub(super) low_disk_bytes_max: Option<u64>,
 }
 
 impl Health {
     pub(super) fn new(bytes_max: u64) -> Health {
-        Health { bytes_max, ..Health::default() }
+        Health { configured_bytes_max: bytes_max, ..Health::default() }
     }
 
     /// The effective size limit in bytes: the lower of the configured limit and the low-disk limit.
     pub(super) fn size_limit(&self) -> u64 {
-        self.bytes_max.min(self.low_disk_bytes_max.unwrap_or(u64::MAX))
+        self.configured_bytes_max.min(self.low_disk_bytes_max.unwrap_or(u64::MAX))
     }
 
     /// Sets the description of a concern, or clears the concern if `problem` is `None`.
@@ -66,8 +66,8 @@ impl Health {
         self.evictions = totals;
         for (owner, evicted) in new_evictions {
             let sum = self.unlogged_evictions.entry(owner).or_default();
-            sum.jobs += evicted.jobs;
-            sum.metrics += evicted.metrics;
+            sum.job_record_count += evicted.job_record_count;
+            sum.job_metrics_count += evicted.job_metrics_count;
         }
     }
 
@@ -79,7 +79,7 @@ impl Health {
 
     /// The descriptions of the current concerns. While there are any, recent records may be
     /// missing.
-    pub fn failures(&self) -> impl Iterator<Item = String> {
+    pub fn concern_descriptions(&self) -> impl Iterator<Item = String> {
         let mut descriptions: Vec<String> = self.concerns.values().cloned().collect();
         // The recorder usually fails because a write failed. Both concerns then have the same
         // description.
@@ -89,11 +89,11 @@ impl Health {
 
     /// A warning about the damaged records, if there are any.
     pub fn damage_warning(&self) -> Option<String> {
-        (self.damaged_records > 0).then(|| {
+        (self.damaged_record_count > 0).then(|| {
             format!(
                 "the job history skips {}, until another coordinator supplies an intact copy; \
                  check the disk",
-                count(self.damaged_records as u64, "damaged record")
+                count(self.damaged_record_count as u64, "damaged record")
             )
         })
     }
@@ -115,9 +115,10 @@ impl Health {
 
     /// The name, help text and value of each Prometheus gauge.
     pub fn gauges(&self) -> [(&'static str, &'static str, u64); 5] {
-        let damaged_count = self.damaged_records as u64;
+        let damaged_count = self.damaged_record_count as u64;
         let is_incomplete = !self.concerns.is_empty() || damaged_count > 0 || !self.gaps.is_empty();
-        let EvictionCounts { jobs, metrics } = self.evictions.counts;
+        let EvictionCounts { job_record_count: jobs, job_metrics_count: metrics } =
+            self.evictions.counts;
         [
             (
                 "history_incomplete",
@@ -133,10 +134,13 @@ impl Health {
 
     /// All problems to show to an operator. `now_ms` is the cluster time.
     pub fn problems(&self, now_ms: u64) -> Vec<String> {
-        let mut problems: Vec<String> =
-            self.failures().chain(self.damage_warning()).chain(self.gap_warning(0)).collect();
+        let mut problems: Vec<String> = self
+            .concern_descriptions()
+            .chain(self.damage_warning())
+            .chain(self.gap_warning(0))
+            .collect();
         let limit = text::bytes(self.size_limit());
-        let fix = if self.size_limit() < self.bytes_max {
+        let fix = if self.size_limit() < self.configured_bytes_max {
             "its disk is nearly full, so free some space"
         } else {
             "raise history_mib, or lower history_days"
@@ -152,8 +156,8 @@ impl Health {
             problems.push(format!(
                 "the job history has reached its limit of {limit}, and has evicted {} and the \
                  metrics of {}; {fix}",
-                count(evicted_counts.jobs, "job record"),
-                count(evicted_counts.metrics, "job")
+                count(evicted_counts.job_record_count, "job record"),
+                count(evicted_counts.job_metrics_count, "job")
             ));
         }
         if self.is_oversized {
@@ -173,7 +177,7 @@ mod tests {
 
     #[test]
     fn an_eviction_is_reported_for_a_week_or_until_the_limit_is_raised() {
-        let evicted_counts = EvictionCounts { jobs: 2, metrics: 1 };
+        let evicted_counts = EvictionCounts { job_record_count: 2, job_metrics_count: 1 };
         let evictions = EvictionTotals {
             counts: evicted_counts,
             last_eviction_at_ms: DAY_MS,

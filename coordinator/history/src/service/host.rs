@@ -21,10 +21,10 @@ pub trait Host: Send + Sync {
 
     /// Watches a flag that becomes true once the coordinator has caught up with the cluster after
     /// its start.
-    fn caught_up(&self) -> watch::Receiver<bool>;
+    fn watch_caught_up(&self) -> watch::Receiver<bool>;
 
     /// Watches the log index up to which the attempt journal is written.
-    fn journal_index(&self) -> watch::Receiver<LogIndex>;
+    fn watch_journal_index(&self) -> watch::Receiver<LogIndex>;
 
     /// The record of a job, or `None` if the job is not in the state or has not finished.
     fn job_record(&self, state: &State, id: JobId) -> Option<HistoryRecord>;

@@ -48,7 +48,7 @@ async fn expire_records(history: &History) {
     loop {
         // Use the cluster time, so that a wrong wall clock cannot expire records early.
         let cutoff_at_ms =
-            history.store.raft.local_cluster_ms().saturating_sub(history.days() * DAY_MS);
+            history.store.raft.local_cluster_ms().saturating_sub(history.retention_days() * DAY_MS);
         let (_, state) = history.store.raft.state();
         let is_job_in_state = move |job| state.jobs.contains(job);
         match history.write(move |db| db.delete_expired(cutoff_at_ms, is_job_in_state)).await {
@@ -75,7 +75,9 @@ async fn enforce_size_limit(history: &History) {
         if Instant::now() >= next_log_at {
             let unlogged_evictions =
                 std::mem::take(&mut lock(&history.store.health).unlogged_evictions);
-            for (owner, EvictionCounts { jobs, metrics }) in unlogged_evictions {
+            for (owner, EvictionCounts { job_record_count: jobs, job_metrics_count: metrics }) in
+                unlogged_evictions
+            {
                 tracing::warn!(
                     owner,
                     jobs,
@@ -97,7 +99,7 @@ async fn scrub(history: &History) {
     loop {
         let mut last_sequence = 0;
         let mut step_count = 1;
-        while let Ok(Some(sequence)) = history.read(move |db| db.scrub(last_sequence)).await {
+        while let Ok(Some(sequence)) = history.read(move |db| db.scrub_batch(last_sequence)).await {
             last_sequence = sequence;
             step_count += 1;
             sleep(SCRUB_STEP_PAUSE).await;

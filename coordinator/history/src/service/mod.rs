@@ -24,12 +24,12 @@ pub use host::{Host, PeerResponse};
 pub use sync::pull;
 
 use crate::limits::{
-    HISTORY_BYTES_MAX, HISTORY_EVICT_BELOW_FREE_BYTES, HISTORY_FLOOR_BYTES, HISTORY_LOW_DISK_BYTES,
-    HISTORY_RETENTION_DAYS, USER_METRIC_BYTES_MAX,
+    HISTORY_BYTES_MAX, HISTORY_EVICT_BELOW_FREE_BYTES, HISTORY_FREE_BYTES_MIN,
+    HISTORY_GUARANTEED_BYTES, HISTORY_RETENTION_DAYS, USER_METRIC_BYTES_MAX,
 };
 use crate::{Database, HistoryError, Quotas, Reader, Writer};
 use health::Concern;
-use recorder::Progress;
+use recorder::RecorderStatus;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -44,7 +44,7 @@ use yard_proto::internal::HistoryRecord;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HistoryOptions {
     /// The retention period, in days.
-    pub days: u64,
+    pub retention_days: u64,
     /// The size at which the database evicts metrics and job records.
     pub bytes_max: u64,
     /// The per-user quota for metrics.
@@ -54,7 +54,7 @@ pub struct HistoryOptions {
 impl Default for HistoryOptions {
     fn default() -> HistoryOptions {
         HistoryOptions {
-            days: HISTORY_RETENTION_DAYS,
+            retention_days: HISTORY_RETENTION_DAYS,
             bytes_max: HISTORY_BYTES_MAX,
             user_metric_bytes: USER_METRIC_BYTES_MAX,
         }
@@ -68,7 +68,7 @@ pub struct History {
     /// Writers queue on this asynchronous lock, so that they occupy no threads while they wait.
     write_lock: tokio::sync::Mutex<()>,
     /// How far the recorder has stored the log's records, and how often it has failed.
-    progress: watch::Sender<Progress>,
+    recorder_status: watch::Sender<RecorderStatus>,
     /// Notified when a reader waits for the recorder.
     flush_requested: Notify,
     /// Notified when a gap or a damaged record must be repaired from other coordinators.
@@ -120,21 +120,21 @@ impl History {
             incarnation,
             store: Arc::new(store),
             write_lock: tokio::sync::Mutex::default(),
-            progress: watch::Sender::default(),
+            recorder_status: watch::Sender::default(),
             flush_requested: Notify::new(),
             sync_requested: Notify::new(),
         }
     }
 
     /// The retention period, in days.
-    pub fn days(&self) -> u64 {
-        self.store.options.days
+    pub fn retention_days(&self) -> u64 {
+        self.store.options.retention_days
     }
 
     /// A snapshot of the database's health.
     pub fn health(&self) -> Health {
         let mut health = lock(&self.store.health).clone();
-        health.damaged_records = self.store.damaged_record_count();
+        health.damaged_record_count = self.store.damaged_record_count();
         health
     }
 
@@ -226,9 +226,9 @@ impl Store {
             let evictions = db.evict(bytes_max, self.raft.local_cluster_ms())?;
             // The disk's remaining free space is reserved for the Raft log, so refuse to grow the
             // database. A transaction that only deletes is still allowed.
-            if free_bytes < HISTORY_FLOOR_BYTES && db.used_bytes()? > previous_used_bytes {
+            if free_bytes < HISTORY_FREE_BYTES_MIN && db.used_bytes()? > previous_used_bytes {
                 let cause =
-                    format!("less than {} MiB of the disk are free", HISTORY_FLOOR_BYTES >> 20);
+                    format!("less than {} MiB of the disk are free", HISTORY_FREE_BYTES_MIN >> 20);
                 return Err(io::Error::other(cause).into());
             }
             Ok((value, evictions, db.eviction_totals()?))
@@ -245,11 +245,11 @@ impl Store {
     }
 
     /// Recomputes and returns the size above which the database evicts records. While the disk is
-    /// nearly full, the limit is at most the larger of `HISTORY_LOW_DISK_BYTES` and the size that
+    /// nearly full, the limit is at most the larger of `HISTORY_GUARANTEED_BYTES` and the size that
     /// the database file had when the disk became nearly full.
     fn update_size_limit(&self, db: &Reader<'_>) -> Result<u64, HistoryError> {
         let is_disk_low = self.free_bytes()? < HISTORY_EVICT_BELOW_FREE_BYTES;
-        let new_low_disk_limit = db.file_bytes()?.max(HISTORY_LOW_DISK_BYTES);
+        let new_low_disk_limit = db.file_bytes()?.max(HISTORY_GUARANTEED_BYTES);
         let mut health = lock(&self.health);
         health.low_disk_bytes_max =
             if is_disk_low { health.low_disk_bytes_max.or(Some(new_low_disk_limit)) } else { None };
@@ -276,7 +276,7 @@ impl Store {
 pub async fn run(host: Arc<dyn Host>, updates: Subscription, stop: CancellationToken) {
     let background = async {
         maintenance::refresh_health(host.history()).await;
-        if host.caught_up().wait_for(|is_caught_up| *is_caught_up).await.is_ok() {
+        if host.watch_caught_up().wait_for(|is_caught_up| *is_caught_up).await.is_ok() {
             tokio::join!(sync::run(&*host), maintenance::run(host.history()));
         }
     };

@@ -23,7 +23,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use yard_common::id::{JobId, LogIndex};
 use yard_coordinator_consensus::proposer::Subscription;
-use yard_coordinator_consensus::raft::{AppliedEntry, Transition};
+use yard_coordinator_consensus::raft::{AppliedEntry, StateTransition};
 use yard_coordinator_storage::env::run_blocking;
 use yard_core::command::{Command, JobCommand};
 use yard_core::event::Event;
@@ -33,7 +33,7 @@ use yard_proto::internal::history_record::What as RecordPayload;
 /// How long entries are collected for one transaction.
 const BATCH_WINDOW: Duration = Duration::from_millis(250);
 /// The longest wait between two steps of the recorder, and so also the delay before a retry.
-const RETRY_DELAY: Duration = Duration::from_secs(2);
+const STEP_INTERVAL_MAX: Duration = Duration::from_secs(2);
 /// How long a reader waits for the recorder.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// The number of jobs that one step of `backfill_job_records` compares with the database.
@@ -44,16 +44,16 @@ const CHECKPOINT_INTERVAL_ENTRIES: u64 = 256;
 
 /// How far the recorder has come, and how often it has failed. Readers wait for it to change.
 #[derive(Clone, Copy)]
-pub(super) struct Progress {
+pub(super) struct RecorderStatus {
     /// The index up to which the records of all entries are stored.
     recorded_index: LogIndex,
     /// Counts failed steps, so that readers do not wait for a failing database.
     failure_count: u64,
 }
 
-impl Default for Progress {
-    fn default() -> Progress {
-        Progress { recorded_index: LogIndex(0), failure_count: 0 }
+impl Default for RecorderStatus {
+    fn default() -> RecorderStatus {
+        RecorderStatus { recorded_index: LogIndex(0), failure_count: 0 }
     }
 }
 
@@ -76,15 +76,18 @@ struct Recorder {
     /// The job at which the scan for missing job records continues, or `None` if no scan is
     /// running. A scan begins after a restart, after a gap, and when more records are found
     /// damaged.
-    scan_from: Option<JobId>,
+    next_job_to_scan: Option<JobId>,
     /// The number of damaged records at the previous step.
-    damaged_record_count: usize,
+    previous_damaged_count: usize,
 }
 
 /// Records entries until `stop` is cancelled, and then stores one last batch.
 pub(super) async fn run(host: &Arc<dyn Host>, updates: Subscription, stop: &CancellationToken) {
     let history = host.history();
-    let Some(checkpoint) = stop.run_until_cancelled(read_checkpoint(history)).await else { return };
+    let Some(checkpoint) = stop.run_until_cancelled(read_checkpoint_with_retries(history)).await
+    else {
+        return;
+    };
     history.store.raft.batch_updates_through(checkpoint);
     let compaction_hold = history.store.raft.compaction_hold();
     compaction_hold.release_through(checkpoint);
@@ -94,8 +97,8 @@ pub(super) async fn run(host: &Arc<dyn Host>, updates: Subscription, stop: &Canc
         feed: Arc::new(Mutex::new(feed)),
         pending_batch: None,
         checkpoint,
-        scan_from: Some(JobId(0)),
-        damaged_record_count: 0,
+        next_job_to_scan: Some(JobId(0)),
+        previous_damaged_count: 0,
     };
     let mut applied_index_rx = history.store.raft.watch_applied_index();
     loop {
@@ -112,7 +115,7 @@ pub(super) async fn run(host: &Arc<dyn Host>, updates: Subscription, stop: &Canc
             continue;
         }
         let collect_entries = async {
-            let _ = timeout(RETRY_DELAY, applied_index_rx.changed()).await;
+            let _ = timeout(STEP_INTERVAL_MAX, applied_index_rx.changed()).await;
             sleep(BATCH_WINDOW).await;
         };
         tokio::select! {
@@ -130,10 +133,10 @@ impl History {
     /// recorder fails or times out.
     pub async fn flush(&self) -> Option<String> {
         let applied_index = *self.store.raft.watch_applied_index().borrow();
-        let mut status_rx = self.progress.subscribe();
+        let mut status_rx = self.recorder_status.subscribe();
         let initial_failure_count = status_rx.borrow().failure_count;
         self.flush_requested.notify_one();
-        let is_done = |status: &Progress| {
+        let is_done = |status: &RecorderStatus| {
             status.recorded_index >= applied_index || status.failure_count > initial_failure_count
         };
         let _ = timeout(FLUSH_TIMEOUT, status_rx.wait_for(is_done)).await;
@@ -147,7 +150,7 @@ impl History {
 }
 
 /// Reads the stored checkpoint, and retries until the read succeeds.
-async fn read_checkpoint(history: &History) -> LogIndex {
+async fn read_checkpoint_with_retries(history: &History) -> LogIndex {
     let incarnation = history.incarnation;
     loop {
         match history.read(move |db| db.checkpoint(incarnation)).await {
@@ -156,7 +159,7 @@ async fn read_checkpoint(history: &History) -> LogIndex {
                 publish_outcome(history, Some(&format!("cannot read the job history: {error}")))
             }
         }
-        let _ = timeout(RETRY_DELAY, history.flush_requested.notified()).await;
+        let _ = timeout(STEP_INTERVAL_MAX, history.flush_requested.notified()).await;
     }
 }
 
@@ -165,7 +168,7 @@ async fn read_checkpoint(history: &History) -> LogIndex {
 fn publish_outcome(history: &History, failure: Option<&String>) {
     lock(&history.store.health).set_concern(Concern::RecorderFailure, failure.cloned());
     if failure.is_some() {
-        history.progress.send_modify(|status| status.failure_count += 1);
+        history.recorder_status.send_modify(|status| status.failure_count += 1);
     }
 }
 
@@ -181,17 +184,17 @@ impl Recorder {
         self.pending_batch = None;
         let history = self.host.history();
         let damaged_count = history.store.damaged_record_count();
-        if batch.gap.is_some() || damaged_count > self.damaged_record_count {
-            self.scan_from = Some(JobId(0));
+        if batch.gap.is_some() || damaged_count > self.previous_damaged_count {
+            self.next_job_to_scan = Some(JobId(0));
         }
-        self.damaged_record_count = damaged_count;
-        history.progress.send_modify(|status| status.recorded_index = batch.last_index);
+        self.previous_damaged_count = damaged_count;
+        history.recorder_status.send_modify(|status| status.recorded_index = batch.last_index);
         if batch.has_more || is_retry {
             return Ok(true);
         }
-        let Some(first_job) = self.scan_from else { return Ok(false) };
-        self.scan_from = scan_for_missing_jobs(&self.host, first_job).await?;
-        Ok(self.scan_from.is_some())
+        let Some(first_job) = self.next_job_to_scan else { return Ok(false) };
+        self.next_job_to_scan = backfill_job_records(&self.host, first_job).await?;
+        Ok(self.next_job_to_scan.is_some())
     }
 
     async fn derive_batch(&self) -> Result<Batch, String> {
@@ -201,7 +204,7 @@ impl Recorder {
         // Job records include attempts from the attempt journal, which another subscriber of the
         // log writes. So wait briefly for the journal to catch up.
         let applied_index = *store.raft.watch_applied_index().borrow();
-        let mut journal_index_rx = host.journal_index();
+        let mut journal_index_rx = host.watch_journal_index();
         let _ =
             timeout(BATCH_WINDOW, journal_index_rx.wait_for(|index| *index >= applied_index)).await;
         let derive = move || next_batch(&*host, &mut lock(&feed), applied_index);
@@ -256,12 +259,12 @@ fn next_batch(host: &dyn Host, feed: &mut Feed, applied_index: LogIndex) -> io::
         }
         match feed.advance() {
             Ok(Some(Item::Entry(entry))) => {
-                let entry_records = records_of(host, &entry);
+                let entry_records = derive_records(host, &entry);
                 batch_bytes += entry_records.iter().map(Message::encoded_len).sum::<usize>();
                 records.extend(entry_records);
             }
             Ok(Some(Item::Gap(new_gap))) => gap = Some(new_gap),
-            Ok(Some(Item::Skipped)) => {}
+            Ok(Some(Item::Empty)) => {}
             Err(error) if step_index == 0 => return Err(io::Error::other(error.to_string())),
             // After an error, store the records so far. The next batch reports the error.
             Ok(None) | Err(_) => break,
@@ -273,7 +276,7 @@ fn next_batch(host: &dyn Host, feed: &mut Feed, applied_index: LogIndex) -> io::
 
 /// Stores a record for each finished job in the state that has no intact one. Handles one batch of
 /// jobs, and returns the job at which to continue.
-async fn scan_for_missing_jobs(
+async fn backfill_job_records(
     host: &Arc<dyn Host>,
     first_job: JobId,
 ) -> Result<Option<JobId>, String> {
@@ -288,7 +291,7 @@ async fn scan_for_missing_jobs(
                 return Ok((records, Some(id)));
             }
             if job.finished_at.is_some()
-                && db.lacks_job(id)?
+                && db.lacks_intact_job_record(id)?
                 && let Some(record) = host.job_record(&state, id)
             {
                 batch_bytes += record.encoded_len();
@@ -302,15 +305,17 @@ async fn scan_for_missing_jobs(
     history.put(records.into()).await.map(|()| next_job)
 }
 
-fn records_of(host: &dyn Host, entry: &AppliedEntry) -> Vec<HistoryRecord> {
+fn derive_records(host: &dyn Host, entry: &AppliedEntry) -> Vec<HistoryRecord> {
     let index = entry.index;
     let mut records = Vec::new();
-    let Some(Transition { before: state_before, after: state_after }) = &entry.states else {
+    let Some(StateTransition { before: state_before, after: state_after }) = &entry.states else {
         return records;
     };
     for (position, (envelope, command, outcome)) in entry.outcomes.iter().enumerate() {
         let cluster_ms = envelope.stamp.cluster_ms;
-        if let Some(record) = audit::describe(state_before, envelope, command, &outcome.reply) {
+        if let Some(record) =
+            audit::build_audit_record(state_before, envelope, command, &outcome.reply)
+        {
             let key =
                 format!("audit/{:x}/{:010x}/{position:04x}", state_after.incarnation.0, index.0);
             records.push(HistoryRecord {
@@ -325,7 +330,7 @@ fn records_of(host: &dyn Host, entry: &AppliedEntry) -> Vec<HistoryRecord> {
                 Event::Job { job, state } if state.is_terminal() => {
                     host.job_record(state_after, *job)
                 }
-                Event::JobEvicted(job) if *command == Command::Job(JobCommand::Remove(*job)) => {
+                Event::JobArchived(job) if *command == Command::Job(JobCommand::Remove(*job)) => {
                     Some(jobs::removal_record(*job, cluster_ms))
                 }
                 Event::AllocationReleased(id) => {

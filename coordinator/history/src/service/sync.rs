@@ -101,7 +101,7 @@ pub async fn pull(host: &dyn Host, peer: MemberId) -> Result<(), String> {
         }
     }
     lock(&history.store.health).set_concern(Concern::CopyInProgress, None);
-    fetch_damaged(host, peer).await
+    repair_from_peer(host, peer).await
 }
 
 /// Removes from the gaps the log ranges whose records were just copied.
@@ -118,11 +118,14 @@ async fn fill_gaps(history: &History, copied_ranges: Vec<LogRange>) -> Result<()
 }
 
 /// Replaces damaged records with the copies of `peer`, until a round repairs no record.
-async fn fetch_damaged(host: &dyn Host, peer: MemberId) -> Result<(), String> {
+async fn repair_from_peer(host: &dyn Host, peer: MemberId) -> Result<(), String> {
     let history = host.history();
     let mut previous_request = None;
     while history.store.damaged_record_count() > 0 {
-        let request = history.read(|db| db.repair_request()).await.map_err(copy_error)?;
+        let request = history
+            .read(|db| db.prune_damaged_and_build_fetch_request())
+            .await
+            .map_err(copy_error)?;
         if previous_request.replace(request.clone()).as_ref() == Some(&request) {
             break;
         }
@@ -130,7 +133,7 @@ async fn fetch_damaged(host: &dyn Host, peer: MemberId) -> Result<(), String> {
             break;
         };
         if !copies.is_empty() {
-            history.write(move |db| db.repair(&copies)).await?;
+            history.write(move |db| db.replace_damaged(&copies)).await?;
         }
     }
     Ok(())
@@ -146,7 +149,11 @@ async fn reindex(history: &History) -> Result<(), String> {
     }
     // Building a repair request has a side effect: it removes repaired records from the set of
     // damaged ones. Only that effect is needed here.
-    history.read(|db| db.repair_request()).await.map(drop).map_err(copy_error)
+    history
+        .read(|db| db.prune_damaged_and_build_fetch_request())
+        .await
+        .map(drop)
+        .map_err(copy_error)
 }
 
 fn copy_error(error: impl std::fmt::Display) -> String {

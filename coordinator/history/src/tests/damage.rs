@@ -6,16 +6,16 @@ use yard_common::id::{Incarnation, LogIndex};
 
 /// Scrubs the whole database, and returns the number of records that are still damaged.
 fn scrub_and_count_damaged(database: &Database) -> usize {
-    assert_eq!(database.read(|db| db.scrub(0)).unwrap(), None);
+    assert_eq!(database.read(|db| db.scrub_batch(0)).unwrap(), None);
     // Building a repair request removes repaired records from the set of damaged ones.
-    database.read(|db| db.repair_request()).unwrap();
+    database.read(|db| db.prune_damaged_and_build_fetch_request()).unwrap();
     database.damaged_record_count()
 }
 
 fn repair(database: &Database, peer: &Database) {
-    let request = database.read(|db| db.repair_request()).unwrap();
-    let copies = peer.read(|db| db.fetch(&request)).unwrap();
-    database.write(|db| db.repair(&copies)).unwrap();
+    let request = database.read(|db| db.prune_damaged_and_build_fetch_request()).unwrap();
+    let copies = peer.read(|db| db.read_requested_records(&request)).unwrap();
+    database.write(|db| db.replace_damaged(&copies)).unwrap();
 }
 
 fn metric_steps(database: &Database) -> Vec<u64> {

@@ -48,11 +48,11 @@ fn oldest_jobs_of_the_user_with_the_most_data_are_evicted_first() {
     assert_eq!([1, 2, 3, 7].map(|job| read_metrics(&full_db, job, "").series.len()), [1, 1, 0, 1]);
     assert!(read_metrics(&full_db, 3, "").warnings[0].contains("evicted"));
     let totals = full_db.read(|db| db.eviction_totals()).unwrap();
-    assert_eq!(totals.counts, EvictionCounts { jobs: 2, metrics: 1 });
+    assert_eq!(totals.counts, EvictionCounts { job_record_count: 2, job_metrics_count: 1 });
 
     let absence_reason = |scopes| full_db.read(|db| db.absence_reason(JobId(3), &scopes)).unwrap();
     assert_eq!(absence_reason(ALL_SCOPES), Some(AbsenceReason::Evicted));
-    assert_eq!(absence_reason(Scopes(Some(["other".into()].into()))), None);
+    assert_eq!(absence_reason(WorkspaceScopes(Some(["other".into()].into()))), None);
     let has_evicted_jobs = |owner| {
         full_db
             .read(|db| db.last_evicted_job_end_wall_ms(&ALL_SCOPES, owner, 0..u64::MAX))
@@ -63,7 +63,7 @@ fn oldest_jobs_of_the_user_with_the_most_data_are_evicted_first() {
 }
 
 #[test]
-fn audit_and_usage_are_never_evicted_and_jobs_keep_a_minimum_share() {
+fn audit_and_usage_are_never_evicted_and_jobs_keep_a_minimum_of_space() {
     let mut records: Vec<HistoryRecord> = (0..5_000).map(audit_record).collect();
     records.extend([usage_record("u", 0, 1.0), large_job(1), large_job(3), large_job(5)]);
     let full_db = database_with(1, &records);
@@ -99,7 +99,7 @@ fn evicted_records_do_not_return_from_a_peer_that_keeps_them() {
 }
 
 #[test]
-fn a_running_job_can_report_again_after_an_eviction() {
+fn a_running_job_can_store_new_metrics_after_an_eviction() {
     let full_db = database_with(1, &owned_metric_batches(1, 2, 1));
     full_db.write(|db| db.evict(1, NOW_MS)).unwrap();
     full_db.write(|db| db.put(&owned_metric_batches(1, 3, NOW_MS + 1)[2..])).unwrap();

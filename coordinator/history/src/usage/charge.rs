@@ -164,7 +164,7 @@ pub fn idle_record(state: &State, node: NodeId, idle_time: &GpuIdleTime) -> Opti
 
 /// Reconstructs an earlier version of a record. Only an [`idle_record`] has several versions, and
 /// its version is its idle time in milliseconds.
-pub(crate) fn at_version(record: &UsageRecord, version: i64) -> UsageRecord {
+pub(crate) fn record_at_version(record: &UsageRecord, version: i64) -> UsageRecord {
     let mut earlier_record = record.clone();
     for amounts in earlier_record.lines.iter_mut().filter_map(|line| line.amounts.as_mut()) {
         amounts.idle_gpu_hours = version as f64 / HOUR_MS;

@@ -2,11 +2,11 @@
 
 mod charge;
 
-pub(crate) use charge::at_version;
+pub(crate) use charge::record_at_version;
 pub use charge::{LostWork, allocation_record, idle_record, record_key};
 
 use crate::database::{Reader, Result, Writer};
-use crate::jobs::{Scopes, workspace_name};
+use crate::jobs::{WorkspaceScopes, workspace_name};
 use rusqlite::params;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -14,7 +14,7 @@ use yard_proto::internal::history_record::What as RecordPayload;
 use yard_proto::internal::{HistoryRecord, UsageLine, UsageRecord};
 use yard_proto::v1::{UsageAmounts, UsageGroup, UsageReportRow};
 
-const GROUPS: [UsageGroup; 5] = [
+const GROUPINGS: [UsageGroup; 5] = [
     UsageGroup::Owner,
     UsageGroup::Workspace,
     UsageGroup::Queue,
@@ -59,7 +59,7 @@ impl Writer<'_> {
         for line in &record.lines {
             let amounts = amount_columns(&mut line.amounts.unwrap_or_default())
                 .map(|amount| *amount * f64::from(sign));
-            for group in GROUPS {
+            for group in GROUPINGS {
                 let key = params![
                     group as i32,
                     line.day,
@@ -86,7 +86,7 @@ impl Reader<'_> {
         &self,
         group: UsageGroup,
         days: Range<u32>,
-        scopes: &Scopes,
+        scopes: &WorkspaceScopes,
         running_records: &[HistoryRecord],
     ) -> Result<Vec<UsageReportRow>> {
         let mut sums: BTreeMap<(String, String), UsageAmounts> = BTreeMap::new();

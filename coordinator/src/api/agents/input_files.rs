@@ -39,7 +39,7 @@ impl Api {
         let task = task_position(job, file_location.task, default_task_index)?;
         // In a task's status, attempt 0 means that no attempt has started.
         if job.tasks.get(task).is_none_or(|status| status.attempt.0 == 0) {
-            return Err(Refusal::plain(Code::NotFound, "the task has never run"));
+            return Err(Refusal::without_error_code(Code::NotFound, "the task has never run"));
         }
         // As an argument of `locate_attempt`, attempt 0 selects the latest attempt.
         let latest_attempt = AttemptNumber(0);
@@ -122,7 +122,7 @@ impl Api {
             Some((best_trial.job, Some(task), output))
         });
         let (producer, task, output) = producer_output
-            .ok_or_else(|| Refusal::no_such("job or best trial for the input", &request.input))?;
+            .ok_or_else(|| Refusal::not_found("job or best trial for the input", &request.input))?;
         let file_location = v1::FilePlace {
             job_id: producer.0,
             task: task.or(request.task),

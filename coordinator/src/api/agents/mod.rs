@@ -8,13 +8,14 @@ use crate::api::auth::ApiCaller;
 use crate::api::shared::certificates::{PresentedToken, key_bound_request_id, parse_token};
 use crate::api::shared::refusal::Refusal;
 use crate::sessions::{
-    GangRelayError, RelayError, relay, relay_gang_link, serve_control_stream, serve_data_stream,
+    GangRelayError, RelayError, relay_connection, relay_gang_link, serve_control_stream,
+    serve_data_stream,
 };
 use futures_util::StreamExt;
 use std::sync::Arc;
 use tonic::{Code, Request, Response, Status, Streaming};
 use yard_common::id::{MemberId, NodeId};
-use yard_convert::LinkCall;
+use yard_convert::GangLinkEnds;
 use yard_convert::wire::Payload;
 use yard_core::command::{Actor, Command, Inventory, NodeCommand, Reply};
 use yard_core::feature;
@@ -184,10 +185,10 @@ impl AgentService for Api {
                 Some(Ok(Ok(id))) => Some(MemberId(id)),
                 Some(_) => {
                     let problem = format!("`{RELAY_TO}` is not a coordinator id");
-                    return Err(Refusal::plain(Code::InvalidArgument, problem).into());
+                    return Err(Refusal::without_error_code(Code::InvalidArgument, problem).into());
                 }
             };
-        let relay_result = relay(self, node, target, request.into_inner()).await;
+        let relay_result = relay_connection(self, node, target, request.into_inner()).await;
         let to_refusal = |error: RelayError| {
             let code = match error {
                 RelayError::TargetIsSelf => Code::FailedPrecondition,
@@ -195,7 +196,7 @@ impl AgentService for Api {
                 RelayError::TooMany => Code::ResourceExhausted,
                 RelayError::NoLeader | RelayError::Unreachable(_) => Code::Unavailable,
             };
-            Refusal::plain(code, error.to_string())
+            Refusal::without_error_code(code, error.to_string())
         };
         Ok(Response::new(relay_result.map_err(to_refusal)?))
     }
@@ -207,12 +208,12 @@ impl AgentService for Api {
     ) -> Result<Response<Self::ReachStream>, Status> {
         let node = ApiCaller::from_request(&request).node()?;
         let invalid_metadata = || {
-            Refusal::plain(
+            Refusal::without_error_code(
                 Code::InvalidArgument,
                 "the request's metadata does not identify a gang link",
             )
         };
-        let call = LinkCall::from_metadata(request.metadata()).ok_or_else(invalid_metadata)?;
+        let call = GangLinkEnds::from_metadata(request.metadata()).ok_or_else(invalid_metadata)?;
         let relay_result = relay_gang_link(self, node, &call, request.into_inner()).await;
         let to_refusal = |error: GangRelayError| {
             let code = match error {
@@ -220,7 +221,7 @@ impl AgentService for Api {
                 GangRelayError::Relay(_) => Code::ResourceExhausted,
                 GangRelayError::Agent(_) | GangRelayError::Refused(_) => Code::Unavailable,
             };
-            Refusal::plain(code, error.to_string())
+            Refusal::without_error_code(code, error.to_string())
         };
         Ok(Response::new(relay_result.map_err(to_refusal)?))
     }
@@ -261,7 +262,7 @@ impl Api {
         let committed = self.write(Actor::Bearer, &request_id, Command::Node(join)).await?;
         let Reply::Node { node, lease, generation } = committed.reply else {
             tracing::error!(reply = ?committed.reply, "unexpected reply to a node join");
-            return Err(Refusal::plain(
+            return Err(Refusal::without_error_code(
                 Code::Internal,
                 "internal error: the reply to the join has no node id",
             ));
@@ -290,7 +291,7 @@ impl Api {
     ) -> Result<internal::RenewResponse, Refusal> {
         let renewal = Renewal::from_payload(&request.renewal)?;
         if renewal.node != caller.node()? {
-            return Err(Refusal::plain(
+            return Err(Refusal::without_error_code(
                 Code::PermissionDenied,
                 "cannot renew the lease of another node",
             ));
@@ -309,7 +310,7 @@ impl Api {
         csr: &[u8],
     ) -> Result<internal::AgentCertificate, Refusal> {
         let (_, state) = self.raft.state();
-        let node_record = state.nodes.get(node).ok_or_else(|| Refusal::no_such("node", node))?;
+        let node_record = state.nodes.get(node).ok_or_else(|| Refusal::not_found("node", node))?;
         let certificate = self.issue_certificate(
             csr,
             Principal::Node(node),

@@ -276,7 +276,7 @@ impl<S> AuthService<S> {
             Some(permit) => Ok(Some(permit)),
             None => {
                 let message = "too many concurrent calls on a connection without a certificate";
-                Err(Refusal::plain(Code::ResourceExhausted, message))
+                Err(Refusal::without_error_code(Code::ResourceExhausted, message))
             }
         }
     }
@@ -343,7 +343,7 @@ fn check_incarnation(
 /// Checks that `peer` may call the RPC at `path`, and returns the permission that it requires.
 fn authorize_rpc(member: &Member, path: &str, peer: Option<&Peer>) -> Result<Permission, Refusal> {
     let Some(required) = required_permission(path) else {
-        return Err(Refusal::plain(Code::Unimplemented, "unknown RPC method"));
+        return Err(Refusal::without_error_code(Code::Unimplemented, "unknown RPC method"));
     };
     check_permission(member, required, peer).map(|()| required)
 }
@@ -358,7 +358,7 @@ fn check_permission(
     }
     let Some(peer) = peer else {
         let message = "this call needs a certificate: log in or join with a token first";
-        return Err(Refusal::plain(Code::Unauthenticated, message));
+        return Err(Refusal::without_error_code(Code::Unauthenticated, message));
     };
     let (_, state) = member.raft.state();
     check_certificate(member, &state, peer)?;
@@ -414,7 +414,7 @@ fn describe_permission(required: Permission) -> String {
 
 fn has_role_in_any_workspace(state: &State, id: PrincipalId, role: Role) -> bool {
     let user = state.principals.get(id).filter(|user| !user.is_disabled);
-    user.is_some_and(|user| user.grants.iter().any(|grant| grant.role >= role))
+    user.is_some_and(|user| user.role_grants.iter().any(|grant| grant.role >= role))
 }
 
 /// Checks that a certificate is neither expired nor revoked, and that its principal is still

@@ -19,7 +19,7 @@ use tonic::body::Body;
 /// A request body whose beginning, usually all of it, is already in memory.
 struct BufferedRequest {
     buffered: Option<Bytes>,
-    rest: Body,
+    unread_body: Body,
     /// Accounts for the buffered bytes until this body is dropped.
     _buffer_permit: UserPermit,
 }
@@ -35,7 +35,8 @@ pub(crate) async fn buffer_request(
     // refuse it.
     while buffered.len() <= PUBLIC_REQUEST_BYTES_MAX {
         let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await else { break };
-        let frame = frame.map_err(|status| Refusal::plain(status.code(), status.message()))?;
+        let frame =
+            frame.map_err(|status| Refusal::without_error_code(status.code(), status.message()))?;
         let Ok(data) = frame.into_data() else { continue };
         if !buffer_permit.try_grow(data.len()) {
             return Err(buffer_quota_exceeded());
@@ -44,7 +45,7 @@ pub(crate) async fn buffer_request(
     }
     Ok(Body::new(BufferedRequest {
         buffered: Some(buffered.freeze()),
-        rest: body,
+        unread_body: body,
         _buffer_permit: buffer_permit,
     }))
 }
@@ -64,12 +65,12 @@ impl HttpBody for BufferedRequest {
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         match self.buffered.take() {
             Some(buffered) => Poll::Ready(Some(Ok(Frame::data(buffered)))),
-            None => Pin::new(&mut self.rest).poll_frame(cx),
+            None => Pin::new(&mut self.unread_body).poll_frame(cx),
         }
     }
 
     fn is_end_stream(&self) -> bool {
-        self.buffered.is_none() && self.rest.is_end_stream()
+        self.buffered.is_none() && self.unread_body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
@@ -84,7 +85,7 @@ mod tests {
     use tonic::Code;
     use yard_common::id::PrincipalId;
 
-    const ANN: PrincipalId = PrincipalId(1);
+    const USER: PrincipalId = PrincipalId(1);
 
     async fn collect_body(mut body: Body) -> Vec<u8> {
         let mut bytes = Vec::new();
@@ -98,7 +99,7 @@ mod tests {
     async fn buffered_bytes_are_limited_and_released_when_the_body_is_consumed() {
         let quota = PerUserLimit::new(10);
         let body = |len: usize| Body::new("x".repeat(len));
-        let new_permit = || quota.try_acquire(ANN).unwrap();
+        let new_permit = || quota.try_acquire(USER).unwrap();
         let first_request = buffer_request(body(6), new_permit()).await.unwrap();
         let refusal = buffer_request(body(6), new_permit()).await.err().unwrap();
         assert_eq!(Status::from(refusal).code(), Code::Unavailable);
@@ -114,7 +115,7 @@ mod tests {
     async fn oversized_request_is_passed_on_completely() {
         let quota = PerUserLimit::new(4 * PUBLIC_REQUEST_BYTES_MAX);
         let oversized = Body::new("x".repeat(2 * PUBLIC_REQUEST_BYTES_MAX));
-        let body = buffer_request(oversized, quota.try_acquire(ANN).unwrap()).await.unwrap();
+        let body = buffer_request(oversized, quota.try_acquire(USER).unwrap()).await.unwrap();
         assert_eq!(collect_body(body).await.len(), 2 * PUBLIC_REQUEST_BYTES_MAX, "nothing is lost");
     }
 }

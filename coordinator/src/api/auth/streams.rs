@@ -141,6 +141,6 @@ impl Api {
         let Some(id) = job else { return Ok(()) };
         let (_, state) = self.raft.state();
         let view = self.view_of(state, caller.user()?);
-        if view.can_see_job(id) { Ok(()) } else { Err(Refusal::no_such("job", id)) }
+        if view.can_see_job(id) { Ok(()) } else { Err(Refusal::not_found("job", id)) }
     }
 }

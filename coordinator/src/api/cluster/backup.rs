@@ -7,7 +7,7 @@
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::refusal::Refusal;
-use crate::backup::{self, Backup, BackupHead, BackupScope, Losses, SealedKeys};
+use crate::backup::{self, Backup, BackupHead, BackupScope, EncryptedSealingKeys, Losses};
 use crate::env::run_blocking;
 use crate::limits::{BACKUP_CHUNKS_MAX, BACKUP_ERROR_BYTES_MAX, BACKUPS_MAX, SNAPSHOT_CHUNK_BYTES};
 use crate::secrets;
@@ -34,7 +34,7 @@ type PieceSender = mpsc::Sender<Result<v1::BackupPiece, Status>>;
 /// The inputs of a backup that has passed all checks, and can be written.
 struct PreparedBackup {
     head: BackupHead,
-    sealed_keys: Option<SealedKeys>,
+    sealed_keys: Option<EncryptedSealingKeys>,
     state: Arc<State>,
     scope: BackupScope,
     /// Limits concurrent backups. Held until the blocking thread exits, which can be long after the
@@ -143,7 +143,7 @@ impl Api {
         let PreparedBackup { head, sealed_keys, state, scope, permit } = prepared;
         let backup_failed =
             |error: String| Refusal::unavailable(format!("the backup failed: {error}"));
-        let backup_plan = backup::plan(self, &state, &scope).await;
+        let backup_plan = backup::plan_backup(self, &state, &scope).await;
         let mut backup_plan = backup_plan.map_err(|error| backup_failed(error.to_string()))?;
         let mut unreachable_coordinators =
             std::mem::take(&mut backup_plan.unreachable_coordinators);
@@ -178,14 +178,21 @@ impl Api {
             let head = &head;
             let sealed_keys = sealed_keys.as_ref();
             let state = &state;
-            let backup = Backup { head, authority, sealed_keys, state, plan: backup_plan };
+            let backup = Backup {
+                head,
+                authority,
+                encrypted_sealing_keys: sealed_keys,
+                state,
+                plan: backup_plan,
+            };
             let on_item_done = || done_count.set(done_count.get() + 1);
             backup.write(&mut fetch, &mut sink, &on_item_done)
         };
         let serve_fetches = async {
             while let Some((key, source, offset, reply_tx)) = fetch_rx.recv().await {
                 let fetched =
-                    backup::fetch(self, &key, source, offset, &mut unreachable_coordinators).await;
+                    backup::fetch_chunk(self, &key, source, offset, &mut unreachable_coordinators)
+                        .await;
                 let _ = reply_tx.send(fetched);
             }
         };
@@ -202,7 +209,7 @@ impl Api {
         state: &State,
         wrapping_key: &v1::Secret,
         kdf_params: &str,
-    ) -> Result<(SealedKeys, BTreeSet<u64>), Refusal> {
+    ) -> Result<(EncryptedSealingKeys, BTreeSet<u64>), Refusal> {
         let invalid_key = || {
             Refusal::invalid(
                 "seal_keys_with",
@@ -213,7 +220,10 @@ impl Api {
         kdf_params.parse::<KdfParams>().map_err(|_| invalid_key())?;
         let keys = secrets::export_keys(self, state).await?;
         let ids = keys.lines().filter_map(|line| Some(SealingKey::from_text(line).ok()?.id()));
-        Ok((SealedKeys::seal(&wrapping_key, kdf_params, self.cluster, &keys), ids.collect()))
+        Ok((
+            EncryptedSealingKeys::encrypt(&wrapping_key, kdf_params, self.cluster, &keys),
+            ids.collect(),
+        ))
     }
 
     fn backup_head(&self, index: LogIndex, state: &State) -> BackupHead {

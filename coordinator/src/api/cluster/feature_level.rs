@@ -41,7 +41,7 @@ impl Api {
             }
             statuses = self.fetch_member_statuses(is_local_only).await;
         }
-        let known_members = statuses.keys().copied().chain(state.feature_level_members());
+        let known_members = statuses.keys().copied().chain(state.coordinators_required_for_level());
         let is_leaving =
             |id: &MemberId| state.members.get(id).is_some_and(|member| member.is_leaving);
         let required_members: BTreeSet<MemberId> =

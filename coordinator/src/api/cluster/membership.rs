@@ -15,7 +15,7 @@ use yard_common::ErrorCode;
 use yard_common::id::MemberId;
 use yard_core::command::{ClusterCommand, Command, TokenScope};
 use yard_core::state::State;
-use yard_present::view::replication::affected_text;
+use yard_present::view::replication::describe_affected_secrets_and_jobs;
 use yard_proto::convert::error::Refused;
 use yard_proto::{convert, v1};
 use yard_runtime::identity::TokenKind;
@@ -55,7 +55,7 @@ impl Api {
         caller: &ApiCaller,
         request: v1::CreateMemberTokenRequest,
     ) -> Result<v1::CreateMemberTokenResponse, Refusal> {
-        let kind_and_scope = (TokenKind::Member, TokenScope::Member);
+        let kind_and_scope = (TokenKind::Member, TokenScope::JoinAsCoordinator);
         let token =
             self.mint_token(caller, &request.request_id, kind_and_scope, request.life_ms).await?;
         Ok(v1::CreateMemberTokenResponse {
@@ -76,7 +76,7 @@ impl Api {
             return Err(self.not_leader_error());
         }
         let id = MemberId(request.member_id);
-        self.propose_member_change(caller, ClusterCommand::AddMember(id)).await?;
+        self.propose_member_change(caller, ClusterCommand::PromoteToVoter(id)).await?;
         let is_voter = |state: &State| {
             state.membership.new_voters.is_none() && state.membership.voters.contains(&id)
         };
@@ -87,7 +87,7 @@ impl Api {
             if promotion_result.unwrap_or(false) {
                 return Ok(self.current_members_response());
             }
-            let storages = replication::status(self).await?.members;
+            let storages = replication::replication_status(self).await?.members;
             let storage = storages.into_iter().find(|storage| storage.member_id == id.0);
             let v1::MemberStorage { lacks_required, problems, unreachable, .. } =
                 storage.unwrap_or_default();
@@ -103,8 +103,10 @@ impl Api {
         });
         let reason = match (missing_data, lag) {
             (Some(missing_data), _) => {
-                let summary =
-                    format!("it lacks the keys and code of: {}", affected_text(&missing_data));
+                let summary = format!(
+                    "it lacks the keys and code of: {}",
+                    describe_affected_secrets_and_jobs(&missing_data)
+                );
                 [vec![summary], problems].concat().join("; ")
             }
             (None, Some(0)) if !listing_error.is_empty() => {
@@ -175,7 +177,7 @@ impl Api {
             && !view.membership.has_quorum(&remaining_voters)
         {
             let reachable_count =
-                remaining_voters.intersection(&view.membership.responsive).count();
+                remaining_voters.intersection(&view.membership.responsive_members).count();
             let message = format!(
                 "of the {} voting coordinators that would remain, only {reachable_count} answer, \
                  which is not a quorum; start the others first, or remove them",
@@ -216,7 +218,7 @@ impl Api {
         let target = match request.member_id {
             0 => {
                 let has_reachable_follower =
-                    |view: &LeaderView| view.membership.responsive.len() > 1;
+                    |view: &LeaderView| view.membership.responsive_members.len() > 1;
                 self.wait_for_leader_view(has_reachable_follower).await;
                 self.choose_successor().await
             }
@@ -225,11 +227,11 @@ impl Api {
         // Raft would wait for a target that is unreachable or behind, and block all writes
         // meanwhile. So give the target time to catch up, and refuse it if it is unreachable.
         let is_reachable = |view: &LeaderView| {
-            target.is_none_or(|target| view.membership.responsive.contains(&target))
+            target.is_none_or(|target| view.membership.responsive_members.contains(&target))
         };
         let is_ready = |view: &LeaderView| {
             is_reachable(view)
-                && target.is_none_or(|target| view.membership.caught_up.contains(&target))
+                && target.is_none_or(|target| view.membership.caught_up_members.contains(&target))
         };
         if let Some(target) = target
             && !self.wait_for_leader_view(is_ready).await.as_ref().is_some_and(is_reachable)

@@ -26,13 +26,13 @@ impl Api {
             drop(state);
             let uncopied = replication::uncopied_on_node(self, node).await?;
             return Ok(v1::ReplicationStatusResponse {
-                uncopied: Some(affected_jobs(&uncopied.outputs)),
-                uncopied_logs: Some(affected_jobs(&uncopied.logs)),
+                uncopied: Some(affected_jobs(&uncopied.jobs_with_outputs)),
+                uncopied_logs: Some(affected_jobs(&uncopied.jobs_with_logs)),
                 is_confirmed_by_node: uncopied.is_confirmed,
                 ..v1::ReplicationStatusResponse::default()
             });
         }
-        let mut status = replication::status(self).await?;
+        let mut status = replication::replication_status(self).await?;
         let (_, state) = self.raft.state();
         if !state.principals.get(user).is_some_and(|user| user.has_role(Role::User, None)) {
             hide_secret_names(&mut status);
@@ -53,12 +53,12 @@ impl Api {
         let mut removal_guard = self.replication.removal.lock().await;
         if self.prepare_removal(id).await? {
             match removal_guard.poll(self, id).await? {
-                DrainStatus::Moving { items, bytes } => {
+                DrainStatus::InProgress { items, bytes } => {
                     response.copies_left = items;
                     response.bytes_left = bytes;
                     return Ok(response);
                 }
-                DrainStatus::Busy(other_id) => {
+                DrainStatus::OtherDrainInProgress(other_id) => {
                     let message = format!(
                         "cannot remove coordinator {id} while coordinator {other_id} is being \
                          removed"
@@ -82,7 +82,7 @@ impl Api {
             }
         }
         if !self.was_removed(id) {
-            self.propose_member_change(caller, ClusterCommand::RemoveMember(id)).await?;
+            self.propose_member_change(caller, ClusterCommand::RemoveCoordinator(id)).await?;
         }
         drop(removal_guard);
         self.wait_until_removed(id).await?;

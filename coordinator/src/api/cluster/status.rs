@@ -112,11 +112,12 @@ impl Api {
     /// This coordinator's alarms: a failed consistency check, and a log entry that broke an
     /// invariant.
     fn local_alarms(&self) -> Vec<v1::Alarm> {
-        let divergence_alarm = self.raft.recent_difference().map(|difference| v1::Alarm {
-            member_id: self.id.0,
-            code: ErrorCode::MembersDiffer.to_string(),
-            message: format!("this coordinator's state differs from another's {difference}"),
-        });
+        let divergence_alarm =
+            self.raft.recent_consistency_difference().map(|difference| v1::Alarm {
+                member_id: self.id.0,
+                code: ErrorCode::MembersDiffer.to_string(),
+                message: format!("this coordinator's state differs from another's {difference}"),
+            });
         let invariant_alarm = self.raft.last_rule_violation().map(|(index, rule)| v1::Alarm {
             member_id: self.id.0,
             code: ErrorCode::RuleBroken.to_string(),

@@ -176,7 +176,7 @@ impl Api {
     ) -> Result<v1::CodeRef, Refusal> {
         let tree_hash = Manifest::hash_of(&upload_manifest.encoded);
         let tree = (user, tree_hash);
-        if self.code_bundles.touch_and_read_list(tree).await?.is_none() {
+        if self.code_bundles.touch_and_read_file_list(tree).await?.is_none() {
             let mut upload = self.begin_upload(user, upload_manifest).await?;
             while let Some(request) = next_upload_message(&mut requests).await? {
                 let Some(upload_request::What::Data(data)) = request.what else {
@@ -236,7 +236,7 @@ impl Api {
     ) -> Result<(), Refusal> {
         // A client uploads its code only if the code is reported as missing, so a damaged copy must
         // be detected now.
-        self.code_bundles.verify_for_job((owner, code.manifest_sha256)).await?;
+        self.code_bundles.verify_tree_unless_recent((owner, code.manifest_sha256)).await?;
         match replicate_code(self, (owner, code.manifest_sha256)).await? {
             QuorumOutcome::OnMajority => Ok(()),
             QuorumOutcome::Missing => Err(code_missing_error()),
@@ -251,7 +251,7 @@ impl Api {
     ) -> Result<internal::HoldTreeResponse, Refusal> {
         let owner = PrincipalId(request.owner_id);
         let tree: TreeId = (owner, parse_tree_hash(&request.tree)?);
-        if self.code_bundles.touch_and_read_list(tree).await?.is_some() {
+        if self.code_bundles.touch_and_read_file_list(tree).await?.is_some() {
             return Ok(internal::HoldTreeResponse { is_whole: true, missing: Vec::new() });
         }
         let missing_positions = if request.list.is_empty() {
@@ -320,12 +320,12 @@ impl Api {
         };
         let (_, tree_hash) = tree;
         let mut registration =
-            self.code_bundles.sources.begin_download(&self.env, tree_hash, requester);
+            self.code_bundles.download_sources.begin_download(&self.env, tree_hash, requester);
         if let Some(source) = registration.source.take() {
-            self.counters.count_code_read("node");
+            self.counters.count_code_request("node");
             return Ok(self.redirect_to_node(source, registration));
         }
-        self.counters.count_code_read("coordinator");
+        self.counters.count_code_request("coordinator");
         let transfer = CodeTransfer {
             env: Arc::clone(&self.env),
             reader_slots: self.code_bundles.read_permits(),
@@ -374,7 +374,7 @@ impl Api {
         let stop = self.stop.clone();
         let redirected = RedirectedTransfer { reader_slots, slot: None, stop, registration };
         let takeover_offer = stream::unfold(redirected, |mut redirected| async move {
-            let piece = redirected.next_piece().await?;
+            let piece = redirected.wait_for_takeover_offer().await?;
             Some((Ok(piece), redirected))
         });
         Box::pin(stream::iter([Ok(redirect)]).chain(takeover_offer))
@@ -394,7 +394,7 @@ struct RedirectedTransfer {
 
 impl RedirectedTransfer {
     /// Waits until this coordinator can serve the agent, and yields one empty piece as the offer.
-    async fn next_piece(&mut self) -> Option<TreePiece> {
+    async fn wait_for_takeover_offer(&mut self) -> Option<TreePiece> {
         while self.slot.is_none() {
             tokio::select! {
                 () = self.stop.cancelled() => return None,
@@ -516,7 +516,7 @@ fn parse_tree_hash(bytes: &[u8]) -> Result<Hash, Refusal> {
 pub(crate) async fn next_upload_message<T>(
     messages: &mut Streaming<T>,
 ) -> Result<Option<T>, Refusal> {
-    let stalled = |_| Refusal::plain(Code::DeadlineExceeded, "the upload stalled");
+    let stalled = |_| Refusal::without_error_code(Code::DeadlineExceeded, "the upload stalled");
     let interrupted = |status: Status| {
         Refusal::unavailable(format!("the upload was interrupted: {}", status.message()))
     };
@@ -539,7 +539,7 @@ impl From<BundleError> for Refusal {
         match &error {
             BundleError::Disk(disk) if disk.kind() != io::ErrorKind::StorageFull => {
                 tracing::error!(%disk, "cannot read or write job code");
-                Refusal::plain(
+                Refusal::without_error_code(
                     Code::Internal,
                     "cannot store the job's code; see the coordinator's log",
                 )

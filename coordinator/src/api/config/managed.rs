@@ -54,7 +54,7 @@ impl Api {
             new_settings.unsaved_data_timeout_ms =
                 current_pool.and_then(|current_pool| current_pool.settings.unsaved_data_timeout_ms);
         }
-        let command = ProvisionCommand::Configure {
+        let command = ProvisionCommand::ConfigurePool {
             new_pool_settings: new_pool_config.transpose()?.map(Box::new),
             settings: Box::new(new_settings),
             pool: request.pool,
@@ -97,7 +97,7 @@ impl Api {
                 .collect(),
             stuck: stuck_machines,
             failed_gangs: state.waiting_failed_gangs(id).map(to_failed_orders).collect(),
-            budgets: yard_convert::budgets_with_spending(state, view.stamp(), |scope| {
+            budgets: yard_convert::budgets_with_spending(state, view.now_stamp(), |scope| {
                 scope == BudgetScope::Pool(id)
             }),
             unknown_vms: unknown_vms.map(ToString::to_string).collect(),
@@ -127,7 +127,7 @@ impl Api {
             let _permit = permit;
             let existing_count =
                 state.machines_of(id).filter(|(_, machine)| machine.counts_toward_min()).count();
-            let requests = yard_autoscaler::decide(&state, now_ms).requests;
+            let requests = yard_autoscaler::decide(&state, now_ms).order_requests;
             let order_counts =
                 requests.iter().filter(|request| request.pool == id).map(|request| request.count);
             Ok(order_counts

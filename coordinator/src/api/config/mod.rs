@@ -372,7 +372,8 @@ impl Api {
         caller: &ApiCaller,
         request: v1::SetSettingRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let command = Command::Config(ConfigCommand::SetSetting(request.name, request.value));
+        let command =
+            Command::Config(ConfigCommand::SetClusterSetting(request.name, request.value));
         self.write_and_acknowledge(caller, &request.request_id, command).await
     }
 

@@ -21,7 +21,7 @@ impl Api {
         let view = self.view(caller, None).await?;
         let id = yard_convert::pool_id(&view.state, &request.pool)?;
         let command =
-            Command::Config(ConfigCommand::SetSetup(id, request.setup.map(Setup::from_proto)));
+            Command::Config(ConfigCommand::SetPoolSetup(id, request.setup.map(Setup::from_proto)));
         self.write_and_acknowledge(caller, &request.request_id, command).await
     }
 

@@ -35,7 +35,7 @@ impl Api {
             Ok(find_references(&state, workspace, &target))
         };
         let result = run_blocking(&*self.env, find_all_references).await;
-        result.map_err(|error| Refusal::plain(Code::Internal, error.to_string()))
+        result.map_err(|error| Refusal::without_error_code(Code::Internal, error.to_string()))
     }
 }
 

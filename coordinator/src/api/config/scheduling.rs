@@ -10,7 +10,7 @@ use yard_common::gpu::GPU_PARTS;
 use yard_common::id::PoolId;
 use yard_common::spec::text::LabelKey;
 use yard_core::command::{Command, ConfigCommand, QueueConfig, Role};
-use yard_core::fit::label_of;
+use yard_core::fit::label_value;
 use yard_core::sharing::{
     AccountKey, Backfill, Entitlement, GPU_COST, IdleGpuPolicy, NewReservation, QueuePolicy,
     Reservation, SharingCommand,
@@ -21,7 +21,7 @@ use yard_proto::v1;
 
 /// How far in the past a reservation may start. The slack allows for a slow client clock, and for a
 /// retry.
-const RESERVATION_START_SLACK_MS: u64 = 60_000;
+const RESERVATION_START_TOLERANCE_MS: u64 = 60_000;
 
 impl Api {
     /// Updates the policy fields that the request sets, and keeps the others.
@@ -77,7 +77,8 @@ impl Api {
         let state = &view.state;
         let sharing = &view.state.sharing;
         let topology_level = |label: &str| {
-            let label_values = || state.nodes.iter().filter_map(|(_, node)| label_of(node, label));
+            let label_values =
+                || state.nodes.iter().filter_map(|(_, node)| label_value(node, label));
             let domain_count = label_values().collect::<BTreeSet<_>>().len() as u32;
             v1::TopologyLevel {
                 label: label.into(),
@@ -180,7 +181,8 @@ impl Api {
                 .map(|(key, value)| (key.trim().into(), value.trim().into()))
                 .ok_or_else(malformed_error)
         };
-        let earliest_start_wall_ms = self.env.wall_ms().saturating_sub(RESERVATION_START_SLACK_MS);
+        let earliest_start_wall_ms =
+            self.env.wall_ms().saturating_sub(RESERVATION_START_TOLERANCE_MS);
         // A start of 0 means now.
         if (1..earliest_start_wall_ms).contains(&request.from_wall_ms) {
             let start = text::timestamp(request.from_wall_ms);

@@ -8,7 +8,7 @@ use prost::Message;
 use tokio::sync::watch;
 use yard_common::id::{JobId, LogIndex, MemberId};
 use yard_coordinator_history::jobs;
-use yard_coordinator_history::limits::{HISTORY_JOB_BYTES_MAX, HISTORY_TASK_RUNS_MAX};
+use yard_coordinator_history::limits::{HISTORY_JOB_ATTEMPTS_BYTES_MAX, HISTORY_TASK_RANGES_MAX};
 use yard_coordinator_history::service::{History, Host, PeerResponse};
 use yard_core::state::State;
 use yard_proto::internal::{
@@ -24,18 +24,23 @@ impl Host for Member {
         &self.history
     }
 
-    fn caught_up(&self) -> watch::Receiver<bool> {
+    fn watch_caught_up(&self) -> watch::Receiver<bool> {
         self.catch_up.subscribe()
     }
 
-    fn journal_index(&self) -> watch::Receiver<LogIndex> {
+    fn watch_journal_index(&self) -> watch::Receiver<LogIndex> {
         self.recent_events.subscribe()
     }
 
     fn job_record(&self, state: &State, id: JobId) -> Option<HistoryRecord> {
         let job = state.jobs.get(id).filter(|job| job.finished_at.is_some())?;
-        let (mut task_runs, _) =
-            yard_convert::task_runs(state, job, job.tasks.range(), |_| true, HISTORY_TASK_RUNS_MAX);
+        let (mut task_runs, _) = yard_convert::task_runs(
+            state,
+            job,
+            job.tasks.range(),
+            |_| true,
+            HISTORY_TASK_RANGES_MAX,
+        );
         // Omit the parameters, which the job's spec already contains.
         task_runs.iter_mut().for_each(|run| run.parameters.clear());
         let journal_records = self.attempts.entries_of_job(id);
@@ -45,9 +50,9 @@ impl Host for Member {
             .flat_map(|(allocation, record)| ended_attempts(state, job, *allocation, record));
         let attempts_within_limit = attempts.take_while(|attempt| {
             attempt_bytes += attempt.encoded_len();
-            attempt_bytes <= HISTORY_JOB_BYTES_MAX
+            attempt_bytes <= HISTORY_JOB_ATTEMPTS_BYTES_MAX
         });
-        Some(jobs::finished_record(JobRecord {
+        Some(jobs::finished_job_record(JobRecord {
             scope: jobs::workspace_scope(state, job.workspace),
             details: Some(job_details(state, id, job).into()),
             labels: job_labels(job),

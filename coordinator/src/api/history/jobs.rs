@@ -9,7 +9,7 @@ use crate::api::shared::refusal::Refusal;
 use tonic::Code;
 use yard_common::ErrorCode;
 use yard_common::id::JobId;
-use yard_coordinator_history::jobs::{self, AbsenceReason, JobSearch};
+use yard_coordinator_history::jobs::{self, AbsenceReason, JobQuery};
 use yard_core::command::Role;
 use yard_proto::convert::page;
 use yard_proto::internal::history_record::What as RecordPayload;
@@ -49,7 +49,7 @@ impl Api {
                      `yard cluster status` no longer reports damaged records",
                     self.id
                 );
-                Err(Refusal::plain(Code::DataLoss, message))
+                Err(Refusal::without_error_code(Code::DataLoss, message))
             }
         }
     }
@@ -90,18 +90,22 @@ impl Api {
             .ended_within_ms
             .map_or(0, |within_ms| self.env.wall_ms().saturating_sub(within_ms));
         request.ended_since_wall_ms = request.ended_since_wall_ms.max(window_start_wall_ms);
-        let job_query =
-            JobSearch { scopes: view.history_scopes(&request.workspace)?, request, ids, rows_max };
+        let job_query = JobQuery {
+            scopes: view.history_scopes(&request.workspace)?,
+            request,
+            id_range: ids,
+            rows_max,
+        };
         let backlog_warning = self.history.flush().await;
         let query = self.history.read(move |db| {
-            let JobSearch { scopes, request, .. } = &job_query;
+            let JobQuery { scopes, request, .. } = &job_query;
             let until_wall_ms = request.ended_until_wall_ms.unwrap_or(u64::MAX);
             let last_evicted_wall_ms = db.last_evicted_job_end_wall_ms(
                 scopes,
                 &request.owner,
                 request.ended_since_wall_ms..until_wall_ms,
             )?;
-            Ok((db.search_jobs(&job_query)?, last_evicted_wall_ms))
+            Ok((db.query_jobs(&job_query)?, last_evicted_wall_ms))
         });
         let (archived_jobs, loss_warning) = match query.await {
             Ok((archived_jobs, last_evicted_wall_ms)) => {
@@ -143,7 +147,7 @@ impl Api {
         id: JobId,
         job: &JobRecord,
     ) -> Result<v1::RemoveJobResponse, Refusal> {
-        let required_role = if view.owns_archived(job) { Role::User } else { Role::Operator };
+        let required_role = if view.owns_archived_job(job) { Role::User } else { Role::Operator };
         let mut workspaces = view.state.workspaces.iter().map(|(id, _)| id);
         let workspace = workspaces.find(|id| jobs::workspace_scope(&view.state, *id) == job.scope);
         // The job's workspace may have been deleted, so that only a cluster-wide role applies.
@@ -172,13 +176,13 @@ impl Api {
 }
 
 impl View {
-    fn owns_archived(&self, record: &JobRecord) -> bool {
+    fn owns_archived_job(&self, record: &JobRecord) -> bool {
         jobs::summary(record).is_some_and(|job| job.owner == self.user_name())
     }
 
     /// The details of an archived job. Confidential values in its spec are shown only to its owner.
-    pub(crate) fn archived_details(&self, record: JobRecord) -> v1::GetJobResponse {
-        let is_owner = self.owns_archived(&record);
+    pub(crate) fn archived_job_details(&self, record: JobRecord) -> v1::GetJobResponse {
+        let is_owner = self.owns_archived_job(&record);
         let details = *record.details.unwrap_or_default();
         v1::GetJobResponse {
             job: details.job.map(|job| v1::Job { archived: true, ..job }),

@@ -77,7 +77,7 @@ impl Api {
         caller: &ApiCaller,
         request: v1::ReadMetricsRequest,
     ) -> Result<v1::ReadMetricsResponse, Refusal> {
-        check_count("names", request.names.len(), SERIES_MAX)?;
+        check_count_limit("names", request.names.len(), SERIES_MAX)?;
         let view = self.view(caller, request.page.as_ref()).await?;
         let is_job_finished = if self.find_archived_job(&view, request.job_id).await?.is_some() {
             true
@@ -99,7 +99,7 @@ impl Api {
         caller: &ApiCaller,
         request: v1::LatestMetricsRequest,
     ) -> Result<v1::LatestMetricsResponse, Refusal> {
-        check_count("job_ids", request.job_ids.len(), METRIC_JOBS_MAX)?;
+        check_count_limit("job_ids", request.job_ids.len(), METRIC_JOBS_MAX)?;
         let view = self.view(caller, request.page.as_ref()).await?;
         // A page key has the task index in its low 32 bits, and the job id in the bits above.
         let page_key = page::after_number::<u128>(request.page.as_ref())?.unwrap_or(0);
@@ -125,7 +125,7 @@ impl Api {
     }
 }
 
-fn check_count(field: &str, count: usize, max: usize) -> Result<(), Refusal> {
+fn check_count_limit(field: &str, count: usize, max: usize) -> Result<(), Refusal> {
     if count <= max {
         Ok(())
     } else {

@@ -13,7 +13,7 @@ use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
 use tonic::Code;
 use yard_common::ErrorCode;
-use yard_coordinator_history::jobs::{Scopes, workspace_name, workspace_scope};
+use yard_coordinator_history::jobs::{WorkspaceScopes, workspace_name, workspace_scope};
 use yard_coordinator_history::limits::USAGE_REPORT_ROWS_MAX;
 use yard_coordinator_history::{DAY_MS, HistoryError, usage};
 use yard_core::command::{Actor, Role};
@@ -33,7 +33,7 @@ const ALL_WORKSPACES: &str = "";
 
 impl From<HistoryError> for Refusal {
     fn from(error: HistoryError) -> Refusal {
-        Refusal::plain(Code::DataLoss, format!("cannot read the job history: {error}"))
+        Refusal::without_error_code(Code::DataLoss, format!("cannot read the job history: {error}"))
     }
 }
 
@@ -50,9 +50,11 @@ fn eviction_warning(last_ended_wall_ms: u64) -> String {
 impl View {
     /// The workspaces that a history query covers: the one named `workspace`, or all that the
     /// caller can see if the name is empty. `Scopes(None)` is unrestricted.
-    fn history_scopes(&self, workspace: &str) -> Result<Scopes, Refusal> {
+    fn history_scopes(&self, workspace: &str) -> Result<WorkspaceScopes, Refusal> {
         let ids = match workspace {
-            ALL_WORKSPACES if self.has_cluster_role(Role::Viewer) => return Ok(Scopes(None)),
+            ALL_WORKSPACES if self.has_cluster_role(Role::Viewer) => {
+                return Ok(WorkspaceScopes(None));
+            }
             ALL_WORKSPACES => self
                 .state
                 .workspaces
@@ -62,7 +64,9 @@ impl View {
                 .collect(),
             name => vec![self.workspace(name)?],
         };
-        Ok(Scopes(Some(ids.into_iter().map(|id| workspace_scope(&self.state, id)).collect())))
+        Ok(WorkspaceScopes(Some(
+            ids.into_iter().map(|id| workspace_scope(&self.state, id)).collect(),
+        )))
     }
 
     fn user_name(&self) -> String {
@@ -75,14 +79,15 @@ impl Api {
     /// `extra_problems`.
     fn history_warnings(&self, extra_problems: impl IntoIterator<Item = String>) -> Vec<String> {
         let health = self.history.health();
-        let problems = health.failures().chain(health.damage_warning()).chain(extra_problems);
+        let problems =
+            health.concern_descriptions().chain(health.damage_warning()).chain(extra_problems);
         problems.map(|problem| format!("coordinator {}: {problem}", self.id)).collect()
     }
 
     /// Like [`Api::history_warnings`], for audit or usage records since `since_wall_ms`: also warns
     /// about gaps and expired records. `backlog_warning` is the result of `History::flush`.
     fn period_warnings(&self, since_wall_ms: u64, backlog_warning: Option<String>) -> Vec<String> {
-        let retention_days = self.history.days();
+        let retention_days = self.history.retention_days();
         let retained_since_wall_ms = self.env.wall_ms().saturating_sub(retention_days * DAY_MS);
         let is_cluster_older_than_retention =
             self.raft.local_cluster_ms() > retention_days * DAY_MS;

@@ -56,7 +56,7 @@ impl Api {
             state = self.fresh_state(LogIndex(0)).await?;
         }
         if !has_assignment_on(&state, allocation, node) {
-            return Err(Refusal::no_such("assignment", allocation));
+            return Err(Refusal::not_found("assignment", allocation));
         }
         let resolved_digest = <[u8; 32]>::try_from(&*request.digest).ok().map(Digest);
         let mut pinned_digest = state.image_digest(allocation);
@@ -258,7 +258,7 @@ impl Api {
         if let Some(MissingCapabilityReason::UnknownToAgent(version)) = unsupported_reason {
             let problem =
                 format!("the agent of {node_name} ({version}) does not support images; upgrade it");
-            return Err(Refusal::plain(Code::FailedPrecondition, problem));
+            return Err(Refusal::without_error_code(Code::FailedPrecondition, problem));
         }
         let request = member_data::What::Image(ImageWant { what: Some(request) });
         let agent_stream = call_agent(self, node, caller.user().ok(), request).await?;
@@ -277,7 +277,7 @@ fn has_assignment_on(state: &State, id: AllocationId, node: NodeId) -> bool {
 async fn single_response<T>(mut responses: ResponseStream<T>) -> Result<T, Refusal> {
     match responses.next().await {
         Some(response) => {
-            response.map_err(|status| Refusal::plain(status.code(), status.message()))
+            response.map_err(|status| Refusal::without_error_code(status.code(), status.message()))
         }
         None => Err(Refusal::unavailable("the node closed the stream without a response")),
     }

@@ -5,7 +5,7 @@ use crate::api::auth::ApiCaller;
 use crate::api::jobs::task_positions;
 use crate::api::shared::attempt_location::{assignment_ref, node_display_name, unexpected_reply};
 use crate::api::shared::refusal::Refusal;
-use crate::limits::MISSING_NODES_MAX;
+use crate::limits::UNREACHABLE_NODES_LISTED_MAX;
 use futures_util::{StreamExt, stream};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -67,7 +67,7 @@ impl Api {
             }
         }
         response.missing_nodes.sort_unstable();
-        response.missing_nodes.truncate(MISSING_NODES_MAX);
+        response.missing_nodes.truncate(UNREACHABLE_NODES_LISTED_MAX);
         Ok(response)
     }
 

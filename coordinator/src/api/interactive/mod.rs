@@ -93,7 +93,7 @@ impl Api {
             local_rank: target.local_rank,
             start: Some(start),
         };
-        let agent_inputs = inputs.scan((), |(), input| ready(relay_exec_input(input)));
+        let agent_inputs = inputs.scan((), |(), input| ready(wrap_exec_input(input)));
         let agent_request = member_data::What::Exec(session_request);
         let agent_stream = self.open_session(caller, &target, agent_request, agent_inputs).await?;
         let node_name = target.node_name;
@@ -130,7 +130,7 @@ impl Api {
             probe: start.probe,
             wait_ms: start.wait_ms,
         };
-        let agent_inputs = inputs.scan((), |(), input| ready(relay_forward_input(input)));
+        let agent_inputs = inputs.scan((), |(), input| ready(wrap_forward_input(input)));
         let agent_request = member_data::What::Forward(session_request);
         let agent_stream = self.open_session(caller, &target, agent_request, agent_inputs).await?;
         let node_name = target.node_name;
@@ -190,7 +190,7 @@ impl Api {
             .iter()
             .find(|candidate| contains_rank(candidate.first_rank, candidate.rank_count));
         let assignment_location =
-            assignment_location.ok_or_else(|| Refusal::no_such("rank", rank_address.rank))?;
+            assignment_location.ok_or_else(|| Refusal::not_found("rank", rank_address.rank))?;
         Ok(SessionTarget {
             job: id,
             task,
@@ -222,7 +222,7 @@ impl View {
     /// Returns the job, if the user may open a session in it.
     pub(crate) fn authorize_session(&self, id: JobId) -> Result<&Job, Refusal> {
         let (_, job) = self.job(id.0)?;
-        if self.owns_job_or_has_role(job, Role::Admin) {
+        if self.has_role_for_job(job, Role::Admin) {
             return Ok(job);
         }
         let message = "only the owner of the job, or an admin of its workspace, may do this: the \
@@ -234,14 +234,15 @@ impl View {
 /// Receives the first message of a client's stream, with a timeout.
 pub(crate) async fn receive_first_message<T>(inputs: &mut Streaming<T>) -> Result<T, Refusal> {
     let timeout_error = |_| {
-        Refusal::plain(
+        Refusal::without_error_code(
             Code::DeadlineExceeded,
             "timed out waiting for the first message of the stream",
         )
     };
     let receive_result =
         timeout(FIRST_MESSAGE_TIMEOUT, inputs.message()).await.map_err(timeout_error)?;
-    let interruption_error = |status: Status| Refusal::plain(status.code(), status.message());
+    let interruption_error =
+        |status: Status| Refusal::without_error_code(status.code(), status.message());
     receive_result
         .map_err(interruption_error)?
         .ok_or_else(|| Refusal::invalid("start", "must be the first message"))
@@ -274,7 +275,7 @@ fn check_exec_start(start: &v1::ExecStart) -> Result<(), Refusal> {
 
 /// Wraps a client's input for the agent. Returns `None`, which ends the stream, for an error or an
 /// oversized chunk.
-fn relay_exec_input(input: Result<v1::ExecInput, Status>) -> Option<Result<MemberData, Status>> {
+fn wrap_exec_input(input: Result<v1::ExecInput, Status>) -> Option<Result<MemberData, Status>> {
     let input = input.ok()?;
     let len = match &input.what {
         Some(v1::exec_input::What::Stdin(bytes)) => bytes.len(),
@@ -285,7 +286,7 @@ fn relay_exec_input(input: Result<v1::ExecInput, Status>) -> Option<Result<Membe
 }
 
 /// Like `wrap_exec_input`, for port forwarding.
-fn relay_forward_input(
+fn wrap_forward_input(
     input: Result<v1::ForwardInput, Status>,
 ) -> Option<Result<MemberData, Status>> {
     let input = input.ok()?;

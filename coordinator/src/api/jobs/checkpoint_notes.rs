@@ -27,7 +27,7 @@ const SETUP_COMMANDS: [&str; 11] =
 impl Api {
     /// The checkpoint notes in the prepare log of the latest attempt's first node. If the task has
     /// reported no checkpoint, adds a note on the consequences.
-    pub(crate) async fn checkpoint_remarks(
+    pub(crate) async fn checkpoint_notes(
         &self,
         state: &State,
         (id, job): (JobId, &Job),
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn warns_if_ranks_start_in_image_workdir_and_miss_checkpoint_dir() {
+    fn warns_if_ranks_start_in_image_workdir_and_would_save_outside_checkpoint_dir() {
         let message_for = |yaml: &str, has_image, has_explicit_workdir| {
             let spec = JobSpec::from_yaml(&format!("workdir: /w\n{yaml}")).unwrap();
             image_workdir_warning(&spec, has_image, has_explicit_workdir)

@@ -22,7 +22,7 @@ use crate::api::shared::drains;
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
-use crate::limits::{FILTER_LABELS_MAX, LIST_SCAN_MAX, SUMMARY_RUNS_MAX};
+use crate::limits::{FILTER_LABELS_MAX, LIST_SCAN_MAX, SUMMARY_TASK_RUNS_MAX};
 use crate::member::attempts::AllocationRecord;
 use pending_reasons::PendingReasons;
 use std::collections::{BTreeMap, BTreeSet};
@@ -74,11 +74,11 @@ impl Api {
     ) -> Result<v1::GetJobResponse, Refusal> {
         let view = self.view(caller, None).await?;
         if let Some(record) = self.find_archived_job(&view, request.job_id).await? {
-            return Ok(view.archived_details(record));
+            return Ok(view.archived_job_details(record));
         }
         let (id, job) = view.job(request.job_id)?;
         let mut message = yard_convert::job_to_proto(&view.state, id, job);
-        PendingReasons::new(&view.state, view.now_ms()).add_reason(id, job, &mut message);
+        PendingReasons::new(&view.state, view.now_ms()).set_reason(id, job, &mut message);
         Ok(v1::GetJobResponse {
             job: Some(message),
             spec: visible_spec(&view, job),
@@ -135,7 +135,7 @@ impl Api {
                 continue;
             }
             let mut message = yard_convert::job_to_proto(state, id, job);
-            pending_reasons.add_reason(id, job, &mut message);
+            pending_reasons.set_reason(id, job, &mut message);
             jobs.push(message);
         }
         let page = Some(view.page_info(next_key));
@@ -308,7 +308,7 @@ impl Api {
     ) -> Result<v1::JobChanged, Refusal> {
         let outcome = self.write_as_user(caller, request_id, Command::Job(command)).await?;
         let changed_task_count = match outcome.reply {
-            Reply::Tasks(changed_task_count) => changed_task_count,
+            Reply::AffectedTaskCount(changed_task_count) => changed_task_count,
             _ => 0,
         };
         Ok(v1::JobChanged {
@@ -377,10 +377,10 @@ fn attempt_started_at(
     record.start_of(first_position).as_ref().map(ToProto::to_proto)
 }
 
-/// The allocations of a job's tasks. Only the first [`SUMMARY_RUNS_MAX`] task runs (ranges of
+/// The allocations of a job's tasks. Only the first [`SUMMARY_TASK_RUNS_MAX`] task runs (ranges of
 /// consecutive tasks with the same status) are scanned.
 fn allocations_of(job: &Job) -> BTreeSet<AllocationId> {
-    let runs = job.tasks.iter().take(SUMMARY_RUNS_MAX);
+    let runs = job.tasks.iter().take(SUMMARY_TASK_RUNS_MAX);
     runs.filter_map(|(_, status)| status.phase.allocation()).collect()
 }
 
@@ -391,7 +391,7 @@ pub(crate) fn task_positions(
 ) -> Result<Option<TaskRange>, Refusal> {
     let Some(user_range) = convert::range(range)? else { return Ok(None) };
     let range_of_positions = TaskIndices::for_job(&job.compiled).to_positions(user_range);
-    range_of_positions.map(Some).ok_or_else(|| Refusal::no_such("task", user_range))
+    range_of_positions.map(Some).ok_or_else(|| Refusal::not_found("task", user_range))
 }
 
 /// The position of the task that a request refers to. A request can give the user index in two
@@ -409,7 +409,7 @@ pub(crate) fn task_position(
     match range.filter(|range| tasks.contains(range.first)) {
         Some(range) => Ok(range.first),
         None if explicit_index.is_none() && user_index == 0 => Ok(tasks.first),
-        None => Err(Refusal::no_such("task", user_index)),
+        None => Err(Refusal::not_found("task", user_index)),
     }
 }
 
@@ -428,7 +428,7 @@ struct JobFilter {
     ended_until_wall_ms: Option<u64>,
     labels: Vec<String>,
     /// Text that the name of the job or of its experiment must contain, ignoring ASCII case.
-    search: String,
+    name_substring: String,
 }
 
 impl JobFilter {
@@ -451,7 +451,7 @@ impl JobFilter {
         }
         Ok(JobFilter {
             labels: request.labels.clone(),
-            search: request.search.clone(),
+            name_substring: request.search.clone(),
             ended_since_wall_ms: request.ended_since_wall_ms,
             ended_until_wall_ms: request.ended_until_wall_ms,
             workspace: non_empty(&request.workspace)
@@ -491,13 +491,13 @@ impl JobFilter {
             && self.ended_until_wall_ms.is_none_or(|until_wall_ms| {
                 job.finished_at.is_some_and(|finished_at| finished_at.wall_ms < until_wall_ms)
             })
-            && (self.matches_search(&job.compiled.name)
-                || experiment_name().is_some_and(|name| self.matches_search(name)))
+            && (self.contains_name_substring(&job.compiled.name)
+                || experiment_name().is_some_and(|name| self.contains_name_substring(name)))
             && (self.labels.is_empty() || self.has_labels(&job_labels(job)))
     }
 
-    fn matches_search(&self, name: &str) -> bool {
-        let needle = self.search.as_bytes();
+    fn contains_name_substring(&self, name: &str) -> bool {
+        let needle = self.name_substring.as_bytes();
         needle.is_empty()
             || name
                 .as_bytes()

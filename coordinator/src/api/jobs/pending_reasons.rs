@@ -2,7 +2,7 @@
 
 use super::explain::pool_waits::pool_waits_to_proto;
 use super::submit::unsatisfiable::find_group_with_too_few_nodes;
-use crate::limits::{CHECKED_SHAPES_MAX, LIST_FORECAST_JOBS_MAX};
+use crate::limits::{CHECKED_TASK_SHAPES_MAX, LIST_FORECAST_JOBS_MAX};
 use std::collections::BTreeMap;
 use yard_common::PendingReason;
 use yard_common::id::{JobId, QueueId, ShapeId};
@@ -12,7 +12,7 @@ use yard_proto::v1;
 use yard_scheduler::{Forecast, check_pools_can_provide, forecast};
 
 /// Determines whether a queued job can never run, or waits for a managed pool. Results are cached
-/// by task shape (the resources that a task requests) and queue, for at most [`CHECKED_SHAPES_MAX`]
+/// by task shape (the resources that a task requests) and queue, for at most [`CHECKED_TASK_SHAPES_MAX`]
 /// combinations.
 pub(crate) struct PendingReasons<'a> {
     state: &'a State,
@@ -30,7 +30,7 @@ impl<'a> PendingReasons<'a> {
 
     /// Sets the pending reason in a job's message. Reasons such as jobs ahead or an exceeded quota
     /// need a scheduling round, so only `explain` reports them.
-    pub(crate) fn add_reason(&mut self, id: JobId, job: &Job, message: &mut v1::Job) {
+    pub(crate) fn set_reason(&mut self, id: JobId, job: &Job, message: &mut v1::Job) {
         let is_queued =
             job.state == JobState::Queued && job.tasks.counts().in_state(TaskState::Queued) > 0;
         let lacks_reason = message.reason() == v1::PendingReason::Unspecified;
@@ -56,12 +56,12 @@ impl<'a> PendingReasons<'a> {
     /// Whether neither a node nor a managed pool could ever run the job. Once the cache is full,
     /// returns false for a new task shape without checking it.
     fn lookup_or_check_unsatisfiable(&mut self, job: &Job) -> bool {
-        let key = (job.request_shape, job.queue);
+        let key = (job.task_shape_id, job.queue);
         if let Some(cached) = self.unsatisfiable_cache.get(&key) {
             return *cached;
         }
         let Some(queue) = self.state.queues.get(job.queue) else { return false };
-        if self.unsatisfiable_cache.len() >= CHECKED_SHAPES_MAX {
+        if self.unsatisfiable_cache.len() >= CHECKED_TASK_SHAPES_MAX {
             return false;
         }
         let is_unsatisfiable =

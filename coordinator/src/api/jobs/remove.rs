@@ -8,7 +8,7 @@ use crate::api::shared::attempt_location::{node_display_name, unexpected_reply};
 use crate::api::shared::log_replicas::{is_lost_or_removed, is_removed};
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
-use crate::limits::{MISSING_NODES_MAX, SUMMARY_RUNS_MAX};
+use crate::limits::{SUMMARY_TASK_RUNS_MAX, UNREACHABLE_NODES_LISTED_MAX};
 use crate::member::attempts::AllocationEntry;
 use futures_util::{StreamExt, stream};
 use std::collections::BTreeSet;
@@ -86,7 +86,7 @@ impl Api {
             }
         }
         response.missing_nodes.sort_unstable();
-        response.missing_nodes.truncate(MISSING_NODES_MAX);
+        response.missing_nodes.truncate(UNREACHABLE_NODES_LISTED_MAX);
         response
     }
 
@@ -110,7 +110,7 @@ impl View {
         let is_recorded = |task, attempt| {
             journal_entries.iter().any(|(_, record)| record.has_attempt(task, attempt))
         };
-        job.tasks.iter().take(SUMMARY_RUNS_MAX).all(|(tasks, status)| {
+        job.tasks.iter().take(SUMMARY_TASK_RUNS_MAX).all(|(tasks, status)| {
             (1..=status.attempt.0).all(|attempt| is_recorded(tasks.first, AttemptNumber(attempt)))
         })
     }

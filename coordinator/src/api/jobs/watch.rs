@@ -35,7 +35,7 @@ enum WatchFilter {
     Jobs { ids: BTreeSet<JobId>, workspace: Option<WorkspaceId> },
     /// The events of the whole cluster that have one of these kinds, or any kind if the list is
     /// empty.
-    All(Vec<v1::EventKind>),
+    Cluster(Vec<v1::EventKind>),
 }
 
 /// The state of one watch stream.
@@ -45,13 +45,13 @@ struct Watch {
     /// Counts this watch against its user's limit.
     permit: UserPermit,
     /// The number of queued messages that are not yet charged against the user's watch rate limit.
-    uncharged_messages: u32,
+    uncharged_message_count: u32,
     filter: WatchFilter,
     /// The log index from which the next poll reads.
     next_index: u64,
     /// Changes when the events of a new log entry become available.
     latest_index: watch::Receiver<LogIndex>,
-    outgoing: VecDeque<v1::WatchResponse>,
+    outgoing_responses: VecDeque<v1::WatchResponse>,
     /// When a progress message is due, unless another message is sent first.
     progress_due_at: Instant,
     /// Whether the watch has caught up with the log at least once.
@@ -108,7 +108,7 @@ impl Api {
         // An event kind from a newer client matches nothing here.
         let kinds = request.kinds().collect();
         let responses =
-            self.start_watch(permit, &view, request.from_index, WatchFilter::All(kinds));
+            self.start_watch(permit, &view, request.from_index, WatchFilter::Cluster(kinds));
         Ok(self.while_authorized(caller, None, responses))
     }
 
@@ -126,11 +126,11 @@ impl Api {
             api: self.clone(),
             user: view.user,
             permit,
-            uncharged_messages: 0,
+            uncharged_message_count: 0,
             filter,
             next_index,
             latest_index: self.recent_events.subscribe(),
-            outgoing: VecDeque::new(),
+            outgoing_responses: VecDeque::new(),
             progress_due_at: Instant::now() + PROGRESS_INTERVAL,
             has_caught_up: false,
             is_finished: false,
@@ -145,7 +145,7 @@ impl Api {
 impl Watch {
     async fn next_response(&mut self) -> Option<v1::WatchResponse> {
         loop {
-            if let Some(response) = self.outgoing.pop_front() {
+            if let Some(response) = self.outgoing_responses.pop_front() {
                 return Some(response);
             }
             if self.is_finished {
@@ -164,7 +164,7 @@ impl Watch {
                     self.push_message(WatchMessage::Compacted(v1::Compacted { first_index }));
                 }
             }
-            if !self.outgoing.is_empty() {
+            if !self.outgoing_responses.is_empty() {
                 continue;
             }
             // Send progress even while the log advances with events that this watch filters out.
@@ -200,7 +200,7 @@ impl Watch {
     /// accordingly. A new entry wakes all of a user's watches together, and this wait makes them
     /// poll in turn. If the user has no other watch, there is no wait.
     async fn yield_to_other_watches(&mut self) {
-        let message_count = std::mem::take(&mut self.uncharged_messages);
+        let message_count = std::mem::take(&mut self.uncharged_message_count);
         if self.permit.other_permit_count() > 0 {
             let cost = COST_PER_POLL.saturating_add(COST_PER_MESSAGE.saturating_mul(message_count));
             // The wait is capped, so that progress messages stay on time however busy the other
@@ -211,9 +211,9 @@ impl Watch {
     }
 
     fn push_message(&mut self, message: WatchMessage) {
-        self.uncharged_messages += 1;
+        self.uncharged_message_count += 1;
         self.progress_due_at = Instant::now() + PROGRESS_INTERVAL;
-        self.outgoing.push_back(v1::WatchResponse { what: Some(message) });
+        self.outgoing_responses.push_back(v1::WatchResponse { what: Some(message) });
     }
 
     /// Queues the selected events of `entries`.
@@ -258,27 +258,27 @@ impl Watch {
     /// The job that an event is about.
     fn job_of(&self, event: &Event) -> Option<JobId> {
         match event {
-            Event::Changed(Object::Job(job)) | Event::JobEvicted(job) => Some(*job),
+            Event::ObjectChanged(Object::Job(job)) | Event::JobArchived(job) => Some(*job),
             Event::Job { job, .. }
             | Event::Tasks { job, .. }
             | Event::Granted { job, .. }
             | Event::AttemptEnded { job, .. }
-            | Event::Checkpoint { job, .. }
+            | Event::CheckpointRecorded { job, .. }
             | Event::StallChanged { job, .. } => Some(*job),
             // The allocation may have left the state, so use the attempt journal.
             Event::AllocationReleased(allocation)
             | Event::AssignmentsLost { allocation, .. }
-            | Event::Spares { allocation, .. } => self.api.attempts.job_of(*allocation),
-            Event::Changed(_)
+            | Event::SparesAllocated { allocation, .. } => self.api.attempts.job_of(*allocation),
+            Event::ObjectChanged(_)
             | Event::Node { .. }
             | Event::DesiredSetChanged { .. }
-            | Event::Budget(_) => None,
+            | Event::BudgetLevelChanged(_) => None,
         }
     }
 
     fn is_selected(&self, view: &View, event: &Event) -> bool {
         match &self.filter {
-            WatchFilter::All(kinds) => kinds.is_empty() || kinds.contains(&kind_of(event)),
+            WatchFilter::Cluster(kinds) => kinds.is_empty() || kinds.contains(&kind_of(event)),
             WatchFilter::Jobs { ids, workspace } => {
                 let Some(id) = self.job_of(event) else { return false };
                 let is_requested = ids.is_empty() || ids.contains(&id);
@@ -299,15 +299,15 @@ impl Watch {
 /// The kind of an event.
 fn kind_of(event: &Event) -> v1::EventKind {
     match event {
-        Event::Changed(_) | Event::DesiredSetChanged { .. } | Event::Budget(_) => {
-            v1::EventKind::Objects
-        }
-        Event::Job { .. } | Event::JobEvicted(_) => v1::EventKind::Jobs,
+        Event::ObjectChanged(_)
+        | Event::DesiredSetChanged { .. }
+        | Event::BudgetLevelChanged(_) => v1::EventKind::Objects,
+        Event::Job { .. } | Event::JobArchived(_) => v1::EventKind::Jobs,
         Event::Tasks { .. } => v1::EventKind::Tasks,
         Event::StallChanged { .. }
-        | Event::Checkpoint { .. }
+        | Event::CheckpointRecorded { .. }
         | Event::AssignmentsLost { .. }
-        | Event::Spares { .. } => v1::EventKind::Attempts,
+        | Event::SparesAllocated { .. } => v1::EventKind::Attempts,
         Event::Granted { .. } | Event::AttemptEnded { .. } | Event::AllocationReleased(_) => {
             v1::EventKind::Attempts
         }

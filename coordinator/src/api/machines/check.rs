@@ -7,7 +7,7 @@ use crate::api::shared::refusal::Refusal;
 use prost::Message;
 use tokio::time::timeout;
 use tonic::Code;
-use yard_common::capability::version_numbers;
+use yard_common::capability::parse_version;
 use yard_convert::wire::Payload;
 use yard_core::provision::PoolCheck;
 use yard_proto::instance::{HEARTBEAT, QUERY_TIMEOUT};
@@ -25,8 +25,8 @@ impl Api {
         let state = self.view(caller, None).await?.state;
         let name = request.pool;
         let precondition_error =
-            |message: String| Refusal::plain(Code::FailedPrecondition, message);
-        let id = state.pools.find(&name).ok_or_else(|| Refusal::no_such("pool", &name))?;
+            |message: String| Refusal::without_error_code(Code::FailedPrecondition, message);
+        let id = state.pools.find(&name).ok_or_else(|| Refusal::not_found("pool", &name))?;
         let (Some(pool), Some(cluster)) = (state.managed_pools.get(&id), state.cluster) else {
             return Err(precondition_error(format!(
                 "pool {name} has no provider; `yard node ls` shows its nodes' health"
@@ -47,7 +47,7 @@ impl Api {
         // Queries go to the instance that has been connected longest.
         let version =
             self.instances.oldest(provider_id).ok_or_else(not_connected_error)?.instance.version;
-        if version_numbers(&version) < Some(PROVIDER_VERSION_MIN) {
+        if parse_version(&version) < Some(PROVIDER_VERSION_MIN) {
             return Err(precondition_error(format!(
                 "provider {provider_name} has version {version}; upgrade it to 0.8.0 or later"
             )));

@@ -49,7 +49,7 @@ impl View {
                 &format!("{name} is a node that was installed by hand; use `yard node` for it"),
             ),
             None => vms::unknown_vm_error(&self.state, name).unwrap_or_else(|| {
-                Refusal::no_such(
+                Refusal::not_found(
                     "machine",
                     name.chars().take(ECHOED_NAME_CHARS_MAX).collect::<String>(),
                 )
@@ -70,7 +70,7 @@ impl Api {
         let pool = pool.map(|name| yard_convert::pool_id(&view.state, name)).transpose()?;
         let first_id = MachineId(after_id.map_or(0, |after_id| after_id.saturating_add(1)));
         let matching_machines = view.state.machines.range(first_id..).filter(|(_, machine)| {
-            (request.deleted || machine.is_live()) && pool.is_none_or(|id| id == machine.pool)
+            (request.deleted || machine.may_exist()) && pool.is_none_or(|id| id == machine.pool)
         });
         let rows = matching_machines.map(|(id, machine)| (id.0, view.machine_message(machine)));
         let (machines, next_key) = collect_page(rows, request.page.as_ref());
@@ -134,7 +134,7 @@ impl Api {
         let view = self.view(caller, None).await?;
         if request.force
             && !request.forget
-            && let Some(command) = vms::delete_unknown_command(&view.state, &request.machine)?
+            && let Some(command) = vms::unknown_vm_deletion_command(&view.state, &request.machine)?
         {
             return self
                 .write_and_acknowledge(caller, &request.request_id, Command::Provision(command))

@@ -10,7 +10,7 @@ use prost::Message;
 use tokio::time::timeout;
 use tonic::Code;
 use yard_common::ErrorCode;
-use yard_common::capability::version_numbers;
+use yard_common::capability::parse_version;
 use yard_common::id::PrincipalId;
 use yard_convert::wire::Payload;
 use yard_core::provision::{
@@ -38,7 +38,7 @@ impl Api {
         for name in &request.providers {
             let provider_id = state.service_named(name).filter(is_provider);
             provider_id.ok_or_else(|| {
-                Refusal::no_such(
+                Refusal::not_found(
                     "provider",
                     name.chars().take(super::ECHOED_NAME_CHARS_MAX).collect::<String>(),
                 )
@@ -103,7 +103,7 @@ pub(super) fn unknown_vm_error(state: &State, name: &str) -> Option<Refusal> {
 }
 
 /// The command that deletes the unknown VM called `name`, or `None` if there is no such VM.
-pub(super) fn delete_unknown_command(
+pub(super) fn unknown_vm_deletion_command(
     state: &State,
     name: &str,
 ) -> Result<Option<ProvisionCommand>, Refusal> {
@@ -111,7 +111,7 @@ pub(super) fn delete_unknown_command(
     if let Some(problem) = service.active_instance.as_ref().and_then(version_problem) {
         let provider = &state.principals[id].name;
         let message = format!("provider {provider} cannot delete unknown VMs: {problem}");
-        return Err(Refusal::plain(Code::FailedPrecondition, message));
+        return Err(Refusal::without_error_code(Code::FailedPrecondition, message));
     }
     Ok(Some(ProvisionCommand::DeleteUnknownVm(id, name.into())))
 }
@@ -128,7 +128,7 @@ fn provider_of_unknown_vm<'a>(state: &'a State, name: &str) -> Option<(Principal
 /// The problem to report if an instance is older than [`PROVIDER_VERSION_MIN`].
 fn version_problem(instance: &ServiceInstance) -> Option<String> {
     let version = &instance.version;
-    (version_numbers(version) < Some(PROVIDER_VERSION_MIN))
+    (parse_version(version) < Some(PROVIDER_VERSION_MIN))
         .then(|| format!("its instance has version {version}, and 0.11.0 or later is required"))
 }
 

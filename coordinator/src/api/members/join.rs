@@ -7,7 +7,7 @@
 //! that first used it.
 
 use crate::api::Api;
-use crate::api::shared::certificates::{PresentedToken, invalid_token, parse_token};
+use crate::api::shared::certificates::{PresentedToken, invalid_token_error, parse_token};
 use crate::api::shared::refusal::Refusal;
 use tonic::Code;
 use yard_common::id::{FeatureLevel, LogIndex, MemberId};
@@ -38,7 +38,7 @@ impl Api {
         let peer_at_address =
             self.raft.peers().into_iter().find(|(_, peer)| peer.address == address);
         let (_, state) = self.raft.state();
-        let existing_member_id = state.member_joined_with(
+        let existing_member_id = state.coordinator_joined_with(
             presented_token.id,
             &presented_token.secret_sha256,
             &key_sha256,
@@ -66,9 +66,9 @@ impl Api {
             AccessCommand::JoinMember { token, secret_sha256, key_sha256, address, level_max };
         let join = Command::Access(join);
         let outcome = self.write(Actor::Bearer, &request.request_id, join).await?;
-        let Reply::Member(member) = outcome.reply else {
+        let Reply::CoordinatorJoined(member) = outcome.reply else {
             tracing::error!(reply = ?outcome.reply, "unexpected reply to a coordinator join");
-            return Err(Refusal::plain(
+            return Err(Refusal::without_error_code(
                 Code::Internal,
                 "internal error: the reply to the join has no coordinator id",
             ));
@@ -76,8 +76,8 @@ impl Api {
         let (_, state) = self.raft.state();
         // A deduplicated reply may predate the coordinator's removal or the token's expiry, so
         // check again.
-        if state.member_joined_with(token, &secret_sha256, &key_sha256) != Some(member) {
-            return Err(invalid_token());
+        if state.coordinator_joined_with(token, &secret_sha256, &key_sha256) != Some(member) {
+            return Err(invalid_token_error());
         }
         let issued_certificate =
             self.issue_certificate(&request.csr_der, Principal::Member(member), &host_names)?;
@@ -103,7 +103,7 @@ impl Api {
     ) -> Result<(), Refusal> {
         let state = self.fresh_state(LogIndex(0)).await?;
         if state
-            .member_joined_with(presented_token.id, &presented_token.secret_sha256, key_sha256)
+            .coordinator_joined_with(presented_token.id, &presented_token.secret_sha256, key_sha256)
             .is_some()
         {
             return Ok(());
@@ -117,7 +117,8 @@ impl Api {
         member: MemberId,
         csr: &[u8],
     ) -> Result<internal::MemberCertificate, Refusal> {
-        let address = self.address_of(member).ok_or_else(|| Refusal::no_such("member", member))?;
+        let address =
+            self.address_of(member).ok_or_else(|| Refusal::not_found("member", member))?;
         let host_names = crate::data_dir::host_of(&address.address).into_iter().collect::<Vec<_>>();
         let issued_certificate =
             self.issue_certificate(csr, Principal::Member(member), &host_names)?;

@@ -62,7 +62,7 @@ impl MemberService for Api {
         &self,
         request: Request<RaftMessage>,
     ) -> Result<Response<RaftMessage>, Status> {
-        self.handle_raft_message(RpcKind::Transfer, request).await
+        self.handle_raft_message(RpcKind::LeadershipTransfer, request).await
     }
 
     /// Handles a message of the consistency check.
@@ -70,7 +70,7 @@ impl MemberService for Api {
         &self,
         request: Request<RaftMessage>,
     ) -> Result<Response<RaftMessage>, Status> {
-        self.handle_raft_message(RpcKind::Compare, request).await
+        self.handle_raft_message(RpcKind::ConsistencyCheck, request).await
     }
 
     async fn read_index(
@@ -80,7 +80,7 @@ impl MemberService for Api {
         self.peers.record_forwarded_request(ApiCaller::from_request(&request).member()?);
         let answer = match self.raft.read_barrier().await {
             Ok(index) => read_index_response::Answer::Index(index.0),
-            Err(ReadError::NotLeader { hint }) => {
+            Err(ReadError::NotLeader { leader_hint: hint }) => {
                 read_index_response::Answer::NotLeader(self.not_leader_reply(hint))
             }
             Err(error @ (ReadError::Overloaded | ReadError::Stopped)) => {
@@ -201,7 +201,7 @@ impl MemberService for Api {
         &self,
         request: Request<internal::ReadOutputRequest>,
     ) -> Result<Response<internal::ReadOutputResponse>, Status> {
-        Ok(Response::new(self.read_local_copy(request.get_ref()).await))
+        Ok(Response::new(self.answer_from_local_storage(request.get_ref()).await))
     }
 
     async fn read_history(
@@ -217,8 +217,11 @@ impl MemberService for Api {
         request: Request<internal::FetchHistoryRequest>,
     ) -> Result<Response<internal::FetchHistoryResponse>, Status> {
         let request = request.into_inner();
-        let records =
-            self.history.read(move |db| db.fetch(&request)).await.map_err(Refusal::from)?;
+        let records = self
+            .history
+            .read(move |db| db.read_requested_records(&request))
+            .await
+            .map_err(Refusal::from)?;
         Ok(Response::new(internal::FetchHistoryResponse { records }))
     }
 
@@ -251,7 +254,8 @@ impl MemberService for Api {
         request: Request<internal::RecallRequest>,
     ) -> Result<Response<internal::RecallResponse>, Status> {
         let first_allocation = AllocationId(request.get_ref().from_allocation_id);
-        let payload = self.attempts.page(first_allocation).to_payload().map_err(Refusal::from)?;
+        let payload =
+            self.attempts.page_from(first_allocation).to_payload().map_err(Refusal::from)?;
         Ok(Response::new(internal::RecallResponse { payload }))
     }
 }
@@ -292,7 +296,7 @@ impl Api {
                 Status::new(Code::InvalidArgument, error.to_string())
             }
             // The sender retries after a delay, as it does for an unreachable coordinator.
-            InboundRpcError::Stopped(_) | InboundRpcError::DiskFull => {
+            InboundRpcError::Unavailable(_) | InboundRpcError::DiskFull => {
                 Status::new(Code::Unavailable, error.to_string())
             }
         })?;
@@ -316,7 +320,7 @@ impl Api {
                 let payload = ForwardedCommandReply::new(index, outcome).to_payload()?;
                 forward_response::Answer::Payload(payload)
             }
-            Err(ProposeError::NotLeader { hint }) => {
+            Err(ProposeError::NotLeader { leader_hint: hint }) => {
                 forward_response::Answer::NotLeader(self.not_leader_reply(hint))
             }
             Err(ProposeError::Overloaded) => {
@@ -325,7 +329,7 @@ impl Api {
             Err(
                 error @ (ProposeError::TooLarge { .. }
                 | ProposeError::Stopped
-                | ProposeError::Unknown),
+                | ProposeError::OutcomeUnknown),
             ) => return Err(Refusal::unavailable(error.to_string())),
             Err(error @ ProposeError::DiskFull) => return Err(disk_full_error(&error)),
         };

@@ -236,14 +236,14 @@ impl Api {
                     command
                 } else {
                     // After this window, the node can be marked `Lost`, which ends its attempts.
-                    NodeCommand::Maintenance {
+                    NodeCommand::SetMaintenance {
                         node,
                         duration_ms: duration_ms.min(SHUTDOWN_MAINTENANCE_DURATION_MS_MAX),
                     }
                 }
             }
-            (false, duration_ms) => NodeCommand::Maintenance { node, duration_ms },
-            (true, 0) => NodeCommand::AgentBack(node),
+            (false, duration_ms) => NodeCommand::SetMaintenance { node, duration_ms },
+            (true, 0) => NodeCommand::AgentReconnected(node),
             (true, _) => return Err(Refusal::invalid("for_ms", "cannot be combined with `back`")),
         };
         let outcome = self.write(actor, &request.request_id, Command::Node(command)).await?;
@@ -281,7 +281,7 @@ impl Api {
         }
         let view = self.view(caller, None).await?;
         let pool = yard_convert::pool_id(&view.state, &request.pool)?;
-        let kind_and_scope = (TokenKind::Join, TokenScope::Join(pool));
+        let kind_and_scope = (TokenKind::Join, TokenScope::JoinPool(pool));
         let token =
             self.mint_token(caller, &request.request_id, kind_and_scope, request.life_ms).await?;
         Ok(v1::CreateJoinTokenResponse {

@@ -7,7 +7,7 @@ use crate::api::shared::attempt_location::{assignment_ref, node_display_name, un
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
-use crate::limits::{SAMPLE_JOBS_MAX, SAMPLE_NODES_MAX, SAMPLES_MAX};
+use crate::limits::{ASSIGNMENTS_PER_REQUEST_MAX, SAMPLE_JOBS_MAX, SAMPLE_NODES_MAX};
 use crate::member::Member;
 use futures_util::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,7 +34,7 @@ serve!(SampleService [] {
 
 /// The assignments to sample, grouped by node.
 #[derive(Default)]
-struct NodeRequests {
+struct SampleRequests {
     assignments_by_node: BTreeMap<NodeId, Vec<AssignmentRef>>,
     assignment_count: usize,
     /// Whether assignments were omitted because of a limit.
@@ -63,7 +63,7 @@ impl Api {
                 requested_jobs.contains(&id)
             }
         };
-        let mut requests = NodeRequests::default();
+        let mut requests = SampleRequests::default();
         for (id, allocation) in view.state.allocations.iter() {
             let job = view.state.jobs.get(allocation.job);
             if job.is_some_and(|job| is_selected(allocation.job, job)) {
@@ -96,13 +96,13 @@ impl Api {
 
     /// How long each rank of an attempt has been stalled. Omits the ranks of nodes that do not
     /// answer within a short timeout.
-    pub(crate) async fn rank_stall_times(
+    pub(crate) async fn fetch_rank_stall_times(
         &self,
         state: &State,
         id: AllocationId,
         allocation: &Allocation,
     ) -> Vec<v1::SilentRank> {
-        let mut requests = NodeRequests::default();
+        let mut requests = SampleRequests::default();
         requests.add_allocation(id, allocation);
         let node_name = |node| node_display_name(state, node);
         let answers =
@@ -144,7 +144,7 @@ impl Api {
 
 /// For each allocation, the highest of its nodes' mean GPU utilizations, in percent. An allocation
 /// is omitted unless all of its nodes with GPUs report their utilization.
-pub(crate) async fn gpu_utilization(
+pub(crate) async fn fetch_gpu_utilization(
     member: &Arc<Member>,
     state: &State,
     allocation_ids: &[AllocationId],
@@ -185,11 +185,11 @@ pub(crate) async fn gpu_utilization(
     allocation_ids.iter().filter_map(highest_percent).collect()
 }
 
-impl NodeRequests {
+impl SampleRequests {
     fn add_allocation(&mut self, id: AllocationId, allocation: &Allocation) {
         for assignment in allocation.assignments.iter().filter(|assignment| !assignment.is_over()) {
             let is_new_node = !self.assignments_by_node.contains_key(&assignment.node);
-            if self.assignment_count >= SAMPLES_MAX
+            if self.assignment_count >= ASSIGNMENTS_PER_REQUEST_MAX
                 || is_new_node && self.assignments_by_node.len() >= SAMPLE_NODES_MAX
             {
                 self.is_truncated = true;

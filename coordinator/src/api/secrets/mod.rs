@@ -141,7 +141,7 @@ impl Api {
             group.is_some_and(|group| allocation.assignment_index(node, group).is_some())
         });
         let job = allocation.and_then(|allocation| state.jobs.get(allocation.job));
-        let job = job.ok_or_else(|| Refusal::no_such("assignment", request.allocation_id))?;
+        let job = job.ok_or_else(|| Refusal::not_found("assignment", request.allocation_id))?;
         let workspace = job.workspace;
         let spec_json = job.spec.clone();
         let state_snapshot = state.clone();
@@ -170,8 +170,8 @@ impl Api {
             Ok(job_secrets.chain(pool_secrets).collect())
         };
         let secret_names = run_blocking(&*self.env, list_secret_names).await;
-        let secret_names =
-            secret_names.map_err(|error| Refusal::plain(Code::Internal, error.to_string()))?;
+        let secret_names = secret_names
+            .map_err(|error| Refusal::without_error_code(Code::Internal, error.to_string()))?;
         let mut secrets = Vec::new();
         for (name, workspace) in secret_names {
             // The name of another workspace's secret has the prefix `<workspace id>/`.
@@ -186,7 +186,7 @@ impl Api {
                 // The `DataLoss` code lets the agent distinguish a lost sealing key from a removed
                 // secret.
                 SecretError::NoKey => {
-                    Refusal::plain(Code::DataLoss, format!("secret {name}: {error}"))
+                    Refusal::without_error_code(Code::DataLoss, format!("secret {name}: {error}"))
                 }
                 error => Refusal::from(error),
             })?;
@@ -291,9 +291,11 @@ impl From<SecretError> for Refusal {
         match error {
             // `NoKey` and `Seal` would occur on every coordinator, so they get codes for which
             // agents do not retry on another one.
-            SecretError::NoKey => Refusal::plain(Code::NotFound, error.to_string()),
-            SecretError::Seal(_) => Refusal::plain(Code::DataLoss, error.to_string()),
-            SecretError::Store(..) => Refusal::plain(Code::FailedPrecondition, error.to_string()),
+            SecretError::NoKey => Refusal::without_error_code(Code::NotFound, error.to_string()),
+            SecretError::Seal(_) => Refusal::without_error_code(Code::DataLoss, error.to_string()),
+            SecretError::Store(..) => {
+                Refusal::without_error_code(Code::FailedPrecondition, error.to_string())
+            }
             SecretError::NoQuorum(_) | SecretError::PeersUnreachable(_) => {
                 Refusal::unavailable(error.to_string())
             }

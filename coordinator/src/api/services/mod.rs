@@ -9,7 +9,7 @@ use crate::api::auth::ApiCaller;
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
 use crate::provisioning::metrics::pool_names_of_provider;
-use crate::provisioning::provider::live_machines;
+use crate::provisioning::provider::undeleted_machines;
 use tonic::{Code, Streaming};
 use yard_common::ErrorCode;
 use yard_common::id::PrincipalId;
@@ -93,7 +93,7 @@ impl Api {
     ) -> Result<v1::Changed, Refusal> {
         let name = &request.service;
         let state = self.view(caller, None).await?.state;
-        let id = state.service_named(name).ok_or_else(|| Refusal::no_such("service", name))?;
+        let id = state.service_named(name).ok_or_else(|| Refusal::not_found("service", name))?;
         let unknown_vms = &state.services[id].unknown_vms;
         // Skip this check for a provider that a pool uses: `State::apply` refuses its removal
         // anyway, even with `force`.
@@ -120,7 +120,7 @@ impl Api {
         name: &str,
     ) -> Result<PrincipalId, Refusal> {
         let id = self.view(caller, None).await?.state.service_named(name);
-        id.ok_or_else(|| Refusal::no_such("service", name))
+        id.ok_or_else(|| Refusal::not_found("service", name))
     }
 
     fn service_row(&self, state: &State, id: PrincipalId, service: &Service) -> v1::Service {
@@ -135,7 +135,7 @@ impl Api {
             changed_wall_ms: service.changed_wall_ms,
             standby: self.instances.standby_instances(id).iter().map(instance_row).collect(),
             pools: pool_names_of_provider(state, id),
-            machines: live_machines(state, id).count() as u32,
+            machines: undeleted_machines(state, id).count() as u32,
             unknown_machines: service.unknown_vms.iter().map(ToString::to_string).collect(),
         }
     }

@@ -32,9 +32,9 @@ use yard_proto::internal::{
 
 /// The pause after computing the work, as a multiple of the time that the computation took. With
 /// this factor, computing takes at most a tenth of the session's time.
-const PAUSE_FACTOR: u32 = 9;
+const RECOMPUTE_PAUSE_FACTOR: u32 = 9;
 /// The minimum length of that pause.
-const PAUSE_MIN: Duration = Duration::from_millis(20);
+const RECOMPUTE_PAUSE_MIN: Duration = Duration::from_millis(20);
 
 /// The session of a connected instance. Dropping it lets a standby instance take over.
 struct Session {
@@ -43,15 +43,15 @@ struct Session {
     service: PrincipalId,
     kind: ServiceKind,
     /// Identifies the instance in the leader's registry of instances.
-    serial: u64,
+    instance_serial: u64,
     /// Used as a one-time signal: it is cancelled when the instance becomes active.
-    activated: CancellationToken,
+    activation_signal: CancellationToken,
     inbound: Streaming<InstanceMessage>,
     applied_index: watch::Receiver<LogIndex>,
     /// The last work that was sent; `None` if the instance has not been active yet.
     last_work: Option<Bytes>,
     /// The work is not recomputed before this time.
-    paused_until: Instant,
+    next_recompute_at: Instant,
     /// The log index of the last list of coordinators that was sent.
     members_index: u64,
     queries: mpsc::Receiver<Query>,
@@ -160,12 +160,12 @@ impl Session {
             caller,
             service,
             kind,
-            serial,
-            activated,
+            instance_serial: serial,
+            activation_signal: activated,
             inbound,
             applied_index,
             last_work: None,
-            paused_until: Instant::now(),
+            next_recompute_at: Instant::now(),
             members_index,
             queries,
             pending_queries: BTreeMap::new(),
@@ -208,9 +208,9 @@ impl Session {
                 self.members_index = members.index;
                 return Ok(Reply::Members(members));
             }
-            let activation_signal = &self.activated;
+            let activation_signal = &self.activation_signal;
             let applied_index = &mut self.applied_index;
-            let next_recompute_at = self.paused_until;
+            let next_recompute_at = self.next_recompute_at;
             let work_due = async move {
                 // The token is cancelled once the instance becomes active.
                 activation_signal.cancelled().await;
@@ -249,7 +249,7 @@ impl Session {
     }
 
     async fn on_message(&mut self, message: InstanceMessage) -> Result<Option<Reply>, CloseReason> {
-        self.api.instances.record_heartbeat(self.service, self.serial);
+        self.api.instances.record_heartbeat(self.service, self.instance_serial);
         self.check_caller()?;
         match message.what {
             Some(InboundMessage::Heartbeat(_)) => {
@@ -285,7 +285,8 @@ impl Session {
             ServiceKind::Provider => provider::encode_work(&self.api, &state, self.service)?,
             ServiceKind::Portal => portal::encode_work(&state),
         };
-        self.paused_until = Instant::now() + PAUSE_MIN.max(started_at.elapsed() * PAUSE_FACTOR);
+        self.next_recompute_at =
+            Instant::now() + RECOMPUTE_PAUSE_MIN.max(started_at.elapsed() * RECOMPUTE_PAUSE_FACTOR);
         if self.last_work.as_ref() == Some(&work) {
             return Ok(None);
         }
@@ -306,7 +307,7 @@ impl Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
-        self.api.instances.detach(self.service, self.serial, CloseReason::not_leader());
+        self.api.instances.detach(self.service, self.instance_serial, CloseReason::not_leader());
     }
 }
 

@@ -73,7 +73,7 @@ impl Api {
         task: TaskIndex,
         attempt: AttemptNumber,
     ) -> Result<AttemptLocation, Refusal> {
-        let status = job.tasks.get(task).ok_or_else(|| Refusal::no_such("task", task))?;
+        let status = job.tasks.get(task).ok_or_else(|| Refusal::not_found("task", task))?;
         let attempt_number = if attempt.0 == 0 { status.attempt } else { attempt };
         if attempt_number.0 == 0 {
             return Err(Refusal::new(
@@ -170,13 +170,17 @@ pub(crate) fn assignment_locations(
 pub(crate) fn agent_error(error: &internal::DataError) -> Refusal {
     let message = error.message.chars().take(AGENT_MESSAGE_CHARS_MAX).collect::<String>();
     match error.kind() {
-        DataErrorKind::NotFound => Refusal::plain(tonic::Code::NotFound, message),
-        DataErrorKind::NotAllowed => Refusal::plain(tonic::Code::PermissionDenied, message),
-        DataErrorKind::Limit => Refusal::plain(tonic::Code::ResourceExhausted, message),
+        DataErrorKind::NotFound => Refusal::without_error_code(tonic::Code::NotFound, message),
+        DataErrorKind::NotAllowed => {
+            Refusal::without_error_code(tonic::Code::PermissionDenied, message)
+        }
+        DataErrorKind::Limit => {
+            Refusal::without_error_code(tonic::Code::ResourceExhausted, message)
+        }
         // A client that follows a job retries until the agent has capacity.
         DataErrorKind::Busy => Refusal::unavailable(message),
         DataErrorKind::Io | DataErrorKind::Unspecified => {
-            Refusal::plain(tonic::Code::Internal, message)
+            Refusal::without_error_code(tonic::Code::Internal, message)
         }
     }
 }
@@ -197,7 +201,7 @@ pub(crate) fn assignment_on_node<'a>(
         .assignments
         .iter()
         .find(is_on_node)
-        .ok_or_else(|| Refusal::no_such("node of this attempt", node_name))
+        .ok_or_else(|| Refusal::not_found("node of this attempt", node_name))
 }
 
 /// The id by which an agent knows an assignment, regardless of which task of its chain is running.
@@ -222,7 +226,7 @@ pub(crate) fn node_display_name(state: &State, node: NodeId) -> String {
 
 /// The error for an agent's reply whose type does not match the request.
 pub(crate) fn unexpected_reply() -> Refusal {
-    Refusal::plain(tonic::Code::Internal, "unexpected response from the agent")
+    Refusal::without_error_code(tonic::Code::Internal, "unexpected response from the agent")
 }
 
 /// The log streams that a request selects: both, if it specifies none.

@@ -74,7 +74,7 @@ impl Api {
     }
 
     /// The cluster's CA certificates, DER-encoded.
-    fn trust_der(&self) -> Result<Vec<bytes::Bytes>, Refusal> {
+    fn trust_roots_der(&self) -> Result<Vec<bytes::Bytes>, Refusal> {
         let certificates = self.authority()?.trust().certificates();
         Ok(certificates.iter().map(|der| bytes::Bytes::copy_from_slice(der)).collect())
     }
@@ -86,7 +86,7 @@ impl Api {
     ) -> Result<internal::AgentCertificate, Refusal> {
         Ok(internal::AgentCertificate {
             chain_der: vec![issued_certificate.certificate.into()],
-            trust_der: self.trust_der()?,
+            trust_der: self.trust_roots_der()?,
             expires_wall_ms: issued_certificate.peer.not_after_wall_ms,
         })
     }
@@ -99,7 +99,7 @@ impl Api {
     ) -> Result<v1::CertificateResponse, Refusal> {
         Ok(v1::CertificateResponse {
             chain_der: vec![issued_certificate.certificate.into()],
-            trust_der: self.trust_der()?,
+            trust_der: self.trust_roots_der()?,
             expires_wall_ms: issued_certificate.peer.not_after_wall_ms,
             principal: issued_certificate.peer.principal.uri(self.cluster),
             name,
@@ -161,7 +161,7 @@ impl Api {
         if is_valid || state.dedup.get(Actor::Bearer, parsed_request_id).is_some() {
             Ok(())
         } else {
-            Err(invalid_token())
+            Err(invalid_token_error())
         }
     }
 }
@@ -189,7 +189,7 @@ pub(crate) fn key_bound_request_id(
 }
 
 /// The same error for every invalid token, so that the cause is not revealed.
-pub(crate) fn invalid_token() -> Refusal {
+pub(crate) fn invalid_token_error() -> Refusal {
     let message = "the token is not valid";
     Refusal::new(Code::Unauthenticated, ErrorCode::BadToken, message)
 }
@@ -199,8 +199,9 @@ pub(crate) fn parse_token(
     token_id: &[u8],
     secret: Option<&Secret>,
 ) -> Result<PresentedToken, Refusal> {
-    let parsed_id = convert::token_id(token_id).map_err(|_| invalid_token())?;
-    let secret =
-        secret.and_then(|secret| TokenSecret::from_text(&secret.text)).ok_or_else(invalid_token)?;
+    let parsed_id = convert::token_id(token_id).map_err(|_| invalid_token_error())?;
+    let secret = secret
+        .and_then(|secret| TokenSecret::from_text(&secret.text))
+        .ok_or_else(invalid_token_error)?;
     Ok(PresentedToken { id: parsed_id, secret_sha256: secret.sha256() })
 }

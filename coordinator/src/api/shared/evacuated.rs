@@ -5,10 +5,11 @@
 use super::refusal::Refusal;
 use super::stored_files::{next_data, read_file_list};
 use crate::api::Api;
-use crate::bundles::{BundleError, CopyLabel, EvacuationPin, EvacuationShare};
+use crate::bundles::{BundleError, CopyLabel, EvacuationPin, EvacuationQuota};
 use crate::env::run_blocking;
 use crate::limits::{
-    EVACUATED_FILES_MAX, EVACUATED_LIST_BYTES_MAX, FINISHED_JOB_RETENTION_MS, LISTING_BYTES_MAX,
+    EVACUATED_FILES_MAX, EVACUATED_LIST_BYTES_MAX, FINISHED_JOB_RETENTION_MS,
+    OUTPUT_LISTING_BYTES_MAX,
 };
 use prost::Message;
 use std::io;
@@ -34,7 +35,7 @@ impl Api {
         }
         let (_, state) = self.raft.state();
         if state.nodes.get(label.node).is_none_or(|node| node.machine.is_none()) {
-            return Err(Refusal::plain(
+            return Err(Refusal::without_error_code(
                 Code::PermissionDenied,
                 "the node is not in a managed pool",
             ));
@@ -52,12 +53,12 @@ impl Api {
         // One user must not fill all the space for evacuated copies, or the machines with other
         // users' data could not be deleted.
         let user_quota = if has_several_submitters(&state) {
-            EvacuationShare::Half
+            EvacuationQuota::Half
         } else {
-            EvacuationShare::All
+            EvacuationQuota::All
         };
         drop(state);
-        let owner = self.owner_of_copy(&label)?;
+        let owner = self.validate_label_and_get_owner(&label)?;
         let pin = retention_pin(&head, self.env.wall_ms())?;
         if head.is_probe {
             let probe_result = self
@@ -100,7 +101,7 @@ impl Api {
 fn has_several_submitters(state: &State) -> bool {
     let users = state.principals.iter().filter(|(id, _)| !state.services.contains(id));
     let mut submitters = users.filter(|(_, user)| {
-        user.grants.iter().any(|grant| user.has_role(Role::User, grant.workspace))
+        user.role_grants.iter().any(|grant| user.has_role(Role::User, grant.workspace))
     });
     let second_submitter = submitters.nth(1);
     second_submitter.is_some()
@@ -114,14 +115,17 @@ fn retention_pin(head: &EvacuatedHead, now_wall_ms: u64) -> Result<EvacuationPin
     let version = head.version[..].try_into();
     let version = version.map_err(|_| Refusal::invalid("version", "must have 32 bytes"))?;
     let listing = head.listing.as_ref().map(Message::encode_to_vec).unwrap_or_default();
-    if listing.len() > LISTING_BYTES_MAX {
-        return Err(Refusal::invalid("listing", &format!("exceeds {LISTING_BYTES_MAX} bytes")));
+    if listing.len() > OUTPUT_LISTING_BYTES_MAX {
+        return Err(Refusal::invalid(
+            "listing",
+            &format!("exceeds {OUTPUT_LISTING_BYTES_MAX} bytes"),
+        ));
     }
     let until_wall_ms = head.until_wall_ms.max(now_wall_ms.saturating_add(head.remaining_ms));
     Ok(EvacuationPin {
         expires_wall_ms: until_wall_ms.min(now_wall_ms + FINISHED_JOB_RETENTION_MS),
         version,
-        listing,
+        output_listing: listing,
     })
 }
 
@@ -130,15 +134,19 @@ fn retention_pin(head: &EvacuatedHead, now_wall_ms: u64) -> Result<EvacuationPin
 fn storage_refusal(error: BundleError) -> Refusal {
     match error {
         BundleError::Full(shortage) => {
-            Refusal::plain(Code::ResourceExhausted, shortage.to_string())
+            Refusal::without_error_code(Code::ResourceExhausted, shortage.to_string())
         }
         BundleError::Disk(error) => {
             tracing::warn!(%error, "cannot store an evacuated copy");
-            Refusal::plain(Code::Internal, format!("cannot write to its disk: {error}"))
+            Refusal::without_error_code(
+                Code::Internal,
+                format!("cannot write to its disk: {error}"),
+            )
         }
-        BundleError::Damaged(_) | BundleError::LengthMismatch => {
-            Refusal::plain(Code::Aborted, "the upload is incomplete, or a file changed during it")
-        }
+        BundleError::Damaged(_) | BundleError::LengthMismatch => Refusal::without_error_code(
+            Code::Aborted,
+            "the upload is incomplete, or a file changed during it",
+        ),
     }
 }
 

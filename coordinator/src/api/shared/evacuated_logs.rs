@@ -6,9 +6,9 @@
 
 use super::log_replicas::{last_lines_offset, may_be_evacuated};
 use super::refusal::Refusal;
-use super::stored_files::{CopyReader, output_request};
+use super::stored_files::{StoredTreeReader, output_request};
 use crate::api::Api;
-use crate::limits::{LOG_INDEX_BYTES_MAX, LOG_READ_BYTES_MAX, TAIL_BYTES_MAX};
+use crate::limits::{EVACUATED_TAIL_SCAN_BYTES_MAX, LOG_INDEX_BYTES_MAX, LOG_READ_BYTES_MAX};
 use bytes::Bytes;
 use prost::Message;
 use yard_common::id::NodeId;
@@ -20,7 +20,7 @@ use yard_proto::{EVACUATED_LOG_INDEX, EVACUATED_LOGS};
 
 /// Produces the response messages for one log request.
 pub(crate) struct EvacuatedLogs {
-    reader: CopyReader,
+    reader: StoredTreeReader,
     /// One cursor for each stream that has not been read to its end.
     cursors: Vec<Cursor>,
 }
@@ -47,7 +47,8 @@ impl EvacuatedLogs {
             let (_, state) = api.raft.state();
             may_be_evacuated(&state, node)
         })?;
-        let mut reader = CopyReader::new(api, output_request(node, &assignment, EVACUATED_LOGS));
+        let mut reader =
+            StoredTreeReader::new(api, output_request(node, &assignment, EVACUATED_LOGS));
         let files = reader.file_list().await?;
         let index_range = files
             .byte_range(EVACUATED_LOG_INDEX)
@@ -129,13 +130,17 @@ impl Cursor {
 
     /// The offset of the last `line_count` lines, but not before the end of the last gap. With 0
     /// lines, the whole stream is selected.
-    async fn tail_offset(&self, reader: &mut CopyReader, line_count: u32) -> Option<u64> {
+    async fn tail_offset(&self, reader: &mut StoredTreeReader, line_count: u32) -> Option<u64> {
         if line_count == 0 {
             return Some(0);
         }
         let size = self.log.size_bytes;
-        let min_offset =
-            self.log.gaps.last().map_or(0, gap_end).max(size.saturating_sub(TAIL_BYTES_MAX));
+        let min_offset = self
+            .log
+            .gaps
+            .last()
+            .map_or(0, gap_end)
+            .max(size.saturating_sub(EVACUATED_TAIL_SCAN_BYTES_MAX));
         let mut window_bytes = LOG_READ_BYTES_MAX as u64;
         loop {
             let window_start = size.saturating_sub(window_bytes).max(min_offset);
@@ -167,7 +172,7 @@ fn select_log<'a>(
     let extension = if source.stream() == LogStream::Stderr { "err" } else { "out" };
     let log_of = |writer: &str| log_named(&format!("{writer}.{extension}"));
     match (is_prepare_log, source.local_rank) {
-        (true, Finding::LOG_LOCAL_RANK) => log_named("findings"),
+        (true, Finding::FINDINGS_FILE_LOCAL_RANK) => log_named("findings"),
         (true, _) => log_of("prepare"),
         (false, 0) => {
             let rank_log = log_of(&first_rank.to_string()).filter(|log| log.size_bytes > 0);
@@ -247,7 +252,10 @@ mod tests {
         assert_eq!(rank_log(1, LogStream::Stderr), Some("5.err"));
         assert_eq!(rank_log(1, LogStream::Stdout), None);
         assert_eq!(prepare_log(0, LogStream::Stderr), Some("prepare.err"));
-        assert_eq!(prepare_log(Finding::LOG_LOCAL_RANK, LogStream::Stderr), Some("findings"));
+        assert_eq!(
+            prepare_log(Finding::FINDINGS_FILE_LOCAL_RANK, LogStream::Stderr),
+            Some("findings")
+        );
     }
 
     #[test]

@@ -20,7 +20,11 @@ impl Api {
         request: v1::GetNodeRequest,
     ) -> Result<v1::GetNodeResponse, Refusal> {
         let view = self.view(caller, None).await?;
-        Ok(self.read_on_leader(view, Read::Node(request)).await?.node.unwrap_or_default())
+        Ok(self
+            .read_on_leader_or_locally(view, Read::Node(request))
+            .await?
+            .node
+            .unwrap_or_default())
     }
 
     pub(crate) async fn list_nodes(
@@ -29,7 +33,11 @@ impl Api {
         request: v1::ListNodesRequest,
     ) -> Result<v1::ListNodesResponse, Refusal> {
         let view = self.view(caller, request.page.as_ref()).await?;
-        Ok(self.read_on_leader(view, Read::Nodes(request)).await?.nodes.unwrap_or_default())
+        Ok(self
+            .read_on_leader_or_locally(view, Read::Nodes(request))
+            .await?
+            .nodes
+            .unwrap_or_default())
     }
 
     pub(crate) async fn explain_job(
@@ -38,7 +46,11 @@ impl Api {
         request: v1::ExplainRequest,
     ) -> Result<v1::ExplainResponse, Refusal> {
         let view = self.view(caller, None).await?;
-        Ok(self.read_on_leader(view, Read::Explain(request)).await?.explain.unwrap_or_default())
+        Ok(self
+            .read_on_leader_or_locally(view, Read::Explain(request))
+            .await?
+            .explain
+            .unwrap_or_default())
     }
 
     pub(crate) async fn get_pool(
@@ -78,13 +90,17 @@ impl Api {
         let has_images =
             |pool: &Pool| pool.settings.image.is_some() || pool.settings.preload_images.is_some();
         if view.state.pools.iter().any(|(_, pool)| has_images(pool)) {
-            self.read_on_leader(view, read).await
+            self.read_on_leader_or_locally(view, read).await
         } else {
             self.read_locally(view, read).await
         }
     }
 
-    async fn read_on_leader(&self, view: View, read: Read) -> Result<ForwardReadResponse, Refusal> {
+    async fn read_on_leader_or_locally(
+        &self,
+        view: View,
+        read: Read,
+    ) -> Result<ForwardReadResponse, Refusal> {
         if self.is_leader() {
             return self.read_locally(view, read).await;
         }

@@ -6,14 +6,14 @@
 use super::attempt_location::assignment_locations;
 use super::refusal::Refusal;
 use crate::api::Api;
-use crate::log_replicas::{Piece, StreamEnd, StreamId};
+use crate::log_replicas::{ReplicaPiece, StreamEnd, StreamId};
 use crate::member::Member;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::{AttemptNumber, JobId, MemberId, NodeId, TaskIndex};
 use yard_common::limits::{
-    LOG_READ_BYTES_MAX, LOG_REPLICA_BYTES_MAX, LOG_REPLICA_CHUNKS_MAX, LOG_REPLICA_HEAD_BYTES,
-    LOG_REPLICA_TAIL_BYTES,
+    LOG_READ_BYTES_MAX, LOG_REPLICA_CHUNKS_MAX, LOG_REPLICA_HEAD_BYTES,
+    LOG_REPLICA_MESSAGE_BYTES_MAX, LOG_REPLICA_TAIL_BYTES,
 };
 use yard_common::state::NodeState;
 use yard_core::agent::coordinators_by_log_replica_preference;
@@ -38,7 +38,7 @@ impl Api {
         let replicas = request.copies;
         let total_bytes = replicas.iter().map(|replica| replica.data.len()).sum::<usize>();
         if replicas.len() > LOG_REPLICA_CHUNKS_MAX
-            || total_bytes > LOG_REPLICA_BYTES_MAX + LOG_READ_BYTES_MAX
+            || total_bytes > LOG_REPLICA_MESSAGE_BYTES_MAX + LOG_READ_BYTES_MAX
         {
             let problem = format!(
                 "{} log replicas with {total_bytes} bytes exceed the limit of one request",
@@ -73,7 +73,7 @@ impl Api {
                 ));
             } else {
                 request_indexes.push(index);
-                pieces.push(Piece { stream, offset, data });
+                pieces.push(ReplicaPiece { stream, offset, data });
             }
         }
         let (_, state) = self.raft.state();

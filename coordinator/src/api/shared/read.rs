@@ -87,7 +87,7 @@ impl View {
 
     /// Whether the user has `role` in the job's workspace. For the job's owner, `Role::User` is
     /// enough.
-    pub(crate) fn owns_job_or_has_role(&self, job: &Job, role: Role) -> bool {
+    pub(crate) fn has_role_for_job(&self, job: &Job, role: Role) -> bool {
         let required_role = if job.owner == self.user { Role::User } else { role };
         self.has_role(required_role, job.workspace)
     }
@@ -111,13 +111,13 @@ impl View {
     pub(crate) fn job(&self, requested_id: u64) -> Result<(JobId, &Job), Refusal> {
         let id = yard_convert::job_id(&self.state, requested_id)?;
         let job = self.state.jobs.get(id).filter(|job| self.can_see_workspace(job.workspace));
-        job.map(|job| (id, job)).ok_or_else(|| Refusal::no_such("job", requested_id))
+        job.map(|job| (id, job)).ok_or_else(|| Refusal::not_found("job", requested_id))
     }
 
     /// Looks up a workspace. A workspace that the user may not see is reported as not found.
     pub(crate) fn workspace(&self, name: &str) -> Result<WorkspaceId, Refusal> {
         let id = yard_convert::workspace_id(&self.state, name)?;
-        if self.can_see_workspace(id) { Ok(id) } else { Err(Refusal::no_such("workspace", name)) }
+        if self.can_see_workspace(id) { Ok(id) } else { Err(Refusal::not_found("workspace", name)) }
     }
 
     /// The user's roles, each with the workspace or cluster for which it is granted.
@@ -139,7 +139,7 @@ impl View {
     }
 
     /// The cluster's time and the wall time.
-    pub(crate) fn stamp(&self) -> Stamp {
+    pub(crate) fn now_stamp(&self) -> Stamp {
         self.now
     }
 

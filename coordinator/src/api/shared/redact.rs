@@ -46,7 +46,7 @@ impl View {
         inventory.mounts.retain(|mount| is_operator || !mount.uses.is_empty());
         if !self.has_cluster_role(Role::Viewer) {
             inventory.conditions.iter_mut().for_each(redact_condition);
-            let export_names = self.visible_exports();
+            let export_names = self.visible_export_names();
             inventory.served.retain(|directory| export_names.contains(directory.name.as_str()));
         }
     }
@@ -78,7 +78,7 @@ impl View {
     }
 
     /// The NFS export names of the file servers in the user's workspaces.
-    fn visible_exports(&self) -> BTreeSet<Box<str>> {
+    fn visible_export_names(&self) -> BTreeSet<Box<str>> {
         let mounts = self.state.volumes.iter().map(|(_, mount)| mount);
         mounts
             .filter(|mount| {

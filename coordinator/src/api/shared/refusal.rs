@@ -40,7 +40,7 @@ impl Refusal {
     }
 
     /// A refusal that has a gRPC code, but no Trainyard error code.
-    pub(crate) fn plain(code: Code, message: impl Into<String>) -> Refusal {
+    pub(crate) fn without_error_code(code: Code, message: impl Into<String>) -> Refusal {
         Refused::plain(code, message).into()
     }
 
@@ -55,7 +55,7 @@ impl Refusal {
     }
 
     /// The object does not exist, or the caller may not see it.
-    pub(crate) fn no_such(object_kind: &'static str, name: impl fmt::Display) -> Refusal {
+    pub(crate) fn not_found(object_kind: &'static str, name: impl fmt::Display) -> Refusal {
         let name = name.to_string();
         (&ConvertError::NoSuch { what: object_kind, name }).into()
     }
@@ -169,7 +169,7 @@ impl From<IdentityError> for Refusal {
             _ => {
                 let error: &(dyn std::error::Error + 'static) = &error;
                 tracing::error!(error, "cannot issue a certificate");
-                Refusal::plain(
+                Refusal::without_error_code(
                     Code::Internal,
                     "cannot issue the certificate; see the coordinator's log",
                 )

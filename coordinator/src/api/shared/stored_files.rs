@@ -95,8 +95,9 @@ impl StoredPath {
             let message = format!("only the owner of job {id} may read its code");
             return Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message));
         }
-        let no_code_error =
-            || Refusal::plain(Code::NotFound, format!("job {id} has no uploaded code"));
+        let no_code_error = || {
+            Refusal::without_error_code(Code::NotFound, format!("job {id} has no uploaded code"))
+        };
         let manifest_hash =
             job.compiled.code.as_ref().ok_or_else(no_code_error)?.manifest_sha256.to_vec().into();
         let request = ReadOutputRequest {
@@ -135,7 +136,7 @@ impl Api {
                 .receive_evacuated(label, assignment.allocation_id, evacuation, messages)
                 .await;
         }
-        let owner = self.owner_of_copy(&label)?;
+        let owner = self.validate_label_and_get_owner(&label)?;
         let (_, state) = self.raft.state();
         let (manifest_bytes, initial_data) =
             read_file_list(&mut messages, CODE_LIST_BYTES_MAX).await?;
@@ -154,12 +155,15 @@ impl Api {
 
     /// Validates the label of an uploaded copy, and returns the owner of its job. Fails unless the
     /// attempt ran on the label's node.
-    pub(super) fn owner_of_copy(&self, label: &CopyLabel) -> Result<PrincipalId, Refusal> {
+    pub(super) fn validate_label_and_get_owner(
+        &self,
+        label: &CopyLabel,
+    ) -> Result<PrincipalId, Refusal> {
         let attempt_key = (label.job, label.task, label.attempt);
         let (_, state) = self.raft.state();
         let owner = state.jobs.get(label.job).map(|job| job.owner);
         let owner = owner.filter(|_| !ranks_on_node(self, label.node, attempt_key).is_empty());
-        let owner = owner.ok_or_else(|| Refusal::no_such("attempt on this node", label.job))?;
+        let owner = owner.ok_or_else(|| Refusal::not_found("attempt on this node", label.job))?;
         if label.name.is_empty() || label.name.len() > NAME_BYTES_MAX {
             return Err(Refusal::invalid("name", "not a valid output name"));
         }
@@ -169,7 +173,10 @@ impl Api {
     /// Answers a request from this coordinator's own storage. Depending on the request, returns a
     /// page of the list of evacuated copies, the names of an attempt's outputs, or a chunk of an
     /// output or of a code bundle.
-    pub(crate) async fn read_local_copy(&self, request: &ReadOutputRequest) -> ReadOutputResponse {
+    pub(crate) async fn answer_from_local_storage(
+        &self,
+        request: &ReadOutputRequest,
+    ) -> ReadOutputResponse {
         if let Ok(page_cursor) = minicbor::decode(&request.evacuated_after) {
             // Empty data is not a valid page, so the caller notices a failure.
             let page = self.output_copies.list_evacuated(page_cursor).await.ok();
@@ -221,7 +228,7 @@ impl Api {
         request: ReadOutputRequest,
     ) -> ReadOutputResponse {
         if coordinator == self.id {
-            return self.read_local_copy(&request).await;
+            return self.answer_from_local_storage(&request).await;
         }
         let Some(peer) = self.raft.peers().get(&coordinator).cloned() else {
             return Default::default();
@@ -230,7 +237,7 @@ impl Api {
     }
 
     /// Sends a request to all coordinators concurrently, and returns the non-empty responses.
-    pub(crate) async fn query_all_copies(
+    pub(crate) async fn query_all_coordinators(
         &self,
         request: &ReadOutputRequest,
     ) -> Vec<ReadOutputResponse> {
@@ -248,7 +255,7 @@ impl Api {
             return stored_path.missing_error();
         }
         let request = ReadOutputRequest { name: String::new(), ..stored_path.request.clone() };
-        let responses = self.query_all_copies(&request).await;
+        let responses = self.query_all_coordinators(&request).await;
         let listings: Vec<_> =
             responses.into_iter().filter_map(|response| response.listing).collect();
         let mut listed_outputs =
@@ -260,18 +267,21 @@ impl Api {
         }
         // As in an agent's response, there is no Trainyard error code. That is how clients
         // distinguish an empty output from a lost one.
-        Refusal::plain(Code::NotFound, format!("the attempt wrote no {name} on this node"))
+        Refusal::without_error_code(
+            Code::NotFound,
+            format!("the attempt wrote no {name} on this node"),
+        )
     }
 
     /// Lists a directory, sorted by name.
-    pub(crate) async fn list_stored(
+    pub(crate) async fn list_stored_directory(
         &self,
         stored_path: &StoredPath,
     ) -> Result<Vec<FileEntry>, Refusal> {
         if stored_path.request.name.is_empty() && stored_path.request.code_tree.is_empty() {
             let directory =
                 |name| FileEntry { name, kind: FileKind::Directory.into(), ..FileEntry::default() };
-            let responses = self.query_all_copies(&stored_path.request).await;
+            let responses = self.query_all_coordinators(&stored_path.request).await;
             if responses.is_empty() && stored_path.is_node_removed {
                 return Err(stored_path.missing_error());
             }
@@ -279,28 +289,28 @@ impl Api {
                 responses.into_iter().flat_map(|response| response.names).collect();
             return Ok(names.into_iter().map(directory).collect());
         }
-        let mut reader = CopyReader::new(self, stored_path.request.clone());
+        let mut reader = StoredTreeReader::new(self, stored_path.request.clone());
         let Some(list) = reader.file_list().await else {
             return Err(self.no_copy_error(stored_path).await);
         };
         directory_entries(&list.manifest, &stored_path.path)
-            .ok_or_else(|| Refusal::no_such("directory", &stored_path.path))
+            .ok_or_else(|| Refusal::not_found("directory", &stored_path.path))
     }
 
     /// Streams `len` bytes of a file from `offset` on. A length of 0 reads to the end of the file.
-    pub(crate) async fn read_stored(
+    pub(crate) async fn read_stored_file(
         &self,
         stored_path: &StoredPath,
         offset: u64,
         len: u64,
     ) -> Result<ResponseStream<v1::ReadFileResponse>, Refusal> {
-        let mut reader = CopyReader::new(self, stored_path.request.clone());
+        let mut reader = StoredTreeReader::new(self, stored_path.request.clone());
         let Some(list) = reader.file_list().await else {
             return Err(self.no_copy_error(stored_path).await);
         };
         let file_range = list
             .byte_range(&stored_path.path)
-            .ok_or_else(|| Refusal::no_such("file", &stored_path.path))?;
+            .ok_or_else(|| Refusal::not_found("file", &stored_path.path))?;
         let size_bytes = file_range.end - file_range.start;
         let file_start = file_range.start;
         let read_start = file_start + offset.min(size_bytes);
@@ -334,7 +344,7 @@ impl Api {
 
 /// Reads one stored tree from whichever coordinator has it. A tree is stored as one byte stream:
 /// the list of its files, followed by their contents.
-pub(super) struct CopyReader {
+pub(super) struct StoredTreeReader {
     api: Api,
     request: ReadOutputRequest,
     /// The coordinator that served the last chunk. It is tried first, so that reads do not query
@@ -345,9 +355,9 @@ pub(super) struct CopyReader {
     tree_hash: Bytes,
 }
 
-impl CopyReader {
-    pub(super) fn new(api: &Api, request: ReadOutputRequest) -> CopyReader {
-        CopyReader { api: api.clone(), request, last_source: None, tree_hash: Bytes::new() }
+impl StoredTreeReader {
+    pub(super) fn new(api: &Api, request: ReadOutputRequest) -> StoredTreeReader {
+        StoredTreeReader { api: api.clone(), request, last_source: None, tree_hash: Bytes::new() }
     }
 
     /// The chunk at `offset`. Its data is empty if no coordinator has it.
@@ -400,7 +410,7 @@ impl CopyReader {
         let first_chunk = self.read(0).await.data;
         let Range { start, end } =
             manifest_byte_range(&first_chunk, EVACUATED_LIST_BYTES_MAX).ok()??;
-        if let Some(list) = self.api.output_copies.file_lists.get(&self.tree_hash) {
+        if let Some(list) = self.api.output_copies.file_list_cache.get(&self.tree_hash) {
             return Some(list);
         }
         let bytes = if end <= first_chunk.len() {
@@ -410,7 +420,7 @@ impl CopyReader {
         };
         let parse = move || Ok::<_, io::Error>(FileList::parse(&bytes, end as u64));
         let list = run_blocking(&*self.api.env, parse).await.ok()??;
-        Some(self.api.output_copies.file_lists.insert(list))
+        Some(self.api.output_copies.file_list_cache.insert(list))
     }
 }
 
@@ -520,8 +530,12 @@ pub(super) async fn next_data(
 async fn next_message(messages: &mut Streaming<PutOutputRequest>) -> Result<Option<What>, Refusal> {
     let message: Option<internal::PutOutputRequest> =
         crate::api::code::next_upload_message(messages).await?;
-    let unknown_kind_error =
-        || Refusal::plain(Code::InvalidArgument, "the stream has a message of an unknown type");
+    let unknown_kind_error = || {
+        Refusal::without_error_code(
+            Code::InvalidArgument,
+            "the stream has a message of an unknown type",
+        )
+    };
     message.map(|message| message.what.ok_or_else(unknown_kind_error)).transpose()
 }
 

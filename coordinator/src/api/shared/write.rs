@@ -37,7 +37,7 @@ pub(crate) struct WriteOutcome {
 /// The result of one try to commit a command.
 enum TryOutcome {
     /// Apply has accepted or rejected the command, at or before this log index.
-    Answered(LogIndex, Result<Reply, Rejection>),
+    Applied(LogIndex, Result<Reply, Rejection>),
     /// The try had no effect: the target is not the leader, or no leader is known.
     NotLeader,
     /// The command may or may not have been committed.
@@ -124,25 +124,25 @@ impl Api {
         let mut backoff = Backoff::new(delay_ms_min, delay_ms_max);
         let mut leadership = self.raft.watch_leadership();
         // Retry for longer than a failover takes.
-        let deadline = Instant::now() + self.timeouts.leader_search();
+        let deadline = Instant::now() + self.timeouts.leader_request();
         for _ in 0..FORWARD_TRIES_MAX {
             let current_leadership = *leadership.borrow_and_update();
             let mut leadership_changes = leadership.clone();
             let try_outcome = match current_leadership {
-                Leadership::Leader { .. } => self.try_locally(&forwarded).await,
+                Leadership::Leader { .. } => self.propose_locally(&forwarded).await,
                 // Stop waiting for an unresponsive leader as soon as another one is elected.
                 Leadership::Follower { leader: Some(leader) } => tokio::select! {
-                    result = timeout_at(deadline, self.try_on_leader(leader, &forwarded)) => {
+                    result = timeout_at(deadline, self.forward_to_leader(leader, &forwarded)) => {
                         result.unwrap_or(TryOutcome::Unknown)
                     }
-                    _ = leadership_changes.wait_for(|latest| latest.has_replaced(leader)) => {
+                    _ = leadership_changes.wait_for(|latest| latest.is_deposed(leader)) => {
                         TryOutcome::Unknown
                     }
                 },
                 Leadership::Follower { leader: None } => TryOutcome::NotLeader,
             };
             match try_outcome {
-                TryOutcome::Answered(index, outcome) => return Ok((index, outcome)),
+                TryOutcome::Applied(index, outcome) => return Ok((index, outcome)),
                 TryOutcome::Refused(refusal) => return Err(refusal),
                 // A request id takes effect at most once, so a retry is safe in both cases.
                 TryOutcome::NotLeader | TryOutcome::Unknown => {}
@@ -156,15 +156,15 @@ impl Api {
         Err(unknown_outcome_error())
     }
 
-    async fn try_locally(&self, forwarded_command: &ForwardedCommand) -> TryOutcome {
+    async fn propose_locally(&self, forwarded_command: &ForwardedCommand) -> TryOutcome {
         let ForwardedCommand { actor, request_id, command } = forwarded_command;
         match self.raft.propose(*actor, *request_id, command).await {
             Ok(outcome) => {
                 let (applied_index, _) = self.raft.state();
-                TryOutcome::Answered(applied_index, outcome)
+                TryOutcome::Applied(applied_index, outcome)
             }
             Err(ProposeError::NotLeader { .. }) => TryOutcome::NotLeader,
-            Err(ProposeError::Unknown) => TryOutcome::Unknown,
+            Err(ProposeError::OutcomeUnknown) => TryOutcome::Unknown,
             Err(error @ ProposeError::TooLarge { .. }) => {
                 TryOutcome::Refused(too_large_error(&error))
             }
@@ -178,7 +178,7 @@ impl Api {
         }
     }
 
-    async fn try_on_leader(
+    async fn forward_to_leader(
         &self,
         leader: MemberId,
         forwarded_command: &ForwardedCommand,
@@ -200,9 +200,9 @@ impl Api {
             }
         }
         let Some(leader_peer) = self.address_of(leader) else { return TryOutcome::NotLeader };
-        match self.peers.forward(leader, &leader_peer.address, forwarded_command).await {
+        match self.peers.forward_command(leader, &leader_peer.address, forwarded_command).await {
             Ok(LeaderReply::Answer(answer)) => {
-                TryOutcome::Answered(answer.index, answer.into_outcome())
+                TryOutcome::Applied(answer.index, answer.into_outcome())
             }
             Ok(LeaderReply::NotLeader) | Err(PeerError::Address(_)) => TryOutcome::NotLeader,
             Err(PeerError::Busy { retry_after_ms }) => {
@@ -224,7 +224,7 @@ impl Api {
 fn check_size(command: &Command) -> Result<(), Refusal> {
     let size_bytes = minicbor::to_vec(command).map_or(usize::MAX, |encoded| encoded.len());
     if size_bytes > COMMAND_BYTES_MAX {
-        return Err(too_large_error(&ProposeError::TooLarge { bytes: size_bytes }));
+        return Err(too_large_error(&ProposeError::TooLarge { size_bytes }));
     }
     Ok(())
 }
@@ -249,7 +249,7 @@ fn busy_error(message: String, retry_after_ms: u64) -> Refusal {
 }
 
 fn stopping_error() -> Refusal {
-    Refusal::plain(
+    Refusal::without_error_code(
         Code::Unavailable,
         "this coordinator is stopping; retry on another one with the same request id",
     )

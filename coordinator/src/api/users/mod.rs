@@ -87,7 +87,7 @@ impl Api {
         let id = yard_convert::user_id(&view.state, &request.user);
         let id = id.ok().filter(|id| !view.state.services.contains(id));
         let id = id.filter(|id| *id == view.user || view.has_cluster_role(Role::Operator));
-        let id = id.ok_or_else(|| Refusal::no_such("user", &request.user))?;
+        let id = id.ok_or_else(|| Refusal::not_found("user", &request.user))?;
         let user = view
             .state
             .principals
@@ -225,16 +225,16 @@ impl Api {
         // `Actor::Bearer` is a caller whose only proof of identity is the token.
         let outcome = self.write(Actor::Bearer, &request_id, redeem_command).await?;
         match outcome.reply {
-            Reply::Login(user) => {
+            Reply::LoggedIn(user) => {
                 let session_lifetime_ms = None;
                 self.issue_user_certificate(user, &request.csr_der, session_lifetime_ms)
             }
-            Reply::Session { user, lifetime_ms } => {
+            Reply::SessionRedeemed { user, lifetime_ms } => {
                 self.issue_user_certificate(user, &request.csr_der, Some(lifetime_ms))
             }
             other => {
                 tracing::error!(?other, "unexpected reply to a login");
-                Err(Refusal::plain(
+                Err(Refusal::without_error_code(
                     Code::Internal,
                     "internal error: the reply to the login has no user id",
                 ))
@@ -292,7 +292,7 @@ impl Api {
         request: v1::RevokeRequest,
     ) -> Result<v1::Changed, Refusal> {
         let command = if request.user.is_empty() {
-            AccessCommand::Revoke {
+            AccessCommand::RevokeCertificate {
                 serial: request.serial.to_vec(),
                 reason: request.reason,
                 expires_wall_ms: request.expires_wall_ms,

@@ -36,11 +36,14 @@ impl Api {
         let (sign_in, warnings) = sanitize_sign_in(&state, &request)?;
         let command = Command::Portal(PortalCommand::SignIn(sign_in));
         let outcome = self.write_as_user(caller, &request.request_id, command).await;
-        let Reply::Login(user) = outcome.map_err(|refusal| refusal.with_notes(&warnings))?.reply
+        let Reply::LoggedIn(user) = outcome.map_err(|refusal| refusal.with_notes(&warnings))?.reply
         else {
-            return Err(Refusal::plain(Code::Internal, "the reply to the sign-in has no user id"));
+            return Err(Refusal::without_error_code(
+                Code::Internal,
+                "the reply to the sign-in has no user id",
+            ));
         };
-        let request_id = second_request_id(&request.request_id)?;
+        let request_id = derived_request_id(&request.request_id)?;
         let session_lifetime_ms = request.life_ms;
         let token = self.mint_session_token(caller, &request_id, user, session_lifetime_ms).await?;
         Ok(v1::SessionToken { warnings, ..token })
@@ -87,7 +90,7 @@ impl Api {
             ..Default::default()
         };
         if !request.subject.is_empty() || !request.issuer.is_empty() {
-            let sso_subject = full_subject(&state, &request)?;
+            let sso_subject = issuer_and_subject(&state, &request)?;
             let link = PortalCommand::LinkSubject(id, sso_subject.clone(), role_source);
             self.write_as_user(caller, &request.request_id, Command::Portal(link)).await?;
             return Ok(v1::LinkSsoResponse { sso_subject, ..response });
@@ -100,12 +103,12 @@ impl Api {
         let has_role_source = user.sso.is_some();
         if has_role_source && may_set_role_source {
             let command = Command::Portal(PortalCommand::SetSso(id, Some(role_source)));
-            self.write_as_user(caller, &second_request_id(&request.request_id)?, command).await?;
+            self.write_as_user(caller, &derived_request_id(&request.request_id)?, command).await?;
         }
         if let Some(subject) = user.sso_subject().filter(|_| !state.has_other_issuer(user)) {
             return Ok(v1::LinkSsoResponse { sso_subject: subject.into(), ..response });
         }
-        let purpose = (TokenKind::Sso, TokenScope::Sso { user: id, role_source });
+        let purpose = (TokenKind::Sso, TokenScope::SsoLink { user: id, role_source });
         let token_lifetime_ms = request.life_ms;
         let token =
             self.mint_token(caller, &request.request_id, purpose, token_lifetime_ms).await?;
@@ -116,7 +119,7 @@ impl Api {
 
 /// The request id for the other command of a call that commits two. It is derived from the call's
 /// own id, so that a retry uses the same one.
-fn second_request_id(request_id: &[u8]) -> Result<Bytes, Refusal> {
+fn derived_request_id(request_id: &[u8]) -> Result<Bytes, Refusal> {
     let call_id = convert::request_id(request_id)?;
     Ok(convert::request_id_bytes(RequestId::from_u128(!call_id.to_u128())))
 }
@@ -131,7 +134,7 @@ fn role_source_from_proto(sso: v1::Sso) -> Option<RoleSource> {
 }
 
 /// The issuer and the subject of a request, separated by a space, as the portal sends them.
-fn full_subject(state: &State, request: &v1::LinkSsoRequest) -> Result<String, Refusal> {
+fn issuer_and_subject(state: &State, request: &v1::LinkSsoRequest) -> Result<String, Refusal> {
     let subject = request.subject.trim();
     if subject.is_empty() || subject.contains(char::is_control) {
         let problem = format!("{:?} is not valid; give the account's `sub` claim", request.subject);

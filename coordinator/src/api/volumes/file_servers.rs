@@ -40,7 +40,7 @@ impl Api {
         let Some((node_name, directory)) = volume.server() else { return Ok(()) };
         let node = yard_convert::node_id(&view.state, node_name)?;
         check_can_serve(&view.state, node)?;
-        self.query_served_directories(node, directory).await.map(drop)
+        self.create_and_list_served_directories(node, directory).await.map(drop)
     }
 
     /// Refuses to remove a file server that nodes still report as mounted for jobs. That can happen
@@ -80,7 +80,7 @@ impl Api {
 
     /// Returns the directories that a node serves. The node first creates `directory_to_create`,
     /// unless that is empty.
-    async fn query_served_directories(
+    async fn create_and_list_served_directories(
         &self,
         node: NodeId,
         directory_to_create: &str,
@@ -90,7 +90,9 @@ impl Api {
             What::Served(list) => Ok(list.served),
             // The problem is with the directory, so do not report it as the caller's lack of
             // permission.
-            What::Error(error) => Err(Refusal::plain(Code::FailedPrecondition, error.message)),
+            What::Error(error) => {
+                Err(Refusal::without_error_code(Code::FailedPrecondition, error.message))
+            }
             _ => Err(unexpected_reply()),
         }
     }
@@ -111,13 +113,13 @@ impl Api {
         let after_key = key_parts.and_then(|(workspace_id, name)| {
             Some((WorkspaceId(workspace_id.parse().ok()?), Box::<str>::from(name)))
         });
-        let matches_request = |server: &ServedVolume| {
+        let matches_request = |server: &FileServer| {
             let is_in_scope = match workspace {
                 Some(workspace) => server.workspace == workspace,
                 None => view.can_see_workspace(server.workspace),
             };
             let matches_filter = |filter: &str, name: &str| filter.is_empty() || filter == name;
-            let (node, _) = server_of(&server.volume).unwrap_or_default();
+            let (node, _) = server_of(&server.mount_spec).unwrap_or_default();
             is_in_scope
                 && matches_filter(&request.name, &server.name)
                 && matches_filter(&request.node, node)
@@ -126,7 +128,7 @@ impl Api {
         let rows = rows.map(|server| (format!("{}/{}", server.workspace, server.name), server));
         let (rows, next_key) = collect_page(rows, request.page.as_ref());
         let nodes = rows.iter().filter_map(|row| {
-            let (node_name, _) = server_of(&row.volume)?;
+            let (node_name, _) = server_of(&row.mount_spec)?;
             state.nodes.find(node_name)
         });
         let should_query_nodes = request.look;
@@ -135,7 +137,7 @@ impl Api {
             let status = match check_can_serve(state, node) {
                 Ok(()) => {
                     let directory_to_create = "";
-                    self.query_served_directories(node, directory_to_create).await
+                    self.create_and_list_served_directories(node, directory_to_create).await
                 }
                 Err(refusal) => Err(refusal),
             };
@@ -143,7 +145,7 @@ impl Api {
         });
         let statuses: ServerStatuses =
             status_queries.buffer_unordered(CONCURRENT_QUERIES).collect().await;
-        let jobs_per_server = jobs_using(state, &rows);
+        let jobs_per_server = jobs_per_file_server(state, &rows);
         let servers = rows
             .iter()
             .zip(jobs_per_server)
@@ -157,32 +159,33 @@ impl Api {
 type ServerStatuses = BTreeMap<NodeId, Result<Vec<v1::ServedDirectory>, String>>;
 
 /// A volume that a node of the cluster serves.
-struct ServedVolume {
+struct FileServer {
     workspace: WorkspaceId,
     name: Box<str>,
-    volume: MountSpec,
+    mount_spec: MountSpec,
 }
 
 /// All file servers, ordered by workspace and name, starting after `after_key`.
 fn file_servers_after<'a>(
     state: &'a State,
     after_key: Option<&'a (WorkspaceId, Box<str>)>,
-) -> impl Iterator<Item = ServedVolume> + 'a {
+) -> impl Iterator<Item = FileServer> + 'a {
     let names = state.volume_names.iter();
     let names = names.filter(move |(key, _)| after_key.is_none_or(|after_key| *key > after_key));
     names.filter_map(|((workspace, name), id)| {
         let is_file_server =
             state.volumes.get(*id).is_some_and(|mount| is_served_by_node(&mount.definition));
         let volume = is_file_server.then(|| workspace_volume(state, *workspace, name)).flatten()?;
-        Some(ServedVolume { workspace: *workspace, name: name.clone(), volume })
+        Some(FileServer { workspace: *workspace, name: name.clone(), mount_spec: volume })
     })
 }
 
-impl ServedVolume {
+impl FileServer {
     fn to_message(&self, view: &View, jobs: &[JobId], statuses: &ServerStatuses) -> v1::FileServer {
         let state = &view.state;
-        let (node_name, directory) = server_of(&self.volume).unwrap_or_default();
-        let export_name = self.volume.options.first().map_or("", |(_, export_name)| export_name);
+        let (node_name, directory) = server_of(&self.mount_spec).unwrap_or_default();
+        let export_name =
+            self.mount_spec.options.first().map_or("", |(_, export_name)| export_name);
         let node_id = state.nodes.find(node_name);
         let status = match node_id {
             Some(node_id) => statuses.get(&node_id).map(|response| match response {
@@ -221,7 +224,7 @@ impl ServedVolume {
             name: self.name.to_string(),
             node: node_name.into(),
             directory: directory.into(),
-            read_only: self.volume.read_only,
+            read_only: self.mount_spec.read_only,
             problem,
             starts: is_starting,
             bytes: size_bytes,
@@ -235,7 +238,7 @@ impl ServedVolume {
 
 /// Refuses a node that cannot serve files now.
 fn check_can_serve(state: &State, id: NodeId) -> Result<(), Refusal> {
-    let Some(node) = state.nodes.get(id) else { return Err(Refusal::no_such("node", id)) };
+    let Some(node) = state.nodes.get(id) else { return Err(Refusal::not_found("node", id)) };
     let refuse = |reason: String| {
         let message = format!("{} {reason}", node.name);
         Err(Refusal::new(Code::FailedPrecondition, ErrorCode::WrongState, message))
@@ -255,7 +258,7 @@ fn check_can_serve(state: &State, id: NodeId) -> Result<(), Refusal> {
 }
 
 /// For each file server, the unfinished jobs that mount it.
-fn jobs_using(state: &State, servers: &[ServedVolume]) -> Vec<Vec<JobId>> {
+fn jobs_per_file_server(state: &State, servers: &[FileServer]) -> Vec<Vec<JobId>> {
     let mut jobs_per_server = vec![Vec::new(); servers.len()];
     if servers.is_empty() {
         return jobs_per_server;
@@ -270,7 +273,7 @@ fn jobs_using(state: &State, servers: &[ServedVolume]) -> Vec<Vec<JobId>> {
             // job's canonical JSON for the volume's name.
             let is_mounted_by_job = server.workspace == job.workspace
                 && server
-                    .volume
+                    .mount_spec
                     .reachability_capability
                     .as_ref()
                     .is_some_and(|capability| required_capabilities.contains(capability))
@@ -289,8 +292,8 @@ pub(crate) fn check_unused(view: &View, workspace: WorkspaceId, name: &str) -> R
     let file_server =
         workspace_volume(&view.state, workspace, name).filter(|volume| server_of(volume).is_some());
     let Some(volume) = file_server else { return Ok(()) };
-    let server = ServedVolume { workspace, name: name.into(), volume };
-    let jobs = jobs_using(&view.state, &[server]).pop().unwrap_or_default();
+    let server = FileServer { workspace, name: name.into(), mount_spec: volume };
+    let jobs = jobs_per_file_server(&view.state, &[server]).pop().unwrap_or_default();
     if jobs.is_empty() {
         return Ok(());
     }
@@ -310,11 +313,11 @@ pub(crate) fn check_unused(view: &View, workspace: WorkspaceId, name: &str) -> R
 pub(crate) fn check_serves_nothing(state: &State, id: NodeId) -> Result<(), Refusal> {
     let is_up = state.nodes.get(id).is_some_and(|node| node.state == NodeState::Up);
     let node_name = node_display_name(state, id);
-    let is_on_node = |server: &ServedVolume| {
-        server_of(&server.volume).is_some_and(|(node, _)| node == node_name)
+    let is_on_node = |server: &FileServer| {
+        server_of(&server.mount_spec).is_some_and(|(node, _)| node == node_name)
     };
     let first_server = file_servers_after(state, None).find(is_on_node).filter(|_| is_up);
-    let Some(ServedVolume { workspace, name: volume_name, .. }) = first_server else {
+    let Some(FileServer { workspace, name: volume_name, .. }) = first_server else {
         return Ok(());
     };
     let workspace = state.workspaces.get(workspace).map_or("", |workspace| &workspace.name);

@@ -183,7 +183,7 @@ pub(crate) fn check_job_volumes(
     let Some(missing_name) =
         names.find(|name| workspace_volume(state, workspace, name.as_str()).is_none())
     else {
-        for PersistentPath { field, path, kind, read_only } in
+        for PersistentPath { field, path, kind, is_read_only: read_only } in
             persistent_paths(state, workspace, spec)
         {
             let prefix = format!("{path} is on a volume");
@@ -216,7 +216,7 @@ struct PersistentPath<'a> {
     path: &'a str,
     /// `None` if this version does not know the volume's kind.
     kind: Option<VolumeKind>,
-    read_only: bool,
+    is_read_only: bool,
 }
 
 /// The paths of the job's outputs, checkpoint directory and batch results, as far as they are on
@@ -253,7 +253,7 @@ fn persistent_paths<'a>(
             None => Some(VolumeKind::Nfs),
         };
         let read_only = mount.read_only || named_volume.is_some_and(|volume| volume.read_only);
-        Some(PersistentPath { field, path, kind, read_only })
+        Some(PersistentPath { field, path, kind, is_read_only: read_only })
     });
     paths.collect()
 }
@@ -283,5 +283,5 @@ pub(crate) fn checkpoint_warnings(
 fn resolve_volume_id(view: &View, workspace: &str, name: &str) -> Result<MountId, Refusal> {
     let key = (view.workspace(workspace)?, Box::from(name));
     let id = view.state.volume_names.get(&key).copied();
-    id.ok_or_else(|| Refusal::no_such("volume", name))
+    id.ok_or_else(|| Refusal::not_found("volume", name))
 }

@@ -9,7 +9,7 @@ use yard_common::spec::search::{Distribution, Method, Parameter, Search};
 use yard_core::search::{SampledParameters, Trial, TrialStatus};
 
 /// The number of trial results that TPE needs. With fewer, values are sampled at random.
-const STARTUP_TRIALS: usize = 10;
+const TPE_RESULTS_MIN: usize = 10;
 /// How many times values are sampled again, at random, if TPE has repeated an earlier trial.
 const RESAMPLES_MAX: u32 = 16;
 
@@ -56,7 +56,7 @@ fn suggest_by_tpe(search: &Search, ranking: &[Trial], task: TaskIndex) -> Vec<Bo
         trial.last_observation.is_some()
             && (trial.status != TrialStatus::Active || trial.rungs_passed > 0)
     };
-    let has_enough_results = ranking.iter().filter(has_result).count() >= STARTUP_TRIALS;
+    let has_enough_results = ranking.iter().filter(has_result).count() >= TPE_RESULTS_MIN;
     let tpe_ranking = if has_enough_results { ranking } else { &[] };
     let resample_count = 0;
     let mut values = sample_parameters(search, tpe_ranking, task, resample_count);

@@ -195,14 +195,14 @@ impl MemoryDisk {
 
     /// The current contents of a file, or `None` if it does not exist.
     #[must_use]
-    pub fn read(&self, name: &str) -> Option<Vec<u8>> {
+    pub fn read_file(&self, name: &str) -> Option<Vec<u8>> {
         let disk = self.lock();
         let inode = disk.names.get(name)?;
         Some(disk.files[inode].current.clone())
     }
 
     /// Durably replaces or creates a file, without counting a step. Tests use it to inject damage.
-    pub fn write(&self, name: &str, bytes: &[u8]) {
+    pub fn overwrite_file(&self, name: &str, bytes: &[u8]) {
         let mut disk = self.lock();
         let disk = &mut *disk;
         let last_inode = &mut disk.last_inode;
@@ -218,7 +218,7 @@ impl MemoryDisk {
     }
 
     /// Durably removes a file, without counting a step. Tests use it to inject damage.
-    pub fn remove(&self, name: &str) {
+    pub fn remove_file(&self, name: &str) {
         let mut disk = self.lock();
         disk.names.remove(name);
         disk.durable_names.remove(name);
@@ -226,13 +226,13 @@ impl MemoryDisk {
 
     /// The names of all files.
     #[must_use]
-    pub fn names(&self) -> Vec<String> {
+    pub fn file_names(&self) -> Vec<String> {
         self.lock().names.keys().cloned().collect()
     }
 
     /// An independent disk with the same contents and capacity, without locks or injected failures.
     #[must_use]
-    pub fn copy(&self) -> MemoryDisk {
+    pub fn deep_copy(&self) -> MemoryDisk {
         let disk = self.lock();
         let copy = DiskState {
             files: disk.files.clone(),

@@ -31,7 +31,7 @@ pub trait Env: Send + Sync + 'static {
     /// The current monotonic time, in milliseconds since an arbitrary origin (`CLOCK_BOOTTIME` on
     /// Linux). The clock keeps counting while the machine is suspended, and is independent of the
     /// wall clock.
-    fn boot_ms(&self) -> u64;
+    fn monotonic_ms(&self) -> u64;
 
     /// The wall clock, in milliseconds since the Unix epoch. It can jump, so leases and timeouts
     /// must not depend on it.

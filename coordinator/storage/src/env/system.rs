@@ -25,7 +25,7 @@ fn read_clock_ms(clock: ClockId) -> u64 {
 }
 
 impl Env for SystemEnv {
-    fn boot_ms(&self) -> u64 {
+    fn monotonic_ms(&self) -> u64 {
         read_clock_ms(ClockId::Boottime)
     }
 

@@ -41,7 +41,7 @@ impl TestEnv {
 }
 
 impl Env for TestEnv {
-    fn boot_ms(&self) -> u64 {
+    fn monotonic_ms(&self) -> u64 {
         self.elapsed_ms()
     }
 

@@ -11,10 +11,10 @@ use yard_common::id::LogIndex;
 #[derive(Clone, Debug, Error)]
 pub enum StorageError {
     /// A file system operation failed.
-    #[error("cannot {step} {file}")]
+    #[error("cannot {operation} {file}")]
     Io {
         /// The operation, as a verb for the message.
-        step: &'static str,
+        operation: &'static str,
         /// The file that the operation was applied to.
         file: String,
         /// The file system's error.
@@ -86,7 +86,7 @@ impl StorageError {
         };
         matches!(
         self,
-        StorageError::Io { step: "create" | "write", source, .. } if is_out_of_space(source)
+        StorageError::Io { operation: "create" | "write", source, .. } if is_out_of_space(source)
         )
     }
 
@@ -128,7 +128,7 @@ impl StorageError {
         file: &str,
     ) -> impl FnOnce(io::Error) -> StorageError {
         let file = file.to_string();
-        move |source| StorageError::Io { step: operation, file, source: Arc::new(source) }
+        move |source| StorageError::Io { operation, file, source: Arc::new(source) }
     }
 }
 
@@ -136,7 +136,7 @@ impl From<io::Error> for StorageError {
     /// Wraps the error of `run_blocking` for work that did not finish, for example during shutdown.
     fn from(source: io::Error) -> StorageError {
         StorageError::Io {
-            step: "finish",
+            operation: "finish",
             file: "a blocking task".into(),
             source: Arc::new(source),
         }

@@ -35,7 +35,7 @@ const SECTOR_BYTES: usize = 512;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct FrameScan {
     /// The byte range of each valid frame's body.
-    pub(super) bodies: Vec<Range<usize>>,
+    pub(super) body_ranges: Vec<Range<usize>>,
     /// The offset after the last valid frame, where the next frame will be written.
     pub(super) end_offset: usize,
     /// The CRC that the next frame must chain from.
@@ -161,7 +161,7 @@ fn contains_valid_frame(bytes: &[u8]) -> bool {
 /// Given `bytes` that start with an invalid frame, returns the part in which a later frame could
 /// begin. If the invalid frame's header is intact, its body is skipped, because a body may contain
 /// bytes that look like a frame.
-fn after_invalid_frame(bytes: &[u8]) -> &[u8] {
+fn bytes_after_invalid_frame(bytes: &[u8]) -> &[u8] {
     let skip_len = parse_header(bytes).map_or(1, |header| HEADER_BYTES + header.body_len);
     bytes.get(skip_len..).unwrap_or_default()
 }
@@ -177,7 +177,7 @@ pub(super) fn scan(
     previous_crc: Option<u32>,
 ) -> Result<FrameScan, StorageError> {
     let mut scan = FrameScan {
-        bodies: Vec::new(),
+        body_ranges: Vec::new(),
         end_offset: 0,
         last_crc: previous_crc.unwrap_or(0),
         has_torn_frame: false,
@@ -199,11 +199,11 @@ pub(super) fn scan(
                 }
                 let body_start = offset + HEADER_BYTES;
                 let body_end = body_start + header.body_len;
-                scan.bodies.push(body_start..body_end);
+                scan.body_ranges.push(body_start..body_end);
                 scan.end_offset = body_end + 1; // After the end mark.
                 scan.last_crc = header.body_crc;
             }
-            None if contains_valid_frame(after_invalid_frame(rest)) => {
+            None if contains_valid_frame(bytes_after_invalid_frame(rest)) => {
                 return damage_error(offset, "a frame is corrupt, and valid frames follow it");
             }
             None if is_torn(bytes, offset) => {
@@ -250,10 +250,10 @@ mod tests {
             bytes.resize(end_offsets[2] + padding_len, 0);
             let frames = scan_undamaged(&bytes);
             assert_eq!(
-                (frames.bodies.len(), frames.end_offset, frames.has_torn_frame),
+                (frames.body_ranges.len(), frames.end_offset, frames.has_torn_frame),
                 (3, end_offsets[2], false)
             );
-            assert_eq!(&bytes[frames.bodies[0].clone()], b"one");
+            assert_eq!(&bytes[frames.body_ranges[0].clone()], b"one");
         }
     }
 
@@ -265,7 +265,7 @@ mod tests {
             match scan("f", &bytes[..file_len], Some(0)) {
                 Ok(frames) => {
                     assert_eq!(
-                        (frames.bodies.len(), frames.has_torn_frame),
+                        (frames.body_ranges.len(), frames.has_torn_frame),
                         (complete_frame_count, false),
                         "length {file_len}"
                     );
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn byte_set_to_zeros_or_ones_is_never_mistaken_for_a_torn_frame() {
+    fn byte_overwritten_with_00_or_ff_is_never_mistaken_for_a_torn_frame() {
         // Shift the frames to every offset in a sector, so that their first and last bytes are
         // sometimes alone in a sector.
         for shift in 0..SECTOR_BYTES {
@@ -293,7 +293,7 @@ mod tests {
                     bytes[offset] = bad_byte;
                     if let Ok(frames) = scan("f", &bytes, Some(0)) {
                         assert_eq!(
-                            (frames.bodies.len(), frames.has_torn_frame),
+                            (frames.body_ranges.len(), frames.has_torn_frame),
                             (3, false),
                             "{shift} {offset}"
                         );
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn frame_embedded_in_a_torn_frame_is_not_a_successor() {
+    fn frame_embedded_in_a_torn_frame_does_not_count_as_a_later_frame() {
         let (inner_frame, _) = build_file(&[b"inner"]);
         let mut body = vec![9; 1_200];
         body[1_000..1_000 + inner_frame.len()].copy_from_slice(&inner_frame);
@@ -325,7 +325,11 @@ mod tests {
             let start = (sector * SECTOR_BYTES).max(end_offsets[0]).min(end);
             corrupted_bytes[start..end].fill(0);
             if start < end {
-                assert_eq!(scan_undamaged(&corrupted_bytes).bodies.len(), 1, "sector {sector}");
+                assert_eq!(
+                    scan_undamaged(&corrupted_bytes).body_ranges.len(),
+                    1,
+                    "sector {sector}"
+                );
             }
             // Lose the part that belongs to the first frame.
             let mut corrupted_bytes = bytes.clone();
@@ -355,6 +359,6 @@ mod tests {
     fn frames_that_chain_from_another_crc_are_rejected() {
         let (bytes, _) = build_file(&[b"one"]);
         assert!(scan("f", &bytes, Some(7)).is_err());
-        assert_eq!(scan("f", &bytes, None).unwrap().bodies.len(), 1);
+        assert_eq!(scan("f", &bytes, None).unwrap().body_ranges.len(), 1);
     }
 }

@@ -66,7 +66,7 @@ fn estimated_entry_bytes(entry: &Entry) -> usize {
         + match &entry.payload {
             Payload::Blank => 0,
             Payload::Commands(bytes) => bytes.len(),
-            Payload::Members(members) => members.peers.len() * BYTES_PER_PEER,
+            Payload::Membership(members) => members.peers.len() * BYTES_PER_PEER,
         }
 }
 
@@ -147,7 +147,7 @@ impl Index {
     /// Drops the entries after `last_kept`.
     pub(super) fn truncate(&mut self, last_kept: LogIndex) {
         while let Some(slot) = self.slots.pop_back_if(|slot| slot.position.index > last_kept) {
-            self.release_cached_bytes(&slot);
+            self.subtract_from_cached_bytes(&slot);
         }
         self.last_evicted_index = self.last_evicted_index.min(last_kept.0);
         self.last_deleted_index = self.last_deleted_index.min(last_kept.0);
@@ -158,12 +158,12 @@ impl Index {
         while let Some(slot) =
             self.slots.pop_front_if(|slot| slot.position.index <= last_purged.index)
         {
-            self.release_cached_bytes(&slot);
+            self.subtract_from_cached_bytes(&slot);
         }
         self.last_purged = self.last_purged.max(Some(last_purged));
     }
 
-    fn release_cached_bytes(&mut self, slot: &Slot) {
+    fn subtract_from_cached_bytes(&mut self, slot: &Slot) {
         if slot.entry.is_some() {
             self.cached_bytes -= slot.size_bytes;
         }
@@ -257,7 +257,7 @@ mod tests {
     #[test]
     fn entries_stay_in_memory_until_they_are_on_the_disk() {
         let disk = MemoryDisk::default();
-        disk.write("f", b"");
+        disk.overwrite_file("f", b"");
         let mut index = Index::default();
         let large_entry_bytes = LOG_CACHE_BYTES_MAX / 2;
         let append_ids: Vec<u64> = (1..=3)

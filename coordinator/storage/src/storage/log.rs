@@ -201,7 +201,7 @@ impl Log {
     pub fn flush_elapsed_ms(&self) -> u64 {
         match self.flush_started_at_ms.load(Ordering::Acquire) {
             0 => 0,
-            started_at_ms => self.env.boot_ms().saturating_sub(started_at_ms),
+            started_at_ms => self.env.monotonic_ms().saturating_sub(started_at_ms),
         }
     }
 

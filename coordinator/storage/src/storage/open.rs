@@ -6,7 +6,7 @@ use super::log::Log;
 use super::promises::{self, Promises};
 use super::record::{DirectoryMeta, FORMAT_VERSION, Identity, SegmentHeader, to_cbor};
 use super::replay::replay;
-use super::reserved_space::Reserve;
+use super::reserved_space::ReserveFile;
 use super::segment::{
     Segment, SegmentSizes, check_format_and_identity, parse_segment_number, segment_file_name,
 };
@@ -39,7 +39,7 @@ pub struct Store {
     /// Promises not to renew node leases.
     pub promises: Promises,
     /// Disk space that is reserved for the log in case the disk fills up.
-    pub reserve: Reserve,
+    pub reserve: ReserveFile,
     /// Completes when the last clone of the log has been dropped and all writes have finished.
     /// Await it before dropping `lock_guard`.
     pub writer_exit: BoxFuture<'static, ()>,
@@ -115,7 +115,7 @@ fn open_blocking(
     directory.sync().map_err(StorageError::io("sync", &path_text))?;
     let snapshots = SnapshotStore::open(env, &directory, identity, &file_names)?;
     let promises = Promises::open(env, &directory, identity)?;
-    let reserve = Reserve::open(&directory, &file_names)?;
+    let reserve = ReserveFile::open(&directory, &file_names)?;
     let (log, writer_loop) = open_log(env, &directory, identity, sizes, &file_names, &reserve)?;
     let writer_exit =
         env.spawn_worker("log", writer_loop).map_err(StorageError::io("start", "the writer"))?;
@@ -129,12 +129,12 @@ fn open_log(
     identity: Identity,
     sizes: SegmentSizes,
     file_names: &[String],
-    reserve: &Reserve,
+    reserve: &ReserveFile,
 ) -> Result<(Log, BoxFuture<'static, ()>), StorageError> {
     let mut segment_numbers: Vec<u64> =
         file_names.iter().filter_map(|name| parse_segment_number(name)).collect();
     segment_numbers.sort_unstable();
-    let replayed_log = replay(&**directory, &identity, &segment_numbers, sizes.grow_bytes)?;
+    let replayed_log = replay(&**directory, &identity, &segment_numbers, sizes.growth_step_bytes)?;
     let index = Arc::new(Mutex::new(replayed_log.index));
     let flush_started_at_ms = Arc::new(AtomicU64::new(0));
     let preallocated_bytes =
@@ -179,13 +179,13 @@ fn check_meta(directory: &dyn DirectoryHandle, identity: &Identity) -> Result<()
     let damage_error =
         |problem| StorageError::Damaged { file: META_FILE.into(), offset: 0, problem };
     let body_range = scan
-        .bodies
+        .body_ranges
         .first()
         .filter(|_| !scan.has_torn_frame)
         .ok_or_else(|| damage_error("the file is truncated"))?;
     let meta: DirectoryMeta = minicbor::decode(&bytes[body_range.clone()])
         .map_err(|_| damage_error("the file has an unknown format"))?;
-    check_format_and_identity(META_FILE, meta.format, &meta.identity, identity)
+    check_format_and_identity(META_FILE, meta.format_version, &meta.identity, identity)
 }
 
 /// Creates the files of a new coordinator. `meta`, which marks the directory as initialized, comes
@@ -212,18 +212,19 @@ fn initialize_directory(
         directory.remove(name).map_err(StorageError::io("remove", name))?;
     }
     let header = SegmentHeader {
-        format: FORMAT_VERSION,
+        format_version: FORMAT_VERSION,
         identity: *identity,
         number: 1,
         vote: None,
         last_purged: None,
         last_index: LogIndex(0),
-        length_bytes: sizes.grow_bytes,
+        length_bytes: sizes.growth_step_bytes,
     };
     let previous_crc = 0;
-    Segment::create(directory, header, previous_crc, sizes.grow_bytes)?;
+    Segment::create(directory, header, previous_crc, sizes.growth_step_bytes)?;
     promises::create(directory, identity, &[])?;
-    let meta_bytes = to_cbor(&DirectoryMeta { format: FORMAT_VERSION, identity: *identity });
+    let meta_bytes =
+        to_cbor(&DirectoryMeta { format_version: FORMAT_VERSION, identity: *identity });
     let file_len_min = 0;
     snapshot::write_file_atomically(directory, META_FILE, &[&meta_bytes], file_len_min)
 }
@@ -239,5 +240,5 @@ fn has_log_records(
     }
     let file = directory.open(&segment_name).map_err(StorageError::io("open", &segment_name))?;
     let bytes = file.read_all().map_err(StorageError::io("read", &segment_name))?;
-    Ok(frame::scan(&segment_name, &bytes, Some(0))?.bodies.len() > 1)
+    Ok(frame::scan(&segment_name, &bytes, Some(0))?.body_ranges.len() > 1)
 }

@@ -34,7 +34,7 @@ struct PromisesFile {
     /// The CRC that the next frame chains from.
     last_crc: u32,
     /// For each node, the highest lease id in any promise.
-    highest_leases: BTreeMap<NodeId, LeaseId>,
+    highest_promised_leases: BTreeMap<NodeId, LeaseId>,
     /// The error of a failed write. Once it is set, all further writes fail with it.
     write_error: Option<StorageError>,
 }
@@ -48,8 +48,11 @@ pub(super) fn create(
     let record_bytes = to_cbor(&records);
     // The file is preallocated to this length, so a shorter file must have been truncated.
     let length_bytes = record_bytes.len() as u64 + PROMISES_APPEND_BYTES;
-    let header =
-        to_cbor(&PromisesHeader { format: FORMAT_VERSION, identity: *identity, length_bytes });
+    let header = to_cbor(&PromisesHeader {
+        format_version: FORMAT_VERSION,
+        identity: *identity,
+        length_bytes,
+    });
     write_file_atomically(
         directory,
         PROMISES_FILE,
@@ -60,7 +63,7 @@ pub(super) fn create(
 
 impl PromisesFile {
     /// Reads and verifies the file, and writes it back so that the loaded contents are durable.
-    fn load(
+    fn recover(
         directory: &Arc<dyn DirectoryHandle>,
         identity: Identity,
     ) -> Result<PromisesFile, StorageError> {
@@ -74,10 +77,15 @@ impl PromisesFile {
             |problem| StorageError::Damaged { file: PROMISES_FILE.into(), offset: 0, problem };
         let format_error = |_| damage_error("the file has an unknown format");
         let (header_range, record_ranges) =
-            scan.bodies.split_first().ok_or_else(|| damage_error("the file is truncated"))?;
+            scan.body_ranges.split_first().ok_or_else(|| damage_error("the file is truncated"))?;
         let header: PromisesHeader =
             minicbor::decode(&bytes[header_range.clone()]).map_err(format_error)?;
-        check_format_and_identity(PROMISES_FILE, header.format, &header.identity, &identity)?;
+        check_format_and_identity(
+            PROMISES_FILE,
+            header.format_version,
+            &header.identity,
+            &identity,
+        )?;
         if record_ranges.is_empty() {
             return Err(damage_error("the file is truncated"));
         }
@@ -91,21 +99,22 @@ impl PromisesFile {
             length_bytes: header.length_bytes,
             end_offset: scan.end_offset as u64,
             last_crc: scan.last_crc,
-            highest_leases: BTreeMap::new(),
+            highest_promised_leases: BTreeMap::new(),
             write_error: None,
         };
         for range in record_ranges {
             let records: Vec<PromiseRecord> =
                 minicbor::decode(&bytes[range.clone()]).map_err(format_error)?;
-            promises_file.update_highest_leases(&records);
+            promises_file.update_highest_promised_leases(&records);
         }
         rewrite_file(&*promises_file.file, PROMISES_FILE, bytes, &scan)?;
         Ok(promises_file)
     }
 
-    fn update_highest_leases(&mut self, records: &[PromiseRecord]) {
+    fn update_highest_promised_leases(&mut self, records: &[PromiseRecord]) {
         for record in records {
-            let highest_lease = self.highest_leases.entry(record.node).or_insert(record.lease);
+            let highest_lease =
+                self.highest_promised_leases.entry(record.node).or_insert(record.lease);
             *highest_lease = record.lease.max(*highest_lease);
         }
     }
@@ -113,7 +122,7 @@ impl PromisesFile {
     fn records(&self) -> Vec<PromiseRecord> {
         let to_record =
             |(node, lease): (&NodeId, &LeaseId)| PromiseRecord { node: *node, lease: *lease };
-        self.highest_leases.iter().map(to_record).collect()
+        self.highest_promised_leases.iter().map(to_record).collect()
     }
 
     fn persist(&mut self, records: &[PromiseRecord]) -> Result<(), StorageError> {
@@ -123,9 +132,9 @@ impl PromisesFile {
         let crc = frame::finish(&mut buffer, frame_start, self.last_crc);
         if self.end_offset + buffer.len() as u64 > self.length_bytes {
             // The preallocated space is used up: rewrite the file with one record per node.
-            self.update_highest_leases(records);
+            self.update_highest_promised_leases(records);
             create(&*self.directory, &self.identity, &self.records())?;
-            *self = PromisesFile::load(&self.directory, self.identity)?;
+            *self = PromisesFile::recover(&self.directory, self.identity)?;
             return Ok(());
         }
         self.file
@@ -134,7 +143,7 @@ impl PromisesFile {
         self.file.sync().map_err(StorageError::io("sync", PROMISES_FILE))?;
         self.end_offset += buffer.len() as u64;
         self.last_crc = crc;
-        self.update_highest_leases(records);
+        self.update_highest_promised_leases(records);
         Ok(())
     }
 }
@@ -145,7 +154,7 @@ impl Promises {
         directory: &Arc<dyn DirectoryHandle>,
         identity: Identity,
     ) -> Result<Promises, StorageError> {
-        let file = Arc::new(Mutex::new(PromisesFile::load(directory, identity)?));
+        let file = Arc::new(Mutex::new(PromisesFile::recover(directory, identity)?));
         Ok(Promises { env: Arc::clone(env), file })
     }
 

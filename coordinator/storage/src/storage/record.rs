@@ -50,7 +50,7 @@ pub struct Vote {
     pub leader: LeaderId,
     /// Whether a majority granted the vote.
     #[n(1)]
-    pub committed: bool,
+    pub is_committed: bool,
 }
 
 /// How other members reach a member.
@@ -63,7 +63,7 @@ pub struct Peer {
 
 /// A Raft membership configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Members {
+pub struct MembershipConfig {
     /// The voters. During a joint-consensus change, these are the old voters.
     #[n(0)]
     pub voters: BTreeSet<MemberId>,
@@ -98,7 +98,7 @@ pub enum Payload {
     Commands(#[cbor(n(0), with = "blob")] Bytes),
     /// A new membership configuration, in effect from this entry on.
     #[n(2)]
-    Members(#[n(0)] Members),
+    Membership(#[n(0)] MembershipConfig),
 }
 
 /// A record in a log segment.
@@ -132,7 +132,7 @@ pub(super) enum Record {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) struct SegmentHeader {
     #[n(0)]
-    pub(super) format: u32,
+    pub(super) format_version: u32,
     #[n(1)]
     pub(super) identity: Identity,
     /// The segment's number. Numbers are consecutive.
@@ -156,7 +156,7 @@ pub(super) struct SegmentHeader {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) struct DirectoryMeta {
     #[n(0)]
-    pub(super) format: u32,
+    pub(super) format_version: u32,
     #[n(1)]
     pub(super) identity: Identity,
 }
@@ -169,17 +169,17 @@ pub struct SnapshotMeta {
     pub last_included: Position,
     /// The membership as of that entry.
     #[n(1)]
-    pub members: Members,
+    pub membership: MembershipConfig,
     /// The position of the entry that set this membership.
     #[n(2)]
-    pub members_position: Option<Position>,
+    pub membership_position: Option<Position>,
 }
 
 /// The first frame of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) struct SnapshotHeader {
     #[n(0)]
-    pub(super) format: u32,
+    pub(super) format_version: u32,
     #[n(1)]
     pub(super) identity: Identity,
     #[n(2)]
@@ -198,7 +198,7 @@ pub(super) struct SnapshotTrailer {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) struct PromisesHeader {
     #[n(0)]
-    pub(super) format: u32,
+    pub(super) format_version: u32,
     #[n(1)]
     pub(super) identity: Identity,
     /// The file's preallocated length, which never changes.

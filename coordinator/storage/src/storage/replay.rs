@@ -65,7 +65,7 @@ pub(super) fn replay(
         }
         state.highest_entry_index = 0;
         state.is_segment_closed = false;
-        for (frame_index, body_range) in scan.bodies.iter().enumerate() {
+        for (frame_index, body_range) in scan.body_ranges.iter().enumerate() {
             state.apply_frame(
                 &segment,
                 identity,
@@ -74,7 +74,7 @@ pub(super) fn replay(
                 body_range.start,
             )?;
         }
-        if scan.bodies.is_empty() {
+        if scan.body_ranges.is_empty() {
             let file = segment.name.to_string();
             let problem = "the segment header is missing";
             return Err(StorageError::Damaged { file, offset: 0, problem });
@@ -136,7 +136,7 @@ impl ReplayState {
                 Record::SegmentHeader(header) => {
                     check_format_and_identity(
                         &segment.name,
-                        header.format,
+                        header.format_version,
                         &header.identity,
                         identity,
                     )?;

@@ -15,7 +15,7 @@ const WRITE_CHUNK_BYTES: u64 = 1 << 20;
 
 /// The reserve file. Clones refer to the same file.
 #[derive(Clone)]
-pub struct Reserve {
+pub struct ReserveFile {
     directory: Arc<dyn DirectoryHandle>,
     /// The file's size, or 0 if there is no file.
     size_bytes: Arc<AtomicU64>,
@@ -23,12 +23,12 @@ pub struct Reserve {
     mutex: Arc<Mutex<()>>,
 }
 
-impl Reserve {
+impl ReserveFile {
     /// Opens the reserve, whose file need not exist. `file_names` lists the directory's files.
     pub(super) fn open(
         directory: &Arc<dyn DirectoryHandle>,
         file_names: &[String],
-    ) -> Result<Reserve, StorageError> {
+    ) -> Result<ReserveFile, StorageError> {
         let mut size_bytes = 0;
         if file_names.iter().any(|name| name == RESERVE_FILE) {
             let file =
@@ -37,7 +37,7 @@ impl Reserve {
         }
         let size_bytes = Arc::new(AtomicU64::new(size_bytes));
         let mutex = Arc::default();
-        Ok(Reserve { directory: Arc::clone(directory), size_bytes, mutex })
+        Ok(ReserveFile { directory: Arc::clone(directory), size_bytes, mutex })
     }
 
     /// The size of the reserve, or 0 if it has not been created or has become a log segment.
@@ -104,7 +104,7 @@ impl Reserve {
     }
 
     /// Claims the file, which the caller must then rename, and returns its size. Returns `None` if
-    /// there is no reserve. The caller must hold [`Reserve::mutex`].
+    /// there is no reserve. The caller must hold [`ReserveFile::mutex`].
     pub(super) fn claim(&self) -> Option<u64> {
         Some(self.size_bytes.swap(0, Ordering::AcqRel)).filter(|size_bytes| *size_bytes > 0)
     }

@@ -5,7 +5,7 @@ use super::frame::{self, FrameScan};
 use super::open::TEMPORARY_SUFFIX;
 use super::record::{FORMAT_VERSION, Identity, Record, SegmentHeader};
 use crate::env::{DirectoryHandle, File};
-use crate::limits::{LOG_GROW_BYTES, LOG_SEGMENT_BYTES};
+use crate::limits::{LOG_PREALLOCATION_STEP_BYTES, LOG_SEGMENT_BYTES};
 use std::sync::Arc;
 
 /// Bytes that stay free between a frame's end and the end of its file. The segment's end frame fits
@@ -24,12 +24,14 @@ pub(super) struct SegmentSizes {
     /// The log rolls over to a new segment before the current one would exceed this size.
     pub(super) rollover_bytes: u64,
     /// Bytes that are preallocated each time that the file grows.
-    pub(super) grow_bytes: u64,
+    pub(super) growth_step_bytes: u64,
 }
 
 impl SegmentSizes {
-    pub(super) const DEFAULT: SegmentSizes =
-        SegmentSizes { rollover_bytes: LOG_SEGMENT_BYTES, grow_bytes: LOG_GROW_BYTES };
+    pub(super) const DEFAULT: SegmentSizes = SegmentSizes {
+        rollover_bytes: LOG_SEGMENT_BYTES,
+        growth_step_bytes: LOG_PREALLOCATION_STEP_BYTES,
+    };
 }
 
 /// An open segment file.
@@ -44,7 +46,7 @@ pub(super) struct Segment {
     /// Whether the current value of `allocated_bytes` is stored in the file, in its header or in a
     /// `Record::FileLength`.
     is_length_recorded: bool,
-    grow_bytes: u64,
+    growth_step_bytes: u64,
     /// The CRC that the next frame chains from.
     pub(super) last_crc: u32,
 }
@@ -176,7 +178,7 @@ impl Segment {
             end_offset,
             allocated_bytes,
             is_length_recorded: true,
-            grow_bytes,
+            growth_step_bytes: grow_bytes,
             last_crc,
         }
     }
@@ -216,9 +218,9 @@ impl Segment {
         if needed_length > self.allocated_bytes {
             // Extend the file durably first, so that a crash cannot leave a file that ends inside a
             // frame. Recovery can then treat any such file as damaged.
-            self.extend(needed_length + self.grow_bytes)?;
+            self.extend(needed_length + self.growth_step_bytes)?;
             self.file.sync().map_err(StorageError::io("sync", &self.name))?;
-            self.allocated_bytes = needed_length + self.grow_bytes;
+            self.allocated_bytes = needed_length + self.growth_step_bytes;
             self.is_length_recorded = false;
         }
         if !self.is_length_recorded {
@@ -232,8 +234,8 @@ impl Segment {
             .map_err(StorageError::io("overwrite", &self.name))?;
         // Preallocate now, because later flushes are faster if they do not change the file's
         // length. On a full disk, the existing space has to suffice.
-        let grown_length = self.allocated_bytes + self.grow_bytes;
-        let has_grown = if new_end_offset + self.grow_bytes / 2 > self.allocated_bytes {
+        let grown_length = self.allocated_bytes + self.growth_step_bytes;
+        let has_grown = if new_end_offset + self.growth_step_bytes / 2 > self.allocated_bytes {
             match self.extend(grown_length) {
                 Err(error) if error.is_disk_full() => false,
                 result => result.map(|()| true)?,

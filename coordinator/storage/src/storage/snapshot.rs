@@ -172,14 +172,14 @@ impl SnapshotStore {
         let file = self.directory.open(name).map_err(StorageError::io("open", name))?;
         let bytes = file.read_all().map_err(StorageError::io("read", name))?;
         let scan = frame::scan(name, &bytes, Some(0))?;
-        let [header_range, chunk_ranges @ .., trailer_range] = &scan.bodies[..] else {
+        let [header_range, chunk_ranges @ .., trailer_range] = &scan.body_ranges[..] else {
             return Err(damage_error("the file is truncated"));
         };
         // The header's body is followed by its one-byte end mark.
         let first_chunk_offset = header_range.end as u64 + 1;
         let header: SnapshotHeader = minicbor::decode(&bytes[header_range.clone()])
             .map_err(|_| damage_error("the file has an unknown format"))?;
-        check_format_and_identity(name, header.format, &header.identity, &self.identity)?;
+        check_format_and_identity(name, header.format_version, &header.identity, &self.identity)?;
         let trailer: SnapshotTrailer = minicbor::decode(&bytes[trailer_range.clone()])
             .map_err(|_| damage_error("the file is truncated"))?;
         let chunk_bytes: usize = chunk_ranges.iter().map(ExactSizeIterator::len).sum();
@@ -214,8 +214,11 @@ impl SnapshotStore {
             name,
             is_renamed: AtomicBool::new(false),
         });
-        let header =
-            SnapshotHeader { format: FORMAT_VERSION, identity: self.identity, meta: meta.clone() };
+        let header = SnapshotHeader {
+            format_version: FORMAT_VERSION,
+            identity: self.identity,
+            meta: meta.clone(),
+        };
         let mut writer = SnapshotWriter {
             file,
             temporary_file,
@@ -374,7 +377,7 @@ impl Snapshot {
         let read_result = self.file.read_at(offset, &mut bytes);
         read_result.map_err(StorageError::io("read", &self.name))?;
         let scan = frame::scan(&self.name, &bytes, None)?;
-        match &scan.bodies[..] {
+        match &scan.body_ranges[..] {
             [body_range] if body_range.len() as u64 == chunk_len => {
                 Ok(bytes[body_range.clone()].to_vec())
             }

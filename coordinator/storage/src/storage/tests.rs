@@ -24,7 +24,7 @@ fn test_identity() -> Identity {
 }
 
 /// Small enough that a few entries fill a segment.
-const SMALL_SEGMENTS: SegmentSizes = SegmentSizes { rollover_bytes: 1_000, grow_bytes: 700 };
+const SMALL_SEGMENTS: SegmentSizes = SegmentSizes { rollover_bytes: 1_000, growth_step_bytes: 700 };
 
 fn test_env(disk: &MemoryDisk) -> Arc<dyn Env> {
     let seed = 1;
@@ -45,19 +45,19 @@ async fn close_store(store: Store) {
     drop(lock_guard);
 }
 
-fn leader(term: u64) -> LeaderId {
+fn leader_id(term: u64) -> LeaderId {
     LeaderId { term, member: MemberId(1) }
 }
 
 fn position(term: u64, index: u64) -> Position {
-    Position { leader: leader(term), index: LogIndex(index) }
+    Position { leader: leader_id(term), index: LogIndex(index) }
 }
 
 /// An entry whose payload depends only on its index.
 fn entry(term: u64, index: u64) -> Entry {
     let payload = match index % 4 {
         0 => Payload::Blank,
-        1 => Payload::Members(Members {
+        1 => Payload::Membership(MembershipConfig {
             voters: BTreeSet::from([MemberId(1)]),
             new_voters: None,
             peers: BTreeMap::from([(MemberId(1), Peer { address: "a:1".into() })]),
@@ -124,7 +124,7 @@ impl Operation {
     async fn run(&self, log: &Log) -> Result<(), StorageError> {
         match self {
             Operation::Vote { term } => {
-                log.save_vote(Vote { leader: leader(*term), committed: true }).await
+                log.save_vote(Vote { leader: leader_id(*term), is_committed: true }).await
             }
             Operation::Append { term, indexes } => {
                 append_durably(log, indexes.clone().map(|index| entry(*term, index)).collect())
@@ -143,7 +143,7 @@ impl Operation {
     fn apply_to_model(&self, contents: &mut LogContents) {
         match self {
             Operation::Vote { term } => {
-                contents.vote = Some(Vote { leader: leader(*term), committed: true });
+                contents.vote = Some(Vote { leader: leader_id(*term), is_committed: true });
             }
             Operation::Append { term, indexes } => {
                 contents.entries.extend(indexes.clone().map(|index| entry(*term, index)));
@@ -178,7 +178,7 @@ async fn log_matches_the_model_after_every_operation_and_reopening() {
         close_store(reopened_store).await;
     }
     let segment_names: Vec<_> =
-        disk.names().into_iter().filter(|name| name.starts_with("log-")).collect();
+        disk.file_names().into_iter().filter(|name| name.starts_with("log-")).collect();
     assert!(!segment_names[0].ends_with("01"), "purged segments are removed: {segment_names:?}");
 }
 
@@ -258,19 +258,19 @@ async fn failed_flush_is_never_retried() {
     // Fail the second disk step from now: the first is the append's write, the second its flush.
     disk.fail_once_at_step(disk.step_count() + 2);
     let result = append_durably(&store.log, vec![entry(1, 2)]).await;
-    assert!(matches!(result, Err(StorageError::Io { step: "sync", .. })), "{result:?}");
+    assert!(matches!(result, Err(StorageError::Io { operation: "sync", .. })), "{result:?}");
     let step_count = disk.step_count();
     assert!(append_durably(&store.log, vec![entry(1, 3)]).await.is_err());
-    let vote = Vote { leader: leader(5), committed: false };
+    let vote = Vote { leader: leader_id(5), is_committed: false };
     assert!(store.log.save_vote(vote).await.is_err());
     assert_eq!(disk.step_count(), step_count, "nothing more is written");
 }
 
-fn write_snapshot(snapshots: &SnapshotStore, index: u64, bytes: &[u8]) -> Snapshot {
+fn write_and_commit_snapshot(snapshots: &SnapshotStore, index: u64, bytes: &[u8]) -> Snapshot {
     let meta = SnapshotMeta {
         last_included: position(1, index),
-        members: Members::default(),
-        members_position: None,
+        membership: MembershipConfig::default(),
+        membership_position: None,
     };
     let mut writer = snapshots.create(meta).unwrap();
     // Write in parts that are not aligned with the snapshot's chunks.
@@ -287,13 +287,14 @@ async fn snapshot_round_trips_in_chunks_and_leaves_no_temporary_files() {
     let disk = MemoryDisk::default();
     let store = open_store(&disk).await.unwrap();
     let bytes: Vec<u8> = (0..2_600_000u32).map(|offset| (offset / 7) as u8).collect();
-    write_snapshot(&store.snapshots, 3, b"old");
-    let empty_snapshot = write_snapshot(&store.snapshots, 8, b"");
+    write_and_commit_snapshot(&store.snapshots, 3, b"old");
+    let empty_snapshot = write_and_commit_snapshot(&store.snapshots, 8, b"");
     assert_eq!((empty_snapshot.chunk_count(), empty_snapshot.read().unwrap().len()), (0, 0));
-    let snapshot = write_snapshot(&store.snapshots, 9, &bytes);
+    let snapshot = write_and_commit_snapshot(&store.snapshots, 9, &bytes);
     assert_eq!((snapshot.chunk_count(), snapshot.state_bytes()), (3, 2_600_000));
     assert!(snapshot.read().unwrap() == bytes);
-    let temporary_file_count = || disk.names().iter().filter(|name| name.ends_with(".tmp")).count();
+    let temporary_file_count =
+        || disk.file_names().iter().filter(|name| name.ends_with(".tmp")).count();
     let unfinished_writer = store.snapshots.create(snapshot.meta().clone()).unwrap();
     let uncommitted_snapshot =
         store.snapshots.create(snapshot.meta().clone()).unwrap().finish().unwrap();
@@ -308,7 +309,7 @@ async fn snapshot_round_trips_in_chunks_and_leaves_no_temporary_files() {
     assert_eq!(loaded_snapshot.meta(), snapshot.meta());
     assert!(loaded_snapshot.read().unwrap() == bytes);
     let snapshot_names: Vec<_> =
-        disk.names().into_iter().filter(|name| name.starts_with("snapshot")).collect();
+        disk.file_names().into_iter().filter(|name| name.starts_with("snapshot")).collect();
     assert_eq!(snapshot_names.len(), 1, "{snapshot_names:?}");
 }
 
@@ -316,8 +317,8 @@ async fn snapshot_round_trips_in_chunks_and_leaves_no_temporary_files() {
 async fn committing_an_older_snapshot_keeps_the_newer_one() {
     let disk = MemoryDisk::default();
     let store = open_store(&disk).await.unwrap();
-    let newer_snapshot = write_snapshot(&store.snapshots, 9, b"newer");
-    let older_snapshot = write_snapshot(&store.snapshots, 3, b"older");
+    let newer_snapshot = write_and_commit_snapshot(&store.snapshots, 9, b"newer");
+    let older_snapshot = write_and_commit_snapshot(&store.snapshots, 3, b"older");
     assert_eq!(older_snapshot.read().unwrap(), b"older", "an existing handle stays readable");
     drop(older_snapshot);
     close_store(store).await;

@@ -5,7 +5,7 @@ use super::frame;
 use super::index::{EntryLocation, Index};
 use super::log::FlushCallback;
 use super::record::{Entry, FORMAT_VERSION, Identity, Position, Record, SegmentHeader, Vote};
-use super::reserved_space::{self, Reserve};
+use super::reserved_space::{self, ReserveFile};
 use super::segment::{Segment, SegmentSizes, encode_record, end_frame_crc};
 use super::{StorageError, frame::FRAME_OVERHEAD_BYTES};
 use crate::env::{DirectoryHandle, Env};
@@ -57,7 +57,7 @@ pub(super) struct Writer {
     /// running.
     pub(super) flush_started_at_ms: Arc<AtomicU64>,
     /// Disk space that is reserved for the log in case the disk fills up.
-    pub(super) reserve: Reserve,
+    pub(super) reserve: ReserveFile,
     /// Bytes that can be appended to the current segment without allocating disk space.
     pub(super) preallocated_bytes: Arc<AtomicU64>,
     /// The estimated size of the entries in the queue.
@@ -101,7 +101,7 @@ impl Writer {
             Some(error) => Err(error.clone()),
             None => {
                 // Store at least 1, because 0 means that no flush is running.
-                self.flush_started_at_ms.store(self.env.boot_ms().max(1), Ordering::Release);
+                self.flush_started_at_ms.store(self.env.monotonic_ms().max(1), Ordering::Release);
                 let result = self.write_and_flush(&batch);
                 self.flush_started_at_ms.store(0, Ordering::Release);
                 result
@@ -174,7 +174,7 @@ impl Writer {
     /// file, which has that size.
     fn roll_over(&mut self, reserve_bytes: Option<u64>) -> Result<(), StorageError> {
         let build_header = |length_bytes| SegmentHeader {
-            format: FORMAT_VERSION,
+            format_version: FORMAT_VERSION,
             identity: self.identity,
             number: self.current_segment.number + 1,
             vote: self.durable_state.vote,
@@ -183,7 +183,7 @@ impl Writer {
             length_bytes,
         };
         let previous_crc = end_frame_crc(self.current_segment.last_crc);
-        let grow_bytes = self.sizes.grow_bytes;
+        let grow_bytes = self.sizes.growth_step_bytes;
         let next_segment = match reserve_bytes {
             None => Segment::create(
                 &*self.directory,
@@ -238,7 +238,7 @@ impl LogOperation {
             LogOperation::Append(entries) => {
                 let payload_bytes = |entry: &Entry| match &entry.payload {
                     Payload::Commands(bytes) => bytes.len(),
-                    Payload::Blank | Payload::Members(_) => 0,
+                    Payload::Blank | Payload::Membership(_) => 0,
                 };
                 entries.iter().map(|(_, entry)| RECORD_OVERHEAD_BYTES + payload_bytes(entry)).sum()
             }

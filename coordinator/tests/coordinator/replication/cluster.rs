@@ -1,6 +1,8 @@
 //! Raft clusters of several members: elections, leader changes, and members that join late.
 
-use crate::replication::support::{ADMIN, Member, TestNetwork, add_user, has_user, request_id};
+use crate::replication::support::{
+    ADMIN, Member, TestNetwork, add_user_command, has_user, request_id,
+};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use yard_common::id::MemberId;
@@ -18,7 +20,7 @@ pub(crate) async fn start_three_members(net: &TestNetwork) -> Vec<Member> {
     let leader = &members[0];
     leader.init_cluster().await.unwrap();
     for member in &members[1..] {
-        leader.handle.add_learner_and_wait(member.id, member.peer()).await.unwrap();
+        leader.handle.add_learner_and_wait(member.id, member.peer_address()).await.unwrap();
     }
     leader.handle.change_voters(member_ids(&[1, 2, 3])).await.unwrap();
     members
@@ -29,7 +31,7 @@ pub(crate) fn member_ids(ids: &[u64]) -> BTreeSet<MemberId> {
 }
 
 /// Waits until one of these members is the leader, and returns its offset in the slice.
-pub(crate) async fn wait_for_leader_position(members: &[&Member]) -> usize {
+pub(crate) async fn wait_for_leader_offset(members: &[&Member]) -> usize {
     loop {
         for (offset, member) in members.iter().enumerate() {
             let role = *member.handle.watch_leadership().borrow();
@@ -47,11 +49,15 @@ async fn members_agree_across_leader_changes() {
     let members = start_three_members(&net).await;
     let mut proposal_count = 0;
     for round in 0..6 {
-        let leader_offset = wait_for_leader_position(&members.iter().collect::<Vec<_>>()).await;
+        let leader_offset = wait_for_leader_offset(&members.iter().collect::<Vec<_>>()).await;
         let leader = &members[leader_offset];
         for _ in 0..10 {
             let name = format!("user-{proposal_count}");
-            match leader.handle.propose(ADMIN, request_id(proposal_count), &add_user(&name)).await {
+            match leader
+                .handle
+                .propose(ADMIN, request_id(proposal_count), &add_user_command(&name))
+                .await
+            {
                 Ok(outcome) => assert!(outcome.is_ok(), "{outcome:?}"),
                 Err(error) => panic!("a healthy leader rejected a proposal: {error}"),
             }
@@ -66,7 +72,7 @@ async fn members_agree_across_leader_changes() {
             net.partition(leader.id);
             let other_members: Vec<&Member> =
                 members.iter().filter(|member| member.id != leader.id).collect();
-            let new_leader_id = other_members[wait_for_leader_position(&other_members).await]
+            let new_leader_id = other_members[wait_for_leader_offset(&other_members).await]
                 .wait_until_leader()
                 .await;
             assert!(new_leader_id > old_leader_id, "{new_leader_id} {old_leader_id}");
@@ -78,7 +84,7 @@ async fn members_agree_across_leader_changes() {
             leadership.wait_for(is_following).await.unwrap();
         }
     }
-    let leader_offset = wait_for_leader_position(&members.iter().collect::<Vec<_>>()).await;
+    let leader_offset = wait_for_leader_offset(&members.iter().collect::<Vec<_>>()).await;
     let index = members[leader_offset].handle.read_barrier().await.unwrap();
     let first_state = members[0].wait_for_applied(index).await;
     for member in &members {
@@ -108,16 +114,21 @@ async fn deposed_leader_answers_all_pending_requests() {
         let handle = old_leader.handle.clone();
         let proposal = async move {
             let name = format!("user-{number}");
-            handle.propose(ADMIN, request_id(number), &add_user(&name)).await
+            handle.propose(ADMIN, request_id(number), &add_user_command(&name)).await
         };
         proposals.push(tokio::spawn(proposal));
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     let reader_handle = old_leader.handle.clone();
     let pending_read = tokio::spawn(async move { reader_handle.read_barrier().await });
-    let new_leader = followers[wait_for_leader_position(&followers).await];
+    let new_leader = followers[wait_for_leader_offset(&followers).await];
     let name = "user-of-the-new-leader";
-    new_leader.handle.propose(ADMIN, request_id(999), &add_user(name)).await.unwrap().unwrap();
+    new_leader
+        .handle
+        .propose(ADMIN, request_id(999), &add_user_command(name))
+        .await
+        .unwrap()
+        .unwrap();
     tokio::time::sleep(Duration::from_millis(500)).await;
     let answered_count = proposals.iter().filter(|proposal| proposal.is_finished()).count();
     assert!(answered_count >= 100, "only {answered_count} answers during the partition");
@@ -132,7 +143,7 @@ async fn deposed_leader_answers_all_pending_requests() {
         let state = new_leader.current_state();
         match answer {
             Ok(outcome) => assert!(outcome.is_ok() && has_user(&state, &format!("user-{number}"))),
-            Err(ProposeError::Unknown) => (),
+            Err(ProposeError::OutcomeUnknown) => (),
             Err(ProposeError::NotLeader { .. }) => {
                 assert!(
                     !has_user(&state, &format!("user-{number}")),
@@ -157,21 +168,24 @@ async fn partitioned_leader_soon_reports_an_unknown_outcome() {
     old_leader.wait_until_leader().await;
     net.partition(old_leader.id);
     // The old leader's Raft leader lease is still valid, so it accepts the proposal.
-    let first_command = add_user("on-its-way");
+    let first_command = add_user_command("on-its-way");
     let proposal = old_leader.handle.propose(ADMIN, request_id(1), &first_command);
     let answer = tokio::time::timeout(Duration::from_millis(2_500), proposal).await;
-    assert_eq!(answer.expect("the proposal is answered in time"), Err(ProposeError::Unknown));
+    assert_eq!(
+        answer.expect("the proposal is answered in time"),
+        Err(ProposeError::OutcomeUnknown)
+    );
     // By now the old leader accepts no proposals, and rejects the next one immediately.
-    let second_command = add_user("too-late");
+    let second_command = add_user_command("too-late");
     let proposal = old_leader.handle.propose(ADMIN, request_id(2), &second_command);
     let answer = tokio::time::timeout(Duration::from_millis(300), proposal).await;
     assert_eq!(
         answer.expect("the proposal is answered in time"),
-        Err(ProposeError::NotLeader { hint: None })
+        Err(ProposeError::NotLeader { leader_hint: None })
     );
     net.heal_partition(old_leader.id);
     let followers = [&members[1], &members[2]];
-    let new_leader = followers[wait_for_leader_position(&followers).await];
+    let new_leader = followers[wait_for_leader_offset(&followers).await];
     let retry_outcome =
         new_leader.handle.propose(ADMIN, request_id(1), &first_command).await.unwrap();
     assert!(retry_outcome.is_ok(), "the same request takes effect once: {retry_outcome:?}");
@@ -191,10 +205,10 @@ async fn deposed_leader_that_receives_no_entries_soon_reports_an_unknown_outcome
     // receives.
     net.mute(old_leader.id);
     let handle = old_leader.handle.clone();
-    let command = add_user("on-its-way");
+    let command = add_user_command("on-its-way");
     let proposal = async move { handle.propose(ADMIN, request_id(1), &command).await };
     let pending_proposal = tokio::spawn(tokio::time::timeout(Duration::from_secs(3), proposal));
-    let new_leader = followers[wait_for_leader_position(&followers).await];
+    let new_leader = followers[wait_for_leader_offset(&followers).await];
     let mut leadership = old_leader.handle.watch_leadership();
     let step_down =
         leadership.wait_for(|role| *role == Leadership::Follower { leader: Some(new_leader.id) });
@@ -205,9 +219,12 @@ async fn deposed_leader_that_receives_no_entries_soon_reports_an_unknown_outcome
         "the outcome is open: the entry may have reached the followers"
     );
     let answer = pending_proposal.await.unwrap();
-    assert_eq!(answer.expect("the proposal is answered in time"), Err(ProposeError::Unknown));
+    assert_eq!(
+        answer.expect("the proposal is answered in time"),
+        Err(ProposeError::OutcomeUnknown)
+    );
     net.unmute(old_leader.id);
-    let command = add_user("on-its-way");
+    let command = add_user_command("on-its-way");
     let retry_outcome = new_leader.handle.propose(ADMIN, request_id(1), &command).await.unwrap();
     assert!(retry_outcome.is_ok(), "the same request takes effect once: {retry_outcome:?}");
     let index = new_leader.handle.read_barrier().await.unwrap();
@@ -224,9 +241,9 @@ async fn leadership_is_not_transferred_to_a_lagging_member() {
     net.block_entries(lagging_member.id);
     for number in 0..=MEMBER_LAG_ENTRIES_MAX {
         let name = format!("user-{number}");
-        leader.handle.propose(ADMIN, None, &add_user(&name)).await.unwrap().unwrap();
+        leader.handle.propose(ADMIN, None, &add_user_command(&name)).await.unwrap().unwrap();
     }
-    assert_eq!(leader.handle.successors(), [members[2].id]);
+    assert_eq!(leader.handle.successor_candidates(), [members[2].id]);
     let transfer_result = leader.handle.transfer_leadership(lagging_member.id).await;
     let is_refused_for_lag = matches!(
         &transfer_result,
@@ -234,7 +251,7 @@ async fn leadership_is_not_transferred_to_a_lagging_member() {
     );
     assert!(is_refused_for_lag, "{transfer_result:?}");
     // The leader still accepts writes, which it would not during a pending transfer.
-    leader.handle.propose(ADMIN, None, &add_user("at-once")).await.unwrap().unwrap();
+    leader.handle.propose(ADMIN, None, &add_user_command("at-once")).await.unwrap().unwrap();
     net.unblock_entries(lagging_member.id);
     let index = leader.applied_index();
     lagging_member.wait_for_applied(index).await;
@@ -250,7 +267,7 @@ async fn start_member_with_purged_log(net: &TestNetwork) -> Member {
     member.init_cluster().await.unwrap();
     for number in 0..1_050 {
         let name = format!("user-{number}");
-        member.handle.propose(ADMIN, None, &add_user(&name)).await.unwrap().unwrap();
+        member.handle.propose(ADMIN, None, &add_user_command(&name)).await.unwrap().unwrap();
     }
     let index = member.applied_index();
     member.handle.trigger_snapshot().await.unwrap();
@@ -267,13 +284,13 @@ async fn late_joiner_receives_a_snapshot() {
     let net = TestNetwork::default();
     let leader = start_member_with_purged_log(&net).await;
     let joiner = Member::start(&net, 2, &MemoryDisk::default()).await;
-    leader.handle.add_learner_and_wait(joiner.id, joiner.peer()).await.unwrap();
+    leader.handle.add_learner_and_wait(joiner.id, joiner.peer_address()).await.unwrap();
     assert!(
         joiner.handle.latest_snapshot().is_some(),
         "the leader has purged the earliest entries"
     );
     leader.handle.change_voters(member_ids(&[1, 2])).await.unwrap();
-    leader.handle.propose(ADMIN, None, &add_user("last")).await.unwrap().unwrap();
+    leader.handle.propose(ADMIN, None, &add_user_command("last")).await.unwrap().unwrap();
     let (index, leader_state) = leader.handle.state();
     let state = joiner.wait_for_applied(index).await;
     assert_eq!(state.history_hash, leader_state.history_hash);
@@ -297,7 +314,7 @@ async fn snapshot_installation_survives_a_crash_at_any_disk_step() {
         let joiner = Member::start(&net, id, &disk).await;
         disk.fail_from_step(failing_step);
         let handle = leader.handle.clone();
-        let peer = joiner.peer();
+        let peer = joiner.peer_address();
         let add_learner_call =
             tokio::spawn(async move { handle.add_learner_and_wait(MemberId(id), peer).await });
         tokio::time::sleep(Duration::from_secs(3)).await;
@@ -320,12 +337,12 @@ async fn failover_after_a_leader_crash_takes_less_than_a_second() {
     let net = TestNetwork::default();
     let mut members = start_three_members(&net).await;
     members[0].wait_until_leader().await;
-    members[0].handle.propose(ADMIN, None, &add_user("before")).await.unwrap().unwrap();
+    members[0].handle.propose(ADMIN, None, &add_user_command("before")).await.unwrap().unwrap();
     let killed_at = tokio::time::Instant::now();
     let disk = members.remove(0).kill(Crash::LoseUnflushed).await;
     let survivors: Vec<&Member> = members.iter().collect();
-    let new_leader = survivors[wait_for_leader_position(&survivors).await];
-    new_leader.handle.propose(ADMIN, None, &add_user("after")).await.unwrap().unwrap();
+    let new_leader = survivors[wait_for_leader_offset(&survivors).await];
+    new_leader.handle.propose(ADMIN, None, &add_user_command("after")).await.unwrap().unwrap();
     let failover_time = killed_at.elapsed();
     assert!(failover_time < Duration::from_secs(1), "{failover_time:?}");
     let index = new_leader.handle.read_barrier().await.unwrap();

@@ -1,8 +1,8 @@
 //! The consistency check: members whose states diverge, and members that restart from an outdated
 //! disk.
 
-use crate::replication::cluster::{member_ids, start_three_members, wait_for_leader_position};
-use crate::replication::support::{ADMIN, Member, TestNetwork, add_user, has_user};
+use crate::replication::cluster::{member_ids, start_three_members, wait_for_leader_offset};
+use crate::replication::support::{ADMIN, Member, TestNetwork, add_user_command, has_user};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
@@ -13,7 +13,7 @@ use yard_coordinator::raft::FatalError;
 
 /// Adds a user through this member, and waits until the command is committed.
 async fn commit_user(member: &Member, name: &str) {
-    member.handle.propose(ADMIN, None, &add_user(name)).await.unwrap().unwrap();
+    member.handle.propose(ADMIN, None, &add_user_command(name)).await.unwrap().unwrap();
 }
 
 /// Waits until a member stops with an error. Returns the error and the time waited.
@@ -38,7 +38,12 @@ async fn start_diverged_cluster(
     // move the digest to a point where it misses the corrupted record, so that only the background
     // scan of the state can find that record.
     for _ in 0..2 {
-        members[0].handle.propose(ADMIN, None, &add_user("first")).await.unwrap().unwrap_err();
+        members[0]
+            .handle
+            .propose(ADMIN, None, &add_user_command("first"))
+            .await
+            .unwrap()
+            .unwrap_err();
     }
     for id in diverging_ids {
         net.corrupt_entries(MemberId(*id), "right", corrupted_name);
@@ -64,8 +69,10 @@ async fn member_with_diverging_replies_stops_within_two_seconds() {
         (Some(ErrorCode::MembersDiffer), false)
     );
     eprintln!("divergence detected after {detection_time:?}");
-    let difference =
-        members[0].handle.recent_difference().expect("the leader reports the difference");
+    let difference = members[0]
+        .handle
+        .recent_consistency_difference()
+        .expect("the leader reports the difference");
     assert!(difference.contains("replies and events"), "{difference}");
     commit_user(&members[0], "after").await;
     assert!(members.iter().all(|member| member.handle.fatal_error().is_none()));
@@ -77,7 +84,7 @@ async fn leader_whose_replies_differ_from_the_majority_stops() {
     let (error, _) = wait_for_fatal_error(members.remove(0), Duration::from_secs(2)).await;
     assert!(matches!(*error, FatalError::StateDiverged { .. }), "{error}");
     let survivors: Vec<&Member> = members.iter().collect();
-    let leader = survivors[wait_for_leader_position(&survivors).await];
+    let leader = survivors[wait_for_leader_offset(&survivors).await];
     commit_user(leader, "after").await;
     assert!(!has_user(&leader.current_state(), "right"), "the majority's version wins");
 }
@@ -96,12 +103,12 @@ async fn divergence_in_an_unused_record_is_detected_within_a_minute() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leader_keeps_running_when_two_members_diverge() {
+async fn follower_stops_when_the_only_two_members_disagree() {
     let net = TestNetwork::default();
     let leader = Member::start(&net, 1, &MemoryDisk::default()).await;
     leader.init_cluster().await.unwrap();
     let follower = Member::start(&net, 2, &MemoryDisk::default()).await;
-    leader.handle.add_learner_and_wait(follower.id, follower.peer()).await.unwrap();
+    leader.handle.add_learner_and_wait(follower.id, follower.peer_address()).await.unwrap();
     leader.handle.change_voters(member_ids(&[1, 2])).await.unwrap();
     commit_user(&leader, "first").await;
     net.corrupt_entries(follower.id, "right", NAME_THAT_CHANGES_REPLY);
@@ -112,13 +119,14 @@ async fn leader_keeps_running_when_two_members_diverge() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn diverging_follower_stops_and_nothing_commits_while_the_third_member_is_partitioned() {
+async fn diverging_follower_stops_even_if_the_quorum_is_then_lost() {
     let (net, mut members) = start_diverged_cluster(&[2], NAME_THAT_CHANGES_RECORD).await;
     net.partition(MemberId(3));
     let (error, _) = wait_for_fatal_error(members.remove(1), Duration::from_secs(90)).await;
     assert!(matches!(*error, FatalError::StateDiverged { .. }), "{error}");
     let leader_handle = members[0].handle.clone();
-    let proposal = async move { leader_handle.propose(ADMIN, None, &add_user("after")).await };
+    let proposal =
+        async move { leader_handle.propose(ADMIN, None, &add_user_command("after")).await };
     let answer = timeout(Duration::from_secs(5), proposal).await;
     assert!(!matches!(answer, Ok(Ok(_))), "one of three members cannot commit: {answer:?}");
 }
@@ -136,7 +144,8 @@ async fn consistent_members_keep_running_under_load() {
         proposal_count += 1;
     }
     for member in &members {
-        let (matching_slice_count, difference_count) = member.handle.consistency_counts();
+        let (matching_slice_count, difference_count) =
+            member.handle.consistency_match_and_difference_counts();
         assert!(member.handle.fatal_error().is_none());
         assert_eq!(difference_count, 0);
         assert!(
@@ -156,7 +165,7 @@ async fn assert_stale_disk_is_rejected(should_change_leader: bool) {
     members[0].wait_until_leader().await;
     commit_user(&members[0], "before").await;
     let disk = members.remove(2).kill(Crash::Process).await;
-    let stale_disk = disk.copy();
+    let stale_disk = disk.deep_copy();
     let third_member = Member::start(&net, 3, &disk).await;
     // With member 2 partitioned, these entries need member 3's acknowledgment to commit.
     net.partition(MemberId(2));

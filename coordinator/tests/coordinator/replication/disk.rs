@@ -1,8 +1,8 @@
 //! Members with full disks: they reject new work, keep running on their reserve (disk space that is
 //! set aside for the log), and recover.
 
-use crate::replication::cluster::{start_three_members, wait_for_leader_position};
-use crate::replication::support::{ADMIN, Member, TestNetwork, add_user, has_user};
+use crate::replication::cluster::{start_three_members, wait_for_leader_offset};
+use crate::replication::support::{ADMIN, Member, TestNetwork, add_user_command, has_user};
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use yard_common::id::JobId;
@@ -30,8 +30,10 @@ async fn wait_until_new_work_is_rejected(member: &Member) {
         let mut number = 0;
         loop {
             number += 1;
-            let result =
-                member.handle.propose(ADMIN, None, &add_user(&format!("more-{number}"))).await;
+            let result = member
+                .handle
+                .propose(ADMIN, None, &add_user_command(&format!("more-{number}")))
+                .await;
             match result {
                 Ok(_) => {}
                 Err(ProposeError::DiskFull) => return,
@@ -48,8 +50,8 @@ async fn wait_until_new_work_is_rejected(member: &Member) {
 async fn wait_until_new_work_is_accepted(members: &[&Member], name: &str) -> Duration {
     let started_at = Instant::now();
     loop {
-        let leader = members[wait_for_leader_position(members).await];
-        if let Ok(Ok(_)) = leader.handle.propose(ADMIN, None, &add_user(name)).await {
+        let leader = members[wait_for_leader_offset(members).await];
+        if let Ok(Ok(_)) = leader.handle.propose(ADMIN, None, &add_user_command(name)).await {
             return started_at.elapsed();
         }
         assert!(started_at.elapsed() < REACTION_TIMEOUT, "new work is still rejected");
@@ -63,7 +65,7 @@ async fn single_member_with_a_full_disk_rejects_only_new_work_and_recovers() {
     let disk = MemoryDisk::default();
     let member = Member::start(&net, 1, &disk).await;
     member.init_cluster().await.unwrap();
-    member.handle.propose(ADMIN, None, &add_user("before")).await.unwrap().unwrap();
+    member.handle.propose(ADMIN, None, &add_user_command("before")).await.unwrap().unwrap();
     tokio::time::sleep(Duration::from_secs(1)).await;
     fill_disk(&disk);
     wait_until_new_work_is_rejected(&member).await;
@@ -148,7 +150,7 @@ async fn snapshot_that_does_not_fit_on_the_disk_is_harmless() {
     for number in 0..50 {
         member
             .handle
-            .propose(ADMIN, None, &add_user(&format!("u{number}")))
+            .propose(ADMIN, None, &add_user_command(&format!("u{number}")))
             .await
             .unwrap()
             .unwrap();
@@ -158,7 +160,11 @@ async fn snapshot_that_does_not_fit_on_the_disk_is_harmless() {
     member.handle.trigger_snapshot().await.unwrap();
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(member.handle.latest_snapshot().map(|(index, _)| index), Some(first_snapshot_index));
-    assert!(!disk.names().iter().any(|name| name.ends_with(".tmp")), "{:?}", disk.names());
+    assert!(
+        !disk.file_names().iter().any(|name| name.ends_with(".tmp")),
+        "{:?}",
+        disk.file_names()
+    );
     disk.set_capacity(None);
     member.handle.trigger_snapshot().await.unwrap();
     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -176,7 +182,7 @@ async fn leader_with_a_full_disk_transfers_leadership_to_a_member_with_space() {
     fill_disk(&old_leader.disk);
     let followers: Vec<&Member> = members[1..].iter().collect();
     let new_leader =
-        followers[timeout(REACTION_TIMEOUT, wait_for_leader_position(&followers)).await.unwrap()];
+        followers[timeout(REACTION_TIMEOUT, wait_for_leader_offset(&followers)).await.unwrap()];
     let recovery_time = wait_until_new_work_is_accepted(&[new_leader], "after").await;
     assert!(recovery_time < Duration::from_secs(1), "{recovery_time:?}");
     tokio::time::sleep(Duration::from_secs(2)).await;
@@ -185,7 +191,7 @@ async fn leader_with_a_full_disk_transfers_leadership_to_a_member_with_space() {
     for _ in 0..150 {
         assert!(new_leader.handle.propose(ADMIN, None, &large_hold_command()).await.is_ok());
     }
-    new_leader.handle.propose(ADMIN, None, &add_user("last")).await.unwrap().unwrap();
+    new_leader.handle.propose(ADMIN, None, &add_user_command("last")).await.unwrap().unwrap();
     assert!(members.iter().all(|member| member.handle.fatal_error().is_none()));
     old_leader.disk.set_capacity(None);
     let index = new_leader.handle.read_barrier().await.unwrap();

@@ -1,7 +1,7 @@
 //! A single member: acknowledged writes survive clean stops, crashes and disk failures.
 
 use crate::replication::support::{
-    ADMIN, Member, Replica, TestNetwork, add_user, has_user, replay_updates, request_id,
+    ADMIN, Member, Replica, TestNetwork, add_user_command, has_user, replay_updates, request_id,
 };
 use yard_common::id::{ClusterId, LogIndex};
 use yard_coordinator::env::{Crash, MemoryDisk};
@@ -20,15 +20,18 @@ async fn the_state_is_the_same_after_a_restart() {
     assert!(matches!(member.init_cluster().await, Ok(Reply::Created(_))));
     for number in 0..20 {
         let name = format!("user-{number}");
-        let outcome = member.handle.propose(ADMIN, request_id(number), &add_user(&name)).await;
+        let outcome =
+            member.handle.propose(ADMIN, request_id(number), &add_user_command(&name)).await;
         assert!(matches!(outcome, Ok(Ok(Reply::Created(_)))), "{outcome:?}");
     }
-    let retry_outcome = member.handle.propose(ADMIN, request_id(3), &add_user("user-3")).await;
+    let retry_outcome =
+        member.handle.propose(ADMIN, request_id(3), &add_user_command("user-3")).await;
     assert!(
         matches!(retry_outcome, Ok(Ok(Reply::Created(_)))),
         "the same request has the same answer"
     );
-    let duplicate_outcome = member.handle.propose(ADMIN, request_id(90), &add_user("user-3")).await;
+    let duplicate_outcome =
+        member.handle.propose(ADMIN, request_id(90), &add_user_command("user-3")).await;
     assert!(
         matches!(duplicate_outcome, Ok(Err(Rejection::AlreadyExists(_)))),
         "{duplicate_outcome:?}"
@@ -55,13 +58,13 @@ async fn restart_loads_the_snapshot_and_then_replays_the_log() {
     let disk = MemoryDisk::default();
     let member = Member::start(&net, 1, &disk).await;
     member.init_cluster().await.unwrap();
-    member.handle.propose(ADMIN, None, &add_user("before")).await.unwrap().unwrap();
+    member.handle.propose(ADMIN, None, &add_user_command("before")).await.unwrap().unwrap();
     let (index, state_at_snapshot) = member.handle.state();
     member.handle.trigger_snapshot().await.unwrap();
     while member.handle.latest_snapshot().is_none_or(|(snapshot_index, _)| snapshot_index < index) {
         tokio::task::yield_now().await;
     }
-    member.handle.propose(ADMIN, None, &add_user("after")).await.unwrap().unwrap();
+    member.handle.propose(ADMIN, None, &add_user_command("after")).await.unwrap().unwrap();
     let disk = member.kill(Crash::LoseUnflushed).await;
 
     let member = Member::start(&net, 1, &disk).await;
@@ -83,7 +86,7 @@ async fn acknowledged_writes_survive_a_crash_at_any_disk_step() {
     let initial_disk = member.kill(Crash::LoseUnflushed).await;
     // A disk step is one write or flush.
     for failing_step in 1..60 {
-        let disk = initial_disk.copy();
+        let disk = initial_disk.deep_copy();
         disk.fail_from_step(failing_step);
         let mut acked_names = Vec::new();
         let mut proposal_count = 0;
@@ -96,7 +99,11 @@ async fn acknowledged_writes_survive_a_crash_at_any_disk_step() {
             for number in 0..10 {
                 let name = format!("user-{number}");
                 proposal_count = number + 1;
-                match member.handle.propose(ADMIN, request_id(number), &add_user(&name)).await {
+                match member
+                    .handle
+                    .propose(ADMIN, request_id(number), &add_user_command(&name))
+                    .await
+                {
                     Ok(outcome) => {
                         outcome.unwrap();
                         acked_names.push(name);
@@ -140,8 +147,8 @@ async fn cluster_can_be_initialized_only_once() {
     let net = TestNetwork::default();
     let disk = MemoryDisk::default();
     let member = Member::start(&net, 1, &disk).await;
-    let early_result = member.handle.propose(ADMIN, None, &add_user("early")).await;
-    assert_eq!(early_result, Err(ProposeError::NotLeader { hint: None }));
+    let early_result = member.handle.propose(ADMIN, None, &add_user_command("early")).await;
+    assert_eq!(early_result, Err(ProposeError::NotLeader { leader_hint: None }));
     assert!(member.handle.read_barrier().await.is_err());
     member.init_cluster().await.unwrap();
     assert!(matches!(member.init_cluster().await, Err(Rejection::WrongState(..))));
@@ -187,20 +194,20 @@ async fn failed_flush_stops_the_member_and_nothing_more_is_acknowledged() {
     // flush.
     disk.fail_once_at_step(disk.step_count() + 2);
     let handle = member.handle.clone();
-    let unflushed_result = handle.propose(ADMIN, None, &add_user("lost")).await;
+    let unflushed_result = handle.propose(ADMIN, None, &add_user_command("lost")).await;
     assert!(
-        matches!(unflushed_result, Err(ProposeError::Unknown | ProposeError::Stopped)),
+        matches!(unflushed_result, Err(ProposeError::OutcomeUnknown | ProposeError::Stopped)),
         "{unflushed_result:?}"
     );
     let error = member.wait_for_exit().await.unwrap_err();
     assert!(matches!(*error, FatalError::Storage(_)), "{error}");
     assert!(!error.is_data_directory_unusable(), "a restart may help");
-    let result_after_stop = handle.propose(ADMIN, None, &add_user("late")).await;
+    let result_after_stop = handle.propose(ADMIN, None, &add_user_command("late")).await;
     assert_eq!(result_after_stop, Err(ProposeError::Stopped));
 }
 
 #[tokio::test(start_paused = true)]
-async fn fatal_error_stops_the_member() {
+async fn fatal_error_stops_the_member_and_is_reported() {
     let net = TestNetwork::default();
     let disk = MemoryDisk::default();
     let member = Member::start(&net, 1, &disk).await;
@@ -209,7 +216,7 @@ async fn fatal_error_stops_the_member() {
     let handle = member.handle.clone();
     let error = member.wait_for_exit().await.unwrap_err();
     assert_eq!(error.to_string(), "Raft stopped: a test");
-    let result_after_stop = handle.propose(ADMIN, None, &add_user("late")).await;
+    let result_after_stop = handle.propose(ADMIN, None, &add_user_command("late")).await;
     assert_eq!(result_after_stop, Err(ProposeError::Stopped));
     assert!(handle.fatal_error().is_some());
     // The handle of a stopped member still returns its last state.

@@ -1,7 +1,7 @@
 //! Regression tests with data directories on which an earlier version crashed at every start,
 //! because of a bug. This version must be able to run from them.
 
-use crate::replication::support::{ADMIN, Member, TestNetwork, add_user, request_id};
+use crate::replication::support::{ADMIN, Member, TestNetwork, add_user_command, request_id};
 use std::sync::Arc;
 use yard_common::id::{ClusterId, Incarnation, JobId, LogIndex, MemberId, NodeId};
 use yard_common::state::JobState;
@@ -22,13 +22,13 @@ fn disk_from_hex_dump(text: &str) -> MemoryDisk {
         };
         let mut bytes: Vec<u8> = digits.chunks(2).map(parse_byte).collect();
         bytes.resize(len.parse().unwrap(), 0);
-        disk.write(name, &bytes);
+        disk.overwrite_file(name, &bytes);
     }
     disk
 }
 
 #[tokio::test(start_paused = true)]
-async fn node_disk_that_shrank_under_a_job_does_not_stop_the_coordinator() {
+async fn node_disk_shrinking_below_its_allocated_space_does_not_stop_the_coordinator() {
     let disk = disk_from_hex_dump(include_str!("stopped/shrunk-disk.txt"));
     let cluster = ClusterId::from_u128(0xd335_7027_0353_a671_073a_19e1_66ad_972d);
     let identity = Identity { cluster, incarnation: Incarnation(1), member: MemberId(1) };
@@ -45,9 +45,13 @@ async fn node_disk_that_shrank_under_a_job_does_not_stop_the_coordinator() {
     let state = member.wait_for_applied(LogIndex(20)).await;
     assert_eq!(state.check(), []);
     let node = &state.nodes[NodeId(0)];
-    assert!(node.used.disk_bytes > node.inventory.amounts.disk_bytes, "{:?}", node.used);
+    assert!(
+        node.used_amounts.disk_bytes > node.inventory.amounts.disk_bytes,
+        "{:?}",
+        node.used_amounts
+    );
     assert_eq!(state.jobs[JobId(2)].state, JobState::Preparing, "job 2 needs no disk space");
-    let reply = member.handle.propose(ADMIN, request_id(1), &add_user("ann")).await;
+    let reply = member.handle.propose(ADMIN, request_id(1), &add_user_command("ann")).await;
     assert!(matches!(reply, Ok(Ok(_))), "{reply:?}");
     member.stop().await.unwrap();
 }

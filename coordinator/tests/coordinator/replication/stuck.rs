@@ -1,8 +1,8 @@
 //! Disks whose flushes hang. These tests use real time and real threads, because a hung flush
 //! blocks its thread.
 
-use crate::replication::cluster::{member_ids, wait_for_leader_position};
-use crate::replication::support::{ADMIN, Member, TestNetwork, add_user, has_user};
+use crate::replication::cluster::{member_ids, wait_for_leader_offset};
+use crate::replication::support::{ADMIN, Member, TestNetwork, add_user_command, has_user};
 use futures_util::future::BoxFuture;
 use std::io;
 use std::net::SocketAddr;
@@ -60,8 +60,8 @@ struct GatedFile {
 }
 
 impl Env for GatedEnv {
-    fn boot_ms(&self) -> u64 {
-        self.inner.boot_ms()
+    fn monotonic_ms(&self) -> u64 {
+        self.inner.monotonic_ms()
     }
 
     fn wall_ms(&self) -> u64 {
@@ -188,7 +188,7 @@ async fn start_three_gated_members(net: &TestNetwork) -> (Vec<Member>, GatedDisk
     let leader = &members[0];
     leader.init_cluster().await.unwrap();
     for member in &members[1..] {
-        leader.handle.add_learner_and_wait(member.id, member.peer()).await.unwrap();
+        leader.handle.add_learner_and_wait(member.id, member.peer_address()).await.unwrap();
     }
     leader.handle.change_voters(member_ids(&[1, 2, 3])).await.unwrap();
     leader.wait_until_leader().await;
@@ -201,7 +201,7 @@ fn spawn_proposal(
     name: &'static str,
 ) -> tokio::task::JoinHandle<Option<ProposeError>> {
     let handle = member.handle.clone();
-    tokio::spawn(async move { handle.propose(ADMIN, None, &add_user(name)).await.err() })
+    tokio::spawn(async move { handle.propose(ADMIN, None, &add_user_command(name)).await.err() })
 }
 
 #[tokio::test]
@@ -214,12 +214,12 @@ async fn leader_with_a_stuck_disk_transfers_leadership() {
     let started_at = Instant::now();
     let proposal = spawn_proposal(old_leader, "behind-a-stuck-disk");
     let followers = [&members[1], &members[2]];
-    let leader_offset = timeout(Duration::from_secs(30), wait_for_leader_position(&followers))
+    let leader_offset = timeout(Duration::from_secs(30), wait_for_leader_offset(&followers))
         .await
         .expect("a new leader");
     let new_leader = followers[leader_offset];
     eprintln!("a new leader was elected after {:?}", started_at.elapsed());
-    new_leader.handle.propose(ADMIN, None, &add_user("after")).await.unwrap().unwrap();
+    new_leader.handle.propose(ADMIN, None, &add_user_command("after")).await.unwrap().unwrap();
     old_leader_gate.open();
     let index = new_leader.handle.read_barrier().await.unwrap();
     let state = old_leader.wait_for_applied(index).await;

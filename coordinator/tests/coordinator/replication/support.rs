@@ -31,13 +31,13 @@ pub(crate) struct TestNetwork(Arc<Mutex<NetworkState>>);
 
 #[derive(Default)]
 struct NetworkState {
-    members: BTreeMap<MemberId, Handle>,
-    partitioned: BTreeSet<MemberId>,
+    handles: BTreeMap<MemberId, Handle>,
+    partitioned_members: BTreeSet<MemberId>,
     /// Members whose outgoing messages and incoming log entries are lost. They still receive
     /// heartbeats.
-    muted: BTreeSet<MemberId>,
+    muted_members: BTreeSet<MemberId>,
     /// Members whose incoming log entries are lost. All their other messages are delivered.
-    entries_blocked: BTreeSet<MemberId>,
+    members_with_blocked_entries: BTreeSet<MemberId>,
     /// Replacements that are applied to incoming log entries, as (recipient, old text, new text).
     corruptions: Vec<(MemberId, &'static str, &'static str)>,
 }
@@ -51,33 +51,33 @@ struct MemberTransport {
 impl TestNetwork {
     /// Drops all messages to and from a member.
     pub(crate) fn partition(&self, member: MemberId) {
-        self.0.lock().unwrap().partitioned.insert(member);
+        self.0.lock().unwrap().partitioned_members.insert(member);
     }
 
     /// Undoes [`Self::partition`].
     pub(crate) fn heal_partition(&self, member: MemberId) {
-        self.0.lock().unwrap().partitioned.remove(&member);
+        self.0.lock().unwrap().partitioned_members.remove(&member);
     }
 
     /// Drops a member's outgoing messages and incoming log entries. The member still receives
     /// heartbeats, as it would over connections that are already open.
     pub(crate) fn mute(&self, member: MemberId) {
-        self.0.lock().unwrap().muted.insert(member);
+        self.0.lock().unwrap().muted_members.insert(member);
     }
 
     /// Undoes [`Self::mute`].
     pub(crate) fn unmute(&self, member: MemberId) {
-        self.0.lock().unwrap().muted.remove(&member);
+        self.0.lock().unwrap().muted_members.remove(&member);
     }
 
     /// Drops the log entries that are sent to a member, and delivers all other messages.
     pub(crate) fn block_entries(&self, member: MemberId) {
-        self.0.lock().unwrap().entries_blocked.insert(member);
+        self.0.lock().unwrap().members_with_blocked_entries.insert(member);
     }
 
     /// Undoes [`Self::block_entries`].
     pub(crate) fn unblock_entries(&self, member: MemberId) {
-        self.0.lock().unwrap().entries_blocked.remove(&member);
+        self.0.lock().unwrap().members_with_blocked_entries.remove(&member);
     }
 
     /// Replaces `old_text` with `new_text` in entries sent to a member, so that its state diverges.
@@ -111,19 +111,20 @@ impl TestNetwork {
     }
 
     fn is_muted(&self, member: MemberId) -> bool {
-        self.0.lock().unwrap().muted.contains(&member)
+        self.0.lock().unwrap().muted_members.contains(&member)
     }
 
     fn can_receive_entries(&self, member: MemberId) -> bool {
-        !self.is_muted(member) && !self.0.lock().unwrap().entries_blocked.contains(&member)
+        !self.is_muted(member)
+            && !self.0.lock().unwrap().members_with_blocked_entries.contains(&member)
     }
 
     /// The handle of `to`, if that member is running and no partition separates it from `from`.
     fn reachable_handle(&self, from: MemberId, to: MemberId) -> Option<Handle> {
         let network = self.0.lock().unwrap();
-        let is_partitioned =
-            network.partitioned.contains(&from) || network.partitioned.contains(&to);
-        network.members.get(&to).filter(|_| !is_partitioned).cloned()
+        let is_partitioned = network.partitioned_members.contains(&from)
+            || network.partitioned_members.contains(&to);
+        network.handles.get(&to).filter(|_| !is_partitioned).cloned()
     }
 }
 
@@ -132,7 +133,7 @@ impl Transport for MemberTransport {
         let net = self.net.clone();
         let from = self.member;
         let exchange = async move {
-            let OutboundRpc { to, kind, lane, body, .. } = request;
+            let OutboundRpc { recipient: to, kind, lane, body, .. } = request;
             let unreachable_error = || TransportError::Unreachable(to, "partitioned".into());
             tokio::time::sleep(Duration::from_millis(1)).await;
             let handle = net
@@ -219,14 +220,14 @@ impl Member {
         let transport = Arc::new(MemberTransport { net: net.clone(), member: id });
         let service = Service::start(options, env, transport).await?;
         let handle = service.handle();
-        net.0.lock().unwrap().members.insert(id, handle.clone());
+        net.0.lock().unwrap().handles.insert(id, handle.clone());
         let disk = disk.clone();
         let net = net.clone();
         Ok(Member { id, disk, handle, service: Some(service), net })
     }
 
     /// The member's address in the membership.
-    pub(crate) fn peer(&self) -> Peer {
+    pub(crate) fn peer_address(&self) -> Peer {
         Peer { address: format!("m{}:1", self.id) }
     }
 
@@ -238,12 +239,12 @@ impl Member {
             admin_name: "root-admin".into(),
             unix_login: None,
         };
-        self.handle.init_cluster(self.peer(), &Command::Cluster(initialize)).await.unwrap()
+        self.handle.init_cluster(self.peer_address(), &Command::Cluster(initialize)).await.unwrap()
     }
 
     /// Shuts the member down cleanly.
     pub(crate) async fn stop(mut self) -> Result<(), Arc<FatalError>> {
-        self.net.0.lock().unwrap().members.remove(&self.id);
+        self.net.0.lock().unwrap().handles.remove(&self.id);
         self.handle.shutdown();
         self.service.take().unwrap().wait().await
     }
@@ -255,7 +256,7 @@ impl Member {
 
     /// Simulates a crash of the member, and returns its disk for a restart.
     pub(crate) async fn kill(mut self, crash: Crash) -> MemoryDisk {
-        self.net.0.lock().unwrap().members.remove(&self.id);
+        self.net.0.lock().unwrap().handles.remove(&self.id);
         self.disk.crash(crash);
         // The crash has invalidated the member's files, so the shutdown cannot write anything.
         self.handle.shutdown();
@@ -297,7 +298,7 @@ impl Member {
 }
 
 /// A command that adds a user.
-pub(crate) fn add_user(name: &str) -> Command {
+pub(crate) fn add_user_command(name: &str) -> Command {
     Command::Access(AccessCommand::AddUser { name: name.into(), unix_login: None, grants: vec![] })
 }
 
@@ -327,7 +328,7 @@ pub(crate) async fn replay_updates(
                     assert_eq!(replica_outcome, *member_outcome);
                 }
             }
-            Update::Replaced(index) => panic!("the state was replaced at {index}"),
+            Update::SnapshotInstalled(index) => panic!("the state was replaced at {index}"),
         }
     }
 }

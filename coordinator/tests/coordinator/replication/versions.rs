@@ -1,7 +1,7 @@
 //! Upgrades and downgrades between this version and a simulated next version, which has one more
 //! command.
 
-use crate::replication::support::{ADMIN, Member, TestNetwork, add_user, has_user};
+use crate::replication::support::{ADMIN, Member, TestNetwork, add_user_command, has_user};
 use minicbor::decode::Error;
 use minicbor::{Decoder, Encoder};
 use std::sync::Arc;
@@ -23,7 +23,7 @@ const NEXT_LEVEL: FeatureLevel = FeatureLevel(CURRENT_LEVEL.0 + 1);
 const NEW_COMMAND_USER: &str = "later";
 
 fn is_new_command(command: &Command) -> bool {
-    *command == add_user(NEW_COMMAND_USER)
+    *command == add_user_command(NEW_COMMAND_USER)
 }
 
 /// Encodes a command as the next version does.
@@ -39,7 +39,7 @@ fn encode_as_next_version(command: &Command) -> Vec<u8> {
 
 /// Decodes a log entry's commands as the next version does.
 fn decode_as_next_version(bytes: &[u8]) -> Result<Commands, Error> {
-    let new_command_bytes = encode_as_next_version(&add_user(NEW_COMMAND_USER));
+    let new_command_bytes = encode_as_next_version(&add_user_command(NEW_COMMAND_USER));
     let mut decoder = Decoder::new(bytes);
     let count = decoder.array()?.unwrap();
     let pairs = (0..count).map(|_| {
@@ -47,7 +47,7 @@ fn decode_as_next_version(bytes: &[u8]) -> Result<Commands, Error> {
         let envelope = decoder.decode()?;
         if bytes[decoder.position()..].starts_with(&new_command_bytes) {
             decoder.skip()?;
-            return Ok((envelope, add_user(NEW_COMMAND_USER)));
+            return Ok((envelope, add_user_command(NEW_COMMAND_USER)));
         }
         Ok((envelope, decoder.decode()?))
     });
@@ -55,7 +55,7 @@ fn decode_as_next_version(bytes: &[u8]) -> Result<Commands, Error> {
 }
 
 /// The simulated next version.
-fn next_build() -> Build {
+fn next_version_build() -> Build {
     let required_level = |command: &Command| {
         if is_new_command(command) { NEXT_LEVEL } else { required_level(command) }
     };
@@ -101,7 +101,7 @@ async fn upgrade_keeps_the_initial_feature_level() {
         let disk = MemoryDisk::default();
         let build = Build { feature_level_max: FeatureLevel(initial_level), ..Build::CURRENT };
         init_cluster_and_stop(&net, &disk, build).await;
-        let member = start_member(&net, &disk, next_build()).await.unwrap();
+        let member = start_member(&net, &disk, next_version_build()).await.unwrap();
         member.wait_until_leader().await;
         assert_eq!(member.current_state().feature_level, FeatureLevel(initial_level));
         member.stop().await.unwrap();
@@ -113,9 +113,9 @@ async fn command_above_the_feature_level_is_kept_out_of_the_log() {
     let net = TestNetwork::default();
     let disk = MemoryDisk::default();
     init_cluster_and_stop(&net, &disk, Build::CURRENT).await;
-    let member = start_member(&net, &disk, next_build()).await.unwrap();
+    let member = start_member(&net, &disk, next_version_build()).await.unwrap();
     member.wait_until_leader().await;
-    let result = member.handle.propose(ADMIN, None, &add_user(NEW_COMMAND_USER)).await;
+    let result = member.handle.propose(ADMIN, None, &add_user_command(NEW_COMMAND_USER)).await;
     assert_eq!(
         result,
         Ok(Err(Rejection::FeatureLevelTooLow { required: NEXT_LEVEL, current: CURRENT_LEVEL }))
@@ -134,10 +134,10 @@ async fn downgrade_after_a_level_raise_stops_the_member_without_data_loss() {
     let net = TestNetwork::default();
     let disk = MemoryDisk::default();
     init_cluster_and_stop(&net, &disk, Build::CURRENT).await;
-    let member = start_member(&net, &disk, next_build()).await.unwrap();
+    let member = start_member(&net, &disk, next_version_build()).await.unwrap();
     member.wait_until_leader().await;
     raise_to_next_level(&member).await;
-    member.handle.propose(ADMIN, None, &add_user(NEW_COMMAND_USER)).await.unwrap().unwrap();
+    member.handle.propose(ADMIN, None, &add_user_command(NEW_COMMAND_USER)).await.unwrap().unwrap();
     member.stop().await.unwrap();
     for _ in 0..2 {
         let downgraded_member = start_member(&net, &disk, Build::CURRENT).await.unwrap();
@@ -152,7 +152,7 @@ async fn downgrade_after_a_level_raise_stops_the_member_without_data_loss() {
         );
         assert_eq!(error.to_string(), expected_message);
     }
-    let member = start_member(&net, &disk, next_build()).await.unwrap();
+    let member = start_member(&net, &disk, next_version_build()).await.unwrap();
     member.wait_until_leader().await;
     assert!(has_user(&member.current_state(), NEW_COMMAND_USER));
     // With a snapshot, the old version detects the mismatch at startup, before it applies anything.
@@ -166,7 +166,7 @@ async fn downgrade_after_a_level_raise_stops_the_member_without_data_loss() {
         panic!("an earlier version loaded the snapshot of a later one")
     };
     assert!(matches!(*error, FatalError::ProgramTooOld { .. }), "{error:?}");
-    start_member(&net, &disk, next_build()).await.unwrap().stop().await.unwrap();
+    start_member(&net, &disk, next_version_build()).await.unwrap().stop().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -175,13 +175,15 @@ async fn entries_of_a_newer_version_stop_the_member() {
     let disk = MemoryDisk::default();
     // A buggy version that forgets to require the new level for its new command.
     let required_level_of_current_version = required_level;
-    let codec =
-        CommandCodec { required_level: required_level_of_current_version, ..next_build().codec };
-    let buggy_build = Build { codec, ..next_build() };
+    let codec = CommandCodec {
+        required_level: required_level_of_current_version,
+        ..next_version_build().codec
+    };
+    let buggy_build = Build { codec, ..next_version_build() };
     init_cluster_and_stop(&net, &disk, Build::CURRENT).await;
     let member = start_member(&net, &disk, buggy_build).await.unwrap();
     member.wait_until_leader().await;
-    member.handle.propose(ADMIN, None, &add_user(NEW_COMMAND_USER)).await.unwrap().unwrap();
+    member.handle.propose(ADMIN, None, &add_user_command(NEW_COMMAND_USER)).await.unwrap().unwrap();
     let new_command_index = member.applied_index();
     member.stop().await.unwrap();
     let downgraded_member = start_member(&net, &disk, Build::CURRENT).await.unwrap();

@@ -31,7 +31,7 @@ fn grant(workspace: &str, role: v1::Role) -> v1::Grant {
 #[tokio::test]
 async fn each_kind_of_caller_is_limited_to_its_own_services() {
     let cluster = TestCluster::start().await;
-    let agent = FakeAgent::new(&cluster, "n1").await;
+    let agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let request = v1::GetJobRequest { job_id: 0 };
     let (anonymous_channel, _) = cluster.anonymous_channel();
     let error = JobServiceClient::new(anonymous_channel).get(request).await.unwrap_err();
@@ -205,7 +205,7 @@ async fn revoking_a_user_invalidates_all_earlier_certificates() {
 }
 
 #[tokio::test]
-async fn coordinator_keys_can_certify_a_user_whose_revocation_time_is_in_the_future() {
+async fn ca_keys_can_issue_a_valid_certificate_despite_a_future_revocation_cutoff() {
     let cluster = TestCluster::start().await;
     cluster.add_user("bob", vec![grant("", v1::Role::User)]).await;
     let mut admin = cluster.admin();
@@ -239,11 +239,11 @@ async fn token_can_be_retried_only_with_the_same_key() {
     let token = cluster.admin().create_login_token("bob").await;
     let key = KeyRequest::new().unwrap();
     let shared_request_id = request_id();
-    cluster.log_in_with(&token, &key, shared_request_id.clone()).await.unwrap();
+    cluster.log_in_with_key(&token, &key, shared_request_id.clone()).await.unwrap();
     // A retry with the same key succeeds, because the first response may have been lost.
-    cluster.log_in_with(&token, &key, shared_request_id.clone()).await.unwrap();
+    cluster.log_in_with_key(&token, &key, shared_request_id.clone()).await.unwrap();
     let other_key = KeyRequest::new().unwrap();
-    let error = cluster.log_in_with(&token, &other_key, shared_request_id).await.unwrap_err();
+    let error = cluster.log_in_with_key(&token, &other_key, shared_request_id).await.unwrap_err();
     assert_eq!(error.code(), Code::Unauthenticated, "{error}");
 
     let token = cluster.admin().create_join_token().await;
@@ -263,7 +263,7 @@ async fn token_can_be_retried_only_with_the_same_key() {
 #[tokio::test]
 async fn coordinator_that_has_not_caught_up_returns_only_retryable_errors() {
     let cluster = TestCluster::start().await;
-    let agent = FakeAgent::new(&cluster, "n1").await;
+    let agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let cluster = cluster.restart_without_log().await;
     let mut admin = cluster.admin();
     let error = admin.users.who_am_i(v1::WhoAmIRequest {}).await.unwrap_err();
@@ -358,8 +358,8 @@ async fn every_response_carries_the_cluster_incarnation() {
 async fn agent_can_request_maintenance_only_for_its_own_node() {
     let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
-    let agent = FakeAgent::new(&cluster, "n1").await;
-    let _other_agent = FakeAgent::new(&cluster, "n2").await;
+    let agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
+    let _other_agent = FakeAgent::join_and_keep_alive(&cluster, "n2").await;
     let mut agent_client =
         v1::node_service_client::NodeServiceClient::new(cluster.channel(&agent.identity));
     // `for_ms` is the duration of the maintenance, `back` ends it, and `goes_down` announces that
@@ -424,7 +424,7 @@ async fn explanation_hides_jobs_of_other_workspaces() {
         v1::CreateWorkspaceRequest { request_id: request_id(), workspace: "lab".into() };
     config_client.create_workspace(create_request).await.unwrap();
     let (mut bob, _) = cluster.add_user("bob", vec![grant("lab", v1::Role::User)]).await;
-    let agent = FakeAgent::new(&cluster, "n1").await;
+    let agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
     let running_spec = "name: secret\nresources: { cpus: 4 }\ncommand: 'true'\n";
     let hidden_job_id = admin.submit(running_spec).await.unwrap().job_id;

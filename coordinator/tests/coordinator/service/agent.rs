@@ -34,13 +34,13 @@ pub(crate) struct FakeAgent {
     pub(crate) identity: Identity,
     pub(crate) node: NodeId,
     pub(crate) inventory: Inventory,
-    lease: LeaseId,
-    lease_ms: u64,
+    lease_id: LeaseId,
+    lease_duration_ms: u64,
     /// The sequence number of the agent's last report.
     pub(crate) last_report_sequence: u64,
     /// The fence of the last desired set that the agent accepted.
     pub(crate) fence: Fence,
-    renewal_tasks: JoinSet<()>,
+    renewal_loops: JoinSet<()>,
 }
 
 /// The control stream of an agent.
@@ -59,7 +59,7 @@ pub(crate) fn default_inventory(name: &str) -> Inventory {
         address: format!("{name}.lan"),
         version: "0.1.0".into(),
         conditions: Vec::new(),
-        completed_health_check: 0,
+        completed_health_check_number: 0,
         setup: None,
         path_results: None,
         evacuation: None,
@@ -111,17 +111,17 @@ pub(crate) async fn join_with_inventory(
         identity,
         node: NodeId(response.node_id),
         inventory: default_inventory(name),
-        lease: LeaseId(response.lease_id),
-        lease_ms: response.lease_ms,
+        lease_id: LeaseId(response.lease_id),
+        lease_duration_ms: response.lease_ms,
         last_report_sequence: 0,
         fence: Fence::NONE,
-        renewal_tasks: JoinSet::new(),
+        renewal_loops: JoinSet::new(),
     })
 }
 
 impl FakeAgent {
     /// Joins the cluster with a new token, and starts renewing the node's lease.
-    pub(crate) async fn new(cluster: &TestCluster, name: &str) -> FakeAgent {
+    pub(crate) async fn join_and_keep_alive(cluster: &TestCluster, name: &str) -> FakeAgent {
         let token = cluster.admin().create_join_token().await;
         let mut agent = join(cluster, &token, name).await.unwrap();
         agent.start_renewing_lease(cluster);
@@ -131,10 +131,14 @@ impl FakeAgent {
     /// Renews the node's lease in the background until the agent is dropped.
     pub(crate) fn start_renewing_lease(&mut self, cluster: &TestCluster) {
         let mut client = AgentServiceClient::new(cluster.channel(&self.identity));
-        let renewal =
-            Renewal { node: self.node, lease: self.lease, sent_at_ms: 1, lease_ms: self.lease_ms };
+        let renewal = Renewal {
+            node: self.node,
+            lease: self.lease_id,
+            sent_at_ms: 1,
+            lease_ms: self.lease_duration_ms,
+        };
         let payload = renewal.to_payload().unwrap();
-        self.renewal_tasks.spawn(async move {
+        self.renewal_loops.spawn(async move {
             loop {
                 let request = internal::RenewRequest { renewal: payload.clone(), interval_ms: 0 };
                 // Ignore errors: renewals fail while the coordinator restarts.
@@ -151,7 +155,7 @@ impl FakeAgent {
             node: self.node,
             lease,
             sent_at_ms: RENEWAL_SENT_AT_MS,
-            lease_ms: self.lease_ms,
+            lease_ms: self.lease_duration_ms,
         };
         let request =
             internal::RenewRequest { renewal: renewal.to_payload().unwrap(), interval_ms: 0 };
@@ -164,7 +168,7 @@ impl FakeAgent {
 
     /// Opens a control stream, and sends `Hello`.
     pub(crate) async fn connect(&self, cluster: &TestCluster) -> ControlStream {
-        self.connect_with(cluster, self.hello(SetupId::default())).await
+        self.connect_with_first_message(cluster, self.hello(SetupId::default())).await
     }
 
     /// The agent's `Hello` message. `known_setup` is the version of its pool's setup script that
@@ -173,7 +177,7 @@ impl FakeAgent {
         ToCoordinator::Hello(internal::Hello {
             inventory: self.inventory.to_payload().unwrap(),
             fence: self.fence.to_payload().unwrap(),
-            held_lease_id: Some(self.lease.0),
+            held_lease_id: Some(self.lease_id.0),
             // The number of report batches sent on this stream.
             sent: 0,
             agent_version: "0.1.0".into(),
@@ -184,7 +188,7 @@ impl FakeAgent {
     }
 
     /// Opens a control stream, and sends `first_message` on it.
-    pub(crate) async fn connect_with(
+    pub(crate) async fn connect_with_first_message(
         &self,
         cluster: &TestCluster,
         first_message: ToCoordinator,
@@ -228,7 +232,7 @@ impl ControlStream {
     /// earlier messages.
     pub(crate) async fn ping(&mut self, agent: &FakeAgent) {
         let fence = agent.fence.to_payload().unwrap();
-        let held_lease_id = Some(agent.lease.0);
+        let held_lease_id = Some(agent.lease_id.0);
         self.send(ToCoordinator::Ping(internal::Ping {
             held_lease_id,
             sent: self.sent_batch_count,

@@ -14,7 +14,7 @@ use yard_common::id::PrincipalId;
 use yard_common::state::JobState;
 use yard_coordinator::env::SystemEnv;
 use yard_coordinator::{
-    Build, Handle, InitOptions, NewCluster, Options, ServeError, Service, init, user_identity,
+    Build, Handle, InitOptions, NewCluster, Options, ServeError, Service, init, issue_user_identity,
 };
 use yard_proto::v1::cluster_service_client::ClusterServiceClient;
 use yard_proto::v1::job_service_client::JobServiceClient;
@@ -53,7 +53,7 @@ pub(crate) struct TestCluster {
     listen_address: SocketAddr,
     pub(crate) init_result: NewCluster,
     pub(crate) handle: Handle,
-    service_task: JoinHandle<Result<(), ServeError>>,
+    service_join_handle: JoinHandle<Result<(), ServeError>>,
 }
 
 impl TestCluster {
@@ -72,14 +72,21 @@ impl TestCluster {
         let options = InitOptions {
             data_dir: data_dir.clone(),
             address: listen_address.to_string(),
-            admin: "ada".into(),
-            admin_unix: None,
+            admin_name: "ada".into(),
+            admin_unix_login: None,
             build,
         };
         let init_result = init(options, Arc::new(SystemEnv)).await.unwrap();
         let (handle, service_task) =
             TestCluster::spawn_and_wait_until_ready(&data_dir, listen_address, build).await;
-        TestCluster { temp_dir, data_dir, listen_address, init_result, handle, service_task }
+        TestCluster {
+            temp_dir,
+            data_dir,
+            listen_address,
+            init_result,
+            handle,
+            service_join_handle: service_task,
+        }
     }
 
     async fn spawn_and_wait_until_ready(
@@ -112,11 +119,11 @@ impl TestCluster {
     /// Like [`TestCluster::restart`], but simulates the program version `build`.
     pub(crate) async fn restart_with_build(mut self, build: Build) -> TestCluster {
         self.handle.shutdown();
-        timeout(TEST_TIMEOUT, &mut self.service_task).await.unwrap().unwrap().unwrap();
+        timeout(TEST_TIMEOUT, &mut self.service_join_handle).await.unwrap().unwrap().unwrap();
         let (handle, service_task) =
             TestCluster::spawn_and_wait_until_ready(&self.data_dir, self.listen_address, build)
                 .await;
-        TestCluster { handle, service_task, ..self }
+        TestCluster { handle, service_join_handle: service_task, ..self }
     }
 
     /// Starts a copy of the cluster's current data directory at another address. The copy acts like
@@ -137,7 +144,14 @@ impl TestCluster {
             TestCluster::spawn_and_wait_until_ready(&data_dir, listen_address, Build::CURRENT)
                 .await;
         let init_result = self.init_result.clone();
-        TestCluster { temp_dir, data_dir, listen_address, init_result, handle, service_task }
+        TestCluster {
+            temp_dir,
+            data_dir,
+            listen_address,
+            init_result,
+            handle,
+            service_join_handle: service_task,
+        }
     }
 
     /// Restarts the coordinator as the program version `build`, and does not wait until it is
@@ -148,7 +162,7 @@ impl TestCluster {
         build: Build,
     ) -> (TempDir, JoinHandle<Result<(), ServeError>>) {
         self.handle.shutdown();
-        timeout(TEST_TIMEOUT, &mut self.service_task).await.unwrap().unwrap().unwrap();
+        timeout(TEST_TIMEOUT, &mut self.service_join_handle).await.unwrap().unwrap().unwrap();
         let (_, service_task) =
             TestCluster::spawn_coordinator(&self.data_dir, self.listen_address, build).await;
         (self.temp_dir, service_task)
@@ -158,18 +172,18 @@ impl TestCluster {
     /// it never catches up.
     pub(crate) async fn restart_without_log(mut self) -> TestCluster {
         self.handle.shutdown();
-        timeout(TEST_TIMEOUT, &mut self.service_task).await.unwrap().unwrap().unwrap();
+        timeout(TEST_TIMEOUT, &mut self.service_join_handle).await.unwrap().unwrap().unwrap();
         std::fs::remove_dir_all(self.data_dir.join("data")).unwrap();
         let (handle, service_task) =
             TestCluster::spawn_coordinator(&self.data_dir, self.listen_address, Build::CURRENT)
                 .await;
-        TestCluster { handle, service_task, ..self }
+        TestCluster { handle, service_join_handle: service_task, ..self }
     }
 
     /// Shuts the coordinator down cleanly.
     pub(crate) async fn stop(self) {
         self.handle.shutdown();
-        timeout(TEST_TIMEOUT, self.service_task).await.unwrap().unwrap().unwrap();
+        timeout(TEST_TIMEOUT, self.service_join_handle).await.unwrap().unwrap().unwrap();
     }
 
     pub(crate) fn address(&self) -> String {
@@ -185,13 +199,13 @@ impl TestCluster {
     /// A connection without a client certificate, and its TLS configuration. It verifies the server
     /// by the fingerprint of the cluster's CA.
     pub(crate) fn anonymous_channel(&self) -> (Channel, Arc<ClientTls>) {
-        let tls = ClientTls::pinned(self.init_result.admin.trust().fingerprint());
+        let tls = ClientTls::pinned(self.init_result.admin_identity.trust().fingerprint());
         (channel(&self.address(), &tls, ExpectedServer::Any(PrincipalKind::Member)).unwrap(), tls)
     }
 
     /// Clients for the first administrator, `ada`.
     pub(crate) fn admin(&self) -> UserClients {
-        self.clients_for(&self.init_result.admin)
+        self.clients_for(&self.init_result.admin_identity)
     }
 
     /// Clients for the user with this certificate.
@@ -220,20 +234,20 @@ impl TestCluster {
 
     /// Issues a user certificate directly with the coordinator's CA keys, bypassing the API.
     pub(crate) fn issue_certificate(&self, user: PrincipalId, valid_from_wall_ms: u64) -> Identity {
-        user_identity(&self.data_dir, user, valid_from_wall_ms, &SystemEnv).unwrap()
+        issue_user_identity(&self.data_dir, user, valid_from_wall_ms, &SystemEnv).unwrap()
     }
 
     /// Redeems a login token with a new key.
     pub(crate) async fn log_in(&self, token: &Token) -> Result<Identity, Status> {
         let key = KeyRequest::new().unwrap();
-        let certificate = self.log_in_with(token, &key, request_id()).await?;
+        let certificate = self.log_in_with_key(token, &key, request_id()).await?;
         // The new identity trusts the same CAs as the administrator's.
-        let trust: Trust = self.init_result.admin.trust().clone();
+        let trust: Trust = self.init_result.admin_identity.trust().clone();
         Ok(key.complete(&certificate, trust).unwrap())
     }
 
     /// Redeems a login token with the given key and request id, and returns the certificate.
-    pub(crate) async fn log_in_with(
+    pub(crate) async fn log_in_with_key(
         &self,
         token: &Token,
         key: &KeyRequest,
@@ -307,7 +321,7 @@ impl UserClients {
     }
 
     /// Watches a job's events from its submission on, until it enters `state`.
-    pub(crate) async fn wait_for_state(
+    pub(crate) async fn wait_for_job_state(
         &mut self,
         submit_response: &v1::SubmitResponse,
         state: JobState,

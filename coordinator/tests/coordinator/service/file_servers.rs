@@ -4,7 +4,7 @@
 
 use crate::service::agent::{ControlStream, FakeAgent};
 use crate::service::cluster::{TestCluster, request_id};
-use crate::service::data::{data_message, open_data_stream, wait_for_data_call};
+use crate::service::logs_and_files::{data_message, open_data_stream, wait_for_data_call};
 use tonic::{Code, Status};
 use yard_convert::wire::Payload;
 use yard_core::command::Capability;
@@ -21,7 +21,7 @@ async fn connect_agent(
     name: &str,
     address: &str,
 ) -> (FakeAgent, ControlStream) {
-    let mut agent = FakeAgent::new(cluster, name).await;
+    let mut agent = FakeAgent::join_and_keep_alive(cluster, name).await;
     let capability = |name: &str, details: &str| Capability {
         name: name.into(),
         details: details.into(),

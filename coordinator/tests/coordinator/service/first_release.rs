@@ -94,7 +94,7 @@ async fn first_release_agent_receives_only_jobs_that_it_can_run() {
         panic!("not a hello")
     };
     let hello = ToCoordinator::Hello(Hello { inventory: inventory_payload, ..hello });
-    let mut stream = agent.connect_with(&cluster, hello).await;
+    let mut stream = agent.connect_with_first_message(&cluster, hello).await;
 
     let unsupported_job_id = submit_job_needing_launch_capability(&cluster).await;
     // The first release accepts neither `_` in a job's name nor the field `retry.healthy`. So the
@@ -109,7 +109,7 @@ async fn first_release_agent_receives_only_jobs_that_it_can_run() {
     let reports = agent.next_run_reports(assignment, ExitCause::Exited(0));
     stream.send_reports(&reports).await;
     stream.wait_for_ack(agent.last_report_sequence).await;
-    admin.wait_for_state(&supported_job, JobState::Succeeded).await;
+    admin.wait_for_job_state(&supported_job, JobState::Succeeded).await;
 
     let request = v1::ExplainRequest { job_id: unsupported_job_id, task_index: None };
     let explanation = admin.jobs.explain(request).await.unwrap().into_inner().explanation.unwrap();

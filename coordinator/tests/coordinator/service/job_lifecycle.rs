@@ -22,7 +22,7 @@ const HELLO_JOB: &str = "name: hello\ncommand: echo hi\nenv: { LR: '0.1' }\n";
 async fn submitted_job_reaches_the_agent_and_succeeds() {
     let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
-    let mut agent = FakeAgent::new(&cluster, "n1").await;
+    let mut agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
     let welcome = stream.expect_welcome().await;
     assert_eq!((welcome.member_id, welcome.reported_sequence), (1, 0));
@@ -44,7 +44,7 @@ async fn submitted_job_reaches_the_agent_and_succeeds() {
     let reports = agent.next_run_reports(assignment, ExitCause::Exited(0));
     stream.send_reports(&reports).await;
     stream.wait_for_ack(agent.last_report_sequence).await;
-    admin.wait_for_state(&submit_response, JobState::Succeeded).await;
+    admin.wait_for_job_state(&submit_response, JobState::Succeeded).await;
     let job = admin.get_job(submit_response.job_id).await.unwrap();
     assert_eq!(job.state(), v1::JobState::Succeeded);
     assert_eq!(job.attempt, 1);
@@ -54,7 +54,7 @@ async fn submitted_job_reaches_the_agent_and_succeeds() {
 #[tokio::test]
 async fn jobs_survive_a_restart_and_the_agent_reconnects() {
     let cluster = TestCluster::start().await;
-    let mut agent = FakeAgent::new(&cluster, "n1").await;
+    let mut agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
     let running_job = cluster.admin().submit(HELLO_JOB).await.unwrap();
     let (desired, _) = stream.wait_for_assignments().await;
@@ -84,13 +84,13 @@ async fn jobs_survive_a_restart_and_the_agent_reconnects() {
 async fn a_failure_is_explained_and_its_attempts_are_listed() {
     let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
-    let mut agent = FakeAgent::new(&cluster, "n1").await;
+    let mut agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
     let job = admin.submit("name: bad\ncommand: 'false'\n").await.unwrap();
     let (desired, _) = stream.wait_for_assignments().await;
     let reports = agent.next_run_reports(&desired.assignments[0], ExitCause::Exited(3));
     stream.send_reports(&reports).await;
-    admin.wait_for_state(&job, JobState::Failed).await;
+    admin.wait_for_job_state(&job, JobState::Failed).await;
     let request = v1::ExplainRequest { job_id: job.job_id, task_index: None };
     let response = admin.jobs.explain(request).await.unwrap().into_inner();
     let failure = response.explanation.unwrap().failure.unwrap();
@@ -119,7 +119,7 @@ const THREE_NODE_JOB: &str = "name: big\nnodes: 3\nlaunch: torch\ncommand: 'true
 async fn unsatisfiable_job_stays_pending_with_an_explanation() {
     let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
-    let agent = FakeAgent::new(&cluster, "n1").await;
+    let agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let job = admin.submit(THREE_NODE_JOB).await.unwrap();
     let [warning] = &job.warnings[..] else { panic!("{:?}", job.warnings) };
     assert!(warning.message.contains("only 1 node could"), "{}", warning.message);
@@ -154,7 +154,7 @@ async fn unsatisfiable_job_stays_pending_with_an_explanation() {
 }
 
 #[tokio::test]
-async fn array_parameters_reach_the_agent_and_client_side_fields_are_rejected() {
+async fn array_parameters_reach_the_agent_and_fields_that_clients_expand_are_rejected() {
     let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
     for client_side_field in ["array: { each: p.jsonl }", "inherit_env: [LANG]"] {
@@ -162,7 +162,7 @@ async fn array_parameters_reach_the_agent_and_client_side_fields_are_rejected() 
         assert_eq!(error.code(), tonic::Code::InvalidArgument);
         assert!(error.message().contains("the client reads"), "{}", error.message());
     }
-    let agent = FakeAgent::new(&cluster, "n1").await;
+    let agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
     let job = admin.submit("command: a\narray: { each: [{lr: 1}, {lr: 2}] }\n").await.unwrap();
     let (_, details) = stream.wait_for_assignments().await;
@@ -199,7 +199,7 @@ async fn cluster_time_advances_while_the_cluster_is_idle() {
 async fn rebooted_node_gets_no_assignment_from_before_its_reboot() {
     let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
-    let mut agent = FakeAgent::new(&cluster, "n1").await;
+    let mut agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
     let submit_response = admin.submit(HELLO_JOB).await.unwrap();
     let (desired_before_reboot, _) = stream.wait_for_assignments().await;
@@ -230,7 +230,7 @@ async fn rebooted_node_gets_no_assignment_from_before_its_reboot() {
 async fn delayed_hello_from_an_earlier_boot_stops_no_attempt() {
     let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
-    let mut agent = FakeAgent::new(&cluster, "n1").await;
+    let mut agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     admin.submit(HELLO_JOB).await.unwrap();
     let (desired_before_hello, _) = agent.connect(&cluster).await.wait_for_assignments().await;
     // Simulate a delayed `Hello` from an earlier boot, by connecting once with another boot id.
@@ -247,9 +247,9 @@ async fn delayed_hello_from_an_earlier_boot_stops_no_attempt() {
 }
 
 #[tokio::test]
-async fn control_stream_is_closed_on_a_report_gap_or_a_newer_stream() {
+async fn control_stream_is_closed_on_a_skipped_report_batch_or_a_newer_stream() {
     let cluster = TestCluster::start().await;
-    let agent = FakeAgent::new(&cluster, "n1").await;
+    let agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
     stream.expect_welcome().await;
     stream.send_report_batch(2, &Vec::new()).await;
@@ -270,11 +270,11 @@ async fn events_can_be_watched_across_a_restart() {
     let mut admin = cluster.admin();
     let first_job = admin.submit("name: a\nhold: true\ncommand: 'true'\n").await.unwrap();
     admin.submit("name: b\nhold: true\ncommand: 'true'\n").await.unwrap();
-    admin.wait_for_state(&first_job, JobState::Queued).await;
+    admin.wait_for_job_state(&first_job, JobState::Queued).await;
     let cluster = cluster.restart().await;
     let mut admin = cluster.admin();
     // The log was replayed, so events from before the restart can still be watched.
-    admin.wait_for_state(&first_job, JobState::Queued).await;
+    admin.wait_for_job_state(&first_job, JobState::Queued).await;
     let request = v1::EventsRequest { from_index: 0, kinds: Vec::new() };
     let mut events = admin.cluster.events(request).await.unwrap().into_inner();
     let third_job = admin.submit("name: c\nhold: true\ncommand: 'true'\n").await.unwrap();
@@ -293,8 +293,8 @@ async fn events_can_be_watched_across_a_restart() {
 #[tokio::test]
 async fn agent_can_renew_only_its_own_current_lease() {
     let cluster = TestCluster::start().await;
-    let agent = FakeAgent::new(&cluster, "n1").await;
-    let other_agent = FakeAgent::new(&cluster, "n2").await;
+    let agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
+    let other_agent = FakeAgent::join_and_keep_alive(&cluster, "n2").await;
     let current_lease_id = 1;
     let wrong_lease_id = 2;
     let Answer::Ack(ack) = agent.renew(&cluster, current_lease_id).await else { panic!("refused") };
@@ -318,7 +318,7 @@ async fn agent_can_renew_only_its_own_current_lease() {
 #[tokio::test]
 async fn an_open_renewal_stream_ends_when_its_node_is_removed() {
     let cluster = TestCluster::start().await;
-    let agent = FakeAgent::new(&cluster, "n1").await;
+    let agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let renewal = Renewal { node: agent.node, lease: LeaseId(1), sent_at_ms: 1, lease_ms: 3_000 };
     let request = RenewRequest { renewal: renewal.to_payload().unwrap(), interval_ms: 0 };
     let (request_tx, request_rx) = tokio::sync::mpsc::channel(1);
@@ -381,11 +381,11 @@ async fn array_tasks_are_addressed_by_the_indexes_in_the_job_file() {
 #[tokio::test]
 async fn report_batch_with_many_task_ranges_is_committed_in_parts() {
     let cluster = TestCluster::start().await;
-    let agent = FakeAgent::new(&cluster, "n1").await;
+    let agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
     stream.expect_welcome().await;
     // Reports for an unknown allocation are acknowledged, but change nothing.
-    let assignment = AssignmentId { allocation: AllocationId(77), group: 0 };
+    let assignment = AssignmentId { allocation: AllocationId(77), group_index: 0 };
     let exit_of_task = |task| Exit {
         link: ChainLink { tasks: TaskRange::one(task), attempt: AttemptNumber(1) },
         cause: ExitCause::Exited(i32::try_from(task % 7).unwrap()),
@@ -408,7 +408,7 @@ async fn report_batch_with_many_task_ranges_is_committed_in_parts() {
 async fn job_watch_reports_when_the_allocation_is_freed() {
     let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
-    let mut agent = FakeAgent::new(&cluster, "n1").await;
+    let mut agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
     let job = admin.submit(HELLO_JOB).await.unwrap();
     let (desired, _) = stream.wait_for_assignments().await;
@@ -438,7 +438,7 @@ async fn job_watch_reports_when_the_allocation_is_freed() {
 }
 
 #[tokio::test]
-async fn idle_watch_receives_progress_while_other_jobs_change() {
+async fn idle_watch_receives_its_log_position_while_other_jobs_change() {
     let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
     let idle_job = admin.submit("name: a\nhold: true\ncommand: 'true'\n").await.unwrap();
@@ -476,7 +476,7 @@ async fn idle_watch_receives_progress_while_other_jobs_change() {
 async fn out_of_range_rank_from_an_agent_is_omitted_from_the_failure_report() {
     let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
-    let mut agent = FakeAgent::new(&cluster, "n1").await;
+    let mut agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
     let job = admin.submit(HELLO_JOB).await.unwrap();
     let (desired, _) = stream.wait_for_assignments().await;
@@ -487,7 +487,7 @@ async fn out_of_range_rank_from_an_agent_is_omitted_from_the_failure_report() {
         }
     }
     stream.send_reports(&reports).await;
-    admin.wait_for_state(&job, JobState::Failed).await;
+    admin.wait_for_job_state(&job, JobState::Failed).await;
     let request = v1::ExplainRequest { job_id: job.job_id, task_index: None };
     let response = admin.jobs.explain(request).await.unwrap().into_inner();
     let failure = response.explanation.unwrap().failure.unwrap();

@@ -3,7 +3,7 @@
 
 use crate::service::agent::{FakeAgent, default_inventory};
 use crate::service::cluster::{TEST_TIMEOUT, TestCluster, request_id};
-use crate::service::members::{create_member_token, send_join_request};
+use crate::service::members::{create_coordinator_token, send_join_request};
 use tokio::time::timeout;
 use tonic::Code;
 use yard_common::id::{FeatureLevel, NodeId};
@@ -21,7 +21,7 @@ const NEXT_LEVEL: u32 = CURRENT_LEVEL + 1;
 const VERSION_TOO_OLD: &str = "Y3007";
 
 /// A simulated next version, which supports one more feature level.
-fn next_build() -> Build {
+fn next_version_build() -> Build {
     Build { version: "9.0.0", feature_level_max: FeatureLevel(NEXT_LEVEL), ..Build::CURRENT }
 }
 
@@ -48,7 +48,7 @@ async fn raise_to_an_unsupported_level_names_the_blocking_coordinator() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raised_level_rejects_older_coordinators_at_join_and_at_restart() {
-    let cluster = TestCluster::start().await.restart_with_build(next_build()).await;
+    let cluster = TestCluster::start().await.restart_with_build(next_version_build()).await;
     let mut admin = cluster.admin();
     let too_high_error =
         admin.cluster.raise_feature_level(raise_request(NEXT_LEVEL + 1)).await.unwrap_err();
@@ -69,7 +69,7 @@ async fn raised_level_rejects_older_coordinators_at_join_and_at_restart() {
 
     // A coordinator of an earlier version cannot join, and the failed join does not use up its
     // token.
-    let token = create_member_token(&mut admin).await;
+    let token = create_coordinator_token(&mut admin).await;
     let key = KeyRequest::new().unwrap();
     let join_error =
         send_join_request(&cluster, &token, &key, "127.0.0.1:1", CURRENT_LEVEL).await.unwrap_err();
@@ -101,7 +101,7 @@ async fn agent_capabilities_are_stored_only_once_the_feature_level_allows_it() {
     let earlier_build =
         Build { feature_level_max: FeatureLevel(required_feature_level - 1), ..Build::CURRENT };
     let cluster = TestCluster::start_with_build(earlier_build).await.restart().await;
-    let mut agent = FakeAgent::new(&cluster, "n1").await;
+    let mut agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     agent.inventory.capabilities = capabilities.clone();
     let mut stream = agent.connect(&cluster).await;
     stream.ping(&agent).await;

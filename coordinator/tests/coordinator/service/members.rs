@@ -48,7 +48,7 @@ struct JoinedCoordinator {
     service: Option<(Handle, JoinHandle<Result<(), ServeError>>)>,
 }
 
-pub(crate) async fn create_member_token(admin: &mut UserClients) -> Token {
+pub(crate) async fn create_coordinator_token(admin: &mut UserClients) -> Token {
     let request = v1::CreateMemberTokenRequest { request_id: request_id(), life_ms: 0 };
     let response = admin.cluster.create_member_token(request).await.unwrap().into_inner();
     response.token.unwrap().text.parse().unwrap()
@@ -63,7 +63,7 @@ fn join_options(
     JoinOptions {
         data_dir,
         token: token.clone(),
-        members: vec![cluster_address],
+        coordinator_addresses: vec![cluster_address],
         address: own_address,
         timeout: Duration::from_secs(10),
         build: Build::CURRENT,
@@ -77,7 +77,7 @@ impl JoinedCoordinator {
 
     async fn join_with_temp_dir(cluster: &TestCluster, temp_dir: TempDir) -> JoinedCoordinator {
         let address = reserve_address();
-        let token = create_member_token(&mut cluster.admin()).await;
+        let token = create_coordinator_token(&mut cluster.admin()).await;
         let data_dir = temp_dir.path().join("member");
         let cluster_address = cluster.address();
         let join_result =
@@ -115,7 +115,7 @@ impl JoinedCoordinator {
 
     /// Clients for the administrator that connect to this coordinator.
     fn admin(&self, cluster: &TestCluster) -> UserClients {
-        clients_at(self.address, &cluster.init_result.admin)
+        clients_at(self.address, &cluster.init_result.admin_identity)
     }
 }
 
@@ -232,7 +232,7 @@ async fn joined_coordinators_store_the_ca_keys_privately() {
     for follower in &followers {
         let mut admin = follower.admin(&cluster);
         let token = admin.create_join_token().await;
-        assert_eq!(token.fingerprint, cluster.init_result.admin.trust().fingerprint());
+        assert_eq!(token.fingerprint, cluster.init_result.admin_identity.trust().fingerprint());
         let authority = Authority::load(&follower.data_dir().join("authority")).unwrap();
         assert_eq!(authority.trust().fingerprint(), token.fingerprint);
         let mode = |path: &Path| {
@@ -282,7 +282,7 @@ async fn add_users(handle: &Handle, numbers: std::ops::RangeInclusive<u64>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn joiner_accepts_a_leader_that_the_earliest_entries_do_not_name() {
+async fn joiner_accepts_a_leader_that_is_not_in_the_initial_membership() {
     let cluster = TestCluster::start().await;
     // Write more entries than the leader sends in one batch. A joiner's first batch then names only
     // the founding coordinator, which will no longer be the leader.
@@ -302,13 +302,13 @@ async fn joiner_accepts_a_leader_that_the_earliest_entries_do_not_name() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn late_joiner_receives_a_snapshot_and_the_attempt_journal() {
     let cluster = TestCluster::start().await;
-    let mut agent = FakeAgent::new(&cluster, "n1").await;
+    let mut agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
     let job = cluster.admin().submit(SMALL_JOB).await.unwrap();
     let (desired, _) = stream.wait_for_assignments().await;
     let reports = agent.next_run_reports(&desired.assignments[0], ExitCause::Exited(3));
     stream.send_reports(&reports).await;
-    cluster.admin().wait_for_state(&job, JobState::Failed).await;
+    cluster.admin().wait_for_job_state(&job, JobState::Failed).await;
     let raft = cluster.handle.raft();
     // Write more entries than the log retains behind a snapshot, so that the snapshot purges the
     // earliest ones.
@@ -467,7 +467,7 @@ pub(crate) async fn send_join_request(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn join_can_be_retried_only_with_the_same_key() {
     let cluster = TestCluster::start().await;
-    let token = create_member_token(&mut cluster.admin()).await;
+    let token = create_coordinator_token(&mut cluster.admin()).await;
     let key = KeyRequest::new().unwrap();
     let other_key = KeyRequest::new().unwrap();
     for invalid_address in ["", "no port", "http://a:1/x"] {
@@ -504,18 +504,18 @@ async fn join_can_be_retried_only_with_the_same_key() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn join_key_is_kept_when_an_outdated_coordinator_rejects_it() {
+async fn joiner_keeps_its_private_key_when_an_outdated_coordinator_rejects_the_join() {
     let cluster = TestCluster::start().await;
     let temp_dir = tempfile::tempdir().unwrap();
     // An outdated copy has the same CAs, but does not know the token that is created next.
     let outdated_copy = cluster.start_copy().await;
-    let token = create_member_token(&mut cluster.admin()).await;
+    let token = create_coordinator_token(&mut cluster.admin()).await;
     let data_dir = temp_dir.path().join("member");
     let own_address = reserve_address().to_string();
     let unused_address = reserve_address().to_string();
     let options_for = |addresses: &[&str]| JoinOptions {
         timeout: Duration::ZERO,
-        members: addresses.iter().map(ToString::to_string).collect(),
+        coordinator_addresses: addresses.iter().map(ToString::to_string).collect(),
         ..join_options(data_dir.clone(), &token, String::new(), own_address.clone())
     };
     assert!(matches!(join(options_for(&[&unused_address])).await, Err(JoinError::TimedOut { .. })));
@@ -534,10 +534,10 @@ async fn join_key_is_kept_when_an_outdated_coordinator_rejects_it() {
     // After a rejection, the key is deleted only if no coordinator can have accepted it. So it is
     // kept while one address is unreachable, and deleted if all addresses reject the join.
     let data_dir = temp_dir.path().join("other");
-    let token = create_member_token(&mut cluster.admin()).await;
+    let token = create_coordinator_token(&mut cluster.admin()).await;
     let key_file = temp_dir.path().join(".other.join/request.key");
     let options_for = |addresses: &[&str]| JoinOptions {
-        members: addresses.iter().map(ToString::to_string).collect(),
+        coordinator_addresses: addresses.iter().map(ToString::to_string).collect(),
         ..join_options(data_dir.clone(), &token, String::new(), reserve_address().to_string())
     };
     let result = join(options_for(&[&unused_address, &outdated_copy.address()])).await;
@@ -589,7 +589,7 @@ async fn requests_from_another_cluster_incarnation_are_rejected() {
 async fn join_creates_the_data_directory_atomically() {
     let cluster = TestCluster::start().await;
     let temp_dir = tempfile::tempdir().unwrap();
-    let token = create_member_token(&mut cluster.admin()).await;
+    let token = create_coordinator_token(&mut cluster.admin()).await;
     let data_dir = temp_dir.path().join("member");
     let own_address = reserve_address().to_string();
     // No coordinator is reachable. The key is kept for the next try.
@@ -607,7 +607,7 @@ async fn join_creates_the_data_directory_atomically() {
     let foreign_options =
         join_options(data_dir.clone(), &token, foreign_cluster.address(), own_address.clone());
     let error = join(foreign_options).await.unwrap_err();
-    assert!(matches!(error, JoinError::Foreign(_)), "{error:?}");
+    assert!(matches!(error, JoinError::WrongCluster(_)), "{error:?}");
     assert!(!data_dir.exists());
     assert_eq!(std::fs::read(temp_dir.path().join(".member.join/request.key")).unwrap(), key);
 
@@ -616,7 +616,7 @@ async fn join_creates_the_data_directory_atomically() {
     let join_result = join(valid_options.clone()).await.unwrap();
     assert_eq!(join(valid_options).await.unwrap(), join_result, "a repeated join finds the result");
     assert!(!temp_dir.path().join(".member.join").exists());
-    let second_token = create_member_token(&mut cluster.admin()).await;
+    let second_token = create_coordinator_token(&mut cluster.admin()).await;
     let occupied_error =
         join(join_options(data_dir, &second_token, cluster.address(), own_address))
             .await
@@ -635,7 +635,7 @@ async fn joiner_decrypts_secrets_even_if_it_cannot_store_the_sealing_key() {
         value: Some(v1::SecretValue { data: "canary".into() }),
     };
     SecretServiceClient::new(admin.channel.clone()).set(set_request).await.unwrap();
-    let mut agent = FakeAgent::new(&cluster, "n1").await;
+    let mut agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let capability =
         Capability { name: "secrets".into(), details: "".into(), unavailable_reason: None };
     agent.inventory.capabilities = Some([capability].into());

@@ -22,7 +22,7 @@ async fn connect_agent(
         details: "".into(),
         unavailable_reason: None,
     };
-    let mut agent = FakeAgent::new(cluster, name).await;
+    let mut agent = FakeAgent::join_and_keep_alive(cluster, name).await;
     agent.inventory.version = version.into();
     agent.inventory.capabilities = Some(capability_names.iter().map(capability).collect());
     let mut stream = agent.connect(cluster).await;
@@ -41,7 +41,7 @@ async fn connect_agent(
 }
 
 #[tokio::test]
-async fn an_image_runs_on_an_old_agent_only_if_no_other_node_could_run_it() {
+async fn job_with_an_image_runs_on_an_old_agent_only_if_no_other_node_could_run_it() {
     let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
     let (mut old_agent, mut stream) = connect_agent(&cluster, "old", "0.4.0", &[IMAGE]).await;
@@ -49,7 +49,7 @@ async fn an_image_runs_on_an_old_agent_only_if_no_other_node_could_run_it() {
     let (desired, _) = stream.wait_for_assignments().await;
     let reports = old_agent.next_run_reports(&desired.assignments[0], ExitCause::Exited(126));
     stream.send_reports(&reports).await;
-    admin.wait_for_state(&job, JobState::Failed).await;
+    admin.wait_for_job_state(&job, JobState::Failed).await;
     // Disconnect the agent, because `explain` would otherwise wait for it to send the log's tail.
     stream.close().await;
     let request = v1::ExplainRequest { job_id: job.job_id, task_index: None };

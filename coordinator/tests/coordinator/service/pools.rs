@@ -38,7 +38,7 @@ async fn node_receives_the_setup_once_and_gets_work_after_running_it() {
     let mut admin = cluster.admin();
     // `HolderService` configures workspaces, pools and queues.
     let mut config_client = HolderServiceClient::new(admin.channel.clone());
-    let mut agent = FakeAgent::new(&cluster, "n1").await;
+    let mut agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
     stream.expect_welcome().await;
     config_client.set_pool_setup(set_setup_request("true")).await.unwrap();
@@ -60,7 +60,7 @@ async fn node_receives_the_setup_once_and_gets_work_after_running_it() {
     stream.close().await;
 
     // An agent that already has the current setup receives only its id.
-    let mut stream = agent.connect_with(&cluster, agent.hello(setup_id)).await;
+    let mut stream = agent.connect_with_first_message(&cluster, agent.hello(setup_id)).await;
     stream.expect_welcome().await;
     assert_eq!(setup_from_proto(wait_for_setup(&mut stream).await).unwrap(), (setup_id, None));
     config_client.set_pool_setup(set_setup_request("false")).await.unwrap();
@@ -104,7 +104,7 @@ async fn only_admins_set_a_setup_and_viewers_cannot_read_it() {
 async fn stuck_processes_and_delayed_logs_are_shown_for_the_node_and_the_job() {
     let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
-    let mut agent = FakeAgent::new(&cluster, "n1").await;
+    let mut agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
     stream.expect_welcome().await;
     let job = admin.submit("name: a\ncommand: 'true'\n").await.unwrap();

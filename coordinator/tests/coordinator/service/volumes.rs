@@ -35,7 +35,7 @@ async fn named_volume_is_resolved_into_the_launch_spec() {
     assert_eq!(invalid_source_error.code(), Code::InvalidArgument);
     volumes.create(create_request("{kind: nfs, source: 'nas:/sets'}")).await.unwrap();
 
-    let mut agent = FakeAgent::new(&cluster, "n1").await;
+    let mut agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let capability =
         Capability { name: "mount.nfs".into(), details: "".into(), unavailable_reason: None };
     agent.inventory.capabilities = Some([capability].into());

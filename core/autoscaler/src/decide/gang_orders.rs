@@ -14,7 +14,8 @@ impl<'a> PoolRound<'a> {
     /// new order, possibly in another zone. Records the gangs that still wait for a replacement in
     /// `incomplete_gangs`. Returns whether any machine was released.
     pub(super) fn release_failed_gangs(&mut self) -> bool {
-        let mut count_above_min = self.active_count.saturating_sub(self.min_machines) as usize;
+        let mut count_above_min =
+            self.active_machine_count.saturating_sub(self.min_machines) as usize;
         let mut machines_to_release = Vec::new();
         for (job, mut gang_machines) in self.unused_machines_by_waiting_job() {
             // Consider only as many machines as the pool has above its minimum, starting with those
@@ -30,7 +31,7 @@ impl<'a> PoolRound<'a> {
             };
             let oldest_machine = oldest_entry.machine;
             let failure_reasons: Vec<&PhaseReason> =
-                self.failures_since(job, oldest_machine.order).collect();
+                self.failure_reasons_since(job, oldest_machine.order).collect();
             if failure_reasons.is_empty() {
                 continue;
             }
@@ -66,10 +67,10 @@ impl<'a> PoolRound<'a> {
     /// The machines that have never run a job, grouped by the waiting job that they were ordered
     /// for.
     fn unused_machines_by_waiting_job(&self) -> BTreeMap<JobId, Vec<PoolMachine<'a>>> {
-        let unused_machines = self.machines_without_command(|entry| {
+        let unused_machines = self.undecided_machines(|entry| {
             entry.machine.counts_toward_min()
                 && entry.machine.unsaved_data.is_none()
-                && entry.is_unused()
+                && entry.has_never_run_jobs()
                 && !self.is_file_server(entry)
         });
         let mut machines_by_job: BTreeMap<JobId, Vec<PoolMachine<'a>>> = BTreeMap::new();
@@ -83,7 +84,7 @@ impl<'a> PoolRound<'a> {
 
     /// The reasons why unused machines of a job's gang failed and were removed from this pool.
     /// Considers only `first_order` and later orders.
-    fn failures_since(
+    fn failure_reasons_since(
         &self,
         job: JobId,
         first_order: OrderId,
@@ -93,7 +94,7 @@ impl<'a> PoolRound<'a> {
             machine.gang_job == Some(job)
                 && machine.pool == pool_id
                 && !machine.counts_toward_min()
-                && machine.is_unused()
+                && machine.has_never_run_jobs()
         };
         // An order is identified by the id of its first machine.
         let OrderId(first_machine_id) = first_order;

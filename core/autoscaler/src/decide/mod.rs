@@ -42,7 +42,7 @@ pub fn decide(state: &State, now_ms: u64) -> Decisions {
     let file_servers: BTreeSet<NodeId> = exports_by_node(state).into_keys().collect();
     let wake_at_ms = demand.recheck_at_ms.filter(|at_ms| *at_ms > now_ms);
     let mut decisions = Decisions { wake_at_ms, ..Decisions::default() };
-    let mut order_requests = demand.requests.clone();
+    let mut order_requests = demand.order_requests.clone();
     for (&pool_id, pool) in state.managed_pools.iter() {
         let machines: Vec<_> = state
             .machines_of(pool_id)
@@ -64,10 +64,12 @@ pub fn decide(state: &State, now_ms: u64) -> Decisions {
             provider_connected_since_ms: provider.and_then(|provider| {
                 provider.active_instance.as_ref().map(|_| provider.changed_at_ms)
             }),
-            active_count: machines.iter().filter(|entry| entry.machine.counts_toward_min()).count()
-                as u32,
+            active_machine_count: machines
+                .iter()
+                .filter(|entry| entry.machine.counts_toward_min())
+                .count() as u32,
             has_removed_failed_machine: false,
-            machines_with_command: BTreeSet::new(),
+            decided_machines: BTreeSet::new(),
             decisions: &mut decisions,
         };
         round.finish_drains();
@@ -82,10 +84,10 @@ pub fn decide(state: &State, now_ms: u64) -> Decisions {
             // orders the machines.
             order_requests.retain(|request| request.pool != pool_id);
         } else {
-            round.adjust_requests(&mut order_requests);
+            round.adjust_order_requests(&mut order_requests);
         }
     }
-    Decisions { requests: order_requests, ..decisions }
+    Decisions { order_requests, ..decisions }
 }
 
 /// A machine that is not deleted, with its node.
@@ -112,7 +114,7 @@ impl<'a> PoolMachine<'a> {
     }
 
     /// Whether the machine has never run a job, and so stores no outputs or logs.
-    fn is_unused(self) -> bool {
+    fn has_never_run_jobs(self) -> bool {
         self.machine.past_busy_ms == 0 && self.node.is_none_or(Node::is_idle)
     }
 }
@@ -139,11 +141,11 @@ struct PoolRound<'a> {
     provider_connected_since_ms: Option<u64>,
     /// The number of machines that are neither draining nor being deleted, once the commands
     /// proposed so far are applied.
-    active_count: u32,
+    active_machine_count: u32,
     /// Whether this round removes a machine that has failed or is reclaimed.
     has_removed_failed_machine: bool,
     /// The machines for which this round has proposed a command.
-    machines_with_command: BTreeSet<MachineId>,
+    decided_machines: BTreeSet<MachineId>,
     decisions: &'a mut Decisions,
 }
 
@@ -175,13 +177,13 @@ impl<'a> PoolRound<'a> {
 
     /// The machines that match `predicate` and for which this round has not proposed a command yet,
     /// oldest first.
-    fn machines_without_command(
+    fn undecided_machines(
         &self,
         predicate: impl Fn(PoolMachine<'a>) -> bool,
     ) -> Vec<PoolMachine<'a>> {
         let entries = self.machines.iter().copied();
         entries
-            .filter(|entry| !self.machines_with_command.contains(&entry.id) && predicate(*entry))
+            .filter(|entry| !self.decided_machines.contains(&entry.id) && predicate(*entry))
             .collect()
     }
 
@@ -191,20 +193,20 @@ impl<'a> PoolRound<'a> {
     }
 
     fn propose(&mut self, entry: PoolMachine<'_>, command: ProvisionCommand) {
-        self.machines_with_command.insert(entry.id);
+        self.decided_machines.insert(entry.id);
         self.decisions.commands.push(command);
     }
 
     fn cancel_drain(&mut self, entry: PoolMachine<'_>) {
-        self.active_count += 1;
+        self.active_machine_count += 1;
         self.propose(entry, ProvisionCommand::CancelDrain(entry.id));
     }
 
     /// Proposes to delete a machine without draining it. With `force`, `State::apply` accepts the
     /// command even if the node may still run jobs or store outputs and logs.
-    fn delete_machine(&mut self, entry: PoolMachine<'_>, reason: PhaseReason, force: bool) {
+    fn propose_deletion(&mut self, entry: PoolMachine<'_>, reason: PhaseReason, force: bool) {
         self.has_removed_failed_machine |= reason.is_involuntary();
-        self.active_count -= u32::from(entry.machine.counts_toward_min());
+        self.active_machine_count -= u32::from(entry.machine.counts_toward_min());
         self.propose(entry, ProvisionCommand::Delete { machine: entry.id, reason, force });
     }
 
@@ -217,10 +219,10 @@ impl<'a> PoolRound<'a> {
     ) {
         if entry.node.is_none() {
             let force = false;
-            return self.delete_machine(entry, reason, force);
+            return self.propose_deletion(entry, reason, force);
         }
         self.has_removed_failed_machine |= reason.is_involuntary();
-        self.active_count -= u32::from(entry.machine.counts_toward_min());
+        self.active_machine_count -= u32::from(entry.machine.counts_toward_min());
         self.propose(entry, ProvisionCommand::Drain { machine: entry.id, reason, drain_policy });
     }
 }

@@ -8,7 +8,7 @@ use yard_core::provision::Offering;
 impl PoolRound<'_> {
     /// Adjusts this pool's entries in `requests`: adds machines for its minimum and initial size,
     /// and applies its budget and circuit breaker.
-    pub(super) fn adjust_requests(&mut self, requests: &mut Vec<OrderRequest>) {
+    pub(super) fn adjust_order_requests(&mut self, requests: &mut Vec<OrderRequest>) {
         let pool_id = self.pool_id;
         let pool = self.pool;
         let breaker_open_until_ms = pool.paused_until_ms;
@@ -23,7 +23,7 @@ impl PoolRound<'_> {
         let requested_count: u32 = pool_requests.map(|request| request.count).sum();
         let missing_count = self
             .min_machines
-            .saturating_sub(self.active_count)
+            .saturating_sub(self.active_machine_count)
             .max(pool.initial_machines_remaining);
         let extra_count = missing_count
             .min(self.state.orderable_machine_count(pool_id))
@@ -40,7 +40,7 @@ impl PoolRound<'_> {
                 workspace: None,
             });
         }
-        if pool.is_failing() {
+        if pool.has_breaker_alarm() {
             // The circuit breaker is half-open: only one machine, or one gang, is ordered as a
             // probe, and only while no other machine is starting.
             let mut may_probe = !self.machines.iter().any(|entry| entry.is_starting());

@@ -11,7 +11,7 @@ use crate::limits::{
 };
 use yard_common::state::NodeState;
 use yard_core::command::SetupStage;
-use yard_core::limits::BREAKER_FAILURES;
+use yard_core::limits::FAILURES_TO_OPEN_BREAKER;
 use yard_core::mutant;
 use yard_core::provision::{MachinePhase, PhaseReason, ProvisionCommand, RunningJobs};
 use yard_core::state::Node;
@@ -44,17 +44,16 @@ impl PoolRound<'_> {
     /// Reboots or replaces the broken machines whose timeout has expired.
     pub(super) fn repair_broken_machines(&mut self) {
         // A machine that is still starting is a candidate too, since its boot may time out.
-        let mut repair_candidates =
-            self.machines_without_command(|entry| match entry.machine.phase {
-                MachinePhase::Requested | MachinePhase::Booting => true,
-                MachinePhase::Joined => {
-                    // A node that an operator drained is not broken.
-                    (entry.is_starting() || entry.machine.unhealthy_since_ms.is_some())
-                        && entry.node.is_some_and(|node| node.drain.is_none())
-                }
-                MachinePhase::Draining => entry.is_unreachable(),
-                MachinePhase::Deleting | MachinePhase::Deleted => false,
-            });
+        let mut repair_candidates = self.undecided_machines(|entry| match entry.machine.phase {
+            MachinePhase::Requested | MachinePhase::Booting => true,
+            MachinePhase::Joined => {
+                // A node that an operator drained is not broken.
+                (entry.is_starting() || entry.machine.unhealthy_since_ms.is_some())
+                    && entry.node.is_some_and(|node| node.drain.is_none())
+            }
+            MachinePhase::Draining => entry.is_unreachable(),
+            MachinePhase::Deleting | MachinePhase::Deleted => false,
+        });
         repair_candidates.sort_by_key(|entry| entry.machine.unhealthy_since_ms);
         let is_partition_likely = repair_candidates.iter().any(|entry| entry.is_unreachable())
             && self.is_partition_likely();
@@ -101,8 +100,8 @@ impl PoolRound<'_> {
         if has_boot_timed_out && (is_gang_waiting || !may_reboot) {
             // Without `force`, `State::apply` would refuse to delete a node that is still marked as
             // reachable.
-            let force = entry.node.is_some() && entry.is_unused();
-            return self.delete_machine(entry, reason, force);
+            let force = entry.node.is_some() && entry.has_never_run_jobs();
+            return self.propose_deletion(entry, reason, force);
         }
         let has_setup_timed_out = entry.node.is_some_and(has_failed_setup)
             && self.has_timed_out_else_wake(
@@ -128,7 +127,7 @@ impl PoolRound<'_> {
         let is_unreachable = entry.is_unreachable();
         let (fault_timeout_ms, reboot_timeout_ms) = if is_unreachable && is_partition_likely {
             (PARTITION_TIMEOUT_MS, PARTITION_TIMEOUT_MS.max(boot_timeout_ms))
-        } else if entry.node.is_some_and(|node| node.is_setup_due) {
+        } else if entry.node.is_some_and(|node| node.is_setup_incomplete) {
             // The pool's setup runs again, and may reboot the node.
             (boot_timeout_ms, boot_timeout_ms)
         } else if is_unreachable {
@@ -165,7 +164,7 @@ impl PoolRound<'_> {
             // A node stays `Suspect` if too few of its arbiters remain for it to be marked `Lost`.
             // Only a forced deletion can remove it then.
             let force = !self.state.may_delete(machine);
-            self.delete_machine(entry, reason, force);
+            self.propose_deletion(entry, reason, force);
             allowance.remaining_replacements -= 1;
         } else if !self.awaits_evacuation_retry(entry) {
             self.drain_or_delete(entry, reason, RunningJobs::Wait);
@@ -188,7 +187,7 @@ impl PoolRound<'_> {
                 .max(MACHINE_REPAIR_ALLOWANCE_MIN)
                 .saturating_sub(future_expiry_times_ms.clone().count()),
             refill_at_ms: future_expiry_times_ms.min().unwrap_or(0),
-            remaining_replacements: BREAKER_FAILURES
+            remaining_replacements: FAILURES_TO_OPEN_BREAKER
                 .saturating_sub(self.pool.consecutive_failures)
                 .max(1),
         }
@@ -224,12 +223,13 @@ fn repair_reason(entry: PoolMachine<'_>) -> PhaseReason {
     match entry.node.filter(|node| node.has_connected()) {
         None => PhaseReason::NotJoined,
         Some(_) if entry.is_unreachable() => PhaseReason::Unreachable,
-        Some(node) if node.is_setup_due => PhaseReason::SetupFailed,
+        Some(node) if node.is_setup_incomplete => PhaseReason::SetupFailed,
         Some(_) => PhaseReason::Unhealthy,
     }
 }
 
 fn has_failed_setup(node: &Node) -> bool {
     let is_failed_stage = |stage| matches!(stage, SetupStage::Failed | SetupStage::Refused);
-    node.is_setup_due && node.inventory.setup.is_some_and(|report| is_failed_stage(report.stage))
+    node.is_setup_incomplete
+        && node.inventory.setup.is_some_and(|report| is_failed_stage(report.stage))
 }

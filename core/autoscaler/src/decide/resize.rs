@@ -11,7 +11,7 @@ use yard_core::state::{Allocation, State};
 /// Busy machines are chosen in batches, and the work that each removal would lose is recomputed
 /// after each batch. A batch is the remaining excess divided by this number, but at least one
 /// machine.
-const BATCH_DIVISOR: usize = 16;
+const BATCH_SIZE_DIVISOR: usize = 16;
 
 /// The cost of stopping one allocation.
 struct StopCost {
@@ -26,11 +26,12 @@ impl<'a> PoolRound<'a> {
     /// lose the least work. File servers are never removed.
     pub(super) fn remove_excess_machines(&mut self) {
         let settings = &self.pool.settings;
-        let mut excess_count = self.active_count.saturating_sub(settings.machines_max) as usize;
+        let mut excess_count =
+            self.active_machine_count.saturating_sub(settings.machines_max) as usize;
         if excess_count == 0 || mutant!("resize_ignored") {
             return;
         }
-        let candidates = self.machines_without_command(|entry| {
+        let candidates = self.undecided_machines(|entry| {
             entry.machine.counts_toward_min() && !self.is_file_server(entry)
         });
         // A machine whose evacuation has failed is chosen ahead of busy machines, even if it runs
@@ -91,7 +92,7 @@ impl<'a> PoolRound<'a> {
                 });
                 (per_machine_losses.sum::<u128>(), allocations_on(*entry).next(), Reverse(entry.id))
             });
-            let batch_len = (remaining_count / BATCH_DIVISOR).clamp(1, busy_machines.len());
+            let batch_len = (remaining_count / BATCH_SIZE_DIVISOR).clamp(1, busy_machines.len());
             for entry in busy_machines.drain(..batch_len) {
                 stopped_allocations.extend(allocations_on(entry));
                 chosen_machines.push(entry);

@@ -21,8 +21,7 @@ impl PoolRound<'_> {
     /// is handled by `repair_broken_machines` instead.
     pub(super) fn finish_drains(&mut self) {
         let settings = &self.pool.settings;
-        for entry in
-            self.machines_without_command(|entry| entry.machine.phase == MachinePhase::Draining)
+        for entry in self.undecided_machines(|entry| entry.machine.phase == MachinePhase::Draining)
         {
             let Some(node) = entry.node else { continue };
             let reason = entry.machine.reason.clone().unwrap_or(PhaseReason::Operator);
@@ -32,25 +31,25 @@ impl PoolRound<'_> {
                 node.is_idle() && current_evacuation(entry).is_some() && !has_unsaved_results;
             if entry.is_unreachable() {
                 let is_expendable = has_saved_results
-                    || entry.is_unused()
+                    || entry.has_never_run_jobs()
                     || node
                         .reclaim_at_ms()
                         .is_some_and(|reclaim_at_ms| self.is_due_else_wake(reclaim_at_ms))
                     || mutant!("drained_not_rebooted");
                 if is_expendable && self.state.may_delete(entry.machine) {
-                    self.delete_machine(entry, reason, /* force */ false);
+                    self.propose_deletion(entry, reason, /* force */ false);
                 }
             } else if self.should_cancel_drain(entry, &reason) {
                 self.cancel_drain(entry);
             } else if self.state.may_delete(entry.machine) {
-                self.delete_machine(entry, reason, /* force */ false);
+                self.propose_deletion(entry, reason, /* force */ false);
             } else if has_unsaved_results && mutant!("unsaved_deleted") {
-                self.delete_machine(entry, reason, /* force */ true);
+                self.propose_deletion(entry, reason, /* force */ true);
             } else if has_unsaved_results
                 && node.is_idle()
                 && self.has_unsaved_data_timed_out(entry)
             {
-                self.delete_machine(entry, PhaseReason::KeptTooLong, /* force */ true);
+                self.propose_deletion(entry, PhaseReason::KeptTooLong, /* force */ true);
             } else if has_unsaved_results && node.reclaim_at_ms().is_none() {
                 self.cancel_drain(entry);
             } else if reason == PhaseReason::Resized
@@ -68,9 +67,7 @@ impl PoolRound<'_> {
     /// before the notice would drain them, so that they are replaced and save their results in
     /// time. Their jobs are stopped by the cloud's notice, not by this drain.
     pub(super) fn drain_before_reclaim(&mut self) {
-        for entry in
-            self.machines_without_command(|entry| entry.machine.phase == MachinePhase::Joined)
-        {
+        for entry in self.undecided_machines(|entry| entry.machine.phase == MachinePhase::Joined) {
             let Some(notice_drain_at_ms) = entry.node.and_then(reclaim_drain_at_ms) else {
                 continue;
             };
@@ -102,7 +99,7 @@ impl PoolRound<'_> {
             .iter()
             .flat_map(|(_, repair)| repair.surviving_nodes(placeholder_group_index));
         let reserved_nodes: BTreeSet<_> = surviving_nodes.map(|(node, _)| node).collect();
-        let mut idle_machines = self.machines_without_command(|entry| {
+        let mut idle_machines = self.undecided_machines(|entry| {
             let machine = entry.machine;
             // An operator who drained a node or put it into maintenance is working on it.
             let is_in_service =
@@ -125,7 +122,7 @@ impl PoolRound<'_> {
         for entry in idle_machines {
             let machine = entry.machine;
             let idle_timeout_ms =
-                if self.is_unfunded(machine) { 0 } else { self.pool.settings.idle_timeout_ms };
+                if self.is_out_of_budget(machine) { 0 } else { self.pool.settings.idle_timeout_ms };
             let idle_since_ms = machine.idle_since_ms.unwrap_or(0);
             // If the machine's drain was cancelled because of unsaved results, and it has run no
             // job since, its idle timeout has already expired.
@@ -136,7 +133,7 @@ impl PoolRound<'_> {
             } else {
                 idle_since_ms.saturating_add(idle_timeout_ms)
             };
-            if self.active_count > self.min_machines
+            if self.active_machine_count > self.min_machines
                 && self.is_due_else_wake(drain_at_ms)
                 && !self.awaits_evacuation_retry(entry)
             {
@@ -146,7 +143,7 @@ impl PoolRound<'_> {
     }
 
     /// Whether the pool, or every workspace that pays for a machine, has exhausted its budget.
-    fn is_unfunded(&self, machine: &Machine) -> bool {
+    fn is_out_of_budget(&self, machine: &Machine) -> bool {
         let payers = machine.meter.as_ref().map_or(&[][..], |meter| &meter.payers);
         let is_exhausted = |payer: &Payer| {
             self.state.exhausted_budget(self.pool_id, Some(payer.workspace)).is_some()
@@ -177,10 +174,10 @@ impl PoolRound<'_> {
     /// Whether the reason for a drain no longer applies.
     fn should_cancel_drain(&self, entry: PoolMachine<'_>, reason: &PhaseReason) -> bool {
         let settings = &self.pool.settings;
-        let is_needed = self.active_count < self.min_machines
+        let is_needed = self.active_machine_count < self.min_machines
             || self.demand.drains_to_cancel.contains(&entry.id);
         let has_reclaim_notice = entry.node.and_then(reclaim_drain_at_ms).is_some();
-        let may_stay = self.active_count < settings.machines_max && !has_reclaim_notice;
+        let may_stay = self.active_machine_count < settings.machines_max && !has_reclaim_notice;
         match reason {
             PhaseReason::Idle => is_needed && may_stay || self.is_file_server(entry),
             PhaseReason::Resized => {

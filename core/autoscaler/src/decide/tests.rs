@@ -130,7 +130,7 @@ impl TestPool {
         let zone_and_count = |request: crate::OrderRequest| {
             (request.offering.zone.unwrap_or_default().into(), request.count)
         };
-        self.decide().requests.into_iter().map(zone_and_count).collect()
+        self.decide().order_requests.into_iter().map(zone_and_count).collect()
     }
 }
 
@@ -294,7 +294,7 @@ fn boot_timeout_needs_a_provider_and_a_half_open_breaker_orders_one_machine() {
 }
 
 #[test]
-fn repairs_are_slower_while_many_nodes_are_unreachable() {
+fn machine_repairs_are_slower_while_many_nodes_are_unreachable() {
     let mut pool = TestPool::new(8, 8);
     // With a shorter idle timeout, the hours without a job would count as waste, and open the
     // circuit breaker.

@@ -45,15 +45,15 @@ struct Shutdown {
 }
 
 /// A cluster with one managed pool, and a simulated cloud.
-struct World {
+struct Simulation {
     cluster: TestCluster,
     pool: PoolId,
     shutdowns: Vec<Shutdown>,
 }
 
-impl World {
+impl Simulation {
     /// A pool of up to 8 machines with a boot timeout of 10 seconds.
-    fn new(edit_settings: impl FnOnce(&mut ProvisioningSettings)) -> World {
+    fn new(edit_settings: impl FnOnce(&mut ProvisioningSettings)) -> Simulation {
         let mut cluster = TestCluster::new();
         let provider = cluster.add_provider("cloud");
         let mut settings = ProvisioningSettings {
@@ -65,12 +65,12 @@ impl World {
         let [host, version, driver, account] = ["h", "1", "fake", "a"].map(Box::from);
         let instance = ServiceInstance { host, version, driver, account };
         cluster.apply_provision_command(ProvisionCommand::SetInstance(provider, Some(instance)));
-        World { cluster, pool, shutdowns: Vec::new() }
+        Simulation { cluster, pool, shutdowns: Vec::new() }
     }
 
     /// A pool of spot machines of two shapes in two zones, which falls back to on-demand machines.
-    fn with_spot_offerings_and_fallback() -> World {
-        World::new(|settings| {
+    fn with_spot_offerings_and_fallback() -> Simulation {
+        Simulation::new(|settings| {
             settings
                 .shapes
                 .push(ShapeChoice { name: "large".into(), ..settings.shapes[0].clone() });
@@ -89,7 +89,7 @@ impl World {
         &self.cluster.state.managed_pools[self.pool]
     }
 
-    fn ordered_count(&self) -> u64 {
+    fn ordered_machine_count(&self) -> u64 {
         self.cluster.state.last_machine_id
     }
 
@@ -102,7 +102,7 @@ impl World {
     fn run(
         &mut self,
         duration_ms: u64,
-        behavior: impl Fn(&World, MachineId, &Machine) -> VmBehavior,
+        behavior: impl Fn(&Simulation, MachineId, &Machine) -> VmBehavior,
     ) {
         let end_at_ms = self.cluster.now_ms + duration_ms;
         while self.cluster.now_ms < end_at_ms {
@@ -112,7 +112,7 @@ impl World {
                 .commands
                 .into_iter()
                 .for_each(|command| _ = self.cluster.apply_provision_command(command));
-            decisions.requests.into_iter().for_each(|request| self.commit_order(request));
+            decisions.order_requests.into_iter().for_each(|request| self.commit_order(request));
             self.simulate_cloud(&behavior);
             let state = &self.cluster.state;
             let now_ms = self.cluster.now_ms;
@@ -148,7 +148,10 @@ impl World {
     }
 
     /// Simulates the provider and the agents.
-    fn simulate_cloud(&mut self, behavior: &impl Fn(&World, MachineId, &Machine) -> VmBehavior) {
+    fn simulate_cloud(
+        &mut self,
+        behavior: &impl Fn(&Simulation, MachineId, &Machine) -> VmBehavior,
+    ) {
         let now_ms = self.cluster.now_ms;
         let due_shutdowns: Vec<_> =
             self.shutdowns.extract_if(.., |shutdown| shutdown.at_ms <= now_ms).collect();
@@ -218,7 +221,7 @@ impl World {
     }
 
     /// The number of VMs that have joined and are neither draining nor being deleted.
-    fn joined_count(&self) -> usize {
+    fn joined_machine_count(&self) -> usize {
         let machines = self.cluster.state.machines_of(self.pool);
         machines.filter(|(_, machine)| machine.phase == MachinePhase::Joined).count()
     }
@@ -235,7 +238,7 @@ impl World {
 
 #[test]
 fn only_the_bad_vm_of_a_gang_is_replaced() {
-    let mut simulation = World::new(|settings| {
+    let mut simulation = Simulation::new(|settings| {
         settings.machines_max = 4;
         settings.idle_timeout_ms = 0;
     });
@@ -244,75 +247,90 @@ fn only_the_bad_vm_of_a_gang_is_replaced() {
         if number % 4 == 0 { VmBehavior::NeverJoins } else { VmBehavior::Healthy }
     });
     assert!(simulation.is_placed(job));
-    assert_eq!(simulation.ordered_count(), 5);
+    assert_eq!(simulation.ordered_machine_count(), 5);
 }
 
 #[test]
 fn orders_for_an_incomplete_gang_pause_then_stop_and_other_jobs_still_run() {
-    let mut simulation = World::new(|_| ());
+    let mut simulation = Simulation::new(|_| ());
     let job = simulation.submit_gang(4);
-    let behavior = |simulation: &World, _, _: &Machine| {
-        if simulation.joined_count() < 3 { VmBehavior::Healthy } else { VmBehavior::NeverJoins }
+    let behavior = |simulation: &Simulation, _, _: &Machine| {
+        if simulation.joined_machine_count() < 3 {
+            VmBehavior::Healthy
+        } else {
+            VmBehavior::NeverJoins
+        }
     };
     simulation.run(2 * MINUTE_MS, behavior);
     let failed_gang = &simulation.managed_pool().failed_gangs()[0];
     assert_eq!((failed_gang.job, failed_gang.release_count, failed_gang.pause_count), (job, 1, 1));
-    assert!(failed_gang.cost_micros > 0 && simulation.ordered_count() <= 10, "{failed_gang:?}");
+    assert!(
+        failed_gang.cost_micros > 0 && simulation.ordered_machine_count() <= 10,
+        "{failed_gang:?}"
+    );
     simulation.run(DAY_MS / 2, behavior);
-    let ordered_before = simulation.ordered_count();
+    let ordered_before = simulation.ordered_machine_count();
     assert!(simulation.managed_pool().failed_gangs()[0].is_paused_until_reset());
     assert!(ordered_before <= 10 * u64::from(BREAKER_PAUSES_MAX), "{ordered_before}");
     let small_job = simulation.submit_gang(1);
     simulation.run(DAY_MS / 2, behavior);
     assert!(simulation.is_placed(small_job));
-    assert_eq!(simulation.ordered_count(), ordered_before + 1);
+    assert_eq!(simulation.ordered_machine_count(), ordered_before + 1);
 }
 
 #[test]
-fn a_gang_above_the_clouds_quota_is_not_ordered_after_every_backoff() {
-    let mut simulation = World::new(|_| ());
+fn orders_for_a_gang_above_the_clouds_quota_pause_and_then_stop() {
+    let mut simulation = Simulation::new(|_| ());
     simulation.submit_gang(4);
-    let behavior = |simulation: &World, _, _: &Machine| {
-        if simulation.joined_count() < 3 { VmBehavior::Healthy } else { VmBehavior::OverQuota }
+    let behavior = |simulation: &Simulation, _, _: &Machine| {
+        if simulation.joined_machine_count() < 3 {
+            VmBehavior::Healthy
+        } else {
+            VmBehavior::OverQuota
+        }
     };
     simulation.run(4 * MINUTE_MS, behavior);
-    assert_eq!(simulation.ordered_count(), 4);
+    assert_eq!(simulation.ordered_machine_count(), 4);
     simulation.run(DAY_MS / 2, behavior);
     assert!(simulation.managed_pool().failed_gangs()[0].is_paused_until_reset());
 }
 
 #[test]
 fn machines_left_from_a_failed_gang_order_do_not_fail_the_next_order() {
-    let mut simulation = World::new(|settings| settings.machines_min = 2);
+    let mut simulation = Simulation::new(|settings| settings.machines_min = 2);
     let job = simulation.submit_gang(4);
     simulation.run(MINUTE_MS, |_, MachineId(number), _| {
         if number == 4 { VmBehavior::OverQuota } else { VmBehavior::Healthy }
     });
-    assert_eq!(simulation.joined_count(), 2);
+    assert_eq!(simulation.joined_machine_count(), 2);
     simulation.run(DAY_MS / 24, |_, _, _| VmBehavior::Healthy);
     assert!(simulation.is_placed(job));
-    assert_eq!(simulation.ordered_count(), 6);
+    assert_eq!(simulation.ordered_machine_count(), 6);
 }
 
 #[test]
 fn machines_left_from_a_failed_gang_order_do_not_reset_its_failure_count() {
-    let mut simulation = World::new(|settings| {
+    let mut simulation = Simulation::new(|settings| {
         settings.machines_min = 2;
         settings.boot_timeout_ms = 10 * MINUTE_MS;
     });
     simulation.submit_gang(4);
-    let behavior = |simulation: &World, _, _: &Machine| {
-        if simulation.joined_count() < 2 { VmBehavior::Healthy } else { VmBehavior::NeverJoins }
+    let behavior = |simulation: &Simulation, _, _: &Machine| {
+        if simulation.joined_machine_count() < 2 {
+            VmBehavior::Healthy
+        } else {
+            VmBehavior::NeverJoins
+        }
     };
     simulation.run(DAY_MS, behavior);
-    let ordered_before = simulation.ordered_count();
+    let ordered_before = simulation.ordered_machine_count();
     simulation.run(DAY_MS / 4, behavior);
-    assert_eq!(simulation.ordered_count(), ordered_before);
+    assert_eq!(simulation.ordered_machine_count(), ordered_before);
 }
 
 #[test]
 fn early_reclaims_try_every_spot_offering_and_then_the_fallback() {
-    let mut simulation = World::with_spot_offerings_and_fallback();
+    let mut simulation = Simulation::with_spot_offerings_and_fallback();
     let job = simulation.submit_gang(1);
     simulation.run(2 * MINUTE_MS, |_, _, machine| match machine.capacity_type {
         Capacity::Spot => VmBehavior::PoweredOff { is_reclaimed: true },
@@ -323,14 +341,14 @@ fn early_reclaims_try_every_spot_offering_and_then_the_fallback() {
         simulation.ordered_offerings(),
         [&spot_offerings[..], &["small a Dedicated"]].concat()
     );
-    assert!(simulation.is_placed(job) && !simulation.managed_pool().is_failing());
+    assert!(simulation.is_placed(job) && !simulation.managed_pool().has_breaker_alarm());
 }
 
 #[test]
-fn a_pool_that_loses_every_vm_raises_its_alarm_and_stops_until_it_is_reset() {
+fn a_pool_that_loses_every_vm_raises_its_alarm_and_stops_ordering_until_reset() {
     for (mut simulation, is_reclaimed) in [
-        (World::with_spot_offerings_and_fallback(), true),
-        (World::new(|settings| settings.machines_min = 1), false),
+        (Simulation::with_spot_offerings_and_fallback(), true),
+        (Simulation::new(|settings| settings.machines_min = 1), false),
     ] {
         if is_reclaimed {
             simulation.submit_gang(1);
@@ -339,11 +357,14 @@ fn a_pool_that_loses_every_vm_raises_its_alarm_and_stops_until_it_is_reset() {
         let reason = if is_reclaimed { PhaseReason::Reclaimed } else { PhaseReason::Stopped };
         let alarm = simulation.managed_pool().waste.as_ref().unwrap().alarm.clone();
         assert_eq!(alarm, Some(WasteCause::EarlyLosses(reason)));
-        let ordered_before = simulation.ordered_count();
+        let ordered_before = simulation.ordered_machine_count();
         assert!(ordered_before <= 10, "{ordered_before}");
         simulation.run(DAY_MS / 2, |_, _, _| VmBehavior::PoweredOff { is_reclaimed });
         assert!(simulation.managed_pool().is_paused_until_reset());
-        assert_eq!(simulation.ordered_count(), ordered_before + u64::from(BREAKER_PAUSES_MAX) - 1);
+        assert_eq!(
+            simulation.ordered_machine_count(),
+            ordered_before + u64::from(BREAKER_PAUSES_MAX) - 1
+        );
         let settings = simulation.managed_pool().settings.clone();
         // Applying the settings again resets the circuit breaker.
         let should_create = false;
@@ -353,29 +374,32 @@ fn a_pool_that_loses_every_vm_raises_its_alarm_and_stops_until_it_is_reset() {
             configure_pool_command("gpu", should_create, settings, initial_size),
         );
         simulation.run(MINUTE_MS, |_, _, _| VmBehavior::Healthy);
-        assert_eq!((simulation.joined_count(), simulation.managed_pool().is_failing()), (1, false));
+        assert_eq!(
+            (simulation.joined_machine_count(), simulation.managed_pool().has_breaker_alarm()),
+            (1, false)
+        );
     }
 }
 
 #[test]
 fn a_machine_that_does_work_closes_the_circuit_breaker() {
-    let mut simulation = World::new(|_| ());
+    let mut simulation = Simulation::new(|_| ());
     simulation.submit_gang(1);
     simulation.run(2 * MINUTE_MS, |_, _, _| VmBehavior::PoweredOff { is_reclaimed: true });
     simulation.run(10 * MINUTE_MS, |_, _, _| VmBehavior::Healthy);
     assert!(
-        simulation.joined_count() == 1 && simulation.managed_pool().is_failing(),
+        simulation.joined_machine_count() == 1 && simulation.managed_pool().has_breaker_alarm(),
         "the machine is on probation"
     );
     simulation.run(10 * MINUTE_MS, |_, _, _| VmBehavior::Healthy);
-    assert!(!simulation.managed_pool().is_failing());
+    assert!(!simulation.managed_pool().has_breaker_alarm());
 }
 
 #[test]
 fn short_tasks_that_finish_do_not_hide_early_losses() {
-    let mut simulation = World::new(|_| ());
+    let mut simulation = Simulation::new(|_| ());
     for _ in 0..3 {
-        assert!(!simulation.managed_pool().is_failing());
+        assert!(!simulation.managed_pool().has_breaker_alarm());
         simulation.submit_gang(1);
         simulation.run(SECOND_MS, |_, _, _| VmBehavior::PoweredOff { is_reclaimed: false });
         simulation.finish_jobs();
@@ -386,13 +410,13 @@ fn short_tasks_that_finish_do_not_hide_early_losses() {
 }
 
 #[test]
-fn an_idle_vm_is_removed_once_its_paying_workspace_has_no_budget() {
-    let mut simulation = World::new(|settings| settings.idle_timeout_ms = DAY_MS);
+fn an_idle_vm_is_removed_once_its_workspaces_budget_is_exhausted() {
+    let mut simulation = Simulation::new(|settings| settings.idle_timeout_ms = DAY_MS);
     let job = simulation.submit_gang(1);
     simulation.run(MINUTE_MS, |_, _, _| VmBehavior::Healthy);
     simulation.finish_jobs();
     simulation.run(MINUTE_MS, |_, _, _| VmBehavior::Healthy);
-    assert_eq!(simulation.joined_count(), 1);
+    assert_eq!(simulation.joined_machine_count(), 1);
     let scope = BudgetScope::Workspace(simulation.cluster.state.jobs[job].workspace);
     let key = BudgetKey { scope, period: BudgetPeriod::Day };
     let settings =
@@ -400,18 +424,18 @@ fn an_idle_vm_is_removed_once_its_paying_workspace_has_no_budget() {
     let set_budget = ProvisionCommand::SetBudget(key, Some(settings));
     simulation.cluster.apply_ok(simulation.cluster.admin_actor(), Command::Provision(set_budget));
     simulation.run(SECOND_MS, |_, _, _| VmBehavior::Healthy);
-    assert_eq!(simulation.joined_count(), 0);
+    assert_eq!(simulation.joined_machine_count(), 0);
 }
 
 #[test]
-fn a_node_at_risk_runs_jobs_only_if_no_other_has_capacity() {
-    let mut simulation = World::with_spot_offerings_and_fallback();
+fn a_node_at_risk_of_reclaim_runs_jobs_only_if_no_other_has_capacity() {
+    let mut simulation = Simulation::with_spot_offerings_and_fallback();
     let job = simulation.submit_gang(1);
     simulation.run(2 * MINUTE_MS, |_, _, _| VmBehavior::AtRisk);
     assert!(simulation.is_placed(job));
-    assert_eq!(simulation.ordered_count(), 1);
+    assert_eq!(simulation.ordered_machine_count(), 1);
 
-    let mut simulation = World::new(|settings| settings.machines_min = 2);
+    let mut simulation = Simulation::new(|settings| settings.machines_min = 2);
     simulation.run(
         MINUTE_MS,
         |_, MachineId(number), _| {
@@ -426,13 +450,13 @@ fn a_node_at_risk_runs_jobs_only_if_no_other_has_capacity() {
 
 #[test]
 fn a_pool_whose_machines_never_get_a_job_raises_its_alarm() {
-    let mut simulation = World::new(|_| ());
+    let mut simulation = Simulation::new(|_| ());
     for _ in 0..3 {
-        assert!(!simulation.managed_pool().is_failing());
+        assert!(!simulation.managed_pool().has_breaker_alarm());
         simulation.cluster.order_machines(simulation.pool, 1);
         simulation.run(10 * MINUTE_MS, |_, _, _| VmBehavior::Healthy);
     }
     assert_eq!(simulation.managed_pool().waste.as_ref().unwrap().alarm, Some(WasteCause::NoJobs));
     simulation.run(DAY_MS / 4, |_, _, _| VmBehavior::Healthy);
-    assert!(!simulation.managed_pool().is_failing(), "the waste of an unused pool expires");
+    assert!(!simulation.managed_pool().has_breaker_alarm(), "the waste of an unused pool expires");
 }

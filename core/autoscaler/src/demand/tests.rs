@@ -59,7 +59,7 @@ impl Fixture {
     }
 
     /// The requests as `COUNT POOL/SHAPE[/ZONE][ for JOB]`, such as `2 gpu/small/a for 1`.
-    fn requests(&self) -> Vec<String> {
+    fn formatted_requests(&self) -> Vec<String> {
         let format_request = |OrderRequest { pool, offering, count, gang_job, .. }| {
             let zone = offering.zone.map(|zone| format!("/{zone}")).unwrap_or_default();
             let gang_suffix =
@@ -69,18 +69,18 @@ impl Fixture {
                 self.cluster.state.pools[pool].name, offering.shape
             )
         };
-        self.demand().requests.into_iter().map(format_request).collect()
+        self.demand().order_requests.into_iter().map(format_request).collect()
     }
 
-    fn requested_count(&self) -> u32 {
-        self.demand().requests.iter().map(|request| request.count).sum()
+    fn requested_machine_count(&self) -> u32 {
+        self.demand().order_requests.iter().map(|request| request.count).sum()
     }
 
     /// Orders the requested machines, checks that they satisfy the demand, and returns them.
     #[track_caller]
     fn order_requested_machines(&mut self) -> Vec<MachineId> {
         let last_machine_before = self.cluster.state.last_machine_id;
-        for OrderRequest { pool, offering, count, gang_job, .. } in self.demand().requests {
+        for OrderRequest { pool, offering, count, gang_job, .. } in self.demand().order_requests {
             let order = Order {
                 offering,
                 gang_job,
@@ -88,7 +88,7 @@ impl Fixture {
             };
             self.cluster.apply_provision_command(ProvisionCommand::Order(Box::new(order)));
         }
-        assert_eq!(self.requests(), [""; 0], "ordered machines count as supply");
+        assert_eq!(self.formatted_requests(), [""; 0], "ordered machines count as supply");
         (last_machine_before + 1..=self.cluster.state.last_machine_id).map(MachineId).collect()
     }
 
@@ -137,7 +137,7 @@ impl Fixture {
         )
         .unwrap();
         let waits = explanation.constraints.iter().flat_map(|constraint| match constraint {
-            Constraint::Machines(waits) => waits.clone(),
+            Constraint::ManagedPoolWaits(waits) => waits.clone(),
             _ => Vec::new(),
         });
         (explanation.reason(), waits.map(|wait| wait.cause).collect())
@@ -179,45 +179,45 @@ fn with_memory(mut job: CompiledJob, gib: u64) -> CompiledJob {
 }
 
 #[test]
-fn small_tasks_are_packed_up_to_the_maximum() {
+fn small_tasks_share_machines_and_orders_stop_at_the_pool_maximum() {
     let mut fixture = Fixture::with_max_machines(8);
     fixture.cluster.submit(array_of(9));
     fixture.cluster.submit(single_task_job());
-    assert_eq!(fixture.requests(), ["3 gpu/small"]);
+    assert_eq!(fixture.formatted_requests(), ["3 gpu/small"]);
     fixture.order_requested_machines();
     let large_array = fixture.cluster.submit(array_of(1_000_000));
-    assert_eq!(fixture.requests(), ["5 gpu/small"]);
+    assert_eq!(fixture.formatted_requests(), ["5 gpu/small"]);
     fixture.order_requested_machines();
     let later_job = fixture.cluster.submit(single_task_job());
     assert!(matches!(
         fixture.wait_causes(large_array)[..],
-        [WaitCause::Machines { count: 6, .. }, WaitCause::AtMax]
+        [WaitCause::AwaitingMachines { count: 6, .. }, WaitCause::PoolAtMax]
     ));
     assert_eq!(
         fixture.explain_wait(later_job),
-        (Some(PendingReason::Resources), vec![WaitCause::AtMax])
+        (Some(PendingReason::Resources), vec![WaitCause::PoolAtMax])
     );
 }
 
 #[test]
-fn jobs_blocked_by_holds_dependencies_or_limits_get_no_machine() {
+fn jobs_on_hold_or_blocked_by_dependencies_or_limits_get_no_machine() {
     let mut fixture = Fixture::with_max_machines(8);
     let held_job = fixture.cluster.submit(CompiledJob { starts_held: true, ..single_task_job() });
     let mut dependent_job = single_task_job();
     dependent_job.dependencies.on_success.push(held_job);
     fixture.cluster.submit(dependent_job);
-    assert_eq!(fixture.requested_count(), 0);
+    assert_eq!(fixture.requested_machine_count(), 0);
     let mut throttled_array = array_of(100);
     throttled_array.array.as_mut().unwrap().running_max = Some(4);
     fixture.cluster.submit(throttled_array);
-    assert_eq!(fixture.requested_count(), 1);
+    assert_eq!(fixture.requested_machine_count(), 1);
     // The array and the first gang will use the quota that the second gang needs.
     fixture.set_queue_cpu_quota(16);
     fixture.cluster.submit(gang_of(2, 4));
     fixture.cluster.submit(gang_of(2, 4));
-    assert_eq!(fixture.requested_count(), 3);
+    assert_eq!(fixture.requested_machine_count(), 3);
     fixture.edit_queue(|queue| queue.starts_tasks = false);
-    assert_eq!(fixture.requested_count(), 0);
+    assert_eq!(fixture.requested_machine_count(), 0);
 }
 
 #[test]
@@ -225,23 +225,24 @@ fn a_gang_holds_free_nodes_while_its_new_machines_boot() {
     let mut fixture = Fixture::with_two_zones(8);
     let idle_machines = fixture.add_idle_machines(SECOND_OFFERING, 2);
     let job = fixture.cluster.submit(gang_of(3, 4));
-    assert_eq!(fixture.requests(), [format!("1 gpu/small/b for {}", job.0)]);
+    assert_eq!(fixture.formatted_requests(), [format!("1 gpu/small/b for {}", job.0)]);
     let new_machines = fixture.order_requested_machines();
     let requested_at_ms = Some(fixture.cluster.now_ms);
-    let causes = vec![WaitCause::Machines { count: 1, requested_at_ms, retried_error: None }];
+    let causes =
+        vec![WaitCause::AwaitingMachines { count: 1, requested_at_ms, retried_error: None }];
     assert_eq!(fixture.explain_wait(job), (Some(PendingReason::Resources), causes));
     assert!(idle_machines.iter().all(|machine| fixture.demand().needed_machines.contains(machine)));
     let small_job = fixture.cluster.submit(single_task_job());
     fixture.schedule();
     assert!(!fixture.is_placed(small_job));
-    assert_eq!(fixture.requests(), ["1 gpu/small/a"]);
+    assert_eq!(fixture.formatted_requests(), ["1 gpu/small/a"]);
     fixture.boot(&new_machines);
     fixture.schedule();
     assert!(fixture.is_placed(job));
 }
 
 #[test]
-fn a_gang_spans_zones_only_if_no_zone_can_hold_it() {
+fn a_gang_spans_zones_only_if_it_cannot_fit_in_one() {
     for (machines_max, expected_count) in [(8, 1), (4, 0)] {
         let mut fixture = Fixture::with_two_zones(machines_max);
         fixture.add_idle_machines(FIRST_OFFERING, 2);
@@ -249,7 +250,7 @@ fn a_gang_spans_zones_only_if_no_zone_can_hold_it() {
         let job = fixture.cluster.submit(gang_of(3, 4));
         fixture.schedule();
         assert_eq!(
-            (fixture.is_placed(job), fixture.requested_count()),
+            (fixture.is_placed(job), fixture.requested_machine_count()),
             (expected_count == 0, expected_count),
             "max {machines_max}"
         );
@@ -266,7 +267,10 @@ fn a_gang_blocked_by_the_pool_maximum_orders_nothing_and_is_not_overtaken() {
     let small_job = fixture.cluster.submit(single_task_job());
     fixture.schedule();
     assert!(!fixture.is_placed(small_job));
-    assert_eq!((fixture.requested_count(), fixture.wait_causes(job)), (0, vec![WaitCause::AtMax]));
+    assert_eq!(
+        (fixture.requested_machine_count(), fixture.wait_causes(job)),
+        (0, vec![WaitCause::PoolAtMax])
+    );
     let oversized_job = fixture.cluster.submit(gang_of(4, 4));
     let expected = (Some(PendingReason::Unsatisfiable), vec![WaitCause::GangTooLarge(4)]);
     assert_eq!(fixture.explain_wait(oversized_job), expected);
@@ -299,19 +303,19 @@ fn create_errors_fall_through_to_the_next_zone_shape_and_pool() {
         ("1 gpu/other/a", ProviderFailureKind::Quota),
         ("1 cheap/small", ProviderFailureKind::Capacity),
     ] {
-        assert_eq!(fixture.requests(), [expected_request]);
+        assert_eq!(fixture.formatted_requests(), [expected_request]);
         let machines = fixture.order_requested_machines();
         fixture.fail_creation(&machines, error_kind);
     }
     assert!(matches!(fixture.wait_causes(job)[0], WaitCause::Backoff(_)));
-    assert_eq!(fixture.requested_count(), 0);
+    assert_eq!(fixture.requested_machine_count(), 0);
     fixture.cluster.advance_time(fixture.demand().recheck_at_ms.unwrap() - fixture.cluster.now_ms);
-    assert_eq!(fixture.requests(), ["1 gpu/small/a"]);
+    assert_eq!(fixture.formatted_requests(), ["1 gpu/small/a"]);
     fixture
         .cluster
         .apply_provision_command(ProvisionCommand::SetInstance(fixture.settings.provider, None));
     assert_eq!(
-        (fixture.requested_count(), &fixture.wait_causes(job)[0]),
+        (fixture.requested_machine_count(), &fixture.wait_causes(job)[0]),
         (0, &WaitCause::NoProvider)
     );
 }
@@ -334,7 +338,7 @@ fn on_demand_machines_are_ordered_only_while_no_spot_shape_is_available() {
         fixture.cluster.advance_time(120_000);
         fixture.fail_creation(&machines, kind);
     }
-    assert_eq!(fixture.requests(), ["1 gpu/small"]);
+    assert_eq!(fixture.formatted_requests(), ["1 gpu/small"]);
     let id = fixture.order_requested_machines()[0];
     let machine = &fixture.cluster.state.machines[id];
     assert_eq!(
@@ -343,7 +347,7 @@ fn on_demand_machines_are_ordered_only_while_no_spot_shape_is_available() {
     );
     fixture.boot(&[id]);
     fixture.cluster.advance_time(600_000);
-    assert_eq!(fixture.demand().requests[0].offering.fallback_capacity_type, None);
+    assert_eq!(fixture.demand().order_requests[0].offering.fallback_capacity_type, None);
 }
 
 #[test]
@@ -353,21 +357,21 @@ fn a_job_that_does_not_fit_its_first_machine_orders_no_second() {
         settings.shapes[0].resources.as_mut().unwrap().amounts.memory_bytes = 18 * GIB;
     });
     let job = fixture.cluster.submit(with_memory(gang_of(4, 1), 17));
-    assert_eq!(fixture.requests(), ["1 gpu/small"]);
+    assert_eq!(fixture.formatted_requests(), ["1 gpu/small"]);
     let first_machines = fixture.order_requested_machines();
-    assert_eq!(fixture.wait_causes(job), [WaitCause::Measuring("small".into())]);
+    assert_eq!(fixture.wait_causes(job), [WaitCause::MeasuringShape("small".into())]);
     fixture.boot(&first_machines);
     assert_eq!(fixture.demand(), Demand::default());
     let (reason, causes) = fixture.explain_wait(job);
     assert_eq!(reason, Some(PendingReason::Unsatisfiable));
-    let [WaitCause::Unfit(mismatch)] = &causes[..] else { panic!("{causes:?}") };
+    let [WaitCause::ShapeMismatch(mismatch)] = &causes[..] else { panic!("{causes:?}") };
     assert_eq!(
         (mismatch.failed_check, mismatch.machine_amounts.memory_bytes),
         (Unfit::MemoryEver, 16 * GIB)
     );
     // A job that fits the measured resources gets its whole gang.
     let fitting_job = fixture.cluster.submit(with_memory(gang_of(4, 1), 16));
-    assert_eq!(fixture.requests(), [format!("3 gpu/small for {}", fitting_job.0)]);
+    assert_eq!(fixture.formatted_requests(), [format!("3 gpu/small for {}", fitting_job.0)]);
 }
 
 #[test]
@@ -379,14 +383,14 @@ fn unknown_labels_and_capabilities_are_probed_with_one_machine() {
     job_needing_capability.shape.selector.required_capabilities = Some(vec!["mount.nfs".into()]);
     fixture.cluster.submit(job_needing_label);
     fixture.cluster.submit(job_needing_capability);
-    assert_eq!(fixture.requested_count(), 1);
+    assert_eq!(fixture.requested_machine_count(), 1);
     let first_machines = fixture.order_requested_machines();
     fixture.boot(&first_machines);
     assert_eq!(fixture.demand(), Demand::default());
 }
 
 #[test]
-fn a_draining_machine_is_kept_instead_of_ordering_one() {
+fn a_drain_is_cancelled_instead_of_ordering_a_machine() {
     let mut fixture = Fixture::with_max_machines(8);
     let machines = fixture.add_idle_machines(FIRST_OFFERING, 2);
     for machine in machines.iter().copied() {
@@ -400,13 +404,13 @@ fn a_draining_machine_is_kept_instead_of_ordering_one() {
     }
     fixture.cluster.submit(single_task_job());
     assert_eq!(
-        (fixture.requested_count(), fixture.demand().drains_to_cancel),
+        (fixture.requested_machine_count(), fixture.demand().drains_to_cancel),
         (0, vec![machines[0]])
     );
 }
 
 #[test]
-fn spot_settings_and_the_capacity_order_choose_the_pool() {
+fn the_jobs_spot_setting_and_the_queues_capacity_preference_choose_the_pool() {
     let mut fixture = Fixture::with_max_machines(8);
     let spot_settings =
         ProvisioningSettings { capacity_type: Capacity::Spot, ..fixture.settings.clone() };
@@ -419,9 +423,9 @@ fn spot_settings_and_the_capacity_order_choose_the_pool() {
     let spot_only_job = submit(&mut fixture, Some(true));
     let on_demand_job = submit(&mut fixture, Some(false));
     let flexible_job = submit(&mut fixture, None);
-    assert_eq!(fixture.requests(), ["1 cheap/small", "2 gpu/small"]);
+    assert_eq!(fixture.formatted_requests(), ["1 cheap/small", "2 gpu/small"]);
     fixture.edit_queue(|queue| queue.capacity_order = Some(CapacityOrder::SpotFirst));
-    assert_eq!(fixture.requests(), ["2 cheap/small", "1 gpu/small"]);
+    assert_eq!(fixture.formatted_requests(), ["2 cheap/small", "1 gpu/small"]);
     let machines = fixture.order_requested_machines();
     fixture.boot(&machines);
     fixture.add_idle_machines(FIRST_OFFERING, 1);
@@ -446,7 +450,7 @@ fn a_job_without_gpus_prefers_a_pool_without_them() {
     fixture.cluster.add_managed_pool("cpu", settings);
     fixture.cluster.submit(single_task_job());
     fixture.cluster.submit(job_with_gpus(2));
-    assert_eq!(fixture.requests(), ["1 cpu/small", "1 gpu/small"]);
+    assert_eq!(fixture.formatted_requests(), ["1 cpu/small", "1 gpu/small"]);
 }
 
 #[test]
@@ -463,15 +467,17 @@ fn no_machine_is_ordered_until_the_provider_describes_its_shape() {
     let job = fixture.cluster.submit(job_with_gpus(1));
     let causes = vec![WaitCause::UnknownResources("small".into(), None)];
     assert_eq!(
-        (fixture.requested_count(), fixture.explain_wait(job)),
+        (fixture.requested_machine_count(), fixture.explain_wait(job)),
         (0, (Some(PendingReason::Resources), causes))
     );
-    let describe_shape =
-        ProvisionCommand::Observe(vec![Observation::ShapeDescribed("small".into(), Ok(resources))]);
+    let describe_shape = ProvisionCommand::RecordObservations(vec![Observation::ShapeDescribed(
+        "small".into(),
+        Ok(resources),
+    )]);
     fixture
         .cluster
         .apply_ok(Actor::User(fixture.settings.provider), Command::Provision(describe_shape));
-    assert_eq!(fixture.requested_count(), 1);
+    assert_eq!(fixture.requested_machine_count(), 1);
 }
 
 #[test]
@@ -496,7 +502,7 @@ fn a_gang_repair_orders_one_replacement_in_the_zone_of_the_lost_node() {
         .iter()
         .for_each(|node| fixture.cluster.report_exited(*node, allocation, ExitCause::Signaled(15)));
     assert_eq!(fixture.cluster.state.repairs.len(), 1);
-    assert_eq!(fixture.requests(), [format!("1 gpu/small/b for {}", job.0)]);
+    assert_eq!(fixture.formatted_requests(), [format!("1 gpu/small/b for {}", job.0)]);
     fixture.order_requested_machines();
     assert!(machines[1..].iter().all(|machine| fixture.demand().needed_machines.contains(machine)));
 }
@@ -504,7 +510,7 @@ fn a_gang_repair_orders_one_replacement_in_the_zone_of_the_lost_node() {
 #[test]
 fn an_elastic_gang_gets_its_minimum_and_its_spares() {
     let mut fixture = Fixture::with_max_machines(8);
-    let sizing = Some(Sizing { group_index: 0, spares: 1, regrow_after_ms: 0 });
+    let sizing = Some(Sizing { group_index: 0, spare_count: 1, regrow_after_ms: 0 });
     let mut job = CompiledJob { sizing, ..gang_of(3, 4) };
     job.shape.groups[0].nodes_max = 6;
     fixture.cluster.submit(job);
@@ -512,7 +518,7 @@ fn an_elastic_gang_gets_its_minimum_and_its_spares() {
     assert_eq!(machines.len(), 3);
     fixture.boot(&machines);
     fixture.schedule();
-    assert_eq!(fixture.requested_count(), 0);
+    assert_eq!(fixture.requested_machine_count(), 0);
     let (_, allocation) = fixture.cluster.state.allocations.iter().next().unwrap();
     let spare_machine = fixture.cluster.state.nodes[allocation.spares()[0].node].machine.unwrap();
     fixture
@@ -531,10 +537,10 @@ fn no_machine_is_ordered_if_a_node_is_about_to_be_free() {
     let task_count = 1;
     fixture.cluster.report_started(node, allocation, task_count);
     fixture.cluster.submit(gang_of(1, 4));
-    assert_eq!(fixture.requested_count(), 1);
+    assert_eq!(fixture.requested_machine_count(), 1);
     fixture.cluster.report_exited(node, allocation, ExitCause::Exited(0));
     assert!(!fixture.cluster.state.nodes[node].leftovers.is_empty());
-    assert_eq!(fixture.requested_count(), 0);
+    assert_eq!(fixture.requested_machine_count(), 0);
 }
 
 fn any_job() -> impl Strategy<Value = CompiledJob> {

@@ -2,7 +2,9 @@
 
 use std::fmt;
 use yard_common::id::ClusterId;
-use yard_core::provision::{Bootstrap, Capacity, ListedVm, MachineResources, Offering, VmState};
+use yard_core::provision::{
+    Capacity, FirstBootInputs, ListedVm, MachineResources, Offering, VmState,
+};
 
 /// Identifies a running call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -60,9 +62,9 @@ pub struct CreateVm {
     /// Whether the VM is spot, dedicated or reserved.
     pub capacity_type: Capacity,
     /// The inputs from which the VM's first-boot data is generated.
-    pub bootstrap: Bootstrap,
+    pub bootstrap: FirstBootInputs,
     /// The VM's join token, which is a secret.
-    pub token: Box<str>,
+    pub join_token: Box<str>,
 }
 
 /// The result of a successful call.
@@ -70,13 +72,13 @@ pub struct CreateVm {
 pub enum Reply {
     /// The provider accepted a create, delete or reboot call. The operation may still be in
     /// progress.
-    Done,
+    Accepted,
     /// The resources of a shape.
-    Described(MachineResources),
+    ShapeResources(MachineResources),
     /// The state of a VM.
     State(VmState),
     /// The VMs with the cluster's tag.
-    Listed(Vec<ListedVm>),
+    VmList(Vec<ListedVm>),
     /// The end of a VM's console output, with the join token removed, and truncated to the size
     /// limit of the replicated state.
     BootLog(Box<str>),

@@ -72,9 +72,9 @@ pub struct Reconciler {
     /// The sorted names of recently deleted machines, from the intent list.
     deleted_names: Vec<Box<str>>,
     /// The names of the unknown VMs that the cluster has on record, from the intent list.
-    unknown_on_record: Vec<Box<str>>,
+    recorded_unknown_vms: Vec<Box<str>>,
     /// The names of the unknown VMs that an operator has asked to delete, from the intent list.
-    unknown_to_delete: Vec<Box<str>>,
+    unknown_vms_to_delete: Vec<Box<str>>,
     /// The latest report of unknown VMs, while it differs from the cluster's record.
     unknown_report: UnknownVmReport,
     /// The `describe` call of each shape in the intent list, by shape name.
@@ -122,8 +122,8 @@ impl Reconciler {
             cluster: None,
             vms: BTreeMap::new(),
             deleted_names: Vec::new(),
-            unknown_on_record: Vec::new(),
-            unknown_to_delete: Vec::new(),
+            recorded_unknown_vms: Vec::new(),
+            unknown_vms_to_delete: Vec::new(),
             unknown_report: UnknownVmReport::default(),
             describe_queries: BTreeMap::new(),
             list_query: Query::default(),
@@ -136,7 +136,7 @@ impl Reconciler {
     }
 
     /// Replaces the intent list with the leader's latest.
-    pub fn set_work(&mut self, intent_list: ProviderWork, now_ms: u64) {
+    pub fn set_intents(&mut self, intent_list: ProviderWork, now_ms: u64) {
         let ProviderWork {
             cluster,
             intents,
@@ -145,7 +145,7 @@ impl Reconciler {
             unknown_vms,
             unknown_vms_to_delete,
         } = intent_list;
-        self.unknown_to_delete = unknown_vms_to_delete.unwrap_or_default();
+        self.unknown_vms_to_delete = unknown_vms_to_delete.unwrap_or_default();
         let visibility_delay_ms = self.settings.visibility_delay_ms;
         let mut previous_vms = std::mem::take(&mut self.vms);
         for intent in intents {
@@ -164,7 +164,7 @@ impl Reconciler {
         }
         self.cluster = Some(cluster);
         self.deleted_names = deleted_machines;
-        self.unknown_on_record = unknown_vms;
+        self.recorded_unknown_vms = unknown_vms;
         for (name, vm) in previous_vms {
             if vm.goal == self.goal_without_intent(&name) {
                 self.vms.insert(name, vm);
@@ -239,15 +239,17 @@ impl Reconciler {
             observations: std::mem::take(&mut self.one_shot_observations),
             ..Step::default()
         };
-        let recorded_unknown_vms = &self.unknown_on_record;
+        let recorded_unknown_vms = &self.recorded_unknown_vms;
         self.vms.retain(|name, vm| match vm.goal {
             Goal::Intent(_) => true,
-            Goal::Purge => vm.has_no_pending_call(),
-            Goal::Unknown => vm.exists != Some(false) || recorded_unknown_vms.contains(name),
+            Goal::DeleteAgain => vm.has_pending_call(),
+            Goal::Unknown => {
+                vm.unknown_vm_exists != Some(false) || recorded_unknown_vms.contains(name)
+            }
         });
         for (name, vm) in &mut self.vms {
             if vm.goal == Goal::Unknown {
-                vm.set_deletion_requested(self.unknown_to_delete.contains(name), now_ms);
+                vm.set_deletion_requested(self.unknown_vms_to_delete.contains(name), now_ms);
             }
             vm.report_due_observations(now_ms, &mut step.observations);
         }
@@ -273,7 +275,7 @@ impl Reconciler {
     /// The goal for a VM that has no intent.
     fn goal_without_intent(&self, name: &str) -> Goal {
         let is_deleted = self.deleted_names.binary_search_by(|other| (**other).cmp(name)).is_ok();
-        if is_deleted { Goal::Purge } else { Goal::Unknown }
+        if is_deleted { Goal::DeleteAgain } else { Goal::Unknown }
     }
 
     /// The kind, due time and subject of each planned call whose subject has no call running.
@@ -284,7 +286,7 @@ impl Reconciler {
             self.running_calls.values().filter(is_about_vm).map(|call| &*call.subject).collect();
         let vm_calls = self.vms.iter().filter_map(move |(name, vm)| {
             let (kind, due_at_ms) =
-                vm.rate_limited_planned_call().filter(|_| !busy_vms.contains(&**name))?;
+                vm.planned_call_with_due_time().filter(|_| !busy_vms.contains(&**name))?;
             Some((kind, due_at_ms, &**name))
         });
         let describe_queries = self
@@ -347,8 +349,8 @@ impl Reconciler {
         let Some(query) = query else { return };
         query.awaited_call = None;
         let result = result.and_then(|reply| match reply {
-            Reply::Described(resources) => Ok(resources),
-            Reply::Done | Reply::State(_) | Reply::Listed(_) | Reply::BootLog(_) => {
+            Reply::ShapeResources(resources) => Ok(resources),
+            Reply::Accepted | Reply::State(_) | Reply::VmList(_) | Reply::BootLog(_) => {
                 Err(mismatched_reply_error())
             }
         });
@@ -369,7 +371,7 @@ impl Reconciler {
         if self.list_query.awaited_call != Some(id) {
             return;
         }
-        let Ok(Reply::Listed(listed_vms)) = result else {
+        let Ok(Reply::VmList(listed_vms)) = result else {
             let failures = self.list_query.consecutive_failures.saturating_add(1);
             self.list_query = Query {
                 due_at_ms: now_ms + retry_delay_ms(failures),
@@ -395,7 +397,7 @@ impl Reconciler {
             self.handle_listed_vm(listed_vm, now_ms);
         }
         if self.successful_list_count >= LISTS_BEFORE_GET_WITHOUT_ZONE {
-            for name in self.unknown_on_record.clone() {
+            for name in self.recorded_unknown_vms.clone() {
                 self.track_vm_without_intent(VmRef { name, zone: None }, now_ms);
             }
         }
@@ -408,7 +410,7 @@ impl Reconciler {
         match self.vms.get_mut(&listed_vm.name) {
             Some(vm) if vm.goal == Goal::Unknown => {
                 vm.vm_ref.zone.clone_from(&listed_vm.zone);
-                if vm.exists != Some(!is_gone) {
+                if vm.unknown_vm_exists != Some(!is_gone) {
                     vm.schedule_get_if_idle(now_ms);
                 }
             }
@@ -429,10 +431,10 @@ impl Reconciler {
         let should_track = match goal {
             Goal::Unknown => {
                 let unknown_vms = self.vms.values().filter(|vm| vm.goal == Goal::Unknown);
-                self.unknown_on_record.contains(&vm_ref.name)
+                self.recorded_unknown_vms.contains(&vm_ref.name)
                     || unknown_vms.count() < UNKNOWN_VMS_MAX
             }
-            Goal::Intent(_) | Goal::Purge => !mutant!("late_create_ignored"),
+            Goal::Intent(_) | Goal::DeleteAgain => !mutant!("late_create_ignored"),
         };
         if should_track && !self.vms.contains_key(&vm_ref.name) {
             // No visibility delay applies, since the VM is not new: a `list` call returned it, or
@@ -451,19 +453,22 @@ impl Reconciler {
         observations: &mut Vec<Observation>,
     ) -> Option<u64> {
         let may_exist = |name: &str| match self.vms.get(name) {
-            Some(vm) => vm.goal == Goal::Unknown && vm.exists != Some(false),
+            Some(vm) => vm.goal == Goal::Unknown && vm.unknown_vm_exists != Some(false),
             None => self.goal_without_intent(name) == Goal::Unknown,
         };
-        let confirmed_unknown_names =
-            self.vms.iter().filter(|(_, vm)| vm.exists == Some(true)).map(|(name, _)| name);
+        let confirmed_unknown_names = self
+            .vms
+            .iter()
+            .filter(|(_, vm)| vm.unknown_vm_exists == Some(true))
+            .map(|(name, _)| name);
         let names: BTreeSet<_> = self
-            .unknown_on_record
+            .recorded_unknown_vms
             .iter()
             .filter(|name| may_exist(name))
             .chain(confirmed_unknown_names)
             .collect();
         let names: Vec<Box<str>> = names.into_iter().take(UNKNOWN_VMS_MAX).cloned().collect();
-        if names == self.unknown_on_record {
+        if names == self.recorded_unknown_vms {
             self.unknown_report = UnknownVmReport::default();
             return None;
         }

@@ -1,7 +1,7 @@
 //! Back-off, rate limits and concurrency limits.
 
 use crate::limits::{
-    CALL_RETRY_DELAY_MS_MAX, CONCURRENT_CALLS_MAX, OBSERVATION_RESEND_DELAY_MS_MAX, POLL_BURST,
+    CALL_RETRY_DELAY_MS_MAX, CONCURRENT_CALLS_MAX, OBSERVATION_RESEND_DELAY_MS_MAX, POLL_BURST_MAX,
     POLL_INTERVAL_MS,
 };
 
@@ -91,7 +91,7 @@ pub(super) struct PollTokenBucket {
 impl PollTokenBucket {
     /// When the next token is available.
     pub(super) fn next_token_at_ms(self) -> u64 {
-        self.full_at_ms.saturating_sub((POLL_BURST - 1) * POLL_INTERVAL_MS)
+        self.full_at_ms.saturating_sub((POLL_BURST_MAX - 1) * POLL_INTERVAL_MS)
     }
 
     pub(super) fn take_token(&mut self, now_ms: u64) {

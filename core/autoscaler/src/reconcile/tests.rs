@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::limits::CONCURRENT_CALLS_MAX;
-use yard_core::provision::{Bootstrap, Capacity, Intent, MachineResources, Offering};
+use yard_core::provision::{Capacity, FirstBootInputs, Intent, MachineResources, Offering};
 
 /// The visibility delay of a driver that is strongly consistent.
 const NO_VISIBILITY_DELAY_MS: u64 = 0;
@@ -21,12 +21,12 @@ impl Harness {
     fn new(visibility_delay_ms: u64, intent_list: ProviderWork) -> Harness {
         let mut reconciler =
             Reconciler::new(ReconcilerSettings { visibility_delay_ms, list_interval_ms: 60_000 });
-        reconciler.set_work(intent_list, 0);
+        reconciler.set_intents(intent_list, 0);
         Harness { reconciler, now_ms: 0, calls: Vec::new(), observations: Vec::new() }
     }
 
-    fn set_work(&mut self, intent_list: ProviderWork) {
-        self.reconciler.set_work(intent_list, self.now_ms);
+    fn set_intents(&mut self, intent_list: ProviderWork) {
+        self.reconciler.set_intents(intent_list, self.now_ms);
     }
 
     /// Runs until `until_ms`, and steps the reconciler only at the times that it requests.
@@ -80,7 +80,7 @@ fn intent(name: &str, desired_action: DesiredAction) -> Intent {
     }
 }
 
-fn no_work() -> ProviderWork {
+fn empty_intent_list() -> ProviderWork {
     let cluster = ClusterId::from_u128(1);
     ProviderWork {
         cluster,
@@ -93,12 +93,12 @@ fn no_work() -> ProviderWork {
 }
 
 /// An intent list with one intent, for the VM `a`.
-fn work_for_vm_a(desired_action: DesiredAction) -> ProviderWork {
-    ProviderWork { intents: vec![intent("a", desired_action)], ..no_work() }
+fn intent_list_for_vm_a(desired_action: DesiredAction) -> ProviderWork {
+    ProviderWork { intents: vec![intent("a", desired_action)], ..empty_intent_list() }
 }
 
 fn create_action() -> DesiredAction {
-    DesiredAction::Create { bootstrap: Bootstrap::default(), join_token: "secret".into() }
+    DesiredAction::Create { bootstrap: FirstBootInputs::default(), join_token: "secret".into() }
 }
 
 fn provider_error(kind: ProviderFailureKind) -> ProviderError {
@@ -116,20 +116,20 @@ fn fake_cloud(
     let listed_vms: Vec<_> = listed_names.iter().map(to_listed_vm).collect();
     move |action| {
         Ok(match action {
-            Action::Describe(_) => Reply::Described(MachineResources::default()),
+            Action::Describe(_) => Reply::ShapeResources(MachineResources::default()),
             Action::Get(_) => Reply::State(state.clone()),
-            Action::List => Reply::Listed(listed_vms.clone()),
+            Action::List => Reply::VmList(listed_vms.clone()),
             Action::BootLog(_) => Reply::BootLog("panic".into()),
-            Action::Create(_) | Action::Delete(_) | Action::Reboot(_) => Reply::Done,
+            Action::Create(_) | Action::Delete(_) | Action::Reboot(_) => Reply::Accepted,
         })
     }
 }
 
 #[test]
-fn a_create_starts_immediately_and_is_reported_until_the_work_changes() {
-    let mut harness = Harness::new(NO_VISIBILITY_DELAY_MS, work_for_vm_a(create_action()));
+fn a_create_starts_immediately_and_is_reported_until_the_intent_changes() {
+    let mut harness = Harness::new(NO_VISIBILITY_DELAY_MS, intent_list_for_vm_a(create_action()));
     harness.run_until(7_000, fake_cloud(VmState::Running, &[]));
-    harness.set_work(work_for_vm_a(DesiredAction::Watch { is_reachable: false }));
+    harness.set_intents(intent_list_for_vm_a(DesiredAction::Watch { is_reachable: false }));
     harness.run_until(
         20_000,
         fake_cloud(VmState::Failed(provider_error(ProviderFailureKind::Quota)), &[]),
@@ -149,14 +149,15 @@ fn a_create_starts_immediately_and_is_reported_until_the_work_changes() {
 fn concurrent_calls_are_limited_and_a_delete_waits_for_the_running_create() {
     let intents = (0..40).map(|index| intent(&format!("m{index:02}"), create_action())).collect();
     let mut reconciler =
-        Harness::new(NO_VISIBILITY_DELAY_MS, ProviderWork { intents, ..no_work() }).reconciler;
+        Harness::new(NO_VISIBILITY_DELAY_MS, ProviderWork { intents, ..empty_intent_list() })
+            .reconciler;
     let first_calls = reconciler.step(0).calls;
     assert_eq!(first_calls.len(), CONCURRENT_CALLS_MAX as usize + 1, "the creates, and a list");
     assert!(!format!("{first_calls:?}").contains("secret"));
     let intents = vec![intent("m00", DesiredAction::Delete { should_save_boot_log: false })];
-    reconciler.set_work(ProviderWork { intents, ..no_work() }, 1);
+    reconciler.set_intents(ProviderWork { intents, ..empty_intent_list() }, 1);
     assert_eq!(reconciler.step(1), Step::default());
-    reconciler.finish_call(first_calls[0].id, Ok(Reply::Done), 2);
+    reconciler.finish_call(first_calls[0].id, Ok(Reply::Accepted), 2);
     let step = reconciler.step(2);
     assert_eq!(
         (step.calls[0].action.to_string(), step.observations),
@@ -167,12 +168,13 @@ fn concurrent_calls_are_limited_and_a_delete_waits_for_the_running_create() {
 #[test]
 fn throttling_pauses_all_creates_and_is_reported() {
     let intents = (0..40).map(|index| intent(&format!("m{index:02}"), create_action())).collect();
-    let mut harness = Harness::new(NO_VISIBILITY_DELAY_MS, ProviderWork { intents, ..no_work() });
+    let mut harness =
+        Harness::new(NO_VISIBILITY_DELAY_MS, ProviderWork { intents, ..empty_intent_list() });
     harness.run_until(10_000, |_| Err(provider_error(ProviderFailureKind::Throttled)));
     let retried_creates =
         harness.calls.iter().filter(|(at_ms, call)| *at_ms > 0 && call.starts_with("create"));
     assert_eq!(retried_creates.map(|(at_ms, _)| *at_ms).collect::<Vec<_>>(), [1_000, 3_000, 7_000]);
-    let mut harness = Harness::new(NO_VISIBILITY_DELAY_MS, work_for_vm_a(create_action()));
+    let mut harness = Harness::new(NO_VISIBILITY_DELAY_MS, intent_list_for_vm_a(create_action()));
     harness.run_until(5_000, |_| Err(provider_error(ProviderFailureKind::Throttled)));
     harness.run_until(10_000, fake_cloud(VmState::Running, &[]));
     let retrying_observation = |error| Observation::Retrying("a".into(), error);
@@ -189,12 +191,14 @@ fn throttling_pauses_all_creates_and_is_reported() {
 fn polls_start_quickly_and_stay_within_azures_limit_even_if_the_node_flaps() {
     let mut harness = Harness::new(
         NO_VISIBILITY_DELAY_MS,
-        work_for_vm_a(DesiredAction::Watch { is_reachable: true }),
+        intent_list_for_vm_a(DesiredAction::Watch { is_reachable: true }),
     );
     harness.run_until(100_000, fake_cloud(VmState::Running, &[]));
     assert_eq!(harness.call_times_ms("get a"), [], "an empty list triggers no poll");
     for second in 101..=700 {
-        harness.set_work(work_for_vm_a(DesiredAction::Watch { is_reachable: second % 2 == 0 }));
+        harness.set_intents(intent_list_for_vm_a(DesiredAction::Watch {
+            is_reachable: second % 2 == 0,
+        }));
         harness.run_until(second * 1_000, fake_cloud(VmState::Running, &[]));
     }
     let poll_times_ms = harness.call_times_ms("get a");
@@ -215,7 +219,7 @@ fn not_found_is_trusted_only_after_the_visibility_delay() {
     for (desired_action, observation) in cases {
         for (visibility_delay_ms, expected_range_ms) in [(0, 0..=0), (60_000, 60_000..=65_000)] {
             let mut harness =
-                Harness::new(visibility_delay_ms, work_for_vm_a(desired_action.clone()));
+                Harness::new(visibility_delay_ms, intent_list_for_vm_a(desired_action.clone()));
             harness.run_until(100_000, fake_cloud(VmState::NotFound, &[]));
             assert!(
                 expected_range_ms.contains(&harness.send_times_ms(&observation)[0]),
@@ -227,8 +231,10 @@ fn not_found_is_trusted_only_after_the_visibility_delay() {
 
 #[test]
 fn a_delete_is_repeated_until_a_get_confirms_it() {
-    let mut harness =
-        Harness::new(60_000, work_for_vm_a(DesiredAction::Delete { should_save_boot_log: true }));
+    let mut harness = Harness::new(
+        60_000,
+        intent_list_for_vm_a(DesiredAction::Delete { should_save_boot_log: true }),
+    );
     harness.run_until(20_000, fake_cloud(VmState::Running, &[]));
     harness.run_until(40_000, fake_cloud(VmState::Deleting, &[]));
     harness.run_until(
@@ -246,13 +252,13 @@ fn a_delete_is_repeated_until_a_get_confirms_it() {
 #[test]
 fn nothing_starts_while_disconnected_and_a_reboot_is_not_repeated() {
     let intents = vec![intent("a", DesiredAction::Reboot(1)), intent("b", create_action())];
-    let intent_list = ProviderWork { intents, ..no_work() };
+    let intent_list = ProviderWork { intents, ..empty_intent_list() };
     let mut harness = Harness::new(NO_VISIBILITY_DELAY_MS, intent_list.clone());
     harness.run_until(10, fake_cloud(VmState::Running, &[]));
     harness.reconciler.disconnect();
     assert_eq!(harness.reconciler.step(100_000), Step::default());
     harness.now_ms = 100_000;
-    harness.set_work(intent_list);
+    harness.set_intents(intent_list);
     harness.run_until(100_010, fake_cloud(VmState::Running, &[]));
     assert_eq!(
         (harness.call_times_ms("reboot a"), harness.call_times_ms("create b")),
@@ -268,15 +274,17 @@ fn a_vm_without_an_intent_is_reported_as_unknown_but_not_deleted() {
     let listed_names = ["a", "late", "old"];
     let mut harness = Harness::new(
         NO_VISIBILITY_DELAY_MS,
-        ProviderWork { deleted_machines: vec!["late".into()], ..no_work() },
+        ProviderWork { deleted_machines: vec!["late".into()], ..empty_intent_list() },
     );
     harness.run_until(1_000, fake_cloud(VmState::Running, &listed_names));
     assert_eq!(harness.call_times_ms("delete late"), [0]);
-    let watch_intents = work_for_vm_a(DesiredAction::Watch { is_reachable: true });
-    harness
-        .set_work(ProviderWork { deleted_machines: vec!["late".into()], ..watch_intents.clone() });
+    let watch_intents = intent_list_for_vm_a(DesiredAction::Watch { is_reachable: true });
+    harness.set_intents(ProviderWork {
+        deleted_machines: vec!["late".into()],
+        ..watch_intents.clone()
+    });
     harness.run_until(6_000, fake_cloud(VmState::Running, &listed_names));
-    harness.set_work(ProviderWork { unknown_vms: vec!["old".into()], ..watch_intents });
+    harness.set_intents(ProviderWork { unknown_vms: vec!["old".into()], ..watch_intents });
     harness.run_until(100_000, fake_cloud(VmState::Running, &[]));
     assert_eq!(harness.observations, [(5_000, Observation::UnknownVms(vec!["old".into()]))]);
     harness.run_until(120_000, fake_cloud(VmState::NotFound, &[]));
@@ -288,14 +296,14 @@ fn a_vm_without_an_intent_is_reported_as_unknown_but_not_deleted() {
 fn an_unknown_vm_is_deleted_on_request_and_stays_on_record_until_it_is_gone() {
     let listed_names = ["old", "other"];
     let intents_with_unknown_vms =
-        ProviderWork { unknown_vms: listed_names.map(Into::into).into(), ..no_work() };
+        ProviderWork { unknown_vms: listed_names.map(Into::into).into(), ..empty_intent_list() };
     let intents_with_deletion = ProviderWork {
         unknown_vms_to_delete: Some(vec!["old".into()]),
         ..intents_with_unknown_vms.clone()
     };
     let mut harness = Harness::new(NO_VISIBILITY_DELAY_MS, intents_with_unknown_vms.clone());
     harness.run_until(10_000, fake_cloud(VmState::Running, &listed_names));
-    harness.set_work(intents_with_deletion.clone());
+    harness.set_intents(intents_with_deletion.clone());
     let running_cloud = fake_cloud(VmState::Running, &listed_names);
     harness.run_until(20_000, |action| match action {
         Action::Delete(_) => Err(provider_error(ProviderFailureKind::Invalid)),
@@ -305,12 +313,12 @@ fn an_unknown_vm_is_deleted_on_request_and_stays_on_record_until_it_is_gone() {
     assert!(delete_times_ms[0] == 10_000 && delete_times_ms.len() > 1, "{delete_times_ms:?}");
 
     // The scheduled retry is dropped when the operator's request to delete the VM is withdrawn.
-    harness.set_work(intents_with_unknown_vms);
+    harness.set_intents(intents_with_unknown_vms);
     harness.run_until(100_000, &running_cloud);
     assert_eq!(harness.call_times_ms("delete old"), delete_times_ms);
     assert_eq!(harness.observations, []);
 
-    harness.set_work(intents_with_deletion);
+    harness.set_intents(intents_with_deletion);
     harness.run_until(101_000, &running_cloud);
     harness.run_until(110_000, fake_cloud(VmState::NotFound, &listed_names));
     let (_, first_observation) = &harness.observations[0];
@@ -319,14 +327,14 @@ fn an_unknown_vm_is_deleted_on_request_and_stays_on_record_until_it_is_gone() {
 }
 
 #[test]
-fn a_shape_is_described_repeatedly_while_the_work_lists_it() {
+fn a_shape_is_described_repeatedly_while_it_is_in_the_intent_list() {
     let mut harness = Harness::new(
         NO_VISIBILITY_DELAY_MS,
-        ProviderWork { shapes_to_describe: vec!["small".into()], ..no_work() },
+        ProviderWork { shapes_to_describe: vec!["small".into()], ..empty_intent_list() },
     );
     harness.run_until(1_000, |_| Err(provider_error(ProviderFailureKind::Transient)));
     harness.run_until(3_000, fake_cloud(VmState::Running, &[]));
-    harness.set_work(no_work());
+    harness.set_intents(empty_intent_list());
     harness.run_until(100_000, fake_cloud(VmState::Running, &[]));
     let shape_observation = |result| Observation::ShapeDescribed("small".into(), result);
     let failed_observation = shape_observation(Err(provider_error(ProviderFailureKind::Transient)));

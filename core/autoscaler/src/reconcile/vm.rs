@@ -31,7 +31,7 @@ pub(super) enum Goal {
     Intent(Intent),
     /// The VM must be deleted again: a `list` call returned it although its machine was deleted,
     /// because a create call took effect late.
-    Purge,
+    DeleteAgain,
     /// The VM has no intent. Its existence is checked, and it is deleted only at an operator's
     /// request.
     Unknown,
@@ -46,7 +46,7 @@ pub(super) struct Vm {
     pub(super) awaited_call: Option<CallId>,
     /// Whether the last `get` of an unknown VM found it. `None` before the first `get`, and for a
     /// VM that is not unknown.
-    pub(super) exists: Option<bool>,
+    pub(super) unknown_vm_exists: Option<bool>,
     /// Whether the VM is unknown, and an operator has asked to delete it.
     is_deletion_requested: bool,
     /// The next call, and when it is due.
@@ -76,7 +76,7 @@ impl Vm {
             vm_ref,
             goal,
             awaited_call: None,
-            exists: None,
+            unknown_vm_exists: None,
             is_deletion_requested: false,
             planned_call: None,
             visible_at_ms: now_ms + visibility_delay_ms,
@@ -113,7 +113,7 @@ impl Vm {
     pub(super) fn desired_action(&self) -> Option<&DesiredAction> {
         match &self.goal {
             Goal::Intent(intent) => Some(&intent.action),
-            Goal::Purge | Goal::Unknown => None,
+            Goal::DeleteAgain | Goal::Unknown => None,
         }
     }
 
@@ -164,13 +164,13 @@ impl Vm {
     }
 
     /// Whether the VM has a running or a planned call.
-    pub(super) fn has_no_pending_call(&self) -> bool {
+    pub(super) fn has_pending_call(&self) -> bool {
         self.planned_call.is_some() || self.awaited_call.is_some()
     }
 
     /// Schedules a `get` now, if the VM is only watched or has no intent, and has no pending call.
     pub(super) fn schedule_get_if_idle(&mut self, now_ms: u64) {
-        if !self.has_no_pending_call()
+        if !self.has_pending_call()
             && matches!(self.desired_action(), None | Some(DesiredAction::Watch { .. }))
         {
             self.planned_call = Some((CallKind::Get, now_ms));
@@ -184,7 +184,7 @@ impl Vm {
     }
 
     /// The VM's planned call and its due time, which the rate limit for polls may postpone.
-    pub(super) fn rate_limited_planned_call(&self) -> Option<(CallKind, u64)> {
+    pub(super) fn planned_call_with_due_time(&self) -> Option<(CallKind, u64)> {
         let (kind, planned_at_ms) = self.planned_call?;
         let due_at_ms = if kind == CallKind::Get {
             planned_at_ms.max(self.poll_tokens.next_token_at_ms())
@@ -295,7 +295,7 @@ impl Vm {
             offering: intent.offering.clone(),
             capacity_type: intent.capacity_type,
             bootstrap: bootstrap.clone(),
-            token: join_token.clone(),
+            join_token: join_token.clone(),
         })
     }
 
@@ -355,7 +355,7 @@ impl Vm {
         };
         match self.desired_action() {
             None if self.goal == Goal::Unknown && !mutant!("unknown_deleted") => {
-                self.exists = Some(exists);
+                self.unknown_vm_exists = Some(exists);
                 if exists && self.is_deletion_requested {
                     self.poll_or_delete(&state, now_ms);
                 }

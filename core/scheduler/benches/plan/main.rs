@@ -39,7 +39,7 @@ fn main() {
     // Without an argument, all cases run.
     let selected_case = std::env::args().nth(1).filter(|argument| !argument.starts_with('-'));
     let cases: [(&str, fn()); 6] = [
-        ("policies", policies::measure),
+        ("policies", policies::measure_with_all_policies),
         ("fill", measure_full_plan),
         ("busy", || measure_busy_cluster(TimeLimits::None)),
         ("unlike", || measure_busy_cluster(TimeLimits::AllDifferent)),
@@ -53,7 +53,7 @@ fn main() {
     }
 }
 
-fn print_best(name: &str, times_ms: Vec<f64>) {
+fn print_best_time(name: &str, times_ms: Vec<f64>) {
     let best_ms = times_ms.into_iter().min_by(f64::total_cmp).expect("there were runs");
     println!("{name} {best_ms:.3} ms");
 }
@@ -78,7 +78,7 @@ fn run_round(cluster: &TestCluster, cache: &mut Cache) -> RoundResult {
 /// Measures rounds with an empty cache.
 fn measure_cold(name: &str, cluster: &TestCluster) {
     let times_ms = (0..RUN_COUNT).map(|_| time_cold_round(cluster));
-    print_best(name, times_ms.collect());
+    print_best_time(name, times_ms.collect());
 }
 
 /// Measures rounds with a warm cache, each after one event. Committing the plan is not timed.
@@ -92,14 +92,14 @@ fn measure_warm(
     let times_ms = (0..RUN_COUNT).map(|run_index| {
         cause_event(cluster, run_index);
         let (result, elapsed_ms) = timed(|| run_round(cluster, cache));
-        commit(cluster, result);
+        commit_plan(cluster, result);
         elapsed_ms
     });
     let times_ms = times_ms.collect();
-    print_best(name, times_ms);
+    print_best_time(name, times_ms);
 }
 
-fn commit(cluster: &mut TestCluster, result: RoundResult) {
+fn commit_plan(cluster: &mut TestCluster, result: RoundResult) {
     if !result.plan.is_empty() {
         cluster.apply_ok(Actor::Leader, Command::Plan(result.plan));
     }
@@ -124,7 +124,7 @@ fn new_cluster() -> TestCluster {
 fn add_users(cluster: &mut TestCluster, count: u32) -> Vec<PrincipalId> {
     let mut ids = Vec::new();
     for index in 0..count {
-        let grants = vec![Grant { workspace: None, role: Role::Admin }];
+        let grants = vec![RoleGrant { workspace: None, role: Role::Admin }];
         let add_user =
             AccessCommand::AddUser { name: format!("u{index}"), unix_login: None, grants };
         cluster.apply_ok(cluster.admin_actor(), Command::Access(add_user));
@@ -165,7 +165,7 @@ fn submit_as(cluster: &mut TestCluster, owner: PrincipalId, compiled: CompiledJo
 }
 
 /// Submits `JOB_COUNT` jobs of ten task shapes, spread over `owners`.
-fn submit_many(cluster: &mut TestCluster, owners: &[PrincipalId], time_limits: TimeLimits) {
+fn submit_all_jobs(cluster: &mut TestCluster, owners: &[PrincipalId], time_limits: TimeLimits) {
     for index in 0..JOB_COUNT {
         let mut compiled = job_of_kind(index);
         if time_limits == TimeLimits::AllDifferent {
@@ -189,7 +189,7 @@ fn occupy_all_nodes(cluster: &mut TestCluster) {
         if result.plan.is_empty() {
             return;
         }
-        commit(cluster, result);
+        commit_plan(cluster, result);
     }
 }
 
@@ -205,7 +205,7 @@ fn finish_first_allocation(cluster: &mut TestCluster) {
 fn measure_full_plan() {
     let mut cluster = new_cluster();
     let owners = add_users(&mut cluster, 20);
-    submit_many(&mut cluster, &owners, TimeLimits::None);
+    submit_all_jobs(&mut cluster, &owners, TimeLimits::None);
     let result = run_round(&cluster, &mut Cache::default());
     println!("plan_fill_placements {} count", result.plan.placements.len());
     measure_cold("plan_fill_cold", &cluster);
@@ -220,7 +220,7 @@ fn measure_busy_cluster(time_limits: TimeLimits) {
     let mut cluster = new_cluster();
     let owners = add_users(&mut cluster, 20);
     occupy_all_nodes(&mut cluster);
-    submit_many(&mut cluster, &owners, time_limits);
+    submit_all_jobs(&mut cluster, &owners, time_limits);
     if time_limits == TimeLimits::AllDifferent {
         let schedule =
             DrainSchedule { delay_ms: 90 * 24 * 3_600_000, grace_ms: None, reason: String::new() };
@@ -253,7 +253,7 @@ fn measure_busy_cluster(time_limits: TimeLimits) {
                 timed(|| explain(&cluster.state, cluster.now_ms, &inputs, last_job, task_index));
             elapsed_ms
         });
-        print_best("explain_last", times_ms.collect());
+        print_best_time("explain_last", times_ms.collect());
     }
 }
 
@@ -268,7 +268,7 @@ fn measure_exhausted_quotas() {
         let set_quota = ConfigCommand::SetQuota(QuotaScope::Owner(*owner), Some(quota));
         cluster.apply_ok(cluster.admin_actor(), Command::Config(set_quota));
     }
-    submit_many(&mut cluster, &owners, TimeLimits::None);
+    submit_all_jobs(&mut cluster, &owners, TimeLimits::None);
     measure_cold("plan_limited_cold", &cluster);
     measure_warm(
         "plan_limited_after_submit",
@@ -287,7 +287,7 @@ fn measure_large_array() {
     measure_cold("plan_array_cold", &cluster);
     let mut cache = Cache::default();
     let result = run_round(&cluster, &mut cache);
-    commit(&mut cluster, result);
+    commit_plan(&mut cluster, result);
     measure_warm("plan_array_after_end", &mut cluster, &mut cache, |cluster, _| {
         let first_allocation = cluster.state.allocations.iter().next();
         let (allocation_id, allocation) = first_allocation

@@ -3,7 +3,7 @@
 //! the maximum of each measurement.
 
 use crate::support::*;
-use crate::{JOB_COUNT, NODE_COUNT, add_users, commit, run_round, time_cold_round, timed};
+use crate::{JOB_COUNT, NODE_COUNT, add_users, commit_plan, run_round, time_cold_round, timed};
 use yard_common::ExitCause;
 use yard_common::id::*;
 use yard_core::command::*;
@@ -13,9 +13,9 @@ use yard_scheduler::Cache;
 
 const WORKSPACE_COUNT: u32 = 20;
 /// How often each kind of event is measured.
-const EVENT_COUNT: u32 = 51;
+const SAMPLES_PER_EVENT: u32 = 51;
 
-pub(crate) fn measure() {
+pub(crate) fn measure_with_all_policies() {
     let mut cluster = cluster_with_policies();
     let owners = add_users(&mut cluster, 100);
     let mut cache = Cache::default();
@@ -47,7 +47,7 @@ pub(crate) fn measure() {
     println!("plan_policies_running {} attempts", cluster.state.allocations.len());
     print_median_and_max("busy_cold", time_cold_rounds(&cluster));
     for event in ["submit", "end", "urgent"] {
-        let times_ms = (0..EVENT_COUNT).map(|index| {
+        let times_ms = (0..SAMPLES_PER_EVENT).map(|index| {
             let (first_allocation, _) =
                 cluster.state.allocations.iter().next().expect("something runs");
             match event {
@@ -138,7 +138,7 @@ fn schedule_until_stable(cluster: &mut TestCluster, cache: &mut Cache) {
             return;
         }
         let preemptions = result.plan.preemptions().to_vec();
-        commit(cluster, result);
+        commit_plan(cluster, result);
         preemptions
             .into_iter()
             .flat_map(|preemption| preemption.victims)

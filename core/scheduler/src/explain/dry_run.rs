@@ -39,7 +39,7 @@ impl DryRun<'_> {
         let request = PlacementRequest::for_shape(view, self.job(), &task_shape, now_ms)
             .with_required_paths(view, self.job());
         let start_estimate = self.estimate_start(&mut round, &request, wait_reason);
-        let held_nodes = self.find_nodes_held_ahead(&mut round, &request);
+        let held_nodes = self.prune_holds_and_find_held_nodes(&mut round, &request);
         let other_placements =
             round.placements.iter().filter(|placement| placement.job != task.job);
         let placed_ahead = other_placements.clone().flat_map(|placement| {
@@ -62,7 +62,7 @@ impl DryRun<'_> {
                 .map(|(node_id, entry)| (node_id, entry.free_resources.clone()))
                 .collect(),
             placed_ahead: placed_ahead.collect(),
-            shortage: repair_shortage,
+            repair_shortage,
             start_estimate,
             hold_start_times_ms: holds_ahead.filter_map(|hold| hold.starts_at_ms).collect(),
         }
@@ -84,14 +84,14 @@ impl DryRun<'_> {
 
     /// Returns the nodes on which the task would fit if it were not for holds ahead of it, each
     /// with the job that holds the node. As a side effect, removes all other holds from the ledger.
-    fn find_nodes_held_ahead(
+    fn prune_holds_and_find_held_nodes(
         &self,
         round: &mut Round<'_>,
         request: &PlacementRequest<'_>,
     ) -> BTreeMap<NodeId, JobId> {
         for hold_id in 0..round.ledger.holds.len() {
             if !self.is_hold_ahead(&round.ledger.holds[hold_id]) {
-                round.ledger.roll_back(hold_id);
+                round.ledger.remove_hold(hold_id);
             }
         }
         let mut blocked_nodes = BTreeSet::new();
@@ -140,7 +140,7 @@ impl DryRun<'_> {
                 jobs_ahead.insert(turn.job);
             }
             if turn.tier == Tier::Promoted {
-                turn_order.end_promotion(turn)
+                turn_order.use_up_promotion(turn)
             } else {
                 turn_order.continue_class(turn)
             }

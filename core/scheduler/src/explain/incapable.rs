@@ -17,13 +17,13 @@ pub struct IncapableNodes {
     /// The nodes that lack it.
     pub nodes: Vec<NodeId>,
     /// Whether every node of the cluster lacks the capability for this reason.
-    pub is_everywhere: bool,
+    pub affects_all_nodes: bool,
 }
 
 /// The nodes that are large enough for an assignment of a job, but lack a required capability,
 /// grouped by capability and reason.
 pub(super) fn missing_capabilities(view: &State, job: &Job) -> Option<Constraint> {
-    let task_shape = view.request_shapes.get(job.request_shape);
+    let task_shape = view.task_shapes.get(job.task_shape_id);
     let pools = &view.queues[job.queue].settings.pools;
     // Most jobs require no capability. Returning early for them avoids a scan of all nodes.
     let required_capabilities = task_shape.selector.required_capabilities.as_ref()?;
@@ -62,7 +62,7 @@ pub(super) fn missing_capabilities(view: &State, job: &Job) -> Option<Constraint
                     capability: name.clone(),
                     reason,
                     nodes: vec![id],
-                    is_everywhere: affects_all_nodes,
+                    affects_all_nodes,
                 });
             }
         }

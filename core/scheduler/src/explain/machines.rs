@@ -35,7 +35,7 @@ pub(super) fn add_pool_waits(
         return;
     }
     let awaits_machines_or_budget = |wait: &PoolWait| {
-        matches!(wait.cause, WaitCause::Machines { .. } | WaitCause::OverBudget(_))
+        matches!(wait.cause, WaitCause::AwaitingMachines { .. } | WaitCause::OverBudget(_))
     };
     if pool_waits.iter().any(awaits_machines_or_budget) {
         *outlook = Outlook::Waits(PendingReason::Resources);
@@ -45,8 +45,8 @@ pub(super) fn add_pool_waits(
     let is_misleading = |constraint: &Constraint| {
         let Constraint::TooFewNodes(groups) = constraint else { return false };
         groups.iter().any(|group| {
-            group.nodes_total == 0
-                || supply_check.is_ok() && group.nodes_capable < group.nodes_needed
+            group.total_node_count == 0
+                || supply_check.is_ok() && group.capable_node_count < group.needed_node_count
         })
     };
     constraints.retain(|constraint| !is_misleading(constraint));
@@ -58,6 +58,6 @@ pub(super) fn add_pool_waits(
     };
     constraints.insert(
         if should_come_first { 0 } else { constraints.len() },
-        Constraint::Machines(pool_waits),
+        Constraint::ManagedPoolWaits(pool_waits),
     );
 }

@@ -12,15 +12,15 @@ pub struct RepairStatus {
     pub cause: ExitCause,
     /// How many nodes the gang needs to start now. A node with assignments of two groups counts
     /// twice.
-    pub nodes_needed: u32,
+    pub needed_node_count: u32,
     /// The surviving nodes. A node with assignments of two groups is listed twice.
     pub surviving_nodes: Vec<NodeId>,
     /// The number of surviving nodes that are not free yet, because the last attempt's processes
     /// have not exited.
-    pub reaping_count: u32,
+    pub unreaped_node_count: u32,
     /// The cluster time from which the gang may start with fewer nodes, and its minimum node count
     /// from then on. `None` if the gang cannot shrink, or if that time has passed.
-    pub shrink_option: Option<(u64, u32)>,
+    pub shrink_time_and_min_nodes: Option<(u64, u32)>,
     /// The cluster time at which the repair expires and the task returns to its queue.
     pub expires_at_ms: u64,
 }
@@ -35,10 +35,11 @@ impl DryRun<'_> {
             self.now_ms < repair.may_shrink_at_ms && nodes_min < needed_node_count;
         Some(RepairStatus {
             cause: repair.cause,
-            nodes_needed: needed_node_count,
+            needed_node_count,
             surviving_nodes: shortage.usable_survivors.iter().map(|(node, _)| *node).collect(),
-            reaping_count: shortage.reaping_count,
-            shrink_option: may_shrink_later.then_some((repair.may_shrink_at_ms, nodes_min)),
+            unreaped_node_count: shortage.reaping_count,
+            shrink_time_and_min_nodes: may_shrink_later
+                .then_some((repair.may_shrink_at_ms, nodes_min)),
             expires_at_ms: repair.expires_at_ms(),
         })
     }

@@ -23,11 +23,11 @@ const MINUTE_MS: u64 = 60_000;
 /// suggestion.
 const USER_REACTION_MS: u64 = 30_000;
 /// The maximum length of a list of jobs or reservations. Users would not read more.
-pub(super) const LISTED_JOBS_MAX: usize = 8;
+pub(super) const LISTED_JOBS_OR_RESERVATIONS_MAX: usize = 8;
 
 impl DryRun<'_> {
-    fn shape(&self) -> &TaskShape {
-        self.view.request_shapes.get(self.job().request_shape)
+    fn task_shape(&self) -> &TaskShape {
+        self.view.task_shapes.get(self.job().task_shape_id)
     }
 
     fn queue_pools(&self) -> &[PoolId] {
@@ -35,12 +35,12 @@ impl DryRun<'_> {
     }
 
     fn demand<'g>(&self, group: &'g Group, pool: PoolId) -> Demand<'g> {
-        Demand::for_group(self.shape(), group, &self.view.pools[pool])
+        Demand::for_group(self.task_shape(), group, &self.view.pools[pool])
     }
 
     /// Checks that a node could run an assignment of a group if it were empty.
     fn check_fits_when_empty(&self, group: &Group, node: &Node) -> Result<(), Unfit> {
-        self.view.check_node_allowed(self.shape(), self.queue_pools(), node)?;
+        self.view.check_node_allowed(self.task_shape(), self.queue_pools(), node)?;
         fit::check_fits_when_empty(&self.demand(group, node.pool), None, node)
     }
 
@@ -78,7 +78,7 @@ impl DryRun<'_> {
 
     /// The nodes that some group could use if they were empty.
     fn eligible_nodes(&self) -> impl Iterator<Item = (NodeId, &Node)> {
-        let groups = &self.shape().groups;
+        let groups = &self.task_shape().groups;
         let is_eligible = |node: &Node| {
             groups.iter().any(|group| self.check_fits_when_empty(group, node).is_ok())
         };
@@ -90,27 +90,27 @@ impl DryRun<'_> {
         let count_group = |(group_index, group): (usize, &Group)| {
             let pools = self.view.pools.iter().map(|(pool_id, _)| pool_id);
             let mut allowed_pools = pools.filter(|pool| {
-                self.shape().pool.is_none_or(|required_pool| required_pool == *pool)
+                self.task_shape().pool.is_none_or(|required_pool| required_pool == *pool)
                     && (self.queue_pools().is_empty() || self.queue_pools().contains(pool))
             });
             let amounts =
                 allowed_pools.next().map_or(Amounts::ZERO, |pool| self.demand(group, pool).amounts);
             let mut counts = GroupNodeCounts {
                 name: group.name.clone(),
-                nodes_needed: result
-                    .shortage
+                needed_node_count: result
+                    .repair_shortage
                     .as_ref()
                     .map_or(group.nodes_min, |shortage| shortage.needed_counts[group_index]),
                 amounts,
                 gpus: group.gpus.count,
-                nodes_total: 0,
-                nodes_capable: 0,
-                nodes_free: 0,
+                total_node_count: 0,
+                capable_node_count: 0,
+                free_node_count: 0,
                 unfit_counts: BTreeMap::new(),
-                most_free: None,
-                most_free_gpus: 0,
-                nodes_free_in_one_domain: None,
-                nodes_with_gpus: 0,
+                max_free_amounts: None,
+                max_free_gpu_count: 0,
+                free_node_count_in_one_domain: None,
+                gpu_node_count: 0,
             };
             let mut free_by_domain: BTreeMap<&str, u32> = BTreeMap::new();
             for (node_id, node) in self.view.nodes.iter() {
@@ -122,25 +122,26 @@ impl DryRun<'_> {
                     .get(&node_id)
                     .cloned()
                     .unwrap_or_else(|| FreeResources::current(node));
-                let free_count_before = counts.nodes_free;
+                let free_count_before = counts.free_node_count;
                 let is_held_or_reserved = result.held_nodes.contains_key(&node_id)
                     || self.view.blocking_reservation(self.job(), node_id, self.now_ms).is_some();
-                self.count_node(&mut counts, group, node, &free, is_held_or_reserved);
-                let topology_level = self.shape().selector.required_topology_level.as_ref();
-                if let Some(domain) = topology_level.and_then(|level| fit::label_of(node, level)) {
+                self.add_node_to_counts(&mut counts, group, node, &free, is_held_or_reserved);
+                let topology_level = self.task_shape().selector.required_topology_level.as_ref();
+                if let Some(domain) = topology_level.and_then(|level| fit::label_value(node, level))
+                {
                     *free_by_domain.entry(domain).or_default() +=
-                        counts.nodes_free - free_count_before;
-                    counts.nodes_free_in_one_domain = free_by_domain.values().copied().max();
+                        counts.free_node_count - free_count_before;
+                    counts.free_node_count_in_one_domain = free_by_domain.values().copied().max();
                 }
             }
             counts
         };
-        self.shape().groups.iter().enumerate().map(count_group).collect()
+        self.task_shape().groups.iter().enumerate().map(count_group).collect()
     }
 
     /// Adds a node to `counts`. `is_held_or_reserved` refers to holds and reservations for other
     /// jobs.
-    fn count_node(
+    fn add_node_to_counts(
         &self,
         counts: &mut GroupNodeCounts,
         group: &Group,
@@ -148,28 +149,28 @@ impl DryRun<'_> {
         free: &FreeResources,
         is_held_or_reserved: bool,
     ) {
-        counts.nodes_total += 1;
-        counts.nodes_with_gpus += u32::from(!node.inventory.devices.is_empty());
+        counts.total_node_count += 1;
+        counts.gpu_node_count += u32::from(!node.inventory.devices.is_empty());
         let fit_result = self.check_fits_now(group, node, free);
         match fit_result {
-            Ok(()) => counts.nodes_free += u32::from(!is_held_or_reserved),
+            Ok(()) => counts.free_node_count += u32::from(!is_held_or_reserved),
             Err(unfit) => *counts.unfit_counts.entry(unfit).or_default() += 1,
         }
         let could_ever_fit = !fit_result.is_err_and(Unfit::is_permanent);
         // For `max_free_amounts`, nodes that are too small count only until a capable node is
         // found.
         if !could_ever_fit
-            && (counts.nodes_capable > 0 || !fit_result.is_err_and(Unfit::is_too_small))
+            && (counts.capable_node_count > 0 || !fit_result.is_err_and(Unfit::is_too_small))
         {
             return;
         }
-        if could_ever_fit && counts.nodes_capable == 0 {
-            counts.most_free = None;
-            counts.most_free_gpus = 0;
+        if could_ever_fit && counts.capable_node_count == 0 {
+            counts.max_free_amounts = None;
+            counts.max_free_gpu_count = 0;
         }
-        counts.nodes_capable += u32::from(could_ever_fit);
-        let most_free = counts.most_free.unwrap_or(Amounts::ZERO);
-        counts.most_free = Some(Amounts {
+        counts.capable_node_count += u32::from(could_ever_fit);
+        let most_free = counts.max_free_amounts.unwrap_or(Amounts::ZERO);
+        counts.max_free_amounts = Some(Amounts {
             cpu_milli: most_free.cpu_milli.max(free.amounts.cpu_milli),
             memory_bytes: most_free.memory_bytes.max(free.amounts.memory_bytes),
             disk_bytes: most_free.disk_bytes.max(free.amounts.disk_bytes),
@@ -177,7 +178,7 @@ impl DryRun<'_> {
         let free_gpus = node.grantable_devices().filter(|(device_index, device)| {
             group.gpus.accepts(device) && free.gpu_parts[*device_index] == GPU_PARTS
         });
-        counts.most_free_gpus = counts.most_free_gpus.max(free_gpus.count() as u32);
+        counts.max_free_gpu_count = counts.max_free_gpu_count.max(free_gpus.count() as u32);
     }
 
     /// The jobs that use resources of the nodes that the task could use.
@@ -221,7 +222,7 @@ impl DryRun<'_> {
         occupants.sort_by_key(|occupant| {
             (Reverse((occupant.gpu_parts, occupant.node_count)), occupant.job)
         });
-        occupants.truncate(LISTED_JOBS_MAX);
+        occupants.truncate(LISTED_JOBS_OR_RESERVATIONS_MAX);
         occupants
     }
 
@@ -234,17 +235,15 @@ impl DryRun<'_> {
                 u32::from(matches!(node.state, NodeState::Suspect | NodeState::Lost));
             unreaped_count += u32::from(!node.leftovers.is_empty());
         }
-        (unreachable_count + unreaped_count > 0).then_some(Constraint::InDoubt {
-            unreachable: unreachable_count,
-            unreaped: unreaped_count,
-        })
+        (unreachable_count + unreaped_count > 0)
+            .then_some(Constraint::NodesInDoubt { unreachable_count, unreaped_count })
     }
 
     /// The eligible nodes that are cordoned.
     pub(super) fn cordon_constraint(&self) -> Option<Constraint> {
         let cordoned_nodes = self.eligible_nodes().filter(|(_, node)| node.is_cordoned);
         let nodes: Vec<_> = cordoned_nodes.map(|(id, _)| id).take(LISTED_NODES_MAX).collect();
-        (!nodes.is_empty()).then_some(Constraint::Cordoned(nodes))
+        (!nodes.is_empty()).then_some(Constraint::CordonedNodes(nodes))
     }
 
     /// The changes that would let the task start immediately. Each is verified by a dry run.
@@ -267,15 +266,19 @@ impl DryRun<'_> {
             // spares, which a smaller gang would lose.
             Some(
                 WaitReason::NoFreeResources | WaitReason::NoFurtherHolds | WaitReason::NeverFits,
-            ) if result.shortage.is_some() || self.job().compiled.sizing().spares > 0 => Vec::new(),
+            ) if result.repair_shortage.is_some()
+                || self.job().compiled.sizing().spare_count > 0 =>
+            {
+                Vec::new()
+            }
             Some(
                 WaitReason::NoFreeResources | WaitReason::NoFurtherHolds | WaitReason::NeverFits,
             ) => self
                 .suggest_shorter_time_limit(result)
                 .into_iter()
-                .chain(self.suggest_smaller_shapes(result))
+                .chain(self.suggest_smaller_task_shapes(result))
                 .collect(),
-            Some(WaitReason::Throttle | WaitReason::QuotaClaimedBy(_)) | None => Vec::new(),
+            Some(WaitReason::ArrayThrottle | WaitReason::QuotaClaimedBy(_)) | None => Vec::new(),
         }
     }
 
@@ -287,8 +290,11 @@ impl DryRun<'_> {
                 *node_counts.entry(reservation.request.name.clone()).or_default() += 1;
             }
         }
-        (!node_counts.is_empty())
-            .then(|| Constraint::Reserved(node_counts.into_iter().take(LISTED_JOBS_MAX).collect()))
+        (!node_counts.is_empty()).then(|| {
+            Constraint::Reservations(
+                node_counts.into_iter().take(LISTED_JOBS_OR_RESERVATIONS_MAX).collect(),
+            )
+        })
     }
 
     /// Suggests the longest time limit with which the task would finish before a hold or a
@@ -296,7 +302,7 @@ impl DryRun<'_> {
     fn suggest_shorter_time_limit(&self, result: &DryRunResult) -> Option<SuggestedChange> {
         // The time that an attempt occupies its nodes in addition to its time limit.
         let overhead_ms = CompiledJob { time_limit_ms: Some(0), ..(*self.job().compiled).clone() }
-            .occupancy_ms()?;
+            .occupancy_ms_max()?;
         let reservation_starts_ms = self
             .view
             .sharing
@@ -321,28 +327,29 @@ impl DryRun<'_> {
     }
 
     /// Suggests a smaller gang, or fewer GPUs per node. Only for jobs with one group.
-    fn suggest_smaller_shapes(&self, result: &DryRunResult) -> Vec<SuggestedChange> {
-        let ([group], [counts]) = (&self.shape().groups[..], &self.group_node_counts(result)[..])
+    fn suggest_smaller_task_shapes(&self, result: &DryRunResult) -> Vec<SuggestedChange> {
+        let ([group], [counts]) =
+            (&self.task_shape().groups[..], &self.group_node_counts(result)[..])
         else {
             return Vec::new();
         };
         let would_start =
-            |shape: &TaskShape| self.would_start_in(&what_if::with_shape(self, shape));
+            |shape: &TaskShape| self.would_start_in(&what_if::with_task_shape(self, shape));
         let mut suggestions = Vec::new();
-        if counts.nodes_free > 0 && counts.nodes_free < group.nodes_min {
-            let mut smaller_shape = self.shape().clone();
-            smaller_shape.groups[0].nodes_min = counts.nodes_free;
-            smaller_shape.groups[0].nodes_max = counts.nodes_free;
+        if counts.free_node_count > 0 && counts.free_node_count < group.nodes_min {
+            let mut smaller_shape = self.task_shape().clone();
+            smaller_shape.groups[0].nodes_min = counts.free_node_count;
+            smaller_shape.groups[0].nodes_max = counts.free_node_count;
             suggestions.extend(
                 would_start(&smaller_shape)
-                    .then_some(SuggestedChange::FewerNodes(counts.nodes_free)),
+                    .then_some(SuggestedChange::FewerNodes(counts.free_node_count)),
             );
         }
         if let GpuCount::Whole(requested_gpus) = group.gpus.count
-            && let Ok(free_gpus) = u16::try_from(counts.most_free_gpus)
+            && let Ok(free_gpus) = u16::try_from(counts.max_free_gpu_count)
             && (1..requested_gpus).contains(&free_gpus)
         {
-            let mut smaller_shape = self.shape().clone();
+            let mut smaller_shape = self.task_shape().clone();
             smaller_shape.groups[0].gpus.count = GpuCount::Whole(free_gpus);
             suggestions.extend(
                 would_start(&smaller_shape).then_some(SuggestedChange::FewerGpus(free_gpus)),

@@ -60,7 +60,7 @@ impl DryRun<'_> {
         let job_id = self.task.job;
         let victims = self.victims_of_job(round);
         let new_shape_index =
-            round.job_progress.get(&job_id).and_then(|progress| progress.new_shape_index);
+            round.job_decisions.get(&job_id).and_then(|progress| progress.new_shape_index);
         let shape_index = new_shape_index.or(self.job().compiled.shape_index).unwrap_or(0);
         let build_estimate = |at_ms, basis, nodes| {
             Some(StartEstimate { at_ms, basis, nodes, shape_index, victims: victims.clone() })
@@ -80,7 +80,8 @@ impl DryRun<'_> {
             return None;
         }
         if !options.iter().any(|option| round.could_start_when_empty(request, option)) {
-            let earliest_at_ms = self.start_after_reservations(round, request, &options)?;
+            let earliest_at_ms =
+                self.estimate_start_after_reservations(round, request, &options)?;
             let known_at_ms = (earliest_at_ms < UNKNOWN_TIME_MS).then_some(earliest_at_ms);
             return build_estimate(known_at_ms, EstimateBasis::Behind, Vec::new());
         }
@@ -125,7 +126,7 @@ impl DryRun<'_> {
     /// The cluster time at which a task that needs reserved nodes could start. `None` if it could
     /// not start after any reservation's end. Removes the job's holds from the ledger, since they
     /// must not delay its own start.
-    fn start_after_reservations(
+    fn estimate_start_after_reservations(
         &self,
         round: &mut Round<'_>,
         request: &PlacementRequest<'_>,
@@ -134,7 +135,7 @@ impl DryRun<'_> {
         let job_id = self.task.job;
         let is_job_hold = |hold: &Hold| hold.job == job_id && !hold.assignments.is_empty();
         while let Some(hold_id) = round.ledger.holds.iter().position(is_job_hold) {
-            round.ledger.roll_back(hold_id);
+            round.ledger.remove_hold(hold_id);
         }
         let fits = options
             .iter()
@@ -198,6 +199,9 @@ impl DryRun<'_> {
         let unknown_releases = releases.filter(|release| release.moment.at_ms == UNKNOWN_TIME_MS);
         let jobs = unknown_releases
             .filter_map(|release| Some(self.view.allocations.get(release.allocation)?.job));
-        jobs.collect::<BTreeSet<_>>().into_iter().take(super::resources::LISTED_JOBS_MAX).collect()
+        jobs.collect::<BTreeSet<_>>()
+            .into_iter()
+            .take(super::resources::LISTED_JOBS_OR_RESERVATIONS_MAX)
+            .collect()
     }
 }

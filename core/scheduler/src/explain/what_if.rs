@@ -80,7 +80,7 @@ pub(super) fn could_ever_start(dry_run: &DryRun<'_>) -> bool {
         node.is_cordoned = false;
         node.maintenance_until_ms = 0;
         node.is_unhealthy = false;
-        node.is_setup_due = false;
+        node.is_setup_incomplete = false;
         // Assume that all volume servers are reachable, by removing the capabilities that report
         // otherwise.
         let is_reachability_report =
@@ -105,7 +105,7 @@ pub(super) fn could_ever_start(dry_run: &DryRun<'_>) -> bool {
         }
         node.drain = None;
         node.notice = None;
-        node.used = Amounts::ZERO;
+        node.used_amounts = Amounts::ZERO;
         node.used_device_parts = Shared::from(vec![0; original_node.inventory.devices.len()]);
         node.allocations = OrderedMap::default();
         node.leftovers = OrderedMap::default();
@@ -126,10 +126,10 @@ pub(super) fn could_ever_start(dry_run: &DryRun<'_>) -> bool {
 }
 
 /// The state in which the job requests another task shape, and has no alternatives.
-pub(super) fn with_shape(dry_run: &DryRun<'_>, shape: &TaskShape) -> State {
+pub(super) fn with_task_shape(dry_run: &DryRun<'_>, shape: &TaskShape) -> State {
     let mut copy = dry_run.view.clone();
-    let shape_id = copy.request_shapes.acquire(shape);
-    copy.jobs[dry_run.task.job].request_shape = shape_id;
+    let shape_id = copy.task_shapes.acquire(shape);
+    copy.jobs[dry_run.task.job].task_shape_id = shape_id;
     copy.jobs[dry_run.task.job].compiled.make_mut().other_shapes.clear();
     copy
 }
@@ -165,7 +165,7 @@ pub(super) fn with_alternative(dry_run: &DryRun<'_>, shape_index: u8) -> Option<
         return None;
     }
     let shape = compiled.alternatives().nth(shape_index.into())?;
-    let mut copy = with_shape(dry_run, shape);
+    let mut copy = with_task_shape(dry_run, shape);
     copy.jobs[dry_run.task.job].compiled.make_mut().shape = shape.clone();
     Some(copy)
 }

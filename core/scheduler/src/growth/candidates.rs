@@ -41,7 +41,7 @@ pub fn candidate_shapes<'a>(
             .filter(|task_shape| fit::may_use_pool(task_shape, queue_pools, pool));
         let machine_shapes_by_task_shape: Vec<_> = allowed_task_shapes
             .map(|task_shape| {
-                (task_shape, fitting_shape_names(view, pool, managed_pool, task_shape))
+                (task_shape, possibly_fitting_shape_names(view, pool, managed_pool, task_shape))
             })
             .collect();
         for choice in &settings.shapes {
@@ -72,7 +72,7 @@ pub fn candidate_shapes<'a>(
 }
 
 /// The names of the pool's machine shapes that are not ruled out for a task shape.
-fn fitting_shape_names(
+fn possibly_fitting_shape_names(
     view: &State,
     pool: PoolId,
     managed_pool: &ManagedPool,
@@ -82,7 +82,7 @@ fn fitting_shape_names(
     let names = assessments.filter_map(|assessment| match assessment {
         Ok(suitable_shape) => Some(suitable_shape.name.into()),
         Err(WaitCause::UnknownResources(name, None)) => Some(name),
-        Err(WaitCause::Unfit(mismatch)) if !mismatch.failed_check.is_permanent() => {
+        Err(WaitCause::ShapeMismatch(mismatch)) if !mismatch.failed_check.is_permanent() => {
             Some(mismatch.shape)
         }
         Err(_) => None,

@@ -54,7 +54,7 @@ enum OrderOutcome {
     Placed(Gang),
     /// The task waits until the first machine of a shape has joined and reported its resources. No
     /// other pool orders machines for the task.
-    Measuring,
+    AwaitingMeasurement,
     /// The pool cannot order machines that would let the task start.
     NotPlaced,
 }
@@ -88,18 +88,18 @@ impl Forecaster<'_> {
                 }
             }
         }
-        let blocker_count_before = self.blockers.len();
+        let blocker_count_before = self.order_blockers.len();
         for pool in pools {
             match self.order_in_pool(task, pool)? {
                 OrderOutcome::Placed(gang) => {
-                    self.blockers.truncate(blocker_count_before);
+                    self.order_blockers.truncate(blocker_count_before);
                     return Ok(Some(gang));
                 }
-                OrderOutcome::Measuring => break,
+                OrderOutcome::AwaitingMeasurement => break,
                 OrderOutcome::NotPlaced => {}
             }
         }
-        self.blockers.extend(supply::budget_waits(self.round.view, request));
+        self.order_blockers.extend(supply::budget_waits(self.round.view, request));
         Ok(None)
     }
 
@@ -168,7 +168,9 @@ impl Forecaster<'_> {
             (0..task.options.len()).filter(|option_index| task.options[*option_index].pool == pool)
         {
             let nodes = self.existing_machine_nodes(task, option_index, tier);
-            if let Some(node_count) = self.fewest_nodes_needed(task, option_index, &nodes) {
+            if let Some(node_count) =
+                self.shortest_sufficient_prefix_len(task, option_index, &nodes)
+            {
                 return self.use_latent_nodes(task, option_index, &nodes[..node_count], None);
             }
         }
@@ -210,10 +212,10 @@ impl Forecaster<'_> {
     ) -> Result<OrderOutcome, StockExhausted> {
         let avoided_offerings = self.avoided_offerings(task.job, pool);
         if !avoided_offerings.is_empty() {
-            let blocker_count_before = self.blockers.len();
+            let blocker_count_before = self.order_blockers.len();
             match self.order_first_suitable_shape(task, pool, &avoided_offerings)? {
-                OrderOutcome::NotPlaced => self.blockers.truncate(blocker_count_before),
-                outcome @ (OrderOutcome::Placed(_) | OrderOutcome::Measuring) => {
+                OrderOutcome::NotPlaced => self.order_blockers.truncate(blocker_count_before),
+                outcome @ (OrderOutcome::Placed(_) | OrderOutcome::AwaitingMeasurement) => {
                     return Ok(outcome);
                 }
             }
@@ -253,7 +255,7 @@ impl Forecaster<'_> {
             return Ok(OrderOutcome::NotPlaced);
         };
         let nodes_min = task.request.shape.nodes_min();
-        let blocker = supply::order_blocker(view, now_ms, task.request, pool);
+        let blocker = supply::find_order_blocker(view, now_ms, task.request, pool);
         for assessment in supply::assess_shapes(view, pool, managed_pool, task.request.shape) {
             // Use the fallback capacity type only if the primary one has no offering to try.
             if let Ok(shape @ SuitableShape { fallback_capacity_type: Some(_), .. }) = assessment
@@ -281,7 +283,9 @@ impl Forecaster<'_> {
                         }
                         Ok(offerings) => match self.order_shape(task, pool, shape, offerings)? {
                             Some(gang) => return Ok(OrderOutcome::Placed(gang)),
-                            None if self.orderable_counts[&pool] < nodes_min => WaitCause::AtMax,
+                            None if self.orderable_counts[&pool] < nodes_min => {
+                                WaitCause::PoolAtMax
+                            }
                             // Another obstacle, such as a quota that exclusive nodes would exceed.
                             // Try the next shape.
                             None => continue,
@@ -289,7 +293,7 @@ impl Forecaster<'_> {
                     }
                 }
             };
-            self.blockers.push(PoolWait { pool, cause });
+            self.order_blockers.push(PoolWait { pool, cause });
         }
         Ok(OrderOutcome::NotPlaced)
     }
@@ -321,7 +325,7 @@ impl Forecaster<'_> {
             let backoffs =
                 offerings().filter_map(|offering| managed_pool.active_backoff(&offering, now_ms));
             let first_to_end = backoffs.min_by_key(|backoff| backoff.until_ms).cloned();
-            return Err(first_to_end.map_or(WaitCause::AtMax, WaitCause::Backoff));
+            return Err(first_to_end.map_or(WaitCause::PoolAtMax, WaitCause::Backoff));
         };
         let is_zone_in_use = |offering: &Offering| {
             view.machines_of(pool).any(|(_, machine)| machine.offering.zone == offering.zone)
@@ -363,7 +367,9 @@ impl Forecaster<'_> {
                     offering,
                     new_count_max.min(ORDER_MACHINES_MAX),
                 )?);
-                let Some(node_count) = self.fewest_nodes_needed(task, option_index, &nodes) else {
+                let Some(node_count) =
+                    self.shortest_sufficient_prefix_len(task, option_index, &nodes)
+                else {
                     continue;
                 };
                 nodes.truncate(node_count);
@@ -402,7 +408,7 @@ impl Forecaster<'_> {
                 .any(|(ordered_pool, other)| *ordered_pool == pool && has_shape(other));
         if !is_already_ordered {
             if self.orderable_counts[&pool] == 0 {
-                self.blockers.push(PoolWait { pool, cause: WaitCause::AtMax });
+                self.order_blockers.push(PoolWait { pool, cause: WaitCause::PoolAtMax });
                 return Ok(OrderOutcome::NotPlaced);
             }
             let nodes = self.next_stock_nodes(pool, offering, 1)?;
@@ -415,8 +421,9 @@ impl Forecaster<'_> {
                 }
             }
         }
-        self.blockers.push(PoolWait { pool, cause: WaitCause::Measuring(shape.name.into()) });
-        Ok(OrderOutcome::Measuring)
+        self.order_blockers
+            .push(PoolWait { pool, cause: WaitCause::MeasuringShape(shape.name.into()) });
+        Ok(OrderOutcome::AwaitingMeasurement)
     }
 
     /// The next `count` unused latent nodes from an offering's stock.
@@ -433,12 +440,12 @@ impl Forecaster<'_> {
         nodes.ok_or(StockExhausted {
             pool,
             offering: offering.clone(),
-            nodes_needed: used_count + count,
+            needed_node_count: used_count + count,
         })
     }
 
     /// The length of the shortest prefix of `nodes` with which the task can be placed.
-    fn fewest_nodes_needed(
+    fn shortest_sufficient_prefix_len(
         &mut self,
         task: UnplacedTask<'_>,
         option_index: usize,

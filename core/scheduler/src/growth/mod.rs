@@ -77,7 +77,7 @@ pub struct PoolWait {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WaitCause {
     /// Machines are starting, or about to be ordered.
-    Machines {
+    AwaitingMachines {
         /// The number of machines.
         count: u32,
         /// The cluster time at which the first machine was ordered or rebooted. `None` if none is
@@ -88,15 +88,15 @@ pub enum WaitCause {
     },
     /// The job might not fit this machine shape, so the pool first starts one machine to measure
     /// the shape's real resources.
-    Measuring(Box<str>),
+    MeasuringShape(Box<str>),
     /// The pool's maximum is below the number of machines that this job and those ahead of it need.
-    AtMax,
+    PoolAtMax,
     /// The gang needs this many nodes, which is more than the pool may ever have.
     GangTooLarge(u32),
     /// Orders of a machine shape failed recently in all zones. This is the backoff that ends first.
     Backoff(OfferingBackoff),
     /// The pool's circuit breaker is open.
-    Paused,
+    BreakerOpen,
     /// Earlier orders for this gang, or for one with the same task shape, have failed. Further
     /// orders may be paused.
     FailedOrders(GangFailures),
@@ -108,7 +108,7 @@ pub enum WaitCause {
     /// answered.
     UnknownResources(Box<str>, Option<ProviderError>),
     /// The job does not fit a machine shape.
-    Unfit(ShapeMismatch),
+    ShapeMismatch(ShapeMismatch),
     /// The job requires spot machines and the pool has none, or the reverse.
     CapacityTypeMismatch,
     /// An earlier machine lacked a directory or program that the job needs, so a new machine would
@@ -132,7 +132,7 @@ pub struct ShapeMismatch {
     /// The GPU model.
     pub gpu_model: Box<str>,
     /// The per-node request of the first group that does not fit.
-    pub requested: Amounts,
+    pub requested_amounts: Amounts,
     /// That group's per-node GPU request, in ten-thousandths.
     pub requested_gpu_parts: u64,
     /// The label (`KEY=VALUE` or `KEY`) or capability that is missing; empty for other checks.
@@ -156,7 +156,10 @@ impl Forecast {
             .and_then(|blocked_job_id| self.waits.get(blocked_job_id))
             .into_iter()
             .flatten();
-        waits.filter(|wait| !matches!(wait.cause, WaitCause::Machines { .. })).cloned().collect()
+        waits
+            .filter(|wait| !matches!(wait.cause, WaitCause::AwaitingMachines { .. }))
+            .cloned()
+            .collect()
     }
 }
 
@@ -166,13 +169,13 @@ impl WaitCause {
     pub fn is_permanent(&self) -> bool {
         match self {
             WaitCause::GangTooLarge(_) | WaitCause::CapacityTypeMismatch => true,
-            WaitCause::Unfit(mismatch) => mismatch.failed_check.is_permanent(),
+            WaitCause::ShapeMismatch(mismatch) => mismatch.failed_check.is_permanent(),
             WaitCause::UnknownResources(_, error) => error.is_some(),
-            WaitCause::Machines { .. }
-            | WaitCause::Measuring(_)
-            | WaitCause::AtMax
+            WaitCause::AwaitingMachines { .. }
+            | WaitCause::MeasuringShape(_)
+            | WaitCause::PoolAtMax
             | WaitCause::Backoff(_)
-            | WaitCause::Paused
+            | WaitCause::BreakerOpen
             | WaitCause::FailedOrders(_)
             | WaitCause::OverBudget(_)
             | WaitCause::NoProvider

@@ -136,7 +136,7 @@ pub(crate) fn assess_shapes<'a>(
             mismatch.filter(|mismatch| affects_new_machines(mismatch.failed_check))
         };
         match mismatch.or_else(newest_mismatch) {
-            Some(mismatch) => Err(WaitCause::Unfit(mismatch)),
+            Some(mismatch) => Err(WaitCause::ShapeMismatch(mismatch)),
             None => {
                 let has_real_resources = is_measured || newest_real_node.is_some();
                 let needs_measurement = !has_real_resources && might_not_fit(task_shape, resources);
@@ -166,7 +166,7 @@ pub(crate) fn assess_shapes<'a>(
 }
 
 /// Why a pool orders nothing for a job at present, whatever the machine shape.
-pub(crate) fn order_blocker(
+pub(crate) fn find_order_blocker(
     view: &State,
     now_ms: u64,
     request: &PlacementRequest<'_>,
@@ -178,11 +178,11 @@ pub(crate) fn order_blocker(
     if request.has_missed_path || request.nodes_lacking_paths.iter().any(is_in_pool) {
         Some(WaitCause::MissingPath)
     } else if managed.is_paused(now_ms) {
-        Some(WaitCause::Paused)
+        Some(WaitCause::BreakerOpen)
     } else if let Some(failures) = paused_gang_failures(view, now_ms, managed, request.full_shape) {
         Some(WaitCause::FailedOrders(failures.clone()))
     } else {
-        missing_provider(view, managed)
+        no_provider_cause(view, managed)
     }
 }
 
@@ -218,7 +218,7 @@ pub(crate) fn budget_waits(view: &State, request: &PlacementRequest<'_>) -> Vec<
 }
 
 /// Returns [`WaitCause::NoProvider`] if the pool's provider service has no active instance.
-pub(crate) fn missing_provider(view: &State, managed: &ManagedPool) -> Option<WaitCause> {
+pub(crate) fn no_provider_cause(view: &State, managed: &ManagedPool) -> Option<WaitCause> {
     let provider = managed.settings.provider;
     let is_active =
         view.services.get(&provider).is_some_and(|service| service.active_instance.is_some());
@@ -241,7 +241,7 @@ pub(crate) fn can_order_for(
                 && managed.active_backoff(&offering, now_ms).is_none()
         })
     };
-    order_blocker(view, now_ms, request, option.pool).is_none()
+    find_order_blocker(view, now_ms, request, option.pool).is_none()
         && assess_shapes(view, option.pool, managed, request.shape)
             .into_iter()
             .flatten()
@@ -293,23 +293,23 @@ pub(crate) fn expected_node(
         lease: LeaseId(1),
         generation: Generation(1),
         last_report_sequence: Sequence(0),
-        used: Amounts::ZERO,
+        used_amounts: Amounts::ZERO,
         allocations: OrderedMap::default(),
         leftovers: OrderedMap::default(),
         drain: None,
         is_cordoned: false,
         maintenance_until_ms: 0,
-        is_agent_back: false,
+        has_returned_from_maintenance: false,
         may_skip_reports: false,
         recent_faults: Vec::new(),
         drained_gpus: Vec::new(),
         cordon_details: None,
         cordon_count: 0,
-        requested_health_check: 0,
+        requested_health_check_number: 0,
         is_unhealthy: false,
-        is_setup_due: false,
-        failure_streak_at_ms: None,
-        lost_at_ms: None,
+        is_setup_incomplete: false,
+        failure_streak_times_ms: None,
+        loss_times_ms: None,
         previous_boot: None,
         notice: None,
         spare_of: None,
@@ -346,7 +346,7 @@ fn expected_inventory(
         address: String::new(),
         version: String::new(),
         conditions: Vec::new(),
-        completed_health_check: 0,
+        completed_health_check_number: 0,
         setup: None,
         path_results: None,
         capabilities: Some(capabilities),
@@ -413,7 +413,7 @@ fn find_mismatch(
         machine_amounts: Amounts { disk_bytes: disk_bytes.unwrap_or(0), ..inventory.amounts },
         gpu_count: count_u32(inventory.devices.iter()),
         gpu_model: inventory.devices.first().map_or("", |device| &device.model).into(),
-        requested: demand.amounts,
+        requested_amounts: demand.amounts,
         requested_gpu_parts: demand.gpus.parts(),
         missing_requirement: missing_requirement.unwrap_or_default(),
     })

@@ -6,7 +6,7 @@
 
 use super::world::{ForecastWorld, LatentNode, StockExhausted};
 use super::{Forecast, PoolWait, WaitCause, supply};
-use crate::gpus::count_slots_in;
+use crate::gpus::count_assignments_fitting_in;
 use crate::hold::Hold;
 use crate::order::{Precedence, Tier, Turn};
 use crate::placement_request::{OverQuota, PlacementRequest, PoolOption, PoolOptions};
@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use yard_common::Amounts;
 use yard_common::gpu::GpuCount;
 use yard_common::id::{AllocationId, JobId, MachineId, NodeId, PoolId, TaskId};
-use yard_common::limits::RETRY_CLAIM_MS;
+use yard_common::limits::RETRY_CLAIM_LEAD_TIME_MS;
 use yard_core::fit::Demand;
 use yard_core::job::TaskShape;
 use yard_core::provision::{MachinePhase, Offering};
@@ -40,7 +40,7 @@ pub(super) struct Forecaster<'a> {
     /// The starting nodes that the current job waits for.
     pub(super) awaited_nodes: BTreeSet<NodeId>,
     /// Why the pools order no more machines for the current job.
-    pub(super) blockers: Vec<PoolWait>,
+    pub(super) order_blockers: Vec<PoolWait>,
     /// The pool options of the current task in which whole machines would exceed a quota, by index.
     pub(super) over_quota_options: BTreeMap<usize, OverQuota>,
     pub(super) forecast: Forecast,
@@ -49,19 +49,19 @@ pub(super) struct Forecaster<'a> {
 impl<'a> Forecaster<'a> {
     pub(super) fn new(mut round: Round<'a>, world: &'a ForecastWorld) -> Forecaster<'a> {
         let nodes_of_existing_machines =
-            world.latent_nodes.values().flatten().map(|latent| latent.node);
+            world.latent_nodes_of_machines.values().flatten().map(|latent| latent.node);
         for node_id in nodes_of_existing_machines.chain(world.stock.values().flatten().copied()) {
             round.withdraw_node(node_id);
         }
         Forecaster {
             round,
             world,
-            unused_latent_nodes: world.latent_nodes.clone(),
+            unused_latent_nodes: world.latent_nodes_of_machines.clone(),
             ordered_counts: BTreeMap::new(),
             orderable_counts: world.orderable_counts.clone(),
             starting_nodes: BTreeMap::new(),
             awaited_nodes: BTreeSet::new(),
-            blockers: Vec::new(),
+            order_blockers: Vec::new(),
             over_quota_options: BTreeMap::new(),
             forecast: Forecast::default(),
         }
@@ -79,7 +79,7 @@ impl<'a> Forecaster<'a> {
         while let Some(turn) = self.round.turn_order.next_turn() {
             let should_continue_class = self.place_job(turn)?;
             if turn.tier == Tier::Promoted {
-                self.round.turn_order.end_promotion(turn);
+                self.round.turn_order.use_up_promotion(turn);
             } else if should_continue_class {
                 self.round.turn_order.continue_class(turn);
             } else {
@@ -133,7 +133,7 @@ impl<'a> Forecaster<'a> {
             unplaced_count -=
                 self.fill_node(&request, &options.allowed[gang.option_index], gang, unplaced_count);
         }
-        self.round.job_progress.entry(job_id).or_default().held_count +=
+        self.round.job_decisions.entry(job_id).or_default().held_task_count +=
             waiting_count - unplaced_count;
         if unplaced_count == 0 {
             return Ok(true);
@@ -141,12 +141,12 @@ impl<'a> Forecaster<'a> {
         self.admit_starting_machines(&request, &options);
         let hold_count_before = self.round.ledger.holds.len();
         let wait_reason =
-            self.round.hold_after_no_fit(job_id, unplaced_count, &turn.class, &request, &options);
+            self.round.hold_or_claim_quota(job_id, unplaced_count, &turn.class, &request, &options);
         let has_new_hold = self.round.ledger.holds[hold_count_before..]
             .iter()
             .any(|hold| !hold.assignments.is_empty());
         if has_new_hold && job.compiled.is_multi_node() {
-            self.block_orders_behind(job_id);
+            self.block_orders_for_later_jobs(job_id);
         }
         // Missing paths are specific to a job, so the next job of its class may fit. Otherwise that
         // job gets a turn only if this one got all its holds.
@@ -216,12 +216,13 @@ impl<'a> Forecaster<'a> {
                 memory_bytes: memory_bytes * task_count,
                 disk_bytes: disk_bytes * task_count,
             };
-            QuotaUsage { amounts, tasks: task_count, ..QuotaUsage::default() }
+            QuotaUsage { amounts, task_count, ..QuotaUsage::default() }
         };
         let gpu_parts = 0;
         let mut task_count =
-            count_slots_in(&entry.free_resources.amounts, gpu_parts, demand).min(tasks_max);
-        task_count = task_count.min(entry.allocations_left as u32);
+            count_assignments_fitting_in(&entry.free_resources.amounts, gpu_parts, demand)
+                .min(tasks_max);
+        task_count = task_count.min(entry.remaining_allocation_count as u32);
         let quota = &self.round.quota_used_or_claimed;
         while task_count > 0
             && quota.first_excess(&request.quota_subjects, &usage_of(task_count)).is_some()
@@ -239,14 +240,14 @@ impl<'a> Forecaster<'a> {
     /// Stops further orders in each pool where a gang holds nodes but is blocked by the pool's
     /// maximum size. Otherwise the gang would get a hold on a machine that was ordered for a later
     /// job, and that machine would stay idle.
-    fn block_orders_behind(&mut self, job_id: JobId) {
+    fn block_orders_for_later_jobs(&mut self, job_id: JobId) {
         let holds = self.round.ledger.holds.iter().filter(|hold| hold.job == job_id);
         let pools: BTreeSet<PoolId> = holds
             .flat_map(Hold::nodes)
             .map(|node_id| self.round.view.nodes[node_id].pool)
             .collect();
-        for PoolWait { pool, cause } in &self.blockers {
-            if *cause == WaitCause::AtMax && pools.contains(pool) {
+        for PoolWait { pool, cause } in &self.order_blockers {
+            if *cause == WaitCause::PoolAtMax && pools.contains(pool) {
                 self.orderable_counts.insert(*pool, 0);
             }
         }
@@ -259,7 +260,7 @@ impl<'a> Forecaster<'a> {
         let now_ms = self.round.now_ms;
         let job = &view.jobs[task.job];
         // A task in backoff needs machines only if its retry is due soon.
-        let horizon_at_ms = now_ms + RETRY_CLAIM_MS;
+        let horizon_at_ms = now_ms + RETRY_CLAIM_LEAD_TIME_MS;
         let is_due_soon = job.tasks.get(task.index).is_some_and(|status| {
 !matches!(status.phase, TaskPhase::Backoff(retry_at_ms) if retry_at_ms > horizon_at_ms)
 });
@@ -314,7 +315,7 @@ impl<'a> Forecaster<'a> {
         let allocation = &view.allocations[allocation_id];
         let job = &view.jobs[allocation.job];
         let sizing = job.compiled.sizing();
-        let missing_count = sizing.spares.saturating_sub(allocation.spares().len() as u32);
+        let missing_count = sizing.spare_count.saturating_sub(allocation.spares().len() as u32);
         let missing_count = missing_count.min(view.usable_extra_node_count(allocation, now_ms));
         if missing_count == 0 {
             return Ok(());
@@ -353,7 +354,7 @@ impl<'a> Forecaster<'a> {
         let mut new_waits = Vec::new();
         for (pool, machine_ids) in machines_by_pool {
             let machines = || machine_ids.iter().flatten().filter_map(|id| view.machines.get(id));
-            let cause = WaitCause::Machines {
+            let cause = WaitCause::AwaitingMachines {
                 count: supply::count_u32(machine_ids.iter()),
                 requested_at_ms: machines()
                     .map(|machine| machine.reboot_requested_at_ms.unwrap_or(machine.ordered_at_ms))
@@ -364,7 +365,7 @@ impl<'a> Forecaster<'a> {
             let is_any_requested =
                 || machines().any(|machine| machine.phase == MachinePhase::Requested);
             let managed = view.managed_pools.get(&pool).filter(|_| is_any_requested());
-            let cause = managed.and_then(|managed| supply::missing_provider(view, managed));
+            let cause = managed.and_then(|managed| supply::no_provider_cause(view, managed));
             new_waits.extend(cause.map(|cause| PoolWait { pool, cause }));
         }
         for (pool, _) in view.managed_pools.iter() {
@@ -373,9 +374,9 @@ impl<'a> Forecaster<'a> {
                 .filter(|gang_failures| gang_failures.job == job_id);
             let causes =
                 failures.map(|gang_failures| WaitCause::FailedOrders(gang_failures.clone()));
-            self.blockers.extend(causes.map(|cause| PoolWait { pool: *pool, cause }));
+            self.order_blockers.extend(causes.map(|cause| PoolWait { pool: *pool, cause }));
         }
-        new_waits.append(&mut self.blockers);
+        new_waits.append(&mut self.order_blockers);
         for wait in new_waits {
             let waits = self.forecast.waits.entry(job_id).or_default();
             if !waits.contains(&wait) {

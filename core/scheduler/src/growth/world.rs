@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use yard_common::id::{JobId, MachineId, NodeId, PoolId, TokenId};
 use yard_common::state::NodeState;
 use yard_core::provision::{
-    Bootstrap, Machine, MachinePhase, ManagedPool, Offering, OrderId, PhaseReason,
+    FirstBootInputs, Machine, MachinePhase, ManagedPool, Offering, OrderId, PhaseReason,
 };
 use yard_core::state::{Node, State};
 use yard_core::table::OrderedMap;
@@ -22,7 +22,7 @@ const STOCK_GROWTH: usize = 8;
 pub(super) struct ForecastWorld {
     pub(super) state: State,
     /// The latent nodes of existing machines, by pool, sorted like the pool's offerings.
-    pub(super) latent_nodes: BTreeMap<PoolId, Vec<LatentNode>>,
+    pub(super) latent_nodes_of_machines: BTreeMap<PoolId, Vec<LatentNode>>,
     /// The latent nodes of machines that could be ordered.
     pub(super) stock: BTreeMap<(PoolId, Offering), Vec<NodeId>>,
     /// How many machines each pool may order.
@@ -47,7 +47,7 @@ pub(super) struct StockExhausted {
     pub(super) pool: PoolId,
     pub(super) offering: Offering,
     /// The total number of nodes needed so far.
-    pub(super) nodes_needed: usize,
+    pub(super) needed_node_count: usize,
 }
 
 impl ForecastWorld {
@@ -58,7 +58,7 @@ impl ForecastWorld {
         let jobs = classes.heads().chain(expandable_jobs);
         let mut world = ForecastWorld {
             state: view.clone(),
-            latent_nodes: BTreeMap::new(),
+            latent_nodes_of_machines: BTreeMap::new(),
             stock: BTreeMap::new(),
             orderable_counts: view
                 .managed_pools
@@ -87,7 +87,7 @@ impl ForecastWorld {
                 latent_nodes.extend(latent_node.map(|latent_node| (offering_index(), latent_node)));
             }
             latent_nodes.sort_by_key(|(offering_index, _)| *offering_index);
-            world.latent_nodes.insert(
+            world.latent_nodes_of_machines.insert(
                 *pool,
                 latent_nodes.into_iter().map(|(_, latent_node)| latent_node).collect(),
             );
@@ -97,7 +97,7 @@ impl ForecastWorld {
 
     /// Adds latent nodes to the stock of an offering.
     pub(super) fn add_stock(&mut self, exhausted: &StockExhausted) {
-        let StockExhausted { pool, offering, nodes_needed } = exhausted;
+        let StockExhausted { pool, offering, needed_node_count: nodes_needed } = exhausted;
         let managed = self.state.managed_pools.get(pool).expect("only managed pools have a stock");
         let node = self.expected_node_of_shape(*pool, managed, &offering.shape);
         let node = node.expect("a shape with a stock has known resources");
@@ -173,7 +173,7 @@ impl ForecastWorld {
                 .capabilities
                 .clone_from(&expected_node.inventory.capabilities);
             forecast_node.state = NodeState::Up;
-            forecast_node.is_setup_due = false;
+            forecast_node.is_setup_incomplete = false;
         }
         forecast_node.accepts_work(now_ms).then(|| starting_latent_node(node_id))
     }
@@ -207,7 +207,7 @@ fn assume_recovered(node: &mut Node) {
     let leftovers = std::mem::take(&mut node.leftovers);
     let mut leftovers_in_doubt = OrderedMap::default();
     for (id, leftover) in leftovers.iter() {
-        if leftover.is_in_doubt {
+        if leftover.may_still_run {
             leftovers_in_doubt.insert(*id, leftover.clone());
         } else {
             node.release(&leftover.amounts, &leftover.gpus);
@@ -223,7 +223,8 @@ fn is_starting(managed: &ManagedPool, machine: &Machine, node: &Node, now_ms: u6
     let is_rebooting = machine
         .reboot_requested_at_ms
         .is_some_and(|rebooted_at_ms| now_ms < boot_deadline_at_ms(rebooted_at_ms));
-    let is_in_setup = node.is_setup_due && node.state != NodeState::Lost && !node.is_cordoned;
+    let is_in_setup =
+        node.is_setup_incomplete && node.state != NodeState::Lost && !node.is_cordoned;
     machine.ready_at_ms.is_none() || is_in_setup || is_rebooting && !node.accepts_work(now_ms)
 }
 
@@ -243,7 +244,7 @@ fn placeholder_machine(
         offering: offering.clone(),
         capacity_type: managed.settings.capacity_type_of(offering),
         hourly_price_micros: None,
-        bootstrap: Bootstrap::default(),
+        bootstrap: FirstBootInputs::default(),
         token_id: TokenId::from_u128(0),
         phase: MachinePhase::Requested,
         phase_since_ms: 0,

@@ -3,7 +3,7 @@
 //! a quota may allow one pool and not another.
 
 use super::{Linter, ViolationKind};
-use crate::placement_request::{FIRST_GROUP, capacity_rank};
+use crate::placement_request::{FIRST_GROUP, capacity_preference_index};
 use yard_core::command::Placement;
 use yard_core::state::{Job, State};
 
@@ -11,8 +11,8 @@ impl Linter<'_> {
     /// Checks one placement. Must run before the placement's resources are subtracted.
     pub(super) fn check_capacity_order(&mut self, job: &Job, placement: &Placement) {
         let view = self.view;
-        let task_shape = self.shape(job);
-        let quota_keys = State::quota_subjects(job).keys();
+        let task_shape = self.task_shape(job);
+        let quota_keys = State::quota_subjects(job).keys_with_scopes();
         let has_quota = quota_keys.iter().any(|(_, scope, _)| self.quotas.quota(*scope).is_some());
         let should_check = task_shape.is_single_node() && job.failures.is_none() && !has_quota;
         let chosen_node =
@@ -23,7 +23,7 @@ impl Linter<'_> {
             return;
         };
         let capacity_order = view.queues[job.queue].settings.capacity_order.unwrap_or_default();
-        let preference_index_of = |pool| capacity_rank(view, capacity_order, pool);
+        let preference_index_of = |pool| capacity_preference_index(view, capacity_order, pool);
         let nodes_lacking_paths = view.nodes_lacking_paths(job);
         let mut preferred_domains = self.placement_domains(task_shape);
         preferred_domains.retain(|domain| {

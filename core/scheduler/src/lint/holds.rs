@@ -24,7 +24,8 @@ impl Linter<'_> {
         };
         let has_one_shape = |job: &Job| {
             let has_run = job.tasks.iter().any(|(_, status)| status.attempt.0 > 0);
-            job.compiled.other_shapes.is_empty() && !(has_run && job.compiled.sizing().spares > 0)
+            job.compiled.other_shapes.is_empty()
+                && !(has_run && job.compiled.sizing().spare_count > 0)
         };
         let has_only_a_repair = |job_id: JobId| {
             view.jobs[job_id].compiled.array.is_none() && view.repairs_of(job_id).next().is_some()
@@ -44,7 +45,7 @@ impl Linter<'_> {
         // For each job: the number of its placements so far, and their tasks.
         let mut placed_by_job: BTreeMap<JobId, (usize, BTreeSet<TaskIndex>)> = BTreeMap::new();
         for (position, placement) in placements.iter().enumerate() {
-            self.activate_holds(|hold| hold.placements_before == position);
+            self.activate_holds(|hold| hold.earlier_placement_count == position);
             if !pending_jobs.contains(&placement.job) {
                 self.report(placement.job, ViolationKind::NotPending);
                 continue;
@@ -53,12 +54,12 @@ impl Linter<'_> {
             self.check_placement(&view.jobs[placement.job], placement, *gang_count, placed_tasks);
             *gang_count += 1;
         }
-        self.activate_holds(|hold| hold.placements_before >= placements.len());
+        self.activate_holds(|hold| hold.earlier_placement_count >= placements.len());
         for job_id in pending_jobs
             .iter()
             .filter(|job_id| result.is_complete && !placed_by_job.contains_key(job_id))
         {
-            self.check_does_not_fit(*job_id, &view.jobs[*job_id]);
+            self.check_unplaced_job(*job_id, &view.jobs[*job_id]);
         }
         for addition in result.plan.node_additions.iter().flatten() {
             self.check_node_addition(addition);
@@ -67,10 +68,10 @@ impl Linter<'_> {
 
     /// Checks that an unplaced job does not fit the remaining resources. Skips jobs that something
     /// other than a lack of nodes could block.
-    fn check_does_not_fit(&mut self, job_id: JobId, job: &Job) {
+    fn check_unplaced_job(&mut self, job_id: JobId, job: &Job) {
         let view = self.view;
-        let task_shape = self.shape(job);
-        let quota_keys = State::quota_subjects(job).keys();
+        let task_shape = self.task_shape(job);
+        let quota_keys = State::quota_subjects(job).keys_with_scopes();
         let placed_gang_count = 0;
         let should_check = task_shape.groups.len() == 1
             && job.tasks.counts().in_state(TaskState::Queued) > 0
@@ -106,7 +107,7 @@ impl Linter<'_> {
 
     /// When an attempt of `job` that starts now would have released its resources.
     pub(super) fn release_at_ms(&self, job: &Job) -> u64 {
-        self.now_ms.saturating_add(job.compiled.occupancy_ms().unwrap_or(u64::MAX))
+        self.now_ms.saturating_add(job.compiled.occupancy_ms_max().unwrap_or(u64::MAX))
     }
 
     /// The resources of a node that an attempt of `job` may use: the minimum of the free resources

@@ -16,7 +16,7 @@ use yard_core::state::{FailuresByNode, Job};
 impl Linter<'_> {
     /// Checks one placement. Must run before the placement's resources are subtracted.
     pub(super) fn check_locality(&mut self, job: &Job, placement: &Placement) {
-        let task_shape = self.shape(job);
+        let task_shape = self.task_shape(job);
         let ([group], [assignment]) = (&task_shape.groups[..], &placement.assignments[..]) else {
             return;
         };
@@ -43,12 +43,12 @@ impl Linter<'_> {
             items_on_node.map(|(_, bytes)| bytes).sum()
         };
         let demand = self.demand(task_shape, FIRST_GROUP, chosen_node.pool);
-        let gpu_model = fit::model_of(chosen_node, &assignment.gpus);
+        let gpu_model = fit::granted_gpu_model(chosen_node, &assignment.gpus);
         let topology_domain = task_shape
             .selector
             .required_topology_level
             .as_ref()
-            .and_then(|level| fit::label_of(chosen_node, level));
+            .and_then(|level| fit::label_value(chosen_node, level));
         let domain =
             PlacementDomain { pool: chosen_node.pool, zone: None, gpu_model, topology_domain };
         let avoided_nodes: Vec<NodeId> = job

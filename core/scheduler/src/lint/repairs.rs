@@ -66,8 +66,8 @@ impl<'a> Linter<'a> {
         if lacks_path || self.check_accepts_allocation(node_id, node, job).is_err() {
             return None;
         }
-        let demand = self.demand(self.shape(job), group_index.into(), node.pool);
-        let mut domains = self.placement_domains(self.shape(job));
+        let demand = self.demand(self.task_shape(job), group_index.into(), node.pool);
+        let mut domains = self.placement_domains(self.task_shape(job));
         domains.retain(|domain| self.could_fit(job, &demand, domain, node));
         let fits_now = domains.iter().any(|domain| self.fits_now(job, &demand, domain, node_id));
         (!domains.is_empty()).then_some(fits_now)
@@ -76,7 +76,7 @@ impl<'a> Linter<'a> {
     /// Checks that a repaired gang with one group does not grow, and takes no new node in place of
     /// an equivalent surviving one.
     fn check_keeps_survivors(&mut self, job: &Job, repair: &Repair, placement: &Placement) {
-        let task_shape = self.shape(job);
+        let task_shape = self.task_shape(job);
         let view = self.view;
         let (Some((task, _)), [_]) = (self.repair_of(placement), &task_shape.groups[..]) else {
             return;
@@ -104,7 +104,7 @@ impl<'a> Linter<'a> {
                 let node = &view.nodes[node_id];
                 let level = task_shape.selector.required_topology_level.as_deref();
                 let is_same_domain =
-                    |level| fit::label_of(node, level) == fit::label_of(new_node, level);
+                    |level| fit::label_value(node, level) == fit::label_value(new_node, level);
                 let has_same_gpus = new_models.len() <= 1 && models_of(node_id) == new_models;
                 let is_same_zone =
                     node.pool == new_node.pool && zone_of(view, node) == zone_of(view, new_node);
@@ -118,11 +118,11 @@ impl<'a> Linter<'a> {
     /// Checks that a waiting repair holds its surviving nodes, and really lacks nodes. Skips jobs
     /// to which a quota applies.
     fn check_waiting_repair(&mut self, task: TaskId, job: &Job, repair: &Repair) {
-        let quota_keys = State::quota_subjects(job).keys();
+        let quota_keys = State::quota_subjects(job).keys_with_scopes();
         if quota_keys.iter().any(|(_, scope, _)| self.quotas.quota(*scope).is_some()) {
             return;
         }
-        let task_shape = self.shape(job);
+        let task_shape = self.task_shape(job);
         let view = self.view;
         let [_] = &task_shape.groups[..] else { return };
         for (node_id, group_index) in repair.surviving_nodes(ONLY_GROUP) {

@@ -34,10 +34,10 @@ pub(super) struct PlacementDomain<'a> {
 impl<'a> Linter<'a> {
     /// Checks that a job does not fit the remaining resources, and holds the nodes that it needs.
     pub(super) fn check_waiting(&mut self, job_id: JobId, job: &Job) {
-        let shape = self.shape(job);
+        let shape = self.task_shape(job);
         let needed_node_count: usize =
             shape.groups.iter().map(|group| group.nodes_min as usize).sum();
-        let quota_keys = State::quota_subjects(job).keys();
+        let quota_keys = State::quota_subjects(job).keys_with_scopes();
         let claiming_job_of =
             |(key, _, _): &(QuotaKey, _, _)| self.withheld.quota_claims.get(key).copied();
         let is_ahead = |claimant| {
@@ -97,7 +97,8 @@ impl<'a> Linter<'a> {
             }
         }
         if held_assignment_count > 0 {
-            self.jobs_with_holds.push(JobWithHold { job: job_id, quota_needed });
+            self.jobs_with_holds
+                .push(JobWithHold { job: job_id, min_usage_by_domain: quota_needed });
         }
         let task_count =
             job.tasks.counts().in_state(TaskState::Queued) + super::gang_tasks_in_backoff(job);
@@ -126,7 +127,9 @@ impl<'a> Linter<'a> {
 
     /// Checks, after all placements, that each job which holds nodes still has the quota to start.
     pub(super) fn check_jobs_with_holds(&mut self) {
-        for JobWithHold { job: job_id, quota_needed } in std::mem::take(&mut self.jobs_with_holds) {
+        for JobWithHold { job: job_id, min_usage_by_domain: quota_needed } in
+            std::mem::take(&mut self.jobs_with_holds)
+        {
             let subjects = State::quota_subjects(&self.view.jobs[job_id]);
             let excess_of = |min_usage| self.quotas.first_excess(&subjects, min_usage);
             // `None` if the quota still suffices in some domain.
@@ -140,7 +143,7 @@ impl<'a> Linter<'a> {
     /// If a quota on tasks or GPUs is this job's only obstacle, checks that no later job uses that
     /// quota.
     fn check_quota_claim(&mut self, job_id: JobId, job: &Job) {
-        let shape = self.shape(job);
+        let shape = self.task_shape(job);
         let subjects = State::quota_subjects(job);
         let [group] = &shape.groups[..] else { return };
         // For each usable domain: the quota that blocks the job there, as its key and by how much
@@ -163,7 +166,7 @@ impl<'a> Linter<'a> {
         }
         let Some(Some((key, excess))) = blocking_quotas.first().copied() else { return };
         let is_key_exceeded = subjects
-            .keys()
+            .keys_with_scopes()
             .iter()
             .any(|(other_key, scope, _)| (*other_key, *scope) == (key, excess.scope));
         let is_only_obstacle = blocking_quotas.iter().all(|blocking_quota| {
@@ -173,7 +176,8 @@ impl<'a> Linter<'a> {
             return;
         }
         let takes_quota = |placement: &&Placement| {
-            let quota_keys = State::quota_subjects(&self.view.jobs[placement.job]).keys();
+            let quota_keys =
+                State::quota_subjects(&self.view.jobs[placement.job]).keys_with_scopes();
             let uses_resource = match excess.resource {
                 "tasks" => true,
                 "gpus" => {
@@ -210,7 +214,7 @@ impl<'a> Linter<'a> {
                 .selector
                 .required_topology_level
                 .as_ref()
-                .and_then(|level| fit::label_of(node, level))
+                .and_then(|level| fit::label_value(node, level))
         };
         let mut topology_domains: BTreeSet<Option<&str>> =
             nodes().map(topology_domain_of).collect();
@@ -247,17 +251,18 @@ impl<'a> Linter<'a> {
         domain: &PlacementDomain<'_>,
         node: &Node,
     ) -> bool {
-        let shape = self.shape(job);
+        let shape = self.task_shape(job);
         let pools = &self.view.queues[job.queue].settings.pools;
         let is_in_domain = shape
             .selector
             .required_topology_level
             .as_ref()
-            .is_none_or(|level| fit::label_of(node, level) == domain.topology_domain);
+            .is_none_or(|level| fit::label_value(node, level) == domain.topology_domain);
         let all_gpus = GpuGrant::whole(
             node.grantable_devices().map(|(device_index, _)| device_index).collect(),
         );
-        let has_model = !demand.is_exclusive || fit::model_of(node, &all_gpus) == domain.gpu_model;
+        let has_model =
+            !demand.is_exclusive || fit::granted_gpu_model(node, &all_gpus) == domain.gpu_model;
         let ends_before_drain = node.drain_at_ms().is_none_or(|drain_at_ms| {
             let ends_at_ms =
                 job.compiled.time_limit_ms.map(|limit_ms| self.now_ms.saturating_add(limit_ms));
@@ -307,7 +312,7 @@ impl<'a> Linter<'a> {
     /// The minimum quota usage of the job's smallest gang, in which each group has `nodes_min`
     /// nodes.
     fn min_usage(&self, shape: &TaskShape, demands: &[Demand<'_>]) -> QuotaUsage {
-        let mut usage = QuotaUsage { tasks: 1, ..QuotaUsage::default() };
+        let mut usage = QuotaUsage { task_count: 1, ..QuotaUsage::default() };
         for (group, demand) in shape.groups.iter().zip(demands) {
             for _ in 0..group.nodes_min {
                 let sum = usage.amounts.checked_add(&demand.amounts);
@@ -324,7 +329,7 @@ impl<'a> Linter<'a> {
         if !shape.is_exclusive {
             return self.min_usage(shape, demands);
         }
-        let mut usage = QuotaUsage { tasks: 1, ..QuotaUsage::default() };
+        let mut usage = QuotaUsage { task_count: 1, ..QuotaUsage::default() };
         for node_id in nodes {
             let node = &self.view.nodes[*node_id];
             let sum = usage.amounts.checked_add(&node.inventory.amounts);

@@ -66,7 +66,8 @@ impl Round<'_> {
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
     ) -> bool {
-        let capable_count = || self.capable_nodes(request, option, request.hardest_group()).count();
+        let capable_count =
+            || self.capable_nodes(request, option, request.hardest_group_index()).count();
         supply::can_order_for(self.view, self.now_ms, request, option)
             && capable_count() + self.future_machine_count(option.pool)
                 >= request.shape.nodes_min() as usize
@@ -153,7 +154,7 @@ impl Round<'_> {
         nodes: &[NodeId],
     ) -> Option<Vec<NodeId>> {
         let mut remaining_by_node: BTreeMap<NodeId, FreeResources> = BTreeMap::new();
-        for group_index in &request.group_order {
+        for group_index in &request.groups_hardest_first {
             let nodes_min = request.shape.groups[*group_index].nodes_min as usize;
             let capable_nodes: BTreeSet<NodeId> = self
                 .capable_nodes(request, option, *group_index)

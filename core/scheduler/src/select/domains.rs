@@ -13,7 +13,7 @@ use yard_common::id::NodeId;
 
 /// A domain with its sort key. The order of the fields is the order of preference.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct RankedDomain<'a> {
+struct DomainCandidate<'a> {
     level_index: usize,
     free_gpu_parts: u64,
     free_cpu_milli: u64,
@@ -23,7 +23,7 @@ struct RankedDomain<'a> {
 
 /// The domains that are still to be tried.
 pub(super) struct DomainQueue<'a> {
-    ranked_domains: BinaryHeap<Reverse<RankedDomain<'a>>>,
+    candidates: BinaryHeap<Reverse<DomainCandidate<'a>>>,
     /// The free resources that a node needs for the gang's **hardest group**: the group with the
     /// most GPUs, then the most CPUs.
     minimum_free: MinimumFree,
@@ -47,13 +47,13 @@ impl DomainNodes {
 
 impl<'a> Round<'a> {
     /// Sorts the domains that may fit a gang whose hardest group needs `node_count` nodes.
-    pub(super) fn rank_domains(
+    pub(super) fn sort_domains(
         &self,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
         node_count: usize,
     ) -> DomainQueue<'a> {
-        let hardest_group = request.hardest_group();
+        let hardest_group = request.hardest_group_index();
         let minimum_free = MinimumFree::for_demand(&option.demands[hardest_group]);
         let kind_mask = self
             .suitable_kinds(request, option, hardest_group)
@@ -70,7 +70,7 @@ impl<'a> Round<'a> {
                     && free_cpu_milli >= minimum_free.cpu_milli.saturating_mul(node_count as u64);
                 let level_index = domain.level_index;
                 let name = &*domain.name;
-                may_fit.then_some(Reverse(RankedDomain {
+                may_fit.then_some(Reverse(DomainCandidate {
                     level_index,
                     free_gpu_parts,
                     free_cpu_milli,
@@ -79,7 +79,7 @@ impl<'a> Round<'a> {
                 }))
             });
         DomainQueue {
-            ranked_domains: candidates.collect(),
+            candidates: candidates.collect(),
             minimum_free,
             node_count,
             has_several_groups: option.demands.len() > 1,
@@ -98,7 +98,7 @@ impl<'a> DomainQueue<'a> {
     ) -> Option<(&'a Domain, DomainNodes)> {
         let topology = &round.cache.topology;
         loop {
-            let Reverse(candidate) = self.ranked_domains.pop()?;
+            let Reverse(candidate) = self.candidates.pop()?;
             let domain = &topology.domains[candidate.domain_index];
             let is_smallest_level = || {
                 topology

@@ -61,7 +61,9 @@ impl<'a> Round<'a> {
         let starts_at_ms = moment.at_ms.max(request.now_ms);
         let mut windows = self.ledger.kinds[indexed.kind_index].reservation_windows.iter();
         windows
-            .find(|window| window.excludes(workspace, starts_at_ms, request.clearance_ms))
+            .find(|window| {
+                window.excludes(workspace, starts_at_ms, request.reservation_clearance_ms)
+            })
             .map_or(moment, |window| {
                 self.first_unreserved_moment(request, node_id, Moment::at(window.ends_at_ms))
             })
@@ -82,7 +84,7 @@ impl<'a> Round<'a> {
             let mut chosen_domain = None;
             let mut temporary_holds = Vec::new();
             let mut assignments = Vec::new();
-            let mut group_indexes = request.group_order.iter().copied();
+            let mut group_indexes = request.groups_hardest_first.iter().copied();
             let do_all_groups_fit = group_indexes.all(|group_index| {
                 if request.shape.groups[group_index].nodes_min == 0 {
                     return true;
@@ -101,7 +103,7 @@ impl<'a> Round<'a> {
                     Some(request.domain_of(&self.view.nodes[group_fit.assignments[0].node]));
                 moment = moment.max(group_fit.moment);
                 // Groups may share nodes, so the next group must see these assignments as held.
-                let has_next_group = request.group_order.last() != Some(&group_index);
+                let has_next_group = request.groups_hardest_first.last() != Some(&group_index);
                 if has_next_group {
                     let hold = Hold::new(job_id, HoldKind::Waiting, group_fit.assignments.clone());
                     temporary_holds.push(self.ledger.add_hold(hold));
@@ -110,7 +112,7 @@ impl<'a> Round<'a> {
                 true
             });
             for hold_id in temporary_holds {
-                self.ledger.roll_back(hold_id);
+                self.ledger.remove_hold(hold_id);
             }
             if do_all_groups_fit {
                 return Some(EarliestFit { moment, assignments });
@@ -187,7 +189,7 @@ impl<'a> Round<'a> {
         // For each node kind: its nodes, sorted by a lower bound of the moment from which the
         // assignment fits.
         let bounds_of = |kind_index| {
-            (kind_index, self.cache.timelines.soonest_nodes(kind_index, demand).peekable())
+            (kind_index, self.cache.timelines.nodes_by_earliest_fit(kind_index, demand).peekable())
         };
         let mut bounds_by_kind: Vec<_> =
             self.suitable_kinds(request, option, group_index).map(bounds_of).collect();
@@ -206,12 +208,11 @@ impl<'a> Round<'a> {
                 if let Some(((bound, node_id), index)) = lowest_bound {
                     let (kind_index, bounds) = &mut bounds_by_kind[index];
                     bounds.next();
-                    self.spend_budget(1);
+                    self.spend_work_budget(1);
                     // A forecast removes the latent nodes that it does not use yet from the
                     // ledger's node kinds. Skip those nodes.
                     if self.ledger.kinds[*kind_index].schedulable_nodes.contains(&node_id) {
-                        let bound =
-                            bound.max(self.ledger.moment_of_reaching(node_id, minimum_free));
+                        let bound = bound.max(self.ledger.moment_when_free(node_id, minimum_free));
                         let is_exact = false;
                         heap.push(Reverse(((bound, node_id), is_exact)));
                     }

@@ -50,7 +50,7 @@ struct RequiredDomain<'l> {
 
 /// The parameters for choosing the nodes of a gang.
 #[derive(Clone, Copy)]
-struct NodeSearch<'s> {
+struct NodeQuery<'s> {
     request: &'s PlacementRequest<'s>,
     option: &'s PoolOption<'s>,
     /// `None`: the nodes may be in any domain.
@@ -67,7 +67,7 @@ impl DraftGang {
     }
 
     fn new(group_count: usize, quota_task_count: u64) -> DraftGang {
-        let quota_usage = QuotaUsage { tasks: quota_task_count, ..QuotaUsage::default() };
+        let quota_usage = QuotaUsage { task_count: quota_task_count, ..QuotaUsage::default() };
         DraftGang {
             nodes_by_group: vec![Vec::new(); group_count],
             remaining_by_node: BTreeMap::new(),
@@ -111,7 +111,7 @@ impl<'a> Round<'a> {
             // are other GPU models of the same pool.
             if best_choice.as_ref().is_some_and(|(best_index, best_draft)| {
                 !packing::strands_less(0, best_draft.stranded_gpu_parts)
-                    || !request.accepts_any_model()
+                    || !request.accepts_any_gpu_model()
                     || options.allowed[*best_index].pool != option.pool
             }) {
                 break;
@@ -146,7 +146,7 @@ impl<'a> Round<'a> {
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
     ) -> Option<DraftGang> {
-        let best_fit_query = NodeSearch {
+        let best_fit_query = NodeQuery {
             request,
             option,
             required_domain: None,
@@ -157,7 +157,7 @@ impl<'a> Round<'a> {
             return self.choose_compact_gang(best_fit_query);
         }
         let locality_gang =
-            self.choose_compact_gang(NodeSearch { prefers_locality: true, ..best_fit_query });
+            self.choose_compact_gang(NodeQuery { prefers_locality: true, ..best_fit_query });
         let is_within_quota = |draft: &DraftGang| {
             self.quota_used_or_claimed
                 .first_excess(&request.quota_subjects, &draft.quota_usage)
@@ -181,7 +181,7 @@ impl<'a> Round<'a> {
 
     /// Finds any gang, and then tries to replace it with one that is as large and in a smaller
     /// topology domain.
-    fn choose_compact_gang(&mut self, query: NodeSearch<'_>) -> Option<DraftGang> {
+    fn choose_compact_gang(&mut self, query: NodeQuery<'_>) -> Option<DraftGang> {
         let request = query.request;
         let view = self.view;
         let selector = &request.shape.selector;
@@ -205,14 +205,14 @@ impl<'a> Round<'a> {
         {
             return Some(compact_gang);
         }
-        let hardest_group_size = gang.nodes_by_group[request.hardest_group()].len();
-        let mut domains = self.rank_domains(request, query.option, hardest_group_size);
+        let hardest_group_size = gang.nodes_by_group[request.hardest_group_index()].len();
+        let mut domains = self.sort_domains(request, query.option, hardest_group_size);
         let node_ids: Vec<NodeId> = gang.node_ids().collect();
         while let Some((domain, nodes)) = domains.next_domain(self, &node_ids) {
             let required_domain =
                 Some(RequiredDomain { label: &levels[domain.level_index], value: &domain.name });
             let compact_gang =
-                self.draft_gang(NodeSearch { required_domain, only_nodes: Some(&nodes), ..query });
+                self.draft_gang(NodeQuery { required_domain, only_nodes: Some(&nodes), ..query });
             if let Some(compact_gang) =
                 compact_gang.filter(|compact_gang| self.may_replace(request, &gang, compact_gang))
             {
@@ -256,9 +256,9 @@ impl<'a> Round<'a> {
     /// Chooses nodes that have the same value of `label`. Prefers the value that gives an elastic
     /// gang the most nodes. Ties go to the value with the most preferred nodes, such as a repair's
     /// survivors, and then to the one with the fewest fitting nodes.
-    fn choose_in_one_domain(&mut self, query: NodeSearch<'_>, label: &str) -> Option<DraftGang> {
-        let NodeSearch { request, option, .. } = query;
-        let hardest_group = *request.group_order.first()?;
+    fn choose_in_one_domain(&mut self, query: NodeQuery<'_>, label: &str) -> Option<DraftGang> {
+        let NodeQuery { request, option, .. } = query;
+        let hardest_group = *request.groups_hardest_first.first()?;
         let group = &request.shape.groups[hardest_group];
         let mut fitting_counts: BTreeMap<&str, u32> = BTreeMap::new();
         let view = self.view;
@@ -274,25 +274,25 @@ impl<'a> Round<'a> {
                         .choose_gpus_for_group(option, hardest_group)
                         .is_some()
             };
-            if let Some(value) = fit::label_of(node, label).filter(|_| fits()) {
+            if let Some(value) = fit::label_value(node, label).filter(|_| fits()) {
                 *fitting_counts.entry(value).or_default() += 1;
             }
         }
-        self.spend_budget(examined_count);
+        self.spend_work_budget(examined_count);
         let large_enough_domains =
             fitting_counts.into_iter().filter(|(_, count)| *count >= group.nodes_min);
         let mut label_values: Vec<_> = large_enough_domains.collect();
         let preferred_count = |value: &str| {
             let preferred =
                 request.preferred_nodes.iter().map(|(node_id, _)| &view.nodes[*node_id]);
-            preferred.filter(|node| fit::label_of(node, label) == Some(value)).count()
+            preferred.filter(|node| fit::label_value(node, label) == Some(value)).count()
         };
         label_values.sort_by_cached_key(|(value, count)| {
             (Reverse(*count.min(&group.nodes_max)), Reverse(preferred_count(value)), *count, *value)
         });
         for (value, _) in label_values {
             let required_domain = Some(RequiredDomain { label, value });
-            if let Some(draft) = self.draft_gang(NodeSearch { required_domain, ..query }) {
+            if let Some(draft) = self.draft_gang(NodeQuery { required_domain, ..query }) {
                 return Some(draft);
             }
         }
@@ -301,17 +301,17 @@ impl<'a> Round<'a> {
 
     /// Chooses the nodes of a gang: first the minimum of every group, and then as many more as an
     /// elastic gang can get.
-    fn draft_gang(&mut self, query: NodeSearch<'_>) -> Option<DraftGang> {
-        let NodeSearch { request, .. } = query;
+    fn draft_gang(&mut self, query: NodeQuery<'_>) -> Option<DraftGang> {
+        let NodeQuery { request, .. } = query;
         let groups = &request.shape.groups;
         let mut draft = DraftGang::new(groups.len(), request.quota_task_count);
-        for group_index in &request.group_order {
+        for group_index in &request.groups_hardest_first {
             self.extend_group(&mut draft, query, *group_index, groups[*group_index].nodes_min);
             if draft.nodes_by_group[*group_index].len() < groups[*group_index].nodes_min as usize {
                 return None;
             }
         }
-        for group_index in &request.group_order {
+        for group_index in &request.groups_hardest_first {
             if groups[*group_index].nodes_max > groups[*group_index].nodes_min {
                 self.extend_group(&mut draft, query, *group_index, groups[*group_index].nodes_max);
             }
@@ -323,11 +323,11 @@ impl<'a> Round<'a> {
     fn extend_group(
         &mut self,
         draft: &mut DraftGang,
-        query: NodeSearch<'_>,
+        query: NodeQuery<'_>,
         group_index: usize,
         target_size: u32,
     ) {
-        let NodeSearch { request, option, prefers_locality, .. } = query;
+        let NodeQuery { request, option, prefers_locality, .. } = query;
         let demand = &option.demands[group_index];
         let nodes_min = request.shape.groups[group_index].nodes_min;
         let has_several_groups = request.shape.groups.len() > 1;
@@ -335,7 +335,7 @@ impl<'a> Round<'a> {
         // The group must not get a node twice.
         let mut chosen_nodes: BTreeSet<NodeId> =
             draft.nodes_by_group[group_index].iter().map(|(id, _)| *id).collect();
-        let mut candidates = self.search_order(query, group_index);
+        let mut candidates = self.nodes_to_try(query, group_index);
         // The best-fitting node of the previous iteration, if a node with better locality was taken
         // in its place.
         let mut skipped_best_fit = None;
@@ -399,17 +399,17 @@ impl<'a> Round<'a> {
             }
         }
         drop(candidates);
-        self.spend_budget(examined_count);
+        self.spend_work_budget(examined_count);
     }
 
     /// The nodes that are tried for a group: the request's preferred nodes, and then either the
     /// query's `only_nodes` or all candidates by best fit.
-    fn search_order<'r>(
+    fn nodes_to_try<'r>(
         &'r self,
-        query: NodeSearch<'r>,
+        query: NodeQuery<'r>,
         group_index: usize,
     ) -> impl Iterator<Item = NodeId> {
-        let NodeSearch { request, option, .. } = query;
+        let NodeQuery { request, option, .. } = query;
         let is_candidate = move |id: &NodeId| self.is_candidate(*id, request, option, group_index);
         let preferred_nodes = request
             .preferred_nodes
@@ -429,13 +429,13 @@ impl<'a> Round<'a> {
         &self,
         node_id: NodeId,
         draft: &DraftGang,
-        query: NodeSearch<'_>,
+        query: NodeQuery<'_>,
         group_index: usize,
     ) -> Option<GpuGrant> {
-        let NodeSearch { request, option, required_domain, .. } = query;
+        let NodeQuery { request, option, required_domain, .. } = query;
         let node = &self.view.nodes[node_id];
         let is_outside_domain = required_domain.is_some_and(|required_domain| {
-            fit::label_of(node, required_domain.label) != Some(required_domain.value)
+            fit::label_value(node, required_domain.label) != Some(required_domain.value)
         });
         if is_outside_domain
             || request.is_excluded(node_id, group_index)
@@ -537,8 +537,12 @@ impl NodeAvailability<'_> {
     }
 
     /// Approximately how many assignments of a group fit.
-    pub(crate) fn count_slots_for_group(&self, option: &PoolOption<'_>, group_index: usize) -> u32 {
-        self.count_slots(&option.demands[group_index], option.gpu_model.as_deref())
+    pub(crate) fn count_fitting_assignments(
+        &self,
+        option: &PoolOption<'_>,
+        group_index: usize,
+    ) -> u32 {
+        self.estimate_fitting_assignments(&option.demands[group_index], option.gpu_model.as_deref())
     }
 
     /// A copy of the available resources.

@@ -10,7 +10,7 @@
 use crate::VictimChoice;
 use crate::gpus::NodeAvailability;
 use crate::hold::HeldAssignment;
-use crate::limits::{RESTART_COST_MS, VICTIM_NODES_MAX, VICTIM_SAMPLE_EXTRA_NODES};
+use crate::limits::{RESTART_COST_MS, VICTIM_EXAMINED_NODES_MAX, VICTIM_SAMPLE_EXTRA_NODES};
 use crate::placement_request::{PlacementRequest, PoolOption};
 use crate::preemption::PreemptionRights;
 use crate::round::Round;
@@ -67,7 +67,7 @@ impl WorkspaceVictims {
 }
 
 /// Selects victims in one topology domain.
-struct VictimSearch<'t> {
+struct VictimSelector<'t> {
     round: &'t Round<'t>,
     request: &'t PlacementRequest<'t>,
     option: &'t PoolOption<'t>,
@@ -90,7 +90,7 @@ impl Round<'_> {
         option: &PoolOption<'_>,
         rights: PreemptionRights,
     ) -> Option<VictimSet> {
-        let selector_for = |domain| VictimSearch {
+        let selector_for = |domain| VictimSelector {
             round: self,
             request,
             option,
@@ -107,8 +107,8 @@ impl Round<'_> {
     }
 }
 
-impl<'t> VictimSearch<'t> {
-    fn nodes_needed(&self, group_index: usize) -> usize {
+impl<'t> VictimSelector<'t> {
+    fn needed_node_count(&self, group_index: usize) -> usize {
         self.request.shape.groups[group_index].nodes_min as usize
     }
 
@@ -116,11 +116,11 @@ impl<'t> VictimSearch<'t> {
     /// with free resources or stopping attempts come first, then those with the most recent
     /// checkpoints.
     fn sample_node_costs(&mut self) -> BTreeMap<Option<&'t str>, Vec<NodeCost>> {
-        let VictimSearch { round, request, option, rights, .. } = *self;
+        let VictimSelector { round, request, option, rights, .. } = *self;
         let view = round.view;
         let mut costs_by_domain = BTreeMap::<_, Vec<NodeCost>>::new();
         for group_index in 0..option.demands.len() {
-            let needed_node_count = self.nodes_needed(group_index);
+            let needed_node_count = self.needed_node_count(group_index);
             let possible_victims =
                 round.preemptions.victims.iter().copied().chain(round.preemptible_attempts(rights));
             let nodes = round.candidate_nodes(request, option, group_index);
@@ -136,7 +136,7 @@ impl<'t> VictimSearch<'t> {
                 let examined_count = &round.preemptions.examined_node_count;
                 if has_enough_in_domain
                     && sample_size >= needed_node_count + VICTIM_SAMPLE_EXTRA_NODES
-                    || examined_count.get() >= VICTIM_NODES_MAX
+                    || examined_count.get() >= VICTIM_EXAMINED_NODES_MAX
                 {
                     break;
                 }
@@ -144,7 +144,7 @@ impl<'t> VictimSearch<'t> {
                     continue;
                 }
                 examined_count.set(examined_count.get() + 1);
-                round.spend_budget(1);
+                round.spend_work_budget(1);
                 let Some((loss, _)) = self.cheapest_victims_on(node_id, group_index) else {
                     continue;
                 };
@@ -169,7 +169,9 @@ impl<'t> VictimSearch<'t> {
         let view = self.round.view;
         node_costs.sort_unstable();
         for &NodeCost { loss, node: node_id, group_index } in &node_costs {
-            if loss == 0 || self.fitting_nodes[group_index].len() < self.nodes_needed(group_index) {
+            if loss == 0
+                || self.fitting_nodes[group_index].len() < self.needed_node_count(group_index)
+            {
                 let (_, victims) =
                     self.cheapest_victims_on(node_id, group_index).unwrap_or_default();
                 victims.iter().for_each(|allocation_id| self.add_victim(*allocation_id));
@@ -186,7 +188,7 @@ impl<'t> VictimSearch<'t> {
         let has_several_groups = self.fitting_nodes.len() > 1;
         let extra_node_count = if has_several_groups { node_costs.len() } else { 0 };
         let mut extra_nodes = node_costs.iter().take(extra_node_count);
-        while self.fit_gang().is_none() {
+        while self.gang_assignments().is_none() {
             for allocation_id in self.attempts_on(extra_nodes.next()?.node) {
                 if self.may_add_victim(allocation_id) {
                     self.add_victim(allocation_id);
@@ -200,12 +202,12 @@ impl<'t> VictimSearch<'t> {
         {
             self.remove_victim(allocation_id);
             self.update_fitting_nodes(view.allocations[allocation_id].nodes());
-            if self.fit_gang().is_none() {
+            if self.gang_assignments().is_none() {
                 self.add_victim(allocation_id);
                 self.update_fitting_nodes(view.allocations[allocation_id].nodes());
             }
         }
-        let assignments = self.fit_gang()?;
+        let assignments = self.gang_assignments()?;
         let loss = self.victims.iter().map(|allocation_id| self.loss(*allocation_id)).sum();
         Some(VictimSet { victims: self.victims.into_iter().collect(), assignments, loss })
     }
@@ -219,7 +221,7 @@ impl<'t> VictimSearch<'t> {
         group_index: usize,
     ) -> Option<(u128, Vec<AllocationId>)> {
         let view = self.round.view;
-        let needed_node_count = self.nodes_needed(group_index);
+        let needed_node_count = self.needed_node_count(group_index);
         let loss_on_node = |allocation_id: AllocationId| {
             self.loss(allocation_id)
                 / view.allocations[allocation_id].assignments.len().min(needed_node_count) as u128
@@ -389,17 +391,17 @@ impl<'t> VictimSearch<'t> {
     }
 
     /// The assignments of the smallest gang, if it fits once the current victims have stopped.
-    fn fit_gang(&self) -> Option<Vec<HeldAssignment>> {
+    fn gang_assignments(&self) -> Option<Vec<HeldAssignment>> {
         if (0..self.fitting_nodes.len()).any(|group_index| {
-            self.fitting_nodes[group_index].len() < self.nodes_needed(group_index)
+            self.fitting_nodes[group_index].len() < self.needed_node_count(group_index)
         }) {
             return None;
         }
         let has_known_start = false;
         let mut assignments = Vec::new();
         let mut remaining_by_node = BTreeMap::new();
-        for &group_index in &self.request.group_order {
-            let expected_len = assignments.len() + self.nodes_needed(group_index);
+        for &group_index in &self.request.groups_hardest_first {
+            let expected_len = assignments.len() + self.needed_node_count(group_index);
             let group_assignments = self.fitting_nodes[group_index].iter().filter_map(|node_id| {
                 let remaining = remaining_by_node
                     .entry(*node_id)
@@ -414,7 +416,7 @@ impl<'t> VictimSearch<'t> {
                 remaining.subtract(&assignment.amounts, &assignment.gpus);
                 Some(assignment)
             });
-            assignments.extend(group_assignments.take(self.nodes_needed(group_index)));
+            assignments.extend(group_assignments.take(self.needed_node_count(group_index)));
             if assignments.len() < expected_len {
                 return None;
             }

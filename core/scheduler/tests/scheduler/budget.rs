@@ -5,7 +5,7 @@ use yard_common::id::JobId;
 use yard_scheduler::WorkBudget;
 
 #[test]
-fn the_next_round_continues_where_the_budget_ran_out() {
+fn next_round_resumes_after_the_work_budget_is_exhausted() {
     let mut script = Script::new();
     script.run("join a cpus=8");
     // Fifty job classes that can never fit precede the one job that does, `JobId(50)`.

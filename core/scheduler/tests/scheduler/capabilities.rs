@@ -19,7 +19,11 @@ fn job_needing_launch() -> CompiledJob {
 }
 
 /// Reports the launch capability for a node: as available, or with a reason why it is not.
-fn report_launch(cluster: &mut TestCluster, node: NodeId, unavailable_reason: Option<&str>) {
+fn report_launch_capability(
+    cluster: &mut TestCluster,
+    node: NodeId,
+    unavailable_reason: Option<&str>,
+) {
     let reported = Capability {
         name: LAUNCH.into(),
         details: "".into(),
@@ -48,7 +52,7 @@ fn incapable_nodes(
         });
     entry_lists
         .flatten()
-        .map(|entry: IncapableNodes| (entry.reason, entry.nodes, entry.is_everywhere))
+        .map(|entry: IncapableNodes| (entry.reason, entry.nodes, entry.affects_all_nodes))
         .collect()
 }
 
@@ -71,7 +75,7 @@ fn job_runs_on_a_capable_node_and_incapable_nodes_are_explained() {
     let mut cluster = TestCluster::new();
     let [old_agent_node, node_without_kernel, upgraded_node] =
         ["old", "bare", "new"].map(|name| cluster.join_node(name, 1, &[]));
-    report_launch(&mut cluster, node_without_kernel, Some("install a kernel"));
+    report_launch_capability(&mut cluster, node_without_kernel, Some("install a kernel"));
     let job = cluster.submit(job_needing_launch());
     assert_eq!(schedule(&mut cluster), []);
     let explanation =
@@ -89,7 +93,7 @@ fn job_runs_on_a_capable_node_and_incapable_nodes_are_explained() {
     );
     assert_eq!(incapable_nodes(&cluster, job), [unknown_to_agent, missing_prerequisite]);
 
-    report_launch(&mut cluster, upgraded_node, None);
+    report_launch_capability(&mut cluster, upgraded_node, None);
     let plain_jobs = [cluster.submit(single_task_job()), cluster.submit(single_task_job())];
     let mut started_jobs = schedule(&mut cluster);
     started_jobs.sort_unstable();
@@ -120,11 +124,11 @@ fn nodes_that_lack_a_capability_for_the_same_reason_are_grouped() {
         [(MissingCapabilityReason::UnknownToAgent("0.1.0".into()), nodes.to_vec(), true)]
     );
     for node in nodes {
-        report_launch(&mut cluster, node, Some("install it"));
+        report_launch_capability(&mut cluster, node, Some("install it"));
     }
     let reason = MissingCapabilityReason::MissingPrerequisite("install it".into());
     assert_eq!(incapable_nodes(&cluster, job), [(reason.clone(), nodes.to_vec(), true)]);
-    report_launch(&mut cluster, nodes[2], None);
+    report_launch_capability(&mut cluster, nodes[2], None);
     assert_eq!(incapable_nodes(&cluster, job), [(reason, nodes[..2].to_vec(), false)]);
 }
 

@@ -49,7 +49,7 @@ fn a_dependency_is_listed_before_a_start_time() {
 }
 
 #[test]
-fn a_release_is_not_suggested_while_a_dependency_is_pending() {
+fn releasing_a_held_job_is_not_suggested_while_a_dependency_is_pending() {
     let put_on_hold = |cluster: &mut TestCluster, job| {
         cluster.apply_job_command(JobCommand::Hold { job, reason: "lunch".into() });
     };
@@ -59,7 +59,7 @@ fn a_release_is_not_suggested_while_a_dependency_is_pending() {
 }
 
 #[test]
-fn a_release_is_suggested_only_if_the_task_would_then_start() {
+fn releasing_a_held_job_is_suggested_only_if_it_would_then_start() {
     let mut cluster = TestCluster::new();
     let job = cluster.submit(CompiledJob { starts_held: true, ..single_task_job() });
     let suggestions = |cluster: &TestCluster| {
@@ -92,7 +92,7 @@ fn the_explanation_names_a_cordoned_node() {
     let job = cluster.submit(gang_of(2, 1));
     let explanation =
         explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, 0).unwrap();
-    let cordon_constraint = Constraint::Cordoned(vec![faulty_node]);
+    let cordon_constraint = Constraint::CordonedNodes(vec![faulty_node]);
     assert!(explanation.constraints.contains(&cordon_constraint), "{explanation:?}");
     cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::Undrain(faulty_node)));
     let explanation =

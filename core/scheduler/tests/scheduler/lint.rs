@@ -122,7 +122,7 @@ fn overtaking_a_hold_is_detected() {
         assignments,
         starts_at_ms: None,
         ends_at_ms: u64::MAX,
-        placements_before: 3,
+        earlier_placement_count: 3,
     }];
     let expected_violation = ViolationKind::OvertakesHold(node, JobId(2));
     assert!(violations(&result).iter().any(|violation| violation.kind == expected_violation));

@@ -19,7 +19,7 @@ struct Rng {
 
 impl Rng {
     /// A random number in `0..end`.
-    fn below(&mut self, end: u64) -> u64 {
+    fn next_below(&mut self, end: u64) -> u64 {
         self.state = self
             .state
             .wrapping_mul(6_364_136_223_846_793_005)
@@ -79,7 +79,7 @@ impl DayTotals {
 
 struct Simulation {
     script: Script,
-    reports_caches: bool,
+    should_report_caches: bool,
     /// The datasets in each node's cache with their GiB, least recently used first.
     caches: BTreeMap<NodeId, Vec<(String, u64)>>,
     /// The running allocations, each with the minute in which it finishes.
@@ -98,7 +98,7 @@ impl Simulation {
         }
         Simulation {
             script,
-            reports_caches: should_report_caches,
+            should_report_caches,
             caches: BTreeMap::new(),
             finish_minutes: BTreeSet::new(),
             first_unseen_allocation: AllocationId(0),
@@ -147,7 +147,7 @@ impl Simulation {
         while cache.iter().map(|(_, gib)| gib).sum::<u64>() > CACHE_GIB {
             cache.remove(0);
         }
-        if self.reports_caches {
+        if self.should_report_caches {
             let datasets: String =
                 cache.iter().map(|(name, gib)| format!(" {name}={gib}GiB")).collect();
             let name = self.script.cluster.state.nodes[node].name.to_string();
@@ -173,13 +173,13 @@ fn simulate_day(should_report_caches: bool, seed: u64) -> DayTotals {
             simulation.script.run(&format!("end {allocation_id}"));
         }
         while next_submit_minute <= minute {
-            next_submit_minute += rng.below(11);
-            let duration_minutes = 20 + rng.below(100);
-            let is_whole_node = rng.below(8) == 0;
+            next_submit_minute += rng.next_below(11);
+            let duration_minutes = 20 + rng.next_below(100);
+            let is_whole_node = rng.next_below(8) == 0;
             // The minimum of two draws makes datasets with low numbers more popular.
-            let dataset_index = rng.below(12).min(rng.below(12));
+            let dataset_index = rng.next_below(12).min(rng.next_below(12));
             let gib = 20 * (1 + dataset_index);
-            let gpu_count = 1 + rng.below(3);
+            let gpu_count = 1 + rng.next_below(3);
             let command = if is_whole_node {
                 format!("submit none-0-{minute}-{} gpus=8 cpus=32", 2 * duration_minutes)
             } else {
@@ -196,7 +196,7 @@ fn simulate_day(should_report_caches: bool, seed: u64) -> DayTotals {
 
 /// Asserts that locality saves a fifth of the copying over `day_count` days, and adds at most a
 /// minute to the mean wait of whole-node jobs.
-fn assert_locality_pays_off(day_count: u64) {
+fn assert_locality_saves_copying(day_count: u64) {
     let simulate = |should_report_caches| {
         (0..day_count).map(|seed| simulate_day(should_report_caches, seed)).collect::<Vec<_>>()
     };
@@ -223,12 +223,12 @@ fn assert_locality_pays_off(day_count: u64) {
 /// the saving really fell.
 #[test]
 fn locality_saves_copying_without_delaying_whole_node_jobs() {
-    assert_locality_pays_off(3);
+    assert_locality_saves_copying(3);
 }
 
 /// Over these 20 days, locality saves 24% of the copying. Each day is simulated twice.
 #[test]
 #[ignore = "slow: simulates 40 days"]
 fn locality_saves_copying_over_20_days() {
-    assert_locality_pays_off(20);
+    assert_locality_saves_copying(20);
 }

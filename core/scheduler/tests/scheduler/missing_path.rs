@@ -16,9 +16,9 @@ use yard_core::limits::{
 };
 use yard_scheduler::{Cache, SchedulerInputs, WorkBudget, explain, lint, plan};
 
-const NO_DIRECTORY: ExitCause = ExitCause::PrepareFailed(PrepareStep::Workdir);
+const MISSING_WORKDIR_CAUSE: ExitCause = ExitCause::PrepareFailed(PrepareStep::Workdir);
 /// The error number 2 is `ENOENT`.
-const NO_PROGRAM: ExitCause = ExitCause::StartFailed(2);
+const MISSING_PROGRAM_CAUSE: ExitCause = ExitCause::StartFailed(2);
 
 fn job_in_directory(path: &str) -> CompiledJob {
     let required_paths = RequiredPaths {
@@ -96,7 +96,7 @@ fn a_path_missing_on_one_node_moves_the_job_without_using_a_retry() {
     let job = cluster.submit(job_in_directory("/share/ann/run"));
     let [(allocation, node)] = schedule(&mut cluster)[..] else { panic!("one attempt starts") };
     assert_eq!(node, node_without_share);
-    cluster.run_to_end(node_without_share, allocation, NO_DIRECTORY);
+    cluster.run_to_end(node_without_share, allocation, MISSING_WORKDIR_CAUSE);
     assert_eq!(
         task_state(&cluster, job),
         "Backoff",
@@ -139,7 +139,7 @@ fn a_path_missing_everywhere_fails_the_job_after_few_checks() {
         (0..9).map(|index| cluster.join_node(&format!("n{index}"), 1, &[])).collect();
     let job = cluster.submit(job_in_directory("/share/tpyo"));
     let [(allocation, node)] = schedule(&mut cluster)[..] else { panic!("one attempt starts") };
-    cluster.run_to_end(node, allocation, NO_DIRECTORY);
+    cluster.run_to_end(node, allocation, MISSING_WORKDIR_CAUSE);
     let checking_nodes: Vec<_> =
         nodes.iter().copied().filter(|id| !cluster.state.path_checks(*id).is_empty()).collect();
     assert_eq!(checking_nodes.len(), 3, "the failed node and two others");
@@ -151,7 +151,7 @@ fn a_path_missing_everywhere_fails_the_job_after_few_checks() {
     // The next job fails immediately, from the recorded results.
     let second_job = cluster.submit(job_in_directory("/share/tpyo"));
     let [(allocation, node)] = schedule(&mut cluster)[..] else { panic!("one attempt starts") };
-    cluster.run_to_end(node, allocation, NO_DIRECTORY);
+    cluster.run_to_end(node, allocation, MISSING_WORKDIR_CAUSE);
     assert_eq!(task_state(&cluster, second_job), "Failed");
     assert!(nodes.iter().all(|id| cluster.state.common_paths_missing_on(*id).next().is_none()));
     // The record of the missing path expires.
@@ -185,7 +185,7 @@ fn a_job_moves_to_a_node_that_has_its_inputs() {
 fn fail_with_missing_directory(cluster: &mut TestCluster, node: NodeId, path: &str) -> JobId {
     let job = cluster.submit(job_in_directory(path));
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);
-    cluster.run_to_end(node, allocation, NO_DIRECTORY);
+    cluster.run_to_end(node, allocation, MISSING_WORKDIR_CAUSE);
     job
 }
 
@@ -241,7 +241,7 @@ fn a_gang_fails_quickly_if_only_one_node_has_its_directory() {
             .map(|assignment| assignment.node)
             .find(|node| *node != nodes[0])
             .unwrap();
-        cluster.report_exited(failing_node, allocation, NO_DIRECTORY);
+        cluster.report_exited(failing_node, allocation, MISSING_WORKDIR_CAUSE);
         for assignment in assignments {
             cluster.report_reaped(assignment.node, allocation);
         }
@@ -258,7 +258,7 @@ fn a_path_missing_on_the_only_node_fails_the_job() {
     let node = cluster.join_node("n1", 4, &[]);
     let job = cluster.submit(job_in_directory("/share/tpyo"));
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);
-    cluster.run_to_end(node, allocation, NO_DIRECTORY);
+    cluster.run_to_end(node, allocation, MISSING_WORKDIR_CAUSE);
     assert_eq!(task_state(&cluster, job), "Failed");
 }
 
@@ -268,11 +268,11 @@ fn an_unanswered_path_check_times_out() {
     let [node_a, _unresponsive] = ["a", "b"].map(|name| cluster.join_node(name, 4, &[]));
     let job = cluster.submit(job_in_directory("/share/tpyo"));
     let allocation = cluster.place(job, TaskRange::one(0), &[node_a]);
-    cluster.run_to_end(node_a, allocation, NO_PROGRAM);
+    cluster.run_to_end(node_a, allocation, MISSING_PROGRAM_CAUSE);
     cluster.advance_time(MISSING_PATH_CHECK_TIMEOUT_MS);
     assert_eq!(task_state(&cluster, job), "Queued");
     let allocation = cluster.place(job, TaskRange::one(0), &[node_a]);
-    cluster.run_to_end(node_a, allocation, NO_PROGRAM);
+    cluster.run_to_end(node_a, allocation, MISSING_PROGRAM_CAUSE);
     assert_eq!(task_state(&cluster, job), "Failed");
 }
 
@@ -284,7 +284,7 @@ fn a_path_missing_everywhere_uses_a_user_retry() {
     compiled.retry.user = 1;
     let job = cluster.submit(compiled);
     let allocation = cluster.place(job, TaskRange::one(0), &[nodes[0]]);
-    cluster.run_to_end(nodes[0], allocation, NO_DIRECTORY);
+    cluster.run_to_end(nodes[0], allocation, MISSING_WORKDIR_CAUSE);
     for id in nodes {
         report_path_checks(&mut cluster, id, &["/share/tpyo"]);
     }
@@ -301,7 +301,7 @@ fn an_existing_program_that_never_starts_fails_the_job() {
     let mut attempt_count = 0;
     while task_state(&cluster, job) != "Failed" {
         let [(allocation, node)] = schedule(&mut cluster)[..] else { panic!("one attempt starts") };
-        cluster.run_to_end(node, allocation, NO_PROGRAM);
+        cluster.run_to_end(node, allocation, MISSING_PROGRAM_CAUSE);
         attempt_count += 1;
         for id in nodes {
             report_path_checks(&mut cluster, id, &[]);
@@ -320,7 +320,7 @@ fn missing_path_fails_the_job_below_the_required_paths_feature_level() {
     assert!(matches!(rejection, Rejection::FeatureLevelTooLow { .. }), "{rejection:?}");
     let job = cluster.submit(single_task_job());
     let allocation = cluster.place(job, TaskRange::one(0), &[node_a]);
-    cluster.run_to_end(node_a, allocation, NO_DIRECTORY);
+    cluster.run_to_end(node_a, allocation, MISSING_WORKDIR_CAUSE);
     assert_eq!(task_state(&cluster, job), "Failed");
 }
 

@@ -5,7 +5,7 @@ use yard_common::ExitCause;
 use yard_common::cause::{LostReason, PrepareStep};
 use yard_common::condition::ConditionKind;
 use yard_common::id::*;
-use yard_core::command::{Actor, Command, Condition, Grant, Inventory, NodeCommand, Role};
+use yard_core::command::{Actor, Command, Condition, Inventory, NodeCommand, Role, RoleGrant};
 use yard_core::feature;
 use yard_core::job::CompiledJob;
 use yard_core::limits::{CORDON_DURATION_MS, FAILED_NODES_MAX, NODE_LOSSES_MAX};
@@ -151,7 +151,7 @@ fn a_requeue_or_an_expired_lease_blames_no_node() {
 }
 
 #[test]
-fn a_full_disk_cordons_no_node_once_nodes_report_disk_pressure() {
+fn a_full_disk_cordons_a_node_only_before_disk_pressure_is_supported() {
     // Nodes can report disk pressure from feature level 2 on.
     for level in [1, 2] {
         let mut cluster = TestCluster::at_level(FeatureLevel(level));
@@ -205,7 +205,7 @@ fn an_unreported_full_disk_cordons_the_node() {
 
 /// Runs an array to completion, one task per node at a time. Tasks on `bad_node` fail, and exit
 /// before all others. Returns the number of failed tasks.
-fn run_array(cluster: &mut TestCluster, job: JobId, bad_node: NodeId) -> u32 {
+fn run_array_and_count_failures(cluster: &mut TestCluster, job: JobId, bad_node: NodeId) -> u32 {
     let mut running_attempts = Vec::new();
     while cluster.state.jobs[job].finished_at.is_none() {
         cluster.now_ms += 10;
@@ -230,7 +230,7 @@ fn an_array_loses_few_tasks_to_a_node_that_fails_them_all() {
     let nodes: Vec<_> =
         (0..4).map(|index| cluster.join_node(&format!("n{index}"), 1, &[])).collect();
     let job = cluster.submit(array_of(100));
-    assert!(run_array(&mut cluster, job, nodes[2]) <= 4);
+    assert!(run_array_and_count_failures(&mut cluster, job, nodes[2]) <= 4);
     assert!(!cluster.state.nodes[nodes[2]].is_cordoned, "failures of one job do not cordon a node");
 }
 
@@ -251,7 +251,7 @@ fn fail_then_succeed_elsewhere(
 }
 
 fn add_two_users(cluster: &mut TestCluster) -> [Actor; 2] {
-    let grants = || vec![Grant { workspace: None, role: Role::Admin }];
+    let grants = || vec![RoleGrant { workspace: None, role: Role::Admin }];
     [cluster.add_user("ann", grants()), cluster.add_user("bob", grants())]
 }
 

@@ -33,12 +33,12 @@ const JOIN_GANG_NODES: &str = "join f0 f1 f2 f3 f4 cpus=4 rack=r0 gpus=h100:4";
 
 // Values of `Step::kind`. `command_for` maps a range of kinds to each command; these constants are
 // the first values of some of the ranges.
-const SUBMIT: u8 = 0;
-const COMMIT: u8 = 16;
-const FINISH_TASK: u8 = 24;
+const FIRST_SUBMIT_KIND: u8 = 0;
+const FIRST_COMMIT_KIND: u8 = 16;
+const FIRST_FINISH_TASK_KIND: u8 = 24;
 const FIRST_REPAIR_KIND: u8 = 43;
 /// Never generated at random: only the test of backoffs uses it.
-const SUBMIT_WITH_RETRIES: u8 = 56;
+const SUBMIT_WITH_RETRIES_KIND: u8 = 56;
 
 /// A random step of a history.
 #[derive(Clone, Copy, Debug)]
@@ -62,7 +62,7 @@ impl Step {
 }
 
 fn any_steps() -> impl Strategy<Value = Vec<Step>> {
-    let step = (0..SUBMIT_WITH_RETRIES, any::<u16>(), any::<u16>(), any::<u16>())
+    let step = (0..SUBMIT_WITH_RETRIES_KIND, any::<u16>(), any::<u16>(), any::<u16>())
         .prop_map(|(kind, first, second, third)| Step { kind, choices: [first, second, third] });
     vec(step, 10..60)
 }
@@ -137,10 +137,10 @@ fn command_for(step: Step, script: &Script) -> Option<String> {
         pick(&matching.collect::<Vec<_>>(), choice).map(|node| node.name.to_string())
     };
     match kind {
-        SUBMIT..=12 => Some(submit_command(step, jobs.len())),
+        FIRST_SUBMIT_KIND..=12 => Some(submit_command(step, jobs.len())),
         13..=15 => (nodes.len() < 9).then(|| join_command(step, nodes.len())),
-        COMMIT..=23 => Some("commit".into()),
-        FINISH_TASK..=28 => {
+        FIRST_COMMIT_KIND..=23 => Some("commit".into()),
+        FIRST_FINISH_TASK_KIND..=28 => {
             let finishable: Vec<_> = state
                 .allocations
                 .iter()
@@ -170,7 +170,7 @@ fn command_for(step: Step, script: &Script) -> Option<String> {
             format!("keep {} {}", node.name, caches[usize::from(other_choice % 4)])
         }),
         FIRST_REPAIR_KIND..=55 => repair_command(step, state),
-        SUBMIT_WITH_RETRIES => {
+        SUBMIT_WITH_RETRIES_KIND => {
             Some(submit_command(step, jobs.len()).replacen("priority=", "retry=9 priority=", 1))
         }
         38 => pick(&unfinished_jobs, choice)
@@ -248,8 +248,8 @@ proptest! {
     fn plans_are_valid_and_explained_when_gangs_lose_nodes(mut steps in any_steps()) {
         for (index, step) in steps.iter_mut().enumerate() {
             match index % 4 {
-                0 if index < 16 => *step = step.into_multi_node_submission(SUBMIT),
-                1 => step.kind = COMMIT,
+                0 if index < 16 => *step = step.into_multi_node_submission(FIRST_SUBMIT_KIND),
+                1 => step.kind = FIRST_COMMIT_KIND,
                 2 => step.kind = FIRST_REPAIR_KIND + step.kind % 10,
                 _ => {}
             }
@@ -268,10 +268,10 @@ proptest! {
             match index % 5 {
                 // A gang is submitted and starts. Then a task fails: a second choice of 0 selects
                 // exit code 1.
-                0 => *step = step.into_multi_node_submission(SUBMIT_WITH_RETRIES),
-                1 => step.kind = COMMIT,
-                2 => *step = Step { kind: FINISH_TASK, choices: [step.choices[0], 0, 0] },
-                3 => step.kind = SUBMIT,
+                0 => *step = step.into_multi_node_submission(SUBMIT_WITH_RETRIES_KIND),
+                1 => step.kind = FIRST_COMMIT_KIND,
+                2 => *step = Step { kind: FIRST_FINISH_TASK_KIND, choices: [step.choices[0], 0, 0] },
+                3 => step.kind = FIRST_SUBMIT_KIND,
                 _ => {}
             }
         }
@@ -358,7 +358,7 @@ fn check_explanation(
     };
     let is_placed = result.plan.placements.iter().any(places_task);
     let is_sound = match explanation.outlook {
-        Outlook::Starts => is_placed,
+        Outlook::StartsNextRound => is_placed,
         Outlook::NotPending => false,
         Outlook::Waits(reason) => !is_placed && oracle.is_consistent_with(reason),
     };
@@ -418,7 +418,7 @@ impl ReasonOracle<'_> {
             | PendingReason::OwnerLimit
             | PendingReason::WorkspaceLimit => {
                 // Exclusive nodes may exceed a quota that the request alone does not.
-                self.state.request_shapes.get(job.request_shape).is_exclusive
+                self.state.task_shapes.get(job.task_shape_id).is_exclusive
                     || self.is_blocked_by_quota(job_id, &self.quota_usage_after_plan())
             }
             _ => {
@@ -431,7 +431,7 @@ impl ReasonOracle<'_> {
     /// Like `is_consistent_with`, for the reasons that concern nodes.
     fn is_consistent_with_nodes(&self, job_id: JobId, reason: PendingReason) -> bool {
         let job = &self.state.jobs[job_id];
-        let has_one_group = self.state.request_shapes.get(job.request_shape).groups.len() == 1;
+        let has_one_group = self.state.task_shapes.get(job.task_shape_id).groups.len() == 1;
         let nodes = || self.state.nodes.iter().map(|(_, node)| node);
         let is_unreachable =
             |node: &Node| matches!(node.state, NodeState::Suspect | NodeState::Lost);
@@ -493,7 +493,7 @@ impl ReasonOracle<'_> {
         let usable_nodes = |id: JobId| -> BTreeSet<NodeId> {
             let job = &self.state.jobs[id];
             let domains = self.placement_domains(job);
-            let groups = &self.state.request_shapes.get(job.request_shape).groups;
+            let groups = &self.state.task_shapes.get(job.task_shape_id).groups;
             let large_domains = domains.iter().filter(|domain| self.has_enough_nodes(id, domain));
             large_domains.flat_map(|domain| self.usable_nodes(job, domain, groups)).collect()
         };
@@ -501,7 +501,7 @@ impl ReasonOracle<'_> {
     }
 
     fn placement_domains(&self, job: &Job) -> Vec<PlacementDomain> {
-        let shape = self.state.request_shapes.get(job.request_shape);
+        let shape = self.state.task_shapes.get(job.task_shape_id);
         let nodes = || self.state.nodes.iter().map(|(_, node)| node);
         let uses_gpus = shape.groups.iter().any(|group| group.gpus.count != GpuCount::None);
         let models_of = |node: &Node| -> BTreeSet<Option<String>> {
@@ -516,7 +516,7 @@ impl ReasonOracle<'_> {
         }
         let rack_of = |node: &Node| {
             let level = shape.selector.required_topology_level.as_ref()?;
-            fit::label_of(node, level).map(String::from)
+            fit::label_value(node, level).map(String::from)
         };
         let racks: BTreeSet<_> = nodes().map(rack_of).collect();
         let pools: BTreeSet<_> = nodes().map(|node| node.pool).collect();
@@ -536,7 +536,7 @@ impl ReasonOracle<'_> {
 
     /// The nodes of a domain that could run an assignment of some group if they were empty.
     fn usable_nodes(&self, job: &Job, domain: &PlacementDomain, groups: &[Group]) -> Vec<NodeId> {
-        let shape = self.state.request_shapes.get(job.request_shape);
+        let shape = self.state.task_shapes.get(job.task_shape_id);
         let pools = &self.state.queues[job.queue].settings.pools;
         let is_capable = |node: &Node, group: &Group| {
             let first_model = node.grantable_devices().next().map(|(_, device)| &device.model);
@@ -545,7 +545,7 @@ impl ReasonOracle<'_> {
                 && fit::check_fits_when_empty(&demand, domain.model.as_deref(), node).is_ok()
         };
         let is_in_domain = |node: &Node| match &shape.selector.required_topology_level {
-            Some(level) => fit::label_of(node, level) == domain.rack.as_deref(),
+            Some(level) => fit::label_value(node, level) == domain.rack.as_deref(),
             None => true,
         };
         let nodes = self.state.nodes.iter().filter(|(_, node)| {
@@ -574,10 +574,10 @@ impl ReasonOracle<'_> {
             .find(|(range, _)| range.indices().any(|index| !is_repair(index) && !is_placed(index)));
         // If no queued task remains, the next task is in backoff, and so is a retry.
         let is_retry = first_unplaced.is_none_or(|(_, status)| status.attempt.0 > 0);
-        let mut groups = self.state.request_shapes.get(job.request_shape).groups.clone();
+        let mut groups = self.state.task_shapes.get(job.task_shape_id).groups.clone();
         if is_retry || (job_id == self.explained_task.job && is_repair(self.explained_task.index)) {
             let sizing = job.compiled.sizing();
-            groups[usize::from(sizing.group_index)].nodes_min -= sizing.spares;
+            groups[usize::from(sizing.group_index)].nodes_min -= sizing.spare_count;
         }
         groups
     }
@@ -594,7 +594,7 @@ impl ReasonOracle<'_> {
     /// Whether a quota blocks the smallest gang in every pool that the job may use.
     fn is_blocked_by_quota(&self, job_id: JobId, quotas: &QuotaTable) -> bool {
         let job = &self.state.jobs[job_id];
-        let shape = self.state.request_shapes.get(job.request_shape);
+        let shape = self.state.task_shapes.get(job.task_shape_id);
         let queue = &self.state.queues[job.queue].settings;
         let pools = self.state.pools.iter().map(|(pool_id, _)| pool_id);
         let mut allowed_pools = pools.filter(|pool| {
@@ -603,12 +603,12 @@ impl ReasonOracle<'_> {
         });
         let exceeds_quota = |pool: PoolId| {
             let pool = &self.state.pools[pool];
-            let mut min_usage = QuotaUsage { tasks: 1, ..QuotaUsage::default() };
+            let mut min_usage = QuotaUsage { task_count: 1, ..QuotaUsage::default() };
             for group in &self.required_groups(job_id) {
                 for _ in 0..group.nodes_min {
                     min_usage.amounts = min_usage
                         .amounts
-                        .checked_add(&pool.amounts_of(group))
+                        .checked_add(&pool.per_node_amounts(group))
                         .expect("small amounts");
                     min_usage.gpu_parts += group.gpus.parts();
                 }

@@ -38,7 +38,7 @@ fn start_on_three_nodes(
 /// A job with two nodes for ranks, and one spare.
 fn job_with_spare() -> CompiledJob {
     CompiledJob {
-        sizing: Some(Sizing { group_index: 0, spares: 1, regrow_after_ms: 0 }),
+        sizing: Some(Sizing { group_index: 0, spare_count: 1, regrow_after_ms: 0 }),
         ..gang_of(3, 4)
     }
 }
@@ -86,7 +86,7 @@ fn ranks_that_fail_because_a_peer_was_lost_cost_no_user_retry_or_backoff() {
 }
 
 #[test]
-fn repair_keeps_the_nodes_that_were_stopped_because_of_a_lost_node() {
+fn repair_keeps_surviving_nodes_that_report_node_lost() {
     let (mut cluster, [a, b, c, ..], job, allocation_id) =
         start_on_three_nodes(TestCluster::new(), gang_of(3, 4));
     cluster.mark_lost(c);
@@ -116,7 +116,7 @@ fn gangs_are_not_repaired_below_the_feature_level() {
 }
 
 #[test]
-fn a_node_lost_after_reporting_its_exit_does_not_excuse_the_failure() {
+fn job_still_fails_if_a_node_is_lost_after_reporting_its_exit() {
     let (mut cluster, [a, b, c, ..], job, allocation_id) =
         start_on_three_nodes(TestCluster::new(), gang_of(3, 4));
     cluster.report_exited(a, allocation_id, ExitCause::Exited(1));

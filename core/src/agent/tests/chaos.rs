@@ -20,7 +20,7 @@ enum Operation {
         isolation_index: u8,
         task_count: u32,
     },
-    Start(u8),
+    StartGang(u8),
     Stop {
         target: u8,
         grace_ms: u64,
@@ -30,7 +30,7 @@ enum Operation {
         target: u8,
         startable_tasks: u32,
     },
-    RemoveFromSet(u8),
+    RemoveFromDesiredSet(u8),
     MarkNodeLost,
     DeliverLatestSet,
     /// Delivers one of the sets that were sent so far, chosen by this number.
@@ -49,16 +49,16 @@ enum Operation {
     ResendEvents(u8),
     RenewLease,
     /// Advances the clock by this many milliseconds.
-    PassTime(u64),
+    AdvanceTime(u64),
     Tick,
     Connect,
     DeliverReport,
     LoseReports,
-    Acknowledge,
+    AcknowledgeReports,
     /// Crashes the agent after this many further actions.
     CrashAfter(u8),
-    Restart,
-    Reboot,
+    StartAgent,
+    RebootNode,
     DestroyShim(u8),
 }
 
@@ -67,7 +67,7 @@ fn any_shim_step() -> impl Strategy<Value = ShimStep> {
     prop_oneof![
         4 => Just(ShimStep::Prepare),
         1 => Just(ShimStep::FailPrepare(prepare_failure)),
-        6 => Just(ShimStep::StartNext),
+        6 => Just(ShimStep::StartNextTask),
         2 => Just(ShimStep::ExitTask(ExitCause::Exited(0))),
         1 => Just(ShimStep::ExitTask(ExitCause::Exited(3))),
         1 => Just(ShimStep::ExitTask(ExitCause::OutOfMemory)),
@@ -83,12 +83,12 @@ fn any_operation() -> impl Strategy<Value = Operation> {
         4 => add_arguments.prop_map(|(skips_gang_wait, isolation_index, task_count)| {
             Operation::Add { skips_gang_wait, isolation_index, task_count }
         }),
-        4 => target.clone().prop_map(Operation::Start),
+        4 => target.clone().prop_map(Operation::StartGang),
         2 => (target.clone(), prop_oneof![Just(0), Just(500), Just(5_000)])
             .prop_map(|(target, grace_ms)| Operation::Stop { target, grace_ms }),
         2 => (target.clone(), 0u32..4)
             .prop_map(|(target, startable_tasks)| Operation::Recall { target, startable_tasks }),
-        1 => target.clone().prop_map(Operation::RemoveFromSet),
+        1 => target.clone().prop_map(Operation::RemoveFromDesiredSet),
         1 => Just(Operation::MarkNodeLost),
         10 => Just(Operation::DeliverLatestSet),
         3 => any::<u8>().prop_map(Operation::DeliverAnySet),
@@ -101,15 +101,15 @@ fn any_operation() -> impl Strategy<Value = Operation> {
         2 => target.prop_map(Operation::ResendEvents),
         6 => Just(Operation::RenewLease),
         4 => prop_oneof![Just(100u64), Just(1_000), Just(3_000), Just(61_000)]
-            .prop_map(Operation::PassTime),
+            .prop_map(Operation::AdvanceTime),
         4 => Just(Operation::Tick),
         3 => Just(Operation::Connect),
         8 => Just(Operation::DeliverReport),
         1 => Just(Operation::LoseReports),
-        4 => Just(Operation::Acknowledge),
+        4 => Just(Operation::AcknowledgeReports),
         3 => (0u8..12).prop_map(Operation::CrashAfter),
-        5 => Just(Operation::Restart),
-        1 => Just(Operation::Reboot),
+        5 => Just(Operation::StartAgent),
+        1 => Just(Operation::RebootNode),
         1 => (0u8..8).prop_map(Operation::DestroyShim),
     ]
 }
@@ -136,7 +136,7 @@ fn apply_operation(world: &mut World, operation: Operation) {
             let isolations = [Isolation::Strict, Isolation::Fenced, Isolation::Tolerant];
             world.add_assignment(phase, isolations[usize::from(isolation_index)], task_count);
         }
-        Operation::Start(target) => {
+        Operation::StartGang(target) => {
             if let Some(id) = pick_assignment(&desired_ids, target) {
                 start_if_ready(world, id);
             }
@@ -152,10 +152,11 @@ fn apply_operation(world: &mut World, operation: Operation) {
         Operation::Recall { target, startable_tasks } => {
             let Some(id) = pick_assignment(&desired_ids, target) else { return };
             world.edit_assignment(id, |assignment| {
-                assignment.startable_tasks = assignment.startable_tasks.min(startable_tasks)
+                assignment.startable_task_count =
+                    assignment.startable_task_count.min(startable_tasks)
             });
         }
-        Operation::RemoveFromSet(target) => {
+        Operation::RemoveFromDesiredSet(target) => {
             if let Some(id) = pick_assignment(&desired_ids, target) {
                 world.remove_assignment(id);
             }
@@ -182,17 +183,17 @@ fn apply_operation(world: &mut World, operation: Operation) {
             }
         }
         Operation::RenewLease => world.renew_lease(),
-        Operation::PassTime(duration_ms) => world.advance_time(duration_ms),
+        Operation::AdvanceTime(duration_ms) => world.advance_time(duration_ms),
         Operation::Tick => world.tick(),
         Operation::Connect => world.connect(),
         Operation::DeliverReport => world.deliver_report(),
         Operation::LoseReports => world.reports_in_flight.clear(),
-        Operation::Acknowledge => world.acknowledge_reports(),
+        Operation::AcknowledgeReports => world.acknowledge_reports(),
         Operation::CrashAfter(action_count) => {
             world.actions_until_crash = Some(usize::from(action_count))
         }
-        Operation::Restart => world.start_agent(),
-        Operation::Reboot => world.reboot(),
+        Operation::StartAgent => world.start_agent(),
+        Operation::RebootNode => world.reboot(),
         Operation::DestroyShim(target) => {
             // A running agent would first receive the shim's death as an event.
             if let (Some(id), None) = (pick_assignment(&ids_on_node, target), &world.agent) {

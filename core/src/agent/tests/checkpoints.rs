@@ -8,14 +8,14 @@ const CHECKPOINT_TIMEOUT_MS: u64 = 1_000;
 
 /// Whether a shim was instructed to send the stop signal, and to kill its ranks.
 #[derive(Debug, PartialEq, Eq)]
-struct StopProgress {
+struct ReceivedSignals {
     is_signalled: bool,
     is_killed: bool,
 }
 
-const RUNNING: StopProgress = StopProgress { is_signalled: false, is_killed: false };
-const SIGNALLED: StopProgress = StopProgress { is_signalled: true, is_killed: false };
-const KILLED: StopProgress = StopProgress { is_signalled: true, is_killed: true };
+const RUNNING: ReceivedSignals = ReceivedSignals { is_signalled: false, is_killed: false };
+const SIGNALLED: ReceivedSignals = ReceivedSignals { is_signalled: true, is_killed: false };
+const KILLED: ReceivedSignals = ReceivedSignals { is_signalled: true, is_killed: true };
 
 fn checkpoint_report(number: u64) -> CheckpointReport {
     CheckpointReport { number, uri: "/c".into(), step: 10 * number, answers_stop: false }
@@ -28,16 +28,16 @@ fn request_stop(world: &mut World, checkpoint_timeout_ms: Option<u64>) {
     });
 }
 
-fn stop_progress(world: &World) -> StopProgress {
+fn received_signals(world: &World) -> ReceivedSignals {
     let shim = &world.node.shims[&FIRST_ID];
-    StopProgress { is_signalled: shim.has_received_stop, is_killed: shim.has_received_kill }
+    ReceivedSignals { is_signalled: shim.has_received_stop, is_killed: shim.has_received_kill }
 }
 
 /// Advances the clock, fires the agent's timer if it is due, and returns the shim's signals.
-fn stop_progress_after(world: &mut World, duration_ms: u64) -> StopProgress {
+fn signals_after(world: &mut World, duration_ms: u64) -> ReceivedSignals {
     world.advance_time(duration_ms);
     world.tick();
-    stop_progress(world)
+    received_signals(world)
 }
 
 /// The number of the last checkpoint that the cluster has accepted, as far as the agent knows.
@@ -47,15 +47,15 @@ fn published_checkpoint(world: &World) -> Option<u64> {
 }
 
 #[test]
-fn a_set_without_a_checkpoint_timeout_triggers_the_signal_and_starts_the_grace_period() {
+fn removing_the_checkpoint_timeout_sends_the_signal_and_starts_the_grace_period() {
     let mut world = world_with_running_task(Isolation::Tolerant, 1);
     request_stop(&mut world, Some(CHECKPOINT_TIMEOUT_MS));
-    assert_eq!(stop_progress_after(&mut world, 300), RUNNING);
+    assert_eq!(signals_after(&mut world, 300), RUNNING);
     request_stop(&mut world, None);
-    assert_eq!(stop_progress(&world), SIGNALLED);
+    assert_eq!(received_signals(&world), SIGNALLED);
     // The grace period of `PREEMPTION_STOP` is 10 seconds.
-    assert_eq!(stop_progress_after(&mut world, 9_999), SIGNALLED);
-    assert_eq!(stop_progress_after(&mut world, 1), KILLED);
+    assert_eq!(signals_after(&mut world, 9_999), SIGNALLED);
+    assert_eq!(signals_after(&mut world, 1), KILLED);
 }
 
 #[test]
@@ -66,10 +66,10 @@ fn the_delayed_signal_is_sent_without_a_coordinator_even_after_a_restart() {
     // A later desired set does not restart the delay.
     request_stop(&mut world, Some(CHECKPOINT_TIMEOUT_MS));
     crash_and_reconnect(&mut world);
-    assert_eq!(stop_progress_after(&mut world, 499), RUNNING);
-    assert_eq!(stop_progress_after(&mut world, 1), SIGNALLED);
-    assert_eq!(stop_progress_after(&mut world, 9_999), SIGNALLED);
-    assert_eq!(stop_progress_after(&mut world, 1), KILLED);
+    assert_eq!(signals_after(&mut world, 499), RUNNING);
+    assert_eq!(signals_after(&mut world, 1), SIGNALLED);
+    assert_eq!(signals_after(&mut world, 9_999), SIGNALLED);
+    assert_eq!(signals_after(&mut world, 1), KILLED);
 }
 
 #[test]
@@ -93,7 +93,7 @@ fn a_checkpoint_is_reported_once_and_published_when_acknowledged() {
 }
 
 #[test]
-fn a_checkpoint_acknowledged_by_a_new_stream_is_reported_again() {
+fn a_checkpoint_acknowledged_only_by_a_reconnect_is_reported_again() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
     world.step(Input::Checkpoint(FIRST_ID, checkpoint_report(1)));
     let mut agent = world.agent.take().expect("the agent is running");

@@ -6,7 +6,7 @@ use yard_common::ExitCause;
 
 /// A fake shim, including its record on disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Shim {
+pub(super) struct FakeShim {
     pub(super) is_dead: bool,
     pub(super) is_prepared: bool,
     /// Why the preparation failed, if it did.
@@ -28,7 +28,7 @@ pub(super) struct Shim {
 pub(super) enum ShimStep {
     Prepare,
     FailPrepare(ExitCause),
-    StartNext,
+    StartNextTask,
     /// The running task exits with this status.
     ExitTask(ExitCause),
     Die,
@@ -39,7 +39,7 @@ pub(super) enum ShimStep {
 /// A fake node and its shims.
 #[derive(Debug, Default)]
 pub(super) struct FakeNode {
-    pub(super) shims: BTreeMap<AssignmentId, Shim>,
+    pub(super) shims: BTreeMap<AssignmentId, FakeShim>,
     /// Events for the agent, in order. They are lost when the agent crashes.
     pub(super) events: VecDeque<(AssignmentId, ShimEvent)>,
     /// How often each task started, by assignment and position in the chain. This survives all
@@ -58,7 +58,7 @@ pub(super) struct FakeNode {
     pub(super) start_until_ms: u64,
 }
 
-impl Shim {
+impl FakeShim {
     fn can_start_next_task(&self) -> bool {
         self.is_prepared
             && self.has_received_start
@@ -138,7 +138,9 @@ impl FakeNode {
                 shim.failure = Some(cause);
                 self.events.push_back((id, ShimEvent::Failed(cause)));
             }
-            ShimStep::StartNext if is_healthy && shim.can_start_next_task() && is_lease_valid => {
+            ShimStep::StartNextTask
+                if is_healthy && shim.can_start_next_task() && is_lease_valid =>
+            {
                 let position = shim.started_count;
                 shim.started_count += 1;
                 shim.has_running_ranks = true;
@@ -175,7 +177,7 @@ impl FakeNode {
             }
             ShimStep::Prepare
             | ShimStep::FailPrepare(_)
-            | ShimStep::StartNext
+            | ShimStep::StartNextTask
             | ShimStep::ExitTask(_)
             | ShimStep::Die
             | ShimStep::FinishKill => return false,
@@ -226,7 +228,7 @@ impl FakeNode {
 
     /// The shims as a restarted agent observes them.
     pub(super) fn observed_shims(&self) -> Vec<ObservedShim> {
-        let observe = |(id, shim): (&AssignmentId, &Shim)| ObservedShim {
+        let observe = |(id, shim): (&AssignmentId, &FakeShim)| ObservedShim {
             id: *id,
             is_alive: !shim.is_dead,
             is_prepared: shim.is_prepared,

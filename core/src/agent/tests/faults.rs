@@ -21,7 +21,7 @@ fn a_fatal_gpu_fault_kills_the_task_and_is_its_exit_cause() {
     assert!(world.node.shims[&FIRST_ID].has_received_kill, "the kill is immediate");
     // A follow-up error from the GPU driver changes nothing.
     world.step(non_fatal_gpu_fault(45));
-    shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
+    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::FinishKill);
     let reports = take_reports(&mut world);
     assert!(
         reports.iter().any(|line| line.starts_with("0: exited 0#1 GpuFault(xid 79)")),
@@ -38,13 +38,13 @@ fn a_failure_after_a_gpu_fault_is_blamed_on_it_and_keeps_its_status() {
     assert!(!world.node.shims[&FIRST_ID].has_received_kill);
     // The fault must survive an agent restart.
     crash_and_reconnect(&mut world);
-    shim_step(&mut world, FIRST_ID, ShimStep::ExitTask(ExitCause::Signaled(6)));
+    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::ExitTask(ExitCause::Signaled(6)));
     let reports = take_reports(&mut world);
     let expected_exit = "0: exited 0#1 GpuFault(xid 94) (was Signaled(6))".to_string();
     assert!(reports.contains(&expected_exit), "{reports:?}");
     // The next task of the chain had no fault.
-    shim_step(&mut world, FIRST_ID, ShimStep::StartNext);
-    shim_step(&mut world, FIRST_ID, ShimStep::ExitTask(ExitCause::Exited(3)));
+    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::StartNextTask);
+    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::ExitTask(ExitCause::Exited(3)));
     assert!(take_reports(&mut world).contains(&"0: exited 1#1 Exited(3)".to_string()));
 }
 
@@ -52,11 +52,11 @@ fn a_failure_after_a_gpu_fault_is_blamed_on_it_and_keeps_its_status() {
 fn a_gpu_fault_does_not_override_a_success() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
     world.step(non_fatal_gpu_fault(94));
-    shim_step(&mut world, FIRST_ID, EXIT_SUCCESSFULLY);
+    step_shim_and_deliver(&mut world, FIRST_ID, EXIT_SUCCESSFULLY);
     assert!(take_reports(&mut world).contains(&"0: exited 0#1 Exited(0)".to_string()));
     // A fault after the exit is ignored.
     world.step(fatal_gpu_fault(79));
-    shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
+    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::FinishKill);
     assert_eq!(take_reports(&mut world), ["0: reaped"]);
 }
 
@@ -114,7 +114,7 @@ fn a_full_disk_overrides_the_exit_status_that_the_shim_reports() {
     let _ = agent.step(Input::Shim(FIRST_ID, exit_event), world.now_ms);
     assert_eq!(exits_in_outbox(&agent), [(ExitCause::DiskFull, Some(KILLED_EXIT.status))]);
     // The cause is the same if the shim dies without reporting an exit.
-    shim_step(&mut world, FIRST_ID, ShimStep::Die);
-    shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
+    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::Die);
+    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::FinishKill);
     assert_eq!(take_reports(&mut world), ["0: exited 0#1 DiskFull", "0: reaped"]);
 }

@@ -12,9 +12,11 @@ pub(super) const PREEMPTION_STOP: DesiredPhase =
     DesiredPhase::Stop { cause: ExitCause::Preempted, grace_ms: 10_000 };
 
 /// The first assignment that a test adds.
-pub(super) const FIRST_ID: AssignmentId = AssignmentId { allocation: AllocationId(0), group: 0 };
+pub(super) const FIRST_ID: AssignmentId =
+    AssignmentId { allocation: AllocationId(0), group_index: 0 };
 /// The second assignment that a test adds: another node group (job role) of the same allocation.
-pub(super) const SECOND_ID: AssignmentId = AssignmentId { allocation: AllocationId(0), group: 1 };
+pub(super) const SECOND_ID: AssignmentId =
+    AssignmentId { allocation: AllocationId(0), group_index: 1 };
 
 /// A world in which the agent is connected, holds its lease, and has received one assignment.
 pub(super) fn world_with_assignment(
@@ -33,14 +35,14 @@ pub(super) fn world_with_assignment(
 /// Like [`world_with_assignment`], with the first task running.
 pub(super) fn world_with_running_task(isolation: Isolation, task_count: u32) -> World {
     let mut world = world_with_assignment(DesiredPhase::Run, isolation, task_count);
-    shim_step(&mut world, FIRST_ID, ShimStep::Prepare);
-    shim_step(&mut world, FIRST_ID, ShimStep::StartNext);
+    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::Prepare);
+    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::StartNextTask);
     assert_eq!(take_reports(&mut world), ["0: started 0#1"]);
     world
 }
 
 /// Makes a shim take a step, and delivers its events to the agent.
-pub(super) fn shim_step(world: &mut World, id: AssignmentId, step: ShimStep) {
+pub(super) fn step_shim_and_deliver(world: &mut World, id: AssignmentId, step: ShimStep) {
     assert!(world.node.step_shim(id, step, world.now_ms), "{id} cannot {step:?}");
     world.deliver_all_events();
 }

@@ -10,19 +10,19 @@ use yard_common::cause::PrepareStep;
 use yard_common::id::LeaseId;
 
 #[test]
-fn a_gang_is_prepared_waits_and_starts() {
+fn a_prepared_gang_waits_for_the_start_phase_and_then_runs() {
     let mut world = world_with_assignment(DesiredPhase::Prepare, Isolation::Fenced, 1);
-    shim_step(&mut world, FIRST_ID, ShimStep::Prepare);
+    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::Prepare);
     assert_eq!(take_reports(&mut world), ["0: ready"]);
-    assert!(!world.node.step_shim(FIRST_ID, ShimStep::StartNext, world.now_ms));
+    assert!(!world.node.step_shim(FIRST_ID, ShimStep::StartNextTask, world.now_ms));
 
     update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = DesiredPhase::Start);
-    shim_step(&mut world, FIRST_ID, ShimStep::StartNext);
-    shim_step(&mut world, FIRST_ID, EXIT_SUCCESSFULLY);
+    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::StartNextTask);
+    step_shim_and_deliver(&mut world, FIRST_ID, EXIT_SUCCESSFULLY);
     assert_eq!(take_reports(&mut world), ["0: started 0#1", "0: exited 0#1 Exited(0)"]);
 
     // Leftover processes are killed before the resources are freed.
-    shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
+    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::FinishKill);
     assert_eq!(take_reports(&mut world), ["0: reaped"]);
     assert!(world.node.shims.is_empty(), "no shim remains on the node");
 
@@ -62,7 +62,7 @@ fn consecutive_tasks_with_the_same_exit_are_reported_as_one_range() {
     let mut world = world_with_assignment(DesiredPhase::Run, Isolation::Fenced, 4);
     world.node.step_shim(FIRST_ID, ShimStep::Prepare, 0);
     for exit_code in [0, 0, 3, 0, 0] {
-        world.node.step_shim(FIRST_ID, ShimStep::StartNext, 0);
+        world.node.step_shim(FIRST_ID, ShimStep::StartNextTask, 0);
         world.node.step_shim(FIRST_ID, ShimStep::ExitTask(ExitCause::Exited(exit_code)), 0);
     }
     // The agent was busy, and receives all starts and exits in one batch.
@@ -85,11 +85,11 @@ fn consecutive_tasks_with_the_same_exit_are_reported_as_one_range() {
 fn a_recall_skips_tasks_that_have_started() {
     // With more than two tasks, `add_assignment` appends task 9 in attempt 2.
     let mut world = world_with_running_task(Isolation::Fenced, 4);
-    update_desired(&mut world, FIRST_ID, |assignment| assignment.startable_tasks = 0);
+    update_desired(&mut world, FIRST_ID, |assignment| assignment.startable_task_count = 0);
     world.deliver_all_events();
     assert_eq!(take_reports(&mut world), ["0: recalled 1-3#1,9#2"]);
-    shim_step(&mut world, FIRST_ID, EXIT_SUCCESSFULLY);
-    shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
+    step_shim_and_deliver(&mut world, FIRST_ID, EXIT_SUCCESSFULLY);
+    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::FinishKill);
     assert_eq!(take_reports(&mut world), ["0: exited 0#1 Exited(0)", "0: reaped"]);
 }
 
@@ -100,13 +100,13 @@ fn tasks_recalled_before_the_first_desired_set_are_still_reported() {
     let mut world = World::new();
     world.connect();
     world.add_assignment(DesiredPhase::Prepare, Isolation::Fenced, 4);
-    update_desired(&mut world, FIRST_ID, |assignment| assignment.startable_tasks = 1);
+    update_desired(&mut world, FIRST_ID, |assignment| assignment.startable_task_count = 1);
     assert_eq!(take_reports(&mut world), ["0: recalled 1-3#1,9#2"]);
     assert!(world.node.shims.contains_key(&FIRST_ID));
 }
 
 #[test]
-fn an_assignment_first_seen_as_stopped_is_recalled_and_reaped() {
+fn an_assignment_that_arrives_already_stopped_is_recalled_and_reaped() {
     let mut world = world_with_assignment(PREEMPTION_STOP, Isolation::Fenced, 1);
     assert_eq!(take_reports(&mut world), ["0: recalled 0#1", "0: reaped"]);
     assert!(world.node.shims.is_empty(), "no shim was created");
@@ -116,9 +116,9 @@ fn an_assignment_first_seen_as_stopped_is_recalled_and_reaped() {
 fn a_failed_prepare_step_fails_the_first_task_and_recalls_the_others() {
     let mut world = world_with_assignment(DesiredPhase::Run, Isolation::Fenced, 2);
     let cause = ExitCause::PrepareFailed(PrepareStep::Mount);
-    shim_step(&mut world, FIRST_ID, ShimStep::FailPrepare(cause));
+    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::FailPrepare(cause));
     assert_eq!(take_reports(&mut world), ["0: exited 0#1 PrepareFailed(Mount)", "0: recalled 1#1"]);
-    shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
+    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::FinishKill);
     assert_eq!(take_reports(&mut world), ["0: reaped"]);
 }
 
@@ -129,7 +129,7 @@ fn a_recall_may_race_with_a_failure() {
     let mut world = world_with_assignment(DesiredPhase::Run, Isolation::Fenced, 1);
     let cause = ExitCause::PrepareFailed(PrepareStep::Code);
     world.node.step_shim(FIRST_ID, ShimStep::FailPrepare(cause), 0);
-    update_desired(&mut world, FIRST_ID, |assignment| assignment.startable_tasks = 0);
+    update_desired(&mut world, FIRST_ID, |assignment| assignment.startable_task_count = 0);
     world.deliver_all_events();
     crash_and_reconnect(&mut world);
     assert_eq!(take_reports(&mut world), ["0: exited 0#1 PrepareFailed(Code)"]);
@@ -141,7 +141,7 @@ fn a_recall_may_race_with_a_failure() {
 fn an_exit_after_the_stop_signal_has_the_stop_cause() {
     let mut world = world_with_running_task(Isolation::Fenced, 2);
     update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = PREEMPTION_STOP);
-    shim_step(&mut world, FIRST_ID, EXIT_SUCCESSFULLY);
+    step_shim_and_deliver(&mut world, FIRST_ID, EXIT_SUCCESSFULLY);
     assert_eq!(
         take_reports(&mut world),
         ["0: recalled 1#1", "0: exited 0#1 Preempted (was Exited(0))"]
@@ -163,7 +163,7 @@ fn the_kill_follows_the_grace_period_and_the_earliest_kill_time_wins() {
     world.advance_time(1);
     world.tick();
     assert!(is_killed(&world));
-    shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
+    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::FinishKill);
     // The first cause stays, since the task was already stopping.
     let reports = take_reports(&mut world);
     assert_eq!(reports, ["0: exited 0#1 Preempted (was Signaled(9))", "0: reaped"]);
@@ -185,7 +185,7 @@ fn each_isolation_class_has_its_own_kill_deadline() {
         assert_eq!(world.node.shims[&FIRST_ID].has_received_kill, killed_after_ms.is_some());
         if killed_after_ms.is_some() {
             assert!(take_reports(&mut world).is_empty(), "no report while ranks may still run");
-            shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
+            step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::FinishKill);
             assert_eq!(
                 take_reports(&mut world),
                 [
@@ -265,7 +265,7 @@ fn no_shim_is_created_under_an_expired_lease() {
 }
 
 #[test]
-fn a_new_lease_without_a_renewal_kills_nothing() {
+fn a_new_lease_that_was_never_renewed_kills_nothing() {
     let mut world = World::new();
     world.connect();
     world.add_assignment(DesiredPhase::Run, Isolation::Strict, 1);

@@ -1,6 +1,6 @@
 //! Tests of stale desired sets, dead agents, dead shims, reboots and lost messages.
 
-use super::fake_node::{Shim, ShimStep};
+use super::fake_node::{FakeShim, ShimStep};
 use super::helpers::*;
 use super::world::{LEASE_MS, World};
 use crate::agent::*;
@@ -25,10 +25,10 @@ fn a_desired_set_that_is_not_newer_is_ignored() {
 /// The phase `Start` means that the gang was ready. So the assignment was on this node before, and
 /// may have started.
 #[test]
-fn a_start_of_an_unknown_assignment_is_reported_lost() {
+fn an_unknown_assignment_in_the_start_phase_is_reported_lost() {
     let mut world = world_with_assignment(DesiredPhase::Start, Isolation::Fenced, 1);
     assert!(take_reports(&mut world).is_empty() && world.node.shims.is_empty());
-    shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
+    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::FinishKill);
     assert_eq!(take_reports(&mut world), ["0: exited 0#1 Lost(Unknown)", "0: reaped"]);
     assert!(world.node.start_counts.is_empty());
 }
@@ -46,7 +46,7 @@ fn a_restarted_agent_reports_the_exact_status_of_an_exit_that_it_missed() {
 #[test]
 fn a_recorded_but_unsent_start_is_sent_after_the_restart() {
     let mut world = world_with_assignment(DesiredPhase::Prepare, Isolation::Fenced, 1);
-    shim_step(&mut world, FIRST_ID, ShimStep::Prepare);
+    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::Prepare);
     world.edit_assignment(FIRST_ID, |assignment| assignment.phase = DesiredPhase::Start);
     // The agent crashes after its first action, the disk write.
     world.actions_until_crash = Some(1);
@@ -65,19 +65,19 @@ fn rolled_back_world() -> World {
     let old_received_sequence = world.last_received_sequence;
     for step in [
         ShimStep::Prepare,
-        ShimStep::StartNext,
+        ShimStep::StartNextTask,
         EXIT_SUCCESSFULLY,
-        ShimStep::StartNext,
+        ShimStep::StartNextTask,
         EXIT_SUCCESSFULLY,
     ] {
-        shim_step(&mut world, FIRST_ID, step);
+        step_shim_and_deliver(&mut world, FIRST_ID, step);
     }
-    shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
+    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::FinishKill);
     assert_eq!(take_reports(&mut world).last().unwrap(), "0: reaped");
     assert!(world.last_received_sequence > old_received_sequence);
     world.roll_back_disk(old_disk);
     // When the disk had that state, the shim existed, but had not received the start instruction.
-    world.node.shims.insert(FIRST_ID, Shim::default());
+    world.node.shims.insert(FIRST_ID, FakeShim::default());
     world
 }
 
@@ -98,10 +98,10 @@ fn a_started_chain_without_shim_records_is_lost() {
     let mut world = world_with_running_task(Isolation::Fenced, 2);
     world.crash_agent();
     world.node.step_shim(FIRST_ID, EXIT_SUCCESSFULLY, 0);
-    world.node.step_shim(FIRST_ID, ShimStep::StartNext, 0);
+    world.node.step_shim(FIRST_ID, ShimStep::StartNextTask, 0);
     world.node.destroy_shim(FIRST_ID);
     crash_and_reconnect(&mut world);
-    shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
+    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::FinishKill);
     assert_eq!(take_reports(&mut world), ["0: exited 0-1#1 Lost(Shim)", "0: reaped"]);
 }
 
@@ -130,9 +130,9 @@ fn an_unstarted_assignment_gets_no_grace_period() {
 #[test]
 fn the_ranks_of_a_dead_shim_are_reported_lost_only_once_killed() {
     let mut world = world_with_running_task(Isolation::Fenced, 2);
-    shim_step(&mut world, FIRST_ID, ShimStep::Die);
+    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::Die);
     assert!(world.node.has_running_ranks(FIRST_ID) && take_reports(&mut world).is_empty());
-    shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
+    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::FinishKill);
     let reports = take_reports(&mut world);
     assert_eq!(reports, ["0: exited 0#1 Lost(Shim)", "0: recalled 1#1", "0: reaped"]);
 }
@@ -143,7 +143,7 @@ fn after_a_reboot_recorded_exits_are_reported_and_the_running_task_is_lost() {
     // With more than two tasks, `add_assignment` has appended task 9 in attempt 2.
     world.crash_agent();
     world.node.step_shim(FIRST_ID, EXIT_SUCCESSFULLY, 0);
-    world.node.step_shim(FIRST_ID, ShimStep::StartNext, 0);
+    world.node.step_shim(FIRST_ID, ShimStep::StartNextTask, 0);
     world.reboot();
     crash_and_reconnect(&mut world);
     assert_eq!(
@@ -165,7 +165,7 @@ fn unknown_shims_are_killed_and_cleaned_up() {
     world.disk.records.clear();
     world.start_agent();
     assert!(world.node.shims[&FIRST_ID].has_received_kill);
-    shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
+    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::FinishKill);
     assert!(world.node.shims.is_empty());
 }
 
@@ -174,7 +174,7 @@ fn an_assignment_that_leaves_the_desired_set_is_killed_and_forgotten() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
     world.remove_assignment(FIRST_ID);
     world.deliver_latest_set();
-    shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
+    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::FinishKill);
     let expected_cause = "StoppedWithGang (was Signaled(9))";
     assert_eq!(
         take_reports(&mut world),
@@ -198,7 +198,7 @@ fn a_new_incarnation_prepares_nothing_until_older_assignments_are_reaped() {
     assert_eq!(world.disk.records[&new_id].instruction, ShimInstruction::Nothing);
     crash_and_reconnect(&mut world);
     assert!(!world.node.shims.contains_key(&new_id), "even after an agent crash");
-    shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
+    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::FinishKill);
     assert!(world.node.shims.contains_key(&new_id));
     // A surviving coordinator of the old incarnation is ignored, whatever its generation.
     let disk_before = world.disk.clone();
@@ -212,7 +212,7 @@ fn a_new_incarnation_prepares_nothing_until_older_assignments_are_reaped() {
 fn the_lower_of_two_attempts_of_a_task_is_killed() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
     world.add_assignment(DesiredPhase::Run, Isolation::Fenced, 1);
-    let chain = Chain::one(0, AttemptNumber(2));
+    let chain = Chain::of_one_task(0, AttemptNumber(2));
     world.created_assignments.get_mut(&SECOND_ID).unwrap().chain = chain.clone();
     update_desired(&mut world, SECOND_ID, |assignment| assignment.chain = chain);
     assert!(world.node.shims[&FIRST_ID].has_received_kill);
@@ -223,7 +223,7 @@ fn the_lower_of_two_attempts_of_a_task_is_killed() {
 fn an_assignment_whose_chain_changes_is_killed() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
     update_desired(&mut world, FIRST_ID, |assignment| {
-        assignment.chain = Chain::one(7, AttemptNumber(1));
+        assignment.chain = Chain::of_one_task(7, AttemptNumber(1));
     });
     assert!(world.node.shims[&FIRST_ID].has_received_kill);
 }
@@ -232,8 +232,8 @@ fn an_assignment_whose_chain_changes_is_killed() {
 fn reports_are_sent_again_in_order_until_they_are_acknowledged() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
     world.reports_in_flight.clear();
-    shim_step(&mut world, FIRST_ID, EXIT_SUCCESSFULLY);
-    shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
+    step_shim_and_deliver(&mut world, FIRST_ID, EXIT_SUCCESSFULLY);
+    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::FinishKill);
     let first_sent_reports: Vec<Report> = world.reports_in_flight.iter().cloned().collect();
     assert_eq!(first_sent_reports.len(), 2);
     world.connect();
@@ -270,7 +270,7 @@ fn reports_in_flight_and_the_outbox_are_limited() {
 fn the_persistent_state_round_trips() {
     let mut world = world_with_running_task(Isolation::Strict, 4);
     update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = PREEMPTION_STOP);
-    shim_step(&mut world, FIRST_ID, EXIT_SUCCESSFULLY);
+    step_shim_and_deliver(&mut world, FIRST_ID, EXIT_SUCCESSFULLY);
     let bytes = minicbor::to_vec(&world.disk).unwrap();
     assert_eq!(minicbor::decode::<PersistentState>(&bytes).unwrap(), world.disk);
     assert!(!world.disk.outbox.is_empty() && !world.disk.records.is_empty());
@@ -279,7 +279,7 @@ fn the_persistent_state_round_trips() {
 #[test]
 fn a_recall_survives_an_agent_crash() {
     let mut world = world_with_running_task(Isolation::Fenced, 2);
-    world.edit_assignment(FIRST_ID, |assignment| assignment.startable_tasks = 1);
+    world.edit_assignment(FIRST_ID, |assignment| assignment.startable_task_count = 1);
     world.actions_until_crash = Some(1);
     world.deliver_latest_set();
     assert!(world.agent.is_none(), "the agent crashed between the write and the recall");
@@ -292,12 +292,12 @@ fn a_recall_survives_an_agent_crash() {
 #[test]
 fn a_running_task_survives_the_recall_of_its_whole_chain() {
     let mut world = world_with_running_task(Isolation::Fenced, 2);
-    update_desired(&mut world, FIRST_ID, |assignment| assignment.startable_tasks = 0);
+    update_desired(&mut world, FIRST_ID, |assignment| assignment.startable_task_count = 0);
     world.deliver_all_events();
     assert_eq!(take_reports(&mut world), ["0: recalled 1#1"]);
     // After a disk rollback, the record shows the start, and the node has no trace of it.
     world.crash_agent();
-    world.node.shims.insert(FIRST_ID, Shim::default());
+    world.node.shims.insert(FIRST_ID, FakeShim::default());
     crash_and_reconnect(&mut world);
     assert_eq!(world.disk.records[&FIRST_ID].effective_len, 1);
 }
@@ -306,9 +306,9 @@ fn a_running_task_survives_the_recall_of_its_whole_chain() {
 fn a_whole_chain_can_be_recalled_before_it_starts() {
     for phase in [DesiredPhase::Prepare, DesiredPhase::Run] {
         let mut world = world_with_assignment(phase, Isolation::Fenced, 2);
-        update_desired(&mut world, FIRST_ID, |assignment| assignment.startable_tasks = 0);
+        update_desired(&mut world, FIRST_ID, |assignment| assignment.startable_task_count = 0);
         world.deliver_all_events();
-        shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
+        step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::FinishKill);
         assert_eq!(take_reports(&mut world), ["0: recalled 0-1#1", "0: reaped"]);
         assert!(world.node.start_counts.is_empty());
     }

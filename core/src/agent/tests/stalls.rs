@@ -42,7 +42,7 @@ fn stalls_are_reported_only_for_the_running_task() {
         "task 1 is unstarted"
     );
     reports_after_stall_input(&mut world, 0, StallReport::Stalled(1));
-    shim_step(&mut world, FIRST_ID, ShimStep::ExitTask(ExitCause::Exited(0)));
+    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::ExitTask(ExitCause::Exited(0)));
     take_reports(&mut world);
     assert!(
         reports_after_stall_input(&mut world, 0, StallReport::Active).is_empty(),
@@ -52,7 +52,7 @@ fn stalls_are_reported_only_for_the_running_task() {
         reports_after_stall_input(&mut world, 1, StallReport::Stalled(1)).is_empty(),
         "task 1 is unstarted"
     );
-    shim_step(&mut world, FIRST_ID, ShimStep::StartNext);
+    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::StartNextTask);
     take_reports(&mut world);
     let reports = reports_after_stall_input(&mut world, 1, StallReport::Stalled(2));
     assert_eq!(reports, ["0: stalled for 2 ms"], "the next task is reported separately");

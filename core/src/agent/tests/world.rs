@@ -131,7 +131,7 @@ impl World {
             allocation: AllocationId(
                 self.incarnation.first_number() + u64::from(assignment_index / 2),
             ),
-            group: (assignment_index % 2) as u8,
+            group_index: (assignment_index % 2) as u8,
         };
         let mut chain = Chain(vec![ChainLink {
             tasks: TaskRange { first: assignment_index * 10, len: task_count },
@@ -147,7 +147,7 @@ impl World {
             id,
             job,
             chain,
-            startable_tasks,
+            startable_task_count: startable_tasks,
             phase,
             isolation,
             time_limit_ms: None,
@@ -404,14 +404,14 @@ impl World {
                         self.disk.apply(change);
                     }
                     self.flushed_disk = self.disk.clone();
-                    self.check_written_state();
+                    self.check_and_record_write();
                 }
                 Action::WriteUnflushed(changes) => {
                     assert_eq!(index, 0, "the write must be the first action");
                     for change in changes {
                         self.disk.apply(change);
                     }
-                    self.check_written_state();
+                    self.check_and_record_write();
                 }
                 Action::SetTimer(at_ms) => self.timer_at_ms = Some(at_ms),
                 Action::ResetState(last_received_sequence) => {
@@ -448,7 +448,7 @@ impl World {
     /// Checks the disk after a write: each assignment's state has advanced by at most two valid
     /// transitions, and no assignment is reported as reaped or lost while its ranks run. Also
     /// records the new states, and the assignments that are reported as reaped.
-    fn check_written_state(&mut self) {
+    fn check_and_record_write(&mut self) {
         for (id, record) in &self.disk.records {
             let last_state = self.last_written_states.entry(*id).or_insert(record.state);
             let is_valid_transition =
@@ -528,11 +528,11 @@ impl World {
                 record.exited_count <= record.started_count
                     && record.started_count <= record.effective_len.max(record.exited_count)
             );
-            if !record.is_live() || record.instruction == ShimInstruction::Nothing {
+            if !record.is_unfinished() || record.instruction == ShimInstruction::Nothing {
                 continue;
             }
             let Some(lease) = self.lease else { continue };
-            let deadline_at_ms = record.assignment.deadline_ms(&lease);
+            let deadline_at_ms = record.assignment.lease_kill_at_ms(&lease);
             let is_overdue_without_timer = self.now_ms >= deadline_at_ms
                 && self.timer_at_ms.is_none_or(|at_ms| at_ms > self.now_ms);
             assert!(
@@ -565,7 +565,7 @@ impl World {
                 for step in [
                     ShimStep::FinishKill,
                     ShimStep::Prepare,
-                    ShimStep::StartNext,
+                    ShimStep::StartNextTask,
                     ShimStep::ExitTask(ExitCause::Exited(0)),
                 ] {
                     self.node.step_shim(id, step, self.now_ms);

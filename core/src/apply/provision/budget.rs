@@ -118,7 +118,7 @@ impl State {
 
     /// Sets a budget's new level. If it has risen and the budget has a webhook, queues an alert.
     fn change_budget_level(&mut self, context: &mut Context, change: BudgetChange) {
-        context.events.push(Event::Budget(change));
+        context.events.push(Event::BudgetLevelChanged(change));
         let spending = &mut self.spending;
         let Some(budget) = spending.budgets.get_mut(&change.key) else { return };
         let has_risen = change.level > budget.level;

@@ -6,7 +6,7 @@
 use crate::apply::Context;
 use crate::feature;
 use crate::limits::{
-    BREAKER_FAILURES, BREAKER_PAUSE_MS, BREAKER_PAUSE_MS_MAX, OFFERING_BACKOFF_MS,
+    BREAKER_PAUSE_MS, BREAKER_PAUSE_MS_MAX, FAILURES_TO_OPEN_BREAKER, OFFERING_BACKOFF_MS,
     OFFERING_BACKOFF_MS_MAX, POOL_ERRORS_MAX, POOL_REPAIR_RETENTION_MS, POOL_REPAIRS_MAX,
 };
 use crate::provision::{
@@ -97,7 +97,7 @@ impl State {
         };
         let mut is_new_failure = false;
         for offering in pool.settings.offerings().filter(is_affected).collect::<Vec<_>>() {
-            if pool.was_ordered_after_backoff(&offering, order) {
+            if pool.is_order_newer_than_backoff(&offering, order) {
                 pool.begin_backoff(offering, error, newest_order, now_ms);
                 is_new_failure = true;
             }
@@ -114,7 +114,8 @@ impl State {
     pub(super) fn end_offering_backoff(&mut self, id: MachineId) {
         let machine = &self.machines[id];
         let is_outdated = |backoff: &OfferingBackoff| {
-            backoff.offering == machine.offering && backoff.last_earlier_order < machine.order
+            backoff.offering == machine.offering
+                && backoff.last_order_before_backoff < machine.order
         };
         if let Some(index) = self.managed_pools[machine.pool].backoffs.iter().position(is_outdated)
         {
@@ -158,11 +159,10 @@ impl ManagedPool {
 
     /// Whether an order was placed after the last back-off of an offering began. True if the
     /// offering has no back-off.
-    fn was_ordered_after_backoff(&self, offering: &Offering, order: OrderId) -> bool {
-        !self
-            .backoffs
-            .iter()
-            .any(|backoff| backoff.offering == *offering && backoff.last_earlier_order >= order)
+    fn is_order_newer_than_backoff(&self, offering: &Offering, order: OrderId) -> bool {
+        !self.backoffs.iter().any(|backoff| {
+            backoff.offering == *offering && backoff.last_order_before_backoff >= order
+        })
     }
 
     /// Starts or lengthens the back-off of an offering. Failures of orders up to `newest_order` do
@@ -197,7 +197,7 @@ impl ManagedPool {
                 error,
                 consecutive_failures,
                 until_ms,
-                last_earlier_order: newest_order,
+                last_order_before_backoff: newest_order,
             },
         );
     }
@@ -209,7 +209,8 @@ impl ManagedPool {
             return;
         }
         self.consecutive_failures = self.consecutive_failures.saturating_add(1);
-        let Some(doublings) = self.consecutive_failures.checked_sub(BREAKER_FAILURES) else {
+        let Some(doublings) = self.consecutive_failures.checked_sub(FAILURES_TO_OPEN_BREAKER)
+        else {
             return;
         };
         self.paused_until_ms =
@@ -231,14 +232,14 @@ impl ManagedPool {
         if let Some(waste) = &mut self.waste {
             waste.alarm.take_if(|cause| matches!(cause, WasteCause::Failures(_)));
         }
-        if !self.is_failing() {
+        if !self.has_breaker_alarm() {
             self.paused_until_ms = 0;
         }
     }
 
     /// Records the time at which a faulty machine is rebooted or replaced. A pool limits the rate
     /// of these machine repairs.
-    pub(super) fn record_repair(&mut self, now_ms: u64) {
+    pub(super) fn record_machine_repair(&mut self, now_ms: u64) {
         self.repair_times_ms.retain(|at_ms| now_ms < at_ms + POOL_REPAIR_RETENTION_MS);
         if self.repair_times_ms.len() >= POOL_REPAIRS_MAX {
             self.repair_times_ms.remove(0);

@@ -25,7 +25,9 @@ impl State {
         reason: &PhaseReason,
     ) {
         let machine = &self.machines[id];
-        let Some(job) = self.waiting_gang(machine).filter(|_| machine.is_unused()) else { return };
+        let Some(job) = self.waiting_gang(machine).filter(|_| machine.has_never_run_jobs()) else {
+            return;
+        };
         if *reason == PhaseReason::OrderIncomplete {
             self.count_gang_release(context, id, job);
         } else if reason.is_involuntary() {

@@ -92,7 +92,7 @@ impl State {
 
     /// Begins a machine's deletion, which its provider carries out. Unless `is_forced`, the machine
     /// must be safe to delete.
-    pub(super) fn delete_machine(
+    pub(super) fn request_machine_deletion(
         &mut self,
         context: &mut Context,
         id: MachineId,
@@ -158,7 +158,7 @@ impl State {
         if machine.node.is_some_and(|node| self.nodes[node].state == NodeState::Up) {
             return Err(Rejection::WrongState(object, detail::machine_alive()));
         }
-        if machine.is_live() {
+        if machine.may_exist() {
             self.finish_deletion(context, id);
         }
         Ok(Reply::Done)
@@ -178,7 +178,7 @@ impl State {
         machine.bootstrap.coordinator_addresses = Vec::new();
         self.managed_pools[pool].deleted_machines_time =
             self.managed_pools[pool].deleted_machines_time.plus(machine_time);
-        self.machine_index.live.remove(&(pool, id));
+        self.machine_index.not_deleted.remove(&(pool, id));
         match node {
             Some(node) => self.arbiter_sets.record_deletion(node),
             None => _ = self.machine_index.deleted.insert((context.now_ms, id), ()),
@@ -193,7 +193,7 @@ impl State {
     }
 
     /// Requests a reboot of a machine, which its provider carries out.
-    pub(super) fn reboot_machine(
+    pub(super) fn request_machine_reboot(
         &mut self,
         context: &mut Context,
         id: MachineId,
@@ -257,7 +257,7 @@ impl State {
     /// the result of a later evacuation: the node may have new outputs by then.
     pub(in crate::apply) fn skip_evacuation_numbers(&mut self) {
         let live_machines: Vec<_> =
-            self.machine_index.live.iter().map(|((_, id), ())| *id).collect();
+            self.machine_index.not_deleted.iter().map(|((_, id), ())| *id).collect();
         for id in live_machines {
             let evacuation_number = &mut self.machines[id].evacuation_number;
             *evacuation_number = evacuation_number
@@ -296,7 +296,7 @@ impl State {
     /// the leader initiated it because of a fault.
     fn count_machine_repair(&mut self, context: &Context, id: MachineId, reason: &PhaseReason) {
         if context.actor == Actor::Leader && reason.is_machine_fault() {
-            self.machine_pool_mut(id).record_repair(context.now_ms);
+            self.machine_pool_mut(id).record_machine_repair(context.now_ms);
         }
     }
 }

@@ -20,7 +20,7 @@ use yard_common::id::{MachineId, PoolId, WorkspaceId};
 const CLOCK_SKEW_MS_MAX: u64 = 1_000;
 /// The interval between reviews is at least this long per live machine, which limits their CPU
 /// time.
-const REVIEW_MS_PER_MACHINE: u64 = 5;
+const REVIEW_INTERVAL_MS_PER_MACHINE: u64 = 5;
 
 impl State {
     /// Starts the meters when the feature level is raised to `BUDGETS`. Earlier costs are recorded
@@ -63,13 +63,13 @@ impl State {
         };
         let activity = activity_of(machine);
         let payers = self.payers_of(machine, meter, context.now_ms);
-        if activity == meter.activity && payers == meter.payers && machine.is_live() {
+        if activity == meter.activity && payers == meter.payers && machine.may_exist() {
             return;
         }
-        self.read_meter(context, id);
+        self.charge_elapsed_time(context, id);
         let machine = &mut self.machines[id];
         let wall_ms_if = |has_happened: bool| has_happened.then_some(context.wall_ms);
-        let deleted_wall_ms = wall_ms_if(!machine.is_live());
+        let deleted_wall_ms = wall_ms_if(!machine.may_exist());
         let Some(meter) = &mut machine.meter else { return };
         meter.activity = activity;
         meter.payers = payers;
@@ -86,7 +86,7 @@ impl State {
         let last_review_at_ms =
             if is_review_scheduled { self.spending.reviewed_at.cluster_ms } else { context.now_ms };
         for id in self.live_machine_ids() {
-            self.read_meter(context, id);
+            self.charge_elapsed_time(context, id);
             self.update_meter(context, id);
         }
         self.spending.costs.compact(day_of(context.wall_ms));
@@ -100,7 +100,7 @@ impl State {
 
     /// Sets the timer of the next review, unless it is set or there is nothing to review.
     pub(super) fn schedule_spending_review(&mut self, context: &Context) {
-        let machine_count = self.machine_index.live.len() as u64;
+        let machine_count = self.machine_index.not_deleted.len() as u64;
         let has_budgets = !self.spending.budgets.is_empty();
         let has_waste = || self.managed_pools.iter().any(|(_, pool)| pool.has_expiring_waste());
         let is_needed = machine_count > 0 || has_budgets || has_waste();
@@ -110,7 +110,7 @@ impl State {
         let interval_ms =
             if has_budgets { BUDGET_REVIEW_INTERVAL_MS } else { SPENDING_REVIEW_INTERVAL_MS };
         let review_at_ms =
-            context.now_plus_ms(interval_ms.max(machine_count * REVIEW_MS_PER_MACHINE));
+            context.now_plus_ms(interval_ms.max(machine_count * REVIEW_INTERVAL_MS_PER_MACHINE));
         self.timers.set(review_at_ms, Timer::Spending);
         self.spending.next_review_at_ms = Some(review_at_ms);
         self.spending.reviewed_at = Stamp { cluster_ms: context.now_ms, wall_ms: context.wall_ms };
@@ -130,7 +130,7 @@ impl State {
         }
         let outage_start_wall_ms = context.wall_ms - outage_ms;
         for id in self.live_machine_ids() {
-            self.read_meter_until(id, context.now_ms, outage_start_wall_ms);
+            self.charge_elapsed_time_until(id, context.now_ms, outage_start_wall_ms);
             let is_outage = true;
             self.charge_machine_time(id, outage_ms.min(OUTAGE_MS_MAX), context.wall_ms, is_outage);
         }
@@ -138,17 +138,17 @@ impl State {
     }
 
     fn live_machine_ids(&self) -> Vec<MachineId> {
-        self.machine_index.live.iter().map(|((_, id), ())| *id).collect()
+        self.machine_index.not_deleted.iter().map(|((_, id), ())| *id).collect()
     }
 
     /// Reads a machine's meter: charges the time since its last reading.
-    fn read_meter(&mut self, context: &Context, id: MachineId) {
-        self.read_meter_until(id, context.now_ms, context.wall_ms);
+    fn charge_elapsed_time(&mut self, context: &Context, id: MachineId) {
+        self.charge_elapsed_time_until(id, context.now_ms, context.wall_ms);
     }
 
     /// Charges the time from a meter's last reading until `now_ms`, as a period that ends at
     /// `wall_ms`.
-    fn read_meter_until(&mut self, id: MachineId, now_ms: u64, wall_ms: u64) {
+    fn charge_elapsed_time_until(&mut self, id: MachineId, now_ms: u64, wall_ms: u64) {
         let Some(meter) = &mut self.machines[id].meter else { return };
         let elapsed_ms = now_ms - meter.read_at_ms;
         meter.read_at_ms = now_ms;
@@ -218,7 +218,7 @@ impl State {
 }
 
 fn activity_of(machine: &Machine) -> MachineActivity {
-    if machine.created_at_ms.is_none() || !machine.is_live() {
+    if machine.created_at_ms.is_none() || !machine.may_exist() {
         MachineActivity::Absent
     } else if machine.busy_since_ms.is_some() {
         MachineActivity::Busy

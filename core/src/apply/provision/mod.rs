@@ -42,7 +42,7 @@ impl State {
             ProvisionCommand::SetInstance(id, instance) => {
                 self.set_instance(context, *id, instance.as_ref())
             }
-            ProvisionCommand::Configure {
+            ProvisionCommand::ConfigurePool {
                 pool,
                 new_pool_settings,
                 settings,
@@ -67,12 +67,12 @@ impl State {
             }
             ProvisionCommand::CancelDrain(machine) => self.cancel_machine_drain(context, *machine),
             ProvisionCommand::Delete { machine, reason, force } => {
-                self.delete_machine(context, *machine, reason, *force)
+                self.request_machine_deletion(context, *machine, reason, *force)
             }
             ProvisionCommand::Reboot(machine, reason) => {
-                self.reboot_machine(context, *machine, reason)
+                self.request_machine_reboot(context, *machine, reason)
             }
-            ProvisionCommand::Observe(observations) => {
+            ProvisionCommand::RecordObservations(observations) => {
                 self.apply_observations(context, observations)
             }
             ProvisionCommand::ConfirmDeleted(machine) => {
@@ -97,7 +97,7 @@ impl State {
 
     /// Returns an existing machine for modification, and notifies watchers.
     fn machine_mut_and_notify(&mut self, context: &mut Context, id: MachineId) -> &mut Machine {
-        let event = crate::event::Event::Changed(Object::Machine(id));
+        let event = crate::event::Event::ObjectChanged(Object::Machine(id));
         if context.events.last() != Some(&event) {
             context.events.push(event);
         }

@@ -22,7 +22,7 @@ impl State {
         }
         // Every change of a node's allocations produces a `DesiredSetChanged` event.
         let changed_machines = context.events.iter().filter_map(|event| {
-            let (Event::Changed(Object::Node(node))
+            let (Event::ObjectChanged(Object::Node(node))
             | Event::Node { node, .. }
             | Event::DesiredSetChanged { node, .. }) = event
             else {
@@ -34,7 +34,7 @@ impl State {
         changed_machines.sort_unstable();
         changed_machines.dedup();
         for (id, node) in changed_machines {
-            if self.machines[id].is_live() {
+            if self.machines[id].may_exist() {
                 self.sync_machine_health(context, id, node);
                 self.sync_machine_load(context, id, node);
                 self.update_meter(context, id);
@@ -92,7 +92,7 @@ impl State {
             .and_then(|index| shape_infos[index].measured_resources.as_ref());
         let devices = &node.inventory.devices;
         node.state == NodeState::Up
-            && !(node.is_cordoned || node.is_unhealthy || node.is_setup_due)
+            && !(node.is_cordoned || node.is_unhealthy || node.is_setup_incomplete)
             && devices.iter().all(|device| device.healthy)
             && measured_resources.is_none_or(|measured_resources| {
                 usize::from(measured_resources.gpu_count) <= devices.len()
@@ -135,7 +135,7 @@ impl State {
     pub(in crate::apply) fn measure_shape(&mut self, context: &mut Context, id: MachineId) {
         let machine = &self.machines[id];
         let Some(node) = machine.node else { return };
-        if machine.ready_at_ms.is_none() || !machine.is_live() {
+        if machine.ready_at_ms.is_none() || !machine.may_exist() {
             return;
         }
         let node = &self.nodes[node];

@@ -27,7 +27,7 @@ impl State {
         // Unknown names and deleted machines are ignored.
         let machine_id_of = |state: &State, observation: &Observation| {
             let named_machine = state.machine_named(observation.machine_name()?);
-            named_machine.filter(|(_, machine)| machine.is_live()).map(|(id, _)| id)
+            named_machine.filter(|(_, machine)| machine.may_exist()).map(|(id, _)| id)
         };
         let mut machine_ids =
             observations.iter().filter_map(|observation| machine_id_of(self, observation));
@@ -37,17 +37,22 @@ impl State {
         }
         for observation in observations {
             if let Observation::ShapeDescribed(shape, result) = observation {
-                self.observe_shape(context, service, shape, result);
+                self.record_shape_description(context, service, shape, result);
             } else if let Observation::UnknownVms(names) = observation {
-                self.observe_unknown_vms(context, service, names);
+                self.record_unknown_vms(context, service, names);
             } else if let Some(id) = machine_id_of(self, observation) {
-                self.observe_machine(context, id, observation);
+                self.apply_machine_observation(context, id, observation);
             }
         }
         Ok(Reply::Done)
     }
 
-    fn observe_machine(&mut self, context: &mut Context, id: MachineId, observation: &Observation) {
+    fn apply_machine_observation(
+        &mut self,
+        context: &mut Context,
+        id: MachineId,
+        observation: &Observation,
+    ) {
         let machine = &self.machines[id];
         let phase = machine.phase;
         match observation {
@@ -102,7 +107,7 @@ impl State {
         }
     }
 
-    fn observe_shape(
+    fn record_shape_description(
         &mut self,
         context: &mut Context,
         service: PrincipalId,
@@ -142,7 +147,7 @@ impl State {
 
     /// Records the VMs that the provider has found with the cluster's tag, but that the state does
     /// not know.
-    fn observe_unknown_vms(
+    fn record_unknown_vms(
         &mut self,
         context: &mut Context,
         service: PrincipalId,

@@ -6,10 +6,10 @@ use crate::apply::{Context, QUOTED_CHARS_MAX};
 use crate::command::{Object, PoolConfig, Rejection, Reply, TokenScope};
 use crate::detail;
 use crate::feature;
-use crate::limits::BREAKER_FAILURES;
+use crate::limits::FAILURES_TO_OPEN_BREAKER;
 use crate::provision::{
-    Bootstrap, Machine, MachinePhase, MachineTime, ManagedPool, Meter, NewMachine, Order, OrderId,
-    Payer, ProvisioningSettings, ServiceKind, ShapeChoice, ShapeInfo, Waste,
+    FirstBootInputs, Machine, MachinePhase, MachineTime, ManagedPool, Meter, NewMachine, Order,
+    OrderId, Payer, ProvisioningSettings, ServiceKind, ShapeChoice, ShapeInfo, Waste,
 };
 use crate::state::State;
 use yard_common::id::{MachineId, PoolId};
@@ -80,7 +80,7 @@ impl State {
             measure_after_machine: old_pool.and_then(|old_pool| old_pool.measure_after_machine),
         };
         self.managed_pools.insert(id, pool);
-        self.drop_tokens(context, |token| token.scope == TokenScope::Join(id));
+        self.drop_tokens(context, |token| token.scope == TokenScope::JoinPool(id));
         self.recompute_pool_sizes(id);
         Ok(reply)
     }
@@ -163,7 +163,7 @@ impl State {
             let id = MachineId(self.last_machine_id);
             self.machines.insert(id, machine);
             self.machine_index.by_name.insert(ordered_machine.name.clone(), id);
-            self.machine_index.live.insert((order.pool, id), ());
+            self.machine_index.not_deleted.insert((order.pool, id), ());
             context.emit_changed(Object::Machine(id));
         }
         // `waste` counts spending that gets no work done. Below the feature level `BUDGETS` it is
@@ -191,7 +191,7 @@ fn retained_shape_info(
     let Some(shape_index) = shape_index else { return ShapeInfo::default() };
     let old_info = &old_pool.shape_infos[shape_index];
     let is_measurement_valid = old_info.unconfirmed_measurement.is_none()
-        && old_pool.consecutive_failures < BREAKER_FAILURES
+        && old_pool.consecutive_failures < FAILURES_TO_OPEN_BREAKER
         && old_pool.settings.vm_image == new_settings.vm_image
         && old_pool.settings.shapes[shape_index].resources == choice.resources;
     ShapeInfo {
@@ -238,7 +238,7 @@ fn new_machine(
             }
         }),
         // Use the pool's current settings: they may have changed since the leader read them.
-        bootstrap: Bootstrap {
+        bootstrap: FirstBootInputs {
             vm_image: settings.vm_image.clone(),
             should_create_accounts: settings.should_create_accounts,
             ..order.bootstrap.clone()

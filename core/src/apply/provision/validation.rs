@@ -7,7 +7,7 @@ use crate::command::Rejection;
 use crate::detail;
 use crate::limits::{
     BOOT_TIMEOUT_MS_MAX, BOOT_TIMEOUT_MS_MIN, DURATION_MS_MAX, LABEL_BYTES_MAX, LABELS_MAX,
-    MACHINES_MAX, MEMBERS_MAX, NODE_BYTES_MAX, NODE_CPU_MILLI_MAX, NODE_DEVICES_MAX,
+    MACHINES_MAX, MEMBERS_MAX, NODE_CAPACITY_BYTES_MAX, NODE_CPU_MILLI_MAX, NODE_DEVICES_MAX,
     OFFERING_NAME_BYTES_MAX, ORDER_MACHINES_MAX, POOL_CHOICES_MAX, PROVIDER_MESSAGE_BYTES_MAX,
     VM_IMAGE_BYTES_MAX,
 };
@@ -18,7 +18,7 @@ use crate::provision::{
 
 /// The maximum length of each field of a service instance. It is this large because `account` may
 /// be a path.
-const INSTANCE_BYTES_MAX: usize = 4_608;
+const INSTANCE_FIELD_BYTES_MAX: usize = 4_608;
 /// The maximum number of capabilities in a shape's description.
 const SHAPE_CAPABILITIES_MAX: usize = 256;
 
@@ -27,8 +27,8 @@ pub(super) fn check_settings(settings: &ProvisioningSettings) -> Result<(), Reje
     if shapes.is_empty() {
         return Err(Rejection::invalid("shape", detail::no_shape()));
     }
-    check_choices("shape", &shapes.iter().map(|shape| &*shape.name).collect::<Vec<_>>())?;
-    check_choices("zone", &zones.iter().map(|zone| &**zone).collect::<Vec<_>>())?;
+    check_name_list("shape", &shapes.iter().map(|shape| &*shape.name).collect::<Vec<_>>())?;
+    check_name_list("zone", &zones.iter().map(|zone| &**zone).collect::<Vec<_>>())?;
     shapes.iter().filter_map(|shape| shape.resources.as_ref()).try_for_each(check_resources)?;
     check_range("max", *machines_max as usize, 0, MACHINES_MAX)?;
     if machines_min > machines_max {
@@ -52,7 +52,7 @@ pub(super) fn check_settings(settings: &ProvisioningSettings) -> Result<(), Reje
 }
 
 /// Checks the names of a pool's shapes or zones.
-fn check_choices(field: &str, names: &[&str]) -> Result<(), Rejection> {
+fn check_name_list(field: &str, names: &[&str]) -> Result<(), Rejection> {
     if names.len() > POOL_CHOICES_MAX {
         return Err(Rejection::invalid(field, detail::too_many(names.len(), POOL_CHOICES_MAX)));
     }
@@ -83,8 +83,8 @@ fn check_identifier(field: &str, text: &str, bytes_max: usize) -> Result<(), Rej
 pub(super) fn check_resources(resources: &MachineResources) -> Result<(), Rejection> {
     let MachineResources { amounts, gpu_count, gpu_model, labels, capabilities, .. } = resources;
     check_range("cpu_milli", amounts.cpu_milli, 1, NODE_CPU_MILLI_MAX)?;
-    check_range("memory_bytes", amounts.memory_bytes, 1, NODE_BYTES_MAX)?;
-    check_range("disk_bytes", amounts.disk_bytes, 0, NODE_BYTES_MAX)?;
+    check_range("memory_bytes", amounts.memory_bytes, 1, NODE_CAPACITY_BYTES_MAX)?;
+    check_range("disk_bytes", amounts.disk_bytes, 0, NODE_CAPACITY_BYTES_MAX)?;
     check_range("gpus", usize::from(*gpu_count), 0, NODE_DEVICES_MAX)?;
     check_max_bytes("gpu_model", gpu_model.as_bytes(), LABEL_BYTES_MAX)?;
     if labels.len() > LABELS_MAX || !labels.is_sorted_by(|(key, _), (next_key, _)| key < next_key) {
@@ -121,7 +121,9 @@ pub(super) fn check_instance(instance: &ServiceInstance) -> Result<(), Rejection
     let ServiceInstance { host, version, driver, account } = instance;
     [("host", host), ("version", version), ("driver", driver), ("account", account)]
         .into_iter()
-        .try_for_each(|(field, text)| check_max_bytes(field, text.as_bytes(), INSTANCE_BYTES_MAX))
+        .try_for_each(|(field, text)| {
+            check_max_bytes(field, text.as_bytes(), INSTANCE_FIELD_BYTES_MAX)
+        })
 }
 
 pub(super) fn truncated_error(error: &ProviderError) -> ProviderError {

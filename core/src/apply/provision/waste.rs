@@ -54,7 +54,7 @@ impl State {
     /// Records that an attempt's machines have done work: the attempt has finished or saved a
     /// checkpoint.
     pub(in crate::apply) fn record_work_done(&mut self, context: &mut Context, id: AllocationId) {
-        if self.machine_index.live.is_empty() {
+        if self.machine_index.not_deleted.is_empty() {
             return;
         }
         let nodes = self.allocations.get(id).into_iter().flat_map(|allocation| allocation.nodes());
@@ -311,7 +311,7 @@ impl State {
 
     fn clear_waste(&mut self, context: &mut Context, id: PoolId) {
         let pool = &mut self.managed_pools[id];
-        if pool.is_failing() {
+        if pool.has_breaker_alarm() {
             pool.consecutive_failures = 0;
             pool.paused_until_ms = 0;
             context.emit_changed(Object::Pool(id));

@@ -160,7 +160,7 @@ impl State {
     }
 
     /// Removes the entitlement and the fair-share accounts of a workspace.
-    pub(super) fn close_accounts(&mut self, workspace: WorkspaceId) {
+    pub(super) fn remove_fair_share_records(&mut self, workspace: WorkspaceId) {
         self.sharing.entitlements.remove(&workspace);
         let accounts = self.sharing.accounts.clone();
         let workspace_accounts = accounts
@@ -215,10 +215,10 @@ impl State {
         let Some(compiled) = job.and_then(|job| job.compiled.with_alternative(shape_index)) else {
             return;
         };
-        let shape_id = self.request_shapes.acquire(&compiled.shape);
+        let shape_id = self.task_shapes.acquire(&compiled.shape);
         let job = &mut self.jobs[id];
         job.compiled = compiled.into();
         job.revision += 1;
-        self.request_shapes.release(std::mem::replace(&mut job.request_shape, shape_id));
+        self.task_shapes.release(std::mem::replace(&mut job.task_shape_id, shape_id));
     }
 }

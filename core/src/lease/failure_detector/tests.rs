@@ -38,7 +38,7 @@ impl TestCluster {
         );
         let token = TokenId::from_u128(1);
         let secret_sha256 = [7; 32];
-        let scope = TokenScope::Join(PoolId(0));
+        let scope = TokenScope::JoinPool(PoolId(0));
         let add_token =
             AccessCommand::AddToken { token, secret_sha256, scope, lifetime_ms: 60_000 };
         cluster.commit(Actor::User(PrincipalId(0)), Command::Access(add_token));
@@ -50,7 +50,7 @@ impl TestCluster {
             address: "n1".into(),
             version: "0.1.0".into(),
             conditions: Vec::new(),
-            completed_health_check: 0,
+            completed_health_check_number: 0,
             setup: None,
             path_results: None,
             evacuation: None,
@@ -73,11 +73,11 @@ impl TestCluster {
     /// Passes the detector a reply in which coordinator `sender` promises not to renew the node's
     /// lease.
     fn send_promise(&self, detector: &mut FailureDetector, sender: u64, heartbeat_age_ms: u64) {
-        self.send_promise_of(detector, sender, sender, heartbeat_age_ms);
+        self.send_promise_on_behalf_of(detector, sender, sender, heartbeat_age_ms);
     }
 
     /// Like `send_promise`, but the promise names `promiser`, which may differ from the sender.
-    fn send_promise_of(
+    fn send_promise_on_behalf_of(
         &self,
         detector: &mut FailureDetector,
         sender: u64,
@@ -116,7 +116,7 @@ fn a_node_is_lost_only_once_a_majority_has_promised() {
         NodeCommand::LiftLeasePromises(LiftPromises { node: NODE, lease: FIRST_LEASE });
     assert_eq!(derive_commands(&mut detector, &cluster), [lift_promises]);
     cluster.send_promise(&mut detector, 2, 4_000);
-    let suspect = NodeCommand::Suspect { node: NODE, lease: FIRST_LEASE };
+    let suspect = NodeCommand::MarkSuspect { node: NODE, lease: FIRST_LEASE };
     let membership = cluster.state.membership.id;
     let mark_lost = NodeCommand::Lost(MarkLost { node: NODE, lease: FIRST_LEASE, membership });
     assert_eq!(derive_commands(&mut detector, &cluster), [suspect, mark_lost]);
@@ -128,7 +128,7 @@ fn a_coordinator_cannot_promise_for_another() {
     let mut detector = FailureDetector::default();
     detector.sync_with_state(&cluster.state);
     for member in [2, 3] {
-        cluster.send_promise_of(&mut detector, 1, member, 4_000);
+        cluster.send_promise_on_behalf_of(&mut detector, 1, member, 4_000);
     }
     assert_eq!(derive_commands(&mut detector, &cluster), []);
 }
@@ -136,7 +136,7 @@ fn a_coordinator_cannot_promise_for_another() {
 #[test]
 fn a_node_whose_lease_expired_during_maintenance_gets_the_next_lease() {
     let mut cluster = TestCluster::new();
-    let maintenance = NodeCommand::Maintenance { node: NODE, duration_ms: 120_000 };
+    let maintenance = NodeCommand::SetMaintenance { node: NODE, duration_ms: 120_000 };
     cluster.commit(Actor::Node(NODE), Command::Node(maintenance));
     let mut detector = FailureDetector::default();
     detector.sync_with_state(&cluster.state);
@@ -156,7 +156,7 @@ fn a_node_whose_lease_expired_during_maintenance_gets_the_next_lease() {
     assert_eq!(derive_commands(&mut detector, &cluster), []);
     // The agent returns, and the node becomes unreachable again. It is marked `Suspect`, but not
     // `Lost` yet.
-    cluster.commit(Actor::Node(NODE), Command::Node(NodeCommand::AgentBack(NODE)));
+    cluster.commit(Actor::Node(NODE), Command::Node(NodeCommand::AgentReconnected(NODE)));
     for member in [1, 2, 3] {
         cluster.send_promise(&mut detector, member, 9_000);
     }
@@ -166,7 +166,7 @@ fn a_node_whose_lease_expired_during_maintenance_gets_the_next_lease() {
         [],
         "the agent has had no time to reconnect"
     );
-    let suspect = NodeCommand::Suspect { node: NODE, lease };
+    let suspect = NodeCommand::MarkSuspect { node: NODE, lease };
     assert_eq!(detector.evaluate(&cluster.state, |_| None, 14_000).commands, [suspect]);
 }
 
@@ -175,7 +175,7 @@ fn a_node_whose_lease_expired_during_maintenance_gets_the_next_lease() {
 fn cluster_after_maintenance() -> (TestCluster, FailureDetector) {
     let mut cluster = TestCluster::new();
     let mut detector = FailureDetector::default();
-    let maintenance = NodeCommand::Maintenance { node: NODE, duration_ms: 120_000 };
+    let maintenance = NodeCommand::SetMaintenance { node: NODE, duration_ms: 120_000 };
     cluster.commit(Actor::Node(NODE), Command::Node(maintenance));
     detector.sync_with_state(&cluster.state);
     for member in [1, 2, 3] {
@@ -183,7 +183,7 @@ fn cluster_after_maintenance() -> (TestCluster, FailureDetector) {
     }
     assert_eq!(derive_commands(&mut detector, &cluster), []);
     // The agent is back and no rank relies on the maintenance, so the agent ends it.
-    let end_maintenance = NodeCommand::Maintenance { node: NODE, duration_ms: 0 };
+    let end_maintenance = NodeCommand::SetMaintenance { node: NODE, duration_ms: 0 };
     cluster.commit(Actor::Node(NODE), Command::Node(end_maintenance));
     (cluster, detector)
 }
@@ -209,7 +209,7 @@ fn heartbeats_missed_during_maintenance_do_not_count_afterwards() {
     };
     assert_eq!(commands_at(&mut detector, 10_500), []);
     assert_eq!(commands_at(&mut detector, 11_500), []);
-    let suspect = NodeCommand::Suspect { node: NODE, lease: FIRST_LEASE };
+    let suspect = NodeCommand::MarkSuspect { node: NODE, lease: FIRST_LEASE };
     assert_eq!(commands_at(&mut detector, 12_500), std::slice::from_ref(&suspect));
     let membership = cluster.state.membership.id;
     let mark_lost = NodeCommand::Lost(MarkLost { node: NODE, lease: FIRST_LEASE, membership });
@@ -247,7 +247,7 @@ fn a_lost_node_returns_when_its_agent_reports_the_current_lease() {
     let stale_report = |_| Some((next_lease, now_ms - LEASE_REPORT_VALIDITY_MS - 1));
     assert_eq!(detector.evaluate(&cluster.state, stale_report, now_ms).commands, []);
     let fresh_report = |_| Some((next_lease, now_ms - 100));
-    let reachable_again = NodeCommand::ReachableAgain { node: NODE, lease: next_lease };
+    let reachable_again = NodeCommand::MarkReachable { node: NODE, lease: next_lease };
     assert_eq!(detector.evaluate(&cluster.state, fresh_report, now_ms).commands, [reachable_again]);
 }
 
@@ -372,7 +372,7 @@ impl LeaseSimulation {
 }
 
 #[test]
-fn a_node_that_reaches_a_majority_keeps_its_lease_and_any_other_is_lost_once() {
+fn a_node_keeps_its_lease_if_it_reaches_a_majority_and_is_otherwise_lost_once() {
     for link_mask in 0..8u8 {
         let mut simulation = LeaseSimulation::new();
         simulation.is_link_up = [0, 1, 2].map(|bit| link_mask >> bit & 1 == 1);
@@ -452,11 +452,11 @@ fn the_last_report_of_a_dead_coordinator_does_not_keep_a_node_up() {
         }
         // Only the leader receives the node's renewals, so the node's lease expires and the node
         // becomes suspect.
-        let suspect = NodeCommand::Suspect { node: NODE, lease: FIRST_LEASE };
+        let suspect = NodeCommand::MarkSuspect { node: NODE, lease: FIRST_LEASE };
         assert_eq!(simulation.run_for(12_000), [suspect]);
         assert!(!simulation.holder.may_start(simulation.now_ms));
         simulation.is_running[2] = true;
-        let reachable_again = NodeCommand::ReachableAgain { node: NODE, lease: FIRST_LEASE };
+        let reachable_again = NodeCommand::MarkReachable { node: NODE, lease: FIRST_LEASE };
         assert_eq!(simulation.run_for(10_000), [reachable_again], "the lease is unchanged");
         assert!(simulation.holder.may_start(simulation.now_ms));
     }
@@ -480,7 +480,7 @@ fn a_node_is_not_suspected_by_a_partitioned_leader_or_while_it_holds_its_lease()
     assert_eq!(commands_at(&[1], None, 60_000), [], "the leader is partitioned");
     let lease_report = Some((FIRST_LEASE, 60_000));
     assert_eq!(commands_at(&[1, 2], lease_report, 60_000), [], "the node reaches coordinator 3");
-    let suspect = NodeCommand::Suspect { node: NODE, lease: FIRST_LEASE };
+    let suspect = NodeCommand::MarkSuspect { node: NODE, lease: FIRST_LEASE };
     assert_eq!(commands_at(&[1, 2], None, 60_000), [suspect]);
 }
 
@@ -500,6 +500,6 @@ fn a_machine_is_not_suspected_before_its_agent_has_connected() {
     assert_eq!(requests_and_commands(&cluster), (Vec::new(), Vec::new()));
     // A node has capabilities once its agent has connected.
     cluster.state.nodes[NODE].inventory.make_mut().capabilities = Some(Box::default());
-    let suspect = NodeCommand::Suspect { node: NODE, lease: FIRST_LEASE };
+    let suspect = NodeCommand::MarkSuspect { node: NODE, lease: FIRST_LEASE };
     assert_eq!(requests_and_commands(&cluster), (vec![(NODE, FIRST_LEASE)], vec![suspect]));
 }

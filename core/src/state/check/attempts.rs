@@ -1,7 +1,7 @@
 //! Checks the invariants of attempts: the agreement of tasks and allocations, the size of gangs,
 //! quota usage, and the reference counts of interned resource requests (`TaskShapeTable`).
 
-use super::{Auditor, Rule};
+use super::{Checker, Rule};
 use crate::state::{Allocation, QuotaKey, QuotaUsage, State, TaskPhase};
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::{AllocationId, AttemptNumber, JobId, ShapeId, TaskIndex};
@@ -11,13 +11,13 @@ use yard_common::state::{AttemptState, TaskState};
 /// position in the chain.
 type ActiveAttempts = BTreeMap<(JobId, TaskIndex), (AllocationId, AttemptNumber, u32)>;
 
-pub(super) fn check(state: &State, checker: &mut Auditor) {
+pub(super) fn check(state: &State, checker: &mut Checker) {
     let mut active_attempts = ActiveAttempts::new();
     for (id, allocation) in state.allocations.iter() {
         check_chain(id, allocation, checker);
         check_gang(state, id, allocation, checker);
         for (offset, (index, attempt)) in (0u32..).zip(allocation.remaining_chain().tasks()) {
-            let position = allocation.ended_tasks + offset;
+            let position = allocation.ended_task_count + offset;
             let other_attempt =
                 active_attempts.insert((allocation.job, index), (id, attempt, position));
             checker.require(Rule::Attempt, other_attempt.is_none(), || {
@@ -30,11 +30,11 @@ pub(super) fn check(state: &State, checker: &mut Auditor) {
     }
     check_tasks(state, &active_attempts, checker);
     check_quota_usage(state, checker);
-    check_request_shapes(state, checker);
+    check_task_shapes(state, checker);
 }
 
 /// Tasks and allocations refer to each other consistently.
-fn check_tasks(state: &State, active_attempts: &ActiveAttempts, checker: &mut Auditor) {
+fn check_tasks(state: &State, active_attempts: &ActiveAttempts, checker: &mut Checker) {
     let rule = Rule::Attempt;
     let mut active_task_count = 0;
     for (id, job) in state.jobs.iter() {
@@ -58,7 +58,7 @@ fn check_tasks(state: &State, active_attempts: &ActiveAttempts, checker: &mut Au
                     &Some((allocation, status.attempt)),
                     &allocation_and_attempt,
                 );
-                check_progress(state, id, index, status.phase, active_attempts, checker);
+                check_task_phase(state, id, index, status.phase, active_attempts, checker);
             }
         }
     }
@@ -71,17 +71,17 @@ fn check_tasks(state: &State, active_attempts: &ActiveAttempts, checker: &mut Au
 }
 
 /// A task's phase agrees with its position in the chain, and with the state of its allocation.
-fn check_progress(
+fn check_task_phase(
     state: &State,
     job: JobId,
     index: TaskIndex,
     phase: TaskPhase,
     active_attempts: &ActiveAttempts,
-    checker: &mut Auditor,
+    checker: &mut Checker,
 ) {
     let Some((id, _, position)) = active_attempts.get(&(job, index)) else { return };
     let allocation = &state.allocations[*id];
-    let has_started = *position < allocation.started_tasks;
+    let has_started = *position < allocation.started_task_count;
     let is_consistent = match phase.state() {
         TaskState::Preparing => !has_started,
         TaskState::Running => has_started,
@@ -95,7 +95,7 @@ fn check_progress(
     };
     checker.require(Rule::Attempt, is_consistent, || {
         let state = allocation.state;
-        let started_task_count = allocation.started_tasks;
+        let started_task_count = allocation.started_task_count;
         format!(
             "task {job}[{index}] is {phase:?} at position {position}; \
              allocation {id} is {state}, {started_task_count} started"
@@ -106,13 +106,13 @@ fn check_progress(
 /// An allocation's task counts satisfy `ended <= started <= chain length`, and no task occurs twice
 /// in its chain. Only a single-node allocation has several tasks. An allocation has a stop cause
 /// exactly if it is stopping.
-fn check_chain(id: AllocationId, allocation: &Allocation, checker: &mut Auditor) {
+fn check_chain(id: AllocationId, allocation: &Allocation, checker: &mut Checker) {
     let Allocation {
         chain,
         chain_len,
-        started_tasks: started_count,
-        ended_tasks: ended_count,
-        startable_tasks: startable_count,
+        started_task_count: started_count,
+        ended_task_count: ended_count,
+        startable_task_count: startable_count,
         state,
         stop_cause,
         ..
@@ -146,7 +146,7 @@ fn check_chain(id: AllocationId, allocation: &Allocation, checker: &mut Auditor)
 
 /// An allocation has its job's resource request, and each group (role) runs on a valid number of
 /// distinct nodes.
-fn check_gang(state: &State, id: AllocationId, allocation: &Allocation, checker: &mut Auditor) {
+fn check_gang(state: &State, id: AllocationId, allocation: &Allocation, checker: &mut Checker) {
     let rule = Rule::Gang;
     let Some(job) = state.jobs.get(allocation.job) else {
         return checker
@@ -155,8 +155,8 @@ fn check_gang(state: &State, id: AllocationId, allocation: &Allocation, checker:
     checker.require_eq(
         rule,
         || format!("allocation {id}, task shape"),
-        &allocation.request_shape,
-        &job.request_shape,
+        &allocation.task_shape_id,
+        &job.task_shape_id,
     );
     let groups = &job.compiled.shape.groups;
     let groups_exist = allocation
@@ -180,7 +180,7 @@ fn check_gang(state: &State, id: AllocationId, allocation: &Allocation, checker:
 }
 
 /// The quota usage of queues, workspaces and owners matches their jobs and allocations.
-fn check_quota_usage(state: &State, checker: &mut Auditor) {
+fn check_quota_usage(state: &State, checker: &mut Checker) {
     let mut recomputed: BTreeMap<QuotaKey, QuotaUsage> = BTreeMap::new();
     let mut add_usage = |job: JobId, usage: QuotaUsage| {
         let Some(job) = state.jobs.get(job) else { return };
@@ -193,8 +193,8 @@ fn check_quota_usage(state: &State, checker: &mut Auditor) {
             let total = recomputed.entry(key).or_default();
             total.amounts = total.amounts.checked_add(&usage.amounts).unwrap_or(total.amounts);
             total.gpu_parts += usage.gpu_parts;
-            total.tasks += usage.tasks;
-            total.jobs += usage.jobs;
+            total.task_count += usage.task_count;
+            total.job_count += usage.job_count;
             total.job_bytes += usage.job_bytes;
         }
     };
@@ -204,7 +204,7 @@ fn check_quota_usage(state: &State, checker: &mut Auditor) {
         }
     }
     for (_, allocation) in state.allocations.iter() {
-        add_usage(allocation.job, QuotaUsage { tasks: 1, ..QuotaUsage::default() });
+        add_usage(allocation.job, QuotaUsage { task_count: 1, ..QuotaUsage::default() });
         let spares = allocation.spares().iter().map(|spare| (spare.amounts, spare.gpus));
         let assignments =
             allocation.assignments.iter().map(|assignment| (assignment.amounts, assignment.gpus));
@@ -220,27 +220,27 @@ fn check_quota_usage(state: &State, checker: &mut Auditor) {
 
 /// Each job's resource request is interned with the right reference count, and both indexes of the
 /// interned requests agree.
-fn check_request_shapes(state: &State, checker: &mut Auditor) {
-    let rule = Rule::RequestShapes;
+fn check_task_shapes(state: &State, checker: &mut Checker) {
+    let rule = Rule::TaskShapes;
     let mut recomputed: BTreeMap<ShapeId, u64> = BTreeMap::new();
     for (id, job) in state.jobs.iter() {
-        *recomputed.entry(job.request_shape).or_default() += 1;
+        *recomputed.entry(job.task_shape_id).or_default() += 1;
         let is_interned = state
-            .request_shapes
-            .try_get(job.request_shape)
+            .task_shapes
+            .try_get(job.task_shape_id)
             .is_some_and(|shape| **shape == job.compiled.shape);
         checker.require(rule, is_interned, || {
-            format!("task shape {} differs from that of job {id}", job.request_shape)
+            format!("task shape {} differs from that of job {id}", job.task_shape_id)
         });
     }
     for (_, allocation) in state.allocations.iter() {
-        *recomputed.entry(allocation.request_shape).or_default() += 1;
+        *recomputed.entry(allocation.task_shape_id).or_default() += 1;
     }
     let stored: BTreeMap<_, _> =
-        state.request_shapes.iter().map(|(id, _, references)| (id, references)).collect();
+        state.task_shapes.iter().map(|(id, _, references)| (id, references)).collect();
     checker.require_eq(rule, || "reference counts".into(), &stored, &recomputed);
-    let by_content: Vec<_> = state.request_shapes.by_content().collect();
-    let mut by_id: Vec<_> = state.request_shapes.iter().map(|(id, shape, _)| (shape, id)).collect();
+    let by_content: Vec<_> = state.task_shapes.by_content().collect();
+    let mut by_id: Vec<_> = state.task_shapes.iter().map(|(id, shape, _)| (shape, id)).collect();
     by_id.sort_unstable();
     checker.require_eq(rule, || "shapes by content".into(), &by_content, &by_id);
 }

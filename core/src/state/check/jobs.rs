@@ -1,7 +1,7 @@
 //! Checks the invariants of jobs: task counts, states, queue order, dependencies, retention,
 //! request ids and the scheduler's holds.
 
-use super::{Auditor, Rule};
+use super::{Checker, Rule};
 use crate::command::Actor;
 use crate::feature;
 use crate::state::{Job, JobBlockers, PendingKey, RequestOutcome, State, TaskPhase, Timer};
@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::{JobId, TaskIndex};
 use yard_common::state::TaskState;
 
-pub(super) fn check(state: &State, checker: &mut Auditor) {
+pub(super) fn check(state: &State, checker: &mut Checker) {
     for (id, job) in state.jobs.iter() {
         check_task_counts(id, job, checker);
         check_job_state(state, id, job, checker);
@@ -21,12 +21,12 @@ pub(super) fn check(state: &State, checker: &mut Auditor) {
     check_dependents(state, checker);
     check_finished_jobs(state, checker);
     check_dedup(state, checker);
-    check_promised_resources(state, checker);
+    check_holds(state, checker);
 }
 
 /// A job's task ranges cover all its indices without a gap, and agree with its task counts and with
 /// its list of queued tasks.
-fn check_task_counts(id: JobId, job: &Job, checker: &mut Auditor) {
+fn check_task_counts(id: JobId, job: &Job, checker: &mut Checker) {
     let mut recomputed: BTreeMap<TaskState, u32> = BTreeMap::new();
     let mut expected_first_index = job.tasks.range().first;
     for (task_range, status) in job.tasks.iter() {
@@ -73,7 +73,7 @@ fn check_task_counts(id: JobId, job: &Job, checker: &mut Auditor) {
 }
 
 /// A job's state, end time and allocation count follow from its tasks and allocations.
-fn check_job_state(state: &State, id: JobId, job: &Job, checker: &mut Auditor) {
+fn check_job_state(state: &State, id: JobId, job: &Job, checker: &mut Checker) {
     let rule = Rule::JobState;
     checker.require_eq(rule, || format!("job {id}, state"), &job.state, &job.derived_state());
     let is_finished = job.tasks.iter().all(|(_, status)| status.phase.state().is_terminal());
@@ -109,7 +109,7 @@ fn check_job_state(state: &State, id: JobId, job: &Job, checker: &mut Auditor) {
 }
 
 /// A job's count of unfinished dependencies is correct.
-fn check_dependency_count(state: &State, id: JobId, job: &Job, checker: &mut Auditor) {
+fn check_dependency_count(state: &State, id: JobId, job: &Job, checker: &mut Checker) {
     // The count is updated by a timer after a dependency finishes, so it may be out of date while
     // that timer is due and has not fired yet.
     let is_due_dependency_timer =
@@ -126,7 +126,7 @@ fn check_dependency_count(state: &State, id: JobId, job: &Job, checker: &mut Aud
     checker.require_eq(
         Rule::Dependents,
         || format!("job {id}, unfinished dependencies"),
-        &job.blockers.unfinished_dependencies,
+        &job.blockers.unfinished_dependency_count,
         &unfinished_count,
     );
 }
@@ -136,7 +136,7 @@ fn is_unfinished(state: &State, id: JobId) -> bool {
 }
 
 /// No task is queued while its whole job is blocked, and every blocked task has a reason.
-fn check_blocked(state: &State, id: JobId, job: &Job, checker: &mut Auditor) {
+fn check_blocked(state: &State, id: JobId, job: &Job, checker: &mut Checker) {
     let is_job_blocked = job.blockers.is_blocking();
     for (task_range, status) in job.tasks.iter() {
         if is_job_blocked {
@@ -156,7 +156,7 @@ fn check_blocked(state: &State, id: JobId, job: &Job, checker: &mut Auditor) {
 
 /// A batch scoring job's work queue is consistent, and only active tasks have a batch. A trial that
 /// awaits a decision of its search is neither queued nor running.
-fn check_trials_and_batches(id: JobId, job: &Job, checker: &mut Auditor) {
+fn check_trials_and_batches(id: JobId, job: &Job, checker: &mut Checker) {
     let is_queue_consistent =
         job.work_queue.as_ref().is_none_or(|work_queue| work_queue.is_consistent());
     checker.require(Rule::JobState, is_queue_consistent, || {
@@ -189,7 +189,7 @@ fn awaits_task_of_same_index(state: &State, job: &Job, index: TaskIndex) -> bool
 }
 
 /// The pending index holds exactly the jobs that have a queued task.
-fn check_pending(state: &State, checker: &mut Auditor) {
+fn check_pending(state: &State, checker: &mut Checker) {
     let has_queued_task =
         |job: &Job| job.tasks.iter().any(|(_, status)| status.phase == TaskPhase::Queued);
     let recomputed = state.jobs.iter().filter(|(_, job)| has_queued_task(job));
@@ -200,7 +200,7 @@ fn check_pending(state: &State, checker: &mut Auditor) {
 }
 
 /// The dependency index matches the unfinished jobs, and every job that they depend on exists.
-fn check_dependents(state: &State, checker: &mut Auditor) {
+fn check_dependents(state: &State, checker: &mut Checker) {
     let unfinished_jobs = state.jobs.iter().filter(|(_, job)| !job.state.is_terminal());
     let recomputed: BTreeSet<(JobId, JobId)> = unfinished_jobs
         .flat_map(|(id, job)| {
@@ -218,7 +218,7 @@ fn check_dependents(state: &State, checker: &mut Auditor) {
 }
 
 /// The index by end time holds exactly the finished jobs.
-fn check_finished_jobs(state: &State, checker: &mut Auditor) {
+fn check_finished_jobs(state: &State, checker: &mut Checker) {
     let index_key = |(id, job): (JobId, &Job)| Some((job.finished_at?.cluster_ms, id));
     let recomputed: BTreeSet<(u64, JobId)> = state.jobs.iter().filter_map(index_key).collect();
     let stored: BTreeSet<_> = state.finished_jobs.iter().map(|(key, ())| *key).collect();
@@ -227,7 +227,7 @@ fn check_finished_jobs(state: &State, checker: &mut Auditor) {
 }
 
 /// `State::evictable_jobs` holds exactly the finished jobs that no job depends on.
-fn check_evictable_jobs(state: &State, checker: &mut Auditor) {
+fn check_evictable_jobs(state: &State, checker: &mut Checker) {
     let is_indexed = state.feature_level >= feature::USER_QUOTAS;
     let dependencies: BTreeSet<JobId> = state.dependents.iter().map(|((id, _), ())| *id).collect();
     let evictable_jobs =
@@ -252,7 +252,7 @@ fn check_evictable_jobs(state: &State, checker: &mut Auditor) {
 
 /// Each job's request id maps to that job. The indexes by age and by actor list exactly the
 /// requests that created no job.
-fn check_dedup(state: &State, checker: &mut Auditor) {
+fn check_dedup(state: &State, checker: &mut Checker) {
     for (id, job) in state.jobs.iter() {
         let record = state.dedup.get(Actor::User(job.owner), job.request_id);
         let maps_to_job = record.is_some_and(|record| record.outcome == RequestOutcome::Job(id));
@@ -268,7 +268,7 @@ fn check_dedup(state: &State, checker: &mut Auditor) {
                     format!("request {request} of {actor:?} maps to the missing job {job}")
                 });
             }
-            RequestOutcome::Other(at_ms, _) => {
+            RequestOutcome::NoJob(at_ms, _) => {
                 recomputed.insert((*at_ms, *actor, *request));
             }
         }
@@ -287,7 +287,7 @@ fn check_dedup(state: &State, checker: &mut Auditor) {
 
 /// The scheduler's holds (`ResourcePromise`) belong only to pending tasks, and name only nodes that
 /// exist.
-fn check_promised_resources(state: &State, checker: &mut Auditor) {
+fn check_holds(state: &State, checker: &mut Checker) {
     let rule = Rule::SchedulingRecords;
     for (key, promise) in state.resource_promises.iter() {
         let (job_id, task) = *key;

@@ -1,6 +1,6 @@
 //! Checks the invariants of services, managed pools, machines and budgets.
 
-use super::{Auditor, Rule};
+use super::{Checker, Rule};
 use crate::command::TokenScope;
 use crate::feature;
 use crate::limits::{POOL_ERRORS_MAX, POOL_REPAIRS_MAX};
@@ -8,14 +8,14 @@ use crate::provision::{BudgetScope, Machine, MachinePhase};
 use crate::state::{MachineIndex, State, Timer};
 use yard_common::id::MachineId;
 
-pub(super) fn check(state: &State, checker: &mut Auditor) {
+pub(super) fn check(state: &State, checker: &mut Checker) {
     let mut recomputed_index = MachineIndex::default();
     for (&id, machine) in state.machines.iter() {
         let has_unique_name = recomputed_index.by_name.insert(machine.name.clone(), id).is_none();
         let is_valid = has_unique_name && id.0 <= state.last_machine_id;
         checker.require(Rule::Machines, is_valid, || format!("machine {id}: name or id is reused"));
-        if machine.is_live() {
-            recomputed_index.live.insert((machine.pool, id), ());
+        if machine.may_exist() {
+            recomputed_index.not_deleted.insert((machine.pool, id), ());
             let provider =
                 state.managed_pools.get(&machine.pool).map(|pool| pool.settings.provider);
             let describe = || format!("machine {id}, provider");
@@ -42,10 +42,10 @@ pub(super) fn check(state: &State, checker: &mut Auditor) {
 
 /// From `feature::BUDGETS` on, every machine that is not deleted has a cost meter, and the next
 /// review of spending is scheduled. The pool or workspace of each budget exists.
-fn check_spending(state: &State, checker: &mut Auditor) {
+fn check_spending(state: &State, checker: &mut Checker) {
     let is_metering_enabled = state.feature_level >= feature::BUDGETS;
     let is_review_scheduled = state.spending.next_review_at_ms.is_some();
-    for (id, machine) in state.machines.iter().filter(|(_, machine)| machine.is_live()) {
+    for (id, machine) in state.machines.iter().filter(|(_, machine)| machine.may_exist()) {
         let is_consistent = machine.meter.is_some() == is_metering_enabled
             && is_review_scheduled == is_metering_enabled;
         checker.require(Rule::Machines, is_consistent, || {
@@ -64,7 +64,7 @@ fn check_spending(state: &State, checker: &mut Auditor) {
 }
 
 /// A machine's phase and times agree with its node.
-fn check_node(state: &State, id: MachineId, machine: &Machine, checker: &mut Auditor) {
+fn check_node(state: &State, id: MachineId, machine: &Machine, checker: &mut Checker) {
     let mut require = |condition: bool, problem: &str| {
         checker
             .require(Rule::Machines, condition, || format!("machine {id}: {problem}: {machine:?}"));
@@ -85,7 +85,7 @@ fn check_node(state: &State, id: MachineId, machine: &Machine, checker: &mut Aud
         machine.phase < MachinePhase::Draining || has_drain_started,
         "its drain has not started",
     );
-    if !machine.is_live() {
+    if !machine.may_exist() {
         return require(!node.is_idle(), "its idle node was not removed");
     }
     require(machine.busy_since_ms.is_some() != node.is_idle(), "wrong busy time");
@@ -97,11 +97,12 @@ fn check_node(state: &State, id: MachineId, machine: &Machine, checker: &mut Aud
 
 /// Services have principals without roles or a Unix login. Each managed pool has a provider, valid
 /// settings and no join token, and each unconfirmed measurement of its shapes has an expiry timer.
-fn check_services_and_pools(state: &State, checker: &mut Auditor) {
+fn check_services_and_pools(state: &State, checker: &mut Checker) {
     for (&id, _) in state.services.iter() {
         let principal = state.principals.get(id);
-        let is_valid = principal
-            .is_some_and(|principal| principal.grants.is_empty() && principal.unix_login.is_none());
+        let is_valid = principal.is_some_and(|principal| {
+            principal.role_grants.is_empty() && principal.unix_login.is_none()
+        });
         checker.require(Rule::Services, is_valid, || {
             format!("service {id} has the principal {principal:?}")
         });
@@ -119,7 +120,7 @@ fn check_services_and_pools(state: &State, checker: &mut Auditor) {
             && pool.repair_times_ms.len() <= POOL_REPAIRS_MAX;
         checker.require(Rule::Machines, is_consistent, || format!("managed pool {id} is {pool:?}"));
         let has_join_token =
-            state.tokens.iter().any(|(_, token)| token.scope == TokenScope::Join(id));
+            state.tokens.iter().any(|(_, token)| token.scope == TokenScope::JoinPool(id));
         checker.require(Rule::Machines, !has_join_token, || format!("pool {id} has a join token"));
         for (_, expires_at_ms) in
             pool.shape_infos.iter().filter_map(|shape_info| shape_info.unconfirmed_measurement)

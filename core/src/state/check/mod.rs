@@ -62,7 +62,7 @@ pub enum Rule {
     QuotaUsage,
     /// The reference count of each interned resource request (`TaskShape`) matches the jobs and
     /// allocations that use it.
-    RequestShapes,
+    TaskShapes,
     /// Each job's request id maps to that job, and no stored reply refers to a missing job.
     Dedup,
     /// Every deadline has its timer.
@@ -84,7 +84,7 @@ pub enum Rule {
     /// At least one enabled user is an admin of the whole cluster.
     Admin,
     /// No coordinator has an id above the highest one that was assigned.
-    Members,
+    CoordinatorIds,
     /// Services have principals without roles, and each managed pool has a provider.
     Services,
     /// Machines agree with their index, their pools and their nodes.
@@ -105,7 +105,7 @@ impl Rule {
         Rule::Devices,
         Rule::Pools,
         Rule::QuotaUsage,
-        Rule::RequestShapes,
+        Rule::TaskShapes,
         Rule::Dedup,
         Rule::Timers,
         Rule::Dependents,
@@ -115,7 +115,7 @@ impl Rule {
         Rule::References,
         Rule::SchedulingRecords,
         Rule::Admin,
-        Rule::Members,
+        Rule::CoordinatorIds,
         Rule::Services,
         Rule::Machines,
     ];
@@ -125,7 +125,7 @@ impl State {
     /// Returns all violations; an empty list if the state is consistent.
     #[must_use]
     pub fn check(&self) -> Vec<Violation> {
-        let mut checker = Auditor::default();
+        let mut checker = Checker::default();
         jobs::check(self, &mut checker);
         attempts::check(self, &mut checker);
         nodes::check(self, &mut checker);
@@ -140,11 +140,11 @@ impl State {
 
 /// Collects the violations that a check finds.
 #[derive(Default)]
-struct Auditor {
+struct Checker {
     violations: Vec<Violation>,
 }
 
-impl Auditor {
+impl Checker {
     /// Records a violation unless `condition` is true.
     fn require(&mut self, rule: Rule, condition: bool, describe: impl FnOnce() -> String) {
         if !condition {

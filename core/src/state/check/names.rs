@@ -1,7 +1,7 @@
 //! Checks name indexes, the job and object counts of workspaces, queues and experiments, users'
 //! roles, coordinator ids, and references between objects.
 
-use super::{Auditor, Rule};
+use super::{Checker, Rule};
 use crate::command::{QuotaScope, Role, TokenScope};
 use crate::state::{SecretName, State};
 use crate::table::NamedTable;
@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use yard_common::id::{DenseId, WorkspaceId};
 
-pub(super) fn check(state: &State, checker: &mut Auditor) {
+pub(super) fn check(state: &State, checker: &mut Checker) {
     check_name_index("workspace", &state.workspaces, |workspace| &workspace.name, checker);
     check_name_index("user", &state.principals, |user| &user.name, checker);
     check_name_index("pool", &state.pools, |pool| &pool.name, checker);
@@ -36,7 +36,7 @@ pub(super) fn check(state: &State, checker: &mut Auditor) {
     for (id, _) in state.members.iter() {
         let was_assigned = id.0 <= state.last_member_id;
         let last_id = state.last_member_id;
-        checker.require(Rule::Members, was_assigned, || {
+        checker.require(Rule::CoordinatorIds, was_assigned, || {
             format!("coordinator {id} is above the last assigned id {last_id}")
         });
     }
@@ -47,7 +47,7 @@ fn check_name_index<K: DenseId + Debug, T: Clone>(
     kind: &str,
     table: &NamedTable<K, T>,
     name_of: impl Fn(&T) -> &str,
-    checker: &mut Auditor,
+    checker: &mut Checker,
 ) {
     let stored: BTreeMap<&str, K> = table.names().collect();
     let recomputed: BTreeMap<&str, K> =
@@ -58,7 +58,7 @@ fn check_name_index<K: DenseId + Debug, T: Clone>(
 }
 
 /// The numbers of jobs and other objects that workspaces, queues and experiments store are correct.
-fn check_content_counts(state: &State, checker: &mut Auditor) {
+fn check_content_counts(state: &State, checker: &mut Checker) {
     let rule = Rule::ContentCounts;
     for (id, workspace) in state.workspaces.iter() {
         let job_count = state.jobs.iter().filter(|(_, job)| job.workspace == id).count() as u64;
@@ -100,14 +100,14 @@ fn check_content_counts(state: &State, checker: &mut Auditor) {
 
 /// The cluster has an admin. Each user has at most one role per workspace, and those workspaces
 /// exist.
-fn check_users(state: &State, checker: &mut Auditor) {
+fn check_users(state: &State, checker: &mut Checker) {
     let mut admins = state.principals.iter().filter(|(_, user)| user.has_role(Role::Admin, None));
     let has_admin = admins.next().is_some();
     checker.require(Rule::Admin, state.cluster.is_none() || has_admin, || "no admin exists".into());
     for (id, user) in state.principals.iter() {
         let role_workspaces: BTreeSet<_> =
-            user.grants.iter().map(|grant| grant.workspace).collect();
-        checker.require(Rule::References, role_workspaces.len() == user.grants.len(), || {
+            user.role_grants.iter().map(|grant| grant.workspace).collect();
+        checker.require(Rule::References, role_workspaces.len() == user.role_grants.len(), || {
             format!("user {id} has two roles in one workspace")
         });
         for workspace in role_workspaces.into_iter().flatten() {
@@ -120,7 +120,7 @@ fn require_workspace(
     state: &State,
     id: WorkspaceId,
     describe: impl FnOnce() -> String,
-    checker: &mut Auditor,
+    checker: &mut Checker,
 ) {
     let exists = state.workspaces.get(id).is_some();
     checker
@@ -128,7 +128,7 @@ fn require_workspace(
 }
 
 /// Every object that a job, queue, quota, token, secret or volume refers to exists.
-fn check_references(state: &State, checker: &mut Auditor) {
+fn check_references(state: &State, checker: &mut Checker) {
     let rule = Rule::References;
     for (id, job) in state.jobs.iter() {
         require_workspace(state, job.workspace, || format!("job {id}"), checker);
@@ -166,12 +166,12 @@ fn check_references(state: &State, checker: &mut Auditor) {
     }
     for (id, token) in state.tokens.iter() {
         let exists = match token.scope {
-            TokenScope::Join(pool) => state.pools.get(pool).is_some(),
+            TokenScope::JoinPool(pool) => state.pools.get(pool).is_some(),
             TokenScope::Login(user)
             | TokenScope::Session { user, .. }
-            | TokenScope::Sso { user, .. } => state.principals.get(user).is_some(),
-            TokenScope::Renew(node) => state.nodes.get(node).is_some(),
-            TokenScope::Member => true,
+            | TokenScope::SsoLink { user, .. } => state.principals.get(user).is_some(),
+            TokenScope::RenewNodeCertificate(node) => state.nodes.get(node).is_some(),
+            TokenScope::JoinAsCoordinator => true,
         };
         checker.require(rule, exists, || format!("token {id} names the missing {:?}", token.scope));
     }

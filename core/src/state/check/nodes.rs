@@ -1,6 +1,6 @@
 //! Checks the invariants of nodes and pools: allocation lists, resource totals and node sizes.
 
-use super::{Auditor, Rule};
+use super::{Checker, Rule};
 use crate::feature;
 use crate::job::{NodeSize, SmallestNode};
 use crate::state::{Node, State};
@@ -10,7 +10,7 @@ use yard_common::gpu::{GPU_PARTS, GpuGrant};
 use yard_common::id::{AllocationId, NodeId};
 use yard_common::state::NodeState;
 
-pub(super) fn check(state: &State, checker: &mut Auditor) {
+pub(super) fn check(state: &State, checker: &mut Checker) {
     for (id, node) in state.nodes.iter() {
         check_allocations_and_flags(state, id, node, checker);
         check_used_resources(state, id, node, checker);
@@ -35,7 +35,7 @@ pub(super) fn check(state: &State, checker: &mut Auditor) {
 /// A node lists exactly the allocations that have an assignment on it. Its leftovers, the unreaped
 /// assignments of ended attempts, belong to no existing allocation. Its flags for health and setup
 /// follow from its inventory.
-fn check_allocations_and_flags(state: &State, id: NodeId, node: &Node, checker: &mut Auditor) {
+fn check_allocations_and_flags(state: &State, id: NodeId, node: &Node, checker: &mut Checker) {
     let allocations_on_node = state.allocations.iter().filter(|(_, allocation)| {
         allocation.assignments.iter().any(|assignment| assignment.node == id)
     });
@@ -62,11 +62,11 @@ fn check_allocations_and_flags(state: &State, id: NodeId, node: &Node, checker: 
         &is_unhealthy,
     );
     let is_setup_incomplete =
-        state.pools[node.pool].is_setup_due(&node.inventory, node.machine.is_some());
+        state.pools[node.pool].is_setup_incomplete(&node.inventory, node.machine.is_some());
     checker.require_eq(
         Rule::NodeAccounting,
         || format!("node {id}, setup"),
-        &node.is_setup_due,
+        &node.is_setup_incomplete,
         &is_setup_incomplete,
     );
     checker.require(Rule::NodeAccounting, node.state != NodeState::Removed, || {
@@ -75,7 +75,7 @@ fn check_allocations_and_flags(state: &State, id: NodeId, node: &Node, checker: 
 }
 
 /// The resources in use on a node are the sum of its assignments, leftovers and spares.
-fn check_used_resources(state: &State, id: NodeId, node: &Node, checker: &mut Auditor) {
+fn check_used_resources(state: &State, id: NodeId, node: &Node, checker: &mut Checker) {
     let assignments = state.allocations.iter().flat_map(|(_, allocation)| &allocation.assignments);
     let assignments = assignments
         .filter(|assignment| assignment.node == id)
@@ -90,7 +90,7 @@ fn check_used_resources(state: &State, id: NodeId, node: &Node, checker: &mut Au
     checker.require_eq(
         Rule::NodeAccounting,
         || format!("node {id}, used"),
-        &Some(node.used),
+        &Some(node.used_amounts),
         &recomputed_used,
     );
     let device_count = node.inventory.devices.len();
@@ -122,7 +122,7 @@ fn check_used_resources(state: &State, id: NodeId, node: &Node, checker: &mut Au
 
 /// Each pool's node count, smallest node and node sizes match its nodes and, if it is managed, its
 /// shapes. Each node's pool exists.
-fn check_pools(state: &State, checker: &mut Auditor) {
+fn check_pools(state: &State, checker: &mut Checker) {
     for (id, pool) in state.pools.iter() {
         let nodes: Vec<_> = state.nodes.iter().filter(|(_, node)| node.pool == id).collect();
         let describe = || format!("pool {id}, nodes");

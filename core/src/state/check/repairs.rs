@@ -1,20 +1,20 @@
 //! Checks the invariants of repairs and spares: each repair belongs to a task and expires, and each
 //! spare belongs to an allocation.
 
-use super::{Auditor, Rule};
+use super::{Checker, Rule};
 use crate::limits::REPAIRS_MAX;
 use crate::state::{State, TaskPhase, Timer};
 use std::collections::BTreeSet;
 use yard_common::id::AllocationId;
 use yard_common::state::NodeState;
 
-pub(super) fn check(state: &State, checker: &mut Auditor) {
+pub(super) fn check(state: &State, checker: &mut Checker) {
     check_repairs(state, checker);
     check_spares(state, checker);
 }
 
 /// Each repair belongs to a waiting task, has a valid target size, and has an expiry timer.
-fn check_repairs(state: &State, checker: &mut Auditor) {
+fn check_repairs(state: &State, checker: &mut Checker) {
     let rule = Rule::SchedulingRecords;
     checker.require(rule, state.repairs.len() <= REPAIRS_MAX, || "too many repairs".into());
     for (task, repair) in state.repairs.iter() {
@@ -37,7 +37,7 @@ fn check_repairs(state: &State, checker: &mut Auditor) {
 
 /// Each allocation has at most as many spares as its job requests, on available nodes outside its
 /// gang. The index of expandable allocations and the nodes' lists of spares match the allocations.
-fn check_spares(state: &State, checker: &mut Auditor) {
+fn check_spares(state: &State, checker: &mut Checker) {
     let mut recomputed_expandable = BTreeSet::new();
     let mut recomputed_spares = Vec::new();
     for (id, allocation) in state.allocations.iter() {
@@ -48,7 +48,7 @@ fn check_spares(state: &State, checker: &mut Auditor) {
         // An allocation may exceed its number of spares only while it is stopping: the extra ones
         // are the nodes that its gang will grow onto.
         let is_within_limit =
-            spares.len() <= sizing.spares as usize || allocation.stop_cause.is_some();
+            spares.len() <= sizing.spare_count as usize || allocation.stop_cause.is_some();
         let is_disjoint = spares
             .iter()
             .all(|spare| allocation.assignment_index(spare.node, sizing.group_index).is_none());

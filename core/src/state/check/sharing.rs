@@ -1,13 +1,13 @@
 //! Checks the invariants of the scheduling policies: fair-share accounts match the running
 //! attempts, and preemptions and reservations refer to existing objects.
 
-use super::{Auditor, Rule};
+use super::{Checker, Rule};
 use crate::feature;
 use crate::sharing::fair_share_cost;
 use crate::state::State;
 use std::collections::BTreeMap;
 
-pub(super) fn check(state: &State, checker: &mut Auditor) {
+pub(super) fn check(state: &State, checker: &mut Checker) {
     let rule = Rule::SchedulingRecords;
     let sharing = &state.sharing;
     let mut recomputed = BTreeMap::new();

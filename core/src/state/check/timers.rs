@@ -1,12 +1,12 @@
 //! Checks that every deadline has a timer. A superfluous timer is harmless.
 
-use super::{Auditor, Rule};
+use super::{Checker, Rule};
 use crate::limits::CHAIN_DURATION_MS;
 use crate::state::{Allocation, Assignment, Job, State, TaskPhase, Timer};
 use yard_common::id::{AllocationId, JobId, NodeId, TaskIndex, TaskRange};
 use yard_common::state::{AssignmentState, AttemptState, NodeState};
 
-pub(super) fn check(state: &State, checker: &mut Auditor) {
+pub(super) fn check(state: &State, checker: &mut Checker) {
     for (id, job) in state.jobs.iter() {
         if job.blockers.earliest_start_at_ms > 0 {
             require_timer(state, job.blockers.earliest_start_at_ms, Timer::NotBefore(id), checker);
@@ -48,7 +48,7 @@ pub(super) fn check(state: &State, checker: &mut Auditor) {
 }
 
 /// An allocation has a stall deadline exactly if it is stalled and its job has a stall timeout.
-fn check_stall(state: &State, id: AllocationId, allocation: &Allocation, checker: &mut Auditor) {
+fn check_stall(state: &State, id: AllocationId, allocation: &Allocation, checker: &mut Checker) {
     let stall_timeout_ms =
         state.jobs.get(allocation.job).and_then(|job| job.compiled.stall_timeout_ms);
     let needs_deadline = allocation.stalled_since_ms().is_some() && stall_timeout_ms.is_some();
@@ -72,7 +72,7 @@ fn check_stall(state: &State, id: AllocationId, allocation: &Allocation, checker
 
 /// A stop that waits for a checkpoint has a timer. The wait expires no later than its latest
 /// expiry, and that is no later than the kill.
-fn check_stop(state: &State, id: AllocationId, allocation: &Allocation, checker: &mut Auditor) {
+fn check_stop(state: &State, id: AllocationId, allocation: &Allocation, checker: &mut Checker) {
     let Some(stop_times) = allocation.stop_times() else { return };
     let are_deadlines_ascending = stop_times.checkpoint_wait.is_none_or(|wait| {
         wait.expires_at_ms <= wait.latest_expiry_at_ms
@@ -101,7 +101,7 @@ fn check_stop(state: &State, id: AllocationId, allocation: &Allocation, checker:
     }
 }
 
-fn require_timer(state: &State, at_ms: u64, timer: Timer, checker: &mut Auditor) {
+fn require_timer(state: &State, at_ms: u64, timer: Timer, checker: &mut Checker) {
     let is_set = state.timers.contains(at_ms, timer);
     checker.require(Rule::Timers, is_set, || format!("{timer:?} is not set for {at_ms}"));
 }
@@ -151,14 +151,16 @@ fn has_backoff_timer(
 
 /// A node's maintenance window, drain, notice and cordon have their timers. If the node is lost, so
 /// does the deadline until which `tolerant` jobs wait for it.
-fn check_node(state: &State, id: NodeId, checker: &mut Auditor) {
+fn check_node(state: &State, id: NodeId, checker: &mut Checker) {
     let node = &state.nodes[id];
     if node.maintenance_until_ms > 0 {
         require_timer(state, node.maintenance_until_ms, Timer::Maintenance(id), checker);
     }
-    checker.require(Rule::Timers, !node.is_agent_back || node.maintenance_until_ms > 0, || {
-        format!("node {id} has returned without a maintenance window")
-    });
+    checker.require(
+        Rule::Timers,
+        !node.has_returned_from_maintenance || node.maintenance_until_ms > 0,
+        || format!("node {id} has returned without a maintenance window"),
+    );
     if let Some(drain) = &node.drain {
         let is_in_future = |at_ms: &u64| *at_ms > state.now_ms();
         for at_ms in [Some(drain.starts_at_ms), drain.deadline_at_ms]

@@ -22,7 +22,9 @@ fn a_lost_node_keeps_its_resources_reserved_and_its_task_moves() {
     cluster.report_started(node_a, first_allocation, 1);
     cluster.mark_lost(node_a);
     assert_eq!(cluster.state.jobs[job].tasks.get(0).unwrap().cause, Some(ExitCause::NodeLost));
-    assert!(cluster.state.nodes[node_a].leftovers.iter().all(|(_, leftover)| leftover.is_in_doubt));
+    assert!(
+        cluster.state.nodes[node_a].leftovers.iter().all(|(_, leftover)| leftover.may_still_run)
+    );
     cluster.advance_time(60_000);
     let second_allocation = cluster.try_place(placement(node_b)).unwrap();
     assert_eq!(cluster.state.allocations[second_allocation].chain.to_string(), "0#2");
@@ -169,10 +171,10 @@ fn a_drain_stops_running_attempts_at_its_deadline() {
 fn a_node_in_maintenance_is_not_suspected() {
     let mut cluster = TestCluster::new();
     let node = cluster.join_node("a", 4, &[]);
-    let maintenance = NodeCommand::Maintenance { node, duration_ms: 120_000 };
+    let maintenance = NodeCommand::SetMaintenance { node, duration_ms: 120_000 };
     cluster.apply_ok(Actor::Node(node), Command::Node(maintenance));
     let lease = cluster.state.nodes[node].lease;
-    let suspect = NodeCommand::Suspect { node, lease };
+    let suspect = NodeCommand::MarkSuspect { node, lease };
     let rejection = cluster.apply_refused(Actor::Leader, Command::Node(suspect.clone()));
     assert_eq!(rejection.code(), yard_common::ErrorCode::WrongState);
     cluster.advance_time(121_000);
@@ -187,33 +189,32 @@ fn an_agent_that_returns_early_gets_work_and_keeps_its_maintenance_window() {
     let send_as_agent = |cluster: &mut TestCluster, command| {
         cluster.apply_ok(Actor::Node(node), Command::Node(command))
     };
-    send_as_agent(&mut cluster, NodeCommand::Maintenance { node, duration_ms: 120_000 });
+    send_as_agent(&mut cluster, NodeCommand::SetMaintenance { node, duration_ms: 120_000 });
     let maintenance_until_ms = cluster.state.nodes[node].maintenance_until_ms;
     assert!(!cluster.state.nodes[node].accepts_work(cluster.state.now_ms()));
     cluster.advance_time(5_000);
-    send_as_agent(&mut cluster, NodeCommand::AgentBack(node));
+    send_as_agent(&mut cluster, NodeCommand::AgentReconnected(node));
     assert!(cluster.state.nodes[node].accepts_work(cluster.state.now_ms()));
     let job = cluster.submit(single_task_job());
     cluster.place(job, FIRST_TASK, &[node]);
     // The node can become `Suspect`, but not `Lost`: jobs that started before the maintenance rely
     // on the full length of the window.
     let lease = cluster.state.nodes[node].lease;
-    cluster.apply_ok(Actor::Leader, Command::Node(NodeCommand::Suspect { node, lease }));
+    cluster.apply_ok(Actor::Leader, Command::Node(NodeCommand::MarkSuspect { node, lease }));
     let membership = cluster.state.membership.id;
     let mark_lost_command =
         Command::Node(NodeCommand::Lost(yard_core::lease::MarkLost { node, lease, membership }));
     let rejection = cluster.apply_refused(Actor::Leader, mark_lost_command.clone());
     assert_eq!(rejection.code(), yard_common::ErrorCode::WrongState);
     // A second, shorter maintenance does not shorten the window.
-    send_as_agent(&mut cluster, NodeCommand::Maintenance { node, duration_ms: 1_000 });
+    send_as_agent(&mut cluster, NodeCommand::SetMaintenance { node, duration_ms: 1_000 });
     assert_eq!(cluster.state.nodes[node].maintenance_until_ms, maintenance_until_ms);
-    cluster
-        .apply_refused(Actor::Leader, Command::Node(NodeCommand::ReachableAgain { node, lease }));
+    cluster.apply_refused(Actor::Leader, Command::Node(NodeCommand::MarkReachable { node, lease }));
     cluster.advance_time(116_000);
     cluster.apply_ok(Actor::Leader, mark_lost_command);
     // An agent's return has no effect outside a maintenance window.
-    cluster.apply_ok(Actor::Node(node), Command::Node(NodeCommand::AgentBack(node)));
-    assert!(!cluster.state.nodes[node].is_agent_back);
+    cluster.apply_ok(Actor::Node(node), Command::Node(NodeCommand::AgentReconnected(node)));
+    assert!(!cluster.state.nodes[node].has_returned_from_maintenance);
 }
 
 #[test]
@@ -242,7 +243,7 @@ fn a_node_shutdown_requeues_its_jobs_without_using_a_retry() {
     cluster.place(job, FIRST_TASK, &[node_b, node_c]);
     assert_eq!(cluster.task_states(job), "0:Preparing");
     // After its maintenance, the node takes work again.
-    let end_maintenance = NodeCommand::Maintenance { node: node_a, duration_ms: 0 };
+    let end_maintenance = NodeCommand::SetMaintenance { node: node_a, duration_ms: 0 };
     cluster.report_reaped(node_a, allocation);
     cluster.apply_ok(Actor::Node(node_a), Command::Node(end_maintenance));
     assert!(cluster.state.nodes[node_a].accepts_work(cluster.state.now_ms()));

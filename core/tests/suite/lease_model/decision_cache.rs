@@ -44,9 +44,9 @@ pub(crate) struct HolderStatus {
 }
 
 impl DecisionCache {
-    /// The cached result of [`World::deliver_renewal`]: the index of the membership under which the
+    /// The cached result of [`World::ack_membership_for_renewal`]: the index of the membership under which the
     /// member acknowledges the renewal, or `None` if it refuses.
-    pub(crate) fn handle_renewal(
+    pub(crate) fn renewal_result(
         &mut self,
         world: &World,
         member_state: &MemberState,
@@ -56,13 +56,14 @@ impl DecisionCache {
         let key_state = without_sent_messages(member_state);
         let appended_log = &log[..usize::from(member_state.appended_len)];
         let key = (key_state, appended_log.to_vec(), lease, renewal_age);
-        let deliver =
-            || world.deliver_renewal(member_state, appended_log, lease.into(), renewal_age);
+        let deliver = || {
+            world.ack_membership_for_renewal(member_state, appended_log, lease.into(), renewal_age)
+        };
         *self.renewal_results.entry(key).or_insert_with(deliver)
     }
 
     /// The cached result of [`World::request_promise`].
-    pub(crate) fn handle_promise_request(
+    pub(crate) fn promise_reply(
         &mut self,
         world: &World,
         member_state: &MemberState,
@@ -78,7 +79,7 @@ impl DecisionCache {
 
     /// The status of the holder's lease in `state`.
     pub(crate) fn holder_status(&mut self, world: &World, state: &ModelState) -> HolderStatus {
-        let acked_ages = state.members.map(|member_state| member_state.acked_ages);
+        let acked_ages = state.members.map(|member_state| member_state.acked_renewal_ages);
         let key = (acked_ages, state.holder_lease, state.previous_lease_age);
         *self.holder_statuses.entry(key).or_insert_with(|| {
             let holder =
@@ -97,7 +98,7 @@ impl DecisionCache {
 fn without_sent_messages(member_state: &MemberState) -> MemberState {
     MemberState {
         delivered_promise_bits: 0,
-        acked_ages: [0; MEMBERSHIPS_MAX],
+        acked_renewal_ages: [0; MEMBERSHIPS_MAX],
         in_flight_ack_age: 0,
         ..*member_state
     }

@@ -14,14 +14,14 @@ pub(crate) struct Exploration {
     pub(crate) violation_path: Option<Vec<Transition>>,
     /// The names of the noteworthy situations that occurred in some state. Tests check them to show
     /// that the exploration covered the relevant cases.
-    pub(crate) reached_states: BTreeSet<&'static str>,
+    pub(crate) coverage_points: BTreeSet<&'static str>,
 }
 
 /// Explores all states. Stops at the first violation.
 pub(crate) fn explore(world: &World) -> Exploration {
     let mut decision_cache = DecisionCache::default();
     let initial_state = ModelState::initial(world);
-    let mut index_by_state: BTreeMap<u128, u32> = BTreeMap::from([(initial_state.pack(), 0)]);
+    let mut index_by_state: BTreeMap<u128, u32> = BTreeMap::from([(initial_state.to_key(), 0)]);
     // For each state, its predecessor's index and the transition that first reached it. The
     // initial state has no predecessor, so its entry is a placeholder.
     let mut predecessors: Vec<(u32, Transition)> = vec![(0, Transition::Tick)];
@@ -30,17 +30,17 @@ pub(crate) fn explore(world: &World) -> Exploration {
         state_count: 0,
         transition_count: 0,
         violation_path: None,
-        reached_states: BTreeSet::new(),
+        coverage_points: BTreeSet::new(),
     };
     let mut successors = Vec::new();
     while !frontier.is_empty() {
         let mut next_frontier = Vec::new();
         for state in frontier {
-            let state_index = index_by_state[&state.pack()];
+            let state_index = index_by_state[&state.to_key()];
             if state.check_for_violation(
                 world,
                 &mut decision_cache,
-                &mut exploration.reached_states,
+                &mut exploration.coverage_points,
             ) {
                 exploration.violation_path = Some(path_to(&predecessors, state_index));
                 exploration.state_count = index_by_state.len();
@@ -54,7 +54,7 @@ pub(crate) fn explore(world: &World) -> Exploration {
                 }
                 successor.normalize(world);
                 let new_index = index_by_state.len() as u32;
-                index_by_state.entry(successor.pack()).or_insert_with(|| {
+                index_by_state.entry(successor.to_key()).or_insert_with(|| {
                     predecessors.push((state_index, transition));
                     next_frontier.push(successor);
                     new_index

@@ -30,7 +30,7 @@ const DRIFT_PER_STEP_MS: i64 = (STEP_MS * DRIFT_PPM / 1_000_000) as i64;
 
 /// Three members that crash and restart, in a membership that never changes. The node's clock is
 /// slow, and the members' clocks are fast.
-fn fixed_membership() -> World {
+fn fixed_membership_world() -> World {
     World {
         name: "steady",
         lease_steps: 1,
@@ -38,7 +38,7 @@ fn fixed_membership() -> World {
         holder_drift_ms: -DRIFT_PER_STEP_MS,
         member_drift_ms: DRIFT_PER_STEP_MS,
         allows_crashes: true,
-        lifts_max: 0,
+        promise_lifts_max: 0,
         ack_delivery: AckDelivery::DelayedOrLost,
         has_instant_disks: false,
         symmetric_member_count: 3,
@@ -47,7 +47,7 @@ fn fixed_membership() -> World {
 }
 
 /// A change from `old_voters` to `new_voters` through the joint membership, without crashes.
-fn membership_change(name: &'static str, old_voters: &[u64], new_voters: &[u64]) -> World {
+fn membership_change_world(name: &'static str, old_voters: &[u64], new_voters: &[u64]) -> World {
     let memberships = vec![
         membership(0, old_voters, None),
         membership(1, old_voters, Some(new_voters)),
@@ -59,7 +59,7 @@ fn membership_change(name: &'static str, old_voters: &[u64], new_voters: &[u64])
         allows_crashes: false,
         ack_delivery: AckDelivery::Immediate,
         symmetric_member_count: 0,
-        ..fixed_membership()
+        ..fixed_membership_world()
     }
 }
 
@@ -74,7 +74,7 @@ fn assert_safe(world: &World, expected_coverage: &[&str]) {
     assert_eq!(exploration.violation_path, None, "{}", world.name);
     for coverage_point in expected_coverage {
         assert!(
-            exploration.reached_states.contains(coverage_point),
+            exploration.coverage_points.contains(coverage_point),
             "{}: never {coverage_point}: {exploration:?}",
             world.name
         );
@@ -97,12 +97,12 @@ fn leases_are_safe_with_three_crashing_members() {
         "renewed while a member restarts",
         "lost while a member still answers",
     ];
-    assert_safe(&fixed_membership(), &expected_coverage);
+    assert_safe(&fixed_membership_world(), &expected_coverage);
     let fast_node_clock = World {
         name: "steady, fast node",
         holder_drift_ms: DRIFT_PER_STEP_MS,
         member_drift_ms: -DRIFT_PER_STEP_MS,
-        ..fixed_membership()
+        ..fixed_membership_world()
     };
     assert_safe(&fast_node_clock, &expected_coverage);
     // A lease of two steps allows more distinct ages, so the acks within a majority can differ in
@@ -111,7 +111,7 @@ fn leases_are_safe_with_three_crashing_members() {
         name: "steady, fine",
         lease_steps: 2,
         ack_delivery: AckDelivery::Immediate,
-        ..fixed_membership()
+        ..fixed_membership_world()
     };
     assert_safe(&two_step_lease, &expected_coverage);
 }
@@ -120,10 +120,10 @@ fn leases_are_safe_with_three_crashing_members() {
 fn leases_are_safe_when_promises_are_lifted() {
     let world = World {
         name: "lift",
-        lifts_max: 1,
+        promise_lifts_max: 1,
         ack_delivery: AckDelivery::ImmediateOrLost,
         has_instant_disks: true,
-        ..fixed_membership()
+        ..fixed_membership_world()
     };
     assert_safe(
         &world,
@@ -139,17 +139,17 @@ fn leases_are_safe_when_promises_are_lifted() {
 fn leases_are_safe_when_the_only_member_is_replaced() {
     let expected_coverage =
         ["under old", "under joint", "under new", "a loss overtaken by a change"];
-    assert_safe(&membership_change("1 to 2", &[1], &[2]), &expected_coverage);
+    assert_safe(&membership_change_world("1 to 2", &[1], &[2]), &expected_coverage);
     let with_crashes = World {
         allows_crashes: true,
         has_instant_disks: true,
-        ..membership_change("1 to 2, crashes", &[1], &[2])
+        ..membership_change_world("1 to 2, crashes", &[1], &[2])
     };
     assert_safe(&with_crashes, &expected_coverage);
     let with_lift = World {
-        lifts_max: 1,
+        promise_lifts_max: 1,
         has_instant_disks: true,
-        ..membership_change("1 to 2, lift", &[1], &[2])
+        ..membership_change_world("1 to 2, lift", &[1], &[2])
     };
     assert_safe(&with_lift, &["held under a lifted lease", "under joint", "under new"]);
 }
@@ -158,8 +158,8 @@ fn leases_are_safe_when_the_only_member_is_replaced() {
 fn leases_are_safe_when_a_member_is_added_or_removed() {
     let expected_coverage =
         ["under old", "under joint", "under new", "held while a member has promised"];
-    assert_safe(&membership_change("1 to 1, 2", &[1], &[1, 2]), &expected_coverage);
-    assert_safe(&membership_change("1, 2 to 2", &[1, 2], &[2]), &expected_coverage);
+    assert_safe(&membership_change_world("1 to 1, 2", &[1], &[1, 2]), &expected_coverage);
+    assert_safe(&membership_change_world("1, 2 to 2", &[1, 2], &[2]), &expected_coverage);
 }
 
 #[test]
@@ -167,7 +167,7 @@ fn leases_are_safe_when_a_majority_is_removed() {
     let world = World {
         has_instant_disks: true,
         symmetric_member_count: 2,
-        ..membership_change("1, 2 to 3", &[1, 2], &[3])
+        ..membership_change_world("1, 2 to 3", &[1, 2], &[3])
     };
     assert_safe(
         &world,
@@ -180,11 +180,11 @@ fn weakened_rules_are_unsafe_with_a_fixed_membership() {
     let world = World {
         ack_delivery: AckDelivery::Immediate,
         has_instant_disks: true,
-        ..fixed_membership()
+        ..fixed_membership_world()
     };
     // `TimeAtAckArrival` is unsafe only with delayed acks.
     assert_violated(
-        World { has_instant_disks: true, ..fixed_membership() },
+        World { has_instant_disks: true, ..fixed_membership_world() },
         Weakening::TimeAtAckArrival,
     );
     assert_violated(world.clone(), Weakening::OneAck);
@@ -199,12 +199,12 @@ fn weakened_rules_are_unsafe_in_a_membership_change() {
     let world = World {
         has_instant_disks: true,
         symmetric_member_count: 2,
-        ..membership_change("1, 2 to 3", &[1, 2], &[3])
+        ..membership_change_world("1, 2 to 3", &[1, 2], &[3])
     };
     assert_violated(world.clone(), Weakening::MembershipIgnored);
     assert_violated(world, Weakening::NoMembershipWait);
     assert_violated(
-        membership_change("1 to 2", &[1], &[2]),
+        membership_change_world("1 to 2", &[1], &[2]),
         Weakening::AcksUnderUnappliedMembership,
     );
 }

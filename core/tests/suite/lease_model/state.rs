@@ -59,9 +59,9 @@ impl ModelState {
             membership_age: expired_age,
             promised_lease: 0,
             promised_lease_on_disk: 0,
-            pending_promise_membership: 0,
+            pending_promise_membership_index: 0,
             delivered_promise_bits: 0,
-            acked_ages: [expired_age; MEMBERSHIPS_MAX],
+            acked_renewal_ages: [expired_age; MEMBERSHIPS_MAX],
             in_flight_ack_age: expired_age,
             appended_len: 0,
             applied_len: 0,
@@ -92,18 +92,18 @@ impl ModelState {
     pub(crate) fn normalize(&mut self, world: &World) {
         for member_state in &mut self.members {
             if member_state.promised_lease == member_state.promised_lease_on_disk {
-                member_state.pending_promise_membership = 0;
+                member_state.pending_promise_membership_index = 0;
             }
             // An ack in flight has no effect unless it is newer than the last one that the holder
             // received.
-            if member_state.in_flight_ack_age >= member_state.acked_ages[0] {
+            if member_state.in_flight_ack_age >= member_state.acked_renewal_ages[0] {
                 member_state.in_flight_ack_age = world.expired_age();
             }
         }
         // The holder ignores the acks of members that are not voters.
         for (index, member_state) in self.members.iter_mut().enumerate() {
             for (acked_age, membership) in
-                member_state.acked_ages.iter_mut().zip(&world.memberships)
+                member_state.acked_renewal_ages.iter_mut().zip(&world.memberships)
             {
                 // Member ids start at 1, and indexes at 0.
                 if !membership.is_voter(MemberId(index as u64 + 1))
@@ -124,7 +124,7 @@ impl ModelState {
 
     /// Packs the state into one integer that identifies it. Each age is at most 3, so it fits in
     /// two bits.
-    pub(crate) fn pack(&self) -> u128 {
+    pub(crate) fn to_key(&self) -> u128 {
         let mut bits = 0u128;
         let mut push_bits = |value: u8, width: u32| {
             assert!(u32::from(value) < 1 << width, "{value} needs more than {width} bits");
@@ -139,11 +139,11 @@ impl ModelState {
             ] {
                 push_bits(age, 2);
             }
-            member_state.acked_ages.iter().for_each(|&age| push_bits(age, 2));
+            member_state.acked_renewal_ages.iter().for_each(|&age| push_bits(age, 2));
             for value in [
                 member_state.promised_lease,
                 member_state.promised_lease_on_disk,
-                member_state.pending_promise_membership,
+                member_state.pending_promise_membership_index,
             ] {
                 push_bits(value, 2);
             }
@@ -181,7 +181,8 @@ impl ModelState {
     ) -> bool {
         let holder_status = decision_cache.holder_status(world, self);
         let committed_state = self.committed_state(world);
-        let has_just_acked = |member_state: &MemberState| member_state.acked_ages.contains(&0);
+        let has_just_acked =
+            |member_state: &MemberState| member_state.acked_renewal_ages.contains(&0);
         if let Some(lost_lease) = committed_state.lost_lease {
             let is_holder_lease_lost = u64::from(self.holder_lease) <= lost_lease.0;
             if self.members.iter().any(has_just_acked) {
@@ -209,7 +210,7 @@ impl ModelState {
             }
             for membership_index in 0..world.memberships.len() {
                 let has_just_acked_under_membership = |member: MemberId| {
-                    self.members[member.0 as usize - 1].acked_ages[membership_index] == 0
+                    self.members[member.0 as usize - 1].acked_renewal_ages[membership_index] == 0
                 };
                 if world.memberships[membership_index].is_majority(has_just_acked_under_membership)
                 {
@@ -251,7 +252,7 @@ impl ModelState {
             increment_age(&mut member_state.process_age);
             increment_age(&mut member_state.membership_age);
             increment_age(&mut member_state.in_flight_ack_age);
-            member_state.acked_ages.iter_mut().for_each(increment_age);
+            member_state.acked_renewal_ages.iter_mut().for_each(increment_age);
         }
         state
     }
@@ -278,7 +279,7 @@ impl ModelState {
             let age_max = if lease == self.holder_lease { expired_age } else { 0 };
             for age in 0..=age_max {
                 let Some(membership_index) =
-                    decision_cache.handle_renewal(world, member_state, &self.log, (lease, age))
+                    decision_cache.renewal_result(world, member_state, &self.log, (lease, age))
                 else {
                     continue;
                 };
@@ -304,8 +305,8 @@ impl ModelState {
                                 member_state.in_flight_ack_age.min(age);
                         } else if ack_arrives {
                             let age = if counts_from_arrival { 0 } else { age };
-                            member_state.acked_ages[membership_index] =
-                                member_state.acked_ages[membership_index].min(age);
+                            member_state.acked_renewal_ages[membership_index] =
+                                member_state.acked_renewal_ages[membership_index].min(age);
                         }
                     });
                     successors.push((transition, state));
@@ -321,7 +322,7 @@ impl ModelState {
             let state = self.with_member_changed(member, |member_state| {
                 member_state.in_flight_ack_age = expired_age;
                 // Acks are delayed only in worlds with a single membership.
-                member_state.acked_ages[0] = member_state.acked_ages[0].min(age);
+                member_state.acked_renewal_ages[0] = member_state.acked_renewal_ages[0].min(age);
             });
             successors.push((Transition::Ack { member }, state));
         }
@@ -339,12 +340,12 @@ impl ModelState {
     ) {
         let member_state = &self.members[usize::from(member)];
         let committed_state = self.committed_state(world);
-        let promise_bit = |membership_index: u8| self.vote_bit(world, membership_index);
+        let promise_bit = |membership_index: u8| self.promise_bit(world, membership_index);
         let ignores_membership = world.has_weakening(Weakening::MembershipIgnored);
         let applied_membership_index =
             world.apply_log(&self.log[..usize::from(member_state.applied_len)]).membership_index;
         if committed_state.lost_lease.is_none() {
-            match decision_cache.handle_promise_request(
+            match decision_cache.promise_reply(
                 world,
                 member_state,
                 &self.log,
@@ -365,7 +366,7 @@ impl ModelState {
                 PromiseReply::MustPersist => {
                     let state = self.with_member_changed(member, |member_state| {
                         member_state.promised_lease = committed_state.lease.0 as u8;
-                        member_state.pending_promise_membership =
+                        member_state.pending_promise_membership_index =
                             if ignores_membership { 0 } else { applied_membership_index };
                     });
                     successors.push((Transition::RequestPromise { member }, state));
@@ -391,7 +392,7 @@ impl ModelState {
         let is_for_current_lease =
             promise.lease == committed_state.lease && committed_state.lost_lease.is_none();
         let promise_bits = if is_for_current_lease {
-            self.vote_bit(world, world.membership_index_of(&promise))
+            self.promise_bit(world, world.membership_index_of(&promise))
         } else {
             0
         };
@@ -425,7 +426,7 @@ impl ModelState {
 
     /// The bit in `delivered_promise_bits` with which the leader records a promise under this
     /// membership.
-    fn vote_bit(&self, world: &World, membership_index: u8) -> u8 {
+    fn promise_bit(&self, world: &World, membership_index: u8) -> u8 {
         let ignores_membership = world.has_weakening(Weakening::MembershipIgnored);
         1 << if ignores_membership {
             world.apply_log(&self.log).membership_index
@@ -497,7 +498,7 @@ impl ModelState {
         let is_loss_proposed = self.log.iter().any(|entry| matches!(entry, Entry::MarkLost(_)));
         // The first lease is 1, and each committed lift adds one.
         let is_lift_uncommitted = lift_count as u64 + 1 > committed_state.lease.0;
-        let may_lift = lift_count < usize::from(world.lifts_max);
+        let may_lift = lift_count < usize::from(world.promise_lifts_max);
         for membership_index in 0..=latest_membership_index {
             if is_loss_proposed || is_lift_uncommitted {
                 break;
@@ -538,7 +539,7 @@ impl ModelState {
             state.previous_lease_age = decision_cache.holder_status(world, self).renewal_age;
             state.holder_lease = committed_state.lease.0 as u8;
             for member_state in &mut state.members {
-                member_state.acked_ages = [world.expired_age(); MEMBERSHIPS_MAX];
+                member_state.acked_renewal_ages = [world.expired_age(); MEMBERSHIPS_MAX];
                 member_state.in_flight_ack_age = world.expired_age();
             }
             successors.push((Transition::SwitchLease, state));

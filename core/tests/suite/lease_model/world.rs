@@ -75,12 +75,12 @@ pub(crate) struct MemberState {
     /// The highest lease whose promise is on its disk, or 0 for none.
     pub(crate) promised_lease_on_disk: u8,
     /// The index of the membership under which it made the promise that is not on disk yet.
-    pub(crate) pending_promise_membership: u8,
+    pub(crate) pending_promise_membership_index: u8,
     /// One bit per membership: whether the leader has received this member's promise for the
     /// current lease under that membership.
     pub(crate) delivered_promise_bits: u8,
     /// Per membership, the age of the newest renewal whose ack the holder has received.
-    pub(crate) acked_ages: [u8; MEMBERSHIPS_MAX],
+    pub(crate) acked_renewal_ages: [u8; MEMBERSHIPS_MAX],
     /// The age of the renewal whose ack is in flight; [`World::expired_age`] if there is none.
     pub(crate) in_flight_ack_age: u8,
     /// The number of log entries that it has appended.
@@ -125,7 +125,7 @@ pub(crate) struct World {
     pub(crate) member_drift_ms: i64,
     pub(crate) allows_crashes: bool,
     /// The maximum number of `LiftPromises` entries in the log.
-    pub(crate) lifts_max: u8,
+    pub(crate) promise_lifts_max: u8,
     pub(crate) ack_delivery: AckDelivery,
     /// Whether disk writes complete, and members apply committed entries, immediately.
     pub(crate) has_instant_disks: bool,
@@ -258,7 +258,7 @@ impl World {
         let pending_lease = (member_state.promised_lease > member_state.promised_lease_on_disk)
             .then_some(LeaseId(member_state.promised_lease.into()));
         let initial_membership_index = match pending_lease {
-            Some(_) => member_state.pending_promise_membership,
+            Some(_) => member_state.pending_promise_membership_index,
             // A membership that is younger than the process was applied after the start, so the
             // process starts with the first membership.
             None if member_state.membership_age < member_state.process_age => 0,
@@ -314,7 +314,7 @@ impl World {
 
     /// Delivers a renewal to a rebuilt copy of the member. Returns the index of the membership in
     /// its ack; `None` if it sends no ack.
-    pub(crate) fn deliver_renewal(
+    pub(crate) fn ack_membership_for_renewal(
         &self,
         member_state: &MemberState,
         log: &[Entry],
@@ -406,7 +406,7 @@ impl World {
             let sent_at_ms = holder.create_renewal(self.holder_clock_ms(age)).sent_at_ms;
             for (index, member_state) in members.iter().enumerate() {
                 for membership_index in 0..MEMBERSHIPS_MAX {
-                    if member_state.acked_ages[membership_index] == age {
+                    if member_state.acked_renewal_ages[membership_index] == age {
                         let ack = self.ack(
                             index as u64 + 1,
                             u64::from(lease),

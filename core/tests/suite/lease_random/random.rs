@@ -20,17 +20,17 @@ impl Random {
     }
 
     /// A number in `0..end`.
-    pub(crate) fn below(&mut self, end: u64) -> u64 {
+    pub(crate) fn number_below(&mut self, end: u64) -> u64 {
         self.next_u64() % end
     }
 
     /// Returns `true` with a probability of `percent` in 100.
-    pub(crate) fn chance(&mut self, percent: u64) -> bool {
-        self.below(100) < percent
+    pub(crate) fn is_true_with_percent(&mut self, percent: u64) -> bool {
+        self.number_below(100) < percent
     }
 
     pub(crate) fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
-        choices[self.below(choices.len() as u64) as usize]
+        choices[self.number_below(choices.len() as u64) as usize]
     }
 }
 
@@ -44,7 +44,7 @@ pub(crate) struct Clock {
 impl Clock {
     pub(crate) fn random(rng: &mut Random) -> Clock {
         let drift_ppm = rng.pick(&[-1_000, -1_000, 0, 1_000, 1_000]);
-        Clock { offset_ms: CLOCK_OFFSET_MS_MIN + rng.below(CLOCK_OFFSET_MS_MIN), drift_ppm }
+        Clock { offset_ms: CLOCK_OFFSET_MS_MIN + rng.number_below(CLOCK_OFFSET_MS_MIN), drift_ppm }
     }
 
     /// The reading of this clock at the real time `real_time_ms`.
@@ -76,9 +76,9 @@ impl NetworkPhase {
             loss_percent: rng.pick(&[0, 0, 10, 30]),
             ..NetworkPhase::default()
         };
-        let failure_pattern = rng.below(6);
+        let failure_pattern = rng.number_below(6);
         for machine_index in 0..MACHINE_COUNT {
-            let mut fails_with_percent = |percent| rng.chance(percent);
+            let mut fails_with_percent = |percent| rng.is_true_with_percent(percent);
             match failure_pattern {
                 0 => {}
                 1 => phase.is_down_to_member[machine_index] = true,

@@ -8,7 +8,7 @@ use yard_core::lease::{Membership, MembershipId, RenewalAck};
 /// The fence time if the cluster has a single voting coordinator.
 const SINGLE_VOTER_FENCE_MS: u64 = 3_600_000;
 /// The fence time if the cluster has several voting coordinators.
-const FENCE_MS: u64 = 60_000;
+const MULTI_VOTER_FENCE_MS: u64 = 60_000;
 
 /// The memberships under which the node's renewals were acknowledged.
 #[derive(Default)]
@@ -22,7 +22,7 @@ pub(crate) struct ReceivedAcks {
 impl ReceivedAcks {
     /// Records an accepted ack. Returns whether it shows that the cluster has grown from one
     /// coordinator to several.
-    pub(crate) fn record_ack(&mut self, ack: &RenewalAck) -> bool {
+    pub(crate) fn record_and_detect_growth(&mut self, ack: &RenewalAck) -> bool {
         let acked_by = self.acked_by.entry(ack.membership.id).or_default();
         acked_by.insert(ack.member);
         let has_majority = ack.membership.is_majority(|member| acked_by.contains(&member));
@@ -48,6 +48,6 @@ impl ReceivedAcks {
             .latest_membership
             .as_ref()
             .is_some_and(|membership| !membership.has_single_voter());
-        now_ms + if has_several_voters { FENCE_MS } else { SINGLE_VOTER_FENCE_MS }
+        now_ms + if has_several_voters { MULTI_VOTER_FENCE_MS } else { SINGLE_VOTER_FENCE_MS }
     }
 }

@@ -24,7 +24,7 @@ const KILL_DURATION_MS: u64 = 200;
 const RUN_DURATION_MS: u64 = 24_000;
 const TICK_INTERVAL_MS: u64 = 50;
 /// How long a run continues after the node is marked `Lost`.
-const RUN_AFTER_LOSS_MS: u64 = 4_000;
+const DURATION_AFTER_LOSS_MS: u64 = 4_000;
 const RENEW_INTERVAL_MS: u64 = 500;
 /// How often the leader acts: see `Run::act_as_leader`.
 const LEADER_INTERVAL_MS: u64 = 100;
@@ -53,17 +53,17 @@ enum Entry {
 /// The arrival of a message, or the completion of a disk write or a restart.
 enum Event {
     /// A renewal reaches a member.
-    Renewal { machine_index: usize, renewal: Renewal },
+    RenewalArrived { machine_index: usize, renewal: Renewal },
     /// An ack reaches the node.
-    Ack(RenewalAck),
+    AckArrived(RenewalAck),
     /// A promise reaches the disk. `start_count` identifies the process that wrote it.
     PromiseSynced { machine_index: usize, start_count: u32, pending_promise: PendingPromise },
     /// A promise reaches the leader.
-    Promised(Promise),
+    PromiseArrived(Promise),
     /// A member's refusal to promise yet reaches the leader.
-    NotPromised { machine_index: usize, heartbeat_age_ms: u64 },
+    RefusalArrived { machine_index: usize, heartbeat_age_ms: u64 },
     /// A crashed member starts again.
-    Restart { machine_index: usize },
+    ProcessRestarted { machine_index: usize },
 }
 
 /// A coordinator's machine: its process and its disk.
@@ -116,7 +116,7 @@ pub(crate) struct Run {
     holder: LeaseHolder,
     received_acks: ReceivedAcks,
     machines: Vec<Machine>,
-    phase: NetworkPhase,
+    network_phase: NetworkPhase,
     /// All memberships so far. Each `MembershipChange` entry of the log moves to the next one.
     memberships: Vec<Membership>,
     log: Vec<Entry>,
@@ -164,7 +164,7 @@ fn apply_log(log: &[Entry], memberships: &[Membership]) -> AppliedLog {
 impl Run {
     pub(crate) fn new(seed: u64, weakening: Option<Weakening>) -> Run {
         let mut random = Random(seed);
-        let first_membership = match random.below(4) {
+        let first_membership = match random.number_below(4) {
             0 => Membership::new(MembershipId(LogIndex(0)), [MemberId(0)]),
             1 => Membership::new(MembershipId(LogIndex(0)), (0..5).map(MemberId)),
             _ => Membership::new(MembershipId(LogIndex(0)), (0..3).map(MemberId)),
@@ -178,13 +178,13 @@ impl Run {
             holder: LeaseHolder::new(NODE, LeaseId(1), LeaseTimes::DEFAULT),
             received_acks: ReceivedAcks::default(),
             machines: Vec::new(),
-            phase: NetworkPhase::default(),
+            network_phase: NetworkPhase::default(),
             vote: LossVote::new(NODE, LeaseId(1), first_membership.clone()),
             memberships: vec![first_membership],
             log: Vec::new(),
             committed_len: 0,
-            remaining_restarts: random.below(6),
-            remaining_membership_changes: random.below(3),
+            remaining_restarts: random.number_below(6),
+            remaining_membership_changes: random.number_below(3),
             loss: None,
             summary: Summary::default(),
             random,
@@ -220,7 +220,9 @@ impl Run {
                 self.handle_event(event);
             }
             self.update_summary();
-            if self.loss.is_some_and(|(_, lost_at_ms)| self.now_ms > lost_at_ms + RUN_AFTER_LOSS_MS)
+            if self
+                .loss
+                .is_some_and(|(_, lost_at_ms)| self.now_ms > lost_at_ms + DURATION_AFTER_LOSS_MS)
             {
                 break;
             }
@@ -236,15 +238,16 @@ impl Run {
         self.weakening == Some(weakening)
     }
 
-    fn schedule(&mut self, delay_ms: u64, event: Event) {
+    fn schedule_event(&mut self, delay_ms: u64, event: Event) {
         self.last_event_sequence += 1;
         self.events.insert((self.now_ms + delay_ms, self.last_event_sequence), event);
     }
 
     /// Draws the delay of a message, or `None` if the message is lost.
     fn draw_network_delay_ms(&mut self, is_partitioned: bool) -> Option<u64> {
-        let is_lost = is_partitioned || self.random.chance(self.phase.loss_percent);
-        (!is_lost).then(|| 1 + self.random.below(self.phase.delay_ms_max))
+        let is_lost =
+            is_partitioned || self.random.is_true_with_percent(self.network_phase.loss_percent);
+        (!is_lost).then(|| 1 + self.random.number_below(self.network_phase.delay_ms_max))
     }
 
     /// The lease times that the members use.
@@ -283,17 +286,17 @@ impl Run {
     }
 
     fn tick(&mut self) {
-        if self.now_ms >= self.phase.ends_at_ms {
-            self.phase = NetworkPhase::random(&mut self.random, self.now_ms);
+        if self.now_ms >= self.network_phase.ends_at_ms {
+            self.network_phase = NetworkPhase::random(&mut self.random, self.now_ms);
         }
         if self.now_ms.is_multiple_of(RENEW_INTERVAL_MS) {
             self.send_renewals();
         }
-        if self.remaining_restarts > 0 && self.random.chance(1) {
-            let machine_index = self.random.below(MACHINE_COUNT as u64) as usize;
+        if self.remaining_restarts > 0 && self.random.is_true_with_percent(1) {
+            let machine_index = self.random.number_below(MACHINE_COUNT as u64) as usize;
             self.crash(machine_index);
         }
-        if self.remaining_membership_changes > 0 && self.random.chance(1) {
+        if self.remaining_membership_changes > 0 && self.random.is_true_with_percent(1) {
             self.start_membership_change();
         }
         self.replicate();
@@ -307,12 +310,12 @@ impl Run {
         let mut renewal = self.holder.create_renewal(self.node_clock.reading_at(self.now_ms));
         renewal.lease_ms = self.member_times().lease_ms();
         for machine_index in 0..MACHINE_COUNT {
-            let copy_count = if self.random.chance(5) { 2 } else { 1 };
+            let copy_count = if self.random.is_true_with_percent(5) { 2 } else { 1 };
             for _ in 0..copy_count {
                 if let Some(delay_ms) =
-                    self.draw_network_delay_ms(self.phase.is_down_to_member[machine_index])
+                    self.draw_network_delay_ms(self.network_phase.is_down_to_member[machine_index])
                 {
-                    self.schedule(delay_ms, Event::Renewal { machine_index, renewal });
+                    self.schedule_event(delay_ms, Event::RenewalArrived { machine_index, renewal });
                 }
             }
         }
@@ -323,7 +326,7 @@ impl Run {
             self.remaining_restarts -= 1;
             self.summary.restart_count += 1;
             let downtime_ms = self.random.pick(&[1, 100, 1_000, 3_000]);
-            self.schedule(downtime_ms, Event::Restart { machine_index });
+            self.schedule_event(downtime_ms, Event::ProcessRestarted { machine_index });
         }
     }
 
@@ -367,7 +370,7 @@ impl Run {
         }
         let all_members: BTreeSet<_> = (0..MACHINE_COUNT as u64).map(MemberId).collect();
         let mut new_voters = all_members.clone();
-        new_voters.retain(|_| self.random.chance(50));
+        new_voters.retain(|_| self.random.is_true_with_percent(50));
         if new_voters.is_empty() {
             new_voters = all_members;
         }
@@ -389,9 +392,9 @@ impl Run {
     /// majority has. Once a joint membership is committed, proposes the final membership.
     fn replicate(&mut self) {
         for machine_index in 0..MACHINE_COUNT {
-            let is_reachable = !self.phase.is_down_to_leader[machine_index]
+            let is_reachable = !self.network_phase.is_down_to_leader[machine_index]
                 && self.machines[machine_index].grantor.is_some();
-            if is_reachable && self.random.chance(60) {
+            if is_reachable && self.random.is_true_with_percent(60) {
                 self.append_and_apply(machine_index);
             }
         }
@@ -419,7 +422,7 @@ impl Run {
     fn append_and_apply(&mut self, machine_index: usize) {
         let skips_wait = self.has_weakening(Weakening::NoMembershipWait);
         let ignores_membership = self.has_weakening(Weakening::MembershipIgnored);
-        let is_lagging = self.random.chance(40);
+        let is_lagging = self.random.is_true_with_percent(40);
         let machine = &mut self.machines[machine_index];
         let Some(grantor) = machine.grantor.as_mut() else { return };
         machine.appended_len = self.log.len();
@@ -440,7 +443,7 @@ impl Run {
             grantor
                 .on_membership_applied(self.memberships[membership_index].clone(), applied_at_ms);
         }
-        if self.random.chance(20) {
+        if self.random.is_true_with_percent(20) {
             machine.snapshot_len = applicable_len;
         }
     }
@@ -452,7 +455,7 @@ impl Run {
             apply_log(&self.log[..self.committed_len], &self.memberships);
         // The node has no link of its own to the leader: the state of the first machine's link is
         // used instead.
-        let is_node_reachable = !self.phase.is_down_to_leader[0];
+        let is_node_reachable = !self.network_phase.is_down_to_leader[0];
         if lost_lease.is_none() && lease > self.holder.lease() && is_node_reachable {
             self.holder.switch_lease(lease, LeaseTimes::DEFAULT);
             self.received_acks.switch_lease();
@@ -461,7 +464,7 @@ impl Run {
         let latest_membership =
             self.memberships[apply_log(&self.log, &self.memberships).membership_index].clone();
         let new_vote = LossVote::new(NODE, lease, latest_membership.clone());
-        let should_restart_vote = self.random.chance(1);
+        let should_restart_vote = self.random.is_true_with_percent(1);
         if should_restart_vote || !self.vote.is_about(NODE, lease, latest_membership.id) {
             self.vote = new_vote;
         }
@@ -475,7 +478,7 @@ impl Run {
             }
         }
         for machine_index in 0..MACHINE_COUNT {
-            if !self.phase.is_down_to_leader[machine_index] {
+            if !self.network_phase.is_down_to_leader[machine_index] {
                 self.request_promise(machine_index, lease);
             }
         }
@@ -495,33 +498,33 @@ impl Run {
                 // Send the promise, but reset the grantor, so that it keeps acknowledging renewals.
                 let promise = grantor_before_request.clone().confirm_durable(pending_promise);
                 self.machines[machine_index].grantor = Some(grantor_before_request);
-                Event::Promised(promise)
+                Event::PromiseArrived(promise)
             }
             PromiseResponse::MustPersist(pending_promise) => {
-                let sync_duration_ms = 1 + self.random.below(30);
+                let sync_duration_ms = 1 + self.random.number_below(30);
                 let synced_event =
                     Event::PromiseSynced { machine_index, start_count, pending_promise };
-                self.schedule(sync_duration_ms, synced_event);
+                self.schedule_event(sync_duration_ms, synced_event);
                 return;
             }
-            PromiseResponse::Promised(promise) => Event::Promised(promise),
+            PromiseResponse::Promised(promise) => Event::PromiseArrived(promise),
             PromiseResponse::Waiting { heartbeat_age_ms, .. } => {
-                Event::NotPromised { machine_index, heartbeat_age_ms }
+                Event::RefusalArrived { machine_index, heartbeat_age_ms }
             }
             PromiseResponse::Persisting | PromiseResponse::OtherLease { .. } => return,
         };
         let is_partitioned = false;
         if let Some(delay_ms) = self.draw_network_delay_ms(is_partitioned) {
-            self.schedule(delay_ms, reply);
+            self.schedule_event(delay_ms, reply);
         }
     }
 
     fn handle_event(&mut self, event: Event) {
         match event {
-            Event::Renewal { machine_index, renewal } => {
+            Event::RenewalArrived { machine_index, renewal } => {
                 self.handle_renewal(machine_index, &renewal)
             }
-            Event::Ack(mut ack) => {
+            Event::AckArrived(mut ack) => {
                 let node_now_ms = self.node_clock.reading_at(self.now_ms);
                 if self.has_weakening(Weakening::TimeAtAckArrival) {
                     ack.sent_at_ms = self.holder.create_renewal(node_now_ms).sent_at_ms;
@@ -532,14 +535,15 @@ impl Run {
                     ack.membership = Membership::new(id, [ack.member]);
                 }
                 if self.holder.on_ack(&ack, node_now_ms) {
-                    self.summary.has_cluster_grown |= self.received_acks.record_ack(&ack);
+                    self.summary.has_cluster_grown |=
+                        self.received_acks.record_and_detect_growth(&ack);
                 }
             }
             Event::PromiseSynced { machine_index, start_count, pending_promise } => {
                 let machine = &mut self.machines[machine_index];
                 let has_crashed = machine.start_count != start_count || machine.grantor.is_none();
                 // A write that is in progress during a crash may or may not reach the disk.
-                if has_crashed && self.random.chance(50) {
+                if has_crashed && self.random.is_true_with_percent(50) {
                     return;
                 }
                 machine.promises_on_disk.insert(pending_promise.record());
@@ -548,17 +552,17 @@ impl Run {
                 };
                 let promise = grantor.confirm_durable(pending_promise);
                 if let Some(delay_ms) =
-                    self.draw_network_delay_ms(self.phase.is_down_to_leader[machine_index])
+                    self.draw_network_delay_ms(self.network_phase.is_down_to_leader[machine_index])
                 {
-                    self.schedule(delay_ms, Event::Promised(promise));
+                    self.schedule_event(delay_ms, Event::PromiseArrived(promise));
                 }
                 // Correlate the faults: a crash right after a promise is the most likely to expose
                 // a bug.
-                if self.remaining_restarts > 0 && self.random.chance(20) {
+                if self.remaining_restarts > 0 && self.random.is_true_with_percent(20) {
                     self.crash(machine_index);
                 }
             }
-            Event::Promised(mut promise) => {
+            Event::PromiseArrived(mut promise) => {
                 if self.has_weakening(Weakening::MembershipIgnored) {
                     let latest_membership_index =
                         apply_log(&self.log, &self.memberships).membership_index;
@@ -566,10 +570,10 @@ impl Run {
                 }
                 self.vote.on_promise(&promise);
             }
-            Event::NotPromised { machine_index, heartbeat_age_ms } => {
+            Event::RefusalArrived { machine_index, heartbeat_age_ms } => {
                 self.vote.on_not_promised(MemberId(machine_index as u64), heartbeat_age_ms);
             }
-            Event::Restart { machine_index } => self.start_process(machine_index),
+            Event::ProcessRestarted { machine_index } => self.start_process(machine_index),
         }
     }
 
@@ -579,9 +583,9 @@ impl Run {
         let Some(grantor) = machine.grantor.as_mut() else { return };
         let Ok(ack) = grantor.on_renewal(renewal, member_now_ms) else { return };
         if let Some(delay_ms) =
-            self.draw_network_delay_ms(self.phase.is_down_from_member[machine_index])
+            self.draw_network_delay_ms(self.network_phase.is_down_from_member[machine_index])
         {
-            self.schedule(delay_ms, Event::Ack(ack));
+            self.schedule_event(delay_ms, Event::AckArrived(ack));
         }
     }
 }

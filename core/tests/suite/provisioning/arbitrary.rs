@@ -8,7 +8,7 @@ pub(crate) fn add_pools(cluster: &mut TestCluster) {
     for (name, capacity_type) in [("gpu", Capacity::Dedicated), ("spot", Capacity::Spot)] {
         let pool = cluster.add_managed_pool(
             name,
-            ProvisioningSettings { capacity_type, ..default_provisioning(provider) },
+            ProvisioningSettings { capacity_type, ..default_provisioning_settings(provider) },
         );
         let machine_count = 1;
         let machine = cluster.order_machines(pool, machine_count)[0];
@@ -32,7 +32,7 @@ pub(crate) fn provisioning_command(
     let pool =
         state.managed_pools.iter().nth(pick_index(state.managed_pools.len())).map(|(id, _)| *id);
     // Pick among the machines that are not deleted.
-    let machine_keys = &state.machine_index.live;
+    let machine_keys = &state.machine_index.not_deleted;
     let picked_id =
         machine_keys.iter().nth(pick_index(machine_keys.len())).map(|((_, id), ())| *id);
     // Occasionally use an arbitrary id, which probably belongs to no machine.
@@ -71,7 +71,7 @@ pub(crate) fn provisioning_command(
         (12..=17, _, Some(machine)) => {
             let observations = [first_seed, second_seed]
                 .map(|seed| arbitrary_observation(machine.name.clone(), seed));
-            let observe = ProvisionCommand::Observe(observations.into());
+            let observe = ProvisionCommand::RecordObservations(observations.into());
             (Actor::User(machine.provider), Command::Provision(observe))
         }
         (18, ..) => as_leader(ProvisionCommand::CancelDrain(machine_id)),
@@ -108,7 +108,7 @@ fn arbitrary_inventory(machine: &Machine, first_seed: u8, second_seed: u8) -> In
 }
 
 fn arbitrary_pool_command(service: PrincipalId, first_seed: u8, second_seed: u8) -> Command {
-    let mut settings = default_provisioning(service);
+    let mut settings = default_provisioning_settings(service);
     settings.machines_min = u32::from(second_seed % 3);
     settings.machines_max = u32::from(second_seed % 8);
     settings.zones =

@@ -6,8 +6,10 @@ use yard_core::limits::*;
 
 /// Reports, as the provider, that a machine could not be created, and then that it is deleted.
 fn fail_creation(cloud: &mut CloudFixture, id: MachineId, kind: ProviderFailureKind) {
-    cloud.cluster.observe(id, |name| Observation::CreateFailed(name, provider_error(kind)));
-    cloud.cluster.observe(id, Observation::Deleted);
+    cloud
+        .cluster
+        .report_observation(id, |name| Observation::CreateFailed(name, provider_error(kind)));
+    cloud.cluster.report_observation(id, Observation::Deleted);
 }
 
 /// The remaining back-off of each offering, in seconds.
@@ -29,7 +31,7 @@ fn cloud_with_two_shapes_in_two_zones() -> CloudFixture {
 }
 
 #[test]
-fn a_capacity_error_backs_off_one_offering_and_doubles_once_per_round_of_orders() {
+fn the_backoff_of_an_offering_doubles_once_per_round_of_capacity_errors() {
     let mut cloud = cloud_with_two_shapes_in_two_zones();
     for expected_backoff_s in [30, 60, 120, 240, 480, 900, 900] {
         let ids_by_order = [3, 1].map(|count| cloud.cluster.order_machines(cloud.pool, count));
@@ -72,7 +74,7 @@ fn a_quota_error_backs_off_all_zones_of_a_shape_and_initial_machines_are_ordered
         (vec![30, 30, 0, 0], 1)
     );
     // Configuring the pool again clears its back-offs, even without a change.
-    cloud.cluster.apply_ok(cloud.cluster.admin_actor(), cloud.settings_command(|_| ()));
+    cloud.cluster.apply_ok(cloud.cluster.admin_actor(), cloud.change_settings_command(|_| ()));
     assert_eq!(remaining_backoffs_s(&cloud), [0; 4]);
 }
 
@@ -86,7 +88,7 @@ fn the_breaker_opens_half_opens_and_closes() {
         cloud.force_delete(id, PhaseReason::NotJoined);
         assert_eq!(
             remaining_pause_ms(&cloud),
-            if failure_count < BREAKER_FAILURES { 0 } else { BREAKER_PAUSE_MS }
+            if failure_count < FAILURES_TO_OPEN_BREAKER { 0 } else { BREAKER_PAUSE_MS }
         );
     }
     let order_during_pause =
@@ -118,7 +120,7 @@ fn a_reboot_is_requested_once_and_dropped_if_the_machine_recovers() {
     cloud.cluster.apply_refused(Actor::Leader, Command::Provision(reboot.clone()));
     // The number in `Reboot` and `Rebooted` counts the machine's reboots.
     assert_eq!(cloud.provider_work().intents[0].action, DesiredAction::Reboot(1));
-    cloud.cluster.observe(id, |name| Observation::Rebooted(name, 1));
+    cloud.cluster.report_observation(id, |name| Observation::Rebooted(name, 1));
     cloud.cluster.apply_provision_command(reboot);
     cloud.cluster.update_inventory(node, |inventory| inventory.devices[0].healthy = true);
     assert_eq!(
@@ -133,7 +135,7 @@ fn a_reboot_is_requested_once_and_dropped_if_the_machine_recovers() {
 }
 
 #[test]
-fn repeated_errors_keep_their_last_boot_logs_and_evict_no_other_error() {
+fn repeated_errors_keep_their_last_boot_logs_and_do_not_displace_other_errors() {
     let mut cloud = CloudFixture::with_settings(|settings| settings.machines_max = 40);
     let ids = cloud.cluster.order_machines(cloud.pool, 2 * POOL_ERRORS_MAX as u64 + 1);
     fail_creation(&mut cloud, ids[0], ProviderFailureKind::Invalid);
@@ -145,7 +147,9 @@ fn repeated_errors_keep_their_last_boot_logs_and_evict_no_other_error() {
             reason,
             force: false,
         });
-        cloud.cluster.observe(machine, |name| Observation::BootLog(name, long_log.as_str().into()));
+        cloud.cluster.report_observation(machine, |name| {
+            Observation::BootLog(name, long_log.as_str().into())
+        });
     }
     let (first_error, later_errors) = cloud.managed_pool().errors.split_first().unwrap();
     assert_eq!(
@@ -163,7 +167,7 @@ fn repeated_errors_keep_their_last_boot_logs_and_evict_no_other_error() {
 }
 
 #[test]
-fn a_machine_counts_once_among_the_errors_although_it_is_drained_and_then_deleted() {
+fn a_machine_that_is_drained_and_then_deleted_counts_as_one_error() {
     let mut cloud = CloudFixture::new();
     let ids = [(); 3].map(|()| cloud.add_ready_machine()).map(|(machine, _)| machine);
     for machine in ids {

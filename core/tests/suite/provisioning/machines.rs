@@ -5,7 +5,7 @@ use yard_common::ExitCause;
 use yard_core::limits::*;
 
 /// The `Debug` form of the action that the provider must take for the first machine.
-fn desired_action(cloud: &CloudFixture) -> String {
+fn desired_action_text(cloud: &CloudFixture) -> String {
     format!("{:?}", cloud.provider_work().intents[0].action)
 }
 
@@ -17,12 +17,12 @@ fn delete_idle_command(machine: MachineId) -> ProvisionCommand {
 fn a_machine_boots_works_drains_and_is_deleted_with_its_node() {
     let mut cloud = CloudFixture::new();
     let id = cloud.order_machine();
-    assert_eq!(desired_action(&cloud), "Create");
-    cloud.cluster.observe(id, Observation::Created);
-    assert_eq!(desired_action(&cloud), "Watch(reachable: false)");
+    assert_eq!(desired_action_text(&cloud), "Create");
+    cloud.cluster.report_observation(id, Observation::Created);
+    assert_eq!(desired_action_text(&cloud), "Watch(reachable: false)");
     cloud.cluster.advance_time(1_000);
     let node = cloud.cluster.boot_machine(id, 2);
-    assert_eq!(desired_action(&cloud), "Watch(reachable: true)");
+    assert_eq!(desired_action_text(&cloud), "Watch(reachable: true)");
     cloud.cluster.advance_time(2_000);
     let job = cloud.cluster.submit(single_task_job());
     let allocation = cloud.cluster.place(job, TaskRange::one(0), &[node]);
@@ -36,14 +36,14 @@ fn a_machine_boots_works_drains_and_is_deleted_with_its_node() {
     cloud.cluster.apply_provision_command(drain);
     assert!(
         cloud
-            .refusal_message(Command::Provision(delete_idle_command(id)))
+            .apply_refused_with_message(Command::Provision(delete_idle_command(id)))
             .contains("the only copy")
     );
     cloud.cluster.report_evacuation(id, None);
     cloud.cluster.apply_provision_command(delete_idle_command(id));
-    assert_eq!(desired_action(&cloud), "Delete(boot_log: false)");
+    assert_eq!(desired_action_text(&cloud), "Delete(boot_log: false)");
     cloud.cluster.advance_time(8_000);
-    cloud.cluster.observe(id, Observation::Deleted);
+    cloud.cluster.report_observation(id, Observation::Deleted);
     assert!(cloud.cluster.state.nodes.is_empty() && cloud.provider_work().intents.is_empty());
     cloud.cluster.advance_time(DELETED_MACHINE_RETENTION_MS - 1);
     assert_eq!(cloud.provider_work().deleted_machines.len(), 1);
@@ -60,7 +60,7 @@ fn a_machine_boots_works_drains_and_is_deleted_with_its_node() {
 }
 
 #[test]
-fn a_token_admits_its_machine_until_the_agent_has_connected() {
+fn a_join_token_is_valid_only_for_its_machine_and_until_the_agent_connects() {
     let mut cloud = CloudFixture::new();
     let id = cloud.order_machine();
     let other_machine = cloud.order_machine();
@@ -107,16 +107,16 @@ fn outdated_observations_change_nothing() {
     let mut cloud = CloudFixture::new();
     let (id, _) = cloud.add_ready_machine();
     let machine_before = cloud.machine(id).clone();
-    cloud.cluster.observe(id, Observation::Created);
-    cloud.cluster.observe(id, |name| {
+    cloud.cluster.report_observation(id, Observation::Created);
+    cloud.cluster.report_observation(id, |name| {
         Observation::CreateFailed(name, provider_error(ProviderFailureKind::Quota))
     });
-    cloud.cluster.observe(id, |name| Observation::Rebooted(name, 1));
-    cloud.cluster.observe(id, Observation::Deleted);
+    cloud.cluster.report_observation(id, |name| Observation::Rebooted(name, 1));
+    cloud.cluster.report_observation(id, Observation::Deleted);
     assert_eq!(*cloud.machine(id), machine_before);
     cloud.force_delete(id, PhaseReason::Idle);
     let pool_before = cloud.managed_pool().clone();
-    cloud.cluster.observe(id, Observation::Deleted);
+    cloud.cluster.report_observation(id, Observation::Deleted);
     cloud.report_reclaimed(id);
     assert_eq!(*cloud.managed_pool(), pool_before);
 }
@@ -184,14 +184,14 @@ fn a_drained_machine_leaves_the_arbiter_set_before_it_is_deleted() {
         }
         assert_eq!(
             cloud.cluster.last_events(),
-            [yard_core::event::Event::Changed(Object::Machine(id))]
+            [yard_core::event::Event::ObjectChanged(Object::Machine(id))]
         );
         cloud.cluster.apply_provision_command(delete_idle_command(id));
     }
 }
 
 #[test]
-fn node_commands_do_not_leak_the_machine_of_the_node() {
+fn node_commands_cannot_leave_a_vm_without_its_machine_record() {
     let mut cloud = CloudFixture::new();
     let (id, node) = cloud.add_ready_machine();
     let admin = cloud.cluster.admin_actor();
@@ -199,22 +199,28 @@ fn node_commands_do_not_leak_the_machine_of_the_node() {
     cloud.drain(id, RunningJobs::Wait);
     assert!(
         cloud
-            .refusal_message(Command::Node(NodeCommand::Remove(node)))
+            .apply_refused_with_message(Command::Node(NodeCommand::Remove(node)))
             .contains("`yard machine rm")
     );
     let schedule = DrainSchedule { delay_ms: 9, grace_ms: None, reason: String::new() };
     let postpone_drain = Command::Node(NodeCommand::Drain { node, schedule });
-    assert!(cloud.refusal_message(postpone_drain).contains("already draining"));
+    assert!(cloud.apply_refused_with_message(postpone_drain).contains("already draining"));
     cloud.cluster.apply_ok(admin, undrain.clone());
     assert_eq!(cloud.machine(id).phase, MachinePhase::Joined);
     let confirm_deleted_command = Command::Provision(ProvisionCommand::ConfirmDeleted(id));
-    assert!(cloud.refusal_message(confirm_deleted_command.clone()).contains("not being deleted"));
+    assert!(
+        cloud
+            .apply_refused_with_message(confirm_deleted_command.clone())
+            .contains("not being deleted")
+    );
     cloud.cluster.mark_lost(node);
     cloud.cluster.apply_ok(admin, Command::Node(NodeCommand::ConfirmDead(node)));
-    assert_eq!(desired_action(&cloud), "Delete(boot_log: false)");
-    assert!(cloud.refusal_message(undrain).contains("cannot be undone"));
+    assert_eq!(desired_action_text(&cloud), "Delete(boot_log: false)");
+    assert!(cloud.apply_refused_with_message(undrain).contains("cannot be undone"));
     cloud.cluster.mark_reachable(node);
-    assert!(cloud.refusal_message(confirm_deleted_command.clone()).contains("still running"));
+    assert!(
+        cloud.apply_refused_with_message(confirm_deleted_command.clone()).contains("still running")
+    );
     cloud.cluster.mark_lost(node);
     cloud.cluster.apply_ok(admin, confirm_deleted_command);
     assert!(
@@ -224,7 +230,7 @@ fn node_commands_do_not_leak_the_machine_of_the_node() {
 
 #[test]
 #[ignore = "slow: 100,000 machines"]
-fn churn_does_not_grow_the_state_or_reach_the_node_limit() {
+fn replacing_many_machines_does_not_grow_the_state_or_reach_the_node_limit() {
     let mut cloud = CloudFixture::new();
     cloud.cluster.should_audit = false;
     // The size of the state after each round of `DELETED_MACHINES_MAX` machines. No record expires

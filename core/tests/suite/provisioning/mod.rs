@@ -32,7 +32,7 @@ impl CloudFixture {
     fn with_settings(change: impl FnOnce(&mut ProvisioningSettings)) -> CloudFixture {
         let mut cluster = TestCluster::new();
         let provider = cluster.add_provider("cloud");
-        let mut settings = default_provisioning(provider);
+        let mut settings = default_provisioning_settings(provider);
         change(&mut settings);
         let pool = cluster.add_managed_pool("gpu", settings);
         CloudFixture { cluster, provider, pool }
@@ -47,7 +47,7 @@ impl CloudFixture {
     }
 
     /// The command that changes the pool's settings.
-    fn settings_command(&self, change: impl FnOnce(&mut ProvisioningSettings)) -> Command {
+    fn change_settings_command(&self, change: impl FnOnce(&mut ProvisioningSettings)) -> Command {
         let mut settings = self.managed_pool().settings.clone();
         change(&mut settings);
         let initial_count = 0;
@@ -80,17 +80,23 @@ impl CloudFixture {
             reason,
             force: true,
         });
-        self.cluster.observe(machine, Observation::Deleted);
+        self.cluster.report_observation(machine, Observation::Deleted);
     }
 
     /// Reports, as the provider, that the cloud has reclaimed a machine's VM.
     fn report_reclaimed(&mut self, id: MachineId) {
-        self.cluster.observe(id, |machine| Observation::Stopped { machine, was_reclaimed: true });
+        self.cluster.report_observation(id, |machine| Observation::Stopped {
+            machine,
+            was_reclaimed: true,
+        });
     }
 
     /// Reports, as the provider, that a machine's VM has stopped without being reclaimed.
     fn report_stopped(&mut self, id: MachineId) {
-        self.cluster.observe(id, |machine| Observation::Stopped { machine, was_reclaimed: false });
+        self.cluster.report_observation(id, |machine| Observation::Stopped {
+            machine,
+            was_reclaimed: false,
+        });
     }
 
     /// The `ProviderWork` message that the provider would receive now: its intents for machines,
@@ -102,7 +108,7 @@ impl CloudFixture {
 
     /// Applies a command as the administrator. It must be refused; returns the rejection's message.
     #[track_caller]
-    fn refusal_message(&mut self, command: Command) -> String {
+    fn apply_refused_with_message(&mut self, command: Command) -> String {
         self.cluster
             .apply_refused(self.cluster.admin_actor(), command)
             .describe(&self.cluster.state)

@@ -33,7 +33,7 @@ fn provisioning_is_refused_below_its_feature_level() {
 }
 
 #[test]
-fn a_queue_keeps_its_capacity_order_if_a_change_omits_it() {
+fn a_queue_keeps_its_spot_preference_if_a_change_omits_it() {
     let mut cluster = TestCluster::new();
     for capacity_order in [Some(CapacityOrder::SpotFirst), None] {
         let queue_config = QueueConfig { capacity_order, ..QueueConfig::default() };
@@ -53,15 +53,19 @@ fn a_service_gets_no_roles_and_observes_only_its_own_machines() {
     let mut cloud = CloudFixture::new();
     let id = cloud.order_machine();
     let service = cloud.provider;
-    let grants = vec![Grant { workspace: None, role: Role::Admin }];
+    let grants = vec![RoleGrant { workspace: None, role: Role::Admin }];
     let grant_admin_role =
         Command::Access(AccessCommand::SetUser { user: service, unix_login: None, grants });
-    assert!(cloud.refusal_message(grant_admin_role).starts_with("service cloud is not a user"));
+    assert!(
+        cloud
+            .apply_refused_with_message(grant_admin_role)
+            .starts_with("service cloud is not a user")
+    );
     let other_provider = Actor::User(cloud.cluster.add_provider("other"));
     let created_observation = Observation::Created(cloud.machine(id).name.clone());
     let rejection = cloud.cluster.apply_refused(
         other_provider,
-        Command::Provision(ProvisionCommand::Observe(vec![created_observation])),
+        Command::Provision(ProvisionCommand::RecordObservations(vec![created_observation])),
     );
     assert!(matches!(rejection, Rejection::NotAllowed(_)));
     let failed_shape_description = Observation::ShapeDescribed(
@@ -70,7 +74,7 @@ fn a_service_gets_no_roles_and_observes_only_its_own_machines() {
     );
     cloud.cluster.apply_ok(
         other_provider,
-        Command::Provision(ProvisionCommand::Observe(vec![failed_shape_description])),
+        Command::Provision(ProvisionCommand::RecordObservations(vec![failed_shape_description])),
     );
     assert_eq!(cloud.managed_pool().shape_infos, [ShapeInfo::default()]);
 }
@@ -82,15 +86,21 @@ fn pools_and_services_are_removed_only_when_they_have_no_machines() {
     let other_provider = cloud.cluster.add_provider("other");
     let remove_pool = Command::Config(ConfigCommand::RemovePool(cloud.pool));
     let remove_service = Command::Provision(ProvisionCommand::RemoveService(cloud.provider));
-    assert!(cloud.refusal_message(remove_pool.clone()).contains("`yard pool scale gpu 0 --wait`"));
     assert!(
         cloud
-            .refusal_message(cloud.settings_command(|settings| settings.provider = other_provider))
+            .apply_refused_with_message(remove_pool.clone())
+            .contains("`yard pool scale gpu 0 --wait`")
+    );
+    assert!(
+        cloud
+            .apply_refused_with_message(
+                cloud.change_settings_command(|settings| settings.provider = other_provider)
+            )
             .contains("still has machines")
     );
     assert!(
         cloud
-            .refusal_message(remove_service.clone())
+            .apply_refused_with_message(remove_service.clone())
             .contains("pool gpu gets its machines from it")
     );
     cloud.force_delete(id, PhaseReason::Operator);
@@ -123,11 +133,11 @@ fn an_instance_with_another_account_waits_until_there_are_no_machines() {
 }
 
 #[test]
-fn managed_and_hand_installed_nodes_never_share_a_pool() {
+fn managed_and_manually_installed_nodes_are_never_in_one_pool() {
     let mut cloud = CloudFixture::new();
     let add_join_token = |pool| {
         let token = TokenId::from_u128(9);
-        let scope = TokenScope::Join(pool);
+        let scope = TokenScope::JoinPool(pool);
         Command::Access(AccessCommand::AddToken {
             token,
             secret_sha256: [1; 32],
@@ -135,15 +145,21 @@ fn managed_and_hand_installed_nodes_never_share_a_pool() {
             lifetime_ms: 9,
         })
     };
-    assert!(cloud.refusal_message(add_join_token(cloud.pool)).starts_with("pool gpu is managed"));
+    assert!(
+        cloud
+            .apply_refused_with_message(add_join_token(cloud.pool))
+            .starts_with("pool gpu is managed")
+    );
     let initial_count = 0;
     let make_managed = |pool_name| {
-        reconfigure_command(pool_name, default_provisioning(cloud.provider), initial_count)
+        reconfigure_command(pool_name, default_provisioning_settings(cloud.provider), initial_count)
     };
     let manage_default = make_managed("default");
     let manage_empty = make_managed("empty");
     cloud.cluster.join_node("own", NODE_CPU_COUNT, NO_GPUS);
-    assert!(cloud.refusal_message(manage_default).contains("installed by hand (nodes: 1)"));
+    assert!(
+        cloud.apply_refused_with_message(manage_default).contains("installed by hand (nodes: 1)")
+    );
     let admin = cloud.cluster.admin_actor();
     cloud.cluster.apply_ok(
         admin,
@@ -156,7 +172,7 @@ fn managed_and_hand_installed_nodes_never_share_a_pool() {
 }
 
 #[test]
-fn bad_settings_are_refused_with_field_and_value() {
+fn invalid_settings_are_refused_with_the_field_and_value_in_the_message() {
     type Change = fn(&mut ProvisioningSettings);
     let cases: [(Change, &str); 9] = [
         (|settings| settings.machines_min = 9, "min: 9 is more than the pool's maximum of 8"),
@@ -180,17 +196,19 @@ fn bad_settings_are_refused_with_field_and_value() {
     ];
     let mut cloud = CloudFixture::new();
     for (change, expected) in cases {
-        let message = cloud.refusal_message(cloud.settings_command(change));
+        let message = cloud.apply_refused_with_message(cloud.change_settings_command(change));
         assert!(message.starts_with(expected), "{message}");
     }
     let should_create = true;
     let initial_count = 9;
-    let settings = default_provisioning(cloud.provider);
+    let settings = default_provisioning_settings(cloud.provider);
     let too_many_initial = configure_pool_command("new", should_create, settings, initial_count);
-    assert!(cloud.refusal_message(too_many_initial).starts_with("initial: 9 is more than"));
+    assert!(
+        cloud.apply_refused_with_message(too_many_initial).starts_with("initial: 9 is more than")
+    );
     cloud.cluster.apply_ok(
         cloud.cluster.admin_actor(),
-        cloud.settings_command(|settings| settings.machines_max = MACHINES_MAX as u32),
+        cloud.change_settings_command(|settings| settings.machines_max = MACHINES_MAX as u32),
     );
 }
 
@@ -231,17 +249,19 @@ fn an_order_is_accepted_once_and_never_exceeds_the_maximum() {
 }
 
 #[test]
-fn a_provider_describes_the_shapes_that_the_operator_does_not() {
+fn the_provider_supplies_shape_resources_that_the_settings_omit() {
     let mut cloud = CloudFixture::with_settings(|settings| settings.shapes[0].resources = None);
     let described_resources =
-        default_provisioning(cloud.provider).shapes[0].resources.clone().unwrap();
+        default_provisioning_settings(cloud.provider).shapes[0].resources.clone().unwrap();
     let invalid_result = Ok(MachineResources::default());
     let throttled_result = Err(provider_error(ProviderFailureKind::Throttled));
     for (result, is_known) in
         [(invalid_result, false), (Ok(described_resources), true), (throttled_result, true)]
     {
-        let observe =
-            ProvisionCommand::Observe(vec![Observation::ShapeDescribed("small".into(), result)]);
+        let observe = ProvisionCommand::RecordObservations(vec![Observation::ShapeDescribed(
+            "small".into(),
+            result,
+        )]);
         cloud.cluster.apply_ok(Actor::User(cloud.provider), Command::Provision(observe));
         assert_eq!(cloud.managed_pool().resources("small").is_some(), is_known);
         assert_eq!(cloud.provider_work().shapes_to_describe.is_empty(), is_known);
@@ -249,12 +269,12 @@ fn a_provider_describes_the_shapes_that_the_operator_does_not() {
 }
 
 #[test]
-fn auto_amounts_of_an_empty_pool_follow_its_shape() {
+fn auto_memory_in_a_pool_without_nodes_is_derived_from_its_machine_shape() {
     let mut cloud = CloudFixture::new();
     let mut group = job_with_gpus(1).shape.groups.remove(0);
     group.memory = RequestedAmount::Auto;
     let auto_memory_bytes = |cloud: &CloudFixture| {
-        cloud.cluster.state.pools[cloud.pool].amounts_of(&group).memory_bytes
+        cloud.cluster.state.pools[cloud.pool].per_node_amounts(&group).memory_bytes
     };
     // The shape has 16 GiB and 2 GPUs. A job with one GPU gets 15/16 of half of the memory.
     assert_eq!(auto_memory_bytes(&cloud), 15 * GIB / 2);
@@ -264,23 +284,23 @@ fn auto_amounts_of_an_empty_pool_follow_its_shape() {
     cloud.force_delete(id, PhaseReason::Idle);
     cloud.cluster.apply_ok(
         cloud.cluster.admin_actor(),
-        cloud.settings_command(|settings| settings.machines_max = 1),
+        cloud.change_settings_command(|settings| settings.machines_max = 1),
     );
     assert_eq!(auto_memory_bytes(&cloud), 15 * GIB / 4);
     cloud.cluster.apply_ok(
         cloud.cluster.admin_actor(),
-        cloud.settings_command(|settings| settings.vm_image = Some("new".into())),
+        cloud.change_settings_command(|settings| settings.vm_image = Some("new".into())),
     );
     assert_eq!(auto_memory_bytes(&cloud), 15 * GIB / 2);
 }
 
 #[test]
-fn a_shape_is_measured_after_the_setup_and_its_reboot() {
+fn a_shape_is_measured_only_after_the_setup_script_and_its_reboot() {
     let mut cloud = CloudFixture::new();
     let setup = Setup { script: "install-driver".into(), variables: vec![], timeout_ms: 60_000 };
     cloud.cluster.apply_ok(
         cloud.cluster.admin_actor(),
-        Command::Config(ConfigCommand::SetSetup(cloud.pool, Some(setup))),
+        Command::Config(ConfigCommand::SetPoolSetup(cloud.pool, Some(setup))),
     );
     let machine = cloud.order_machine();
     let gpu_count_before_setup = 0;
@@ -335,12 +355,14 @@ fn one_machine_with_a_missing_gpu_does_not_shrink_its_shape_permanently() {
 fn only_vms_without_a_machine_record_are_listed_as_unknown() {
     let mut cloud = CloudFixture::new();
     let id = cloud.order_machine();
-    cloud.cluster.observe(id, |name| Observation::UnknownVms(vec!["z".into(), name, "a".into()]));
+    cloud
+        .cluster
+        .report_observation(id, |name| Observation::UnknownVms(vec!["z".into(), name, "a".into()]));
     assert_eq!(cloud.provider_work().unknown_vms, ["a", "z"].map(Box::from));
 }
 
 #[test]
-fn a_discarded_measurement_does_not_return_with_the_machines_of_the_old_image() {
+fn after_a_measurement_reset_only_new_machines_measure_the_shape() {
     let mut cloud = CloudFixture::new();
     let old_machine = cloud.order_machine();
     let reported_gpu_count = 0;
@@ -350,7 +372,7 @@ fn a_discarded_measurement_does_not_return_with_the_machines_of_the_old_image() 
         (&missing_gpus.machine, missing_gpus.expected_count, missing_gpus.actual_count),
         (&cloud.machine(old_machine).name, 2, 0)
     );
-    let reset_measurements = ProvisionCommand::Configure {
+    let reset_measurements = ProvisionCommand::ConfigurePool {
         pool: "gpu".into(),
         new_pool_settings: None,
         settings: Box::new(cloud.managed_pool().settings.clone()),

@@ -71,7 +71,7 @@ fn a_drain_requests_a_checkpoint_and_then_requeues_or_cancels() {
 }
 
 #[test]
-fn a_manual_eviction_still_uses_a_retry() {
+fn a_node_drain_by_an_operator_uses_a_retry() {
     let mut cloud = CloudFixture::new();
     let job = submit_job_without_retries(&mut cloud, 1);
     let (_, node, allocation) = start_on_new_machine(&mut cloud, job);
@@ -107,7 +107,7 @@ fn a_reclaim_uses_no_retry_regardless_of_how_it_is_detected() {
         }
         cloud.report_reclaimed(id);
         assert_requeued_without_using_a_retry(&cloud, job);
-        cloud.cluster.observe(id, Observation::Deleted);
+        cloud.cluster.report_observation(id, Observation::Deleted);
         assert!(cloud.cluster.state.nodes.is_empty(), "{detected_by}");
         // Each reclaim here is an early loss, and the third opens the pool's circuit breaker. Wait
         // until the pool may order machines again.
@@ -124,7 +124,7 @@ fn a_gang_that_fails_because_a_peer_was_reclaimed_uses_no_retry() {
     let allocation = start_job(&mut cloud, job, &[reclaimed_node, first_survivor, second_survivor]);
     cloud.cluster.report_exited(first_survivor, allocation, ExitCause::Exited(1));
     cloud.report_reclaimed(reclaimed_machine);
-    cloud.cluster.observe(reclaimed_machine, Observation::Deleted);
+    cloud.cluster.report_observation(reclaimed_machine, Observation::Deleted);
     assert!(
         cloud.cluster.state.nodes.get(reclaimed_node).is_some(),
         "the attempt still refers to the node"

@@ -32,7 +32,7 @@ fn total_cost_micros(cloud: &CloudFixture) -> u64 {
 /// A value of `set_budget`'s argument `stops_jobs`: an exhausted budget stops the running jobs.
 const STOPS_JOBS: bool = true;
 /// A value of `set_budget`'s argument `stops_jobs`: running jobs continue.
-const KEEPS_JOBS: bool = false;
+const KEEPS_JOBS_RUNNING: bool = false;
 
 /// Sets a daily budget that pays for `machine_minutes` minutes of one machine, and warns at 80%.
 fn set_budget(
@@ -90,7 +90,7 @@ fn a_workspace_pays_for_the_boot_and_the_idle_time_that_it_causes() {
     let order = Order { workspace, ..cloud.cluster.build_order(cloud.pool, FIRST_OFFERING, 1) };
     cloud.cluster.apply_provision_command(ProvisionCommand::Order(Box::new(order)));
     let id = MachineId(1);
-    cloud.cluster.observe(id, Observation::Created);
+    cloud.cluster.report_observation(id, Observation::Created);
     cloud.cluster.advance_time(3 * MINUTE_MS);
     let node = cloud.cluster.boot_machine(id, 2);
     let allocation = cloud.start_job(node);
@@ -120,7 +120,7 @@ fn costs_are_split_at_midnight_and_outlive_their_pool() {
 }
 
 #[test]
-fn old_costs_lose_their_date_and_keep_their_sum() {
+fn old_daily_costs_are_merged_into_one_undated_row() {
     let mut cloud = CloudFixture::new();
     advance_to_midnight(&mut cloud);
     cloud.add_ready_machine();
@@ -133,7 +133,7 @@ fn old_costs_lose_their_date_and_keep_their_sum() {
 }
 
 #[test]
-fn a_coordinator_outage_is_charged_and_does_not_change_the_order_time() {
+fn machine_time_during_an_outage_is_charged_and_the_order_time_is_unchanged() {
     let mut cloud = CloudFixture::new();
     let (id, _) = cloud.add_ready_machine();
     let ordered_wall_ms = cloud.cluster.state.clock.wall_ms;
@@ -159,7 +159,7 @@ fn raising_the_feature_level_keeps_the_earlier_cost() {
     // The last level before `BUDGETS`.
     let mut cluster = TestCluster::at_level(feature::TASK_DEADLINES);
     let provider = cluster.add_provider("cloud");
-    let pool = cluster.add_managed_pool("gpu", default_provisioning(provider));
+    let pool = cluster.add_managed_pool("gpu", default_provisioning_settings(provider));
     let mut cloud = CloudFixture { cluster, provider, pool };
     let (machine_to_delete, _) = cloud.add_ready_machine();
     cloud.add_ready_machine();
@@ -184,7 +184,7 @@ fn a_daily_budget_warns_then_refuses_orders_and_resets_at_midnight() {
     let allocation = cloud.start_job(node);
     let pool_scope = BudgetScope::Pool(cloud.pool);
     let machine_minutes = 10;
-    let key = set_budget(&mut cloud, pool_scope, machine_minutes, KEEPS_JOBS);
+    let key = set_budget(&mut cloud, pool_scope, machine_minutes, KEEPS_JOBS_RUNNING);
     let budget_level =
         |cloud: &CloudFixture| cloud.cluster.state.spending.budgets.get(&key).unwrap().level;
     for (minutes, expected_level) in
@@ -248,12 +248,13 @@ fn only_a_managed_pool_has_a_budget_and_it_is_removed_with_the_pool() {
     let mut cloud = CloudFixture::new();
     let pool_scope = BudgetScope::Pool(cloud.pool);
     let machine_minutes = 0;
-    let key = set_budget(&mut cloud, pool_scope, machine_minutes, KEEPS_JOBS);
+    let key = set_budget(&mut cloud, pool_scope, machine_minutes, KEEPS_JOBS_RUNNING);
     let settings =
         cloud.cluster.state.spending.budgets.get(&key).map(|budget| budget.settings.clone());
     let unmanaged_key = BudgetKey { scope: BudgetScope::Pool(PoolId(0)), ..key };
-    let message = cloud
-        .refusal_message(Command::Provision(ProvisionCommand::SetBudget(unmanaged_key, settings)));
+    let message = cloud.apply_refused_with_message(Command::Provision(
+        ProvisionCommand::SetBudget(unmanaged_key, settings),
+    ));
     assert!(message.contains("only managed pools have budgets"), "{message}");
     cloud.cluster.apply_ok(
         cloud.cluster.admin_actor(),
@@ -276,9 +277,9 @@ fn a_refused_deletion_counts_as_stuck_immediately_and_a_throttled_one_after_a_ti
             reason,
             force: true,
         });
-        cloud
-            .cluster
-            .observe(machine, |name| Observation::Retrying(name, Some(provider_error(kind))));
+        cloud.cluster.report_observation(machine, |name| {
+            Observation::Retrying(name, Some(provider_error(kind)))
+        });
         let now_ms = cloud.cluster.now_ms;
         assert_eq!(cloud.machine(machine).is_deletion_stuck(now_ms), is_stuck_immediately);
         assert!(cloud.machine(machine).is_deletion_stuck(now_ms + DELETION_TIMEOUT_MS));

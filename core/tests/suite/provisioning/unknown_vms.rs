@@ -6,21 +6,27 @@ use yard_core::feature;
 /// Reports, as the provider, all VMs that the cluster has no record of.
 fn report_unknown_vms(cloud: &mut CloudFixture, names: &[&str]) {
     let names = names.iter().map(|name| (*name).into()).collect();
-    let observe = ProvisionCommand::Observe(vec![Observation::UnknownVms(names)]);
+    let observe = ProvisionCommand::RecordObservations(vec![Observation::UnknownVms(names)]);
     cloud.cluster.apply_ok(Actor::User(cloud.provider), Command::Provision(observe));
 }
 
 #[test]
-fn only_a_reported_vm_with_a_generated_name_is_deleted() {
+fn an_unknown_vm_is_deleted_only_if_it_was_reported_and_has_a_generated_name() {
     let mut cloud = CloudFixture::new();
     let provider = cloud.provider;
     let delete_command =
         |name: &str| Command::Provision(ProvisionCommand::DeleteUnknownVm(provider, name.into()));
     let name = generate_machine_name("gpu", 7);
     assert_eq!(required_level(&delete_command(&name)), feature::BUDGETS);
-    assert!(cloud.refusal_message(delete_command(&name)).contains("has reported no unknown VM"));
+    assert!(
+        cloud
+            .apply_refused_with_message(delete_command(&name))
+            .contains("has reported no unknown VM")
+    );
     report_unknown_vms(&mut cloud, &[&name, "database"]);
-    assert!(cloud.refusal_message(delete_command("database")).contains("did not create it"));
+    assert!(
+        cloud.apply_refused_with_message(delete_command("database")).contains("did not create it")
+    );
     assert_eq!(cloud.provider_work().unknown_vms_to_delete, None);
     // Repeating the request is accepted.
     for _ in 0..2 {

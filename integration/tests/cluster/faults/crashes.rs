@@ -1,6 +1,6 @@
 //! Coordinators are killed or frozen under load.
 
-use super::{RECOVERY_TIME_MAX, REQUIREMENTS, SEED, await_service, keep_running_for};
+use super::{HISTORY_REQUIREMENTS, RECOVERY_TIME_MAX, SEED, await_recovery, let_load_run_for};
 use crate::world::await_some;
 use crate::world::clients::{ClientLoad, longest_write_gap_ms};
 use crate::world::gate::Gate;
@@ -37,7 +37,7 @@ fn leaders_are_killed_under_load() {
         let leader = cluster.await_leader();
         let killed_at_ms = load.now_ms();
         cluster.kill(leader);
-        await_service(&load);
+        await_recovery(&load);
         fault_periods.push((killed_at_ms, load.now_ms()));
         cluster.restart(leader);
         cluster.await_caught_up();
@@ -60,7 +60,7 @@ fn coordinators_are_frozen_under_load() {
     let new_leader = await_some("another leader", || {
         cluster.current_leader().filter(|current_leader| *current_leader != leader)
     });
-    keep_running_for(FREEZE_DURATION);
+    let_load_run_for(FREEZE_DURATION);
     let mut fault_periods = vec![(leader_frozen_at_ms, load.now_ms())];
     cluster.process(leader).thaw();
     let followed_leader = await_some("the old leader follows", || {
@@ -74,19 +74,19 @@ fn coordinators_are_frozen_under_load() {
     let followers: Vec<u8> = MEMBERS.into_iter().filter(|member| *member != leader).collect();
     let follower_frozen_at_ms = load.now_ms();
     cluster.process(followers[0]).freeze();
-    keep_running_for(FREEZE_DURATION);
+    let_load_run_for(FREEZE_DURATION);
     fault_periods.push((follower_frozen_at_ms, load.now_ms()));
     cluster.process(followers[0]).thaw();
     cluster.await_caught_up();
 
     // While a majority is frozen, no write may be acknowledged.
     followers.iter().for_each(|member| cluster.process(*member).freeze());
-    keep_running_for(Duration::from_millis(500));
+    let_load_run_for(Duration::from_millis(500));
     let outage_start_at_ms = load.now_ms();
-    keep_running_for(FREEZE_DURATION);
+    let_load_run_for(FREEZE_DURATION);
     let outage_ms = load.now_ms() - outage_start_at_ms;
     followers.iter().for_each(|member| cluster.process(*member).thaw());
-    let recovery_time = await_service(&load);
+    let recovery_time = await_recovery(&load);
     println!("recovered {recovery_time:?} after a majority was frozen");
     assert!(recovery_time < RECOVERY_TIME_MAX);
     cluster.await_caught_up();
@@ -114,7 +114,7 @@ fn finish_and_verify(
     cluster.yard(&[&["wait", &job][..], &timeout_flag].concat()).run_ok();
     let job_json = cluster.yard(&["show", &job, "-o", "json"]).run_ok().json();
     assert_eq!(job_json["attempt"], 1, "{job_json}");
-    let history = load.stop_and_check(cluster, REQUIREMENTS);
+    let history = load.stop_and_check(cluster, HISTORY_REQUIREMENTS);
     let gaps_ms = fault_periods
         .iter()
         .map(|(start_at_ms, end_at_ms)| longest_write_gap_ms(&history, *start_at_ms, *end_at_ms));

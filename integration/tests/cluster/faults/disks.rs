@@ -1,6 +1,6 @@
 //! Coordinators' disks become full, or fail to flush, under load.
 
-use super::{RECOVERY_TIME_MAX, REQUIREMENTS, SEED, await_service};
+use super::{HISTORY_REQUIREMENTS, RECOVERY_TIME_MAX, SEED, await_recovery};
 use crate::world::clients::ClientLoad;
 use crate::world::trio::{Trio, TrioOptions};
 use crate::world::{await_some, await_true};
@@ -51,18 +51,18 @@ fn one_disk_and_then_a_majority_fill_up_under_load() {
         cluster.status().is_some_and(|status| status.alarms.is_empty())
     });
     let recovery_time = freed_at.elapsed();
-    await_service(&load);
+    await_recovery(&load);
     println!(
         "{first_leader} and {second_leader} were full, \
          recovered {recovery_time:?} after space was freed"
     );
     assert!(recovery_time < RECOVERY_TIME_MAX);
-    load.stop_and_check(&cluster, REQUIREMENTS);
+    load.stop_and_check(&cluster, HISTORY_REQUIREMENTS);
 }
 
 /// Makes every later flush of a process fail, with strace's fault injection. A preloaded library
 /// would not work, because the product makes its system calls directly.
-fn fail_flushes(pid: i32) -> Child {
+fn inject_flush_failures(pid: i32) -> Child {
     let strace = Command::new("strace")
         .args(["-f", "-qq", "-e", "trace=fdatasync,fsync"])
         .args(["-e", "inject=fdatasync,fsync:error=EIO", "-p", &pid.to_string()])
@@ -79,16 +79,16 @@ fn flushes_fail_under_load() {
         load.await_more_answers(100);
         let leader = cluster.await_leader();
         let member = if should_fail_leader { leader } else { leader % 3 + 1 };
-        let mut tracer = fail_flushes(cluster.process(member).pid);
+        let mut tracer = inject_flush_failures(cluster.process(member).pid);
         let exit_result = cluster.await_exit(member);
         tracer.wait().expect("strace exits with its tracee");
         assert_eq!(exit_result.exit_code, DISK_FAILED_EXIT_CODE, "{exit_result}");
         exit_result.assert_stderr_has(&["cannot", "os error 5"]);
-        let recovery_time = await_service(&load);
+        let recovery_time = await_recovery(&load);
         println!("{member} exited under leader {leader}; recovered in {recovery_time:?}");
         assert!(recovery_time < RECOVERY_TIME_MAX);
         cluster.restart(member);
         cluster.await_caught_up();
     }
-    load.stop_and_check(&cluster, REQUIREMENTS);
+    load.stop_and_check(&cluster, HISTORY_REQUIREMENTS);
 }

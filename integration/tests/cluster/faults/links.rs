@@ -1,7 +1,7 @@
 //! Faulty links between coordinators: links that are slow, that buffer data and release it in a
 //! burst, that discard data, that stop reading, and whose connections are reset.
 
-use super::{RECOVERY_TIME_MAX, REQUIREMENTS, SEED, await_service, keep_running_for};
+use super::{HISTORY_REQUIREMENTS, RECOVERY_TIME_MAX, SEED, await_recovery, let_load_run_for};
 use crate::world::clients::{ClientLoad, longest_write_gap_ms};
 use crate::world::fault_proxy::{LinkMode, LinkState, links_between, links_of};
 use crate::world::trio::{MEMBERS, Trio, TrioOptions};
@@ -27,22 +27,24 @@ fn slow_links_keep_their_leader() {
     let delay_ms = 100;
     let jitter_ms = 30;
     cluster.proxy().set_link_state(&links_between(&MEMBERS), LinkState::slow(delay_ms, jitter_ms));
-    await_service(&load);
+    await_recovery(&load);
     let initial_term = current_term(&cluster);
     let steady_start_at_ms = load.now_ms();
-    keep_running_for(Duration::from_secs(3));
+    let_load_run_for(Duration::from_secs(3));
     assert_eq!(current_term(&cluster), initial_term, "slow links must not cause an election");
     let steady_duration_ms = load.now_ms() - steady_start_at_ms;
     let leader = cluster.await_leader();
     let killed_at_ms = load.now_ms();
     cluster.kill(leader);
-    await_service(&load);
+    await_recovery(&load);
     let recovery_ms = load.now_ms() - killed_at_ms;
     cluster.proxy().set_link_state(&links_between(&MEMBERS), LinkState::default());
     cluster.restart(leader);
     // Fewer calls are answered than usual, because each waits for one or two slow round trips.
-    let history =
-        load.stop_and_check(&cluster, HistoryRequirements { answered_min: 60, ..REQUIREMENTS });
+    let history = load.stop_and_check(
+        &cluster,
+        HistoryRequirements { answered_calls_min: 60, ..HISTORY_REQUIREMENTS },
+    );
     let steady_gap_ms =
         longest_write_gap_ms(&history, steady_start_at_ms, steady_start_at_ms + steady_duration_ms);
     let failover_gap_ms = longest_write_gap_ms(&history, killed_at_ms, killed_at_ms + recovery_ms);
@@ -62,17 +64,17 @@ fn cluster_recovers_from_stalled_lossy_and_reset_links() {
     let load = ClientLoad::start(&cluster, SEED);
     load.await_more_answers(100);
     let all_links = links_between(&MEMBERS);
-    for link_fault in [LinkMode::Hold, LinkMode::Discard, LinkMode::StopReading] {
+    for link_fault in [LinkMode::Buffer, LinkMode::Discard, LinkMode::StopReading] {
         // The fault affects the leader's links first, and then a follower's.
         for should_fail_leader in [true, false] {
             let leader = cluster.await_leader();
             let member = if should_fail_leader { leader } else { leader % 3 + 1 };
             cluster.proxy().set_link_state(&links_of(member), LinkState::with_mode(link_fault));
-            let failover_time = await_service(&load);
-            keep_running_for(FAULT_DURATION);
+            let failover_time = await_recovery(&load);
+            let_load_run_for(FAULT_DURATION);
             cluster.proxy().set_link_state(&all_links, LinkState::default());
             let healed_at = Instant::now();
-            await_service(&load);
+            await_recovery(&load);
             cluster.await_caught_up();
             let catch_up_time = healed_at.elapsed();
             println!(
@@ -87,10 +89,10 @@ fn cluster_recovers_from_stalled_lossy_and_reset_links() {
     }
     for _ in 0..20 {
         cluster.proxy().reset_connections(&all_links);
-        keep_running_for(Duration::from_millis(50));
+        let_load_run_for(Duration::from_millis(50));
     }
-    let recovery_time = await_service(&load);
+    let recovery_time = await_recovery(&load);
     println!("recovered {recovery_time:?} after the last of many resets");
     assert!(recovery_time < RECOVERY_TIME_MAX);
-    load.stop_and_check(&cluster, REQUIREMENTS);
+    load.stop_and_check(&cluster, HISTORY_REQUIREMENTS);
 }

@@ -17,18 +17,18 @@ use yard_integration::replay::HistoryRequirements;
 const SEED: u64 = 1;
 /// The evidence that each history must contain. Unknown outcomes come from client timeouts, which
 /// are rare but affect all clients at the same time.
-const REQUIREMENTS: HistoryRequirements =
-    HistoryRequirements { answered_min: 200, unknown_max: 40 };
+const HISTORY_REQUIREMENTS: HistoryRequirements =
+    HistoryRequirements { answered_calls_min: 200, unknown_calls_max: 40 };
 /// The time within which the cluster must recover after a fault.
 const RECOVERY_TIME_MAX: Duration = Duration::from_secs(20);
 
 /// Sleeps for `duration`, while the load continues and any injected fault stays in effect.
-fn keep_running_for(duration: Duration) {
+fn let_load_run_for(duration: Duration) {
     std::thread::sleep(duration);
 }
 
 /// Waits until clients get answers again, and returns how long that took.
-fn await_service(load: &ClientLoad) -> Duration {
+fn await_recovery(load: &ClientLoad) -> Duration {
     let started_at = Instant::now();
     load.await_more_answers(20);
     started_at.elapsed()

@@ -1,6 +1,6 @@
 //! Random faults, on a schedule that a seed determines. See CONTRIBUTING.md.
 
-use super::{RECOVERY_TIME_MAX, REQUIREMENTS, await_service};
+use super::{HISTORY_REQUIREMENTS, RECOVERY_TIME_MAX, await_recovery};
 use crate::seeded_rng::SeededRng;
 use crate::world::clients::ClientLoad;
 use crate::world::fault_proxy::{Link, LinkMode, LinkState, links_between, links_of};
@@ -8,11 +8,11 @@ use crate::world::trio::{MEMBERS, Trio, TrioOptions};
 use std::time::{Duration, Instant};
 
 /// The length of the fault schedule, unless `YARD_FAULTS_MS` is set.
-const DEFAULT_DURATION_MS: u64 = 6_000;
+const DEFAULT_SCHEDULE_DURATION_MS: u64 = 6_000;
 /// The number of calls that must be answered before the faults, and again after them.
-const CALLS_WITHOUT_FAULTS: usize = 100;
+const ANSWERS_WITHOUT_FAULTS_MIN: usize = 100;
 /// The number of calls that must be answered during the faults.
-const CALLS_DURING_FAULTS: usize = 20;
+const ANSWERS_DURING_FAULTS_MIN: usize = 20;
 
 /// The start or the end of a fault.
 #[derive(Clone, Debug)]
@@ -46,7 +46,7 @@ fn fault_schedule(seed: u64, duration_ms: u64) -> Vec<(u64, FaultEvent)> {
         let links = if rng.in_range(0, 2) == 0 { links_of(member) } else { vec![link] };
         let link_state = match rng.in_range(0, 4) {
             0 => LinkState::slow(rng.in_range(1, 40), rng.in_range(1, 60)),
-            1 => LinkState::with_mode(LinkMode::Hold),
+            1 => LinkState::with_mode(LinkMode::Buffer),
             2 => LinkState::with_mode(LinkMode::Discard),
             _ => LinkState::with_mode(LinkMode::StopReading),
         };
@@ -95,12 +95,12 @@ impl Drop for ReproductionHint {
 
 /// `YARD_SEED` selects another schedule, and `YARD_FAULTS_MS` sets its length.
 #[test]
-fn random_faults_lose_nothing() {
+fn random_faults_lose_no_acknowledged_write() {
     let env_number = |name: &str, default: u64| {
         std::env::var(name).map_or(default, |text| text.parse().expect("the variable is a number"))
     };
     let seed = env_number("YARD_SEED", 1);
-    let duration_ms = env_number("YARD_FAULTS_MS", DEFAULT_DURATION_MS);
+    let duration_ms = env_number("YARD_FAULTS_MS", DEFAULT_SCHEDULE_DURATION_MS);
     let _hint = ReproductionHint { seed, duration_ms };
     let mut cluster = Trio::start(TrioOptions {
         proxy_seed: Some(seed),
@@ -108,24 +108,24 @@ fn random_faults_lose_nothing() {
         ..TrioOptions::default()
     });
     let load = ClientLoad::start(&cluster, seed);
-    load.await_more_answers(CALLS_WITHOUT_FAULTS);
+    load.await_more_answers(ANSWERS_WITHOUT_FAULTS_MIN);
     let answer_count_before = load.answered_count();
     let mut killed_members = Vec::new();
     // The schedule is repeated if needed, because a busy machine answers too few calls in one pass.
-    for _ in
-        (0..5).take_while(|_| load.answered_count() - answer_count_before < CALLS_DURING_FAULTS)
+    for _ in (0..5)
+        .take_while(|_| load.answered_count() - answer_count_before < ANSWERS_DURING_FAULTS_MIN)
     {
         let started_at = Instant::now();
         for (at_ms, fault) in fault_schedule(seed, duration_ms) {
             let due_at = started_at + Duration::from_millis(at_ms);
             std::thread::sleep(due_at.saturating_duration_since(Instant::now()));
             println!("at {} ms: {fault:?}", load.now_ms());
-            inject_fault(&mut cluster, &mut killed_members, fault);
+            apply_fault_event(&mut cluster, &mut killed_members, fault);
         }
     }
     let answered_during_faults = load.answered_count() - answer_count_before;
     let faults_ended_at = Instant::now();
-    await_service(&load);
+    await_recovery(&load);
     cluster.await_caught_up();
     let recovery_time = faults_ended_at.elapsed();
     println!(
@@ -134,15 +134,15 @@ fn random_faults_lose_nothing() {
     );
     assert!(recovery_time < RECOVERY_TIME_MAX, "{recovery_time:?}");
     assert!(
-        answered_during_faults >= CALLS_DURING_FAULTS,
+        answered_during_faults >= ANSWERS_DURING_FAULTS_MIN,
         "{answered_during_faults} calls were answered during the faults"
     );
-    load.await_more_answers(CALLS_WITHOUT_FAULTS);
+    load.await_more_answers(ANSWERS_WITHOUT_FAULTS_MIN);
     cluster.proxy().set_link_state(&links_between(&MEMBERS), LinkState::default());
-    load.stop_and_check(&cluster, REQUIREMENTS);
+    load.stop_and_check(&cluster, HISTORY_REQUIREMENTS);
 }
 
-fn inject_fault(cluster: &mut Trio, killed_members: &mut Vec<u8>, event: FaultEvent) {
+fn apply_fault_event(cluster: &mut Trio, killed_members: &mut Vec<u8>, event: FaultEvent) {
     match event {
         FaultEvent::Kill(victim) => {
             let victim = victim.or_else(|| cluster.current_leader());

@@ -1,7 +1,7 @@
 //! Jobs of a non-root account have the same privileges in an image as outside of one.
 
-use super::environment::{NO_PRIVILEGES, PRINT_PRIVILEGES};
-use super::{IMAGE_REFUSED, JobRunner, set_mode};
+use super::environment::{NO_PRIVILEGES_OUTPUT, PRINT_PRIVILEGES_SCRIPT};
+use super::{IMAGE_USER_FAULT, JobRunner, set_mode};
 use crate::multi_host::hosts::{self, Hosts};
 use crate::world::image::{Image, Layer, run_tool};
 use crate::world::network::Network;
@@ -16,7 +16,7 @@ const ANN_ID: u32 = 4_242;
 
 /// Starts a host whose jobs run as `ann`, an account that exists only there. Also returns her home
 /// directory.
-fn start_host_with_ann(settings: &str) -> (Hosts, PathBuf) {
+fn start_host_with_account_ann(settings: &str) -> (Hosts, PathBuf) {
     let hosts = Hosts::start_with_settings(1, settings);
     let home = hosts.home.path("ann");
     for (name, entry_tail) in
@@ -34,29 +34,29 @@ fn start_host_with_ann(settings: &str) -> (Hosts, PathBuf) {
         chown(directory, Some(ANN_ID), Some(ANN_ID)).expect("the tests run as root");
     }
     ["", "n1"].iter().for_each(|relative_path| set_mode(&hosts.home.path(relative_path), 0o711));
-    JobRunner(&hosts.home).run_as("ann");
+    JobRunner(&hosts.home).set_unix_account("ann");
     (hosts, home)
 }
 
 #[test]
 fn job_runs_as_its_user_and_optional_root_is_confined_to_the_image() {
-    let (hosts, home) = start_host_with_ann("");
+    let (hosts, home) = start_host_with_account_ann("");
     let jobs = JobRunner(&hosts.home);
     let program = fs::read("/bin/busybox").expect("install busybox-static");
     let layer = Layer::new().file("root/own", 0o600, "root's\n").file("setuid/id", 0o4755, program);
     let reference = Image::busybox().with_layer(layer).write_layout(&hosts.home.path("layout"));
     let image_field = |option: &str| format!("image: {{ref: '{reference}', {option}}}");
     let script = format!(
-        "echo $(id -un) $(id -gn) $(/setuid/id -u) $HOME; {PRINT_PRIVILEGES}; \
+        "echo $(id -un) $(id -gn) $(/setuid/id -u) $HOME; {PRINT_PRIVILEGES_SCRIPT}; \
          cat ~root/own || echo closed; touch /bin/new || echo closed; touch made-by-$USER"
     );
     let stdout = jobs.run(&image_field(""), &script);
     assert_eq!(
         stdout,
-        format!("ann ann {ANN_ID} {}\n{NO_PRIVILEGES}\nclosed\nclosed\n", home.display())
+        format!("ann ann {ANN_ID} {}\n{NO_PRIVILEGES_OUTPUT}\nclosed\nclosed\n", home.display())
     );
     let stdout = jobs.run(&image_field("root: true"), &script);
-    assert_eq!(stdout, format!("root root 0 /root\n{NO_PRIVILEGES}\nroot's\n"));
+    assert_eq!(stdout, format!("root root 0 /root\n{NO_PRIVILEGES_OUTPUT}\nroot's\n"));
     for name in ["made-by-ann", "made-by-root"] {
         assert_eq!(
             hosts.home.work_dir().join(name).metadata().expect("the job created the file").uid(),
@@ -80,9 +80,9 @@ fn job_runs_as_its_user_and_optional_root_is_confined_to_the_image() {
 }
 
 #[test]
-fn the_files_that_a_job_names_are_read_as_its_user() {
+fn image_files_and_docker_config_are_read_as_the_job_user() {
     let mut registry = Registry::new(&Network::address(hosts::USER_MACHINE));
-    let (hosts, home) = start_host_with_ann(&registry.trust_settings());
+    let (hosts, home) = start_host_with_account_ann(&registry.trust_settings());
     registry.start();
     let jobs = JobRunner(&hosts.home);
     let layout = hosts.home.path("layout");
@@ -100,10 +100,10 @@ fn the_files_that_a_job_names_are_read_as_its_user() {
         assert_eq!(jobs.run(&image_field, "id -un"), "ann\n");
         // The permissions are checked even though the node has cached the image by now.
         set_mode(&path, 0o700);
-        jobs.assert_fails(&jobs.submit(&image_field, "true"), IMAGE_REFUSED, "is not readable");
+        jobs.assert_fails(&jobs.submit(&image_field, "true"), IMAGE_USER_FAULT, "is not readable");
     }
 
-    let reference = registry.put_image("app:1", &Image::named("ours"));
+    let reference = registry.put_image("app:1", &Image::busybox_with_name("ours"));
     let image_field = format!("image: {{ref: '{reference}', docker_config: true}}");
     let config = home.join(".docker/config.json");
     let credentials = json!({"username": REGISTRY_USER, "password": registry.password});
@@ -111,14 +111,14 @@ fn the_files_that_a_job_names_are_read_as_its_user() {
     fs::create_dir(home.join(".docker")).expect("a directory can be created");
     fs::write(&config, login.to_string()).expect("a file can be written");
     set_mode(&config, 0o600);
-    jobs.assert_fails(&jobs.submit(&image_field, "true"), IMAGE_REFUSED, "is not readable");
+    jobs.assert_fails(&jobs.submit(&image_field, "true"), IMAGE_USER_FAULT, "is not readable");
     chown(&config, Some(ANN_ID), Some(ANN_ID)).expect("the tests run as root");
     assert_eq!(jobs.run(&image_field, "cat /name"), "ours\n");
 }
 
 #[test]
 fn private_directory_of_another_image_user_does_not_block_mounts_or_home() {
-    let (hosts, _) = start_host_with_ann("");
+    let (hosts, _) = start_host_with_account_ann("");
     // Ubuntu images have such a home directory.
     let layer = Layer::new().directory_owned_by(1_000, "mnt/ubuntu", 0o750);
     let image =
@@ -135,8 +135,8 @@ fn private_directory_of_another_image_user_does_not_block_mounts_or_home() {
 }
 
 #[test]
-fn a_job_owns_the_files_of_the_user_of_its_image() {
-    let (hosts, _) = start_host_with_ann("");
+fn job_account_owns_the_files_of_the_image_user() {
+    let (hosts, _) = start_host_with_account_ann("");
     let jobs = JobRunner(&hosts.home);
     let layer = Layer::new().text_file("etc/passwd", "app:x:1234:1234::/srv/app:/bin/sh\n");
     let layer = layer.directory_owned_by(1_234, "srv/app", 0o700).file("closed", 0o600, "");
@@ -179,15 +179,17 @@ umount "$staged"
 "#;
     fs::write(temp_path("copy"), mount_script).expect("a file can be written");
     set_mode(temp_path("copy").as_ref(), 0o755);
-    Image::named("layout").write_layout(temp_path("images/layout").as_ref());
+    Image::busybox_with_name("layout").write_layout(temp_path("images/layout").as_ref());
     let files = Layer::busybox().text_file("name", "squashed\n").into_tar();
     tar::Archive::new(&*files).unpack(temp_path("files")).expect("the disk has free space");
     run_tool(
         "mksquashfs",
         &[&temp_path("files"), &temp_path("images/app.sqsh"), "-quiet", "-no-progress"],
     );
-    let (hosts, _) =
-        start_host_with_ann(&format!("volume_programs = [\"copy={}\"]\n", temp_path("copy")));
+    let (hosts, _) = start_host_with_account_ann(&format!(
+        "volume_programs = [\"copy={}\"]\n",
+        temp_path("copy")
+    ));
     hosts
         .yard(&["mount", "create", "all", "custom", &temp_path("images"), "-O", "program=copy"])
         .run_ok();
@@ -199,14 +201,14 @@ umount "$staged"
     assert_eq!(jobs.run(&image_on_volume("/mnt/i/app.sqsh"), "cat /name"), "squashed\n");
     jobs.assert_fails(
         &jobs.submit(&image_on_volume("/mnt/i/no.sqsh"), "true"),
-        IMAGE_REFUSED,
+        IMAGE_USER_FAULT,
         "/mnt/i/no.sqsh does not exist",
     );
 }
 
 #[test]
 fn files_in_the_working_directory_are_collected_as_the_user() {
-    let (hosts, _) = start_host_with_ann("");
+    let (hosts, _) = start_host_with_account_ann("");
     let jobs = JobRunner(&hosts.home);
     let image = Image::busybox().with_config(json!({"WorkingDir": "/workspace"}));
     let reference = image.write_layout(&hosts.home.path("layout"));

@@ -10,11 +10,11 @@ use std::fs;
 use std::path::PathBuf;
 
 /// The number of jobs that run throughout the test.
-const LONG_RUNNING_JOBS: u8 = 10;
+const LONG_RUNNING_JOB_COUNT: u8 = 10;
 /// How many times the agent is killed by default.
-const KILLS: u8 = 3;
+const KILL_COUNT: u8 = 3;
 /// How many times the agent is killed under `scripts/test --all`.
-const KILLS_IN_SLOW_TIER: u8 = 50;
+const SLOW_TIER_KILL_COUNT: u8 = 50;
 
 /// Submits a job that runs until `gate` is opened with an exit code. The job exits with 1 instead
 /// if its image, or the file that it wrote there, is no longer intact.
@@ -32,17 +32,20 @@ fn submit_gated_job(jobs: JobRunner<'_>, reference: &str, gate: &Gate) -> String
 fn killed_agent_loses_no_rank_in_an_image_and_leaks_nothing() {
     let (cluster, registry) = start_with_registry();
     let jobs = JobRunner(&cluster.home);
-    let reference = registry.put_image("app:1", &Image::named("whole"));
+    let reference = registry.put_image("app:1", &Image::busybox_with_name("whole"));
     let gates: Vec<_> =
-        (0..LONG_RUNNING_JOBS).map(|index| Gate::new(&cluster, &index.to_string())).collect();
+        (0..LONG_RUNNING_JOB_COUNT).map(|index| Gate::new(&cluster, &index.to_string())).collect();
     let long_jobs: Vec<_> =
         gates.iter().map(|gate| submit_gated_job(jobs, &reference, gate)).collect();
     let current_ranks = || gates.iter().map(|gate| gate.await_sole_process(0)).collect::<Vec<_>>();
     let original_ranks = current_ranks();
     let ranks_and_shims: Vec<Process> =
         original_ranks.iter().flat_map(|rank| [*rank, rank.shim()]).collect();
-    let kill_count =
-        if std::env::var_os("YARD_ALL_MOMENTS").is_some() { KILLS_IN_SLOW_TIER } else { KILLS };
+    let kill_count = if std::env::var_os("YARD_ALL_MOMENTS").is_some() {
+        SLOW_TIER_KILL_COUNT
+    } else {
+        KILL_COUNT
+    };
     for kill_index in 0..kill_count {
         // The short job alternates between two cases: it exits while the agent is down, or it is
         // still starting when the agent is killed.

@@ -1,7 +1,7 @@
 //! The layers and the configuration of images, and the supported image file formats.
 
 use super::{
-    IMAGE_REFUSED, JobRunner, private_image_field, private_image_field_with, start_with_registry,
+    IMAGE_USER_FAULT, JobRunner, private_image_field, private_image_field_with, start_with_registry,
 };
 use crate::exit_code;
 use crate::world::Cluster;
@@ -113,7 +113,7 @@ fn image_files_written_by_other_tools_are_supported() {
     let cluster = Cluster::start(1);
     let jobs = JobRunner(&cluster.home);
     let work_path = |name: &str| cluster.home.work_dir().join(name).display().to_string();
-    let image = Image::named("first").with_config(json!({"Env": ["FROM=image"]}));
+    let image = Image::busybox_with_name("first").with_config(json!({"Env": ["FROM=image"]}));
     let layout = image.write_layout(work_path("layout").as_ref());
     let [docker_archive, oci_archive] = [("docker", "saved.tar"), ("oci", "packed.tar")]
         .map(|(kind, name)| format!("{kind}-archive:{}", work_path(name)));
@@ -160,7 +160,7 @@ fn image_files_written_by_other_tools_are_supported() {
     assert_eq!(jobs.await_success(&relative_path_job.to_string()), "first\n");
 
     // An image file that was replaced is read again.
-    Image::named("second").write_layout(work_path("layout").as_ref());
+    Image::busybox_with_name("second").write_layout(work_path("layout").as_ref());
     fs::remove_file(work_path("saved.tar")).expect("the file can be removed");
     copy_layout_to(&docker_archive);
     for reference in [&layout, &docker_archive] {
@@ -172,7 +172,7 @@ fn image_files_written_by_other_tools_are_supported() {
         fs::write(work_path(name), "no image\n".repeat(200)).expect("a file can be written");
         jobs.assert_fails(
             &jobs.submit(&format!("image: {name}"), "true"),
-            IMAGE_REFUSED,
+            IMAGE_USER_FAULT,
             expected_error,
         );
     }

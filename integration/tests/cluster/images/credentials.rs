@@ -2,7 +2,7 @@
 //! "expires" when the secret is set to one that the registry rejects, and the helper is a script.
 
 use super::{
-    IMAGE_FAILED, IMAGE_REFUSED, JobRunner, REGISTRY_SECRET, private_image_field,
+    IMAGE_CLUSTER_FAULT, IMAGE_USER_FAULT, JobRunner, REGISTRY_SECRET, private_image_field,
     reconfigure_agent, set_mode,
 };
 use crate::world::image::Image;
@@ -12,33 +12,35 @@ use serde_json::json;
 use std::fs;
 
 #[test]
-fn jobs_outlive_their_registry_password_and_helpers_serve_their_own_workspaces() {
+fn jobs_survive_password_expiry_and_helpers_are_limited_to_their_workspaces() {
     let cluster = Cluster::start(1);
     let mut registry = Registry::new("127.0.0.1");
     registry.start();
     reconfigure_agent(&cluster, |settings| {
-        settings + &registry.trust_settings() + &helper_settings(&cluster, &registry)
+        settings
+            + &registry.trust_settings()
+            + &install_helper_and_get_settings(&cluster, &registry)
     });
     check_restart_with_expired_password(&cluster, &mut registry);
 
     let jobs = JobRunner(&cluster.home);
-    let image = Image::named("helped");
+    let image = Image::busybox_with_name("helped");
     let push_and_get_field = |name: &str| format!("image: {}", registry.put_image(name, &image));
     assert_eq!(jobs.run(&push_and_get_field("ours/app:1"), "cat /name"), "helped\n");
     cluster.yard(&["workspace", "create", "other"]).run_ok();
     let cached_image_field = format!("image: {{ref: '{}/ours/app:1', pull: never}}", registry.host);
     let other_workspace_job =
         jobs.submit(&format!("workspace: other\n{cached_image_field}"), "true");
-    jobs.assert_fails(&other_workspace_job, IMAGE_REFUSED, "image.pull is never");
+    jobs.assert_fails(&other_workspace_job, IMAGE_USER_FAULT, "image.pull is never");
     jobs.assert_fails(
         &jobs.submit(&push_and_get_field("theirs/app:1"), "true"),
-        IMAGE_REFUSED,
+        IMAGE_USER_FAULT,
         "set image.login",
     );
     let expected_error = "images.helpers.broken failed (exit status: 1) with \"no such role\"";
     jobs.assert_fails(
         &jobs.submit(&push_and_get_field("broken/app:1"), "true"),
-        IMAGE_FAILED,
+        IMAGE_CLUSTER_FAULT,
         expected_error,
     );
     let helper_calls = fs::read_to_string(cluster.home.path("calls")).expect("the helper has run");
@@ -47,7 +49,7 @@ fn jobs_outlive_their_registry_password_and_helpers_serve_their_own_workspaces()
 
 /// Writes a fake credential helper, and returns agent settings with three helper entries that run
 /// it. Each entry covers the repositories below its own name.
-fn helper_settings(cluster: &Cluster, registry: &Registry) -> String {
+fn install_helper_and_get_settings(cluster: &Cluster, registry: &Registry) -> String {
     let program = cluster.home.path("helper");
     let calls_file = cluster.home.path("calls");
     let answer = json!({"Username": REGISTRY_USER, "Secret": registry.password});
@@ -72,7 +74,7 @@ fn check_restart_with_expired_password(cluster: &Cluster, registry: &mut Registr
     let jobs = JobRunner(&cluster.home);
     let work_dir = cluster.home.work_dir();
     jobs.store_credentials(registry);
-    let reference = registry.put_image("app:1", &Image::named("first"));
+    let reference = registry.put_image("app:1", &Image::busybox_with_name("first"));
     let job_yaml = format!(
         "{}\nworkdir: {work_dir:?}\nshell: [/bin/sh, -c]\nretry: {{infra: 0, backoff: 1s}}\n\
          command: cat /name >>ran; [ $YARD_ATTEMPT -gt 2 ] || exec sleep 600\n",
@@ -90,7 +92,7 @@ fn check_restart_with_expired_password(cluster: &Cluster, registry: &mut Registr
         .yard(&["secret", "set", REGISTRY_SECRET])
         .input(&format!("{REGISTRY_USER}:expired"))
         .run_ok();
-    registry.put_image("app:1", &Image::named("second"));
+    registry.put_image("app:1", &Image::busybox_with_name("second"));
     cluster.yard(&["requeue", job]).run_ok();
     await_true("the job runs again", || executed_image_names() == "first\nfirst\n");
 
@@ -105,7 +107,7 @@ fn check_restart_with_expired_password(cluster: &Cluster, registry: &mut Registr
     // A new job fails instead of waiting, because it never had access to the image.
     jobs.assert_fails(
         &jobs.submit(&private_image_field(&reference), "true"),
-        IMAGE_REFUSED,
+        IMAGE_USER_FAULT,
         "rejected the credentials",
     );
     jobs.store_credentials(registry);

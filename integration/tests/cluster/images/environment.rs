@@ -9,15 +9,15 @@ use crate::world::{Cluster, await_true, create_private_dir};
 use std::fs;
 
 /// A shell command that prints a process's capability sets and its `NoNewPrivs` flag.
-pub(super) const PRINT_PRIVILEGES: &str =
+pub(super) const PRINT_PRIVILEGES_SCRIPT: &str =
     "grep -E '^(Cap(Prm|Eff|Amb)|NoNewPrivs)' /proc/self/status | cut -f 2 | tr -s 0 | xargs";
 /// The output of that command for a process that has no capabilities and cannot gain any.
-pub(super) const NO_PRIVILEGES: &str = "0 0 0 1";
+pub(super) const NO_PRIVILEGES_OUTPUT: &str = "0 0 0 1";
 
 /// Starts a cluster, and writes an image as an OCI layout. Also returns the image's reference.
 fn start_with_image() -> (Cluster, String) {
     let cluster = Cluster::start(1);
-    let reference = Image::named("inside").write_layout(&cluster.home.path("layout"));
+    let reference = Image::busybox_with_name("inside").write_layout(&cluster.home.path("layout"));
     (cluster, reference)
 }
 
@@ -27,8 +27,8 @@ fn ranks_have_no_privileges_and_see_only_the_required_parts_of_the_node() {
     let jobs = JobRunner(&cluster.home);
     let image_field = format!("image: '{reference}'");
     assert_eq!(
-        jobs.run(&image_field, &format!("id -u; {PRINT_PRIVILEGES}")),
-        format!("0\n{NO_PRIVILEGES}\n")
+        jobs.run(&image_field, &format!("id -u; {PRINT_PRIVILEGES_SCRIPT}")),
+        format!("0\n{NO_PRIVILEGES_OUTPUT}\n")
     );
     let expected_devices =
         "fd full null ptmx pts random shm stderr stdin stdout tty urandom zero\n";
@@ -61,7 +61,7 @@ fn ranks_have_no_privileges_and_see_only_the_required_parts_of_the_node() {
 }
 
 #[test]
-fn a_job_has_its_code_secrets_inputs_outputs_and_prepare_in_an_image() {
+fn code_secrets_inputs_outputs_and_prepare_work_in_an_image() {
     let (cluster, reference) = start_with_image();
     let jobs = JobRunner(&cluster.home);
     let work_dir = cluster.home.work_dir();
@@ -108,7 +108,7 @@ fn volumes_are_mounted_at_the_requested_paths_in_an_image() {
     assert_eq!(directory_entries(&volume_source), [volume_source.join("a")]);
 
     // The image itself may be stored on a volume.
-    Image::named("shared").write_layout(&volume_source.join("layout"));
+    Image::busybox_with_name("shared").write_layout(&volume_source.join("layout"));
     let fields = fields.replace(&reference, &format!("oci:{}/layout", sets_mount_point.display()));
     assert_eq!(jobs.run(&fields, "cat /name"), "shared\n");
 }
@@ -129,10 +129,10 @@ fn exec_checkpoint_reports_and_the_disk_limit_work_in_an_image() {
                   yard report --checkpoint a --step 7 --wait || exit 9";
     let job = jobs.submit(&fields, &format!("{script}; {}", gate.script()));
     gate.await_sole_process(0);
-    assert_eq!(jobs.show(&job)["checkpoint"]["step"], 7);
-    let exec_script = format!("cat /name /new; {PRINT_PRIVILEGES}; exit 3");
+    assert_eq!(jobs.show_json(&job)["checkpoint"]["step"], 7);
+    let exec_script = format!("cat /name /new; {PRINT_PRIVILEGES_SCRIPT}; exit 3");
     let result = cluster.yard(&["exec", &job, "--", "sh", "-c", &exec_script]).exits(3);
-    assert_eq!(result.stdout, format!("inside\nwritten\n{NO_PRIVILEGES}\n"));
+    assert_eq!(result.stdout, format!("inside\nwritten\n{NO_PRIVILEGES_OUTPUT}\n"));
     // Without a command, `yard exec` runs the image's shell.
     assert_eq!(cluster.yard(&["exec", &job]).input("cat /name\n").run_ok().stdout, "inside\n");
     gate.open(0);
@@ -141,7 +141,7 @@ fn exec_checkpoint_reports_and_the_disk_limit_work_in_an_image() {
     let fields = format!("image: '{reference}'\nresources: {{disk: 4MiB}}");
     let job = jobs.submit(&fields, "head -c 8000000 /dev/zero >/large; sleep 1000");
     jobs.wait(&job);
-    assert_eq!(jobs.show(&job)["cause"]["kind"], "DiskFull");
+    assert_eq!(jobs.show_json(&job)["cause"]["kind"], "DiskFull");
     // A shim keeps the writable layer in its directory `top`.
     await_true("the writable layer is removed", || {
         directory_entries(&cluster.dev_path("n1/shims"))
@@ -188,7 +188,7 @@ fn metrics_are_reported_and_read_from_files_in_an_image() {
         let job =
             jobs.submit(&fields, &format!("yard report a=1 --step=4 && echo {{b:2}} >{file}"));
         jobs.await_success(&job);
-        assert_eq!(jobs.show(&job)["metrics"], serde_json::json!({"a": 1.0, "b": 2.0}));
+        assert_eq!(jobs.show_json(&job)["metrics"], serde_json::json!({"a": 1.0, "b": 2.0}));
     }
 }
 

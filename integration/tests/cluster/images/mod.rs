@@ -21,9 +21,9 @@ use std::path::{Path, PathBuf};
 /// The name of the secret that holds the registry credentials.
 const REGISTRY_SECRET: &str = "hub";
 /// The failure cause for an image problem that is the user's fault.
-pub(crate) const IMAGE_REFUSED: &str = "PrepareFailed(ImageRefused)";
+pub(crate) const IMAGE_USER_FAULT: &str = "PrepareFailed(ImageRefused)";
 /// The failure cause for an image problem that is the cluster's fault.
-pub(crate) const IMAGE_FAILED: &str = "PrepareFailed(Image)";
+pub(crate) const IMAGE_CLUSTER_FAULT: &str = "PrepareFailed(Image)";
 
 /// Runs small jobs as the user of a [`Home`], without retries and with `/bin/sh` as their shell.
 /// Each job is given as `fields`, which are lines of its job file, and a `script`.
@@ -53,7 +53,7 @@ impl JobRunner<'_> {
         self.0.yard(&["wait", job]).run()
     }
 
-    fn show(self, job: &str) -> Value {
+    fn show_json(self, job: &str) -> Value {
         self.0.yard(&["show", job, "-o", "json"]).run_ok().json()
     }
 
@@ -74,11 +74,11 @@ impl JobRunner<'_> {
     /// [`IMAGE_USER_FAULT`], and that the prepare log is one line that contains `message`.
     pub(crate) fn assert_fails(self, job: &str, cause: &str, message: &str) {
         let wait_result = self.wait(job);
-        let job_json = self.show(job);
+        let job_json = self.show_json(job);
         let prepare_log = self.prepare_log(job);
         assert_eq!(job_json["cause"]["text"], cause, "{wait_result}\n{prepare_log}");
         let fault = job_json["cause"]["fault"].as_str().unwrap_or_default().to_lowercase();
-        assert_eq!(fault == "user", cause == IMAGE_REFUSED, "{job_json}");
+        assert_eq!(fault == "user", cause == IMAGE_USER_FAULT, "{job_json}");
         assert!(
             prepare_log.lines().count() == 1 && prepare_log.contains(message),
             "{message:?}: {prepare_log}"
@@ -91,7 +91,7 @@ impl JobRunner<'_> {
     }
 
     /// Makes the user's later jobs run as this Unix account.
-    fn run_as(self, account: &str) {
+    fn set_unix_account(self, account: &str) {
         let user = self.0.yard(&["user", "show", "-o", "json"]).run_ok().json();
         let user = user["name"].as_str().expect("the user has a name");
         self.0.yard(&["user", "set", user, "--unix", account]).run_ok();

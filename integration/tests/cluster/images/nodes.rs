@@ -1,8 +1,8 @@
 //! Images on special nodes: with GPUs, with a small disk, or with an agent that does not run as
 //! root.
 
-use super::environment::{NO_PRIVILEGES, PRINT_PRIVILEGES};
-use super::{IMAGE_FAILED, JobRunner, directory_entries, reconfigure_agent, set_mode};
+use super::environment::{NO_PRIVILEGES_OUTPUT, PRINT_PRIVILEGES_SCRIPT};
+use super::{IMAGE_CLUSTER_FAULT, JobRunner, directory_entries, reconfigure_agent, set_mode};
 use crate::world::guard::CleanupGuard;
 use crate::world::image::{Image, Layer, run_tool};
 use crate::world::yard::{self, RunningCommand};
@@ -13,8 +13,8 @@ use std::os::unix::fs::chown;
 use std::path::Path;
 
 /// The job field that selects the node that [`join_other_node`] starts.
-const ON_OTHER_NODE: &str = "place: {only_nodes: [other]}";
-const ONE_GPU: &str = "resources: {gpus: 1}";
+const OTHER_NODE_SELECTOR: &str = "place: {only_nodes: [other]}";
+const ONE_GPU_FIELD: &str = "resources: {gpus: 1}";
 /// The uid and gid of the account `nobody`.
 const NOBODY_ID: u32 = 65_534;
 
@@ -69,7 +69,7 @@ fn an_agent_that_is_not_root_runs_images_and_their_cdi_hooks() {
         &["setpriv", &user_flag, &group_flag, "--clear-groups"],
         &gpu_settings,
     );
-    jobs.run_as("nobody");
+    jobs.set_unix_account("nobody");
     let lower_layer = Layer::new().text_file("a/gone", "").text_file("a/emptied/old", "");
     // Even its owner cannot write to such a directory.
     let lower_layer = lower_layer.directory("a/sealed", 0o555).text_file("a/sealed/kept", "");
@@ -77,13 +77,15 @@ fn an_agent_that_is_not_root_runs_images_and_their_cdi_hooks() {
         Layer::new().text_file("a/.wh.gone", "").text_file("a/emptied/.wh..wh..opq", "");
     let image = Image::busybox().with_layer(lower_layer).with_layer(upper_layer);
     let reference = image.write_layout(&cluster.home.path("layout"));
-    let script =
-        format!("id -u; {PRINT_PRIVILEGES}; touch /a/new; find /a -type f | sort; cat /hooked");
+    let script = format!(
+        "id -u; {PRINT_PRIVILEGES_SCRIPT}; touch /a/new; find /a -type f | sort; cat /hooked"
+    );
     for (is_root, uid) in [(false, NOBODY_ID), (true, 0)] {
-        let fields =
-            format!("image: {{ref: '{reference}', root: {is_root}}}\n{ON_OTHER_NODE}\n{ONE_GPU}");
+        let fields = format!(
+            "image: {{ref: '{reference}', root: {is_root}}}\n{OTHER_NODE_SELECTOR}\n{ONE_GPU_FIELD}"
+        );
         let stdout = jobs.run(&fields, &script);
-        assert_eq!(stdout, format!("{uid}\n{NO_PRIVILEGES}\n/a/new\n/a/sealed/kept\nran\n"));
+        assert_eq!(stdout, format!("{uid}\n{NO_PRIVILEGES_OUTPUT}\n/a/new\n/a/sealed/kept\nran\n"));
     }
     // A shim keeps the writable layer in its directory `top`.
     await_true("the writable layers are removed", || {
@@ -121,16 +123,19 @@ fn image_larger_than_the_disk_fails_only_its_own_job() {
     run_tool("mount", &["-t", "tmpfs", "-o", "size=48m,mode=755", "tmpfs", &mount_point]);
     let _agent = join_other_node(&cluster, mount_point.as_ref(), &["env"], "gpus = false");
     let image_field = |name: &str, image: Image| {
-        format!("image: '{}'\n{ON_OTHER_NODE}", image.write_layout(&cluster.home.path(name)))
+        format!("image: '{}'\n{OTHER_NODE_SELECTOR}", image.write_layout(&cluster.home.path(name)))
     };
     let large_image =
         Image::busybox().with_layer(Layer::new().file("large", 0o644, vec![1; 50 << 20]));
     jobs.assert_fails(
         &jobs.submit(&image_field("large", large_image), "true"),
-        IMAGE_FAILED,
+        IMAGE_CLUSTER_FAULT,
         "not enough disk space",
     );
-    assert_eq!(jobs.run(&image_field("small", Image::named("small")), "cat /name"), "small\n");
+    assert_eq!(
+        jobs.run(&image_field("small", Image::busybox_with_name("small")), "cat /name"),
+        "small\n"
+    );
 }
 
 /// A CDI hook that appends its argument and environment to `/hooked` in the image. Like NVIDIA's
@@ -197,7 +202,7 @@ fn start_with_gpus() -> (Cluster, String) {
 }
 
 #[test]
-fn an_image_gets_the_devices_and_the_driver_of_its_gpus_and_of_no_others() {
+fn job_in_an_image_gets_the_driver_and_only_its_own_gpu_devices() {
     let (cluster, image_field) = start_with_gpus();
     let jobs = JobRunner(&cluster.home);
     let cdi_dir = cluster.home.path("cdi");
@@ -226,7 +231,7 @@ fn an_image_gets_the_devices_and_the_driver_of_its_gpus_and_of_no_others() {
 }
 
 #[test]
-fn a_volume_replaces_no_file_that_root_reads_or_executes_for_an_image() {
+fn volume_cannot_replace_files_that_root_uses_to_set_up_an_image() {
     let (cluster, image_field) = start_with_gpus();
     let jobs = JobRunner(&cluster.home);
     let empty_dir = cluster.home.path("empty");

@@ -1,13 +1,13 @@
 //! Image management for operators: `yard image`, and a pool's default and preloaded images.
 
 use super::{
-    IMAGE_REFUSED, JobRunner, directory_entries, private_image_field, reconfigure_agent,
+    IMAGE_USER_FAULT, JobRunner, directory_entries, private_image_field, reconfigure_agent,
     start_with_registry,
 };
 use crate::exit_code;
 use crate::world::gate::Gate;
 use crate::world::image::{Image, Layer};
-use crate::world::registry::single_pull_requests;
+use crate::world::registry::requests_of_one_pull;
 use crate::world::{Cluster, await_true};
 use serde_json::Value;
 
@@ -26,9 +26,9 @@ fn cached_references(cluster: &Cluster) -> Vec<String> {
 fn operators_can_pull_and_remove_images_on_a_node() {
     let (cluster, mut registry) = start_with_registry();
     let jobs = JobRunner(&cluster.home);
-    let image = Image::named("first");
+    let image = Image::busybox_with_name("first");
     let first_reference = registry.put_image("a:1", &image);
-    let second_reference = registry.put_image("a:2", &Image::named("second"));
+    let second_reference = registry.put_image("a:2", &Image::busybox_with_name("second"));
     let image_command =
         |subcommand: &str, image: &str| cluster.yard(&["image", subcommand, image, "--node", "n1"]);
     let refusal = image_command("pull", &first_reference).run();
@@ -39,7 +39,7 @@ fn operators_can_pull_and_remove_images_on_a_node() {
     registry.take_requests();
     image_command("pull", &first_reference).run_ok().assert_stderr_has(&[&image.manifest().digest]);
     registry.await_layers_sent(&image);
-    assert_eq!(registry.take_request_summaries(), single_pull_requests(&image, "1"));
+    assert_eq!(registry.take_request_summaries(), requests_of_one_pull(&image, "1"));
     cluster
         .yard(&["image", "pull", &second_reference])
         .exits(exit_code::USAGE)
@@ -83,7 +83,7 @@ fn operators_can_pull_and_remove_images_on_a_node() {
     assert_eq!(jobs.run(&never_pull_field(&second_reference), "cat /name"), "second\n");
     jobs.assert_fails(
         &jobs.submit(&never_pull_field(&first_reference), "true"),
-        IMAGE_REFUSED,
+        IMAGE_USER_FAULT,
         "yard image pull",
     );
 
@@ -91,7 +91,7 @@ fn operators_can_pull_and_remove_images_on_a_node() {
     assert_eq!(cluster.yard(&["image", "logins", "-o", "name"]).run_ok().stdout, "");
     jobs.assert_fails(
         &jobs.submit(&format!("image: {second_reference}"), "true"),
-        IMAGE_REFUSED,
+        IMAGE_USER_FAULT,
         "set image.login",
     );
 }
@@ -100,7 +100,7 @@ fn operators_can_pull_and_remove_images_on_a_node() {
 fn pool_has_a_default_image_and_preloads_images() {
     let (cluster, mut registry) = start_with_registry();
     let jobs = JobRunner(&cluster.home);
-    let images = ["usual", "other"].map(Image::named);
+    let images = ["usual", "other"].map(Image::busybox_with_name);
     let default_reference = registry.put_image("usual:1", &images[0]);
     let other_reference = registry.put_image("other:1", &images[1]);
     cluster.yard(&["image", "login", &registry.host]).input(&registry.credentials()).run_ok();
@@ -177,7 +177,7 @@ fn full_cache_evicts_unused_images_and_keeps_those_in_use() {
     reconfigure_agent(&cluster, |settings| format!("cache_size = \"1MiB\"\n{settings}"));
     let jobs = JobRunner(&cluster.home);
     let gate = Gate::new(&cluster, "held");
-    let used_reference = registry.put_image("used:1", &Image::named("used"));
+    let used_reference = registry.put_image("used:1", &Image::busybox_with_name("used"));
     let fields = format!(
         "{}\nworkdir: {}",
         private_image_field(&used_reference),
@@ -201,7 +201,7 @@ fn preloaded_image_survives_a_full_cache_and_an_agent_restart() {
     let (cluster, mut registry) = start_with_registry();
     reconfigure_agent(&cluster, |settings| format!("cache_size = \"1MiB\"\n{settings}"));
     let jobs = JobRunner(&cluster.home);
-    let reference = registry.put_image("app:1", &Image::named("kept"));
+    let reference = registry.put_image("app:1", &Image::busybox_with_name("kept"));
     cluster.yard(&["image", "login", &registry.host]).input(&registry.credentials()).run_ok();
     cluster.yard(&["pool", "set", "default", "--preload", &reference]).run_ok();
     await_true("the node has the image", || cached_references(&cluster) == [&*reference]);

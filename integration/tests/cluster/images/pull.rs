@@ -1,7 +1,7 @@
 //! Image pulls: the requests that a node sends to a registry, and how it handles the responses.
 
 use super::{
-    IMAGE_FAILED, IMAGE_REFUSED, JobRunner, REGISTRY_SECRET, private_image_field,
+    IMAGE_CLUSTER_FAULT, IMAGE_USER_FAULT, JobRunner, REGISTRY_SECRET, private_image_field,
     private_image_field_with, start_with_registry,
 };
 use crate::exit_code;
@@ -10,7 +10,7 @@ use crate::secrets::{files_containing, hex};
 use crate::world::gate::Gate;
 use crate::world::image::Image;
 use crate::world::network::Network;
-use crate::world::registry::{REGISTRY_USER, Registry, single_pull_requests};
+use crate::world::registry::{REGISTRY_USER, Registry, requests_of_one_pull};
 use crate::world::{Cluster, await_some, process};
 use data_encoding::BASE64;
 use std::net::TcpListener;
@@ -19,13 +19,13 @@ use std::net::TcpListener;
 fn image_is_fetched_once_and_each_job_resolves_its_tag_once() {
     let (cluster, mut registry) = start_with_registry();
     let jobs = JobRunner(&cluster.home);
-    let first_image = Image::named("first");
+    let first_image = Image::busybox_with_name("first");
     let reference = registry.put_image("team/app:1", &first_image);
     let digest = first_image.manifest().digest;
     let job = jobs.submit(&private_image_field(&reference), "cat /name; echo $YARD_IMAGE_DIGEST");
     assert_eq!(jobs.await_success(&job), format!("first\n{digest}\n"));
-    assert_eq!(jobs.show(&job)["image_digests"][0]["digest"], digest);
-    assert_eq!(registry.take_request_summaries(), single_pull_requests(&first_image, "1"));
+    assert_eq!(jobs.show_json(&job)["image_digests"][0]["digest"], digest);
+    assert_eq!(registry.take_request_summaries(), requests_of_one_pull(&first_image, "1"));
 
     // The same reference in enroot's syntax.
     let enroot_style_field = private_image_field(&reference.replacen('/', "#", 1));
@@ -40,7 +40,7 @@ fn image_is_fetched_once_and_each_job_resolves_its_tag_once() {
 
     // The tag moves to an image with the same base layer, which several tasks then need
     // concurrently.
-    let second_image = Image::named("second");
+    let second_image = Image::busybox_with_name("second");
     registry.put_image("team/app:1", &second_image);
     let never_pull_field = private_image_field_with(&reference, "pull: never");
     assert_eq!(jobs.run(&never_pull_field, "cat /name"), "first\n");
@@ -48,7 +48,7 @@ fn image_is_fetched_once_and_each_job_resolves_its_tag_once() {
     jobs.await_success(
         &jobs.submit(&format!("{enroot_style_field}\narray: 0-3"), "grep -q second /name"),
     );
-    let mut expected_requests = single_pull_requests(&second_image, "1");
+    let mut expected_requests = requests_of_one_pull(&second_image, "1");
     expected_requests.retain(|request| !request.contains(&first_image.layers[0].digest));
     assert_eq!(registry.take_request_summaries(), expected_requests);
     let pinned_field = private_image_field(&format!("{reference}@{digest}"));
@@ -57,13 +57,13 @@ fn image_is_fetched_once_and_each_job_resolves_its_tag_once() {
 
     let multi_platform_reference = registry.put_index(
         "team/both:1",
-        &[&Image::named("other").with_foreign_architecture(), &second_image],
+        &[&Image::busybox_with_name("other").with_foreign_architecture(), &second_image],
     );
     assert_eq!(jobs.run(&private_image_field(&multi_platform_reference), "cat /name"), "second\n");
 }
 
 #[test]
-fn image_errors_are_reported_in_one_line_with_the_correct_fault() {
+fn image_errors_are_reported_in_one_line_and_blamed_correctly() {
     let (cluster, registry) = start_with_registry();
     let jobs = JobRunner(&cluster.home);
     let image = Image::busybox();
@@ -92,12 +92,12 @@ fn image_errors_are_reported_in_one_line_with_the_correct_fault() {
     for (job, expected_error) in
         cases.map(|(field, expected_error)| (jobs.submit(&field, "true"), expected_error))
     {
-        jobs.assert_fails(&job, IMAGE_REFUSED, expected_error);
+        jobs.assert_fails(&job, IMAGE_USER_FAULT, expected_error);
     }
     let mut untrusted_registry = Registry::new("127.0.0.1");
     untrusted_registry.start();
     let job = jobs.submit(&format!("image: {}/app:1", untrusted_registry.host), "true");
-    jobs.assert_fails(&job, IMAGE_FAILED, "images.ca");
+    jobs.assert_fails(&job, IMAGE_CLUSTER_FAULT, "images.ca");
     // A plain `openssl req -x509` creates a CA certificate, which is rejected as a server's
     // certificate. With the flag that the error suggests, TLS succeeds.
     for extensions in [&[][..], &["-addext", "basicConstraints=CA:FALSE"]] {
@@ -108,8 +108,8 @@ fn image_errors_are_reported_in_one_line_with_the_correct_fault() {
             "true",
         );
         match extensions {
-            [] => jobs.assert_fails(&job, IMAGE_FAILED, "-addext basicConstraints=CA:FALSE"),
-            _ => jobs.assert_fails(&job, IMAGE_REFUSED, "requires credentials"),
+            [] => jobs.assert_fails(&job, IMAGE_CLUSTER_FAULT, "-addext basicConstraints=CA:FALSE"),
+            _ => jobs.assert_fails(&job, IMAGE_USER_FAULT, "requires credentials"),
         }
     }
     assert_eq!(
@@ -134,7 +134,7 @@ fn plain_http_registry_is_used_only_on_loopback_or_if_allowed() {
     loopback_registry.start();
     hosts.network.enter(hosts::USER_MACHINE);
     let jobs = JobRunner(&hosts.home);
-    let image = Image::named("open");
+    let image = Image::busybox_with_name("open");
     let push_and_get_field =
         |registry: &Registry| format!("image: {}", registry.put_image("app:1", &image));
     for registry in [&allowed_registry, &loopback_registry] {
@@ -142,7 +142,7 @@ fn plain_http_registry_is_used_only_on_loopback_or_if_allowed() {
     }
     jobs.assert_fails(
         &jobs.submit(&push_and_get_field(&forbidden_registry), "true"),
-        IMAGE_FAILED,
+        IMAGE_CLUSTER_FAULT,
         "images.plain_http",
     );
 }
@@ -152,7 +152,7 @@ fn late_tasks_of_an_array_do_not_revert_the_cached_tag_to_their_pinned_image() {
     let (cluster, registry) = start_with_registry();
     let jobs = JobRunner(&cluster.home);
     let gate = Gate::new(&cluster, "held");
-    let reference = registry.put_image("app:1", &Image::named("old"));
+    let reference = registry.put_image("app:1", &Image::busybox_with_name("old"));
     let directory = gate.directory().display();
     let fields = format!("{}\nworkdir: {directory}\narray: 0-1%1", private_image_field(&reference));
     let script = format!(
@@ -161,7 +161,7 @@ fn late_tasks_of_an_array_do_not_revert_the_cached_tag_to_their_pinned_image() {
     );
     let array_job = jobs.submit(&fields, &script);
     gate.await_sole_process(0);
-    registry.put_image("app:1", &Image::named("new"));
+    registry.put_image("app:1", &Image::busybox_with_name("new"));
     assert_eq!(jobs.run(&private_image_field(&reference), "cat /name"), "new\n");
     gate.open(0);
     jobs.await_success(&array_job);
@@ -192,7 +192,7 @@ fn job_cancelled_during_its_pull_reports_no_missing_output() {
 fn a_private_image_stays_private_on_a_node_that_has_it() {
     let (cluster, mut registry) = start_with_registry();
     let jobs = JobRunner(&cluster.home);
-    let image = Image::named("ours");
+    let image = Image::busybox_with_name("ours");
     let reference = registry.put_image("app:1", &image);
     assert_eq!(jobs.run(&private_image_field(&reference), "cat /name"), "ours\n");
     cluster.yard(&["secret", "set", "guess"]).input(&format!("{REGISTRY_USER}:guess")).run_ok();
@@ -205,7 +205,7 @@ fn a_private_image_stays_private_on_a_node_that_has_it() {
         |option| format!("workspace: theirs\n{}", private_image_field_with(&reference, option));
     jobs.assert_fails(
         &jobs.submit(&other_workspace_fields("pull: never"), "true"),
-        IMAGE_REFUSED,
+        IMAGE_USER_FAULT,
         "image.pull is never",
     );
     let unauthorized_fields = [
@@ -215,14 +215,18 @@ fn a_private_image_stays_private_on_a_node_that_has_it() {
         format!("image: {{ref: '{reference}', login: guess}}"),
     ];
     for fields in &unauthorized_fields {
-        jobs.assert_fails(&jobs.submit(fields, "true"), IMAGE_REFUSED, "credentials");
+        jobs.assert_fails(&jobs.submit(fields, "true"), IMAGE_USER_FAULT, "credentials");
     }
     let never_pull_job =
         jobs.submit(&format!("image: {{ref: '{pinned_reference}', pull: never}}"), "true");
-    jobs.assert_fails(&never_pull_job, IMAGE_REFUSED, "image.pull is never");
+    jobs.assert_fails(&never_pull_job, IMAGE_USER_FAULT, "image.pull is never");
     // A manifest that lists the cached layers, in a repository that lacks them, grants no access.
     let manifest_only_field = private_image_field(&registry.put_manifest("other:1", &image));
-    jobs.assert_fails(&jobs.submit(&manifest_only_field, "true"), IMAGE_REFUSED, "no such image");
+    jobs.assert_fails(
+        &jobs.submit(&manifest_only_field, "true"),
+        IMAGE_USER_FAULT,
+        "no such image",
+    );
 
     // While the registry is down, only a job with the original credentials gets the cached image.
     registry.kill();
@@ -239,7 +243,9 @@ fn a_private_image_stays_private_on_a_node_that_has_it() {
         "{}",
         jobs.prepare_log(&authorized_job)
     );
-    failing_jobs.iter().for_each(|job| jobs.assert_fails(job, IMAGE_FAILED, "does not respond"));
+    failing_jobs
+        .iter()
+        .for_each(|job| jobs.assert_fails(job, IMAGE_CLUSTER_FAULT, "does not respond"));
 }
 
 #[test]
@@ -255,7 +261,7 @@ fn registry_password_appears_in_no_file_response_or_command_line() {
     let job = jobs.submit(&fields, &format!("env; {}", gate.script()));
     gate.await_sole_process(0);
     let missing_image_job = jobs.submit(&private_image_field(&format!("{reference}0")), "true");
-    jobs.assert_fails(&missing_image_job, IMAGE_REFUSED, "no such image");
+    jobs.assert_fails(&missing_image_job, IMAGE_USER_FAULT, "no such image");
     for job in [&job, &missing_image_job] {
         for subcommand in [&["show", "-o", "json"][..], &["why"], &["logs"], &["logs", "--prepare"]]
         {
@@ -277,7 +283,7 @@ fn registry_password_appears_in_no_file_response_or_command_line() {
 fn assert_not_leaked(cluster: &Cluster, secret: &str) {
     let encodings = [secret.to_string(), hex(secret.as_bytes())];
     assert_eq!(files_containing(&cluster.home.path(""), &encodings), [""; 0]);
-    let processes = process::processes_with_path(&cluster.home.path(""))
+    let processes = process::processes_mentioning_path(&cluster.home.path(""))
         .into_iter()
         .flat_map(|root| root.tree());
     for process in processes {

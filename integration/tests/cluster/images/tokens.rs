@@ -2,7 +2,7 @@
 //! both the proxy and the registry. It redirects authorized requests to a real registry, as large
 //! registries redirect to their storage.
 
-use super::{IMAGE_REFUSED, JobRunner, private_image_field, reconfigure_agent};
+use super::{IMAGE_USER_FAULT, JobRunner, private_image_field, reconfigure_agent};
 use crate::world::Cluster;
 use crate::world::image::Image;
 use crate::world::registry::Registry;
@@ -87,7 +87,7 @@ fn tokens_are_fetched_through_a_proxy_and_an_outage_falls_back_to_the_cache() {
     let cluster = Cluster::start(1);
     let mut registry = Registry::new_insecure("127.0.0.1");
     registry.start();
-    registry.put_image("app:1", &Image::named("ours"));
+    registry.put_image("app:1", &Image::busybox_with_name("ours"));
     let fault = Arc::new(Mutex::new(ServerFault::None));
     let set_fault = |new_fault| *fault.lock().expect("the lock is not poisoned") = new_fault;
     let proxy_address = start_fake_server(registry.host.clone(), Arc::clone(&fault));
@@ -104,7 +104,7 @@ fn tokens_are_fetched_through_a_proxy_and_an_outage_falls_back_to_the_cache() {
     set_credentials("ann:guess");
     jobs.assert_fails(
         &jobs.submit(&image_field, "true"),
-        IMAGE_REFUSED,
+        IMAGE_USER_FAULT,
         "rejected the credentials",
     );
     set_credentials("ann:secret");
@@ -119,7 +119,7 @@ fn tokens_are_fetched_through_a_proxy_and_an_outage_falls_back_to_the_cache() {
     assert_eq!(registry.take_request_summaries(), ["HEAD 1"], "one request serves both tasks");
 
     set_fault(ServerFault::RateLimited);
-    registry.put_image("app:1", &Image::named("newer"));
+    registry.put_image("app:1", &Image::busybox_with_name("newer"));
     let job = jobs.submit(&image_field, "cat /name");
     assert_eq!(jobs.await_success(&job), "ours\n");
     assert!(jobs.prepare_log(&job).contains("the node's copy"), "{}", jobs.prepare_log(&job));

@@ -7,11 +7,11 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-const SMALL_RESOURCES: &str = "resources: {cpus: 0.1, memory: 32MiB}\n";
+const SMALL_RESOURCES_FIELD: &str = "resources: {cpus: 0.1, memory: 32MiB}\n";
 
 /// A job in which each node writes its own shard, a file that is equal on both nodes (`config`),
 /// and one that differs (`log`). The first node also writes symlinks, a script and a second output.
-const SHARDED_JOB: &str = r#"name: train
+const SHARDED_JOB_YAML: &str = r#"name: train
 nodes: 2
 outputs: [model, first]
 command: |
@@ -23,7 +23,7 @@ command: |
 "#;
 
 fn write_job(cluster: &Cluster, name: &str, text: &str) {
-    fs::write(cluster.home.work_dir().join(name), format!("{SMALL_RESOURCES}{text}"))
+    fs::write(cluster.home.work_dir().join(name), format!("{SMALL_RESOURCES_FIELD}{text}"))
         .expect("the disk has space");
 }
 
@@ -32,7 +32,7 @@ fn read_work_file(cluster: &Cluster, path: &str) -> String {
 }
 
 /// Returns the names of the nodes of the job `train`, in rank order.
-fn nodes_of_train(cluster: &Cluster) -> [String; 2] {
+fn train_job_nodes(cluster: &Cluster) -> [String; 2] {
     let rank_on_n1 =
         cluster.yard(&["files", "cat", "train:model/log", "--node", "n1"]).run_ok().stdout;
     if rank_on_n1 == "0\n" { ["n1", "n2"] } else { ["n2", "n1"] }.map(String::from)
@@ -61,12 +61,12 @@ fn assert_merged(cluster: &Cluster, directory: &str, second_node: &str) {
 }
 
 #[test]
-fn a_download_merges_all_nodes_with_links_and_modes_even_from_copies() {
+fn download_merges_all_nodes_and_keeps_symlinks_and_modes_even_from_copies() {
     let cluster = Cluster::start_with_short_lease(2);
-    write_job(&cluster, "job.yaml", SHARDED_JOB);
+    write_job(&cluster, "job.yaml", SHARDED_JOB_YAML);
     let result = cluster.yard(&["run", "job.yaml", "--fetch=got"]).run_ok();
     result.assert_stderr_has(&["log differs between nodes", "/etc/passwd"]);
-    let [first_node, second_node] = nodes_of_train(&cluster);
+    let [first_node, second_node] = train_job_nodes(&cluster);
     assert_merged(&cluster, "got/model", &second_node);
     // The download prints the same file counts per node as `yard show`.
     let job_details = cluster.json(&["show", "train"]);
@@ -98,7 +98,7 @@ fn a_download_merges_all_nodes_with_links_and_modes_even_from_copies() {
 }
 
 #[test]
-fn a_lost_node_without_a_copy_fails_the_download_and_the_next_job() {
+fn lost_output_part_fails_the_download_and_the_consuming_job() {
     let cluster = Cluster::start_with_short_lease(2);
     // The second node's part of the output is too large to be copied to a coordinator.
     let command = "cd $YARD_OUTPUT_MODEL; echo $YARD_RANK > log; touch $'bad\\xff'; \
@@ -106,7 +106,7 @@ fn a_lost_node_without_a_copy_fails_the_download_and_the_next_job() {
     let job_yaml = format!("name: train\nnodes: 2\noutputs: [model]\ncommand: |\n  {command}\n");
     write_job(&cluster, "job.yaml", &job_yaml);
     cluster.yard(&["run", "job.yaml"]).run_ok();
-    let [_, second_node] = nodes_of_train(&cluster);
+    let [_, second_node] = train_job_nodes(&cluster);
     cluster.kill(&second_node);
     await_true("the node is Lost", || {
         cluster.json(&["node", "show", &second_node])["state"] == "Lost"
@@ -163,7 +163,7 @@ fn one_command_reads_all_tasks_of_a_sweep() {
 #[test]
 fn job_waits_for_the_output_that_is_its_input() {
     let cluster = Cluster::start(2);
-    write_job(&cluster, "job.yaml", SHARDED_JOB);
+    write_job(&cluster, "job.yaml", SHARDED_JOB_YAML);
     let train_job = cluster.submit(&["job.yaml", "--hold"]).to_string();
     let inputs = "inputs: {m: 'train:model', no: {path: 'train:model/none', optional: true}}\n";
     let command =

@@ -1,6 +1,6 @@
 //! `yard logs`: following logs across killed agents, killed leaders and attempts, and timestamps.
 
-use super::{assert_complete_count, counting_script};
+use super::{assert_counting_log_is_complete, counting_script};
 use crate::exit_code;
 use crate::members::{ReplicatedCluster, coordinator_process_name};
 use crate::world::gate::Gate;
@@ -32,9 +32,9 @@ fn followed_lines_arrive_exactly_once_while_agents_and_leaders_are_killed() {
     std::fs::write(&stop_file, "").expect("a file can be written");
     let result = log_follower.wait();
     assert_eq!(result.exit_code, 0, "{}", result.stderr);
-    assert_complete_count(&result.stdout);
+    assert_counting_log_is_complete(&result.stdout);
     // A reader that starts after the job has ended gets the same lines.
-    assert_complete_count(&cluster.yard(&["logs", &job]).run_ok().stdout);
+    assert_counting_log_is_complete(&cluster.yard(&["logs", &job]).run_ok().stdout);
 }
 
 #[test]
@@ -93,7 +93,7 @@ fn logs_support_timestamps_since_and_raw() {
     for (flag, expected) in [("", "\r\nnew\r\n"), ("--raw", "\x1b]0;old\x07\r\nnew\r\n")] {
         let command_line = format!("{} logs {job} {flag}", crate::world::yard::program().display());
         let args = ["script", "-qec", &command_line, "/dev/null"];
-        assert_eq!(cluster.yard::<&str>(&[]).replaced_by(&args).run_ok().stdout, expected);
+        assert_eq!(cluster.yard::<&str>(&[]).with_argv(&args).run_ok().stdout, expected);
     }
     cluster
         .yard(&["logs", &job, "--since", "noon"])

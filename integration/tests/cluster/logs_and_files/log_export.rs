@@ -1,6 +1,6 @@
 //! Log export to the user's own directory, `logs.dir`.
 
-use super::{assert_complete_count, await_log_file, counting_script};
+use super::{assert_counting_log_is_complete, await_log_file, counting_script};
 use crate::exit_code;
 use crate::world::{Cluster, await_true};
 use serde_json::Value;
@@ -64,7 +64,7 @@ fn export_is_complete_despite_the_size_limit_and_an_agent_crash() {
             .last()
             .is_some_and(|line| line.starts_with("end "))
     });
-    assert_complete_count(&read_export(counting_job, "0.out"));
+    assert_counting_log_is_complete(&read_export(counting_job, "0.out"));
     // The node's own copy still obeys the size limit, and `yard logs` reads that copy.
     let flood_log_file = await_log_file(&cluster, "n1", flood_job, "0.out");
     let allocated_bytes = || flood_log_file.metadata().expect("the log file exists").blocks() * 512;

@@ -23,7 +23,7 @@ fn stdout_via_file(cluster: &Cluster, file: &Path, args: &[&str]) -> Vec<u8> {
 }
 
 #[test]
-fn a_file_gets_the_bytes_of_a_rank_and_nothing_else() {
+fn redirected_stdout_has_exactly_the_bytes_that_the_rank_wrote() {
     let cluster = Cluster::start(1);
     let source_file = cluster.home.path("from");
     let stdout_file = cluster.home.path("to");
@@ -68,7 +68,7 @@ fn stdout_stderr_and_nodes_are_merged_in_the_order_of_writing() {
     let command_line = format!("{} logs 0", crate::world::yard::program().display());
     let terminal_result = cluster
         .yard::<&str>(&[])
-        .replaced_by(&["script", "-qec", &command_line, "/dev/null"])
+        .with_argv(&["script", "-qec", &command_line, "/dev/null"])
         .run_ok();
     assert_eq!(terminal_result.stdout.replace('\r', ""), expected);
 

@@ -68,7 +68,7 @@ fn head_and_tail_of_a_log_survive_the_loss_of_its_node() {
     // Simulate the loss of the machine, including the logs on its disk.
     cluster.kill(&node);
     let node_directory = cluster.dev_path(&node);
-    for process in process::processes_with_path(&node_directory) {
+    for process in process::processes_mentioning_path(&node_directory) {
         process.kill();
     }
     std::fs::rename(node_directory.join("logs"), cluster.home.path("gone"))

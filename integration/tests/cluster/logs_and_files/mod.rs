@@ -21,7 +21,7 @@ fn counting_script(stop_file: &std::path::Path) -> String {
 }
 
 /// Asserts that the stdout of a counting script has each line once and in order, and is complete.
-fn assert_complete_count(text: &str) {
+fn assert_counting_log_is_complete(text: &str) {
     let lines: Vec<&str> = text.lines().collect();
     let (last_line, lines) = lines.split_last().expect("there are lines");
     for (index, line) in lines.iter().enumerate() {

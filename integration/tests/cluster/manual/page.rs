@@ -3,8 +3,8 @@
 /// One action of a user who follows a page.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    Write { name: String, text: String },
-    Run(Script),
+    WriteFile { name: String, text: String },
+    RunScript(Script),
 }
 
 /// An `sh` block that runs in a test.
@@ -74,7 +74,7 @@ pub(super) fn parse_steps(page: &str) -> Vec<Step> {
         let terminal_input = marker.and_then(|marker| marker.strip_prefix("terminal: "));
         match marker {
             Some("expect") => match steps.last_mut() {
-                Some(Step::Run(script)) => {
+                Some(Step::RunScript(script)) => {
                     script.expected_lines.extend(text.lines().map(String::from))
                 }
                 _ => panic!("line {line_number}: expected output must follow a block that runs"),
@@ -85,7 +85,7 @@ pub(super) fn parse_steps(page: &str) -> Vec<Step> {
             }
             _ if language == "sh" => {
                 let terminal_input = terminal_input.map(String::from);
-                steps.push(Step::Run(Script {
+                steps.push(Step::RunScript(Script {
                     line_number,
                     text,
                     terminal_input,
@@ -94,7 +94,7 @@ pub(super) fn parse_steps(page: &str) -> Vec<Step> {
             }
             _ => {
                 if let Some(name) = declared_file_name(&text).map(String::from) {
-                    steps.push(Step::Write { name, text });
+                    steps.push(Step::WriteFile { name, text });
                 }
             }
         }
@@ -152,14 +152,14 @@ fn markers_select_the_steps() {
     let page = "```python\n# a.py\n```\n```yaml\n# job: not a file.\n```\n\
                 <!-- not run: needs GPUs -->\n```sh\nskipped\n```\n\
                 <!-- terminal: exit -->\n```sh\nbash\n```\n<!-- expect -->\n```text\nexit\n```\n";
-    let write_step = Step::Write { name: "a.py".into(), text: "# a.py\n".into() };
+    let write_step = Step::WriteFile { name: "a.py".into(), text: "# a.py\n".into() };
     let script = Script {
         line_number: 12,
         text: "bash\n".into(),
         terminal_input: Some("exit".into()),
         expected_lines: vec!["exit".into()],
     };
-    assert_eq!(parse_steps(page), [write_step, Step::Run(script)]);
+    assert_eq!(parse_steps(page), [write_step, Step::RunScript(script)]);
 }
 
 #[test]

@@ -4,7 +4,7 @@ mod boundary;
 mod raw_client;
 mod rpcs;
 
-use super::Reader;
+use super::ManualUser;
 use crate::exit_code;
 use crate::world::yard::YardCommand;
 use crate::world::{Cluster, SMALL_JOB, await_true};
@@ -27,7 +27,7 @@ fn submit_as(cluster: &Cluster, user: &str, arguments: &[&str]) -> u64 {
 
 #[test]
 fn two_teams_are_isolated_and_can_be_administered() {
-    let manual_user = Reader::new(Cluster::start(1));
+    let manual_user = ManualUser::new(Cluster::start(1));
     manual_user.follow_page("docs/operating/teams.md");
     let cluster = &manual_user.cluster;
 

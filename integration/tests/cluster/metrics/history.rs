@@ -146,7 +146,7 @@ fn an_archived_job_lists_its_attempts_in_the_same_order_as_before() {
 }
 
 #[test]
-fn a_full_database_evicts_jobs_and_metrics_and_keeps_auditing() {
+fn full_database_evicts_jobs_and_metrics_but_keeps_audit_records() {
     let cluster = Cluster::start(1);
     cluster.kill("coordinator");
     let config_file = cluster.dev_path("coordinator.toml");

@@ -23,7 +23,7 @@ fn lock_database(data_directory: &Path) -> Connection {
 }
 
 /// Flips one bit in each record that matches the SQL `condition`. Returns the number of records.
-fn flip_bits(data_directory: &Path, condition: &str) -> usize {
+fn corrupt_records(data_directory: &Path, condition: &str) -> usize {
     let connection = open_database(data_directory);
     let mut query =
         connection.prepare(&format!("SELECT seq, body FROM records WHERE {condition}")).unwrap();
@@ -160,7 +160,7 @@ fn a_gap_stays_until_a_coordinator_with_its_records_returns_as_root() {
 
 #[test]
 #[ignore = "slow: fills and frees the disks of three coordinators"]
-fn records_wait_in_the_log_while_the_disks_are_full_as_root() {
+fn records_are_written_from_the_log_once_full_disks_have_space_as_root() {
     let settings = "disk_floor_mib = 2\ndisk_reserve_mib = 2\n";
     let trio = Trio::start(TrioOptions { disk_mib: Some(96), settings, ..TrioOptions::default() });
     let mut submitted_jobs = submit_held_jobs(&trio, 10, 0);
@@ -179,7 +179,7 @@ fn a_damaged_record_without_another_copy_is_skipped_and_reported() {
     let job = run_script_job(&cluster, "", "true");
     let record_count_before = json_items(&cluster, &["audit"]).len();
     let first_audit_condition = "seq = (SELECT min(seq) FROM audit)";
-    assert_eq!(flip_bits(&cluster.dev_path("coordinator"), first_audit_condition), 1);
+    assert_eq!(corrupt_records(&cluster.dev_path("coordinator"), first_audit_condition), 1);
 
     let audit = cluster.yard(&["audit", "-o", "json"]).run_ok();
     let records = audit.assert_stderr_has(&["1 damaged record"]).json();
@@ -211,7 +211,7 @@ fn damaged_records_are_fetched_from_another_coordinator_as_root() {
     });
     let intact_stdouts = run_history_queries(&trio).map(|result| result.stdout);
     trio.kill(follower);
-    assert!(flip_bits(&trio.data_dir(follower), "true") >= 4);
+    assert!(corrupt_records(&trio.data_dir(follower), "true") >= 4);
     trio.restart(follower);
     await_true("the records are repaired", || {
         let results = run_history_queries(&trio);

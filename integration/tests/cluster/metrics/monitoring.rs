@@ -43,7 +43,7 @@ fn prometheus_evaluates_every_rule_and_panel() {
     let listen_flag = format!("--web.listen-address={}", port.address());
     let server_command =
         ["prometheus", "--config.file=prometheus.yml", "--storage.tsdb.path=data", &listen_flag];
-    let _server = cluster.yard::<&str>(&[]).replaced_by(&server_command).spawn();
+    let _server = cluster.yard::<&str>(&[]).with_argv(&server_command).spawn();
     let await_query_result = |query: &str| {
         await_true(query, || !prometheus_api(&port, "query", query)["result"][0].is_null())
     };

@@ -49,7 +49,7 @@ json.dump(trainer.state.log_history, open('history.json', 'w'))";
 
 /// Runs a program as a job, in one of the Python environments of `scripts/test`. Returns the job's
 /// id.
-fn run_python(
+fn run_python_job(
     cluster: &Cluster,
     python_environment: &str,
     fields: &str,
@@ -66,11 +66,11 @@ fn run_python(
     )
 }
 
-fn read_events(cluster: &Cluster, directory: &str) -> Value {
+fn read_scalars_with_tensorboard(cluster: &Cluster, directory: &str) -> Value {
     let python = installed_path("training/bin/python3").display().to_string();
     cluster
         .yard::<&str>(&[])
-        .replaced_by(&[&python, "-c", READ_EVENTS_SCRIPT, directory])
+        .with_argv(&[&python, "-c", READ_EVENTS_SCRIPT, directory])
         .run_ok()
         .json()
 }
@@ -82,7 +82,7 @@ fn metrics_from_event_files_match_tensorboard() {
         [("training", PYTORCH_WRITER_SCRIPT), ("frameworks/today", TENSORFLOW_WRITER_SCRIPT)]
     {
         let cluster = Cluster::start(1);
-        let job = run_python(
+        let job = run_python_job(
             &cluster,
             environment,
             "name: a\nmetrics: {tensorboard: runs}",
@@ -93,13 +93,16 @@ fn metrics_from_event_files_match_tensorboard() {
             .iter()
             .map(|point| json!([point["name"], point["step"], point["value"]]))
             .collect();
-        assert_eq!((yard_points.len(), json!(yard_points)), (250, read_events(&cluster, "runs")));
+        assert_eq!(
+            (yard_points.len(), json!(yard_points)),
+            (250, read_scalars_with_tensorboard(&cluster, "runs"))
+        );
         assert_eq!(cluster.json(&["show", &job])["warnings"], json!([]));
 
         cluster.yard(&["tensorboard", &job, "--export", "export"]).run_ok();
         // The export has 32-bit floats, so skip the 50 points of the 64-bit series `double`, which
         // sorts first.
-        let exported_points = read_events(&cluster, &format!("export/{job}-a"));
+        let exported_points = read_scalars_with_tensorboard(&cluster, &format!("export/{job}-a"));
         assert_eq!(exported_points.as_array().unwrap()[50..], yard_points[50..]);
     }
 }
@@ -109,8 +112,13 @@ fn metrics_from_event_files_match_tensorboard() {
 fn metrics_from_trainer_logs_match_its_log_history() {
     let cluster = Cluster::start(1);
     let env = json!({"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"});
-    let job =
-        run_python(&cluster, "training", "metrics: huggingface", env, HUGGING_FACE_TRAINER_SCRIPT);
+    let job = run_python_job(
+        &cluster,
+        "training",
+        "metrics: huggingface",
+        env,
+        HUGGING_FACE_TRAINER_SCRIPT,
+    );
     let history: Vec<Value> =
         serde_json::from_slice(&fs::read(cluster.home.work_dir().join("history.json")).unwrap())
             .unwrap();
@@ -155,7 +163,7 @@ with mlflow.start_run():
     attempt = int(os.environ['YARD_ATTEMPT'])
     mlflow.log_metric('loss', 1 / attempt, step=attempt)
     assert attempt == 2";
-    let job = run_python(
+    let job = run_python_job(
         &cluster,
         "trackers",
         &format!("{RETRIED_ARRAY_FIELDS}\nname: a\ntracker: mlflow"),
@@ -167,7 +175,7 @@ for run in reversed(mlflow.search_runs(search_all_experiments=True, output_forma
     history = mlflow.MlflowClient().get_metric_history(run.info.run_id, 'loss')
     print(run.info.run_name, run.info.status, [point.step for point in history])";
     let listed_runs = cluster
-        .yard(&["logs", &run_python(&cluster, "trackers", "", env, list_script)])
+        .yard(&["logs", &run_python_job(&cluster, "trackers", "", env, list_script)])
         .run_ok()
         .stdout;
     assert_eq!(listed_runs, format!("a-{job}-0 FINISHED [1, 2]\na-{job}-1 FINISHED [1, 2]\n"));
@@ -183,7 +191,7 @@ with wandb.init() as run:
     print(run.id, run.group, run.settings.resume, file=open('runs', 'a'), flush=True)
 assert os.environ['YARD_ATTEMPT'] == '2'";
     let env = json!({"WANDB_MODE": "offline", "WANDB_ERROR_REPORTING": "false", "WANDB_DIR": "."});
-    run_python(
+    run_python_job(
         &cluster,
         "trackers",
         &format!("{RETRIED_ARRAY_FIELDS}\ntracker: wandb"),

@@ -11,7 +11,7 @@ const HOST_COUNT: u8 = 6;
 const AGENT_PORT_SUFFIX: &str = ":1BBD";
 /// The state of an open connection in `/proc/net/tcp`.
 const TCP_ESTABLISHED: &str = "01";
-const CHECKSUM_JOB: &str = "nodes: 6\nranks_per_node: 1\n\
+const CHECKSUM_JOB_YAML: &str = "nodes: 6\nranks_per_node: 1\n\
     resources: {cpus: 0.1, memory: 64MiB}\ncode: .\n\
                    command: sha256sum data\n";
 
@@ -60,12 +60,13 @@ fn nodes_fetch_code_from_each_other_even_if_a_serving_agent_dies() {
     // Throttle the coordinator to 24 Mbit/s, so that all nodes request the code before any has it.
     hosts.network.limit_bandwidth(COORDINATOR_MACHINE, 24);
     let checksum = write_random_file(&hosts, 1);
-    let result = hosts.yard_run(CHECKSUM_JOB).run_ok();
+    let result = hosts.yard_run_command(CHECKSUM_JOB_YAML).run_ok();
     assert_eq!(result.stdout.matches(&checksum).count(), usize::from(HOST_COUNT), "{result}");
     assert_eq!(download_counts(&hosts), [2, 4]);
 
     let checksum = write_random_file(&hosts, 2);
-    fs::write(hosts.home.work_dir().join("job.yaml"), CHECKSUM_JOB).expect("a file can be written");
+    fs::write(hosts.home.work_dir().join("job.yaml"), CHECKSUM_JOB_YAML)
+        .expect("a file can be written");
     let yard_run_process = hosts.yard(&["run", "job.yaml"]).spawn();
     let agent = hosts.agent(await_serving_host(&hosts));
     agent.kill();

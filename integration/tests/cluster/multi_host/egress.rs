@@ -68,7 +68,7 @@ fn a_gang_trains_while_it_cannot_reach_a_denied_subnet() {
     std::fs::write(&script, PROBE_SCRIPT).unwrap();
     // `setsid` shows that the restrictions also apply to a child process in its own session.
     let probe_command = format!("setsid -w python3 {} {PROBED_ADDRESSES}", script.display());
-    let run_probe = || hosts.yard_run(&format!("command: {probe_command}")).run_ok().stdout;
+    let run_probe = || hosts.yard_run_command(&format!("command: {probe_command}")).run_ok().stdout;
     let set_pool =
         |flags: &[&str]| hosts.yard(&[&["pool", "set", "default"], flags].concat()).run_ok();
     assert_eq!(run_probe(), "reached 11 11 11 11\n");
@@ -91,9 +91,9 @@ fn a_gang_trains_while_it_cannot_reach_a_denied_subnet() {
         "{image_field}\nnodes: 2\nshell: [/bin/sh, -c]\n\
          command: busybox nc 10.77.0.200 9000 && ! busybox nc 10.77.0.2 9000"
     );
-    hosts.yard_run(&job_yaml).run_ok().assert_stderr_has(&["Operation not permitted"]);
+    hosts.yard_run_command(&job_yaml).run_ok().assert_stderr_has(&["Operation not permitted"]);
     hosts
-        .yard_run("command: ': >/dev/tcp/10.77.0.2/9000'")
+        .yard_run_command("command: ': >/dev/tcp/10.77.0.2/9000'")
         .exits(1)
         .assert_stderr_has(&["if a connection failed"]);
 

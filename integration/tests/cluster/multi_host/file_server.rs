@@ -9,14 +9,14 @@ use std::fs;
 use std::process::Command;
 
 /// The NFS export name of a cluster's first volume, if that volume is called `data`.
-const EXPORT: &str = "data.0";
+const NFS_EXPORT_NAME: &str = "data.0";
 
 /// Runs a `libnfs` tool on `machine` against the file server, and returns its stdout, or `None` if
 /// it fails. An argument `nfs:PATH` is expanded to the URL of that path.
 fn run_nfs_tool(hosts: &Hosts, machine: u8, args: &[&str]) -> Option<String> {
     let address = crate::world::network::Network::address(hosts.host_machine(1));
     let expand_url = |arg: &&str| match arg.strip_prefix("nfs:") {
-        Some(path) => format!("nfs://{address}/{EXPORT}/{path}?version=4&nfsport=7102"),
+        Some(path) => format!("nfs://{address}/{NFS_EXPORT_NAME}/{path}?version=4&nfsport=7102"),
         None => arg.to_string(),
     };
     let wrapper = hosts.network.exec_prefix(machine);

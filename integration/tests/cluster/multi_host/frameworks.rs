@@ -54,7 +54,7 @@ fn run_on_two_hosts(hosts: &Hosts, launcher: &str, command: &str) -> Vec<String>
         "nodes: 2\nresources: {{cpus: 0.2, memory: 1GiB}}\nretry: none\nlaunch: {launcher}\n\
          command: {command}\n"
     );
-    let result = hosts.yard_run(&job_yaml).timeout(JOB_TIMEOUT).run_ok();
+    let result = hosts.yard_run_command(&job_yaml).timeout(JOB_TIMEOUT).run_ok();
     // Ranks that connected to each other must get no warning, however short the connections were.
     // The fake framework prints "met on" once its ranks have connected.
     assert!(

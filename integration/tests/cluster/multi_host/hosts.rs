@@ -8,7 +8,7 @@
 //! identifies any machine in the [`Network`].
 
 use crate::world::network::Network;
-use crate::world::process::{Process, processes_with_path};
+use crate::world::process::{Process, processes_mentioning_path};
 use crate::world::yard::{RunningCommand, YardCommand};
 use crate::world::{Home, await_some, await_true, create_private_dir};
 use serde_json::Value;
@@ -31,7 +31,7 @@ pub(crate) const USER_MACHINE: u8 = 2;
 const FIRST_HOST_MACHINE: u8 = 3;
 /// The default cgroup setting of agents. A test overrides it with settings that begin with
 /// `cgroup`, in which `NODE` is replaced by the host's name.
-const NO_CGROUP: &str = "cgroup = \"none\"";
+const NO_CGROUP_SETTING: &str = "cgroup = \"none\"";
 const COORDINATOR_PORT: u16 = 7100;
 
 /// The init process of a host. It sets the host name, writes an `/etc/hosts` that lists no other
@@ -68,7 +68,8 @@ impl Hosts {
 
     /// Like [`Hosts::start`], with extra lines in each agent's configuration.
     pub(crate) fn start_with_settings(host_count: u8, agent_settings: &str) -> Hosts {
-        let hosts = Hosts::launch(1, "longest_lease_ms = 60000\n", host_count, agent_settings);
+        let hosts =
+            Hosts::start_cluster(1, "longest_lease_ms = 60000\n", host_count, agent_settings);
         hosts.yard(&["pool", "set", "default", "--lease", "1m"]).run_ok();
         hosts
     }
@@ -84,10 +85,10 @@ impl Hosts {
         host_count: u8,
         agent_settings: &str,
     ) -> Hosts {
-        Hosts::launch(coordinator_count, "", host_count, agent_settings)
+        Hosts::start_cluster(coordinator_count, "", host_count, agent_settings)
     }
 
-    fn launch(
+    fn start_cluster(
         coordinator_count: u8,
         coordinator_settings: &str,
         host_count: u8,
@@ -231,7 +232,7 @@ impl Hosts {
         let settings = if settings.starts_with("cgroup") {
             settings.replacen("NODE", &name, 1)
         } else {
-            format!("{NO_CGROUP}\n{settings}")
+            format!("{NO_CGROUP_SETTING}\n{settings}")
         };
         let config = format!(
             "directory = {:?}\naddress = {:?}\njobs_as_agent = true\n{settings}",
@@ -269,8 +270,8 @@ impl Hosts {
         let init_args = ["--mount-proc", "sh", "-c", INIT_SCRIPT, &name, &address];
         // `ip netns exec` mounts a new /sys without cgroups, so a host with cgroups uses `nsenter`.
         let netns_flag = format!("--net=/run/netns/{}", self.network.namespace(machine));
-        let has_cgroup =
-            fs::read_to_string(&config_file).is_ok_and(|config| !config.contains(NO_CGROUP));
+        let has_cgroup = fs::read_to_string(&config_file)
+            .is_ok_and(|config| !config.contains(NO_CGROUP_SETTING));
         let wrapper = if has_cgroup { &["nsenter", &netns_flag] } else { &wrapper[..] };
         let wrapper = [wrapper, &["unshare"], &namespace_flags, &init_args].concat();
         let agent_command =
@@ -300,7 +301,7 @@ impl Hosts {
         let program = crate::world::yard::program();
         let program_path = program.display().to_string();
         await_some(&format!("n{host} has an agent"), || {
-            processes_with_path(&config_file)
+            processes_mentioning_path(&config_file)
                 .into_iter()
                 .find(|process| process.command_line().starts_with(&program_path))
         })
@@ -329,20 +330,20 @@ impl Hosts {
 
     /// Switches a host off, as in a power failure. The link goes down first, because the kernel
     /// would otherwise notify peers by closing the connections of the killed processes.
-    pub(crate) fn switch_off(&mut self, host: u8) {
+    pub(crate) fn switch_host_off(&mut self, host: u8) {
         self.network.unplug(self.host_machine(host));
         self.host_processes[usize::from(host) - 1] = None;
     }
 
     /// Switches a host on again. It keeps its disk, and gets a new boot id.
-    pub(crate) fn switch_on(&mut self, host: u8) {
+    pub(crate) fn switch_host_on(&mut self, host: u8) {
         self.network.recreate_machine(self.host_machine(host));
         self.boot_host(host);
     }
 
     /// Freezes a machine, as a hypervisor does: its processes stop and its kernel answers no
     /// packets, but its clock keeps running.
-    pub(crate) fn freeze(&self, machine: u8) {
+    pub(crate) fn freeze_machine(&self, machine: u8) {
         let mut frozen_processes = Vec::new();
         // Repeat until no process has forked in the meantime.
         loop {
@@ -357,7 +358,7 @@ impl Hosts {
     }
 
     /// Resumes a frozen machine.
-    pub(crate) fn thaw(&self, machine: u8) {
+    pub(crate) fn thaw_machine(&self, machine: u8) {
         self.network.set_forwarding(machine, true);
         // Children first: `unshare` stops itself when it finds its child stopped.
         self.machine_processes(machine).into_iter().rev().for_each(Process::thaw);
@@ -417,7 +418,7 @@ impl Hosts {
     }
 
     /// Writes a job file, and builds the `yard run` command for it, without starting that command.
-    pub(crate) fn yard_run(&self, job_yaml: &str) -> YardCommand {
+    pub(crate) fn yard_run_command(&self, job_yaml: &str) -> YardCommand {
         let file = self.home.work_dir().join("job.yaml");
         fs::write(&file, job_yaml).expect("a file can be written");
         self.yard(&["run", "job.yaml"])

@@ -3,10 +3,10 @@
 use super::hosts::{Hosts, USER_MACHINE};
 use super::mpi::build_ring_program;
 use crate::exit_code;
-use crate::images::{IMAGE_FAILED, JobRunner, directory_entries, private_image_field};
+use crate::images::{IMAGE_CLUSTER_FAULT, JobRunner, directory_entries, private_image_field};
 use crate::world::image::{Image, Layer, run_tool};
 use crate::world::network::Network;
-use crate::world::registry::{Registry, single_pull_requests};
+use crate::world::registry::{Registry, requests_of_one_pull};
 use crate::world::{await_true, installed_path};
 use std::collections::BTreeSet;
 use std::fs;
@@ -80,14 +80,14 @@ fn gang_uses_the_mpi_of_its_image_and_pulls_each_layer_once() {
             "{image_field}\nnodes: 2\nranks_per_node: 2\nresources: {{cpus: 0.2, memory: 512MiB}}\n\
              launch: mpi\nretry: none\ncommand: [ring]\n"
         );
-        let result = hosts.yard_run(&job_yaml).run_ok();
+        let result = hosts.yard_run_command(&job_yaml).run_ok();
         let expected = (0..4).map(|rank| format!("[r{rank}] rank {rank} of 4: ring 10, all 10"));
         assert_eq!(
             sorted_lines(&result.stdout),
             expected.collect::<Vec<_>>(),
             "{library}: {result}"
         );
-        let mut expected_requests = single_pull_requests(&image, "1");
+        let mut expected_requests = requests_of_one_pull(&image, "1");
         expected_requests.retain(|request| !cached_layer_requests.contains(request));
         assert_eq!(registry.take_request_summaries(), expected_requests, "{library}");
         // Both images have the same first layer, so the second job does not request it.
@@ -120,7 +120,7 @@ fn layer_download_resumes_after_the_registry_restarts() {
     });
     registry.kill();
     hosts.network.limit_bandwidth(USER_MACHINE, 1_000);
-    jobs.assert_fails(&job, IMAGE_FAILED, "does not respond");
+    jobs.assert_fails(&job, IMAGE_CLUSTER_FAULT, "does not respond");
 
     registry.start();
     // Discard the requests so far.
@@ -159,5 +159,5 @@ fn torch_all_reduce_runs_in_a_debian_image() {
     let stdout = JobRunner(&hosts.home).await_success(&job);
     let expected = [0, 1].map(|rank| format!("[r{rank}] rank {rank} of 2: the sum is 3"));
     assert_eq!(sorted_lines(&stdout), expected);
-    assert_eq!(registry.take_request_summaries(), single_pull_requests(&image, "1"));
+    assert_eq!(registry.take_request_summaries(), requests_of_one_pull(&image, "1"));
 }

@@ -7,7 +7,7 @@ use crate::world::await_true;
 use std::process::Command;
 
 /// Each rank prints its host. `mpirun` starts its daemons on the other hosts through the agents.
-const PRINT_HOSTS_JOB: &str = "nodes: 4\nranks_per_node: 1\nresources: {cpus: 0.1, memory: 64MiB}\n\
+const PRINT_HOSTS_JOB_YAML: &str = "nodes: 4\nranks_per_node: 1\nresources: {cpus: 0.1, memory: 64MiB}\n\
                    launch: mpi\ncommand: echo rank $YARD_RANK on $(hostname)\n";
 
 /// Fails the test with installation advice if `mpirun` is missing, rather than passing silently.
@@ -17,8 +17,8 @@ fn require_mpi() {
     assert!(is_installed, "mpirun is missing, and this test runs it: apt-get install openmpi-bin");
 }
 
-fn run_gang_and_assert_all_ranks(hosts: &Hosts) {
-    let result = hosts.yard_run(PRINT_HOSTS_JOB).run_ok();
+fn assert_gang_runs_on_all_hosts(hosts: &Hosts) {
+    let result = hosts.yard_run_command(PRINT_HOSTS_JOB_YAML).run_ok();
     let mut lines: Vec<&str> = result.stdout.lines().collect();
     lines.sort_unstable();
     let expected = (0..4).map(|rank| format!("[r{rank}] rank {rank} on n{}", rank + 1));
@@ -29,11 +29,11 @@ fn run_gang_and_assert_all_ranks(hosts: &Hosts) {
 fn gang_starts_on_four_hosts_before_and_after_an_agent_restart() {
     require_mpi();
     let hosts = Hosts::start(4);
-    run_gang_and_assert_all_ranks(&hosts);
+    assert_gang_runs_on_all_hosts(&hosts);
     let agent = hosts.agent(2);
     agent.kill();
     agent.await_exit();
-    run_gang_and_assert_all_ranks(&hosts);
+    assert_gang_runs_on_all_hosts(&hosts);
 }
 
 #[test]
@@ -41,7 +41,7 @@ fn gang_starts_through_the_coordinator_if_the_agent_port_is_blocked() {
     require_mpi();
     let hosts = Hosts::start(4);
     hosts.drop_packets(1, "iif eth0 ipproto tcp dport 7101");
-    run_gang_and_assert_all_ranks(&hosts);
+    assert_gang_runs_on_all_hosts(&hosts);
 }
 
 #[test]
@@ -51,10 +51,10 @@ fn preflight_names_the_pair_of_nodes_that_cannot_connect() {
     let job_yaml = "nodes: 4\nresources: {cpus: 0.1, memory: 64MiB}\nlaunch: torch\n\
                     preflight: true\nretry: {infra: 0}\nenv: {PATH: /nonexistent}\n\
                     command: [/bin/echo, ran]\n";
-    assert_eq!(hosts.yard_run(job_yaml).run_ok().stdout.matches("ran").count(), 4);
+    assert_eq!(hosts.yard_run_command(job_yaml).run_ok().stdout.matches("ran").count(), 4);
     // 10.77.0.4 is the address of n2.
     hosts.drop_packets(3, "from 10.77.0.4 ipproto tcp dport 20000-65000");
-    let result = hosts.yard_run(job_yaml).exits(exit_code::NO_STATUS);
+    let result = hosts.yard_run_command(job_yaml).exits(exit_code::NO_STATUS);
     result.assert_stderr_has(&["PrepareFailed(Barrier)"]);
     // The rule also drops n2's replies to n3, so both fail, and either may report first.
     let possible_errors = ["n2 cannot reach n3 at 10.77.0.5:", "n3 cannot reach n2 at 10.77.0.4:"];

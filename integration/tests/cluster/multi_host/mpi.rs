@@ -3,7 +3,7 @@
 use super::hosts::{Hosts, USER_MACHINE};
 use crate::world::await_true;
 use crate::world::network::Network;
-use crate::world::process::processes_with_path;
+use crate::world::process::processes_mentioning_path;
 use std::collections::BTreeSet;
 use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
@@ -16,9 +16,9 @@ const JOB_WITHOUT_COMMAND: &str = "nodes: 4\nranks_per_node: 2\n\
                    launch: mpi\nretry: {infra: 0}\ncommand: ";
 
 /// How many times in a row a gang is started.
-const GANG_STARTS: usize = 3;
+const GANG_START_COUNT: usize = 3;
 /// Replaces [`GANG_START_COUNT`] in `scripts/test --all`, which sets `YARD_ALL_MOMENTS`.
-const GANG_STARTS_SLOW_TIER: usize = 200;
+const SLOW_TIER_GANG_START_COUNT: usize = 200;
 
 /// Builds `ring.c`, which passes a number around a ring of ranks, with one of the MPI libraries.
 /// Returns the program's path.
@@ -37,12 +37,12 @@ pub(super) fn build_ring_program(hosts: &Hosts, library: &str) -> PathBuf {
 fn ranks_connect_with_mpich_and_with_open_mpi() {
     let hosts = Hosts::start(4);
     let is_slow_tier = std::env::var_os("YARD_ALL_MOMENTS").is_some();
-    let start_count = if is_slow_tier { GANG_STARTS_SLOW_TIER } else { GANG_STARTS };
+    let start_count = if is_slow_tier { SLOW_TIER_GANG_START_COUNT } else { GANG_START_COUNT };
     for library in ["mpich", "openmpi"] {
         let job_yaml =
             format!("{JOB_WITHOUT_COMMAND}{}", build_ring_program(&hosts, library).display());
         for start_number in 1..=start_count {
-            let result = hosts.yard_run(&job_yaml).run_ok();
+            let result = hosts.yard_run_command(&job_yaml).run_ok();
             let mut lines: Vec<&str> = result.stdout.lines().collect();
             lines.sort_unstable();
             let expected =
@@ -94,7 +94,7 @@ fn ranks_avoid_docker0_and_need_no_dns_on_nodes_that_share_no_subnet() {
     ] {
         let resources = "resources: {cpus: 0.2, memory: 512MiB}";
         let job_yaml = format!("nodes: 2\n{resources}\nlaunch: {launch}\ncommand: {command}");
-        let result = hosts.yard_run(&job_yaml).run_ok();
+        let result = hosts.yard_run_command(&job_yaml).run_ok();
         assert!(
             result.stdout.contains("rank 1 of 2: ring 3, all 3"),
             "{launch} {command}: {result}"
@@ -122,15 +122,17 @@ fn ranks_avoid_docker0_in_a_shared_subnet_and_a_wrong_interface_is_reported() {
         "echo devices $UCX_NET_DEVICES; mpirun.openmpi --mca btl_tcp_if_exclude lo,docker0 {}",
         build_ring_program(&hosts, "openmpi").display()
     );
-    let result =
-        hosts.yard_run(&format!("{common_fields}\nlaunch: custom\ncommand: {command}")).run_ok();
+    let result = hosts
+        .yard_run_command(&format!("{common_fields}\nlaunch: custom\ncommand: {command}"))
+        .run_ok();
     assert!(result.stdout.contains("devices eth0,lo"), "{result}");
     assert!(result.stdout.contains("rank 1 of 2: ring 3, all 3"), "{result}");
     let job_details = hosts.yard(&["show", "last"]).run_ok();
     assert!(job_details.stdout.contains("/24 (eth0)"), "{job_details}");
 
     let options = "launch: mpi\nlaunch_options: {interface: docker0}";
-    let result = hosts.yard_run(&format!("{common_fields}\n{options}\ncommand: hostname")).run();
+    let result =
+        hosts.yard_run_command(&format!("{common_fields}\n{options}\ncommand: hostname")).run();
     assert!(
         result.stderr.contains("cannot use launch_options.interface docker0 on node n"),
         "{result}"
@@ -167,12 +169,12 @@ fn drain_queried_names(server: &UdpSocket) -> BTreeSet<String> {
 }
 
 #[test]
-fn killed_rank_ends_the_gang_and_is_named_by_why() {
+fn killed_rank_ends_the_gang_and_yard_why_names_it() {
     let hosts = Hosts::start(4);
     for (job, library) in [(0, "mpich"), (1, "openmpi")] {
         // Rank 5 is killed, so the exit code is 128 + SIGKILL.
         hosts
-            .yard_run(&format!(
+            .yard_run_command(&format!(
                 "{JOB_WITHOUT_COMMAND}{} 5 kill",
                 build_ring_program(&hosts, library).display()
             ))
@@ -230,9 +232,9 @@ fn cancelling_a_gang_leaves_no_rank_or_mpi_daemon() {
         );
         std::fs::write(&job_file, job_yaml).expect("a file can be written");
         let job = hosts.yard(&["submit", "waits.yaml"]).run_ok().stdout.trim().to_string();
-        await_true("seven ranks wait", || processes_with_path(&program).len() >= 7);
+        await_true("seven ranks wait", || processes_mentioning_path(&program).len() >= 7);
         hosts.yard(&["cancel", &job]).run_ok();
-        await_true("no rank is left", || processes_with_path(&program).is_empty());
+        await_true("no rank is left", || processes_mentioning_path(&program).is_empty());
         for daemon in ["orted", "prted", "hydra_pmi_proxy"] {
             await_true(&format!("no {daemon} is left"), || {
                 // Check only this test's hosts: parallel tests run such daemons too.
@@ -253,8 +255,8 @@ fn switching_off_a_host_ends_the_gang() {
         format!("{JOB_WITHOUT_COMMAND}test $YARD_RANK = 7 && sleep 1000; {}", program.display());
     std::fs::write(&job_file, job_yaml).expect("a file can be written");
     let job = hosts.yard(&["submit", "waits.yaml"]).run_ok().stdout.trim().to_string();
-    await_true("seven ranks wait", || processes_with_path(&program).len() >= 7);
-    hosts.switch_off(3);
+    await_true("seven ranks wait", || processes_mentioning_path(&program).len() >= 7);
+    hosts.switch_host_off(3);
     assert_ne!(hosts.yard(&["wait", &job]).run().exit_code, 0);
-    await_true("no rank is left on the others", || processes_with_path(&program).is_empty());
+    await_true("no rank is left on the others", || processes_mentioning_path(&program).is_empty());
 }

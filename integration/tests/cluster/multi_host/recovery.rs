@@ -5,7 +5,7 @@
 //! These tests assert order and outcome; `scripts/bench resume` measures durations. The ignored
 //! tests combine each host fault with each simultaneous failure, for `strict` and `fenced` jobs.
 
-use super::trials::fault::{ExtraFailure, Fault, FaultTrial, OldAttemptFate, Outcome};
+use super::trials::fault::{ExtraFailure, Fault, FaultTrial, OldAttemptFate, TrialOutcome};
 use super::trials::stop::{StopReason, measure_lost_steps};
 use super::trials::{Fleet, SHORT_FENCE_S, resilience};
 use std::time::Duration;
@@ -21,7 +21,7 @@ const EXTRA_FAILURES: [ExtraFailure; 5] = [
 const KILL_ALLOWANCE_MS: f64 = 200.0;
 
 /// Runs a trial, and asserts the properties that every trial must have.
-fn run_and_check(fleet: &mut Fleet, trial: FaultTrial) -> Vec<Outcome> {
+fn run_and_check(fleet: &mut Fleet, trial: FaultTrial) -> Vec<TrialOutcome> {
     eprintln!("{trial:?}");
     let outcomes = trial.run(fleet);
     for outcome in &outcomes {

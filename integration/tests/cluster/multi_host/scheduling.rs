@@ -47,7 +47,8 @@ fn preempted_job_resumes_at_its_last_step() {
     let hosts = &fleet.hosts;
     hosts.yard(&["queue", "set", "default", "--preemption=true", "--min-run=none"]).run_ok();
     let should_ignore_sigterm = false;
-    let job = fleet.submit("preemptible: true\nretry: {infra: 0}\n", should_ignore_sigterm);
+    let job =
+        fleet.submit_witness_job("preemptible: true\nretry: {infra: 0}\n", should_ignore_sigterm);
     fleet.await_running(job, 1);
     let urgent_job = submit_gpu_job(hosts, &["--nodes=5", "--priority=high"], "true");
     hosts.yard(&["wait", &urgent_job]).run_ok();

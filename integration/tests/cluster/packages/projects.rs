@@ -13,7 +13,7 @@ use std::process::{Child, Command, Stdio};
 
 /// A minimal build backend. When it is run as a script, it writes wheels.
 const BUILD_BACKEND: &str = include_str!("backend.py");
-const BUILD_SYSTEM: &str =
+const BUILD_SYSTEM_TOML: &str =
     "[build-system]\nrequires = []\nbuild-backend = \"backend\"\nbackend-path = [\".\"]\n";
 /// The module `mylib`. It prints the path from which it was imported, and a value that its build
 /// generated.
@@ -73,7 +73,7 @@ fn write_work_file(home: &Home, name: &str, text: &str) {
 }
 
 fn write_mylib_project(home: &Home, directory: &str, dependencies: &str) {
-    write_work_file(home, &format!("{directory}/pyproject.toml"), BUILD_SYSTEM);
+    write_work_file(home, &format!("{directory}/pyproject.toml"), BUILD_SYSTEM_TOML);
     write_work_file(home, &format!("{directory}/backend.py"), BUILD_BACKEND);
     write_work_file(home, &format!("{directory}/metadata.txt"), &format!("mylib\n{dependencies}"));
     write_work_file(home, &format!("{directory}/src/mylib.py"), MYLIB_SOURCE);
@@ -163,7 +163,7 @@ fn locked_project_is_editable_with_extras_and_groups_even_under_uv_run_as_root()
                          requires-python = \">=3.9\"\ndependencies = [\"base\"]\n\
                          optional-dependencies = {train = [\"more\"], unused = [\"other\"]}\n\
                          [dependency-groups]\ncheck = [\"lint\"]\n";
-    write_work_file(&hosts.home, "pyproject.toml", &format!("{project_table}{BUILD_SYSTEM}"));
+    write_work_file(&hosts.home, "pyproject.toml", &format!("{project_table}{BUILD_SYSTEM_TOML}"));
     let mut uv_lock = Command::new(uv_path());
     uv_lock
         .args(["lock", "--no-index", "--no-cache", "--quiet", "--find-links"])
@@ -173,7 +173,7 @@ fn locked_project_is_editable_with_extras_and_groups_even_under_uv_run_as_root()
                     resources: {cpus: 1, memory: 1GiB}\nenv: {UV_OFFLINE: '1'}\n\
                     command: uv run python -c 'import more, lint, mylib; mylib.main()' && \
                     test ! -e .venv && ! python -c 'import other'\n";
-    let result = hosts.yard_run(job_yaml).run_ok();
+    let result = hosts.yard_run_command(job_yaml).run_ok();
     assert!(result.stdout.starts_with("/src/mylib.py "), "{result}");
 }
 
@@ -241,7 +241,7 @@ fn extra_index_url_is_combined_with_the_index_of_the_node_as_root() {
         );
         let job_yaml = "python: r.txt\ncode: .\nresources: {cpus: 1, memory: 1GiB}\n\
                    env: {UV_HTTP_RETRIES: '0'}\ncommand: base 'import more; print(more.VERSION)'";
-        hosts.yard_run(job_yaml).run_ok()
+        hosts.yard_run_command(job_yaml).run_ok()
     };
     assert_eq!(run_with_requirement("more==1+cpu").stdout, "1+cpu\n");
     drop(index);
@@ -264,7 +264,7 @@ fn pip_uses_an_http_index_and_does_not_need_it_again_after_an_edit_as_root() {
                     command: cd /; base 'import mylib; mylib.main()'";
     for readme in ["one", "two"] {
         write_work_file(&hosts.home, "README", readme);
-        let result = hosts.yard_run(job_yaml).run_ok();
+        let result = hosts.yard_run_command(job_yaml).run_ok();
         assert!(result.stdout.starts_with("/src/mylib.py "), "{result}");
         drop(index.take());
     }
@@ -272,7 +272,7 @@ fn pip_uses_an_http_index_and_does_not_need_it_again_after_an_edit_as_root() {
 
 #[test]
 #[ignore = "slow: needs micromamba, and downloads Python"]
-fn conda_environment_provides_its_python_variables_and_pip_packages() {
+fn conda_environment_provides_python_and_variables_and_pip_packages() {
     run_tool("micromamba", &["--version"]);
     let fixture = TestCluster::start();
     fixture.write_project("mylib", "base");

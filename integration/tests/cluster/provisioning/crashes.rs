@@ -28,7 +28,7 @@ enum Victim {
 /// The parameters of one crash. Any 18 consecutive seeds cover each combination of `call`, `victim`
 /// and `dies_before_effect`.
 #[derive(Clone, Copy, Debug)]
-struct CrashPlan {
+struct CrashSpec {
     seed: u64,
     /// The provider call during which the victim dies: `create`, `delete` or `reboot`.
     call: &'static str,
@@ -43,14 +43,14 @@ struct CrashPlan {
     machine_count: usize,
 }
 
-impl CrashPlan {
-    fn new(seed: u64) -> CrashPlan {
+impl CrashSpec {
+    fn new(seed: u64) -> CrashSpec {
         let mut rng = SeededRng::new(seed, "provider crashes");
         let call = ["create", "delete", "reboot"][(seed % 3) as usize];
         let victims = [Victim::Provider, Victim::Coordinator, Victim::CloudScript];
         let victim = victims[((seed + seed / 3) % 3) as usize];
         let dies_before_effect = seed % 18 >= 9;
-        CrashPlan {
+        CrashSpec {
             seed,
             call,
             victim,
@@ -89,7 +89,7 @@ impl TestCluster {
             .run_ok();
     }
 
-    fn run_crash(&mut self, crash: CrashPlan) {
+    fn run_crash(&mut self, crash: CrashSpec) {
         println!("{crash:?}");
         let pool = format!("p{}", crash.seed);
         let count = crash.machine_count.to_string();
@@ -114,7 +114,7 @@ impl TestCluster {
 
     /// Runs a crash during a reboot call. To cause that call, it lets a machine hang while booting,
     /// and then shortens the pool's boot timeout.
-    fn run_reboot_crash(&mut self, crash: CrashPlan, boot_timeout_s: u64) {
+    fn run_reboot_crash(&mut self, crash: CrashSpec, boot_timeout_s: u64) {
         let pool = format!("hang{}t{boot_timeout_s}", crash.seed);
         self.create_pool(&pool, &["--initial", "1"]);
         await_machines(&self.cluster, &pool, 1, "Booting");
@@ -135,7 +135,7 @@ impl TestCluster {
     /// Writes `crash` to `fault.json` for the fake cloud, runs the `yard` command that causes the
     /// provider call, and restarts the victim. Returns false if the call never happens, because the
     /// VM was deleted first.
-    fn inject_crash(&mut self, crash: CrashPlan, command: &[&str]) -> bool {
+    fn inject_crash(&mut self, crash: CrashSpec, command: &[&str]) -> bool {
         let victim = match crash.victim {
             Victim::Provider => Process::find(self.provider.pid().cast_signed()),
             Victim::Coordinator => Some(self.cluster.daemon(COORDINATOR)),
@@ -180,7 +180,7 @@ impl TestCluster {
     }
 
     /// Empties the pool, and checks that no VM was leaked or created twice.
-    fn empty_pool_and_check(&self, crash: CrashPlan, pool: &str) {
+    fn empty_pool_and_check(&self, crash: CrashSpec, pool: &str) {
         self.cluster.yard(&["pool", "scale", pool, "0"]).run_ok();
         await_true("the pool is empty", || machines(&self.cluster, pool).is_empty());
         if crash.is_effect_delayed || self.cloud_path("fault.done").exists() {
@@ -190,7 +190,7 @@ impl TestCluster {
         await_true("the interrupted call has finished", || self.cloud_path("fault.done").exists());
         await_true("no VM is leaked", || self.live_vms().is_empty());
         await_true("no agent is leaked", || {
-            let processes = process::processes_with_path(&self.cloud_path(""));
+            let processes = process::processes_mentioning_path(&self.cloud_path(""));
             processes.iter().all(|process| !process.command_line().contains("agent.toml"))
         });
 
@@ -258,7 +258,7 @@ impl TestCluster {
 
 fn run_crashes(seeds: Range<u64>) {
     let mut fixture = TestCluster::start();
-    seeds.map(CrashPlan::new).for_each(|crash| fixture.run_crash(crash));
+    seeds.map(CrashSpec::new).for_each(|crash| fixture.run_crash(crash));
     fixture.check_foreign_vms();
 }
 
@@ -269,7 +269,7 @@ fn killing_the_provider_or_coordinator_during_a_call_leaks_no_vm() {
 
 #[test]
 #[ignore = "slow: needs several minutes"]
-fn fifty_crashes_leak_and_duplicate_no_vm() {
+fn fifty_crashes_neither_leak_nor_duplicate_a_vm() {
     let seed = std::env::var("YARD_SEED").ok().map(|seed| seed.parse().expect("a number"));
     run_crashes(seed.map_or(0..50, |seed| seed..seed + 1));
 }

@@ -92,7 +92,7 @@ impl FakeCloud {
 
 impl Drop for FakeCloud {
     fn drop(&mut self) {
-        for process in process::processes_with_path(&self.path("vms")) {
+        for process in process::processes_mentioning_path(&self.path("vms")) {
             process.tree().into_iter().for_each(process::Process::kill);
         }
     }
@@ -151,7 +151,7 @@ fn idle_vm_without_coordinators_powers_off_unless_it_has_the_only_copy_of_data()
     cloud.await_console_text(&format!("only copy of the files of job {job} in {checkpoints}"));
     // An agent that restarts during the outage still powers the VM off, once the checkpoint is
     // deleted.
-    let agent = process::processes_with_path(&cloud.vm_directory().join("agent.toml"))
+    let agent = process::processes_mentioning_path(&cloud.vm_directory().join("agent.toml"))
         .pop()
         .expect("the agent runs");
     let command_line = agent.command_line();
@@ -192,7 +192,7 @@ fn a_suspended_job_with_a_local_checkpoint_explains_why_its_vm_is_kept() {
 }
 
 #[test]
-fn one_user_may_fill_the_evacuation_space_and_a_kept_machine_lists_its_unsaved_jobs() {
+fn one_user_may_fill_the_evacuation_space_and_machine_ls_names_the_jobs_that_do_not_fit() {
     let cluster = Cluster::start(1);
     let settings =
         fs::read_to_string(cluster.dev_path("coordinator.toml")).expect("the path exists");
@@ -225,7 +225,7 @@ fn one_user_may_fill_the_evacuation_space_and_a_kept_machine_lists_its_unsaved_j
 
 #[test]
 #[ignore = "slow: waits for several rounds of an evacuation"]
-fn unsent_metrics_keep_a_machine_only_for_a_limited_time() {
+fn unsent_metrics_delay_machine_deletion_only_for_a_limited_time() {
     let cluster = Cluster::start(1);
     create_local_pool(&cluster, "p", &["--min", "1", "--max", "1"]);
     let job = cluster.submit(&["--pool", "p", "--", "true"]);

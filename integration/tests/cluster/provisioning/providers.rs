@@ -67,7 +67,11 @@ fn local_machines_survive_restarts_and_leave_nothing_behind() {
     assert_ne!(first_machine, second_machine);
 
     cluster.yard(&["dev", "stop"]).run_ok().assert_stderr_has(&["stopped 1 machine of"]);
-    assert_eq!(process::processes_with_path(&cluster.home.path("")), [], "processes are left");
+    assert_eq!(
+        process::processes_mentioning_path(&cluster.home.path("")),
+        [],
+        "processes are left"
+    );
     cluster.restart_stopped();
     // The third pid is that of the rank's latest start.
     let rank = process::Process::find(gate.await_starts(0, 3)[2]).expect("the job runs again");
@@ -77,7 +81,7 @@ fn local_machines_survive_restarts_and_leave_nothing_behind() {
     cluster.yard(&["machine", "rm", &second_machine, "--force", "--yes", "--wait"]).run_ok();
     assert!(!rank.is_alive(), "a rank outlived its machine");
     assert_eq!(local_vms(&cluster), [] as [&Path; 0]);
-    assert_eq!(process::processes_with_path(&cluster.dev_path("provider-local/vms")), []);
+    assert_eq!(process::processes_mentioning_path(&cluster.dev_path("provider-local/vms")), []);
 }
 
 #[test]

@@ -88,7 +88,7 @@ fn start_instance(home: &Home, server: &str, instance_name: &str, account: &str)
 }
 
 /// Returns the create requests that an instance has made.
-fn create_requests(home: &Home, instance_name: &str) -> Vec<Value> {
+fn logged_create_requests(home: &Home, instance_name: &str) -> Vec<Value> {
     let text =
         fs::read_to_string(home.path(&format!("{instance_name}.creates"))).unwrap_or_default();
     text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
@@ -96,7 +96,7 @@ fn create_requests(home: &Home, instance_name: &str) -> Vec<Value> {
 
 fn await_first_create_request(home: &Home, instance_name: &str) -> Value {
     await_some(&format!("instance {instance_name} calls create"), || {
-        create_requests(home, instance_name).into_iter().next()
+        logged_create_requests(home, instance_name).into_iter().next()
     })
 }
 
@@ -135,7 +135,7 @@ fn download_program(home: &Home, server: &str, (machine_name, token_id): (&str, 
     let python =
         ["python3", "-c", DOWNLOAD_SCRIPT, &url, expected_program.to_str().expect("UTF-8")];
     // Runs Python in the environment that `yard` would get.
-    home.yard(&["unused"]).replaced_by(&python).run_ok().stdout.trim().to_string()
+    home.yard(&["unused"]).with_argv(&python).run_ok().stdout.trim().to_string()
 }
 
 /// Runs `yard agent join` with the token of a create request, and returns its exit code.
@@ -214,7 +214,7 @@ async fn check_permissions(cluster: &Cluster, token: &str) {
 }
 
 #[test]
-fn a_service_has_no_other_permission_and_is_disconnected_when_removed() {
+fn service_may_only_attach_and_renew_and_is_disconnected_when_removed() {
     let cluster = Cluster::start(1);
     let new_service = cluster.json(&["service", "add", "cloud", "--kind", "provider"]);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -270,10 +270,10 @@ fn standby_instance_takes_over_an_order_and_the_machine_downloads_the_program() 
     await_active_and_standbys(home, 1);
     let third_instance = start_instance(home, server, "third", "a");
     await_active_and_standbys(home, 2);
-    assert!(create_requests(home, "second").is_empty(), "a standby instance made a call");
+    assert!(logged_create_requests(home, "second").is_empty(), "a standby instance made a call");
     instance_process(&first_instance).kill();
     assert_eq!(await_first_create_request(home, "second"), create_request);
-    assert!(create_requests(home, "third").is_empty(), "a standby instance made a call");
+    assert!(logged_create_requests(home, "third").is_empty(), "a standby instance made a call");
     instance_process(&second_instance).freeze();
     assert_eq!(await_first_create_request(home, "third"), create_request);
     instance_process(&second_instance).thaw();
@@ -306,11 +306,13 @@ fn a_new_leader_repeats_an_order_unchanged_as_root() {
         trio.current_leader().is_some_and(|new_leader| new_leader != leader)
     });
     await_active_and_standbys(&trio.home, 0);
-    let request_count = create_requests(&trio.home, "only").len();
+    let request_count = logged_create_requests(&trio.home, "only").len();
     await_true("the new leader repeats the order", || {
-        create_requests(&trio.home, "only").len() > request_count
+        logged_create_requests(&trio.home, "only").len() > request_count
     });
-    assert!(create_requests(&trio.home, "only").iter().all(|request| *request == create_request));
+    assert!(
+        logged_create_requests(&trio.home, "only").iter().all(|request| *request == create_request)
+    );
     // The order lists the killed leader's address first, so the second address is that of a running
     // coordinator.
     let survivor = create_request["servers"][1].as_str().unwrap();

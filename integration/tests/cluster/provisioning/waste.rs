@@ -5,7 +5,7 @@ use super::providers::{add_command_service, start_command_service};
 use super::{await_machines, machines};
 use crate::documents::repository_root;
 use crate::world::gate::Gate;
-use crate::world::process::{Process, processes_with_path};
+use crate::world::process::{Process, processes_mentioning_path};
 use crate::world::yard::{CommandResult, RunningCommand};
 use crate::world::{Cluster, await_some, await_true, create_private_dir};
 use std::fs;
@@ -65,7 +65,7 @@ impl Drop for TestCluster {
     fn drop(&mut self) {
         // VMs outlive their provider, and shims outlive an agent that the cloud has killed.
         let vms_directory = self.cluster.home.path("vms");
-        processes_with_path(&vms_directory)
+        processes_mentioning_path(&vms_directory)
             .into_iter()
             .chain(processes_working_in(&vms_directory))
             .for_each(Process::kill);

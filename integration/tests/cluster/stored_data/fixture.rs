@@ -70,7 +70,7 @@ impl Coordinator {
     }
 
     /// Kills the coordinator if this fixture has started it: dropping the handle sends SIGKILL.
-    pub(super) fn kill_own_process(&mut self) {
+    pub(super) fn kill_if_started_by_fixture(&mut self) {
         self.process = None;
     }
 }
@@ -174,7 +174,7 @@ impl Fixture {
             process.kill();
             process.await_exit();
         }
-        self.coordinators.get_mut(&id).unwrap().kill_own_process();
+        self.coordinators.get_mut(&id).unwrap().kill_if_started_by_fixture();
     }
 
     /// Runs `yard cluster remove`, which may fail.
@@ -278,7 +278,7 @@ impl Fixture {
         let submit_args =
             [&["submit", "job.yaml"], &crate::world::SMALL_JOB[..], hold_flag].concat();
         let id =
-            self.yard(&submit_args).directory(&code_dir).run_ok().stdout.trim().parse().unwrap();
+            self.yard(&submit_args).current_dir(&code_dir).run_ok().stdout.trim().parse().unwrap();
         if !is_held {
             assert_eq!(self.cluster.wait(id), 0);
         }

@@ -14,7 +14,7 @@ const LARGE_OUTPUT_SCRIPT: &str =
 /// The exit code of `yard cluster snapshot show` for a backup that lacks data.
 const INCOMPLETE_BACKUP_EXIT_CODE: i32 = 74;
 /// The size of the file that the code of all jobs shares. It does not matter for this test.
-const SHARED_BYTES: usize = 1;
+const SHARED_FILE_BYTES: usize = 1;
 
 /// Builds `yard cluster snapshot SUBCOMMAND` for a backup file in the test's home.
 fn snapshot_command(
@@ -38,7 +38,7 @@ fn damage_output_copy(fixture: &Fixture) {
 #[test]
 fn nodes_resend_lost_copies_and_commands_warn_about_last_copies() {
     let mut fixture = Fixture::start();
-    let small_job = fixture.run_job(SHARED_BYTES);
+    let small_job = fixture.run_job(SHARED_FILE_BYTES);
     let empty_job = fixture.cluster.submit(&["--set", "outputs=[m]", "--", "true"]);
     let large_job = fixture.cluster.submit(&[
         "--array",
@@ -78,10 +78,8 @@ fn nodes_resend_lost_copies_and_commands_warn_about_last_copies() {
         fixture.yard(&["node", "drain", "n1", "--wait"]).run_ok().stderr.contains(&warning)
     });
     let remove_command = format!("'{}' node rm n1", program().display());
-    let remove_on_terminal = fixture
-        .yard(&[])
-        .replaced_by(&["script", "-qec", &remove_command, "/dev/null"])
-        .input("n\n");
+    let remove_on_terminal =
+        fixture.yard(&[]).with_argv(&["script", "-qec", &remove_command, "/dev/null"]).input("n\n");
     assert!(remove_on_terminal.exits(exit_code::REJECTED).stdout.contains("Remove n1? [y/N]"));
     fixture
         .yard(&["node", "rm", "n1"])

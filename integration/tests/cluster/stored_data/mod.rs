@@ -14,15 +14,15 @@ use fixture::{Fixture, corrupt_text, files_in};
 use std::fs;
 
 /// The size of a file that is identical in the code of all jobs.
-const SHARED_BYTES: usize = 600_000;
+const SHARED_FILE_BYTES: usize = 600_000;
 /// The size of that file in tests where it does not matter.
-const TINY_SHARED_BYTES: usize = 1;
+const TINY_SHARED_FILE_BYTES: usize = 1;
 
 #[test]
 fn data_moves_to_a_replacement_coordinator_and_last_copies_are_kept() {
     let mut fixture = Fixture::start();
-    let finished_job = fixture.run_job(SHARED_BYTES);
-    fixture.submit_held_job(SHARED_BYTES);
+    let finished_job = fixture.run_job(SHARED_FILE_BYTES);
+    fixture.submit_held_job(SHARED_FILE_BYTES);
     fixture.await_replicated();
 
     // A learner that cannot store the sealing key does not vote, and the operator sees why.
@@ -84,7 +84,7 @@ fn data_moves_to_a_replacement_coordinator_and_last_copies_are_kept() {
 fn assert_shared_file_stored_once(fixture: &Fixture, coordinator_id: u64, job_count: usize) {
     let bundles = fixture.coordinators[&coordinator_id].bundle_files("packs");
     let bytes: u64 = bundles.iter().map(|bundle| fs::metadata(bundle).unwrap().len()).sum();
-    let shared_file_copies = bytes / SHARED_BYTES as u64;
+    let shared_file_copies = bytes / SHARED_FILE_BYTES as u64;
     assert_eq!((bundles.len(), shared_file_copies), (job_count, 1), "{bytes} bytes");
 }
 
@@ -108,7 +108,7 @@ fn check_forced_removal_reports_lost_data(fixture: &mut Fixture, removed_id: u64
 #[test]
 fn a_job_waits_for_a_lost_key_until_its_file_is_copied_back() {
     let mut fixture = Fixture::start();
-    let job = fixture.submit_held_job(TINY_SHARED_BYTES);
+    let job = fixture.submit_held_job(TINY_SHARED_FILE_BYTES);
     let job_arg = job.to_string();
     let coordinator_id = 1;
     fixture.kill_coordinator(coordinator_id);
@@ -134,7 +134,7 @@ fn a_job_waits_for_a_lost_key_until_its_file_is_copied_back() {
 #[test]
 fn a_coordinator_needs_a_working_store_to_vote_and_pulls_a_shared_file_once_after_an_outage() {
     let mut fixture = Fixture::start();
-    fixture.submit_held_job(TINY_SHARED_BYTES);
+    fixture.submit_held_job(TINY_SHARED_FILE_BYTES);
 
     let backup = fixture.cluster.home.path("backup").display().to_string();
     let second_id = fixture.join_coordinator();
@@ -167,7 +167,7 @@ fn a_coordinator_needs_a_working_store_to_vote_and_pulls_a_shared_file_once_afte
 
     fixture.kill_coordinator(third_id);
     for _ in 0..3 {
-        fixture.submit_held_job(SHARED_BYTES);
+        fixture.submit_held_job(SHARED_FILE_BYTES);
     }
     fixture.start_coordinator(third_id);
     fixture.await_replicated();

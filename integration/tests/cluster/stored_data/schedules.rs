@@ -14,7 +14,7 @@ use std::path::PathBuf;
 /// The number of random disruptions in one schedule.
 const DISRUPTIONS_PER_SCHEDULE: usize = 4;
 /// The size of a file that is identical in the code of all jobs.
-const SHARED_BYTES: usize = 3_000;
+const SHARED_FILE_BYTES: usize = 3_000;
 
 /// The trainer: a job that saves a checkpoint whenever the test changes the file `step` in the
 /// control directory `$AT`, and keeps only the newest one. Each attempt writes its number and the
@@ -171,8 +171,8 @@ impl Schedule {
 
     /// Creates stored data of every kind.
     fn create_data(&mut self) {
-        self.fixture.submit_held_job(SHARED_BYTES);
-        self.fixture.run_job(SHARED_BYTES);
+        self.fixture.submit_held_job(SHARED_FILE_BYTES);
+        self.fixture.run_job(SHARED_FILE_BYTES);
         self.save_checkpoint();
     }
 
@@ -266,7 +266,7 @@ impl Schedule {
     /// Damages the only copy of a job's code. This is the one case in which data is lost, so the
     /// backup and the cluster status must report it.
     fn lose_the_only_copy(&mut self) {
-        let job_id = self.fixture.submit_held_job(SHARED_BYTES);
+        let job_id = self.fixture.submit_held_job(SHARED_FILE_BYTES);
         let job = self.fixture.jobs.pop().unwrap();
         let coordinator_id = self.random_coordinator();
         corrupt_text(

@@ -4,7 +4,7 @@ use crate::multi_host::hosts::{Hosts, USER_MACHINE};
 use crate::world::await_true;
 use crate::world::gate::Gate;
 use crate::world::network::Network;
-use crate::world::process::processes_with_path;
+use crate::world::process::processes_mentioning_path;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
@@ -136,7 +136,7 @@ fn rclone_mounts_through_a_proxy_and_switches_to_a_rotated_key() {
     let (writer_job, writer_gate) =
         bucket.submit("writer", Access::ReadWrite, "", "echo new > set/after");
     assert_eq!(bucket.count_requests(" 503 "), 8);
-    let mount_processes = processes_with_path(Path::new(&super::mounts_dir(hosts, 1)));
+    let mount_processes = processes_mentioning_path(Path::new(&super::mounts_dir(hosts, 1)));
     assert!(
         mount_processes.len() >= 2
             && mount_processes
@@ -175,7 +175,7 @@ fn rclone_mounts_through_a_proxy_and_switches_to_a_rotated_key() {
     let xattr_job_yaml = "resources: {cpus: 0.1, memory: 64MiB}\nretry: none\n\
                 mounts: [{name: data, path: data, read_only: true}]\ncommand: |\n  \
                 cd $YARD_JOB_MOUNT_ROOT; python3 -c 'import os; os.listxattr(\"data/set/one\")'\n";
-    let result = hosts.yard_run(xattr_job_yaml).run();
+    let result = hosts.yard_run_command(xattr_job_yaml).run();
     let logs = format!("{}{}", result.stderr, bucket.logs("last"));
     assert!(logs.contains("OSError"), "{logs}");
     if logs.contains("Input/output error") {
@@ -184,7 +184,7 @@ fn rclone_mounts_through_a_proxy_and_switches_to_a_rotated_key() {
     } else {
         assert!(!logs.contains("shutil.copy2"), "{logs}")
     }
-    super::await_cleanup(hosts, 1, &["rclone"]);
+    super::await_volume_cleanup(hosts, 1, &["rclone"]);
 }
 
 #[test]
@@ -208,7 +208,7 @@ fn why_reports_that_an_attempt_waits_for_an_upload() {
 
 #[test]
 #[ignore = "slow: needs s3fs"]
-fn s3fs_outlasts_throttling_and_reports_the_writes_that_a_revoked_key_loses() {
+fn s3fs_survives_throttling_and_reports_writes_lost_after_key_revocation() {
     let bucket = BucketFixture::start("s3fs");
     let hosts = &bucket.hosts;
     let throttle_file = bucket.state_dir.join("throttle");

@@ -3,7 +3,7 @@
 
 use crate::secrets::{files_containing, hex};
 use crate::world::gate::Gate;
-use crate::world::process::{Process, processes_with_path};
+use crate::world::process::{Process, processes_mentioning_path};
 use crate::world::ssh_server::SshServer;
 use crate::world::{Cluster, await_true};
 use std::fs;
@@ -81,7 +81,7 @@ fn secret_appears_in_no_command_output_process_file_or_backup() {
     let secret_dirs = in_memory_secret_dirs(&cluster);
     let [volume_secrets_dir, ..] = &secret_dirs;
     let cluster_dirs = [cluster.home.path(""), volume_secrets_dir.clone()];
-    let processes = cluster_dirs.iter().flat_map(|directory| processes_with_path(directory));
+    let processes = cluster_dirs.iter().flat_map(|directory| processes_mentioning_path(directory));
     // The rank has the secret in its environment, and so does a child that it has just forked.
     let belongs_to_rank = |process: &Process| *process == rank || process.parent() == Some(rank);
     for process in processes.filter(|process| !belongs_to_rank(process)) {

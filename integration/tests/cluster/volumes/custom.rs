@@ -1,7 +1,7 @@
 //! Custom volumes, which a program on the node mounts, and the warnings about volumes that a user
 //! gets at submission.
 
-use super::await_cleanup;
+use super::await_volume_cleanup;
 use crate::exit_code;
 use crate::multi_host::hosts::Hosts;
 use std::fs::{self, Permissions};
@@ -41,7 +41,7 @@ fn custom_volumes_are_mounted_and_dry_runs_report_volume_problems() {
         |fields: &str| format!("resources: {{cpus: 0.1, memory: 64MiB}}\nretry: none\n{fields}\n");
     let reader_fields =
         "command: cat \"$YARD_JOB_MOUNT_ROOT/data/told\"\nmounts: [{name: data, path: data}]";
-    let result = hosts.yard_run(&job_yaml(reader_fields)).run_ok();
+    let result = hosts.yard_run_command(&job_yaml(reader_fields)).run_ok();
     assert_eq!(
         result.stdout,
         "YARD_VOLUME_GID=0\nYARD_VOLUME_OPTION_cache=a b\nYARD_VOLUME_READ_ONLY=false\n\
@@ -49,18 +49,19 @@ fn custom_volumes_are_mounted_and_dry_runs_report_volume_problems() {
     );
     let broken_fields = "command: 'true'\nmounts: [{name: broken, path: data}]";
     hosts
-        .yard_run(&job_yaml(broken_fields))
+        .yard_run_command(&job_yaml(broken_fields))
         .exits(exit_code::NO_STATUS)
         .assert_stderr_has(&["PrepareFailed(Mount)", "no such thing: broken"]);
-    await_cleanup(&hosts, 1, &[]);
+    await_volume_cleanup(&hosts, 1, &[]);
     // A slow mount is not mistaken for a hung server: the node keeps accepting jobs.
     create_volume("slow", "slow", "memory");
     let mount_point = temp_dir.path().join("slow");
     fs::create_dir(&mount_point).expect("a directory can be created");
     let mount_point = mount_point.display();
     hosts.yard(&["pool", "set", "default", "--mount", &format!("slow:{mount_point}")]).run_ok();
-    let result =
-        hosts.yard_run(&job_yaml(&format!("command: grep SOURCE {mount_point}/told"))).run_ok();
+    let result = hosts
+        .yard_run_command(&job_yaml(&format!("command: grep SOURCE {mount_point}/told")))
+        .run_ok();
     assert_eq!(result.stdout.trim(), "YARD_VOLUME_SOURCE=slow");
     hosts.yard(&["pool", "set", "default", "--mount="]).run_ok();
 

@@ -1,6 +1,8 @@
 //! GlusterFS volumes, against a real server that `scripts/test --all` installs.
 
-use super::{await_cleanup, files_written_by_rank, mount_failure_message, run_workload};
+use super::{
+    await_volume_cleanup, files_written_by_rank, run_job_with_failing_mount, run_workload,
+};
 use crate::multi_host::hosts::{Hosts, USER_MACHINE};
 use crate::world::await_true;
 use crate::world::image::run_tool;
@@ -81,14 +83,17 @@ fn two_nodes_read_and_write_a_gluster_volume() {
     }
     create_volume("gone", "none");
     assert!(
-        mount_failure_message(&hosts, "gone", "Setup").contains("the server has no such volume")
+        run_job_with_failing_mount(&hosts, "gone", "Setup")
+            .contains("the server has no such volume")
     );
     create_volume("below", "sets/none");
     assert!(
-        mount_failure_message(&hosts, "below", "Setup")
+        run_job_with_failing_mount(&hosts, "below", "Setup")
             .contains("the volume has no such directory")
     );
     drop(server);
-    assert!(mount_failure_message(&hosts, "data", "Mount").contains("no Gluster server responds"));
-    await_cleanup(&hosts, 2, &["glusterfs"]);
+    assert!(
+        run_job_with_failing_mount(&hosts, "data", "Mount").contains("no Gluster server responds")
+    );
+    await_volume_cleanup(&hosts, 2, &["glusterfs"]);
 }

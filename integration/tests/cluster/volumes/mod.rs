@@ -54,7 +54,7 @@ fn run_workload(hosts: &Hosts) {
         rendezvous_dir.display(),
         script.display()
     );
-    let result = hosts.yard_run(&job_yaml).run_ok();
+    let result = hosts.yard_run_command(&job_yaml).run_ok();
     let guarantees =
         hosts.yard(&["mount", "show", "data", "-o", "json"]).run_ok().json()["can"].clone();
     let delay_s = result.stdout.lines().find_map(|line| {
@@ -77,13 +77,13 @@ fn run_workload(hosts: &Hosts) {
 /// Runs a job whose volume cannot be mounted, checks that it fails in the prepare step `step`, and
 /// returns the error text. The step `Setup` means that the volume is misconfigured, so the job is
 /// not retried on another node.
-fn mount_failure_message(hosts: &Hosts, volume: &str, step: &str) -> String {
+fn run_job_with_failing_mount(hosts: &Hosts, volume: &str, step: &str) -> String {
     let retry_field = if step == "Setup" { "" } else { "retry: none\n" };
     let job_yaml = format!(
         "resources: {{cpus: 0.1, memory: 64MiB}}\ncommand: echo ran\n{retry_field}\
          mounts: [{{name: {volume}, path: data}}]\n"
     );
-    let result = hosts.yard_run(&job_yaml).run();
+    let result = hosts.yard_run_command(&job_yaml).run();
     assert!(result.exit_code != 0 && !result.stdout.contains("ran"), "{result}");
     assert!(result.stderr.contains(&format!("PrepareFailed({step})")), "{result}");
     result.stderr
@@ -100,7 +100,7 @@ fn mounts_dir(hosts: &Hosts, node_number: u8) -> String {
 
 /// Waits until the nodes have unmounted all volumes, and none of the `mount_programs` is running.
 /// Also checks that no volume cache remains. An agent unmounts only after the job has finished.
-fn await_cleanup(hosts: &Hosts, node_count: u8, mount_programs: &[&str]) {
+fn await_volume_cleanup(hosts: &Hosts, node_count: u8, mount_programs: &[&str]) {
     for node_number in 1..=node_count {
         let mountinfo_path = format!("/proc/{}/mountinfo", hosts.agent(node_number).pid);
         let directory = mounts_dir(hosts, node_number);
@@ -111,7 +111,7 @@ fn await_cleanup(hosts: &Hosts, node_count: u8, mount_programs: &[&str]) {
         assert_eq!(fs::read_dir(cache_dir).into_iter().flatten().count(), 0, "n{node_number}");
     }
     await_true(&format!("{mount_programs:?} have exited"), || {
-        let processes = crate::world::process::processes_with_path(&hosts.home.path(""));
+        let processes = crate::world::process::processes_mentioning_path(&hosts.home.path(""));
         let mut commands = processes.iter().map(|process| process.command_line());
         !commands.any(|command| mount_programs.iter().any(|program| command.starts_with(program)))
     });

@@ -1,7 +1,7 @@
 //! A node mounts an SSH volume with the same options as a manual `sshfs` mount.
 
 use super::ssh::{SSH_PORT, Sshd, create_ssh_volume};
-use super::{await_cleanup, mounts_dir};
+use super::{await_volume_cleanup, mounts_dir};
 use crate::multi_host::hosts::{Hosts, USER_MACHINE};
 use crate::world::gate::Gate;
 use crate::world::network::Network;
@@ -76,5 +76,5 @@ fn node_mount_has_the_same_options_as_a_manual_mount() {
 
     gate.open(0);
     hosts.yard(&["wait", &job]).run_ok();
-    await_cleanup(&hosts, 1, &["sshfs", "ssh "]);
+    await_volume_cleanup(&hosts, 1, &["sshfs", "ssh "]);
 }

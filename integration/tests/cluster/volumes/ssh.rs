@@ -1,6 +1,8 @@
 //! SSH volumes: directories of an SSH server, mounted with `sshfs`.
 
-use super::{await_cleanup, files_written_by_rank, mount_failure_message, run_workload};
+use super::{
+    await_volume_cleanup, files_written_by_rank, run_job_with_failing_mount, run_workload,
+};
 use crate::multi_host::hosts::{Hosts, USER_MACHINE};
 use crate::world::await_true;
 use crate::world::network::Network;
@@ -98,7 +100,8 @@ fn two_nodes_read_and_write_an_ssh_volume() {
     // Each misconfigured volume fails with a message that names its problem.
     create_ssh_volume(&hosts, "gone", "key", &served_dir.join("none"), &host_key);
     assert!(
-        mount_failure_message(&hosts, "gone", "Setup").contains("the server has no such directory")
+        run_job_with_failing_mount(&hosts, "gone", "Setup")
+            .contains("the server has no such directory")
     );
     create_ssh_volume(
         &hosts,
@@ -107,14 +110,16 @@ fn two_nodes_read_and_write_an_ssh_volume() {
         &served_dir,
         "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIA",
     );
-    assert!(mount_failure_message(&hosts, "other", "Setup").contains("host_key must be"));
+    assert!(run_job_with_failing_mount(&hosts, "other", "Setup").contains("host_key must be"));
     hosts.yard(&["secret", "set", "wrong"]).input(&sshd.read_key("host")).run_ok();
     create_ssh_volume(&hosts, "wrong", "wrong", &served_dir, &host_key);
     assert!(
-        mount_failure_message(&hosts, "wrong", "Setup")
+        run_job_with_failing_mount(&hosts, "wrong", "Setup")
             .contains("must hold a private key authorized")
     );
     drop(sshd);
-    assert!(mount_failure_message(&hosts, "data", "Mount").contains("no SSH server is listening"));
-    await_cleanup(&hosts, 2, &["sshfs", "ssh "]);
+    assert!(
+        run_job_with_failing_mount(&hosts, "data", "Mount").contains("no SSH server is listening")
+    );
+    await_volume_cleanup(&hosts, 2, &["sshfs", "ssh "]);
 }

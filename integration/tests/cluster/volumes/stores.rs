@@ -1,6 +1,8 @@
 //! Object stores, against real servers that `scripts/test` installs in `target/stores`.
 
-use super::{await_cleanup, files_written_by_rank, mount_failure_message, run_workload};
+use super::{
+    await_volume_cleanup, files_written_by_rank, run_job_with_failing_mount, run_workload,
+};
 use crate::multi_host::hosts::{Hosts, USER_MACHINE};
 use crate::world::network::Network;
 use crate::world::{await_true, installed_path};
@@ -160,11 +162,16 @@ fn two_nodes_read_and_write_s3_through_rclone() {
     run_workload(&hosts);
     direct_client.assert_has_rank_files();
     assert!(
-        mount_failure_message(&hosts, "wrong", "Setup").contains("the key in the secret is wrong")
+        run_job_with_failing_mount(&hosts, "wrong", "Setup")
+            .contains("the key in the secret is wrong")
     );
-    assert!(mount_failure_message(&hosts, "gone", "Setup").contains("there is no such bucket"));
-    assert!(mount_failure_message(&hosts, "odd", "Setup").contains("must hold one line of text"));
-    await_cleanup(&hosts, 2, &["s3fs", "rclone"]);
+    assert!(
+        run_job_with_failing_mount(&hosts, "gone", "Setup").contains("there is no such bucket")
+    );
+    assert!(
+        run_job_with_failing_mount(&hosts, "odd", "Setup").contains("must hold one line of text")
+    );
+    await_volume_cleanup(&hosts, 2, &["s3fs", "rclone"]);
 }
 
 #[test]
@@ -175,10 +182,13 @@ fn two_nodes_read_and_write_s3_through_s3fs() {
     run_workload(&hosts);
     direct_client.assert_has_rank_files();
     assert!(
-        mount_failure_message(&hosts, "wrong", "Setup").contains("rejected the key in the secret")
+        run_job_with_failing_mount(&hosts, "wrong", "Setup")
+            .contains("rejected the key in the secret")
     );
-    assert!(mount_failure_message(&hosts, "gone", "Setup").contains("there is no such bucket"));
-    await_cleanup(&hosts, 2, &["s3fs", "rclone"]);
+    assert!(
+        run_job_with_failing_mount(&hosts, "gone", "Setup").contains("there is no such bucket")
+    );
+    await_volume_cleanup(&hosts, 2, &["s3fs", "rclone"]);
 }
 
 /// The publicly documented key of Azurite's development account.
@@ -219,7 +229,7 @@ fn two_nodes_read_and_write_azure_blobs() {
     );
     run_workload(&hosts);
     direct_client.assert_has_rank_files();
-    await_cleanup(&hosts, 2, &["rclone"]);
+    await_volume_cleanup(&hosts, 2, &["rclone"]);
     let token = "?sv=2021-06-08&ss=b&srt=sco&sp=rwdlac&se=2100-01-01T00%3A00%3A00Z&sig=AAAA";
     hosts.yard(&["secret", "set", "token"]).input(token).run_ok();
     create_volume(
@@ -228,7 +238,8 @@ fn two_nodes_read_and_write_azure_blobs() {
         &["azure-blob", source, "--secret", "token", "-O", &endpoint_option],
     );
     assert!(
-        mount_failure_message(&hosts, "wrong", "Setup").contains("the key or token in the secret")
+        run_job_with_failing_mount(&hosts, "wrong", "Setup")
+            .contains("the key or token in the secret")
     );
     hosts.yard(&["secret", "set", "other"]).input("d3Jvbmc=").run_ok();
     create_volume(
@@ -236,7 +247,7 @@ fn two_nodes_read_and_write_azure_blobs() {
         "other",
         &["azure-blob", source, "--secret", "other", "-O", &endpoint_option],
     );
-    assert!(mount_failure_message(&hosts, "other", "Mount").contains("needs a SAS token"));
+    assert!(run_job_with_failing_mount(&hosts, "other", "Mount").contains("needs a SAS token"));
     let missing_source = "devstoreaccount1/missing";
     create_volume(
         &hosts,
@@ -244,7 +255,7 @@ fn two_nodes_read_and_write_azure_blobs() {
         &["azure-blob", missing_source, "--secret", "key", "-O", &endpoint_option],
     );
     assert!(
-        mount_failure_message(&hosts, "gone", "Setup")
+        run_job_with_failing_mount(&hosts, "gone", "Setup")
             .contains("there is no such bucket or container")
     );
 }
@@ -273,9 +284,11 @@ fn two_nodes_read_and_write_a_google_bucket() {
     create_volume(&hosts, "data", &["gcs", "sets", "-O", &endpoint_option]);
     run_workload(&hosts);
     direct_client.assert_has_rank_files();
-    await_cleanup(&hosts, 2, &["rclone"]);
+    await_volume_cleanup(&hosts, 2, &["rclone"]);
     create_volume(&hosts, "gone", &["gcs", "missing", "-O", &endpoint_option]);
-    assert!(mount_failure_message(&hosts, "gone", "Setup").contains("there is no such bucket"));
+    assert!(
+        run_job_with_failing_mount(&hosts, "gone", "Setup").contains("there is no such bucket")
+    );
     drop(server);
-    assert!(mount_failure_message(&hosts, "data", "Mount").contains("no server is listening"));
+    assert!(run_job_with_failing_mount(&hosts, "data", "Mount").contains("no server is listening"));
 }

@@ -71,7 +71,7 @@ command: |
 ",
         received_dir.display()
     );
-    let result = hosts.yard_run(&job_yaml).run_ok();
+    let result = hosts.yard_run_command(&job_yaml).run_ok();
     assert_eq!(result.stdout, "s1\ns2\n1\n", "{result}");
     result.assert_stderr_has(&["s3 is still open"]);
 }

@@ -110,7 +110,11 @@ impl ClientLoad {
                 .await
         });
         let (answer, index) = submit_answer(response.expect("the cluster is healthy"));
-        self.shared.recorder.end(pending_call, Outcome::Answered { answer, index }, now_ms());
+        self.shared.recorder.end(
+            pending_call,
+            Outcome::Answered { answer, log_index: index },
+            now_ms(),
+        );
         let Answer::Job(job) = answer else { panic!("a submit is answered with a job") };
         job
     }
@@ -185,7 +189,7 @@ impl ClientLoad {
             "{} calls answered, {} unknown, {} jobs, {} entries",
             history.answered_count(),
             history.unknown_count(),
-            summary.jobs,
+            summary.job_count,
             last_index
         );
         history
@@ -275,7 +279,11 @@ impl RandomClient {
                 jobs.push(job);
             }
         }
-        shared.recorder.end(pending_call, Outcome::Answered { answer, index }, shared.now_ms());
+        shared.recorder.end(
+            pending_call,
+            Outcome::Answered { answer, log_index: index },
+            shared.now_ms(),
+        );
     }
 
     /// Sends a call. Returns the answer, and the log index at which the state reflects it.

@@ -41,7 +41,7 @@ pub(crate) enum LinkMode {
     #[default]
     Forward,
     /// The data is buffered, and is delivered in a burst when the mode changes.
-    Hold,
+    Buffer,
     /// The data is read and discarded. A connection that has lost data delivers nothing more, even
     /// after the mode changes.
     Discard,
@@ -340,7 +340,7 @@ async fn write_chunks(
         sleep_until(deliver_at).await;
         // An error means that the proxy is stopping.
         let _ =
-            link_states.wait_for(|states| link_state(states, link).mode != LinkMode::Hold).await;
+            link_states.wait_for(|states| link_state(states, link).mode != LinkMode::Buffer).await;
         if bytes.is_empty() {
             return writer.shutdown().await;
         }

@@ -69,7 +69,7 @@ impl HungFilesystem {
         let has_pending_request = Arc::new(AtomicBool::new(false));
         let server = {
             let has_pending_request = Arc::clone(&has_pending_request);
-            std::thread::spawn(move || serve(device, &has_pending_request))
+            std::thread::spawn(move || serve_only_init(device, &has_pending_request))
         };
         let filesystem = HungFilesystem {
             directory,
@@ -120,7 +120,7 @@ impl Drop for HungFilesystem {
 }
 
 /// Reads requests until the connection is aborted, and answers only `FUSE_INIT`.
-fn serve(mut device: File, has_pending_request: &AtomicBool) {
+fn serve_only_init(mut device: File, has_pending_request: &AtomicBool) {
     const FUSE_INIT: u32 = 26;
     const INIT_REPLY_BYTES: u32 = 80;
     // The request header starts with its length, opcode and id.

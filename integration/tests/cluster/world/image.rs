@@ -90,7 +90,7 @@ impl Layer {
         mode: u32,
         bytes: &[u8],
     ) -> Layer {
-        let mut header = header(EntryType::Regular, mode, bytes.len());
+        let mut header = root_owned_header(EntryType::Regular, mode, bytes.len());
         header.set_uid(owner);
         header.set_gid(owner);
         self.0.append_data(&mut header, path, bytes).expect("the path is valid");
@@ -114,7 +114,7 @@ impl Layer {
 
     /// Adds a directory whose uid and gid are `owner`.
     pub(crate) fn directory_owned_by(mut self, owner: u64, path: &str, mode: u32) -> Layer {
-        let mut header = header(EntryType::Directory, mode, 0);
+        let mut header = root_owned_header(EntryType::Directory, mode, 0);
         header.set_uid(owner);
         header.set_gid(owner);
         self.0.append_data(&mut header, path, &[][..]).expect("the path is valid");
@@ -131,7 +131,9 @@ impl Layer {
     }
 
     fn append_link(mut self, kind: EntryType, path: &str, target: &str) -> Layer {
-        self.0.append_link(&mut header(kind, 0o755, 0), path, target).expect("the path is valid");
+        self.0
+            .append_link(&mut root_owned_header(kind, 0o755, 0), path, target)
+            .expect("the path is valid");
         self
     }
 
@@ -141,7 +143,7 @@ impl Layer {
     }
 }
 
-fn header(kind: EntryType, mode: u32, len: usize) -> Header {
+fn root_owned_header(kind: EntryType, mode: u32, len: usize) -> Header {
     let mut header = Header::new_gnu();
     header.set_entry_type(kind);
     header.set_mode(mode);
@@ -177,7 +179,7 @@ impl Image {
     }
 
     /// A BusyBox image whose file `/name` contains `name`.
-    pub(crate) fn named(name: &str) -> Image {
+    pub(crate) fn busybox_with_name(name: &str) -> Image {
         Image::busybox().with_layer(Layer::new().text_file("name", &format!("{name}\n")))
     }
 

@@ -201,7 +201,7 @@ impl Home {
     }
 
     /// A directory that comes first in `PATH`, so that a test can override system programs.
-    pub(crate) fn programs_dir(&self) -> PathBuf {
+    pub(crate) fn override_programs_dir(&self) -> PathBuf {
         self.path("programs")
     }
 
@@ -239,20 +239,20 @@ impl Home {
         config_dir: &Path,
         args: &[S],
     ) -> YardCommand {
-        let search_path = format!("{}:{SYSTEM_PATH}", self.programs_dir().display());
+        let search_path = format!("{}:{SYSTEM_PATH}", self.override_programs_dir().display());
         YardCommand::new(program, args)
             .env("PATH", Path::new(&search_path))
             .env("HOME", self.directory.path())
             .env("XDG_CONFIG_HOME", config_dir)
             .env("XDG_DATA_HOME", &self.path("data"))
-            .directory(&self.work_dir())
+            .current_dir(&self.work_dir())
     }
 }
 
 impl Drop for Home {
     /// Kills leftover processes: those whose command line contains this home's path.
     fn drop(&mut self) {
-        for process in process::processes_with_path(self.directory.path()) {
+        for process in process::processes_mentioning_path(self.directory.path()) {
             process.kill();
         }
     }

@@ -39,9 +39,9 @@ impl Network {
             machine_count,
         };
         let switch = network.switch_namespace();
-        ip(&format!("netns add {switch}"));
-        ip(&format!("-n {switch} link add name sw0 type bridge"));
-        ip(&format!("-n {switch} link set sw0 up"));
+        run_ip_line(&format!("netns add {switch}"));
+        run_ip_line(&format!("-n {switch} link add name sw0 type bridge"));
+        run_ip_line(&format!("-n {switch} link set sw0 up"));
         (1..=machine_count).for_each(|machine| network.add_machine(machine));
         network
     }
@@ -51,20 +51,20 @@ impl Network {
         let address = Network::address(machine);
         let switch = self.switch_namespace();
         let mac_args = format!("address 02:00:00:00:00:{machine:02x}");
-        ip(&format!("netns add {netns}"));
-        ip(&format!("-n {netns} link set lo up"));
+        run_ip_line(&format!("netns add {netns}"));
+        run_ip_line(&format!("-n {netns} link set lo up"));
         let peer_args = format!("peer name v{machine} netns {switch}");
-        ip(&format!("-n {netns} link add eth0 {mac_args} type veth {peer_args}"));
-        ip(&format!("-n {switch} link set v{machine} master sw0 up"));
-        ip(&format!("-n {netns} addr add {address}/24 dev eth0"));
-        ip(&format!("-n {netns} link set eth0 up"));
+        run_ip_line(&format!("-n {netns} link add eth0 {mac_args} type veth {peer_args}"));
+        run_ip_line(&format!("-n {switch} link set v{machine} master sw0 up"));
+        run_ip_line(&format!("-n {netns} addr add {address}/24 dev eth0"));
+        run_ip_line(&format!("-n {netns} link set eth0 up"));
         // Make blackhole rules effective for packets to the machine's own address: they must come
         // before the `local` table, and open connections must not bypass them by early
         // demultiplexing.
         let disable_early_demux = "echo 0 > /proc/sys/net/ipv4/ip_early_demux";
         run_ip(&["netns", "exec", &netns, "sh", "-c", disable_early_demux]);
-        ip(&format!("-n {netns} rule add pref 10 lookup local"));
-        ip(&format!("-n {netns} rule del pref 0"));
+        run_ip_line(&format!("-n {netns} rule add pref 10 lookup local"));
+        run_ip_line(&format!("-n {netns} rule del pref 0"));
     }
 
     fn switch_namespace(&self) -> String {
@@ -90,7 +90,7 @@ impl Network {
     pub(crate) fn add_address(&self, machine: u8, number: u8) {
         let netns = self.namespace(machine);
         let address = Network::address(number);
-        ip(&format!("-n {netns} addr add {address}/24 dev eth0"));
+        run_ip_line(&format!("-n {netns} addr add {address}/24 dev eth0"));
     }
 
     /// Moves the calling thread into a machine's network namespace.
@@ -100,7 +100,7 @@ impl Network {
 
     /// Drops all packets from one machine to another. The opposite direction is unaffected.
     pub(crate) fn block_one_way(&self, from: u8, to: u8) {
-        ip(&format!("-n {} rule add pref 1 {}", self.namespace(to), blackhole_rule(from)));
+        run_ip_line(&format!("-n {} rule add pref 1 {}", self.namespace(to), blackhole_rule(from)));
     }
 
     /// Limits the rate at which a machine sends.
@@ -114,19 +114,19 @@ impl Network {
 
     /// Undoes [`Network::block_one_way`].
     pub(crate) fn unblock_one_way(&self, from: u8, to: u8) {
-        ip(&format!("-n {} rule del pref 1 {}", self.namespace(to), blackhole_rule(from)));
+        run_ip_line(&format!("-n {} rule del pref 1 {}", self.namespace(to), blackhole_rule(from)));
     }
 
     /// Takes the link of a machine down.
     pub(crate) fn unplug(&self, machine: u8) {
-        ip(&format!("-n {} link set v{machine} down", self.switch_namespace()));
+        run_ip_line(&format!("-n {} link set v{machine} down", self.switch_namespace()));
     }
 
     /// Re-creates a machine's network namespace, as a reboot would. The old namespace would still
     /// close the connections of killed processes, which a machine that lost power cannot do.
     pub(crate) fn recreate_machine(&self, machine: u8) {
-        ip(&format!("-n {} link del v{machine}", self.switch_namespace()));
-        ip(&format!("netns del {}", self.namespace(machine)));
+        run_ip_line(&format!("-n {} link del v{machine}", self.switch_namespace()));
+        run_ip_line(&format!("netns del {}", self.namespace(machine)));
         self.add_machine(machine);
     }
 
@@ -134,7 +134,7 @@ impl Network {
     pub(crate) fn set_forwarding(&self, machine: u8, is_forwarding: bool) {
         // The bridge port states are 3 for "forwarding" and 0 for "disabled".
         let port_state = if is_forwarding { "3" } else { "0" };
-        ip(&format!(
+        run_ip_line(&format!(
             "-n {} link set v{machine} type bridge_slave state {port_state}",
             self.switch_namespace()
         ));
@@ -199,7 +199,7 @@ impl Drop for Network {
 }
 
 /// Runs `ip` with arguments that are separated by spaces.
-fn ip(command_line: &str) {
+fn run_ip_line(command_line: &str) {
     run_ip(&command_line.split(' ').collect::<Vec<_>>());
 }
 

@@ -151,7 +151,7 @@ pub(crate) fn await_pids(path: &Path, count: usize) -> Vec<i32> {
 }
 
 /// All other processes whose command line contains the path of `directory`.
-pub(crate) fn processes_with_path(directory: &Path) -> Vec<Process> {
+pub(crate) fn processes_mentioning_path(directory: &Path) -> Vec<Process> {
     let own_pid = std::process::id() as i32;
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());

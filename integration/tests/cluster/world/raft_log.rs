@@ -79,14 +79,14 @@ pub(crate) fn to_model_records(log: &RaftLog, last_index: u64) -> Vec<LogRecord>
     let mut converter = LogConverter::default();
     for (index, entry) in log.range(..=last_index) {
         let mut commands: Vec<(Envelope, Command)> = match &entry.payload {
-            Payload::Blank | Payload::Members(_) => Vec::new(),
+            Payload::Blank | Payload::Membership(_) => Vec::new(),
             Payload::Commands(bytes) => {
                 minicbor::decode(bytes).expect("the payload is a list of commands")
             }
         };
         // A membership entry has no commands of its own. As in a coordinator, it is applied as
         // `SetVoters`.
-        if let Payload::Members(members) = &entry.payload {
+        if let Payload::Membership(members) = &entry.payload {
             let stamp = Stamp { cluster_ms: state.now_ms(), wall_ms: state.clock.wall_ms };
             let leader = entry.position.leader;
             let envelope = Envelope { actor: Actor::Leader, leader, stamp, request_id: None };

@@ -233,7 +233,7 @@ impl Registry {
 
 /// The expected result of [`Registry::take_request_summaries`] after an image was pulled exactly
 /// once.
-pub(crate) fn single_pull_requests(image: &Image, tag: &str) -> Vec<String> {
+pub(crate) fn requests_of_one_pull(image: &Image, tag: &str) -> Vec<String> {
     let blobs = image.blobs().into_iter().chain([image.manifest()]);
     let mut summaries: Vec<String> = blobs.map(|blob| format!("GET {}", blob.digest)).collect();
     summaries.push(format!("HEAD {tag}"));

@@ -49,7 +49,7 @@ pub(crate) struct TrioOptions {
 pub(crate) struct Trio {
     proxy: Option<FaultProxy>,
     members: BTreeMap<u8, RunningCommand>,
-    disks: BTreeMap<u8, Disk>,
+    disks: BTreeMap<u8, SmallDisk>,
     _agent: Option<RunningCommand>,
     runtime: Runtime,
     client: Client,
@@ -72,7 +72,7 @@ impl Trio {
         });
         let mount_disk = |member: u8| {
             let mount_point = home.path(&format!("disk{member}"));
-            options.disk_mib.map(|size_mib| (member, Disk::mount(mount_point, size_mib)))
+            options.disk_mib.map(|size_mib| (member, SmallDisk::mount(mount_point, size_mib)))
         };
         let disks = MEMBERS.into_iter().filter_map(mount_disk).collect();
         let mut builder = TrioBuilder { network, home, proxy, disks, members: BTreeMap::new() };
@@ -211,7 +211,7 @@ struct TrioBuilder {
     network: Network,
     home: Home,
     proxy: Option<FaultProxy>,
-    disks: BTreeMap<u8, Disk>,
+    disks: BTreeMap<u8, SmallDisk>,
     members: BTreeMap<u8, RunningCommand>,
 }
 
@@ -309,13 +309,13 @@ fn config_path(home: &Home, member: u8) -> PathBuf {
 fn command_on_machine(
     home: &Home,
     network: &Network,
-    disks: &BTreeMap<u8, Disk>,
+    disks: &BTreeMap<u8, SmallDisk>,
     member: u8,
     args: &[&str],
 ) -> YardCommand {
     let config_file = config_path(home, member).display().to_string();
     let args = [args, &["--config", &config_file]].concat();
-    let disk_prefix = disks.get(&member).map(Disk::exec_prefix);
+    let disk_prefix = disks.get(&member).map(SmallDisk::exec_prefix);
     let exec_prefix: Vec<String> =
         disk_prefix.into_iter().flatten().chain(network.exec_prefix(member)).collect();
     home.yard(&args).wrapped_in(&exec_prefix.iter().map(String::as_str).collect::<Vec<_>>())
@@ -324,22 +324,22 @@ fn command_on_machine(
 fn spawn_coordinator(
     home: &Home,
     network: &Network,
-    disks: &BTreeMap<u8, Disk>,
+    disks: &BTreeMap<u8, SmallDisk>,
     member: u8,
 ) -> RunningCommand {
     command_on_machine(home, network, disks, member, &["coordinator", "run"]).spawn()
 }
 
 /// A small tmpfs in its own mount namespace.
-struct Disk {
+struct SmallDisk {
     mount_point: PathBuf,
     /// A `cat` that keeps the namespace alive. It exits when its stdin is closed, so the disk
     /// disappears even if the test is killed.
     namespace_process: Child,
 }
 
-impl Disk {
-    fn mount(mount_point: PathBuf, size_mib: u32) -> Disk {
+impl SmallDisk {
+    fn mount(mount_point: PathBuf, size_mib: u32) -> SmallDisk {
         create_private_dir(&mount_point);
         let script = "mount -t tmpfs -o size=\"$0\",mode=0700 tmpfs \"$1\" && touch \"$1/there\" \
                       && exec cat";
@@ -351,7 +351,7 @@ impl Disk {
             .stdin(Stdio::piped())
             .spawn()
             .expect("unshare is installed");
-        let disk = Disk { mount_point, namespace_process };
+        let disk = SmallDisk { mount_point, namespace_process };
         await_true("the small disk is mounted", || disk.outside_path().join("there").exists());
         disk
     }
@@ -369,7 +369,7 @@ impl Disk {
     }
 }
 
-impl Drop for Disk {
+impl Drop for SmallDisk {
     fn drop(&mut self) {
         let _ = self.namespace_process.kill();
         let _ = self.namespace_process.wait();

@@ -78,7 +78,7 @@ impl YardCommand {
         self
     }
 
-    pub(crate) fn directory(mut self, path: &Path) -> YardCommand {
+    pub(crate) fn current_dir(mut self, path: &Path) -> YardCommand {
         self.command.current_dir(path);
         self
     }
@@ -89,13 +89,13 @@ impl YardCommand {
         let command_line = self.command_line.clone();
         let inner_argv = std::iter::once(self.command.get_program()).chain(self.command.get_args());
         let inner_argv: Vec<OsString> = inner_argv.map(OsStr::to_os_string).collect();
-        self = self.replaced_by(wrapper);
+        self = self.with_argv(wrapper);
         self.command.args(inner_argv);
         YardCommand { command_line, ..self }
     }
 
     /// Replaces the program and its arguments, but keeps the environment and the working directory.
-    pub(crate) fn replaced_by(mut self, argv: &[&str]) -> YardCommand {
+    pub(crate) fn with_argv(mut self, argv: &[&str]) -> YardCommand {
         let (program, args) = argv.split_first().expect("a command line has a program");
         let mut replacement = Command::new(program);
         replacement.args(args);

@@ -32,10 +32,10 @@ fn assert_round_trips<T: Payload + PartialEq + std::fmt::Debug>(value: &T) {
 
 fn desired_set(assignment_count: u64) -> DesiredSet {
     let new_assignment = |allocation| DesiredAssignment {
-        id: AssignmentId { allocation: AllocationId(allocation), group: 0 },
+        id: AssignmentId { allocation: AllocationId(allocation), group_index: 0 },
         job: JobId(1),
-        chain: Chain::one(0, AttemptNumber(1)),
-        startable_tasks: 1,
+        chain: Chain::of_one_task(0, AttemptNumber(1)),
+        startable_task_count: 1,
         phase: DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 30_000 },
         isolation: Isolation::Fenced,
         time_limit_ms: None,
@@ -49,7 +49,7 @@ fn desired_set(assignment_count: u64) -> DesiredSet {
 }
 
 fn ready_report(sequence: u64) -> Report {
-    let assignment = AssignmentId { allocation: AllocationId(7), group: 1 };
+    let assignment = AssignmentId { allocation: AllocationId(7), group_index: 1 };
     Report { sequence: Sequence(sequence), assignment, kind: ReportKind::Ready }
 }
 
@@ -82,7 +82,7 @@ fn every_payload_round_trips() {
         address: "n1".into(),
         version: "0.1.0".into(),
         conditions: Vec::new(),
-        completed_health_check: 0,
+        completed_health_check_number: 0,
         setup: None,
         path_results: None,
         evacuation: None,

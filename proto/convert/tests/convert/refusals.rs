@@ -19,7 +19,7 @@ fn sample_job() -> Object {
 }
 
 /// One rejection of each kind, with its expected status code.
-fn every_rejection() -> Vec<(Rejection, Code)> {
+fn rejection_cases() -> Vec<(Rejection, Code)> {
     vec![
         (Rejection::NotFound(sample_job()), Code::NotFound),
         (Rejection::AlreadyExists(sample_job()), Code::AlreadyExists),
@@ -49,7 +49,7 @@ fn every_rejection() -> Vec<(Rejection, Code)> {
 #[test]
 fn every_rejection_reaches_the_client() {
     let mut error_codes = BTreeSet::new();
-    for (rejection, status_code) in every_rejection() {
+    for (rejection, status_code) in rejection_cases() {
         let refusal = rejection.to_proto();
         assert_eq!(refusal.code, status_code, "{rejection:?}");
         assert_eq!(refusal.reason, rejection.code().to_string());
@@ -59,7 +59,7 @@ fn every_rejection_reaches_the_client() {
         assert_eq!((status.code(), status.message()), (status_code, &*refusal.message));
         assert_eq!(Refused::read(&status), refusal);
     }
-    assert_eq!(error_codes.len(), every_rejection().len(), "each rejection has its own error code");
+    assert_eq!(error_codes.len(), rejection_cases().len(), "each rejection has its own error code");
     assert!(error_codes.contains(&ErrorCode::Revoked));
 }
 

@@ -74,7 +74,7 @@ impl TestCluster {
     fn join_node(&mut self, name: &str, gpu_count: usize) -> NodeId {
         let token = TokenId::from_u128(self.state.applied_index.0.into());
         let secret_sha256 = [7; 32];
-        let scope = TokenScope::Join(PoolId(0));
+        let scope = TokenScope::JoinPool(PoolId(0));
         let add_token =
             AccessCommand::AddToken { token, secret_sha256, scope, lifetime_ms: 60_000 };
         self.apply_ok(Actor::User(PrincipalId(0)), Command::Access(add_token));
@@ -93,7 +93,7 @@ impl TestCluster {
             address: format!("{name}.lan"),
             version: "0.1.0".into(),
             conditions: Vec::new(),
-            completed_health_check: 0,
+            completed_health_check_number: 0,
             setup: None,
             path_results: None,
             evacuation: None,
@@ -132,16 +132,18 @@ impl TestCluster {
         let cache = &mut Cache::default();
         let round = plan(cache, &state_snapshot, self.now_ms, &inputs, WorkBudget::UNLIMITED);
         match self.apply_ok(Actor::Leader, Command::Plan(round.plan)) {
-            Reply::Planned { placements } => placements.into_iter().map(Result::unwrap).collect(),
+            Reply::PlanApplied { placements } => {
+                placements.into_iter().map(Result::unwrap).collect()
+            }
             other => panic!("{other:?}"),
         }
     }
 
     fn report(&mut self, node: NodeId, allocation: AllocationId, kind: ReportKind) {
         let sequence = Sequence(self.state.nodes[node].last_report_sequence.0 + 1);
-        let assignment = AssignmentId { allocation, group: 0 };
+        let assignment = AssignmentId { allocation, group_index: 0 };
         let reports = vec![Report { sequence, assignment, kind }];
-        self.apply_ok(Actor::Node(node), Command::Report(NodeReport { node, reports }));
+        self.apply_ok(Actor::Node(node), Command::Report(NodeReportBatch { node, reports }));
     }
 
     fn job_message(&self, id: JobId) -> v1::Job {
@@ -215,12 +217,12 @@ fn job_attempt_and_node_messages_follow_a_gang_from_queue_to_placement() {
 }
 
 #[test]
-fn a_detail_has_the_job_launch_spec_gpus_and_gang_of_an_assignment() {
+fn an_assignment_detail_has_its_job_launch_spec_gpus_and_gang() {
     let mut cluster = TestCluster::new();
     let nodes = [cluster.join_node("n1", 4), cluster.join_node("n2", 4)];
     let id = cluster.submit(GANG_YAML);
     let allocation = cluster.schedule()[0];
-    let assignment = AssignmentId { allocation, group: 0 };
+    let assignment = AssignmentId { allocation, group_index: 0 };
     let detail = cluster.unpacked_detail(nodes[1], assignment).unwrap();
     assert_eq!((detail.job_id, &*detail.job_name, &*detail.owner), (id.0, "llama-ft", "ada"));
     assert_eq!((&*detail.unix_login, &*detail.experiment), ("ada1", "digits"));
@@ -244,12 +246,12 @@ fn a_detail_has_the_job_launch_spec_gpus_and_gang_of_an_assignment() {
     assert_eq!(gang, [("n1.lan", 2, 0, 2), ("n2.lan", 2, 2, 2)]);
     assert_eq!((detail.task_count, detail.tasks.len()), (1, 1));
     assert_eq!(detail.tasks[0].last_cause, None);
-    let unknown_assignment = AssignmentId { allocation, group: 3 };
+    let unknown_assignment = AssignmentId { allocation, group_index: 3 };
     assert_eq!(cluster.unpacked_detail(nodes[1], unknown_assignment), None);
 }
 
 #[test]
-fn ranks_use_the_network_that_their_nodes_share() {
+fn ranks_use_the_network_that_all_their_nodes_are_on() {
     let mut cluster = TestCluster::new();
     for level in 1..=FEATURE_LEVEL_MAX.0 {
         let level = FeatureLevel(level);
@@ -274,7 +276,8 @@ fn ranks_use_the_network_that_their_nodes_share() {
     }
     cluster.submit("nodes: 2\nlaunch: torch\ncommand: a");
     let allocation = cluster.schedule()[0];
-    let detail = cluster.unpacked_detail(nodes[1], AssignmentId { allocation, group: 0 }).unwrap();
+    let detail =
+        cluster.unpacked_detail(nodes[1], AssignmentId { allocation, group_index: 0 }).unwrap();
     let addresses: Vec<_> = detail.gang.iter().map(|node| &*node.address).collect();
     assert_eq!(addresses, ["10.1.0.1", "10.1.0.2"]);
     let launch = LaunchSpec::from_payload(&detail.launch).unwrap();
@@ -334,7 +337,7 @@ fn tasks_are_reported_by_user_index() {
     assert_eq!(event_bodies.len(), 2, "{event_bodies:?}");
 
     let allocation = cluster.schedule()[0];
-    let assignment = AssignmentId { allocation, group: 0 };
+    let assignment = AssignmentId { allocation, group_index: 0 };
     let detail = cluster.unpacked_detail(node, assignment).unwrap();
     // Each pair is a task's position and its user index (`shown_first`).
     let tasks: Vec<_> =
@@ -381,13 +384,13 @@ fn tasks_are_reported_by_user_index() {
 }
 
 #[test]
-fn a_sweep_detail_has_the_parameters_of_each_task() {
+fn the_detail_of_a_parameter_sweep_has_the_parameters_of_each_task() {
     let mut cluster = TestCluster::new();
     let node = cluster.join_node("n1", 0);
     let yaml = "command: train\nresources: { cpus: 8 }\nsweep: { LR: [0.1, 0.2], SEED: 0..1 }\n";
     let id = cluster.submit(yaml);
     let allocation = cluster.schedule()[0];
-    let assignment = AssignmentId { allocation, group: 0 };
+    let assignment = AssignmentId { allocation, group_index: 0 };
     let detail = cluster.unpacked_detail(node, assignment).unwrap();
     let task_parameters: Vec<_> = detail
         .tasks
@@ -416,7 +419,7 @@ fn an_array_task_gets_the_row_of_its_user_index() {
     let id = cluster.submit(yaml);
     let mut sent_tasks = Vec::new();
     for allocation in cluster.schedule() {
-        let assignment = AssignmentId { allocation, group: 0 };
+        let assignment = AssignmentId { allocation, group_index: 0 };
         let detail = cluster.unpacked_detail(node, assignment).unwrap();
         sent_tasks.extend(detail.tasks.iter().map(|task| {
             let position = task.tasks.unwrap().first;
@@ -481,7 +484,7 @@ fn queue_settings_quota_scopes_and_grants_convert_by_name() {
     );
     assert_eq!((&*user.name, &*user.unix_login), ("ada", "ada1"));
     let grants = yard_convert::grants_from_proto(&cluster.state, &user.grants).unwrap();
-    assert_eq!(grants, cluster.state.principals[PrincipalId(0)].grants);
+    assert_eq!(grants, cluster.state.principals[PrincipalId(0)].role_grants);
     let unknown_role = v1::Grant { workspace: String::new(), role: 77 };
     assert!(yard_convert::grants_from_proto(&cluster.state, &[unknown_role]).is_err());
 }

@@ -31,13 +31,16 @@ impl Oracle<'_> {
         group_index: usize,
         pool: PoolId,
     ) -> Amounts {
-        self.state.pools[pool].amounts_of(&shape.groups[group_index])
+        self.state.pools[pool].per_node_amounts(&shape.groups[group_index])
     }
 
     fn counts_against(&self, id: JobId, key: QuotaKey) -> bool {
         let job = self.state.jobs.get(id);
         job.is_some_and(|job| {
-            State::quota_subjects(job).keys().iter().any(|(quota_key, _, _)| *quota_key == key)
+            State::quota_subjects(job)
+                .keys_with_scopes()
+                .iter()
+                .any(|(quota_key, _, _)| *quota_key == key)
         })
     }
 
@@ -50,7 +53,7 @@ impl Oracle<'_> {
             .iter()
             .filter(|(_, allocation)| self.counts_against(allocation.job, key))
         {
-            usage.tasks += 1;
+            usage.task_count += 1;
             for assignment in &allocation.assignments {
                 add_usage(&mut usage, &assignment.amounts, assignment.gpus.total_parts());
             }
@@ -63,7 +66,7 @@ impl Oracle<'_> {
         }
         let placements = self.plan.placements.iter();
         for placement in placements.filter(|placement| self.counts_against(placement.job, key)) {
-            usage.tasks += 1;
+            usage.task_count += 1;
             for assignment in &placement.assignments {
                 let amounts = self.planned_amounts(placement.job, assignment);
                 add_usage(&mut usage, &amounts, assignment.gpus.total_parts());
@@ -76,7 +79,7 @@ impl Oracle<'_> {
     /// may take more.
     fn minimum_task_usage(&self, pool: PoolId) -> QuotaUsage {
         let shape = &self.shape;
-        let mut usage = QuotaUsage { tasks: 1, ..QuotaUsage::default() };
+        let mut usage = QuotaUsage { task_count: 1, ..QuotaUsage::default() };
         for (group_index, group) in shape.groups.iter().enumerate() {
             for _ in 0..group.nodes_min {
                 add_usage(
@@ -93,7 +96,7 @@ impl Oracle<'_> {
     fn exceeded_limits(&self, job: &Job, pool: PoolId, time: UsageTime) -> BTreeSet<PendingReason> {
         let task_usage = self.minimum_task_usage(pool);
         let mut exceeded_reasons = BTreeSet::new();
-        for (key, scope, reason) in State::quota_subjects(job).keys() {
+        for (key, scope, reason) in State::quota_subjects(job).keys_with_scopes() {
             let Some(limit) = self.state.quota_table.quota(scope) else { continue };
             let usage = self.usage_of(key, time);
             let nonzero_limit = |amount: u64| (amount > 0).then_some(amount);
@@ -105,7 +108,7 @@ impl Oracle<'_> {
                 (nonzero_limit(max.memory_bytes), used.memory_bytes, needed.memory_bytes),
                 (nonzero_limit(max.disk_bytes), used.disk_bytes, needed.disk_bytes),
                 (limit.gpu_parts, usage.gpu_parts, task_usage.gpu_parts),
-                (limit.tasks, usage.tasks, task_usage.tasks),
+                (limit.tasks, usage.task_count, task_usage.task_count),
             ];
             let is_exceeded = |(max, used, needed): &(Option<u64>, u64, u64)| {
                 max.is_some_and(|max| *needed > 0 && used + needed > max)
@@ -134,7 +137,7 @@ impl Oracle<'_> {
 
     /// Whether none of a job's quota scopes has a limit.
     pub(super) fn is_unlimited(&self, job: &Job) -> bool {
-        let keys = State::quota_subjects(job).keys();
+        let keys = State::quota_subjects(job).keys_with_scopes();
         keys.iter().all(|(_, scope, _)| self.state.quota_table.quota(*scope).is_none())
     }
 
@@ -154,8 +157,8 @@ impl Oracle<'_> {
         };
         let exceeded_reasons: BTreeSet<_> = pools.iter().flat_map(exceeded_in_pool).collect();
         // The usage of an exclusive job is known only once its nodes are chosen.
-        let is_size_unknown = self.state.request_shapes.get(job.request_shape).is_exclusive
-            && !self.is_unlimited(job);
+        let is_size_unknown =
+            self.state.task_shapes.get(job.task_shape_id).is_exclusive && !self.is_unlimited(job);
         if exceeded_reasons.contains(&claimed_reason) || is_size_unknown {
             Ok(())
         } else {

@@ -31,7 +31,7 @@ pub(super) fn new_execution(machine_index: usize, allocation_id: u64, attempt: u
         job: JobId(1),
         task: 0,
         attempt: AttemptNumber(attempt),
-        assignment: AssignmentId { allocation: AllocationId(allocation_id), group: 0 },
+        assignment: AssignmentId { allocation: AllocationId(allocation_id), group_index: 0 },
         machine_index,
         started_at_us: 0,
         ended_at_us: None,
@@ -66,7 +66,7 @@ fn accepts_increasing_attempt_numbers() {
 
 fn detects_checkpoint_of_replaced_attempt() -> DetectedViolation {
     let stale_checkpoint =
-        Event::Checkpoint { job: JobId(1), task: 0, attempt: AttemptNumber(1), step: 9 };
+        Event::CheckpointRecorded { job: JobId(1), task: 0, attempt: AttemptNumber(1), step: 9 };
     let events = vec![
         granted_event(1),
         attempt_ended_event(1, ExitCause::Requeued),
@@ -129,9 +129,9 @@ fn observe_failure_with_retries(applied_retries: u16, observed_retries: u16) -> 
     let link = ChainLink { tasks: TaskRange::one(0), attempt: AttemptNumber(1) };
     let exit = Exit { link, cause: ExitCause::Exited(1), overridden_status: None, rank: None };
     let kind = ReportKind::Exited(vec![exit]);
-    let assignment = AssignmentId { allocation: allocation_id, group: 0 };
+    let assignment = AssignmentId { allocation: allocation_id, group_index: 0 };
     let reports = vec![Report { sequence: Sequence(1), assignment, kind }];
-    let report = Command::Report(NodeReport { node, reports });
+    let report = Command::Report(NodeReportBatch { node, reports });
     let (_, exit_events) = cluster.apply(Actor::Node(node), report);
     events.extend(exit_events);
     let job_record = cluster.state.jobs.get_mut(job).expect("the job was submitted");
@@ -190,9 +190,9 @@ fn observe_retry_after_growth(failing_nodes: [u32; 2]) -> DetectedViolation {
         let link = ChainLink { tasks, attempt: AttemptNumber(2) };
         let kind =
             ReportKind::Exited(vec![Exit { link, cause, overridden_status: None, rank: None }]);
-        let assignment = AssignmentId { allocation: AllocationId(2), group: 0 };
+        let assignment = AssignmentId { allocation: AllocationId(2), group_index: 0 };
         let reports = vec![Report { sequence: Sequence(1), assignment, kind }];
-        let report = Command::Report(NodeReport { node: NodeId(node), reports });
+        let report = Command::Report(NodeReportBatch { node: NodeId(node), reports });
         assert_eq!(
             checkers.observe_command((LEADER, report), Ok(Reply::Done), vec![], &cluster.state),
             None

@@ -107,7 +107,7 @@ fn detects_job_still_on_a_node_whose_notice_is_due() -> DetectedViolation {
     };
     cluster.state.nodes.get_mut(node_id).expect("the node has joined").notice =
         Some(Box::new(notice));
-    checkers.observe_events(vec![Event::Changed(Object::Node(node_id))], &cluster.state)
+    checkers.observe_events(vec![Event::ObjectChanged(Object::Node(node_id))], &cluster.state)
 }
 
 /// An agent stops for maintenance and returns, and `lost_after_ms` later its node is marked `Lost`.
@@ -125,11 +125,11 @@ fn observe_loss_after_maintenance(
         checkers.truth.now_us += wait_ms * yard_sim::clock::MS;
         checkers.observe_command((LEADER, Command::Node(command)), Ok(Reply::Done), events, &state)
     };
-    let node_changed = || vec![Event::Changed(Object::Node(node))];
-    let maintenance = NodeCommand::Maintenance { node, duration_ms: 60_000 };
+    let node_changed = || vec![Event::ObjectChanged(Object::Node(node))];
+    let maintenance = NodeCommand::SetMaintenance { node, duration_ms: 60_000 };
     let maintenance_events = if is_repeated_request { vec![] } else { node_changed() };
     assert_eq!(observe_after(0, maintenance, maintenance_events), None);
-    assert_eq!(observe_after(15_000, NodeCommand::AgentBack(node), node_changed()), None);
+    assert_eq!(observe_after(15_000, NodeCommand::AgentReconnected(node), node_changed()), None);
     observe_after(lost_after_ms, NodeCommand::Lost(mark_lost), node_changed())
 }
 
@@ -207,7 +207,7 @@ fn submit_deferred_job() -> (TestCluster, JobId, Checkers) {
     let not_before_wall_ms = cluster.state.clock.wall_ms + 3_600_000;
     let job = cluster.submit(1, |compiled| compiled.not_before_wall_ms = Some(not_before_wall_ms));
     let mut checkers = Checkers::with_leader();
-    let submit_events = vec![Event::Changed(Object::Job(job))];
+    let submit_events = vec![Event::ObjectChanged(Object::Job(job))];
     assert_eq!(
         checkers.observe_command(
             tick_command(),

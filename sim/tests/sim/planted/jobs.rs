@@ -119,18 +119,18 @@ fn observe_grant_after(
     checkers.observe_events(grants, &cluster.state)
 }
 
-fn hold_command(job: JobId) -> Command {
+fn hold_job_command(job: JobId) -> Command {
     Command::Job(JobCommand::Hold { job, reason: String::new() })
 }
 
 fn detects_grant_to_a_held_job() -> DetectedViolation {
-    observe_grant_after(hold_command, Ok(Reply::Done))
+    observe_grant_after(hold_job_command, Ok(Reply::Done))
 }
 
 #[test]
 fn accepts_grant_after_a_rejected_hold() {
     let rejection = Err(Rejection::NotFound(Object::Job(JobId(9))));
-    assert_eq!(observe_grant_after(hold_command, rejection), None);
+    assert_eq!(observe_grant_after(hold_job_command, rejection), None);
 }
 
 fn drain_command(delay_ms: u64) -> impl Fn(JobId) -> Command {
@@ -156,7 +156,7 @@ fn detects_pending_reason_that_wrongly_claims_full_nodes() -> DetectedViolation 
     // The nodes' usage totals claim that they are full, although they have no allocations.
     for id in 0..2 {
         let node = cluster.state.nodes.get_mut(NodeId(id)).expect("the node has joined");
-        node.used = node.inventory.amounts;
+        node.used_amounts = node.inventory.amounts;
     }
     Checkers::with_leader().observe_audit(&cluster.state)
 }
@@ -201,7 +201,7 @@ fn accepts_correct_pending_reasons() {
 
 /// The result of `World::describe_unsettled_state` in a world whose only running coordinator has
 /// this state.
-fn unfinished_work(state: &State) -> Option<String> {
+fn describe_unsettled_state(state: &State) -> Option<String> {
     let should_trace = false;
     let mut world = World::new(1, should_trace);
     world.scenario.commands_target = 0;
@@ -212,9 +212,9 @@ fn unfinished_work(state: &State) -> Option<String> {
 
 fn detects_job_that_never_finishes() -> DetectedViolation {
     let mut cluster = TestCluster::new();
-    assert_eq!(unfinished_work(&cluster.state), None);
+    assert_eq!(describe_unsettled_state(&cluster.state), None);
     cluster.submit(1, |_| ());
-    unfinished_work(&cluster.state).map(|_| "every_job_ends")
+    describe_unsettled_state(&cluster.state).map(|_| "every_job_ends")
 }
 
 fn detects_trial_started_without_parameters() -> DetectedViolation {

@@ -7,7 +7,7 @@ use yard_common::ExitCause;
 use yard_common::gpu::{GpuCount, GpuRequest};
 use yard_common::id::*;
 use yard_core::command::*;
-use yard_core::event::{Applied, Audit, Event};
+use yard_core::event::{ApplyResult, Audit, Event};
 use yard_core::job::{CompiledJob, IsolationClass, RequestedAmount, TaskShape};
 use yard_core::state::State;
 use yard_scheduler::{Cache, SchedulerInputs, WorkBudget, plan};
@@ -131,7 +131,7 @@ impl Checkers {
             category: "job".into(),
             outcome: reply.clone(),
         };
-        let applied = Applied { reply, events, audit };
+        let applied = ApplyResult { reply, events, audit };
         let step = ApplyStep {
             log_index: 1,
             command_index: 0,
@@ -214,7 +214,7 @@ impl TestCluster {
     fn join_node(&mut self, index: usize, gpu_models: Vec<&'static str>) {
         let token = TokenId::from_u128(index as u128 + 1);
         let secret_sha256 = [7; 32];
-        let scope = TokenScope::Join(PoolId(0));
+        let scope = TokenScope::JoinPool(PoolId(0));
         let add_token =
             AccessCommand::AddToken { token, secret_sha256, scope, lifetime_ms: 60_000 };
         self.apply(ADMIN, Command::Access(add_token));

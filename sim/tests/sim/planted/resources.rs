@@ -40,8 +40,12 @@ fn observe_quota_set_after_grants(keeps_recall: bool) -> DetectedViolation {
     if !keeps_recall {
         let ids: Vec<_> = cluster.state.allocations.iter().map(|(id, _)| id).collect();
         for id in ids {
-            cluster.state.allocations.get_mut(id).expect("the allocation exists").startable_tasks =
-                1;
+            cluster
+                .state
+                .allocations
+                .get_mut(id)
+                .expect("the allocation exists")
+                .startable_task_count = 1;
         }
     }
     Checkers::with_leader().observe_command((LEADER, set_quota), Ok(reply), events, &cluster.state)
@@ -69,14 +73,14 @@ fn detects_overtaking_despite_a_change_of_an_ineligible_node() {
 }
 
 #[test]
-fn accepts_overtaking_after_a_node_gains_disk_or_reaps_an_assignment_in_doubt() {
+fn accepts_overtaking_after_a_node_gains_disk_or_reaps_a_lost_assignment() {
     let remove_disk = |node: &mut Node| node.inventory.make_mut().amounts.disk_bytes = 0;
     assert_eq!(observe_overtaken_gang(NodeId(1), remove_disk), None);
-    let id = AssignmentId { allocation: AllocationId(99), group: 0 };
+    let id = AssignmentId { allocation: AllocationId(99), group_index: 0 };
     let leftover = Leftover {
         amounts: Default::default(),
         gpus: GpuGrant::default(),
-        is_in_doubt: true,
+        may_still_run: true,
         job: JobId(0),
         chain: Default::default(),
     };
@@ -314,7 +318,7 @@ fn observe_grant_next_to_unreaped_processes(held_gpu_index: usize) -> DetectedVi
     let allocation = AllocationId(99);
     let held_gpu = GpuGrant::whole(DeviceSet::one(held_gpu_index));
     checkers.truth.gpu_grants.insert((allocation, 0, machine_index), held_gpu);
-    checkers.truth.processes.insert((machine_index, AssignmentId { allocation, group: 0 }));
+    checkers.truth.processes.insert((machine_index, AssignmentId { allocation, group_index: 0 }));
     checkers.observe_events(grants, &cluster.state)
 }
 
@@ -323,7 +327,7 @@ fn detects_grant_of_a_gpu_with_unreaped_processes() -> DetectedViolation {
 }
 
 #[test]
-fn accepts_grant_of_another_gpu_than_unreaped_processes_hold() {
+fn accepts_grant_of_a_gpu_that_no_unreaped_process_holds() {
     assert_eq!(observe_grant_next_to_unreaped_processes(1), None);
 }
 

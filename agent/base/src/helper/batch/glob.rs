@@ -26,7 +26,7 @@ impl Glob<'_> {
     /// Scans a directory and its subdirectories. `positions` are the indexes of the pattern
     /// components that the directory's entries may match; with `**` there can be several. Each
     /// directory is read once, so no file is found twice.
-    pub(super) fn search(
+    pub(super) fn scan_directory(
         &mut self,
         directory: &Path,
         mut positions: BTreeSet<usize>,
@@ -72,7 +72,7 @@ impl Glob<'_> {
             } else if !is_directory {
                 (self.on_match)(&path)?;
             } else if fs::canonicalize(&path)? != self.excluded_dir {
-                self.search(&path, next_positions)?;
+                self.scan_directory(&path, next_positions)?;
             }
         }
         Ok(())

@@ -13,7 +13,11 @@ const ITEM_BYTES_MAX: u64 = 1 << 20;
 type ItemSink<'a> = dyn FnMut(&str) -> io::Result<()> + 'a;
 
 /// Passes each item of `source` to `on_item`. Files in the job's own `output_dir` are not items.
-pub(super) fn read(source: &str, output_dir: &Path, on_item: &mut ItemSink<'_>) -> io::Result<()> {
+pub(super) fn read_items(
+    source: &str,
+    output_dir: &Path,
+    on_item: &mut ItemSink<'_>,
+) -> io::Result<()> {
     let (base_dir, mut pattern) = match (fs::metadata(source), source.find(WILDCARDS)) {
         (Ok(metadata), _) if !metadata.is_dir() => {
             return read_manifest(Path::new(source), on_item);
@@ -43,7 +47,7 @@ pub(super) fn read(source: &str, output_dir: &Path, on_item: &mut ItemSink<'_>) 
         on_match,
     };
     let first_component_index = 0;
-    glob.search(Path::new(base_dir), [first_component_index].into())?;
+    glob.scan_directory(Path::new(base_dir), [first_component_index].into())?;
     if glob.skipped_count > 0 {
         let warning = format!(
             "batch.items: skipped {} hidden entries, special files or symlinks to directories",
@@ -88,7 +92,7 @@ fn read_manifest(path: &Path, on_item: &mut ItemSink<'_>) -> io::Result<()> {
             continue;
         } else if !["jsonl", "ndjson"].contains(&&*extension) {
             on_item(&json::quote(line))?;
-        } else if json::parse_parts(line).is_some() {
+        } else if json::parse_top_level_parts(line).is_some() {
             on_item(&line.replace('\r', " "))?;
         } else {
             return Err(manifest_error(format!(

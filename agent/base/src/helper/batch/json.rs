@@ -12,7 +12,7 @@ pub(super) struct Part<'a> {
 
 /// The top-level parts of an object or array; empty for a scalar. `None` if the text is not valid
 /// JSON.
-pub(super) fn parse_parts(text: &str) -> Option<Vec<Part<'_>>> {
+pub(super) fn parse_top_level_parts(text: &str) -> Option<Vec<Part<'_>>> {
     let mut rest = text;
     let mut parts = Vec::new();
     consume_value(&mut rest, 0, &mut parts)?;
@@ -28,7 +28,7 @@ pub(super) fn has_non_finite(text: &str) -> bool {
     // that starts with `N`, `I` or `-` can only be `NaN`, `Infinity` or `-Infinity`.
     let is_non_finite_scalar = text.starts_with(['N', 'I', '-']);
     is_non_finite_scalar
-        || parse_parts(text).into_iter().flatten().any(|part| has_non_finite(part.value))
+        || parse_top_level_parts(text).into_iter().flatten().any(|part| has_non_finite(part.value))
 }
 
 /// Encodes a text as a JSON string.

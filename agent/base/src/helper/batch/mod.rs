@@ -48,13 +48,13 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
 
 fn parse_settings(arguments: &mut impl Iterator<Item = String>) -> io::Result<Settings> {
     Ok(Settings {
-        shim_socket: parse_argument(arguments.next())?,
-        job_id: parse_argument(arguments.next())?,
-        items_source: parse_argument(arguments.next())?,
-        output_dir: parse_argument(arguments.next())?,
-        batch_size: parse_argument(arguments.next())?,
-        item_retries: parse_argument(arguments.next())?,
-        reply_timeout: Duration::from_millis(parse_argument(arguments.next())?),
+        shim_socket: parse_shim_value(arguments.next())?,
+        job_id: parse_shim_value(arguments.next())?,
+        items_source: parse_shim_value(arguments.next())?,
+        output_dir: parse_shim_value(arguments.next())?,
+        batch_size: parse_shim_value(arguments.next())?,
+        item_retries: parse_shim_value(arguments.next())?,
+        reply_timeout: Duration::from_millis(parse_shim_value(arguments.next())?),
     })
 }
 
@@ -96,7 +96,7 @@ fn run_worker(settings: &Settings, command: Vec<String>) -> io::Result<()> {
             "exit" => break,
             "list" => listed_count = store.write_item_list(&settings.items_source)?,
             "merge" => failed_count = store.merge(&mut score_batch)?,
-            batch => failed_count += score_batch(parse_argument(Some(batch.into()))?)?,
+            batch => failed_count += score_batch(parse_shim_value(Some(batch.into()))?)?,
         }
     }
     program.finish();
@@ -104,7 +104,7 @@ fn run_worker(settings: &Settings, command: Vec<String>) -> io::Result<()> {
 }
 
 /// Parses a command-line argument, or a field of a line from the shim.
-fn parse_argument<T: FromStr>(text: Option<String>) -> io::Result<T> {
+fn parse_shim_value<T: FromStr>(text: Option<String>) -> io::Result<T> {
     text.and_then(|text| text.parse().ok())
         .ok_or_else(|| other_error("invalid message from the shim"))
 }

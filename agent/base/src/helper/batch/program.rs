@@ -38,9 +38,9 @@ pub(super) struct Program {
 struct Process {
     child: Child,
     /// Sends lines to the program's stdin. Setting this to `None` closes stdin.
-    requests: Option<Sender<String>>,
+    request_tx: Option<Sender<String>>,
     /// Each reply, with the request id that it names.
-    replies: Receiver<io::Result<(String, Reply)>>,
+    reply_rx: Receiver<io::Result<(String, Reply)>>,
 }
 
 impl Program {
@@ -63,14 +63,14 @@ impl Program {
         self.last_request_id += 1;
         let request =
             format!("{{\"id\":{},\"items\":[{}]}}\n", self.last_request_id, items.join(","));
-        let _ = process.requests.as_ref().map(|request_tx| request_tx.send(request));
+        let _ = process.request_tx.as_ref().map(|request_tx| request_tx.send(request));
         let sent_at = Instant::now();
         let mut needs_hint = self.last_request_id == 1;
         let (reply_id, reply) = loop {
             let exit_status = process.child.try_wait()?;
             let wait_timeout =
                 if exit_status.is_some() { DRAIN_TIMEOUT } else { 10 * POLL_INTERVAL };
-            let failure = match (process.replies.recv_timeout(wait_timeout), exit_status) {
+            let failure = match (process.reply_rx.recv_timeout(wait_timeout), exit_status) {
                 (Ok(reply), _) => break reply?,
                 (_, Some(exit_status)) if exit_status.success() => {
                     format!("the program exited without a reply; {FORMAT_HINT}")
@@ -125,7 +125,7 @@ impl Program {
     pub(super) fn finish(self) {
         let started_at = Instant::now();
         let Some(mut process) = self.process else { return };
-        process.requests = None;
+        process.request_tx = None;
         while matches!(process.child.try_wait(), Ok(None)) {
             if started_at.elapsed() >= EXIT_TIMEOUT {
                 return log(
@@ -134,7 +134,7 @@ impl Program {
             }
             thread::sleep(POLL_INTERVAL);
         }
-        let _ = process.replies.recv_timeout(DRAIN_TIMEOUT);
+        let _ = process.reply_rx.recv_timeout(DRAIN_TIMEOUT);
     }
 }
 
@@ -153,7 +153,7 @@ impl Process {
             request_rx.iter().try_for_each(|request| stdin.write_all(request.as_bytes()))
         })?;
         thread::Builder::new().spawn(move || read_replies(stdout, &reply_tx))?;
-        Ok(Process { child, requests: Some(request_tx), replies: reply_rx })
+        Ok(Process { child, request_tx: Some(request_tx), reply_rx })
     }
 }
 
@@ -193,7 +193,7 @@ fn parse_reply(line: &[u8]) -> Option<io::Result<(String, Reply)>> {
     let text = String::from_utf8_lossy(line);
     let invalid_reply =
         || other_error(format!("invalid reply {}; {FORMAT_HINT}", excerpt(text.trim())));
-    let Some(members) = str::from_utf8(line).ok().and_then(json::parse_parts) else {
+    let Some(members) = str::from_utf8(line).ok().and_then(json::parse_top_level_parts) else {
         let has_key = |key| {
             [format!("\"{key}\":"), format!("'{key}':")]
                 .iter()
@@ -213,7 +213,7 @@ fn parse_reply(line: &[u8]) -> Option<io::Result<(String, Reply)>> {
     Some(match (value_of("\"id\""), value_of("\"error\""), value_of("\"results\"")) {
         (Some(id), Some(reason), _) => Ok((id.into(), Err(reason.into()))),
         (Some(id), None, Some(results)) if results.starts_with('[') => {
-            let elements = json::parse_parts(results)?;
+            let elements = json::parse_top_level_parts(results)?;
             Ok((id.into(), Ok(elements.iter().map(|element| element.value.into()).collect())))
         }
         (Some(_), None, None) if value_of("\"result\"").is_some() => Err(invalid_reply()),

@@ -20,7 +20,7 @@ type SampleItemsFn<'a> = dyn Fn() -> io::Result<Vec<String>> + 'a;
 
 pub(super) struct Scorer<F> {
     /// How many times an item is retried if it fails when sent alone.
-    retries: u32,
+    item_retries_max: u32,
     /// Sends items to the program, and returns its reply.
     call_program: F,
     /// An item that the program has scored successfully. It is sent again to test whether the
@@ -30,7 +30,7 @@ pub(super) struct Scorer<F> {
 
 impl<F: FnMut(&[String]) -> io::Result<Reply>> Scorer<F> {
     pub(super) fn new(item_retries_max: u32, call_program: F) -> Scorer<F> {
-        Scorer { retries: item_retries_max, call_program, known_good_item: None }
+        Scorer { item_retries_max, call_program, known_good_item: None }
     }
 
     /// Scores items, and returns one outcome per item, in order.
@@ -43,7 +43,7 @@ impl<F: FnMut(&[String]) -> io::Result<Reply>> Scorer<F> {
         if let (Err(reason), None) = (&reply, &self.known_good_item) {
             self.check_program_works(reason, sample_items)?;
         }
-        for _ in 0..self.retries {
+        for _ in 0..self.item_retries_max {
             if reply.is_err() && items.len() == 1 {
                 reply = (self.call_program)(items)?;
             }

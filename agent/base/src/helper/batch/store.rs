@@ -74,7 +74,7 @@ impl BatchStore {
         let mut items_bytes = 0u64;
         let mut item_count = 0u32;
         self.write_atomically(&self.list_dir.join("items"), |file| {
-            items::read(source, &self.output_dir(), &mut |item| {
+            items::read_items(source, &self.output_dir(), &mut |item| {
                 let starts_batch = item_count % self.batch_size == 0;
                 if starts_batch {
                     index_entries.push(items_bytes);
@@ -112,7 +112,7 @@ impl BatchStore {
     /// The items of a batch.
     pub(super) fn batch_items(&self, batch: u32) -> io::Result<Vec<String>> {
         let mut file = self.open_list_file("items")?;
-        let expected_count = self.batch_len(batch, self.read_item_count()?);
+        let expected_count = self.batch_item_count(batch, self.read_item_count()?);
         // The index starts with the number of items, so the offset of a batch is one entry later.
         file.seek(SeekFrom::Start(self.read_index_entry(batch + 1)?))?;
         let items: Vec<_> =
@@ -175,7 +175,7 @@ impl BatchStore {
             for line in BufReader::new(File::open(&self.results_path)?).lines() {
                 let line = line?;
                 if line.starts_with(FAILED_LINE_PREFIX)
-                    && let Some([_error, item]) = json::parse_parts(&line).as_deref()
+                    && let Some([_error, item]) = json::parse_top_level_parts(&line).as_deref()
                 {
                     writeln!(file, "{}", item.value)?;
                     failed_count += 1;
@@ -204,7 +204,7 @@ impl BatchStore {
         let is_complete = |bytes: &Vec<u8>| {
             let line_count = bytes.iter().filter(|byte| **byte == b'\n').count();
             // A lost write can leave zeros in the file.
-            line_count == self.batch_len(batch, item_count) && !bytes.contains(&0)
+            line_count == self.batch_item_count(batch, item_count) && !bytes.contains(&0)
         };
         if let Some(bytes) = self.retry_until_visible(|| fs::read(&path)).ok().filter(is_complete) {
             return Ok(bytes);
@@ -234,7 +234,7 @@ impl BatchStore {
     }
 
     /// The number of items in a batch, if the list has `item_count` items.
-    fn batch_len(&self, batch: u32, item_count: u32) -> usize {
+    fn batch_item_count(&self, batch: u32, item_count: u32) -> usize {
         self.batch_size.min(item_count.saturating_sub(batch * self.batch_size)) as usize
     }
 

@@ -14,10 +14,11 @@ fn list_items(root: &Path, source: &str) -> Result<String, String> {
     let mut listed_items = Vec::new();
     let prefix = format!("{}/", root.display());
     fs::create_dir_all(root.join("out")).unwrap();
-    let read_result = items::read(&format!("{prefix}{source}"), &root.join("out"), &mut |item| {
-        listed_items.push(item.replace(&prefix, ""));
-        Ok(())
-    });
+    let read_result =
+        items::read_items(&format!("{prefix}{source}"), &root.join("out"), &mut |item| {
+            listed_items.push(item.replace(&prefix, ""));
+            Ok(())
+        });
     read_result.map(|()| listed_items.join(" ")).map_err(|error| error.to_string())
 }
 
@@ -32,12 +33,12 @@ fn json_validation_agrees_with_serde() {
             |position: u32| tokens[sequence_number / tokens.len().pow(position) % tokens.len()];
         let text: String = (0..5).map(token_at).collect();
         let is_valid = serde_json::from_str::<serde_json::Value>(&text).is_ok();
-        assert_eq!(json::parse_parts(&text).is_some(), is_valid, "{text}");
+        assert_eq!(json::parse_top_level_parts(&text).is_some(), is_valid, "{text}");
     }
-    let parts = json::parse_parts(r#"[NaN, "],\u00e9" ,{"a":[1,2]}]"#).unwrap();
+    let parts = json::parse_top_level_parts(r#"[NaN, "],\u00e9" ,{"a":[1,2]}]"#).unwrap();
     assert!(parts.iter().map(|part| part.value).eq(["NaN", r#""],\u00e9""#, r#"{"a":[1,2]}"#]));
     assert!(json::has_non_finite("[[-Infinity]]") && !json::has_non_finite(r#"[-1, "NaN"]"#));
-    assert!(json::parse_parts(&"[".repeat(1_000_000)).is_none());
+    assert!(json::parse_top_level_parts(&"[".repeat(1_000_000)).is_none());
     let text = "a\"\\\n\u{2028}é";
     assert_eq!(serde_json::from_str::<String>(&json::quote(text)).unwrap(), text);
 }

@@ -26,7 +26,7 @@ impl InstallerFixture {
             packages: RequestedPackages {
                 format,
                 code_directory: "/code".into(),
-                file: "r.txt".into(),
+                package_file: "r.txt".into(),
                 ..RequestedPackages::default()
             },
             request,
@@ -144,7 +144,7 @@ fn the_cache_key_covers_packages_and_build_settings_but_not_credentials() {
     let key_parts = |name: &str, value: &str| {
         let variables =
             [("TOKEN", "t0"), ("REF", "main"), ("PIP_CONSTRAINT", "c.txt"), (name, value)];
-        fixture.installer(&variables).key_parts()
+        fixture.installer(&variables).cache_key_parts()
     };
     let baseline_key_parts = key_parts("A", "1");
     assert_eq!(key_parts("TOKEN", "t1"), baseline_key_parts);

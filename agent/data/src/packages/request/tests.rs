@@ -29,7 +29,7 @@ fn read_pyproject(text: &str) -> RequestedPackages {
     read_packages(&[("pyproject.toml", text)]).unwrap()
 }
 
-fn options_with(extra: &str, group: &str) -> PythonOptions {
+fn options_with_extra_and_group(extra: &str, group: &str) -> PythonOptions {
     PythonOptions { extras: vec![extra.into()], groups: vec![group.into()], ..Default::default() }
 }
 
@@ -75,7 +75,10 @@ fn only_dependencies_and_build_system_change_a_projects_cache_key() {
 #[test]
 fn extras_and_groups_are_expanded_for_pip() {
     let requirement_lines_of = |text: &str| {
-        let packages = read_with_options(&[("pyproject.toml", text)], &options_with("all", "dev"));
+        let packages = read_with_options(
+            &[("pyproject.toml", text)],
+            &options_with_extra_and_group("all", "dev"),
+        );
         packages.unwrap().requirement_lines.join(" ")
     };
     assert_eq!(
@@ -96,11 +99,11 @@ fn an_unknown_extra_or_group_is_refused_and_the_known_ones_are_listed() {
     let error_message =
         |options| read_with_options(&[("pyproject.toml", &text)], &options).unwrap_err().message;
     assert_eq!(
-        error_message(options_with("gpu", "dev")),
+        error_message(options_with_extra_and_group("gpu", "dev")),
         "pyproject.toml has no extra gpu; it has: GPU_x, all"
     );
     assert!(
-        error_message(options_with("all", "doc"))
+        error_message(options_with_extra_and_group("all", "doc"))
             .starts_with("pyproject.toml has no dependency group doc")
     );
 }
@@ -128,7 +131,7 @@ fn preinstall_inherits_the_pins_and_indexes_of_the_package_file() {
 }
 
 #[test]
-fn the_indexes_that_a_job_names_are_found() {
+fn replaced_and_additional_indexes_are_detected() {
     for (section, replaces_index, names_index) in [
         ("[tool.uv.sources]\nb = { path = \"libs/b\" }", false, false),
         ("[[tool.uv.index]]\nurl = \"https://b\"", false, true),
@@ -136,7 +139,7 @@ fn the_indexes_that_a_job_names_are_found() {
     ] {
         let packages = read_pyproject(&format!("{PROJECT_SECTION}{section}\n"));
         let actual =
-            (packages.requires_uv.is_some(), packages.replaces_index, packages.names_index);
+            (packages.uv_required_by.is_some(), packages.replaces_index, packages.names_index);
         assert_eq!(actual, (true, replaces_index, names_index), "{section}");
     }
     for (requirements, uv_toml, replaces_index, names_index) in [

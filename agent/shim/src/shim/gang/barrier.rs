@@ -37,7 +37,7 @@ impl Barrier {
     }
 
     /// Makes the shim report the slow wait again, for a new agent.
-    pub(in crate::shim) fn report_again(&mut self) {
+    pub(in crate::shim) fn reset_slow_report(&mut self) {
         self.is_reported_slow = false;
     }
 }

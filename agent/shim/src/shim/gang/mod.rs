@@ -156,7 +156,7 @@ impl GangNetwork {
         }
         for wire in self.neighbour_wires.values().chain(&self.unidentified_wires) {
             let write_flags =
-                if wire.has_pending_output() { PollFlags::POLLOUT } else { PollFlags::empty() };
+                if wire.has_unsent_bytes() { PollFlags::POLLOUT } else { PollFlags::empty() };
             fds.push(PollFd::new(wire.fd(), PollFlags::POLLIN | write_flags));
         }
     }
@@ -292,7 +292,7 @@ impl GangNetwork {
     fn send_queued(&mut self) {
         let protocol = &mut self.protocol;
         self.neighbour_wires.retain(|node_rank, wire| {
-            while !wire.has_pending_output() {
+            while !wire.has_unsent_bytes() {
                 let Some(message) = protocol.take_outgoing(*node_rank) else { break };
                 if wire.send(&message).is_err() {
                     return false;
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn barrier_parts_of_this_and_the_previous_version_are_decoded() {
+    fn gang_offers_of_this_and_the_previous_version_are_decoded() {
         // A `GangOffer` is a node's part of the first round, which is the barrier before the start.
         let mpi_kind = Some(MpiKind::Openmpi);
         let ports = vec![20_000, 20_001];

@@ -22,7 +22,7 @@ use std::path::PathBuf;
 use yard_agent_base::metric_spool::SpoolFile;
 use yard_agent_base::paths::Paths;
 use yard_agent_base::shim_dir::log;
-use yard_agent_base::task_files::open_owned_stream;
+use yard_agent_base::task_files::open_for_appending_with_owner;
 use yard_agent_sys::{self as sys, WaitStatus};
 use yard_metrics::limits::SERIES_POINTS_MAX;
 use yard_metrics::recording::{Recorder, Recording};
@@ -54,7 +54,7 @@ pub(super) struct MetricsCollector {
     /// uploads.
     stuck_upload: Option<PathBuf>,
     /// When `yard report` stops waiting for the coordinators to decide whether its trial continues.
-    decision_due_at_ms: Option<u64>,
+    trial_decision_deadline_at_ms: Option<u64>,
 }
 
 /// The metrics of the task that runs, or is being prepared.
@@ -100,7 +100,7 @@ impl MetricsCollector {
             .iter()
             .filter_map(|task| task.due_at_ms)
             .chain(self.reader.due_at_ms())
-            .chain(self.decision_due_at_ms)
+            .chain(self.trial_decision_deadline_at_ms)
             .min()
     }
 
@@ -145,7 +145,7 @@ impl TaskMetrics {
             let SpoolFile { task, attempt, first_rank, .. } = self.spool_file;
             let path = sandbox.log_directory(task, attempt).join(format!("{first_rank}.err"));
             let line = format!("yard: metrics: {text}\n");
-            let _ = open_owned_stream(&path, sandbox.owner_ids())
+            let _ = open_for_appending_with_owner(&path, sandbox.owner_ids())
                 .and_then(|mut file| file.write_all(line.as_bytes()));
         }
     }
@@ -233,11 +233,14 @@ impl Shim {
             self.update_trial_result(total_steps);
             problems
         });
-        self.metrics.decision_due_at_ms = self.decision_due_at_ms();
+        self.metrics.trial_decision_deadline_at_ms = self.trial_decision_deadline_at_ms();
         // A client that has finished sending waits until the shim closes its connection. Keep those
         // connections open while the decision on a trial is pending, and close them otherwise.
-        let waiting_clients_max =
-            if self.metrics.decision_due_at_ms.is_some() { METRIC_CLIENTS_MAX } else { 0 };
+        let waiting_clients_max = if self.metrics.trial_decision_deadline_at_ms.is_some() {
+            METRIC_CLIENTS_MAX
+        } else {
+            0
+        };
         socket.finished_clients.truncate(waiting_clients_max);
         self.metrics.socket = Some(socket);
         let task_metrics = self

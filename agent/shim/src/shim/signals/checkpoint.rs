@@ -22,7 +22,7 @@ const PROCESS_AGE_MS_MIN: u64 = 100;
 /// A clock tick of `/proc`, in milliseconds.
 const TICK_MS: u64 = 10;
 /// How long a request is pending before the user is warned that no process handles the signal.
-const WARN_AFTER_MS: u64 = 10_000;
+const UNHANDLED_WARNING_DELAY_MS: u64 = 10_000;
 /// After the first process has received the signal, delivery to the remaining ones is retried for
 /// this long.
 const STRAGGLER_TIMEOUT_MS: u64 = 600_000;
@@ -48,7 +48,7 @@ struct PendingRequest {
     retry_at_ms: u64,
     /// The processes that have received the signal, by the pid of their rank's main process. A rank
     /// is removed once all its targets have received it.
-    signalled_by_rank: BTreeMap<i32, BTreeSet<Target>>,
+    signalled_targets_by_main_pid: BTreeMap<i32, BTreeSet<Target>>,
     /// When the first process got the signal.
     first_sent_at_ms: Option<u64>,
 }
@@ -66,7 +66,7 @@ impl CheckpointSignal {
         self.pending_request = Some(PendingRequest {
             requested_at_ms,
             retry_at_ms: now_ms,
-            signalled_by_rank: signalled_targets_by_main_pid,
+            signalled_targets_by_main_pid,
             first_sent_at_ms: None,
         });
     }
@@ -95,9 +95,12 @@ impl CheckpointSignal {
         request.retry_at_ms =
             now_ms + (age_ms / 8).clamp(RETRY_INTERVAL_MS_MIN, RETRY_INTERVAL_MS_MAX);
         let Some(first_sent_at_ms) = first_sent_at_ms else {
-            return (age_ms >= WARN_AFTER_MS).then(|| self.warn_once(signal)).flatten();
+            return (age_ms >= UNHANDLED_WARNING_DELAY_MS)
+                .then(|| self.warn_once(signal))
+                .flatten();
         };
-        if request.signalled_by_rank.is_empty() || now_ms >= first_sent_at_ms + STRAGGLER_TIMEOUT_MS
+        if request.signalled_targets_by_main_pid.is_empty()
+            || now_ms >= first_sent_at_ms + STRAGGLER_TIMEOUT_MS
         {
             self.pending_request = None;
         }
@@ -148,11 +151,12 @@ impl PendingRequest {
     /// Signals the targets that have not received the signal yet. Returns whether there were any.
     fn send(&mut self, signal: i32, program: &Program, now_ms: u64) -> bool {
         let is_usr1_or_usr2 = matches!(signal, libc::SIGUSR1 | libc::SIGUSR2);
-        let main_pids: Vec<i32> = self.signalled_by_rank.keys().copied().collect();
+        let main_pids: Vec<i32> = self.signalled_targets_by_main_pid.keys().copied().collect();
         let mut has_sent = false;
         for tree in tree::read_trees(&main_pids, signal, program) {
             let selection = targets::select_for_checkpoint(&tree, is_usr1_or_usr2);
-            let Some(signalled_targets) = self.signalled_by_rank.get_mut(&tree.pid) else {
+            let Some(signalled_targets) = self.signalled_targets_by_main_pid.get_mut(&tree.pid)
+            else {
                 continue;
             };
             let is_old_enough =
@@ -166,7 +170,7 @@ impl PendingRequest {
             if selection.is_complete
                 && selection.targets.iter().all(|target| signalled_targets.contains(target))
             {
-                self.signalled_by_rank.remove(&tree.pid);
+                self.signalled_targets_by_main_pid.remove(&tree.pid);
             }
         }
         self.first_sent_at_ms = self.first_sent_at_ms.or(has_sent.then_some(now_ms));

@@ -19,7 +19,7 @@ const LOG_FLUSH_GRACE_MS: u64 = 1_000;
 /// kill all workers 30 s after one of them has failed, and a worker that exits on the signal counts
 /// as failed. The launcher is not paused much earlier, because `torchrun` serves the workers'
 /// key-value store.
-const PAUSE_AFTER_MS: u64 = 25_000;
+const LAUNCHER_PAUSE_DELAY_MS: u64 = 25_000;
 
 /// The state of one task's graceful stop.
 #[derive(Debug, Default)]
@@ -84,7 +84,7 @@ impl LauncherTimer {
             .or((running_worker_count < worker_count).then_some(now_ms));
         let is_due = self
             .countdown_started_at_ms
-            .is_some_and(|started_at_ms| now_ms >= started_at_ms + PAUSE_AFTER_MS);
+            .is_some_and(|started_at_ms| now_ms >= started_at_ms + LAUNCHER_PAUSE_DELAY_MS);
         if is_due && !std::mem::replace(&mut self.is_paused, true) {
             LauncherAction::Pause
         } else {
@@ -128,7 +128,7 @@ impl GracefulStop {
                 let main_pids_without_tree =
                     main_pids.iter().filter(|pid| trees.iter().all(|tree| tree.pid != **pid));
                 let pids_to_signal = main_pids_without_tree
-                    .chain(stop_targets.immediate.iter().map(|target| &target.pid))
+                    .chain(stop_targets.immediate_targets.iter().map(|target| &target.pid))
                     .copied()
                     .collect();
                 (stop_targets, pids_to_signal)
@@ -141,12 +141,12 @@ impl GracefulStop {
         // The shim gets SIGCHLD for the exits of main processes, so only other processes need
         // polling.
         if stop_targets.launchers.is_empty()
-            && stop_targets.immediate.iter().all(|target| main_pids.contains(&target.pid))
+            && stop_targets.immediate_targets.iter().all(|target| main_pids.contains(&target.pid))
         {
             return;
         }
         let now_ms = sys::boot_ms();
-        self.awaited_processes.extend(stop_targets.immediate);
+        self.awaited_processes.extend(stop_targets.immediate_targets);
         for launcher in stop_targets.launchers {
             if self
                 .launchers

@@ -24,7 +24,7 @@ pub(super) struct CheckpointTargets {
 pub(super) struct StopTargets {
     /// The processes that get the signal now. Parents come first, so that a shell cannot start its
     /// next command.
-    pub(super) immediate: Vec<Target>,
+    pub(super) immediate_targets: Vec<Target>,
     pub(super) launchers: Vec<Launcher>,
     /// Childless programs that would exit on the signal, and whose parent exits on it too, such as
     /// `tee` in `train | tee log`. They get no signal if another process handles it, since that
@@ -120,7 +120,7 @@ pub(super) fn select_for_stop(trees: &[ProcessTree]) -> StopTargets {
     let mut stop_targets = StopTargets::default();
     trees.iter().for_each(|tree| stop_targets.add_tree(tree, TreePosition::Rank));
     if !stop_targets.is_handled {
-        stop_targets.immediate.append(&mut stop_targets.bystanders);
+        stop_targets.immediate_targets.append(&mut stop_targets.bystanders);
     }
     stop_targets
 }
@@ -153,7 +153,7 @@ impl StopTargets {
                 self.bystanders.push(tree.root_target())
             }
             TreePosition::Rank | TreePosition::BelowExitingParent | TreePosition::BelowTrap => {
-                self.immediate.push(tree.root_target())
+                self.immediate_targets.push(tree.root_target())
             }
         }
         let position = if position == TreePosition::BelowTrap {
@@ -171,7 +171,7 @@ impl StopTargets {
         self.is_handled |= has_handler;
         // Helpers such as Python's resource tracker ignore the signal, and are not waited for.
         if has_handler || position == TreePosition::Rank {
-            self.immediate.push(tree.root_target());
+            self.immediate_targets.push(tree.root_target());
         }
         for child in &tree.children {
             if tree.kind == ProcessKind::Shell && !child.is_background {
@@ -291,7 +291,7 @@ mod tests {
                 .iter()
                 .map(|launcher| (launcher.process.pid, launcher.is_deferred));
             assert_eq!(
-                (pids(&stop_targets.immediate), selected_launchers.collect()),
+                (pids(&stop_targets.immediate_targets), selected_launchers.collect()),
                 (expected_pids, expected_launchers),
                 "{rank_tree:?}"
             );

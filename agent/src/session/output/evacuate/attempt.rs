@@ -5,7 +5,7 @@ use super::unsaved::EvacuationProblem;
 use super::upload::{CopyItem, CopySource, Uploader};
 use super::{Attempt, run_blocking, uncopied_data};
 use crate::limits::{CODE_BYTES_MAX, CODE_FILES_MAX, FILES_DEPTH_MAX, OUTPUT_NOTE_BYTES_MAX};
-use crate::session::Shared;
+use crate::session::SessionState;
 use crate::session::data::list_outputs;
 use nix::unistd::{Uid, User};
 use prost::Message;
@@ -106,7 +106,7 @@ pub(super) fn has_large_output(paths: &Paths, attempt: Attempt) -> Option<bool> 
 
 /// Copies the files of an attempt, and returns the problems that left data unsaved.
 pub(super) async fn copy_attempt(
-    shared: &Shared,
+    shared: &SessionState,
     uploader: &Uploader<'_>,
     attempt: Attempt,
 ) -> Vec<EvacuationProblem> {
@@ -273,7 +273,7 @@ mod tests {
     const ATTEMPT: Attempt = Attempt { job: JobId(8), task: 3, attempt: AttemptNumber(2) };
 
     /// A node with one attempt that expires at 2,000 ms; its undeclared files expire at 1,000 ms.
-    fn create_node() -> (tempfile::TempDir, Paths) {
+    fn create_node_with_attempt() -> (tempfile::TempDir, Paths) {
         let directory = tempfile::tempdir().unwrap();
         let paths = Paths::new(directory.path());
         for name in ["model", "workdir"] {
@@ -286,13 +286,13 @@ mod tests {
         let name = "workdir".into();
         let record = OutputRecord {
             guaranteed_until_wall_ms: 2_000,
-            assignment: AssignmentId { allocation: AllocationId(57), group: 0 },
+            assignment: AssignmentId { allocation: AllocationId(57), group_index: 0 },
             login: None,
             outputs: Vec::new(),
-            undeclared: Some(UndeclaredFiles {
+            undeclared_files: Some(UndeclaredFiles {
                 name,
                 collection_error: String::new(),
-                expiry_wall_ms: 1_000,
+                expires_at_wall_ms: 1_000,
             }),
         };
         OutputRecord::update(&ATTEMPT.directory(&paths), |_| record).unwrap();
@@ -301,7 +301,7 @@ mod tests {
 
     #[test]
     fn everything_is_copied_until_it_expires() {
-        let (_directory, paths) = create_node();
+        let (_directory, paths) = create_node_with_attempt();
         assert_eq!(list_attempts(&paths).unwrap(), [ATTEMPT]);
         let describe_copies = |now_wall_ms| {
             let AttemptCopies { outputs, logs, .. } =
@@ -319,7 +319,7 @@ mod tests {
 
     #[test]
     fn a_copys_version_changes_only_when_its_files_change() {
-        let (_directory, paths) = create_node();
+        let (_directory, paths) = create_node_with_attempt();
         let copies = || required_copies(&paths, ATTEMPT, 1_500).unwrap().unwrap();
         let output_version = || copies().outputs[0].version;
         let logs_version = || copies().logs.version;

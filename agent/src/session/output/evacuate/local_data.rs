@@ -3,7 +3,7 @@
 //! path, so a copy on a coordinator would be no substitute.
 
 use super::unsaved::EvacuationProblem;
-use crate::session::Shared;
+use crate::session::SessionState;
 use rustix::fs::{Dir, Mode, OFlags, ResolveFlags, open, openat2};
 use std::os::fd::OwnedFd;
 use std::path::Path;
@@ -19,7 +19,7 @@ const LOCAL_FILE_SYSTEMS: [&str; 9] =
 /// Finds the local data that prevents the machine's deletion: served volumes, and checkpoints on
 /// its disks.
 pub(super) async fn find_problems(
-    shared: &Shared,
+    shared: &SessionState,
     checkpoints: &[NeededCheckpoint],
 ) -> Vec<EvacuationProblem> {
     // The size of this data is not measured, and 0 means unknown.
@@ -28,7 +28,7 @@ pub(super) async fn find_problems(
         shared.file_server.desired_tx.borrow().as_ref().map(|desired| desired.exports.len());
     let export_problem = export_count.filter(|count| *count > 0).map(|_| {
         let reason = "the node serves a volume to other nodes; see yard fileserver ls";
-        EvacuationProblem::persistent(None, unsaved_bytes, reason.into())
+        EvacuationProblem::permanent(None, unsaved_bytes, reason.into())
     });
     let mut checkpoints = checkpoints.to_vec();
     let find_local_checkpoints = spawn_blocking(move || {
@@ -41,7 +41,7 @@ pub(super) async fn find_problems(
              it finish (`yard resume {job_id}`, if it is suspended) or run `yard cancel \
              {job_id}`. The checkpoint is {path}"
         );
-        EvacuationProblem::persistent(Some(JobId(job_id)), unsaved_bytes, reason)
+        EvacuationProblem::permanent(Some(JobId(job_id)), unsaved_bytes, reason)
     };
     let local_checkpoints = find_local_checkpoints.await.unwrap_or_default();
     export_problem.into_iter().chain(local_checkpoints.into_iter().map(to_problem)).collect()

@@ -77,9 +77,9 @@ fn copy_stream(reader: &LogStreamReader, output: &mut dyn Write) -> io::Result<(
 /// The timestamps of a stream: each mark is its size at a point in time.
 fn read_marks(reader: &LogStreamReader) -> Vec<LogMark> {
     let timestamps = reader.timestamps();
-    let marks = std::iter::successors(timestamps.mark_at(0), |previous_mark| {
+    let marks = std::iter::successors(timestamps.mark_covering(0), |previous_mark| {
         timestamps
-            .mark_at(previous_mark.stream_len)
+            .mark_covering(previous_mark.stream_len)
             .filter(|next_mark| next_mark.stream_len > previous_mark.stream_len)
     });
     marks.map(|mark| LogMark { size_bytes: mark.stream_len, wall_ms: mark.wall_ms }).collect()
@@ -131,7 +131,7 @@ mod tests {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         let text: Vec<u8> = (0..500_000u32).flat_map(u32::to_le_bytes).collect();
         fs::write(&path, &text).unwrap();
-        StreamTimestamps::default().record(&path, 10, 1_000).unwrap();
+        StreamTimestamps::default().record_stream_len(&path, 10, 1_000).unwrap();
         assert!(logs::enforce_size_limit(&path, 1 << 20).unwrap());
         for name in ["1.out", "prepare.err"] {
             fs::write(path.with_file_name(name), "the same\n").unwrap();

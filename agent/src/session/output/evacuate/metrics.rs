@@ -9,7 +9,7 @@ use std::io::{self, Write};
 use std::time::{Duration, SystemTime};
 use yard_agent_base::metric_spool::SpoolFile;
 use yard_agent_base::paths::Paths;
-use yard_agent_base::task_files::open_stream;
+use yard_agent_base::task_files::open_for_appending;
 use yard_common::format_duration;
 
 const METRICS_LOST_MESSAGE: &str = "yard: some metrics of this attempt are lost: no coordinator \
@@ -39,7 +39,7 @@ pub(super) fn are_overdue(written_at: SystemTime, now: SystemTime) -> bool {
 }
 
 /// The problem that delays the machine's deletion while an attempt has unsent metrics.
-pub(super) fn unsent_problem(attempt: Attempt) -> EvacuationProblem {
+pub(super) fn unsent_metrics_problem(attempt: Attempt) -> EvacuationProblem {
     let reason = format!(
         "no coordinator has stored the metrics of job {}; see yard doctor. They keep the machine \
          for at most {} after the job",
@@ -61,7 +61,7 @@ pub(super) fn report_loss_once(
         return false;
     }
     tracing::warn!(job = %attempt.job, "abandoning metrics that no coordinator has stored");
-    let log = open_stream(&attempt.directory(paths).join("prepare.err"));
+    let log = open_for_appending(&attempt.directory(paths).join("prepare.err"));
     log.and_then(|mut log| log.write_all(METRICS_LOST_MESSAGE.as_bytes())).is_ok()
 }
 
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn metrics_are_overdue_after_the_limit_whichever_way_the_clock_was_set() {
+    fn metrics_become_overdue_even_if_the_clock_was_set_back() {
         let now = SystemTime::now();
         let limit = Duration::from_millis(UNSENT_METRICS_TIMEOUT_MS);
         assert!(!are_overdue(now - limit / 2, now) && !are_overdue(now + limit / 2, now));

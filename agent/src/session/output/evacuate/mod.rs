@@ -24,7 +24,7 @@ mod upload;
 pub(crate) use uncopied_data::describe_uncopied_data;
 
 use super::monitor::Attempt;
-use crate::session::Shared;
+use crate::session::SessionState;
 use futures_util::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -42,13 +42,13 @@ use yard_proto::v1;
 use yard_runtime::backoff::Backoff;
 
 /// The number of attempts that are copied concurrently.
-const CONCURRENT_ATTEMPTS: usize = 4;
+const CONCURRENT_ATTEMPTS_MAX: usize = 4;
 /// The delay between two rounds of copies grows from this value to the maximum.
 const RETRY_DELAY_MS_MIN: u64 = 1_000;
 const RETRY_DELAY_MS_MAX: u64 = 10_000;
 /// The number of rounds that must fail before a possibly temporary problem is reported to the
 /// leader.
-const ROUNDS_BEFORE_ANSWER: u32 = 3;
+const FAILED_ROUNDS_BEFORE_ANSWER: u32 = 3;
 /// How long finished assignments may take to unmount their volumes and collect their files.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a round waits for log exports that have reported no error.
@@ -83,7 +83,7 @@ impl EvacuationState {
 }
 
 /// Serves evacuation requests until the future is dropped.
-pub(super) async fn run(shared: &Shared) -> Infallible {
+pub(super) async fn run(shared: &SessionState) -> Infallible {
     let mut requests = shared.evacuation.request.subscribe();
     // When to retry the early copy of each attempt that was checked for large outputs; `None` means
     // that no retry is needed.
@@ -119,7 +119,7 @@ pub(super) async fn run(shared: &Shared) -> Infallible {
 /// Copies all data and answers the request. While any data is unsaved, retries the copies and
 /// updates the answer. `drain_number` identifies the drain that the answer belongs to.
 async fn evacuate(
-    shared: &Shared,
+    shared: &SessionState,
     drain_number: u32,
     checkpoints: &[NeededCheckpoint],
     attempts_with_lost_metrics: &mut BTreeSet<Attempt>,
@@ -141,7 +141,7 @@ async fn evacuate(
         // Even overdue metrics count as lost only after a few rounds: the coordinators may have
         // just become reachable.
         let is_lost = |written_at: &SystemTime| {
-            round_count >= ROUNDS_BEFORE_ANSWER
+            round_count >= FAILED_ROUNDS_BEFORE_ANSWER
                 && metrics::are_overdue(*written_at, SystemTime::now())
         };
         if problems.is_empty() && unsent_metrics.values().all(is_lost) {
@@ -155,10 +155,10 @@ async fn evacuate(
                 continue;
             }
         } else {
-            problems.extend(unsent_metrics.into_keys().map(metrics::unsent_problem));
+            problems.extend(unsent_metrics.into_keys().map(metrics::unsent_metrics_problem));
         }
         let is_temporary = |problem: &EvacuationProblem| problem.is_temporary;
-        if round_count >= ROUNDS_BEFORE_ANSWER || !problems.iter().any(is_temporary) {
+        if round_count >= FAILED_ROUNDS_BEFORE_ANSWER || !problems.iter().any(is_temporary) {
             let answer = Evacuation { number: drain_number, unsaved_data: summarize(&problems) };
             if replace_if_changed(&shared.evacuation.answer, Some(answer.clone())) {
                 let elapsed_ms = started_at.elapsed().as_millis();
@@ -189,7 +189,7 @@ async fn evacuate(
 /// `remaining_attempts`. If `remaining_attempts` is `None`, the round covers all attempts on the
 /// node.
 async fn copy_remaining(
-    shared: &Shared,
+    shared: &SessionState,
     remaining_attempts: &mut Option<Vec<Attempt>>,
 ) -> Result<Vec<EvacuationProblem>, String> {
     let attempts = match remaining_attempts.clone() {
@@ -211,7 +211,7 @@ async fn copy_remaining(
             }));
             (attempt, problems)
         });
-    let mut results: Vec<_> = copies.buffer_unordered(CONCURRENT_ATTEMPTS).collect().await;
+    let mut results: Vec<_> = copies.buffer_unordered(CONCURRENT_ATTEMPTS_MAX).collect().await;
     results.retain(|(_, problems)| !problems.is_empty());
     results.sort_by_key(|(attempt, _)| *attempt);
     *remaining_attempts = Some(results.iter().map(|(attempt, _)| *attempt).collect());
@@ -221,7 +221,7 @@ async fn copy_remaining(
 /// Copies the finished attempts that have large outputs. A new request takes effect after the
 /// current attempt, so that a drain does not restart a long upload.
 async fn copy_large_outputs_early(
-    shared: &Shared,
+    shared: &SessionState,
     retry_times: &mut BTreeMap<Attempt, Option<Instant>>,
     requests: &watch::Receiver<Evacuate>,
 ) {
@@ -279,7 +279,7 @@ async fn wait_for_release(paths: &Paths) -> Result<(), String> {
 /// Waits until an attempt's logs are in its `logs.dir`. Fails if the export reports a problem, or
 /// at the deadline.
 async fn wait_for_export(
-    shared: &Shared,
+    shared: &SessionState,
     attempt: Attempt,
     deadline: Instant,
 ) -> Result<(), String> {

@@ -10,7 +10,7 @@
 use super::upload::Uploader;
 use super::{Attempt, EARLY_COPY_RETRY_DELAY, attempt, list_attempts, local_data, run_blocking};
 use crate::limits::CODE_BYTES_MAX;
-use crate::session::Shared;
+use crate::session::SessionState;
 use std::collections::{BTreeMap, BTreeSet};
 use std::{fs, io};
 use tokio::sync::watch;
@@ -22,7 +22,7 @@ use yard_proto::internal::Evacuate;
 use yard_runtime::digest::Hash;
 
 /// Describes data that exists only on this node, if there is any.
-pub(crate) async fn describe_uncopied_data(shared: &Shared) -> Option<String> {
+pub(crate) async fn describe_uncopied_data(shared: &SessionState) -> Option<String> {
     if shared.file_server.may_store_volume_data(&shared.paths) {
         return Some("the volumes that it serves".into());
     }
@@ -53,7 +53,7 @@ fn find_uncopied(paths: &Paths) -> io::Result<Option<String>> {
 /// the time of the next try for each attempt that was already checked; `None` means that no retry
 /// is needed.
 pub(super) async fn copy_while_idle(
-    shared: &Shared,
+    shared: &SessionState,
     retry_times: &mut BTreeMap<Attempt, Option<Instant>>,
     requests: &watch::Receiver<Evacuate>,
 ) {
@@ -107,14 +107,15 @@ pub(super) async fn copy_while_idle(
 
 /// Records that the coordinators have this version of an attempt's files.
 pub(super) fn save_receipt(paths: &Paths, attempt_id: Attempt, version: &Hash) -> io::Result<()> {
-    fs::create_dir_all(paths.receipts())?;
-    fs::write(paths.receipts().join(receipt_name(attempt_id)), version)
+    fs::create_dir_all(paths.evacuation_receipts())?;
+    fs::write(paths.evacuation_receipts().join(receipt_name(attempt_id)), version)
 }
 
 /// The size of an attempt's outputs and logs; `None` if they are empty or have a receipt.
 fn uncopied_bytes(paths: &Paths, attempt_id: Attempt) -> io::Result<Option<u64>> {
     let Some(contents) = attempt::summarize_contents(paths, attempt_id)? else { return Ok(None) };
-    let receipt = fs::read(paths.receipts().join(receipt_name(attempt_id))).unwrap_or_default();
+    let receipt =
+        fs::read(paths.evacuation_receipts().join(receipt_name(attempt_id))).unwrap_or_default();
     Ok((receipt != contents.version).then_some(contents.size_bytes))
 }
 
@@ -125,9 +126,9 @@ fn receipt_name(attempt_id: Attempt) -> String {
 /// Removes the receipts of all attempts but these.
 fn remove_receipts_except(paths: &Paths, attempts: &[Attempt]) -> io::Result<()> {
     let needed_names: BTreeSet<String> = attempts.iter().copied().map(receipt_name).collect();
-    let mut names = attempt::list_names(&paths.receipts())?;
+    let mut names = attempt::list_names(&paths.evacuation_receipts())?;
     names.retain(|name| !needed_names.contains(name));
-    names.iter().try_for_each(|name| fs::remove_file(paths.receipts().join(name)))
+    names.iter().try_for_each(|name| fs::remove_file(paths.evacuation_receipts().join(name)))
 }
 
 fn has_assignments(paths: &Paths) -> io::Result<bool> {

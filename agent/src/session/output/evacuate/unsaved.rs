@@ -28,7 +28,7 @@ impl EvacuationProblem {
         EvacuationProblem { job, unsaved_bytes, reason, is_temporary: true }
     }
 
-    pub(super) fn persistent(
+    pub(super) fn permanent(
         job: Option<JobId>,
         unsaved_bytes: u64,
         reason: String,
@@ -68,7 +68,7 @@ mod tests {
     fn the_summary_names_the_largest_problem_within_the_limits() {
         assert_eq!(summarize(&[]), None);
         let problem = |job, bytes, reason: &str| {
-            EvacuationProblem::persistent(Some(JobId(job)), bytes, reason.into())
+            EvacuationProblem::permanent(Some(JobId(job)), bytes, reason.into())
         };
         let mut problems: Vec<_> = (1..=40).map(|job| problem(job, 1, "small")).collect();
         problems.push(problem(7, 100, &"é".repeat(REASON_BYTES_MAX)));

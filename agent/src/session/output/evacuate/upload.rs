@@ -5,7 +5,7 @@ use super::unsaved::{EvacuationProblem, UNKNOWN_SIZE};
 use super::{Attempt, log_archive, run_blocking};
 use crate::cluster::link;
 use crate::limits::{LOG_READ_BYTES_MAX, REPLICA_COUNT};
-use crate::session::Shared;
+use crate::session::SessionState;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
@@ -69,7 +69,7 @@ pub(super) enum CopySource {
 
 /// Uploads the copies of one round, and caches the connections for it.
 pub(super) struct Uploader<'a> {
-    shared: &'a Shared,
+    shared: &'a SessionState,
     /// The client or the connection error of each coordinator. A coordinator that was unreachable
     /// is not tried again in this round.
     clients: Mutex<BTreeMap<MemberId, Result<link::Client, Status>>>,
@@ -90,7 +90,7 @@ struct ResponseTally {
 
 impl ResponseTally {
     /// The number of copies that are still needed.
-    fn missing_copies(&self) -> usize {
+    fn missing_copy_count(&self) -> usize {
         let required_copy_count =
             REPLICA_COUNT.min(self.coordinator_count.saturating_sub(self.not_found_count).max(1));
         if self.is_job_removed { 0 } else { required_copy_count.saturating_sub(self.stored_count) }
@@ -120,7 +120,7 @@ impl ResponseTally {
             }
             Err(status) if status.code() == Code::ResourceExhausted => {
                 let reason = format!("coordinator {id} has no space: {}", status.message());
-                EvacuationProblem::persistent(None, UNKNOWN_SIZE, reason)
+                EvacuationProblem::permanent(None, UNKNOWN_SIZE, reason)
             }
             Err(status) if is_unreachable(&status) => {
                 let reason = format!("cannot reach coordinator {id}: {}", status.message());
@@ -138,7 +138,7 @@ impl ResponseTally {
 }
 
 impl<'a> Uploader<'a> {
-    pub(super) fn new(shared: &'a Shared) -> Uploader<'a> {
+    pub(super) fn new(shared: &'a SessionState) -> Uploader<'a> {
         Uploader { shared, clients: Mutex::default() }
     }
 
@@ -160,7 +160,7 @@ impl<'a> Uploader<'a> {
             ResponseTally { coordinator_count: members.len(), ..ResponseTally::default() };
         loop {
             let mut targets = Vec::new();
-            while targets.len() < tally.missing_copies() {
+            while targets.len() < tally.missing_copy_count() {
                 let Some((id, address)) = candidates.next() else { break };
                 let client = self.get_or_connect(*id, address);
                 let response =
@@ -174,7 +174,7 @@ impl<'a> Uploader<'a> {
                     targets.extend(client.map(|client| (*id, client)));
                 }
             }
-            if tally.missing_copies() == 0 || (tally.is_attempt_unknown() && item.is_empty) {
+            if tally.missing_copy_count() == 0 || (tally.is_attempt_unknown() && item.is_empty) {
                 return Ok(());
             }
             if tally.is_attempt_unknown() {
@@ -183,7 +183,7 @@ impl<'a> Uploader<'a> {
                      files of all such jobs from {} on the machine, then remove it with --force",
                     self.shared.paths.logs_root().display()
                 );
-                return Err(EvacuationProblem::persistent(None, UNKNOWN_SIZE, reason));
+                return Err(EvacuationProblem::permanent(None, UNKNOWN_SIZE, reason));
             }
             if targets.is_empty() {
                 let no_coordinator_problem = || {
@@ -220,7 +220,7 @@ impl<'a> Uploader<'a> {
     fn get_or_connect(&self, id: MemberId, address: &str) -> Result<link::Client, Status> {
         let cluster = &self.shared.cluster;
         let connect = || {
-            let relay = cluster.relay_for(address);
+            let relay = cluster.relay_address_for(address);
             let client = link::client_for_member(relay.as_deref(), id, address, &cluster.tls);
             client.map_err(|error| Status::unavailable(error.to_string()))
         };
@@ -332,7 +332,7 @@ async fn send_to_all(
 
 /// Writes the archive of an item to a channel. A closed channel does not count as an error.
 async fn stream_archive(
-    shared: &Shared,
+    shared: &SessionState,
     item: &CopyItem,
     piece_tx: mpsc::Sender<Bytes>,
 ) -> io::Result<()> {
@@ -430,7 +430,7 @@ mod tests {
             tally.record_response(MemberId(id), response);
         }
         (
-            tally.missing_copies(),
+            tally.missing_copy_count(),
             tally.first_problem.map(|problem| problem.reason).unwrap_or_default(),
         )
     }

@@ -36,7 +36,7 @@ pub(super) static KIND: VolumeKind = VolumeKind {
                 ("connection refused", Blame::Node, "no server is listening at that address"),
             ],
         },
-        rclone::client(rclone_invocation),
+        rclone::mount_client(rclone_invocation),
     ],
 };
 
@@ -167,7 +167,7 @@ fn rclone_invocation(
     }
     let custom_endpoint = volume_option(request, "endpoint").filter(|_| !is_sas_token);
     remote_config.extend(custom_endpoint.map(|url| ("endpoint", url)));
-    let invocation = rclone::invocation(request, volume, &remote_config, container)?;
+    let invocation = rclone::build_invocation(request, volume, &remote_config, container)?;
     Ok(Invocation {
         has_azure_key_and_endpoint: custom_endpoint.is_some() && !is_emulated,
         ..invocation

@@ -17,19 +17,19 @@ pub(super) static KIND: VolumeKind = VolumeKind {
         requires_one_of: &[],
         supports_writes: true,
         stays_in_foreground: false,
-        build_invocation: invocation,
+        build_invocation: azure_files_invocation,
         known_errors: smb::KNOWN_ERRORS,
     }],
 };
 
-fn invocation(
+fn azure_files_invocation(
     request: &MountRequest,
     volume: VolumeDirectory<'_>,
 ) -> Result<Invocation, MountFailure> {
     let parts = request.spec.source.split_once('/');
     let (account, share) = parts.ok_or_else(|| config_error("write ACCOUNT/SHARE"))?;
     let key = require_single_line(request.credentials.as_deref().unwrap_or_default())?;
-    let mut options = smb::common_options(volume, Some((account, key)))?;
+    let mut options = smb::write_credentials_and_build_options(volume, Some((account, key)))?;
     options.extend(owner_options(request));
     // From outside the share's region, Azure accepts only encrypted SMB 3.
     options.push("vers=3.1.1".into());

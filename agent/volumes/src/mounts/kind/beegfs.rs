@@ -14,7 +14,7 @@ pub(super) static KIND: VolumeKind = VolumeKind {
         requires_one_of: &[DEFAULT_CONFIG_PATH],
         supports_writes: true,
         stays_in_foreground: false,
-        build_invocation: invocation,
+        build_invocation: beegfs_invocation,
         known_errors: &[
             ("unknown filesystem", Blame::Node, "this node's kernel has no BeeGFS module"),
             (
@@ -30,7 +30,7 @@ pub(super) static KIND: VolumeKind = VolumeKind {
 /// The default client configuration, with which the node authenticates to the servers.
 const DEFAULT_CONFIG_PATH: &str = "/etc/beegfs/beegfs-client.conf";
 
-fn invocation(
+fn beegfs_invocation(
     request: &MountRequest,
     volume: VolumeDirectory<'_>,
 ) -> Result<Invocation, MountFailure> {

@@ -112,7 +112,7 @@ pub(in crate::mounts) fn upload_states_dir(volume_dir: &Path) -> PathBuf {
 pub(in crate::mounts) fn wait_for_uploads(volume: VolumeDirectory<'_>) {
     let Ok(cache_dir) = fs::read_link(volume.file_path(CACHE_LINK)) else { return };
     let mut dirty_state_paths = Vec::new();
-    collect_dirty_states(&cache_dir.join(UPLOAD_STATES_DIR), &mut dirty_state_paths);
+    collect_dirty_state_paths(&cache_dir.join(UPLOAD_STATES_DIR), &mut dirty_state_paths);
     while !dirty_state_paths.is_empty() {
         std::thread::sleep(POLL_INTERVAL);
         dirty_state_paths.retain(|path| is_dirty(path));
@@ -120,11 +120,11 @@ pub(in crate::mounts) fn wait_for_uploads(volume: VolumeDirectory<'_>) {
 }
 
 /// Adds the state files of all dirty files below `directory` to `dirty_state_paths`.
-fn collect_dirty_states(directory: &Path, dirty_state_paths: &mut Vec<PathBuf>) {
+fn collect_dirty_state_paths(directory: &Path, dirty_state_paths: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         match entry.file_type() {
             Ok(file_type) if file_type.is_dir() => {
-                collect_dirty_states(&entry.path(), dirty_state_paths)
+                collect_dirty_state_paths(&entry.path(), dirty_state_paths)
             }
             // Skip the file of a `yard files put` that is in progress: that transfer flushes it
             // later.
@@ -158,7 +158,7 @@ mod tests {
         let states_dir = tempfile::tempdir().unwrap();
         let find_dirty_states = || {
             let mut dirty_states = Vec::new();
-            collect_dirty_states(states_dir.path(), &mut dirty_states);
+            collect_dirty_state_paths(states_dir.path(), &mut dirty_states);
             dirty_states
         };
         fs::create_dir(states_dir.path().join("a")).unwrap();

@@ -16,7 +16,7 @@ pub(super) static KIND: VolumeKind = VolumeKind {
         requires_one_of: &[],
         supports_writes: true,
         stays_in_foreground: false,
-        build_invocation: invocation,
+        build_invocation: cephfs_invocation,
         // `mount.ceph` reports errno values: 13 is EACCES, 1 EPERM, 2 ENOENT and 110 ETIMEDOUT.
         known_errors: &[
             ("error 13", Blame::Volume, "the file system rejected the volume's user and key"),
@@ -28,7 +28,7 @@ pub(super) static KIND: VolumeKind = VolumeKind {
 };
 
 /// Builds the invocation of `mount.ceph`. Without a secret, the key comes from the node's keyring.
-fn invocation(
+fn cephfs_invocation(
     request: &MountRequest,
     volume: VolumeDirectory<'_>,
 ) -> Result<Invocation, MountFailure> {

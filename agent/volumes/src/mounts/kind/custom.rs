@@ -18,12 +18,12 @@ pub(super) static KIND: VolumeKind = VolumeKind {
         requires_one_of: &[],
         supports_writes: true,
         stays_in_foreground: true,
-        build_invocation: invocation,
+        build_invocation: custom_invocation,
         known_errors: &[],
     }],
 };
 
-fn invocation(
+fn custom_invocation(
     request: &MountRequest,
     volume: VolumeDirectory<'_>,
 ) -> Result<Invocation, MountFailure> {

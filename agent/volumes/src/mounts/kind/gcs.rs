@@ -37,7 +37,7 @@ pub(super) static KIND: VolumeKind = VolumeKind {
                 ("connection refused", Blame::Node, "no server is listening at that address"),
             ],
         },
-        rclone::client(rclone_invocation),
+        rclone::mount_client(rclone_invocation),
     ],
 };
 
@@ -130,5 +130,5 @@ fn rclone_invocation(
         None => ("anonymous", "true"),
     });
     remote_config.extend(volume_option(request, "endpoint").map(|url| ("endpoint", url)));
-    rclone::invocation(request, volume, &remote_config, &request.spec.source)
+    rclone::build_invocation(request, volume, &remote_config, &request.spec.source)
 }

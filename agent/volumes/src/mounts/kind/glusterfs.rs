@@ -14,7 +14,7 @@ pub(super) static KIND: VolumeKind = VolumeKind {
         requires_one_of: &[],
         supports_writes: true,
         stays_in_foreground: false,
-        build_invocation: invocation,
+        build_invocation: glusterfs_invocation,
         known_errors: &[
             ("failed to get the 'volume file'", Blame::Volume, "the server has no such volume"),
             ("subdirectory for mount", Blame::Volume, "the volume has no such directory"),
@@ -24,7 +24,7 @@ pub(super) static KIND: VolumeKind = VolumeKind {
     }],
 };
 
-fn invocation(
+fn glusterfs_invocation(
     request: &MountRequest,
     volume: VolumeDirectory<'_>,
 ) -> Result<Invocation, MountFailure> {

@@ -14,7 +14,7 @@ pub(super) static KIND: VolumeKind = VolumeKind {
         requires_one_of: &[],
         supports_writes: true,
         stays_in_foreground: false,
-        build_invocation: invocation,
+        build_invocation: lustre_invocation,
         known_errors: &[
             ("No such file or directory", Blame::Volume, "the servers have no such file system"),
             (
@@ -35,7 +35,7 @@ pub(super) static KIND: VolumeKind = VolumeKind {
 
 /// Builds the invocation of `mount.lustre`. File locks are cluster-wide, unless the volume's option
 /// `flock=false` selects the faster node-local locks.
-fn invocation(
+fn lustre_invocation(
     request: &MountRequest,
     volume: VolumeDirectory<'_>,
 ) -> Result<Invocation, MountFailure> {

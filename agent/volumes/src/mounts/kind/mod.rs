@@ -50,7 +50,7 @@ pub(super) const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/
 
 /// The delay before each retry of a server check, if the server throttles requests. If it still
 /// throttles after the last retry, the mount fails.
-const THROTTLE_PAUSES_S: [u64; 4] = [1, 2, 4, 8];
+const THROTTLE_RETRY_DELAYS_S: [u64; 4] = [1, 2, 4, 8];
 
 /// A kind of volume.
 pub struct VolumeKind {
@@ -102,7 +102,7 @@ pub(super) struct Invocation {
     program: Option<String>,
     /// The arguments with which the client checks the server. That check must succeed before the
     /// mount, since some clients mount even a missing bucket.
-    check_args: Option<Vec<String>>,
+    server_check_args: Option<Vec<String>>,
     pub(super) args: Vec<String>,
     /// Environment variables in addition to `PATH` and `LANG`.
     pub(super) variables: Vec<(String, String)>,
@@ -116,7 +116,7 @@ pub(super) struct PreparedClient {
     client: &'static MountClient,
     pub(super) invocation: Invocation,
     /// A known defect of the installed version of the client, as a message for the user.
-    limitation: Option<String>,
+    known_defect: Option<String>,
 }
 
 /// All kinds of volumes, sorted by name.
@@ -225,7 +225,7 @@ pub(super) fn prepare_client(
         rclone::PROGRAM => rclone::check_version(&rclone::installed_version(), &invocation)?,
         _ => None,
     };
-    let prepared_client = PreparedClient { client, invocation, limitation: known_defect };
+    let prepared_client = PreparedClient { client, invocation, known_defect };
     prepared_client.check_server()?;
     Ok(prepared_client)
 }
@@ -268,10 +268,10 @@ impl PreparedClient {
 
     /// Runs the client's check of the server, if it has one. Retries while the server throttles.
     fn check_server(&self) -> Result<(), MountFailure> {
-        let Some(args) = &self.invocation.check_args else { return Ok(()) };
+        let Some(args) = &self.invocation.server_check_args else { return Ok(()) };
         let run_once = || run_server_check(self.program(), args, &self.invocation.variables);
         let mut result = run_once();
-        for delay_s in THROTTLE_PAUSES_S {
+        for delay_s in THROTTLE_RETRY_DELAYS_S {
             if !result.as_ref().is_err_and(|output| rclone::is_throttled(output)) {
                 break;
             }
@@ -287,9 +287,9 @@ impl PreparedClient {
             request: request.clone(),
             program: self.client.program.into(),
             pid,
-            check_args: self.invocation.check_args.clone(),
+            server_check_args: self.invocation.server_check_args.clone(),
             variables: self.invocation.variables.clone(),
-            limitation: self.limitation.clone(),
+            known_defect: self.known_defect.clone(),
         }
     }
 
@@ -356,13 +356,13 @@ fn volume_option<'a>(request: &'a MountRequest, name: &str) -> Option<&'a str> {
 /// The value of a bucket's option `client`. Other kinds have none: on a custom volume, an option of
 /// that name belongs to the custom program.
 fn client_option(spec: &MountSpec) -> Option<&str> {
-    let entry = spec.options.iter().find(|(name, _)| **name == *bucket::CLIENT);
+    let entry = spec.options.iter().find(|(name, _)| **name == *bucket::CLIENT_OPTION);
     entry.filter(|_| bucket::is_bucket(&spec.kind)).map(|(_, value)| &**value)
 }
 
 /// The value of the volume's option `cache_time`, in seconds.
 fn cache_time_option_s(request: &MountRequest) -> Option<u32> {
-    volume_option(request, bucket::CACHE_TIME).and_then(bucket::cache_time_s)
+    volume_option(request, bucket::CACHE_TIME_OPTION).and_then(bucket::parse_cache_time_s)
 }
 
 /// The arguments of a `mount`-style program: source, mount point, `-o` and the options.

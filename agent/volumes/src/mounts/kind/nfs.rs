@@ -14,7 +14,7 @@ pub(super) static KIND: VolumeKind = VolumeKind {
         requires_one_of: &[],
         supports_writes: true,
         stays_in_foreground: false,
-        build_invocation: invocation,
+        build_invocation: nfs_invocation,
         // None of these errors blames the volume, since several of them also occur while a server
         // is still starting.
         known_errors: &[
@@ -41,7 +41,7 @@ pub(super) static KIND: VolumeKind = VolumeKind {
 /// Builds the invocation of `mount.nfs`. With `hard`, writes survive a server outage. With
 /// `retry=0`, the program does not retry a failed mount. The cluster retries the task instead,
 /// possibly on another node.
-fn invocation(
+fn nfs_invocation(
     request: &MountRequest,
     volume: VolumeDirectory<'_>,
 ) -> Result<Invocation, MountFailure> {

@@ -60,7 +60,7 @@ pub(super) const KNOWN_ERRORS: &[KnownError] = &[
 ];
 
 /// Describes rclone as a mount client. Each kind of volume passes its own `build_invocation`.
-pub(super) const fn client(
+pub(super) const fn mount_client(
     build_invocation: fn(&MountRequest, VolumeDirectory<'_>) -> Result<Invocation, MountFailure>,
 ) -> MountClient {
     MountClient {
@@ -76,7 +76,7 @@ pub(super) const fn client(
 
 /// Writes the configuration of the rclone remote, and builds the command line that mounts
 /// `remote_path`, a bucket or a directory in one.
-pub(super) fn invocation(
+pub(super) fn build_invocation(
     request: &MountRequest,
     volume: VolumeDirectory<'_>,
     remote_config: &[(&str, &str)],
@@ -131,7 +131,7 @@ pub(super) fn invocation(
     }
     Ok(Invocation {
         args,
-        check_args: Some(check_args(&config_path, remote_path)),
+        server_check_args: Some(build_server_check_args(&config_path, remote_path)),
         ..Invocation::default()
     })
 }
@@ -183,7 +183,7 @@ pub(super) fn is_throttled(output: &str) -> bool {
 /// lookup would either list the whole root directory, or be answered from the cache. The error is a
 /// phrase from [`describe_check_failure`].
 pub(in crate::mounts) fn probe_server(record: &ClientRecord) -> Result<(), String> {
-    let Some(args) = &record.check_args else { return Ok(()) };
+    let Some(args) = &record.server_check_args else { return Ok(()) };
     match run_server_check(PROGRAM, args, &record.variables) {
         Err(output) if !is_throttled(&output) => Err(describe_check_failure(&output).into()),
         Ok(()) | Err(_) => Ok(()),
@@ -227,7 +227,7 @@ pub(super) fn describe_check_failure(output: &str) -> &'static str {
 }
 
 /// The arguments that check that the bucket exists. A mount would show a missing bucket as empty.
-fn check_args(config_path: &str, remote_path: &str) -> Vec<String> {
+fn build_server_check_args(config_path: &str, remote_path: &str) -> Vec<String> {
     let fixed_args = ["--retries=1", "--low-level-retries=2", "--contimeout=15s", "--timeout=20s"];
     let mut args = vec!["lsf".into(), format!("{REMOTE}:{remote_path}/{PROBE_DIRECTORY}")];
     args.push(format!("--config={config_path}"));

@@ -43,7 +43,7 @@ pub(in crate::mounts) fn find_reload_method(
             }
         }
         ("ssh", _) => ReloadMethod {
-            apply: |_, request, volume| ssh::write_identity(request, volume).map(drop),
+            apply: |_, request, volume| ssh::write_private_key(request, volume).map(drop),
             effect_message: "the mount uses the new key when it reconnects",
         },
         // A custom volume, whose record has an empty `program`.

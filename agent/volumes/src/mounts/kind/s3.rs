@@ -60,7 +60,7 @@ pub(super) static KIND: VolumeKind = VolumeKind {
                 ("nable to connect", Blame::Node, "no S3 server responds at that address"),
             ],
         },
-        rclone::client(rclone_invocation),
+        rclone::mount_client(rclone_invocation),
     ],
 };
 
@@ -77,7 +77,7 @@ const KEY_FILE_VARIABLE: &str = "VOLUME_KEY_FILE";
 /// The `credential_process` of rclone's AWS SDK. It prints credentials as a JSON object, with an
 /// expiry in 5 seconds, so the SDK runs it again and finds a new key quickly. The script prints the
 /// start of that object, and [`KEY_FILE`] has the rest.
-const KEY_SCRIPT: &str = r#"printf '{"Version": 1, "Expiration": "%s", ' \
+const CREDENTIAL_PROCESS_SCRIPT: &str = r#"printf '{"Version": 1, "Expiration": "%s", ' \
     "$(date -u -d '+5 seconds' +%Y-%m-%dT%H:%M:%SZ)"
 cat "$VOLUME_KEY_FILE"
 "#;
@@ -130,7 +130,7 @@ pub(super) fn write_mount_s3_credentials(
 }
 
 fn part_size_mib(request: &MountRequest) -> Option<u64> {
-    volume_option(request, bucket::PART_SIZE).and_then(bucket::part_size_mib)
+    volume_option(request, bucket::PART_SIZE_OPTION).and_then(bucket::parse_part_size_mib)
 }
 
 /// Builds the invocation of s3fs, which uploads a file when it is closed. So other nodes see the
@@ -200,9 +200,10 @@ fn rclone_invocation(
         endpoint.into_iter().flat_map(|url| [("endpoint", url), ("force_path_style", "true")]),
     );
     remote_config.extend(region.map(|region| ("region", region)));
-    let mut invocation = rclone::invocation(request, volume, &remote_config, &request.spec.source)?;
+    let mut invocation =
+        rclone::build_invocation(request, volume, &remote_config, &request.spec.source)?;
     if let Some(access_key) = access_key {
-        let script_path = volume.write_file("key.sh", KEY_SCRIPT)?;
+        let script_path = volume.write_file("key.sh", CREDENTIAL_PROCESS_SCRIPT)?;
         let profile = format!("[default]\ncredential_process = /bin/sh {script_path}\n");
         invocation.variables = vec![
             ("AWS_CONFIG_FILE".into(), volume.write_file("profile", &profile)?),
@@ -220,7 +221,8 @@ pub(super) fn reload_rclone(
     request: &MountRequest,
     volume: VolumeDirectory<'_>,
 ) -> Result<(), MountFailure> {
-    let Some((access_key, check_args)) = parse_access_key(request)?.zip(record.check_args.as_ref())
+    let Some((access_key, check_args)) =
+        parse_access_key(request)?.zip(record.server_check_args.as_ref())
     else {
         return Ok(());
     };

@@ -17,7 +17,7 @@ pub(super) static KIND: VolumeKind = VolumeKind {
         requires_one_of: &[],
         supports_writes: true,
         stays_in_foreground: false,
-        build_invocation: invocation,
+        build_invocation: smb_invocation,
         known_errors: KNOWN_ERRORS,
     }],
 };
@@ -35,13 +35,13 @@ pub(super) const KNOWN_ERRORS: &[KnownError] = &[
 
 /// Builds the invocation of `mount.cifs`. The secret is `USER:PASSWORD`, and is passed in a file,
 /// never on the command line.
-fn invocation(
+fn smb_invocation(
     request: &MountRequest,
     volume: VolumeDirectory<'_>,
 ) -> Result<Invocation, MountFailure> {
     let secret = request.credentials.as_deref();
     let login = secret.map(|secret| split_credentials(secret, "USER:PASSWORD")).transpose()?;
-    let mut options = common_options(volume, login)?;
+    let mut options = write_credentials_and_build_options(volume, login)?;
     options.extend(owner_options(request));
     options.extend(volume_option(request, "version").map(|version| format!("vers={version}")));
     options.extend(volume_option(request, "port").map(|port| format!("port={port}")));
@@ -54,7 +54,7 @@ fn invocation(
 /// Writes the credentials file for `login` (user and password), and returns the options of every
 /// SMB mount. With these, the job's user owns all files, can execute them and can create symlinks.
 /// With `hard`, I/O waits for an unreachable server.
-pub(super) fn common_options(
+pub(super) fn write_credentials_and_build_options(
     volume: VolumeDirectory<'_>,
     login: Option<(&str, &str)>,
 ) -> Result<Vec<String>, MountFailure> {

@@ -17,7 +17,7 @@ pub(super) static KIND: VolumeKind = VolumeKind {
         requires_one_of: &[],
         supports_writes: true,
         stays_in_foreground: false,
-        build_invocation: invocation,
+        build_invocation: sshfs_invocation,
         known_errors: &[
             (
                 "Permission denied",
@@ -35,14 +35,14 @@ pub(super) static KIND: VolumeKind = VolumeKind {
     }],
 };
 
-fn invocation(
+fn sshfs_invocation(
     request: &MountRequest,
     volume: VolumeDirectory<'_>,
 ) -> Result<Invocation, MountFailure> {
     let host_key = volume_option(request, "host_key")
         .ok_or_else(|| config_error("the volume has no host_key; get it with ssh-keyscan"))?;
     let known_hosts_path = volume.write_file("known_hosts", &format!("* {host_key}\n"))?;
-    let identity_path = write_identity(request, volume)?;
+    let identity_path = write_private_key(request, volume)?;
     let mut options = owner_options(request);
     let fixed_options = [
         "allow_other",
@@ -73,7 +73,7 @@ fn invocation(
 }
 
 /// Writes the private key, which `ssh` reads for each connection, and returns its path.
-pub(super) fn write_identity(
+pub(super) fn write_private_key(
     request: &MountRequest,
     volume: VolumeDirectory<'_>,
 ) -> Result<String, MountFailure> {

@@ -65,7 +65,7 @@ fn mount_request(kind: &str, source: &str, options: &[(String, String)]) -> Moun
             }
             _ => CANARY_SECRET.into(),
         }),
-        cgroups: Vec::new(),
+        cgroup_dirs: Vec::new(),
         cache_prefix: String::new(),
         custom_program: Some("/usr/local/bin/mount-juicefs".into()),
         proxy: None,
@@ -74,7 +74,7 @@ fn mount_request(kind: &str, source: &str, options: &[(String, String)]) -> Moun
 
 /// The invocation of each client of the request's kind, with `/home` in place of the temporary
 /// directory.
-fn invocations(request: &MountRequest) -> Vec<Invocation> {
+fn build_invocations(request: &MountRequest) -> Vec<Invocation> {
     let volume_dir = tempfile::tempdir().unwrap();
     let cache_prefix = volume_dir.path().join("kept").display().to_string();
     let request = MountRequest { cache_prefix, ..request.clone() };
@@ -84,13 +84,24 @@ fn invocations(request: &MountRequest) -> Vec<Invocation> {
     let temp_path = volume_dir.path().display().to_string();
     let normalize = |arg: String| arg.replace(&temp_path, "/home");
     let invocations = invocations.map(|invocation| {
-        let Invocation { program, check_args, args, variables, has_azure_key_and_endpoint } =
-            invocation.unwrap();
+        let Invocation {
+            program,
+            server_check_args: check_args,
+            args,
+            variables,
+            has_azure_key_and_endpoint,
+        } = invocation.unwrap();
         let check_args = check_args.map(|args| args.into_iter().map(normalize).collect());
         let variables =
             variables.into_iter().map(|(name, value)| (name, normalize(value))).collect();
         let args = args.into_iter().map(normalize).collect();
-        Invocation { program, check_args, args, variables, has_azure_key_and_endpoint }
+        Invocation {
+            program,
+            server_check_args: check_args,
+            args,
+            variables,
+            has_azure_key_and_endpoint,
+        }
     });
     invocations.collect()
 }
@@ -171,8 +182,8 @@ proptest! {
             parsed.plain_options().map(|(name, value)| (name.into(), value)).collect();
         let clean_request = mount_request(kind, source, &to_owned_options(options));
         let injected_request = mount_request(kind, parsed_source, &parsed_options);
-        let clean_invocations = invocations(&clean_request);
-        let injected_invocations = invocations(&injected_request);
+        let clean_invocations = build_invocations(&clean_request);
+        let injected_invocations = build_invocations(&injected_request);
         prop_assert_eq!(clean_invocations.len(), injected_invocations.len());
         for (clean, injected) in clean_invocations.iter().zip(&injected_invocations) {
             prop_assert_eq!(option_names(&clean.args), option_names(&injected.args));
@@ -186,7 +197,7 @@ proptest! {
                 let is_shell_safe = |c: char| c.is_ascii_alphanumeric() || "./-_:=,@".contains(c);
                 prop_assert!(injected.args.iter().all(|arg| arg.chars().all(is_shell_safe)));
             }
-            let check_args = injected.check_args.iter().flatten();
+            let check_args = injected.server_check_args.iter().flatten();
             for text in injected.args.iter().chain(check_args).chain(variable_values) {
                 prop_assert!(!text.contains(char::is_control), "{text:?}");
                 prop_assert!(!text.split(['/', ':']).any(|part| part == ".."), "{text:?}");
@@ -311,7 +322,7 @@ fn rclone_splits_each_file_that_exceeds_the_part_size() {
 #[test]
 fn bucket_options_reach_every_client_and_s3fs_keeps_its_default_retries() {
     let command_lines = |request: &MountRequest| -> Vec<String> {
-        invocations(request).iter().map(|invocation| invocation.args.join(" ")).collect()
+        build_invocations(request).iter().map(|invocation| invocation.args.join(" ")).collect()
     };
     let tuned_options = to_owned_options(&[("cache_time", "1h"), ("part_size", "1GiB")]);
     let [mount_s3, s3fs, rclone] = &command_lines(&mount_request("s3", "sets", &tuned_options))[..]
@@ -334,13 +345,13 @@ fn bucket_options_reach_every_client_and_s3fs_keeps_its_default_retries() {
 }
 
 #[test]
-fn an_old_rclone_is_not_given_an_azure_key_that_it_would_ignore() {
+fn an_old_rclone_is_refused_for_an_azure_key_with_a_custom_endpoint() {
     let endpoint_option =
         to_owned_options(&[("endpoint", "http://127.0.0.1:10000/devstoreaccount1")]);
     let check_version = |version: &str, secret: &str| {
         let request = mount_request("azure-blob", "devstoreaccount1/sets", &endpoint_option);
         let request = MountRequest { credentials: Some(secret.into()), ..request };
-        let rclone_invocation = invocations(&request).pop().unwrap();
+        let rclone_invocation = build_invocations(&request).pop().unwrap();
         rclone::check_version(version, &rclone_invocation)
     };
     assert!(
@@ -362,8 +373,11 @@ fn only_clients_that_read_their_key_again_are_reloaded() {
             for client in find_kind(kind).unwrap().clients {
                 let request = mount_request(kind, source, &to_owned_options(options));
                 let request = MountRequest { credentials: Some(old_key.into()), ..request };
-                let prepared_client =
-                    PreparedClient { client, invocation: Invocation::default(), limitation: None };
+                let prepared_client = PreparedClient {
+                    client,
+                    invocation: Invocation::default(),
+                    known_defect: None,
+                };
                 let unused_pid = 0;
                 let reload_method =
                     find_reload_method(&prepared_client.to_record(&request, unused_pid), new_key);

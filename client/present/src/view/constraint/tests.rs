@@ -69,7 +69,7 @@ fn placeholder_amounts_are_omitted() {
 fn coordinator_text_is_preferred_except_for_queue_positions() {
     let now_cluster_ms = 1_000;
     let text_of = |kind, coordinator_text: &str| {
-        text(&v1::Constraint { what: kind, text: coordinator_text.into() }, now_cluster_ms)
+        display_text(&v1::Constraint { what: kind, text: coordinator_text.into() }, now_cluster_ms)
     };
     let position = |jobs_ahead| {
         Some(What::Position(v1::QueuePosition { queue: "gpu".into(), ahead: jobs_ahead }))

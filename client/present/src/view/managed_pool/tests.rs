@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::output::Format;
-use crate::view::admin::pools;
+use crate::view::admin::pool_listing;
 use serde_json::json;
 
 fn healthy_pool() -> v1::ManagedPool {
@@ -132,13 +132,13 @@ fn cost_reports_the_time_that_had_no_price() {
 }
 
 #[test]
-fn a_list_gains_columns_only_if_a_pool_is_managed() {
+fn pool_listing_gains_columns_only_if_a_pool_is_managed() {
     let unmanaged_pool = v1::Pool { name: "default".into(), ..v1::Pool::default() };
     let released_header = "name,nodes,cpus,mem,gpus,lease,setup,image,description";
-    let csv = pools(std::slice::from_ref(&unmanaged_pool)).render(Format::Csv);
+    let csv = pool_listing(std::slice::from_ref(&unmanaged_pool)).render(Format::Csv);
     assert_eq!(csv.lines().next(), Some(released_header));
     let managed_pool = v1::Pool { managed: Some(healthy_pool()), ..Default::default() };
-    let csv = pools(&[unmanaged_pool, managed_pool]).render(Format::Csv);
+    let csv = pool_listing(&[unmanaged_pool, managed_pool]).render(Format::Csv);
     assert!(csv.starts_with(&format!("{released_header},provider,min,max,machines\n")), "{csv}");
     assert!(csv.ends_with(",cloud,0,32,\"1 booting, 2 busy\"\n"), "{csv}");
 }

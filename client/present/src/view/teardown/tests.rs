@@ -34,22 +34,25 @@ fn each_obstacle_has_an_outlook_and_a_fix() {
         (machine(MachineState::Deleting), false, Outlook::Doubtful, "--forget"),
     ];
     for (machine, is_connected, outlook, expected_fix) in cases {
-        let obstacles = Survey::of_pools(&[pool(0, is_connected)], &[machine]);
+        let obstacles = TeardownObstacles::of_pools(&[pool(0, is_connected)], &[machine]);
         assert_eq!(obstacles.outlook(), Some(outlook), "{obstacles:?}");
         assert!(obstacles.findings()[0].fix.contains(expected_fix), "{obstacles:?}");
     }
     let is_connected = true;
     let stopped_pool = pool(0, !is_connected);
-    assert_eq!(Survey::of_pools(&[stopped_pool], &[]).outlook(), None);
+    assert_eq!(TeardownObstacles::of_pools(&[stopped_pool], &[]).outlook(), None);
     let pool_that_can_order = pool(2, is_connected);
-    assert_eq!(Survey::of_pools(&[pool_that_can_order], &[]).outlook(), Some(Outlook::Blocked));
+    assert_eq!(
+        TeardownObstacles::of_pools(&[pool_that_can_order], &[]).outlook(),
+        Some(Outlook::Blocked)
+    );
 }
 
 #[test]
 fn report_lists_each_vm_once_and_includes_provider_errors() {
     let is_connected = true;
     let mut obstacles =
-        Survey::of_pools(&[pool(0, is_connected)], &[machine(MachineState::Deleting)]);
+        TeardownObstacles::of_pools(&[pool(0, is_connected)], &[machine(MachineState::Deleting)]);
     let vm = |name: &str| v1::Vm { name: name.into(), ..Default::default() };
     let list = v1::ProviderVms {
         provider: "cloud".into(),

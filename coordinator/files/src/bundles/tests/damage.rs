@@ -5,23 +5,23 @@ use crate::bundles::format::{self, DATA_OFFSET};
 
 /// Flips one bit in the only bundle on the disk, at the first occurrence of `text`.
 fn corrupt(disk: &MemoryDisk, text: &str) {
-    let [name] = &disk.names()[..] else { panic!("{:?}", disk.names()) };
-    let mut bytes = disk.read(name).unwrap();
+    let [name] = &disk.file_names()[..] else { panic!("{:?}", disk.file_names()) };
+    let mut bytes = disk.read_file(name).unwrap();
     let offset = bytes.windows(text.len()).position(|window| window == text.as_bytes()).unwrap();
     bytes[offset] ^= 1;
-    disk.write(name, &bytes);
+    disk.overwrite_file(name, &bytes);
 }
 
 /// Converts the only bundle on the disk to the old format, without block checksums.
 fn strip_checksums(disk: &MemoryDisk) {
-    let name = disk.names().remove(0);
+    let name = disk.file_names().remove(0);
     let file = disk.open_directory().open(&name).unwrap();
     let (table_offset, _) = format::read_table_bytes(&*file).unwrap().unwrap();
     let (table, _) = format::read_table_and_last_use(&*file).unwrap().unwrap();
     let data_end = DATA_OFFSET + table.data_bytes();
-    let mut bytes = disk.read(&name).unwrap();
+    let mut bytes = disk.read_file(&name).unwrap();
     bytes.drain(data_end as usize..table_offset as usize);
-    disk.write(&name, &bytes);
+    disk.overwrite_file(&name, &bytes);
 }
 
 async fn was_damage_signalled(store: &BundleStore) -> bool {
@@ -67,8 +67,8 @@ async fn upload_and_verification_detect_each_kind_of_damage() {
     let damage_kinds: [fn(&MemoryDisk); 4] = [
         |disk| corrupt(disk, "content"),
         |disk| corrupt(disk, "0000"),
-        |disk| disk.write(&disk.names()[0], b"truncated"),
-        |disk| disk.remove(&disk.names()[0]),
+        |disk| disk.overwrite_file(&disk.file_names()[0], b"truncated"),
+        |disk| disk.remove_file(&disk.file_names()[0]),
     ];
     for (case_index, apply_damage) in damage_kinds.into_iter().enumerate() {
         for should_verify in [true, false] {
@@ -105,7 +105,7 @@ async fn scrub_detects_a_damaged_copy() {
         // The scrub never returns, so run it until a timeout.
         let scrub = || tokio::time::timeout(Duration::from_secs(120), store.scrub());
         scrub().await.unwrap_err();
-        assert!(store.verify_copy(label(1)).await.unwrap());
+        assert!(store.verify_copy(copy_label(1)).await.unwrap());
         corrupt(&disk, text);
         scrub().await.unwrap_err();
         assert!(jobs_with_copies(&store).await.is_empty(), "{text}");
@@ -118,8 +118,8 @@ async fn damaged_copy_stays_listed_across_restarts_until_replaced_or_removed() {
     let damage_kinds: [fn(&MemoryDisk); 4] = [
         |disk| corrupt(disk, "weights"),
         |disk| corrupt(disk, "model"),
-        |disk| disk.write(&disk.names()[0], b"truncated"),
-        |disk| disk.remove(&disk.names()[0]),
+        |disk| disk.overwrite_file(&disk.file_names()[0], b"truncated"),
+        |disk| disk.remove_file(&disk.file_names()[0]),
     ];
     for (case_index, apply_damage) in damage_kinds.into_iter().enumerate() {
         for should_replace in [true, false] {
@@ -127,13 +127,13 @@ async fn damaged_copy_stays_listed_across_restarts_until_replaced_or_removed() {
             let store = open_output_store(&disk, 0);
             store_copy(&store, 1, "weights", None).await.unwrap();
             apply_damage(&disk);
-            let files_before_verification = disk.names();
-            assert!(!store.verify_copy(label(1)).await.unwrap(), "case {case_index}");
+            let files_before_verification = disk.file_names();
+            assert!(!store.verify_copy(copy_label(1)).await.unwrap(), "case {case_index}");
             let store = open_output_store(&disk, 0);
-            assert_eq!(store.damaged_copies().await.unwrap(), [label(1)], "case {case_index}");
+            assert_eq!(store.damaged_copies().await.unwrap(), [copy_label(1)], "case {case_index}");
             assert!(jobs_with_copies(&store).await.is_empty(), "case {case_index}");
             assert!(
-                files_before_verification.iter().all(|name| disk.names().contains(name)),
+                files_before_verification.iter().all(|name| disk.file_names().contains(name)),
                 "case {case_index}"
             );
             if should_replace {
@@ -145,7 +145,7 @@ async fn damaged_copy_stays_listed_across_restarts_until_replaced_or_removed() {
                 open_output_store(&disk, 0).damaged_copies().await.unwrap().is_empty(),
                 "case {case_index}"
             );
-            assert_eq!(disk.names().len(), usize::from(should_replace), "case {case_index}");
+            assert_eq!(disk.file_names().len(), usize::from(should_replace), "case {case_index}");
         }
     }
 }
@@ -157,9 +157,9 @@ async fn unidentifiable_copy_stays_on_the_disk_until_it_expires() {
     corrupt(&disk, "model");
     let store = open_output_store(&disk, 0);
     store.collect_garbage(Default::default()).await.unwrap();
-    assert_eq!((jobs_with_copies(&store).await, disk.names().len()), (vec![], 1));
+    assert_eq!((jobs_with_copies(&store).await, disk.file_names().len()), (vec![], 1));
     store.with_index(|index, _| index.remove_expired(u64::MAX)).unwrap();
-    assert!(disk.names().is_empty());
+    assert!(disk.file_names().is_empty());
 }
 
 #[tokio::test]
@@ -170,17 +170,18 @@ async fn damaged_evacuated_copy_counts_as_missing_but_its_intact_files_are_reada
     // The first file is so long that a read at its start does not reach the damage.
     let first_text = "y".repeat(300_000);
     let manifest = manifest_of_texts(&[&first_text, &large_file_text]);
-    let pin = EvacuationPin { expires_wall_ms: u64::MAX, version: [7; 32], listing: Vec::new() };
+    let pin =
+        EvacuationPin { expires_wall_ms: u64::MAX, version: [7; 32], output_listing: Vec::new() };
     let list_bytes = manifest.to_bytes().into();
     let contents = manifest.contents();
     let mut upload = store
-        .begin_evacuated(ANN, list_bytes, contents, (label(1), pin), EvacuationShare::All)
+        .begin_evacuated(ANN, list_bytes, contents, (copy_label(1), pin), EvacuationQuota::All)
         .await
         .unwrap();
     upload.write(format!("{first_text}{large_file_text}").into()).await.unwrap();
     upload.finish().await.unwrap();
     corrupt(&disk, "marker");
-    assert!(!store.verify_copy(label(1)).await.unwrap());
+    assert!(!store.verify_copy(copy_label(1)).await.unwrap());
     for store in [&store, &open_output_store(&disk, 1 << 20)] {
         assert!(
             jobs_with_copies(store).await.is_empty()
@@ -188,18 +189,18 @@ async fn damaged_evacuated_copy_counts_as_missing_but_its_intact_files_are_reada
         );
         assert!(
             !store
-                .probe_evacuated(ANN, (label(1), [7; 32]), 1, EvacuationShare::All)
+                .probe_evacuated(ANN, (copy_label(1), [7; 32]), 1, EvacuationQuota::All)
                 .await
                 .unwrap()
         );
-        assert_eq!(store.output_names(label(1)).await.unwrap(), ["model"]);
-        let (_, reader) = store.open_copy(label(1)).await.unwrap().unwrap();
+        assert_eq!(store.output_names(copy_label(1)).await.unwrap(), ["model"]);
+        let (_, reader) = store.open_copy(copy_label(1)).await.unwrap().unwrap();
         let first_file_offset = reader.len() - (first_text.len() + large_file_text.len()) as u64;
         assert!(reader.read_piece_blocking(first_file_offset).unwrap().starts_with(b"yyy"));
         reader.read_piece_blocking(reader.len() - 1).unwrap_err();
     }
     store_copy(&store, 1, "repaired", Some(u64::MAX)).await.unwrap();
-    assert_eq!((jobs_with_copies(&store).await, disk.names().len()), (vec![1], 1));
+    assert_eq!((jobs_with_copies(&store).await, disk.file_names().len()), (vec![1], 1));
 }
 
 #[tokio::test]
@@ -208,10 +209,10 @@ async fn intact_ordinary_copy_replaces_a_damaged_evacuated_one() {
     let store = open_output_store(&disk, 1 << 20);
     store_copy(&store, 1, "weights", Some(u64::MAX)).await.unwrap();
     corrupt(&disk, "weights");
-    assert!(!store.verify_copy(label(1)).await.unwrap());
-    assert_eq!(store.damaged_copies().await.unwrap(), [label(1)]);
+    assert!(!store.verify_copy(copy_label(1)).await.unwrap());
+    assert_eq!(store.damaged_copies().await.unwrap(), [copy_label(1)]);
     store_copy(&store, 1, "weights", None).await.unwrap();
-    assert!(store.verify_copy(label(1)).await.unwrap());
+    assert!(store.verify_copy(copy_label(1)).await.unwrap());
 }
 
 #[tokio::test]
@@ -221,15 +222,16 @@ async fn submission_verifies_a_large_bundle_again_only_if_its_file_has_changed()
     for is_mtime_changed in [false, true] {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("packs");
-        let store = BundleStore::new(path.clone(), Arc::new(crate::env::SystemEnv), CODE_LIMITS);
+        let store =
+            BundleStore::new(path.clone(), Arc::new(crate::env::SystemEnv), CODE_STORE_SETTINGS);
         change_limits(&store, |limits| limits.free_bytes_min = 0);
         let (tree, _) = upload_texts(&store, &[&text]).await.unwrap();
-        assert!(store.verify_for_job(tree).await.unwrap());
+        assert!(store.verify_tree_unless_recent(tree).await.unwrap());
         let file = std::fs::File::options().write(true).open(path.join("code-1.pack")).unwrap();
         let modified_at = file.metadata().unwrap().modified().unwrap();
         file.write_all_at(b"y", 500_000).unwrap();
         file.set_modified(modified_at + Duration::from_secs(is_mtime_changed.into())).unwrap();
-        assert_eq!(store.verify_for_job(tree).await.unwrap(), !is_mtime_changed);
+        assert_eq!(store.verify_tree_unless_recent(tree).await.unwrap(), !is_mtime_changed);
         assert!(!store.verify_tree(tree).await.unwrap());
     }
 }

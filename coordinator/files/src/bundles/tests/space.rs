@@ -27,19 +27,19 @@ async fn store_small_copy(
 }
 
 fn label_on_lost_node(job: u64) -> CopyLabel {
-    CopyLabel { node: NodeId(1), ..label(job) }
+    CopyLabel { node: NodeId(1), ..copy_label(job) }
 }
 
 #[tokio::test(start_paused = true)]
-async fn job_array_evicts_its_owners_oldest_copies_and_not_another_users() {
+async fn oldest_copies_of_the_user_who_stores_the_most_are_evicted() {
     let store = open_evictable_store(&MemoryDisk::default()).await;
-    change_limits(&store, |limits| limits.total_max.bundles = 4);
-    store_small_copy(&store, ANN, label(1)).await.unwrap();
+    change_limits(&store, |limits| limits.total_max.bundle_count = 4);
+    store_small_copy(&store, ANN, copy_label(1)).await.unwrap();
     for job in 10..20 {
-        store_small_copy(&store, BEN, label(job)).await.unwrap();
+        store_small_copy(&store, BEN, copy_label(job)).await.unwrap();
     }
     assert_eq!(jobs_with_copies(&store).await, [1, 17, 18, 19]);
-    store_small_copy(&store, CAROL, label(2)).await.unwrap();
+    store_small_copy(&store, CAROL, copy_label(2)).await.unwrap();
     assert_eq!(
         jobs_with_copies(&store).await,
         [1, 2, 18, 19],
@@ -48,14 +48,14 @@ async fn job_array_evicts_its_owners_oldest_copies_and_not_another_users() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn copies_from_a_lost_node_are_kept_and_do_not_evict_a_user_who_stores_less() {
+async fn upload_evicts_neither_copies_from_a_lost_node_nor_copies_of_a_user_who_stores_less() {
     let store = open_evictable_store(&MemoryDisk::default()).await;
-    change_limits(&store, |limits| limits.total_max.bundles = 3);
-    store_small_copy(&store, ANN, label(1)).await.unwrap();
+    change_limits(&store, |limits| limits.total_max.bundle_count = 3);
+    store_small_copy(&store, ANN, copy_label(1)).await.unwrap();
     for job in [10, 11] {
         store_small_copy(&store, BEN, label_on_lost_node(job)).await.unwrap();
     }
-    let error = store_small_copy(&store, BEN, label(12)).await.unwrap_err();
+    let error = store_small_copy(&store, BEN, copy_label(12)).await.unwrap_err();
     assert!(error.to_string().contains("output copies fill"), "{error}");
     assert_eq!(jobs_with_copies(&store).await, [1, 10, 11]);
 }
@@ -63,12 +63,13 @@ async fn copies_from_a_lost_node_are_kept_and_do_not_evict_a_user_who_stores_les
 #[tokio::test(start_paused = true)]
 async fn running_upload_is_not_evicted() {
     let store = open_evictable_store(&MemoryDisk::default()).await;
-    change_limits(&store, |limits| limits.total_max.bundles = 1);
+    change_limits(&store, |limits| limits.total_max.bundle_count = 1);
     let list = manifest_of(&["a"]).to_bytes().into();
     let contents = vec![content_of("a")];
-    let mut running_upload = store.begin_upload(ANN, list, contents, Some(label(1))).await.unwrap();
+    let mut running_upload =
+        store.begin_upload(ANN, list, contents, Some(copy_label(1))).await.unwrap();
     advance_clock(10).await;
-    store_small_copy(&store, ANN, label(2)).await.unwrap_err();
+    store_small_copy(&store, ANN, copy_label(2)).await.unwrap_err();
     running_upload.write("a".into()).await.unwrap();
     running_upload.finish().await.unwrap();
     assert_eq!(jobs_with_copies(&store).await, [1]);
@@ -79,13 +80,13 @@ async fn full_disk_causes_eviction_only_if_that_frees_enough_space() {
     let disk = MemoryDisk::default();
     let store = open_evictable_store(&disk).await;
     for job in 1..4 {
-        store_small_copy(&store, ANN, label(job)).await.unwrap();
+        store_small_copy(&store, ANN, copy_label(job)).await.unwrap();
     }
     let set_free_bytes = |bytes: u64| disk.set_capacity(Some(disk.used_bytes() + bytes));
     for free_bytes in [BUNDLES_FREE_BYTES_MIN / 2, FALLBACK_FREE_BYTES_MIN / 2] {
         set_free_bytes(free_bytes);
         store.collect_garbage(BTreeSet::new()).await.unwrap();
-        let error = store_small_copy(&store, ANN, label(4)).await.unwrap_err();
+        let error = store_small_copy(&store, ANN, copy_label(4)).await.unwrap_err();
         assert!(matches!(error, BundleError::Full(Shortage::Disk(_))), "{error}");
         assert_eq!(jobs_with_copies(&store).await, [1, 2, 3]);
     }
@@ -102,8 +103,10 @@ async fn full_disk_causes_eviction_only_if_that_frees_enough_space() {
 /// use.
 #[tokio::test(start_paused = true)]
 async fn old_versions_of_a_large_file_do_not_exhaust_the_quota() {
-    let limit_setters: [fn(&mut StoreLimits); 2] =
-        [|limits| limits.per_owner_max.bytes = 50_000, |limits| limits.per_owner_max.bundles = 4];
+    let limit_setters: [fn(&mut StoreSettings); 2] = [
+        |limits| limits.per_owner_max.bytes = 50_000,
+        |limits| limits.per_owner_max.bundle_count = 4,
+    ];
     for set_limit in limit_setters {
         let disk = MemoryDisk::default();
         let store = open_code_store(&disk);
@@ -151,14 +154,14 @@ async fn needed_code_survives_a_crash_at_any_step_of_a_compaction() {
 async fn after_a_restart_no_code_is_evicted_until_the_unfinished_jobs_are_known() {
     let disk = MemoryDisk::default();
     let env: Arc<dyn Env> = Arc::new(TestEnv::new(disk, 1, START_WALL_MS));
-    let open_store = || BundleStore::new("/packs".into(), Arc::clone(&env), CODE_LIMITS);
+    let open_store = || BundleStore::new("/packs".into(), Arc::clone(&env), CODE_STORE_SETTINGS);
     let store_before_restart = open_store();
     for name in ["a", "b"] {
         upload_files(&store_before_restart, ANN, &[name]).await.unwrap();
     }
     advance_clock(2 * BUNDLE_EVICTION_GRACE_MS).await;
     let store = open_store();
-    change_limits(&store, |limits| limits.per_owner_max.contents = 4);
+    change_limits(&store, |limits| limits.per_owner_max.content_count = 4);
     upload_files(&store, ANN, &["c"]).await.unwrap_err();
     store.collect_garbage([tree_id(ANN, &["b"])].into()).await.unwrap();
     upload_files(&store, ANN, &["c"]).await.unwrap();
@@ -171,17 +174,17 @@ async fn after_a_restart_no_code_is_evicted_until_the_unfinished_jobs_are_known(
 #[tokio::test(start_paused = true)]
 async fn replica_keeps_its_age_and_evicts_nothing() {
     let store = open_evictable_store(&MemoryDisk::default()).await;
-    change_limits(&store, |limits| limits.total_max.bundles = 1);
+    change_limits(&store, |limits| limits.total_max.bundle_count = 1);
     let inherited_used_at_ms = 5;
     let begin_replica = |job| {
         let list = manifest_of(&["empty"]).to_bytes().into();
         let contents = vec![content_of("empty")];
-        store.begin_replica(ANN, list, contents, Some(label(job)), None, inherited_used_at_ms)
+        store.begin_replica(ANN, list, contents, Some(copy_label(job)), None, inherited_used_at_ms)
     };
     begin_replica(1).await.unwrap().finish().await.unwrap();
     assert!(matches!(begin_replica(2).await, Err(BundleError::Full(_))));
     assert_eq!(
-        store.describe_copy(label(1)).await.unwrap(),
+        store.describe_copy(copy_label(1)).await.unwrap(),
         Some((ANN, None, inherited_used_at_ms))
     );
 }
@@ -189,19 +192,29 @@ async fn replica_keeps_its_age_and_evicts_nothing() {
 #[tokio::test]
 async fn one_user_takes_at_most_half_of_the_space_for_evacuated_copies() {
     let store = open_output_store(&MemoryDisk::default(), 1_200);
-    let evacuate = async |owner: PrincipalId, job: u64, quota: EvacuationShare| {
+    let evacuate = async |owner: PrincipalId, job: u64, quota: EvacuationQuota| {
         let list = manifest_of(&["empty"]).to_bytes().into();
         let contents = vec![content_of("empty")];
-        let pin =
-            EvacuationPin { expires_wall_ms: u64::MAX, version: [0; 32], listing: Vec::new() };
-        store.begin_evacuated(owner, list, contents, (label(job), pin), quota).await?.finish().await
+        let pin = EvacuationPin {
+            expires_wall_ms: u64::MAX,
+            version: [0; 32],
+            output_listing: Vec::new(),
+        };
+        store
+            .begin_evacuated(owner, list, contents, (copy_label(job), pin), quota)
+            .await?
+            .finish()
+            .await
     };
-    evacuate(ANN, 1, EvacuationShare::Half).await.unwrap();
-    let error = evacuate(ANN, 2, EvacuationShare::Half).await.unwrap_err();
+    evacuate(ANN, 1, EvacuationQuota::Half).await.unwrap();
+    let error = evacuate(ANN, 2, EvacuationQuota::Half).await.unwrap_err();
     assert!(error.to_string().contains("half of evacuated_mib"), "{error}");
-    store.probe_evacuated(ANN, (label(2), [0; 32]), 400, EvacuationShare::Half).await.unwrap_err();
-    evacuate(BEN, 3, EvacuationShare::Half).await.unwrap();
-    evacuate(ANN, 2, EvacuationShare::All).await.unwrap();
+    store
+        .probe_evacuated(ANN, (copy_label(2), [0; 32]), 400, EvacuationQuota::Half)
+        .await
+        .unwrap_err();
+    evacuate(BEN, 3, EvacuationQuota::Half).await.unwrap();
+    evacuate(ANN, 2, EvacuationQuota::All).await.unwrap();
 }
 
 /// Checks that the index lock is released between batches: the files of each batch are deleted
@@ -211,21 +224,21 @@ async fn large_job_is_removed_in_batches_and_frees_its_space() {
     let disk = MemoryDisk::default();
     let store = open_evictable_store(&disk).await;
     for task in 0..300 {
-        store_small_copy(&store, ANN, CopyLabel { task, ..label(1) }).await.unwrap();
+        store_small_copy(&store, ANN, CopyLabel { task, ..copy_label(1) }).await.unwrap();
     }
-    store_small_copy(&store, ANN, label(2)).await.unwrap();
+    store_small_copy(&store, ANN, copy_label(2)).await.unwrap();
     // The number of files on the disk when the scan reaches job 2, in its last batch.
     let file_count = Arc::new(Mutex::new(0));
     let observed_disk = disk.clone();
     let shared_file_count = Arc::clone(&file_count);
     let should_remove = move |job: JobId| {
         if job == JobId(2) {
-            *lock(&shared_file_count) = observed_disk.names().len();
+            *lock(&shared_file_count) = observed_disk.file_names().len();
         }
         job == JobId(1)
     };
     store.remove_copies_of_jobs(should_remove).await.unwrap();
     assert!((2..300).contains(&*lock(&file_count)), "{file_count:?}");
-    assert_eq!((jobs_with_copies(&store).await, disk.names().len()), (vec![2], 1));
-    assert_eq!(lock(&store.index).accounts[&ANN].usage.bundles, 1);
+    assert_eq!((jobs_with_copies(&store).await, disk.file_names().len()), (vec![2], 1));
+    assert_eq!(lock(&store.index).accounts[&ANN].usage.bundle_count, 1);
 }

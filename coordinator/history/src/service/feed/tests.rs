@@ -18,7 +18,7 @@ struct NoPeers;
 
 impl Transport for NoPeers {
     fn send_rpc(&self, rpc: OutboundRpc) -> BoxFuture<'static, Result<Bytes, TransportError>> {
-        Box::pin(async move { Err(TransportError::Timeout(rpc.to)) })
+        Box::pin(async move { Err(TransportError::Timeout(rpc.recipient)) })
     }
 }
 
@@ -48,7 +48,7 @@ async fn start_cluster() -> (Service, Feed) {
         .unwrap()
         .unwrap();
     let mut feed = Feed::new(service.handle(), incarnation, updates, LogIndex(0));
-    drain(&mut feed);
+    read_to_end(&mut feed);
     (service, feed)
 }
 
@@ -67,7 +67,7 @@ async fn commit_entries(raft: &Handle, count: usize) -> Vec<u64> {
 }
 
 /// Reads the feed to its end. Returns the indexes of the delivered entries, and the gaps.
-fn drain(feed: &mut Feed) -> (Vec<u64>, Vec<LogRange>) {
+fn read_to_end(feed: &mut Feed) -> (Vec<u64>, Vec<LogRange>) {
     let mut indexes = Vec::new();
     let mut gaps = Vec::new();
     while let Some(item) = feed.advance().unwrap() {
@@ -77,7 +77,7 @@ fn drain(feed: &mut Feed) -> (Vec<u64>, Vec<LogRange>) {
                 indexes.push(entry.index.0);
             }
             Item::Gap(gap) => gaps.push(gap.entries),
-            Item::Skipped => {}
+            Item::Empty => {}
         }
     }
     (indexes, gaps)
@@ -92,7 +92,7 @@ async fn missed_entries_are_replayed_and_delay_the_snapshot() {
     raft.compaction_hold().wait_for_blocked_snapshot().await;
     expected_indexes.extend(commit_entries(&raft, SUBSCRIBER_LAG_ENTRIES_MAX + 50).await);
     assert_eq!(raft.latest_snapshot(), None);
-    assert_eq!(drain(&mut feed), (expected_indexes, vec![]));
+    assert_eq!(read_to_end(&mut feed), (expected_indexes, vec![]));
 
     raft.compaction_hold().release_through(feed.delivered_index());
     while raft.latest_snapshot().is_none() {
@@ -113,7 +113,7 @@ async fn compacted_entries_are_reported_as_a_gap() {
     }
     let expected_indexes = commit_entries(&raft, SUBSCRIBER_LAG_ENTRIES_MAX + 50).await;
     assert_eq!(
-        drain(&mut feed),
+        read_to_end(&mut feed),
         (expected_indexes, vec![LogRange { after: last_delivered, through: last_compacted }])
     );
 }

@@ -38,7 +38,7 @@ pub(crate) struct FailedAttempt<'a> {
 
 impl FailedAttempt<'_> {
     /// Collects all details on which the report's text depends.
-    pub(crate) fn failure(&self) -> Failure {
+    pub(crate) fn collect_details(&self) -> Failure {
         let compiled = &self.job.compiled;
         let user_index = TaskIndices::for_job(compiled).to_user_index(self.task);
         let owner = self.view.state.principals.get(self.job.owner);
@@ -66,7 +66,7 @@ impl FailedAttempt<'_> {
             networks: pool.and_then(|pool| pool.settings.networks.clone()),
             program: self.unstartable_program(),
             time_limit_ms: compiled.time_limit_ms,
-            limits: self.limits(),
+            limits: self.resource_limits(),
             cancellation: self.cancellation(),
             dependency: self.failed_dependency(),
         }
@@ -78,7 +78,7 @@ impl FailedAttempt<'_> {
         let required_paths = self.job.compiled.required_paths.as_ref();
         let has_missing_path = required_paths
             .is_some_and(|required_paths| required_paths.missing_path(self.cause).is_some());
-        self.is_retried && has_missing_path && self.status.retry_counts.relocations.is_some()
+        self.is_retried && has_missing_path && self.status.retry_counts.relocation_count.is_some()
     }
 
     /// The version of the failed node's agent, if the job has an image and that agent is too old to
@@ -106,7 +106,7 @@ impl FailedAttempt<'_> {
 
     /// The job's resource limits on the failed node or, if that node is unknown, on a node of the
     /// job's pool.
-    fn limits(&self) -> Option<Amounts> {
+    fn resource_limits(&self) -> Option<Amounts> {
         let state = &self.view.state;
         let group_index = self.root_failure.map_or(0, |failure| failure.group_index);
         let group = self.job.compiled.shape.groups.get(usize::from(group_index))?;
@@ -117,7 +117,7 @@ impl FailedAttempt<'_> {
         if self.job.compiled.shape.is_exclusive {
             node.map(|node| node.inventory.amounts)
         } else {
-            pool.map(|pool| pool.amounts_of(group))
+            pool.map(|pool| pool.per_node_amounts(group))
         }
     }
 

@@ -38,7 +38,7 @@ impl Api {
         }
         let attempt_key = (id, task, status.attempt);
         let read_findings = |assignment| async move {
-            // A request for the prepare log with the reserved rank `LOG_LOCAL_RANK` returns the
+            // A request for the prepare log with the reserved rank `FINDINGS_FILE_LOCAL_RANK` returns the
             // findings file instead.
             let is_prepare_log = true;
             let lines = self
@@ -46,7 +46,7 @@ impl Api {
                     attempt_key,
                     allocation,
                     assignment,
-                    Finding::LOG_LOCAL_RANK,
+                    Finding::FINDINGS_FILE_LOCAL_RANK,
                     is_prepare_log,
                 )
                 .await;
@@ -58,7 +58,8 @@ impl Api {
         // The first node may report that the nodes have not connected. With `launch: custom`, that
         // node starts all processes, so its finding is enough. Otherwise the second node must
         // confirm the finding.
-        let reports_unconnected = |log: &str| Finding::UNCONNECTED.active_line_in(log).is_some();
+        let reports_unconnected =
+            |log: &str| Finding::NODES_NOT_CONNECTED.active_line_in(log).is_some();
         if let Some(second_assignment) =
             assignments.get(1).copied().filter(|_| reports_unconnected(&first_log))
             && (spec.launch == Launch::Custom

@@ -46,7 +46,7 @@ pub(crate) fn explanation_to_proto(
     message.set_state(explanation.state.into());
     message.set_outlook(match explanation.outlook {
         Outlook::NotPending => v1::Outlook::NotPending,
-        Outlook::Starts => v1::Outlook::Starts,
+        Outlook::StartsNextRound => v1::Outlook::Starts,
         Outlook::Waits(_) => v1::Outlook::Waits,
     });
     if let Some(reason) = explanation.reason() {
@@ -62,7 +62,7 @@ fn constraint_to_proto<'a>(
     is_visible: &dyn Fn(JobId) -> bool,
 ) -> v1::Constraint {
     let kind = match constraint {
-        Constraint::Reserved(reservations) => {
+        Constraint::Reservations(reservations) => {
             return super::policies::reservation_constraint(state, reservations);
         }
         Constraint::Held(reason) => ConstraintKind::Held(reason.to_string()),
@@ -90,14 +90,14 @@ fn constraint_to_proto<'a>(
             asked: excess.requested,
         }),
         Constraint::TooFewNodes(groups) => ConstraintKind::Nodes(v1::GroupNumbersList {
-            groups: groups.iter().map(group_numbers_to_proto).collect(),
+            groups: groups.iter().map(group_node_counts_to_proto).collect(),
         }),
         Constraint::JobsAhead(jobs) => jobs_ahead_constraint(jobs, is_visible),
-        Constraint::UsedBy(jobs) => occupying_jobs_constraint(jobs, is_visible),
-        Constraint::InDoubt { unreachable, unreaped } => {
+        Constraint::OccupyingJobs(jobs) => occupying_jobs_constraint(jobs, is_visible),
+        Constraint::NodesInDoubt { unreachable_count: unreachable, unreaped_count: unreaped } => {
             ConstraintKind::InDoubt(v1::InDoubt { silent: *unreachable, unreaped: *unreaped })
         }
-        Constraint::Cordoned(nodes) => cordoned_nodes_constraint(state, nodes),
+        Constraint::CordonedNodes(nodes) => cordoned_nodes_constraint(state, nodes),
         Constraint::MissingCapabilities(incapable_sets) => {
             let nodes_with_capability_name = |incapable: &'a IncapableNodes| {
                 incapable.nodes.iter().map(|id| (*id, &*incapable.capability))
@@ -113,19 +113,21 @@ fn constraint_to_proto<'a>(
         Constraint::AvoidedNodes(nodes) => avoided_nodes_constraint(state, nodes),
         Constraint::Repair(repair) => ConstraintKind::Repair(v1::Repair {
             cause: Some(repair.cause.into()),
-            needed: repair.nodes_needed,
+            needed: repair.needed_node_count,
             nodes: repair.surviving_nodes.iter().map(|id| node_name(state, *id)).collect(),
-            reaping: repair.reaping_count,
-            smaller_cluster_ms: repair.shrink_option.map(|(at_ms, _)| at_ms),
+            reaping: repair.unreaped_node_count,
+            smaller_cluster_ms: repair.shrink_time_and_min_nodes.map(|(at_ms, _)| at_ms),
             until_cluster_ms: repair.expires_at_ms,
         }),
-        Constraint::Machines(waits) => {
+        Constraint::ManagedPoolWaits(waits) => {
             ConstraintKind::Machines(v1::PoolWaits { waits: pool_waits_to_proto(state, waits) })
         }
-        Constraint::Position { queue, jobs_ahead } => ConstraintKind::Position(v1::QueuePosition {
-            queue: queue_name(state, *queue),
-            ahead: *jobs_ahead,
-        }),
+        Constraint::QueuePosition { queue, jobs_ahead } => {
+            ConstraintKind::Position(v1::QueuePosition {
+                queue: queue_name(state, *queue),
+                ahead: *jobs_ahead,
+            })
+        }
     };
     v1::Constraint { text: constraint_text(state, constraint, &kind, now_ms), what: Some(kind) }
 }
@@ -152,7 +154,7 @@ fn constraint_text(
         }
         (Constraint::Repair(repair), ConstraintKind::Repair(message)) => wording::describe_repair(
             message,
-            repair.shrink_option.map(|(_, nodes_min)| nodes_min),
+            repair.shrink_time_and_min_nodes.map(|(_, nodes_min)| nodes_min),
             now_ms,
         ),
         _ => wording::describe(kind, now_ms),
@@ -191,7 +193,7 @@ pub(crate) fn missing_capability<'a>(
                 CapabilityCause::Prerequisite(reason)
             }
         },
-        is_everywhere: incapable.is_everywhere,
+        is_everywhere: incapable.affects_all_nodes,
     }
 }
 
@@ -272,7 +274,7 @@ fn sum_hidden_jobs(hidden_jobs: impl Iterator<Item = (u32, u64)>) -> Option<v1::
 
 /// Converts a group's node counts: how many nodes the group needs, how many could ever run it, and
 /// how many can run it now.
-pub(crate) fn group_numbers_to_proto(group: &GroupNodeCounts) -> v1::GroupNumbers {
+pub(crate) fn group_node_counts_to_proto(group: &GroupNodeCounts) -> v1::GroupNumbers {
     let unfit_counts = group.unfit_counts.iter().map(|(reason, node_count)| {
         let mut count = v1::UnfitCount { why: 0, nodes: *node_count };
         count.set_why(reason.to_proto());
@@ -280,7 +282,7 @@ pub(crate) fn group_numbers_to_proto(group: &GroupNodeCounts) -> v1::GroupNumber
     });
     v1::GroupNumbers {
         name: group.name.to_string(),
-        wanted: group.nodes_needed,
+        wanted: group.needed_node_count,
         amounts: Some((&group.amounts).into()),
         gpu_parts: match group.gpus {
             GpuCount::None => 0,
@@ -290,13 +292,13 @@ pub(crate) fn group_numbers_to_proto(group: &GroupNodeCounts) -> v1::GroupNumber
             }
         },
         mig_profile: mig_profile(group.gpus),
-        nodes: group.nodes_total,
-        ever: group.nodes_capable,
-        free: group.nodes_free,
+        nodes: group.total_node_count,
+        ever: group.capable_node_count,
+        free: group.free_node_count,
         unfit: unfit_counts.collect(),
-        most_free: group.most_free.as_ref().map(Into::into),
-        most_free_gpus: group.most_free_gpus,
-        together: group.nodes_free_in_one_domain,
+        most_free: group.max_free_amounts.as_ref().map(Into::into),
+        most_free_gpus: group.max_free_gpu_count,
+        together: group.free_node_count_in_one_domain,
         // The leader fills this in later, from the nodes' reports.
         memory_reserved_bytes: 0,
         lacks_gpus: group.lacks_gpus(),

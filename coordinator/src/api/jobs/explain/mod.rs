@@ -53,14 +53,14 @@ impl Api {
                 let range = v1::TaskRange { first: user_index, len: 1 };
                 let position =
                     task_positions(job, Some(&range))?.map_or(user_index, |range| range.first);
-                job.tasks.get(position).ok_or_else(|| Refusal::no_such("task", user_index))?;
+                job.tasks.get(position).ok_or_else(|| Refusal::not_found("task", user_index))?;
                 position
             }
             None => most_relevant_task(job),
         };
         let job_message = Some(yard_convert::job_to_proto(&view.state, id, job));
         let status = job.tasks.get(task).copied();
-        let status = status.ok_or_else(|| Refusal::no_such("task", task))?;
+        let status = status.ok_or_else(|| Refusal::not_found("task", task))?;
         let now_ms = self.raft.local_cluster_ms().max(view.state.now_ms());
         let state = view.state.clone();
         // The explanation runs scheduling rounds, which may take a while.
@@ -77,7 +77,7 @@ impl Api {
                 None
             });
         let scheduler_explanation = scheduler_explanation.ok_or_else(|| {
-            Refusal::plain(
+            Refusal::without_error_code(
                 tonic::Code::Internal,
                 "cannot explain the job; see the coordinator's log",
             )
@@ -94,7 +94,7 @@ impl Api {
             let tail = self.failure_stderr_tail(id, task, failure.attempt).await;
             failure.stderr_tail = self.mask_secrets(&view.state, job, &tail).await.into();
         }
-        explanation.progress = self.progress_report(&view.state, job, &status, now_ms).await;
+        explanation.progress = self.current_attempt_status(&view.state, job, &status, now_ms).await;
         if let Some(attempt_status) = &mut explanation.progress {
             self.add_node_reports(attempt_status, &view.state, (id, task), &status, now_ms);
         }
@@ -142,7 +142,7 @@ impl Api {
         explanation: &v1::Explanation,
     ) -> Vec<String> {
         let mut remarks: Vec<String> = if status.phase == TaskPhase::Succeeded {
-            let lines = self.final_notices(id, task, status.attempt).await.join("\n");
+            let lines = self.final_stderr_messages(id, task, status.attempt).await.join("\n");
             let lines = self.mask_secrets(&view.state, job, lines.as_bytes()).await;
             String::from_utf8_lossy(&lines).lines().map(Into::into).collect()
         } else {
@@ -151,7 +151,7 @@ impl Api {
         remarks.extend(self.saving_remarks(&view.state, (id, job), (task, status)).await);
         let mut notes = self.finding_warnings((id, job), task, status).await;
         notes.extend(
-            self.checkpoint_remarks(&view.state, (id, job), (task, status), explanation).await,
+            self.checkpoint_notes(&view.state, (id, job), (task, status), explanation).await,
         );
         remarks.retain(|remark| {
             !notes
@@ -303,7 +303,7 @@ impl Api {
         let is_retried = report.next() == v1::NextStep::Retry;
         let failed_attempt =
             FailedAttempt { view, id, job, task, status, cause, attempt, is_retried, root_failure };
-        let failure = failed_attempt.failure();
+        let failure = failed_attempt.collect_details();
         report.facts = failure.fact().into_iter().chain(failure.old_agent_note()).collect();
         report.hint = failure.hint();
         let is_infrastructure_fault =
@@ -343,7 +343,7 @@ fn most_relevant_task(job: &Job) -> TaskIndex {
 
 impl Api {
     /// The status of the current attempt, including which of its ranks are stalled.
-    async fn progress_report(
+    async fn current_attempt_status(
         &self,
         state: &State,
         job: &Job,
@@ -352,7 +352,7 @@ impl Api {
     ) -> Option<v1::ProgressReport> {
         let id = status.phase.allocation()?;
         let allocation = state.allocations.get(id)?;
-        let mut report = progress_from_state(allocation, status);
+        let mut report = attempt_status_from_state(allocation, status);
         if !matches!(status.phase, TaskPhase::Running(_)) {
             return Some(report);
         }
@@ -369,7 +369,7 @@ impl Api {
                 .map(|assignment| yard_convert::node_name(state, assignment.node));
             report.silent_nodes = names.take(STALL_OUTLIERS_MAX).collect();
         }
-        let rank_stall_times = self.rank_stall_times(state, id, allocation).await;
+        let rank_stall_times = self.fetch_rank_stall_times(state, id, allocation).await;
         let spec = JobSpec::from_json(&job.spec).ok();
         let stall_threshold = spec.and_then(|spec| spec.stall.warn.or(spec.stall.kill));
         let stall_threshold = stall_threshold.or(Stall::DEFAULT.warn);
@@ -406,7 +406,7 @@ fn outlier_ranks(ranks: &[v1::SilentRank], threshold_ms: u64) -> Option<v1::Rank
 }
 
 /// The part of an attempt's status that follows from the state alone.
-fn progress_from_state(allocation: &Allocation, status: &TaskStatus) -> v1::ProgressReport {
+fn attempt_status_from_state(allocation: &Allocation, status: &TaskStatus) -> v1::ProgressReport {
     let ready_assignments = allocation
         .assignments
         .iter()
@@ -452,7 +452,7 @@ pub(crate) fn ended_attempts(
                 node_id: node.0,
                 group: group.map_or_else(String::new, |group| group.name.to_string()),
                 ranks: group.map_or(0, |group| group.ranks_per_node),
-                first_rank: record.first_rank(state, *node, *group_index).unwrap_or(0),
+                first_rank: record.first_global_rank(state, *node, *group_index).unwrap_or(0),
                 exit: record.exit_cause_of((*node, *group_index), end).map(Into::into),
                 ..v1::AttemptShare::default()
             };

@@ -27,17 +27,17 @@ fn pool_wait_to_proto(state: &State, PoolWait { pool, cause }: &PoolWait) -> Opt
     };
     let is_spot_pool = managed_pool.settings.capacity_type == Capacity::Spot;
     let kind = match cause {
-        WaitCause::Machines { count, requested_at_ms, retried_error } => {
+        WaitCause::AwaitingMachines { count, requested_at_ms, retried_error } => {
             message.machines = *count;
             message.requested_cluster_ms = *requested_at_ms;
             message.error = error_text(retried_error);
             Kind::Machines
         }
-        WaitCause::Measuring(shape) => {
+        WaitCause::MeasuringShape(shape) => {
             message.shape = shape.to_string();
             Kind::Measuring
         }
-        WaitCause::AtMax => {
+        WaitCause::PoolAtMax => {
             message.machines = message.max - state.orderable_machine_count(*pool);
             Kind::AtMax
         }
@@ -52,7 +52,7 @@ fn pool_wait_to_proto(state: &State, PoolWait { pool, cause }: &PoolWait) -> Opt
             message.retry_cluster_ms = Some(backoff.until_ms);
             Kind::Backoff
         }
-        WaitCause::Paused => {
+        WaitCause::BreakerOpen => {
             message.machines = managed_pool.consecutive_failures;
             message.retry_cluster_ms = Some(managed_pool.paused_until_ms);
             message.waste = Some(yard_convert::pool_waste_to_proto(managed_pool, state.now_ms()));
@@ -73,7 +73,7 @@ fn pool_wait_to_proto(state: &State, PoolWait { pool, cause }: &PoolWait) -> Opt
             message.error = error_text(error);
             Kind::Undescribed
         }
-        WaitCause::Unfit(mismatch) => {
+        WaitCause::ShapeMismatch(mismatch) => {
             message.shape = mismatch.shape.to_string();
             message.misfit = Some(shape_mismatch_to_proto(state, *pool, mismatch));
             Kind::Unfit
@@ -116,7 +116,7 @@ fn shape_mismatch_to_proto(
         offers: Some((&mismatch.machine_amounts).into()),
         gpus: mismatch.gpu_count,
         gpu_model: mismatch.gpu_model.to_string(),
-        requested: Some((&mismatch.requested).into()),
+        requested: Some((&mismatch.requested_amounts).into()),
         requested_gpu_parts: mismatch.requested_gpu_parts,
         missing: mismatch.missing_requirement.to_string(),
         measured_machine: measurement_source

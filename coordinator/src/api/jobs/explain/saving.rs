@@ -11,7 +11,7 @@ use yard_core::state::{Assignment, Job, State, TaskPhase, TaskStatus};
 /// The maximum number of nodes whose logs one explanation reads, and that one remark names.
 const NODES_MAX: usize = 8;
 /// The prefix of a node's messages about volumes, in the stderr of its first rank.
-const VOLUME_NOTICE_PREFIX: &str = "yard: mounts: ";
+const VOLUME_MESSAGE_PREFIX: &str = "yard: mounts: ";
 /// Substrings that identify the messages about failing or lost writes.
 const WRITE_LOSS_PATTERNS: [&str; 2] = ["may be lost", "not uploaded"];
 
@@ -43,7 +43,7 @@ impl Api {
             remarks.extend(still_saving_remark(&saving_node_names));
             let writing_assignments = other_assignments
                 .into_iter()
-                .filter(|assignment| self.has_volumes(assignment.node, current_id));
+                .filter(|assignment| self.has_volume_mounted_for(assignment.node, current_id));
             let assignments: Vec<(NodeId, u8)> = saving_assignments
                 .into_iter()
                 .chain(writing_assignments)
@@ -85,7 +85,7 @@ impl Api {
     }
 
     /// Whether a node reports a mounted volume that `allocation` uses.
-    fn has_volumes(&self, node: NodeId, allocation: AllocationId) -> bool {
+    fn has_volume_mounted_for(&self, node: NodeId, allocation: AllocationId) -> bool {
         let mounts = self.sessions.node_details(node).into_iter().flat_map(|report| report.mounts);
         mounts.flat_map(|mount| mount.uses).any(|usage| usage.allocation_id == allocation.0)
     }
@@ -108,7 +108,7 @@ fn still_saving_remark(nodes: &[String]) -> Option<String> {
 fn write_loss_remarks(log: &str, node: &str) -> Vec<String> {
     let messages = log
         .lines()
-        .filter_map(|line| line.split_once(VOLUME_NOTICE_PREFIX))
+        .filter_map(|line| line.split_once(VOLUME_MESSAGE_PREFIX))
         .map(|(_, message)| message);
     let loss_messages = messages
         .filter(|message| WRITE_LOSS_PATTERNS.iter().any(|pattern| message.contains(pattern)));
@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_notices_about_lost_writes_are_repeated() {
+    fn only_volume_messages_about_lost_writes_become_remarks() {
         let log = "step 7 may be lost\n\
                    yard: mounts: /data: the volume's secret has changed; done\n\
                    50%yard: mounts: /data: writes may be lost: an upload keeps failing\n\

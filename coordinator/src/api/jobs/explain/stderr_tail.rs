@@ -6,7 +6,7 @@ use crate::api::shared::attempt_location::assignment_locations;
 use crate::api::shared::evacuated_logs::EvacuatedLogs;
 use crate::api::shared::log_replicas::{ReplicaReader, is_lost_or_removed, last_lines_offset};
 use crate::limits::{FAILURE_TAIL_BYTES_MAX, FAILURE_TAIL_LINES};
-use crate::sessions::call_agent_small;
+use crate::sessions::call_agent_for_small_response;
 use bytes::Bytes;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -55,7 +55,7 @@ impl Api {
 
     /// The `yard: ` messages at the end of a successful attempt's stderr, for example that leftover
     /// processes were killed.
-    pub(crate) async fn final_notices(
+    pub(crate) async fn final_stderr_messages(
         &self,
         job: JobId,
         task: TaskIndex,
@@ -112,7 +112,9 @@ impl Api {
                 return Some(());
             }
             let mut agent_stream =
-                call_agent_small(self, node, None, member_data::What::Log(request)).await.ok()?;
+                call_agent_for_small_response(self, node, None, member_data::What::Log(request))
+                    .await
+                    .ok()?;
             loop {
                 match agent_stream.next().await.ok()?? {
                     AgentPayload::Log(log) => append_to_tail(&mut tail, &log.data),

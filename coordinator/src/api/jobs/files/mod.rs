@@ -74,7 +74,7 @@ impl Api {
         let rows_max = page::rows_max(page.as_ref());
         let to_page = |entries| page_of(entries, after_name, rows_max);
         let file_list = if is_job_code(&place) {
-            to_page(self.list_stored(&StoredPath::in_code_bundle(view, &place)?).await?)
+            to_page(self.list_stored_directory(&StoredPath::in_code_bundle(view, &place)?).await?)
         } else {
             let target = self.resolve_file_target(view, &place).await?;
             let (assignment, volume) = target.request_fields();
@@ -86,13 +86,13 @@ impl Api {
                 after_name: after_name.to_string(),
                 entries_max: u32::try_from(rows_max).unwrap_or(u32::MAX),
             };
-            match self.stored_copy_of(view, &target, &place) {
+            match self.stored_copy_location(view, &target, &place) {
                 Some(StoredCopy { path, is_node_gone: true }) => {
-                    to_page(self.list_stored(&path).await?)
+                    to_page(self.list_stored_directory(&path).await?)
                 }
                 copy => match (self.list_on_node(view, &target, request).await, copy) {
                     (Err(refusal), Some(StoredCopy { path, .. })) if should_try_copy(&refusal) => {
-                        to_page(self.list_stored(&path).await.map_err(|_| refusal)?)
+                        to_page(self.list_stored_directory(&path).await.map_err(|_| refusal)?)
                     }
                     (result, _) => result?,
                 },
@@ -129,12 +129,14 @@ impl Api {
         let v1::ReadFileRequest { offset, len, follow, .. } = request;
         let place = request.place.unwrap_or_default();
         if is_job_code(&place) {
-            return self.read_stored(&StoredPath::in_code_bundle(view, &place)?, offset, len).await;
+            return self
+                .read_stored_file(&StoredPath::in_code_bundle(view, &place)?, offset, len)
+                .await;
         }
         let target = self.resolve_file_target(view, &place).await?;
-        let copy = match self.stored_copy_of(view, &target, &place) {
+        let copy = match self.stored_copy_location(view, &target, &place) {
             Some(StoredCopy { path, is_node_gone: true }) => {
-                return self.read_stored(&path, offset, len).await;
+                return self.read_stored_file(&path, offset, len).await;
             }
             copy => copy.filter(|_| !follow),
         };
@@ -164,12 +166,12 @@ impl Api {
         let mut pieces = match pieces {
             Ok(pieces) => pieces,
             Err(refusal) => {
-                return self.read_stored(&copy_path, offset, len).await.map_err(|_| refusal);
+                return self.read_stored_file(&copy_path, offset, len).await.map_err(|_| refusal);
             }
         };
         let first_piece = pieces.next().await;
         if matches!(&first_piece, Some(Err(status)) if status.code() == Code::NotFound)
-            && let Ok(copy_pieces) = self.read_stored(&copy_path, offset, len).await
+            && let Ok(copy_pieces) = self.read_stored_file(&copy_path, offset, len).await
         {
             return Ok(copy_pieces);
         }
@@ -178,7 +180,7 @@ impl Api {
 
     /// Where the coordinators would store their copy of the files at `place`. `None` if such files
     /// are never copied.
-    fn stored_copy_of(
+    fn stored_copy_location(
         &self,
         view: &View,
         target: &FileTarget,

@@ -178,7 +178,7 @@ impl Api {
             let all_outputs = "";
             let request =
                 output_request(node, &sizes_request.assignment.unwrap_or_default(), all_outputs);
-            let responses = self.query_all_copies(&request).await.into_iter();
+            let responses = self.query_all_coordinators(&request).await.into_iter();
             let listings = responses.filter_map(|response| response.listing);
             let row_count = |sizes: &OutputSizes| sizes.outputs.len() + sizes.undeclared.len();
             if let Some(sizes) = listings.max_by_key(row_count) {
@@ -208,7 +208,8 @@ impl Api {
     /// The copies of an assignment's outputs, with one entry for each coordinator that stores one.
     async fn output_copies_of(&self, node: NodeId, assignment: &AssignmentRef) -> Vec<OutputCopy> {
         let all_outputs = "";
-        let responses = self.query_all_copies(&output_request(node, assignment, all_outputs)).await;
+        let responses =
+            self.query_all_coordinators(&output_request(node, assignment, all_outputs)).await;
         responses.into_iter().flat_map(|response| response.copies).collect()
     }
 }

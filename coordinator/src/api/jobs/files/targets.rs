@@ -123,7 +123,7 @@ impl Api {
         }
         self.check_not_archived(view, place.job_id).await?;
         let (id, job) = view.job(place.job_id)?;
-        if !view.owns_job_or_has_role(job, Role::Operator) {
+        if !view.has_role_for_job(job, Role::Operator) {
             let message = "only the owner of the job, or an operator of its workspace, may \
                            access its files";
             return Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message));
@@ -153,13 +153,13 @@ impl Api {
             return Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message));
         }
         let spec = workspace_volume(state, workspace, &place.volume);
-        let spec = spec.ok_or_else(|| Refusal::no_such("volume", &place.volume))?;
+        let spec = spec.ok_or_else(|| Refusal::not_found("volume", &place.volume))?;
         let credentials = match &spec.secret {
             None => None,
             Some(name) => {
                 let key = SecretName { workspace, name: name.clone() };
                 let secret = state.secrets.get(&key);
-                let secret = secret.ok_or_else(|| Refusal::no_such("secret", name))?;
+                let secret = secret.ok_or_else(|| Refusal::not_found("secret", name))?;
                 let value = secrets::unseal(self, &key, secret).await?;
                 Some(v1::SecretValue { data: value.to_vec().into() })
             }

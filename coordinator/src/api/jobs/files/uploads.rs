@@ -46,7 +46,7 @@ impl Api {
             path: target_directory.path,
             volume,
         };
-        let agent_inputs = inputs.scan((), |(), input| ready(relay_upload_input(input)));
+        let agent_inputs = inputs.scan((), |(), input| ready(wrap_upload_input(input)));
         let agent_inputs: ResponseStream<MemberData> = match job {
             // The response stream rechecks authorization only while the client reads it, and a
             // client might send without reading. So the inputs need their own check.
@@ -76,7 +76,7 @@ impl Api {
 
 /// Wraps a client's input for the agent. Returns `None`, which ends the stream, for an error or an
 /// oversized chunk.
-fn relay_upload_input(
+fn wrap_upload_input(
     input: Result<v1::WriteFilesRequest, Status>,
 ) -> Option<Result<MemberData, Status>> {
     let input = input.ok()?;

@@ -70,7 +70,7 @@ fn node_requests<'a>(
 ) -> Result<Vec<(&'a AssignmentLocation, LogWant)>, Refusal> {
     let selected_ranks: BTreeSet<u32> = request.ranks.iter().copied().collect();
     if let Some(rank) = selected_ranks.iter().find(|rank| **rank >= location.rank_count()) {
-        return Err(Refusal::no_such("rank", rank));
+        return Err(Refusal::not_found("rank", rank));
     }
     let log_count = if request.prepare {
         location.assignments.len()

@@ -63,17 +63,17 @@ pub(crate) struct NodeLogs {
     /// Whether this is the only node that the client reads from. Errors then fail the whole call.
     is_only_node: bool,
     /// The future that sends `request`, and resolves to the agent's response stream.
-    connecting: MaybeDone<BoxFuture<'static, Result<AgentResponse, AgentRequestError>>>,
+    pending_request: MaybeDone<BoxFuture<'static, Result<AgentResponse, AgentRequestError>>>,
     agent_stream: Option<AgentResponse>,
     /// The reader of the replicas, if the node is lost or removed and replicas exist.
-    replicas: Option<ReplicaReader>,
+    replica_reader: Option<ReplicaReader>,
     /// The full logs, if the node is lost or removed and has evacuated them.
     evacuated_logs: Option<EvacuatedLogs>,
     /// Whether the client was notified of the node's current outage. Reset by the node's next
     /// message.
     has_reported_outage: bool,
     /// Messages that are ready for the client.
-    outgoing: VecDeque<logs_response::What>,
+    outgoing_messages: VecDeque<logs_response::What>,
     is_finished: bool,
 }
 
@@ -86,7 +86,7 @@ impl NodeLogs {
         is_only_node: bool,
     ) -> NodeLogs {
         NodeLogs {
-            connecting: maybe_done(request_logs(api, user, node, &request)),
+            pending_request: maybe_done(request_logs(api, user, node, &request)),
             api: api.clone(),
             user,
             node,
@@ -94,10 +94,10 @@ impl NodeLogs {
             request,
             is_only_node,
             agent_stream: None,
-            replicas: None,
+            replica_reader: None,
             evacuated_logs: None,
             has_reported_outage: false,
-            outgoing: VecDeque::new(),
+            outgoing_messages: VecDeque::new(),
             is_finished: false,
         }
     }
@@ -116,7 +116,7 @@ impl NodeLogs {
 
     async fn next_message(&mut self) -> Result<Option<logs_response::What>, Refusal> {
         loop {
-            if let Some(message) = self.outgoing.pop_front() {
+            if let Some(message) = self.outgoing_messages.pop_front() {
                 return Ok(Some(message));
             }
             if self.is_finished {
@@ -129,7 +129,7 @@ impl NodeLogs {
                 }
                 continue;
             }
-            if self.replicas.is_some() {
+            if self.replica_reader.is_some() {
                 self.queue_next_replica_chunk().await;
                 continue;
             }
@@ -137,14 +137,14 @@ impl NodeLogs {
                 self.finish_connecting().await?;
                 continue;
             };
-            let next_payload = unless_node_lost(&self.api, self.node, agent_stream.next());
+            let next_payload = await_unless_node_gone(&self.api, self.node, agent_stream.next());
             match next_payload.await.unwrap_or_else(|| Err(node_gone_status(&self.api, self.node)))
             {
                 Ok(Some(AgentPayload::Error(error))) => match agent_error(&error) {
                     refusal if refusal.is_unavailable() => {
                         self.on_node_unreachable(refusal).await?
                     }
-                    refusal => self.abandon(refusal)?,
+                    refusal => self.abandon_node(refusal)?,
                 },
                 Ok(Some(message)) => {
                     self.has_reported_outage = false;
@@ -162,8 +162,8 @@ impl NodeLogs {
 
     /// Waits for the agent's response stream.
     async fn finish_connecting(&mut self) -> Result<(), Refusal> {
-        Pin::new(&mut self.connecting).await;
-        match Pin::new(&mut self.connecting).take_output() {
+        Pin::new(&mut self.pending_request).await;
+        match Pin::new(&mut self.pending_request).take_output() {
             Some(Ok(agent_stream)) => {
                 self.agent_stream = Some(agent_stream);
                 Ok(())
@@ -184,14 +184,14 @@ impl NodeLogs {
         // If this is the only node, fail the call: the client retries at its offsets. Otherwise
         // retry here, but only while following an attempt that is still running.
         if self.is_only_node || !self.request.follow || !self.may_write_more() {
-            return self.abandon(refusal);
+            return self.abandon_node(refusal);
         }
         if !self.has_reported_outage {
             self.has_reported_outage = true;
             self.report_gap(refusal.message());
         }
         let retry = request_logs(&self.api, self.user, self.node, &self.request);
-        self.connecting = maybe_done(sleep(RETRY_DELAY).then(|()| retry).boxed());
+        self.pending_request = maybe_done(sleep(RETRY_DELAY).then(|()| retry).boxed());
         Ok(())
     }
 
@@ -229,7 +229,7 @@ impl NodeLogs {
             if reader.read(&self.api, rank, stream, offset).await.is_some()
                 || reader.is_complete(&self.api, rank, stream, offset).await
             {
-                self.replicas = Some(reader);
+                self.replica_reader = Some(reader);
                 return;
             }
         }
@@ -238,7 +238,7 @@ impl NodeLogs {
     /// Whether the response no longer depends on the node: it comes from copies, or is already
     /// complete.
     pub(crate) fn can_serve_without_node(&self) -> bool {
-        self.replicas.is_some() || self.evacuated_logs.is_some() || self.is_finished
+        self.replica_reader.is_some() || self.evacuated_logs.is_some() || self.is_finished
     }
 
     /// Queues the next chunk of the first unfinished stream from its replica, or the end of that
@@ -249,7 +249,7 @@ impl NodeLogs {
         } else {
             (UNREACHABLE_MIDDLE_GAP_REASON, UNREACHABLE_END_GAP_REASON)
         };
-        let Some(reader) = &mut self.replicas else { return };
+        let Some(reader) = &mut self.replica_reader else { return };
         let Some(source) = self.request.sources.first_mut() else {
             self.is_finished = true;
             return;
@@ -275,7 +275,7 @@ impl NodeLogs {
         match chunk_read {
             Some((chunk_offset, data)) if !data.is_empty() => {
                 if chunk_offset > offset && !is_tail {
-                    self.outgoing.push_back(gap_message(
+                    self.outgoing_messages.push_back(gap_message(
                         offset,
                         chunk_offset - offset,
                         middle_gap_reason,
@@ -284,7 +284,7 @@ impl NodeLogs {
                 source.offset = chunk_offset + data.len() as u64;
                 let chunk =
                     v1::LogChunk { rank, stream, offset: chunk_offset, data, written_wall_ms: 0 };
-                self.outgoing.push_back(logs_response::What::Chunk(chunk));
+                self.outgoing_messages.push_back(logs_response::What::Chunk(chunk));
                 if !is_tail {
                     return;
                 }
@@ -294,10 +294,10 @@ impl NodeLogs {
         let offset = source.offset;
         let is_complete = reader.is_complete(&self.api, rank, source.stream(), offset).await;
         if !is_complete {
-            self.outgoing.push_back(gap_message(offset, 0, end_gap_reason));
+            self.outgoing_messages.push_back(gap_message(offset, 0, end_gap_reason));
         }
         let end = v1::LogEnd { rank, stream, offset, complete: is_complete };
-        self.outgoing.push_back(logs_response::What::End(end));
+        self.outgoing_messages.push_back(logs_response::What::End(end));
         self.request.sources.remove(0);
     }
 
@@ -310,7 +310,7 @@ impl NodeLogs {
 
     /// Stops reading from this node. Fails the call if it is the only node, and otherwise ends the
     /// node's streams as incomplete.
-    fn abandon(&mut self, refusal: Refusal) -> Result<(), Refusal> {
+    fn abandon_node(&mut self, refusal: Refusal) -> Result<(), Refusal> {
         if self.is_only_node {
             return Err(refusal);
         }
@@ -330,7 +330,7 @@ impl NodeLogs {
                 complete: false,
             })
         });
-        self.outgoing.extend(ends);
+        self.outgoing_messages.extend(ends);
     }
 
     /// Queues a gap of unknown length (0) for each unfinished stream.
@@ -344,7 +344,7 @@ impl NodeLogs {
                 reason: reason.to_string(),
             })
         });
-        self.outgoing.extend(gaps);
+        self.outgoing_messages.extend(gaps);
     }
 
     /// Queues a message of the agent for the client, and updates its stream's offset in `request`.
@@ -417,7 +417,7 @@ impl NodeLogs {
             }
             None => self.request.sources.retain(|source| !is_same_source(source)),
         }
-        self.outgoing.push_back(response);
+        self.outgoing_messages.push_back(response);
         Ok(())
     }
 }
@@ -433,7 +433,7 @@ fn request_logs(
     let request = request.clone();
     async move {
         let agent_call = call_agent(&api, node, user, member_data::What::Log(request));
-        let result = unless_node_lost(&api, node, agent_call).await;
+        let result = await_unless_node_gone(&api, node, agent_call).await;
         result.unwrap_or_else(|| Err(AgentRequestError::not_connected(&api, node)))
     }
     .boxed()
@@ -441,7 +441,7 @@ fn request_logs(
 
 /// Awaits `future`, or returns `None` once the node is lost or removed. The connection to such a
 /// node may appear to be open for a long time.
-async fn unless_node_lost<T>(
+async fn await_unless_node_gone<T>(
     api: &Api,
     node: NodeId,
     future: impl Future<Output = T>,
@@ -467,8 +467,8 @@ pub(crate) async fn wait_for_any_node(readers: &mut [NodeLogs]) -> Result<(), Re
     let have_all_failed = poll_fn(|cx| {
         let mut is_any_pending = false;
         for reader in readers.iter_mut() {
-            let is_done = Pin::new(&mut reader.connecting).poll(cx).is_ready();
-            match Pin::new(&mut reader.connecting).output_mut() {
+            let is_done = Pin::new(&mut reader.pending_request).poll(cx).is_ready();
+            match Pin::new(&mut reader.pending_request).output_mut() {
                 Some(Ok(_)) => return Poll::Ready(false),
                 Some(Err(_)) | None => is_any_pending |= !is_done,
             }
@@ -481,7 +481,7 @@ pub(crate) async fn wait_for_any_node(readers: &mut [NodeLogs]) -> Result<(), Re
     }
     let first_result = readers.iter_mut().find_map(|reader| {
         Some((
-            Pin::new(&mut reader.connecting).take_output()?,
+            Pin::new(&mut reader.pending_request).take_output()?,
             is_lost_or_removed(&reader.api, reader.node),
         ))
     });
@@ -495,7 +495,7 @@ pub(crate) async fn wait_for_any_node(readers: &mut [NodeLogs]) -> Result<(), Re
         }
         Some((Err(error), _)) => Err(error.into()),
         Some((Ok(_), _)) | None => {
-            Err(Refusal::plain(Code::NotFound, "no rank of the attempt has a log"))
+            Err(Refusal::without_error_code(Code::NotFound, "no rank of the attempt has a log"))
         }
     }
 }

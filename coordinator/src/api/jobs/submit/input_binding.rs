@@ -53,7 +53,9 @@ impl Api {
         let workspace = view.workspace(spec.workspace.as_str())?;
         let encoded_manifest = match code {
             Some(code) => {
-                self.code_bundles.touch_and_read_list((view.user, code.manifest_sha256)).await?
+                self.code_bundles
+                    .touch_and_read_file_list((view.user, code.manifest_sha256))
+                    .await?
             }
             None => None,
         };
@@ -102,10 +104,10 @@ impl Api {
                 let first_try =
                     request_id.and_then(|id| view.state.dedup.get(Actor::User(view.user), id));
                 let id = match first_try.map(|response| &response.outcome) {
-                    Some(RequestOutcome::Job(id) | RequestOutcome::Other(_, Reply::Job(id))) => {
+                    Some(RequestOutcome::Job(id) | RequestOutcome::NoJob(_, Reply::Job(id))) => {
                         Some(*id)
                     }
-                    Some(RequestOutcome::Other(..)) | None => None,
+                    Some(RequestOutcome::NoJob(..)) | None => None,
                 };
                 Ok((view, id))
             }
@@ -130,14 +132,15 @@ impl InputBinder<'_> {
             if input.optional {
                 return Ok(());
             }
-            return Err(self.invalid(&format!(
+            return Err(self.invalid_input_error(&format!(
                 "{} is not among the job's files; an input is an absolute path, a path on a mount \
                  or in code, or JOB:OUTPUT such as train:model or sweep[3]:model",
                 input.path
             )));
         };
         if input.cache {
-            return Err(self.invalid("a job's output is always copied to the node; remove cache"));
+            return Err(self
+                .invalid_input_error("a job's output is always copied to the node; remove cache"));
         }
         let (id, job) = self.find_producer(&producer)?;
         if matches!(producer.job, ProducerJob::Name(_))
@@ -147,26 +150,27 @@ impl InputBinder<'_> {
             self.check_not_partial_rerun(id, job)?;
         }
         if producer.is_best && job.search.is_none() {
-            return Err(
-                self.invalid(&format!("job {id} is not a search; name a task, as in {id}[0]"))
-            );
+            return Err(self.invalid_input_error(&format!(
+                "job {id} is not a search; name a task, as in {id}[0]"
+            )));
         }
         let (output_name, _) = split_output_and_path(path);
         self.check_output(id, job, producer.task, output_name)?;
         if dependencies.each.contains(&id) {
             let problem = format!("job {id} is in after.each, and an input needs the whole job");
-            return Err(self.invalid(&format!("{problem}; move it to after.ok")));
+            return Err(self.invalid_input_error(&format!("{problem}; move it to after.ok")));
         }
         let accepts_failure = dependencies.any.contains(&id) || dependencies.failed.contains(&id);
         if !accepts_failure && job.state.is_terminal() && job.state != JobState::Succeeded {
-            return Err(self.invalid(&format!(
+            return Err(self.invalid_input_error(&format!(
                 "job {id} did not succeed; to use its output anyway, add after: {{any: [{id}]}}"
             )));
         }
         if !dependencies.jobs().any(|other_id| other_id == id) {
             dependencies.ok.push(id);
         }
-        let path: AnyPath = path.parse().map_err(|_| self.invalid("the path is not valid"))?;
+        let path: AnyPath =
+            path.parse().map_err(|_| self.invalid_input_error("the path is not valid"))?;
         input.path = path;
         input.job = Some(Producer { job: ProducerJob::Id(id), ..producer });
         Ok(())
@@ -196,7 +200,7 @@ impl InputBinder<'_> {
         };
         resolved_job.filter(|(_, job)| job.workspace == self.workspace).ok_or_else(|| {
             let problem = format!("there is no job {producer} in this workspace");
-            self.invalid(&format!("{problem}; yard ls --all lists the jobs"))
+            self.invalid_input_error(&format!("{problem}; yard ls --all lists the jobs"))
         })
     }
 
@@ -218,7 +222,7 @@ impl InputBinder<'_> {
                     && earlier_job.tasks.range().len > task_count =>
             {
                 let earlier_task_count = earlier_job.tasks.range().len;
-                Err(self.invalid(&format!(
+                Err(self.invalid_input_error(&format!(
                     "{name} is job {id}, which has only {task_count} of the \
                      {earlier_task_count} tasks of job {earlier_id}; name the job or jobs that \
                      you mean by id"
@@ -237,7 +241,7 @@ impl InputBinder<'_> {
         task: Option<u32>,
         name: &str,
     ) -> Result<(), Refusal> {
-        if !self.view.owns_job_or_has_role(job, Role::Operator) {
+        if !self.view.has_role_for_job(job, Role::Operator) {
             let message = format!(
                 "{}: only the owner of job {id} and operators may read its outputs",
                 self.field
@@ -246,28 +250,32 @@ impl InputBinder<'_> {
         }
         let default_index = 0;
         if let Some(task) = task.filter(|_| task_position(job, task, default_index).is_err()) {
-            return Err(self.invalid(&format!("job {id} has no task {task}")));
+            return Err(self.invalid_input_error(&format!("job {id} has no task {task}")));
         }
         if task.is_none() && job.tasks.range().len > INPUT_TASKS_MAX {
             let problem = format!("job {id} has more than {INPUT_TASKS_MAX} tasks");
-            return Err(self.invalid(&format!("{problem}; name one, as in {id}[0]:{name}")));
+            return Err(
+                self.invalid_input_error(&format!("{problem}; name one, as in {id}[0]:{name}"))
+            );
         }
         let spec = JobSpec::from_json(&job.spec).map_err(|problems| Refusal::from(&problems))?;
         match spec.outputs.0.iter().find(|(output_name, _)| output_name.as_str() == name) {
             Some((_, output)) if output.is_stored() => Ok(()),
-            Some(_) => Err(self.invalid(&format!(
+            Some(_) => Err(self.invalid_input_error(&format!(
                 "job {id} writes {name} to a path of its own, which yard show {id} prints; use \
                  that path as the input, with after: {id}"
             ))),
             None => {
                 let names: Vec<&str> = spec.outputs.0.keys().map(|name| name.as_str()).collect();
                 let names = if names.is_empty() { "none".into() } else { names.join(", ") };
-                Err(self.invalid(&format!("job {id} has no output {name}; its outputs: {names}")))
+                Err(self.invalid_input_error(&format!(
+                    "job {id} has no output {name}; its outputs: {names}"
+                )))
             }
         }
     }
 
-    fn invalid(&self, problem: &str) -> Refusal {
+    fn invalid_input_error(&self, problem: &str) -> Refusal {
         Refusal::invalid(&self.field, problem)
     }
 }

@@ -39,7 +39,7 @@ use yard_core::command::{
 use yard_core::compile::{CompileContext, compile};
 use yard_core::feature;
 use yard_core::job::CodeRef;
-use yard_core::job::{Isolation, IsolationClass};
+use yard_core::job::{IsolationClass, IsolationPolicy};
 use yard_core::launch::{self, DataSources};
 use yard_core::state::{Job, RequestOutcome, State};
 use yard_proto::v1::{SpecFormat, SubmitRequest, SubmitResponse, Warning};
@@ -50,7 +50,7 @@ use yard_scheduler::{Explanation, SchedulerInputs, explain};
 /// The maximum length of a job file's name in messages.
 const FILE_NAME_BYTES_MAX: usize = 4_096;
 /// The longest UTF-8 encoding of a character.
-const CHAR_BYTES_MAX: usize = 4;
+const UTF8_CHAR_BYTES_MAX: usize = 4;
 
 /// A job file that has been parsed and validated.
 struct ParsedJob {
@@ -80,7 +80,7 @@ impl ParsedJob {
         default_workspace: Option<&str>,
     ) -> Result<ParsedJob, Refusal> {
         let file_name: String =
-            request.file_name.chars().take(FILE_NAME_BYTES_MAX / CHAR_BYTES_MAX).collect();
+            request.file_name.chars().take(FILE_NAME_BYTES_MAX / UTF8_CHAR_BYTES_MAX).collect();
         let file_name = (!file_name.is_empty()).then_some(file_name.as_str());
         let text = request.spec.as_bytes();
         let mut draft = match request.format() {
@@ -300,8 +300,8 @@ impl Api {
         let Ok(view) = self.view(caller, None).await else { return Err(refusal) };
         let first_try = view.state.dedup.get(Actor::User(view.user), request_id);
         let id = match first_try.map(|entry| &entry.outcome) {
-            Some(RequestOutcome::Job(id) | RequestOutcome::Other(_, Reply::Job(id))) => *id,
-            Some(RequestOutcome::Other(..)) | None => return Err(refusal),
+            Some(RequestOutcome::Job(id) | RequestOutcome::NoJob(_, Reply::Job(id))) => *id,
+            Some(RequestOutcome::NoJob(..)) | None => return Err(refusal),
         };
         let is_same_spec = |stored_json: &str| {
             *stored_json == *parsed.canonical_json
@@ -360,7 +360,7 @@ impl Api {
         };
         run_blocking(&*self.env, work).await.map_err(|error| {
             tracing::error!(%error, "cannot parse a job file");
-            Refusal::plain(
+            Refusal::without_error_code(
                 tonic::Code::Internal,
                 "cannot parse the job file; see the coordinator's log",
             )
@@ -374,7 +374,7 @@ impl Api {
         let code = parsed.code.as_ref()?;
         let encoded_manifest = self
             .code_bundles
-            .touch_and_read_list((caller.user().ok()?, code.manifest_sha256))
+            .touch_and_read_file_list((caller.user().ok()?, code.manifest_sha256))
             .await
             .ok()??;
         let manifest = self.parse_manifest(encoded_manifest).await.ok()?;
@@ -430,7 +430,7 @@ impl Api {
     ) -> Result<JobSubmission, Refusal> {
         let state = &view.state;
         let spec = &parsed.spec;
-        volumes::check_mounts(spec, &self.inline_mounts)
+        volumes::check_mounts(spec, &self.inline_mount_servers)
             .map_err(|(field, problem)| Refusal::invalid(&field, &problem))?;
         let (workspace, queue, pool) = resolve_workspace_queue_and_pool(view, parsed)?;
         let pool_image = state.default_image(pool, queue);
@@ -523,7 +523,7 @@ impl Api {
         let result = run_blocking(&*self.env, simulate).await;
         let result = result.map_err(|error| {
             tracing::error!(%error, "dry run failed");
-            Refusal::plain(
+            Refusal::without_error_code(
                 tonic::Code::Internal,
                 "cannot complete the dry run; see the coordinator's log",
             )
@@ -538,8 +538,13 @@ impl Api {
         ));
         if let Some(warning) = unsatisfiable::dry_run_warning(&simulated_state, &explanation) {
             // Keep only the warnings that apply regardless of the nodes on which the job runs.
-            let retained_fields =
-                [GPUS_FIELD, "checkpoint.dir", "workdir", "place.within", quota_warning::FIELD];
+            let retained_fields = [
+                GPUS_FIELD,
+                "checkpoint.dir",
+                "workdir",
+                "place.within",
+                quota_warning::QUOTA_FIELD,
+            ];
             response.warnings.retain(|existing_warning| {
                 retained_fields.contains(&existing_warning.field.as_str())
             });
@@ -591,7 +596,7 @@ fn resolve_workspace_queue_and_pool(
 
 /// Refuses a `strict` job in a cluster with one coordinator, since any restart of that coordinator
 /// would kill the job.
-fn check_strict_with_one_coordinator(isolation: Isolation) -> Result<(), Refusal> {
+fn check_strict_with_one_coordinator(isolation: IsolationPolicy) -> Result<(), Refusal> {
     if isolation.class != IsolationClass::Strict || isolation.lease_ms.is_some() {
         return Ok(());
     }
@@ -651,13 +656,14 @@ fn check_no_hidden_placeholder(spec: &JobSpec) -> Result<(), Refusal> {
 /// Refuses mounts that overlap the default data directory of agents. Each agent also checks its
 /// actual directory.
 fn check_mount_paths(spec: &JobSpec) -> Result<(), Refusal> {
-    const AGENT_DIRECTORY: &str = "/var/lib/yard/agent";
+    const DEFAULT_AGENT_DATA_DIR: &str = "/var/lib/yard/agent";
     for (index, mount) in spec.mounts.iter().enumerate() {
         let path = mount.path.as_str();
-        if mount.covers(AGENT_DIRECTORY) || std::path::Path::new(path).starts_with(AGENT_DIRECTORY)
+        if mount.covers(DEFAULT_AGENT_DATA_DIR)
+            || std::path::Path::new(path).starts_with(DEFAULT_AGENT_DATA_DIR)
         {
             let problem = format!(
-                "{path} would hide the agent's own files in {AGENT_DIRECTORY}; mount below /mnt \
+                "{path} would hide the agent's own files in {DEFAULT_AGENT_DATA_DIR}; mount below /mnt \
                  or /data"
             );
             return Err(Refusal::invalid(&format!("mounts[{index}].path"), &problem));
@@ -700,7 +706,7 @@ fn submitted_job_id(reply: &Reply) -> Result<JobId, Refusal> {
         Reply::Job(job) => Ok(*job),
         other => {
             tracing::error!(?other, "unexpected reply to a submission");
-            Err(Refusal::plain(
+            Err(Refusal::without_error_code(
                 tonic::Code::Internal,
                 "internal error: the reply to the submission has no job id",
             ))

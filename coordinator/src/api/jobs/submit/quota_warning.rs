@@ -8,7 +8,7 @@ use yard_present::view::constraint;
 use yard_proto::v1;
 
 /// The `field` value of the warning.
-pub(super) const FIELD: &str = "quota";
+pub(super) const QUOTA_FIELD: &str = "quota";
 
 /// A warning if each of the job's alternative task shapes (resource requests) exceeds a quota on
 /// its own, even at its smallest size.
@@ -27,14 +27,14 @@ pub(super) fn exceeded_quota_warning(
     if submission.compiled.other_shapes.iter().any(|shape| excess_of(shape).is_none()) {
         return None;
     }
-    let (message, fix) = constraint::exceeds_whole_quota(&v1::LimitPassed {
+    let (message, fix) = constraint::request_exceeds_quota_warning(&v1::LimitPassed {
         scope: Some(yard_convert::quota_scope_to_proto(state, excess_of_first_choice.scope)),
         what: excess_of_first_choice.resource.into(),
         limit: excess_of_first_choice.limit,
         held: 0,
         asked: excess_of_first_choice.requested,
     });
-    Some(v1::Warning { field: FIELD.into(), message, fix })
+    Some(v1::Warning { field: QUOTA_FIELD.into(), message, fix })
 }
 
 /// The minimum resources of one task. Default amounts depend on the node, and count as 0.
@@ -43,7 +43,7 @@ fn minimum_resources(shape: &TaskShape) -> QuotaUsage {
         RequestedAmount::Exactly(amount) => amount,
         RequestedAmount::Auto => 0,
     };
-    let mut total = QuotaUsage { tasks: 1, ..QuotaUsage::default() };
+    let mut total = QuotaUsage { task_count: 1, ..QuotaUsage::default() };
     for group in &shape.groups {
         let add_for_all_nodes = |sum: &mut u64, per_node: u64| {
             *sum = sum.saturating_add(per_node.saturating_mul(group.nodes_min.into()));

@@ -9,7 +9,7 @@ use yard_proto::convert::error::Refused;
 use yard_proto::v1;
 
 /// The maximum number of existing names among which the most similar one is suggested.
-const NEAREST_NAMES_MAX: usize = 1_000;
+const SUGGESTION_CANDIDATES_MAX: usize = 1_000;
 
 /// Collects unknown names, so that all of them are reported in one error.
 #[derive(Default)]
@@ -28,7 +28,7 @@ impl ProblemCollector {
         existing_names: impl Iterator<Item = &'a str>,
     ) -> Option<T> {
         if resolved.is_none() {
-            let similar_name = nearest(name, existing_names.take(NEAREST_NAMES_MAX));
+            let similar_name = nearest(name, existing_names.take(SUGGESTION_CANDIDATES_MAX));
             self.problems.push(v1::Problem {
                 code: ErrorCode::NotFound.to_string(),
                 field: field.into(),

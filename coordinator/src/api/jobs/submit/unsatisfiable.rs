@@ -16,7 +16,7 @@ use yard_core::job::{Group, RequestedAmount, TaskShape};
 use yard_core::state::{Node, Queue, State};
 use yard_present::text;
 use yard_present::view::pool_wait;
-use yard_present::view::unsatisfiable::{from_explanation, too_few_nodes};
+use yard_present::view::unsatisfiable::{from_explanation, too_few_nodes_warning};
 use yard_proto::v1::Warning;
 use yard_scheduler::{
     Constraint, Explanation, GroupNodeCounts, IncapableNodes, PoolWait, WaitCause,
@@ -29,8 +29,8 @@ pub(super) fn dry_run_warning(state: &State, explanation: &Explanation) -> Optio
     if explanation.reason() != Some(PendingReason::Unsatisfiable) {
         return None;
     }
-    if let Some(Constraint::Machines(waits)) = explanation.constraints.first() {
-        return pool_wait::warning(&pool_waits_to_proto(state, waits));
+    if let Some(Constraint::ManagedPoolWaits(waits)) = explanation.constraints.first() {
+        return pool_wait::submission_warning(&pool_waits_to_proto(state, waits));
     }
     if state.jobs[job].compiled.shape.selector.spot == Some(true) {
         // `capacity_warning` already reports this cause.
@@ -77,7 +77,7 @@ fn budget_warning(state: &State, queue: &Queue, submission: &JobSubmission) -> O
         pool: suitable_pool,
         cause: WaitCause::OverBudget(exhausted_budget(suitable_pool)?),
     };
-    pool_wait::warning(&pool_waits_to_proto(state, &[wait]))
+    pool_wait::submission_warning(&pool_waits_to_proto(state, &[wait]))
 }
 
 /// A warning if too few nodes match each of the job's shapes. Does not run the scheduler.
@@ -95,7 +95,7 @@ pub(super) fn capacity_warning(state: &State, submission: &JobSubmission) -> Opt
         return None;
     }
     let waits = check_pools_can_provide(state, shape, &queue.settings.pools).err()?;
-    if let Some(warning) = pool_wait::warning(&pool_waits_to_proto(state, &waits)) {
+    if let Some(warning) = pool_wait::submission_warning(&pool_waits_to_proto(state, &waits)) {
         return Some(warning);
     }
     if shape.selector.spot == Some(true) {
@@ -119,7 +119,7 @@ pub(super) fn capacity_warning(state: &State, submission: &JobSubmission) -> Opt
     // Default amounts depend on the pool.
     let pool: Option<PoolId> = allowed_nodes().map(|node| node.pool).next().or(shape.pool);
     let pool = pool.and_then(|pool| state.pools.get(pool));
-    let mut amounts = pool.map_or(Amounts::ZERO, |pool| pool.amounts_of(group));
+    let mut amounts = pool.map_or(Amounts::ZERO, |pool| pool.per_node_amounts(group));
     // Default amounts that follow from another requested resource are not the cause, so the warning
     // omits them.
     if group.memory == RequestedAmount::Auto {
@@ -130,17 +130,17 @@ pub(super) fn capacity_warning(state: &State, submission: &JobSubmission) -> Opt
     }
     let node_counts = GroupNodeCounts {
         name: group.name.clone(),
-        nodes_needed: group.nodes_min,
+        needed_node_count: group.nodes_min,
         amounts,
         gpus: group.gpus.count,
-        nodes_total: saturating_count(current_nodes()),
-        nodes_capable: fitting_node_count,
-        nodes_free: 0,
+        total_node_count: saturating_count(current_nodes()),
+        capable_node_count: fitting_node_count,
+        free_node_count: 0,
         unfit_counts: BTreeMap::new(),
-        most_free: None,
-        most_free_gpus: 0,
-        nodes_free_in_one_domain: None,
-        nodes_with_gpus: saturating_count(
+        max_free_amounts: None,
+        max_free_gpu_count: 0,
+        free_node_count_in_one_domain: None,
+        gpu_node_count: saturating_count(
             current_nodes().filter(|node| !node.inventory.devices.is_empty()),
         ),
     };
@@ -148,8 +148,8 @@ pub(super) fn capacity_warning(state: &State, submission: &JobSubmission) -> Opt
     let missing_capability = incapable_nodes
         .as_ref()
         .map(|incapable_set| message::missing_capability(state, incapable_set));
-    let node_counts = message::group_numbers_to_proto(&node_counts);
-    Some(too_few_nodes(
+    let node_counts = message::group_node_counts_to_proto(&node_counts);
+    Some(too_few_nodes_warning(
         &node_counts,
         largest_amounts.as_ref().map(Into::into),
         missing_capability.as_ref(),
@@ -265,7 +265,7 @@ fn find_incapable_node(
             capability: name.clone(),
             reason,
             nodes: vec![id],
-            is_everywhere: false,
+            affects_all_nodes: false,
         })
     })
 }
@@ -275,7 +275,7 @@ pub(super) fn topology_warning(state: &State, submission: &JobSubmission) -> Opt
     let shape = &submission.compiled.shape;
     let largest_domain_size = |label: &str| {
         let mut sizes: BTreeMap<&str, u32> = BTreeMap::new();
-        for value in state.nodes.iter().filter_map(|(_, node)| fit::label_of(node, label)) {
+        for value in state.nodes.iter().filter_map(|(_, node)| fit::label_value(node, label)) {
             *sizes.entry(value).or_default() += 1;
         }
         sizes.into_values().max().unwrap_or(0)

@@ -63,8 +63,8 @@ async fn run_mixed_workload(
         let snapshot_index = acked_writes.entry_count - 2;
         let meta = SnapshotMeta {
             last_included: position(1, snapshot_index),
-            members: Members::default(),
-            members_position: None,
+            membership: MembershipConfig::default(),
+            membership_position: None,
         };
         let mut writer = store.snapshots.create(meta)?;
         writer.write(&[round as u8; 100])?;
@@ -94,7 +94,7 @@ async fn crash_at_every_step<F>(
 ) where
     F: AsyncFn(&MemoryDisk, &mut AckedWrites) -> Result<(), StorageError>,
 {
-    let healthy_disk = initial_disk.copy();
+    let healthy_disk = initial_disk.deep_copy();
     workload(&healthy_disk, &mut initial_writes.clone()).await.unwrap();
     let step_count = healthy_disk.step_count();
     assert!(step_count > step_count_min, "{step_count}");
@@ -105,7 +105,7 @@ async fn crash_at_every_step<F>(
             Crash::LoseRandomly(failing_step),
             Crash::LoseRandomly(failing_step + 1_000),
         ] {
-            let disk = initial_disk.copy();
+            let disk = initial_disk.deep_copy();
             disk.fail_from_step(failing_step);
             let mut acked_writes = initial_writes.clone();
             let result = workload(&disk, &mut acked_writes).await;
@@ -220,7 +220,11 @@ async fn log_on_a_full_disk_accepts_entries_until_the_reserve_is_used_up() {
     let store = open_store(&disk).await.unwrap();
     assert_eq!(read_contents(&store.log).await.entries.len() as u64, acked_count);
     assert!(store.reserve.create_if_missing(6_000).err().is_some_and(|error| error.is_disk_full()));
-    assert!(!disk.names().iter().any(|name| name.ends_with(".tmp")), "{:?}", disk.names());
+    assert!(
+        !disk.file_names().iter().any(|name| name.ends_with(".tmp")),
+        "{:?}",
+        disk.file_names()
+    );
     disk.set_capacity(None);
     append_durably(&store.log, vec![entry(1, acked_count + 1)]).await.unwrap();
     store.reserve.create_if_missing(6_000).unwrap();
@@ -241,11 +245,11 @@ async fn opening_makes_the_data_of_a_failed_flush_durable() {
     failed_flush_disk.fail_once_at_step(failed_flush_disk.step_count() + 2);
     store.promises.persist(vec![large_promise(2)]).await.unwrap_err();
     failed_flush_disk.crash(Crash::Process);
-    let healthy_disk = failed_flush_disk.copy();
+    let healthy_disk = failed_flush_disk.deep_copy();
     drop(open_store(&healthy_disk).await.unwrap());
     // Opening the store again may fail as well, at any of its disk steps.
     for failing_step in 1..=healthy_disk.step_count() + 1 {
-        let disk = failed_flush_disk.copy();
+        let disk = failed_flush_disk.deep_copy();
         disk.fail_from_step(failing_step);
         assert_eq!(
             open_store(&disk).await.is_err(),
@@ -267,7 +271,7 @@ async fn opening_makes_the_data_of_a_failed_flush_durable() {
 }
 
 #[tokio::test]
-async fn header_of_a_failed_rollover_leaves_no_trace_in_the_reserve() {
+async fn rollover_into_the_reserve_overwrites_the_header_of_a_failed_rollover() {
     // Fills the disk, and appends until the log rolls over into the reserve file. Returns the log's
     // last index.
     async fn append_until_reserve_is_used(
@@ -288,12 +292,12 @@ async fn header_of_a_failed_rollover_leaves_no_trace_in_the_reserve() {
     append_durably(&store.log, (1..=300).map(|index| entry(1, index)).collect()).await.unwrap();
     store.reserve.create_if_missing(6_000).unwrap();
     close_store(store).await;
-    let healthy_disk = initial_disk.copy();
+    let healthy_disk = initial_disk.deep_copy();
     append_until_reserve_is_used(&healthy_disk, &open_store(&healthy_disk).await.unwrap())
         .await
         .unwrap();
     for failing_step in 1..=healthy_disk.step_count() {
-        let disk = initial_disk.copy();
+        let disk = initial_disk.deep_copy();
         disk.fail_from_step(failing_step);
         if let Ok(store) = open_store(&disk).await {
             assert!(

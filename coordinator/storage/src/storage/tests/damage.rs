@@ -26,31 +26,32 @@ impl Fixture {
             let record = PromiseRecord { node: NodeId(node), lease: LeaseId(4) };
             store.promises.persist(vec![record]).await.unwrap();
         }
-        write_snapshot(&store.snapshots, 2, &SNAPSHOT_STATE);
+        write_and_commit_snapshot(&store.snapshots, 2, &SNAPSHOT_STATE);
         store.reserve.create_if_missing(3_000).unwrap();
         let log_contents = read_contents(&store.log).await;
         let promises = store.promises.records();
         close_store(store).await;
-        let segment_count = disk.names().iter().filter(|name| name.starts_with("log-")).count();
-        assert!(segment_count >= 3, "{:?}", disk.names());
+        let segment_count =
+            disk.file_names().iter().filter(|name| name.starts_with("log-")).count();
+        assert!(segment_count >= 3, "{:?}", disk.file_names());
         Fixture { disk, log_contents, promises }
     }
 
     fn last_segment_name(&self) -> String {
-        self.disk.names().into_iter().rfind(|name| name.starts_with("log-")).unwrap()
+        self.disk.file_names().into_iter().rfind(|name| name.starts_with("log-")).unwrap()
     }
 
     /// Opens a copy of the directory in which the file `name` contains `bytes`, and returns whether
     /// the store rejects it. If the store opens, asserts that all acknowledged data is intact.
     /// `case` labels the assertion messages.
     async fn is_damage_rejected(&self, name: &str, bytes: &[u8], case: impl fmt::Display) -> bool {
-        let disk = self.disk.copy();
-        disk.write(name, bytes);
+        let disk = self.disk.deep_copy();
+        disk.overwrite_file(name, bytes);
         let store = match open_store(&disk).await {
             Ok(store) => store,
             Err(error) => {
                 assert!(error.is_data_directory_unusable(), "{name}: {case}: {error}");
-                assert_eq!(disk.read(name).as_deref(), Some(bytes), "{name}: {case}: changed");
+                assert_eq!(disk.read_file(name).as_deref(), Some(bytes), "{name}: {case}: changed");
                 return true;
             }
         };
@@ -85,8 +86,8 @@ async fn corrupted_byte_is_rejected_or_harmless() {
     let fixture = Fixture::new().await;
     let mut rejected_count = 0;
     let mut harmless_count = 0;
-    for name in fixture.disk.names() {
-        let bytes = fixture.disk.read(&name).unwrap();
+    for name in fixture.disk.file_names() {
+        let bytes = fixture.disk.read_file(&name).unwrap();
         let used_len = len_without_trailing_zeros(&bytes);
         // The zeros after the last frame all behave alike, so a sample of them is enough.
         for offset in 0..bytes.len().min(used_len + 64) {
@@ -115,8 +116,8 @@ async fn corrupted_byte_is_rejected_or_harmless() {
 async fn truncated_file_is_rejected_or_harmless() {
     let fixture = Fixture::new().await;
     let mut rejected_count = 0;
-    for name in fixture.disk.names() {
-        let bytes = fixture.disk.read(&name).unwrap();
+    for name in fixture.disk.file_names() {
+        let bytes = fixture.disk.read_file(&name).unwrap();
         let used_len = len_without_trailing_zeros(&bytes);
         // Try lengths up to a little more than a sector past the last frame: longer ones all behave
         // alike.
@@ -139,8 +140,8 @@ async fn zeroed_sector_drops_entries_only_at_the_end_of_the_log() {
     let fixture = Fixture::new().await;
     let last_segment_name = fixture.last_segment_name();
     let mut total_lost_count = 0;
-    for name in fixture.disk.names() {
-        let bytes = fixture.disk.read(&name).unwrap();
+    for name in fixture.disk.file_names() {
+        let bytes = fixture.disk.read_file(&name).unwrap();
         // Zero from every offset to the end of its sector, because a frame can start anywhere in a
         // sector.
         for offset in 0..len_without_trailing_zeros(&bytes) {
@@ -148,8 +149,8 @@ async fn zeroed_sector_drops_entries_only_at_the_end_of_the_log() {
             let sector_bytes = 512;
             let sector_end = damaged_bytes.len().min((offset / sector_bytes + 1) * sector_bytes);
             damaged_bytes[offset..sector_end].fill(0);
-            let disk = fixture.disk.copy();
-            disk.write(&name, &damaged_bytes);
+            let disk = fixture.disk.deep_copy();
+            disk.overwrite_file(&name, &damaged_bytes);
             let Ok(store) = open_store(&disk).await else { continue };
             // A crash before the sector was written leaves the same bytes, so the store cannot
             // detect this damage. Losing entries is acceptable only at the end of the log.
@@ -174,10 +175,10 @@ async fn zeroed_sector_drops_entries_only_at_the_end_of_the_log() {
 #[tokio::test]
 async fn missing_file_is_rejected() {
     let fixture = Fixture::new().await;
-    for name in fixture.disk.names() {
-        let damaged_disk = fixture.disk.copy();
-        damaged_disk.remove(&name);
-        let remaining_names = damaged_disk.names();
+    for name in fixture.disk.file_names() {
+        let damaged_disk = fixture.disk.deep_copy();
+        damaged_disk.remove_file(&name);
+        let remaining_names = damaged_disk.file_names();
         // The reserve file and the snapshot are optional: the reserve can be re-created, and a log
         // that has not been purged needs no snapshot.
         if name == "reserve" || name.starts_with("snapshot") {
@@ -188,7 +189,7 @@ async fn missing_file_is_rejected() {
             .err()
             .unwrap_or_else(|| panic!("opened without {name}"));
         assert!(error.is_data_directory_unusable(), "{name}: {error}");
-        assert_eq!(damaged_disk.names(), remaining_names, "nothing was changed");
+        assert_eq!(damaged_disk.file_names(), remaining_names, "nothing was changed");
     }
 }
 
@@ -198,13 +199,13 @@ async fn missing_snapshot_is_rejected_if_the_log_was_purged() {
     let path = Path::new("data");
     let store = Store::open(&test_env(&disk), path, test_identity()).await.unwrap();
     append_durably(&store.log, (1..9).map(|index| entry(1, index)).collect()).await.unwrap();
-    write_snapshot(&store.snapshots, 5, b"five");
+    write_and_commit_snapshot(&store.snapshots, 5, b"five");
     store.log.purge(position(1, 5)).await.unwrap();
     append_durably(&store.log, vec![entry(1, 9)]).await.unwrap();
     close_store(store).await;
-    let name = disk.names().into_iter().find(|name| name.starts_with("snapshot")).unwrap();
-    assert!(Store::open(&test_env(&disk.copy()), path, test_identity()).await.is_ok());
-    disk.remove(&name);
+    let name = disk.file_names().into_iter().find(|name| name.starts_with("snapshot")).unwrap();
+    assert!(Store::open(&test_env(&disk.deep_copy()), path, test_identity()).await.is_ok());
+    disk.remove_file(&name);
     let error = Store::open(&test_env(&disk), path, test_identity()).await.err().unwrap();
     assert!(matches!(error, StorageError::Missing { .. }), "{error}");
 }
@@ -227,11 +228,11 @@ async fn locked_directory_and_files_of_another_identity_are_rejected() {
             Store::open_with_sizes(&test_env(&foreign_disk), path, other_identity, SMALL_SEGMENTS)
                 .await
                 .unwrap();
-        write_snapshot(&foreign_store.snapshots, 2, &SNAPSHOT_STATE);
+        write_and_commit_snapshot(&foreign_store.snapshots, 2, &SNAPSHOT_STATE);
         close_store(foreign_store).await;
-        for name in foreign_disk.names() {
-            let mixed_disk = fixture.disk.copy();
-            mixed_disk.write(&name, &foreign_disk.read(&name).unwrap());
+        for name in foreign_disk.file_names() {
+            let mixed_disk = fixture.disk.deep_copy();
+            mixed_disk.overwrite_file(&name, &foreign_disk.read_file(&name).unwrap());
             let error = open_store(&mixed_disk).await.err().unwrap();
             assert!(matches!(error, StorageError::IdentityMismatch { .. }), "{name}: {error}");
             assert!(error.is_data_directory_unusable());
@@ -242,19 +243,19 @@ async fn locked_directory_and_files_of_another_identity_are_rejected() {
 #[tokio::test]
 async fn stale_segment_among_current_ones_is_rejected() {
     let fixture = Fixture::new().await;
-    let stale_disk = fixture.disk.copy();
+    let stale_disk = fixture.disk.deep_copy();
     let store = open_store(&fixture.disk).await.unwrap();
     for index in 20..40 {
         append_durably(&store.log, vec![entry(1, index)]).await.unwrap();
     }
     close_store(store).await;
-    for name in stale_disk.names().into_iter().filter(|name| name.starts_with("log-")) {
-        let stale_bytes = stale_disk.read(&name).unwrap();
-        if fixture.disk.read(&name).unwrap() == stale_bytes {
+    for name in stale_disk.file_names().into_iter().filter(|name| name.starts_with("log-")) {
+        let stale_bytes = stale_disk.read_file(&name).unwrap();
+        if fixture.disk.read_file(&name).unwrap() == stale_bytes {
             continue;
         }
-        let mixed_disk = fixture.disk.copy();
-        mixed_disk.write(&name, &stale_bytes);
+        let mixed_disk = fixture.disk.deep_copy();
+        mixed_disk.overwrite_file(&name, &stale_bytes);
         assert!(open_store(&mixed_disk).await.is_err(), "a stale {name} was accepted");
     }
 }

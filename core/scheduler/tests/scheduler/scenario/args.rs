@@ -29,7 +29,7 @@ impl<'t> Args<'t> {
         self.pairs.get(key).copied()
     }
 
-    pub(crate) fn has_word(&self, flag: &str) -> bool {
+    pub(crate) fn has_flag(&self, flag: &str) -> bool {
         self.positional.contains(&flag)
     }
 
@@ -41,12 +41,12 @@ impl<'t> Args<'t> {
         self.get(key).map_or(Vec::new(), |text| text.split(',').map(String::from).collect())
     }
 
-    pub(crate) fn bytes(&self, key: &str) -> Option<u64> {
+    pub(crate) fn byte_size(&self, key: &str) -> Option<u64> {
         self.get(key).map(|text| text.parse::<Bytes>().expect(key).0)
     }
 
     /// All pairs, with their values parsed as byte sizes.
-    pub(crate) fn all_bytes(&self) -> impl Iterator<Item = (&'t str, u64)> {
+    pub(crate) fn byte_sizes_by_key(&self) -> impl Iterator<Item = (&'t str, u64)> {
         self.pairs.iter().map(|(key, text)| (*key, text.parse::<Bytes>().expect(key).0))
     }
 

@@ -13,7 +13,7 @@ use yard_scheduler::{
 pub(crate) fn render(explanation: &Explanation) -> String {
     let mut lines = vec![match explanation.outlook {
         Outlook::NotPending => format!("{} is {}", explanation.task, explanation.state),
-        Outlook::Starts => format!("{} starts in the next round", explanation.task),
+        Outlook::StartsNextRound => format!("{} starts in the next round", explanation.task),
         Outlook::Waits(reason) => format!("{} waits: {reason}", explanation.task),
     }];
     lines.extend(explanation.constraints.iter().map(format_constraint));
@@ -54,19 +54,23 @@ fn format_constraint(constraint: &Constraint) -> String {
         Constraint::JobsAhead(jobs) => {
             let jobs = jobs
                 .iter()
-                .map(|(job, node_count)| format!("{job}{}", format_usage(*node_count, 0)));
+                .map(|(job, node_count)| format!("{job}{}", format_nodes_and_gpus(*node_count, 0)));
             format!("kept for those ahead: job {}", join_with_commas(jobs))
         }
-        Constraint::UsedBy(occupying_jobs) => {
+        Constraint::OccupyingJobs(occupying_jobs) => {
             let jobs = occupying_jobs.iter().map(|occupant| {
-                format!("{}{}", occupant.job, format_usage(occupant.node_count, occupant.gpu_parts))
+                format!(
+                    "{}{}",
+                    occupant.job,
+                    format_nodes_and_gpus(occupant.node_count, occupant.gpu_parts)
+                )
             });
             format!("held by job {}", join_with_commas(jobs))
         }
-        Constraint::InDoubt { unreachable, unreaped } => {
+        Constraint::NodesInDoubt { unreachable_count: unreachable, unreaped_count: unreaped } => {
             format!("in doubt: {unreachable} silent, {unreaped} with processes not seen gone")
         }
-        Constraint::Cordoned(nodes) => format!("cordoned: {}", format_node_ids(nodes)),
+        Constraint::CordonedNodes(nodes) => format!("cordoned: {}", format_node_ids(nodes)),
         Constraint::AvoidedNodes(nodes) if nodes.iter().all(|avoided| !avoided.is_excluded) => {
             let descriptions = nodes.iter().map(|avoided| match avoided.attempt {
                 Some(attempt) => format!("{}, where attempt {attempt} failed", avoided.node),
@@ -78,12 +82,12 @@ fn format_constraint(constraint: &Constraint) -> String {
         Constraint::AvoidedNodes(_)
         | Constraint::MissingCapabilities(_)
         | Constraint::MissingPaths(_)
-        | Constraint::Machines(_) => {
+        | Constraint::ManagedPoolWaits(_) => {
             format!("{constraint:?}")
         }
         Constraint::Repair(status) => format_repair(status),
-        Constraint::Reserved(reservations) => format!("reserved: {reservations:?}"),
-        Constraint::Position { queue, jobs_ahead } => {
+        Constraint::Reservations(reservations) => format!("reserved: {reservations:?}"),
+        Constraint::QueuePosition { queue, jobs_ahead } => {
             format!("place {} in queue {queue}", jobs_ahead + 1)
         }
     }
@@ -92,10 +96,10 @@ fn format_constraint(constraint: &Constraint) -> String {
 fn format_repair(repair: &RepairStatus) -> String {
     let RepairStatus {
         cause,
-        nodes_needed,
+        needed_node_count: nodes_needed,
         surviving_nodes,
-        reaping_count,
-        shrink_option,
+        unreaped_node_count: reaping_count,
+        shrink_time_and_min_nodes: shrink_option,
         expires_at_ms,
     } = repair;
     let surviving_count = u32::try_from(surviving_nodes.len()).unwrap();
@@ -135,7 +139,7 @@ fn format_scope(scope: QuotaScope) -> String {
     }
 }
 
-fn format_usage(node_count: u32, gpu_parts: u64) -> String {
+fn format_nodes_and_gpus(node_count: u32, gpu_parts: u64) -> String {
     match (node_count, gpu_parts) {
         (0, _) => String::new(),
         (_, 0) => format!(" ({})", format_node_count(node_count)),
@@ -224,24 +228,25 @@ fn format_group_counts(group: &GroupNodeCounts) -> String {
     let free_gpus = match group.gpus {
         GpuCount::None => String::new(),
         GpuCount::Whole(_) | GpuCount::Part(_) | GpuCount::Mig(..) => {
-            format!(", {} GPUs", group.most_free_gpus)
+            format!(", {} GPUs", group.max_free_gpu_count)
         }
     };
-    let domain_note =
-        group.nodes_free_in_one_domain.map(|node_count| format!(", {node_count} of them together"));
+    let domain_note = group
+        .free_node_count_in_one_domain
+        .map(|node_count| format!(", {node_count} of them together"));
     let domain_note = domain_note.unwrap_or_default();
-    let most_free_note = group.most_free.as_ref();
+    let most_free_note = group.max_free_amounts.as_ref();
     let most_free_note = most_free_note
         .map(|amounts| format!("; at most {}{free_gpus} free on one", format_amounts(amounts)));
     let name = &group.name;
     let request = format!(
         "{} with {}{requested_gpus}",
-        format_node_count(group.nodes_needed),
+        format_node_count(group.needed_node_count),
         format_amounts(&group.amounts)
     );
     let counts = format!(
         "{} of {} could ever, {} can now",
-        group.nodes_capable, group.nodes_total, group.nodes_free
+        group.capable_node_count, group.total_node_count, group.free_node_count
     );
     let most_free_note = most_free_note.unwrap_or_default();
     format!(

@@ -37,7 +37,7 @@ use yard_core::command::*;
 use yard_core::job::{
     Array, CheckpointPolicy, CompiledJob, Group, RequestedAmount, Sizing, TaskShape,
 };
-use yard_core::locality::{CacheEntry, Locality, LocalityKey, LocalityKeys};
+use yard_core::locality::{CacheEntry, LocalityIndex, LocalityKey, LocalityKeys};
 use yard_core::state::Allocation;
 use yard_scheduler::{Cache, RoundResult, SchedulerInputs, WorkBudget};
 
@@ -79,7 +79,7 @@ impl Script {
             "submit" => return self.submit(arguments),
             "keep" => {
                 let cache_entries = args
-                    .all_bytes()
+                    .byte_sizes_by_key()
                     .map(|(name, bytes)| CacheEntry { key: locality_key(name), bytes });
                 self.inputs
                     .locality
@@ -94,7 +94,7 @@ impl Script {
                 .positional
                 .iter()
                 .for_each(|id| self.finish_tasks(id.parse().expect("a number"), &args)),
-            "start" | "checkpoint" | "exit" => self.report_attempt(command, first_arg, &args),
+            "start" | "checkpoint" | "exit" => self.run_attempt_command(command, first_arg, &args),
             "reap" => self.reap(first_arg),
             "wait" => self.cluster.advance_time(parse_duration_ms(first_arg)),
             "drain" | "undrain" | "lose" | "return" => {
@@ -116,7 +116,7 @@ impl Script {
     }
 
     fn add_user(&mut self, name: &str) {
-        let grants = vec![Grant { workspace: None, role: Role::Admin }];
+        let grants = vec![RoleGrant { workspace: None, role: Role::Admin }];
         let add_user =
             AccessCommand::AddUser { name: name.into(), unix_login: Some(name.into()), grants };
         self.cluster.apply_ok(self.cluster.admin_actor(), Command::Access(add_user));
@@ -142,7 +142,7 @@ impl Script {
     fn add_queue(&mut self, name: &str, args: &Args<'_>) {
         let priority = args.get("priority").map_or(0, |text| text.parse().expect("a number"));
         let pools = args.list("pools").iter().map(|pool| self.pool_id(pool)).collect();
-        let starts_tasks = !args.has_word("stopped");
+        let starts_tasks = !args.has_flag("stopped");
         let config = QueueConfig { priority, pools, starts_tasks, ..QueueConfig::default() };
         self.apply_config(ConfigCommand::AddQueue(name.into(), config));
     }
@@ -170,15 +170,16 @@ impl Script {
             jobs: None,
             job_bytes: None,
         };
-        let quota = (!args.has_word("none")).then_some(quota);
+        let quota = (!args.has_flag("none")).then_some(quota);
         self.apply_config(ConfigCommand::SetQuota(scope, quota));
     }
 
     fn join_node(&mut self, name: &str, args: &Args<'_>) {
         let token = TokenId::from_u128(9);
         let secret_sha256 = [7; 32];
-        let scope =
-            TokenScope::Join(args.get("pool").map_or(self.cluster.pool, |name| self.pool_id(name)));
+        let scope = TokenScope::JoinPool(
+            args.get("pool").map_or(self.cluster.pool, |name| self.pool_id(name)),
+        );
         let add_token =
             AccessCommand::AddToken { token, secret_sha256, scope, lifetime_ms: 60_000 };
         self.cluster.apply_ok(self.cluster.admin_actor(), Command::Access(add_token));
@@ -189,7 +190,7 @@ impl Script {
         inventory.labels = args.labels("labels");
         inventory.labels.extend(args.get("rack").map(|rack| ("rack".into(), rack.into())));
         inventory.labels.sort();
-        if let Some(bytes) = args.bytes("memory") {
+        if let Some(bytes) = args.byte_size("memory") {
             inventory.amounts.memory_bytes = bytes;
         }
         let name = name.to_string();
@@ -233,7 +234,7 @@ impl Script {
 
     /// Sets the fields of a job, other than its groups, from the arguments of `submit`.
     fn set_job_fields(&self, compiled: &mut CompiledJob, args: &Args<'_>) {
-        compiled.shape.is_exclusive = args.has_word("exclusive");
+        compiled.shape.is_exclusive = args.has_flag("exclusive");
         compiled.shape.pool = args.get("pool").map(|name| self.pool_id(name));
         compiled.shape.selector.required_topology_level = args.get("within").map(String::from);
         compiled.shape.selector.preferred_topology_level = args.get("prefer").map(String::from);
@@ -249,14 +250,14 @@ impl Script {
                 (0..).zip(&mut compiled.shape.groups).last().expect("the job has a group");
             group.nodes_min += spares;
             group.nodes_max += spares;
-            compiled.sizing = Some(Sizing { group_index, spares, regrow_after_ms });
+            compiled.sizing = Some(Sizing { group_index, spare_count: spares, regrow_after_ms });
             compiled.checkpoint = Some(CheckpointPolicy { wait_ms: 60_000, total_wait_ms_max: 0 });
         }
-        if args.has_word("preemptible") {
+        if args.has_flag("preemptible") {
             compiled.preemptible = Some(true);
             compiled.checkpoint = Some(CheckpointPolicy { wait_ms: 60_000, total_wait_ms_max: 0 });
         }
-        compiled.starts_held = args.has_word("hold");
+        compiled.starts_held = args.has_flag("hold");
         compiled.retry.user = args.number_or("retry", 0) as u16;
         compiled.dependencies.on_success =
             args.list("after").iter().map(|id| JobId(id.parse().expect("a number"))).collect();
@@ -288,7 +289,8 @@ impl Script {
         // Compare only the first placement: it is the only one that sees the same free nodes with
         // and without locality.
         if budget == WorkBudget::UNLIMITED && !self.inputs.locality.is_empty() {
-            let inputs = SchedulerInputs { locality: Locality::default(), ..self.inputs.clone() };
+            let inputs =
+                SchedulerInputs { locality: LocalityIndex::default(), ..self.inputs.clone() };
             let without_locality =
                 yard_scheduler::plan(&mut Cache::default(), state, now_ms, &inputs, budget);
             let first_job = |result: &RoundResult| {
@@ -303,7 +305,7 @@ impl Script {
     fn commit(&mut self) -> String {
         let result = self.plan();
         match self.cluster.apply_ok(Actor::Leader, Command::Plan(result.plan.clone())) {
-            Reply::Planned { placements } => {
+            Reply::PlanApplied { placements } => {
                 let state = &self.cluster.state;
                 for addition in result.plan.node_additions.iter().flatten() {
                     let spares = state.allocations[addition.allocation].spares();
@@ -356,7 +358,7 @@ impl Script {
         ];
         for kind in report_kinds.into_iter().flatten() {
             for assignment in &allocation.assignments {
-                self.report(
+                self.send_report(
                     assignment.node,
                     Allocation::assignment_id(allocation_id, assignment),
                     kind.clone(),
@@ -365,18 +367,19 @@ impl Script {
         }
     }
 
-    fn report(&mut self, node: NodeId, assignment_id: AssignmentId, kind: ReportKind) {
+    fn send_report(&mut self, node: NodeId, assignment_id: AssignmentId, kind: ReportKind) {
         let reports = vec![Report {
             sequence: self.cluster.next_sequence(node),
             assignment: assignment_id,
             kind,
         }];
-        self.cluster.apply_ok(Actor::Node(node), Command::Report(NodeReport { node, reports }));
+        self.cluster
+            .apply_ok(Actor::Node(node), Command::Report(NodeReportBatch { node, reports }));
     }
 
     /// Runs `start`, `checkpoint` or `exit`: sends an attempt's reports from the named nodes, or
     /// from all that are up.
-    fn report_attempt(&mut self, action: &str, allocation_id: &str, args: &Args<'_>) {
+    fn run_attempt_command(&mut self, action: &str, allocation_id: &str, args: &Args<'_>) {
         let allocation_id = AllocationId(allocation_id.parse().expect("a number"));
         let allocation = self.cluster.state.allocations[allocation_id].clone();
         let chain = allocation.chain.slice(0, 1);
@@ -391,7 +394,7 @@ impl Script {
                 let answers_stop = false;
                 vec![support::checkpoint_report(self.cluster.now_ms, answers_stop)]
             }
-            _ if args.has_word("stuck") => vec![ReportKind::Exited(vec![exit])],
+            _ if args.has_flag("stuck") => vec![ReportKind::Exited(vec![exit])],
             _ => vec![ReportKind::Exited(vec![exit]), ReportKind::Reaped],
         };
         let named_nodes = args.positional[1..].iter().filter(|word| **word != "stuck");
@@ -402,7 +405,7 @@ impl Script {
             {
                 let is_up = self.cluster.state.nodes[assignment.node].state == NodeState::Up;
                 if is_up && (named_nodes.is_empty() || named_nodes.contains(&assignment.node)) {
-                    self.report(
+                    self.send_report(
                         assignment.node,
                         Allocation::assignment_id(allocation_id, assignment),
                         kind.clone(),
@@ -416,7 +419,7 @@ impl Script {
         let node = self.node_id(name);
         let leftovers = self.cluster.state.nodes[node].leftovers.clone();
         for (assignment_id, _) in leftovers.iter() {
-            self.report(node, *assignment_id, ReportKind::Reaped);
+            self.send_report(node, *assignment_id, ReportKind::Reaped);
         }
     }
 
@@ -473,7 +476,7 @@ fn parse_group(args: &Args<'_>) -> Group {
         nodes_min,
         nodes_max,
         cpus: RequestedAmount::Exactly(cpus * 1000),
-        memory: RequestedAmount::Exactly(args.bytes("memory").unwrap_or(1 << 30)),
+        memory: RequestedAmount::Exactly(args.byte_size("memory").unwrap_or(1 << 30)),
         gpus: args.get("gpus").map(parse_gpu_request).unwrap_or_default(),
         ..support::group_of_nodes(1, 1)
     }

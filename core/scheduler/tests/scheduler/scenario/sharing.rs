@@ -15,12 +15,12 @@ impl Script {
         let policy = Some(QueuePolicy {
             backfill: backfill_modes
                 .iter()
-                .find(|(word, _)| args.has_word(word))
+                .find(|(word, _)| args.has_flag(word))
                 .map_or(Backfill::Easy, |(_, mode)| *mode),
             backfill_depth: args.number_or("depth", 16) as u32,
-            uses_fair_share: args.has_word("fair"),
+            uses_fair_share: args.has_flag("fair"),
             aging_ms: args.duration_ms("aging"),
-            may_preempt: args.has_word("preempts"),
+            may_preempt: args.has_flag("preempts"),
             min_run_ms: args.duration_ms("min_run").unwrap_or(0),
             ..QueuePolicy::DEFAULT
         });

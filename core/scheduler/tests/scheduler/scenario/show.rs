@@ -7,7 +7,7 @@ use yard_core::event::Event;
 use yard_core::state::State;
 use yard_scheduler::RoundResult;
 
-fn format_grant(gpus: &GpuGrant) -> String {
+fn format_gpus(gpus: &GpuGrant) -> String {
     if gpus.devices.is_empty() {
         return String::new();
     }
@@ -21,7 +21,7 @@ fn format_grant(gpus: &GpuGrant) -> String {
 fn format_placement(state: &State, placement: &Placement) -> String {
     let job = &state.jobs[placement.job];
     let tasks: Vec<_> = placement.tasks.iter().map(|range| range.to_string()).collect();
-    let task_shape = state.request_shapes.get(job.request_shape);
+    let task_shape = state.task_shapes.get(job.task_shape_id);
     let assignments = placement.assignments.iter().map(|assignment| {
         let group_prefix = match task_shape.groups.len() {
             1 => String::new(),
@@ -30,7 +30,7 @@ fn format_placement(state: &State, placement: &Placement) -> String {
         format!(
             "{group_prefix}{}{}",
             state.nodes[assignment.node].name,
-            format_grant(&assignment.gpus)
+            format_gpus(&assignment.gpus)
         )
     });
     let assignments: Vec<_> = assignments.collect();

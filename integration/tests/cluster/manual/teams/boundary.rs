@@ -62,13 +62,13 @@ async fn check_every_rpc(ann: &RawClient, guest: &RawClient, job: u64) {
             }
             ExpectedOutcome::Filtered => outcome.is_ok() && has_no_foreign_name,
             ExpectedOutcome::Unrelated => has_no_foreign_name,
-            ExpectedOutcome::Hidden | ExpectedOutcome::Unusable => {
+            ExpectedOutcome::Hidden | ExpectedOutcome::HiddenWithoutViewerCheck => {
                 let description_if_missing =
                     describe_outcome(&ann.call(&method, missing_case.request).await);
                 let description_for_viewer = describe_outcome(&guest.call(&method, request).await);
                 outcome.is_err()
                     && normalize_target(&description) == normalize_target(&description_if_missing)
-                    && (expected == ExpectedOutcome::Unusable
+                    && (expected == ExpectedOutcome::HiddenWithoutViewerCheck
                         || description != description_for_viewer)
             }
         };

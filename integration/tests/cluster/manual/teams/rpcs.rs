@@ -26,7 +26,7 @@ pub(super) enum ExpectedOutcome {
     Hidden,
     /// The call fails exactly as if the target did not exist. The answer to a viewer of the
     /// target's workspace is not checked.
-    Unusable,
+    HiddenWithoutViewerCheck,
     /// The call succeeds, and the response names nothing of the other team.
     Filtered,
     /// The call concerns no workspace, or a managed pool, of which this cluster has none. Any
@@ -178,7 +178,7 @@ fn submission_cases(target: &Target) -> Vec<Case> {
     let spec = |fields: &str| format!("{{command: x, hold: true, {fields}}}");
     let unusable_submission = |fields: &str| {
         let spec_text = spec(fields);
-        case!(Unusable "JobService/Submit" SubmitRequest {
+        case!(HiddenWithoutViewerCheck "JobService/Submit" SubmitRequest {
             request_id: fresh_request_id(), spec: spec_text
         })
     };
@@ -192,7 +192,7 @@ fn submission_cases(target: &Target) -> Vec<Case> {
             request_id: fresh_request_id(), spec: spec(&format!("workspace: {workspace}"))
         }),
         case!(Hidden "JobService/Replace" ReplaceRequest { job_id: job, new: Some(replacement) }),
-        case!(Unusable "JobService/Submit" SubmitRequest {
+        case!(HiddenWithoutViewerCheck "JobService/Submit" SubmitRequest {
             request_id: fresh_request_id(), spec: spec("code: ."), code: Some(code)
         }),
         unusable_submission(&format!("after: {{ok: [{job}]}}")),
@@ -239,7 +239,7 @@ fn workspace_cases(target: &Target) -> Vec<Case> {
         case!(Hidden "VolumeService/ListFileServers" ListFileServersRequest {
             workspace: workspace_name()
         }),
-        case!(Unusable "UserService/Get" GetUserRequest { user: target.owner.clone() }),
+        case!(HiddenWithoutViewerCheck "UserService/Get" GetUserRequest { user: target.owner.clone() }),
         case!(Filtered "JobService/List" ListJobsRequest { owner: target.owner.clone() }),
         case!(Filtered "ClusterService/Usage" UsageRequest { owner: target.owner.clone() }),
     ]

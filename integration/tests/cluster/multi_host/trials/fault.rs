@@ -73,7 +73,7 @@ pub(crate) struct FaultTrial {
 
 /// The outcome of a trial for one job.
 #[derive(Clone, Debug)]
-pub(crate) struct Outcome {
+pub(crate) struct TrialOutcome {
     /// The ranks of the attempt that the fault hit.
     pub(crate) old_ranks: Vec<RankRecord>,
     /// The ranks of the attempt that replaced it.
@@ -90,7 +90,7 @@ pub(crate) struct Outcome {
     pub(crate) violations: Vec<String>,
 }
 
-impl Outcome {
+impl TrialOutcome {
     /// Counts the old attempt's surviving hosts that the new attempt uses again.
     pub(crate) fn reused_survivor_count(&self) -> usize {
         let survivors =
@@ -119,7 +119,7 @@ impl FaultTrial {
 
     /// Runs the trial, and returns one outcome per job. The fleet must have no jobs before the
     /// call, and has none after it.
-    pub(crate) fn run(&self, fleet: &mut Fleet) -> Vec<Outcome> {
+    pub(crate) fn run(&self, fleet: &mut Fleet) -> Vec<TrialOutcome> {
         let leader = fleet.await_idle_and_healthy();
         let (node_count, failed_node_count) = self.total_and_failed_nodes;
         let jobs = self.start_jobs(fleet);
@@ -142,7 +142,7 @@ impl FaultTrial {
             step
         };
         let published_steps: Vec<u64> = jobs.iter().map(publish_checkpoint).collect();
-        let victims = self.find_victims(fleet, &failed_hosts);
+        let victims = self.find_processes_to_kill(fleet, &failed_hosts);
         std::thread::sleep(Duration::from_millis(self.fault_delay_ms));
 
         let injection_started_at_ms = now_ms();
@@ -163,7 +163,7 @@ impl FaultTrial {
         let busy_hosts: Vec<u8> = new_ranks.map(|rank| rank.host).collect();
         let idle_hosts: Vec<u8> =
             failed_hosts.into_iter().filter(|host| !busy_hosts.contains(host)).collect();
-        fleet.await_free(&idle_hosts);
+        fleet.undrain_and_await_free(&idle_hosts);
 
         let finish_job = |job_index: usize| {
             let job = jobs[job_index];
@@ -176,7 +176,7 @@ impl FaultTrial {
                 new_ranks.iter().map(|rank| rank.started_at_ms).fold(f64::MIN, f64::max);
             let old_ended_at_ms =
                 old_ranks.iter().map(|rank| rank.last_seen_at_ms).fold(f64::MIN, f64::max);
-            Outcome {
+            TrialOutcome {
                 failed_hosts: failed_hosts_by_job[job_index].clone(),
                 resume_delay_ms: resumed_at_ms - injection_started_at_ms,
                 old_attempt_linger_ms: old_ended_at_ms - injection_ended_at_ms,
@@ -209,15 +209,16 @@ impl FaultTrial {
         let job_fields = format!("nodes: {node_count}\nisolation: {}\n", self.isolation);
         // The worst case for a partitioned or frozen rank is that it keeps running.
         let should_ignore_sigterm = !matches!(self.fault, Fault::PowerOff | Fault::Reboot);
-        let jobs: Vec<u64> =
-            (0..self.job_count).map(|_| fleet.submit(&job_fields, should_ignore_sigterm)).collect();
+        let jobs: Vec<u64> = (0..self.job_count)
+            .map(|_| fleet.submit_witness_job(&job_fields, should_ignore_sigterm))
+            .collect();
         jobs.iter().for_each(|job| drop(fleet.await_running(*job, node_count)));
         run_on_unused_hosts("undrain");
         jobs
     }
 
     /// Finds the processes that the extra failure kills. This is slow, so it precedes the fault.
-    fn find_victims(&self, fleet: &Fleet, failed_hosts: &[u8]) -> Vec<Process> {
+    fn find_processes_to_kill(&self, fleet: &Fleet, failed_hosts: &[u8]) -> Vec<Process> {
         let hosts = failed_hosts.iter();
         match self.extra_failure {
             ExtraFailure::AgentKilled => hosts.map(|host| fleet.hosts.agent(*host)).collect(),
@@ -251,9 +252,11 @@ impl FaultTrial {
         let all_machines = hosts.network.machines();
         match self.fault {
             Fault::PowerOff | Fault::Reboot => {
-                failed_hosts.iter().for_each(|host| hosts.switch_off(*host))
+                failed_hosts.iter().for_each(|host| hosts.switch_host_off(*host))
             }
-            Fault::Freeze => failed_machines.iter().for_each(|machine| hosts.freeze(*machine)),
+            Fault::Freeze => {
+                failed_machines.iter().for_each(|machine| hosts.freeze_machine(*machine))
+            }
             Fault::FullPartition => hosts.network.set_partitions(&[
                 (&failed_machines, &all_machines),
                 (&all_machines, &failed_machines),
@@ -277,7 +280,7 @@ impl FaultTrial {
             }
         }
         if self.fault == Fault::Reboot {
-            failed_hosts.iter().for_each(|host| hosts.switch_on(*host));
+            failed_hosts.iter().for_each(|host| hosts.switch_host_on(*host));
         }
     }
 
@@ -309,10 +312,10 @@ impl FaultTrial {
     fn revert_fault(&self, fleet: &mut Fleet, failed_hosts: &[u8], leader: u8) {
         let hosts = &mut fleet.hosts;
         match self.fault {
-            Fault::PowerOff => failed_hosts.iter().for_each(|host| hosts.switch_on(*host)),
+            Fault::PowerOff => failed_hosts.iter().for_each(|host| hosts.switch_host_on(*host)),
             Fault::Reboot => {}
             Fault::Freeze => {
-                failed_hosts.iter().for_each(|host| hosts.thaw(hosts.host_machine(*host)))
+                failed_hosts.iter().for_each(|host| hosts.thaw_machine(hosts.host_machine(*host)))
             }
             Fault::FullPartition
             | Fault::InboundPartition

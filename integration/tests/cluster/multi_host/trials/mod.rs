@@ -44,7 +44,11 @@ impl Fleet {
     }
 
     /// Submits a job that runs `yard-witness`, with `extra_fields` in its job file. Returns its id.
-    pub(crate) fn submit(&self, extra_fields: &str, should_ignore_sigterm: bool) -> u64 {
+    pub(crate) fn submit_witness_job(
+        &self,
+        extra_fields: &str,
+        should_ignore_sigterm: bool,
+    ) -> u64 {
         let trap_sigterm = ["sh", "-c", "trap '' TERM; exec \"$0\" \"$1\""].map(String::from);
         let wrapper = if should_ignore_sigterm { &trap_sigterm[..] } else { &[] };
         let command = [wrapper, &self.witness.command_line()].concat();
@@ -92,7 +96,7 @@ impl Fleet {
 
     /// Waits until all hosts are free and all coordinators are up to date. Returns the leader's id.
     pub(crate) fn await_idle_and_healthy(&self) -> u8 {
-        self.await_free(&self.hosts.host_numbers().collect::<Vec<u8>>());
+        self.undrain_and_await_free(&self.hosts.host_numbers().collect::<Vec<u8>>());
         self.hosts.await_coordinators()
     }
 
@@ -100,7 +104,7 @@ impl Fleet {
     /// is freed only once its node has reported the attempt's end.
     ///
     /// A node that was cordoned for being lost repeatedly is undrained, as an operator would do.
-    pub(crate) fn await_free(&self, hosts: &[u8]) {
+    pub(crate) fn undrain_and_await_free(&self, hosts: &[u8]) {
         let names: Vec<String> = hosts.iter().map(|host| format!("n{host}")).collect();
         await_true(&format!("{names:?} are up and free"), || {
             let node_list = self.json(&["node", "ls"]);

@@ -68,9 +68,9 @@ pub(crate) fn run_packet_loss_and_freezes(
     for (freeze_count, machine) in (1..).zip((0..minutes).flat_map(|_| &machines)) {
         let frozen_at = Instant::now();
         let frozen_at_ms = now_ms();
-        hosts.freeze(*machine);
+        hosts.freeze_machine(*machine);
         std::thread::sleep(FREEZE_DURATION.saturating_sub(frozen_at.elapsed()));
-        hosts.thaw(*machine);
+        hosts.thaw_machine(*machine);
         freeze_durations_ms.push(now_ms() - frozen_at_ms);
         std::thread::sleep((freeze_spacing * freeze_count).saturating_sub(started_at.elapsed()));
     }
@@ -84,7 +84,8 @@ fn start_jobs(fleet: &Fleet, gang_sizes: &[usize]) -> Vec<(u64, Vec<RankRecord>)
     fleet.await_idle_and_healthy();
     let should_ignore_sigterm = false;
     let start_job = |node_count: &usize| {
-        let job = fleet.submit(&format!("nodes: {node_count}\n"), should_ignore_sigterm);
+        let job =
+            fleet.submit_witness_job(&format!("nodes: {node_count}\n"), should_ignore_sigterm);
         (job, fleet.await_running(job, *node_count))
     };
     gang_sizes.iter().map(start_job).collect()

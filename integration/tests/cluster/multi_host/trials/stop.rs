@@ -25,7 +25,7 @@ pub(crate) fn measure_lost_steps(fleet: &Fleet, reason: StopReason, run_time: Du
         }
     };
     let should_ignore_sigterm = false;
-    let job = fleet.submit(&job_fields, should_ignore_sigterm);
+    let job = fleet.submit_witness_job(&job_fields, should_ignore_sigterm);
     let node = format!("n{}", fleet.await_running(job, 1)[0].host);
     if let StopReason::Drain = reason {
         std::thread::sleep(run_time);

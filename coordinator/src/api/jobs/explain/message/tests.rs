@@ -42,7 +42,7 @@ fn new_cluster() -> State {
 fn join_node_with_one_gpu(state: &mut State) {
     let token = TokenId::from_u128(1);
     let secret_sha256 = [7; 32];
-    let scope = TokenScope::Join(PoolId(0));
+    let scope = TokenScope::JoinPool(PoolId(0));
     let add_token = AccessCommand::AddToken { token, secret_sha256, scope, lifetime_ms: 60_000 };
     apply(state, ADMIN, &Command::Access(add_token));
     let inventory = Inventory {
@@ -59,7 +59,7 @@ fn join_node_with_one_gpu(state: &mut State) {
         address: "n1.lan".into(),
         version: "0.1.0".into(),
         conditions: Vec::new(),
-        completed_health_check: 0,
+        completed_health_check_number: 0,
         setup: None,
         path_results: None,
         evacuation: None,
@@ -122,7 +122,11 @@ fn hidden_jobs_are_counted_but_not_named() {
     let occupant =
         |job, node_count, gpu_parts| OccupyingJob { job: JobId(job), node_count, gpu_parts };
     let constraints = vec![
-        Constraint::UsedBy(vec![occupant(7, 2, 10), occupant(id.0, 1, 0), occupant(8, 1, 5)]),
+        Constraint::OccupyingJobs(vec![
+            occupant(7, 2, 10),
+            occupant(id.0, 1, 0),
+            occupant(8, 1, 5),
+        ]),
         Constraint::JobsAhead(vec![(JobId(7), 2), (id, 1)]),
         Constraint::Dependency(vec![JobId(7)]),
     ];

@@ -17,25 +17,25 @@
 mod cluster;
 mod faults;
 mod node;
-mod trial;
+mod partition_run;
 
 use crate::invariants::Violation;
-use trial::Trial;
+use partition_run::PartitionRun;
 
 /// The names of the rules.
 pub const RULES: [&str; 4] = ["strict_cut", "fenced_cut", "outage", "lone_cut"];
 
 /// Totals over all runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct TrialTotals {
-    pub trials: u64,
+pub struct RunTotals {
+    pub run_count: u64,
     /// Partitions that kept a node with `strict` ranks from renewing its lease.
-    pub strict_partitions: u64,
+    pub strict_partition_count: u64,
     /// Partitions that kept a node with `fenced` ranks from renewing its lease.
-    pub fenced_partitions: u64,
+    pub fenced_partition_count: u64,
     /// Outages of a majority of the coordinators.
-    pub outages: u64,
-    pub nodes_lost: u64,
+    pub outage_count: u64,
+    pub lost_node_count: u64,
     /// The longest time that `fenced` ranks kept running after their node was marked `Lost`, minus
     /// the time by which their job had extended the lease.
     pub overlap_ms_max: u64,
@@ -46,12 +46,12 @@ pub struct TrialTotals {
 ///
 /// # Errors
 /// The first violation of a rule, with its seed.
-pub fn run(partition_count: u64) -> Result<TrialTotals, (u64, Violation)> {
-    let mut totals = TrialTotals::default();
-    while totals.strict_partitions.min(totals.fenced_partitions) < partition_count {
-        totals.trials += 1;
-        let seed = totals.trials;
-        Trial::new(seed, &mut totals).run().map_err(|violation| (seed, violation))?;
+pub fn run(partition_count: u64) -> Result<RunTotals, (u64, Violation)> {
+    let mut totals = RunTotals::default();
+    while totals.strict_partition_count.min(totals.fenced_partition_count) < partition_count {
+        totals.run_count += 1;
+        let seed = totals.run_count;
+        PartitionRun::new(seed, &mut totals).run().map_err(|violation| (seed, violation))?;
     }
     Ok(totals)
 }
@@ -61,9 +61,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn trials_violate_no_rule_and_cover_outages_losses_and_overlaps() {
+    fn runs_violate_no_rule_and_cover_outages_losses_and_overlaps() {
         let totals = run(40).unwrap();
-        assert!(totals.outages > 0 && totals.nodes_lost > 0, "{totals:?}");
+        assert!(totals.outage_count > 0 && totals.lost_node_count > 0, "{totals:?}");
         assert!(totals.overlap_ms_max > 0, "{totals:?}");
     }
 }

@@ -1,7 +1,7 @@
 //! `yard mount`: manages the named volumes of workspaces. The command mounts nothing itself.
 
 use super::references;
-use crate::args::{MountArgs, MountCommand};
+use crate::args::{VolumeArgs, VolumeCommand};
 use crate::failure::Failure;
 use crate::output::print_message;
 use crate::session::{Session, fetch_all_pages};
@@ -12,19 +12,19 @@ use yard_proto::v1::get_references_request::Target;
 use yard_sdk::pages::Rows;
 
 /// Runs a subcommand of `yard mount`.
-pub(crate) async fn mount(session: &Session, command: &MountCommand) -> Result<u8, Failure> {
-    let (MountCommand::Ls { workspace }
-    | MountCommand::Show { workspace, .. }
-    | MountCommand::Create(MountArgs { workspace, .. })
-    | MountCommand::Set(MountArgs { workspace, .. })
-    | MountCommand::Rm { workspace, .. }) = command;
+pub(crate) async fn volume(session: &Session, command: &VolumeCommand) -> Result<u8, Failure> {
+    let (VolumeCommand::Ls { workspace }
+    | VolumeCommand::Show { workspace, .. }
+    | VolumeCommand::Create(VolumeArgs { workspace, .. })
+    | VolumeCommand::Set(VolumeArgs { workspace, .. })
+    | VolumeCommand::Rm { workspace, .. }) = command;
     let workspace = &session.workspace(workspace.as_deref()).await?;
     match command {
-        MountCommand::Ls { .. } => {
+        VolumeCommand::Ls { .. } => {
             let volumes = list_volumes(session, workspace).await?;
-            session.print_list(&view::admin::volumes(&volumes))?;
+            session.print_list(&view::admin::volume_listing(&volumes))?;
         }
-        MountCommand::Show { volume, .. } => {
+        VolumeCommand::Show { volume, .. } => {
             let mut volumes = list_volumes(session, workspace).await?;
             volumes.retain(|candidate| candidate.name == *volume);
             if volumes.is_empty() {
@@ -34,7 +34,7 @@ pub(crate) async fn mount(session: &Session, command: &MountCommand) -> Result<u
             }
             session.print_item(&view::volume::details(&volumes[0]))?;
         }
-        MountCommand::Create(args) => {
+        VolumeCommand::Create(args) => {
             let request = v1::CreateVolumeRequest {
                 workspace: workspace.clone(),
                 name: args.volume.clone(),
@@ -48,8 +48,8 @@ pub(crate) async fn mount(session: &Session, command: &MountCommand) -> Result<u
                  /data}}]"
             ));
         }
-        MountCommand::Set(args) => set_volume(session, workspace, args).await?,
-        MountCommand::Rm { volumes, .. } => {
+        VolumeCommand::Set(args) => set_volume(session, workspace, args).await?,
+        VolumeCommand::Rm { volumes, .. } => {
             for name in volumes {
                 let request = v1::RemoveVolumeRequest {
                     workspace: workspace.clone(),
@@ -73,7 +73,7 @@ pub(crate) async fn mount(session: &Session, command: &MountCommand) -> Result<u
 }
 
 /// Replaces a volume's definition, and prints a note if the volume is currently mounted.
-async fn set_volume(session: &Session, workspace: &str, args: &MountArgs) -> Result<(), Failure> {
+async fn set_volume(session: &Session, workspace: &str, args: &VolumeArgs) -> Result<(), Failure> {
     let request = v1::SetVolumeRequest {
         workspace: workspace.to_string(),
         name: args.volume.clone(),
@@ -111,7 +111,7 @@ async fn rotation_notes(
 ) -> Result<Vec<String>, Failure> {
     let volumes = list_volumes(session, workspace).await?;
     let no_nodes = &[];
-    let notes = view::volume::rotation_notes(&volumes, no_nodes, secret);
+    let notes = view::volume::secret_rotation_notes(&volumes, no_nodes, secret);
     // Most secrets belong to no mounted volume. For those, skip listing the nodes, which is slow in
     // a large cluster.
     if notes.is_empty() {
@@ -119,7 +119,7 @@ async fn rotation_notes(
     }
     let all_pools = "";
     let nodes = super::nodes::list_nodes(&session.client, all_pools).await;
-    Ok(nodes.map_or(notes, |nodes| view::volume::rotation_notes(&volumes, &nodes, secret)))
+    Ok(nodes.map_or(notes, |nodes| view::volume::secret_rotation_notes(&volumes, &nodes, secret)))
 }
 
 async fn list_volumes(session: &Session, workspace: &str) -> Result<Vec<v1::Volume>, Failure> {
@@ -134,7 +134,7 @@ async fn list_volumes(session: &Session, workspace: &str) -> Result<Vec<v1::Volu
 }
 
 /// Returns the volume's definition as JSON.
-fn definition_json(args: &MountArgs) -> Result<String, Failure> {
+fn definition_json(args: &VolumeArgs) -> Result<String, Failure> {
     let mut options = Map::new();
     for option in &args.option {
         let Some((name, value)) = option.split_once('=') else {

@@ -25,7 +25,7 @@ pub(super) struct MountWithSecret {
 /// Passes the current value of its secret to each mount. Returns the outcomes by directory. A mount
 /// whose secret could not be fetched has no outcome, and after a timeout, neither have the
 /// remaining mounts.
-pub(super) async fn refresh(
+pub(super) async fn refresh_secrets(
     cluster: &Cluster,
     agent_executable: &Path,
     mounts: Vec<MountWithSecret>,
@@ -56,7 +56,7 @@ pub(super) async fn refresh(
 /// assignment has finished.
 async fn fetch_secrets(cluster: &Cluster, id: AssignmentId) -> Option<Vec<NamedSecret>> {
     let allocation_id = id.allocation.0;
-    let group = id.group.into();
+    let group = id.group_index.into();
     let request = SecretsRequest { allocation_id, group, volumes_only: true };
     let call = |mut client: link::Client| async move { client.secrets(request).await };
     link::call_on_control_connection(cluster, call).await.ok().map(|response| response.secrets)

@@ -106,7 +106,7 @@ async fn fetch_reason(client: &Client, job: &v1::Job) -> Option<WaitReason> {
     let detail = explanation
         .constraints
         .first()
-        .map(|constraint| view::constraint::text(constraint, now_cluster_ms));
+        .map(|constraint| view::constraint::display_text(constraint, now_cluster_ms));
     let detail = detail.map(|text| text.lines().take(lines_max).collect::<Vec<_>>().join("; "));
     let name = match explanation.outlook() {
         v1::Outlook::Waits => text::reason(explanation.reason),

@@ -11,9 +11,9 @@ pub(super) type StreamId = (Attempt, WriterId, StreamKind);
 
 /// The offset of each stream's first unexported byte. Clones share the same map.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ExportProgress(Arc<Mutex<BTreeMap<StreamId, u64>>>);
+pub(super) struct ExportedOffsets(Arc<Mutex<BTreeMap<StreamId, u64>>>);
 
-impl ExportProgress {
+impl ExportedOffsets {
     /// Returns 0 for an unknown stream.
     pub(super) fn exported_offset(&self, stream: StreamId) -> u64 {
         let offsets = self.0.lock().unwrap_or_else(PoisonError::into_inner);

@@ -67,7 +67,7 @@ fn log_data(local_rank: u32, stream: i32, offset: u64, text: &'static str) -> in
 async fn logs_are_read_through_a_single_use_ticket() {
     let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
-    let mut agent = FakeAgent::new(&cluster, "n1").await;
+    let mut agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
     let submitted_job = admin.submit(TWO_RANK_JOB).await.unwrap();
     let (desired, _) = stream.wait_for_assignments().await;
@@ -129,7 +129,7 @@ async fn logs_are_read_through_a_single_use_ticket() {
 async fn file_is_streamed_in_parts_and_agent_errors_keep_their_kind() {
     let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
-    let agent = FakeAgent::new(&cluster, "n1").await;
+    let agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
     let job = admin.submit(TWO_RANK_JOB).await.unwrap();
     stream.wait_for_assignments().await;
@@ -174,7 +174,7 @@ async fn file_is_streamed_in_parts_and_agent_errors_keep_their_kind() {
 async fn unknown_task_or_rank_and_disconnected_agent_give_clear_errors() {
     let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
-    let agent = FakeAgent::new(&cluster, "n1").await;
+    let agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
     let job = admin.submit(TWO_RANK_JOB).await.unwrap();
     let request = v1::LogsRequest { job_id: job.job_id, task_index: 5, ..Default::default() };
@@ -197,7 +197,7 @@ async fn unknown_task_or_rank_and_disconnected_agent_give_clear_errors() {
 async fn data_call_is_repeated_after_the_agent_reconnects() {
     let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
-    let agent = FakeAgent::new(&cluster, "n1").await;
+    let agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
     let job = admin.submit(TWO_RANK_JOB).await.unwrap();
     stream.wait_for_assignments().await;
@@ -227,7 +227,7 @@ async fn job_without_an_attempt_has_no_logs() {
 #[tokio::test]
 async fn coordinator_restarted_from_a_snapshot_knows_the_running_attempts() {
     let cluster = TestCluster::start().await;
-    let mut agent = FakeAgent::new(&cluster, "n1").await;
+    let mut agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
     let job = cluster.admin().submit(TWO_RANK_JOB).await.unwrap();
     let (desired, _) = stream.wait_for_assignments().await;
@@ -255,7 +255,7 @@ async fn coordinator_restarted_from_a_snapshot_knows_the_running_attempts() {
     let reports = agent.next_run_reports(&desired.assignments[0], ExitCause::Exited(3));
     stream.send_reports(&reports).await;
     stream.wait_for_ack(agent.last_report_sequence).await;
-    admin.wait_for_state(&watch_start, JobState::Failed).await;
+    admin.wait_for_job_state(&watch_start, JobState::Failed).await;
     let request = v1::ExplainRequest { job_id: job.job_id, task_index: None };
     let explain_response = admin.jobs.explain(request).await.unwrap().into_inner();
     let failure = explain_response.explanation.unwrap().failure.unwrap();
@@ -295,8 +295,8 @@ async fn start_two_node_gang(
 async fn disconnected_node_does_not_block_the_logs_of_other_nodes() {
     let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
-    let first_agent = FakeAgent::new(&cluster, "n1").await;
-    let second_agent = FakeAgent::new(&cluster, "n2").await;
+    let first_agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
+    let second_agent = FakeAgent::join_and_keep_alive(&cluster, "n2").await;
     let (job, [mut stream, second_stream]) =
         start_two_node_gang(&cluster, [&first_agent, &second_agent]).await;
     second_stream.close().await;
@@ -346,8 +346,8 @@ async fn disconnected_node_does_not_block_the_logs_of_other_nodes() {
 async fn following_logs_resumes_after_a_data_stream_breaks() {
     let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
-    let first_agent = FakeAgent::new(&cluster, "n1").await;
-    let second_agent = FakeAgent::new(&cluster, "n2").await;
+    let first_agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
+    let second_agent = FakeAgent::join_and_keep_alive(&cluster, "n2").await;
     let (job, [mut first_stream, mut second_stream]) =
         start_two_node_gang(&cluster, [&first_agent, &second_agent]).await;
     let follow = true;
@@ -404,8 +404,8 @@ async fn following_logs_resumes_after_a_data_stream_breaks() {
 #[tokio::test]
 async fn log_replicas_are_accepted_only_for_the_nodes_own_ranks() {
     let cluster = TestCluster::start().await;
-    let first_agent = FakeAgent::new(&cluster, "n1").await;
-    let second_agent = FakeAgent::new(&cluster, "n2").await;
+    let first_agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
+    let second_agent = FakeAgent::join_and_keep_alive(&cluster, "n2").await;
     let (job, _streams) = start_two_node_gang(&cluster, [&first_agent, &second_agent]).await;
     let replica_chunk = |job_id, rank, text: &'static str| internal::LogCopy {
         job_id,
@@ -442,13 +442,13 @@ async fn log_replicas_are_accepted_only_for_the_nodes_own_ranks() {
 async fn failure_report_includes_the_stderr_tail_of_the_failed_rank() {
     let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
-    let mut agent = FakeAgent::new(&cluster, "n1").await;
+    let mut agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
     let job = admin.submit(TWO_RANK_JOB).await.unwrap();
     let (desired, _) = stream.wait_for_assignments().await;
     let reports = agent.next_run_reports(&desired.assignments[0], ExitCause::Exited(3));
     stream.send_reports(&reports).await;
-    admin.wait_for_state(&job, JobState::Failed).await;
+    admin.wait_for_job_state(&job, JobState::Failed).await;
     let request = v1::ExplainRequest { job_id: job.job_id, task_index: None };
     let explain_call = tokio::spawn(async move { admin.jobs.explain(request).await });
     let call = wait_for_data_call(&mut stream).await;

@@ -19,7 +19,7 @@ use yard_proto::v1;
 const VOLUME_PREFIX: &str = "mount";
 /// The directory name that refers to a job's uploaded code, unless the job has an output of this
 /// name.
-pub const CODE: &str = "code";
+pub const CODE_DIRECTORY_NAME: &str = "code";
 
 /// Narrows the location of a file ([`Place`]) to an attempt, a node or a workspace.
 #[derive(Clone, Debug, Default)]
@@ -175,7 +175,7 @@ impl Place {
             let (name, relative_path) =
                 location.path.split_once('/').unwrap_or((&location.path, ""));
             is_declared = declares_output(cluster, job_id, name).await?;
-            if name == CODE && !is_declared {
+            if name == CODE_DIRECTORY_NAME && !is_declared {
                 let root = v1::FileRoot::Code.into();
                 let path = relative_path.into();
                 return single_task_files(v1::FilePlace { root, path, ..location.clone() });
@@ -324,6 +324,10 @@ fn split_root(path: &str) -> Result<(v1::FileRoot, &str), Error> {
         }
     }
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::CODE_DIRECTORY_NAME as CODE;
 
 #[cfg(test)]
 mod tests {

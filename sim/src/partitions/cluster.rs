@@ -15,7 +15,7 @@ use yard_core::command::{
     FEATURE_LEVEL_MAX, FeatureLevelRaise, JobCommand, NodeCommand, Placement, Plan, PoolConfig,
     Reply, Stamp, TokenScope,
 };
-use yard_core::job::Isolation;
+use yard_core::job::IsolationPolicy;
 use yard_core::lease::{FailureDetector, LeaseGrantor, PromiseResponse};
 use yard_core::lease::{LeaseTimes, LeaseVote, NodeLease, PromiseRecord};
 use yard_core::state::State;
@@ -42,7 +42,7 @@ pub(super) struct Leadership {
     pub(super) member_index: usize,
     pub(super) detector: FailureDetector,
     /// The lease that each node last reported as valid, and when, by the leader's boot clock.
-    pub(super) held_leases: BTreeMap<NodeId, (LeaseId, u64)>,
+    pub(super) reported_leases: BTreeMap<NodeId, (LeaseId, u64)>,
     /// For each arbiter, the leases for which it must promise not to vouch. To vouch is to confirm
     /// to a node without a lease that the coordinators are unavailable, so that its ranks may keep
     /// running.
@@ -107,11 +107,11 @@ impl Cluster {
     }
 
     /// Adds a node, and places one job on it for each of `isolations`.
-    pub(super) fn join_node(&mut self, isolations: &[Isolation]) {
+    pub(super) fn join_node(&mut self, isolations: &[IsolationPolicy]) {
         let node_index = self.state.nodes.len();
         let token = TokenId::from_u128(node_index as u128 + 1);
         let secret_sha256 = [7; 32];
-        let scope = TokenScope::Join(PoolId(0));
+        let scope = TokenScope::JoinPool(PoolId(0));
         let add_token =
             AccessCommand::AddToken { token, secret_sha256, scope, lifetime_ms: 60_000 };
         self.commit_or_panic(ADMIN, Command::Access(add_token));

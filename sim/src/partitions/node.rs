@@ -5,7 +5,7 @@ use crate::clock::{Clock, MS, Micros};
 use yard_common::id::{LeaseId, NodeId};
 use yard_common::limits::LEASE_MS_DEFAULT;
 use yard_core::agent::LeaseDeadlines;
-use yard_core::job::Isolation;
+use yard_core::job::IsolationPolicy;
 use yard_core::lease::LeaseHolder;
 use yard_core::lease::{ArbiterPoll, ArbiterTerms, LeaseTimes};
 
@@ -14,7 +14,7 @@ const KILL_DURATION_US: Micros = 200 * MS;
 
 /// The ranks of one job.
 pub(super) struct Ranks {
-    pub(super) isolation: Isolation,
+    pub(super) isolation: IsolationPolicy,
     /// When the last rank dies. It is set when the stop signal is sent, and so may be in the
     /// future.
     pub(super) dead_at_us: Option<Micros>,
@@ -41,14 +41,14 @@ pub(super) struct Node {
     /// rank runs before then.
     deadlines: Option<LeaseDeadlines>,
     /// The ranks of each job on the node.
-    pub(super) ranks: Vec<Ranks>,
+    pub(super) job_ranks: Vec<Ranks>,
     /// When the node was first marked `Lost`.
     pub(super) lost_at_us: Option<Micros>,
 }
 
 impl Node {
     /// A node without an agent, which has one job for each of `isolations`.
-    pub(super) fn new(clock: Clock, isolations: &[Isolation]) -> Node {
+    pub(super) fn new(clock: Clock, isolations: &[IsolationPolicy]) -> Node {
         let ranks =
             isolations.iter().map(|&isolation| Ranks { isolation, dead_at_us: None }).collect();
         let lease_id = LeaseId(1);
@@ -59,7 +59,7 @@ impl Node {
             lease_id,
             terms: None,
             deadlines: None,
-            ranks,
+            job_ranks: ranks,
             lost_at_us: None,
         }
     }
@@ -89,19 +89,19 @@ impl Node {
     pub(super) fn running_ranks(&self, now_us: Micros) -> impl Iterator<Item = &Ranks> {
         let is_alive =
             move |ranks: &&Ranks| ranks.dead_at_us.is_none_or(|dead_at_us| dead_at_us > now_us);
-        self.ranks.iter().filter(|_| self.deadlines.is_some()).filter(is_alive)
+        self.job_ranks.iter().filter(|_| self.deadlines.is_some()).filter(is_alive)
     }
 
     /// Sets the time of death of ranks whose stop signal is due. They ignore the signal, and die
     /// only by the kill at their deadline.
     pub(super) fn enforce_deadlines(&mut self, now_us: Micros) {
         let Some(deadlines) = self.deadlines else { return };
-        for ranks in self.ranks.iter_mut().filter(|ranks| ranks.dead_at_us.is_none()) {
+        for ranks in self.job_ranks.iter_mut().filter(|ranks| ranks.dead_at_us.is_none()) {
             let class = ranks.isolation.class;
             let extra_ms = ranks.lease_extra_ms();
             let grace_ms = u64::MAX;
             if self.clock.now_ms(now_us) >= deadlines.signal_at_ms(class, extra_ms, grace_ms) {
-                let kill_at_us = self.clock.true_time_us(deadlines.deadline_ms(class, extra_ms));
+                let kill_at_us = self.clock.true_time_us(deadlines.kill_at_ms(class, extra_ms));
                 ranks.dead_at_us = Some(kill_at_us + KILL_DURATION_US);
             }
         }
@@ -109,7 +109,7 @@ impl Node {
 
     /// Kills all ranks immediately.
     pub(super) fn kill_ranks(&mut self, now_us: Micros) {
-        for ranks in &mut self.ranks {
+        for ranks in &mut self.job_ranks {
             ranks.dead_at_us =
                 Some(ranks.dead_at_us.map_or(now_us, |dead_at_us| dead_at_us.min(now_us)));
         }

@@ -48,7 +48,7 @@ fn populated_state() -> State {
     let schedule = DrainSchedule { delay_ms: 60_000, grace_ms: None, reason: String::new() };
     cluster.apply_ok(admin, Command::Node(NodeCommand::Drain { node: node_b, schedule }));
     let provider = cluster.add_provider("cloud");
-    let pool = cluster.add_managed_pool("gpu", machines::default_provisioning(provider));
+    let pool = cluster.add_managed_pool("gpu", machines::default_provisioning_settings(provider));
     let machine_ids = cluster.order_machines(pool, 1);
     cluster.boot_machine(machine_ids[0], 2);
     cluster.state
@@ -94,7 +94,7 @@ fn machine_corruptions() -> Vec<(Rule, Corruption)> {
     vec![
         (Rule::Services, |state| state.services = OrderedMap::default()),
         (Rule::Services, |state| state.principals[PROVIDER].unix_login = Some("ada".into())),
-        (Rule::Machines, |state| state.machine_index.live = OrderedMap::default()),
+        (Rule::Machines, |state| state.machine_index.not_deleted = OrderedMap::default()),
         (Rule::Machines, |state| state.last_machine_id = 0),
         (Rule::Machines, |state| state.machines[MACHINE].provider = PrincipalId(0)),
         (Rule::Machines, |state| state.machines[MACHINE].node = None),
@@ -113,16 +113,16 @@ fn job_and_node_corruptions() -> Vec<(Rule, Corruption)> {
         (Rule::JobState, |state| state.jobs[QUEUED_JOB].state = JobState::Running),
         (Rule::JobState, |state| state.jobs[RUNNING_JOB].allocation_count = 2),
         (Rule::JobState, |state| state.jobs[FINISHED_JOB].finished_at = None),
-        (Rule::JobState, |state| state.jobs[FINISHED_JOB].blockers.unfinished_dependencies = 1),
+        (Rule::JobState, |state| state.jobs[FINISHED_JOB].blockers.unfinished_dependency_count = 1),
         (Rule::Pending, |state| state.pending_jobs = OrderedMap::default()),
         (Rule::Pending, |state| {
             let pending_key = state.jobs[BLOCKED_JOB].pending_key(BLOCKED_JOB);
             state.pending_jobs.insert(pending_key, ());
         }),
         (Rule::Blocked, |state| state.jobs[QUEUED_JOB].blockers.earliest_start_at_ms = 5),
-        (Rule::Blocked, |state| state.jobs[BLOCKED_JOB].blockers.unfinished_dependencies = 0),
+        (Rule::Blocked, |state| state.jobs[BLOCKED_JOB].blockers.unfinished_dependency_count = 0),
         (Rule::Attempt, |state| {
-            state.allocations[GANG_ALLOCATION].chain = Chain::one(0, AttemptNumber(2))
+            state.allocations[GANG_ALLOCATION].chain = Chain::of_one_task(0, AttemptNumber(2))
         }),
         (Rule::Attempt, |state| {
             let tasks = Tasks::new(TaskRange::one(0), TaskPhase::Running(AllocationId(404)));
@@ -131,15 +131,15 @@ fn job_and_node_corruptions() -> Vec<(Rule, Corruption)> {
         (Rule::Attempt, |state| {
             state.jobs[RUNNING_JOB].tasks = Tasks::new(TaskRange::one(0), TaskPhase::Queued)
         }),
-        (Rule::Attempt, |state| state.allocations[GANG_ALLOCATION].started_tasks = 1),
-        (Rule::Chain, |state| state.allocations[GANG_ALLOCATION].ended_tasks = 1),
+        (Rule::Attempt, |state| state.allocations[GANG_ALLOCATION].started_task_count = 1),
+        (Rule::Chain, |state| state.allocations[GANG_ALLOCATION].ended_task_count = 1),
         (Rule::Chain, |state| state.allocations[GANG_ALLOCATION].state = AttemptState::Stopping),
         (Rule::Chain, |state| {
             state.allocations[GANG_ALLOCATION].stop_cause = Some(ExitCause::Preempted)
         }),
         (Rule::Gang, |state| state.allocations[GANG_ALLOCATION].assignments.truncate(1)),
         (Rule::Gang, |state| state.allocations[GANG_ALLOCATION].assignments[1].node = NODE_A),
-        (Rule::NodeAccounting, |state| state.nodes[NODE_A].used = Amounts::ZERO),
+        (Rule::NodeAccounting, |state| state.nodes[NODE_A].used_amounts = Amounts::ZERO),
         (Rule::NodeAccounting, |state| state.nodes[NODE_A].allocations = OrderedMap::default()),
         (Rule::NodeAccounting, |state| state.nodes[NODE_A].leftovers = OrderedMap::default()),
         (Rule::NodeAccounting, |state| drop(state.allocations.remove(GANG_ALLOCATION))),
@@ -159,8 +159,8 @@ fn job_and_node_corruptions() -> Vec<(Rule, Corruption)> {
 
 fn index_and_reference_corruptions() -> Vec<(Rule, Corruption)> {
     vec![
-        (Rule::RequestShapes, |state| {
-            state.jobs[QUEUED_JOB].request_shape = state.jobs[RUNNING_JOB].request_shape
+        (Rule::TaskShapes, |state| {
+            state.jobs[QUEUED_JOB].task_shape_id = state.jobs[RUNNING_JOB].task_shape_id
         }),
         (Rule::Dedup, |state| state.jobs[QUEUED_JOB].request_id = RequestId::from_u128(404)),
         (Rule::Dedup, |state| drop(state.jobs.remove(FINISHED_JOB))),
@@ -168,9 +168,11 @@ fn index_and_reference_corruptions() -> Vec<(Rule, Corruption)> {
         (Rule::Timers, |state| state.jobs[QUEUED_JOB].blockers.earliest_start_at_ms = 5),
         (Rule::Timers, |state| state.allocations[GANG_ALLOCATION].deadline_at_ms = None),
         (Rule::Timers, |state| state.nodes[NODE_A].maintenance_until_ms = u64::MAX),
-        (Rule::Timers, |state| state.nodes[NODE_A].is_agent_back = true),
+        (Rule::Timers, |state| state.nodes[NODE_A].has_returned_from_maintenance = true),
         (Rule::Dependents, |state| state.dependents = OrderedMap::default()),
-        (Rule::Dependents, |state| state.jobs[BLOCKED_JOB].blockers.unfinished_dependencies = 2),
+        (Rule::Dependents, |state| {
+            state.jobs[BLOCKED_JOB].blockers.unfinished_dependency_count = 2
+        }),
         (Rule::FinishedJobs, |state| state.finished_jobs = OrderedMap::default()),
         (Rule::Names, |state| state.nodes[NODE_A].name = "c".into()),
         (Rule::Names, |state| state.queues[QueueId(0)].name = "c".into()),
@@ -182,8 +184,8 @@ fn index_and_reference_corruptions() -> Vec<(Rule, Corruption)> {
         (Rule::References, |state| state.queues[QueueId(0)].settings.pools = vec![PoolId(404)]),
         (Rule::References, |state| state.volumes[MountId(0)].workspace = WorkspaceId(404)),
         (Rule::References, |state| {
-            let grant = Grant { workspace: Some(WorkspaceId(404)), role: Role::User };
-            state.principals[PrincipalId(0)].grants.push(grant);
+            let grant = RoleGrant { workspace: Some(WorkspaceId(404)), role: Role::User };
+            state.principals[PrincipalId(0)].role_grants.push(grant);
         }),
         (Rule::SchedulingRecords, |state| {
             let (key, promise) = state.resource_promises.first().expect("a promise");
@@ -193,7 +195,7 @@ fn index_and_reference_corruptions() -> Vec<(Rule, Corruption)> {
         }),
         (Rule::SchedulingRecords, |state| drop(state.jobs.remove(QUEUED_JOB))),
         (Rule::Admin, |state| state.principals[PrincipalId(0)].is_disabled = true),
-        (Rule::Members, add_coordinator_with_unassigned_id),
+        (Rule::CoordinatorIds, add_coordinator_with_unassigned_id),
     ]
 }
 

@@ -9,16 +9,16 @@ const ADDRESSES_MAX: usize = 4 * VOTERS_MAX;
 
 /// The known coordinator addresses, and the one to try next.
 #[derive(Clone, Debug)]
-pub(crate) struct Route {
+pub(crate) struct AddressRotation {
     addresses: Vec<String>,
     current_index: usize,
 }
 
-impl Route {
+impl AddressRotation {
     /// A rotation that starts at the first of `addresses`. Duplicates are dropped, because a call
     /// is retried until it has tried as many distinct addresses as the rotation has.
-    pub(crate) fn new(addresses: &[String]) -> Route {
-        let mut rotation = Route { addresses: Vec::new(), current_index: 0 };
+    pub(crate) fn new(addresses: &[String]) -> AddressRotation {
+        let mut rotation = AddressRotation { addresses: Vec::new(), current_index: 0 };
         rotation.update_coordinators(addresses);
         rotation
     }
@@ -150,19 +150,19 @@ impl RetryState {
 mod tests {
     use super::*;
 
-    fn three_address_route() -> Route {
-        Route::new(&["a:1".into(), "b:1".into(), "c:1".into()])
+    fn three_address_rotation() -> AddressRotation {
+        AddressRotation::new(&["a:1".into(), "b:1".into(), "c:1".into()])
     }
 
     #[test]
     fn a_repeated_address_counts_once() {
-        let rotation = Route::new(&["b:1".into(), "a:1".into(), "b:1".into()]);
+        let rotation = AddressRotation::new(&["b:1".into(), "a:1".into(), "b:1".into()]);
         assert_eq!((rotation.len(), rotation.current()), (2, Some("b:1")));
     }
 
     #[test]
     fn failures_rotate_through_the_addresses() {
-        let mut rotation = three_address_route();
+        let mut rotation = three_address_rotation();
         let mut tried_addresses = Vec::new();
         for _ in 0..4 {
             let address = rotation.current().unwrap().to_string();
@@ -170,12 +170,12 @@ mod tests {
             tried_addresses.push(address);
         }
         assert_eq!(tried_addresses, ["a:1", "b:1", "c:1", "a:1"]);
-        assert_eq!(Route::new(&[]).current(), None);
+        assert_eq!(AddressRotation::new(&[]).current(), None);
     }
 
     #[test]
     fn repeated_failure_of_one_address_advances_only_once() {
-        let mut rotation = three_address_route();
+        let mut rotation = three_address_rotation();
         rotation.advance_from("a:1");
         rotation.advance_from("a:1");
         assert_eq!(rotation.current(), Some("b:1"));
@@ -183,7 +183,7 @@ mod tests {
 
     #[test]
     fn hints_are_followed_up_to_the_address_limit() {
-        let mut rotation = three_address_route();
+        let mut rotation = three_address_rotation();
         rotation.prefer("c:1");
         assert_eq!((rotation.current(), rotation.len()), (Some("c:1"), 3));
         rotation.prefer("d:1");
@@ -196,7 +196,7 @@ mod tests {
 
     #[test]
     fn update_puts_new_coordinators_first_and_keeps_the_current_one() {
-        let mut rotation = three_address_route();
+        let mut rotation = three_address_rotation();
         rotation.advance_from("a:1");
         rotation.update_coordinators(&["d:1".into(), "b:1".into()]);
         assert_eq!(rotation.addresses, ["d:1", "b:1", "a:1", "c:1"]);

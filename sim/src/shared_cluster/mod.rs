@@ -6,8 +6,8 @@
 //! by counting GPUs. The module `oracle` does the counting; `job_order` and `preemption` check the
 //! invariants.
 
+mod job_order;
 mod oracle;
-mod order;
 mod preemption;
 mod world;
 

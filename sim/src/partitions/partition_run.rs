@@ -1,7 +1,7 @@
 //! One run of the partition simulation: simulates a fleet and its faults in steps of 250 ms, and
 //! checks the rules after each step.
 
-use super::TrialTotals;
+use super::RunTotals;
 use super::cluster::{Cluster, FENCE_TIME_MS, Leadership, MEMBER_COUNT};
 use super::faults::{Episode, Fault, FaultProfile, draw_episodes};
 use super::node::Node;
@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, VecDeque};
 use yard_common::heartbeat;
 use yard_common::id::{LeaseId, NodeId};
 use yard_core::command::{Actor, Command, NodeCommand};
-use yard_core::job::{Isolation, IsolationClass};
+use yard_core::job::{IsolationClass, IsolationPolicy};
 use yard_core::lease::{
     ArbiterPoll, ArbiterTerms, LeaseTimes, Renewal, RenewalAck, TermsAck, VouchQuery,
 };
@@ -56,7 +56,7 @@ enum Message {
 /// A message in transit: sender, recipient and content.
 type Packet = (Party, Party, Message);
 
-pub(super) struct Trial<'a> {
+pub(super) struct PartitionRun<'a> {
     rng: Rng,
     fault_profile: FaultProfile,
     episodes: Vec<Episode>,
@@ -71,7 +71,7 @@ pub(super) struct Trial<'a> {
     due_packets: VecDeque<Packet>,
     /// The messages that arrive in later steps, by arrival time.
     delayed_packets: BTreeMap<Micros, Vec<Packet>>,
-    totals: &'a mut TrialTotals,
+    totals: &'a mut RunTotals,
     /// The heartbeat interval. In a quarter of the runs, it is that of a large fleet.
     heartbeat_interval_ms: u64,
 }
@@ -82,8 +82,8 @@ fn draw_clock(rng: &mut Rng) -> Clock {
     Clock::new(0, drift_ppm)
 }
 
-impl Trial<'_> {
-    pub(super) fn new(seed: u64, totals: &mut TrialTotals) -> Trial<'_> {
+impl PartitionRun<'_> {
+    pub(super) fn new(seed: u64, totals: &mut RunTotals) -> PartitionRun<'_> {
         let rng_stream = 9;
         let mut rng = Rng::new(seed, rng_stream);
         // The width of each range is the weight of its profile.
@@ -96,7 +96,7 @@ impl Trial<'_> {
         let node_count =
             if rng.chance_permille(30) { rng.between(14, 30) } else { rng.between(2, 6) } as usize;
         let requested_interval_ms = if seed % 4 == 3 { u64::MAX } else { 0 };
-        Trial {
+        PartitionRun {
             heartbeat_interval_ms: heartbeat::clamp_interval_ms(
                 requested_interval_ms,
                 LeaseTimes::DEFAULT.lease_ms(),
@@ -160,7 +160,7 @@ impl Trial<'_> {
         for episode in self.episodes.iter().filter(is_active).filter(is_new) {
             match &episode.fault {
                 Fault::Outage(member_mask) => {
-                    self.totals.outages += u64::from(member_mask.count_ones() > 1)
+                    self.totals.outage_count += u64::from(member_mask.count_ones() > 1)
                 }
                 Fault::Join(count) => self.pending_join_count += count,
                 Fault::Partition(partition) if partition.blocks_lease_renewal() => {
@@ -169,9 +169,9 @@ impl Trial<'_> {
                         nodes.filter(|(node_index, _)| partition.node_mask >> node_index & 1 == 1);
                     let ranks = isolated_nodes.flat_map(|(_, node)| node.running_ranks(now_us));
                     let classes: Vec<_> = ranks.map(|ranks| ranks.isolation.class).collect();
-                    self.totals.strict_partitions +=
+                    self.totals.strict_partition_count +=
                         u64::from(classes.contains(&IsolationClass::Strict));
-                    self.totals.fenced_partitions +=
+                    self.totals.fenced_partition_count +=
                         u64::from(classes.contains(&IsolationClass::Fenced));
                 }
                 Fault::Partition(_) | Fault::AgentDown(_) | Fault::LossyNetwork => {}
@@ -226,7 +226,7 @@ impl Trial<'_> {
             let fenced = IsolationClass::Fenced;
             let class_choices: [&[_]; 6] =
                 [&[strict], &[strict], &[fenced], &[fenced], &[strict, fenced], &[]];
-            let draw_isolation = |class: &IsolationClass, rng: &mut Rng| Isolation {
+            let draw_isolation = |class: &IsolationClass, rng: &mut Rng| IsolationPolicy {
                 class: *class,
                 lease_ms: rng.chance_permille(150).then(|| rng.between(2_000, 9_000)),
             };
@@ -235,7 +235,7 @@ impl Trial<'_> {
                 .pick(&class_choices)
                 .iter()
                 .map(|class| draw_isolation(class, &mut self.rng));
-            let isolations: Vec<Isolation> = isolations.collect();
+            let isolations: Vec<IsolationPolicy> = isolations.collect();
             self.cluster.join_node(&isolations);
             self.nodes.push(Node::new(draw_clock(&mut self.rng), &isolations));
         }
@@ -309,7 +309,9 @@ impl Trial<'_> {
                 grantor.on_renewal(&renewal, now_ms).ok().map(Message::RenewalAck)
             }
             (Message::Ping(held_lease), _, Some(leadership)) => {
-                leadership.held_leases.extend(held_lease.map(|lease| (node_id, (lease, now_ms))));
+                leadership
+                    .reported_leases
+                    .extend(held_lease.map(|lease| (node_id, (lease, now_ms))));
                 let promises =
                     leadership.requested_promises.get(&node_id).cloned().unwrap_or_default();
                 let node = &cluster.state.nodes[node_id];
@@ -385,17 +387,17 @@ impl Trial<'_> {
         let now_ms = cluster.members[leadership.member_index].clock.now_ms(self.now_us);
         let verdict = leadership.detector.evaluate(
             &cluster.state,
-            |node_id| leadership.held_leases.get(&node_id).copied(),
+            |node_id| leadership.reported_leases.get(&node_id).copied(),
             now_ms,
         );
         leadership.requested_promises = verdict.arbiter_requests;
         let commands = verdict.commands.into_iter().map(Command::Node);
-        for command in commands.chain(verdict.next_arbiter_set.map(Command::Cluster)) {
+        for command in commands.chain(verdict.next_arbiter_set_command.map(Command::Cluster)) {
             if cluster.commit(Actor::Leader, &command).is_some()
                 && let Command::Node(NodeCommand::Lost(loss)) = command
             {
                 self.nodes[loss.node.0 as usize].lost_at_us.get_or_insert(self.now_us);
-                self.totals.nodes_lost += 1;
+                self.totals.lost_node_count += 1;
             }
         }
     }
@@ -412,7 +414,7 @@ impl Trial<'_> {
                 description: format!("node {node_index} {problem} at {now_ms} ms, in {episodes:?}"),
             })
         };
-        let is_fenced = |isolation: Isolation| isolation.class == IsolationClass::Fenced;
+        let is_fenced = |isolation: IsolationPolicy| isolation.class == IsolationClass::Fenced;
         // How long the node has been partitioned, if it is the single isolated node of this run.
         let isolated_for_us = self.episodes.iter().find_map(|episode| match &episode.fault {
             Fault::Partition(partition)
@@ -440,7 +442,7 @@ impl Trial<'_> {
             let overlap_ms = overlap_us.saturating_sub(extra_us) / MS;
             self.totals.overlap_ms_max = self.totals.overlap_ms_max.max(overlap_ms);
         }
-        let lease_ms = node.ranks.iter().filter_map(|ranks| ranks.isolation.lease_ms).max();
+        let lease_ms = node.job_ranks.iter().filter_map(|ranks| ranks.isolation.lease_ms).max();
         let lease_us = lease_ms.unwrap_or(0).max(LeaseTimes::DEFAULT.lease_ms()) * MS;
         if isolated_for_us
             .is_some_and(|isolated_for_us| isolated_for_us > lease_us + LOSS_DELAY_US_MAX)
@@ -448,7 +450,7 @@ impl Trial<'_> {
         {
             return violation("lone_cut", "is the only partitioned node, but not marked Lost");
         }
-        let mut fenced_ranks = node.ranks.iter().filter(|ranks| is_fenced(ranks.isolation));
+        let mut fenced_ranks = node.job_ranks.iter().filter(|ranks| is_fenced(ranks.isolation));
         let has_lost_fenced_ranks =
             fenced_ranks.any(|ranks| ranks.dead_at_us.is_some() || node.lost_at_us.is_some());
         if has_lost_fenced_ranks

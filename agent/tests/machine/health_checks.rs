@@ -3,7 +3,7 @@
 
 use crate::machine::harness::{
     DataDirectory, TestNode, WAIT_TIMEOUT, assignment_id, desired_entry, shim_directory,
-    single_task,
+    single_task_chain,
 };
 use tokio::sync::mpsc::{self, Receiver};
 use tokio::time::timeout;
@@ -14,7 +14,9 @@ use yard_core::agent::{AssignmentId, DesiredPhase};
 
 /// Starts a node that requests a health check before every assignment. Returns the node, and the
 /// receiver of those requests.
-async fn start_checking_node(data_dir: DataDirectory) -> (TestNode, Receiver<HealthCheckRequest>) {
+async fn start_node_with_health_checks(
+    data_dir: DataDirectory,
+) -> (TestNode, Receiver<HealthCheckRequest>) {
     let (check_tx, check_rx) = mpsc::channel(16);
     let configure = |options: &mut DriverOptions| {
         options.health_checks = Some(HealthCheckOptions { checks_all_jobs: true, queue: check_tx })
@@ -22,7 +24,7 @@ async fn start_checking_node(data_dir: DataDirectory) -> (TestNode, Receiver<Hea
     (TestNode::start_with(data_dir, "n1", configure).await, check_rx)
 }
 
-async fn next_check(check_rx: &mut Receiver<HealthCheckRequest>) -> HealthCheckRequest {
+async fn next_check_request(check_rx: &mut Receiver<HealthCheckRequest>) -> HealthCheckRequest {
     timeout(WAIT_TIMEOUT, check_rx.recv())
         .await
         .expect("the driver requests a check in time")
@@ -31,7 +33,7 @@ async fn next_check(check_rx: &mut Receiver<HealthCheckRequest>) -> HealthCheckR
 
 /// Waits for the request to check the node before an assignment starts. Returns that assignment.
 async fn next_preflight_check(check_rx: &mut Receiver<HealthCheckRequest>) -> AssignmentId {
-    match next_check(check_rx).await {
+    match next_check_request(check_rx).await {
         HealthCheckRequest::Preflight(request) => request.id,
         other => panic!("{other:?}"),
     }
@@ -39,17 +41,17 @@ async fn next_preflight_check(check_rx: &mut Receiver<HealthCheckRequest>) -> As
 
 #[tokio::test]
 async fn a_check_that_an_agent_restart_interrupts_is_repeated() {
-    let (mut old_node, mut check_rx) = start_checking_node(DataDirectory::new()).await;
+    let (mut old_node, mut check_rx) = start_node_with_health_checks(DataDirectory::new()).await;
     old_node.start_job(1, "command: 'echo here'").await;
     assert_eq!(next_preflight_check(&mut check_rx).await, assignment_id(1));
     let TestNode { data_dir, driver, .. } = old_node;
     driver.shutdown().await.unwrap();
     // Restart twice: the pending check must survive both restarts.
-    let (old_node, mut check_rx) = start_checking_node(data_dir).await;
+    let (old_node, mut check_rx) = start_node_with_health_checks(data_dir).await;
     assert_eq!(next_preflight_check(&mut check_rx).await, assignment_id(1));
     let TestNode { data_dir, driver, .. } = old_node;
     driver.shutdown().await.unwrap();
-    let (mut new_node, mut check_rx) = start_checking_node(data_dir).await;
+    let (mut new_node, mut check_rx) = start_node_with_health_checks(data_dir).await;
     assert_eq!(next_preflight_check(&mut check_rx).await, assignment_id(1));
     let (_, statuses) = new_node.driver.statuses().await.unwrap();
     assert!(
@@ -68,12 +70,12 @@ async fn a_check_that_an_agent_restart_interrupts_is_repeated() {
 
 #[tokio::test]
 async fn a_job_that_fails_its_check_after_a_restart_never_starts() {
-    let (mut old_node, mut check_rx) = start_checking_node(DataDirectory::new()).await;
+    let (mut old_node, mut check_rx) = start_node_with_health_checks(DataDirectory::new()).await;
     old_node.start_job(1, "command: 'echo here'").await;
     next_preflight_check(&mut check_rx).await;
     let TestNode { data_dir, driver, .. } = old_node;
     driver.shutdown().await.unwrap();
-    let (mut new_node, mut check_rx) = start_checking_node(data_dir).await;
+    let (mut new_node, mut check_rx) = start_node_with_health_checks(data_dir).await;
     next_preflight_check(&mut check_rx).await;
     let failure =
         yard_agent::driver::StartFailure { step: PrepareStep::NodeCheck, reason: "no".into() };
@@ -88,14 +90,14 @@ async fn a_job_that_fails_its_check_after_a_restart_never_starts() {
 }
 
 #[tokio::test]
-async fn the_node_is_checked_once_after_failures_and_not_after_a_stop() {
-    let (mut node, mut check_rx) = start_checking_node(DataDirectory::new()).await;
+async fn consecutive_failures_request_one_health_check_and_a_cancellation_none() {
+    let (mut node, mut check_rx) = start_node_with_health_checks(DataDirectory::new()).await;
     node.start_job(1, "command: 'exec sleep 1000'").await;
     assert_eq!(next_preflight_check(&mut check_rx).await, assignment_id(1));
     node.driver.report_preflight_result(assignment_id(1), Ok(())).await.unwrap();
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
     let stop = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 0 };
-    node.send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
+    node.send_desired_set(vec![desired_entry(1, single_task_chain(), stop)], Vec::new()).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     for allocation in [2, 3] {
         node.start_job(allocation, "command: 'exit 3'").await;
@@ -108,7 +110,7 @@ async fn the_node_is_checked_once_after_failures_and_not_after_a_stop() {
         node.wait_until(|reports| reports.is_reaped(assignment_id(allocation))).await;
         if allocation == 2 {
             assert_eq!(
-                next_check(&mut check_rx).await,
+                next_check_request(&mut check_rx).await,
                 HealthCheckRequest::AfterFailure(assignment_id(2))
             );
         }

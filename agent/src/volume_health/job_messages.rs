@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use yard_agent_base::logs::{AttemptLogs, StreamKind, WriterId};
 use yard_agent_base::paths::Paths;
 use yard_agent_base::shim_dir::SHIM_INPUT_FILE;
-use yard_agent_base::task_files::open_stream;
+use yard_agent_base::task_files::open_for_appending;
 use yard_agent_shim::launch::ShimInput;
 use yard_agent_volumes::mounts::{ClientError, RotationOutcome};
 use yard_common::id::JobId;
@@ -18,7 +18,7 @@ use yard_core::agent::AssignmentId;
 /// How many bytes at the end of a log [`JobLog::tail_contains`] reads.
 const TAIL_BYTES: usize = 4 * 1024;
 /// The problem that is reported for a mount that could not switch to the new value of its secret.
-const OLD_KEY_PROBLEM: &str = "still uses its previous key";
+const PROBLEM_OLD_SECRET: &str = "still uses its previous key";
 
 /// Messages by topic: the cause of a mount client's error, `fault` or `key`. A job's log gets one
 /// message per topic, until the problem clears and recurs.
@@ -27,7 +27,7 @@ type MessagesByTopic = BTreeMap<&'static str, String>;
 /// Decides which messages about one mount each of its jobs gets. It tracks the rotations of the
 /// mount's secret, and the messages that each assignment has received.
 #[derive(Debug, Default)]
-pub(super) struct VolumeNotices {
+pub(super) struct JobMessageTracker {
     /// Why the mount could not switch to the new value of its secret.
     rotation_failure: Option<String>,
     /// The message that says when the last rotated secret takes effect, and the assignments that
@@ -37,7 +37,7 @@ pub(super) struct VolumeNotices {
     notified_topics: BTreeMap<AssignmentId, Vec<&'static str>>,
 }
 
-impl VolumeNotices {
+impl JobMessageTracker {
     /// Records the outcome of a secret rotation for the `assignments` that use the mount. Returns
     /// whether [`Self::secret_problem`] has changed.
     pub(super) fn record_rotation(
@@ -45,21 +45,21 @@ impl VolumeNotices {
         rotation: RotationOutcome,
         assignments: Vec<AssignmentId>,
     ) -> bool {
-        let previous_problem = self.key_problem();
+        let previous_problem = self.secret_problem();
         self.rotation_failure = match rotation {
             RotationOutcome::Unchanged => None,
-            RotationOutcome::Switched(effect) => {
+            RotationOutcome::Applied(effect) => {
                 self.last_rotation = Some((effect, assignments));
                 None
             }
             RotationOutcome::NotApplied(reason) => Some(reason),
         };
-        self.key_problem() != previous_problem
+        self.secret_problem() != previous_problem
     }
 
     /// The problem that the node reports if the mount could not switch to its new secret.
-    pub(super) fn key_problem(&self) -> Option<&'static str> {
-        self.rotation_failure.as_ref().map(|_| OLD_KEY_PROBLEM)
+    pub(super) fn secret_problem(&self) -> Option<&'static str> {
+        self.rotation_failure.as_ref().map(|_| PROBLEM_OLD_SECRET)
     }
 
     /// Returns the messages that an assignment has not received yet, and marks them as received.
@@ -79,7 +79,7 @@ impl VolumeNotices {
         }
         if let Some(reason) = &self.rotation_failure {
             let message = format!(
-                "the volume's secret has changed, but the mount {OLD_KEY_PROBLEM}: {reason}. \
+                "the volume's secret has changed, but the mount {PROBLEM_OLD_SECRET}: {reason}. \
                  Writes are lost if that key is revoked; a new attempt uses the current secret: \
                  yard requeue"
             );
@@ -154,7 +154,7 @@ impl JobLog {
         tracing::warn!(job = %self.job, notice = message, "volume notice for a job");
         let line = format!("yard: {message}\n");
         // On a full disk, the message is still in the agent's log.
-        let _ = open_stream(&self.path).and_then(|mut file| file.write_all(line.as_bytes()));
+        let _ = open_for_appending(&self.path).and_then(|mut file| file.write_all(line.as_bytes()));
     }
 
     /// Whether the end of the log contains a text.
@@ -178,12 +178,13 @@ mod tests {
     use yard_common::id::AllocationId;
 
     const EXISTING_ASSIGNMENT: AssignmentId =
-        AssignmentId { allocation: AllocationId(1), group: 0 };
-    const NEW_ASSIGNMENT: AssignmentId = AssignmentId { allocation: AllocationId(2), group: 0 };
+        AssignmentId { allocation: AllocationId(1), group_index: 0 };
+    const NEW_ASSIGNMENT: AssignmentId =
+        AssignmentId { allocation: AllocationId(2), group_index: 0 };
 
     #[test]
     fn each_job_gets_a_message_once_while_its_cause_lasts() {
-        let mut tracker = VolumeNotices::default();
+        let mut tracker = JobMessageTracker::default();
         assert!(tracker.record_rotation(
             RotationOutcome::NotApplied("s3fs cannot reload it".into()),
             vec![EXISTING_ASSIGNMENT]
@@ -204,9 +205,9 @@ mod tests {
         assert_eq!(tracker.take_new_messages(EXISTING_ASSIGNMENT, None, &errors), [""; 0]);
 
         assert!(
-            tracker.record_rotation(RotationOutcome::Switched("done"), vec![EXISTING_ASSIGNMENT])
+            tracker.record_rotation(RotationOutcome::Applied("done"), vec![EXISTING_ASSIGNMENT])
         );
-        assert_eq!(tracker.key_problem(), None);
+        assert_eq!(tracker.secret_problem(), None);
         assert_eq!(
             tracker.take_new_messages(EXISTING_ASSIGNMENT, None, &[]),
             ["the volume's secret has changed; done"]

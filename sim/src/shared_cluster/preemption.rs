@@ -106,7 +106,8 @@ fn check_victims(round: &Round<'_>, preemption: &Preemption) -> Result<(), Viola
 /// unnecessary. Later holds also depend on the round's earlier decisions, so only the first can be
 /// checked exactly.
 fn check_first_hold(round: &Round<'_>) -> Result<(), Violation> {
-    let first_hold = round.result.withheld.holds.first().filter(|hold| hold.placements_before == 0);
+    let first_hold =
+        round.result.withheld.holds.first().filter(|hold| hold.earlier_placement_count == 0);
     let Some(hold) = first_hold.filter(|_| round.is_unconstrained()) else { return Ok(()) };
     let state = round.state;
     let job = &round.state.jobs[hold.job];

@@ -11,7 +11,7 @@ use yard_common::id::{JobId, NodeId, PoolId};
 use yard_common::limits::NODE_ASSIGNMENTS_MAX;
 use yard_common::state::NodeState;
 use yard_core::command::AssignmentChoice;
-use yard_core::fit::{check_selector, label_of};
+use yard_core::fit::{check_selector, label_value};
 use yard_core::job::Group;
 use yard_core::state::{Job, Node};
 
@@ -59,7 +59,7 @@ impl<'a> Oracle<'a> {
     pub(super) fn planned_amounts(&self, id: JobId, assignment: &AssignmentChoice) -> Amounts {
         let node = &self.state.nodes[assignment.node];
         let job = &self.state.jobs[id];
-        let shape = self.state.request_shapes.get(job.request_shape);
+        let shape = self.state.task_shapes.get(job.task_shape_id);
         if shape.is_exclusive {
             return node.inventory.amounts;
         }
@@ -69,7 +69,7 @@ impl<'a> Oracle<'a> {
     /// The pools that a job may use.
     pub(super) fn allowed_pools(&self, job: &Job) -> Vec<PoolId> {
         let queue_pools = &self.state.queues[job.queue].settings.pools;
-        let required_pool = self.state.request_shapes.get(job.request_shape).pool;
+        let required_pool = self.state.task_shapes.get(job.task_shape_id).pool;
         let pools = self.state.pools.iter().map(|(id, _)| id);
         pools
             .filter(|pool| queue_pools.is_empty() || queue_pools.contains(pool))
@@ -133,8 +133,9 @@ impl<'a> Oracle<'a> {
             drain_at_ms > self.now_ms
                 && (assumption == Assumption::NoPlannedDrains || ends_before_drain)
         });
-        let is_healthy = !(node.is_cordoned || node.is_unhealthy || node.is_setup_due);
-        let is_in_maintenance = !node.is_agent_back && node.maintenance_until_ms > self.now_ms;
+        let is_healthy = !(node.is_cordoned || node.is_unhealthy || node.is_setup_incomplete);
+        let is_in_maintenance =
+            !node.has_returned_from_maintenance && node.maintenance_until_ms > self.now_ms;
         is_up && is_clear_of_drain && is_healthy && !is_in_maintenance
     }
 
@@ -147,7 +148,7 @@ impl<'a> Oracle<'a> {
         (id, node): (NodeId, &Node),
         assumption: Assumption,
     ) -> bool {
-        let shape = self.state.request_shapes.get(job.request_shape);
+        let shape = self.state.task_shapes.get(job.task_shape_id);
         let free = self.free_capacity(id, node, assumption);
         let pool = &self.state.pools[node.pool];
         let first_model = node.grantable_devices().next().map(|(_, device)| device.model.as_str());
@@ -171,20 +172,20 @@ impl<'a> Oracle<'a> {
         let topology_label = shape.selector.required_topology_level.as_ref();
         node.pool == domain.pool
             && topology_label.is_none_or(|topology_label| {
-                label_of(node, topology_label) == domain.topology_value
+                label_value(node, topology_label) == domain.topology_value
             })
             && check_selector(shape, &self.state.queues[job.queue].settings.pools, node).is_ok()
             && self.accepts_job(job, node, assumption)
             && free.occupant_count < NODE_ASSIGNMENTS_MAX
             && (suits_exclusive_job || !shape.is_exclusive)
-            && pool.amounts_of(group).fits(&free.amounts)
+            && pool.per_node_amounts(group).fits(&free.amounts)
             && has_enough_gpus
     }
 
     /// Every placement domain that a job could use.
     fn placement_domains(&self, job: &Job) -> Vec<PlacementDomain<'a>> {
         let state = self.state;
-        let shape = state.request_shapes.get(job.request_shape);
+        let shape = state.task_shapes.get(job.task_shape_id);
         let nodes = || state.nodes.iter().map(|(_, node)| node);
         let devices = nodes().flat_map(|node| node.grantable_devices().map(|(_, device)| device));
         let mut models: BTreeSet<Option<&str>> =
@@ -197,7 +198,7 @@ impl<'a> Oracle<'a> {
         }
         let topology_label = shape.selector.required_topology_level.as_ref();
         let topology_value_of = |node: &'a Node| {
-            topology_label.and_then(|topology_label| label_of(node, topology_label))
+            topology_label.and_then(|topology_label| label_value(node, topology_label))
         };
         let topology_values: BTreeSet<Option<&str>> = nodes().map(topology_value_of).collect();
         let mut domains = Vec::new();
@@ -217,7 +218,7 @@ impl<'a> Oracle<'a> {
     /// Whether a job has one node group and no quota, and avoids no node after a failure there. It
     /// is then easy to decide exactly whether a task fits.
     pub(super) fn is_simple_job(&self, job: &Job) -> bool {
-        let has_one_group = self.state.request_shapes.get(job.request_shape).groups.len() == 1;
+        let has_one_group = self.state.task_shapes.get(job.task_shape_id).groups.len() == 1;
         has_one_group && self.is_unlimited(job) && job.node_to_avoid(self.now_ms).is_none()
     }
 

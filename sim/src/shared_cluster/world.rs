@@ -1,7 +1,7 @@
 //! One run of the shared cluster: its configuration, workload and faults.
 
+use super::job_order::OrderChecker;
 use super::oracle::{GPUS_PER_NODE, PARTS_PER_GPU, Round};
-use super::order::OrderChecker;
 use super::preemption::PreemptionChecker;
 use super::require;
 use crate::instant_cluster::{ADMIN, EPOCH_WALL_MS, InstantCluster, Tenant};
@@ -249,7 +249,7 @@ impl World {
     }
 
     /// Draws the number of nodes of a task, and its GPUs per node.
-    fn random_shape(&mut self) -> TaskShape {
+    fn random_task_shape(&mut self) -> TaskShape {
         let (node_count, gpus_per_node) =
             self.rng.pick(&[(1, 1), (1, 1), (1, 2), (1, 4), (2, 2), (2, 4), (3, 4)]);
         let mut shape = self.job_template.shape.clone();
@@ -266,11 +266,11 @@ impl World {
             Array { tasks, running_max: None, failures_max: None, user_indices: Vec::new() };
         let limit_ms = self.rng.pick(&[5, 15, 40]) * MINUTE_MS;
         let compiled = CompiledJob {
-            shape: self.random_shape(),
+            shape: self.random_task_shape(),
             other_shapes: self
                 .rng
                 .chance_permille(50)
-                .then(|| self.random_shape())
+                .then(|| self.random_task_shape())
                 .into_iter()
                 .collect(),
             array: self.rng.chance_permille(100).then_some(array),

@@ -3,7 +3,7 @@
 
 use super::StorageError;
 use super::open::Store;
-use super::record::{Entry, Identity, Members, Payload, Position, SnapshotMeta, Vote};
+use super::record::{Entry, Identity, MembershipConfig, Payload, Position, SnapshotMeta, Vote};
 use crate::env::{Env, run_blocking};
 use std::path::Path;
 use std::sync::Arc;
@@ -15,19 +15,19 @@ use yard_common::id::{LeaderId, LogIndex};
 ///
 /// # Errors
 /// File system errors, or if the directory already holds data that conflicts with the new log.
-pub async fn seed(
+pub async fn initialize_from_state(
     env: &Arc<dyn Env>,
     path: &Path,
     identity: Identity,
     (last_included, state): (Position, Vec<u8>),
-    members: Members,
+    members: MembershipConfig,
 ) -> Result<(), StorageError> {
     let Store { log, snapshots, writer_exit, lock_guard, .. } =
         Store::open(env, path, identity).await?;
     let meta = SnapshotMeta {
         last_included,
-        members: members.clone(),
-        members_position: Some(last_included),
+        membership: members.clone(),
+        membership_position: Some(last_included),
     };
     let snapshot_write = run_blocking(&**env, move || {
         let mut writer = snapshots.create(meta)?;
@@ -39,10 +39,10 @@ pub async fn seed(
     // Start a new term for the new log, because a Raft member's vote must never be for an earlier
     // term than its snapshot's.
     let leader = LeaderId { term: last_included.leader.term + 1, member: identity.member };
-    log.save_vote(Vote { leader, committed: false }).await?;
+    log.save_vote(Vote { leader, is_committed: false }).await?;
     log.purge(last_included).await?;
     let position = Position { leader, index: LogIndex(last_included.index.0 + 1) };
-    let entry = Entry { position, payload: Payload::Members(members) };
+    let entry = Entry { position, payload: Payload::Membership(members) };
     let (result_tx, result_rx) = oneshot::channel();
     let on_flushed = move |result| {
         // The receiver is awaited below, unless this future is dropped.

@@ -1,7 +1,7 @@
 //! A parallel-coordinates plot, with one axis per parameter and one line per run. A run is a task
 //! of an array, or a job that is not an array.
 
-use super::{COLOR_COUNT, color_class, percent};
+use super::{COLOR_COUNT, color_class, format_percent};
 use maud::{Markup, html};
 use std::collections::BTreeSet;
 use yard_present::view::metrics::format_number;
@@ -114,7 +114,7 @@ pub(crate) fn render(axes: &[Axis]) -> Markup {
                 }
             }
             @for (index, axis) in axes.iter().enumerate() {
-                @let x = percent(index as f64 / last_axis_index as f64);
+                @let x = format_percent(index as f64 / last_axis_index as f64);
                 @let anchor = match index {
                     0 => "start",
                     _ if index == last_axis_index => "end",
@@ -124,7 +124,7 @@ pub(crate) fn render(axes: &[Axis]) -> Markup {
                     line x1=(x) x2=(x) y2="100%" {}
                     text.name x=(x) y="-22" { (axis.name) }
                     @for (position, label) in &axis.ticks {
-                        text x=(x) y=(percent(1.0 - position)) dy="-4" { (label) }
+                        text x=(x) y=(format_percent(1.0 - position)) dy="-4" { (label) }
                     }
                 }
             }
