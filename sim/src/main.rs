@@ -399,7 +399,7 @@ fn check_coverage(coverage: &Coverage, seeds: &[u64]) -> bool {
     if !missing_points.is_empty() {
         println!(
             "make the scenarios reach these points, or add those that only long runs reach to \
-             RARE in sim/src/coverage.rs"
+             RARE_POINTS in sim/src/coverage.rs"
         );
     }
     missing_points.is_empty()

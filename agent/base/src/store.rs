@@ -217,8 +217,8 @@ impl Store {
                 Err(StoreError::Io { source, .. }) if is_disk_full(&source) => {
                     match swap_in_spare(&spare_path(path), path, &bytes) {
                         Ok(file) => (file, true),
-                        // The spare file is missing or too small. There may still be space for the log
-                        // without a reserve.
+                        // The spare file is missing or too small. There may still be space for the
+                        // log without a reserve.
                         Err(_) => (write_new_log(path, &bytes, 0)?, false),
                     }
                 }

@@ -183,9 +183,9 @@ impl EventLoop {
         event_loop.restore_adopted_assignments();
         adopted.assignments_to_release.into_iter().for_each(|id| event_loop.release_assignment(id));
         // The releases above have queued their cgroups for background removal, although
-        // `remove_empty_cgroups` has already removed them. Cancel that: the coordinator may send the same
-        // assignment again, and the background removal would then delete the cgroup of its new
-        // shim.
+        // `remove_empty_cgroups` has already removed them. Cancel that: the coordinator may send
+        // the same assignment again, and the background removal would then delete the cgroup of its
+        // new shim.
         event_loop.exiting_shims.clear();
         event_loop.persist_and_execute(vec![actions])?;
         event_loop.process_inputs()?;

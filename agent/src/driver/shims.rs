@@ -30,8 +30,8 @@ pub(super) struct ShimHandle {
     pub(super) is_disconnected: bool,
     /// Whether the shim has died, or will never be started.
     pub(super) is_dead: bool,
-    // The fields from `start_task_count` to `permit` hold the commands so far, which are resent after a
-    // reconnect.
+    // The fields from `start_task_count` to `permit` hold the commands so far, which are resent
+    // after a reconnect.
     /// The number of tasks to start.
     start_task_count: Option<u32>,
     /// The length to which the chain has been truncated.

@@ -131,12 +131,7 @@ impl HealthMonitor {
                 () = stop.cancelled() => return Ok(()),
                 xid = self.xid_events.next() => self.on_xid(&xid).await,
                 Some(check) = self.check_requests.recv() => {
-                    match check {
-                        HealthCheckRequest::Preflight(request) => {
-                            self.start_preflight_check(request);
-                        }
-                        HealthCheckRequest::AfterFailure(id) => self.start_check_after_failure(id),
-                    }
+                    self.start_check(check);
                     continue;
                 }
                 Some(result) = self.running_checks.join_next(),
@@ -189,6 +184,15 @@ impl HealthMonitor {
             };
             result.map_err(|_| FatalError::DriverStopped)?;
             self.publish();
+        }
+    }
+
+    fn start_check(&mut self, check: HealthCheckRequest) {
+        match check {
+            HealthCheckRequest::Preflight(request) => {
+                self.start_preflight_check(request);
+            }
+            HealthCheckRequest::AfterFailure(id) => self.start_check_after_failure(id),
         }
     }
 

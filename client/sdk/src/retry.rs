@@ -113,17 +113,9 @@ pub async fn retry(
         ));
     }
     for (spec, task_batch) in specs?.into_iter().zip(task_batches) {
-        on_submitted(
-            submit_retry(
-                cluster,
-                spec,
-                response.code.clone(),
-                new_bundle.as_ref(),
-                &job,
-                task_batch,
-            )
-            .await?,
-        );
+        let code = response.code.clone();
+        let submission = submit_retry(cluster, spec, code, new_bundle.as_ref(), &job, task_batch);
+        on_submitted(submission.await?);
     }
     Ok(())
 }

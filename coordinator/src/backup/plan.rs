@@ -81,14 +81,7 @@ pub(crate) async fn plan_backup(
         .iter()
         .filter(|id| **id != member.id && !plan.unreachable_coordinators.contains(id))
     {
-        // A failure is harmless: this coordinator normally has the whole history already, and lacks
-        // parts only just after its start.
-        if let Err(error) = replication::merge_attempts(member, *id).await {
-            tracing::debug!(%id, %error, "cannot fetch the attempt history for a backup");
-        }
-        if let Err(error) = crate::history::pull(member.as_ref(), *id).await {
-            tracing::debug!(%id, error, "cannot fetch the job history for a backup");
-        }
+        fetch_histories(member, *id).await;
     }
     plan.attempt_pages = attempt_pages(member, state);
     let backlog_warning = member.history.flush().await;
@@ -121,6 +114,18 @@ pub(crate) async fn plan_backup(
         }
     }
     Ok(plan)
+}
+
+/// Copies the attempt history and the job history of another coordinator to this one.
+async fn fetch_histories(member: &Arc<Member>, id: MemberId) {
+    // A failure is harmless: this coordinator normally has the whole history already, and lacks
+    // parts only just after its start.
+    if let Err(error) = replication::merge_attempts(member, id).await {
+        tracing::debug!(%id, %error, "cannot fetch the attempt history for a backup");
+    }
+    if let Err(error) = crate::history::pull(member.as_ref(), id).await {
+        tracing::debug!(%id, error, "cannot fetch the job history for a backup");
+    }
 }
 
 /// The code bundles to back up. `coordinators` lists every coordinator, this one first.

@@ -245,7 +245,8 @@ proptest! {
         let availability = NodeAvailability { node: &node, available: None };
         let from_record = availability.estimate_fitting_assignments(&demand, None);
         let gpu_parts = 0;
-        prop_assert_eq!(count_assignments_fitting_in(&indexed.free_amounts, gpu_parts, &demand), from_record);
+        let from_index = count_assignments_fitting_in(&indexed.free_amounts, gpu_parts, &demand);
+        prop_assert_eq!(from_index, from_record);
     }
 
     /// The expected order comes from filtering and sorting all nodes.

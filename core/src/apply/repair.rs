@@ -140,10 +140,8 @@ impl State {
                 })
         };
         let group_and_surviving_node = |assignment: &Assignment| {
-            (
-                assignment.group_index,
-                Some(assignment.node).filter(has_survived).filter(was_prepared),
-            )
+            let surviving_node = Some(assignment.node).filter(has_survived).filter(was_prepared);
+            (assignment.group_index, surviving_node)
         };
         let shrink_delay_ms = if waits_for_full_size { sizing.regrow_after_ms } else { 0 };
         let repair = Repair {

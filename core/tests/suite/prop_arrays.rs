@@ -165,7 +165,8 @@ fn an_array_behaves_like_separate_jobs(
             match operation {
                 Operation::Run { first_task, cause_seeds } => {
                     let is_queued = |index: &u32| {
-                        *index < TASK_COUNT && array_side.task_status(*index).phase == TaskPhase::Queued
+                        *index < TASK_COUNT
+                            && array_side.task_status(*index).phase == TaskPhase::Queued
                     };
                     let tasks = (first_task..).take(cause_seeds.len());
                     let queued_count = tasks.take_while(is_queued).count();

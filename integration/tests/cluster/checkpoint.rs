@@ -6,8 +6,8 @@ use std::fs;
 
 /// A two-line shell script. Its first command handles the signal and exits; the outer shell must
 /// survive to run the second.
-const NESTED_SHELL_SCRIPT: &str = "sh -c 'trap \"echo worker; exit\" USR1; echo $$ > $SHARED_DIR/bash; \
-                     while :; do sleep 0.05; done'\n\
+const NESTED_SHELL_SCRIPT: &str = "sh -c 'trap \"echo worker; exit\" USR1; \
+    echo $$ > $SHARED_DIR/bash; while :; do sleep 0.05; done'\n\
                      echo after";
 
 /// A program that forks two child processes, which the signal would kill. On each of two requests,

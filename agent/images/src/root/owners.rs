@@ -101,7 +101,8 @@ pub(super) fn mount_image(
                     }
                     (tree, " and own that user's files in the image")
                 }
-                // Continue without the ID map: most images work without access to that user's files.
+                // Continue without the ID map: most images work without access to that user's
+                // files.
                 Err(ImageFailure { message: reason, .. }) => {
                     let tree = mount_unmapped()?;
                     add_note(&format!(

@@ -37,7 +37,8 @@ impl Sandbox {
             .filter(|(_, offer)| !offer.can_all_reduce);
         let names: Vec<&str> = nodes_without_torch.map(|(node, _)| node.name.as_str()).collect();
         let suffix = if names.len() > MESSAGE_NODES_MAX { " and others" } else { "" };
-        (self.has_multi_node_preflight() && assignment.node_rank == 0 && !names.is_empty()).then(|| {
+        let is_first_node = assignment.node_rank == 0;
+        (self.has_multi_node_preflight() && is_first_node && !names.is_empty()).then(|| {
             format!(
                 "the preflight skipped the all-reduce: the job's PATH has no python3 with PyTorch \
                  on {}{suffix}",

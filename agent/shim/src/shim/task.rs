@@ -267,12 +267,7 @@ impl Shim {
             running_task.failure = Some((exit_cause_of_start_error(error), failed_rank));
             self.is_killing = true;
         }
-        let processes = running_task.main_processes.iter().map(|main_process| MainProcess {
-            rank: main_process.rank,
-            pid: main_process.pid,
-            start_ticks: process::stat(main_process.pid).map_or(0, |stat| stat.start_ticks),
-        });
-        let processes = processes.collect();
+        let processes = main_process_records(&running_task);
         self.running_task = Some(running_task);
         self.journal.write(&Entry::Started { position, processes })?;
         self.journal.unsent_events.record_started(position + 1);
@@ -697,4 +692,14 @@ pub(super) fn step_name(step: StartStep) -> &'static str {
         StartStep::Deadline => "start deadline passed",
         StartStep::Exec => "exec",
     }
+}
+
+/// Identifies the task's main processes for the journal.
+fn main_process_records(running_task: &RunningTask) -> Vec<MainProcess> {
+    let records = running_task.main_processes.iter().map(|main_process| MainProcess {
+        rank: main_process.rank,
+        pid: main_process.pid,
+        start_ticks: process::stat(main_process.pid).map_or(0, |stat| stat.start_ticks),
+    });
+    records.collect()
 }

@@ -125,7 +125,7 @@ async fn maintain_logs(
                 spawn_old_log_removal(shared, tokio_tasks);
             }
             Some(result) = tokio_tasks.join_next(), if !tokio_tasks.is_empty() => match result {
-                Ok(MaintenanceResult::Replicated(idle_replicator)) => replicator = Some(idle_replicator),
+                Ok(MaintenanceResult::Replicated(returned)) => replicator = Some(returned),
                 Ok(MaintenanceResult::Exported(round)) => {
                     let problems = exporter.on_round_finished(*round);
                     warn_users(shared, problems, tokio_tasks);

@@ -163,7 +163,9 @@ impl ProposerLoop {
                 _ = check_timer.tick(), if should_check_quorum => {
                     self.fail_callers_if_quorum_lost(can_dequeue);
                 }
-                Some(entry) = self.in_flight_entries.next() => self.handle_finished_entry(entry).await,
+                Some(entry) = self.in_flight_entries.next() => {
+                    self.handle_finished_entry(entry).await
+                }
                 proposal = next_proposal, if can_dequeue => match proposal {
                     Some(proposal) => self.propose_batch(proposal).await,
                     None => return,

@@ -300,6 +300,8 @@ async fn stop_on_fatal_error(
     tokio::select! {
         () = stop.cancelled() => (),
         () = fatal_error.wait() => stop.cancel(),
-        reason = consensus.wait_for_exit() => fatal_error.set_if_first(FatalError::Consensus(reason)),
+        reason = consensus.wait_for_exit() => {
+            fatal_error.set_if_first(FatalError::Consensus(reason))
+        }
     }
 }

@@ -12,8 +12,8 @@ use yard_proto::v1;
 use yard_scheduler::{Forecast, check_pools_can_provide, forecast};
 
 /// Determines whether a queued job can never run, or waits for a managed pool. Results are cached
-/// by task shape (the resources that a task requests) and queue, for at most [`CHECKED_TASK_SHAPES_MAX`]
-/// combinations.
+/// by task shape (the resources that a task requests) and queue, for at most
+/// [`CHECKED_TASK_SHAPES_MAX`] combinations.
 pub(crate) struct PendingReasons<'a> {
     state: &'a State,
     /// For each task shape and queue that was checked, whether no node could ever run such a job.

@@ -1,6 +1,7 @@
 //! Removes a finished job: first from the state, then its files from its nodes.
 //!
-//! Each coordinator deletes its own copies when the job leaves the state: see `member::forgotten`.
+//! Each coordinator deletes its own copies when the job leaves the state: see
+//! `member::removed_jobs`.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;

@@ -182,7 +182,7 @@ impl Round<'_> {
                     else {
                         continue;
                     };
-                    let mut remaining = availability.to_resources();
+                    let mut remaining = availability.clone_resources();
                     remaining
                         .try_subtract(&option.demands[*group_index], node, &grant)
                         .expect("the assignment was checked to fit");

@@ -388,7 +388,7 @@ impl<'a> Round<'a> {
             if has_several_groups {
                 let mut remaining = self
                     .availability(request, node_id, node, draft.remaining_by_node.get(&node_id))
-                    .to_resources();
+                    .clone_resources();
                 remaining.try_subtract(demand, node, &grant).expect("the assignment fits");
                 draft.remaining_by_node.insert(node_id, remaining);
             }
@@ -546,7 +546,7 @@ impl NodeAvailability<'_> {
     }
 
     /// A copy of the available resources.
-    pub(crate) fn to_resources(&self) -> FreeResources {
+    pub(crate) fn clone_resources(&self) -> FreeResources {
         self.available.cloned().unwrap_or_else(|| FreeResources::current(self.node))
     }
 }

@@ -270,7 +270,9 @@ proptest! {
                 // exit code 1.
                 0 => *step = step.into_multi_node_submission(SUBMIT_WITH_RETRIES_KIND),
                 1 => step.kind = FIRST_COMMIT_KIND,
-                2 => *step = Step { kind: FIRST_FINISH_TASK_KIND, choices: [step.choices[0], 0, 0] },
+                2 => {
+                    *step = Step { kind: FIRST_FINISH_TASK_KIND, choices: [step.choices[0], 0, 0] };
+                }
                 3 => step.kind = FIRST_SUBMIT_KIND,
                 _ => {}
             }

@@ -137,9 +137,8 @@ fn apply_operation(world: &mut World, operation: Operation) {
             world.add_assignment(phase, isolations[usize::from(isolation_index)], task_count);
         }
         Operation::StartGang(target) => {
-            if let Some(id) = pick_assignment(&desired_ids, target) {
-                start_if_ready(world, id);
-            }
+            let Some(id) = pick_assignment(&desired_ids, target) else { return };
+            start_if_ready(world, id);
         }
         Operation::Stop { target, grace_ms } => {
             let Some(id) = pick_assignment(&desired_ids, target) else { return };

@@ -44,8 +44,8 @@ pub(crate) struct HolderStatus {
 }
 
 impl DecisionCache {
-    /// The cached result of [`World::ack_membership_for_renewal`]: the index of the membership under which the
-    /// member acknowledges the renewal, or `None` if it refuses.
+    /// The cached result of [`World::ack_membership_for_renewal`]: the index of the membership
+    /// under which the member acknowledges the renewal, or `None` if it refuses.
     pub(crate) fn renewal_result(
         &mut self,
         world: &World,

@@ -7,8 +7,9 @@ use crate::world::await_true;
 use std::process::Command;
 
 /// Each rank prints its host. `mpirun` starts its daemons on the other hosts through the agents.
-const PRINT_HOSTS_JOB_YAML: &str = "nodes: 4\nranks_per_node: 1\nresources: {cpus: 0.1, memory: 64MiB}\n\
-                   launch: mpi\ncommand: echo rank $YARD_RANK on $(hostname)\n";
+const PRINT_HOSTS_JOB_YAML: &str = "nodes: 4\nranks_per_node: 1\n\
+    resources: {cpus: 0.1, memory: 64MiB}\n\
+    launch: mpi\ncommand: echo rank $YARD_RANK on $(hostname)\n";
 
 /// Fails the test with installation advice if `mpirun` is missing, rather than passing silently.
 fn require_mpi() {

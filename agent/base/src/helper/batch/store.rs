@@ -75,7 +75,7 @@ impl BatchStore {
         let mut item_count = 0u32;
         self.write_atomically(&self.list_dir.join("items"), |file| {
             items::read_items(source, &self.output_dir(), &mut |item| {
-                let starts_batch = item_count % self.batch_size == 0;
+                let starts_batch = item_count.is_multiple_of(self.batch_size);
                 if starts_batch {
                     index_entries.push(items_bytes);
                 }

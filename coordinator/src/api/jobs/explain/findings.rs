@@ -38,8 +38,8 @@ impl Api {
         }
         let attempt_key = (id, task, status.attempt);
         let read_findings = |assignment| async move {
-            // A request for the prepare log with the reserved rank `FINDINGS_FILE_LOCAL_RANK` returns the
-            // findings file instead.
+            // A request for the prepare log with the reserved rank `FINDINGS_FILE_LOCAL_RANK`
+            // returns the findings file instead.
             let is_prepare_log = true;
             let lines = self
                 .read_stderr_tail(

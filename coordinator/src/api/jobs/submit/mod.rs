@@ -663,8 +663,8 @@ fn check_mount_paths(spec: &JobSpec) -> Result<(), Refusal> {
             || std::path::Path::new(path).starts_with(DEFAULT_AGENT_DATA_DIR)
         {
             let problem = format!(
-                "{path} would hide the agent's own files in {DEFAULT_AGENT_DATA_DIR}; mount below /mnt \
-                 or /data"
+                "{path} would hide the agent's own files in {DEFAULT_AGENT_DATA_DIR}; mount \
+                 below /mnt or /data"
             );
             return Err(Refusal::invalid(&format!("mounts[{index}].path"), &problem));
         }

@@ -239,7 +239,9 @@ fn workspace_cases(target: &Target) -> Vec<Case> {
         case!(Hidden "VolumeService/ListFileServers" ListFileServersRequest {
             workspace: workspace_name()
         }),
-        case!(HiddenWithoutViewerCheck "UserService/Get" GetUserRequest { user: target.owner.clone() }),
+        case!(HiddenWithoutViewerCheck "UserService/Get" GetUserRequest {
+            user: target.owner.clone()
+        }),
         case!(Filtered "JobService/List" ListJobsRequest { owner: target.owner.clone() }),
         case!(Filtered "ClusterService/Usage" UsageRequest { owner: target.owner.clone() }),
     ]

@@ -1,0 +1,315 @@
+//! Tests of the attempt history.
+
+use super::*;
+use yard_common::ExitCause;
+use yard_common::gpu::GpuGrant;
+use yard_common::id::{LeaderId, LogIndex, MemberId, Sequence, TaskRange};
+use yard_core::agent::{AssignmentId, Chain, Exit, Report};
+use yard_core::command::{Actor, Detail, Placement, Rejection};
+use yard_core::event::Audit;
+
+const JOB: JobId = JobId(3);
+const NODE: NodeId = NodeId(7);
+
+fn apply(history: &AttemptHistory, command: Command, reply: Reply, events: Vec<Event>) {
+    apply_at(history, Stamp { cluster_ms: 5, wall_ms: 6 }, command, reply, events);
+}
+
+fn apply_at(
+    history: &AttemptHistory,
+    stamp: Stamp,
+    command: Command,
+    reply: Reply,
+    events: Vec<Event>,
+) {
+    let leader = LeaderId { term: 1, member: MemberId(1) };
+    let envelope = Envelope { actor: Actor::Leader, leader, stamp, request_id: None };
+    let audit = Audit {
+        index: LogIndex(1),
+        actor: Actor::Leader,
+        request_id: None,
+        wall_ms: 6,
+        category: command.audit_category().into(),
+        outcome: Ok(reply.clone()),
+    };
+    history.record_applied(&envelope, &command, &ApplyResult { reply: Ok(reply), events, audit });
+}
+
+/// Allocates `id` to tasks 0 to 3 of `JOB`, in a plan whose placement of job 9 is refused.
+fn allocate(history: &AttemptHistory, id: u64, attempt: u32) {
+    let assignment = AssignmentChoice { node: NODE, group_index: 0, gpus: GpuGrant::NONE };
+    let tasks = TaskRange { first: 0, len: 4 };
+    let placement = Placement { job: JOB, tasks: vec![tasks], assignments: vec![assignment] };
+    let refused_placement =
+        Placement { job: JobId(9), tasks: vec![tasks], assignments: Vec::new() };
+    let plan = Plan { placements: vec![refused_placement, placement], ..Plan::default() };
+    let allocation = AllocationId(id);
+    let attempt = AttemptNumber(attempt);
+    let rejection = Err(Rejection::DoesNotFit(Detail::from_key("full")));
+    let reply = Reply::PlanApplied { placements: vec![rejection, Ok(allocation)] };
+    let granted_event = Event::Granted { allocation, job: JOB, tasks, attempt };
+    apply(history, Command::Plan(plan), reply, vec![granted_event]);
+}
+
+#[test]
+fn finished_attempt_records_its_first_failure() {
+    let history = AttemptHistory::default();
+    allocate(&history, 1, 1);
+    let link = |task| ChainLink { tasks: TaskRange::one(task), attempt: AttemptNumber(1) };
+    let exit = |task, code, rank| Exit {
+        link: link(task),
+        cause: ExitCause::Exited(code),
+        overridden_status: None,
+        rank,
+    };
+    let report = Report {
+        sequence: Sequence(1),
+        assignment: AssignmentId { allocation: AllocationId(1), group_index: 0 },
+        kind: ReportKind::Exited(vec![exit(0, 0, None), exit(1, 3, Some(2)), exit(1, 4, None)]),
+    };
+    let ended_event = Event::AttemptEnded {
+        job: JOB,
+        tasks: TaskRange::one(1),
+        attempt: AttemptNumber(1),
+        cause: ExitCause::Exited(3),
+        allocation: AllocationId(1),
+    };
+    let node_report = NodeReportBatch { node: NODE, reports: vec![report] };
+    apply(
+        &history,
+        Command::Report(node_report),
+        Reply::ReportsApplied(Sequence(1)),
+        vec![ended_event],
+    );
+    let (id, record) = history.find_attempt(JOB, 1, AttemptNumber(1)).unwrap();
+    assert_eq!((id, record.assignments.as_slice()), (AllocationId(1), &[(NODE, 0)][..]));
+    assert_eq!(record.root_failure_of(1).unwrap().local_rank, Some(2));
+    assert_eq!(record.end_of(1).unwrap().cause, ExitCause::Exited(3));
+    assert!(record.root_failure_of(0).is_none() && record.end_of(0).is_none());
+    let end = record.end_of(1).unwrap();
+    assert_eq!(record.exit_cause_of((NODE, 0), end), Some(ExitCause::Exited(3)));
+    assert_eq!(record.exit_cause_of((NODE, 1), end), None, "that assignment reported no exit");
+    let success = AttemptEnd { cause: ExitCause::Exited(0), ..*end };
+    assert_eq!(record.exit_cause_of((NODE, 1), &success), Some(ExitCause::Exited(0)));
+    assert_eq!(history.find_attempt(JOB, 1, AttemptNumber(2)), None);
+    assert_eq!(
+        history.find_attempt(JobId(9), 1, AttemptNumber(0)),
+        None,
+        "the placement was refused"
+    );
+}
+
+#[test]
+fn lost_node_is_the_root_failure_and_not_the_ranks_stopped_after_it() {
+    let history = AttemptHistory::default();
+    let tasks = TaskRange { first: 0, len: 4 };
+    allocate(&history, 1, 1);
+    history.lock().records.get_mut(&AllocationId(1)).unwrap().assignments.push((NodeId(8), 0));
+    let allocation = AllocationId(1);
+    let lost_event = Event::AssignmentsLost { allocation, node: NodeId(8) };
+    apply(&history, Command::Plan(Plan::default()), Reply::Done, vec![lost_event]);
+    let exit = Exit {
+        link: ChainLink { tasks, attempt: AttemptNumber(1) },
+        cause: ExitCause::Signaled(15),
+        overridden_status: None,
+        rank: Some(1),
+    };
+    let report = Report {
+        sequence: Sequence(1),
+        assignment: AssignmentId { allocation, group_index: 0 },
+        kind: ReportKind::Exited(vec![exit]),
+    };
+    let attempt = AttemptNumber(1);
+    let cause = ExitCause::NodeLost;
+    let ended_event = Event::AttemptEnded { job: JOB, tasks, attempt, cause, allocation };
+    let node_report = NodeReportBatch { node: NODE, reports: vec![report] };
+    apply(
+        &history,
+        Command::Report(node_report),
+        Reply::ReportsApplied(Sequence(1)),
+        vec![ended_event],
+    );
+    let (_, record) = history.find_attempt(JOB, 1, attempt).unwrap();
+    let failure = record.root_failure_of(1).unwrap();
+    assert_eq!((failure.node, failure.local_rank), (NodeId(8), None));
+    let end = record.end_of(1).unwrap();
+    assert_eq!(record.exit_cause_of((NodeId(8), 0), end), None, "a lost node reports no exit");
+    assert_eq!(record.exit_cause_of((NODE, 0), end), Some(ExitCause::Signaled(15)));
+}
+
+#[test]
+fn only_the_first_start_report_of_a_task_is_recorded() {
+    let history = AttemptHistory::default();
+    allocate(&history, 1, 1);
+    let report_start = |cluster_ms, first_task, task_count, attempt| {
+        let tasks = TaskRange { first: first_task, len: task_count };
+        let link = ChainLink { tasks, attempt: AttemptNumber(attempt) };
+        let report = Report {
+            sequence: Sequence(1),
+            assignment: AssignmentId { allocation: AllocationId(1), group_index: 0 },
+            kind: ReportKind::Started(Chain(vec![link])),
+        };
+        let command = Command::Report(NodeReportBatch { node: NODE, reports: vec![report] });
+        let stamp = Stamp { cluster_ms, wall_ms: cluster_ms + 1 };
+        apply_at(&history, stamp, command, Reply::ReportsApplied(Sequence(1)), Vec::new());
+    };
+    report_start(7, 0, 1, 1);
+    report_start(7, 1, 1, 1);
+    // A repeated report.
+    report_start(8, 0, 2, 1);
+    // A report for an attempt that was not granted.
+    report_start(9, 2, 1, 2);
+    let (_, record) = history.find_attempt(JOB, 0, AttemptNumber(1)).unwrap();
+    let first_stamp = Some(Stamp { cluster_ms: 7, wall_ms: 8 });
+    assert_eq!(
+        [0, 1, 2, 3].map(|task| record.start_of(task)),
+        [first_stamp, first_stamp, None, None]
+    );
+    assert_eq!(record.starts.len(), 1, "adjacent tasks with one start time are merged");
+}
+
+#[test]
+fn replayed_event_does_not_change_a_loaded_record() {
+    let history = AttemptHistory::default();
+    allocate(&history, 1, 1);
+    let ended_event = Event::AttemptEnded {
+        job: JOB,
+        tasks: TaskRange::one(1),
+        attempt: AttemptNumber(1),
+        cause: ExitCause::Exited(3),
+        allocation: AllocationId(1),
+    };
+    apply(&history, Command::Plan(Plan::default()), Reply::Done, vec![ended_event.clone()]);
+    let entries = history.take_changed();
+    assert_eq!(entries, history.all_entries());
+    assert_eq!(history.take_changed(), []);
+    let restarted_history = AttemptHistory::default();
+    restarted_history.load_entries(entries.clone());
+    assert_eq!(restarted_history.take_changed(), []);
+    apply(&restarted_history, Command::Plan(Plan::default()), Reply::Done, vec![ended_event]);
+    assert_eq!(
+        (restarted_history.all_entries(), restarted_history.take_changed()),
+        (entries, Vec::new())
+    );
+    allocate(&restarted_history, 2, 2);
+    apply(
+        &restarted_history,
+        Command::Plan(Plan::default()),
+        Reply::Done,
+        vec![Event::JobArchived(JOB)],
+    );
+    assert_eq!(
+        (restarted_history.all_entries(), restarted_history.take_changed()),
+        (Vec::new(), Vec::new())
+    );
+}
+
+#[test]
+fn latest_allocation_of_an_attempt_is_found_until_the_job_is_evicted() {
+    let history = AttemptHistory::default();
+    allocate(&history, 1, 1);
+    allocate(&history, 2, 2);
+    let allocation_of = |attempt| history.find_attempt(JOB, 0, attempt).map(|(id, _)| id);
+    let any_attempt = AttemptNumber(0);
+    assert_eq!(allocation_of(any_attempt), Some(AllocationId(2)));
+    assert_eq!(allocation_of(AttemptNumber(1)), Some(AllocationId(1)));
+    assert_eq!(history.entries_of_job(JOB).len(), 2);
+    apply(&history, Command::Plan(Plan::default()), Reply::Done, vec![Event::JobArchived(JOB)]);
+    assert!(history.entries_of_job(JOB).is_empty());
+}
+
+fn record_with_nodes(node_count: u32) -> AllocationRecord {
+    AllocationRecord {
+        job: JOB,
+        links: Vec::new(),
+        assignments: (0..node_count).map(|node| (NodeId(node), 0)).collect(),
+        granted_at: Stamp { cluster_ms: 5, wall_ms: 6 },
+        starts: Vec::new(),
+        ends: Vec::new(),
+        failures: Vec::new(),
+        saves_files: false,
+        node_names: NodeNames::default(),
+        network: None,
+    }
+}
+
+#[test]
+fn records_with_saved_files_are_evicted_last() {
+    let history = AttemptHistory::default();
+    let entry =
+        |id: u64| (AllocationId(id), AllocationRecord { job: JobId(id), ..record_with_nodes(1) });
+    history.load_entries(vec![entry(1), entry(2)]);
+    history.mark_saves_files(AllocationId(1));
+    history.load_entries((3..=ATTEMPT_RECORDS_MAX as u64 + 1).map(entry).collect());
+    let is_known = |id| history.job_of(AllocationId(id)).is_some();
+    assert_eq!([1, 2, 3].map(is_known), [true, false, true]);
+}
+
+#[test]
+fn pages_transfer_all_records_within_the_message_limit() {
+    let history = AttemptHistory::default();
+    history
+        .load_entries((1..=500).map(|id| (AllocationId(id), record_with_nodes(2_000))).collect());
+    let receiving_history = AttemptHistory::default();
+    let mut page_start = AllocationId(0);
+    let mut page_count = 0;
+    loop {
+        let bytes = history.page_from(page_start).to_payload().unwrap();
+        assert!(bytes.len() < 2 * ATTEMPTS_PAGE_BYTES);
+        let page = AttemptPage::from_payload(&bytes).unwrap();
+        let (last_id, _) = page.entries.last().unwrap();
+        page_start = AllocationId(last_id.0 + 1);
+        page_count += 1;
+        receiving_history.merge_entries(page.entries);
+        if !page.has_more {
+            break;
+        }
+    }
+    assert!(page_count > 1);
+    assert_eq!(
+        (receiving_history.all_entries(), receiving_history.take_changed().len()),
+        (history.all_entries(), 500)
+    );
+}
+
+#[test]
+fn merge_puts_remote_events_before_local_ones() {
+    let link = |task| ChainLink { tasks: TaskRange::one(task), attempt: AttemptNumber(1) };
+    let stamp = |cluster_ms| Stamp { cluster_ms, wall_ms: 0 };
+    let start = |task, cluster_ms| AttemptStart { link: link(task), started_at: stamp(cluster_ms) };
+    let end = |task, cluster_ms| AttemptEnd {
+        tasks: TaskRange::one(task),
+        attempt: AttemptNumber(1),
+        cause: ExitCause::Exited(3),
+        ended_at: stamp(cluster_ms),
+    };
+    let their_record = AllocationRecord {
+        links: vec![link(0), link(1)],
+        starts: vec![start(0, 10), start(1, 20)],
+        ends: vec![end(0, 15)],
+        ..record_with_nodes(1)
+    };
+    // This coordinator began from a snapshot, which lacks the start of task 1.
+    let our_record = AllocationRecord {
+        links: vec![link(1), link(2)],
+        starts: vec![start(2, 30)],
+        ends: vec![end(1, 25)],
+        granted_at: stamp(9),
+        ..record_with_nodes(1)
+    };
+    let merged = AllocationRecord {
+        links: vec![link(0), link(1), link(2)],
+        starts: vec![start(0, 10), start(1, 20), start(2, 30)],
+        ends: vec![end(0, 15), end(1, 25)],
+        ..record_with_nodes(1)
+    };
+    let history = AttemptHistory::default();
+    history.load_entries(vec![(AllocationId(1), our_record)]);
+    history.merge_entries(vec![(AllocationId(1), their_record.clone())]);
+    assert_eq!(history.take_changed(), [(AllocationId(1), merged.clone())]);
+    history.merge_entries(vec![(AllocationId(1), their_record)]);
+    assert_eq!(history.take_changed(), [], "a repeated merge changes nothing");
+    let other_jobs_record = AllocationRecord { job: JobId(9), ..record_with_nodes(3) };
+    history.merge_entries(vec![(AllocationId(1), other_jobs_record)]);
+    assert_eq!(history.all_entries(), [(AllocationId(1), merged)], "an allocation has one job");
+}
