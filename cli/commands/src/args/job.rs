@@ -404,7 +404,7 @@ pub struct LogsArgs {
     /// Show only this many of each rank's last lines [default: all lines]
     #[arg(long, value_name = "LINES")]
     pub tail: Option<u32>,
-    /// Show only logs newer than a duration or a time, e.g. 10m or 2027-01-31T08:00:00Z
+    /// Show only logs newer than a duration or a time in UTC, e.g. 10m or '2027-01-31 08:00'
     #[arg(long, value_name = "WHEN")]
     pub since: Option<PastTime>,
     /// Prefix each line with its time in UTC, accurate to about a second

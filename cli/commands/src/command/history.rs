@@ -32,9 +32,21 @@ pub(super) fn resolve_period(
     Ok((since_wall_ms, until_wall_ms))
 }
 
+/// Warns if `--since` is in the future, so that an empty result is not taken for the answer. That
+/// happens to a user east of Greenwich who types a local time.
+pub(super) fn warn_if_in_future(since_wall_ms: u64) {
+    if since_wall_ms > yard_sdk::now_wall_ms() {
+        let since_text = yard_present::text::timestamp(since_wall_ms);
+        print_message(&format!(
+            "warning: --since ({since_text}) is in the future; a time without an offset is in UTC"
+        ));
+    }
+}
+
 /// Runs `yard usage`.
 pub(crate) async fn usage(session: &Session, args: &UsageArgs) -> Result<u8, Failure> {
     let (since_wall_ms, until_wall_ms) = resolve_period(Some(args.since), args.until)?;
+    warn_if_in_future(since_wall_ms);
     let group = v1::UsageGroup::from_str_name(&format!("USAGE_GROUP_{}", args.by.to_uppercase()));
     let group = group.unwrap_or_default().into();
     let workspace = args.workspace.clone().unwrap_or_default();
@@ -51,6 +63,7 @@ pub(crate) async fn usage(session: &Session, args: &UsageArgs) -> Result<u8, Fai
 /// Runs `yard audit`, which prints the newest matching records, oldest first.
 pub(crate) async fn audit(session: &Session, args: &AuditArgs) -> Result<u8, Failure> {
     let (since_wall_ms, until_wall_ms) = resolve_period(args.since, args.until)?;
+    warn_if_in_future(since_wall_ms);
     let user = args.user.clone().unwrap_or_default();
     let mut object = args.object.join(" ");
     if let Some(job) = object.strip_prefix("job ") {

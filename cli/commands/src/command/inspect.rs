@@ -62,6 +62,7 @@ async fn list_matching_jobs(session: &Session, args: &LsArgs) -> Result<Rows<v1:
     let states: Result<Vec<i32>, _> =
         args.state.iter().map(|name| inspect::parse_job_state(name)).collect();
     let (since_wall_ms, ended_until_wall_ms) = history::resolve_period(args.since, args.until)?;
+    history::warn_if_in_future(since_wall_ms);
     let includes_history = args.all || args.since.is_some() || args.until.is_some();
     // Send a relative `--since` as a duration, so that the cluster counts back from its own clock.
     let (ended_within_ms, ended_since_wall_ms) = match args.since {

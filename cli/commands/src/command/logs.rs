@@ -35,6 +35,7 @@ enum ReaderState {
 /// Runs `yard logs`.
 pub(crate) async fn logs(session: &Session, args: &LogsArgs) -> Result<u8, Failure> {
     let since_wall_ms = args.since.map_or(0, PastTime::wall_ms);
+    super::history::warn_if_in_future(since_wall_ms);
     let selected_job = resolve_one(session, &args.job).await?;
     let Ok(task) = selected_job.only_task() else {
         return print_logs_of_tasks(session, args, &selected_job, since_wall_ms).await;

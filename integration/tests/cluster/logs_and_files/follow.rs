@@ -88,7 +88,9 @@ fn logs_support_timestamps_since_and_raw() {
     // Both lines are less than an hour old, and neither is from the future.
     let logs_since = |since: &str| cluster.yard(&["logs", &job, "--since", since]).run_ok().stdout;
     assert_eq!(logs_since("1h"), "\x1b]0;old\x07\nnew\n");
-    assert_eq!(logs_since("2999-01-01T00:00:00Z"), "");
+    let future_logs = cluster.yard(&["logs", &job, "--since", "2999-01-01T00:00:00Z"]).run_ok();
+    assert_eq!(future_logs.stdout, "");
+    future_logs.assert_stderr_has(&["is in the future", "UTC"]);
     // On a terminal, the escape sequence that renames the window is removed, except with `--raw`.
     for (flag, expected) in [("", "\r\nnew\r\n"), ("--raw", "\x1b]0;old\x07\r\nnew\r\n")] {
         let command_line = format!("{} logs {job} {flag}", crate::world::yard::program().display());
