@@ -141,11 +141,9 @@ fn allowed_actors(command: &Command) -> &'static [ActorKey] {
                 scope: TokenScope::JoinPool(_) | TokenScope::RenewNodeCertificate(_),
                 ..
             } => &[CLUSTER_ADMIN, CLUSTER_OPERATOR],
-            AccessCommand::AddToken {
-                scope:
-                    TokenScope::Login(_) | TokenScope::JoinAsCoordinator | TokenScope::SsoLink { .. },
-                ..
-            } => &[CLUSTER_ADMIN],
+            AccessCommand::AddToken { scope: TokenScope::Login(_), .. }
+            | AccessCommand::AddToken { scope: TokenScope::JoinAsCoordinator, .. }
+            | AccessCommand::AddToken { scope: TokenScope::SsoLink { .. }, .. } => &[CLUSTER_ADMIN],
             AccessCommand::AddToken { scope: TokenScope::Session { .. }, .. } => &[],
             AccessCommand::RedeemLogin { .. } | AccessCommand::JoinMember { .. } => &[TOKEN_BEARER],
             AccessCommand::PutSecret { .. } | AccessCommand::DropSecret { .. } => {

@@ -148,12 +148,21 @@ async fn maintain_logs(
     // Replicate one last time: a drained node may be removed before its agent starts again.
     let (_monitor, last_scan) = scan_logs(shared, monitor).await?;
     finished_attempts.extend(last_scan.finished_attempts);
+    let replicator = idle_replicator(shared, tokio_tasks, replicator).await;
+    replicator.run_round(Vec::new(), finished_attempts).await;
+    Ok(())
+}
+
+/// Returns the replicator once it is idle. `replicator` is `None` while it runs a round.
+async fn idle_replicator(
+    shared: &Arc<SessionState>,
+    tokio_tasks: &mut JoinSet<MaintenanceResult>,
+    mut replicator: Option<LogReplicator>,
+) -> LogReplicator {
     if replicator.is_none() {
         replicator = wait_for_replication_round(tokio_tasks).await;
     }
-    let replicator = replicator.unwrap_or_else(|| LogReplicator::new(shared));
-    replicator.run_round(Vec::new(), finished_attempts).await;
-    Ok(())
+    replicator.unwrap_or_else(|| LogReplicator::new(shared))
 }
 
 /// Checks the logs of the current assignments, and of those released since the last scan.

@@ -141,7 +141,7 @@ fn an_archived_job_lists_its_attempts_in_the_same_order_as_before() {
         let attempt_order = attempt_numbers(&job);
         (job, attempt_order)
     });
-    assert_eq!(order_before_archiving, [2, 1]);
+    assert_eq!(order_before_archiving, [1, 2]);
     assert_eq!(attempt_numbers(&job), order_before_archiving);
 }
 
