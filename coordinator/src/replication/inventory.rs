@@ -266,7 +266,7 @@ async fn list_local(
             |((owner, manifest_hash), last_used_wall_ms)| InventoryEntry {
                 last_used_wall_ms,
                 expires_wall_ms: last_used_wall_ms.saturating_add(BUNDLE_RETENTION_MS),
-                ..InventoryEntry::new(Item::Code(owner, tree))
+                ..InventoryEntry::new(Item::Code(owner, manifest_hash))
             },
         ));
         entries.extend(outputs.into_iter().map(|copy| InventoryEntry {

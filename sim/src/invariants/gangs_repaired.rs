@@ -66,7 +66,7 @@ impl Invariant for GangsRepaired {
                             state,
                             &round_result.plan,
                             *task,
-                            &repair.surviving_assignments,
+                            &pending_repair.surviving_assignments,
                         )?;
                     }
                 }

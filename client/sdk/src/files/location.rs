@@ -325,10 +325,6 @@ fn split_root(path: &str) -> Result<(v1::FileRoot, &str), Error> {
     }
 }
 
-// Former names, which released programs use.
-#[doc(hidden)]
-pub use self::CODE_DIRECTORY_NAME as CODE;
-
 #[cfg(test)]
 mod tests {
     use super::*;
