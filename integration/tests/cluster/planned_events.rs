@@ -137,7 +137,7 @@ fn azure_node_is_drained_and_approves_only_events_that_affect_no_other_vm() {
     let announce_event = |kind, vm_names: &[&str]| {
         let unknown_duration_s = -1;
         let event = azure_event(kind, vm_names, "22:10:00", unknown_duration_s);
-        server.set_item(AZURE_EVENTS_PATH, &azure_events_response(&[event]));
+        server.set_response(AZURE_EVENTS_PATH, &azure_events_response(&[event]));
     };
     announce_event("Reboot", &["vm", "other"]);
     gate.await_starts(0, 2);
@@ -147,7 +147,7 @@ fn azure_node_is_drained_and_approves_only_events_that_affect_no_other_vm() {
     }
     // An invalid response does not clear the notice.
     await_polls(&server, 2);
-    server.set_item(AZURE_EVENTS_PATH, "<html>");
+    server.set_response(AZURE_EVENTS_PATH, "<html>");
     await_polls(&server, 2);
     assert_eq!(
         (conditions_of_n1(&cluster), server.requests_with_prefix("POST")),
@@ -155,7 +155,7 @@ fn azure_node_is_drained_and_approves_only_events_that_affect_no_other_vm() {
     );
     announce_event("Redeploy", &["vm"]);
     await_true("the event is approved", || !server.requests_with_prefix("POST").is_empty());
-    server.set_item(AZURE_EVENTS_PATH, &azure_events_response(&[]));
+    server.set_response(AZURE_EVENTS_PATH, &azure_events_response(&[]));
     assert_eq!(cluster.wait(cluster.submit(&["--set", "place.only_nodes=[n1]", "--", "true"])), 0);
     let approval =
         format!(r#"POST {AZURE_EVENTS_PATH} {{"StartRequests":[{{"EventId":"id-Redeploy"}}]}}"#);
@@ -175,7 +175,7 @@ fn a_strict_job_survives_an_announced_freeze_longer_than_its_lease() {
         start_job_on_n1(&cluster, &gate, "", &["--set", "isolation={class: strict, lease: 3s}"]);
     let freeze_duration_s = 9;
     let freeze_event = azure_event("Freeze", &["vm"], "22:00:10", freeze_duration_s);
-    server.set_item(AZURE_EVENTS_PATH, &azure_events_response(&[freeze_event]));
+    server.set_response(AZURE_EVENTS_PATH, &azure_events_response(&[freeze_event]));
     let show_node = || cluster.json(&["node", "show", "n1"]);
     await_true("the node has a Freeze notice", || show_node()["notice"]["kind"] == "Freeze");
     let agent = cluster.daemon("n1");
@@ -197,10 +197,11 @@ fn job_that_ignores_sigterm_is_killed_before_its_spot_instance_is_reclaimed() {
     restart_agent_with_metadata(&cluster, &server, "cloud = \"ec2\"");
     let gate = Gate::new(&cluster, "job");
     let job = start_job_on_n1(&cluster, &gate, "trap '' TERM; ", &["--set", "stop.grace=10m"]);
-    server.set_item(EC2_SPOT_PATH, r#"{"action": "terminate", "time": "2022-04-11T22:00:04Z"}"#);
+    server
+        .set_response(EC2_SPOT_PATH, r#"{"action": "terminate", "time": "2022-04-11T22:00:04Z"}"#);
     gate.await_starts(0, 2);
     // The metadata service may stop responding before the VM is terminated.
-    server.set_item(EC2_SPOT_PATH, NEVER_RESPOND);
+    server.set_response(EC2_SPOT_PATH, NEVER_RESPOND);
     assert_prints(&cluster, &["node", "ls"], &["Notice: EC2 spot terminate"]);
     gate.open(0);
     assert_eq!(cluster.wait(job), 0);
@@ -215,7 +216,7 @@ fn notice_that_arrives_with_the_shutdown_is_still_reported() {
     restart_agent_with_metadata(&cluster, &server, "cloud = \"gcp\"");
     fake_power_off_in_progress(&cluster);
     await_polls(&server, 1);
-    server.set_item(GCP_PREEMPTED_PATH, "TRUE");
+    server.set_response(GCP_PREEMPTED_PATH, "TRUE");
     terminate_agent(&cluster, "n1");
     assert_prints(&cluster, &["node", "show", "n1"], &["n1 is reclaimed in ", "(GCP preemption)"]);
 }

@@ -2,7 +2,7 @@
 //! same decisions under faults.
 
 use super::*;
-use crate::support::machines::{configure_pool_command, default_provisioning};
+use crate::support::machines::{configure_pool_command, default_provisioning_settings};
 use crate::support::{TestCluster, checkpoint_report, gang_of};
 use yard_common::id::{AllocationId, JobId, TaskRange};
 use yard_core::command::{
@@ -32,7 +32,7 @@ impl TestPool {
             machines_min,
             machines_max,
             zones,
-            ..default_provisioning(cluster.add_provider("cloud"))
+            ..default_provisioning_settings(cluster.add_provider("cloud"))
         };
         let pool_id = cluster.add_managed_pool("gpu", settings.clone());
         let mut pool = TestPool { cluster, pool_id, settings };
@@ -141,7 +141,7 @@ fn the_minimum_is_ordered_in_the_first_available_zone_and_only_with_a_provider()
     let failed_machine = pool.cluster.order_machines(pool.pool_id, 2)[0];
     assert_eq!(pool.requested_orders(), []);
     let error = ProviderError { kind: ProviderFailureKind::Capacity, message: "full".into() };
-    pool.cluster.observe(failed_machine, |name| Observation::CreateFailed(name, error));
+    pool.cluster.report_observation(failed_machine, |name| Observation::CreateFailed(name, error));
     assert_eq!(pool.requested_orders(), [("b".into(), 1)]);
     pool.set_provider_connected(false);
     assert_eq!(pool.requested_orders(), []);
@@ -257,7 +257,7 @@ fn the_healthy_machines_of_a_gang_wait_four_boot_timeouts_for_a_replacement() {
     let ids = pool.order_for_gang(job, 3);
     pool.cluster.boot_machine(ids[0], GPUS_PER_MACHINE);
     pool.cluster.boot_machine(ids[1], GPUS_PER_MACHINE);
-    pool.cluster.observe(ids[2], Observation::Created);
+    pool.cluster.report_observation(ids[2], Observation::Created);
     assert_eq!(pool.apply_next_commands(), "15: Delete 3 NotJoined");
     assert_eq!(pool.requested_orders(), [("a".into(), 1)]);
     assert_eq!(pool.apply_next_commands(), "45: Drain 1 OrderIncomplete, Drain 2 OrderIncomplete");
@@ -267,7 +267,7 @@ fn the_healthy_machines_of_a_gang_wait_four_boot_timeouts_for_a_replacement() {
 fn boot_timeout_needs_a_provider_and_a_half_open_breaker_orders_one_machine() {
     let mut pool = TestPool::new(3, 8);
     for id in pool.cluster.order_machines(pool.pool_id, 3) {
-        pool.cluster.observe(id, Observation::Created);
+        pool.cluster.report_observation(id, Observation::Created);
     }
     pool.set_provider_connected(false);
     pool.cluster.advance_time(60 * MINUTE_MS);

@@ -1,7 +1,7 @@
 //! Tests that cloud failures cannot make a pool spend without limit. Each test simulates the leader
 //! and the cloud. A pool's *alarm* records why its circuit breaker opened.
 
-use crate::support::machines::{configure_pool_command, default_provisioning};
+use crate::support::machines::{configure_pool_command, default_provisioning_settings};
 use crate::support::{TestCluster, gang_of};
 use crate::{OrderRequest, decide};
 use yard_common::ExitCause;
@@ -58,7 +58,7 @@ impl Simulation {
         let provider = cluster.add_provider("cloud");
         let mut settings = ProvisioningSettings {
             boot_timeout_ms: 10 * SECOND_MS,
-            ..default_provisioning(provider)
+            ..default_provisioning_settings(provider)
         };
         edit_settings(&mut settings);
         let pool = cluster.add_managed_pool("gpu", settings);
@@ -157,7 +157,7 @@ impl Simulation {
             self.shutdowns.extract_if(.., |shutdown| shutdown.at_ms <= now_ms).collect();
         for shutdown in due_shutdowns {
             let was_reclaimed = shutdown.is_reclaimed;
-            self.cluster.observe(shutdown.machine, |machine| Observation::Stopped {
+            self.cluster.report_observation(shutdown.machine, |machine| Observation::Stopped {
                 machine,
                 was_reclaimed,
             });
@@ -172,7 +172,7 @@ impl Simulation {
                 MachinePhase::Draining if evacuation.is_none() => {
                     self.cluster.report_evacuation(id, None)
                 }
-                MachinePhase::Deleting => self.cluster.observe(id, Observation::Deleted),
+                MachinePhase::Deleting => self.cluster.report_observation(id, Observation::Deleted),
                 MachinePhase::Booting
                 | MachinePhase::Joined
                 | MachinePhase::Draining
@@ -184,7 +184,7 @@ impl Simulation {
     fn create_vm(&mut self, id: MachineId, behavior: VmBehavior) {
         match behavior {
             VmBehavior::Healthy => _ = self.cluster.boot_machine(id, GPUS_PER_MACHINE),
-            VmBehavior::NeverJoins => self.cluster.observe(id, Observation::Created),
+            VmBehavior::NeverJoins => self.cluster.report_observation(id, Observation::Created),
             VmBehavior::AtRisk => {
                 let node = self.cluster.boot_machine(id, GPUS_PER_MACHINE);
                 let name = "rebalance recommendation".into();
@@ -205,7 +205,7 @@ impl Simulation {
             VmBehavior::OverQuota => {
                 let error =
                     ProviderError { kind: ProviderFailureKind::Quota, message: "3 at most".into() };
-                self.cluster.observe(id, |name| Observation::CreateFailed(name, error));
+                self.cluster.report_observation(id, |name| Observation::CreateFailed(name, error));
             }
         }
     }

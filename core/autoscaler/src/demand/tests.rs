@@ -1,7 +1,7 @@
 //! Tests of the demand, with the real state machine and scheduler. Machines have 4 CPUs and 2 GPUs.
 
 use super::*;
-use crate::support::machines::{configure_pool_command, default_provisioning};
+use crate::support::machines::{configure_pool_command, default_provisioning_settings};
 use crate::support::{GIB, TestCluster, array_of, gang_of, job_with_gpus, single_task_job};
 use proptest::prelude::*;
 use yard_common::id::{JobId, NodeId, PoolId, TaskRange};
@@ -38,7 +38,7 @@ impl Fixture {
 
     fn with_settings(edit_settings: impl FnOnce(&mut ProvisioningSettings)) -> Fixture {
         let mut cluster = TestCluster::new();
-        let mut settings = default_provisioning(cluster.add_provider("cloud"));
+        let mut settings = default_provisioning_settings(cluster.add_provider("cloud"));
         edit_settings(&mut settings);
         let pool = cluster.add_managed_pool("gpu", settings.clone());
         let [host, version, driver, account] = ["h", "1", "fake", "a"].map(Box::from);
@@ -152,7 +152,8 @@ impl Fixture {
     fn fail_creation(&mut self, machines: &[MachineId], kind: ProviderFailureKind) {
         for machine in machines {
             let error = ProviderError { kind, message: "sold out".into() };
-            self.cluster.observe(*machine, |name| Observation::CreateFailed(name, error));
+            self.cluster
+                .report_observation(*machine, |name| Observation::CreateFailed(name, error));
         }
     }
 
@@ -293,7 +294,7 @@ fn create_errors_fall_through_to_the_next_zone_shape_and_pool() {
     });
     let spot_settings = ProvisioningSettings {
         capacity_type: Capacity::Spot,
-        ..default_provisioning(fixture.settings.provider)
+        ..default_provisioning_settings(fixture.settings.provider)
     };
     fixture.cluster.add_managed_pool("cheap", spot_settings);
     let job = fixture.cluster.submit(single_task_job());
@@ -495,9 +496,10 @@ fn a_gang_repair_orders_one_replacement_in_the_zone_of_the_lost_node() {
     }
     let task_count = 1;
     nodes.iter().for_each(|node| fixture.cluster.report_started(*node, allocation, task_count));
-    fixture
-        .cluster
-        .observe(machines[0], |machine| Observation::Stopped { machine, was_reclaimed: true });
+    fixture.cluster.report_observation(machines[0], |machine| Observation::Stopped {
+        machine,
+        was_reclaimed: true,
+    });
     nodes[1..]
         .iter()
         .for_each(|node| fixture.cluster.report_exited(*node, allocation, ExitCause::Signaled(15)));
@@ -521,9 +523,10 @@ fn an_elastic_gang_gets_its_minimum_and_its_spares() {
     assert_eq!(fixture.requested_machine_count(), 0);
     let (_, allocation) = fixture.cluster.state.allocations.iter().next().unwrap();
     let spare_machine = fixture.cluster.state.nodes[allocation.spares()[0].node].machine.unwrap();
-    fixture
-        .cluster
-        .observe(spare_machine, |machine| Observation::Stopped { machine, was_reclaimed: true });
+    fixture.cluster.report_observation(spare_machine, |machine| Observation::Stopped {
+        machine,
+        was_reclaimed: true,
+    });
     assert_eq!(fixture.order_requested_machines().len(), 1);
 }
 

@@ -290,7 +290,7 @@ fn a_path_missing_everywhere_uses_a_user_retry() {
     }
     let status = cluster.state.jobs[job].tasks.get(0).copied().unwrap();
     assert_eq!((task_state(&cluster, job).as_str(), status.retry_counts.user), ("Backoff", 1));
-    assert_eq!(status.retry_counts.relocations, None, "the node is not blamed");
+    assert_eq!(status.retry_counts.relocation_count, None, "the node is not blamed");
 }
 
 #[test]

@@ -437,10 +437,10 @@ fn alternating_boot_ids_reveal_a_cloned_machine() {
             if index % 2 == 0 { (clone_boot, "copy") } else { (original_boot, "n0") };
         report_boot(&mut cluster, node, boot.with_alias(index), address);
     }
-    assert_eq!(cluster.state.nodes[node].requested_health_check, 0);
+    assert_eq!(cluster.state.nodes[node].requested_health_check_number, 0);
     cluster.advance_time(CORDON_DURATION_MS);
     assert_eq!(
-        cluster.state.nodes[node].requested_health_check, 1,
+        cluster.state.nodes[node].requested_health_check_number, 1,
         "the cordon ends with a health check, as usual"
     );
 }

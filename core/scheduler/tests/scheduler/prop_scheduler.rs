@@ -210,9 +210,8 @@ fn repair_command(step: Step, state: &State) -> Option<String> {
         49 | 50 => {
             pick(&running_gangs, choice).map(|(allocation_id, _)| format!("start {allocation_id}"))
         }
-        51 | 52 => {
-            pick(&running, choice).map(|(allocation_id, _)| format!("checkpoint {allocation_id}"))
-        }
+        51 | 52 => pick(&running_gangs, choice)
+            .map(|(allocation_id, _)| format!("checkpoint {allocation_id}")),
         53 => {
             let nodes = state.nodes.iter().map(|(_, node)| node).filter(is_up);
             let stuck_nodes: Vec<_> = nodes.filter(|node| !node.leftovers.is_empty()).collect();

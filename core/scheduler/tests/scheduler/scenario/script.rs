@@ -339,8 +339,9 @@ impl Script {
         let exit_code = args.number_or("code", 0) as i32;
         let allocation = self.cluster.state.allocations[allocation_id].clone();
         let task_count = args.number_or("tasks", allocation.remaining_chain().len().into()) as u32;
-        let chain =
-            allocation.chain.slice(allocation.ended_tasks, allocation.ended_tasks + task_count);
+        let chain = allocation
+            .chain
+            .slice(allocation.ended_task_count, allocation.ended_task_count + task_count);
         let exit_of = |link: &ChainLink| Exit {
             link: *link,
             cause: ExitCause::Exited(exit_code),
@@ -369,7 +370,7 @@ impl Script {
 
     fn send_report(&mut self, node: NodeId, assignment_id: AssignmentId, kind: ReportKind) {
         let reports = vec![Report {
-            sequence: self.cluster.next_sequence(node),
+            sequence: self.cluster.next_report_sequence(node),
             assignment: assignment_id,
             kind,
         }];
