@@ -6,7 +6,7 @@ use std::io::IsTerminal;
 use tracing_subscriber::filter::ParseError;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::{SubscriberInitExt, TryInitError};
-use tracing_subscriber::{EnvFilter, Layer, Registry, fmt, reload};
+use tracing_subscriber::{EnvFilter, Layer, fmt};
 
 /// The environment variable with a log filter, such as `info` or `yard_agent=debug,info`.
 pub const FILTER_VARIABLE: &str = "YARD_LOG";
@@ -34,7 +34,7 @@ pub struct TelemetryOptions {
     pub filter: Option<String>,
 }
 
-/// Why logging could not be initialized or reconfigured.
+/// Why logging could not be initialized.
 #[derive(Debug, thiserror::Error)]
 pub enum TelemetryError {
     /// The filter is invalid.
@@ -43,49 +43,26 @@ pub enum TelemetryError {
     /// Logging is already initialized.
     #[error("logging is already initialized")]
     AlreadyInitialized(#[source] TryInitError),
-    /// The subscriber has been dropped.
-    #[error("logging has shut down")]
-    SubscriberDropped(#[source] reload::Error),
 }
 
-/// A handle for changing the log filter of a running process.
-#[derive(Clone)]
-pub struct Telemetry {
-    filter_handle: reload::Handle<EnvFilter, Registry>,
-}
-
-impl Telemetry {
-    /// Initializes logging for this process.
-    ///
-    /// # Errors
-    /// If the filter is invalid, or logging is already initialized.
-    pub fn start(options: &TelemetryOptions) -> Result<Telemetry, TelemetryError> {
-        let filter_text = options.filter.clone().or_else(|| std::env::var(FILTER_VARIABLE).ok());
-        let filter = parse_filter(filter_text.as_deref().unwrap_or(DEFAULT_FILTER))?;
-        let (filter_layer, filter_handle) = reload::Layer::new(filter);
-        let output_layer = match options.format {
-            LogFormat::Text => {
-                let should_use_color = std::io::stderr().is_terminal() && !is_color_disabled();
-                fmt::layer().with_writer(std::io::stderr).with_ansi(should_use_color).boxed()
-            }
-            LogFormat::Json => {
-                fmt::layer().json().flatten_event(true).with_writer(std::io::stderr).boxed()
-            }
-        };
-        let registry = tracing_subscriber::registry().with(filter_layer).with(output_layer);
-        registry.try_init().map_err(TelemetryError::AlreadyInitialized)?;
-        Ok(Telemetry { filter_handle })
-    }
-
-    /// Replaces the log filter.
-    ///
-    /// # Errors
-    /// If the filter is invalid. The old filter then stays in effect.
-    pub fn set_filter(&self, filter_text: &str) -> Result<(), TelemetryError> {
-        self.filter_handle
-            .reload(parse_filter(filter_text)?)
-            .map_err(TelemetryError::SubscriberDropped)
-    }
+/// Initializes logging for this process.
+///
+/// # Errors
+/// If the filter is invalid, or logging is already initialized.
+pub fn start(options: &TelemetryOptions) -> Result<(), TelemetryError> {
+    let filter_text = options.filter.clone().or_else(|| std::env::var(FILTER_VARIABLE).ok());
+    let filter = parse_filter(filter_text.as_deref().unwrap_or(DEFAULT_FILTER))?;
+    let output_layer = match options.format {
+        LogFormat::Text => {
+            let should_use_color = std::io::stderr().is_terminal() && !is_color_disabled();
+            fmt::layer().with_writer(std::io::stderr).with_ansi(should_use_color).boxed()
+        }
+        LogFormat::Json => {
+            fmt::layer().json().flatten_event(true).with_writer(std::io::stderr).boxed()
+        }
+    };
+    let registry = tracing_subscriber::registry().with(filter).with(output_layer);
+    registry.try_init().map_err(TelemetryError::AlreadyInitialized)
 }
 
 fn parse_filter(text: &str) -> Result<EnvFilter, TelemetryError> {

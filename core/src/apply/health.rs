@@ -9,7 +9,7 @@ use crate::limits::{
     DRAINED_GPUS_MAX, REASON_BYTES_MAX,
 };
 use crate::mutant;
-use crate::state::{DrainedGpu, Node, State, Timer};
+use crate::state::{DrainedGpu, State, Timer};
 use yard_common::id::NodeId;
 
 impl State {
@@ -183,15 +183,4 @@ pub(super) fn check_conditions(inventory: &Inventory) -> Result<(), Rejection> {
         }
     }
     Ok(())
-}
-
-impl Node {
-    /// The health conditions that the agent reports for the device at `device_index` in its
-    /// inventory.
-    pub fn conditions_of(&self, device_index: usize) -> impl Iterator<Item = &Condition> {
-        let is_of_device = move |condition: &&Condition| {
-            condition.device_index.map(usize::from) == Some(device_index)
-        };
-        self.inventory.conditions.iter().filter(is_of_device)
-    }
 }
