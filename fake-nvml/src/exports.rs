@@ -500,9 +500,9 @@ NOT_FOUND
                 // XIDs that were raised before the registration are not delivered.
                 let earlier_xids =
                     gpu.xids.iter().map(|(sequence, _)| (gpu.uuid.clone(), *sequence));
-                let state = &mut *lock_state();
-                state.consumed_xids.extend(earlier_xids);
-                state.registered_uuids.insert(gpu.uuid);
+                let library = &mut *lock_state();
+                library.consumed_xids.extend(earlier_xids);
+                library.registered_uuids.insert(gpu.uuid);
                 OK
             }
         }

@@ -64,6 +64,7 @@ pub(super) type ReleaseCallback = Option<extern "C" fn(*mut c_void)>;
 // SAFETY: callers must call it only once, and keep the data valid until it is released.
 pub(super) type OptionalReplyCallback = Option<ReplyCallback>;
 type ReplyCallback =
+    // SAFETY: callers must meet the requirements above.
     unsafe extern "C" fn(Status, *const c_char, usize, Context, ReleaseCallback, Context);
 /// An opaque pointer that is passed back unchanged.
 type Context = *mut c_void;

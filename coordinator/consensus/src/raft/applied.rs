@@ -123,7 +123,7 @@ impl LockedState {
 /// The applied state, shared between the state machine and its readers. Clones share one state.
 #[derive(Clone)]
 pub(crate) struct SharedState {
-    locked_state: Arc<Mutex<LockedState>>,
+    locked: Arc<Mutex<LockedState>>,
     /// The state after the last complete entry. Readers share it, and never wait for an apply.
     published: Arc<Mutex<(LogIndex, Arc<State>)>>,
     clock: Arc<Mutex<ClusterClock>>,
@@ -135,7 +135,7 @@ pub(crate) struct SharedState {
 
 impl SharedState {
     pub(crate) fn new() -> SharedState {
-        let locked_state = LockedState {
+        let locked = LockedState {
             state: State::default(),
             last_applied: None,
             members: MembershipConfig::default(),
@@ -149,7 +149,7 @@ impl SharedState {
             unpublished_entries: Vec::new(),
         };
         SharedState {
-            locked_state: Arc::new(Mutex::new(locked_state)),
+            locked: Arc::new(Mutex::new(locked)),
             published: Arc::new(Mutex::new((LogIndex(0), Arc::default()))),
             clock: Arc::default(),
             update_tx: broadcast::Sender::new(SUBSCRIBER_LAG_ENTRIES_MAX),
@@ -163,7 +163,7 @@ impl SharedState {
     pub(super) fn lock(&self) -> MutexGuard<'_, LockedState> {
         // A half-applied state is never visible: an entry that violates an invariant is rolled back
         // before the lock is released.
-        self.locked_state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.locked.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The index of the last published entry, and the state at that index.
@@ -199,12 +199,12 @@ impl SharedState {
     /// The last applied index, the state at that index, and a receiver of all later updates. No
     /// entry is missed in between.
     pub(crate) fn subscribe(&self) -> (LogIndex, State, broadcast::Receiver<Update>) {
-        let mut locked_state = self.lock();
-        self.publish_batch(&mut locked_state);
+        let mut locked = self.lock();
+        self.publish_batch(&mut locked);
         let update_rx = self.update_tx.subscribe();
         (
-            locked_state.last_applied.map_or(LogIndex(0), |position| position.index),
-            locked_state.state.clone(),
+            locked.last_applied.map_or(LogIndex(0), |position| position.index),
+            locked.state.clone(),
             update_rx,
         )
     }
@@ -217,23 +217,23 @@ impl SharedState {
     /// The state hashes at `index`, or at the last applied entry if that is earlier. `None` if
     /// `index` is too old.
     pub(crate) fn hashes_at(&self, index: LogIndex) -> Option<StateHashes> {
-        let locked_state = self.lock();
-        let newest_hashes = locked_state.recent_hashes.back()?;
-        let oldest_index = locked_state.recent_hashes.front()?.index;
+        let locked = self.lock();
+        let newest_hashes = locked.recent_hashes.back()?;
+        let oldest_index = locked.recent_hashes.front()?.index;
         let offset = index.min(newest_hashes.index).0.checked_sub(oldest_index.0)?;
         // `recent_hashes` has one element for each consecutive log entry.
-        locked_state.recent_hashes.get(usize::try_from(offset).ok()?).copied()
+        locked.recent_hashes.get(usize::try_from(offset).ok()?).copied()
     }
 
     /// Schedules a consistency scan, replacing any pending one. Once the scan's entry is applied,
     /// [`SharedState::next_ready_scan`] returns the scan with a clone of the state at that entry.
     pub(crate) fn request_scan(&self, request: ScanRequest) {
-        let mut locked_state = self.lock();
-        locked_state.pending_scan = Some(request).filter(|request| {
-            locked_state.last_applied.is_none_or(|position| position.index < request.index)
+        let mut locked = self.lock();
+        locked.pending_scan = Some(request).filter(|request| {
+            locked.last_applied.is_none_or(|position| position.index < request.index)
         });
-        if locked_state.last_applied.is_some_and(|position| position.index == request.index) {
-            locked_state.ready_scan = Some((request, locked_state.state.clone()));
+        if locked.last_applied.is_some_and(|position| position.index == request.index) {
+            locked.ready_scan = Some((request, locked.state.clone()));
             self.scan_ready.notify_one();
         }
     }
@@ -261,10 +261,10 @@ impl SharedState {
 
     /// Replaces the state with that of a snapshot, and publishes it.
     pub(super) fn install_snapshot(&self, state: State, meta: SnapshotMeta) {
-        let mut locked_state = self.lock();
+        let mut locked = self.lock();
         let index = meta.last_included.index;
-        locked_state.replace(state, meta);
-        self.publish(&locked_state, |_| Some(Update::SnapshotInstalled(index)));
+        locked.replace(state, meta);
+        self.publish(&locked, |_| Some(Update::SnapshotInstalled(index)));
     }
 
     /// Sets the entry up to which later updates are published in batches, without their
@@ -274,43 +274,43 @@ impl SharedState {
     }
 
     /// Publishes the entry that was just applied, or adds it to the current batch.
-    pub(super) fn publish_entry(&self, locked_state: &mut LockedState, entry: AppliedEntry) {
-        if entry.index > locked_state.batched_through {
-            return self.publish(locked_state, |states| {
+    pub(super) fn publish_entry(&self, locked: &mut LockedState, entry: AppliedEntry) {
+        if entry.index > locked.batched_through {
+            return self.publish(locked, |states| {
                 AppliedEntry { states: Some(states), ..entry }.into_update()
             });
         }
-        let is_end_of_batching = entry.index == locked_state.batched_through;
-        locked_state.unpublished_entries.push(entry);
+        let is_end_of_batching = entry.index == locked.batched_through;
+        locked.unpublished_entries.push(entry);
         if is_end_of_batching {
-            self.publish_batch(locked_state);
+            self.publish_batch(locked);
         }
     }
 
     /// Publishes the entries of the current batch, if there are any.
-    pub(super) fn publish_batch(&self, locked_state: &mut LockedState) {
-        let batch = std::mem::take(&mut locked_state.unpublished_entries);
+    pub(super) fn publish_batch(&self, locked: &mut LockedState) {
+        let batch = std::mem::take(&mut locked.unpublished_entries);
         if !batch.is_empty() {
-            self.publish(locked_state, |_| batch.into_iter().filter_map(AppliedEntry::into_update));
+            self.publish(locked, |_| batch.into_iter().filter_map(AppliedEntry::into_update));
         }
     }
 
     /// Makes the state visible to readers, and notifies subscribers. The caller holds the lock of
-    /// `locked_state`, so that updates arrive in order.
+    /// `locked`, so that updates arrive in order.
     fn publish<U: IntoIterator<Item = Update>>(
         &self,
-        locked_state: &LockedState,
+        locked: &LockedState,
         make_updates: impl FnOnce(StateTransition) -> U,
     ) {
-        let index = locked_state.last_applied.map_or(LogIndex(0), |position| position.index);
-        let state_after = Arc::new(locked_state.state.clone());
+        let index = locked.last_applied.map_or(LogIndex(0), |position| position.index);
+        let state_after = Arc::new(locked.state.clone());
         let (_, state_before) =
             std::mem::replace(&mut *self.lock_published(), (index, Arc::clone(&state_after)));
         for update in make_updates(StateTransition { before: state_before, after: state_after }) {
             // Sending fails only if there are no subscribers.
             let _ = self.update_tx.send(update);
         }
-        if locked_state.ready_scan.is_some() {
+        if locked.ready_scan.is_some() {
             self.scan_ready.notify_one();
         }
         self.applied_index_tx.send_replace(index);
