@@ -223,7 +223,7 @@ impl EntryEffects {
                 }
                 Event::ObjectChanged(Object::Volume(_)) => self.affects_exports = true,
                 Event::ObjectChanged(Object::Machine(id)) => {
-                    drop(self.changed_machines.insert(*id))
+                    self.changed_machines.insert(*id);
                 }
                 Event::JobArchived(_) => self.removes_jobs = true,
                 Event::ObjectChanged(_)
