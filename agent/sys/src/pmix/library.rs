@@ -63,9 +63,15 @@ pub(super) type ReleaseCallback = Option<extern "C" fn(*mut c_void)>;
 /// The callback through which this server passes data to the library; `None` for a null pointer.
 // SAFETY: callers must call it only once, and keep the data valid until it is released.
 pub(super) type OptionalReplyCallback = Option<ReplyCallback>;
-type ReplyCallback =
-    // SAFETY: callers must meet the requirements above.
-    unsafe extern "C" fn(Status, *const c_char, usize, Context, ReleaseCallback, Context);
+// SAFETY: callers must meet the requirements above.
+type ReplyCallback = unsafe extern "C" fn(
+    status: Status,
+    data: *const c_char,
+    data_len: usize,
+    context: Context,
+    release: ReleaseCallback,
+    release_context: Context,
+);
 /// An opaque pointer that is passed back unchanged.
 type Context = *mut c_void;
 /// The callback through which the library returns the data that a local rank has published. The
