@@ -53,7 +53,7 @@ async fn the_exporter_runs_as_the_user_without_privileges_as_root() {
     let leader_id = cluster.wait_for_connection().await;
     let mut detail = assignment_detail(ALLOCATION, "true");
     let yaml = format!(
-        "name: j\ncommand: echo told; sleep 600\nworkdir: /\numask: '027'\n\
+        "name: j\ncommand: echo hello; sleep 600\nworkdir: /\numask: '027'\n\
          logs: {{dir: {}}}\n",
         export_dir.path().display()
     );
@@ -64,7 +64,7 @@ async fn the_exporter_runs_as_the_user_without_privileges_as_root() {
     cluster.acknowledge_reports_until(|report| matches!(report.kind, ReportKind::Started(_))).await;
     let exported_log = export_dir.path().join(format!("{JOB_ID}/attempt-1/0.out"));
     let wait_for_export = async {
-        while !fs::read(&exported_log).is_ok_and(|text| text == b"told\n") {
+        while !fs::read(&exported_log).is_ok_and(|text| text == b"hello\n") {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };

@@ -122,7 +122,7 @@ fn format_repair(repair: &RepairStatus) -> String {
     }
     if let Some((at_ms, nodes_min)) = shrink_option {
         lines.push(format!(
-            "goes on smaller, with at least {}, at {at_ms} ms",
+            "shrinks, with at least {}, at {at_ms} ms",
             format_node_count(*nodes_min)
         ));
     }
