@@ -22,8 +22,8 @@ pub enum PortalCommand {
     /// Removes a notification from the outbox, with the reason if it was not delivered.
     #[n(3)]
     AcknowledgeNotification(#[n(0)] NotificationId, #[n(1)] Option<String>),
-    /// Links a user to an issuer and subject (see [`SignIn::subject`]), in place of any earlier
-    /// link.
+    /// Links a user to an identity at the identity provider, in the format of [`SignIn::subject`].
+    /// Replaces any earlier link.
     #[n(4)]
     LinkSubject(#[n(0)] PrincipalId, #[n(1)] String, #[n(2)] RoleSource),
 }
@@ -31,8 +31,8 @@ pub enum PortalCommand {
 /// A user as the identity provider describes them.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct SignIn {
-    /// The OIDC issuer and subject, separated by a space. Unlike a name, this pair is never
-    /// reassigned to another person.
+    /// The user's identity at the identity provider: the OIDC issuer and `sub` claim, separated by
+    /// a space. Unlike a name, this pair is never reassigned to another person.
     #[n(0)]
     pub subject: String,
     /// The name for the user, if a new one is created. From the feature level `BUDGETS`, a sign-in
@@ -67,20 +67,20 @@ impl std::fmt::Debug for LinkToken {
     }
 }
 
-/// Splits [`SignIn::subject`] into the issuer and the subject. A trailing slash is removed from the
-/// issuer, since some providers send one and people omit it.
+/// Splits [`SignIn::subject`] into the issuer and the `sub` claim. A trailing slash is removed from
+/// the issuer, since some providers send one and people omit it.
 #[must_use]
 pub fn split_subject(text: &str) -> (&str, &str) {
-    let (issuer, subject) = text.split_once(' ').unwrap_or(("", text));
-    (issuer.trim_end_matches('/'), subject)
+    let (issuer, sub_claim) = text.split_once(' ').unwrap_or(("", text));
+    (issuer.trim_end_matches('/'), sub_claim)
 }
 
 /// A user's link to the identity provider.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct SsoIdentity {
-    /// The issuer and the subject. `None` for a user that a version before 0.11.0 created in
-    /// advance, to be matched by name at the first sign-in. Such a user cannot sign in until an
-    /// admin links them.
+    /// The identity, in the format of [`SignIn::subject`]. `None` for a user that a version before
+    /// 0.11.0 created in advance, to be matched by name at the first sign-in. Such a user cannot
+    /// sign in until an admin links them.
     #[n(0)]
     pub subject: Option<Box<str>>,
     /// Where the user's roles come from.
@@ -228,8 +228,8 @@ pub struct Outbox {
     /// The webhooks, as the portal last reported them.
     #[n(0)]
     pub webhooks: OrderedMap<String, Webhook>,
-    /// Undelivered notifications. There is at most one per subscription, so the number of jobs
-    /// limits their number.
+    /// Undelivered notifications. Each subscription of a job has at most one, so the job limit also
+    /// limits this map.
     #[n(1)]
     pub pending: OrderedMap<NotificationId, Notification>,
     /// For each job, the reason for its most recent failed delivery.

@@ -168,8 +168,8 @@ async fn start_sso(
 }
 
 /// Starts a single sign-on. Returns the `Set-Cookie` value and the identity provider's
-/// authorization URL. The cookie's value, the seed, has three parts: a random value, `next_url` and
-/// `link_token`. The last two may be empty.
+/// authorization URL. The cookie's value is the *seed* from which the flow's secrets are derived.
+/// It has three parts: a random value, `next_url` and `link_token`. The last two may be empty.
 async fn begin_flow(app: &App, next_url: &str, link_token: &str) -> Result<(String, String)> {
     let seed =
         format!("{}.{}.{link_token}", new_secret(), BASE64URL_NOPAD.encode(next_url.as_bytes()));
@@ -272,7 +272,8 @@ fn explain_refusal(request: &v1::SignInRequest, error: &ClientError) -> String {
     }
 }
 
-/// The portal's shared state and its OIDC client. Fails if this portal has no single sign-on.
+/// The state of the multi-user portal (`yard portal`), and its OIDC client. Fails if this portal
+/// has no single sign-on.
 fn require_sso(app: &App) -> Result<(&SharedPortal, &OidcClient)> {
     if let Mode::Shared(shared) = &app.mode
         && let Some(oidc) = &shared.oidc

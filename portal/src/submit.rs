@@ -37,6 +37,7 @@ pub(crate) enum Spec {
     Fields(Map<String, Value>),
 }
 
+/// Validates and submits a job as `viewer`: the signed-in user, who may have any role.
 pub(crate) async fn submit(viewer: &Viewer, submission: Submission) -> Result<Outcome> {
     let Submission { spec, workspace, dry_run, request_id } = submission;
     let spec = match spec {

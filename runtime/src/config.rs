@@ -187,6 +187,7 @@ fn reword_if_misplaced(problem: &mut Problem, settings: &[Setting]) {
         Some(table) => format!("move it to the table [{table}]"),
     };
     problem.message = "this setting is misplaced".into();
+    // Drop the suggestion of a similar key: the key is not misspelled.
     problem.nearest = None;
 }
 
@@ -243,7 +244,8 @@ impl<'a> Section<'a> {
         }
     }
 
-    /// Sets the description of the next key that is requested.
+    /// Sets the description that the template shows for the next requested key. Returns `self`, so
+    /// that the request can be chained.
     pub fn describe(&mut self, description: &'static str) -> &mut Section<'a> {
         self.next_description = description;
         self

@@ -146,10 +146,10 @@ impl World {
         self.observe_client_result(client_index, &pending, &result);
         let wait_us = self.workload.draw_pause_us();
         self.set_client_timer(client_index, wait_us);
-        if let (Ok(Reply::Job(job)), Command::Job(JobCommand::Submit(submit))) =
+        if let (Ok(Reply::Job(job)), Command::Job(JobCommand::Submit(submission))) =
             (&result, &*pending.command)
         {
-            let array_len = submit.compiled.array.as_ref().map(|array| array.tasks.len);
+            let array_len = submission.compiled.array.as_ref().map(|array| array.tasks.len);
             if !self.known_jobs.iter().any(|(known_job, _)| known_job == job) {
                 self.known_jobs.push((*job, array_len));
             }
@@ -183,15 +183,18 @@ impl World {
         let request_number = self.requests.len() as u64;
         let wall_ms = RUN_START_WALL_MS + self.now_us / 1_000;
         let known_jobs = std::mem::take(&mut self.known_jobs);
-        let (mut submit, mut behavior) =
+        let (mut submission, mut behavior) =
             self.workload.draw_submission(request_number, wall_ms, &known_jobs);
-        self.maybe_make_search_or_batch_job(&mut submit.compiled, &mut behavior);
+        self.maybe_make_search_or_batch_job(&mut submission.compiled, &mut behavior);
         let should_submit = known_jobs.is_empty() || self.workload.draw_below(100) < 62;
         let choice = if should_submit {
-            (Command::Job(JobCommand::Submit(Box::new(submit))), Some(behavior))
+            (Command::Job(JobCommand::Submit(Box::new(submission))), Some(behavior))
         } else {
             let (job, array_len) = self.pick_job_to_change(&known_jobs);
-            (Command::Job(self.workload.draw_job_change(job, array_len, (submit, behavior))), None)
+            (
+                Command::Job(self.workload.draw_job_change(job, array_len, (submission, behavior))),
+                None,
+            )
         };
         self.known_jobs = known_jobs;
         Some(choice)
@@ -237,13 +240,13 @@ impl World {
         if unfinished_new_jobs.count() >= self.machines.len() {
             return None;
         }
-        let (submit, behavior) =
+        let (submission, behavior) =
             self.workload.draw_lowest_priority_submission(self.requests.len() as u64);
-        Some((Command::Job(JobCommand::Submit(Box::new(submit))), Some(behavior)))
+        Some((Command::Job(JobCommand::Submit(Box::new(submission))), Some(behavior)))
     }
 
-    /// Chooses a random operator command. It never uncordons a node that the cluster has cordoned:
-    /// the cluster must do that automatically.
+    /// Chooses a random operator command. The operator never lifts a cordon, because the cluster
+    /// must lift its own cordons automatically.
     fn choose_operator_command(&mut self) -> Command {
         if let Some(command) = self.next_command_to_release_disabled_users_jobs() {
             return command;
@@ -340,7 +343,8 @@ impl World {
         None
     }
 
-    /// Records a newly submitted job in the ground truth, with the behavior that its client chose.
+    /// Records a newly submitted job, and the behavior that its client chose, in the ground truth:
+    /// the simulator's own record of what really happened.
     pub fn record_submitted_job(
         &mut self,
         actor: Actor,

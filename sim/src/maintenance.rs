@@ -124,8 +124,8 @@ impl World {
         self.machines[machine_index].agent = None;
         self.machines[machine_index].maintenance_ends_at_us = self.now_us + duration_ms * MS;
         self.machines[machine_index].maintenance_started_at_us = self.now_us;
-        // The node may be marked `Lost` as soon as the window ends, so its faults must be updated
-        // then.
+        // The node may be marked `Lost` as soon as the window ends. This event makes the simulator
+        // update its record of the machine's faults at that moment.
         self.schedule_after(duration_ms * MS, Event::Fault(FaultEvent::MaintenanceExpired));
         let downtime_us = self.rng.log_uniform(50, 40_000) * MS;
         self.schedule_after(downtime_us, Event::Fault(FaultEvent::StartAgent(machine_index)));

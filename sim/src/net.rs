@@ -1,5 +1,5 @@
-//! The network between all parties. It delays, drops and duplicates messages, and partitions block
-//! directed links.
+//! The network between all *parties*: coordinators, machines and clients. It delays, drops and
+//! duplicates messages, and partitions block directed links.
 
 use crate::clock::{MS, Micros};
 use crate::message::{Event, Message, Party};
@@ -106,6 +106,7 @@ impl World {
                 Event::MessageArrived { from, to, message: Box::new(message) },
             );
         }
+        // Messages between a machine and a coordinator may be relayed by another coordinator.
         let relay = self.relay_between(from, to);
         let is_blocked = match (relay, from, to) {
             (Some(relay_index), Party::Machine(machine_index), Party::Member(member_index))

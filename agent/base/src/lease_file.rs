@@ -37,10 +37,10 @@ impl LeaseFile {
     ///
     /// # Errors
     /// If an I/O operation fails.
-    pub fn open_or_create(path: &Path, boot: BootId) -> io::Result<LeaseFile> {
+    pub fn open_or_create(path: &Path, boot_id: BootId) -> io::Result<LeaseFile> {
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(false).mode(0o600);
-        Ok(LeaseFile { file: options.open(path)?, boot_id: boot })
+        Ok(LeaseFile { file: options.open(path)?, boot_id })
     }
 
     /// Reads the deadlines; `None` after a reboot, or before the first renewal.
@@ -61,8 +61,8 @@ impl LeaseFile {
         None
     }
 
-    /// Merges new deadlines with the stored ones by [`LeaseDeadlines::merged_with`], under which a
-    /// late reply shortens no deadline. Writes and returns the result.
+    /// Merges the deadlines from a renewal's reply with the stored ones, and writes and returns the
+    /// result. A reply that arrives late shortens no deadline; see [`LeaseDeadlines::merged_with`].
     ///
     /// # Errors
     /// If an I/O operation fails.
@@ -73,10 +73,10 @@ impl LeaseFile {
         let lease = self.read().map_or(received_deadlines, |stored_deadlines| {
             received_deadlines.merged_with(stored_deadlines)
         });
-        let boot = self.boot_id.to_u128();
+        let boot_id_bits = self.boot_id.to_u128();
         let fields = [
-            (boot >> 64) as u64,
-            boot as u64,
+            (boot_id_bits >> 64) as u64,
+            boot_id_bits as u64,
             lease.id.0,
             lease.strict_until_ms,
             lease.fenced_until_ms,
@@ -99,10 +99,10 @@ impl LeaseFile {
     fn decode(&self, bytes: &[u8; FILE_BYTES]) -> Option<LeaseDeadlines> {
         let field =
             |index: usize| bytes[index * 8..index * 8 + 8].try_into().map_or(0, u64::from_le_bytes);
-        let boot = u128::from(field(0)) << 64 | u128::from(field(1));
+        let boot_id_bits = u128::from(field(0)) << 64 | u128::from(field(1));
         let grace_ms =
             bytes[GRACE_OFFSET..GRACE_OFFSET + 4].try_into().map_or(0, u32::from_le_bytes);
-        (boot == self.boot_id.to_u128()).then(|| LeaseDeadlines {
+        (boot_id_bits == self.boot_id.to_u128()).then(|| LeaseDeadlines {
             id: LeaseId(field(2)),
             strict_until_ms: field(3),
             fenced_until_ms: field(4),
@@ -143,8 +143,8 @@ mod tests {
     fn a_late_reply_shortens_no_deadline_and_a_reboot_clears_all() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("lease");
-        let boot = BootId::from_u128(7);
-        let file = LeaseFile::open_or_create(&path, boot).unwrap();
+        let boot_id = BootId::from_u128(7);
+        let file = LeaseFile::open_or_create(&path, boot_id).unwrap();
         assert_eq!(file.read(), None);
         let lease = LeaseDeadlines {
             id: LeaseId(2),
@@ -158,7 +158,7 @@ mod tests {
         let late_reply =
             LeaseDeadlines { strict_until_ms: 2_000, fenced_until_ms: 61_000, ..lease };
         file.merge_and_write(late_reply).unwrap();
-        let reader = LeaseFile::open_or_create(&path, boot).unwrap();
+        let reader = LeaseFile::open_or_create(&path, boot_id).unwrap();
         assert_eq!(reader.read(), Some(LeaseDeadlines { fenced_until_ms: 61_000, ..lease }));
         // A newer renewal may shorten the `fenced` deadline, because the fence time is shorter in a
         // cluster with several coordinators than in a cluster with one.

@@ -1,4 +1,4 @@
-//! Creates and opens the log files of tasks.
+//! Creates and opens the log files of tasks. Each attempt of a task has its own log directory.
 //!
 //! Logs are stored in a directory that the job cannot write, so root can open them without
 //! following a symlink that a user planted.
@@ -11,14 +11,14 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use yard_agent_sys as sys;
 
-/// The location of one task's logs.
+/// The location of the logs of one attempt on this node.
 #[derive(Clone, Debug)]
 pub struct TaskLogFiles {
-    /// The directory of the attempt on this node.
+    /// The attempt's log directory.
     pub directory: PathBuf,
 }
 
-/// Creates a task's log directory. The job's user can list it through their primary group. That
+/// Creates an attempt's log directory. The job's user can list it through their primary group. That
 /// group may include all users, so each file is readable only by its owner.
 pub fn create_task_log_directory(
     directory: PathBuf,

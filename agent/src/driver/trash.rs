@@ -32,9 +32,9 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 const LINE_BYTES_MAX: usize = 1_024;
 /// The reason given for entries that an earlier agent was removing, or had quarantined.
 const INTERRUPTED_REASON: &str = "the agent or the node stopped during its removal";
-/// The command, on the wakeup socket, to sweep new entries.
+/// The byte on the command socket that requests a sweep of new entries.
 const SWEEP_COMMAND: u8 = b'm';
-/// The command to retry quarantined entries too.
+/// The byte that requests a sweep that also retries quarantined entries.
 const RETRY_ALL_COMMAND: u8 = b'a';
 
 /// A report of job files that could not be removed.
@@ -66,15 +66,15 @@ impl Sweeper {
         trash_directory: PathBuf,
         status_tx: watch::Sender<Option<CleanupFailure>>,
     ) -> io::Result<Sweeper> {
-        let (wake_tx, wake_rx) = UnixStream::pair()?;
-        wake_tx.set_nonblocking(true)?;
+        let (command_tx, command_rx) = UnixStream::pair()?;
+        command_tx.set_nonblocking(true)?;
         let external_failures = ExternalFailures::default();
         let supervisor = Supervisor {
             external_failures: external_failures.clone(),
             program,
             trash_directory,
             status_tx,
-            wake_rx,
+            wake_rx: command_rx,
             quarantined_entries: BTreeMap::new(),
             failed_entries: BTreeMap::new(),
             is_sweep_pending: true,
@@ -83,7 +83,7 @@ impl Sweeper {
         };
         let builder = std::thread::Builder::new().name("yard-sweep".into());
         let thread = builder.spawn(move || supervisor.run())?;
-        Ok(Sweeper { wake_tx: Some(wake_tx), thread: Some(thread), external_failures })
+        Ok(Sweeper { wake_tx: Some(command_tx), thread: Some(thread), external_failures })
     }
 
     pub(super) fn notify_new_entry(&self) {
@@ -111,7 +111,7 @@ impl Sweeper {
 
     fn send_command(&self, command: u8) {
         // A full socket buffer means that a wakeup is already pending.
-        let _ = self.wake_tx.as_ref().map(|mut wake_tx| wake_tx.write(&[command]));
+        let _ = self.wake_tx.as_ref().map(|mut command_tx| command_tx.write(&[command]));
     }
 }
 
@@ -256,7 +256,7 @@ impl Supervisor {
         !has_commands || self.read_commands()
     }
 
-    /// Reads commands from the wakeup socket. Returns false at shutdown.
+    /// Reads commands from the command socket. Returns false at shutdown.
     fn read_commands(&mut self) -> bool {
         let mut commands = [0; 64];
         match self.wake_rx.read(&mut commands) {

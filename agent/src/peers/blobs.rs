@@ -23,7 +23,7 @@ const DOWNLOAD_START_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to check whether the download has started.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The queue of a response stream. A `TreePiece` is one chunk of a blob.
+/// The queue of a response stream, which carries a blob in pieces.
 type PieceSender = mpsc::Sender<Result<TreePiece, Status>>;
 
 /// Another node's request for a blob.
@@ -80,10 +80,10 @@ impl BlobRequest {
                     return Err(Status::permission_denied("the caller is not part of this gang"));
                 }
             }
-            // The agent lists the blobs of the assignment's image in a file in the shim directory,
-            // which `read_response` reads. Only those blobs may be served to this gang.
-            let is_gang_blob = is_caller_in_gang
-                && cache::read_response(&self.shim_dir, CacheKind::Images).contains(&self.blob_key);
+            // Only the blobs of the assignment's image may be served to this gang. The agent lists
+            // their keys in the image cache's response file, in the shim directory.
+            let image_blob_keys = || cache::read_response(&self.shim_dir, CacheKind::Images);
+            let is_gang_blob = is_caller_in_gang && image_blob_keys().contains(&self.blob_key);
             if is_gang_blob {
                 if let Some(download) = self.images.open_blob(&self.blob_key) {
                     return Ok(download);

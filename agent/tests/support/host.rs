@@ -52,20 +52,20 @@ fn run_agent(arguments: Vec<String>) -> ExitCode {
     for line in std::io::stdin().lock().lines().map_while(Result::ok) {
         let words: Vec<&str> = line.split(' ').collect();
         let has_succeeded = match words.as_slice() {
-            ["desired", desired_hex, details_hex] => {
+            ["desired", desired_hex, assignments_hex] => {
                 let desired: Option<DesiredSet> = minicbor::decode(&decode_hex(desired_hex)).ok();
-                let details: Option<Vec<(AssignmentId, Assignment)>> =
-                    minicbor::decode(&decode_hex(details_hex)).ok();
-                let (Some(desired), Some(details)) = (desired, details) else {
+                let assignments: Option<Vec<(AssignmentId, Assignment)>> =
+                    minicbor::decode(&decode_hex(assignments_hex)).ok();
+                let (Some(desired), Some(assignments)) = (desired, assignments) else {
                     return ExitCode::FAILURE;
                 };
-                runtime.block_on(driver.apply_desired_set(desired, details)).is_ok()
+                runtime.block_on(driver.apply_desired_set(desired, assignments)).is_ok()
             }
-            ["lease", expires_in_ms, fence_time_ms] => {
+            ["lease", expires_in_ms, fenced_for_ms] => {
                 let to_deadline =
                     |delay_ms: &str| yard_agent_sys::boot_ms() + delay_ms.parse().unwrap_or(0);
                 let expires_at_ms = to_deadline(expires_in_ms);
-                let fenced_until_ms = to_deadline(fence_time_ms);
+                let fenced_until_ms = to_deadline(fenced_for_ms);
                 let lease = LeaseDeadlines {
                     id: LeaseId(1),
                     strict_until_ms: expires_at_ms,

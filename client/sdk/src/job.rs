@@ -29,13 +29,15 @@ impl Cluster {
     pub async fn submit(&self, source: &JobSource) -> Result<Job, Error> {
         let connect = || std::future::ready(Ok(self.clone()));
         let prepared = submit::prepare(draft::read(source)?, connect).await?;
+        // `unchecked` is the job as it was read, before validation. Its notes say how the job files
+        // were interpreted.
         prepared.unchecked.notes().for_each(|note| self.note(note.clone()));
         let response = submit::send(self, &prepared, source.strict).await?;
         self.remember_members();
         Ok(Job { cluster: self.clone(), id: response.job_id })
     }
 
-    /// The job that a selector names: an id, a name, `last` or `@2`.
+    /// The job that a selector names: an id, a name, `last`, or `@N` for the Nth most recent job.
     ///
     /// # Errors
     /// If the selector is invalid, or no job has that name. The existence of an id is not checked.
@@ -100,6 +102,8 @@ impl Job {
     pub async fn why(&self) -> Result<String, Error> {
         let request = v1::ExplainRequest { job_id: self.id, task_index: None };
         let mut response = self.cluster.client.explain(request).await?;
+        // The call adds a hint to `response`. Its return value is a separate note, which says which
+        // version of its files the job uses.
         let file_version_note =
             hints::add_failure_hint(&self.cluster, &mut response).await.map(|line| line + "\n");
         Ok(view::explain::render(&response) + &file_version_note.unwrap_or_default())
@@ -121,11 +125,12 @@ impl Job {
     /// # Errors
     /// [`ErrorKind::Incomplete`] if some files are missing, or the error of a call.
     pub async fn download(&self, path: &str, to: impl AsRef<Path>) -> Result<Summary, Error> {
-        let place = Place::Job { job: self.id.to_string(), path: path.into() };
+        let location = Place::Job { job: self.id.to_string(), path: path.into() };
         let to = to.as_ref();
         let per_node = false;
         let summary =
-            download::get(&self.cluster, &place, &FileScope::default(), Some(to), per_node).await?;
+            download::get(&self.cluster, &location, &FileScope::default(), Some(to), per_node)
+                .await?;
         let Some(first_missing) = summary.missing.first() else { return Ok(summary) };
         let count = summary.missing.len();
         let message = format!("{} is incomplete ({count} missing): {first_missing}", to.display());

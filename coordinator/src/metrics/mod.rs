@@ -2,6 +2,9 @@
 //!
 //! Counters are updated as events occur; gauges are read from the state at each scrape. No label
 //! names a node or a job, so the number of series is limited.
+//!
+//! The metric names are released and cannot change, even where the code uses other terms: `leads`
+//! is "is leader", `unwell` is "unhealthy", `due` is "incomplete", and `told` is "reported".
 
 mod format;
 

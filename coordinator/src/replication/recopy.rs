@@ -26,20 +26,20 @@ pub(super) async fn run(member: &Arc<Member>) {
     let mut nodes_unqueried_since_restore = nodes_to_query_after_restore(member);
     let mut backoff = RETRY_BACKOFF;
     loop {
-        let is_complete = request_copies(member, &mut nodes_unqueried_since_restore)
+        let has_queried_all_nodes = request_copies(member, &mut nodes_unqueried_since_restore)
             .await
             .unwrap_or_else(|error| {
                 tracing::debug!(%error, "cannot determine the copies that nodes must send again");
                 false
             });
-        let delay = if is_complete {
+        let delay = if has_queried_all_nodes {
             Duration::from_millis(REPAIR_INTERVAL_MS)
         } else {
             backoff.next_delay(member.env.random())
         };
         let was_damage_found =
             timeout(delay, member.replication.damage_found.notified()).await.is_ok();
-        if was_damage_found || is_complete {
+        if was_damage_found || has_queried_all_nodes {
             backoff = RETRY_BACKOFF;
         }
     }
@@ -73,12 +73,13 @@ async fn request_copies(
     let mut nodes_to_query: BTreeSet<NodeId> =
         nodes_of_damaged_copies.filter(|node| node_exists(&state, *node)).collect();
     nodes_to_query.extend(nodes_unqueried_since_restore.iter().copied());
+    // A node serves its files only while it is up.
     let up_nodes: Vec<NodeId> =
         nodes_to_query.intersection(&serving_nodes(&state)).copied().collect();
     drop(state);
-    let mut is_complete = up_nodes.len() == nodes_to_query.len();
+    let mut has_queried_all_nodes = up_nodes.len() == nodes_to_query.len();
     if up_nodes.is_empty() {
-        return Ok(is_complete);
+        return Ok(has_queried_all_nodes);
     }
     let survey = survey(member).await?;
     // If the survey is incomplete, a coordinator may have the copies that seem to be missing.
@@ -93,19 +94,20 @@ async fn request_copies(
             is_survey_complete && nodes_unqueried_since_restore.contains(&node);
         let mut items = uncopied_by_node.remove(&node).unwrap_or_default();
         items.retain(|item| item.is_damaged || (needs_restore_query && item.predates_restore));
+        // The query makes the node send again those items whose files it still has.
         let should_copy_again = true;
-        let Some(present_positions) = query_node(member, node, &items, should_copy_again).await
+        let Some(resent_item_indexes) = query_node(member, node, &items, should_copy_again).await
         else {
-            is_complete = false;
+            has_queried_all_nodes = false;
             continue;
         };
-        if !present_positions.is_empty() {
-            let item_count = present_positions.len();
+        if !resent_item_indexes.is_empty() {
+            let item_count = resent_item_indexes.len();
             tracing::info!(%node, items = item_count,  "requested lost copies from a node");
         }
         if needs_restore_query {
             nodes_unqueried_since_restore.remove(&node);
         }
     }
-    Ok(is_complete && nodes_unqueried_since_restore.is_empty())
+    Ok(has_queried_all_nodes && nodes_unqueried_since_restore.is_empty())
 }

@@ -1,5 +1,6 @@
 //! Iterates over the open nodes (those that accept tasks now) of the given [`NodeKind`]s, best fit
-//! first. A kind is a set of nodes that differ only in their amounts and labels.
+//! first. A kind is a set of nodes that differ only in their amounts and labels. Its nodes are
+//! sorted by [`FreeKey`]: their free GPUs, their free CPUs and their id.
 
 use crate::node_index::{FreeKey, NodeKind};
 use std::cmp::Reverse;

@@ -1,8 +1,8 @@
 //! A map from node ids to small values, with lookups in constant time.
 //!
-//! A plain vector would be too large, since node ids are sparse: a managed pool uses a new id for
-//! each VM, and a restore skips up to a million ids. Each forecast builds a new scheduler cache,
-//! and would be too slow if it allocated such vectors.
+//! A plain vector indexed by id (see [`DenseId`]) would be too large, since the ids in use have
+//! large gaps: a managed pool uses a new id for each VM, and a restore skips up to a million ids.
+//! Each forecast builds a new scheduler cache, and would be too slow if it allocated such vectors.
 
 use yard_common::id::{DenseId, NodeId};
 

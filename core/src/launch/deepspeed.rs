@@ -16,9 +16,11 @@ pub(super) const DEEPSPEED: Launcher = Launcher {
     build_wiring,
 };
 
-/// The script that wraps `deepspeed`. [`super::Wrapper::new`] defines `$next` as the real program,
-/// and `$each` as the number of processes that it must start on this node. The host names only have
-/// to be distinct, since they are never resolved.
+/// The script that wraps `deepspeed`. The host names only have to be distinct, since they are never
+/// resolved. [`super::Wrapper::new`] defines two shell variables for it:
+///
+/// - `$next`: the real `deepspeed` program
+/// - `$each`: the number of processes to start on this node
 const WRAPPER_SCRIPT: &str = r#"hosts=$YARD_JOB_TEMP/deepspeed.hosts
 node=0
 while [ "$node" -lt "$YARD_WORLD_SIZE" ]; do
@@ -29,6 +31,7 @@ exec "$next" --hostfile "$hosts" --no_ssh --node_rank "$YARD_RANK" \
     --master_addr "$YARD_MASTER_ADDR" --master_port "$YARD_MASTER_PORT" "$@"
 "#;
 
+/// Builds this launcher's part of the launch spec: how the ranks are started and find each other.
 fn build_wiring(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
     Wiring::new(StartMode::Ranks)
         .with_rendezvous_port()

@@ -41,7 +41,7 @@ pub(crate) fn required_capabilities(spec: &JobSpec, level: FeatureLevel) -> Vec<
     // The agents of 0.1.0 would ignore the virtual environment, and run the node's own Python.
     let activates_python =
         (has_variable("VIRTUAL_ENV") || has_variable("CONDA_PREFIX")) && !has_variable("PATH");
-    let needs_launch_spec = is_multi_node && spec.launch == Launch::Custom
+    let needs_launch_capability = is_multi_node && spec.launch == Launch::Custom
         || activates_python
         || VARIABLES_UNKNOWN_TO_OLD_AGENTS.into_iter().any(mentions)
         || commands().any(|command| is_run_differently(spec, command));
@@ -49,9 +49,10 @@ pub(crate) fn required_capabilities(spec: &JobSpec, level: FeatureLevel) -> Vec<
     // Each rule has a condition, the feature level from which it applies, and a capability.
     let rules = [
         (is_multi_node && is_mpi, feature::INITIAL, capability::PMI),
-        // Only the node can detect whether the program uses MPICH, which fails on 0.1.0 agents.
+        // An MPICH program fails on 0.1.0 agents, even on one node. Only the node can detect MPICH,
+        // so every MPI job requires the capability.
         (is_mpi, feature::CAPABILITIES, capability::PMI),
-        (needs_launch_spec, feature::CAPABILITIES, capability::LAUNCH),
+        (needs_launch_capability, feature::CAPABILITIES, capability::LAUNCH),
         // On an agent without this capability, `yard report` fails and `$YARD_RESUME_FROM` is
         // unset.
         (has_checkpoints, feature::RECOVERY, capability::CHECKPOINT),

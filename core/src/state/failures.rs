@@ -1,8 +1,8 @@
 //! The nodes on which a job's attempts have failed.
 //!
-//! Later attempts are placed on other nodes, as long as any are free. A job keeps one record per
-//! node, for a few nodes, instead of one per task. So a million failed tasks take no more memory
-//! than one.
+//! Later attempts are placed on other nodes, as long as any are free. Failures are recorded per
+//! node, not per task, and only for a limited number of nodes. So a million failed tasks take no
+//! more memory than one.
 //!
 //! A node is blamed once the job succeeds elsewhere. If the job fails on several nodes at the same
 //! time, the job is blamed.
@@ -114,8 +114,8 @@ impl FailuresByNode {
         self.0.extract_if(.., is_secondary).collect()
     }
 
-    /// Records that `tasks` succeeded on a node, and removes the node's record. The record stays if
-    /// it is about another task for which `awaits_retry` is true.
+    /// Records that `tasks` succeeded on a node, and removes the node's failure record. Exception:
+    /// the record is kept if the failed task is not among `tasks`, and still awaits a retry.
     ///
     /// Returns the failures on other nodes that can now be blamed on those nodes: failures of the
     /// same task, or repeated failures on a single node.

@@ -20,14 +20,17 @@ impl State {
             let machine = &self.machines[*id];
             let Some(mut meter) = machine.meter.clone() else { continue };
             let unmetered_ms = now.cluster_ms.saturating_sub(meter.read_at_ms);
-            for (key, time) in self.advance_meter(machine, &mut meter, unmetered_ms, now.wall_ms) {
-                costs.add(key, Cost { time, outage_ms: 0 });
+            for (key, time_and_cost) in
+                self.advance_meter(machine, &mut meter, unmetered_ms, now.wall_ms)
+            {
+                costs.add(key, Cost { time: time_and_cost, outage_ms: 0 });
             }
         }
         costs
     }
 
-    /// The spending of each budget's scope, in the budget's period that contains `wall_ms`.
+    /// For each budget, the machine time and cost of its pool or workspace, in the budget period
+    /// that contains `wall_ms`.
     #[must_use]
     pub fn spent_by_budget(&self, costs: &Costs, wall_ms: u64) -> BTreeMap<BudgetKey, MachineTime> {
         let keys = self.spending.budgets.iter().map(|(key, _)| *key);

@@ -12,7 +12,8 @@ use yard_core::provision::{
 };
 use yard_core::sharing::SharingCommand;
 
-/// Identifies an actor of the fixture.
+/// Identifies an actor of the fixture. The letters are arbitrary, but an uppercase one adds
+/// `cluster-` to a user's name, so that the names are distinct.
 type ActorKey = char;
 
 const LEADER: ActorKey = 'L';
@@ -115,7 +116,8 @@ fn allowed_actors(command: &Command) -> &'static [ActorKey] {
         Command::Portal(PortalCommand::SetSso(..) | PortalCommand::LinkSubject(..)) => {
             &[CLUSTER_ADMIN]
         }
-        // Only a portal may send these, and the fixture has none; see `portal.rs`.
+        // Only a portal may send these, and the fixture has none. `portal.rs` in this directory
+        // tests them.
         Command::Portal(_) => &[],
         Command::Cluster(command) => match command {
             ClusterCommand::Initialize { .. }

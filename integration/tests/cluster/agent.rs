@@ -36,7 +36,11 @@ fn killed_agent_loses_no_rank_and_no_exit_code() {
         let recovery_time = restarted_at.elapsed();
         eprintln!("{node} recovered after {recovery_time:?}");
         assert!(recovery_time < RECOVERY_TIME_MAX, "{node} recovered after {recovery_time:?}");
-        assert_eq!(gate.await_starts(0, 1).len(), 1, "the rank must not restart");
+        assert_eq!(
+            gate.await_starts(/* rank */ 0, /* count */ 1).len(),
+            1,
+            "the rank must not restart"
+        );
         await_true(&format!("{node} is up"), || {
             cluster.json(&["node", "show", node])["state"] == "Up"
         });
@@ -75,7 +79,11 @@ fn ranks_survive_when_all_daemons_are_killed_together() {
     short_rank.await_exit();
     cluster.restart_stopped();
     assert_eq!(cluster.wait(short_job), 19);
-    assert_eq!(short_gate.await_starts(0, 1).len(), 1, "the rank must not restart");
+    assert_eq!(
+        short_gate.await_starts(/* rank */ 0, /* count */ 1).len(),
+        1,
+        "the rank must not restart"
+    );
     assert_eq!(
         [0, 1].map(|rank| long_gate.await_sole_process(rank)),
         long_ranks,
@@ -92,11 +100,12 @@ fn node_whose_agent_stays_down_is_marked_lost() {
     let gate = Gate::new(&cluster, "moved");
     let job = gate.submit(&cluster, &[]);
     let rank = gate.await_sole_process(0);
+    // `nodes_held` lists the nodes that are allocated to the job.
     let node = cluster.job(job)["nodes_held"][0].as_str().expect("a node").to_string();
     cluster.kill(&node);
     // When the lease expires, the job is retried on the other node. The old rank keeps running,
     // because its node has no agent to stop it.
-    gate.await_starts(0, 2);
+    gate.await_starts(/* rank */ 0, /* count */ 2);
     assert!(rank.is_alive(), "a rank without its agent must not be fenced yet");
     let node_json = cluster.json(&["node", "show", &node]);
     assert_eq!(node_json["state"], "Lost", "{node_json}");

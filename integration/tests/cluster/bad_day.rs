@@ -12,7 +12,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
-/// A fake `systemctl` that starts, stops and restarts the coordinator and the agent.
+/// A fake `systemctl` that starts, stops and restarts the coordinator and the agent. `$DEV` is the
+/// directory of `yard dev`, with each daemon's configuration, log and PID file.
 const FAKE_SYSTEMCTL: &str = r#"#!/bin/bash
 set -eu
 case "$2" in
@@ -49,6 +50,7 @@ impl Runbook<'_> {
         let mut replacements = vec![
             ("/etc/yard/agent.toml".into(), dev_path("n1.toml")),
             ("/var/lib/yard/coordinator".into(), dev_path(COORDINATOR)),
+            // The runbook moves the surviving coordinator's data directory here before a restore.
             ("/var/lib/yard/left".into(), dev_path("left")),
             ("coordinator login".into(), format!("coordinator login --config {config_file}")),
             ("coordinator address".into(), format!("coordinator address --config {config_file}")),
@@ -153,6 +155,8 @@ fn runbook_commands_work() {
         cluster.yard(&["coordinator", "run", "--config", &file]).spawn()
     };
     let other_coordinators = [2, 3].map(spawn_coordinator);
+    // Remove the agent's `coordinators` setting, which the runbook adds again: first give the line
+    // a known text, and then delete it.
     set_config_value(cluster, "n1", "coordinators", "[]");
     let text = fs::read_to_string(cluster.dev_path("n1.toml")).expect("the file exists");
     fs::write(cluster.dev_path("n1.toml"), text.replace("coordinators = []\n", ""))
@@ -190,7 +194,7 @@ fn runbook_commands_work() {
     let status = cluster.json(&["cluster", "status"]);
     assert!(status["leader"].is_null() && status["alarms"][0]["code"] == "Y3013", "{status}");
     runbook.run_block(&runbook.code_blocks("Quorum is permanently lost")[0]);
-    gate.await_starts(0, 2);
+    gate.await_starts(/* rank */ 0, /* count */ 2);
     gate.open(0);
     assert_eq!(cluster.wait(job), 0);
     assert!(cluster.yard(&["user", "ls", "-o", "name"]).run_ok().stdout.contains("ann"));

@@ -2,8 +2,8 @@
 //! describes, and then inject faults.
 //!
 //! The machine is emulated, so the host needs root but no hardware virtualization. The tests take
-//! minutes, so only `scripts/test-vm` runs them. Each test assembles one Bash script, which the
-//! paths and messages in the guest call the "story".
+//! minutes, so only `scripts/test-vm` runs them. Each test assembles one Bash script from the
+//! fragments in `scenes/`. In the guest, the test's files are in the directory `/story`.
 //!
 //! | module | contents |
 //! |---|---|
@@ -81,6 +81,7 @@ fn documented_installation_survives_faults_and_uninstalls_cleanly() {
         page::build_script(&blocks[nodes_start_index..uninstall_start_index]),
         include_str!("scenes/supervision.sh").to_string(),
         page::build_script(&blocks[uninstall_start_index..]),
+        // Checks what remains after the uninstallation.
         include_str!("scenes/after.sh").to_string(),
     ];
     let mut guest = Guest::new(Image::get_or_build());
@@ -93,6 +94,7 @@ fn documented_installation_survives_faults_and_uninstalls_cleanly() {
 fn cgroup_v2_limits_are_enforced() {
     let (test_program, helper_program) = build_agent_tests();
     let mut guest = Guest::new(Image::get_or_build());
+    // The program is named after the module of the agent's tests that `limits.sh` runs.
     guest.add_program(&test_program, Path::new("/story/machine"));
     // The agent's tests have the host paths of the helper and of `CARGO_TARGET_TMPDIR` compiled in,
     // so both must exist in the guest.
@@ -137,9 +139,11 @@ fn nfs_and_smb_volumes_work_and_handle_server_failures() {
     let script_parts = [
         &*cluster_setup_script(),
         &*section_script(USERS_SECTION),
+        // Creates a second machine, in its own namespaces.
         include_str!("scenes/second.sh"),
         include_str!("scenes/servers.sh"),
         include_str!("scenes/volumes.sh"),
+        // Freezes the servers while jobs use them.
         include_str!("scenes/silence.sh"),
     ];
     let mut guest = Guest::new(Image::get_or_build());
@@ -156,6 +160,7 @@ fn nfs_and_smb_volumes_work_and_handle_server_failures() {
 fn file_server_is_mounted_and_its_locks_survive_a_restart() {
     let script_parts = [
         &*cluster_setup_script(),
+        // Creates a second machine, in its own namespaces.
         include_str!("scenes/second.sh"),
         include_str!("scenes/file_server.sh"),
     ];

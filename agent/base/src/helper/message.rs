@@ -10,10 +10,10 @@ pub struct JobSocketRequest {
     /// The node to run the program on; `None` means the node that receives the request.
     #[n(0)]
     pub host: Option<String>,
-    /// The command and its arguments.
+    /// The program to run, followed by its arguments.
     #[n(1)]
     pub arguments: Vec<String>,
-    /// A report, sent instead of a command.
+    /// A checkpoint report. If it is present, no program is run.
     #[n(2)]
     pub report: Option<JobReport>,
 }

@@ -1,6 +1,6 @@
 //! The order in which an attempt's streams were written. A *turn* is a run of consecutive writes to
-//! one stream. The shim appends a record to one file per attempt whenever the writes switch to
-//! another stream.
+//! one stream. Each attempt has one file of turns, to which the shim appends a record whenever the
+//! writes switch to another stream.
 //!
 //! A record gives the stream's length at the end of its turn. When there are more than
 //! `LOG_TURNS_MAX`, every second record of the older half is dropped. The bytes of a dropped turn
@@ -128,7 +128,8 @@ impl WriteOrder {
         std::fs::rename(temporary, path)
     }
 
-    /// Merges a stream's turns with its coarser `marks`, and returns the combined timestamps.
+    /// Merges a stream's turns with its coarser `marks`, and returns the combined marks. A *mark*
+    /// is a timestamp: the length of the stream at a point in time.
     pub(super) fn refine_marks(
         &self,
         stream: (WriterId, StreamKind),

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Environment variables or settings, by name.
+/// Values by name: environment variables, or the settings of a `pip.conf`.
 pub(super) type Variables = BTreeMap<String, String>;
 
 /// Settings that pip and uv share: the key in `pip.conf`, pip's variable, and uv's variable.
@@ -47,8 +47,9 @@ pub(super) fn apply_node_settings(
         set_default("PIP_CERT", ca_file);
         set_default("SSL_CERT_FILE", ca_file);
     }
-    let has_job_index = INDEX_OVERRIDE_VARIABLES.iter().any(|name| variables.contains_key(*name));
-    let Some(index) = settings.index.as_ref().filter(|_| !has_job_index) else { return false };
+    let job_replaces_index =
+        INDEX_OVERRIDE_VARIABLES.iter().any(|name| variables.contains_key(*name));
+    let Some(index) = settings.index.as_ref().filter(|_| !job_replaces_index) else { return false };
     if !index.starts_with('/') {
         variables.insert("PIP_INDEX_URL".into(), index.clone());
         return false;
@@ -58,15 +59,15 @@ pub(super) fn apply_node_settings(
     if let Some(links) = variables.get_mut("UV_FIND_LINKS") {
         *links = format!("{links},{index}");
     }
-    let job_names_index = packages.names_index
+    let job_specifies_index = packages.names_index
         || EXTRA_INDEX_VARIABLES.iter().any(|name| variables.contains_key(*name));
     // `--no-index` would also disable the job's index, so the directory replaces only the default.
-    if job_names_index {
+    if job_specifies_index {
         variables.insert("PIP_INDEX_URL".into(), local::file_url(Path::new(index)));
     } else {
         variables.insert(PIP_NO_INDEX.into(), "1".into());
     }
-    job_names_index
+    job_specifies_index
 }
 
 /// Translates the job's uv index variables into pip's, and lets pip use the node's index even if it
@@ -115,14 +116,14 @@ pub(super) fn configure_uv(
     pip_config: &Variables,
     variables: &mut Variables,
 ) -> bool {
-    let has_job_index =
+    let job_replaces_index =
         UV_INDEX_OVERRIDE_VARIABLES.iter().any(|name| variables.contains_key(*name));
     for (config_key, pip_variable, uv_variable) in EQUIVALENT_SETTINGS {
         let is_index_setting = config_key.ends_with("index-url");
         // If the package file sets the index, pip prefers that to its variables. uv prefers its
         // variables, so they must stay unset.
         if variables.contains_key(uv_variable)
-            || is_index_setting && (has_job_index || packages.replaces_index)
+            || is_index_setting && (job_replaces_index || packages.replaces_index)
         {
             continue;
         }
@@ -148,7 +149,7 @@ pub(super) fn configure_uv(
     }
     let no_index_setting = variables
         .get(PIP_NO_INDEX)
-        .or_else(|| pip_config.get("no-index").filter(|_| !has_job_index));
+        .or_else(|| pip_config.get("no-index").filter(|_| !job_replaces_index));
     no_index_setting
         .is_some_and(|value| matches!(&*value.to_lowercase(), "1" | "true" | "yes" | "on"))
 }
@@ -224,14 +225,14 @@ mod tests {
     #[test]
     fn job_variables_override_node_settings() {
         let settings = PackageSettings {
-            index: Some("https://own/simple".into()),
+            index: Some("https://node/simple".into()),
             ca_file: Some("/ca".into()),
         };
         let mut without_overrides = Variables::new();
         apply_node_settings(&settings, &default_packages(), &mut without_overrides);
         let expected = [
             ("PIP_CERT", "/ca"),
-            ("PIP_INDEX_URL", "https://own/simple"),
+            ("PIP_INDEX_URL", "https://node/simple"),
             ("SSL_CERT_FILE", "/ca"),
         ];
         assert_eq!(without_overrides, variables(&expected));
@@ -260,10 +261,10 @@ mod tests {
             configure_uv(&default_packages(), &Variables::new(), &mut job_variables);
         assert!(is_index_disabled);
         assert_eq!(job_variables["UV_FIND_LINKS"], "/srv/wheels");
-        let mut job_variables = variables(&[("PIP_FIND_LINKS", "own"), ("UV_FIND_LINKS", "own")]);
+        let mut job_variables = variables(&[("PIP_FIND_LINKS", "job"), ("UV_FIND_LINKS", "job")]);
         apply_node_settings(&settings, &default_packages(), &mut job_variables);
-        assert_eq!(job_variables["PIP_FIND_LINKS"], "own /srv/wheels");
-        assert_eq!(job_variables["UV_FIND_LINKS"], "own,/srv/wheels");
+        assert_eq!(job_variables["PIP_FIND_LINKS"], "job /srv/wheels");
+        assert_eq!(job_variables["UV_FIND_LINKS"], "job,/srv/wheels");
     }
 
     #[test]
@@ -332,7 +333,7 @@ mod tests {
         let configure = |job_variables: &[(&str, &str)], packages: &RequestedPackages| {
             let mut job_variables = variables(job_variables);
             apply_node_settings(
-                &PackageSettings { index: Some("https://own".into()), ca_file: None },
+                &PackageSettings { index: Some("https://node".into()), ca_file: None },
                 packages,
                 &mut job_variables,
             );
@@ -344,7 +345,7 @@ mod tests {
         for name in ["UV_INDEX", "UV_EXTRA_INDEX_URL", "UV_INDEX_A_PASSWORD"] {
             assert_eq!(
                 configure(&[(name, "x")], &default_packages())["UV_INDEX_URL"],
-                "https://own",
+                "https://node",
                 "{name}"
             );
         }

@@ -75,10 +75,10 @@ pub(super) fn mount_image(
         let name = &request.user.name;
         notes.push(format!("image: USER {user} is ignored; ranks run as {name}{suffix}"));
     };
-    let image_names_other_user =
+    let is_for_other_user =
         non_root_user_name(request).is_some_and(|name| name != request.user.name);
     let (tree, note_suffix) = match image_user {
-        // The job's user unpacked these layers, and owns all files.
+        // In a rootless or squashfs image, all files already belong to the job's user.
         _ if is_rootless || request.is_squashfs => (mount_unmapped()?, ""),
         _ if request.runs_as_root => {
             let tree = if job_uid == 0 { mount_unmapped()? } else { mount_swapped((0, 0))? };
@@ -115,7 +115,7 @@ pub(super) fn mount_image(
         }
         Some(_) | None => (mount_unmapped()?, ""),
     };
-    if image_names_other_user {
+    if is_for_other_user {
         add_note(note_suffix);
     }
     Ok(tree)
@@ -132,6 +132,7 @@ fn chown_home_and_work_directories(
     image_user: &ImageUser,
     owner_uid: u32,
 ) -> Result<(), ImageFailure> {
+    // The image's `WORKDIR` applies only if it has one, and the job sets no working directory.
     let workdir = match &request.image_workdir_if_default {
         Some(ImageWorkdir(Some(image_workdir))) => image_workdir,
         Some(ImageWorkdir(None)) | None => &request.workdir,
@@ -145,7 +146,7 @@ fn chown_home_and_work_directories(
     Ok(())
 }
 
-/// The user part of `USER`, unless it is absent or root.
+/// The user part of `USER`, a name or a uid, unless it is absent or root.
 fn non_root_user_name(request: &RootRequest) -> Option<&str> {
     request.image_user.split(':').next().filter(|user| !["", "0", "root"].contains(user))
 }

@@ -1,5 +1,6 @@
 //! The checkpoint watcher, which runs next to the ranks of the first node. It checks once that all
-//! nodes share the directory, and then reports each new complete checkpoint as `yard report` would.
+//! nodes share the checkpoint directory, and then reports each new complete checkpoint as `yard
+//! report` would.
 
 use super::layout::{self, Candidate, CompleteCheckpoint};
 use super::sharing::{self, SharingProblem};
@@ -37,6 +38,7 @@ pub(super) fn run(input: &CheckpointFilesInput) -> ExitCode {
     let format = input.parse_format();
     let root = &input.root_directory;
     let node = input.node_name();
+    // Each node has written a marker file to the directory, so all markers must be visible here.
     match sharing::check_markers(input) {
         Some(SharingProblem::NotShared(other_nodes)) => {
             print_warning(&format!(
@@ -111,7 +113,8 @@ struct Watcher<'a> {
     format: CheckpointFormat,
     /// The step of the checkpoint that was reported last.
     last_reported_step: Option<u64>,
-    /// Candidates that were found intact, and are not examined again.
+    /// The candidates (paths named like checkpoints) that were found fully written, and are not
+    /// examined again. Some may hold only weights, and so are not complete checkpoints.
     intact_candidates: BTreeSet<Candidate>,
 }
 

@@ -46,6 +46,7 @@ impl Step for CreateNamespaces {
     /// Only root can create namespaces, so a job is isolated only if the shim runs as root and
     /// switches to another user. Afterwards, the scratch directory is given to the job's user.
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
+        // `identity` holds the ids to switch to, and is `None` if no switch is needed.
         let switches_user = sandbox.account.identity.is_some();
         let is_isolated = switches_user && !sandbox.input.settings.runs_jobs_as_agent;
         // System V shared memory outlives its processes, and could exhaust the node's limit. A
@@ -195,8 +196,8 @@ fn mount_private_directories(private_tmp: Option<&Path>) -> nix::Result<()> {
     if Path::new(MESSAGE_QUEUE_DIRECTORY).is_dir() {
         let _ = mount(Some("mqueue"), MESSAGE_QUEUE_DIRECTORY, Some("mqueue"), flags, NONE);
     }
-    // Iterate in reverse, so that /tmp is mounted last: the source directory is the same for both
-    // mounts, and /tmp is its usual name.
+    // The same private directory is mounted on both paths: first on /var/tmp, and then on /tmp, the
+    // job's `TMPDIR`.
     for temp_directory in
         TEMP_DIRECTORIES.iter().rev().filter(|temp_directory| Path::new(temp_directory).is_dir())
     {

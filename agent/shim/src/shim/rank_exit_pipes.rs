@@ -21,10 +21,9 @@ pub(super) struct RankExitPipes {
 }
 
 impl RankExitPipes {
-    /// Creates the exit code pipes that are listed in `plan`, the description of the task's
-    /// processes.
-    pub(super) fn new(plan: &TaskLaunch, sandbox: &Sandbox) -> RankExitPipes {
-        let pipes = plan.exit_pipes.iter().filter_map(|(rank, path)| {
+    /// Creates the exit code pipes that the task's launch description lists.
+    pub(super) fn new(task_launch: &TaskLaunch, sandbox: &Sandbox) -> RankExitPipes {
+        let pipes = task_launch.exit_pipes.iter().filter_map(|(rank, path)| {
             let pipe = create_named_pipe(path, sandbox);
             // Without the pipe, only the launcher's exit code is known.
             let log_error = |error| {

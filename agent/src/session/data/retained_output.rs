@@ -23,19 +23,20 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Removes a job's logs and outputs. They are moved to the trash before the reply, and deleted in
 /// the background.
 pub(super) async fn handle_remove(
-    shared: &Arc<SessionState>,
+    session: &Arc<SessionState>,
     request: OutputRemoveWant,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
     let job = JobId(request.job_id);
     let deadline = Instant::now() + RELEASE_TIMEOUT;
     let trash_path = loop {
-        let retention = Retention::new(&shared.paths);
+        let retention = Retention::new(&session.paths);
         match run_blocking(move || Ok(retention.move_to_trash(job))).await? {
             Ok(trash_path) => break trash_path,
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
                 if Instant::now() > deadline {
-                    let message = format!("job {job} is still active on node {}", shared.node_name);
+                    let message =
+                        format!("job {job} is still active on node {}", session.node_name);
                     return Err(DataError::busy(message).into());
                 }
                 sleep(POLL_INTERVAL).await;
@@ -57,14 +58,15 @@ pub(super) async fn handle_remove(
     Ok(replies.send(Reply::OutputRemoved(OutputRemoved {})).await?)
 }
 
-/// Lists the outputs and undeclared files of an attempt or a job, and until when they are kept.
+/// Lists the files that an attempt or a job has left on this node, both its declared outputs and
+/// any others, and until when they are kept.
 pub(super) async fn handle_list_sizes(
-    shared: &Arc<SessionState>,
+    session: &Arc<SessionState>,
     request: OutputSizesWant,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
-    let attempt_ref = AttemptRef::new(shared, request.assignment)?;
-    let paths = shared.paths.clone();
+    let attempt_ref = AttemptRef::new(session, request.assignment)?;
+    let paths = session.paths.clone();
     let list_sizes = move || {
         if request.warnings_only {
             Ok(output_listing::list_warnings_for_job(&paths, attempt_ref.job))

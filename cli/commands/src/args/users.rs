@@ -1,5 +1,5 @@
-//! Arguments of `yard user`, which manages users, their roles and their credentials. The fields
-//! `life` are lifetimes, named after their flag.
+//! Arguments of `yard user`, which manages users, their roles and their credentials. The flag
+//! `--life` sets a lifetime.
 
 use super::QuotaArgs;
 use clap::builder::NonEmptyStringValueParser;

@@ -14,8 +14,8 @@ use yard_proto::v1;
 
 /// The most experiments that `experiment ls` lists.
 const EXPERIMENTS_MAX: usize = 200_000;
-/// The most runs that `experiment show` accepts. A *run* is one task of one of the experiment's
-/// jobs.
+/// `experiment show` refuses an experiment with more runs than this. A *run* is one task of one of
+/// the experiment's jobs.
 const RUNS_MAX: u64 = 200_000;
 /// The most jobs that `experiment rm` passes to one call of [`remove::rm`].
 const REMOVAL_BATCH_LEN: usize = 1_000;
@@ -107,16 +107,23 @@ async fn show(
         .collect();
     let mut runs = Vec::new();
     for job in &jobs {
-        let runs_max = usize::MAX;
-        runs.extend(yard_sdk::inspect::runs_with_parameters(session, job, runs_max).await?);
+        let no_limit = usize::MAX;
+        runs.extend(yard_sdk::inspect::runs_with_parameters(session, job, no_limit).await?);
     }
     let task_key = |run: &Run<'_>| (run.job.id, run.task.map_or(0, |(task_index, _)| task_index));
     let row_metrics: Vec<_> =
         runs.iter().map(|run| metrics_by_task.get(&task_key(run)).copied()).collect();
     let listing = view::history::run_listing(&runs);
-    let insert_index = listing.columns.len();
-    metrics::print_with_metric_columns(session, listing, insert_index, &row_metrics, sort, None)
-        .map(|()| 0)
+    let first_metric_column = listing.columns.len();
+    metrics::print_with_metric_columns(
+        session,
+        listing,
+        first_metric_column,
+        &row_metrics,
+        sort,
+        None,
+    )
+    .map(|()| 0)
 }
 
 async fn rm(

@@ -21,9 +21,9 @@ pub(crate) async fn service(session: &Session, command: &ServiceCommand) -> Resu
                 response.services.iter().filter_map(view::service::unknown_machines_warning);
             warnings.for_each(|warning| print_message(&warning));
         }
-        ServiceCommand::Add { token: args, kind } => {
+        ServiceCommand::Add { token: token_args, kind } => {
             let request = v1::AddServiceRequest {
-                service: args.service.clone(),
+                service: token_args.service.clone(),
                 kind: match kind {
                     ServiceKindName::Provider => v1::ServiceKind::Provider,
                     ServiceKindName::Portal => v1::ServiceKind::Portal,
@@ -32,9 +32,9 @@ pub(crate) async fn service(session: &Session, command: &ServiceCommand) -> Resu
                 ..Default::default()
             };
             session.client.add_service(request).await?;
-            let name = &args.service;
+            let name = &token_args.service;
             print_message(&format!("service {name} added"));
-            create_token(session, args).await.inspect_err(|_| {
+            create_token(session, token_args).await.inspect_err(|_| {
                 print_message(&format!("note: create its token with `yard service token {name}`"));
             })?;
         }
@@ -102,12 +102,12 @@ async fn remove(session: &Session, name: &str, force: bool) -> Result<(), Failur
             && service.kind() == v1::ServiceKind::Provider
             && service.pools.is_empty()
     });
-    let LeftoverVms { has_vms, findings } = if is_unused_provider {
+    let LeftoverVms { has_vms, findings: vm_warnings } = if is_unused_provider {
         unknown_vms::find_leftover_vms(session, name).await?
     } else {
         LeftoverVms::default()
     };
-    unknown_vms::print_findings(&findings);
+    unknown_vms::print_findings(&vm_warnings);
     if has_vms && !force {
         return Err(Failure::new(
             exit::REFUSED,
@@ -121,7 +121,7 @@ async fn remove(session: &Session, name: &str, force: bool) -> Result<(), Failur
     let request = v1::RemoveServiceRequest { service: name.into(), force, ..Default::default() };
     session.client.remove_service(request).await?;
     print_message(&format!("service {name} removed"));
-    if !findings.is_empty() {
+    if !vm_warnings.is_empty() {
         print_message(
             "warning: the cluster no longer reports or deletes its VMs; use the cloud's tools",
         );

@@ -1,5 +1,8 @@
 //! The table of `yard top`: the resource usage of running jobs, with a row for each task or for
 //! each node of a task.
+//!
+//! In the released API, JSON and column names, "granted" means allocated, and "silent" means
+//! inactive.
 
 use crate::json::{self, to_value};
 use crate::output::{Listing, Row, Tone, column};
@@ -8,7 +11,7 @@ use yard_proto::v1::Sample;
 
 /// A task that has been inactive for this long is highlighted. It is the default of `stall.warn`.
 const STALL_WARNING_MS: u64 = 10 * 60 * 1_000;
-/// The percentage of its allocated (`granted`) memory at which a task's memory use is highlighted.
+/// The percentage of its allocated memory at which a task's memory use is highlighted.
 const MEMORY_WARNING_PERCENT: u64 = 90;
 /// The index of the `MEMORY` column in [`listing`].
 const MEMORY_COLUMN: usize = 6;
@@ -130,7 +133,7 @@ impl UsageTotal {
             None => format!("{NONE}/{allocated}"),
         };
         let optional_bytes = |bytes: Option<u64>| bytes.map_or(NONE.into(), text::bytes);
-        let name = match sample.task_index {
+        let task_id = match sample.task_index {
             0 => sample.job_id.to_string(),
             task => format!("{}[{task}]", sample.job_id),
         };
@@ -140,7 +143,7 @@ impl UsageTotal {
             nodes => nodes.len().to_string(),
         };
         let cells = vec![
-            name.clone(),
+            task_id.clone(),
             sample.job_name.clone(),
             sample.owner.clone(),
             nodes,
@@ -179,7 +182,7 @@ impl UsageTotal {
         if self.inactive_ms >= STALL_WARNING_MS {
             tones.push((SILENT_COLUMN, Tone::Bad));
         }
-        Row { cells, value: to_value(self.to_json()), name, tones }
+        Row { cells, value: to_value(self.to_json()), name: task_id, tones }
     }
 
     fn to_json(&self) -> json::Sample {

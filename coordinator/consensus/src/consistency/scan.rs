@@ -47,8 +47,8 @@ pub(super) async fn run(
             () = stop.cancelled() => return,
             scan_input = shared_state.next_ready_scan() => scan_input,
         };
-        // Skip a request that does not fit this state's hash schema, since the result could not be
-        // compared.
+        // The hash schema defines how the state is hashed at a feature level. Skip a request that
+        // does not fit this state's schema, since the result could not be compared.
         if !request.is_valid_for(state.schema()) {
             continue;
         }

@@ -71,7 +71,8 @@ use std::time::Duration;
 use thiserror::Error;
 use yard_common::id::{LeaderId, LogIndex, MemberId};
 
-/// openraft with our types.
+/// openraft's node. `Config` selects the types that it works with; the settings are in
+/// `openraft::Config`.
 type RaftNode = openraft::Raft<Config, StateMachine>;
 
 /// One member's instance of Raft. Clones share one instance.
@@ -177,10 +178,11 @@ fn raft_config(round_trip_ms: u64) -> openraft::Config {
         enable_pre_vote: Some(true),
         // A restarted leader has lost its applied state, so it must be elected again.
         enable_leader_restore: Some(false),
-        // The watchdog triggers snapshots by the log's size in bytes, not by its number of entries.
+        // The proposer's watchdog task triggers snapshots by the log's size in bytes, not by its
+        // number of entries.
         snapshot_policy: SnapshotPolicy::Never,
-        // In milliseconds. Applies to the last chunk, whose reply waits until the whole state is
-        // decoded.
+        // In milliseconds. Applies to a snapshot's last chunk, whose reply waits until the whole
+        // state is decoded.
         install_snapshot_timeout: 120_000,
         max_in_snapshot_log_to_keep: LOG_RETAINED_ENTRIES,
         replication_lag_threshold: LOG_RETAINED_ENTRIES,

@@ -145,16 +145,18 @@ async fn read_backup(bytes: &[u8], mut receiver: ItemReceiver) -> (ItemOutcomes,
     }
 }
 
+/// Opens the stores of a data directory: `packs` has the code bundles, `outputs` the output copies,
+/// and `copies` the log replicas.
 fn open_stores(directory: &Path) -> Stores {
     let env: Arc<dyn Env> = Arc::new(SystemEnv);
-    let limits = bundles::OUTPUT_STORE_SETTINGS.with_evacuated_bytes_max(u64::MAX);
+    let output_settings = bundles::OUTPUT_STORE_SETTINGS.with_evacuated_bytes_max(u64::MAX);
     Stores {
         code: BundleStore::new(
             directory.join("packs"),
             Arc::clone(&env),
             bundles::CODE_STORE_SETTINGS,
         ),
-        outputs: BundleStore::new(directory.join("outputs"), Arc::clone(&env), limits),
+        outputs: BundleStore::new(directory.join("outputs"), Arc::clone(&env), output_settings),
         logs: LogReplicas::new(directory.join("copies"), Arc::clone(&env)),
         restored_wall_ms: env.wall_ms(),
     }
@@ -283,23 +285,25 @@ async fn directory_is_restored_and_extracted_despite_damaged_files() {
     let offset = bytes.windows(8).position(|window| window == b"aaaaaaaa").unwrap();
     bytes[offset] = b'X';
     std::fs::write(&bundle_path, &bytes).unwrap();
-    std::fs::write(old_dir.join("outputs/output-9.pack"), "no table").unwrap();
+    std::fs::write(old_dir.join("outputs/output-9.pack"), "not a bundle").unwrap();
 
-    let trees = [["aa", "shared"], ["bb", "shared"]];
-    let trees = trees.map(|names| {
+    let code_ids = [["aa", "shared"], ["bb", "shared"]];
+    let code_ids = code_ids.map(|names| {
         let (file_list, _) = file_list_and_contents(&names);
         (OWNER, Manifest::hash_of(&file_list))
     });
-    let directory = scan_data_directory(&old_dir);
+    let scanned_old_dir = scan_data_directory(&old_dir);
     let mut receiver = ItemReceiver::with_stores(open_stores(&new_dir));
-    directory.send_code(&mut receiver, &trees).await;
-    directory.send_copies(&mut receiver, |_| true).await;
+    scanned_old_dir.send_code(&mut receiver, &code_ids).await;
+    scanned_old_dir.send_copies(&mut receiver, |_| true).await;
     let ItemOutcomes { intact_items, failed_items, unidentified_losses, .. } = receiver.outcomes;
     assert_eq!(intact_items, cluster.keys[1..].iter().cloned().collect());
     assert_eq!(failed_items.into_keys().collect::<Vec<_>>(), cluster.keys[..1]);
     assert_eq!(unidentified_losses.len(), 1);
     assert!(unidentified_losses[0].ends_with("output-9.pack is damaged"));
-    assert!(open_stores(&new_dir).code.touch_and_read_file_list(trees[1]).await.unwrap().is_some());
+    assert!(
+        open_stores(&new_dir).code.touch_and_read_file_list(code_ids[1]).await.unwrap().is_some()
+    );
     let copy = open_stores(&new_dir).outputs.describe_copy(copy_label(2, "model")).await.unwrap();
     let (_, stored_pin, _) = copy.unwrap();
     assert_eq!(stored_pin, Some(evacuation_pin()));

@@ -16,7 +16,7 @@ use yard_proto::internal::LogRange;
 pub(super) enum Item {
     Entry(Arc<AppliedEntry>),
     Gap(Gap),
-    /// The step produced neither an entry nor a gap. More items may follow.
+    /// The step produced neither an entry nor a gap. Later steps may.
     Empty,
 }
 
@@ -24,8 +24,8 @@ pub(super) enum Item {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Source {
     Subscription,
-    /// The subscription has dropped entries. The recorder may have processed all of them before a
-    /// restart, so only the next update shows whether a replay is needed.
+    /// The subscription has dropped entries. A replay is needed only if the next update is beyond
+    /// `delivered_index`: the recorder may have processed the dropped entries before a restart.
     Overflowed,
     /// A replay of the log up to this index, after which the subscription continues.
     Log(LogIndex),
@@ -58,7 +58,7 @@ impl Feed {
         self.delivered_index
     }
 
-    /// Returns the next item, or `None` if all applied entries were delivered. Blocks.
+    /// Takes one step. Returns `None` if all applied entries were delivered. May block the thread.
     pub(super) fn advance(&mut self) -> Result<Option<Item>, FatalError> {
         match self.source {
             Source::Subscription | Source::Overflowed => Ok(self.receive_update()),

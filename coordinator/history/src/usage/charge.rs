@@ -1,4 +1,4 @@
-//! Computes the resource usage and cost of an allocation.
+//! Builds usage records: the resource usage and cost of an allocation, and the idle time of GPUs.
 
 use crate::DAY_MS;
 use crate::database::saturating_i64;
@@ -176,6 +176,7 @@ fn usage_payload(state: &State, job: JobId, lines: Vec<UsageLine>) -> Option<Rec
     let job = state.jobs.get(job)?;
     let experiment = job.experiment.and_then(|id| state.experiments.get(id));
     Some(RecordPayload::Usage(UsageRecord {
+        // The scope is the workspace's id and name, which together identify it permanently.
         scope: workspace_scope(state, job.workspace),
         owner: state.principals.get(job.owner)?.name.to_string(),
         queue: state.queues.get(job.queue)?.name.to_string(),

@@ -18,7 +18,7 @@ impl Api {
         caller: &ApiCaller,
         request: v1::SetPoolSetupRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let view = self.view(caller, None).await?;
+        let view = self.view(caller, /* page */ None).await?;
         let id = yard_convert::pool_id(&view.state, &request.pool)?;
         let command =
             Command::Config(ConfigCommand::SetPoolSetup(id, request.setup.map(Setup::from_proto)));
@@ -31,10 +31,9 @@ impl Api {
         caller: &ApiCaller,
         request: v1::SetupLogRequest,
     ) -> Result<ResponseStream<v1::SetupLogResponse>, Refusal> {
-        let view = self.view(caller, None).await?;
+        let view = self.view(caller, /* page */ None).await?;
         let node = yard_convert::node_id(&view.state, &request.node)?;
-        let runs_ago = u32::from(request.previous);
-        let log_request = SetupLogWant { back: runs_ago };
+        let log_request = SetupLogWant { back: u32::from(request.previous) };
         let agent_stream =
             call_agent(self, node, caller.user().ok(), member_data::What::SetupLog(log_request))
                 .await?;
@@ -43,6 +42,6 @@ impl Api {
                 AgentPayload::SetupLog(log) => Some(v1::SetupLogResponse { data: log.data }),
                 _ => None,
             });
-        Ok(self.while_authorized(caller, None, responses))
+        Ok(self.while_authorized(caller, /* job */ None, responses))
     }
 }

@@ -1,5 +1,6 @@
 //! The stream of one service instance: the leader sends the instance its *work* (machine intents
-//! for a provider, notifications for a portal), and receives its reports.
+//! for a provider, notifications for a portal), and receives its reports. The protocol calls every
+//! message to the instance a *reply*, even if it answers no request.
 //!
 //! **Invariants.** Work comes from the applied state, and is sent only after a majority has
 //! confirmed that this coordinator still leads. The caller's certificate is checked again before
@@ -40,11 +41,13 @@ const RECOMPUTE_PAUSE_MIN: Duration = Duration::from_millis(20);
 struct Session {
     api: Api,
     caller: ApiCaller,
+    /// The service to which the instance belongs.
     service: PrincipalId,
     kind: ServiceKind,
     /// Identifies the instance in the leader's registry of instances.
     instance_serial: u64,
-    /// Used as a one-time signal: it is cancelled when the instance becomes active.
+    /// Fires once, when the instance becomes active. Nothing is aborted: the token's cancellation
+    /// is only the signal.
     activation_signal: CancellationToken,
     inbound: Streaming<InstanceMessage>,
     applied_index: watch::Receiver<LogIndex>,
@@ -52,7 +55,7 @@ struct Session {
     last_work: Option<Bytes>,
     /// The work is not recomputed before this time.
     next_recompute_at: Instant,
-    /// The log index of the last list of coordinators that was sent.
+    /// The log index of the membership entry whose coordinator addresses were sent last.
     members_index: u64,
     queries: mpsc::Receiver<Query>,
     /// The reply channels of the queries that await an answer, by query id.
@@ -139,7 +142,7 @@ impl Session {
         let Attachment { serial, activated, closed: close_rx, queries } =
             api.instances.attach(service, instance)?;
         let members = api.member_addresses();
-        let members_index = members.index;
+        let sent_membership_index = members.index;
         let mut first_replies = vec![Reply::Welcome(InstanceWelcome {
             service: state.principals[service].name.to_string(),
             incarnation: api.incarnation.0,
@@ -166,7 +169,7 @@ impl Session {
             applied_index,
             last_work: None,
             next_recompute_at: Instant::now(),
-            members_index,
+            members_index: sent_membership_index,
             queries,
             pending_queries: BTreeMap::new(),
             last_query_id: 0,

@@ -1,5 +1,5 @@
-//! Disks whose flushes hang. These tests use real time and real threads, because a hung flush
-//! blocks its thread.
+//! Stuck disks, whose flushes hang. These tests use real time and real threads, because a hung
+//! flush blocks its thread.
 
 use crate::replication::cluster::{member_ids, wait_for_leader_offset};
 use crate::replication::support::{ADMIN, Member, TestNetwork, add_user_command, has_user};
@@ -214,10 +214,10 @@ async fn leader_with_a_stuck_disk_transfers_leadership() {
     let started_at = Instant::now();
     let proposal = spawn_proposal(old_leader, "behind-a-stuck-disk");
     let followers = [&members[1], &members[2]];
-    let leader_offset = timeout(Duration::from_secs(30), wait_for_leader_offset(&followers))
+    let follower_index = timeout(Duration::from_secs(30), wait_for_leader_offset(&followers))
         .await
         .expect("a new leader");
-    let new_leader = followers[leader_offset];
+    let new_leader = followers[follower_index];
     eprintln!("a new leader was elected after {:?}", started_at.elapsed());
     new_leader.handle.propose(ADMIN, None, &add_user_command("after")).await.unwrap().unwrap();
     old_leader_gate.open();

@@ -1,4 +1,7 @@
 //! Tests of GPU faults and full disks: which tasks are killed, and with which exit cause.
+//!
+//! In a report such as `0: exited 2#1`, 0 is the assignment, 2 the task index, and 1 the attempt. A
+//! *recalled* task never started, and returns to the queue.
 
 use super::fake_node::ShimStep;
 use super::helpers::*;
@@ -92,6 +95,7 @@ fn ranks_killed_by_the_agent_exit_with_the_stop_cause() {
         is_prepared: true,
         has_received_start: true,
         started_count: 1,
+        // The number of tasks in the chain that have started or may still start.
         effective_len: 1,
         exits: vec![KILLED_EXIT],
         failure: None,

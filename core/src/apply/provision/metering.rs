@@ -2,8 +2,8 @@
 //!
 //! A machine's **meter** holds its cost so far, its activity, and its **payers**: the workspaces
 //! that are charged for it. Reading a meter adds the time since the last reading to the cost table.
-//! That happens whenever the activity or the payers change, and at each review. A **live** machine
-//! is one whose deletion the provider has not confirmed.
+//! That happens whenever the activity or the payers change, and at each review. A machine is
+//! metered as long as it may exist: until the provider confirms its deletion.
 
 use crate::apply::Context;
 use crate::command::Stamp;
@@ -18,8 +18,8 @@ use yard_common::id::{MachineId, PoolId, WorkspaceId};
 /// The wall clocks of two leaders may differ by this much before the difference counts as an
 /// outage.
 const CLOCK_SKEW_MS_MAX: u64 = 1_000;
-/// The interval between reviews is at least this long per live machine, which limits their CPU
-/// time.
+/// The minimum interval between reviews is this value times the number of machines, which limits
+/// the CPU time that reviews take.
 const REVIEW_INTERVAL_MS_PER_MACHINE: u64 = 5;
 
 impl State {
@@ -113,6 +113,7 @@ impl State {
             context.now_plus_ms(interval_ms.max(machine_count * REVIEW_INTERVAL_MS_PER_MACHINE));
         self.timers.set(review_at_ms, Timer::Spending);
         self.spending.next_review_at_ms = Some(review_at_ms);
+        // The interval until that review starts now, whether or not a review has just run.
         self.spending.reviewed_at = Stamp { cluster_ms: context.now_ms, wall_ms: context.wall_ms };
     }
 

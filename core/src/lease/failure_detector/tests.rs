@@ -319,6 +319,7 @@ impl LeaseSimulation {
             let renewal = self.holder.create_renewal(self.now_ms);
             let links = self.is_link_up.into_iter().zip(self.is_running);
             for (grantor, (is_link_up, is_running)) in self.grantors.iter_mut().zip(links) {
+                // Shows the grantor that its own coordinator has not stalled.
                 grantor.record_liveness(self.now_ms);
                 let renewal_result =
                     (is_link_up && is_running).then(|| grantor.on_renewal(&renewal, self.now_ms));
@@ -410,6 +411,7 @@ fn a_node_keeps_its_lease_if_it_reaches_a_majority_and_is_otherwise_lost_once() 
 fn promises_to_an_earlier_leader_are_lifted_once_the_node_is_reachable() {
     let mut simulation = LeaseSimulation::new();
     simulation.is_link_up = [false; 3];
+    // Time jumps ahead, so the coordinators consider themselves stalled.
     simulation.now_ms += 9_000;
     for grantor in &mut simulation.grantors[..2] {
         grantor.record_liveness(simulation.now_ms);

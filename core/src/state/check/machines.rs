@@ -21,18 +21,19 @@ pub(super) fn check(state: &State, checker: &mut Checker) {
             let describe = || format!("machine {id}, provider");
             checker.require_eq(Rule::Machines, describe, &Some(machine.provider), &provider);
         } else if machine.node.is_none() {
+            // A deleted machine enters this index only once it has no node.
             recomputed_index.deleted.insert((machine.phase_since_ms, id), ());
         }
         check_node(state, id, machine, checker);
     }
     checker.require_eq(Rule::Machines, || "index".into(), &state.machine_index, &recomputed_index);
     for (id, node) in state.nodes.iter() {
-        let linked_node = state.machine_of(node).map(|machine| machine.node);
+        let node_of_machine = state.machine_of(node).map(|machine| machine.node);
         let expected_node = state.managed_pools.contains(&node.pool).then_some(Some(id));
         checker.require_eq(
             Rule::Machines,
             || format!("node {id}, machine"),
-            &linked_node,
+            &node_of_machine,
             &expected_node,
         );
     }
@@ -96,7 +97,8 @@ fn check_node(state: &State, id: MachineId, machine: &Machine, checker: &mut Che
 }
 
 /// Services have principals without roles or a Unix login. Each managed pool has a provider, valid
-/// settings and no join token, and each unconfirmed measurement of its shapes has an expiry timer.
+/// settings and no join token. A measurement that found too few GPUs in a shape has an expiry timer
+/// until a second machine confirms it.
 fn check_services_and_pools(state: &State, checker: &mut Checker) {
     for (&id, _) in state.services.iter() {
         let principal = state.principals.get(id);

@@ -22,6 +22,7 @@ fn check_repairs(state: &State, checker: &mut Checker) {
         let phase = job.and_then(|job| job.tasks.get(task.index)).map(|status| status.phase);
         let is_waiting = matches!(phase, Some(TaskPhase::Queued | TaskPhase::Backoff(_)));
         checker.require(rule, is_waiting, || format!("task {task} has a repair, but is {phase:?}"));
+        // A job's `sizing` describes its spares, and when its gang may shrink or grow.
         let valid_sizes = job
             .map(|job| job.compiled.running_node_range(job.compiled.sizing().group_index.into()));
         checker.require(
@@ -36,7 +37,8 @@ fn check_repairs(state: &State, checker: &mut Checker) {
 }
 
 /// Each allocation has at most as many spares as its job requests, on available nodes outside its
-/// gang. The index of expandable allocations and the nodes' lists of spares match the allocations.
+/// gang. The nodes' lists of spares match the allocations. So does the index of *expandable*
+/// allocations, which may get more nodes because their jobs have spares or are elastic.
 fn check_spares(state: &State, checker: &mut Checker) {
     let mut recomputed_expandable = BTreeSet::new();
     let mut recomputed_spares = Vec::new();

@@ -13,7 +13,7 @@ use std::path::PathBuf;
 const LONG_RUNNING_JOB_COUNT: u8 = 10;
 /// How many times the agent is killed by default.
 const KILL_COUNT: u8 = 3;
-/// How many times the agent is killed under `scripts/test --all`.
+/// How many times the agent is killed under `scripts/test --all`, which sets `YARD_ALL_MOMENTS`.
 const SLOW_TIER_KILL_COUNT: u8 = 50;
 
 /// Submits a job that runs until `gate` is opened with an exit code. The job exits with 1 instead
@@ -22,7 +22,7 @@ fn submit_gated_job(jobs: JobRunner<'_>, reference: &str, gate: &Gate) -> String
     let fields =
         format!("{}\nworkdir: {}", private_image_field(reference), gate.directory().display());
     let script = format!(
-        "cp /name /copy; trap 'grep -q whole /name && cmp /name /copy || exit 1' EXIT; {}",
+        "cp /name /copy; trap 'grep -q intact /name && cmp /name /copy || exit 1' EXIT; {}",
         gate.script()
     );
     jobs.submit(&fields, &script)
@@ -32,7 +32,7 @@ fn submit_gated_job(jobs: JobRunner<'_>, reference: &str, gate: &Gate) -> String
 fn killed_agent_loses_no_rank_in_an_image_and_leaks_nothing() {
     let (cluster, registry) = start_with_registry();
     let jobs = JobRunner(&cluster.home);
-    let reference = registry.put_image("app:1", &Image::busybox_with_name("whole"));
+    let reference = registry.put_image("app:1", &Image::busybox_with_name("intact"));
     let gates: Vec<_> =
         (0..LONG_RUNNING_JOB_COUNT).map(|index| Gate::new(&cluster, &index.to_string())).collect();
     let long_jobs: Vec<_> =
@@ -62,11 +62,15 @@ fn killed_agent_loses_no_rank_in_an_image_and_leaks_nothing() {
         cluster.restart_stopped();
         let wait_result = jobs.wait(&short_job);
         assert_eq!(wait_result.exit_code, i32::from(50 + kill_index), "{wait_result}");
-        assert_eq!(gate.await_starts(0, 1).len(), 1, "the rank must not restart");
+        assert_eq!(
+            gate.await_starts(/* rank */ 0, /* count */ 1).len(),
+            1,
+            "the rank must not restart"
+        );
         assert_eq!(current_ranks(), original_ranks, "the long jobs' ranks must not be replaced");
     }
     let exec_result = cluster.yard(&["exec", &long_jobs[0], "--", "cat", "/copy"]).run_ok();
-    assert_eq!(exec_result.stdout, "whole\n");
+    assert_eq!(exec_result.stdout, "intact\n");
     assert!(
         has_attempt_mounts(&cluster) && attempt_directories(&cluster).len() >= 2 * long_jobs.len()
     );

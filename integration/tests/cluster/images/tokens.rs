@@ -2,7 +2,7 @@
 //! both the proxy and the registry. It redirects authorized requests to a real registry, as large
 //! registries redirect to their storage.
 
-use super::{IMAGE_USER_FAULT, JobRunner, private_image_field, reconfigure_agent};
+use super::{IMAGE_USER_FAULT, JobRunner, REGISTRY_SECRET, private_image_field, reconfigure_agent};
 use crate::world::Cluster;
 use crate::world::image::Image;
 use crate::world::registry::Registry;
@@ -76,7 +76,7 @@ fn start_fake_server(backend_address: String, fault: Arc<Mutex<ServerFault>>) ->
             let response_tail =
                 format!("connection: close\r\ncontent-length: {}\r\n\r\n{body}", body.len());
             // The client may have timed out and disconnected.
-            let _ = write!(connection, "HTTP/1.1 {status} So\r\n{header}\r\n{response_tail}");
+            let _ = write!(connection, "HTTP/1.1 {status} Fake\r\n{header}\r\n{response_tail}");
         }
     });
     address
@@ -87,7 +87,7 @@ fn tokens_are_fetched_through_a_proxy_and_an_outage_falls_back_to_the_cache() {
     let cluster = Cluster::start(1);
     let mut registry = Registry::new_insecure("127.0.0.1");
     registry.start();
-    registry.put_image("app:1", &Image::busybox_with_name("ours"));
+    registry.put_image("app:1", &Image::busybox_with_name("older"));
     let fault = Arc::new(Mutex::new(ServerFault::None));
     let set_fault = |new_fault| *fault.lock().expect("the lock is not poisoned") = new_fault;
     let proxy_address = start_fake_server(registry.host.clone(), Arc::clone(&fault));
@@ -99,8 +99,9 @@ fn tokens_are_fetched_through_a_proxy_and_an_outage_falls_back_to_the_cache() {
     });
     let jobs = JobRunner(&cluster.home);
     let image_field = private_image_field(&format!("{REGISTRY_HOST}/app:1"));
-    let set_credentials =
-        |credentials| drop(cluster.yard(&["secret", "set", "hub"]).input(credentials).run_ok());
+    let set_credentials = |credentials| {
+        drop(cluster.yard(&["secret", "set", REGISTRY_SECRET]).input(credentials).run_ok())
+    };
     set_credentials("ann:guess");
     jobs.assert_fails(
         &jobs.submit(&image_field, "true"),
@@ -108,7 +109,7 @@ fn tokens_are_fetched_through_a_proxy_and_an_outage_falls_back_to_the_cache() {
         "rejected the credentials",
     );
     set_credentials("ann:secret");
-    assert_eq!(jobs.run(&image_field, "cat /name"), "ours\n");
+    assert_eq!(jobs.run(&image_field, "cat /name"), "older\n");
 
     // Restarts the agent with unchanged settings, which discards its cached token.
     reconfigure_agent(&cluster, |settings| settings);
@@ -116,18 +117,19 @@ fn tokens_are_fetched_through_a_proxy_and_an_outage_falls_back_to_the_cache() {
     // Discards the requests recorded so far.
     registry.take_requests();
     jobs.await_success(&jobs.submit(&format!("{image_field}\narray: 0-1"), "true"));
+    // The summary stands for a `HEAD` request for the tag `1`.
     assert_eq!(registry.take_request_summaries(), ["HEAD 1"], "one request serves both tasks");
 
     set_fault(ServerFault::RateLimited);
     registry.put_image("app:1", &Image::busybox_with_name("newer"));
     let job = jobs.submit(&image_field, "cat /name");
-    assert_eq!(jobs.await_success(&job), "ours\n");
+    assert_eq!(jobs.await_success(&job), "older\n");
     assert!(jobs.prepare_log(&job).contains("the node's copy"), "{}", jobs.prepare_log(&job));
 
     set_fault(ServerFault::TokenServiceDown);
     reconfigure_agent(&cluster, |settings| settings);
     let job = jobs.submit(&image_field, "cat /name");
-    assert_eq!(jobs.await_success(&job), "ours\n");
+    assert_eq!(jobs.await_success(&job), "older\n");
     assert!(
         jobs.prepare_log(&job).contains("cannot get an access token"),
         "{}",

@@ -53,7 +53,8 @@ pub(super) struct MetricsCollector {
     /// A spool file whose upload timed out. While it exists, later tasks do not wait for their
     /// uploads.
     stuck_upload: Option<PathBuf>,
-    /// When `yard report` stops waiting for the coordinators to decide whether its trial continues.
+    /// The deadline until which `yard report` waits for the coordinators' decision on whether the
+    /// trial continues.
     trial_decision_deadline_at_ms: Option<u64>,
 }
 
@@ -62,9 +63,9 @@ struct TaskMetrics {
     /// The task's position in its chain.
     position: u32,
     recorder: Recorder,
-    /// The name of the newest spool file.
+    /// The parts of the newest spool file's name.
     spool_file: SpoolFile,
-    /// The path of that file, until it is known to be uploaded.
+    /// The path of the newest spool file, until it is known to be uploaded.
     spooled_path: Option<PathBuf>,
     /// The batches that are not known to be uploaded.
     unsent_batches: Recording,
@@ -138,8 +139,8 @@ impl TaskMetrics {
 
     /// Records a warning, and writes it to the stderr of the node's first rank.
     fn warn(&mut self, sandbox: &Sandbox, text: &str) {
-        // Do not write to the log if it is split into segment files, which allow only one writer,
-        // or if secrets must be masked in it.
+        // Do not write to the log if secrets must be masked in it, or if the file system cannot
+        // punch holes: the log is then split into segment files, which allow only one writer.
         let may_write = !sandbox.input.settings.lacks_hole_punching && sandbox.masker.is_none();
         if self.recorder.add_warning(text) && may_write {
             let SpoolFile { task, attempt, first_rank, .. } = self.spool_file;
@@ -310,6 +311,8 @@ impl Shim {
             }
         }
         if let Some(socket) = &mut self.metrics.socket {
+            // This value detects clients of one task that report the same metric without a rank, so
+            // it must not carry over to the next task.
             socket.last_unranked_metric = None;
         }
         let (Some(task_metrics), Some(sandbox)) = (&mut self.metrics.task_metrics, &self.sandbox)
@@ -331,10 +334,10 @@ impl Shim {
             task_metrics.due_at_ms = Some(now_ms + UPLOAD_POLL_INTERVAL_MS);
             return true;
         }
-        let spooled_path =
+        let pending_upload_path =
             self.metrics.task_metrics.take().and_then(|task_metrics| task_metrics.spooled_path);
         if may_wait {
-            self.metrics.stuck_upload = spooled_path;
+            self.metrics.stuck_upload = pending_upload_path;
         }
         false
     }

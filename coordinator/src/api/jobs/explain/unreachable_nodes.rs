@@ -9,7 +9,11 @@ use yard_core::lease::LossWait;
 use yard_core::state::{State, TaskStatus};
 use yard_proto::v1;
 
-/// The unreachable nodes of a task's current attempt. `None` if all are reachable.
+/// The most node names in a description. It reuses the limit of the lists of stuck assignments.
+const LISTED_NODES_MAX: usize = REPORTED_STUCK_ASSIGNMENTS_MAX;
+
+/// The unreachable nodes of a task's current attempt, which the public API calls "unheard". `None`
+/// if all are reachable.
 pub(crate) fn unreachable_nodes_of(
     state: &State,
     status: &TaskStatus,
@@ -19,6 +23,8 @@ pub(crate) fn unreachable_nodes_of(
     let active_assignments =
         allocation.assignments.iter().filter(|assignment| !assignment.is_over());
     let nodes: BTreeSet<NodeId> = active_assignments.map(|assignment| assignment.node).collect();
+    // A `LossWait` is the condition that must be met before the jobs of an unreachable node are
+    // rescheduled or continue.
     let waits: Vec<(NodeId, LossWait)> =
         nodes.into_iter().filter_map(|node| Some((node, state.loss_wait(node)?))).collect();
     let needs_confirmation = |wait: &LossWait| *wait == LossWait::PowerOffConfirmation;
@@ -26,10 +32,8 @@ pub(crate) fn unreachable_nodes_of(
     // operator must act.
     let (_, wait) = waits.iter().find(|(_, wait)| needs_confirmation(wait)).or(waits.first())?;
     let unreachable_nodes = waits.iter().filter_map(|(node, _)| state.nodes.get(*node));
-    let names: Vec<String> = unreachable_nodes
-        .take(REPORTED_STUCK_ASSIGNMENTS_MAX)
-        .map(|node| node.name.to_string())
-        .collect();
+    let names: Vec<String> =
+        unreachable_nodes.take(LISTED_NODES_MAX).map(|node| node.name.to_string()).collect();
     let (waits_for, text) = wait_description(state, wait, now_ms);
     let count = u32::try_from(waits.len()).unwrap_or(u32::MAX);
     Some(v1::UnheardNodes { nodes: names, count, waits_for: waits_for.into(), text })
