@@ -1,9 +1,9 @@
 //! `yard agent join`: registers a machine as a node of a cluster.
 //!
-//! The join token pins the cluster's CAs. Nothing, and in particular not the token's secret, is
-//! sent to a server that does not present them. The request and its private key are stored before
-//! the request is sent, so a retry, even after a crash, sends the same request and gets the same
-//! node id. A retry with another key would be refused.
+//! The join token pins the cluster's CAs. A server that does not present them is sent nothing, so
+//! it never learns the token's secret. The request and its private key are stored before the
+//! request is sent, so a retry, even after a crash, sends the same request and gets the same node
+//! id. A retry with another key would be refused.
 
 use crate::cluster::link;
 use crate::cluster::roster::Roster;
@@ -143,7 +143,7 @@ pub enum JoinError {
         /// The last error.
         last_error: String,
     },
-    /// The cluster refused the request.
+    /// The cluster refused the request. The refusal's `reason` is its error code.
     #[error("the cluster refused the join request: {}{}", .0.message, code_suffix(&.0.reason))]
     Refused(Box<Refused>),
     /// The certificate in the response is unusable.
@@ -195,14 +195,14 @@ pub async fn join(options: Options) -> Result<JoinedNode, JoinError> {
     let node_files = NodeFiles::create(&options.data_dir)?;
     let _lock =
         DirectoryLock::try_acquire(node_files.directory()).map_err(JoinError::DirectoryInUse)?;
-    if let Some(node_file) = node_files.read_node_identity()? {
-        if node_file.token == options.token.id {
-            return Ok(node_file.into());
+    if let Some(identity_file) = node_files.read_node_identity()? {
+        if identity_file.token == options.token.id {
+            return Ok(identity_file.into());
         }
         return Err(JoinError::AlreadyJoined {
             directory: options.data_dir,
-            name: node_file.name,
-            cluster: node_file.cluster,
+            name: identity_file.name,
+            cluster: identity_file.cluster,
         });
     }
     let request = load_or_create_request(&node_files, &options).await?;
@@ -213,6 +213,7 @@ pub async fn join(options: Options) -> Result<JoinedNode, JoinError> {
 /// A join request and its private key.
 struct PendingRequest {
     file: JoinRequestFile,
+    /// The private key, with its certificate signing request.
     key: KeyRequest,
 }
 
@@ -393,7 +394,7 @@ fn store_identity(
     let roster = response.members.as_ref().and_then(Roster::from_message).unwrap_or_default();
     node_files.save_coordinators(&roster.to_file())?;
     node_files.save_inventory(&join_file.inventory)?;
-    let node_file = NodeIdentityFile {
+    let identity_file = NodeIdentityFile {
         cluster,
         node,
         name: join_file.name,
@@ -406,9 +407,9 @@ fn store_identity(
         is_managed: response.is_managed,
     };
     // Saved last: this file marks the machine as joined.
-    node_files.save_node_identity(&node_file)?;
+    node_files.save_node_identity(&identity_file)?;
     node_files.remove_join_request()?;
     // The key is now part of the identity, in the same directory, so a leftover copy is harmless.
     std::fs::remove_file(node_files.directory().join(KEY_FILE)).ok();
-    Ok(node_file.into())
+    Ok(identity_file.into())
 }

@@ -186,12 +186,12 @@ impl Model {
         if self.attempts.contains_key(&attempt_key) {
             return Err(format!("attempt {attempt_key} already has an allocation"));
         }
-        let job_state =
+        let job_record =
             self.job_mut(job).ok_or(format!("job {job} gets GPUs but does not exist"))?;
-        if job_state.phase != Phase::Waiting || job_state.is_held {
-            return Err(format!("job {job} gets GPUs but is {job_state:?}"));
+        if job_record.phase != Phase::Waiting || job_record.is_held {
+            return Err(format!("job {job} gets GPUs but is {job_record:?}"));
         }
-        job_state.phase = Phase::Active;
+        job_record.phase = Phase::Active;
         for gpu in gpus {
             self.gpu_owners.insert(*gpu, attempt_key);
         }

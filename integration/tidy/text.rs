@@ -70,12 +70,12 @@ fn developer_paths(file: &File) -> Vec<Finding> {
             let path = format!("/{directory}/");
             for (offset, _) in line.match_indices(&path) {
                 let previous_char = line[..offset].chars().next_back();
-                let is_inside_path =
+                let continues_longer_path =
                     previous_char.is_some_and(|c| c.is_alphanumeric() || "_.-}/".contains(c));
                 let is_example = EXAMPLE_ACCOUNTS
                     .iter()
                     .any(|account| line[offset + path.len()..].starts_with(account));
-                if !is_inside_path && !is_example {
+                if !continues_longer_path && !is_example {
                     return Some(format!("{path} is a path of one machine"));
                 }
             }

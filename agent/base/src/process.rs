@@ -1,6 +1,7 @@
 //! Inspects processes through `/proc`: their ancestry, usage and *markers*, which are environment
-//! variables that identify the processes of a job. No third-party crate is used, because reads of
-//! some of these files can hang, and only a few of the fifty fields of `stat` are needed.
+//! variables that identify the processes of a job. The files are parsed here rather than by a crate
+//! such as `procfs`, because reads of some of them can hang, and only a few of the fifty fields of
+//! `stat` are needed.
 
 mod may_hang;
 
@@ -324,7 +325,7 @@ pub fn describe(pids: &[i32]) -> String {
     pids.sort_unstable();
     pids.dedup();
     let describe_process = |pid: &i32| {
-        let read_field = |file: &str| {
+        let read_proc_file = |file: &str| {
             let text = std::fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
             let printable = text.trim().chars().filter(|character| !character.is_control());
             printable.take(32).collect::<String>()
@@ -332,7 +333,7 @@ pub fn describe(pids: &[i32]) -> String {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
         let state = stat.rsplit_once(") ").and_then(|(_, after_name)| after_name.chars().next());
         let state = state.unwrap_or('?');
-        format!("{} ({pid}) in state {state}, {}", read_field("comm"), read_field("wchan"))
+        format!("{} ({pid}) in state {state}, {}", read_proc_file("comm"), read_proc_file("wchan"))
     };
     let descriptions: Vec<String> =
         pids.iter().take(PROCESSES_SHOWN_MAX).map(describe_process).collect();

@@ -22,11 +22,11 @@ pub(crate) fn decompressing_reader<'a>(
     let mut prefix = Vec::new();
     reader.by_ref().take(MAGIC_BYTES_MAX).read_to_end(&mut prefix)?;
     let is_gzip = prefix.starts_with(&GZIP_MAGIC);
-    let has_known_magic = is_compressed(&prefix);
+    let is_zstd = !is_gzip && is_compressed(&prefix);
     let stream = io::Cursor::new(prefix).chain(reader);
     Ok(if is_gzip {
         Box::new(flate2::bufread::MultiGzDecoder::new(stream))
-    } else if has_known_magic {
+    } else if is_zstd {
         Box::new(zstd::Decoder::with_buffer(stream)?)
     } else {
         Box::new(stream)

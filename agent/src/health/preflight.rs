@@ -70,7 +70,8 @@ async fn check_gpus(
     }
 }
 
-/// Returns the first problem with the GPUs of a job.
+/// Returns the first problem with the GPUs of a job. If the job needs them exclusively, they must
+/// also have no processes, and must not be *dirty*: have much memory in use without any process.
 fn first_problem(readings: &[GpuReading], request: &PreflightRequest) -> Option<GpuProblem> {
     request.gpu_uuids.iter().find_map(|uuid| {
         let reading = readings.iter().find(|reading| reading.uuid == *uuid);

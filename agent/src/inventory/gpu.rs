@@ -1,5 +1,6 @@
-//! Loads NVML, creates fake GPUs, and parses device names. NVML is loaded at run time; a node
-//! without it reports no GPUs. The queries are in `health`.
+//! Loads NVML (NVIDIA's management library), creates fake GPUs, and parses device names. NVML is
+//! loaded at run time; a node without it reports no GPUs. The module `crate::health` queries the
+//! GPUs through it.
 
 use nvml_wrapper::Nvml;
 use nvml_wrapper::error::NvmlError;
@@ -60,6 +61,8 @@ impl GpuDetection {
     /// Classifies an error from loading NVML. A missing driver is not a failure.
     pub(crate) fn from_load_error(error: &NvmlError) -> GpuDetection {
         match error {
+            // NVML itself returns both errors, even `LibraryNotFound`, so it is installed. For a
+            // missing NVML, `load_nvml` returns `None` instead.
             NvmlError::DriverNotLoaded | NvmlError::LibraryNotFound => GpuDetection::NoDriver,
             error => GpuDetection::Failed(error.to_string()),
         }

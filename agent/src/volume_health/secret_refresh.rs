@@ -23,8 +23,8 @@ pub(super) struct MountWithSecret {
 }
 
 /// Passes the current value of its secret to each mount. Returns the outcomes by directory. A mount
-/// whose secret could not be fetched has no outcome, and after a timeout, neither have the
-/// remaining mounts.
+/// is skipped, and has no outcome, if its secret cannot be fetched. After a timeout, all remaining
+/// mounts are skipped too.
 pub(super) async fn refresh_secrets(
     cluster: &Cluster,
     agent_executable: &Path,

@@ -94,7 +94,7 @@ pub enum RetryCause {
     StartFailed,
     /// A prepare step failed.
     PrepareFailed,
-    /// The exit status is unknown.
+    /// The exit status of the ranks was lost, and so is unknown.
     Lost,
 }
 
@@ -201,7 +201,7 @@ impl RetryRules {
     }
 
     /// Adds a rule for each entry of a mapping from exit codes, signals or XIDs to retry counts,
-    /// such as `{75: 5}`.
+    /// such as `{75: 5}`. `walk` tracks the path of the current field, and collects the problems.
     fn read_numbered_rules(
         &mut self,
         cause: RetryCause,
@@ -283,6 +283,7 @@ impl SpecValue for RetryRules {
     }
 }
 
+// `manual` tells the macro that `SpecValue` is implemented by hand, below.
 record! {
     /// The `retry` field. `none` in place of the mapping disables all retries.
     pub struct Retry manual {

@@ -25,7 +25,7 @@ pub enum Origin {
     Directive,
     /// The command-line flag with this name.
     Flag(Arc<str>),
-    /// The parameter file with this name, which has the rows of `array.each`.
+    /// A parameter file, by its name. `array.each` creates a task for each of the file's *rows*.
     Rows(Arc<str>),
 }
 
@@ -70,8 +70,8 @@ pub enum Style {
     Plain,
     /// In quotes or as a block scalar, so it is always a string.
     Quoted,
-    /// Not written in YAML, as is the case for the value of a flag. YAML's type inference does not
-    /// apply.
+    /// Text that did not come from YAML, such as the value of a flag. Unlike for `Plain`, YAML's
+    /// type inference does not apply.
     Bare,
 }
 

@@ -16,9 +16,10 @@ use yard_proto::v1::spending_service_server::SpendingService;
 
 /// The warning threshold of a budget that is set without one.
 const WARN_PERCENT_DEFAULT: u32 = 80;
-/// A longer webhook name is truncated in error messages.
+/// The most characters of a webhook name that an error message shows.
 const SHOWN_NAME_CHARS_MAX: usize = 100;
 
+// Each line maps an RPC to its handler below. The empty brackets mean that no RPC returns a stream.
 serve!(SpendingService [] {
     get_costs: v1::GetCostsRequest => v1::GetCostsResponse = cost_report;
     list_budgets: v1::ListBudgetsRequest => v1::ListBudgetsResponse = visible_budgets;
@@ -42,12 +43,12 @@ impl Api {
                     .find(&key.workspace)
                     .is_some_and(|id| view.can_see_workspace(id))
         };
-        // The `pool_id` and `workspace` lookups only reject unknown names. They are skipped for a
-        // name with recorded costs, so that the costs of a removed pool or workspace can still be
-        // queried.
         // `UNDATED_DAY` precedes every real day, so these are the rows of all days.
         let visible_cost_rows =
             || view.state.spending.costs.rows_since(UNDATED_DAY).filter(|(key, _)| is_visible(key));
+        // The `pool_id` and `workspace` lookups only reject unknown names. They are skipped for a
+        // name with recorded costs, so that the costs of a removed pool or workspace can still be
+        // queried.
         if !request.pool.is_empty()
             && !visible_cost_rows().any(|(key, _)| *key.pool == *request.pool)
         {

@@ -110,7 +110,7 @@ impl AtomicDir {
 
     /// Creates the staging directory with access for its owner only, and locks it. An existing
     /// staging directory keeps its contents. Then checks the target again, since the previous
-    /// holder of the lock may have created it.
+    /// holder of the lock may have created the target.
     pub fn lock_staging_dir(&self) -> Result<DirectoryLock, AtomicDirError> {
         files::ensure_private_directory(&self.staging_dir)?;
         let lock = DirectoryLock::try_acquire(&self.staging_dir).map_err(|error| match error {
@@ -148,10 +148,13 @@ impl AtomicDir {
     }
 }
 
-/// Returns a function that wraps the I/O error of `step` on `path`, for `map_err`.
-fn io_error_mapper(path: &Path, step: &'static str) -> impl FnOnce(io::Error) -> AtomicDirError {
+/// Returns a function that wraps the I/O error of `operation` on `path`, for `map_err`.
+fn io_error_mapper(
+    path: &Path,
+    operation: &'static str,
+) -> impl FnOnce(io::Error) -> AtomicDirError {
     let path = path.to_path_buf();
-    move |source| AtomicDirError::Io { path, step, source }
+    move |source| AtomicDirError::Io { path, step: operation, source }
 }
 
 #[cfg(test)]
@@ -194,11 +197,11 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let new_atomic_dir = || AtomicDir::new(&root.path().join("member"), "new").unwrap();
         let lock = new_atomic_dir().lock_empty_staging_dir().unwrap();
-        std::fs::write(new_atomic_dir().staging_dir().join("half"), "").unwrap();
+        std::fs::write(new_atomic_dir().staging_dir().join("partial"), "").unwrap();
         let second_result = new_atomic_dir().lock_empty_staging_dir();
         assert!(matches!(second_result, Err(AtomicDirError::Busy(..))), "{second_result:?}");
         assert!(
-            new_atomic_dir().staging_dir().join("half").exists(),
+            new_atomic_dir().staging_dir().join("partial").exists(),
             "the lock holder's file stays"
         );
         drop(lock);
@@ -210,7 +213,7 @@ mod tests {
             1,
             "only the lock file remains"
         );
-        std::fs::write(new_atomic_dir().staging_dir().join("whole"), "").unwrap();
+        std::fs::write(new_atomic_dir().staging_dir().join("complete"), "").unwrap();
         new_atomic_dir().commit().unwrap();
         drop(lock);
         assert!(matches!(

@@ -296,8 +296,8 @@ fn condition_to_report(
     Condition { kind, device_index, since_wall_ms, reason, persists_until_reboot }
 }
 
-/// Whether conditions of this kind are restored as sticky after a restart of the agent, and are
-/// exempt from the delay before a condition is cleared.
+/// Whether a reported condition of this kind is treated as sticky: a restarted agent restores it,
+/// and debouncing does not delay its clearing.
 fn is_sticky(kind: ConditionKind) -> bool {
     matches!(kind, ConditionKind::GpuFault)
 }
@@ -315,6 +315,8 @@ fn debounce_delays_ms(kind: ConditionKind) -> (u64, u64) {
         ConditionKind::GpuUnresponsive | ConditionKind::GpuGone | ConditionKind::Driver => {
             (0, 1_000)
         }
+        // These change immediately. `Missing` means that the node lacks a path that a job needed,
+        // and `Litter` that leftover job files cannot be deleted.
         ConditionKind::GpuFault
         | ConditionKind::GpuMemory
         | ConditionKind::GpuResetDue
@@ -507,6 +509,8 @@ mod tests {
                 GpuReading { has_memory_repair_failed: true, ..GpuReading::healthy("a", GIB) },
                 "GpuFault@0|0",
             ),
+            // The numbers are NVML's recovery actions (see `RecoveryAction::from_nvml`). 9 is an
+            // unknown one.
             (reading_with_recovery_action(1), "GpuFault@0|0"),
             (reading_with_recovery_action(2), "GpuFault@0|0"),
             (reading_with_recovery_action(3), "GpuFault@0|0"),

@@ -29,6 +29,7 @@ pub(crate) const FIRST_GROUP: usize = 0;
 
 /// Everything that decides where one task may be placed.
 pub(crate) struct PlacementRequest<'a> {
+    /// The cluster's state, which the scheduler only reads.
     pub(crate) view: &'a State,
     /// The task shape to place. For a repair it may have fewer nodes than `full_shape`.
     pub(crate) shape: &'a TaskShape,
@@ -49,7 +50,8 @@ pub(crate) struct PlacementRequest<'a> {
     /// How many tasks the request counts as in quotas: 1, or 0 for additional nodes of a running
     /// attempt.
     pub(crate) quota_task_count: u64,
-    /// Nodes that a group cannot get because it already has them, each with the group's index.
+    /// Nodes that a group already has or holds, each with the index of that group. The group cannot
+    /// get such a node a second time.
     pub(crate) excluded_nodes: BTreeSet<(NodeId, u8)>,
     /// The queue, workspace and owner whose quotas apply.
     pub(crate) quota_subjects: QuotaSubjects,
@@ -64,7 +66,8 @@ pub(crate) struct PlacementRequest<'a> {
     pub(crate) failing_node_name: Option<&'a str>,
     /// The names of nodes that lack a required path which other nodes have.
     pub(crate) nodes_lacking_paths: Vec<&'a str>,
-    /// Whether an attempt of the job did not find a directory or program on its node.
+    /// Whether a recent attempt of the job did not find a required directory or program on its
+    /// node. Always false in a cluster without managed pools.
     pub(crate) has_missed_path: bool,
     /// The nodes that have cached the job's data.
     pub(crate) locality_savings: LocalitySavings,
@@ -406,8 +409,8 @@ pub(crate) fn capacity_preference_index(view: &State, order: CapacityOrder, pool
     }
 }
 
-/// Whether the job's next task, or a recent attempt of the job, last failed because a required path
-/// was missing.
+/// Whether a missing required path caused one of the job's recorded failures, or the last failure
+/// of its next queued task.
 fn recently_missed_a_path(job: &Job) -> bool {
     let Some(required_paths) = &job.compiled.required_paths else { return false };
     let next_task_cause = job.tasks.queued().next().and_then(|(_, status)| status.cause);

@@ -1,6 +1,6 @@
-//! Quota claims: the first job that waits, among those to which a quota applies, claims the amount
-//! that it requests. Later jobs cannot use that amount. Otherwise they could exhaust the quota
-//! before the first job's held nodes are free.
+//! Quota claims: each quota can be claimed by one job, the first waiting job to which it applies.
+//! That job claims the amount that it requests, and later jobs cannot use that amount. Otherwise
+//! they could exhaust the quota before the first job's held nodes are free.
 
 use crate::job_classes::ClassKey;
 use crate::placement_request::{OverQuota, PlacementRequest};
@@ -80,8 +80,8 @@ impl Round<'_> {
         reason
     }
 
-    /// Claims the quota that blocks a job, if any, although the round skips the job because it can
-    /// get no hold. The result is the same as if the job had not been skipped.
+    /// Lets a job claim the quota that blocks it, if any, when the round skips the job because it
+    /// can get no hold. So skipping a job does not change which quotas are claimed.
     pub(crate) fn claim_quota_for_skipped_job(&mut self, job_id: JobId, class: &ClassKey) {
         if !self.has_unclaimed_quota(&class.quota_subjects()) {
             return;

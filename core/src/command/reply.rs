@@ -93,7 +93,7 @@ pub enum Object {
     /// A queue.
     #[n(5)]
     Queue(#[n(0)] QueueId),
-    /// A volume.
+    /// A volume. `MountId` is the id of a volume, which the command line calls a mount.
     #[n(6)]
     Volume(#[n(0)] MountId),
     /// A node.
@@ -187,13 +187,14 @@ pub enum Rejection {
         #[n(1)]
         problem: Detail,
     },
-    /// The object changed since it was read.
+    /// An edit conflict: the object was changed after the caller had read it.
     #[n(6)]
     Changed(#[n(0)] Object),
     /// Another leader has started.
     #[n(7)]
     StaleLeader,
-    /// The report or decision refers to an outdated version of this object.
+    /// A node's report or the leader's decision arrived too late: it refers to an outdated version
+    /// of this object.
     #[n(8)]
     Stale(#[n(0)] Object),
     /// The placement does not fit the current state.
@@ -274,6 +275,7 @@ impl Rejection {
             Rejection::FeatureLevelTooLow { .. } => ErrorCode::FeatureLevelTooLow,
             Rejection::QueueClosed(_) => ErrorCode::QueueClosed,
             Rejection::Revoked(_) => ErrorCode::Revoked,
+            // The released name of this code says "rule" for "invariant".
             Rejection::BreaksInvariant => ErrorCode::RuleBroken,
         }
     }

@@ -13,7 +13,8 @@ use yard_core::limits::*;
 use yard_core::state::pending_jobs_of;
 
 const FIRST_TASK: TaskRange = TaskRange { first: 0, len: 1 };
-/// How long a stop waits for a checkpoint, or for a report that the job is still writing one.
+/// How long a stop waits for a checkpoint. Each report that the job is still writing one restarts
+/// this wait.
 const POLICY_WAIT_MS: u64 = 120_000;
 /// The limit on the whole wait for a checkpoint, even if the job is still writing it.
 const POLICY_TOTAL_WAIT_MS_MAX: u64 = 600_000;
@@ -172,6 +173,7 @@ fn every_planned_stop_waits_for_a_checkpoint_and_keeps_queue_position_and_retrie
     type BeginStop = fn(&mut RunningGang);
     let stops: [(ExitCause, BeginStop); 6] = [
         (ExitCause::Drained, RunningGang::drain),
+        // The longest delay that a node may announce.
         (ExitCause::PlannedEvent, |gang| gang.announce_shutdown(MAINTENANCE_MS_MAX)),
         (ExitCause::Preempted, |gang| gang.stop_by_scheduler(ExitCause::Preempted)),
         (ExitCause::Resized, |gang| gang.stop_by_scheduler(ExitCause::Resized)),
@@ -360,7 +362,8 @@ fn a_deadline_shortens_the_checkpoint_wait_and_the_grace_period() {
     );
     // For a job without a checkpoint policy, a shutdown shortens the grace period only from
     // `feature::RECOVERY` on.
-    for (level, grace_ms) in [(feature::FILE_SERVERS, GRACE_MS), (feature::RECOVERY, 8_000)] {
+    let earlier_level = feature::FILE_SERVERS;
+    for (level, grace_ms) in [(earlier_level, GRACE_MS), (feature::RECOVERY, 8_000)] {
         let mut gang_without_policy =
             RunningGang::in_cluster(TestCluster::at_level(level), gang_of(2, 1));
         gang_without_policy.announce_shutdown(8_000);
@@ -441,7 +444,8 @@ fn checkpoint_policies_and_reports_require_the_recovery_feature_level() {
 
 #[test]
 fn the_fallback_checkpoint_and_the_node_are_recorded_from_the_results_level() {
-    for level in [feature::IMAGES, feature::RESULTS] {
+    let earlier_level = feature::IMAGES;
+    for level in [earlier_level, feature::RESULTS] {
         let mut gang = RunningGang::in_cluster(
             TestCluster::at_level(level),
             with_checkpoint_policy(gang_of(2, 1)),
@@ -470,8 +474,9 @@ fn the_fallback_checkpoint_and_the_node_are_recorded_from_the_results_level() {
 fn attempt_numbers_skip_ahead_at_a_restore() {
     // From `feature::OPERATIONS` on, a restore skips 1,000 attempt numbers, plus one per second of
     // backup age.
+    let earlier_level = feature::PROVISIONING;
     for (level, expected_attempts) in
-        [(feature::PROVISIONING, [2, 1]), (feature::OPERATIONS, [1_062, 1_061])]
+        [(earlier_level, [2, 1]), (feature::OPERATIONS, [1_062, 1_061])]
     {
         let RunningGang { mut cluster, job, .. } = RunningGang::in_cluster(
             TestCluster::at_level(level),

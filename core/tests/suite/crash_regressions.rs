@@ -42,6 +42,8 @@ fn a_disk_that_shrinks_below_its_allocations_blocks_only_jobs_that_need_disk() {
     }
 }
 
+/// The rolling digest hashes a few records of the state with each command, for the consistency
+/// check.
 #[test]
 fn an_array_can_shrink_while_the_rolling_digest_scans_its_tasks() {
     let mut cluster = TestCluster::new();
@@ -55,6 +57,8 @@ fn an_array_can_shrink_while_the_rolling_digest_scans_its_tasks() {
     }
     let mut compiled = array_of(100);
     compiled.dependencies.per_index = vec![dependency];
+    // Repeat with varying timing, so that an array is replaced while the digest is partway through
+    // it.
     for round in 0..10 {
         let dependent = cluster.submit(compiled.clone());
         cluster.advance_time(round % 7);

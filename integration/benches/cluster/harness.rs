@@ -61,9 +61,9 @@ impl BenchCluster {
         let read_address = |number| {
             let file = cluster.dev_dir().join(coordinator_name(number)).with_extension("toml");
             let settings = std::fs::read_to_string(file);
-            let settings = settings.expect("`yard dev` wrote it");
-            let listen = settings.lines().find_map(|line| line.strip_prefix("listen = "));
-            listen.expect("the file has a listen address").trim_matches('"').to_string()
+            let settings = settings.expect("`yard dev` wrote the configuration file");
+            let address = settings.lines().find_map(|line| line.strip_prefix("listen = "));
+            address.expect("the file has a listen address").trim_matches('"').to_string()
         };
         cluster.addresses = (1..=coordinator_count.into()).map(read_address).collect();
         cluster
@@ -179,7 +179,8 @@ impl BenchCluster {
 
     /// A client that first tries the coordinator at `coordinator_index`, modulo their number.
     pub(crate) fn client_preferring(&self, coordinator_index: usize) -> Client {
-        self.client_as("dev", coordinator_index)
+        let dev_admin_context = "dev";
+        self.client_as(dev_admin_context, coordinator_index)
     }
 
     /// Adds an administrator, logs in as that user for all later `yard` commands, and returns a
@@ -191,9 +192,10 @@ impl BenchCluster {
         self.client_as(name, 0)
     }
 
+    /// A client with the identity of `context`, which is a login that `yard` has saved.
     fn client_as(&self, context: &str, coordinator_index: usize) -> Client {
         let directory = self.root_dir.path().join("config/yard/contexts").join(context);
-        let identity = Identity::load(&directory).expect("`yard dev` created the administrator");
+        let identity = Identity::load(&directory).expect("the context has an identity");
         let mut addresses = self.addresses.clone();
         addresses.rotate_left(coordinator_index % self.addresses.len());
         Client::connect(&Options::new(addresses, identity)).expect("the client options are valid")

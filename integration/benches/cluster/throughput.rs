@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 use yard_client::WatchItem;
 use yard_proto::v1;
-use yard_proto::v1::event::What;
+use yard_proto::v1::event::What as EventPayload;
 
 /// How long each rate of submits or of process starts is measured.
 const MEASUREMENT_PERIOD: Duration = Duration::from_secs(5);
@@ -117,7 +117,8 @@ pub(crate) async fn measure_array(
     let client = cluster.client();
     let mut watch = client.events(v1::EventsRequest::default());
     let directory = cluster.scratch_dir();
-    let daemons = ["coordinator", "n1"];
+    let agent_name = "n1";
+    let daemons = ["coordinator", agent_name];
     let cpu_seconds_before = daemons.map(|daemon| cpu_seconds(cluster.pid(daemon)));
     let started_at = Instant::now();
     let last_index = task_count - 1;
@@ -127,12 +128,14 @@ pub(crate) async fn measure_array(
     loop {
         let item = watch.next().await.expect("the cluster responds");
         match item {
-            Some(WatchItem::Event(v1::Event { what: Some(What::Job(job_event)), .. }))
-                if job_event.job_id == response.job_id && is_finished(job_event.state) =>
-            {
+            Some(WatchItem::Event(v1::Event {
+                what: Some(EventPayload::Job(job_event)), ..
+            })) if job_event.job_id == response.job_id && is_finished(job_event.state) => {
                 assert_eq!(job_event.state, i32::from(v1::JobState::Succeeded));
                 break;
             }
+            // The watch fell behind, and older events were discarded. Resume at the oldest
+            // remaining one.
             Some(WatchItem::Compacted { first_index }) => {
                 let from_index = first_index;
                 watch = client.events(v1::EventsRequest { from_index, ..Default::default() });

@@ -10,6 +10,7 @@ fn a_lease_that_the_coordinator_shortens_is_reported() {
     assert!(!cluster.yard(&["why", &job]).run_ok().stdout.contains("longest_lease_ms"));
     let file = cluster.dev_path("coordinator.toml");
     let settings = fs::read_to_string(&file).expect("the file exists");
+    // Lower `longest_lease_ms` from one minute to 30 s.
     fs::write(&file, settings.replace("= 60000", "= 30000")).expect("a file can be written");
     cluster.kill(COORDINATOR);
     cluster.restart_stopped();

@@ -6,6 +6,7 @@ use crate::world::gate::Gate;
 #[test]
 fn killed_shim_counts_as_an_infrastructure_failure() {
     let cluster = Cluster::start(2);
+    // The job's ranks keep running until the test opens this gate.
     let gate = Gate::new(&cluster, "gang");
     // With no user retries, the job would fail if the shim's death counted as the user's fault.
     let flags = ["--nodes", "2", "--set", "retry.user=0"];
@@ -18,7 +19,8 @@ fn killed_shim_counts_as_an_infrastructure_failure() {
     for rank in [0, 1] {
         assert_eq!(gate.await_starts(rank, 2).len(), 2, "rank {rank} was started once more");
     }
-    gate.open(0);
+    let exit_code = 0;
+    gate.open(exit_code);
     assert_eq!(cluster.wait(job), 0);
     assert_eq!(cluster.job(job)["attempt"], 2);
     let attempts = cluster.json(&["show", &job.to_string(), "--attempts"]);

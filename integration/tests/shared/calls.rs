@@ -6,8 +6,8 @@ use yard_common::ErrorCode;
 use yard_integration::history::{Answer, Call, ClientNumber, JobNumber, JobStatus, Phase, Refusal};
 use yard_proto::v1;
 
-/// Whether a submitted job can ever start. `file_number` is the number in [`Call::Submit`], which
-/// stands for the job file. Jobs with odd numbers request more GPUs than any node has.
+/// Whether a submitted job can ever start. A [`Call::Submit`] identifies its job file by a number,
+/// and the files with odd numbers request more GPUs than any node has.
 pub(crate) fn can_start(file_number: u64) -> bool {
     file_number.is_multiple_of(2)
 }
@@ -96,7 +96,7 @@ pub(crate) fn refusal_for_code(code: &str) -> Option<Refusal> {
     ];
     let matching_entry =
         refusals.into_iter().find(|(error_code, _)| code == error_code.to_string());
-    matching_entry.map(|(_, reason)| reason)
+    matching_entry.map(|(_, refusal)| refusal)
 }
 
 /// Converts the response to a [`Call::Show`] into an answer and its log index.

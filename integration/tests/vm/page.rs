@@ -12,6 +12,8 @@ const NODE_LIST: &str = "n1 n2 n3 n4 n5";
 const EXAMPLE_NODE: &str = "n1";
 /// The host name of the virtual machine, which replaces [`NODE_LIST`] and [`EXAMPLE_NODE`].
 const VM_HOST_NAME: &str = "head";
+/// The shell function of `scenes/lib.sh` that runs commands as a given user.
+const RUN_AS_USER_FUNCTION: &str = "told";
 
 /// A fenced block of shell commands.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -70,8 +72,7 @@ fn parse_blocks(text: &str) -> Vec<Block> {
     parsed_blocks
 }
 
-/// Builds a script that runs the blocks in order. It passes each to the shell function `told` of
-/// `scenes/lib.sh`, which runs the commands as the block's user.
+/// Builds a script that runs the blocks in order, each as the block's user.
 pub(crate) fn build_script(blocks: &[Block]) -> String {
     let mut text = String::new();
     for block in blocks {
@@ -85,7 +86,10 @@ pub(crate) fn build_script(blocks: &[Block]) -> String {
         let line_number = block.line_number;
         let user = &block.user;
         // Writing to a string cannot fail.
-        let _ = writeln!(text, "told {line_number} {user} <<'COMMANDS'\n{commands}COMMANDS");
+        let _ = writeln!(
+            text,
+            "{RUN_AS_USER_FUNCTION} {line_number} {user} <<'COMMANDS'\n{commands}COMMANDS"
+        );
     }
     text
 }

@@ -162,7 +162,7 @@ mod tests {
             [("EdDSA", UNPUBLISHED_SEED), ("none", PUBLISHED_SEED), ("HS256", PUBLISHED_SEED)]
         {
             assert!(
-                verify_modified_token(algorithm, seed, "a", json!(1))
+                verify_modified_token(algorithm, seed, "unrelated_claim", json!(1))
                     .unwrap_err()
                     .contains("not signed")
             );

@@ -77,8 +77,14 @@ impl JobFrame {
         }
     }
 
-    /// Wraps the content of one tab in the frame.
-    pub(super) fn wrap_in_page(&self, viewer: &Viewer, current_tab: &str, content: Markup) -> Page {
+    /// Wraps the content of one tab in the frame. The tab is identified by its URL suffix in
+    /// `TABS`.
+    pub(super) fn wrap_in_page(
+        &self,
+        viewer: &Viewer,
+        current_suffix: &str,
+        content: Markup,
+    ) -> Page {
         let JobFrame { job, task, .. } = self;
         let subtitle = html! {
             span.muted { "#" (job.id) }
@@ -91,9 +97,9 @@ impl JobFrame {
                 @if let Some(task) = task {
                     a href={ "jobs/" (job.id) } { "← All tasks" } strong { "Task " (task) }
                 }
-                @for (tab, name) in TABS {
-                    @let aria_current = (tab == current_tab).then_some("page");
-                    a href=(job_url(job.id, tab, *task)) aria-current=[aria_current] { (name) }
+                @for (suffix, label) in TABS {
+                    @let aria_current = (suffix == current_suffix).then_some("page");
+                    a href=(job_url(job.id, suffix, *task)) aria-current=[aria_current] { (label) }
                 }
             }
             (content)
@@ -112,15 +118,15 @@ impl JobFrame {
 
     fn action_buttons(&self, viewer: &Viewer) -> Markup {
         let job = &self.job;
-        let name_prefix = if job.is_array { "all of " } else { "" };
+        let target_prefix = if job.is_array { "all of " } else { "" };
         let url = format!("jobs/{}", job.id);
-        let name = format!("{name_prefix}job {}", job.id);
+        let target = format!("{target_prefix}job {}", job.id);
         let action_without_fields =
-            |action, effect| action_button(&url, &name, action, effect, html! {});
+            |action, effect| action_button(&url, &target, action, effect, html! {});
         let action_with_reason = |action, effect| {
             action_button(
                 &url,
-                &name,
+                &target,
                 action,
                 effect,
                 html::input("Reason", "reason", "", "Optional"),

@@ -3,11 +3,13 @@
 use crate::ToProto;
 use crate::task::TaskIndices;
 use yard_common::id::TaskIndex;
-use yard_common::limits::SUMMARY_TASK_RUNS_MAX;
 use yard_core::command::capability;
 use yard_core::launch::LaunchSpec;
 use yard_core::state::{Allocation, Assignment, Job, State};
 use yard_proto::v1;
+
+/// The most checkpoints that are scanned for a job's summary: as many as ranges of tasks.
+const SCANNED_CHECKPOINTS_MAX: usize = yard_common::limits::SUMMARY_TASK_RUNS_MAX;
 
 /// Returns the last checkpoint that a task reported. `task` is the task's position in the job.
 #[must_use]
@@ -22,9 +24,9 @@ pub fn task_checkpoint(job: &Job, task: TaskIndex) -> Option<v1::Checkpoint> {
 }
 
 /// Returns the most recent checkpoint of a job. To limit the cost, considers only the first
-/// `SUMMARY_TASK_RUNS_MAX` tasks that have a checkpoint.
+/// `SCANNED_CHECKPOINTS_MAX` tasks that have a checkpoint.
 pub(super) fn latest_checkpoint(job: &Job) -> Option<v1::Checkpoint> {
-    let checkpoints = job.checkpoints.as_ref()?.iter().take(SUMMARY_TASK_RUNS_MAX);
+    let checkpoints = job.checkpoints.as_ref()?.iter().take(SCANNED_CHECKPOINTS_MAX);
     let (task, _) = checkpoints.max_by_key(|(_, checkpoint)| checkpoint.committed_at.cluster_ms)?;
     task_checkpoint(job, *task)
 }
@@ -49,6 +51,7 @@ pub(super) fn with_checkpoint_and_tracker(
         job.compiled.shape.selector.required_capabilities.iter().flatten();
     settings.has_task_directories =
         required_capabilities.any(|name| **name == *capability::CHECKPOINT_TASKS);
+    // The capability `CHECKPOINT_RESUME` includes the check that all nodes share the directory.
     let can_check_shared_storage = |assignment: &Assignment| {
         let node = state.nodes.get(assignment.node);
         node.is_some_and(|node| node.inventory.has_capability(capability::CHECKPOINT_RESUME))

@@ -13,9 +13,9 @@ use yard_core::state::{Node, State};
 use yard_proto::convert::wall_ms;
 use yard_proto::v1::{self, MachineReason, MachineState, ProviderErrorKind};
 
-/// The unsaved data that prevents a machine's deletion. A failed evacuation cancels the drain, and
-/// the machine's record keeps the result. The agent keeps retrying that evacuation, so its latest
-/// report takes precedence over the record.
+/// The unsaved data that prevents a machine's deletion. When an evacuation fails, the drain is
+/// cancelled, and the machine records which data remained unsaved. The agent keeps retrying that
+/// evacuation, so its latest report takes precedence over the machine's record.
 fn current_unsaved_data<'a>(
     machine: &'a Machine,
     node: Option<&'a Node>,
@@ -104,8 +104,8 @@ pub(crate) fn machine_state(state: &State, machine: &Machine) -> MachineState {
     }
 }
 
-/// Whether a reboot was requested, and either the provider has not confirmed it, or the machine has
-/// neither reconnected nor recovered since.
+/// Whether a requested reboot is still in progress. That is the case until the provider has
+/// confirmed it, and afterwards while the node is down and the machine has not recovered.
 fn is_rebooting(machine: &Machine, node: Option<&Node>) -> bool {
     let is_down = node.is_none_or(|node| node.state != NodeState::Up || !node.has_connected());
     let has_recovered = machine.ready_at_ms.is_some()

@@ -66,9 +66,10 @@ impl StreamChecker {
                 return Ok(());
             }
             let Some(content) = contents.as_slice().first() else {
-                return Err(ArchiveError::TooMuch(
+                let excess_data_error = ArchiveError::TooMuch(
                     "the archive has more data than its manifest lists".into(),
-                ));
+                );
+                return Err(excess_data_error);
             };
             let missing_len =
                 usize::try_from(content.len - self.received_len).unwrap_or(usize::MAX);

@@ -21,7 +21,8 @@ use yard_core::lease::{
 const STEP_US: Micros = 250 * MS;
 /// How long a run continues after its last fault has healed.
 const COOLDOWN_US: Micros = 2 * SECOND;
-/// The time that a slow clock and the kill may add to the fence time.
+/// How much longer than the fence time ranks may run, because the node's clock may be slow and
+/// killing them takes time.
 const FENCE_SLACK_US: Micros = 250 * MS;
 /// A single partitioned node must be marked `Lost` within this time after its longest lease has
 /// expired.
@@ -95,6 +96,7 @@ impl PartitionRun<'_> {
         };
         let node_count =
             if rng.chance_permille(30) { rng.between(14, 30) } else { rng.between(2, 6) } as usize;
+        // `clamp_interval_ms` turns these extremes into the longest or the shortest valid interval.
         let requested_interval_ms = if seed % 4 == 3 { u64::MAX } else { 0 };
         PartitionRun {
             heartbeat_interval_ms: heartbeat::clamp_interval_ms(
@@ -185,6 +187,7 @@ impl PartitionRun<'_> {
                 | Fault::Join(_)
                 | Fault::LossyNetwork => false,
             };
+            // A coordinator without a lease grantor is down.
             if self.active_faults.iter().any(stops_member) {
                 self.cluster.members[member_index].grantor = None;
             } else if self.cluster.members[member_index].grantor.is_none() {
@@ -194,6 +197,7 @@ impl PartitionRun<'_> {
         for (node_index, node) in self.nodes.iter_mut().enumerate() {
             let stops_agent =
                 |fault: &Fault| matches!(fault, Fault::AgentDown(index) if *index == node_index);
+            // An agent without a lease holder is down.
             if self.active_faults.iter().any(stops_agent) {
                 node.lease_holder = None;
             } else if node.lease_holder.is_none() {
@@ -426,8 +430,8 @@ impl PartitionRun<'_> {
             _ => None,
         });
         for ranks in node.running_ranks(now_us) {
-            let extra_us = ranks.lease_extra_ms() * MS;
-            let limit_us = FENCE_TIME_MS * MS + extra_us + FENCE_SLACK_US;
+            let lease_extra_us = ranks.lease_extra_ms() * MS;
+            let limit_us = FENCE_TIME_MS * MS + lease_extra_us + FENCE_SLACK_US;
             if isolated_for_us.is_some_and(|isolated_for_us| isolated_for_us > limit_us) {
                 return violation("lone_cut", "runs ranks beyond its fence time");
             }
@@ -439,7 +443,7 @@ impl PartitionRun<'_> {
             } else if overlap_us > limit_us {
                 return violation("fenced_cut", "runs fenced ranks a fence time after its loss");
             }
-            let overlap_ms = overlap_us.saturating_sub(extra_us) / MS;
+            let overlap_ms = overlap_us.saturating_sub(lease_extra_us) / MS;
             self.totals.overlap_ms_max = self.totals.overlap_ms_max.max(overlap_ms);
         }
         let lease_ms = node.job_ranks.iter().filter_map(|ranks| ranks.isolation.lease_ms).max();

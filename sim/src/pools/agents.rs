@@ -147,6 +147,7 @@ impl World {
         }
         let inventory = Inventory { capabilities: None, ..self.inventory(vm_index) };
         let join = NodeCommand::Join { token, secret_sha256, name, inventory };
+        // The agent has no certificate yet, so it acts as the bearer of its join token.
         match self.apply(Actor::Bearer, &Command::Node(join)) {
             Ok(Reply::Node { node, .. }) => {
                 // A second join replaces the certificate of the first.
@@ -196,9 +197,9 @@ impl World {
             }
             return;
         }
-        let drained_machine =
+        let idle_draining_machine =
             machine.filter(|machine| machine.phase == MachinePhase::Draining && node.is_idle());
-        let evacuation_number = drained_machine.map(|machine| machine.evacuation_number);
+        let evacuation_number = idle_draining_machine.map(|machine| machine.evacuation_number);
         let has_reclaim_notice = node.reclaim_at_ms().is_some();
         let needs_at_risk_notice =
             self.has_persistent_fault(PersistentFault::AtRisk) && node.notice.is_none();
@@ -213,6 +214,7 @@ impl World {
         {
             let reclaim_in_ms = reclaim_at_ms.saturating_sub(self.now_ms);
             let notice_report = NoticeReport {
+                // Announces that the VM will be deleted.
                 kind: NoticeKind::Gone,
                 name: "spot".into(),
                 starts_in_ms: reclaim_in_ms,
@@ -274,8 +276,9 @@ impl World {
         guest.pending_evacuation = Some((evacuation_number, done_at_ms));
         if self.has_reached_or_wake_at(done_at_ms) {
             let guest = &mut self.cloud.vms[vm_index].guest;
-            // The evacuation fails only while the coordinators' disks are full.
-            guest.has_unsaved_outputs &= self.now_ms < self.disk_full_ends_at_ms;
+            // The evacuation saves the outputs, unless the coordinators' disks are full.
+            let are_disks_full = self.now_ms < self.disk_full_ends_at_ms;
+            guest.has_unsaved_outputs &= are_disks_full;
             let unsaved = || UnsavedData { bytes: 1, jobs: Vec::new(), reason: "no space".into() };
             guest.finished_evacuation = Some(Evacuation {
                 number: evacuation_number,
@@ -299,6 +302,7 @@ impl World {
         let assignment = allocation.and_then(|allocation| {
             allocation.assignments.iter().find(|assignment| assignment.node == node)
         });
+        // A link is a range of consecutive tasks in the assignment's chain.
         let link = *desired.chain.0.first()?;
         let exit_report = |cause| {
             ReportKind::Exited(vec![Exit { link, cause, overridden_status: None, rank: None }])

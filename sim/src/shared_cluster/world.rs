@@ -1,4 +1,4 @@
-//! One run of the shared cluster: its configuration, workload and faults.
+//! One simulated run of a cluster that several teams share: its configuration, workload and faults.
 
 use super::job_order::OrderChecker;
 use super::oracle::{GPUS_PER_NODE, PARTS_PER_GPU, Round};
@@ -112,10 +112,11 @@ impl World {
         );
         let settings = SchedulerSettings { half_life_ms: 60 * MINUTE_MS, ..Default::default() };
         commands.push(Command::Sharing(SharingCommand::Configure(settings)));
-        let guarantee_unit_parts = rng.pick(&[0, 2, 4]) * PARTS_PER_GPU;
+        // Each workspace is guaranteed 0, 1 or 2 times this many GPU parts.
+        let base_guarantee_parts = rng.pick(&[0, 2, 4]) * PARTS_PER_GPU;
         for (workspace, _) in &self.tenants {
             let weight = rng.pick(&[1, 1, 3]);
-            let gpu_parts = rng.below(3) * guarantee_unit_parts;
+            let gpu_parts = rng.below(3) * base_guarantee_parts;
             let entitlement = Entitlement { weight, gpu_parts, cpu_milli: 0 };
             commands
                 .push(Command::Sharing(SharingCommand::SetEntitlement(*workspace, entitlement)));
@@ -313,6 +314,8 @@ impl World {
         };
         self.order_checker.check(&round)?;
         self.preemption_checker.check(&round)?;
+        // In a tenth of the rounds, also compare with a plan without the cache, and run the linter
+        // and the state's own check. The first two are reported as violations of the queue order.
         if self.rng.chance_permille(100) {
             let uncached_result = plan(
                 &mut Cache::default(),

@@ -66,6 +66,7 @@ pub(super) fn run(
     }
     let mut replay = Replay::new(options, nodes, &users);
     let trace_job_count = jobs.len();
+    // `--arrive-pct` selects the packing measurement instead of a replay in time order.
     let mut metrics = match options.arrive_pct {
         Some(_) if replay.total_gpu_parts == 0 || jobs.iter().all(|job| job.gpu_parts == 0) => {
             return Err("--arrive-pct needs GPUs in the cluster and in the trace".into());
@@ -91,6 +92,7 @@ impl Replay {
             backfill: match options.policy {
                 PolicyName::Fifo => Backfill::Off,
                 PolicyName::Easy | PolicyName::Fair => Backfill::Easy,
+                // SJBF: shortest job backfilled first.
                 PolicyName::EasySjbf => Backfill::ShortestFirst,
             },
             backfill_depth: options.backfill_depth,
@@ -245,13 +247,13 @@ impl Replay {
         }
     }
 
-    /// Measures packing. Jobs arrive and never finish, until they have requested `arrive_percent`
+    /// Measures packing. Jobs arrive and never finish, until they have requested `demand_percent`
     /// of the GPUs: first each job once in random order, and then random repeats. A job that does
     /// not fit is dropped.
     fn measure_packing(
         &mut self,
         mut jobs: Vec<TraceJob>,
-        arrive_percent: u64,
+        demand_percent: u64,
         seed: u64,
     ) -> Vec<Metric> {
         let rng_stream = 0;
@@ -263,7 +265,7 @@ impl Replay {
         let mut dropped_count = 0.0;
         for job in jobs.iter().chain(repeats) {
             requested_parts += job.gpu_parts;
-            if requested_parts * 100 > self.total_gpu_parts * arrive_percent {
+            if requested_parts * 100 > self.total_gpu_parts * demand_percent {
                 break;
             }
             self.submit(TraceJob { time_limit_ms: None, ..job.clone() });

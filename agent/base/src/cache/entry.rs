@@ -1,4 +1,5 @@
-//! A locked cache entry, as filled and used by programs that run as the job's user.
+//! Locks an entry of the node's cache. Programs that run as the job's user hold the lock while they
+//! fill or use the entry.
 
 use crate::tree::{RemoveOutcome, remove};
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
@@ -8,7 +9,8 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
-/// The marker file of a complete entry. Its modification time is the entry's last use.
+/// The name of the marker file that a complete ("whole") entry contains. The file's modification
+/// time is the entry's last use.
 pub const COMPLETE_MARKER: &str = "whole";
 
 /// How often a lock is polled while waiting for it with a deadline.

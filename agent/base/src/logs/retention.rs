@@ -5,10 +5,13 @@
 //! its last assignment.
 //!
 //! A finished attempt's outputs are *guaranteed* to stay until the time in its [`OutputRecord`].
-//! Without a record, the guarantee lasts for `logs.keep` after the last write, but for at most
-//! `FINISHED_JOB_RETENTION_MS`. The attempt's directory expires when the guarantee ends, or later
-//! if `logs.keep` exceeds that limit. When the disk fills up, attempts that have only logs, or
-//! whose guarantee has ended, are removed early, oldest first.
+//! Without a record, the guarantee lasts for the job's `logs.keep` after the last write, but for at
+//! most `FINISHED_JOB_RETENTION_MS`. The attempt's directory expires when the guarantee ends. If
+//! `logs.keep` exceeds `FINISHED_JOB_RETENTION_MS`, the directory expires later by the difference.
+//! *Undeclared files*, which the job wrote outside its outputs, have their own expiry time.
+//!
+//! When the disk fills up, attempts that have only logs, or whose guarantee has ended, are removed
+//! early, oldest first.
 //!
 //! **Invariants:** while a job has an assignment on this node, none of its files are removed.
 //! Only the command `yard rm` removes outputs before their guarantee ends, or undeclared files
@@ -44,7 +47,8 @@ const RETENTION_FILE: &str = "keep";
 const RETENTION_FILE_BYTES_MAX: usize = 32;
 /// The depth to which an attempt's directory is measured, including log segments and outputs.
 const SCAN_DEPTH_MAX: usize = 16;
-/// A job directory that is unchanged for this long cannot belong to an assignment that is starting.
+/// How long a job's directory without attempts must be unchanged before it is removed. A newer one
+/// may belong to an assignment that is just starting.
 const JOB_DIR_IDLE_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// The totals of a removal.
@@ -551,6 +555,7 @@ mod tests {
         let node = test_node();
         let path = node.create_logs(8, 1, 15 * DAY);
         let job_dir = path.parent().unwrap();
+        // A metadata file, which records an assignment's first rank, does not keep the directory.
         fs::write(job_dir.join("7-0.first"), "3").unwrap();
         // The directory changed recently, so an assignment may still be starting.
         node.retention.remove_expired(node.now).unwrap();

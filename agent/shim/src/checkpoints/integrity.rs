@@ -11,13 +11,13 @@ use std::path::Path;
 const ZIP_ENTRY_SIGNATURE: &[u8] = b"PK\x03\x04";
 /// The signature of the record that ends a zip archive.
 const ZIP_END_SIGNATURE: &[u8] = b"PK\x05\x06";
-/// The length of that record, without the comment that may follow it. Its last two bytes are the
-/// comment's length.
+/// The length of a zip archive's end record, without the comment that may follow it. The record's
+/// last two bytes are the comment's length.
 const ZIP_END_RECORD_BYTES: usize = 22;
 /// The size of the field at the start of a safetensors file that gives the header's length.
 const SAFETENSORS_PREFIX_BYTES: u64 = 8;
-/// The longest header that the safetensors library accepts. JSON files that are longer than this
-/// are not checked.
+/// The most JSON that is read, which is the safetensors library's limit for a header. A longer
+/// safetensors header is invalid, and a longer JSON file is not checked.
 const JSON_BYTES_MAX: u64 = 100_000_000;
 /// How much of the pickle at the start of a `torch.save` file is searched.
 const PICKLE_BYTES_MAX: u64 = 4 << 20;

@@ -20,10 +20,12 @@ use yard_core::launch::CheckpointSettings;
 
 /// The checkpoint request file, in the assignment's scratch directory.
 const REQUEST_FILE: &str = "checkpoint-request";
-/// The subcommand of `yard checkpoint-files` that chooses a checkpoint. Its input file in the
-/// shim's directory has the same name, and the program overwrites that file with its result.
+/// The subcommand of `yard checkpoint-files` that chooses a checkpoint.
 const RESUME_SUBCOMMAND: &str = "resume";
-/// How many bytes of that result are read.
+/// That subcommand's input file in the shim's directory, which it overwrites with its result. Each
+/// subcommand's input file is named after the subcommand.
+const RESUME_FILE: &str = RESUME_SUBCOMMAND;
+/// How many bytes of the result in `RESUME_FILE` are read.
 const RESUME_RESULT_BYTES_MAX: u64 = 64 * 1024;
 
 /// The path of the request file, which the job polls.
@@ -32,7 +34,9 @@ pub(super) fn request_file_path(scratch_dir: &Path) -> PathBuf {
 }
 
 impl Sandbox {
-    /// The directory in which an attempt saves checkpoints, `$YARD_CHECKPOINT_DIR`.
+    /// The directory in which an attempt saves checkpoints, `$YARD_CHECKPOINT_DIR`. It is the
+    /// attempt's own directory if it has one, and otherwise one that all attempts of the task
+    /// share.
     pub(crate) fn checkpoint_directory(
         &self,
         checkpoint: &CheckpointSettings,
@@ -53,7 +57,8 @@ impl Sandbox {
         })
     }
 
-    /// The program that chooses the checkpoint to resume from; `None` if there is nothing to check.
+    /// The program that chooses the checkpoint to resume from, and checks the checkpoint directory;
+    /// `None` if the attempt needs neither.
     pub(crate) fn resume_chooser_process(&self) -> Result<Option<Process>, PrepareError> {
         let (_, AttemptNumber(attempt)) = self.first_task()?;
         let is_needed = |settings: &&CheckpointSettings| {
@@ -71,12 +76,13 @@ impl Sandbox {
     /// Applies the result of the process from `resume_chooser_process`, if it ran.
     pub(crate) fn apply_resume_choice(&mut self) -> Result<(), PrepareError> {
         let Some(checkpoint) = &mut self.launch.checkpoint else { return Ok(()) };
-        let path = self.shim_dir.join(RESUME_SUBCOMMAND);
+        let path = self.shim_dir.join(RESUME_FILE);
         let result = match File::open(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             file => file.and_then(|file| io::read_to_string(file.take(RESUME_RESULT_BYTES_MAX))),
         };
         let result = result.and_then(|text| Ok(serde_json::from_str::<ResumeChoice>(&text)?));
+        // Despite its name, `CreatePath` also reports this failure to read the file.
         let choice = result.map_err(|source| PrepareError::CreatePath { path, source })?;
         checkpoint.last_checkpoint = choice.resume_from;
         checkpoint.previous_checkpoint = choice.previous_checkpoint;

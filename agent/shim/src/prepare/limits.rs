@@ -101,8 +101,8 @@ fn process_limits(requested_limits: &launch::ResourceLimits) -> (Vec<ProcessLimi
     (limits, notes)
 }
 
-/// Tries to raise the shim's own hard limit to `value`, since only trying shows whether that is
-/// permitted. If the kernel refuses, returns the current, lower hard limit; otherwise `None`.
+/// The shim's hard limit, if it cannot be raised to `value`; otherwise `None`. This function does
+/// raise the limit, since only trying shows whether that is permitted.
 fn raise_hard_limit_or_get_current(resource: Resource, value: u64) -> Option<u64> {
     let (soft_limit, hard_limit) = getrlimit(resource).ok()?;
     let has_failed = value > hard_limit && setrlimit(resource, soft_limit, value).is_err();

@@ -13,9 +13,9 @@ use yard_core::launch::OutputDestination;
 
 const MKDIR_TIMEOUT_MS: u64 = 60_000;
 
-/// A shell script that creates directories with the `mkdir` program in `$0`. The arguments are the
-/// exit code for the job's own errors, then the name, path and location (`volume`, `image` or
-/// `node`) of each output.
+/// A shell script that creates directories. `$0` is the `mkdir` program to use, which tests
+/// replace. `$1` is the exit code for the job's own errors. The name, path and location (`volume`,
+/// `image` or `node`) of each output follow.
 ///
 /// If `mkdir` refuses a path, that is the job's error, unless the path is below an empty directory.
 /// An empty directory is probably the mount point of a network file system that this node lacks.
@@ -30,25 +30,25 @@ is_empty() {
     return 0
 }
 while [ $# -gt 0 ]; do
-    name=$1 path=$2 place=$3
+    name=$1 path=$2 location=$3
     shift 3
     error=$("$0" -p -- "$path" 2>&1) && continue
     error=${error##*: }
-    say() { printf 'yard: outputs.%s: %s\n' "$name" "$1" >&2; }
-    say "cannot create $path: $error"
-    case $place:$error in
+    report() { printf 'yard: outputs.%s: %s\n' "$name" "$1" >&2; }
+    report "cannot create $path: $error"
+    case $location:$error in
         *:'Permission denied'|*:'Operation not permitted'|*:'Not a directory'|*:'File exists') ;;
         *:'File name too long'|volume:'Read-only file system') ;;
         *) exit 1 ;;
     esac
-    above=$path
-    until [ -e "$above" ] || [ "$above" = "${above%/*}" ]; do above=${above%/*}; done
-    if [ "$place" != volume ] && is_empty "$above"; then
-        say "$above is empty on this node; if it is a mount point, its share is not mounted"
+    ancestor=$path
+    until [ -e "$ancestor" ] || [ "$ancestor" = "${ancestor%/*}" ]; do ancestor=${ancestor%/*}; done
+    if [ "$location" != volume ] && is_empty "$ancestor"; then
+        report "$ancestor is empty on this node; if it is a mount point, its share is not mounted"
         exit 1
     fi
-    [ "$place" != image ] || say 'an absolute path is on the node, not in the image'
-    say "choose a path that your user can create, or let the cluster keep the files: \
+    [ "$location" != image ] || report 'an absolute path is on the node, not in the image'
+    report "choose a path that your user can create, or let the cluster keep the files: \
 outputs: [$name], and write to \$YARD_OUTPUT_<NAME>"
     exit "$job_error"
 done
@@ -125,6 +125,7 @@ impl Step for CreateOutputDirectories {
 pub(super) fn set_output_variables(sandbox: &mut Sandbox, output_id: &str, path: &Path) {
     let name = output_id.to_ascii_uppercase();
     sandbox.set_variable(&format!("YARD_OUTPUT_{name}"), path.display());
+    // The same path under its Azure Batch AI name, for jobs that were written for that service.
     sandbox.set_variable(&format!("AZ_BATCHAI_OUTPUT_{name}"), path.display());
 }
 

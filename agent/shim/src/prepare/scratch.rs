@@ -26,6 +26,8 @@ impl Step for CreateScratch {
         create_scratch_directory(&path)?;
         sandbox.set_variable("TMPDIR", tmp_directory(&path).display());
         sandbox.set_variable("YARD_JOB_TEMP", path.display());
+        // The same paths under their Azure Batch AI names, for jobs that were written for that
+        // service.
         sandbox.set_variable("AZ_BATCHAI_JOB_TEMP", path.display());
         if let Some(parent) = path.parent() {
             sandbox.set_variable("AZ_BATCHAI_JOB_TEMP_DIR", parent.display());
@@ -38,8 +40,8 @@ impl Step for CreateScratch {
             .paths
             .scratch(finished_assignment.input.assignment.job, finished_assignment.input.id);
         let shim_dir = finished_assignment.paths.shim_dir(finished_assignment.input.id);
-        // If outputs have not been collected yet, move the scratch directory into the shim's
-        // directory, which is removed last.
+        // Outputs that have not been collected yet must not be deleted. In that case, move the
+        // scratch directory into the shim's directory, which is removed last.
         let awaits_collection = shim_dir.join(COLLECTION_PLAN_FILE).exists();
         if !awaits_collection
             || fs::rename(&scratch_dir, shim_dir.join(RETAINED_SCRATCH_DIRECTORY)).is_err()

@@ -3,7 +3,6 @@
 
 use super::{FinishedAssignment, Step, StepProgram};
 use crate::launch::Sandbox;
-use crate::limits::LOG_EXPORT_DIR_TIMEOUT_MS;
 use std::fs;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -15,7 +14,12 @@ use yard_core::launch::SHARED_TEMP_VARIABLE;
 /// The name by which log filters select this module.
 const LOG_TARGET: &str = "yard_agent::prepare::shared";
 
-/// The file in the shim's directory that records the uid, gid and path for `undo`.
+/// How long creating the directory may take. The directory of a log export, which may hang in the
+/// same way, has the same timeout.
+const CREATE_TIMEOUT_MS: u64 = crate::limits::LOG_EXPORT_DIR_TIMEOUT_MS;
+
+/// The file in the shim's directory from which `undo` reads the uid and gid of the job's user, and
+/// the path of the shared directory.
 const UNDO_FILE: &str = "shared";
 
 /// A shell script that creates the directory `$1`, and in it a marker file for the node rank `$2`.
@@ -58,10 +62,10 @@ impl Step for CreateSharedTemp {
                 &node_rank,
             ])?,
             name: "the creation of YARD_SHARED_TEMP",
-            timeout_ms: LOG_EXPORT_DIR_TIMEOUT_MS,
+            timeout_ms: CREATE_TIMEOUT_MS,
             timeout_message: format!(
                 "shared_dir did not respond within {}",
-                format_duration(LOG_EXPORT_DIR_TIMEOUT_MS)
+                format_duration(CREATE_TIMEOUT_MS)
             ),
             failure_kind: PrepareStep::Mount,
             prints_own_error: true,

@@ -30,8 +30,8 @@ impl BackgroundProcesses {
         BackgroundProcesses { main_processes_exited_at_ms, terminated_names: None }
     }
 
-    /// Sends SIGTERM to the remaining processes once it is due. Returns whether the caller must
-    /// kill them now.
+    /// Sends SIGTERM to the remaining processes once it is due. Returns true once their grace
+    /// period is over; the caller must then send SIGKILL.
     pub(super) fn terminate_if_due(&mut self, remaining_pids: &[i32], now_ms: u64) -> bool {
         if now_ms < self.main_processes_exited_at_ms + SIGTERM_DELAY_MS {
             return false;
@@ -46,7 +46,7 @@ impl BackgroundProcesses {
         now_ms >= self.main_processes_exited_at_ms + SIGTERM_DELAY_MS + SIGTERM_GRACE_MS
     }
 
-    /// When SIGTERM or the kill is due.
+    /// When the next signal, SIGTERM or SIGKILL, is due.
     pub(super) fn due_at_ms(&self) -> u64 {
         let grace_ms = if self.terminated_names.is_some() { SIGTERM_GRACE_MS } else { 0 };
         self.main_processes_exited_at_ms + SIGTERM_DELAY_MS + grace_ms

@@ -19,8 +19,9 @@ impl LostLogs {
         }
     }
 
-    /// Removes and returns the newest attempts for a round of replication that already has
-    /// `backlog_len` finished attempts. The round's total stays within `LOST_LOGS_ROUND_MAX`.
+    /// Removes and returns the newest attempts, to add them to a round of replication. The round
+    /// already contains `backlog_len` other finished attempts, and is filled up to
+    /// `LOST_LOGS_ROUND_MAX`.
     pub(super) fn take_for_round(&self, backlog_len: usize) -> Vec<Attempt> {
         let mut queue = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         (backlog_len..LOST_LOGS_ROUND_MAX).map_while(|_| queue.pop_last()).collect()

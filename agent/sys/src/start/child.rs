@@ -78,6 +78,7 @@ unsafe fn set_up_and_exec(args: &ChildArgs) -> (StartStep, i32) {
         }
         // Set the parent-death signal again, since a change of identity clears it.
         libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL, 0, 0, 0);
+        // The parent may have died before the signal was set. `StartStep` has no variant for that.
         if libc::getppid() != args.parent_pid {
             return (StartStep::DescriptorSetup, libc::ESRCH);
         }
@@ -244,7 +245,8 @@ unsafe fn verify_identity(uid: u32, gid: u32, group_count: usize) -> bool {
 /// Must be called only in the child, or in a single-threaded process.
 // SAFETY: callers must meet the requirements above.
 unsafe fn drop_privileges() -> bool {
-    /// `_LINUX_CAPABILITY_VERSION_3`, and PID 0 for this process.
+    /// The header of `capset` and `capget`: `_LINUX_CAPABILITY_VERSION_3`, and PID 0 for this
+    /// process.
     const HEADER: [u32; 2] = [0x2008_0522, 0];
     let empty_sets = [[0u32; 3]; 2];
     let mut actual_sets = [[u32::MAX; 3]; 2];
@@ -304,14 +306,14 @@ unsafe fn inherit_descriptor(fd: Option<RawFd>) -> bool {
 /// # Safety
 /// Must be called only in the child.
 // SAFETY: callers must meet the requirements above.
-unsafe fn bind_cpus(share_index: usize, share_count: usize, groups: &[libc::cpu_set_t]) {
+unsafe fn bind_cpus(share_index: usize, share_count: usize, cpu_groups: &[libc::cpu_set_t]) {
     // SAFETY: all zeros is an empty set, and the pointers are to local sets.
     unsafe {
         let mut allowed_cpus: libc::cpu_set_t = std::mem::zeroed();
         let size = size_of::<libc::cpu_set_t>();
         if libc::sched_getaffinity(0, size, &mut allowed_cpus) == 0
             && let Some(selected_cpus) =
-                select_cpus(&allowed_cpus, (share_index, share_count), groups)
+                select_cpus(&allowed_cpus, (share_index, share_count), cpu_groups)
         {
             libc::sched_setaffinity(0, size, &selected_cpus);
         }

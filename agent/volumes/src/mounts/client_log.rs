@@ -9,7 +9,7 @@ use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// The name of the log in a volume's directory.
+/// The name of the log file in a volume's directory, which holds what the mount client "said".
 pub(super) const CLIENT_LOG_FILE: &str = "said";
 /// How many bytes at the end of the log are kept.
 const LOG_BYTES_MAX: u64 = 64 * 1024;
@@ -97,7 +97,7 @@ pub(super) fn trim_log(directory: &Path) {
         file.metadata().map_or(0, |metadata| metadata.len().saturating_sub(LOG_BYTES_MAX));
     if let Ok(excess_bytes @ 1..) = i64::try_from(excess_bytes) {
         let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
-        // If this fails, the next probe of the volume trims again.
+        // If this fails, the volume's next health probe trims the log again.
         let _ = fallocate(&file, flags, 0, excess_bytes);
     }
 }

@@ -1,4 +1,4 @@
-//! The arguments of `yard service`. The field `life` is a lifetime, named after its flag.
+//! The arguments of `yard service`.
 
 use clap::{Args, Subcommand, ValueEnum};
 use std::path::PathBuf;
@@ -44,6 +44,7 @@ pub struct ServiceTokenArgs {
     /// Write the token to this file, readable only by you, instead of printing it
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
+    // The field is named after its released flag, `--life`.
     /// Token lifetime; at most 1h
     #[arg(long, value_name = "DURATION", default_value = "1h")]
     pub life: DurationMs,

@@ -79,6 +79,7 @@ async fn set_budget(session: &Session, args: &BudgetSetArgs) -> Result<(), Failu
     let settings = v1::BudgetSettings {
         limit_micros,
         warn_percent: args.warn_at.unwrap_or(old_settings.warn_percent),
+        // `--running` selects what happens to running jobs once the budget is exhausted.
         stops_jobs: args
             .running
             .map_or(old_settings.stops_jobs, |action| action == OverBudgetAction::Requeue),
@@ -93,7 +94,8 @@ async fn set_budget(session: &Session, args: &BudgetSetArgs) -> Result<(), Failu
             budget::summary(new_budget)
         ));
     }
-    // Report on both periods of the scope, because the other budget may still be exhausted.
+    // A pool or workspace can have both a daily and a monthly budget. Check both, because the one
+    // that was not changed may still be exhausted.
     let has_same_scope =
         |other: &v1::BudgetKey| *other == v1::BudgetKey { period: other.period, ..key.clone() };
     for budget in
@@ -203,8 +205,8 @@ async fn write_budget(
 }
 
 fn print_findings(listed_budget: &v1::Budget, response: &v1::ListBudgetsResponse) {
-    for finding in budget::findings(listed_budget, response.now.unwrap_or_default().wall_ms) {
-        print_message(&format!("warning: {}\n  fix: {}", finding.problem, finding.fix));
+    for warning in budget::findings(listed_budget, response.now.unwrap_or_default().wall_ms) {
+        print_message(&format!("warning: {}\n  fix: {}", warning.problem, warning.fix));
     }
 }
 

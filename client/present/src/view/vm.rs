@@ -48,6 +48,7 @@ fn row(machine: &v1::Machine, now: &v1::Stamp) -> Row {
         text::machine_state(machine.state),
         machine.shape.clone(),
         or_dash(machine.zone.clone()),
+        // The API's `capacity` is the purchase option, such as spot.
         text::capacity(machine.capacity).to_lowercase(),
         machine.job_ids.len().to_string(),
         text::duration(now.wall_ms.saturating_sub(machine.ordered_wall_ms)),
@@ -95,9 +96,9 @@ fn state_reason(machine: &v1::Machine) -> String {
 
 /// Describes the `MachineReason` with this number: why a machine is rebooted or removed. Empty if
 /// the reason is unspecified.
-pub fn describe_reason(number: i32, error: Option<&v1::ProviderError>) -> String {
-    let Ok(machine_reason) = MachineReason::try_from(number) else {
-        return text::machine_reason(number);
+pub fn describe_reason(reason_number: i32, error: Option<&v1::ProviderError>) -> String {
+    let Ok(machine_reason) = MachineReason::try_from(reason_number) else {
+        return text::machine_reason(reason_number);
     };
     let description = match machine_reason {
         MachineReason::Unspecified => "",
@@ -255,17 +256,18 @@ fn escape_control_characters(line: &str) -> String {
     line.trim_end_matches('\r').chars().map(escape).collect()
 }
 
+/// The lines of `yard machine show` that list the machine's fields.
 fn describe(machine: &v1::Machine) -> String {
     // `ordered_wall_ms` is 0 if only the machine's errors are still on record. Its times and
     // purchase option (`capacity`) are then unknown.
     let ordered_wall_ms = Some(machine.ordered_wall_ms).filter(|wall_ms| *wall_ms > 0);
-    let time_with_delay = |wall_ms: Option<u64>| {
+    let time_and_delay_since_order = |wall_ms: Option<u64>| {
         wall_ms.map_or(String::new(), |wall_ms| {
             let delay = text::precise_duration(wall_ms.saturating_sub(machine.ordered_wall_ms));
             format!("{} ({delay} after the request)", text::timestamp(wall_ms))
         })
     };
-    let capacity = ordered_wall_ms.map(|_| text::capacity(machine.capacity).to_lowercase());
+    let purchase_option = ordered_wall_ms.map(|_| text::capacity(machine.capacity).to_lowercase());
     let cost = machine.price_micros.zip(machine.time).map(|(price, time)| {
         format!("{} at {}/h", text::cost(time.cost_micros), text::price(price))
     });
@@ -278,15 +280,15 @@ fn describe(machine: &v1::Machine) -> String {
         ("pool", machine.pool.clone()),
         ("provider", machine.provider.clone()),
         ("shape", describe_offering(&machine.shape, &machine.zone)),
-        ("capacity", capacity.unwrap_or_default()),
+        ("capacity", purchase_option.unwrap_or_default()),
         ("VM image", machine.vm_image.clone()),
         (
             "ordered for",
             machine.gang_job_id.map(|job_id| format!("job {job_id}")).unwrap_or_default(),
         ),
         ("requested", ordered_wall_ms.map(text::timestamp).unwrap_or_default()),
-        ("created", time_with_delay(machine.created_wall_ms)),
-        ("ready", time_with_delay(machine.ready_wall_ms)),
+        ("created", time_and_delay_since_order(machine.created_wall_ms)),
+        ("ready", time_and_delay_since_order(machine.ready_wall_ms)),
         ("deleted", machine.deleted_wall_ms.map(text::timestamp).unwrap_or_default()),
         ("jobs", job_ids.join(" ")),
         ("idle for", machine.idle_ms.map(text::duration).unwrap_or_default()),
@@ -297,12 +299,13 @@ fn describe(machine: &v1::Machine) -> String {
 
 /// The lines of `yard node show` about the node's VM.
 pub(super) fn node_vm_lines(machine: &v1::Machine) -> String {
-    let capacity = text::capacity(machine.capacity).to_lowercase();
+    let purchase_option = text::capacity(machine.capacity).to_lowercase();
     let shape = describe_offering(&machine.shape, &machine.zone);
     let name = &machine.name;
     let provider = &machine.provider;
-    format!("{capacity} VM of provider {provider}, shape {shape}: yard machine show {name}\n")
-        + &problem_lines(machine)
+    format!(
+        "{purchase_option} VM of provider {provider}, shape {shape}: yard machine show {name}\n"
+    ) + &problem_lines(machine)
 }
 
 /// A machine as JSON.

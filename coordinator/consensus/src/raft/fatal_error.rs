@@ -111,8 +111,8 @@ pub enum FatalError {
 pub struct UpgradeAdvice {
     /// The running version.
     pub running_version: &'static str,
-    /// The version that raised the cluster to its feature level, or empty if that is unknown. If it
-    /// equals the running version, the version that is really needed is a later, unknown one.
+    /// The version that raised the cluster to its feature level, or empty if that is unknown. It is
+    /// not recommended if it equals `running_version`, which has just proved too old.
     pub required_version: String,
 }
 
@@ -152,6 +152,7 @@ impl FatalError {
     pub fn code(&self) -> Option<ErrorCode> {
         match self {
             FatalError::Storage(error) => error.code(),
+            // The released name of this code says "folder" for the data directory.
             FatalError::RolledBack { .. } => Some(ErrorCode::FolderOutdated),
             FatalError::Removed { .. } => Some(ErrorCode::NotAMember),
             FatalError::StateDiverged { .. } => Some(ErrorCode::MembersDiffer),
@@ -183,7 +184,8 @@ impl FatalError {
 }
 
 impl From<std::io::Error> for FatalError {
-    /// Converts the error of blocking work that was interrupted because the process is exiting.
+    /// Treats an I/O error as a storage failure. Blocking work needs this conversion: it returns an
+    /// I/O error if it is interrupted because the process is exiting.
     fn from(source: std::io::Error) -> FatalError {
         FatalError::Storage(source.into())
     }

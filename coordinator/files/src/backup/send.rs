@@ -16,7 +16,8 @@ use yard_common::id::{JobId, MemberId, PrincipalId};
 use yard_runtime::archive::{ContentId, Manifest, manifest_byte_range};
 use yard_runtime::digest::Hash;
 
-/// The replica of a running rank grows while it is read, so reading stops after this many bytes.
+/// The most bytes that are read from one log replica. A limit is needed, because the replica of a
+/// running rank grows while it is read.
 const FETCHED_REPLICA_BYTES_MAX: usize =
     2 * (LOG_REPLICA_HEAD_BYTES + LOG_REPLICA_TAIL_BYTES) as usize;
 
@@ -54,8 +55,8 @@ pub enum FetchError {
 /// A chunk of an item.
 #[derive(Clone, Debug)]
 pub struct FetchedChunk {
-    /// The offset of the data. It is higher than the requested offset if that one is in a gap of a
-    /// log replica.
+    /// The offset of the data. If the request pointed into a gap of a log replica, this is the
+    /// offset of the first byte after the gap.
     pub offset: u64,
     /// The chunk's bytes. Empty at the end of the item.
     pub data: Bytes,
@@ -95,11 +96,11 @@ impl<'a> ItemWriter<'a> {
         writer: &mut Writer<'_>,
         item: &PlannedItem,
     ) -> io::Result<()> {
-        let failures = match &item.key {
+        let failures_if_unwritten = match &item.key {
             ItemKey::Log(_, stream) => self.write_log(writer, item, stream)?,
             ItemKey::Code(..) | ItemKey::Copy(_) => self.write_bundle(writer, item)?,
         };
-        let Some(failures) = failures else {
+        let Some(failures) = failures_if_unwritten else {
             self.summary.items.insert(item.key.clone());
             return Ok(());
         };
@@ -170,10 +171,10 @@ impl<'a> ItemWriter<'a> {
         let is_new = |content: &ContentId| {
             !is_code || !self.written_code_files.contains(&(owner, content.sha256))
         };
-        let list_content =
+        let file_list_id =
             ContentId { sha256: Manifest::hash_of(&file_list), len: file_list.len() as u64 };
         let contents: Vec<_> =
-            [list_content].into_iter().chain(all_contents.iter().copied().filter(is_new)).collect();
+            [file_list_id].into_iter().chain(all_contents.iter().copied().filter(is_new)).collect();
         let label = if let ItemKey::Copy(label) = &item.key { Some(label.clone()) } else { None };
         let header = BundleHeader { owner, contents, label, pin: item.pin.clone() };
         // The first entry is the file list, which was checked when it was read.

@@ -1,6 +1,7 @@
 //! Transfers of job code: users upload it, coordinators replicate it, and agents fetch it. A *tree*
 //! is the set of files of one upload, identified by its owner and the hash of its manifest (the
-//! file list).
+//! file list, `list` in the public API). Between coordinators, the RPC `HoldTree` asks whether a
+//! tree is present, and `PutPack` pushes a code bundle.
 //!
 //! **Invariants.** A user can upload only trees of their own. An agent requests code by job id,
 //! never by tree, and only for a job that has an assignment on its node. When many nodes need the
@@ -36,8 +37,8 @@ use yard_runtime::shutdown::CancellationToken;
 
 /// How long to wait for the next message of an upload.
 const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// While a node that was redirected to another node is downloading, how often this coordinator
-/// checks whether it has capacity to take that download over.
+/// How often this coordinator checks whether it has capacity to take over a download that it has
+/// redirected to another node.
 const TAKEOVER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum length of the version-control revision that is stored with a job's code.
 const REVISION_CHARS_MAX: usize = 64;
@@ -199,9 +200,9 @@ impl Api {
         })
     }
 
-    /// Starts to store an upload. The store evicts nothing until it knows which code is still
-    /// needed. So if the store is full, this function runs its garbage collection, which keeps the
-    /// code of unfinished jobs, and tries again.
+    /// Starts to store an upload. If the store is full, runs its garbage collection and tries
+    /// again. The store cannot free space automatically before a garbage collection has listed the
+    /// code that is still needed, which is that of unfinished jobs.
     async fn begin_upload(
         &self,
         user: PrincipalId,

@@ -19,7 +19,8 @@ use yard_core::state::State;
 
 /// How often the GPU-hour limits of searches are checked, and the delay after a failure.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The pause after a round, as a multiple of the round's duration.
+/// The pause after a round, as a multiple of the round's duration. It limits the CPU time that
+/// sampling takes from the leader.
 const PAUSE_FACTOR: u32 = 4;
 /// The maximum number of searches that advance in one round. The others follow in the next.
 const ROUND_SEARCHES_MAX: usize = 64;
@@ -81,8 +82,8 @@ fn compute_round(
     (unfinished_ids, commands)
 }
 
-/// The command that starts a search's next trials, or that aborts the search; in that case it has
-/// no trial parameters. Returns `None` if neither is needed now.
+/// The command that starts a search's next trials. If the search must be aborted instead, the
+/// command has no trial parameters. Returns `None` if neither is needed now.
 fn advance_command(state: &State, id: JobId, now_ms: u64) -> Option<Command> {
     let job = &state.jobs[id];
     let mut trial_parameters = Vec::new();

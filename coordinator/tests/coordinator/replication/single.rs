@@ -16,7 +16,7 @@ async fn the_state_is_the_same_after_a_restart() {
     let disk = MemoryDisk::default();
     let member = Member::start(&net, 1, &disk).await;
     let (_, state, mut updates) = member.handle.subscribe();
-    let mut replica = Replica { state };
+    let mut state_copy = Replica { state };
     assert!(matches!(member.init_cluster().await, Ok(Reply::Created(_))));
     for number in 0..20 {
         let name = format!("user-{number}");
@@ -37,16 +37,16 @@ async fn the_state_is_the_same_after_a_restart() {
         "{duplicate_outcome:?}"
     );
     let (index, state_before_restart) = member.handle.state();
-    replay_updates(&mut replica, &mut updates, index).await;
-    assert_eq!(replica.state.history_hash, state_before_restart.history_hash);
+    replay_updates(&mut state_copy, &mut updates, index).await;
+    assert_eq!(state_copy.state.history_hash, state_before_restart.history_hash);
     member.stop().await.unwrap();
 
     let member = Member::start(&net, 1, &disk).await;
     let (_, state, mut updates) = member.handle.subscribe();
-    let mut replica = Replica { state };
+    let mut state_copy = Replica { state };
     member.wait_until_leader().await;
-    replay_updates(&mut replica, &mut updates, index).await;
-    assert_eq!(replica.state.to_bytes(), state_before_restart.to_bytes(), "byte for byte");
+    replay_updates(&mut state_copy, &mut updates, index).await;
+    assert_eq!(state_copy.state.to_bytes(), state_before_restart.to_bytes(), "byte for byte");
     // `check` returns the state's invariant violations.
     assert_eq!(member.current_state().check(), []);
     member.stop().await.unwrap();
@@ -155,9 +155,9 @@ async fn cluster_can_be_initialized_only_once() {
     let (index, state) = member.handle.state();
     assert_eq!(state.cluster, Some(ClusterId::from_u128(7)));
     assert_eq!(member.handle.read_barrier().await, Ok(index));
-    // The membership's id starts with the index of its log entry. The test requires only that this
-    // is not 0, because the first entries (a blank one, the membership and `LeaderStarted`) may
-    // come in any order.
+    // A membership's id is the index of its log entry. The test requires only that it is not 0,
+    // because the first entries (a blank one, the membership and `LeaderStarted`) may come in any
+    // order.
     let membership_index = state.membership.id.0;
     assert!(state.membership.has_single_voter() && membership_index > LogIndex(0));
 }
@@ -219,7 +219,7 @@ async fn fatal_error_stops_the_member_and_is_reported() {
     let result_after_stop = handle.propose(ADMIN, None, &add_user_command("late")).await;
     assert_eq!(result_after_stop, Err(ProposeError::Stopped));
     assert!(handle.fatal_error().is_some());
-    // The handle of a stopped member still returns its last state.
+    // The handle of a stopped member still returns a state. Only the absence of a panic is checked.
     let (_, last_state) = handle.state();
     let _: &State = &last_state;
 }

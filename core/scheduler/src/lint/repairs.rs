@@ -41,7 +41,8 @@ impl<'a> Linter<'a> {
             {
                 Some((placement, later_placements)) => {
                     self.check_keeps_survivors(job, repair, placement);
-                    self.check_placement(job, placement, earlier_gang_count, &mut BTreeSet::new());
+                    let placed_tasks = &mut BTreeSet::new();
+                    self.check_placement(job, placement, earlier_gang_count, placed_tasks);
                     unchecked_placements = later_placements;
                 }
                 None if is_round_complete && !self.is_throttled(job, earlier_gang_count) => {
@@ -102,13 +103,15 @@ impl<'a> Linter<'a> {
                 placement.assignments.iter().all(|assignment| assignment.node != node_id);
             if is_left_out && self.fits_if_eligible(task, (node_id, group_index)) == Some(true) {
                 let node = &view.nodes[node_id];
-                let level = task_shape.selector.required_topology_level.as_deref();
-                let is_same_domain =
-                    |level| fit::label_value(node, level) == fit::label_value(new_node, level);
+                let topology_label = task_shape.selector.required_topology_level.as_deref();
+                let is_same_domain = |topology_label| {
+                    fit::label_value(node, topology_label)
+                        == fit::label_value(new_node, topology_label)
+                };
                 let has_same_gpus = new_models.len() <= 1 && models_of(node_id) == new_models;
                 let is_same_zone =
                     node.pool == new_node.pool && zone_of(view, node) == zone_of(view, new_node);
-                if is_same_zone && level.is_none_or(is_same_domain) && has_same_gpus {
+                if is_same_zone && topology_label.is_none_or(is_same_domain) && has_same_gpus {
                     self.report(task.job, ViolationKind::AbandonsSurvivor(node_id));
                 }
             }
@@ -156,7 +159,8 @@ impl<'a> Linter<'a> {
         }
     }
 
-    /// Checks the additional nodes of a running attempt, after all other placements.
+    /// Checks the nodes that the plan adds to a running attempt. Called after the plan's placements
+    /// have been checked.
     pub(super) fn check_node_addition(&mut self, addition: &NodeAddition) {
         let view = self.view;
         let allocation = &view.allocations[addition.allocation];
@@ -173,6 +177,7 @@ impl<'a> Linter<'a> {
             if assignment.group_index != group_index
                 || !view.can_join_gang(allocation, assignment.node, &assignment.gpus)
             {
+                // `Unfit::Pool` stands in for any reason why the node cannot join the gang.
                 self.report(job_id, ViolationKind::Unfit(assignment.node, Unfit::Pool));
             }
             let is_first_on_node = true;

@@ -55,7 +55,7 @@ struct NodeQuery<'s> {
     option: &'s PoolOption<'s>,
     /// `None`: the nodes may be in any domain.
     required_domain: Option<RequiredDomain<'s>>,
-    /// Whether nodes that save copying are preferred.
+    /// Whether nodes that have cached the job's data are preferred.
     prefers_locality: bool,
     /// The only nodes to try, in order; `None`: all nodes, best fit first.
     only_nodes: Option<&'s DomainNodes>,
@@ -110,7 +110,8 @@ impl<'a> Round<'a> {
             // Once a gang fits, further options are tried only if it strands GPUs, and only if they
             // are other GPU models of the same pool.
             if best_choice.as_ref().is_some_and(|(best_index, best_draft)| {
-                !packing::strands_less(0, best_draft.stranded_gpu_parts)
+                let strands_gpus = packing::strands_less(0, best_draft.stranded_gpu_parts);
+                !strands_gpus
                     || !request.accepts_any_gpu_model()
                     || options.allowed[*best_index].pool != option.pool
             }) {
@@ -394,6 +395,8 @@ impl<'a> Round<'a> {
             }
             draft.quota_usage = usage;
             draft.nodes_by_group[group_index].push((node_id, grant));
+            // Only a preferred node, or one that was taken for its locality, can come up again as a
+            // candidate. So other nodes need not be recorded.
             if prefers_locality || !request.preferred_nodes.is_empty() {
                 chosen_nodes.insert(node_id);
             }
@@ -464,6 +467,8 @@ impl<'a> Round<'a> {
         let (reserved_kinds, other_kinds): (Vec<usize>, Vec<usize>) = self
             .suitable_kinds(request, option, group_index)
             .partition(|kind_index| request.is_reserved_for_job(&ledger.kinds[*kind_index]));
+        // A node has a *gap* if it is free until a hold starts, and the task would finish before
+        // then. A `free_key` sorts nodes by best fit.
         let backfill_nodes = reserved_kinds
             .iter()
             .chain(&other_kinds)

@@ -48,9 +48,8 @@ struct WorkspaceVictims {
 }
 
 impl WorkspaceVictims {
-    /// The usage that the workspace would lose with its current victims and `next_victim`, not
-    /// counting the smallest of them. If `next_victim` has GPUs, only victims with GPUs can be that
-    /// smallest one.
+    /// The total usage of the current victims and `next_victim`, minus that of the smallest among
+    /// them. If `next_victim` has GPUs, victims without GPUs are never chosen as the smallest.
     ///
     /// The workspace must still exceed its guaranteed resources after losing this much. Otherwise
     /// the smallest victim would fit the guarantee again, and could preempt in turn.
@@ -222,6 +221,8 @@ impl<'t> VictimSelector<'t> {
     ) -> Option<(u128, Vec<AllocationId>)> {
         let view = self.round.view;
         let needed_node_count = self.needed_node_count(group_index);
+        // Stopping an attempt frees all its nodes, so its loss is divided among as many of them as
+        // the gang can use.
         let loss_on_node = |allocation_id: AllocationId| {
             self.loss(allocation_id)
                 / view.allocations[allocation_id].assignments.len().min(needed_node_count) as u128
@@ -234,15 +235,16 @@ impl<'t> VictimSelector<'t> {
             .map(|allocation_id| (loss_on_node(allocation_id).max(1), allocation_id))
             .collect();
         by_loss.sort_unstable();
-        // One large attempt with a recent checkpoint may cost less than several small ones.
-        let mut by_checkpoint = by_loss.clone();
-        by_checkpoint.sort_by_key(|(_, allocation_id)| {
+        // Also try the attempts with the newest checkpoints first: one large attempt with a recent
+        // checkpoint may cost less than several small ones.
+        let mut by_newest_checkpoint = by_loss.clone();
+        by_newest_checkpoint.sort_by_key(|(_, allocation_id)| {
             Reverse(view.allocations[*allocation_id].unsaved_since_ms())
         });
-        let alternative_sequence = (by_checkpoint != by_loss).then_some(by_checkpoint);
+        let second_order = (by_newest_checkpoint != by_loss).then_some(by_newest_checkpoint);
         [by_loss]
             .into_iter()
-            .chain(alternative_sequence)
+            .chain(second_order)
             .filter_map(|candidates| self.try_victims_on(node_id, group_index, candidates))
             .min()
     }
@@ -309,7 +311,7 @@ impl<'t> VictimSelector<'t> {
         let allocation = &self.round.view.allocations[allocation_id];
         let profile = round.view.jobs[allocation.job].preemption_profile();
         let workspace_victims = self.victims_by_workspace.get(&profile.workspace);
-        let already_preempted = workspace_victims
+        let lost_usage = workspace_victims
             .map(|victims| victims.usage_without_smallest(&allocation.quota_usage()))
             .unwrap_or_default();
         !self.victims.contains(&allocation_id)
@@ -318,7 +320,7 @@ impl<'t> VictimSelector<'t> {
                 .view
                 .preemptible_at_ms(allocation)
                 .is_some_and(|preemptible_at_ms| preemptible_at_ms <= round.now_ms)
-            && round.may_preempt(self.rights, profile, &already_preempted)
+            && round.may_preempt(self.rights, profile, &lost_usage)
     }
 
     fn add_victim(&mut self, allocation_id: AllocationId) {

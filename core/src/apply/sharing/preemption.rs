@@ -81,8 +81,10 @@ impl State {
         preemption.victims.iter().all(may_stop)
     }
 
-    /// Whether a job has a task for its hold at `hold_index`, counted from 0: each hold needs a
-    /// queued task of its own. The job must also be unchanged, and its queue must start tasks.
+    /// Whether a job has a task that can use this hold. Each hold needs a queued task of its own,
+    /// and `hold_index` is the number of the job's holds that precede this one. The job must also
+    /// still have the revision for which the preemption was planned, and its queue must start
+    /// tasks.
     fn has_task_for_hold(&self, preemption: &Preemption, hold_index: usize) -> bool {
         self.jobs.get(preemption.job).is_some_and(|job| {
             job.revision == preemption.revision

@@ -100,8 +100,10 @@ fn bad_items_are_isolated_and_retried() {
         let result = if item == "0" || item == "7" { Err("bad".into()) } else { Ok(item.clone()) };
         ItemOutcome { item, result }
     });
+    // The scorer tries sample items to distinguish bad items from a broken program.
+    let sample_items = || Ok(numbered_items(7..9));
     assert_eq!(
-        scorer.score(&numbered_items(0..10), &|| Ok(numbered_items(7..9))).unwrap(),
+        scorer.score(&numbered_items(0..10), &sample_items).unwrap(),
         Vec::from_iter(expected_outcomes)
     );
 }
@@ -155,6 +157,7 @@ fn a_merge_scores_lost_batches_again_and_can_be_repeated() {
         job_store.visibility_deadline = Instant::now();
         assert_eq!(job_store.write_item_list(source.to_str().unwrap()).unwrap(), 5);
     }
+    // Item 3 fails, and all others succeed. The error and the result are arbitrary JSON values.
     let score = |store: &BatchStore, batch| {
         let outcome = |item| ItemOutcome {
             result: if item == "3" { Err("0".into()) } else { Ok("9".into()) },
@@ -163,7 +166,7 @@ fn a_merge_scores_lost_batches_again_and_can_be_repeated() {
         store.save_batch(batch, &Vec::from_iter(store.batch_items(batch)?.into_iter().map(outcome)))
     };
     score(&store, 0).unwrap();
-    // Batch 1 is incomplete, and batch 2 is missing.
+    // Write half of batch 1, at `.yard-JOB/LIST/0/BATCH`. Batch 2 is missing.
     fs::write(output_dir.join(".yard-7/1/0/1"), "{\"item\":2,\"result\":9}\n{").unwrap();
     let mut rescored_batches = Vec::new();
     for _ in 0..2 {

@@ -13,8 +13,8 @@ use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_sys as sys;
 use yard_core::launch::StartMode;
 
-/// How long the agent of this node's parent in the gang's tree may be unreachable before the
-/// preparation fails.
+/// The nodes of a gang are connected as a tree. The preparation fails if the agent of this node's
+/// parent is unreachable for this long.
 const UNREACHABLE_TIMEOUT_MS: u64 = 10_000;
 /// The number of the all-gather round that implements the barrier: the gang's first. The PMI and
 /// PMIx servers use the later rounds.
@@ -36,7 +36,8 @@ impl Barrier {
         (!self.is_reported_slow).then(|| self.entered_at_ms.saturating_add(SLOW_STEP_THRESHOLD_MS))
     }
 
-    /// Makes the shim report the slow wait again, for a new agent.
+    /// Makes the shim report the slow wait again, because a restarted agent does not have the first
+    /// report.
     pub(in crate::shim) fn reset_slow_report(&mut self) {
         self.is_reported_slow = false;
     }
@@ -88,6 +89,7 @@ impl Shim {
                     self.leave_barrier(&parts)?
                 }
                 GangEvent::RoundComplete { parts, .. } => self.on_mpi_round_complete(&parts),
+                // `PMIX_REQUEST_BIT` is the highest bit of an id, so `>=` tests whether it is set.
                 GangEvent::Request { node_rank, request_id, body }
                     if request_id >= PMIX_REQUEST_BIT =>
                 {

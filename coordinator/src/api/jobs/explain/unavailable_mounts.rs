@@ -1,27 +1,29 @@
 //! Finds the volumes of an attempt that its nodes report as unavailable.
 
 use crate::api::Api;
-use yard_common::limits::REPORTED_STUCK_ASSIGNMENTS_MAX;
 use yard_core::state::{State, TaskStatus};
 use yard_proto::v1::{MountFacts, MountUse};
+
+/// The most unavailable volumes that are reported for an attempt. It reuses the limit of a similar
+/// list in a node's report.
+const REPORTED_MOUNTS_MAX: usize = yard_common::limits::REPORTED_STUCK_ASSIGNMENTS_MAX;
 
 impl Api {
     /// The unavailable volumes of a task's current attempt. Only the leader has the nodes' reports.
     pub(crate) fn unavailable_mounts(&self, state: &State, status: &TaskStatus) -> Vec<MountFacts> {
-        let Some(id) = status.phase.allocation() else { return Vec::new() };
-        let assignments = state.allocations.get(id).map(|allocation| &allocation.assignments);
+        let Some(allocation_id) = status.phase.allocation() else { return Vec::new() };
+        let assignments =
+            state.allocations.get(allocation_id).map(|allocation| &allocation.assignments);
         let reports = assignments
             .into_iter()
             .flatten()
             .filter_map(|assignment| self.sessions.node_details(assignment.node));
         let mut problem_mounts: Vec<MountFacts> = Vec::new();
-        for mount in
-            reports.flat_map(|report| unavailable_mounts_of_allocation(report.mounts, id.0))
+        for mount in reports
+            .flat_map(|report| unavailable_mounts_of_allocation(report.mounts, allocation_id.0))
         {
             // Several groups of one gang may be on the same node, which yields duplicates.
-            if problem_mounts.len() < REPORTED_STUCK_ASSIGNMENTS_MAX
-                && !problem_mounts.contains(&mount)
-            {
+            if problem_mounts.len() < REPORTED_MOUNTS_MAX && !problem_mounts.contains(&mount) {
                 problem_mounts.push(mount);
             }
         }

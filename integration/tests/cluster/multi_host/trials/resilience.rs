@@ -1,5 +1,6 @@
-//! Fault trials that must not disturb any job: an outage of all coordinators, or packet loss with
-//! short freezes of machines.
+//! Injects faults that must not disturb any job: an outage of all coordinators, or packet loss with
+//! short freezes of machines. Each such experiment is a *trial*. The ranks run `yard-witness`,
+//! which keeps writing timestamps, and so shows when each rank really ran.
 
 use super::Fleet;
 use super::witness::{RankRecord, now_ms};
@@ -18,7 +19,7 @@ pub(crate) struct DisturbanceReport {
     /// The number of ranks in disturbed jobs. A job is disturbed if one of its ranks died or was
     /// replaced, or if its first attempt did not succeed.
     pub(crate) disturbed_rank_count: usize,
-    /// The longest time between two consecutive timestamps of any rank.
+    /// The longest pause of any rank: the time between two consecutive timestamps that it wrote.
     pub(crate) pause_ms_max: f64,
     /// How often a node was marked `Lost`.
     pub(crate) lost_event_count: usize,
@@ -109,8 +110,10 @@ fn finish_jobs(fleet: &Fleet, jobs: &[(u64, Vec<RankRecord>)]) -> DisturbanceRep
         let has_same_ranks =
             ranks.len() == initial_ranks.len() && ranks.iter().all(|rank| rank.is_alive);
         let latest_attempt = ranks.last().map_or(1, |rank| rank.attempt);
-        let is_first_attempt_successful = fleet.finish_job(*job, latest_attempt, 0) == 0
-            && fleet.job_details(*job)["attempt"] == 1;
+        let success_code = 0;
+        let job_exit_code = fleet.finish_job(*job, latest_attempt, success_code);
+        let is_first_attempt_successful =
+            job_exit_code == success_code && fleet.job_details(*job)["attempt"] == 1;
         report.rank_count += initial_ranks.len();
         report.disturbed_rank_count +=
             if has_same_ranks && is_first_attempt_successful { 0 } else { initial_ranks.len() };
