@@ -39,14 +39,14 @@ pub fn reference_page() -> String {
         .chain(CLI_AND_OPERATOR_VARIABLES)
         .map(VariableGroup::render_markdown)
         .collect();
-    let non_placeholders = code_list(ENVIRONMENT_ONLY.iter().copied());
+    let names_unusable_as_placeholders = code_list(ENVIRONMENT_ONLY.iter().copied());
     format!(
         "# Environment variables\n\n\
          <!-- Generated from common/src/environment.rs. To update: \
          UPDATE=1 cargo test -p yard-common reference -->\n\n\
          To see the variables that a job gets, run `yard run -- env`.\n\n\
          A [command that is a list](../job-file.md#commands) can use a job's `YARD_` variables as \
-         `${{NAME}}`, except for\n{non_placeholders}.\n{sections}"
+         `${{NAME}}`, except for\n{names_unusable_as_placeholders}.\n{sections}"
     )
 }
 

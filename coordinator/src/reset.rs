@@ -73,8 +73,8 @@ pub fn inspect_data_dir(data_dir: &Path) -> Result<DataDirSummary, ResetError> {
     }
     // An unreadable certificate is a reason to reset, so it is not an error.
     let identity = Identity::load(&dir.identity).ok();
-    let peer = identity.as_ref().map(Identity::peer);
-    let member = peer.and_then(|peer| match peer.principal {
+    let certificate_info = identity.as_ref().map(Identity::peer);
+    let member = certificate_info.and_then(|certificate_info| match certificate_info.principal {
         Principal::Member(member) => Some(member),
         Principal::Node(_) | Principal::User(_) => None,
     });
@@ -82,7 +82,11 @@ pub fn inspect_data_dir(data_dir: &Path) -> Result<DataDirSummary, ResetError> {
         |path: &Path| std::fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_some());
     let has_job_data =
         has_files(&dir.bundles) || has_files(&dir.outputs) || has_files(&dir.log_replicas);
-    Ok(DataDirSummary { cluster: peer.map(|peer| peer.cluster), member, has_job_data })
+    Ok(DataDirSummary {
+        cluster: certificate_info.map(|certificate_info| certificate_info.cluster),
+        member,
+        has_job_data,
+    })
 }
 
 fn refuse_symlink(path: &Path) -> Result<(), ResetError> {
@@ -102,9 +106,9 @@ pub fn reset(data_dir: &Path, keys_dir: &Path) -> Result<DataDirSummary, ResetEr
     let keys_dir = &without_trailing_slash(keys_dir);
     let summary = inspect_data_dir(data_dir)?;
     refuse_symlink(keys_dir)?;
-    let DataDir { authority, identity, raft_storage: data, .. } = DataDir::new(data_dir);
-    let _lock = if data.is_dir() {
-        Some(DirectoryLock::try_acquire(&data).map_err(ResetError::Running)?)
+    let DataDir { authority, identity, raft_storage, .. } = DataDir::new(data_dir);
+    let _lock = if raft_storage.is_dir() {
+        Some(DirectoryLock::try_acquire(&raft_storage).map_err(ResetError::Running)?)
     } else {
         None
     };
@@ -135,6 +139,8 @@ mod tests {
     use std::fs;
     use std::os::unix::fs::symlink;
 
+    /// Creates a data directory with the CAs (`authority`), the certificate (`identity`) and the
+    /// Raft storage (`data`).
     fn create_data_dir(root: &Path) -> PathBuf {
         let data_dir = root.join("member");
         for subdirectory in ["authority", "identity", "data"] {
@@ -158,7 +164,7 @@ mod tests {
             reset(&data_dir, &root.path().join("keys")),
             Err(ResetError::NotADataDir(_))
         ));
-        // Only the incarnation file remains.
+        // Only the incarnation file remains, whose name on disk is `life`.
         fs::write(data_dir.join("life"), "1").unwrap();
         reset(&data_dir, &root.path().join("keys")).unwrap();
         assert!(matches!(

@@ -32,7 +32,7 @@ pub struct ActivityCounters {
     pub cpu_us: u64,
     /// Bytes read and written, on any kind of file.
     pub io_bytes: u64,
-    /// Bytes of network traffic since the connections were first sampled.
+    /// Bytes of network traffic, counted from the first sample of its connections.
     pub net_bytes: u64,
     /// Whether one of its GPUs was busy at this sample.
     pub is_gpu_busy: bool,
@@ -50,7 +50,7 @@ pub struct IdleTimer {
     net_bucket: LeakyBucket,
 }
 
-/// The parameters that scale the noise allowance of an [`IdleTimer`].
+/// The inputs that determine how much activity an [`IdleTimer`] ignores as noise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NoiseScale {
     /// The number of ranks whose counters were added up.
@@ -84,7 +84,8 @@ impl IdleTimer {
         // Adds a counter's increase to its bucket, and returns whether the bucket has overflowed.
         let fill_bucket =
             |bucket: &mut LeakyBucket, increase: u64, noise_per_s: u64, burst: u64| {
-                // With a short stall threshold, allow at most the noise of that period as a burst.
+                // A burst may not exceed the noise of one stall threshold, which matters if that
+                // threshold is short.
                 let burst = burst.min(noise_during(noise_per_s, scale.stall_threshold_ms));
                 bucket.fill(
                     increase,
@@ -123,7 +124,8 @@ impl IdleTimer {
         self.last_counters = counters;
     }
 
-    /// Resets the timer of an assignment, because one of its ranks was active.
+    /// Records activity without a sample. It is called on an assignment's timer when one of its
+    /// ranks was active.
     pub fn mark_active(&mut self) {
         self.idle_ms = 0;
         self.was_active = true;

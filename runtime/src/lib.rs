@@ -1,4 +1,4 @@
-//! Code that the processes of Trainyard share: identity and TLS, configuration files, telemetry,
+//! Code that the processes of Trainyard share: identity and TLS, configuration files, logging,
 //! durable files, and shutdown. It does I/O, so `yard-core`, the scheduler and the autoscaler must
 //! not depend on it.
 //!
@@ -21,7 +21,7 @@
 //! | [`seal`] | encryption of stored secrets |
 //! | [`mask`] | masking of secret values in logs |
 //! | [`shutdown`] | signal handling and supervised Tokio tasks |
-//! | [`reserved_space`] | disk space that is reserved for small files when the disk is full |
+//! | [`reserved_space`] | disk space set aside, so that small files can be written on a full disk |
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]
 

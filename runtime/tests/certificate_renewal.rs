@@ -6,7 +6,8 @@
 //! itself a certificate with the CA keys. Second, a principal that connects often enough keeps a
 //! valid certificate.
 //!
-//! Throughout, `now_ms` is the true time, and a `clock_ms` is the time on one machine's clock.
+//! Throughout, `now_ms` is the true time, and a `clock_ms` is the time on one machine's clock. A
+//! certificate's `peer` field is its own principal and validity period.
 
 use rustls::pki_types::{CertificateDer, UnixTime};
 use std::time::Duration;
@@ -22,7 +23,8 @@ const STEP_MS: u64 = 12 * HOUR_MS;
 /// The start of the simulation, as Unix time: midnight of an arbitrary day.
 const START_WALL_MS: u64 = 20_500 * DAY_MS;
 /// The longest absence (time without contact to a coordinator) during which a certificate cannot
-/// expire. Renewal is due after at most 2/3 + 1/10 of the lifetime, which leaves more than a fifth.
+/// expire. Renewal is due after two thirds of the lifetime, plus a jitter of up to a tenth. So more
+/// than a fifth of the lifetime remains.
 const SAFE_ABSENCE_MS_MAX: u64 = CERTIFICATE_LIFETIME_MS / 5;
 
 /// The number of simulated runs.
@@ -113,7 +115,7 @@ struct Participant {
     machine: Machine,
     /// The current certificate.
     certificate: IssuedCertificate,
-    /// The random value that determines when the certificate is renewed.
+    /// The random value from which the jitter of the renewal time is computed.
     renewal_random: u64,
     /// The number of steps between two of the participant's actions.
     steps_between_actions: u64,

@@ -26,8 +26,8 @@ const BATCHES_IN_FLIGHT_MAX: usize = 4;
 const PLAN_DELAY_US: Micros = 100 * MS;
 /// The interval between rounds of failure detection.
 const LIVENESS_QUERY_INTERVAL_US: Micros = 500 * MS;
-/// A "hello" is the message with which an agent opens its control stream, and also its heartbeat.
-/// Desired sets are not pushed to a session whose last hello is at least this old.
+/// Desired sets are not pushed to a session whose last hello is at least this old. In the
+/// simulator, the hello that opens an agent's control stream is repeated as its heartbeat.
 const PUSH_HELLO_AGE_US_MAX: Micros = 3 * SECOND;
 
 /// The state that a coordinator has only while it is the leader.
@@ -58,9 +58,9 @@ pub struct Leadership {
     pub sessions: BTreeMap<usize, Session>,
     /// Decides which nodes to mark `Lost`.
     pub detector: FailureDetector,
-    /// The lease that each agent last reported as valid, and when, by the leader's boot clock. A
-    /// `Lost` node can return only through this record, because its reports are rejected, and each
-    /// rejection closes its stream.
+    /// The lease that each agent last reported as valid in a hello, and when, by the leader's boot
+    /// clock. This is the only way for a `Lost` node to return: its assignment reports are
+    /// rejected, and each rejection closes its stream.
     pub reported_leases: BTreeMap<NodeId, (LeaseId, u64)>,
     /// For each arbiter, the leases for which it must promise not to vouch. To vouch is to confirm
     /// to a node without a lease that the coordinators are unavailable, so that its ranks may keep
@@ -104,7 +104,8 @@ pub enum Waiter {
     Client { client_index: usize, request: RequestId },
     /// An agent that sent reports on this stream.
     AgentReports { machine_index: usize, stream_id: u64 },
-    /// An agent that requested a maintenance window, or with a duration of 0 reported its return.
+    /// An agent that requested a maintenance window of `duration_ms`. A duration of 0 means that
+    /// the agent has returned from maintenance.
     AgentMaintenance { machine_index: usize, stream_id: u64, duration_ms: u64 },
 }
 
@@ -122,7 +123,8 @@ pub struct Session {
     pub next_batch_number: u64,
     /// When the last hello arrived.
     pub last_hello_at_us: Micros,
-    /// The agent's latest acknowledgment of its arbiter settings ("terms", unrelated to Raft's).
+    /// The agent's latest acknowledgment of its arbiter and fencing settings. These are called its
+    /// "terms", as in a contract; they are unrelated to Raft's terms.
     pub terms_ack: Option<TermsAck>,
     /// The boot in which the agent runs. Until the state has recorded this boot, its desired set
     /// still lists attempts that ended with the reboot, and must not be sent to this agent.
@@ -548,17 +550,17 @@ impl World {
         let member = &self.members[member_index];
         let stream_id = hello.stream_id;
         let node_record = member.state.nodes.get(node);
-        let Some(record) = node_record.filter(|_| member.is_active_leader()) else {
+        let Some(node_state) = node_record.filter(|_| member.is_active_leader()) else {
             let leader_hint = member.leader_hint.filter(|leader_hint| *leader_hint != member_index);
             return self.send_stream_closed(member_index, machine_index, stream_id, leader_hint);
         };
-        let has_rebooted = record.inventory.boot_id != hello.inventory.boot_id;
-        let has_inventory_changed = *record.inventory != *hello.inventory;
+        let has_rebooted = node_state.inventory.boot_id != hello.inventory.boot_id;
+        let has_inventory_changed = *node_state.inventory != *hello.inventory;
         let fence = yard_core::agent::Fence {
             incarnation: member.state.incarnation,
-            generation: record.generation,
+            generation: node_state.generation,
         };
-        let last_committed_report = record.last_report_sequence;
+        let last_committed_report = node_state.last_report_sequence;
         let desired_set = (fence > hello.fence && !has_rebooted)
             .then(|| member.state.desired_set(node))
             .flatten();
@@ -641,6 +643,7 @@ impl World {
             let last_committed_report = state.nodes[node].last_report_sequence;
             let terms = self.terms_to_send(member_index, machine_index);
             let desired_set = Some(Rc::new(desired_set));
+            // A push uses the same message as the answer to a hello.
             let welcome = Message::Welcome { stream_id, last_committed_report, terms, desired_set };
             self.send(Party::Member(member_index), Party::Machine(machine_index), welcome);
         }

@@ -75,7 +75,7 @@ impl World {
         self.on_entry_applied(member_index, log_index, &results);
     }
 
-    /// Notifies the invariants that a leader has stamped a log entry with `cluster_ms`.
+    /// Notifies the invariants that a leader has given a log entry the timestamp `cluster_ms`.
     pub fn observe_stamp(&mut self, cluster_ms: u64) {
         let now_us = self.now_us;
         let enrolled_count = self.members.iter().filter(|member| member.is_enrolled).count();
@@ -84,7 +84,8 @@ impl World {
         let knows_time = |member: &Member| {
             member.is_up && member.cluster_now_ms(now_us) + CLOCK_LAG_MS_MAX > cluster_ms
         };
-        // A count of 0 marks a coordinator that is down or lacks the time.
+        // A coordinator has stayed up since the previous timestamp if its number of process starts
+        // is unchanged. A count of 0 marks one that is down or lacks the time.
         let start_counts: Vec<u32> = self
             .members
             .iter()
@@ -228,11 +229,11 @@ impl World {
                     }
                 }
             }
-            Event::Tasks { tasks, state, cause, .. } if state.is_terminal() => {
+            Event::Tasks { tasks, state: task_state, cause, .. } if task_state.is_terminal() => {
                 self.stats.tasks_finished += u64::from(tasks.len);
                 if *cause == Some(ExitCause::DependencyFailed) {
                     self.record_coverage("dependency failed");
-                } else if *state == TaskState::Failed {
+                } else if *task_state == TaskState::Failed {
                     self.record_coverage("retry budget spent");
                 }
             }
@@ -435,8 +436,8 @@ impl World {
         let set_voters = ClusterCommand::SetVoters { voters: voters.clone(), next_voters: None };
         commands.push((Actor::Leader, Command::Cluster(set_voters)));
         // Odd seeds stay one level behind, like a cluster between an upgrade and `raise-level`.
-        let is_behind = self.scenario.seed % 2 == 1;
-        for level in 1..=FEATURE_LEVEL_MAX.0 - u32::from(is_behind) {
+        let is_one_level_behind = self.scenario.seed % 2 == 1;
+        for level in 1..=FEATURE_LEVEL_MAX.0 - u32::from(is_one_level_behind) {
             let version = "0.1.0".into();
             let supported_by = voters.clone();
             let raise = FeatureLevelRaise { level: FeatureLevel(level), version, supported_by };
@@ -465,7 +466,8 @@ impl World {
             let name = machine.name.clone();
             let inventory = machine.inventory();
             let join = NodeCommand::Join { token, secret_sha256, name, inventory };
-            commands.push((Actor::Bearer, Command::Node(join)));
+            let token_bearer = Actor::Bearer;
+            commands.push((token_bearer, Command::Node(join)));
         }
         let add_envelope =
             |(actor, command)| (self.build_envelope(member_index, leader, actor, None), command);
@@ -487,6 +489,7 @@ fn report_coverage_points(
     let was_cancelled = has_attempt_ended_as(ExitCause::Cancelled);
     let mut points = Vec::new();
     if has_attempt_ended_as(ExitCause::Stalled) {
+        // A stall: the attempt's ranks showed no activity for too long.
         points.push("attempt ended for its silence");
     }
     for report in &batch.reports {
@@ -513,6 +516,7 @@ fn report_coverage_points(
                 points.push("gang stopped by one failure");
             }
             ReportKind::Reaped if !allocation_exists && !applied.events.is_empty() => {
+                // "Share" is the API's word for an assignment.
                 points.push("in-doubt share reaped");
             }
             _ => {}

@@ -46,7 +46,7 @@ const INHERITED_VARIABLES: [&str; 10] = [
 const DOCKER_HUB_SERVER: &str = "https://index.docker.io/v1/";
 /// The user name with which a helper returns an identity token instead of a password.
 const IDENTITY_TOKEN_USER: &str = "<token>";
-/// The user name with which Azure Container Registry accepts such a token as a password.
+/// The user name with which Azure Container Registry accepts an identity token as a password.
 const AZURE_TOKEN_USER: &str = "00000000-0000-0000-0000-000000000000";
 /// Suffixes of the words that may precede a secret in an error message, as in `password: ...`.
 const SECRET_LABELS: [&str; 5] = ["password", "secret", "token", "key", "bearer"];
@@ -84,13 +84,13 @@ pub(crate) fn select_helper<'a>(
     image: &RegistryImage,
     workspace: Option<&str>,
 ) -> Option<&'a CredentialHelper> {
-    let names_workspace = |helper: &CredentialHelper| {
+    let lists_workspace = |helper: &CredentialHelper| {
         helper.workspaces.iter().any(|listed| Some(&**listed) == workspace)
     };
     let helpers = helpers.iter().filter(|helper| helper.covers(image));
     let eligible =
-        helpers.filter(|helper| names_workspace(helper) || helper.serves_all_workspaces());
-    eligible.max_by_key(|helper| (helper.registry_scope.path.len(), names_workspace(helper)))
+        helpers.filter(|helper| lists_workspace(helper) || helper.serves_all_workspaces());
+    eligible.max_by_key(|helper| (helper.registry_scope.path.len(), lists_workspace(helper)))
 }
 
 impl CredentialHelper {
@@ -129,8 +129,8 @@ impl CredentialHelper {
         self.workspaces.iter().any(|workspace| workspace == ALL_WORKSPACES)
     }
 
-    /// The name that identifies this helper in the node's image records, as the party to which a
-    /// registry granted access.
+    /// The node records who has been granted access to each image (the *grantee*). This is the name
+    /// that it records for a pull with this helper's credentials.
     #[must_use]
     pub fn grantee_name(&self) -> String {
         format!("helper {}", self.name)
@@ -242,6 +242,7 @@ fn masked_error_message(output: &[u8], env: &[Variable]) -> Option<String> {
             && env.iter().all(|variable| variable.value != bare_word);
         words.push(if is_shown { word } else { "***" });
         let lowercase_word = bare_word.to_ascii_lowercase();
+        // A label also applies across `=`, `is` and punctuation, as in `password is VALUE`.
         follows_secret_label = SECRET_LABELS.iter().any(|suffix| lowercase_word.ends_with(suffix))
             || follows_secret_label && matches!(bare_word, "" | "=" | "is");
     }

@@ -6,7 +6,8 @@
 //! Then all nodes send test data at the same time, each to the next node, and the first node prints
 //! the slowest link.
 //!
-//! A *node rank* is a node's index in the gang.
+//! A *node rank* is a node's index in the gang. `TABLE` is a file with the name, address and port
+//! of each node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind, Read, Write};
@@ -28,10 +29,10 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 const BANDWIDTH_TEST_DURATION: Duration = Duration::from_millis(300);
 /// The size of each write of test data.
 const CHUNK_BYTES: usize = 256 * 1024;
-/// Every connection starts with a `u32`, which is either the sender's node rank or a tag. This tag
-/// is followed by test data.
+/// Every connection starts with a `u32`: the sender's node rank, or one of two tags. This is the
+/// tag of a connection that carries test data.
 const TAG_TEST_DATA: u32 = u32::MAX;
-/// This tag is followed by a measured bandwidth and the sender's node rank.
+/// The tag of a connection that carries a measured bandwidth and the sender's node rank.
 const TAG_BANDWIDTH: u32 = u32::MAX - 1;
 /// The most unreachable nodes that are listed by name. Further ones are only counted.
 const LISTED_NODES_MAX: usize = 20;
@@ -87,18 +88,18 @@ pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
     let own_endpoint = &endpoints[own_node_rank];
     match listen(own_endpoint.port).map(NodeCheck::start_accepting) {
         Ok(mut check) => {
-            let unreachable_nodes = check.check_reachability(&endpoints, own_node_rank);
-            if unreachable_nodes.is_empty() {
+            let connect_failures = check.check_reachability(&endpoints, own_node_rank);
+            if connect_failures.is_empty() {
                 if let Some(summary) = check.measure_bandwidth(&endpoints, own_node_rank) {
                     println!("{summary}");
                 }
                 return ExitCode::SUCCESS;
             }
             let name = &own_endpoint.name;
-            for peer in unreachable_nodes.iter().take(LISTED_NODES_MAX) {
-                eprintln!("{name} cannot reach {peer}");
+            for failure in connect_failures.iter().take(LISTED_NODES_MAX) {
+                eprintln!("{name} cannot reach {failure}");
             }
-            let unlisted_count = unreachable_nodes.len().saturating_sub(LISTED_NODES_MAX);
+            let unlisted_count = connect_failures.len().saturating_sub(LISTED_NODES_MAX);
             if unlisted_count > 0 {
                 eprintln!("{name} cannot reach {unlisted_count} other nodes either");
             }
@@ -181,21 +182,21 @@ impl NodeCheck {
         }
     }
 
-    /// Connects to all other nodes. Returns the unreachable ones, each with its error.
+    /// Connects to all other nodes. Returns one message for each unreachable node, with its error.
     fn check_reachability(
         &mut self,
         endpoints: &[NodeEndpoint],
         own_node_rank: usize,
     ) -> Vec<String> {
         let deadline = Instant::now() + START_SKEW_MAX;
-        let unreachable_nodes = send_hello_to_all(endpoints, own_node_rank, deadline);
+        let connect_failures = send_hello_to_all(endpoints, own_node_rank, deadline);
         // Keep listening until all other nodes have connected. A timeout is not an error here: a
         // node that fails to connect reports that itself.
         let peer_count = endpoints.len() - 1;
         self.receive_until(deadline + IO_TIMEOUT, |check| {
             check.connected_peers.len() >= peer_count
         });
-        unreachable_nodes
+        connect_failures
     }
 
     /// Sends test data to the next node, while all other nodes do the same. On the first node,
@@ -276,7 +277,8 @@ fn send_test_data(receiver: &NodeEndpoint) -> io::Result<u64> {
     Ok((sent_bytes as f64 / started_at.elapsed().as_secs_f64()) as u64)
 }
 
-/// Sends a hello to every other node. Returns the unreachable ones, each with its error.
+/// Sends a hello to every other node. Returns one message for each unreachable node, with its
+/// error.
 fn send_hello_to_all(
     endpoints: &[NodeEndpoint],
     own_node_rank: usize,
@@ -284,18 +286,18 @@ fn send_hello_to_all(
 ) -> Vec<String> {
     let next_offset = AtomicUsize::new(1);
     let run_worker = || {
-        let mut unreachable_nodes = Vec::new();
+        let mut connect_failures = Vec::new();
         loop {
             let offset = next_offset.fetch_add(1, Ordering::Relaxed);
             if offset >= endpoints.len() {
-                return unreachable_nodes;
+                return connect_failures;
             }
             // Each node starts with its successor, so that no node gets all connections
             // simultaneously.
             let endpoint = &endpoints[(own_node_rank + offset) % endpoints.len()];
             if let Err(error) = send_hello(endpoint, own_node_rank, deadline) {
                 let NodeEndpoint { name, address, port } = endpoint;
-                unreachable_nodes.push(format!("{name} at {address}:{port}: {error}"));
+                connect_failures.push(format!("{name} at {address}:{port}: {error}"));
             }
         }
     };
@@ -390,9 +392,9 @@ mod tests {
     fn an_unreachable_node_is_reported_with_its_address_and_error() {
         let (endpoints, listeners) = loopback_nodes(2);
         drop(listeners);
-        let unreachable_nodes = send_hello_to_all(&endpoints, 0, Instant::now());
-        assert_eq!(unreachable_nodes.len(), 1);
+        let connect_failures = send_hello_to_all(&endpoints, 0, Instant::now());
+        assert_eq!(connect_failures.len(), 1);
         let expected = format!("n1 at 127.0.0.1:{}: Connection refused", endpoints[1].port);
-        assert!(unreachable_nodes[0].starts_with(&expected), "{unreachable_nodes:?}");
+        assert!(connect_failures[0].starts_with(&expected), "{connect_failures:?}");
     }
 }

@@ -18,12 +18,8 @@ pub(crate) struct JobProcessMatcher {
 }
 
 impl JobProcessMatcher {
-    pub(crate) fn new(cgroup_name: Option<String>, program: PathBuf) -> JobProcessMatcher {
-        JobProcessMatcher {
-            cgroup_name,
-            yard_executable: program,
-            proc_dir: PathBuf::from("/proc"),
-        }
+    pub(crate) fn new(cgroup_name: Option<String>, yard_executable: PathBuf) -> JobProcessMatcher {
+        JobProcessMatcher { cgroup_name, yard_executable, proc_dir: PathBuf::from("/proc") }
     }
 
     /// Whether a process is running and belongs to no job. A process that has exited or cannot be
@@ -48,6 +44,7 @@ impl JobProcessMatcher {
                 return true;
             }
             match self.parent_pid(pid) {
+                // The process has exited, so its ancestors are unknown.
                 None => return true,
                 // The walk has reached the kernel or `init`.
                 Some(0 | 1) => return false,

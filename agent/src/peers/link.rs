@@ -1,5 +1,5 @@
-//! The gang link of one assignment: a connection to the agent of its parent node in the gang's
-//! tree, which carries the messages between the two shims.
+//! The gang link of one assignment, which carries messages between two shims. The nodes of a gang
+//! form a tree, and each node's agent opens this link to the agent of its parent node.
 
 use super::{GangLinks, connect_when_ready, read_shim_input, send_to_shim};
 use crate::cluster::link::{describe_status, direct_client};
@@ -35,7 +35,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The node to which an assignment's link connects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ParentNode {
-    /// The request that opens the link.
+    /// The two ends of the link, which the request that opens it must name.
     pub(super) link_call: GangLinkEnds,
     /// The parent's index among the gang's nodes.
     pub(super) node_rank: u32,
@@ -50,9 +50,11 @@ impl ParentNode {
         allocation: AllocationId,
         assignment: &Assignment,
     ) -> Option<ParentNode> {
-        let are_all_nodes_local = false;
+        // Decide as for a gang that spans several hosts, the case for which links between agents
+        // exist.
+        let is_single_host = false;
         let node_rank = parent_node_rank(assignment.node_rank)
-            .filter(|_| assignment.needs_gang_link(are_all_nodes_local))?;
+            .filter(|_| assignment.needs_gang_link(is_single_host))?;
         let parent_node = assignment.nodes.get(node_rank as usize)?;
         let parent_assignment_id =
             AssignmentId { allocation, group_index: parent_node.group_index };
@@ -95,7 +97,8 @@ pub(super) async fn maintain_link(links: &GangLinks, id: AssignmentId) {
                 Ok(mut tunnel) => {
                     backoff.reset();
                     tracing::debug!(assignment = %id, to = parent.name, "gang link established");
-                    // The link closes when either side does. The shims resend lost messages.
+                    // First send the shim the node rank of its peer. The link closes when either
+                    // side does, and the shims resend lost messages.
                     if send_to_shim(&mut shim_socket, &ChannelMessage::Neighbour(parent.node_rank))
                         .await
                         .is_ok()
@@ -106,6 +109,7 @@ pub(super) async fn maintain_link(links: &GangLinks, id: AssignmentId) {
                 Err(error) => {
                     let own_name = &links.node_name;
                     let ParentNode { name, address, .. } = &parent;
+                    // No reason is sent if only the parent's shim is missing.
                     let reason = match error {
                         LinkError::Unreachable(cause) => {
                             Some(format!("{own_name} cannot reach {name} at {address}: {cause}"))
@@ -188,6 +192,7 @@ async fn call_through_coordinator(
     links: &GangLinks,
     parent: &ParentNode,
 ) -> Result<LinkStreams, LinkError> {
+    // The roster is the current list of coordinators.
     let addresses: Vec<String> =
         links.roster_rx.borrow().members.iter().map(|(_, address)| address.clone()).collect();
     let mut last_error = "no coordinator is known".to_string();

@@ -26,9 +26,9 @@ pub(crate) fn start_gpu_probe(
     }
 }
 
-/// Merges the scanned devices into the device list of the previous inventory, so that they keep
-/// their positions. An inventory from another boot is ignored. Health conditions are evaluated
-/// separately.
+/// Returns `scanned_inventory`, with the devices of the previous inventory at their old positions,
+/// followed by any new ones. A previous inventory from another boot is ignored. Health conditions
+/// are evaluated separately.
 pub(crate) fn merge_devices(
     previous_inventory: Option<&Inventory>,
     mut scanned_inventory: Inventory,
@@ -44,7 +44,8 @@ pub(crate) fn merge_devices(
     for device in &mut devices {
         match scanned_inventory.devices.iter().position(|candidate| candidate.uuid == device.uuid) {
             Some(index) => *device = scanned_inventory.devices.remove(index),
-            // If NVML did not respond, a device's absence proves nothing.
+            // A missing device becomes unhealthy, unless NVML did not respond: its absence then
+            // proves nothing.
             None => device.healthy &= !has_nvml_responded,
         }
     }
@@ -54,7 +55,7 @@ pub(crate) fn merge_devices(
 }
 
 /// Scans everything but the GPUs, on a blocking thread. `devices` become the GPUs of the resulting
-/// inventory. `gpu_numa_nodes` lists the NUMA nodes that consist of GPU memory.
+/// inventory. `gpu_numa_nodes` lists the NUMA nodes whose memory belongs to a GPU, not to the host.
 ///
 /// # Errors
 /// If the node's hardware cannot be read.

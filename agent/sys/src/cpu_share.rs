@@ -48,6 +48,7 @@ pub(crate) fn select_cpus(
     // SAFETY: all zeros is an empty set.
     let mut selected_set: libc::cpu_set_t = unsafe { std::mem::zeroed() };
     for (index, cpu) in allowed_cpus().enumerate() {
+        // A share has at least one CPU, even if there are fewer CPUs than shares.
         let is_in_share = (first_index..end_index.max(first_index + 1)).contains(&index);
         if is_in_share || group.is_some_and(|group| contains(group, cpu)) {
             // SAFETY: the CPU number is below the capacity of the set.

@@ -12,7 +12,7 @@ use yard_sdk::{Error, ErrorKind};
 
 /// Exit codes of commands. `yard run` and `yard wait` may also exit with the job's exit code.
 pub mod exit {
-    /// The cluster refused the request, or a local operation failed.
+    /// A general failure: the cluster refused the request, or a local operation failed.
     pub const REFUSED: u8 = 1;
     /// The command line or the job file is invalid.
     pub const USAGE: u8 = 64;
@@ -20,7 +20,8 @@ pub mod exit {
     pub const NOT_FOUND: u8 = 66;
     /// No coordinator is reachable.
     pub const UNREACHABLE: u8 = 69;
-    /// The result is incomplete, such as the logs of a successful job, or a backup.
+    /// The result is incomplete: for example, a job succeeded but some of its logs are missing, or
+    /// a backup lacks data.
     pub const INCOMPLETE: u8 = 74;
     /// The caller is not authenticated, or lacks permission.
     pub const DENIED: u8 = 77;
@@ -47,24 +48,24 @@ pub struct Failure {
 
 impl Failure {
     /// A failure without a stable error code.
-    pub fn new(exit_code: u8, message: impl Into<String>, hint: impl Into<String>) -> Failure {
+    pub fn new(exit_code: u8, message: impl Into<String>, fix: impl Into<String>) -> Failure {
         Failure {
             exit_code,
             message: message.into(),
-            hint: hint.into(),
+            hint: fix.into(),
             error_code: None,
             problems: Vec::new(),
         }
     }
 
     /// A failure caused by an invalid command line.
-    pub fn usage(message: impl Into<String>, hint: impl Into<String>) -> Failure {
-        Failure::new(exit::USAGE, message, hint)
+    pub fn usage(message: impl Into<String>, fix: impl Into<String>) -> Failure {
+        Failure::new(exit::USAGE, message, fix)
     }
 
     /// A failure of an operation on this machine. The message includes the error's chain of causes.
-    pub fn local(error: &dyn std::error::Error, hint: impl Into<String>) -> Failure {
-        Failure::new(exit::REFUSED, format_error_chain(error), hint)
+    pub fn local(error: &dyn std::error::Error, fix: impl Into<String>) -> Failure {
+        Failure::new(exit::REFUSED, format_error_chain(error), fix)
     }
 
     /// One line of JSON, for `YARD_ERROR_FORMAT=json`.
@@ -76,9 +77,9 @@ impl Failure {
             message,
             fix,
         };
-        let Failure { error_code: code, message, hint, problems, .. } = self.clone();
+        let Failure { error_code: code, message, problems, .. } = self.clone();
         let problems = problems.into_iter().map(to_json_problem).collect();
-        let yard_error = JsonError { code, message, fix: hint, problems };
+        let yard_error = JsonError { code, message, fix: self.hint.clone(), problems };
         format!("{}\n", to_value(ErrorLine { yard_error }))
     }
 
@@ -195,15 +196,16 @@ mod tests {
 
     #[test]
     fn disabled_user_and_inviting_admin_get_different_hints() {
-        let hint_for = |status| {
+        let fix_for = |status| {
             let code = Some("Y2015".into());
             let message = "user ann is disabled".into();
             let refusal = Refusal { status, code, message };
             Failure::from(ClientError::Denied(refusal)).hint
         };
-        assert!(hint_for(yard_client::UNAUTHENTICATED).starts_with("log in again"));
-        // The fix for a failed `yard user invite ann` must not be that same command.
-        let admin_hint = hint_for(yard_client::NOT_FOUND);
-        assert!(admin_hint.contains("yard user enable") && !admin_hint.contains("invite"));
+        // The disabled user calls.
+        assert!(fix_for(yard_client::UNAUTHENTICATED).starts_with("log in again"));
+        // An administrator runs `yard user invite ann`. The fix must not be that same command.
+        let admin_fix = fix_for(yard_client::NOT_FOUND);
+        assert!(admin_fix.contains("yard user enable") && !admin_fix.contains("invite"));
     }
 }

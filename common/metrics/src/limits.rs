@@ -1,31 +1,35 @@
 //! The limits of reports and series.
 
-/// Size of one report. A longer report is rejected.
+/// The maximum size of one report. A longer report is rejected.
 pub const REPORT_BYTES_MAX: usize = 16 * 1024;
-/// Bytes of a metric's name. A value with a longer name is rejected.
+/// The maximum length of a metric's name. A value with a longer name is rejected.
 pub const METRIC_NAME_BYTES_MAX: usize = 128;
-/// Series of one attempt on one node. Values of further series are rejected.
+/// The maximum number of series per attempt and node. Values of further series are rejected.
 pub const SERIES_MAX: usize = 1_000;
-/// Points of one series. A longer series is downsampled.
+/// The maximum number of points in one series. A longer series is downsampled.
 pub const SERIES_POINTS_MAX: usize = 4_096;
 /// The fewest points to which a series is downsampled: the first point, the last, the minimum, the
 /// maximum, and one non-finite value.
 pub const SERIES_POINTS_MIN: usize = 5;
-/// Points of one attempt on one node. Above this limit, the longest series are downsampled further.
+/// The maximum number of points in a recording (the metrics of one attempt on one node). Above this
+/// limit, the longest series are downsampled further.
 pub const RECORDING_POINTS_MAX: usize = 65_536;
-/// Warnings of one attempt on one node. Further warnings are dropped.
+/// The maximum number of warnings per attempt and node. Further warnings are dropped.
 pub const WARNINGS_MAX: usize = 8;
-/// Length of a warning. A longer warning is truncated.
+/// The maximum length of a warning. A longer warning is truncated.
 pub const WARNING_BYTES_MAX: usize = 400;
-/// Ranges of received batch numbers in a recording. Above this limit, the oldest ranges are joined,
-/// so the missing batches between them count as received.
+/// Metrics arrive in numbered batches, and a recording stores the numbers that it has received in
+/// at most this many ranges. Above this limit, the oldest ranges are joined, so the missing batches
+/// between them count as received.
 pub const BATCH_RANGES_MAX: usize = 1_024;
-/// Python packages that are recorded per job. Further packages are not compared by `yard diff`.
+/// The maximum number of Python packages that are recorded per job. Further packages are not
+/// compared by `yard diff`.
 pub const PACKAGE_NAMES_MAX: usize = 1_000;
-/// Size of a TensorBoard event. A larger event, such as an image or a graph, is skipped.
+/// The maximum size of a TensorBoard event. A larger event, such as an image or a graph, is
+/// skipped.
 pub const TENSORBOARD_EVENT_BYTES_MAX: u64 = 4 << 20;
-/// Log lines of the Hugging Face Trainer that wait to be paired with a progress bar update. Above
-/// this limit, the oldest lines are reported unpaired.
+/// The maximum number of log lines of the Hugging Face Trainer that wait to be paired with a
+/// progress bar update. Above this limit, the oldest lines are reported unpaired.
 pub const UNPAIRED_LINES_MAX: usize = 65_536;
 
 const _: () = assert!(RECORDING_POINTS_MAX / SERIES_MAX >= SERIES_POINTS_MIN);

@@ -25,8 +25,8 @@ const PAUSE_FACTOR: u32 = 2;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The longest pause while jobs wait, since fair share changes their precedence over time.
 const REORDER_INTERVAL: Duration = Duration::from_secs(30);
-/// The longest pause after a round that resumed at a cursor (the position where the previous round
-/// ran out of its work budget), and so skipped the jobs before that position.
+/// The longest pause after a resumed round. A round that uses up its work budget leaves a cursor.
+/// The next round resumes there, and so skips the jobs before the cursor.
 const REVISIT_INTERVAL: Duration = Duration::from_secs(5);
 /// Delays before the next round after a panic of the scheduler: from a second to a minute.
 const PANIC_BACKOFF: Backoff = Backoff::new(1_000, 60_000);
@@ -37,7 +37,7 @@ enum RoundOutcome {
     Idle(Option<Duration>),
     /// A plan was committed, and another round may place more.
     PlanCommitted,
-    /// The round could not run, or had no confirmed effect. It is repeated after a delay.
+    /// The round could not run, or its plan may have had no effect. It is repeated after a delay.
     RetryLater,
     /// The scheduler panicked.
     Panicked,
@@ -134,10 +134,11 @@ async fn run_round(member: &Member, cache: &mut Cache, cursor: &mut Cursor) -> R
             RoundOutcome::RetryLater
         };
     }
-    // A plan that contains only holds needs no immediate next round, since every round renews the
-    // holds.
+    // Only a plan that starts or stops attempts needs an immediate next round. One that only holds
+    // resources for waiting tasks does not, since every round renews those holds.
     let changes_attempts = !plan.placements.is_empty() || !plan.stops.is_empty();
-    let has_unconfirmed_parts = plan.node_additions.is_some() || plan.policy_decisions.is_some();
+    // The reply has a result for each placement, but none for these parts of the plan.
+    let has_parts_without_result = plan.node_additions.is_some() || plan.policy_decisions.is_some();
     match member.raft.propose(Actor::Leader, None, &Command::Plan(plan)).await {
         Ok(Ok(Reply::PlanApplied { placements })) => {
             // If apply disagrees with the scheduler, do not retry in a tight loop.
@@ -146,8 +147,8 @@ async fn run_round(member: &Member, cache: &mut Cache, cursor: &mut Cursor) -> R
                 RoundOutcome::RetryLater
             } else if changes_attempts {
                 RoundOutcome::PlanCommitted
-            } else if has_unconfirmed_parts {
-                // The reply does not show whether these parts were applied.
+            } else if has_parts_without_result {
+                // They may have been rejected, so plan again after a delay.
                 RoundOutcome::RetryLater
             } else {
                 RoundOutcome::Idle(Some(idle_timeout))

@@ -31,8 +31,9 @@ pub(crate) enum QuorumOutcome {
 
 type PushLock = tokio::sync::Mutex<()>;
 
-/// One lock per destination and code owner. Only bundles of the same user share files, so a user's
-/// bundles are pushed one at a time. Each push then skips the files that the previous one has sent.
+/// One lock per destination and code owner, so that a user's code bundles are pushed one at a time.
+/// Those bundles may have files in common, and each push can then skip the files that the previous
+/// one has sent. Bundles of different users never share files.
 #[derive(Default)]
 pub(super) struct PushLocks(Mutex<BTreeMap<(MemberId, PrincipalId), Weak<PushLock>>>);
 
@@ -52,7 +53,8 @@ struct MajorityNotReached {
     last_error: String,
 }
 
-/// Sends code to all coordinators that lack it, and waits for a majority of the voters.
+/// Sends code to all coordinators that lack it, and waits for a majority of the voters. `tree_id`
+/// identifies the code bundle by its owner and the hash of its file list (its manifest).
 pub(crate) async fn replicate_code(
     member: &Arc<Member>,
     tree_id: TreeId,
@@ -118,8 +120,8 @@ async fn push_to_all(
             None => return Err(MajorityNotReached { holders, last_error }),
         }
     }
-    // Do not wait for the remaining pushes. If one fails, a later repair (replication pass) adds
-    // that copy.
+    // Do not wait for the remaining pushes. If one fails, that coordinator pulls its copy later, in
+    // the background.
     let remaining_pushes = async move { while pushes.next().await.is_some() {} };
     tokio::spawn(member.stop.clone().run_until_cancelled_owned(remaining_pushes));
     Ok(())
@@ -137,6 +139,7 @@ pub(super) async fn push(
             let Some(key) = member.sealing_keys.get(*id) else { return Ok(false) };
             let key = Some(yard_proto::v1::Secret::from(key.to_text().to_string()));
             let request = SealingKeyRequest { id: *id, key };
+            // The request contains the key, so this call sends it.
             let response = member
                 .peers
                 .fetch_or_send_sealing_key(to, &coordinator_address(member, to)?, request)

@@ -21,7 +21,7 @@ struct ExportTable {
 
 impl FileServers {
     fn lock(&self) -> MutexGuard<'_, ExportTable> {
-        // No code panics while it holds the lock.
+        // Poisoning can be ignored, since no code panics while it holds the lock.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -35,7 +35,8 @@ pub fn demand(state: &State, now_ms: u64) -> Demand {
         gang_job,
         workspace,
     };
-    let pause_end_times_ms = state.managed_pools.iter().flat_map(|(_, pool)| {
+    // A pool's orders resume when one of its back-offs or pauses expires.
+    let order_resume_times_ms = state.managed_pools.iter().flat_map(|(_, pool)| {
         let backoff_end_times_ms = pool.backoffs.iter().map(|backoff| backoff.until_ms);
         let gang_pause_end_times_ms = pool.failed_gangs().iter().map(|gang| gang.paused_until_ms);
         backoff_end_times_ms.chain(gang_pause_end_times_ms).chain([pool.paused_until_ms])
@@ -46,13 +47,13 @@ pub fn demand(state: &State, now_ms: u64) -> Demand {
             state.machines_of(*id).filter_map(|(_, machine)| machine.reboot_requested_at_ms);
         reboot_times_ms.map(|at_ms| at_ms.saturating_add(pool.settings.boot_timeout_ms))
     });
-    // A gang that is in back-off joins the forecast `RETRY_CLAIM_LEAD_TIME_MS` before its retry.
-    let backoff_timers =
-        state.timers.iter().filter(|(_, timer)| matches!(timer, Timer::Backoff(..)));
+    // A gang that waits for a retry joins the forecast `RETRY_CLAIM_LEAD_TIME_MS` before that
+    // retry.
+    let retry_timers = state.timers.iter().filter(|(_, timer)| matches!(timer, Timer::Backoff(..)));
     let forecast_entry_times_ms =
-        backoff_timers.map(|(at_ms, _)| at_ms.saturating_sub(RETRY_CLAIM_LEAD_TIME_MS));
+        retry_timers.map(|(at_ms, _)| at_ms.saturating_sub(RETRY_CLAIM_LEAD_TIME_MS));
     let change_times_ms =
-        pause_end_times_ms.chain(reboot_deadlines_ms).chain(forecast_entry_times_ms);
+        order_resume_times_ms.chain(reboot_deadlines_ms).chain(forecast_entry_times_ms);
     Demand {
         order_requests: forecast.orders.into_iter().map(to_request).collect(),
         needed_machines: forecast.needed_machines,

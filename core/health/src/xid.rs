@@ -16,8 +16,8 @@ use yard_common::limits::XID_RULES_MAX;
 pub enum XidAction {
     /// The XID is only logged. The action is called `note` in the agent's configuration.
     Note,
-    /// An attempt that fails because of the XID is retried. If the XID recurs on the same GPU
-    /// within a day, the GPU is taken out of service.
+    /// The job is restarted, not the GPU: an attempt that fails because of the XID is retried. If
+    /// the XID recurs on the same GPU within a day, the GPU is taken out of service.
     Restart,
     /// Running work continues. The GPU is out of service until it has been reset and passes a
     /// health check.
@@ -76,9 +76,9 @@ type TableRow = (&'static [(u32, u32)], XidAction, XidBlame, &'static str);
 /// The default rules. The first row that includes an XID applies.
 ///
 /// If NVIDIA's catalog recommends a reset, but the driver isolates running work from the error, the
-/// action is `Drain`, so that this work may finish. If the catalog refers to a diagnostic procedure
-/// instead of an action, the row has the mildest action that is needed. The driver's
-/// [`RecoveryAction`](super::RecoveryAction) may then require a stronger one.
+/// action is `Drain`, so that this work may finish. For some XIDs, the catalog names only a
+/// diagnostic procedure. Their rows have the mildest action that the XID always needs, and the
+/// driver's [`RecoveryAction`](super::RecoveryAction) may escalate it.
 const DEFAULT_RULES: &[TableRow] = {
     use XidAction::{Drain, Note, Reboot, Reset, Restart};
     use XidBlame::{Node, Undetermined, User};

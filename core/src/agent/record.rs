@@ -1,7 +1,10 @@
 //! The agent's record of one assignment, and the reports that follow from its changes.
 //!
-//! A task is **recalled** if it returns to the queue without starting. Invariants for the positions
-//! of the chain: `exited_count <= started_count <= effective_len <= chain.len()`. The two counts
+//! An assignment runs a chain of tasks in turn; a task's **position** is its index in that chain. A
+//! task is **recalled** if it returns to the queue without starting, which shortens the chain to
+//! `effective_len`.
+//!
+//! **Invariants:** `exited_count <= started_count <= effective_len <= chain.len()`. The two counts
 //! only increase, and `effective_len` only decreases. Positions below `exited_count` were reported
 //! as exited, and those from `effective_len` on as recalled, so each is reported once.
 
@@ -56,8 +59,8 @@ pub struct AssignmentRecord {
     /// The assignment, from the last desired set that listed it.
     #[n(0)]
     pub assignment: DesiredAssignment,
-    /// Whether the last desired set lists the assignment. If not, the record is dropped once it is
-    /// reaped.
+    /// Whether the last desired set lists the assignment. If not, the record is dropped once the
+    /// assignment is reaped, which means that none of its processes remain.
     #[n(1)]
     pub is_desired: bool,
     /// The observed state.
@@ -79,7 +82,8 @@ pub struct AssignmentRecord {
     /// Set once the assignment must stop early.
     #[n(7)]
     pub stop: Option<ScheduledStop>,
-    /// Whether the kill was requested since the agent started.
+    /// Whether the agent has asked for the assignment's processes to be killed, since the agent's
+    /// own start.
     #[n(8)]
     pub is_kill_requested: bool,
     /// The XID of the first GPU fault during the current task.
@@ -93,7 +97,8 @@ pub struct AssignmentRecord {
     /// When the stop signal is due, by the boot clock, while it is delayed for a checkpoint.
     #[n(11)]
     pub signal_at_ms: Option<u64>,
-    /// The number of the last reported checkpoint, and the sequence number of that report.
+    /// The last reported checkpoint: its own number, and the sequence number of the report that
+    /// carried it.
     #[n(12)]
     pub last_checkpoint: Option<(u64, Sequence)>,
 }
@@ -360,7 +365,7 @@ impl AssignmentRecord {
     /// Records that no process remains, and reports every task that is not accounted for yet.
     pub(super) fn on_reaped(&mut self) -> Vec<ReportKind> {
         let shim_lost = ExitCause::Lost(LostReason::Shim);
-        let (cause, is_requested) =
+        let (cause, is_from_desired_set) =
             self.stop.map_or((shim_lost, false), |stop| (stop.cause, stop.is_requested));
         let mut reports = Vec::new();
         if self.exited_count < self.started_count {
@@ -368,7 +373,7 @@ impl AssignmentRecord {
             let details =
                 std::iter::repeat_n(ExitDetails::without_status(cause), unaccounted_count);
             reports.push(ReportKind::Exited(self.record_exits(details)));
-        } else if !is_requested && self.is_unfinished() {
+        } else if !is_from_desired_set && self.is_unfinished() {
             reports.extend(self.on_failed(cause));
         }
         reports.extend(self.recall_from(self.exited_count));
@@ -395,7 +400,7 @@ impl AssignmentRecord {
 }
 
 impl Exit {
-    /// Whether `next` is the following task of the same link, and exited in the same way.
+    /// Whether `next` is the exit of the following task, with the same attempt number and outcome.
     fn can_merge_with(&self, next: &Exit) -> bool {
         self.link.tasks.end() == next.link.tasks.first
             && self.link.attempt == next.link.attempt

@@ -18,26 +18,27 @@ const TIMER_POSTPONEMENT_MS: u64 = 60_000;
 impl State {
     /// Applies a command like [`State::apply`], but catches the panic of a broken invariant, and
     /// returns its message next to the result. After such a panic, the command is retried with due
-    /// timers postponed, and refused if it fails again. To allow the rollback, the data that the
-    /// command changes is copied.
+    /// timers postponed, and refused if it fails again. Each try runs on a copy-on-write clone of
+    /// the state, which a panic discards.
     pub fn apply_or_refuse(
         &mut self,
         index: LogIndex,
         envelope: &Envelope,
         command: &Command,
     ) -> (ApplyResult, Option<String>) {
-        let violation = match self.try_change(|state| state.apply(index, envelope, command)) {
+        let violation_message = match self.try_change(|state| state.apply(index, envelope, command))
+        {
             Ok(applied) => return (applied, None),
-            Err(violation) => violation,
+            Err(violation_message) => violation_message,
         };
-        // Retry without the due timers: they fire with every command, so a faulty one would cause
-        // all later commands to be refused.
+        // Retry without the due timers. Every command fires the timers that are due, so a faulty
+        // timer would cause all later commands to be refused.
         let applied = self.try_change(|state| {
             state.postpone_due_work(envelope.stamp.cluster_ms);
             state.apply(index, envelope, command)
         });
         let applied = applied.unwrap_or_else(|_| self.refuse_command(index, envelope, command));
-        (applied, Some(violation))
+        (applied, Some(violation_message))
     }
 
     /// Runs `change` on a copy, and keeps the copy unless `change` panics.
@@ -52,8 +53,9 @@ impl State {
         Ok(applied)
     }
 
-    /// Postpones the work that runs with every command: the due timers, and the consistency check's
-    /// incremental hashing, which skips the rest of the table that it is in.
+    /// Postpones the two kinds of work that run with every command. The due timers are delayed. The
+    /// consistency check's digest, which hashes the state's tables bit by bit, skips to the next
+    /// table.
     fn postpone_due_work(&mut self, now_ms: u64) {
         let now_ms = now_ms.max(self.now_ms());
         let due_timers: Vec<_> = std::iter::from_fn(|| self.timers.pop_due(now_ms)).collect();

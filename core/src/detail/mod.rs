@@ -24,17 +24,20 @@ use yard_common::id::{
 };
 use yard_common::state::{JobState, NodeState, TaskState};
 
-/// The length to which [`quote`] truncates an untrusted name or path. Keys contain the truncated
+/// The length limit to pass to [`quote`] for an untrusted name or path. Keys contain the truncated
 /// text, so this value never changes.
 pub(crate) const QUOTED_CHARS_MAX: usize = 80;
 
-/// The stored reason why a job is held if its job file sets `hold`. Hashed, so it never changes.
+/// The hold reason of a job whose job file sets `hold`. It is part of the hashed state, so it must
+/// never change.
 pub(crate) const HOLD_REASON_SUBMITTED_HELD: &str = "submitted with hold";
 
-/// The reason that is stored for the drain of a machine's node. Hashed, so it never changes.
+/// The drain reason of a node whose machine is being removed. It is part of the hashed state, so it
+/// must never change.
 pub(crate) const DRAIN_REASON_MACHINE_REMOVAL: &str = "its machine is being removed";
 
-/// The reason that is stored for tasks that a drain cancels. Hashed, so it never changes.
+/// The cancel reason of tasks whose machine is removed. It is part of the hashed state, so it must
+/// never change.
 pub(crate) fn cancel_reason_machine_removed(machine: &str) -> Box<str> {
     format!("machine {machine} was removed with --running terminate").into()
 }
@@ -98,9 +101,9 @@ impl<'b, C> Decode<'b, C> for Detail {
     }
 }
 
-/// A type whose values may be formatted into the key of a [`Detail`], because its `Display` is a
-/// released format and not prose. Strings must be data, such as names and paths, or come from a
-/// function of this module.
+/// A type whose values may be formatted into the key of a [`Detail`], because its `Display` output
+/// is a released format that is never reworded. A string qualifies only if it is data, such as a
+/// name or a path, or if a function of this module produced it.
 pub(crate) trait KeyPart: fmt::Display {}
 
 macro_rules! key_parts {
@@ -165,9 +168,10 @@ impl State {
     }
 }
 
-/// The rejection cause for a placement whose assignment does not fit `node`.
-pub(crate) fn node_unfit(node: &str, unfit: Unfit) -> Detail {
-    let (key, message) = match unfit {
+/// Converts the reason why an assignment does not fit a node into the cause of a rejection. The
+/// keys are frozen; the suffix `Ever` means "even when the node is empty".
+pub(crate) fn node_unfit(node_name: &str, reason: Unfit) -> Detail {
+    let (key, message) = match reason {
         Unfit::Pool => ("Pool", "is in a pool that the job or its queue does not use"),
         Unfit::Excluded => ("Excluded", "is excluded by the job"),
         Unfit::NotNamed => ("NotNamed", "is not in the job's node list"),
@@ -194,5 +198,5 @@ pub(crate) fn node_unfit(node: &str, unfit: Unfit) -> Detail {
         Unfit::Disk => ("Disk", "has too little free disk space"),
         Unfit::Gpus => ("Gpus", "has too few free matching GPUs"),
     };
-    node_does_not_fit(node, key, message)
+    node_does_not_fit(node_name, key, message)
 }

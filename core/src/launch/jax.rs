@@ -18,6 +18,8 @@ pub(super) const JAX: Launcher = Launcher {
     build_wiring,
 };
 
+/// Describes how the ranks are started and find each other. Each `${...}` is a placeholder, which
+/// is filled in for each rank.
 fn build_wiring(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
     Wiring::new(StartMode::Ranks)
         .with_rendezvous_port()

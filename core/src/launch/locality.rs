@@ -32,21 +32,23 @@ pub(crate) fn locality_keys(
 
 /// The key of a cached input. It depends on the path within the volume, not on the mount point.
 fn input_key(path: &str, mounts: &[MountSpec], account: &str) -> LocalityKey {
-    let components_below = |target: &str| {
-        let has_same_root = target.starts_with('/') == path.starts_with('/');
+    // The rest of `path` below a mount point; `None` if `path` is not below it.
+    let path_below = |mount_point: &str| {
+        let has_same_root = mount_point.starts_with('/') == path.starts_with('/');
         let mut path_components = normal_components(path);
         (has_same_root
-            && normal_components(target).all(|component| path_components.next() == Some(component)))
+            && normal_components(mount_point)
+                .all(|component| path_components.next() == Some(component)))
         .then_some(path_components)
     };
     let containing_mount =
-        mounts.iter().find_map(|mount| Some((mount, components_below(&mount.target)?)));
+        mounts.iter().find_map(|mount| Some((mount, path_below(&mount.target)?)));
     let Some((mount, path_in_mount)) = containing_mount else {
         return LocalityKey::from_parts(&("input", account, path));
     };
     let subdirectory = normal_components(mount.subdirectory.as_deref().unwrap_or_default());
     let volume_path: Vec<&str> = subdirectory.chain(path_in_mount).collect();
-    // All accounts share the cache entries of a public volume.
+    // All accounts share the cache entries of a public volume, so its keys name no account.
     let account = if mount.is_public { "" } else { account };
     LocalityKey::from_parts(&(
         "input",

@@ -9,8 +9,8 @@ pub struct QueuePolicy {
     /// Which jobs may overtake a waiting job.
     #[n(0)]
     pub backfill: Backfill,
-    /// How many waiting tasks per pool and GPU model get a hold on future resources; 1 is classic
-    /// EASY backfill.
+    /// For how many waiting tasks, per pool and GPU model, the scheduler holds future resources
+    /// that backfilled jobs must not take. 1 gives the classic algorithm, EASY backfill.
     #[n(1)]
     pub backfill_depth: u32,
     /// Whether jobs of equal priority are ordered by usage instead of by submission time.
@@ -23,7 +23,7 @@ pub struct QueuePolicy {
     /// Whether the queue's jobs may preempt others.
     #[n(4)]
     pub may_preempt: bool,
-    /// How long the queue's attempts run before they may be preempted.
+    /// The minimum time that an attempt of this queue runs before it may be preempted.
     #[n(5)]
     pub min_run_ms: u64,
     /// What happens to jobs that leave their GPUs idle.
@@ -53,7 +53,8 @@ pub struct IdleGpuPolicy {
     /// below this value.
     #[n(0)]
     pub threshold_percent: u32,
-    /// The idle time until the warning; 0 if it is not set.
+    /// The idle time until the warning; 0 means unset, see
+    /// [`IdleGpuPolicy::effective_warn_timeout_ms`].
     #[n(1)]
     pub warn_timeout_ms: u64,
     /// The idle time until the attempt is stopped; 0 means never.

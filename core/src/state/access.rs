@@ -31,7 +31,8 @@ pub struct Principal {
 }
 
 impl Principal {
-    /// The single sign-on issuer and subject to which the user is linked, as one string.
+    /// The user's identity at the single sign-on provider, if the user is linked to one: the issuer
+    /// and the subject, combined in one string.
     #[must_use]
     pub fn sso_subject(&self) -> Option<&str> {
         self.sso.as_ref()?.subject.as_deref()
@@ -119,8 +120,8 @@ pub struct SecretName {
 /// An encrypted secret. The sealing key, which decrypts it, is not in the state.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Secret {
-    /// Incremented by each new value. The version is part of the cipher's associated data, so that
-    /// an old value cannot be replayed.
+    /// Incremented by each new value. The encryption also authenticates the version (as associated
+    /// data), so that an old value cannot be replayed.
     #[n(0)]
     pub version: u32,
     /// Nonce, ciphertext and tag.

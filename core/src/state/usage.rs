@@ -40,7 +40,7 @@ pub struct ResourceTime {
 }
 
 impl ResourceTime {
-    /// The sum.
+    /// The sum as one integer.
     #[must_use]
     pub fn get(self) -> u128 {
         u128::from(self.high) << 64 | u128::from(self.low)
@@ -61,10 +61,10 @@ pub struct Usage {
     /// Bytes of memory times milliseconds.
     #[n(1)]
     pub memory_byte_ms: ResourceTime,
-    /// Ten-thousandths of a GPU times milliseconds.
+    /// GPU parts (ten-thousandths of a GPU) times milliseconds.
     #[n(2)]
     pub gpu_part_ms: ResourceTime,
-    /// The part of the GPU time that was held by attempts that ended in an infrastructure fault.
+    /// How much of `gpu_part_ms` was lost: held by attempts that ended in an infrastructure fault.
     #[n(3)]
     pub lost_gpu_part_ms: ResourceTime,
 }
@@ -103,21 +103,21 @@ impl UsageTable {
         end_wall_ms: u64,
     ) {
         let mut remaining_ms = duration_ms;
-        let mut part_end_wall_ms = end_wall_ms;
+        let mut segment_end_wall_ms = end_wall_ms;
         // If the duration reaches back before 1970 by the wall clock, the rest is charged to day 0.
         while remaining_ms > 0 {
-            // A part that ends exactly at midnight belongs to the previous day.
-            let since_midnight_ms = (part_end_wall_ms.max(1) - 1) % DAY_MS + 1;
-            let part_ms = if part_end_wall_ms == 0 {
+            // A segment of the period that ends exactly at midnight belongs to the previous day.
+            let since_midnight_ms = (segment_end_wall_ms.max(1) - 1) % DAY_MS + 1;
+            let segment_ms = if segment_end_wall_ms == 0 {
                 remaining_ms
             } else {
                 remaining_ms.min(since_midnight_ms)
             };
-            let day = u32::try_from(part_end_wall_ms.max(1).saturating_sub(1) / DAY_MS)
+            let day = u32::try_from(segment_end_wall_ms.max(1).saturating_sub(1) / DAY_MS)
                 .unwrap_or(u32::MAX);
-            self.add_to_row(UsageKey { day, ..key.clone() }, resources, part_ms);
-            remaining_ms -= part_ms;
-            part_end_wall_ms = part_end_wall_ms.saturating_sub(part_ms);
+            self.add_to_row(UsageKey { day, ..key.clone() }, resources, segment_ms);
+            remaining_ms -= segment_ms;
+            segment_end_wall_ms = segment_end_wall_ms.saturating_sub(segment_ms);
         }
         while self.rows.len() > USAGE_ROWS_MAX {
             let Some(oldest_key) = self.rows.first().map(|(key, _)| key.clone()) else { break };

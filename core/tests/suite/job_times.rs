@@ -6,16 +6,19 @@ use yard_core::command::*;
 use yard_core::feature;
 use yard_core::job::CompiledJob;
 
+/// The only task of a job that is not an array.
 const FIRST_TASK: TaskRange = TaskRange { first: 0, len: 1 };
 
 #[test]
 fn a_new_time_limit_is_sent_to_the_nodes_that_enforce_it() {
     for level in [feature::INITIAL, FEATURE_LEVEL_MAX] {
         let mut cluster = TestCluster::at_level(level);
-        let node = cluster.join_node("a", 4, &[]);
+        let cpu_count = 4;
+        let node = cluster.join_node("a", cpu_count, &[]);
         let job = cluster.submit(CompiledJob { time_limit_ms: Some(50_000), ..single_task_job() });
         let allocation = cluster.place(job, FIRST_TASK, &[node]);
-        cluster.report_started(node, allocation, 1);
+        let started_task_count = 1;
+        cluster.report_started(node, allocation, started_task_count);
         let generation_and_limit = |cluster: &TestCluster| {
             let desired_set = cluster.state.desired_set(node).unwrap();
             (desired_set.fence.generation, desired_set.assignments[0].time_limit_ms)
@@ -25,7 +28,8 @@ fn a_new_time_limit_is_sent_to_the_nodes_that_enforce_it() {
         cluster.apply_job_command(JobCommand::Adjust { job, adjustment });
         let (new_generation, new_limit_ms) = generation_and_limit(&cluster);
         if level == feature::INITIAL {
-            // At this level, nodes do not receive the limit, so the desired set does not change.
+            // At the feature level of the first release, nodes do not receive the limit, so the
+            // desired set does not change.
             assert_eq!((old_limit_ms, new_limit_ms), (None, None));
             assert_eq!(new_generation, old_generation);
         } else {
@@ -42,6 +46,7 @@ fn is_queued_after_outage(level: FeatureLevel) -> bool {
     let due_wall_ms = cluster.state.clock.wall_ms + 3_600_000;
     let job =
         cluster.submit(CompiledJob { not_before_wall_ms: Some(due_wall_ms), ..single_task_job() });
+    // Task 0 is blocked until its start time.
     assert_eq!(cluster.task_states(job), "0:Blocked");
     cluster.leader.term += 1;
     let stamp = Stamp { cluster_ms: cluster.state.now_ms(), wall_ms: due_wall_ms };

@@ -57,10 +57,10 @@ impl Etcd {
         let authority = Authority::create(ClusterId::from_u128(1), now_wall_ms);
         let authority = authority.map_err(io::Error::other)?;
         let issue_identity = |principal, server_names: &[String]| -> Result<Identity, _> {
-            let key = KeyRequest::new()?;
+            let key_request = KeyRequest::new()?;
             let issued =
-                authority.issue(key.der(), principal, server_names, now_wall_ms, DAY_MS)?;
-            key.complete(&issued.certificate, authority.trust().clone())
+                authority.issue(key_request.der(), principal, server_names, now_wall_ms, DAY_MS)?;
+            key_request.complete(&issued.certificate, authority.trust().clone())
         };
         let identity_dir = root_dir.path().join("server");
         let server_names = ["127.0.0.1".to_string(), "localhost".to_string()];

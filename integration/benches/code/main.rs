@@ -37,43 +37,50 @@ const GANG_SIZES: [u8; 4] = [1, 8, 16, 64];
 const COORDINATOR_TRANSFERS_METRIC: &str = "yard_code_reads_total{from=\"coordinator\"}";
 
 fn main() {
-    // A plain `cargo bench` on the workspace must not start hosts.
+    // A plain `cargo bench` on the workspace must not start hosts, so the argument `code` is
+    // required.
     if !std::env::args().any(|arg| arg == "code") {
         println!("# give: code");
         return;
     }
     measure("nodes", "", &GANG_SIZES);
-    // Agents that do not listen cannot serve the code to each other.
+    // `nodes_alone`: the agents do not listen, so they cannot serve the code to each other.
     measure("nodes_alone", "listen = \"none\"\n", &GANG_SIZES[..2]);
 }
 
-fn measure(name: &str, agent_settings: &str, gang_sizes: &[u8]) {
+/// Measures each gang size on a new cluster, and prints the results.
+fn measure(result_prefix: &str, agent_settings: &str, gang_sizes: &[u8]) {
     let host_count = gang_sizes.iter().max().copied().unwrap_or(1);
     let hosts = Hosts::start_with_coordinators(1, host_count, agent_settings);
+    // Each agent's host and the coordinator is a machine of the virtual network.
     for machine in
         (1..=host_count).map(|number| hosts.host_machine(number)).chain([COORDINATOR_MACHINE])
     {
         hosts.network.limit_bandwidth(machine, LINK_MBIT_PER_SECOND);
     }
+    // The process id makes the code differ between runs.
     let mut seed = u64::from(std::process::id()) | 1;
     for node_count in gang_sizes {
         // Warm-up.
         time_gang_ms(&hosts, *node_count, "");
         println!(
-            "{name}_{node_count}_without_code {:.0} ms",
+            "{result_prefix}_{node_count}_without_code {:.0} ms",
             time_gang_ms(&hosts, *node_count, "")
         );
         seed = write_random_code(&hosts, seed);
-        // A held job uploads the code, so that the upload is not part of the measurement.
+        // Upload the code first, with a job that never starts, so that the upload is not measured.
         hosts.yard(&["submit", "--hold", "--code", ".", "--", "true"]).run_ok();
         let transfers_before = hosts.metric(COORDINATOR_TRANSFERS_METRIC);
-        println!("{name}_{node_count} {:.0} ms", time_gang_ms(&hosts, *node_count, "code: .\n"));
         println!(
-            "{name}_{node_count}_sent {} copies",
+            "{result_prefix}_{node_count} {:.0} ms",
+            time_gang_ms(&hosts, *node_count, "code: .\n")
+        );
+        println!(
+            "{result_prefix}_{node_count}_sent {} copies",
             hosts.metric(COORDINATOR_TRANSFERS_METRIC) - transfers_before
         );
         println!(
-            "{name}_{node_count}_again {:.0} ms",
+            "{result_prefix}_{node_count}_again {:.0} ms",
             time_gang_ms(&hosts, *node_count, "code: .\n")
         );
     }

@@ -8,12 +8,15 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
+/// The exit code with which a gate lets its waiting ranks exit.
+const EXIT_SUCCESS: u8 = 0;
+
 /// The flags that restrict a job to `node`.
 fn only_on_node_flags(node: &str) -> [String; 2] {
     ["--set".into(), format!("place.only_nodes=[{node}]")]
 }
 
-/// The cause with which each attempt of a job ended, oldest first.
+/// The kind of each attempt's exit cause, such as `Exited` or `NodeLost`, oldest attempt first.
 pub(crate) fn attempt_cause_kinds(cluster: &Cluster, job: u64) -> Vec<String> {
     let attempts = cluster.json(&["show", &job.to_string(), "--attempts"]);
     let items = attempts["items"].as_array().cloned().unwrap_or_default();
@@ -63,17 +66,23 @@ fn gang_moves_immediately_when_its_node_powers_off() {
     let cluster = Cluster::start_with_short_lease(3);
     let gate = Gate::new(&cluster, "gang");
     let job = gate.submit(&cluster, &["--nodes", "2", "--set", "retry.infra=0"]);
-    gate.await_starts(0, 1);
-    gate.await_starts(1, 1);
+    let await_starts_of_both_ranks = |start_count| {
+        for rank in [0, 1] {
+            gate.await_starts(rank, start_count);
+        }
+    };
+    await_starts_of_both_ranks(1);
     let node = cluster.job(job)["nodes_held"][0].as_str().expect("a node").to_string();
     fake_power_off_in_progress(&cluster);
     terminate_agent(&cluster, &node);
-    // The agent has exited only after its ranks. The whole gang restarts without that node.
-    gate.await_starts(0, 2);
-    gate.await_starts(1, 2);
-    let nodes_held = cluster.job(job)["nodes_held"].clone();
-    assert!(!nodes_held.as_array().expect("nodes").contains(&node.clone().into()), "{nodes_held}");
-    gate.open(0);
+    // The agent stopped its ranks before it exited. The whole gang restarts without that node.
+    await_starts_of_both_ranks(2);
+    let allocated_nodes = cluster.job(job)["nodes_held"].clone();
+    assert!(
+        !allocated_nodes.as_array().expect("nodes").contains(&node.clone().into()),
+        "{allocated_nodes}"
+    );
+    gate.open(EXIT_SUCCESS);
     assert_eq!(cluster.wait(job), 0);
     assert_eq!(attempt_cause_kinds(&cluster, job), ["PlannedEvent", "Exited"]);
     // After the next boot, the node accepts jobs again.
@@ -109,7 +118,7 @@ fn restored_data_directory_repeats_no_task_and_blocks_no_gang() {
     copy_directory(&data_dir, &backup_dir);
     assert_eq!(cluster.wait(array_job), 0);
     assert_eq!(started_task_count(), 20);
-    // A job that the backup does not know is running when the directory is restored.
+    // Start another job after the backup, and restore the directory while that job is running.
     let gate = Gate::new(&cluster, "unknown");
     let newer_job = gate.submit(&cluster, &[&node_flags[0], &node_flags[1]]);
     let rank = gate.await_sole_process(0);
@@ -123,7 +132,7 @@ fn restored_data_directory_repeats_no_task_and_blocks_no_gang() {
     // The agent kills that job's rank, and the job is retried.
     rank.await_exit();
     gate.await_starts(0, 2);
-    gate.open(0);
+    gate.open(EXIT_SUCCESS);
     assert_eq!(cluster.wait(newer_job), 0);
     assert_eq!(attempt_cause_kinds(&cluster, newer_job), ["NodeLost", "Exited"]);
     let gang_job = cluster.submit(&["--nodes", "2", "--", "true"]);
@@ -135,7 +144,7 @@ fn restored_data_directory_repeats_no_task_and_blocks_no_gang() {
     let rank = gate.await_sole_process(0);
     cluster.kill("n1");
     cluster.restart_stopped();
-    gate.open(0);
+    gate.open(EXIT_SUCCESS);
     rank.await_exit();
     assert_eq!(cluster.wait(job), 0);
     assert_eq!(attempt_cause_kinds(&cluster, job), ["Exited"]);

@@ -95,7 +95,8 @@ fn restore_with_passphrase(cluster: &Cluster, keyless_backup: &str, backup_with_
 #[test]
 fn job_gets_its_secrets_and_no_file_response_or_command_line_reveals_them() {
     let cluster = Cluster::start_with_short_lease(1);
-    // The value is unique to this run, so that leftover files of earlier runs cannot match.
+    // The secret's value is a canary that the test searches for everywhere. It is unique to this
+    // run, so that leftover files of earlier runs cannot match.
     let canary = format!("canary-{}-of-{}", std::process::id(), cluster.home.path("").display());
     let canary = canary.replace('/', "_");
     let encodings = [canary.clone(), hex(canary.as_bytes())];
@@ -103,8 +104,8 @@ fn job_gets_its_secrets_and_no_file_response_or_command_line_reveals_them() {
     let secret_list = cluster.yard(&["secret", "ls", "-o", "json"]).run_ok();
     assert!(secret_list.stdout.contains("hub"), "{secret_list}");
 
-    let gate = Gate::new(&cluster, "held");
-    let report_file = cluster.home.path("told");
+    let gate = Gate::new(&cluster, "gated");
+    let report_file = cluster.home.path("report");
     let script = format!(
         "{{ stat -c %a \"$KEY\"; sha256sum < \"$KEY\"; printf %s \"$TOKEN\" | sha256sum; }} \
          > {}\n{}",
@@ -114,10 +115,11 @@ fn job_gets_its_secrets_and_no_file_response_or_command_line_reveals_them() {
     let job_file = cluster.home.work_dir().join("job.yaml");
     let indented_script: String = script.lines().map(|line| format!("  {line}\n")).collect();
     let secrets_field = "secrets: { KEY: hub, TOKEN: { secret: hub, as: env } }";
-    fs::write(&job_file, format!("{secrets_field}\nname: held\ncommand: |\n{indented_script}"))
+    fs::write(&job_file, format!("{secrets_field}\nname: gated\ncommand: |\n{indented_script}"))
         .unwrap();
     let job = cluster.submit(&["job.yaml"]);
-    gate.await_sole_process(0);
+    let rank = 0;
+    gate.await_sole_process(rank);
     let mut hasher = Sha256::default();
     hasher.update(canary.as_bytes());
     let hash = hex(&hasher.finish());
@@ -138,7 +140,8 @@ fn job_gets_its_secrets_and_no_file_response_or_command_line_reveals_them() {
     for process in process::processes_mentioning_path(&cluster.home.path("")) {
         assert!(!process.command_line().contains(&canary));
     }
-    gate.open(0);
+    let rank_exit_code = 0;
+    gate.open(rank_exit_code);
     assert_eq!(cluster.wait(job), 0);
 
     cluster.yard(&["secret", "rm", "hub"]).run_ok();

@@ -50,8 +50,8 @@ fn read_until_closed(case: &str, stream: &mut impl Read) -> Vec<u8> {
 
 /// Runs a job to completion, to show that a well-behaved client is still served.
 fn assert_still_serving(cluster: &Cluster) {
-    let args = [&["run"][..], &SMALL_JOB, &["--", "echo", "well"]].concat();
-    assert_eq!(cluster.yard(&args).run_ok().stdout, "well\n");
+    let args = [&["run"][..], &SMALL_JOB, &["--", "echo", "hello"]].concat();
+    assert_eq!(cluster.yard(&args).run_ok().stdout, "hello\n");
 }
 
 /// Accepts every server certificate: these tests check the server, not the client.
@@ -137,7 +137,7 @@ fn non_tls_connections_are_closed() {
         ("plain text", "hello\n".as_bytes()),
         ("HTTP/1.1", http1_request.as_bytes()),
         ("HTTP/2", http2_preface.as_bytes()),
-        ("rubbish", &random_bytes),
+        ("random bytes", &random_bytes),
         // A TLS record that is never completed times out like an idle connection.
         ("a long record", b"\x16\x03\x01\xff\xff"),
     ] {
@@ -174,7 +174,7 @@ fn garbage_after_the_handshake_closes_the_connection() {
     for identity_file in [None, Some(admin_identity.as_path())] {
         for (case, bytes) in [
             ("HTTP/1.1", &b"GET /metrics HTTP/1.1\r\nHost: yard\r\n\r\n"[..]),
-            ("rubbish", &[0xa5; 4096]),
+            ("garbage", &[0xa5; 4096]),
             // The HTTP/2 preface, then a frame that exceeds the maximum size.
             ("a long frame", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\xff\xff\xff\x04\0\0\0\0\0"),
         ] {
@@ -189,7 +189,8 @@ fn garbage_after_the_handshake_closes_the_connection() {
         assert_still_serving(&cluster);
     }
     // The coordinator speaks HTTP/1.1 only for downloads of the `yard` program, which need no
-    // certificate. So it closes an HTTP/1.1 connection that has one.
+    // client certificate. So it closes an HTTP/1.1 connection that presents a certificate. Without
+    // one, any other request gets the status 505, "HTTP Version Not Supported".
     for (identity_file, expected) in [(Some(admin_identity.as_path()), ""), (None, "HTTP/1.1 505")]
     {
         let mut stream = connect_tls(&cluster, identity_file, b"http/1.1");

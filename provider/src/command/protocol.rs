@@ -115,7 +115,7 @@ pub(super) fn parse<T: DeserializeOwned>(
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ReportedError {
-    #[serde(with = "Kind")]
+    #[serde(with = "FailureKindMirror")]
     kind: ProviderFailureKind,
     message: Box<str>,
 }
@@ -262,8 +262,11 @@ impl ListResult {
     pub(super) fn into_vms(self) -> Vec<ListedVm> {
         let to_listed_vm = |ListEntry { name, zone, state }| {
             if !(1..=NAME_BYTES_MAX).contains(&name.len()) || name.contains(char::is_control) {
-                let name = crate::text::head(&name, NAME_BYTES_MAX);
-                tracing::warn!(name, "ignoring a listed VM whose name no machine can have");
+                let truncated_name = crate::text::head(&name, NAME_BYTES_MAX);
+                tracing::warn!(
+                    name = truncated_name,
+                    "ignoring a listed VM whose name no machine can have"
+                );
                 return None;
             }
             let state = GetResult { state, reclaimed: false, error: None }.into_state();

@@ -42,6 +42,7 @@ pub(super) const CREDENTIAL_SERIAL_BYTES: usize = 17;
 
 /// The three CAs of a cluster, with their private keys.
 pub struct Authority {
+    /// The certificates of the CAs.
     trust: Trust,
     /// In the order of [`PrincipalKind::ALL`].
     issuers: [Issuer<'static, KeyPair>; 3],
@@ -54,7 +55,8 @@ pub struct Authority {
 pub struct IssuedCertificate {
     /// The certificate in DER.
     pub certificate: Vec<u8>,
-    /// The identity in the certificate.
+    /// The principal and validity period in the certificate, as the other end of a connection sees
+    /// them.
     pub peer: Peer,
 }
 
@@ -181,11 +183,11 @@ impl Authority {
     }
 
     /// Derives the token for a request deterministically, so that a retry gets the same token
-    /// although no secret is stored. `request_key` is not a secret: it is a byte string that must
-    /// identify the caller, the request and its purpose.
+    /// although no secret is stored. `request_identity` must identify the caller, the request and
+    /// its purpose; it need not be secret.
     #[must_use]
-    pub fn derive_token(&self, kind: TokenKind, request_key: &[u8]) -> Token {
-        Token::derive(kind, self.trust.fingerprint(), &self.token_key, request_key)
+    pub fn derive_token(&self, kind: TokenKind, request_identity: &[u8]) -> Token {
+        Token::derive(kind, self.trust.fingerprint(), &self.token_key, request_identity)
     }
 
     /// Issues a certificate for the key in `csr`. `server_names` are the DNS names and IP addresses
@@ -238,6 +240,7 @@ impl Authority {
             CertificateSigningRequestParams::from_der(&csr).map_err(IdentityError::ReadRequest)?;
         let algorithm = csr.public_key.algorithm();
         if *algorithm != rcgen::PKCS_ECDSA_P256_SHA256 && *algorithm != rcgen::PKCS_ED25519 {
+            // `WeakKey` stands for any unsupported type of key, even a strong one.
             return Err(IdentityError::WeakKey);
         }
         let issuer = &self.issuers[kind as usize];
@@ -365,7 +368,9 @@ fn check_key_matches(
     use x509_parser::prelude::{FromDer, X509Certificate};
     let parse_error = IdentityError::BadBundle("cannot parse a certificate");
     let Ok((_, certificate)) = X509Certificate::from_der(der) else { return Err(parse_error) };
-    if certificate.public_key().subject_public_key.data.as_ref() != key.public_key_raw() {
+    let is_other_key =
+        certificate.public_key().subject_public_key.data.as_ref() != key.public_key_raw();
+    if is_other_key {
         return Err(IdentityError::OtherKey(kind));
     }
     Ok(())

@@ -15,8 +15,8 @@ use tonic::transport::server::Connected;
 /// The client of a connection. tonic adds it to the extensions of every request.
 #[derive(Clone, Debug)]
 pub struct Caller {
-    /// The verified peer. `None` if the client presented no certificate. Such a client may only
-    /// join, log in or download the `yard` program.
+    /// The identity in the client's verified certificate. `None` if the client presented no
+    /// certificate. Such a client may only join, log in or download the `yard` program.
     pub peer: Option<Arc<Peer>>,
     /// The client's address, for audit records.
     pub address: SocketAddr,

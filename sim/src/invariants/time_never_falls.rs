@@ -1,5 +1,6 @@
 //! The cluster time never decreases and never runs ahead of true time (the simulator's own clock),
-//! whatever the leaders' clocks show. Part of guarantee P8 (see the parent module).
+//! whatever the leaders' clocks show. This is part of the guarantee that coordinators tolerate
+//! faulty clocks (P8 in the parent module's list).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
@@ -28,10 +29,10 @@ impl Invariant for TimeNeverFalls {
         // A leader adds the time that its own boot clock has counted, which can exceed true time
         // only by the clock's drift and by rounding.
         let true_now_ms = truth.now_us / 1_000;
-        // Twice the largest drift of a clock, which is a thousandth.
-        let clock_drift_ms = true_now_ms / 500;
-        let rounding_ms = 10;
-        if now_ms > true_now_ms + clock_drift_ms + rounding_ms {
+        // A clock drifts by at most 1/1000. Allow twice that.
+        let drift_allowance_ms = true_now_ms / 500;
+        let rounding_allowance_ms = 10;
+        if now_ms > true_now_ms + drift_allowance_ms + rounding_allowance_ms {
             return Err(format!("the cluster time is {now_ms} ms after only {true_now_ms} ms"));
         }
         self.latest_cluster_ms = now_ms;

@@ -24,7 +24,8 @@ use tokio::time::{MissedTickBehavior, interval};
 use yard_core::locality::{CacheEntry, LocalityKey};
 use yard_runtime::shutdown::CancellationToken;
 
-/// The target of this module's log lines. Log filters select it by this name.
+/// The target of this module's log lines. It keeps the module's former name, because log filters
+/// select it by that name.
 const LOG_TARGET: &str = "yard_agent::cache::keeper";
 
 /// How often the free disk space is checked.
@@ -49,15 +50,16 @@ struct ScanState {
     /// The measured sizes of the complete entries, by path.
     sizes: BTreeMap<PathBuf, MeasuredSize>,
     last_scan_at: Option<Instant>,
-    /// The modification time of the locality directory at the last scan.
+    /// The modification time, at the last scan, of the directory that stores the entries' locality
+    /// keys.
     last_locality_mtime: Option<SystemTime>,
 }
 
 /// The size of a complete cache entry, as of its last measurement.
 #[derive(Debug)]
 struct MeasuredSize {
-    /// The entry's inode and the time of its last use, which is 0 for an immutable entry. The entry
-    /// is measured again when either changes.
+    /// The entry's inode, and the time of its last use. The entry is measured again when either
+    /// changes. For an immutable entry, the time is always 0.
     inode_and_last_use: (u64, i64),
     bytes: u64,
 }
@@ -137,11 +139,11 @@ impl CacheManager {
             return;
         }
         scan_state.last_scan_at = Some(Instant::now());
-        // Read the keys before scanning the entries. In the other order, a new key could refer to
-        // an entry that the scan missed, and would be deleted as stale.
-        let recorded_keys = locality::read_recorded_keys(&self.paths);
+        // Read the locality keys before scanning the entries. In the other order, a new key could
+        // refer to an entry that the scan missed, and would be deleted as stale.
+        let locality_keys = locality::read_recorded_keys(&self.paths);
         let entries = scan_state.scan_entries(&cache_dir);
-        self.publish_locality(recorded_keys, &entries);
+        self.publish_locality(locality_keys, &entries);
         scan_state.last_locality_mtime = locality_mtime();
         if entries.is_empty() {
             return;
@@ -160,13 +162,13 @@ impl CacheManager {
 
     /// Publishes the locality keys of the largest cache entries and, up to the limit on keys, those
     /// of large code bundles.
-    fn publish_locality(&self, recorded_keys: locality::RecordedKeys, entries: &[ScannedEntry]) {
+    fn publish_locality(&self, locality_keys: locality::RecordedKeys, entries: &[ScannedEntry]) {
         let complete_entries = entries.iter().filter(|entry| entry.last_used_at_s > 0);
         let bytes_by_path = complete_entries.map(|entry| (&*entry.path, entry.bytes)).collect();
         let limits = (LOCALITY_BYTES_MIN, LOCALITY_KEYS_MAX);
         let mut contents = locality::retain_keys_of_largest_entries(
             &self.paths,
-            recorded_keys,
+            locality_keys,
             &bytes_by_path,
             limits,
         );
@@ -360,7 +362,8 @@ mod tests {
                 fs::File::options().write(true).open(entry.path().join(COMPLETE_MARKER)).unwrap();
             marker.set_modified(last_used_at).unwrap();
         }
-        // An assignment uses the first entry, and another process has locked the second.
+        // An assignment uses the first entry: the response to its cache request lists that entry's
+        // key. Another process has locked the second entry.
         let dummy_request = 1u8;
         let mut response_file =
             write_request(&paths.shim_dir(assignment_id(57)), CacheKind::Packages, &dummy_request)

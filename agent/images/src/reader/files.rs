@@ -1,5 +1,5 @@
-//! Handles requests for image files in the reader process, which has already switched to the job's
-//! user.
+//! Handles requests for image files in the *reader*, a child process of the agent that has already
+//! switched to the job's user.
 
 use super::program::ReplyWriter;
 use super::{ImageVolume, PIECE_BYTES, ReaderRequest};
@@ -96,6 +96,7 @@ pub(super) fn handle_request(
             send_archive_member(Path::new(path), Path::new(name), replies)
         }
         ReaderRequest::ReadFileStamp(path) => {
+            // A file's stamp is a text that changes whenever the file does.
             let path = image_or_index_file(Path::new(path));
             let metadata =
                 open_regular_file(&path)?.metadata().map_err(read_error_converter(&path))?;
@@ -143,8 +144,9 @@ fn image_or_index_file(path: &Path) -> PathBuf {
     if path.is_dir() { path.join("index.json") } else { path.into() }
 }
 
-/// Returns a function that converts a read error into a failure. Only an error of the storage
-/// counts as a failure of the source, which is retried.
+/// Returns a function that converts a read error into a failure. A missing, unreadable or corrupt
+/// file is the job's fault. Any other OS error is blamed on the storage that holds the file (the
+/// image's source), and is retried.
 fn read_error_converter(path: &Path) -> impl Fn(io::Error) -> ImageFailure {
     move |error| {
         let path = path.display();
@@ -192,8 +194,8 @@ fn send_file(path: &Path, replies: &mut ReplyWriter) -> Result<(), ImageFailure>
     for_each_piece(file, path, |piece| replies.send_data(piece))
 }
 
-/// Sends one member of an archive. A compressed archive allows no seeking, so it is read up to that
-/// member.
+/// Sends one file (a *member*) of a tar archive. A compressed archive allows no seeking, so it is
+/// read up to that member.
 fn send_archive_member(
     path: &Path,
     name: &Path,

@@ -1,8 +1,8 @@
 //! Path lookup in unpacked layers that are not mounted, by the rules of overlayfs.
 //!
-//! **Invariant:** no path that is passed to the kernel leads through a symlink of a layer. A name
-//! is looked up only in layers in which its parent is a directory, and only the agent can change a
-//! layer.
+//! **Invariant:** the kernel never follows a symlink that is in a layer. This holds because a name
+//! is looked up only in those layers in which its parent is a real directory, and because only the
+//! agent can change a layer.
 
 use rustix::fs::{XattrFlags, fsetxattr, lgetxattr};
 use rustix::io::Errno;
@@ -26,7 +26,7 @@ pub(super) struct VisibleFile {
     /// The path on the node, in the highest layer that has the file.
     pub(super) path: PathBuf,
     pub(super) metadata: Metadata,
-    /// For a directory: how many layers contribute entries.
+    /// For a directory: the number of layers whose entries are merged into it.
     pub(super) layer_count: usize,
 }
 
@@ -52,7 +52,7 @@ impl LayerStack {
                 };
                 let hides_lower = !metadata.is_dir() || is_opaque(&path);
                 layers.extend(metadata.is_dir().then_some(layer));
-                // The only devices in a layer are whiteouts.
+                // A character device in a layer is always a whiteout: the marker of a deleted file.
                 if visible_file.is_none() && !metadata.file_type().is_char_device() {
                     visible_file = Some((path, metadata));
                 }

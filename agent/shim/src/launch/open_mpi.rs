@@ -15,13 +15,14 @@ use yard_agent_sys::is_supported_pmix;
 
 const MPI_LIBRARY: &str = "libmpi.so.40";
 const PMIX_LIBRARY: &str = "libpmix.so.2";
-/// The MCA components for an external PMIx library, and for ranks that `mpirun` did not start.
+/// The MCA components that Open MPI 4.1 needs: one for an external PMIx library, and one for ranks
+/// that `mpirun` did not start.
 const REQUIRED_COMPONENTS: [&str; 2] = ["mca_pmix_ext3x.so", "mca_schizo_jsm.so"];
 /// The directories of MCA components, relative to an installation's library directory.
 const COMPONENT_DIRECTORIES: [&str; 2] = ["openmpi", "openmpi/lib/openmpi3"];
 
-/// An Open MPI installation for whose ranks the shim can run a PMIx server. Paths are as the job
-/// sees them.
+/// An Open MPI installation whose ranks can use the shim's PMIx server instead of `mpirun`. Paths
+/// are as the job sees them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ServableOpenMpi {
     /// The Open MPI library.
@@ -38,6 +39,7 @@ pub(super) fn find_servable_open_mpi(
     program: Option<&Path>,
     context: PathLookupContext<'_>,
 ) -> Option<ServableOpenMpi> {
+    // Maps a path as the job sees it to the path at which the shim can open it.
     let to_shim_path = context.to_shim_path;
     let is_file = |path: &Path| to_shim_path(path).is_some_and(|file| file.is_file());
     // List the directories in the search order of the dynamic loader.
@@ -57,6 +59,7 @@ pub(super) fn find_servable_open_mpi(
         }
     }
     let (directory, library) = directory_and_library?;
+    // Open MPI 5 links the PMIx library directly. Version 4.1 loads it through a component.
     let links_pmix = elf::needed_libraries(&library).iter().any(|name| name == PMIX_LIBRARY);
     let has_components = |dir: &&str| {
         REQUIRED_COMPONENTS.iter().all(|component| is_file(&directory.join(dir).join(component)))
@@ -75,11 +78,11 @@ pub(super) fn find_servable_open_mpi(
 /// The installation prefix of the first `mpirun` on the job's `PATH`, or `/usr` without one.
 fn installation_prefix(context: PathLookupContext<'_>) -> Option<PathBuf> {
     for path in candidate_paths("mpirun", context.search_path) {
-        let file = (context.to_shim_path)(Path::new(&path))?;
-        if file.is_file() {
-            // In `/usr/bin`, `mpirun` is a symlink to the selected installation, so use `file`,
-            // which is resolved. Elsewhere, keep the path as the job sees it.
-            let mpirun = if path.starts_with("/usr/bin/") { file } else { path.into() };
+        let resolved_path = (context.to_shim_path)(Path::new(&path))?;
+        if resolved_path.is_file() {
+            // `/usr/bin/mpirun` is a symlink to the selected installation, so use its resolved
+            // path. Elsewhere, keep the path as the job sees it.
+            let mpirun = if path.starts_with("/usr/bin/") { resolved_path } else { path.into() };
             return Some(mpirun.parent()?.parent()?.to_path_buf());
         }
     }

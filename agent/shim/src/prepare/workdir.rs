@@ -21,24 +21,27 @@ impl Step for ChooseWorkdir {
         let submit_directory = sandbox.input.assignment.submit_dir.as_ref().map(Path::new);
         let base_directory =
             code_directory.as_deref().or(submit_directory).unwrap_or(&sandbox.scratch_dir);
-        let workdir = sandbox.launch.workdir.as_deref();
-        let path = workdir
-            .map_or_else(|| base_directory.to_path_buf(), |workdir| base_directory.join(workdir));
-        let is_in_code = code_directory.is_some_and(|directory| path.starts_with(directory));
-        if is_in_code || sandbox.launch.image.is_some() {
+        let configured_workdir = sandbox.launch.workdir.as_deref();
+        let workdir_path = configured_workdir.map_or_else(
+            || base_directory.to_path_buf(),
+            |configured_workdir| base_directory.join(configured_workdir),
+        );
+        let is_in_code_directory =
+            code_directory.is_some_and(|directory| workdir_path.starts_with(directory));
+        if is_in_code_directory || sandbox.launch.image.is_some() {
             // At this step, the code is not yet unpacked and the image not yet mounted. So the
             // directory is only checked when a process starts in it.
-            sandbox.workdir = c_string(&path.to_string_lossy())?;
+            sandbox.workdir = c_string(&workdir_path.to_string_lossy())?;
             return Ok(());
         }
-        match path.metadata() {
+        match workdir_path.metadata() {
             // Volumes are mounted by a later step.
-            _ if sandbox.is_on_volume(&path) => {}
+            _ if sandbox.is_on_volume(&workdir_path) => {}
             Ok(metadata) if metadata.is_dir() => {}
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {}
-            Ok(_) | Err(_) => return Err(sandbox.missing_workdir_error(&path)),
+            Ok(_) | Err(_) => return Err(sandbox.missing_workdir_error(&workdir_path)),
         }
-        sandbox.workdir = c_string(&path.to_string_lossy())?;
+        sandbox.workdir = c_string(&workdir_path.to_string_lossy())?;
         Ok(())
     }
 }

@@ -111,6 +111,7 @@ impl Shim {
             Trigger::Periodic => {
                 running_task.timed_requests.last_periodic_run_time_ms =
                     now_ms - running_task.started_at_ms;
+                // The request file names this reason after the job field `checkpoint.every`.
                 self.request_checkpoint_or_log("every");
             }
         }
@@ -147,7 +148,8 @@ impl Shim {
         let (Some(sandbox), Some(running_task)) = (&self.sandbox, &self.running_task) else {
             return Ok(0);
         };
-        let task = sandbox.input.chain.tasks().nth(running_task.position as usize);
+        let position_in_chain = running_task.position as usize;
+        let task = sandbox.input.chain.tasks().nth(position_in_chain);
         let is_selected = |range: TaskRange| task.is_some_and(|(task, _)| range.contains(task));
         if !tasks.is_none_or(is_selected) {
             return Ok(0);

@@ -10,14 +10,16 @@ use yard_proto::internal::{AssignmentRef, AssignmentSample, RankSample, SampleLi
 
 /// Sends the latest sample of each running assignment, and skips the others.
 pub(super) async fn handle_request(
-    shared: &Arc<SessionState>,
+    session_state: &Arc<SessionState>,
     request: SamplesWant,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
     let mut samples = Vec::new();
     for assignment_ref in request.assignments.into_iter().take(ASSIGNMENTS_PER_REQUEST_MAX) {
-        let attempt_ref = AttemptRef::new(shared, Some(assignment_ref))?;
-        let Some(usage_report) = shared.usage_sampler.query_usage(attempt_ref.assignment_id) else {
+        let local_attempt = AttemptRef::new(session_state, Some(assignment_ref))?;
+        let Some(usage_report) =
+            session_state.usage_sampler.query_usage(local_attempt.assignment_id)
+        else {
             continue;
         };
         let rates = usage_report.rates;
@@ -33,10 +35,11 @@ pub(super) async fn handle_request(
             cpu_milli: rates.map(|rates| rates.cpu_milli),
             memory_bytes: usage.memory_bytes,
             memory_peak_bytes: usage.memory_peak_bytes,
+            // An I/O rate is sent only if its byte counter is available.
             read_bytes_per_s: usage.read_bytes.and(rates).map(|rates| rates.read_bytes_per_s),
             write_bytes_per_s: usage.written_bytes.and(rates).map(|rates| rates.write_bytes_per_s),
             log_bytes_per_s: rates.map(|rates| rates.log_bytes_per_s),
-            // `processes` and `gpus` are counts.
+            // Despite their names, `processes` and `gpus` are counts, not lists.
             processes: usage.process_count,
             // The protocol calls the time without any activity `silent_ms`.
             silent_ms: usage_report.idle_ms,

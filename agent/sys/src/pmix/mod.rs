@@ -336,7 +336,8 @@ unsafe fn copy_bytes(data: *const c_char, len: usize) -> Vec<u8> {
     unsafe { std::slice::from_raw_parts(data.cast::<u8>(), len) }.to_vec()
 }
 
-/// The callbacks that the library calls, on its own thread.
+/// The callbacks that the library calls, on its own thread. The fields follow the C library's
+/// struct, in which `client_connected2` supersedes `client_connected`.
 static CALLBACKS: ServerCallbacks = ServerCallbacks {
     client_connected: None,
     finalized: on_finalized,
@@ -424,7 +425,8 @@ extern "C" fn on_fence(
     SUCCESS
 }
 
-/// Called when a local rank needs the data that a rank of another node has published.
+/// Called when a local rank needs the data that a rank of another node has published. PMIx calls
+/// this a "direct modex" (module exchange).
 extern "C" fn on_direct_modex(
     process: *const ProcessId,
     _: *const c_void,

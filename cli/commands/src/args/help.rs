@@ -165,8 +165,9 @@ mod tests {
 
     /// Parses a command line that must fail. Clap also returns the help text as an error.
     fn parse_error(line: &str) -> clap::Error {
-        // The two versions do not matter here.
-        Cli::parse_arguments("1", "1", line.split(' ').map(OsString::from)).unwrap_err()
+        let (version, long_version) = ("1", "1");
+        Cli::parse_arguments(version, long_version, line.split(' ').map(OsString::from))
+            .unwrap_err()
     }
 
     /// Extracts the arguments of each `yard` command from a shell line, which may have single
@@ -205,6 +206,7 @@ mod tests {
                 .map(|argument| (argument.get_id().as_str(), argument.get_help()));
             for (name, help) in arguments.chain([("", command.get_about())]) {
                 let help = help.map(ToString::to_string).unwrap_or_default();
+                // A help text must exist, and must not begin by referring to the previous one.
                 let first_word = help.split(' ').next().unwrap();
                 assert!(
                     !["", "It", "Its", "Of"].contains(&first_word),

@@ -29,7 +29,9 @@ fn render_page() -> String {
         for name in command_names() {
             let commands = command_and_descendants(root.find_subcommand(name).unwrap(), name);
             sections.extend(
-                commands.iter().map(|(path, command)| render_command_section(path, command)),
+                commands
+                    .iter()
+                    .map(|(command_path, command)| render_command_section(command_path, command)),
             );
         }
     }
@@ -42,13 +44,14 @@ fn render_page() -> String {
     blocks.join("\n")
 }
 
-fn render_command_section(path: &str, command: &Command) -> String {
-    let heading_marker = if path.contains(' ') { "####" } else { "###" };
+/// Renders the section of one command. `command_path` is its full name, such as `node drain`.
+fn render_command_section(command_path: &str, command: &Command) -> String {
+    let heading_marker = if command_path.contains(' ') { "####" } else { "###" };
     let usage = command.clone().render_usage().to_string();
     let usage_lines: Vec<&str> =
         usage.trim_start_matches("Usage:").lines().map(str::trim).collect();
     let mut blocks = vec![
-        format!("{heading_marker} yard {path}\n"),
+        format!("{heading_marker} yard {command_path}\n"),
         format!("{}.\n", summary(command)),
         format!("```text\n{}\n```\n", usage_lines.join("\n")),
     ];
@@ -56,7 +59,7 @@ fn render_command_section(path: &str, command: &Command) -> String {
         !argument.is_global_set() && !argument.is_hide_set() && argument.get_id() != "help"
     };
     blocks.extend(render_argument_table(command.get_arguments().filter(is_listed)));
-    blocks.extend(examples(path).map(|text| format!("```sh\n{text}\n```\n")));
+    blocks.extend(examples(command_path).map(|text| format!("```sh\n{text}\n```\n")));
     blocks.join("\n")
 }
 

@@ -25,6 +25,7 @@ pub(crate) async fn diff(session: &Session, args: &DiffArgs) -> Result<u8, Failu
     let mut differences = diff::compare(&sides);
     let [first, second] = &sides;
     let both_code_refs = first.details.code.as_ref().zip(second.details.code.as_ref());
+    // `tree` is the hash that identifies the uploaded files.
     let has_different_code =
         both_code_refs.is_some_and(|(first_code, second_code)| first_code.tree != second_code.tree);
     if !args.no_code && has_different_code {
@@ -36,7 +37,8 @@ pub(crate) async fn diff(session: &Session, args: &DiffArgs) -> Result<u8, Failu
         }
     }
     let is_table = matches!(session.format, Format::Table | Format::Wide);
-    session.print_list(&diff::listing(&sides, &differences, is_table))?;
+    let difference_list = diff::listing(&sides, &differences, is_table);
+    session.print_list(&difference_list)?;
     if is_table {
         print_to_stdout(&diff::render_patches(&differences))?;
     }

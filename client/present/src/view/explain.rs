@@ -1,8 +1,9 @@
 //! The output of `yard why`: why a task is in its current state, and what to do next.
 //!
-//! In the API, `outlook` says whether a pending task can start, and `progress` is the status of an
-//! unfinished attempt. The API uses `silent` for stalled, `granted` for scheduled, and `shares` for
-//! assignments.
+//! In the API, `outlook` says whether a pending task can start, `changes` are the changes to the
+//! job or the cluster that would let it start, and `progress` is the status of an unfinished
+//! attempt. The API uses `silent` for stalled, `unheard` for unreachable, `granted` for scheduled,
+//! and `shares` for assignments.
 
 use super::constraint;
 use super::remark::Remark;
@@ -96,8 +97,8 @@ fn build_blocks(response: &v1::ExplainResponse) -> Vec<Block> {
         });
     }
     blocks.extend(explanation.start.iter().flat_map(super::start::estimate_blocks));
-    // The changes come after the remarks. In the other order, the remarks would read as further
-    // changes.
+    // The suggested changes are listed after the remarks. In the other order, the remarks would
+    // read as further suggestions.
     if explanation.outlook == v1::Outlook::Waits as i32 && !explanation.changes.is_empty() {
         blocks.push(Block::Statement("any of these would let it start immediately:".into()));
         for change in &explanation.changes {
@@ -143,7 +144,8 @@ fn sanitized_item(text: &str) -> Block {
     Block::Item(text::sanitize(text))
 }
 
-/// The coordinator's text for a change, or this client's wording if the coordinator sent none.
+/// The coordinator's text for a suggested change, or this client's wording if the coordinator sent
+/// none.
 pub(crate) fn change_text(change: &v1::Change) -> String {
     match (change.text.as_str(), &change.what) {
         ("", Some(kind)) => constraint::describe_change(kind),
@@ -204,7 +206,8 @@ fn push_attempt_status(blocks: &mut Vec<Block>, progress: &v1::ProgressReport, n
             stuck_processes.node
         )));
     }
-    for delayed_export in &progress.late {
+    let delayed_log_exports = &progress.late;
+    for delayed_export in delayed_log_exports {
         let description = text::sanitize(&delayed_export.text);
         blocks.push(Block::Detail(format!(
             "output does not arrive from {}: {description}",
@@ -251,7 +254,8 @@ fn push_stall_details(blocks: &mut Vec<Block>, progress: &v1::ProgressReport, no
             "no rank wrote, computed or moved anything for {duration}, since {stalled_at}"
         )));
     }
-    if let Some(kill_at_ms) = progress.stall_cluster_ms {
+    let stall_deadline_ms = progress.stall_cluster_ms;
+    if let Some(kill_at_ms) = stall_deadline_ms {
         let remaining_time = text::duration(kill_at_ms.saturating_sub(now.cluster_ms));
         blocks
             .push(Block::Detail(format!("the attempt is killed in {remaining_time} (stall.kill)")));
@@ -260,13 +264,13 @@ fn push_stall_details(blocks: &mut Vec<Block>, progress: &v1::ProgressReport, no
         let nodes = progress.silent_nodes.join(", ");
         blocks.push(Block::Detail(format!("all ranks on {nodes} are stalled; others are not")));
     }
-    let Some(contrast) = &progress.contrast else { return };
-    let ranks: Vec<String> = contrast.ranks.iter().map(describe_stalled_rank).collect();
+    let Some(outliers) = &progress.contrast else { return };
+    let ranks: Vec<String> = outliers.ranks.iter().map(describe_stalled_rank).collect();
     let ranks = ranks.join(", ");
-    let rank_count = contrast.ranks_known;
-    match v1::RankContrastKind::try_from(contrast.kind) {
+    let rank_count = outliers.ranks_known;
+    match v1::RankContrastKind::try_from(outliers.kind) {
         Ok(v1::RankContrastKind::FellSilentFirst) => {
-            let lead_time = text::duration(contrast.lead_ms);
+            let lead_time = text::duration(outliers.lead_ms);
             blocks.push(Block::Detail(format!(
                 "first to stall was {ranks}, {lead_time} before the next of {rank_count}"
             )))
@@ -368,7 +372,8 @@ pub fn json_value(response: &v1::ExplainResponse) -> Value {
     to_value(json::Explanation::from(response))
 }
 
-// Former names, which released programs use.
+// Aliases under the functions' former names, for programs that were written against earlier
+// releases.
 #[doc(hidden)]
 pub use self::{
     describe_slow_step as step, json_value as value, render_without_headline as details,

@@ -1,4 +1,5 @@
-//! Agents that are older than the coordinators, and the features that they lack.
+//! The problems (*findings*) that `yard doctor` reports about agents that are older than the
+//! coordinators, and so lack some capabilities.
 
 use super::doctor::{Finding, finding};
 use crate::text;
@@ -10,13 +11,13 @@ use yard_proto::v1;
 const NAMES_MAX: usize = 16;
 
 /// One finding for each agent version that is older than `coordinator_version`. Patch releases add
-/// no features, so only the major and minor numbers are compared.
+/// no capabilities, so only the major and minor numbers are compared.
 #[must_use]
 pub fn findings(nodes: &[v1::Node], coordinator_version: &str) -> Vec<Finding> {
     let major_minor =
         |version: &str| parse_version(version).map(|[major, minor, _]| (major, minor));
     let coordinator_release = major_minor(coordinator_version);
-    // The key is an agent version, and the features that those agents lack.
+    // The key is an agent version, and the descriptions of the capabilities that those agents lack.
     let mut node_names_by_version: BTreeMap<(&str, Vec<&str>), Vec<&str>> = BTreeMap::new();
     for node in nodes {
         let agent_release = major_minor(&node.agent_version);
@@ -25,20 +26,20 @@ pub fn findings(nodes: &[v1::Node], coordinator_version: &str) -> Vec<Finding> {
         }
         let is_reported =
             |name: &str| node.capabilities.iter().any(|capability| capability.name == name);
-        let missing_features = KNOWN_CAPABILITIES.iter().filter(|feature| {
-            let first_release = major_minor(feature.since);
+        let missing_capabilities = KNOWN_CAPABILITIES.iter().filter(|capability| {
+            let first_release = major_minor(capability.since);
             agent_release < first_release
                 && first_release <= coordinator_release
-                && !is_reported(feature.name)
+                && !is_reported(capability.name)
         });
-        // `allows` describes the feature for people.
-        let missing_features = missing_features.map(|feature| feature.allows).collect();
+        let missing_capabilities =
+            missing_capabilities.map(|capability| capability.allows).collect();
         node_names_by_version
-            .entry((node.agent_version.as_str(), missing_features))
+            .entry((node.agent_version.as_str(), missing_capabilities))
             .or_default()
             .push(&node.name);
     }
-    let to_finding = |((agent_version, missing_features), names): (
+    let to_finding = |((agent_version, missing_capabilities), names): (
         (&str, Vec<&str>),
         Vec<&str>,
     )| {
@@ -51,8 +52,9 @@ pub fn findings(nodes: &[v1::Node], coordinator_version: &str) -> Vec<Finding> {
             "agent version {agent_version} is older than {coordinator_version}, on {count}: \
              {node_list}"
         );
-        if !missing_features.is_empty() {
-            problem += &format!(". That version does not support: {}", missing_features.join("; "));
+        if !missing_capabilities.is_empty() {
+            problem +=
+                &format!(". That version does not support: {}", missing_capabilities.join("; "));
         }
         let fix = format!(
             "install yard {coordinator_version} on these nodes, and restart their agents; running \

@@ -1,4 +1,7 @@
 //! The messages of the consistency check, encoded as CBOR with numbered fields.
+//!
+//! For hashing, the state is divided into fixed parts, called *slices*. A *scan* hashes a range of
+//! them.
 
 use crate::limits::{MEMBER_MESSAGE_BYTES_MAX, RECENT_SCANS_MAX, SLICES_PER_SCAN_MAX};
 use crate::raft::Ack;
@@ -19,7 +22,8 @@ pub(crate) struct StateHashes {
     /// The hash over the replies and events of all commands applied so far.
     #[n(2)]
     pub(crate) history_hash: u64,
-    /// The rolling digest of the state's records.
+    /// The rolling hash of the state's records themselves, which covers a few more of them with
+    /// each command.
     #[n(3)]
     pub(crate) digest: u64,
     /// The number of the hash schema, which changes only with the feature level.
@@ -35,15 +39,15 @@ impl StateHashes {
 
     /// The hashes of `state`, whose last applied entry is `index`.
     pub(crate) fn from_state(index: LogIndex, state: &State) -> StateHashes {
-        let level = state.feature_level;
+        let feature_level = state.feature_level;
         let history_hash = state.history_hash;
         let digest = state.digest.hash;
-        let schema = state.schema().number;
-        StateHashes { index, feature_level: level, history_hash, digest, schema_number: schema }
+        let schema_number = state.schema().number;
+        StateHashes { index, feature_level, history_hash, digest, schema_number }
     }
 }
 
-/// A request to hash a range of slices (fixed parts) of the state.
+/// A request for a scan: to hash a range of slices of the state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct ScanRequest {
     /// The state is hashed as it is right after this entry.

@@ -29,12 +29,14 @@ impl Api {
         }
         self.history.flush().await;
         let scopes = view.history_scopes(ALL_WORKSPACES)?;
-        let lookup = self.history.read(move |db| match db.job(JobId(id), &scopes)? {
-            Some(record) => Ok(Ok(record)),
-            None => db.absence_reason(JobId(id), &scopes).map(Err),
-        });
-        match lookup.await? {
+        let record_or_absence_reason =
+            self.history.read(move |db| match db.job(JobId(id), &scopes)? {
+                Some(record) => Ok(Ok(record)),
+                None => db.absence_reason(JobId(id), &scopes).map(Err),
+            });
+        match record_or_absence_reason.await? {
             Ok(record) => Ok(Some(record)),
+            // The history has no trace of the job that the caller may see.
             Err(None) => Ok(None),
             Err(Some(AbsenceReason::Evicted)) => {
                 let message = format!(
@@ -55,7 +57,7 @@ impl Api {
     }
 
     /// Fails if the job is archived or evicted, with an error that explains why it has no logs or
-    /// files.
+    /// files. If the history cannot be read, the check passes.
     pub(crate) async fn check_not_archived(&self, view: &View, id: u64) -> Result<(), Refusal> {
         match self.find_archived_job(view, id).await {
             Ok(Some(_)) => {}
@@ -78,12 +80,13 @@ impl Api {
         let newest_first = request.newest_first;
         let rows_max = page::rows_max(request.page.as_ref());
         let after_id = page::after_number::<u64>(request.page.as_ref())?;
-        let ids = if newest_first {
+        let id_range = if newest_first {
             0..after_id.unwrap_or(u64::MAX)
         } else {
             after_id.map_or(0, |id| id.saturating_add(1))..u64::MAX
         };
-        if request.mine {
+        let wants_only_own_jobs = request.mine;
+        if wants_only_own_jobs {
             request.owner = view.user_name();
         }
         let window_start_wall_ms = request
@@ -93,11 +96,11 @@ impl Api {
         let job_query = JobQuery {
             scopes: view.history_scopes(&request.workspace)?,
             request,
-            id_range: ids,
+            id_range,
             rows_max,
         };
         let backlog_warning = self.history.flush().await;
-        let query = self.history.read(move |db| {
+        let pending_read = self.history.read(move |db| {
             let JobQuery { scopes, request, .. } = &job_query;
             let until_wall_ms = request.ended_until_wall_ms.unwrap_or(u64::MAX);
             let last_evicted_wall_ms = db.last_evicted_job_end_wall_ms(
@@ -107,7 +110,7 @@ impl Api {
             )?;
             Ok((db.query_jobs(&job_query)?, last_evicted_wall_ms))
         });
-        let (archived_jobs, loss_warning) = match query.await {
+        let (archived_jobs, loss_warning) = match pending_read.await {
             Ok((archived_jobs, last_evicted_wall_ms)) => {
                 (archived_jobs, last_evicted_wall_ms.map(eviction_warning))
             }
@@ -157,20 +160,23 @@ impl Api {
             let message = format!("only its owner or an operator can remove job {id}");
             return Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message));
         }
-        let audit = v1::AuditRecord {
+        let audit_entry = v1::AuditRecord {
             wall_ms: self.env.wall_ms(),
             user: view.user_name(),
             action: "remove".into(),
             object: format!("job {id}"),
             ..Default::default()
         };
-        let removal = jobs::removal_record(id, view.now_ms());
-        let audit = HistoryRecord {
-            key: format!("audit/{}", removal.key),
-            what: Some(RecordPayload::Audit(audit)),
-            ..removal
+        let removal_record = jobs::removal_record(id, view.now_ms());
+        let audit_record = HistoryRecord {
+            key: format!("audit/{}", removal_record.key),
+            what: Some(RecordPayload::Audit(audit_entry)),
+            ..removal_record
         };
-        self.history.put([removal, audit].into()).await.map_err(Refusal::unavailable)?;
+        self.history
+            .put([removal_record, audit_record].into())
+            .await
+            .map_err(Refusal::unavailable)?;
         Ok(v1::RemoveJobResponse { applied_index: view.applied_index(), ..Default::default() })
     }
 }
@@ -193,7 +199,8 @@ impl View {
         }
     }
 
-    /// One page of an archived job's task runs: ranges of consecutive tasks with the same status.
+    /// One page of an archived job's tasks. They are grouped into *runs*: ranges of consecutive
+    /// tasks with the same status.
     pub(crate) fn archived_tasks(
         &self,
         record: JobRecord,

@@ -24,8 +24,8 @@ use yard_proto::internal::{ImageWant, image_want, member_data};
 use yard_proto::v1::image_service_server::ImageService;
 use yard_proto::{internal, v1};
 
-/// How long a node's call waits for the *resolver*: the one node of an attempt that queries the
-/// registry for the image's digest.
+/// How long a request for an attempt's pinned digest waits for the *resolver*: the one node of the
+/// attempt that queries the registry for the image's digest.
 const RESOLVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The first interval for polling whether the resolver has pinned a digest. It doubles each time.
 const PIN_POLL_INTERVAL_MIN: Duration = Duration::from_millis(2);
@@ -40,10 +40,11 @@ serve!(ImageService [PullStream = v1::PullImageResponse] {
 });
 
 impl Api {
-    /// Returns an attempt's pinned digest to one of its nodes. If there is no pin yet, the digest
-    /// in the request becomes the pin. If the request has no digest either, neither has the
-    /// response. Then, if `is_awaited` is set, the resolver is still working and the node calls
-    /// again; otherwise the node queries the registry itself.
+    /// Returns an attempt's pinned digest to one of its nodes.
+    ///
+    /// If there is no pin yet, the digest in the request becomes the pin. If the request has none,
+    /// the response may have none either. The node must then call again if `is_resolver_pending` is
+    /// set, and otherwise query the registry itself.
     pub(crate) async fn pin_attempt_image(
         &self,
         node: NodeId,
@@ -53,7 +54,8 @@ impl Api {
         let (_, mut state) = self.raft.state();
         if !has_assignment_on(&state, allocation, node) {
             // The local state may be behind, so catch up before refusing.
-            state = self.fresh_state(LogIndex(0)).await?;
+            let min_index = LogIndex(0);
+            state = self.fresh_state(min_index).await?;
         }
         if !has_assignment_on(&state, allocation, node) {
             return Err(Refusal::not_found("assignment", allocation));
@@ -115,14 +117,15 @@ impl Api {
         }
         self.sessions.for_each_node_details(|node, report| {
             let Some(node) = state.nodes.get(node).filter(|node| node.pool == id) else { return };
-            for check in &report.pool_images {
-                let status = statuses.iter_mut().find(|status| status.reference == check.reference);
+            for image_report in &report.pool_images {
+                let status =
+                    statuses.iter_mut().find(|status| status.reference == image_report.reference);
                 let Some(status) = status else { continue };
                 status.checked_nodes += 1;
-                if !check.problem.is_empty() {
+                if !image_report.problem.is_empty() {
                     status.failed_nodes += 1;
                     status.node = node.name.to_string();
-                    status.problem = check.problem.clone();
+                    status.problem = image_report.problem.clone();
                 }
             }
         });
@@ -130,12 +133,13 @@ impl Api {
         statuses
     }
 
-    /// Returns the cluster's credentials for a registry to a node.
+    /// Returns the cluster's *login* for a registry, which is its stored credentials, to a node.
     pub(crate) async fn read_registry_login(
         &self,
         request: &internal::RegistryLoginRequest,
     ) -> Result<internal::RegistryLoginResponse, Refusal> {
-        let state = self.fresh_state(LogIndex(0)).await?;
+        let min_index = LogIndex(0);
+        let state = self.fresh_state(min_index).await?;
         let key = SecretName::of_registry(&request.host);
         let login = match state.secrets.get(&key) {
             Some(secret) => Some(secrets::unseal(self, &key, secret).await?),

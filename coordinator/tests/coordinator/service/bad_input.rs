@@ -8,7 +8,7 @@ use tonic::body::Body;
 use tonic::codegen::{Service as _, http};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
-use yard_proto::convert::error::Refused;
+use yard_proto::convert::error::Refused as RefusalDetails;
 use yard_proto::v1;
 use yard_proto::v1::holder_service_client::HolderServiceClient;
 
@@ -19,17 +19,18 @@ async fn all_problems_of_a_job_file_are_reported_together() {
     let spec = "name: 'a b'\ncommnd: x\nresources: { gpus: many }\nnodes: -1\n";
     let error = admin.submit(spec).await.unwrap_err();
     assert_eq!(error.code(), Code::InvalidArgument);
-    let problems = Refused::read(&error).problems.unwrap().problems;
+    let problems = RefusalDetails::read(&error).problems.unwrap().problems;
     let fields: Vec<&str> = problems.iter().map(|problem| problem.field.as_str()).collect();
     for field in ["name", "commnd", "nodes"] {
         assert!(fields.contains(&field), "{field} is not among {fields:?}");
     }
     let misspelling_problem = problems.iter().find(|problem| problem.field == "commnd").unwrap();
-    assert_eq!((misspelling_problem.nearest.as_str(), misspelling_problem.line), ("command", 2));
+    let suggested_field = misspelling_problem.nearest.as_str();
+    assert_eq!((suggested_field, misspelling_problem.line), ("command", 2));
 
     let error = admin.submit("name: a\nqueue: nihgt\npool: x\ncommand: x\n").await.unwrap_err();
     assert_eq!(error.code(), Code::NotFound);
-    let problems = Refused::read(&error).problems.unwrap().problems;
+    let problems = RefusalDetails::read(&error).problems.unwrap().problems;
     assert_eq!(problems.len(), 2, "both names are unknown: {problems:?}");
 
     let response = admin.jobs.list(v1::ListJobsRequest::default()).await.unwrap().into_inner();
@@ -74,6 +75,7 @@ async fn unknown_or_malformed_ids_are_reported() {
     assert_eq!(admin.jobs.list(list_request).await.unwrap_err().code(), Code::InvalidArgument);
     let after_key = usize::MAX.to_string();
     let page = Some(v1::Page { after_key, ..Default::default() });
+    // `HolderService` manages queues, pools and workspaces, and their limits.
     let mut config_client = HolderServiceClient::new(admin.channel.clone());
     let limits_response = config_client.list_limits(v1::ListLimitsRequest { page }).await.unwrap();
     assert!(limits_response.into_inner().limits.is_empty(), "a page after the end is empty");
@@ -283,8 +285,9 @@ async fn retried_request_creates_one_token() {
     );
     let token = token_text(&first_response.token).parse().unwrap();
     crate::service::agent::join(&cluster, &token, "n1").await.unwrap();
+    let lifetime_ms = 60_000;
     let conflicting_request =
-        v1::CreateJoinTokenRequest { life_ms: 60_000, ..join_token_request.clone() };
+        v1::CreateJoinTokenRequest { life_ms: lifetime_ms, ..join_token_request.clone() };
     let error = admin.nodes.create_join_token(conflicting_request).await.unwrap_err();
     assert_eq!(error.code(), Code::AlreadyExists, "{error}");
     let new_request = v1::CreateJoinTokenRequest { request_id: request_id(), ..join_token_request };
@@ -296,7 +299,7 @@ async fn retried_request_creates_one_token() {
     let login_token_request = v1::CreateLoginTokenRequest {
         request_id: request_id(),
         user: "ada".into(),
-        life_ms: 60_000,
+        life_ms: lifetime_ms,
     };
     let first_response =
         admin.users.create_login_token(login_token_request.clone()).await.unwrap().into_inner();

@@ -1,5 +1,8 @@
-//! Limits on the fields of provisioning commands. User input beyond a limit is rejected; a
-//! provider's text is truncated, so that its observation still takes effect.
+//! Limits on the fields of provisioning commands. User input beyond a limit is rejected. Text from
+//! a provider is truncated instead, so that the command that reports it still takes effect.
+//!
+//! The field names in rejections are hashed, so they never change. Some differ from the Rust
+//! fields: `keep_ms_max` is `unsaved_data_timeout_ms`, and `servers` is `coordinator_addresses`.
 
 use crate::apply::QUOTED_CHARS_MAX;
 use crate::apply::validation::{check_duration_range, check_max_bytes, check_range};
@@ -16,8 +19,8 @@ use crate::provision::{
     is_valid_machine_name,
 };
 
-/// The maximum length of each field of a service instance. It is this large because `account` may
-/// be a path.
+/// The maximum length of each field of a service instance. It is this large because the `account`
+/// field, which identifies the provider's cloud account, may be a path.
 const INSTANCE_FIELD_BYTES_MAX: usize = 4_608;
 /// The maximum number of capabilities in a shape's description.
 const SHAPE_CAPABILITIES_MAX: usize = 256;

@@ -1,4 +1,5 @@
-//! The `local` driver in `yard dev`, and the example of the `command` driver.
+//! Two drivers of the provider service: `local`, which `yard dev` uses, and `command`, which runs
+//! an operator's program, here the example provider.
 
 use super::{await_machines, create_local_pool, local_agent, local_vms, machines, subdirectories};
 use crate::documents::repository_root;
@@ -8,8 +9,8 @@ use crate::world::{Cluster, SMALL_JOB, await_true, process};
 use std::fs;
 use std::path::Path;
 
-/// Adds the provider service `cloud`. Its `command` driver runs `script`, with the arguments that
-/// the example provider takes.
+/// Adds a provider service named `cloud`, with the `command` driver. That driver runs `script`,
+/// which must take the same arguments as the example provider.
 pub(super) fn add_command_service(cluster: &Cluster, script: &Path) {
     let directory = cluster.dev_path("cloud");
     let vms_directory = cluster.home.path("vms");
@@ -30,7 +31,7 @@ pub(super) fn add_command_service(cluster: &Cluster, script: &Path) {
         .run_ok();
 }
 
-/// Starts an instance of the service `cloud`. A failing test prints its log.
+/// Starts an instance of the service `cloud`. Its log is printed if the test fails.
 pub(super) fn start_command_service(cluster: &Cluster) -> RunningCommand {
     let [config_file, log_file] =
         ["cloud.toml", "cloud.log"].map(|name| cluster.dev_path(name).display().to_string());
@@ -45,9 +46,10 @@ fn local_machines_survive_restarts_and_leave_nothing_behind() {
     create_local_pool(&cluster, "p", &["--max", "1"]);
     let gate = Gate::new(&cluster, "job");
     let job = gate.submit(&cluster, &["--pool", "p"]);
-    let rank = gate.await_sole_process(0);
-    let first_machine = await_machines(&cluster, "p", 1, "Busy").remove(0);
-    let node_resources = &cluster.json(&["node", "show", &first_machine])["amounts"];
+    let rank = 0;
+    let rank_process = gate.await_sole_process(rank);
+    let first_machine_name = await_machines(&cluster, "p", 1, "Busy").remove(0);
+    let node_resources = &cluster.json(&["node", "show", &first_machine_name])["amounts"];
     assert_eq!(
         (&node_resources["cpu_milli"], &node_resources["memory_bytes"]),
         (&1_000.into(), &(512 << 20).into())
@@ -56,15 +58,16 @@ fn local_machines_survive_restarts_and_leave_nothing_behind() {
     assert!(!local_vms(&cluster)[0].join("token").exists());
 
     // The machine outlives its provider, and the restarted provider detects when the machine dies.
-    let agent = local_agent(&cluster, &first_machine);
+    let agent = local_agent(&cluster, &first_machine_name);
     cluster.kill("provider-local");
     cluster.restart_stopped();
-    assert!(agent.is_alive() && rank.is_alive());
+    assert!(agent.is_alive() && rank_process.is_alive());
     agent.kill();
-    gate.await_starts(0, 2);
-    assert!(!rank.is_alive(), "a rank outlived its machine");
-    let second_machine = await_machines(&cluster, "p", 1, "Busy").remove(0);
-    assert_ne!(first_machine, second_machine);
+    let start_count = 2;
+    gate.await_starts(rank, start_count);
+    assert!(!rank_process.is_alive(), "a rank outlived its machine");
+    let second_machine_name = await_machines(&cluster, "p", 1, "Busy").remove(0);
+    assert_ne!(first_machine_name, second_machine_name);
 
     cluster.yard(&["dev", "stop"]).run_ok().assert_stderr_has(&["stopped 1 machine of"]);
     assert_eq!(
@@ -73,13 +76,17 @@ fn local_machines_survive_restarts_and_leave_nothing_behind() {
         "processes are left"
     );
     cluster.restart_stopped();
-    // The third pid is that of the rank's latest start.
-    let rank = process::Process::find(gate.await_starts(0, 3)[2]).expect("the job runs again");
-    assert_eq!(await_machines(&cluster, "p", 1, "Busy"), std::slice::from_ref(&second_machine));
+    let start_count = 3;
+    let latest_pid = gate.await_starts(rank, start_count)[2];
+    let rank_process = process::Process::find(latest_pid).expect("the job runs again");
+    assert_eq!(
+        await_machines(&cluster, "p", 1, "Busy"),
+        std::slice::from_ref(&second_machine_name)
+    );
 
     cluster.yard(&["hold", &job.to_string()]).run_ok();
-    cluster.yard(&["machine", "rm", &second_machine, "--force", "--yes", "--wait"]).run_ok();
-    assert!(!rank.is_alive(), "a rank outlived its machine");
+    cluster.yard(&["machine", "rm", &second_machine_name, "--force", "--yes", "--wait"]).run_ok();
+    assert!(!rank_process.is_alive(), "a rank outlived its machine");
     assert_eq!(local_vms(&cluster), [] as [&Path; 0]);
     assert_eq!(process::processes_mentioning_path(&cluster.dev_path("provider-local/vms")), []);
 }
@@ -95,12 +102,12 @@ fn the_example_program_provides_a_pool() {
     let run_args = [&["run", "--pool", "p"], &SMALL_JOB[..], &["--", "echo", "hello"]].concat();
     assert_eq!(cluster.yard(&run_args).run_ok().stdout, "hello\n");
     await_true("the pool is empty", || machines(&cluster, "p").is_empty());
-    // The example keeps each cluster's VMs in a directory that is named after the cluster's tag.
-    // Its directory `gang` holds no VMs.
-    let tag_directories = subdirectories(cluster.home.path("vms"));
-    let mut tag_directories =
-        tag_directories.into_iter().filter(|directory| !directory.ends_with("gang"));
-    assert_eq!(tag_directories.next().map(subdirectories), Some(Vec::new()));
+    // The example keeps the VMs of each cluster in a directory of its own. The only other directory
+    // is `gang`, which all its agents share as their `gang_dir`.
+    let cluster_directories = subdirectories(cluster.home.path("vms"));
+    let mut cluster_directories =
+        cluster_directories.into_iter().filter(|directory| !directory.ends_with("gang"));
+    assert_eq!(cluster_directories.next().map(subdirectories), Some(Vec::new()));
     let log = fs::read_to_string(cluster.dev_path("cloud.log")).expect("there is a log");
     assert!(log.contains("deletion confirmed") && !log.contains("yard-join-"), "{log}");
 

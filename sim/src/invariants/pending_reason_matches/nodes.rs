@@ -20,7 +20,8 @@ use yard_core::state::{Job, Node};
 pub(super) enum Assumption {
     /// The nodes as they are, once the plan is applied.
     Actual,
-    /// Like `Actual`, but unreachable nodes are reachable again, and all leftovers are reaped.
+    /// Like `Actual`, but nothing is in doubt: unreachable nodes are reachable again, and all
+    /// leftovers are reaped.
     NoNodesInDoubt,
     /// Like `Actual`, but drains that have not begun are cancelled.
     NoPlannedDrains,
@@ -56,9 +57,9 @@ impl NodeCapacity {
 
 impl<'a> Oracle<'a> {
     /// The amounts that an assignment of the plan takes on its node.
-    pub(super) fn planned_amounts(&self, id: JobId, assignment: &AssignmentChoice) -> Amounts {
+    pub(super) fn planned_amounts(&self, job_id: JobId, assignment: &AssignmentChoice) -> Amounts {
         let node = &self.state.nodes[assignment.node];
-        let job = &self.state.jobs[id];
+        let job = &self.state.jobs[job_id];
         let shape = self.state.task_shapes.get(job.task_shape_id);
         if shape.is_exclusive {
             return node.inventory.amounts;
@@ -151,8 +152,9 @@ impl<'a> Oracle<'a> {
         let shape = self.state.task_shapes.get(job.task_shape_id);
         let free = self.free_capacity(id, node, assumption);
         let pool = &self.state.pools[node.pool];
-        let first_model = node.grantable_devices().next().map(|(_, device)| device.model.as_str());
-        let suits_exclusive_job = free.occupant_count == 0 && first_model == domain.gpu_model;
+        let first_gpu_model =
+            node.grantable_devices().next().map(|(_, device)| device.model.as_str());
+        let suits_exclusive_job = free.occupant_count == 0 && first_gpu_model == domain.gpu_model;
         let free_parts_by_gpu: Vec<u16> = node
             .grantable_devices()
             .filter(|(_, device)| group.gpus.accepts(device))
@@ -225,10 +227,10 @@ impl<'a> Oracle<'a> {
     /// Whether one more task certainly fits on the nodes and within the limits. Always `false` for
     /// a job with several groups.
     pub(super) fn certainly_fits(&self, job: &Job, assumption: Assumption) -> bool {
-        let shape = &self.shape;
-        let [group] = &shape.groups[..] else { return false };
+        let explained_task_shape = &self.shape;
+        let [group] = &explained_task_shape.groups[..] else { return false };
         let avoids_node = job.node_to_avoid(self.now_ms).is_some();
-        if avoids_node || shape.is_exclusive && !self.is_unlimited(job) {
+        if avoids_node || explained_task_shape.is_exclusive && !self.is_unlimited(job) {
             return false;
         }
         self.placement_domains(job).into_iter().any(|domain| {

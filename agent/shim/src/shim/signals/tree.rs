@@ -1,5 +1,5 @@
-//! The process tree of a rank: what kind of program each process runs, and whether it handles a
-//! signal.
+//! The process tree of a rank: what kind of program each process runs, and how it would react to a
+//! given signal, such as the job's checkpoint signal.
 
 use nix::libc;
 use nix::sys::signal::Signal;
@@ -49,7 +49,7 @@ pub(super) enum ProcessKind {
     Program,
 }
 
-/// How a process reacts to the signal.
+/// How a process reacts to the signal that is to be delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Disposition {
     /// The process exits.
@@ -88,7 +88,8 @@ pub(super) fn read_trees(root_pids: &[i32], signal: i32, program: &Program) -> V
     stats.retain(|_, stat| !stat.is_zombie);
     let mut children: BTreeMap<i32, Vec<i32>> = BTreeMap::new();
     stats.iter().for_each(|(pid, stat)| children.entry(stat.parent_pid).or_default().push(*pid));
-    // The id of a child that was reaped may belong to an unrelated process by now.
+    // Keep only the current children of the shim: the pid of a reaped child may belong to an
+    // unrelated process by now.
     let shim_children = children.get(&(std::process::id() as i32)).map_or(&[][..], Vec::as_slice);
     let root_pids: Vec<i32> =
         root_pids.iter().copied().filter(|pid| shim_children.contains(pid)).collect();
@@ -131,8 +132,8 @@ impl TreeReader {
         } else {
             classify_command(command_line)
         };
-        // A fork has the command line of its parent. Only a subshell is the same kind of process as
-        // its parent; any other fork counts as a plain program.
+        // A fork that has not called `exec` still has its parent's command line. The fork of a
+        // shell is a subshell, so it is a shell too. Any other fork counts as a plain program.
         let kind = if stat.is_fork_without_exec && kind != ProcessKind::Shell {
             ProcessKind::Program
         } else {
@@ -269,7 +270,7 @@ fn has_trap(script: &str, signal: i32) -> bool {
     let is_signal = |word: &String| word.trim_start_matches("SIG") == name || *word == number;
     let commands = split_commands(script);
     commands.iter().any(|words| {
-        // Skip `trap` and its action.
+        // Skip `trap` and its action. `split_commands` has converted all words to upper case.
         let mut trap_signals = words.iter().skip_while(|word| *word != "TRAP").skip(2);
         trap_signals.any(is_signal)
     })

@@ -125,7 +125,8 @@ impl ParsedJob {
         let canonical_json = spec.to_json().into();
         let code = request.code.as_ref().filter(|_| spec.code.is_some());
         let code = code.map(code_ref_from_proto).transpose()?;
-        let is_host_variable = |name: &String| request.env_of_machine.contains(name);
+        let submitting_host_variables = &request.env_of_machine;
+        let is_host_variable = |name: &String| submitting_host_variables.contains(name);
         let host_env_names =
             spec.env.keys().map(ToString::to_string).filter(is_host_variable).collect();
         Ok(ParsedJob {
@@ -151,8 +152,9 @@ impl Api {
         let format = request.format();
         let dry_run = request.dry_run;
         let request_id = request.request_id.clone();
-        let workspace = self.default_workspace(caller).await?;
-        let mut parsed = self.parse_job(request, large_file_permit.as_ref(), workspace).await?;
+        let default_workspace = self.default_workspace(caller).await?;
+        let mut parsed =
+            self.parse_job(request, large_file_permit.as_ref(), default_workspace).await?;
         self.bind_job_inputs(caller, &mut parsed, SubmissionKind::New(&request_id)).await?;
         parsed.packages_hash = self.packages_file_hash(caller, &parsed).await;
         let parse_warnings = match format {
@@ -168,9 +170,10 @@ impl Api {
         } else {
             let parsed_request_id = convert::request_id(&request_id)?;
             let result = self.commit_new_job(caller, &request_id, &parsed).await;
-            // For a new job, the same spec is enough to identify a retry.
-            let accepts_any_job = |_: &Job, _: JobId| true;
-            self.recover_if_retry(caller, parsed_request_id, &parsed, result, accepts_any_job)
+            // A submission names no job, so any job with the same request id and spec is its
+            // result.
+            let is_result_of_request = |_: &Job, _: JobId| true;
+            self.recover_if_retry(caller, parsed_request_id, &parsed, result, is_result_of_request)
                 .await?
         };
         let to_proto = |yard_common::spec::Warning { field, message, fix, .. }| Warning {
@@ -244,9 +247,9 @@ impl Api {
         let submit_request = request.new.unwrap_or_default();
         let request_id = submit_request.request_id.clone();
         let large_file_permit = self.acquire_large_file_permit(caller, &submit_request).await?;
-        let workspace = self.workspace_of_job(caller, request.job_id).await?;
+        let default_workspace = self.workspace_of_job(caller, request.job_id).await?;
         let mut parsed =
-            self.parse_job(submit_request, large_file_permit.as_ref(), workspace).await?;
+            self.parse_job(submit_request, large_file_permit.as_ref(), default_workspace).await?;
         self.bind_job_inputs(caller, &mut parsed, SubmissionKind::Replace(request.job_id)).await?;
         parsed.packages_hash = self.packages_file_hash(caller, &parsed).await;
         let parsed_request_id = convert::request_id(&request_id)?;
@@ -268,13 +271,14 @@ impl Api {
         parsed: &ParsedJob,
     ) -> Result<SubmitResponse, Refusal> {
         let view = self.view(caller, None).await?;
-        let (job, record) = view.job(job_id)?;
-        let submission = self.resolve_job(&view, record.owner, parsed)?;
-        self.ensure_job_code_stored(&view.state, record.owner, parsed).await?;
-        let response = submit_response(&view.state, record.owner, &submission, parsed);
-        let command = JobCommand::Replace { job, revision, replacement: Box::new(submission) };
+        let (job_id, job) = view.job(job_id)?;
+        let submission = self.resolve_job(&view, job.owner, parsed)?;
+        self.ensure_job_code_stored(&view.state, job.owner, parsed).await?;
+        let response = submit_response(&view.state, job.owner, &submission, parsed);
+        let command =
+            JobCommand::Replace { job: job_id, revision, replacement: Box::new(submission) };
         let outcome = self.write_as_user(caller, request_id, Command::Job(command)).await?;
-        Ok(SubmitResponse { job_id: job.0, applied_index: outcome.index.0, ..response })
+        Ok(SubmitResponse { job_id: job_id.0, applied_index: outcome.index.0, ..response })
     }
 
     /// Returns `result`, unless it is the refusal of a retry whose first try succeeded. In that
@@ -300,6 +304,8 @@ impl Api {
         let Ok(view) = self.view(caller, None).await else { return Err(refusal) };
         let first_try = view.state.dedup.get(Actor::User(view.user), request_id);
         let id = match first_try.map(|entry| &entry.outcome) {
+            // `NoJob` means that the first try created no new job. Its reply can still name an
+            // existing one, as that of a replacement does.
             Some(RequestOutcome::Job(id) | RequestOutcome::NoJob(_, Reply::Job(id))) => *id,
             Some(RequestOutcome::NoJob(..)) | None => return Err(refusal),
         };
@@ -347,10 +353,10 @@ impl Api {
         &self,
         request: SubmitRequest,
         large_file_permit: Option<&Arc<UserPermit>>,
-        workspace: Option<String>,
+        default_workspace: Option<String>,
     ) -> Result<ParsedJob, Refusal> {
         let features = self.features;
-        let parse = move || ParsedJob::new(&request, &features, workspace.as_deref());
+        let parse = move || ParsedJob::new(&request, &features, default_workspace.as_deref());
         let Some(large_file_permit) = large_file_permit else { return parse() };
         let user_permit = Arc::clone(large_file_permit);
         let parser_permit = self.user_limits.acquire_parser_permit().await;
@@ -467,7 +473,8 @@ impl Api {
             queue,
             compile(spec, &context).restricted_to_level(level),
         );
-        if !parsed.draft.names_isolation() {
+        let has_explicit_isolation = parsed.draft.names_isolation();
+        if !has_explicit_isolation {
             compiled.isolation.class = state.default_isolation(pool, queue);
         } else if state.membership.has_single_voter() {
             check_strict_with_one_coordinator(compiled.isolation)?;
@@ -633,6 +640,7 @@ fn submit_response(
         warnings,
         canonical_spec: submission.spec.to_string(),
         isolation: submission.compiled.isolation.class.to_proto().into(),
+        // How long the ranks keep running on a partitioned node.
         cut_off_ms: state.partition_survival_ms(&submission.compiled, submission.queue),
         prices: prices::vm_prices(state, &submission.compiled, submission.queue),
         ..SubmitResponse::default()
@@ -672,8 +680,9 @@ fn check_mount_paths(spec: &JobSpec) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Refuses an output whose `under` path is relative. Also refuses an output below the working
-/// directory if its full path is on a volume, where a node cannot collect it.
+/// Refuses an output whose parent directory (`under` in the job file) is a relative path. Also
+/// refuses an output below the working directory if its full path is on a volume, where a node
+/// cannot collect it.
 fn check_outputs(spec: &JobSpec) -> Result<(), Refusal> {
     let workdir = spec.workdir.as_ref().map_or("", |workdir| workdir.as_str());
     for (name, output) in &spec.outputs.0 {

@@ -1,5 +1,8 @@
 //! Crashes a store at every disk step (each write or flush) of a workload, and checks that no
 //! acknowledged write is lost.
+//!
+//! The *reserve* is a file that sets disk space aside: on a full disk, it becomes the log's next
+//! segment. All log entries are created with `entry(term, index)`, in term 1.
 
 use super::*;
 
@@ -12,8 +15,8 @@ struct AckedWrites {
     snapshot_index: u64,
 }
 
-/// A lease promise for a node that is distinct for each `number`. Its ids are large, and take many
-/// bytes to encode, so that fewer promises fill the file.
+/// A lease promise, for a different node for each `number`. Its ids are large numbers that take
+/// many bytes to encode, so that the promises file fills up sooner.
 fn large_promise(number: u32) -> PromiseRecord {
     PromiseRecord { node: NodeId(u32::MAX - number), lease: LeaseId(u64::MAX - 1) }
 }
@@ -38,7 +41,8 @@ async fn overflow_promises_file(
 async fn disk_with_nearly_full_promises_file() -> (MemoryDisk, AckedWrites) {
     let disk = MemoryDisk::default();
     let store = open_store(&disk).await.unwrap();
-    let promises: Vec<_> = (0..4_080).map(large_promise).collect();
+    let nearly_full_count = 4_080;
+    let promises: Vec<_> = (0..nearly_full_count).map(large_promise).collect();
     store.promises.persist(promises.clone()).await.unwrap();
     close_store(store).await;
     (disk, AckedWrites { promises, ..AckedWrites::default() })
@@ -238,8 +242,8 @@ async fn opening_makes_the_data_of_a_failed_flush_durable() {
     append_durably(&store.log, vec![entry(1, 1)]).await.unwrap();
     append_durably(&store.log, vec![entry(1, 2)]).await.unwrap();
     store.promises.persist(vec![large_promise(1)]).await.unwrap();
-    // Fail the flush of an append, and then that of a promise. Each is two disk steps ahead, after
-    // its write.
+    // Fail the flush of an append, and then that of a promise. Each operation takes two disk steps,
+    // a write and a flush, so its second step must fail.
     failed_flush_disk.fail_once_at_step(failed_flush_disk.step_count() + 2);
     append_durably(&store.log, vec![entry(1, 3)]).await.unwrap_err();
     failed_flush_disk.fail_once_at_step(failed_flush_disk.step_count() + 2);
