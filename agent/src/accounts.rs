@@ -1,7 +1,7 @@
 //! Creates the Unix accounts that jobs need, on nodes with `create_accounts`.
 //!
-//! The uid is derived from the login, so all nodes agree on it and files on shared volumes keep
-//! their owner.
+//! A *login* is the name of an account. The uid is derived from the login, so all nodes agree on it
+//! and files on shared volumes keep their owner.
 //!
 //! **Invariant:** no existing account, group or home directory is changed.
 
@@ -43,18 +43,18 @@ pub struct AccountOptions {
 }
 
 impl AccountOptions {
-    pub(crate) fn read(root: &mut Section<'_>) -> AccountOptions {
-        root.describe("Whether to create the Unix accounts that jobs need");
-        let creates_accounts = root.flag("create_accounts", false);
-        root.describe("UIDs of created accounts; default: derived from the login");
+    pub(crate) fn read(config: &mut Section<'_>) -> AccountOptions {
+        config.describe("Whether to create the Unix accounts that jobs need");
+        let should_create_accounts = config.flag("create_accounts", false);
+        config.describe("UIDs of created accounts; default: derived from the login");
         let mut pinned_uids = BTreeMap::new();
-        for PinnedUid(login, uid) in root.list("account_ids", ACCOUNT_IDS_MAX, "\"login=1001\"") {
+        for PinnedUid(login, uid) in config.list("account_ids", ACCOUNT_IDS_MAX, "\"login=1001\"") {
             if pinned_uids.contains_key(&login)
                 || pinned_uids.values().any(|other_uid| *other_uid == uid)
             {
                 let entry = format!("{login}={uid}");
                 let fix = "give each login one UID of its own";
-                root.report_invalid(
+                config.report_invalid(
                     "account_ids",
                     &entry,
                     "the login or the UID appears twice",
@@ -63,7 +63,7 @@ impl AccountOptions {
             }
             pinned_uids.insert(login, uid);
         }
-        AccountOptions { should_create_accounts: creates_accounts, pinned_uids }
+        AccountOptions { should_create_accounts, pinned_uids }
     }
 }
 

@@ -36,8 +36,8 @@ pub struct WorkReport {
     /// The number of items, if the attempt has listed them.
     #[n(1)]
     pub listed_item_count: u32,
-    /// The number of failed items in the attempt's batches. After the attempt has merged the
-    /// results, it is the number in all batches of the job.
+    /// The number of failed items in the attempt's batches. An attempt that has merged the results
+    /// reports the number for the whole job instead.
     #[n(2)]
     pub failed_item_count: u32,
 }
@@ -83,7 +83,8 @@ pub struct WorkQueue {
     /// The first batch that was never granted.
     #[n(6)]
     next_batch: u32,
-    /// The units to grant before `next_batch`: listing, merging, and units that a worker returned.
+    /// The units that are granted ahead of any new batch: listing, merging, and the unfinished
+    /// units of workers that have exited.
     #[n(7)]
     waiting_units: Vec<WorkUnit>,
     #[n(8)]
@@ -156,7 +157,7 @@ impl WorkQueue {
         let newly_completed_count =
             report.completed_unit_count.saturating_sub(worker.last_report.completed_unit_count)
                 as usize;
-        let old_phase = (self.list_writer, self.is_scoring_complete());
+        let old_milestones = (self.list_writer, self.is_scoring_complete());
         if (1..=worker.units.len()).contains(&newly_completed_count) {
             let newly_failed_count =
                 report.failed_item_count.saturating_sub(worker.last_report.failed_item_count);
@@ -183,7 +184,7 @@ impl WorkQueue {
             }
         }
         self.workers.insert(task, worker);
-        if old_phase == (self.list_writer, self.is_scoring_complete()) {
+        if old_milestones == (self.list_writer, self.is_scoring_complete()) {
             return vec![allocation];
         }
         // Listing or scoring has just finished, which changes the grant of every worker.
@@ -209,17 +210,17 @@ impl WorkQueue {
     /// Grants waiting units to running workers. Returns the allocations that got any.
     pub(crate) fn dispatch(&mut self, is_running: impl Fn(TaskIndex) -> bool) -> Vec<AllocationId> {
         let mut changed_allocations = Vec::new();
-        // The first pass gives a unit to each idle worker. The second gives each a further unit,
-        // which hides the round trip to the leader. The second pass leaves one unit per worker
-        // ungranted; otherwise, near the end of the job, some workers would be idle while others
-        // hold two.
-        for (held_unit_count, reserved_unit_count) in [(0, 0), (1, self.workers.len())] {
+        // The first pass gives a unit to each idle worker. The second gives each worker a second
+        // unit, so that it need not wait for the leader when it completes the first. The second
+        // pass keeps back one unit per worker; otherwise, near the end of the job, some workers
+        // would be idle while others hold two.
+        for (held_unit_count, kept_back_unit_count) in [(0, 0), (1, self.workers.len())] {
             let eligible_workers = self.workers.iter().filter(|(task, worker)| {
                 worker.units.len() == held_unit_count && is_running(**task)
             });
             let ungranted_batch_count = self.item_count.div_ceil(self.batch_size) - self.next_batch;
             let remaining_unit_count = self.waiting_units.len() + ungranted_batch_count as usize;
-            let grantable_unit_count = remaining_unit_count.saturating_sub(reserved_unit_count);
+            let grantable_unit_count = remaining_unit_count.saturating_sub(kept_back_unit_count);
             let tasks: Vec<_> =
                 eligible_workers.map(|(task, _)| *task).take(grantable_unit_count).collect();
             for task in tasks {

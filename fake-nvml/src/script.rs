@@ -1,4 +1,5 @@
-//! The script: a text file that describes the fake GPUs, each on one line of `key=value` pairs.
+//! The *script* that controls the fake NVML library. It is not a program, but a text file that
+//! tests write and the library reads. Each line describes one fake GPU as `key=value` pairs.
 
 use std::fmt::Write as _;
 use std::fs::{self, File};
@@ -28,7 +29,7 @@ pub struct Gpu {
     pub throttle_reason_mask: u64,
     /// The current width of the PCIe link, in lanes.
     pub pcie_lane_count: u32,
-    /// The NUMA node as which the host sees the GPU's memory; `None` for a discrete GPU.
+    /// The NUMA node through which the host accesses the GPU's memory; `None` for a discrete GPU.
     pub numa_node: Option<u32>,
     /// Whether every call about this GPU fails with `NVML_ERROR_GPU_IS_LOST`.
     pub is_lost: bool,
@@ -38,7 +39,8 @@ pub struct Gpu {
     pub mig_profiles: Vec<String>,
     /// The compute processes that run on this GPU.
     pub pids: Vec<u32>,
-    /// The XID errors that this GPU has raised, as (sequence number, XID).
+    /// The errors that this GPU has raised, as (sequence number, XID). An XID is an error code of
+    /// NVIDIA's driver.
     pub xids: Vec<(u32, u32)>,
 }
 
@@ -156,8 +158,8 @@ fn parse_xid(text: &str) -> Option<(u32, u32)> {
     Some((sequence.parse().ok()?, xid.parse().ok()?))
 }
 
-/// Copies the library without some of its functions, to imitate an older driver. Their symbol names
-/// are overwritten, so `dlsym` does not find them.
+/// Copies the fake NVML library without some of its functions, to imitate an older driver. Their
+/// symbol names are overwritten, so `dlsym` does not find them.
 ///
 /// # Errors
 /// If the library cannot be read or written, or lacks one of the functions.

@@ -1,5 +1,5 @@
-//! The sessions of signed-in browsers and API clients. The users' private keys exist only in
-//! memory.
+//! The sessions of signed-in browsers and API clients. Each session has a certificate and a private
+//! key for its user; the key exists only in memory.
 
 use crate::wait_reasons::ReasonCache;
 use data_encoding::BASE64URL_NOPAD;
@@ -20,8 +20,9 @@ pub(crate) struct Session {
     pub(crate) client: Client,
     pub(crate) user_id: u64,
     pub(crate) expires_wall_ms: u64,
+    /// Why the queued jobs on this user's pages are waiting.
     pub(crate) reason_cache: Arc<ReasonCache>,
-    /// Messages about the last action, which the next page shows once.
+    /// Messages about the last action, each with its display style. The next page shows them once.
     pub(crate) flash_messages: Mutex<Vec<(Tone, String)>>,
 }
 

@@ -1,9 +1,10 @@
-//! The helper processes that unpack a bundle, such as a job's code, into files, and that pack a
-//! directory of outputs into a bundle.
+//! Two helper processes for bundles. One unpacks a bundle, such as a job's code. The other packs a
+//! directory of outputs.
 //!
 //! - `yard unpack DIRECTORY` runs as the job's user, and reads the bundle from standard input.
 //! - `yard pack LOGIN DIRECTORY` switches to the user `LOGIN`, and writes the bundle to standard
-//!   output. With a third argument `evacuate`, the directory may have any size.
+//!   output. `LOGIN` may be followed by groups to drop, as in `ann:docker`. With a third argument
+//!   `evacuate`, the directory may have any size.
 
 use std::error::Error;
 use std::ffi::OsStr;
@@ -56,6 +57,7 @@ pub fn pack_main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let (files_max, bytes_max) = if arguments.next().is_some_and(|mode| mode == "evacuate") {
         (EVACUATED_FILES_MAX, u64::MAX)
     } else {
+        // An ordinary output copy has the same limits as uploaded code.
         (CODE_FILES_MAX, CODE_BYTES_MAX)
     };
     print_error_and_get_exit_code(
@@ -86,6 +88,7 @@ fn pack_to_stdout(
         hash_file(path)
     })?;
     let manifest = with_relative_links(&manifest, directory)?;
+    // A bundle starts with a header and the manifest, followed by the contents of the files.
     stdout.write_all(&Manifest::stream_prefix(&manifest.to_bytes()))?;
     let include_every_file = |_: &_| true;
     write_contents(directory, &manifest, include_every_file, &mut stdout)?;

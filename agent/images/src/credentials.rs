@@ -25,7 +25,8 @@ pub fn check_credentials(bytes: &[u8], host: &str) -> Result<(), String> {
 }
 
 impl RegistryCredentials {
-    /// Parses the credentials for a registry. Fails as [`check_credentials`] does.
+    /// Extracts the credentials for the registry `host` from `bytes`. The error is a phrase to
+    /// follow the input's name, and quotes no credentials.
     pub fn parse(bytes: &[u8], host: &str) -> Result<RegistryCredentials, String> {
         let text = decode::to_text(bytes).map_err(|_| "is not valid text")?;
         let text = text.trim();

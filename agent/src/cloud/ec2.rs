@@ -15,8 +15,8 @@ const TOKEN_HEADER: &str = "X-aws-ec2-metadata-token";
 const SPOT_INTERRUPTION_PATH: &str = "/latest/meta-data/spot/instance-action";
 const REBALANCE_PATH: &str = "/latest/meta-data/events/recommendations/rebalance";
 const SCHEDULED_EVENTS_PATH: &str = "/latest/meta-data/events/maintenance/scheduled";
-/// How long an interruption or a recommendation stays in effect after its timestamp. EC2 need not
-/// withdraw either if nothing happens, and a billed VM must not stay idle forever.
+/// How long an interruption or a recommendation stays in effect after its timestamp. EC2 may keep
+/// reporting one even if the VM is never stopped, and a billed VM must not stay idle forever.
 const NOTICE_TTL_MS: u64 = 30 * 60_000;
 
 #[derive(Debug, Default)]
@@ -42,12 +42,13 @@ impl Ec2 {
             if notice_wall_ms
                 .is_some_and(|notice_wall_ms| response.age_ms(notice_wall_ms) <= NOTICE_TTL_MS)
             {
-                // A time in the past means that the event may start at any moment.
-                let starts_at_ms = 0;
+                // Time 0 on the boot clock is in the past, which means that the event may start at
+                // any moment.
+                let start_boot_ms = 0;
                 events.push(planned_event(
                     NoticeKind::AtRisk,
                     "rebalance recommendation",
-                    starts_at_ms,
+                    start_boot_ms,
                 ));
             }
         }
@@ -97,8 +98,9 @@ fn parse_interruption(response: &MetadataResponse) -> Result<Option<PlannedEvent
         .as_str()
         .ok_or(MetadataError::InvalidResponse("the action field is missing"))?;
     let start_wall_ms = document["time"].as_str().and_then(rfc3339_to_wall_ms);
-    // `Gone` lets the cluster presume the VM dead once it is unreachable. That is unsafe without a
-    // start time, and for a hibernated VM, whose processes resume when it wakes.
+    // `Gone` (powered off at the announced time) lets the cluster presume the VM dead once it is
+    // unreachable. That is unsafe without a start time, and for a hibernated VM, whose processes
+    // resume when it wakes. Those cases get `Down`: unavailable at the announced time or later.
     let is_gone = matches!(action, "terminate" | "stop") && start_wall_ms.is_some();
     let kind = if is_gone { NoticeKind::Gone } else { NoticeKind::Down };
     let is_current =
@@ -116,17 +118,17 @@ fn parse_scheduled_event(document: &Value, response: &MetadataResponse) -> Optio
     }
     let name =
         format!("{} {}", document["Code"].as_str()?, document["EventId"].as_str().unwrap_or(""));
-    let starts_at_ms =
+    let start_boot_ms =
         response.to_boot_ms(document["NotBefore"].as_str().and_then(parse_http_date));
-    Some(planned_event(NoticeKind::Down, name.trim_end(), starts_at_ms))
+    Some(planned_event(NoticeKind::Down, name.trim_end(), start_boot_ms))
 }
 
-fn planned_event(kind: NoticeKind, name: &str, starts_at_ms: u64) -> PlannedEvent {
+fn planned_event(kind: NoticeKind, name: &str, start_boot_ms: u64) -> PlannedEvent {
     let name = format!("EC2 {name}");
     PlannedEvent {
         kind,
         name,
-        starts_at_ms,
+        starts_at_ms: start_boot_ms,
         duration_ms: None,
         approval_id: None,
         affects_other_machines: false,

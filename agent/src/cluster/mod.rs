@@ -1,5 +1,10 @@
-//! How this node reaches the coordinators: their addresses, connections to them, and the calls that
-//! any of them can answer. The *roster* is the list of coordinators and their addresses.
+//! How this node reaches the coordinators.
+//!
+//! - `roster`: the list of coordinators and their addresses.
+//! - `link`: opens a connection, directly or relayed by another coordinator.
+//! - `connections`: keeps one persistent connection to each coordinator.
+//! - `pacing`: spreads a fleet's reconnections over time.
+//! - `maintenance`: asks the cluster not to mark the node `Lost` during a planned stop.
 
 pub(crate) mod connections;
 pub(crate) mod link;
@@ -28,6 +33,8 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
+    /// `certificate_generation` is a counter that increases whenever the node's certificate is
+    /// replaced.
     pub(crate) fn new(
         node_name: String,
         tls: Arc<ClientTls>,
@@ -55,7 +62,7 @@ impl Cluster {
     }
 
     /// The address of a coordinator that can relay connections to `address`. Returns `None` if
-    /// `address` is directly reachable, or if no other coordinator is.
+    /// `address` is directly reachable, or if all other coordinators are unreachable too.
     pub(crate) fn relay_address_for(&self, address: &str) -> Option<String> {
         let unreachable = self.connections.pacing.unreachable_addresses.borrow();
         let roster_rx = self.roster_store.subscribe();

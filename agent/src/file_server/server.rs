@@ -20,6 +20,8 @@ use yard_agent_base::search_path::candidate_paths;
 /// The `PATH` in which the server program is searched for, and with which it runs.
 const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 const PROGRAM: &str = "ganesha.nfsd";
+/// The name of the server's configuration file, in its state directory.
+const CONFIG_FILE: &str = "settings";
 /// The plugin that exports local file systems, relative to a library directory.
 const VFS_PLUGIN_PATH: &str = "ganesha/libfsalvfs.so";
 const LIBRARY_DIRS: [&str; 5] =
@@ -49,7 +51,7 @@ pub(super) fn find_program() -> Result<String, &'static str> {
     }
 }
 
-/// Controls the NFS server of one data directory. The process may or may not be running.
+/// Controls this agent's NFS server, whose process may or may not be running.
 #[derive(Debug)]
 pub(super) struct NfsServer {
     state_dir: PathBuf,
@@ -86,12 +88,12 @@ impl NfsServer {
 
     /// The configuration that was last written; empty if there is none.
     pub(super) fn read_config(&self) -> String {
-        fs::read_to_string(self.state_file("settings")).unwrap_or_default()
+        fs::read_to_string(self.state_file(CONFIG_FILE)).unwrap_or_default()
     }
 
     /// Writes the configuration. Returns whether it changed.
     pub(super) fn write_config(&self, config: &str) -> io::Result<bool> {
-        let path = self.state_file("settings");
+        let path = self.state_file(CONFIG_FILE);
         if self.read_config() == config {
             return Ok(false);
         }
@@ -114,7 +116,7 @@ impl NfsServer {
         let mut command = Command::new("/bin/sh");
         // `-F` keeps the server in the foreground, and `-N` sets its log level.
         command.args(["-c", WAIT_THEN_EXEC_SCRIPT, "sh", &program, "-F", "-N", "EVENT"]);
-        for (flag, file_name) in [("-f", "settings"), ("-L", "log"), ("-p", "pid")] {
+        for (flag, file_name) in [("-f", CONFIG_FILE), ("-L", "log"), ("-p", "pid")] {
             command.arg(flag).arg(self.state_file(file_name));
         }
         command.env_clear().env("PATH", SEARCH_PATH).env("LANG", "C.UTF-8").current_dir("/");
@@ -157,7 +159,7 @@ impl NfsServer {
                 return;
             }
             sleep(POLL_INTERVAL).await;
-            // Signal 0 has no effect. It is sent between the single SIGTERM and SIGKILL.
+            // Send SIGTERM only once. Until SIGKILL is due, send signal 0, which has no effect.
             signal = if Instant::now() > sigkill_at { libc::SIGKILL } else { 0 };
         }
     }

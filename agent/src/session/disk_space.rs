@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Checks free space until `stop` is cancelled.
-pub(crate) async fn run(shared: Arc<SessionState>, stop: CancellationToken) {
+pub(crate) async fn run(session: Arc<SessionState>, stop: CancellationToken) {
     let mut ticks = interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut last_cleanup = None;
@@ -31,8 +31,8 @@ pub(crate) async fn run(shared: Arc<SessionState>, stop: CancellationToken) {
             () = stop.cancelled() => return,
             _ = ticks.tick() => {}
         }
-        let paths = shared.paths.clone();
-        let agent_dir = shared.node_files.directory().to_path_buf();
+        let paths = session.paths.clone();
+        let agent_dir = session.node_files.directory().to_path_buf();
         let mut cleanup = last_cleanup.take();
         let check_disk = move || {
             let shortage_message = reclaim_space(&paths, &mut cleanup);
@@ -45,7 +45,7 @@ pub(crate) async fn run(shared: Arc<SessionState>, stop: CancellationToken) {
             Ok((shortage_message, cleanup)) => {
                 last_cleanup = cleanup;
                 health::set_health_problem(
-                    &shared.health_problems,
+                    &session.health_problems,
                     ConditionKind::DiskPressure,
                     shortage_message,
                 );
@@ -66,7 +66,6 @@ struct Cleanup {
 /// enough space.
 fn reclaim_space(paths: &Paths, last_cleanup: &mut Option<Cleanup>) -> Option<String> {
     let root = paths.root();
-    // Return `None` if there is no shortage.
     shortage(root)?;
     if last_cleanup.as_ref().is_none_or(|cleanup| cleanup.finished_at.elapsed() >= CLEANUP_INTERVAL)
     {
@@ -218,6 +217,8 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let _disk = SmallDisk::mount(temp.path());
         let node_files = NodeFiles::create(&temp.path().join("agent")).unwrap();
+        // The number of the last requested health check is another small file that must stay
+        // writable.
         node_files.save_requested_check_number(0).unwrap();
         SetupFile::default().save(&node_files).unwrap();
         reserved_space::refill_spares(node_files.directory()).unwrap();
@@ -226,8 +227,9 @@ mod tests {
         for check_number in 1..20 {
             node_files.save_requested_check_number(check_number).unwrap();
         }
-        let variable_name = |index| format!("{index:0>9}");
-        let value = "x".repeat(SETUP_VARIABLE_BYTES_MAX - 9);
+        let name_len = 9;
+        let variable_name = |index| format!("{index:0>name_len$}");
+        let value = "x".repeat(SETUP_VARIABLE_BYTES_MAX - name_len);
         let variables =
             (0..SETUP_VARIABLES_MAX).map(|index| (variable_name(index), value.clone())).collect();
         let script = "x".repeat(SETUP_SCRIPT_BYTES_MAX);

@@ -1,4 +1,4 @@
-//! Retries the copies of outputs after their attempts have finished.
+//! Retries copying an attempt's outputs to the coordinators, after the attempt has finished.
 //!
 //! The queue is a directory with one empty file per attempt, so it survives restarts. An attempt
 //! leaves it when all copies exist, or when the node no longer has its outputs.
@@ -31,8 +31,8 @@ pub(super) struct AttemptKey {
 }
 
 impl AttemptKey {
-    /// The attempt of an assignment's first task. An assignment of a job with outputs has only one
-    /// task.
+    /// The attempt that an assignment runs. If a job has outputs, each of its assignments runs only
+    /// one task, so there is only one attempt.
     pub(super) fn for_assignment(staged: &StagedAssignment) -> Option<AttemptKey> {
         let (task, attempt) = staged.shim_input.chain.tasks().next()?;
         Some(AttemptKey { job: staged.shim_input.assignment.job, task, attempt })
@@ -106,8 +106,9 @@ pub(super) async fn run(context: Arc<StageContext>) {
     }
 }
 
-/// Retries the missing copies of an attempt, and returns `true`. If the attempt's assignment still
-/// exists, returns `false` instead: its `OutputCopyStage` makes the copies.
+/// Retries the missing copies of an attempt, or dequeues the attempt if its output record is gone.
+/// Returns whether it did either. It does neither while the attempt's assignment still exists,
+/// since the assignment's `OutputCopyStage` then makes the copies.
 async fn retry_unless_active(context: &StageContext, key: AttemptKey) -> bool {
     let Some(mut record) = OutputRecord::read(&key.directory(&context.paths)) else {
         key.dequeue(&context.paths);

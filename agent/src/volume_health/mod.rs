@@ -1,9 +1,11 @@
 //! Monitors whether the servers of mounted volumes respond.
 //!
-//! `watcher` probes each volume, `server` derives a server's state from the results, and `report`
-//! turns that into the node's details, conditions and capabilities. `secret_refresh` passes rotated
-//! secrets to the mounts, and `job_messages` reports faults and secret rotations in the logs of
-//! jobs.
+//! - `watcher` mounts volumes for the agent, and probes each mounted volume.
+//! - `server` derives a server's state from the probe results.
+//! - `report` turns that state into what the node reports: the status of each volume, health
+//!   conditions, and capabilities that mark a volume as unavailable.
+//! - `secret_refresh` passes rotated secrets to the mounts.
+//! - `job_messages` reports faults and secret rotations in the logs of jobs.
 
 mod job_messages;
 mod report;

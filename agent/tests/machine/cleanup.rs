@@ -1,4 +1,7 @@
 //! Files that jobs leave on a node's disk cannot crash or block its agent.
+//!
+//! The first argument of `run_to_exit` and `start_job` is an allocation id. A test whose name ends
+//! in `_as_root` needs root.
 
 use crate::machine::harness::{AgentProcess, DataDirectory, TestNode, assignment_id, eventually};
 use std::path::Path;
@@ -51,8 +54,8 @@ fn an_agent_starts_with_a_very_deep_tree_in_its_trash() {
     agent.shutdown();
 }
 
-/// With `YARD_ALL_MOMENTS=1`, which selects the full-scale variant, the test uses a million files
-/// on a real disk, and prints the timing.
+/// The slow test tier sets `YARD_ALL_MOMENTS=1`. This test then runs at full scale: it uses a
+/// million files on a real disk, and prints the timing.
 #[tokio::test]
 async fn other_jobs_run_while_many_files_are_removed() {
     let is_full_scale = std::env::var_os("YARD_ALL_MOMENTS").is_some();
@@ -69,7 +72,8 @@ async fn other_jobs_run_while_many_files_are_removed() {
     while job_count == 1 || !is_empty(&trash) {
         let job_started_at = Instant::now();
         job_count += 1;
-        assert_eq!(node.run_to_exit(job_count, "command: 'true'").await, ExitCause::Exited(0));
+        let allocation_id = job_count;
+        assert_eq!(node.run_to_exit(allocation_id, "command: 'true'").await, ExitCause::Exited(0));
         longest_run = longest_run.max(job_started_at.elapsed());
     }
     let removal_time = removal_started_at.elapsed();
@@ -83,7 +87,7 @@ async fn other_jobs_run_while_many_files_are_removed() {
 #[tokio::test]
 async fn a_leftover_mount_is_reported_and_its_contents_are_kept_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-    // `jobs/812/1-0` is the job's scratch directory.
+    // `jobs/812/1-0` is the scratch directory of the harness's job 812, for allocation 1.
     for relative_path in ["jobs/812/1-0/m", "jobs/812/1-0"] {
         let mut node = TestNode::start().await;
         let target = node.data_dir.path().join(relative_path);

@@ -1,10 +1,15 @@
-//! The command line of `yard`, and its client commands. This crate links neither the coordinator
-//! nor the agent: the package `yard` adds the commands that need them.
+//! The argument parser of `yard`, and its client commands. This crate depends on neither the
+//! coordinator nor the agent. The commands that run those daemons are in the package `yard`.
 //!
-//! - [`args`] parses the command line; [`run`] dispatches to a module of `command`.
+//! - `start` is the entry point; [`args`] parses the command line; [`run`] dispatches to a module
+//!   of `command`.
 //! - [`session`] connects to a cluster through `yard-sdk`; `yard-present` formats the results.
-//! - [`input`] and [`output`] use the standard streams; `output_writer` writes the logs of ranks.
-//! - [`failure`] is an error with its exit code.
+//! - [`input`] and [`output`] use the standard streams; `output_writer` writes the logs of ranks;
+//!   `terminal` controls the local terminal.
+//! - [`failure`] defines the error type, which carries an exit code; `outcome` maps a finished job
+//!   to an exit code.
+//! - `error_pages` embeds the manual pages of the error codes, for `yard explain`.
+//! - `secret_value` strips the characters that editors and shells add to a secret.
 //!
 //! Results go to standard output. Messages go to standard error, or to the file that
 //! `YARD_MESSAGE_FILE` names (`message_file`).

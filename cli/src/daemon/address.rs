@@ -19,6 +19,7 @@ pub(crate) async fn show_or_set_addresses(
     build: Build,
 ) -> Result<u8, Failure> {
     let options = load_options(&args.settings)?;
+    // The key `None` stands for this coordinator.
     let new_addresses =
         args.addresses.iter().map(|(id, address)| (id.map(MemberId), address.clone()));
     let new_addresses: BTreeMap<Option<MemberId>, String> = new_addresses.collect();
@@ -43,6 +44,8 @@ pub(crate) async fn show_or_set_addresses(
         };
         Failure::new(exit::REFUSED, format_error_chain(&error), hint)
     })?;
+    // The Raft log has each coordinator's old address. An override is a new address that an
+    // operator has set.
     for (id, address) in &address_table.raft_log_addresses {
         let marker = if *id == address_table.own_id { " (this one)" } else { "" };
         match address_table.overrides.get(id) {

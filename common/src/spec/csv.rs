@@ -1,14 +1,15 @@
 //! A strict CSV parser (RFC 4180) with a configurable separator.
 //!
 //! Most CSV parsers tolerate errors: an unclosed quote turns the rest of the file into one value.
-//! Here each value is a task's parameter, so such errors are reported with their line number.
+//! This parser reads the parameters of tasks, where that would silently run the wrong tasks. So it
+//! reports such errors, with their line number.
 
 /// One field of a record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Field {
     pub(super) text: String,
-    /// The column in characters, from 1. In a multi-line record, it is counted from the start of
-    /// the record's first line.
+    /// The position at which the field starts in its line, in characters from 1. In a multi-line
+    /// record, it is counted from the start of the record's first line.
     pub(super) column: u32,
     /// Whether the field was quoted. A quoted field keeps its leading and trailing spaces.
     pub(super) is_quoted: bool,

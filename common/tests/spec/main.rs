@@ -5,15 +5,15 @@
 //! rewrites the expected files; review the diff before you commit it.
 #![allow(clippy::unwrap_used)] // Helpers are not `#[test]`s, and a test may panic.
 
-mod advice;
-mod each;
-mod features;
-mod pages;
-mod props;
-mod reference;
-mod rules;
-mod search;
-mod tables;
+mod advice; // The fixes that errors suggest.
+mod each; // The job field `array.each`.
+mod features; // Fields that need a missing feature.
+mod pages; // The examples on the error pages of the manual.
+mod props; // Property tests.
+mod reference; // The generated reference pages.
+mod rules; // One problem for each mistake.
+mod search; // The job field `search`.
+mod tables; // The formats of parameter files.
 
 use std::path::{Path, PathBuf};
 use yard_common::ErrorCode;
@@ -95,6 +95,7 @@ fn spelling_out_every_default_gives_the_minimal_job() {
     assert_eq!(top_level_keys(&text), top_level_keys(&draft.print_resolved(&minimal_spec)));
 }
 
+/// `schema` returns the output of `yard schema`: a commented job file that lists every field.
 #[test]
 fn schema_text_is_a_valid_job_and_lists_subfields() {
     let schema = schema(&Features::all().without(Feature::Code));
@@ -141,6 +142,8 @@ fn schema_text_is_a_valid_job_and_lists_subfields() {
 fn resolved_job_shows_the_origin_of_each_value() {
     let (_, text) = recipes().into_iter().find(|(name, _)| name == "container").unwrap();
     let mut draft = Draft::read(text.as_bytes(), None);
+    // The arguments are the field, its value, and the flag that is shown as the value's origin.
+    // `set_words` takes a list as the value.
     draft.set("nodes", "2", "--nodes");
     draft.set("env.LR", "1e-3", "--set env.LR");
     draft.set_words("args", &["--note", "yes"], "--");
@@ -164,11 +167,12 @@ fn recipes_parse_to_the_expected_values() {
     let sweep_spec = recipe("sweep");
     assert_eq!(sweep_spec.task_count(), Some(30));
     let task_index = 13;
-    let parameters = sweep_spec.sweep.as_ref().unwrap().task(task_index);
-    let parameters: Vec<String> =
-        parameters.iter().map(|(name, value)| format!("{name}={value}")).collect();
-    assert_eq!(parameters, ["lr=3e-4", "seed=3"]);
+    let task_parameters = sweep_spec.sweep.as_ref().unwrap().task(task_index);
+    let task_parameters: Vec<String> =
+        task_parameters.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    assert_eq!(task_parameters, ["lr=3e-4", "seed=3"]);
     let array_spec = recipe("array");
+    // A whole GPU has 10,000 parts.
     let quarter_gpu = GpuCount::Part(2_500);
     assert_eq!(array_spec.resources.gpu_request().count, quarter_gpu);
     assert_eq!(array_spec.task_count(), Some(200));

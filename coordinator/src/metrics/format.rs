@@ -2,9 +2,9 @@
 
 use std::fmt::Write;
 
-/// Released metrics whose names break the Prometheus conventions. Each tuple has the old name, the
-/// conforming name, and the divisor that converts a value to the base unit. These metrics have no
-/// labels.
+/// Metrics whose original names break the Prometheus conventions, but are kept for compatibility.
+/// Each tuple has the old name, the conforming name, and the divisor that converts a value to the
+/// base unit. These metrics have no labels.
 const RENAMED_METRICS: [(&str, &str, f64); 6] = [
     ("yard_plan_microseconds", "yard_plan_seconds", 1e6),
     ("yard_autoscaler_microseconds", "yard_autoscaler_seconds", 1e6),
@@ -17,7 +17,8 @@ const RENAMED_METRICS: [(&str, &str, f64); 6] = [
 /// The exposition format that a scraper has requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Format {
-    /// OpenMetrics, rather than the Prometheus text format, which `promtool` reads.
+    /// Whether the format is OpenMetrics. Otherwise it is the Prometheus text format, as `promtool`
+    /// needs.
     is_open_metrics: bool,
     /// Whether the old names of renamed metrics are included.
     includes_deprecated: bool,
@@ -47,9 +48,10 @@ impl Format {
     /// Converts OpenMetrics text to this format, and adds the conforming names of renamed metrics.
     pub(super) fn render(self, open_metrics: &str) -> String {
         let mut text = String::new();
-        let families = format!("\n{}", open_metrics.trim_end_matches("# EOF\n").trim_end());
+        // The leading newline lets the split below find the first family too.
+        let families_text = format!("\n{}", open_metrics.trim_end_matches("# EOF\n").trim_end());
         // Each metric family consists of a `# HELP` line, a `# TYPE` line and its samples.
-        for family in families.split("\n# HELP ").skip(1) {
+        for family in families_text.split("\n# HELP ").skip(1) {
             let name = family.split(' ').next().unwrap_or_default();
             let renaming = RENAMED_METRICS.iter().find(|(old_name, ..)| *old_name == name);
             if let Some((_, new_name, divisor)) = renaming {

@@ -1,4 +1,4 @@
-//! Proposes an agent's reports in batches, in the order of their arrival.
+//! Proposes an agent's reports to the Raft log in batches, in the order of their arrival.
 //!
 //! Only a few batches are in flight at a time. Reports that arrive meanwhile join the next batch,
 //! so that a node that runs many short tasks does not wait for one disk flush per task.
@@ -33,6 +33,7 @@ pub(crate) enum BatchError {
 /// The uncommitted reports of one control stream.
 pub(crate) struct ReportBatcher {
     node: NodeId,
+    /// The handle through which commands are proposed.
     raft: Handle,
     queued: Vec<Report>,
     in_flight: FuturesOrdered<BoxFuture<'static, ProposalResult>>,
@@ -51,7 +52,8 @@ impl ReportBatcher {
         }
     }
 
-    /// Queues received reports, and proposes them as soon as another batch may be in flight.
+    /// Queues received reports. They are proposed as soon as fewer than [`REPORT_BATCHES_MAX`]
+    /// batches are in flight.
     pub(crate) async fn enqueue(&mut self, reports: Vec<Report>) -> Result<(), BatchError> {
         let in_flight_count: usize = self.in_flight_sizes.iter().sum();
         let unacknowledged_count = in_flight_count + self.queued.len() + reports.len();

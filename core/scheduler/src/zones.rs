@@ -12,23 +12,24 @@ use yard_core::state::{Node, State};
 pub(crate) type Zone = Option<Box<str>>;
 
 /// The zone of a node.
-pub(crate) fn zone_of(view: &State, node: &Node) -> Zone {
-    view.machine_of(node).and_then(|machine| machine.offering.zone.clone())
+pub(crate) fn zone_of(state: &State, node: &Node) -> Zone {
+    state.machine_of(node).and_then(|machine| machine.offering.zone.clone())
 }
 
 /// Whether zones matter: the job needs several nodes, and the pool has several zones.
-fn zones_matter(view: &State, pool: PoolId, task_shape: &TaskShape) -> bool {
+fn zones_matter(state: &State, pool: PoolId, task_shape: &TaskShape) -> bool {
     !task_shape.is_single_node()
-        && view.managed_pools.get(&pool).is_some_and(|pool| pool.settings.zones.len() > 1)
+        && state.managed_pools.get(&pool).is_some_and(|pool| pool.settings.zones.len() > 1)
 }
 
-/// Whether a gang must be placed in one zone. It may span zones if fitting it in one would require
-/// deleting machines in other zones; a pool of fixed size would otherwise never run it.
-pub(crate) fn needs_one_zone(view: &State, pool: PoolId, task_shape: &TaskShape) -> bool {
-    let managed = view.managed_pools.get(&pool).filter(|_| zones_matter(view, pool, task_shape));
+/// Whether a gang must be placed in one zone. That is so if the pool's fullest zone can grow to the
+/// gang's size without deleting machines in other zones. Otherwise the gang may span zones, or a
+/// pool of fixed size would never run it.
+pub(crate) fn needs_one_zone(state: &State, pool: PoolId, task_shape: &TaskShape) -> bool {
+    let managed = state.managed_pools.get(&pool).filter(|_| zones_matter(state, pool, task_shape));
     let Some(managed) = managed else { return false };
     let mut machine_counts: BTreeMap<&Zone, u32> = BTreeMap::new();
-    for (_, machine) in view.machines_of(pool).filter(|(_, machine)| machine.counts_toward_min()) {
+    for (_, machine) in state.machines_of(pool).filter(|(_, machine)| machine.counts_toward_min()) {
         *machine_counts.entry(&machine.offering.zone).or_default() += 1;
     }
     let machines_in_fullest_zone = machine_counts.values().max().unwrap_or(&0);
@@ -36,22 +37,23 @@ pub(crate) fn needs_one_zone(view: &State, pool: PoolId, task_shape: &TaskShape)
     managed.settings.machines_max.saturating_sub(machines_in_other_zones) >= task_shape.nodes_min()
 }
 
-/// The zones that a gang may use in a pool, in order of preference. An entry that is `None` lets
-/// the gang span all zones; `Some(None)` is the unnamed [`Zone`].
+/// The zones that a gang may use in a pool, in order of preference. `Some(zone)` confines the gang
+/// to that [`Zone`], and `None` lets it span all zones. `node_kinds` are the cluster's sets of
+/// similar nodes.
 pub(crate) fn zone_choices(
-    view: &State,
-    kinds: &[NodeKind],
+    state: &State,
+    node_kinds: &[NodeKind],
     pool: PoolId,
     task_shape: &TaskShape,
 ) -> Vec<Option<Zone>> {
-    let managed = view.managed_pools.get(&pool).filter(|_| zones_matter(view, pool, task_shape));
+    let managed = state.managed_pools.get(&pool).filter(|_| zones_matter(state, pool, task_shape));
     let Some(managed) = managed else { return vec![None] };
     let mut zones: Vec<Zone> = managed.settings.zones.iter().cloned().map(Some).collect();
     let present_kinds =
-        kinds.iter().filter(|kind| kind.pool == pool && !kind.schedulable_nodes.is_empty());
+        node_kinds.iter().filter(|kind| kind.pool == pool && !kind.schedulable_nodes.is_empty());
     let unlisted_zones = present_kinds.map(|kind| &kind.zone).filter(|zone| !zones.contains(zone));
     let unlisted_zones: BTreeSet<Zone> = unlisted_zones.cloned().collect();
     zones.extend(unlisted_zones);
-    let all_zones_together = (!needs_one_zone(view, pool, task_shape)).then_some(None);
+    let all_zones_together = (!needs_one_zone(state, pool, task_shape)).then_some(None);
     zones.into_iter().map(Some).chain(all_zones_together).collect()
 }

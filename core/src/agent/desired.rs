@@ -39,8 +39,9 @@ impl fmt::Display for Fence {
 /// nothing of it may remain on the node.
 ///
 /// The leader keeps an assignment in the set, as `Stop` if necessary, until it has received the
-/// `Reaped` report. An agent sends that report even for an assignment that it first receives as
-/// `Stop`, but not for one that was in none of the sets that it received.
+/// `Reaped` report. An agent sends that report for every assignment that it has received, even if
+/// the assignment was already `Stop` on arrival. It cannot report an assignment that it never
+/// received.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct DesiredSet {
     /// The version of the set. The agent ignores a set whose fence is not above that of the last
@@ -60,8 +61,9 @@ pub struct DesiredSet {
     pub health_check_number: u32,
 }
 
-/// Identifies the part of an allocation on one node. There is one for each of the job's groups that
-/// has ranks there. Displays as `57` or, beyond the first group, as `57/1`.
+/// Identifies the part of an allocation that one group runs on one node. A *group* is a role of the
+/// job file; a job without roles has one group. Displays as `57` for the first group of allocation
+/// 57, and as `57/1` for the second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct AssignmentId {
     /// The allocation that it belongs to. The id is never reused, even after a restore.
@@ -110,7 +112,8 @@ pub struct DesiredAssignment {
     /// enforce it.
     #[n(6)]
     pub time_limit_ms: Option<u64>,
-    /// How much longer the job's lease is than the node's; `None` if it is not longer.
+    /// How much the lease duration that the job requests (`isolation.lease`) exceeds the node's;
+    /// `None` if it does not.
     #[n(7)]
     pub lease_extra_ms: Option<u64>,
     /// Set during a stop to request a checkpoint from the ranks. The stop signal is then delayed
@@ -134,7 +137,7 @@ pub enum Isolation {
     /// Beyond the lease, so that an outage of the whole control plane affects no job.
     #[n(1)]
     Fenced,
-    /// For hours, since the job cannot be restarted elsewhere.
+    /// For hours. This class is meant for jobs that cannot be restarted elsewhere.
     #[n(2)]
     Tolerant,
 }
@@ -188,7 +191,8 @@ pub enum DesiredSetError {
         /// The number of tasks.
         task_count: u32,
     },
-    /// More tasks are startable than the chain has. The message calls their number `keep`.
+    /// `startable_task_count` exceeds the length of the chain. The error message calls that field
+    /// `keep`.
     #[error(
         "keep: {startable_tasks} for assignment {id}; give at most the length of its chain, \
          {chain_len}"
@@ -267,6 +271,7 @@ impl DesiredAssignment {
             self.checkpoint_timeout_ms.filter(|timeout_ms| *timeout_ms > DURATION_MS_MAX)
         {
             return Err(DesiredSetError::DurationTooLong {
+                // The error message's name for `checkpoint_timeout_ms`.
                 field: "checkpoint_ms",
                 id,
                 duration_ms: timeout_ms,

@@ -1,5 +1,5 @@
-//! The effective isolation of a job: its default class, and how long its ranks outlive the last
-//! renewal of a partitioned node.
+//! The effective isolation of a job: its default class, and how long its ranks keep running on a
+//! partitioned node after the node's last lease renewal.
 
 use super::times::{DRIFT_PPM, LEASE_MS_MIN};
 use crate::job::{CompiledJob, IsolationClass, IsolationPolicy};
@@ -7,9 +7,9 @@ use crate::limits::{FENCE_MS_DEFAULT, SINGLE_VOTER_FENCE_MS, TOLERANT_ISOLATION_
 use crate::state::{Node, State};
 use yard_common::id::{PoolId, QueueId};
 
-/// The shortest fence time, as a multiple of the longest lease of any pool. Arbiters vouch only
-/// once their own lease has expired. After that, a node must still have time to poll them more than
-/// once before its ranks get their stop signal.
+/// The shortest fence time, as a multiple of the longest lease of any pool. An arbiter vouches for
+/// a node only once the arbiter's own lease has expired. The fence time must then still let the
+/// node poll its arbiters more than once before the node's ranks get their stop signal.
 const LEASES_PER_FENCE_MIN: u64 = 3;
 
 impl IsolationPolicy {
@@ -22,8 +22,8 @@ impl IsolationPolicy {
 }
 
 impl State {
-    /// How long a pool's `fenced` ranks outlive the last renewal. The default depends on whether
-    /// the cluster has a single voting coordinator.
+    /// How long a pool's `fenced` ranks outlive their node's last lease renewal. The default
+    /// depends on whether the cluster has a single voting coordinator.
     #[must_use]
     pub fn fence_ms(&self, pool: PoolId, has_single_voter: bool) -> u64 {
         self.configured_fence_ms(pool, has_single_voter).max(self.fence_ms_min())
@@ -106,6 +106,7 @@ impl State {
         let excesses_ms =
             self.isolations_on(node).map(|isolation| isolation.lease_excess_ms(LEASE_MS_MIN));
         let excess_ms = excesses_ms.max().unwrap_or(0);
+        // Three times the drift covers both clocks, as in `LeaseTimes::promise_wait_ms_for`.
         let drift_slack_ms = (excess_ms * 3 * DRIFT_PPM).div_ceil(1_000_000);
         excess_ms + drift_slack_ms
     }

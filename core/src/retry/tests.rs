@@ -1,10 +1,12 @@
 //! Tests of retry budgets, retry rules and backoff.
+//!
+//! A cause that no rule matches is charged to its *class budget*: `user`, `infra` or `preempted`.
 
 use super::*;
 use proptest::prelude::*;
 use yard_common::cause::{LostReason, PrepareStep};
 
-/// One cause of every kind, with its expected effect on the task and its budgets.
+/// A selection of exit causes, each with its expected effect on the task and its budgets.
 const CAUSES_WITH_EFFECTS: &[(ExitCause, Effect)] = &[
     (ExitCause::Exited(0), Effect::Finish(TaskOutcome::Succeeded)),
     (ExitCause::Exited(1), Effect::UserRetry),
@@ -114,6 +116,7 @@ fn the_defaults_are_those_of_the_job_file() {
 fn a_rule_replaces_the_class_budget() {
     let mut policy = policy_with_limits(20, 1, None);
     policy.rules = vec![
+        // `Kind` ignores the payload, so this rule matches any exit code.
         rule(CausePattern::Kind(ExitCause::Exited(0)), 0),
         rule(CausePattern::Kind(ExitCause::OutOfMemory), 1),
         rule(CausePattern::Exactly(ExitCause::Exited(75)), 2),
@@ -219,19 +222,21 @@ fn a_task_whose_code_is_lost_is_not_retried() {
 #[test]
 fn a_task_waits_for_the_key_of_its_secret_without_using_up_the_infra_budget() {
     let policy = RetryPolicy { infra: 0, ..RetryPolicy::default() };
-    let verdict = decide(SECRET_KEY_LOST, &policy, RetryCounts::default());
+    let exit_cause = SECRET_KEY_LOST;
+    let verdict = decide(exit_cause, &policy, RetryCounts::default());
     assert!(matches!(verdict, RetryVerdict::Retry { delay_ms: 1.., .. }), "{verdict:?}");
-    assert_eq!(SECRET_KEY_LOST.fault(), Fault::Infra);
+    assert_eq!(exit_cause.fault(), Fault::Infra);
 }
 
 #[test]
 fn expired_registry_credentials_back_off_without_using_up_the_infra_budget() {
+    let exit_cause = CREDENTIALS_EXPIRED;
     let policy = RetryPolicy::default();
     let mut counts = RetryCounts::default();
     let mut delays_ms = Vec::new();
     for _ in 0..100 {
         let RetryVerdict::Retry { delay_ms, counts: new_counts } =
-            decide(CREDENTIALS_EXPIRED, &policy, counts)
+            decide(exit_cause, &policy, counts)
         else {
             panic!("the task has failed after {counts:?}");
         };

@@ -26,16 +26,17 @@ pub struct TaskStatus {
     pub cause: Option<ExitCause>,
 }
 
-/// The lifecycle phase of a task. Its [`TaskState`] follows from this.
+/// The lifecycle phase of a task: the [`TaskState`] that users see, plus the task's allocation or
+/// retry time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum TaskPhase {
-    /// Blocked by its job, or by a task that it depends on.
+    /// Cannot be queued yet, for example because its job is held or a dependency has not finished.
     #[n(0)]
     Blocked,
     /// Waits in its queue.
     #[n(1)]
     Queued,
-    /// Waits for a retry until this cluster time.
+    /// Waits for a retry. The field is the cluster time at which the wait ends, in milliseconds.
     #[n(2)]
     Backoff(#[n(0)] u64),
     /// Holds resources, and has not started yet.

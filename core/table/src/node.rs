@@ -1,4 +1,5 @@
-//! The nodes of the B+ tree behind [`crate::OrderedMap`].
+//! The nodes of the B+ tree behind [`crate::OrderedMap`]. The *items* of a node are the key-value
+//! entries of a leaf, or the children of a branch.
 //!
 //! **Invariant:** all leaves have the same depth, no node is empty or has more than [`FANOUT`]
 //! items, and a branch has a copy of the first key of each child.
@@ -9,7 +10,7 @@ use std::sync::Arc;
 /// each level. The number is small in tests, which need deep trees.
 pub(crate) const FANOUT: usize = if cfg!(test) { 4 } else { 64 };
 
-/// A leaf with at most this capacity keeps its allocation when entries are removed.
+/// A leaf with at most this capacity is not shrunk when entries are removed.
 const SMALL_LEAF_CAPACITY: usize = 8;
 
 /// A subtree with a copy of its first key.
@@ -54,8 +55,9 @@ impl<K: Ord + Clone, V: Clone> Node<K, V> {
         (self.first_key().clone(), Arc::new(self))
     }
 
-    /// The entries of the last leaf whose first key satisfies `is_before`, or else of the first
-    /// leaf. Also returns the first key of the following leaf.
+    /// Finds the leaf for a search position. `is_before` returns whether a key sorts before that
+    /// position. The result is the last leaf whose first key satisfies `is_before`, or else the
+    /// first leaf. Returns its entries, and the first key of the following leaf.
     pub(crate) fn find_leaf(&self, is_before: &dyn Fn(&K) -> bool) -> (&[(K, V)], Option<&K>) {
         let mut node = self;
         let mut next_leaf_key = None;

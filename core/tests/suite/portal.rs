@@ -1,4 +1,8 @@
 //! Single sign-on, session tokens and the outbox of notifications.
+//!
+//! A *subject* identifies an account at an identity provider, and has the form `ISSUER ID`, such as
+//! `i 1`. Tests in which the issuer does not matter give only the id. `Actor::Bearer` is a caller
+//! that has only a token.
 
 use crate::support::{TestCluster, feature_level_raise, single_task_job};
 use yard_common::id::{JobId, PrincipalId, TaskRange, TokenId};
@@ -44,8 +48,7 @@ fn cluster_grants(role: Option<Role>) -> Vec<RoleGrant> {
     role.map(|role| RoleGrant { workspace: None, role }).into_iter().collect()
 }
 
-/// A sign-in of the account `subject` at the identity provider, which grants it `role`. A subject
-/// has the form `ISSUER ID`; tests in which the issuer does not matter give only the id.
+/// A sign-in of the account `subject`, to which the identity provider has given `role`.
 fn sign_in_command(subject: &str, name: &str, role: Option<Role>) -> Command {
     Command::Portal(PortalCommand::SignIn(SignIn {
         subject: subject.into(),
@@ -74,7 +77,8 @@ fn redeem_token_command(token_number: u128) -> Command {
     })
 }
 
-/// The command that links the single sign-on account `subject` to the existing `user`.
+/// The command that links the single sign-on account `subject` to the existing `user`. With
+/// `RoleSource::Local`, the user's roles are set in the cluster, not by the identity provider.
 fn link_subject_command(user: PrincipalId, subject: &str) -> Command {
     Command::Portal(PortalCommand::LinkSubject(user, subject.into(), RoleSource::Local))
 }
@@ -217,6 +221,7 @@ fn sign_ins_match_by_name_only_before_links_by_subject_exist() {
         let Actor::User(user) = cluster.add_user(name, cluster_grants(Some(Role::Admin))) else {
             panic!()
         };
+        // Enable single sign-on for the user, without linking a subject.
         cluster.apply_ok(
             cluster.admin_actor(),
             Command::Portal(PortalCommand::SetSso(user, Some(RoleSource::Local))),
@@ -227,6 +232,8 @@ fn sign_ins_match_by_name_only_before_links_by_subject_exist() {
     let Command::Portal(PortalCommand::SignIn(sign_in_request)) = &sign_in_by_name else {
         panic!()
     };
+    // A current coordinator would refuse to propose this sign-in, but `State::apply` still accepts
+    // it at this level. The check passes once the sign-in has linked the subject.
     assert!(cluster.state.check_sign_in_name(sign_in_request).is_err());
     assert_eq!(cluster.apply_ok(portal, sign_in_by_name.clone()), Reply::LoggedIn(early_user));
     assert_eq!(cluster.state.check_sign_in_name(sign_in_request), Ok(()));

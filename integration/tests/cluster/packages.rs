@@ -10,8 +10,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// A Python script that writes versions 1.0 and 2.0 of the package `greet`, which prints its
-/// version, as wheels.
+/// A Python script that writes two wheels: versions 1.0 and 2.0 of the package `greet`. The package
+/// prints its own version.
 const WRITE_WHEELS_SCRIPT: &str = r#"
 import sys, zipfile
 for version in "1.0", "2.0":
@@ -114,6 +114,7 @@ fn unknown_package_fails_the_job_and_is_named() {
     assert_ne!(result.exit_code, 0);
     let why = cluster.yard(&["why", "last"]).run_ok().stdout;
     let expected_error = "python: requirements.txt: No matching distribution found for gret==1.0";
+    // `Setup` is the prepare step to which failures that the job itself causes are attributed.
     assert!(why.contains(expected_error) && why.contains("PrepareFailed(Setup)"), "{why}");
     let installer_logs = cluster.yard(&["logs", "last", "--prepare"]).run_ok();
     assert!(installer_logs.stdout.contains("Looking in links: "), "{installer_logs}");
@@ -147,6 +148,7 @@ dependencies = ["greet"]
 greet = { path = "wheels/greet-1.0-py3-none-any.whl" }
 "#;
 
+/// This test needs root, as its suffix `_as_root` says.
 #[test]
 fn lock_file_is_installed_once_and_rejected_if_outdated_as_root() {
     let uv = uv_path();
@@ -174,6 +176,7 @@ fn lock_file_is_installed_once_and_rejected_if_outdated_as_root() {
         PYPROJECT_TOML.replace("[\"greet\"]", "[\"greet\", \"six\"]");
     fs::write(workdir.join("pyproject.toml"), pyproject_with_new_dependency)
         .expect("the disk has space");
+    // The job fails before its command starts, so it has no exit status of its own.
     hosts.yard_run_command(job_yaml).exits(exit_code::NO_STATUS);
     let why = hosts.yard(&["why", "last"]).run_ok().stdout;
     assert!(why.contains("it has no six; run: uv lock"), "{why}");

@@ -1,4 +1,7 @@
 //! Users: login, roles, quotas, and revoking access.
+//!
+//! A `Gate` keeps a job running until `open` gives it an exit code. `await_sole_process(0)` returns
+//! the process of its rank 0.
 
 use crate::exit_code::{DENIED, NO_STATUS, NOT_FOUND, REJECTED, UNREACHABLE, USAGE};
 use crate::world::gate::Gate;
@@ -61,6 +64,7 @@ fn user_logs_in_runs_jobs_and_loses_access_when_disabled() {
     let rank = gate.await_sole_process(0);
     ann.yard(&["cancel", &own_job]).run_ok();
     rank.await_exit();
+    // A cancelled job has no exit status of its own.
     ann.yard(&["wait", &own_job]).exits(NO_STATUS);
     let args = [&["run"][..], &SMALL_JOB, &["--", "echo", "hello"]].concat();
     assert_eq!(ann.yard(&args).run_ok().stdout, "hello\n");
@@ -104,7 +108,8 @@ fn user_logs_in_runs_jobs_and_loses_access_when_disabled() {
     gate.open(0);
 }
 
-/// A login token works only once, and the error reveals nothing to a thief.
+/// A login token works only once. A reused token and a wrong secret give the same error, which does
+/// not name the user.
 fn check_bad_tokens_are_refused(cluster: &Cluster, used_token: &str) {
     let thief = User::new(cluster, "thief");
     let reuse_result = thief.login(used_token).exits(DENIED);
@@ -238,14 +243,15 @@ fn coordinator_login_works_without_a_token_or_a_leader() {
     let cluster = Cluster::start_with_short_lease(1);
     let config_file = cluster.dev_path("coordinator.toml").display().to_string();
     let login_args = ["coordinator", "login", "--config", &config_file, "--name", "ours"];
-    let root = User::new(&cluster, "root");
-    root.yard(&login_args)
+    let admin = User::new(&cluster, "first-admin");
+    admin
+        .yard(&login_args)
         .run_ok()
         .assert_stderr_has(&["logged in as the administrator admin at 127.0.0.1:"]);
-    root.yard(&["user", "add", "bo", "--role", "admin"]).run_ok();
+    admin.yard(&["user", "add", "bo", "--role", "admin"]).run_ok();
 
     cluster.kill("coordinator");
-    let user_during_outage = User::new(&cluster, "alone");
+    let user_during_outage = User::new(&cluster, "during-outage");
     user_during_outage
         .yard(&login_args)
         .run_ok()
@@ -254,8 +260,8 @@ fn coordinator_login_works_without_a_token_or_a_leader() {
     cluster.restart_stopped();
     user_during_outage.yard(&["user", "ls"]).run_ok();
 
-    root.yard(&["user", "disable", "admin"]).run_ok();
-    let user_after_admin_disabled = User::new(&cluster, "heir");
+    admin.yard(&["user", "disable", "admin"]).run_ok();
+    let user_after_admin_disabled = User::new(&cluster, "after-disable");
     user_after_admin_disabled
         .yard(&login_args)
         .run_ok()

@@ -1,6 +1,6 @@
-//! Simulates three complete coordinators in one thread, with the real Raft, gRPC and TLS. A seed
-//! determines how the network, disks and clocks fail. The clients' history is then replayed against
-//! the Raft log, and checked for linearizability.
+//! Simulates three complete coordinators in one thread, with the real Raft, gRPC and TLS, on the
+//! simulated network of the `turmoil` crate. The network, disks and clocks fail at random. The
+//! clients' history is then replayed against the Raft log, and checked for linearizability.
 //!
 //! A seed determines the run, message for message. `YARD_SEED` selects one seed, and
 //! `YARD_SEEDS=first..end` a range.
@@ -36,8 +36,8 @@ fn power_loss_schedule() -> Vec<(u64, Fault)> {
     kills.chain(restarts).collect()
 }
 
-/// With disks that ignore flushes, the power loss erases acknowledged entries. The checks must
-/// detect that.
+/// With disks that ignore flushes (syncs), the power loss erases acknowledged entries. The
+/// simulation's consistency checks must detect that.
 #[test]
 #[should_panic(expected = "applied another entry")]
 fn disks_that_ignore_flushes_are_detected() {
@@ -54,7 +54,8 @@ fn power_loss_loses_no_acknowledged_write() {
     run_schedule(seed, power_loss_schedule(), |_| ());
 }
 
-/// A connection that has lost messages is soon closed and reopened, instead of waiting for them.
+/// A coordinator soon closes and reopens a connection that has lost messages, instead of waiting
+/// for those messages.
 #[test]
 fn coordinators_converge_soon_after_a_partition_heals() {
     let seed = 6;
@@ -78,7 +79,7 @@ fn writes_resume_within_a_second_after_the_leader_dies() {
     let outages_ms =
         result.leader_kills_at_ms.iter().map(|killed_at_ms| result.write_outage_ms(*killed_at_ms));
     let outages_ms: Vec<u64> = outages_ms.collect();
-    println!("no change was answered for {outages_ms:?} ms");
+    println!("write outages after the leader kills: {outages_ms:?} ms");
     assert_eq!(outages_ms.len(), 6, "every kill found a leader");
     assert!(outages_ms.iter().all(|outage_ms| *outage_ms < 1_000), "{outages_ms:?}");
 }
@@ -102,7 +103,7 @@ fn same_seed_produces_an_identical_run() {
 
 /// Runs seed 2, or `YARD_SEED`, or the range `YARD_SEEDS`: see CONTRIBUTING.md.
 #[test]
-#[ignore = "slow: one more seed, or those that are asked for"]
+#[ignore = "slow: runs a further seed, or those in YARD_SEED or YARD_SEEDS"]
 fn selected_seeds_keep_the_history_consistent() {
     let parse_seed = |text: &str| text.parse::<u64>().expect("seeds are numbers");
     let seeds = match std::env::var("YARD_SEEDS") {

@@ -1,5 +1,6 @@
 //! `/experiments`: the list of experiments, and the page of each. An experiment is the set of jobs
-//! with the same value in the job field `experiment`.
+//! with the same value in the job field `experiment`. Its page compares their *runs*: a run is one
+//! task of an array, or a job that is not an array.
 
 use super::runs::{self, RunQuery};
 use crate::app::Viewer;
@@ -14,6 +15,7 @@ use maud::html;
 use yard_present::output::Row;
 use yard_present::view;
 
+/// The maximum number of jobs that the page of an experiment shows.
 const JOBS_PER_EXPERIMENT_MAX: u32 = 1_000;
 
 pub(super) async fn list_page(viewer: Viewer, Query(paging): Query<Paging>) -> Result<Response> {
@@ -49,6 +51,7 @@ pub(super) async fn detail_page(
         limit: Some(JOBS_PER_EXPERIMENT_MAX),
         ..Default::default()
     };
+    // A page of the filtered job list can be empty even if later pages have matching jobs.
     let job_page = queries::first_nonempty_job_page(&viewer, filter.into_request()?).await?;
     if job_page.jobs.is_empty() {
         return Err(WebError::new(

@@ -57,6 +57,7 @@ pub fn pool_setup_to_proto(
         setup: should_include_script.then(|| setup.to_proto()),
         nodes_done: counts.done_count,
         nodes_failed: counts.failed_count,
+        // In the API, a setup is "due" on a node that has yet to complete it.
         nodes_due: counts.pending_count,
     })
 }
@@ -70,7 +71,7 @@ pub(super) fn node_setup_to_proto(state: &State, node: &Node) -> Option<v1::Node
         ..v1::NodeSetup::default()
     };
     if let Some(report) = node.inventory.setup.filter(|report| report.id.has_setup()) {
-        // `told_revision` is the revision that the node has reported on.
+        // `told_revision` is the last revision whose status the node has reported.
         message.told_revision = report.id.revision;
         message.since_wall_ms = report.since_wall_ms;
         message.set_stage(report.stage.to_proto());
@@ -122,9 +123,9 @@ impl FromProto<internal::SetupId> for SetupId {
     }
 }
 
-/// Builds the setup message for an agent that has the setup `agent_setup_id`. The message includes
-/// the script only if the pool's setup differs from the agent's. The caller fills in the path
-/// checks (`looks`) and the feature level.
+/// Builds the setup message for an agent. `agent_setup_id` identifies the setup that the agent
+/// already has; the message includes the script only if the pool's setup differs from it. The
+/// caller fills in the path checks and the feature level.
 #[must_use]
 pub fn setup_message_for_agent(pool: &Pool, agent_setup_id: SetupId) -> internal::PoolSetup {
     let is_outdated = agent_setup_id != pool.setup_id;

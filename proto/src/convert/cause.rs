@@ -29,8 +29,8 @@ impl From<ExitCause> for v1::ExitCause {
                 message.set_step(step.into());
                 ExitKind::PrepareFailed
             }
-            ExitCause::Lost(reason) => {
-                message.set_lost(reason.into());
+            ExitCause::Lost(lost_reason) => {
+                message.set_lost(lost_reason.into());
                 ExitKind::Lost
             }
             ExitCause::OutOfMemory => ExitKind::OutOfMemory,
@@ -73,7 +73,6 @@ impl TryFrom<&v1::ExitCause> for ExitCause {
             ExitKind::GpuFault => ExitCause::GpuFault(narrow_number(message)?),
             ExitKind::StartFailed => ExitCause::StartFailed(narrow_number(message)?),
             ExitKind::PrepareFailed => {
-                // `known` converts an enum number, and rejects one that this version does not know.
                 ExitCause::PrepareFailed(known::<v1::PrepareStep, _>("step", message.step)?)
             }
             ExitKind::Lost => ExitCause::Lost(known::<v1::LostReason, _>("lost", message.lost)?),
@@ -97,8 +96,9 @@ impl TryFrom<&v1::ExitCause> for ExitCause {
     }
 }
 
-/// Narrows the message's `number` (an exit code, signal, XID, errno or input position) to the
-/// integer type that its `ExitCause` variant holds.
+/// Narrows the message's `number` to the integer type that its `ExitCause` variant holds. The
+/// number is an exit code, a signal, an XID (an error code of NVIDIA's driver), an errno, or the
+/// position of an input among the job's inputs.
 fn narrow_number<T: TryFrom<i64>>(message: &v1::ExitCause) -> Result<T, ConvertError> {
     T::try_from(message.number).map_err(|_| ConvertError::OutOfRange {
         field: "number",

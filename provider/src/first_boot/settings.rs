@@ -8,7 +8,7 @@ use yard_runtime::config::Section;
 const ARCHITECTURES: [&str; 5] = ["x86_64", "aarch64", "ppc64le", "riscv64", "s390x"];
 /// The size limit of the setting `agent_toml`.
 pub(super) const AGENT_TOML_BYTES_MAX: usize = 2_048;
-/// The length limit of a program's URL.
+/// The length limit of the URL of a `yard` build.
 const URL_BYTES_MAX: usize = 1_024;
 
 /// The operator's additions to the first-boot data.
@@ -18,7 +18,8 @@ pub struct Settings {
     pub programs: BTreeMap<String, ProgramDownload>,
     /// Text for each node's `agent.toml`.
     pub agent_toml: String,
-    /// The default for the agent's setting `cloud`: the cloud whose notices the agent watches.
+    /// The default for the agent's setting `cloud`: the cloud whose notices the agent watches. It
+    /// comes from the provider's driver, not from the table `[first_boot]`.
     pub cloud: Option<&'static str>,
 }
 

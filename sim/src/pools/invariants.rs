@@ -1,5 +1,7 @@
 //! The invariants of managed pools. They use the fake cloud, not the replicated state, to tell
 //! which VMs exist and run.
+//!
+//! The checks also count *coverage points*: named events that show which situations the runs reach.
 
 use super::cloud::Vm;
 use super::scenario::MINUTE_MS;
@@ -14,8 +16,8 @@ use yard_core::state::State;
 
 /// The names of the invariants.
 pub const INVARIANTS: &[&str] = &[
-    // At the end, each VM belongs to a machine. If a restore removed its machine from the state,
-    // the VM is reported as unknown instead.
+    // At the end, each VM belongs to a machine. If restoring a backup has removed that machine from
+    // the state, the VM must be reported as unknown instead.
     "no_vm_leaked",
     // No two VMs have the same name, and a repeated create call has the same arguments.
     "vm_unique",
@@ -37,7 +39,7 @@ pub const INVARIANTS: &[&str] = &[
     // At the end, each pool has its minimum size, and all its machines are healthy.
     "pool_settles",
     // However the cloud behaves, the machine time that a pool spends without running a job is
-    // limited. Beyond a first limit, an alarm must report the cause.
+    // limited. A higher limit applies to a pool that has raised an alarm about the cause.
     "waste_bounded",
     // No machine is ordered for a pool or a workspace whose budget is exhausted.
     "budget_respected",
@@ -108,11 +110,11 @@ impl World {
     }
 
     /// Checks a VM that the cloud is about to create.
-    pub(super) fn check_new_vm(&mut self, cluster: ClusterId, key: &VmRef) {
-        if self.vms_named(&key.name).any(|vm| vm.cluster == cluster && vm.exists()) {
-            self.record_violation("vm_unique", format!("a second VM is called {}", key.name));
+    pub(super) fn check_new_vm(&mut self, cluster: ClusterId, vm_ref: &VmRef) {
+        if self.vms_named(&vm_ref.name).any(|vm| vm.cluster == cluster && vm.exists()) {
+            self.record_violation("vm_unique", format!("a second VM is called {}", vm_ref.name));
         }
-        if self.state.machine_named(&key.name).is_some_and(|(_, machine)| !machine.may_exist()) {
+        if self.state.machine_named(&vm_ref.name).is_some_and(|(_, machine)| !machine.may_exist()) {
             self.count_coverage("create_after_delete");
         }
     }
@@ -180,18 +182,18 @@ impl World {
             }
             _ => (),
         }
-        let mut removal_points = Vec::new();
+        let mut coverage_points = Vec::new();
         for (id, machine) in self.state.machines.iter() {
-            let was_undeleted = previous_state
+            let was_not_deleting = previous_state
                 .machines
                 .get(id)
                 .is_some_and(|previous| previous.phase < MachinePhase::Deleting);
-            if was_undeleted && machine.phase >= MachinePhase::Deleting {
+            if was_not_deleting && machine.phase >= MachinePhase::Deleting {
                 self.history.committed_deletions.insert(machine.name.clone());
-                removal_points.extend(machine.reason.as_ref().map(removal_coverage_point));
+                coverage_points.extend(machine.reason.as_ref().map(removal_coverage_point));
             }
         }
-        removal_points.into_iter().for_each(|point| self.count_coverage(point));
+        coverage_points.into_iter().for_each(|point| self.count_coverage(point));
         let pause_ends_at_ms =
             |state: &State, id| state.managed_pools.get(id).map(|pool| pool.paused_until_ms);
         if self
@@ -358,6 +360,7 @@ impl World {
                 .machine_named(name)
                 .is_some_and(|(_, machine)| machine.phase == MachinePhase::Requested);
             let vms = self.cloud.vms.iter_mut().filter(|vm| vm.key.name == *name);
+            // A VM is acknowledged once the cluster has recorded its creation.
             vms.for_each(|vm| vm.is_acknowledged |= was_requested);
         }
         let (Observation::Stopped { machine: name, .. } | Observation::Deleted(name)) = observation

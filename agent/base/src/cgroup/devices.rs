@@ -8,7 +8,8 @@ use std::path::Path;
 use yard_agent_sys::{DeviceRule, attach_device_filter};
 use yard_common::limits::NODE_DEVICES_MAX;
 
-/// Where to find the GPU driver's mapping from GPUs to device files.
+/// Describes the GPU driver's device files: their device numbers, and where the driver lists which
+/// file belongs to which GPU.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct GpuDeviceFiles {
     /// The directory with one subdirectory per GPU, whose `information` file gives the UUID and the
@@ -58,9 +59,11 @@ impl GpuDeviceFiles {
         entries.take(NODE_DEVICES_MAX).filter_map(read_gpu).collect()
     }
 
-    /// The device rule for an assignment with `granted_gpus`. `None` if the driver reports no GPUs,
-    /// or does not report a granted one. That includes a granted MIG instance, which has no device
-    /// file apart from that of its physical GPU.
+    /// Builds the rule that restricts an assignment to `granted_gpus`.
+    ///
+    /// Returns `None` if the driver reports no GPUs, or if a granted GPU is not among them. A MIG
+    /// instance (a partition of a GPU) is never among them, since it shares the device file of its
+    /// physical GPU.
     pub fn device_rule(&self, granted_gpus: &[GrantedGpu]) -> Option<DeviceRule> {
         let physical_gpus = self.list_gpus();
         let minor_of = |granted_gpu: &GrantedGpu| {
@@ -71,6 +74,7 @@ impl GpuDeviceFiles {
         };
         let mut allowed_minors = granted_gpus.iter().map(minor_of).collect::<Option<Vec<u32>>>()?;
         allowed_minors.extend(&self.control_minors);
+        // The minor numbers of all GPUs on this node, granted or not.
         let present_minors = physical_gpus.iter().map(|physical_gpu| physical_gpu.minor).collect();
         let rule = DeviceRule { major: self.major, allowed_minors, present_minors };
         (!physical_gpus.is_empty()).then_some(rule)

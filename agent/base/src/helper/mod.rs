@@ -1,5 +1,6 @@
-//! The commands with which a job's processes call their shim: `yard report`, the replacement for
-//! `ssh`, and the batch worker.
+//! The three commands with which a job's processes call their shim: `yard report`; `shim-dial`,
+//! which replaces `ssh`; and the batch worker. [`message`] has the shim's side of these calls, and
+//! [`record`] keeps a file of the checkpoints that an attempt has reported.
 //!
 //! On a node, these are subcommands of `yard` itself. Inside an image, a small statically linked
 //! program provides them. `build.rs` compiles that program from `main.rs`, [`batch`], [`call`],
@@ -24,8 +25,10 @@ mod tests {
     use std::io::{Read, Write};
     use std::os::unix::net::UnixStream;
 
+    /// The helper cannot use the CBOR library, so it has its own encoder.
     #[test]
     fn the_shim_decodes_the_hand_encoded_requests() {
+        // These strings need CBOR length prefixes of different sizes.
         let arguments: Vec<String> = [0, 23, 24, 256, 70_000].map(|len| "é".repeat(len)).into();
         let expected_dial_request = JobSocketRequest {
             host: Some("n1".into()),

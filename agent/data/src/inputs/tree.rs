@@ -8,7 +8,7 @@ use std::sync::{Condvar, Mutex, PoisonError};
 
 /// The number of threads that walk the tree.
 const THREAD_COUNT: usize = 8;
-/// How many paths a thread takes in one batch.
+/// The maximum number of paths in one `WorkItem::Entries`.
 const BATCH_LEN: usize = 256;
 
 /// The work queue that the threads share.
@@ -28,7 +28,8 @@ enum WorkItem {
 }
 
 /// Called for each file and directory with its path relative to the root. A directory is visited
-/// before its entries. Symlinks are followed, since a link in a copy would have no target.
+/// before its entries. Symlinks are followed: the walk serves to copy an input to the node, where a
+/// copied link would dangle.
 pub(super) type VisitFn<'a> = dyn Fn(&Path, &Metadata) -> io::Result<()> + Sync + 'a;
 
 /// Visits `root` and everything below it, in no particular order.
@@ -155,6 +156,7 @@ mod tests {
         fs::write(outside.path().join("x"), "").unwrap();
         symlink(outside.path(), path_of("out")).unwrap();
         let paths = visited_paths(root.path()).unwrap();
+        // Five paths are not numbered files: the root, `a`, `a/b`, `out` and `out/x`.
         assert_eq!(paths.len(), 5 + 3 * BATCH_LEN);
         assert!(
             ["/", "a/", "a/b/", "a/b/7", "out/", "out/x"].iter().all(|path| paths.contains(*path))

@@ -1,5 +1,6 @@
 //! The directories in which a task saves its results. If the cluster does not store the files of
-//! such a directory, the node records its path: see [`yard_agent_base::result_paths`].
+//! such a directory, the node records its path, so that an idle VM does not power itself off while
+//! it has those files: see [`yard_agent_base::result_paths`].
 
 use super::sandbox::Sandbox;
 use std::path::{Path, PathBuf};
@@ -10,8 +11,8 @@ use yard_common::id::{AttemptNumber, TaskIndex};
 use yard_core::launch::{OutputDestination, OutputSpec};
 
 impl Sandbox {
-    /// The directory of an output. On a volume, the path does not contain the attempt number, so
-    /// that the next attempt finds the files of the previous one.
+    /// The directory of an output. Unless the cluster stores the output, the path does not contain
+    /// the attempt number, so that the next attempt finds the files of the previous one.
     pub(crate) fn output_directory(&self, output: &OutputSpec) -> Result<PathBuf, PrepareError> {
         let (task, attempt) = self.first_task()?;
         let assignment = &self.input.assignment;
@@ -48,8 +49,8 @@ impl Sandbox {
             .filter(|output| output.destination != OutputDestination::Cluster);
         let output_directories =
             output_directories.filter_map(|output| self.output_directory(output).ok());
-        let score_directories =
-            self.launch.worker.iter().map(|worker| PathBuf::from(&worker.output_dir));
+        let batch_worker = self.launch.worker.iter();
+        let score_directories = batch_worker.map(|worker| PathBuf::from(&worker.output_dir));
         for path in checkpoint_directories.chain(output_directories).chain(score_directories) {
             self.record_result_path(task, attempt, &path);
         }

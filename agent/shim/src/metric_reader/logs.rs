@@ -62,9 +62,10 @@ impl LogFollower {
                 self.parse_and_send(stream_index, b"\n", sink)?;
             }
         }
-        // The Hugging Face parser takes a line's step from the progress bar. While no step is
-        // known, the parser buffers the line until the end of the next round. Each call of this
-        // method ends one round, except the last call, which ends two to flush all buffered lines.
+        // The Hugging Face parser pairs each metrics line with a progress bar, which gives the
+        // line's step. A line without a bar stays buffered for one more *round*, that is, one more
+        // read of both streams to their end. After the last read no bar can follow, so an extra,
+        // empty round flushes those lines.
         let round_count = if is_last_read { 2 } else { 1 };
         for _ in 0..round_count {
             let is_round_over = true;

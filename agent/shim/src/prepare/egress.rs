@@ -1,6 +1,7 @@
 //! Applies the pool's network restrictions to the assignment's cgroup, before any process starts.
 
-use crate::launch::{Sandbox, interface};
+use crate::launch::Sandbox;
+use crate::launch::interface::list_interface_addresses;
 use std::io;
 use std::os::fd::AsFd;
 use yard_agent_sys::EgressFilter;
@@ -12,9 +13,9 @@ pub(super) fn restrict_egress(sandbox: &mut Sandbox) -> io::Result<()> {
     else {
         return Ok(());
     };
-    let interfaces = interface::list_interface_addresses()
-        .ok_or_else(|| io::Error::other("cannot list interfaces"))?;
-    let local_ips = interfaces.iter().map(|address| address.ip);
+    let interface_addresses =
+        list_interface_addresses().ok_or_else(|| io::Error::other("cannot list interfaces"))?;
+    let local_ips = interface_addresses.iter().map(|address| address.ip);
     let gang_ips = gang_addresses.iter().filter_map(|address| address.parse().ok());
     let network_rules = policy.rules(gang_ips.chain(local_ips));
     let network_rules =
@@ -28,6 +29,7 @@ pub(super) fn restrict_egress(sandbox: &mut Sandbox) -> io::Result<()> {
         .v2_directory()
         .ok_or_else(|| io::Error::other("the job has no cgroup v2"))?;
     EgressFilter::new(&filter_rules)?.attach(std::fs::File::open(cgroup_path)?.as_fd())?;
+    // Show the restrictions to the user once per attempt, from the first node.
     if sandbox.input.assignment.node_rank == 0 {
         sandbox.notes.push(format!("network: jobs in this pool {policy}"));
     }

@@ -1,7 +1,7 @@
-//! Volumes and file servers.
+//! The JSON output for volumes and file servers.
 //!
-//! The released key `can` has the file operations that a volume supports, and the state `Away`
-//! means unavailable.
+//! Its keys and states cannot be renamed, so two need explaining. The key `can` lists the file
+//! operations that a volume supports. The state `Away` means that a file server is unavailable.
 
 use crate::view;
 use schemars::JsonSchema;

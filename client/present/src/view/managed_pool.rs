@@ -1,4 +1,8 @@
 //! The settings and status of a managed pool, as text.
+//!
+//! A pool orders no machines while its circuit breaker is open. The breaker is open either for a
+//! limited time (`paused_for_ms`), or until the pool is reconfigured (`waste.stopped`). A `Finding`
+//! here is a problem with its fix, as `yard doctor` reports it.
 
 use super::doctor::{Finding, finding};
 use super::vm::{self, sanitize_to_one_line};
@@ -138,6 +142,7 @@ pub fn describe(pool_name: &str, pool: &v1::ManagedPool) -> String {
     fields.extend(shape_lines(pool).into_iter().map(|line| ("shape", line)));
     let machine_count = count_machines(pool, |_| true);
     let is_shrinking = machine_count > settings.max;
+    // `settings.running` says what happens to the running jobs of the excess machines.
     let running_jobs_policy =
         is_shrinking.then(|| text::running_jobs(settings.running).to_lowercase());
     let accounts = settings.create_accounts.then_some("created for jobs as needed");
@@ -163,6 +168,7 @@ pub fn describe(pool_name: &str, pool: &v1::ManagedPool) -> String {
     for (problem, fix) in problems_with_fixes(pool_name, pool) {
         out += &format!("{problem}\n  fix: {fix}\n");
     }
+    // Stuck machines hold the only copy of some data, or their provider calls keep failing.
     out.extend(pool.stuck.iter().map(vm::problem_lines));
     out + &unknown_vms_warning(&settings.provider, &pool.unknown_vms)
         + &recent_error_lines(&pool.errors)
@@ -317,7 +323,7 @@ fn recent_error_lines(errors: &[v1::MachineError]) -> String {
     std::iter::once(title.to_string()).chain(lines).collect()
 }
 
-// Former names, which released programs use.
+// The old names of these functions, for external code that was written for earlier releases.
 #[doc(hidden)]
 pub use self::{
     count_machines as count, describe_error as error, describe_machines as machines,

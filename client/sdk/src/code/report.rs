@@ -26,12 +26,14 @@ struct CodeListing {
 }
 
 impl Excluded {
-    /// Whether the exclusion is worth reporting. Those of `.git` and `__pycache__` are not; those
-    /// that result from an ignore rule or from a file's type are.
+    /// Whether the exclusion is worth reporting: it results from an ignore rule or from a file's
+    /// type. Paths that are always excluded, such as `.git` and `__pycache__`, are not reported.
     pub(super) fn is_notable(&self) -> bool {
         self.reason != ALWAYS_EXCLUDED
     }
 
+    /// The path and the reason for its exclusion. Also says if only part of a directory is left
+    /// out, or if git tracks the path.
     fn describe(&self) -> String {
         let partial_prefix = if self.partial { "part of " } else { "" };
         let tracked_suffix = if self.tracked { ", tracked by git" } else { "" };

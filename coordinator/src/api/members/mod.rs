@@ -167,6 +167,7 @@ impl MemberService for Api {
         Ok(Response::new(self.local_status()))
     }
 
+    /// Reads a chunk of a log replica: a rank's stdout or stderr, not the Raft log.
     async fn read_log_copy(
         &self,
         request: Request<internal::ReadLogCopyRequest>,
@@ -174,6 +175,7 @@ impl MemberService for Api {
         Ok(Response::new(self.serve_log_replica(request.into_inner()).await))
     }
 
+    /// Returns a sealing key to the caller, or stores one that the caller sends.
     async fn sealing_key(
         &self,
         request: Request<internal::SealingKeyRequest>,
@@ -181,7 +183,8 @@ impl MemberService for Api {
         Ok(Response::new(self.handle_sealing_key_request(request.into_inner()).await?))
     }
 
-    /// Reports whether this coordinator stores a job's code, or which parts of it are missing.
+    /// Reports which files of a code upload (a file *tree*) this coordinator lacks. It *holds*
+    /// those that it already has: they are kept for at least an hour.
     async fn hold_tree(
         &self,
         request: Request<internal::HoldTreeRequest>,
@@ -189,7 +192,7 @@ impl MemberService for Api {
         Ok(Response::new(self.report_tree_presence(request.into_inner()).await?))
     }
 
-    /// Stores a code bundle.
+    /// Stores a code bundle, which the protocol calls a *pack*.
     async fn put_pack(
         &self,
         request: Request<Streaming<internal::PutPackRequest>>,
@@ -197,6 +200,7 @@ impl MemberService for Api {
         Ok(Response::new(self.receive_bundle(request.into_inner()).await?))
     }
 
+    /// Reads from this coordinator's copies of outputs or of uploaded code.
     async fn read_output(
         &self,
         request: Request<internal::ReadOutputRequest>,
@@ -204,6 +208,7 @@ impl MemberService for Api {
         Ok(Response::new(self.answer_from_local_storage(request.get_ref()).await))
     }
 
+    /// Returns a page of the history database's changes after a cursor.
     async fn read_history(
         &self,
         request: Request<internal::HistoryCursor>,
@@ -212,6 +217,7 @@ impl MemberService for Api {
         Ok(Response::new(page.map_err(Refusal::from)?))
     }
 
+    /// Returns specific records of the history database.
     async fn fetch_history(
         &self,
         request: Request<internal::FetchHistoryRequest>,
@@ -225,6 +231,8 @@ impl MemberService for Api {
         Ok(Response::new(internal::FetchHistoryResponse { records }))
     }
 
+    /// Answers a user's read request that a follower has forwarded, because the request needs agent
+    /// reports that only the leader has.
     async fn forward_read(
         &self,
         request: Request<internal::ForwardReadRequest>,
@@ -262,11 +270,11 @@ impl MemberService for Api {
 
 impl Api {
     /// Serves each request of a stream with the unary handler `method`, in order.
-    fn serve_stream_with<Q: Send + 'static, A: 'static>(
+    fn serve_stream_with<Input: Send + 'static, Output: 'static>(
         &self,
-        request: Request<Streaming<Q>>,
-        method: fn(&Api, Request<Q>) -> Reply<'_, A>,
-    ) -> Response<ResponseStream<A>> {
+        request: Request<Streaming<Input>>,
+        method: fn(&Api, Request<Input>) -> Reply<'_, Output>,
+    ) -> Response<ResponseStream<Output>> {
         let caller = ApiCaller::from_request(&request);
         let api = self.clone();
         let requests = request.into_inner().take_until(self.stop.child_token().cancelled_owned());

@@ -1,6 +1,6 @@
 //! Receives the outputs and logs of a machine that is about to be deleted (docs/adr/0064).
 //!
-//! **Invariant.** `is_stored` is reported only for a copy that is complete, verified and flushed.
+//! **Invariant.** A response says `is_stored` only if the copy is complete, verified and flushed.
 
 use super::refusal::Refusal;
 use super::stored_files::{next_data, read_file_list};
@@ -20,16 +20,17 @@ use yard_proto::internal::{EvacuatedHead, PutOutputRequest, PutOutputResponse};
 use yard_runtime::archive::Manifest;
 
 impl Api {
-    /// Stores an evacuated copy. If the request is only a probe, reports whether the copy is
-    /// already stored.
+    /// Stores an evacuated copy. `label` identifies the copy, and `header` has its version, size
+    /// and expiry. If the request is only a probe, reports whether the copy is already stored.
     pub(super) async fn receive_evacuated(
         &self,
         label: CopyLabel,
         allocation_id: u64,
-        head: EvacuatedHead,
+        header: EvacuatedHead,
         mut messages: Streaming<PutOutputRequest>,
     ) -> Result<PutOutputResponse, Refusal> {
-        // With an outdated state, an existing job could be reported as removed.
+        // Refuse uploads until this coordinator has caught up after its start. With an outdated
+        // state, an existing job could be reported as removed.
         if !self.catch_up.is_done() {
             return Err(Refusal::unavailable("it is still starting"));
         }
@@ -40,10 +41,11 @@ impl Api {
                 "the node is not in a managed pool",
             ));
         }
-        // Report a removed job as forgotten, so that the node drops its files. The exception is a
-        // job from before a restore, which may be missing from the state even if it was never
-        // removed.
-        let is_current_incarnation = allocation_id >= state.incarnation.first_number();
+        // If the job was removed, reply `is_forgotten`, so that the node drops its files. Do not do
+        // so for an allocation from before the last restore: the restore may have lost its job,
+        // although the job was never removed.
+        let first_id_since_restore = state.incarnation.first_number();
+        let is_current_incarnation = allocation_id >= first_id_since_restore;
         if is_current_incarnation
             && label.job < state.jobs.next_id()
             && state.jobs.get(label.job).is_none()
@@ -59,20 +61,20 @@ impl Api {
         };
         drop(state);
         let owner = self.validate_label_and_get_owner(&label)?;
-        let pin = retention_pin(&head, self.env.wall_ms())?;
-        if head.is_probe {
+        let pin = retention_pin(&header, self.env.wall_ms())?;
+        if header.is_probe {
             let probe_result = self
                 .output_copies
-                .probe_evacuated(owner, (label, pin.version), head.size_bytes, user_quota)
+                .probe_evacuated(owner, (label, pin.version), header.size_bytes, user_quota)
                 .await;
             return Ok(PutOutputResponse {
                 is_stored: probe_result.map_err(storage_refusal)?,
                 is_forgotten: false,
             });
         }
-        let (list_bytes, initial_data) =
+        let (file_list_bytes, initial_data) =
             read_file_list(&mut messages, EVACUATED_LIST_BYTES_MAX).await?;
-        let manifest_bytes = list_bytes.clone();
+        let manifest_bytes = file_list_bytes.clone();
         let parse = move || Manifest::from_bytes(&manifest_bytes).map_err(io::Error::other);
         let manifest = run_blocking(&*self.env, parse).await;
         let manifest = manifest.map_err(|error| Refusal::invalid("list", &error.to_string()))?;
@@ -82,7 +84,7 @@ impl Api {
         }
         let upload_start = self.output_copies.begin_evacuated(
             owner,
-            list_bytes,
+            file_list_bytes,
             manifest.contents(),
             (label, pin),
             user_quota,
@@ -111,21 +113,21 @@ fn has_several_submitters(state: &State) -> bool {
 /// of two times: the expiry date that the node has shown to users, and the end of the remaining
 /// retention time by this coordinator's clock, in case the node's clock is behind. It is never kept
 /// for more than `FINISHED_JOB_RETENTION_MS`.
-fn retention_pin(head: &EvacuatedHead, now_wall_ms: u64) -> Result<EvacuationPin, Refusal> {
-    let version = head.version[..].try_into();
+fn retention_pin(header: &EvacuatedHead, now_wall_ms: u64) -> Result<EvacuationPin, Refusal> {
+    let version = header.version[..].try_into();
     let version = version.map_err(|_| Refusal::invalid("version", "must have 32 bytes"))?;
-    let listing = head.listing.as_ref().map(Message::encode_to_vec).unwrap_or_default();
-    if listing.len() > OUTPUT_LISTING_BYTES_MAX {
+    let output_listing = header.listing.as_ref().map(Message::encode_to_vec).unwrap_or_default();
+    if output_listing.len() > OUTPUT_LISTING_BYTES_MAX {
         return Err(Refusal::invalid(
             "listing",
             &format!("exceeds {OUTPUT_LISTING_BYTES_MAX} bytes"),
         ));
     }
-    let until_wall_ms = head.until_wall_ms.max(now_wall_ms.saturating_add(head.remaining_ms));
+    let until_wall_ms = header.until_wall_ms.max(now_wall_ms.saturating_add(header.remaining_ms));
     Ok(EvacuationPin {
         expires_wall_ms: until_wall_ms.min(now_wall_ms + FINISHED_JOB_RETENTION_MS),
         version,
-        output_listing: listing,
+        output_listing,
     })
 }
 
@@ -159,8 +161,9 @@ mod tests {
         let now_wall_ms = 5_000;
         let expiry = |until_wall_ms, remaining_ms| {
             let version = vec![0; 32].into();
-            let head = EvacuatedHead { until_wall_ms, remaining_ms, version, ..Default::default() };
-            retention_pin(&head, now_wall_ms).ok().map(|pin| pin.expires_wall_ms)
+            let header =
+                EvacuatedHead { until_wall_ms, remaining_ms, version, ..Default::default() };
+            retention_pin(&header, now_wall_ms).ok().map(|pin| pin.expires_wall_ms)
         };
         assert_eq!(expiry(9_000, 1_000), Some(9_000), "the node's clock is ahead");
         assert_eq!(expiry(2_000, 1_000), Some(6_000), "the node's clock is behind");

@@ -1,8 +1,11 @@
 //! Reads the logs that a node has evacuated, and answers a request as its agent would have.
 //!
-//! The copy has one file per stream, which omits the *gaps*: ranges that the node dropped. An index
-//! (`LogIndex`, unrelated to Raft's) lists the gaps, and the *marks*: the size of each stream at
-//! known times.
+//! A node evacuates an attempt's logs as a copy of an output with the reserved name
+//! `EVACUATED_LOGS`. That copy has one file per stream, and an index file (`LogIndex`, unrelated to
+//! Raft's). For each stream, the index lists:
+//!
+//! - the *gaps*: ranges that the node dropped, and that the stream's file omits;
+//! - the *marks*: the stream's size at known times.
 
 use super::log_replicas::{last_lines_offset, may_be_evacuated};
 use super::refusal::Refusal;
@@ -124,12 +127,13 @@ impl Cursor {
     fn offset_in_copy(&self, offset: u64) -> u64 {
         let earlier_gaps = self.log.gaps.iter().filter(|gap| gap.offset < offset);
         let offset_in_file =
-            earlier_gaps.fold(offset, |file_offset, gap| file_offset.saturating_sub(gap.len));
+            earlier_gaps.fold(offset, |position, gap| position.saturating_sub(gap.len));
         self.file_offset.saturating_add(offset_in_file)
     }
 
-    /// The offset of the last `line_count` lines, but not before the end of the last gap. With 0
-    /// lines, the whole stream is selected.
+    /// The offset at which the last `line_count` lines start. The backward search stops at the last
+    /// gap, or after `EVACUATED_TAIL_SCAN_BYTES_MAX` bytes. A `line_count` of 0 means no limit, and
+    /// gives offset 0.
     async fn tail_offset(&self, reader: &mut StoredTreeReader, line_count: u32) -> Option<u64> {
         if line_count == 0 {
             return Some(0);
@@ -172,6 +176,8 @@ fn select_log<'a>(
     let extension = if source.stream() == LogStream::Stderr { "err" } else { "out" };
     let log_of = |writer: &str| log_named(&format!("{writer}.{extension}"));
     match (is_prepare_log, source.local_rank) {
+        // A request for the prepare log with this special rank asks for the node's findings
+        // instead.
         (true, Finding::FINDINGS_FILE_LOCAL_RANK) => log_named("findings"),
         (true, _) => log_of("prepare"),
         (false, 0) => {

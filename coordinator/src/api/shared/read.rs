@@ -43,7 +43,8 @@ impl Api {
         page: Option<&v1::Page>,
     ) -> Result<View, Refusal> {
         let user = caller.user()?;
-        let state = self.fresh_state(LogIndex(convert::page::index_min(page))).await?;
+        let previous_page_index = LogIndex(convert::page::index_min(page));
+        let state = self.fresh_state(previous_page_index).await?;
         Ok(self.view_of(state, user))
     }
 
@@ -85,8 +86,8 @@ impl View {
             .is_some_and(|user| user.has_role(role, Some(workspace)))
     }
 
-    /// Whether the user has `role` in the job's workspace. For the job's owner, `Role::User` is
-    /// enough.
+    /// Whether the user has `role` in the job's workspace. The job's owner needs only `Role::User`
+    /// instead.
     pub(crate) fn has_role_for_job(&self, job: &Job, role: Role) -> bool {
         let required_role = if job.owner == self.user { Role::User } else { role };
         self.has_role(required_role, job.workspace)
@@ -132,8 +133,8 @@ impl View {
         self.state.applied_index.0
     }
 
-    /// The pagination metadata of a response. `next_key` is the key of the page's last row, if more
-    /// rows follow.
+    /// The pagination metadata of a response. `next_key` is the cursor for the next page: the key
+    /// of this page's last row, or `None` if no rows follow.
     pub(crate) fn page_info(&self, next_key: Option<String>) -> v1::PageInfo {
         v1::PageInfo { now: self.now_proto(), ..yard_convert::page_info(&self.state, next_key) }
     }

@@ -3,6 +3,9 @@
 //!
 //! "Index" has two meanings here: [`Index`] is the lookup table, and a [`LogIndex`] is an entry's
 //! number in the Raft log.
+//!
+//! Entries are *purged* from the start of the log, and *truncated* from its end. An *evicted* entry
+//! has left the cache, but is still in the log.
 
 use super::StorageError;
 use super::record::{Entry, Position, Vote};
@@ -41,7 +44,8 @@ pub(super) enum EntrySource {
     OnDisk(EntryLocation),
 }
 
-/// The log's entries, its purge position and the vote, including changes that are not durable yet.
+/// The log's entries, the position of the last purged entry, and the vote. Includes changes that
+/// are not durable yet.
 #[derive(Default)]
 pub(super) struct Index {
     slots: VecDeque<Slot>,
@@ -101,7 +105,8 @@ impl Index {
     }
 
     /// Records, at the start of a replay, that entries up to `index` were in segment files that no
-    /// longer exist. Unless later records purge them all, [`Index::has_lost_entries`] is true.
+    /// longer exist. [`Index::has_lost_entries`] is then true until the replay finds a purge that
+    /// covers all of those entries.
     pub(super) fn set_last_deleted_index(&mut self, index: LogIndex) {
         self.last_deleted_index = index.0;
     }
@@ -209,8 +214,8 @@ impl Index {
         }
     }
 
-    /// The source of each entry in `from..to`, up to a total size of `bytes_max`. The first entry
-    /// is included even if it exceeds the limit.
+    /// Each entry in `from..to`, as a cached copy or a location on disk, up to a total size of
+    /// `bytes_max`. The first entry is included even if it exceeds the limit.
     pub(super) fn entry_sources(
         &self,
         from: LogIndex,

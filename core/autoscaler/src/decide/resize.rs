@@ -31,30 +31,31 @@ impl<'a> PoolRound<'a> {
         if excess_count == 0 || mutant!("resize_ignored") {
             return;
         }
-        let candidates = self.undecided_machines(|entry| {
-            entry.machine.counts_toward_min() && !self.is_file_server(entry)
+        // The candidates are active machines for which this round has not proposed a command yet.
+        let candidates = self.undecided_machines(|pool_machine| {
+            pool_machine.machine.counts_toward_min() && !self.is_file_server(pool_machine)
         });
-        // A machine whose evacuation has failed is chosen ahead of busy machines, even if it runs
-        // jobs again. Otherwise other machines would be drained instead while it waits for the
-        // retry.
+        // A machine whose evacuation has failed is chosen ahead of busy machines, even if it has
+        // taken new jobs since. Otherwise, while that machine waits to retry its evacuation, other
+        // machines would be drained in its place.
         let (mut first_to_remove, busy_machines): (Vec<_>, Vec<_>) =
-            candidates.into_iter().partition(|entry| {
-                entry.machine.unsaved_data.is_some()
-                    || entry.node.is_none_or(|node| node.allocations.is_empty())
+            candidates.into_iter().partition(|pool_machine| {
+                pool_machine.machine.unsaved_data.is_some()
+                    || pool_machine.node.is_none_or(|node| node.allocations.is_empty())
             });
-        first_to_remove.sort_by_key(|entry| {
-            let machine = entry.machine;
+        first_to_remove.sort_by_key(|pool_machine| {
+            let machine = pool_machine.machine;
             let is_healthy = machine.unhealthy_since_ms.is_none();
-            let boot_progress = (machine.phase, machine.ready_at_ms.is_some(), is_healthy);
-            (machine.unsaved_data.is_some(), boot_progress, Reverse(entry.id))
+            let readiness = (machine.phase, machine.ready_at_ms.is_some(), is_healthy);
+            (machine.unsaved_data.is_some(), readiness, Reverse(pool_machine.id))
         });
         first_to_remove.truncate(excess_count);
         excess_count -= first_to_remove.len();
-        for entry in
+        for pool_machine in
             first_to_remove.into_iter().chain(self.cheapest_to_stop(busy_machines, excess_count))
         {
-            if !self.awaits_evacuation_retry(entry) {
-                self.drain_or_delete(entry, PhaseReason::Resized, settings.drain_policy);
+            if !self.awaits_evacuation_retry(pool_machine) {
+                self.drain_or_delete(pool_machine, PhaseReason::Resized, settings.drain_policy);
             }
         }
     }
@@ -68,12 +69,14 @@ impl<'a> PoolRound<'a> {
         mut busy_machines: Vec<PoolMachine<'a>>,
         count: usize,
     ) -> Vec<PoolMachine<'a>> {
-        let leaving_machines =
-            self.machines.iter().filter(|entry| entry.machine.phase > MachinePhase::Joined);
+        let leaving_machines = self
+            .machines
+            .iter()
+            .filter(|pool_machine| pool_machine.machine.phase > MachinePhase::Joined);
         let mut stopped_allocations: BTreeSet<AllocationId> =
-            leaving_machines.flat_map(|entry| allocations_on(*entry)).collect();
+            leaving_machines.flat_map(|pool_machine| allocations_on(*pool_machine)).collect();
         let mut stop_costs: BTreeMap<AllocationId, StopCost> = BTreeMap::new();
-        for id in busy_machines.iter().flat_map(|entry| allocations_on(*entry)) {
+        for id in busy_machines.iter().flat_map(|pool_machine| allocations_on(*pool_machine)) {
             let cost = stop_costs.entry(id).or_insert_with(|| StopCost {
                 lost_work: lost_work(self.state, &self.state.allocations[id], self.now_ms),
                 machine_count: 0,
@@ -83,27 +86,31 @@ impl<'a> PoolRound<'a> {
         let mut chosen_machines = Vec::new();
         while chosen_machines.len() < count && !busy_machines.is_empty() {
             let remaining_count = count - chosen_machines.len();
-            busy_machines.sort_by_cached_key(|entry| {
+            busy_machines.sort_by_cached_key(|pool_machine| {
                 let running_allocations =
-                    allocations_on(*entry).filter(|id| !stopped_allocations.contains(id));
+                    allocations_on(*pool_machine).filter(|id| !stopped_allocations.contains(id));
                 let per_machine_losses = running_allocations.map(|id| {
                     let cost = &stop_costs[&id];
                     cost.lost_work / cost.machine_count.min(remaining_count) as u128
                 });
-                (per_machine_losses.sum::<u128>(), allocations_on(*entry).next(), Reverse(entry.id))
+                (
+                    per_machine_losses.sum::<u128>(),
+                    allocations_on(*pool_machine).next(),
+                    Reverse(pool_machine.id),
+                )
             });
             let batch_len = (remaining_count / BATCH_SIZE_DIVISOR).clamp(1, busy_machines.len());
-            for entry in busy_machines.drain(..batch_len) {
-                stopped_allocations.extend(allocations_on(entry));
-                chosen_machines.push(entry);
+            for pool_machine in busy_machines.drain(..batch_len) {
+                stopped_allocations.extend(allocations_on(pool_machine));
+                chosen_machines.push(pool_machine);
             }
         }
         chosen_machines
     }
 }
 
-fn allocations_on(entry: PoolMachine<'_>) -> impl Iterator<Item = AllocationId> {
-    entry.node.into_iter().flat_map(|node| node.allocations.iter().map(|(id, ())| *id))
+fn allocations_on(pool_machine: PoolMachine<'_>) -> impl Iterator<Item = AllocationId> {
+    pool_machine.node.into_iter().flat_map(|node| node.allocations.iter().map(|(id, ())| *id))
 }
 
 /// The work done since an attempt's start or last checkpoint, as milliseconds multiplied by the
@@ -117,9 +124,10 @@ fn lost_work(state: &State, allocation: &Allocation, now_ms: u64) -> u128 {
     let started_at_ms = allocation.task_started_at_ms.unwrap_or(allocation.granted_at_ms);
     let unsaved_since_ms =
         checkpoint.map_or(0, |checkpoint| checkpoint.committed_at.cluster_ms).max(started_at_ms);
-    let machine_permilles = allocation
+    let permille_per_assignment = allocation
         .assignments
         .iter()
         .map(|assignment| state.nodes[assignment.node].permille_of(assignment));
-    u128::from(now_ms.saturating_sub(unsaved_since_ms)) * u128::from(machine_permilles.sum::<u64>())
+    u128::from(now_ms.saturating_sub(unsaved_since_ms))
+        * u128::from(permille_per_assignment.sum::<u64>())
 }

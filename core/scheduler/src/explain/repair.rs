@@ -10,16 +10,17 @@ use yard_common::id::NodeId;
 pub struct RepairStatus {
     /// Why the last attempt ended.
     pub cause: ExitCause,
-    /// How many nodes the gang needs to start now. A node with assignments of two groups counts
-    /// twice.
+    /// How many nodes the gang needs to start now. A node counts once for each of the job's roles
+    /// that it runs.
     pub needed_node_count: u32,
-    /// The surviving nodes. A node with assignments of two groups is listed twice.
+    /// The surviving nodes. A node is listed once for each of the job's roles that it runs.
     pub surviving_nodes: Vec<NodeId>,
     /// The number of surviving nodes that are not free yet, because the last attempt's processes
     /// have not exited.
     pub unreaped_node_count: u32,
-    /// The cluster time from which the gang may start with fewer nodes, and its minimum node count
-    /// from then on. `None` if the gang cannot shrink, or if that time has passed.
+    /// `(shrink_at_ms, nodes_min)`: from the cluster time `shrink_at_ms` on, the gang may start
+    /// with as few as `nodes_min` nodes. `None` if the gang cannot shrink, or if that time has
+    /// passed.
     pub shrink_time_and_min_nodes: Option<(u64, u32)>,
     /// The cluster time at which the repair expires and the task returns to its queue.
     pub expires_at_ms: u64,
@@ -28,7 +29,8 @@ pub struct RepairStatus {
 impl DryRun<'_> {
     /// Describes the task's repair.
     pub(super) fn repair_status(&self, shortage: &RepairShortage) -> Option<RepairStatus> {
-        let repair = self.view.repairs.get(&self.task)?;
+        let state = &self.view;
+        let repair = state.repairs.get(&self.task)?;
         let needed_node_count = shortage.needed_counts.iter().sum();
         let nodes_min = self.job().compiled.running_nodes_min();
         let may_shrink_later =

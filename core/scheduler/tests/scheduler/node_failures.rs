@@ -12,6 +12,11 @@ use yard_core::limits::{CORDON_DURATION_MS, FAILED_NODES_MAX, NODE_LOSSES_MAX};
 use yard_scheduler::{AvoidedNode, Cache, Constraint, SchedulerInputs, WorkBudget, explain, plan};
 
 const EXIT_FAILURE: ExitCause = ExitCause::Exited(1);
+const ONE_CPU: u64 = 1;
+const FOUR_CPUS: u64 = 4;
+const EIGHT_CPUS: u64 = 8;
+const NO_GPUS: &[&str] = &[];
+const ONE_TASK: u32 = 1;
 
 /// Gives a job 100 retries, without backoff.
 fn with_retries(mut compiled: CompiledJob) -> CompiledJob {
@@ -50,7 +55,7 @@ fn start_and_fail_attempt(cluster: &mut TestCluster) -> NodeId {
 fn a_failing_task_tries_every_node_before_reusing_one() {
     let mut cluster = TestCluster::new();
     let mut nodes: Vec<_> =
-        (0..4).map(|index| cluster.join_node(&format!("n{index}"), 4, &[])).collect();
+        (0..4).map(|index| cluster.join_node(&format!("n{index}"), FOUR_CPUS, NO_GPUS)).collect();
     cluster.submit(with_retries(single_task_job()));
     let mut tried_nodes: Vec<_> = (0..4).map(|_| start_and_fail_attempt(&mut cluster)).collect();
     tried_nodes.sort_unstable();
@@ -63,8 +68,8 @@ fn a_failing_task_tries_every_node_before_reusing_one() {
 #[test]
 fn an_avoided_node_is_used_if_no_other_is_free() {
     let mut cluster = TestCluster::new();
-    let bad_node = cluster.join_node("bad", 1, &[]);
-    let busy_node = cluster.join_node("busy", 1, &[]);
+    let bad_node = cluster.join_node("bad", ONE_CPU, NO_GPUS);
+    let busy_node = cluster.join_node("busy", ONE_CPU, NO_GPUS);
     let job = cluster.submit(with_retries(single_task_job()));
     let other_job = cluster.submit(single_task_job());
     cluster.place(other_job, TaskRange::one(0), &[busy_node]);
@@ -81,14 +86,15 @@ fn an_avoided_node_is_used_if_no_other_is_free() {
 fn a_gang_avoids_the_node_of_the_rank_that_failed_first() {
     let mut cluster = TestCluster::new();
     let nodes: Vec<_> =
-        (0..3).map(|index| cluster.join_node(&format!("n{index}"), 4, &[])).collect();
-    let job = cluster.submit(with_retries(gang_of(2, 4)));
+        (0..3).map(|index| cluster.join_node(&format!("n{index}"), FOUR_CPUS, NO_GPUS)).collect();
+    let gang_size = 2;
+    let job = cluster.submit(with_retries(gang_of(gang_size, FOUR_CPUS)));
     let (allocation, _) = schedule(&mut cluster)[0];
     for node in &nodes[..2] {
         cluster.report(*node, allocation, yard_core::agent::ReportKind::Ready);
     }
-    cluster.report_started(nodes[0], allocation, 1);
-    cluster.report_started(nodes[1], allocation, 1);
+    cluster.report_started(nodes[0], allocation, ONE_TASK);
+    cluster.report_started(nodes[1], allocation, ONE_TASK);
     cluster.report_exited(nodes[1], allocation, EXIT_FAILURE);
     cluster.report_exited(nodes[0], allocation, ExitCause::Signaled(15));
     cluster.report_reaped(nodes[0], allocation);
@@ -102,7 +108,7 @@ fn a_gang_avoids_the_node_of_the_rank_that_failed_first() {
 #[test]
 fn the_explanation_names_the_avoided_node() {
     let mut cluster = TestCluster::new();
-    let node = cluster.join_node("n3", 1, &[]);
+    let node = cluster.join_node("n3", ONE_CPU, NO_GPUS);
     let mut compiled = with_retries(single_task_job());
     compiled.retry.backoff_min_ms = 10_000;
     let job = cluster.submit(compiled);
@@ -118,7 +124,7 @@ fn the_explanation_names_the_avoided_node() {
 fn the_failure_record_of_a_job_is_limited_to_a_few_nodes() {
     let mut cluster = TestCluster::new();
     let nodes: Vec<_> =
-        (0..12).map(|index| cluster.join_node(&format!("n{index}"), 4, &[])).collect();
+        (0..12).map(|index| cluster.join_node(&format!("n{index}"), FOUR_CPUS, NO_GPUS)).collect();
     let job = cluster.submit(array_of(1_000_000));
     for index in 0..100 {
         let node = nodes[index as usize % nodes.len()];
@@ -142,7 +148,7 @@ fn the_failure_record_of_a_job_is_limited_to_a_few_nodes() {
 fn a_requeue_or_an_expired_lease_blames_no_node() {
     for cause in [ExitCause::Requeued, ExitCause::Lost(LostReason::LeaseExpired)] {
         let mut cluster = TestCluster::new();
-        let node = cluster.join_node("n0", 1, &[]);
+        let node = cluster.join_node("n0", ONE_CPU, NO_GPUS);
         let job = cluster.submit(single_task_job());
         let allocation = cluster.place(job, TaskRange::one(0), &[node]);
         cluster.run_to_end(node, allocation, cause);
@@ -155,7 +161,7 @@ fn a_full_disk_cordons_a_node_only_before_disk_pressure_is_supported() {
     // Nodes can report disk pressure from feature level 2 on.
     for level in [1, 2] {
         let mut cluster = TestCluster::at_level(FeatureLevel(level));
-        let node = cluster.join_node("n0", 4, &[]);
+        let node = cluster.join_node("n0", FOUR_CPUS, NO_GPUS);
         for _ in 0..4 {
             let job = cluster.submit(single_task_job());
             let allocation = cluster.place(job, TaskRange::one(0), &[node]);
@@ -177,7 +183,7 @@ fn a_full_disk_cordons_a_node_only_before_disk_pressure_is_supported() {
 fn an_unreported_full_disk_cordons_the_node() {
     for is_pressure_reported in [true, false] {
         let mut cluster = TestCluster::at_level(feature::REQUIRED_PATHS);
-        let node = cluster.join_node("n0", 8, &[]);
+        let node = cluster.join_node("n0", EIGHT_CPUS, NO_GPUS);
         let jobs: Vec<_> = (0..4).map(|_| cluster.submit(single_task_job())).collect();
         let place = |job: &JobId| cluster.place(*job, TaskRange::one(0), &[node]);
         let allocations: Vec<_> = jobs.iter().map(place).collect();
@@ -203,8 +209,9 @@ fn an_unreported_full_disk_cordons_the_node() {
     }
 }
 
-/// Runs an array to completion, one task per node at a time. Tasks on `bad_node` fail, and exit
-/// before all others. Returns the number of failed tasks.
+/// Runs an array to completion, one task per node at a time. Tasks on `bad_node` fail, and they
+/// exit sooner than those on other nodes, so that node is always the first to be free. Returns the
+/// number of failed tasks.
 fn run_array_and_count_failures(cluster: &mut TestCluster, job: JobId, bad_node: NodeId) -> u32 {
     let mut running_attempts = Vec::new();
     while cluster.state.jobs[job].finished_at.is_none() {
@@ -216,7 +223,7 @@ fn run_array_and_count_failures(cluster: &mut TestCluster, job: JobId, bad_node:
         let cause = if node == bad_node { EXIT_FAILURE } else { ExitCause::Exited(0) };
         let task_count = cluster.state.allocations[allocation].remaining_chain().len();
         (0..task_count).for_each(|_| {
-            cluster.report_started(node, allocation, 1);
+            cluster.report_started(node, allocation, ONE_TASK);
             cluster.report_exited(node, allocation, cause);
         });
         cluster.report_reaped(node, allocation);
@@ -228,7 +235,7 @@ fn run_array_and_count_failures(cluster: &mut TestCluster, job: JobId, bad_node:
 fn an_array_loses_few_tasks_to_a_node_that_fails_them_all() {
     let mut cluster = TestCluster::new();
     let nodes: Vec<_> =
-        (0..4).map(|index| cluster.join_node(&format!("n{index}"), 1, &[])).collect();
+        (0..4).map(|index| cluster.join_node(&format!("n{index}"), ONE_CPU, NO_GPUS)).collect();
     let job = cluster.submit(array_of(100));
     assert!(run_array_and_count_failures(&mut cluster, job, nodes[2]) <= 4);
     assert!(!cluster.state.nodes[nodes[2]].is_cordoned, "failures of one job do not cordon a node");
@@ -262,13 +269,14 @@ fn a_node_is_cordoned_if_jobs_of_two_users_fail_only_there() {
     {
         let mut cluster = TestCluster::new();
         let [ann, bob] = add_two_users(&mut cluster);
-        let bad_node = cluster.join_node("bad", 4, &[]);
-        let good_node = cluster.join_node("good", 4, &[]);
+        let bad_node = cluster.join_node("bad", FOUR_CPUS, NO_GPUS);
+        let good_node = cluster.join_node("good", FOUR_CPUS, NO_GPUS);
         fail_then_succeed_elsewhere(&mut cluster, ann, bad_node, good_node, cause);
         fail_then_succeed_elsewhere(&mut cluster, ann, bad_node, good_node, cause);
         assert!(!cluster.state.nodes[bad_node].is_cordoned, "one user alone: {cause}");
         fail_then_succeed_elsewhere(&mut cluster, bob, bad_node, good_node, cause);
         let cordon = cluster.state.nodes[bad_node].cordon_details.clone().expect("it is cordoned");
+        // The reason key is a fixed English phrase, which is the same in all versions.
         assert!(cordon.reason_key.contains("succeeded elsewhere"), "{}", cordon.reason_key);
         assert!(!cluster.state.nodes[good_node].is_cordoned);
     }
@@ -277,8 +285,8 @@ fn a_node_is_cordoned_if_jobs_of_two_users_fail_only_there() {
 #[test]
 fn two_jobs_of_the_only_user_suffice_to_cordon_a_node() {
     let mut cluster = TestCluster::new();
-    let bad_node = cluster.join_node("bad", 4, &[]);
-    let good_node = cluster.join_node("good", 4, &[]);
+    let bad_node = cluster.join_node("bad", FOUR_CPUS, NO_GPUS);
+    let good_node = cluster.join_node("good", FOUR_CPUS, NO_GPUS);
     let user = cluster.admin_actor();
     fail_then_succeed_elsewhere(&mut cluster, user, bad_node, good_node, EXIT_FAILURE);
     assert!(!cluster.state.nodes[bad_node].is_cordoned);
@@ -291,7 +299,7 @@ fn jobs_that_fail_everywhere_blame_no_node() {
     let mut cluster = TestCluster::new();
     let actors = add_two_users(&mut cluster);
     let nodes: Vec<_> =
-        (0..4).map(|index| cluster.join_node(&format!("n{index}"), 4, &[])).collect();
+        (0..4).map(|index| cluster.join_node(&format!("n{index}"), FOUR_CPUS, NO_GPUS)).collect();
     for index in 0..20 {
         let mut compiled = with_retries(single_task_job());
         compiled.retry.user = 5;
@@ -308,7 +316,7 @@ fn a_brief_file_share_outage_cordons_no_node() {
     let mut cluster = TestCluster::new();
     let actors = add_two_users(&mut cluster);
     let nodes: Vec<_> =
-        (0..4).map(|index| cluster.join_node(&format!("n{index}"), 4, &[])).collect();
+        (0..4).map(|index| cluster.join_node(&format!("n{index}"), FOUR_CPUS, NO_GPUS)).collect();
     let jobs =
         (0..8).map(|index| cluster.submit_as(actors[index / 4], with_retries(single_task_job())));
     let jobs: Vec<_> = jobs.collect();
@@ -333,7 +341,7 @@ fn a_brief_file_share_outage_cordons_no_node() {
 fn lose_and_recover_node(cluster: &mut TestCluster, node: NodeId) {
     let job = cluster.submit(single_task_job());
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);
-    cluster.report_started(node, allocation, 1);
+    cluster.report_started(node, allocation, ONE_TASK);
     cluster.mark_lost(node);
     cluster.mark_reachable(node);
     cluster.report_reaped(node, allocation);
@@ -344,7 +352,7 @@ fn lose_and_recover_node(cluster: &mut TestCluster, node: NodeId) {
 fn a_repeatedly_lost_node_is_cordoned() {
     let mut cluster = TestCluster::new();
     let nodes: Vec<_> =
-        (0..4).map(|index| cluster.join_node(&format!("n{index}"), 4, &[])).collect();
+        (0..4).map(|index| cluster.join_node(&format!("n{index}"), FOUR_CPUS, NO_GPUS)).collect();
     (0..NODE_LOSSES_MAX).for_each(|_| lose_and_recover_node(&mut cluster, nodes[0]));
     let cordon =
         cluster.state.nodes[nodes[0]].cordon_details.clone().expect("the node is cordoned");
@@ -358,13 +366,13 @@ fn a_repeatedly_lost_node_is_cordoned() {
 fn a_network_failure_cordons_no_node() {
     let mut cluster = TestCluster::new();
     let nodes: Vec<_> =
-        (0..4).map(|index| cluster.join_node(&format!("n{index}"), 4, &[])).collect();
+        (0..4).map(|index| cluster.join_node(&format!("n{index}"), FOUR_CPUS, NO_GPUS)).collect();
     for _ in 0..2 * NODE_LOSSES_MAX {
         nodes.iter().for_each(|node| lose_and_recover_node(&mut cluster, *node));
     }
     assert!(nodes.iter().all(|node| !cluster.state.nodes[*node].is_cordoned));
     let mut cluster = TestCluster::new();
-    let only_node = cluster.join_node("n0", 4, &[]);
+    let only_node = cluster.join_node("n0", FOUR_CPUS, NO_GPUS);
     (0..2 * NODE_LOSSES_MAX).for_each(|_| lose_and_recover_node(&mut cluster, only_node));
     assert!(!cluster.state.nodes[only_node].is_cordoned, "no job could run without the only node");
 }
@@ -374,7 +382,7 @@ fn a_coordinator_outage_blames_no_node() {
     let mut cluster = TestCluster::new();
     let actors = add_two_users(&mut cluster);
     let nodes: Vec<_> =
-        (0..4).map(|index| cluster.join_node(&format!("n{index}"), 4, &[])).collect();
+        (0..4).map(|index| cluster.join_node(&format!("n{index}"), FOUR_CPUS, NO_GPUS)).collect();
     for _ in 0..5 {
         let jobs = (0..8)
             .map(|index| cluster.submit_as(actors[index % 2], with_retries(single_task_job())));
@@ -386,7 +394,7 @@ fn a_coordinator_outage_blames_no_node() {
         let attempts: Vec<_> = jobs.iter().enumerate().map(place).collect();
         attempts
             .iter()
-            .for_each(|(node, allocation)| cluster.report_started(*node, *allocation, 1));
+            .for_each(|(node, allocation)| cluster.report_started(*node, *allocation, ONE_TASK));
         cluster.advance_time(75_000);
         for (node, allocation) in attempts {
             cluster.report_exited(node, allocation, ExitCause::Lost(LostReason::LeaseExpired));
@@ -400,8 +408,8 @@ fn a_coordinator_outage_blames_no_node() {
     assert!(nodes.iter().all(|node| !cluster.state.nodes[*node].is_cordoned));
 }
 
-/// Reports a boot id and an address for a node. The agents of a cloned machine and of its original
-/// report as one node.
+/// Makes a node report that it has this boot id and address. A cloned machine shares the node
+/// identity of its original, so the two appear as one node whose reports alternate.
 fn report_boot(cluster: &mut TestCluster, node: NodeId, boot: BootId, address: &str) {
     let mut inventory = (*cluster.state.nodes[node].inventory).clone();
     inventory.boot_id = boot;
@@ -416,7 +424,7 @@ fn report_boot(cluster: &mut TestCluster, node: NodeId, boot: BootId, address: &
 #[test]
 fn alternating_boot_ids_reveal_a_cloned_machine() {
     let mut cluster = TestCluster::new();
-    let node = cluster.join_node("n0", 4, &[]);
+    let node = cluster.join_node("n0", FOUR_CPUS, NO_GPUS);
     let [original_boot, clone_boot] = [1, 2].map(BootId::from_u128);
     report_boot(&mut cluster, node, clone_boot, "copy");
     // An alias is a variant of a boot id, with which an agent reports a state reset without a
@@ -448,7 +456,7 @@ fn alternating_boot_ids_reveal_a_cloned_machine() {
 #[test]
 fn a_rebooting_node_is_not_mistaken_for_a_clone() {
     let mut cluster = TestCluster::new();
-    let node = cluster.join_node("n0", 4, &[]);
+    let node = cluster.join_node("n0", FOUR_CPUS, NO_GPUS);
     for boot in 2..20 {
         report_boot(&mut cluster, node, BootId::from_u128(boot), "n0");
         report_boot(&mut cluster, node, BootId::from_u128(boot).with_alias(1), "n0");

@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Prints the job's `id.txt` and its secret in upper case, and saves that line in the output `m`.
+/// Prints one upper-case line with the job's `id.txt` and its secret, and saves that line in the
+/// output `m`.
 const JOB_COMMAND: &str = r#"echo "$(cat id.txt) $TOKEN" | tr a-z A-Z | tee "$YARD_OUTPUT_M/m""#;
 
 /// A cluster with one node, and coordinators that the test starts and stops.
@@ -157,7 +158,7 @@ impl Fixture {
         });
     }
 
-    /// Starts a coordinator, and waits until it is up to date and the node renews its lease there.
+    /// Starts a coordinator, and waits until it is up to date and has renewed the node's lease.
     /// After that, the other coordinators can be removed.
     pub(super) fn start_coordinator_and_await_lease_renewal(&mut self, id: u64) {
         self.start_coordinator(id);
@@ -192,8 +193,9 @@ impl Fixture {
         (self.yard(&reset_args).run_ok(), coordinator)
     }
 
-    /// Replaces all coordinators with one that is restored from a backup. It takes over the address
-    /// of the coordinator `replaced_id`. `backup_args` are the backup's path and its flags.
+    /// Replaces all coordinators with a single one that is restored from a backup, and that reuses
+    /// the address of the coordinator `replaced_id`. `backup_args` are the backup's path and its
+    /// flags.
     pub(super) fn restore(&mut self, replaced_id: u64, backup_args: &[&str]) {
         self.coordinator_ids().into_iter().for_each(|id| self.kill_coordinator(id));
         let (_, replaced) = self.reset_coordinator(replaced_id);
@@ -233,6 +235,7 @@ impl Fixture {
             };
             await_true("the log has reached a coordinator", || {
                 self.coordinators.values().any(|coordinator| {
+                    // A coordinator stores its log replicas in `copies`.
                     let log_replicas = files_in(&coordinator.directory.join("copies"));
                     log_replicas.iter().any(is_replica)
                 })
@@ -247,21 +250,21 @@ impl Fixture {
         });
     }
 
-    /// Submits a job with `--hold`. Its code includes a file that is identical in all jobs, and has
-    /// the size `shared_bytes`.
-    pub(super) fn submit_held_job(&mut self, shared_bytes: usize) -> u64 {
+    /// Submits a job with `--hold`. Its code includes a file of `shared_file_len` bytes, which is
+    /// identical in all jobs.
+    pub(super) fn submit_held_job(&mut self, shared_file_len: usize) -> u64 {
         let is_held = true;
-        self.submit(is_held, shared_bytes)
+        self.submit(is_held, shared_file_len)
     }
 
     /// Like [`Self::submit_held_job`], but lets the job run, and waits until it has succeeded.
-    pub(super) fn run_job(&mut self, shared_bytes: usize) -> u64 {
+    pub(super) fn run_job(&mut self, shared_file_len: usize) -> u64 {
         let is_held = false;
-        self.submit(is_held, shared_bytes)
+        self.submit(is_held, shared_file_len)
     }
 
     /// Submits a job with its own code and secret. Unless it is held, waits until it has succeeded.
-    fn submit(&mut self, is_held: bool, shared_bytes: usize) -> u64 {
+    fn submit(&mut self, is_held: bool, shared_file_len: usize) -> u64 {
         let number = self.allocate_number();
         let code_text = format!("code-of-{number}.");
         let secret_name = format!("s{number}");
@@ -269,7 +272,7 @@ impl Fixture {
         let code_dir = self.cluster.home.work_dir().join(format!("code-{number}"));
         fs::create_dir(&code_dir).unwrap();
         fs::write(code_dir.join("id.txt"), &code_text).unwrap();
-        fs::write(code_dir.join("shared.txt"), vec![b'x'; shared_bytes]).unwrap();
+        fs::write(code_dir.join("shared.txt"), vec![b'x'; shared_file_len]).unwrap();
         let secrets_field = format!("secrets: {{TOKEN: {{secret: {secret_name}, as: env}}}}");
         let script = format!("yard report id=$YARD_JOB_ID; {JOB_COMMAND}");
         let job_file = format!("{secrets_field}\ncode: .\noutputs: [m]\ncommand: |\n  {script}\n");

@@ -1,11 +1,13 @@
 //! Planted violations about jobs: lost or duplicated jobs, wrong pending reasons, and grants that
 //! ignore a cancellation, a held job or a drain. A planted violation is a fabricated history that
-//! an invariant must detect.
+//! an invariant must detect. A *grant* gives a task its allocation. An *audit* is the simulator's
+//! periodic check of the whole state.
 
 use super::*;
 use yard_common::state::{JobState, TaskState};
 use yard_sim::world::World;
 
+// Generates one test per line, which asserts that the function violates the named invariant.
 planted! {
     "acked_submissions_survive": detects_lost_acknowledged_job,
     "acked_submissions_survive": detects_job_without_a_request,
@@ -21,6 +23,9 @@ planted! {
     "every_job_ends": detects_job_that_never_finishes,
     "trials_once": detects_trial_started_without_parameters,
 }
+
+const ONE_NODE: u32 = 1;
+const TWO_NODES: u32 = 2;
 
 fn detects_lost_acknowledged_job() -> DetectedViolation {
     let mut checkers = Checkers::with_leader();
@@ -42,7 +47,7 @@ fn detects_lost_acknowledged_job() -> DetectedViolation {
 
 fn detects_job_without_a_request() -> DetectedViolation {
     let mut cluster = TestCluster::new();
-    cluster.submit(1, |_| ());
+    cluster.submit(ONE_NODE, |_| ());
     assert_eq!(Checkers::with_leader().observe_end_of_run(&cluster.state), None);
     let requests = BTreeMap::new();
     Checkers::with_leader().observe(&Observation::RunFinished {
@@ -78,7 +83,7 @@ fn detects_different_replies_to_one_request() -> DetectedViolation {
 fn observe_unapplied_cancel() -> (Checkers, TestCluster, JobId) {
     let mut checkers = Checkers::with_leader();
     let mut cluster = TestCluster::new();
-    let job = cluster.submit(1, |_| ());
+    let job = cluster.submit(ONE_NODE, |_| ());
     let cancel = JobCommand::Cancel { job, tasks: None, reason: String::new() };
     let cancel = (LEADER, Command::Job(cancel));
     assert_eq!(checkers.observe_command(cancel, Ok(Reply::Done), vec![], &cluster.state), None);
@@ -110,7 +115,7 @@ fn observe_grant_after(
 ) -> DetectedViolation {
     let mut checkers = Checkers::with_leader();
     let mut cluster = TestCluster::new();
-    let job = cluster.submit(2, |_| ());
+    let job = cluster.submit(TWO_NODES, |_| ());
     let grants = cluster.commit_plan();
     assert_eq!(
         checkers.observe_command((LEADER, command(job)), reply, vec![], &cluster.state),
@@ -151,7 +156,7 @@ fn accepts_grant_before_a_scheduled_drain() {
 
 fn detects_pending_reason_that_wrongly_claims_full_nodes() -> DetectedViolation {
     let mut cluster = TestCluster::new();
-    cluster.submit(1, |_| ());
+    cluster.submit(ONE_NODE, |_| ());
     assert_eq!(Checkers::with_leader().observe_audit(&cluster.state), None);
     // The nodes' usage totals claim that they are full, although they have no allocations.
     for id in 0..2 {
@@ -163,7 +168,7 @@ fn detects_pending_reason_that_wrongly_claims_full_nodes() -> DetectedViolation 
 
 fn detects_pending_reason_that_contradicts_the_plan() -> DetectedViolation {
     let mut cluster = TestCluster::new();
-    cluster.submit(1, |_| ());
+    cluster.submit(ONE_NODE, |_| ());
     let scheduler_inputs = SchedulerInputs::default();
     let observe_plan = |plan: Plan| {
         let round_result =
@@ -190,7 +195,7 @@ fn accepts_correct_pending_reasons() {
     for node_count in [2, 2, 2, 2, 1, 2, 3] {
         cluster.submit(node_count, |_| ());
     }
-    cluster.submit(1, |compiled| compiled.starts_held = true);
+    cluster.submit(ONE_NODE, |compiled| compiled.starts_held = true);
     cluster.commit_plan();
     let mut checkers = Checkers::with_leader();
     // The checker examines two tasks at every 40th audit, so this covers all of them.
@@ -199,11 +204,12 @@ fn accepts_correct_pending_reasons() {
     }
 }
 
-/// The result of `World::describe_unsettled_state` in a world whose only running coordinator has
-/// this state.
+/// Why a simulation could not end yet, if its only running coordinator had this state; `None` if it
+/// could end.
 fn describe_unsettled_state(state: &State) -> Option<String> {
     let should_trace = false;
     let mut world = World::new(1, should_trace);
+    // Do not require a minimum number of commands before the run can end.
     world.scenario.commands_target = 0;
     world.members[0].is_up = true;
     world.members[0].state = state.clone();
@@ -213,13 +219,13 @@ fn describe_unsettled_state(state: &State) -> Option<String> {
 fn detects_job_that_never_finishes() -> DetectedViolation {
     let mut cluster = TestCluster::new();
     assert_eq!(describe_unsettled_state(&cluster.state), None);
-    cluster.submit(1, |_| ());
+    cluster.submit(ONE_NODE, |_| ());
     describe_unsettled_state(&cluster.state).map(|_| "every_job_ends")
 }
 
 fn detects_trial_started_without_parameters() -> DetectedViolation {
     let mut cluster = TestCluster::new();
-    let job = cluster.submit(1, |_| ());
+    let job = cluster.submit(ONE_NODE, |_| ());
     cluster.state.jobs[job].search = Some(Box::default());
     Checkers::with_leader().observe_events(vec![granted_event_for_job(job, 1)], &cluster.state)
 }

@@ -10,11 +10,13 @@ use crate::mounts::volume::VolumeDirectory;
 
 pub(super) static KIND: VolumeKind = VolumeKind {
     name: "custom",
+    // Each Unix user gets a separate mount.
     is_per_user: true,
     clients: &[MountClient {
         // Empty, since each volume selects its own program.
         program: "",
         package: "",
+        // The client depends on no other program or file.
         requires_one_of: &[],
         supports_writes: true,
         stays_in_foreground: true,
@@ -33,12 +35,12 @@ fn custom_invocation(
     let program = program.ok_or_else(|| {
         format!("this node has no program {program_name}: add it to volume_programs in agent.toml")
     })?;
-    let (uid, gid) = request.owner;
+    let (job_uid, job_gid) = request.owner;
     let mut variables = vec![
         ("YARD_VOLUME_SOURCE".into(), request.spec.source.to_string()),
         ("YARD_VOLUME_READ_ONLY".into(), request.spec.read_only.to_string()),
-        ("YARD_VOLUME_UID".into(), uid.to_string()),
-        ("YARD_VOLUME_GID".into(), gid.to_string()),
+        ("YARD_VOLUME_UID".into(), job_uid.to_string()),
+        ("YARD_VOLUME_GID".into(), job_gid.to_string()),
     ];
     for (name, value) in &request.spec.options {
         variables.push((format!("YARD_VOLUME_OPTION_{name}"), value.to_string()));
@@ -50,7 +52,8 @@ fn custom_invocation(
     Ok(Invocation { program: Some(program), args, variables, ..Invocation::default() })
 }
 
-/// Writes the program's secret file, and returns its path; `None` if the volume has no secret.
+/// Writes the volume's secret to a file that the mount program reads, and returns the file's path;
+/// `None` if the volume has no secret.
 pub(super) fn write_secret(
     request: &MountRequest,
     volume: VolumeDirectory<'_>,

@@ -1,5 +1,5 @@
-//! `rclone`, which supports most object stores. It is the fallback: a kind's dedicated clients are
-//! preferred if they are installed.
+//! `rclone`, a mount client (a program that mounts volumes) for most object stores. It is the
+//! fallback: if a client for the specific store is installed, that one is preferred.
 
 use super::cache;
 use super::{Blame, Invocation, KnownError, MountClient, MountRequest, VolumeDirectory};
@@ -18,8 +18,8 @@ pub(super) const FUSE_HELPERS: &[&str] = &["fusermount3", "fusermount"];
 
 /// The name of the remote in rclone's configuration.
 const REMOTE: &str = "volume";
-/// A directory name that is not expected to exist in any bucket. Listing it checks the bucket and
-/// the credentials, at a cost that does not depend on the bucket's size.
+/// An arbitrary directory name that is not expected to exist in any bucket. Listing it checks the
+/// bucket and the credentials, at a cost that does not depend on the bucket's size.
 const PROBE_DIRECTORY: &str = ".yard-looks";
 
 /// How long rclone caches the directory listings of a writable mount, unless the volume sets
@@ -59,7 +59,8 @@ pub(super) const KNOWN_ERRORS: &[KnownError] = &[
     ("Error 401", Blame::Volume, "the server rejected the credentials in the secret"),
 ];
 
-/// Describes rclone as a mount client. Each kind of volume passes its own `build_invocation`.
+/// Describes rclone as a mount client. The argument is specific to the kind of volume: it chooses
+/// the remote's settings, and passes them to [`build_rclone_invocation`].
 pub(super) const fn mount_client(
     build_invocation: fn(&MountRequest, VolumeDirectory<'_>) -> Result<Invocation, MountFailure>,
 ) -> MountClient {
@@ -163,8 +164,8 @@ pub(super) fn check_version(
         )
         .into());
     }
-    // Distributions build 1.60 with a FUSE library that turns rclone's ENOSYS for extended
-    // attributes into EIO.
+    // Distributions' packages of 1.60, whose version ends in `-DEV`, use a FUSE library that turns
+    // rclone's ENOSYS for extended attributes into EIO.
     let has_xattr_defect = minor_version == Some(60) && version.ends_with("-DEV");
     Ok(has_xattr_defect.then(|| {
         format!(
@@ -179,9 +180,9 @@ pub(super) fn is_throttled(output: &str) -> bool {
     THROTTLE_PATTERNS.iter().any(|pattern| output.contains(pattern))
 }
 
-/// Probes the server of a running client with one request. The probe bypasses the mount, where a
-/// lookup would either list the whole root directory, or be answered from the cache. The error is a
-/// phrase from [`describe_check_failure`].
+/// Checks, with one request, that the object store behind a mounted volume responds. The probe
+/// bypasses the mount, where a lookup would either list the whole root directory, or be answered
+/// from the cache. The error is a phrase from [`describe_check_failure`].
 pub(in crate::mounts) fn probe_server(record: &ClientRecord) -> Result<(), String> {
     let Some(args) = &record.server_check_args else { return Ok(()) };
     match run_server_check(PROGRAM, args, &record.variables) {

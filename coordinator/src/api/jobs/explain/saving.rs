@@ -1,5 +1,5 @@
-//! Remarks about the data of an attempt: which nodes are still saving it, and which writes to
-//! volumes are failing or lost.
+//! Remarks (extra lines in the output of `yard why`) about an attempt's data: which nodes are still
+//! saving it, and which writes to volumes are failing or lost.
 
 use crate::api::Api;
 use futures_util::future::join_all;
@@ -24,9 +24,9 @@ impl Api {
         (task, status): (TaskIndex, &TaskStatus),
     ) -> Vec<String> {
         let mut remarks = Vec::new();
-        // `assignments` has the node and group of each assignment whose log is scanned for lost
-        // writes.
-        let (allocation, mut assignments) = if let Some(current_id) = status.phase.allocation() {
+        // Choose the assignments whose logs are scanned for lost writes, each as its node and group
+        // index.
+        let (allocation_id, mut assignments) = if let Some(current_id) = status.phase.allocation() {
             let Some(current_allocation) = state.allocations.get(current_id) else {
                 return remarks;
             };
@@ -51,8 +51,9 @@ impl Api {
                 .collect();
             (current_id, assignments)
         } else {
-            // Of finished attempts, check only a successful one, since a failure report already
-            // quotes the log. Skip the first node, whose messages `final_stderr_messages` returns.
+            // If the attempt has finished, scan its logs only if it succeeded, since a failure
+            // report already quotes them. Skip the first node, which `final_stderr_messages`
+            // covers.
             let journal_entry = self.attempts.find_attempt(id, task, status.attempt);
             let journal_entry = journal_entry.filter(|_| status.phase == TaskPhase::Succeeded);
             let Some((ended_id, record)) = journal_entry else { return remarks };
@@ -71,7 +72,13 @@ impl Api {
         let local_rank = 0;
         let is_prepare_log = false;
         let logs = assignments.iter().map(|assignment| {
-            self.read_stderr_tail(attempt_key, allocation, *assignment, local_rank, is_prepare_log)
+            self.read_stderr_tail(
+                attempt_key,
+                allocation_id,
+                *assignment,
+                local_rank,
+                is_prepare_log,
+            )
         });
         let logs = join_all(logs).await;
         for ((node, _), log) in assignments.iter().zip(logs) {
@@ -87,7 +94,8 @@ impl Api {
     /// Whether a node reports a mounted volume that `allocation` uses.
     fn has_volume_mounted_for(&self, node: NodeId, allocation: AllocationId) -> bool {
         let mounts = self.sessions.node_details(node).into_iter().flat_map(|report| report.mounts);
-        mounts.flat_map(|mount| mount.uses).any(|usage| usage.allocation_id == allocation.0)
+        let mut mount_consumers = mounts.flat_map(|mount| mount.uses);
+        mount_consumers.any(|consumer| consumer.allocation_id == allocation.0)
     }
 }
 

@@ -128,6 +128,7 @@ impl Api {
                            access its files";
             return Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message));
         }
+        // `task_index` is the older form of `task`, which is used only if `task` is absent.
         let task = task_position(job, place.task, place.task_index)?;
         let attempt_location =
             self.locate_attempt(view, id, job, task, AttemptNumber(place.attempt))?;
@@ -187,9 +188,15 @@ impl Api {
         }
         let mut last_error = Refusal::unavailable("no node is available for this request");
         for node in target.nodes.iter().take(NODE_TRIES_MAX) {
-            let no_inputs = Box::pin(stream::pending());
-            match call_agent_streaming(self, *node, Some(view.user), request.clone(), no_inputs)
-                .await
+            let no_further_messages = Box::pin(stream::pending());
+            match call_agent_streaming(
+                self,
+                *node,
+                Some(view.user),
+                request.clone(),
+                no_further_messages,
+            )
+            .await
             {
                 Ok(agent_stream) => return Ok(agent_stream),
                 Err(error) => last_error = error.into(),
@@ -198,18 +205,19 @@ impl Api {
         Err(last_error)
     }
 
-    /// Sends a request to the target's first node, followed by the messages of `inputs`.
+    /// Sends a request to the target's first node, followed by `further_messages`, such as the data
+    /// of an upload.
     pub(crate) async fn send_file_request_with_inputs(
         &self,
         caller: &ApiCaller,
         target: &FileTarget,
         request: member_data::What,
-        inputs: ResponseStream<MemberData>,
+        further_messages: ResponseStream<MemberData>,
     ) -> Result<AgentResponse, Refusal> {
         let node = target.nodes.first().copied();
         let node =
             node.ok_or_else(|| Refusal::unavailable("no node is available for this request"))?;
-        Ok(call_agent_streaming(self, node, caller.user().ok(), request, inputs).await?)
+        Ok(call_agent_streaming(self, node, caller.user().ok(), request, further_messages).await?)
     }
 }
 
@@ -221,18 +229,19 @@ fn choose_volume_nodes(
     place: &v1::FilePlace,
     spec: MountSpec,
 ) -> Result<(Vec<NodeId>, MountSpec), Refusal> {
-    let server_name = server_of(&spec).map(|(name, _)| name.to_string());
+    let file_server_name = server_of(&spec).map(|(name, _)| name.to_string());
     let required_node = Some(place.node.as_str()).filter(|name| !name.is_empty());
-    let required_node = required_node.or(server_name.as_deref());
+    let required_node = required_node.or(file_server_name.as_deref());
     let mut nodes = nodes_that_can_mount(state, workspace, &place.volume, &spec);
     if let Some(name) = required_node {
         let node = yard_convert::node_id(state, name)?;
-        let is_usable_server = server_name.as_deref() == Some(name) && can_serve_files(state, node);
+        let is_usable_server =
+            file_server_name.as_deref() == Some(name) && can_serve_files(state, node);
         nodes = Vec::from_iter((is_usable_server || nodes.contains(&node)).then_some(node));
     }
     let Some(first_node) = nodes.first().copied() else {
         let message = match required_node {
-            Some(name) if server_name.as_deref() == Some(name) => {
+            Some(name) if file_server_name.as_deref() == Some(name) => {
                 format!("{name}, which serves the volume, is not up: yard node show {name}")
             }
             Some(name) => format!(
@@ -264,13 +273,13 @@ fn can_serve_files(state: &State, id: NodeId) -> bool {
 fn nodes_that_can_mount(
     state: &State,
     workspace: WorkspaceId,
-    name: &str,
+    volume_name: &str,
     spec: &MountSpec,
 ) -> Vec<NodeId> {
     let required_capability = capability::for_mount_kind(&spec.kind);
     // The text with which a job's JSON spec refers to the volume. A substring match avoids parsing
     // each spec.
-    let spec_fragment = format!("\"name\":\"{name}\"");
+    let spec_fragment = format!("\"name\":\"{volume_name}\"");
     let allocations_using_volume = state.allocations.iter().filter(|(_, allocation)| {
         let job = state.jobs.get(allocation.job).filter(|job| job.workspace == workspace);
         job.is_some_and(|job| {
@@ -283,7 +292,7 @@ fn nodes_that_can_mount(
     let assignments = allocations_using_volume.flat_map(|(_, allocation)| &allocation.assignments);
     let mounted_nodes: BTreeSet<NodeId> = assignments.map(|assignment| assignment.node).collect();
     let sort_key = |id: &NodeId| {
-        let hash = crc32fast::hash(format!("{name}/{id}").as_bytes());
+        let hash = crc32fast::hash(format!("{volume_name}/{id}").as_bytes());
         (!mounted_nodes.contains(id), hash)
     };
     let candidates = state.nodes.iter();
