@@ -7,7 +7,7 @@ use tonic::Streaming;
 use yard_proto::v1::job_service_client::JobServiceClient;
 use yard_proto::v1::{ReadFileRequest, ReadFileResponse};
 
-/// The bytes of a file, in order.
+/// A stream of a file's bytes, in order.
 #[derive(Debug)]
 pub struct FileBytes {
     client: Client,
@@ -18,6 +18,7 @@ pub struct FileBytes {
     /// size.
     has_returned_chunk: bool,
     has_ended: bool,
+    /// Delays the reopening of the stream after failures.
     reopen_pacer: ReopenPacer,
 }
 
@@ -34,9 +35,9 @@ impl FileBytes {
         }
     }
 
-    /// Sets the callback that is called with the reason when the stream keeps failing without data,
-    /// for example because the user has too many requests open on the node. The default is the
-    /// client's `on_wait`.
+    /// Sets a callback that receives the reason when the stream keeps failing without delivering
+    /// data, for example because the user has too many requests open on the node. The default is
+    /// the callback in the client's `Options::on_wait`.
     #[must_use]
     pub fn on_wait(mut self, callback: fn(&str)) -> FileBytes {
         self.reopen_pacer.on_wait = callback;

@@ -16,11 +16,11 @@ pub enum ConditionKind {
     /// The driver does not respond to queries about a GPU.
     #[n(1)]
     GpuUnresponsive,
-    /// The driver reported an error (XID) after which the GPU must not be used.
+    /// The driver reported an error code (an NVIDIA XID) after which the GPU must not be used.
     #[n(2)]
     GpuFault,
-    /// A GPU has uncorrectable memory errors. The driver's XIDs determine whether it may still be
-    /// used.
+    /// A GPU has uncorrectable memory errors. This alone blocks nothing: the XIDs that the driver
+    /// reports determine whether the GPU may still be used.
     #[n(3)]
     GpuMemory,
     /// A GPU needs a reset to remap faulty memory.
@@ -67,7 +67,8 @@ pub enum ConditionKind {
     Volume,
 }
 
-/// The new work that a condition blocks. The public API calls this type `Bars`.
+/// The new work that a condition blocks. In the public API, this type is named `Bars`, from the
+/// verb "to bar".
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum BlockScope {
     /// No work: the condition only informs operators.
@@ -136,7 +137,7 @@ impl ConditionKind {
             ConditionKind::GpuMemory
             | ConditionKind::GpuResetDue
             | ConditionKind::GpuSlow
-            // Without the driver, the node has no GPU to allocate, and other jobs are unaffected.
+            // Without the driver, the node has no GPU to allocate, and CPU-only jobs can still run.
             | ConditionKind::Driver
             | ConditionKind::ClockOff
             | ConditionKind::Litter

@@ -6,7 +6,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
-/// Entries in each list of a policy; a longer list is rejected.
+/// The maximum number of entries in a policy's `allow` list, and in its `deny` list.
 pub const NETWORKS_MAX: usize = 256;
 
 /// A network. IPv4 networks are stored as IPv4-mapped IPv6 networks.
@@ -83,7 +83,8 @@ impl Policy {
     }
 
     /// The policy as a table for longest-prefix matching: each network, and whether it is allowed.
-    /// Every address matches some entry. Loopback addresses and `hosts` are always allowed.
+    /// Every address matches some entry. Loopback addresses and `always_allowed_hosts` are allowed
+    /// regardless of the policy.
     ///
     /// # Errors
     /// The first entry that is not a valid network.
@@ -101,6 +102,8 @@ impl Policy {
                 rules.insert(text.parse().map_err(|_| text.as_str())?, is_allowed);
             }
         }
+        // Remove the entries for loopback addresses, which could override the one that is added
+        // next.
         rules.retain(|network, _| !network.address.to_canonical().is_loopback());
         let loopback_host_bits = 24;
         rules.insert(Cidr::new(Ipv4Addr::LOCALHOST, loopback_host_bits), true);

@@ -3,6 +3,8 @@
 //! **Invariants.** The peer has proved that it is the intended coordinator before any request is
 //! sent. Every call has a deadline. Each kind of traffic has its own connection, so a heartbeat
 //! never waits behind a snapshot chunk.
+//!
+//! Some RPCs keep older names, such as `about`, `recall` and `hold_tree`; see `member.proto`.
 
 mod connections;
 mod stream_pool;
@@ -149,7 +151,7 @@ impl Peers {
         last_forwarded_at_ms.insert(follower, self.env.monotonic_ms());
     }
 
-    /// The new addresses of coordinators that are not in the Raft log yet.
+    /// The coordinators' address changes that the Raft log does not contain yet.
     pub(crate) fn address_changes(&self) -> &AddressChanges {
         &self.address_changes
     }
@@ -215,6 +217,7 @@ impl Peers {
         let pending_call = self.connections.begin_call((to, Purpose::ShortCalls));
         let result = self.await_call(to, call_timeout, call).await;
         match &result {
+            // A call that is never marked as answered counts as timed out.
             Err(PeerError::Timeout) => drop(pending_call),
             Ok(_) | Err(_) => pending_call.mark_answered(),
         }
@@ -271,6 +274,7 @@ impl Peers {
             let streamed_call = streams.forwards.call(&request, |requests| {
                 client.forward_stream(self.request_with_incarnation(requests)).boxed()
             });
+            // `None` means that the request cannot use a stream, so fall back to the unary RPC.
             match streamed_call.await {
                 Some(response) => response,
                 None => client.forward(self.request_with_incarnation(request)).boxed().await,
@@ -469,7 +473,7 @@ impl Peers {
         self.await_call(to, call_timeout, call).await
     }
 
-    /// Reads one page of a coordinator's attempt records, starting at the allocation `from`.
+    /// Reads one page of a coordinator's attempt journal, starting at the allocation `from`.
     pub(crate) async fn read_attempt_records(
         &self,
         to: MemberId,
@@ -495,8 +499,8 @@ impl Peers {
         self.await_call(to, self.timeouts.leader_request(), call).await
     }
 
-    /// Asks the leader to send an agent a `DataCall`, a request to open a data stream to this
-    /// coordinator. The answer is whether the node's control stream accepted the request.
+    /// Asks the leader to relay `call`, which makes the node's agent open a data stream to this
+    /// coordinator. The reply says whether the leader has sent it on the node's control stream.
     pub(crate) async fn call_agent(
         &self,
         to: MemberId,
@@ -510,10 +514,9 @@ impl Peers {
         let response = self
             .await_tracked_call(to, self.timeouts.leader_request(), client.call_agent(request))
             .await?;
-        let is_accepted = response.told;
         Ok(match response.not_leader {
             Some(_) => LeaderReply::NotLeader,
-            None => LeaderReply::Answer(is_accepted),
+            None => LeaderReply::Answer(response.told),
         })
     }
 }
@@ -589,6 +592,7 @@ impl Transport for Peers {
                 |error: ConnectError| TransportError::Unreachable(to, error.to_string());
             let (mut client, streams) = connection.map_err(unreachable_error)?;
             let call = async move {
+                // Appends use a stream if possible, and otherwise the unary RPC below.
                 if matches!(kind, RpcKind::Append) {
                     let streamed_call = streams.appends.call(&message, |requests| {
                         client.append_stream(with_incarnation(incarnation, requests)).boxed()

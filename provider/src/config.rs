@@ -77,9 +77,11 @@ impl Config {
     }
 
     /// Builds the configuration from the file's root table. `default_driver` is used if the file
-    /// names no driver.
+    /// names no driver, so that `describe_settings` can list the settings of a driver without a
+    /// file.
     fn build(root: &mut Section<'_>, default_driver: Option<&str>) -> Option<Config> {
         let expected_drivers = format!("one of {}", driver_names().collect::<Vec<_>>().join(", "));
+        // Each `describe` call documents the key that is read next.
         root.describe("How machines are created");
         let requested_driver = root
             .required::<String>("driver", &expected_drivers)
@@ -110,10 +112,8 @@ impl Config {
             // keys: one of them probably belongs to the driver that the operator meant.
             driver_names().chain(["first_boot"]).for_each(|table| root.ignore_key(table));
             let requested_driver = requested_driver?;
-            let fix = format!(
-                "write {}",
-                nearest(&requested_driver, driver_names()).unwrap_or(&expected_drivers)
-            );
+            let most_similar_driver = nearest(&requested_driver, driver_names());
+            let fix = format!("write {}", most_similar_driver.unwrap_or(&expected_drivers));
             root.report_invalid("driver", &requested_driver, "there is no such driver", &fix);
             return None;
         };

@@ -1,6 +1,6 @@
 //! Searches and batch scoring jobs: their submission, the leader's sampling, and their progress
-//! reports. Only seeds from [`FIRST_SEARCH_SEED`] on have such jobs, so that the runs of lower
-//! seeds keep their plain arrays.
+//! reports. Only seeds from [`FIRST_SEARCH_SEED`] on have such jobs, so that lower seeds still
+//! reproduce the same runs, with ordinary arrays.
 
 use crate::ground_truth::JobBehavior;
 use crate::world::World;
@@ -57,8 +57,8 @@ impl World {
         }
     }
 
-    /// Proposes parameters for trials that have none, and proposes to abort the searches that are
-    /// due for it. The leader does so even if its earlier proposals for the same trials are not
+    /// Proposes parameters for trials that have none, and proposes to abort the searches that have
+    /// an abort reason. A proposal is made even if an earlier one for the same trials is not
     /// applied yet.
     pub(crate) fn advance_searches(&mut self, leader_index: usize) {
         if self.scenario.seed < FIRST_SEARCH_SEED {
@@ -106,13 +106,13 @@ impl World {
                         self.rng.below(20) as f64
                     };
                     let score = Score::new(metric_value);
-                    let step_max = 4;
-                    let step = u64::min(
-                        step_max,
+                    let rungs_max = 4;
+                    let rungs_reached = u64::min(
+                        rungs_max,
                         u64::from(*rungs_passed) + self.rng.pick(&[0, 1, 1, 1, 2]),
                     );
-                    let rung_scores = vec![score; step as usize];
-                    let last_observation = Some(MetricObservation { step, score });
+                    let rung_scores = vec![score; rungs_reached as usize];
+                    let last_observation = Some(MetricObservation { step: rungs_reached, score });
                     Progress::Trial(TrialReport {
                         rung_scores,
                         last_observation,
@@ -120,6 +120,7 @@ impl World {
                     })
                 }
                 Some(Permit::Work(grant)) => {
+                    // A unit of work is the listing of the items, or the scoring of one batch.
                     let newly_completed_units =
                         self.rng.between(1, 2).min(grant.units.len() as u64);
                     let completed_units = grant.completed_unit_count + newly_completed_units as u32;
@@ -129,6 +130,7 @@ impl World {
                         failed_item_count: 0,
                     })
                 }
+                // Without a permit, there is no completed work to report.
                 None => Progress::Work(WorkReport::default()),
             };
             self.step_agent(machine_index, Input::Progress(id, progress));

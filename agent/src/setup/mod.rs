@@ -189,7 +189,7 @@ pub(crate) struct SetupRunner {
     pub(crate) state: SetupFile,
     /// Receives the desired setup.
     pub(crate) request_rx: watch::Receiver<SetupRequest>,
-    /// The sequence number of the last requested health check. A new request retries a failed
+    /// The sequence number of the last requested health check. Each new check retries a failed
     /// setup.
     pub(crate) health_check_rx: watch::Receiver<u32>,
     /// Publishes the status.
@@ -205,7 +205,7 @@ struct RetrySchedule {
 
 impl RetrySchedule {
     fn after_failure(self) -> RetrySchedule {
-        // The delay has reached its maximum by this count.
+        // Stop counting here, since the delay has long reached its maximum.
         const FAILURE_COUNT_MAX: u32 = 16;
         let delay_ms = SETUP_RETRY_DELAY_MS
             .checked_shl(self.failure_count)
@@ -244,7 +244,7 @@ impl SetupRunner {
                 let id = self.state.desired.id;
                 let failure = too_many_reboots_failure();
                 if !self.is_reported_as_failed(id) {
-                    tracing::warn!(%id, how = failure.cause, "pool setup failed");
+                    tracing::warn!(%id, cause = failure.cause, "pool setup failed");
                 }
                 self.report_failure(id, &failure);
             } else if needs_run && self.context.options.is_allowed && retry_at.is_none() {
@@ -294,20 +294,20 @@ impl SetupRunner {
         self.save().await
     }
 
-    /// Stores the latest request. If the request needs no run, or setups are not allowed, also
+    /// Stores the latest target. If the target needs no run, or setups are not allowed, also
     /// publishes the status. Returns whether the desired setup has changed.
     async fn apply_request(&mut self) -> Result<bool, FatalError> {
-        let request = self.request_rx.borrow_and_update().clone();
-        let has_setup_changed = request.desired.id != self.state.desired.id;
+        let target = self.request_rx.borrow_and_update().clone();
+        let has_setup_changed = target.desired.id != self.state.desired.id;
         if has_setup_changed {
             self.state.unfinished_run_boot = None;
             self.state.reboot_count = 0;
         }
-        if request.desired != self.state.desired {
-            self.state.desired = request.desired;
+        if target.desired != self.state.desired {
+            self.state.desired = target.desired;
             self.save().await?;
         }
-        if !request.is_confirmed {
+        if !target.is_confirmed {
             return Ok(has_setup_changed);
         }
         if !self.state.desired.id.has_setup() {
@@ -372,7 +372,7 @@ impl SetupRunner {
                 tracing::warn!(
                     %id,
                     run = run_number,
-                    how = cause,
+                    cause,
                     output = log_tail,
                     "pool setup failed"
                 );
@@ -385,8 +385,9 @@ impl SetupRunner {
         Ok(outcome)
     }
 
-    /// Starts a reboot if the script has requested one. If a reboot is under way, waits for it
-    /// instead of returning `outcome`.
+    /// Starts a reboot if the script has requested one. If a reboot is then under way, waits until
+    /// it interrupts the agent, and fails after a timeout. Without a reboot, returns `outcome`
+    /// unchanged.
     async fn handle_reboot(
         &mut self,
         outcome: RunOutcome,
@@ -475,12 +476,12 @@ impl SetupRunner {
 
 /// Waits until the agent stops, or the desired revision is no longer `id`.
 async fn wait_for_interruption(
-    mut request_rx: watch::Receiver<SetupRequest>,
+    mut target_rx: watch::Receiver<SetupRequest>,
     id: SetupId,
     stop: &CancellationToken,
 ) {
     tokio::select! {
-        _ = request_rx.wait_for(|request| request.desired.id != id) => {}
+        _ = target_rx.wait_for(|target| target.desired.id != id) => {}
         () = stop.cancelled() => {}
     }
 }

@@ -17,13 +17,15 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// Whether the node is about to shut down, because of a command that ran after `since`. The
 /// script's exit code cannot show this: `reboot` exits successfully before the shutdown starts.
 pub(super) async fn is_pending(since: SystemTime) -> bool {
-    if !Path::new("/run/systemd/system").is_dir() {
+    let is_systemd_running = Path::new("/run/systemd/system").is_dir();
+    if !is_systemd_running {
         return false;
     }
     let schedule_mtime =
         Path::new(SCHEDULED_SHUTDOWN_FILE).metadata().and_then(|file| file.modified());
-    // A shutdown is first scheduled, then delayed, then in progress. Checking the phases in that
-    // sequence cannot miss a shutdown that advances meanwhile.
+    // A shutdown has up to three phases: it is scheduled, it waits for services that delay it, and
+    // it is in progress. Checking them in that order cannot miss a shutdown that advances
+    // meanwhile.
     schedule_mtime.is_ok_and(|scheduled_at| scheduled_at >= since)
         || is_shutdown_delayed().await
         || shutdown::is_in_progress().await
@@ -42,10 +44,11 @@ pub(super) async fn start(command: &[String], search_path: &str) -> Result<(), S
 
 /// Whether logind has accepted a shutdown, and waits for services that delay it.
 async fn is_shutdown_delayed() -> bool {
-    let object = ["org.freedesktop.login1", "/org/freedesktop/login1"];
-    let property = ["org.freedesktop.login1.Manager", "PreparingForShutdown"];
+    let service_and_object = ["org.freedesktop.login1", "/org/freedesktop/login1"];
+    let interface_and_property = ["org.freedesktop.login1.Manager", "PreparingForShutdown"];
     let mut command = Command::new("busctl");
-    command.arg("get-property").args(object).args(property);
+    command.arg("get-property").args(service_and_object).args(interface_and_property);
+    // `busctl` prints the type of the value, `b` for a boolean, before the value.
     run_with_timeout(&mut command).await.is_ok_and(|stdout| stdout.trim() == "b true")
 }
 

@@ -36,6 +36,7 @@ fn exporter_status() -> Option<BTreeMap<String, String>> {
     Some(fields.map(|(name, value)| (name.to_string(), normalize_spaces(value))).collect())
 }
 
+/// The test and its agent run as root, but the exporter must not.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_exporter_runs_as_the_user_without_privileges_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
@@ -51,6 +52,7 @@ async fn the_exporter_runs_as_the_user_without_privileges_as_root() {
     join_cluster(&data_dir, &cluster).await;
     let agent = start_agent(&data_dir).await;
     let leader_id = cluster.wait_for_connection().await;
+    // The assignment's job spec, including this command, is replaced below.
     let mut detail = assignment_detail(ALLOCATION, "true");
     let yaml = format!(
         "name: j\ncommand: echo hello; sleep 600\nworkdir: /\numask: '027'\n\

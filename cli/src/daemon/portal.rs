@@ -11,7 +11,7 @@ use yard_sdk::error::format_error_chain;
 /// The default path of the configuration file.
 pub(crate) const DEFAULT_CONFIG_PATH: &str = "/etc/yard/portal.toml";
 
-/// Runs the portal until it is stopped, or the cluster rejects its identity.
+/// Runs the portal until it is stopped, or the cluster rejects its identity. Returns the exit code.
 pub(crate) async fn run(args: &PortalArgs, build: Build) -> Result<u8, Failure> {
     init_logging(args.log_json)?;
     let file = find_config_file(args.config.as_deref(), DEFAULT_CONFIG_PATH).ok_or_else(|| {
@@ -19,8 +19,9 @@ pub(crate) async fn run(args: &PortalArgs, build: Build) -> Result<u8, Failure> 
         Failure::usage(format!("the configuration file {DEFAULT_CONFIG_PATH} does not exist"), hint)
     })?;
     let mut config = read_config(&file)?;
-    if !args.server.is_empty() {
-        config.coordinators.clone_from(&args.server);
+    let coordinator_addresses = &args.server;
+    if !coordinator_addresses.is_empty() {
+        config.coordinators.clone_from(coordinator_addresses);
     }
     config.token_file =
         args.token_file.as_deref().map(absolute_path).transpose()?.or(config.token_file);

@@ -28,8 +28,8 @@ const SEND_QUEUE_LEN_MAX: usize = 1_024;
 pub(super) enum CloseReason {
     /// The coordinator is unreachable or failed.
     ConnectionLost(String),
-    /// The coordinator is not the leader. The fields are the leader's address, if known, and the
-    /// reason.
+    /// The coordinator is not the leader. Holds the leader's address, if known, and then the reason
+    /// that the coordinator gave.
     Redirected(Option<String>, String),
     /// The coordinator does not accept the certificate.
     Denied(String),
@@ -40,6 +40,7 @@ pub(super) enum CloseReason {
 /// The state that is shared by all streams that use the same certificate.
 pub(super) struct SessionContext<'a> {
     pub(super) tls: Arc<ClientTls>,
+    /// The service's payload for the first message of each stream.
     pub(super) hello: Bytes,
     pub(super) roster: &'a RefCell<Roster>,
     pub(super) active_work_tx: &'a watch::Sender<Option<ActiveWork>>,

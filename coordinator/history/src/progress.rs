@@ -10,8 +10,8 @@ use yard_common::id::{Incarnation, LogIndex};
 use yard_core::command::Stamp;
 use yard_proto::internal::LogRange;
 
-/// The most log entries by which the checkpoint lagged behind the stored records before version
-/// 0.11.0.
+/// Before version 0.11.0, the checkpoint could lag behind the stored records by up to this many log
+/// entries.
 const LEGACY_CHECKPOINT_LAG: u64 = 256;
 
 /// Raft log entries that were compacted before this coordinator recorded them.
@@ -27,8 +27,8 @@ impl Reader<'_> {
     /// The last log entry that the recorder has processed. Each incarnation has its own log, so the
     /// checkpoint is 0 after a restore.
     pub fn checkpoint(&self, incarnation: Incarnation) -> Result<LogIndex> {
-        // The checkpoint is stored in the `cursors` table under the reserved id -1, with its
-        // incarnation in the `database_id` column.
+        // The `cursors` table normally has a row per coordinator. The reserved `member` id -1 marks
+        // the checkpoint's row, whose `database_id` column holds the incarnation.
         let sql = "SELECT seq FROM cursors WHERE member = -1 AND database_id = ?";
         Ok(LogIndex(self.query_value(sql, [incarnation.0])?.unwrap_or(0)))
     }
@@ -51,7 +51,8 @@ impl Reader<'_> {
     pub fn recorded_ranges(&self, incarnation: Incarnation) -> Result<Vec<LogRange>> {
         // A damaged record cannot be traced to its log entry, so no range is known to be complete.
         let is_from_log = |key: &String| key.starts_with("audit/") || key.starts_with("usage/");
-        if self.prune_damaged_and_build_fetch_request()?.keys.iter().any(is_from_log) {
+        let damaged_keys = self.prune_damaged_and_build_fetch_request()?.keys;
+        if damaged_keys.iter().any(is_from_log) {
             return Ok(Vec::new());
         }
         let processed = LogRange { after: 0, through: self.checkpoint(incarnation)?.0 };
@@ -63,17 +64,19 @@ impl Reader<'_> {
 impl Writer<'_> {
     /// Sets [`Reader::checkpoint`].
     pub fn set_checkpoint(&self, incarnation: Incarnation, index: LogIndex) -> Result<()> {
-        // A row with the reserved id -2 marks a checkpoint that an earlier version wrote. This
-        // version now replaces that checkpoint, so the mark is deleted.
+        // A row with the reserved `member` id -2 means that an earlier version wrote the
+        // checkpoint. That checkpoint is now replaced, so the row is deleted.
         self.execute("DELETE FROM cursors WHERE member = -2", [])?;
         self.execute("REPLACE INTO cursors VALUES (-1, ?, ?)", params![incarnation.0, index.0])
     }
 
-    /// Stores a gap. Call this before the checkpoint passes the gap.
+    /// Stores a gap, unless it only results from an upgrade. Call this before the checkpoint passes
+    /// the gap.
     pub fn add_gap(&self, incarnation: Incarnation, gap: Gap) -> Result<()> {
         let LogRange { after, through } = gap.entries;
-        // Earlier versions stored records without advancing their checkpoint, or had no checkpoint.
-        // So the first gap after an upgrade is ignored if it starts at 0, or spans at most
+        // Earlier versions had no checkpoint, or stored records without advancing it, so recorded
+        // entries can look like a gap after an upgrade. While the checkpoint is that of an earlier
+        // version (`member` id -2), ignore a gap that starts at 0 or spans at most
         // `LEGACY_CHECKPOINT_LAG` entries.
         let has_legacy_checkpoint =
             self.query_value::<bool>("SELECT 1 FROM cursors WHERE member = -2", [])?.is_some();

@@ -48,13 +48,13 @@ fn encode_backup_in_format(
     format: u8,
     head: &BackupHead,
     state: &State,
-    sealed_keys: Option<&EncryptedSealingKeys>,
+    encrypted_keys: Option<&EncryptedSealingKeys>,
 ) -> Vec<u8> {
     let authority = &Authority::create(cluster_id(), 1_795_000_000_000).unwrap();
     let backup = Backup {
         head,
         authority,
-        encrypted_sealing_keys: sealed_keys,
+        encrypted_sealing_keys: encrypted_keys,
         state,
         plan: BackupPlan { format, ..BackupPlan::default() },
     };
@@ -63,8 +63,15 @@ fn encode_backup_in_format(
         bytes.extend(chunk);
         Ok(())
     };
-    let on_item = || {};
-    backup.write(&mut |_, _, _| panic!("there is no item"), &mut sink, &on_item).unwrap().unwrap();
+    let on_item_done = || {};
+    backup
+        .write(
+            &mut |_item, _coordinator, _offset| panic!("there is no item to fetch"),
+            &mut sink,
+            &on_item_done,
+        )
+        .unwrap()
+        .unwrap();
     bytes
 }
 
@@ -117,13 +124,13 @@ fn sealing_keys_are_readable_only_with_the_passphrase() {
         kdf_params.parse::<KdfParams>().unwrap().derive_key(b"correct horse").unwrap();
     let keys = [SealingKey::generate(), SealingKey::generate()];
     let keys_text: String = keys.iter().map(|key| format!("{}\n", *key.to_text())).collect();
-    let sealed_keys =
+    let encrypted_keys =
         EncryptedSealingKeys::encrypt(&passphrase_key, &kdf_params, cluster_id(), &keys_text);
     let bytes = encode_backup_in_format(
         FORMAT_WITH_KEYS,
         &sample_head(),
         &state_with_settings(1),
-        Some(&sealed_keys),
+        Some(&encrypted_keys),
     );
     assert_eq!(bytes[MAGIC.len()], FORMAT_WITH_KEYS);
     let plaintext_key = keys[0].to_text();
@@ -154,6 +161,7 @@ fn truncation_at_any_offset_is_detected() {
 #[test]
 fn corruption_of_any_byte_is_detected() {
     let mut damaged_parts = std::collections::BTreeSet::new();
+    // `FORMAT_PLAIN` is the oldest format, without code or sealing keys.
     for format in [FORMAT_PLAIN, FORMAT_CURRENT] {
         let bytes = encode_backup_in_format(format, &sample_head(), &state_with_settings(0), None);
         for (offset, bit_mask) in (0..bytes.len()).flat_map(|offset| [(offset, 1), (offset, 0x80)])
@@ -198,6 +206,7 @@ fn foreign_newer_and_inconsistent_backups_are_refused() {
     assert!(matches!(open_from_file(b""), Err(BackupError::Truncated { .. })));
     let mut newer_format = encode_backup(&sample_head(), &state_with_settings(0));
     newer_format[MAGIC.len()] = FORMAT_CURRENT + 1;
+    // `FORMAT_CURRENT` is 4.
     assert!(matches!(
         open_from_file(&newer_format),
         Err(BackupError::UnsupportedFormat { format: 5 })

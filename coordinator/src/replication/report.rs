@@ -1,5 +1,5 @@
-//! Summarizes a survey (the table of which coordinator has which stored item) for `yard cluster
-//! status`.
+//! Summarizes a survey for `yard cluster status`. A survey is a table of which coordinator has
+//! which stored item: it has a `Row` for each item, and a `Site` for each coordinator.
 
 use super::inventory::HISTORY_PROBLEM_PREFIX;
 use super::item::ItemKind;
@@ -40,9 +40,11 @@ pub(crate) async fn replication_status(
     let started_at = Instant::now();
     let survey = survey_with_timeout(member, Scope::All, member.timeouts.quick_request()).await?;
     let is_large = survey.rows.len() >= CACHED_ROWS_MIN;
+    // The jobs that probably have outputs of which no coordinator has a copy.
     let uncopied_jobs = uncopied::jobs_likely_uncopied(member, &survey).await?;
     let summarize = move || Ok::<_, ReplicationError>(summarize_survey(&survey, &uncopied_jobs));
     let status = run_blocking(&*member.env, summarize).await?;
+    // Cache the summary for a multiple of the time that the survey took.
     let cache_lifetime =
         if is_large { started_at.elapsed() * SURVEY_PAUSE_FACTOR } else { Duration::ZERO };
     *cache = Some((Instant::now() + cache_lifetime.min(CACHE_LIFETIME_MAX), status.clone()));
@@ -99,6 +101,7 @@ fn coordinator_summary(survey: &Survey, id: MemberId, site: &Site) -> v1::Member
             InventoryStatus::Unreachable { reason, .. } => reason.clone(),
             InventoryStatus::Listed | InventoryStatus::Legacy => String::new(),
         },
+        // A `Legacy` coordinator runs an old version, which can list only some kinds of items.
         is_partly_listed: site.inventory_status == InventoryStatus::Legacy,
         lacks_required: Some(affected_data_of_rows(&missing_rows)),
         problems: site.problems.values().cloned().collect(),

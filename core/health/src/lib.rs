@@ -3,7 +3,8 @@
 //!
 //! ```text
 //!   XIDs, readings --> ConditionTracker --> conditions, reported to the leader when they change
-//!                                    \----> attempts to kill, or whose failure is blamed on a GPU
+//!                                    \----> job attempts that must be killed, or whose failure is
+//!                                           blamed on a GPU
 //! ```
 //!
 //! **Invariants:** an unknown XID takes the GPU out of service once it is idle, and never kills an

@@ -62,11 +62,11 @@ pub enum AccessCommand {
         #[n(3)]
         lifetime_ms: u64,
     },
-    /// Revokes an unused token.
+    /// Revokes an unused token, by removing it.
     #[n(4)]
     DropToken(#[n(0)] TokenId),
-    /// Redeems a login token. `NodeCommand::Join` redeems the join tokens of nodes, and
-    /// `JoinMember` those of coordinators.
+    /// Redeems a login token. Join tokens are redeemed by other commands: `NodeCommand::Join` for a
+    /// node, and `JoinMember` for a coordinator.
     #[n(5)]
     RedeemLogin {
         /// Public part of the token.
@@ -103,9 +103,9 @@ pub enum AccessCommand {
         /// workspace's name, and the secret's name and version.
         #[n(2)]
         ciphertext: Vec<u8>,
-        /// The version in the associated data: the current version plus one, or 1 for a new secret.
-        /// The command is rejected if the secret has changed since, because the ciphertext could
-        /// not be decrypted.
+        /// The version for which the value was encrypted: the current version plus one, or 1 for a
+        /// new secret. If the secret has changed in the meantime, the command is rejected: stored
+        /// under another version, the ciphertext could not be decrypted.
         #[n(3)]
         version: u32,
     },
@@ -119,8 +119,8 @@ pub enum AccessCommand {
         #[n(1)]
         name: String,
     },
-    /// Redeems the join token of a coordinator, which gets an id that was never used before. A
-    /// retry with the same public key returns the same id until the token would have expired.
+    /// Redeems the join token of a coordinator, which gets an id that was never used before. Until
+    /// the token's expiry time, a retry with the same public key returns the same id.
     #[n(9)]
     JoinMember {
         /// Public part of the token.

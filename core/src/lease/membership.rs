@@ -20,7 +20,7 @@ impl fmt::Display for MembershipId {
 }
 
 /// The voters as of one log entry. During a membership change (Raft's joint consensus) there are
-/// two sets, or halves, and every majority needs a majority of each.
+/// two voter sets, the old and the new one, and a majority is needed in each.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Membership {
     /// The id of this membership.
@@ -41,48 +41,48 @@ impl Membership {
         Membership { id, voters: voters.into_iter().collect(), new_voters: None }
     }
 
-    /// Whether the coordinator is a voter, in either half.
+    /// Whether the coordinator is a voter; during a change, in either set.
     #[must_use]
     pub fn is_voter(&self, member: MemberId) -> bool {
-        self.halves().any(|half| half.contains(&member))
+        self.halves().any(|voters| voters.contains(&member))
     }
 
-    /// Whether the cluster has at most one voter; during a change, in each half.
+    /// Whether the cluster has at most one voter; during a change, in each set.
     #[must_use]
     pub fn has_single_voter(&self) -> bool {
-        self.halves().all(|half| half.len() <= 1)
+        self.halves().all(|voters| voters.len() <= 1)
     }
 
-    /// Whether the voters that satisfy `is_counted` are a majority; during a change, of both
-    /// halves. An empty set of voters has no majority.
+    /// Whether the voters that satisfy `is_counted` are a majority; during a change, of both sets.
+    /// An empty set of voters has no majority.
     #[must_use]
     pub fn is_majority(&self, is_counted: impl Fn(MemberId) -> bool) -> bool {
-        self.halves().all(|half| {
-            let count = half.iter().filter(|&&member| is_counted(member)).count();
-            2 * count > half.len()
+        self.halves().all(|voters| {
+            let count = voters.iter().filter(|&&member| is_counted(member)).count();
+            2 * count > voters.len()
         })
     }
 
-    /// The latest time `t` such that a majority of the voters has a time of at least `t`. `time_of`
-    /// gives each voter's time. During a change, `t` is computed for each half, and the earlier one
-    /// is returned. `None` while no majority has a time.
+    /// The latest time that a majority of the voters has reached, where `time_of` gives the time
+    /// that each voter has reached. For the times 10, 20 and 30, this is 20. During a change,
+    /// returns the earlier of the results for the two sets. `None` while no majority has a time.
     #[must_use]
     pub fn majority_reached_at_ms(&self, time_of: impl Fn(MemberId) -> Option<u64>) -> Option<u64> {
         let mut reached_at_ms = u64::MAX;
-        for half in self.halves() {
+        for voters in self.halves() {
             // Use an array to avoid a heap allocation, since this runs for every renewal of every
-            // node. A half that overflows the array yields `None`; apply rejects such a membership
+            // node. A set that overflows the array yields `None`; apply rejects such a membership
             // anyway.
             let mut times_ms = [0; VOTERS_MAX];
             let mut len = 0;
-            for at_ms in half.iter().filter_map(|&member| time_of(member)) {
+            for at_ms in voters.iter().filter_map(|&member| time_of(member)) {
                 *times_ms.get_mut(len)? = at_ms;
                 len += 1;
             }
             let times_ms = &mut times_ms[..len];
             times_ms.sort_unstable_by(|left, right| right.cmp(left));
             // In this descending order, the voter in the middle completes a majority.
-            reached_at_ms = reached_at_ms.min(*times_ms.get(half.len() / 2)?);
+            reached_at_ms = reached_at_ms.min(*times_ms.get(voters.len() / 2)?);
         }
         Some(reached_at_ms)
     }

@@ -21,7 +21,8 @@ use yard_common::gpu::GPU_PARTS;
 use yard_common::id::{JobId, TaskIndex};
 use yard_common::spec::search::{self, Goal};
 
-/// One GPU-hour in the unit of GPU time: milliseconds times parts of a GPU ([`GPU_PARTS`]).
+/// One GPU-hour as a GPU time. GPU times are measured in parts of a GPU ([`GPU_PARTS`] per GPU)
+/// multiplied by milliseconds.
 pub const GPU_TIME_PER_GPU_HOUR: u64 = GPU_PARTS as u64 * 3_600_000;
 
 /// The settings of a search, compiled from the job file for use in decisions.
@@ -36,7 +37,7 @@ pub struct SearchPolicy {
     /// The limit on GPU time; see [`GPU_TIME_PER_GPU_HOUR`] for the unit.
     #[n(2)]
     pub gpu_time_max: Option<u64>,
-    /// The finished search that this one extends, and whose trials it inherits.
+    /// The earlier, finished search that this one extends. This search inherits its trials.
     #[n(3)]
     pub extended_search: Option<JobId>,
     /// The memory that the trials occupy on each coordinator, which counts toward the owner's
@@ -48,7 +49,8 @@ pub struct SearchPolicy {
 /// The state of a search.
 #[derive(Clone, Debug, Default, Encode, Decode)]
 pub struct Search {
-    /// The trials that have parameters, including those inherited from an extended search.
+    /// The trials that have parameters, including those inherited from
+    /// [`SearchPolicy::base_search`].
     #[n(0)]
     pub trials: OrderedMap<TaskIndex, Trial>,
     /// The GPU time of its finished attempts; see [`GPU_TIME_PER_GPU_HOUR`] for the unit.
@@ -74,7 +76,7 @@ pub enum AbortReason {
 /// One set of parameter values, and its results.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Trial {
-    /// The job that runs the trial: this search, or the extended search from which it was
+    /// The job that runs the trial: this search, or the earlier search from which the trial was
     /// inherited.
     #[n(0)]
     pub job: JobId,
@@ -93,7 +95,7 @@ pub struct Trial {
     /// Its latest metric value: at its last rung, or at the end of its last attempt.
     #[n(5)]
     pub last_observation: Option<MetricObservation>,
-    /// Whether it was paused and had no checkpoint to resume from.
+    /// Whether the trial had no checkpoint to resume from when it was paused.
     #[n(6)]
     pub lacks_checkpoint: bool,
 }

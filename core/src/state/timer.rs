@@ -8,7 +8,7 @@ use crate::table::OrderedMap;
 use minicbor::{Decode, Encode};
 use yard_common::id::{AllocationId, JobId, MachineId, NodeId, PoolId, TaskId, TaskIndex, TokenId};
 
-/// The event that a timer stands for.
+/// The kinds of timers. Each variant describes what happens when its timer is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum Timer {
     /// A job's `not_before` time is reached.
@@ -33,7 +33,8 @@ pub enum Timer {
     /// A dependency of this job has finished, so the job's dependencies are checked again.
     #[n(6)]
     Dependency(#[n(0)] JobId),
-    /// The attempts of `tolerant` jobs stop waiting for this lost node.
+    /// A lost node has been unreachable for as long as jobs with `tolerant` isolation allow, so
+    /// their attempts stop waiting for it.
     #[n(7)]
     Tolerance(#[n(0)] NodeId),
     /// A health check is requested from a cordoned node.
@@ -45,7 +46,7 @@ pub enum Timer {
     /// One task has been at the front of a chain for too long, while others wait behind it.
     #[n(10)]
     SlowChainTask(#[n(0)] AllocationId),
-    /// The record of a missing path may have expired.
+    /// Expired records of missing paths, which jobs did not find on a node, are removed.
     #[n(11)]
     MissingPaths,
     /// A stop's wait for a checkpoint expires.
@@ -54,18 +55,20 @@ pub enum Timer {
     /// The drain for a cloud's notice begins, the announced event begins, or the notice expires.
     #[n(13)]
     Notice(#[n(0)] NodeId),
-    /// A repair reaches one of its deadlines: it stops waiting for its nodes to reap the last
-    /// attempt, allows a smaller gang, or expires.
+    /// A gang's repair reaches one of its deadlines: it stops waiting for the surviving nodes to
+    /// reap the failed attempt's processes, it allows a smaller gang, or it expires.
     #[n(14)]
     Repair(#[n(0)] TaskId),
-    /// A drained machine's wait to leave the arbiter set times out.
+    /// A drained machine has waited too long to be removed from the set of arbiters, and may now be
+    /// deleted anyway.
     #[n(15)]
     ArbiterExit(#[n(0)] MachineId),
     /// A measurement of the resources of a pool's machine shape expires, because no second machine
     /// has confirmed it.
     #[n(16)]
     ShapeMeasurement(#[n(0)] PoolId),
-    /// A reservation starts or expires, or a hold for a preempting job expires.
+    /// A deadline of cluster sharing passes: a reservation starts or expires, or the resources that
+    /// were freed for a preempting job are no longer held for it.
     #[n(17)]
     Sharing,
     /// The costs of machines are recorded, and each pool's budgets and wasted machine time are

@@ -1,6 +1,6 @@
-//! Applies commands in sequences that no correct client would send, including inventories that are
-//! smaller than a node's allocations. No such log may cause a panic or fail the state's audit
-//! (`State::check`).
+//! Applies commands in sequences that no correct client would send. For example, a node may report
+//! fewer resources than are allocated on it. No sequence may cause a panic or fail the state's
+//! audit (`State::check`), which `TestCluster::apply` runs after each command.
 //!
 //! Ids, chains, counts and times are a mix of existing and arbitrary values. This covers an agent
 //! whose disk was rolled back, and third-party clients.
@@ -51,6 +51,7 @@ fn ordinary_or_extreme(seed: u8) -> u64 {
 /// A cluster to which random operations are applied.
 struct Scenario {
     cluster: TestCluster,
+    /// The number in the last boot id that `change_inventory` has generated.
     last_boot_number: u128,
 }
 
@@ -247,7 +248,7 @@ impl Scenario {
         let group_index =
             if assignment_seed > 240 { assignment_seed } else { chosen_assignment.group_index };
         // Most reports continue from the position in the chain that the state has recorded. The
-        // rest name any part of the chain, or tasks outside it.
+        // other reports refer to any part of the chain, or to tasks outside it.
         let first_position = match start_seed % 4 {
             0 | 1 => allocation_record.ended_task_count,
             2 => allocation_record.started_task_count,
@@ -305,6 +306,7 @@ impl Scenario {
         let [job_seed, kind_seed, first_value_seed, second_value_seed] = seeds;
         let job = self.pick_job(job_seed);
         let reason = String::new();
+        // The two value seeds supply all numbers of the command: a task range, or an adjustment.
         let tasks = kind_seed.is_multiple_of(2).then_some(TaskRange {
             first: ordinary_or_extreme(first_value_seed) as u32,
             len: ordinary_or_extreme(second_value_seed) as u32,
@@ -473,6 +475,7 @@ fn compiled_job_from(kind_seed: u8, size_seed: u8) -> CompiledJob {
         group.gpus = GpuRequest { count: GpuCount::Part(5_000), ..GpuRequest::NONE };
     }
     compiled.shape.is_exclusive = kind_seed % 8 < 2 && size_seed.is_multiple_of(5);
+    // The retry budgets for failures of the job itself, and of the infrastructure.
     compiled.retry.user = u16::from(size_seed % 3);
     compiled.retry.infra = 3;
     compiled.time_limit_ms =

@@ -1,6 +1,6 @@
-//! How much following the logs slows down the ranks that write them: 4 ranks of one job write 50
-//! MB/s each, compared with the same program writing to files without a cluster. A slowed rank
-//! shows a lower write rate, or a long single write.
+//! Measures whether a client that follows the logs slows down the ranks that write them. Four ranks
+//! of one job flood their stdout with 50 MB/s each. The baseline is the same program writing to
+//! files without a cluster. A slowed rank shows a lower write rate, or a long single write.
 //!
 //! Also the time to read 3,000,000 stored lines with `yard logs`, with `yard logs --raw`, and with
 //! `cat` on the node's log files.
@@ -32,11 +32,11 @@ pub(crate) fn run() {
     let cluster = BenchCluster::start(1);
     let scratch = cluster.scratch_dir();
     // The first run warms the disk up.
-    for (name, should_print) in [("warm", false), ("alone", true)] {
+    for (name, is_measured) in [("warm", false), ("alone", true)] {
         let directory = scratch.join(name);
         std::fs::create_dir_all(&directory).expect("the disk has free space");
         run_without_cluster(&directory);
-        if should_print {
+        if is_measured {
             print_rank_results(name, &directory);
         }
     }
@@ -184,8 +184,8 @@ pub(crate) fn flood_stdout(directory: &Path) {
     let mut block_count = 0u32;
     let mut longest_write = Duration::ZERO;
     while started_at.elapsed() < WRITE_DURATION {
-        let next_block_offset = Duration::from_secs(1) * block_count / BLOCKS_PER_SECOND;
-        std::thread::sleep(next_block_offset.saturating_sub(started_at.elapsed()));
+        let next_block_due_after = Duration::from_secs(1) * block_count / BLOCKS_PER_SECOND;
+        std::thread::sleep(next_block_due_after.saturating_sub(started_at.elapsed()));
         let write_started_at = Instant::now();
         stdout.write_all(&block).and_then(|()| stdout.flush()).expect("the disk has free space");
         longest_write = longest_write.max(write_started_at.elapsed());

@@ -19,6 +19,7 @@ fn shell_script_of_page(page: &str) -> String {
 /// A command that runs `script` in Bash, with the environment of the cluster's administrator, and
 /// `yard` as a shell function.
 fn bash_command(cluster: &Cluster, script: &str) -> YardCommand {
+    // `bash -c` receives the path of the `yard` program as `$0`.
     let script = format!("yard() {{ \"$0\" \"$@\"; }}\n{script}");
     cluster
         .yard::<&str>(&[])
@@ -36,8 +37,9 @@ fn python_example_submits_watches_paginates_and_reads_logs() {
         "{result}"
     );
 
-    // The job outlives the client's first read, so its failure arrives through the watch. With
-    // one job per page, the listing needs two pages.
+    // The job is still running when the example first reads it, so the failure arrives through the
+    // watch. `echo hello` is the example's argument list, so a flag can be put there too: with one
+    // job per page, the listing needs two pages.
     let failing_script =
         script.replace("echo hello", "--page-size 1 sh -c 'sleep 1; echo oops; exit 3'");
     let result = bash_command(&cluster, &failing_script).current_dir(repository_root()).exits(1);
@@ -61,5 +63,6 @@ fn the_commands_for_queues_and_quotas_work() {
     // The first job waits for a GPU, so it uses up a quota of one unfinished job.
     cluster.yard(&["workspace", "set", "vision", "--jobs-max", "1"]).run_ok();
     let result = cluster.yard(&["submit", "--set", "workspace=vision", "--", "true"]).run();
-    result.assert_stderr_has(&["Y2005"]);
+    let quota_exceeded_code = "Y2005";
+    result.assert_stderr_has(&[quota_exceeded_code]);
 }

@@ -19,7 +19,11 @@ fn nodes_that_never_connect_are_reported_by_run_show_and_why() {
         result.stderr.contains(NEVER_CONNECTED_WARNING) && result.stderr.contains("num_nodes"),
         "{result}"
     );
-    assert!(!result.stderr.contains("[r"), "warnings must not appear as rank logs: {result}");
+    let rank_log_prefix = "[r";
+    assert!(
+        !result.stderr.contains(rank_log_prefix),
+        "warnings must not appear as rank logs: {result}"
+    );
     for command in ["show", "why"] {
         let details = cluster.yard(&[command, "last"]).run_ok();
         assert!(details.stdout.contains(NEVER_CONNECTED_WARNING), "{details}");
@@ -47,6 +51,7 @@ fn a_script_that_leaves_nodes_idle_is_reported_at_submission_and_at_the_end() {
 #[test]
 fn a_checkpoint_signal_that_was_never_delivered_is_reported_by_show() {
     let cluster = Cluster::start(1);
+    // A checkpoint is requested 599 s before the time limit of 10 minutes, so after one second.
     let checkpoint_field = "checkpoint={dir: /c, signal: USR1, notice: 599s}";
     let wait_for_request = "until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.1; done";
     small_job_command(

@@ -34,8 +34,8 @@ const RECOVERY_TIMEOUT_MS: u64 = 20_000;
 /// The time within which all coordinators must reach the same state, once all clients have
 /// finished.
 const CONVERGENCE_TIMEOUT_MS: u64 = 5_000;
-/// A history needs enough answered calls, and few enough unknown outcomes, for its check to be
-/// meaningful.
+/// The check of a history is meaningful only if many calls were answered, and few have an unknown
+/// outcome.
 const HISTORY_REQUIREMENTS: HistoryRequirements =
     HistoryRequirements { answered_calls_min: 100, unknown_calls_max: 60 };
 
@@ -178,6 +178,7 @@ fn check_history(result: &RunResult) {
     replay::check(&result.history, &result.log, HISTORY_REQUIREMENTS).unwrap_or_else(|violation| {
         panic!("{violation}\nthe history:{}", format_history());
     });
+    // Check that the calls are linearizable for each object: each job, and each GPU.
     let summary =
         objects::check(&result.history, &result.gpu_events, can_start, SearchLimits::default())
             .unwrap_or_else(|error| panic!("{error}\nthe history:{}", format_history()));
@@ -240,12 +241,14 @@ impl Simulation<'_> {
             }
             Fault::RestartAll => (1..=MEMBER_COUNT).for_each(|member| {
                 if !self.sim.is_host_running(coordinator_host(member)) {
+                    // Turmoil's `bounce` restarts a host.
                     self.sim.bounce(coordinator_host(member));
                 }
             }),
             Fault::FailDisk(member, remaining_steps) => {
                 let disk = &self.members[member as usize - 1].disk;
                 disk.fail_from_step(disk.step_count() + remaining_steps);
+                // A coordinator exits when its disk fails, which must not fail the test.
                 self.shared.allow_exit(member);
             }
             Fault::Restart(member) => self.sim.bounce(coordinator_host(member)),

@@ -173,15 +173,15 @@ impl OidcClient {
         tokens: Tokens,
         nonce: Option<&str>,
     ) -> Result<v1::SignInRequest> {
-        let endpoints = self.discover_endpoints().await?;
+        let discovery = self.discover_endpoints().await?;
         let encoded_id_token = tokens
             .id_token
             .ok_or_else(|| provider_error("no ID token; add openid to oidc.scopes".into()))?;
         // The keys are fetched every time: sign-ins are rare, and a rotated or withdrawn key then
         // needs no cache invalidation.
-        let keys = self.fetch_json(self.http.get(parse_endpoint_url(&endpoints.jwks_uri)?)).await?;
+        let keys = self.fetch_json(self.http.get(parse_endpoint_url(&discovery.jwks_uri)?)).await?;
         let expected = id_token::ExpectedClaims {
-            issuer: &endpoints.issuer,
+            issuer: &discovery.issuer,
             client_id: &self.config.client_id,
             nonce,
             now_wall_s: yard_sdk::now_wall_ms() / 1_000,
@@ -189,7 +189,7 @@ impl OidcClient {
         let claims = id_token::verify(&encoded_id_token, &keys, &expected)
             .map_err(|reason| sign_in_refused(format!("the ID token {reason}")))?;
         let mut claim_sources = vec![claims];
-        if let Some(url) = endpoints
+        if let Some(url) = discovery
             .userinfo_endpoint
             .as_ref()
             .filter(|_| !claims::has_all_required_claims(&self.config, &claim_sources))
@@ -211,17 +211,17 @@ impl OidcClient {
 
     /// The provider's discovery document, which is fetched on first use.
     async fn discover_endpoints(&self) -> Result<&DiscoveryDocument> {
-        let discover = || async {
+        let fetch_document = || async {
             let issuer = self.config.issuer.trim_end_matches('/');
             let url = format!("{issuer}/.well-known/openid-configuration");
-            let endpoints: DiscoveryDocument = self.fetch_json(self.http.get(url)).await?;
-            if endpoints.issuer.trim_end_matches('/') == issuer {
-                Ok(endpoints)
+            let document: DiscoveryDocument = self.fetch_json(self.http.get(url)).await?;
+            if document.issuer.trim_end_matches('/') == issuer {
+                Ok(document)
             } else {
-                Err(provider_error(format!("its issuer is {}, not {issuer}", endpoints.issuer)))
+                Err(provider_error(format!("its issuer is {}, not {issuer}", document.issuer)))
             }
         };
-        self.endpoints.get_or_try_init(discover).await
+        self.endpoints.get_or_try_init(fetch_document).await
     }
 
     /// Posts a form with the portal's client credentials.
@@ -260,7 +260,7 @@ fn parse_endpoint_url(url: &str) -> Result<url::Url> {
 
 /// Logs a failure of the identity provider, and returns the error for the user.
 fn provider_error(reason: String) -> WebError {
-    tracing::warn!(why = reason, "cannot use the identity provider");
+    tracing::warn!(reason, "cannot use the identity provider");
     let fix = "try again, or ask an operator to check [oidc] in the portal's configuration";
     WebError::new(
         StatusCode::BAD_GATEWAY,
@@ -271,6 +271,6 @@ fn provider_error(reason: String) -> WebError {
 
 /// Logs a refused sign-in, and returns the error for the user.
 pub(crate) fn sign_in_refused(reason: String) -> WebError {
-    tracing::warn!(why = reason, "sign-in refused");
+    tracing::warn!(reason, "sign-in refused");
     WebError::unauthenticated(format!("cannot sign you in: {reason}"), "")
 }

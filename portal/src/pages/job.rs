@@ -27,9 +27,11 @@ pub(super) async fn summary_page(
     Path(job_id): Path<u64>,
     Query(query): Query<RunQuery>,
 ) -> Result<Response> {
+    // The frame holds the job, and renders the title, actions and tabs around each of its pages.
     let frame = JobFrame::load(&viewer, job_id, query.task).await?;
     let content = async {
         if frame.job.is_array && query.task.is_none() {
+            // The `runs` module shows an array as a table with one "run" per task.
             runs::render_array(&viewer, &frame, &query).await
         } else {
             render_task(&viewer, &frame, &query.metric).await
@@ -44,7 +46,8 @@ pub(super) async fn summary_page(
         div #summary .split { (card("Status", status)) (card("Details", render_details(&frame))) }
         (content?)
     };
-    Ok(frame.wrap_in_page(&viewer, "", body).respond(&viewer))
+    let summary_tab_path = "";
+    Ok(frame.wrap_in_page(&viewer, summary_tab_path, body).respond(&viewer))
 }
 
 pub(super) async fn spec_page(
@@ -65,8 +68,8 @@ pub(super) async fn spec_page(
 /// The content of the Status card: the explanation that `yard why` prints and, for a whole array, a
 /// summary of its tasks. Adds the explanation's warnings to the page.
 async fn render_status(viewer: &Viewer, JobFrame { job, details, task }: &JobFrame) -> Markup {
-    // `leaving` describes the drains and cloud notices of the job's nodes.
-    viewer.add_warnings(details.leaving.clone());
+    let drain_and_notice_warnings = details.leaving.clone();
+    viewer.add_warnings(drain_and_notice_warnings);
     let array_summary = (job.is_array && task.is_none()).then(|| {
         view::progress::summary(details).unwrap_or_else(|| view::job::describe_task_counts(job))
     });
@@ -76,7 +79,7 @@ async fn render_status(viewer: &Viewer, JobFrame { job, details, task }: &JobFra
         _ => None,
     }));
     // For a whole array, the explanation of one task is shown only if it adds to the summary.
-    let has_task_to_explain = job.state() == v1::JobState::Queued
+    let adds_to_summary = job.state() == v1::JobState::Queued
         || job.counts.is_some_and(|counts| counts.failed > 0)
         || report.has_start_estimate;
     html! {
@@ -84,7 +87,7 @@ async fn render_status(viewer: &Viewer, JobFrame { job, details, task }: &JobFra
             p.lead { (array_summary) }
             @if let Some(result) = view::progress::result_line(details) { p { (result) } }
         }
-        @if array_summary.is_none() || has_task_to_explain {
+        @if array_summary.is_none() || adds_to_summary {
             p.lead { (report.headline) }
             div.why { @for block in &report.blocks { (explanation_block(block)) } }
         }

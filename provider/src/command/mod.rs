@@ -31,12 +31,15 @@ const ACCOUNT_BYTES_MAX: usize = 256;
 #[derive(Clone, Debug)]
 struct CommandDriver {
     program: Program,
+    /// The operator's name for the set of VMs that the program manages, such as "project/region".
     account: String,
+    /// How often VMs are listed, and how long a new VM may take to become visible.
     polling: reconcile::ReconcilerSettings,
 }
 
 /// Reads the table `[command]`.
 pub fn read_settings(section: &mut Section<'_>) -> Option<Box<dyn DriverSettings>> {
+    // Each `describe` call documents the key that is read next.
     section.describe("The program that carries out each call");
     let path = section.required::<PathBuf>("program", "\"/absolute/path\"");
     if let Some(path) = path.as_ref().filter(|path| !path.is_absolute()) {
@@ -75,6 +78,7 @@ impl DriverSettings for CommandDriver {
         let path = &self.program.path;
         let reason = match rustix::fs::access(path, Access::EXEC_OK) {
             Ok(()) if path.is_file() => {
+                // Detect a script that cannot start, since the kernel's error would be unclear.
                 if let Some(problem) = program::diagnose_script(path) {
                     return Err(invalid_error(format!("cannot run {}: {problem}", path.display())));
                 }
@@ -117,6 +121,8 @@ impl CommandDriver {
                 output.stderr_suffix()
             ))
         };
+        // The outer result says whether the response is valid. The inner one is the program's
+        // answer.
         match (protocol::parse(&output.stdout), output.failure_description()) {
             (Ok(Err(error)), _) => Err(error),
             (_, Some(failure)) => Err(call_error(&failure)),

@@ -1,5 +1,6 @@
 //! An accepted cancellation is never undone: its tasks get no further attempt, and end as cancelled
-//! unless they had already finished. Part of guarantee P1 (see the parent module).
+//! unless they had already finished. Part of guarantee P1 in the parent module: every acknowledged
+//! job ends in exactly one terminal state.
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
@@ -42,6 +43,7 @@ impl Invariant for CancelSticks {
                 }
                 for event in &step.applied.events {
                     match event {
+                        // The tasks were granted an allocation for a new attempt.
                         Event::Granted { job, tasks, .. } => {
                             for task in tasks.indices() {
                                 if self.cancelled_tasks.contains(&(*job, task)) {
@@ -51,6 +53,7 @@ impl Invariant for CancelSticks {
                                 }
                             }
                         }
+                        // The tasks changed to `state`.
                         Event::Tasks { job, tasks, state, .. } if state.is_terminal() => {
                             self.terminal_tasks.extend(tasks.indices().map(|task| (*job, task)));
                         }

@@ -1,6 +1,6 @@
 //! Every attempt that ends with an infrastructure fault is explained by an actual fault of one of
 //! its machines, and each such fault may cost a task only a limited number of attempts. Part of
-//! guarantee P9 (see the parent module).
+//! guarantee P9 in the parent module: a machine's fault is never charged to a job.
 
 use super::{Invariant, Observation};
 use crate::clock::{Micros, SECOND};
@@ -15,8 +15,8 @@ use yard_core::feature;
 
 /// A machine that is unreachable for less than this keeps its lease.
 const HARMLESS_OUTAGE_US: Micros = 1_500 * 1_000;
-/// A fault may still end an attempt that is granted this long after it, because the cluster detects
-/// faults late.
+/// The cluster detects faults late. So an attempt that is granted up to this long after a fault has
+/// ended may still be lost to that fault.
 const DETECTION_DELAY_US_MAX: Micros = 10 * SECOND;
 
 /// The cause of ranks that were killed because their node's lease expired.
@@ -37,6 +37,7 @@ const REPEATED_LOSS_INTERVAL_US: Micros = 4 * SECOND;
 
 /// The number of attempts that a fault may have cost one task by now.
 fn lost_attempts_max(fault: &MachineFault, now_us: Micros) -> usize {
+    // Faults of one kind that follow each other closely form a series, and count as one long fault.
     let lasted_us = fault.ended_at_us.min(now_us).saturating_sub(fault.series_started_at_us);
     let repeat_count = usize::try_from(lasted_us / REPEATED_LOSS_INTERVAL_US).unwrap_or(usize::MAX);
     match fault.kind {
@@ -84,9 +85,9 @@ impl Invariant for LossesExplained {
                 Event::AttemptEnded {
                     cause: ExitCause::PrepareFailed(PrepareStep::Mount), ..
                 } => {}
-                // Below the feature level `TASK_DEADLINES`, the time limit of an array task also
-                // applies to its preparation if the task is withdrawn before it starts. That
-                // preparation may then fail.
+                // Below the feature level `TASK_DEADLINES`, recalling an array's queued tasks from
+                // a node replaces the current task's preparation deadline by its time limit. The
+                // preparation may then time out without any fault of a machine.
                 Event::AttemptEnded {
                     job,
                     cause: ExitCause::PrepareFailed(PrepareStep::Barrier),
@@ -98,9 +99,9 @@ impl Invariant for LossesExplained {
                 Event::AttemptEnded { job, tasks, attempt, cause, allocation }
                     if cause.fault() == Fault::Infra =>
                 {
-                    if *cause == LEASE_EXPIRED
-                        && truth.created_after_kill_deadline.contains(allocation)
-                    {
+                    let was_shim_created_too_late =
+                        truth.created_after_kill_deadline.contains(allocation);
+                    if *cause == LEASE_EXPIRED && was_shim_created_too_late {
                         return Err(format!(
                             "{job}[{}]#{attempt} was prepared only to be killed: the lease of its \
                             machine had expired",

@@ -1,5 +1,6 @@
 //! Invariants of preemption: only eligible and necessary victims are preempted, each workspace
 //! keeps its guaranteed GPUs (its *guarantee*), and reserved nodes run no other workspace's jobs.
+//! GPUs are counted in *parts*, fixed fractions of a GPU.
 
 use super::oracle::{Round, task_gpu_parts};
 use super::require;
@@ -19,8 +20,8 @@ impl PreemptionChecker {
     pub(super) fn check(&mut self, round: &Round<'_>) -> Result<(), Violation> {
         let state = round.state;
         let plan = &round.result.plan;
-        // A preempting job may not get the freed resources: a reservation can take the nodes in the
-        // meantime, or a repair can take its quota.
+        // A preempting job may not get the freed resources: in the meantime, a reservation can take
+        // the nodes, or a gang that is being repaired can use up the job's quota.
         let is_start_certain =
             state.sharing.reservations.is_empty() && state.quota_table.quotas().next().is_none();
         self.pending_preemptions.retain(|preemption| {
@@ -86,16 +87,17 @@ fn check_victims(round: &Round<'_>, preemption: &Preemption) -> Result<(), Viola
             "priority_respected",
             message,
         )?;
-        // Only the last victim of a workspace may take it below its guarantee.
+        // A workspace may fall below its guarantee only by its final victim. So with all victims
+        // but the smallest preempted, it must still be above its guarantee.
         let victim_jobs = victims().map(|allocation| &state.jobs[allocation.job]);
         let victim_sizes: Vec<u64> = victim_jobs
             .filter(|other| other.workspace == victim.workspace)
             .map(task_gpu_parts)
             .collect();
-        let parts_before_last_victim =
+        let parts_of_all_but_smallest =
             victim_sizes.iter().sum::<u64>() - victim_sizes.iter().min().unwrap_or(&0);
         let is_above_guarantee = round.allocated_gpu_parts(victim.workspace)
-            - parts_before_last_victim
+            - parts_of_all_but_smallest
             > round.guaranteed_gpu_parts(victim.workspace);
         require(!is_other_workspace || is_above_guarantee, "guarantee_kept", message)?;
     }
@@ -108,6 +110,7 @@ fn check_victims(round: &Round<'_>, preemption: &Preemption) -> Result<(), Viola
 fn check_first_hold(round: &Round<'_>) -> Result<(), Violation> {
     let first_hold =
         round.result.withheld.holds.first().filter(|hold| hold.earlier_placement_count == 0);
+    // A round is unconstrained if only precedence and free GPUs determine its plan.
     let Some(hold) = first_hold.filter(|_| round.is_unconstrained()) else { return Ok(()) };
     let state = round.state;
     let job = &round.state.jobs[hold.job];
@@ -120,6 +123,7 @@ fn check_first_hold(round: &Round<'_>) -> Result<(), Violation> {
                 && is_preemptible_now(round, allocation)
                 && has_no_guarantee(allocation)
         };
+        // `Round::fits` checks whether the job fits once the selected allocations are released.
         let could_reclaim = fits_within_guarantee(round, job) && round.fits(job, is_reclaimable);
         return require(!could_reclaim, "guarantee_kept", || {
             format!("job {} does not preempt for its guarantee", hold.job)

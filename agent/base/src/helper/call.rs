@@ -1,6 +1,6 @@
-//! The client for this node's shim, whose socket is named by `YARD_SOCKET`. The messages of
-//! `helper::message` are encoded by hand, because this file is also compiled into the standalone
-//! helper, which uses only the standard library.
+//! The client with which a job's processes call their node's shim, at the socket `YARD_SOCKET`.
+//! This file is also compiled into the standalone helper program (`main.rs`), which uses only the
+//! standard library. So the messages of `helper::message` are encoded by hand.
 
 use super::record;
 use std::fs::OpenOptions;
@@ -17,14 +17,14 @@ const O_PATH: i32 = 0o10_000_000;
 const REPLY_BYTES_MAX: u64 = 1 << 20;
 /// The exit code with which `ssh` reports that the remote program did not run.
 const SSH_FAILURE_EXIT_CODE: u8 = 255;
-/// CBOR major types, and the encodings of `false` and `null`.
+// CBOR major types, and the encodings of `false` and `null`. `true` is `CBOR_FALSE + 1`.
 const CBOR_UNSIGNED: u8 = 0;
 const CBOR_TEXT: u8 = 3;
 const CBOR_ARRAY: u8 = 4;
 const CBOR_FALSE: u8 = 0xf4;
 const CBOR_NULL: u8 = 0xf6;
-/// The first byte of a CBOR item has the major type in its high three bits. The other five hold a
-/// number below 24 directly; 24 to 27 mean that a number of 1, 2, 4 or 8 bytes follows.
+// The first byte of a CBOR item has the major type in its high three bits. The other five hold a
+// number below 24 directly; 24 to 27 mean that a number of 1, 2, 4 or 8 bytes follows.
 const CBOR_TYPE_SHIFT: u8 = 5;
 const CBOR_INFO_MASK: u8 = 0b1_1111;
 const CBOR_ONE_BYTE_FOLLOWS: u8 = 24;
@@ -37,7 +37,8 @@ pub struct Report<'a> {
     pub checkpoint: Option<(&'a str, u64)>,
     /// Whether the job is making progress on a checkpoint that it is still writing.
     pub is_making_progress: bool,
-    /// Whether to wait until the checkpoint is published: committed to the cluster's state.
+    /// Whether to wait until the checkpoint is published, that is, committed to the cluster's
+    /// state.
     pub wait_for_publish: bool,
 }
 
@@ -172,7 +173,7 @@ fn encode_array(items: &[Vec<u8>]) -> Vec<u8> {
     [encode_head(CBOR_ARRAY, items.len() as u64), items.concat()].concat()
 }
 
-/// Encodes a `JobSocketRequest` that runs a program on `host`.
+/// Encodes the `JobSocketRequest` of `shim-dial`, which runs a program on `host`.
 pub(crate) fn encode_dial_request(host: &str, arguments: &[String]) -> Vec<u8> {
     let encoded_arguments: Vec<_> =
         arguments.iter().map(|argument| encode_text(argument)).collect();

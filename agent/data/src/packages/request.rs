@@ -33,15 +33,15 @@ pub(super) struct RequestedPackages {
     pub(super) pins: Vec<String>,
     /// All inputs that determine what is installed, for the cache key.
     pub(super) cache_key_parts: Vec<String>,
-    /// The directories of the job's code that the package file installs explicitly.
+    /// The Python projects in the job's code that the package file installs, as with `-e .`.
     pub(super) projects: Vec<LocalProject>,
     /// The lines that configure package sources.
     pub(super) index_lines: Vec<String>,
     /// Whether the package file or uv's settings replace the default index.
     pub(super) replaces_index: bool,
-    /// Whether the package file or uv's settings name any index.
+    /// Whether the package file or uv's settings specify any package index.
     pub(super) names_index: bool,
-    /// The files on the node, outside the job's code, that are installed.
+    /// The files to install that are on the node, outside the job's code.
     pub(super) node_files: Vec<PathBuf>,
     /// The file or section that requires uv; `None` if pip works too.
     pub(super) uv_required_by: Option<&'static str>,
@@ -189,7 +189,8 @@ impl RequestedPackages {
         Ok(())
     }
 
-    /// Adds the inputs outside the package file: uv's settings, and the contents of `node_files`.
+    /// Adds the inputs outside the package file: uv's settings, and the contents of
+    /// `external_files`.
     fn add_external_inputs(&mut self) {
         let uv_indexes = pyproject::read_uv_indexes(&self.working_directory);
         let index_lines = || self.index_lines.iter();
@@ -201,8 +202,9 @@ impl RequestedPackages {
         self.cache_key_parts.extend(self.node_files.iter().map(|path| local::fingerprint(path)));
     }
 
-    /// Makes this request install `lines` before `main_request`. It inherits that request's indexes
-    /// and pins; otherwise packages would be built against a version that is replaced afterwards.
+    /// Makes this request install `lines` before `main_request`, with that request's indexes and
+    /// pins. Without the pins, it could install a version that `main_request` then replaces, after
+    /// other packages were built against it.
     fn configure_as_preinstall(
         &mut self,
         main_request: &RequestedPackages,

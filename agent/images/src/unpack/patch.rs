@@ -1,9 +1,10 @@
 //! Patch layers make overlayfs show the files that would result from extracting the layers'
 //! archives in order (docs/adr/0070).
 //!
-//! A patch is mounted directly above the layer whose `LayerGaps` it fills. It contains only
-//! directories and hard links, and is cached under a key that is derived from all layers up to that
-//! one.
+//! Each layer is unpacked on its own, and the parts of it that depend on lower layers are only
+//! recorded, as its `LayerGaps`. A patch fills these gaps, and is mounted directly above the layer.
+//! It contains only directories and hard links, and is cached under a key that is derived from all
+//! layers up to that one.
 //!
 //! **Invariant:** a path in the patch is used only after `Patch::ensure_directory` has made each of
 //! its parents a real directory, so no symlink of an image can redirect a write outside.
@@ -41,8 +42,8 @@ pub(crate) fn patch_keys(layer_keys: &[String]) -> Vec<String> {
     layer_keys.iter().map(next_patch_key).collect()
 }
 
-/// Creates the patches that these unpacked layers need. Returns the keys of the entries to mount,
-/// the lowest first. Does blocking I/O.
+/// Creates the patches that these unpacked layers need. Returns the cache keys of the layers and
+/// patches to mount, the lowest first. Does blocking I/O.
 pub(crate) fn create_patches(
     store: &Store,
     layer_keys: &[String],
@@ -62,18 +63,19 @@ pub(crate) fn create_patches(
         if gaps.is_empty() {
             continue;
         }
-        let entry = store.lock_entry(&patch_key)?;
-        if !entry.is_complete() {
-            let keeps_blob = false;
-            let patch_directory =
-                entry.clear(keeps_blob).and_then(|()| entry.create_unpack_directory())?;
+        let store_entry = store.lock_entry(&patch_key)?;
+        if !store_entry.is_complete() {
+            let should_keep_download = false;
+            let patch_directory = store_entry
+                .clear(should_keep_download)
+                .and_then(|()| store_entry.create_unpack_directory())?;
             let has_content = write_patch(&lower, &layer, &gaps, &patch_directory)
-                .inspect_err(|_| entry.discard())?;
+                .inspect_err(|_| store_entry.discard())?;
             if !has_content {
-                entry.discard();
+                store_entry.discard();
                 continue;
             }
-            entry.mark_complete(Some(&patch_directory), keeps_blob)?;
+            store_entry.mark_complete(Some(&patch_directory), should_keep_download)?;
         }
         mount_keys.push(patch_key);
     }
@@ -228,9 +230,9 @@ impl Patch<'_> {
         Ok(())
     }
 
-    /// Creates a directory and its parents in the patch, if they are missing. Each later gets the
-    /// attributes of the directory that is visible at its path. Returns the directory's path on the
-    /// node.
+    /// Creates a directory and its parents in the patch, if they are missing. For each new
+    /// directory, records that it must get the attributes of the one that is now visible at its
+    /// path. Returns the directory's path on the node.
     fn ensure_directory(&mut self, path: &Path) -> io::Result<PathBuf> {
         let mut prefix = PathBuf::new();
         for name in path {

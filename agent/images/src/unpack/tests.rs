@@ -1,4 +1,6 @@
-//! Tests of unpacking, with both ordinary and malicious archives.
+//! Tests of unpacking, with both ordinary and malicious archives. In a layer's archive, the file
+//! `.wh.NAME` (a whiteout) deletes `NAME` of the lower layers, and `.wh..wh..opq` makes its
+//! directory opaque, which hides all their contents of that directory.
 
 use super::*;
 use crate::Blame;
@@ -41,7 +43,8 @@ fn unpack_entries(entries: ArchiveEntries<'_>) -> (TempDir, PathBuf, Result<(), 
     unpack_bytes(&archive_of(entries))
 }
 
-/// Unpacks and patches the layers of an image in a store, where equal layers share an entry.
+/// Unpacks and patches the layers of an image, with the image store in `directory`. Equal layers
+/// are unpacked only once.
 fn build_image(
     directory: &TempDir,
     layers: &[ArchiveEntries<'_>],
@@ -51,12 +54,12 @@ fn build_image(
     for entries in layers {
         let archive = archive_of(entries);
         let key = crc32fast::hash(&archive).to_string();
-        let entry = store.lock_entry(&key)?;
-        if !entry.is_complete() {
-            let unpack_directory = entry.create_unpack_directory()?;
+        let store_entry = store.lock_entry(&key)?;
+        if !store_entry.is_complete() {
+            let unpack_directory = store_entry.create_unpack_directory()?;
             unpack(&archive[..], &unpack_directory)?;
-            let keeps_blob = false;
-            entry.mark_complete(Some(&unpack_directory), keeps_blob)?;
+            let should_keep_download = false;
+            store_entry.mark_complete(Some(&unpack_directory), should_keep_download)?;
         }
         keys.push(key);
     }
@@ -198,13 +201,13 @@ fn an_overlong_name_is_rejected() {
 
 #[test]
 fn an_implicit_directory_keeps_the_attributes_of_the_lower_layer() {
-    let store = tempfile::tempdir().unwrap();
+    let store_dir = tempfile::tempdir().unwrap();
     let directories = ["a", "a/b", "emptied", "emptied/b", "removed"];
     let lower = directories.map(|name| (EntryType::Directory, name, ""));
     let files = ["a/b/x", "emptied/.wh..wh..opq", "emptied/b/x", ".wh.removed", "removed/x"];
     let upper = files.map(|name| (EntryType::Regular, name, "upper"));
     let highest = [(EntryType::Regular, "a/b/y", "highest")];
-    let patched_image = build_image(&store, &[&lower, &upper, &highest]).unwrap();
+    let patched_image = build_image(&store_dir, &[&lower, &upper, &highest]).unwrap();
     // `append_entry` gives directories the mode 0o1550, and the default is 0o755. The mask omits
     // the owner's bits, which a non-root agent always sets.
     let modes = directories.map(|name| image_metadata(&patched_image, name).mode() & 0o7077);
@@ -216,14 +219,15 @@ fn an_implicit_directory_keeps_the_attributes_of_the_lower_layer() {
 
     // In another image, the same layer inherits no attributes from the first image, and needs no
     // patch.
-    let other_image = build_image(&store, &[&[(EntryType::Regular, "other", "")], &upper]).unwrap();
+    let other_image =
+        build_image(&store_dir, &[&[(EntryType::Regular, "other", "")], &upper]).unwrap();
     let LayerStack(other_layers) = &other_image;
     assert_eq!((image_metadata(&other_image, "a").mode() & 0o7777, other_layers.len()), (0o755, 2));
 }
 
 #[test]
 fn files_follow_a_symlink_of_a_lower_layer_unless_a_directory_replaces_it() {
-    let store = tempfile::tempdir().unwrap();
+    let store_dir = tempfile::tempdir().unwrap();
     let lower = [
         (EntryType::Regular, "usr/bin/sh", "lower"),
         (EntryType::Regular, "usr/bin/gone", "lower"),
@@ -241,7 +245,7 @@ fn files_follow_a_symlink_of_a_lower_layer_unless_a_directory_replaces_it() {
         (EntryType::Symlink, "own", "usr/lib"),
         (EntryType::Regular, "own/libz", "upper"),
     ];
-    let patched_image = build_image(&store, &[&lower, &upper]).unwrap();
+    let patched_image = build_image(&store_dir, &[&lower, &upper]).unwrap();
     for (path, text) in [
         ("bin/sh", Some("lower")),
         ("usr/bin/tools/new", Some("upper")),
@@ -257,7 +261,7 @@ fn files_follow_a_symlink_of_a_lower_layer_unless_a_directory_replaces_it() {
 
 #[test]
 fn a_hard_link_resolves_its_target_in_the_lower_layers() {
-    let store = tempfile::tempdir().unwrap();
+    let store_dir = tempfile::tempdir().unwrap();
     let lower = [(EntryType::Regular, "usr/a", "old"), (EntryType::Symlink, "lib", "usr")];
     let links = [
         (EntryType::Link, "b", "lib/a"),
@@ -266,7 +270,7 @@ fn a_hard_link_resolves_its_target_in_the_lower_layers() {
         (EntryType::Regular, "d", "own"),
     ];
     let highest = [(EntryType::Regular, "usr/a", "new")];
-    let patched_image = build_image(&store, &[&lower, &links, &highest]).unwrap();
+    let patched_image = build_image(&store_dir, &[&lower, &links, &highest]).unwrap();
     let texts =
         ["usr/a", "b", "opt/c", "d"].map(|path| read_image_text(&patched_image, path).unwrap());
     assert_eq!(texts, ["new", "old", "old", "own"]);
@@ -278,7 +282,7 @@ fn a_hard_link_resolves_its_target_in_the_lower_layers() {
 
 #[test]
 fn an_entry_replaces_a_file_of_any_type() {
-    let store = tempfile::tempdir().unwrap();
+    let store_dir = tempfile::tempdir().unwrap();
     let lower = ["device", "tree/old", "kept"].map(|name| (EntryType::Regular, name, "lower"));
     let upper = [
         (EntryType::Char, "device", ""),
@@ -288,12 +292,12 @@ fn an_entry_replaces_a_file_of_any_type() {
         (EntryType::Regular, "file", "upper"),
         (EntryType::Fifo, "fifo", ""),
     ];
-    let patched_image = build_image(&store, &[&lower, &upper]).unwrap();
+    let patched_image = build_image(&store_dir, &[&lower, &upper]).unwrap();
     let texts =
         ["device", "tree/old", "kept", "file"].map(|path| read_image_text(&patched_image, path));
     assert_eq!(texts, [None, None, Some("lower".into()), Some("upper".into())]);
     assert_eq!(image_metadata(&patched_image, "fifo").mode() & 0o7777, 0o4750);
     let opaque_root = [(EntryType::Regular, ".wh..wh..opq", "")];
-    let LayerStack(visible_layers) = build_image(&store, &[&lower, &opaque_root]).unwrap();
+    let LayerStack(visible_layers) = build_image(&store_dir, &[&lower, &opaque_root]).unwrap();
     assert_eq!(visible_layers.len(), 1);
 }

@@ -5,10 +5,10 @@
 //! ```
 //!
 //! Open MPI and its `mpirun` use the library `libpmix`, whose wire protocol varies between
-//! versions. So that same library also implements the server. The server runs in its own process,
-//! as the job's user and among the job's processes, because the shim must neither run foreign code
-//! nor crash with it (docs/adr/0040). [`main`] is the entry point of that process. The server
-//! serves only the ranks of its node; data for other nodes passes through the shims, as with
+//! versions. The server is therefore built on the same copy of that library. It runs in its own
+//! process, as the job's user and among the job's processes, because the shim must neither run
+//! foreign code nor crash with it (docs/adr/0040). [`main`] is the entry point of that process. The
+//! server serves only the ranks of its node; data for other nodes passes through the shims, as with
 //! `crate::pmi`.
 //!
 //! In PMIx, a *fence* is a barrier at which ranks exchange data. It is unrelated to the fencing of
@@ -33,7 +33,7 @@ pub(crate) type RankVariables = Vec<(String, String)>;
 /// request.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) enum ToServer {
-    /// The first message. A PMIx namespace describes the gang's nodes and ranks.
+    /// Always the first message. Contains the gang's nodes and ranks, which PMIx calls a namespace.
     #[n(0)]
     DescribeJob(#[n(0)] PmixNamespace),
     /// Completes the oldest pending fence with the data of all nodes.

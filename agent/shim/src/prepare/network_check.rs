@@ -1,5 +1,6 @@
 //! The steps of the job's `preflight`. Once all nodes are prepared, these steps check that the
-//! nodes reach each other, and measure an all-reduce.
+//! nodes reach each other, and measure an all-reduce. Their failures are reported as
+//! `PrepareStep::Barrier`, which means that the gang did not become ready to start.
 
 use super::{Step, StepProgram};
 use crate::launch::{GangNode, Sandbox};
@@ -32,12 +33,14 @@ impl Step for ProbeTorch {
             process,
             name: "the check for PyTorch",
             timeout_ms: NETWORK_CHECK_TIMEOUT_MS / 2,
+            // Unused: a probe that times out only yields `false`.
             timeout_message: String::new(),
             failure_kind: PrepareStep::Barrier,
             prints_own_error: true,
         }))
     }
 
+    /// The field that receives whether the probe has succeeded.
     fn probe_result_slot<'a>(&self, sandbox: &'a mut Sandbox) -> Option<&'a mut bool> {
         Some(&mut sandbox.has_torch)
     }
@@ -80,7 +83,7 @@ impl Step for CheckNetwork {
         // `gang_offers` holds the data that each node has sent to all other nodes at the barrier,
         // including the port that the node has reserved for the check.
         let ports = sandbox.gang_offers.iter().map(|offer| offer.preflight_ports.first().copied());
-        // A node without a port runs an older version of yard that lacks the check, so skip it.
+        // If a node has no port, its version of yard is too old for the check, so no node runs it.
         let Some(ports) = ports.collect::<Option<Vec<u16>>>() else { return Ok(None) };
         if !sandbox.launch.has_preflight_check || ports.len() < 2 {
             return Ok(None);

@@ -1,10 +1,10 @@
 //! Detects ranks that load a different MPI library than the one they were launched for.
 //!
 //! Such a library finds no launcher and runs as a singleton: each rank trains alone, and all of
-//! them succeed. If the program's MPI cannot be detected beforehand, as with Python, a *watcher*
-//! process, `yard mpi-watch KIND`, checks which libraries the ranks have loaded. The shim cannot do
-//! that itself: reading a process's memory map blocks while that process is blocked, such as on a
-//! hung file system.
+//! them succeed. For some programs, such as Python, the MPI library cannot be detected before they
+//! start. A *watcher* process, `yard mpi-watch KIND`, then checks which libraries the ranks have
+//! loaded. The shim cannot do that itself: reading a process's memory map blocks while that process
+//! is blocked, such as on a hung file system.
 //!
 //! A rank that exits before the first check is missed.
 
@@ -52,8 +52,8 @@ pub(super) struct MpiWatch {
 
 impl MpiWatch {
     /// Schedules the watcher for ranks that start now, if they need one.
-    pub(super) fn new(plan: &TaskLaunch) -> MpiWatch {
-        let start_at_ms = plan.may_load_other_mpi().then(|| sys::boot_ms() + START_DELAY_MS);
+    pub(super) fn new(task_launch: &TaskLaunch) -> MpiWatch {
+        let start_at_ms = task_launch.may_load_other_mpi().then(|| sys::boot_ms() + START_DELAY_MS);
         MpiWatch { start_at_ms, pid: None }
     }
 
@@ -86,6 +86,7 @@ impl Shim {
         if have_all_ranks_connected || running_task.failure.is_some() {
             return;
         }
+        // `strict_until_ms` is the expiry of the lease itself, after which nothing may start.
         let lease_expires_at_ms = self
             .lease_file
             .as_ref()
@@ -105,12 +106,12 @@ impl Shim {
             self.running_task.as_mut().filter(|running_task| running_task.mpi_watch.has_pid(pid));
         let Some(running_task) = running_task else { return false };
         running_task.mpi_watch.pid = None;
-        // A rank that has loaded a different Open MPI installation may have connected to the server
-        // anyway. The task does not fail in that case.
+        // A rank can load a different Open MPI installation and still connect to the server. The
+        // task does not fail if all ranks have connected.
         let have_all_ranks_connected =
             self.rank_server.as_ref().is_some_and(RankServer::have_all_ranks_connected);
         if status == WaitStatus::Exited(EXIT_MISMATCH.into()) && !have_all_ranks_connected {
-            self.on_rank_failed(ExitCause::PrepareFailed(PrepareStep::Setup), None);
+            self.on_rank_failed(ExitCause::PrepareFailed(PrepareStep::Setup), /* rank */ None);
         }
         true
     }
@@ -143,7 +144,8 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
             && let Some(LoadedMpi { program, library, .. }) =
                 find_rank_with_other_library(shim_pid.as_raw(), expected_library)
         {
-            // The rank may be about to connect anyway. The shim then ignores the mismatch.
+            // Give the rank time to connect to the server. If it does, the shim ignores the
+            // mismatch.
             std::thread::sleep(CONNECT_GRACE);
             eprintln!(
                 "{}",

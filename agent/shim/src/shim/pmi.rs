@@ -1,4 +1,5 @@
-//! The sockets over which the ranks of a node send their PMI requests, see [`crate::pmi`].
+//! The sockets over which the ranks of a node send their requests in PMI, MPI's process management
+//! interface. See [`crate::pmi`].
 //!
 //! Requests are answered while the shim waits in `poll`, without running its main loop: starting
 //! many ranks takes thousands of short lines, and none of them warrants a full pass of that loop.
@@ -22,7 +23,8 @@ const BARRIER_TIMEOUT_MS: u64 = 1_000;
 /// A rank with this many bytes of unread replies is not served until it reads them.
 const REPLY_BACKLOG_BYTES_MAX: usize = 64 * 1024;
 
-/// The PMI server of one node, and its connections to the ranks.
+/// The I/O side of a node's PMI server: the connections to the ranks, around the protocol's state
+/// machine, [`PmiServer`].
 #[derive(Debug)]
 pub(super) struct PmiService {
     server: PmiServer,
@@ -49,7 +51,7 @@ struct RankConnection {
     unsent_replies: Vec<u8>,
 }
 
-/// Why a rank's connection is closed.
+/// Why a rank's connection can no longer be used.
 #[derive(Debug)]
 enum ConnectionError {
     Closed,
@@ -146,7 +148,7 @@ impl PmiService {
         }
     }
 
-    /// Handles the exit of a rank.
+    /// Handles the exit of a local rank.
     pub(super) fn on_rank_exit(&mut self, rank: u32) {
         let actions = self.server.on_exit(rank);
         self.perform_actions(actions);

@@ -78,10 +78,10 @@ enum ServerState {
 }
 
 impl PmixServer {
-    fn new(pid: i32, wire: FramedConnection, namespace: PmixNamespace) -> PmixServer {
+    fn new(pid: i32, connection: FramedConnection, namespace: PmixNamespace) -> PmixServer {
         PmixServer {
             pid: Some(pid),
-            wire: Some(wire),
+            wire: Some(connection),
             rank_tracker: RankTracker::new(namespace.local_ranks().len() as u32),
             namespace,
             state: ServerState::Starting,
@@ -106,10 +106,10 @@ impl PmixServer {
     }
 
     pub(super) fn add_poll_fds<'a>(&'a self, fds: &mut Vec<PollFd<'a>>) {
-        if let Some(wire) = &self.wire {
+        if let Some(connection) = &self.wire {
             let write_flags =
-                if wire.has_unsent_bytes() { PollFlags::POLLOUT } else { PollFlags::empty() };
-            fds.push(PollFd::new(wire.fd(), PollFlags::POLLIN | write_flags));
+                if connection.has_unsent_bytes() { PollFlags::POLLOUT } else { PollFlags::empty() };
+            fds.push(PollFd::new(connection.fd(), PollFlags::POLLIN | write_flags));
         }
     }
 
@@ -131,8 +131,8 @@ impl PmixServer {
 
     /// Handles the server's messages.
     pub(super) fn serve(&mut self) {
-        let Some(wire) = &mut self.wire else { return };
-        match wire.flush().and_then(|()| wire.receive::<FromServer>()) {
+        let Some(connection) = &mut self.wire else { return };
+        match connection.flush().and_then(|()| connection.receive::<FromServer>()) {
             Ok(messages) => messages.into_iter().for_each(|message| self.on_message(message)),
             // The exit status is handled when the process is reaped.
             Err(WireError::Closed) => self.wire = None,
@@ -194,6 +194,7 @@ impl PmixServer {
 
     /// Requests the data that a rank on another node has published.
     fn request_remote_data(&mut self, request_id: u64, rank: u32) {
+        // The namespace lists the nodes by node rank, so a node's index in it is its node rank.
         match self.namespace.node_index_of(rank) {
             Some(_) if self.outgoing_request_count >= OUTGOING_REQUESTS_MAX => {
                 self.disconnect("the ranks have too many pending requests to other nodes");
@@ -211,7 +212,7 @@ impl PmixServer {
         }
     }
 
-    /// Handles the exit of a rank.
+    /// Handles the exit of a local rank.
     pub(super) fn on_rank_exit(&mut self, rank: u32) {
         // First handle the messages that the rank caused before it exited.
         self.serve();
@@ -251,7 +252,7 @@ impl PmixServer {
     }
 
     fn send(&mut self, message: &ToServer) {
-        match self.wire.as_mut().map(|wire| wire.send(message)) {
+        match self.wire.as_mut().map(|connection| connection.send(message)) {
             Some(Err(error @ (WireError::TooLong(_) | WireError::SendQueueFull))) => {
                 self.disconnect(&error.to_string());
             }
@@ -276,13 +277,13 @@ impl PmixServer {
         true
     }
 
-    /// Requests the server's exit. Returns its process id while it still has time to exit.
+    /// Requests the server's exit. Returns its process id until its time to exit has expired.
     pub(super) fn request_exit_and_get_pid(&mut self) -> Option<i32> {
         self.request_exit();
         self.pid.filter(|_| self.kill_at_ms.is_some())
     }
 
-    /// Kills the server if its timeout has expired, and returns whether it has.
+    /// Kills the server if its timeout has expired. Returns whether the timeout has expired.
     fn kill_if_overdue(&mut self) -> bool {
         let is_overdue = self.kill_at_ms.is_some_and(|kill_at_ms| sys::boot_ms() >= kill_at_ms);
         if let Some(pid) = self.pid.filter(|_| is_overdue) {
@@ -300,9 +301,10 @@ fn reply_action((node_rank, request_id): (u32, u64), data: Option<ByteVec>) -> S
 }
 
 impl Shim {
-    /// Starts the server for the first task, before the agent commands that task's start. An error
-    /// is ignored here, and reported when the task starts.
+    /// Starts the server for the first task early, before the agent sends the command to start that
+    /// task. An error is ignored here, and reported when the task starts.
     pub(super) fn prestart_pmix_server(&mut self) {
+        // `strict_until_ms` is the expiry of the lease itself, after which nothing may start.
         let lease_expires_at_ms = self
             .lease_file
             .as_ref()
@@ -314,8 +316,8 @@ impl Shim {
         }
     }
 
-    /// Starts the server for the task at `position`, if it needs one. Returns whether the ranks can
-    /// start: `false` while the server is not ready.
+    /// Starts the server for the task at `position` in the assignment's chain, if that task needs
+    /// one. Returns whether the ranks can start: `false` while the server is not ready.
     pub(super) fn ensure_pmix_server(
         &mut self,
         position: u32,
@@ -455,8 +457,9 @@ fn start_server_process(
     let (process, namespace) = process.map_err(StartFailure::Prepare)?;
     let pid = start_with_log_files(sandbox, &process, lease_expires_at_ms)
         .map_err(StartFailure::Process)?;
-    let wire = FramedConnection::with_limit(shim_socket, PMI_BYTES_MAX).map_err(setup_error)?;
-    let mut server = PmixServer::new(pid, wire, namespace);
+    let connection =
+        FramedConnection::with_limit(shim_socket, PMI_BYTES_MAX).map_err(setup_error)?;
+    let mut server = PmixServer::new(pid, connection, namespace);
     server.send(&ToServer::DescribeJob(server.namespace.clone()));
     Ok(server)
 }

@@ -51,24 +51,24 @@ pub(super) enum ShimAction {
 
 impl RankServer {
     /// Replaces the previous task's server in `server_slot` with the one that this task needs.
-    /// `plan` describes the task's processes, and is returned with the environment variables by
-    /// which the ranks find the server.
+    /// Returns `task_launch`, with the environment variables added by which the ranks find the
+    /// server.
     pub(super) fn install(
-        mut plan: TaskLaunch,
+        mut task_launch: TaskLaunch,
         server_slot: &mut Option<RankServer>,
         sandbox: &Sandbox,
     ) -> Result<TaskLaunch, PrepareError> {
-        *server_slot = match (plan.protocol, server_slot.take()) {
+        *server_slot = match (task_launch.protocol, server_slot.take()) {
             (Some(MpiBootstrapProtocol::Pmi), _) => {
                 Some(RankServer::Pmi(PmiService::for_task(sandbox)))
             }
             (Some(MpiBootstrapProtocol::Pmix), Some(RankServer::Pmix(mut server))) => {
-                plan.add_rank_variables(&server.take_variables_and_start_serving())?;
+                task_launch.add_rank_variables(&server.take_variables_and_start_serving())?;
                 Some(RankServer::Pmix(server))
             }
             (Some(MpiBootstrapProtocol::Pmix) | None, _) => None,
         };
-        Ok(plan)
+        Ok(task_launch)
     }
 
     /// The PMI server, if this is one.
@@ -124,7 +124,7 @@ impl RankServer {
         }
     }
 
-    /// Handles the exit of a rank.
+    /// Handles the exit of a local rank.
     pub(super) fn on_rank_exit(&mut self, rank: u32) {
         match self {
             RankServer::Pmi(pmi) => pmi.on_rank_exit(rank),
@@ -214,12 +214,13 @@ impl Shim {
     /// Fails the task, because its ranks would wait forever for an all-gather round whose data
     /// exceeds the size limit.
     pub(super) fn on_round_too_large(&mut self, total_bytes: usize) {
+        // A round's data is sent as one frame, so the frame size is its limit.
         let message = format!(
             "the ranks tried to exchange {total_bytes} bytes in one MPI barrier; the limit is \
              {FRAME_BYTES_MAX}"
         );
-        self.write_to_rank_stderr(0, &message);
-        self.on_rank_failed(ExitCause::Exited(1), None);
+        self.write_to_rank_stderr(/* rank */ 0, &message);
+        self.on_rank_failed(ExitCause::Exited(1), /* rank */ None);
     }
 
     /// Handles a rank that exited without `MPI_Finalize`. The other ranks get a short time to
@@ -237,10 +238,13 @@ impl Shim {
         }
     }
 
-    /// Handles the expiry of the task's `kill_at_ms`, and returns whether to kill the remaining
-    /// ranks. They are killed if a rank has failed, or has exited without `MPI_Finalize` while
-    /// others still run; this method records the latter as the task's failure. If there is no
-    /// reason to kill, it cancels the deadline.
+    /// Handles the expiry of the task's `kill_at_ms`. Returns whether to kill the remaining ranks:
+    ///
+    /// - If a rank has failed, they are killed.
+    /// - If a rank has exited without `MPI_Finalize` and others still run, that is recorded as the
+    ///   task's failure, and they are killed.
+    /// - If all ranks have exited since then, or a stop has begun, the deadline is cancelled
+    ///   instead.
     pub(super) fn handle_kill_deadline(&mut self) -> bool {
         let has_running_remote_ranks =
             self.rank_server.as_ref().is_some_and(RankServer::has_running_remote_ranks);

@@ -23,8 +23,8 @@ pub(crate) async fn user(session: &Session, command: &UserCommand) -> Result<u8,
         UserCommand::Disable { user } => set_disabled(session, user, /* disabled */ true).await?,
         UserCommand::Enable { user } => set_disabled(session, user, /* disabled */ false).await?,
         UserCommand::Credential(args) => credentials::create(session, args).await?,
-        UserCommand::Revoke { user, credential: Some(file) } => {
-            credentials::revoke(session, &get_user(session, user).await?, file).await?;
+        UserCommand::Revoke { user, credential: Some(credential_file) } => {
+            credentials::revoke(session, &get_user(session, user).await?, credential_file).await?;
         }
         UserCommand::Revoke { user, credential: None } => {
             let request = v1::RevokeRequest { user: user.clone(), ..Default::default() };
@@ -97,8 +97,8 @@ async fn show(session: &Session, name: Option<&str>) -> Result<(), Failure> {
         Some(name) => get_user(session, name).await?,
         None => session.client.who_am_i(v1::WhoAmIRequest {}).await?.user.unwrap_or_default(),
     };
-    let usage = user.held.as_ref();
-    let quota_lines = view::quota::quota_and_usage_lines(user.limit.as_ref(), usage);
+    let (quota, usage) = (user.limit.as_ref(), user.held.as_ref());
+    let quota_lines = view::quota::quota_and_usage_lines(quota, usage);
     let details = view::sso::user_lines(&user) + &quota_lines;
     print_single_row(session, view::admin::user_listing(std::slice::from_ref(&user)), &details)
 }
@@ -149,8 +149,8 @@ async fn set(session: &Session, args: &UserArgs, quota_args: &QuotaArgs) -> Resu
     } else {
         print_message(&access::roles_line(name, &old_user.grants));
     }
-    quotas::update_quota(session, QuotaScope::Owner(name.clone()), old_user.limit, quota_args)
-        .await?;
+    let old_quota = old_user.limit;
+    quotas::update_quota(session, QuotaScope::Owner(name.clone()), old_quota, quota_args).await?;
     print_message(&format!("user {name} updated"));
     Ok(())
 }

@@ -1,5 +1,6 @@
-//! JSON types that many objects contain, and the envelopes of objects and lists. A `Finding` here
-//! is a problem that a command such as `yard doctor` reports.
+//! JSON types that many objects contain, and the wrappers that add an API version and a kind to
+//! objects and lists. `Finding` is a problem that a command such as `yard doctor` reports, not a
+//! node's finding about a task.
 
 use crate::output::API_VERSION;
 use crate::text;

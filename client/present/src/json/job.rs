@@ -1,9 +1,11 @@
 //! Jobs, tasks and attempts.
 //!
-//! The released keys use `shares` for assignments, `granted` for scheduled, `silent` for stalled,
-//! `cut_off` for partitioned, and `group` for a role. `held` refers to `yard hold`, but the suffix
-//! `_held` means allocated to the job. A `TaskRun` is a range of consecutive tasks, not an
-//! execution.
+//! The released keys cannot change, and some use older terms:
+//!
+//! - `shares` are assignments, and a `group` is a role of the job.
+//! - `granted` means scheduled, `silent` means stalled, and `cut_off` means partitioned.
+//! - `held` refers to `yard hold`, but `nodes_held` and `spares_held` are allocated to the job.
+//! - A `TaskRun` is a range of consecutive tasks, not an execution.
 
 use super::{Amounts, Cause, Stamp, convert_all};
 use crate::text;

@@ -48,7 +48,8 @@ pub fn render(all_series: &[MetricSeries], size: ChartSize) -> String {
     charts.collect::<Vec<_>>().join("\n")
 }
 
-/// Renders one metric. Without a finite value or two distinct steps, only the title is rendered.
+/// Renders one metric. A plot needs at least one finite value and two distinct steps; otherwise
+/// only the title is rendered.
 fn render_chart(name: &str, curves: &Curves, size: ChartSize) -> String {
     let mut out = title_line(name, curves);
     let all_points = || curves.values().flatten();
@@ -183,7 +184,7 @@ fn draw_curve(cells: &mut [Vec<Cell>], dots: impl Iterator<Item = Option<[f64; 2
     }
 }
 
-// Former names, which released programs use.
+// Aliases for the former names, so that programs that use this crate still compile.
 #[doc(hidden)]
 pub use self::{CURVE_COLORS as COLORS, ChartSize as Size};
 

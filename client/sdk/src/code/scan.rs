@@ -35,7 +35,7 @@ pub struct CodeBundle {
     pub manifest: Manifest,
     /// The encoded manifest, as it is sent to the coordinator.
     pub(crate) manifest_bytes: Bytes,
-    /// The reference that a submission sends for this bundle: its hash, size and git revision.
+    /// Identifies this bundle in a job submission, by its hash, size and git revision.
     pub code: CodeRef,
     pub(crate) generated: GeneratedFiles,
     /// The files that are left out.
@@ -68,6 +68,7 @@ pub fn scan(root: &Path, generated: &GeneratedFiles) -> Result<CodeBundle, Error
     let Selection { selected, excluded, mut warnings } = selection;
     warnings.extend(link_target_warnings.into_iter().chain(credentials::warning(&root, &selected)));
     let mut bundle = CodeBundle { excluded, warnings, ..build_bundle(root, entries, generated)? };
+    // Whether `.yardignore` excludes a file that git tracks.
     let omits_tracked_file = bundle.excluded.iter().any(|exclusion| exclusion.tracked);
     let finish_query =
         |query: RevisionQuery| query.finish(&bundle.manifest, omits_tracked_file, REVISION_TIMEOUT);
@@ -98,7 +99,8 @@ pub(crate) fn build_bundle(
         return Err(Error::invalid(message, format!("exclude some files in {YARDIGNORE}")));
     }
     let code = CodeRef {
-        // `tree` is the manifest's hash, and `files` is the number of its entries.
+        // `tree` is the manifest's hash, `bytes` is the total size of the files, and `files` is the
+        // number of entries.
         tree: Manifest::hash_of(&manifest_bytes).to_vec().into(),
         bytes: manifest.bytes(),
         files: u32::try_from(manifest.entries().len()).unwrap_or(u32::MAX),
@@ -147,19 +149,20 @@ fn build_entries(root: &Path, selected: &[SelectedEntry]) -> Result<Vec<Entry>, 
 /// Warnings about symlinks whose target is not uploaded.
 fn symlink_warnings(entries: &[Entry], selection: &Selection) -> Vec<String> {
     let warning_for = |(entry, SelectedEntry { path, .. }): (&Entry, &SelectedEntry)| {
-        let EntryKind::Link(link_text) = &entry.kind else { return None };
-        let link_text = Path::new(std::ffi::OsStr::from_bytes(link_text));
+        let EntryKind::Link(raw_target) = &entry.kind else { return None };
+        let raw_target = Path::new(std::ffi::OsStr::from_bytes(raw_target));
+        // A `partial` exclusion is a directory of which some files are still uploaded.
         let is_excluded = |target: PathBuf| {
             selection
                 .excluded
                 .iter()
                 .any(|exclusion| !exclusion.partial && target.starts_with(&exclusion.path))
         };
-        resolve_link_target(path, link_text).is_none_or(is_excluded).then(|| {
+        resolve_link_target(path, raw_target).is_none_or(is_excluded).then(|| {
             format!(
                 "code: {} links to {}, which is not uploaded",
                 path.display(),
-                link_text.display()
+                raw_target.display()
             )
         })
     };
@@ -204,11 +207,11 @@ fn check_limits(root: &Path, selected: &[SelectedEntry]) -> Result<(), Error> {
     Err(Error::invalid(message, fix))
 }
 
-/// The target of a symlink, relative to the uploaded directory; `None` if it is absolute or outside
-/// of that directory.
-fn resolve_link_target(link_path: &Path, link_text: &Path) -> Option<PathBuf> {
+/// Resolves `raw_target`, the path stored in a symlink, relative to the uploaded directory. `None`
+/// if it is absolute or leads outside of that directory.
+fn resolve_link_target(link_path: &Path, raw_target: &Path) -> Option<PathBuf> {
     let mut target = link_path.parent()?.to_path_buf();
-    for component in link_text.components() {
+    for component in raw_target.components() {
         match component {
             Component::ParentDir => target.pop().then_some(())?,
             Component::Normal(name) => target.push(name),

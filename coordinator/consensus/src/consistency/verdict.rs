@@ -12,7 +12,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::MemberId;
 
-/// How another member's hashes compare with this member's.
+/// How another member's hashes compare with this member's. Members with equal comparisons agree
+/// with each other, so a comparison also identifies a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Comparison {
     /// The hashes are equal.
@@ -29,7 +30,7 @@ pub(super) enum Verdict {
     /// Other members differ, and must stop. This member keeps running.
     OthersDiverged,
     /// This member's group has lost a tie, but voters that did not respond could still change the
-    /// result. If the verdict persists, this member stops.
+    /// result. This member stops if later checks keep giving this verdict.
     Undecided,
     /// This member is presumed wrong, and must stop.
     SelfDiverged,

@@ -4,8 +4,9 @@
 use crate::storage::{Entry, Payload};
 use yard_core::state::State;
 
-/// A new copy of the state is taken after this many entries. Taking one is cheap, but the state is
-/// copy-on-write, so later entries must copy each shared part that they change.
+/// A new copy of the state is taken after this many entries, rather than after each. The copy
+/// itself is cheap, but the state is copy-on-write: after each copy, entries must duplicate every
+/// shared part that they change.
 const ENTRIES_PER_STATE_COPY_MAX: usize = 256;
 /// A new copy is also taken after this many bytes of commands.
 const COMMAND_BYTES_PER_STATE_COPY_MAX: usize = 4 << 20;

@@ -1,5 +1,8 @@
 //! Finds and reads copies of job outputs. Each copy is one bundle, which shares no data with other
 //! bundles. A copy is identified by its *label*: job, task, attempt, node and output name.
+//!
+//! An *evacuated* copy comes from a node that is deleted or about to be. Its `pin` protects it from
+//! eviction, and holds its version and expiry.
 
 use super::bundle_file::BundleFile;
 use super::format::{ByteRange, DATA_OFFSET};
@@ -91,36 +94,40 @@ impl BundleStore {
         self.on_blocking_thread(move |store| {
             let lookup = store.with_index(|index, _| {
                 let (bundle, copy) = index.find_copy(&label)?;
-                let tree = (bundle.owner, copy.file_list.sha256);
-                let cached_layout = index.cached_layout(tree, Some(bundle.file.number));
-                Some((Arc::clone(&bundle.file), tree, copy.file_list, cached_layout))
+                let layout_key = (bundle.owner, copy.file_list.sha256);
+                let cached_layout = index.cached_layout(layout_key, Some(bundle.file.number));
+                Some((Arc::clone(&bundle.file), layout_key, copy.file_list, cached_layout))
             })?;
-            let Some((bundle, tree, list_content, cached_layout)) = lookup else { return Ok(None) };
+            let Some((bundle_file, layout_key, file_list_id, cached_layout)) = lookup else {
+                return Ok(None);
+            };
+            // The layout maps the offsets of the copy's byte stream to ranges of the bundle's file.
             let layout = match cached_layout {
                 Some(layout) => layout,
                 None => {
-                    let Some(list_bytes) = store.read_file_list_of_copy(&bundle, list_content)?
+                    let Some(list_bytes) =
+                        store.read_file_list_of_copy(&bundle_file, file_list_id)?
                     else {
                         return Ok(None);
                     };
                     let mut layout = StreamLayout::new(Manifest::stream_prefix(&list_bytes));
-                    let contents_offset = DATA_OFFSET + list_content.len;
+                    let contents_offset = DATA_OFFSET + file_list_id.len;
                     layout.push(
-                        &bundle,
+                        &bundle_file,
                         ByteRange {
                             offset: contents_offset,
-                            len: bundle.data_end_offset - contents_offset,
+                            len: bundle_file.data_end_offset - contents_offset,
                         },
                     );
                     let layout = Arc::new(layout);
                     store.with_index(|index, _| {
-                        index.cache_layout(tree, [bundle.number].into(), &layout)
+                        index.cache_layout(layout_key, [bundle_file.number].into(), &layout)
                     })?;
                     layout
                 }
             };
             Ok(Some((
-                list_content.sha256,
+                file_list_id.sha256,
                 Arc::new(ContentReader { store: store.clone(), layout }),
             )))
         })
@@ -177,8 +184,8 @@ impl BundleStore {
         .await
     }
 
-    /// Returns an intact copy's owner, its retention data if it is evacuated, and the wall-clock
-    /// time at which it was first stored.
+    /// Returns an intact copy's owner, its `pin` if it is evacuated, and the wall-clock time at
+    /// which it was first stored. A copy's `used_at_ms` is that time.
     pub async fn describe_copy(
         &self,
         label: CopyLabel,
@@ -201,6 +208,7 @@ impl BundleStore {
                 Some(Arc::clone(&bundle.file))
             })?;
             let Some(file) = file else { return Ok(false) };
+            // For a copy, "discarding" only marks it as damaged.
             Ok(store.discard_if_damaged(&file, super::scrub::verify_bundle(&file))?.is_some())
         })
         .await
@@ -276,8 +284,8 @@ impl BundleStore {
                     .collect()
             })?;
             let mut copies = Vec::new();
-            for (file, list_content, stored_copy) in intact_copies {
-                let Some(list_bytes) = store.read_file_list_of_copy(&file, list_content)? else {
+            for (file, file_list_id, stored_copy) in intact_copies {
+                let Some(list_bytes) = store.read_file_list_of_copy(&file, file_list_id)? else {
                     continue;
                 };
                 let Ok(manifest) = Manifest::from_bytes(&list_bytes) else { continue };
@@ -348,13 +356,13 @@ impl BundleStore {
     fn read_file_list_of_copy(
         &self,
         bundle: &BundleFile,
-        list_content: ContentId,
+        file_list_id: ContentId,
     ) -> io::Result<Option<Bytes>> {
         self.discard_if_damaged(
             bundle,
             bundle.read_file_list(
-                list_content.sha256,
-                ByteRange { offset: DATA_OFFSET, len: list_content.len },
+                file_list_id.sha256,
+                ByteRange { offset: DATA_OFFSET, len: file_list_id.len },
             ),
         )
     }

@@ -27,9 +27,10 @@ impl Api {
         caller: &ApiCaller,
         request: v1::StatusRequest,
     ) -> Result<v1::StatusResponse, Refusal> {
-        let statuses = self.fetch_member_statuses(request.brief).await;
-        let quorum_alarm = if request.brief { None } else { self.quorum_alarm(&statuses).await };
-        let (index, state) = self.raft.state();
+        let is_local_only = request.brief;
+        let statuses = self.fetch_member_statuses(is_local_only).await;
+        let quorum_alarm = if is_local_only { None } else { self.quorum_alarm(&statuses).await };
+        let (applied_index, state) = self.raft.state();
         let (members_index, peers) = self.raft.membership();
         let leader = match *self.raft.watch_leadership().borrow() {
             Leadership::Leader { id, .. } => Some((id.term, id.member)),
@@ -54,8 +55,9 @@ impl Api {
             feature_level_max: self.build.feature_level_max.0,
             leader: leader.map(|(term, member)| v1::Leader { term, member_id: member.0 }),
             members: self.member_rows(&state, &peers, leader.map(|(_, member)| member), &statuses),
-            applied_index: index.0,
-            committed_index: index.0,
+            applied_index: applied_index.0,
+            // The API defines this field as equal to `applied_index`.
+            committed_index: applied_index.0,
             now: Some(self.now(&state).to_proto()),
             answered_by: self.id.0,
             version: self.build.version.into(),
@@ -110,7 +112,7 @@ impl Api {
     }
 
     /// This coordinator's alarms: a failed consistency check, and a log entry that broke an
-    /// invariant.
+    /// invariant, which messages call a rule.
     fn local_alarms(&self) -> Vec<v1::Alarm> {
         let divergence_alarm =
             self.raft.recent_consistency_difference().map(|difference| v1::Alarm {
@@ -168,7 +170,7 @@ impl Api {
         }
     }
 
-    /// A row for each coordinator that is in the state or among the Raft peers, with details from
+    /// Describes each coordinator that is in the state or among the Raft peers, with details from
     /// `statuses`.
     pub(crate) fn member_rows(
         &self,
@@ -186,6 +188,7 @@ impl Api {
         let leader_view = leader_views.max_by_key(|leader_view| leader_view.term);
         let members = addresses.into_iter().map(|(id, address)| {
             let mut member = v1::Member { id: id.0, address, ..Default::default() };
+            // `leaves` means that the coordinator is being removed.
             member.leaves = state.members.get(&id).is_some_and(|record| record.is_leaving);
             member.set_role(if leader == Some(id) {
                 v1::MemberRole::Leader
@@ -203,6 +206,7 @@ impl Api {
                     member.flush_p99_us = status.flush_p99_us;
                     member.certificate_expires_wall_ms = Some(status.certificate_expires_wall_ms);
                 }
+                // `unreachable` holds the reason why the coordinator did not respond.
                 Some(Err(error)) => member.unreachable.clone_from(error),
                 None => {}
             }

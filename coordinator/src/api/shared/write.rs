@@ -1,5 +1,8 @@
 //! Commits commands for API calls. Any coordinator accepts a command, forwards it to the leader,
 //! and retries until the outcome is known.
+//!
+//! A `Rejection` is the state machine's error for a command. A `Refusal` is the error of an API
+//! call, and boxes a `Refused`, the decoded form of a gRPC error status.
 
 use super::refusal::Refusal;
 use crate::api::Api;
@@ -123,7 +126,7 @@ impl Api {
         let delay_ms_max = 500;
         let mut backoff = Backoff::new(delay_ms_min, delay_ms_max);
         let mut leadership = self.raft.watch_leadership();
-        // Retry for longer than a failover takes.
+        // The timeout for requests to the leader is longer than a failover takes.
         let deadline = Instant::now() + self.timeouts.leader_request();
         for _ in 0..FORWARD_TRIES_MAX {
             let current_leadership = *leadership.borrow_and_update();
@@ -135,7 +138,7 @@ impl Api {
                     result = timeout_at(deadline, self.forward_to_leader(leader, &forwarded)) => {
                         result.unwrap_or(TryOutcome::Unknown)
                     }
-                    _ = leadership_changes.wait_for(|latest| latest.is_deposed(leader)) => {
+                    _ = leadership_changes.wait_for(|updated| updated.is_deposed(leader)) => {
                         TryOutcome::Unknown
                     }
                 },
@@ -199,8 +202,9 @@ impl Api {
                 return TryOutcome::Refused(rejection.into());
             }
         }
-        let Some(leader_peer) = self.address_of(leader) else { return TryOutcome::NotLeader };
-        match self.peers.forward_command(leader, &leader_peer.address, forwarded_command).await {
+        let Some(leader_endpoint) = self.address_of(leader) else { return TryOutcome::NotLeader };
+        match self.peers.forward_command(leader, &leader_endpoint.address, forwarded_command).await
+        {
             Ok(LeaderReply::Answer(answer)) => {
                 TryOutcome::Applied(answer.index, answer.into_outcome())
             }

@@ -1,5 +1,8 @@
-//! Grid, random and TPE sampling (Bergstra et al., "Algorithms for Hyper-Parameter Optimization",
-//! 2011). A random value depends only on the seed, the trial's index and the parameter.
+//! Samples the parameters of trials: on a grid, at random, or by TPE, the tree-structured Parzen
+//! estimator (Bergstra et al., "Algorithms for Hyper-Parameter Optimization", 2011). Random
+//! sampling is reproducible: a value depends only on the seed, the trial's index and the parameter.
+//!
+//! A value's *position* is a number from 0 to 1 that says where it lies in its parameter's range.
 
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{Rng, SeedableRng};
@@ -52,11 +55,11 @@ fn grid_point(search: &Search, mut task: TaskIndex) -> Vec<Box<str>> {
 
 /// Samples by TPE, and resamples at random while the values repeat an earlier trial.
 fn suggest_by_tpe(search: &Search, ranking: &[Trial], task: TaskIndex) -> Vec<Box<str>> {
-    let has_result = |trial: &&Trial| {
+    let is_evaluated = |trial: &&Trial| {
         trial.last_observation.is_some()
             && (trial.status != TrialStatus::Active || trial.rungs_passed > 0)
     };
-    let has_enough_results = ranking.iter().filter(has_result).count() >= TPE_RESULTS_MIN;
+    let has_enough_results = ranking.iter().filter(is_evaluated).count() >= TPE_RESULTS_MIN;
     let tpe_ranking = if has_enough_results { ranking } else { &[] };
     let resample_count = 0;
     let mut values = sample_parameters(search, tpe_ranking, task, resample_count);
@@ -107,17 +110,17 @@ fn best_position(
     if earlier_positions.is_empty() {
         return None;
     }
-    // The optimizer samples from `0..width`. It returns the index of a choice, which `offset` moves
-    // to the center of that choice's cell.
+    // The optimizer samples from `0..width`. For a list of choices, it returns an index; adding
+    // `offset` gives the center of that choice's cell, `index..index + 1`.
     let (estimator, width, offset) = match distribution {
         Distribution::Choice(values) => (tpe::histogram_estimator(), values.len() as f64, 0.5),
         Distribution::Range { .. } => (tpe::parzen_estimator(), 1.0, 0.0),
     };
     let mut optimizer = TpeOptimizer::new(estimator, tpe::range(0.0, width).ok()?);
-    for (ranking_position, position) in (0..).zip(earlier_positions) {
+    for (place_in_ranking, position) in (0..).zip(earlier_positions) {
         // An error is ignored. If this search extends an earlier one, that one's trials may lie
         // outside the current range.
-        let _ = optimizer.tell(position * width, f64::from(ranking_position));
+        let _ = optimizer.tell(position * width, f64::from(place_in_ranking));
     }
     Some((optimizer.ask(rng).ok()? + offset) / width)
 }

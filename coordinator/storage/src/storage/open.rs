@@ -135,7 +135,7 @@ fn open_log(
         file_names.iter().filter_map(|name| parse_segment_number(name)).collect();
     segment_numbers.sort_unstable();
     let replayed_log = replay(&**directory, &identity, &segment_numbers, sizes.growth_step_bytes)?;
-    let index = Arc::new(Mutex::new(replayed_log.index));
+    let entry_index = Arc::new(Mutex::new(replayed_log.index));
     let flush_started_at_ms = Arc::new(AtomicU64::new(0));
     let preallocated_bytes =
         Arc::new(AtomicU64::new(replayed_log.current_segment.preallocated_bytes()));
@@ -146,7 +146,7 @@ fn open_log(
         directory: Arc::clone(directory),
         identity,
         sizes,
-        index: Arc::clone(&index),
+        index: Arc::clone(&entry_index),
         flush_started_at_ms: Arc::clone(&flush_started_at_ms),
         reserve: reserve.clone(),
         preallocated_bytes: Arc::clone(&preallocated_bytes),
@@ -161,7 +161,7 @@ fn open_log(
     let env = Arc::clone(env);
     let log = Log {
         env,
-        index,
+        index: entry_index,
         write_tx,
         flush_started_at_ms,
         preallocated_bytes,
@@ -175,7 +175,7 @@ fn open_log(
 fn check_meta(directory: &dyn DirectoryHandle, identity: &Identity) -> Result<(), StorageError> {
     let file = directory.open(META_FILE).map_err(StorageError::io("open", META_FILE))?;
     let bytes = file.read_all().map_err(StorageError::io("read", META_FILE))?;
-    let scan = frame::scan(META_FILE, &bytes, Some(0))?;
+    let scan = frame::scan(META_FILE, &bytes, /* previous_crc */ Some(0))?;
     let damage_error =
         |problem| StorageError::Damaged { file: META_FILE.into(), offset: 0, problem };
     let body_range = scan
@@ -240,5 +240,5 @@ fn has_log_records(
     }
     let file = directory.open(&segment_name).map_err(StorageError::io("open", &segment_name))?;
     let bytes = file.read_all().map_err(StorageError::io("read", &segment_name))?;
-    Ok(frame::scan(&segment_name, &bytes, Some(0))?.body_ranges.len() > 1)
+    Ok(frame::scan(&segment_name, &bytes, /* previous_crc */ Some(0))?.body_ranges.len() > 1)
 }

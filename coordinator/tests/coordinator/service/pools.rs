@@ -44,12 +44,13 @@ async fn node_receives_the_setup_once_and_gets_work_after_running_it() {
     config_client.set_pool_setup(set_setup_request("true")).await.unwrap();
     let first_message = wait_for_setup(&mut stream).await;
     assert_eq!(first_message.pool, "default");
-    let (setup_id, definition) = setup_from_proto(first_message).unwrap();
-    assert_eq!((setup_id.revision, definition.unwrap().script.as_str()), (1, "true"));
+    let (setup_id, received_setup) = setup_from_proto(first_message).unwrap();
+    assert_eq!((setup_id.revision, received_setup.unwrap().script.as_str()), (1, "true"));
 
     let job = admin.submit("name: a\ncommand: 'true'\n").await.unwrap();
     let request = v1::ExplainRequest { job_id: job.job_id, task_index: None };
     let explanation = admin.jobs.explain(request).await.unwrap().into_inner().explanation.unwrap();
+    // The job waits, because its node has not run the setup yet.
     assert_eq!(explanation.outlook(), v1::Outlook::Waits);
     let report = SetupReport { id: setup_id, stage: SetupStage::Done, since_wall_ms: 1 };
     agent.inventory.setup = Some(report);
@@ -64,12 +65,12 @@ async fn node_receives_the_setup_once_and_gets_work_after_running_it() {
     stream.expect_welcome().await;
     assert_eq!(setup_from_proto(wait_for_setup(&mut stream).await).unwrap(), (setup_id, None));
     config_client.set_pool_setup(set_setup_request("false")).await.unwrap();
-    let (second_id, definition) = setup_from_proto(wait_for_setup(&mut stream).await).unwrap();
-    assert_eq!((second_id.revision, definition.unwrap().script.as_str()), (2, "false"));
+    let (second_id, received_setup) = setup_from_proto(wait_for_setup(&mut stream).await).unwrap();
+    assert_eq!((second_id.revision, received_setup.unwrap().script.as_str()), (2, "false"));
     let clear_request = v1::SetPoolSetupRequest { setup: None, ..set_setup_request("") };
     config_client.set_pool_setup(clear_request).await.unwrap();
-    let (cleared_id, definition) = setup_from_proto(wait_for_setup(&mut stream).await).unwrap();
-    assert_eq!((cleared_id.revision, cleared_id.has_setup(), definition), (3, false, None));
+    let (cleared_id, received_setup) = setup_from_proto(wait_for_setup(&mut stream).await).unwrap();
+    assert_eq!((cleared_id.revision, cleared_id.has_setup(), received_setup), (3, false, None));
     cluster.stop().await;
 }
 
@@ -109,6 +110,7 @@ async fn stuck_processes_and_delayed_logs_are_shown_for_the_node_and_the_job() {
     stream.expect_welcome().await;
     let job = admin.submit("name: a\ncommand: 'true'\n").await.unwrap();
     let (desired, _) = stream.wait_for_assignments().await;
+    // The agent acknowledges the desired set by repeating its fence in later messages.
     agent.fence = desired.fence;
     let stuck_processes = v1::StuckProcesses {
         job_id: job.job_id,
@@ -117,6 +119,7 @@ async fn stuck_processes_and_delayed_logs_are_shown_for_the_node_and_the_job() {
         text: "cat (7) in state D".into(),
         node: "n1".into(),
     };
+    // `LateOutput` and the field `late` describe logs whose export is delayed.
     let delayed_logs = |attempt| v1::LateOutput {
         job_id: job.job_id,
         task_index: 0,
@@ -137,8 +140,9 @@ async fn stuck_processes_and_delayed_logs_are_shown_for_the_node_and_the_job() {
         ..v1::NodeFacts::default()
     };
     stream.send(ToCoordinator::Facts(Facts { facts: Some(node_status) })).await;
-    // Messages are processed in order, so the pong shows that the status above has been stored.
+    // A repeated `Hello` does not clear the status.
     stream.send(agent.hello(SetupId::default())).await;
+    // Messages are processed in order, so the pong shows that the status above has been stored.
     stream.ping(&agent).await;
     let get_request = v1::GetNodeRequest { node: "n1".into() };
     let response = admin.nodes.get(get_request).await.unwrap().into_inner();

@@ -16,13 +16,13 @@ use yard_common::id::{MachineId, PoolId};
 
 impl State {
     /// Sets how a pool gets its machines, and resets its back-offs and circuit breaker. With
-    /// `new_pool_settings`, creates the pool first. `initial_count` machines are ordered even
-    /// without demand.
+    /// `new_pool_config`, creates the pool first. `initial_count` machines are ordered even without
+    /// demand.
     pub(super) fn configure_pool(
         &mut self,
         context: &mut Context,
         name: &str,
-        new_pool_settings: Option<&PoolConfig>,
+        new_pool_config: Option<&PoolConfig>,
         settings: &ProvisioningSettings,
         initial_count: u32,
     ) -> Result<Reply, Rejection> {
@@ -32,8 +32,8 @@ impl State {
             return Err(Rejection::NotFound(Object::Service(settings.provider)));
         }
         let existing_id = self.pools.find(name);
-        // Allow an `initial_count` above `machines_max` if it equals the number of initial machines
-        // that are not ordered yet: a command that only lowers `machines_max` repeats that number.
+        // `initial_count` may exceed `machines_max` in one case. A command that only lowers
+        // `machines_max` passes the pool's remaining initial count unchanged, and must be accepted.
         let pending_initial_count = existing_id
             .and_then(|id| self.managed_pools.get(&id))
             .map(|old_pool| old_pool.initial_machines_remaining);
@@ -43,9 +43,9 @@ impl State {
                 detail::above_max(initial_count, settings.machines_max),
             ));
         }
-        let (id, reply) = match (new_pool_settings, existing_id) {
-            (Some(pool_settings), _) => {
-                (self.pools.next_id(), self.add_pool(context, name, pool_settings)?)
+        let (id, reply) = match (new_pool_config, existing_id) {
+            (Some(pool_config), _) => {
+                (self.pools.next_id(), self.add_pool(context, name, pool_config)?)
             }
             (None, Some(id)) => {
                 self.check_reconfiguration(id, settings)?;
@@ -126,8 +126,9 @@ impl State {
         }
     }
 
-    /// Records the machines of an order. The order is stale if another one was applied since the
-    /// leader decided on it, or if the pool may no longer order its offering.
+    /// Records the machines of an order. The order is rejected as stale if another order was
+    /// applied after the leader decided on this one, or if the pool may no longer order the
+    /// offering.
     pub(super) fn apply_order(
         &mut self,
         context: &mut Context,
@@ -213,6 +214,7 @@ fn new_machine(
     let now_ms = context.now_ms;
     let new_meter = || Meter {
         read_at_ms: now_ms,
+        // The workspaces whose budgets are charged for the machine.
         payers: order
             .workspace
             .map(|workspace| Payer { workspace, weight: 1 })
@@ -237,7 +239,8 @@ fn new_machine(
                 Some(_) => settings.shapes[index].fallback_price_micros,
             }
         }),
-        // Use the pool's current settings: they may have changed since the leader read them.
+        // The inputs of the first-boot data. Use the pool's current settings: they may have changed
+        // since the leader read them.
         bootstrap: FirstBootInputs {
             vm_image: settings.vm_image.clone(),
             should_create_accounts: settings.should_create_accounts,

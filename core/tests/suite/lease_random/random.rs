@@ -1,4 +1,5 @@
-//! The random inputs of a schedule: numbers, clocks and network phases.
+//! The random inputs of one simulated run of the lease protocol, with a single node and its
+//! coordinators: numbers, clocks and network phases.
 
 /// The number of machines that can run a coordinator (a *member*, in Raft's terms). Any nonempty
 /// subset of them may be the voters.
@@ -78,21 +79,21 @@ impl NetworkPhase {
         };
         let failure_pattern = rng.number_below(6);
         for machine_index in 0..MACHINE_COUNT {
-            let mut fails_with_percent = |percent| rng.is_true_with_percent(percent);
+            let mut chance_percent = |percent| rng.is_true_with_percent(percent);
             match failure_pattern {
                 0 => {}
                 1 => phase.is_down_to_member[machine_index] = true,
                 2 => phase.is_down_from_member[machine_index] = true,
-                3 => phase.is_down_to_leader[machine_index] = fails_with_percent(50),
+                3 => phase.is_down_to_leader[machine_index] = chance_percent(50),
                 4 => {
-                    phase.is_down_to_member[machine_index] = fails_with_percent(50);
+                    phase.is_down_to_member[machine_index] = chance_percent(50);
                     phase.is_down_from_member[machine_index] =
                         phase.is_down_to_member[machine_index];
                 }
                 _ => {
-                    phase.is_down_to_member[machine_index] = fails_with_percent(40);
-                    phase.is_down_from_member[machine_index] = fails_with_percent(40);
-                    phase.is_down_to_leader[machine_index] = fails_with_percent(20);
+                    phase.is_down_to_member[machine_index] = chance_percent(40);
+                    phase.is_down_from_member[machine_index] = chance_percent(40);
+                    phase.is_down_to_leader[machine_index] = chance_percent(20);
                 }
             }
         }

@@ -25,6 +25,7 @@ fn fill_disk(disk: &Path) -> PathBuf {
 
 #[test]
 fn one_disk_and_then_a_majority_fill_up_under_load() {
+    // New work is refused below 2 MiB of free space, and 2 MiB are reserved for essential writes.
     let settings = "disk_floor_mib = 2\ndisk_reserve_mib = 2\n";
     let cluster =
         Trio::start(TrioOptions { disk_mib: Some(24), settings, ..TrioOptions::default() });
@@ -78,14 +79,15 @@ fn flushes_fail_under_load() {
     for should_fail_leader in [true, false] {
         load.await_more_answers(100);
         let leader = cluster.await_leader();
-        let member = if should_fail_leader { leader } else { leader % 3 + 1 };
+        let follower = leader % 3 + 1;
+        let member = if should_fail_leader { leader } else { follower };
         let mut tracer = inject_flush_failures(cluster.process(member).pid);
         let exit_result = cluster.await_exit(member);
         tracer.wait().expect("strace exits with its tracee");
         assert_eq!(exit_result.exit_code, DISK_FAILED_EXIT_CODE, "{exit_result}");
         exit_result.assert_stderr_has(&["cannot", "os error 5"]);
         let recovery_time = await_recovery(&load);
-        println!("{member} exited under leader {leader}; recovered in {recovery_time:?}");
+        println!("{member} exited (the leader was {leader}); recovered in {recovery_time:?}");
         assert!(recovery_time < RECOVERY_TIME_MAX);
         cluster.restart(member);
         cluster.await_caught_up();

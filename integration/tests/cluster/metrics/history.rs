@@ -1,4 +1,7 @@
 //! The history database: archived jobs, usage, audit records, and who may read them.
+//!
+//! `run_script_job` takes additional fields of the job file, and a shell script. `metric_points`
+//! formats each data point as `NAME@STEP=VALUE`.
 
 use super::{json_items, metric_points, run_script_job, submit_script_job};
 use crate::exit_code;
@@ -188,14 +191,16 @@ fn full_database_evicts_jobs_and_metrics_but_keeps_audit_records() {
 #[test]
 fn usage_counts_running_and_failed_jobs_once_even_after_a_crash() {
     let cluster = Cluster::start(1);
+    // The job runs until the gate is opened.
     let gate = Gate::new(&cluster, "held");
     let job = submit_script_job(&cluster, "experiment: e", &gate.script());
-    gate.await_sole_process(0);
+    gate.await_sole_process(/* rank */ 0);
     let usage_hours = |key: &str| {
         json_items(&cluster, &["usage", "--by", "experiment"])[0][key].as_f64().unwrap()
     };
+    // `lost_cpu_hours` counts the work of failed attempts since their last checkpoint.
     assert!(usage_hours("cpu_hours") > 0.0 && usage_hours("lost_cpu_hours") == 0.0);
-    gate.open(3);
+    gate.open(/* exit_code */ 3);
     cluster.yard(&["wait", &job]).exits(3);
     for _ in 0..2 {
         cluster.kill("coordinator");
@@ -265,5 +270,5 @@ fn a_damaged_database_is_reported_and_stops_no_job() {
     cluster.kill("coordinator");
     fs::remove_dir_all(&directory).unwrap();
     cluster.restart_stopped();
-    await_true("the node has uploaded its spool", || metric_points(&cluster, &[&job]) == "a@0=1.0");
+    await_true("the node has resent its metrics", || metric_points(&cluster, &[&job]) == "a@0=1.0");
 }

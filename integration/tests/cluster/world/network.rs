@@ -1,6 +1,6 @@
 //! A private network of simulated machines: one network namespace each, connected by a bridge that
-//! acts as the switch. It is invisible to the host, and is removed when the test ends. These
-//! machines are not a managed pool's VMs.
+//! acts as the switch. It is invisible to the host, and is removed when the test ends. In this
+//! file, "machine" means such a namespace, not a VM of a managed pool.
 //!
 //! A partition drops packets silently, so open connections stay open and receive nothing. A routing
 //! rule on the receiver blocks one direction between two machines. For partitions of whole groups
@@ -23,8 +23,9 @@ impl Network {
     /// Creates the switch and the machines. Needs root.
     pub(crate) fn new(machine_count: u8) -> Network {
         super::require_root();
-        // The name includes a varying number, because the PID alone could be that of a killed test
-        // whose namespaces still exist.
+        // The PID alone could be that of a killed test whose namespaces still exist. So the name
+        // also has a practically random number: the last digits of the process's age in
+        // nanoseconds.
         let started_at = std::fs::metadata("/proc/self").and_then(|metadata| metadata.modified());
         let age = started_at.ok().and_then(|started_at| started_at.elapsed().ok());
         let age_ns = age.map_or(0, |age| age.as_nanos());
@@ -86,10 +87,10 @@ impl Network {
         format!("10.77.0.{machine}")
     }
 
-    /// Gives a machine an additional address: the one that machine `number` would have.
-    pub(crate) fn add_address(&self, machine: u8, number: u8) {
+    /// Gives a machine an additional address: the one that `other_machine` would have.
+    pub(crate) fn add_address(&self, machine: u8, other_machine: u8) {
         let netns = self.namespace(machine);
-        let address = Network::address(number);
+        let address = Network::address(other_machine);
         run_ip_line(&format!("-n {netns} addr add {address}/24 dev eth0"));
     }
 
@@ -122,8 +123,9 @@ impl Network {
         run_ip_line(&format!("-n {} link set v{machine} down", self.switch_namespace()));
     }
 
-    /// Re-creates a machine's network namespace, as a reboot would. The old namespace would still
-    /// close the connections of killed processes, which a machine that lost power cannot do.
+    /// Simulates a reboot after a power loss, by re-creating a machine's network namespace. In the
+    /// old namespace, the kernel would close the connections of the killed processes and so notify
+    /// their peers, which a machine without power cannot do.
     pub(crate) fn recreate_machine(&self, machine: u8) {
         run_ip_line(&format!("-n {} link del v{machine}", self.switch_namespace()));
         run_ip_line(&format!("netns del {}", self.namespace(machine)));
@@ -153,7 +155,7 @@ impl Network {
                 address_list(to)
             )
         };
-        self.replace_switch_rules("cuts", &pairs.iter().map(rule).collect::<String>());
+        self.replace_switch_rules("partitions", &pairs.iter().map(rule).collect::<String>());
     }
 
     /// Makes the switch drop a percentage of all packets, at random.

@@ -10,6 +10,9 @@
 //! (`yard_agent::peers`), so agents may restart while a gang starts. If all nodes run on one host,
 //! the shims connect directly (`crate::local_gang`).
 //!
+//! A *channel* is the reliable byte stream between two neighbours in the tree. It outlives its
+//! connections: when one breaks, the channel resumes on the next.
+//!
 //! **Invariant:** the identity of a peer comes from this node's agent, which has verified the
 //! certificate, and never from the peer.
 
@@ -33,7 +36,7 @@ use yard_agent_base::shim_dir::log;
 use yard_agent_base::wire::{FramedConnection, is_peer_trusted};
 use yard_agent_sys as sys;
 
-/// The maximum size of one message: a channel's chunk and its envelope.
+/// The maximum size of one message: a chunk of a channel's stream, plus encoding overhead.
 const MESSAGE_BYTES_MAX: usize = 128 * 1024;
 /// The most connections whose peer has not been identified yet. Only root and the agent can open
 /// them.
@@ -154,10 +157,10 @@ impl GangNetwork {
         if let Some(listener) = &self.listener {
             fds.push(PollFd::new(listener.as_fd(), PollFlags::POLLIN));
         }
-        for wire in self.neighbour_wires.values().chain(&self.unidentified_wires) {
+        for connection in self.neighbour_wires.values().chain(&self.unidentified_wires) {
             let write_flags =
-                if wire.has_unsent_bytes() { PollFlags::POLLOUT } else { PollFlags::empty() };
-            fds.push(PollFd::new(wire.fd(), PollFlags::POLLIN | write_flags));
+                if connection.has_unsent_bytes() { PollFlags::POLLOUT } else { PollFlags::empty() };
+            fds.push(PollFd::new(connection.fd(), PollFlags::POLLIN | write_flags));
         }
     }
 
@@ -173,8 +176,8 @@ impl GangNetwork {
         self.identify_connections();
         let node_ranks: Vec<u32> = self.neighbour_wires.keys().copied().collect();
         for node_rank in node_ranks {
-            let Some(wire) = self.neighbour_wires.get_mut(&node_rank) else { continue };
-            match wire.flush().and_then(|()| wire.receive::<ChannelMessage>()) {
+            let Some(connection) = self.neighbour_wires.get_mut(&node_rank) else { continue };
+            match connection.flush().and_then(|()| connection.receive::<ChannelMessage>()) {
                 Ok(messages) => self.handle_neighbour_messages(node_rank, messages),
                 Err(_) => drop(self.neighbour_wires.remove(&node_rank)),
             }
@@ -205,15 +208,16 @@ impl GangNetwork {
         let due_dial = self.parent_to_dial().filter(|_| now_ms >= self.next_dial_at_ms);
         let Some((local_gang, parent)) = due_dial else { return };
         let dial_result = local_gang.connect(parent).and_then(|stream| {
-            let mut wire = FramedConnection::with_receive_limit(stream, MESSAGE_BYTES_MAX)?;
-            wire.send(&ChannelMessage::Neighbour(self.own_node_rank))
+            let mut connection = FramedConnection::with_receive_limit(stream, MESSAGE_BYTES_MAX)?;
+            connection
+                .send(&ChannelMessage::Neighbour(self.own_node_rank))
                 .map_err(std::io::Error::other)?;
-            Ok(wire)
+            Ok(connection)
         });
         match dial_result {
-            Ok(wire) => {
+            Ok(connection) => {
                 self.dial_backoff_ms = DIAL_BACKOFF_MS_MIN;
-                self.resume_channel(parent, wire);
+                self.resume_channel(parent, connection);
             }
             // The parent's shim has not started yet, or has exited.
             Err(_) => self.dial_backoff_ms = (2 * self.dial_backoff_ms).min(DIAL_BACKOFF_MS_MAX),
@@ -226,7 +230,10 @@ impl GangNetwork {
         let accept_one = || listener.accept().ok().map(|(stream, _)| stream);
         let streams: Vec<UnixStream> =
             std::iter::from_fn(accept_one).take(UNIDENTIFIED_CONNECTIONS_MAX).collect();
-        for stream in streams.into_iter().filter(|stream| is_peer_trusted(stream, None)) {
+        for stream in streams
+            .into_iter()
+            .filter(|stream| is_peer_trusted(stream, /* trusted_uid */ None))
+        {
             if self.unidentified_wires.len() >= UNIDENTIFIED_CONNECTIONS_MAX {
                 self.unidentified_wires.remove(0);
             }
@@ -237,13 +244,13 @@ impl GangNetwork {
 
     /// Reads the first message of each new connection, which identifies its peer.
     fn identify_connections(&mut self) {
-        for mut wire in std::mem::take(&mut self.unidentified_wires) {
-            let Ok(messages) = wire.receive::<ChannelMessage>() else { continue };
+        for mut connection in std::mem::take(&mut self.unidentified_wires) {
+            let Ok(messages) = connection.receive::<ChannelMessage>() else { continue };
             let mut messages = messages.into_iter();
             match messages.next() {
-                None => self.unidentified_wires.push(wire),
+                None => self.unidentified_wires.push(connection),
                 Some(ChannelMessage::Neighbour(node_rank)) => {
-                    self.resume_channel(node_rank, wire);
+                    self.resume_channel(node_rank, connection);
                     self.handle_neighbour_messages(node_rank, messages.collect());
                 }
                 Some(ChannelMessage::ParentUnreachable(reason)) => {
@@ -261,7 +268,7 @@ impl GangNetwork {
     }
 
     /// Resumes the channel to a neighbour on a new connection.
-    fn resume_channel(&mut self, node_rank: u32, mut wire: FramedConnection) {
+    fn resume_channel(&mut self, node_rank: u32, mut connection: FramedConnection) {
         let Some(resume_message) = self.protocol.begin_connection(node_rank) else {
             log(format_args!(
                 "gang: rejected a connection from node rank {node_rank}: not a neighbor of node \
@@ -273,8 +280,8 @@ impl GangNetwork {
         if parent_node_rank(self.own_node_rank) == Some(node_rank) {
             self.parent_unreachable = None;
         }
-        if wire.send(&resume_message).is_ok() {
-            self.neighbour_wires.insert(node_rank, wire);
+        if connection.send(&resume_message).is_ok() {
+            self.neighbour_wires.insert(node_rank, connection);
         }
     }
 
@@ -291,10 +298,10 @@ impl GangNetwork {
     /// Sends queued messages until the sockets' buffers are full.
     fn send_queued(&mut self) {
         let protocol = &mut self.protocol;
-        self.neighbour_wires.retain(|node_rank, wire| {
-            while !wire.has_unsent_bytes() {
+        self.neighbour_wires.retain(|node_rank, connection| {
+            while !connection.has_unsent_bytes() {
                 let Some(message) = protocol.take_outgoing(*node_rank) else { break };
-                if wire.send(&message).is_err() {
+                if connection.send(&message).is_err() {
                     return false;
                 }
             }
@@ -354,8 +361,8 @@ mod tests {
     fn a_shim_reports_why_its_parent_is_unreachable() {
         let (shim_socket, agent_socket) = UnixStream::pair().unwrap();
         let mut network = GangNetwork::new((1, 2), None, None);
-        let mut agent_wire = FramedConnection::new(agent_socket).unwrap();
-        agent_wire
+        let mut agent_connection = FramedConnection::new(agent_socket).unwrap();
+        agent_connection
             .send(&ChannelMessage::ParentUnreachable(Some("connection refused".into())))
             .unwrap();
         network.unidentified_wires.push(FramedConnection::new(shim_socket).unwrap());

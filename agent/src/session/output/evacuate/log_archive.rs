@@ -23,6 +23,7 @@ pub(super) fn write_archive(logs: &AttemptLogs, output: &mut dyn Write) -> io::R
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         readers.push((name, logs.open(stream.writer, stream.kind).map_err(io::Error::other)?));
     }
+    // The node's findings about the attempt are not listed as a stream, but are archived like one.
     readers.extend(logs.open_findings().map(|reader| (FINDINGS_FILE.to_string(), reader)));
     let mut index = LogIndex::default();
     let mut entries = Vec::new();
@@ -47,6 +48,7 @@ pub(super) fn write_archive(logs: &AttemptLogs, output: &mut dyn Write) -> io::R
     for content_id in manifest.contents() {
         match reader_by_content.get(&content_id) {
             Some(reader) => drop(copy_stream(reader, output)?),
+            // The index is the only content that is not a stream.
             None => output.write_all(&index_bytes)?,
         }
     }
@@ -74,7 +76,7 @@ fn copy_stream(reader: &LogStreamReader, output: &mut dyn Write) -> io::Result<(
     }
 }
 
-/// The timestamps of a stream: each mark is its size at a point in time.
+/// The timestamps of a stream. Each is a *mark*: the stream's size at a point in time.
 fn read_marks(reader: &LogStreamReader) -> Vec<LogMark> {
     let timestamps = reader.timestamps();
     let marks = std::iter::successors(timestamps.mark_covering(0), |previous_mark| {

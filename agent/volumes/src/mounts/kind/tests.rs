@@ -1,5 +1,5 @@
-//! Tests the command lines of clients. Above all, a volume's settings may change the values of
-//! arguments, but never their number or the set of options.
+//! Tests the command lines of mount clients, the programs that mount volumes. Above all, a volume's
+//! settings may change the values of arguments, but never their number or the set of options.
 
 use super::*;
 use proptest::prelude::*;
@@ -72,11 +72,11 @@ fn mount_request(kind: &str, source: &str, options: &[(String, String)]) -> Moun
     }
 }
 
-/// The invocation of each client of the request's kind, with `/home` in place of the temporary
-/// directory.
+/// The invocation of each client of the request's kind. The random path of the temporary directory
+/// is replaced by `/home`, so that invocations can be compared.
 fn build_invocations(request: &MountRequest) -> Vec<Invocation> {
     let volume_dir = tempfile::tempdir().unwrap();
-    let cache_prefix = volume_dir.path().join("kept").display().to_string();
+    let cache_prefix = volume_dir.path().join("write-back").display().to_string();
     let request = MountRequest { cache_prefix, ..request.clone() };
     let volume = VolumeDirectory::new(volume_dir.path());
     let clients = find_kind(&request.spec.kind).unwrap().clients.iter();
@@ -143,6 +143,7 @@ fn find_client(kind: &str, program: &str) -> &'static MountClient {
 
 #[test]
 fn every_kind_with_a_client_has_a_valid_example() {
+    // A kind is node-wide if a mount client mounts it once for all jobs of a node.
     let node_wide_kinds: Vec<&str> =
         KINDS.iter().filter(|kind| kind.is_node_wide()).map(|kind| kind.name).collect();
     assert_eq!(node_wide_kinds, VALID_VOLUMES.iter().map(|(kind, ..)| *kind).collect::<Vec<_>>());
@@ -212,7 +213,7 @@ proptest! {
 #[test]
 fn a_gcs_secret_cannot_redirect_the_client() {
     let volume_dir = tempfile::tempdir().unwrap();
-    let cache_prefix = volume_dir.path().join("kept").display().to_string();
+    let cache_prefix = volume_dir.path().join("write-back").display().to_string();
     let external_account =
         r#"{"type": "external_account", "credential_source": {"file": "/etc/shadow"}}"#;
     let service_account =
@@ -269,7 +270,7 @@ fn credentials_cannot_inject_settings() {
     let volume_dir = tempfile::tempdir().unwrap();
     for kind in ["azure-blob", "azure-files", "cephfs", "s3", "smb"] {
         let (_, source, options) = VALID_VOLUMES.iter().find(|(name, ..)| *name == kind).unwrap();
-        let cache_prefix = volume_dir.path().join("kept").display().to_string();
+        let cache_prefix = volume_dir.path().join("write-back").display().to_string();
         let credentials = Some("a:b\ndomain=other".into());
         let request = MountRequest {
             cache_prefix,
@@ -310,7 +311,7 @@ fn s3fs_errors_from_a_proxy_name_the_proxy() {
 #[test]
 fn rclone_splits_each_file_that_exceeds_the_part_size() {
     let volume_dir = tempfile::tempdir().unwrap();
-    let cache_prefix = volume_dir.path().join("kept").display().to_string();
+    let cache_prefix = volume_dir.path().join("write-back").display().to_string();
     let options = to_owned_options(&[("part_size", "6MiB")]);
     let request = MountRequest { cache_prefix, ..mount_request("s3", "sets", &options) };
     let client = find_client("s3", rclone::PROGRAM);
@@ -348,6 +349,8 @@ fn bucket_options_reach_every_client_and_s3fs_keeps_its_default_retries() {
 fn an_old_rclone_is_refused_for_an_azure_key_with_a_custom_endpoint() {
     let endpoint_option =
         to_owned_options(&[("endpoint", "http://127.0.0.1:10000/devstoreaccount1")]);
+    // Returns an error if the version is refused, and otherwise its known defect, if any. A secret
+    // is either an account key in Base64, or a SAS token (`sv=...`).
     let check_version = |version: &str, secret: &str| {
         let request = mount_request("azure-blob", "devstoreaccount1/sets", &endpoint_option);
         let request = MountRequest { credentials: Some(secret.into()), ..request };
@@ -386,6 +389,7 @@ fn only_clients_that_read_their_key_again_are_reloaded() {
         }
         clients.join(" ")
     };
+    // The entries are `KIND/PROGRAM`. The kind `custom` has no fixed program.
     let always_reloadable = "custom/ s3/mount-s3 s3/rclone ssh/sshfs";
     assert_eq!(reloadable_clients(SAS_TOKEN, "a:b"), always_reloadable);
     assert_eq!(reloadable_clients("a:b", SAS_TOKEN), always_reloadable);

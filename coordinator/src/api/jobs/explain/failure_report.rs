@@ -52,6 +52,7 @@ impl FailedAttempt<'_> {
                 None => self.id.to_string(),
             },
             earlier_attempt: is_earlier_attempt.then_some(self.attempt),
+            // `NAME` is a placeholder for the report's text, if the owner is unknown.
             owner: owner.map_or_else(|| "NAME".to_string(), |owner| owner.name.to_string()),
             next: if self.is_moved_for_missing_path() {
                 NextAction::Move
@@ -61,8 +62,10 @@ impl FailedAttempt<'_> {
                 NextAction::Nothing
             },
             has_image: compiled.has_image(),
+            // The agent's version, if it is too old for the job's image.
             old_image_agent: self.old_agent_version(),
             pool_image: self.refused_pool_image(),
+            // The pool's restrictions on the networks that jobs may reach.
             networks: pool.and_then(|pool| pool.settings.networks.clone()),
             program: self.unstartable_program(),
             time_limit_ms: compiled.time_limit_ms,

@@ -35,9 +35,9 @@ impl Api {
         target.check_agent_supports_files(&view.state)?;
         let job = target.job();
         let required_role = view.role_for_files(&target_directory)?;
-        if let Some((id, (_, assignment))) = job.zip(target.node_and_assignment()) {
-            view.authorize_session(id)?;
-            self.audit_session(caller, id, assignment.task_index, Interaction::Exec).await?;
+        if let Some((job_id, (_, assignment))) = job.zip(target.node_and_assignment()) {
+            view.authorize_session(job_id)?;
+            self.audit_session(caller, job_id, assignment.task_index, Interaction::Exec).await?;
         }
         let (assignment, volume) = target.request_fields();
         let write_request = FileWriteWant {
@@ -50,8 +50,8 @@ impl Api {
         let agent_inputs: ResponseStream<MemberData> = match job {
             // The response stream rechecks authorization only while the client reads it, and a
             // client might send without reading. So the inputs need their own check.
-            Some(id) => {
-                let revocation = self.clone().until_session_revoked(caller.clone(), id);
+            Some(job_id) => {
+                let revocation = self.clone().until_session_revoked(caller.clone(), job_id);
                 Box::pin(agent_inputs.take_until(Box::pin(revocation)))
             }
             None => {
@@ -68,8 +68,8 @@ impl Api {
             _ => None,
         });
         Ok(match job {
-            Some(id) => self.while_session_allowed(caller, id, responses),
-            None => self.while_role_held(caller, None, required_role, responses),
+            Some(job_id) => self.while_session_allowed(caller, job_id, responses),
+            None => self.while_role_held(caller, /* job */ None, required_role, responses),
         })
     }
 }
@@ -85,5 +85,6 @@ fn wrap_upload_input(
         _ => 0,
     };
     let payload = Some(member_data::What::FileInput(input));
+    // File chunks have the same size limit as log chunks.
     (len <= LOG_READ_BYTES_MAX).then_some(Ok(MemberData { what: payload }))
 }

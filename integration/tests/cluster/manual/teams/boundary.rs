@@ -16,8 +16,8 @@ const FOREIGN_NAMES: [&str; 2] = ["speech", "ben"];
 ///
 /// `job` is a running job of Ben in `speech`, with code and outputs.
 pub(super) fn check_isolation(cluster: &Cluster, job: u64) {
-    // The user `guest` is the experiment's control. As a viewer of `speech`, the guest gets
-    // different answers than Ann does, which proves that a request names an existing object.
+    // The user `guest` serves as a cross-check. As a viewer of `speech`, the guest gets different
+    // answers than Ann does, which proves that a request names an existing object.
     cluster.yard(&["user", "add", "guest", "--workspace", "vision", "--role", "admin"]).run_ok();
     cluster.yard(&["user", "set", "guest", "--workspace", "speech", "--role", "viewer"]).run_ok();
     cluster.yard(&["user", "credential", "guest", "--file", "guest.credential"]).run_ok();
@@ -45,13 +45,21 @@ pub(super) fn check_isolation(cluster: &Cluster, job: u64) {
 async fn check_every_rpc(ann: &RawClient, guest: &RawClient, job: u64) {
     let response: v1::GetJobResponse =
         guest.call_and_decode("JobService/Get", v1::GetJobRequest { job_id: job }).await;
-    let code = response.code.expect("the job has code");
-    let missing_code = v1::CodeRef { tree: vec![7; code.tree.len()].into(), ..code.clone() };
-    let foreign_target = Target { workspace: "speech".into(), owner: "ben".into(), job, code };
-    let missing_target =
-        Target { workspace: "unknown".into(), owner: "zoe".into(), job: 9_999, code: missing_code };
+    let uploaded_code = response.code.expect("the job has code");
+    let nonexistent_code =
+        v1::CodeRef { tree: vec![7; uploaded_code.tree.len()].into(), ..uploaded_code.clone() };
+    let foreign_target =
+        Target { workspace: "speech".into(), owner: "ben".into(), job, code: uploaded_code };
+    let nonexistent_target = Target {
+        workspace: "unknown".into(),
+        owner: "zoe".into(),
+        job: 9_999,
+        code: nonexistent_code,
+    };
     let mut failures = Vec::new();
-    for (case, missing_case) in cases(&foreign_target).into_iter().zip(cases(&missing_target)) {
+    for (case, nonexistent_case) in
+        cases(&foreign_target).into_iter().zip(cases(&nonexistent_target))
+    {
         let Case { method, expected, request } = case;
         let outcome = ann.call(&method, request.clone()).await;
         let description = describe_outcome(&outcome);
@@ -62,12 +70,15 @@ async fn check_every_rpc(ann: &RawClient, guest: &RawClient, job: u64) {
             }
             ExpectedOutcome::Filtered => outcome.is_ok() && has_no_foreign_name,
             ExpectedOutcome::Unrelated => has_no_foreign_name,
+            // The call must fail exactly as if the target did not exist. With `Hidden`, a viewer of
+            // the target's workspace must also get a different answer.
             ExpectedOutcome::Hidden | ExpectedOutcome::HiddenWithoutViewerCheck => {
-                let description_if_missing =
-                    describe_outcome(&ann.call(&method, missing_case.request).await);
+                let description_if_nonexistent =
+                    describe_outcome(&ann.call(&method, nonexistent_case.request).await);
                 let description_for_viewer = describe_outcome(&guest.call(&method, request).await);
                 outcome.is_err()
-                    && normalize_target(&description) == normalize_target(&description_if_missing)
+                    && normalize_target(&description)
+                        == normalize_target(&description_if_nonexistent)
                     && (expected == ExpectedOutcome::HiddenWithoutViewerCheck
                         || description != description_for_viewer)
             }
@@ -124,7 +135,8 @@ async fn job_id_visibility(client: &RawClient, job: u64, blocked_job: u64) -> [b
     ]
 }
 
-/// Returns all job events that the coordinator has. Events from before its start may be missing.
+/// Returns all job events that the coordinator retains. It may lack events from before its last
+/// restart.
 async fn retained_events(client: &RawClient) -> Vec<v1::Event> {
     let watch_from = |from_index| v1::WatchJobsRequest { from_index, ..Default::default() };
     let first_response: v1::WatchResponse =
