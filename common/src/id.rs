@@ -1,4 +1,5 @@
-//! Typed ids. A dense id is a small integer that `State::apply` assigns and never reuses.
+//! Typed ids and counters. A dense id is a small integer that is assigned in ascending order;
+//! `State::apply` never reuses the ids of the objects that it creates.
 
 use minicbor::{Decode, Encode};
 use std::fmt;
@@ -113,7 +114,7 @@ dense_id!(/// A workspace: the tenant that owns jobs.
     WorkspaceId(u32));
 dense_id!(/// A named group of jobs in a workspace.
     ExperimentId(u32));
-dense_id!(/// An authenticated user.
+dense_id!(/// An authenticated user or service.
     PrincipalId(u32));
 dense_id!(/// Resources held by one attempt, or by the attempts of one chain in turn.
     AllocationId(u64));
@@ -122,7 +123,7 @@ dense_id!(/// A coordinator. The id is never reused after its removal.
 dense_id!(/// The interned resource request of a task. It is unrelated to a provider's machine
     /// type, which the glossary calls a shape.
     ShapeId(u32));
-dense_id!(/// A volume that is defined in a workspace; not one mount of it on a node.
+dense_id!(/// A volume of a workspace. The name comes from `yard mount`, which manages volumes.
     MountId(u32));
 dense_id!(/// A cluster's incarnation. Each restore from a backup starts a higher one.
     Incarnation(u32));

@@ -96,7 +96,8 @@ impl SharedPortal {
         let peer = identity.peer().clone();
         let is_same_cluster =
             identity.trust().fingerprint() == service_options.identity.trust().fingerprint();
-        // Unlike the service, a user may fetch the coordinator list, so reset `members_index`.
+        // The service sets `members_index` to the maximum, so that its client never fetches the
+        // coordinator list. A user is permitted to fetch that list, so reset the index.
         let client = Client::connect(&Options { identity, members_index: 0, ..service_options })
             .ok()
             .filter(|_| is_same_cluster);
@@ -107,8 +108,8 @@ impl SharedPortal {
     }
 }
 
-/// The authenticated user of a request, with a connection that uses their certificate. The name is
-/// unrelated to the `viewer` role: the user may have any role.
+/// The authenticated user who views a page or calls the REST API, whatever their role, with a
+/// connection that uses their certificate.
 pub(crate) struct Viewer {
     cluster: Cluster,
     pub(crate) app: Arc<App>,

@@ -65,7 +65,8 @@ mod tests {
     fn a_thousand_retries_do_not_overflow() {
         let mut backoff = Backoff::new(1, u64::MAX);
         for _ in 0..1_000 {
-            // The first step is 1 ms, and its half is 0, so only the first delay may be zero.
+            // An overflow would make the step zero. Only the first delay is exempt from the check,
+            // because its step is just 1 ms.
             assert!(backoff.next_delay(u64::MAX) > Duration::ZERO || backoff.retry_count() < 2);
         }
         assert_eq!(backoff.next_delay(u64::MAX).as_millis(), u128::from(u64::MAX));

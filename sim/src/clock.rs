@@ -59,8 +59,9 @@ impl Clock {
     /// The earliest true time at which the boot clock reads `reading_ms`.
     #[must_use]
     pub fn true_time_us(&self, reading_ms: u64) -> Micros {
-        let scaled_uptime = u128::from(reading_ms.saturating_sub(1_000)) * 1_000_000_000;
-        self.booted_at_us.saturating_add(scaled_uptime.div_ceil(self.rate_us_per_second()) as u64)
+        let elapsed_boot_ms = u128::from(reading_ms.saturating_sub(1_000));
+        let uptime_us = (elapsed_boot_ms * 1_000_000_000).div_ceil(self.rate_us_per_second());
+        self.booted_at_us.saturating_add(uptime_us as u64)
     }
 
     /// The wall clock in milliseconds since 1970.

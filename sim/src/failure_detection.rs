@@ -107,17 +107,17 @@ impl World {
         let held_lease = |node| leadership.reported_leases.get(&node).copied();
         let DetectorVerdict {
             commands,
-            nodes_deferred_by_eviction_limit: deferred_by_eviction_limit,
-            nodes_awaiting_arbiters: awaiting_arbiters,
-            arbiter_requests,
+            nodes_deferred_by_eviction_limit,
+            nodes_awaiting_arbiters,
+            arbiter_requests: promises_requested_of_arbiters,
             next_arbiter_set_command: arbiter_set_command,
             is_loss_imminent: _,
         } = leadership.detector.evaluate(&member.state, held_lease, local_now_ms);
-        leadership.requested_promises = arbiter_requests;
-        if !awaiting_arbiters.is_empty() {
+        leadership.requested_promises = promises_requested_of_arbiters;
+        if !nodes_awaiting_arbiters.is_empty() {
             self.record_coverage("loss waited for arbiters");
         }
-        if !deferred_by_eviction_limit.is_empty() {
+        if !nodes_deferred_by_eviction_limit.is_empty() {
             self.record_coverage("eviction limit held a node back");
         }
         for command in

@@ -35,7 +35,8 @@ pub(crate) const PMI_LINE_BYTES_MAX: usize = 4 * 1024;
 /// The maximum total size of the data that the ranks of a gang exchange through PMI or PMIx. Each
 /// rank contributes a few KiB.
 pub(crate) const PMI_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// The size limit for reading the file in which a shim records its steps.
+/// The size limit for reading the file in which a shim records its state changes, such as the
+/// starts and exits of tasks.
 pub(crate) const SHIM_RECORD_FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// The lower bound of an assignment's default limit on processes and threads (`pids.max`).
 pub(crate) const ASSIGNMENT_PIDS_MIN: u32 = 1_024;

@@ -52,7 +52,7 @@ const ADOPTED_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const IDLE_INTERVAL: Duration = Duration::from_secs(3_600);
 /// How long the server may take to start before a problem is reported.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
-/// The shortest delay before an exited server is restarted.
+/// The first backoff step before an exited server is restarted. Jitter may halve the delay.
 const SERVER_RESTART_DELAY_MS_MIN: u64 = 500;
 /// The longest delay before an exited server is restarted.
 const SERVER_RESTART_DELAY_MS_MAX: u64 = 60_000;
@@ -158,9 +158,9 @@ pub(crate) fn health_conditions(
     statuses: &[v1::ServedDirectory],
 ) -> impl Iterator<Item = v1::HealthCondition> {
     let kind = ConditionKind::Volume;
+    let is_starting = |status: &v1::ServedDirectory| status.starts;
     let failed_exports =
-        // `starts` is true while the export is still starting.
-        statuses.iter().filter(|status| !status.problem.is_empty() && !status.starts);
+        statuses.iter().filter(move |status| !status.problem.is_empty() && !is_starting(status));
     failed_exports.map(move |status| v1::HealthCondition {
         kind: v1::ConditionKind::from(kind).into(),
         // `bars` (as in "to bar") is the kind of work that the condition blocks.
@@ -285,6 +285,8 @@ impl Supervisor {
                     } else if delay < CHECK_INTERVAL {
                         2 * delay
                     } else {
+                        // The delay is already long, as after the steady state. An export is
+                        // starting, so return to frequent checks.
                         FIRST_CHECK_DELAY
                     }
                 }
@@ -375,6 +377,7 @@ impl Supervisor {
             .zip(&states)
             .map(|(export, state)| self.export_status(export, state))
             .collect();
+        // `starts` is true while an export is still starting.
         let are_all_settled = statuses.iter().all(|status| !status.starts);
         self.publish_statuses(statuses);
         are_all_settled

@@ -83,8 +83,8 @@ impl GpuProbe {
             .map(|device| GpuReading::healthy(&device.uuid, device.memory.0))
             .collect();
         let scan = GpuScan { devices, readings, ..GpuScan::default() };
-        let round = ProbeResult { round_number: 1, detection: GpuDetection::Fake, scan };
-        let (_, result_rx) = watch::channel(Arc::new(round));
+        let result = ProbeResult { round_number: 1, detection: GpuDetection::Fake, scan };
+        let (_, result_rx) = watch::channel(Arc::new(result));
         let step_tracker = Arc::default();
         let stop_flag = Arc::default();
         let nvml_unload_flag = NvmlUnloadFlag::default();
@@ -145,10 +145,10 @@ impl GpuProbe {
 
     /// The result of the last round. If the running round hangs, the result shows that hang.
     pub(crate) fn latest_result(&self) -> Arc<ProbeResult> {
-        let last_round = self.result_rx.borrow().clone();
+        let last_result = self.result_rx.borrow().clone();
         match self.step_tracker.hung_step(self.hang_timeout) {
-            None => last_round,
-            Some(hung_gpu) => Arc::new(with_hang_marked(&last_round, hung_gpu.as_deref())),
+            None => last_result,
+            Some(hung_gpu) => Arc::new(with_hang_marked(&last_result, hung_gpu.as_deref())),
         }
     }
 
@@ -215,7 +215,7 @@ pub(crate) struct ProbeClient {
 
 impl ProbeClient {
     /// Requests a round and returns its result. The round starts after this call. If the probe
-    /// hangs, returns the last round with that hang marked.
+    /// hangs, returns the last result with that hang marked.
     pub(crate) async fn run_fresh_round(&mut self) -> Arc<ProbeResult> {
         let Some(request_tx) = &self.request_tx else { return self.result_rx.borrow().clone() };
         // A round that is already running started before this call, so the one after it is
@@ -224,15 +224,15 @@ impl ProbeClient {
             self.result_rx.borrow().round_number + 1 + u64::from(self.is_round_running());
         loop {
             let _ = request_tx.try_send(());
-            let last_round = self.result_rx.borrow_and_update().clone();
-            if last_round.round_number >= required_round_number {
-                return last_round;
+            let last_result = self.result_rx.borrow_and_update().clone();
+            if last_result.round_number >= required_round_number {
+                return last_result;
             }
             if let Some(hung_gpu) = self.step_tracker.hung_step(self.hang_timeout) {
-                return Arc::new(with_hang_marked(&last_round, hung_gpu.as_deref()));
+                return Arc::new(with_hang_marked(&last_result, hung_gpu.as_deref()));
             }
             if let Ok(Err(_)) = timeout(HANG_CHECK_INTERVAL, self.result_rx.changed()).await {
-                return last_round;
+                return last_result;
             }
         }
     }
@@ -243,23 +243,23 @@ impl ProbeClient {
     }
 }
 
-/// Returns the last round with `hung_gpu` marked as hung. If `hung_gpu` is `None`, NVML hangs
+/// Returns the last result with `hung_gpu` marked as hung. If `hung_gpu` is `None`, NVML hangs
 /// outside the query of any GPU, and the whole round is marked as timed out.
-fn with_hang_marked(last_round: &ProbeResult, hung_gpu: Option<&str>) -> ProbeResult {
-    let mut round = last_round.clone();
+fn with_hang_marked(last_result: &ProbeResult, hung_gpu: Option<&str>) -> ProbeResult {
+    let mut result = last_result.clone();
     match hung_gpu {
         Some(uuid) => {
-            round.scan.readings.retain(|reading| reading.uuid != uuid);
+            result.scan.readings.retain(|reading| reading.uuid != uuid);
             let hung_reading =
                 GpuReading { response: DriverResponse::Hung, ..GpuReading::healthy(uuid, 0) };
-            round.scan.readings.push(hung_reading);
+            result.scan.readings.push(hung_reading);
         }
         None => {
-            round.scan.readings.clear();
-            round.detection = GpuDetection::TimedOut;
+            result.scan.readings.clear();
+            result.detection = GpuDetection::TimedOut;
         }
     }
-    round
+    result
 }
 
 /// The NVML library while it is loaded.
@@ -280,7 +280,7 @@ fn run_probe_loop(
 ) {
     let mut library: Option<LoadedLibrary> = None;
     let mut scan_cache = ScanCache::default();
-    let mut uvm = UvmDevice::default();
+    let mut unified_memory_device = UvmDevice::default();
     let mut round_number = 0;
     while !stop_flag.load(Ordering::Relaxed) {
         step_tracker.begin_step(None);
@@ -288,7 +288,7 @@ fn run_probe_loop(
             run_round(options, job_processes, &mut library, &mut scan_cache, step_tracker);
         if !scan.devices.is_empty() {
             step_tracker.begin_step(None);
-            scan.unusable_reason = uvm.ensure_present(options);
+            scan.unusable_reason = unified_memory_device.ensure_present(options);
         }
         if scan.unusable_reason.is_some() {
             scan.devices.iter_mut().for_each(|device| device.healthy = false);
@@ -363,20 +363,20 @@ mod tests {
         step_tracker.begin_step(Some(&"b".to_string()));
         assert_eq!(step_tracker.hung_step(Duration::ZERO), Some(Some("b".into())));
         assert_eq!(step_tracker.hung_step(Duration::from_secs(3_600)), None);
-        let round = with_hang_marked(&round_with_healthy_gpus(&["a", "b"]), Some("b"));
-        let responses: Vec<_> = round
+        let result = with_hang_marked(&round_with_healthy_gpus(&["a", "b"]), Some("b"));
+        let responses: Vec<_> = result
             .scan
             .readings
             .iter()
             .map(|reading| (&*reading.uuid, reading.response.clone()))
             .collect();
         assert_eq!(responses, [("a", DriverResponse::Success), ("b", DriverResponse::Hung)]);
-        assert_eq!(round.detection, GpuDetection::Nvml);
+        assert_eq!(result.detection, GpuDetection::Nvml);
     }
 
     #[test]
     fn a_hang_outside_a_gpu_query_clears_all_readings() {
-        let round = with_hang_marked(&round_with_healthy_gpus(&["a", "b"]), None);
-        assert_eq!((round.detection, round.scan.readings.len()), (GpuDetection::TimedOut, 0));
+        let result = with_hang_marked(&round_with_healthy_gpus(&["a", "b"]), None);
+        assert_eq!((result.detection, result.scan.readings.len()), (GpuDetection::TimedOut, 0));
     }
 }

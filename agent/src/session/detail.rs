@@ -6,7 +6,7 @@ use thiserror::Error;
 use yard_agent_base::cgroup::GrantedGpu;
 use yard_agent_shim::launch::{Assignment, DisplayIndexRange, GangNode, TaskParams};
 use yard_common::ExitCause;
-use yard_common::egress::Policy;
+use yard_common::egress::Policy as EgressPolicy;
 use yard_common::gpu::GPU_PARTS;
 use yard_common::id::{AllocationId, FeatureLevel, JobId, NodeId, TaskRange};
 use yard_common::limits::{
@@ -90,7 +90,7 @@ pub(crate) fn to_assignment(detail: Detail, inventory: &Inventory) -> Result<Ass
         time_limit_ms: detail.time_limit_ms,
         egress_policy_and_gang_addresses: detail
             .egress
-            .map(|egress| (Policy { allow: egress.allow, deny: egress.deny }, egress.gang)),
+            .map(|egress| (EgressPolicy { allow: egress.allow, deny: egress.deny }, egress.gang)),
         gpu_parts: u16::try_from(detail.gpu_parts_each).unwrap_or(GPU_PARTS).min(GPU_PARTS),
         job_name: validate_name("job_name", detail.job_name)?,
         workspace: validate_name("workspace", detail.workspace)?,
@@ -203,18 +203,18 @@ fn common_last_exit_cause(tasks: &[DetailTask]) -> Result<Option<ExitCause>> {
 /// The ranges of tasks whose user-visible index differs from their position in the array. The
 /// difference is constant within a range.
 fn display_index_runs(tasks: &[DetailTask]) -> Result<Vec<DisplayIndexRange>> {
-    let mut runs = Vec::new();
+    let mut display_ranges = Vec::new();
     for task in tasks {
         let range = parse_task_range(task)?;
         // `shown_first` is the user-visible index of the range's first task.
         if task.shown_first != range.first {
-            runs.push(DisplayIndexRange {
+            display_ranges.push(DisplayIndexRange {
                 positions: range,
                 first_display_index: task.shown_first,
             });
         }
     }
-    Ok(runs)
+    Ok(display_ranges)
 }
 
 fn parse_task_range(task: &DetailTask) -> Result<TaskRange> {
@@ -231,6 +231,7 @@ fn parse_task_params(tasks: Vec<DetailTask>) -> Result<Vec<TaskParams>> {
         check_limit("parameters", task.parameters.len(), SPEC_ENTRIES_MAX)?;
         let range = parse_task_range(&task)?;
         let pairs = task.parameters.into_iter().map(|param| (param.key, param.value)).collect();
+        // A range that has parameters consists of a single task.
         task_params.push(TaskParams { task: range.first, params: pairs });
     }
     Ok(task_params)

@@ -1,4 +1,7 @@
 //! Every way in which ranks exit is reported exactly.
+//!
+//! The number that `run_to_exit`, `start_assignment`, `desired_entry` and `assignment_id` take
+//! first is an allocation id. The suffix `_as_root` marks a test that must run as root.
 
 use crate::machine::harness::{
     FIRST_TASK, JOB_ID, TestNode, assignment_from_yaml, assignment_id, desired_entry, is_alive,

@@ -31,7 +31,7 @@ const REPEATED_DECISION_BACKOFF: Backoff = Backoff::new(200, 30_000);
 /// Delays before the next round after a panic of the autoscaler: from a second to a minute.
 const PANIC_BACKOFF: Backoff = Backoff::new(1_000, 60_000);
 
-/// One decision of the autoscaler.
+/// One command or order request from the autoscaler's [`Decisions`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Decision {
     Command(ProvisionCommand),
@@ -93,12 +93,12 @@ async fn autoscale(member: &Member) {
         member.counters.provisioning.count_round(run_time);
         // Add a millisecond, since the cluster time is rounded down.
         let time_until =
-            |next_at_ms: u64| Duration::from_millis(next_at_ms.saturating_sub(now_ms) + 1);
-        let next_round_at = decisions
+            |wake_at_ms: u64| Duration::from_millis(wake_at_ms.saturating_sub(now_ms) + 1);
+        let autoscaler_wake_at = decisions
             .wake_at_ms
-            .and_then(|next_at_ms| started_at.checked_add(time_until(next_at_ms)));
+            .and_then(|wake_at_ms| started_at.checked_add(time_until(wake_at_ms)));
         propose_ready_decisions(member, &state, decisions, &mut delays).await;
-        let wake_at = next_round_at.into_iter().chain(delays.earliest_expiry()).min();
+        let wake_at = autoscaler_wake_at.into_iter().chain(delays.earliest_expiry()).min();
         sleep_until(started_at + run_time + PAUSE_MIN.max(run_time * PAUSE_FACTOR)).await;
         tokio::select! {
             Ok(()) = applied_index_rx.changed() => {}
@@ -109,6 +109,7 @@ async fn autoscale(member: &Member) {
     }
 }
 
+/// Proposes the decisions that `delays` does not postpone, and updates `delays`.
 async fn propose_ready_decisions(
     member: &Member,
     state: &State,

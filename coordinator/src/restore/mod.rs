@@ -66,7 +66,8 @@ pub struct RestoreOutcome {
     pub member: MemberId,
     /// The stored data that was restored, and the data that is missing.
     pub report: Report,
-    /// Jobs that are newer than the backup, and whose copies were recovered from a directory.
+    /// Jobs that are newer than the backup, and whose stored outputs or logs were recovered from a
+    /// previous data directory.
     pub newer_jobs: BTreeSet<JobId>,
 }
 
@@ -79,7 +80,7 @@ pub enum RestoreError {
     /// The data directory, or the staging directory next to it, cannot be used.
     #[error(transparent)]
     AtomicDir(#[from] AtomicDirError),
-    /// A directory in `copy_source_dirs` does not belong to this cluster.
+    /// A directory in `previous_data_dirs` does not belong to this cluster.
     #[error("{} is not the data directory of a coordinator of cluster {}", .0.display(), .1)]
     OtherCluster(PathBuf, ClusterId),
     /// The address is not `host:port`.
@@ -211,9 +212,9 @@ pub async fn restore(
 /// Whether a directory has any of the subdirectories in which a coordinator stores files.
 #[must_use]
 pub fn is_data_directory(directory: &Path) -> bool {
-    let DataDir { raft_storage: data, bundles, outputs, log_replicas, attempts, .. } =
+    let DataDir { raft_storage, bundles, outputs, log_replicas, attempts, .. } =
         DataDir::new(directory);
-    [data, bundles, outputs, log_replicas, attempts].iter().any(|path| path.is_dir())
+    [raft_storage, bundles, outputs, log_replicas, attempts].iter().any(|path| path.is_dir())
 }
 
 /// Fills the staging directory, which then becomes the data directory.
@@ -228,11 +229,11 @@ async fn populate_data_dir(
     let RestoreContents { head, authority, state, state_bytes, source, .. } = backup;
     let dir = &DataDir::new(staging_dir);
     let cluster = head.cluster;
-    let next_job_id = bootstrap(dir, options, params, (&authority, state_bytes), env).await?;
+    let first_new_job_id = bootstrap(dir, options, params, (&authority, state_bytes), env).await?;
     let source_dir =
         if let RestoreSource::Directory(source_dir) = &source { Some(source_dir) } else { None };
     let sources = source_dir.into_iter().chain(&options.copy_source_dirs);
-    let lost_jobs = LostJobs::after_restore(state.jobs.next_id()..next_job_id, sources);
+    let lost_jobs = LostJobs::after_restore(state.jobs.next_id()..first_new_job_id, sources);
     lost_jobs.write(staging_dir)?;
     // Restore the stored files last, so that they cannot take the disk space that the log needs.
     let target = stored::Target { dir, env, state: &state, lost_jobs: &lost_jobs };

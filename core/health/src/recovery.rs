@@ -84,11 +84,12 @@ pub fn driver_reported_fault(reading: &GpuReading) -> Option<String> {
 /// Whether a condition calls for a reset of its GPU at the node's wall time `wall_ms`.
 #[must_use]
 pub fn needs_reset(condition: &Condition, wall_ms: u64) -> bool {
-    // Memory errors come in bursts, so the reset is delayed until further errors have occurred.
+    // Memory errors come in bursts, so wait a minute: one reset then covers the whole burst.
     const RESET_DELAY_MS: u64 = 60_000;
     match condition.kind {
         ConditionKind::GpuResetDue => condition.since_wall_ms + RESET_DELAY_MS <= wall_ms,
         ConditionKind::GpuFault => !condition.persists_until_reboot,
+        // No other condition calls for a reset. See `ConditionKind` for their meanings.
         ConditionKind::GpuGone
         | ConditionKind::GpuUnresponsive
         | ConditionKind::GpuMemory

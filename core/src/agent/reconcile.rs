@@ -15,7 +15,7 @@ use yard_common::id::{AttemptNumber, JobId, TaskRange};
 use yard_common::state::AssignmentState;
 
 impl Agent {
-    /// Applies a desired set, unless its fence is not above that of the last accepted one.
+    /// Applies a desired set, but only if its fence is higher than that of the last accepted one.
     pub(super) fn reconcile(&mut self, desired: DesiredSet, effects: &mut Effects) {
         if desired.fence <= self.persistent.fence && !mutant!("fence_ignored") {
             return;
@@ -48,7 +48,8 @@ impl Agent {
                     // had a record on this node and may have started. Treat it as lost, so that it
                     // never starts twice.
                     record.instruction = ShimInstruction::Start;
-                    record.started_count = record.effective_len;
+                    let unrecalled_task_count = record.effective_len;
+                    record.started_count = unrecalled_task_count;
                     record.stop_immediately(ExitCause::Lost(LostReason::Unknown), now_ms);
                 }
                 DesiredPhase::Stop { cause, grace_ms } => {
@@ -72,6 +73,7 @@ impl Agent {
             .records
             .values()
             .filter(|record| record.is_unfinished() && record.stop.is_none());
+        // A link is a range of consecutive tasks of a chain that have the same attempt number.
         let mut links: Vec<(JobId, TaskRange, AttemptNumber, AssignmentId)> = active_records
             .flat_map(|record| {
                 let Chain(remaining_links) = record.remaining_tasks();
@@ -111,13 +113,15 @@ fn update_record(
         // The id now names different work, so stop the work that runs under it.
         return stop_undesired(record, now_ms, effects);
     }
-    let startable_tasks = assignment.startable_task_count;
-    if startable_tasks < record.effective_len
-        && startable_tasks < record.assignment.startable_task_count
+    let startable_count = assignment.startable_task_count;
+    let unrecalled_task_count = record.effective_len;
+    if startable_count < unrecalled_task_count
+        && startable_count < record.assignment.startable_task_count
         && record.instruction == ShimInstruction::Start
     {
+        // Recall the last tasks of the chain: the shim must no longer start them.
         effects
-            .instruct_shim(record.id(), Action::Truncate { id: record.id(), len: startable_tasks });
+            .instruct_shim(record.id(), Action::Truncate { id: record.id(), len: startable_count });
     }
     record.assignment = assignment;
     let DesiredPhase::Stop { cause, grace_ms } = record.assignment.phase else { return };

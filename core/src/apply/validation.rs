@@ -25,7 +25,7 @@ pub(super) fn limit_reached(detail: Detail, limit: u64) -> Rejection {
     Rejection::LimitReached { detail, limit }
 }
 
-/// Checks that `min <= value <= max`. The bound `KeyPart` lets the rejection quote the three
+/// Checks that `min <= value <= max`. The trait `KeyPart` lets the rejection quote the three
 /// values.
 pub(super) fn check_range<T: Ord + detail::KeyPart>(
     field: &str,
@@ -61,8 +61,8 @@ pub(super) fn check_max_bytes(field: &str, text: &[u8], bytes_max: usize) -> Res
 }
 
 /// Checks that a name is valid at a feature level. Underscores are allowed from the level
-/// `NODE_FAULTS` on, which also relaxed the rules for names. The rejection does not quote an
-/// invalid name, which may contain anything.
+/// `NODE_FAULTS` on: that level introduced them, among its other changes. The rejection does not
+/// quote an invalid name, which may contain anything.
 pub(super) fn check_name(level: FeatureLevel, field: &str, name: &str) -> Result<(), Rejection> {
     if level < feature::NODE_FAULTS {
         return check_legacy_name(field, name);
@@ -80,6 +80,7 @@ pub(super) fn check_legacy_name(field: &str, name: &str) -> Result<(), Rejection
     if is_name_without_underscore(name) {
         return Ok(());
     }
+    // A "plain" name is one without underscores.
     let problem = detail::invalid_plain_name(NAME_BYTES_MAX);
     Err(Rejection::invalid(field, problem))
 }

@@ -164,13 +164,14 @@ pub enum LeaseVote {
     /// The coordinator has promised not to renew the lease.
     #[n(0)]
     Promised(#[n(0)] Promise),
-    /// The coordinator has not promised, since it may have seen the node too recently.
+    /// The coordinator cannot promise yet, usually because the lease may still be valid.
     #[n(1)]
     NotPromised {
         /// The node.
         #[n(0)]
         node: NodeId,
-        /// The time since the node was last seen, minus the allowance for its heartbeat interval.
+        /// The time since the node's last heartbeat, minus the extra grace period that a node with
+        /// a long heartbeat interval gets.
         #[n(1)]
         heartbeat_age_ms: u64,
     },

@@ -3,7 +3,7 @@
 //! Invariant of [`LeaseTimes`]: even if a coordinator's clock runs fast by [`DRIFT_PPM`] (`e`) and
 //! the holder's runs slow by as much, the coordinator's wait outlasts the lease and the time to
 //! kill the ranks: `wait / (1 + e) >= lease / (1 - e) + kill`. The constructor checks this in exact
-//! integers.
+//! integers. The wait is `lease + kill` plus the *clock slack*, which is `3e * lease`.
 
 use super::membership::Membership;
 use crate::limits::{
@@ -175,7 +175,7 @@ impl LeaseTimes {
         single_voter_fence_ms: u64,
         tolerant_self_kill_ms: u64,
     ) -> Result<Self, LeaseTimesError> {
-        // Each check has a field's name, its value and its minimum.
+        // Each check has the name that error messages use for a field, its value and its minimum.
         let checks = [
             ("fenced_ms", fence_ms, self.lease_ms),
             ("fenced_alone_ms", single_voter_fence_ms, fence_ms),
@@ -213,8 +213,8 @@ impl LeaseTimes {
         self.fence_ms.min(FENCE_MS_DEFAULT) / 12
     }
 
-    /// The time from a won poll to the deadline of this kind. `None` if polls do not extend that
-    /// deadline.
+    /// The time from a poll in which more than half of the node's arbiters vouched for it to the
+    /// deadline of this kind. `None` if polls do not extend that deadline.
     #[must_use]
     pub fn timeout_after_poll_ms(&self, kind: DeadlineKind) -> Option<u64> {
         match kind {

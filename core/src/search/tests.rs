@@ -156,7 +156,7 @@ fn a_trial_can_be_stopped_only_at_its_highest_rung_and_only_if_unfinished() {
 fn completed_trials_rank_first_then_stopped_then_failed_ones() {
     let objective = default_objective();
     let mut search = search_with_trials(7);
-    let outcomes = [
+    let statuses_steps_and_values = [
         (Failed, 9, 0.0),
         (Completed, 9, f64::NAN),
         (Stopped, 1, 0.1),
@@ -164,7 +164,7 @@ fn completed_trials_rank_first_then_stopped_then_failed_ones() {
         (Completed, 9, 0.9),
         (Completed, 3, 0.8),
     ];
-    for (task, (status, step, value)) in (0..).zip(outcomes) {
+    for (task, (status, step, value)) in (0..).zip(statuses_steps_and_values) {
         search.record_report(&objective, task, &first_report(&objective, step, value));
         search.trials.get_mut(&task).unwrap().status = status;
     }

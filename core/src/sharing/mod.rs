@@ -77,7 +77,8 @@ pub enum SharingCommand {
     /// warning. `None` clears the mark.
     #[n(4)]
     MarkIdle(#[n(0)] AllocationId, #[n(1)] Option<u64>),
-    /// Stops an attempt that is marked idle, and holds its job as `yard hold` does.
+    /// Stops an attempt that is marked idle, and prevents its job from starting again, as `yard
+    /// hold` does.
     #[n(5)]
     StopIdle(#[n(0)] AllocationId),
 }

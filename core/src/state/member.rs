@@ -2,8 +2,7 @@
 //!
 //! The actual voters are in the Raft log and in `State::membership`. These records describe the
 //! desired membership: the leader adds joined coordinators as learners, promotes them to voters,
-//! and removes those that are marked for removal. As in Raft, the identifiers call a coordinator a
-//! *member*.
+//! and removes those that are marked for removal. *Member* is Raft's term for a coordinator.
 
 use minicbor::{Decode, Encode};
 use yard_common::id::TokenId;

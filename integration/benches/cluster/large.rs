@@ -33,7 +33,7 @@ pub(crate) fn run(job_count: usize) {
 }
 
 /// Submits a job with `arguments`, and times `yard logs --follow` on all its ranks.
-fn measure_follow(name: &str, node_count: u16, arguments: &str, expected_bytes: u64) {
+fn measure_follow(metric_prefix: &str, node_count: u16, arguments: &str, expected_bytes: u64) {
     let cluster = BenchCluster::start(node_count);
     let started_at = Instant::now();
     cluster.yard(&["submit"].into_iter().chain(arguments.split(' ')).collect::<Vec<_>>());
@@ -42,14 +42,14 @@ fn measure_follow(name: &str, node_count: u16, arguments: &str, expected_bytes: 
     let received_bytes =
         std::io::copy(logs_process.stdout.as_mut().expect("a pipe"), &mut std::io::sink());
     assert!(logs_process.wait().is_ok_and(|status| status.success()));
-    print_elapsed(&format!("{name}_followed"), started_at);
+    print_elapsed(&format!("{metric_prefix}_followed"), started_at);
     println!(
-        "{name}_received {} of_{expected_bytes}_bytes",
+        "{metric_prefix}_received {} of_{expected_bytes}_bytes",
         received_bytes.expect("the pipe works")
     );
     for daemon in ["coordinator", "n1"] {
         println!(
-            "{name}_{daemon}_peak_memory {} MiB",
+            "{metric_prefix}_{daemon}_peak_memory {} MiB",
             peak_resident_kib(cluster.pid(daemon)) >> 10
         );
     }
@@ -69,8 +69,8 @@ async fn measure_many_jobs(job_count: usize) {
         request.clone(),
         longest_submit_ms.clone(),
     ));
-    // Prints an operation's duration, and the longest submit that the probe has seen since the last
-    // report.
+    // Prints an operation's duration. A second later, prints and resets the longest submit latency
+    // that the probe has measured.
     let print_timings = async |name: &str, started_at| {
         print_elapsed(name, started_at);
         tokio::time::sleep(Duration::from_secs(1)).await;

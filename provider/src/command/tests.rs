@@ -32,7 +32,10 @@ async fn invalid_output_is_a_transient_error_and_never_means_a_missing_vm() {
         (script_driver(&format!("{print_not_found}; kill -9 $$")), "SIGKILL"),
         (script_driver(&format!("echo starting; {print_not_found}")), "logs to stderr"),
         (script_driver(&format!("{print_not_found}; {print_not_found}")), "trailing characters"),
-        (script_driver(&print_not_found.replace('1', "2")), "its version is 2"),
+        (
+            script_driver(&print_not_found.replace(r#""version": 1"#, r#""version": 2"#)),
+            "its version is 2",
+        ),
         (script_driver(r#"echo '{"version": 1}'"#), "either `result` or `error`"),
         (script_driver(r#"echo '{"version":1,"error":{"kind":"gone","message":""}}'"#), "`gone`"),
         (script_driver("exec cat /dev/zero"), "larger than 4 MiB"),
@@ -60,10 +63,10 @@ async fn driver_returns_the_results_and_errors_of_the_program() {
     let error = ProviderError { kind: ProviderFailureKind::Quota, message: "m".into() };
     assert_eq!(over_quota_driver.delete(&vm_key()).await, Err(error));
     let resources =
-        driver_with_result(r#"{"cpus": 2, "memory_mib": 1}"#).describe("s").await.unwrap();
+        driver_with_result(r#"{"cpus": 2, "memory_mib": 1}"#).describe("shape").await.unwrap();
     assert_eq!((resources.amounts.cpu_milli, resources.amounts.memory_bytes), (2_000, 1 << 20));
     let error =
-        driver_with_result(r#"{"cpus": 0, "memory_mib": 1}"#).describe("s").await.unwrap_err();
+        driver_with_result(r#"{"cpus": 0, "memory_mib": 1}"#).describe("shape").await.unwrap_err();
     assert!(error.message.contains("`cpus` is 0"), "{}", error.message);
 }
 

@@ -51,9 +51,9 @@ pub fn build_manifest(
             };
             if entries.len() >= entries_max {
                 let root = root.display();
-                return Err(ArchiveError::TooMuch(format!(
-                    "{root}: more than {entries_max} files"
-                )));
+                let too_many_entries_error =
+                    ArchiveError::TooMuch(format!("{root}: more than {entries_max} files"));
+                return Err(too_many_entries_error);
             }
             let relative_path = path.strip_prefix(root).unwrap_or(&path);
             entries.push(Entry { path: relative_path.as_os_str().as_bytes().to_vec(), kind });

@@ -2,8 +2,9 @@
 //! user or infrastructure, and fails only when it has none. The faults are counted from the ends of
 //! the task's attempts. Part of guarantee P9 (see the parent module).
 //!
-//! A user fault may cost no retry if it ends the first attempt after an elastic gang has grown, and
-//! the first node to fail had a new assignment.
+//! One kind of user fault is excusable, so the cluster need not charge it to the budget: it ends
+//! the first attempt after an elastic gang has grown, and the first node to fail had a new
+//! assignment.
 
 use super::{ApplyStep, Invariant, Observation};
 use crate::ground_truth::GroundTruth;
@@ -126,15 +127,11 @@ impl RetriesWithinBudget {
         let Some(job) = step.state.jobs.get(task.job) else { return Ok(()) };
         let Some(history) = self.histories.get(&task) else { return Ok(()) };
         let TaskHistory {
-            user_fault_count: user_faults,
-            growth_fault_count: growth_faults,
-            infra_fault_count: infra_faults,
-            last_fault,
-            ..
+            user_fault_count, growth_fault_count, infra_fault_count, last_fault, ..
         } = *history;
         let (fault_count, excusable_count, budget) = match last_fault {
-            Some(Fault::User) => (user_faults, growth_faults, job.compiled.retry.user),
-            Some(Fault::Infra) => (infra_faults, 0, job.compiled.retry.infra),
+            Some(Fault::User) => (user_fault_count, growth_fault_count, job.compiled.retry.user),
+            Some(Fault::Infra) => (infra_fault_count, 0, job.compiled.retry.infra),
             Some(Fault::None | Fault::Reclaim | Fault::Request) | None => return Ok(()),
         };
         let is_retried = matches!(state, TaskState::Queued | TaskState::Backoff);
@@ -148,8 +145,8 @@ impl RetriesWithinBudget {
             || (has_failed && fault_count <= budget)
         {
             return Err(format!(
-                "{task} is {state} after {user_faults} user faults ({growth_faults} on nodes that \
-                 it had just grown onto) and {infra_faults} infrastructure faults"
+                "{task} is {state} after {user_fault_count} user faults ({growth_fault_count} on \
+                 nodes that it had just grown onto) and {infra_fault_count} infrastructure faults"
             ));
         }
         Ok(())
@@ -164,6 +161,7 @@ fn has_new_assignment(
     old_allocation: AllocationId,
     new_allocation: AllocationId,
 ) -> bool {
+    // Every assignment has an entry in this map, even one without GPUs.
     let has_assignment =
         |allocation, group| truth.gpu_grants.contains_key(&(allocation, group, machine_index));
     (0..=u8::MAX).any(|group| {

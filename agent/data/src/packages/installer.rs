@@ -1,5 +1,6 @@
 //! Builds and runs the commands that install packages: uv if the node has it, otherwise pip, and
-//! conda for conda environment files.
+//! conda for conda environment files. Comments call these programs *installers*; the type
+//! [`Installer`] drives one of them.
 
 use super::index::{self, Variables};
 use super::overlay::{self, LocalProject};
@@ -59,7 +60,7 @@ const REMOVED_VARIABLES: [&str; 8] = [
 const INSTALLER_VARIABLE_PREFIXES: [&str; 6] =
     ["PIP_", "UV_", "CONDA_CHANNEL", "CONDA_OVERRIDE_", "CONDA_SUBDIR", "MAMBA_CHANNEL"];
 
-/// The tool that creates environments on this node.
+/// The installer program that creates environments on this node.
 pub(super) enum Tool {
     /// The path of uv, and the interpreter to use.
     Uv(PathBuf, Python),
@@ -207,9 +208,9 @@ impl<'a> Installer<'a> {
         {
             return Ok(None);
         }
-        let build_command = || self.install_command(dirs, installed_packages);
+        let make_command = || self.install_command(dirs, installed_packages);
         let (output, warning) =
-            self.run_install(&self.packages.requirement_lines, dirs, build_command)?;
+            self.run_install(&self.packages.requirement_lines, dirs, make_command)?;
         // Installers only warn about an unknown extra. Fail instead, or the job would run without
         // the extra's packages.
         let mut extras = self
@@ -240,7 +241,7 @@ impl<'a> Installer<'a> {
             self.packages.index_lines.iter().cloned().chain(project_lines).collect();
         let installed_packages =
             overlay::installed_distributions(&dirs.cache_entry.join(ENVIRONMENT_DIRECTORY));
-        let build_command = || {
+        let make_command = || {
             let mut command = self.pip_command("install", dirs, &installed_packages);
             command.args(["--no-deps", "-r", REQUIREMENTS_FILE, "--prefix"]).arg(prefix);
             command.args(self.builds_without_isolation().then_some("--no-build-isolation"));
@@ -250,7 +251,7 @@ impl<'a> Installer<'a> {
             command.args(pip_flags.into_iter().filter(|_| !self.is_uv()));
             command
         };
-        let (_output, warning) = self.run_install(&lines, dirs, build_command)?;
+        let (_output, warning) = self.run_install(&lines, dirs, make_command)?;
         Ok(warning)
     }
 
@@ -308,7 +309,8 @@ impl<'a> Installer<'a> {
             | DependencyFormat::CondaPipList => command.args(["-r", REQUIREMENTS_FILE]),
         };
         command.args(self.builds_without_isolation().then_some("--no-build-isolation"));
-        // Without `--refresh`, uv would reuse its earlier build of a directory on the node.
+        // `node_files` are packages on the node, outside the job's code. Without `--refresh`, uv
+        // would reuse its earlier build of such a directory.
         command.args((self.is_uv() && !packages.node_files.is_empty()).then_some("--refresh"));
         command
     }
@@ -394,7 +396,7 @@ impl<'a> Installer<'a> {
         &self,
         lines: &[String],
         dirs: InstallDirs<'_>,
-        build_command: impl Fn() -> Command,
+        make_command: impl Fn() -> Command,
     ) -> Result<(String, Option<String>), PackageFailure> {
         let files = [(REQUIREMENTS_FILE, lines), (CONSTRAINTS_FILE, &self.packages.pins[..])];
         let files = files.map(|(name, lines)| (self.packages.working_directory.join(name), lines));
@@ -403,7 +405,7 @@ impl<'a> Installer<'a> {
                 .map_err(PackageFailure::write_error_at(path))?;
         }
         let run = |is_index_disabled: bool| {
-            let mut command = build_command();
+            let mut command = make_command();
             command.args(is_index_disabled.then_some("--no-index"));
             self.run(command, dirs)
         };

@@ -87,7 +87,8 @@ pub(crate) struct Sandbox {
     pub(crate) pmix_setup: Option<PmixSetup>,
     /// The Open MPI installation for which this node has offered to run a PMIx server.
     pub(super) servable_open_mpi: Option<ServableOpenMpi>,
-    /// Whether the job's `python3` has PyTorch. Checked only for a preflight.
+    /// Whether the job's `python3` has PyTorch. Checked only for a *preflight*: the check, before
+    /// the ranks start, that the nodes can reach each other.
     pub(crate) has_torch: bool,
     /// The port that is reserved for the preflight.
     preflight_port: Option<ReservedPort>,
@@ -282,7 +283,8 @@ impl Sandbox {
         has_wrappers.then(|| self.shim_dir.join(WRAPPERS_DIRECTORY))
     }
 
-    /// A directory in which the job finds a program named `yard`.
+    /// A directory in which the job finds a program named `yard`. Outside an image, that is a link
+    /// to the agent's executable.
     pub(crate) fn yard_program_directory(&self) -> PathBuf {
         match self.launch.image {
             Some(_) => self.shim_dir.join(WRAPPERS_DIRECTORY),
@@ -290,8 +292,8 @@ impl Sandbox {
         }
     }
 
-    /// The path by which the job's processes run `yard`. In an image, that program is a small
-    /// static helper.
+    /// The path by which the job's processes run `yard`: the agent's executable itself, or in an
+    /// image a small static helper.
     pub(crate) fn yard_program_path(&self) -> PathBuf {
         match self.launch.image {
             Some(_) => self.shim_dir.join(WRAPPERS_DIRECTORY).join("yard"),

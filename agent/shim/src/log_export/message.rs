@@ -64,19 +64,19 @@ pub enum WriterReply {
 }
 
 /// Writes one length-prefixed message, and flushes it.
-pub fn write_frame<T: Encode<()>>(writer: &mut impl Write, message: &T) -> io::Result<()> {
+pub fn write_frame<T: Encode<()>>(stream: &mut impl Write, message: &T) -> io::Result<()> {
     let body = minicbor::to_vec(message).map_err(io::Error::other)?;
     let len = u32::try_from(body.len()).map_err(io::Error::other)?;
     let mut frame = len.to_le_bytes().to_vec();
     frame.extend_from_slice(&body);
-    writer.write_all(&frame)?;
-    writer.flush()
+    stream.write_all(&frame)?;
+    stream.flush()
 }
 
 /// Reads the next message; `None` at the end of the stream.
-pub fn read_frame<T: for<'b> Decode<'b, ()>>(reader: &mut impl Read) -> io::Result<Option<T>> {
+pub fn read_frame<T: for<'b> Decode<'b, ()>>(stream: &mut impl Read) -> io::Result<Option<T>> {
     let mut len_bytes = [0; 4];
-    match reader.read_exact(&mut len_bytes) {
+    match stream.read_exact(&mut len_bytes) {
         Ok(()) => {}
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
         Err(error) => return Err(error),
@@ -86,6 +86,6 @@ pub fn read_frame<T: for<'b> Decode<'b, ()>>(reader: &mut impl Read) -> io::Resu
         return Err(io::ErrorKind::InvalidData.into());
     }
     let mut body = vec![0; len];
-    reader.read_exact(&mut body)?;
+    stream.read_exact(&mut body)?;
     minicbor::decode(&body).map(Some).map_err(io::Error::other)
 }

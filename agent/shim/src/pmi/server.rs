@@ -1,4 +1,6 @@
-//! The PMI-1 server of one node.
+//! The PMI-1 server of one node. MPI ranks use PMI, the Process Management Interface, to exchange
+//! their addresses through a key-value space, and to wait at barriers. A `rank` in this module is a
+//! local rank: an index among this node's ranks.
 //!
 //! For each barrier, the nodes of the gang run one all-gather *round*, to which each contributes a
 //! [`Part`].

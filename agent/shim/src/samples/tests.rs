@@ -2,6 +2,8 @@
 
 use super::*;
 
+/// A sample of the task at `chain_position` in its chain. `cpu_us` and `log_bytes` are totals so
+/// far, and the task has read 10 bytes per microsecond of CPU time.
 fn fake_sample(taken_at_ms: u64, chain_position: u32, cpu_us: u64, log_bytes: u64) -> Sample {
     let usage = CgroupUsage { cpu_us, read_bytes: Some(10 * cpu_us), ..CgroupUsage::default() };
     let activity = ActivityCounters { cpu_us, log_bytes, ..ActivityCounters::default() };
@@ -129,6 +131,7 @@ fn gpu_usage_is_reported_only_for_exclusive_gpus() {
         ("c".into(), gpu(9, 9)),
     ]);
     let combined_usage = GpuUsage { count: 2, busy_percent: Some(50), used_bytes: 12 };
+    // The second value is whether any of the assignment's GPUs is busy.
     assert_eq!(summarize_gpus(&assignment_info(), &gpus), (Some(combined_usage), true));
     let info_with_shared_gpus = AssignmentInfo { has_exclusive_gpus: false, ..assignment_info() };
     assert_eq!(

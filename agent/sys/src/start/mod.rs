@@ -41,7 +41,7 @@ pub struct Identity {
 /// The process group, session and controlling terminal of a new process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SessionKind {
-    /// A new process group.
+    /// A new process group, in the parent's session.
     ProcessGroup,
     /// A new session.
     Session,
@@ -100,7 +100,7 @@ pub struct Program<'a> {
 /// Where a start failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StartStep {
-    /// Creating the process.
+    /// Creating the process, with a `vfork`-like `clone`.
     Fork,
     /// Setting up the descriptors or the terminal. This step also fails if the shim has died.
     DescriptorSetup,
@@ -206,6 +206,8 @@ pub fn start(program: &Program<'_>) -> Result<i32, StartError> {
     let cgroup_dir = program.cgroup.and_then(|cgroup| cgroup.directory.as_ref());
     let spawn_result = match cgroup_dir {
         Some(fd) => spawn_child(&args, &mut stack, Some(fd.as_raw_fd())),
+        // Without the cgroup's directory, act as if `CLONE_INTO_CGROUP` were unsupported, and use
+        // the fallback below.
         None => Err(Errno::ENOSYS),
     };
     // `CLONE_INTO_CGROUP` needs Linux 5.7, and some sandboxes block it. The child then enters the

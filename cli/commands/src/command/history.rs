@@ -32,8 +32,8 @@ pub(super) fn resolve_period(
     Ok((since_wall_ms, until_wall_ms))
 }
 
-/// Warns if `--since` is in the future, so that an empty result is not taken for the answer. That
-/// happens to a user east of Greenwich who types a local time.
+/// Warns if `--since` is in the future, because the empty result would be misleading. A user east
+/// of Greenwich makes this mistake by typing a local time.
 pub(super) fn warn_if_in_future(since_wall_ms: u64) {
     if since_wall_ms > yard_sdk::now_wall_ms() {
         let since_text = yard_present::text::timestamp(since_wall_ms);

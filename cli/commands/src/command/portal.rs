@@ -97,7 +97,8 @@ pub(super) async fn token(
     Ok(0)
 }
 
-/// Creates a single-use token that can be redeemed for a certificate with this lifetime.
+/// Creates a token for a portal session. It can be redeemed once, for a certificate with this
+/// lifetime.
 async fn create_session_token(
     session: &Session,
     lifetime_ms: u64,

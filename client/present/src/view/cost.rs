@@ -28,7 +28,8 @@ pub fn listing(groups: &[CostGroup], rows: &[v1::CostRow], format: Format) -> Li
             // Spreadsheets sum the rows, and rounding errors would add up. So CSV keeps six
             // decimals.
             cells.extend(durations_ms.map(format_precise_hours));
-            cells.push(text::price(time.cost_micros));
+            let unrounded_cost = text::price(time.cost_micros);
+            cells.push(unrounded_cost);
         } else {
             cells.extend(durations_ms.map(format_hours));
             cells.push(text::cost(time.cost_micros));
@@ -37,14 +38,14 @@ pub fn listing(groups: &[CostGroup], rows: &[v1::CostRow], format: Format) -> Li
         let to_json_entry = |(group, label): (&CostGroup, &String)| {
             (group_title(*group).to_lowercase(), (!label.is_empty()).then(|| label.clone()))
         };
-        let value = to_value(json::Cost {
+        let json_value = to_value(json::Cost {
             groups: groups.iter().zip(&labels).map(to_json_entry).collect(),
             time: (&time).into(),
             outage_ms: row.outage_ms,
         });
         let bar_column_index = groups.len() + amount_titles.len();
         let tones = vec![(bar_column_index, Tone::Busy)];
-        Row { cells, value, name: labels.join(" "), tones }
+        Row { cells, value: json_value, name: labels.join(" "), tones }
     };
     Listing { kind: "Cost", columns, rows: rows.iter().map(to_row).collect() }
 }
@@ -76,11 +77,11 @@ pub fn notes(report: &v1::GetCostsResponse) -> Vec<String> {
             text::duration(outage_ms)
         ));
     }
-    if let Some(undated_time) = report.undated.filter(|time| time.cost_micros > 0) {
+    if let Some(undated_usage) = report.undated.filter(|time| time.cost_micros > 0) {
         notes.push(format!(
             "note: a further {} has no date, because it is from before feature level 18 or more \
              than 400 days old",
-            text::cost(undated_time.cost_micros)
+            text::cost(undated_usage.cost_micros)
         ));
     }
     if report.partial {

@@ -12,13 +12,13 @@ pub fn add_to_job_details(item: &mut Item, attempt: &v1::Attempt, series: &[v1::
     let request_suffix = |requested: Option<String>| {
         requested.map_or_else(String::new, |amount| format!(" of {amount}"))
     };
-    let requested_gpus =
+    let requested_gpus_text =
         utilization.requested_gpus.map_or("its GPUs".into(), |gpus| text::count(gpus, "GPU"));
     let cpu_request_suffix = request_suffix(amounts.map(|amounts| text::cpus(amounts.cpu_milli)));
     let memory_request_suffix =
         request_suffix(amounts.map(|amounts| text::bytes(amounts.memory_bytes)));
     let parts = [
-        utilization.gpu_percent.map(|percent| format!("{percent:.0}% of {requested_gpus}")),
+        utilization.gpu_percent.map(|percent| format!("{percent:.0}% of {requested_gpus_text}")),
         utilization.cpus.map(|cpus| format!("{cpus:.2}{cpu_request_suffix} CPUs")),
         utilization
             .memory_bytes
@@ -29,23 +29,23 @@ pub fn add_to_job_details(item: &mut Item, attempt: &v1::Attempt, series: &[v1::
     item.row.value["utilization"] = to_value(utilization);
 }
 
-/// Compares the request of the attempt's first role with the usage of that role's nodes. The usage
-/// comes from the system metrics in `series`; `None` if there are no such metrics.
+/// Compares the request of the attempt's first group of nodes with the usage of those nodes. The
+/// usage comes from the system metrics in `series`; `None` if there are no such metrics.
 pub fn compare_with_request(
     attempt: &v1::Attempt,
     series: &[v1::MetricSeries],
 ) -> Option<json::Utilization> {
-    // The API uses `shares` for assignments, and `group` for a role.
+    // The API calls assignments `shares`.
     let first_assignment = attempt.shares.first()?;
     // A node's system metrics are recorded under the first rank of its assignment.
-    let is_in_first_role = |rank| {
+    let is_in_first_group = |rank| {
         attempt.shares.iter().any(|assignment| {
             assignment.first_rank == rank && assignment.group == first_assignment.group
         })
     };
     let metric_values = |name: &str| -> Vec<f64> {
         let matching_series =
-            series.iter().filter(|series| series.name == name && is_in_first_role(series.rank));
+            series.iter().filter(|series| series.name == name && is_in_first_group(series.rank));
         matching_series.flat_map(|series| &series.points).map(|point| point.value).collect()
     };
     let mean = |values: Vec<f64>| {

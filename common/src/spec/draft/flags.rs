@@ -16,7 +16,7 @@ impl Draft {
         self.add_output_with_location(output, flag_location(flag));
     }
 
-    pub(super) fn add_output_with_location(&mut self, output: &str, at: Location) {
+    pub(super) fn add_output_with_location(&mut self, output: &str, location: Location) {
         let (name, path) = match output.split_once('=') {
             Some((name, path)) => (name.to_string(), Some(path)),
             None if output.contains(['/', '.']) => (output_name_from_path(output), Some(output)),
@@ -26,24 +26,27 @@ impl Draft {
             Some(path) => {
                 let trimmed_path = path.trim_start_matches("./").trim_end_matches('/');
                 expand_short_form(
-                    &quoted_scalar(if trimmed_path.is_empty() { path } else { trimmed_path }, &at),
+                    &quoted_scalar(
+                        if trimmed_path.is_empty() { path } else { trimmed_path },
+                        &location,
+                    ),
                     "path",
                 )
             }
-            None => Node { at: at.clone(), ..Node::empty_map() },
+            None => Node { at: location.clone(), ..Node::empty_map() },
         };
         self.expand_outputs_short_form();
         let existing_output = self.root.get("outputs").and_then(|outputs| outputs.get(&name));
         // A flag may replace an output that the file declares, but must not silently replace one
         // that an earlier flag added.
         if existing_output.is_some_and(|existing| {
-            existing.at.origin == at.origin && existing.get("path").is_some()
+            existing.at.origin == location.origin && existing.get("path").is_some()
         }) {
             let message = format!("two outputs are named {}", escaped_excerpt(&name));
             let issue = Issue::new(ErrorCode::Conflict, message, "name them: NAME=PATH");
             return self.problems.push(issue_to_problem(
                 issue,
-                at,
+                location,
                 "outputs".into(),
                 escaped_excerpt(output),
             ));
@@ -57,9 +60,9 @@ impl Draft {
         let outputs_entry =
             fields.iter_mut().find(|(key, node)| key.text == "outputs" && !node.is_null());
         let Some((_, node)) = outputs_entry else { return };
-        let to_entry = |name: &str, at: &Location| {
-            let key = Key { text: name.trim().into(), at: at.clone() };
-            (key, Node { at: at.clone(), ..Node::empty_map() })
+        let to_entry = |name: &str, location: &Location| {
+            let key = Key { text: name.trim().into(), at: location.clone() };
+            (key, Node { at: location.clone(), ..Node::empty_map() })
         };
         let entries: Option<Vec<(Key, Node)>> = match &node.value {
             Value::Scalar(names, _) => {
@@ -85,7 +88,7 @@ impl Draft {
         self.add_secret_with_location(assignment, flag_location(flag));
     }
 
-    pub(super) fn add_secret_with_location(&mut self, assignment: &str, at: Location) {
+    pub(super) fn add_secret_with_location(&mut self, assignment: &str, location: Location) {
         let Some((variable, secret)) = assignment.split_once('=') else {
             let fix = "write --secret VARIABLE=SECRET, such as --secret HF_TOKEN=hub, after you \
                        have stored the value with `yard secret set hub`";
@@ -94,20 +97,21 @@ impl Draft {
             // The error does not quote `assignment`, which may be the secret's value.
             return self.problems.push(issue_to_problem(
                 issue,
-                at,
+                location,
                 "secrets".into(),
                 String::new(),
             ));
         };
         let to_entry = |(key, value): (&str, &str)| {
-            (Key { text: key.into(), at: at.clone() }, quoted_scalar(value, &at))
+            (Key { text: key.into(), at: location.clone() }, quoted_scalar(value, &location))
         };
         let value = Value::Map([("secret", secret), ("as", "env")].map(to_entry).into());
-        self.set_node(&format!("secrets.{variable}"), Node { value, at });
+        self.set_node(&format!("secrets.{variable}"), Node { value, at: location });
     }
 
-    /// Removes the rows of `array.each` from the draft, and returns them. Invalid rows stay in the
-    /// draft, so that validation reports their problems, and the result is then empty.
+    /// Removes the rows of `array.each` from the draft, and returns them, so that `--rows-per-task`
+    /// can group them. Invalid rows stay in the draft, so that validation reports their problems,
+    /// and the result is then empty.
     pub fn take_rows(&mut self) -> Vec<Row> {
         let Some(node) = self.root.get("array").and_then(|array| array.get("each")) else {
             return Vec::new();
@@ -136,8 +140,8 @@ impl Draft {
     }
 }
 
-fn quoted_scalar(text: &str, at: &Location) -> Node {
-    Node { value: Value::Scalar(text.into(), Style::Quoted), at: at.clone() }
+fn quoted_scalar(text: &str, location: &Location) -> Node {
+    Node { value: Value::Scalar(text.into(), Style::Quoted), at: location.clone() }
 }
 
 /// Derives an output's name from the last component of its path: `runs/best-model.pt` gives

@@ -76,12 +76,12 @@ pub(super) fn lint_launcher_and_signal(
     walk: &mut Walk<'_>,
 ) {
     let node_count = job.nodes.max();
-    if let Some(node) = root.get("command")
+    if let Some(field) = root.get("command")
         && node_count > 1
     {
-        // If a submitted script sets no `launch`, the client sets `custom`, with the origin
-        // `script`.
-        let is_set_by_client = |node: &Node| node.at.origin == Origin::Flag("script".into());
+        // If a submitted script has no `launch`, the client sets `launch: custom`, and records
+        // `script` as the origin of that field.
+        let is_set_by_client = |field: &Node| field.at.origin == Origin::Flag("script".into());
         let commands = job_commands(job, read_script);
         let warning =
             if job.launch == Launch::Custom && root.get("launch").is_some_and(is_set_by_client) {
@@ -90,13 +90,13 @@ pub(super) fn lint_launcher_and_signal(
                 lint_launcher_use(job.launch, node_count, &commands)
             };
         if let Some((message, fix)) = warning {
-            walk.within("command", |walk| walk.warn(&node.at, message, fix));
+            walk.within("command", |walk| walk.warn(&field.at, message, fix));
         }
     }
     let signal = job.checkpoint.as_ref().and_then(|checkpoint| checkpoint.signal);
-    if let (Some(Signal(SignalName::Int)), Some(node)) = (signal, root.get("checkpoint")) {
+    if let (Some(Signal(SignalName::Int)), Some(field)) = (signal, root.get("checkpoint")) {
         let message = "INT terminates a Python program that has not installed its own handler yet";
-        walk.within("checkpoint.signal", |walk| walk.warn(&node.at, message, "use USR1 or USR2"));
+        walk.within("checkpoint.signal", |walk| walk.warn(&field.at, message, "use USR1 or USR2"));
     }
 }
 

@@ -105,6 +105,7 @@ impl Scalar for VolumeText {
     }
 }
 
+// `check check_volume` makes the macro validate each parsed volume with that function.
 record! {
     /// A volume of a workspace.
     pub struct Volume check check_volume {
@@ -165,8 +166,7 @@ impl Volume {
         source.as_str().split_once(':')
     }
 
-    /// Whether versions before feature level 6 can parse and mount this volume correctly. The
-    /// result is unrelated to the volume's age.
+    /// Whether versions before feature level 6 can parse and mount this volume correctly.
     #[must_use]
     pub fn is_old(&self) -> bool {
         let source = self.source.as_ref().map_or("", VolumeText::as_str);
@@ -179,7 +179,8 @@ impl Volume {
         }
     }
 
-    /// Whether the volume has an option that versions before feature level 12 reject.
+    /// Whether this is a bucket with the option `cache_time`, `client` or `part_size`. Versions
+    /// before feature level 12 reject these options.
     #[must_use]
     pub fn has_tuning_options(&self) -> bool {
         self.options.keys().any(|name| bucket::is_tuning_option(self.kind.as_str(), name.as_str()))

@@ -43,8 +43,8 @@ pub(super) async fn run(
         while let Ok(waiter) = queue.try_recv() {
             waiters.push(waiter);
         }
-        // Reads that arrive from now on wait for the next confirmation. This one may start before
-        // they arrive, so it could miss a write that they must see.
+        // Reads that arrive from now on wait for the next confirmation. A confirmation that started
+        // before a read arrived could miss a write that the read must see.
         let confirmation = tokio::select! {
             () = stop.cancelled() => return,
             confirmation = consensus.ensure_linearizable() => confirmation,

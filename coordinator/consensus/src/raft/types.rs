@@ -87,6 +87,7 @@ pub(super) fn vote_to_raft(vote: Vote) -> VoteOf<Config> {
     openraft::Vote { leader_id: leader_to_raft(vote.leader), committed: vote.is_committed }
 }
 
+/// Converts openraft's membership to ours.
 pub(super) fn members_to_ours(membership: &Membership<u64, Peer>) -> MembershipConfig {
     let to_member_ids =
         |ids: &BTreeSet<u64>| ids.iter().copied().map(MemberId).collect::<BTreeSet<_>>();

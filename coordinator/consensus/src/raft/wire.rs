@@ -1,4 +1,7 @@
 //! The wire format of Raft messages: CBOR with numbered fields, as in the log.
+//!
+//! As in openraft, a member's [`Vote`] is a term together with the candidate or leader that it
+//! supports in that term. Messages carry it where the Raft paper has only the term.
 
 use crate::storage::{Entry, Position, SnapshotMeta, Vote};
 use bytes::Bytes;

@@ -20,6 +20,8 @@ pub const FORMAT_WITH_KEYS: u8 = 3;
 /// The current format, which adds marks, a summary, output copies, logs, the attempt history and
 /// the history database.
 pub const FORMAT_CURRENT: u8 = 4;
+/// The first format that has marks.
+const FIRST_FORMAT_WITH_MARKS: u8 = 4;
 
 /// The size of a part's header. It has the kind (1 byte), the length of the body (4 bytes) and a
 /// CRC (4 bytes). The CRC covers the previous part's CRC, the kind, the length and the body.
@@ -33,7 +35,7 @@ const READ_BYTES_MIN: usize = 64 * 1024;
 /// The kinds of parts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PartKind {
-    /// Describes the backup.
+    /// Describes the backup as a whole. Not to be confused with the header that every part has.
     Head = 1,
     /// The CA certificates and their private keys.
     CaKeys = 2,
@@ -167,7 +169,7 @@ impl<'a> Writer<'a> {
         value: &impl Encode<()>,
     ) -> io::Result<()> {
         self.flush_state()?;
-        if self.format >= FORMAT_CURRENT {
+        if self.format >= FIRST_FORMAT_WITH_MARKS {
             self.write_part_without_flush(PartKind::Mark, &self.offset.to_le_bytes())?;
         }
         self.write_part_without_flush(kind, &minicbor::to_vec(value).map_err(io::Error::other)?)
@@ -348,7 +350,7 @@ impl<R: Read> Reader<R> {
             [self.buffer_position + HEADER_BYTES..self.buffer_position + part_len]
             .to_vec();
         let is_valid = chained_crc(self.previous_crc, kind_byte, body_len, &body) == crc;
-        if !is_valid && self.format >= FORMAT_CURRENT {
+        if !is_valid && self.format >= FIRST_FORMAT_WITH_MARKS {
             self.skip_to_next_mark()?;
             return Ok(ReadOutcome::Damaged(part_offset));
         }

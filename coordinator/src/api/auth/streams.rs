@@ -31,19 +31,19 @@ impl Api {
         })
     }
 
-    /// Like [`Api::while_authorized`], but also ends the stream when the caller loses the role in
-    /// the workspace, both given by `required_role`. The RPC's own permission check is weaker: it
-    /// accepts the role in any workspace.
+    /// Like [`Api::while_authorized`], but also ends the stream when the caller loses a role in one
+    /// particular workspace. The RPC's own permission check is weaker: it accepts the role in any
+    /// workspace.
     pub(crate) fn while_role_held<T: Send + 'static>(
         &self,
         caller: &ApiCaller,
         job: Option<JobId>,
-        required_role: (Role, WorkspaceId),
+        role_in_workspace: (Role, WorkspaceId),
         responses: ResponseStream<T>,
     ) -> ResponseStream<T> {
         self.with_periodic_check(caller, responses, move |api, caller| {
             api.check_still_authorized(caller, job)?;
-            api.check_role(caller, required_role)
+            api.check_role(caller, role_in_workspace)
         })
     }
 
@@ -51,11 +51,11 @@ impl Api {
     pub(crate) async fn until_role_lost(
         self,
         caller: ApiCaller,
-        required_role: (Role, WorkspaceId),
+        role_in_workspace: (Role, WorkspaceId),
     ) {
         while caller
             .reauthorize(&self)
-            .and_then(|()| self.check_role(&caller, required_role))
+            .and_then(|()| self.check_role(&caller, role_in_workspace))
             .is_ok()
         {
             tokio::time::sleep(RECHECK_INTERVAL).await;
@@ -65,9 +65,9 @@ impl Api {
     fn check_role(
         &self,
         caller: &ApiCaller,
-        required_role: (Role, WorkspaceId),
+        role_in_workspace: (Role, WorkspaceId),
     ) -> Result<(), Refusal> {
-        let (role, workspace) = required_role;
+        let (role, workspace) = role_in_workspace;
         if self.local_view(caller)?.has_role(role, workspace) {
             return Ok(());
         }
@@ -138,9 +138,9 @@ impl Api {
         job: Option<JobId>,
     ) -> Result<(), Refusal> {
         caller.reauthorize(self)?;
-        let Some(id) = job else { return Ok(()) };
+        let Some(job_id) = job else { return Ok(()) };
         let (_, state) = self.raft.state();
         let view = self.view_of(state, caller.user()?);
-        if view.can_see_job(id) { Ok(()) } else { Err(Refusal::not_found("job", id)) }
+        if view.can_see_job(job_id) { Ok(()) } else { Err(Refusal::not_found("job", job_id)) }
     }
 }

@@ -55,7 +55,8 @@ const EXIT_REFUSED: i32 = 78;
 const CREATE_POOL_ARGS: [&str; 11] =
     ["pool", "create", "gpu", "--provider", "cloud", "--shape", "big", "--min", "1", "--max", "1"];
 
-/// Starts an instance of the service `cloud`, with a new token.
+/// Starts an instance of the service `cloud`, with a new token. `instance_name` is the stem of its
+/// files' names, and `account` is the cloud account that it reports.
 fn start_instance(home: &Home, server: &str, instance_name: &str, account: &str) -> RunningCommand {
     let path = |suffix: &str| home.path(&format!("{instance_name}.{suffix}")).display().to_string();
     let config_file = path("toml");
@@ -229,7 +230,8 @@ fn service_may_only_attach_and_renew_and_is_disconnected_when_removed() {
         0
     );
     for command in ["revoke", "rm"] {
-        let instance = start_instance(&cluster.home, &cluster.port.address(), command, "a");
+        let instance_name = command;
+        let instance = start_instance(&cluster.home, &cluster.port.address(), instance_name, "a");
         await_active_and_standbys(&cluster.home, 0);
         // `rm` needs `--force`, because the provider lists a VM that the cluster does not know.
         let force_flag = if command == "rm" { &["--force"][..] } else { &[] };

@@ -106,7 +106,7 @@ fn observe_successful_exit(mut checkers: Checkers) -> DetectedViolation {
 
 fn detects_gang_blamed_for_a_lost_node() -> DetectedViolation {
     let mut cluster = TestCluster::new();
-    let job = cluster.submit(2, |_| {});
+    let job = cluster.submit(/* node_count */ 2, |_| {});
     let mut events = cluster.commit_plan();
     let allocation = cluster.first_allocation();
     let tasks = TaskRange::one(0);
@@ -122,7 +122,8 @@ fn detects_gang_blamed_for_a_lost_node() -> DetectedViolation {
 /// observe a state in which the job allows `observed_retries`.
 fn observe_failure_with_retries(applied_retries: u16, observed_retries: u16) -> DetectedViolation {
     let mut cluster = TestCluster::new();
-    let job = cluster.submit(1, |compiled| compiled.retry.user = applied_retries);
+    let job =
+        cluster.submit(/* node_count */ 1, |compiled| compiled.retry.user = applied_retries);
     let mut events = cluster.commit_plan();
     let allocation_id = cluster.first_allocation();
     let node = cluster.state.allocations[cluster.first_allocation()].assignments[0].node;
@@ -163,7 +164,7 @@ fn accepts_outcomes_that_match_the_retry_budget() {
 /// and is queued again.
 fn observe_retry_after_growth(failing_nodes: [u32; 2]) -> DetectedViolation {
     let mut cluster = TestCluster::new();
-    let job = cluster.submit(1, |compiled| compiled.retry.user = 0);
+    let job = cluster.submit(/* node_count */ 1, |compiled| compiled.retry.user = 0);
     let mut checkers = Checkers::with_leader();
     let tasks = TaskRange::one(0);
     let attempt_events = |number: u32, cause| {
@@ -175,6 +176,7 @@ fn observe_retry_after_growth(failing_nodes: [u32; 2]) -> DetectedViolation {
             Event::Tasks { job, tasks, state: TaskState::Queued, cause: Some(cause) },
         ]
     };
+    // The ground truth records each assignment as a GPU grant, here an empty one.
     for (allocation, machine_index) in [(1, 0), (2, 0), (2, 1)] {
         checkers
             .truth
@@ -214,6 +216,7 @@ fn accepts_free_retry_after_growth_when_the_new_node_fails_first() {
 fn observe_reboots_and_losses(reboot_count: u64, loss_count: u32) -> DetectedViolation {
     let mut checkers = Checkers::with_leader();
     let machine_index = 3;
+    // Record the task's assignment on that machine, as an empty GPU grant.
     checkers.truth.gpu_grants.insert((AllocationId(1), 0, machine_index), Default::default());
     for reboot_index in 0..reboot_count {
         checkers.truth.now_us += reboot_index * SECOND;
@@ -282,11 +285,11 @@ fn accepts_overlapping_attempts_of_a_fenced_job() {
 }
 
 /// Two attempts of a `fenced` job start at time 0, and the older one ends after `overlap_s`. Its
-/// machine first renews its lease with a majority of several coordinators at `replicated_at_s`.
-/// Before that, its fence time is an hour; afterwards, it is 60 s.
-fn observe_fenced_overlap(overlap_s: u64, replicated_at_s: u64) -> DetectedViolation {
+/// machine's fence time is an hour at first, as with a single coordinator. It becomes 60 s at
+/// `multi_voter_renewal_at_s`, when a cluster with several voters first renews the lease.
+fn observe_fenced_overlap(overlap_s: u64, multi_voter_renewal_at_s: u64) -> DetectedViolation {
     let mut checkers = Checkers::with_truth(ground_truth_with_job(IsolationClass::Fenced));
-    checkers.truth.first_replicated_renewal_at_us.insert(0, replicated_at_s * SECOND);
+    checkers.truth.first_replicated_renewal_at_us.insert(0, multi_voter_renewal_at_s * SECOND);
     checkers.truth.record_start(new_execution(0, 1, 1));
     checkers.truth.record_start(new_execution(1, 2, 2));
     checkers.truth.now_us = overlap_s * SECOND;

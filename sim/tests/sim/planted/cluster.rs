@@ -29,6 +29,7 @@ fn detects_accepted_command_of_a_stale_leader() -> DetectedViolation {
     let new_leader = LeaderId { term: 1, member: MemberId(2) };
     let leader_started = (new_leader, Command::Cluster(ClusterCommand::LeaderStarted));
     assert_eq!(checkers.observe_command(leader_started, Ok(Reply::Done), vec![], &state), None);
+    // The previous leader, `LEADER`, still has a command accepted.
     checkers.observe_events(vec![], &state)
 }
 
@@ -93,7 +94,7 @@ fn accepts_cordon_after_a_fault_or_two_failed_jobs() {
 fn detects_job_still_on_a_node_whose_notice_is_due() -> DetectedViolation {
     let mut checkers = Checkers::with_leader();
     let mut cluster = TestCluster::new();
-    cluster.submit(1, |_| {});
+    cluster.submit(/* node_count */ 1, |_| {});
     cluster.commit_plan();
     let node_id = cluster.state.allocations[cluster.first_allocation()].assignments[0].node;
     let kind = yard_core::notice::NoticeKind::Down;
@@ -205,7 +206,10 @@ fn accepts_cluster_time_lost_while_no_majority_ran() {
 fn submit_deferred_job() -> (TestCluster, JobId, Checkers) {
     let mut cluster = TestCluster::new();
     let not_before_wall_ms = cluster.state.clock.wall_ms + 3_600_000;
-    let job = cluster.submit(1, |compiled| compiled.not_before_wall_ms = Some(not_before_wall_ms));
+    let job = cluster.submit(
+        /* node_count */ 1,
+        |compiled| compiled.not_before_wall_ms = Some(not_before_wall_ms),
+    );
     let mut checkers = Checkers::with_leader();
     let submit_events = vec![Event::ObjectChanged(Object::Job(job))];
     assert_eq!(
@@ -233,7 +237,8 @@ fn detects_job_still_deferred_after_its_not_before_time() -> DetectedViolation {
 
 fn detects_task_running_far_beyond_its_time_limit() -> DetectedViolation {
     let mut cluster = TestCluster::new();
-    let job = cluster.submit(1, |compiled| compiled.time_limit_ms = Some(60_000));
+    let job =
+        cluster.submit(/* node_count */ 1, |compiled| compiled.time_limit_ms = Some(60_000));
     let mut checkers = Checkers::with_leader();
     assert_eq!(
         checkers.observe_command(tick_command(), Ok(Reply::Job(job)), vec![], &cluster.state),
@@ -290,7 +295,7 @@ fn detects_diverging_replicas() -> DetectedViolation {
 
 fn detects_wrong_allocation_count() -> DetectedViolation {
     let mut cluster = TestCluster::new();
-    let job = cluster.submit(1, |_| ());
+    let job = cluster.submit(/* node_count */ 1, |_| ());
     let mut checkers = Checkers::with_leader();
     assert_eq!(checkers.observe_audit(&cluster.state), None);
     cluster.state.jobs.get_mut(job).expect("the job was submitted").allocation_count = 1;

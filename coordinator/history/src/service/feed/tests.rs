@@ -1,4 +1,5 @@
-//! Tests of the feed on a single coordinator whose recorder is far behind.
+//! Tests of the feed, which delivers applied log entries to the history recorder. They run on a
+//! single coordinator whose recorder is far behind.
 
 use super::*;
 use bytes::Bytes;
@@ -89,6 +90,8 @@ async fn missed_entries_are_replayed_and_delay_the_snapshot() {
     let raft = service.handle();
     let mut expected_indexes = commit_entries(&raft, 50).await;
     raft.trigger_snapshot().await.unwrap();
+    // The compaction hold blocks a snapshot until the recorder has released the entries that the
+    // snapshot would replace.
     raft.compaction_hold().wait_for_blocked_snapshot().await;
     expected_indexes.extend(commit_entries(&raft, SUBSCRIBER_LAG_ENTRIES_MAX + 50).await);
     assert_eq!(raft.latest_snapshot(), None);

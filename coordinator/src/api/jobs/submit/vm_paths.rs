@@ -14,19 +14,20 @@ use yard_proto::v1::Warning;
 const LOCAL_DRIVER: &str = "local";
 
 /// A warning if VMs will lack the working directory. If the user chose the directory
-/// (`is_explicit`), the VM image or the pool's setup is assumed to provide it, except below `/home`
-/// and `/root`.
+/// (`is_workdir_explicit`), the VM image or the pool's setup is assumed to provide it, except below
+/// `/home` and `/root`.
 pub(super) fn missing_workdir_warning(
     state: &State,
     submission: &JobSubmission,
     spec: &JobSpec,
-    is_explicit: bool,
+    is_workdir_explicit: bool,
 ) -> Option<Warning> {
     let workdir = spec.workdir.as_ref()?.as_str();
     let is_below = |directory: &str| Path::new(workdir).starts_with(directory);
-    let is_provided = !is_below("/")
+    let is_relative = !is_below("/");
+    let is_provided = is_relative
         || ["/", "/tmp"].contains(&workdir)
-        || is_explicit && !is_below("/home") && !is_below("/root")
+        || is_workdir_explicit && !is_below("/home") && !is_below("/root")
         || submission.compiled.has_image()
         || spec.mounts.iter().any(|mount| mount.covers(workdir));
     if is_provided {
@@ -89,19 +90,21 @@ fn pool_with_path_on_vm_disk<'a>(
     path: &str,
 ) -> Option<&'a Pool> {
     let queue_pools = &state.queues.get(submission.queue)?.settings.pools;
-    state.managed_pools.iter().find_map(|(id, _)| {
+    state.managed_pools.iter().find_map(|(pool_id, _)| {
         let mut shapes =
             std::iter::once(&submission.compiled.shape).chain(&submission.compiled.other_shapes);
-        let may_run = (queue_pools.is_empty() || queue_pools.contains(id))
-            && shapes.any(|shape| shape.pool.is_none_or(|job_pool| job_pool == *id));
-        state.pools.get(*id).filter(|_| may_run && is_on_vm_disk(state, *id, path))
+        let may_run = (queue_pools.is_empty() || queue_pools.contains(pool_id))
+            && shapes.any(|shape| shape.pool.is_none_or(|job_pool| job_pool == *pool_id));
+        state.pools.get(*pool_id).filter(|_| may_run && is_on_vm_disk(state, *pool_id, path))
     })
 }
 
 /// Whether `path` is on each VM's own disk in a pool: the pool has real VMs, and `path` is neither
 /// on one of its volumes nor below one of its required mounts.
-pub(crate) fn is_on_vm_disk(state: &State, id: PoolId, path: &str) -> bool {
-    let Some((pool, managed_pool)) = state.pools.get(id).zip(state.managed_pools.get(&id)) else {
+pub(crate) fn is_on_vm_disk(state: &State, pool_id: PoolId, path: &str) -> bool {
+    let Some((pool, managed_pool)) =
+        state.pools.get(pool_id).zip(state.managed_pools.get(&pool_id))
+    else {
         return false;
     };
     let volumes = pool.settings.volumes.iter().flatten().map(|mount| &mount.path);
