@@ -7,7 +7,7 @@ use minicbor::{Decode, Encode};
 use std::fmt;
 use std::str::FromStr;
 
-/// An amount of CPU in thousandths of a core.
+/// An amount of CPU in thousandths of a core: `Cpus(1000)` is one core.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(transparent)]
 pub struct Cpus(#[n(0)] pub u32);
@@ -29,8 +29,8 @@ pub enum AmountError {
     /// The unit is not known.
     #[error("unknown unit {0}; valid units are B, KiB, MiB, GiB, TiB, PiB, KB, MB, GB, TB, PB")]
     UnitUnknown(String),
-    /// The amount is not a multiple of the smallest representable amount, such as 1 byte. The field
-    /// describes that smallest amount.
+    /// The amount is too precise: it is not a multiple of the smallest representable amount, such
+    /// as 1 byte. The field describes that smallest amount.
     #[error("smaller than the smallest step of {0}")]
     TooFine(&'static str),
     /// The amount is larger than the type can hold.
@@ -303,8 +303,8 @@ mod tests {
             let parsed: Bytes = text.parse().unwrap();
             assert_eq!(parsed.0, bytes, "{text}");
             assert_eq!(parsed.to_string().parse::<Bytes>().unwrap(), parsed);
-            // 10 GB is displayed in KiB, because it is a whole number of KiB, and `Display` prefers
-            // binary units.
+            // `10GB` is exempt from this check. `Display` prefers binary units, and so writes it as
+            // `9765625KiB`.
             if text != "10GB" {
                 assert_eq!(parsed.to_string(), displayed);
             }

@@ -9,8 +9,8 @@
 pub struct CapabilityInfo {
     /// The name of the capability.
     pub name: &'static str,
-    /// The version that introduced the capability. If it is 0.3.0 or later, a job that needs the
-    /// capability also needs the feature level of that version.
+    /// The version that introduced the capability. For capabilities from 0.3.0 on, a job can use
+    /// the capability only once the cluster has reached that version's feature level.
     pub since: &'static str,
     /// Whether the capability is always available, or depends on the node.
     pub support: Support,
@@ -45,7 +45,7 @@ macro_rules! capabilities {
     };
 }
 
-// The columns are: constant, name, since, support, allows.
+// The columns are: the constant, and then the fields of `CapabilityInfo` in their order.
 capabilities! {
     /// The agent executes launch specs. Earlier agents parse the job's text.
     LAUNCH "launch" "0.2.0" Always "launchers and job fields added after 0.1.0",
@@ -54,7 +54,8 @@ capabilities! {
     FRAMEWORKS "launch.frameworks" "0.2.0" Always "Accelerate, DeepSpeed and TensorFlow",
     /// The agent starts MPI ranks, and connects the ranks of several nodes.
     PMI "launch.pmi" "0.2.0" Always "multi-node MPI and MPICH",
-    /// The reported value is the port on which the agent listens for other agents, if it listens.
+    /// The agent connects to the other agents of a gang, as preflight checks require. The reported
+    /// value is the port on which it listens for them, if it listens.
     GANG "gang" "0.2.0" Probed "preflight checks",
     /// The reported value is the directory's path.
     SHARED "shared" "0.2.0" Probed "a shared directory",
@@ -84,8 +85,9 @@ capabilities! {
     MASK_SECRETS "secrets.mask" "0.3.0" Always "logs.mask_secrets",
     /// The agent also checks that the nodes of a gang share `checkpoint.dir`.
     CHECKPOINT_RESUME "checkpoint.resume" "0.3.0" Always "checkpoint.format and resume_flag",
-    /// A job gets per-task directories only if its compiled form requires this capability. So a job
-    /// that was submitted below feature level 10 keeps its single directory.
+    /// A job gets per-task checkpoint directories only if it was compiled to require this
+    /// capability. A job that was submitted below feature level 10 was not, and so keeps its single
+    /// directory.
     CHECKPOINT_TASKS "checkpoint.tasks" "0.3.0" Always "per-task checkpoint directories",
 
     /// This capability is informational: no job requires it.

@@ -6,7 +6,7 @@ use yard_core::provision::{FirstBootInputs, PoolCheck, ProviderError, generate_m
 use yard_proto::v1::{FindingOutcome, PoolFinding};
 use zeroize::Zeroizing;
 
-/// The size limit of a finding's message. A longer message is truncated.
+/// The size limit of a result's message. A longer message is truncated.
 const MESSAGE_BYTES_MAX: usize = 1_024;
 
 /// The results of a pool check, without duplicates. Each result is a `PoolFinding`: a subject, such
@@ -16,8 +16,12 @@ pub struct CheckReport(pub(crate) Vec<PoolFinding>);
 
 impl CheckReport {
     fn add(&mut self, subject: &str, outcome: FindingOutcome, message: &str) {
-        let message = text::head(message, MESSAGE_BYTES_MAX).into();
-        let finding = PoolFinding { subject: subject.into(), outcome: outcome.into(), message };
+        let truncated_message = text::head(message, MESSAGE_BYTES_MAX).into();
+        let finding = PoolFinding {
+            subject: subject.into(),
+            outcome: outcome.into(),
+            message: truncated_message,
+        };
         if !self.0.contains(&finding) {
             self.0.push(finding);
         }
@@ -35,7 +39,7 @@ impl CheckReport {
         self.add(subject, FindingOutcome::Failed, message.as_ref());
     }
 
-    /// Returns the value of a successful result. Reports an error as a failed finding.
+    /// Returns the value of `result`, or reports its error as a failed check.
     pub(crate) fn value_or_add_failure<T>(
         &mut self,
         subject: &str,
@@ -44,8 +48,7 @@ impl CheckReport {
         result.map_err(|error| self.add_failure(subject, error.message)).ok()
     }
 
-    /// Reports a successful result as a passed finding with that message, and an error as a failed
-    /// one.
+    /// Reports an `Ok` as a passed check with that message, and an error as a failed check.
     pub(crate) fn add_result(&mut self, subject: &str, result: Result<String, ProviderError>) {
         if let Some(message) = self.value_or_add_failure(subject, result) {
             self.add_pass(subject, message);
@@ -75,17 +78,17 @@ impl CheckReport {
     }
 
     /// Reports whether a quota lets the pool reach its maximum with VMs like this one.
-    pub(crate) fn check_quota(&mut self, pool: &PoolCheck, vm: &NewVm, quota: Quota<'_>) {
+    pub(crate) fn check_quota(&mut self, pool_check: &PoolCheck, vm: &NewVm, quota: Quota<'_>) {
         let Quota { name, limit, used, per_vm } = quota;
         let fitting_vm_count = ((limit - used.unwrap_or(0.0)) / per_vm) as u32;
         let shape = &vm.offering.shape;
-        let machines_max = pool.settings.machines_max;
+        let machines_max = pool_check.settings.machines_max;
         let (message, reachable_machine_count) = match used {
             Some(used) => (
                 format!(
                     "{name}: {used} of {limit} used, enough for {fitting_vm_count} more {shape}"
                 ),
-                fitting_vm_count.saturating_add(pool.joined_machine_count),
+                fitting_vm_count.saturating_add(pool_check.joined_machine_count),
             ),
             None => (
                 format!(
@@ -115,13 +118,13 @@ pub(crate) struct Quota<'a> {
 }
 
 /// Checks the credentials and the pool's shapes, and then runs the driver's own checks.
-pub(crate) async fn run(driver: &dyn Driver, pool: &PoolCheck, report: &mut CheckReport) {
-    if report.value_or_add_failure("credentials", driver.list(pool.cluster).await).is_none() {
+pub(crate) async fn run(driver: &dyn Driver, pool_check: &PoolCheck, report: &mut CheckReport) {
+    if report.value_or_add_failure("credentials", driver.list(pool_check.cluster).await).is_none() {
         return;
     }
     report.add_pass("credentials", format!("can list the VMs of {}", driver.account()));
-    let mut vms = sample_vms(pool);
-    for shape_choice in &pool.settings.shapes {
+    let mut vms = sample_vms(pool_check);
+    for shape_choice in &pool_check.settings.shapes {
         let shape = &shape_choice.name;
         match driver.describe(shape).await {
             Ok(resources) => {
@@ -147,18 +150,19 @@ pub(crate) async fn run(driver: &dyn Driver, pool: &PoolCheck, report: &mut Chec
         }
     }
     if !vms.is_empty() {
-        driver.check(pool, &vms, report).await;
+        driver.check(pool_check, &vms, report).await;
     }
 }
 
 /// Builds the arguments of a sample create call for each of the pool's offerings, with placeholder
 /// first-boot data.
-fn sample_vms(pool: &PoolCheck) -> Vec<NewVm> {
-    let settings = &pool.settings;
-    let name = generate_machine_name(&pool.name, 0);
+fn sample_vms(pool_check: &PoolCheck) -> Vec<NewVm> {
+    let settings = &pool_check.settings;
+    let random_bits = 0;
+    let name = generate_machine_name(&pool_check.name, random_bits);
     let vms = settings.offerings().map(|offering| NewVm {
-        key: VmKey { cluster: pool.cluster, name: name.clone(), zone: offering.zone.clone() },
-        pool: pool.name.clone(),
+        key: VmKey { cluster: pool_check.cluster, name: name.clone(), zone: offering.zone.clone() },
+        pool: pool_check.name.clone(),
         capacity: settings.capacity_type_of(&offering),
         offering,
         bootstrap: FirstBootInputs {

@@ -1,5 +1,5 @@
-//! Opens connections to coordinators: persistent ones, one per log or file request, and short-lived
-//! ones for other calls.
+//! Opens the agent's connections to coordinators. Some connections are persistent, each log or file
+//! request gets its own, and other calls use short-lived ones.
 //!
 //! If the agent cannot reach a coordinator directly, another coordinator relays the connection.
 
@@ -90,7 +90,7 @@ pub(crate) fn direct_client(
 /// if that is `None`. TLS runs end to end, so the server is authenticated as on a direct
 /// connection.
 pub(crate) fn relayed_client(
-    address: &str,
+    destination_address: &str,
     relay_client: Client,
     destination: Option<MemberId>,
     tls: &Arc<ClientTls>,
@@ -111,7 +111,7 @@ pub(crate) fn relayed_client(
             Ok(Tunnel::new(inbound.map(|piece| piece.map(|piece| piece.data)), outbound_tx))
         }
     };
-    Ok(client_with_limits(channel_over(address, tls, expected_server, dial_relay)?))
+    Ok(client_with_limits(channel_over(destination_address, tls, expected_server, dial_relay)?))
 }
 
 /// Creates a client for one coordinator. It connects through `relay_address`, or directly if that
@@ -134,8 +134,8 @@ pub(crate) fn client_for_member(
 }
 
 /// Calls the coordinators in turn until one responds. There is no retry limit, because this is
-/// called only while an attempt is being prepared, and the cluster stops an attempt that is not
-/// prepared in time, without blaming the job or the node.
+/// called only while a job's assignment is being prepared. If that takes too long, the cluster
+/// stops the attempt, without blaming the job or the node.
 ///
 /// Returns an error only for a rejection that every coordinator would give.
 pub(crate) async fn call_any_coordinator<T, F>(
@@ -158,7 +158,8 @@ where
 {
     let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
     loop {
-        for address in cluster.roster_store.addresses().iter().take(MEMBERS_MAX) {
+        let coordinator_addresses = cluster.roster_store.addresses();
+        for address in coordinator_addresses.iter().take(MEMBERS_MAX) {
             let reason = match direct_client(
                 address,
                 &cluster.tls,

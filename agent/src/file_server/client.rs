@@ -41,9 +41,12 @@ const OP_GETATTR: u32 = 9;
 
 /// The length that encodes an empty XDR string or list.
 const EMPTY_LEN: u32 = 0;
-/// The attributes `space_avail` (42) and `space_total` (44), as bits of the second word of an
-/// attribute bitmap.
-const SPACE_ATTRIBUTES: u32 = 1 << (42 - 32) | 1 << (44 - 32);
+/// The numbers of the attributes for the available and the total disk space.
+const ATTRIBUTE_SPACE_AVAIL: u32 = 42;
+const ATTRIBUTE_SPACE_TOTAL: u32 = 44;
+/// The second word of an attribute bitmap that selects these two attributes. That word covers the
+/// attributes 32 to 63.
+const SPACE_ATTRIBUTES: u32 = 1 << (ATTRIBUTE_SPACE_AVAIL - 32) | 1 << (ATTRIBUTE_SPACE_TOTAL - 32);
 /// The size of the values of these attributes: two 64-bit integers.
 const SPACE_VALUES_BYTES: u32 = 16;
 
@@ -224,7 +227,8 @@ mod tests {
         // The status, the tag, the number of results, and the results.
         let compound =
             [NFS_OK, EMPTY_LEN, 3, OP_PUTROOTFH, NFS_OK, OP_LOOKUP, NFS_OK, OP_GETATTR, NFS_OK];
-        // A bitmap of two words, and the values, each with its high word first.
+        // A bitmap of two words; the size of the values; and the free and the total bytes, each as
+        // a high and a low word.
         let attributes = [2, 0, SPACE_ATTRIBUTES, SPACE_VALUES_BYTES, 1, 5, 2, 9];
         let reply = encode(&[&rpc_header[..], &compound, &attributes].concat());
         let space = DiskSpace { total_bytes: 2 << 32 | 9, free_bytes: 1 << 32 | 5 };
@@ -233,7 +237,8 @@ mod tests {
         let failed_lookup =
             [NFS_NO_ENTRY, EMPTY_LEN, 2, OP_PUTROOTFH, NFS_OK, OP_LOOKUP, NFS_NO_ENTRY];
         assert_eq!(parse_reply(&encode(&[&rpc_header[..], &failed_lookup].concat())), None);
-        let bad_credentials_error = [1, 1];
+        let (auth_error, bad_credentials) = (1, 1);
+        let bad_credentials_error = [auth_error, bad_credentials];
         let denial = [&[XID, RPC_REPLY, RPC_DENIED][..], &bad_credentials_error].concat();
         assert_eq!(parse_reply(&encode(&denial)), None, "denied");
         assert_eq!(parse_reply(b""), None);

@@ -26,7 +26,7 @@ use yard_proto::internal::peer_service_client::PeerServiceClient;
 use yard_runtime::identity::Principal;
 use yard_runtime::tls::{ClientTls, ExpectedServer, channel};
 
-/// The name of the file, in the agent's data directory, that stores the terms.
+/// The name of the file, in the agent's `identity` directory, that stores the terms.
 const TERMS_FILE: &str = "arbiters";
 /// The timeout of a request, including the connection. It is long because an arbiter's CPUs may be
 /// saturated by its ranks.
@@ -84,15 +84,15 @@ impl Arbiter {
     }
 }
 
-/// Asks all arbiters concurrently, and returns the completed poll as soon as enough of them have
-/// vouched. Returns `None` if too few arbiters vouch in time.
+/// Asks all arbiters concurrently, and returns the poll as soon as it is won, which is when enough
+/// of them have vouched. Returns `None` if too few arbiters vouch in time.
 pub(crate) fn poll_arbiters(
     tls: &Arc<ClientTls>,
     terms: &ArbiterTerms,
     lease_id: LeaseId,
 ) -> impl Future<Output = Option<ArbiterPoll>> + use<> {
-    // Read the time together with the terms, not when the future runs: by then, newer terms may be
-    // in effect.
+    // Take the poll's start time now, while `terms` are still in effect. By the time the returned
+    // future runs, newer terms may have replaced them.
     let mut poll = ArbiterPoll::new(terms, lease_id, boot_ms());
     let mut vouch_requests = JoinSet::new();
     for arbiter_address in &terms.arbiters {

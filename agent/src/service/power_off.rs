@@ -43,13 +43,14 @@ impl Default for Options {
 }
 
 impl Options {
-    pub(super) fn read(root: &mut Section<'_>) -> Options {
-        root.describe("Command that powers off an idle node without coordinators; default: none");
-        let command = root.list("power_off_command", POWER_COMMAND_ARGUMENTS_MAX, "\"argument\"");
-        root.describe("How long the coordinators must be unreachable before that, in milliseconds");
+    pub(super) fn read(config: &mut Section<'_>) -> Options {
+        config.describe("Command that powers off an idle node without coordinators; default: none");
+        let command = config.list("power_off_command", POWER_COMMAND_ARGUMENTS_MAX, "\"argument\"");
+        config
+            .describe("How long the coordinators must be unreachable before that, in milliseconds");
         // A plain number, not a duration with a unit: the first-boot script of a VM reads this
         // setting too, in Python.
-        let outage_timeout_ms = root.number(
+        let outage_timeout_ms = config.number(
             "power_off_after_ms",
             DEFAULT_OUTAGE_TIMEOUT_MS,
             1_000..=POWER_OFF_AFTER_MS_MAX,
@@ -110,23 +111,24 @@ fn decide(outage_timeout_ms: u64, outage: Outage, unsaved_work: UnsavedWork) -> 
 }
 
 /// Monitors the node until `stop` is cancelled.
-pub(super) async fn run(shared: Arc<SessionState>, options: Options, stop: CancellationToken) {
-    stop.run_until_cancelled(monitor(&shared, &options)).await;
+pub(super) async fn run(session: Arc<SessionState>, options: Options, stop: CancellationToken) {
+    stop.run_until_cancelled(monitor(&session, &options)).await;
 }
 
-async fn monitor(shared: &SessionState, options: &Options) {
-    let stored_expiry_at_ms = stored_lease_expiry_at_ms(shared);
+async fn monitor(session: &SessionState, options: &Options) {
+    let stored_expiry_at_ms = stored_lease_expiry_at_ms(session);
     // Unlike the boot clock, `Instant` does not advance while the VM is suspended.
     let mut observed_since = Instant::now();
     let mut latest_expiry_at_ms = 0;
     let mut last_decision = Decision::Wait;
     let mut update_and_measure_outage = || {
-        let lease = *shared.lease.borrow();
-        // `strict_until_ms` is the expiry of the lease. If it has advanced, the lease was renewed.
-        if lease_id_if_unexpired(&lease).is_some() || lease.strict_until_ms > latest_expiry_at_ms {
+        let lease = *session.lease.borrow();
+        let expiry_at_ms = lease.strict_until_ms;
+        let was_renewed = expiry_at_ms > latest_expiry_at_ms;
+        if lease_id_if_unexpired(&lease).is_some() || was_renewed {
             observed_since = Instant::now();
         }
-        latest_expiry_at_ms = latest_expiry_at_ms.max(lease.strict_until_ms);
+        latest_expiry_at_ms = latest_expiry_at_ms.max(expiry_at_ms);
         Outage {
             total_ms: boot_ms().saturating_sub(latest_expiry_at_ms.max(stored_expiry_at_ms)),
             observed_ms: u64::try_from(observed_since.elapsed().as_millis()).unwrap_or(u64::MAX),
@@ -140,7 +142,7 @@ async fn monitor(shared: &SessionState, options: &Options) {
             last_decision = Decision::Wait;
             continue;
         }
-        let unsaved_work = find_unsaved_work(shared).await;
+        let unsaved_work = find_unsaved_work(session).await;
         // A coordinator may have become reachable while the disk was scanned.
         let outage = update_and_measure_outage();
         let decision = decide(options.outage_timeout_ms, outage, unsaved_work);
@@ -167,20 +169,20 @@ async fn monitor(shared: &SessionState, options: &Options) {
 }
 
 /// When the last lease of an earlier agent in this boot expired, by the boot clock; 0 if unknown.
-fn stored_lease_expiry_at_ms(shared: &SessionState) -> u64 {
+fn stored_lease_expiry_at_ms(session: &SessionState) -> u64 {
     let lease_file = process::boot_id()
-        .and_then(|boot_id| LeaseFile::open_or_create(&shared.paths.lease_file(), boot_id));
+        .and_then(|boot_id| LeaseFile::open_or_create(&session.paths.lease_file(), boot_id));
     lease_file
         .ok()
         .and_then(|lease_file| lease_file.read())
         .map_or(0, |lease| lease.strict_until_ms)
 }
 
-async fn find_unsaved_work(shared: &SessionState) -> UnsavedWork {
-    match shared.driver.statuses().await {
+async fn find_unsaved_work(session: &SessionState) -> UnsavedWork {
+    match session.driver.statuses().await {
         Ok((_, statuses)) if statuses.is_empty() => UnsavedWork {
             assignment_count: 0,
-            unreplicated_data: output::describe_uncopied_data(shared).await,
+            unreplicated_data: output::describe_uncopied_data(session).await,
         },
         Ok((_, statuses)) => {
             UnsavedWork { assignment_count: statuses.len(), unreplicated_data: None }
@@ -240,9 +242,9 @@ mod tests {
             decide_for_outage(u64::MAX, u64::MAX, with_assignment),
             Decision::StayOn(_)
         ));
-        let with_unreplicated_data =
+        let with_uncopied_data =
             UnsavedWork { assignment_count: 0, unreplicated_data: Some("logs".into()) };
         let expected = Decision::StayOn("it has the only copy of logs".into());
-        assert_eq!(decide_for_outage(u64::MAX, u64::MAX, with_unreplicated_data), expected);
+        assert_eq!(decide_for_outage(u64::MAX, u64::MAX, with_uncopied_data), expected);
     }
 }

@@ -1,14 +1,16 @@
 //! The agent's session with its cluster: the node's side of the protocol with the coordinators.
 //!
 //! ```text
+//!   module   sends           to                 how
 //!   lease    renewals    --> every coordinator  on the persistent connections
 //!   control  reports     --> the leader         one stream, which also delivers desired sets;
 //!                                               relayed if the leader is unreachable
 //!   data     logs, files --> the requester      the agent connects back for each request
 //!   output   replicas    --> two coordinators   on dedicated connections
-//!   certificate, maintenance --> any coordinator
-//!   health   conditions, which are reported with the inventory
 //! ```
+//!
+//! Requests for a new certificate or a maintenance window go to any coordinator. Health conditions
+//! are reported with the inventory.
 //!
 //! `yard_core::agent` decides what to do next, and [`crate::driver`] (the **driver**) carries that
 //! out. `yard_core::lease` decides how long ranks may run. This module only transports their
@@ -85,16 +87,17 @@ pub(crate) struct SessionState {
     pub(crate) temporary_mounts: TemporaryMounts,
     /// Creates the accounts of jobs; `None` if this node creates no accounts.
     pub(crate) accounts: Option<Arc<AccountCreator>>,
+    /// The files in the agent's `identity` directory.
     pub(crate) node_files: NodeFiles,
     /// The node's resources and health conditions.
     pub(crate) inventory: watch::Receiver<Inventory>,
-    /// Current details of the node, for display.
+    /// The node's current status for display, which does not affect placement.
     pub(crate) node_details: watch::Receiver<v1::NodeFacts>,
     /// The current lease and its deadlines.
     pub(crate) lease: watch::Receiver<LeaseDeadlines>,
     /// Sends the lease renewer each new lease id that the leader assigns.
     pub(crate) new_leases: mpsc::Sender<LeaseId>,
-    /// This node's promises as an arbiter of other nodes' leases.
+    /// This node's role as an arbiter for other nodes, with the promises that it has made.
     pub(crate) arbiter: Arbiter,
     /// The relay to the leader, while the leader is not directly reachable.
     pub(crate) leader_relay: watch::Sender<Option<link::LeaderRelay>>,
@@ -104,8 +107,9 @@ pub(crate) struct SessionState {
     pub(crate) fence: watch::Sender<Fence>,
     /// The health problems that parts of the agent have found.
     pub(crate) health_problems: watch::Sender<health::HealthProblems>,
+    /// Why assignments are slow to start or to finish.
     pub(crate) delays: watch::Sender<AssignmentDelays>,
-    /// Log exports that are stalled or failing.
+    /// The logs that cannot be written to their jobs' `logs.dir` now (`LateOutput` in the API).
     pub(crate) export_problems: watch::Sender<Vec<v1::LateOutput>>,
     /// The leader's request to copy outputs and logs to the coordinators, and the node's answer.
     pub(crate) evacuation: output::EvacuationState,
@@ -118,7 +122,7 @@ pub(crate) struct SessionState {
     pub(crate) requested_check_number: watch::Sender<u32>,
     /// The paths to check; `None` until the leader has sent the list.
     pub(crate) path_checks: watch::Sender<Option<Vec<PathCheck>>>,
-    /// The health of the volumes that are mounted for jobs.
+    /// Mounts volumes for jobs, and has their health statuses.
     pub(crate) volumes: Arc<VolumeMounter>,
     /// Exports this node's directories to other nodes.
     pub(crate) file_server: Arc<FileServer>,

@@ -13,7 +13,11 @@ use yard_common::cause::PrepareStep;
 use yard_common::id::{AttemptNumber, Generation, TaskRange};
 use yard_core::agent::{Chain, ChainLink, DesiredPhase};
 
+/// The allocation of a test's first job.
+const ALLOCATION: u64 = 1;
 const PREPARE_COMMAND_FAILED: ExitCause = ExitCause::PrepareFailed(PrepareStep::Setup);
+/// The cause with which the coordinator stops a gang that is not ready in time.
+const GANG_NOT_READY: ExitCause = ExitCause::PrepareFailed(PrepareStep::Barrier);
 
 /// The stdout of task 0's `prepare` command; empty while that log does not exist yet.
 fn read_prepare_stdout(node: &TestNode) -> String {
@@ -46,12 +50,12 @@ async fn prepare_runs_once_before_all_tasks_of_a_chain() {
                           \"$YARD_JOB_TEMP/made\"'\nenv: {SEED: \"7\"}\narray: 0-2";
     let job_assignment = assignment_from_yaml(yaml);
     node.send_desired_set(
-        vec![desired_entry(1, chain, DesiredPhase::Run)],
-        vec![(assignment_id(1), job_assignment)],
+        vec![desired_entry(ALLOCATION, chain, DesiredPhase::Run)],
+        vec![(assignment_id(ALLOCATION), job_assignment)],
     )
     .await;
-    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
-    assert_eq!(node.report_log.exit_causes(assignment_id(1)), [ExitCause::Exited(0); 3]);
+    node.wait_until(|reports| reports.is_reaped(assignment_id(ALLOCATION))).await;
+    assert_eq!(node.report_log.exit_causes(assignment_id(ALLOCATION)), [ExitCause::Exited(0); 3]);
     let prepare_stdout = node.read_log(FIRST_TASK, WriterId::Prepare, StreamKind::Stdout);
     assert!(
         prepare_stdout.starts_with("made for nobody in /") && prepare_stdout.ends_with(" by 7\n"),
@@ -77,22 +81,22 @@ async fn a_gang_is_ready_once_prepare_has_succeeded() {
     );
     let job_assignment = assignment_from_yaml(&yaml);
     node.send_desired_set(
-        vec![desired_entry(1, single_task_chain(), DesiredPhase::Prepare)],
-        vec![(assignment_id(1), job_assignment)],
+        vec![desired_entry(ALLOCATION, single_task_chain(), DesiredPhase::Prepare)],
+        vec![(assignment_id(ALLOCATION), job_assignment)],
     )
     .await;
     eventually("prepare has printed its pid", || read_prepare_stdout(&node).ends_with('\n'));
-    assert!(!node.report_log.is_ready(assignment_id(1)));
+    assert!(!node.report_log.is_ready(assignment_id(ALLOCATION)));
     std::fs::write(&gate_file, "").unwrap();
-    node.wait_until(|reports| reports.is_ready(assignment_id(1))).await;
+    node.wait_until(|reports| reports.is_ready(assignment_id(ALLOCATION))).await;
     let pid: i32 = read_prepare_stdout(&node).trim().parse().unwrap();
     assert!(!is_alive(pid), "prepare has exited");
     node.send_desired_set(
-        vec![desired_entry(1, single_task_chain(), DesiredPhase::Run)],
+        vec![desired_entry(ALLOCATION, single_task_chain(), DesiredPhase::Run)],
         Vec::new(),
     )
     .await;
-    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    node.wait_until(|reports| reports.is_reaped(assignment_id(ALLOCATION))).await;
     assert_eq!(node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout), "ran\n");
 }
 
@@ -100,8 +104,8 @@ async fn a_gang_is_ready_once_prepare_has_succeeded() {
 async fn a_failed_prepare_logs_its_output_and_exit_code() {
     let mut node = TestNode::start().await;
     let yaml = "command: echo ran\nprepare: 'echo no such package >&2; exit 3'";
-    assert_eq!(node.run_to_exit(1, yaml).await, PREPARE_COMMAND_FAILED);
-    assert_eq!(node.report_log.started_count(assignment_id(1)), 0);
+    assert_eq!(node.run_to_exit(ALLOCATION, yaml).await, PREPARE_COMMAND_FAILED);
+    assert_eq!(node.report_log.started_count(assignment_id(ALLOCATION)), 0);
     let prepare_log = node.read_log(FIRST_TASK, WriterId::Prepare, StreamKind::Stderr);
     assert_eq!(prepare_log, "no such package\nthe prepare command failed: Exited(3)\n");
 }
@@ -110,7 +114,7 @@ async fn a_failed_prepare_logs_its_output_and_exit_code() {
 async fn a_prepare_that_cannot_start_logs_the_reason() {
     let mut node = TestNode::start().await;
     let yaml = "command: echo ran\nprepare: [no-such-program]";
-    assert_eq!(node.run_to_exit(1, yaml).await, PREPARE_COMMAND_FAILED);
+    assert_eq!(node.run_to_exit(ALLOCATION, yaml).await, PREPARE_COMMAND_FAILED);
     let prepare_log = node.read_log(FIRST_TASK, WriterId::Prepare, StreamKind::Stderr);
     assert!(
         prepare_log.starts_with("the prepare command did not start: No such file"),
@@ -123,7 +127,7 @@ async fn a_prepare_that_times_out_is_killed_with_its_children() {
     let mut node = TestNode::start().await;
     let yaml = "command: echo ran\nprepare: 'setsid sleep 1000 & echo $!; sleep 1000'\n\
                 prepare_timeout: 1s";
-    assert_eq!(node.run_to_exit(1, yaml).await, PREPARE_COMMAND_FAILED);
+    assert_eq!(node.run_to_exit(ALLOCATION, yaml).await, PREPARE_COMMAND_FAILED);
     let prepare_log = node.read_log(FIRST_TASK, WriterId::Prepare, StreamKind::Stderr);
     assert_eq!(prepare_log, "the prepare command took longer than its prepare_timeout of 1s\n");
     let orphan_pid =
@@ -136,7 +140,7 @@ async fn orphans_of_prepare_are_killed_before_the_first_rank() {
     let mut node = TestNode::start().await;
     let yaml = "command: 'kill -0 $(cat $YARD_JOB_TEMP/pid) 2>/dev/null; echo $?'\n\
                 prepare: 'setsid sleep 1000 & echo $! >$YARD_JOB_TEMP/pid'";
-    assert_eq!(node.run_to_exit(1, yaml).await, ExitCause::Exited(0));
+    assert_eq!(node.run_to_exit(ALLOCATION, yaml).await, ExitCause::Exited(0));
     assert_eq!(node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout), "1\n");
 }
 
@@ -145,12 +149,13 @@ async fn a_job_can_be_stopped_during_prepare() {
     let mut node = TestNode::start().await;
     let yaml =
         "command: echo ran\nprepare: 'trap \"\" TERM; echo $$; sleep 1000 & wait; sleep 1000'";
-    node.start_job(1, yaml).await;
+    node.start_job(ALLOCATION, yaml).await;
     eventually("prepare has printed its pid", || read_prepare_stdout(&node).ends_with('\n'));
     let phase = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 600_000 };
-    node.send_desired_set(vec![desired_entry(1, single_task_chain(), phase)], Vec::new()).await;
-    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
-    assert_eq!(node.report_log.started_count(assignment_id(1)), 0);
+    node.send_desired_set(vec![desired_entry(ALLOCATION, single_task_chain(), phase)], Vec::new())
+        .await;
+    node.wait_until(|reports| reports.is_reaped(assignment_id(ALLOCATION))).await;
+    assert_eq!(node.report_log.started_count(assignment_id(ALLOCATION)), 0);
     assert!(!is_alive(read_prepare_stdout(&node).trim().parse().unwrap()));
 }
 
@@ -163,10 +168,10 @@ async fn the_log_export_directory_is_created_before_prepare() {
         "command: echo ran\nprepare: 'cd {export_dir}/{JOB_ID} && find . -mindepth 1 | sort'\n\
          logs: {{dir: {export_dir}}}"
     );
-    assert_eq!(node.run_to_exit(1, &yaml).await, ExitCause::Exited(0));
+    assert_eq!(node.run_to_exit(ALLOCATION, &yaml).await, ExitCause::Exited(0));
     assert_eq!(node.read_log(FIRST_TASK, WriterId::Prepare, StreamKind::Stdout), "./attempt-1\n");
     let yaml = format!("{yaml}\narray: 4-5");
-    assert_eq!(node.run_to_exit(2, &yaml).await, ExitCause::Exited(0));
+    assert_eq!(node.run_to_exit(ALLOCATION + 1, &yaml).await, ExitCause::Exited(0));
     let prepare_stdout = node.read_log(FIRST_TASK, WriterId::Prepare, StreamKind::Stdout);
     assert!(prepare_stdout.ends_with("./task-0\n./task-0/attempt-1\n"), "{prepare_stdout}");
 }
@@ -179,8 +184,8 @@ async fn a_failure_to_create_the_log_export_directory_logs_the_path_and_node() {
     let export_dir = temp_dir.path().join("file/logs").display().to_string();
     let yaml = format!("command: echo ran\nlogs: {{dir: {export_dir}}}");
     let log_dir_failed = ExitCause::PrepareFailed(PrepareStep::LogDir);
-    assert_eq!(node.run_to_exit(1, &yaml).await, log_dir_failed);
-    assert_eq!(node.report_log.started_count(assignment_id(1)), 0);
+    assert_eq!(node.run_to_exit(ALLOCATION, &yaml).await, log_dir_failed);
+    assert_eq!(node.report_log.started_count(assignment_id(ALLOCATION)), 0);
     let prepare_log = node.read_log(FIRST_TASK, WriterId::Prepare, StreamKind::Stderr);
     let expected_message = format!(
         "logs.dir: cannot create {export_dir}/{JOB_ID}/attempt-1 on node n1: Not a directory\n"
@@ -217,22 +222,21 @@ async fn the_job_user_creates_the_log_export_directory_as_root() {
 #[tokio::test]
 async fn a_slow_prepare_step_appears_in_the_status() {
     let mut node = TestNode::start().await;
-    node.start_job(1, "command: 'true'\nprepare: sleep 1000").await;
+    node.start_job(ALLOCATION, "command: 'true'\nprepare: sleep 1000").await;
     assert_eq!(wait_for_slow_step(&node).await, "prepare");
     node.send_desired_set(Vec::new(), Vec::new()).await;
-    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    node.wait_until(|reports| reports.is_reaped(assignment_id(ALLOCATION))).await;
 }
 
 #[tokio::test]
 async fn a_readiness_timeout_logs_the_slow_step() {
     let mut node = TestNode::start().await;
-    node.start_job(1, "command: 'true'\nprepare: echo begun >&2; sleep 1000").await;
+    node.start_job(ALLOCATION, "command: 'true'\nprepare: echo begun >&2; sleep 1000").await;
     wait_for_slow_step(&node).await;
-    // The coordinator stops a gang with this cause if it is not ready in time.
-    let cause = ExitCause::PrepareFailed(PrepareStep::Barrier);
-    let phase = DesiredPhase::Stop { cause, grace_ms: 0 };
-    node.send_desired_set(vec![desired_entry(1, single_task_chain(), phase)], Vec::new()).await;
-    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    let phase = DesiredPhase::Stop { cause: GANG_NOT_READY, grace_ms: 0 };
+    node.send_desired_set(vec![desired_entry(ALLOCATION, single_task_chain(), phase)], Vec::new())
+        .await;
+    node.wait_until(|reports| reports.is_reaped(assignment_id(ALLOCATION))).await;
     let prepare_log = node.read_log(FIRST_TASK, WriterId::Prepare, StreamKind::Stderr);
     assert!(prepare_log.starts_with("begun\nprepare: not ready after "), "{prepare_log}");
 }
@@ -246,8 +250,11 @@ fn prepare_steps_are_cleaned_up_after_an_agent_restart_as_root() {
     let job_assignment =
         assignment_from_yaml("command: 'true'\nprepare: touch $YARD_JOB_TEMP/begun; sleep 1000");
     agent.send_desired_set(
-        &desired_set(Generation(1), vec![desired_entry(1, single_task_chain(), DesiredPhase::Run)]),
-        &[(assignment_id(1), job_assignment)],
+        &desired_set(
+            Generation(1),
+            vec![desired_entry(ALLOCATION, single_task_chain(), DesiredPhase::Run)],
+        ),
+        &[(assignment_id(ALLOCATION), job_assignment)],
     );
     let job_dir = data_dir.path().join(format!("jobs/{JOB_ID}"));
     // `1-0` identifies the assignment (allocation 1, node group 0). It names its scratch directory
@@ -257,12 +264,14 @@ fn prepare_steps_are_cleaned_up_after_an_agent_restart_as_root() {
     let mut agent = AgentProcess::start(data_dir.path());
     agent.grant_lease(ONE_HOUR_MS);
     agent.send_desired_set(&desired_set(Generation(2), Vec::new()), &[]);
-    agent.wait_until(&mut ReportLog::default(), |reports| reports.is_reaped(assignment_id(1)));
+    agent.wait_until(&mut ReportLog::default(), |reports| {
+        reports.is_reaped(assignment_id(ALLOCATION))
+    });
     let cgroups = require_cgroups(data_dir.path(), &[]);
     let cgroup_roots = cgroups.v2_root.iter().chain(cgroups.v1_roots.iter().map(|(_, path)| path));
     let mut paths_to_be_removed: Vec<_> =
         cgroup_roots.map(|cgroup_root| cgroup_root.join("1-0")).collect();
-    paths_to_be_removed.extend([job_dir, shim_directory(data_dir.path(), 1)]);
+    paths_to_be_removed.extend([job_dir, shim_directory(data_dir.path(), ALLOCATION)]);
     eventually("the assignment's directories and cgroups are removed", || {
         !paths_to_be_removed.iter().any(|path| path.exists())
     });

@@ -1,4 +1,7 @@
 //! The agent against fake coordinators, with real TLS, streams and processes.
+//!
+//! `cluster`, `fake_coordinator` and `node` are the test harness, and the other modules are tests.
+//! `data` tests the calls that read logs and files, or start exec sessions.
 
 mod cluster;
 mod control_stream;

@@ -1,9 +1,10 @@
-//! The volumes of jobs. Mounting requires root.
+//! The volumes of jobs. Mounting requires root, which the suffix `_as_root` of a test's name
+//! denotes.
 
 use crate::session::cluster::FakeCluster;
 use crate::session::node::{
-    DataDirectory, assignment_detail, assignment_id, desired_message, desired_set, join_cluster,
-    start_agent,
+    DataDirectory, JOB_ID, assignment_detail, assignment_id, desired_message, desired_set,
+    join_cluster, start_agent,
 };
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -74,7 +75,7 @@ async fn run_job(
         ReportKind::Exited(exits) if is_about_job(report) => Some(exits[0].cause),
         _ => None,
     });
-    let log_dir = data_dir.path().join(format!("logs/812/{allocation}.1"));
+    let log_dir = data_dir.path().join(format!("logs/{JOB_ID}/{allocation}.1"));
     let read_log = |name: &str| fs::read_to_string(log_dir.join(name)).unwrap_or_default();
     let prepare_log = read_log("prepare.err");
     let shim_dir = data_dir.path().join(format!("shims/{allocation}-0"));
@@ -104,6 +105,7 @@ async fn volumes_are_mounted_only_for_their_job_as_root() {
     let leader_id = cluster.wait_for_connection().await;
     fs::create_dir_all(source_dir.path().join("sets/a")).unwrap();
     fs::write(source_dir.path().join("sets/a/one"), "1\n").unwrap();
+    // A symlink that leads out of the volume.
     std::os::unix::fs::symlink("/etc", source_dir.path().join("out")).unwrap();
     let private_dir = source_dir.path().join("private");
     fs::create_dir_all(private_dir.join("open")).unwrap();
@@ -149,9 +151,11 @@ async fn volumes_are_mounted_only_for_their_job_as_root() {
     ] {
         let yaml = format!("command: 'true'\nmounts: [{mount}]");
         let detail = job_detail(allocation, &yaml, &find_volume);
+        // The generation must rise, as these allocation numbers do.
         let generation = Generation(allocation);
         let (cause, _, prepare_log) =
             run_job(&data_dir, &mut cluster, leader_id, generation, detail).await;
+        // A mount that the job got wrong is reported like a failed `prepare` command.
         assert_eq!(cause, ExitCause::PrepareFailed(PrepareStep::Setup), "{prepare_log}");
         assert!(
             prepare_log.starts_with("mounts: ") && prepare_log.contains(expected_reason),

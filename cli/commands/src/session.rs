@@ -11,7 +11,7 @@ use yard_client::ClientError;
 use yard_present::output::{Format, Item, Listing, Row, render_object};
 use yard_proto::v1;
 use yard_sdk::pages::{self, Rows};
-use yard_sdk::{Cluster, ConnectOptions, Error, Notice};
+use yard_sdk::{Cluster, ConnectOptions, Error, Notice as SdkMessage};
 
 /// The smallest upload for which a note is printed. Smaller ones finish too quickly to need it.
 const UPLOAD_NOTE_BYTES_MIN: u64 = 16 << 20;
@@ -36,8 +36,11 @@ impl Session {
     ///
     /// # Errors
     /// If no context is configured, or its certificate cannot be read.
-    pub async fn open(global: &GlobalArgs) -> Result<Session, Failure> {
-        Ok(Session { cluster: connect(global).await?, format: global.output.unwrap_or_default() })
+    pub async fn open(global_args: &GlobalArgs) -> Result<Session, Failure> {
+        Ok(Session {
+            cluster: connect(global_args).await?,
+            format: global_args.output.unwrap_or_default(),
+        })
     }
 
     /// Prints a list.
@@ -50,7 +53,8 @@ impl Session {
         print_to_stdout(&item.render(self.format))
     }
 
-    /// Prints one row of a list as an object. The table formats print `text` instead.
+    /// Prints one row of a list as an object of the type `kind`, such as `Job`. The table formats
+    /// print `text` instead.
     pub(crate) fn print_row(
         &self,
         kind: &'static str,
@@ -62,22 +66,21 @@ impl Session {
 }
 
 /// Connects with callbacks that use the standard streams.
-pub(crate) async fn connect(global: &GlobalArgs) -> Result<Cluster, Error> {
+pub(crate) async fn connect(global_args: &GlobalArgs) -> Result<Cluster, Error> {
     let options = ConnectOptions {
-        context: global.context.clone(),
-        address: global.address.clone(),
+        context: global_args.context.clone(),
+        address: global_args.address.clone(),
         on_notice: Arc::new(print_sdk_message),
         on_wait: note_coordinator_wait,
-        // This callback reads the list of jobs for the selector `-`.
+        // If the user gives `-` in place of a job, the list of jobs is read from standard input.
         job_list: read_stdin_text,
     };
     Cluster::connect_with(options).await
 }
 
-/// Prints a [`Notice`], the SDK's message for the user, on standard error. Omits the message about
-/// a small upload.
-pub(crate) fn print_sdk_message(message: Notice) {
-    if !matches!(message, Notice::Uploading { bytes, .. } if bytes < UPLOAD_NOTE_BYTES_MIN) {
+/// Prints the SDK's message for the user on standard error. Omits the message about a small upload.
+pub(crate) fn print_sdk_message(message: SdkMessage) {
+    if !matches!(message, SdkMessage::Uploading { bytes, .. } if bytes < UPLOAD_NOTE_BYTES_MIN) {
         print_message(&message.to_string());
     }
 }

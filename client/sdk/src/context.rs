@@ -82,22 +82,26 @@ impl Context {
     }
 
     /// The options for a client of this cluster. Cached coordinator addresses are tried before the
-    /// context's addresses, unless `addresses_only` is set: then only the context's are tried. For
+    /// context's addresses. If `addresses_only` is set, the cached ones are not tried. For
     /// `on_wait`, see [`Options::on_wait`].
     pub fn options(&self, identity: Identity, addresses_only: bool, on_wait: fn(&str)) -> Options {
-        // The roster is the cached list of the cluster's coordinators.
-        let roster = self.identity.parent().and_then(crate::coordinator_cache::load);
+        let cached_coordinators = self.identity.parent().and_then(crate::coordinator_cache::load);
         // The cached incarnation applies even with `addresses_only`, because an address that the
         // user gave may belong to a coordinator that is left over from before a restore.
-        let incarnation = roster.as_ref().map_or(0, |roster| roster.life);
-        let members_index = roster.as_ref().map_or(0, |roster| roster.index);
-        let roster = roster.filter(|_| !addresses_only);
-        let addresses = crate::coordinator_cache::merge_addresses(roster.as_ref(), &self.addresses);
+        let incarnation = cached_coordinators.as_ref().map_or(0, |cached| cached.life);
+        // The log index of the membership that was cached.
+        let members_index = cached_coordinators.as_ref().map_or(0, |cached| cached.index);
+        let cached_coordinators = cached_coordinators.filter(|_| !addresses_only);
+        let addresses = crate::coordinator_cache::merge_addresses(
+            cached_coordinators.as_ref(),
+            &self.addresses,
+        );
         Options { members_index, life: incarnation, on_wait, ..Options::new(addresses, identity) }
     }
 }
 
-/// The context that [`Contexts::choose`] selected.
+/// The context that a flag, the environment or the configuration file selects; see
+/// [`Contexts::choose`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SelectedContext {
     /// The name of the context.

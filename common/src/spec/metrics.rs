@@ -1,4 +1,8 @@
 //! The `metrics` and `tracker` fields: the sources and the destination of a job's training metrics.
+//!
+//! The types are declared with `record!` and `words!` from `declare.rs`. `reads "format"` makes
+//! `metrics: X` short for `metrics: {format: X}`. A `Word` is any text that is not blank, and
+//! `Count::LEAST` is the lower limit of its `Count`.
 
 use super::declare::{record, words};
 use super::json::Json;

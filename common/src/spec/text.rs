@@ -17,11 +17,14 @@ const VARIABLE_BYTES_MAX: usize = 255;
 /// The longest node name, which is a DNS name.
 const NODE_NAME_BYTES_MAX: usize = 253;
 
-/// Declares validated string types. An entry has the form `MODE TYPE: DESCRIPTION, CHECK;`, where
-/// `MODE` is a variant of [`ReadMode`], `DESCRIPTION` names the type in messages, and `CHECK` is
-/// the validation function. So `Name EnvName` declares the type `EnvName`, which is read in
-/// `ReadMode::Name`. The optional `at most` sets [`Scalar::LIST_MAX`], and `split by` sets
-/// [`Scalar::split`].
+/// Declares validated string types. An entry has the form `MODE TYPE: DESCRIPTION, CHECK;`:
+///
+/// - `MODE` is the variant of [`ReadMode`] in which the type is read.
+/// - `TYPE` is the name of the new type.
+/// - `DESCRIPTION` names the type in messages.
+/// - `CHECK` is the validation function.
+///
+/// The optional `at most` sets [`Scalar::LIST_MAX`], and `split by` sets [`Scalar::split`].
 macro_rules! checked_text {
     ($(
         $(#[$doc:meta])*
@@ -75,6 +78,8 @@ macro_rules! checked_text {
     )*};
 }
 
+// Each entry starts with a read mode, `Name` or `Text`, which is followed by the new type. Two of
+// the types have the same name as their mode.
 checked_text! {
     /// A name: `[a-z0-9][a-z0-9_-]{0,62}`, without `__`.
     Name Name: "a name", check_name;
@@ -148,7 +153,8 @@ impl Word {
 }
 
 impl LocalPath {
-    /// The placeholder for `array.each` in a spec from which the rows were removed.
+    /// A dummy path for `array.each`. It replaces the array's parameter rows in a copy of the spec
+    /// that omits them.
     pub(super) fn rows_placeholder() -> LocalPath {
         LocalPath("rows".into())
     }

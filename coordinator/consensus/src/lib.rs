@@ -18,4 +18,5 @@ pub mod raft;
 pub mod timeouts;
 pub mod version;
 
+// Imported here so that this crate's modules can refer to them as `crate::env` and so on.
 use yard_coordinator_storage::{disk_space, env, storage};

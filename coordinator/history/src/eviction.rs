@@ -20,9 +20,10 @@ use yard_proto::internal::{EvictedJob, HistoryRecord};
 /// number. Otherwise a long audit log would leave no space for the metrics of running jobs.
 const GUARANTEED_SPACE_DIVISOR: u64 = 4;
 
-/// A subquery with two rows per owner: the bytes of their job records, and the bytes of their
-/// metrics. The column `quotas.holder` contains both job ids and owner names; `>= ''` selects the
-/// names, because SQLite sorts text after integers.
+/// A subquery with two rows per owner: the bytes of their job records (from `job_bytes`), and the
+/// bytes of their metrics (from `quotas`). A row of `quotas` is for one job or for one owner, and
+/// its column `holder` has the job's id or the owner's name. `>= ''` selects the names, because
+/// SQLite sorts text after integers.
 const EVICTABLE_BYTES_SQL: &str = "(SELECT owner, bytes FROM job_bytes
                           UNION ALL SELECT holder, bytes FROM quotas WHERE holder >= '')";
 
@@ -135,8 +136,8 @@ impl Reader<'_> {
 }
 
 impl Writer<'_> {
-    /// Evicts records until the database fits in `bytes_max`, but at most [`EVICTIONS_MAX`] times.
-    /// Returns the eviction counts by owner.
+    /// Evicts job records and metrics until the database fits in `bytes_max`, or [`EVICTIONS_MAX`]
+    /// evictions are done. Returns the eviction counts by owner.
     pub fn evict(&self, bytes_max: u64, now_ms: u64) -> Result<BTreeMap<String, EvictionCounts>> {
         let largest_owner_sql =
             format!("SELECT owner FROM {EVICTABLE_BYTES_SQL} GROUP BY 1 ORDER BY sum(bytes) DESC");
@@ -203,8 +204,8 @@ impl Writer<'_> {
         let Some((scope, ended_wall_ms, ended_cluster_ms, seq)) = job_row else { return Ok(None) };
         self.execute("DELETE FROM records WHERE seq = ?", [seq])?;
         let evicted_job = EvictedJob { job_id: job.0, scope, owner: owner.into(), ended_wall_ms };
-        // Update the index explicitly: `put_one` would skip that if another coordinator's tombstone
-        // is already stored.
+        // Extend the period explicitly: `put_one` would skip that if another coordinator's
+        // tombstone is already stored.
         self.index_evicted_job(&evicted_job, now_ms)?;
         self.put_one(&tombstone(
             job_tombstone_key(job),
@@ -214,8 +215,8 @@ impl Writer<'_> {
         Ok(Some(EvictionCounts { job_record_count: 1, job_metrics_count: 0 }))
     }
 
-    /// Extends the owner's range of finish times of evicted jobs to include this job, unless this
-    /// database still has the job's record.
+    /// Extends the owner's *evicted period*, the range of finish times of their evicted jobs, to
+    /// include this job. Does nothing if this database still has the job's record.
     pub(crate) fn index_evicted_job(&self, job: &EvictedJob, cluster_ms: u64) -> Result<()> {
         if self.record_version(&jobs::record_key(JobId(job.job_id)))?.is_some() {
             return Ok(());

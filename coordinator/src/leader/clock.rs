@@ -33,7 +33,8 @@ pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
             .map_or(idle_tick_at_ms, |timer_at_ms| timer_at_ms.min(idle_tick_at_ms));
         let delay = match member.raft.leader_cluster_ms() {
             Some(now_ms) if tick_at_ms <= now_ms => {
-                match member.raft.propose(Actor::Leader, None, &tick).await {
+                let request_id = None;
+                match member.raft.propose(Actor::Leader, request_id, &tick).await {
                     Ok(_) => continue,
                     Err(ProposeError::Stopped) => return,
                     Err(_) => RETRY_DELAY,

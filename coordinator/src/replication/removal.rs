@@ -1,6 +1,9 @@
 //! Drains a coordinator of its stored items before it is removed. The other coordinators verify
 //! their own copies and pull the missing ones. The leader then determines which items the removal
 //! would still lose.
+//!
+//! A [`Survey`] collects the inventories of all coordinators. It has one [`Row`] per item, with the
+//! coordinators that store it, and one *site* per coordinator, with that coordinator's status.
 
 use super::item::ItemKind;
 use super::plan::{Departure, is_last_copy, pull_targets};
@@ -17,11 +20,11 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::DropGuard;
 use yard_common::id::MemberId;
-use yard_present::text::count;
+use yard_present::text;
 use yard_present::view::replication::describe_affected_secrets_and_jobs;
 use yard_proto::internal::RepairRequest;
 
-/// The maximum number of rounds in one drain. In each round, all remaining coordinators pull their
+/// The maximum number of rounds in one drain. In each round, all staying coordinators pull their
 /// missing items. In later rounds, other coordinators take over from those that failed.
 const ROUNDS_MAX: usize = 3;
 /// How long a poll waits for the drain to finish before it reports the remaining copies.
@@ -52,7 +55,7 @@ struct Drain {
     _cancel: DropGuard,
 }
 
-/// The copies that the remaining coordinators have yet to pull.
+/// The copies that the staying coordinators have yet to pull.
 #[derive(Clone, Copy, Default)]
 struct RemainingCopies {
     item_count: u64,
@@ -96,8 +99,11 @@ impl Removal {
             let drain = self.drain.get_or_insert_with(|| Drain::start(member, leaving));
             let Ok(outcome) = timeout(PROGRESS_INTERVAL, &mut drain.outcome_rx).await else {
                 drain.last_polled_at = Instant::now();
-                let RemainingCopies { item_count: items, bytes } = *lock(&drain.remaining_copies);
-                return Ok(DrainStatus::InProgress { items, bytes });
+                let remaining = *lock(&drain.remaining_copies);
+                return Ok(DrainStatus::InProgress {
+                    items: remaining.item_count,
+                    bytes: remaining.bytes,
+                });
             };
             self.drain = None;
             match outcome {
@@ -211,7 +217,7 @@ async fn survey_including_leaving(
     }
 }
 
-/// Runs a repair (a pull of all missing items) on all remaining coordinators, and returns their
+/// Runs a repair (a pull of all missing items) on all staying coordinators, and returns their
 /// errors. Adds those that have verified their copies to `verified_coordinators`.
 async fn repair_all(
     member: &Arc<Member>,
@@ -278,16 +284,20 @@ fn has_answered_survey(survey: &Survey, id: MemberId) -> bool {
     survey.sites.get(&id).is_some_and(|site| site.is_reachable())
 }
 
-/// The reachable coordinators that stay.
+/// The reachable coordinators that are not being removed.
 fn remaining_coordinators(survey: &Survey, leaving: MemberId) -> BTreeSet<MemberId> {
     let others = survey.sites.iter().filter(|(id, _)| **id != leaving);
     others.filter(|(_, site)| site.is_reachable() && !site.is_leaving).map(|(id, _)| *id).collect()
 }
 
-fn describe_departure(survey: &Survey, id: MemberId, trusted: BTreeSet<MemberId>) -> Departure {
-    let may_have_required =
+fn describe_departure(
+    survey: &Survey,
+    id: MemberId,
+    trusted_holders: BTreeSet<MemberId>,
+) -> Departure {
+    let may_have_required_items =
         !has_answered_survey(survey, id) && survey.state.membership.is_voter(id);
-    Departure { id, may_have_required_items: may_have_required, trusted_holders: trusted }
+    Departure { id, may_have_required_items, trusted_holders }
 }
 
 fn build_outcome(
@@ -302,7 +312,7 @@ fn build_outcome(
         let rows: Vec<&Row> =
             lost_rows.iter().copied().filter(|row| row.item.kind() == kind).collect();
         if !rows.is_empty() {
-            let item_count_text = count(rows.len() as u64, kind.noun());
+            let item_count_text = text::count(rows.len() as u64, kind.noun());
             let affected_data = affected_data_of_rows(&rows);
             outcome.losses.push(format!(
                 "the last copy of {item_count_text} ({})",

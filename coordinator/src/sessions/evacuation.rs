@@ -18,21 +18,22 @@ pub(super) struct SentEvacuation(Option<(Evacuate, Instant)>);
 impl SentEvacuation {
     /// Returns the current request, and records it as sent. `None` if the agent already has it, or
     /// if the node is not a managed machine.
-    pub(super) fn take_if_changed(&mut self, state: &State, id: NodeId) -> Option<Evacuate> {
-        let node = state.nodes.get(id)?;
+    pub(super) fn take_if_changed(&mut self, state: &State, node_id: NodeId) -> Option<Evacuate> {
+        let node = state.nodes.get(node_id)?;
         let machine = state.machine_of(node)?;
         let has_unsaved_data = machine.unsaved_data.is_some();
         let evacuation_number = must_evacuate(machine.phase, has_unsaved_data, node.is_idle())
             .then_some(machine.evacuation_number);
-        // The request's field `drain` holds the evacuation's number; `None` means not to evacuate.
+        // `None` means that the node must not evacuate.
         if let Some((sent_request, computed_at)) = &self.0
             && sent_request.drain == evacuation_number
             && (sent_request.checkpoints.is_empty() || computed_at.elapsed() < RESCAN_INTERVAL)
         {
             return None;
         }
-        let checkpoints =
-            evacuation_number.map(|_| needed_checkpoints(state, id, machine)).unwrap_or_default();
+        let checkpoints = evacuation_number
+            .map(|_| needed_checkpoints(state, node_id, machine))
+            .unwrap_or_default();
         let evacuates_after_each_attempt = machine.capacity_type == Capacity::Spot;
         let request = Evacuate {
             drain: evacuation_number,
@@ -60,9 +61,9 @@ fn must_evacuate(phase: MachinePhase, has_unsaved_data: bool, is_idle: bool) -> 
 /// The checkpoints in local paths that a node reported, and that waiting tasks would resume from.
 fn needed_checkpoints(state: &State, node: NodeId, machine: &Machine) -> Vec<NeededCheckpoint> {
     // The `local` driver's machines are processes on one host, whose disk outlives them.
-    let instance =
+    let provider_instance =
         state.services.get(&machine.provider).and_then(|service| service.active_instance.as_ref());
-    if instance.is_some_and(|instance| &*instance.driver == "local") {
+    if provider_instance.is_some_and(|instance| &*instance.driver == "local") {
         return Vec::new();
     }
     let unfinished_jobs = state.jobs.iter().filter(|(_, job)| !job.state.is_terminal());

@@ -2,7 +2,8 @@
 //! directly.
 //!
 //! **Invariant.** A link is relayed only if, according to the state, both nodes have assignments in
-//! the allocation that the request names. So the called agent can trust the coordinator's request.
+//! the allocation that the request names. So the target node's agent can trust the coordinator's
+//! request.
 
 use super::relay::RelayError;
 use super::{AgentRequestError, ResponseStream, call_agent_streaming};
@@ -36,47 +37,52 @@ pub(crate) enum GangRelayError {
     Refused(String),
 }
 
-/// Whether `node` runs the assignment that requests the link, and the called node runs one of the
-/// same allocation.
-fn is_within_gang(state: &State, node: NodeId, call: &GangLinkEnds) -> bool {
-    state.allocations.get(call.target_assignment.allocation).is_some_and(|allocation| {
-        let caller_assignment = allocation.assignments.get(call.caller_node_rank as usize);
-        let called_assignment_index =
-            allocation.assignment_index(call.target_node, call.target_assignment.group_index);
-        caller_assignment.is_some_and(|assignment| assignment.node == node)
-            && called_assignment_index.is_some()
+/// Whether `caller_node` runs the assignment that requests the link, and the target node runs one
+/// of the same allocation.
+fn is_within_gang(state: &State, caller_node: NodeId, ends: &GangLinkEnds) -> bool {
+    state.allocations.get(ends.target_assignment.allocation).is_some_and(|allocation| {
+        let caller_assignment = allocation.assignments.get(ends.caller_node_rank as usize);
+        let target_assignment_index =
+            allocation.assignment_index(ends.target_node, ends.target_assignment.group_index);
+        caller_assignment.is_some_and(|assignment| assignment.node == caller_node)
+            && target_assignment_index.is_some()
     })
 }
 
-/// Connects a shim on `node` with a shim on the called node, until either side closes.
+/// Connects a shim on `caller_node` with a shim on the target node, until either side closes.
 pub(crate) async fn relay_gang_link(
     member: &Member,
-    node: NodeId,
-    call: &GangLinkEnds,
+    caller_node: NodeId,
+    ends: &GangLinkEnds,
     inbound: Streaming<RelayPiece>,
 ) -> Result<ResponseStream<RelayPiece>, GangRelayError> {
     let is_allowed = {
         let (_, state) = member.raft.state();
-        is_within_gang(&state, node, call)
+        is_within_gang(&state, caller_node, ends)
     };
     if !is_allowed {
         return Err(GangRelayError::NotInGang);
     }
-    let permit = member.relays.try_acquire(node).ok_or(RelayError::TooMany)?;
+    let permit = member.relays.try_acquire(caller_node).ok_or(RelayError::TooMany)?;
     let gang_request = GangWant {
-        allocation_id: call.target_assignment.allocation.0,
-        group: call.target_assignment.group_index.into(),
-        node_rank: call.caller_node_rank,
+        allocation_id: ends.target_assignment.allocation.0,
+        group: ends.target_assignment.group_index.into(),
+        node_rank: ends.caller_node_rank,
     };
     let to_request_body = |piece: RelayPiece| member_data::What::GangPiece(piece.data);
     let relayed_messages = inbound
         .map(move |piece| piece.map(|piece| MemberData { what: Some(to_request_body(piece)) }));
     let request = member_data::What::Gang(gang_request);
-    let user = None;
-    let mut response =
-        call_agent_streaming(member, call.target_node, user, request, Box::pin(relayed_messages))
-            .await?;
-    // The first message has no data, and confirms that the called node runs the shim.
+    let requesting_user = None;
+    let mut response = call_agent_streaming(
+        member,
+        ends.target_node,
+        requesting_user,
+        request,
+        Box::pin(relayed_messages),
+    )
+    .await?;
+    // The first message has no data, and confirms that the target node runs the shim.
     match response.next().await {
         Ok(Some(What::GangPiece(_))) => {}
         Ok(Some(What::Error(error))) => {

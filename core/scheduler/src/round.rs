@@ -2,7 +2,8 @@
 //! jobs get a **turn**, a chance to place tasks or to get holds.
 //!
 //! A *shape* here is a task shape: the groups of a gang, with their node counts and per-node
-//! resources.
+//! resources. A job class's *lane* is the set of jobs that fair share treats like it, and gives its
+//! queue and workspace.
 
 use crate::cache::Cache;
 use crate::job_classes::{ClassKey, JobDuration};
@@ -77,6 +78,7 @@ struct EligibilityKey {
 
 /// The state of a round.
 pub(crate) struct Round<'a> {
+    /// The state that the round plans over. The round never changes it.
     pub(crate) view: &'a State,
     pub(crate) now_ms: u64,
     pub(crate) inputs: &'a SchedulerInputs,
@@ -111,8 +113,8 @@ pub(crate) struct Round<'a> {
     /// The job classes whose turn decided nothing. If the work budget is exhausted, the next round
     /// skips them.
     classes_without_decision: Vec<ClassKey>,
-    /// For each eligibility key, the duration of a job that was **blocked**: it neither fit nor got
-    /// a hold. A job with the same key and at least that duration is blocked too.
+    /// For each eligibility key, the duration of a job that was **stuck**: it neither fit nor got a
+    /// hold. A job with the same key and at least that duration is stuck too.
     blocked_durations: BTreeMap<EligibilityKey, JobDuration>,
 }
 
@@ -182,8 +184,8 @@ impl<'a> Round<'a> {
                 }
                 // The same cause would stop the rest of the class.
                 TurnEnd::Waiting(_) => {
-                    let is_head = self.cache.job_classes.is_head(&turn.class, turn.job);
-                    if is_head && counts_before == self.decision_counts() {
+                    let is_first_of_class = self.cache.job_classes.is_head(&turn.class, turn.job);
+                    if is_first_of_class && counts_before == self.decision_counts() {
                         self.classes_without_decision.push(turn.class);
                     }
                 }
@@ -243,20 +245,20 @@ impl<'a> Round<'a> {
         if self.inputs.cursor.skipped_classes.contains(class) {
             return true;
         }
-        let blocked_duration = self.blocked_duration(class, Vec::new());
-        let is_blocked = blocked_duration
+        let stuck_duration = self.blocked_duration(class, Vec::new());
+        let is_stuck = stuck_duration
             .or_else(|| self.blocked_duration(class, self.nodes_lacking_paths(turn.job)))
             .is_some();
-        if !is_blocked || self.has_victims(class.preemption_profile(), &QuotaUsage::default()) {
+        if !is_stuck || self.has_victims(class.preemption_profile(), &QuotaUsage::default()) {
             return false;
         }
         self.claim_quota_for_skipped_job(turn.job, class);
-        match blocked_duration {
+        match stuck_duration {
             Some(duration) if !self.has_unclaimed_quota(&class.quota_subjects()) => {
                 self.turn_order.skip_classes_from(duration)
             }
             Some(_) => {}
-            // The job is blocked only because some nodes lack its paths. Other jobs of the class
+            // The job is stuck only because some nodes lack its paths. Other jobs of the class
             // may use those nodes.
             None => self.turn_order.continue_class(turn),
         }
@@ -277,7 +279,7 @@ impl<'a> Round<'a> {
         class: &ClassKey,
         nodes_lacking_paths: Vec<NodeId>,
     ) -> EligibilityKey {
-        let ClassKey { task_shape_id: shape, alternatives_key, lane, preemptible, .. } = *class;
+        let ClassKey { task_shape_id, alternatives_key, lane, preemptible, .. } = *class;
         let mut reservations = self.view.sharing.reservations.iter();
         let has_reservation =
             reservations.any(|(_, reservation)| reservation.window.workspace == lane.workspace);
@@ -286,7 +288,7 @@ impl<'a> Round<'a> {
             budgets.any(|(key, _)| key.scope == BudgetScope::Workspace(lane.workspace));
         let workspace = (has_reservation || has_budget).then_some(lane.workspace);
         EligibilityKey {
-            task_shape_id: shape,
+            task_shape_id,
             alternatives_key,
             queue: lane.queue,
             workspace,
@@ -295,18 +297,16 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// If a class is blocked, returns the duration of the job that was found to be blocked before
-    /// it; see `blocked_durations`.
+    /// If the jobs of a class are stuck, returns the duration of the earlier job that proves it;
+    /// see `stuck_durations`.
     fn blocked_duration(
         &self,
         class: &ClassKey,
         nodes_lacking_paths: Vec<NodeId>,
     ) -> Option<JobDuration> {
-        let blocked_duration =
+        let stuck_duration =
             self.blocked_durations.get(&self.eligibility_key(class, nodes_lacking_paths));
-        blocked_duration
-            .copied()
-            .filter(|blocked_duration| class.duration.is_at_least(*blocked_duration))
+        stuck_duration.copied().filter(|stuck_duration| class.duration.is_at_least(*stuck_duration))
     }
 
     /// Records that a job neither fit nor got a hold, so that the round skips similar jobs that are
@@ -355,6 +355,7 @@ impl<'a> Round<'a> {
         );
     }
 
+    /// Ends the round, and builds its plan. `is_complete` is whether all jobs were considered.
     pub(crate) fn finish(mut self, is_complete: bool) -> RoundResult {
         self.select_tasks();
         let preemptions = self.preemptions.new_preemptions;
@@ -364,9 +365,11 @@ impl<'a> Round<'a> {
                 || preemptions.iter().any(|preemption| preemption.job == *job_id);
             is_used.then_some((*job_id, shape_index))
         });
-        let alternatives = shape_switches.collect();
-        let decisions =
-            PolicyDecisions { alternatives, preemptions, promoted_jobs: self.promoted_jobs };
+        let decisions = PolicyDecisions {
+            alternatives: shape_switches.collect(),
+            preemptions,
+            promoted_jobs: self.promoted_jobs,
+        };
         let plan = Plan {
             placements: self.placements,
             node_additions: Some(self.node_additions).filter(|additions| !additions.is_empty()),
@@ -374,6 +377,8 @@ impl<'a> Round<'a> {
                 .then(|| Box::new(decisions)),
             ..Plan::default()
         };
+        // If the work budget ran out, the cursor makes the next round skip the classes that have
+        // already had a turn without a decision.
         let mut cursor = Cursor::default();
         if !is_complete && self.remaining_work_budget.get() == 0 {
             let previously_skipped_classes = self.inputs.cursor.skipped_classes.iter();

@@ -10,8 +10,8 @@
 //!    (`strict_until_ms`). At the deadline for the assignment's [`Isolation`], the shim itself
 //!    kills any ranks that still run.
 //! 4. The events of one shim arrive in the order in which they happened. Duplicates are allowed.
-//! 5. The driver collects each [`ObservedShim`] only once the actions of an earlier agent process
-//!    can no longer reach the shim.
+//! 5. When the driver starts, it inspects the existing shims ([`ObservedShim`]). It inspects a shim
+//!    only once no action of an earlier agent process can still reach that shim.
 
 use super::checkpoint::CheckpointReport;
 use super::desired::{AssignmentId, DesiredSet, Isolation};
@@ -32,9 +32,9 @@ pub enum Input {
     /// New lease deadlines: a majority of the coordinators acknowledged a renewal, or a maintenance
     /// window was committed.
     Lease(LeaseDeadlines),
-    /// A control stream to the leader has opened. The leader has received reports up to this
-    /// sequence number, and later ones are resent. Nothing is prepared or started before the first
-    /// such input.
+    /// A control stream to the leader has opened. The field is the sequence number of the last
+    /// report that the leader has received; later reports are resent. The agent prepares and starts
+    /// nothing until it has connected once.
     Connected(Sequence),
     /// The leader has committed every report up to this sequence number.
     Acknowledged(Sequence),
@@ -75,7 +75,8 @@ pub enum Input {
 pub struct LeaseDeadlines {
     /// The lease that is being renewed.
     pub id: LeaseId,
-    /// The expiry of the lease itself: from then on nothing starts, and `strict` ranks are dead.
+    /// When the lease itself expires. From then on no task starts, and ranks with `strict`
+    /// isolation must be dead.
     pub strict_until_ms: u64,
     /// When the node kills its `fenced` ranks.
     pub fenced_until_ms: u64,
@@ -89,10 +90,12 @@ pub struct LeaseDeadlines {
 }
 
 impl LeaseDeadlines {
-    /// Merges these newly received deadlines with the previous ones. The expiry of the lease never
-    /// becomes earlier within one boot. A newer renewal may move the `fenced` and `tolerant`
-    /// deadlines earlier, since they are shorter with several coordinators than with one. An older
-    /// renewal that arrives out of order never does.
+    /// Merges these newly received deadlines with the previous ones:
+    ///
+    /// - The expiry of the lease never becomes earlier within one boot.
+    /// - A newer renewal may move the `fenced` and `tolerant` deadlines earlier, since they are
+    ///   shorter with several coordinators than with one.
+    /// - An older renewal, which arrives out of order, never moves them earlier.
     #[must_use]
     pub fn merged_with(self, previous: LeaseDeadlines) -> LeaseDeadlines {
         let is_newer = self.strict_until_ms >= previous.strict_until_ms;
@@ -112,28 +115,29 @@ impl LeaseDeadlines {
         }
     }
 
-    /// When processes with this isolation must be dead. `extra_ms` is how much longer their job's
-    /// lease is than the node's.
+    /// When processes with this isolation must be dead. `extra_lease_ms` is how much longer their
+    /// job's lease is than the node's.
     #[must_use]
-    pub fn kill_at_ms(&self, isolation: Isolation, extra_ms: u64) -> u64 {
+    pub fn kill_at_ms(&self, isolation: Isolation, extra_lease_ms: u64) -> u64 {
         let base_deadline_ms = match isolation {
             Isolation::Strict => self.strict_until_ms,
             Isolation::Fenced => self.fenced_until_ms,
             Isolation::Tolerant => self.tolerant_until_ms,
         };
-        base_deadline_ms.saturating_add(extra_ms).max(self.maintenance_until_ms)
+        base_deadline_ms.saturating_add(extra_lease_ms).max(self.maintenance_until_ms)
     }
 
     /// When the processes with this isolation get their stop signal, given the job's `grace_ms`.
     /// The signal never comes before the node's lease expires. So `strict` ranks get a grace period
-    /// only if their job's lease is longer by some `extra_ms`, and then at most a quarter of it.
+    /// only if their job's lease is longer than the node's. That grace period is at most a quarter
+    /// of the difference, `extra_lease_ms`.
     #[must_use]
-    pub fn signal_at_ms(&self, isolation: Isolation, extra_ms: u64, grace_ms: u64) -> u64 {
+    pub fn signal_at_ms(&self, isolation: Isolation, extra_lease_ms: u64, grace_ms: u64) -> u64 {
         let grace_limit_ms = match isolation {
-            Isolation::Strict => self.grace_ms_max.min(extra_ms / 4),
+            Isolation::Strict => self.grace_ms_max.min(extra_lease_ms / 4),
             Isolation::Fenced | Isolation::Tolerant => self.grace_ms_max,
         };
-        let deadline_ms = self.kill_at_ms(isolation, extra_ms);
+        let deadline_ms = self.kill_at_ms(isolation, extra_lease_ms);
         deadline_ms.saturating_sub(grace_ms.min(grace_limit_ms)).max(self.strict_until_ms)
     }
 }

@@ -39,9 +39,12 @@ impl State {
         let compiled = self.validated_compiled_job(id, submission)?;
         let quota_subjects =
             QuotaSubjects { queue: submission.queue, workspace: submission.workspace, owner };
-        let job_bytes = self.quota_bytes_of(submission);
-        let quota_usage =
-            QuotaUsage { job_count: 1, job_bytes: job_bytes.unwrap_or(0), ..QuotaUsage::default() };
+        let quota_bytes = self.quota_bytes_of(submission);
+        let quota_usage = QuotaUsage {
+            job_count: 1,
+            job_bytes: quota_bytes.unwrap_or(0),
+            ..QuotaUsage::default()
+        };
         self.check_quota(None, &quota_subjects, &quota_usage)?;
         let experiment = self.join_experiment(context, submission)?;
         self.quota_table.add(&quota_subjects, &quota_usage);
@@ -76,7 +79,7 @@ impl State {
             last_preemption: None,
             image_pins: None,
             attempt_floor: None,
-            quota_bytes: job_bytes,
+            quota_bytes,
         });
         context.events.push(Event::Job { job: id, state: JobState::Queued });
         context.mark_job_for_update(id);
@@ -114,11 +117,11 @@ impl State {
         let compiled = self.validated_compiled_job(id, replacement)?;
         self.check_index_change(id, compiled.tasks())?;
         let job = &self.jobs[id];
-        let job_bytes = self.quota_bytes_of(replacement);
+        let quota_bytes = self.quota_bytes_of(replacement);
         let old_quota_subjects = State::quota_subjects(job);
         let old_quota_usage = job.quota_usage();
         let new_quota_subjects = QuotaSubjects { queue: replacement.queue, ..old_quota_subjects };
-        let new_quota_usage = QuotaUsage { job_bytes: job_bytes.unwrap_or(0), ..old_quota_usage };
+        let new_quota_usage = QuotaUsage { job_bytes: quota_bytes.unwrap_or(0), ..old_quota_usage };
         self.check_quota(Some(job), &new_quota_subjects, &new_quota_usage)?;
         let experiment = self.join_experiment(context, replacement)?;
         self.unregister_blockers(id);
@@ -146,9 +149,10 @@ impl State {
         job.blockers = blockers;
         job.compiled = Shared::from(compiled);
         job.spec = Shared::from(replacement.spec.clone());
-        // An attempt that was taken back before its start may have pinned an image digest.
+        // A task that was placed, and then returned to the queue before it started, may have pinned
+        // an image digest.
         job.image_pins = None;
-        job.quota_bytes = job_bytes;
+        job.quota_bytes = quota_bytes;
         job.revision += 1;
         context.mark_job_for_update(id);
         context.emit_changed(Object::Job(id));
@@ -409,7 +413,7 @@ impl State {
 }
 
 impl Context {
-    /// The user who issued the command. Fails for any other actor.
+    /// The user who issued the command. Fails for the leader, a node, and the bearer of a token.
     pub(super) fn require_user(&self) -> Result<PrincipalId, Rejection> {
         match self.actor {
             Actor::User(user) => Ok(user),

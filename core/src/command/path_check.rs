@@ -15,14 +15,16 @@ pub struct PathCheck {
     /// directories as the ranks' programs.
     #[n(0)]
     pub path: Box<str>,
-    /// The Unix account that runs the check; `None` for the agent's own. A job's account is needed
-    /// where root has no access, such as to a home directory on a network share.
+    /// The login name of the Unix account that runs the check; `None` for the agent's own account.
+    /// A job's account is needed where root has no access, such as to a home directory on a network
+    /// share.
     #[n(1)]
     pub login: Option<Box<str>>,
     /// Whether a file system must be mounted at the path.
     #[n(2)]
     pub must_be_mounted: bool,
-    /// Distinguishes repeated checks of a path, so that the result of an earlier one is ignored.
+    /// A sequence number that distinguishes repeated checks of a path, so that the result of an
+    /// earlier one is ignored.
     #[n(3)]
     pub sequence: u64,
 }
@@ -45,7 +47,7 @@ pub struct PathResult {
 /// A path that is absent on a node.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct AbsentPath {
-    /// The checked path, or its first ancestor that is absent or empty. Everything below this path
+    /// The checked path, or an ancestor of it that is absent or empty. Everything below this path
     /// is absent too.
     #[n(0)]
     pub path: Box<str>,
@@ -144,14 +146,14 @@ mod tests {
 
     #[test]
     fn required_mounts_must_be_normalized_absolute_and_sorted() {
-        let check = |paths: &[&str]| {
+        let validate = |paths: &[&str]| {
             check_required_mounts(&paths.iter().map(|path| (*path).to_string()).collect::<Vec<_>>())
         };
-        assert_eq!(check(&["/home", "/share/data"]), Ok(()));
+        assert_eq!(validate(&["/home", "/share/data"]), Ok(()));
         for invalid_paths in
             [&["share"][..], &["/"], &["/a/"], &["/a/../b"], &["/b", "/a"], &["/a", "/a"]]
         {
-            assert!(check(invalid_paths).is_err(), "{invalid_paths:?}");
+            assert!(validate(invalid_paths).is_err(), "{invalid_paths:?}");
         }
     }
 }

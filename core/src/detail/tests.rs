@@ -1,7 +1,9 @@
-//! Tests that the keys of rejections and cordon reasons are, byte for byte, those that released
-//! coordinators hash. All expected values here come from the source of commit dfbd0ab. Do not
-//! update them: during a rolling upgrade, a difference fails the consistency check, which stops a
-//! coordinator with error Y3005.
+//! Tests that the keys of rejections and cordon reasons never change. A *key* is the frozen text
+//! that coordinators hash, as opposed to the message that users see.
+//!
+//! All expected values are those of released coordinators, byte for byte, and come from the source
+//! of commit dfbd0ab. Do not update them: during a rolling upgrade, a difference fails the
+//! consistency check, which stops a coordinator with error Y3005.
 
 use super::catalog::KEYS;
 use super::*;
@@ -44,6 +46,7 @@ enum ReleasedRejection {
 /// One rejection for each variant that carries a `Detail`, paired with its released form.
 fn sample_rejections() -> [(Rejection, ReleasedRejection); 6] {
     let job = Object::Job(JobId(7));
+    let job_name_in_key = State::default().name_in_key(job);
     let released_quota_text = "bytes of jobs of each user in queue gpu that have not ended, and \
                                of those that they wait for (1GiB; an operator can raise it: yard \
                                queue set gpu --each-user --job-bytes-max)";
@@ -76,7 +79,7 @@ fn sample_rejections() -> [(Rejection, ReleasedRejection); 6] {
             ReleasedRejection::DoesNotFit("node n1: Unwell".into()),
         ),
         (
-            Rejection::InUse(job, pool_referenced(State::default().name_in_key(job))),
+            Rejection::InUse(job, pool_referenced(job_name_in_key)),
             ReleasedRejection::InUse(job, "job 7 names it".into()),
         ),
     ]

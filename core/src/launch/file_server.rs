@@ -33,9 +33,10 @@ pub struct Export {
     pub read_only: bool,
 }
 
-/// The name of a volume's export. It includes the id, since names are unique only per workspace.
-pub(super) fn export_name(volume: &str, id: MountId) -> Box<str> {
-    format!("{volume}.{id}").into()
+/// The name of a volume's export. It includes the volume's id, since volume names are unique only
+/// per workspace.
+pub(super) fn export_name(volume_name: &str, volume_id: MountId) -> Box<str> {
+    format!("{volume_name}.{volume_id}").into()
 }
 
 /// Whether a definition describes a volume that a node serves. Only compares a prefix, so that
@@ -71,19 +72,20 @@ pub fn exports_by_node(state: &State) -> BTreeMap<NodeId, Vec<Export>> {
 
 /// The name of the node that serves a volume, and the directory on it; `None` for other kinds.
 #[must_use]
-pub fn server_of(volume: &MountSpec) -> Option<(&str, &str)> {
-    volume.source.split_once(':').filter(|_| *volume.kind == *NODE_VOLUME_KIND)
+pub fn server_of(mount: &MountSpec) -> Option<(&str, &str)> {
+    mount.source.split_once(':').filter(|_| *mount.kind == *NODE_VOLUME_KIND)
 }
 
 /// Adapts a volume's mount to `node`. A served volume is a local directory on its server and an NFS
 /// share elsewhere, since a machine that writes to itself over NFS can deadlock under memory
 /// pressure. Volumes of other kinds are returned unchanged.
 #[must_use]
-pub fn resolve_mount_on_node(state: &State, volume: MountSpec, node: NodeId) -> MountSpec {
-    let Some((server_name, directory)) = server_of(&volume) else { return volume };
+pub fn resolve_mount_on_node(state: &State, mount: MountSpec, node: NodeId) -> MountSpec {
+    let Some((server_name, directory)) = server_of(&mount) else { return mount };
     let server_id = state.nodes.find(server_name);
     let client_node = state.nodes.get(node);
     let server_node = server_id.and_then(|id| state.nodes.get(id));
+    // Nodes that both have a loopback address can only be on one host, as in `yard dev`.
     let has_loopback_address = |peer: &Node| is_loopback(&peer.inventory.address);
     let is_same_machine = client_node.is_some_and(has_loopback_address)
         && server_node.is_some_and(has_loopback_address);
@@ -94,23 +96,23 @@ pub fn resolve_mount_on_node(state: &State, volume: MountSpec, node: NodeId) -> 
             source,
             options: vec![],
             reachability_capability: None,
-            ..volume
+            ..mount
         };
     }
-    let export_option = volume.options.iter().find(|(name, _)| **name == *EXPORT_OPTION);
+    let export_option = mount.options.iter().find(|(name, _)| **name == *EXPORT_OPTION);
     let export = export_option.map_or("", |(_, value)| value);
     let address = client_node
         .zip(server_node)
         .map_or_else(|| server_name.into(), |(client, server)| server_address(client, server));
     let serve_capability = server_node.and_then(|server| server.inventory.capability(SERVE));
-    // The server reports its NFS port as the details of that capability.
+    // The server reports its NFS port in the `details` of its capability to serve files.
     let port = serve_capability.map_or("", |capability| &capability.details);
     let port = if port.is_empty() { DEFAULT_NFS_PORT } else { port };
     MountSpec {
         kind: "nfs".into(),
         source: format!("{address}:/{export}").into(),
         options: vec![("port".into(), port.into()), ("version".into(), "4.2".into())],
-        ..volume
+        ..mount
     }
 }
 

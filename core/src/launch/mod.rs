@@ -7,8 +7,8 @@
 //!
 //! **A launcher** is a file in this directory and an entry in [`LAUNCHERS`]. It defines which node
 //! starts which process, which exits decide the outcome of the attempt, and the ranks' environment
-//! variables. Their values are templates such as `${YARD_RANK}`, since ports, ranks and directories
-//! are only known on the node.
+//! variables. The values of these variables are templates such as `${YARD_RANK}`, since ports,
+//! ranks and directories are only known on the node.
 
 mod accelerate;
 mod caffe2;
@@ -115,7 +115,7 @@ pub struct Launcher {
     /// The program that starts the ranks, such as `mpirun`; it may be missing on a node. `None` if
     /// nodes start the job's command directly.
     pub starter_program: Option<&'static str>,
-    /// Builds the launcher's part of the launch spec for one node of a gang.
+    /// Builds the launcher's part of the launch spec, its *wiring*, for one node of a gang.
     build_wiring: fn(&JobSpec, &Gang<'_>) -> Wiring,
 }
 
@@ -134,7 +134,8 @@ pub struct Gang<'a> {
     pub allocation: AllocationId,
     /// A directory that all nodes of the gang share, if there is one.
     pub shared_directory: Option<&'a str>,
-    /// Whether the nodes check that they reach each other, even if the job does not ask for it.
+    /// Whether to run the preflight check, in which the nodes verify that they reach each other,
+    /// even if the job does not ask for it.
     pub forces_preflight: bool,
 }
 
@@ -182,7 +183,7 @@ impl<'a> Gang<'a> {
 /// One node of a gang.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GangNode<'a> {
-    /// The index of the group that the node runs.
+    /// The index of the node's group: the nodes of one role of the job.
     pub group_index: u8,
     /// The address at which the other nodes reach the node.
     pub address: &'a str,

@@ -16,11 +16,12 @@
 //!        |                                 |                                 |  commits Lost
 //! ```
 //!
-//! A node needs more than half of the votes to win a poll ([`wins_poll`]), and it is marked `Lost`
-//! only after half have promised ([`is_outvoted`](super::ArbiterSets::is_outvoted)). Both cannot
-//! hold together, so the node wins no poll that begins after its loss is committed. The ranks of a
-//! lost node are therefore killed within a fence time of that commit, whichever links and nodes
-//! have failed. No clocks are compared.
+//! A poll is a vote among the node and its arbiters, in which the node votes for itself. It needs
+//! more than half of the votes to win ([`wins_poll`]). It is marked `Lost` only after half of the
+//! voters have promised not to vouch ([`is_outvoted`](super::ArbiterSets::is_outvoted)). Those
+//! promises rule out a majority, so the node wins no poll that begins after its loss is committed.
+//! The ranks of a lost node are therefore killed within a fence time of that commit, whichever
+//! links and nodes have failed. No clocks are compared.
 
 use super::arbiter_set::{ArbiterSetId, choose_arbiters, wins_poll};
 use crate::limits::{ARBITER_PROMISES_MAX, ARBITERS_MAX, LABEL_BYTES_MAX};
@@ -46,7 +47,7 @@ pub struct ArbiterTerms {
     /// How long the node's `fenced` ranks keep running after a renewal or a won poll.
     #[n(2)]
     pub fence_ms: u64,
-    /// The fence time after a renewal in a cluster with a single coordinator.
+    /// The fence time after a renewal in a cluster with a single voting coordinator.
     #[n(3)]
     pub single_voter_fence_ms: u64,
     /// The leases of other nodes for which this node promises never to vouch again, oldest first.
@@ -124,7 +125,7 @@ impl ArbiterTerms {
     /// A message that describes the first exceeded limit.
     pub fn check_limits(&self) -> Result<(), String> {
         let has_long_host = |address: &ArbiterAddress| address.host.len() > LABEL_BYTES_MAX;
-        // The limit counts the node itself too, which is not in the list.
+        // `ARBITERS_MAX` includes the node itself, so the list must be shorter than that.
         if self.arbiters.len() >= ARBITERS_MAX || self.arbiters.iter().any(has_long_host) {
             return Err(format!("more than {ARBITERS_MAX} arbiters, or too long an address"));
         }
@@ -325,7 +326,9 @@ mod tests {
     #[test]
     fn a_poll_counts_each_arbiter_once_and_ignores_other_nodes() {
         let mut poll = ArbiterPoll::new(&terms(1, 1, &[]), LeaseId(1), 0);
-        let is_won_after_each = [1, 1, 9, 2].map(|node| poll.on_vouch(NodeId(node)));
+        let non_arbiter = 9;
+        let vouching_nodes = [1, 1, non_arbiter, 2];
+        let is_won_after_each = vouching_nodes.map(|node| poll.on_vouch(NodeId(node)));
         assert_eq!(is_won_after_each, [false, false, false, true]);
     }
 }

@@ -73,13 +73,14 @@ use yard_common::id::{
     WorkspaceId,
 };
 
-/// The CBOR field number of `State::level_version`. The number never changes, so that any program
-/// version can read that field.
+/// The CBOR field number of `State::feature_level_version`. The number never changes, so that any
+/// program version can read that field.
 const LEVEL_VERSION_FIELD: u32 = 36;
 
 /// The state that all coordinators agree on.
 ///
-/// The consistency check reports each field under a fixed label, which `slices.rs` assigns.
+/// The consistency check hashes the state in parts (*slices*), and reports a mismatch under the
+/// field's fixed label from `slices.rs`.
 #[derive(Clone, Debug, Encode, Decode)]
 pub struct State {
     /// The cluster's id; `None` before initialization.
@@ -140,7 +141,7 @@ pub struct State {
     /// Cluster-wide settings.
     #[n(19)]
     pub settings: OrderedMap<Box<str>, Box<str>>,
-    /// Volumes.
+    /// Volumes. A `MountId` identifies a volume, not one mount of it.
     #[n(20)]
     pub volumes: Table<MountId, VolumeRecord>,
     /// Volumes by workspace and name.
@@ -158,7 +159,8 @@ pub struct State {
     /// Jobs with a queued task, in the order of their queues.
     #[n(25)]
     pub pending_jobs: PendingIndex,
-    /// Dependencies, as pairs of a job and an unfinished job that depends on it.
+    /// Dependencies, as pairs `(dependency, dependent)`: the second job is unfinished, and depends
+    /// on the first.
     #[n(26)]
     pub dependents: OrderedMap<(JobId, JobId), ()>,
     /// Finished jobs by the cluster time at which they finished.
@@ -170,10 +172,10 @@ pub struct State {
     /// The resources that attempts hold.
     #[n(29)]
     pub allocations: Table<AllocationId, Allocation>,
-    /// The scheduler's holds: nodes that it has set aside for a pending task's later start.
+    /// Nodes that the scheduler has set aside for a pending task's later start.
     #[n(30)]
     pub resource_promises: OrderedMap<(JobId, TaskIndex), ResourcePromise>,
-    /// The outcomes of earlier requests, so that a retry has no second effect.
+    /// Deduplicates requests: records their outcomes, so that a retry has no second effect.
     #[n(31)]
     pub dedup: DedupTable,
     /// Pending timers.
@@ -240,7 +242,7 @@ pub struct State {
     #[n(47)]
     #[cbor(default)]
     pub outbox: Outbox,
-    /// Fair share, reservations, and holds for preempting jobs.
+    /// How workspaces share the cluster: fair share, reservations, and holds for preempting jobs.
     #[n(48)]
     #[cbor(default)]
     pub sharing: Sharing,
@@ -341,8 +343,8 @@ impl State {
         minicbor::decode(bytes)
     }
 
-    /// Reads `level_version` from a snapshot that this program version may be unable to decode as a
-    /// whole. Returns an empty string if the field cannot be read.
+    /// Reads `feature_level_version` from a snapshot that this program version may be unable to
+    /// decode as a whole. Returns an empty string if the field cannot be read.
     #[must_use]
     pub fn read_level_version(bytes: &[u8]) -> String {
         let mut decoder = minicbor::Decoder::new(bytes);

@@ -1,4 +1,8 @@
 //! The lifecycle of attempts: start, exit, retry, cancellation and dependencies.
+//!
+//! The most common helpers are `join_node(name, cpu_count, gpu_models)`, `gang_of(node_count,
+//! cpus_per_node)` and `array_of(task_count)`. A node *recalls* tasks by reporting that they never
+//! started there, and never will.
 
 mod node_events;
 
@@ -12,6 +16,8 @@ use yard_core::command::*;
 use yard_core::job::{Dependencies, IsolationClass};
 
 const FIRST_TASK: TaskRange = TaskRange { first: 0, len: 1 };
+/// The cause with which an attempt is stopped if its nodes are not ready in time.
+const GANG_NOT_READY: ExitCause = ExitCause::PrepareFailed(PrepareStep::Barrier);
 
 #[test]
 fn a_task_runs_and_succeeds() {
@@ -22,11 +28,11 @@ fn a_task_runs_and_succeeds() {
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
     let desired_set = cluster.state.desired_set(node).unwrap();
     assert_eq!(desired_set.assignments[0].phase, DesiredPhase::Run, "no other node to wait for");
-    cluster.report_started(node, allocation, 1);
+    cluster.report_started(node, allocation, ONE_TASK);
     assert_eq!(cluster.state.jobs[job].state, JobState::Running);
     cluster.report_exited(node, allocation, ExitCause::Exited(0));
     assert_eq!(cluster.state.jobs[job].state, JobState::Succeeded);
-    assert_eq!(cluster.state.nodes[node].leftovers.len(), 1, "not reaped yet");
+    assert_eq!(cluster.state.nodes[node].leftovers.len(), 1, "the assignment is not reaped yet");
     cluster.report_reaped(node, allocation);
     assert!(cluster.state.nodes[node].is_idle());
     assert!(cluster.state.desired_set(node).unwrap().assignments.is_empty());
@@ -48,8 +54,8 @@ fn a_gang_starts_when_all_nodes_are_ready_and_stops_at_the_first_failure() {
         (desired_phase(&cluster, node_a), desired_phase(&cluster, node_b)),
         (DesiredPhase::Start, DesiredPhase::Start)
     );
-    cluster.report_started(node_a, allocation, 1);
-    cluster.report_started(node_b, allocation, 1);
+    cluster.report_started(node_a, allocation, ONE_TASK);
+    cluster.report_started(node_b, allocation, ONE_TASK);
     cluster.report_exited(node_b, allocation, ExitCause::Exited(3));
     assert!(matches!(
         desired_phase(&cluster, node_a),
@@ -75,7 +81,7 @@ fn a_strict_attempt_finishes_only_when_it_is_reaped() {
     compiled.retry.backoff_min_ms = 0;
     let job = cluster.submit(compiled);
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
-    cluster.report_started(node, allocation, 1);
+    cluster.report_started(node, allocation, ONE_TASK);
     cluster.report_exited(node, allocation, ExitCause::Exited(1));
     assert_eq!(cluster.task_states(job), "0:Stopping", "a descendant of the rank may still run");
     cluster.report_reaped(node, allocation);
@@ -114,7 +120,7 @@ fn the_next_attempt_waits_until_all_nodes_have_saved_their_results() {
         for node in nodes {
             cluster.report(node, allocation, ReportKind::Ready);
         }
-        nodes.iter().for_each(|node| cluster.report_started(*node, allocation, 1));
+        nodes.iter().for_each(|node| cluster.report_started(*node, allocation, ONE_TASK));
         allocation
     };
     let failed_allocation = start_attempt(&mut cluster);
@@ -194,7 +200,7 @@ fn writes_to_pool_volumes_are_saved_too() {
         compiled.isolation.class = isolation_class;
         let job = cluster.submit(compiled);
         let allocation = cluster.place(job, FIRST_TASK, &[node]);
-        cluster.report_started(node, allocation, 1);
+        cluster.report_started(node, allocation, ONE_TASK);
         cluster.report_exited(node, allocation, ExitCause::Exited(0));
         cluster.advance_time(120_000);
         assert_eq!(
@@ -230,7 +236,7 @@ fn an_attempt_stopped_before_its_start_gets_the_cause_of_the_stop() {
     let chain = cluster.state.allocations[allocation].chain.clone();
     cluster.report(node, allocation, ReportKind::Recalled(chain));
     let status = *cluster.state.jobs[job].tasks.get(0).unwrap();
-    assert_eq!(status.cause, Some(ExitCause::PrepareFailed(PrepareStep::Barrier)));
+    assert_eq!(status.cause, Some(GANG_NOT_READY));
     assert_eq!(status.retry_counts.infra, 1, "the timeout must use a retry");
     cluster.report_reaped(node, allocation);
     cluster.advance_time(10_000);
@@ -249,7 +255,7 @@ fn a_cancel_overrides_other_stops_and_is_refused_for_a_finished_job() {
     let node = cluster.join_node("a", 4, &[]);
     let job = cluster.submit(single_task_job());
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
-    cluster.report_started(node, allocation, 1);
+    cluster.report_started(node, allocation, ONE_TASK);
     let stop = AttemptStop { allocation, cause: ExitCause::Preempted };
     let plan = Plan { stops: vec![stop], ..Plan::default() };
     cluster.apply_ok(Actor::Leader, Command::Plan(plan));
@@ -271,7 +277,7 @@ fn a_task_that_succeeds_during_a_preemption_is_not_requeued() {
     let node = cluster.join_node("a", 4, &[]);
     let job = cluster.submit(single_task_job());
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
-    cluster.report_started(node, allocation, 1);
+    cluster.report_started(node, allocation, ONE_TASK);
     let stop = AttemptStop { allocation, cause: ExitCause::Preempted };
     cluster.apply_ok(Actor::Leader, Command::Plan(Plan { stops: vec![stop], ..Plan::default() }));
     cluster.report_exited(node, allocation, ExitCause::Exited(0));
@@ -284,14 +290,15 @@ fn a_chain_runs_in_order_and_its_unstarted_tasks_can_be_recalled() {
     let node = cluster.join_node("a", 4, &[]);
     let job = cluster.submit(array_of(10));
     let allocation = cluster.place(job, TaskRange { first: 0, len: 6 }, &[node]);
-    cluster.report_started(node, allocation, 1);
+    cluster.report_started(node, allocation, ONE_TASK);
     cluster.report_exited(node, allocation, ExitCause::Exited(0));
-    cluster.report_started(node, allocation, 1);
+    cluster.report_started(node, allocation, ONE_TASK);
     cluster.report_exited(node, allocation, ExitCause::Exited(1));
-    cluster.report_started(node, allocation, 1);
+    cluster.report_started(node, allocation, ONE_TASK);
     assert_eq!(cluster.task_states(job), "0:Succeeded 1:Failed 2:Running 3-5:Preparing 6-9:Queued");
     cluster.cancel(job, Some(TaskRange { first: 4, len: 3 }));
     assert_eq!(cluster.state.desired_set(node).unwrap().assignments[0].startable_task_count, 3);
+    // The tasks at the positions `3..6` of the chain.
     let unstarted_tasks = cluster.state.allocations[allocation].chain.slice(3, 6);
     cluster.report(node, allocation, ReportKind::Recalled(unstarted_tasks));
     let expected_states =
@@ -312,11 +319,11 @@ fn an_array_starts_no_more_tasks_after_too_many_failures() {
     let job = cluster.submit(compiled);
     let task_range = |first, len| TaskRange { first, len };
     let single_task_allocation = cluster.place(job, task_range(10, 1), &[node]);
-    cluster.report_started(node, single_task_allocation, 1);
+    cluster.report_started(node, single_task_allocation, ONE_TASK);
     let chain_allocation = cluster.place(job, task_range(0, 6), &[node]);
     for _ in 0..2 {
         assert!(!cluster.state.jobs[job].has_reached_failure_limit());
-        cluster.report_started(node, chain_allocation, 1);
+        cluster.report_started(node, chain_allocation, ONE_TASK);
         cluster.report_exited(node, chain_allocation, ExitCause::Exited(1));
     }
     // Running tasks continue. The chain's next task also continues if its node has already started
@@ -324,8 +331,9 @@ fn an_array_starts_no_more_tasks_after_too_many_failures() {
     assert_eq!(cluster.state.desired_set(node).unwrap().assignments[1].startable_task_count, 2);
     let expected_states = "0-1:Failed 2-5:Preparing 6-9:Cancelled 10:Running 11-99:Cancelled";
     assert_eq!(cluster.task_states(job), expected_states);
-    cluster.report_started(node, chain_allocation, 1);
+    cluster.report_started(node, chain_allocation, ONE_TASK);
     assert_eq!(cluster.state.desired_set(node).unwrap().assignments[1].startable_task_count, 3);
+    // The tasks at the positions `3..6` of the chain.
     let unstarted_tasks = cluster.state.allocations[chain_allocation].chain.slice(3, 6);
     cluster.report(node, chain_allocation, ReportKind::Recalled(unstarted_tasks));
     assert_eq!(
@@ -381,14 +389,13 @@ fn a_gang_that_never_becomes_ready_times_out() {
     let allocation = cluster.place(job, FIRST_TASK, &[node_a, node_b]);
     cluster.report(node_a, allocation, ReportKind::Ready);
     cluster.advance_time(2_000_000);
-    let timeout_cause = ExitCause::PrepareFailed(PrepareStep::Barrier);
-    assert_eq!(cluster.state.allocations[allocation].stop_cause, Some(timeout_cause));
+    assert_eq!(cluster.state.allocations[allocation].stop_cause, Some(GANG_NOT_READY));
     for node in [node_a, node_b] {
         let chain = cluster.state.allocations[allocation].chain.clone();
         cluster.report(node, allocation, ReportKind::Recalled(chain));
     }
     assert_eq!(cluster.task_states(job), "0:Backoff");
-    assert_eq!(cluster.state.jobs[job].tasks.get(0).unwrap().cause, Some(timeout_cause));
+    assert_eq!(cluster.state.jobs[job].tasks.get(0).unwrap().cause, Some(GANG_NOT_READY));
 }
 
 #[test]
@@ -400,7 +407,7 @@ fn the_time_limit_counts_from_the_start() {
     let job = cluster.submit(compiled);
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
     cluster.advance_time(40_000);
-    cluster.report_started(node, allocation, 1);
+    cluster.report_started(node, allocation, ONE_TASK);
     cluster.advance_time(40_000);
     let longer_limit = JobAdjustment { time_limit_ms: Some(60_000), ..JobAdjustment::default() };
     cluster.apply_job_command(JobCommand::Adjust { job, adjustment: longer_limit });
@@ -416,7 +423,7 @@ fn a_time_limit_set_later_also_counts_from_the_start() {
     let node = cluster.join_node("a", 4, &[]);
     let job = cluster.submit(single_task_job());
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
-    cluster.report_started(node, allocation, 1);
+    cluster.report_started(node, allocation, ONE_TASK);
     cluster.advance_time(40_000);
     let set_limit =
         |limit_ms| JobAdjustment { time_limit_ms: Some(limit_ms), ..JobAdjustment::default() };
@@ -467,7 +474,7 @@ fn arrays_wait_for_each_other_index_by_index() {
     let downstream = cluster.submit(compiled);
     let allocation = cluster.place(upstream, TaskRange { first: 0, len: 3 }, &[node]);
     for cause in [ExitCause::Exited(0), ExitCause::Exited(9), ExitCause::Exited(0)] {
-        cluster.report_started(node, allocation, 1);
+        cluster.report_started(node, allocation, ONE_TASK);
         cluster.report_exited(node, allocation, cause);
     }
     assert_eq!(cluster.task_states(downstream), "0:Queued 1:Failed 2:Queued 3:Blocked");
@@ -505,14 +512,14 @@ fn hold_and_suspend_block_a_job_and_requeue_queues_it_again() {
     );
     cluster.apply_job_command(JobCommand::Release(job));
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
-    cluster.report_started(node, allocation, 1);
+    cluster.report_started(node, allocation, ONE_TASK);
     cluster.apply_job_command(JobCommand::Suspend { job, reason: "night".into() });
     cluster.report_exited(node, allocation, ExitCause::Suspended);
     cluster.report_reaped(node, allocation);
     assert_eq!(cluster.task_states(job), "0:Blocked");
     cluster.apply_job_command(JobCommand::Resume(job));
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
-    cluster.report_started(node, allocation, 1);
+    cluster.report_started(node, allocation, ONE_TASK);
     cluster.apply_job_command(JobCommand::Requeue { job, tasks: None });
     cluster.report_exited(node, allocation, ExitCause::Requeued);
     assert_eq!(cluster.task_states(job), "0:Queued");
@@ -525,7 +532,7 @@ fn duplicate_and_late_reports_change_nothing() {
     let node = cluster.join_node("a", 4, &[]);
     let job = cluster.submit(single_task_job());
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
-    cluster.report_started(node, allocation, 1);
+    cluster.report_started(node, allocation, ONE_TASK);
     let link = cluster.state.allocations[allocation].chain.0[0];
     let exit = Exit { link, cause: ExitCause::Exited(5), overridden_status: None, rank: Some(0) };
     let command = cluster.report_command(node, allocation, ReportKind::Exited(vec![exit]));
@@ -544,7 +551,7 @@ fn a_report_is_ignored_until_an_earlier_refused_report_is_resent() {
     compiled.isolation.class = IsolationClass::Tolerant;
     let job = cluster.submit(compiled);
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
-    cluster.report_started(node, allocation, 1);
+    cluster.report_started(node, allocation, ONE_TASK);
     let link = cluster.state.allocations[allocation].chain.0[0];
     let exit = Exit { link, cause: ExitCause::Exited(0), overridden_status: None, rank: None };
     let exit_report = cluster.report_command(node, allocation, ReportKind::Exited(vec![exit]));
@@ -566,7 +573,7 @@ fn an_attempt_that_its_agent_does_not_know_is_retried() {
     let node = cluster.join_node("a", 4, &[]);
     let job = cluster.submit(single_task_job());
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
-    cluster.report_started(node, allocation, 1);
+    cluster.report_started(node, allocation, ONE_TASK);
     cluster.report_exited(node, allocation, ExitCause::Lost(LostReason::Unknown));
     assert_eq!(cluster.task_states(job), "0:Backoff", "an unknown result is never a success");
 }
@@ -583,7 +590,7 @@ fn a_start_report_before_the_gang_is_ready_is_ignored() {
     let node_b = cluster.join_node("b", 4, &[]);
     let job = cluster.submit(gang_of(2, 2));
     let allocation = cluster.place(job, FIRST_TASK, &[node_a, node_b]);
-    cluster.report_started(node_a, allocation, 1);
+    cluster.report_started(node_a, allocation, ONE_TASK);
     assert_eq!(cluster.task_states(job), "0:Preparing");
     cluster.advance_time(3_600_000);
     assert_eq!(cluster.state.jobs[job].state, JobState::Stopping, "no node became ready in time");
@@ -598,7 +605,7 @@ fn cancelling_some_tasks_in_backoff_keeps_the_timer_of_the_others() {
     let job = cluster.submit(compiled);
     let all_tasks = TaskRange { first: 0, len: 4 };
     let allocation = cluster.place(job, all_tasks, &[node]);
-    cluster.report_started(node, allocation, 4);
+    cluster.report_started(node, allocation, all_tasks.len);
     let link = ChainLink { tasks: all_tasks, attempt: AttemptNumber(1) };
     let exit = Exit { link, cause: ExitCause::Exited(1), overridden_status: None, rank: None };
     cluster.report(node, allocation, ReportKind::Exited(vec![exit]));
@@ -614,9 +621,9 @@ fn a_scheduler_hold_is_released_when_its_task_or_node_is_removed() {
     let node_a = cluster.join_node("a", 4, &[]);
     let node_b = cluster.join_node("b", 4, &[]);
     let job = cluster.submit(array_of(3));
-    let promise = |task, node| ResourcePromise { job, task, nodes: vec![node], starts_at_ms: 0 };
-    let promises = vec![promise(0, node_a), promise(1, node_a), promise(2, node_b)];
-    cluster.apply_ok(Actor::Leader, Command::Plan(Plan { promises, ..Plan::default() }));
+    let hold_for = |task, node| ResourcePromise { job, task, nodes: vec![node], starts_at_ms: 0 };
+    let holds = vec![hold_for(0, node_a), hold_for(1, node_a), hold_for(2, node_b)];
+    cluster.apply_ok(Actor::Leader, Command::Plan(Plan { promises: holds, ..Plan::default() }));
     cluster.cancel(job, Some(TaskRange::one(0)));
     let schedule = DrainSchedule { delay_ms: 0, grace_ms: None, reason: String::new() };
     cluster.apply_ok(
@@ -624,9 +631,9 @@ fn a_scheduler_hold_is_released_when_its_task_or_node_is_removed() {
         Command::Node(NodeCommand::Drain { node: node_b, schedule }),
     );
     cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::Remove(node_b)));
-    let promised_tasks: Vec<_> =
+    let held_tasks: Vec<_> =
         cluster.state.resource_promises.iter().map(|((_, task), _)| *task).collect();
-    assert_eq!(promised_tasks, [1]);
+    assert_eq!(held_tasks, [1]);
 }
 
 #[test]

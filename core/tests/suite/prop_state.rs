@@ -2,7 +2,7 @@
 //! all indexes and counters. A state restored from a snapshot must behave exactly like the
 //! original, and rejected commands must change nothing.
 
-use crate::provisioning::arbitrary;
+use crate::provisioning::arbitrary as arbitrary_provisioning;
 use crate::support::*;
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -17,7 +17,8 @@ use yard_core::notice::{NoticeKind, NoticeReport};
 use yard_core::state::State;
 
 /// An operation. Its bytes are *seeds*: random numbers that select among existing objects and
-/// variants.
+/// variants. The divisors and thresholds that are applied to seeds have no meaning; they only set
+/// how often each variant occurs.
 #[derive(Clone, Debug)]
 enum Operation {
     Submit { kind_seed: u8, dependency_seed: u8 },
@@ -112,7 +113,7 @@ impl Scenario {
             .map(|index| cluster.join_node(&format!("n{index}"), 4, &["h100", "h100"]))
             .collect();
         nodes.iter().for_each(|node| cluster.set_only_capability(*node, capability::CHECKPOINT));
-        arbitrary::add_pools(&mut cluster);
+        arbitrary_provisioning::add_pools(&mut cluster);
         Scenario { cluster, nodes, jobs: Vec::new(), last_boot_number: 10 }
     }
 
@@ -141,7 +142,8 @@ impl Scenario {
                 self.change_node(node_seed, variant_seed)
             }
             Operation::Provision(seeds) => {
-                let (actor, command) = arbitrary::provisioning_command(&self.cluster, seeds);
+                let (actor, command) =
+                    arbitrary_provisioning::provisioning_command(&self.cluster, seeds);
                 self.apply_and_check_rejection(actor, command);
             }
             Operation::Wait { seconds } => self.cluster.advance_time(u64::from(seconds) * 1_000),
@@ -152,6 +154,7 @@ impl Scenario {
                     backup_age_ms: u64::from(backup_age_s) * 1_000,
                 };
                 self.cluster.apply_ok(Actor::Leader, Command::Cluster(restore_command));
+                // After a restore, every node's next report may skip sequence numbers.
                 assert!(self.cluster.state.nodes.iter().all(|(_, node)| node.may_skip_reports));
             }
         }
@@ -192,9 +195,9 @@ impl Scenario {
     /// The state may reject any of these proposals.
     fn propose_placement(&mut self, job_seed: u8, node_seed: u8, chain_seed: u8) {
         let Some(job) = pick(&self.jobs, job_seed) else { return };
-        let Some(record) = self.cluster.state.jobs.get(job) else { return };
-        let shape = record.compiled.shape.clone();
-        let Some((queued_range, _)) = record.tasks.queued().next() else { return };
+        let Some(job_record) = self.cluster.state.jobs.get(job) else { return };
+        let shape = job_record.compiled.shape.clone();
+        let Some((queued_range, _)) = job_record.tasks.queued().next() else { return };
         let chain_len = if shape.is_single_node() {
             queued_range.len.min(u32::from(chain_seed % 5) + 1)
         } else {
@@ -227,13 +230,15 @@ impl Scenario {
 
     /// Sends a report that a correct agent could send next, from one node of an allocation.
     fn send_report(&mut self, allocation: AllocationId, seed: u8) {
-        let record = self.cluster.state.allocations[allocation].clone();
-        let Some(assignment) = record.assignments.get(usize::from(seed) % record.assignments.len())
+        let allocation_record = self.cluster.state.allocations[allocation].clone();
+        let Some(assignment) = allocation_record
+            .assignments
+            .get(usize::from(seed) % allocation_record.assignments.len())
         else {
             return;
         };
         let node = assignment.node;
-        let is_single_node = record.assignments.len() == 1;
+        let is_single_node = allocation_record.assignments.len() == 1;
         if self.cluster.state.nodes[node].state == yard_common::state::NodeState::Lost {
             return;
         }
@@ -248,13 +253,19 @@ impl Scenario {
         };
         match seed / 11 % 8 {
             0 => drop(self.cluster.report(node, allocation, ReportKind::Ready)),
-            1 if record.started_task_count < record.startable_task_count || !is_single_node => {
+            1 if allocation_record.started_task_count < allocation_record.startable_task_count
+                || !is_single_node =>
+            {
                 self.cluster.report_started(node, allocation, ONE_TASK)
             }
-            4 if is_single_node && record.startable_task_count < record.chain_len => {
-                let recalled_tasks = record.chain.slice(
-                    record.startable_task_count.max(record.started_task_count),
-                    record.chain_len,
+            4 if is_single_node
+                && allocation_record.startable_task_count < allocation_record.chain_len =>
+            {
+                let recalled_tasks = allocation_record.chain.slice(
+                    allocation_record
+                        .startable_task_count
+                        .max(allocation_record.started_task_count),
+                    allocation_record.chain_len,
                 );
                 self.cluster.report(node, allocation, ReportKind::Recalled(recalled_tasks));
             }
@@ -271,7 +282,7 @@ impl Scenario {
                 drop(self.cluster.report(node, allocation, ReportKind::CheckpointProgress))
             }
             7 => drop(self.cluster.report(node, allocation, ReportKind::Active)),
-            _ if !record.remaining_chain().is_empty() => {
+            _ if !allocation_record.remaining_chain().is_empty() => {
                 self.cluster.report_exited(node, allocation, cause)
             }
             _ => (),
@@ -305,8 +316,8 @@ impl Scenario {
 
     fn change_node(&mut self, node_seed: u8, variant_seed: u8) {
         let Some(node) = pick(&self.nodes, node_seed) else { return };
-        let record = &self.cluster.state.nodes[node];
-        let lease = record.lease;
+        let node_record = &self.cluster.state.nodes[node];
+        let lease = node_record.lease;
         let membership = self.cluster.state.membership.id;
         let schedule = DrainSchedule {
             delay_ms: u64::from(variant_seed) * 100,
@@ -314,8 +325,9 @@ impl Scenario {
             reason: String::new(),
         };
         let gpu_uuid = || format!("GPU-n{}-{}", node.0, variant_seed % 3);
-        let kinds = [NoticeKind::Gone, NoticeKind::Down, NoticeKind::AtRisk, NoticeKind::Freeze];
-        let kind = kinds[usize::from(variant_seed % 4)];
+        let notice_kinds =
+            [NoticeKind::Gone, NoticeKind::Down, NoticeKind::AtRisk, NoticeKind::Freeze];
+        let kind = notice_kinds[usize::from(variant_seed % 4)];
         let starts_in_ms = schedule.delay_ms;
         let notice =
             NoticeReport { kind, name: String::new(), starts_in_ms, drain_lead_ms: 10_000 };
@@ -370,10 +382,10 @@ impl Scenario {
     /// Reports, as the node's agent, that the requested health check is done. The seed selects the
     /// health conditions, the stage of the pool's setup script, and the results of path checks.
     fn report_health_check(&mut self, node: NodeId, variant_seed: u8) {
-        let Some(record) = self.cluster.state.nodes.get(node) else { return };
-        let mut inventory = (*record.inventory).clone();
-        inventory.completed_health_check_number = record.requested_health_check_number;
-        let setup_id = self.cluster.state.pools[record.pool].setup_id;
+        let Some(node_record) = self.cluster.state.nodes.get(node) else { return };
+        let mut inventory = (*node_record.inventory).clone();
+        inventory.completed_health_check_number = node_record.requested_health_check_number;
+        let setup_id = self.cluster.state.pools[node_record.pool].setup_id;
         let stages = [SetupStage::Running, SetupStage::Failed, SetupStage::Done];
         let stage = stages[usize::from(variant_seed) % stages.len()];
         inventory.setup = Some(SetupReport { id: setup_id, stage, since_wall_ms: 1 });
@@ -433,6 +445,7 @@ proptest! {
     fn every_history_passes_the_audit(operations in vec(any_operation(), 1..120)) {
         let mut scenario = Scenario::new();
         for operation in &operations {
+            // The test cluster audits the state after every command.
             scenario.apply_operation(operation);
         }
     }

@@ -6,7 +6,7 @@
 //! | variable | meaning |
 //! |---|---|
 //! | `YARD_TRAINING` | the Python environment; `target/training` by default |
-//! | `YARD_TRIALS` | disturbed runs of each example, half of them during a save; 10 by default |
+//! | `YARD_TRIALS` | power-loss runs per example, half of them during a save; 10 by default |
 //! | `YARD_SEED` | chooses which host is powered off, and when |
 
 use crate::multi_host::hosts::Hosts;
@@ -33,8 +33,8 @@ struct Example {
     steps_per_save: u64,
     /// Maps the number of a save, from 1, to the file or directory that the save creates first.
     checkpoint_name: fn(u64) -> String,
-    /// The files of a save. A disturbed run may interrupt the save while it writes one of them.
-    /// `{}` stands for the checkpoint's name.
+    /// The files of a checkpoint during whose writing a host may be powered off. `{}` stands for
+    /// the checkpoint's name.
     files_to_interrupt: &'static [&'static str],
 }
 
@@ -101,6 +101,7 @@ fn compare_disturbed_runs(example: &Example) {
     eprintln!("{}: YARD_SEED={seed}", example.name);
     let mut rng = SeededRng::new(seed, example.name);
     let mut hosts = Hosts::start_with_short_lease(2);
+    // Build the library that blocks a rank in the middle of a save.
     let mut compiler = Command::new("cc");
     compiler.args(["-shared", "-fPIC", "-o"]).arg(hosts.home.path("stall.so"));
     assert!(
@@ -129,7 +130,7 @@ fn run_with_power_loss(
     run_number: u64,
     rng: &mut SeededRng,
 ) -> PathBuf {
-    let name = format!("trial{run_number}");
+    let name = format!("power-loss{run_number}");
     let started_at = Instant::now();
     let checkpoint_dir = hosts.home.path(&name);
     let stall_flag_file = hosts.home.path(&format!("{name}.stalled"));
@@ -169,7 +170,7 @@ fn run_with_power_loss(
             checkpoint_dir.join(&checkpoint).exists()
         });
         std::thread::sleep(Duration::from_millis(rng.in_range(0, POWER_OFF_DELAY_MAX_MS)));
-        // Host 1 or 2.
+        // Host 1 or 2: the range excludes its end.
         rng.in_range(1, 3) as u8
     };
     hosts.switch_host_off(host);
@@ -221,6 +222,7 @@ impl TrainingRun {
         let checkpoint_dir = hosts.home.path(name).display().to_string();
         let common_settings = [
             format!("checkpoint.dir={checkpoint_dir}"),
+            // Install no packages: the job uses the prepared Python environment.
             "python=null".into(),
             format!("env.PATH={}:/usr/bin:/bin", python_bin_dir().display()),
             // Lightning writes checkpoints to `TMPDIR`, and then moves them. Across file systems,
@@ -254,7 +256,7 @@ impl TrainingRun {
             poll_count += 1;
             assert!(
                 !poll_count.is_multiple_of(1_000) || !self.has_succeeded(hosts),
-                "missed: {description}"
+                "the job finished while waiting until {description}"
             );
             condition()
         });

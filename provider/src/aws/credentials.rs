@@ -28,6 +28,7 @@ pub(super) enum CredentialSource {
 }
 
 impl CredentialSource {
+    /// Reads the credential settings from the provider's configuration.
     pub(super) fn read(section: &mut Section<'_>) -> Option<CredentialSource> {
         settings::read_credentials(
             section,

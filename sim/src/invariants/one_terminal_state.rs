@@ -1,5 +1,8 @@
 //! Jobs and tasks reach one terminal state and never leave it. A finished task is granted no more
-//! resources. Part of guarantee P1 (see the parent module).
+//! resources.
+//!
+//! This is part of guarantee P1: an acknowledged job is never lost, and ends in exactly one
+//! terminal state.
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
@@ -22,8 +25,8 @@ impl Invariant for OneTerminalState {
 
     fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
         match observation {
-            Observation::CommandApplied(step) => {
-                for event in &step.applied.events {
+            Observation::CommandApplied(command_outcome) => {
+                for event in &command_outcome.applied.events {
                     self.observe_event(event)?;
                 }
             }

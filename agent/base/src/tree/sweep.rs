@@ -18,12 +18,14 @@ use std::time::{Duration, Instant};
 
 /// The suffix of the entry that is being removed.
 pub const IN_PROGRESS_SUFFIX: &str = ".now";
-/// The suffix of an entry whose removal was interrupted by a stop of the agent or the machine. It
-/// is retried once, since it is usually just a large tree.
+/// The suffix that the agent gives an entry whose removal was interrupted by a stop of the agent or
+/// the machine. Such an entry gets one more try before it is quarantined, since it is usually just
+/// a large tree. The sweeper treats it like any other pending entry.
 pub const RETRY_SUFFIX: &str = ".again";
 /// The suffix of an entry that is quarantined, because removing it hung or crashed the sweeper.
 pub const QUARANTINE_SUFFIX: &str = ".aside";
-/// The most names that are listed at a time. The directory may be large, and changes meanwhile.
+/// The maximum number of entries in one listing of the trash directory, which may be large and may
+/// change during a sweep.
 const LISTED_NAMES_MAX: usize = 1_024;
 /// The time between heartbeats.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);

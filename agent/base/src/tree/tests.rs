@@ -1,5 +1,7 @@
 //! Tests with deep, wide and unusual trees. Each is removed, or the failure is reported, without a
 //! crash and without touching files outside the tree.
+//!
+//! A test whose name ends in `_as_root` must be run as root.
 
 use super::{RemoveOutcome, remove, remove_data_directory, walk};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -79,7 +81,7 @@ const UNUSUAL_TREES: [(&str, BuildTree); 17] = [
     ("a file that is larger than the disk", |path, _| {
         File::create(path.join("hole")).unwrap().set_len(1 << 40).unwrap();
     }),
-    ("a directory that was a working directory", |path, _| {
+    ("a directory that a process replaced while working in it", |path, _| {
         let child = path.join("a/b");
         fs::create_dir_all(&child).unwrap();
         // The shell keeps a deleted file open, and replaces its own working directory, before it
@@ -90,8 +92,8 @@ const UNUSUAL_TREES: [(&str, BuildTree); 17] = [
     }),
 ];
 
-/// Whether `YARD_ALL_MOMENTS` is set, which selects the slow variant: a million files, on a real
-/// disk.
+/// Whether to run the full-scale variant: a million files, on a real disk. The variable
+/// `YARD_ALL_MOMENTS` selects that variant of several tests.
 fn is_exhaustive() -> bool {
     std::env::var_os("YARD_ALL_MOMENTS").is_some()
 }
@@ -135,8 +137,8 @@ impl Fixture {
             tempfile::tempdir().unwrap()
         };
         fs::create_dir(directory.path().join("tree")).unwrap();
-        fs::create_dir(directory.path().join("other")).unwrap();
-        fs::write(directory.path().join("other/kept"), "kept").unwrap();
+        fs::create_dir(directory.path().join("sibling")).unwrap();
+        fs::write(directory.path().join("sibling/kept"), "kept").unwrap();
         Fixture(directory)
     }
 
@@ -145,7 +147,7 @@ impl Fixture {
     }
 
     fn assert_sibling_intact(&self, case: &str) {
-        assert_eq!(fs::read_to_string(self.path("other/kept")).unwrap(), "kept", "{case}");
+        assert_eq!(fs::read_to_string(self.path("sibling/kept")).unwrap(), "kept", "{case}");
     }
 }
 
@@ -153,7 +155,7 @@ impl Fixture {
 fn unusual_trees_are_removed() {
     for (case, build_tree) in UNUSUAL_TREES {
         let fixture = Fixture::new();
-        build_tree(&fixture.path("tree"), &fixture.path("other"));
+        build_tree(&fixture.path("tree"), &fixture.path("sibling"));
         assert_eq!(
             remove(&fixture.path("tree"), &mut always_continue),
             RemoveOutcome::Complete,
@@ -199,7 +201,9 @@ impl Drop for BindMount<'_> {
 #[test]
 fn mount_points_in_a_tree_are_reported_and_kept_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-    for (source, target) in [("other", "tree/a/b"), ("other/kept", "tree/a/f"), ("other", "tree")] {
+    for (source, target) in
+        [("sibling", "tree/a/b"), ("sibling/kept", "tree/a/f"), ("sibling", "tree")]
+    {
         let fixture = Fixture::new();
         fs::create_dir_all(fixture.path("tree/a/b")).unwrap();
         fs::write(fixture.path("tree/a/f"), "").unwrap();
@@ -247,7 +251,7 @@ fn removing_a_missing_path_or_a_symlink_succeeds() {
     let fixture = Fixture::new();
     assert_eq!(remove(&fixture.path("missing"), &mut always_continue), RemoveOutcome::Complete);
     assert_eq!(remove(&fixture.path("missing/too"), &mut always_continue), RemoveOutcome::Complete);
-    symlink("other", fixture.path("link")).unwrap();
+    symlink("sibling", fixture.path("link")).unwrap();
     for name in ["link", "tree"] {
         assert_eq!(remove(&fixture.path(name), &mut always_continue), RemoveOutcome::Complete);
         assert!(fixture.path(name).symlink_metadata().is_err());
@@ -302,14 +306,14 @@ fn removing_a_data_directory_keeps_only_its_mount_points_as_root() {
     let mount_point = fixture.path("tree/disk");
     create_files(&tree, 20);
     fs::create_dir(&mount_point).unwrap();
-    let bind_mount = BindMount::new(&fixture.path("other"), &mount_point);
+    let bind_mount = BindMount::new(&fixture.path("sibling"), &mount_point);
     assert!(remove_data_directory(&tree).is_err());
     let remaining_paths: Vec<_> =
         fs::read_dir(&tree).unwrap().map(|entry| entry.unwrap().path()).collect();
     assert_eq!(remaining_paths, std::slice::from_ref(&mount_point));
     fixture.assert_sibling_intact("the source of a bind mount");
     remove_data_directory(&mount_point).unwrap();
-    assert!(!fixture.path("other/kept").exists() && mount_point.exists(), "the disk is emptied");
+    assert!(!fixture.path("sibling/kept").exists() && mount_point.exists(), "the disk is emptied");
     drop(bind_mount);
     remove_data_directory(&tree).unwrap();
     assert!(!tree.exists());
@@ -323,7 +327,7 @@ fn mount_points_are_detected_without_openat2_as_root() {
     assert!(root.entry().open_directory_by_mount_id().is_ok());
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let path = fixture.path("tree");
-    let sibling = fixture.path("other");
+    let sibling = fixture.path("sibling");
     let _bind_mount = BindMount::new(&sibling, &path);
     let open_result = root.entry().open_directory_by_mount_id();
     assert_eq!(open_result.unwrap_err(), rustix::io::Errno::XDEV);

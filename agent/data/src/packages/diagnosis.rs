@@ -100,6 +100,8 @@ pub(super) fn is_index_unreachable(failure: &PackageFailure) -> bool {
 /// Whether an environment variable supplies the version that a project would otherwise take from
 /// git.
 pub(super) fn is_version_variable(name: &str) -> bool {
+    // Variables count by their prefix, since some also have per-project forms. The last prefix is
+    // that of `vcs-versioning`, for which no error phrase is listed.
     let mut prefixes =
         GIT_VERSION_PLUGINS.iter().map(|(_, name)| *name).chain(["VCS_VERSIONING_PRETEND"]);
     prefixes.any(|prefix| name.starts_with(prefix))
@@ -157,7 +159,8 @@ fn suggest_fix(packages: &RequestedPackages, cause: &str, lines: &[&str]) -> Opt
         .map(|(_, fix)| (*fix).into())
 }
 
-/// The requirement for which pip found no versions: either none exist, or an index failed silently.
+/// The requirement for which pip found no versions: either none exist, or an index failed without
+/// an error message.
 pub(super) fn package_without_versions(output: &str) -> Option<&str> {
     let line = output.lines().rev().find(|line| line.contains("(from versions: none)"))?;
     let (_, rest) = line.split_once("satisfies the requirement ")?;
@@ -168,17 +171,17 @@ pub(super) fn package_without_versions(output: &str) -> Option<&str> {
 pub(super) fn redact_credentials(text: &str) -> String {
     let mut redacted = String::new();
     let mut rest = text;
-    while let Some((up_to_scheme, after_scheme)) = rest.split_once("://") {
-        redacted += up_to_scheme;
+    while let Some((before_separator, after_separator)) = rest.split_once("://") {
+        redacted += before_separator;
         redacted += "://";
         let ends_authority = |character: char| {
             character.is_whitespace() || matches!(character, '/' | '"' | '\'' | '`')
         };
-        let authority =
-            &after_scheme[..after_scheme.find(ends_authority).unwrap_or(after_scheme.len())];
+        let authority = &after_separator
+            [..after_separator.find(ends_authority).unwrap_or(after_separator.len())];
         let credentials_len = authority.rfind('@').unwrap_or(0);
         redacted += if credentials_len > 0 { "****" } else { "" };
-        rest = &after_scheme[credentials_len..];
+        rest = &after_separator[credentials_len..];
     }
     redacted + rest
 }
@@ -207,7 +210,8 @@ fn rejoin_wrapped_lines(output: &str) -> Vec<String> {
 /// The part of a line that gives the cause of a network or disk error.
 fn error_detail(line: &str) -> &str {
     let line = strip_decoration(line.trim_start_matches("WARNING: "));
-    // pip prints its library's exception, in which the cause follows a Python object's `<repr>`.
+    // pip prints its library's exception, as in `Error('<object>: CAUSE')': URL`. Keep only the
+    // cause.
     match line.rsplit_once(">: ") {
         Some((_, rest)) => {
             rest.trim_end_matches(|character: char| character != '\'').trim_end_matches(['\'', ')'])
@@ -270,6 +274,7 @@ fn failed_build_output<'a, 'b>(lines: &'b [&'a str]) -> Option<&'b [&'a str]> {
         let start = lines[..end].iter().rposition(ends_with("lines of output]"));
         return Some(&lines[start.map_or(0, |index| index + 1)..end]);
     }
+    // uv prints the output of a failed git command below the same headings, but that is no build.
     let is_git_failure = lines.iter().any(|line| line.contains("Git operation failed"));
     let is_heading = |line: &&str| ends_with("[stderr]")(line) || ends_with("[stdout]")(line);
     let heading_index = lines.iter().position(is_heading).filter(|_| !is_git_failure)?;

@@ -2,8 +2,8 @@
 //! builds nothing. The result is the overlay (the directory that the projects are installed into),
 //! and the files that the builds wrote into the code directory.
 //!
-//! The next job has another scratch directory, so the old directory's path is replaced in text
-//! files and symlinks.
+//! The overlay and the code directory are both in the job's scratch directory. The next job has
+//! another scratch directory, so the old one's path is replaced in text files and symlinks.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
@@ -52,14 +52,15 @@ impl CodeSnapshot {
             self.original_stamps.get(path) != Some(&file_stamp(metadata))
         });
         built_files.extend(list_files(overlay));
-        // A binary whose `RUNPATH` names the scratch directory cannot be relocated. `RUNPATH`
-        // entries that start with `$ORIGIN` are harmless. So that they never match, they are
-        // expanded as if the binary were `/program`, outside the scratch directory.
+        // A binary whose `RUNPATH` names the scratch directory cannot be relocated. Entries that
+        // start with `$ORIGIN` are relative to the binary, and so are harmless. To exclude them,
+        // expand `$ORIGIN` to a directory outside the scratch directory.
+        let path_outside_scratch = Path::new("/program");
         let has_scratch_run_path = |(path, metadata): &(PathBuf, Metadata)| {
             let is_in_scratch =
                 |library_directory: &PathBuf| library_directory.starts_with(scratch);
             metadata.is_file()
-                && elf::run_path_directories(Path::new("/program"), path).iter().any(is_in_scratch)
+                && elf::run_path_directories(path_outside_scratch, path).iter().any(is_in_scratch)
         };
         if built_files.iter().any(has_scratch_run_path) {
             return Ok(false);
@@ -72,7 +73,8 @@ impl CodeSnapshot {
         Ok(true)
     }
 
-    /// Copies the saved files into the scratch directory of another job with the same code.
+    /// Copies the files that [`Self::save_build`] saved into the scratch directory of another job
+    /// with the same code.
     pub(super) fn restore_build(cache_entry: &Path, code_directory: &Path) -> io::Result<()> {
         let scratch = scratch_directory(code_directory);
         let saved_directory = cache_entry.join(SAVED_FILES_SUBDIRECTORY);
@@ -87,6 +89,7 @@ impl CodeSnapshot {
     }
 }
 
+/// A job's scratch directory, which is the parent of its code directory.
 fn scratch_directory(code_directory: &Path) -> &Path {
     code_directory.parent().unwrap_or(code_directory)
 }

@@ -7,7 +7,7 @@
 //! its connection and the registry's access token can be reused.
 //!
 //! The agent sends a [`ReaderSetup`], and then one [`ReaderRequest`] at a time. The response to
-//! each is a stream of bytes, sent as a sequence of replies.
+//! each is a stream of bytes, sent as a sequence of messages.
 
 mod certificates;
 mod files;
@@ -64,7 +64,8 @@ const INHERITED_VARIABLES: [&str; 8] = [
 /// reads.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct ReaderSetup {
-    /// The uid, gid and all groups to switch to. If `None`, the reader keeps the agent's identity.
+    /// The account to switch to, as `(uid, gid, groups)`. If `None`, the reader keeps the agent's
+    /// account.
     #[n(0)]
     pub(crate) identity: Option<(u32, u32, Vec<u32>)>,
     /// The registry to access. If `None`, the reader reads files.
@@ -102,7 +103,8 @@ pub(crate) struct RegistryAccess {
     /// Additional CA certificates, as PEM texts.
     #[n(2)]
     pub(crate) ca_certificates: Vec<String>,
-    /// The proxy's URL, and the hosts that bypass the proxy (as in `NO_PROXY`).
+    /// The values of `HTTPS_PROXY` and `NO_PROXY`, in effect: the proxy's URL, and the hosts that
+    /// bypass the proxy.
     #[n(3)]
     pub(crate) proxy_and_no_proxy: (Option<String>, Option<String>),
     /// Whether to use plain HTTP.
@@ -127,22 +129,23 @@ pub(crate) enum ReaderRequest {
     /// the path.
     #[n(3)]
     ReadFile(#[n(0)] String, #[n(1)] Option<String>),
-    /// Returns the text by which changes to a file are detected: its size, a space, and its inode
-    /// and timestamps.
+    /// Returns the *stamp* of the file at a path, the text by which changes are detected: its size,
+    /// a space, and its inode and timestamps.
     #[n(4)]
     ReadFileStamp(#[n(0)] String),
-    /// Returns a file's digest, as text.
+    /// Returns the digest of the file at a path, as text.
     #[n(5)]
     HashFile(#[n(0)] String),
-    /// Unpacks a squashfs into the reader's working directory. The response is empty.
+    /// Unpacks the squashfs file at a path into the reader's working directory. The response is
+    /// empty.
     #[n(6)]
     Unsquash(#[n(0)] String),
     /// Checks that a repository has blobs. The fields are the repository, the image's digest and
     /// the blobs' digests. The response is empty.
     #[n(7)]
     CheckBlobs(#[n(0)] String, #[n(1)] String, #[n(2)] Vec<String>),
-    /// Checks that an image file or OCI layout exists. A permission error counts as success. The
-    /// response is empty.
+    /// Checks that an image file or OCI layout exists at a path. A permission error counts as
+    /// success. The response is empty.
     #[n(8)]
     CheckFileExists(#[n(0)] String),
 }
@@ -174,7 +177,7 @@ pub(crate) struct ReaderPool {
 
 impl fmt::Debug for ReaderPool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Readers")
+        f.write_str("ReaderPool")
     }
 }
 
@@ -232,9 +235,9 @@ impl ReaderPool {
                 total_bytes: None,
             });
         }
-        let replies = self.send_request_in_directory(Path::new("/"), setup, request).await?;
+        let response = self.send_request_in_directory(Path::new("/"), setup, request).await?;
         // Do not pool a reader with a volume, since it would keep the volume mounted.
-        Ok(ReplyStream { pool: setup.volume.is_none().then(|| self.clone()), ..replies })
+        Ok(ReplyStream { pool: setup.volume.is_none().then(|| self.clone()), ..response })
     }
 
     /// Sends a request to a new reader whose working directory is `directory`. The reader can use

@@ -11,6 +11,7 @@ use yard_agent_data::packages::{Activation, ENVIRONMENT_DIRECTORY, EnvironmentRe
 use yard_common::cause::PrepareStep;
 use yard_common::format_duration;
 
+/// Runs the installer, which creates the virtual environment or finds it in the cache.
 pub(super) struct InstallPackages;
 
 impl Step for InstallPackages {
@@ -19,7 +20,7 @@ impl Step for InstallPackages {
     }
 
     fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
-        let (Some(package_file), Some(code_directory)) =
+        let (Some(packages_file), Some(code_directory)) =
             (&sandbox.launch.packages_file, code::code_directory(sandbox))
         else {
             return Ok(None);
@@ -30,7 +31,7 @@ impl Step for InstallPackages {
             cache_directory: cache_directory.to_string_lossy().into_owned(),
             code_directory: code_directory.to_string(),
             code_hash: sandbox.launch.code.as_ref().map_or([0; 32], |code| code.manifest_sha256),
-            package_file: package_file.to_string(),
+            package_file: packages_file.to_string(),
             settings: sandbox.input.settings.packages.clone(),
             node: sandbox.input.settings.node_name.clone(),
             options: sandbox.launch.python_options.as_deref().cloned().unwrap_or_default(),
@@ -49,6 +50,7 @@ impl Step for InstallPackages {
                 "python: the packages were not installed within the job's prepare_timeout of \
                  {timeout_text}; raise it"
             ),
+            // The packages count as part of the job's code.
             failure_kind: PrepareStep::Code,
             prints_own_error: true,
         }))
@@ -65,8 +67,8 @@ impl Step for ActivateEnvironment {
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         if sandbox.launch.packages_file.is_some() {
-            // In the installer's response, the last cache key names the environment's cache entry,
-            // and the last line describes how to activate the environment.
+            // The installer's response lists keys of cache entries, and the last key is that of the
+            // environment. The response's final line describes how to activate the environment.
             let response_lines = cache::read_response(&sandbox.shim_dir, CacheKind::Packages);
             let cache_key = response_lines.iter().rfind(|line| cache::is_key(line));
             let cache_directory = ensure_cache_directory(sandbox)?;
@@ -79,6 +81,7 @@ impl Step for ActivateEnvironment {
             }
             if sandbox.virtual_env.is_none() {
                 let source = std::io::Error::other("the installer reported no Python environment");
+                // As above, the packages count as part of the job's code.
                 return Err(PrepareError::MissingCode(source));
             }
         }

@@ -55,26 +55,29 @@ impl WorkSocket {
         (!was_waiting).then_some(report)
     }
 
-    /// Sends the next unit of `grant`, or the command to exit, if the worker is waiting.
+    /// Sends the next unit of `grant`, or the instruction to exit, if the worker is waiting.
     fn send_next_unit(&mut self, grant: &WorkGrant) {
         let Some(mut stream) = self.stream.as_ref().filter(|_| self.is_worker_waiting) else {
             return;
         };
+        // `grant.units` starts after the units that were complete when the grant was made.
         let next_index = self.sent_unit_count.checked_sub(grant.completed_unit_count);
         let next_unit = next_index.and_then(|index| grant.units.get(index as usize));
-        let command = match next_unit {
+        let instruction = match next_unit {
             Some(WorkUnit::List) => "list".into(),
             Some(WorkUnit::Score(batch)) => batch.to_string(),
             Some(WorkUnit::Merge) => "merge".into(),
-            // The worker is commanded to exit only once all its work is committed, so that its exit
-            // cannot be reported before its final result.
+            // The worker is instructed to exit only once all its work is committed, so that its
+            // exit cannot be reported before its final result.
             None if grant.is_final_grant && grant.units.is_empty() => "exit".into(),
             None => return,
         };
         self.sent_unit_count += 1;
         self.is_worker_waiting = false;
-        if stream.write_all(format!("{} {command}\n", grant.list_allocation_id).as_bytes()).is_err()
-            || command == "exit"
+        // An item list is identified by the allocation that wrote it.
+        let item_list_id = grant.list_allocation_id;
+        if stream.write_all(format!("{item_list_id} {instruction}\n").as_bytes()).is_err()
+            || instruction == "exit"
         {
             self.stream = None;
         }

@@ -62,7 +62,8 @@ pub(super) struct LogMonitor {
     assignments: BTreeMap<AssignmentId, AssignmentLogState>,
     /// The streams of running attempts.
     streams: BTreeMap<(Attempt, WriterId, StreamKind), StreamState>,
-    /// Set if the file system does not support hole punching. A warning is logged once.
+    /// Set if the file system does not support hole punching, with which the middle of an oversized
+    /// log is discarded. A warning is logged once.
     cannot_punch_holes: bool,
     /// How far each stream has been exported.
     exported_offsets: ExportedOffsets,
@@ -111,7 +112,7 @@ impl LogMonitor {
         for status in statuses.iter().filter(|status| status.started_count > 0) {
             let Some(state) = self.get_or_load_assignment(status.id) else { continue };
             let job = state.job;
-            let bytes_max = state.bytes_max;
+            let rank_bytes_max = state.bytes_max;
             let is_exported = state.is_exported;
             let first_unfinished_position =
                 std::mem::replace(&mut state.finished_task_count, status.exited_count);
@@ -120,12 +121,18 @@ impl LogMonitor {
                 .slice(first_unfinished_position, status.started_count)
                 .tasks()
                 .collect();
-            for (position, (task, attempt)) in (first_unfinished_position..).zip(tasks) {
-                let attempt = Attempt { job, task, attempt };
+            for (position, (task, number)) in (first_unfinished_position..).zip(tasks) {
+                let attempt = Attempt { job, task, attempt: number };
                 let is_finished = position < status.exited_count;
                 let has_pending_export =
                     is_exported && self.add_pending_export(attempt, is_finished, &mut scan);
-                self.update_streams(attempt, bytes_max, wall_ms, is_finished, has_pending_export);
+                self.update_streams(
+                    attempt,
+                    rank_bytes_max,
+                    wall_ms,
+                    is_finished,
+                    has_pending_export,
+                );
                 if is_finished {
                     self.mark_finished(attempt, &mut scan);
                 } else {
@@ -140,15 +147,22 @@ impl LogMonitor {
             let is_exported = state.as_ref().is_none_or(|state| state.is_exported);
             let first_unfinished_position =
                 state.as_ref().map_or(0, |state| state.finished_task_count);
-            let bytes_max = state.map_or(Logs::DEFAULT.max_per_rank.0, |state| state.bytes_max);
+            let rank_bytes_max =
+                state.map_or(Logs::DEFAULT.max_per_rank.0, |state| state.bytes_max);
             let tasks: Vec<_> =
                 chain.slice(first_unfinished_position, chain.len()).tasks().collect();
-            for (task, attempt) in tasks {
-                let attempt = Attempt { job, task, attempt };
+            for (task, number) in tasks {
+                let attempt = Attempt { job, task, attempt: number };
                 let is_finished = true;
                 let has_pending_export =
                     is_exported && self.add_pending_export(attempt, is_finished, &mut scan);
-                self.update_streams(attempt, bytes_max, wall_ms, is_finished, has_pending_export);
+                self.update_streams(
+                    attempt,
+                    rank_bytes_max,
+                    wall_ms,
+                    is_finished,
+                    has_pending_export,
+                );
                 self.mark_finished(attempt, &mut scan);
             }
         }
@@ -189,11 +203,17 @@ impl LogMonitor {
                     "cannot record a job's log retention period; using the default"
                 );
             }
-            let bytes_max = log_settings.rank_bytes_max;
+            let rank_bytes_max = log_settings.rank_bytes_max;
             let is_exported = log_settings.export_dir.is_some();
             self.assignments.insert(
                 id,
-                AssignmentLogState { job, chain, bytes_max, is_exported, finished_task_count: 0 },
+                AssignmentLogState {
+                    job,
+                    chain,
+                    bytes_max: rank_bytes_max,
+                    is_exported,
+                    finished_task_count: 0,
+                },
             );
         }
         self.assignments.get_mut(&id)
@@ -203,7 +223,7 @@ impl LogMonitor {
     fn update_streams(
         &mut self,
         attempt: Attempt,
-        bytes_max: u64,
+        rank_bytes_max: u64,
         wall_ms: u64,
         is_finished: bool,
         has_pending_export: bool,
@@ -220,7 +240,7 @@ impl LogMonitor {
             } else {
                 self.record_size(&logs, attempt, *stream, wall_ms)
             };
-            let stream_bytes_max = stream_size_limit(&streams, index, bytes_max);
+            let stream_bytes_max = stream_size_limit(&streams, index, rank_bytes_max);
             let result = record_result.and_then(|()| {
                 if stream.size > stream_bytes_max && !self.cannot_punch_holes {
                     self.enforce_limit(&logs, attempt, stream, stream_bytes_max, has_pending_export)
@@ -258,16 +278,16 @@ impl LogMonitor {
         logs: &AttemptLogs,
         attempt: Attempt,
         stream: &StreamInfo,
-        bytes_max: u64,
+        stream_bytes_max: u64,
         has_pending_export: bool,
     ) -> io::Result<()> {
         let path = logs.path(stream.writer, stream.kind);
         if has_pending_export {
             let exported_bytes =
                 self.exported_offsets.exported_offset((attempt, stream.writer, stream.kind));
-            enforce_size_limit_sparing_unexported(&path, bytes_max, exported_bytes).map(drop)
+            enforce_size_limit_sparing_unexported(&path, stream_bytes_max, exported_bytes).map(drop)
         } else {
-            enforce_size_limit(&path, bytes_max).map(drop)
+            enforce_size_limit(&path, stream_bytes_max).map(drop)
         }
     }
 
@@ -455,8 +475,8 @@ mod tests {
         let log_dir = node.paths.attempt_logs(JOB, 0, AttemptNumber(1));
         export.save(&log_dir).unwrap();
         let scan = node.scan(1, 0, 1_000);
-        let item = ExportItem { attempt: attempt_of_task(0), export, is_finished: false };
-        assert_eq!(scan.pending_exports, std::slice::from_ref(&item));
+        let pending_export = ExportItem { attempt: attempt_of_task(0), export, is_finished: false };
+        assert_eq!(scan.pending_exports, std::slice::from_ref(&pending_export));
         let disk_bytes = || std::fs::metadata(log_dir.join("0.out")).unwrap().blocks() * 512;
         assert!(disk_bytes() >= 4 * LOG_BYTES_MAX);
         let stream = (attempt_of_task(0), WriterId::Rank(0), StreamKind::Stdout);
@@ -466,7 +486,7 @@ mod tests {
         // The scan also lists the pending export of an attempt that has just finished.
         assert_eq!(
             node.scan(1, 1, 3_000).pending_exports,
-            [ExportItem { is_finished: true, ..item }]
+            [ExportItem { is_finished: true, ..pending_export }]
         );
     }
 

@@ -1,14 +1,18 @@
 //! Describes constraints: why a task is pending, and which changes would let it start.
 //!
-//! The coordinator fills the API's `text` fields with these functions, and clients print them. In
-//! the API, a `what` field and its type `What` are the kind of a constraint, a change or a quota
-//! scope. `LimitPassed` is an exceeded quota, `Holder` a job that occupies nodes, and
-//! `GroupNumbers` the request and node counts of one role of a gang.
+//! The coordinator fills the API's `text` fields with these functions, and clients print them.
+//!
+//! The released API has these names:
+//!
+//! - `what`: the kind of a constraint, a change or a quota scope; or the resource of a quota.
+//! - `LimitPassed`: an exceeded quota.
+//! - `Held`: the job is on hold. `HeldBy`: other jobs (`Holder`s) occupy the nodes.
+//! - `GroupNumbers`: the request and the node counts of one role of a gang.
 
 use crate::text;
 use yard_common::gpu::GPU_PARTS;
 use yard_proto::v1;
-use yard_proto::v1::constraint::What;
+use yard_proto::v1::constraint::What as Kind;
 
 /// The maximum number of node names in one list.
 const NODE_NAMES_MAX: usize = 16;
@@ -20,10 +24,10 @@ const NODE_NAMES_MAX: usize = 16;
 /// their text does not depend on the coordinator's version.
 pub fn display_text(constraint: &v1::Constraint, now_cluster_ms: u64) -> String {
     match &constraint.what {
-        Some(kind @ What::Nodes(group_list)) if !group_list.groups.is_empty() => {
+        Some(kind @ Kind::Nodes(group_list)) if !group_list.groups.is_empty() => {
             describe(kind, now_cluster_ms)
         }
-        Some(kind @ What::Position(_)) => describe(kind, now_cluster_ms),
+        Some(kind @ Kind::Position(_)) => describe(kind, now_cluster_ms),
         _ if !constraint.text.is_empty() => constraint.text.clone(),
         Some(kind) => describe(kind, now_cluster_ms),
         None => "a constraint unknown to this version".into(),
@@ -31,31 +35,31 @@ pub fn display_text(constraint: &v1::Constraint, now_cluster_ms: u64) -> String 
 }
 
 /// Describes a constraint in one or more lines, with times relative to `now_cluster_ms`.
-pub fn describe(constraint: &What, now_cluster_ms: u64) -> String {
+pub fn describe(constraint: &Kind, now_cluster_ms: u64) -> String {
     match constraint {
-        What::Held(reason) => format!("held: {reason}"),
-        What::Suspended(reason) => format!("suspended: {reason}"),
-        What::Dependency(dependencies) => {
+        Kind::Held(reason) => format!("held: {reason}"),
+        Kind::Suspended(reason) => format!("suspended: {reason}"),
+        Kind::Dependency(dependencies) => {
             let visible_jobs = dependencies.job_ids.iter().map(u64::to_string).collect();
             let hidden_jobs =
                 v1::HiddenJobs { jobs: dependencies.hidden, ..v1::HiddenJobs::default() };
             format!("waits for {}", describe_jobs(visible_jobs, Some(hidden_jobs)))
         }
-        What::NotBeforeClusterMs(at_ms) => {
+        Kind::NotBeforeClusterMs(at_ms) => {
             format!("not before: {}", relative_time(*at_ms, now_cluster_ms))
         }
-        What::BackoffClusterMs(at_ms) => {
+        Kind::BackoffClusterMs(at_ms) => {
             format!("next attempt: {}", relative_time(*at_ms, now_cluster_ms))
         }
-        What::QueueClosed(queue) => format!("queue {queue} is closed and starts no jobs"),
-        What::Throttle(v1::Throttle { running, max }) => {
+        Kind::QueueClosed(queue) => format!("queue {queue} is closed and starts no jobs"),
+        Kind::Throttle(v1::Throttle { running, max }) => {
             format!("{running} of at most {max} tasks of the array hold resources")
         }
-        What::Limit(limit) => describe_exceeded_limit(limit),
-        What::Nodes(group_list) => {
+        Kind::Limit(excess) => describe_exceeded_limit(excess),
+        Kind::Nodes(group_list) => {
             group_list.groups.iter().map(describe_group).collect::<Vec<_>>().join("\n")
         }
-        What::Claimed(claims) => {
+        Kind::Claimed(claims) => {
             let describe_claim = |claim: &v1::Claim| {
                 let gpu_parts = 0;
                 format!("{}{}", claim.job_id, usage_suffix(claim.nodes, gpu_parts))
@@ -66,35 +70,35 @@ pub fn describe(constraint: &What, now_cluster_ms: u64) -> String {
                 describe_jobs(visible_jobs, claims.hidden)
             )
         }
-        What::HeldBy(occupants) => {
+        Kind::HeldBy(occupants) => {
             let describe_job = |job: &v1::Holder| {
                 format!("{}{}", job.job_id, usage_suffix(job.nodes, job.gpu_parts))
             };
             let visible_jobs = occupants.holders.iter().map(describe_job).collect();
             format!("held by {}", describe_jobs(visible_jobs, occupants.hidden))
         }
-        What::InDoubt(v1::InDoubt { silent: unreachable, unreaped }) => format!(
+        Kind::InDoubt(v1::InDoubt { silent: unreachable, unreaped }) => format!(
             "nodes in doubt: {unreachable} unreachable, {unreaped} with processes that may still \
              run"
         ),
-        What::Position(v1::QueuePosition { queue, ahead: jobs_ahead }) => match jobs_ahead {
+        Kind::Position(v1::QueuePosition { queue, ahead: jobs_ahead }) => match jobs_ahead {
             0 => format!("the job is next in queue {queue}"),
             1 => format!("1 job is ahead of it in queue {queue}"),
             jobs_ahead => format!("{jobs_ahead} jobs are ahead of it in queue {queue}"),
         },
-        What::Cordoned(v1::CordonedNodes { nodes }) => format!(
+        Kind::Cordoned(v1::CordonedNodes { nodes }) => format!(
             "cordoned after consecutive failures: {}; `yard node show {}` shows why\n\
              an operator returns healthy nodes to service: yard node undrain {}",
             nodes.join(", "),
             nodes.first().map_or("NODE", String::as_str),
             nodes.join(" ")
         ),
-        What::Avoided(avoided_nodes) => describe_avoided_nodes(&avoided_nodes.nodes, None),
-        What::Lacking(lacking_nodes) => describe_missing_paths(
+        Kind::Avoided(avoided_nodes) => describe_avoided_nodes(&avoided_nodes.nodes, None),
+        Kind::Lacking(lacking_nodes) => describe_missing_paths(
             lacking_nodes.nodes.iter().map(|entry| (&entry.node, &entry.path)),
         ),
-        What::Repair(repair_status) => describe_repair(repair_status, None, now_cluster_ms),
-        What::Machines(pool_waits) => super::pool_wait::describe(pool_waits, now_cluster_ms),
+        Kind::Repair(repair_status) => describe_repair(repair_status, None, now_cluster_ms),
+        Kind::Machines(pool_waits) => super::pool_wait::describe(pool_waits, now_cluster_ms),
     }
 }
 
@@ -214,45 +218,43 @@ pub fn describe_repair(repair: &v1::Repair, nodes_min: Option<u32>, now_cluster_
             relative_time(shrink_at_ms, now_cluster_ms)
         ));
     }
-    lines.push(format!(
-        "returns to its queue: {}",
-        relative_time(repair.until_cluster_ms, now_cluster_ms)
-    ));
+    let requeue_at_ms = repair.until_cluster_ms;
+    lines.push(format!("returns to its queue: {}", relative_time(requeue_at_ms, now_cluster_ms)));
     lines.join("\n")
 }
 
-fn describe_exceeded_limit(limit: &v1::LimitPassed) -> String {
-    let resource = &limit.what;
-    let used = format_quantity(resource, limit.held);
-    let requested = format_quantity(resource, limit.asked);
-    let allowed = format_quantity(resource, limit.limit);
-    let scope = quota_scope_suffix(limit);
+fn describe_exceeded_limit(excess: &v1::LimitPassed) -> String {
+    let resource = &excess.what;
+    let used = format_quantity(resource, excess.held);
+    let requested = format_quantity(resource, excess.asked);
+    let allowed = format_quantity(resource, excess.limit);
+    let scope = quota_scope_suffix(excess);
     let line = format!(
         "limit on {resource}{scope}: {used} in use, {requested} requested, {allowed} allowed"
     );
-    if limit.asked <= limit.limit {
+    if excess.asked <= excess.limit {
         return line;
     }
-    let fix = raise_quota_hint(limit);
+    let fix = raise_quota_hint(excess);
     format!("{line}\nthe request alone exceeds the quota, so it can never start under it\n{fix}")
 }
 
 /// The warning about a new job whose request alone exceeds a quota, as a message and a fix.
-pub fn request_exceeds_quota_warning(limit: &v1::LimitPassed) -> (String, String) {
-    let resource = &limit.what;
-    let requested = format_quantity(resource, limit.asked);
-    let allowed = format_quantity(resource, limit.limit);
-    let scope = quota_scope_suffix(limit);
+pub fn request_exceeds_quota_warning(excess: &v1::LimitPassed) -> (String, String) {
+    let resource = &excess.what;
+    let requested = format_quantity(resource, excess.asked);
+    let allowed = format_quantity(resource, excess.limit);
+    let scope = quota_scope_suffix(excess);
     let message = format!(
         "the job can never start: the quota on {resource}{scope} is {allowed}, and the job alone \
          needs {requested}"
     );
-    (message, raise_quota_hint(limit))
+    (message, raise_quota_hint(excess))
 }
 
-fn quota_scope_suffix(limit: &v1::LimitPassed) -> String {
+fn quota_scope_suffix(excess: &v1::LimitPassed) -> String {
     use v1::limit_scope::What as Scope;
-    match limit.scope.as_ref().and_then(|scope| scope.what.as_ref()) {
+    match excess.scope.as_ref().and_then(|scope| scope.what.as_ref()) {
         Some(Scope::Queue(name)) => format!(" of queue {name}"),
         Some(Scope::Workspace(name)) => format!(" of workspace {name}"),
         Some(Scope::Owner(name)) => format!(" of owner {name}"),
@@ -261,22 +263,22 @@ fn quota_scope_suffix(limit: &v1::LimitPassed) -> String {
     }
 }
 
-fn raise_quota_hint(limit: &v1::LimitPassed) -> String {
+fn raise_quota_hint(excess: &v1::LimitPassed) -> String {
     let command_suffix =
-        quota_command(limit).map(|command| format!(": {command}")).unwrap_or_default();
+        quota_command(excess).map(|command| format!(": {command}")).unwrap_or_default();
     format!("request less, or ask an administrator to raise the quota{command_suffix}")
 }
 
 /// The command that changes a quota, if there is a flag for it.
-fn quota_command(limit: &v1::LimitPassed) -> Option<String> {
+fn quota_command(excess: &v1::LimitPassed) -> Option<String> {
     use v1::limit_scope::What as Scope;
-    let subcommand = match limit.scope.as_ref()?.what.as_ref()? {
+    let subcommand = match excess.scope.as_ref()?.what.as_ref()? {
         Scope::Queue(name) => format!("queue set {name}"),
         Scope::Workspace(name) => format!("workspace set {name}"),
         Scope::Owner(name) => format!("user set {name}"),
         Scope::EachOwnerInQueue(name) => format!("queue set {name} --each-user"),
     };
-    let resource = limit.what.as_str();
+    let resource = excess.what.as_str();
     matches!(resource, "gpus" | "tasks").then(|| format!("yard {subcommand} --{resource}-max N"))
 }
 
@@ -459,7 +461,7 @@ fn unfit_reason(unfit_count: &v1::UnfitCount) -> &'static str {
     }
 }
 
-// Former names, which released programs use.
+// Former names, kept as aliases because they are part of a released API.
 #[doc(hidden)]
 pub use self::{
     describe_avoided_nodes as avoided, describe_change as change,

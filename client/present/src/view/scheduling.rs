@@ -9,6 +9,7 @@ use yard_proto::v1;
 /// The width of the longest usage bar, in characters.
 const BAR_WIDTH_MAX: u64 = 20;
 
+/// The name of a queue's backfill algorithm. `easy` is EASY backfilling, the default.
 pub(crate) fn backfill_name(policy: &v1::QueuePolicy) -> &'static str {
     match policy.backfill() {
         v1::Backfill::Easy | v1::Backfill::Unspecified => "easy",
@@ -80,6 +81,7 @@ pub fn fair_share_listing(fair_shares: &[v1::FairShare]) -> Listing {
         column("AVERAGE").right(),
         column("USAGE/WEIGHT"),
     ];
+    // The current and the average usage are both given in thousandths.
     let usage_per_weight = |fair_share: &v1::FairShare| {
         (fair_share.running_milli + fair_share.average_milli).checked_div(fair_share.weight.into())
     };
@@ -163,7 +165,7 @@ pub fn reservation_warnings(reservation: &v1::Reservation) -> impl Iterator<Item
     shortage.into_iter().chain(preemption)
 }
 
-// Former names, which released programs use.
+// Former names, kept as aliases because they are part of a released API.
 #[doc(hidden)]
 pub use self::{
     fair_share_listing as shares, reservation_listing as reservations, settings_item as settings,

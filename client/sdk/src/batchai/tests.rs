@@ -2,6 +2,9 @@
 
 use super::*;
 
+/// The name of the provider service that would create the imported pool's VMs.
+const PROVIDER: &str = "azure";
+
 /// A two-node Batch AI job that runs a Python script with the given toolkit.
 fn python_job(toolkit: &str, mut settings: Value) -> Value {
     settings["pythonScriptFilePath"] = "$AZ_BATCHAI_INPUT_CODE/my train.py".into();
@@ -11,7 +14,7 @@ fn python_job(toolkit: &str, mut settings: Value) -> Value {
 
 /// The job fields that result from importing `job` with a cluster of this VM size.
 fn import_job_fields(job: Value, vm_size: &str) -> Value {
-    import(job, Some(json!({"vmSize": vm_size})), "azure").unwrap().item().to_json()["job"].take()
+    import(job, Some(json!({"vmSize": vm_size})), PROVIDER).unwrap().item().to_json()["job"].take()
 }
 
 #[test]
@@ -22,11 +25,12 @@ fn processes_are_spread_over_the_nodes_and_get_all_gpus() {
             json!({"processCount": 8, "commandLineArgs": "-g"}),
         );
         let job = import_job_fields(job, "STANDARD_NC24rs_v3");
+        // 8 processes on 2 nodes, whose VM size has 4 GPUs.
         assert_eq!([&job["nodes"], &job["ranks_per_node"], &job["resources"]["gpus"]], [2, 4, 4]);
         assert_eq!(job["command"], "python \"$AZ_BATCHAI_INPUT_CODE/my train.py\" -g");
     }
     let uneven_import =
-        import(python_job("cntkSettings", json!({"processCount": 3})), None, "azure").unwrap();
+        import(python_job("cntkSettings", json!({"processCount": 3})), None, PROVIDER).unwrap();
     assert!(uneven_import.notes.iter().any(|note| note.contains("uses 1 of 2 nodes")));
 }
 
@@ -64,13 +68,14 @@ fn every_setting_is_translated_or_noted_and_no_secret_is_printed() {
         "mountVolumes": {"azureFileShares": [share], "unmanagedFileSystems": [cifs]},
         "secrets": [{"name": "API_KEY", "value": "HIDDEN"}],
         "priority": 10,
+        // An unknown key with a newline, which must not inject `hold: true` into the job file.
         "typo\nhold: true": "HIDDEN",
     }});
     let cluster =
         json!({"vmSize": "Standard_D2", "userAccountSettings": {"adminUserPassword": "HIDDEN"}});
-    let file = import(job, Some(cluster), "azure").unwrap().job_file();
+    let file = import(job, Some(cluster), PROVIDER).unwrap().job_file();
     assert!(!file.contains("HIDDEN") && !JobSpec::from_yaml(&file).unwrap().hold, "{file}");
-    for part in [
+    for expected_text in [
         "mount create lab-files-code azure-files lab/code --secret lab-key",
         "secret set api-key",
         "azureFileShares[0].fileMode: not imported",
@@ -80,7 +85,7 @@ fn every_setting_is_translated_or_noted_and_no_secret_is_printed() {
         "r.example/x",
         "16GiB",
     ] {
-        assert!(file.contains(part), "{part}: {file}");
+        assert!(file.contains(expected_text), "{expected_text}: {file}");
     }
 }
 
@@ -104,7 +109,7 @@ fn variable_expansion_and_read_only_mounts_are_preserved() {
         "environment_variables": variables,
         "mount_volumes": {"azure_blob_file_systems": [blob]},
     });
-    let imported = import(job, None, "azure").unwrap().item().to_json();
+    let imported = import(job, None, PROVIDER).unwrap().item().to_json();
     assert_eq!(imported["job"]["env"], json!({"P": "pa$$w"}));
     let command = imported["job"]["command"].as_str().unwrap();
     assert!(command.ends_with(r#"export B="${HOME}"; export A="$B/y"; true"#), "{command}");

@@ -1,6 +1,8 @@
 //! The `search` field: a hyperparameter search.
 //!
-//! The types are declared with `record!` and `words!`; `declare.rs` explains their syntax.
+//! The types are declared with `record!` and `words!` from `declare.rs`. After a struct's name,
+//! `manual` means that the type implements `SpecValue` itself, and `check f` makes `f` validate its
+//! fields together. `Count<MIN, MAX>` is an integer in that range, and `Count::LEAST` is `MIN`.
 
 mod space;
 

@@ -1,4 +1,4 @@
-//! The head that describes a backup, the keys in a backup, and the errors of reading one.
+//! The header of a backup, the keys in a backup, and the errors of reading one.
 
 use super::frame::FORMAT_CURRENT;
 use minicbor::{Decode, Encode};
@@ -29,7 +29,7 @@ pub struct BackupHead {
     /// When the backup was made, by the clock of the coordinator that made it.
     #[n(3)]
     pub created_wall_ms: u64,
-    /// The version of that coordinator.
+    /// The program version of that coordinator.
     #[n(4)]
     pub version: String,
     /// The feature level that a program must support to restore the backup.
@@ -54,13 +54,13 @@ pub struct BackupHead {
 }
 
 impl BackupHead {
-    /// The head for a backup of `state`. `coordinators` has each coordinator's address.
+    /// The header for a backup of `state`. `coordinators` has each coordinator's address.
     pub fn from_state(
         cluster: ClusterId,
         state: &State,
         last_applied: Position,
         created_wall_ms: u64,
-        version: &str,
+        program_version: &str,
         coordinators: Vec<(MemberId, String)>,
     ) -> BackupHead {
         let job_count = state.jobs.len() as u64;
@@ -69,7 +69,7 @@ impl BackupHead {
             incarnation: state.incarnation,
             last_applied,
             created_wall_ms,
-            version: version.into(),
+            version: program_version.into(),
             feature_level: state.feature_level,
             coordinators,
             job_count,
@@ -176,13 +176,13 @@ pub enum BackupError {
     /// The file is not a backup.
     #[error("the file is not a cluster backup")]
     NotABackup,
-    /// The backup has a newer format than this program supports.
+    /// The backup has a newer format version than this program supports.
     #[error(
         "the backup has format {format}, and this version supports formats up to \
          {FORMAT_CURRENT}; use a newer version"
     )]
     UnsupportedFormat {
-        /// The backup's format.
+        /// The backup's format version.
         format: u8,
     },
     /// A part of the backup is damaged.
@@ -220,7 +220,7 @@ pub enum BackupError {
     /// The passphrase does not decrypt the sealing keys.
     #[error("this is not the passphrase that the backup was made with")]
     WrongPassphrase,
-    /// The head, the CAs and the state do not describe the same cluster.
+    /// The header, the CAs and the state do not describe the same cluster.
     #[error("the parts of the backup belong to different clusters")]
     ClusterMismatch,
 }

@@ -21,8 +21,10 @@ impl BundleStore {
     }
 }
 
-/// The table of contents of a bundle, read directly from its file without the in-memory index.
+/// A bundle's owner, label and file offsets, read directly from its file without the in-memory
+/// index.
 pub(crate) struct BundleTable {
+    /// The user to whom the bundle's files belong.
     pub(crate) owner: PrincipalId,
     /// Identifies an output copy. `None` for code.
     pub(crate) label: Option<CopyLabel>,
@@ -33,7 +35,7 @@ pub(crate) struct BundleTable {
 }
 
 impl BundleTable {
-    /// Reads the table from a bundle file. Returns `None` if the table is damaged.
+    /// Reads the summary from a bundle file's table of contents. Returns `None` if that is damaged.
     pub(crate) fn read(file: &dyn File) -> io::Result<Option<BundleTable>> {
         let Some((table, _)) = format::read_table_and_last_use(file)? else { return Ok(None) };
         let content_offsets = table

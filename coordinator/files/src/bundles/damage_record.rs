@@ -11,17 +11,19 @@ use yard_runtime::archive::ContentId;
 /// The file name extension of damage records.
 pub(super) const EXTENSION: &str = "damaged";
 
-/// The bundle's table of contents, the time of its last use, and whether it has block checksums.
+/// The stored form of a record: `(table, used_at_ms, has_block_checksums)`. `table` is the bundle's
+/// table of contents, and `used_at_ms` the time of the bundle's last use.
 type DamageRecord = (TableOfContents, u64, bool);
 
 /// Encodes a record, followed by its CRC-32. The record's table has only two entries: the file
 /// list, and one placeholder that spans all files of the copy.
 pub(super) fn encode(bundle: &Bundle, copy: &CopyInfo) -> io::Result<Vec<u8>> {
-    let files_len = bundle.file.data_end_offset.saturating_sub(DATA_OFFSET + copy.file_list.len);
+    let total_file_bytes =
+        bundle.file.data_end_offset.saturating_sub(DATA_OFFSET + copy.file_list.len);
     let table = TableOfContents {
         owner: bundle.owner,
         // The placeholder's hash is never checked.
-        contents: vec![copy.file_list, ContentId { sha256: [0; 32], len: files_len }],
+        contents: vec![copy.file_list, ContentId { sha256: [0; 32], len: total_file_bytes }],
         label: Some(copy.label.clone()),
         pin: copy.pin.clone(),
     };
@@ -40,18 +42,19 @@ pub(super) fn write(directory: &dyn DirectoryHandle, name: &str, bytes: &[u8]) -
     directory.sync()
 }
 
-/// Reads a record file. Returns `None` if it is missing or damaged.
+/// Reads a record file, and returns the metadata of the damaged bundle. Returns `None` if the
+/// record itself is missing or damaged.
 pub(super) fn read(directory: &dyn DirectoryHandle, name: &str) -> Option<Metadata> {
     let bytes = directory.open(name).and_then(|file| file.read_all()).ok()?;
     let (body, checksum) = bytes.split_last_chunk::<4>()?;
     if crc32fast::hash(body).to_le_bytes() != *checksum {
         return None;
     }
-    let (table, used_at_ms, has_checksums) = minicbor::decode::<DamageRecord>(body).ok()?;
+    let (table, used_at_ms, has_block_checksums) = minicbor::decode::<DamageRecord>(body).ok()?;
     Some(Metadata {
         table,
         used_at_ms: Some(used_at_ms),
-        has_block_checksums: has_checksums,
+        has_block_checksums,
         is_marked_damaged: true,
     })
 }

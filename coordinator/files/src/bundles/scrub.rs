@@ -17,7 +17,8 @@ pub(crate) const STEP_PAUSE_MS: u64 = 50;
 const STEP_BYTES: u64 = SCRUB_BYTES_PER_SECOND * STEP_PAUSE_MS / 1_000;
 
 impl BundleStore {
-    /// Verifies all bundles in an endless loop. Discards damaged code, and marks damaged copies.
+    /// Verifies all bundles in an endless loop. Damaged job code is discarded, and a damaged output
+    /// copy is marked as such.
     pub async fn scrub(&self) {
         sleep(INITIAL_DELAY).await;
         loop {
@@ -40,7 +41,7 @@ impl BundleStore {
                     .on_blocking_thread(move |store| store.scrub_step(bundle_number, scan))
                     .await;
                 scan = step_result.unwrap_or_else(|error| {
-                    tracing::warn!(number = bundle_number, %error, "cannot verify a pack");
+                    tracing::warn!(number = bundle_number, %error, "cannot verify a bundle");
                     None
                 });
                 sleep(Duration::from_millis(STEP_PAUSE_MS)).await;
@@ -71,7 +72,7 @@ impl BundleStore {
     }
 }
 
-/// Verifies a whole bundle without pauses. Blocks.
+/// Verifies a whole bundle without pauses, with blocking I/O.
 pub(super) fn verify_bundle(bundle: &Arc<BundleFile>) -> Result<(), ReadFault> {
     let mut scan = BundleScan::begin(Arc::clone(bundle))?;
     while !scan.verify_next(STEP_BYTES)? {}

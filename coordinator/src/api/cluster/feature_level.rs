@@ -12,8 +12,8 @@ use yard_common::id::{FeatureLevel, MemberId, RequestId};
 use yard_core::command::{Actor, ClusterCommand, Command, FeatureLevelRaise};
 use yard_proto::{convert, v1};
 
-/// How many times the coordinators' statuses are requested, at most, while some coordinators do not
-/// respond.
+/// The maximum number of times that all coordinators are asked for their status. The request is
+/// repeated only if one of them did not respond.
 const STATUS_ROUNDS_MAX: u32 = 4;
 
 impl Api {
@@ -32,14 +32,14 @@ impl Api {
         if level <= state.feature_level {
             return Ok(v1::Changed { applied_index: index.0 });
         }
-        let is_local_only = false;
-        let mut statuses = self.fetch_member_statuses(is_local_only).await;
+        let should_skip_peers = false;
+        let mut statuses = self.fetch_member_statuses(should_skip_peers).await;
         // A busy coordinator may miss the deadline of a single request.
         for _ in 1..STATUS_ROUNDS_MAX {
             if statuses.values().all(Result::is_ok) {
                 break;
             }
-            statuses = self.fetch_member_statuses(is_local_only).await;
+            statuses = self.fetch_member_statuses(should_skip_peers).await;
         }
         let known_members = statuses.keys().copied().chain(state.coordinators_required_for_level());
         let is_leaving =
@@ -72,11 +72,12 @@ impl Api {
         let version = self.build.version.into();
         let raise = FeatureLevelRaise { level, version, supported_by: required_members };
         let command = Command::Cluster(ClusterCommand::RaiseFeatureLevel(raise));
-        // Authorization has verified that the caller is an admin; the log records the leader as the
-        // actor. The command includes the set of queried coordinators, which may differ in a retry,
-        // so each call gets a new request id.
+        // The command includes the set of queried coordinators, which may differ in a retry. So
+        // each call gets a new request id.
         let random_bits = u128::from(self.env.random()) << 64 | u128::from(self.env.random());
         let request_id = convert::request_id_bytes(RequestId::from_u128(random_bits));
+        // Authorization has verified that the caller is an admin. The log records the leader as the
+        // actor.
         let outcome = self.write(Actor::Leader, &request_id, command).await?;
         Ok(v1::Changed { applied_index: outcome.index.0 })
     }

@@ -21,8 +21,10 @@ const DELETE_RETRY_DELAY_MS: u64 = 15_000;
 const STUCK_DELETE_RETRY_DELAY_MS: u64 = 300_000;
 /// How long a VM from a `list` result may lack an intent before it counts as unknown.
 const UNKNOWN_VM_GRACE_MS: u64 = 5_000;
-/// The number of consecutive failures after which an error is reported, or a boot log is skipped.
+/// The number of consecutive failures after which an error is reported.
 pub(super) const FAILURES_BEFORE_REPORT: u32 = 3;
+/// The number of consecutive failures to read a boot log after which it is skipped.
+const FAILURES_BEFORE_SKIPPING_BOOT_LOG: u32 = FAILURES_BEFORE_REPORT;
 
 /// Why a VM is tracked.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,7 +39,7 @@ pub(super) enum Goal {
     Unknown,
 }
 
-/// A tracked VM.
+/// The reconciler's state for one VM.
 #[derive(Clone, Debug)]
 pub(super) struct Vm {
     pub(super) vm_ref: VmRef,
@@ -157,8 +159,8 @@ impl Vm {
         }
     }
 
-    /// Whether a reboot call is planned, running or done, which is the case once the boot log has
-    /// been read. Tracking the VM from scratch could then reboot it a second time.
+    /// Whether a reboot call is planned, running or done. The call is planned as soon as the boot
+    /// log has been read. From then on, tracking the VM from scratch could reboot it a second time.
     pub(super) fn is_rebooting(&self) -> bool {
         matches!(self.desired_action(), Some(DesiredAction::Reboot(_))) && self.boot_log.is_some()
     }
@@ -314,7 +316,9 @@ impl Vm {
         }
         let failure_count =
             self.failure_streak.map_or(0, |(_, failure_count)| failure_count).saturating_add(1);
-        if kind == CallKind::BootLog && (is_permanent || failure_count >= FAILURES_BEFORE_REPORT) {
+        if kind == CallKind::BootLog
+            && (is_permanent || failure_count >= FAILURES_BEFORE_SKIPPING_BOOT_LOG)
+        {
             // A missing boot log must not keep a broken machine running.
             self.failure_streak = None;
             self.handle_boot_log(None, now_ms);
@@ -409,6 +413,7 @@ impl Vm {
             | VmState::Terminated { was_reclaimed, error: None } => {
                 vec![stopped_observation(was_reclaimed)]
             }
+            // The cloud accepted the create call, but the VM failed afterwards.
             VmState::Failed(error) => vec![Observation::CreateFailed(name(), error)],
             VmState::Terminated { was_reclaimed, error: Some(error) } => {
                 vec![Observation::CreateFailed(name(), error), stopped_observation(was_reclaimed)]

@@ -1,7 +1,8 @@
 //! Where and when a task will fit first, given time limits and the holds ahead of it.
 //!
 //! An *option* is a pool, zone and GPU model that a gang could use. A node *kind* is a set of nodes
-//! with the same pool, zone and GPUs.
+//! with the same pool, zone and GPUs. A *reservation*, unlike a hold, sets nodes aside for one
+//! workspace during a fixed time window.
 
 use crate::candidates::MinimumFree;
 use crate::gpus::NodeAvailability;
@@ -52,14 +53,14 @@ impl<'a> Round<'a> {
         node_id: NodeId,
         moment: Moment,
     ) -> Moment {
-        let Some(indexed) =
+        let Some(indexed_node) =
             self.cache.node_index.get(node_id).filter(|_| self.is_known_future(moment))
         else {
             return moment;
         };
         let workspace = request.quota_subjects.workspace;
         let starts_at_ms = moment.at_ms.max(request.now_ms);
-        let mut windows = self.ledger.kinds[indexed.kind_index].reservation_windows.iter();
+        let mut windows = self.ledger.kinds[indexed_node.kind_index].reservation_windows.iter();
         windows
             .find(|window| {
                 window.excludes(workspace, starts_at_ms, request.reservation_clearance_ms)
@@ -135,9 +136,9 @@ impl<'a> Round<'a> {
         not_before: Moment,
         is_allowed: impl Fn(Option<&'a str>) -> bool,
     ) -> Option<EarliestFit> {
-        let view = self.view;
+        let state = self.view;
         let nodes_min = request.shape.groups[group_index].nodes_min as usize;
-        let domain_of = |node_id: NodeId| request.domain_of(&view.nodes[node_id]);
+        let domain_of = |node_id: NodeId| request.domain_of(&state.nodes[node_id]);
         let mut nodes_by_domain: BTreeMap<Option<&str>, Vec<(Moment, NodeId)>> = BTreeMap::new();
         let candidates = self.nodes_by_fit_time_from(request, option, group_index, not_before);
         let mut candidates = candidates.filter(|(_, node_id)| is_allowed(domain_of(*node_id)));
@@ -188,11 +189,11 @@ impl<'a> Round<'a> {
         let demand = &option.demands[group_index];
         // For each node kind: its nodes, sorted by a lower bound of the moment from which the
         // assignment fits.
-        let bounds_of = |kind_index| {
+        let kind_with_lower_bounds = |kind_index| {
             (kind_index, self.cache.timelines.nodes_by_earliest_fit(kind_index, demand).peekable())
         };
         let mut bounds_by_kind: Vec<_> =
-            self.suitable_kinds(request, option, group_index).map(bounds_of).collect();
+            self.suitable_kinds(request, option, group_index).map(kind_with_lower_bounds).collect();
         let minimum_free = MinimumFree::for_demand(demand);
         // A node enters the heap with a lower bound, which is cheap. Its exact moment is computed
         // only when it reaches the top. The `bool` of an entry is whether its moment is exact.

@@ -9,8 +9,11 @@ use yard_core::command::{Command, JobCommand, NodeCommand};
 use yard_core::job::{CompiledJob, Dependencies};
 use yard_scheduler::{Constraint, Explanation, SchedulerInputs, SuggestedChange, explain};
 
-/// Explains the first task of an array in which each task depends on the task with the same index
-/// in another array. `before_submit` modifies the job, and `after_submit` acts on the cluster.
+const FIRST_TASK_INDEX: u32 = 0;
+
+/// Submits two arrays, the second of which depends on the first index by index, and explains the
+/// second one's first task. `before_submit` modifies the second job, and `after_submit` acts on the
+/// cluster.
 fn explain_dependent_task(
     before_submit: impl FnOnce(&mut CompiledJob),
     after_submit: impl FnOnce(&mut TestCluster, JobId),
@@ -22,7 +25,8 @@ fn explain_dependent_task(
     before_submit(&mut compiled);
     let job = cluster.submit(compiled);
     after_submit(&mut cluster, job);
-    let explanation = explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, 0);
+    let explanation =
+        explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, FIRST_TASK_INDEX);
     let explanation = explanation.expect("the task exists");
     assert!(
         explanation.constraints.contains(&Constraint::Dependency(vec![dependency])),
@@ -63,8 +67,13 @@ fn releasing_a_held_job_is_suggested_only_if_it_would_then_start() {
     let mut cluster = TestCluster::new();
     let job = cluster.submit(CompiledJob { starts_held: true, ..single_task_job() });
     let suggestions = |cluster: &TestCluster| {
-        let explanation =
-            explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, 0);
+        let explanation = explain(
+            &cluster.state,
+            cluster.now_ms,
+            &SchedulerInputs::default(),
+            job,
+            FIRST_TASK_INDEX,
+        );
         explanation.expect("the task exists").suggestions
     };
     assert_eq!(suggestions(&cluster), [], "the cluster has no node");
@@ -89,14 +98,19 @@ fn the_explanation_names_a_cordoned_node() {
         cluster.report_reaped(faulty_node, allocation);
         cluster.cancel(job, None);
     }
-    let job = cluster.submit(gang_of(2, 1));
+    let node_count = 2;
+    let cpus_per_node = 1;
+    let job = cluster.submit(gang_of(node_count, cpus_per_node));
     let explanation =
-        explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, 0).unwrap();
+        explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, FIRST_TASK_INDEX)
+            .unwrap();
     let cordon_constraint = Constraint::CordonedNodes(vec![faulty_node]);
     assert!(explanation.constraints.contains(&cordon_constraint), "{explanation:?}");
+    // `Undrain` also lifts a cordon.
     cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::Undrain(faulty_node)));
     let explanation =
-        explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, 0).unwrap();
+        explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, FIRST_TASK_INDEX)
+            .unwrap();
     assert_eq!(explanation.reason(), None, "{explanation:?}");
 }
 
@@ -106,8 +120,14 @@ fn the_explanation_reports_that_no_node_has_a_gpu() {
     cluster.join_node("n0", 8, &[]);
     let job = cluster.submit(job_with_gpus(1));
     let lacks_gpus = |cluster: &TestCluster| {
-        let explanation =
-            explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, 0).unwrap();
+        let explanation = explain(
+            &cluster.state,
+            cluster.now_ms,
+            &SchedulerInputs::default(),
+            job,
+            FIRST_TASK_INDEX,
+        )
+        .unwrap();
         let reports_no_gpus = |constraint: &Constraint| {
             let Constraint::TooFewNodes(groups) = constraint else { return false };
             groups[0].lacks_gpus()

@@ -1,8 +1,10 @@
 //! Counts the failed orders of gangs, and pauses the orders for a gang that keeps failing.
 //!
-//! A gang's healthy machines are paid for while they wait for the rest. The pool's own circuit
-//! breaker cannot limit that cost: healthy machines close the breaker, and opening it would stop
-//! smaller jobs too.
+//! A gang's healthy machines are paid for while they wait for the rest, and are *released* (drained
+//! or deleted) if the rest never arrive. The pool's own circuit breaker cannot limit that cost:
+//! healthy machines close the breaker, and opening it would stop smaller jobs too.
+//!
+//! The records are kept in the pool's `waste`, which tracks spending that produced no work.
 
 use super::failures::exponential_backoff_ms;
 use crate::apply::Context;
@@ -40,13 +42,14 @@ impl State {
     pub(super) fn has_ready_peers(&self, machine: &Machine) -> bool {
         let Some(job) = self.waiting_gang(machine) else { return false };
         self.machines_of(machine.pool).any(|(_, peer)| {
+            // A machine counts toward the pool's minimum unless it is draining or being deleted.
             peer.gang_job == Some(job) && peer.counts_toward_min() && peer.ready_at_ms.is_some()
         })
     }
 
-    /// Ends the pause of gangs that hit the cloud's quota, if this deleted machine had done work:
-    /// its deletion frees quota, so their machines may fit now. The pause that is cut short does
-    /// not count toward a gang's maximum number of pauses.
+    /// Resumes the gangs that were paused for exceeding the cloud's quota, since deleting the
+    /// machine `id` frees quota. Does nothing if that machine had never done work. A pause that is
+    /// cut short does not count toward a gang's maximum number of pauses.
     pub(super) fn resume_gangs_paused_by_quota(&mut self, context: &Context, id: MachineId) {
         if self.machines[id].meter.as_ref().is_none_or(|meter| !meter.has_passed_probation) {
             return;
@@ -106,7 +109,8 @@ impl State {
     /// fails. Each order counts once. Pauses the gang's orders after too many releases.
     fn count_gang_release(&mut self, context: &mut Context, id: MachineId, job: JobId) {
         let machine = self.machines[id].clone();
-        let newest_order = OrderId(MachineId(self.last_machine_id));
+        // An order's id is that of its first machine, so no existing order has a higher id.
+        let order_id_max = OrderId(MachineId(self.last_machine_id));
         let pool = self.machine_pool_mut(id);
         let mut gangs = pool.waste.iter_mut().flat_map(|waste| &mut waste.failed_gangs);
         let Some(gang) = gangs.find(|gang| gang.job == job) else { return };
@@ -120,7 +124,7 @@ impl State {
         if was_never_billed || is_already_counted || mutant!("waste_ignored") {
             return;
         }
-        gang.last_counted_order = Some(newest_order);
+        gang.last_counted_order = Some(order_id_max);
         gang.release_count = gang.release_count.saturating_add(1);
         if gang.release_count <= immediate_retries_max(&pool.settings, failure_kind) {
             return;
@@ -145,7 +149,8 @@ fn provider_failure_kind(reason: &PhaseReason) -> Option<ProviderFailureKind> {
 }
 
 /// How many times a gang's machines are ordered again without a pause. After a provider's error,
-/// the failed offering is in back-off, so these retries try the pool's other offerings.
+/// the failed offering is in back-off, so these retries try the pool's other offerings. The limit
+/// is the same as for the early losses that open the pool's circuit breaker.
 fn immediate_retries_max(
     settings: &ProvisioningSettings,
     failure_kind: Option<ProviderFailureKind>,

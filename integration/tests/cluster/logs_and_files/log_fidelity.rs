@@ -5,6 +5,9 @@ use crate::world::gate::Gate;
 use crate::world::{Cluster, SMALL_JOB};
 use std::path::Path;
 
+const FIRST_JOB_ID: &str = "0";
+const SECOND_JOB_ID: &str = "1";
+
 /// Returns bytes that are easy to corrupt: CSV with CRLF, a progress bar, color codes, a line of
 /// more than a megabyte, binary data, and no final newline.
 fn awkward_bytes() -> Vec<u8> {
@@ -32,12 +35,13 @@ fn redirected_stdout_has_exactly_the_bytes_that_the_rank_wrote() {
     let script = format!("echo warning >&2; cat {}", source_file.display());
     let run_args = [&["run"][..], &SMALL_JOB, &["--", "bash", "-c", &script]].concat();
     assert!(stdout_via_file(&cluster, &stdout_file, &run_args) == content, "run");
-    assert!(stdout_via_file(&cluster, &stdout_file, &["logs", "0"]) == content, "logs");
+    assert!(stdout_via_file(&cluster, &stdout_file, &["logs", FIRST_JOB_ID]) == content, "logs");
     assert!(
-        stdout_via_file(&cluster, &stdout_file, &["files", "cat", "0", "logs/0.out"]) == content,
+        stdout_via_file(&cluster, &stdout_file, &["files", "cat", FIRST_JOB_ID, "logs/0.out"])
+            == content,
         "files cat"
     );
-    assert_eq!(cluster.yard(&["logs", "0", "--stderr"]).run_ok().stderr, "warning\n");
+    assert_eq!(cluster.yard(&["logs", FIRST_JOB_ID, "--stderr"]).run_ok().stderr, "warning\n");
     // With several ranks, each line gets a rank tag and is otherwise unchanged. With `--rank`,
     // there is no tag.
     let script = r"printf 'a,b\r\n%s' $YARD_RANK";
@@ -49,7 +53,10 @@ fn redirected_stdout_has_exactly_the_bytes_that_the_rank_wrote() {
     let mut lines: Vec<&str> = tagged_logs.split_inclusive('\n').collect();
     lines.sort_unstable();
     assert_eq!(lines, ["[r0] 0\n", "[r0] a,b\r\n", "[r1] 1\n", "[r1] a,b\r\n"]);
-    assert_eq!(stdout_via_file(&cluster, &stdout_file, &["logs", "1", "--rank", "1"]), b"a,b\r\n1");
+    assert_eq!(
+        stdout_via_file(&cluster, &stdout_file, &["logs", SECOND_JOB_ID, "--rank", "1"]),
+        b"a,b\r\n1"
+    );
 }
 
 #[test]
@@ -61,18 +68,22 @@ fn stdout_stderr_and_nodes_are_merged_in_the_order_of_writing() {
     cluster.yard(&args).run_ok();
     let expected = "epoch 1\nwarning 1\nepoch 2\nwarning 2\nepoch 3\nwarning 3\n\
                     warning 4\nepoch 4\nwarning 5\nepoch 5\nwarning 6\nepoch 6\n";
-    let merged_logs =
-        cluster.yard(&["logs", "0"]).wrapped_in(&["sh", "-c", "exec \"$@\" 2>&1", "sh"]).run_ok();
+    let merged_logs = cluster
+        .yard(&["logs", FIRST_JOB_ID])
+        .wrapped_in(&["sh", "-c", "exec \"$@\" 2>&1", "sh"])
+        .run_ok();
     assert_eq!(merged_logs.stdout, expected);
     // The order is the same on a terminal.
-    let command_line = format!("{} logs 0", crate::world::yard::program().display());
+    let command_line = format!("{} logs {FIRST_JOB_ID}", crate::world::yard::program().display());
     let terminal_result = cluster
         .yard::<&str>(&[])
         .with_argv(&["script", "-qec", &command_line, "/dev/null"])
         .run_ok();
     assert_eq!(terminal_result.stdout.replace('\r', ""), expected);
 
-    // The order also holds across nodes. The two ranks take turns.
+    // The order also holds across nodes. The two ranks take turns to print the numbers 0 to 5.
+    // After each turn, a rank appends a line to its own turn file. The total number of lines in
+    // these files is thus the next number to print.
     let turn_file_prefix = cluster.home.path("turns");
     let script = format!(
         "for i in 0 2 4; do n=$((i + YARD_RANK)); \
@@ -80,10 +91,11 @@ fn stdout_stderr_and_nodes_are_merged_in_the_order_of_writing() {
          echo $n; sleep 1.2; echo >> {0}$YARD_RANK; done",
         turn_file_prefix.display()
     );
+    // An empty turn file, so that the script's wildcard matches before the first turn.
     std::fs::write(format!("{}x", turn_file_prefix.display()), "").expect("a file can be written");
     let args = [&["run"][..], &SMALL_JOB, &["--nodes", "2", "--", "bash", "-c", &script]].concat();
     cluster.yard(&args).run_ok();
-    let logs = cluster.yard(&["logs", "1"]).run_ok();
+    let logs = cluster.yard(&["logs", SECOND_JOB_ID]).run_ok();
     let numbers: Vec<&str> =
         logs.stdout.lines().filter_map(|line| line.split(' ').nth(1)).collect();
     assert_eq!(numbers, ["0", "1", "2", "3", "4", "5"], "{logs}");
@@ -92,17 +104,19 @@ fn stdout_stderr_and_nodes_are_merged_in_the_order_of_writing() {
 #[test]
 fn truncation_joins_no_partial_lines_and_a_closed_pipe_is_no_error() {
     let cluster = Cluster::start(1);
-    let gate = Gate::new(&cluster, "halves");
+    let gate = Gate::new(&cluster, "exit");
     let script = format!("seq 1000000 1400000; {}", gate.script());
     let size_limit = "logs.max_per_rank=1MiB";
     let job = cluster.submit(&["--set", size_limit, "--", "bash", "-c", &script]);
-    gate.await_starts(0, 1);
+    let rank = 0;
+    let start_count = 1;
+    gate.await_starts(rank, start_count);
     let truncation_marker = await_log_file(&cluster, "n1", job, "0.out.cut");
     assert!(truncation_marker.exists(), "the log must be truncated");
     let job_id = job.to_string();
     let logs = cluster.yard(&["logs", &job_id]).run_ok();
     logs.assert_stderr_has(&["bytes of rank 0 is missing"]);
-    // Every complete line has 7 digits.
+    // Every complete line has 7 digits. Only the two lines at the edges of the gap may be shorter.
     let partial_line_count = logs.stdout.lines().filter(|line| line.len() != 7).count();
     assert!(
         partial_line_count <= 2 && logs.stdout.lines().all(|line| line.len() <= 7),
@@ -112,6 +126,7 @@ fn truncation_joins_no_partial_lines_and_a_closed_pipe_is_no_error() {
     let first_line =
         cluster.yard(&["logs", &job_id]).wrapped_in(&["bash", "-c", pipe_to_head, "sh"]).run_ok();
     assert_eq!(first_line.stdout, "1000000\n");
-    gate.open(0);
+    let exit_code = 0;
+    gate.open(exit_code);
     assert_eq!(cluster.wait(job), 0);
 }

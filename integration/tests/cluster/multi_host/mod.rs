@@ -1,5 +1,8 @@
 //! Jobs on several simulated machines. Each has its own address, host name, processes and shared
 //! memory, and there is no `ssh` between them. [`hosts`] creates them.
+//!
+//! `links` tests the connections between the nodes of a gang. `trials` has fault trials:
+//! experiments that inject faults under running jobs.
 
 mod backup;
 mod code;

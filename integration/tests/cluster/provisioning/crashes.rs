@@ -35,8 +35,8 @@ struct CrashSpec {
     victim: Victim,
     /// Whether the victim dies before the call takes effect.
     dies_before_effect: bool,
-    /// Whether the call outlives the killed provider, and takes effect only after the call's
-    /// machine has been deleted.
+    /// Whether the call's effect is delayed: the script keeps running after the provider is killed,
+    /// and acts only once the cluster has deleted the call's machine.
     is_effect_delayed: bool,
     /// How long the call pauses after the kill.
     delay_ms: u64,
@@ -48,6 +48,8 @@ impl CrashSpec {
         let mut rng = SeededRng::new(seed, "provider crashes");
         let call = ["create", "delete", "reboot"][(seed % 3) as usize];
         let victims = [Victim::Provider, Victim::Coordinator, Victim::CloudScript];
+        // Shift the victim by one every three seeds, so that nine seeds pair each call with each
+        // victim.
         let victim = victims[((seed + seed / 3) % 3) as usize];
         let dies_before_effect = seed % 18 >= 9;
         CrashSpec {
@@ -55,6 +57,7 @@ impl CrashSpec {
             call,
             victim,
             dies_before_effect,
+            // Only every second cycle of 18 seeds delays effects.
             is_effect_delayed: victim == Victim::Provider && dies_before_effect && seed % 36 < 18,
             delay_ms: rng.in_range(0, 600),
             machine_count: if call == "reboot" { 1 } else { rng.in_range(1, 3) as usize },
@@ -115,6 +118,7 @@ impl TestCluster {
     /// Runs a crash during a reboot call. To cause that call, it lets a machine hang while booting,
     /// and then shortens the pool's boot timeout.
     fn run_reboot_crash(&mut self, crash: CrashSpec, boot_timeout_s: u64) {
+        // In the fake cloud, VMs whose names start with `hang` boot only after a reboot.
         let pool = format!("hang{}t{boot_timeout_s}", crash.seed);
         self.create_pool(&pool, &["--initial", "1"]);
         await_machines(&self.cluster, &pool, 1, "Booting");
@@ -195,22 +199,25 @@ impl TestCluster {
         });
 
         let calls = self.logged_calls();
+        // Only create calls name a pool.
         let create_calls: Vec<&Value> =
             calls.iter().filter(|entry| entry["pool"] == pool).collect();
         let distinct_values = |key: &str| -> BTreeSet<String> {
             create_calls.iter().map(|entry| entry[key].to_string()).collect()
         };
+        let request_hash_key = "digest";
         assert_eq!(
             distinct_values("name").len(),
             crash.machine_count,
             "duplicates: {create_calls:#?}"
         );
         assert_eq!(
-            distinct_values("digest").len(),
+            distinct_values(request_hash_key).len(),
             crash.machine_count,
             "a repeated request differs"
         );
-        // The log's field `late` marks a call whose effect was delayed.
+        // In the log, `existed` and `exists` are whether the VM was there before and after the
+        // call, and `late` marks a call whose effect was delayed.
         let is_first_creation =
             |entry: &&&Value| entry["existed"] == false && entry["late"] == false;
         assert_eq!(
@@ -238,9 +245,9 @@ impl TestCluster {
         vms.filter(|vm| vm.join("token").exists()).map(|vm| vm.display().to_string()).collect()
     }
 
-    /// Checks that `stranger`, a VM with the cluster's tag but without a machine record, is
-    /// reported. Also checks that no call has affected that VM, or another cluster's VMs that have
-    /// the same names as this cluster's.
+    /// Checks the handling of two kinds of VMs that the fake cloud adds. The VM named `stranger`
+    /// has the cluster's tag but no machine record, and must be reported. Another cluster's VMs
+    /// have the same names as this cluster's. No call may have affected either kind.
     fn check_foreign_vms(&self) {
         await_true("the unknown VM is reported", || {
             let services = self.cluster.json(&["service", "ls"]);

@@ -1,7 +1,13 @@
 //! Tests of the messages that users and agents receive about a cluster's state, from a job's
-//! submission to its exit. A *detail* is the message that describes an assignment to its agent.
+//! submission to its exit.
+//!
+//! - A *detail* is the message that describes an assignment to its agent.
+//! - A task's *position* counts from 0. Its *user index* is the one in the job file, where an array
+//!   may have gaps.
+//! - The scheduler places half of an array's queued tasks as one chain, if only one task fits at a
+//!   time.
 
-use yard_common::gpu::GpuDevice;
+use yard_common::gpu::{GPU_PARTS, GpuDevice};
 use yard_common::id::*;
 use yard_common::spec::JobSpec;
 use yard_common::{Amounts, Bytes, ExitCause};
@@ -43,8 +49,8 @@ impl TestCluster {
         cluster
     }
 
-    /// Builds an assignment's detail for an older agent, which needs `gang` instead of
-    /// `packed_gang`. Asserts that both forms agree.
+    /// Builds an assignment's detail for an older agent, which needs the gang's nodes as a plain
+    /// list (`gang`) and not as encoded bytes (`packed_gang`). Asserts that both forms agree.
     fn unpacked_detail(&self, node: NodeId, id: AssignmentId) -> Option<internal::Detail> {
         let job = self.state.allocations[id.allocation].job;
         let parsed_spec = ParsedSpec::parse(&self.state.jobs[job]);
@@ -150,6 +156,7 @@ impl TestCluster {
         yard_convert::job_to_proto(&self.state, id, &self.state.jobs[id])
     }
 
+    /// The job's *runs*: ranges of consecutive tasks with the same status.
     fn task_runs(&self, id: JobId) -> Vec<v1::TaskRun> {
         let job = &self.state.jobs[id];
         let runs_max = 100;
@@ -177,7 +184,8 @@ fn job_attempt_and_node_messages_follow_a_gang_from_queue_to_placement() {
     let job = cluster.job_message(id);
     assert_eq!((&*job.name, &*job.owner, &*job.workspace), ("llama-ft", "ada", "default"));
     assert_eq!((&*job.queue, &*job.experiment, &*job.pool), ("default", "digits", ""));
-    assert_eq!((job.state(), job.nodes, job.gpu_parts), (v1::JobState::Queued, 2, 40_000));
+    let four_gpus = 4 * u64::from(GPU_PARTS);
+    assert_eq!((job.state(), job.nodes, job.gpu_parts), (v1::JobState::Queued, 2, four_gpus));
     assert_eq!(job.counts.unwrap().queued, 1);
     assert_eq!(job.time_limit_ms, Some(7_200_000));
     assert_eq!(job.submitted.unwrap().wall_ms, 1_800_000_001_000);
@@ -237,7 +245,7 @@ fn an_assignment_detail_has_its_job_launch_spec_gpus_and_gang() {
         "older agents read the spec"
     );
     assert!(detail.gpu_uuids.iter().all(|uuid| uuid.starts_with("GPU-n2-")));
-    assert_eq!((detail.gpu_uuids.len(), detail.gpu_parts_each), (2, 10_000));
+    assert_eq!((detail.gpu_uuids.len(), detail.gpu_parts_each), (2, GPU_PARTS.into()));
     let gang: Vec<_> = detail
         .gang
         .iter()
@@ -339,7 +347,7 @@ fn tasks_are_reported_by_user_index() {
     let allocation = cluster.schedule()[0];
     let assignment = AssignmentId { allocation, group_index: 0 };
     let detail = cluster.unpacked_detail(node, assignment).unwrap();
-    // Each pair is a task's position and its user index (`shown_first`).
+    // Each pair is a task's position and its user index.
     let tasks: Vec<_> =
         detail.tasks.iter().map(|task| (task.tasks.unwrap().first, task.shown_first)).collect();
     assert_eq!(tasks, [(0, 0), (1, 8)], "the chain has half of the tasks");
@@ -425,8 +433,8 @@ fn an_array_task_gets_the_row_of_its_user_index() {
             let position = task.tasks.unwrap().first;
             (position, task.shown_first, task.parameters[0].value.clone())
         }));
-        // The spec in a detail omits the array's parameter rows, so that not every assignment
-        // receives all of them.
+        // The spec in a detail has the placeholder `rows` instead of the array's parameter rows, so
+        // that not every assignment receives all of them.
         assert!(detail.spec.contains(r#""each":"rows""#), "{}", detail.spec);
         let spec = yard_common::spec::JobSpec::from_json(&detail.spec).unwrap();
         assert_eq!(spec.task_count(), Some(2));
@@ -511,7 +519,8 @@ fn pages_have_a_size_limit_and_a_continuation_key() {
     assert_eq!(page::after_number::<u64>(Some(&new_page(0, "41"))), Ok(Some(41)));
     assert_eq!(page::after_number::<u64>(None), Ok(None));
     assert_eq!(page::after_number::<u64>(Some(&new_page(0, "x"))), Err(ConvertError::BadKey));
-    assert_eq!(page::index_min(Some(&new_page(0, ""))), 9);
+    let applied_index_min = page::index_min(Some(&new_page(0, "")));
+    assert_eq!(applied_index_min, 9);
     let cluster = TestCluster::new();
     let info = yard_convert::page_info(&cluster.state, Some("812".into()));
     assert_eq!((info.applied_index, &*info.next_key), (cluster.state.applied_index.0, "812"));

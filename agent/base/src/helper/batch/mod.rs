@@ -58,10 +58,11 @@ fn parse_settings(arguments: &mut impl Iterator<Item = String>) -> io::Result<Se
     })
 }
 
-/// The worker's main loop. In each iteration, it sends the shim the line `LISTED FAILED`: the
-/// counts of listed and of failed items. The shim replies `LIST UNIT`: the id of the item list and
-/// the next unit of work. A unit is `list`, `merge`, the number of a batch, or `exit`, which ends
-/// the loop.
+/// The worker's main loop. In each iteration, the worker and the shim exchange one line each:
+///
+/// - The worker sends the number of listed items, and the number of failed items.
+/// - The shim replies with the id of the item list, and the next unit of work: `list`, `merge`, the
+///   number of a batch, or `exit`, which ends the loop.
 fn run_worker(settings: &Settings, command: Vec<String>) -> io::Result<()> {
     let shim = connect(&settings.shim_socket)?;
     let mut shim_lines = BufReader::new(&shim).lines();
@@ -70,7 +71,7 @@ fn run_worker(settings: &Settings, command: Vec<String>) -> io::Result<()> {
     let mut scorer = Scorer::new(settings.item_retries, |items: &[String]| program.score(items));
     let mut listed_count = 0;
     let mut failed_count = 0;
-    let mut has_warned_of_non_finite = false;
+    let mut has_warned_of_nan_or_infinity = false;
     loop {
         let send_result = (&shim).write_all(format!("{listed_count} {failed_count}\n").as_bytes());
         // The line is empty if the connection to the shim has failed.
@@ -82,10 +83,10 @@ fn run_worker(settings: &Settings, command: Vec<String>) -> io::Result<()> {
         let mut score_batch = |batch| {
             let outcomes = scorer.score(&store.batch_items(batch)?, &|| store.sample_items())?;
             let mut successful_results = outcomes.iter().flat_map(|outcome| &outcome.result);
-            if !has_warned_of_non_finite
+            if !has_warned_of_nan_or_infinity
                 && successful_results.any(|result| json::has_non_finite(result))
             {
-                has_warned_of_non_finite = true;
+                has_warned_of_nan_or_infinity = true;
                 warn(
                     "batch: some results contain NaN or Infinity, which strict JSON parsers reject",
                 );
@@ -103,7 +104,7 @@ fn run_worker(settings: &Settings, command: Vec<String>) -> io::Result<()> {
     Ok(())
 }
 
-/// Parses a command-line argument, or a field of a line from the shim.
+/// Parses a value that the shim has supplied: a command-line argument, or a field of its reply.
 fn parse_shim_value<T: FromStr>(text: Option<String>) -> io::Result<T> {
     text.and_then(|text| text.parse().ok())
         .ok_or_else(|| other_error("invalid message from the shim"))
@@ -123,6 +124,7 @@ fn warn(text: &str) {
     }
 }
 
+/// An I/O error of the kind `Other`, with this message.
 fn other_error(text: impl Into<String>) -> io::Error {
     io::Error::other(text.into())
 }

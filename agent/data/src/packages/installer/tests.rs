@@ -3,6 +3,9 @@
 use super::*;
 use yard_common::spec::python::PythonOptions;
 
+/// The name of an environment variable that has no effect on an installation.
+const UNRELATED_VARIABLE: &str = "A";
+
 /// Owns the values that an [`Installer`] borrows.
 struct InstallerFixture {
     tool: Tool,
@@ -121,15 +124,20 @@ fn a_wheel_is_not_reused_if_it_was_built_differently() {
             )
             .unwrap()
         };
-    assert_eq!(uv_cache_directory(&fixture, &[("A", "1")], "torch-1"), "/cache/downloads/uv");
+    assert_eq!(
+        uv_cache_directory(&fixture, &[(UNRELATED_VARIABLE, "1")], "torch-1"),
+        "/cache/downloads/uv"
+    );
     let cache_with_gpu_setting =
         |value| uv_cache_directory(&fixture, &[("HOROVOD_GPU", value)], "torch-1");
     assert_ne!(cache_with_gpu_setting("1"), cache_with_gpu_setting("2"));
+    // Without build isolation, a wheel is built against the packages that are already installed.
     fixture.request.options.no_build_isolation = true;
     assert_ne!(
         uv_cache_directory(&fixture, &[], "torch-1"),
         uv_cache_directory(&fixture, &[], "torch-2")
     );
+    // A package outside the job's code may have changed, so uv must refresh its cache.
     fixture.packages.node_files.push("/home/ann/mylib".into());
     assert!(fixture.install_arguments().ends_with("-r r.txt --no-build-isolation --refresh"));
 }
@@ -146,17 +154,19 @@ fn the_cache_key_covers_packages_and_build_settings_but_not_credentials() {
             [("TOKEN", "t0"), ("REF", "main"), ("PIP_CONSTRAINT", "c.txt"), (name, value)];
         fixture.installer(&variables).cache_key_parts()
     };
-    let baseline_key_parts = key_parts("A", "1");
+    let baseline_key_parts = key_parts(UNRELATED_VARIABLE, "1");
+    // Credentials, and a version that replaces the one from git, are not part of the key.
     assert_eq!(key_parts("TOKEN", "t1"), baseline_key_parts);
     assert_eq!(key_parts("UV_INDEX_OWN_PASSWORD", "t1"), baseline_key_parts);
     assert_eq!(key_parts("UV_DYNAMIC_VERSIONING_BYPASS", "1.2"), baseline_key_parts);
+    // Other variables in a requirement, and build settings such as DeepSpeed's, are part of it.
     assert_ne!(key_parts("REF", "next"), baseline_key_parts);
     assert_ne!(key_parts("DS_BUILD_OPS", "1"), baseline_key_parts);
     let key_parts_with_login =
         |login: &str| key_parts("PIP_INDEX_URL", &format!("https://{login}@own/simple"));
     assert_eq!(key_parts_with_login("ann:1"), key_parts_with_login("ann:2"));
     fs::write(directory.path().join("c.txt"), "six==2").unwrap();
-    assert_ne!(key_parts("A", "1"), baseline_key_parts);
+    assert_ne!(key_parts(UNRELATED_VARIABLE, "1"), baseline_key_parts);
 }
 
 #[test]

@@ -92,7 +92,8 @@ pub(super) fn reload_blobfuse(
     write_config(request, volume, &cache::path(volume)?).map(drop)
 }
 
-/// Writes the configuration of blobfuse2, and returns its path.
+/// Writes the configuration of blobfuse2, and returns its path. It contains the secret, and so
+/// serves as the volume's `credentials` file.
 fn write_config(
     request: &MountRequest,
     volume: VolumeDirectory<'_>,
@@ -100,8 +101,8 @@ fn write_config(
 ) -> Result<String, MountFailure> {
     let ContainerAccess { account, container, endpoint, secret, is_sas_token } =
         parse_container_access(request)?;
-    let (auth_mode, secret_field) =
-        if is_sas_token { ("sas", "sas") } else { ("key", "account-key") };
+    let auth_mode = if is_sas_token { "sas" } else { "key" };
+    let secret_field = if is_sas_token { "sas" } else { "account-key" };
     let cache_time_s = cache_time_option_s(request).unwrap_or(BLOBFUSE_CACHE_TIME_S);
     // YAML escapes a single quote by doubling it.
     let quoted = |text: &str| format!("'{}'", text.replace('\'', "''"));
@@ -169,6 +170,7 @@ fn rclone_invocation(
     remote_config.extend(custom_endpoint.map(|url| ("endpoint", url)));
     let invocation = rclone::build_invocation(request, volume, &remote_config, container)?;
     Ok(Invocation {
+        // Old versions of rclone do not support an account key with a custom endpoint.
         has_azure_key_and_endpoint: custom_endpoint.is_some() && !is_emulated,
         ..invocation
     })

@@ -1,5 +1,9 @@
 //! One fault trial: jobs start, a fault hits their hosts, the jobs resume, and the fault is
 //! reverted.
+//!
+//! The jobs run the *witness*, a program that records when each rank ran, and obeys the test's
+//! instructions. A *host* runs an agent, and a *machine* is a host or a coordinator; the two are
+//! numbered separately.
 
 use super::Fleet;
 use super::witness::{RankRecord, now_ms, overlap_ms};
@@ -7,6 +11,8 @@ use crate::world::await_true;
 use crate::world::process::Process;
 use std::time::Duration;
 
+/// The number of the attempt that the fault hits.
+const OLD_ATTEMPT: u32 = 1;
 /// The exit code of the current attempt. A replaced attempt exits with 0, so the job's exit code
 /// shows which attempt's result the cluster accepted.
 const CURRENT_ATTEMPT_EXIT_CODE: i32 = 7;
@@ -126,7 +132,7 @@ impl FaultTrial {
         let choose_hosts_to_fail = |job: &u64| {
             fleet
                 .witness
-                .attempt_ranks(*job, 1)
+                .attempt_ranks(*job, OLD_ATTEMPT)
                 .iter()
                 .take(failed_node_count)
                 .map(|rank| rank.host)
@@ -135,7 +141,7 @@ impl FaultTrial {
         let failed_hosts_by_job: Vec<Vec<u8>> = jobs.iter().map(choose_hosts_to_fail).collect();
         let failed_hosts = failed_hosts_by_job.concat();
         let publish_checkpoint = |job: &u64| {
-            let step = fleet.witness.save_checkpoint(*job, 1);
+            let step = fleet.witness.save_checkpoint(*job, OLD_ATTEMPT);
             await_true("the checkpoint is published", || {
                 fleet.job_details(*job)["checkpoint"]["step"] == step
             });
@@ -149,7 +155,7 @@ impl FaultTrial {
         self.inject_fault(fleet, &failed_hosts, leader, &victims);
         let injection_ended_at_ms = now_ms();
         let await_new_attempt =
-            |job: &u64| fleet.witness.await_later_attempt(*job, 1, node_count)[0].attempt;
+            |job: &u64| fleet.witness.await_later_attempt(*job, OLD_ATTEMPT, node_count)[0].attempt;
         let new_attempts: Vec<u32> = jobs.iter().map(await_new_attempt).collect();
         self.exercise_old_attempts(fleet, &jobs);
         self.revert_fault(fleet, &failed_hosts, leader);
@@ -168,7 +174,7 @@ impl FaultTrial {
         let finish_job = |job_index: usize| {
             let job = jobs[job_index];
             let attempt = new_attempts[job_index];
-            let old_ranks = fleet.witness.await_end(job, 1);
+            let old_ranks = fleet.witness.await_end(job, OLD_ATTEMPT);
             let violations =
                 finish_and_list_violations(fleet, job, attempt, published_steps[job_index]);
             let new_ranks = fleet.witness.await_end(job, attempt);
@@ -192,9 +198,9 @@ impl FaultTrial {
     /// Starts the jobs, and waits until they run.
     fn start_jobs(&self, fleet: &Fleet) -> Vec<u64> {
         let (node_count, _) = self.total_and_failed_nodes;
-        // Drain the first hosts, so that a gang starts on the last ones. The scheduler prefers the
-        // first hosts anyway, so a gang that resumed on them would not prove that surviving hosts
-        // are kept.
+        // The trial must show that a gang resumes on its surviving hosts. The scheduler prefers the
+        // first hosts anyway, so resuming on those would prove nothing. Drain them for now, so that
+        // the gang starts on the last hosts.
         let unused_host_count = if node_count > 1 {
             fleet.hosts.host_numbers().len() - node_count * self.job_count
         } else {
@@ -293,17 +299,17 @@ impl FaultTrial {
             && self.extra_failure != ExtraFailure::ShimsKilled;
         if is_old_attempt_running {
             for job in jobs {
-                fleet.witness.save_checkpoint(*job, 1);
+                fleet.witness.save_checkpoint(*job, OLD_ATTEMPT);
             }
         }
         if self.old_attempt_fate == OldAttemptFate::Succeeds {
             for job in jobs {
-                fleet.witness.send_instruction(*job, 1, "exit 0");
+                fleet.witness.send_instruction(*job, OLD_ATTEMPT, "exit 0");
             }
         }
         if self.old_attempt_fate != OldAttemptFate::Reconnects && self.fault != Fault::Freeze {
             for job in jobs {
-                fleet.witness.await_end(*job, 1);
+                fleet.witness.await_end(*job, OLD_ATTEMPT);
             }
         }
     }
