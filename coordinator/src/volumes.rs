@@ -1,5 +1,5 @@
-//! Checks inline mounts, which a job file defines itself instead of naming a volume. An inline
-//! mount may use an NFS export only on a server that an operator allows.
+//! Validates the mounts of a submitted job. An *inline* mount, which a job file defines itself
+//! instead of naming a volume, may use only an NFS server that an operator allows.
 //!
 //! A node mounts as root, and a server may trust the node because of its address. Users who submit
 //! jobs must therefore not be free to choose the server.
@@ -9,8 +9,8 @@ use std::net::IpAddr;
 use std::str::FromStr;
 use yard_common::spec::JobSpec;
 
-/// A pattern for the servers from which any job may mount, such as `nfs:10.0.0.0/8` or
-/// `nfs:*.corp.example`.
+/// One entry of the setting `inline_mounts`: a pattern for servers from which any job may mount,
+/// such as `nfs:10.0.0.0/8` or `nfs:*.corp.example`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AllowedServers(ServerPattern);
 
@@ -105,10 +105,7 @@ type FieldProblem = (String, String);
 
 /// Checks that every inline NFS mount of a job uses an allowed server, and that `logs.dir` is not
 /// inside any of the job's mounts.
-pub(crate) fn check_mounts(
-    spec: &JobSpec,
-    allowed_servers: &[AllowedServers],
-) -> Result<(), FieldProblem> {
+pub(crate) fn check_mounts(spec: &JobSpec, rules: &[AllowedServers]) -> Result<(), FieldProblem> {
     let logs_dir = spec.logs.dir.as_ref().map(|dir| dir.as_str());
     for (mount_index, mount) in spec.mounts.iter().enumerate() {
         if logs_dir.is_some_and(|dir| mount.covers(dir)) {
@@ -122,7 +119,7 @@ pub(crate) fn check_mounts(
         // A mount without `nfs` refers by name to a volume that an operator has defined.
         let Some(export) = &mount.nfs else { continue };
         let server = &export.server;
-        if !allowed_servers.iter().any(|servers| servers.contains(server)) {
+        if !rules.iter().any(|rule| rule.contains(server)) {
             let problem = format!(
                 "jobs may not mount from {server}; an operator allows it with inline_mounts = \
                  [\"nfs:{server}\"] in coordinator.toml, on all coordinators"
@@ -170,9 +167,9 @@ mod tests {
 
     #[test]
     fn refusal_names_the_field_and_the_setting() {
-        let check_mount = |mount: &str, allowed: &[AllowedServers]| {
+        let check_mount = |mount: &str, rules: &[AllowedServers]| {
             let spec = JobSpec::from_yaml(&format!("command: a\nmounts: [{mount}]")).unwrap();
-            check_mounts(&spec, allowed).map_err(|(field, problem)| format!("{field}: {problem}"))
+            check_mounts(&spec, rules).map_err(|(field, problem)| format!("{field}: {problem}"))
         };
         let nfs_mount = "{nfs: '10.0.0.4:/data', path: /data}";
         assert!(check_mount(nfs_mount, &[parse_servers("nfs:10.0.0.0/8")]).is_ok());

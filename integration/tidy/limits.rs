@@ -21,9 +21,9 @@ fn declared_constant(line: &str) -> Option<&str> {
 fn unenforced_or_misplaced_limits(sources: &[&File]) -> Vec<Finding> {
     let code_by_file: Vec<Vec<String>> =
         sources.iter().map(|file| split_source(&file.text).code).collect();
-    // A mention inside a `limits.rs`, such as an assertion that relates two limits, does not
-    // enforce a limit. But the mention counts as a use by that file's crate, which therefore needs
-    // access to the limit.
+    // A limit counts as enforced if code outside the `limits.rs` files mentions it. A crate counts
+    // as a user of the limit even if only its `limits.rs` mentions it, as in an assertion that
+    // relates two limits.
     let mut enforced_constants: BTreeSet<&str> = BTreeSet::new();
     let mut crates_by_constant: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for (file, lines) in sources.iter().zip(&code_by_file) {

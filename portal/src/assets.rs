@@ -40,7 +40,8 @@ static ASSETS: [Asset; 3] = [
     asset!("icon.svg", "image/svg+xml", ["icon.svg"]),
 ];
 
-/// The relative URL of an asset. It changes with the content, so browsers can cache it forever.
+/// The relative URL of an asset. It includes a hash of all assets, and so changes whenever one of
+/// them does. Browsers can therefore cache an asset forever.
 pub(crate) fn versioned_url(name: &str) -> String {
     const VERSION_HASH_LEN: usize = 12;
     static CONTENT_HASH: LazyLock<String> = LazyLock::new(|| {
@@ -55,6 +56,7 @@ pub(crate) fn versioned_url(name: &str) -> String {
     format!("assets/{version}/{name}")
 }
 
+/// Serves an asset. The version in its URL is ignored, since it only invalidates browser caches.
 pub(crate) async fn serve(Path((_version, name)): Path<(String, String)>) -> Response {
     let Some(asset) = ASSETS.iter().find(|asset| asset.name == name) else {
         return StatusCode::NOT_FOUND.into_response();

@@ -9,15 +9,15 @@ use serde::{Deserialize, Serialize};
 use std::time::{Duration, Instant};
 use yard_sdk::{Error, ErrorKind};
 
-/// The default polling interval, which is also added to the interval after each `slow_down`
-/// response.
+/// The default polling interval. RFC 8628 also uses this value as the increase of the interval
+/// after each `slow_down` response.
 const POLL_INTERVAL_S: u64 = 5;
 
 /// The device authorization response: the code and the page with which the user confirms a login.
 #[derive(Serialize, Deserialize)]
 pub struct Prompt {
     device_code: String,
-    /// The code to enter or to compare.
+    /// The code that the user enters in the browser, or compares with the one that the page shows.
     pub user_code: String,
     /// The page to open.
     #[serde(alias = "verification_url")]

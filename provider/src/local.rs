@@ -79,7 +79,7 @@ struct LocalDriver {
     machine_count_lock: tokio::sync::Mutex<()>,
 }
 
-/// A machine's `agent.toml`. The field names are the agent's configuration keys.
+/// A machine's `agent.toml`.
 #[derive(Serialize)]
 struct AgentConfig {
     directory: PathBuf,
@@ -90,12 +90,15 @@ struct AgentConfig {
     offered_cpus: String,
     offered_memory: String,
     /// Whether the agent discovers GPUs.
+    #[serde(rename = "gpus")]
     gpus: bool,
-    /// The number of fake GPUs.
+    #[serde(rename = "gpus_fake")]
     gpus_fake: u16,
     /// Whether jobs whose owner has no login run under the agent's Unix account.
+    #[serde(rename = "jobs_as_agent")]
     jobs_as_agent: bool,
     /// Whether jobs get exclusive use of whole CPUs.
+    #[serde(rename = "cpus_bound")]
     cpus_bound: bool,
 }
 
@@ -119,7 +122,8 @@ impl Driver for LocalDriver {
             )));
         }
         let vm = self.vms.lock(&new_vm.key).await?;
-        if !self.begin_create_within_limit(&vm).await? {
+        let is_new = self.begin_create_within_limit(&vm).await?;
+        if !is_new {
             return Ok(());
         }
         if new_vm.bootstrap.should_create_accounts {
@@ -182,8 +186,8 @@ impl Driver for LocalDriver {
 }
 
 impl LocalDriver {
-    /// Begins to create a machine, unless the host already has `machines_max`. Returns false if the
-    /// machine was already created or is being deleted.
+    /// Begins to create a machine. Returns false if the machine was already created or is being
+    /// deleted. Fails if the host already has `machines_max` machines.
     async fn begin_create_within_limit(&self, vm: &LockedVm) -> Result<bool, ProviderError> {
         let _guard = self.machine_count_lock.lock().await;
         let machines_max = self.settings.machines_max;

@@ -1,5 +1,5 @@
-//! Tracks the faults that affect each machine, and their durations. Only these faults justify that
-//! a task loses an attempt through no fault of its own.
+//! Tracks the faults that affect each machine, and their durations. An attempt that did nothing
+//! wrong may be lost only because of one of these faults.
 
 use crate::clock::{Micros, SECOND};
 use crate::ground_truth::GroundTruth;
@@ -18,7 +18,8 @@ pub enum MachineFaultKind {
     Reboot,
     /// A shim crashes.
     ShimCrash,
-    /// The agent is stopped for maintenance. `strict` ranks run only until the lease expires.
+    /// The agent is stopped for maintenance. Ranks with `strict` isolation are then killed when the
+    /// lease expires.
     Maintenance,
     /// Every preparation on the machine fails.
     PrepareFailure,
@@ -103,7 +104,7 @@ impl GroundTruth {
 impl World {
     /// Updates the faults that each machine has now. Call it whenever they may have changed.
     pub fn update_machine_faults(&mut self) {
-        let Some(most_advanced_index) = self.most_advanced_member_index() else {
+        let Some(most_up_to_date_member) = self.most_advanced_member_index() else {
             for machine_index in 0..self.machines.len() {
                 let is_unreachable = true;
                 self.truth.set_fault_active(
@@ -117,7 +118,7 @@ impl World {
         // Without a leader, no node can be given its next lease.
         let has_leader =
             self.members.iter().any(|member| member.is_up && member.is_active_leader());
-        let membership = self.members[most_advanced_index].disk.membership().clone();
+        let membership = self.members[most_up_to_date_member].disk.membership().clone();
         for machine_index in 0..self.machines.len() {
             for member_index in 0..self.members.len() {
                 if !self.probe_reachability(machine_index, member_index) {
@@ -156,8 +157,12 @@ impl World {
                 MachineFaultKind::Maintenance,
                 is_in_maintenance,
             );
-            let is_broken = self.truth.broken_machines.contains(&machine_index);
-            self.truth.set_fault_active(machine_index, MachineFaultKind::PrepareFailure, is_broken);
+            let does_prepare_fail = self.truth.broken_machines.contains(&machine_index);
+            self.truth.set_fault_active(
+                machine_index,
+                MachineFaultKind::PrepareFailure,
+                does_prepare_fail,
+            );
             let has_invalid_inventory = self.machines[machine_index].inventory_change.has_defect();
             self.truth.set_fault_active(
                 machine_index,
@@ -180,15 +185,16 @@ impl World {
                 .any(|relay_index| self.can_relay(relay_index, machine_index, member_index))
     }
 
-    /// Whether a machine counts as able to reach a coordinator: either its agent's current route
-    /// works, or another route has been available for so long that the agent should have found it.
-    /// Also records when the current route failed.
+    /// Whether a machine counts as able to reach a coordinator. It does if its agent's current
+    /// route works. It also does if another route has been available for `REROUTE_TIMEOUT_US`,
+    /// since the agent is then to blame for not using it. Also records when the current route
+    /// failed.
     fn probe_reachability(&mut self, machine_index: usize, member_index: usize) -> bool {
         let machine = &self.machines[machine_index];
         // During its maintenance window, a stopped agent counts as running.
-        let is_agent_expected = machine.power == PowerState::On
+        let counts_as_running = machine.power == PowerState::On
             && (machine.agent.is_some() || self.now_us < machine.maintenance_ends_at_us);
-        if !is_agent_expected
+        if !counts_as_running
             || self.net.endangers_leases()
             || !self.member_knows_node(machine_index, member_index)
         {

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! state/           the data directory: 0711, owned by the agent
-//!   store          the state log: the persistent state of the agent's automaton
+//!   store          the *state log*, which persists the agent's automaton across restarts
 //!   store.spare    replaces `store` when the disk is full
 //!   lease          the deadlines of the lease, shared with the shims
 //!   shims/57-0/    the shim's files for one assignment, see `shim_dir`
@@ -30,7 +30,7 @@ use yard_common::id::{AllocationId, AttemptNumber, JobId, TaskIndex};
 use yard_core::agent::AssignmentId;
 use yard_runtime::digest::Sha256;
 
-/// The paths in the data directory of one agent.
+/// The paths of one agent. All but `volume_mounts` are in its data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Paths {
     root: PathBuf,
@@ -116,7 +116,7 @@ impl Paths {
         self.root.join("bin")
     }
 
-    /// The directory of trees that are waiting to be removed.
+    /// The directory to which other directories are moved until they can be removed.
     #[must_use]
     pub fn trash(&self) -> PathBuf {
         self.root.join("trash")
@@ -165,7 +165,8 @@ impl Paths {
         self.root.join("file-server")
     }
 
-    /// The parent of the volumes' mount points. The directory is in memory, so a reboot clears it.
+    /// The parent of the volumes' mount points. It is below `/run`, so a reboot clears it. Its path
+    /// includes a hash of the data directory, to separate several agents on one host.
     #[must_use]
     pub fn volume_mounts(&self) -> PathBuf {
         let mut hash = Sha256::default();
@@ -192,7 +193,8 @@ impl Paths {
 pub const OUTPUTS_DIR: &str = "outputs";
 
 /// An assignment's tag, `ALLOCATION-GROUP`, such as `57-0`: the id of its allocation, and the index
-/// of its group in the job. The tag names the assignment's directories and its cgroup.
+/// of its node group (a job can request several groups of nodes, with different resources). The tag
+/// names the assignment's directories and its cgroup.
 #[must_use]
 pub fn assignment_tag(id: AssignmentId) -> String {
     format!("{}-{}", id.allocation, id.group_index)

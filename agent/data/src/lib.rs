@@ -1,9 +1,10 @@
 //! The programs that handle a job's files. They run as the job's user.
 //!
-//! - `code` unpacks uploaded code, and packs outputs.
+//! - `code` implements `yard unpack` and `yard pack`, for bundles of code or outputs.
 //! - `inputs` finds and caches declared inputs; `outputs` collects results (docs/adr/0052).
 //! - `packages` builds Python environments.
-//! - `path_checks` checks the paths that the pool and its jobs require (docs/adr/0030).
+//! - `path_checks` checks that the node has the paths that its pool and its jobs require
+//!   (docs/adr/0030).
 //! - `limits` has the limits that this crate enforces.
 #![forbid(unsafe_code)]
 

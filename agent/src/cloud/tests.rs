@@ -8,7 +8,9 @@ use crate::limits::METADATA_BYTES_MAX;
 use server::*;
 
 /// Polls once. Returns a line per event: `KIND NAME in SECONDS [for DURATION_MS] [by APPROVAL_ID]
-/// [shared]`, where `shared` means that the event also affects other VMs.
+/// [shared]`, where `shared` means that the event also affects other VMs. `KIND` is `Gone` (the VM
+/// will be deleted or powered off), `Down` (restarted), `Freeze` (paused briefly) or `AtRisk` (it
+/// may be reclaimed).
 async fn poll_and_summarize(
     source: &mut EventSource,
     server: &MetadataServer,
@@ -85,8 +87,8 @@ async fn ec2_renews_its_token_and_reports_current_events() {
     let reboot = "Down EC2 system-reboot e-1 in 86400";
     let both_events = ["AtRisk EC2 rebalance recommendation in 0", reboot];
     assert_eq!(poll_and_summarize(&mut ec2, &server).await.unwrap(), both_events);
-    // The fake service's clock stands at 22:00 on 11 April 2022.
-    // Notices expire 30 minutes after their timestamps.
+    // The fake service's time is always 22:00 on 11 April 2022. Notices expire 30 minutes after
+    // their timestamps.
     server.set_response(rebalance_path, r#"{"noticeTime": "2022-04-11T21:29:00Z"}"#);
     server
         .set_response(EC2_SPOT_PATH, r#"{"action": "terminate", "time": "2022-04-11T21:29:00Z"}"#);
@@ -94,8 +96,8 @@ async fn ec2_renews_its_token_and_reports_current_events() {
 
     server.set_response(scheduled_path, "<html>");
     for (action, kind) in [("terminate", "Gone"), ("stop", "Gone"), ("hibernate", "Down")] {
-        let item = format!(r#"{{"action": "{action}", "time": "2022-04-11T22:02:00Z"}}"#);
-        server.set_response(EC2_SPOT_PATH, &item);
+        let spot_notice = format!(r#"{{"action": "{action}", "time": "2022-04-11T22:02:00Z"}}"#);
+        server.set_response(EC2_SPOT_PATH, &spot_notice);
         let expected = format!("{kind} EC2 spot {action} in 120");
         assert_eq!(poll_and_summarize(&mut ec2, &server).await.unwrap(), [expected]);
     }

@@ -1,7 +1,9 @@
-//! Authorizes calls from other agents. The nodes of a gang form a tree, in which each node has a
-//! *gang link*, a connection to its parent. A link is accepted only from a child of this node in
-//! that tree. A code bundle is served to any node that knows its *secret name*, a random value. A
-//! *node rank* is a node's index in its gang.
+//! Authorizes calls from other agents.
+//!
+//! The nodes of a gang form a tree, and are numbered by their *node rank*. Each has a *gang link*,
+//! a connection to its parent. This node accepts a link only from one of its children.
+//!
+//! A code bundle is served under a random, unguessable name, to any node that knows that name.
 
 use thiserror::Error;
 use yard_agent_shim::gang_tree::parent_node_rank;
@@ -27,7 +29,7 @@ pub(super) enum AdmissionError {
 }
 
 /// Returns the id of the calling node. No further authorization is needed to read a code bundle
-/// whose secret name the caller knows: coordinators reveal that name only to the nodes that they
+/// whose random name the caller knows: coordinators reveal that name only to the nodes that they
 /// direct to the bundle.
 pub(super) fn authenticate_node(caller: &Peer, now_wall_ms: u64) -> Result<NodeId, AdmissionError> {
     match caller.principal {

@@ -32,8 +32,8 @@ use yard_runtime::shutdown::{CancellationToken, TokioTasks};
 
 /// How long it may take to kill all processes of a job, as in `LeaseTimes::DEFAULT`.
 const KILL_DURATION_MS: u64 = 200;
-/// How long a coordinator's limit on the lease duration is obeyed, before the longer duration is
-/// tried again.
+/// How long the node obeys a coordinator's limit on the lease duration. Afterwards it requests its
+/// pool's full lease duration again.
 const LEASE_LIMIT_LIFETIME: Duration = Duration::from_secs(60);
 /// How long the per-coordinator Tokio tasks may take to stop.
 const STOP_GRACE: Duration = Duration::from_secs(1);
@@ -115,7 +115,7 @@ struct ArbiterPolls {
 impl LeaseRenewer {
     /// Renews the lease until `stop` is cancelled.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
-        let renewals = watch::Sender::new(self.holder.create_renewal(boot_ms()));
+        let renewal_tx = watch::Sender::new(self.holder.create_renewal(boot_ms()));
         let (response_tx, mut response_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
         let mut tokio_tasks = TokioTasks::new(stop.child_token());
         let mut renewal_tasks: BTreeMap<MemberId, RenewalTask> = BTreeMap::new();
@@ -127,7 +127,7 @@ impl LeaseRenewer {
             ..ArbiterPolls::default()
         };
         self.arbiter_terms.mark_changed();
-        self.sync_renewal_tasks(&mut renewal_tasks, &mut tokio_tasks, &renewals, &response_tx);
+        self.sync_renewal_tasks(&mut renewal_tasks, &mut tokio_tasks, &renewal_tx, &response_tx);
         loop {
             tokio::select! {
                 biased;
@@ -136,7 +136,7 @@ impl LeaseRenewer {
                     self.holder.set_times(self.effective_lease_times(&renewal_tasks), boot_ms());
                     next_renewal_at =
                         Instant::now() + self.publish_heartbeat_interval(&renewal_tasks);
-                    renewals.send_replace(self.holder.create_renewal(boot_ms()));
+                    renewal_tx.send_replace(self.holder.create_renewal(boot_ms()));
                     self.poll_arbiters_if_due(&mut polls);
                 }
                 Some(new_lease) = self.new_leases.recv() => {
@@ -167,7 +167,7 @@ impl LeaseRenewer {
                     self.sync_renewal_tasks(
                         &mut renewal_tasks,
                         &mut tokio_tasks,
-                        &renewals,
+                        &renewal_tx,
                         &response_tx,
                     );
                 }
@@ -224,7 +224,7 @@ impl LeaseRenewer {
         &mut self,
         renewal_tasks: &mut BTreeMap<MemberId, RenewalTask>,
         tokio_tasks: &mut TokioTasks,
-        renewals: &watch::Sender<Renewal>,
+        renewal_tx: &watch::Sender<Renewal>,
         response_tx: &mpsc::Sender<RenewalResponse>,
     ) {
         let roster = self.cluster.connections.roster.borrow().clone();
@@ -250,12 +250,18 @@ impl LeaseRenewer {
                 continue;
             }
             let stop = tokio_tasks.stop_token().child_token();
-            let mut renewals = renewals.subscribe();
+            let mut renewal_rx = renewal_tx.subscribe();
             // Make the new task send the current renewal.
-            renewals.mark_changed();
+            renewal_rx.mark_changed();
             let connection = {
-                let member_address = MemberAddresses::new(address.clone(), seeds.clone());
-                LeaseConnection::new(self, member, member_address, renewals, response_tx.clone())
+                let member_addresses = MemberAddresses::new(address.clone(), seeds.clone());
+                LeaseConnection::new(
+                    self,
+                    member,
+                    member_addresses,
+                    renewal_rx,
+                    response_tx.clone(),
+                )
             };
             tokio_tasks.spawn("lease renewal", connection.run(stop.clone()));
             renewal_tasks.insert(
@@ -289,6 +295,7 @@ impl LeaseRenewer {
     /// Begins a poll of the arbiters, if the node has no valid lease and a poll is due.
     fn poll_arbiters_if_due(&self, polls: &mut ArbiterPolls) {
         let now_ms = boot_ms();
+        // Ranks may start exactly while the lease is valid.
         let has_valid_lease = self.holder.may_start(now_ms);
         if has_valid_lease {
             *polls = ArbiterPolls::default();

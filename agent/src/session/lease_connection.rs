@@ -23,12 +23,13 @@ use yard_runtime::tls::ExpectedServer;
 
 /// The response timeout, in heartbeat intervals.
 const RESPONSE_TIMEOUT_HEARTBEATS: u32 = 2;
-/// A large fleet spreads its reconnections to a coordinator over up to this many heartbeat
-/// intervals.
+/// In a large fleet, a node waits a random time before it reconnects to a coordinator: at most this
+/// many heartbeat intervals.
 const RECONNECT_SPREAD_HEARTBEATS: u32 = 8;
 /// The retry delay for a coordinator that is in the middle of a membership change.
 const MEMBERSHIP_CHANGE_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// If a failure affects several coordinators, all of their connections detect it within this time.
+/// How long to wait after a failed renewal before choosing a relay. If the failure affects several
+/// coordinators, all of their connections detect it within this time.
 const FAILURE_DETECTION_DELAY: Duration = Duration::from_millis(50);
 /// The initial delay before a failed relay is retried. The delay grows, since the coordinator may
 /// be dead, and all nodes would then load the other coordinators with relay requests.
@@ -37,7 +38,7 @@ const RELAY_RETRY_DELAY_MS_MAX: u64 = 30_000;
 /// How long a coordinator must be unreachable before its renewals are relayed, while a majority
 /// responds without it. This leaves it time to restart.
 const RELAY_DELAY_MS: u64 = 20_000;
-/// After every this many consecutive failed calls, one renewal goes to a seed address (see
+/// The number of consecutive failed calls between two tries of a seed address (see
 /// `MemberAddresses::seeds`). Trying seeds more often would disturb the other coordinators, since a
 /// seed may be another name for one of them.
 const FAILURES_PER_SEED_TRY: usize = 4;
@@ -75,6 +76,7 @@ pub(super) struct LeaseConnection {
     addresses: MemberAddresses,
     connections: Arc<Connections>,
     renewals: watch::Receiver<Renewal>,
+    /// Changes whenever the node's certificate is replaced.
     certificate_generation: watch::Receiver<u64>,
     leader_relay: watch::Receiver<Option<LeaderRelay>>,
     response_tx: mpsc::Sender<RenewalResponse>,
@@ -103,11 +105,12 @@ enum RenewError {
 
 /// Decides when renewals are relayed through another coordinator.
 struct RelayFallback {
-    /// The address of the coordinator that currently relays renewals.
+    /// The address of the coordinator that is to relay the next renewals; `None` for the direct
+    /// route.
     relay_address: Option<String>,
     backoff: Backoff,
-    /// Two earliest times for trying a relay. The first applies if no majority responds without
-    /// this coordinator, and the second otherwise.
+    /// The earliest times for trying a relay, as (if a majority needs this coordinator, if a
+    /// majority responds without it).
     earliest_relay_times: Option<(Instant, Instant)>,
 }
 
@@ -156,13 +159,13 @@ impl LeaseConnection {
     pub(super) fn new(
         renewer: &LeaseRenewer,
         member: MemberId,
-        member_address: MemberAddresses,
+        addresses: MemberAddresses,
         renewals: watch::Receiver<Renewal>,
         response_tx: mpsc::Sender<RenewalResponse>,
     ) -> LeaseConnection {
         LeaseConnection {
             member,
-            addresses: member_address,
+            addresses,
             connections: renewer.cluster.connections.clone(),
             renewals,
             certificate_generation: renewer.cluster.connections.certificate_generation.clone(),
@@ -275,6 +278,8 @@ impl LeaseConnection {
             interval_ms: interval.as_millis() as u64,
         };
         let response_timeout = RESPONSE_TIMEOUT_HEARTBEATS * interval;
+        // A closed stream may mean that the coordinator has restarted. A small fleet reopens it
+        // immediately, and a large one staggers its reconnections.
         let should_reopen_stream = !self.connections.is_large_fleet();
         let result = timeout(
             response_timeout,
@@ -425,12 +430,12 @@ mod tests {
 
     #[test]
     fn an_unresponsive_coordinator_is_tried_at_the_seed_addresses() {
-        let mut member_address =
+        let mut addresses =
             MemberAddresses::new("old:1".into(), vec!["new:1".into(), "new:2".into()]);
         let mut called_addresses = Vec::new();
         for _ in 0..=12 {
-            called_addresses.push(member_address.address_to_try().clone());
-            member_address.failure_count += 1;
+            called_addresses.push(addresses.address_to_try().clone());
+            addresses.failure_count += 1;
         }
         let address_after = |failure_count: usize| called_addresses[failure_count].as_str();
         assert_eq!(
@@ -439,8 +444,8 @@ mod tests {
         );
         assert_eq!((address_after(8), address_after(12)), ("new:2", "new:1"));
         // The address stays the same while the failure count does.
-        member_address.failure_count = 4;
-        assert_eq!(member_address.address_to_try(), "new:1");
+        addresses.failure_count = 4;
+        assert_eq!(addresses.address_to_try(), "new:1");
         let addresses_without_seeds = MemberAddresses {
             failure_count: 4,
             ..MemberAddresses::new("old:1".into(), Vec::new())

@@ -75,11 +75,11 @@ pub(super) async fn fetch_all(
     let response = link::call_any_coordinator_with_status(&staged.context.cluster, call)
         .await
         .map_err(|status| {
-            // Before the feature level `OPERATIONS`, agents cannot decode `SecretKey` in the
-            // attempt's record, so keep `step`.
-            let is_step_supported =
+            // Below this feature level, agents cannot decode `PrepareStep::SecretKey`, so the
+            // failure is attributed to the caller's `step`.
+            let supports_secret_key_step =
                 staged.shim_input.assignment.feature_level >= feature::OPERATIONS;
-            let is_key_lost = is_step_supported && status.code() == tonic::Code::DataLoss;
+            let is_key_lost = supports_secret_key_step && status.code() == tonic::Code::DataLoss;
             let step = if is_key_lost { PrepareStep::SecretKey } else { step };
             StartFailure { step, reason: status.message().into() }
         })?;

@@ -1,4 +1,5 @@
-//! A node's disk: per-job quotas, the minimum of free space, and the size limit of logs.
+//! A node's disk: per-job quotas, the minimum of free space, and the size limit of logs. Tests
+//! whose names end in `_as_root` must be run as root.
 
 use crate::machine::harness::{
     DataDirectory, FIRST_TASK, JOB_ID, TestNode, assignment_from_yaml, assignment_id,
@@ -49,7 +50,7 @@ async fn logs_count_towards_the_disk_quota() {
     assert_eq!(node.report_log.exit_causes(assignment_id(1)), [ExitCause::DiskFull]);
 }
 
-/// A small file system, which is unmounted on drop.
+/// An in-memory file system for a test, which is unmounted on drop.
 pub(crate) struct SmallDisk<'a> {
     mount_point: &'a Path,
 }
@@ -123,7 +124,7 @@ async fn logs_are_limited_on_a_file_system_that_cannot_punch_holes_as_root() {
     let mut node =
         TestNode::start_with(DataDirectory::new_in(mount_point.path()), "n1", |_| {}).await;
     // The 500,000 lines take 3.4 MB, which exceeds the limit.
-    let yaml = "command: seq 500000; echo said >&2; exit 3\nlogs: {max_per_rank: 1MiB}";
+    let yaml = "command: seq 500000; echo done >&2; exit 3\nlogs: {max_per_rank: 1MiB}";
     assert_eq!(node.run_to_exit(1, yaml).await, ExitCause::Exited(3));
     let logs =
         AttemptLogs::new(&Paths::new(node.data_dir.path()), JOB_ID, FIRST_TASK, AttemptNumber(1));
@@ -157,5 +158,5 @@ async fn logs_are_limited_on_a_file_system_that_cannot_punch_holes_as_root() {
     }
     assert_eq!(gap_count, 1);
     assert!((256 << 10..=1 << 20).contains(&retained_bytes), "{retained_bytes}");
-    assert_eq!(node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stderr), "said\n");
+    assert_eq!(node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stderr), "done\n");
 }

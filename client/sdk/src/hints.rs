@@ -39,14 +39,15 @@ struct FailedJob<'a> {
     spec: &'a JobSpec,
     /// The local record of the job's code upload, if it was made from this machine.
     upload: Option<&'a UploadRecord>,
-    /// The last lines of the failure report's findings and of standard error, in reverse order.
+    /// The last lines of the failure report's details (`facts`) and of standard error, in reverse
+    /// order.
     error_lines: Vec<&'a str>,
 }
 
-/// Adds a hint to the response's failure report, if one applies.
+/// Adds a hint to the response's failure report, if the job has failed and a hint applies.
 ///
-/// Also returns a note for a waiting or running job, which says which version of its files the job
-/// uses. That note is independent of the hint.
+/// A job that is waiting or running gets a note instead, which is returned: it says which version
+/// of its files the job will run, or how to edit them.
 pub async fn add_failure_hint(
     cluster: &Cluster,
     response: &mut v1::ExplainResponse,
@@ -195,7 +196,7 @@ impl<'a> FailedJob<'a> {
         }
     }
 
-    /// The hint for a path that exists on this machine, and was not uploaded.
+    /// The hint for a path that exists on this machine, but was excluded from the upload.
     fn excluded_path_hint(&self, path: &Path) -> Option<Hint> {
         let upload = self.upload?;
         let workdir = self.spec.workdir.as_ref().map_or("", |workdir| workdir.as_str());
@@ -222,8 +223,8 @@ fn path_in_code(path: &str) -> Option<PathBuf> {
     };
     let mut normalized = PathBuf::new();
     for part in relative_path.split('/').filter(|part| !matches!(*part, "" | ".")) {
-        let has_removed_parent = part == ".." && !normalized.ends_with("..") && normalized.pop();
-        if !has_removed_parent {
+        let cancels_previous_part = part == ".." && !normalized.ends_with("..") && normalized.pop();
+        if !cancels_previous_part {
             normalized.push(part);
         }
     }
@@ -272,7 +273,7 @@ mod tests {
     #[test]
     fn common_beginner_errors_get_a_fix() {
         let missing_module_error = "ModuleNotFoundError: No module named 'six'";
-        for (yaml, stderr, part) in [
+        for (yaml, stderr, expected_text) in [
             ("", missing_module_error, "--code . --python requirements.txt"),
             ("code: .\npython: r.txt", missing_module_error, "add its package"),
             ("", "ModuleNotFoundError: No module named 'yardwork'", "0.7.0"),
@@ -284,7 +285,7 @@ mod tests {
             ("", "    if self.quitting: raise BdbQuit\n  ^^^\nbdb.BdbQuit\n", "--pty"),
             ("code: .", "cat: data/a.csv: No such file or directory", "--dry-run"),
         ] {
-            assert!(suggested_fix(yaml, None, stderr).contains(part), "{stderr}");
+            assert!(suggested_fix(yaml, None, stderr).contains(expected_text), "{stderr}");
         }
         for stderr in ["ValueError: bad", "cat: /data/a.csv: No such file or directory"] {
             assert_eq!(suggested_fix("code: .", None, stderr), "", "{stderr}");
@@ -301,7 +302,7 @@ mod tests {
         let exclusion = |path: &str| Excluded { path: path.into(), ..Excluded::default() };
         let excluded = vec![exclusion("data/"), exclusion("src/lib/env/")];
         let upload = UploadRecord { root: root.path().into(), excluded };
-        for (yaml, stderr, part) in [
+        for (yaml, stderr, expected_text) in [
             ("", "FileNotFoundError: No such file: 'data/my set.csv'", "!/data/my set.csv "),
             ("", "cat: /var/s/1/code/./data/a.csv: No such file or directory", "!/data/a.csv "),
             ("workdir: src", "OSError: ../data/a.csv not found.", "!/data/a.csv "),
@@ -309,7 +310,7 @@ mod tests {
             ("", "ModuleNotFoundError: No module named 'six'", "--python uv.lock"),
         ] {
             let actual_fix = suggested_fix(&format!("code: .\n{yaml}"), Some(&upload), stderr);
-            assert!(actual_fix.contains(part), "{stderr}: {actual_fix}");
+            assert!(actual_fix.contains(expected_text), "{stderr}: {actual_fix}");
         }
         assert_eq!(suggested_fix("code: .", Some(&upload), "cat: data/typo.csv: No such file"), "");
     }

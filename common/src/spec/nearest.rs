@@ -3,7 +3,8 @@
 /// Longer words get no suggestion, which limits the time to compute edit distances.
 const WORD_BYTES_MAX: usize = 64;
 
-/// Terms of other systems, each with Trainyard's term.
+/// Terms of other systems, each with the Trainyard term to suggest for it. A term may occur twice,
+/// for different sets of candidates.
 const ALIASES: [(&str, &str); 38] = [
     ("oom", "out_of_memory"),
     ("timeout", "timed_out"),
@@ -52,13 +53,13 @@ pub fn nearest<'a>(word: &str, candidates: impl Iterator<Item = &'a str>) -> Opt
         return None;
     }
     let word = normalize(word);
-    let is_alias = |candidate: &str| {
-        ALIASES.iter().any(|(alias, term)| *term == candidate && normalize(alias) == word)
+    let is_synonym = |candidate: &str| {
+        ALIASES.iter().any(|(synonym, term)| *term == candidate && normalize(synonym) == word)
     };
     let distance_max = (word.len() / 3).clamp(1, 3);
     let mut best_match: Option<(usize, &str)> = None;
     for candidate in candidates {
-        if is_alias(candidate) {
+        if is_synonym(candidate) {
             return Some(candidate);
         }
         let normalized_candidate = normalize(candidate);
@@ -115,6 +116,7 @@ mod tests {
             ("walltime", Some("time_limit")),
             ("mem", Some("memory")),
             ("gpu", Some("gpus")),
+            // A misspelled synonym gets no suggestion.
             ("enviroment", None),
             ("xyz", None),
             ("", None),

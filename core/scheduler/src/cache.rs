@@ -88,6 +88,7 @@ impl Cache {
             let old_job = old_view.jobs.get(job_id);
             let new_job = view.jobs.get(job_id);
             self.job_classes.update(job_id, old_job, new_job);
+            // A new revision means that the job was changed, which can affect all of its attempts.
             if let Some((old_job, new_job)) = old_job.zip(new_job)
                 && old_job.revision != new_job.revision
             {

@@ -70,7 +70,8 @@ impl State {
         }
     }
 
-    /// Stops a range of tasks of one chain: the running task, and those that have not started.
+    /// Stops a range of tasks of one chain. The current task is stopped if it is in the range.
+    /// Otherwise the tasks that wait behind it are recalled, unless the cause is a requeue.
     fn stop_tasks_in_chain(
         &mut self,
         context: &mut Context,
@@ -81,7 +82,7 @@ impl State {
         // An earlier task range of the same request may have ended the allocation.
         let Some(allocation) = self.allocations.get_mut(id) else { return };
         let current_task = allocation.remaining_chain().tasks().next().map(|(index, _)| index);
-        // Mutant: the attempt ends, but its task is retried.
+        // The simulator's deliberate bug `cancel_lost` retries a cancelled task.
         let cause = match cause {
             ExitCause::Cancelled if mutant!("cancel_lost") => ExitCause::Requeued,
             cause => cause,
@@ -104,9 +105,10 @@ impl State {
         if allocation.state == AttemptState::Stopping {
             if cause == ExitCause::Cancelled && allocation.stop_cause.replace(cause) != Some(cause)
             {
-                // Since the feature level `POOL_VOLUMES`, nodes are notified when a stopping
-                // attempt is cancelled, and then spend less time saving its results.
-                if self.feature_level >= feature::POOL_VOLUMES {
+                // From this feature level on, nodes are notified when a stopping attempt is
+                // cancelled, and then spend less time saving its results.
+                let notifies_nodes_of_cancel = self.feature_level >= feature::POOL_VOLUMES;
+                if notifies_nodes_of_cancel {
                     self.bump_generations(context, id);
                 }
             }
@@ -173,11 +175,12 @@ impl State {
         if matches!(cause.fault(), Fault::None | Fault::User | Fault::Request) {
             self.record_work_done(context, allocation_id);
         }
-        // If the tasks failed on a path that may exist on other nodes: when to retry them there.
+        // A *relocation* retries tasks on another node, because their own node lacked a path.
+        // `None` means that the ordinary retry rules apply.
         let relocation_timing =
             self.handle_missing_path(context, job_id, tasks, allocation_id, cause);
         let mut next_task = tasks.first;
-        let level = self.feature_level;
+        let feature_level = self.feature_level;
         let allocation = self.allocations.get(allocation_id);
         let runtime_ms =
             allocation.map_or(0, |allocation| allocation.current_task_runtime_ms(context.now_ms));
@@ -186,13 +189,12 @@ impl State {
         {
             next_task = subrange.end();
             let retry_counts = reset_after_long_run(
-                level,
+                feature_level,
                 &self.jobs[job_id].compiled.retry,
                 status.retry_counts,
                 runtime_ms,
             );
-            // `relocations` counts consecutive retries after a missing path, which are limited. Any
-            // other outcome resets that count.
+            // Only consecutive relocations are limited, so any other outcome resets their count.
             let counts_without_relocations = RetryCounts { relocation_count: None, ..retry_counts };
             let verdict = match relocation_timing
                 .and_then(|timing| relocation_verdict(timing, retry_counts))
@@ -210,7 +212,7 @@ impl State {
                     RetryVerdict::Retry { delay_ms: 0, counts: counts_without_relocations }
                 }
                 None => decide(
-                    level,
+                    feature_level,
                     cause,
                     &self.jobs[job_id].compiled.retry,
                     counts_without_relocations,
@@ -298,8 +300,8 @@ impl State {
                 id,
             );
         }
-        // If the attempt was neither stopped nor has an exit, the remaining tasks are those that
-        // their nodes returned after a recall, which proves that they never started.
+        // Without a stop or an exit, the allocation ended because its nodes returned the remaining
+        // tasks after a recall. That proves that those tasks never started.
         let never_started = !counts_as_started;
         self.return_unstarted_tasks(context, id, &unstarted_tasks, never_started);
         self.remove_allocation(context, id);
@@ -319,8 +321,8 @@ impl State {
         if let Some(wait) = allocation.checkpoint_wait() {
             self.timers.cancel(wait.expires_at_ms, Timer::Checkpoint(id));
         }
-        if let Some(since_ms) = allocation.chain_front_since_ms {
-            self.timers.cancel(since_ms + CHAIN_DURATION_MS, Timer::SlowChainTask(id));
+        if let Some(current_task_since_ms) = allocation.chain_front_since_ms {
+            self.timers.cancel(current_task_since_ms + CHAIN_DURATION_MS, Timer::SlowChainTask(id));
         }
         for assignment in &allocation.assignments {
             self.release_assignment(context, id, &allocation, assignment);
@@ -350,8 +352,8 @@ impl State {
         let Some(node) = self.nodes.get_mut(assignment.node) else { return };
         node.allocations.remove(&id);
         let assignment_id = Allocation::assignment_id(id, assignment);
-        // Only a reaped assignment is freed. `mutant!` is false outside the simulator's deliberate
-        // bugs.
+        // Only a reaped assignment is freed. `mutant!` is always false, unless the simulator has
+        // enabled that deliberate bug.
         let is_freed = match assignment.state {
             AssignmentState::Exited => mutant!("freed_before_reaped"),
             AssignmentState::Gone => mutant!("doubt_forgotten"),
@@ -467,10 +469,10 @@ impl State {
         node: NodeId,
         new_state: AssignmentState,
     ) {
-        let saves_results = self.saves_results_before_end(&self.allocations[id]);
-        let still_needs_node = self.feature_level < feature::RESULTS
-            || !self.allocations[id].is_done_with_node(node, saves_results);
-        if still_needs_node {
+        let must_save_results = self.saves_results_before_end(&self.allocations[id]);
+        let attempt_needs_node = self.feature_level < feature::RESULTS
+            || !self.allocations[id].is_done_with_node(node, must_save_results);
+        if attempt_needs_node {
             self.blame_node(context, id, node, ExitCause::NodeLost);
         }
         if new_state == AssignmentState::Reaped {
@@ -486,7 +488,7 @@ impl State {
         let has_unsaved_results = |assignment: &Assignment| {
             assignment.node == node && assignment.state != AssignmentState::Reaped
         };
-        if saves_results && assignments.iter().any(has_unsaved_results) {
+        if must_save_results && assignments.iter().any(has_unsaved_results) {
             // The results on this node are lost, so discard all successful exits of the gang: the
             // attempt must not count as succeeded.
             for assignment in assignments.iter_mut() {
@@ -514,7 +516,7 @@ impl State {
                 &QuotaUsage { amounts, gpu_parts, ..QuotaUsage::default() },
             );
         }
-        if still_needs_node {
+        if attempt_needs_node {
             context.events.push(Event::AssignmentsLost { allocation: id, node });
             self.begin_stop(context, id, ExitCause::NodeLost);
         }

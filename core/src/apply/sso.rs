@@ -15,7 +15,10 @@ use crate::limits::SUBJECT_BYTES_MAX;
 use crate::portal::{RoleSource, SignIn, SsoIdentity, split_subject};
 use crate::state::{Principal, State};
 use crate::{detail, feature};
-use yard_common::id::PrincipalId;
+use yard_common::id::{FeatureLevel, PrincipalId};
+
+/// The feature level that introduced links by subject, along with unrelated features.
+const LINKS_BY_SUBJECT_LEVEL: FeatureLevel = feature::BUDGETS;
 
 impl State {
     /// The issuer of the connected portal's identity provider, without a trailing slash.
@@ -37,14 +40,14 @@ impl State {
     }
 
     /// The user who is linked to an account. An exact match takes precedence. From the feature
-    /// level `BUDGETS` on, the issuers may also differ in a trailing slash.
+    /// level `LINKS_BY_SUBJECT_LEVEL` on, the issuers may also differ in a trailing slash.
     #[must_use]
     pub fn user_of_subject(&self, subject: &str) -> Option<PrincipalId> {
         let linked_users =
             || self.principals.iter().filter_map(|(id, user)| Some((id, user.sso_subject()?)));
         let exact_match = linked_users().find(|(_, linked_subject)| *linked_subject == subject);
         let best_match = exact_match.or_else(|| {
-            let ignores_trailing_slash = self.feature_level >= feature::BUDGETS;
+            let ignores_trailing_slash = self.feature_level >= LINKS_BY_SUBJECT_LEVEL;
             let normalized_subject = split_subject(subject);
             linked_users().find(|(_, linked_subject)| {
                 ignores_trailing_slash && split_subject(linked_subject) == normalized_subject
@@ -53,9 +56,9 @@ impl State {
         best_match.map(|(id, _)| id)
     }
 
-    /// Rejects a sign-in that matches an existing user by name only. Below the feature level
-    /// `BUDGETS`, which also introduced links by subject, `State::apply` accepts some of those
-    /// sign-ins. So a coordinator must run this check before it proposes a sign-in.
+    /// Rejects a sign-in that matches an existing user by name only. Below
+    /// `LINKS_BY_SUBJECT_LEVEL`, `State::apply` accepts some of those sign-ins. So a coordinator
+    /// must run this check before it proposes a sign-in.
     ///
     /// # Errors
     /// If the name is taken, the subject is not linked, and the sign-in has no link token.
@@ -82,6 +85,7 @@ impl State {
             return Err(Rejection::invalid("grants", detail::sso_cluster_admin()));
         }
         if let Some(link_token) = link_token {
+            // The scope is checked below, where its fields are needed.
             let accepts_any_scope = |_: &TokenScope| true;
             let scope = self.check_token(
                 context,
@@ -98,7 +102,7 @@ impl State {
             context.emit_changed(Object::User(user));
             return Ok(reply);
         }
-        if self.feature_level >= feature::BUDGETS {
+        if self.feature_level >= LINKS_BY_SUBJECT_LEVEL {
             self.check_sign_in_name(sign_in)?;
         }
         let linked_user = self.user_of_subject(subject);
@@ -111,9 +115,9 @@ impl State {
             self.principals[id].sso = Some(sso_identity(subject, RoleSource::Groups));
             return Ok(Reply::LoggedIn(id));
         };
-        // A user who matches by name only is accepted if an admin enabled single sign-on for them
-        // without a subject. That happens only below `BUDGETS`, where the log can contain such
-        // sign-ins.
+        // Below `LINKS_BY_SUBJECT_LEVEL`, the log can contain sign-ins that match a user by name
+        // only. Those are accepted if an admin has enabled single sign-on for the user without
+        // naming a subject.
         let sso = self.principals[id].sso.as_ref();
         let Some(sso) = sso.filter(|sso| linked_user.is_some() || sso.subject.is_none()) else {
             return Err(Rejection::WrongState(Object::User(id), detail::sso_not_linked(name)));

@@ -1,8 +1,8 @@
 //! An index of retained entries, such as finished jobs, by owner. It makes their eviction fair.
 //! Each entry has a *weight*, such as its size in bytes.
 //!
-//! **Invariant.** The owner with the greatest total weight loses its oldest entry first. So an
-//! owner cannot evict the entries of a lighter owner, however many entries it creates.
+//! **Invariant.** Eviction takes the oldest entry of the owner with the greatest total weight. So
+//! an owner that creates many entries evicts its own, and not those of lighter owners.
 
 use crate::table::OrderedMap;
 use minicbor::{Decode, Encode};

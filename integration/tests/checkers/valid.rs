@@ -1,4 +1,5 @@
-//! Histories of a correct cluster must pass the checkers.
+//! Histories of a correct cluster must pass both checkers: the replay of the log (`replay`), and
+//! the linearizability check of each job and GPU (`objects`).
 
 use super::reference::generate_trace;
 use yard_integration::linearizability::SearchLimits;
@@ -12,11 +13,12 @@ const REQUIREMENTS: HistoryRequirements =
 fn valid_histories_pass_both_checkers() {
     let mut job_count = 0;
     let mut gpu_count = 0;
-    let mut unknown_call_count = 0;
+    let mut unknown_outcome_count = 0;
     let mut retry_count = 0;
     for seed in 0..300 {
         let are_jobs_schedulable = seed % 2 == 0;
-        let trace = generate_trace(seed, 400, are_jobs_schedulable);
+        let step_count = 400;
+        let trace = generate_trace(seed, step_count, are_jobs_schedulable);
         replay::check(&trace.history, &trace.log, REQUIREMENTS)
             .unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         let counts = objects::check(
@@ -28,14 +30,14 @@ fn valid_histories_pass_both_checkers() {
         let counts = counts.unwrap_or_else(|failure| panic!("seed {seed}: {failure}"));
         job_count += counts.job_count;
         gpu_count += counts.gpu_count;
-        unknown_call_count += trace.history.unknown_count();
+        unknown_outcome_count += trace.history.unknown_count();
         retry_count += count_retries(&trace.history);
     }
     // The test would prove nothing if the generator avoided the hard cases.
     assert!(job_count > 3_000 && gpu_count > 200, "{job_count} jobs, {gpu_count} GPUs");
     assert!(
-        unknown_call_count > 500 && retry_count > 1_000,
-        "{unknown_call_count} unknown, {retry_count} repeated"
+        unknown_outcome_count > 500 && retry_count > 1_000,
+        "{unknown_outcome_count} unknown, {retry_count} repeated"
     );
 }
 

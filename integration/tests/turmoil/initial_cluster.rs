@@ -20,7 +20,7 @@ use yard_coordinator::storage::{self, Peer};
 use yard_core::command::{AccessCommand, Actor, ClusterCommand, Command, NodeCommand, TokenScope};
 use yard_runtime::identity::{Authority, Identity, KeyRequest, Principal};
 
-/// The number of coordinators. Their ids start at 1.
+/// The number of coordinators, which are the *members* of the Raft group. Their ids start at 1.
 pub(crate) const MEMBER_COUNT: u64 = 3;
 /// The number of nodes. Their ids start at 0.
 pub(crate) const NODE_COUNT: u32 = 2;
@@ -47,6 +47,7 @@ pub(crate) fn coordinator_address(member: u64) -> String {
 
 /// The identities and disks with which a run starts.
 pub(crate) struct InitialCluster {
+    /// The parent of the coordinators' data directories.
     root: TempDir,
     pub(crate) admin: Identity,
     /// The agents' identities, indexed by node id.
@@ -120,13 +121,18 @@ pub(crate) const DISK_OPTIONS: proposer::DiskOptions =
 /// Writes the first log entries, which initialize the cluster and join the nodes.
 async fn write_initial_log(cluster: ClusterId, disk: MemoryDisk, seed: u64) {
     let member = MemberId(1);
-    let identity = storage::Identity { cluster, incarnation: Incarnation(1), member };
+    let storage_identity = storage::Identity { cluster, incarnation: Incarnation(1), member };
     let round_trip_ms = proposer::DEFAULT_ROUND_TRIP_MS;
     let build = yard_coordinator::Build::CURRENT;
     let directory = "data".into();
     let disk_options = DISK_OPTIONS;
-    let options =
-        proposer::Options { identity, directory, disk: disk_options, round_trip_ms, build };
+    let options = proposer::Options {
+        identity: storage_identity,
+        directory,
+        disk: disk_options,
+        round_trip_ms,
+        build,
+    };
     let env = Arc::new(TestEnv::new(disk, seed, START_WALL_MS));
     let service = proposer::Service::start(options, env, Arc::new(NoPeers)).await.unwrap();
     let handle = service.handle();

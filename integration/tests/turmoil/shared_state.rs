@@ -13,7 +13,9 @@ use yard_integration::objects::{GpuObservation, GpuStep};
 /// A handle to the shared state. Clones refer to the same state.
 #[derive(Clone, Default)]
 pub(crate) struct SharedState {
+    /// Records the clients' calls, for the checkers.
     pub(crate) recorder: Recorder,
+    /// All network messages, in order.
     pub(crate) trace: Trace,
     inner: Arc<Mutex<Inner>>,
 }
@@ -63,8 +65,8 @@ impl SharedState {
         self.lock().coordinators_allowed_to_exit.contains(&member)
     }
 
-    /// Unregisters a coordinator that is about to be killed, and defers the closing of its
-    /// connections.
+    /// Unregisters a coordinator that is about to be killed. Its connections stay open until the
+    /// kill is complete, and are then closed in a deterministic order.
     pub(crate) fn unregister_before_kill(&self, member: u64) {
         let mut inner = self.lock();
         inner.coordinators_allowed_to_exit.remove(&member);
@@ -116,8 +118,8 @@ impl SharedState {
 
     /// Records that an agent has allocated or released a GPU.
     pub(crate) fn record_gpu_event(&self, gpu: Gpu, step: GpuStep, at_ms: u64) {
-        // The checker treats an observation as an operation with a start and an end, so it gets two
-        // consecutive moments.
+        // The checker treats an observation as an operation with a start and an end. So the
+        // observation gets two consecutive positions (*moments*) in the history.
         let start = self.recorder.allocate_moment(at_ms);
         let end = self.recorder.allocate_moment(at_ms);
         let observation = GpuObservation {
@@ -153,7 +155,8 @@ impl SharedState {
         self.lock().violation.clone()
     }
 
-    /// The applied entries, as records for the model.
+    /// The applied entries, converted for the checker that replays the log on a model of the
+    /// cluster.
     pub(crate) fn model_records(&self) -> Vec<LogRecord> {
         let mut converter = LogConverter::default();
         for (index, entry) in &self.lock().log {

@@ -20,6 +20,7 @@ const MACHINES_SHOWN_MAX: usize = 100;
 const HOUR_MS: f64 = 3.6e6;
 /// A size chart starts this long before the first VM, so that its curve rises from zero.
 const CHART_START_MARGIN_MS: u64 = 10_000;
+/// What may happen to running jobs when a pool shrinks, as the form's values and labels.
 const RUNNING_JOBS_OPTIONS: [(&str, &str); 3] =
     [("requeue", "Requeue them"), ("wait", "Let them finish"), ("terminate", "Cancel them")];
 
@@ -84,19 +85,19 @@ pub(super) async fn detail_page(viewer: Viewer, Path(name): Path<String>) -> Res
 fn resize_button(viewer: &Viewer, pool: &v1::Pool) -> Markup {
     let settings = pool.managed.as_ref().and_then(|managed| managed.settings.as_ref());
     let Some(settings) = settings.filter(|_| viewer.is_operator()) else { return html! {} };
-    let policy =
+    let selected =
         settings.running().as_str_name().trim_start_matches("RUNNING_JOBS_").to_lowercase();
     let fields = html! {
         (html::input("Minimum VMs", "min", &settings.min.to_string(), ""))
         (html::input("Maximum VMs", "max", &settings.max.to_string(), ""))
-        (html::select("Jobs on VMs above the maximum", "running", &policy, &RUNNING_JOBS_OPTIONS))
+        (html::select("Jobs on VMs above the maximum", "running", &selected, &RUNNING_JOBS_OPTIONS))
     };
-    let effect = "The pool scales with demand between these limits.";
+    let effect_description = "The pool scales with demand between these limits.";
     html::action_button(
         &format!("pools/{}", encode_segment(&pool.name)),
         &format!("pool {}", pool.name),
         "Resize",
-        effect,
+        effect_description,
         fields,
     )
 }
@@ -119,13 +120,14 @@ fn render_summary(pool: &v1::Pool, machines: &Rows<v1::Machine>) -> Markup {
     let has_price = managed.hourly_micros > 0 || machine_time.cost_micros > 0;
     let format_cost = |micros| if has_price { text::cost(micros) } else { text::NONE.into() };
     let unpriced_note = if machine_time.unpriced_ms > 0 { "; some have no price" } else { "" };
-    let hours = format!("{:.1} VM-hours{unpriced_note}", machine_time.total_ms as f64 / HOUR_MS);
+    let vm_hours_text =
+        format!("{:.1} VM-hours{unpriced_note}", machine_time.total_ms as f64 / HOUR_MS);
     let pool_machines: Vec<_> =
         machines.rows.iter().filter(|machine| machine.pool == pool.name).collect();
-    let size_series = |label: &str, start_wall_ms_of| {
+    let size_series = |label: &str, counted_from| {
         Series::new(
             label.into(),
-            size_over_time(&pool_machines, start_wall_ms_of, machines.now.wall_ms),
+            size_over_time(&pool_machines, counted_from, machines.now.wall_ms),
         )
     };
     let chart = Chart {
@@ -149,7 +151,7 @@ fn render_summary(pool: &v1::Pool, machines: &Rows<v1::Machine>) -> Markup {
             (stat_card("VMs", machine_count, managed_pool::describe_size(&settings)))
             (stat_card("Pending VMs", pending_count, managed_pool::describe_machines(managed)))
             (stat_card("Cost per hour", format_cost(managed.hourly_micros), nodes_link))
-            (stat_card("Total cost", format_cost(machine_time.cost_micros), hours))
+            (stat_card("Total cost", format_cost(machine_time.cost_micros), vm_hours_text))
         }
         (chart)
         @if !managed.errors.is_empty() { (card("Recent errors", errors)) }
@@ -157,11 +159,12 @@ fn render_summary(pool: &v1::Pool, machines: &Rows<v1::Machine>) -> Markup {
 }
 
 /// The number of VMs after each change in the last day, keyed by the time of the change in seconds
-/// since 1970. A VM is counted from the time that `start_wall_ms_of` returns until its deletion.
-/// The chart covers one day because the cluster keeps the record of a deleted VM only that long.
+/// since 1970. `counted_from` returns the wall-clock time from which a VM counts, until its
+/// deletion. The chart covers one day because the cluster keeps the record of a deleted VM only
+/// that long.
 fn size_over_time(
     machines: &[&v1::Machine],
-    start_wall_ms_of: fn(&v1::Machine) -> Option<u64>,
+    counted_from: fn(&v1::Machine) -> Option<u64>,
     now_wall_ms: u64,
 ) -> BTreeMap<u64, f64> {
     let first_order_wall_ms =
@@ -173,7 +176,7 @@ fn size_over_time(
         (to_chart_second(now_wall_ms), 0.0),
     ]);
     for machine in machines {
-        let Some(start_wall_ms) = start_wall_ms_of(machine) else { continue };
+        let Some(start_wall_ms) = counted_from(machine) else { continue };
         *change_by_second.entry(to_chart_second(start_wall_ms)).or_default() += 1.0;
         if let Some(deleted_wall_ms) = machine.deleted_wall_ms {
             *change_by_second.entry(to_chart_second(deleted_wall_ms)).or_default() -= 1.0;

@@ -80,8 +80,8 @@ impl GangLayout {
         }
     }
 
-    /// Replaces a detail's `packed_gang`, the encoded list of its nodes, with the same list in
-    /// `gang`, for an older agent.
+    /// Converts a detail for an older agent, which reads the gang's nodes from the field `gang`
+    /// instead of `packed_gang`.
     #[must_use]
     pub fn with_unpacked_gang(&self, detail: Detail) -> Detail {
         Detail { gang: self.nodes.clone(), packed_gang: Bytes::new(), ..detail }
@@ -106,7 +106,7 @@ pub fn build_detail(
     let assignment = &allocation.assignments[node_rank];
     let owner = state.principals.get(job.owner);
     let or_empty = |name: Option<&str>| name.unwrap_or_default().to_string();
-    let gang_template = launch::Gang {
+    let gang_without_nodes = launch::Gang {
         network: Some(&layout.network),
         allocation: id.allocation,
         shared_directory: layout.shared_directory.as_deref(),
@@ -114,16 +114,16 @@ pub fn build_detail(
             && can_run_preflight(&layout.nodes),
         ..launch::Gang::new(&[], node_rank, assignment.amounts)
     };
-    let adapt_to_node = |volume| launch::resolve_mount_on_node(state, volume, node);
+    let resolve_on_node = |volume| launch::resolve_mount_on_node(state, volume, node);
     let find_volume =
-        |name: &str| launch::workspace_volume(state, job.workspace, name).map(adapt_to_node);
+        |name: &str| launch::workspace_volume(state, job.workspace, name).map(resolve_on_node);
     let sources = DataSources { code: job.compiled.code.as_deref(), find_volume: &find_volume };
     let pool = state.nodes.get(node).map(|node| node.pool);
     let pool_volumes = pool
         .map(|pool| launch::pool_volumes(state, pool, job.workspace))
         .into_iter()
         .flatten()
-        .map(|(workspace, volume)| (workspace, adapt_to_node(volume)));
+        .map(|(workspace, volume)| (workspace, resolve_on_node(volume)));
     Some(Detail {
         allocation_id: id.allocation.0,
         group: id.group_index.into(),
@@ -140,7 +140,7 @@ pub fn build_detail(
         launch: compile_launch_spec(
             parsed_spec,
             &layout.nodes,
-            gang_template,
+            gang_without_nodes,
             &sources,
             job,
             pool_volumes.collect(),
@@ -173,8 +173,8 @@ fn previous_attempt_exited_nonzero(job: &Job, chain: &Chain) -> bool {
     let first_range_and_status =
         chain.0.first().and_then(|link| job.tasks.within(link.tasks).next());
     let cause = first_range_and_status.and_then(|(_, status)| status.cause);
-    // A failed preflight check has a different exit cause, so the attempt after it runs without the
-    // check. That lets a job that needs no network succeed.
+    // A failed preflight check has an exit cause other than `Exited`, so the next attempt skips the
+    // check. Otherwise the check would keep failing a job that needs no network.
     cause.is_some_and(|cause| matches!(cause, ExitCause::Exited(code) if code != 0))
 }
 
@@ -184,12 +184,12 @@ fn can_run_preflight(gang: &[GangNode]) -> bool {
     gang.len() > 1 && gang.iter().all(|node| node.peer_port > 0)
 }
 
-/// Compiles the launch spec for one node of the gang. `gang_template` has everything but the nodes.
-/// Returns `None` on failure; the agent then compiles the job's spec itself, and reports the error.
+/// Compiles the launch spec for one node of the gang. Returns `None` on failure; the agent then
+/// compiles the job's spec itself, and reports the error.
 fn compile_launch_spec(
     parsed_spec: &ParsedSpec,
     gang_nodes: &[GangNode],
-    gang_template: launch::Gang<'_>,
+    gang_without_nodes: launch::Gang<'_>,
     sources: &DataSources<'_>,
     job: &Job,
     pool_volumes: Vec<(WorkspaceId, MountSpec)>,
@@ -200,7 +200,7 @@ fn compile_launch_spec(
         rank_count: node.ranks,
     });
     let nodes: Vec<launch::GangNode<'_>> = nodes.collect();
-    let gang = launch::Gang { nodes: &nodes, ..gang_template };
+    let gang = launch::Gang { nodes: &nodes, ..gang_without_nodes };
     let launch =
         parsed_spec.spec.as_ref().and_then(|spec| launch::compile(spec, &gang, sources).ok());
     launch.map(|launch| LaunchSpec {
@@ -209,8 +209,8 @@ fn compile_launch_spec(
     })
 }
 
-/// Adds the pinned image digests to a launch spec. If the job has no registry credentials, selects
-/// the cluster's credentials for that registry, if it has any.
+/// Adds the pinned image digests to a launch spec. If the job has no credentials for the image's
+/// registry, selects the cluster's credentials for it, if there are any.
 fn with_image_pins_and_credentials(
     mut launch: LaunchSpec,
     state: &State,
@@ -254,7 +254,8 @@ fn choose_network(state: &State, nodes: &[NodeId], spec: Option<&JobSpec>) -> Ne
     Network::choose(&endpoints, requested_interface.map(|name| name.as_str()))
 }
 
-/// Returns the shared directory of a gang's nodes, if they all report the same one.
+/// The directory that a gang's nodes share; `None` unless all of them report the same shared
+/// directory.
 fn shared_directory<'a>(state: &'a State, assignments: &[Assignment]) -> Option<&'a str> {
     let directory_of = |assignment: &Assignment| {
         let inventory = &state.nodes.get(assignment.node)?.inventory;

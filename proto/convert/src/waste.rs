@@ -54,7 +54,7 @@ pub fn failed_orders_to_proto(failures: &GangFailures, now_ms: u64) -> v1::Faile
         reason: reason.into(),
         error,
         failed_machines: failures.failed_machines,
-        // How often its healthy machines were released because the others did not become ready.
+        // How often the gang's ready machines were released because the rest did not become ready.
         releases: failures.release_count,
         cost_micros: failures.cost_micros,
         pauses: failures.pause_count,

@@ -28,7 +28,7 @@ use yard_proto::v1::CheckPoolResponse;
 use yard_service::{self as service, ActiveWork, Service, ServiceError};
 use zeroize::Zeroizing;
 
-/// Runs the provider service until SIGTERM or SIGINT. Its machines keep running.
+/// Runs the provider service until SIGTERM or SIGINT. The VMs keep running after the service exits.
 ///
 /// # Errors
 /// If the driver's prerequisites are missing, or the cluster refuses this instance.
@@ -51,7 +51,7 @@ pub async fn run(
     let hello = ProviderHello { instance }.to_payload().map_err(payload_error)?;
     let call_timeout = Duration::from_millis(config.call_timeout_ms);
     let delete_errors = DeleteErrors::default();
-    let caller = Arc::new(DriverCaller {
+    let executor = Arc::new(DriverCaller {
         driver,
         first_boot: config.first_boot,
         call_timeout,
@@ -59,36 +59,37 @@ pub async fn run(
     });
     let reconciler = Reconciler::new(driver_settings.polling_settings());
     let list_requested = Notify::new();
-    let (session_tx, session_rx) = watch::channel(None);
+    let (work_tx, work_rx) = watch::channel(None);
     tokio::select! {
-        result = service.run(hello, &session_tx) => result,
-        result = reconcile(reconciler, caller.clone(), session_rx, &list_requested) => result,
-        () = answer_queries(&service, &caller, &list_requested) => Ok(()),
+        result = service.run(hello, &work_tx) => result,
+        result = reconcile(reconciler, executor.clone(), work_rx, &list_requested) => result,
+        () = answer_queries(&service, &executor, &list_requested) => Ok(()),
     }
 }
 
 /// Answers the leader's queries: for the list of VMs, and for `yard pool check`.
-async fn answer_queries(service: &Service, caller: &Arc<DriverCaller>, list_requested: &Notify) {
+async fn answer_queries(service: &Service, executor: &Arc<DriverCaller>, list_requested: &Notify) {
     let mut queries = service.subscribe_to_queries();
     loop {
         // A lagging receiver misses queries. That needs no handling here: the leader reports an
         // unanswered query to its client.
         let Ok(query) = queries.recv().await else { continue };
-        let caller = caller.clone();
+        let executor = executor.clone();
         if let Ok(VmQuery { cluster }) = VmQuery::from_payload(&query.payload) {
             // Make the reconciler list the VMs too, so that the state's record of unknown VMs does
             // not lag behind this answer.
             list_requested.notify_one();
             tokio::spawn(async move {
-                query.answer(vm_list::list(&caller, cluster).await.encode_to_vec().into());
+                query.answer(vm_list::list(&executor, cluster).await.encode_to_vec().into());
             });
             continue;
         }
-        let Ok(pool) = PoolCheck::from_payload(&query.payload) else { continue };
-        let driver = caller.driver.clone();
+        let Ok(pool_check) = PoolCheck::from_payload(&query.payload) else { continue };
+        let driver = executor.driver.clone();
         tokio::spawn(async move {
             let mut report = CheckReport::default();
-            if timeout(QUERY_TIMEOUT, check::run(&*driver, &pool, &mut report)).await.is_err() {
+            if timeout(QUERY_TIMEOUT, check::run(&*driver, &pool_check, &mut report)).await.is_err()
+            {
                 report.add_failure(
                     "timeout",
                     "the cloud responds too slowly, so the remaining checks did not run",
@@ -104,53 +105,53 @@ fn payload_error(error: PayloadError) -> ServiceError {
     ServiceError::Failed(error.to_string())
 }
 
-/// Runs the reconciler: passes it the work that the leader sends, makes the calls that it chooses,
-/// and reports its observations. `session_rx` has the current session with the leader and its
-/// latest work, but only while this process is the provider's active instance.
+/// Runs the reconciler: passes it the *work* (the list of intents) that the leader sends, makes the
+/// calls that it chooses, and reports its observations. `work_rx` has the latest work and the
+/// stream to the leader, but only while this process is the provider's active instance.
 async fn reconcile(
     mut reconciler: Reconciler,
-    caller: Arc<DriverCaller>,
-    mut session_rx: watch::Receiver<Option<ActiveWork>>,
+    executor: Arc<DriverCaller>,
+    mut work_rx: watch::Receiver<Option<ActiveWork>>,
     list_requested: &Notify,
 ) -> Result<(), ServiceError> {
     let started_at = Instant::now();
     let now_ms = || u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
     let mut running_calls = JoinSet::new();
-    let mut session = None::<ActiveWork>;
+    let mut active_work = None::<ActiveWork>;
     loop {
         // Pass changes to the reconciler before its next step, so that no call starts for work that
         // has been replaced or withdrawn.
-        if session_rx.has_changed().unwrap_or(false) {
-            let latest_session = session_rx.borrow_and_update().clone();
-            let is_same_session = match (&session, &latest_session) {
+        if work_rx.has_changed().unwrap_or(false) {
+            let latest_work = work_rx.borrow_and_update().clone();
+            let is_same_stream = match (&active_work, &latest_work) {
                 (Some(previous), Some(latest)) => previous.is_same_stream(latest),
                 _ => false,
             };
-            if !is_same_session {
+            if !is_same_stream {
                 reconciler.disconnect();
             }
-            if let Some(latest) = &latest_session {
+            if let Some(latest) = &latest_work {
                 let work = ProviderWork::from_payload(&latest.work).map_err(payload_error)?;
                 reconciler.set_intents(work, now_ms());
             }
-            session = latest_session;
+            active_work = latest_work;
         }
         let step = reconciler.step(now_ms());
-        if let Some(session) = &session {
+        if let Some(active_work) = &active_work {
             for batch in step.observations.chunks(OBSERVATIONS_MAX) {
                 batch.iter().for_each(log_observation);
-                session.report(batch.to_vec().to_payload().map_err(payload_error)?);
+                active_work.report(batch.to_vec().to_payload().map_err(payload_error)?);
             }
         }
         for call in step.calls {
-            let caller = caller.clone();
-            running_calls.spawn(async move { (call.id, caller.call(&call).await) });
+            let executor = executor.clone();
+            running_calls.spawn(async move { (call.id, executor.call(&call).await) });
         }
         let wake_at =
             step.wake_at_ms.map(|wake_at_ms| started_at + Duration::from_millis(wake_at_ms));
         tokio::select! {
-            change_result = session_rx.changed() => match change_result {
-                Ok(()) => session_rx.mark_changed(),
+            change_result = work_rx.changed() => match change_result {
+                Ok(()) => work_rx.mark_changed(),
                 Err(_) => return Ok(()),
             },
             Some(join_result) = running_calls.join_next() => {

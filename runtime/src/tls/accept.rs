@@ -45,8 +45,7 @@ pub struct ListenerLimits {
     pub handshakes_max: usize,
     /// The handshake timeout, in milliseconds.
     pub handshake_timeout_ms: u64,
-    /// The most authenticated connections, in total. Connections without a certificate do not
-    /// count.
+    /// The most connections with a client certificate, in total.
     pub connections_max: usize,
     /// The most connections of one authenticated principal.
     pub per_peer_max: usize,
@@ -190,10 +189,10 @@ where
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     /// Accepts TLS on any stream of connections, such as those of a simulated network.
-    pub fn new(sockets: S, tls: Arc<ServerTls>, limits: ListenerLimits) -> Self {
+    pub fn new(listener: S, tls: Arc<ServerTls>, limits: ListenerLimits) -> Self {
         Incoming {
             tls,
-            sockets,
+            sockets: listener,
             is_listener_closed: false,
             handshakes: JoinSet::new(),
             handshakes_by_age: VecDeque::new(),
@@ -280,7 +279,7 @@ async fn perform_handshake<IO: AsyncRead + AsyncWrite + Unpin>(
         match acquire_permit(&limiter, peer.as_deref(), address.ip(), handshake_timeout).await {
             Ok(permit) => permit,
             Err(limit_error) => {
-                warn!(%address, who = %client_name, full = %limit_error, "connection rejected");
+                warn!(%address, client = %client_name, error = %limit_error, "connection rejected");
                 return None;
             }
         };

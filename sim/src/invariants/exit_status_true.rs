@@ -1,7 +1,8 @@
 //! The reported exit of an attempt matches the ground truth. A success is reported only if the
 //! ranks that decide the job's success, either all or only the first, exited with 0. An exit code,
-//! a signal or an OOM kill is reported only if some rank ended that way. An exit that no shim
-//! recorded may be lost, but is never invented. Part of guarantee P4 (see the parent module).
+//! a signal or an OOM kill is reported only if some rank ended that way. If no shim recorded an
+//! exit status, the cluster may fail to report that status, but must not invent one. Part of
+//! guarantee P4 (see the parent module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::{Execution, GroundTruth};
@@ -9,7 +10,7 @@ use yard_common::ExitCause;
 use yard_core::event::Event;
 use yard_core::job::SuccessRule;
 
-/// Checks the rule above. Needs no data of its own.
+/// Compares the cause of each `AttemptEnded` event with the actual exits of the attempt's ranks.
 #[derive(Debug, Default)]
 pub struct ExitStatusTrue;
 
@@ -38,11 +39,11 @@ impl Invariant for ExitStatusTrue {
                 let is_truthful = match cause {
                     ExitCause::Exited(0) => {
                         let successes: Vec<_> = executions.filter(matches_cause).collect();
-                        let node_count = compiled.running_nodes_min();
+                        let node_count_min = compiled.running_nodes_min();
                         let required_count = if compiled.success_rule == SuccessRule::FirstRank {
                             1
                         } else {
-                            node_count
+                            node_count_min
                         };
                         successes.len() as u32 >= required_count
                     }

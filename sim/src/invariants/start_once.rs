@@ -4,7 +4,7 @@
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
 
-/// Checks the rule above. Needs no data of its own.
+/// Checks, whenever ranks start, that their attempt has not started on that machine before.
 #[derive(Debug, Default)]
 pub struct StartOnce;
 
@@ -19,12 +19,13 @@ impl Invariant for StartOnce {
         truth: &GroundTruth,
     ) -> Result<(), String> {
         let Observation::RanksStarted(execution) = observation else { return Ok(()) };
-        let same_executions = truth.executions_of(execution.job, execution.task).filter(|other| {
-            other.attempt == execution.attempt
-                && other.machine_index == execution.machine_index
-                && other.assignment == execution.assignment
-        });
-        match same_executions.count() {
+        let starts_on_machine =
+            truth.executions_of(execution.job, execution.task).filter(|other| {
+                other.attempt == execution.attempt
+                    && other.machine_index == execution.machine_index
+                    && other.assignment == execution.assignment
+            });
+        match starts_on_machine.count() {
             1 => Ok(()),
             start_count => Err(format!(
                 "{}[{}]#{} started {start_count} times on machine {}",

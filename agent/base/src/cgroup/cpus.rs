@@ -1,7 +1,8 @@
 //! Selects exclusive CPUs for jobs.
 //!
-//! If possible, all of a job's CPUs come from one NUMA node: of the NUMA nodes with enough free
-//! CPUs, the one with the fewest. Whole cores are preferred to single hardware threads.
+//! If possible, all of a job's CPUs come from one NUMA node. Best fit selects it: the NUMA node
+//! with the fewest free CPUs that still suffice. Whole cores are preferred to single hardware
+//! threads.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -8,7 +8,8 @@ use std::path::{Component, Path, PathBuf};
 /// Whether a transfer keeps the original.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TransferMode {
-    /// The original is renamed where possible, and otherwise copied and removed.
+    /// The original is renamed where possible. Otherwise its files and links are copied and then
+    /// removed, and its empty directories remain.
     Move,
     Copy,
 }
@@ -69,8 +70,8 @@ fn transfer_entry(
     Ok(())
 }
 
-/// Makes absolute symlinks below `root` relative if they point into `old_root`, the tree's former
-/// path.
+/// Repairs the symlinks of a tree that was moved from `old_root` to `root`: absolute links into
+/// `old_root` are replaced by relative ones.
 ///
 /// Returns the links that point outside the tree, as paths relative to `root`.
 pub(super) fn retarget_links(root: &Path, old_root: &Path) -> Vec<PathBuf> {
@@ -86,7 +87,7 @@ pub(super) fn retarget_links(root: &Path, old_root: &Path) -> Vec<PathBuf> {
             } else if file_type.is_symlink()
                 && let Ok(target) = fs::read_link(&path)
             {
-                let parent_steps =
+                let leading_parent_components =
                     target.components().take_while(|part| *part == Component::ParentDir);
                 if let Ok(relative_target) = target.strip_prefix(old_root)
                     && !relative_target.as_os_str().is_empty()
@@ -94,7 +95,7 @@ pub(super) fn retarget_links(root: &Path, old_root: &Path) -> Vec<PathBuf> {
                     let _ = fs::remove_file(&path)
                         .and_then(|()| symlink(path_to_root.join(relative_target), &path));
                 } else if target.is_absolute()
-                    || parent_steps.count() > path_to_root.components().count()
+                    || leading_parent_components.count() > path_to_root.components().count()
                 {
                     external_links.extend(path.strip_prefix(root).map(PathBuf::from));
                 }

@@ -5,8 +5,8 @@
 //! The program `yard python-packages` does this as the job's user and in the ranks' sandbox,
 //! because installing a package runs its code.
 //!
-//! - `request` reads the job's package list, through `requirements`, `pyproject` and `conda`.
-//! - `local` fingerprints files that are installed, and `python` selects the interpreter.
+//! - `request` reads the job's package list; `requirements`, `pyproject` and `conda` parse it.
+//! - `local` fingerprints packages that come from local files. `python` selects the interpreter.
 //! - `index` decides where packages come from, so that pip and uv agree.
 //! - `environment` finds or creates the cached environment, and `overlay` holds the job's projects.
 //! - `snapshot` saves an overlay for the next job with the same code.
@@ -106,7 +106,8 @@ struct PackageFailure {
 }
 
 impl PackageFailure {
-    /// Returns a function that converts a write error at `path` into a failure of the node.
+    /// Returns a function that converts an I/O error at `path` into a failure of the node, with the
+    /// message `cannot write PATH`.
     fn write_error_at(path: &Path) -> impl Fn(io::Error) -> PackageFailure {
         move |error| PackageFailure::node_error(format!("cannot write {}: {error}", path.display()))
     }
@@ -168,6 +169,7 @@ fn prepare_environment(
     let builder = EnvironmentBuilder {
         request,
         main_installer: new_installer(&packages),
+        // Installs the packages of `python.preinstall`, before all others.
         preinstaller: packages.preinstall.as_deref().map(new_installer),
     };
     let environment = builder.prepare(response).map_err(|mut failure| {
@@ -176,16 +178,16 @@ fn prepare_environment(
     })?;
     let mut activation = match &packages.conda {
         Some(conda_file) => conda_file.compute_activation(&environment.directory, &variables)?,
-        None => Default::default(),
+        None => Activation::default(),
     };
     activation.warnings.extend(warning.into_iter().chain(environment.warnings));
     activation.packages = overlay::installed_distributions(&environment.directory);
     activation.packages.truncate(yard_metrics::limits::PACKAGE_NAMES_MAX);
     let overlay = overlay::Overlay::for_code_directory(&code_directory);
     overlay.activate(&environment.directory, uv.as_deref(), &request.options, &mut activation)?;
-    let to_report_failure =
+    let response_error =
         |error| PackageFailure::node_error(format!("cannot report the environment: {error}"));
-    response.write_line(&activation.to_line()).map_err(to_report_failure)
+    response.write_line(&activation.to_line()).map_err(response_error)
 }
 
 /// Selects the tool that creates the environment. Also returns a warning if its Python is not the
@@ -239,9 +241,8 @@ pub fn capabilities(locate: impl Fn(&str) -> Option<String>) -> [Capability; 4] 
         unavailable_reason: result.as_ref().err().map(|reason| reason.as_str().into()),
         details: result.unwrap_or_default().into(),
     };
-    let uv_lock_installer =
-        uv.clone().ok_or("uv not found in job_path (agent.toml): install it".into());
-    let installer = match (uv, python) {
+    let uv_path = uv.clone().ok_or("uv not found in job_path (agent.toml): install it".into());
+    let installer_path = match (uv, python) {
         (_, None) => Err("python3 not found in job_path (agent.toml): install it".into()),
         (Some(uv), Some(_)) => Ok(uv),
         (None, Some(python)) => {
@@ -256,9 +257,9 @@ pub fn capabilities(locate: impl Fn(&str) -> Option<String>) -> [Capability; 4] 
     let no_conda_reason =
         "no micromamba, mamba or conda found in job_path (agent.toml): install one";
     [
-        capability(capability::PACKAGES, installer),
+        capability(capability::PACKAGES, installer_path),
         capability(capability::PACKAGES_CONDA, conda.ok_or(no_conda_reason.into())),
-        capability(capability::PACKAGES_LOCKED, uv_lock_installer),
+        capability(capability::PACKAGES_LOCKED, uv_path),
         capability(capability::PACKAGES_OPTIONS, Ok(String::new())),
     ]
 }

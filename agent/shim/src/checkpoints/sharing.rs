@@ -29,8 +29,8 @@ pub(super) enum SharingProblem {
     DifferentStep(String),
 }
 
-/// Whether a path is on a FUSE file system. FUSE clients cache the listings of remote storage for
-/// longer than a check could wait.
+/// Whether a path is on a FUSE file system. No markers are written there: FUSE clients cache
+/// directory listings, so other nodes might not see a marker in time.
 pub(super) fn is_on_fuse(path: &Path) -> bool {
     statfs(path).is_ok_and(|stats| stats.filesystem_type() == FUSE_SUPER_MAGIC)
 }
@@ -39,6 +39,7 @@ fn marker_file_name(input: &CheckpointFilesInput, attempt: u32, node_rank: usize
     format!(".yard-node-{}-{attempt}-{node_rank}", input.task_id)
 }
 
+/// The text of a marker: the step from which the node resumes, or 0 without a checkpoint.
 fn marker_content(resume_from: &Option<CheckpointLocation>) -> String {
     format!("{}\n", resume_from.as_ref().map_or(0, |(_, step)| *step))
 }
@@ -50,7 +51,8 @@ pub(super) fn write_marker(input: &CheckpointFilesInput, resume_from: &Option<Ch
     if !input.should_check_dir_is_shared {
         return;
     }
-    let directory = Path::new(&input.root_directory).ancestors().find(|path| path.is_dir());
+    let checkpoint_dir = Path::new(&input.root_directory);
+    let directory = checkpoint_dir.ancestors().find(|path| path.is_dir());
     let Some(directory) = directory.filter(|directory| !is_on_fuse(directory)) else { return };
     let marker_path = |attempt| directory.join(marker_file_name(input, attempt, input.node_rank));
     // The previous attempt may have stopped before its marker was checked and removed.
@@ -68,9 +70,8 @@ fn take_marker(input: &CheckpointFilesInput, node_rank: usize) -> Option<String>
         let _ = fs::remove_file(path);
         Ok(text)
     };
-    Path::new(&input.root_directory)
-        .ancestors()
-        .find_map(|directory| read_and_remove(directory.join(&name)).ok())
+    let checkpoint_dir = Path::new(&input.root_directory);
+    checkpoint_dir.ancestors().find_map(|directory| read_and_remove(directory.join(&name)).ok())
 }
 
 /// Checks and removes the markers of all nodes. Runs on the first node.

@@ -3,8 +3,18 @@
 //! The prepare steps ([`crate::prepare`]) build the `Sandbox` of an assignment. The assignment's
 //! tasks run there in turn, and a `TaskLaunch` lists the processes of each.
 //!
-//! **Invariant:** the only user string that reaches a shell or another interpreter is the text of a
-//! command, unmodified. Values are never interpolated into it.
+//! - `assignment`, `shim_input` and `legacy_spec` define the shim's input.
+//! - `sandbox`, `task`, `command`, `environment`, `container` and `virtual_env` build the
+//!   processes.
+//! - `offer` defines `GangOffer`, the data that a gang's nodes exchange before their first task.
+//! - `port` and `interface` handle ports and the network interface. `all_reduce` tests the network.
+//! - `mpi`, `mpi_kind`, `open_mpi` and `cpus` set up MPI, and `bridges` excludes network bridges.
+//! - `checkpoint`, `result_paths` and `metrics` set up the job's checkpoints, results and metrics.
+//! - `tracker` configures an external experiment tracker, such as MLflow.
+//! - `worker` wraps the command of a batch scoring job.
+//!
+//! **Invariant:** values are never interpolated into text that a shell or another interpreter runs.
+//! Of the user's strings, an interpreter receives only the unmodified text of a command.
 
 mod all_reduce;
 mod assignment;

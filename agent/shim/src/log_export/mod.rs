@@ -6,9 +6,9 @@
 //! unavailable network file system blocks only that process, and root follows no path that a job
 //! controls.
 //!
-//! The subcommand `yard deliver` has two modes. With the arguments `DIR SUBDIR NODE`, it creates
-//! the attempt's subdirectory; the shim runs that as the job's user before the first task. Without
-//! arguments, it is the writer, whose first input message names the user.
+//! The export's subcommand, `yard deliver`, has two modes. With the arguments `DIR SUBDIR NODE`, it
+//! creates the attempt's subdirectory; the shim runs that as the job's user before the first task.
+//! Without arguments, it is the writer, whose first input message names the user.
 
 mod directory;
 mod message;
@@ -97,13 +97,13 @@ impl LogExport {
     /// The path of a log file, relative to the target directory. Rank numbers are unique in the
     /// gang. The launcher and the prepare steps write logs on every node, so their paths include
     /// the node's name.
-    pub fn relative_path(&self, writer: WriterId, kind: StreamKind) -> String {
+    pub fn relative_path(&self, source: WriterId, kind: StreamKind) -> String {
         let LogExport { subdirectory, node, .. } = self;
         let extension = match kind {
             StreamKind::Stdout => "out",
             StreamKind::Stderr => "err",
         };
-        match writer {
+        match source {
             WriterId::Rank(rank) => format!("{subdirectory}/{rank}.{extension}"),
             WriterId::Launcher => format!("{subdirectory}/launcher-{node}.{extension}"),
             WriterId::Prepare => format!("{subdirectory}/prepare-{node}.{extension}"),

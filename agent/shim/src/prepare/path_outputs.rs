@@ -33,8 +33,8 @@ impl Step for SetOutputVariables {
     }
 }
 
-/// Writes the collection plan. This step comes last, because only files that are newer than the
-/// plan's file count as the job's results.
+/// Writes the collection plan. This step comes last, because a file is treated as a result of the
+/// job only if it is newer than the plan.
 pub(super) struct WriteCollectionPlan;
 
 impl Step for WriteCollectionPlan {
@@ -57,7 +57,8 @@ impl Step for WriteCollectionPlan {
 fn build_collection_plan(sandbox: &Sandbox) -> Result<CollectionPlan, PrepareError> {
     let (task, attempt) = sandbox.first_task()?;
     let path_to_string = |path: &Path| path.to_string_lossy().into_owned();
-    let workdir_source = locate_directory(sandbox, &absolute_job_path(sandbox, ""));
+    let workdir = absolute_job_path(sandbox, "");
+    let workdir_source = locate_directory(sandbox, &workdir);
     let outputs = sandbox.launch.outputs.iter().filter_map(|output| {
         let relative_path = output.workdir_path.as_deref()?;
         let absolute_path = absolute_job_path(sandbox, relative_path);
@@ -79,7 +80,7 @@ fn build_collection_plan(sandbox: &Sandbox) -> Result<CollectionPlan, PrepareErr
     // only if that directory is deleted with the attempt.
     let scanned_directory = code::code_directory(sandbox)
         .map_or(workdir_source, |directory| locate_directory(sandbox, &directory));
-    let search_root = match scanned_directory {
+    let undeclared_files_root = match scanned_directory {
         OutputSource::Temporary(path) => Some(path),
         OutputSource::Permanent | OutputSource::Volume => None,
     };
@@ -95,7 +96,7 @@ fn build_collection_plan(sandbox: &Sandbox) -> Result<CollectionPlan, PrepareErr
         scratch_directory: path_to_string(&sandbox.scratch_dir),
         destination: path_to_string(&sandbox.stored_outputs_directory(task, attempt)),
         outputs,
-        undeclared_files_root: search_root,
+        undeclared_files_root,
         undeclared_output_name: undeclared_name,
     })
 }
@@ -106,7 +107,8 @@ fn absolute_job_path(sandbox: &Sandbox, relative_path: &str) -> PathBuf {
     Path::new(&*sandbox.workdir.to_string_lossy()).join(relative_path).components().collect()
 }
 
-/// Determines where the agent will find one of the job's directories when it collects outputs.
+/// Determines where the agent will find one of the job's directories when it collects outputs. A
+/// `Temporary` directory is deleted with the assignment, and a `Permanent` one outlives it.
 fn locate_directory(sandbox: &Sandbox, directory: &Path) -> OutputSource {
     let temporary_source = |base, path: &Path| {
         OutputSource::Temporary(PathInBase { base, path: path.to_string_lossy().into_owned() })
@@ -120,6 +122,7 @@ fn locate_directory(sandbox: &Sandbox, directory: &Path) -> OutputSource {
     let Some(container) = &sandbox.container else { return OutputSource::Permanent };
     match path_in_image(&container.root.directory, directory) {
         Some(relative_path) => temporary_source(BaseDirectory::WritableLayer, &relative_path),
+        // A container's `/tmp` is mounted from the scratch directory.
         None if directory == Path::new("/tmp") => {
             temporary_source(BaseDirectory::Scratch, Path::new("tmp"))
         }

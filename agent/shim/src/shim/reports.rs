@@ -28,8 +28,9 @@ use yard_agent_volumes::mounts::PendingUploads;
 use yard_common::format_duration;
 use yard_core::agent::CheckpointReport;
 
-/// While a stop waits for a checkpoint, progress is sent at most this many times per notice period,
-/// the job's `checkpoint.notice`. That is often enough to keep the stop's wait from expiring.
+/// While a stop waits for a checkpoint, progress is sent at most this many times per notice period.
+/// That is often enough to keep the stop's wait from expiring. The notice period is
+/// `checkpoint.notice` in the job file, and `time_limit_lead_ms` in the launch spec.
 const PROGRESS_REPORTS_PER_NOTICE: u64 = 4;
 /// How often pending uploads are checked.
 const UPLOAD_POLL_INTERVAL_MS: u64 = 100;
@@ -40,7 +41,7 @@ pub(super) struct CheckpointReports {
     /// The number of the last checkpoint that was sent to the agent, and when it was sent, in
     /// milliseconds of the boot clock.
     last_sent_number_and_time: Option<(u64, u64)>,
-    /// Whether that checkpoint answered a stop's checkpoint request.
+    /// Whether the last checkpoint that was sent answered a stop's checkpoint request.
     is_stop_answered: bool,
     /// The number of the last published checkpoint.
     pub(super) published_number: u64,
@@ -144,82 +145,84 @@ fn save_checkpoint_report(shim_dir: &Path, report: &CheckpointReport) {
     }
 }
 
-fn send_reply(mut wire: FramedConnection, error_message: Option<String>) {
+fn send_reply(mut connection: FramedConnection, error_message: Option<String>) {
     // The client may have disconnected.
-    let _ =
-        wire.send(&JobSocketReply { exit_code: i32::from(error_message.is_some()), error_message });
+    let _ = connection
+        .send(&JobSocketReply { exit_code: i32::from(error_message.is_some()), error_message });
 }
 
 /// Refuses a report. If its process already got a reply, the refusal is only logged.
-fn refuse_report(wire: Option<FramedConnection>, reason: String) {
-    match wire {
-        Some(wire) => send_reply(wire, Some(reason)),
+fn refuse_report(connection: Option<FramedConnection>, reason: String) {
+    match connection {
+        Some(connection) => send_reply(connection, Some(reason)),
         None => log(format_args!("checkpoint report rejected: {reason}")),
     }
 }
 
 impl Shim {
     /// Handles a report from a process of the job.
-    pub(super) fn on_report(&mut self, wire: FramedConnection, report: &JobReport) {
+    pub(super) fn on_report(&mut self, connection: FramedConnection, report: &JobReport) {
         // Drop waiters that have disconnected, or that keep sending data and would fill the shim's
         // memory.
-        let is_still_waiting = |wire: &mut FramedConnection| {
-            wire.receive::<()>().is_ok() && !wire.has_partial_message()
+        let is_still_waiting = |connection: &mut FramedConnection| {
+            connection.receive::<()>().is_ok() && !connection.has_partial_message()
         };
         self.checkpoint_reports.waiters.retain_mut(|waiter| is_still_waiting(&mut waiter.wire));
         let checkpoint_path = report.checkpoint.as_ref().map(|(uri, _)| Path::new(&**uri));
-        let needs_upload = checkpoint_path.map_or(report.wait_for_publish, Path::is_absolute);
-        let sandbox = self.sandbox.as_ref().filter(|_| needs_upload);
+        let may_need_upload = checkpoint_path.map_or(report.wait_for_publish, Path::is_absolute);
+        let sandbox = self.sandbox.as_ref().filter(|_| may_need_upload);
         let job_pids = || process::descendants(std::process::id() as i32);
         let uploads = sandbox
             .map(|sandbox| PendingUploads::find(&sandbox.shim_dir, checkpoint_path, job_pids));
         let mut uploads = uploads.unwrap_or_default();
         if uploads.poll_done() {
-            return self.accept_report(Some(wire), report);
+            return self.accept_report(Some(connection), report);
         }
         if self.checkpoint_reports.reports_awaiting_upload.len() >= CHECKPOINT_WAITERS_MAX {
             let max = CHECKPOINT_WAITERS_MAX;
             return refuse_report(
-                Some(wire),
+                Some(connection),
                 format!("{max} reports are already waiting for uploads; report less often"),
             );
         }
-        let wire = match &uploads.open_checkpoint_file {
+        let connection = match &uploads.open_checkpoint_file {
             Some(open_file) if report.wait_for_publish => {
                 let open_file = open_file.display();
                 let reason =
                     format!("{open_file} is still open, so it is not uploaded; close it first");
-                return refuse_report(Some(wire), reason);
+                return refuse_report(Some(connection), reason);
             }
             Some(_) => {
-                send_reply(wire, None);
+                send_reply(connection, None);
                 None
             }
-            None => Some(wire),
+            None => Some(connection),
         };
         let report = report.clone();
         let timeout_at_ms = sys::boot_ms() + CHECKPOINT_WAIT_MS_MAX;
         self.checkpoint_reports.reports_awaiting_upload.push(ReportAwaitingUpload {
-            wire,
+            wire: connection,
             report,
             uploads,
             timeout_at_ms,
         });
     }
 
-    fn accept_report(&mut self, wire: Option<FramedConnection>, report: &JobReport) {
-        match (self.record_report(report), wire) {
-            (Ok(Some(checkpoint)), Some(wire)) => {
+    fn accept_report(&mut self, connection: Option<FramedConnection>, report: &JobReport) {
+        match (self.record_report(report), connection) {
+            (Ok(Some(checkpoint)), Some(connection)) => {
                 let awaited_number = if report.wait_for_publish { checkpoint.number } else { 0 };
                 let is_awaiting_stop_signal = checkpoint.answers_stop;
                 self.checkpoint_reports.waiters.push(Waiter {
-                    wire,
+                    wire: connection,
                     awaited_number,
                     is_awaiting_stop_signal,
                 });
             }
-            (Ok(_), wire) => wire.into_iter().for_each(|wire| send_reply(wire, None)),
-            (Err(reason), wire) => refuse_report(wire, reason),
+            (Ok(_), connection) => {
+                connection.into_iter().for_each(|connection| send_reply(connection, None))
+            }
+            (Err(reason), connection) => refuse_report(connection, reason),
         }
     }
 
@@ -281,14 +284,13 @@ impl Shim {
             checkpoint_spec.last_checkpoint.iter().chain(&checkpoint_spec.previous_checkpoint);
         let is_inherited = inherited_checkpoints.any(|(inherited_uri, _)| *inherited_uri == uri);
         check_uri(&uri, attempt_directory.as_deref().filter(|_| !is_inherited))?;
-        let previous_checkpoint = self.journal.last_checkpoint.as_ref();
-        if let Some(previous_checkpoint) =
-            previous_checkpoint.filter(|previous_checkpoint| previous_checkpoint.step > step)
+        let last_reported = self.journal.last_checkpoint.as_ref();
+        if let Some(last_reported) = last_reported.filter(|last_reported| last_reported.step > step)
         {
             return Err(format!(
                 "--step {step} is below {}, which this attempt already reported; steps must \
                  not decrease",
-                previous_checkpoint.step
+                last_reported.step
             ));
         }
         if self.checkpoint_reports.waiters.len() >= CHECKPOINT_WAITERS_MAX {
@@ -300,8 +302,7 @@ impl Shim {
         if let Some((task, attempt)) = task {
             sandbox.record_result_path(task, attempt, std::path::Path::new(&*uri));
         }
-        let number =
-            previous_checkpoint.map_or(0, |previous_checkpoint| previous_checkpoint.number) + 1;
+        let number = last_reported.map_or(0, |last_reported| last_reported.number) + 1;
         let accepted_checkpoint =
             CheckpointReport { number, uri, step, answers_stop: self.stop_signal_at_ms.is_some() };
         save_checkpoint_report(&sandbox.shim_dir, &accepted_checkpoint);
@@ -326,7 +327,8 @@ impl Shim {
         self.checkpoint_reports.progress_due_at_ms(notice_ms, is_stop_waiting)
     }
 
-    /// When the next report, upload check or watcher signal is due.
+    /// The earliest time at which a report must be sent, uploads must be polled, or the process
+    /// that scans for checkpoints must be signaled.
     pub(super) fn reports_due_at_ms(&self) -> Option<u64> {
         let upload_poll_at_ms = self
             .checkpoint_reports

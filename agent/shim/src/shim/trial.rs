@@ -19,7 +19,8 @@ pub(super) struct Trial {
 }
 
 impl Shim {
-    /// Updates the trial's result after a metrics report, which may have set `total_steps`.
+    /// Updates the trial's result after the job has reported metrics. `total_steps` is the trial's
+    /// planned number of steps, if that report included it.
     pub(super) fn update_trial_result(&mut self, total_steps: Option<u64>) {
         let Some(spec) = self.sandbox.as_ref().and_then(|sandbox| sandbox.launch.trial.as_ref())
         else {
@@ -54,11 +55,12 @@ impl Shim {
     /// When processes in `yard report` stop waiting for the decision at a rung; `None` if they do
     /// not wait.
     pub(super) fn trial_decision_deadline_at_ms(&self) -> Option<u64> {
+        // The permit says how many rungs the coordinators have promoted the trial past.
         let Some(Permit::Rungs(passed_rung_count)) = self.permit else { return None };
         let is_stopping = self.journal.is_stopping() || self.stop_signal_at_ms.is_some();
         let is_awaiting_decision =
             self.trial.report.rung_scores.len() > passed_rung_count.into() && !is_stopping;
         Some(self.trial.decision_timeout_at_ms)
-            .filter(|timeout_at_ms| is_awaiting_decision && sys::boot_ms() < *timeout_at_ms)
+            .filter(|deadline_at_ms| is_awaiting_decision && sys::boot_ms() < *deadline_at_ms)
     }
 }

@@ -1,4 +1,5 @@
-//! Mounts volumes from servers that the tests start. These tests need root.
+//! Mounts volumes from servers that the tests start. These tests must be run as root, so their
+//! names end in `_as_root`.
 
 use super::{
     HelperRequest, MOUNT_POINT_DIR, MountRequest, VolumeOperation, force_unmount, mount_table,
@@ -57,7 +58,7 @@ impl Sshd {
         fs::read_to_string(self.directory.path().join(name)).unwrap()
     }
 
-    /// Stops the server's processes with SIGSTOP, so that its connections hang.
+    /// Stops the server's child processes with SIGSTOP, so that its open connections hang.
     fn freeze(&self) {
         let sshd_pid = i32::try_from(self.process.id()).unwrap();
         for pid in yard_agent_base::process::descendants(sshd_pid) {
@@ -80,7 +81,7 @@ impl Drop for Sshd {
     }
 }
 
-/// The volumes of one test, in a temporary directory.
+/// Runs volume operations as a node does, with a temporary directory for the mount points.
 struct FakeNode {
     directory: tempfile::TempDir,
 }
@@ -150,18 +151,18 @@ fn a_volume_is_mounted_once_and_unmounted_with_its_last_consumer_as_root() {
     for consumer in ["57-0", "58-0"] {
         mount("a", consumer, remote_dir.path(), &host_key).unwrap();
     }
-    fs::write(node.mount_point("a").join("made"), "x").unwrap();
+    fs::write(node.mount_point("a").join("file"), "x").unwrap();
     let no_consumer = "";
     node.execute("a", no_consumer, VolumeOperation::Probe).unwrap();
     node.execute("a", no_consumer, VolumeOperation::Flush).unwrap();
-    assert_eq!(fs::read_to_string(remote_dir.path().join("made")).unwrap(), "x");
-    assert_eq!(node.mount_point("a").join("made").metadata().unwrap().uid(), NOBODY_ID);
+    assert_eq!(fs::read_to_string(remote_dir.path().join("file")).unwrap(), "x");
+    assert_eq!(node.mount_point("a").join("file").metadata().unwrap().uid(), NOBODY_ID);
     let entry = mount_table::find(&node.mount_point("a")).unwrap().unwrap();
     assert!(entry.options.contains(&"nosuid".into()) && entry.options.contains(&"nodev".into()));
     let permissions = fs::metadata(node.volumes_dir()).unwrap().permissions();
     assert_eq!(permissions, Permissions::from_mode(0o40_700), "only root has access");
     node.execute("a", "57-0", GRACEFUL_RELEASE).unwrap();
-    assert!(node.mount_point("a").join("made").exists(), "the volume has another consumer");
+    assert!(node.mount_point("a").join("file").exists(), "the volume has another consumer");
     // A failed mount reports its cause, and leaves no files.
     let wrong_key = sshd.read_file("user.pub").split(' ').take(2).collect::<Vec<_>>().join(" ");
     let error = mount("b", "59-0", remote_dir.path(), &wrong_key).unwrap_err();
@@ -180,7 +181,8 @@ fn a_volume_is_mounted_once_and_unmounted_with_its_last_consumer_as_root() {
 fn a_volume_stays_mounted_when_its_pending_io_is_made_to_fail_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let directory = tempfile::tempdir().unwrap();
-    let [mount_point, job_path] = ["at", "place"].map(|name| directory.path().join(name));
+    let [mount_point, job_path] =
+        ["mount-point", "job-path"].map(|name| directory.path().join(name));
     for path in [&mount_point, &job_path] {
         fs::create_dir(path).unwrap();
     }
@@ -226,7 +228,8 @@ fn a_hung_volume_can_be_force_unmounted_as_root() {
     node.execute("a", "57-0", mount_operation(&sshd, remote_dir.path(), &sshd.host_key())).unwrap();
     std::fs::write(remote_dir.path().join("file"), "").unwrap();
     sshd.freeze();
-    // List a file, not the directory: the empty mount point briefly exists after the unmount.
+    // Run `ls` on a file of the volume, which must fail. `ls` on the mount point could succeed,
+    // since the empty directory briefly exists after the unmount.
     let file = node.mount_point("a").join("file");
     let mut blocked_reader = Command::new("ls").arg(file).stderr(Stdio::null()).spawn().unwrap();
     node.execute("a", "57-0", VolumeOperation::Release { is_forced: true }).unwrap();

@@ -30,8 +30,10 @@ impl FromStr for PastTime {
 
     fn from_str(text: &str) -> Result<PastTime, String> {
         match Time::parse(text, Direction::Past)? {
+            // `Civil` is a date or time without an offset, which is taken as UTC.
             Time::At(wall_ms) | Time::Civil(wall_ms) => Ok(PastTime::At(wall_ms)),
             Time::Ago(age_ms) => Ok(PastTime::Ago(age_ms)),
+            // A delay of zero means now.
             Time::After(delay) if delay.ms() == 0 => Ok(PastTime::Ago(0)),
             Time::After(_) | Time::OfDay { .. } => Err(Direction::Past.accepted_forms().into()),
         }

@@ -15,14 +15,15 @@ use yard_proto::v1;
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(20);
 /// The most jobs that are checked concurrently.
 const CONCURRENT_JOBS_MAX: usize = 4;
-/// The prefix of a note about a volume.
+/// The prefix of an informational remark (a `Remark::Note`) that concerns a volume.
 const VOLUME_NOTE_PREFIX: &str = "mounts: ";
 
-/// Prints the warnings of finished jobs on stderr. With `shows_job_ids`, a line with the job's id
-/// precedes each job's warnings.
-pub(super) async fn print_for_jobs(session: &Session, jobs: &[v1::Job], shows_job_ids: bool) {
+/// Prints the warnings of finished jobs on stderr. With `should_show_job_ids`, a line with the
+/// job's id precedes each job's warnings.
+pub(super) async fn print_for_jobs(session: &Session, jobs: &[v1::Job], should_show_job_ids: bool) {
     let deadline = Instant::now() + TOTAL_TIMEOUT;
-    let job_ids: Vec<u64> = jobs.iter().filter(|job| job.attempt > 0).map(|job| job.id).collect();
+    let has_had_attempt = |job: &&v1::Job| job.attempt > 0;
+    let job_ids: Vec<u64> = jobs.iter().filter(has_had_attempt).map(|job| job.id).collect();
     let checks = stream::iter(job_ids.clone()).map(|job_id| fetch_warnings(session, job_id));
     let mut checks = pin!(checks.buffered(CONCURRENT_JOBS_MAX));
     for (checked_count, job_id) in job_ids.iter().enumerate() {
@@ -37,7 +38,7 @@ pub(super) async fn print_for_jobs(session: &Session, jobs: &[v1::Job], shows_jo
             ));
             return;
         };
-        if shows_job_ids && !lines.is_empty() {
+        if should_show_job_ids && !lines.is_empty() {
             print_message(&format!("job {job_id}:"));
         }
         lines.iter().for_each(|line| print_message(line));
@@ -47,24 +48,26 @@ pub(super) async fn print_for_jobs(session: &Session, jobs: &[v1::Job], shows_jo
 /// Returns the lines to print for one job, including a note if a check failed.
 async fn fetch_warnings(session: &Session, job_id: u64) -> Vec<String> {
     let request = v1::ExplainRequest { job_id, task_index: None };
-    let (explain_result, output_warnings) = tokio::join!(
+    let (explain_result, output_warning_text) = tokio::join!(
         session.client.explain(request),
         output_warnings::fetch_warnings(session, job_id)
     );
     let explanation = explain_result.ok().and_then(|response| response.explanation);
     let mut lines = explanation.as_ref().map(extract_warnings).unwrap_or_default();
     lines.extend(
-        output_warnings.iter().filter(|text| !text.is_empty()).map(|text| text.trim_end().into()),
+        output_warning_text
+            .iter()
+            .filter(|text| !text.is_empty())
+            .map(|text| text.trim_end().into()),
     );
-    if explanation.is_none() || output_warnings.is_none() {
+    if explanation.is_none() || output_warning_text.is_none() {
         lines.push(format!("note: cannot check job {job_id} for warnings: yard why {job_id}"));
     }
     lines
 }
 
-/// Extracts the warnings from a job's explanation; a note about a volume counts as a warning too.
-/// They come from the explanation's remarks, and from the lines that `yard` itself wrote to the
-/// failed rank's stderr.
+/// Extracts the warnings from a job's explanation: from its remarks, and from the lines that `yard`
+/// itself wrote to the failed rank's stderr. Every remark about a volume counts as a warning.
 fn extract_warnings(explanation: &v1::Explanation) -> Vec<String> {
     let stderr_tail = explanation.failure.as_ref().map(|failure| &*failure.stderr_tail);
     let stderr_tail = String::from_utf8_lossy(stderr_tail.unwrap_or_default());

@@ -244,7 +244,7 @@ async fn set(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
     let new_provisioning =
         provisioning::apply_provisioning_flags(pool, old_provisioning, &args.provisioning)?;
     let has_setup_flag = setup::has_setup_flags(&args.setup);
-    // Skip this request if only the setup script or the provisioning changes.
+    // Send the settings if they have changed, or if no other request follows.
     if settings != current_settings || !(has_setup_flag || new_provisioning.is_some()) {
         let name = pool.clone();
         let settings = Some(settings);
@@ -269,12 +269,13 @@ async fn set(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
         }
         None => Vec::new(),
     };
-    let unordered_initial_count =
+    let remaining_initial_count =
         managed.as_ref().map_or(0, |managed| managed.initial.min(new_provisioning.max));
     let request = v1::ConfigurePoolRequest {
         pool: pool.clone(),
         provisioning: Some(new_provisioning.clone()),
-        initial: args.provisioning.initial.unwrap_or(unordered_initial_count),
+        initial: args.provisioning.initial.unwrap_or(remaining_initial_count),
+        // Also discard the measured resources of the shapes, which may stem from a faulty image.
         remeasure: args.provisioning.reset_backoff,
         ..v1::ConfigurePoolRequest::default()
     };
@@ -312,10 +313,10 @@ async fn report_provisioning(session: &Session, args: &PoolArgs) -> Result<(), F
     let name = &args.pool;
     let pool = wait_for_shape_descriptions(session, &args.pool).await?;
     let settings = pool.settings.clone().unwrap_or_default();
-    let capacity = text::capacity(settings.capacity).to_lowercase();
+    let capacity_type = text::capacity(settings.capacity).to_lowercase();
     print_message(&format!("size: {}", managed_pool::describe_size(&settings)));
     for line in managed_pool::shape_lines(&pool) {
-        print_message(&format!("{capacity} shape {line}"));
+        print_message(&format!("{capacity_type} shape {line}"));
     }
     if let Some((problem, fix)) = managed_pool::no_provider_problem(&pool) {
         print_message(&format!("warning: {problem}, and shapes are not checked\n  fix: {fix}"));
@@ -338,13 +339,17 @@ async fn report_provisioning(session: &Session, args: &PoolArgs) -> Result<(), F
     let has_shape_or_provider_flag =
         args.provisioning.shape.is_some() || args.provisioning.provider.is_some();
     let mut shapes = settings.shapes.iter().zip(&pool.shapes);
-    let rejected_shape =
-        shapes.find(|(choice, status)| choice.resources.is_none() && status.error.is_some());
+    let rejected_shape = shapes.find(|(configured_shape, status)| {
+        configured_shape.resources.is_none() && status.error.is_some()
+    });
     match rejected_shape.filter(|_| has_shape_or_provider_flag) {
         None => Ok(()),
-        Some((choice, _)) => Err(Failure::new(
+        Some((configured_shape, _)) => Err(Failure::new(
             exit::REFUSED,
-            format!("provider {} cannot describe the shape {:?}", settings.provider, choice.name),
+            format!(
+                "provider {} cannot describe the shape {:?}",
+                settings.provider, configured_shape.name
+            ),
             format!(
                 "the settings were saved; correct them with `yard pool set {name} --shape SHAPE`, \
                  or describe the shape with --resources"
@@ -365,9 +370,9 @@ fn has_provisioning_failures(pool: &v1::ManagedPool) -> bool {
 
 /// Returns whether the provider still has to describe a shape.
 fn has_undescribed_shape(pool: &v1::ManagedPool) -> bool {
-    let choices = pool.settings.iter().flat_map(|settings| &settings.shapes);
-    choices.zip(&pool.shapes).any(|(choice, status)| {
-        choice.resources.is_none() && status.described.is_none() && status.error.is_none()
+    let configured_shapes = pool.settings.iter().flat_map(|settings| &settings.shapes);
+    configured_shapes.zip(&pool.shapes).any(|(configured_shape, status)| {
+        configured_shape.resources.is_none() && status.described.is_none() && status.error.is_none()
     })
 }
 

@@ -39,6 +39,7 @@ fn entry_row(entry: &v1::FileEntry) -> Row {
         cells: vec![entry.name.clone(), kind_name(entry).into(), size, modified_at],
         value: to_value(json::File::from(entry)),
         name: entry.name.clone(),
+        // No cell is colored.
         tones: Vec::new(),
     }
 }

@@ -1,5 +1,5 @@
-//! A node's inventory (`NodeFacts`) as text and JSON: hardware details and problems that do not
-//! affect placement.
+//! Formats a node's inventory (`NodeFacts`) as text and JSON. The inventory is informational: its
+//! hardware details and problems do not affect placement.
 //!
 //! Despite its released name, this module is not about the machines of managed pools; for those,
 //! see [`super::vm`].
@@ -84,17 +84,20 @@ pub fn describe(inventory: &v1::NodeFacts) -> String {
     out.push_str(&super::mounts::volume_lines(&inventory.mounts, reported_wall_ms));
     out.push_str(&super::file_servers::served_directory_lines(&inventory.served));
     for gpu in &inventory.gpus {
+        // The label `now` marks current measurements.
         out.push_str(&sanitize(&format!("now  {}", gpu_line(gpu))));
         out.push('\n');
     }
     out.push_str(&topology_table(&inventory.gpus));
-    for processes in &inventory.stuck {
+    let stuck_processes = &inventory.stuck;
+    for processes in stuck_processes {
         let line =
             format!("killed but has not exited: job {}, {}", processes.job_id, processes.text);
         out.push_str(&sanitize(&line));
         out.push('\n');
     }
-    for delayed_export in &inventory.late {
+    let delayed_exports = &inventory.late;
+    for delayed_export in delayed_exports {
         let line = format!(
             "logs are not being delivered: job {}, {}",
             delayed_export.job_id, delayed_export.text
@@ -125,6 +128,7 @@ fn topology_table(gpus: &[v1::GpuFacts]) -> String {
             Some(_) | None => "?".to_string(),
         }
     };
+    // The top left cell is the table's title: the ways in which GPUs are connected.
     let mut header = vec!["ways".to_string()];
     header.extend((0..physical_gpus.len()).map(|index| index.to_string()));
     let mut rows = vec![header];
@@ -157,9 +161,9 @@ fn gpu_line(gpu: &v1::GpuFacts) -> String {
         ),
     );
     add_if(gpu.numa_node.is_some(), format!("NUMA {}", gpu.numa_node()));
-    let always = true;
-    add_if(always, format!("{} in use", text::bytes(gpu.memory_used_bytes)));
-    add_if(always, format!("{} % busy", gpu.busy_percent));
+    let is_always_shown = true;
+    add_if(is_always_shown, format!("{} in use", text::bytes(gpu.memory_used_bytes)));
+    add_if(is_always_shown, format!("{} % busy", gpu.busy_percent));
     add_if(gpu.temperature_c > 0, format!("{} °C", gpu.temperature_c));
     add_if(gpu.power_mw > 0, format!("{}/{} W", gpu.power_mw / 1_000, gpu.power_limit_mw / 1_000));
     add_if(gpu.sm_clock_mhz > 0, format!("{}/{} MHz", gpu.sm_clock_mhz, gpu.sm_clock_max_mhz));

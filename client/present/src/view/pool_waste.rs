@@ -9,17 +9,21 @@ use yard_proto::v1::{self, BreakerCause};
 /// The causes of waste in pool `pool_name`: a tripped circuit breaker, gangs whose orders keep
 /// failing, and VMs that cannot be deleted. Each finding needs an operator's attention.
 pub fn findings(pool_name: &str, pool: &v1::ManagedPool) -> Vec<Finding> {
-    let paused_gangs = pool.failed_gangs.iter().filter(|gang| gang.pauses > 0);
-    let gang_findings = paused_gangs.map(|gang| {
+    let repeatedly_failed_gangs = pool.failed_gangs.iter().filter(|gang| gang.pauses > 0);
+    let gang_findings = repeatedly_failed_gangs.map(|gang| {
         let job = gang.job_id.map_or("a multi-node job".into(), |id| format!("job {id}"));
         finding(
             format!("{job} cannot get all of its VMs: {}", describe_failed_orders(gang)),
             inspect_and_reset_fix(pool_name, pool),
         )
     });
-    let deletion_finding = (pool.undeleted > 0).then(|| {
+    let failed_deletion_count = pool.undeleted;
+    let deletion_finding = (failed_deletion_count > 0).then(|| {
         finding(
-            format!("the provider keeps failing to delete {}", format_vm_count(pool.undeleted)),
+            format!(
+                "the provider keeps failing to delete {}",
+                format_vm_count(failed_deletion_count)
+            ),
             format!("they may still cost money; `yard pool show {pool_name}` prints the errors"),
         )
     });
@@ -36,9 +40,11 @@ pub fn circuit_breaker_finding(pool_name: &str, pool: &v1::ManagedPool) -> Optio
     if waste.cause() == BreakerCause::Unspecified && pool.paused_for_ms.is_none() {
         return None;
     }
-    let cause = describe_breaker_cause(&waste, pool.failures);
+    let consecutive_failures = pool.failures;
+    let cause = describe_breaker_cause(&waste, consecutive_failures);
+    let is_paused_until_reset = waste.stopped;
     let problem = match pool.paused_for_ms {
-        _ if waste.stopped => {
+        _ if is_paused_until_reset => {
             format!("no VM is ordered until an operator resets the pool: {cause}")
         }
         Some(pause_ms) => format!(
@@ -54,16 +60,16 @@ pub fn circuit_breaker_finding(pool_name: &str, pool: &v1::ManagedPool) -> Optio
 /// number of machines that failed in a row.
 pub(super) fn describe_breaker_cause(waste: &v1::PoolWaste, consecutive_failures: u32) -> String {
     let reason = vm::describe_reason(waste.reason, waste.error.as_ref());
-    let last_reason = if reason.is_empty() { reason } else { format!(" (last: {reason})") };
+    let reason_suffix = if reason.is_empty() { reason } else { format!(" (last: {reason})") };
     let cause = match waste.cause() {
         BreakerCause::Failures | BreakerCause::Unspecified => {
             format!(
-                "{} failed in a row{last_reason}",
+                "{} failed in a row{reason_suffix}",
                 text::count(consecutive_failures.into(), "machine")
             )
         }
         BreakerCause::EarlyLosses => format!(
-            "new VMs were lost {} times in a row soon after their boot{last_reason}",
+            "new VMs were lost {} times in a row soon after their boot{reason_suffix}",
             waste.early_losses
         ),
         BreakerCause::NoJobs => {
@@ -82,8 +88,8 @@ pub(super) fn describe_breaker_cause(waste: &v1::PoolWaste, consecutive_failures
     }
 }
 
-/// Summarizes a gang's failed orders: their number and cost, and when the pool orders again. An
-/// order is released if only some of the gang's machines arrived, and those are removed again.
+/// Summarizes a gang's failed orders: their number and cost, and when the pool orders again. If
+/// only some machines of an order become ready, the pool gives them up, which *releases* the order.
 pub(super) fn describe_failed_orders(gang: &v1::FailedOrders) -> String {
     let mut counts = Vec::new();
     if gang.failed_machines > 0 {
@@ -146,6 +152,7 @@ pub(super) fn describe_avoided_offerings(pool: &v1::ManagedPool) -> String {
     format!("{}, for {duration}: VMs were lost there soon after their boot", names.join(", "))
 }
 
+/// The suggested fix for waste: find the cause, and then reset the pool's back-off.
 fn inspect_and_reset_fix(pool_name: &str, pool: &v1::ManagedPool) -> String {
     let command = match pool.errors.last() {
         Some(error) => format!("yard machine show {}", error.machine),

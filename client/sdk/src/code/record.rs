@@ -28,6 +28,7 @@ impl UploadRecord {
     /// Saves the record of an upload. Errors are ignored, since a missing record only means that a
     /// hint is missing later.
     pub(crate) fn save(bundle: &CodeBundle) {
+        // Omit the paths that are always excluded, such as `.git`.
         let notable_exclusions = bundle.excluded.iter().filter(|exclusion| exclusion.is_notable());
         let excluded = notable_exclusions.take(EXCLUSIONS_PER_RECORD_MAX).cloned().collect();
         let record = UploadRecord { root: bundle.root.clone(), excluded };
@@ -42,8 +43,9 @@ impl UploadRecord {
     /// The exclusion that covers `path`, which is relative to the root.
     pub(crate) fn exclusion_of(&self, path: &Path) -> Option<&Excluded> {
         self.excluded.iter().find(|exclusion| {
-            if exclusion.partial {
-                // The directory itself was uploaded, so only the paths inside it are covered.
+            let is_partly_uploaded = exclusion.partial;
+            if is_partly_uploaded {
+                // The directory exists in the upload, so only paths inside it can be missing.
                 path.parent().is_some_and(|parent| parent.starts_with(&exclusion.path))
             } else {
                 path.starts_with(&exclusion.path)

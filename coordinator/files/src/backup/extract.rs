@@ -36,7 +36,9 @@ impl ScannedDirectory {
         let mut report = ExtractionReport::default();
         let mut record_outcome =
             |job, kind: DataKind, outcome: Result<(), Box<dyn Error>>| match outcome {
-                Ok(()) => drop(report.jobs.insert(job)),
+                Ok(()) => {
+                    report.jobs.insert(job);
+                }
                 Err(error) => {
                     let cause =
                         error.source().map(|cause| format!(": {cause}")).unwrap_or_default();
@@ -80,24 +82,25 @@ fn relative_path_of(CopyLabel { job, task, attempt, node, name }: &CopyLabel) ->
     format!("{}/{task}.{}/node-{}/{name}", job.0, attempt.0, node.0).into()
 }
 
-/// Unpacks a copy from its bundle file. In that file, the file list is followed by the files' data
-/// in archive order, so a header is all that is needed to read them as an archive stream.
+/// Unpacks a copy from its bundle file. That file has the file list, followed by the files' data in
+/// archive order. So the archive stream can be rebuilt by putting a header in front of that data.
 fn extract_copy(
     path: &Path,
     table: &BundleTable,
     destination: &Path,
 ) -> Result<(), Box<dyn Error>> {
     // The first entry of the table is the file list.
-    let (list_content, list_offset) =
+    let (list_descriptor, list_offset) =
         *table.content_offsets.first().ok_or("the copy has no file list")?;
-    let archive_header = Manifest::stream_prefix(&read_file_list(path, list_offset, list_content)?);
+    let archive_header =
+        Manifest::stream_prefix(&read_file_list(path, list_offset, list_descriptor)?);
     let mut file = fs::File::open(path)?;
-    file.seek(SeekFrom::Start(list_offset + list_content.len))?;
-    let file_contents = &table.content_offsets[1..];
-    let contents_len =
-        file_contents.iter().fold(0, |sum: u64, (content, _)| sum.saturating_add(content.len));
+    file.seek(SeekFrom::Start(list_offset + list_descriptor.len))?;
+    let file_entries = &table.content_offsets[1..];
+    let data_len =
+        file_entries.iter().fold(0, |sum: u64, (descriptor, _)| sum.saturating_add(descriptor.len));
     unpack(
-        archive_header.as_slice().chain(BufReader::new(file).take(contents_len)),
+        archive_header.as_slice().chain(BufReader::new(file).take(data_len)),
         destination,
         BACKUP_FILE_LIST_BYTES_MAX,
     )?;

@@ -30,6 +30,7 @@ impl Api {
     ) -> Result<v1::CheckpointResponse, Refusal> {
         let view = self.view(caller, None).await?;
         let (id, _) = view.job(request.job_id)?;
+        // A checkpoint request is authorized and audited like an exec session.
         let job = view.authorize_session(id)?;
         let tasks = task_positions(job, request.tasks.as_ref())?;
         let first_task = tasks.unwrap_or(job.tasks.range()).first;
@@ -41,8 +42,8 @@ impl Api {
             for assignment in
                 allocation.assignments.iter().filter(|assignment| !assignment.is_over())
             {
-                let assignment_id = assignment_ref(allocation_id, id, assignment);
-                assignments_by_node.entry(assignment.node).or_default().push(assignment_id);
+                let reference = assignment_ref(allocation_id, id, assignment);
+                assignments_by_node.entry(assignment.node).or_default().push(reference);
             }
         }
         let requests = stream::iter(assignments_by_node).map(|(node, assignments)| async move {

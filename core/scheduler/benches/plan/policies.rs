@@ -1,6 +1,9 @@
 //! Measures rounds with every policy enabled: 200 task shapes, 20 workspaces with guarantees, 100
 //! users, racks and blocks, fair share, aging, preemption and a reservation. Prints the median and
 //! the maximum of each measurement.
+//!
+//! A *cold* round starts with an empty cache. `fill_cold` measures such a round on an idle cluster,
+//! and `busy_cold` on a full one.
 
 use crate::support::*;
 use crate::{JOB_COUNT, NODE_COUNT, add_users, commit_plan, run_round, time_cold_round, timed};
@@ -74,9 +77,12 @@ fn print_median_and_max(name: &str, mut times_ms: Vec<f64>) {
 fn cluster_with_policies() -> TestCluster {
     let mut cluster = crate::new_cluster();
     for index in 0..NODE_COUNT {
-        // Racks of 16 nodes of one kind, and blocks of 16 racks.
+        // Racks of 16 nodes of one kind, and blocks of 16 racks. A node's hardware depends on its
+        // index modulo 5.
+        let node_kind = index % 5;
+        let index_in_kind = index / 5;
         let label = |key: &str, domain_size| {
-            (key.into(), format!("{}-{}", index % 5, index / 5 / domain_size))
+            (key.into(), format!("{node_kind}-{}", index_in_kind / domain_size))
         };
         cluster.state.nodes[NodeId(index)].inventory.make_mut().labels =
             vec![label("block", 256), label("rack", 16)];
@@ -93,8 +99,8 @@ fn cluster_with_policies() -> TestCluster {
             cluster.admin_actor(),
             Command::Config(ConfigCommand::AddWorkspace(format!("w{number}"))),
         );
-        let entitlement =
-            Entitlement { weight: 1 + number % 3, gpu_parts: 1_500 * 10_000, cpu_milli: 0 };
+        let gpu_parts = 1_500 * u64::from(yard_common::gpu::GPU_PARTS);
+        let entitlement = Entitlement { weight: 1 + number % 3, gpu_parts, cpu_milli: 0 };
         cluster.apply_ok(
             cluster.admin_actor(),
             Command::Sharing(SharingCommand::SetEntitlement(WorkspaceId(number), entitlement)),
@@ -118,11 +124,11 @@ fn cluster_with_policies() -> TestCluster {
 
 /// A job of one of ten kinds, with one of twenty memory sizes. A quarter of the jobs have no time
 /// limit.
-fn job_variant(kind: u32, variant: u32) -> CompiledJob {
+fn job_variant(kind: u32, size_index: u32) -> CompiledJob {
     let mut compiled = crate::job_of_kind(kind);
     compiled.shape.groups[0].memory =
-        RequestedAmount::Exactly(u64::from(100 + kind * 20 + variant) << 24);
-    let hours = u64::from(1 + (kind * 7 + variant) % 24);
+        RequestedAmount::Exactly(u64::from(100 + kind * 20 + size_index) << 24);
+    let hours = u64::from(1 + (kind * 7 + size_index) % 24);
     CompiledJob {
         prepare_timeout_ms: 3_600_000,
         time_limit_ms: (hours % 4 > 0).then_some(hours * 3_600_000),

@@ -82,7 +82,7 @@ struct Simulation {
     should_report_caches: bool,
     /// The datasets in each node's cache with their GiB, least recently used first.
     caches: BTreeMap<NodeId, Vec<(String, u64)>>,
-    /// The running allocations, each with the minute in which it finishes.
+    /// The running allocations, as (minute in which it finishes, id).
     finish_minutes: BTreeSet<(u64, AllocationId)>,
     /// The lowest allocation id that `start_jobs` has not handled yet.
     first_unseen_allocation: AllocationId,
@@ -92,6 +92,7 @@ struct Simulation {
 impl Simulation {
     fn new(should_report_caches: bool) -> Simulation {
         let mut script = Script::new();
+        // Skip the consistency check of the whole state after each command.
         script.cluster.should_audit = false;
         for index in 0..NODE_COUNT {
             script.run(&format!("join n{index} cpus=64 gpus=h100:8"));
@@ -150,9 +151,9 @@ impl Simulation {
         if self.should_report_caches {
             let datasets: String =
                 cache.iter().map(|(name, gib)| format!(" {name}={gib}GiB")).collect();
-            let name = self.script.cluster.state.nodes[node].name.to_string();
+            let node_name = self.script.cluster.state.nodes[node].name.to_string();
             // The script command `keep` reports the contents of a node's cache.
-            self.script.run(&format!("keep {name}{datasets}"));
+            self.script.run(&format!("keep {node_name}{datasets}"));
         }
         let copied_gib = if cached_index.is_some() { 0 } else { gib };
         self.totals.copied_gib += copied_gib;
@@ -226,7 +227,8 @@ fn locality_saves_copying_without_delaying_whole_node_jobs() {
     assert_locality_saves_copying(3);
 }
 
-/// Over these 20 days, locality saves 24% of the copying. Each day is simulated twice.
+/// Over these 20 days, locality saves 24% of the copying. Each day is simulated twice: with and
+/// without locality.
 #[test]
 #[ignore = "slow: simulates 40 days"]
 fn locality_saves_copying_over_20_days() {

@@ -26,7 +26,8 @@ impl State {
         let duration_ms_min = 1_000;
         check_duration_range("for_ms", request.duration_ms, duration_ms_min, DURATION_MS_MAX)?;
         let start_wall_ms = request.start_wall_ms.max(context.wall_ms);
-        if start_wall_ms - context.wall_ms > DURATION_MS_MAX {
+        let starts_too_far_ahead = start_wall_ms - context.wall_ms > DURATION_MS_MAX;
+        if starts_too_far_ahead {
             return Err(Rejection::invalid("from", detail::reservation_too_late()));
         }
         if self.sharing.reservations.contains(&request.name) {
@@ -139,8 +140,8 @@ impl State {
         nodes.sort_unstable();
     }
 
-    /// Recomputes the reservation windows after the wall clock has shifted against the cluster's
-    /// time.
+    /// Converts the reservations' wall-clock periods to cluster time again, and schedules an
+    /// immediate review. Needed when the offset between the two clocks has changed.
     pub(in crate::apply) fn recompute_reservation_windows(&mut self, context: &Context) {
         for (name, reservation) in self.sharing.reservations.clone().iter() {
             let window = window_of(context, &reservation.request);
@@ -163,7 +164,8 @@ impl State {
     }
 
     /// Removes expired reservations, and replaces the unusable or missing nodes of the others. On
-    /// the nodes of active reservations, stops the attempts of other workspaces.
+    /// the nodes of active reservations, stops the attempts of other workspaces. Runs again
+    /// whenever `Timer::Sharing` fires.
     pub(in crate::apply) fn review_reservations(&mut self, context: &mut Context) {
         for (name, reservation) in self.sharing.reservations.clone().iter() {
             let window = reservation.window;

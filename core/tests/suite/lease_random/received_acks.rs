@@ -10,7 +10,7 @@ const SINGLE_VOTER_FENCE_MS: u64 = 3_600_000;
 /// The fence time if the cluster has several voting coordinators.
 const MULTI_VOTER_FENCE_MS: u64 = 60_000;
 
-/// The memberships under which the node's renewals were acknowledged.
+/// The acks that the node has received, grouped by the membership in which they were sent.
 #[derive(Default)]
 pub(crate) struct ReceivedAcks {
     /// The members that acknowledged the current lease, per membership.
@@ -42,7 +42,7 @@ impl ReceivedAcks {
         self.acked_by.clear();
     }
 
-    /// The latest time at which the ranks must be killed if the node is partitioned now.
+    /// The time by which the ranks must be killed, if the node is partitioned at `now_ms`.
     pub(crate) fn latest_kill_at_ms(&self, now_ms: u64) -> u64 {
         let has_several_voters = self
             .latest_membership

@@ -23,7 +23,8 @@ pub(super) struct Script {
 struct Block<'a> {
     line_number: usize,
     language: &'a str,
-    /// The text of an HTML comment on the line before the block.
+    /// The text of an HTML comment on the line before the block: `expect` (the block is the
+    /// expected output of the previous script), `not run: REASON`, or `terminal: INPUT`.
     marker: Option<&'a str>,
     text: String,
 }
@@ -35,7 +36,7 @@ struct SplitPage<'a> {
 }
 
 fn split_page(page: &str) -> SplitPage<'_> {
-    let mut parts = SplitPage { blocks: Vec::new(), prose: String::new() };
+    let mut result = SplitPage { blocks: Vec::new(), prose: String::new() };
     let mut marker = None;
     let mut lines = page.lines().enumerate();
     while let Some((index, line)) = lines.next() {
@@ -45,7 +46,7 @@ fn split_page(page: &str) -> SplitPage<'_> {
                 text.push_str(line);
                 text.push('\n');
             }
-            parts.blocks.push(Block {
+            result.blocks.push(Block {
                 line_number: index + 1,
                 language,
                 marker: marker.take(),
@@ -54,11 +55,11 @@ fn split_page(page: &str) -> SplitPage<'_> {
         } else {
             assert!(marker.is_none(), "line {index}: a marker must directly precede its block");
             marker = line.strip_prefix("<!-- ").and_then(|rest| rest.strip_suffix(" -->"));
-            parts.prose.push_str(line);
-            parts.prose.push(' ');
+            result.prose.push_str(line);
+            result.prose.push(' ');
         }
     }
-    parts
+    result
 }
 
 /// Returns the file name from a first line such as `# train.py`.

@@ -45,17 +45,19 @@ fn secret_appears_in_no_command_output_process_file_or_backup() {
     let secret_texts = revealing_texts(&server.take_key());
     let reveals_secret = |text: &str| secret_texts.iter().any(|secret| text.contains(secret));
 
+    // The job waits at this gate, so that it keeps running while the test searches for the secret.
     let gate = Gate::new(&cluster, "held");
-    let script: String = gate.script().lines().map(|line| format!("  {line}\n")).collect();
+    let indented_gate_script: String =
+        gate.script().lines().map(|line| format!("  {line}\n")).collect();
     let job_yaml = format!(
         "mounts: [{{name: share, path: share}}]\n\
          secrets: {{KEY: ssh-key, TOKEN: {{secret: ssh-key, as: env}}}}\ncommand: |\n  \
          printf %s \"$TOKEN\" | cmp - \"$KEY\" || exit 1\n  \
-         cp /dev/null \"$YARD_JOB_MOUNT_ROOT/share/began\"\n{script}"
+         cp /dev/null \"$YARD_JOB_MOUNT_ROOT/share/began\"\n{indented_gate_script}"
     );
     fs::write(cluster.home.work_dir().join("held.yaml"), job_yaml).expect("a file can be written");
     let job = cluster.submit(&["held.yaml"]);
-    let rank = gate.await_sole_process(0);
+    let rank_process = gate.await_sole_process(0);
     assert!(served_dir.join("began").exists(), "the job has its secret and its volume");
 
     let backup = cluster.home.path("backup").display().to_string();
@@ -80,10 +82,12 @@ fn secret_appears_in_no_command_output_process_file_or_backup() {
     }
     let secret_dirs = in_memory_secret_dirs(&cluster);
     let [volume_secrets_dir, ..] = &secret_dirs;
+    // The cluster's processes are recognized by one of these paths.
     let cluster_dirs = [cluster.home.path(""), volume_secrets_dir.clone()];
     let processes = cluster_dirs.iter().flat_map(|directory| processes_mentioning_path(directory));
     // The rank has the secret in its environment, and so does a child that it has just forked.
-    let belongs_to_rank = |process: &Process| *process == rank || process.parent() == Some(rank);
+    let belongs_to_rank =
+        |process: &Process| *process == rank_process || process.parent() == Some(rank_process);
     for process in processes.filter(|process| !belongs_to_rank(process)) {
         let environment = fs::read(format!("/proc/{}/environ", process.pid)).unwrap_or_default();
         let args_and_environment = process.command_line() + &String::from_utf8_lossy(&environment);

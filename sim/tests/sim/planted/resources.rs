@@ -1,5 +1,7 @@
 //! Planted violations about resources: allocations, GPUs, quotas, queue order and usage accounting.
 //! A planted violation is a fabricated history that an invariant must detect.
+//!
+//! The first argument of `cluster.submit` is the job's number of nodes, each with one GPU.
 
 use super::attempts::{new_execution, observe_start};
 use super::*;
@@ -10,6 +12,7 @@ use yard_core::state::{Leftover, Node};
 use yard_scheduler::RoundResult;
 use yard_sim::ground_truth::Execution;
 
+// Generates a test from each pair: an invariant's name, and a function that violates it.
 planted! {
     "first_not_overtaken": detects_first_gang_being_overtaken,
     "gang_all_or_nothing": detects_gang_with_a_missing_assignment,
@@ -90,13 +93,13 @@ fn accepts_overtaking_after_a_node_gains_disk_or_reaps_a_lost_assignment() {
     );
 }
 
-/// A gang waits for both node 0 and node 1, and then a later job is placed on node 1. Node 2 has no
-/// GPUs, so the gang cannot use it. The checkers observe a round before and a round after that
-/// placement. `modify_earlier` changes `changed_node` for the first round only, so the checkers see
-/// the reverse of that change.
+/// A gang waits for nodes 0 and 1, and then a later job overtakes it on node 1. Node 2 has no GPUs,
+/// so the gang cannot use it. The checkers observe one round before that placement, and one after
+/// it. `set_earlier_state` makes `changed_node` differ in the first round, so that the node appears
+/// to have changed between the rounds.
 fn observe_overtaken_gang(
     changed_node: NodeId,
-    modify_earlier: impl FnOnce(&mut Node),
+    set_earlier_state: impl FnOnce(&mut Node),
 ) -> DetectedViolation {
     let mut cluster = TestCluster::new();
     cluster.join_node(2, Vec::new());
@@ -119,7 +122,7 @@ fn observe_overtaken_gang(
     };
     let node = NodeId(1);
     let mut earlier_state = cluster.state.clone();
-    modify_earlier(earlier_state.nodes.get_mut(changed_node).expect("the node has joined"));
+    set_earlier_state(earlier_state.nodes.get_mut(changed_node).expect("the node has joined"));
     assert_eq!(observe_round(&earlier_state), None);
     let job = cluster.submit(1, |_| ());
     let free_gpus = cluster.state.nodes[node].free_devices().positions().take(1).collect();
@@ -158,12 +161,19 @@ fn detects_node_holding_a_released_allocation() -> DetectedViolation {
 /// Two jobs run on one machine, each with `parts` of the same GPU. A whole GPU has 10,000 parts.
 fn observe_shared_gpu(parts: u16) -> DetectedViolation {
     let mut checkers = Checkers::with_leader();
+    let group_index = 0;
+    let machine_index = 0;
+    let attempt = 1;
     for allocation in [1, 2] {
         let grant = GpuGrant { devices: DeviceSet::one(2), parts };
-        checkers.truth.gpu_grants.insert((AllocationId(allocation), 0, 0), grant);
+        checkers
+            .truth
+            .gpu_grants
+            .insert((AllocationId(allocation), group_index, machine_index), grant);
     }
-    assert_eq!(observe_start(&mut checkers, new_execution(0, 1, 1)), None);
-    observe_start(&mut checkers, Execution { job: JobId(2), ..new_execution(0, 2, 1) })
+    let execution_of = |allocation| new_execution(machine_index, allocation, attempt);
+    assert_eq!(observe_start(&mut checkers, execution_of(1)), None);
+    observe_start(&mut checkers, Execution { job: JobId(2), ..execution_of(2) })
 }
 
 fn detects_oversubscribed_gpu() -> DetectedViolation {
@@ -291,7 +301,8 @@ fn detects_plan_that_skips_the_first_job() -> DetectedViolation {
             scheduler_inputs: &scheduler_inputs,
         })
     };
-    // The checker examines only every fifth plan, so the faulty one must be the tenth.
+    // The checker examines only every fifth plan. After nine valid plans, it examines the faulty
+    // one.
     for _ in 0..9 {
         assert_eq!(observe_plan(cluster.plan()), None);
     }

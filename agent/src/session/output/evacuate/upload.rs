@@ -36,13 +36,17 @@ use yard_runtime::shutdown::CancellationToken;
 /// seconds: while one coordinator stalls, the other receives nothing, and it aborts an upload after
 /// 30 seconds without data.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
-/// Hashing an output may take `HASH_TIMEOUT_SECONDS_MIN`, plus one second per this many bytes.
+/// `yard pack` hashes all files before it prints anything. It is given `HASH_TIMEOUT_SECONDS_MIN`
+/// for that, plus one second per this many bytes.
 const HASH_BYTES_PER_SECOND: u64 = 5 << 20;
 const HASH_TIMEOUT_SECONDS_MIN: u64 = 300;
 /// The number of archive pieces that are queued for one coordinator.
 const QUEUED_PIECES_MAX: usize = 4;
+/// The size limit of an archive piece, which is the same as for one read from a log.
+const PIECE_BYTES_MAX: usize = LOG_READ_BYTES_MAX;
 
-/// An output, the undeclared files or the logs of an attempt, which are stored as one archive.
+/// The files of one *copy*, an archive that is stored on the coordinators: one output of an
+/// attempt, its undeclared files, or its logs.
 pub(super) struct CopyItem {
     pub(super) name: String,
     pub(super) source: CopySource,
@@ -53,7 +57,7 @@ pub(super) struct CopyItem {
     pub(super) version: Hash,
     /// The allocation of the attempt; 0 if unknown.
     pub(super) allocation_id: u64,
-    /// Whether the job wrote no data, as on a spare node.
+    /// Whether the job wrote no data on this node, for example because the node was only a spare.
     pub(super) is_empty: bool,
 }
 
@@ -67,7 +71,8 @@ pub(super) enum CopySource {
     Logs(AttemptLogs),
 }
 
-/// Uploads the copies of one round, and caches the connections for it.
+/// Uploads copies during one *round*, a single pass of the evacuation over all attempts. Caches the
+/// connections for that round.
 pub(super) struct Uploader<'a> {
     shared: &'a SessionState,
     /// The client or the connection error of each coordinator. A coordinator that was unreachable
@@ -108,6 +113,7 @@ impl ResponseTally {
         id: MemberId,
         response: Result<PutOutputResponse, Status>,
     ) -> bool {
+        // The problems have no job (`None`) and no size, which are not known here.
         let problem = match response {
             Ok(PutOutputResponse { is_stored, is_forgotten: is_job_removed }) => {
                 self.stored_count += usize::from(is_stored);
@@ -138,8 +144,8 @@ impl ResponseTally {
 }
 
 impl<'a> Uploader<'a> {
-    pub(super) fn new(shared: &'a SessionState) -> Uploader<'a> {
-        Uploader { shared, clients: Mutex::default() }
+    pub(super) fn new(session: &'a SessionState) -> Uploader<'a> {
+        Uploader { shared: session, clients: Mutex::default() }
     }
 
     /// Stores a copy. Succeeds when enough coordinators have it on their disks, or its job was
@@ -332,7 +338,7 @@ async fn send_to_all(
 
 /// Writes the archive of an item to a channel. A closed channel does not count as an error.
 async fn stream_archive(
-    shared: &SessionState,
+    session: &SessionState,
     item: &CopyItem,
     piece_tx: mpsc::Sender<Bytes>,
 ) -> io::Result<()> {
@@ -343,9 +349,9 @@ async fn stream_archive(
             );
             let account = encode_account_argument(
                 login,
-                &shared.temporary_mounts.account_policy.dropped_groups,
+                &session.temporary_mounts.account_policy.dropped_groups,
             );
-            archive_directory(&shared.agent_executable, &account, path, read_timeout, piece_tx)
+            archive_directory(&session.agent_executable, &account, path, read_timeout, piece_tx)
                 .await
         }
         CopySource::Logs(logs) => {
@@ -378,8 +384,8 @@ async fn archive_directory(
     let mut stdout = child.stdout.take().expect("its stdout is piped");
     let mut is_stdout_open = true;
     while is_stdout_open {
-        let mut piece = BytesMut::with_capacity(LOG_READ_BYTES_MAX);
-        while is_stdout_open && piece.len() < LOG_READ_BYTES_MAX {
+        let mut piece = BytesMut::with_capacity(PIECE_BYTES_MAX);
+        while is_stdout_open && piece.len() < PIECE_BYTES_MAX {
             let read_result = timeout(read_timeout, stdout.read_buf(&mut piece)).await;
             is_stdout_open =
                 read_result.map_err(|_| io::Error::other("reading it takes too long"))?? > 0;
@@ -401,7 +407,7 @@ struct ChannelWriter(mpsc::Sender<Bytes>);
 
 impl Write for ChannelWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let piece = &bytes[..bytes.len().min(LOG_READ_BYTES_MAX)];
+        let piece = &bytes[..bytes.len().min(PIECE_BYTES_MAX)];
         let send_result = self.0.blocking_send(Bytes::copy_from_slice(piece));
         send_result.map(|()| piece.len()).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }

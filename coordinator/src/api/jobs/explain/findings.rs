@@ -53,22 +53,24 @@ impl Api {
             String::from_utf8_lossy(&lines).into_owned()
         };
         let Some(first_assignment) = assignments.first().copied() else { return Vec::new() };
-        let first_log = read_findings(first_assignment).await;
+        let first_node_findings = read_findings(first_assignment).await;
         let mut warnings = Vec::new();
         // The first node may report that the nodes have not connected. With `launch: custom`, that
         // node starts all processes, so its finding is enough. Otherwise the second node must
         // confirm the finding.
         let reports_unconnected =
-            |log: &str| Finding::NODES_NOT_CONNECTED.active_line_in(log).is_some();
+            |findings: &str| Finding::NODES_NOT_CONNECTED.active_line_in(findings).is_some();
         if let Some(second_assignment) =
-            assignments.get(1).copied().filter(|_| reports_unconnected(&first_log))
+            assignments.get(1).copied().filter(|_| reports_unconnected(&first_node_findings))
             && (spec.launch == Launch::Custom
                 || reports_unconnected(&read_findings(second_assignment).await))
         {
             let is_running = matches!(status.phase, TaskPhase::Running(_));
             warnings.push(unconnected_nodes_warning(spec.launch, assignments.len(), is_running));
         }
-        warnings.extend(Finding::UNHANDLED_SIGNAL.active_line_in(&first_log).map(String::from));
+        warnings.extend(
+            Finding::UNHANDLED_SIGNAL.active_line_in(&first_node_findings).map(String::from),
+        );
         warnings.iter().map(|warning| format!("warning: {warning}")).collect()
     }
 }

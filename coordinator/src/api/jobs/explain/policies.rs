@@ -23,6 +23,7 @@ pub(super) fn start_estimate(
         EstimateBasis::Free => (v1::StartBasis::Free, &[][..]),
         EstimateBasis::TimeLimits => (v1::StartBasis::TimeLimits, &[][..]),
         EstimateBasis::Preemption => (v1::StartBasis::Preemption, &[][..]),
+        // The task is queued behind other jobs.
         EstimateBasis::Behind => (v1::StartBasis::Behind, &[][..]),
         EstimateBasis::NoTimeLimit(jobs) => (v1::StartBasis::NoTimeLimit, &jobs[..]),
     };
@@ -45,6 +46,7 @@ pub(super) fn start_estimate(
         alternative: start.shape_index.into(),
         hidden_victims: (start.victims.len() - victims.len()) as u32,
         victims,
+        // The jobs without a time limit that the task waits for.
         unlimited_job_ids: jobs_without_time_limit
             .iter()
             .filter(|job| is_visible(**job))
@@ -53,8 +55,8 @@ pub(super) fn start_estimate(
     }
 }
 
-/// The constraint for nodes that other workspaces have reserved, given each reservation's name and
-/// node count. The text omits the names.
+/// Explains that a task cannot use nodes because other workspaces have reserved them.
+/// `reservations` has each reservation's name and node count; the text omits the names.
 pub(super) fn reservation_constraint(
     state: &State,
     reservations: &[(Box<str>, u32)],
@@ -80,13 +82,13 @@ pub(super) fn policy_remarks(
     let state = &view.state;
     let mut remarks = Vec::new();
     if let Some(preemption) = &job.last_preemption {
-        let subject = if preemption.task == task { "" } else { "the array was " };
+        let array_prefix = if preemption.task == task { "" } else { "the array was " };
         let cause = match &preemption.preemptor {
             Preemptor::Job(id) if view.can_see_job(*id) => format!("job {id}"),
             Preemptor::Job(_) => "a job of another workspace".into(),
             Preemptor::Reservation(_) => "another workspace's reservation".into(),
         };
-        remarks.push(format!("{subject}last preempted for {cause}"));
+        remarks.push(format!("{array_prefix}last preempted for {cause}"));
     }
     let current_allocation = status.phase.allocation().and_then(|id| state.allocations.get(id));
     if let Some(shape_index) =
@@ -99,11 +101,11 @@ pub(super) fn policy_remarks(
         .tasks
         .iter()
         .filter_map(|(_, task_status)| state.allocations.get(task_status.phase.allocation()?));
-    if let Some(idle_since_at_ms) =
+    if let Some(idle_since_ms) =
         allocations.filter_map(|allocation| allocation.gpus_idle_since_ms).min()
     {
         let idle_policy = state.queues[job.queue].settings.policy().idle_gpus;
-        let idle_duration = text::duration(view.now_ms().saturating_sub(idle_since_at_ms));
+        let idle_duration = text::duration(view.now_ms().saturating_sub(idle_since_ms));
         let stop_warning = (idle_policy.stop_timeout_ms > 0).then(|| {
             format!(
                 "; the queue stops it after {}",
@@ -170,17 +172,17 @@ fn preemption_obstacles(state: &State, job: &Job, now_ms: u64) -> Option<String>
     let running_allocations =
         state.allocations.iter().filter(|(_, allocation)| allocation.stop_cause.is_none());
     for (_, allocation) in running_allocations {
-        let candidate = state.jobs[allocation.job].preemption_profile();
-        let usage = usage_of(candidate.workspace);
+        let running_job = state.jobs[allocation.job].preemption_profile();
+        let usage = usage_of(running_job.workspace);
         let obstacle = match state.preemptible_at_ms(allocation) {
             None => "not preemptible",
             Some(_)
-                if candidate.workspace != preemptor.workspace
-                    && is_within_guarantee(candidate, &usage) =>
+                if running_job.workspace != preemptor.workspace
+                    && is_within_guarantee(running_job, &usage) =>
             {
                 "within another workspace's guarantee"
             }
-            Some(_) if !state.may_preempt(preemptor, is_guaranteed, candidate, &usage) => {
+            Some(_) if !state.may_preempt(preemptor, is_guaranteed, running_job, &usage) => {
                 "of equal or higher priority"
             }
             Some(preemptible_at_ms) if preemptible_at_ms > now_ms => "within the minimum run time",
@@ -202,7 +204,8 @@ fn minimum_resources(shape: &TaskShape) -> QuotaUsage {
     shape.groups.iter().fold(QuotaUsage::default(), |mut sum, group| {
         let node_count = u64::from(group.nodes_min);
         sum.gpu_parts += node_count * group.gpus.parts();
-        sum.amounts.cpu_milli += node_count * group.auto_amounts(&[]).cpu_milli;
+        let no_node_sizes = &[];
+        sum.amounts.cpu_milli += node_count * group.auto_amounts(no_node_sizes).cpu_milli;
         sum
     })
 }

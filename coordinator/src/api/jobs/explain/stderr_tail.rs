@@ -32,9 +32,9 @@ impl Api {
     ) -> Bytes {
         let attempt = AttemptNumber(attempt);
         let journal_entry = self.attempts.find_attempt(job, task, attempt);
-        let failure = journal_entry
+        let allocation_and_failure = journal_entry
             .and_then(|(id, record)| Some((id, *record.most_relevant_failure_of(task)?)));
-        let Some((allocation, failure)) = failure.filter(|_| attempt.0 > 0) else {
+        let Some((allocation, failure)) = allocation_and_failure.filter(|_| attempt.0 > 0) else {
             return Bytes::new();
         };
         let is_prepare_log =
@@ -53,7 +53,7 @@ impl Api {
         .await
     }
 
-    /// The `yard: ` messages at the end of a successful attempt's stderr, for example that leftover
+    /// The `yard: ` messages at the end of a successful attempt's stderr, for example that orphaned
     /// processes were killed.
     pub(crate) async fn final_stderr_messages(
         &self,
@@ -139,11 +139,11 @@ impl Api {
         request: &LogWant,
     ) -> Option<Vec<u8>> {
         let (_, state) = self.raft.state();
-        let (allocation, journal_record) = self.attempts.find_attempt(job, task, attempt)?;
+        let (allocation_id, journal_record) = self.attempts.find_attempt(job, task, attempt)?;
         let job_record = state.jobs.get(job)?;
         let locations = assignment_locations(
             job_record,
-            allocation,
+            allocation_id,
             &journal_record.assignments,
             (job, task, attempt),
         );
@@ -166,8 +166,8 @@ impl Api {
         let source = request.sources.first().filter(|_| !request.prepare)?;
         let rank = first_rank.saturating_add(source.local_rank);
         let mut replicas = ReplicaReader::new(job, task, attempt);
-        let offset = 0;
-        let (_, text) = replicas.read_tail(self, rank, LogStream::Stderr, offset).await?;
+        let from_offset = 0;
+        let (_, text) = replicas.read_tail(self, rank, LogStream::Stderr, from_offset).await?;
         let text = &text[last_lines_offset(&text, FAILURE_TAIL_LINES)..];
         append_to_tail(&mut tail, text);
         Some(tail)

@@ -1,27 +1,42 @@
 //! The commands of scenario scripts, which run on a test cluster.
 //!
 //! ```text
-//! user NAME                          pool NAME
+//! user NAME                              adds a user
+//! pool NAME                              adds a pool
 //! queue NAME priority=5 pools=a,b [stopped]
-//! limit queue=Q|owner=U|workspace=W|each=Q gpus=8 tasks=4 cpus=16   a quota; `none` removes it
-//! join NAMES.. cpus=8 memory=64GiB gpus=h100:8,a100:2 pool=P rack=r1 labels=k:v
-//! submit NAME nodes=2..4 cpus=4 memory=1GiB gpus=h100:8 array=0-99%4 priority=5 limit=1h
-//!        queue=Q owner=U pool=P within=rack prefer=rack only=a,b exclude=c labels=k:v
-//!        after=JOB retry=2 reads=ITEM,.. spares=1 regrow=10m [exclusive] [hold]
-//!        (with several groups: NAME / ps cpus=2 / worker gpus=8)
-//! keep NODE [ITEM=200GiB ..]           sets the contents of the node's cache
-//! plan       shows the next plan                     commit     also applies it
-//! end ALLOCATION.. [code=1] [tasks=2]   runs its next tasks to completion
-//! start ALLOCATION    checkpoint ALLOCATION    starts its ranks; reports a checkpoint
-//! exit ALLOCATION [NODES..] [code=1] [stuck]   ranks exit on NODES (default: all that are up)
-//! reap NODE                             reaps the node's stuck processes
-//! wait 10s    drain NODE in=1h deadline=0s    undrain NODE    lose NODE    return NODE
-//! cancel JOB    hold JOB    release JOB    close QUEUE    open QUEUE
-//! explain JOB [TASK]    jobs    nodes    events
 //! policy QUEUE depth=1 aging=1h min_run=1m [fair] [preempts] [shortest] [strict]
-//! workspace NAME weight=2 gpus=8        reserve WORKSPACE nodes=2 in=1h for=4h
-//! submit .. workspace=W [preemptible] | main nodes=2 gpus=a100:8     (with an alternative)
-//! estimate JOB    shows its start time    unprepared ALLOCATION NODE    fails its preparation
+//! close QUEUE, open QUEUE                stops or resumes the starting of the queue's tasks
+//! workspace NAME weight=2 gpus=8         adds a workspace with a weight and a guarantee
+//! reserve WORKSPACE nodes=2 in=1h for=4h
+//! limit queue=Q|owner=U|workspace=W|each=Q gpus=8 tasks=4 cpus=16 [none]
+//!        sets a quota, or removes it with `none`; `each=Q` limits each user of a queue
+//!
+//! join NAMES.. cpus=8 memory=64GiB gpus=h100:8,a100:2 pool=P rack=r1 labels=k:v
+//! keep NODE [ITEM=200GiB ..]             sets the contents of the node's cache
+//! drain NODE in=1h deadline=0s, undrain NODE
+//! lose NODE, return NODE                 marks the node `Lost`, or reachable again
+//! reap NODE                              reaps the node's stuck processes
+//!
+//! submit NAME nodes=2..4 cpus=4 memory=1GiB gpus=h100:8 array=0-99%4 priority=5 limit=1h
+//!        queue=Q owner=U workspace=W pool=P within=rack prefer=rack only=a,b exclude=c
+//!        labels=k:v after=JOB retry=2 reads=ITEM,.. spares=1 regrow=10m
+//!        [exclusive] [hold] [preemptible]
+//! submit NAME / ps cpus=2 / worker gpus=8      submits a job with several groups
+//! submit NAME .. | main nodes=2 gpus=a100:8    submits a job with an alternative task shape
+//! cancel JOB, hold JOB, release JOB
+//!
+//! plan                                   shows the next plan
+//! commit                                 shows and applies the next plan
+//! wait 10s                               advances the time
+//! start ALLOCATION                       starts its ranks
+//! checkpoint ALLOCATION                  reports a checkpoint
+//! unprepared ALLOCATION NODE             fails its preparation on the node
+//! exit ALLOCATION [NODES..] [code=1] [stuck]   ranks exit on NODES (default: all that are up)
+//! end ALLOCATION.. [code=1] [tasks=2]    runs its next tasks to completion
+//!
+//! explain JOB [TASK]                     shows why the task waits
+//! estimate JOB                           shows the job's estimated start time
+//! jobs, nodes, events                    shows the jobs, the nodes, or the last events
 //! ```
 
 use super::args::{Args, parse_array, parse_duration_ms, parse_gpu_request, parse_node_range};
@@ -41,6 +56,7 @@ use yard_core::locality::{CacheEntry, LocalityIndex, LocalityKey, LocalityKeys};
 use yard_core::state::Allocation;
 use yard_scheduler::{Cache, RoundResult, SchedulerInputs, WorkBudget};
 
+/// Runs the commands of one script on its own test cluster.
 pub(crate) struct Script {
     pub(crate) cluster: TestCluster,
     cache: Cache,
@@ -184,7 +200,9 @@ impl Script {
             AccessCommand::AddToken { token, secret_sha256, scope, lifetime_ms: 60_000 };
         self.cluster.apply_ok(self.cluster.admin_actor(), Command::Access(add_token));
         let cpus = args.number_or("cpus", 8);
-        let mut inventory = support::node_inventory(name, cpus, &[], 1);
+        let gpu_models = &[];
+        let boot_number = 1;
+        let mut inventory = support::node_inventory(name, cpus, gpu_models, boot_number);
         inventory.devices =
             args.list("gpus").iter().flat_map(|text| parse_devices(name, text)).collect();
         inventory.labels = args.labels("labels");
@@ -393,7 +411,8 @@ impl Script {
             "start" => vec![ReportKind::Ready, ReportKind::Started(chain)],
             "checkpoint" => {
                 let answers_stop = false;
-                vec![support::checkpoint_report(self.cluster.now_ms, answers_stop)]
+                let step = self.cluster.now_ms;
+                vec![support::checkpoint_report(step, answers_stop)]
             }
             _ if args.has_flag("stuck") => vec![ReportKind::Exited(vec![exit])],
             _ => vec![ReportKind::Exited(vec![exit]), ReportKind::Reaped],
@@ -429,9 +448,8 @@ impl Script {
         let command = match action {
             "drain" => {
                 let delay_ms = args.duration_ms("in").unwrap_or(0);
-                let deadline_ms = args.duration_ms("deadline");
-                let schedule =
-                    DrainSchedule { delay_ms, grace_ms: deadline_ms, reason: "repair".into() };
+                let grace_ms = args.duration_ms("deadline");
+                let schedule = DrainSchedule { delay_ms, grace_ms, reason: "repair".into() };
                 NodeCommand::Drain { node, schedule }
             }
             "undrain" => NodeCommand::Undrain(node),
@@ -466,7 +484,7 @@ impl Script {
 
 /// The locality key of a cached item, from the last eight bytes of its name.
 fn locality_key(name: &str) -> LocalityKey {
-    LocalityKey(name.bytes().fold(0, |sum, byte| sum << 8 | u64::from(byte)))
+    LocalityKey(name.bytes().fold(0, |key, byte| key << 8 | u64::from(byte)))
 }
 
 fn parse_group(args: &Args<'_>) -> Group {
